@@ -15,82 +15,82 @@ const CALLS: u64 = 30;
 /// The number of watchers in the `watch` phase.
 const WATCHERS: u64 = 3;
 /// The operations to benchmark, one per phase, named as in the report.
-const LEGS: [&str; 7] = ["cycle", "acquire", "return", "renew", "get", "list", "watch"];
+const PHASES: [&str; 7] = ["cycle", "acquire", "return", "renew", "get", "list", "watch"];
 
 /// Returns how many calls of the operation `name` succeeded in a phase of the report. Fails if any call failed.
-fn done(report: &Value, leg: usize, name: &str) -> Result<u64> {
-    let figures = report["legs"][leg]["figures"].as_array().with_context(|| format!("{report}"))?;
+fn succeeded(report: &Value, phase: usize, name: &str) -> Result<u64> {
+    let figures = report["legs"][phase]["figures"].as_array().with_context(|| format!("{report}"))?;
     let figure =
         figures.iter().find(|figure| figure["operation"] == name).with_context(|| format!("{name}: {report}"))?;
     ensure!(figure["failed"].as_object().is_some_and(|failed| failed.is_empty()), "{figure}");
     figure["succeeded"].as_u64().with_context(|| format!("{figure}"))
 }
 
-fn events_to(events: &[v1::Event], holds: impl Fn(&v1::Event) -> bool) -> u64 {
+fn count_bench_events(events: &[v1::Event], holds: impl Fn(&v1::Event) -> bool) -> u64 {
     events.iter().filter(|event| event.worker.starts_with("pools/bench-") && holds(event)).count() as u64
 }
 
 #[test]
-fn its_numbers_are_those_of_the_log() {
+fn reported_counts_match_the_event_log() {
     tried(Shape { agents: &[1], ..Shape::default() }, async |cluster| {
         let terminal = Terminal::of(cluster)?;
         let (calls, watchers) = (CALLS.to_string(), WATCHERS.to_string());
         let mut words = vec!["bench"];
-        words.extend(LEGS);
+        words.extend(PHASES);
         words.extend(["--clients", "4", "--count", &calls, "--duration", "20s", "--watchers", &watchers]);
         words.extend(["--workers", "8", "--agents", "2", "--connections", "2"]);
         let report = terminal.json(&words).await?;
 
-        for (leg, name) in LEGS.iter().enumerate() {
-            ensure!(report["legs"][leg]["operation"] == *name, "{report}");
+        for (phase, name) in PHASES.iter().enumerate() {
+            ensure!(report["legs"][phase]["operation"] == *name, "{report}");
             let wanted = if *name == "watch" { CALLS * WATCHERS } else { CALLS };
-            ensure!(done(&report, leg, name)? == wanted, "{name}: {report}");
+            ensure!(succeeded(&report, phase, name)? == wanted, "{name}: {report}");
         }
         // A phase has no CPU usage figures if an election happened during it, so require them for only one phase.
-        let used = |leg: &Value, party: &str| leg["processor"][party].as_f64().is_some_and(|used| used > 0.0);
-        let told = |leg: &Value| ["leaderUs", "followersUs", "clientsUs"].into_iter().all(|party| used(leg, party));
+        let used = |phase: &Value, party: &str| phase["processor"][party].as_f64().is_some_and(|used| used > 0.0);
+        let told = |phase: &Value| ["leaderUs", "followersUs", "clientsUs"].into_iter().all(|party| used(phase, party));
         ensure!(report["legs"].as_array().is_some_and(|legs| legs.iter().any(told)), "{report}");
-        let acquired: Result<Vec<u64>> = [0, 6].into_iter().map(|leg| done(&report, leg, "acquire")).collect();
+        let acquired: Result<Vec<u64>> = [0, 6].into_iter().map(|phase| succeeded(&report, phase, "acquire")).collect();
         ensure!(acquired? == [CALLS, CALLS], "{report}");
 
         // Four phases take one lease per call. Each of the four renewing clients takes one, and one more is taken to
         // start the watches.
         let leases = 4 * CALLS + 4 + 1;
         let events = cluster.events().await?;
-        let begun = events_to(&events, |event| event.to() == State::Busy);
-        let ended = events_to(&events, |event| event.from() == State::Busy && event.to() == State::Cleaning);
-        let cleaned = events_to(&events, |event| event.kind == "WORKER_CLEANED");
+        let begun = count_bench_events(&events, |event| event.to() == State::Busy);
+        let ended = count_bench_events(&events, |event| event.from() == State::Busy && event.to() == State::Cleaning);
+        let cleaned = count_bench_events(&events, |event| event.kind == "WORKER_CLEANED");
         let verdict = &report["verdict"];
         ensure!((begun, ended, cleaned) == (leases, leases, leases + 8), "{begun} {ended} {cleaned}: {verdict}");
         for (counted, logged) in [("leases", begun), ("returns", ended), ("reports", cleaned)] {
             ensure!(verdict[counted] == logged && verdict[format!("{counted}Told")] == logged, "{counted}: {verdict}");
         }
         ensure!(verdict["sessions"] == 2 && verdict["broken"].as_array().is_some_and(Vec::is_empty), "{verdict}");
-        streamed(&terminal).await?;
-        several_at_once(&terminal).await?;
-        open_loop(cluster, &terminal).await
+        check_streaming_mode(&terminal).await?;
+        check_multi_worker_acquires(&terminal).await?;
+        check_fixed_rate_mode(cluster, &terminal).await
     });
 }
 
 /// Runs the benchmark over streams. The command itself compares its counts with the events.
-async fn streamed(terminal: &Terminal) -> Result<()> {
+async fn check_streaming_mode(terminal: &Terminal) -> Result<()> {
     let mut words = vec!["bench", "cycle", "acquire", "return", "renew", "--stream"];
     let calls = CALLS.to_string();
     words.extend(["--clients", "8", "--count", &calls, "--duration", "20s", "--workers", "16", "--agents", "2"]);
     let report = terminal.json(&words).await?;
-    for (leg, name) in LEGS[..4].iter().enumerate() {
-        ensure!(done(&report, leg, name)? == CALLS, "{name}: {report}");
+    for (phase, name) in PHASES[..4].iter().enumerate() {
+        ensure!(succeeded(&report, phase, name)? == CALLS, "{name}: {report}");
     }
     ensure!(report["streamed"] == true && report["verdict"]["leases"] == 3 * CALLS + 8, "{report}");
     Ok(())
 }
 
 /// Runs the benchmark with a mix of one-worker and three-worker acquires whose total demand exceeds the pool.
-async fn several_at_once(terminal: &Terminal) -> Result<()> {
+async fn check_multi_worker_acquires(terminal: &Terminal) -> Result<()> {
     let mut words = vec!["bench", "cycle", "--several", "3", "--wait", "30s", "--clients", "24", "--workers", "8"];
     words.extend(["--count", "200", "--duration", "20s"]);
     let report = terminal.json(&words).await?;
-    let (ones, threes) = (done(&report, 0, "acquire")?, done(&report, 0, "acquire-several")?);
+    let (ones, threes) = (succeeded(&report, 0, "acquire")?, succeeded(&report, 0, "acquire-several")?);
     ensure!(threes > 0 && ones + threes == 200, "{report}");
     ensure!(report["verdict"]["leases"] == ones + 3 * threes, "{report}");
     terminal.fails(2, "--several", &["bench", "--workers", "2", "--several", "3"]).await?;
@@ -98,12 +98,12 @@ async fn several_at_once(terminal: &Terminal) -> Result<()> {
 }
 
 /// Checks fixed-rate mode, the table output and argument validation, and that the benchmark leaves no pool behind.
-async fn open_loop(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
+async fn check_fixed_rate_mode(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     let words = ["bench", "cycle", "--clients", "4", "--rate", "50", "--duration", "600ms", "--workers", "8"];
     let report = terminal.json(&words).await?;
     // Calls that a slow machine has not started within twice the duration are counted as `notBegun`.
     let not_begun = report["legs"][0]["notBegun"].as_u64().context("notBegun")?;
-    ensure!(done(&report, 0, "cycle")? + not_begun == CALLS, "{report}");
+    ensure!(succeeded(&report, 0, "cycle")? + not_begun == CALLS, "{report}");
     let seconds = report["legs"][0]["figures"][0]["seconds"].as_f64().context("seconds")?;
     ensure!(seconds >= 0.58, "30 calls at 50 per second are due within 580 ms, not {seconds}");
     let table = terminal.ok(&["bench", "get", "--count", "5", "--workers", "2", "--clients", "1"]).await?;
@@ -118,7 +118,7 @@ async fn open_loop(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
 /// When the leader dies, calls may fail or be slow and agents reconnect, but no guarantee may be violated.
 #[test]
 #[ignore = "long: it mostly waits; make clusters has it"]
-fn a_leaders_death_breaks_nothing() {
+fn guarantees_hold_when_the_leader_dies() {
     tried(Shape { agents: &[1], ..Shape::electing() }, async |cluster| {
         let terminal = Terminal::of(cluster)?;
         let words =
@@ -134,16 +134,16 @@ fn a_leaders_death_breaks_nothing() {
         let said = terminal.end(child).await?;
         ensure!(said.status == 0, "{said:?}");
         let report: Value = serde_json::from_str(&said.out)?;
-        let done = report["legs"][0]["figures"][0]["succeeded"].as_u64().context("a count")?;
+        let succeeded = report["legs"][0]["figures"][0]["succeeded"].as_u64().context("a count")?;
         let slowest = report["legs"][0]["figures"][0]["latency"]["maxUs"].as_u64().context("a time")?;
-        ensure!(done > 50 && slowest > 200_000, "no leader died in this: {report}");
+        ensure!(succeeded > 50 && slowest > 200_000, "no leader died in this: {report}");
         Ok(())
     });
 }
 
 #[test]
 #[ignore = "it needs the executables of make bugs"]
-fn a_worker_that_is_given_to_two_is_found() {
+fn detects_a_worker_given_to_two_jobs() {
     tried_to_destruction(Shape { agents: &[1], ..Shape::default() }, async |cluster| {
         for replica in &mut cluster.replicas {
             replica.kill()?;

@@ -21,20 +21,20 @@ use crate::puppet::{self, Puppet, pool_spec};
 use crate::stopped::straight_to;
 
 /// Returns the path of the extra directory that the pool cleans.
-fn further(folder: &Path) -> PathBuf {
+fn extra_directory(folder: &Path) -> PathBuf {
     folder.join("further")
 }
 
 /// Returns a pool spec with an extra directory that jobs may write to and that cleaning empties.
-fn with_a_further_folder(folder: &Path) -> v1::PoolSpec {
-    let folders = vec![further(folder).display().to_string()];
+fn pool_with_extra_directory(folder: &Path) -> v1::PoolSpec {
+    let folders = vec![extra_directory(folder).display().to_string()];
     let cleaning = v1::CleaningSettings { folders, ..Default::default() };
     v1::PoolSpec { cleaning: Some(cleaning), ..Default::default() }
 }
 
 /// Returns a pool spec with an extra directory, which is cleaned before the job's own, and a six-second cleaning
 /// timeout.
-fn with_a_further_folder_and_short_runs(folder: &Path) -> v1::PoolSpec {
+fn pool_with_extra_directory_and_short_timeout(folder: &Path) -> v1::PoolSpec {
     use v1::step::Kind;
     let millis = |millis: i32| {
         Some(prost_types::Duration { seconds: i64::from(millis / 1_000), nanos: millis % 1_000 * 1_000_000 })
@@ -52,7 +52,7 @@ fn with_a_further_folder_and_short_runs(folder: &Path) -> v1::PoolSpec {
         ("temp", Kind::Temp),
         ("files", Kind::Files),
     ];
-    let mut spec = with_a_further_folder(folder);
+    let mut spec = pool_with_extra_directory(folder);
     let cleaning = spec.cleaning.get_or_insert_default();
     cleaning.steps = steps.map(step).to_vec();
     (cleaning.timeout, cleaning.attempts, cleaning.backoff) = (millis(6_000), 9, millis(1_000));
@@ -64,24 +64,24 @@ fn with_a_further_folder_and_short_runs(folder: &Path) -> v1::PoolSpec {
 ///
 /// Returns the file's path, which is the same for all jobs, and a marker that appears only in this job's command line.
 /// The marker includes a port, because clusters that run concurrently have the same epochs.
-async fn leave_a_file(cluster: &Cluster, key: &LeaseKey) -> Result<(PathBuf, String)> {
+async fn start_job_with_file(cluster: &Cluster, key: &LeaseKey) -> Result<(PathBuf, String)> {
     let endpoint = cluster.endpoint(0);
     let (_, port) = endpoint.rsplit_once(':').context("a port")?;
-    let (file, word) = (further(cluster.folder()).join("kept"), format!("43.{port}{}", key.epoch));
-    cluster.start_job(key, &format!("echo kept > {}; exec sleep {word}", file.display())).await?;
+    let (file, marker) = (extra_directory(cluster.folder()).join("kept"), format!("43.{port}{}", key.epoch));
+    cluster.start_job(key, &format!("echo kept > {}; exec sleep {marker}", file.display())).await?;
     until("the job's file", limits::WAIT, async || Ok(file.exists().then_some(()))).await?;
-    Ok((file, word))
+    Ok((file, marker))
 }
 
-/// Checks that the job started by `leave_a_file` is still running and that its file still exists.
-fn is_untouched((file, word): &(PathBuf, String)) -> Result<()> {
+/// Checks that the job started by `start_job_with_file` is still running and that its file still exists.
+fn check_job_untouched((file, marker): &(PathBuf, String)) -> Result<()> {
     ensure!(file.exists(), "{} is gone", file.display());
-    ensure!(!processes_with(word).is_empty(), "the job is gone");
+    ensure!(!processes_with(marker).is_empty(), "the job is gone");
     Ok(())
 }
 
 /// Returns the worker's state according to a stale read from `replica`.
-async fn as_seen_by(cluster: &Cluster, replica: usize, key: &LeaseKey) -> Result<v1::worker::State> {
+async fn state_on_replica(cluster: &Cluster, replica: usize, key: &LeaseKey) -> Result<v1::worker::State> {
     let read = Some(v1::ReadOptions { consistency: v1::Consistency::Stale.into(), ..Default::default() });
     let request = v1::GetWorkerRequest { name: key.worker.to_string(), read };
     let answer = WorkerServiceClient::new(straight_to(cluster, replica)?).get_worker(request).await?.into_inner();
@@ -89,26 +89,26 @@ async fn as_seen_by(cluster: &Cluster, replica: usize, key: &LeaseKey) -> Result
 }
 
 /// Waits until `replica` reports the worker in `state`.
-async fn seen_by(cluster: &Cluster, replica: usize, key: &LeaseKey, state: v1::worker::State) -> Result<()> {
+async fn wait_for_state_on_replica(cluster: &Cluster, replica: usize, key: &LeaseKey, state: v1::worker::State) -> Result<()> {
     until("the replica to see it", limits::WAIT, async || {
-        Ok((as_seen_by(cluster, replica, key).await? == state).then_some(()))
+        Ok((state_on_replica(cluster, replica, key).await? == state).then_some(()))
     })
     .await
 }
 
 #[test]
-fn an_agent_that_hears_of_a_lagging_follower_leaves_the_worker_that_is_busy_again_alone() {
+fn agent_on_a_lagging_follower_does_not_clean_a_leased_worker() {
     /// How long the agent can reach only the lagging replica. This must be too short for its session to expire.
-    const LAGS: Duration = Duration::from_millis(2_500);
+    const LAG_DURATION: Duration = Duration::from_millis(2_500);
     let shape = Shape {
         agents: &[1],
         agents_fail: "agent.clean.before_receipt=sleep(700)*1",
-        pool: with_a_further_folder,
+        pool: pool_with_extra_directory,
         linked: true,
         ..Shape::default()
     };
     tried(shape, async |cluster| {
-        std::fs::create_dir_all(further(cluster.folder()))?;
+        std::fs::create_dir_all(extra_directory(cluster.folder()))?;
         let first = cluster.acquire().await?;
         cluster.run_job(&first, "echo dirt > dirt").await?;
         let leader = cluster.leader(None).await?;
@@ -116,13 +116,13 @@ fn an_agent_that_hears_of_a_lagging_follower_leaves_the_worker_that_is_busy_agai
         cluster.agents[0].open_gate()?;
         let answer = cluster.begin_return(&first).await?;
         cluster.agents[0].marked(1, limits::WAIT).await?;
-        seen_by(cluster, lagging, &first, v1::worker::State::Cleaning).await?;
+        wait_for_state_on_replica(cluster, lagging, &first, v1::worker::State::Cleaning).await?;
         // Block connections from the leader to this follower. The follower's own requests to the leader still work.
         cluster.links.as_ref().context("links")?.cut(|flow| flow.dialer == leader && flow.touches(lagging));
 
         cluster.accepted(&answer.return_name).await?;
         let second = cluster.acquire().await?;
-        let left = leave_a_file(cluster, &second).await?;
+        let job = start_job_with_file(cluster, &second).await?;
         cluster.agents[0].kill()?;
         let endpoint = cluster.endpoint(lagging);
         cluster.agents[0].set([("REMUDA_AGENT__ENDPOINTS", endpoint.into())]);
@@ -133,18 +133,18 @@ fn an_agent_that_hears_of_a_lagging_follower_leaves_the_worker_that_is_busy_agai
         })
         .await?;
         // Give the agent time to act on the stale state. It must do nothing.
-        tokio::time::sleep(LAGS).await;
-        let behind = as_seen_by(cluster, lagging, &second).await?;
+        tokio::time::sleep(LAG_DURATION).await;
+        let behind = state_on_replica(cluster, lagging, &second).await?;
         ensure!(behind == v1::worker::State::Cleaning, "the replica does not lag: it has the worker as {behind:?}");
-        is_untouched(&left)?;
+        check_job_untouched(&job)?;
 
         cluster.links.as_ref().context("links")?.heal(|_| true);
-        seen_by(cluster, lagging, &second, v1::worker::State::Busy).await?;
-        is_untouched(&left)?;
+        wait_for_state_on_replica(cluster, lagging, &second, v1::worker::State::Busy).await?;
+        check_job_untouched(&job)?;
         let answer = cluster.begin_return(&second).await?;
         // The file may be deleted only after the agent has learned of the second lease and of its end.
         cluster.accepted(&answer.return_name).await?;
-        ensure!(!left.0.exists() && processes_with(&left.1).is_empty(), "the second job's return left something");
+        ensure!(!job.0.exists() && processes_with(&job.1).is_empty(), "the second job's return left something");
         let cleaned = cluster.events_of("WORKER_CLEANED", &second).await?;
         // The worker is cleaned once when it joins and once for each return.
         ensure!(cleaned.len() == 3, "{cleaned:?}");
@@ -156,7 +156,7 @@ fn an_agent_that_hears_of_a_lagging_follower_leaves_the_worker_that_is_busy_agai
 
 #[test]
 #[ignore = "long: it mostly waits; make clusters has it"]
-fn a_walker_that_wakes_after_its_run_was_replaced_finds_nothing_of_the_next_job() {
+fn stale_cleaning_run_does_not_delete_the_next_jobs_files() {
     /// How long the deletion task sleeps between checking for cancellation and removing the file. It allows for runs
     /// not timing out during the first five seconds of log time after an election.
     const SLEEP: Duration = Duration::from_secs(12);
@@ -164,41 +164,41 @@ fn a_walker_that_wakes_after_its_run_was_replaced_finds_nothing_of_the_next_job(
         agents: &[1],
         // The first entry removed is the job's TMPDIR, and the second is its file in the extra directory.
         agents_fail: "agent.files.unlink=sleep(12000)*2",
-        pool: with_a_further_folder_and_short_runs,
+        pool: pool_with_extra_directory_and_short_timeout,
         ..Shape::default()
     };
     tried(shape, async |cluster| {
-        std::fs::create_dir_all(further(cluster.folder()))?;
+        std::fs::create_dir_all(extra_directory(cluster.folder()))?;
         let first = cluster.acquire().await?;
-        let dirt = leave_a_file(cluster, &first).await?;
+        let first_job = start_job_with_file(cluster, &first).await?;
         cluster.agents[0].open_gate()?;
         cluster.begin_return(&first).await?;
         cluster.agents[0].marked(1, limits::WAIT).await?;
         let asleep = Instant::now();
-        ensure!(dirt.0.exists() && processes_with(&dirt.1).is_empty(), "it does not sleep where it should");
+        ensure!(first_job.0.exists() && processes_with(&first_job.1).is_empty(), "it does not sleep where it should");
         until("the sleeping run to be replaced", limits::WAIT, async || {
             Ok(cluster.events_of("RUN_FAILED", &first).await?.into_iter().next())
         })
         .await?;
-        ensure!(asleep.elapsed() < SLEEP && dirt.0.exists(), "the walker woke before its run was replaced");
+        ensure!(asleep.elapsed() < SLEEP && first_job.0.exists(), "the walker woke before its run was replaced");
 
         let second = cluster.acquire().await?;
-        let left = leave_a_file(cluster, &second).await?;
-        a_report_of_an_ended_session_leaves_the_next_lease_alone(cluster).await?;
+        let job = start_job_with_file(cluster, &second).await?;
+        check_stale_report_is_rejected(cluster).await?;
         // Wait until the deletion task has certainly woken up.
         tokio::time::sleep((SLEEP + Duration::from_millis(500)).saturating_sub(asleep.elapsed())).await;
-        is_untouched(&left)?;
+        check_job_untouched(&job)?;
         ensure!(cluster.agents[0].marks() == ["agent.files.unlink sleep"], "{:?}", cluster.agents[0].marks());
         let answer = cluster.begin_return(&second).await?;
         cluster.accepted(&answer.return_name).await?;
-        ensure!(!left.0.exists(), "the second job's file is left");
+        ensure!(!job.0.exists(), "the second job's file is left");
         Ok(())
     });
 }
 
 /// Checks that a cleaning report from an earlier session is rejected after the worker has been cleaned and leased
 /// again.
-async fn a_report_of_an_ended_session_leaves_the_next_lease_alone(cluster: &Cluster) -> Result<()> {
+async fn check_stale_report_is_rejected(cluster: &Cluster) -> Result<()> {
     const WORKER: &str = "pools/puppets/workers/v-1";
     let client = &cluster.client;
     let spec = Some(pool_spec());
@@ -225,21 +225,21 @@ async fn a_report_of_an_ended_session_leaves_the_next_lease_alone(cluster: &Clus
 }
 
 #[test]
-fn a_second_agent_on_the_same_folder_refuses_to_run_and_leaves_the_busy_worker_alone() {
-    tried(Shape { agents: &[1], pool: with_a_further_folder, ..Shape::default() }, async |cluster| {
-        std::fs::create_dir_all(further(cluster.folder()))?;
+fn second_agent_on_the_same_directory_exits_without_disturbing_the_job() {
+    tried(Shape { agents: &[1], pool: pool_with_extra_directory, ..Shape::default() }, async |cluster| {
+        std::fs::create_dir_all(extra_directory(cluster.folder()))?;
         let key = cluster.acquire().await?;
-        let left = leave_a_file(cluster, &key).await?;
+        let job = start_job_with_file(cluster, &key).await?;
         let before = cluster.events().await?.len();
         let (status, text) = cluster.agents[0].run_double(limits::STOP).await?;
         ensure!(!status.success(), "a second agent ended with {status}");
         ensure!(text.contains("agent-1"), "it does not name its folder: {text}");
-        is_untouched(&left)?;
+        check_job_untouched(&job)?;
         let after = cluster.events().await?;
         ensure!(after.len() == before, "the second agent was heard: {:?}", &after[before..]);
         let answer = cluster.begin_return(&key).await?;
         cluster.accepted(&answer.return_name).await?;
-        ensure!(!left.0.exists() && processes_with(&left.1).is_empty(), "the first agent has cleaned nothing");
+        ensure!(!job.0.exists() && processes_with(&job.1).is_empty(), "the first agent has cleaned nothing");
         Ok(())
     });
 }

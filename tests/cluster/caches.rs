@@ -14,10 +14,10 @@ use crate::cluster::{Cluster, Shape, limits, tried, until};
 use crate::terminal::Terminal;
 
 /// A script that creates a file, named after its argument, in each of four cached locations.
-const LEAVE: &str =
+const WRITE_FILES_SCRIPT: &str =
     r#"for at in ~/.cache/tool ~/.m2/repository ~/go/pkg/mod out; do mkdir -p $at; touch $at/left-by-$0; done"#;
 /// A script that counts those files everywhere the job can read. Its argument is the agent's state directory.
-const LOOK: &str = r#"find ~/ "$PWD/" "$0" "$0"/workers/default.w-1/kept/caches /proc/$PPID/root"$0" -name 'left-by-*' 2> /dev/null |
+const COUNT_FILES_SCRIPT: &str = r#"find ~/ "$PWD/" "$0" "$0"/workers/default.w-1/kept/caches /proc/$PPID/root"$0" -name 'left-by-*' 2> /dev/null |
     xargs -r stat -c %i | sort -u | wc -l"#;
 
 fn shape() -> Shape {
@@ -39,12 +39,12 @@ impl Jobs {
         Ok(Self { terminal: Terminal::of(cluster)?, project, state })
     }
 
-    fn words<'a>(&'a self, who: &[&'a str], script: &'a str, argument: &'a str) -> Vec<&'a str> {
-        [&["run", &self.project, "--wait-clean"], who, &["--", "sh", "-c", script, argument]].concat()
+    fn words<'a>(&'a self, identity: &[&'a str], script: &'a str, argument: &'a str) -> Vec<&'a str> {
+        [&["run", &self.project, "--wait-clean"], identity, &["--", "sh", "-c", script, argument]].concat()
     }
 
-    async fn leave(&self, who: &[&str]) -> Result<()> {
-        self.terminal.ok(&self.words(who, LEAVE, "one")).await.map(drop)
+    async fn write_files(&self, identity: &[&str]) -> Result<()> {
+        self.terminal.ok(&self.words(identity, WRITE_FILES_SCRIPT, "one")).await.map(drop)
     }
 
     /// Returns the directory of the first job's cache, or `None` if this host cannot keep caches. In CI, a missing
@@ -56,8 +56,8 @@ impl Jobs {
         Ok(cache.map(|entry| entry.path()))
     }
 
-    async fn finds(&self, who: &[&str]) -> Result<u32> {
-        Ok(self.terminal.ok(&self.words(who, LOOK, &self.state)).await?.trim().parse()?)
+    async fn count_files(&self, identity: &[&str]) -> Result<u32> {
+        Ok(self.terminal.ok(&self.words(identity, COUNT_FILES_SCRIPT, &self.state)).await?.trim().parse()?)
     }
 }
 
@@ -72,7 +72,7 @@ async fn restart_agent(cluster: &mut Cluster, failpoints: &str) -> Result<()> {
 }
 
 #[test]
-fn others_find_nothing_under_any_containment() {
+fn caches_are_isolated_in_every_containment_mode() {
     tried(shape(), async |cluster| {
         let jobs = Jobs::of(cluster)?;
         for containment in ["off", "namespaces", "own-uid", "strongest"] {
@@ -81,41 +81,41 @@ fn others_find_nothing_under_any_containment() {
             }
             cluster.agents[0].settings(&[&format!("containment={containment}")]);
             restart_agent(cluster, "").await?;
-            jobs.leave(OWNER).await.context(containment)?;
+            jobs.write_files(OWNER).await.context(containment)?;
             let missing = &cluster.all_available().await?[0].missing_capabilities;
             // A job with the agent's permissions could read any cache, so in that case the agent keeps none.
             let lacks = |name: &str| missing.iter().any(|found| found == name);
             let is_open = lacks("own-uid") && (lacks("namespaces") || containment == "namespaces");
-            for (who, expected) in [(OTHER_KEY, 0), (OTHER_TEAM, 0), (OWNER, if is_open { 0 } else { 4 })] {
-                let found = jobs.finds(who).await.context(containment)?;
-                ensure!(found == expected, "{containment}: {who:?} finds {found} files; missing: {missing:?}");
+            for (identity, expected) in [(OTHER_KEY, 0), (OTHER_TEAM, 0), (OWNER, if is_open { 0 } else { 4 })] {
+                let found = jobs.count_files(identity).await.context(containment)?;
+                ensure!(found == expected, "{containment}: {identity:?} finds {found} files; missing: {missing:?}");
             }
         }
         cluster.agents[0].settings(&["containment=off"]);
         restart_agent(cluster, "").await?;
-        until("what was kept to go", limits::WAIT, async || Ok((jobs.finds(OTHER_KEY).await? == 0).then_some(()))).await
+        until("what was kept to go", limits::WAIT, async || Ok((jobs.count_files(OTHER_KEY).await? == 0).then_some(()))).await
     });
 }
 
 #[test]
-fn a_worker_of_another_pool_on_the_same_host_finds_nothing() {
+fn caches_are_isolated_between_pools_on_one_host() {
     tried(shape(), async |cluster| {
         let jobs = Jobs::of(cluster)?;
-        jobs.leave(OWNER).await?;
+        jobs.write_files(OWNER).await?;
         jobs.terminal.ok(&["pool", "create", "other", "--set", "cache_bytes=1GiB"]).await?;
         let file = cluster.folder().join("agent-1.toml");
         std::fs::write(&file, std::fs::read_to_string(&file)? + "[[workers]]\npool = \"other\"\nname = \"w-9\"\n")?;
         restart_agent(cluster, "").await?;
-        ensure!(jobs.finds(&[OWNER, &["--pool", "other"]].concat()).await? == 0);
+        ensure!(jobs.count_files(&[OWNER, &["--pool", "other"]].concat()).await? == 0);
         Ok(())
     });
 }
 
 #[test]
-fn links_that_a_job_leaves_bring_it_nothing() {
+fn symlinks_do_not_expose_other_caches() {
     tried(shape(), async |cluster| {
         let jobs = Jobs::of(cluster)?;
-        jobs.leave(OWNER).await?;
+        jobs.write_files(OWNER).await?;
         let Some(cache) = jobs.only_cache()? else { return Ok(()) };
         let host = cluster.folder().join("host/repository");
         std::fs::create_dir_all(&host)?;
@@ -126,30 +126,30 @@ fn links_that_a_job_leaves_bring_it_nothing() {
             host.display()
         );
         jobs.terminal.ok(&jobs.words(OTHER_TEAM, &links, "links")).await?;
-        ensure!(jobs.finds(OTHER_TEAM).await? == 0 && jobs.finds(OWNER).await? == 4);
+        ensure!(jobs.count_files(OTHER_TEAM).await? == 0 && jobs.count_files(OWNER).await? == 4);
         ensure!(host.join("left-by-the-host").exists());
         Ok(())
     });
 }
 
 #[test]
-fn an_agent_that_is_killed_at_any_rename_gives_others_nothing() {
+fn caches_stay_isolated_when_the_agent_crashes_at_any_rename() {
     tried(shape(), async |cluster| {
         let jobs = Jobs::of(cluster)?;
-        jobs.leave(OWNER).await?;
+        jobs.write_files(OWNER).await?;
         if jobs.only_cache()?.is_none() {
             return Ok(());
         }
-        for place in ["after_taken", "after_part_taken", "after_part_kept", "before_kept"] {
-            restart_agent(cluster, &format!("agent.cache.{place}=abort*1")).await?;
+        for failpoint in ["after_taken", "after_part_taken", "after_part_kept", "before_kept"] {
+            restart_agent(cluster, &format!("agent.cache.{failpoint}=abort*1")).await?;
             cluster.agents[0].open_gate()?;
             let job = jobs.terminal.begin(&jobs.words(OWNER, "true", "dies"))?;
-            cluster.agents[0].aborted(limits::WAIT).await.context(place)?;
+            cluster.agents[0].aborted(limits::WAIT).await.context(failpoint)?;
             cluster.agents[0].start("")?;
             jobs.terminal.end(job).await?;
-            for (who, expected) in [(OTHER_KEY, 0), (OTHER_TEAM, 0), (OWNER, 4)] {
-                let found = jobs.finds(who).await.context(place)?;
-                ensure!(found == expected, "{place}: {who:?} finds {found} files");
+            for (identity, expected) in [(OTHER_KEY, 0), (OTHER_TEAM, 0), (OWNER, 4)] {
+                let found = jobs.count_files(identity).await.context(failpoint)?;
+                ensure!(found == expected, "{failpoint}: {identity:?} finds {found} files");
             }
         }
         ensure!(cluster.agents[0].marks().len() == 4, "{:?}", cluster.agents[0].marks());
@@ -158,7 +158,7 @@ fn an_agent_that_is_killed_at_any_rename_gives_others_nothing() {
 }
 
 #[test]
-fn the_account_says_which_team_a_job_has() {
+fn account_determines_which_teams_cache_a_job_gets() {
     tried(shape(), async |cluster| {
         let (jobs, folder) = (Jobs::of(cluster)?, cluster.folder().to_owned());
         let [admin, ann, bob, eve] = ["admin", "ann", "bob", "eve"].map(|name| folder.join(name).display().to_string());
@@ -176,20 +176,20 @@ fn the_account_says_which_team_a_job_has() {
             .await?;
         }
         let with = |file, labels| [&["--token-file", file][..], labels].concat();
-        jobs.leave(&with(&ann, OTHER_TEAM)).await?;
-        let kept = jobs.finds(&with(&ann, OTHER_TEAM)).await?;
+        jobs.write_files(&with(&ann, OTHER_TEAM)).await?;
+        let kept = jobs.count_files(&with(&ann, OTHER_TEAM)).await?;
         ensure!(kept == 4 || std::env::var_os("CI").is_none(), "{kept} files were kept");
-        ensure!(jobs.finds(&with(&eve, OWNER)).await? + jobs.finds(&with(&eve, OTHER_TEAM)).await? == 0);
-        ensure!(jobs.finds(&with(&bob, OWNER)).await? == kept);
+        ensure!(jobs.count_files(&with(&eve, OWNER)).await? + jobs.count_files(&with(&eve, OTHER_TEAM)).await? == 0);
+        ensure!(jobs.count_files(&with(&bob, OWNER)).await? == kept);
         Ok(())
     });
 }
 
 #[test]
-fn after_a_restart_of_the_host_only_what_had_reached_the_disk_counts() {
+fn only_synced_caches_survive_a_reboot() {
     tried(shape(), async |cluster| {
         let jobs = Jobs::of(cluster)?;
-        jobs.leave(OWNER).await?;
+        jobs.write_files(OWNER).await?;
         let Some(cache) = jobs.only_cache()? else { return Ok(()) };
         let read = |name: &str| -> Result<Value> { Ok(serde_json::from_slice(&std::fs::read(cache.join(name))?)?) };
         for (had_reached_it, expected) in [(true, 4), (false, 0)] {
@@ -201,7 +201,7 @@ fn after_a_restart_of_the_host_only_what_had_reached_the_disk_counts() {
             }
             record["boot_id"] = "an earlier one".into();
             std::fs::write(cache.join("record.json"), record.to_string())?;
-            ensure!(jobs.finds(OWNER).await? == expected, "had reached the disk: {had_reached_it}");
+            ensure!(jobs.count_files(OWNER).await? == expected, "had reached the disk: {had_reached_it}");
         }
         Ok(())
     });

@@ -11,7 +11,7 @@ const CHECK: [&str; 3] = ["cluster", "status", "--check"];
 
 /// Waits until `cluster status --check` passes. It may fail at first, because a new leader knows little about its
 /// followers.
-pub(crate) async fn all_is_well(terminal: &Terminal) -> Result<()> {
+pub(crate) async fn wait_until_healthy(terminal: &Terminal) -> Result<()> {
     until("every check to pass", limits::WAIT, async || terminal.ok(&CHECK).await.map(|_| Some(()))).await
 }
 
@@ -21,10 +21,10 @@ fn severity(cluster: &Cluster, leader: usize, check: &str) -> Result<f64> {
 }
 
 #[test]
-fn a_replica_is_missed_until_it_has_caught_up() {
+fn health_check_fails_until_a_stopped_replica_has_caught_up() {
     tried(Shape::default(), async |cluster| {
         let terminal = Terminal::of(cluster)?;
-        all_is_well(&terminal).await?;
+        wait_until_healthy(&terminal).await?;
         let leader = cluster.leader(None).await?;
         let away = (leader + 1) % cluster.replicas.len();
         cluster.replicas[away].kill()?;
@@ -44,6 +44,6 @@ fn a_replica_is_missed_until_it_has_caught_up() {
             Ok(Some(()))
         })
         .await?;
-        all_is_well(&terminal).await
+        wait_until_healthy(&terminal).await
     });
 }

@@ -68,19 +68,19 @@ pub(crate) struct Cluster {
 
 /// Runs `test` on a new cluster, and then checks the cluster's final state and recorded history.
 pub(crate) fn tried(shape: Shape, test: impl AsyncFnOnce(&mut Cluster) -> Result<()>) {
-    on_a_cluster(shape, async |cluster| {
+    run_on_new_cluster(shape, async |cluster| {
         test(cluster).await?;
-        cluster.judge().await
+        cluster.check_guarantees().await
     });
 }
 
 /// Runs `test` on a new cluster without the final checks. Use this for tests that permanently remove a replica or block
 /// writes.
 pub(crate) fn tried_to_destruction(shape: Shape, test: impl AsyncFnOnce(&mut Cluster) -> Result<()>) {
-    on_a_cluster(shape, test);
+    run_on_new_cluster(shape, test);
 }
 
-fn on_a_cluster(shape: Shape, test: impl AsyncFnOnce(&mut Cluster) -> Result<()>) {
+fn run_on_new_cluster(shape: Shape, test: impl AsyncFnOnce(&mut Cluster) -> Result<()>) {
     let _permit = Permit::take();
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime");
@@ -102,20 +102,20 @@ fn on_a_cluster(shape: Shape, test: impl AsyncFnOnce(&mut Cluster) -> Result<()>
 /// timeout.
 pub(crate) async fn until<T>(
     what: &str,
-    limit: Duration,
-    mut ask: impl AsyncFnMut() -> Result<Option<T>>,
+    timeout: Duration,
+    mut poll: impl AsyncFnMut() -> Result<Option<T>>,
 ) -> Result<T> {
     let began = Instant::now();
     let mut last = None;
     loop {
-        match tokio::time::timeout(limit, ask()).await {
+        match tokio::time::timeout(timeout, poll()).await {
             Ok(Ok(Some(answer))) => return Ok(answer),
             Ok(Ok(None)) => {}
             Ok(Err(error)) => last = Some(error),
             Err(_) => {}
         }
-        if began.elapsed() > limit {
-            return Err(last.unwrap_or_else(|| anyhow!("not yet")).context(format!("waited {limit:?} for {what}")));
+        if began.elapsed() > timeout {
+            return Err(last.unwrap_or_else(|| anyhow!("not yet")).context(format!("waited {timeout:?} for {what}")));
         }
         tokio::time::sleep(limits::ASK).await;
     }
@@ -360,7 +360,7 @@ impl Cluster {
 
     /// Waits for the cluster to settle, and then checks the transition logs and the recorded history against the
     /// guarantees.
-    async fn judge(&self) -> Result<()> {
+    async fn check_guarantees(&self) -> Result<()> {
         let workers = self.all_available().await?;
         self.one_state().await?;
         let events = self.events().await?;
@@ -372,7 +372,7 @@ impl Cluster {
             })
             .await?;
         }
-        self.recorder.judge(events, &workers)
+        self.recorder.check_guarantees(events, &workers)
     }
 
     /// Stops all processes and checks that none are left behind.
@@ -393,7 +393,7 @@ impl Cluster {
         Ok(())
     }
 
-    fn tell(&self) -> String {
+    fn format_logs(&self) -> String {
         let mut text = String::new();
         for process in self.replicas.iter().chain(&self.agents) {
             let _ = writeln!(text, "---- {} marks {:?}\n{}", process.name, process.marks(), process.tail());
@@ -405,7 +405,7 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         if !self.passed {
-            eprintln!("{}", self.tell());
+            eprintln!("{}", self.format_logs());
         }
         for process in self.agents.iter_mut().chain(&mut self.replicas) {
             let _ = process.kill();

@@ -9,7 +9,7 @@ use remuda_wire::v1;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::checks::all_is_well;
+use crate::checks::wait_until_healthy;
 use crate::cluster::{Cluster, POOL, Shape, limits, processes_with, tried, until};
 use crate::terminal::Terminal;
 
@@ -24,7 +24,7 @@ name = \"second\"
 description = \"the second\"
 ";
 /// A pools file with errors on lines 4 and 7.
-const WRONG_POOLS: &str = "\
+const INVALID_POOLS: &str = "\
 [[pool]]
 name = \"default\"
 [pool.lease]
@@ -35,7 +35,7 @@ nonsense = 1
 ";
 
 #[test]
-fn run_passes_the_jobs_status_and_returns_its_worker() {
+fn run_propagates_the_exit_status_and_returns_the_worker() {
     tried(Shape::default(), async |cluster| {
         let terminal = Terminal::of(cluster)?;
         let run = async |status: i32, words: &[&str]| {
@@ -56,12 +56,12 @@ fn run_passes_the_jobs_status_and_returns_its_worker() {
         let none = ["run", "--pool", "default", "--selector", "no=such", "--wait", "100ms", "--", "true"];
         terminal.fails(125, "no worker", &none).await?;
         terminal.ok(&["run", "--pool", "default", "--wait-clean", "--", "true"]).await?;
-        interrupted(cluster, &terminal).await
+        check_interrupt(cluster, &terminal).await
     });
 }
 
 /// Checks that Ctrl-C stops the job and returns the worker.
-async fn interrupted(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
+async fn check_interrupt(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     let stray = format!("4220.{}", std::process::id());
     let child = terminal.begin(&["run", "--pool", "default", "--job", "cut", "--ttl", "10m", "--", "sleep", &stray])?;
     // The `remuda run` process also has the marker in its command line, so wait for a second match.
@@ -83,7 +83,7 @@ async fn interrupted(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
 
 /// Checks that `json` is the canonical JSON of the message type `name`, ignoring empty lists, by parsing and
 /// reserializing it.
-fn canonical(name: &str, json: &Value) -> Result<()> {
+fn check_canonical_json(name: &str, json: &Value) -> Result<()> {
     let kind = descriptors().get_message_by_name(name).with_context(|| name.to_owned())?;
     let message = DynamicMessage::deserialize(kind, json).with_context(|| format!("{name}: {json}"))?;
     let again = serde_json::to_value(&message)?;
@@ -106,15 +106,15 @@ fn without_empty_lists(json: &Value) -> Value {
 fn pools_and_leadership_are_changed_from_the_command_line() {
     tried(Shape::default(), async |cluster| {
         let terminal = Terminal::of(cluster)?;
-        printed(&terminal).await?;
-        applied(cluster, &terminal).await?;
-        transferred(cluster, &terminal).await?;
-        reflected(cluster).await
+        check_output_formats(&terminal).await?;
+        check_pool_apply(cluster, &terminal).await?;
+        check_leader_transfer(cluster, &terminal).await?;
+        check_reflection(cluster).await
     });
 }
 
 /// Checks the `-o json` output of the list and get commands.
-async fn printed(terminal: &Terminal) -> Result<()> {
+async fn check_output_formats(terminal: &Terminal) -> Result<()> {
     terminal.ok(&["run", "--pool", "default", "--wait-clean", "--", "true"]).await?;
     for (words, name) in [
         (&["pool", "list"][..], "remuda.v1.ListPoolsResponse"),
@@ -126,7 +126,7 @@ async fn printed(terminal: &Terminal) -> Result<()> {
         (&["cluster", "status"], "remuda.v1.GetClusterStatusResponse"),
         (&["events", "--since", "1"], "remuda.v1.WatchEventsResponse"),
     ] {
-        canonical(name, &terminal.json(words).await?)?;
+        check_canonical_json(name, &terminal.json(words).await?)?;
     }
     let workers = terminal.json(&["worker", "list"]).await?;
     ensure!(workers["workers"][0]["name"] == "pools/default/workers/w-1", "{workers}");
@@ -140,7 +140,7 @@ async fn printed(terminal: &Terminal) -> Result<()> {
 }
 
 /// Checks `pool apply` (dry run, real run and repeated run), stale etags, and deleting a pool that still has workers.
-async fn applied(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
+async fn check_pool_apply(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     let file = tempfile::Builder::new().suffix(".toml").tempfile_in(cluster.folder())?;
     std::fs::write(file.path(), POOLS)?;
     let path = file.path().display().to_string();
@@ -155,7 +155,7 @@ async fn applied(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     ensure!(out.contains("pools/default updated\n") && out.contains("pools/second created\n"), "{out}");
     let out = terminal.ok(&["pool", "apply", "-f", &path]).await?;
     ensure!(out == "pools/default unchanged\npools/second unchanged\n", "{out}");
-    std::fs::write(file.path(), WRONG_POOLS)?;
+    std::fs::write(file.path(), INVALID_POOLS)?;
     let err = terminal.fails(2, "", &["pool", "apply", "-f", &path]).await?;
     for word in [format!("{path}:4: pool.lease.ttl"), format!("{path}:7: pool.nonsense")] {
         ensure!(err.contains(&word), "{word}: {err}");
@@ -176,7 +176,7 @@ async fn applied(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     Ok(())
 }
 
-async fn transferred(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
+async fn check_leader_transfer(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     let leader = cluster.leader(None).await?;
     let next = ((leader + 1) % 3 + 1).to_string();
     let answer = terminal.json(&["cluster", "transfer", "--to", &next]).await?;
@@ -188,11 +188,11 @@ async fn transferred(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     terminal.fails(3, "REPLICA_NOT_FOUND", &["cluster", "transfer", "--to", "9"]).await?;
     terminal.ok(&["cluster", "transfer"]).await?;
     cluster.leader(Some(now)).await?;
-    all_is_well(terminal).await
+    wait_until_healthy(terminal).await
 }
 
 /// Checks that the agent's execution port supports gRPC reflection.
-async fn reflected(cluster: &Cluster) -> Result<()> {
+async fn check_reflection(cluster: &Cluster) -> Result<()> {
     let endpoint = cluster.ports.executions(1);
     let services = crate::outside::services(&endpoint, None).await?;
     let Some(services) = services else { return Ok(()) };

@@ -41,7 +41,7 @@ fn number(value: &Value) -> u64 {
 }
 
 /// Sends a call directly to one replica, retrying for as long as it fails with `Unavailable`.
-async fn sent<T>(
+async fn call_replica<T>(
     cluster: &Cluster,
     replica: usize,
     call: impl AsyncFn(tonic::transport::Channel) -> Result<tonic::Response<T>, Status>,
@@ -65,7 +65,7 @@ async fn log_time(cluster: &Cluster) -> Result<u64> {
 }
 
 #[test]
-fn a_retry_is_answered_with_the_first_revision_by_every_replica_and_leader() {
+fn retries_return_the_original_revision_on_every_replica_and_leader() {
     tried(Shape::electing(), async |cluster| {
         let options = |id: &str, not_after_ms, attempt| {
             Some(v1::RequestOptions { request_id: id.into(), not_after_ms, attempt, answered_below: 0 })
@@ -90,13 +90,13 @@ fn a_retry_is_answered_with_the_first_revision_by_every_replica_and_leader() {
         };
         let acquired = async |cluster: &Cluster, replica, attempt| {
             let call = async |channel| LeaseServiceClient::new(channel).acquire_worker(acquire(attempt)).await;
-            let answer = sent(cluster, replica, call).await??;
+            let answer = call_replica(cluster, replica, call).await??;
             let lease = answer.lease.context("a lease")?;
             Ok::<_, anyhow::Error>((revision(answer.header.as_ref()), lease.worker, lease.epoch))
         };
         let updated = async |cluster: &Cluster, replica, attempt| {
             let call = async |channel| PoolServiceClient::new(channel).update_pool(update(attempt)).await;
-            let answer = sent(cluster, replica, call).await??;
+            let answer = call_replica(cluster, replica, call).await??;
             Ok::<_, anyhow::Error>(revision(answer.header.as_ref()))
         };
         let asked = cluster.asked();
@@ -143,7 +143,7 @@ fn a_retry_is_answered_with_the_first_revision_by_every_replica_and_leader() {
         ensure!(by == ["tester", ""], "the pool was updated by {by:?}");
         let answer = cluster.begin_return(&key).await?;
         cluster.accepted(&answer.return_name).await?;
-        let over = sent(cluster, 0, async |channel| LeaseServiceClient::new(channel).acquire_worker(acquire(5)).await);
+        let over = call_replica(cluster, 0, async |channel| LeaseServiceClient::new(channel).acquire_worker(acquire(5)).await);
         let over = remuda_client::Error::from_status(&over.await?.expect_err("the lease was returned"));
         let named = over.fact("first_revision").and_then(|first| first.parse().ok());
         ensure!(over.is("LEASE_ENDED") && named == Some(first.0.0), "{over:?}");
@@ -152,7 +152,7 @@ fn a_retry_is_answered_with_the_first_revision_by_every_replica_and_leader() {
 }
 
 /// Returns `true` if two replicas report the same log entry, ignoring the `servedBy` field.
-fn same(mine: &Value, theirs: &Value) -> bool {
+fn entries_match(mine: &Value, theirs: &Value) -> bool {
     let fields = |entry: &Value| {
         let mut fields = entry.as_object().cloned().unwrap_or_default();
         fields.remove("servedBy");
@@ -162,7 +162,7 @@ fn same(mine: &Value, theirs: &Value) -> bool {
 }
 
 /// Checks that the `/log` entries match the calls that the test made.
-fn holds(log: &[Value], key: &remuda_client::LeaseKey) -> Result<()> {
+fn check_log(log: &[Value], key: &remuda_client::LeaseKey) -> Result<()> {
     let revisions: Vec<u64> = log.iter().map(|entry| number(&entry["revision"])).collect();
     ensure!(revisions.windows(2).all(|pair| pair[0] + 1 == pair[1]), "there are gaps: {revisions:?}");
     let commands: Vec<(&Value, &Value)> = log
@@ -194,7 +194,7 @@ fn holds(log: &[Value], key: &remuda_client::LeaseKey) -> Result<()> {
 }
 
 #[test]
-fn the_log_tells_commands_with_their_results_alike_on_every_replica_and_no_secret() {
+fn log_endpoint_is_identical_on_every_replica_and_hides_secrets() {
     tried(Shape::default(), async |cluster| {
         let key = cluster.acquire().await?;
         let again = v1::CreatePoolRequest { pool_id: "default".into(), ..Default::default() };
@@ -212,8 +212,8 @@ fn the_log_tells_commands_with_their_results_alike_on_every_replica_and_no_secre
             all.push(log.await?);
         }
         for (replica, log) in all.iter().enumerate() {
-            holds(log, &key).with_context(|| format!("replica {}", replica + 1))?;
-            let first = log.iter().zip(&all[0]).find(|(mine, theirs)| !same(mine, theirs));
+            check_log(log, &key).with_context(|| format!("replica {}", replica + 1))?;
+            let first = log.iter().zip(&all[0]).find(|(mine, theirs)| !entries_match(mine, theirs));
             ensure!(first.is_none(), "replica {}: {first:?}", replica + 1);
             let secret: String = key.secret.bytes().iter().map(|byte| format!("{byte:02x}")).collect();
             let hidden = remuda_wire::json::to_json(
@@ -224,12 +224,12 @@ fn the_log_tells_commands_with_their_results_alike_on_every_replica_and_no_secre
             let text = serde_json::to_string(log)?;
             ensure!(!text.contains(&secret) && !text.contains(&hidden), "the secret is in the log");
         }
-        digests(cluster, &all[0])
+        check_digests(cluster, &all[0])
     });
 }
 
 /// Checks that `/digest` returns the digest of a known revision, and a clear error for an unknown one.
-fn digests(cluster: &Cluster, log: &[Value]) -> Result<()> {
+fn check_digests(cluster: &Cluster, log: &[Value]) -> Result<()> {
     let last = log.last().context("entries")?;
     let (status, body) = get(cluster, 0, &format!("/digest?revision={}", number(&last["revision"])))?;
     let digest: Value = serde_json::from_str(&body)?;
@@ -243,7 +243,7 @@ fn digests(cluster: &Cluster, log: &[Value]) -> Result<()> {
 }
 
 #[test]
-fn a_replica_that_was_started_again_tells_the_same_or_says_what_it_does_not_know() {
+fn restarted_replica_serves_the_same_log_or_marks_commands_unknown() {
     tried(Shape::default(), async |cluster| {
         let key = cluster.acquire().await?;
         let answer = cluster.begin_return(&key).await?;
@@ -270,7 +270,7 @@ fn a_replica_that_was_started_again_tells_the_same_or_says_what_it_does_not_know
                 Some(again) if unknown => again["events"] == entry["events"] && again["commands"].is_null(),
                 // An entry that was applied again after the restart must be identical, including its digest and
                 // results.
-                Some(again) => same(again, entry),
+                Some(again) => entries_match(again, entry),
                 None => entry["events"].is_null(),
             };
             ensure!(kept, "before: {entry}\nand after: {again:?}");

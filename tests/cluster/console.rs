@@ -19,14 +19,14 @@ use crate::terminal::Terminal;
 
 /// An HTTP response from the console.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct HttpResponse {
     pub(crate) status: u16,
     /// The status line and headers, in lowercase.
     pub(crate) head: String,
     pub(crate) body: String,
 }
 
-impl Answer {
+impl HttpResponse {
     fn json(&self) -> Result<Value> {
         serde_json::from_str(&self.body).with_context(|| format!("{self:?}"))
     }
@@ -36,9 +36,9 @@ impl Answer {
 /// `extra_headers`. Returns the connection to read the response from.
 pub(crate) fn connect(
     cluster: &Cluster,
-    what: &str,
+    request_line: &str,
     body: &str,
-    changed: &[(&str, &str)],
+    extra_headers: &[(&str, &str)],
 ) -> Result<BufReader<TcpStream>> {
     let address = cluster.ports.admin(1);
     let origin = format!("http://{address}");
@@ -49,31 +49,31 @@ pub(crate) fn connect(
         ("remuda-console", "1"),
         ("sec-fetch-site", "same-origin"),
     ];
-    let kept = usual.iter().filter(|(name, _)| changed.iter().all(|(other, _)| other != name));
-    let headers: String = kept.chain(changed).map(|(name, value)| format!("{name}: {value}\r\n")).collect();
+    let kept = usual.iter().filter(|(name, _)| extra_headers.iter().all(|(other, _)| other != name));
+    let headers: String = kept.chain(extra_headers).map(|(name, value)| format!("{name}: {value}\r\n")).collect();
     let length = body.len();
     let mut stream = TcpStream::connect(&address)?;
     stream.set_read_timeout(Some(limits::WAIT))?;
     // Use HTTP/1.0, so that the body is not chunked and ends when the connection closes.
-    stream.write_all(format!("{what} HTTP/1.0\r\n{headers}content-length: {length}\r\n\r\n{body}").as_bytes())?;
+    stream.write_all(format!("{request_line} HTTP/1.0\r\n{headers}content-length: {length}\r\n\r\n{body}").as_bytes())?;
     Ok(BufReader::new(stream))
 }
 
-pub(crate) fn ask(cluster: &Cluster, what: &str, body: &str, changed: &[(&str, &str)]) -> Result<Answer> {
+pub(crate) fn ask(cluster: &Cluster, request_line: &str, body: &str, extra_headers: &[(&str, &str)]) -> Result<HttpResponse> {
     let mut text = String::new();
-    connect(cluster, what, body, changed)?.read_to_string(&mut text)?;
+    connect(cluster, request_line, body, extra_headers)?.read_to_string(&mut text)?;
     let (head, body) = text.split_once("\r\n\r\n").context("an HTTP answer")?;
     let status = head.split(' ').nth(1).context("a status")?.parse()?;
-    Ok(Answer { status, head: head.to_lowercase(), body: body.to_owned() })
+    Ok(HttpResponse { status, head: head.to_lowercase(), body: body.to_owned() })
 }
 
 /// Calls an RPC, such as `WorkerService/GetWorker`, through the console's API.
-fn call(cluster: &Cluster, method: &str, request: &Value) -> Result<Answer> {
+fn call(cluster: &Cluster, method: &str, request: &Value) -> Result<HttpResponse> {
     ask(cluster, &format!("POST /api/remuda.v1.{method}"), &request.to_string(), &[])
 }
 
 /// Reads server-sent events until one of type `kind` satisfies `predicate`, and returns its data and resume token.
-pub(crate) fn hear(stream: &mut impl BufRead, kind: &str, wanted: impl Fn(&Value) -> bool) -> Result<(Value, String)> {
+pub(crate) fn read_event(stream: &mut impl BufRead, kind: &str, predicate: impl Fn(&Value) -> bool) -> Result<(Value, String)> {
     let (mut event, mut id) = (String::new(), String::new());
     for line in stream.lines() {
         let line = line.with_context(|| format!("no {kind} that was wanted"))?;
@@ -82,7 +82,7 @@ pub(crate) fn hear(stream: &mut impl BufRead, kind: &str, wanted: impl Fn(&Value
             Some(("id", text)) => text.clone_into(&mut id),
             Some(("data", text)) if event == kind => {
                 let data: Value = serde_json::from_str(text)?;
-                if wanted(&data) {
+                if predicate(&data) {
                     return Ok((data, id));
                 }
             }
@@ -93,22 +93,22 @@ pub(crate) fn hear(stream: &mut impl BufRead, kind: &str, wanted: impl Fn(&Value
 }
 
 /// Returns `true` if `list` contains an item whose `field` equals `text`.
-fn has(list: &Value, field: &str, text: &str) -> bool {
+fn contains_item(list: &Value, field: &str, text: &str) -> bool {
     list.as_array().is_some_and(|items| items.iter().any(|item| item[field] == text))
 }
 
 #[test]
-fn a_browser_gets_the_console_and_may_look() {
+fn serves_a_read_only_console_by_default() {
     tried(Shape::default(), async |cluster| {
-        files(cluster)?;
-        turned_away(cluster)?;
-        reads(cluster)?;
-        of_another_cluster(cluster)?;
-        follows(cluster).await
+        check_static_files(cluster)?;
+        check_cross_origin_requests(cluster)?;
+        check_read_only_api(cluster)?;
+        check_foreign_cookie(cluster)?;
+        check_live_stream(cluster).await
     });
 }
 
-fn files(cluster: &Cluster) -> Result<()> {
+fn check_static_files(cluster: &Cluster) -> Result<()> {
     let page = ask(cluster, "GET /console/", "", &[])?;
     ensure!(page.status == 200 && page.body.contains("start.js"), "{page:?}");
     for header in ["default-src 'none'", "frame-ancestors 'none'", "nosniff", "no-referrer", "cache-control: no-cache"]
@@ -128,9 +128,9 @@ fn files(cluster: &Cluster) -> Result<()> {
 
 /// Checks that cross-origin requests are rejected. Other websites can reach a console on loopback, including through
 /// DNS rebinding.
-fn turned_away(cluster: &Cluster) -> Result<()> {
+fn check_cross_origin_requests(cluster: &Cluster) -> Result<()> {
     let list = "POST /api/remuda.v1.PoolService/ListPools";
-    for (what, header, value, status) in [
+    for (request_line, header, value, status) in [
         ("GET /console/", "host", "evil.example", 421),
         (list, "host", "evil.example", 421),
         (list, "origin", "http://evil.example", 403),
@@ -138,8 +138,8 @@ fn turned_away(cluster: &Cluster) -> Result<()> {
         (list, "content-type", "text/plain", 415),
         ("GET /api/live", "sec-fetch-site", "cross-site", 403),
     ] {
-        let answer = ask(cluster, what, "{}", &[(header, value)])?;
-        ensure!(answer.status == status, "{what} {header}: {value}: {answer:?}");
+        let answer = ask(cluster, request_line, "{}", &[(header, value)])?;
+        ensure!(answer.status == status, "{request_line} {header}: {value}: {answer:?}");
         ensure!(!answer.head.contains("access-control"), "{answer:?}");
     }
     // The checks do not apply to the endpoints used by monitoring tools.
@@ -148,7 +148,7 @@ fn turned_away(cluster: &Cluster) -> Result<()> {
 }
 
 /// Checks that read calls behave as they do over gRPC, and that operator actions are rejected in read-only mode.
-fn reads(cluster: &Cluster) -> Result<()> {
+fn check_read_only_api(cluster: &Cluster) -> Result<()> {
     let request = json!({"readMask": "name,state", "read": {"consistency": "CONSISTENCY_STALE"}});
     let workers = call(cluster, "WorkerService/ListWorkers", &request)?;
     ensure!(workers.status == 200 && workers.head.contains("cache-control: no-store"), "{workers:?}");
@@ -173,7 +173,7 @@ fn reads(cluster: &Cluster) -> Result<()> {
 
 /// Checks that a session cookie from another cluster neither blocks nor grants access. Browsers send such cookies to
 /// every port on loopback.
-fn of_another_cluster(cluster: &Cluster) -> Result<()> {
+fn check_foreign_cookie(cluster: &Cluster) -> Result<()> {
     let cookie = format!("remuda={}", AccessToken::new("ann".into(), [7; 32]).text());
     let cookie = [("cookie", cookie.as_str())];
     let pools = ask(cluster, "POST /api/remuda.v1.PoolService/ListPools", "{}", &cookie)?;
@@ -181,49 +181,49 @@ fn of_another_cluster(cluster: &Cluster) -> Result<()> {
     let worker = json!({"name": "pools/default/workers/w-1"}).to_string();
     let order = ask(cluster, "POST /api/remuda.v1.WorkerService/CordonWorker", &worker, &cookie)?;
     ensure!(order.status == 403 && order.json()?["reason"] == "READ_ONLY", "{order:?}");
-    let (state, _) = hear(&mut connect(cluster, "GET /api/live", "", &cookie)?, "state", |_| true)?;
+    let (state, _) = read_event(&mut connect(cluster, "GET /api/live", "", &cookie)?, "state", |_| true)?;
     ensure!(state["account"].is_null() && state["write"] == false, "{state}");
     Ok(())
 }
 
 /// Checks that the live stream reports changes made by other clients, and that it can be resumed after a disconnect.
-async fn follows(cluster: &Cluster) -> Result<()> {
+async fn check_live_stream(cluster: &Cluster) -> Result<()> {
     let terminal = Terminal::of(cluster)?;
     let mut stream = connect(cluster, "GET /api/live?pools=default", "", &[])?;
-    let (state, _) = hear(&mut stream, "state", |_| true)?;
+    let (state, _) = read_event(&mut stream, "state", |_| true)?;
     ensure!(state["shown"] == "default" && state["write"] == false, "{state}");
     ensure!(state["pools"][0]["workers"]["available"] == 2, "{state}");
     terminal.ok(&["worker", "cordon", "w-1", "--reason", "to look"]).await?;
-    let cordoned = |said: &Value| said["workers"][0]["cordon"]["reason"] == "to look";
-    let (said, _) = hear(&mut stream, "workers", cordoned)?;
-    ensure!(said["workers"][0].get("capabilities").is_none(), "more than lists show: {said}");
-    let (_, token) = hear(&mut stream, "events", |said| has(&said["events"], "kind", "WORKER_CORDONED"))?;
+    let cordoned = |data: &Value| data["workers"][0]["cordon"]["reason"] == "to look";
+    let (data, _) = read_event(&mut stream, "workers", cordoned)?;
+    ensure!(data["workers"][0].get("capabilities").is_none(), "more than lists show: {data}");
+    let (_, token) = read_event(&mut stream, "events", |data| contains_item(&data["events"], "kind", "WORKER_CORDONED"))?;
     drop(stream);
     terminal.ok(&["worker", "uncordon", "w-1"]).await?;
     cluster.all_available().await?;
     let mut resumed = connect(cluster, &format!("GET /api/live?pools=default&after={token}"), "", &[])?;
-    hear(&mut resumed, "workers", |said| has(&said["workers"], "state", "STATE_AVAILABLE"))?;
+    read_event(&mut resumed, "workers", |data| contains_item(&data["workers"], "state", "STATE_AVAILABLE"))?;
     let mut foreign = connect(cluster, "GET /api/live?after=AAAA", "", &[])?;
-    hear(&mut foreign, "gone", |_| true)?;
+    read_event(&mut foreign, "gone", |_| true)?;
     Ok(())
 }
 
 #[test]
-fn orders_name_their_lease_and_what_needs_a_person_is_told() {
+fn console_reports_stuck_jobs_checks_epochs_and_shows_history() {
     tried(Shape::default(), async |cluster| {
         cluster.replicas[0].settings(&["console.write=true"]);
         cluster.replicas[0].kill()?;
         cluster.replicas[0].start("")?;
         until("the replica", limits::WAIT, async || Ok((get(cluster, 0, "/readyz")?.0 == 200).then_some(()))).await?;
         let (first, second) = (cluster.acquire().await?, cluster.acquire().await?);
-        waits_in_vain(cluster).await?;
-        ordered(cluster, &first).await?;
-        looked_back(cluster, &second).await
+        check_stuck_waiter(cluster).await?;
+        check_action_epoch(cluster, &first).await?;
+        check_history(cluster, &second).await
     });
 }
 
 /// Checks that a job waiting for a worker that does not exist is reported as stuck.
-async fn waits_in_vain(cluster: &Cluster) -> Result<()> {
+async fn check_stuck_waiter(cluster: &Cluster) -> Result<()> {
     let terminal = Terminal::of(cluster)?;
     let words = ["run", "--pool", "default", "--job", "vain", "--selector", "gpu=h100", "--wait", "5m", "--", "true"];
     let job = terminal.begin(&words)?;
@@ -248,7 +248,7 @@ async fn waits_in_vain(cluster: &Cluster) -> Result<()> {
 }
 
 /// Checks that an operator action with a stale epoch has no effect, and that one with the current epoch ends the lease.
-async fn ordered(cluster: &Cluster, key: &LeaseKey) -> Result<()> {
+async fn check_action_epoch(cluster: &Cluster, key: &LeaseKey) -> Result<()> {
     let order = |epoch: u64| {
         let request = json!({"name": key.worker.to_string(), "now": true, "epoch": epoch.to_string()});
         call(cluster, "WorkerService/SetMaintenance", &request)
@@ -265,14 +265,14 @@ async fn ordered(cluster: &Cluster, key: &LeaseKey) -> Result<()> {
 }
 
 /// Checks the worker history, the per-minute pool statistics and the recent events after a return.
-async fn looked_back(cluster: &Cluster, key: &LeaseKey) -> Result<()> {
+async fn check_history(cluster: &Cluster, key: &LeaseKey) -> Result<()> {
     let ended = cluster.begin_return(key).await?;
     cluster.accepted(&ended.return_name).await?;
     cluster.all_available().await?;
     let terminal = Terminal::of(cluster)?;
     let history = terminal.json(&["worker", "history", &key.worker.to_string()]).await?;
-    ensure!(has(&history["parts"], "jobId", &key.job.to_string()), "{history}");
-    ensure!(has(&history["parts"], "returnName", &ended.return_name), "{history}");
+    ensure!(contains_item(&history["parts"], "jobId", &key.job.to_string()), "{history}");
+    ensure!(contains_item(&history["parts"], "returnName", &ended.return_name), "{history}");
     let last = history["parts"].as_array().and_then(|parts| parts.last()).context("the present state")?;
     ensure!(last["state"] == "STATE_AVAILABLE" && last.get("until").is_none(), "{history}");
     let minutes = terminal.json(&["pool", "minutes", "default"]).await?;
@@ -282,6 +282,6 @@ async fn looked_back(cluster: &Cluster, key: &LeaseKey) -> Result<()> {
     ensure!(minutes.iter().any(|minute| minute.get("returnP50").is_some()), "{minutes:?}");
     ensure!(minutes.last().is_some_and(|minute| minute["free"] == 2), "{:?}", minutes.last());
     let events = terminal.json(&["events", "--last", "100", "--pool", "default"]).await?;
-    ensure!(has(&events["events"], "kind", "WORKER_RESUMED"), "{events}");
+    ensure!(contains_item(&events["events"], "kind", "WORKER_RESUMED"), "{events}");
     Ok(())
 }

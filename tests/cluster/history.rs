@@ -104,7 +104,7 @@ impl Recorder {
     }
 
     /// Asks every judge.
-    pub(crate) fn judge(&self, events: Vec<v1::Event>, workers: &[v1::Worker]) -> Result<()> {
+    pub(crate) fn check_guarantees(&self, events: Vec<v1::Event>, workers: &[v1::Worker]) -> Result<()> {
         each_once(&events)?;
         // Workers of other pools have no process behind them: the test itself is their agent, and says what it checks.
         let ours = |event: &v1::Event| event.worker.is_empty() || event.worker.starts_with("pools/default/");
@@ -144,7 +144,7 @@ impl Recorder {
             endings: endings.collect(),
             ..History::default()
         };
-        let verdicts: Vec<_> = JUDGES.iter().map(|judge| judge(&history)).collect();
+        let verdicts: Vec<_> = JUDGES.iter().map(|checker| checker(&history)).collect();
         let bad: Vec<_> = verdicts.iter().filter(|verdict| !verdict.holds()).collect();
         ensure!(bad.is_empty(), "{bad:#?}");
         let idle = verdicts.iter().find(|verdict| verdict.judged == 0 && verdict.promise != "resumed_return");

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::{account, require_accounts};
 use crate::cluster::{Cluster, Shape, limits, tried, until};
-use crate::console::{Answer, ask, connect, hear};
+use crate::console::{HttpResponse, ask, connect, read_event};
 
 /// Signs in at the first replica, retrying until it accepts the token, and returns the session cookie.
 async fn sign_in(cluster: &Cluster, token: &AccessToken) -> Result<String> {
@@ -28,13 +28,13 @@ async fn sign_in(cluster: &Cluster, token: &AccessToken) -> Result<String> {
 }
 
 /// Calls a `WorkerService` method on worker `w-1` through the console, authenticated by `cookie`.
-fn order(cluster: &Cluster, cookie: &str, method: &str) -> Result<Answer> {
+fn call_worker_method(cluster: &Cluster, cookie: &str, method: &str) -> Result<HttpResponse> {
     let request = json!({"name": "pools/default/workers/w-1", "actor": "console"}).to_string();
     ask(cluster, &format!("POST /api/remuda.v1.WorkerService/{method}"), &request, &[("cookie", cookie)])
 }
 
 #[test]
-fn people_sign_in_to_the_console_and_may_there_what_their_account_may() {
+fn console_users_are_limited_to_their_account_permissions() {
     tried(Shape::default(), async |cluster| {
         let client = cluster.client.clone();
         let viewer = account(&client, "viewer", v1::Role::Viewer, &["elsewhere"]).await?;
@@ -48,11 +48,11 @@ fn people_sign_in_to_the_console_and_may_there_what_their_account_may() {
             ensure!(answer.status == 401 && answer.body.contains("TOKEN_NEEDED"), "{what}: {answer:?}");
         }
         let mut stream = connect(cluster, "GET /api/live?pools=-", "", &[("cookie", &viewer)])?;
-        let (state, _) = hear(&mut stream, "state", |_| true)?;
+        let (state, _) = read_event(&mut stream, "state", |_| true)?;
         ensure!(state["account"] == "accounts/viewer" && state["write"] == false, "{state}");
         ensure!(state["pools"] == json!([]), "pools of others are shown: {state}");
         drop(stream);
-        let refused = order(cluster, &viewer, "CordonWorker")?;
+        let refused = call_worker_method(cluster, &viewer, "CordonWorker")?;
         ensure!(refused.status == 403 && refused.body.contains("ROLE_MISSING"), "{refused:?}");
         until("the log to say who was refused", limits::WAIT, async || {
             let log = cluster.replicas[0].log();
@@ -63,7 +63,7 @@ fn people_sign_in_to_the_console_and_may_there_what_their_account_may() {
 
         let operator = sign_in(cluster, &operator).await?;
         for method in ["CordonWorker", "UncordonWorker"] {
-            let given = order(cluster, &operator, method)?;
+            let given = call_worker_method(cluster, &operator, method)?;
             ensure!(given.status == 200, "{method}: {given:?}");
         }
         let events = cluster.events().await?;
@@ -71,12 +71,12 @@ fn people_sign_in_to_the_console_and_may_there_what_their_account_may() {
         ensure!(cordoned.actor == "accounts/operator (console)", "{cordoned:?}");
 
         let mut stream = connect(cluster, "GET /api/live", "", &[("cookie", &operator)])?;
-        let (state, _) = hear(&mut stream, "state", |_| true)?;
+        let (state, _) = read_event(&mut stream, "state", |_| true)?;
         ensure!(state["write"] == true, "{state}");
         cluster.client.ask(v1::RemoveAccountRequest { name: "operator".into() }).await?;
         // The server closes the stream once the account has been removed.
         stream.read_to_end(&mut Vec::new())?;
-        let ended = order(cluster, &operator, "UncordonWorker")?;
+        let ended = call_worker_method(cluster, &operator, "UncordonWorker")?;
         ensure!(ended.status == 401 && ended.body.contains("TOKEN_UNKNOWN"), "{ended:?}");
         Ok(())
     });

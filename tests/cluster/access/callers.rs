@@ -15,7 +15,7 @@ use tonic::transport::Channel;
 use tonic_types::StatusExt as _;
 
 use super::{account, require_accounts};
-use crate::bad::{call, calls, encode, failed};
+use crate::bad::{call, calls, encode, embedded_error};
 use crate::cluster::{Cluster, Shape, limits, tried, until};
 
 /// The number of caller columns in `calls.txt`.
@@ -29,7 +29,7 @@ struct Row {
     /// The full method name, in the form `remuda.v1.Service/Method`.
     call: String,
     /// The expected results, one character per caller.
-    wanted: &'static str,
+    expected: &'static str,
     request: Value,
 }
 
@@ -37,15 +37,15 @@ fn rows() -> Result<Vec<Row>> {
     let lines = include_str!("calls.txt").lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     let row = |line: &'static str| {
         let (call, rest) = line.split_once(' ').context("a call")?;
-        let (wanted, request) = rest.trim_start().split_once(' ').context("letters and a request")?;
-        ensure!(wanted.len() == CALLERS, "{wanted:?} has not {CALLERS} letters");
-        Ok(Row { call: format!("{PACKAGE}{call}"), wanted, request: serde_json::from_str(request)? })
+        let (expected, request) = rest.trim_start().split_once(' ').context("letters and a request")?;
+        ensure!(expected.len() == CALLERS, "{expected:?} has not {CALLERS} letters");
+        Ok(Row { call: format!("{PACKAGE}{call}"), expected, request: serde_json::from_str(request)? })
     };
     lines.map(|line| row(line).with_context(|| line.to_owned())).collect()
 }
 
 #[test]
-fn every_call_has_a_row() {
+fn permission_table_covers_every_rpc() {
     let rows = rows().expect("a table");
     let listed: BTreeSet<_> = rows.iter().map(|row| row.call.clone()).collect();
     let there: BTreeSet<_> = calls().expect("calls").into_iter().filter(|call| call.starts_with(PACKAGE)).collect();
@@ -80,13 +80,13 @@ async fn callers(client: &Client) -> Result<Vec<Option<AccessToken>>> {
 
 /// Makes the call in `row` and returns the result in the table's notation: `+` if allowed, `-` if the role is missing
 /// and `?` if a token is required. If the token itself was rejected, returns the error reason.
-async fn verdict(channel: &Channel, row: &Row, token: Option<&AccessToken>) -> Result<String> {
+async fn authorization_result(channel: &Channel, row: &Row, token: Option<&AccessToken>) -> Result<String> {
     let (service, name) = row.call.split_once('/').context("a call")?;
     let service = descriptors().get_service_by_name(service).context("a service")?;
     let method = service.methods().find(|method| method.name() == name).context("a method")?;
     let request = encode(&method.input(), &row.request, &[])?;
     let status = match call(channel, &row.call, token, request, limits::WAIT).await {
-        Ok(answer) => failed(&row.call, &answer),
+        Ok(answer) => embedded_error(&row.call, &answer),
         Err(status) => Some(status),
     };
     let reason = status.and_then(|status| status.get_details_error_info()).map(|info| info.reason).unwrap_or_default();
@@ -99,7 +99,7 @@ async fn verdict(channel: &Channel, row: &Row, token: Option<&AccessToken>) -> R
 }
 
 /// Creates one expired and one removed account, and returns each token with the error reason that it should produce.
-async fn ended(cluster: &Cluster) -> Result<[(AccessToken, &'static str); 2]> {
+async fn invalid_tokens(cluster: &Cluster) -> Result<[(AccessToken, &'static str); 2]> {
     let client = &cluster.client;
     let removed = account(client, "removed", v1::Role::Admin, &["*"]).await?;
     client.ask(v1::RemoveAccountRequest { name: "removed".into() }).await?;
@@ -123,35 +123,35 @@ async fn ended(cluster: &Cluster) -> Result<[(AccessToken, &'static str); 2]> {
 }
 
 #[test]
-fn each_caller_may_do_what_the_table_says_and_no_more() {
+fn each_caller_has_exactly_the_permissions_in_the_table() {
     tried(Shape::default(), async |cluster| {
         let callers = callers(&cluster.client).await?;
-        let ended = ended(cluster).await?;
+        let invalid_tokens = invalid_tokens(cluster).await?;
         require_accounts(cluster, callers[4].clone().context("an admin")?).await?;
         let follower = (cluster.leader(None).await? + 1) % 3;
         let channel = endpoints::channel(&cluster.endpoint(follower))?;
-        let (rows, mut faults) = (rows()?, Vec::new());
+        let (rows, mut failures) = (rows()?, Vec::new());
         // A replica that has just started does not know the log time until it applies the next entry.
         let any = rows.first().context("a row")?;
         until("the replica to know the time", limits::WAIT, async || {
-            Ok((verdict(&channel, any, Some(&ended[0].0)).await? == ended[0].1).then_some(()))
+            Ok((authorization_result(&channel, any, Some(&invalid_tokens[0].0)).await? == invalid_tokens[0].1).then_some(()))
         })
         .await?;
         for row in rows {
-            for (at, (token, wanted)) in callers.iter().zip(row.wanted.chars()).enumerate() {
-                let found = verdict(&channel, &row, token.as_ref()).await?;
-                if found != wanted.to_string() {
-                    faults.push(format!("{} by caller {at} ({token:?}): {found}, not {wanted}", row.call));
+            for (at, (token, expected)) in callers.iter().zip(row.expected.chars()).enumerate() {
+                let found = authorization_result(&channel, &row, token.as_ref()).await?;
+                if found != expected.to_string() {
+                    failures.push(format!("{} by caller {at} ({token:?}): {found}, not {expected}", row.call));
                 }
             }
-            for (token, wanted) in &ended {
-                let found = verdict(&channel, &row, Some(token)).await?;
-                if found != *wanted {
-                    faults.push(format!("{} by {token:?}: {found}, not {wanted}", row.call));
+            for (token, expected) in &invalid_tokens {
+                let found = authorization_result(&channel, &row, Some(token)).await?;
+                if found != *expected {
+                    failures.push(format!("{} by {token:?}: {found}, not {expected}", row.call));
                 }
             }
         }
-        ensure!(faults.is_empty(), "{} faults:\n{}", faults.len(), faults.join("\n"));
+        ensure!(failures.is_empty(), "{} faults:\n{}", failures.len(), failures.join("\n"));
         Ok(())
     });
 }

@@ -24,7 +24,7 @@ use crate::shape;
 use crate::terminal::Terminal;
 
 /// The setting that makes a replica reject callers without an account.
-const REQUIRED: &str = "access.required=true";
+const REQUIRE_ACCOUNTS: &str = "access.required=true";
 /// The number of seconds in a day.
 const DAY: i64 = 86_400;
 
@@ -43,22 +43,22 @@ async fn account(client: &Client, name: &str, role: v1::Role, pools: &[&str]) ->
 }
 
 /// Prepends `--token-file FILE` to the command-line arguments.
-fn with<'a>(file: &'a str, words: &[&'a str]) -> Vec<&'a str> {
+fn with_token_file<'a>(file: &'a str, words: &[&'a str]) -> Vec<&'a str> {
     [&["--token-file", file][..], words].concat()
 }
 
 /// Restarts all replicas with `access.required` enabled.
-fn require(cluster: &mut Cluster) -> Result<()> {
+fn restart_requiring_accounts(cluster: &mut Cluster) -> Result<()> {
     cluster.replicas.iter_mut().try_for_each(|replica| replica.kill())?;
     cluster.replicas.iter_mut().try_for_each(|replica| {
-        replica.settings(&[REQUIRED]);
+        replica.settings(&[REQUIRE_ACCOUNTS]);
         replica.start("")
     })
 }
 
 /// Restarts all replicas with `access.required` enabled, and switches the cluster's client to the `admin` token.
 async fn require_accounts(cluster: &mut Cluster, admin: AccessToken) -> Result<()> {
-    require(cluster)?;
+    restart_requiring_accounts(cluster)?;
     cluster.go_on_with(Client::builder([cluster.endpoints()]).token(admin).build()?);
     cluster.all_available().await.map(drop)
 }
@@ -74,26 +74,26 @@ async fn first_admin(cluster: &Cluster, terminal: &Terminal) -> Result<String> {
 }
 
 #[test]
-fn a_running_cluster_comes_to_require_accounts_and_no_call_fails() {
+fn enabling_accounts_on_a_running_cluster_fails_no_calls() {
     tried(Shape::default(), async |cluster| {
         let terminal = Terminal::of(cluster)?;
         let file = first_admin(cluster, &terminal).await?;
         cluster.go_on_with(Client::builder([cluster.endpoints()]).token_file(&file).build()?);
         // The agent keeps running without any account configuration.
-        roll(cluster, |_| vec![REQUIRED.to_owned()]).await?;
+        roll(cluster, |_| vec![REQUIRE_ACCOUNTS.to_owned()]).await?;
 
         terminal.fails(6, "TOKEN_NEEDED", &["worker", "list"]).await?;
         let log = outside::log(cluster).await?;
         ensure!(log.as_ref().is_none_or(|log| log.contains(r#""revision""#)), "{log:?}");
-        terminal.ok(&with(&file, &["run", "--pool", "default", "--wait", "20s", "--", "true"])).await?;
-        let listed = terminal.ok(&with(&file, &["account", "list"])).await?;
+        terminal.ok(&with_token_file(&file, &["run", "--pool", "default", "--wait", "20s", "--", "true"])).await?;
+        let listed = terminal.ok(&with_token_file(&file, &["account", "list"])).await?;
         ensure!(listed.contains("admin") && !listed.contains("remuda_"), "{listed}");
         // The benchmark's simulated agents use the account of the user who runs it.
         let bench = ["bench", "cycle", "--clients", "2", "--count", "10", "--workers", "4", "--agents", "2"];
-        terminal.ok(&with(&file, &bench)).await?;
+        terminal.ok(&with_token_file(&file, &bench)).await?;
         check_account_is_listed(&cluster.client).await?;
 
-        replaced(cluster, &terminal, &file).await
+        check_account_rotation(cluster, &terminal, &file).await
     });
 }
 
@@ -134,12 +134,12 @@ async fn check_account_is_listed(client: &Client) -> Result<()> {
 }
 
 /// Checks that no call fails when a client's account is replaced, because the client rereads its token file.
-async fn replaced(cluster: &Cluster, terminal: &Terminal, file: &str) -> Result<()> {
+async fn check_account_rotation(cluster: &Cluster, terminal: &Terminal, file: &str) -> Result<()> {
     let new = format!("{file}.new");
-    terminal.fails(4, "OWN_ACCOUNT", &with(file, &["account", "remove", "admin"])).await?;
-    terminal.ok(&with(file, &["account", "create", "admin-2", "--role", "admin", "--out", &new])).await?;
+    terminal.fails(4, "OWN_ACCOUNT", &with_token_file(file, &["account", "remove", "admin"])).await?;
+    terminal.ok(&with_token_file(file, &["account", "create", "admin-2", "--role", "admin", "--out", &new])).await?;
     fs::rename(&new, file)?;
-    terminal.ok(&with(file, &["account", "remove", "admin"])).await?;
+    terminal.ok(&with_token_file(file, &["account", "remove", "admin"])).await?;
     for _ in 0..3 {
         let key = cluster.acquire().await?;
         let answer = cluster.begin_return(&key).await?;
@@ -161,13 +161,13 @@ async fn back_up(client: &Client) -> Result<(), remuda_client::Error> {
 
 /// Builds a request to renew a lease that does not exist. For an authorized caller the RPC succeeds, and only this
 /// renewal is refused.
-fn of_no_lease() -> v1::RenewLeasesRequest {
+fn renewal_of_unknown_lease() -> v1::RenewLeasesRequest {
     let worker = "pools/default/workers/w-1".to_owned();
     v1::RenewLeasesRequest { renewals: vec![v1::Renewal { worker, epoch: 1, secret: vec![1; 32], ttl: None }] }
 }
 
 #[test]
-fn a_removed_account_is_refused_by_every_replica_from_the_answer_on() {
+fn every_replica_rejects_a_removed_account_immediately() {
     tried(Shape { agents: &[1], ..Shape::default() }, async |cluster| {
         for round in 0..8 {
             let name = format!("guest-{round}");
@@ -194,7 +194,7 @@ fn a_removed_account_is_refused_by_every_replica_from_the_answer_on() {
                     // Only the first call finds the replica still lagging, so vary which kind of call comes first.
                     let first = match round % 3 {
                         0 => client.ask(v1::ListWorkersRequest::default()).await.err(),
-                        1 => client.ask(of_no_lease()).await.err(),
+                        1 => client.ask(renewal_of_unknown_lease()).await.err(),
                         _ => back_up(client).await.err(),
                     };
                     let name = "pools/default/workers/w-1".to_owned();
@@ -209,14 +209,14 @@ fn a_removed_account_is_refused_by_every_replica_from_the_answer_on() {
             let watched = watched.context("a watch goes on under a removed account")?;
             ensure!(watched.as_ref().is_err_and(|error| error.is("TOKEN_UNKNOWN")), "{watched:?}");
         }
-        nobody_waits_on(cluster).await
+        check_waiting_call_is_revoked(cluster).await
     });
 }
 
 /// Checks that a `GetReturn` call that is waiting fails as soon as the caller's account is removed.
-async fn nobody_waits_on(cluster: &Cluster) -> Result<()> {
+async fn check_waiting_call_is_revoked(cluster: &Cluster) -> Result<()> {
     const WORKER: &str = "pools/puppets/workers/v-1";
-    const ASKED: &str = r#"grpc_server_started_total{grpc_service="remuda.v1.LeaseService",grpc_method="GetReturn""#;
+    const GET_RETURN_METRIC: &str = r#"grpc_server_started_total{grpc_service="remuda.v1.LeaseService",grpc_method="GetReturn""#;
     let client = &cluster.client;
     let spec = Some(pool_spec());
     client.write(v1::CreatePoolRequest { pool_id: "puppets".into(), spec, ..Default::default() }).await?;
@@ -228,7 +228,7 @@ async fn nobody_waits_on(cluster: &Cluster) -> Result<()> {
         let wait = Some(prost_types::Duration { seconds: 20, nanos: 0 });
         own.ask_with(Patience::waiting(limits::WAIT), v1::GetReturnRequest { name, wait, read: None }).await
     });
-    until("the call to wait", limits::WAIT, async || Ok((counter(cluster, 0, ASKED)? > 0.0).then_some(()))).await?;
+    until("the call to wait", limits::WAIT, async || Ok((counter(cluster, 0, GET_RETURN_METRIC)? > 0.0).then_some(()))).await?;
     client.ask(v1::RemoveAccountRequest { name: "curious".into() }).await?;
     let ended = waiting.await?.map(|answered| answered.answer);
     ensure!(ended.as_ref().is_err_and(|error| error.is("TOKEN_UNKNOWN")), "{ended:?}");
@@ -242,9 +242,9 @@ fn secret(file: &Path) -> Result<String> {
 }
 
 #[test]
-fn a_cluster_without_an_account_is_shut_and_an_agent_joins_by_a_token_that_nobody_is_shown() {
+fn bootstraps_accounts_and_enrolls_an_agent_without_leaking_tokens() {
     tried_to_destruction(Shape { agents: &[], ..Shape::default() }, async |cluster| {
-        require(cluster)?;
+        restart_requiring_accounts(cluster)?;
         until("a replica to say that it is shut", limits::WAIT, async || {
             let (status, page) = get(cluster, 0, "/readyz")?;
             Ok((status == 503 && page.contains("account create admin")).then_some(()))
@@ -259,7 +259,7 @@ fn a_cluster_without_an_account_is_shut_and_an_agent_joins_by_a_token_that_nobod
         cluster.go_on_with(Client::builder([cluster.endpoints()]).token_file(&admin).build()?);
         let join = cluster.folder().join("join").display().to_string();
         let words = ["account", "create", "hosts", "--role", "join", "--uses", "1", "--out", &join];
-        terminal.ok(&with(&admin, &words)).await?;
+        terminal.ok(&with_token_file(&admin, &words)).await?;
 
         let mut agent = shape::agent(cluster.folder(), &cluster.ports, 1, 1..=1)?;
         agent.set([("REMUDA_TOKEN_FILE", admin.clone().into())]);
@@ -270,12 +270,12 @@ fn a_cluster_without_an_account_is_shut_and_an_agent_joins_by_a_token_that_nobod
         .await?;
         start_again(&mut agent, &[format!("join_file={join}"), "on_stop=finish".to_owned()]).await?;
         cluster.agents.push(agent);
-        let job = with(&admin, &["run", "--pool", "default", "--wait", "20s", "--", "env"]);
+        let job = with_token_file(&admin, &["run", "--pool", "default", "--wait", "20s", "--", "env"]);
         let environment = terminal.ok(&job).await?;
         ensure!(!environment.contains("REMUDA_TOKEN"), "{environment}");
 
-        let accounts = terminal.json(&with(&admin, &["account", "list"])).await?.to_string();
-        let events = terminal.json(&with(&admin, &["events", "--since", "1"])).await?.to_string();
+        let accounts = terminal.json(&with_token_file(&admin, &["account", "list"])).await?.to_string();
+        let events = terminal.json(&with_token_file(&admin, &["events", "--since", "1"])).await?.to_string();
         let mut places = vec![("accounts", accounts), ("events", events)];
         places.extend(cluster.replicas.iter().chain(&cluster.agents).map(|process| ("a log", process.log())));
         let [admin, join] = [&admin, &join].map(|file| secret(Path::new(file)));
@@ -283,12 +283,12 @@ fn a_cluster_without_an_account_is_shut_and_an_agent_joins_by_a_token_that_nobod
             let shown = places.iter().find(|(_, text)| text.contains(&secret));
             ensure!(shown.is_none(), "a token is shown in {shown:?}");
         }
-        leaves(cluster).await
+        check_agent_retires_its_workers(cluster).await
     });
 }
 
 /// Checks that an agent that is shut down for good retires its own workers, using its own account.
-async fn leaves(cluster: &mut Cluster) -> Result<()> {
+async fn check_agent_retires_its_workers(cluster: &mut Cluster) -> Result<()> {
     let agent = cluster.agents.last_mut().context("an agent")?;
     agent.signal(Signal::TERM)?;
     let status = agent.ended(limits::WAIT).await?;

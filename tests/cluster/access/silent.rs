@@ -7,22 +7,22 @@ use remuda_client::{Client, Patience};
 use remuda_wire::v1;
 use rustix::process::Signal;
 
-use super::{account, of_no_lease, require_accounts};
+use super::{account, renewal_of_unknown_lease, require_accounts};
 use crate::cluster::{Shape, limits, tried};
 
 /// The number of attempts. An attempt can fail because an unrelated election had already begun, or because a busy
 /// machine does not elect a new leader in time.
-const TRIES: u32 = 5;
+const MAX_ATTEMPTS: u32 = 5;
 
 /// Before a replica renews a lease, it checks with the leader that the account still exists. It must not keep waiting
 /// for an unresponsive leader, or the shortest leases would expire in the meantime.
 #[test]
-fn a_renewal_is_answered_by_the_successor_of_a_leader_that_falls_silent() {
+fn authenticated_renewal_survives_an_unresponsive_leader() {
     tried(Shape { agents: &[1], ..Shape::electing() }, async |cluster| {
         let admin = account(&cluster.client, "admin", v1::Role::Admin, &["*"]).await?;
         require_accounts(cluster, admin.clone()).await?;
         let mut last = None;
-        for _ in 0..TRIES {
+        for _ in 0..MAX_ATTEMPTS {
             let leader = cluster.leader(None).await?;
             let follower = |after: usize| {
                 let endpoint = cluster.endpoint((leader + after) % cluster.replicas.len());
@@ -30,12 +30,12 @@ fn a_renewal_is_answered_by_the_successor_of_a_leader_that_falls_silent() {
             };
             let (one, other) = (follower(1)?, follower(2)?);
             for client in [&one, &other] {
-                client.ask(of_no_lease()).await?;
+                client.ask(renewal_of_unknown_lease()).await?;
             }
             cluster.replicas[leader].signal(Signal::STOP)?;
             // Disable retries, because a retry would reach the new leader in any case.
             let renew =
-                |client: Client| async move { client.ask_with(Patience::once(limits::WAIT), of_no_lease()).await };
+                |client: Client| async move { client.ask_with(Patience::once(limits::WAIT), renewal_of_unknown_lease()).await };
             let answers = tokio::join!(renew(one), renew(other));
             cluster.replicas[leader].signal(Signal::CONT)?;
             match answers {
@@ -49,6 +49,6 @@ fn a_renewal_is_answered_by_the_successor_of_a_leader_that_falls_silent() {
                 (one, other) => last = one.err().or(other.err()),
             }
         }
-        bail!("none of {TRIES} silent leaders was replaced under a renewal: {last:?}")
+        bail!("none of {MAX_ATTEMPTS} silent leaders was replaced under a renewal: {last:?}")
     });
 }

@@ -4,15 +4,15 @@ use anyhow::Result;
 use remuda_wire::v1;
 use serde_json::{Value, json};
 
-use super::shared::long;
+use super::shared::long_string;
 use super::table::{Method, Target, method};
-use super::world::{World, bytes};
+use super::world::{Fixture, bytes};
 
 /// The accounts that exist during the test. No case authenticates as one of them.
 const ACCOUNTS: [&str; 2] = ["row-a", "row-b"];
 
 /// Returns the test cases for each `AccessService` method.
-pub(super) async fn methods(world: &World) -> Result<Vec<Method>> {
+pub(super) async fn methods(world: &Fixture) -> Result<Vec<Method>> {
     let here = world.channel(Target::Follower).clone();
     let mut access = v1::access_service_client::AccessServiceClient::new(here.clone());
     for name in ACCOUNTS {
@@ -32,11 +32,11 @@ pub(super) async fn methods(world: &World) -> Result<Vec<Method>> {
             .pages(&own.next_page_token, &other.next_page_token)
             .read(),
         method("remuda.v1.AccessService/RemoveAccount", json!({"name": "nobody"}))
-            .bad("name", not_accounts())
+            .bad("name", invalid_account_names())
             .refused("ACCOUNT_NOT_FOUND", &[("name", "nobody".into())])
             .refused("ACCOUNT_NOT_FOUND", &[("name", "agents/nobody-here".into())]),
         method("remuda.v1.AccessService/EnrolAgent", agent)
-            .bad("agent_id", ["".into(), "short".into(), "UPPERCASE-AGENT".into(), long(65)])
+            .bad("agent_id", ["".into(), "short".into(), "UPPERCASE-AGENT".into(), long_string(65)])
             .bad("key_sha256", [Value::Null, secret(31), secret(33)])
             .refused("ROLE_MISSING", &[("agent_id", "row-agent-2".into())]),
     ])
@@ -47,7 +47,7 @@ fn secret(length: usize) -> Value {
 }
 
 /// Returns values that are not valid account names.
-fn not_accounts() -> Vec<Value> {
+fn invalid_account_names() -> Vec<Value> {
     vec![
         "".into(),
         "A".into(),
@@ -56,7 +56,7 @@ fn not_accounts() -> Vec<Value> {
         "a b".into(),
         "agents/".into(),
         "agents/short".into(),
-        long(64),
+        long_string(64),
     ]
 }
 
@@ -64,16 +64,16 @@ fn create() -> Method {
     let base = json!({"name": "row", "role": "ROLE_VIEWER", "pools": ["*"], "secret_sha256": secret(32)});
     let many = Value::Array((0..65).map(|at| format!("p{at}").into()).collect());
     method("remuda.v1.AccessService/CreateAccount", base)
-        .bad("name", not_accounts())
+        .bad("name", invalid_account_names())
         .bad("name", ["agents/row-agent-1".into()])
         .refused("ACCOUNT_EXISTS", &[("name", ACCOUNTS[0].into())])
         .bad("role", [0, 5, 99, -1].map(Value::from))
-        .bad_alone("pools", &["pools"], [json!([]), many])
-        .bad_as("pools", &["pools[0]"], [json!(["**"]), json!(["A"]), json!(["pools/ci"]), json!([""])])
-        .bad_as("pools", &["pools[1]"], [json!(["ci", "gpu-"])])
+        .invalid_alone("pools", &["pools"], [json!([]), many])
+        .invalid_as("pools", &["pools[0]"], [json!(["**"]), json!(["A"]), json!(["pools/ci"]), json!([""])])
+        .invalid_as("pools", &["pools[1]"], [json!(["ci", "gpu-"])])
         .bad("secret_sha256", [Value::Null, secret(31), secret(33)])
-        .bad_duration("lifetime")
+        .invalid_duration("lifetime")
         .bad("lifetime", ["0s".into()])
         .bad("uses", [1.into(), 0.into()])
-        .bad("team", ["A".into(), "a/b".into(), "a b".into(), long(65)])
+        .bad("team", ["A".into(), "a/b".into(), "a b".into(), long_string(65)])
 }

@@ -2,24 +2,24 @@
 
 use serde_json::{Value, json};
 
-use super::shared::{long, not_labels, not_workers};
+use super::shared::{long_string, invalid_labels, invalid_worker_names};
 use super::table::{Method, method};
-use super::world::{AGENT, CLEANING, POOL, RETIRED, World, bytes};
+use super::world::{AGENT, CLEANING, POOL, RETIRED, Fixture, bytes};
 
 /// Returns values that are not valid agent IDs.
-fn not_agents() -> Vec<Value> {
+fn invalid_agent_ids() -> Vec<Value> {
     vec![
         "".into(),
         "short".into(),
         "UPPERCASE-AGENT".into(),
         "with a blank".into(),
         "agent_under_score".into(),
-        long(65),
+        long_string(65),
     ]
 }
 
 /// Returns the test cases for each `AgentService` method.
-pub(super) fn methods(world: &World) -> Vec<Method> {
+pub(super) fn methods(world: &Fixture) -> Vec<Method> {
     let (session, before) = world.sessions;
     let stale = [("session", Value::from(before))];
     let other = [("agent_id", Value::from("another-agent-1"))];
@@ -27,7 +27,7 @@ pub(super) fn methods(world: &World) -> Vec<Method> {
     vec![
         open(world),
         method("remuda.v1.AgentService/WatchAssignments", watch.clone())
-            .bad("agent_id", not_agents())
+            .bad("agent_id", invalid_agent_ids())
             .refused("SESSION_ENDED", &other)
             .bad("session", [0.into()])
             .refused("SESSION_ENDED", &stale)
@@ -38,7 +38,7 @@ pub(super) fn methods(world: &World) -> Vec<Method> {
     ]
 }
 
-fn open(world: &World) -> Method {
+fn open(world: &Fixture) -> Method {
     let many =
         |count: usize| Value::Array((0..count).map(|at| json!({"name": format!("{POOL}/workers/w{at}")})).collect());
     let last = world.puppet.opening();
@@ -66,32 +66,32 @@ fn open(world: &World) -> Method {
         "http://h:9/x",
     ];
     let names =
-        || [json!([long(257)]), Value::Array((0..65).map(|at| format!("c{at}").into()).collect()), json!(["a\n"])];
+        || [json!([long_string(257)]), Value::Array((0..65).map(|at| format!("c{at}").into()).collect()), json!(["a\n"])];
     let first = "workers[0]";
     let field = |field: &str| format!("{first}.{field}");
     method("remuda.v1.AgentService/OpenSession", base)
-        .bad("agent_id", not_agents())
+        .bad("agent_id", invalid_agent_ids())
         .bad("agent_key", [Value::Null, key(31), key(33)])
         .refused("AGENT_KEY_MISMATCH", &[("agent_key", key(32))])
         .bad("incarnation", [0.into()])
         .refused("STALE_INCARNATION", &[("incarnation", 1.into())])
         .refused("STALE_INCARNATION", &[("incarnation", last.incarnation.into()), ("version", "another".into())])
-        .bad("machine_id", ["".into(), long(257), "a\nb".into()])
+        .bad("machine_id", ["".into(), long_string(257), "a\nb".into()])
         .refused("AGENT_DUPLICATED", &[("machine_id", "another".into())])
-        .bad("boot_id", ["".into(), long(257), "a\nb".into()])
+        .bad("boot_id", ["".into(), long_string(257), "a\nb".into()])
         .bad("execution_endpoint", endpoints.map(Value::from))
-        .bad("version", [long(257), "a\nb".into()])
+        .bad("version", [long_string(257), "a\nb".into()])
         .bad("capabilities", names())
         .bad("missing_capabilities", names())
-        .bad_alone("workers", &["workers"], [Value::Null, many(1_001), json!([{"name": CLEANING}, {"name": CLEANING}])])
-        .bad(&field("name"), not_workers())
-        .bad(&field("labels"), not_labels())
+        .invalid_alone("workers", &["workers"], [Value::Null, many(1_001), json!([{"name": CLEANING}, {"name": CLEANING}])])
+        .bad(&field("name"), invalid_worker_names())
+        .bad(&field("labels"), invalid_labels())
         .bad(&field("annotations"), annotations)
         .bad(&field("job"), [99.into(), (-1).into()])
         .any("workers[].epoch", "one that is not the worker's is ignored")
 }
 
-fn heartbeat(world: &World, base: Value) -> Method {
+fn heartbeat(world: &Fixture, base: Value) -> Method {
     let (run, stale_run) = world.runs;
     let many = Value::Array((0..1_001).map(|_| json!({"worker": CLEANING, "run": 1, "phase": 1})).collect());
     let names = Value::Array((0..1_001).map(|_| RETIRED.into()).collect());
@@ -105,34 +105,34 @@ fn heartbeat(world: &World, base: Value) -> Method {
         progress[0][field] = value;
         progress
     };
-    let mut made = method("remuda.v1.AgentService/Heartbeat", base)
-        .bad("agent_id", not_agents())
+    let mut cases = method("remuda.v1.AgentService/Heartbeat", base)
+        .bad("agent_id", invalid_agent_ids())
         .refused("SESSION_ENDED", &[("agent_id", "another-agent-1".into())])
         .bad("session", [0.into()])
         .refused("SESSION_ENDED", &[("session", world.sessions.1.into())])
-        .bad_alone("progress", &["progress"], [many])
-        .bad_alone("progress", &["progress[0].run"], [with("run", 0.into())])
-        .bad_alone("progress", &["progress[0].phase"], [0, 99, -1].map(|phase| with("phase", phase.into())))
-        .bad_alone("recheck", &["recheck"], [names.clone()])
-        .bad_alone("recheck", &["recheck[0]"], [json!(["w-1"]), json!([""])])
-        .bad_alone("retired", &["retired"], [names])
-        .bad_alone("retired", &["retired[0]"], ["", "w-1"].map(|name| json!([name])))
+        .invalid_alone("progress", &["progress"], [many])
+        .invalid_alone("progress", &["progress[0].run"], [with("run", 0.into())])
+        .invalid_alone("progress", &["progress[0].phase"], [0, 99, -1].map(|phase| with("phase", phase.into())))
+        .invalid_alone("recheck", &["recheck"], [names.clone()])
+        .invalid_alone("recheck", &["recheck[0]"], [json!(["w-1"]), json!([""])])
+        .invalid_alone("retired", &["retired"], [names])
+        .invalid_alone("retired", &["retired[0]"], ["", "w-1"].map(|name| json!([name])))
         .answers(quiet, Value::Null, &[("progress", started(CLEANING, stale_run))])
         .answers(quiet, Value::Null, &[("progress", started(CLEANING, u64::MAX))])
         .answers(quiet, Value::Null, &[("progress", started("pools/table/workers/nobody", run))])
         .answers(quiet, Value::Null, &[("retired", json!([CLEANING, "pools/table/workers/nobody"]))])
         .any("watch_revision", "says how far the agent's own watch is; only the agent acts on it")
         .any("watch_term", "as watch_revision");
-    for name in not_workers() {
-        made = made.bad_alone("progress", &["progress[0].worker"], [with("worker", name)]);
+    for name in invalid_worker_names() {
+        cases = cases.invalid_alone("progress", &["progress[0].worker"], [with("worker", name)]);
     }
     for field in ["worker", "run", "phase"] {
-        made = made.any(&format!("progress[].{field}"), "tried with the whole list");
+        cases = cases.any(&format!("progress[].{field}"), "tried with the whole list");
     }
-    made
+    cases
 }
 
-pub(super) fn report(world: &World) -> Method {
+pub(super) fn report(world: &Fixture) -> Method {
     let (run, stale_run) = world.runs;
     let base = json!({
         "agent_id": AGENT,
@@ -145,28 +145,28 @@ pub(super) fn report(world: &World) -> Method {
     let of =
         |name: &str, count: usize| Value::Array((0..count).map(|at| json!({"name": format!("{name}{at}")})).collect());
     let step = |field: &str| format!("receipt.steps[0].{field}");
-    let names = || ["".into(), "Stop".into(), long(32)];
-    let lists = [json!([long(257)]), Value::Array((0..65).map(|at| format!("c{at}").into()).collect())];
-    let mut made = method("remuda.v1.AgentService/ReportCleaning", base)
-        .bad("agent_id", not_agents())
+    let names = || ["".into(), "Stop".into(), long_string(32)];
+    let lists = [json!([long_string(257)]), Value::Array((0..65).map(|at| format!("c{at}").into()).collect())];
+    let mut cases = method("remuda.v1.AgentService/ReportCleaning", base)
+        .bad("agent_id", invalid_agent_ids())
         .refused("SESSION_ENDED", &[("agent_id", "another-agent-1".into())])
         .bad("session", [0.into()])
         .refused("SESSION_ENDED", &[("session", world.sessions.1.into())])
-        .bad("worker", not_workers())
+        .bad("worker", invalid_worker_names())
         .refused("WORKER_NOT_FOUND", &[("worker", "pools/table/workers/nobody".into())])
         .refused("SESSION_ENDED", &[("worker", held)])
         .bad("run", [0.into()])
         .refused("STALE_RUN", &[("run", stale_run.into())])
         .refused("STALE_RUN", &[("run", u64::MAX.into())])
-        .bad_alone("receipt", &["receipt", "receipt.version"], [Value::Null])
+        .invalid_alone("receipt", &["receipt", "receipt.version"], [Value::Null])
         .bad("receipt.version", [0.into(), 2.into()])
-        .bad_duration("receipt.took")
-        .bad_alone("receipt.steps", &["receipt.steps"], [of("s", 65)])
-        .bad_alone("receipt.probes", &["receipt.probes"], [of("p", 65)])
+        .invalid_duration("receipt.took")
+        .invalid_alone("receipt.steps", &["receipt.steps"], [of("s", 65)])
+        .invalid_alone("receipt.probes", &["receipt.probes"], [of("p", 65)])
         .bad(&step("name"), names())
-        .bad_duration(&step("took"))
+        .invalid_duration(&step("took"))
         .bad("receipt.probes[0].name", names())
-        .bad_duration("receipt.probes[0].took")
+        .invalid_duration("receipt.probes[0].took")
         .bad("receipt.missing_capabilities", lists)
         .bad("receipt.declared", [99.into(), (-1).into()])
         .any("receipt.shared_residue", "a flag")
@@ -198,7 +198,7 @@ pub(super) fn report(world: &World) -> Method {
         "clock_skew_uncertainty_ms",
         "round_trip_ms",
     ] {
-        made = made.any(&format!("receipt.measures.{measure}"), "is compared with the frozen threshold");
+        cases = cases.any(&format!("receipt.measures.{measure}"), "is compared with the frozen threshold");
     }
-    made
+    cases
 }

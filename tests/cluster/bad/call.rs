@@ -18,52 +18,52 @@ pub(crate) async fn call(
     name: &str,
     token: Option<&AccessToken>,
     bytes: Vec<u8>,
-    within: Duration,
+    timeout: Duration,
 ) -> Result<Vec<u8>, Status> {
     let mut client = Grpc::new(channel.clone());
     client.ready().await.map_err(|error| Status::unavailable(format!("not connected: {error}")))?;
     let path = PathAndQuery::try_from(format!("/{name}")).map_err(|error| Status::internal(error.to_string()))?;
     let mut request = Request::new(futures_util::stream::once(async { bytes }));
-    request.set_timeout(within);
+    request.set_timeout(timeout);
     if let Some(token) = token {
         let token = token.header().parse().map_err(|_| Status::internal("a token is of ASCII"))?;
         request.metadata_mut().insert(HEADER, token);
     }
     // On the wire, a unary call is the same as a stream with one message.
-    let answered = client.streaming(request, path, Plain).await?;
+    let answered = client.streaming(request, path, RawCodec).await?;
     let first = answered.into_inner().message().await?;
     first.ok_or_else(|| Status::ok("the answer was empty"))
 }
 
 /// A codec that passes bytes through unchanged.
-struct Plain;
+struct RawCodec;
 
-impl Codec for Plain {
+impl Codec for RawCodec {
     type Encode = Vec<u8>;
     type Decode = Vec<u8>;
-    type Encoder = Plain;
-    type Decoder = Plain;
+    type Encoder = RawCodec;
+    type Decoder = RawCodec;
 
-    fn encoder(&mut self) -> Plain {
-        Plain
+    fn encoder(&mut self) -> RawCodec {
+        RawCodec
     }
 
-    fn decoder(&mut self) -> Plain {
-        Plain
+    fn decoder(&mut self) -> RawCodec {
+        RawCodec
     }
 }
 
-impl Encoder for Plain {
+impl Encoder for RawCodec {
     type Item = Vec<u8>;
     type Error = Status;
 
-    fn encode(&mut self, item: Vec<u8>, place: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        place.put_slice(&item);
+    fn encode(&mut self, item: Vec<u8>, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        buffer.put_slice(&item);
         Ok(())
     }
 }
 
-impl Decoder for Plain {
+impl Decoder for RawCodec {
     type Item = Vec<u8>;
     type Error = Status;
 

@@ -18,12 +18,12 @@ pub(super) fn methods() -> Vec<Method> {
             .refused("REPLICA_NOT_FOUND", &[("to", u64::MAX.into())]),
         method("remuda.v1.ClusterService/AddReplica", json!({"peer_endpoints": ["127.0.0.1:7401"]}))
             .bad("peer_endpoints", [json!([])])
-            .bad_as(
+            .invalid_as(
                 "peer_endpoints",
                 &["peer_endpoints[0]"],
                 ["", "nowhere", "http://a:1", "a:-1"].map(|text| json!([text])),
             )
-            .bad_as("peer_endpoints", &["peer_endpoints[1]"], [json!(["a:1", "a"])])
+            .invalid_as("peer_endpoints", &["peer_endpoints[1]"], [json!(["a:1", "a"])])
             .refused("NO_LEADER", &[("peer_endpoints", json!(["127.0.0.1:7401"]))]),
         method("remuda.v1.ClusterService/RemoveReplica", json!({"id": 9}))
             .bad("id", [0.into()])

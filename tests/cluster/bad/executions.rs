@@ -2,12 +2,12 @@
 
 use serde_json::{Value, json};
 
-use super::shared::{long, not_workers};
+use super::shared::{long_string, invalid_worker_names};
 use super::table::{Method, Target, method};
-use super::world::{World, bytes};
+use super::world::{Fixture, bytes};
 
 /// Returns the test cases for each `ExecutionService` method.
-pub(super) fn methods(world: &World) -> Vec<Method> {
+pub(super) fn methods(world: &Fixture) -> Vec<Method> {
     let held = &world.held;
     let proof = json!({
         "worker": held.worker.as_str(),
@@ -19,7 +19,7 @@ pub(super) fn methods(world: &World) -> Vec<Method> {
         let mut base = fields;
         base["lease"] = proof.clone();
         let call = method(&format!("remuda.agent.v1.ExecutionService/{name}"), base).to(Target::Agent);
-        call.proof("lease", world).not_both(&proof)
+        call.proof("lease", world).lease_or_execution_cases(&proof)
     };
     // Builds the cases for methods that only accept an execution with an ID.
     let named = |name: &str, fields: Value| {
@@ -27,8 +27,8 @@ pub(super) fn methods(world: &World) -> Vec<Method> {
         base["execution"] = json!({"lease": proof, "id": "one"});
         let call = method(&format!("remuda.agent.v1.ExecutionService/{name}"), base).to(Target::Agent);
         call.proof("execution.lease", world)
-            .bad_alone("execution", &["execution"], [Value::Null])
-            .bad("execution.id", ["".into(), "..".into(), "a/b".into(), "é".into(), long(65)])
+            .invalid_alone("execution", &["execution"], [Value::Null])
+            .bad("execution.id", ["".into(), "..".into(), "a/b".into(), "é".into(), long_string(65)])
             .refused("EXECUTION_NOT_FOUND", &[("execution.id", "nothing".into())])
     };
     let idle = &world.idle;
@@ -51,10 +51,10 @@ pub(super) fn methods(world: &World) -> Vec<Method> {
                 &["terminal"],
                 &[("terminal.rows", 24.into()), ("terminal.columns", 80.into())],
             )
-            .bad("folder", ["..".into(), "/etc".into(), "a/../..".into(), "a\u{0}".into(), long(4097)])
-            .bad_alone("detach.results", &["detach", "detach.results"], [json!([bytes(b"../x")])])
+            .bad("folder", ["..".into(), "/etc".into(), "a/../..".into(), "a\u{0}".into(), long_string(4097)])
+            .invalid_alone("detach.results", &["detach", "detach.results"], [json!([bytes(b"../x")])])
             .any("no_cache", "any job may do without its caches")
-            .copies(),
+            .copy_cases(),
         call("AttachExecution", json!({}))
             .refused("EXECUTION_NOT_FOUND", &without)
             .any("stdout_offset", "beyond the end it waits for what comes")
@@ -71,7 +71,7 @@ pub(super) fn methods(world: &World) -> Vec<Method> {
             .any("close_stderr", "the holder decides when the output has no reader any more"),
         call("GetExecution", json!({})).refused("EXECUTION_NOT_FOUND", &without),
         named("ResizeTerminal", json!({"size": {"rows": 24, "columns": 80}}))
-            .bad_alone("size", &["size"], [Value::Null])
+            .invalid_alone("size", &["size"], [Value::Null])
             .bad("size.rows", [0.into(), 65_536.into()])
             .bad("size.columns", [0.into(), u32::MAX.into()]),
         named("RemoveOutput", json!({})),
@@ -81,23 +81,23 @@ pub(super) fn methods(world: &World) -> Vec<Method> {
 impl Method {
     /// Adds the cases for the file copy modes of `Execute`. The base request lacks the execution ID that a copy
     /// requires.
-    fn copies(self) -> Self {
+    fn copy_cases(self) -> Self {
         let (none, zero, above) = (bytes(b""), bytes(b"a\0"), bytes(b"a/../.."));
         self.bad("command_bytes", [json!([none]), json!([zero])])
-            .bad_alone("copy.send.paths", &["copy.send.paths", "copy"], [json!([zero])])
-            .bad_alone("copy.receive.path", &["copy.receive.path", "copy"], [zero.clone()])
-            .bad_alone("copy.receive.into_folder", &["copy.receive.path", "copy"], [true.into()])
-            .bad_alone("copy.project", &["copy"], [json!({})])
-            .bad_alone("copy.results.paths", &["copy.results.paths", "copy"], [json!([zero]), json!([above])])
+            .invalid_alone("copy.send.paths", &["copy.send.paths", "copy"], [json!([zero])])
+            .invalid_alone("copy.receive.path", &["copy.receive.path", "copy"], [zero.clone()])
+            .invalid_alone("copy.receive.into_folder", &["copy.receive.path", "copy"], [true.into()])
+            .invalid_alone("copy.project", &["copy"], [json!({})])
+            .invalid_alone("copy.results.paths", &["copy.results.paths", "copy"], [json!([zero]), json!([above])])
     }
 
     /// Adds the cases for the `LeaseProof` in `field`.
-    fn proof(self, field: &str, world: &World) -> Self {
+    fn proof(self, field: &str, world: &Fixture) -> Self {
         let (held, ended) = (&world.held, &world.ended);
         let [worker, secret, epoch, revision] =
             ["worker", "secret", "epoch", "granted_revision"].map(|name| format!("{field}.{name}"));
-        self.bad_alone(field, &[field], [Value::Null])
-            .bad(&worker, not_workers())
+        self.invalid_alone(field, &[field], [Value::Null])
+            .bad(&worker, invalid_worker_names())
             .refused("WORKER_NOT_FOUND", &[(&worker, "pools/default/workers/nobody".into())])
             .refused("WRONG_SECRET", &[(&secret, bytes(b"guessed"))])
             .bad(&secret, [Value::Null, bytes(&[1; 257])])
@@ -105,11 +105,11 @@ impl Method {
             .refused("STALE_LEASE", &[(&epoch, (held.epoch + 1).into())])
             .refused("STALE_LEASE", &[(&epoch, ended.epoch.into())])
             .any(&revision, "tells only how long an unseen grant is waited for")
-            .bad(&worker, [long(1_000)])
+            .bad(&worker, [long_string(1_000)])
     }
 
     /// Adds the cases that set a `NamedExecution` in addition to `lease`, or instead of it.
-    fn not_both(self, proof: &Value) -> Self {
+    fn lease_or_execution_cases(self, proof: &Value) -> Self {
         let both = |call: Self, (path, value): (&str, Value)| {
             call.refused_naming("INVALID_FIELD", &["execution"], &[(path, value)])
         };

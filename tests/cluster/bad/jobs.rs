@@ -4,12 +4,12 @@ use anyhow::Result;
 use remuda_wire::v1;
 use serde_json::{Value, json};
 
-use super::shared::{long, not_selectors, not_workers};
+use super::shared::{long_string, invalid_selectors, invalid_worker_names};
 use super::table::{Method, Target, method};
-use super::world::{World, bytes};
+use super::world::{Fixture, bytes};
 
 /// Returns the test cases for each `JobService` and `OutputService` method.
-pub(super) async fn methods(world: &World) -> Result<Vec<Method>> {
+pub(super) async fn methods(world: &Fixture) -> Result<Vec<Method>> {
     let here = world.channel(Target::Follower).clone();
     let mut jobs = v1::job_service_client::JobServiceClient::new(here.clone());
     let own = jobs.list_ended_jobs(v1::ListEndedJobsRequest { page_size: 1, ..Default::default() }).await?.into_inner();
@@ -17,17 +17,17 @@ pub(super) async fn methods(world: &World) -> Result<Vec<Method>> {
     let other = pools.list_pools(v1::ListPoolsRequest { page_size: 1, ..Default::default() }).await?.into_inner();
     let (held, ended) = (&world.held, &world.ended);
     let lease = json!({"worker": held.worker.as_str(), "epoch": held.epoch});
-    let of_job = |name: &str| {
+    let job_method = |name: &str| {
         let call = method(&format!("remuda.v1.JobService/{name}"), lease.clone());
-        call.bad("worker", not_workers()).bad("epoch", [0.into()])
+        call.bad("worker", invalid_worker_names()).bad("epoch", [0.into()])
     };
     let proof = json!({"worker": held.worker.as_str(), "epoch": held.epoch, "secret": bytes(held.secret.bytes())});
     let (secrets, visit) = (|| [Value::Null, bytes(&[1; 257])], bytes(b"visit:guessed"));
-    let of_agent = |name: &str| {
+    let output_method = |name: &str| {
         method(&format!("remuda.agent.v1.OutputService/{name}"), json!({"lease": proof}))
             .to(Target::Agent)
-            .bad_alone("lease", &["lease"], [Value::Null])
-            .bad("lease.worker", not_workers())
+            .invalid_alone("lease", &["lease"], [Value::Null])
+            .bad("lease.worker", invalid_worker_names())
             .bad("lease.epoch", [0.into()])
             .bad("lease.secret", secrets())
             .refused("WRONG_SECRET", &[("lease.secret", bytes(b"guessed"))])
@@ -38,41 +38,41 @@ pub(super) async fn methods(world: &World) -> Result<Vec<Method>> {
     let beyond = "beyond the end there is no output yet";
     let passed_on = ["lease.granted_revision", "id", "stdout_offset", "stderr_offset", "wait"];
     let relayed = method("remuda.v1.JobService/GetJobOutput", json!({"output": {"lease": proof}}))
-        .bad_as("output.lease.worker", &["worker"], not_workers())
-        .bad_as("output.lease.epoch", &["epoch"], [0.into()])
-        .bad_as("output.lease.secret", &["secret"], secrets())
+        .invalid_as("output.lease.worker", &["worker"], invalid_worker_names())
+        .invalid_as("output.lease.epoch", &["epoch"], [0.into()])
+        .invalid_as("output.lease.secret", &["secret"], secrets())
         .refused("VISIT_ENDED", &[("list", true.into())]);
     Ok(vec![
-        of_job("GetJob").refused("JOB_NOT_FOUND", &[("epoch", (held.epoch + 1).into())]).read(),
+        job_method("GetJob").refused("JOB_NOT_FOUND", &[("epoch", (held.epoch + 1).into())]).read(),
         method("remuda.v1.JobService/ListEndedJobs", json!({}))
-            .bad("parent", ["pools/".into(), "ci".into(), long(1_000)])
-            .bad("selector", not_selectors())
+            .bad("parent", ["pools/".into(), "ci".into(), long_string(1_000)])
+            .bad("selector", invalid_selectors())
             .any("job_id", "a name that no job has gives an empty list")
             .any("failed", "a filter")
             .pages(&own.next_page_token, &other.next_page_token)
             .read(),
         method("remuda.v1.JobService/DescribeJob", proof.clone())
-            .bad("worker", not_workers())
+            .bad("worker", invalid_worker_names())
             .bad("epoch", [0.into()])
             .bad("secret", secrets())
-            .bad("job_id", [long(129), "a\nb".into()])
+            .bad("job_id", [long_string(129), "a\nb".into()])
             .bad("job_labels", [json!({"a b": "c"}), json!({"a": "b c"})])
             .refused("STALE_LEASE", &[("secret", bytes(b"guessed")), ("job_id", "other".into())]),
-        of_job("StopJob")
+        job_method("StopJob")
             .refused("JOB_NOT_FOUND", &[("worker", ended.worker.as_str().into()), ("epoch", ended.epoch.into())])
             .refused("JOB_NOT_FOUND", &[("worker", "".into()), ("epoch", 0.into()), ("waiter", 7.into())])
-            .bad_alone("waiter", &["waiter"], [7.into()])
-            .bad("reason", [long(257), "a\nb".into()])
+            .invalid_alone("waiter", &["waiter"], [7.into()])
+            .bad("reason", [long_string(257), "a\nb".into()])
             .actor(),
-        of_job("VisitJob").refused("ACCOUNTS_NOT_REQUIRED", &[("enter", true.into())]).actor(),
+        job_method("VisitJob").refused("ACCOUNTS_NOT_REQUIRED", &[("enter", true.into())]).actor(),
         method("remuda.v1.JobService/CheckVisit", proof.clone())
-            .bad("worker", not_workers())
+            .bad("worker", invalid_worker_names())
             .bad("epoch", [0.into()])
             .bad("secret", secrets())
             .refused("VISIT_ENDED", &[("secret", visit.clone())]),
         passed_on.iter().fold(relayed, |call, field| call.any(&format!("output.{field}"), "the agent judges it")),
-        of_agent("ListCommands"),
-        of_agent("ReadOutput")
+        output_method("ListCommands"),
+        output_method("ReadOutput")
             .refused("OUTPUT_NOT_KEPT", &[("id", "nothing".into())])
             .refused("OUTPUT_NOT_KEPT", &[("id", "../..".into())])
             .any("stdout_offset", beyond)

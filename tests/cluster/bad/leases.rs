@@ -4,33 +4,33 @@ use anyhow::Result;
 use remuda_wire::v1;
 use serde_json::{Value, json};
 
-use super::shared::{long, not_labels, not_pools, not_selectors, not_workers};
+use super::shared::{long_string, invalid_labels, invalid_pool_names, invalid_selectors, invalid_worker_names};
 use super::table::{Method, Target, method};
-use super::world::{CLEANING, World, bytes};
+use super::world::{CLEANING, Fixture, bytes};
 
 /// Returns the test cases for each `LeaseService` method.
-pub(super) async fn methods(world: &World) -> Result<Vec<Method>> {
+pub(super) async fn methods(world: &Fixture) -> Result<Vec<Method>> {
     let held = world.held.worker.as_str();
     Ok(vec![
         acquire(world),
         cancel(world),
         renew(world),
-        giving_back(world),
+        return_worker(world),
         method("remuda.v1.LeaseService/GetLease", json!({"worker": held}))
-            .bad("worker", not_workers())
+            .bad("worker", invalid_worker_names())
             .refused("WORKER_NOT_FOUND", &[("worker", "pools/default/workers/nobody".into())])
             .refused("LEASE_NOT_FOUND", &[("worker", CLEANING.into())])
             .read(),
         get_return(),
         list_returns(world).await?,
         method("remuda.v1.LeaseService/GetRequestOutcome", json!({"request_id": "used"}))
-            .bad("request_id", ["".into(), "a b".into(), "é".into(), long(37)])
+            .bad("request_id", ["".into(), "a b".into(), "é".into(), long_string(37)])
             .refused("OUTCOME_NOT_FOUND", &[("request_id", "never".into())])
             .read(),
     ])
 }
 
-pub(super) fn acquire(world: &World) -> Method {
+pub(super) fn acquire(world: &Fixture) -> Method {
     let secret = |length: usize| bytes(&vec![1; length]);
     let base = json!({"pool": "pools/default", "job_id": "row", "secret_sha256": secret(32), "selector": "no=such"});
     let again: Vec<(&str, Value)> = ["pool", "job_id", "secret_sha256", "request"]
@@ -44,21 +44,21 @@ pub(super) fn acquire(world: &World) -> Method {
         set
     };
     method("remuda.v1.LeaseService/AcquireWorker", base)
-        .bad("pool", not_pools().into_iter().filter(|name| *name != json!("pools/default/workers/w-1")))
+        .bad("pool", invalid_pool_names().into_iter().filter(|name| *name != json!("pools/default/workers/w-1")))
         .bad("pool", ["pools/default/workers/".into(), "pools/default/workers/w-1/returns/1".into()])
         .refused("NO_AVAILABLE_WORKER", &[("pool", "pools/default/workers/nobody".into())])
         .refused("POOL_NOT_FOUND", &[("pool", "pools/nowhere".into())])
-        .bad("job_id", ["".into(), long(129), "a\nb".into()])
-        .bad("job_labels", not_labels())
-        .bad("selector", not_selectors())
+        .bad("job_id", ["".into(), long_string(129), "a\nb".into()])
+        .bad("job_labels", invalid_labels())
+        .bad("selector", invalid_selectors())
         .refused("NO_AVAILABLE_WORKER", &[("selector", "no=such".into())])
         .refused("NO_AVAILABLE_WORKER", &[("selector", "".into()), ("priority", u32::MAX.into())])
         .bad("secret_sha256", [Value::Null, secret(31), secret(33), secret(4_096)])
-        .bad_duration("ttl")
+        .invalid_duration("ttl")
         .bad("ttl", ["0s".into(), "0.999s".into(), "86401s".into()])
-        .bad_duration("wait")
-        .bad_alone("wait", &["wait", "request.request_id"], ["86401s".into()])
-        .bad_alone("wait", &["request.request_id"], ["1s".into()])
+        .invalid_duration("wait")
+        .invalid_alone("wait", &["wait", "request.request_id"], ["86401s".into()])
+        .invalid_alone("wait", &["request.request_id"], ["1s".into()])
         .bad("count", [65.into(), u32::MAX.into()])
         .refused_naming(
             "INVALID_FIELD",
@@ -66,7 +66,7 @@ pub(super) fn acquire(world: &World) -> Method {
             &[("pool", "pools/default/workers/w-1".into()), ("count", 2.into())],
         )
         .refused("NO_AVAILABLE_WORKER", &[("count", 64.into())])
-        .bad("holder", [long(65), "a\nb".into()])
+        .bad("holder", [long_string(65), "a\nb".into()])
         .refused("LEASE_ENDED", &again)
         .refused("REQUEST_ID_REUSED", &other(vec![("job_id", "another".into())]))
         .refused("REQUEST_ID_REUSED", &other(vec![("priority", 1.into())]))
@@ -74,27 +74,27 @@ pub(super) fn acquire(world: &World) -> Method {
         .options(world)
 }
 
-pub(super) fn cancel(world: &World) -> Method {
+pub(super) fn cancel(world: &Fixture) -> Method {
     let base = json!({"acquire_request_id": "a", "acquire_not_after_ms": world.later()});
     method("remuda.v1.LeaseService/CancelAcquire", base)
-        .bad("acquire_request_id", ["".into(), "a b".into(), "é".into(), long(37)])
+        .bad("acquire_request_id", ["".into(), "a b".into(), "é".into(), long_string(37)])
         .bad("acquire_not_after_ms", [0.into()])
         .refused("WINDOW_TOO_LONG", &[("acquire_not_after_ms", (world.now + 60 * 60_000).into())])
         .options(world)
 }
 
-pub(super) fn renew(world: &World) -> Method {
+pub(super) fn renew(world: &Fixture) -> Method {
     let (held, ended) = (&world.held, &world.ended);
     let one = json!({"worker": held.worker.as_str(), "epoch": held.epoch, "secret": bytes(held.secret.bytes())});
     let many = Value::Array((0..1_001).map(|_| one.clone()).collect());
     let (worker, epoch, secret) = ("renewals[0].worker", "renewals[0].epoch", "renewals[0].secret");
     let refused = "/results/0/refused";
     method("remuda.v1.LeaseService/RenewLeases", json!({"renewals": [one]}))
-        .bad_alone("renewals", &["renewals"], [Value::Null, many])
-        .bad(worker, not_workers())
+        .invalid_alone("renewals", &["renewals"], [Value::Null, many])
+        .bad(worker, invalid_worker_names())
         .bad(epoch, [0.into()])
         .bad(secret, [Value::Null, bytes(&[1; 257])])
-        .bad_duration("renewals[0].ttl")
+        .invalid_duration("renewals[0].ttl")
         .bad("renewals[0].ttl", ["0s".into(), "0.999s".into(), "86401s".into()])
         .answers(refused, "WORKER_NOT_FOUND".into(), &[(worker, "pools/default/workers/nobody".into())])
         .answers(refused, "STALE_LEASE".into(), &[(worker, CLEANING.into())])
@@ -105,7 +105,7 @@ pub(super) fn renew(world: &World) -> Method {
         .answers(refused, "LEASE_ENDED".into(), &[(epoch, ended.epoch.into()), (secret, bytes(ended.secret.bytes()))])
 }
 
-pub(super) fn giving_back(world: &World) -> Method {
+pub(super) fn return_worker(world: &Fixture) -> Method {
     let (held, ended) = (&world.held, &world.ended);
     let base = json!({
         "worker": held.worker.as_str(),
@@ -116,11 +116,11 @@ pub(super) fn giving_back(world: &World) -> Method {
     let past =
         [("epoch", ended.epoch.into()), ("secret", bytes(ended.secret.bytes())), ("job_id", ended.job.as_str().into())];
     method("remuda.v1.LeaseService/ReturnWorker", base)
-        .bad("worker", not_workers())
+        .bad("worker", invalid_worker_names())
         .refused("WORKER_NOT_FOUND", &[("worker", "pools/default/workers/nobody".into())])
         .refused("STALE_LEASE", &[("worker", CLEANING.into())])
         .refused("STALE_LEASE", &[("worker", world.idle.worker.as_str().into())])
-        .bad("job_id", ["".into(), long(129), "a\nb".into()])
+        .bad("job_id", ["".into(), long_string(129), "a\nb".into()])
         .refused("STALE_LEASE", &[("job_id", "another".into())])
         .bad("epoch", [0.into()])
         .refused("STALE_LEASE", &[("epoch", (held.epoch + 1).into())])
@@ -138,17 +138,17 @@ fn get_return() -> Method {
     let named = |number: &str| Value::from(format!("pools/default/workers/w-1/returns/{number}"));
     let made = ["", "-1", "+1", "01", "1x", "18446744073709551616"].map(named);
     method("remuda.v1.LeaseService/GetReturn", json!({"name": named("1")}))
-        .bad("name", not_workers().into_iter().filter(|name| *name != named("1")))
+        .bad("name", invalid_worker_names().into_iter().filter(|name| *name != named("1")))
         .bad("name", made)
         .refused("RETURN_NOT_FOUND", &[("name", named("1"))])
         .refused("RETURN_NOT_FOUND", &[("name", named("1")), ("wait", "1s".into())])
         .refused("WORKER_NOT_FOUND", &[("name", "pools/default/workers/nobody/returns/1".into())])
-        .bad_duration("wait")
+        .invalid_duration("wait")
         .bad("wait", ["601s".into()])
         .read()
 }
 
-async fn list_returns(world: &World) -> Result<Method> {
+async fn list_returns(world: &Fixture) -> Result<Method> {
     let here = world.channel(Target::Follower).clone();
     let mut leases = v1::lease_service_client::LeaseServiceClient::new(here);
     let mut token = async |parent: &str| {

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 /// A value that a test case puts into a request field.
 #[derive(Debug, Clone)]
-pub(crate) enum Bad {
+pub(crate) enum FieldValue {
     /// A value in canonical protobuf JSON. `null` means that the field is unset.
     Json(Value),
     /// A duration as raw seconds and nanoseconds, for values that JSON cannot represent.
@@ -19,18 +19,18 @@ pub(crate) enum Bad {
 }
 
 /// Encodes `base` as a protobuf message, after overwriting the fields in `set`.
-pub(crate) fn encode(kind: &MessageDescriptor, base: &Value, set: &[(String, Bad)]) -> Result<Vec<u8>> {
+pub(crate) fn encode(kind: &MessageDescriptor, base: &Value, set: &[(String, FieldValue)]) -> Result<Vec<u8>> {
     let mut json = base.clone();
     for (path, value) in set {
-        *place(&mut json, path) = match value {
-            Bad::Json(value) => value.clone(),
-            Bad::Duration(..) => json!("1s"),
+        *value_at_path(&mut json, path) = match value {
+            FieldValue::Json(value) => value.clone(),
+            FieldValue::Duration(..) => json!("1s"),
         };
     }
     let context = || format!("{} of {json}", kind.full_name());
     let mut message = DynamicMessage::deserialize(kind.clone(), &json).with_context(context)?;
     for (path, value) in set {
-        if let Bad::Duration(seconds, nanos) = value {
+        if let FieldValue::Duration(seconds, nanos) = value {
             set_duration(&mut message, path, *seconds, *nanos).with_context(|| path.clone())?;
         }
     }
@@ -38,10 +38,10 @@ pub(crate) fn encode(kind: &MessageDescriptor, base: &Value, set: &[(String, Bad
 }
 
 /// Returns the JSON value at `path`, creating missing objects and arrays along the way.
-fn place<'json>(json: &'json mut Value, path: &str) -> &'json mut Value {
+fn value_at_path<'json>(json: &'json mut Value, path: &str) -> &'json mut Value {
     let mut at = json;
     for part in path.split('.') {
-        let (name, index) = indexed(part);
+        let (name, index) = split_index(part);
         if !at.is_object() {
             *at = json!({});
         }
@@ -61,7 +61,7 @@ fn place<'json>(json: &'json mut Value, path: &str) -> &'json mut Value {
 }
 
 /// Splits a path segment into its name and optional index: `steps[0]` becomes `steps` and 0.
-fn indexed(part: &str) -> (&str, Option<usize>) {
+fn split_index(part: &str) -> (&str, Option<usize>) {
     match part.split_once('[') {
         Some((name, index)) => (name, index.trim_end_matches(']').parse().ok()),
         None => (part, None),
@@ -70,7 +70,7 @@ fn indexed(part: &str) -> (&str, Option<usize>) {
 
 fn set_duration(message: &mut DynamicMessage, path: &str, seconds: i64, nanos: i32) -> Option<()> {
     let (part, rest) = path.split_once('.').map_or((path, None), |(part, rest)| (part, Some(rest)));
-    let (name, index) = indexed(part);
+    let (name, index) = split_index(part);
     let field = message.get_field_by_name_mut(name)?;
     let field = match index {
         Some(index) => field.as_list_mut()?.get_mut(index)?,
@@ -95,11 +95,11 @@ pub(super) fn leaves(kind: &MessageDescriptor) -> BTreeSet<String> {
     found
 }
 
-fn collect(kind: &MessageDescriptor, before: &str, found: &mut BTreeSet<String>) {
+fn collect(kind: &MessageDescriptor, prefix: &str, found: &mut BTreeSet<String>) {
     for field in kind.fields() {
-        let path = format!("{before}{}", field.name());
+        let path = format!("{prefix}{}", field.name());
         match field.kind() {
-            Kind::Message(inner) if !field.is_map() && is_ours(&inner) => {
+            Kind::Message(inner) if !field.is_map() && has_nested_fields(&inner) => {
                 let list = if field.is_list() { "[]" } else { "" };
                 collect(&inner, &format!("{path}{list}."), found);
             }
@@ -110,13 +110,13 @@ fn collect(kind: &MessageDescriptor, before: &str, found: &mut BTreeSet<String>)
     }
 }
 
-fn is_ours(kind: &MessageDescriptor) -> bool {
+fn has_nested_fields(kind: &MessageDescriptor) -> bool {
     !kind.full_name().starts_with("google.") && kind.fields().len() > 0
 }
 
 /// Converts a field path to the form that [`leaves`] returns, by dropping its list indices.
 pub(super) fn leaf(path: &str) -> String {
-    let parts = path.split('.').map(|part| match indexed(part) {
+    let parts = path.split('.').map(|part| match split_index(part) {
         (name, Some(_)) => format!("{name}[]"),
         (name, None) => name.to_owned(),
     });
@@ -125,7 +125,7 @@ pub(super) fn leaf(path: &str) -> String {
 }
 
 /// Decodes a response and returns it as canonical JSON.
-pub(super) fn shown(kind: &MessageDescriptor, bytes: &[u8]) -> Result<Value> {
+pub(super) fn decode_to_json(kind: &MessageDescriptor, bytes: &[u8]) -> Result<Value> {
     let message = DynamicMessage::decode(kind.clone(), bytes)?;
     debug_assert_eq!(message.descriptor(), *kind);
     Ok(serde_json::to_value(message)?)

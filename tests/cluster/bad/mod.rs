@@ -41,9 +41,9 @@ use remuda_wire::json::descriptors;
 use crate::cluster::{Shape, tried};
 pub(crate) use call::call;
 pub(crate) use message::encode;
-pub(crate) use streams::failed;
+pub(crate) use streams::embedded_error;
 use table::Method;
-use world::World;
+use world::Fixture;
 
 /// Returns the full names of all RPCs in the client, agent and peer services.
 pub(crate) fn calls() -> Result<BTreeSet<String>> {
@@ -61,29 +61,29 @@ pub(crate) fn calls() -> Result<BTreeSet<String>> {
 }
 
 #[test]
-fn bad_input_is_named_and_has_no_effect() {
+fn invalid_input_is_rejected_without_side_effects() {
     tried(Shape::default(), async |cluster| {
-        let mut world = World::make(cluster).await?;
-        let mut left = calls()?;
-        let (mut faults, mut rows) = (Vec::new(), 0);
+        let mut world = Fixture::set_up(cluster).await?;
+        let mut untested = calls()?;
+        let (mut failures, mut rows) = (Vec::new(), 0);
         for part in 0.. {
-            let Some(methods) = part_of(part, &world).await? else { break };
+            let Some(methods) = cases_for_service(part, &world).await? else { break };
             for method in methods {
-                ensure!(left.remove(&method.name), "{} is no call, or is listed twice", method.name);
+                ensure!(untested.remove(&method.name), "{} is no call, or is listed twice", method.name);
                 rows += method.rows.len();
-                faults.extend(table::judge(cluster, &mut world, &method).await?);
+                failures.extend(table::run_cases(cluster, &mut world, &method).await?);
             }
         }
-        faults.extend(left.iter().map(|name| format!("{name} has no rows")));
+        failures.extend(untested.iter().map(|name| format!("{name} has no rows")));
         println!("{rows} rows of {} calls", calls()?.len());
-        ensure!(faults.is_empty(), "{} faults:\n{}", faults.len(), faults.join("\n"));
-        world.unmake(cluster).await
+        ensure!(failures.is_empty(), "{} faults:\n{}", failures.len(), failures.join("\n"));
+        world.tear_down(cluster).await
     });
 }
 
 /// Returns the cases for the service with index `part`, or `None` after the last one. The cases are built on demand, so
 /// that any state they need is created just before they run.
-async fn part_of(part: usize, world: &World) -> Result<Option<Vec<Method>>> {
+async fn cases_for_service(part: usize, world: &Fixture) -> Result<Option<Vec<Method>>> {
     Ok(Some(match part {
         0 => pools::methods(world).await?,
         1 => workers::methods(world).await?,

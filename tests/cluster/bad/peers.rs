@@ -6,15 +6,15 @@ use serde_json::{Value, json};
 use tonic::Code;
 
 use super::table::{Method, Target, method};
-use super::world::{World, bytes};
+use super::world::{Fixture, bytes};
 
 /// Returns the test cases for each `PeerService` method.
-pub(super) fn methods(world: &World) -> Vec<Method> {
+pub(super) fn methods(world: &Fixture) -> Vec<Method> {
     let call = |name: &str, mut fields: Value| {
         fields["caller"] = world.caller.clone();
         method(&format!("remuda.raft.v1.PeerService/{name}"), fields).to(Target::Peer)
     };
-    let with_body = |name: &str| call(name, json!({})).raft("caller").garbled("body");
+    let with_body = |name: &str| call(name, json!({})).raft_caller_cases("caller").garbled("body");
     let trusted = "a peer's own word, taken from members only";
     let mut identify = call("Identify", json!({}));
     for field in ["cluster_id", "replica_id", "store_id", "callee_id", "callee_store_id"] {
@@ -30,38 +30,38 @@ pub(super) fn methods(world: &World) -> Vec<Method> {
         snapshot(world),
         with_body("TransferLeader"),
         call("Propose", json!({}))
-            .member("caller")
-            .barred(Code::FailedPrecondition, "", &[("frame", bytes(b"garbled"))])
-            .barred(Code::FailedPrecondition, "", &[("frame", Value::Null)])
-            .barred(Code::FailedPrecondition, "", &[("frame", bytes(b"x")), ("timeout_ms", u64::MAX.into())])
-            .barred(Code::InvalidArgument, "32 bytes", &[("account", "nobody".into())])
-            .barred(Code::FailedPrecondition, "was removed", &stranger),
+            .member_caller_cases("caller")
+            .peer_rejects(Code::FailedPrecondition, "", &[("frame", bytes(b"garbled"))])
+            .peer_rejects(Code::FailedPrecondition, "", &[("frame", Value::Null)])
+            .peer_rejects(Code::FailedPrecondition, "", &[("frame", bytes(b"x")), ("timeout_ms", u64::MAX.into())])
+            .peer_rejects(Code::InvalidArgument, "32 bytes", &[("account", "nobody".into())])
+            .peer_rejects(Code::FailedPrecondition, "was removed", &stranger),
         proposals(world),
-        call("ReadIndex", json!({"timeout_ms": 1_000})).member("caller").answers(
+        call("ReadIndex", json!({"timeout_ms": 1_000})).member_caller_cases("caller").answers(
             "/nothing",
             Value::Null,
             &[("timeout_ms", u64::MAX.into())],
         ),
         call("Relay", json!({}))
-            .member("caller")
+            .member_caller_cases("caller")
             .answers("/ended/0", "7".into(), &[("beats", json!([{"agent_id": "nobody-here", "session": "7"}]))])
             .answers("/nothing", Value::Null, &[("waiting", json!(["no-such-request", ""]))])
             .any("beats[].agent_id", "one that is not known has ended")
             .any("beats[].session", "one that is not known has ended")
             .any("beats[].age_ms", "an old one counts for nothing"),
-        call("Status", json!({})).member("caller"),
+        call("Status", json!({})).member_caller_cases("caller"),
     ]
 }
 
 /// Returns the cases for `ProposeAll`, which reports an invalid proposal in its response instead of failing the stream.
-fn proposals(world: &World) -> Method {
+fn proposals(world: &Fixture) -> Method {
     let base = json!({"caller": world.caller, "proposals": [{"tag": 7}]});
     let garbled = ("proposals[0].frame", bytes(b"x"));
     let (account, secret) = (("proposals[0].account", "nobody".into()), "proposals[0].account_secret_sha256");
     let refused = |method: Method, why: &str, set: &[(&str, Value)]| {
         method.answers("/answers/0/refused", why.into(), set).answers("/answers/0/answers", Value::Null, set)
     };
-    let method = method("remuda.raft.v1.PeerService/ProposeAll", base).to(Target::Peer).member("caller");
+    let method = method("remuda.raft.v1.PeerService/ProposeAll", base).to(Target::Peer).member_caller_cases("caller");
     let unknown = "frame format Some(120) is unknown; this build knows 1";
     let method = refused(method, unknown, slice::from_ref(&garbled));
     let method = refused(method, unknown, &[garbled.clone(), ("proposals[0].timeout_ms", u64::MAX.into())]);
@@ -72,19 +72,19 @@ fn proposals(world: &World) -> Method {
 }
 
 /// Returns the cases for `InstallSnapshot`. The request is a stream, and each case sends only its first message.
-fn snapshot(world: &World) -> Method {
+fn snapshot(world: &Fixture) -> Method {
     let head = json!({"caller": world.caller, "vote": bytes(b"x"), "meta": bytes(b"x"), "manifest": bytes(b"x")});
     let base = json!({"head": head});
     let only = |field: &'static str, value: Value| [("head", Value::Null), (field, value)];
     method("remuda.raft.v1.PeerService/InstallSnapshot", base)
         .to(Target::Peer)
-        .raft("head.caller")
-        .barred(Code::InvalidArgument, "", &[("head.vote", bytes(b"garbled"))])
-        .barred(Code::InvalidArgument, "", &[("head.vote", Value::Null)])
-        .barred(Code::Aborted, "ended early", &[("head", Value::Null)])
-        .barred(Code::InvalidArgument, "", &only("file", json!({"name": "../x", "length": "1"})))
-        .barred(Code::InvalidArgument, "", &only("chunk", bytes(b"x")))
-        .barred(Code::InvalidArgument, "", &only("end", json!({})))
+        .raft_caller_cases("head.caller")
+        .peer_rejects(Code::InvalidArgument, "", &[("head.vote", bytes(b"garbled"))])
+        .peer_rejects(Code::InvalidArgument, "", &[("head.vote", Value::Null)])
+        .peer_rejects(Code::Aborted, "ended early", &[("head", Value::Null)])
+        .peer_rejects(Code::InvalidArgument, "", &only("file", json!({"name": "../x", "length": "1"})))
+        .peer_rejects(Code::InvalidArgument, "", &only("chunk", bytes(b"x")))
+        .peer_rejects(Code::InvalidArgument, "", &only("end", json!({})))
         .any("head.meta", "is read after the vote, whose rows come first")
         .any("head.manifest", "is read after the vote, whose rows come first")
         .any("file.name", "tried with the whole message")
@@ -93,13 +93,13 @@ fn snapshot(world: &World) -> Method {
 
 impl Method {
     /// Adds the `Caller` cases for methods that only cluster members may call.
-    fn member(self, at: &str) -> Self {
+    fn member_caller_cases(self, at: &str) -> Self {
         let id = format!("{at}.replica_id");
-        self.caller(at).barred(Code::FailedPrecondition, "is not a member", &[(&id, 9.into())])
+        self.caller(at).peer_rejects(Code::FailedPrecondition, "is not a member", &[(&id, 9.into())])
     }
 
     /// Adds the `Caller` cases for the Raft protocol methods, which also accept unknown replicas.
-    fn raft(self, at: &str) -> Self {
+    fn raft_caller_cases(self, at: &str) -> Self {
         self.caller(at).any(&format!("{at}.replica_id"), "one that is not known may have joined since")
     }
 
@@ -108,17 +108,17 @@ impl Method {
         let path = |field: &str| format!("{at}.{field}");
         let wrong = Code::FailedPrecondition;
         let store = "0123456789abcdef0123456789abcdef";
-        self.barred(Code::InvalidArgument, "who calls", &[(at, Value::Null)])
-            .barred(wrong, "this is cluster", &[(&path("cluster_id"), "another".into())])
-            .barred(wrong, "was admitted with store", &[(&path("store_id"), store.into())])
-            .barred(wrong, "was admitted with store", &[(&path("store_id"), "".into())])
-            .barred(wrong, "this is replica", &[(&path("callee_id"), 9.into())])
-            .barred(wrong, "this is store", &[(&path("callee_store_id"), store.into())])
+        self.peer_rejects(Code::InvalidArgument, "who calls", &[(at, Value::Null)])
+            .peer_rejects(wrong, "this is cluster", &[(&path("cluster_id"), "another".into())])
+            .peer_rejects(wrong, "was admitted with store", &[(&path("store_id"), store.into())])
+            .peer_rejects(wrong, "was admitted with store", &[(&path("store_id"), "".into())])
+            .peer_rejects(wrong, "this is replica", &[(&path("callee_id"), 9.into())])
+            .peer_rejects(wrong, "this is store", &[(&path("callee_store_id"), store.into())])
     }
 
     /// Adds cases in which the field `at` contains bytes that are not a valid Raft message.
     fn garbled(self, at: &str) -> Self {
         let made = [Value::Null, bytes(b"garbled"), bytes(&[0; 64]), bytes(&[255; 64])];
-        made.into_iter().fold(self, |method, body| method.barred(Code::InvalidArgument, "", &[(at, body)]))
+        made.into_iter().fold(self, |method, body| method.peer_rejects(Code::InvalidArgument, "", &[(at, body)]))
     }
 }

@@ -4,12 +4,12 @@ use anyhow::Result;
 use remuda_wire::v1;
 use serde_json::{Value, json};
 
-use super::shared::{long, not_pools};
+use super::shared::{long_string, invalid_pool_names};
 use super::table::{Method, Target, method};
-use super::world::World;
+use super::world::Fixture;
 
 /// Returns the test cases for each `PoolService` method.
-pub(super) async fn methods(world: &World) -> Result<Vec<Method>> {
+pub(super) async fn methods(world: &Fixture) -> Result<Vec<Method>> {
     let here = world.channel(Target::Follower).clone();
     let mut pools = v1::pool_service_client::PoolServiceClient::new(here.clone());
     let page = pools.list_pools(v1::ListPoolsRequest { page_size: 1, ..Default::default() }).await?.into_inner();
@@ -19,52 +19,52 @@ pub(super) async fn methods(world: &World) -> Result<Vec<Method>> {
         create(world),
         update(world),
         delete(world),
-        of_name("remuda.v1.PoolService/GetPool"),
-        of_name("remuda.v1.PoolService/GetPoolStats").any("capacity", "a flag"),
-        of_name("remuda.v1.PoolService/ListPoolMinutes"),
+        pool_getter_cases("remuda.v1.PoolService/GetPool"),
+        pool_getter_cases("remuda.v1.PoolService/GetPoolStats").any("capacity", "a flag"),
+        pool_getter_cases("remuda.v1.PoolService/ListPoolMinutes"),
         method("remuda.v1.PoolService/ListWaiters", json!({}))
             .bad("pool", ["default", "pools/", "pools/A", "pools/default/workers/w-1", "*"].map(Value::from))
             .refused("POOL_NOT_FOUND", &[("pool", "pools/nowhere".into())])
             .any("job_id", "what is no id is that of no job")
             .bad("page_size", [(-1).into(), i32::MIN.into()])
-            .bad("page_token", ["*".into(), "AAAA".into(), "é".into(), long(2_000)])
-            .bad_alone("page_token", &["page_token"], [other.next_page_token.clone().into()])
+            .bad("page_token", ["*".into(), "AAAA".into(), "é".into(), long_string(2_000)])
+            .invalid_alone("page_token", &["page_token"], [other.next_page_token.clone().into()])
             .read(),
         method("remuda.v1.PoolService/ListPools", json!({}))
             .pages(&page.next_page_token, &other.next_page_token)
             .read(),
         method("remuda.v1.PoolService/ListJobKeys", json!({"pool": "pools/default"}))
-            .bad("pool", not_pools())
+            .bad("pool", invalid_pool_names())
             .refused("POOL_NOT_FOUND", &[("pool", "pools/nowhere".into())])
             .any("fenced", "a flag")
             .bad("page_size", [(-1).into(), i32::MIN.into()])
-            .bad("page_token", ["*".into(), "AAAA".into(), "é".into(), long(2_000)])
-            .bad_alone("page_token", &["page_token"], [other.next_page_token.clone().into()])
+            .bad("page_token", ["*".into(), "AAAA".into(), "é".into(), long_string(2_000)])
+            .invalid_alone("page_token", &["page_token"], [other.next_page_token.clone().into()])
             .read(),
         method("remuda.v1.PoolService/UnfenceJobKey", json!({"pool": "pools/default", "key": "never"}))
-            .bad("pool", not_pools())
+            .bad("pool", invalid_pool_names())
             .refused("POOL_NOT_FOUND", &[("pool", "pools/nowhere".into())])
-            .bad("key", ["".into(), long(64), "a\u{0}b".into()])
+            .bad("key", ["".into(), long_string(64), "a\u{0}b".into()])
             .refused("JOB_KEY_NOT_FENCED", &[("key", "never".into())])
             .refused("JOB_KEY_NOT_FENCED", &[("key", format!("{0}/{0}", "a".repeat(63)).into())])
             .actor()
-            .bad("reason", [long(257), "a\u{0}b".into()])
+            .bad("reason", [long_string(257), "a\u{0}b".into()])
             .options(world),
         method("remuda.v1.PoolService/ResumeProbe", json!({"pool": "pools/default", "probe": "never"}))
-            .bad("pool", not_pools())
+            .bad("pool", invalid_pool_names())
             .refused("POOL_NOT_FOUND", &[("pool", "pools/nowhere".into())])
-            .bad("probe", ["".into(), long(64), "a\u{0}b".into()])
+            .bad("probe", ["".into(), long_string(64), "a\u{0}b".into()])
             .refused("PROBE_NOT_SUSPENDED", &[("probe", "never".into())])
             .actor()
-            .bad("reason", [long(257), "a\u{0}b".into()])
+            .bad("reason", [long_string(257), "a\u{0}b".into()])
             .options(world),
     ])
 }
 
-fn create(world: &World) -> Method {
+fn create(world: &Fixture) -> Method {
     let again = [("pool_id", "default".into()), ("validate_only", true.into())];
     method("remuda.v1.PoolService/CreatePool", json!({"pool_id": "spare", "spec": {}}))
-        .bad("pool_id", ["".into(), "A".into(), "1a".into(), "a-".into(), "pools/a".into(), "a b".into(), long(64)])
+        .bad("pool_id", ["".into(), "A".into(), "1a".into(), "a-".into(), "pools/a".into(), "a b".into(), long_string(64)])
         .refused("POOL_EXISTS", &[("pool_id", "default".into())])
         .refused("POOL_EXISTS", &again)
         .actor()
@@ -72,12 +72,12 @@ fn create(world: &World) -> Method {
         .options(world)
 }
 
-fn update(world: &World) -> Method {
-    let mut made = method("remuda.v1.PoolService/UpdatePool", json!({"pool": {"name": "pools/default", "spec": {}}}))
-        .bad("pool.name", not_pools())
-        .bad_alone("pool", &["pool.name"], [Value::Null])
+fn update(world: &Fixture) -> Method {
+    let mut cases = method("remuda.v1.PoolService/UpdatePool", json!({"pool": {"name": "pools/default", "spec": {}}}))
+        .bad("pool.name", invalid_pool_names())
+        .invalid_alone("pool", &["pool.name"], [Value::Null])
         .refused("POOL_NOT_FOUND", &[("pool.name", "pools/nowhere".into())])
-        .bad("pool.etag", ["x".into(), "-1".into(), long(30)])
+        .bad("pool.etag", ["x".into(), "-1".into(), long_string(30)])
         .refused("ETAG_MISMATCH", &[("pool.etag", "999".into())])
         .refused("ETAG_MISMATCH", &[("pool.etag", "999".into()), ("update_mask", "description".into())])
         .refused("ETAG_MISMATCH", &[("pool.etag", "999".into()), ("validate_only", true.into())])
@@ -93,32 +93,32 @@ fn update(world: &World) -> Method {
         .any("pool.suspended_probes[].name", "output only: what is sent is not read")
         .any("pool.suspended_probes[].since_ms", "output only: what is sent is not read");
     for state in ["cleaning", "ready", "available", "busy", "maintenance", "lost", "retired"] {
-        made = made.any(&format!("pool.workers.{state}"), "output only: what is sent is not read");
+        cases = cases.any(&format!("pool.workers.{state}"), "output only: what is sent is not read");
     }
-    made
+    cases
 }
 
-fn delete(world: &World) -> Method {
+fn delete(world: &Fixture) -> Method {
     method("remuda.v1.PoolService/DeletePool", json!({"name": "pools/default"}))
-        .bad("name", not_pools())
+        .bad("name", invalid_pool_names())
         .refused("POOL_NOT_FOUND", &[("name", "pools/nowhere".into())])
-        .bad("etag", ["x".into(), "-1".into(), long(30)])
+        .bad("etag", ["x".into(), "-1".into(), long_string(30)])
         .refused("ETAG_MISMATCH", &[("etag", "999".into())])
         .refused("POOL_NOT_EMPTY", &[("etag", "".into())])
         .actor()
         .options(world)
 }
 
-fn of_name(name: &str) -> Method {
+fn pool_getter_cases(name: &str) -> Method {
     method(name, json!({"name": "pools/default"}))
-        .bad("name", not_pools())
+        .bad("name", invalid_pool_names())
         .refused("POOL_NOT_FOUND", &[("name", "pools/nowhere".into())])
         .read()
 }
 
 /// Returns a JSON array with `count` copies of a value.
-fn many(of: Value, count: usize) -> Value {
-    Value::Array((0..count).map(|_| of.clone()).collect())
+fn many(item: Value, count: usize) -> Value {
+    Value::Array((0..count).map(|_| item.clone()).collect())
 }
 
 impl Method {
@@ -126,22 +126,22 @@ impl Method {
     fn spec(self, at: &str) -> Self {
         let path = |field: &str| format!("{at}.{field}");
         let (ttl, max) = (path("lease.ttl"), path("lease.max"));
-        self.bad(&path("description"), [long(257), "a\u{1b}b".into()])
+        self.bad(&path("description"), [long_string(257), "a\u{1b}b".into()])
             .bad(&path("choice"), [99.into(), (-1).into()])
             .bad(&path("cache_bytes"), [1.into(), 1_048_575.into()])
             .bad(&path("priority_max"), [1_001.into(), u32::MAX.into()])
-            .bad_duration(&ttl)
-            .bad_alone(&ttl, &[&ttl], ["0.999s".into(), "0s".into()])
-            .bad_alone(&ttl, &[&ttl, &max], ["86401s".into()])
-            .bad_duration(&max)
-            .bad_alone(&max, &[&max], ["29s".into(), "2592001s".into()])
-            .bad_duration(&path("lease.stop_grace"))
+            .invalid_duration(&ttl)
+            .invalid_alone(&ttl, &[&ttl], ["0.999s".into(), "0s".into()])
+            .invalid_alone(&ttl, &[&ttl, &max], ["86401s".into()])
+            .invalid_duration(&max)
+            .invalid_alone(&max, &[&max], ["29s".into(), "2592001s".into()])
+            .invalid_duration(&path("lease.stop_grace"))
             .bad(&path("lease.stop_grace"), ["601s".into()])
-            .bad_duration(&path("ready_max_age"))
+            .invalid_duration(&path("ready_max_age"))
             .bad(&path("ready_max_age"), ["0s".into(), "2592001s".into()])
-            .bad_duration(&path("idle_check"))
+            .invalid_duration(&path("idle_check"))
             .bad(&path("idle_check"), ["0.9s".into(), "2592001s".into()])
-            .bad_duration(&path("max_age"))
+            .invalid_duration(&path("max_age"))
             .bad(&path("max_age"), ["0.9s".into()])
             .any(&path("max_uses"), "zero is no limit, and every other number is one")
             .cleaning(at)
@@ -157,23 +157,23 @@ impl Method {
     fn sharing(self, at: &str) -> Self {
         let limits = format!("{at}.limits");
         let first = |field: &str| format!("{limits}[0].{field}");
-        self.bad(&format!("{at}.share_by"), ["team=web".into(), "a b".into(), "a\u{0}".into(), long(400)])
+        self.bad(&format!("{at}.share_by"), ["team=web".into(), "a b".into(), "a\u{0}".into(), long_string(400)])
             .bad(&format!("{at}.make_way"), ["a in b".into(), "=".into(), "a\u{0}".into()])
-            .bad_alone(&limits, &[&first("workers")], [json!([{}])])
-            .bad_alone(&limits, &[&first("jobs")], [json!([{"jobs": "a in b", "workers": 1}])])
-            .bad_alone(&limits, &[&first("each")], [json!([{"each": "a=b", "workers": 1}])])
-            .bad_alone(&limits, &[&limits], [many(json!({"workers": 1}), 17)])
+            .invalid_alone(&limits, &[&first("workers")], [json!([{}])])
+            .invalid_alone(&limits, &[&first("jobs")], [json!([{"jobs": "a in b", "workers": 1}])])
+            .invalid_alone(&limits, &[&first("each")], [json!([{"each": "a=b", "workers": 1}])])
+            .invalid_alone(&limits, &[&limits], [many(json!({"workers": 1}), 17)])
             .any(&format!("{limits}[].jobs"), "tried with the whole list")
             .any(&format!("{limits}[].each"), "tried with the whole list")
             .any(&format!("{limits}[].workers"), "tried with the whole list")
     }
 
     fn root(mut self, at: &str) -> Self {
-        let whole = format!("{at}.root");
+        let parent = format!("{at}.root");
         let rows: [(&str, Vec<Value>); 8] = [
             ("from", ["/", "debian:12", "/a/../b", "/a/", "/a\u{0}"].map(Value::from).into()),
             ("fetch", vec![json!([""]), many("a".into(), 65)]),
-            ("prepare", vec![json!([""]), json!([long(4_097)])]),
+            ("prepare", vec![json!([""]), json!([long_string(4_097)])]),
             ("start", vec![json!([""]), json!(["a\u{0}"])]),
             ("show", vec![json!(["/"]), json!(["tools"]), json!(["/proc/1"]), many("/a".into(), 65)]),
             ("network", vec![99.into(), (-1).into()]),
@@ -186,16 +186,16 @@ impl Method {
                 root[field] = value;
                 root
             };
-            let path = format!("{whole}.{field}");
+            let path = format!("{parent}.{field}");
             self =
-                self.bad_alone(&whole, &[&path], values.into_iter().map(with)).any(&path, "tried with the whole table");
+                self.invalid_alone(&parent, &[&path], values.into_iter().map(with)).any(&path, "tried with the whole table");
         }
         let own = json!([{"name": "stop", "kind": "KIND_STOP"}, {"name": "root", "kind": "KIND_ROOT"}]);
         let steps = format!("{at}.cleaning.steps");
-        self.bad_alone(&whole, &[&format!("{whole}.from")], [json!({"prepare": ["true"]})])
-            .bad_alone(&whole, &[&format!("{whole}.fetch")], [json!({"from": "host", "fetch": ["true"]})])
-            .bad_alone(&steps, &[&steps], [own])
-            .any(&format!("{whole}.on_demand"), "a flag")
+        self.invalid_alone(&parent, &[&format!("{parent}.from")], [json!({"prepare": ["true"]})])
+            .invalid_alone(&parent, &[&format!("{parent}.fetch")], [json!({"from": "host", "fetch": ["true"]})])
+            .invalid_alone(&steps, &[&steps], [own])
+            .any(&format!("{parent}.on_demand"), "a flag")
     }
 
     fn faults(self, at: &str) -> Self {
@@ -203,15 +203,15 @@ impl Method {
         let codes = path("exit_codes");
         let one = |code: i64, declares: i64| json!([{"code": code, "declares": declares}]);
         let twice = json!([{"code": 75, "declares": 1}, {"code": 75, "declares": 2}]);
-        self.bad(&path("job_key"), ["a b".into(), "-a".into(), "Ex.com/a".into(), long(400)])
+        self.bad(&path("job_key"), ["a b".into(), "-a".into(), "Ex.com/a".into(), long_string(400)])
             .bad(&path("job_key_workers"), [33.into(), u32::MAX.into()])
             .bad(&path("worker_jobs"), [33.into(), u32::MAX.into()])
             .any(&path("advisory_declarations"), "a flag")
-            .bad_duration(&path("window"))
+            .invalid_duration(&path("window"))
             .bad(&path("window"), ["0.999s".into(), "2592001s".into()])
-            .bad_alone(&codes, &[&format!("{codes}[0].code")], [one(0, 1), one(256, 1)])
-            .bad_alone(&codes, &[&format!("{codes}[0].declares")], [one(75, 0), one(75, 99), one(75, -1)])
-            .bad_alone(&codes, &[&format!("{codes}[1].code")], [twice])
+            .invalid_alone(&codes, &[&format!("{codes}[0].code")], [one(0, 1), one(256, 1)])
+            .invalid_alone(&codes, &[&format!("{codes}[0].declares")], [one(75, 0), one(75, 99), one(75, -1)])
+            .invalid_alone(&codes, &[&format!("{codes}[1].code")], [twice])
             .any(&format!("{codes}[].code"), "tried with the whole list")
             .any(&format!("{codes}[].declares"), "tried with the whole list")
     }
@@ -219,14 +219,14 @@ impl Method {
     fn maintenance(self, at: &str) -> Self {
         let path = |field: &str| format!("{at}.maintenance.{field}");
         let (first, longest) = (path("retry_after"), path("retry_after_max"));
-        self.bad_duration(&first)
-            .bad_alone(&first, &[&first], ["0s".into()])
-            .bad_duration(&longest)
-            .bad_alone(&longest, &[&longest], ["2592001s".into()])
+        self.invalid_duration(&first)
+            .invalid_alone(&first, &[&first], ["0s".into()])
+            .invalid_duration(&longest)
+            .invalid_alone(&longest, &[&longest], ["2592001s".into()])
             .bad(&path("retries"), [101.into(), u32::MAX.into()])
             .bad(&path("probation"), [101.into(), u32::MAX.into()])
             .bad(&path("flaps"), [33.into(), u32::MAX.into()])
-            .bad_duration(&path("flap_window"))
+            .invalid_duration(&path("flap_window"))
             .bad(&path("flap_window"), ["0s".into(), "2592001s".into()])
     }
 
@@ -235,14 +235,14 @@ impl Method {
         self.bad(&path("share_permille"), [1_001.into(), u32::MAX.into()])
             .bad(&path("workers"), [0.into()])
             .any(&path("suspend_probes"), "a flag")
-            .bad_duration(&path("window"))
+            .invalid_duration(&path("window"))
             .bad(&path("window"), ["9.999s".into(), "86401s".into()])
     }
 
     fn retention(mut self, at: &str) -> Self {
         for field in ["lost", "retired", "hold_max_age"] {
             let path = format!("{at}.retention.{field}");
-            self = self.bad_duration(&path).bad(&path, ["2592001s".into()]);
+            self = self.invalid_duration(&path).bad(&path, ["2592001s".into()]);
         }
         self
     }
@@ -251,30 +251,30 @@ impl Method {
         let path = |field: &str| format!("{at}.cleaning.{field}");
         let (steps, step) = (path("steps"), |field: &str| format!("{at}.cleaning.steps[0].{field}"));
         for field in ["start_within", "queue_max", "timeout", "backoff", "backoff_max"] {
-            self = self.bad_duration(&path(field));
+            self = self.invalid_duration(&path(field));
         }
         let stop = json!({"name": "stop", "kind": "KIND_STOP"});
         let named = |name: &str| json!([{"name": name, "kind": "KIND_STOP"}]);
         let hook = |command: Value| json!([stop, {"name": "h", "kind": "KIND_HOOK", "command": command}]);
-        let (hooked, long_word) = (format!("{at}.cleaning.steps[1].command"), long(4_097));
+        let (hooked, long_word) = (format!("{at}.cleaning.steps[1].command"), long_string(4_097));
         self.bad(&path("start_within"), ["0.05s".into(), "86401s".into()])
             .bad(&path("queue_max"), ["0.05s".into(), "86401s".into()])
-            .bad_alone(&path("timeout"), &[&path("timeout")], ["86401s".into()])
+            .invalid_alone(&path("timeout"), &[&path("timeout")], ["86401s".into()])
             .bad(&path("attempts"), [101.into(), u32::MAX.into()])
-            .bad_alone(&path("backoff"), &[&path("backoff"), &path("backoff_max")], ["86401s".into()])
+            .invalid_alone(&path("backoff"), &[&path("backoff"), &path("backoff_max")], ["86401s".into()])
             .bad(&path("backoff_max"), ["0.5s".into(), "86401s".into()])
-            .bad_alone(&steps, &[&step("name")], [named("Stop"), named("1a"), named(&"a".repeat(32))])
-            .bad_alone(&steps, &[&step("name"), &steps], [named("")])
-            .bad_alone(&steps, &[&step("kind"), &steps], [json!([{"name": "a"}]), json!([{"name": "a", "kind": 99}])])
-            .bad_alone(&steps, &[&steps], [json!([stop, stop]), many(stop.clone(), 65)])
-            .bad_alone(&steps, &[&steps], [json!([{"name": "f", "kind": "KIND_FILES"}])])
-            .bad_alone(&steps, &[&hooked], [hook(json!([])), hook(json!([""])), hook(json!(["a\u{0}"]))])
-            .bad_alone(&steps, &[&hooked], [hook(many("a".into(), 65)), hook(json!([long_word]))])
-            .bad_alone(&steps, &[&steps], [json!([{"name": "a", "kind": "KIND_STOP", "timeout": "60s"}])])
+            .invalid_alone(&steps, &[&step("name")], [named("Stop"), named("1a"), named(&"a".repeat(32))])
+            .invalid_alone(&steps, &[&step("name"), &steps], [named("")])
+            .invalid_alone(&steps, &[&step("kind"), &steps], [json!([{"name": "a"}]), json!([{"name": "a", "kind": 99}])])
+            .invalid_alone(&steps, &[&steps], [json!([stop, stop]), many(stop.clone(), 65)])
+            .invalid_alone(&steps, &[&steps], [json!([{"name": "f", "kind": "KIND_FILES"}])])
+            .invalid_alone(&steps, &[&hooked], [hook(json!([])), hook(json!([""])), hook(json!(["a\u{0}"]))])
+            .invalid_alone(&steps, &[&hooked], [hook(many("a".into(), 65)), hook(json!([long_word]))])
+            .invalid_alone(&steps, &[&steps], [json!([{"name": "a", "kind": "KIND_STOP", "timeout": "60s"}])])
             .step(at, &stop)
-            .particulars(&steps, &stop)
+            .reset_and_baseline_steps(&steps, &stop)
             .hooks(at)
-            .reset_and_rules(at)
+            .reset_and_baseline_settings(at)
             .bad(
                 &path("folders"),
                 [json!(["relative"]), json!(["/etc"]), json!(["/usr/bin"]), json!(["/a/../b"]), json!(["/a", "/a"])],
@@ -284,32 +284,32 @@ impl Method {
 
     /// Adds the cases for each field of a cleaning step.
     fn step(self, at: &str, stop: &Value) -> Self {
-        let whole = format!("{at}.cleaning.steps");
-        let step = |field: &str| format!("{whole}[0].{field}");
+        let parent = format!("{at}.cleaning.steps");
+        let step = |field: &str| format!("{parent}[0].{field}");
         let with = |field: &str, value: Value| {
             let mut step = stop.clone();
             step[field] = value;
             json!([step])
         };
         let timeouts = ["-1s", "0s"].map(|timeout| with("timeout", timeout.into()));
-        let long_ago = with("retries", 11.into());
+        let too_many_retries = with("retries", 11.into());
         let later = |attempt: u32| json!([stop, {"name": "f", "kind": "KIND_FILES", "from_attempt": attempt}]);
-        self.bad_alone(&whole, &[&step("timeout")], timeouts)
-            .bad_alone(&whole, &[&step("retries"), &whole], [long_ago])
-            .bad_alone(&whole, &[&step("command")], [with("command", json!(["true"]))])
-            .bad_alone(&whole, &[&format!("{whole}[1].from_attempt"), &whole], [later(101), later(u32::MAX)])
-            .bad_alone(&whole, &[&whole], [with("from_attempt", 2.into())])
-            .any(&format!("{whole}[].from_attempt"), "tried with the whole list")
-            .any(&format!("{whole}[].name"), "tried with the whole list")
-            .any(&format!("{whole}[].kind"), "tried with the whole list")
-            .any(&format!("{whole}[].timeout"), "tried with the whole list")
-            .any(&format!("{whole}[].retries"), "tried with the whole list")
-            .any(&format!("{whole}[].command"), "tried with the whole list")
+        self.invalid_alone(&parent, &[&step("timeout")], timeouts)
+            .invalid_alone(&parent, &[&step("retries"), &parent], [too_many_retries])
+            .invalid_alone(&parent, &[&step("command")], [with("command", json!(["true"]))])
+            .invalid_alone(&parent, &[&format!("{parent}[1].from_attempt"), &parent], [later(101), later(u32::MAX)])
+            .invalid_alone(&parent, &[&parent], [with("from_attempt", 2.into())])
+            .any(&format!("{parent}[].from_attempt"), "tried with the whole list")
+            .any(&format!("{parent}[].name"), "tried with the whole list")
+            .any(&format!("{parent}[].kind"), "tried with the whole list")
+            .any(&format!("{parent}[].timeout"), "tried with the whole list")
+            .any(&format!("{parent}[].retries"), "tried with the whole list")
+            .any(&format!("{parent}[].command"), "tried with the whole list")
     }
 
     /// Adds the cases for the fields specific to reset and baseline steps. Each is tested as the second entry in the
     /// step list.
-    fn particulars(self, whole: &str, stop: &Value) -> Self {
+    fn reset_and_baseline_steps(self, parent: &str, stop: &Value) -> Self {
         let after = |step: Value| json!([stop, step]);
         let webhook = |url: Value| after(json!({"name": "r", "kind": "KIND_RESET", "webhook": {"url": url}}));
         let rules = |field: &str, value: Value| {
@@ -317,35 +317,35 @@ impl Method {
             rules[field] = value;
             after(json!({"name": "b", "kind": "KIND_BASELINE", "baseline": rules}))
         };
-        let named = |field: &str| format!("{whole}[1].{field}");
-        let urls = ["".into(), "https://h/".into(), "http://".into(), "http://h /".into(), long(2_049)].map(webhook);
+        let named = |field: &str| format!("{parent}[1].{field}");
+        let urls = ["".into(), "https://h/".into(), "http://".into(), "http://h /".into(), long_string(2_049)].map(webhook);
         let paths = [json!(["etc/hosts"]), json!(["/a/../b"]), many("/a".into(), 65)];
         let words = [json!([""]), json!(["a".repeat(257)]), many("sockets".into(), 65)];
-        self.bad_alone(whole, &[&named("webhook.url")], urls)
-            .bad_alone(whole, &[&named("baseline.guarded")], paths.map(|value| rules("guarded", value)))
-            .bad_alone(whole, &[&named("baseline.allowed")], words.map(|value| rules("allowed", value)))
-            .any(&format!("{whole}[].webhook.url"), "tried with the whole list")
-            .any(&format!("{whole}[].baseline.guarded"), "tried with the whole list")
-            .any(&format!("{whole}[].baseline.allowed"), "tried with the whole list")
-            .any(&format!("{whole}[].baseline.growth_bytes"), "any growth may be in order")
-            .any(&format!("{whole}[].baseline.growth_inodes"), "any growth may be in order")
+        self.invalid_alone(parent, &[&named("webhook.url")], urls)
+            .invalid_alone(parent, &[&named("baseline.guarded")], paths.map(|value| rules("guarded", value)))
+            .invalid_alone(parent, &[&named("baseline.allowed")], words.map(|value| rules("allowed", value)))
+            .any(&format!("{parent}[].webhook.url"), "tried with the whole list")
+            .any(&format!("{parent}[].baseline.guarded"), "tried with the whole list")
+            .any(&format!("{parent}[].baseline.allowed"), "tried with the whole list")
+            .any(&format!("{parent}[].baseline.growth_bytes"), "any growth may be in order")
+            .any(&format!("{parent}[].baseline.growth_inodes"), "any growth may be in order")
     }
 
     /// Adds the cases for the hooks of the default cleaning plan.
     fn hooks(mut self, at: &str) -> Self {
         for hook in ["pre_clean", "clean", "post_clean"] {
-            let whole = format!("{at}.cleaning.hooks.{hook}");
-            let field = |name: &str| format!("{whole}.{name}");
+            let parent = format!("{at}.cleaning.hooks.{hook}");
+            let field = |name: &str| format!("{parent}.{name}");
             let with = |name: &str, value: Value| {
                 let mut hook = json!({"command": ["true"]});
                 hook[name] = value;
                 [hook]
             };
             self = self
-                .bad_alone(&field("command"), &[&field("command")], [json!([""]), json!(["a\u{0}"])])
-                .bad_alone(&whole, &[&field("command")], [json!({})])
-                .bad_alone(&whole, &[&field("timeout")], with("timeout", "0s".into()))
-                .bad_alone(&whole, &[&field("retries")], with("retries", 11.into()))
+                .invalid_alone(&field("command"), &[&field("command")], [json!([""]), json!(["a\u{0}"])])
+                .invalid_alone(&parent, &[&field("command")], [json!({})])
+                .invalid_alone(&parent, &[&field("timeout")], with("timeout", "0s".into()))
+                .invalid_alone(&parent, &[&field("retries")], with("retries", 11.into()))
                 .any(&field("timeout"), "tried with the whole hook")
                 .any(&field("retries"), "tried with the whole hook");
         }
@@ -353,19 +353,19 @@ impl Method {
     }
 
     /// Adds the cases for the reset and baseline settings of the default cleaning plan.
-    fn reset_and_rules(self, at: &str) -> Self {
+    fn reset_and_baseline_settings(self, at: &str) -> Self {
         let reset = format!("{at}.cleaning.reset");
         let of = |name: &str| format!("{reset}.{name}");
         let rule = |name: &str| format!("{at}.cleaning.baseline.{name}");
-        self.bad_alone(&reset, &[&of("command")], [json!({})])
-            .bad_alone(&of("command"), &[&of("command")], [json!([""])])
-            .bad_alone(&of("webhook.url"), &[&of("webhook.url")], ["https://h/".into()])
-            .bad_alone(&reset, &[&of("timeout")], [json!({"command": ["true"], "timeout": "0s"})])
-            .bad_alone(&reset, &[&of("retries")], [json!({"command": ["true"], "retries": 11})])
+        self.invalid_alone(&reset, &[&of("command")], [json!({})])
+            .invalid_alone(&of("command"), &[&of("command")], [json!([""])])
+            .invalid_alone(&of("webhook.url"), &[&of("webhook.url")], ["https://h/".into()])
+            .invalid_alone(&reset, &[&of("timeout")], [json!({"command": ["true"], "timeout": "0s"})])
+            .invalid_alone(&reset, &[&of("retries")], [json!({"command": ["true"], "retries": 11})])
             .any(&of("timeout"), "tried with the whole reset")
             .any(&of("retries"), "tried with the whole reset")
-            .bad_alone(&rule("guarded"), &[&rule("guarded")], [json!(["etc/hosts"])])
-            .bad_alone(&rule("allowed"), &[&rule("allowed")], [json!([""])])
+            .invalid_alone(&rule("guarded"), &[&rule("guarded")], [json!(["etc/hosts"])])
+            .invalid_alone(&rule("allowed"), &[&rule("allowed")], [json!([""])])
             .any(&rule("growth_bytes"), "any growth may be in order")
             .any(&rule("growth_inodes"), "any growth may be in order")
     }
@@ -380,7 +380,7 @@ impl Method {
             .any(&path("runnable_per_cpu_permille"), "every number is a threshold")
             .bad(&path("swap_used_permille"), [1_001.into()])
             .bad(&path("recovery_margin_permille"), [501.into()])
-            .bad_duration(&path("check_timeout"))
+            .invalid_duration(&path("check_timeout"))
             .bad(&path("check_timeout"), ["0s".into(), "15s".into()])
             .any(&path("read_only"), "a flag");
         for pressure in ["cpu", "memory", "io"] {
@@ -389,49 +389,49 @@ impl Method {
         for count in ["oom_kills_host", "oom_kills_worker", "clock_skew_ms", "round_trip_ms"] {
             self = self.any(&path(count), "every number is a threshold");
         }
-        let whole = path("probes");
-        let field = |field: &str| format!("{whole}[0].{field}");
+        let parent = path("probes");
+        let field = |field: &str| format!("{parent}[0].{field}");
         let with = |name: &str, value: Value| {
             let mut probe = json!({"name": "p", "tcp": {"port": 80}});
             probe[name] = value;
             json!([probe])
         };
-        let acts = |action: &str, value: Value| {
+        let with_action = |action: &str, value: Value| {
             let mut probe = json!({"name": "p"});
             probe[action] = value;
             json!([probe])
         };
-        self = self.bad_alone(&whole, &[&field("name")], ["P", "p q"].map(|name| with("name", name.into())));
-        self = self.bad_alone(&whole, &[&field("name"), &whole], [with("name", "".into())]);
+        self = self.invalid_alone(&parent, &[&field("name")], ["P", "p q"].map(|name| with("name", name.into())));
+        self = self.invalid_alone(&parent, &[&field("name"), &parent], [with("name", "".into())]);
         for duration in ["period", "timeout"] {
             let values = ["-1s", "601s"].map(|value| with(duration, value.into()));
-            self = self.bad_alone(&whole, &[&field(duration)], values);
+            self = self.invalid_alone(&parent, &[&field(duration)], values);
         }
         // A delay that exceeds the health check's timeout is reported against the probe list as a whole.
         let (wait, waits) = (field("initial_delay"), |value: &str| with("initial_delay", value.into()));
-        self = self.bad_alone(&whole, &[&wait], [waits("-1s")]);
-        self = self.bad_alone(&whole, &[&wait, &whole], [waits("601s")]);
-        self = self.bad_alone(&whole, &[&whole], [waits("10s")]);
-        self = self.bad_alone(&whole, &[&field("timeout")], [with("timeout", "0s".into())]);
+        self = self.invalid_alone(&parent, &[&wait], [waits("-1s")]);
+        self = self.invalid_alone(&parent, &[&wait, &parent], [waits("601s")]);
+        self = self.invalid_alone(&parent, &[&parent], [waits("10s")]);
+        self = self.invalid_alone(&parent, &[&field("timeout")], [with("timeout", "0s".into())]);
         for threshold in ["success_threshold", "failure_threshold"] {
-            self = self.bad_alone(&whole, &[&field(threshold)], [with(threshold, 101.into())]);
+            self = self.invalid_alone(&parent, &[&field(threshold)], [with(threshold, 101.into())]);
         }
-        self = self.bad_alone(&whole, &[&field("action")], [json!([{"name": "p"}])]);
+        self = self.invalid_alone(&parent, &[&field("action")], [json!([{"name": "p"}])]);
         let twice = json!([{"name": "p", "tcp": {"port": 1}}, {"name": "p", "tcp": {"port": 2}}]);
-        self = self.bad_alone(&whole, &[&whole], [twice]);
+        self = self.invalid_alone(&parent, &[&parent], [twice]);
         for action in ["tcp", "http", "grpc"] {
-            let ports = [0, 65_536, u32::MAX].map(|port| acts(action, json!({"port": port})));
-            self = self.bad_alone(&whole, &[&field(&format!("{action}.port"))], ports);
-            let hosts = ["a b", "a/b", "u@h"].map(|host| acts(action, json!({"port": 1, "host": host})));
-            self = self.bad_alone(&whole, &[&field(&format!("{action}.host"))], hosts);
+            let ports = [0, 65_536, u32::MAX].map(|port| with_action(action, json!({"port": port})));
+            self = self.invalid_alone(&parent, &[&field(&format!("{action}.port"))], ports);
+            let hosts = ["a b", "a/b", "u@h"].map(|host| with_action(action, json!({"port": 1, "host": host})));
+            self = self.invalid_alone(&parent, &[&field(&format!("{action}.host"))], hosts);
         }
-        let paths = ["x", "/a b"].map(|path| acts("http", json!({"port": 1, "path": path})));
-        let services = [json!("a b"), long(254)].map(|service| acts("grpc", json!({"port": 1, "service": service})));
-        let commands = [json!([]), json!([""]), json!(["a\u{0}"])].map(|words| acts("exec", json!({"command": words})));
+        let paths = ["x", "/a b"].map(|path| with_action("http", json!({"port": 1, "path": path})));
+        let services = [json!("a b"), long_string(254)].map(|service| with_action("grpc", json!({"port": 1, "service": service})));
+        let commands = [json!([]), json!([""]), json!(["a\u{0}"])].map(|words| with_action("exec", json!({"command": words})));
         self = self
-            .bad_alone(&whole, &[&field("http.path")], paths)
-            .bad_alone(&whole, &[&field("grpc.service")], services)
-            .bad_alone(&whole, &[&field("exec.command")], commands);
+            .invalid_alone(&parent, &[&field("http.path")], paths)
+            .invalid_alone(&parent, &[&field("grpc.service")], services)
+            .invalid_alone(&parent, &[&field("exec.command")], commands);
         let tried = [
             "name",
             "initial_delay",
@@ -450,6 +450,6 @@ impl Method {
             "grpc.port",
             "grpc.service",
         ];
-        tried.iter().fold(self, |method, field| method.any(&format!("{whole}[].{field}"), "tried with the whole list"))
+        tried.iter().fold(self, |method, field| method.any(&format!("{parent}[].{field}"), "tried with the whole list"))
     }
 }

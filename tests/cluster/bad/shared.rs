@@ -3,16 +3,16 @@
 use serde_json::{Value, json};
 
 use super::table::{Method, Target};
-use super::world::World;
+use super::world::Fixture;
 
 /// Returns a JSON string of `length` characters.
-pub(super) fn long(length: usize) -> Value {
+pub(super) fn long_string(length: usize) -> Value {
     "a".repeat(length).into()
 }
 
 /// Returns values that are not valid worker names: empty, malformed or naming another kind of resource.
-pub(super) fn not_workers() -> Vec<Value> {
-    let made = [
+pub(super) fn invalid_worker_names() -> Vec<Value> {
+    let malformed = [
         "",
         "w-1",
         "pools/default",
@@ -26,28 +26,28 @@ pub(super) fn not_workers() -> Vec<Value> {
         "pools/default/workers/1w",
         "workers/w-1/pools/default",
     ];
-    let long = format!("pools/default/workers/{}", "a".repeat(64));
-    made.into_iter().map(Value::from).chain([long.into()]).collect()
+    let long_string = format!("pools/default/workers/{}", "a".repeat(64));
+    malformed.into_iter().map(Value::from).chain([long_string.into()]).collect()
 }
 
 /// Returns values that are not valid pool names.
-pub(super) fn not_pools() -> Vec<Value> {
-    let made =
+pub(super) fn invalid_pool_names() -> Vec<Value> {
+    let malformed =
         ["", "default", "pools/", "pools/-", "pools/Default", "pools/default/workers/w-1", "pools/a_b", "pool/a"];
-    made.into_iter().map(Value::from).chain([format!("pools/{}", "a".repeat(64)).into()]).collect()
+    malformed.into_iter().map(Value::from).chain([format!("pools/{}", "a".repeat(64)).into()]).collect()
 }
 
 /// Returns values that are not valid label selectors.
-pub(super) fn not_selectors() -> Vec<Value> {
+pub(super) fn invalid_selectors() -> Vec<Value> {
     let many = (0..65).map(|at| format!("k{at}")).collect::<Vec<_>>().join(",");
     let values = (0..65).map(|at| format!("v{at}")).collect::<Vec<_>>().join(",");
-    let made = ["=", "a in", "a in (b", "a=b=c", "a b", ",", "a,,b", "!", "a in (b))", "é=1", "a=\u{0}"];
+    let malformed = ["=", "a in", "a in (b", "a=b=c", "a b", ",", "a,,b", "!", "a in (b))", "é=1", "a=\u{0}"];
     let big = [many, format!("a in ({values})"), format!("a={}", "b".repeat(64)), "a,".repeat(2_100)];
-    made.into_iter().map(Value::from).chain(big.into_iter().map(Value::from)).collect()
+    malformed.into_iter().map(Value::from).chain(big.into_iter().map(Value::from)).collect()
 }
 
 /// Returns invalid label maps, with malformed keys, malformed values or too many entries.
-pub(super) fn not_labels() -> Vec<Value> {
+pub(super) fn invalid_labels() -> Vec<Value> {
     let many: serde_json::Map<_, _> = (0..65).map(|at| (format!("k{at}"), "v".into())).collect();
     vec![
         json!({"": "v"}),
@@ -62,14 +62,14 @@ pub(super) fn not_labels() -> Vec<Value> {
 
 impl Method {
     /// Adds the cases for `RequestOptions`, which the valid base request leaves unset.
-    pub(super) fn options(self, world: &World) -> Self {
+    pub(super) fn options(self, world: &Fixture) -> Self {
         let (id, until, below) = ("request.request_id", "request.not_after_ms", "request.answered_below");
         let (later, far) = (world.later(), json!(world.now + 60 * 60_000));
         // Mark the request as a first attempt. For a possible retry, the server cannot say that the request had no
         // effect.
         let first = ("request.attempt", json!(1));
-        let malformed = ["a b".into(), long(37), "é".into(), "\u{7f}".into(), "\n".into()];
-        self.bad_as(id, &[id, until], malformed)
+        let malformed = ["a b".into(), long_string(37), "é".into(), "\u{7f}".into(), "\n".into()];
+        self.invalid_as(id, &[id, until], malformed)
             .refused_naming("INVALID_FIELD", &[id], &[(until, later.clone())])
             .refused_naming("INVALID_FIELD", &[id], &[(below, 1.into())])
             .refused_naming("INVALID_FIELD", &[until], &[(id, "row".into())])
@@ -93,25 +93,25 @@ impl Method {
     /// Adds the pagination cases. `own` is a page token from this list, and `other` is one from a different list.
     pub(super) fn pages(self, own: &str, other: &str) -> Self {
         self.bad("page_size", [(-1).into(), i32::MIN.into()])
-            .bad("page_token", ["*".into(), "AAAA".into(), "é".into(), own[1..].into(), long(2_000)])
-            .bad_alone("page_token", &["page_token"], [other.into()])
+            .bad("page_token", ["*".into(), "AAAA".into(), "é".into(), own[1..].into(), long_string(2_000)])
+            .invalid_alone("page_token", &["page_token"], [other.into()])
             .refused("PAGE_EXPIRED", &[("page_token", own.into())])
             .sent_to(Target::OtherFollower)
     }
 
     /// Adds the cases for the `actor` field.
     pub(super) fn actor(self) -> Self {
-        self.bad("actor", [long(65), "a\nb".into()])
+        self.bad("actor", [long_string(65), "a\nb".into()])
     }
 
     /// Adds the cases common to all operator actions on a worker.
-    pub(super) fn order(self, world: &World) -> Self {
-        self.bad("name", not_workers())
+    pub(super) fn worker_action(self, world: &Fixture) -> Self {
+        self.bad("name", invalid_worker_names())
             .refused("WORKER_NOT_FOUND", &[("name", "pools/default/workers/nobody".into())])
             .refused("WORKER_NOT_FOUND", &[("name", "pools/nowhere/workers/w-1".into())])
             .actor()
-            .bad("reason", [long(257), "a\u{0}b".into()])
-            .bad("etag", ["x".into(), "-1".into(), "1.5".into(), long(30)])
+            .bad("reason", [long_string(257), "a\u{0}b".into()])
+            .bad("etag", ["x".into(), "-1".into(), "1.5".into(), long_string(30)])
             .refused("ETAG_MISMATCH", &[("etag", "999".into())])
             .options(world)
     }

@@ -10,9 +10,9 @@ use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 
 use super::call::call;
-use super::message::{Bad, encode, leaf, leaves, decode_to_json};
-use super::streams::failed;
-use super::world::World;
+use super::message::{FieldValue, encode, leaf, leaves, decode_to_json};
+use super::streams::embedded_error;
+use super::world::Fixture;
 use crate::cluster::Cluster;
 
 /// Timeouts for a single case.
@@ -23,12 +23,12 @@ mod limits {
     pub(super) const CALL: Duration = Duration::from_secs(10);
     /// The initial timeout for a call that waits for an unreachable revision. The server responds just before the
     /// deadline, so this is kept short.
-    pub(super) const BEHIND: Duration = Duration::from_millis(60);
+    pub(super) const LOG_BEHIND: Duration = Duration::from_millis(60);
 }
 
 /// The documented gRPC code for each error reason. This list deliberately duplicates the server's, as an independent
 /// check.
-const DOCUMENTED: [(&str, Code); 47] = [
+const DOCUMENTED_CODES: [(&str, Code); 47] = [
     ("JOB_NOT_FOUND", Code::NotFound),
     ("OUTPUT_NOT_KEPT", Code::NotFound),
     ("ACCOUNTS_NOT_REQUIRED", Code::FailedPrecondition),
@@ -99,26 +99,26 @@ pub(super) enum Expect {
     /// The request is rejected with this reason, and the error names exactly these fields.
     Refused(&'static str, BTreeSet<String>),
     /// A peer request is rejected with this code and a message that contains this text.
-    Barred(Code, &'static str),
+    PeerRejected(Code, &'static str),
     /// The request succeeds without side effects, and the response has this value at this JSON pointer.
     Answer(String, Value),
 }
 
 /// A test case: the fields to overwrite in the valid request, and the expected result.
 #[derive(Debug, Clone)]
-pub(super) struct Row {
-    pub(super) set: Vec<(String, Bad)>,
+pub(super) struct Case {
+    pub(super) set: Vec<(String, FieldValue)>,
     pub(super) expect: Expect,
     pub(super) target: Target,
     /// Whether this case can be combined with others into the case in which all fields are invalid at once.
-    pub(super) joins: bool,
+    pub(super) combinable: bool,
 }
 
 /// An RPC method with a valid base request and its test cases.
 #[derive(Debug, Clone)]
 pub(super) struct Method {
     pub(super) name: String,
-    pub(super) rows: Vec<Row>,
+    pub(super) rows: Vec<Case>,
     pub(super) base: Value,
     target: Target,
     pub(super) any: BTreeMap<String, &'static str>,
@@ -142,30 +142,30 @@ impl Method {
 
     /// Adds a case for each of `values`, expecting an error that names only the field `path`.
     pub(super) fn bad(self, path: &str, values: impl IntoIterator<Item = Value>) -> Self {
-        self.bad_as(path, &[path], values)
+        self.invalid_as(path, &[path], values)
     }
 
     /// Adds a case for each of `values` in the field `path`, expecting an error that names the fields in `named`.
-    pub(super) fn bad_as(mut self, path: &str, named: &[&str], values: impl IntoIterator<Item = Value>) -> Self {
+    pub(super) fn invalid_as(mut self, path: &str, named: &[&str], values: impl IntoIterator<Item = Value>) -> Self {
         for value in values {
-            let set = vec![(path.to_owned(), Bad::Json(value))];
+            let set = vec![(path.to_owned(), FieldValue::Json(value))];
             self.rows.push(self.row(set, Expect::Refused("INVALID_FIELD", fields(named)), true));
         }
         self
     }
 
-    /// Adds cases like [`Self::bad_as`], but excludes them from the case in which all fields are invalid at once.
-    pub(super) fn bad_alone(mut self, path: &str, named: &[&str], values: impl IntoIterator<Item = Value>) -> Self {
+    /// Adds cases like [`Self::invalid_as`], but excludes them from the case in which all fields are invalid at once.
+    pub(super) fn invalid_alone(mut self, path: &str, named: &[&str], values: impl IntoIterator<Item = Value>) -> Self {
         let before = self.rows.len();
-        self = self.bad_as(path, named, values);
-        self.rows[before..].iter_mut().for_each(|row| row.joins = false);
+        self = self.invalid_as(path, named, values);
+        self.rows[before..].iter_mut().for_each(|row| row.combinable = false);
         self
     }
 
     /// Adds cases for malformed durations: negative, with mixed signs, with too many nanoseconds, or out of range.
-    pub(super) fn bad_duration(mut self, path: &str) -> Self {
+    pub(super) fn invalid_duration(mut self, path: &str) -> Self {
         for (seconds, nanos) in [(-1, 0), (1, -5), (0, 2_000_000_000), (i64::MAX, 0), (i64::MIN, i32::MIN)] {
-            let set = vec![(path.to_owned(), Bad::Duration(seconds, nanos))];
+            let set = vec![(path.to_owned(), FieldValue::Duration(seconds, nanos))];
             self.rows.push(self.row(set, Expect::Refused("INVALID_FIELD", fields(&[path])), true));
         }
         self
@@ -179,22 +179,22 @@ impl Method {
     /// Adds a case that overwrites the fields in `set` and expects a rejection with `reason` that names the fields in
     /// `named`.
     pub(super) fn refused_naming(mut self, reason: &'static str, named: &[&str], set: &[(&str, Value)]) -> Self {
-        let set = set.iter().map(|(path, value)| ((*path).to_owned(), Bad::Json(value.clone()))).collect();
+        let set = set.iter().map(|(path, value)| ((*path).to_owned(), FieldValue::Json(value.clone()))).collect();
         self.rows.push(self.row(set, Expect::Refused(reason, fields(named)), false));
         self
     }
 
     /// Adds a case that expects a peer request to be rejected with `code` and a message that contains `message`.
-    pub(super) fn barred(mut self, code: Code, words: &'static str, set: &[(&str, Value)]) -> Self {
-        let set = set.iter().map(|(path, value)| ((*path).to_owned(), Bad::Json(value.clone()))).collect();
-        self.rows.push(self.row(set, Expect::Barred(code, words), false));
+    pub(super) fn peer_rejects(mut self, code: Code, message: &'static str, set: &[(&str, Value)]) -> Self {
+        let set = set.iter().map(|(path, value)| ((*path).to_owned(), FieldValue::Json(value.clone()))).collect();
+        self.rows.push(self.row(set, Expect::PeerRejected(code, message), false));
         self
     }
 
     /// Adds a case that expects success without side effects, with `expected` at the JSON `pointer` in the response.
-    pub(super) fn answers(mut self, pointer: &'static str, what: Value, set: &[(&str, Value)]) -> Self {
-        let set = set.iter().map(|(path, value)| ((*path).to_owned(), Bad::Json(value.clone()))).collect();
-        self.rows.push(self.row(set, Expect::Answer(pointer.to_owned(), what), false));
+    pub(super) fn answers(mut self, pointer: &'static str, expected: Value, set: &[(&str, Value)]) -> Self {
+        let set = set.iter().map(|(path, value)| ((*path).to_owned(), FieldValue::Json(value.clone()))).collect();
+        self.rows.push(self.row(set, Expect::Answer(pointer.to_owned(), expected), false));
         self
     }
 
@@ -211,16 +211,16 @@ impl Method {
         self
     }
 
-    fn row(&self, set: Vec<(String, Bad)>, expect: Expect, joins: bool) -> Row {
-        Row { set, expect, target: self.target, joins }
+    fn row(&self, set: Vec<(String, FieldValue)>, expect: Expect, combinable: bool) -> Case {
+        Case { set, expect, target: self.target, combinable }
     }
 
     /// Builds a case that combines one invalid value for every combinable field. Returns `None` if there are fewer than
     /// two such fields.
-    pub(super) fn all_at_once(&self) -> Option<Row> {
+    pub(super) fn all_at_once(&self) -> Option<Case> {
         let (mut set, mut named) = (Vec::new(), BTreeSet::new());
         let mut seen = BTreeSet::new();
-        for row in self.rows.iter().filter(|row| row.joins) {
+        for row in self.rows.iter().filter(|row| row.combinable) {
             let (Expect::Refused(_, fields), [(path, value)]) = (&row.expect, row.set.as_slice()) else { continue };
             if seen.insert(path.clone()) {
                 set.push((path.clone(), value.clone()));
@@ -232,55 +232,55 @@ impl Method {
 }
 
 /// Runs all cases of `method` and returns a description of each failure.
-pub(super) async fn judge(cluster: &Cluster, world: &mut World, method: &Method) -> Result<Vec<String>> {
+pub(super) async fn run_cases(cluster: &Cluster, world: &mut Fixture, method: &Method) -> Result<Vec<String>> {
     let described = world.describe(&method.name).with_context(|| method.name.clone())?;
-    let mut faults: Vec<_> = uncovered(method, &described);
+    let mut failures: Vec<_> = coverage_failures(method, &described);
     let before = world.rows(cluster).await?;
     for row in method.rows.iter().chain(&method.all_at_once()) {
         let bytes = encode(&described.input(), &method.base, &row.set).with_context(|| method.name.clone())?;
         let answer = send(world, method, row, bytes).await;
-        let shown = match &answer {
+        let decoded = match &answer {
             Ok(bytes) => Ok(decode_to_json(&described.output(), bytes)?),
             Err(status) => Err(status),
         };
-        let name = format!("{} {}", method.name, show(&row.set));
-        if let Err(fault) = judge_row(row, shown) {
-            faults.push(format!("{name}: {fault}"));
+        let name = format!("{} {}", method.name, format_fields(&row.set));
+        if let Err(failure) = check_response(row, decoded) {
+            failures.push(format!("{name}: {failure}"));
         }
     }
     if method.target != Target::Agent && method.target != Target::Peer {
         let garbled =
-            Row { set: Vec::new(), expect: refused("MALFORMED_MESSAGE"), target: method.target, joins: false };
+            Case { set: Vec::new(), expect: refused("MALFORMED_MESSAGE"), target: method.target, combinable: false };
         let answer = send(world, method, &garbled, vec![0xff, 0xff, 0xff]).await;
-        if let Err(fault) = judge_row(&garbled, answer.as_ref().map(|_| Value::Null)) {
-            faults.push(format!("{} of no message at all: {fault}", method.name));
+        if let Err(failure) = check_response(&garbled, answer.as_ref().map(|_| Value::Null)) {
+            failures.push(format!("{} of no message at all: {failure}", method.name));
         }
     }
     // Check for side effects only once per method, because reading the events takes longer than running a case.
-    let events = world.news(cluster).await?;
+    let events = world.new_events(cluster).await?;
     if !events.is_empty() {
-        faults.push(format!("{}: a row had an effect: {events:?}", method.name));
+        failures.push(format!("{}: a row had an effect: {events:?}", method.name));
     }
     let after = world.rows(cluster).await?;
     if after != before {
-        faults.push(format!("{}: the rows were {before}\nand are {after}", method.name));
+        failures.push(format!("{}: the rows were {before}\nand are {after}", method.name));
     }
-    Ok(faults)
+    Ok(failures)
 }
 
 fn refused(reason: &'static str) -> Expect {
     Expect::Refused(reason, BTreeSet::new())
 }
 
-async fn send(world: &World, method: &Method, row: &Row, bytes: Vec<u8>) -> Result<Vec<u8>, Status> {
+async fn send(world: &Fixture, method: &Method, row: &Case, bytes: Vec<u8>) -> Result<Vec<u8>, Status> {
     let behind = matches!(&row.expect, Expect::Refused("LOG_BEHIND", _));
-    let mut within: Duration = if behind { limits::BEHIND } else { limits::CALL };
+    let mut timeout: Duration = if behind { limits::LOG_BEHIND } else { limits::CALL };
     loop {
-        match call(world.channel(row.target), &method.name, None, bytes.clone(), within).await {
-            Ok(answer) => return failed(&method.name, &answer).map_or(Ok(answer), Err),
+        match call(world.channel(row.target), &method.name, None, bytes.clone(), timeout).await {
+            Ok(answer) => return embedded_error(&method.name, &answer).map_or(Ok(answer), Err),
             // An error without details means that the client timed out first. Allow more time, as the machine may be
             // busy.
-            Err(status) if status.details().is_empty() && within < limits::CALL => within *= 2,
+            Err(status) if status.details().is_empty() && timeout < limits::CALL => timeout *= 2,
             Err(status) => return Err(status),
         }
     }
@@ -288,7 +288,7 @@ async fn send(world: &World, method: &Method, row: &Row, bytes: Vec<u8>) -> Resu
 
 /// Returns a failure for each request field that has neither a case nor an exemption, and for each exemption of an
 /// unknown field.
-fn uncovered(method: &Method, described: &MethodDescriptor) -> Vec<String> {
+fn coverage_failures(method: &Method, described: &MethodDescriptor) -> Vec<String> {
     let all = leaves(&described.input());
     let tried: BTreeSet<_> = method.rows.iter().flat_map(|row| &row.set).map(|(path, _)| leaf(path)).collect();
     let missing = all.iter().filter(|path| !tried.contains(*path) && !method.any.contains_key(*path));
@@ -302,11 +302,11 @@ fn uncovered(method: &Method, described: &MethodDescriptor) -> Vec<String> {
 }
 
 /// Formats the fields of a case for a failure message, truncating long values.
-fn show(set: &[(String, Bad)]) -> String {
-    let one = |(path, value): &(String, Bad)| {
+fn format_fields(set: &[(String, FieldValue)]) -> String {
+    let one = |(path, value): &(String, FieldValue)| {
         let text = match value {
-            Bad::Json(value) => value.to_string(),
-            Bad::Duration(seconds, nanos) => format!("{seconds} s {nanos} ns"),
+            FieldValue::Json(value) => value.to_string(),
+            FieldValue::Duration(seconds, nanos) => format!("{seconds} s {nanos} ns"),
         };
         let cut = text.floor_char_boundary(60);
         format!("{path}={}{}", &text[..cut], if cut < text.len() { ".." } else { "" })
@@ -314,30 +314,30 @@ fn show(set: &[(String, Bad)]) -> String {
     set.iter().map(one).collect::<Vec<_>>().join(" ")
 }
 
-fn judge_row(row: &Row, answer: Result<Value, &Status>) -> Result<(), String> {
+fn check_response(row: &Case, answer: Result<Value, &Status>) -> Result<(), String> {
     match (&row.expect, answer) {
-        (Expect::Answer(pointer, what), Ok(answer)) => match answer.pointer(pointer) {
-            Some(found) if found == what => Ok(()),
-            None if what.is_null() => Ok(()),
-            found => Err(format!("{pointer} is {found:?}, not {what}")),
+        (Expect::Answer(pointer, expected), Ok(answer)) => match answer.pointer(pointer) {
+            Some(found) if found == expected => Ok(()),
+            None if expected.is_null() => Ok(()),
+            found => Err(format!("{pointer} is {found:?}, not {expected}")),
         },
         (Expect::Answer(..), Err(status)) => Err(format!("refused: {status:?}")),
-        (Expect::Refused(..) | Expect::Barred(..), Ok(answer)) => Err(format!("answered: {answer}")),
-        (Expect::Barred(code, words), Err(status)) => {
-            let right = status.code() == *code && status.message().contains(words);
-            if right { Ok(()) } else { Err(format!("{code:?} \"{words}\" was expected: {status:?}")) }
+        (Expect::Refused(..) | Expect::PeerRejected(..), Ok(answer)) => Err(format!("answered: {answer}")),
+        (Expect::PeerRejected(code, message), Err(status)) => {
+            let right = status.code() == *code && status.message().contains(message);
+            if right { Ok(()) } else { Err(format!("{code:?} \"{message}\" was expected: {status:?}")) }
         }
-        (Expect::Refused(reason, fields), Err(status)) => judge_refusal(row.target, reason, fields, status),
+        (Expect::Refused(reason, fields), Err(status)) => check_refusal(row.target, reason, fields, status),
     }
 }
 
-fn judge_refusal(target: Target, reason: &str, fields: &BTreeSet<String>, status: &Status) -> Result<(), String> {
+fn check_refusal(target: Target, reason: &str, fields: &BTreeSet<String>, status: &Status) -> Result<(), String> {
     let details = status.get_error_details();
     let Some(info) = details.error_info() else { return Err(format!("an error without a reason: {status:?}")) };
     if info.reason != reason || info.domain != "remuda" {
         return Err(format!("{reason} was expected: {} {:?} {}", info.reason, status.code(), status.message()));
     }
-    let (_, code) = DOCUMENTED.iter().find(|(name, _)| *name == reason).ok_or("its code is not in the list")?;
+    let (_, code) = DOCUMENTED_CODES.iter().find(|(name, _)| *name == reason).ok_or("its code is not in the list")?;
     if status.code() != *code {
         return Err(format!("{reason} has the code {:?}, not {code:?}", status.code()));
     }
@@ -380,40 +380,40 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_field_without_a_row_is_a_fault() {
+    fn detects_fields_without_a_case() {
         let service = descriptors().get_service_by_name("remuda.v1.PoolService").expect("a service");
         let described = service.methods().find(|method| method.name() == "GetPool").expect("a call");
         let bare = method("remuda.v1.PoolService/GetPool", json!({}));
-        assert_eq!(uncovered(&bare, &described).len(), 4, "three fields, and no rows at all");
+        assert_eq!(coverage_failures(&bare, &described).len(), 4, "three fields, and no rows at all");
         let named = bare.bad("name", ["".into()]).any("read.consistency", "for the test");
-        let faults = uncovered(&named, &described);
-        assert!(faults.len() == 1 && faults[0].contains("read.min_revision"), "{faults:?}");
+        let failures = coverage_failures(&named, &described);
+        assert!(failures.len() == 1 && failures[0].contains("read.min_revision"), "{failures:?}");
         let idle = named.read().any("no.such", "for the test");
-        assert!(uncovered(&idle, &described)[0].contains("no.such"));
+        assert!(coverage_failures(&idle, &described)[0].contains("no.such"));
     }
 
     #[test]
-    fn another_reason_code_outcome_or_field_is_a_fault() {
+    fn detects_a_wrong_reason_code_outcome_or_field() {
         let status = |code, reason: &str, outcome: &str, field: &str| {
             let mut details = ErrorDetails::new();
             details.set_error_info(reason, "remuda", HashMap::from([("outcome".to_owned(), outcome.to_owned())]));
             details.add_bad_request_violation(field, "is wrong");
             Status::with_error_details(code, "no", details)
         };
-        let judged = |status: &Status| judge_refusal(Target::Agent, "INVALID_FIELD", &fields(&["a"]), status);
+        let check = |status: &Status| check_refusal(Target::Agent, "INVALID_FIELD", &fields(&["a"]), status);
         let code = Code::InvalidArgument;
-        assert_eq!(judged(&status(code, "INVALID_FIELD", "absent", "a")), Ok(()));
-        assert!(judged(&status(code, "INVALID_FIELD", "absent", "b")).is_err());
-        assert!(judged(&status(code, "INVALID_FIELD", "unknown", "a")).is_err());
-        assert!(judged(&status(code, "WRONG_STATE", "absent", "a")).is_err());
-        assert!(judged(&status(Code::Internal, "INVALID_FIELD", "absent", "a")).is_err());
-        assert!(judged(&Status::invalid_argument("no")).is_err());
-        let absent = judge_refusal(
+        assert_eq!(check(&status(code, "INVALID_FIELD", "absent", "a")), Ok(()));
+        assert!(check(&status(code, "INVALID_FIELD", "absent", "b")).is_err());
+        assert!(check(&status(code, "INVALID_FIELD", "unknown", "a")).is_err());
+        assert!(check(&status(code, "WRONG_STATE", "absent", "a")).is_err());
+        assert!(check(&status(Code::Internal, "INVALID_FIELD", "absent", "a")).is_err());
+        assert!(check(&Status::invalid_argument("no")).is_err());
+        let absent = check_refusal(
             Target::Leader,
             "INVALID_FIELD",
             &fields(&["a"]),
             &status(code, "INVALID_FIELD", "absent", "a"),
         );
-        assert!(absent.is_err_and(|fault| fault.contains("does not say")), "a replica says where it was asked");
+        assert!(absent.is_err_and(|failure| failure.contains("does not say")), "a replica says where it was asked");
     }
 }

@@ -4,48 +4,48 @@ use anyhow::Result;
 use remuda_wire::v1;
 use serde_json::{Value, json};
 
-use super::shared::{not_selectors, not_workers};
+use super::shared::{invalid_selectors, invalid_worker_names};
 use super::table::{Method, Target, method};
-use super::world::{RETIRED, World};
+use super::world::{RETIRED, Fixture};
 
 /// Returns the test cases for each `WorkerService` method.
-pub(super) async fn methods(world: &World) -> Result<Vec<Method>> {
+pub(super) async fn methods(world: &Fixture) -> Result<Vec<Method>> {
     let service = |name: &str| format!("remuda.v1.WorkerService/{name}");
     let good = || json!({"name": world.held.worker.as_str()});
-    let order = |name: &str| method(&service(name), good()).order(world);
+    let worker_action = |name: &str| method(&service(name), good()).worker_action(world);
     let retired = || ("name", Value::from(RETIRED));
     let now = "a flag";
     let another = || ("epoch", Value::from(1));
     Ok(vec![
         method(&service("GetWorker"), good())
-            .bad("name", not_workers())
+            .bad("name", invalid_worker_names())
             .refused("WORKER_NOT_FOUND", &[("name", "pools/default/workers/nobody".into())])
             .read(),
         method(&service("GetWorkerHistory"), good())
-            .bad("name", not_workers())
+            .bad("name", invalid_worker_names())
             .refused("WORKER_NOT_FOUND", &[("name", "pools/default/workers/nobody".into())])
             .read(),
         list(world).await?,
-        order("CordonWorker").refused("WRONG_STATE", &[retired()]),
-        order("UncordonWorker").refused("WRONG_STATE", &[retired()]),
-        order("DrainWorker")
-            .bad_duration("deadline")
+        worker_action("CordonWorker").refused("WRONG_STATE", &[retired()]),
+        worker_action("UncordonWorker").refused("WRONG_STATE", &[retired()]),
+        worker_action("DrainWorker")
+            .invalid_duration("deadline")
             .bad("then", [99.into(), (-1).into()])
             .refused("STALE_LEASE", &[another()])
             .refused("WRONG_STATE", &[retired()]),
-        order("SetMaintenance")
+        worker_action("SetMaintenance")
             .any("now", now)
             .any("hold", now)
             .refused("STALE_LEASE", &[another()])
             .refused("STALE_LEASE", &[another(), ("hold", true.into()), ("now", true.into())])
             .refused("WRONG_STATE", &[retired()]),
-        order("ResumeWorker").refused("WRONG_STATE", &[retired()]).refused("WRONG_STATE", &[("actor", "me".into())]),
-        order("RetireWorker").any("now", now).refused("STALE_LEASE", &[another()]).refused("WRONG_STATE", &[retired()]),
-        order("ReleaseWorker").refused("WRONG_STATE", &[retired()]).refused("WRONG_STATE", &[("actor", "me".into())]),
+        worker_action("ResumeWorker").refused("WRONG_STATE", &[retired()]).refused("WRONG_STATE", &[("actor", "me".into())]),
+        worker_action("RetireWorker").any("now", now).refused("STALE_LEASE", &[another()]).refused("WRONG_STATE", &[retired()]),
+        worker_action("ReleaseWorker").refused("WRONG_STATE", &[retired()]).refused("WRONG_STATE", &[("actor", "me".into())]),
     ])
 }
 
-async fn list(world: &World) -> Result<Method> {
+async fn list(world: &Fixture) -> Result<Method> {
     let here = world.channel(Target::Follower).clone();
     let mut workers = v1::worker_service_client::WorkerServiceClient::new(here);
     let mut token = async |parent: &str| {
@@ -57,7 +57,7 @@ async fn list(world: &World) -> Result<Method> {
     Ok(method("remuda.v1.WorkerService/ListWorkers", json!({}))
         .bad("parent", ["default", "pools/", "pools/A", "pools/default/workers/w-1", "*"].map(Value::from))
         .refused("POOL_NOT_FOUND", &[("parent", "pools/nowhere".into())])
-        .bad("selector", not_selectors())
+        .bad("selector", invalid_selectors())
         .bad("states", [json!([0]), json!([99]), json!([3, -1])])
         .bad("read_mask", ["noSuch", "name.first", "lease.no", "labels.a", "since.seconds"].map(Value::from))
         .refused_naming("INVALID_FIELD", &["page_token"], &changed)

@@ -34,7 +34,7 @@ pub(super) const AGENT: &str = "table-agent-1";
 const TTL: Duration = Duration::from_secs(3_600);
 
 /// The cluster state that the invalid-input cases refer to, and the connections used to send them.
-pub(super) struct World {
+pub(super) struct Fixture {
     /// A lease with a running job.
     pub(super) held: LeaseKey,
     /// A lease without a job.
@@ -55,7 +55,7 @@ pub(super) struct World {
     peers: DescriptorPool,
     /// The fake agent that owns the workers in [`POOL`].
     pub(super) puppet: Puppet,
-    seen: u64,
+    last_revision: u64,
 }
 
 /// Encodes bytes as a base64 string, as canonical protobuf JSON does.
@@ -68,16 +68,16 @@ async fn connect(endpoint: &str) -> Result<Channel> {
     Ok(Endpoint::from_shared(format!("http://{endpoint}"))?.connect_timeout(limits::WAIT).connect().await?)
 }
 
-impl World {
+impl Fixture {
     /// Creates the pools, workers and leases, and connects to each target.
-    pub(super) async fn make(cluster: &Cluster) -> Result<Self> {
+    pub(super) async fn set_up(cluster: &Cluster) -> Result<Self> {
         let leader = cluster.leader(None).await?;
         let (follower, other) = ((leader + 1) % 3, (leader + 2) % 3);
-        let here = connect(&cluster.endpoint(follower)).await?;
+        let channel = connect(&cluster.endpoint(follower)).await?;
         let time = cluster.client.ask(v1::GetTimeRequest {}).await?;
         let now = time.header.context("every answer has a header")?.log_time_ms;
 
-        make_pool(&here, now).await?;
+        make_pool(&channel, now).await?;
         let mut puppet = Puppet::join(&cluster.client, AGENT, &[CLEANING.to_owned(), RETIRED.to_owned()]).await?;
         let (session, run) = (puppet.session, open_run(&cluster.client, CLEANING).await?);
         puppet.open().await?;
@@ -90,7 +90,7 @@ impl World {
         cluster.accepted(&answer.return_name).await?;
         cluster.all_available().await?;
 
-        let (acquire, ended) = grant(&here, now).await?;
+        let (acquire, ended) = grant(&channel, now).await?;
         let answer = cluster.begin_return(&ended).await?;
         cluster.accepted(&answer.return_name).await?;
         cluster.all_available().await?;
@@ -105,16 +105,16 @@ impl World {
         let peer = connect(&cluster.ports.peer(id(leader))).await?;
         let caller = caller(&peer, id(follower).into(), id(leader).into()).await?;
         let channels = [
-            (Target::Follower, here),
+            (Target::Follower, channel),
             (Target::OtherFollower, connect(&cluster.endpoint(other)).await?),
             (Target::Leader, connect(&cluster.endpoint(leader)).await?),
             (Target::Agent, connect(&held.execution_endpoint).await?),
             (Target::Peer, peer),
         ];
         let peers = DescriptorPool::decode(remuda_wire::PEER_DESCRIPTOR_SET)?;
-        let seen = 0;
-        let mut world = Self { held, idle, ended, acquire, sessions, runs, now, caller, channels, peers, puppet, seen };
-        world.news(cluster).await?;
+        let last_revision = 0;
+        let mut world = Self { held, idle, ended, acquire, sessions, runs, now, caller, channels, peers, puppet, last_revision };
+        world.new_events(cluster).await?;
         Ok(world)
     }
 
@@ -137,21 +137,21 @@ impl World {
     }
 
     /// Returns a summary of each event since the previous call.
-    pub(super) async fn news(&mut self, cluster: &Cluster) -> Result<Vec<String>> {
-        let from = From::Revision(self.seen + 1);
+    pub(super) async fn new_events(&mut self, cluster: &Cluster) -> Result<Vec<String>> {
+        let from = From::Revision(self.last_revision + 1);
         let mut watch = cluster.client.watch(WatchOptions { from, no_follow: true, ..Default::default() });
-        let mut news = Vec::new();
+        let mut new_events = Vec::new();
         while let Some(part) = watch.next().await {
             match part? {
                 Part::Events { events, .. } => {
-                    self.seen = events.iter().map(|event| event.revision).fold(self.seen, u64::max);
-                    news.extend(events.iter().map(|event| format!("{} {}{}", event.kind, event.pool, event.worker)));
+                    self.last_revision = events.iter().map(|event| event.revision).fold(self.last_revision, u64::max);
+                    new_events.extend(events.iter().map(|event| format!("{} {}{}", event.kind, event.pool, event.worker)));
                 }
-                Part::Bookmark { revision, .. } => self.seen = self.seen.max(revision),
+                Part::Bookmark { revision, .. } => self.last_revision = self.last_revision.max(revision),
                 Part::Workers { .. } => {}
             }
         }
-        Ok(news)
+        Ok(new_events)
     }
 
     /// Returns all pools, workers and returns as JSON, without the fields that change as time passes.
@@ -165,12 +165,12 @@ impl World {
             to_json("remuda.v1.ListWorkersResponse", &workers),
             to_json("remuda.v1.ListReturnsResponse", &returns),
         ]);
-        settle(&mut rows);
+        remove_volatile_fields(&mut rows);
         Ok(rows)
     }
 
     /// Returns the remaining leases and deletes the fixture's pool.
-    pub(super) async fn unmake(self, cluster: &Cluster) -> Result<()> {
+    pub(super) async fn tear_down(self, cluster: &Cluster) -> Result<()> {
         for key in [&self.held, &self.idle] {
             let answer = cluster.begin_return(key).await?;
             cluster.accepted(&answer.return_name).await?;
@@ -184,15 +184,15 @@ impl World {
 }
 
 /// Recursively removes the fields that change over time even when the cluster is idle.
-fn settle(json: &mut Value) {
+fn remove_volatile_fields(json: &mut Value) {
     match json {
         Value::Object(fields) => {
             for passing in ["header", "remaining", "renewAfter", "took"] {
                 fields.remove(passing);
             }
-            fields.values_mut().for_each(settle);
+            fields.values_mut().for_each(remove_volatile_fields);
         }
-        Value::Array(items) => items.iter_mut().for_each(settle),
+        Value::Array(items) => items.iter_mut().for_each(remove_volatile_fields),
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
     }
 }
@@ -203,8 +203,8 @@ fn options(id: &str, now: u64, answered_below: u64) -> Option<v1::RequestOptions
 }
 
 /// Creates the fixture's pool, whose only cleaning step is `stop`, and uses up the request IDs that the cases reuse.
-async fn make_pool(here: &Channel, now: u64) -> Result<()> {
-    let mut pools = v1::pool_service_client::PoolServiceClient::new(here.clone());
+async fn make_pool(channel: &Channel, now: u64) -> Result<()> {
+    let mut pools = v1::pool_service_client::PoolServiceClient::new(channel.clone());
     let (pool_id, request) = ("table".to_owned(), options("used", now, 0));
     let create = v1::CreatePoolRequest { pool_id, spec: Some(pool_spec()), request, ..Default::default() };
     pools.create_pool(create).await?;
@@ -215,7 +215,7 @@ async fn make_pool(here: &Channel, now: u64) -> Result<()> {
         ..Default::default()
     };
     pools.update_pool(same).await?;
-    let mut leases = v1::lease_service_client::LeaseServiceClient::new(here.clone());
+    let mut leases = v1::lease_service_client::LeaseServiceClient::new(channel.clone());
     let cancel = v1::CancelAcquireRequest {
         acquire_request_id: "cancelled".into(),
         acquire_not_after_ms: now + 9 * 60_000,
@@ -234,7 +234,7 @@ async fn retire(client: &Client, puppet: &Puppet) -> Result<()> {
 }
 
 /// Acquires a lease with the request ID `ended`, and returns the request as JSON together with the lease key.
-async fn grant(here: &Channel, now: u64) -> Result<(Value, LeaseKey)> {
+async fn grant(channel: &Channel, now: u64) -> Result<(Value, LeaseKey)> {
     let secret = Secret::random();
     let request = options("ended", now, 0);
     let acquire = v1::AcquireWorkerRequest {
@@ -250,7 +250,7 @@ async fn grant(here: &Channel, now: u64) -> Result<(Value, LeaseKey)> {
         "secret_sha256": bytes(&acquire.secret_sha256),
         "request": { "request_id": "ended", "not_after_ms": request.map_or(0, |request| request.not_after_ms) },
     });
-    let mut leases = v1::lease_service_client::LeaseServiceClient::new(here.clone());
+    let mut leases = v1::lease_service_client::LeaseServiceClient::new(channel.clone());
     let lease = leases.acquire_worker(acquire).await?.into_inner().lease.context("a lease")?;
     let key = LeaseKey {
         worker: lease.worker.parse()?,
