@@ -1,6 +1,7 @@
-//! What jobs are kept in under `remuda dev`: the strongest that the host has, less on request, and as an ordinary user.
+//! Tests job containment under `remuda dev`: the strongest mode by default, a weaker one on request, and running as an
+//! unprivileged user.
 //!
-//! Never here: each single thing that containment keeps apart; the agent's own tests do that.
+//! The individual isolation mechanisms are covered by the agent's own tests.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::fs::chown;
@@ -15,10 +16,10 @@ use crate::dev;
 use crate::process::copy_program;
 use crate::program;
 
-/// A user that owns nothing here.
+/// The ID of an unprivileged user that owns no files on the host.
 const ORDINARY: u32 = 61_234;
 
-/// Calls the command line; its output, which must be good.
+/// Runs the CLI, checks that it succeeded, and returns its standard output.
 async fn call(endpoint: &str, words: &[&str]) -> Result<String> {
     let mut command = Command::new(program::path());
     command.args(words).env("REMUDA_ENDPOINTS", endpoint).kill_on_drop(true);
@@ -27,7 +28,7 @@ async fn call(endpoint: &str, words: &[&str]) -> Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// What the agent says that its host cannot do.
+/// Returns the capabilities that the agent reports as missing on its host.
 async fn missing(endpoint: &str) -> Result<Vec<String>> {
     let said: Value = serde_json::from_str(&call(endpoint, &["worker", "get", "w-1", "-o", "json"]).await?)?;
     let worker = said.get("worker").unwrap_or(&said);
@@ -35,7 +36,7 @@ async fn missing(endpoint: &str) -> Result<Vec<String>> {
     Ok(names.iter().filter_map(|name| name.as_str().map(str::to_owned)).collect())
 }
 
-/// The user of a job, and how many processes it sees.
+/// Runs a job and returns its user ID and the number of processes that it can see.
 async fn seen(endpoint: &str) -> Result<(u32, u32)> {
     let script = "id -u; ls /proc | grep -c '^[0-9]'; setsid sleep 1000 > /dev/null 2>&1 & exit 0";
     let said = call(endpoint, &["run", "--wait-clean", "--pool", "default", "--", "sh", "-c", script]).await?;
@@ -43,7 +44,8 @@ async fn seen(endpoint: &str) -> Result<(u32, u32)> {
     Ok((lines.next().context("a user")??, lines.next().context("a count")??))
 }
 
-/// Starts one by this command and asks; who runs the job, how many it sees, and what is missing.
+/// Starts `remuda dev` with `command` and runs a job on it. Returns the job's user ID, the number of processes it can
+/// see, and the host's missing capabilities.
 async fn asked(command: Command, folder: &Path) -> Result<(u32, u32, Vec<String>)> {
     let (child, _lines, said) = dev::start_by(command, folder, &["--replicas", "1"]).await?;
     let endpoint = said.first().context("an endpoint")?;
@@ -63,7 +65,7 @@ async fn jobs_are_kept_in_the_strongest_that_there_is_and_less_on_request() -> R
         let (user, count, missing) = asked(Command::new(program::path()), &folder.join("strongest")).await?;
         ensure!(has(&missing, "own-uid") == (user == own.as_raw()), "user {user}, missing {missing:?}");
         ensure!(has(&missing, "namespaces") == (count > 10), "{count} processes seen, missing {missing:?}");
-        // This is where the promise is kept: a host of ours has both.
+        // As root in CI, both a separate user and namespaces are available, so there they are required.
         let able = std::env::var_os("CI").is_none() || !own.is_root();
         ensure!(able || (user != 0 && count <= 10), "user {user}, {count} processes, missing {missing:?}");
 
@@ -86,7 +88,7 @@ async fn an_ordinary_user_has_namespaces_where_it_may_make_them_and_no_other_use
     }
     dev::tried(async |folder| {
         std::fs::set_permissions(folder, std::fs::Permissions::from_mode(0o755))?;
-        // Where this one is may be closed to others.
+        // Copy the executable, because other users may not be able to read the build directory.
         let program = folder.join("remuda");
         copy_program(&program)?;
         let home = folder.join("home");

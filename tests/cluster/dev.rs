@@ -1,6 +1,5 @@
-//! `remuda dev` as a program starts it: its words, its file, and what it does about a child that dies.
-//!
-//! Never here: what runs inside it.
+//! Tests `remuda dev` as a script would use it: its output, its `dev.json` file, and how it handles the death of a
+//! child process.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -16,10 +15,10 @@ use crate::cluster::{leftovers, limits, processes_with, until};
 use crate::permit::Permit;
 use crate::program;
 
-/// Longer than it waits before it starts a dead child again.
+/// A delay longer than the one after which `remuda dev` restarts a dead child.
 const LONGER: Duration = Duration::from_millis(1_500);
 
-/// The children as the file names them: role and id, process, endpoint.
+/// Returns the name (`role-id`), PID and client endpoint of each child process listed in `dev.json`.
 fn children(folder: &Path) -> Result<Vec<(String, i32, String)>> {
     let file: Value = serde_json::from_slice(&std::fs::read(folder.join("dev.json"))?)?;
     let children = file["children"].as_array().context("children")?.iter().map(|child| {
@@ -35,15 +34,15 @@ fn kill(pid: i32, signal: Signal) -> Result<()> {
     Ok(kill_process(Pid::from_raw(pid).context("a process")?, signal)?)
 }
 
-/// Starts one with two workers and reads what it says until it is ready.
+/// Starts `remuda dev` with two workers and waits until it prints `ready`.
 async fn start(folder: &Path, more: &[&str]) -> Result<Started> {
     start_by(Command::new(program::path()), folder, more).await
 }
 
-/// One that runs, what more it says, and what it has said.
+/// A running `remuda dev`: its process, a reader for further output, and the lines that it printed before `ready`.
 pub(crate) type Started = (Child, Lines<BufReader<ChildStdout>>, Vec<String>);
 
-/// The same, by this command.
+/// Starts `remuda dev` with two workers, using the given `command`, and waits until it prints `ready`.
 pub(crate) async fn start_by(mut command: Command, folder: &Path, more: &[&str]) -> Result<Started> {
     let folder = folder.display().to_string();
     command
@@ -69,7 +68,7 @@ pub(crate) async fn start_by(mut command: Command, folder: &Path, more: &[&str])
     Ok((child, lines, said))
 }
 
-/// Ends it in order; nothing of it is left.
+/// Stops `remuda dev` with SIGTERM and checks that it leaves no process behind.
 pub(crate) async fn stop(mut child: Child, folder: &Path) -> Result<()> {
     kill(i32::try_from(child.id().context("it runs")?)?, Signal::TERM)?;
     let status = tokio::time::timeout(limits::WAIT, child.wait()).await.context("it does not end")??;
@@ -92,7 +91,7 @@ async fn run_with(endpoints: &[String], variables: &[(&str, PathBuf)]) -> Result
     Ok(())
 }
 
-/// `remuda worker list` with the one file or the other in a pipe, as from a store of secrets.
+/// Checks that `remuda worker list` can read either the CA or the token from standard input, but not both.
 async fn list_piped(endpoints: &[String], ca: &Path, token: &Path) -> Result<()> {
     let (ca_shown, token_shown) = (ca.display().to_string(), token.display().to_string());
     for (ca_given, token_given, piped, status) in
@@ -108,15 +107,15 @@ async fn list_piped(endpoints: &[String], ca: &Path, token: &Path) -> Result<()>
     Ok(())
 }
 
-/// Killed with -9 while a job runs whose holder is gone: its children notice by the end of their standard input, end the
-/// job, and stop.
+/// Kills `remuda dev` with SIGKILL while a job runs without its holder. The child processes must notice that their
+/// standard input has closed, stop the job and exit.
 async fn nothing_outlives_it(mut child: Child, folder: &Path, endpoints: &[String]) -> Result<()> {
     let word = format!("44.{}", std::process::id());
     let mut command = Command::new(program::path());
     command.args(["run", "--pool", "default", "--wait", "20s", "--", "sleep", &word]);
     command.env("REMUDA_ENDPOINTS", endpoints.join(",")).stdin(Stdio::null()).stdout(Stdio::null());
     let mut holder = command.kill_on_drop(true).spawn()?;
-    // The holder's command names the job's as well.
+    // The holder's command line also contains the marker, so wait for a second match.
     until("the job", limits::WAIT, async || Ok((processes_with(&word).len() > 1).then_some(()))).await?;
     holder.kill().await?;
     ensure!(!processes_with(&word).is_empty(), "the job went with its holder");
@@ -187,7 +186,7 @@ async fn without_restart_a_dead_child_stays_dead() -> Result<()> {
         kill(before[1].1, Signal::KILL)?;
         let gone = async || Ok((children(folder)?.len() < before.len()).then_some(()));
         until("the child to be gone", limits::WAIT, gone).await?;
-        // That nothing happens in this time is what is tested.
+        // Wait long enough for a restart to happen. There must be none.
         tokio::time::sleep(LONGER).await;
         let mut left = before;
         left.remove(1);

@@ -1,11 +1,10 @@
-//! Every place to die in: one test per row of the design's section 4, with a real process killed exactly there.
+//! Crashes a real leader, agent or client at each step of a return, and checks that the cluster recovers.
 //!
-//! Each asserts that its failpoint acted once and that the log stood as the row says; that every worker is Available
-//! afterwards, that the promised answer was given, and that each transition stands once, is asserted for all by
-//! `cluster.rs`. Two rows have no failpoint: a client that dies before it returns is killed while its job runs, since nothing
-//! of ours is under way then; and the death of all replicas is in `restarts.rs`, which says what a kill -9 cannot show.
+//! Each test asserts that its failpoint fired exactly once and that the log has the expected events. `cluster.rs` then
+//! checks that every worker is Available, that the guarantees hold, and that each transition was recorded once.
 //!
-//! Never here: deaths of all replicas at once, and stopped ones.
+//! The client crash needs no failpoint: the client is killed while its job runs, when no call is in flight. Crashes of
+//! all replicas at once are tested in `restarts.rs`.
 
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -20,7 +19,8 @@ use crate::figures::Figures;
 use crate::metrics::counter;
 use crate::{program, streams};
 
-/// The one event of this kind for the lease's worker, from the lease's grant on.
+/// Returns the event of the given kind for the lease's worker since the lease was granted. Fails unless there is
+/// exactly one.
 async fn only(cluster: &Cluster, kind: &str, key: &LeaseKey) -> Result<v1::Event> {
     let events = cluster.events_of(kind, key).await?;
     let mut events: Vec<_> = events.into_iter().filter(|event| event.revision > key.granted_revision).collect();
@@ -90,20 +90,20 @@ fn a_leader_that_dies_after_the_commit_of_a_return_leaves_its_answer_behind() {
         ensure!(began.term == granted.term, "the return was not committed by the dead leader: {began:?}");
         ensure!(answer.return_name == began.return_name, "{} {began:?}", answer.return_name);
         ensure!(marks(cluster) == ["propose.after_commit abort"]);
-        // The next leader is still to die in this way.
+        // The new leader has the same failpoint armed, so use it to test streams as well.
         streams::outlive_a_leader(cluster).await?;
         ensure!(marks(cluster) == ["propose.after_commit abort"; 2]);
         Ok(())
     });
 }
 
-/// The grant of the lease.
+/// Returns the event in which the lease was granted.
 async fn only_grant(cluster: &Cluster, key: &LeaseKey) -> Result<v1::Event> {
     let leased = cluster.events_of("WORKER_LEASED", key).await?;
     leased.into_iter().find(|event| event.epoch == key.epoch).context("the grant has an event")
 }
 
-/// What acted in all replicas.
+/// Returns the failpoints that have fired on any replica.
 fn marks(cluster: &Cluster) -> Vec<String> {
     cluster.replicas.iter().flat_map(|replica| replica.marks()).collect()
 }
@@ -140,7 +140,8 @@ fn an_agent_killed_in_the_middle_of_cleaning_is_replaced_in_the_same_attempt() {
 
 #[test]
 fn an_agent_that_dies_before_it_heard_that_its_report_was_accepted_reports_once() {
-    // The watch is held up: an agent that sees there that its report was taken needs no answer, and does not wait for it.
+    // Delay the agent's watch. Otherwise the agent could see there that its report was accepted, and stop waiting for
+    // the response.
     let orders = "agent.report.after_answer=abort*1;agent.session.before_take=sleep(300)";
     let shape = Shape { agents_fail: orders, ..Shape::default() };
     tried(shape, async |cluster| {
@@ -162,18 +163,20 @@ fn an_agent_that_dies_before_it_heard_that_its_report_was_accepted_reports_once(
     });
 }
 
-/// A leader dies at `place` while an agent's report is on its way; the report is accepted once, in the same run: by the
-/// leader that died, where it had `committed` it, else by the next.
+/// Crashes the leader at `failpoint` while an agent's report is in flight, and checks that the report is accepted
+/// exactly once, in the same cleaning run. The old leader must have accepted it if `committed` is set, and the new
+/// leader otherwise.
 fn a_leader_dies_under_a_report(place: &'static str, orders: &'static str, committed: bool) {
-    // Long enough to open the leader's gate before the report comes, and short beside the second that is quiet.
+    // The delay is long enough to open the leader's gate before the report arrives, but well within the second in which
+    // nothing else is written.
     let shape =
         Shape { replicas_fail: orders, agents_fail: "agent.report.before_send=sleep(300)*1", ..Shape::electing() };
     tried(shape, async |cluster| {
         let key = cluster.acquire().await?;
         let leader = cluster.leader(None).await?;
         cluster.agents[0].open_gate()?;
-        // For a second after it the agent says nothing of the run's progress, and for a second after the return's entry
-        // the leader writes none for the time: the next entry is the report's.
+        // The agent reports no progress for a second after a heartbeat, and the leader writes no tick for a second
+        // after the return. The next log entry is therefore the report.
         heartbeat(cluster).await?;
         let answer = cluster.begin_return(&key).await?;
         cluster.agents[0].marked(1, limits::WAIT).await?;
@@ -194,17 +197,18 @@ fn a_leader_dies_under_a_report(place: &'static str, orders: &'static str, commi
     });
 }
 
-/// Waits until a heartbeat was answered: an agent that is alone sends none for a second then.
+/// Waits until a heartbeat has been handled. A single agent sends no further heartbeat for a second.
 async fn heartbeat(cluster: &Cluster) -> Result<()> {
     const BEATS: &str = "grpc_server_handled_total{grpc_service=\"remuda.v1.AgentService\",grpc_method=\"Heartbeat\"";
-    // A replica that no agent has spoken to tells of none.
+    // The metric is missing on a replica that no agent has contacted.
     let counted = |replica| counter(cluster, replica, BEATS).unwrap_or(0.0);
     let beats = || (0..cluster.replicas.len()).map(counted).sum::<f64>();
     let before = beats();
     until("a heartbeat", limits::WAIT, async || Ok((beats() > before).then_some(()))).await
 }
 
-/// That a replica has counted each accepted report once, however often it was sent and whichever replica answered.
+/// Checks that a replica's metrics count each accepted report once, however often it was sent and whichever replica
+/// handled it.
 async fn counted_once(cluster: &Cluster, replica: usize) -> Result<()> {
     let cleaned = cluster.events().await?.iter().filter(|event| event.kind == "WORKER_CLEANED").count();
     until("the replica to have applied it", limits::WAIT, async || {
@@ -232,7 +236,7 @@ fn a_leader_that_dies_after_a_report_was_committed_is_told_again() {
 
 #[test]
 fn a_leader_that_dies_between_ready_and_available_leaves_the_admission_to_the_next() {
-    // The first command behind the gate is the uncordoning, the second the admission that it makes due.
+    // The first command after the gate opens is the uncordon, and the second is the admission that follows from it.
     let shape = Shape { replicas_fail: "propose.before_write=abort*2", ..Shape::electing() };
     tried(shape, async |cluster| {
         let held = cluster.acquire().await?;
@@ -264,14 +268,14 @@ fn a_leader_that_dies_between_ready_and_available_leaves_the_admission_to_the_ne
 
 #[test]
 fn an_agent_that_stood_still_until_its_worker_was_lost_cleans_it_anew() {
-    // It is over when the agent goes on: only the moment until it stands still must fit into it.
+    // The sleep only has to last until the agent is stopped. It will have elapsed by the time the agent continues.
     let shape = Shape { agents: &[1], agents_fail: "agent.clean.before_receipt=sleep(2000)*1", ..Shape::default() };
     tried(shape, async |cluster| {
         let key = cluster.acquire().await?;
         cluster.agents[0].open_gate()?;
         let answer = cluster.begin_return(&key).await?;
         cluster.agents[0].marked(1, limits::WAIT).await?;
-        // The run is over but for its report when the agent stands still, and is long replaced when it goes on.
+        // The agent is stopped just before it reports, and its run will have been replaced long before it continues.
         cluster.agents[0].signal(Signal::STOP)?;
         let lost = until("the worker to be Lost", limits::WAIT, async || {
             let events = cluster.events_of("WORKER_LOST", &key).await?;
@@ -306,7 +310,7 @@ fn a_client_that_dies_before_returning_loses_its_worker_to_the_deadline() {
             .stderr(Stdio::null())
             .spawn()?;
         let started = until("the job", limits::WAIT, async || {
-            // The client names the job's command as well.
+            // The client's command line also contains the marker, so wait for a second match.
             Ok((processes_with(&stray).len() > 1).then_some(()))
         });
         let started = started.await;

@@ -1,6 +1,7 @@
-//! What jobs say of their workers and what counts against them, typed on the command line, with real agents and real jobs.
+//! Tests, through the CLI and with real jobs, how jobs declare workers broken and how failures count against job keys
+//! and workers.
 //!
-//! Never here: what is counted in which order; the registry's scripts say that.
+//! The exact counting rules are covered by the registry's scripts.
 
 use anyhow::{Context as _, Result, ensure};
 use remuda_wire::v1::{self, worker::State};
@@ -12,7 +13,8 @@ use crate::terminal::Terminal;
 
 const KEY: &str = "job-key=nightly";
 
-/// Runs a script as a job with the key; the worker that it had.
+/// Runs a script as a job with the job key [`KEY`], checks its exit status, and returns the name of the worker that ran
+/// it.
 async fn job(cluster: &Cluster, terminal: &Terminal, job: &str, status: i32, script: &str) -> Result<String> {
     let words = ["run", "--pool", "default", "--job", job, "--job-label", KEY, "--", "sh", "-c", script];
     let said = terminal.types(&words).await?;
@@ -22,7 +24,7 @@ async fn job(cluster: &Cluster, terminal: &Terminal, job: &str, status: i32, scr
     Ok(leased.context("it had a worker")?.worker)
 }
 
-/// The worker, once it is in Maintenance for this reason.
+/// Waits until the worker is in Maintenance, checks the reason, and returns the worker.
 async fn rests(cluster: &Cluster, name: &str, reason: &str) -> Result<v1::Worker> {
     let worker = is(&cluster.client, name, State::Maintenance).await?;
     ensure!(worker.maintenance.as_ref().is_some_and(|why| why.reason == reason), "{worker:?}");
@@ -43,7 +45,8 @@ fn what_jobs_do_is_held_against_their_key_and_their_worker() {
     });
 }
 
-/// A job says by a file that its worker is broken, another by its status: each is cleaned, or stopped, and then rests.
+/// Checks that a job can declare its worker broken through the outcome file or its exit code, and that the worker then
+/// enters Maintenance.
 async fn declared(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     let first = job(cluster, terminal, "marks", 0, "echo broken > $REMUDA_OUTCOME").await?;
     let worker = rests(cluster, &first, "DECLARED_BROKEN").await?;
@@ -66,7 +69,7 @@ async fn declared(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     all.map(|_| ()).context("a resumed worker is used again, though the marker's folder may still be there")
 }
 
-/// Two workers were too many: jobs with the key get none until an operator says so.
+/// Checks that a job key that has broken two workers is blocked until an operator unblocks it.
 async fn fenced(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     let acquire = ["acquire", "--pool", "default", "--job", "again", "--job-label", KEY, "--wait", "1s"];
     let said = terminal.fails(4, "JOB_KEY_FENCED", &acquire).await?;
@@ -87,7 +90,7 @@ async fn fenced(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     cluster.all_available().await.map(|_| ())
 }
 
-/// Different jobs fail on one worker in a row, while one succeeds on its neighbor: the worker is quarantined.
+/// Checks that a worker is quarantined when different jobs fail on it in a row while a job succeeds on another worker.
 async fn failed(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     for (job, other, program, status) in [("a", "w-2", "false", 1), ("ok", "w-1", "true", 0), ("b", "w-2", "false", 1)]
     {
@@ -104,7 +107,7 @@ async fn failed(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     cluster.all_available().await.map(|_| ())
 }
 
-/// A worker that must not be used again is cleaned and then retired.
+/// Checks that a worker returned with `do_not_reuse` is cleaned and then retired.
 async fn not_reused(cluster: &mut Cluster, terminal: &Terminal) -> Result<()> {
     let (client, name) = (cluster.client.clone(), "pools/once/workers/v-1".to_owned());
     client
@@ -121,7 +124,7 @@ async fn not_reused(cluster: &mut Cluster, terminal: &Terminal) -> Result<()> {
     ensure!(retired.retired_reason == "DO_NOT_REUSE" && retired.declared() == v1::Declaration::DoNotReuse);
     let told = assignment(cluster, &puppet, retired.revision).await?;
     ensure!(told.retired_reason == retired.retired_reason, "{told:?}");
-    // Its agent says once that it knows, and the leader hangs before it has written that down.
+    // The agent acknowledges the retirement only once, and the leader hangs before it can commit that.
     let leader = cluster.leader(None).await?;
     cluster.replicas[leader].open_gate()?;
     let (agent_id, session, gone) = (puppet.opening().agent_id.clone(), puppet.session, vec![name.clone()]);

@@ -1,6 +1,4 @@
-//! What replicas tell Prometheus: the exposition is well formed, and the figures move with what they measure.
-//!
-//! Never here: how good the figures are.
+//! Tests the replicas' Prometheus metrics: the exposition is well formed, and the values follow what they measure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,17 +10,17 @@ use tokio::net::TcpStream;
 
 use crate::cluster::{Cluster, Shape, limits, tried, until};
 
-/// One exposition, parsed: what every sample line says.
+/// A parsed and validated scrape of a replica's `/metrics` endpoint.
 #[derive(Debug)]
 pub(crate) struct Figures {
-    /// By name and labels, as they stand in the line.
+    /// The value of each sample, keyed by its name and labels exactly as they appear in the exposition.
     samples: BTreeMap<String, f64>,
-    /// The families, by what they are.
+    /// The type of each metric family, keyed by its name.
     kinds: BTreeMap<String, String>,
 }
 
 impl Figures {
-    /// What a replica tells now.
+    /// Scrapes and parses the metrics of `replica`.
     pub(crate) async fn of(cluster: &Cluster, replica: usize) -> Result<Self> {
         let mut stream = TcpStream::connect(cluster.ports.admin(u16::try_from(replica)? + 1)).await?;
         stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: replica\r\nConnection: close\r\n\r\n").await?;
@@ -65,7 +63,8 @@ impl Figures {
         Ok(figures)
     }
 
-    /// Each sample belongs to a family and ends as its kind demands; each histogram adds up.
+    /// Checks that each sample belongs to a family and has the right suffix for its type, and that each histogram's
+    /// count matches its `+Inf` bucket.
     fn check(&self) -> Result<()> {
         for (sample, value) in &self.samples {
             let name = sample.split('{').next().unwrap_or_default();
@@ -103,7 +102,7 @@ impl Figures {
         (!values.is_empty()).then(|| values.iter().sum())
     }
 
-    /// The sum of a figure over all that have these labels; zero without any.
+    /// Returns the sum of the samples of a metric that have all the given labels, or zero if there are none.
     pub(crate) fn of_labels(&self, name: &str, labels: &[(&str, &str)]) -> f64 {
         let wanted: Vec<_> = labels.iter().map(|(label, value)| format!("{label}=\"{value}\"")).collect();
         let fits =
@@ -111,13 +110,13 @@ impl Figures {
         self.labelled(name).filter(|(found, _)| fits(found)).map(|(_, value)| value).sum()
     }
 
-    /// The sum of a figure over its labels.
+    /// Returns the sum of all samples of a metric. Fails if the metric is missing.
     pub(crate) fn value(&self, name: &str) -> Result<f64> {
         self.sum(name).with_context(|| format!("{name} is missing"))
     }
 }
 
-/// What moves on the leader with every write, and by what a write moves it.
+/// The metrics that must increase on the leader when workers are leased and returned.
 const MOVING: [&str; 9] = [
     "remuda_raft_commit_seconds_count",
     "remuda_raft_commit_seconds_sum",
@@ -130,19 +129,20 @@ const MOVING: [&str; 9] = [
     "remuda_returns_total",
 ];
 
-/// Moves on the replica that answers a call, which need not be the leader.
+/// The metric that counts handled calls. It increases on the replica that serves the call, which may not be the leader.
 const ANSWERED: &str = "grpc_server_handled_total";
 
 #[test]
 fn figures_move_with_what_they_measure() {
     tried(Shape::default(), async |cluster| {
-        // A leader that has not led to the end counted a part of it only: then all of it is done once more.
+        // Repeat the test if the leader changes, since each leader would have counted only part of the work.
         while !moved(cluster).await? {}
         pools_have_figures(cluster).await
     });
 }
 
-/// Three leases and returns, and what the replicas then tell. False: the term ended meanwhile.
+/// Acquires and returns a worker three times, and checks that the metrics increased. Returns `false` if the term
+/// changed meanwhile.
 async fn moved(cluster: &Cluster) -> Result<bool> {
     let leader = cluster.leader(None).await?;
     let (mut before, mut terms) = (Vec::new(), BTreeSet::new());
@@ -156,7 +156,7 @@ async fn moved(cluster: &Cluster) -> Result<bool> {
         let answer = cluster.begin_return(&key).await?;
         cluster.accepted(&answer.return_name).await?;
     }
-    // A replica counts what it has applied a moment after it, and a follower applies a moment after the leader.
+    // Metrics are updated shortly after an entry is applied, and followers apply entries shortly after the leader.
     until("every replica to have counted it", limits::WAIT, async || {
         let mut answered = 0.0;
         for (replica, before) in before.iter().enumerate() {
@@ -185,8 +185,8 @@ async fn moved(cluster: &Cluster) -> Result<bool> {
     .await
 }
 
-/// Workers by state, returns by result and reason, health checks by verdict, and reuse: on every replica as the events have
-/// it, also of a worker that was called broken.
+/// Checks that the pool metrics on every replica match the events, including those of a worker that was declared
+/// broken.
 async fn pools_have_figures(cluster: &Cluster) -> Result<()> {
     let key = cluster.acquire().await?;
     let returned = cluster.client.begin_return(&key, v1::JobOutcome::Broken).await?;
@@ -197,7 +197,7 @@ async fn pools_have_figures(cluster: &Cluster) -> Result<()> {
     let count = |kind: &str| events.iter().filter(|event| event.kind == kind).count() as f64;
     let leased = events.iter().filter(|event| event.kind == "WORKER_LEASED");
     let used: BTreeSet<_> = leased.map(|event| &event.worker).collect();
-    /// A figure's name, its labels, and its least value.
+    /// A metric's name, its labels and its expected value.
     type Least<'a> = (&'a str, &'a [(&'a str, &'a str)], f64);
     let expected: [Least<'_>; 10] = [
         ("remuda_workers", &[("state", "AVAILABLE")], 1.0),
@@ -231,7 +231,7 @@ fn pending_proposals_show_while_nothing_can_be_committed() {
     tried(Shape::electing(), async |cluster| {
         let leader = cluster.leader(None).await?;
         let others: Vec<usize> = (0..3).filter(|replica| *replica != leader).collect();
-        // It has reached the leader before: soon after, that one knows that it has no quorum, and takes nothing on.
+        // Connect first, because the leader soon notices that it has lost its quorum and stops accepting writes.
         let client = remuda_client::Client::new([cluster.endpoint(leader)])?;
         client.ask(v1::GetClusterStatusRequest {}).await?;
         for other in &others {
@@ -248,7 +248,7 @@ fn pending_proposals_show_while_nothing_can_be_committed() {
             cluster.replicas[*other].signal(rustix::process::Signal::CONT)?;
         }
         seen?;
-        // Whatever became of the write, it was answered.
+        // The write must finish, but it may either succeed or fail.
         let _ = writing.await?;
         until("nothing to be pending", limits::WAIT, async || {
             let pending = Figures::of(cluster, leader).await?.value("remuda_raft_proposals_pending")?;

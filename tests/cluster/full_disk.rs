@@ -1,10 +1,8 @@
-//! Disks that are really full: each replica's data on a small file system in memory, or a whole cluster on one disk that its job
-//! fills to the last block.
+//! Tests clusters on disks that are really full. Either each replica's data is on a small tmpfs, or the whole cluster
+//! is on one loop device that a job fills completely.
 //!
-//! They are mounted by these tests, which need to be root in a mount namespace of their own, as `.ci/test` starts them. Elsewhere
-//! they say so and try nothing; with `CI` set they fail. Without loop devices, which are the machine's, only those in memory are tried.
-//!
-//! Never here: the disk reserve, which makes this rare.
+//! These tests mount file systems, so they must run as root in a private mount namespace, as `.ci/test` arranges.
+//! Otherwise they are skipped, or fail if `CI` is set. On a machine without loop devices, only the tmpfs test runs.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -23,10 +21,10 @@ use crate::cluster::{Cluster, POOL, Shape, limits, tried, until};
 use crate::program;
 use crate::upgrade::releases::program_of;
 
-/// Room for a replica that has hardly begun, and for little more.
+/// The tmpfs mount option that leaves just enough space for a newly started replica.
 const ROOM: &str = "size=48m";
 
-/// A file system in memory at a folder, until this is dropped.
+/// A mounted file system, which is unmounted on drop.
 struct Mounted(PathBuf);
 
 impl Mounted {
@@ -35,7 +33,7 @@ impl Mounted {
         Ok(Self(folder.to_owned()))
     }
 
-    /// Takes all the room that is left.
+    /// Fills all remaining space with one file, and returns its path.
     fn fill(&self) -> Result<PathBuf> {
         let path = self.0.join("filler");
         let mut file = File::create(&path)?;
@@ -49,18 +47,18 @@ impl Mounted {
 
 impl Drop for Mounted {
     fn drop(&mut self) {
-        // A process that still works in it keeps it until it ends; the name is free at once.
+        // Unmount lazily. The mount point is freed immediately, even if a process still uses the file system.
         let _ = unmount(&self.0, UnmountFlags::DETACH);
     }
 }
 
-/// Whether mounts made here are seen by this test alone.
+/// Returns `true` if this process is root in a private mount namespace.
 fn owns_mounts() -> bool {
     let namespace = |of: &str| fs::read_link(format!("/proc/{of}/ns/mnt")).ok();
     rustix::process::geteuid().is_root() && namespace("self").is_some() && namespace("self") != namespace("1")
 }
 
-/// Puts every replica's data on a file system of its own, one replica after the other.
+/// Moves each replica's data to its own tmpfs, restarting the replicas one at a time.
 async fn move_in(cluster: &mut Cluster) -> Result<Vec<Mounted>> {
     let mut mounted = Vec::new();
     for replica in 0..cluster.replicas.len() {
@@ -80,7 +78,7 @@ async fn move_in(cluster: &mut Cluster) -> Result<Vec<Mounted>> {
     Ok(mounted)
 }
 
-/// Whether this test can be tried. In CI it can.
+/// Returns `true` if the test may mount file systems. Panics if it may not and `CI` is set.
 fn may_mount() -> bool {
     let may = owns_mounts();
     assert!(may || std::env::var_os("CI").is_none(), "CI runs this as root in a mount namespace of its own");
@@ -97,9 +95,10 @@ fn skip<T>(reason: &str) -> Result<Option<T>> {
     Ok(None)
 }
 
-/// A disk in a file, with a file system of this kind, until it is dropped. None: this machine has no such thing.
+/// Creates and mounts a loop device with a file system of the given kind. Returns `None` if this machine does not
+/// support that.
 fn disk(kind: &str) -> Result<Option<(TempDir, Mounted)>> {
-    /// Room for a cluster above the reserve below which replicas give no leases.
+    /// The size of the disk, which leaves space for a cluster above the reserve at which replicas stop granting leases.
     const ROOM: u64 = 900 << 20;
     if !Path::new("/dev/loop-control").exists() {
         return skip("this machine has no loop devices");
@@ -133,7 +132,7 @@ fn a_job_that_fills_an_xfs_harms_only_itself() {
     a_job_that_fills_the_disk_harms_only_itself("xfs", None);
 }
 
-/// What earlier releases made is copied on write, until a replica of this one has started with room.
+/// Files created by earlier releases stay copy-on-write until a replica of this release has started with free space.
 #[test]
 fn a_job_that_fills_a_btrfs_of_an_earlier_release_harms_only_itself() {
     if let Some(program) = program_of("00c7b759") {
@@ -141,7 +140,8 @@ fn a_job_that_fills_a_btrfs_of_an_earlier_release_harms_only_itself() {
     }
 }
 
-/// All of a cluster on one disk, which its job fills.
+/// Runs a whole cluster on one disk, lets a job fill it, and checks that the cluster keeps working. If
+/// `initial_program` is set, the cluster is created with that executable and then upgraded.
 fn a_job_that_fills_the_disk_harms_only_itself(kind: &str, began_with: Option<&'static Path>) {
     if !may_mount() {
         return;
@@ -166,7 +166,8 @@ fn a_job_that_fills_the_disk_harms_only_itself(kind: &str, began_with: Option<&'
         restart_all(cluster).await.context("on a full disk")?;
         let answer = cluster.begin_return(&kept).await?;
         cluster.accepted(&answer.return_name).await?;
-        // One that takes all room that becomes free while it lives. The replicas look at their disk now and then.
+        // This job keeps taking any space that is freed. The acquire may need retries, because replicas check their
+        // free space only periodically.
         let greedy = until("a replica with room", limits::WAIT, async || cluster.acquire().await.map(Some)).await?;
         let job = cluster.start_job(&greedy, &format!("while :; do {fill}; echo full; done")).await?;
         let mut said = job.attach();
@@ -177,7 +178,7 @@ fn a_job_that_fills_the_disk_harms_only_itself(kind: &str, began_with: Option<&'
     });
 }
 
-/// Starts all processes anew, with this release's executable.
+/// Restarts all replicas and agents with the current build's executable.
 async fn restart_all(cluster: &mut Cluster) -> Result<()> {
     for process in cluster.replicas.iter_mut().chain(&mut cluster.agents) {
         ensure!(process.is_alive(), "{} has ended", process.name);
@@ -224,9 +225,9 @@ fn a_full_disk_stops_replicas_loses_nothing_acknowledged_and_they_go_on_with_roo
     });
 }
 
-/// Acquires and returns until nothing is answered any more. What was answered is noted, and judged in the end.
+/// Acquires and returns workers until a call fails or times out. Successful calls are recorded for the final checks.
 async fn work_until_refused(cluster: &Cluster) -> Result<()> {
-    /// Long for an answer, short for a lease that was granted and never answered.
+    /// The timeout for each call, and also the lease TTL, so that a lease whose response was lost expires soon.
     const PATIENCE: Duration = Duration::from_secs(4);
     let begun = Instant::now();
     for number in 0_u32.. {
@@ -247,7 +248,7 @@ async fn work_until_refused(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Brings the data back to where the cluster's end expects it.
+/// Moves each replica's data from its tmpfs back to the cluster's directory, and unmounts the tmpfs.
 async fn drop_all(cluster: &mut Cluster, mounted: Vec<Mounted>) -> Result<()> {
     for (replica, mounted) in mounted.into_iter().enumerate() {
         let folder = mounted.0.clone();

@@ -1,7 +1,5 @@
-//! What keeps a sick replica from dragging its cluster along: the stall guard, the disk reserve, the append stream's
-//! timeout, and the digests.
-//!
-//! Never here: deaths from outside.
+//! Tests the mechanisms that stop an unhealthy replica from harming its cluster: the stall watchdog, the disk reserve,
+//! the append stream timeout and state digests.
 
 use std::time::{Duration, Instant};
 
@@ -17,15 +15,16 @@ use crate::cluster::{Cluster, POOL, Shape, limits, tried, tried_to_destruction, 
 use crate::committed::get;
 use crate::figures::Figures;
 
-/// What is promised of the guards.
+/// The documented time limits of these mechanisms.
 mod promised {
     use std::time::Duration;
 
-    /// No progress for so long is a stall.
+    /// How long a replica may make no progress before it counts as stalled.
     pub(super) const STALL: Duration = Duration::from_secs(5);
-    /// After which the process has ended, hand-over included, on a loaded machine.
+    /// The time within which a stalled replica must exit on a loaded machine, including the leadership transfer.
     pub(super) const END: Duration = Duration::from_secs(15);
-    /// An append that is not acknowledged for so long ends its stream: two of the longest election timeouts.
+    /// How long an append may go unacknowledged before its stream is closed. This is twice the longest election
+    /// timeout.
     pub(super) const APPEND: Duration = Duration::from_millis(1200);
 }
 
@@ -39,7 +38,7 @@ async fn give_back(cluster: &Cluster, key: &LeaseKey) -> Result<()> {
     Ok(())
 }
 
-/// A leader that stands still at `place` hands over and ends by itself, saying which `part` stalled.
+/// Stalls the leader at `failpoint`, and checks that it gives up leadership, logs which `part` stalled, and aborts.
 fn a_stalled_leader_gives_up(place: &'static str, orders: &'static str, part: &str) {
     tried(Shape { replicas_fail: orders, ..Shape::electing() }, async |cluster| {
         let key = cluster.acquire().await?;
@@ -72,7 +71,8 @@ fn a_leader_whose_log_writer_stalls_ends() {
     a_stalled_leader_gives_up("log.append.before_write", "log.append.before_write=pause*1", "the log writer");
 }
 
-/// As when the machines are copied at once, or their storage switches over. One disk comes back a little later than the others.
+/// All disks can stall together during a VM snapshot or a storage failover. In this test, one recovers slightly later
+/// than the others.
 #[test]
 fn replicas_whose_disks_all_stand_still_go_on_afterwards() {
     const FREEZE: &str = "log.append.before_write=sleep(8000)*1";
@@ -126,12 +126,12 @@ fn a_replica_that_was_stopped_for_longer_than_a_stall_goes_on() {
             give_back(cluster, &key).await?;
         }
         cluster.replicas[stopped].signal(Signal::CONT)?;
-        // That all replicas have one state afterwards is asked for all; one that had ended would have none.
+        // The final checks require all replicas to have the same state, so they fail if this one has exited.
         Ok(())
     });
 }
 
-/// Asks one replica for a worker, once.
+/// Sends a single acquire request to `replica`, which must reject it, and returns the error.
 async fn acquire_at(cluster: &Cluster, replica: usize, wait: Option<Duration>) -> Result<Error> {
     let header = cluster.client.ask(v1::ListPoolsRequest::default()).await?.header.context("every answer has one")?;
     let options = v1::RequestOptions {
@@ -156,7 +156,7 @@ async fn acquire_at(cluster: &Cluster, replica: usize, wait: Option<Duration>) -
     }
 }
 
-/// Opens a session of an unknown agent, with one worker.
+/// Tries to register a new agent with one worker at `replica`, which must reject it, and returns the error.
 async fn register_at(cluster: &Cluster, replica: usize) -> Result<Error> {
     let worker = v1::SessionWorker { name: format!("{POOL}/workers/new"), ..Default::default() };
     let request = v1::OpenSessionRequest {
@@ -175,7 +175,7 @@ async fn register_at(cluster: &Cluster, replica: usize) -> Result<Error> {
     }
 }
 
-/// Starts every replica again, one after the other, with these settings.
+/// Restarts the replicas one at a time with the given settings.
 async fn restart_with(cluster: &mut Cluster, settings: &[&str]) -> Result<()> {
     for replica in 0..cluster.replicas.len() {
         cluster.replicas[replica].kill()?;
@@ -192,7 +192,7 @@ async fn restart_with(cluster: &mut Cluster, settings: &[&str]) -> Result<()> {
 
 #[test]
 fn below_the_disk_reserve_what_grows_is_refused_and_what_is_held_comes_back() {
-    /// No disk has so much room.
+    /// A disk reserve larger than any real disk.
     const ALL: &str = "storage.disk_reserve_bytes=1125899906842624";
     tried(Shape::default(), async |cluster| {
         let (key, other) = (cluster.acquire().await?, cluster.acquire().await?);
@@ -211,7 +211,7 @@ fn below_the_disk_reserve_what_grows_is_refused_and_what_is_held_comes_back() {
                 ensure!(error.is("DISK_LOW"), "{error:?}");
                 ensure!(error.outcome() == remuda_client::Outcome::Absent, "{error:?}");
             }
-            // Taken for broken, it would take renewals and returns away as well.
+            // The replica must stay ready. Otherwise it would also stop receiving renewals and returns.
             until("it to be ready", limits::WAIT, async || {
                 Ok((get(cluster, replica, "/readyz")?.0 == 200).then_some(()))
             })
@@ -220,7 +220,7 @@ fn below_the_disk_reserve_what_grows_is_refused_and_what_is_held_comes_back() {
         let renewed = cluster.client.renew(&key, None).await?;
         ensure!(renewed.refused.is_empty(), "{renewed:?}");
         give_back(cluster, &key).await?;
-        // An agent that comes back is no newcomer: the open runs of its workers must be reported.
+        // A known agent must still be able to reconnect, so that it can report its workers' cleaning runs.
         cluster.agents[0].signal(Signal::TERM)?;
         cluster.agents[0].ended(limits::STOP).await?;
         cluster.agents[0].start("")?;
@@ -255,22 +255,22 @@ fn a_follower_that_takes_entries_and_never_answers_is_called_again() {
         ensure!(given_up <= 2.0 + begun.elapsed().as_secs_f64() / promised::APPEND.as_secs_f64(), "{given_up} streams");
         ensure!(!cluster.replicas[follower].marks().is_empty());
         ensure!(cluster.leader(None).await? == leader, "the leader has changed");
-        // The follower answers again, on a stream that was opened since.
+        // Let the follower respond again, on the stream that the leader has opened in the meantime.
         cluster.replicas[follower].close_gate();
         Ok(())
     });
 }
 
-/// What one leader was seen to do about a follower that stands still.
+/// Measurements taken while a follower was stalled.
 struct Noticed {
-    /// The longest that a write took.
+    /// The duration of the slowest write.
     slowest: Duration,
-    /// What the follower lacks, in entries.
+    /// The number of entries by which the follower lags behind the leader.
     lacks: f64,
 }
 
-/// Writes until the leader has noticed that `follower` stands still; `None` if another leads by then, for writes wait for an
-/// election.
+/// Keeps writing until the leader detects that `follower` has stalled. Returns `None` if the leader changed, because
+/// the election would distort the write times.
 async fn noticed(cluster: &Cluster, follower: usize, stalls_before: &[f64; 3]) -> Result<Option<Noticed>> {
     let reign = async || {
         for replica in (0..3).filter(|replica| *replica != follower) {
@@ -308,7 +308,7 @@ fn a_follower_that_stands_still_is_noticed_and_commits_go_on() {
         for (replica, stalls) in before.iter_mut().enumerate() {
             *stalls = Figures::of(cluster, replica).await?.value("remuda_raft_append_stalls_total")?;
         }
-        // This is about commits. A client may turn to the one that stands still, and gets no answer.
+        // Exclude the stalled follower from the client's endpoints, so that the test measures only commit latency.
         let others = (0..3).filter(|replica| *replica != follower).map(|replica| cluster.endpoint(replica));
         cluster.client = Client::fixed(others.collect::<Vec<_>>())?;
         cluster.replicas[follower].signal(Signal::STOP)?;
@@ -321,10 +321,10 @@ fn a_follower_that_stands_still_is_noticed_and_commits_go_on() {
     });
 }
 
-/// Apply makes a mistake on the replicas whose gates are opened, once.
+/// Failpoints that corrupt a replica's state once and advance log time once, when their gates are opened.
 const MISTAKES: &str = "state.apply.corrupt=error*1;clock.leap=error*1";
 
-/// Has an hour of log time pass: replicas compare their digests six times in it.
+/// Advances log time by an hour, which triggers a digest comparison. Replicas compare their digests every ten minutes.
 fn pass_a_mark(cluster: &Cluster, leader: usize) -> Result<()> {
     cluster.replicas[leader].open_gate_of("clock.leap")
 }
@@ -343,7 +343,7 @@ fn a_replica_whose_state_differs_finds_out_and_stops_while_the_majority_goes_on(
         ensure!(!status.success(), "it ended with {status}");
         let log = cluster.replicas[other].log();
         ensure!(log.contains("this replica's state differs from the majority's"), "it does not say why");
-        // The majority goes on, and says which one differed.
+        // The remaining majority keeps working and agrees on the digest.
         give_back(cluster, &cluster.acquire().await?).await?;
         let agreed = cluster.events().await?.into_iter().filter(|event| event.kind == "DIGEST_AGREED").count();
         ensure!(agreed > 0, "the majority has settled the mark");
@@ -371,12 +371,12 @@ fn without_a_majority_of_digests_writes_are_refused() {
             Ok(cluster.client.write_with(patience, pool).await.err().filter(|error| error.is("DIVERGED")))
         })
         .await?;
-        // Sent more than once, it is not known to be absent: an earlier copy might have been done.
+        // The outcome is unknown because the request was retried, and an earlier attempt might have taken effect.
         ensure!(refused.outcome() == remuda_client::Outcome::Unknown, "{refused:?}");
         for replica in &cluster.replicas {
             ensure!(replica.runs(), "without a majority no replica stops: {}", replica.name);
         }
-        // What was acknowledged can still be read.
+        // Acknowledged writes can still be read.
         let request = v1::GetReturnRequest { name: returned, ..Default::default() };
         let read = cluster.client.ask(request).await?.ret.context("the return is there")?;
         ensure!(read.result() == v1::r#return::Result::Accepted, "{read:?}");

@@ -1,10 +1,7 @@
-//! Health of workers that are not leased: the idle check, and clocks that go apart.
+//! Tests the health checks of idle workers, including clock skew, with a real agent and real replicas.
 //!
-//! A real agent checks, real replicas judge. What a check finds and what follows from it is tried for each threshold in the
-//! registry's scripts; here is that it is asked at all, how long it takes the worker out of use, and that measures come
-//! from where they should.
-//!
-//! Never here: cleaning.
+//! The registry's scripts cover each threshold and its consequences. These tests verify that checks run at all, how
+//! long they make a worker unavailable, and that measurements come from the right source.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -14,29 +11,29 @@ use remuda_wire::v1;
 
 use crate::cluster::{Cluster, Shape, limits, tried, until};
 
-/// Beyond what the check itself takes: an assignment that reaches the agent, a report that is committed, and processes of
-/// many tests that want the same processors.
+/// The time allowed on top of the check itself, for delivering the assignment and committing the report on a busy
+/// machine.
 const ON_THE_WAY: Duration = Duration::from_secs(2);
-/// What the probe takes: not little beside what is on the way when nothing else runs.
+/// How long the probe runs, chosen to be significant compared with the overhead on an idle machine.
 const PROBED: Duration = Duration::from_millis(500);
 
 fn seconds(seconds: i64) -> Option<prost_types::Duration> {
     Some(prost_types::Duration { seconds, nanos: 0 })
 }
 
-/// A file that a worker is well by.
+/// Returns the path of the file whose existence makes the probe pass.
 fn well(folder: &Path) -> PathBuf {
     folder.join("well")
 }
 
-/// Workers are checked after a second unused, and tried again a second after a check that found them unwell.
+/// Returns a pool spec that checks workers after one idle second, and retries one second after a failed check.
 fn checked(health: v1::HealthSettings) -> v1::PoolSpec {
     let (retry_after, retry_after_max, retries) = (seconds(1), seconds(1), Some(100));
     let maintenance = v1::MaintenanceSettings { retry_after, retry_after_max, retries, ..Default::default() };
     v1::PoolSpec { idle_check: seconds(1), maintenance: Some(maintenance), health: Some(health), ..Default::default() }
 }
 
-/// A pool with a plugin that takes its time and finds a file, or not.
+/// Returns a pool spec with a slow probe plugin that passes only while the health file exists.
 fn with_a_plugin(folder: &Path) -> v1::PoolSpec {
     std::fs::write(well(folder), "").expect("a file can be made");
     let script = format!("sleep 0.5; [ -e {} ] || {{ echo the file is gone; exit 1; }}", well(folder).display());
@@ -51,12 +48,12 @@ fn with_a_plugin(folder: &Path) -> v1::PoolSpec {
     checked(v1::HealthSettings { probes: vec![probe], ..Default::default() })
 }
 
-/// A pool whose workers' clocks must be the replicas' within five seconds.
+/// Returns a pool spec that allows at most five seconds of clock skew between workers and replicas.
 fn with_a_clock(_: &Path) -> v1::PoolSpec {
     checked(v1::HealthSettings { clock_skew_ms: Some(5_000), ..Default::default() })
 }
 
-/// Waits for the next event of this kind after this revision.
+/// Waits for the first event of the given kind after the revision `after`.
 async fn next(cluster: &Cluster, kind: &str, after: u64) -> Result<v1::Event> {
     until(kind, limits::WAIT, async || {
         let mut events = cluster.events().await?.into_iter();
@@ -65,13 +62,13 @@ async fn next(cluster: &Cluster, kind: &str, after: u64) -> Result<v1::Event> {
     .await
 }
 
-/// What the leader's wall clock showed at an event, in milliseconds since 1970.
+/// Returns the leader's wall-clock time at an event, in milliseconds since the Unix epoch.
 fn wall_ms(event: &v1::Event) -> Result<u64> {
     let at = event.at.context("every event has a wall time")?;
     Ok(u64::try_from(at.seconds * 1_000 + i64::from(at.nanos) / 1_000_000)?)
 }
 
-/// The worker's Maintenance, once it is in it.
+/// Waits until a worker is in Maintenance, and returns the details.
 async fn maintenance(cluster: &Cluster) -> Result<v1::Maintenance> {
     until("a worker in Maintenance", limits::WAIT, async || {
         let request = v1::ListWorkersRequest { parent: "pools/default".into(), page_size: 10, ..Default::default() };
@@ -81,13 +78,13 @@ async fn maintenance(cluster: &Cluster) -> Result<v1::Maintenance> {
     .await
 }
 
-/// No more checks: a worker that is checked again and again is not at rest.
+/// Disables idle checks, so that the worker stays Available for the checks at the end of the test.
 async fn end_checks(cluster: &Cluster) -> Result<()> {
     let pool = v1::Pool { name: "pools/default".into(), spec: Some(v1::PoolSpec::default()), ..Default::default() };
     let update_mask = Some(prost_types::FieldMask { paths: vec!["idle_check".to_owned()] });
     let request = v1::UpdatePoolRequest { pool: Some(pool), update_mask, ..Default::default() };
     let updated = cluster.client.write(request).await?.header.context("a header")?.revision;
-    // The worker is being checked, or is about to be by the old setting; from its next admission on the new one holds.
+    // A check under the old setting may be running or about to start. The new setting applies from the next admission.
     next(cluster, "WORKER_ADMITTED", updated).await.map(drop)
 }
 
@@ -128,7 +125,7 @@ fn an_idle_check_takes_a_worker_out_of_use_for_as_long_as_it_takes() {
 fn the_clocks_of_most_replicas_judge_those_of_workers_and_of_other_replicas() {
     let shape = Shape { agents: &[1], pool: with_a_clock, clocked: true, ..Shape::default() };
     tried(shape, async |cluster| {
-        // Checked once, it was well: its clock was compared, and is that of the replicas.
+        // Wait for the first check, which passes because the worker's clock matches those of the replicas.
         let checked = next(cluster, "WORKER_CLEANED", 0).await?;
         let leader = cluster.leader(None).await?;
         cluster.clocks[leader].jump(3_600)?;

@@ -1,9 +1,7 @@
-//! What a test's cluster was asked, answered, committed and sent to a watcher, in the judges' words.
+//! Records a test cluster's calls, responses and watched events, and passes them to the guarantee checkers.
 //!
-//! The watcher follows from the first revision on, through every death of the replica that serves it; at the end a
-//! second watch reads everything anew, and the first must have been sent the same.
-//!
-//! Never here: a judgment, other than that each transition stands once.
+//! A watcher follows the events from the first revision, across any replica failures. At the end, a second watch reads
+//! all events again, and both must have received the same.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,7 +15,7 @@ use remuda_tests::guarantees::history::{
 use remuda_tests::guarantees::{self, Judge};
 use remuda_wire::v1;
 
-/// The judges of what can be seen from outside, without hosts and request ids.
+/// The checkers for the guarantees that can be verified from outside, without host observations or request IDs.
 const JUDGES: [Judge; 8] = [
     guarantees::single_holder::judge,
     guarantees::one_door::judge,
@@ -28,7 +26,7 @@ const JUDGES: [Judge; 8] = [
     guarantees::faithful_events::judge,
     guarantees::resumed_return::judge,
 ];
-/// Events that are transitions of a worker; others about one change neither its state nor its run.
+/// The event kinds that are worker transitions. Other worker events change neither the state nor the cleaning run.
 pub(crate) const MOVES: [&str; 18] = [
     "WORKER_REGISTERED",
     "WORKER_LEASED",
@@ -50,11 +48,11 @@ pub(crate) const MOVES: [&str; 18] = [
     "WORKER_GIVEN_UP",
 ];
 
-/// When a call was made.
+/// The time at which a call began, in microseconds since the recorder was created.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CallStart(u64);
 
-/// Writes down calls and watches.
+/// Records the calls that a test makes and the events that a background watcher receives.
 pub(crate) struct Recorder {
     began: Instant,
     ops: Mutex<Vec<Op>>,
@@ -62,7 +60,7 @@ pub(crate) struct Recorder {
 }
 
 impl Recorder {
-    /// Begins, with a watcher of its own in the background.
+    /// Creates a recorder and starts its background watcher.
     pub(crate) fn new(client: &Client) -> Self {
         let watched = Arc::<Mutex<Vec<Part>>>::default();
         let (sink, mut watch) = (Arc::clone(&watched), client.watch(from_the_first(false)));
@@ -76,12 +74,12 @@ impl Recorder {
         Self { began: Instant::now(), ops: Mutex::default(), watched }
     }
 
-    /// A call is about to be made.
+    /// Returns the start timestamp for a call that is about to be made.
     pub(crate) fn asked(&self) -> CallStart {
         CallStart(self.now())
     }
 
-    /// It was answered with success.
+    /// Records a call that succeeded.
     pub(crate) fn answered(&self, asked: CallStart, call: Call, revision: u64, effect: Effect, served_by: u64) {
         let mut ops = self.ops.lock().unwrap_or_else(PoisonError::into_inner);
         let id = ops.len() as u64;
@@ -103,10 +101,10 @@ impl Recorder {
         u64::try_from(self.began.elapsed().as_micros()).expect("a test is short")
     }
 
-    /// Asks every judge.
+    /// Runs all checkers on the recorded history, and fails if any guarantee was violated.
     pub(crate) fn check_guarantees(&self, events: Vec<v1::Event>, workers: &[v1::Worker]) -> Result<()> {
         each_once(&events)?;
-        // Workers of other pools have no process behind them: the test itself is their agent, and says what it checks.
+        // Ignore the workers of other pools. They belong to fake agents, and each test checks them itself.
         let ours = |event: &v1::Event| event.worker.is_empty() || event.worker.starts_with("pools/default/");
         let events = among(events.into_iter().filter(ours));
         let agents: BTreeMap<&str, &str> = workers.iter().map(|w| (w.name.as_str(), w.agent.as_str())).collect();
@@ -120,7 +118,7 @@ impl Recorder {
             Part::Bookmark { revision, .. } => Some(WatchItem::Bookmark(*revision)),
             Part::Workers { .. } => None,
         });
-        // What came after the events were read is not judged.
+        // Ignore whatever the watcher received after `events` was read.
         let last = events.last().map_or(0, |event| event.revision);
         let items = items.filter(|item| match item {
             WatchItem::Batch(batch) => batch.first().is_some_and(|event| event.revision <= last),
@@ -157,7 +155,7 @@ fn from_the_first(no_follow: bool) -> WatchOptions {
     WatchOptions { from: From::Revision(1), no_follow, ..Default::default() }
 }
 
-/// Every event there is.
+/// Reads all events from the first revision up to the present.
 pub(crate) async fn all_events(client: &Client) -> Result<Vec<v1::Event>> {
     let mut watch = client.watch(from_the_first(true));
     let mut all = Vec::new();
@@ -169,7 +167,7 @@ pub(crate) async fn all_events(client: &Client) -> Result<Vec<v1::Event>> {
     Ok(all)
 }
 
-/// Events with their places among those that are left of their revision.
+/// Renumbers the events within each revision, to close the gaps left by filtering.
 fn among(events: impl Iterator<Item = v1::Event>) -> Vec<v1::Event> {
     let mut left: Vec<v1::Event> = Vec::new();
     for mut event in events {
@@ -180,7 +178,7 @@ fn among(events: impl Iterator<Item = v1::Event>) -> Vec<v1::Event> {
     left
 }
 
-/// What happens once per lease, run or return has one event.
+/// Checks that no event is duplicated for the same lease, cleaning run or return.
 fn each_once(events: &[v1::Event]) -> Result<()> {
     let mut seen = BTreeSet::new();
     for event in events {
@@ -195,7 +193,7 @@ fn each_once(events: &[v1::Event]) -> Result<()> {
     Ok(())
 }
 
-/// An event in the judges' words.
+/// Converts a protobuf event to the form that the checkers use.
 fn event_from(event: &v1::Event, agents: &BTreeMap<&str, &str>) -> Event {
     let moves = MOVES.contains(&event.kind.as_str());
     let session = event.detail.strip_prefix("agent ").and_then(|rest| rest.split_once(','));
@@ -224,7 +222,7 @@ fn event_from(event: &v1::Event, agents: &BTreeMap<&str, &str>) -> Event {
     }
 }
 
-/// `SESSION_OPENED` as `SessionOpened`.
+/// Converts a name to Pascal case: `SESSION_OPENED` becomes `SessionOpened`.
 fn camel(word: &str) -> String {
     let mut made = String::with_capacity(word.len());
     for part in word.split('_') {

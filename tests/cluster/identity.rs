@@ -1,6 +1,6 @@
-//! Who a replica is: none is taken for another.
+//! Tests that a replica is never mistaken for another replica or for a member of another cluster.
 //!
-//! Never here: replicas that lost their data (`members.rs`), the table of cases (the server's own tests).
+//! Replicas that lost their data are tested in `members.rs`.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -48,13 +48,14 @@ fn a_replica_under_anothers_id_is_refused() {
     tried(Shape::default(), async |cluster| {
         let leader = cluster.leader(None).await?;
         let (other, third) = ((leader + 1) % 3, (leader + 2) % 3);
-        // Its folder says who it is, whatever its settings say.
+        // The data directory determines the replica's ID, so a conflicting setting is an error.
         cluster.replicas[other].kill()?;
         cluster.replicas[other].settings(&[&format!("replica_id={}", third + 1)]);
         cluster.replicas[other].start("")?;
         let status = cluster.replicas[other].ended(limits::WAIT).await?;
         ensure!(!status.success(), "it ended with {status}");
-        // A new folder under an id that is taken: the membership names another store, so it must wait.
+        // With an empty data directory and an ID that is taken, the replica must wait, because the membership lists a
+        // different store for that ID.
         let elsewhere = cluster.folder().join("elsewhere");
         let (id, folder) = (format!("replica_id={}", third + 1), format!("data_dir={}", elsewhere.display()));
         cluster.replicas[other].settings(&[&id, &folder]);
@@ -78,7 +79,7 @@ fn a_replica_of_another_cluster_is_refused_both_ways() {
         let leader = cluster.leader(None).await?;
         let other = (leader + 1) % 3;
         cluster.replicas[other].kill()?;
-        // It becomes a cluster of its own in another folder, and then comes to this one with what it has.
+        // Let the replica form its own cluster in another directory, and then point it at this cluster with that data.
         let id = u16::try_from(other)? + 1;
         let folder = format!("data_dir={}", cluster.folder().join("elsewhere").display());
         let alone = format!("cluster={id}={},{}", cluster.ports.peer(id), cluster.ports.client(id));
@@ -109,7 +110,7 @@ fn a_replica_of_another_cluster_is_refused_both_ways() {
     });
 }
 
-/// Acquires and returns through one replica: the stranger answers for a cluster of its own.
+/// Creates and deletes a pool through one specific replica, to avoid the replica that serves a different cluster.
 async fn work_at(cluster: &Cluster, replica: usize) -> Result<()> {
     let client = remuda_client::Client::new([cluster.endpoint(replica)])?;
     let pool_id = "through-one".to_owned();

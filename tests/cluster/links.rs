@@ -1,17 +1,17 @@
-//! The peers' network: each replica is reached by the others through a proxy that can cut it off from any of them.
+//! Simulates network partitions by putting a TCP proxy in front of each replica's peer port.
 //!
 //! ```text
 //!   replica 1 ──dials──> proxy of 2 ──> peer port of 2
-//!                          └ /proc says who dials: whose process owns the other end of the connection
+//!                          └ looks up in /proc which replica owns the other end of the connection
 //! ```
-//! On a cut flow connections stay open, new ones are taken, and nothing comes through, neither bytes nor ends: what a
-//! network does that loses every packet. When the flow is healed, what was held goes on, as if it had been sent again.
-//! Clients and agents reach the replicas without proxies.
 //!
-//! Invariants
-//! * What reaches a proxy after `cut` has returned is forwarded only after `heal`.
+//! While a flow is cut, connections stay open and new ones are accepted, but neither data nor a close is forwarded, as
+//! on a network that drops every packet. When the flow is healed, the held data is delivered as if it had been
+//! retransmitted. Clients and agents bypass the proxies.
 //!
-//! Never here: when a test cuts what.
+//! # Invariants
+//!
+//! * Data that reaches a proxy after `cut` has returned is forwarded only after `heal`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -29,28 +29,28 @@ use tokio::task::JoinSet;
 
 use crate::cluster::REPLICAS;
 
-/// Bytes that are taken at once, so also what a cut flow takes before it pushes back.
+/// The size of the proxy's read buffer. A cut flow accepts this much data before it applies backpressure.
 const CHUNK: usize = 16 << 10;
 
-/// One direction of the connections that one of two replicas has made. Replicas are counted from 0.
+/// One direction of traffic on the connections that one replica has opened to another. Replica indices are zero-based.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Flow {
-    /// Who sends.
+    /// The sending replica.
     pub(crate) from: usize,
-    /// Who receives.
+    /// The receiving replica.
     pub(crate) to: usize,
-    /// Which of them made the connection.
+    /// The replica that opened the connection, which is either `from` or `to`.
     pub(crate) dialer: usize,
 }
 
 impl Flow {
-    /// Whether this replica sends or receives.
+    /// Returns `true` if `replica` is the sender or the receiver.
     pub(crate) fn touches(&self, replica: usize) -> bool {
         self.from == replica || self.to == replica
     }
 }
 
-/// The proxies, until they are dropped.
+/// The proxies of all replicas. Dropping this value stops them.
 #[derive(Debug)]
 pub(crate) struct Links {
     shared: Arc<Shared>,
@@ -65,7 +65,7 @@ struct Shared {
 }
 
 impl Links {
-    /// Serves a proxy for each replica of the cluster in `folder`.
+    /// Starts a proxy for each replica of the cluster in `directory`.
     pub(crate) async fn serve(folder: &Path, ports: &Ports) -> Result<Self> {
         let (cut, held) = (watch::Sender::default(), Mutex::default());
         let shared = Arc::new(Shared { folder: folder.to_owned(), cut, held });
@@ -77,23 +77,23 @@ impl Links {
         Ok(Self { shared, _serving: serving })
     }
 
-    /// Cuts these flows, and leaves others as they are.
+    /// Cuts the flows that match `which`, leaving the others unchanged.
     pub(crate) fn cut(&self, which: impl Fn(&Flow) -> bool) {
         self.shared.cut.send_modify(|cut| cut.extend(flows().filter(which)));
     }
 
-    /// Heals these flows, and leaves others as they are.
+    /// Heals the flows that match `which`, leaving the others unchanged.
     pub(crate) fn heal(&self, which: impl Fn(&Flow) -> bool) {
         self.shared.cut.send_modify(|cut| cut.retain(|flow| !which(flow)));
     }
 
-    /// Bytes that cut flows have held so far, by sender and receiver.
+    /// Returns how many bytes cut flows have held back so far, keyed by sender and receiver.
     pub(crate) fn held(&self) -> BTreeMap<(usize, usize), u64> {
         self.shared.held.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
-/// All flows there can be.
+/// Returns all possible flows between the replicas.
 fn flows() -> impl Iterator<Item = Flow> {
     let replicas = 0..usize::from(REPLICAS);
     let pairs = replicas.clone().flat_map(move |from| replicas.clone().map(move |to| (from, to)));
@@ -109,12 +109,12 @@ async fn accept(shared: Arc<Shared>, listener: TcpListener, target: usize, addre
     }
 }
 
-/// Joins a connection to the replica behind the proxy, until both ways have ended.
+/// Forwards a connection to the replica behind the proxy, until both directions have closed.
 async fn connect(shared: Arc<Shared>, stream: TcpStream, from: SocketAddr, target: usize, address: String) {
     let folder = shared.folder.clone();
-    // None: it has been closed already.
+    // If no dialer is found, the connection has already been closed.
     let Ok(Some(dialer)) = tokio::task::spawn_blocking(move || dialer(&folder, from)).await else { return };
-    // A replica that is down refuses, and so does its proxy.
+    // If the replica is down, drop the connection as well.
     let Ok(onward) = TcpStream::connect(address).await else { return };
     let _ = (stream.set_nodelay(true), onward.set_nodelay(true));
     let ((asks, answering), (answers, asking)) = (stream.into_split(), onward.into_split());
@@ -142,7 +142,7 @@ async fn pump(shared: &Shared, flow: Flow, mut from: OwnedReadHalf, mut to: Owne
     }
 }
 
-/// Which replica's process has made the connection that comes from this address.
+/// Returns the index of the replica whose process opened the connection from the address `from`.
 fn dialer(folder: &Path, from: SocketAddr) -> Option<usize> {
     let inode = procfs::net::tcp().ok()?.into_iter().find(|entry| entry.local_address == from)?.inode;
     (0..usize::from(REPLICAS)).find(|replica| {

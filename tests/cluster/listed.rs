@@ -1,6 +1,5 @@
-//! Lists that people look at, held against what was done: who waits, what happened before, who has led and on which machines.
-//!
-//! Never here: the pages that are made of them, see `tests/console`.
+//! Checks the listings that operators use against what the test did: waiters, past events, replica details and past
+//! leaders.
 
 use std::collections::HashMap;
 use std::time::{Duration, SystemTime};
@@ -16,7 +15,7 @@ fn time(at: Option<Timestamp>) -> Result<SystemTime> {
     Ok(SystemTime::try_from(at.context("a time")?)?)
 }
 
-/// Waits until so many acquires wait in a pool.
+/// Waits until exactly `count` acquires are queued in the pool.
 async fn waiting(client: &Client, pool: &str, count: u32) -> Result<()> {
     until("the queue", limits::WAIT, async || {
         let pool = client.ask(v1::GetPoolRequest { name: pool.into(), read: None }).await?.pool.context("a pool")?;
@@ -25,7 +24,8 @@ async fn waiting(client: &Client, pool: &str, count: u32) -> Result<()> {
     .await
 }
 
-/// Who waits in a pool whose only worker is leased. Job `second` does so already, for `wait`.
+/// Checks the waiter list of a pool whose only worker is leased. The job `second` must already be queued, with the
+/// timeout `wait`.
 pub(crate) async fn queue(cluster: &Cluster, (pool, worker): (&str, &str), wait: Duration) -> Result<()> {
     let (client, mut asking) = (&cluster.client, Vec::new());
     for (source, job, selector, count, priority) in [(worker, "named", "", 1, 9), (pool, "pair", "rack=7", 2, 0)] {
@@ -65,12 +65,13 @@ pub(crate) async fn queue(cluster: &Cluster, (pool, worker): (&str, &str), wait:
     let noted = time(queued.at)?;
     let apart = noted.duration_since(from).or_else(|_| from.duration_since(noted))?;
     ensure!(apart < Duration::from_secs(5), "{queued:?} {second:?}");
-    // Who no longer asks waits no longer.
+    // Cancelling an acquire removes it from the queue.
     asking.iter().for_each(tokio::task::JoinHandle::abort);
     waiting(client, pool, 1).await
 }
 
-/// Pages of past events, from the latest back, have all events of a pool, but for the routine where nobody asks for that.
+/// Checks that paging backward through `ListEvents` yields all events of a pool, and that routine events are included
+/// only on request.
 pub(crate) async fn past(cluster: &Cluster, pool: &str) -> Result<()> {
     let events = cluster.events().await?.into_iter();
     let ours: Vec<v1::Event> = events.filter(|event| event.pool == pool).collect();
@@ -103,7 +104,7 @@ pub(crate) async fn past(cluster: &Cluster, pool: &str) -> Result<()> {
     Ok(())
 }
 
-/// Replicas tell of their machines, and the one that is asked who has led.
+/// Checks the host details of each replica and the history of leaders in a cluster status response.
 pub(crate) fn replicas(cluster: &Cluster, status: &v1::GetClusterStatusResponse) -> Result<()> {
     for replica in &status.replicas {
         let admin = cluster.ports.admin(u16::try_from(replica.id)?);

@@ -1,6 +1,6 @@
-//! Lists in pages and old events, against replicas by name: what a token and a revision promise.
+//! Tests the guarantees of page tokens and event history, by sending requests to specific replicas.
 //!
-//! Never here: malformed tokens, see `bad`.
+//! Malformed tokens are tested in the `bad` module.
 
 use anyhow::{Context as _, Result, ensure};
 use remuda_client::Client;
@@ -13,9 +13,9 @@ use tonic_types::StatusExt as _;
 use crate::cluster::{Cluster, POOL, Shape, limits, tried, until};
 use crate::puppet::{Puppet, pool_spec};
 
-/// Lists under way that a replica keeps.
+/// The number of unfinished paginated listings that a replica keeps.
 const HELD: usize = 256;
-/// Returns with much evidence.
+/// The number of returns with large receipts that the test creates.
 const WORDY: usize = 80;
 
 async fn connect(cluster: &Cluster, replica: usize) -> Result<WorkerServiceClient<Channel>> {
@@ -23,7 +23,7 @@ async fn connect(cluster: &Cluster, replica: usize) -> Result<WorkerServiceClien
     Ok(WorkerServiceClient::new(endpoint.connect_timeout(limits::WAIT).connect().await?))
 }
 
-/// The page of a token; the reason where there is none.
+/// Fetches the page of workers for `token`. On failure, returns the error reason.
 async fn page(of: &mut WorkerServiceClient<Channel>, token: &str) -> Result<v1::ListWorkersResponse, String> {
     let request =
         v1::ListWorkersRequest { parent: POOL.into(), page_size: 1, page_token: token.into(), ..Default::default() };
@@ -46,7 +46,7 @@ fn a_list_shows_one_revision_or_says_that_it_is_over() {
         let first = page(&mut replica, "").await.map_err(anyhow::Error::msg)?;
         let token = first.next_page_token.clone();
 
-        // A change between two pages is not seen by the second.
+        // A change made between two pages must not appear on the second.
         let name = "pools/default/workers/w-2";
         cluster.client.write(v1::CordonWorkerRequest { name: name.into(), ..Default::default() }).await?;
         let second = page(&mut replica, &token).await.map_err(anyhow::Error::msg)?;
@@ -59,7 +59,8 @@ fn a_list_shows_one_revision_or_says_that_it_is_over() {
         ensure!(revision(&fresh) > revision(&first), "the list begins in the past");
         cluster.client.write(v1::UncordonWorkerRequest { name: name.into(), ..Default::default() }).await?;
 
-        // The same page again, elsewhere, and once it was pushed out.
+        // A token can be reused on the same replica, but not on another one, and not after newer listings have evicted
+        // it.
         page(&mut replica, &token).await.map_err(anyhow::Error::msg)?;
         let away = page(&mut connect(cluster, elsewhere).await?, &token).await;
         ensure!(away.as_ref().err().is_some_and(|reason| reason == "PAGE_EXPIRED"), "{away:?}");
@@ -68,7 +69,7 @@ fn a_list_shows_one_revision_or_says_that_it_is_over() {
         }
         let late = page(&mut replica, &token).await;
         ensure!(late.as_ref().err().is_some_and(|reason| reason == "PAGE_EXPIRED"), "{late:?}");
-        // The client begins such a list anew by itself.
+        // The client library handles pagination itself, and restarts an expired listing.
         let request = v1::ListWorkersRequest { parent: POOL.into(), page_size: 2, ..Default::default() };
         ensure!(cluster.client.list(request).await?.workers.len() == 3);
 
@@ -77,7 +78,7 @@ fn a_list_shows_one_revision_or_says_that_it_is_over() {
     });
 }
 
-/// Returns of which each left much to read: more than gRPC libraries take as one message, asked for as one page.
+/// Checks that returns can be listed even if the requested page would exceed gRPC's default message size limit.
 async fn much_evidence(cluster: &Cluster) -> Result<()> {
     let (pool, spec) = ("pools/wordy", Some(pool_spec()));
     cluster.client.write(v1::CreatePoolRequest { pool_id: "wordy".into(), spec, ..Default::default() }).await?;
@@ -108,7 +109,7 @@ async fn much_evidence(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A replica that was restarted has no lists under way, and tells old events from its rows as the others do.
+/// Checks that a restarted replica rejects old page tokens, and serves the same past events as before.
 async fn restarted(cluster: &mut Cluster, replica: usize, token: &str) -> Result<()> {
     let known = cluster.events().await?;
     cluster.replicas[replica].kill()?;
@@ -124,7 +125,7 @@ async fn restarted(cluster: &mut Cluster, replica: usize, token: &str) -> Result
 
     let last = known.last().context("something happened")?.revision;
     let endpoint = Endpoint::from_shared(format!("http://{}", cluster.endpoint(replica)))?;
-    // A replica that has just come back may lose its leader once more on a busy machine, and then ends the stream.
+    // On a busy machine, a restarted replica may lose its leader again and end the stream, so retry.
     let found = until("the events of the restarted replica", limits::WAIT, async || {
         let mut events = EventServiceClient::new(endpoint.connect().await?);
         let request = v1::WatchEventsRequest { start_revision: 1, no_follow: true, ..Default::default() };

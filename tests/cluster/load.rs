@@ -1,6 +1,4 @@
-//! Group commit on a real leader: the commands of many clients at once share entries, and these the syncs of its log.
-//!
-//! Never here: how fast it is.
+//! Tests group commit on a real leader: concurrent commands share log entries, and entries share disk syncs.
 
 use std::time::{Duration, Instant};
 
@@ -11,19 +9,20 @@ use remuda_wire::v1;
 use crate::cluster::{Cluster, Shape, limits, tried, until};
 use crate::metrics::counter;
 
-/// Clients at once.
+/// The number of concurrent clients.
 const CLIENTS: u32 = 64;
-/// How long each writes.
+/// How long each client keeps writing.
 const TIME: Duration = Duration::from_secs(3);
-/// What a sync takes longer than the disk needs. Commands gather while one lasts, so on a fast disk their number would tell how fast
-/// the processors are.
+/// A failpoint that slows down each log sync. Commands accumulate during a sync, so on a fast disk the batch size would
+/// only reflect CPU speed.
 const SLOW_SYNC: &str = "log.sync=sleep(50)";
-/// Commands that one entry must carry on average where all wait for the disks. Without sharing it is one.
+/// The minimum average number of commands per entry when all disks are slow. Without batching it would be one.
 const COMMANDS_PER_ENTRY: f64 = 4.0;
-/// Entries that one sync of the leader must make durable on average where it alone is slow. Without sharing it is one.
+/// The minimum average number of entries per sync when only the leader's disk is slow. Without batching it would be
+/// one.
 const ENTRIES_PER_SYNC: f64 = 2.0;
 
-/// Makes a pool and removes it, again and again.
+/// Creates and deletes a pool repeatedly until the deadline, and returns the number of commands sent.
 async fn write(client: Client, number: u32, until: Instant) -> Result<u64> {
     let pool_id = format!("load-{number}");
     let mut commands = 0;
@@ -35,7 +34,7 @@ async fn write(client: Client, number: u32, until: Instant) -> Result<u64> {
     Ok(commands)
 }
 
-/// Has all clients write for a time. What the leader's log has of it then: commands, entries and syncs.
+/// Runs all clients, and returns how many commands, entries and syncs the leader's log counted in that time.
 async fn load(cluster: &Cluster, leader: usize) -> Result<[f64; 3]> {
     let look = || -> Result<[f64; 3]> {
         let names = ["remuda_raft_log_commands_total", "remuda_raft_log_entries_total", "remuda_raft_log_syncs_total"];
@@ -53,7 +52,7 @@ async fn load(cluster: &Cluster, leader: usize) -> Result<[f64; 3]> {
     for client in clients {
         answered += client.await.context("a client panicked")??;
     }
-    // Two followers are a majority, so the last commands may be answered before the leader's own sync.
+    // The two followers form a majority, so the last commands may be acknowledged before the leader has synced them.
     let [commands, entries, syncs] =
         until("the leader's log to have all that was answered", limits::WAIT, async || {
             let after = look()?;

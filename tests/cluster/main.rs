@@ -1,19 +1,23 @@
-//! Real clusters: three `remuda server` processes and real agents, killed, stopped and continued.
+//! Integration tests on real clusters of three `remuda server` processes and real agents, which the tests kill, pause
+//! and resume.
 //!
 //! ```text
-//!   a test ── cluster.rs ──┬─ shape.rs    what it is made of, and its configuration files
-//!                          ├─ permit.rs   so many clusters at once as the machine bears, over all test processes
-//!                          ├─ program.rs  the executable with failpoints
-//!                          ├─ links.rs    proxies between the replicas, where a test cuts them off
-//!                          └─ process.rs  one process: configuration, log, failpoints with gate and marks, signals
-//!   after each test: every worker Available, all replicas alike, every transition in a log (transition_log.rs), and
-//!   history.rs hands what was asked, answered, watched and committed to the promises' judges
+//!   a test ── cluster.rs ──┬─ shape.rs    cluster options and configuration files
+//!                          ├─ permit.rs   limits the number of concurrent clusters across all test processes
+//!                          ├─ program.rs  locates the executable built with failpoints
+//!                          ├─ links.rs    proxies between the replicas, for network partitions
+//!                          └─ process.rs  one process: its configuration, log, failpoints and signals
 //! ```
 //!
-//! A test arms a failpoint behind a gate: nothing is counted before the gate opens, so that the process dies at the
-//! very command that the test sends next.
+//! After each test, every worker must be Available, all replicas must have the same state, and every transition must
+//! have been logged (`transition_log.rs`). `history.rs` then passes the recorded calls and events to the guarantee
+//! checkers.
 //!
-//! Never here: a cluster in this process; knowledge of a replica's insides beyond its ports.
+//! Each failpoint is armed behind a gate file, and counts no hits until the test opens the gate. This lets a test crash
+//! a process at exactly the next command that it sends. A failpoint that fires records a *mark*, which the test can
+//! wait for.
+//!
+//! Replicas always run as separate processes, and the tests do not use their internals.
 
 mod access;
 mod bad;

@@ -1,6 +1,4 @@
-//! Replicas that are replaced, added, removed, moved and copied, while workers are leased and returned.
-//!
-//! Never here: every membership there is (the server's own tests).
+//! Tests replacing, adding, removing, moving and copying replicas while workers are leased and returned.
 
 use std::fs;
 use std::path::PathBuf;
@@ -13,7 +11,7 @@ use crate::cluster::{Cluster, Shape, limits, tried, until};
 use crate::process::Process;
 use crate::terminal::Terminal;
 
-/// The first number that the cluster gives by itself.
+/// The boundary above which the cluster assigns replica IDs automatically.
 const ASSIGNED: u64 = 1_000;
 
 async fn work(cluster: &Cluster) -> Result<()> {
@@ -27,12 +25,12 @@ fn data_dir(cluster: &Cluster, replica: usize) -> PathBuf {
     cluster.folder().join(format!("replica-{}", replica + 1))
 }
 
-/// Where other replicas reach the replica that has this place, counted from 0.
+/// Returns the peer endpoint of the replica with the given zero-based index.
 fn peer(cluster: &Cluster, replica: usize) -> String {
     cluster.ports.peer(u16::try_from(replica).expect("few replicas") + 1)
 }
 
-/// The settings of all replicas that form the cluster, as a flag has them.
+/// Returns the `cluster=` setting that lists the three founding replicas at the given port slots.
 fn founders(cluster: &Cluster, places: [u16; 3]) -> String {
     let lines = (1..)
         .zip(places)
@@ -40,7 +38,8 @@ fn founders(cluster: &Cluster, places: [u16; 3]) -> String {
     format!("cluster={}", lines.collect::<Vec<_>>().join(" "))
 }
 
-/// Starts one more replica, which no settings name. `lines` are settings of its own.
+/// Starts an additional replica that is not among the founders, and returns its index. `lines` is prepended to its
+/// configuration file.
 fn start_another(cluster: &mut Cluster, lines: &str) -> Result<usize> {
     let place = cluster.replicas.len();
     let id = u16::try_from(place)? + 1;
@@ -54,7 +53,7 @@ fn start_another(cluster: &mut Cluster, lines: &str) -> Result<usize> {
 }
 
 async fn members(client: &Client) -> Result<Vec<v1::Replica>> {
-    // The leader is asked: the first answer has named it.
+    // Call twice. The first response tells the client who the leader is, so the second call goes to the leader.
     client.ask(v1::GetClusterStatusRequest {}).await?;
     Ok(client.ask(v1::GetClusterStatusRequest {}).await?.replicas)
 }
@@ -63,7 +62,7 @@ fn votes(member: &v1::Replica) -> bool {
     ["LEADER", "FOLLOWER"].contains(&member.role.as_str())
 }
 
-/// Waits until so many members there are, and all vote.
+/// Waits until the cluster has exactly `count` members and all of them are voters.
 async fn all_vote(client: &Client, count: usize) -> Result<Vec<v1::Replica>> {
     until("all members to vote", limits::WAIT, async || {
         let members = members(client).await?;
@@ -73,14 +72,14 @@ async fn all_vote(client: &Client, count: usize) -> Result<Vec<v1::Replica>> {
     .await
 }
 
-/// The number of the member that has this place.
+/// Returns the member ID of the replica with the given index.
 async fn id_of(cluster: &Cluster, replica: usize) -> Result<u64> {
     let members = members(&cluster.client).await?;
     let found = members.iter().find(|member| member.peer_endpoint == peer(cluster, replica));
     found.map(|member| member.id).with_context(|| format!("{} is no member: {members:?}", peer(cluster, replica)))
 }
 
-/// The place of the replica that leads.
+/// Waits for a leader and returns its index.
 async fn leader(cluster: &Cluster) -> Result<usize> {
     until("a leader", limits::WAIT, async || {
         let members = members(&cluster.client).await?;
@@ -90,7 +89,7 @@ async fn leader(cluster: &Cluster) -> Result<usize> {
     .await
 }
 
-/// Waits until a replica has logged this since its last start.
+/// Waits until the process's log contains `text` after the byte offset `from`.
 async fn said(process: &Process, from: usize, words: &str) -> Result<()> {
     until(words, limits::WAIT, async || Ok(process.log()[from..].contains(words).then_some(()))).await
 }
@@ -122,7 +121,7 @@ fn a_disk_that_is_destroyed_under_load_is_replaced_without_a_command() {
 fn a_cluster_shrinks_to_one_and_grows_to_five_and_shrinks_again() {
     tried(Shape::default(), async |cluster| {
         let terminal = Terminal::of(cluster)?;
-        // The leader goes first, and hands over.
+        // Always remove the leader, which has to transfer leadership first.
         for count in [2, 1] {
             let leaving = leader(cluster).await?;
             let before = cluster.replicas[leaving].log().len();
@@ -130,7 +129,7 @@ fn a_cluster_shrinks_to_one_and_grows_to_five_and_shrinks_again() {
             all_vote(&cluster.client, count).await?;
             said(&cluster.replicas[leaving], before, "REPLICA_REMOVED").await?;
             cluster.replicas[leaving].ended(limits::STOP).await?;
-            // Whatever runs it starts it again.
+            // Restart the removed replica, as a service manager would.
             cluster.replicas[leaving].start("")?;
             work(cluster).await?;
         }
@@ -147,7 +146,7 @@ fn a_cluster_shrinks_to_one_and_grows_to_five_and_shrinks_again() {
         ensure!(all_vote(&cluster.client, 3).await?.iter().filter(|member| member.id > ASSIGNED).count() == 2);
         work(cluster).await?;
         let more = [peer(cluster, 3), peer(cluster, 4)];
-        // They are started only then.
+        // Start the new replicas only after the command that adds them.
         let adding = terminal.begin(&["cluster", "add", &more[0], &more[1]])?;
         ensure!([start_another(cluster, "")?, start_another(cluster, "")?] == [3, 4]);
         let said = terminal.end(adding).await?;
@@ -198,7 +197,7 @@ fn a_change_that_is_not_safe_is_refused_with_what_helps() {
         let (dead, other) = ((leads + 1) % 3, (leads + 2) % 3);
         let ids = (id_of(cluster, dead).await?.to_string(), id_of(cluster, other).await?.to_string());
         cluster.replicas[dead].kill()?;
-        // At once: the leader has heard it a moment ago.
+        // Do this immediately, while the leader still has a recent response from the dead replica.
         let error = terminal.fails(4, "QUORUM_AT_RISK", &["cluster", "remove", &ids.1]).await?;
         ensure!(error.contains(&format!("remove replica {} first", ids.0)), "{error}");
         all_but(cluster, dead).await?;
@@ -208,7 +207,7 @@ fn a_change_that_is_not_safe_is_refused_with_what_helps() {
     });
 }
 
-/// A refusal has changed nothing.
+/// Checks that the cluster still has three members, and that only `dead` is not voting.
 async fn all_but(cluster: &Cluster, dead: usize) -> Result<()> {
     let members = members(&cluster.client).await?;
     let silent: Vec<_> = members.iter().filter(|member| !votes(member)).map(|member| &member.peer_endpoint).collect();
@@ -225,7 +224,7 @@ fn a_former_member_that_comes_back_with_its_old_disk_begins_anew() {
         let id = id_of(cluster, away).await?;
         cluster.replicas[away].kill()?;
         let aside = data_dir(cluster, away).join(format!("replica.removed-{id}"));
-        // A dead one goes as a living one does.
+        // A dead replica can be removed just like a running one.
         terminal.ok(&["cluster", "remove", &id.to_string()]).await?;
         work(cluster).await?;
         cluster.replicas[away].start("")?;
@@ -286,7 +285,7 @@ fn a_copy_of_a_data_folder_does_not_vote() {
         cluster.replicas[second].kill()?;
         let folder = format!("data_dir={}", copy.display());
         cluster.replicas[second].settings(&[&folder]);
-        // Whichever comes second ends; the other one may have moved.
+        // Whichever copy starts second must exit. The first one may take over the membership at its own address.
         for (first, second) in [(original, second), (second, original)] {
             cluster.replicas[original].kill()?;
             cluster.replicas[first].start("")?;
@@ -315,7 +314,7 @@ fn all_replicas_move_at_once_also_one_that_joined_later() {
         .await?;
         let id = id_of(cluster, replaced).await?;
         ensure!(id > ASSIGNED);
-        // To other ports, and back: first all of them, then one whose own settings alone say so.
+        // Move all replicas to other ports and back. Then move a single replica, changing only its own settings.
         let mut alone = [1, 2, 3];
         alone[replaced] = 4;
         for (moving, places) in [(vec![0, 1, 2], [4, 5, 6]), (vec![0, 1, 2], [1, 2, 3]), (vec![replaced], alone)] {
@@ -359,7 +358,7 @@ fn a_change_that_its_leader_left_half_done_is_finished_by_the_next() {
         let removal = terminal.begin(&["cluster", "remove", &id])?;
         cluster.replicas[leads].aborted(limits::WAIT).await?;
         cluster.replicas[leads].start("")?;
-        // The same command goes on at the successor.
+        // The running command continues with the new leader.
         let said = terminal.end(removal).await?;
         ensure!(said.status == 0, "{said:?}");
         all_vote(&cluster.client, 2).await?;

@@ -1,6 +1,4 @@
-//! What a replica says of itself on its admin port.
-//!
-//! Never here: a judgment.
+//! Reads a single metric from a replica's admin port.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -9,7 +7,7 @@ use anyhow::{Result, ensure};
 
 use crate::cluster::Cluster;
 
-/// The sum of a counter, or of a gauge, over its labels, as a replica's admin port tells it.
+/// Scrapes a replica and returns the sum of the samples whose line starts with `name`. Fails if there are none.
 pub(crate) fn counter(cluster: &Cluster, replica: usize, name: &str) -> Result<f64> {
     let id = u16::try_from(replica)? + 1;
     let mut stream = TcpStream::connect(cluster.ports.admin(id))?;

@@ -1,6 +1,6 @@
-//! What operators order of workers, typed on the command line, with real agents.
+//! Tests operator actions on workers through the CLI, with real agents.
 //!
-//! Never here: what the registry thinks of each order in each state, see its scripts.
+//! The effect of each action in each state is covered by the registry's scripts.
 
 use anyhow::{Context as _, Result, ensure};
 use remuda_wire::v1::{self, worker::State};
@@ -10,7 +10,7 @@ use crate::cluster::{Cluster, Shape, limits, tried, until};
 use crate::puppet::{Puppet, is, pool_spec, worker};
 use crate::terminal::Terminal;
 
-/// A lease that a command took: the worker's id and full name.
+/// Acquires a worker through the CLI, and returns its ID and full name.
 async fn acquire(terminal: &Terminal, job: &str) -> Result<(String, String)> {
     acquire_for(terminal, job, "1m").await
 }
@@ -23,14 +23,14 @@ async fn acquire_for(terminal: &Terminal, job: &str, ttl: &str) -> Result<(Strin
     Ok((id, name))
 }
 
-/// The cause of the worker's latest cleaning after a lease.
+/// Returns the cause of the worker's most recent return.
 async fn cause(cluster: &Cluster, name: &str) -> Result<String> {
     let events = cluster.events().await?;
     let last = events.into_iter().rfind(|event| event.kind == "WORKER_RETURNING" && event.worker == name);
     Ok(last.context("it was returned")?.cause)
 }
 
-/// The state in an answer about one worker.
+/// Returns the worker's state from a JSON response.
 fn state(answer: &Value) -> &str {
     answer["worker"]["state"].as_str().unwrap_or_default()
 }
@@ -49,7 +49,7 @@ fn a_cordoned_worker_is_not_leased_until_it_is_uncordoned() {
         terminal.fails(5, "NO_AVAILABLE_WORKER", &none).await?;
         let answer = terminal.json(&["worker", "uncordon", "w-1"]).await?;
         ensure!(answer["worker"]["cordon"].is_null() && !state(&answer).is_empty(), "{answer}");
-        // A drain waits for what was granted.
+        // Use a short TTL, because a drain waits for the time that was already granted.
         let (id, _) = acquire_for(&terminal, "second", "4s").await?;
         ensure!(id == "w-1", "{id} was leased");
         drained(cluster, &terminal).await?;
@@ -58,7 +58,7 @@ fn a_cordoned_worker_is_not_leased_until_it_is_uncordoned() {
     });
 }
 
-/// Both workers are leased: a drain ends one lease at its deadline, and one at once.
+/// Checks draining with both workers leased: one lease ends at the drain's deadline, and the other immediately.
 async fn drained(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     let name = |id: &str| format!("pools/default/workers/{id}");
     terminal.ok(&["worker", "drain", "w-1", "--deadline", "2s", "--reason", "new disk", "--actor", "me"]).await?;
@@ -82,7 +82,8 @@ async fn drained(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     Ok(())
 }
 
-/// Maintenance at once and after the return, a hold, a worker that its holder calls broken; each way ends with resume.
+/// Checks each way into Maintenance, followed by a resume: immediately, after the return, with a hold, and by a job
+/// that declares the worker broken.
 async fn out_of_use(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     let answer = terminal.json(&["worker", "maintenance", "w-1", "--reason", "new disk", "--actor", "me"]).await?;
     ensure!(state(&answer) == "STATE_MAINTENANCE", "{answer}");
@@ -117,7 +118,7 @@ async fn out_of_use(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     Ok(())
 }
 
-/// What cannot be done has the status that scripts rely on.
+/// Checks that invalid commands exit with the documented status codes.
 async fn wrong(terminal: &Terminal) -> Result<()> {
     terminal.fails(4, "WRONG_STATE", &["worker", "resume", "w-1"]).await?;
     terminal.fails(4, "WRONG_STATE", &["worker", "release", "w-1"]).await?;
@@ -145,7 +146,7 @@ fn many_silences_at_once_are_an_alarm_and_one_is_an_end() {
             puppet.clean(&name(at)).await?;
             puppets.push(puppet);
         }
-        // Six of nine sessions fall silent after a last beat at one moment.
+        // Six of the nine sessions send a last heartbeat at the same moment and then go silent.
         let leader = cluster.leader(None).await?;
         puppets.iter_mut().skip(2).for_each(Puppet::fall_silent);
         futures_util::future::try_join_all(puppets.iter().skip(2).map(Puppet::beat)).await?;
@@ -155,7 +156,7 @@ fn many_silences_at_once_are_an_alarm_and_one_is_an_end() {
         })
         .await?;
         puppets.iter_mut().skip(2).for_each(Puppet::speak);
-        // A tick may have parted them: up to three are believed, and then no more.
+        // A tick may have split the group, in which case up to three sessions end before the alarm is raised.
         let ended = async || Ok::<_, anyhow::Error>(ended(&cluster.events().await?));
         let early = ended().await?;
         ensure!(early <= 3, "{early} sessions were ended");
@@ -166,7 +167,7 @@ fn many_silences_at_once_are_an_alarm_and_one_is_an_end() {
             }
         }
 
-        // One alone is believed.
+        // A single silent agent raises no alarm, and its session ends.
         puppets[0].fall_silent();
         is(&client, &name(0), State::Lost).await?;
         ensure!(ended().await? == early + 1, "more than one session was ended");
@@ -181,12 +182,12 @@ fn many_silences_at_once_are_an_alarm_and_one_is_an_end() {
     });
 }
 
-/// Sessions that were ended because their agents were silent.
+/// Counts the `SESSION_ENDED` events.
 fn ended(events: &[v1::Event]) -> usize {
     events.iter().filter(|event| event.kind == "SESSION_ENDED").count()
 }
 
-/// A lost worker's name goes to another agent once an operator released it.
+/// Checks that another agent can register a lost worker's name only after an operator has released it.
 async fn released(terminal: &Terminal, puppets: &mut [Puppet], lost: &str) -> Result<()> {
     let client = puppets[1].client().clone();
     puppets[1].also(lost);
@@ -203,7 +204,8 @@ async fn released(terminal: &Terminal, puppets: &mut [Puppet], lost: &str) -> Re
     Ok(())
 }
 
-/// A worker on offer is retired at once, a leased one with its lease's end; neither comes back.
+/// Checks that an available worker is retired immediately and a leased one when its lease ends, and that retirement is
+/// final.
 async fn retired(cluster: &Cluster, terminal: &Terminal, puppet: &Puppet, name: &str) -> Result<()> {
     let next = "pools/choir/workers/v-3";
     let answer = terminal.json(&["worker", "retire", next, "--reason", "old"]).await?;
