@@ -38,8 +38,8 @@ fn what_jobs_do_is_held_against_their_key_and_their_worker() {
         let codes = "faults.exit_codes=[{code = 75, declares = \"broken\"}]";
         let (keys, jobs) = ("faults.job_key_workers=2", "faults.worker_jobs=2");
         terminal.ok(&["pool", "update", "default", "--set", codes, "--set", keys, "--set", jobs]).await?;
-        declared(cluster, &terminal).await?;
-        fenced(cluster, &terminal).await?;
+        check_declared_broken(cluster, &terminal).await?;
+        check_blocked_job_key(cluster, &terminal).await?;
         failed(cluster, &terminal).await?;
         not_reused(cluster, &terminal).await
     });
@@ -47,7 +47,7 @@ fn what_jobs_do_is_held_against_their_key_and_their_worker() {
 
 /// Checks that a job can declare its worker broken through the outcome file or its exit code, and that the worker then
 /// enters Maintenance.
-async fn declared(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
+async fn check_declared_broken(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     let first = job(cluster, terminal, "marks", 0, "echo broken > $REMUDA_OUTCOME").await?;
     let worker = rests(cluster, &first, "DECLARED_BROKEN").await?;
     ensure!(worker.declared() == v1::Declaration::Broken, "{worker:?}");
@@ -70,7 +70,7 @@ async fn declared(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
 }
 
 /// Checks that a job key that has broken two workers is blocked until an operator unblocks it.
-async fn fenced(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
+async fn check_blocked_job_key(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     let acquire = ["acquire", "--pool", "default", "--job", "again", "--job-label", KEY, "--wait", "1s"];
     let said = terminal.fails(4, "JOB_KEY_FENCED", &acquire).await?;
     ensure!(said.contains("w-1") && said.contains("w-2"), "{said}");

@@ -16,7 +16,7 @@ fn time(at: Option<Timestamp>) -> Result<SystemTime> {
 }
 
 /// Waits until exactly `count` acquires are queued in the pool.
-async fn waiting(client: &Client, pool: &str, count: u32) -> Result<()> {
+async fn wait_for_queue_length(client: &Client, pool: &str, count: u32) -> Result<()> {
     until("the queue", limits::WAIT, async || {
         let pool = client.ask(v1::GetPoolRequest { name: pool.into(), read: None }).await?.pool.context("a pool")?;
         Ok((pool.waiting == count).then_some(()))

@@ -90,7 +90,7 @@ async fn leader(cluster: &Cluster) -> Result<usize> {
 }
 
 /// Waits until the process's log contains `text` after the byte offset `from`.
-async fn said(process: &Process, from: usize, words: &str) -> Result<()> {
+async fn wait_for_log(process: &Process, from: usize, words: &str) -> Result<()> {
     until(words, limits::WAIT, async || Ok(process.log()[from..].contains(words).then_some(()))).await
 }
 
@@ -127,7 +127,7 @@ fn a_cluster_shrinks_to_one_and_grows_to_five_and_shrinks_again() {
             let before = cluster.replicas[leaving].log().len();
             terminal.ok(&["cluster", "remove", &peer(cluster, leaving)]).await?;
             all_vote(&cluster.client, count).await?;
-            said(&cluster.replicas[leaving], before, "REPLICA_REMOVED").await?;
+            wait_for_log(&cluster.replicas[leaving], before, "REPLICA_REMOVED").await?;
             cluster.replicas[leaving].ended(limits::STOP).await?;
             // Restart the removed replica, as a service manager would.
             cluster.replicas[leaving].start("")?;
@@ -260,7 +260,7 @@ fn a_disk_that_was_put_back_to_an_earlier_state_does_not_count() {
         copy(&image, &folder)?;
         let before = cluster.replicas[put_back].log().len();
         cluster.replicas[put_back].start("")?;
-        said(&cluster.replicas[put_back], before, "put back to an earlier state").await?;
+        wait_for_log(&cluster.replicas[put_back], before, "put back to an earlier state").await?;
         until("another number to vote", limits::WAIT, async || {
             let members = all_vote(&cluster.client, 3).await?;
             Ok(members.iter().any(|member| member.id > ASSIGNED).then_some(()))
