@@ -16,7 +16,7 @@ use crate::permit::Permit;
 use crate::program;
 
 /// A delay longer than the one after which `remuda dev` restarts a dead child.
-const LONGER: Duration = Duration::from_millis(1_500);
+const BEYOND_RESTART_DELAY: Duration = Duration::from_millis(1_500);
 
 /// Returns the name (`role-id`), PID and client endpoint of each child process listed in `dev.json`.
 fn children(folder: &Path) -> Result<Vec<(String, i32, String)>> {
@@ -35,19 +35,19 @@ fn kill(pid: i32, signal: Signal) -> Result<()> {
 }
 
 /// Starts `remuda dev` with two workers and waits until it prints `ready`.
-async fn start(folder: &Path, more: &[&str]) -> Result<Started> {
-    start_by(Command::new(program::path()), folder, more).await
+async fn start(folder: &Path, extra_args: &[&str]) -> Result<Started> {
+    start_with_command(Command::new(program::path()), folder, extra_args).await
 }
 
 /// A running `remuda dev`: its process, a reader for further output, and the lines that it printed before `ready`.
 pub(crate) type Started = (Child, Lines<BufReader<ChildStdout>>, Vec<String>);
 
 /// Starts `remuda dev` with two workers, using the given `command`, and waits until it prints `ready`.
-pub(crate) async fn start_by(mut command: Command, folder: &Path, more: &[&str]) -> Result<Started> {
+pub(crate) async fn start_with_command(mut command: Command, folder: &Path, extra_args: &[&str]) -> Result<Started> {
     let folder = folder.display().to_string();
     command
         .args(["dev", "--base-port", "0", "--workers", "2", "--data-dir", &folder])
-        .args(more)
+        .args(extra_args)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
@@ -92,7 +92,7 @@ async fn run_with(endpoints: &[String], variables: &[(&str, PathBuf)]) -> Result
 }
 
 /// Checks that `remuda worker list` can read either the CA or the token from standard input, but not both.
-async fn list_piped(endpoints: &[String], ca: &Path, token: &Path) -> Result<()> {
+async fn check_credentials_from_stdin(endpoints: &[String], ca: &Path, token: &Path) -> Result<()> {
     let (ca_shown, token_shown) = (ca.display().to_string(), token.display().to_string());
     for (ca_given, token_given, piped, status) in
         [("-", token_shown.as_str(), ca, 0), (ca_shown.as_str(), "-", token, 0), ("-", "-", ca, 2)]
@@ -109,7 +109,7 @@ async fn list_piped(endpoints: &[String], ca: &Path, token: &Path) -> Result<()>
 
 /// Kills `remuda dev` with SIGKILL while a job runs without its holder. The child processes must notice that their
 /// standard input has closed, stop the job and exit.
-async fn nothing_outlives_it(mut child: Child, folder: &Path, endpoints: &[String]) -> Result<()> {
+async fn check_no_process_survives_a_kill(mut child: Child, folder: &Path, endpoints: &[String]) -> Result<()> {
     let word = format!("44.{}", std::process::id());
     let mut command = Command::new(program::path());
     command.args(["run", "--pool", "default", "--wait", "20s", "--", "sleep", &word]);
@@ -128,7 +128,7 @@ async fn nothing_outlives_it(mut child: Child, folder: &Path, endpoints: &[Strin
     .await
 }
 
-pub(crate) async fn tried(test: impl AsyncFnOnce(&Path) -> Result<()>) -> Result<()> {
+pub(crate) async fn with_temp_directory(test: impl AsyncFnOnce(&Path) -> Result<()>) -> Result<()> {
     let _permit = tokio::task::block_in_place(Permit::take);
     let folder = tempfile::Builder::new().prefix("remuda-cluster-").tempdir()?;
     let done = test(folder.path()).await;
@@ -139,8 +139,8 @@ pub(crate) async fn tried(test: impl AsyncFnOnce(&Path) -> Result<()>) -> Result
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dead_child_is_started_again_after_a_second() -> Result<()> {
-    tried(async |folder| {
+async fn restarts_a_dead_child_process() -> Result<()> {
+    with_temp_directory(async |folder| {
         let (child, _lines, said) = start(folder, &[]).await?;
         let before = children(folder)?;
         let names: Vec<_> = before.iter().map(|(name, ..)| name.as_str()).collect();
@@ -163,11 +163,11 @@ async fn a_dead_child_is_started_again_after_a_second() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn with_secure_nothing_goes_without_its_ca_and_a_token() -> Result<()> {
-    tried(async |folder| {
+async fn secure_mode_requires_the_ca_and_a_token() -> Result<()> {
+    with_temp_directory(async |folder| {
         let (child, _lines, said) = start(folder, &["--secure", "--replicas", "1"]).await?;
         let (ca, token) = (("REMUDA_CACERT", folder.join("certs/ca.pem")), folder.join("admin.token"));
-        list_piped(&said, &ca.1, &token).await?;
+        check_credentials_from_stdin(&said, &ca.1, &token).await?;
         run_with(&said, &[ca.clone(), ("REMUDA_TOKEN_FILE", token)]).await?;
         let refused = run_with(&said, &[ca]).await.err().context("a command without a token got through")?;
         ensure!(refused.to_string().contains("TOKEN_NEEDED"), "{refused}");
@@ -179,20 +179,20 @@ async fn with_secure_nothing_goes_without_its_ca_and_a_token() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_restart_a_dead_child_stays_dead() -> Result<()> {
-    tried(async |folder| {
+async fn no_restart_flag_leaves_a_dead_child_stopped() -> Result<()> {
+    with_temp_directory(async |folder| {
         let (child, _lines, said) = start(folder, &["--no-restart"]).await?;
         let before = children(folder)?;
         kill(before[1].1, Signal::KILL)?;
         let gone = async || Ok((children(folder)?.len() < before.len()).then_some(()));
         until("the child to be gone", limits::WAIT, gone).await?;
         // Wait long enough for a restart to happen. There must be none.
-        tokio::time::sleep(LONGER).await;
+        tokio::time::sleep(BEYOND_RESTART_DELAY).await;
         let mut left = before;
         left.remove(1);
         ensure!(children(folder)? == left, "{:?}", children(folder)?);
         run(&said).await?;
-        nothing_outlives_it(child, folder, &said).await
+        check_no_process_survives_a_kill(child, folder, &said).await
     })
     .await
 }

@@ -15,13 +15,13 @@ use remuda_wire::v1;
 use rustix::process::Signal;
 
 use crate::cluster::{Cluster, POOL, Shape, limits, processes_with, tried, until};
-use crate::figures::Figures;
+use crate::figures::Metrics;
 use crate::metrics::counter;
 use crate::{program, streams};
 
 /// Returns the event of the given kind for the lease's worker since the lease was granted. Fails unless there is
 /// exactly one.
-async fn only(cluster: &Cluster, kind: &str, key: &LeaseKey) -> Result<v1::Event> {
+async fn single_event(cluster: &Cluster, kind: &str, key: &LeaseKey) -> Result<v1::Event> {
     let events = cluster.events_of(kind, key).await?;
     let mut events: Vec<_> = events.into_iter().filter(|event| event.revision > key.granted_revision).collect();
     ensure!(events.len() == 1, "{kind} of {} after {}: {events:?}", key.worker, key.granted_revision);
@@ -29,7 +29,7 @@ async fn only(cluster: &Cluster, kind: &str, key: &LeaseKey) -> Result<v1::Event
 }
 
 #[test]
-fn a_report_lands_in_the_term_after_its_leader_was_killed() {
+fn new_leader_accepts_a_report_for_a_return_begun_by_the_old_one() {
     let shape = Shape { agents_fail: "agent.clean.before_files=sleep(2000)*1", ..Shape::electing() };
     tried(shape, async |cluster| {
         let key = cluster.acquire().await?;
@@ -45,7 +45,7 @@ fn a_report_lands_in_the_term_after_its_leader_was_killed() {
         cluster.replicas[leader].start("")?;
 
         let (began, ended) =
-            (only(cluster, "WORKER_RETURNING", &key).await?, only(cluster, "WORKER_CLEANED", &key).await?);
+            (single_event(cluster, "WORKER_RETURNING", &key).await?, single_event(cluster, "WORKER_CLEANED", &key).await?);
         ensure!(ended.term > began.term, "returned in term {}, clean in term {}", began.term, ended.term);
         ensure!((ended.run, ended.attempt) == (began.run, 1), "{began:?} {ended:?}");
         ensure!(cluster.agents[0].marks() == ["agent.clean.before_files sleep"]);
@@ -54,7 +54,7 @@ fn a_report_lands_in_the_term_after_its_leader_was_killed() {
 }
 
 #[test]
-fn a_leader_that_dies_before_the_commit_of_a_return_leaves_the_worker_busy() {
+fn return_is_retried_if_the_leader_dies_before_committing_it() {
     let shape = Shape { replicas_fail: "propose.before_write=abort*1", ..Shape::electing() };
     tried(shape, async |cluster| {
         let key = cluster.acquire().await?;
@@ -66,7 +66,7 @@ fn a_leader_that_dies_before_the_commit_of_a_return_leaves_the_worker_busy() {
         cluster.replicas[leader].start("")?;
         cluster.accepted(&answer.return_name).await?;
 
-        let (granted, began) = (only_grant(cluster, &key).await?, only(cluster, "WORKER_RETURNING", &key).await?);
+        let (granted, began) = (grant_event(cluster, &key).await?, single_event(cluster, "WORKER_RETURNING", &key).await?);
         ensure!(began.term > granted.term, "the return is in the dead leader's term: {began:?}");
         ensure!(marks(cluster) == ["propose.before_write abort"]);
         Ok(())
@@ -74,7 +74,7 @@ fn a_leader_that_dies_before_the_commit_of_a_return_leaves_the_worker_busy() {
 }
 
 #[test]
-fn a_leader_that_dies_after_the_commit_of_a_return_leaves_its_answer_behind() {
+fn return_keeps_its_response_if_the_leader_dies_after_committing_it() {
     let shape = Shape { replicas_fail: "propose.after_commit=abort*1", ..Shape::electing() };
     tried(shape, async |cluster| {
         let key = cluster.acquire().await?;
@@ -86,7 +86,7 @@ fn a_leader_that_dies_after_the_commit_of_a_return_leaves_its_answer_behind() {
         cluster.replicas[leader].start("")?;
         cluster.accepted(&answer.return_name).await?;
 
-        let (granted, began) = (only_grant(cluster, &key).await?, only(cluster, "WORKER_RETURNING", &key).await?);
+        let (granted, began) = (grant_event(cluster, &key).await?, single_event(cluster, "WORKER_RETURNING", &key).await?);
         ensure!(began.term == granted.term, "the return was not committed by the dead leader: {began:?}");
         ensure!(answer.return_name == began.return_name, "{} {began:?}", answer.return_name);
         ensure!(marks(cluster) == ["propose.after_commit abort"]);
@@ -98,7 +98,7 @@ fn a_leader_that_dies_after_the_commit_of_a_return_leaves_its_answer_behind() {
 }
 
 /// Returns the event in which the lease was granted.
-async fn only_grant(cluster: &Cluster, key: &LeaseKey) -> Result<v1::Event> {
+async fn grant_event(cluster: &Cluster, key: &LeaseKey) -> Result<v1::Event> {
     let leased = cluster.events_of("WORKER_LEASED", key).await?;
     leased.into_iter().find(|event| event.epoch == key.epoch).context("the grant has an event")
 }
@@ -109,28 +109,28 @@ fn marks(cluster: &Cluster) -> Vec<String> {
 }
 
 #[test]
-fn an_agent_killed_in_the_middle_of_cleaning_is_replaced_in_the_same_attempt() {
-    const PLACES: [&str; 4] =
+fn agent_crash_during_cleaning_restarts_the_same_attempt() {
+    const FAILPOINTS: [&str; 4] =
         ["agent.clean.after_stop", "agent.files.after_aside", "agent.clean.before_temp", "agent.clean.before_receipt"];
     tried(Shape { agents_fail: "agent.clean.after_stop=abort*1", ..Shape::default() }, async |cluster| {
-        for (at, place) in PLACES.iter().enumerate() {
+        for (at, failpoint) in FAILPOINTS.iter().enumerate() {
             let key = cluster.acquire().await?;
             let stray = format!("4217.{}{}", std::process::id(), at);
             cluster.run_job(&key, &format!("mkdir d; echo x > d/f; setsid sleep {stray} > /dev/null 2>&1 &")).await?;
             cluster.agents[0].open_gate()?;
             let answer = cluster.begin_return(&key).await?;
-            cluster.agents[0].aborted(limits::WAIT).await.with_context(|| (*place).to_owned())?;
-            let next = PLACES.get(at + 1).map(|next| format!("{next}=abort*1")).unwrap_or_default();
+            cluster.agents[0].aborted(limits::WAIT).await.with_context(|| (*failpoint).to_owned())?;
+            let next = FAILPOINTS.get(at + 1).map(|next| format!("{next}=abort*1")).unwrap_or_default();
             cluster.agents[0].start(&next)?;
-            cluster.accepted(&answer.return_name).await.with_context(|| (*place).to_owned())?;
+            cluster.accepted(&answer.return_name).await.with_context(|| (*failpoint).to_owned())?;
 
             let (began, ended) =
-                (only(cluster, "WORKER_RETURNING", &key).await?, only(cluster, "WORKER_CLEANED", &key).await?);
-            let replaced = only(cluster, "RUN_REPLACED", &key).await?;
+                (single_event(cluster, "WORKER_RETURNING", &key).await?, single_event(cluster, "WORKER_CLEANED", &key).await?);
+            let replaced = single_event(cluster, "RUN_REPLACED", &key).await?;
             ensure!(replaced.run > began.run && ended.run == replaced.run, "{began:?} {replaced:?} {ended:?}");
             ensure!(replaced.attempt == 1, "a new session is no failed attempt: {replaced:?}");
-            ensure!(processes_with(&stray).is_empty(), "{place}: a stray of the job is left");
-            let expected: Vec<_> = PLACES[..=at].iter().map(|place| format!("{place} abort")).collect();
+            ensure!(processes_with(&stray).is_empty(), "{failpoint}: a stray of the job is left");
+            let expected: Vec<_> = FAILPOINTS[..=at].iter().map(|failpoint| format!("{failpoint} abort")).collect();
             ensure!(cluster.agents[0].marks() == expected, "{:?}", cluster.agents[0].marks());
             cluster.all_available().await?;
         }
@@ -139,11 +139,11 @@ fn an_agent_killed_in_the_middle_of_cleaning_is_replaced_in_the_same_attempt() {
 }
 
 #[test]
-fn an_agent_that_dies_before_it_heard_that_its_report_was_accepted_reports_once() {
+fn report_counts_once_if_the_agent_dies_before_the_response() {
     // Delay the agent's watch. Otherwise the agent could see there that its report was accepted, and stop waiting for
     // the response.
-    let orders = "agent.report.after_answer=abort*1;agent.session.before_take=sleep(300)";
-    let shape = Shape { agents_fail: orders, ..Shape::default() };
+    let failpoints = "agent.report.after_answer=abort*1;agent.session.before_take=sleep(300)";
+    let shape = Shape { agents_fail: failpoints, ..Shape::default() };
     tried(shape, async |cluster| {
         let key = cluster.acquire().await?;
         cluster.agents[0].open_gate()?;
@@ -151,8 +151,8 @@ fn an_agent_that_dies_before_it_heard_that_its_report_was_accepted_reports_once(
         cluster.agents[0].aborted(limits::WAIT).await?;
         cluster.accepted(&answer.return_name).await?;
         cluster.agents[0].start("")?;
-        let ended = only(cluster, "WORKER_CLEANED", &key).await?;
-        ensure!(ended.run == only(cluster, "WORKER_RETURNING", &key).await?.run, "{ended:?}");
+        let ended = single_event(cluster, "WORKER_CLEANED", &key).await?;
+        ensure!(ended.run == single_event(cluster, "WORKER_RETURNING", &key).await?.run, "{ended:?}");
         let aborted: Vec<_> = cluster.agents[0].marks().into_iter().filter(|mark| mark.ends_with("abort")).collect();
         ensure!(aborted == ["agent.report.after_answer abort"], "{aborted:?}");
         // The worker can be leased again, by the new session.
@@ -166,31 +166,31 @@ fn an_agent_that_dies_before_it_heard_that_its_report_was_accepted_reports_once(
 /// Crashes the leader at `failpoint` while an agent's report is in flight, and checks that the report is accepted
 /// exactly once, in the same cleaning run. The old leader must have accepted it if `committed` is set, and the new
 /// leader otherwise.
-fn a_leader_dies_under_a_report(place: &'static str, orders: &'static str, committed: bool) {
+fn crash_leader_during_report(failpoint: &'static str, failpoints: &'static str, committed: bool) {
     // The delay is long enough to open the leader's gate before the report arrives, but well within the second in which
     // nothing else is written.
     let shape =
-        Shape { replicas_fail: orders, agents_fail: "agent.report.before_send=sleep(300)*1", ..Shape::electing() };
+        Shape { replicas_fail: failpoints, agents_fail: "agent.report.before_send=sleep(300)*1", ..Shape::electing() };
     tried(shape, async |cluster| {
         let key = cluster.acquire().await?;
         let leader = cluster.leader(None).await?;
         cluster.agents[0].open_gate()?;
         // The agent reports no progress for a second after a heartbeat, and the leader writes no tick for a second
         // after the return. The next log entry is therefore the report.
-        heartbeat(cluster).await?;
+        wait_for_heartbeat(cluster).await?;
         let answer = cluster.begin_return(&key).await?;
         cluster.agents[0].marked(1, limits::WAIT).await?;
         cluster.replicas[leader].open_gate()?;
         cluster.replicas[leader].aborted(limits::WAIT).await?;
         cluster.accepted(&answer.return_name).await?;
         let (began, ended) =
-            (only(cluster, "WORKER_RETURNING", &key).await?, only(cluster, "WORKER_CLEANED", &key).await?);
+            (single_event(cluster, "WORKER_RETURNING", &key).await?, single_event(cluster, "WORKER_CLEANED", &key).await?);
         ensure!((ended.run, ended.attempt) == (began.run, 1), "{began:?} {ended:?}");
         let fits = if committed { ended.term == began.term } else { ended.term > began.term };
         ensure!(fits, "the report is of term {}, the return of {}", ended.term, began.term);
-        ensure!(marks(cluster) == [format!("{place} abort")]);
+        ensure!(marks(cluster) == [format!("{failpoint} abort")]);
         for survivor in (0..cluster.replicas.len()).filter(|replica| *replica != leader) {
-            counted_once(cluster, survivor).await?;
+            check_reports_counted_once(cluster, survivor).await?;
         }
         cluster.replicas[leader].start("")?;
         Ok(())
@@ -198,10 +198,10 @@ fn a_leader_dies_under_a_report(place: &'static str, orders: &'static str, commi
 }
 
 /// Waits until a heartbeat has been handled. A single agent sends no further heartbeat for a second.
-async fn heartbeat(cluster: &Cluster) -> Result<()> {
-    const BEATS: &str = "grpc_server_handled_total{grpc_service=\"remuda.v1.AgentService\",grpc_method=\"Heartbeat\"";
+async fn wait_for_heartbeat(cluster: &Cluster) -> Result<()> {
+    const HEARTBEAT_METRIC: &str = "grpc_server_handled_total{grpc_service=\"remuda.v1.AgentService\",grpc_method=\"Heartbeat\"";
     // The metric is missing on a replica that no agent has contacted.
-    let counted = |replica| counter(cluster, replica, BEATS).unwrap_or(0.0);
+    let counted = |replica| counter(cluster, replica, HEARTBEAT_METRIC).unwrap_or(0.0);
     let beats = || (0..cluster.replicas.len()).map(counted).sum::<f64>();
     let before = beats();
     until("a heartbeat", limits::WAIT, async || Ok((beats() > before).then_some(()))).await
@@ -209,12 +209,12 @@ async fn heartbeat(cluster: &Cluster) -> Result<()> {
 
 /// Checks that a replica's metrics count each accepted report once, however often it was sent and whichever replica
 /// handled it.
-async fn counted_once(cluster: &Cluster, replica: usize) -> Result<()> {
+async fn check_reports_counted_once(cluster: &Cluster, replica: usize) -> Result<()> {
     let cleaned = cluster.events().await?.iter().filter(|event| event.kind == "WORKER_CLEANED").count();
     until("the replica to have applied it", limits::WAIT, async || {
-        let figures = Figures::of(cluster, replica).await?;
-        let checks = figures.of_labels("remuda_health_checks_total", &[("verdict", "CLEAN")]);
-        let stops = figures.of_labels("remuda_return_step_seconds_count", &[("step", "stop")]);
+        let figures = Metrics::of(cluster, replica).await?;
+        let checks = figures.sum_with_labels("remuda_health_checks_total", &[("verdict", "CLEAN")]);
+        let stops = figures.sum_with_labels("remuda_return_step_seconds_count", &[("step", "stop")]);
         ensure!(
             (checks, stops) == (cleaned as f64, cleaned as f64),
             "{cleaned} cleaned: {checks} checks, {stops} stops"
@@ -225,17 +225,17 @@ async fn counted_once(cluster: &Cluster, replica: usize) -> Result<()> {
 }
 
 #[test]
-fn a_leader_that_dies_between_a_report_and_its_commit_is_told_again() {
-    a_leader_dies_under_a_report("propose.before_write", "propose.before_write=abort*1", false);
+fn report_is_resent_if_the_leader_dies_before_committing_it() {
+    crash_leader_during_report("propose.before_write", "propose.before_write=abort*1", false);
 }
 
 #[test]
-fn a_leader_that_dies_after_a_report_was_committed_is_told_again() {
-    a_leader_dies_under_a_report("propose.after_commit", "propose.after_commit=abort*1", true);
+fn report_counts_once_if_the_leader_dies_after_committing_it() {
+    crash_leader_during_report("propose.after_commit", "propose.after_commit=abort*1", true);
 }
 
 #[test]
-fn a_leader_that_dies_between_ready_and_available_leaves_the_admission_to_the_next() {
+fn new_leader_admits_a_worker_left_in_ready() {
     // The first command after the gate opens is the uncordon, and the second is the admission that follows from it.
     let shape = Shape { replicas_fail: "propose.before_write=abort*2", ..Shape::electing() };
     tried(shape, async |cluster| {
@@ -267,7 +267,7 @@ fn a_leader_that_dies_between_ready_and_available_leaves_the_admission_to_the_ne
 }
 
 #[test]
-fn an_agent_that_stood_still_until_its_worker_was_lost_cleans_it_anew() {
+fn paused_agent_cleans_its_lost_worker_again() {
     // The sleep only has to last until the agent is stopped. It will have elapsed by the time the agent continues.
     let shape = Shape { agents: &[1], agents_fail: "agent.clean.before_receipt=sleep(2000)*1", ..Shape::default() };
     tried(shape, async |cluster| {
@@ -288,9 +288,9 @@ fn an_agent_that_stood_still_until_its_worker_was_lost_cleans_it_anew() {
         ensure!(ended.is_err(), "the return is said to have ended well: {ended:?}");
         cluster.all_available().await?;
 
-        let returning = only(cluster, "WORKER_RETURNING", &key).await?;
-        let reconnected = only(cluster, "WORKER_RECONNECTED", &key).await?;
-        let clean = only(cluster, "WORKER_CLEANED", &key).await?;
+        let returning = single_event(cluster, "WORKER_RETURNING", &key).await?;
+        let reconnected = single_event(cluster, "WORKER_RECONNECTED", &key).await?;
+        let clean = single_event(cluster, "WORKER_CLEANED", &key).await?;
         ensure!(lost.revision < reconnected.revision && reconnected.revision < clean.revision, "{reconnected:?}");
         ensure!(clean.run == reconnected.run && clean.run > returning.run, "{returning:?} {clean:?}");
         ensure!(cluster.agents[0].marks() == ["agent.clean.before_receipt sleep"]);
@@ -299,7 +299,7 @@ fn an_agent_that_stood_still_until_its_worker_was_lost_cleans_it_anew() {
 }
 
 #[test]
-fn a_client_that_dies_before_returning_loses_its_worker_to_the_deadline() {
+fn lease_expires_if_the_client_dies_before_returning() {
     tried(Shape::default(), async |cluster| {
         let stray = format!("4218.{}", std::process::id());
         let mut run = Command::new(program::path())

@@ -11,12 +11,12 @@ use crate::puppet::{Puppet, is, pool_spec};
 use crate::shown::assignment;
 use crate::terminal::Terminal;
 
-const KEY: &str = "job-key=nightly";
+const JOB_KEY_LABEL: &str = "job-key=nightly";
 
-/// Runs a script as a job with the job key [`KEY`], checks its exit status, and returns the name of the worker that ran
+/// Runs a script as a job with the job key [`JOB_KEY_LABEL`], checks its exit status, and returns the name of the worker that ran
 /// it.
 async fn job(cluster: &Cluster, terminal: &Terminal, job: &str, status: i32, script: &str) -> Result<String> {
-    let words = ["run", "--pool", "default", "--job", job, "--job-label", KEY, "--", "sh", "-c", script];
+    let words = ["run", "--pool", "default", "--job", job, "--job-label", JOB_KEY_LABEL, "--", "sh", "-c", script];
     let said = terminal.types(&words).await?;
     ensure!(said.status == status, "{script}: {said:?}");
     let events = cluster.events().await?;
@@ -25,14 +25,14 @@ async fn job(cluster: &Cluster, terminal: &Terminal, job: &str, status: i32, scr
 }
 
 /// Waits until the worker is in Maintenance, checks the reason, and returns the worker.
-async fn rests(cluster: &Cluster, name: &str, reason: &str) -> Result<v1::Worker> {
+async fn wait_for_maintenance(cluster: &Cluster, name: &str, reason: &str) -> Result<v1::Worker> {
     let worker = is(&cluster.client, name, State::Maintenance).await?;
     ensure!(worker.maintenance.as_ref().is_some_and(|why| why.reason == reason), "{worker:?}");
     Ok(worker)
 }
 
 #[test]
-fn what_jobs_do_is_held_against_their_key_and_their_worker() {
+fn job_failures_count_against_the_job_key_and_the_worker() {
     tried(Shape { replicas_fail: "propose.before_write=pause*1", ..Shape::electing() }, async |cluster| {
         let terminal = Terminal::of(cluster)?;
         let codes = "faults.exit_codes=[{code = 75, declares = \"broken\"}]";
@@ -40,8 +40,8 @@ fn what_jobs_do_is_held_against_their_key_and_their_worker() {
         terminal.ok(&["pool", "update", "default", "--set", codes, "--set", keys, "--set", jobs]).await?;
         check_declared_broken(cluster, &terminal).await?;
         check_blocked_job_key(cluster, &terminal).await?;
-        failed(cluster, &terminal).await?;
-        not_reused(cluster, &terminal).await
+        check_quarantine(cluster, &terminal).await?;
+        check_do_not_reuse(cluster, &terminal).await
     });
 }
 
@@ -49,7 +49,7 @@ fn what_jobs_do_is_held_against_their_key_and_their_worker() {
 /// enters Maintenance.
 async fn check_declared_broken(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     let first = job(cluster, terminal, "marks", 0, "echo broken > $REMUDA_OUTCOME").await?;
-    let worker = rests(cluster, &first, "DECLARED_BROKEN").await?;
+    let worker = wait_for_maintenance(cluster, &first, "DECLARED_BROKEN").await?;
     ensure!(worker.declared() == v1::Declaration::Broken, "{worker:?}");
     let returned = terminal.json(&["returns", "get", &first]).await?;
     ensure!(returned["ret"]["receipt"]["declared"] == "DECLARATION_BROKEN", "{returned}");
@@ -61,7 +61,7 @@ async fn check_declared_broken(cluster: &Cluster, terminal: &Terminal) -> Result
 
     let second = job(cluster, terminal, "exits", 75, "exit 75").await?;
     ensure!(first != second, "a broken worker was leased");
-    rests(cluster, &second, "DECLARED_BROKEN").await?;
+    wait_for_maintenance(cluster, &second, "DECLARED_BROKEN").await?;
     for worker in [&first, &second] {
         terminal.ok(&["worker", "resume", worker]).await?;
     }
@@ -71,10 +71,10 @@ async fn check_declared_broken(cluster: &Cluster, terminal: &Terminal) -> Result
 
 /// Checks that a job key that has broken two workers is blocked until an operator unblocks it.
 async fn check_blocked_job_key(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
-    let acquire = ["acquire", "--pool", "default", "--job", "again", "--job-label", KEY, "--wait", "1s"];
+    let acquire = ["acquire", "--pool", "default", "--job", "again", "--job-label", JOB_KEY_LABEL, "--wait", "1s"];
     let said = terminal.fails(4, "JOB_KEY_FENCED", &acquire).await?;
     ensure!(said.contains("w-1") && said.contains("w-2"), "{said}");
-    terminal.fails(125, "JOB_KEY_FENCED", &["run", "--pool", "default", "--job-label", KEY, "--", "true"]).await?;
+    terminal.fails(125, "JOB_KEY_FENCED", &["run", "--pool", "default", "--job-label", JOB_KEY_LABEL, "--", "true"]).await?;
     terminal.ok(&["run", "--pool", "default", "--job-label", "job-key=daily", "--", "true"]).await?;
     let held = terminal.json(&["pool", "job-keys", "default", "--fenced"]).await?;
     let key = &held["jobKeys"][0];
@@ -82,7 +82,7 @@ async fn check_blocked_job_key(cluster: &Cluster, terminal: &Terminal) -> Result
 
     terminal.ok(&["pool", "unfence", "default", "nightly", "--reason", "fixed"]).await?;
     terminal.fails(3, "JOB_KEY_NOT_FENCED", &["pool", "unfence", "default", "nightly"]).await?;
-    terminal.ok(&["run", "--pool", "default", "--job-label", KEY, "--wait-clean", "--", "true"]).await?;
+    terminal.ok(&["run", "--pool", "default", "--job-label", JOB_KEY_LABEL, "--wait-clean", "--", "true"]).await?;
     let kinds = cluster.events().await?.into_iter().map(|event| event.kind).collect::<Vec<_>>();
     for kind in ["WORKER_DECLARED", "JOB_KEY_FENCED", "JOB_KEY_UNFENCED"] {
         ensure!(kinds.iter().any(|seen| seen == kind), "no event {kind}");
@@ -91,7 +91,7 @@ async fn check_blocked_job_key(cluster: &Cluster, terminal: &Terminal) -> Result
 }
 
 /// Checks that a worker is quarantined when different jobs fail on it in a row while a job succeeds on another worker.
-async fn failed(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
+async fn check_quarantine(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     for (job, other, program, status) in [("a", "w-2", "false", 1), ("ok", "w-1", "true", 0), ("b", "w-2", "false", 1)]
     {
         terminal.ok(&["worker", "cordon", other]).await?;
@@ -100,7 +100,7 @@ async fn failed(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
         ensure!(said.status == status, "{said:?}");
         terminal.ok(&["worker", "uncordon", other]).await?;
     }
-    let worker = rests(cluster, "pools/default/workers/w-1", "JOBS_FAILED").await?;
+    let worker = wait_for_maintenance(cluster, "pools/default/workers/w-1", "JOBS_FAILED").await?;
     let evidence = worker.maintenance.as_ref().map(|why| why.evidence.clone()).unwrap_or_default();
     ensure!(worker.fenced && worker.failed_jobs == ["a", "b"] && evidence.contains("a, b"), "{worker:?}");
     terminal.ok(&["worker", "resume", "w-1"]).await?;
@@ -108,7 +108,7 @@ async fn failed(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
 }
 
 /// Checks that a worker returned with `do_not_reuse` is cleaned and then retired.
-async fn not_reused(cluster: &mut Cluster, terminal: &Terminal) -> Result<()> {
+async fn check_do_not_reuse(cluster: &mut Cluster, terminal: &Terminal) -> Result<()> {
     let (client, name) = (cluster.client.clone(), "pools/once/workers/v-1".to_owned());
     client
         .write(v1::CreatePoolRequest { pool_id: "once".into(), spec: Some(pool_spec()), ..Default::default() })

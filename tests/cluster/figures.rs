@@ -12,14 +12,14 @@ use crate::cluster::{Cluster, Shape, limits, tried, until};
 
 /// A parsed and validated scrape of a replica's `/metrics` endpoint.
 #[derive(Debug)]
-pub(crate) struct Figures {
+pub(crate) struct Metrics {
     /// The value of each sample, keyed by its name and labels exactly as they appear in the exposition.
     samples: BTreeMap<String, f64>,
     /// The type of each metric family, keyed by its name.
     kinds: BTreeMap<String, String>,
 }
 
-impl Figures {
+impl Metrics {
     /// Scrapes and parses the metrics of `replica`.
     pub(crate) async fn of(cluster: &Cluster, replica: usize) -> Result<Self> {
         let mut stream = TcpStream::connect(cluster.ports.admin(u16::try_from(replica)? + 1)).await?;
@@ -34,7 +34,7 @@ impl Figures {
 
     fn parse(text: &str) -> Result<Self> {
         let (mut samples, mut kinds) = (BTreeMap::new(), BTreeMap::new());
-        let (mut helped, mut ended) = (BTreeSet::new(), false);
+        let (mut documented, mut ended) = (BTreeSet::new(), false);
         for line in text.lines() {
             ensure!(!ended, "a line after the end: {line}");
             if let Some(rest) = line.strip_prefix("# TYPE ") {
@@ -45,7 +45,7 @@ impl Figures {
                 let (name, help) = rest.split_once(' ').with_context(|| line.to_owned())?;
                 let alone = name.starts_with("remuda_raft_");
                 ensure!(alone || help.contains("aggregate by"), "how to put replicas together is not said: {line}");
-                helped.insert(name.to_owned());
+                documented.insert(name.to_owned());
             } else if line == "# EOF" {
                 ended = true;
             } else if !line.starts_with('#') {
@@ -56,7 +56,7 @@ impl Figures {
             }
         }
         ensure!(ended, "no end");
-        let unexplained: Vec<_> = kinds.keys().filter(|name| !helped.contains(*name)).collect();
+        let unexplained: Vec<_> = kinds.keys().filter(|name| !documented.contains(*name)).collect();
         ensure!(unexplained.is_empty(), "{unexplained:?}");
         let figures = Self { samples, kinds };
         figures.check()?;
@@ -103,7 +103,7 @@ impl Figures {
     }
 
     /// Returns the sum of the samples of a metric that have all the given labels, or zero if there are none.
-    pub(crate) fn of_labels(&self, name: &str, labels: &[(&str, &str)]) -> f64 {
+    pub(crate) fn sum_with_labels(&self, name: &str, labels: &[(&str, &str)]) -> f64 {
         let wanted: Vec<_> = labels.iter().map(|(label, value)| format!("{label}=\"{value}\"")).collect();
         let fits =
             |found: &str| wanted.iter().all(|label| found.trim_matches(['{', '}']).split(',').any(|t| t == label));
@@ -117,7 +117,7 @@ impl Figures {
 }
 
 /// The metrics that must increase on the leader when workers are leased and returned.
-const MOVING: [&str; 9] = [
+const INCREASING_METRICS: [&str; 9] = [
     "remuda_raft_commit_seconds_count",
     "remuda_raft_commit_seconds_sum",
     "remuda_raft_log_sync_seconds_count",
@@ -130,24 +130,24 @@ const MOVING: [&str; 9] = [
 ];
 
 /// The metric that counts handled calls. It increases on the replica that serves the call, which may not be the leader.
-const ANSWERED: &str = "grpc_server_handled_total";
+const HANDLED_CALLS_METRIC: &str = "grpc_server_handled_total";
 
 #[test]
-fn figures_move_with_what_they_measure() {
+fn metrics_track_leases_and_returns() {
     tried(Shape::default(), async |cluster| {
         // Repeat the test if the leader changes, since each leader would have counted only part of the work.
-        while !moved(cluster).await? {}
-        pools_have_figures(cluster).await
+        while !check_metrics_increase(cluster).await? {}
+        check_pool_metrics(cluster).await
     });
 }
 
 /// Acquires and returns a worker three times, and checks that the metrics increased. Returns `false` if the term
 /// changed meanwhile.
-async fn moved(cluster: &Cluster) -> Result<bool> {
+async fn check_metrics_increase(cluster: &Cluster) -> Result<bool> {
     let leader = cluster.leader(None).await?;
     let (mut before, mut terms) = (Vec::new(), BTreeSet::new());
     for replica in 0..3 {
-        let figures = Figures::of(cluster, replica).await?;
+        let figures = Metrics::of(cluster, replica).await?;
         terms.insert(figures.value("remuda_raft_term")?.to_bits());
         before.push(figures);
     }
@@ -160,15 +160,15 @@ async fn moved(cluster: &Cluster) -> Result<bool> {
     until("every replica to have counted it", limits::WAIT, async || {
         let mut answered = 0.0;
         for (replica, before) in before.iter().enumerate() {
-            let after = Figures::of(cluster, replica).await?;
+            let after = Metrics::of(cluster, replica).await?;
             terms.insert(after.value("remuda_raft_term")?.to_bits());
             if terms.len() > 1 {
                 return Ok(Some(false));
             }
             let was = |name| before.value(name).unwrap_or(0.0);
-            answered += after.value(ANSWERED).unwrap_or(0.0) - was(ANSWERED);
+            answered += after.value(HANDLED_CALLS_METRIC).unwrap_or(0.0) - was(HANDLED_CALLS_METRIC);
             if replica == leader {
-                for name in MOVING {
+                for name in INCREASING_METRICS {
                     let (from, to) = (was(name), after.value(name)?);
                     ensure!(to > from, "{name} stood still at {to}");
                 }
@@ -187,7 +187,7 @@ async fn moved(cluster: &Cluster) -> Result<bool> {
 
 /// Checks that the pool metrics on every replica match the events, including those of a worker that was declared
 /// broken.
-async fn pools_have_figures(cluster: &Cluster) -> Result<()> {
+async fn check_pool_metrics(cluster: &Cluster) -> Result<()> {
     let key = cluster.acquire().await?;
     let returned = cluster.client.begin_return(&key, v1::JobOutcome::Broken).await?;
     let worker = key.worker.to_string();
@@ -198,8 +198,8 @@ async fn pools_have_figures(cluster: &Cluster) -> Result<()> {
     let leased = events.iter().filter(|event| event.kind == "WORKER_LEASED");
     let used: BTreeSet<_> = leased.map(|event| &event.worker).collect();
     /// A metric's name, its labels and its expected value.
-    type Least<'a> = (&'a str, &'a [(&'a str, &'a str)], f64);
-    let expected: [Least<'_>; 10] = [
+    type ExpectedMetric<'a> = (&'a str, &'a [(&'a str, &'a str)], f64);
+    let expected: [ExpectedMetric<'_>; 10] = [
         ("remuda_workers", &[("state", "AVAILABLE")], 1.0),
         ("remuda_workers", &[("state", "MAINTENANCE")], 1.0),
         ("remuda_workers", &[("state", "BUSY")], 0.0),
@@ -213,9 +213,9 @@ async fn pools_have_figures(cluster: &Cluster) -> Result<()> {
     ];
     for replica in 0..3 {
         until("the replica to have applied it", limits::WAIT, async || {
-            let figures = Figures::of(cluster, replica).await?;
+            let figures = Metrics::of(cluster, replica).await?;
             for (name, labels, value) in expected {
-                let found = figures.of_labels(name, labels);
+                let found = figures.sum_with_labels(name, labels);
                 ensure!(found == value, "replica {}: {name} {labels:?} is {found}, not {value}", replica + 1);
             }
             Ok(Some(()))
@@ -227,7 +227,7 @@ async fn pools_have_figures(cluster: &Cluster) -> Result<()> {
 }
 
 #[test]
-fn pending_proposals_show_while_nothing_can_be_committed() {
+fn reports_pending_proposals_while_quorum_is_lost() {
     tried(Shape::electing(), async |cluster| {
         let leader = cluster.leader(None).await?;
         let others: Vec<usize> = (0..3).filter(|replica| *replica != leader).collect();
@@ -240,7 +240,7 @@ fn pending_proposals_show_while_nothing_can_be_committed() {
         let pool = v1::CreatePoolRequest { pool_id: "late".into(), ..Default::default() };
         let writing = tokio::spawn(async move { client.write(pool).await.map(drop) });
         let seen = until("a pending proposal", limits::WAIT, async || {
-            let pending = Figures::of(cluster, leader).await?.value("remuda_raft_proposals_pending")?;
+            let pending = Metrics::of(cluster, leader).await?.value("remuda_raft_proposals_pending")?;
             Ok((pending >= 1.0).then_some(pending))
         })
         .await;
@@ -251,7 +251,7 @@ fn pending_proposals_show_while_nothing_can_be_committed() {
         // The write must finish, but it may either succeed or fail.
         let _ = writing.await?;
         until("nothing to be pending", limits::WAIT, async || {
-            let pending = Figures::of(cluster, leader).await?.value("remuda_raft_proposals_pending")?;
+            let pending = Metrics::of(cluster, leader).await?.value("remuda_raft_proposals_pending")?;
             Ok((pending == 0.0).then_some(()))
         })
         .await
@@ -259,12 +259,12 @@ fn pending_proposals_show_while_nothing_can_be_committed() {
 }
 
 #[test]
-fn snapshots_are_measured_where_they_are_built_and_where_they_are_installed() {
-    const OFTEN: [&str; 2] = ["raft.snapshot_entries=60", "raft.log_keep_entries=10"];
+fn records_snapshot_build_and_install_metrics() {
+    const FREQUENT_SNAPSHOTS: [&str; 2] = ["raft.snapshot_entries=60", "raft.log_keep_entries=10"];
     tried(Shape::default(), async |cluster| {
         for replica in &mut cluster.replicas {
             replica.kill()?;
-            replica.settings(&OFTEN);
+            replica.settings(&FREQUENT_SNAPSHOTS);
             replica.start("")?;
         }
         cluster.all_available().await?;
@@ -276,14 +276,14 @@ fn snapshots_are_measured_where_they_are_built_and_where_they_are_installed() {
             let answer = cluster.begin_return(&key).await?;
             cluster.accepted(&answer.return_name).await?;
             let leader = cluster.leader(None).await?;
-            let figures = Figures::of(cluster, leader).await?;
+            let figures = Metrics::of(cluster, leader).await?;
             Ok((figures.value("remuda_raft_snapshot_build_seconds_count")? >= 3.0).then_some(figures))
         })
         .await?;
         ensure!(built.value("remuda_raft_snapshot_size_bytes")? > 1000.0, "{built:?}");
         cluster.replicas[follower].start("")?;
         until("the snapshot to be installed", limits::WAIT + Duration::from_secs(10), async || {
-            let figures = Figures::of(cluster, follower).await?;
+            let figures = Metrics::of(cluster, follower).await?;
             let installed = figures.value("remuda_raft_snapshot_install_seconds_count")?;
             Ok((installed >= 1.0 && figures.value("remuda_raft_snapshot_size_bytes")? > 1000.0).then_some(()))
         })

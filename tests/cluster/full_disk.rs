@@ -22,14 +22,14 @@ use crate::program;
 use crate::upgrade::releases::program_of;
 
 /// The tmpfs mount option that leaves just enough space for a newly started replica.
-const ROOM: &str = "size=48m";
+const TMPFS_OPTIONS: &str = "size=48m";
 
 /// A mounted file system, which is unmounted on drop.
 struct Mounted(PathBuf);
 
 impl Mounted {
     fn over(folder: &Path) -> Result<Self> {
-        mount("tmpfs", folder, "tmpfs", MountFlags::NOSUID, Some(std::ffi::CString::new(ROOM)?.as_c_str()))?;
+        mount("tmpfs", folder, "tmpfs", MountFlags::NOSUID, Some(std::ffi::CString::new(TMPFS_OPTIONS)?.as_c_str()))?;
         Ok(Self(folder.to_owned()))
     }
 
@@ -53,13 +53,13 @@ impl Drop for Mounted {
 }
 
 /// Returns `true` if this process is root in a private mount namespace.
-fn owns_mounts() -> bool {
+fn has_private_mount_namespace() -> bool {
     let namespace = |of: &str| fs::read_link(format!("/proc/{of}/ns/mnt")).ok();
     rustix::process::geteuid().is_root() && namespace("self").is_some() && namespace("self") != namespace("1")
 }
 
 /// Moves each replica's data to its own tmpfs, restarting the replicas one at a time.
-async fn move_in(cluster: &mut Cluster) -> Result<Vec<Mounted>> {
+async fn move_data_to_tmpfs(cluster: &mut Cluster) -> Result<Vec<Mounted>> {
     let mut mounted = Vec::new();
     for replica in 0..cluster.replicas.len() {
         let folder = cluster.folder().join(format!("replica-{}", replica + 1));
@@ -80,7 +80,7 @@ async fn move_in(cluster: &mut Cluster) -> Result<Vec<Mounted>> {
 
 /// Returns `true` if the test may mount file systems. Panics if it may not and `CI` is set.
 fn may_mount() -> bool {
-    let may = owns_mounts();
+    let may = has_private_mount_namespace();
     assert!(may || std::env::var_os("CI").is_none(), "CI runs this as root in a mount namespace of its own");
     if !may {
         eprintln!("skipped: not root in a mount namespace of its own");
@@ -97,15 +97,15 @@ fn skip<T>(reason: &str) -> Result<Option<T>> {
 
 /// Creates and mounts a loop device with a file system of the given kind. Returns `None` if this machine does not
 /// support that.
-fn disk(kind: &str) -> Result<Option<(TempDir, Mounted)>> {
+fn mount_loop_disk(kind: &str) -> Result<Option<(TempDir, Mounted)>> {
     /// The size of the disk, which leaves space for a cluster above the reserve at which replicas stop granting leases.
-    const ROOM: u64 = 900 << 20;
+    const DISK_SIZE: u64 = 900 << 20;
     if !Path::new("/dev/loop-control").exists() {
         return skip("this machine has no loop devices");
     }
     let folder = tempfile::tempdir()?;
     let (file, point) = (folder.path().join("disk"), folder.path().join("point"));
-    File::create(&file)?.set_len(ROOM)?;
+    File::create(&file)?.set_len(DISK_SIZE)?;
     fs::create_dir(&point)?;
     let run = |program: &str, words: &[&str]| -> Result<()> {
         let output = Command::new(program).args(words).args([&file]).output().with_context(|| program.to_owned())?;
@@ -123,34 +123,34 @@ fn disk(kind: &str) -> Result<Option<(TempDir, Mounted)>> {
 }
 
 #[test]
-fn a_job_that_fills_a_btrfs_harms_only_itself() {
-    a_job_that_fills_the_disk_harms_only_itself("btrfs", None);
+fn cluster_survives_a_job_that_fills_btrfs() {
+    check_cluster_survives_full_disk("btrfs", None);
 }
 
 #[test]
-fn a_job_that_fills_an_xfs_harms_only_itself() {
-    a_job_that_fills_the_disk_harms_only_itself("xfs", None);
+fn cluster_survives_a_job_that_fills_xfs() {
+    check_cluster_survives_full_disk("xfs", None);
 }
 
 /// Files created by earlier releases stay copy-on-write until a replica of this release has started with free space.
 #[test]
-fn a_job_that_fills_a_btrfs_of_an_earlier_release_harms_only_itself() {
+fn upgraded_cluster_survives_a_job_that_fills_btrfs() {
     if let Some(program) = program_of("00c7b759") {
-        a_job_that_fills_the_disk_harms_only_itself("btrfs", Some(program));
+        check_cluster_survives_full_disk("btrfs", Some(program));
     }
 }
 
 /// Runs a whole cluster on one disk, lets a job fill it, and checks that the cluster keeps working. If
 /// `initial_program` is set, the cluster is created with that executable and then upgraded.
-fn a_job_that_fills_the_disk_harms_only_itself(kind: &str, began_with: Option<&'static Path>) {
+fn check_cluster_survives_full_disk(kind: &str, initial_program: Option<&'static Path>) {
     if !may_mount() {
         return;
     }
-    let Some((_folder, mounted)) = disk(kind).expect("a disk") else { return };
+    let Some((_folder, mounted)) = mount_loop_disk(kind).expect("a disk") else { return };
     let place: &'static Path = Box::leak(mounted.0.clone().into_boxed_path());
-    let shape = Shape { agents: &[1], program: began_with, place: Some(place), ..Shape::default() };
+    let shape = Shape { agents: &[1], program: initial_program, place: Some(place), ..Shape::default() };
     tried(shape, async |cluster| {
-        if began_with.is_some() {
+        if initial_program.is_some() {
             restart_all(cluster).await?;
             cluster.all_available().await?;
         }
@@ -191,12 +191,12 @@ async fn restart_all(cluster: &mut Cluster) -> Result<()> {
 }
 
 #[test]
-fn a_full_disk_stops_replicas_loses_nothing_acknowledged_and_they_go_on_with_room() {
+fn replicas_stop_on_a_full_disk_and_recover_without_data_loss() {
     if !may_mount() {
         return;
     }
     tried(Shape { agents: &[2], ..Shape::default() }, async |cluster| {
-        let mounted = move_in(cluster).await?;
+        let mounted = move_data_to_tmpfs(cluster).await?;
         let kept = cluster.acquire().await?;
         let fillers: Vec<PathBuf> = mounted.iter().map(Mounted::fill).collect::<Result<_>>()?;
         work_until_refused(cluster).await?;
@@ -221,26 +221,26 @@ fn a_full_disk_stops_replicas_loses_nothing_acknowledged_and_they_go_on_with_roo
         ensure!(lease.epoch == kept.epoch, "{kept:?}: {lease:?}");
         let answer = cluster.begin_return(&kept).await?;
         cluster.accepted(&answer.return_name).await?;
-        drop_all(cluster, mounted).await
+        move_data_back(cluster, mounted).await
     });
 }
 
 /// Acquires and returns workers until a call fails or times out. Successful calls are recorded for the final checks.
 async fn work_until_refused(cluster: &Cluster) -> Result<()> {
     /// The timeout for each call, and also the lease TTL, so that a lease whose response was lost expires soon.
-    const PATIENCE: Duration = Duration::from_secs(4);
+    const CALL_TIMEOUT: Duration = Duration::from_secs(4);
     let begun = Instant::now();
     for number in 0_u32.. {
         ensure!(begun.elapsed() < limits::WAIT, "a full disk takes no end of writes");
         let asked = cluster.asked();
         let mut acquire = Acquire::new(POOL, format!("filling-{number}").parse()?);
-        acquire.ttl = Some(PATIENCE);
-        let acquired = tokio::time::timeout(PATIENCE, cluster.client.acquire_unheld(&acquire)).await;
+        acquire.ttl = Some(CALL_TIMEOUT);
+        let acquired = tokio::time::timeout(CALL_TIMEOUT, cluster.client.acquire_unheld(&acquire)).await;
         let Ok(Ok((key, _))) = acquired else { return Ok(()) };
         cluster.note_acquire(asked, &key, Duration::ZERO);
-        let returned = tokio::time::timeout(PATIENCE, cluster.begin_return(&key)).await;
+        let returned = tokio::time::timeout(CALL_TIMEOUT, cluster.begin_return(&key)).await;
         let Ok(Ok(answer)) = returned else { return Ok(()) };
-        let accepted = tokio::time::timeout(PATIENCE, cluster.accepted(&answer.return_name)).await;
+        let accepted = tokio::time::timeout(CALL_TIMEOUT, cluster.accepted(&answer.return_name)).await;
         if !matches!(accepted, Ok(Ok(_))) {
             return Ok(());
         }
@@ -249,7 +249,7 @@ async fn work_until_refused(cluster: &Cluster) -> Result<()> {
 }
 
 /// Moves each replica's data from its tmpfs back to the cluster's directory, and unmounts the tmpfs.
-async fn drop_all(cluster: &mut Cluster, mounted: Vec<Mounted>) -> Result<()> {
+async fn move_data_back(cluster: &mut Cluster, mounted: Vec<Mounted>) -> Result<()> {
     for (replica, mounted) in mounted.into_iter().enumerate() {
         let folder = mounted.0.clone();
         let aside = cluster.folder().join("aside");

@@ -13,19 +13,19 @@ use tonic::transport::Channel;
 
 use crate::cluster::{Cluster, POOL, Shape, limits, tried, tried_to_destruction, until};
 use crate::committed::get;
-use crate::figures::Figures;
+use crate::figures::Metrics;
 
 /// The documented time limits of these mechanisms.
-mod promised {
+mod documented {
     use std::time::Duration;
 
     /// How long a replica may make no progress before it counts as stalled.
-    pub(super) const STALL: Duration = Duration::from_secs(5);
+    pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(5);
     /// The time within which a stalled replica must exit on a loaded machine, including the leadership transfer.
-    pub(super) const END: Duration = Duration::from_secs(15);
+    pub(super) const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
     /// How long an append may go unacknowledged before its stream is closed. This is twice the longest election
     /// timeout.
-    pub(super) const APPEND: Duration = Duration::from_millis(1200);
+    pub(super) const APPEND_TIMEOUT: Duration = Duration::from_millis(1200);
 }
 
 fn straight_to(cluster: &Cluster, replica: usize) -> Result<Channel> {
@@ -39,18 +39,18 @@ async fn give_back(cluster: &Cluster, key: &LeaseKey) -> Result<()> {
 }
 
 /// Stalls the leader at `failpoint`, and checks that it gives up leadership, logs which `part` stalled, and aborts.
-fn a_stalled_leader_gives_up(place: &'static str, orders: &'static str, part: &str) {
-    tried(Shape { replicas_fail: orders, ..Shape::electing() }, async |cluster| {
+fn check_stalled_leader_aborts(failpoint: &'static str, failpoints: &'static str, part: &str) {
+    tried(Shape { replicas_fail: failpoints, ..Shape::electing() }, async |cluster| {
         let key = cluster.acquire().await?;
         let leader = cluster.leader(None).await?;
         cluster.replicas[leader].open_gate()?;
         let begun = Instant::now();
         let answer = cluster.begin_return(&key).await?;
         cluster.replicas[leader].marked(1, limits::WAIT).await?;
-        cluster.replicas[leader].aborted(promised::STALL + promised::END).await?;
+        cluster.replicas[leader].aborted(documented::STALL_TIMEOUT + documented::EXIT_TIMEOUT).await?;
         let took = begun.elapsed();
-        ensure!(took > promised::STALL - Duration::from_secs(1), "it ended after {took:?}, which may be a slow disk");
-        ensure!(cluster.replicas[leader].marks() == [format!("{place} pause")]);
+        ensure!(took > documented::STALL_TIMEOUT - Duration::from_secs(1), "it ended after {took:?}, which may be a slow disk");
+        ensure!(cluster.replicas[leader].marks() == [format!("{failpoint} pause")]);
         let log = cluster.replicas[leader].log();
         let said = log.lines().find(|line| line.contains("no progress with work queued"));
         ensure!(said.is_some_and(|line| line.contains(part)), "it does not say what stalled: {said:?}");
@@ -62,19 +62,19 @@ fn a_stalled_leader_gives_up(place: &'static str, orders: &'static str, part: &s
 }
 
 #[test]
-fn a_leader_whose_apply_stalls_hands_over_and_ends() {
-    a_stalled_leader_gives_up("state.apply.before_write", "state.apply.before_write=pause*1", "apply");
+fn leader_aborts_when_apply_stalls() {
+    check_stalled_leader_aborts("state.apply.before_write", "state.apply.before_write=pause*1", "apply");
 }
 
 #[test]
-fn a_leader_whose_log_writer_stalls_ends() {
-    a_stalled_leader_gives_up("log.append.before_write", "log.append.before_write=pause*1", "the log writer");
+fn leader_aborts_when_the_log_writer_stalls() {
+    check_stalled_leader_aborts("log.append.before_write", "log.append.before_write=pause*1", "the log writer");
 }
 
 /// All disks can stall together during a VM snapshot or a storage failover. In this test, one recovers slightly later
 /// than the others.
 #[test]
-fn replicas_whose_disks_all_stand_still_go_on_afterwards() {
+fn replicas_survive_when_all_disks_stall_together() {
     const FREEZE: &str = "log.append.before_write=sleep(8000)*1";
     tried(Shape { replicas_fail: FREEZE, ..Shape::electing() }, async |cluster| {
         let last = (cluster.leader(None).await? + 1) % 3;
@@ -87,7 +87,7 @@ fn replicas_whose_disks_all_stand_still_go_on_afterwards() {
         for replica in &mut cluster.replicas {
             replica.marked(1, limits::WAIT).await?;
         }
-        ensure!(begun.elapsed() > promised::STALL, "the disks did not stand still: {:?}", begun.elapsed());
+        ensure!(begun.elapsed() > documented::STALL_TIMEOUT, "the disks did not stand still: {:?}", begun.elapsed());
         let caught_up = cluster.one_state().await;
         ensure!(cluster.replicas.iter_mut().all(|replica| replica.is_alive()), "one has ended");
         caught_up?;
@@ -97,9 +97,9 @@ fn replicas_whose_disks_all_stand_still_go_on_afterwards() {
 
 #[test]
 #[ignore = "long: it mostly waits; make clusters has it"]
-fn a_leader_whose_disk_does_not_come_back_with_the_others_ends() {
-    let orders = "log.append.before_write=sleep(8000)*1;log.append.after_write=pause*1";
-    tried(Shape { replicas_fail: orders, ..Shape::electing() }, async |cluster| {
+fn leader_aborts_if_only_its_disk_stays_stalled() {
+    let failpoints = "log.append.before_write=sleep(8000)*1;log.append.after_write=pause*1";
+    tried(Shape { replicas_fail: failpoints, ..Shape::electing() }, async |cluster| {
         let leader = cluster.leader(None).await?;
         for follower in [(leader + 1) % 3, (leader + 2) % 3] {
             cluster.replicas[follower].open_gate_of("log.append.before_write")?;
@@ -115,13 +115,13 @@ fn a_leader_whose_disk_does_not_come_back_with_the_others_ends() {
 
 #[test]
 #[ignore = "long: it mostly waits; make clusters has it"]
-fn a_replica_that_was_stopped_for_longer_than_a_stall_goes_on() {
+fn paused_replica_is_not_mistaken_for_stalled() {
     tried(Shape::electing(), async |cluster| {
         let leader = cluster.leader(None).await?;
         let stopped = (leader + 1) % 3;
         cluster.replicas[stopped].signal(Signal::STOP)?;
         let begun = Instant::now();
-        while begun.elapsed() < promised::STALL + Duration::from_secs(2) {
+        while begun.elapsed() < documented::STALL_TIMEOUT + Duration::from_secs(2) {
             let key = cluster.acquire().await?;
             give_back(cluster, &key).await?;
         }
@@ -182,7 +182,7 @@ async fn restart_with(cluster: &mut Cluster, settings: &[&str]) -> Result<()> {
         cluster.replicas[replica].settings(settings);
         cluster.replicas[replica].start("")?;
         until("the replica to be ready", limits::WAIT, async || {
-            let figures = Figures::of(cluster, replica).await?;
+            let figures = Metrics::of(cluster, replica).await?;
             Ok((figures.value("remuda_raft_has_leader")? > 0.0).then_some(()))
         })
         .await?;
@@ -191,15 +191,15 @@ async fn restart_with(cluster: &mut Cluster, settings: &[&str]) -> Result<()> {
 }
 
 #[test]
-fn below_the_disk_reserve_what_grows_is_refused_and_what_is_held_comes_back() {
+fn low_disk_rejects_new_leases_but_allows_renewals_and_returns() {
     /// A disk reserve larger than any real disk.
-    const ALL: &str = "storage.disk_reserve_bytes=1125899906842624";
+    const HUGE_RESERVE: &str = "storage.disk_reserve_bytes=1125899906842624";
     tried(Shape::default(), async |cluster| {
         let (key, other) = (cluster.acquire().await?, cluster.acquire().await?);
-        restart_with(cluster, &[ALL]).await?;
+        restart_with(cluster, &[HUGE_RESERVE]).await?;
         for replica in 0..3 {
             until("the disk to count as low", limits::WAIT, async || {
-                let figures = Figures::of(cluster, replica).await?;
+                let figures = Metrics::of(cluster, replica).await?;
                 Ok((figures.value("remuda_raft_disk_low")? > 0.0).then_some(()))
             })
             .await?;
@@ -234,16 +234,16 @@ fn below_the_disk_reserve_what_grows_is_refused_and_what_is_held_comes_back() {
 
 #[test]
 #[ignore = "long: it mostly waits; make clusters has it"]
-fn a_follower_that_takes_entries_and_never_answers_is_called_again() {
-    let orders = "net.append.swallow=error";
-    tried(Shape { replicas_fail: orders, ..Shape::electing() }, async |cluster| {
+fn leader_reconnects_to_a_follower_that_never_acknowledges() {
+    let failpoints = "net.append.swallow=error";
+    tried(Shape { replicas_fail: failpoints, ..Shape::electing() }, async |cluster| {
         let leader = cluster.leader(None).await?;
         let follower = (leader + 1) % 3;
-        let stalls = async || Figures::of(cluster, leader).await?.value("remuda_raft_append_stalls_total");
+        let stalls = async || Metrics::of(cluster, leader).await?.value("remuda_raft_append_stalls_total");
         ensure!(stalls().await? == 0.0, "nothing has stalled yet");
         cluster.replicas[follower].open_gate()?;
         let begun = Instant::now();
-        while begun.elapsed() < promised::APPEND * 3 {
+        while begun.elapsed() < documented::APPEND_TIMEOUT * 3 {
             let key = cluster.acquire().await?;
             give_back(cluster, &key).await?;
         }
@@ -252,7 +252,7 @@ fn a_follower_that_takes_entries_and_never_answers_is_called_again() {
             Ok((stalls >= 1.0).then_some(stalls))
         })
         .await?;
-        ensure!(given_up <= 2.0 + begun.elapsed().as_secs_f64() / promised::APPEND.as_secs_f64(), "{given_up} streams");
+        ensure!(given_up <= 2.0 + begun.elapsed().as_secs_f64() / documented::APPEND_TIMEOUT.as_secs_f64(), "{given_up} streams");
         ensure!(!cluster.replicas[follower].marks().is_empty());
         ensure!(cluster.leader(None).await? == leader, "the leader has changed");
         // Let the follower respond again, on the stream that the leader has opened in the meantime.
@@ -262,83 +262,83 @@ fn a_follower_that_takes_entries_and_never_answers_is_called_again() {
 }
 
 /// Measurements taken while a follower was stalled.
-struct Noticed {
+struct StallObservation {
     /// The duration of the slowest write.
     slowest: Duration,
     /// The number of entries by which the follower lags behind the leader.
-    lacks: f64,
+    lag_entries: f64,
 }
 
 /// Keeps writing until the leader detects that `follower` has stalled. Returns `None` if the leader changed, because
 /// the election would distort the write times.
-async fn noticed(cluster: &Cluster, follower: usize, stalls_before: &[f64; 3]) -> Result<Option<Noticed>> {
-    let reign = async || {
+async fn write_until_stall_detected(cluster: &Cluster, follower: usize, stalls_before: &[f64; 3]) -> Result<Option<StallObservation>> {
+    let current_leader = async || {
         for replica in (0..3).filter(|replica| *replica != follower) {
-            let figures = Figures::of(cluster, replica).await?;
+            let figures = Metrics::of(cluster, replica).await?;
             if figures.value("remuda_raft_is_leader")? == 1.0 {
                 return Ok((replica, figures.value("remuda_raft_term")?, figures));
             }
         }
         bail!("there is no leader")
     };
-    let (leader, term, _) = reign().await?;
+    let (leader, term, _) = current_leader().await?;
     let mut slowest = Duration::ZERO;
     loop {
         let asked = Instant::now();
         let key = cluster.acquire().await?;
         slowest = slowest.max(asked.elapsed());
         give_back(cluster, &key).await?;
-        let (leads, in_term, figures) = reign().await?;
+        let (leads, in_term, figures) = current_leader().await?;
         if (leads, in_term) != (leader, term) {
             return Ok(None);
         }
         if figures.value("remuda_raft_append_stalls_total")? > stalls_before[leader] {
             let peer = (follower + 1).to_string();
-            let lacks = figures.of_labels("remuda_raft_replication_lag_entries", &[("peer", &peer)]);
-            return Ok(Some(Noticed { slowest, lacks }));
+            let lag_entries = figures.sum_with_labels("remuda_raft_replication_lag_entries", &[("peer", &peer)]);
+            return Ok(Some(StallObservation { slowest, lag_entries }));
         }
     }
 }
 
 #[test]
-fn a_follower_that_stands_still_is_noticed_and_commits_go_on() {
+fn stalled_follower_is_detected_and_does_not_delay_commits() {
     tried(Shape::electing(), async |cluster| {
         let follower = (cluster.leader(None).await? + 1) % 3;
         let mut before = [0.0; 3];
         for (replica, stalls) in before.iter_mut().enumerate() {
-            *stalls = Figures::of(cluster, replica).await?.value("remuda_raft_append_stalls_total")?;
+            *stalls = Metrics::of(cluster, replica).await?.value("remuda_raft_append_stalls_total")?;
         }
         // Exclude the stalled follower from the client's endpoints, so that the test measures only commit latency.
         let others = (0..3).filter(|replica| *replica != follower).map(|replica| cluster.endpoint(replica));
         cluster.client = Client::fixed(others.collect::<Vec<_>>())?;
         cluster.replicas[follower].signal(Signal::STOP)?;
-        let noticed = async || noticed(cluster, follower, &before).await;
-        let Noticed { slowest, lacks } = until("a leader to notice", limits::WAIT, noticed).await?;
-        ensure!(lacks > 0.0, "the leader does not tell what the follower lacks");
-        ensure!(slowest < promised::APPEND, "a commit waited {slowest:?} for a follower that is not needed");
+        let write_until_stall_detected = async || write_until_stall_detected(cluster, follower, &before).await;
+        let StallObservation { slowest, lag_entries } = until("a leader to notice", limits::WAIT, write_until_stall_detected).await?;
+        ensure!(lag_entries > 0.0, "the leader does not tell what the follower lacks");
+        ensure!(slowest < documented::APPEND_TIMEOUT, "a commit waited {slowest:?} for a follower that is not needed");
         cluster.replicas[follower].signal(Signal::CONT)?;
         Ok(())
     });
 }
 
 /// Failpoints that corrupt a replica's state once and advance log time once, when their gates are opened.
-const MISTAKES: &str = "state.apply.corrupt=error*1;clock.leap=error*1";
+const DIVERGENCE_FAILPOINTS: &str = "state.apply.corrupt=error*1;clock.leap=error*1";
 
 /// Advances log time by an hour, which triggers a digest comparison. Replicas compare their digests every ten minutes.
-fn pass_a_mark(cluster: &Cluster, leader: usize) -> Result<()> {
+fn trigger_digest_comparison(cluster: &Cluster, leader: usize) -> Result<()> {
     cluster.replicas[leader].open_gate_of("clock.leap")
 }
 
 #[test]
-fn a_replica_whose_state_differs_finds_out_and_stops_while_the_majority_goes_on() {
-    let shape = Shape { replicas_fail: MISTAKES, ..Shape::default() };
+fn diverged_replica_stops_while_the_majority_continues() {
+    let shape = Shape { replicas_fail: DIVERGENCE_FAILPOINTS, ..Shape::default() };
     tried_to_destruction(shape, async |cluster| {
         let leader = cluster.leader(None).await?;
         let other = (leader + 1) % 3;
         cluster.replicas[other].open_gate()?;
         give_back(cluster, &cluster.acquire().await?).await?;
         cluster.replicas[other].marked(1, limits::WAIT).await?;
-        pass_a_mark(cluster, leader)?;
+        trigger_digest_comparison(cluster, leader)?;
         let status = cluster.replicas[other].ended(limits::WAIT).await?;
         ensure!(!status.success(), "it ended with {status}");
         let log = cluster.replicas[other].log();
@@ -352,8 +352,8 @@ fn a_replica_whose_state_differs_finds_out_and_stops_while_the_majority_goes_on(
 }
 
 #[test]
-fn without_a_majority_of_digests_writes_are_refused() {
-    let shape = Shape { replicas_fail: MISTAKES, ..Shape::default() };
+fn writes_are_rejected_when_no_digest_has_a_majority() {
+    let shape = Shape { replicas_fail: DIVERGENCE_FAILPOINTS, ..Shape::default() };
     tried_to_destruction(shape, async |cluster| {
         let leader = cluster.leader(None).await?;
         for other in (0..3).filter(|replica| *replica != leader) {
@@ -364,11 +364,11 @@ fn without_a_majority_of_digests_writes_are_refused() {
         for other in (0..3).filter(|replica| *replica != leader) {
             cluster.replicas[other].marked(1, limits::WAIT).await?;
         }
-        pass_a_mark(cluster, leader)?;
+        trigger_digest_comparison(cluster, leader)?;
         let refused = until("writes to be refused", limits::WAIT, async || {
             let pool = v1::CreatePoolRequest { pool_id: "late".into(), ..Default::default() };
-            let patience = Patience::within(Duration::from_secs(3));
-            Ok(cluster.client.write_with(patience, pool).await.err().filter(|error| error.is("DIVERGED")))
+            let timeout = Patience::within(Duration::from_secs(3));
+            Ok(cluster.client.write_with(timeout, pool).await.err().filter(|error| error.is("DIVERGED")))
         })
         .await?;
         // The outcome is unknown because the request was retried, and an earlier attempt might have taken effect.
@@ -385,7 +385,7 @@ fn without_a_majority_of_digests_writes_are_refused() {
 }
 
 #[test]
-fn an_orderly_end_logs_no_error() {
+fn graceful_shutdown_logs_no_errors() {
     tried(Shape::default(), async |cluster| {
         let leader = cluster.leader(None).await?;
         for replica in [(leader + 1) % 3, leader] {

@@ -13,30 +13,30 @@ use crate::cluster::{Cluster, Shape, limits, tried, until};
 
 /// The time allowed on top of the check itself, for delivering the assignment and committing the report on a busy
 /// machine.
-const ON_THE_WAY: Duration = Duration::from_secs(2);
+const MAX_OVERHEAD: Duration = Duration::from_secs(2);
 /// How long the probe runs, chosen to be significant compared with the overhead on an idle machine.
-const PROBED: Duration = Duration::from_millis(500);
+const PROBE_DURATION: Duration = Duration::from_millis(500);
 
 fn seconds(seconds: i64) -> Option<prost_types::Duration> {
     Some(prost_types::Duration { seconds, nanos: 0 })
 }
 
 /// Returns the path of the file whose existence makes the probe pass.
-fn well(folder: &Path) -> PathBuf {
+fn health_file(folder: &Path) -> PathBuf {
     folder.join("well")
 }
 
 /// Returns a pool spec that checks workers after one idle second, and retries one second after a failed check.
-fn checked(health: v1::HealthSettings) -> v1::PoolSpec {
+fn pool_with_idle_checks(health: v1::HealthSettings) -> v1::PoolSpec {
     let (retry_after, retry_after_max, retries) = (seconds(1), seconds(1), Some(100));
     let maintenance = v1::MaintenanceSettings { retry_after, retry_after_max, retries, ..Default::default() };
     v1::PoolSpec { idle_check: seconds(1), maintenance: Some(maintenance), health: Some(health), ..Default::default() }
 }
 
 /// Returns a pool spec with a slow probe plugin that passes only while the health file exists.
-fn with_a_plugin(folder: &Path) -> v1::PoolSpec {
-    std::fs::write(well(folder), "").expect("a file can be made");
-    let script = format!("sleep 0.5; [ -e {} ] || {{ echo the file is gone; exit 1; }}", well(folder).display());
+fn pool_with_probe(folder: &Path) -> v1::PoolSpec {
+    std::fs::write(health_file(folder), "").expect("a file can be made");
+    let script = format!("sleep 0.5; [ -e {} ] || {{ echo the file is gone; exit 1; }}", health_file(folder).display());
     let command = ["sh", "-c", &script].map(str::to_owned).to_vec();
     let probe = v1::Probe {
         name: "file".into(),
@@ -45,12 +45,12 @@ fn with_a_plugin(folder: &Path) -> v1::PoolSpec {
         failure_threshold: 1,
         ..Default::default()
     };
-    checked(v1::HealthSettings { probes: vec![probe], ..Default::default() })
+    pool_with_idle_checks(v1::HealthSettings { probes: vec![probe], ..Default::default() })
 }
 
 /// Returns a pool spec that allows at most five seconds of clock skew between workers and replicas.
-fn with_a_clock(_: &Path) -> v1::PoolSpec {
-    checked(v1::HealthSettings { clock_skew_ms: Some(5_000), ..Default::default() })
+fn pool_with_clock_skew_limit(_: &Path) -> v1::PoolSpec {
+    pool_with_idle_checks(v1::HealthSettings { clock_skew_ms: Some(5_000), ..Default::default() })
 }
 
 /// Waits for the first event of the given kind after the revision `after`.
@@ -79,7 +79,7 @@ async fn maintenance(cluster: &Cluster) -> Result<v1::Maintenance> {
 }
 
 /// Disables idle checks, so that the worker stays Available for the checks at the end of the test.
-async fn end_checks(cluster: &Cluster) -> Result<()> {
+async fn disable_idle_checks(cluster: &Cluster) -> Result<()> {
     let pool = v1::Pool { name: "pools/default".into(), spec: Some(v1::PoolSpec::default()), ..Default::default() };
     let update_mask = Some(prost_types::FieldMask { paths: vec!["idle_check".to_owned()] });
     let request = v1::UpdatePoolRequest { pool: Some(pool), update_mask, ..Default::default() };
@@ -89,8 +89,8 @@ async fn end_checks(cluster: &Cluster) -> Result<()> {
 }
 
 #[test]
-fn an_idle_check_takes_a_worker_out_of_use_for_as_long_as_it_takes() {
-    tried(Shape { agents: &[1], pool: with_a_plugin, ..Shape::default() }, async |cluster| {
+fn worker_is_unavailable_only_while_its_idle_check_runs() {
+    tried(Shape { agents: &[1], pool: pool_with_probe, ..Shape::default() }, async |cluster| {
         let began = next(cluster, "WORKER_RECHECKED", 0).await?;
         ensure!(began.cause == "IDLE_CHECK", "{began:?}");
         let (cleaned, admitted) = (
@@ -102,13 +102,13 @@ fn an_idle_check_takes_a_worker_out_of_use_for_as_long_as_it_takes() {
         let receipt = cluster.client.ask(read).await?.ret.and_then(|ret| ret.receipt).context("a receipt")?;
         let took = Duration::try_from(receipt.took.context("its time")?)?;
         let away = Duration::from_millis(wall_ms(&admitted)?.saturating_sub(wall_ms(&began)?));
-        ensure!(took >= PROBED && away < took + ON_THE_WAY, "away for {away:?}, checked for {took:?}");
+        ensure!(took >= PROBE_DURATION && away < took + MAX_OVERHEAD, "away for {away:?}, checked for {took:?}");
 
-        std::fs::remove_file(well(cluster.folder()))?;
+        std::fs::remove_file(health_file(cluster.folder()))?;
         let found = maintenance(cluster).await?;
         ensure!((found.reason.as_str(), found.subject.as_str()) == ("PROBE_FAILED", "file"), "{found:?}");
         ensure!(found.evidence == "NONOK: the file is gone", "{found:?}");
-        std::fs::write(well(cluster.folder()), "")?;
+        std::fs::write(health_file(cluster.folder()), "")?;
         let back = cluster.all_available().await?;
         ensure!(back[0].probation > 0 && !back[0].falls.is_empty(), "{back:?}");
         let key = cluster.acquire().await?;
@@ -116,17 +116,17 @@ fn an_idle_check_takes_a_worker_out_of_use_for_as_long_as_it_takes() {
         ensure!(lease.probation, "its holder does not learn that it fell ill: {lease:?}");
         let answer = cluster.begin_return(&key).await?;
         cluster.accepted(&answer.return_name).await?;
-        end_checks(cluster).await
+        disable_idle_checks(cluster).await
     });
 }
 
 #[test]
 #[ignore = "long: it mostly waits; make clusters has it"]
-fn the_clocks_of_most_replicas_judge_those_of_workers_and_of_other_replicas() {
-    let shape = Shape { agents: &[1], pool: with_a_clock, clocked: true, ..Shape::default() };
+fn clock_skew_is_measured_against_the_majority_of_replicas() {
+    let shape = Shape { agents: &[1], pool: pool_with_clock_skew_limit, clocked: true, ..Shape::default() };
     tried(shape, async |cluster| {
         // Wait for the first check, which passes because the worker's clock matches those of the replicas.
-        let checked = next(cluster, "WORKER_CLEANED", 0).await?;
+        let first_check = next(cluster, "WORKER_CLEANED", 0).await?;
         let leader = cluster.leader(None).await?;
         cluster.clocks[leader].jump(3_600)?;
         let odd = until("the odd clock to be named", limits::WAIT, async || {
@@ -145,9 +145,9 @@ fn the_clocks_of_most_replicas_judge_those_of_workers_and_of_other_replicas() {
         ensure!(cluster.all_available().await?[0].falls.is_empty(), "it was in Maintenance meanwhile");
         cluster.clocks.iter().try_for_each(|clock| clock.jump(3_600))?;
         let found = maintenance(cluster).await?;
-        ensure!(found.reason == "CLOCK_SKEW" && found.evidence.starts_with("clock skew ms 3"), "{found:?} {checked:?}");
+        ensure!(found.reason == "CLOCK_SKEW" && found.evidence.starts_with("clock skew ms 3"), "{found:?} {first_check:?}");
         cluster.clocks.iter().try_for_each(|clock| clock.jump(0))?;
         cluster.all_available().await?;
-        end_checks(cluster).await
+        disable_idle_checks(cluster).await
     });
 }

@@ -16,7 +16,7 @@ use remuda_tests::guarantees::{self, Judge};
 use remuda_wire::v1;
 
 /// The checkers for the guarantees that can be verified from outside, without host observations or request IDs.
-const JUDGES: [Judge; 8] = [
+const CHECKERS: [Judge; 8] = [
     guarantees::single_holder::judge,
     guarantees::one_door::judge,
     guarantees::acked_is_durable::judge,
@@ -27,7 +27,7 @@ const JUDGES: [Judge; 8] = [
     guarantees::resumed_return::judge,
 ];
 /// The event kinds that are worker transitions. Other worker events change neither the state nor the cleaning run.
-pub(crate) const MOVES: [&str; 18] = [
+pub(crate) const TRANSITION_KINDS: [&str; 18] = [
     "WORKER_REGISTERED",
     "WORKER_LEASED",
     "WORKER_RETURNING",
@@ -63,7 +63,7 @@ impl Recorder {
     /// Creates a recorder and starts its background watcher.
     pub(crate) fn new(client: &Client) -> Self {
         let watched = Arc::<Mutex<Vec<Part>>>::default();
-        let (sink, mut watch) = (Arc::clone(&watched), client.watch(from_the_first(false)));
+        let (sink, mut watch) = (Arc::clone(&watched), client.watch(watch_from_start(false)));
         tokio::spawn(async move {
             while let Some(part) = watch.next().await {
                 if let Ok(part) = part {
@@ -103,17 +103,17 @@ impl Recorder {
 
     /// Runs all checkers on the recorded history, and fails if any guarantee was violated.
     pub(crate) fn check_guarantees(&self, events: Vec<v1::Event>, workers: &[v1::Worker]) -> Result<()> {
-        each_once(&events)?;
+        check_no_duplicate_events(&events)?;
         // Ignore the workers of other pools. They belong to fake agents, and each test checks them itself.
         let ours = |event: &v1::Event| event.worker.is_empty() || event.worker.starts_with("pools/default/");
-        let events = among(events.into_iter().filter(ours));
+        let events = renumber_ordinals(events.into_iter().filter(ours));
         let agents: BTreeMap<&str, &str> = workers.iter().map(|w| (w.name.as_str(), w.agent.as_str())).collect();
-        let tell = |event: &v1::Event| event_from(event, &agents);
+        let convert = |event: &v1::Event| event_from(event, &agents);
         let watched = self.watched.lock().unwrap_or_else(PoisonError::into_inner);
         let items = watched.iter().filter_map(|part| match part {
             Part::Events { events, .. } => {
-                let batch = among(events.iter().filter(|event| ours(event)).cloned());
-                (!batch.is_empty()).then(|| WatchItem::Batch(batch.iter().map(tell).collect()))
+                let batch = renumber_ordinals(events.iter().filter(|event| ours(event)).cloned());
+                (!batch.is_empty()).then(|| WatchItem::Batch(batch.iter().map(convert).collect()))
             }
             Part::Bookmark { revision, .. } => Some(WatchItem::Bookmark(*revision)),
             Part::Workers { .. } => None,
@@ -136,13 +136,13 @@ impl Recorder {
         });
         let history = History {
             to_revision: last,
-            events: events.iter().map(tell).collect(),
+            events: events.iter().map(convert).collect(),
             ops: self.ops.lock().unwrap_or_else(PoisonError::into_inner).clone(),
             watches: vec![Watch { name: "from the first".into(), prefix: String::new(), items }],
             endings: endings.collect(),
             ..History::default()
         };
-        let verdicts: Vec<_> = JUDGES.iter().map(|checker| checker(&history)).collect();
+        let verdicts: Vec<_> = CHECKERS.iter().map(|checker| checker(&history)).collect();
         let bad: Vec<_> = verdicts.iter().filter(|verdict| !verdict.holds()).collect();
         ensure!(bad.is_empty(), "{bad:#?}");
         let idle = verdicts.iter().find(|verdict| verdict.judged == 0 && verdict.promise != "resumed_return");
@@ -151,13 +151,13 @@ impl Recorder {
     }
 }
 
-fn from_the_first(no_follow: bool) -> WatchOptions {
+fn watch_from_start(no_follow: bool) -> WatchOptions {
     WatchOptions { from: From::Revision(1), no_follow, ..Default::default() }
 }
 
 /// Reads all events from the first revision up to the present.
 pub(crate) async fn all_events(client: &Client) -> Result<Vec<v1::Event>> {
-    let mut watch = client.watch(from_the_first(true));
+    let mut watch = client.watch(watch_from_start(true));
     let mut all = Vec::new();
     while let Some(part) = watch.next().await {
         if let Part::Events { events, .. } = part? {
@@ -168,7 +168,7 @@ pub(crate) async fn all_events(client: &Client) -> Result<Vec<v1::Event>> {
 }
 
 /// Renumbers the events within each revision, to close the gaps left by filtering.
-fn among(events: impl Iterator<Item = v1::Event>) -> Vec<v1::Event> {
+fn renumber_ordinals(events: impl Iterator<Item = v1::Event>) -> Vec<v1::Event> {
     let mut left: Vec<v1::Event> = Vec::new();
     for mut event in events {
         let last = left.last().filter(|last| last.revision == event.revision);
@@ -179,7 +179,7 @@ fn among(events: impl Iterator<Item = v1::Event>) -> Vec<v1::Event> {
 }
 
 /// Checks that no event is duplicated for the same lease, cleaning run or return.
-fn each_once(events: &[v1::Event]) -> Result<()> {
+fn check_no_duplicate_events(events: &[v1::Event]) -> Result<()> {
     let mut seen = BTreeSet::new();
     for event in events {
         let token = match event.kind.as_str() {
@@ -195,7 +195,7 @@ fn each_once(events: &[v1::Event]) -> Result<()> {
 
 /// Converts a protobuf event to the form that the checkers use.
 fn event_from(event: &v1::Event, agents: &BTreeMap<&str, &str>) -> Event {
-    let moves = MOVES.contains(&event.kind.as_str());
+    let is_transition = TRANSITION_KINDS.contains(&event.kind.as_str());
     let session = event.detail.strip_prefix("agent ").and_then(|rest| rest.split_once(','));
     let agent = match (event.kind.as_str(), session) {
         ("SESSION_OPENED" | "SESSION_ENDED", Some((agent, _))) => agent,
@@ -206,24 +206,24 @@ fn event_from(event: &v1::Event, agents: &BTreeMap<&str, &str>) -> Event {
         ordinal: event.ordinal,
         term: event.term,
         log_time: event.log_time_ms,
-        kind: camel(&event.kind),
+        kind: to_pascal_case(&event.kind),
         worker: event.worker.clone(),
-        from: moves.then(|| condition(event.from())).flatten(),
-        to: moves.then(|| condition(event.to())).flatten(),
-        cause: camel(&event.cause),
+        from: is_transition.then(|| condition(event.from())).flatten(),
+        to: is_transition.then(|| condition(event.to())).flatten(),
+        cause: to_pascal_case(&event.cause),
         epoch: event.epoch,
         run: event.run,
         attempt: event.attempt,
         job: event.job_id.clone(),
         agent: agent.to_owned(),
-        verdict: event.detail.split("; ").next().map(camel).unwrap_or_default(),
+        verdict: event.detail.split("; ").next().map(to_pascal_case).unwrap_or_default(),
         actor: String::new(),
         deadline: 0,
     }
 }
 
 /// Converts a name to Pascal case: `SESSION_OPENED` becomes `SessionOpened`.
-fn camel(word: &str) -> String {
+fn to_pascal_case(word: &str) -> String {
     let mut made = String::with_capacity(word.len());
     for part in word.split('_') {
         let mut letters = part.chars();

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 
 use crate::cluster::{Cluster, Shape, limits, tried};
-use crate::figures::Figures;
+use crate::figures::Metrics;
 
-async fn work(cluster: &Cluster) -> Result<()> {
+async fn acquire_and_return(cluster: &Cluster) -> Result<()> {
     let key = cluster.acquire().await?;
     let answer = cluster.begin_return(&key).await?;
     cluster.accepted(&answer.return_name).await?;
@@ -22,7 +22,7 @@ fn data_dir(cluster: &Cluster, replica: usize) -> std::path::PathBuf {
 }
 
 #[test]
-fn a_replica_with_one_of_its_databases_missing_is_damaged_and_says_so() {
+fn replica_refuses_to_start_with_a_missing_database() {
     tried(Shape::default(), async |cluster| {
         let leader = cluster.leader(None).await?;
         let broken = (leader + 1) % 3;
@@ -39,12 +39,12 @@ fn a_replica_with_one_of_its_databases_missing_is_damaged_and_says_so() {
             fs::rename(aside, folder.join(part))?;
         }
         cluster.replicas[broken].start("")?;
-        work(cluster).await
+        acquire_and_return(cluster).await
     });
 }
 
 #[test]
-fn a_replica_under_anothers_id_is_refused() {
+fn replica_cannot_take_another_replicas_id() {
     tried(Shape::default(), async |cluster| {
         let leader = cluster.leader(None).await?;
         let (other, third) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -69,12 +69,12 @@ fn a_replica_under_anothers_id_is_refused() {
         cluster.replicas[other].kill()?;
         cluster.replicas[other].settings(&[]);
         cluster.replicas[other].start("")?;
-        work(cluster).await
+        acquire_and_return(cluster).await
     });
 }
 
 #[test]
-fn a_replica_of_another_cluster_is_refused_both_ways() {
+fn replicas_of_different_clusters_reject_each_other() {
     tried(Shape::default(), async |cluster| {
         let leader = cluster.leader(None).await?;
         let other = (leader + 1) % 3;
@@ -86,32 +86,32 @@ fn a_replica_of_another_cluster_is_refused_both_ways() {
         cluster.replicas[other].settings(&[&folder, &alone]);
         cluster.replicas[other].start("")?;
         crate::cluster::until("a cluster of one", limits::WAIT, async || {
-            let figures = Figures::of(cluster, other).await?;
+            let figures = Metrics::of(cluster, other).await?;
             Ok((figures.value("remuda_raft_is_leader")? > 0.0).then_some(()))
         })
         .await?;
         cluster.replicas[other].kill()?;
-        let before = Figures::of(cluster, leader).await?.value("remuda_raft_term")?;
+        let before = Metrics::of(cluster, leader).await?.value("remuda_raft_term")?;
         cluster.replicas[other].settings(&[&folder]);
         cluster.replicas[other].start("")?;
         let begun = Instant::now();
         while begun.elapsed() < Duration::from_secs(3) {
-            work_at(cluster, leader).await?;
+            write_through_replica(cluster, leader).await?;
         }
-        let figures = Figures::of(cluster, leader).await?;
+        let figures = Metrics::of(cluster, leader).await?;
         ensure!(figures.value("remuda_raft_term")? == before, "the stranger has moved the term");
-        let own = Figures::of(cluster, other).await;
+        let own = Metrics::of(cluster, other).await;
         let leases = own.map(|figures| figures.value("remuda_leases_total").unwrap_or(0.0)).unwrap_or(0.0);
         ensure!(leases == 0.0, "the stranger was given entries of a cluster that it is no part of");
         cluster.replicas[other].kill()?;
         cluster.replicas[other].settings(&[]);
         cluster.replicas[other].start("")?;
-        work(cluster).await
+        acquire_and_return(cluster).await
     });
 }
 
 /// Creates and deletes a pool through one specific replica, to avoid the replica that serves a different cluster.
-async fn work_at(cluster: &Cluster, replica: usize) -> Result<()> {
+async fn write_through_replica(cluster: &Cluster, replica: usize) -> Result<()> {
     let client = remuda_client::Client::new([cluster.endpoint(replica)])?;
     let pool_id = "through-one".to_owned();
     client.write(remuda_wire::v1::CreatePoolRequest { pool_id: pool_id.clone(), ..Default::default() }).await?;

@@ -30,7 +30,7 @@ use tokio::task::JoinSet;
 use crate::cluster::REPLICAS;
 
 /// The size of the proxy's read buffer. A cut flow accepts this much data before it applies backpressure.
-const CHUNK: usize = 16 << 10;
+const BUFFER_SIZE: usize = 16 << 10;
 
 /// One direction of traffic on the connections that one replica has opened to another. Replica indices are zero-based.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -125,7 +125,7 @@ async fn connect(shared: Arc<Shared>, stream: TcpStream, from: SocketAddr, targe
 
 async fn pump(shared: &Shared, flow: Flow, mut from: OwnedReadHalf, mut to: OwnedWriteHalf) {
     let mut cut = shared.cut.subscribe();
-    let mut chunk = vec![0; CHUNK];
+    let mut chunk = vec![0; BUFFER_SIZE];
     loop {
         let read = from.read(&mut chunk).await.unwrap_or(0);
         if cut.borrow().contains(&flow) {
@@ -148,8 +148,8 @@ fn dialer(folder: &Path, from: SocketAddr) -> Option<usize> {
     (0..usize::from(REPLICAS)).find(|replica| {
         let config = folder.join(format!("replica-{}.toml", replica + 1)).display().to_string();
         let processes = procfs::process::all_processes().into_iter().flatten().flatten();
-        let mut its = processes.filter(|process| process.cmdline().is_ok_and(|words| words.contains(&config)));
-        its.any(|process| process.fd().is_ok_and(|mut fds| fds.any(|fd| is_socket(fd.ok(), inode))))
+        let mut replica_processes = processes.filter(|process| process.cmdline().is_ok_and(|words| words.contains(&config)));
+        replica_processes.any(|process| process.fd().is_ok_and(|mut fds| fds.any(|fd| is_socket(fd.ok(), inode))))
     })
 }
 

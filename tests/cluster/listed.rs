@@ -33,7 +33,7 @@ pub(crate) async fn queue(cluster: &Cluster, (pool, worker): (&str, &str), wait:
         acquire.priority = priority;
         let caller = client.held_by("bob@desk");
         asking.push(tokio::spawn(async move { caller.acquire_all(&acquire, count).await }));
-        waiting(client, pool, 1 + u32::try_from(asking.len())?).await?;
+        wait_for_queue_length(client, pool, 1 + u32::try_from(asking.len())?).await?;
     }
     let request = v1::ListWaitersRequest { pool: pool.into(), page_size: 1, ..Default::default() };
     let found = client.list(request).await?.waiters;
@@ -67,7 +67,7 @@ pub(crate) async fn queue(cluster: &Cluster, (pool, worker): (&str, &str), wait:
     ensure!(apart < Duration::from_secs(5), "{queued:?} {second:?}");
     // Cancelling an acquire removes it from the queue.
     asking.iter().for_each(tokio::task::JoinHandle::abort);
-    waiting(client, pool, 1).await
+    wait_for_queue_length(client, pool, 1).await
 }
 
 /// Checks that paging backward through `ListEvents` yields all events of a pool, and that routine events are included

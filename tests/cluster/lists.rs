@@ -14,9 +14,9 @@ use crate::cluster::{Cluster, POOL, Shape, limits, tried, until};
 use crate::puppet::{Puppet, pool_spec};
 
 /// The number of unfinished paginated listings that a replica keeps.
-const HELD: usize = 256;
+const MAX_OPEN_LISTINGS: usize = 256;
 /// The number of returns with large receipts that the test creates.
-const WORDY: usize = 80;
+const LARGE_RETURN_COUNT: usize = 80;
 
 async fn connect(cluster: &Cluster, replica: usize) -> Result<WorkerServiceClient<Channel>> {
     let endpoint = Endpoint::from_shared(format!("http://{}", cluster.endpoint(replica)))?;
@@ -24,10 +24,10 @@ async fn connect(cluster: &Cluster, replica: usize) -> Result<WorkerServiceClien
 }
 
 /// Fetches the page of workers for `token`. On failure, returns the error reason.
-async fn page(of: &mut WorkerServiceClient<Channel>, token: &str) -> Result<v1::ListWorkersResponse, String> {
+async fn page(client: &mut WorkerServiceClient<Channel>, token: &str) -> Result<v1::ListWorkersResponse, String> {
     let request =
         v1::ListWorkersRequest { parent: POOL.into(), page_size: 1, page_token: token.into(), ..Default::default() };
-    match of.list_workers(request).await {
+    match client.list_workers(request).await {
         Ok(answer) => Ok(answer.into_inner()),
         Err(status) => Err(status.get_details_error_info().map(|info| info.reason).unwrap_or_default()),
     }
@@ -38,7 +38,7 @@ fn revision(page: &v1::ListWorkersResponse) -> u64 {
 }
 
 #[test]
-fn a_list_shows_one_revision_or_says_that_it_is_over() {
+fn paginated_list_shows_one_revision_or_expires() {
     tried(Shape { agents: &[3], ..Shape::default() }, async |cluster| {
         let leader = cluster.leader(None).await?;
         let (here, elsewhere) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -64,7 +64,7 @@ fn a_list_shows_one_revision_or_says_that_it_is_over() {
         page(&mut replica, &token).await.map_err(anyhow::Error::msg)?;
         let away = page(&mut connect(cluster, elsewhere).await?, &token).await;
         ensure!(away.as_ref().err().is_some_and(|reason| reason == "PAGE_EXPIRED"), "{away:?}");
-        for _ in 0..HELD {
+        for _ in 0..MAX_OPEN_LISTINGS {
             page(&mut replica, "").await.map_err(anyhow::Error::msg)?;
         }
         let late = page(&mut replica, &token).await;
@@ -73,16 +73,16 @@ fn a_list_shows_one_revision_or_says_that_it_is_over() {
         let request = v1::ListWorkersRequest { parent: POOL.into(), page_size: 2, ..Default::default() };
         ensure!(cluster.client.list(request).await?.workers.len() == 3);
 
-        much_evidence(cluster).await?;
-        restarted(cluster, here, &fresh.next_page_token).await
+        check_large_page(cluster).await?;
+        check_after_restart(cluster, here, &fresh.next_page_token).await
     });
 }
 
 /// Checks that returns can be listed even if the requested page would exceed gRPC's default message size limit.
-async fn much_evidence(cluster: &Cluster) -> Result<()> {
+async fn check_large_page(cluster: &Cluster) -> Result<()> {
     let (pool, spec) = ("pools/wordy", Some(pool_spec()));
     cluster.client.write(v1::CreatePoolRequest { pool_id: "wordy".into(), spec, ..Default::default() }).await?;
-    let workers: Vec<_> = (0..WORDY).map(|number| format!("{pool}/workers/w-{number}")).collect();
+    let workers: Vec<_> = (0..LARGE_RETURN_COUNT).map(|number| format!("{pool}/workers/w-{number}")).collect();
     let puppet = Puppet::join(&cluster.client, "wordy-agent-1", &workers).await?;
     for worker in &workers {
         let mut report = puppet.report(worker).await?;
@@ -105,12 +105,12 @@ async fn much_evidence(cluster: &Cluster) -> Result<()> {
     let mut names: Vec<_> = listed.iter().map(|ret| ret.worker.clone()).collect();
     names.sort_unstable();
     names.dedup();
-    ensure!((names.len(), listed.len()) == (WORDY, WORDY), "{} returns of {} workers", listed.len(), names.len());
+    ensure!((names.len(), listed.len()) == (LARGE_RETURN_COUNT, LARGE_RETURN_COUNT), "{} returns of {} workers", listed.len(), names.len());
     Ok(())
 }
 
 /// Checks that a restarted replica rejects old page tokens, and serves the same past events as before.
-async fn restarted(cluster: &mut Cluster, replica: usize, token: &str) -> Result<()> {
+async fn check_after_restart(cluster: &mut Cluster, replica: usize, token: &str) -> Result<()> {
     let known = cluster.events().await?;
     cluster.replicas[replica].kill()?;
     cluster.replicas[replica].start("")?;

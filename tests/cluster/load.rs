@@ -12,7 +12,7 @@ use crate::metrics::counter;
 /// The number of concurrent clients.
 const CLIENTS: u32 = 64;
 /// How long each client keeps writing.
-const TIME: Duration = Duration::from_secs(3);
+const LOAD_DURATION: Duration = Duration::from_secs(3);
 /// A failpoint that slows down each log sync. Commands accumulate during a sync, so on a fast disk the batch size would
 /// only reflect CPU speed.
 const SLOW_SYNC: &str = "log.sync=sleep(50)";
@@ -36,13 +36,13 @@ async fn write(client: Client, number: u32, until: Instant) -> Result<u64> {
 
 /// Runs all clients, and returns how many commands, entries and syncs the leader's log counted in that time.
 async fn load(cluster: &Cluster, leader: usize) -> Result<[f64; 3]> {
-    let look = || -> Result<[f64; 3]> {
+    let read_counters = || -> Result<[f64; 3]> {
         let names = ["remuda_raft_log_commands_total", "remuda_raft_log_entries_total", "remuda_raft_log_syncs_total"];
         let [commands, entries, syncs] = names.map(|name| counter(cluster, leader, name));
         Ok([commands?, entries?, syncs?])
     };
-    let before = look()?;
-    let end = Instant::now() + TIME;
+    let before = read_counters()?;
+    let end = Instant::now() + LOAD_DURATION;
     let mut clients = Vec::new();
     for number in 0..CLIENTS {
         let client = Client::new(cluster.endpoints().split(','))?;
@@ -55,7 +55,7 @@ async fn load(cluster: &Cluster, leader: usize) -> Result<[f64; 3]> {
     // The two followers form a majority, so the last commands may be acknowledged before the leader has synced them.
     let [commands, entries, syncs] =
         until("the leader's log to have all that was answered", limits::WAIT, async || {
-            let after = look()?;
+            let after = read_counters()?;
             Ok((after[0] - before[0] >= answered as f64).then(|| std::array::from_fn(|at| after[at] - before[at])))
         })
         .await?;
@@ -64,7 +64,7 @@ async fn load(cluster: &Cluster, leader: usize) -> Result<[f64; 3]> {
 }
 
 #[test]
-fn the_commands_of_many_clients_share_entries_and_syncs() {
+fn concurrent_commands_are_batched_into_entries_and_syncs() {
     tried(Shape { agents: &[1], replicas_fail: SLOW_SYNC, ..Shape::default() }, async |cluster| {
         let leader = cluster.leader(None).await?;
         for replica in &cluster.replicas {

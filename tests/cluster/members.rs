@@ -12,9 +12,9 @@ use crate::process::Process;
 use crate::terminal::Terminal;
 
 /// The boundary above which the cluster assigns replica IDs automatically.
-const ASSIGNED: u64 = 1_000;
+const AUTO_ID_BASE: u64 = 1_000;
 
-async fn work(cluster: &Cluster) -> Result<()> {
+async fn acquire_and_return(cluster: &Cluster) -> Result<()> {
     let key = cluster.acquire().await?;
     let answer = cluster.begin_return(&key).await?;
     cluster.accepted(&answer.return_name).await?;
@@ -31,25 +31,25 @@ fn peer(cluster: &Cluster, replica: usize) -> String {
 }
 
 /// Returns the `cluster=` setting that lists the three founding replicas at the given port slots.
-fn founders(cluster: &Cluster, places: [u16; 3]) -> String {
+fn founders(cluster: &Cluster, port_slots: [u16; 3]) -> String {
     let lines = (1..)
-        .zip(places)
-        .map(|(id, place)| format!("{id}={},{}", cluster.ports.peer(place), cluster.ports.client(place)));
+        .zip(port_slots)
+        .map(|(id, index)| format!("{id}={},{}", cluster.ports.peer(index), cluster.ports.client(index)));
     format!("cluster={}", lines.collect::<Vec<_>>().join(" "))
 }
 
 /// Starts an additional replica that is not among the founders, and returns its index. `lines` is prepended to its
 /// configuration file.
 fn start_another(cluster: &mut Cluster, lines: &str) -> Result<usize> {
-    let place = cluster.replicas.len();
-    let id = u16::try_from(place)? + 1;
+    let index = cluster.replicas.len();
+    let id = u16::try_from(index)? + 1;
     let founders = if lines.is_empty() { cluster.ports.founders(3) } else { Vec::new() };
-    let text = remuda_testbed::settings::replica(None, &data_dir(cluster, place), &founders, cluster.ports.listen(id));
+    let text = remuda_testbed::settings::replica(None, &data_dir(cluster, index), &founders, cluster.ports.listen(id));
     let text = format!("{lines}\n{text}{}", remuda_testbed::settings::PATIENT);
     let mut process = Process::new("server", &format!("replica-{id}"), cluster.folder(), &text)?;
     process.start("")?;
     cluster.replicas.push(process);
-    Ok(place)
+    Ok(index)
 }
 
 async fn members(client: &Client) -> Result<Vec<v1::Replica>> {
@@ -58,15 +58,15 @@ async fn members(client: &Client) -> Result<Vec<v1::Replica>> {
     Ok(client.ask(v1::GetClusterStatusRequest {}).await?.replicas)
 }
 
-fn votes(member: &v1::Replica) -> bool {
+fn is_voter(member: &v1::Replica) -> bool {
     ["LEADER", "FOLLOWER"].contains(&member.role.as_str())
 }
 
 /// Waits until the cluster has exactly `count` members and all of them are voters.
-async fn all_vote(client: &Client, count: usize) -> Result<Vec<v1::Replica>> {
+async fn wait_for_voters(client: &Client, count: usize) -> Result<Vec<v1::Replica>> {
     until("all members to vote", limits::WAIT, async || {
         let members = members(client).await?;
-        ensure!(members.len() == count && members.iter().all(votes), "{members:?}");
+        ensure!(members.len() == count && members.iter().all(is_voter), "{members:?}");
         Ok(Some(members))
     })
     .await
@@ -84,18 +84,18 @@ async fn leader(cluster: &Cluster) -> Result<usize> {
     until("a leader", limits::WAIT, async || {
         let members = members(&cluster.client).await?;
         let leader = members.iter().find(|member| member.role == "LEADER").context("no leader")?;
-        Ok((0..cluster.replicas.len()).find(|place| peer(cluster, *place) == leader.peer_endpoint))
+        Ok((0..cluster.replicas.len()).find(|index| peer(cluster, *index) == leader.peer_endpoint))
     })
     .await
 }
 
 /// Waits until the process's log contains `text` after the byte offset `from`.
-async fn wait_for_log(process: &Process, from: usize, words: &str) -> Result<()> {
-    until(words, limits::WAIT, async || Ok(process.log()[from..].contains(words).then_some(()))).await
+async fn wait_for_log(process: &Process, from: usize, text: &str) -> Result<()> {
+    until(text, limits::WAIT, async || Ok(process.log()[from..].contains(text).then_some(()))).await
 }
 
 #[test]
-fn a_disk_that_is_destroyed_under_load_is_replaced_without_a_command() {
+fn replica_that_lost_its_disk_is_replaced_automatically() {
     tried(Shape::default(), async |cluster| {
         let lost = (leader(cluster).await? + 1) % 3;
         cluster.replicas[lost].kill()?;
@@ -103,10 +103,10 @@ fn a_disk_that_is_destroyed_under_load_is_replaced_without_a_command() {
         cluster.replicas[lost].start("")?;
         let began = std::time::Instant::now();
         loop {
-            work(cluster).await?;
+            acquire_and_return(cluster).await?;
             let members = members(&cluster.client).await?;
-            let replaced = members.iter().any(|member| member.id > ASSIGNED && votes(member));
-            if members.len() == 3 && members.iter().all(votes) && replaced {
+            let replaced = members.iter().any(|member| member.id > AUTO_ID_BASE && is_voter(member));
+            if members.len() == 3 && members.iter().all(is_voter) && replaced {
                 break;
             }
             ensure!(began.elapsed() < limits::WAIT, "not replaced: {members:?}");
@@ -126,15 +126,15 @@ fn a_cluster_shrinks_to_one_and_grows_to_five_and_shrinks_again() {
             let leaving = leader(cluster).await?;
             let before = cluster.replicas[leaving].log().len();
             terminal.ok(&["cluster", "remove", &peer(cluster, leaving)]).await?;
-            all_vote(&cluster.client, count).await?;
+            wait_for_voters(&cluster.client, count).await?;
             wait_for_log(&cluster.replicas[leaving], before, "REPLICA_REMOVED").await?;
             cluster.replicas[leaving].ended(limits::STOP).await?;
             // Restart the removed replica, as a service manager would.
             cluster.replicas[leaving].start("")?;
-            work(cluster).await?;
+            acquire_and_return(cluster).await?;
         }
         let alone = leader(cluster).await?;
-        let back: Vec<String> = (0..3).filter(|place| *place != alone).map(|place| peer(cluster, place)).collect();
+        let back: Vec<String> = (0..3).filter(|index| *index != alone).map(|index| peer(cluster, index)).collect();
         until("both to wait", limits::WAIT, async || {
             let status = cluster.client.ask(v1::GetClusterStatusRequest {}).await?;
             let waiting: Vec<_> = status.waiting.into_iter().map(|waiting| waiting.peer_endpoint).collect();
@@ -143,8 +143,8 @@ fn a_cluster_shrinks_to_one_and_grows_to_five_and_shrinks_again() {
         })
         .await?;
         terminal.ok(&["cluster", "add", &back[0], &back[1]]).await?;
-        ensure!(all_vote(&cluster.client, 3).await?.iter().filter(|member| member.id > ASSIGNED).count() == 2);
-        work(cluster).await?;
+        ensure!(wait_for_voters(&cluster.client, 3).await?.iter().filter(|member| member.id > AUTO_ID_BASE).count() == 2);
+        acquire_and_return(cluster).await?;
         let more = [peer(cluster, 3), peer(cluster, 4)];
         // Start the new replicas only after the command that adds them.
         let adding = terminal.begin(&["cluster", "add", &more[0], &more[1]])?;
@@ -152,23 +152,23 @@ fn a_cluster_shrinks_to_one_and_grows_to_five_and_shrinks_again() {
         let said = terminal.end(adding).await?;
         ensure!(said.status == 0, "{said:?}");
         let added = said.out;
-        all_vote(&cluster.client, 5).await?;
+        wait_for_voters(&cluster.client, 5).await?;
         ensure!(terminal.ok(&["cluster", "add", &more[0], &more[1]]).await? == added, "repeated, it changes nothing");
-        for place in [3, 4] {
-            let id = id_of(cluster, place).await?.to_string();
+        for index in [3, 4] {
+            let id = id_of(cluster, index).await?.to_string();
             terminal.ok(&["cluster", "remove", &id]).await?;
             terminal.ok(&["cluster", "remove", &id]).await?;
-            cluster.replicas[place].ended(limits::WAIT).await?;
-            work(cluster).await?;
+            cluster.replicas[index].ended(limits::WAIT).await?;
+            acquire_and_return(cluster).await?;
         }
-        all_vote(&cluster.client, 3).await?;
+        wait_for_voters(&cluster.client, 3).await?;
         Ok(())
     });
 }
 
 #[test]
 #[ignore = "waits for replicas that do not answer; `make clusters` runs it"]
-fn a_change_that_is_not_safe_is_refused_with_what_helps() {
+fn unsafe_membership_changes_are_rejected_with_a_hint() {
     tried(Shape::default(), async |cluster| {
         let terminal = Terminal::of(cluster)?;
         let alone = format!("cluster = [\"1={}\"]", peer(cluster, 3));
@@ -200,24 +200,24 @@ fn a_change_that_is_not_safe_is_refused_with_what_helps() {
         // Do this immediately, while the leader still has a recent response from the dead replica.
         let error = terminal.fails(4, "QUORUM_AT_RISK", &["cluster", "remove", &ids.1]).await?;
         ensure!(error.contains(&format!("remove replica {} first", ids.0)), "{error}");
-        all_but(cluster, dead).await?;
+        check_only_one_is_down(cluster, dead).await?;
         cluster.replicas[dead].start("")?;
         cluster.replicas[alone].kill()?;
-        work(cluster).await
+        acquire_and_return(cluster).await
     });
 }
 
 /// Checks that the cluster still has three members, and that only `dead` is not voting.
-async fn all_but(cluster: &Cluster, dead: usize) -> Result<()> {
+async fn check_only_one_is_down(cluster: &Cluster, dead: usize) -> Result<()> {
     let members = members(&cluster.client).await?;
-    let silent: Vec<_> = members.iter().filter(|member| !votes(member)).map(|member| &member.peer_endpoint).collect();
+    let silent: Vec<_> = members.iter().filter(|member| !is_voter(member)).map(|member| &member.peer_endpoint).collect();
     ensure!(members.len() == 3 && silent == [&peer(cluster, dead)], "{members:?}");
     Ok(())
 }
 
 #[test]
 #[ignore = "waits for replicas that catch up; `make clusters` runs it"]
-fn a_former_member_that_comes_back_with_its_old_disk_begins_anew() {
+fn removed_member_discards_its_old_data_when_it_rejoins() {
     tried(Shape::default(), async |cluster| {
         let terminal = Terminal::of(cluster)?;
         let away = (leader(cluster).await? + 1) % 3;
@@ -226,53 +226,53 @@ fn a_former_member_that_comes_back_with_its_old_disk_begins_anew() {
         let aside = data_dir(cluster, away).join(format!("replica.removed-{id}"));
         // A dead replica can be removed just like a running one.
         terminal.ok(&["cluster", "remove", &id.to_string()]).await?;
-        work(cluster).await?;
+        acquire_and_return(cluster).await?;
         cluster.replicas[away].start("")?;
         until("its data to be set aside", limits::WAIT, async || Ok(aside.exists().then_some(()))).await?;
         ensure!(members(&cluster.client).await?.len() == 2, "it came back by itself");
         terminal.ok(&["cluster", "add", &peer(cluster, away)]).await?;
-        ensure!(id_of(cluster, away).await? > ASSIGNED);
+        ensure!(id_of(cluster, away).await? > AUTO_ID_BASE);
         until("its old data to be deleted", limits::WAIT, async || Ok((!aside.exists()).then_some(()))).await
     });
 }
 
 #[test]
 #[ignore = "waits until a member counts as lost; `make clusters` runs it"]
-fn a_disk_that_was_put_back_to_an_earlier_state_does_not_count() {
+fn replica_with_a_rolled_back_disk_is_replaced() {
     tried(Shape::default(), async |cluster| {
-        let put_back = (leader(cluster).await? + 1) % 3;
-        let (folder, image) = (data_dir(cluster, put_back), cluster.folder().join("image"));
+        let rolled_back = (leader(cluster).await? + 1) % 3;
+        let (folder, image) = (data_dir(cluster, rolled_back), cluster.folder().join("image"));
         let copy = |from: &PathBuf, to: &PathBuf| -> Result<()> {
             let status = std::process::Command::new("cp").arg("-r").args([from, to]).status()?;
             ensure!(status.success(), "cp ended with {status}");
             Ok(())
         };
-        cluster.replicas[put_back].kill()?;
+        cluster.replicas[rolled_back].kill()?;
         copy(&folder, &image)?;
-        cluster.replicas[put_back].start("")?;
-        all_vote(&cluster.client, 3).await?;
+        cluster.replicas[rolled_back].start("")?;
+        wait_for_voters(&cluster.client, 3).await?;
         for _ in 0..3 {
-            work(cluster).await?;
+            acquire_and_return(cluster).await?;
         }
         cluster.tick().await?;
-        cluster.replicas[put_back].kill()?;
+        cluster.replicas[rolled_back].kill()?;
         fs::remove_dir_all(&folder)?;
         copy(&image, &folder)?;
-        let before = cluster.replicas[put_back].log().len();
-        cluster.replicas[put_back].start("")?;
-        wait_for_log(&cluster.replicas[put_back], before, "put back to an earlier state").await?;
+        let before = cluster.replicas[rolled_back].log().len();
+        cluster.replicas[rolled_back].start("")?;
+        wait_for_log(&cluster.replicas[rolled_back], before, "put back to an earlier state").await?;
         until("another number to vote", limits::WAIT, async || {
-            let members = all_vote(&cluster.client, 3).await?;
-            Ok(members.iter().any(|member| member.id > ASSIGNED).then_some(()))
+            let members = wait_for_voters(&cluster.client, 3).await?;
+            Ok(members.iter().any(|member| member.id > AUTO_ID_BASE).then_some(()))
         })
         .await?;
-        work(cluster).await
+        acquire_and_return(cluster).await
     });
 }
 
 #[test]
 #[ignore = "waits for elections; `make clusters` runs it"]
-fn a_copy_of_a_data_folder_does_not_vote() {
+fn duplicate_of_a_running_replica_refuses_to_run() {
     tried(Shape::default(), async |cluster| {
         let original = (leader(cluster).await? + 1) % 3;
         cluster.replicas[original].kill()?;
@@ -280,7 +280,7 @@ fn a_copy_of_a_data_folder_does_not_vote() {
         let status = std::process::Command::new("cp").arg("-r").args([&data_dir(cluster, original), &copy]).status()?;
         ensure!(status.success(), "cp ended with {status}");
         cluster.replicas[original].start("")?;
-        all_vote(&cluster.client, 3).await?;
+        wait_for_voters(&cluster.client, 3).await?;
         let second = start_another(cluster, "")?;
         cluster.replicas[second].kill()?;
         let folder = format!("data_dir={}", copy.display());
@@ -289,19 +289,19 @@ fn a_copy_of_a_data_folder_does_not_vote() {
         for (first, second) in [(original, second), (second, original)] {
             cluster.replicas[original].kill()?;
             cluster.replicas[first].start("")?;
-            all_vote(&cluster.client, 3).await?;
+            wait_for_voters(&cluster.client, 3).await?;
             cluster.replicas[second].start("")?;
             let status = cluster.replicas[second].ended(limits::WAIT).await?;
             ensure!(status.code() == Some(9), "it ended with {status}");
             ensure!(cluster.replicas[second].tail().contains("REPLICA_DUPLICATED"));
         }
-        work(cluster).await
+        acquire_and_return(cluster).await
     });
 }
 
 #[test]
 #[ignore = "waits until a member counts as lost; `make clusters` runs it"]
-fn all_replicas_move_at_once_also_one_that_joined_later() {
+fn all_replicas_can_change_address_at_once() {
     tried(Shape::default(), async |cluster| {
         let replaced = (leader(cluster).await? + 1) % 3;
         cluster.replicas[replaced].kill()?;
@@ -309,21 +309,21 @@ fn all_replicas_move_at_once_also_one_that_joined_later() {
         cluster.replicas[replaced].start("")?;
         until("its number to vote", limits::WAIT, async || {
             let members = members(&cluster.client).await?;
-            Ok((members.len() == 3 && members.iter().all(votes)).then_some(()))
+            Ok((members.len() == 3 && members.iter().all(is_voter)).then_some(()))
         })
         .await?;
         let id = id_of(cluster, replaced).await?;
-        ensure!(id > ASSIGNED);
+        ensure!(id > AUTO_ID_BASE);
         // Move all replicas to other ports and back. Then move a single replica, changing only its own settings.
         let mut alone = [1, 2, 3];
         alone[replaced] = 4;
-        for (moving, places) in [(vec![0, 1, 2], [4, 5, 6]), (vec![0, 1, 2], [1, 2, 3]), (vec![replaced], alone)] {
-            let listed = founders(cluster, places);
-            for place in &moving {
-                cluster.replicas[*place].kill()?;
+        for (moving, port_slots) in [(vec![0, 1, 2], [4, 5, 6]), (vec![0, 1, 2], [1, 2, 3]), (vec![replaced], alone)] {
+            let listed = founders(cluster, port_slots);
+            for index in &moving {
+                cluster.replicas[*index].kill()?;
             }
-            for place in &moving {
-                let at = places[*place];
+            for index in &moving {
+                let at = port_slots[*index];
                 let here = [
                     listed.clone(),
                     format!("listen.peer={}", cluster.ports.peer(at)),
@@ -331,23 +331,23 @@ fn all_replicas_move_at_once_also_one_that_joined_later() {
                     format!("listen.admin={}", cluster.ports.admin(at)),
                 ];
                 let flags: Vec<&str> = here.iter().map(String::as_str).collect();
-                cluster.replicas[*place].settings(&flags);
-                cluster.replicas[*place].start("")?;
+                cluster.replicas[*index].settings(&flags);
+                cluster.replicas[*index].start("")?;
             }
-            let there = Client::new((1..=6).map(|place| cluster.ports.client(place)))?;
-            let members = all_vote(&there, 3).await?;
+            let there = Client::new((1..=6).map(|index| cluster.ports.client(index)))?;
+            let members = wait_for_voters(&there, 3).await?;
             ensure!(members.iter().any(|member| member.id == id), "{members:?}");
         }
         cluster.replicas[replaced].kill()?;
         cluster.replicas[replaced].settings(&[]);
         cluster.replicas[replaced].start("")?;
-        work(cluster).await
+        acquire_and_return(cluster).await
     });
 }
 
 #[test]
 #[ignore = "waits for a successor; `make clusters` runs it"]
-fn a_change_that_its_leader_left_half_done_is_finished_by_the_next() {
+fn new_leader_completes_an_interrupted_membership_change() {
     let shape = Shape { replicas_fail: "members.joint=abort*1", ..Shape::electing() };
     tried(shape, async |cluster| {
         let terminal = Terminal::of(cluster)?;
@@ -361,11 +361,11 @@ fn a_change_that_its_leader_left_half_done_is_finished_by_the_next() {
         // The running command continues with the new leader.
         let said = terminal.end(removal).await?;
         ensure!(said.status == 0, "{said:?}");
-        all_vote(&cluster.client, 2).await?;
+        wait_for_voters(&cluster.client, 2).await?;
         cluster.replicas[leaving].ended(limits::WAIT).await?;
         cluster.replicas[leaving].start("")?;
         terminal.ok(&["cluster", "add", &peer(cluster, leaving)]).await?;
-        all_vote(&cluster.client, 3).await?;
-        work(cluster).await
+        wait_for_voters(&cluster.client, 3).await?;
+        acquire_and_return(cluster).await
     });
 }

@@ -52,20 +52,20 @@ fn a_cordoned_worker_is_not_leased_until_it_is_uncordoned() {
         // Use a short TTL, because a drain waits for the time that was already granted.
         let (id, _) = acquire_for(&terminal, "second", "4s").await?;
         ensure!(id == "w-1", "{id} was leased");
-        drained(cluster, &terminal).await?;
-        out_of_use(cluster, &terminal).await?;
-        wrong(&terminal).await
+        check_drain(cluster, &terminal).await?;
+        check_maintenance(cluster, &terminal).await?;
+        check_error_statuses(&terminal).await
     });
 }
 
 /// Checks draining with both workers leased: one lease ends at the drain's deadline, and the other immediately.
-async fn drained(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
+async fn check_drain(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     let name = |id: &str| format!("pools/default/workers/{id}");
     terminal.ok(&["worker", "drain", "w-1", "--deadline", "2s", "--reason", "new disk", "--actor", "me"]).await?;
     let renewed = terminal.json(&["renew", "--worker", "w-1"]).await?;
     ensure!(renewed["results"][0]["draining"]["actor"] == "me", "the holder does not learn by whom: {renewed}");
-    let rests = is(&cluster.client, &name("w-1"), State::Ready).await?;
-    ensure!(rests.cordon.is_some(), "{rests:?}");
+    let ready = is(&cluster.client, &name("w-1"), State::Ready).await?;
+    ensure!(ready.cordon.is_some(), "{ready:?}");
     ensure!(cause(cluster, &name("w-1")).await? == "DRAINED");
     terminal.fails(4, "LEASE_ENDED", &["return", "--worker", "w-1", "--job", "second"]).await?;
 
@@ -84,7 +84,7 @@ async fn drained(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
 
 /// Checks each way into Maintenance, followed by a resume: immediately, after the return, with a hold, and by a job
 /// that declares the worker broken.
-async fn out_of_use(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
+async fn check_maintenance(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     let answer = terminal.json(&["worker", "maintenance", "w-1", "--reason", "new disk", "--actor", "me"]).await?;
     ensure!(state(&answer) == "STATE_MAINTENANCE", "{answer}");
     let maintenance = &answer["worker"]["maintenance"];
@@ -119,7 +119,7 @@ async fn out_of_use(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
 }
 
 /// Checks that invalid commands exit with the documented status codes.
-async fn wrong(terminal: &Terminal) -> Result<()> {
+async fn check_error_statuses(terminal: &Terminal) -> Result<()> {
     terminal.fails(4, "WRONG_STATE", &["worker", "resume", "w-1"]).await?;
     terminal.fails(4, "WRONG_STATE", &["worker", "release", "w-1"]).await?;
     terminal.fails(3, "w-9", &["worker", "get", "w-9"]).await?;
@@ -133,15 +133,15 @@ async fn wrong(terminal: &Terminal) -> Result<()> {
 
 #[test]
 #[ignore = "long: it mostly waits; make clusters has it"]
-fn many_silences_at_once_are_an_alarm_and_one_is_an_end() {
-    const PUPPETS: usize = 8;
+fn mass_silence_raises_an_alarm_but_one_silent_agent_is_lost() {
+    const AGENT_COUNT: usize = 8;
     tried(Shape { agents: &[1], ..Shape::default() }, async |cluster| {
         let (terminal, client) = (Terminal::of(cluster)?, cluster.client.clone());
         let spec = Some(pool_spec());
         client.write(v1::CreatePoolRequest { pool_id: "choir".into(), spec, ..Default::default() }).await?;
         let name = |at: usize| format!("pools/choir/workers/v-{at}");
         let mut puppets = Vec::new();
-        for at in 0..PUPPETS {
+        for at in 0..AGENT_COUNT {
             let puppet = Puppet::join(&client, &format!("puppet-{at:03}"), &[name(at)]).await?;
             puppet.clean(&name(at)).await?;
             puppets.push(puppet);
@@ -157,8 +157,8 @@ fn many_silences_at_once_are_an_alarm_and_one_is_an_end() {
         .await?;
         puppets.iter_mut().skip(2).for_each(Puppet::speak);
         // A tick may have split the group, in which case up to three sessions end before the alarm is raised.
-        let ended = async || Ok::<_, anyhow::Error>(ended(&cluster.events().await?));
-        let early = ended().await?;
+        let count_ended_sessions = async || Ok::<_, anyhow::Error>(count_ended_sessions(&cluster.events().await?));
+        let early = count_ended_sessions().await?;
         ensure!(early <= 3, "{early} sessions were ended");
         for (at, puppet) in puppets.iter_mut().enumerate().skip(2) {
             if worker(&client, &name(at)).await?.state() == State::Lost {
@@ -170,10 +170,10 @@ fn many_silences_at_once_are_an_alarm_and_one_is_an_end() {
         // A single silent agent raises no alarm, and its session ends.
         puppets[0].fall_silent();
         is(&client, &name(0), State::Lost).await?;
-        ensure!(ended().await? == early + 1, "more than one session was ended");
+        ensure!(count_ended_sessions().await? == early + 1, "more than one session was ended");
 
-        released(&terminal, &mut puppets, &name(0)).await?;
-        retired(cluster, &terminal, &puppets[2], &name(2)).await?;
+        check_release(&terminal, &mut puppets, &name(0)).await?;
+        check_retire(cluster, &terminal, &puppets[2], &name(2)).await?;
         for at in [0, 1, 4, 5, 6, 7] {
             terminal.ok(&["worker", "retire", &name(at)]).await?;
         }
@@ -183,12 +183,12 @@ fn many_silences_at_once_are_an_alarm_and_one_is_an_end() {
 }
 
 /// Counts the `SESSION_ENDED` events.
-fn ended(events: &[v1::Event]) -> usize {
+fn count_ended_sessions(events: &[v1::Event]) -> usize {
     events.iter().filter(|event| event.kind == "SESSION_ENDED").count()
 }
 
 /// Checks that another agent can register a lost worker's name only after an operator has released it.
-async fn released(terminal: &Terminal, puppets: &mut [Puppet], lost: &str) -> Result<()> {
+async fn check_release(terminal: &Terminal, puppets: &mut [Puppet], lost: &str) -> Result<()> {
     let client = puppets[1].client().clone();
     puppets[1].also(lost);
     let refused = puppets[1].open().await?;
@@ -206,7 +206,7 @@ async fn released(terminal: &Terminal, puppets: &mut [Puppet], lost: &str) -> Re
 
 /// Checks that an available worker is retired immediately and a leased one when its lease ends, and that retirement is
 /// final.
-async fn retired(cluster: &Cluster, terminal: &Terminal, puppet: &Puppet, name: &str) -> Result<()> {
+async fn check_retire(cluster: &Cluster, terminal: &Terminal, puppet: &Puppet, name: &str) -> Result<()> {
     let next = "pools/choir/workers/v-3";
     let answer = terminal.json(&["worker", "retire", next, "--reason", "old"]).await?;
     ensure!(

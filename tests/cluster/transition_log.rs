@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use anyhow::{Result, ensure};
 use remuda_wire::v1;
 
-use crate::history::MOVES;
+use crate::history::TRANSITION_KINDS;
 use crate::process::Process;
 
 /// REMUDA_LOG for replicas whose logs have every transition, also those that are routine.
@@ -31,7 +31,7 @@ fn transitions(replicas: &[Process]) -> BTreeMap<(u64, u32), usize> {
 /// Checks that each of these transitions was logged once.
 pub(crate) fn check(replicas: &[Process], events: &[v1::Event]) -> Result<()> {
     let logged = transitions(replicas);
-    for event in events.iter().filter(|event| MOVES.contains(&event.kind.as_str())) {
+    for event in events.iter().filter(|event| TRANSITION_KINDS.contains(&event.kind.as_str())) {
         let times = logged.get(&(event.revision, event.ordinal)).copied().unwrap_or_default();
         ensure!(times == 1, "logged {times} times: {event:?}");
     }
