@@ -1,9 +1,7 @@
-//! Clients that are not this project's: `buf curl`, which learns the API from the cluster by reflection, and curl.
+//! Tests the cluster with third-party clients: `buf curl`, which discovers the API through gRPC reflection, and curl.
 //!
-//! `make check` and `make test` install buf; it is looked for there and on the PATH. Without it this test says so and
-//! tries nothing; with `CI` set it fails.
-//!
-//! Never here: this project's client.
+//! `make check` and `make test` install buf. If it is neither in their tool directory nor on the PATH, the test is
+//! skipped, or fails if `CI` is set.
 
 use std::path::PathBuf;
 
@@ -16,7 +14,7 @@ use tokio::process::Command;
 
 use crate::cluster::{Cluster, Shape, limits, tried, until};
 
-/// `buf`, where this machine has it.
+/// Returns the path of the `buf` executable, or `None` if it is not installed.
 fn buf() -> Option<PathBuf> {
     let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
     let cache = cache.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".cache")));
@@ -26,7 +24,7 @@ fn buf() -> Option<PathBuf> {
     ours.into_iter().chain(known).find(|path| path.is_file())
 }
 
-/// Calls `method` at some replica; the messages of the answer, or the error as buf prints it.
+/// Calls `method` on the first replica with `buf curl`. Returns the response messages, or buf's error output.
 async fn call(cluster: &Cluster, method: &str, request: &Value) -> Result<Result<Vec<Value>, String>> {
     let program = buf().context("buf was there a moment ago")?;
     let url = format!("http://{}/{method}", cluster.endpoint(0));
@@ -43,7 +41,8 @@ async fn call(cluster: &Cluster, method: &str, request: &Value) -> Result<Result
     Ok(Ok(messages))
 }
 
-/// The services that a port tells of by reflection, over TLS if there is a file with its CA; none where there is no buf.
+/// Lists an endpoint's services through reflection, using TLS if `ca` names a CA file. Returns `None` if buf is not
+/// installed.
 pub(crate) async fn services(endpoint: &str, ca: Option<&str>) -> Result<Option<String>> {
     let Some(program) = buf() else { return Ok(None) };
     let url = format!("{}://{endpoint}", if ca.is_some() { "https" } else { "http" });
@@ -58,8 +57,10 @@ pub(crate) async fn services(endpoint: &str, ca: Option<&str>) -> Result<Option<
     Ok(Some(String::from_utf8_lossy(&output.stdout).into_owned()))
 }
 
-/// What curl prints of a replica's log, asked for as the manual says; none where there is no curl. On loopback the port has no
-/// TLS. The access token is in the cluster's folder.
+/// Fetches a replica's log with the curl command from the manual, and returns the output, or `None` if curl is not
+/// installed.
+///
+/// The command is adapted to use plain HTTP on loopback. It reads the access token from the cluster's directory.
 pub(crate) async fn log(cluster: &Cluster) -> Result<Option<String>> {
     const MANUAL: &str = include_str!("../../docs/operations.md");
     if Command::new("curl").arg("--version").output().await.is_err() {
@@ -74,7 +75,7 @@ pub(crate) async fn log(cluster: &Cluster) -> Result<Option<String>> {
     Ok(Some(String::from_utf8_lossy(&output.stdout).into_owned()))
 }
 
-/// The one message of a successful answer.
+/// Calls `method`, and returns its single response message. Fails if the call does.
 async fn ask(cluster: &Cluster, method: &str, request: &Value) -> Result<Value> {
     match call(cluster, method, request).await? {
         Ok(mut messages) if messages.len() == 1 => Ok(messages.remove(0)),
@@ -83,7 +84,7 @@ async fn ask(cluster: &Cluster, method: &str, request: &Value) -> Result<Value> 
     }
 }
 
-/// A number that canonical JSON writes as a string.
+/// Parses a 64-bit integer, which canonical JSON represents as a string.
 fn number(value: &Value) -> Result<u64> {
     value.as_str().with_context(|| format!("{value} is no 64-bit number"))?.parse().map_err(Into::into)
 }
@@ -96,7 +97,7 @@ fn buf_curl_leases_and_returns_a_worker_by_reflection() {
         return;
     }
     tried(Shape { agents: &[1], ..Shape::default() }, async |cluster| {
-        // A replica's health follows what it serves by up to half a second.
+        // A replica's health status can lag behind its real state by up to half a second.
         until("a replica that says it serves", limits::WAIT, async || {
             let health = ask(cluster, "grpc.health.v1.Health/Check", &json!({})).await?;
             Ok((health["status"] == "SERVING").then_some(()))

@@ -1,8 +1,7 @@
-//! Permission to run a cluster: three for every two cores, shared by all test processes through file locks.
+//! Limits the number of concurrent test clusters to three per two cores, using file locks shared by all test processes.
 //!
-//! Clusters mostly wait: for elections, deadlines and the disk. Many more at once would test the scheduler.
-//!
-//! Never here: which test goes first.
+//! Clusters spend most of their time waiting for elections, deadlines and the disk, so there can be more of them than
+//! cores. With many more, CPU contention would decide the results.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
@@ -13,10 +12,10 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{FlockOperation, flock};
 
-/// A look at all locks is cheap, and a cluster's life is long.
+/// The interval between attempts to take a lock. Attempts are cheap, and clusters run far longer than this.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// Permission, until it is dropped.
+/// A permit to run one cluster, which is released on drop.
 #[derive(Debug)]
 pub(crate) struct Permit {
     _lock: File,
@@ -24,7 +23,7 @@ pub(crate) struct Permit {
 }
 
 impl Permit {
-    /// Waits for permission. The test runner's patience is its bound.
+    /// Blocks until a permit is free. Only the test runner's timeout limits the wait.
     pub(crate) fn take() -> Self {
         let cores = available_parallelism().map_or(1, NonZero::get);
         let permits = cores + cores / 2;
@@ -41,14 +40,17 @@ impl Permit {
     }
 }
 
-/// Opens a lock's file, which is never removed: a lock on a removed file would be no lock. So it may be another user's, who has
-/// tested here before: that can be locked, but neither written nor opened as if it might be missing.
+/// Opens a lock file, creating it if necessary.
+///
+/// Lock files are never deleted, because locking a deleted file excludes nobody. The file may therefore belong to
+/// another user. It can then still be locked, but not opened with write or create flags, so a read-only open is tried
+/// first.
 fn open(path: &Path) -> io::Result<File> {
     File::open(path).or_else(|_| OpenOptions::new().create(true).truncate(false).write(true).open(path))
 }
 
-/// Few clusters run at a time, so their seconds make up most of the whole. `.ci/test` tells which tests had one for longest, by the
-/// file that REMUDA_TEST_TIMES names.
+/// Appends how long the permit was held to the file named by `REMUDA_TEST_TIMES`, from which `.ci/test` reports the
+/// slowest tests. Few clusters run at once, so these times dominate the duration of the test suite.
 impl Drop for Permit {
     fn drop(&mut self) {
         let seconds = self.since.elapsed().as_secs_f64();

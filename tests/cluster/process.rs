@@ -1,6 +1,7 @@
-//! A process of the test bed with failpoints.
+//! Wraps a test bed process with support for failpoints.
 //!
-//! Failpoints are given per start; they act once the gate is open, and what acted is read from the marks.
+//! Failpoints are configured on each start, and fire only while the process's gate file exists. Each one that fires
+//! appends a line, called a mark, to the marks file.
 
 use std::ops::{Deref, DerefMut};
 use std::os::unix::process::ExitStatusExt as _;
@@ -13,16 +14,16 @@ use rustix::process::Signal;
 
 use crate::{program, transition_log};
 
-/// Between two looks at a process or a file.
+/// The interval at which the marks file is polled.
 pub(crate) const LOOK: Duration = Duration::from_millis(5);
 
-/// A process, running or not.
+/// A replica or agent process, which may be running or stopped.
 #[derive(Debug)]
 pub(crate) struct Process {
     plain: remuda_testbed::Process,
-    /// All processes it ever was.
+    /// The PID of each start of this process, oldest first.
     lives: Vec<u32>,
-    /// Settings that lie over its file, as arguments.
+    /// The `--set` arguments that override the configuration file.
     settings: Vec<String>,
 }
 
@@ -41,28 +42,29 @@ impl DerefMut for Process {
 }
 
 impl Process {
-    /// A process that will run `remuda {word}`, with settings, log, gate and marks in `folder`.
+    /// Prepares a process that will run `remuda {subcommand}`, with its configuration, log, gate and marks files in
+    /// `directory`.
     pub(crate) fn new(word: &'static str, name: &str, folder: &Path, settings: &str) -> Result<Self> {
         let plain = remuda_testbed::Process::new(program::path(), word, name, folder, settings)?;
         Ok(Self { plain, lives: Vec::new(), settings: Vec::new() })
     }
 
-    /// From its next start on this executable is run.
+    /// Sets the executable to use from the next start on.
     pub(crate) fn upgrade(&mut self, program: std::path::PathBuf) {
         self.program = program;
     }
 
-    /// The ids of all processes it ever was.
+    /// Returns the PID of each start of this process, oldest first.
     pub(crate) fn lives(&self) -> &[u32] {
         &self.lives
     }
 
-    /// From its next start on these settings, each `key=value`, lie over its file.
+    /// Sets the `key=value` overrides of the configuration file to use from the next start on.
     pub(crate) fn settings(&mut self, settings: &[&str]) {
         self.settings = settings.iter().flat_map(|setting| ["--set".to_owned(), (*setting).to_owned()]).collect();
     }
 
-    /// Starts it, with orders for failpoints or none. The gate is closed.
+    /// Starts the process with the given failpoint configuration, which may be empty. The gate starts out closed.
     pub(crate) fn start(&mut self, failpoints: &str) -> Result<()> {
         self.close_gate();
         let files = [("REMUDA_FAILPOINT_MARKS", self.file("marks")), ("REMUDA_FAILPOINT_GATE", self.file("gate"))];
@@ -71,7 +73,7 @@ impl Process {
         Ok(())
     }
 
-    /// Runs the same command beside this one to its end; its status and what it wrote.
+    /// Runs a second instance of this process until it exits, and returns its exit status and output.
     pub(crate) async fn run_double(&self, limit: Duration) -> Result<(ExitStatus, String)> {
         let mut command = tokio::process::Command::from(self.command());
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true).spawn()?;
@@ -82,29 +84,29 @@ impl Process {
         Ok((output.status, text))
     }
 
-    /// From now on failpoints act.
+    /// Opens the gate, which enables all configured failpoints.
     pub(crate) fn open_gate(&self) -> Result<()> {
         Ok(std::fs::write(self.file("gate"), "")?)
     }
 
-    /// From now on this failpoint acts, and no other.
+    /// Opens the gate for the named failpoint only.
     pub(crate) fn open_gate_of(&self, place: &str) -> Result<()> {
         std::fs::create_dir_all(self.file("gate"))?;
         Ok(std::fs::write(self.file("gate").join(place), "")?)
     }
 
-    /// From now on failpoints pass.
+    /// Closes the gate, which disables all failpoints.
     pub(crate) fn close_gate(&self) {
         let _ = std::fs::remove_file(self.file("gate")).or_else(|_| std::fs::remove_dir_all(self.file("gate")));
     }
 
-    /// What acted, in all lives of the process: `name action`.
+    /// Returns the failpoints that have fired across all starts of the process, each as `name action`.
     pub(crate) fn marks(&self) -> Vec<String> {
         let text = std::fs::read_to_string(self.file("marks")).unwrap_or_default();
         text.lines().map(|line| line.rsplit_once(' ').map_or(line, |(what, _pid)| what).to_owned()).collect()
     }
 
-    /// Waits until so many failpoints have acted.
+    /// Waits until at least `count` failpoints have fired.
     pub(crate) async fn marked(&self, count: usize, limit: Duration) -> Result<()> {
         let began = Instant::now();
         while self.marks().len() < count {
@@ -114,28 +116,30 @@ impl Process {
         Ok(())
     }
 
-    /// Waits until a failpoint's `abort` has ended it.
+    /// Waits for the process to exit, and checks that it was aborted, as by an `abort` failpoint.
     pub(crate) async fn aborted(&mut self, limit: Duration) -> Result<()> {
         let status = self.ended(limit).await?;
         ensure!(status.signal() == Some(Signal::ABORT.as_raw()), "{} ended with {status}", self.name);
         Ok(())
     }
 
-    /// Time that it has spent on the processors.
+    /// Returns the CPU time that the running process has used.
     pub(crate) fn busy(&self) -> Result<Duration> {
         let pid = self.pid().with_context(|| format!("{} does not run", self.name))?;
         let stat = procfs::process::Process::new(i32::try_from(pid)?)?.stat()?;
         Ok(Duration::from_millis((stat.utime + stat.stime) * 1000 / procfs::ticks_per_second()))
     }
 
-    /// Whether it was started and not ended by the test.
+    /// Returns `true` if the process was started and the test has not yet killed it or waited for its exit.
     pub(crate) fn runs(&self) -> bool {
         self.pid().is_some()
     }
 }
 
-/// Copies the executable under test. Another process writes the copy: one that another test forks here would have it open for
-/// writing for a moment, and nobody could run it.
+/// Copies the executable under test to `to`.
+///
+/// The copy is made by `cp`. If this process wrote it, a child forked by another test could briefly inherit the open
+/// file, and executing the copy would fail with "text file busy".
 pub(crate) fn copy_program(to: &Path) -> std::io::Result<()> {
     let status = Command::new("cp").arg(program::path()).arg(to).status()?;
     if status.success() { Ok(()) } else { Err(std::io::Error::other(format!("cp: {status}"))) }

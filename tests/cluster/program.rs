@@ -1,21 +1,19 @@
-//! The executable under test: `remuda` of this build, which has failpoints.
+//! Locates the executable under test: this build's `remuda`, which includes failpoints.
 //!
-//! Cargo does not build another package's executable for a test, so it is built here before its first use, with the
-//! same profile and into the same target folder. `REMUDA_TEST_TARGET` names a folder with one that is known to be
-//! current.
-//!
-//! Never here: running it.
+//! Cargo does not build another package's executables for a test, so this module builds them on first use, with the
+//! same profile and target directory. Set `REMUDA_TEST_TARGET` to a directory with up-to-date executables to skip the
+//! build.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
-/// The executable's name.
+/// The file name of the main executable.
 const NAME: &str = "remuda";
-/// What its agents run beside each job.
+/// The file name of the executable that agents start to supervise each job.
 const SUPERVISOR: &str = "remuda-supervisor";
 
-/// Where the executable is.
+/// Returns the path of the `remuda` executable, building it first if necessary.
 pub(crate) fn path() -> &'static Path {
     static PATH: OnceLock<PathBuf> = OnceLock::new();
     PATH.get_or_init(|| match std::env::var_os("REMUDA_TEST_TARGET") {

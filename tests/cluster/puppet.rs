@@ -1,8 +1,7 @@
-//! An agent that is the test itself: it opens sessions, beats, reports and falls silent as the test wants.
+//! A fake agent that opens sessions, sends heartbeats, reports cleaning runs and goes silent under the control of a
+//! test.
 //!
-//! Its workers are in a pool of their own, whose only cleaning step is to stop; no process stands behind them.
-//!
-//! Never here: a real agent's care for its host.
+//! Its workers belong to a separate pool whose only cleaning step is `stop`. They never run any real processes.
 
 use std::time::Duration;
 
@@ -13,10 +12,10 @@ use tokio::task::JoinHandle;
 
 use crate::cluster::{limits, until};
 
-/// Heartbeats.
+/// The interval between heartbeats.
 const BEAT: Duration = Duration::from_secs(1);
 
-/// A pool whose workers are clean when they say so.
+/// Returns the spec of a pool for fake agents, with `stop` as its only cleaning step and an hour to start each run.
 pub(crate) fn pool_spec() -> v1::PoolSpec {
     let stop = v1::Step { name: "stop".into(), kind: v1::step::Kind::Stop.into(), ..Default::default() };
     let hour = prost_types::Duration { seconds: 3_600, nanos: 0 };
@@ -24,9 +23,9 @@ pub(crate) fn pool_spec() -> v1::PoolSpec {
     v1::PoolSpec { cleaning: Some(cleaning), ..Default::default() }
 }
 
-/// An agent.
+/// A fake agent controlled by a test.
 pub(crate) struct Puppet {
-    /// Its latest session.
+    /// The ID of the agent's current session.
     pub(crate) session: u64,
     opening: v1::OpenSessionRequest,
     client: Client,
@@ -34,13 +33,13 @@ pub(crate) struct Puppet {
 }
 
 impl Puppet {
-    /// An agent with these workers, present from now on. Its key is made of its id.
+    /// Registers a fake agent with the named workers and starts its heartbeats. The agent key is derived from `id`.
     pub(crate) async fn join(client: &Client, id: &str, workers: &[String]) -> Result<Self> {
         let worker = |name: &String| v1::SessionWorker { name: name.clone(), ..Default::default() };
         Self::join_with(client, id, workers.iter().map(worker).collect()).await
     }
 
-    /// The same, where workers have more than a name.
+    /// Registers a fake agent like [`Self::join`], but takes full worker descriptions, such as labels.
     pub(crate) async fn join_with(client: &Client, id: &str, workers: Vec<v1::SessionWorker>) -> Result<Self> {
         let mut key = id.as_bytes().to_vec();
         key.resize(32, 0);
@@ -59,7 +58,7 @@ impl Puppet {
         Ok(made)
     }
 
-    /// Opens the next session; what was refused of it.
+    /// Opens a new session, and returns the results for the workers that the cluster refused.
     pub(crate) async fn open(&mut self) -> Result<Vec<v1::SessionWorkerResult>> {
         self.fall_silent();
         self.opening.incarnation += 1;
@@ -69,28 +68,28 @@ impl Puppet {
         Ok(answer.workers.into_iter().filter(|worker| !worker.refused.is_empty()).collect())
     }
 
-    /// It has one more worker from its next session on.
+    /// Adds a worker that will be registered with the next session.
     pub(crate) fn also(&mut self, worker: &str) {
         self.opening.workers.push(v1::SessionWorker { name: worker.into(), ..Default::default() });
     }
 
-    /// Its way to the cluster.
+    /// Returns the client that the agent uses to call the cluster.
     pub(crate) fn client(&self) -> &Client {
         &self.client
     }
 
-    /// The request of its latest session.
+    /// Returns the request that opened the current session.
     pub(crate) fn opening(&self) -> &v1::OpenSessionRequest {
         &self.opening
     }
 
-    /// Heartbeats from now on.
+    /// Starts sending heartbeats in the background.
     pub(crate) fn speak(&mut self) {
         let (client, session) = (self.client.clone(), self.session);
         let agent_id = self.opening.agent_id.clone();
         self.fall_silent();
         self.beating = Some(tokio::spawn(async move {
-            // Time is what this is about: an agent is present as long as it beats.
+            // The session stays alive only as long as heartbeats keep arriving.
             let mut beats = tokio::time::interval(BEAT);
             loop {
                 beats.tick().await;
@@ -100,33 +99,33 @@ impl Puppet {
         }));
     }
 
-    /// One heartbeat.
+    /// Sends a single heartbeat.
     pub(crate) async fn beat(&self) -> Result<()> {
         let (agent_id, session) = (self.opening.agent_id.clone(), self.session);
         self.client.ask(v1::HeartbeatRequest { agent_id, session, ..Default::default() }).await?;
         Ok(())
     }
 
-    /// No more heartbeats.
+    /// Stops the background heartbeats.
     pub(crate) fn fall_silent(&mut self) {
         if let Some(beating) = self.beating.take() {
             beating.abort();
         }
     }
 
-    /// Reports the open run of a worker as clean.
+    /// Reports the worker's current cleaning run as successful.
     pub(crate) async fn clean(&self, worker: &str) -> Result<()> {
         let answer = self.client.ask(self.report(worker).await?).await?;
         ensure!(answer.accepted, "{answer:?}");
         Ok(())
     }
 
-    /// The report that the open run of a worker is clean, as this session would send it now.
+    /// Builds a successful report for the worker's current cleaning run, without sending it.
     pub(crate) async fn report(&self, worker: &str) -> Result<v1::ReportCleaningRequest> {
         Ok(self.clean_report(worker, open_run(&self.client, worker).await?))
     }
 
-    /// The same of a run that is known.
+    /// Builds a successful report for the given cleaning run, without sending it.
     pub(crate) fn clean_report(&self, worker: &str, run: u64) -> v1::ReportCleaningRequest {
         let step = v1::StepResult {
             name: "stop".into(),
@@ -156,19 +155,19 @@ impl Drop for Puppet {
     }
 }
 
-/// A worker as it is.
+/// Fetches a worker by its full name.
 pub(crate) async fn worker(client: &Client, name: &str) -> Result<v1::Worker> {
     let request = v1::GetWorkerRequest { name: name.into(), read: None };
     client.ask(request).await?.worker.context("a worker")
 }
 
-/// The open run of a worker.
+/// Returns the token of the worker's current cleaning run. Fails if there is none.
 pub(crate) async fn open_run(client: &Client, name: &str) -> Result<u64> {
     let worker = worker(client, name).await?;
     Ok(worker.run.with_context(|| format!("{name} has no open run"))?.run)
 }
 
-/// Waits until a worker is in a state.
+/// Waits until the worker is in `state`, and returns it.
 pub(crate) async fn is(client: &Client, name: &str, state: v1::worker::State) -> Result<v1::Worker> {
     until(&format!("{name} to be {state:?}"), limits::WAIT, async || {
         let worker = worker(client, name).await?;

@@ -1,10 +1,8 @@
-//! Deaths of everything at once, a follower that stays dead, and watches while leaders die.
+//! Tests killing all replicas at once, a follower that stays down, and watches across leader failures.
 //!
-//! All replicas are killed with -9 behind an answer, without a failpoint: whatever each was doing, what was answered is
-//! there. What the kernel holds outlives such a death, so a sync that was left out does not show here. It does in the chaos
-//! harness, whose fault `power-all` stops the replicas' file systems at once, so that they find only what was synced.
-//!
-//! Never here: single deaths.
+//! All replicas are killed with SIGKILL right after a response, and every acknowledged write must survive. The kernel's
+//! page cache survives too, so these tests cannot detect a missing sync. The chaos harness can: its `power-all` fault
+//! stops all file systems at once, leaving only synced data.
 
 mod failover;
 
@@ -18,7 +16,7 @@ use remuda_wire::v1::event_service_client::EventServiceClient;
 use crate::cluster::{Cluster, Shape, limits, tried};
 use crate::stopped::straight_to;
 
-/// Leaders killed: an election takes no longer than most do.
+/// How many leaders the watch test kills in a row.
 const DEATHS: usize = 2;
 
 #[test]
@@ -26,7 +24,7 @@ fn what_was_acknowledged_is_there_after_all_replicas_were_killed_at_once() {
     tried(Shape { agents: &[3], ..Shape::electing() }, async |cluster| {
         let (kept, returned) = (cluster.acquire().await?, cluster.acquire().await?);
         keep_busy(cluster, Duration::from_secs(1)).await?;
-        // Nothing lies between this answer and the deaths.
+        // Kill the replicas immediately after this response.
         let answer = cluster.begin_return(&returned).await?;
         for replica in &mut cluster.replicas {
             replica.signal(rustix::process::Signal::KILL)?;
@@ -47,7 +45,7 @@ fn what_was_acknowledged_is_there_after_all_replicas_were_killed_at_once() {
     });
 }
 
-/// Acquires and returns the free worker for a while.
+/// Repeatedly acquires and returns the free worker for the given time.
 async fn keep_busy(cluster: &Cluster, time: Duration) -> Result<()> {
     let began = std::time::Instant::now();
     while began.elapsed() < time {
@@ -67,7 +65,7 @@ fn a_dead_follower_does_not_keep_its_leader_busy() {
         cluster.replicas[follower].kill()?;
         let key = cluster.acquire().await?;
         let before = cluster.replicas[leader].busy()?;
-        // How busy it is in this time is what is measured.
+        // Measure the leader's CPU time over this interval.
         tokio::time::sleep(WHILE).await;
         let busy = cluster.replicas[leader].busy()? - before;
         ensure!(busy < WHILE / 3, "the leader was busy for {busy:?} of {WHILE:?}");
@@ -78,14 +76,14 @@ fn a_dead_follower_does_not_keep_its_leader_busy() {
     });
 }
 
-/// Else each election would send every agent and every waiting client to another replica, all at once.
+/// If a watch ended with its leader, each election would make all agents and waiting clients reconnect at once.
 #[test]
 fn a_watch_at_a_follower_outlives_the_deaths_of_leaders() {
     tried(Shape { agents: &[1], ..Shape::electing() }, async |cluster| {
         let mut dead = None;
         for _ in 0..DEATHS {
             let leader = cluster.leader(None).await?;
-            // One that was started a moment ago may not serve yet.
+            // Avoid the replica that was just restarted, which may not be serving yet.
             let alive = (0..3).find(|replica| *replica != leader && Some(*replica) != dead);
             let watched = alive.context("a follower that was not killed")?;
             let request = v1::WatchEventsRequest { send_initial: true, ..Default::default() };

@@ -1,6 +1,4 @@
-//! All disks are gone and a backup is left; and what operators must not do with it.
-//!
-//! Never here: replicas that join the restored one; a survivor with entries that the others lack (the server's own tests).
+//! Tests restoring a cluster from a backup after losing all disks, and that unsafe uses of a backup are rejected.
 
 use std::fs;
 use std::path::Path;
@@ -28,7 +26,7 @@ fn a_cluster_whose_disks_are_gone_goes_on_from_its_backup() {
         terminal.ok(&["backup", "save", &backup]).await?;
         let checked = terminal.json(&["backup", "check", &backup]).await?;
         ensure!(checked["workers"] == 3 && checked["leased"] == 2, "{checked}");
-        // The backup does not know of this.
+        // Return a worker after the backup was taken, so that the backup still has it as leased.
         let answer = cluster.begin_return(&returned).await?;
         cluster.accepted(&answer.return_name).await?;
         refuse(cluster, &terminal, &backup).await?;
@@ -65,7 +63,8 @@ fn a_cluster_whose_disks_are_gone_goes_on_from_its_backup() {
     });
 }
 
-/// Returns a worker. The events of the cluster before are gone, so they are not looked at.
+/// Returns a worker and waits for its cleaning. Unlike `Cluster::begin_return`, this does not read the events, since
+/// those from before the restore are gone.
 async fn give_back(cluster: &Cluster, key: &LeaseKey) -> Result<()> {
     let name = cluster.client.begin_return(key, JobOutcome::Success).await?;
     cluster.accepted(&name).await.map(drop)
@@ -75,7 +74,8 @@ fn path(cluster: &Cluster, name: &str) -> String {
     cluster.folder().join(name).display().to_string()
 }
 
-/// What is no backup, and a restore beside the cluster, while that runs.
+/// Checks that restoring is rejected while the cluster is running, and that invalid backups and destinations are
+/// reported.
 async fn refuse(cluster: &Cluster, terminal: &Terminal, backup: &str) -> Result<()> {
     let config = path(cluster, "replica-1.toml");
     let elsewhere = format!("data_dir={}", path(cluster, "elsewhere"));
@@ -101,7 +101,7 @@ async fn refuse(cluster: &Cluster, terminal: &Terminal, backup: &str) -> Result<
     Ok(())
 }
 
-/// Restores the first replica. The first try dies just before the end.
+/// Restores the first replica from the backup. The first attempt is crashed just before it finishes.
 async fn restore(cluster: &Cluster, terminal: &Terminal, backup: &str) -> Result<()> {
     let (config, folder) = (path(cluster, "replica-1.toml"), cluster.folder().join("replica-1"));
     let words = ["backup", "restore", backup, "--config", &config];
@@ -110,7 +110,7 @@ async fn restore(cluster: &Cluster, terminal: &Terminal, backup: &str) -> Result
     ensure!(died.status.code().is_none(), "{died:?}");
     let left = folder.join("replica.restoring");
     ensure!(left.exists() && !folder.join("replica").exists());
-    // Whoever starts the replica all the same must not find an empty one.
+    // After an interrupted restore, the server must refuse to start instead of starting empty.
     let mut starts = Command::new(program::path());
     let starts = starts.args(["server", "--config", &config]).kill_on_drop(true).output();
     let starts = tokio::time::timeout(limits::WAIT, starts).await.context("the replica starts")??;
@@ -122,7 +122,7 @@ async fn restore(cluster: &Cluster, terminal: &Terminal, backup: &str) -> Result
     terminal.fails(4, "mv ", &words).await.map(drop)
 }
 
-/// All that a job writes until it ends.
+/// Reads a job's standard output until it exits.
 async fn output(job: &Execution) -> Result<Vec<u8>> {
     let (mut attachment, mut written) = (job.attach(), Vec::new());
     while let Some(part) = attachment.next().await {
@@ -135,7 +135,7 @@ async fn output(job: &Execution) -> Result<Vec<u8>> {
     Ok(written)
 }
 
-/// The committed log begins with the new cluster's own entries: those of the cluster before are not kept.
+/// Checks that `/log` serves the restored cluster's entries, even though those of the old cluster are not kept.
 fn check_log(cluster: &Cluster) -> Result<()> {
     let (status, body) = get(cluster, 0, "/log")?;
     let first: Value = serde_json::from_str(body.lines().next().context("it has entries")?)?;
@@ -143,7 +143,7 @@ fn check_log(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The replica has written a backup by itself.
+/// Checks that the replica writes a valid scheduled backup and reports it in the cluster status.
 async fn check_scheduled(terminal: &Terminal, folder: &str) -> Result<()> {
     let written = until("a scheduled backup", limits::WAIT, async || {
         let files = fs::read_dir(folder)?.collect::<std::io::Result<Vec<_>>>()?;
@@ -164,7 +164,7 @@ fn name(path: &Path) -> Result<&str> {
     path.to_str().context("its name is text")
 }
 
-/// The replica is stopped, and goes on as a cluster of its own.
+/// Stops the replica, runs `remuda recover` on it, and restarts it as a single-replica cluster.
 async fn recover(cluster: &mut Cluster, terminal: &Terminal) -> Result<()> {
     cluster.replicas[0].kill()?;
     let config = path(cluster, "replica-1.toml");

@@ -1,11 +1,11 @@
-//! What holders of leases do, step by step, while one leader after another dies: one list, for the clients of all languages.
+//! Runs the client scenarios shared by all languages while leaders are killed one after another.
 //!
 //! ```text
-//!   src/clients/scenarios.json ──┬── this file                          the Rust library, all scenarios at once
+//!   src/clients/scenarios.json ──┬── this file (the Rust library, all scenarios concurrently)
 //!                                └── src/clients/python/tests/test_scenarios.py
 //! ```
 //!
-//! Never here: a scenario; a client that needs one of its own has a fault, or the list is too short.
+//! Add new scenarios to the JSON file, so that every client runs them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
@@ -23,9 +23,9 @@ use tokio::process::Command;
 use crate::cluster::{Cluster, Shape, limits, tried};
 
 const LIST: &str = include_str!("../../src/clients/scenarios.json");
-/// Between two deaths clients get on with their work.
+/// The pause between leader kills, in which clients can make progress.
 const APART: Duration = Duration::from_secs(2);
-/// The Python client's tests, less than the time of the whole test.
+/// The timeout for the Python client's tests, in seconds. It must be shorter than the timeout for the whole test.
 const PYTHON: &str = "70";
 
 #[derive(Debug, Deserialize)]
@@ -35,37 +35,37 @@ struct Scenario {
     steps: Vec<Step>,
 }
 
-/// What a holder does. Leases have names within their scenario.
+/// One step of a scenario. Steps refer to leases by names that are local to the scenario.
 #[derive(Debug, Deserialize)]
 #[serde(tag = "do", rename_all = "lowercase")]
 enum Step {
-    /// Leases workers, all at once.
+    /// Acquires one or more workers in a single request.
     Lease(Wanted),
-    /// Runs a shell script to its end.
+    /// Runs a shell script and waits for it to exit.
     Run(Run),
-    /// Returns the worker, which is found clean.
+    /// Returns the lease's worker and waits until it has been cleaned successfully.
     Return { of: String },
-    /// Reads what happened to the lease; these are all events of these kinds.
+    /// Checks that the lease's events of the listed kinds are exactly this sequence.
     Events { of: String, kinds: Vec<String> },
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Wanted {
-    /// One name for each worker.
+    /// The names to give the leases, one for each worker to acquire.
     #[serde(rename = "as")]
     names: Vec<String>,
-    /// By default it is `default`.
+    /// The pool to acquire from. Defaults to `default`.
     pool: Option<String>,
-    /// The very worker that this lease had.
+    /// The name of an earlier lease, to acquire the same worker that it had.
     worker_of: Option<String>,
     #[serde(default)]
     selector: String,
-    /// Seconds; by default a minute.
+    /// How long to wait for a worker, in seconds. Defaults to 60.
     wait: Option<u64>,
-    /// Seconds.
+    /// The lease's time to live, in seconds.
     ttl: Option<u64>,
-    /// The reason why there is none.
+    /// The expected error reason, if the acquire should fail.
     fails: Option<String>,
 }
 
@@ -75,10 +75,10 @@ struct Run {
     on: String,
     script: String,
     input: Option<String>,
-    /// All of standard output.
+    /// The complete expected standard output.
     #[serde(default)]
     output: String,
-    /// Negative for a signal.
+    /// The expected exit code, or the negated signal number if the script should be killed.
     #[serde(default)]
     status: i32,
 }
@@ -88,7 +88,7 @@ fn holders_get_on_while_leaders_die() {
     tried(Shape { agents: &[4], ..Shape::electing() }, async |cluster| while_leaders_die(cluster, false).await);
 }
 
-/// `make clusters`; elsewhere the Python client plays the list on a cluster of its own.
+/// Run by `make clusters`. In other test runs, the Python client runs the scenarios on its own cluster.
 #[test]
 #[ignore = "installs the Python client"]
 fn holders_with_clients_of_two_languages_get_on_while_leaders_die() {
@@ -115,7 +115,7 @@ async fn while_leaders_die(cluster: &mut Cluster, with_python: bool) -> Result<(
     Ok(())
 }
 
-/// Kills the leader, and starts it again once there is another, for ever.
+/// Kills the leader and restarts it once another has been elected, in an endless loop.
 async fn kill_leaders(cluster: &mut Cluster, deaths: &mut usize) -> Result<()> {
     loop {
         let leader = cluster.leader(None).await?;
@@ -127,10 +127,10 @@ async fn kill_leaders(cluster: &mut Cluster, deaths: &mut usize) -> Result<()> {
     }
 }
 
-/// The command that plays the list with the Python client.
+/// Builds the command that runs the scenarios with the Python client.
 fn python(cluster: &Cluster) -> Result<Command> {
     let package = std::env::var_os("CARGO_MANIFEST_DIR").context("cargo, or .ci/test, says where the package is")?;
-    // It ends all that the script has started as well.
+    // On expiry, `timeout` also stops every process that the script has started.
     let mut command = Command::new("timeout");
     command.arg(PYTHON).arg(Path::new(&package).join("../src/clients/python/test")).arg("tests/test_scenarios.py");
     command.env("REMUDA_ENDPOINTS", cluster.endpoints()).env("REMUDA_TEST_FOLDER", cluster.folder());
@@ -165,7 +165,7 @@ fn held<'a>(leases: &'a BTreeMap<String, Lease>, name: &str) -> Result<&'a Lease
     leases.get(name).with_context(|| format!("the scenario has no lease {name}"))
 }
 
-/// A job of its own for each step that leases workers.
+/// Returns a unique job ID for a step of a scenario.
 fn job_of(scenario: &Scenario, number: usize) -> String {
     let letters = scenario.scenario.chars().map(|letter| if letter.is_ascii_alphanumeric() { letter } else { '-' });
     format!("{}-{number}", letters.collect::<String>())

@@ -1,8 +1,8 @@
-//! TLS on real clusters: one that begins in plain text and moves without a stop, and certificates and CAs that change under load.
+//! Tests TLS on real clusters: migrating from plain text without downtime, and rotating certificates and CAs under
+//! load.
 //!
-//! The certificates are made on the command line, as operators make them.
-//!
-//! Never here: what is wrong with a certificate (the tests of `remuda-transport`).
+//! The certificates are created with the CLI, as an operator would. Invalid certificates are tested in
+//! `remuda-transport`.
 
 use std::cell::Cell;
 use std::fs;
@@ -22,10 +22,10 @@ use crate::process::Process;
 use crate::stopped::load;
 use crate::terminal::Terminal;
 
-/// What a replica or a client logs once it has read changed files.
+/// The message that a replica or client logs after reloading its certificate files.
 const READ_AGAIN: &str = "changed certificates are in use";
 
-/// A folder with a CA and the certificates of all replicas.
+/// A directory with a CA and the certificates of all replicas.
 struct Certificates(PathBuf);
 
 impl Certificates {
@@ -37,7 +37,7 @@ impl Certificates {
         Ok(certificates)
     }
 
-    /// Makes the certificates of all replicas, anew where there are some.
+    /// Issues a certificate for each replica, replacing any existing one.
     async fn sign(&self, terminal: &Terminal) -> Result<()> {
         for id in 1..=REPLICAS {
             terminal.ok(&["cert", "replica", &format!("replica-{id}"), "--dir", &self.file("")]).await?;
@@ -49,7 +49,7 @@ impl Certificates {
         self.0.join(name).display().to_string()
     }
 
-    /// The settings of a replica, counted from 0.
+    /// Returns the TLS settings for the replica with the given zero-based index.
     fn settings(&self, replica: usize) -> Vec<String> {
         let own = |ending: &str| self.file(&format!("replica-{}.{ending}", replica + 1));
         vec![
@@ -59,12 +59,12 @@ impl Certificates {
         ]
     }
 
-    /// A client that trusts the CA.
+    /// Returns a client that trusts this CA.
     fn client(&self, cluster: &Cluster) -> Result<Client> {
         Ok(Client::builder([cluster.endpoints()]).ca_file(self.0.join("ca.pem")).build()?)
     }
 
-    /// Starts an agent again that trusts the CA, and takes TLS too.
+    /// Restarts the agent so that it trusts this CA and serves TLS itself.
     async fn start_agent(&self, cluster: &mut Cluster) -> Result<()> {
         let advertise = format!("advertise=https://{}", cluster.ports.executions(1));
         let ca = format!("ca={}", self.file("ca.pem"));
@@ -80,7 +80,7 @@ pub(crate) async fn start_again(process: &mut Process, settings: &[String]) -> R
     process.start("")
 }
 
-/// Starts all replicas again with other settings, one by one as an operator does it. Clients lease and return meanwhile.
+/// Restarts the replicas one at a time with new settings, while a client keeps acquiring and returning workers.
 pub(crate) async fn roll(cluster: &mut Cluster, settings: impl Fn(usize) -> Vec<String>) -> Result<()> {
     for replica in 0..usize::from(REPLICAS) {
         let mut process = cluster.replicas.remove(replica);
@@ -112,7 +112,8 @@ fn a_running_cluster_moves_to_tls_and_no_call_fails() {
         let certificates = Certificates::make(&terminal, cluster.folder().join("certs")).await?;
         let ca = certificates.file("ca.pem");
         roll(cluster, |replica| [certificates.settings(replica), vec!["insecure=true".to_owned()]].concat()).await?;
-        // Both are served. The agent moves while a job runs, which its holder follows to the new port.
+        // The replicas now accept both TLS and plain text. Switch the agent to TLS while a job runs; the holder must
+        // follow it to the new endpoint.
         let key = cluster.acquire().await?;
         let execution = cluster.start_job(&key, "sleep 2; echo done").await?;
         certificates.start_agent(cluster).await?;
@@ -143,15 +144,15 @@ fn a_running_cluster_moves_to_tls_and_no_call_fails() {
         let other = Certificates::make(&terminal, cluster.folder().join("other")).await?.file("ca.pem");
         let said = terminal.fails(7, "TLS_FAILED", &["worker", "list", "--ca", &other]).await?;
         ensure!(said.contains("not signed by a CA that is trusted here"), "{said}");
-        // A client that is not ours.
+        // Check TLS with a third-party client as well.
         let services = outside::services(&cluster.endpoint(0), Some(&ca)).await?;
         ensure!(services.is_none_or(|services| services.contains("remuda.v1.WorkerService")), "reflection over TLS");
         Ok(())
     });
 }
 
-/// Waits until all replicas have read files that were changed after their logs had these lengths: for calls to the others, and
-/// for theirs.
+/// Waits until each replica has reloaded its certificates for both incoming and outgoing connections. Only log output
+/// after the offsets in `lengths` counts.
 async fn read_again(cluster: &Cluster, lengths: &[usize]) -> Result<()> {
     for (replica, length) in cluster.replicas.iter().zip(lengths) {
         until("changed certificates to be read", limits::WAIT, async || {
@@ -216,7 +217,7 @@ fn certificates_and_their_ca_change_and_no_call_fails() {
         let (changed, calls) = tokio::join!(changing, load(cluster, &done));
         changed?;
         calls.context("a client's call")?;
-        // New connections of all kinds.
+        // Run a job, which opens new connections to both a replica and the agent.
         let ca = certificates.file("ca.pem");
         terminal.ok(&["run", "--pool", "default", "--wait", "20s", "--ca", &ca, "--", "true"]).await.map(drop)
     });

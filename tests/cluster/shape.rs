@@ -1,6 +1,4 @@
-//! What a test's cluster is made of, and the configuration files that say so to its processes.
-//!
-//! Never here: starting anything.
+//! Defines the options of a test cluster, and writes the configuration files of its processes.
 
 use std::path::Path;
 
@@ -11,27 +9,27 @@ use remuda_wire::v1;
 use crate::cluster::REPLICAS;
 use crate::process::Process;
 
-/// What a test's cluster is made of.
+/// The options for a test cluster.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Shape {
-    /// Workers of each agent.
+    /// The number of workers of each agent.
     pub(crate) agents: &'static [u16],
-    /// Orders for every replica's failpoints, behind its gate.
+    /// The failpoints to configure on every replica. They fire only once the replica's gate is open.
     pub(crate) replicas_fail: &'static str,
-    /// Orders for every agent's failpoints, behind its gate.
+    /// The failpoints to configure on every agent. They fire only once the agent's gate is open.
     pub(crate) agents_fail: &'static str,
-    /// The pool's settings, for a cluster in this folder.
+    /// A function that builds the default pool's spec, given the cluster's directory.
     pub(crate) pool: fn(&Path) -> v1::PoolSpec,
-    /// Whether the replicas elect as soon as they do for users. Otherwise they wait for seconds: a busy machine stands still for
-    /// longer than the usual timeout, and a test that has asked who leads would call a follower.
+    /// Whether to use the production election timeouts. Otherwise they are several seconds long, because a pause on a
+    /// busy machine could cause an election that the test does not expect.
     pub(crate) electing: bool,
-    /// Whether the replicas reach each other through proxies.
+    /// Whether the replicas connect to each other through proxies that can simulate partitions.
     pub(crate) linked: bool,
-    /// Whether the replicas have wall clocks of their own; only where `wall::library` is there.
+    /// Whether each replica gets its own fake wall clock. This requires libfaketime; see `wall::library`.
     pub(crate) clocked: bool,
-    /// The executable that replicas and agents begin with, where it is another release's.
+    /// The executable of an earlier release to start replicas and agents with. `None` uses the current build.
     pub(crate) program: Option<&'static Path>,
-    /// Where its folder is made, if not among other temporary files.
+    /// The directory in which to create the cluster's directory. `None` uses the system's temporary directory.
     pub(crate) place: Option<&'static Path>,
 }
 
@@ -52,13 +50,13 @@ impl Default for Shape {
 }
 
 impl Shape {
-    /// For a test of what happens when a leader fails.
+    /// Returns the default options with production election timeouts, for tests of leader failures.
     pub(crate) fn electing() -> Self {
         Self { electing: true, ..Self::default() }
     }
 }
 
-/// A replica that is not started yet, with its configuration written.
+/// Writes a replica's configuration file and returns its process, which is not yet started.
 pub(crate) fn replica(folder: &Path, ports: &Ports, id: u16, shape: Shape) -> Result<Process> {
     let peer = |id| if shape.linked { ports.proxy(id) } else { ports.peer(id) };
     let founders: Vec<String> = (1..=REPLICAS).map(|id| settings::founder(id, &peer(id), &ports.client(id))).collect();
@@ -70,7 +68,7 @@ pub(crate) fn replica(folder: &Path, ports: &Ports, id: u16, shape: Shape) -> Re
     Process::new("server", &name, folder, &text)
 }
 
-/// An agent that is not started yet, with its configuration written.
+/// Writes an agent's configuration file and returns its process, which is not yet started.
 pub(crate) fn agent(folder: &Path, ports: &Ports, id: u16, workers: std::ops::RangeInclusive<u16>) -> Result<Process> {
     let endpoints: Vec<String> = (1..=REPLICAS).map(|id| ports.client(id)).collect();
     let name = format!("agent-{id}");

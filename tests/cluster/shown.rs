@@ -1,9 +1,8 @@
-//! What is shown of workers and pools beside their states: the particulars of a run and of a lease, what is counted, and who
-//! answered.
+//! Tests the details that the API reports about workers and pools: cleaning runs, leases, statistics and response
+//! headers.
 //!
-//! The test itself is the worker's agent, so it knows what is true.
-//!
-//! Never here: which state follows which; the registry's scripts say that.
+//! The test acts as the worker's agent, so it knows the correct values. State transitions are covered by the registry's
+//! scripts.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -21,7 +20,7 @@ use crate::stopped::straight_to;
 
 const POOL: &str = "pools/shown";
 const WORKER: &str = "pools/shown/workers/v-1";
-/// What every lease here is granted for, in milliseconds.
+/// The TTL of every lease in this test, in milliseconds.
 const TTL: u64 = 60_000;
 
 #[test]
@@ -61,7 +60,7 @@ fn what_is_shown_of_a_worker_and_its_pool_is_what_was_done() {
     });
 }
 
-/// A duration of an answer.
+/// Converts a protobuf duration. Fails if it is unset.
 fn time(duration: Option<prost_types::Duration>) -> Result<Duration> {
     Ok(Duration::try_from(duration.context("a duration")?)?)
 }
@@ -74,16 +73,16 @@ async fn lease(client: &Client) -> Result<v1::Lease> {
     client.ask(v1::GetLeaseRequest { worker: WORKER.into(), read: None }).await?.lease.context("a lease")
 }
 
-/// The worker's event of this kind.
+/// Returns the first event in the test pool that has the given kind and satisfies the predicate.
 async fn event(cluster: &Cluster, kind: &str, wanted: impl Fn(&v1::Event) -> bool) -> Result<v1::Event> {
     let mut events = cluster.events().await?.into_iter();
     let found = events.find(|event| event.kind == kind && event.pool == POOL && wanted(event));
     found.with_context(|| format!("there is no such {kind}"))
 }
 
-/// What agents go by when they open a session and beat.
+/// Checks the responses to `OpenSession` and `Heartbeat`.
 async fn heard(puppet: &Puppet) -> Result<()> {
-    // The same once more opens no other session.
+    // Repeating the same request must not open another session.
     let opened = puppet.client().ask(puppet.opening().clone()).await?;
     ensure!(opened.session == puppet.session && opened.workers.len() == 1, "{opened:?}");
     ensure!(opened.workers[0].name == WORKER && opened.workers[0].refused.is_empty(), "{opened:?}");
@@ -99,7 +98,7 @@ async fn heard(puppet: &Puppet) -> Result<()> {
     Ok(())
 }
 
-/// The worker's assignment at this revision or later, as a watch begins with it.
+/// Returns the fake agent's only assignment, from the first message of a watch at `min_revision` or later.
 pub(crate) async fn assignment(cluster: &Cluster, puppet: &Puppet, min_revision: u64) -> Result<v1::Assignment> {
     let (agent_id, session) = (puppet.opening().agent_id.clone(), puppet.session);
     let request = v1::WatchAssignmentsRequest { agent_id, session, min_revision };
@@ -113,7 +112,7 @@ pub(crate) async fn assignment(cluster: &Cluster, puppet: &Puppet, min_revision:
     .await
 }
 
-/// The first run, as everybody sees it and as its agent does, until it has started.
+/// Checks the first cleaning run, as clients and the agent see it, up to the point where it has started.
 async fn assigned(cluster: &Cluster, puppet: &Puppet) -> Result<()> {
     let client = puppet.client();
     let shown = worker(client, WORKER).await?;
@@ -162,7 +161,7 @@ async fn assigned(cluster: &Cluster, puppet: &Puppet) -> Result<()> {
     .await
 }
 
-/// A lease that is to be given back.
+/// The details needed to return a lease.
 struct Held {
     epoch: u64,
     job: &'static str,
@@ -170,7 +169,7 @@ struct Held {
 }
 
 impl Held {
-    /// Gives it back; the name of the return.
+    /// Returns the worker, and yields the name of the return.
     async fn end(self, client: &Client) -> Result<String> {
         let request = v1::ReturnWorkerRequest {
             worker: WORKER.into(),
@@ -183,7 +182,7 @@ impl Held {
     }
 }
 
-/// An acquire of the worker.
+/// Returns the job labels used by the acquires in this test.
 pub(crate) fn job_labels() -> HashMap<String, String> {
     HashMap::from([("team".into(), "a".into()), ("job-key".into(), "shop".into())])
 }
@@ -200,7 +199,7 @@ fn acquire(job: &str, secret: &Secret) -> v1::AcquireWorkerRequest {
     }
 }
 
-/// A lease, as its holder is told of it, as others see it, and as the agent does.
+/// Acquires the worker, and checks the lease as its holder, other clients and the agent see it.
 async fn leased(cluster: &Cluster, puppet: &Puppet) -> Result<Held> {
     let (client, secret) = (puppet.client(), Secret::random());
     let answer = client.write(acquire("first", &secret)).await?;
@@ -244,11 +243,13 @@ async fn leased(cluster: &Cluster, puppet: &Puppet) -> Result<Held> {
     Ok(Held { epoch: told.epoch, job: "first", secret })
 }
 
-/// An acquire that waits for that lease's end: it is counted, and its lease is to be claimed.
+/// Queues an acquire behind the lease `first`. Checks that it is counted as waiting, and that its lease is unclaimed
+/// until renewed.
 async fn waited(cluster: &Cluster, puppet: &Puppet, first: Held) -> Result<Held> {
     let (client, secret) = (puppet.client(), Secret::random());
     let now = client.ask(v1::GetTimeRequest {}).await?.header.context("a header")?.log_time_ms;
-    // Under an id of its own, so that it can be asked for. Attempt zero counts as a retry, and may be sent again as it is.
+    // Use an explicit request ID, so that the outcome can be looked up. Attempt zero counts as a retry, so the request
+    // can be resent unchanged.
     let id = "shown-1";
     let options = v1::RequestOptions { request_id: id.into(), not_after_ms: now + TTL, attempt: 0, answered_below: 0 };
     let wait = Some(prost_types::Duration { seconds: 30, nanos: 0 });
@@ -299,7 +300,7 @@ async fn waited(cluster: &Cluster, puppet: &Puppet, first: Held) -> Result<Held>
     Ok(held)
 }
 
-/// A return after which the worker is unwell, and what the pool has counted by then.
+/// Returns the worker with a failing health check, and checks its Maintenance details and the pool's statistics.
 async fn failed(cluster: &Cluster, puppet: &Puppet, held: Held) -> Result<()> {
     let client = puppet.client();
     held.end(client).await?;
@@ -310,7 +311,7 @@ async fn failed(cluster: &Cluster, puppet: &Puppet, held: Held) -> Result<()> {
     let rests = is(client, WORKER, State::Maintenance).await?;
     let why = rests.maintenance.context("a reason")?;
     ensure!(!answer.accepted && answer.reason == why.reason, "{answer:?} {why:?}");
-    // A minute, as the settings have it by default.
+    // The default retry delay is one minute.
     ensure!(why.retry_at_ms == rests.since_log_ms + 60_000, "{why:?}");
     ensure!(rests.recovering == ["disk_free_bytes"], "{:?}", rests.recovering);
 
@@ -347,12 +348,12 @@ async fn failed(cluster: &Cluster, puppet: &Puppet, held: Held) -> Result<()> {
     Ok(())
 }
 
-/// A watch of a part has the part's events and no others, and begins with its workers where that is asked for.
+/// Checks that a watch on a pool or worker gets only the matching events, and starts with the workers if requested.
 async fn watched(cluster: &Cluster) -> Result<()> {
     let (client, known) = (&cluster.client, cluster.events().await?);
     for parent in [POOL, WORKER] {
         let ours = |event: &v1::Event| {
-            // The end of a wait names the worker that was granted, and is about the pool.
+            // `WAITER_ENDED` names the worker that was granted, but is an event of the pool.
             let named = event.worker == WORKER && event.kind != "WAITER_ENDED";
             event.pool == POOL && (parent == POOL || named)
         };
@@ -373,7 +374,7 @@ async fn watched(cluster: &Cluster) -> Result<()> {
         let request = v1::ListWorkersRequest { parent: POOL.into(), states: vec![state.into()], ..Default::default() };
         ensure!(client.list(request).await?.workers.len() == count, "{state:?}");
     }
-    // Nothing happens to the worker, so the first message says that; by default it would come after ten seconds.
+    // The worker is idle, so the first message is a bookmark. With the default interval it would take ten seconds.
     let progress_interval = Some(prost_types::Duration { seconds: 0, nanos: 100_000_000 });
     let request = v1::WatchEventsRequest { parent: WORKER.into(), progress_interval, ..Default::default() };
     let began = Instant::now();
@@ -388,7 +389,7 @@ async fn watched(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A probe that fails on all workers there are: it is suspended until somebody resumes it.
+/// Checks that a probe that fails on every worker is suspended until an operator resumes it.
 async fn suspended(cluster: &Cluster, puppet: &Puppet) -> Result<()> {
     let client = puppet.client();
     let action = Some(v1::probe::Action::Tcp(v1::TcpProbe { host: String::new(), port: 1 }));
@@ -425,7 +426,8 @@ async fn suspended(cluster: &Cluster, puppet: &Puppet) -> Result<()> {
     Ok(())
 }
 
-/// Each replica says who it is, who leads, and whether its answer may be old.
+/// Checks that each replica's response header identifies the replica and the leader, and says whether the read may be
+/// stale.
 async fn answered(cluster: &Cluster) -> Result<()> {
     until("all replicas to name one leader", limits::WAIT, async || {
         let leading = Client::fixed([cluster.endpoint(cluster.leader(None).await?)])?;

@@ -1,7 +1,5 @@
-//! Leaders that are stopped, and leaders that stand still: SIGTERM, SIGSTOP and SIGCONT; and callers whose time is over
-//! while they wait.
-//!
-//! Never here: deaths.
+//! Tests leaders that are shut down with SIGTERM or paused with SIGSTOP, and calls whose deadline passes while they
+//! wait.
 
 use std::cell::Cell;
 use std::net::TcpStream;
@@ -21,22 +19,22 @@ use tonic_types::StatusExt as _;
 
 use crate::cluster::{Cluster, POOL, Shape, limits, tried, until};
 
-/// What a shutdown is promised to take.
+/// The documented time limits of a graceful shutdown.
 mod promised {
     use std::time::Duration;
 
-    /// Until another replica leads.
+    /// The time within which another replica must become leader.
     pub(super) const HANDOVER: Duration = Duration::from_secs(5);
-    /// Until the process has ended.
+    /// The time within which the process must exit.
     pub(super) const EXIT: Duration = Duration::from_secs(15);
 }
 
-/// A connection to one replica, without the client's retries.
+/// Returns a direct channel to one replica, which bypasses the client's retries.
 pub(crate) fn straight_to(cluster: &Cluster, replica: usize) -> Result<Channel> {
     Ok(endpoints::channel(&format!("http://{}", cluster.endpoint(replica)))?)
 }
 
-/// Asks one replica for a worker.
+/// Fetches a worker from one replica with a linearizable read.
 pub(crate) async fn read(
     channel: Channel,
     worker: String,
@@ -48,7 +46,7 @@ pub(crate) async fn read(
     Ok(answer.map_err(|_| Status::deadline_exceeded("no answer"))??.into_inner())
 }
 
-/// That an answer shows a lease which was acknowledged before it was asked for.
+/// Checks that the response reflects the lease `key`, which was acknowledged before the read began.
 fn is_fresh(answer: &v1::GetWorkerResponse, key: &LeaseKey) -> Result<()> {
     let header = answer.header.as_ref().context("every answer has a header")?;
     let epoch = answer.worker.as_ref().and_then(|worker| worker.lease.as_ref()).map(|lease| lease.epoch);
@@ -85,7 +83,7 @@ fn followers_serve_fresh_reads_themselves_and_none_when_the_leader_stands_still(
         cluster.replicas[leader].signal(Signal::STOP)?;
         let began = Instant::now();
         let mut answered = 0;
-        // Whatever comes meanwhile is fresh; and it comes, once one of them leads.
+        // Every successful read must be up to date, and reads must succeed once a follower has become leader.
         while began.elapsed() < Duration::from_secs(3) || answered == 0 {
             ensure!(began.elapsed() < limits::WAIT, "the followers elected no leader among them");
             for follower in &followers {
@@ -97,14 +95,14 @@ fn followers_serve_fresh_reads_themselves_and_none_when_the_leader_stands_still(
             }
         }
 
-        // The one that stood still must not answer with what it knew.
+        // When the paused leader continues, it must not respond from its outdated state.
         let answer = cluster.begin_return(&first).await?;
         cluster.accepted(&answer.return_name).await?;
         let second = cluster.acquire().await?;
         let old = straight_to(cluster, leader)?;
         let asked: Vec<_> =
             (0..20).map(|_| tokio::spawn(read(old.clone(), second.worker.to_string(), limits::STOP))).collect();
-        // The questions lie in the socket before it runs again.
+        // Let the requests reach the paused leader's socket before it continues.
         tokio::time::sleep(Duration::from_millis(200)).await;
         cluster.replicas[leader].signal(Signal::CONT)?;
         for answer in asked {
@@ -119,7 +117,8 @@ fn followers_serve_fresh_reads_themselves_and_none_when_the_leader_stands_still(
     });
 }
 
-/// An acquire that waits for longer than its caller: the replica says so in time, and that the acquire waits on.
+/// Sends an acquire that waits longer than the call's deadline. Checks that the replica responds before that deadline,
+/// with an unknown outcome.
 async fn a_deadline_is_told_before_the_caller_gives_up(cluster: &Cluster, replica: usize) -> Result<()> {
     let log_time_ms = cluster.client.ask(v1::GetTimeRequest {}).await?.header.context("a header")?.log_time_ms;
     let (request_id, not_after_ms) = (format!("in-vain/{replica}"), log_time_ms + 60_000);
@@ -138,7 +137,7 @@ async fn a_deadline_is_told_before_the_caller_gives_up(cluster: &Cluster, replic
         request.set_timeout(Duration::from_millis(300));
         let answer = LeaseServiceClient::new(straight_to(cluster, replica)?).acquire_worker(request).await;
         let status = answer.err().context("the only worker was leased twice")?;
-        // What the caller's own clock ends has no details.
+        // A timeout on the client's side would have no error details.
         let info = status.get_details_error_info().with_context(|| format!("not by the replica: {status:?}"))?;
         ensure!(status.code() == tonic::Code::DeadlineExceeded && info.reason == "DEADLINE_PASSED", "{status:?}");
         ensure!(info.metadata.get("outcome").is_some_and(|outcome| outcome == "unknown"), "{info:?}");
@@ -151,7 +150,8 @@ async fn a_deadline_is_told_before_the_caller_gives_up(cluster: &Cluster, replic
     Ok(())
 }
 
-/// Acquires and returns until `done`; the calls may be tried again by the client, but none may fail.
+/// Acquires and returns workers until `done` is set, and returns the number of rounds. The client may retry calls, but
+/// none may fail.
 pub(crate) async fn load(cluster: &Cluster, done: &Cell<bool>) -> Result<u32> {
     let mut rounds = 0;
     loop {
@@ -166,7 +166,7 @@ pub(crate) async fn load(cluster: &Cluster, done: &Cell<bool>) -> Result<u32> {
     }
 }
 
-/// Who leads, as one replica says.
+/// Returns the leader's ID according to `replica`, or 0 if it knows of none.
 pub(crate) async fn leader_seen_by(cluster: &Cluster, replica: usize) -> Result<u64> {
     let mut client = ClusterServiceClient::new(straight_to(cluster, replica)?);
     let mut request = Request::new(v1::GetClusterStatusRequest {});
@@ -186,7 +186,7 @@ fn a_leader_that_is_told_to_end_hands_over_and_no_client_sees_more_than_a_retry(
         ensure!(watch.message().await?.is_some(), "the watch is open");
 
         let mut process = cluster.replicas.remove(leader);
-        // Numbers of replicas are places in the list, so the rest of the test speaks of endpoints only.
+        // Removing the leader shifted the indices in `cluster.replicas`, so only endpoints are used from here on.
         let done = Cell::new(false);
         let end = async {
             let result = async {

@@ -1,9 +1,9 @@
-//! A leader's death under a stream with hundreds of calls on their way.
+//! Tests a leader crash while a stream has hundreds of calls in flight.
 //!
-//! The leader has committed the first of them and dies before it answers any. All are sent again, to the next leader, which
-//! must give those the answers that they already have.
+//! The leader commits the first calls and dies before responding to any. The client resends all of them to the new
+//! leader, which must return the original results for those that were committed.
 //!
-//! Never here: how a leader is made to die; the test whose cluster this uses has armed it.
+//! A test in `dying.rs` calls this module, on a cluster whose failpoint it has already configured.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,12 +18,12 @@ use crate::cluster::{Cluster, limits, until};
 use crate::puppet::{Puppet, pool_spec};
 
 const POOL: &str = "pools/streams";
-/// Workers that are free.
+/// The number of available workers.
 const WORKERS: usize = 200;
-/// Acquires at once: some find no worker.
+/// The number of concurrent acquires. It exceeds the number of workers, so some must be refused.
 const CALLS: usize = 300;
 
-/// A lease as its acquire was answered.
+/// The result of a successful acquire.
 struct Granted {
     lease: v1::Lease,
     secret: Secret,
@@ -31,7 +31,8 @@ struct Granted {
     retried: bool,
 }
 
-/// Makes the leader, which is to die at its next answer behind the gate, die under a stream.
+/// Crashes the leader while it serves a stream of acquires, and checks the results. The leader must have a failpoint
+/// that aborts it after a commit.
 pub(crate) async fn outlive_a_leader(cluster: &mut Cluster) -> Result<()> {
     let create = v1::CreatePoolRequest { pool_id: "streams".into(), spec: Some(pool_spec()), ..Default::default() };
     cluster.client.write(create).await?;
@@ -39,7 +40,7 @@ pub(crate) async fn outlive_a_leader(cluster: &mut Cluster) -> Result<()> {
     let puppet = Puppet::join(&cluster.client, "streams-agent-1", &names).await?;
     clean_all(cluster, &puppet).await?;
 
-    // No deadline is pending and the last entry is fresh: for some seconds the leader writes none by itself.
+    // No deadline is pending and the last entry is recent, so the leader writes no tick for several seconds.
     let leader = cluster.leader(None).await?;
     cluster.replicas[leader].open_gate()?;
     let granted = acquire_all(&cluster.client.streamed()).await?;
@@ -51,7 +52,7 @@ pub(crate) async fn outlive_a_leader(cluster: &mut Cluster) -> Result<()> {
     clean_all(cluster, &puppet).await
 }
 
-/// Acquires at once; what was granted. Each call gets one answer: the workers that are free, and no more, have a holder.
+/// Sends all acquires concurrently, checks that each worker was granted exactly once, and returns the leases.
 async fn acquire_all(client: &Client) -> Result<Vec<Granted>> {
     let mut calls = JoinSet::new();
     for number in 0..CALLS {
@@ -86,8 +87,8 @@ async fn acquire_all(client: &Client) -> Result<Vec<Granted>> {
     Ok(granted)
 }
 
-/// Every lease in the log is that of an answer, and the other way round; some were answered by a later leader than the one
-/// that granted them.
+/// Checks that the leases in the log match the responses exactly, and that the new leader returned some that the old
+/// one had granted.
 async fn as_the_log_says(cluster: &Cluster, granted: &[Granted]) -> Result<()> {
     let events = cluster.events().await?;
     let leased: Vec<_> =
@@ -124,7 +125,7 @@ async fn give_back_all(client: &Client, granted: Vec<Granted>) -> Result<()> {
     Ok(())
 }
 
-/// Reports every open run of the pool as clean, on a stream, and waits until all workers are free.
+/// Reports all cleaning runs of the pool as successful over a stream, and waits until every worker is Available.
 async fn clean_all(cluster: &Cluster, puppet: &Puppet) -> Result<()> {
     let all = v1::ListWorkersRequest { parent: POOL.into(), page_size: 1_000, ..Default::default() };
     let endpoints: Vec<String> = (0..3).map(|replica| format!("http://{}", cluster.endpoint(replica))).collect();

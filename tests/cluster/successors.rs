@@ -1,7 +1,7 @@
-//! Agents that take over from another: after an upgrade, with the job still running, and after a restart of the host, which
-//! no job outlives.
+//! Tests agents that replace an earlier agent process: after an upgrade, which the job survives, and after a reboot,
+//! which it does not.
 //!
-//! Never here: agents that die in the middle of cleaning; see `dying`.
+//! Agents that crash during cleaning are tested in `dying.rs`.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -24,11 +24,11 @@ fn a_job_outlives_the_upgrade_of_its_agent_and_is_told_as_gone_after_a_restart_o
     });
 }
 
-/// The agent is stopped, and another executable goes on in its place.
+/// Restarts the agent from a different executable, and checks that its job keeps running.
 async fn upgraded(cluster: &mut Cluster) -> Result<()> {
     let word = format!("4221.{}", std::process::id());
     let key = cluster.acquire().await?;
-    // What the job leaves has its environment and its session no more.
+    // The job starts a background process that has neither the job's environment nor its session.
     let script = format!(
         "(cd /; env -i setsid sleep {word} < /dev/null > /dev/null 2>&1 &); echo before; \
          read -r line; echo \"after $line\"; sleep {word}"
@@ -43,7 +43,8 @@ async fn upgraded(cluster: &mut Cluster) -> Result<()> {
     })
     .await?;
 
-    // Where the small executable lies beside the agent's own, it is what stays with the job; the next agent has none.
+    // The agent uses `remuda-supervisor` if that is next to its own executable. The upgraded agent will have no such
+    // file.
     let parents = job.iter().map(|pid| parent_of(*pid)).collect::<Result<Vec<_>>>()?;
     ensure!(
         parents.contains(&program::path().with_file_name("remuda-supervisor")),
@@ -63,7 +64,7 @@ async fn upgraded(cluster: &mut Cluster) -> Result<()> {
     let running = *agent.lives().last().context("it was started")?;
     ensure!(std::fs::read_link(format!("/proc/{running}/exe"))? == next);
 
-    // The holder has noticed nothing: the same attachment goes on where it was, and input arrives.
+    // The upgrade is invisible to the holder: its attachment continues where it was, and input still reaches the job.
     execution.write(0, b"the upgrade\n", true).await?;
     ensure!(line(&mut attachment).await? == "after the upgrade");
     let still = processes_with(&word);
@@ -78,7 +79,7 @@ async fn upgraded(cluster: &mut Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Everything on the host ends at once, and the next agent finds another boot.
+/// Simulates a reboot by killing the agent and all its processes, and restarting it with a different boot ID.
 async fn restarted(cluster: &mut Cluster) -> Result<()> {
     let word = format!("4222.{}", std::process::id());
     let key = cluster.acquire().await?;
@@ -92,7 +93,7 @@ async fn restarted(cluster: &mut Cluster) -> Result<()> {
     agent.kill()?;
     let state = cluster.folder().join("agent-1");
     until("the host to be down", limits::WAIT, async || {
-        // Supervisors first: none is to record how its job ended.
+        // Kill the supervisors first, so that none records an exit status for its job.
         let left = [leftovers(&state), processes_with(&word)].concat();
         for pid in left.iter().filter_map(|pid| Pid::from_raw(*pid)) {
             let _ = kill_process(pid, Signal::KILL);
@@ -108,7 +109,7 @@ async fn restarted(cluster: &mut Cluster) -> Result<()> {
     let error = ending.err().context("the output goes on")?;
     let error = error.downcast::<remuda_client::Error>().context("what the agent says")?;
     ensure!(error.is("INTERRUPTED") && error.message().contains("restarted"), "{error:?}");
-    // Nothing is begun anew under a lease whose job is gone.
+    // An interrupted job must not be started again under the same lease.
     let again = begin(&execution, &script).await;
     ensure!(again.as_ref().is_err_and(|error| error.is("INTERRUPTED")), "{again:?}");
     let interrupted = until("the interruption", limits::WAIT, async || {
@@ -122,13 +123,13 @@ async fn restarted(cluster: &mut Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Starts a shell script as the job, which can be written to; true if it was there already.
+/// Starts a shell script as the job, with its input open. Returns `true` if the job had already been started.
 async fn begin(execution: &Execution, script: &str) -> Result<bool, remuda_client::Error> {
     let command = ["sh", "-c", script].map(str::to_owned).to_vec();
     execution.start(command, HashMap::new(), true).await
 }
 
-/// The next piece of output, which is a line here.
+/// Reads the next chunk of standard output, which is a single line in these tests.
 async fn line(attachment: &mut Attachment<'_>) -> Result<String> {
     match attachment.next().await.context("nothing follows")?? {
         Output::Stdout(text) => Ok(String::from_utf8(text)?.trim_end().to_owned()),
@@ -136,7 +137,7 @@ async fn line(attachment: &mut Attachment<'_>) -> Result<String> {
     }
 }
 
-/// Returns the worker, and waits until that was accepted.
+/// Returns the worker, and waits until it has been cleaned successfully.
 async fn returned(cluster: &Cluster, key: &LeaseKey) -> Result<v1::Return> {
     let answer = cluster.begin_return(key).await?;
     let ended = cluster.accepted(&answer.return_name).await?;
@@ -144,7 +145,7 @@ async fn returned(cluster: &Cluster, key: &LeaseKey) -> Result<v1::Return> {
     Ok(ended)
 }
 
-/// The executable of a process's parent.
+/// Returns the executable path of a process's parent.
 fn parent_of(pid: i32) -> Result<PathBuf> {
     let parent = procfs::process::Process::new(pid)?.stat()?.ppid;
     Ok(procfs::process::Process::new(parent)?.exe()?)

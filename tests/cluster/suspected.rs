@@ -1,13 +1,11 @@
-//! What two workers of one agent may have left: nothing tells which, where jobs have the agent's user.
-//!
-//! Never here: which thing is whose; the agent's own tests do that.
+//! Tests leftovers that could belong to either of an agent's two workers, because their jobs run as the same user.
 
 use anyhow::{Context as _, Result, ensure};
 use remuda_wire::v1;
 
 use crate::cluster::{Cluster, Shape, limits, tried, until};
 
-/// One run each, so that a worker that is not clean is in Maintenance soon.
+/// Returns a pool spec with a single cleaning attempt, so that a dirty worker enters Maintenance quickly.
 fn with_one_attempt(_: &std::path::Path) -> v1::PoolSpec {
     let cleaning = v1::CleaningSettings { attempts: 1, ..Default::default() };
     v1::PoolSpec { cleaning: Some(cleaning), ..Default::default() }

@@ -1,6 +1,4 @@
-//! A person at a terminal: the command line as one types it, with its status and what it prints.
-//!
-//! Never here: this project's client.
+//! Runs CLI commands against a test cluster, and captures their exit status and output.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -13,15 +11,17 @@ use tokio::process::{Child, Command};
 use crate::cluster::{Cluster, limits};
 use crate::program;
 
-/// A terminal with its own home, so that leases' files are its own. It lies in a cluster's folder: what is new in `/tmp`, and in no
-/// use, another cluster's agent may take for its job's.
+/// Runs CLI commands with a private home directory, so that their lease files are isolated.
+///
+/// The directory is inside the cluster's. If it were directly in `/tmp`, another cluster's agent could mistake it for a
+/// job's leftovers.
 pub(crate) struct Terminal {
     program: PathBuf,
     endpoints: String,
     home: TempDir,
 }
 
-/// What came of a command.
+/// The exit status, standard output and standard error of a command.
 #[derive(Debug)]
 pub(crate) struct Output {
     pub(crate) status: i32,
@@ -30,18 +30,18 @@ pub(crate) struct Output {
 }
 
 impl Terminal {
-    /// One that talks to a cluster.
+    /// Creates a terminal that runs the current build against `cluster`.
     pub(crate) fn of(cluster: &Cluster) -> Result<Self> {
         Self::with(program::path(), cluster.endpoints(), cluster.folder())
     }
 
-    /// One with this executable, which talks to these replicas. Their cluster has this folder.
+    /// Creates a terminal that runs `program` against `endpoints`, with its home inside `directory`.
     pub(crate) fn with(program: &Path, endpoints: String, folder: &Path) -> Result<Self> {
         let home = tempfile::Builder::new().prefix("terminal-").tempdir_in(folder)?;
         Ok(Self { program: program.to_owned(), endpoints, home })
     }
 
-    /// Begins a command.
+    /// Starts a command without waiting for it.
     pub(crate) fn begin(&self, words: &[&str]) -> Result<Child> {
         let mut command = Command::new(&self.program);
         command
@@ -58,7 +58,7 @@ impl Terminal {
         command.spawn().with_context(|| format!("{words:?}"))
     }
 
-    /// Waits for the end of a command.
+    /// Waits for a command to exit, and returns its output.
     pub(crate) async fn end(&self, child: Child) -> Result<Output> {
         let output =
             tokio::time::timeout(limits::WAIT, child.wait_with_output()).await.context("it does not end")??;
@@ -67,20 +67,20 @@ impl Terminal {
         Ok(Output { status, out: text(output.stdout), err: text(output.stderr) })
     }
 
-    /// Types a command.
+    /// Runs a command and returns its output, whatever its exit status.
     pub(crate) async fn types(&self, words: &[&str]) -> Result<Output> {
         let child = self.begin(words)?;
         self.end(child).await.with_context(|| words.join(" "))
     }
 
-    /// Types a command that must succeed; what it printed.
+    /// Runs a command that must succeed, and returns its standard output.
     pub(crate) async fn ok(&self, words: &[&str]) -> Result<String> {
         let said = self.types(words).await?;
         ensure!(said.status == 0, "{words:?}: {said:?}");
         Ok(said.out)
     }
 
-    /// Types a command that must succeed; its answer as JSON.
+    /// Runs a command with `-o json` that must succeed, and returns the parsed output.
     pub(crate) async fn json(&self, words: &[&str]) -> Result<Value> {
         let mut words = words.to_vec();
         words.extend(["-o", "json"]);
@@ -88,7 +88,8 @@ impl Terminal {
         serde_json::from_str(&out).with_context(|| format!("{words:?}: {out}"))
     }
 
-    /// Types a command that must fail with this status, naming this on stderr and printing nothing.
+    /// Runs a command that must exit with `status`, print `expected_error` on standard error and print nothing on
+    /// standard output. Returns the standard error.
     pub(crate) async fn fails(&self, status: i32, naming: &str, words: &[&str]) -> Result<String> {
         let said = self.types(words).await?;
         ensure!(said.status == status && said.err.contains(naming), "{status} {naming}: {words:?}: {said:?}");

@@ -1,12 +1,11 @@
-//! Time: no lease expires that its holder was renewing, whatever stands still, is cut off, or jumps.
+//! Tests that a lease that is being renewed never expires because of pauses, partitions or clock jumps.
 //!
-//! Log time moves only while a leader hears a quorum, by the monotonic clock. So a cluster that stands still, or whose
-//! replicas cannot hear each other, takes nothing off a lease, and a wall clock is for people only. The other side is
-//! tried beside it: a lease that is not renewed does end, by log time, once that moves again.
+//! Log time follows the monotonic clock, and advances only while the leader is in contact with a quorum. A paused or
+//! partitioned cluster therefore uses up none of a lease's time, and wall clocks are only for display. The tests also
+//! check the converse: a lease that is not renewed expires once log time advances again.
 //!
-//! Each test shows that its trouble was there: by what the proxies held, the stamps of events, or who leads.
-//!
-//! Never here: agents and cleaning.
+//! The tests confirm that their fault took effect, from the bytes held by the proxies, the event timestamps or a change
+//! of leader.
 
 use std::time::{Duration, Instant};
 
@@ -24,17 +23,17 @@ use crate::links::Links;
 use crate::metrics::counter;
 use crate::stopped::{leader_seen_by, read, straight_to};
 
-/// What every lease here is granted for.
+/// The TTL of every lease in these tests.
 const TTL: Duration = Duration::from_secs(2);
-/// How long trouble lasts.
+/// How long each fault lasts, which is longer than the TTL.
 const LONGER: Duration = Duration::from_secs(3);
-/// The leader's accumulator moves in such steps, and a grant is stamped with the last one: so much of a lease may be over
-/// in real time when it begins. Its holder takes a tick off what it was granted for the same reason.
+/// The granularity of log time. A grant is stamped with the previous tick, so up to this much of a lease may have
+/// passed when it begins. Clients subtract one tick for the same reason.
 const TICK: Duration = Duration::from_millis(100);
-/// Log time may go on for so long after the last word of a quorum: the leader's lease, and a tick.
+/// How long log time may keep advancing after the last contact with a quorum: the leader lease plus one tick.
 const STILL_MOVES: Duration = Duration::from_millis(900);
 
-/// A lease for `TTL`, renewed by its client, lives through `trouble` and for longer than `TTL` after it.
+/// Checks that a lease that its client keeps renewing survives `fault`, and for longer than its TTL afterward.
 fn a_renewed_lease_outlives(shape: Shape, trouble: impl AsyncFnOnce(&mut Cluster) -> Result<()>) {
     tried(shape, async |cluster| {
         let asked = cluster.asked();
@@ -82,21 +81,21 @@ fn a_renewed_lease_outlives_a_cluster_that_stands_still_for_longer_than_it() {
 #[test]
 #[ignore = "long: it mostly waits; make clusters has it"]
 fn a_renewed_lease_outlives_a_storm_of_elections() {
-    /// Changes of leadership that make it a storm.
+    /// The minimum number of leader changes that the test causes.
     const CHANGES: u32 = 6;
     a_renewed_lease_outlives(Shape::electing(), async |cluster| {
         let (began, mut changes) = (Instant::now(), 0);
         while began.elapsed() < LONGER || changes < CHANGES {
             ensure!(began.elapsed() < limits::WAIT, "only {changes} changes of leadership");
             let term = term_of_leader(cluster, 0).await?;
-            // No follower may be near enough at this moment. The command may be tried again at the next leader, so that the
-            // same one leads as before: only the term shows it.
+            // The transfer can fail if no follower is sufficiently caught up. It can also be retried at the new leader,
+            // which may hand leadership back, so check the term instead of the leader's ID.
             if cluster.client.ask(v1::TransferLeaderRequest { to: 0 }).await.is_ok() {
                 term_of_leader(cluster, term + 1).await?;
                 changes += 1;
             }
         }
-        // The harness has not looked meanwhile, and a replica may have missed the briefest.
+        // A replica may have missed the briefest leaders, so require only half of the changes.
         for replica in 0..usize::from(REPLICAS) {
             let seen = counter(cluster, replica, "remuda_raft_leader_changes_total")?;
             ensure!(seen > f64::from(CHANGES / 2), "replica {} has seen {seen} of {changes} changes", replica + 1);
@@ -105,7 +104,7 @@ fn a_renewed_lease_outlives_a_storm_of_elections() {
     });
 }
 
-/// The term of a leader, at least this one; waits for it.
+/// Waits for a leader whose term is at least `min_term`, and returns its term.
 async fn term_of_leader(cluster: &Cluster, least: u64) -> Result<u64> {
     until("a leader of a later term", limits::WAIT, async || {
         let status = cluster.client.ask(v1::GetClusterStatusRequest {}).await?;
@@ -115,17 +114,17 @@ async fn term_of_leader(cluster: &Cluster, least: u64) -> Result<u64> {
     .await
 }
 
-/// The proxies of a cluster that has them.
+/// Returns the cluster's proxies. Fails if it was started without them.
 fn links(cluster: &Cluster) -> Result<&Links> {
     cluster.links.as_ref().context("the shape has links")
 }
 
-/// The term in which each replica says it is, with a leader or without.
+/// Returns each replica's current term from its metrics, which works even without a leader.
 fn terms(cluster: &Cluster) -> Result<Vec<f64>> {
     (0..usize::from(REPLICAS)).map(|replica| counter(cluster, replica, "remuda_raft_term")).collect()
 }
 
-/// The event that ended this lease because its time was over; waits for it.
+/// Waits for the lease to expire, and returns the event that ended it.
 async fn expired(cluster: &Cluster, key: &LeaseKey) -> Result<v1::Event> {
     until("the lease to expire", limits::WAIT, async || {
         let ended = cluster.events_of("WORKER_RETURNING", key).await?;
@@ -134,13 +133,13 @@ async fn expired(cluster: &Cluster, key: &LeaseKey) -> Result<v1::Event> {
     .await
 }
 
-/// The event that granted this lease.
+/// Returns the event in which the lease was granted.
 async fn granted(cluster: &Cluster, key: &LeaseKey) -> Result<v1::Event> {
     let granted = cluster.events_of("WORKER_LEASED", key).await?;
     granted.into_iter().find(|event| event.epoch == key.epoch).context("the grant has an event")
 }
 
-/// What the leader's wall clock showed at an event, in milliseconds since 1970.
+/// Returns the leader's wall-clock time at an event, in milliseconds since the Unix epoch.
 fn wall_ms(event: &v1::Event) -> Result<i64> {
     let at = event.at.context("every event has a wall time")?;
     Ok(at.seconds * 1_000 + i64::from(at.nanos) / 1_000_000)
@@ -156,12 +155,12 @@ fn a_renewed_lease_outlives_replicas_that_do_not_hear_each_other_and_keep_their_
         links(cluster)?.cut(|_| true);
         tokio::time::sleep(LONGER).await;
         let isolated = began.elapsed();
-        // Candidates ask before they count their term up, and get no answer.
+        // With pre-vote, a candidate that gets no responses does not increase its term.
         ensure!(terms(cluster)? == before, "before {before:?}, isolated {:?}", terms(cluster)?);
         let held = links(cluster)?.held();
         ensure!(held.len() == 6 && held.values().all(|bytes| *bytes > 0), "not every replica was cut off: {held:?}");
 
-        // The leader is heard first, and a replica that hears it stands for no election.
+        // Heal the leader's connections first, since a replica that hears from the leader does not start an election.
         links(cluster)?.heal(|flow| flow.dialer == leader);
         until("the leader to be acknowledged", limits::WAIT, async || {
             let answer = read(straight_to(cluster, leader)?, forgotten.worker.to_string(), limits::STOP).await?;
@@ -181,18 +180,18 @@ fn a_renewed_lease_outlives_replicas_that_do_not_hear_each_other_and_keep_their_
     });
 }
 
-/// How one replica answered while it was cut off.
+/// A summary of a replica's responses while it was partitioned.
 #[derive(Debug, Default)]
 struct Replies {
-    /// UNAVAILABLE.
+    /// The number of calls that failed with `UNAVAILABLE`, as expected.
     unavailable: usize,
-    /// Anything else that it may not say.
+    /// A description of each unexpected response.
     otherwise: Vec<String>,
 }
 
 impl Replies {
-    /// Takes an answer. A write that was asked for while the leader could not know yet (`early`) may be in its log: that
-    /// may also end with the caller's patience, if it is said that the outcome is unknown.
+    /// Records a response. `early` means that the write was sent before the leader could have noticed the partition, so
+    /// it may be in the log. Such a write may also time out, provided that its outcome is reported as unknown.
     fn note<T>(&mut self, call: &str, early: bool, answer: Result<tonic::Response<T>, Status>) {
         match answer {
             Err(status) if status.code() == Code::Unavailable => self.unavailable += 1,
@@ -203,13 +202,13 @@ impl Replies {
     }
 }
 
-/// Whether an error says that its call may have had its effect.
+/// Returns `true` if the error says that the call may have taken effect.
 fn is_unknown(status: &Status) -> bool {
     let info = status.get_details_error_info();
     info.is_some_and(|info| info.metadata.get("outcome").is_some_and(|outcome| outcome == "unknown"))
 }
 
-/// Asks one replica, and only that, for everything that needs a quorum, again and again until `time` is over.
+/// Repeatedly sends `replica` the calls that need a quorum, for the duration `time`, and summarizes its responses.
 async fn ask_alone(cluster: &Cluster, replica: usize, held: &LeaseKey, time: Duration) -> Result<Replies> {
     fn timed<T>(message: T) -> Request<T> {
         let mut request = Request::new(message);
@@ -300,7 +299,7 @@ fn a_renewed_lease_outlives_a_leader_that_is_heard_and_hears_nobody() {
         let (old, before) = (cluster.leader(None).await?, terms(cluster)?);
         let began = Instant::now();
         links(cluster)?.cut(|flow| flow.to == old);
-        // It must fall silent by itself, or its heartbeats would keep the others from electing.
+        // The old leader must stop sending heartbeats on its own, or the others would never start an election.
         ensure!(cluster.leader(Some(old)).await? != old);
         tokio::time::sleep(LONGER.saturating_sub(began.elapsed())).await;
         let held = links(cluster)?.held();
@@ -317,10 +316,10 @@ fn a_renewed_lease_outlives_a_leader_that_is_heard_and_hears_nobody() {
     });
 }
 
-/// Moves the leader's wall clock, and shows that the leader reads it, that log time does not, and that a lease which
-/// is not renewed lasts as long as it was granted for. False: the leader changed meanwhile, so nothing is shown.
+/// Shifts the leader's wall clock. Checks that event timestamps follow it, while log time and lease expiry do not.
+/// Returns `false` if the leader changed, which makes the attempt inconclusive.
 async fn jump(cluster: &Cluster, seconds: i64) -> Result<bool> {
-    /// What may lie between a stamp and our look at the clock.
+    /// The allowed difference between an event's timestamp and the test's clock reading, in milliseconds.
     const NEAR: i64 = 10_000;
     let leader = cluster.leader(None).await?;
     cluster.clocks[leader].jump(seconds)?;
@@ -355,7 +354,7 @@ fn a_renewed_lease_outlives_a_leader_whose_wall_clock_jumps_by_hours() {
         for hours in [3, -5] {
             while !jump(cluster, hours * HOUR).await.with_context(|| format!("by {hours} h"))? {}
         }
-        // The next leader's clock shows the time as it is, five hours later.
+        // The new leader's clock is correct, and thus five hours ahead of the old leader's.
         let leader = cluster.leader(None).await?;
         until("a transfer", limits::WAIT, async || {
             Ok(cluster.client.ask(v1::TransferLeaderRequest { to: 0 }).await.ok())

@@ -1,6 +1,4 @@
-//! What replicas logged of workers: each transition once at `info`, by the leader of its term.
-//!
-//! Never here: what a replica logs of itself.
+//! Checks that the replicas logged each worker transition exactly once at the `info` level.
 
 use std::collections::BTreeMap;
 
@@ -10,10 +8,10 @@ use remuda_wire::v1;
 use crate::history::TRANSITION_KINDS;
 use crate::process::Process;
 
-/// REMUDA_LOG for replicas whose logs have every transition, also those that are routine.
+/// The `REMUDA_LOG` filter that makes replicas log every transition, including routine ones.
 pub(crate) const EVERYTHING: &str = "info,openraft=warn";
 
-/// How often each transition stands in the logs at `info`, by revision and ordinal.
+/// Counts how often each transition was logged at `info`, keyed by revision and ordinal.
 fn transitions(replicas: &[Process]) -> BTreeMap<(u64, u32), usize> {
     let mut logged = BTreeMap::new();
     for log in replicas.iter().map(|replica| replica.log()) {
@@ -28,7 +26,7 @@ fn transitions(replicas: &[Process]) -> BTreeMap<(u64, u32), usize> {
     logged
 }
 
-/// Checks that each of these transitions was logged once.
+/// Checks that each transition in `events` was logged exactly once across all replicas.
 pub(crate) fn check(replicas: &[Process], events: &[v1::Event]) -> Result<()> {
     let logged = transitions(replicas);
     for event in events.iter().filter(|event| TRANSITION_KINDS.contains(&event.kind.as_str())) {

@@ -1,10 +1,8 @@
-//! Events beyond their hour, trimmed by entries on a live cluster: a watch for them is refused, others miss nothing.
-//! And a watcher that does not read: it is ended with a reason, and misses nothing either.
+//! Tests event compaction on a live cluster. A watch for compacted events is rejected, and other watches miss nothing.
+//! A watcher that stops reading is disconnected with a reason, and can resume without a gap.
 //!
-//! A failpoint has the leader's log time leap by more than the hour. That ends the history from the first revision on,
-//! so the promises' judges cannot be asked here.
-//!
-//! Never here: how trimming is decided, which is the registry's.
+//! A failpoint advances log time beyond the one-hour retention period. This discards the start of the history, so the
+//! guarantee checkers cannot run here.
 
 use anyhow::{Context as _, Result, bail, ensure};
 use remuda_client::{Changes, Client, Error, From, Part, WatchOptions};
@@ -15,12 +13,13 @@ use tonic::transport::Endpoint;
 use crate::cluster::{Cluster, REPLICAS, Shape, limits, tried_to_destruction, until};
 use crate::terminal::Terminal;
 
-/// A snapshot is made after so many entries.
+/// The number of entries after which a replica takes a snapshot.
 const SNAPSHOT_ENTRIES: u32 = 60;
-/// So that a replica that is started again does not apply the whole log again; and a watcher may not be far behind.
+/// Settings for frequent snapshots, so that a restarted replica does not replay the whole log, and for a low watcher
+/// lag limit.
 const SETTINGS: [&str; 3] = ["raft.snapshot_entries=60", "raft.log_keep_entries=10", "watch.lag_messages_max=32"];
 
-/// All events from somewhere on, and a token that resumes after them.
+/// Returns all events starting at `from`, and a token that resumes after them.
 async fn events_from(client: &Client, from: From) -> Result<(Vec<v1::Event>, String), Error> {
     let mut watch = client.watch(WatchOptions { from, no_follow: true, ..WatchOptions::default() });
     let mut all = Vec::new();
@@ -32,13 +31,13 @@ async fn events_from(client: &Client, from: From) -> Result<(Vec<v1::Event>, Str
     Ok((all, watch.token().unwrap_or_default().to_owned()))
 }
 
-/// The oldest revision that is kept, where a call was refused for asking for older ones.
+/// Returns the oldest retained revision from a `REVISION_COMPACTED` error, or `None` for any other result.
 fn oldest_kept<T>(refused: &Result<T, Error>) -> Option<u64> {
     let error = refused.as_ref().err().filter(|error| error.is("REVISION_COMPACTED"))?;
     error.fact("compact_revision")?.parse().ok()
 }
 
-/// The next lease on a watch that follows.
+/// Waits for the next `WORKER_LEASED` event on a watch.
 async fn next_lease(watch: &mut Changes) -> Result<v1::Event> {
     loop {
         let part = tokio::time::timeout(limits::WAIT, watch.next()).await.context("the watch fell silent")?;
@@ -53,7 +52,7 @@ async fn next_lease(watch: &mut Changes) -> Result<v1::Event> {
     }
 }
 
-/// Writes until every replica has made a snapshot since, and has purged its log before that.
+/// Writes enough entries that every replica takes a new snapshot and purges its older log.
 async fn write_much(client: &Client) -> Result<()> {
     for _ in 0..SNAPSHOT_ENTRIES {
         client.write(v1::CreatePoolRequest { pool_id: "brief".into(), ..Default::default() }).await?;
@@ -62,14 +61,14 @@ async fn write_much(client: &Client) -> Result<()> {
     Ok(())
 }
 
-/// A watcher that has read one message, and then none although there were more.
+/// A watcher that reads one message and then stops reading.
 struct Slow {
     stream: tonic::Streaming<v1::WatchEventsResponse>,
     seen: Vec<v1::Event>,
 }
 
 impl Slow {
-    /// Watches one replica from now on. What it does not read fills this window and no more.
+    /// Starts a watch on one replica with a small flow-control window, so that little unread data is buffered.
     async fn watch(cluster: &Cluster, replica: usize) -> Result<Self> {
         const WINDOW_BYTES: u32 = 1_024;
         let endpoint = Endpoint::from_shared(format!("http://{}", cluster.endpoint(replica)))?;
@@ -95,7 +94,7 @@ impl Slow {
         let (rest, _) = events_from(client, From::Revision(last + 1)).await?;
         ensure!(rest.len() > 32, "it was ended for being {} events behind", rest.len());
         self.seen.extend(rest);
-        // More may have happened since.
+        // Compare only a prefix, since more events may have happened in the meantime.
         let (all, _) = events_from(client, From::Revision(first)).await?;
         ensure!(all.starts_with(&self.seen), "what it saw and what came after {last} is not all there is");
         Ok(())
@@ -120,7 +119,7 @@ fn events_beyond_their_hour_are_refused_by_name_everywhere_and_no_later_one_is_m
 
         cluster.replicas[leader].open_gate()?;
         cluster.replicas[leader].marked(1, limits::WAIT).await?;
-        // The leap is in the log once an entry was stamped after it; before, it would die with its leader.
+        // Write an entry to commit the time jump, which would otherwise be lost when the leader is killed.
         let leapt = cluster.acquire().await?;
         ensure!(next_lease(&mut following).await.context("after the leap")?.epoch == leapt.epoch);
         let slow = Slow::watch(cluster, leader).await?;
@@ -128,7 +127,8 @@ fn events_beyond_their_hour_are_refused_by_name_everywhere_and_no_later_one_is_m
         slow.ends_and_misses_nothing(&Client::new([cluster.endpoint(leader)])?).await?;
         let mut kept = 0;
         for replica in 0..usize::from(REPLICAS) {
-            // What a replica has applied since its start it tells from memory; the log it applies again begins later.
+            // Restart the replica, because it serves the events that it has applied since it started from memory. The
+            // log that it replays begins after the compacted events.
             cluster.replicas[replica].kill()?;
             cluster.replicas[replica].start("")?;
             let client = Client::new([cluster.endpoint(replica)])?;
@@ -139,7 +139,7 @@ fn events_beyond_their_hour_are_refused_by_name_everywhere_and_no_later_one_is_m
         }
         ensure!(kept > last.revision, "the hour passed for revision {} too, {kept} is kept", last.revision);
 
-        // It goes on where it was, although every replica that served it was started again.
+        // The watch continues where it was, even though every replica has been restarted.
         let name = cluster.client.begin_return(&leapt, v1::JobOutcome::Success).await?;
         cluster.accepted(&name).await?;
         let key = cluster.acquire().await?;
@@ -164,7 +164,7 @@ fn events_beyond_their_hour_are_refused_by_name_everywhere_and_no_later_one_is_m
     });
 }
 
-/// Who names a revision is refused like others; who names none is shown what there is.
+/// Checks that `remuda events` rejects a compacted revision, and shows the retained events if none is given.
 async fn from_the_command_line(cluster: &Cluster, kept: u64) -> Result<()> {
     let terminal = Terminal::of(cluster)?;
     terminal.fails(4, "REVISION_COMPACTED", &["events", "--since", "1"]).await?;

@@ -7,7 +7,7 @@ use crate::cluster::{Cluster, Shape, tried};
 use crate::program;
 use crate::upgrade::releases::program_of;
 
-/// These timeouts are longer than any test waits.
+/// Election timeouts longer than any test waits, so that they cannot be what triggers an election.
 const NO_TIMEOUTS: &[&str] = &["raft.election_min_ms=60000", "raft.election_max_ms=61000"];
 
 #[test]

@@ -1,4 +1,4 @@
-//! The current command line against single replicas of each release.
+//! Tests the current CLI and client library against single-replica clusters of each release.
 
 use std::path::Path;
 
@@ -71,7 +71,7 @@ fn commands_ignore_an_advertised_address_that_leads_to_another_cluster() {
     });
 }
 
-/// The check of a learned address must also succeed, whichever release serves it.
+/// The client verifies an advertised address before using it. This check must succeed against every release.
 #[test]
 fn a_client_follows_an_advertised_address_of_its_own_cluster() {
     let programs = releases::all().into_iter().filter_map(|release| release.program());

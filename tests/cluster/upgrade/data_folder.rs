@@ -1,10 +1,14 @@
-//! The data folders that earlier releases left open whole: pools, workers, leases, returns and events.
+//! Tests that data directories written by earlier releases open with all their pools, workers, leases, returns and
+//! events.
 //!
-//! Beside the folders of three replicas stands what the release itself last answered about them. At first only one replica
-//! is started: without a leader no time passes, so it must show the same state to the last bit. Then the cluster goes on.
+//! Each fixture contains the directories of three replicas and the last responses that the release gave about them. At
+//! first only one replica is started. Without a leader, log time does not advance, so its state must match exactly.
+//! Then the others start, and the cluster must keep working.
 //!
-//! Invariants
-//! * The replicas have the ports that they had: they look for each other there, where another test's might answer.
+//! # Invariants
+//!
+//! * The replicas use their original ports, which are stored in their data. The test reserves these ports, so that no
+//!   other test's replica can respond there.
 
 use std::fs;
 use std::path::Path;
@@ -25,7 +29,7 @@ use crate::program;
 use crate::shape;
 use crate::terminal::Terminal;
 
-/// Fields that depend on the moment or the replica.
+/// Fields that are not compared, because they depend on the current time or on the responding replica.
 const PASSING: [&str; 3] = ["header", "remaining", "renewAfter"];
 
 #[test]
@@ -67,7 +71,8 @@ fn read(expected: &Path, name: &str) -> Result<Value> {
     serde_json::from_str(&fs::read_to_string(expected.join(name))?).with_context(|| name.to_owned())
 }
 
-/// One replica alone has the state of the last entry, and shows every row as the release did.
+/// Checks that a single replica reaches the recorded revision and digest, and lists the same pools, workers and returns
+/// as the release did.
 async fn shows_the_same(client: &Client, status: &Value, expected: &Path) -> Result<()> {
     let then = &status["replicas"][0];
     until("the last entry to be applied", limits::WAIT, async || {
@@ -96,7 +101,8 @@ async fn shows_the_same(client: &Client, status: &Value, expected: &Path) -> Res
     Ok(())
 }
 
-/// With a leader there are its events too, and its lease is renewed and ended by who held it.
+/// Checks that the full cluster still has its events, that the stored lease can be renewed and returned, and that it
+/// accepts new writes.
 async fn goes_on(endpoints: &[String], expected: &Path) -> Result<()> {
     let client = Client::new(endpoints)?;
     let events = until("a leader", limits::WAIT, async || all_events(&client).await.map(Some)).await?;
@@ -111,7 +117,7 @@ async fn goes_on(endpoints: &[String], expected: &Path) -> Result<()> {
     terminal.ok(&["pool", "create", "later"]).await.map(drop)
 }
 
-/// Everything that was there is there: later releases may only add fields.
+/// Checks that every field of `before` has the same value in `now`. Later releases may only add fields.
 fn keeps(place: &str, then: &Value, now: &Value) -> Result<()> {
     match (then, now) {
         (Value::Object(then), Value::Object(now)) => {
@@ -130,7 +136,7 @@ fn keeps(place: &str, then: &Value, now: &Value) -> Result<()> {
     Ok(())
 }
 
-/// What the command line writes for a field that is not set, and the messages themselves leave out.
+/// Returns `true` for the default values that the CLI prints for unset fields, and that canonical JSON omits.
 fn is_unset(value: &Value) -> bool {
     match value {
         Value::Null => true,

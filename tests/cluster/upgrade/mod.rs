@@ -1,9 +1,7 @@
-//! Upgrades from earlier releases: what they stored, and their executables beside the present ones.
+//! Tests upgrades from earlier releases, using both their stored data and their executables.
 //!
-//! The executables are where `.ci/releases` finds them. Where they are missing, the tests that need them say so and try
-//! nothing; with `CI` set they fail.
-//!
-//! Never here: what a feature level changes; the registry's golden logs hold that.
+//! `.ci/releases` locates the executables. If they are missing, the tests that need them are skipped, or fail if `CI`
+//! is set.
 
 mod clients;
 mod data_folder;

@@ -1,13 +1,13 @@
-//! The earlier releases, as `tests/releases` lists them.
+//! Provides access to the earlier releases listed in `tests/releases`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// One of them.
+/// An earlier release of Remuda.
 #[derive(Debug)]
 pub(super) struct Release {
     commit: String,
-    /// Its version, or its commit where another one has the same.
+    /// The release's version, or its commit if another release has the same version.
     pub(super) name: String,
 }
 
@@ -16,7 +16,7 @@ fn root() -> PathBuf {
     Path::new(&package).parent().expect("the package is a folder of the workspace").to_owned()
 }
 
-/// All, the oldest first.
+/// Returns all earlier releases, oldest first.
 pub(super) fn all() -> Vec<Release> {
     let list = std::fs::read_to_string(root().join("tests/releases")).expect("the list of releases can be read");
     let lines = list.lines().filter(|line| !line.starts_with('#'));
@@ -41,7 +41,8 @@ pub(crate) fn program_of(name: &str) -> Option<&'static Path> {
 }
 
 impl Release {
-    /// Its `remuda`, if that is on this machine.
+    /// Returns the release's `remuda` executable, or `None` if it is not on this machine. In CI, a missing executable
+    /// is a panic.
     pub(super) fn program(&self) -> Option<&'static Path> {
         let found = Command::new(root().join(".ci/releases")).args(["find", &self.commit]).output();
         let found = found.expect("the script can be run");
@@ -55,7 +56,7 @@ impl Release {
         Some(Box::leak(Path::new(folder.trim()).join("remuda").into_boxed_path()))
     }
 
-    /// The packed data folder that it left.
+    /// Returns the path of the archive with the data directories that this release wrote.
     pub(super) fn data(&self) -> PathBuf {
         root().join(format!("src/registry/tests/golden/{}.tar.gz", self.name))
     }

@@ -1,7 +1,5 @@
-//! Rolling upgrades from earlier releases, with their agent, their command and the present client at work: no call fails, and
-//! replicas of both releases have the same state.
-//!
-//! Never here: kills and cut networks during an upgrade.
+//! Tests rolling upgrades from earlier releases while the old agent, the old CLI and the current client library are in
+//! use. No call may fail, and replicas of both releases must have the same state.
 
 use std::cell::Cell;
 use std::path::Path;
@@ -20,14 +18,14 @@ use crate::program;
 use crate::stopped::load;
 use crate::terminal::Terminal;
 
-/// Runs a test on a cluster of this release, if this machine has it.
+/// Runs a test on a cluster of `release`. Skips it if the release's executable is not on this machine.
 fn from(release: &Release, test: impl AsyncFnOnce(&mut Cluster, &'static Path) -> Result<()>) {
     let Some(earlier) = release.program() else { return };
     println!("from release {}", release.name);
     tried(Shape { program: Some(earlier), ..Shape::default() }, async |cluster| test(cluster, earlier).await);
 }
 
-/// On one of the first release, whose feature level is lower than the present one.
+/// Runs a test on a cluster of the first release, whose feature level is lower than the current one.
 fn from_the_first(test: impl AsyncFnOnce(&mut Cluster, &'static Path) -> Result<()>) {
     from(&releases::all()[0], test);
 }
@@ -42,7 +40,7 @@ fn from_each_of(releases: &[Release], test: impl AsyncFn(&mut Cluster, &'static 
     }
 }
 
-/// Runs jobs by the command of a release until `done`.
+/// Runs jobs through the terminal's CLI until `done` is set.
 async fn jobs(terminal: &Terminal, done: &Cell<bool>) -> Result<()> {
     loop {
         let last = done.get();
@@ -53,7 +51,7 @@ async fn jobs(terminal: &Terminal, done: &Cell<bool>) -> Result<()> {
     }
 }
 
-/// Ends a replica, and starts it with another executable.
+/// Stops a replica gracefully, restarts it with `program`, and waits until it is ready.
 async fn restart(cluster: &Cluster, (replica, process): (usize, &mut Process), program: &Path) -> Result<()> {
     process.signal(Signal::TERM)?;
     let status = process.ended(limits::STOP).await?;
@@ -63,7 +61,7 @@ async fn restart(cluster: &Cluster, (replica, process): (usize, &mut Process), p
     until("it to be ready", limits::WAIT, async || Ok((get(cluster, replica, "/readyz")?.0 == 200).then_some(()))).await
 }
 
-/// Has a replica go on with another executable, as an operator does it; clients of both releases go on meanwhile.
+/// Restarts a replica with `program`, as in a rolling upgrade, while clients of both releases keep working.
 async fn replace(cluster: &mut Cluster, replica: usize, program: &Path, earlier: &Path) -> Result<()> {
     let terminal = Terminal::with(earlier, cluster.endpoints(), cluster.folder())?;
     let mut process = cluster.replicas.remove(replica);
@@ -83,13 +81,14 @@ async fn replace(cluster: &mut Cluster, replica: usize, program: &Path, earlier:
     cluster.one_state().await
 }
 
-/// The followers, and the leader last.
+/// Returns the replica indices in upgrade order: the followers first and the leader last.
 async fn in_order(cluster: &Cluster) -> Result<[usize; 3]> {
     let leader = cluster.leader(None).await?;
     Ok([(leader + 1) % 3, (leader + 2) % 3, leader])
 }
 
-/// Starts a replica of the first release, which must end by itself and say why. The present one then takes its place.
+/// Starts a replica with the first release, and checks that it exits because of the unknown feature level. Then
+/// restarts it with the current build.
 async fn is_refused(cluster: &mut Cluster, replica: usize, earlier: &Path) -> Result<()> {
     let process = &mut cluster.replicas[replica];
     process.upgrade(earlier.to_owned());
@@ -226,7 +225,7 @@ fn a_machine_that_is_gone_does_not_hold_an_upgrade_up() {
         let said = terminal.fails(4, "MEMBER_TOO_OLD", &["cluster", "finish-upgrade"]).await?;
         ensure!(said.contains(&format!("replica {} does not answer", gone + 1)), "{said}");
         terminal.ok(&["cluster", "finish-upgrade", "--without", &(gone + 1).to_string()]).await?;
-        // It was away when the level was raised, and stops before that entry.
+        // This replica was down when the feature level was raised, and must stop before applying that entry.
         is_refused(cluster, gone, earlier).await
     });
 }
