@@ -105,7 +105,7 @@ pub(crate) async fn past(cluster: &Cluster, pool: &str) -> Result<()> {
 }
 
 /// Checks the host details of each replica and the history of leaders in a cluster status response.
-pub(crate) fn replicas(cluster: &Cluster, status: &v1::GetClusterStatusResponse) -> Result<()> {
+pub(crate) fn check_replica_details(cluster: &Cluster, status: &v1::GetClusterStatusResponse) -> Result<()> {
     for replica in &status.replicas {
         let admin = cluster.ports.admin(u16::try_from(replica.id)?);
         ensure!(replica.admin_endpoint == format!("http://{admin}"), "{replica:?}");

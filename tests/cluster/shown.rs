@@ -51,10 +51,10 @@ fn what_is_shown_of_a_worker_and_its_pool_is_what_was_done() {
         assigned(cluster, &puppet).await?;
         puppet.clean(WORKER).await?;
         let first = leased(cluster, &puppet).await?;
-        let second = waited(cluster, &puppet, first).await?;
+        let second = check_queued_acquire(cluster, &puppet, first).await?;
         failed(cluster, &puppet, second).await?;
         watched(cluster).await?;
-        listed::past(cluster, POOL).await?;
+        listed::check_event_pages(cluster, POOL).await?;
         suspended(cluster, &puppet).await?;
         answered(cluster).await
     });
@@ -245,7 +245,7 @@ async fn leased(cluster: &Cluster, puppet: &Puppet) -> Result<Held> {
 
 /// Queues an acquire behind the lease `first`. Checks that it is counted as waiting, and that its lease is unclaimed
 /// until renewed.
-async fn waited(cluster: &Cluster, puppet: &Puppet, first: Held) -> Result<Held> {
+async fn check_queued_acquire(cluster: &Cluster, puppet: &Puppet, first: Held) -> Result<Held> {
     let (client, secret) = (puppet.client(), Secret::random());
     let now = client.ask(v1::GetTimeRequest {}).await?.header.context("a header")?.log_time_ms;
     // Use an explicit request ID, so that the outcome can be looked up. Attempt zero counts as a retry, so the request
@@ -264,7 +264,7 @@ async fn waited(cluster: &Cluster, puppet: &Puppet, first: Held) -> Result<Held>
         Ok((pool(client).await?.waiting == 1 && stats.is_some_and(|stats| stats.waiting == 1)).then_some(()))
     })
     .await?;
-    listed::queue(cluster, (POOL, WORKER), Duration::from_secs(30)).await?;
+    listed::check_waiter_list(cluster, (POOL, WORKER), Duration::from_secs(30)).await?;
     let (epoch, name) = (first.epoch, first.end(client).await?);
     let cleaned = assignment(cluster, puppet, worker(client, WORKER).await?.revision).await?.run.context("a run")?;
     ensure!((cleaned.epoch, cleaned.job_id.as_str()) == (epoch, "first"), "{cleaned:?}");
@@ -433,7 +433,7 @@ async fn answered(cluster: &Cluster) -> Result<()> {
         let leading = Client::fixed([cluster.endpoint(cluster.leader(None).await?)])?;
         let status = leading.ask(v1::GetClusterStatusRequest {}).await?;
         let leader = status.replicas.iter().find(|replica| replica.id == status.leader_id).context("a leader")?;
-        listed::replicas(cluster, &status)?;
+        listed::check_replica_details(cluster, &status)?;
         let known = status.header.clone().context("a header")?;
         ensure!(status.version == env!("CARGO_PKG_VERSION") && leader.version == status.version, "{status:?}");
         ensure!(leader.role == "LEADER" && leader.applied > 0 && leader.last_log >= leader.applied, "{status:?}");

@@ -19,7 +19,7 @@ use crate::stopped::load;
 use crate::terminal::Terminal;
 
 /// Runs a test on a cluster of `release`. Skips it if the release's executable is not on this machine.
-fn from(release: &Release, test: impl AsyncFnOnce(&mut Cluster, &'static Path) -> Result<()>) {
+fn on_release(release: &Release, test: impl AsyncFnOnce(&mut Cluster, &'static Path) -> Result<()>) {
     let Some(earlier) = release.program() else { return };
     println!("from release {}", release.name);
     tried(Shape { program: Some(earlier), ..Shape::default() }, async |cluster| test(cluster, earlier).await);
@@ -27,7 +27,7 @@ fn from(release: &Release, test: impl AsyncFnOnce(&mut Cluster, &'static Path) -
 
 /// Runs a test on a cluster of the first release, whose feature level is lower than the current one.
 fn from_the_first(test: impl AsyncFnOnce(&mut Cluster, &'static Path) -> Result<()>) {
-    from(&releases::all()[0], test);
+    on_release(&releases::all()[0], test);
 }
 
 fn from_each(test: impl AsyncFn(&mut Cluster, &'static Path) -> Result<()>) {
@@ -36,7 +36,7 @@ fn from_each(test: impl AsyncFn(&mut Cluster, &'static Path) -> Result<()>) {
 
 fn from_each_of(releases: &[Release], test: impl AsyncFn(&mut Cluster, &'static Path) -> Result<()>) {
     for release in releases {
-        from(release, &test);
+        on_release(release, &test);
     }
 }
 
@@ -142,7 +142,7 @@ async fn upgrade_all(cluster: &mut Cluster, earlier: &'static Path) -> Result<()
 
 #[test]
 fn replicas_of_the_last_release_are_upgraded_one_by_one() {
-    from(&releases::all().pop().expect("there is an earlier release"), upgrade_all);
+    on_release(&releases::all().pop().expect("there is an earlier release"), upgrade_all);
 }
 
 #[test]
