@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use remuda_wire::v1::{self, worker::State};
 use serde_json::Value;
 
-use crate::cluster::{Cluster, Shape, limits, tried, tried_to_destruction, until};
+use crate::cluster::{Cluster, ClusterOptions, limits, with_cluster, with_unchecked_cluster, until};
 use crate::terminal::Terminal;
 
 /// The number of calls in each phase of the benchmark.
@@ -32,7 +32,7 @@ fn count_bench_events(events: &[v1::Event], holds: impl Fn(&v1::Event) -> bool) 
 
 #[test]
 fn reported_counts_match_the_event_log() {
-    tried(Shape { agents: &[1], ..Shape::default() }, async |cluster| {
+    with_cluster(ClusterOptions { agents: &[1], ..ClusterOptions::default() }, async |cluster| {
         let terminal = Terminal::of(cluster)?;
         let (calls, watchers) = (CALLS.to_string(), WATCHERS.to_string());
         let mut words = vec!["bench"];
@@ -119,7 +119,7 @@ async fn check_fixed_rate_mode(cluster: &Cluster, terminal: &Terminal) -> Result
 #[test]
 #[ignore = "long: it mostly waits; make clusters has it"]
 fn guarantees_hold_when_the_leader_dies() {
-    tried(Shape { agents: &[1], ..Shape::electing() }, async |cluster| {
+    with_cluster(ClusterOptions { agents: &[1], ..ClusterOptions::fast_elections() }, async |cluster| {
         let terminal = Terminal::of(cluster)?;
         let words =
             ["bench", "--clients", "8", "--duration", "8s", "--workers", "20", "--clean-time", "20ms", "-o", "json"];
@@ -144,7 +144,7 @@ fn guarantees_hold_when_the_leader_dies() {
 #[test]
 #[ignore = "it needs the executables of make bugs"]
 fn detects_a_worker_given_to_two_jobs() {
-    tried_to_destruction(Shape { agents: &[1], ..Shape::default() }, async |cluster| {
+    with_unchecked_cluster(ClusterOptions { agents: &[1], ..ClusterOptions::default() }, async |cluster| {
         for replica in &mut cluster.replicas {
             replica.kill()?;
             replica.set([("REMUDA_MUTANT", OsString::from("grant-held"))]);

@@ -16,9 +16,9 @@ use remuda_client::{Acquire, LeaseKey};
 use remuda_wire::v1;
 use remuda_wire::v1::worker_service_client::WorkerServiceClient;
 
-use crate::cluster::{Cluster, Shape, limits, processes_with, tried, until};
-use crate::puppet::{self, Puppet, pool_spec};
-use crate::stopped::straight_to;
+use crate::cluster::{Cluster, ClusterOptions, limits, processes_with, with_cluster, until};
+use crate::puppet::{self, FakeAgent, pool_spec};
+use crate::stopped::direct_channel;
 
 /// Returns the path of the extra directory that the pool cleans.
 fn extra_directory(folder: &Path) -> PathBuf {
@@ -84,7 +84,7 @@ fn check_job_untouched((file, marker): &(PathBuf, String)) -> Result<()> {
 async fn state_on_replica(cluster: &Cluster, replica: usize, key: &LeaseKey) -> Result<v1::worker::State> {
     let read = Some(v1::ReadOptions { consistency: v1::Consistency::Stale.into(), ..Default::default() });
     let request = v1::GetWorkerRequest { name: key.worker.to_string(), read };
-    let answer = WorkerServiceClient::new(straight_to(cluster, replica)?).get_worker(request).await?.into_inner();
+    let answer = WorkerServiceClient::new(direct_channel(cluster, replica)?).get_worker(request).await?.into_inner();
     Ok(answer.worker.context("a worker")?.state())
 }
 
@@ -100,14 +100,14 @@ async fn wait_for_state_on_replica(cluster: &Cluster, replica: usize, key: &Leas
 fn agent_on_a_lagging_follower_does_not_clean_a_leased_worker() {
     /// How long the agent can reach only the lagging replica. This must be too short for its session to expire.
     const LAG_DURATION: Duration = Duration::from_millis(2_500);
-    let shape = Shape {
+    let shape = ClusterOptions {
         agents: &[1],
-        agents_fail: "agent.clean.before_receipt=sleep(700)*1",
+        agent_failpoints: "agent.clean.before_receipt=sleep(700)*1",
         pool: pool_with_extra_directory,
-        linked: true,
-        ..Shape::default()
+        proxied: true,
+        ..ClusterOptions::default()
     };
-    tried(shape, async |cluster| {
+    with_cluster(shape, async |cluster| {
         std::fs::create_dir_all(extra_directory(cluster.folder()))?;
         let first = cluster.acquire().await?;
         cluster.run_job(&first, "echo dirt > dirt").await?;
@@ -115,7 +115,7 @@ fn agent_on_a_lagging_follower_does_not_clean_a_leased_worker() {
         let lagging = (leader + 1) % cluster.replicas.len();
         cluster.agents[0].open_gate()?;
         let answer = cluster.begin_return(&first).await?;
-        cluster.agents[0].marked(1, limits::WAIT).await?;
+        cluster.agents[0].wait_for_failpoints(1, limits::WAIT).await?;
         wait_for_state_on_replica(cluster, lagging, &first, v1::worker::State::Cleaning).await?;
         // Block connections from the leader to this follower. The follower's own requests to the leader still work.
         cluster.links.as_ref().context("links")?.cut(|flow| flow.dialer == leader && flow.touches(lagging));
@@ -160,20 +160,20 @@ fn stale_cleaning_run_does_not_delete_the_next_jobs_files() {
     /// How long the deletion task sleeps between checking for cancellation and removing the file. It allows for runs
     /// not timing out during the first five seconds of log time after an election.
     const SLEEP: Duration = Duration::from_secs(12);
-    let shape = Shape {
+    let shape = ClusterOptions {
         agents: &[1],
         // The first entry removed is the job's TMPDIR, and the second is its file in the extra directory.
-        agents_fail: "agent.files.unlink=sleep(12000)*2",
+        agent_failpoints: "agent.files.unlink=sleep(12000)*2",
         pool: pool_with_extra_directory_and_short_timeout,
-        ..Shape::default()
+        ..ClusterOptions::default()
     };
-    tried(shape, async |cluster| {
+    with_cluster(shape, async |cluster| {
         std::fs::create_dir_all(extra_directory(cluster.folder()))?;
         let first = cluster.acquire().await?;
         let first_job = start_job_with_file(cluster, &first).await?;
         cluster.agents[0].open_gate()?;
         cluster.begin_return(&first).await?;
-        cluster.agents[0].marked(1, limits::WAIT).await?;
+        cluster.agents[0].wait_for_failpoints(1, limits::WAIT).await?;
         let asleep = Instant::now();
         ensure!(first_job.0.exists() && processes_with(&first_job.1).is_empty(), "it does not sleep where it should");
         until("the sleeping run to be replaced", limits::WAIT, async || {
@@ -203,7 +203,7 @@ async fn check_stale_report_is_rejected(cluster: &Cluster) -> Result<()> {
     let client = &cluster.client;
     let spec = Some(pool_spec());
     client.write(v1::CreatePoolRequest { pool_id: "puppets".into(), spec, ..Default::default() }).await?;
-    let mut agent = Puppet::join(client, "puppet-late", &[WORKER.to_owned()]).await?;
+    let mut agent = FakeAgent::join(client, "puppet-late", &[WORKER.to_owned()]).await?;
     let late = agent.report(WORKER).await?;
     agent.open().await?;
     agent.clean(WORKER).await?;
@@ -214,7 +214,7 @@ async fn check_stale_report_is_rejected(cluster: &Cluster) -> Result<()> {
     let again = v1::ReportCleaningRequest { session: agent.session, ..late.clone() };
     for (report, reason) in [(late, "SESSION_ENDED"), (again, "STALE_RUN")] {
         let refused = client.ask(report).await.err().with_context(|| format!("accepted instead of {reason}"))?;
-        ensure!(refused.is(reason), "{refused:?} instead of {reason}");
+        ensure!(refused.wait_for_state(reason), "{refused:?} instead of {reason}");
     }
     let after = puppet::worker(client, WORKER).await?;
     let lease = after.lease.as_ref().context("the lease is gone")?;
@@ -226,12 +226,12 @@ async fn check_stale_report_is_rejected(cluster: &Cluster) -> Result<()> {
 
 #[test]
 fn second_agent_on_the_same_directory_exits_without_disturbing_the_job() {
-    tried(Shape { agents: &[1], pool: pool_with_extra_directory, ..Shape::default() }, async |cluster| {
+    with_cluster(ClusterOptions { agents: &[1], pool: pool_with_extra_directory, ..ClusterOptions::default() }, async |cluster| {
         std::fs::create_dir_all(extra_directory(cluster.folder()))?;
         let key = cluster.acquire().await?;
         let job = start_job_with_file(cluster, &key).await?;
         let before = cluster.events().await?.len();
-        let (status, text) = cluster.agents[0].run_double(limits::STOP).await?;
+        let (status, text) = cluster.agents[0].run_second_instance(limits::STOP).await?;
         ensure!(!status.success(), "a second agent ended with {status}");
         ensure!(text.contains("agent-1"), "it does not name its folder: {text}");
         check_job_untouched(&job)?;

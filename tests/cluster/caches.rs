@@ -10,7 +10,7 @@ use remuda_client::Client;
 use remuda_wire::v1;
 use serde_json::Value;
 
-use crate::cluster::{Cluster, Shape, limits, tried, until};
+use crate::cluster::{Cluster, ClusterOptions, limits, with_cluster, until};
 use crate::terminal::Terminal;
 
 /// A script that creates a file, named after its argument, in each of four cached locations.
@@ -20,8 +20,8 @@ const WRITE_FILES_SCRIPT: &str =
 const COUNT_FILES_SCRIPT: &str = r#"find ~/ "$PWD/" "$0" "$0"/workers/default.w-1/kept/caches /proc/$PPID/root"$0" -name 'left-by-*' 2> /dev/null |
     xargs -r stat -c %i | sort -u | wc -l"#;
 
-fn shape() -> Shape {
-    Shape { agents: &[1], pool: |_| v1::PoolSpec { cache_bytes: 1 << 30, ..Default::default() }, ..Shape::default() }
+fn shape() -> ClusterOptions {
+    ClusterOptions { agents: &[1], pool: |_| v1::PoolSpec { cache_bytes: 1 << 30, ..Default::default() }, ..ClusterOptions::default() }
 }
 
 /// A helper that runs jobs for one project through the CLI.
@@ -73,7 +73,7 @@ async fn restart_agent(cluster: &mut Cluster, failpoints: &str) -> Result<()> {
 
 #[test]
 fn caches_are_isolated_in_every_containment_mode() {
-    tried(shape(), async |cluster| {
+    with_cluster(shape(), async |cluster| {
         let jobs = Jobs::of(cluster)?;
         for containment in ["off", "namespaces", "own-uid", "strongest"] {
             if containment == "own-uid" && !rustix::process::geteuid().is_root() {
@@ -99,7 +99,7 @@ fn caches_are_isolated_in_every_containment_mode() {
 
 #[test]
 fn caches_are_isolated_between_pools_on_one_host() {
-    tried(shape(), async |cluster| {
+    with_cluster(shape(), async |cluster| {
         let jobs = Jobs::of(cluster)?;
         jobs.write_files(OWNER).await?;
         jobs.terminal.ok(&["pool", "create", "other", "--set", "cache_bytes=1GiB"]).await?;
@@ -113,7 +113,7 @@ fn caches_are_isolated_between_pools_on_one_host() {
 
 #[test]
 fn symlinks_do_not_expose_other_caches() {
-    tried(shape(), async |cluster| {
+    with_cluster(shape(), async |cluster| {
         let jobs = Jobs::of(cluster)?;
         jobs.write_files(OWNER).await?;
         let Some(cache) = jobs.only_cache()? else { return Ok(()) };
@@ -134,7 +134,7 @@ fn symlinks_do_not_expose_other_caches() {
 
 #[test]
 fn caches_stay_isolated_when_the_agent_crashes_at_any_rename() {
-    tried(shape(), async |cluster| {
+    with_cluster(shape(), async |cluster| {
         let jobs = Jobs::of(cluster)?;
         jobs.write_files(OWNER).await?;
         if jobs.only_cache()?.is_none() {
@@ -144,7 +144,7 @@ fn caches_stay_isolated_when_the_agent_crashes_at_any_rename() {
             restart_agent(cluster, &format!("agent.cache.{failpoint}=abort*1")).await?;
             cluster.agents[0].open_gate()?;
             let job = jobs.terminal.begin(&jobs.words(OWNER, "true", "dies"))?;
-            cluster.agents[0].aborted(limits::WAIT).await.context(failpoint)?;
+            cluster.agents[0].wait_for_abort(limits::WAIT).await.context(failpoint)?;
             cluster.agents[0].start("")?;
             jobs.terminal.end(job).await?;
             for (identity, expected) in [(OTHER_KEY, 0), (OTHER_TEAM, 0), (OWNER, 4)] {
@@ -159,13 +159,13 @@ fn caches_stay_isolated_when_the_agent_crashes_at_any_rename() {
 
 #[test]
 fn account_determines_which_teams_cache_a_job_gets() {
-    tried(shape(), async |cluster| {
+    with_cluster(shape(), async |cluster| {
         let (jobs, folder) = (Jobs::of(cluster)?, cluster.folder().to_owned());
         let [admin, ann, bob, eve] = ["admin", "ann", "bob", "eve"].map(|name| folder.join(name).display().to_string());
         let socket = format!("unix:{}", folder.join("replica-1/admin.sock").display());
         let first = ["--endpoints", &socket, "account", "create", "admin", "--role", "admin", "--out", &admin];
         jobs.terminal.ok(&first).await?;
-        cluster.go_on_with(Client::builder([cluster.endpoints()]).token_file(&admin).build()?);
+        cluster.switch_client(Client::builder([cluster.endpoints()]).token_file(&admin).build()?);
         for (name, file, team) in
             [("ann", &ann, &["--team", "web"][..]), ("bob", &bob, &["--team", "web"]), ("eve", &eve, &[])]
         {
@@ -187,7 +187,7 @@ fn account_determines_which_teams_cache_a_job_gets() {
 
 #[test]
 fn only_synced_caches_survive_a_reboot() {
-    tried(shape(), async |cluster| {
+    with_cluster(shape(), async |cluster| {
         let jobs = Jobs::of(cluster)?;
         jobs.write_files(OWNER).await?;
         let Some(cache) = jobs.only_cache()? else { return Ok(()) };

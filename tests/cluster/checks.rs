@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 
-use crate::cluster::{Cluster, Shape, limits, tried, until};
+use crate::cluster::{Cluster, ClusterOptions, limits, with_cluster, until};
 use crate::committed::get;
 use crate::metrics::counter;
 use crate::terminal::Terminal;
@@ -22,7 +22,7 @@ fn severity(cluster: &Cluster, leader: usize, check: &str) -> Result<f64> {
 
 #[test]
 fn health_check_fails_until_a_stopped_replica_has_caught_up() {
-    tried(Shape::default(), async |cluster| {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let terminal = Terminal::of(cluster)?;
         wait_until_healthy(&terminal).await?;
         let leader = cluster.leader(None).await?;

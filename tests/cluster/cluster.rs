@@ -26,7 +26,7 @@ use crate::links::Links;
 use crate::permit::Permit;
 use crate::process::Process;
 use crate::shape;
-pub(crate) use crate::shape::Shape;
+pub(crate) use crate::shape::ClusterOptions;
 use crate::transition_log;
 
 /// Timeouts and intervals. The timeouts allow for a heavily loaded machine, so a passing test stays far below them.
@@ -39,7 +39,7 @@ pub(crate) mod limits {
     /// up.
     pub(crate) const WAIT: Duration = Duration::from_secs(30);
     /// The interval at which a test polls for a condition.
-    pub(crate) const ASK: Duration = Duration::from_millis(30);
+    pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(30);
     /// The time that a process gets to exit after it is asked to stop.
     pub(crate) const STOP: Duration = Duration::from_secs(15);
 }
@@ -54,9 +54,9 @@ pub(crate) struct Cluster {
     pub(crate) replicas: Vec<Process>,
     pub(crate) agents: Vec<Process>,
     pub(crate) client: Client,
-    /// The proxies between the replicas, present if `Shape::linked` is set.
+    /// The proxies between the replicas, present if `ClusterOptions::proxied` is set.
     pub(crate) links: Option<Links>,
-    /// The fake wall clock of each replica. Empty unless `Shape::clocked` is set.
+    /// The fake wall clock of each replica. Empty unless `ClusterOptions::fake_clocks` is set.
     pub(crate) clocks: Vec<WallClock>,
     pub(crate) ports: Ports,
     recorder: Recorder,
@@ -67,7 +67,7 @@ pub(crate) struct Cluster {
 }
 
 /// Runs `test` on a new cluster, and then checks the cluster's final state and recorded history.
-pub(crate) fn tried(shape: Shape, test: impl AsyncFnOnce(&mut Cluster) -> Result<()>) {
+pub(crate) fn with_cluster(shape: ClusterOptions, test: impl AsyncFnOnce(&mut Cluster) -> Result<()>) {
     run_on_new_cluster(shape, async |cluster| {
         test(cluster).await?;
         cluster.check_guarantees().await
@@ -76,11 +76,11 @@ pub(crate) fn tried(shape: Shape, test: impl AsyncFnOnce(&mut Cluster) -> Result
 
 /// Runs `test` on a new cluster without the final checks. Use this for tests that permanently remove a replica or block
 /// writes.
-pub(crate) fn tried_to_destruction(shape: Shape, test: impl AsyncFnOnce(&mut Cluster) -> Result<()>) {
+pub(crate) fn with_unchecked_cluster(shape: ClusterOptions, test: impl AsyncFnOnce(&mut Cluster) -> Result<()>) {
     run_on_new_cluster(shape, test);
 }
 
-fn run_on_new_cluster(shape: Shape, test: impl AsyncFnOnce(&mut Cluster) -> Result<()>) {
+fn run_on_new_cluster(shape: ClusterOptions, test: impl AsyncFnOnce(&mut Cluster) -> Result<()>) {
     let _permit = Permit::take();
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime");
@@ -117,21 +117,21 @@ pub(crate) async fn until<T>(
         if began.elapsed() > timeout {
             return Err(last.unwrap_or_else(|| anyhow!("not yet")).context(format!("waited {timeout:?} for {what}")));
         }
-        tokio::time::sleep(limits::ASK).await;
+        tokio::time::sleep(limits::POLL_INTERVAL).await;
     }
 }
 
 impl Cluster {
-    async fn start(shape: Shape) -> Result<Self> {
+    async fn start(shape: ClusterOptions) -> Result<Self> {
         let place = shape.place.map_or_else(std::env::temp_dir, Path::to_owned);
         let folder = tempfile::Builder::new().prefix("remuda-cluster-").tempdir_in(place)?;
         let ports = Ports::take()?;
-        let links = if shape.linked { Some(Links::serve(folder.path(), &ports).await?) } else { None };
+        let links = if shape.proxied { Some(Links::serve(folder.path(), &ports).await?) } else { None };
         let replicas: Result<Vec<_>> =
             (1..=REPLICAS).map(|id| shape::replica(folder.path(), &ports, id, shape)).collect();
         let mut replicas = replicas?;
         let mut clocks = Vec::new();
-        if shape.clocked {
+        if shape.fake_clocks {
             let library = wall::library().context("there is no libfaketime")?;
             for replica in &mut replicas {
                 let clock = WallClock::new(folder.path(), &replica.name)?;
@@ -164,11 +164,11 @@ impl Cluster {
             passed: false,
         };
         for replica in &mut cluster.replicas {
-            replica.start(shape.replicas_fail)?;
+            replica.start(shape.replica_failpoints)?;
         }
         cluster.make_pool((shape.pool)(cluster.folder.path())).await?;
         for agent in &mut cluster.agents {
-            agent.start(shape.agents_fail)?;
+            agent.start(shape.agent_failpoints)?;
         }
         cluster.all_available().await?;
         Ok(cluster)
@@ -201,7 +201,7 @@ impl Cluster {
 
     /// Replaces the cluster's client, for example after a change that locks the old one out. Only calls made from this
     /// point on are recorded and checked.
-    pub(crate) fn go_on_with(&mut self, client: Client) {
+    pub(crate) fn switch_client(&mut self, client: Client) {
         self.recorder = Recorder::new(&client);
         self.client = client;
     }
@@ -244,12 +244,12 @@ impl Cluster {
         acquire.ttl = Some(ttl);
         let asked = self.recorder.asked();
         let (key, _) = self.client.acquire_unheld(&acquire).await.context("acquire")?;
-        self.note_acquire(asked, &key, wait);
+        self.record_acquire(asked, &key, wait);
         Ok(key)
     }
 
     /// Records a successful acquire in the history.
-    pub(crate) fn note_acquire(&self, asked: CallStart, key: &LeaseKey, wait: Duration) {
+    pub(crate) fn record_acquire(&self, asked: CallStart, key: &LeaseKey, wait: Duration) {
         let call = Call::Acquire {
             pool: "default".into(),
             job: key.job.to_string(),
@@ -347,7 +347,7 @@ impl Cluster {
 
     /// Waits until all replicas report the same revision and digest. All replicas must be running, and nothing may
     /// write meanwhile.
-    pub(crate) async fn one_state(&self) -> Result<()> {
+    pub(crate) async fn wait_for_convergence(&self) -> Result<()> {
         until("all replicas to have one state", limits::WAIT, async || {
             let status = self.client.ask(v1::GetClusterStatusRequest {}).await?;
             let states: Vec<_> = status.replicas.iter().map(|replica| (replica.applied, &replica.digest)).collect();
@@ -362,10 +362,10 @@ impl Cluster {
     /// guarantees.
     async fn check_guarantees(&self) -> Result<()> {
         let workers = self.all_available().await?;
-        self.one_state().await?;
+        self.wait_for_convergence().await?;
         let events = self.events().await?;
         // Skip the log check if a replica was restarted, since a leader may have died before logging some transitions.
-        if self.replicas.iter().all(|replica| replica.lives().len() == 1) {
+        if self.replicas.iter().all(|replica| replica.pids().len() == 1) {
             // A replica logs a transition shortly after applying it, so the check may need retries.
             until("every transition to be logged", limits::WAIT, async || {
                 transition_log::check(&self.replicas, &events).map(Some)
@@ -411,7 +411,7 @@ impl Drop for Cluster {
             let _ = process.kill();
         }
         if !self.clocks.is_empty() {
-            self.replicas.iter().flat_map(Process::lives).copied().for_each(wall::forget);
+            self.replicas.iter().flat_map(Process::pids).copied().for_each(wall::forget);
         }
         if self.passed {
             return;

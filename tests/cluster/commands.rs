@@ -10,7 +10,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use crate::checks::wait_until_healthy;
-use crate::cluster::{Cluster, POOL, Shape, limits, processes_with, tried, until};
+use crate::cluster::{Cluster, POOL, ClusterOptions, limits, processes_with, with_cluster, until};
 use crate::terminal::Terminal;
 
 /// A pools file with one existing pool and one new pool.
@@ -36,7 +36,7 @@ nonsense = 1
 
 #[test]
 fn run_propagates_the_exit_status_and_returns_the_worker() {
-    tried(Shape::default(), async |cluster| {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let terminal = Terminal::of(cluster)?;
         let run = async |status: i32, words: &[&str]| {
             let mut line = vec!["run", "--pool", "default", "--"];
@@ -104,7 +104,7 @@ fn without_empty_lists(json: &Value) -> Value {
 
 #[test]
 fn pools_and_leadership_are_changed_from_the_command_line() {
-    tried(Shape::default(), async |cluster| {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let terminal = Terminal::of(cluster)?;
         check_output_formats(&terminal).await?;
         check_pool_apply(cluster, &terminal).await?;
@@ -166,7 +166,7 @@ async fn check_pool_apply(cluster: &Cluster, terminal: &Terminal) -> Result<()> 
     let (pool, read) = (v1::Pool { name: name(), etag: etag.clone(), ..Default::default() }, None);
     let stale = cluster.client.write(v1::UpdatePoolRequest { pool: Some(pool), ..Default::default() }).await;
     let error = stale.err().context("an update with a stale etag was taken")?;
-    ensure!(error.is("ETAG_MISMATCH") && error.fact("presented_etag") == Some(etag.as_str()), "{error:?}");
+    ensure!(error.wait_for_state("ETAG_MISMATCH") && error.fact("presented_etag") == Some(etag.as_str()), "{error:?}");
     let now = cluster.client.ask(v1::GetPoolRequest { name: name(), read }).await?.pool.context("a pool")?;
     ensure!(error.fact("current_etag") == Some(now.etag.as_str()), "{error:?} {now:?}");
     terminal.fails(4, "ETAG_MISMATCH", &["pool", "delete", "second", "--etag", "99"]).await?;

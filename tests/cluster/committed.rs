@@ -13,7 +13,7 @@ use remuda_wire::v1::pool_service_client::PoolServiceClient;
 use serde_json::Value;
 use tonic::{Code, Status};
 
-use crate::cluster::{Cluster, POOL, Shape, limits, tried, until};
+use crate::cluster::{Cluster, POOL, ClusterOptions, limits, with_cluster, until};
 
 /// Sends an HTTP GET request to a replica's admin port and returns the status code and body.
 pub(crate) fn get(cluster: &Cluster, replica: usize, path: &str) -> Result<(u16, String)> {
@@ -66,7 +66,7 @@ async fn log_time(cluster: &Cluster) -> Result<u64> {
 
 #[test]
 fn retries_return_the_original_revision_on_every_replica_and_leader() {
-    tried(Shape::electing(), async |cluster| {
+    with_cluster(ClusterOptions::fast_elections(), async |cluster| {
         let options = |id: &str, not_after_ms, attempt| {
             Some(v1::RequestOptions { request_id: id.into(), not_after_ms, attempt, answered_below: 0 })
         };
@@ -109,7 +109,7 @@ fn retries_return_the_original_revision_on_every_replica_and_leader() {
             granted_revision: first.0.0,
             execution_endpoint: String::new(),
         };
-        cluster.note_acquire(asked, &key, Duration::ZERO);
+        cluster.record_acquire(asked, &key, Duration::ZERO);
         // Change the pool with another call, so that applying the same update again would give different settings.
         let other = v1::PoolSpec { max_age: Some(prost_types::Duration { seconds: 9_000, nanos: 0 }), ..spec.clone() };
         let changed = v1::UpdatePoolRequest {
@@ -146,7 +146,7 @@ fn retries_return_the_original_revision_on_every_replica_and_leader() {
         let over = call_replica(cluster, 0, async |channel| LeaseServiceClient::new(channel).acquire_worker(acquire(5)).await);
         let over = remuda_client::Error::from_status(&over.await?.expect_err("the lease was returned"));
         let named = over.fact("first_revision").and_then(|first| first.parse().ok());
-        ensure!(over.is("LEASE_ENDED") && named == Some(first.0.0), "{over:?}");
+        ensure!(over.wait_for_state("LEASE_ENDED") && named == Some(first.0.0), "{over:?}");
         Ok(())
     });
 }
@@ -195,11 +195,11 @@ fn check_log(log: &[Value], key: &remuda_client::LeaseKey) -> Result<()> {
 
 #[test]
 fn log_endpoint_is_identical_on_every_replica_and_hides_secrets() {
-    tried(Shape::default(), async |cluster| {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let key = cluster.acquire().await?;
         let again = v1::CreatePoolRequest { pool_id: "default".into(), ..Default::default() };
         let refused = cluster.client.write(again).await.expect_err("the pool exists");
-        ensure!(refused.is("POOL_EXISTS"), "{refused:?}");
+        ensure!(refused.wait_for_state("POOL_EXISTS"), "{refused:?}");
         let answer = cluster.begin_return(&key).await?;
         let ended = cluster.accepted(&answer.return_name).await?;
         ensure!(ended.receipt_digest.len() == 16, "{ended:?}");
@@ -244,7 +244,7 @@ fn check_digests(cluster: &Cluster, log: &[Value]) -> Result<()> {
 
 #[test]
 fn restarted_replica_serves_the_same_log_or_marks_commands_unknown() {
-    tried(Shape::default(), async |cluster| {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let key = cluster.acquire().await?;
         let answer = cluster.begin_return(&key).await?;
         let ended = cluster.accepted(&answer.return_name).await?;

@@ -12,9 +12,9 @@ use remuda_wire::v1::worker::State;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, Shape, limits, tried, until};
+use crate::cluster::{Cluster, ClusterOptions, limits, with_cluster, until};
 use crate::committed::get;
-use crate::puppet::is;
+use crate::puppet::wait_for_state;
 use crate::terminal::Terminal;
 
 /// An HTTP response from the console.
@@ -99,7 +99,7 @@ fn contains_item(list: &Value, field: &str, text: &str) -> bool {
 
 #[test]
 fn serves_a_read_only_console_by_default() {
-    tried(Shape::default(), async |cluster| {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         check_static_files(cluster)?;
         check_cross_origin_requests(cluster)?;
         check_read_only_api(cluster)?;
@@ -210,7 +210,7 @@ async fn check_live_stream(cluster: &Cluster) -> Result<()> {
 
 #[test]
 fn console_reports_stuck_jobs_checks_epochs_and_shows_history() {
-    tried(Shape::default(), async |cluster| {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         cluster.replicas[0].settings(&["console.write=true"]);
         cluster.replicas[0].kill()?;
         cluster.replicas[0].start("")?;
@@ -259,7 +259,7 @@ async fn check_action_epoch(cluster: &Cluster, key: &LeaseKey) -> Result<()> {
     ensure!(worker["worker"]["lease"]["epoch"].as_str() == Some(&*key.epoch.to_string()), "{worker}");
     let given = order(key.epoch)?;
     ensure!(given.status == 200, "{given:?}");
-    is(&cluster.client, &key.worker.to_string(), State::Maintenance).await?;
+    wait_for_state(&cluster.client, &key.worker.to_string(), State::Maintenance).await?;
     Terminal::of(cluster)?.ok(&["worker", "resume", &key.worker.to_string()]).await?;
     Ok(())
 }

@@ -14,7 +14,7 @@ use remuda_client::LeaseKey;
 use remuda_wire::v1;
 use rustix::process::Signal;
 
-use crate::cluster::{Cluster, POOL, Shape, limits, processes_with, tried, until};
+use crate::cluster::{Cluster, POOL, ClusterOptions, limits, processes_with, with_cluster, until};
 use crate::figures::Metrics;
 use crate::metrics::counter;
 use crate::{program, streams};
@@ -30,13 +30,13 @@ async fn single_event(cluster: &Cluster, kind: &str, key: &LeaseKey) -> Result<v
 
 #[test]
 fn new_leader_accepts_a_report_for_a_return_begun_by_the_old_one() {
-    let shape = Shape { agents_fail: "agent.clean.before_files=sleep(2000)*1", ..Shape::electing() };
-    tried(shape, async |cluster| {
+    let shape = ClusterOptions { agent_failpoints: "agent.clean.before_files=sleep(2000)*1", ..ClusterOptions::fast_elections() };
+    with_cluster(shape, async |cluster| {
         let key = cluster.acquire().await?;
         cluster.run_job(&key, "echo dirt > dirt").await?;
         cluster.agents[0].open_gate()?;
         let answer = cluster.begin_return(&key).await?;
-        cluster.agents[0].marked(1, limits::WAIT).await?;
+        cluster.agents[0].wait_for_failpoints(1, limits::WAIT).await?;
         let leader = cluster.leader(None).await?;
         cluster.replicas[leader].kill()?;
         ensure!(cluster.leader(Some(leader)).await? != leader);
@@ -55,8 +55,8 @@ fn new_leader_accepts_a_report_for_a_return_begun_by_the_old_one() {
 
 #[test]
 fn return_is_retried_if_the_leader_dies_before_committing_it() {
-    let shape = Shape { replicas_fail: "propose.before_write=abort*1", ..Shape::electing() };
-    tried(shape, async |cluster| {
+    let shape = ClusterOptions { replica_failpoints: "propose.before_write=abort*1", ..ClusterOptions::fast_elections() };
+    with_cluster(shape, async |cluster| {
         let key = cluster.acquire().await?;
         let leader = cluster.leader(None).await?;
         cluster.tick().await?;
@@ -75,8 +75,8 @@ fn return_is_retried_if_the_leader_dies_before_committing_it() {
 
 #[test]
 fn return_keeps_its_response_if_the_leader_dies_after_committing_it() {
-    let shape = Shape { replicas_fail: "propose.after_commit=abort*1", ..Shape::electing() };
-    tried(shape, async |cluster| {
+    let shape = ClusterOptions { replica_failpoints: "propose.after_commit=abort*1", ..ClusterOptions::fast_elections() };
+    with_cluster(shape, async |cluster| {
         let key = cluster.acquire().await?;
         let leader = cluster.leader(None).await?;
         cluster.tick().await?;
@@ -91,7 +91,7 @@ fn return_keeps_its_response_if_the_leader_dies_after_committing_it() {
         ensure!(answer.return_name == began.return_name, "{} {began:?}", answer.return_name);
         ensure!(marks(cluster) == ["propose.after_commit abort"]);
         // The new leader has the same failpoint armed, so use it to test streams as well.
-        streams::outlive_a_leader(cluster).await?;
+        streams::check_stream_survives_leader_crash(cluster).await?;
         ensure!(marks(cluster) == ["propose.after_commit abort"; 2]);
         Ok(())
     });
@@ -112,7 +112,7 @@ fn marks(cluster: &Cluster) -> Vec<String> {
 fn agent_crash_during_cleaning_restarts_the_same_attempt() {
     const FAILPOINTS: [&str; 4] =
         ["agent.clean.after_stop", "agent.files.after_aside", "agent.clean.before_temp", "agent.clean.before_receipt"];
-    tried(Shape { agents_fail: "agent.clean.after_stop=abort*1", ..Shape::default() }, async |cluster| {
+    with_cluster(ClusterOptions { agent_failpoints: "agent.clean.after_stop=abort*1", ..ClusterOptions::default() }, async |cluster| {
         for (at, failpoint) in FAILPOINTS.iter().enumerate() {
             let key = cluster.acquire().await?;
             let stray = format!("4217.{}{}", std::process::id(), at);
@@ -143,8 +143,8 @@ fn report_counts_once_if_the_agent_dies_before_the_response() {
     // Delay the agent's watch. Otherwise the agent could see there that its report was accepted, and stop waiting for
     // the response.
     let failpoints = "agent.report.after_answer=abort*1;agent.session.before_take=sleep(300)";
-    let shape = Shape { agents_fail: failpoints, ..Shape::default() };
-    tried(shape, async |cluster| {
+    let shape = ClusterOptions { agent_failpoints: failpoints, ..ClusterOptions::default() };
+    with_cluster(shape, async |cluster| {
         let key = cluster.acquire().await?;
         cluster.agents[0].open_gate()?;
         let answer = cluster.begin_return(&key).await?;
@@ -170,8 +170,8 @@ fn crash_leader_during_report(failpoint: &'static str, failpoints: &'static str,
     // The delay is long enough to open the leader's gate before the report arrives, but well within the second in which
     // nothing else is written.
     let shape =
-        Shape { replicas_fail: failpoints, agents_fail: "agent.report.before_send=sleep(300)*1", ..Shape::electing() };
-    tried(shape, async |cluster| {
+        ClusterOptions { replica_failpoints: failpoints, agent_failpoints: "agent.report.before_send=sleep(300)*1", ..ClusterOptions::fast_elections() };
+    with_cluster(shape, async |cluster| {
         let key = cluster.acquire().await?;
         let leader = cluster.leader(None).await?;
         cluster.agents[0].open_gate()?;
@@ -179,7 +179,7 @@ fn crash_leader_during_report(failpoint: &'static str, failpoints: &'static str,
         // after the return. The next log entry is therefore the report.
         wait_for_heartbeat(cluster).await?;
         let answer = cluster.begin_return(&key).await?;
-        cluster.agents[0].marked(1, limits::WAIT).await?;
+        cluster.agents[0].wait_for_failpoints(1, limits::WAIT).await?;
         cluster.replicas[leader].open_gate()?;
         cluster.replicas[leader].aborted(limits::WAIT).await?;
         cluster.accepted(&answer.return_name).await?;
@@ -237,8 +237,8 @@ fn report_counts_once_if_the_leader_dies_after_committing_it() {
 #[test]
 fn new_leader_admits_a_worker_left_in_ready() {
     // The first command after the gate opens is the uncordon, and the second is the admission that follows from it.
-    let shape = Shape { replicas_fail: "propose.before_write=abort*2", ..Shape::electing() };
-    tried(shape, async |cluster| {
+    let shape = ClusterOptions { replica_failpoints: "propose.before_write=abort*2", ..ClusterOptions::fast_elections() };
+    with_cluster(shape, async |cluster| {
         let held = cluster.acquire().await?;
         let workers = cluster.client.list(v1::ListWorkersRequest { parent: POOL.into(), ..Default::default() }).await?;
         let free = workers.workers.into_iter().find(|worker| worker.name != held.worker.as_str());
@@ -269,12 +269,12 @@ fn new_leader_admits_a_worker_left_in_ready() {
 #[test]
 fn paused_agent_cleans_its_lost_worker_again() {
     // The sleep only has to last until the agent is stopped. It will have elapsed by the time the agent continues.
-    let shape = Shape { agents: &[1], agents_fail: "agent.clean.before_receipt=sleep(2000)*1", ..Shape::default() };
-    tried(shape, async |cluster| {
+    let shape = ClusterOptions { agents: &[1], agent_failpoints: "agent.clean.before_receipt=sleep(2000)*1", ..ClusterOptions::default() };
+    with_cluster(shape, async |cluster| {
         let key = cluster.acquire().await?;
         cluster.agents[0].open_gate()?;
         let answer = cluster.begin_return(&key).await?;
-        cluster.agents[0].marked(1, limits::WAIT).await?;
+        cluster.agents[0].wait_for_failpoints(1, limits::WAIT).await?;
         // The agent is stopped just before it reports, and its run will have been replaced long before it continues.
         cluster.agents[0].signal(Signal::STOP)?;
         let lost = until("the worker to be Lost", limits::WAIT, async || {
@@ -300,7 +300,7 @@ fn paused_agent_cleans_its_lost_worker_again() {
 
 #[test]
 fn lease_expires_if_the_client_dies_before_returning() {
-    tried(Shape::default(), async |cluster| {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let stray = format!("4218.{}", std::process::id());
         let mut run = Command::new(program::path())
             .args(["run", "--pool", "default", "--job", "orphan", "--ttl", "3s", "--", "sleep", &stray])

@@ -6,8 +6,8 @@
 use anyhow::{Context as _, Result, ensure};
 use remuda_wire::v1::{self, worker::State};
 
-use crate::cluster::{Cluster, Shape, limits, tried, until};
-use crate::puppet::{Puppet, is, pool_spec};
+use crate::cluster::{Cluster, ClusterOptions, limits, with_cluster, until};
+use crate::puppet::{FakeAgent, wait_for_state, pool_spec};
 use crate::shown::assignment;
 use crate::terminal::Terminal;
 
@@ -26,14 +26,14 @@ async fn job(cluster: &Cluster, terminal: &Terminal, job: &str, status: i32, scr
 
 /// Waits until the worker is in Maintenance, checks the reason, and returns the worker.
 async fn wait_for_maintenance(cluster: &Cluster, name: &str, reason: &str) -> Result<v1::Worker> {
-    let worker = is(&cluster.client, name, State::Maintenance).await?;
+    let worker = wait_for_state(&cluster.client, name, State::Maintenance).await?;
     ensure!(worker.maintenance.as_ref().is_some_and(|why| why.reason == reason), "{worker:?}");
     Ok(worker)
 }
 
 #[test]
 fn job_failures_count_against_the_job_key_and_the_worker() {
-    tried(Shape { replicas_fail: "propose.before_write=pause*1", ..Shape::electing() }, async |cluster| {
+    with_cluster(ClusterOptions { replica_failpoints: "propose.before_write=pause*1", ..ClusterOptions::fast_elections() }, async |cluster| {
         let terminal = Terminal::of(cluster)?;
         let codes = "faults.exit_codes=[{code = 75, declares = \"broken\"}]";
         let (keys, jobs) = ("faults.job_key_workers=2", "faults.worker_jobs=2");
@@ -113,21 +113,21 @@ async fn check_do_not_reuse(cluster: &mut Cluster, terminal: &Terminal) -> Resul
     client
         .write(v1::CreatePoolRequest { pool_id: "once".into(), spec: Some(pool_spec()), ..Default::default() })
         .await?;
-    let puppet = Puppet::join(&client, "puppet-once", std::slice::from_ref(&name)).await?;
+    let puppet = FakeAgent::join(&client, "puppet-once", std::slice::from_ref(&name)).await?;
     puppet.clean(&name).await?;
-    is(&client, &name, State::Available).await?;
+    wait_for_state(&client, &name, State::Available).await?;
     terminal.ok(&["acquire", "--pool", "once", "--job", "last", "--ttl", "1m"]).await?;
     terminal.ok(&["return", "--worker", &name, "--job", "last", "--outcome", "do_not_reuse", "--no-wait"]).await?;
-    is(&client, &name, State::Cleaning).await?;
+    wait_for_state(&client, &name, State::Cleaning).await?;
     puppet.clean(&name).await?;
-    let retired = is(&client, &name, State::Retired).await?;
+    let retired = wait_for_state(&client, &name, State::Retired).await?;
     ensure!(retired.retired_reason == "DO_NOT_REUSE" && retired.declared() == v1::Declaration::DoNotReuse);
     let told = assignment(cluster, &puppet, retired.revision).await?;
     ensure!(told.retired_reason == retired.retired_reason, "{told:?}");
     // The agent acknowledges the retirement only once, and the leader hangs before it can commit that.
     let leader = cluster.leader(None).await?;
     cluster.replicas[leader].open_gate()?;
-    let (agent_id, session, gone) = (puppet.opening().agent_id.clone(), puppet.session, vec![name.clone()]);
+    let (agent_id, session, gone) = (puppet.session_request().agent_id.clone(), puppet.session, vec![name.clone()]);
     client.ask(v1::HeartbeatRequest { agent_id, session, retired: gone, ..Default::default() }).await?;
     cluster.replicas[leader].kill()?;
     cluster.replicas[leader].start("")?;

@@ -8,7 +8,7 @@ use remuda_wire::v1;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::cluster::{Cluster, Shape, limits, tried, until};
+use crate::cluster::{Cluster, ClusterOptions, limits, with_cluster, until};
 
 /// A parsed and validated scrape of a replica's `/metrics` endpoint.
 #[derive(Debug)]
@@ -134,7 +134,7 @@ const HANDLED_CALLS_METRIC: &str = "grpc_server_handled_total";
 
 #[test]
 fn metrics_track_leases_and_returns() {
-    tried(Shape::default(), async |cluster| {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         // Repeat the test if the leader changes, since each leader would have counted only part of the work.
         while !check_metrics_increase(cluster).await? {}
         check_pool_metrics(cluster).await
@@ -191,7 +191,7 @@ async fn check_pool_metrics(cluster: &Cluster) -> Result<()> {
     let key = cluster.acquire().await?;
     let returned = cluster.client.begin_return(&key, v1::JobOutcome::Broken).await?;
     let worker = key.worker.to_string();
-    crate::puppet::is(&cluster.client, &worker, v1::worker::State::Maintenance).await?;
+    crate::puppet::wait_for_state(&cluster.client, &worker, v1::worker::State::Maintenance).await?;
     let events = cluster.events().await?;
     ensure!(events.iter().any(|event| event.kind == "RETURN_ENDED" && event.return_name == returned));
     let count = |kind: &str| events.iter().filter(|event| event.kind == kind).count() as f64;
@@ -228,7 +228,7 @@ async fn check_pool_metrics(cluster: &Cluster) -> Result<()> {
 
 #[test]
 fn reports_pending_proposals_while_quorum_is_lost() {
-    tried(Shape::electing(), async |cluster| {
+    with_cluster(ClusterOptions::fast_elections(), async |cluster| {
         let leader = cluster.leader(None).await?;
         let others: Vec<usize> = (0..3).filter(|replica| *replica != leader).collect();
         // Connect first, because the leader soon notices that it has lost its quorum and stops accepting writes.
@@ -261,7 +261,7 @@ fn reports_pending_proposals_while_quorum_is_lost() {
 #[test]
 fn records_snapshot_build_and_install_metrics() {
     const FREQUENT_SNAPSHOTS: [&str; 2] = ["raft.snapshot_entries=60", "raft.log_keep_entries=10"];
-    tried(Shape::default(), async |cluster| {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         for replica in &mut cluster.replicas {
             replica.kill()?;
             replica.settings(&FREQUENT_SNAPSHOTS);

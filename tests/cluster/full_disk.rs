@@ -17,7 +17,7 @@ use remuda_wire::v1;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use tempfile::TempDir;
 
-use crate::cluster::{Cluster, POOL, Shape, limits, tried, until};
+use crate::cluster::{Cluster, POOL, ClusterOptions, limits, with_cluster, until};
 use crate::program;
 use crate::upgrade::releases::program_of;
 
@@ -148,8 +148,8 @@ fn check_cluster_survives_full_disk(kind: &str, initial_program: Option<&'static
     }
     let Some((_folder, mounted)) = mount_loop_disk(kind).expect("a disk") else { return };
     let place: &'static Path = Box::leak(mounted.0.clone().into_boxed_path());
-    let shape = Shape { agents: &[1], program: initial_program, place: Some(place), ..Shape::default() };
-    tried(shape, async |cluster| {
+    let shape = ClusterOptions { agents: &[1], program: initial_program, place: Some(place), ..ClusterOptions::default() };
+    with_cluster(shape, async |cluster| {
         if initial_program.is_some() {
             restart_all(cluster).await?;
             cluster.all_available().await?;
@@ -195,7 +195,7 @@ fn replicas_stop_on_a_full_disk_and_recover_without_data_loss() {
     if !may_mount() {
         return;
     }
-    tried(Shape { agents: &[2], ..Shape::default() }, async |cluster| {
+    with_cluster(ClusterOptions { agents: &[2], ..ClusterOptions::default() }, async |cluster| {
         let mounted = move_data_to_tmpfs(cluster).await?;
         let kept = cluster.acquire().await?;
         let fillers: Vec<PathBuf> = mounted.iter().map(Mounted::fill).collect::<Result<_>>()?;
@@ -237,7 +237,7 @@ async fn work_until_refused(cluster: &Cluster) -> Result<()> {
         acquire.ttl = Some(CALL_TIMEOUT);
         let acquired = tokio::time::timeout(CALL_TIMEOUT, cluster.client.acquire_unheld(&acquire)).await;
         let Ok(Ok((key, _))) = acquired else { return Ok(()) };
-        cluster.note_acquire(asked, &key, Duration::ZERO);
+        cluster.record_acquire(asked, &key, Duration::ZERO);
         let returned = tokio::time::timeout(CALL_TIMEOUT, cluster.begin_return(&key)).await;
         let Ok(Ok(answer)) = returned else { return Ok(()) };
         let accepted = tokio::time::timeout(CALL_TIMEOUT, cluster.accepted(&answer.return_name)).await;

@@ -11,7 +11,7 @@ use remuda_wire::v1::lease_service_client::LeaseServiceClient;
 use rustix::process::Signal;
 use tonic::transport::Channel;
 
-use crate::cluster::{Cluster, POOL, Shape, limits, tried, tried_to_destruction, until};
+use crate::cluster::{Cluster, POOL, ClusterOptions, limits, with_cluster, with_unchecked_cluster, until};
 use crate::committed::get;
 use crate::figures::Metrics;
 
@@ -28,11 +28,11 @@ mod documented {
     pub(super) const APPEND_TIMEOUT: Duration = Duration::from_millis(1200);
 }
 
-fn straight_to(cluster: &Cluster, replica: usize) -> Result<Channel> {
+fn direct_channel(cluster: &Cluster, replica: usize) -> Result<Channel> {
     Ok(endpoints::channel(&format!("http://{}", cluster.endpoint(replica)))?)
 }
 
-async fn give_back(cluster: &Cluster, key: &LeaseKey) -> Result<()> {
+async fn return_and_wait(cluster: &Cluster, key: &LeaseKey) -> Result<()> {
     let answer = cluster.begin_return(key).await?;
     cluster.accepted(&answer.return_name).await?;
     Ok(())
@@ -40,14 +40,14 @@ async fn give_back(cluster: &Cluster, key: &LeaseKey) -> Result<()> {
 
 /// Stalls the leader at `failpoint`, and checks that it gives up leadership, logs which `part` stalled, and aborts.
 fn check_stalled_leader_aborts(failpoint: &'static str, failpoints: &'static str, part: &str) {
-    tried(Shape { replicas_fail: failpoints, ..Shape::electing() }, async |cluster| {
+    with_cluster(ClusterOptions { replica_failpoints: failpoints, ..ClusterOptions::fast_elections() }, async |cluster| {
         let key = cluster.acquire().await?;
         let leader = cluster.leader(None).await?;
         cluster.replicas[leader].open_gate()?;
         let begun = Instant::now();
         let answer = cluster.begin_return(&key).await?;
-        cluster.replicas[leader].marked(1, limits::WAIT).await?;
-        cluster.replicas[leader].aborted(documented::STALL_TIMEOUT + documented::EXIT_TIMEOUT).await?;
+        cluster.replicas[leader].wait_for_failpoints(1, limits::WAIT).await?;
+        cluster.replicas[leader].wait_for_abort(documented::STALL_TIMEOUT + documented::EXIT_TIMEOUT).await?;
         let took = begun.elapsed();
         ensure!(took > documented::STALL_TIMEOUT - Duration::from_secs(1), "it ended after {took:?}, which may be a slow disk");
         ensure!(cluster.replicas[leader].marks() == [format!("{failpoint} pause")]);
@@ -76,22 +76,22 @@ fn leader_aborts_when_the_log_writer_stalls() {
 #[test]
 fn replicas_survive_when_all_disks_stall_together() {
     const FREEZE: &str = "log.append.before_write=sleep(8000)*1";
-    tried(Shape { replicas_fail: FREEZE, ..Shape::electing() }, async |cluster| {
+    with_cluster(ClusterOptions { replica_failpoints: FREEZE, ..ClusterOptions::fast_elections() }, async |cluster| {
         let last = (cluster.leader(None).await? + 1) % 3;
         cluster.replicas[last].kill()?;
         cluster.replicas[last].start("log.append.before_write=sleep(10000)*1")?;
-        cluster.one_state().await?;
+        cluster.wait_for_convergence().await?;
         let begun = Instant::now();
         cluster.replicas.iter().try_for_each(|replica| replica.open_gate())?;
         let key = cluster.acquire().await?;
         for replica in &mut cluster.replicas {
-            replica.marked(1, limits::WAIT).await?;
+            replica.wait_for_failpoints(1, limits::WAIT).await?;
         }
         ensure!(begun.elapsed() > documented::STALL_TIMEOUT, "the disks did not stand still: {:?}", begun.elapsed());
-        let caught_up = cluster.one_state().await;
+        let caught_up = cluster.wait_for_convergence().await;
         ensure!(cluster.replicas.iter_mut().all(|replica| replica.is_alive()), "one has ended");
         caught_up?;
-        give_back(cluster, &key).await
+        return_and_wait(cluster, &key).await
     });
 }
 
@@ -99,31 +99,31 @@ fn replicas_survive_when_all_disks_stall_together() {
 #[ignore = "long: it mostly waits; make clusters has it"]
 fn leader_aborts_if_only_its_disk_stays_stalled() {
     let failpoints = "log.append.before_write=sleep(8000)*1;log.append.after_write=pause*1";
-    tried(Shape { replicas_fail: failpoints, ..Shape::electing() }, async |cluster| {
+    with_cluster(ClusterOptions { replica_failpoints: failpoints, ..ClusterOptions::fast_elections() }, async |cluster| {
         let leader = cluster.leader(None).await?;
         for follower in [(leader + 1) % 3, (leader + 2) % 3] {
             cluster.replicas[follower].open_gate_of("log.append.before_write")?;
         }
         cluster.replicas[leader].open_gate_of("log.append.after_write")?;
         let key = cluster.acquire().await?;
-        cluster.replicas[leader].aborted(limits::WAIT).await?;
+        cluster.replicas[leader].wait_for_abort(limits::WAIT).await?;
         ensure!(cluster.replicas[leader].log().contains("too few other replicas could go on"), "it has not waited");
         cluster.replicas[leader].start("")?;
-        give_back(cluster, &key).await
+        return_and_wait(cluster, &key).await
     });
 }
 
 #[test]
 #[ignore = "long: it mostly waits; make clusters has it"]
 fn paused_replica_is_not_mistaken_for_stalled() {
-    tried(Shape::electing(), async |cluster| {
+    with_cluster(ClusterOptions::fast_elections(), async |cluster| {
         let leader = cluster.leader(None).await?;
         let stopped = (leader + 1) % 3;
         cluster.replicas[stopped].signal(Signal::STOP)?;
         let begun = Instant::now();
         while begun.elapsed() < documented::STALL_TIMEOUT + Duration::from_secs(2) {
             let key = cluster.acquire().await?;
-            give_back(cluster, &key).await?;
+            return_and_wait(cluster, &key).await?;
         }
         cluster.replicas[stopped].signal(Signal::CONT)?;
         // The final checks require all replicas to have the same state, so they fail if this one has exited.
@@ -150,7 +150,7 @@ async fn acquire_at(cluster: &Cluster, replica: usize, wait: Option<Duration>) -
     };
     let mut request = tonic::Request::new(request);
     request.set_timeout(limits::STOP);
-    match LeaseServiceClient::new(straight_to(cluster, replica)?).acquire_worker(request).await {
+    match LeaseServiceClient::new(direct_channel(cluster, replica)?).acquire_worker(request).await {
         Ok(answer) => bail!("a worker was granted below the reserve: {answer:?}"),
         Err(status) => Ok(Error::from_status(&status)),
     }
@@ -169,7 +169,7 @@ async fn register_at(cluster: &Cluster, replica: usize) -> Result<Error> {
         workers: vec![worker],
         ..Default::default()
     };
-    match AgentServiceClient::new(straight_to(cluster, replica)?).open_session(request).await {
+    match AgentServiceClient::new(direct_channel(cluster, replica)?).open_session(request).await {
         Ok(answer) => bail!("a worker was registered below the reserve: {answer:?}"),
         Err(status) => Ok(Error::from_status(&status)),
     }
@@ -194,7 +194,7 @@ async fn restart_with(cluster: &mut Cluster, settings: &[&str]) -> Result<()> {
 fn low_disk_rejects_new_leases_but_allows_renewals_and_returns() {
     /// A disk reserve larger than any real disk.
     const HUGE_RESERVE: &str = "storage.disk_reserve_bytes=1125899906842624";
-    tried(Shape::default(), async |cluster| {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let (key, other) = (cluster.acquire().await?, cluster.acquire().await?);
         restart_with(cluster, &[HUGE_RESERVE]).await?;
         for replica in 0..3 {
@@ -208,7 +208,7 @@ fn low_disk_rejects_new_leases_but_allows_renewals_and_returns() {
                 acquire_at(cluster, replica, Some(Duration::from_secs(5))).await?,
                 register_at(cluster, replica).await?,
             ] {
-                ensure!(error.is("DISK_LOW"), "{error:?}");
+                ensure!(error.wait_for_state("DISK_LOW"), "{error:?}");
                 ensure!(error.outcome() == remuda_client::Outcome::Absent, "{error:?}");
             }
             // The replica must stay ready. Otherwise it would also stop receiving renewals and returns.
@@ -219,15 +219,15 @@ fn low_disk_rejects_new_leases_but_allows_renewals_and_returns() {
         }
         let renewed = cluster.client.renew(&key, None).await?;
         ensure!(renewed.refused.is_empty(), "{renewed:?}");
-        give_back(cluster, &key).await?;
+        return_and_wait(cluster, &key).await?;
         // A known agent must still be able to reconnect, so that it can report its workers' cleaning runs.
         cluster.agents[0].signal(Signal::TERM)?;
         cluster.agents[0].ended(limits::STOP).await?;
         cluster.agents[0].start("")?;
-        give_back(cluster, &other).await?;
+        return_and_wait(cluster, &other).await?;
         restart_with(cluster, &[]).await?;
         let key = cluster.acquire().await?;
-        give_back(cluster, &key).await?;
+        return_and_wait(cluster, &key).await?;
         Ok(())
     });
 }
@@ -236,7 +236,7 @@ fn low_disk_rejects_new_leases_but_allows_renewals_and_returns() {
 #[ignore = "long: it mostly waits; make clusters has it"]
 fn leader_reconnects_to_a_follower_that_never_acknowledges() {
     let failpoints = "net.append.swallow=error";
-    tried(Shape { replicas_fail: failpoints, ..Shape::electing() }, async |cluster| {
+    with_cluster(ClusterOptions { replica_failpoints: failpoints, ..ClusterOptions::fast_elections() }, async |cluster| {
         let leader = cluster.leader(None).await?;
         let follower = (leader + 1) % 3;
         let stalls = async || Metrics::of(cluster, leader).await?.value("remuda_raft_append_stalls_total");
@@ -245,7 +245,7 @@ fn leader_reconnects_to_a_follower_that_never_acknowledges() {
         let begun = Instant::now();
         while begun.elapsed() < documented::APPEND_TIMEOUT * 3 {
             let key = cluster.acquire().await?;
-            give_back(cluster, &key).await?;
+            return_and_wait(cluster, &key).await?;
         }
         let given_up = until("the leader to notice", limits::WAIT, async || {
             let stalls = stalls().await?;
@@ -287,7 +287,7 @@ async fn write_until_stall_detected(cluster: &Cluster, follower: usize, stalls_b
         let asked = Instant::now();
         let key = cluster.acquire().await?;
         slowest = slowest.max(asked.elapsed());
-        give_back(cluster, &key).await?;
+        return_and_wait(cluster, &key).await?;
         let (leads, in_term, figures) = current_leader().await?;
         if (leads, in_term) != (leader, term) {
             return Ok(None);
@@ -302,7 +302,7 @@ async fn write_until_stall_detected(cluster: &Cluster, follower: usize, stalls_b
 
 #[test]
 fn stalled_follower_is_detected_and_does_not_delay_commits() {
-    tried(Shape::electing(), async |cluster| {
+    with_cluster(ClusterOptions::fast_elections(), async |cluster| {
         let follower = (cluster.leader(None).await? + 1) % 3;
         let mut before = [0.0; 3];
         for (replica, stalls) in before.iter_mut().enumerate() {
@@ -331,20 +331,20 @@ fn trigger_digest_comparison(cluster: &Cluster, leader: usize) -> Result<()> {
 
 #[test]
 fn diverged_replica_stops_while_the_majority_continues() {
-    let shape = Shape { replicas_fail: DIVERGENCE_FAILPOINTS, ..Shape::default() };
-    tried_to_destruction(shape, async |cluster| {
+    let shape = ClusterOptions { replica_failpoints: DIVERGENCE_FAILPOINTS, ..ClusterOptions::default() };
+    with_unchecked_cluster(shape, async |cluster| {
         let leader = cluster.leader(None).await?;
         let other = (leader + 1) % 3;
         cluster.replicas[other].open_gate()?;
-        give_back(cluster, &cluster.acquire().await?).await?;
-        cluster.replicas[other].marked(1, limits::WAIT).await?;
+        return_and_wait(cluster, &cluster.acquire().await?).await?;
+        cluster.replicas[other].wait_for_failpoints(1, limits::WAIT).await?;
         trigger_digest_comparison(cluster, leader)?;
         let status = cluster.replicas[other].ended(limits::WAIT).await?;
         ensure!(!status.success(), "it ended with {status}");
         let log = cluster.replicas[other].log();
         ensure!(log.contains("this replica's state differs from the majority's"), "it does not say why");
         // The remaining majority keeps working and agrees on the digest.
-        give_back(cluster, &cluster.acquire().await?).await?;
+        return_and_wait(cluster, &cluster.acquire().await?).await?;
         let agreed = cluster.events().await?.into_iter().filter(|event| event.kind == "DIGEST_AGREED").count();
         ensure!(agreed > 0, "the majority has settled the mark");
         Ok(())
@@ -353,8 +353,8 @@ fn diverged_replica_stops_while_the_majority_continues() {
 
 #[test]
 fn writes_are_rejected_when_no_digest_has_a_majority() {
-    let shape = Shape { replicas_fail: DIVERGENCE_FAILPOINTS, ..Shape::default() };
-    tried_to_destruction(shape, async |cluster| {
+    let shape = ClusterOptions { replica_failpoints: DIVERGENCE_FAILPOINTS, ..ClusterOptions::default() };
+    with_unchecked_cluster(shape, async |cluster| {
         let leader = cluster.leader(None).await?;
         for other in (0..3).filter(|replica| *replica != leader) {
             cluster.replicas[other].open_gate()?;
@@ -362,13 +362,13 @@ fn writes_are_rejected_when_no_digest_has_a_majority() {
         let returned = cluster.begin_return(&cluster.acquire().await?).await?.return_name;
         cluster.accepted(&returned).await?;
         for other in (0..3).filter(|replica| *replica != leader) {
-            cluster.replicas[other].marked(1, limits::WAIT).await?;
+            cluster.replicas[other].wait_for_failpoints(1, limits::WAIT).await?;
         }
         trigger_digest_comparison(cluster, leader)?;
         let refused = until("writes to be refused", limits::WAIT, async || {
             let pool = v1::CreatePoolRequest { pool_id: "late".into(), ..Default::default() };
             let timeout = Patience::within(Duration::from_secs(3));
-            Ok(cluster.client.write_with(timeout, pool).await.err().filter(|error| error.is("DIVERGED")))
+            Ok(cluster.client.write_with(timeout, pool).await.err().filter(|error| error.wait_for_state("DIVERGED")))
         })
         .await?;
         // The outcome is unknown because the request was retried, and an earlier attempt might have taken effect.
@@ -386,7 +386,7 @@ fn writes_are_rejected_when_no_digest_has_a_majority() {
 
 #[test]
 fn graceful_shutdown_logs_no_errors() {
-    tried(Shape::default(), async |cluster| {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let leader = cluster.leader(None).await?;
         for replica in [(leader + 1) % 3, leader] {
             cluster.replicas[replica].signal(Signal::TERM)?;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use remuda_wire::v1;
 
-use crate::cluster::{Cluster, Shape, limits, tried, until};
+use crate::cluster::{Cluster, ClusterOptions, limits, with_cluster, until};
 
 /// The time allowed on top of the check itself, for delivering the assignment and committing the report on a busy
 /// machine.
@@ -90,7 +90,7 @@ async fn disable_idle_checks(cluster: &Cluster) -> Result<()> {
 
 #[test]
 fn worker_is_unavailable_only_while_its_idle_check_runs() {
-    tried(Shape { agents: &[1], pool: pool_with_probe, ..Shape::default() }, async |cluster| {
+    with_cluster(ClusterOptions { agents: &[1], pool: pool_with_probe, ..ClusterOptions::default() }, async |cluster| {
         let began = next(cluster, "WORKER_RECHECKED", 0).await?;
         ensure!(began.cause == "IDLE_CHECK", "{began:?}");
         let (cleaned, admitted) = (
@@ -123,8 +123,8 @@ fn worker_is_unavailable_only_while_its_idle_check_runs() {
 #[test]
 #[ignore = "long: it mostly waits; make clusters has it"]
 fn clock_skew_is_measured_against_the_majority_of_replicas() {
-    let shape = Shape { agents: &[1], pool: pool_with_clock_skew_limit, clocked: true, ..Shape::default() };
-    tried(shape, async |cluster| {
+    let shape = ClusterOptions { agents: &[1], pool: pool_with_clock_skew_limit, fake_clocks: true, ..ClusterOptions::default() };
+    with_cluster(shape, async |cluster| {
         // Wait for the first check, which passes because the worker's clock matches those of the replicas.
         let first_check = next(cluster, "WORKER_CLEANED", 0).await?;
         let leader = cluster.leader(None).await?;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::cluster::{Cluster, Shape, limits, tried};
+use crate::cluster::{Cluster, ClusterOptions, limits, with_cluster};
 use crate::figures::Metrics;
 
 async fn acquire_and_return(cluster: &Cluster) -> Result<()> {
@@ -23,7 +23,7 @@ fn data_dir(cluster: &Cluster, replica: usize) -> std::path::PathBuf {
 
 #[test]
 fn replica_refuses_to_start_with_a_missing_database() {
-    tried(Shape::default(), async |cluster| {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let leader = cluster.leader(None).await?;
         let broken = (leader + 1) % 3;
         cluster.replicas[broken].kill()?;
@@ -45,7 +45,7 @@ fn replica_refuses_to_start_with_a_missing_database() {
 
 #[test]
 fn replica_cannot_take_another_replicas_id() {
-    tried(Shape::default(), async |cluster| {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let leader = cluster.leader(None).await?;
         let (other, third) = ((leader + 1) % 3, (leader + 2) % 3);
         // The data directory determines the replica's ID, so a conflicting setting is an error.
@@ -75,7 +75,7 @@ fn replica_cannot_take_another_replicas_id() {
 
 #[test]
 fn replicas_of_different_clusters_reject_each_other() {
-    tried(Shape::default(), async |cluster| {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let leader = cluster.leader(None).await?;
         let other = (leader + 1) % 3;
         cluster.replicas[other].kill()?;

@@ -26,7 +26,7 @@ async fn wait_for_queue_length(client: &Client, pool: &str, count: u32) -> Resul
 
 /// Checks the waiter list of a pool whose only worker is leased. The job `second` must already be queued, with the
 /// timeout `wait`.
-pub(crate) async fn queue(cluster: &Cluster, (pool, worker): (&str, &str), wait: Duration) -> Result<()> {
+pub(crate) async fn check_waiter_list(cluster: &Cluster, (pool, worker): (&str, &str), wait: Duration) -> Result<()> {
     let (client, mut asking) = (&cluster.client, Vec::new());
     for (source, job, selector, count, priority) in [(worker, "named", "", 1, 9), (pool, "pair", "rack=7", 2, 0)] {
         let mut acquire = Acquire::new(source, job.parse()?).wait(limits::WAIT).selector(selector);
@@ -72,7 +72,7 @@ pub(crate) async fn queue(cluster: &Cluster, (pool, worker): (&str, &str), wait:
 
 /// Checks that paging backward through `ListEvents` yields all events of a pool, and that routine events are included
 /// only on request.
-pub(crate) async fn past(cluster: &Cluster, pool: &str) -> Result<()> {
+pub(crate) async fn check_event_pages(cluster: &Cluster, pool: &str) -> Result<()> {
     let events = cluster.events().await?.into_iter();
     let ours: Vec<v1::Event> = events.filter(|event| event.pool == pool).collect();
     for routine in [true, false] {

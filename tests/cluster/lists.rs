@@ -10,8 +10,8 @@ use remuda_wire::v1::{self, worker::State};
 use tonic::transport::{Channel, Endpoint};
 use tonic_types::StatusExt as _;
 
-use crate::cluster::{Cluster, POOL, Shape, limits, tried, until};
-use crate::puppet::{Puppet, pool_spec};
+use crate::cluster::{Cluster, POOL, ClusterOptions, limits, with_cluster, until};
+use crate::puppet::{FakeAgent, pool_spec};
 
 /// The number of unfinished paginated listings that a replica keeps.
 const MAX_OPEN_LISTINGS: usize = 256;
@@ -39,7 +39,7 @@ fn revision(page: &v1::ListWorkersResponse) -> u64 {
 
 #[test]
 fn paginated_list_shows_one_revision_or_expires() {
-    tried(Shape { agents: &[3], ..Shape::default() }, async |cluster| {
+    with_cluster(ClusterOptions { agents: &[3], ..ClusterOptions::default() }, async |cluster| {
         let leader = cluster.leader(None).await?;
         let (here, elsewhere) = ((leader + 1) % 3, (leader + 2) % 3);
         let mut replica = connect(cluster, here).await?;
@@ -83,7 +83,7 @@ async fn check_large_page(cluster: &Cluster) -> Result<()> {
     let (pool, spec) = ("pools/wordy", Some(pool_spec()));
     cluster.client.write(v1::CreatePoolRequest { pool_id: "wordy".into(), spec, ..Default::default() }).await?;
     let workers: Vec<_> = (0..LARGE_RETURN_COUNT).map(|number| format!("{pool}/workers/w-{number}")).collect();
-    let puppet = Puppet::join(&cluster.client, "wordy-agent-1", &workers).await?;
+    let puppet = FakeAgent::join(&cluster.client, "wordy-agent-1", &workers).await?;
     for worker in &workers {
         let mut report = puppet.report(worker).await?;
         let probe = |number| v1::ProbeResult {

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use remuda_client::Client;
 use remuda_wire::v1;
 
-use crate::cluster::{Cluster, Shape, limits, tried, until};
+use crate::cluster::{Cluster, ClusterOptions, limits, with_cluster, until};
 use crate::metrics::counter;
 
 /// The number of concurrent clients.
@@ -65,7 +65,7 @@ async fn load(cluster: &Cluster, leader: usize) -> Result<[f64; 3]> {
 
 #[test]
 fn concurrent_commands_are_batched_into_entries_and_syncs() {
-    tried(Shape { agents: &[1], replicas_fail: SLOW_SYNC, ..Shape::default() }, async |cluster| {
+    with_cluster(ClusterOptions { agents: &[1], replica_failpoints: SLOW_SYNC, ..ClusterOptions::default() }, async |cluster| {
         let leader = cluster.leader(None).await?;
         for replica in &cluster.replicas {
             replica.open_gate()?;

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use remuda_client::Client;
 use remuda_wire::v1;
 
-use crate::cluster::{Cluster, Shape, limits, tried, until};
+use crate::cluster::{Cluster, ClusterOptions, limits, with_cluster, until};
 use crate::process::Process;
 use crate::terminal::Terminal;
 
@@ -96,7 +96,7 @@ async fn wait_for_log(process: &Process, from: usize, text: &str) -> Result<()> 
 
 #[test]
 fn replica_that_lost_its_disk_is_replaced_automatically() {
-    tried(Shape::default(), async |cluster| {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let lost = (leader(cluster).await? + 1) % 3;
         cluster.replicas[lost].kill()?;
         fs::remove_dir_all(data_dir(cluster, lost))?;
@@ -119,7 +119,7 @@ fn replica_that_lost_its_disk_is_replaced_automatically() {
 #[test]
 #[ignore = "waits for replicas that catch up; `make clusters` runs it"]
 fn a_cluster_shrinks_to_one_and_grows_to_five_and_shrinks_again() {
-    tried(Shape::default(), async |cluster| {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let terminal = Terminal::of(cluster)?;
         // Always remove the leader, which has to transfer leadership first.
         for count in [2, 1] {
@@ -169,7 +169,7 @@ fn a_cluster_shrinks_to_one_and_grows_to_five_and_shrinks_again() {
 #[test]
 #[ignore = "waits for replicas that do not answer; `make clusters` runs it"]
 fn unsafe_membership_changes_are_rejected_with_a_hint() {
-    tried(Shape::default(), async |cluster| {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let terminal = Terminal::of(cluster)?;
         let alone = format!("cluster = [\"1={}\"]", peer(cluster, 3));
         let alone = start_another(cluster, &alone)?;
@@ -189,9 +189,9 @@ fn unsafe_membership_changes_are_rejected_with_a_hint() {
         let add = v1::AddReplicaRequest { peer_endpoints: vec![absent.clone()] };
         let error = lonely.ask(add).await.err().context("a founder that knows no other")?;
         let line = format!("2={absent}");
-        ensure!(error.is("FOUNDS_ALONE") && error.fact("line") == Some(line.as_str()), "{error:?}");
+        ensure!(error.wait_for_state("FOUNDS_ALONE") && error.fact("line") == Some(line.as_str()), "{error:?}");
         let error = lonely.ask(v1::RemoveReplicaRequest { id: 1 }).await.err().context("the only voter")?;
-        ensure!(error.is("QUORUM_AT_RISK") && error.message().contains("only one that votes"), "{error:?}");
+        ensure!(error.wait_for_state("QUORUM_AT_RISK") && error.message().contains("only one that votes"), "{error:?}");
 
         let leads = leader(cluster).await?;
         let (dead, other) = ((leads + 1) % 3, (leads + 2) % 3);
@@ -218,7 +218,7 @@ async fn check_only_one_is_down(cluster: &Cluster, dead: usize) -> Result<()> {
 #[test]
 #[ignore = "waits for replicas that catch up; `make clusters` runs it"]
 fn removed_member_discards_its_old_data_when_it_rejoins() {
-    tried(Shape::default(), async |cluster| {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let terminal = Terminal::of(cluster)?;
         let away = (leader(cluster).await? + 1) % 3;
         let id = id_of(cluster, away).await?;
@@ -239,7 +239,7 @@ fn removed_member_discards_its_old_data_when_it_rejoins() {
 #[test]
 #[ignore = "waits until a member counts as lost; `make clusters` runs it"]
 fn replica_with_a_rolled_back_disk_is_replaced() {
-    tried(Shape::default(), async |cluster| {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let rolled_back = (leader(cluster).await? + 1) % 3;
         let (folder, image) = (data_dir(cluster, rolled_back), cluster.folder().join("image"));
         let copy = |from: &PathBuf, to: &PathBuf| -> Result<()> {
@@ -273,7 +273,7 @@ fn replica_with_a_rolled_back_disk_is_replaced() {
 #[test]
 #[ignore = "waits for elections; `make clusters` runs it"]
 fn duplicate_of_a_running_replica_refuses_to_run() {
-    tried(Shape::default(), async |cluster| {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let original = (leader(cluster).await? + 1) % 3;
         cluster.replicas[original].kill()?;
         let copy = cluster.folder().join("copy");
@@ -302,7 +302,7 @@ fn duplicate_of_a_running_replica_refuses_to_run() {
 #[test]
 #[ignore = "waits until a member counts as lost; `make clusters` runs it"]
 fn all_replicas_can_change_address_at_once() {
-    tried(Shape::default(), async |cluster| {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let replaced = (leader(cluster).await? + 1) % 3;
         cluster.replicas[replaced].kill()?;
         fs::remove_dir_all(data_dir(cluster, replaced))?;
@@ -348,15 +348,15 @@ fn all_replicas_can_change_address_at_once() {
 #[test]
 #[ignore = "waits for a successor; `make clusters` runs it"]
 fn new_leader_completes_an_interrupted_membership_change() {
-    let shape = Shape { replicas_fail: "members.joint=abort*1", ..Shape::electing() };
-    tried(shape, async |cluster| {
+    let shape = ClusterOptions { replica_failpoints: "members.joint=abort*1", ..ClusterOptions::fast_elections() };
+    with_cluster(shape, async |cluster| {
         let terminal = Terminal::of(cluster)?;
         let leads = leader(cluster).await?;
         let leaving = (leads + 1) % 3;
         let id = id_of(cluster, leaving).await?.to_string();
         cluster.replicas[leads].open_gate()?;
         let removal = terminal.begin(&["cluster", "remove", &id])?;
-        cluster.replicas[leads].aborted(limits::WAIT).await?;
+        cluster.replicas[leads].wait_for_abort(limits::WAIT).await?;
         cluster.replicas[leads].start("")?;
         // The running command continues with the new leader.
         let said = terminal.end(removal).await?;

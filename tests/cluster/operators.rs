@@ -6,8 +6,8 @@ use anyhow::{Context as _, Result, ensure};
 use remuda_wire::v1::{self, worker::State};
 use serde_json::Value;
 
-use crate::cluster::{Cluster, Shape, limits, tried, until};
-use crate::puppet::{Puppet, is, pool_spec, worker};
+use crate::cluster::{Cluster, ClusterOptions, limits, with_cluster, until};
+use crate::puppet::{FakeAgent, wait_for_state, pool_spec, worker};
 use crate::terminal::Terminal;
 
 /// Acquires a worker through the CLI, and returns its ID and full name.
@@ -37,7 +37,7 @@ fn state(answer: &Value) -> &str {
 
 #[test]
 fn a_cordoned_worker_is_not_leased_until_it_is_uncordoned() {
-    tried(Shape::default(), async |cluster| {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let terminal = Terminal::of(cluster)?;
         let answer = terminal.json(&["worker", "cordon", "w-1", "--reason", "to look", "--actor", "me"]).await?;
         ensure!(state(&answer) == "STATE_READY", "{answer}");
@@ -64,14 +64,14 @@ async fn check_drain(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     terminal.ok(&["worker", "drain", "w-1", "--deadline", "2s", "--reason", "new disk", "--actor", "me"]).await?;
     let renewed = terminal.json(&["renew", "--worker", "w-1"]).await?;
     ensure!(renewed["results"][0]["draining"]["actor"] == "me", "the holder does not learn by whom: {renewed}");
-    let ready = is(&cluster.client, &name("w-1"), State::Ready).await?;
+    let ready = wait_for_state(&cluster.client, &name("w-1"), State::Ready).await?;
     ensure!(ready.cordon.is_some(), "{ready:?}");
     ensure!(cause(cluster, &name("w-1")).await? == "DRAINED");
     terminal.fails(4, "LEASE_ENDED", &["return", "--worker", "w-1", "--job", "second"]).await?;
 
     let answer = terminal.json(&["worker", "drain", "w-2", "--now", "--then", "maintenance"]).await?;
     ensure!(["STATE_BUSY", "STATE_CLEANING", "STATE_MAINTENANCE"].contains(&state(&answer)), "{answer}");
-    let out = is(&cluster.client, &name("w-2"), State::Maintenance).await?;
+    let out = wait_for_state(&cluster.client, &name("w-2"), State::Maintenance).await?;
     ensure!(out.maintenance.as_ref().is_some_and(|why| why.reason == "OPERATOR"), "{out:?}");
     ensure!(cause(cluster, &name("w-2")).await? == "DRAINED");
     terminal.fails(4, "LEASE_ENDED", &["renew", "--worker", "w-2"]).await?;
@@ -97,13 +97,13 @@ async fn check_maintenance(cluster: &Cluster, terminal: &Terminal) -> Result<()>
     let answer = terminal.json(&["worker", "maintenance", &id]).await?;
     ensure!(state(&answer) == "STATE_BUSY" && answer["worker"]["cordon"]["then"] == "MAINTENANCE", "{answer}");
     terminal.fails(10, "OPERATOR", &["return", "--worker", &id, "--job", "third"]).await?;
-    is(&cluster.client, &name, State::Maintenance).await?;
+    wait_for_state(&cluster.client, &name, State::Maintenance).await?;
     terminal.ok(&["worker", "resume", &id]).await?;
     cluster.all_available().await?;
 
     let (id, name) = acquire(terminal, "fourth").await?;
     terminal.ok(&["worker", "maintenance", &id, "--hold", "--now"]).await?;
-    let held = is(&cluster.client, &name, State::Maintenance).await?;
+    let held = wait_for_state(&cluster.client, &name, State::Maintenance).await?;
     ensure!(held.maintenance.as_ref().is_some_and(|why| why.reason == "HELD"), "{held:?}");
     ensure!(cause(cluster, &name).await? == "REVOKED");
     terminal.ok(&["worker", "resume", &id]).await?;
@@ -111,7 +111,7 @@ async fn check_maintenance(cluster: &Cluster, terminal: &Terminal) -> Result<()>
 
     let (id, name) = acquire(terminal, "fifth").await?;
     terminal.ok(&["return", "--worker", &id, "--job", "fifth", "--outcome", "broken"]).await?;
-    let broken = is(&cluster.client, &name, State::Maintenance).await?;
+    let broken = wait_for_state(&cluster.client, &name, State::Maintenance).await?;
     ensure!(broken.maintenance.as_ref().is_some_and(|why| why.reason == "DECLARED_BROKEN"), "{broken:?}");
     terminal.ok(&["worker", "resume", &id]).await?;
     cluster.all_available().await?;
@@ -135,27 +135,27 @@ async fn check_error_statuses(terminal: &Terminal) -> Result<()> {
 #[ignore = "long: it mostly waits; make clusters has it"]
 fn mass_silence_raises_an_alarm_but_one_silent_agent_is_lost() {
     const AGENT_COUNT: usize = 8;
-    tried(Shape { agents: &[1], ..Shape::default() }, async |cluster| {
+    with_cluster(ClusterOptions { agents: &[1], ..ClusterOptions::default() }, async |cluster| {
         let (terminal, client) = (Terminal::of(cluster)?, cluster.client.clone());
         let spec = Some(pool_spec());
         client.write(v1::CreatePoolRequest { pool_id: "choir".into(), spec, ..Default::default() }).await?;
         let name = |at: usize| format!("pools/choir/workers/v-{at}");
         let mut puppets = Vec::new();
         for at in 0..AGENT_COUNT {
-            let puppet = Puppet::join(&client, &format!("puppet-{at:03}"), &[name(at)]).await?;
+            let puppet = FakeAgent::join(&client, &format!("puppet-{at:03}"), &[name(at)]).await?;
             puppet.clean(&name(at)).await?;
             puppets.push(puppet);
         }
         // Six of the nine sessions send a last heartbeat at the same moment and then go silent.
         let leader = cluster.leader(None).await?;
-        puppets.iter_mut().skip(2).for_each(Puppet::fall_silent);
-        futures_util::future::try_join_all(puppets.iter().skip(2).map(Puppet::beat)).await?;
+        puppets.iter_mut().skip(2).for_each(FakeAgent::stop_heartbeats);
+        futures_util::future::try_join_all(puppets.iter().skip(2).map(FakeAgent::beat)).await?;
         until("the alarm", limits::WAIT, async || {
             let alarms = crate::metrics::counter(cluster, leader, "remuda_mass_silence_alarms_total")?;
             Ok((alarms >= 1.0).then_some(()))
         })
         .await?;
-        puppets.iter_mut().skip(2).for_each(Puppet::speak);
+        puppets.iter_mut().skip(2).for_each(FakeAgent::start_heartbeats);
         // A tick may have split the group, in which case up to three sessions end before the alarm is raised.
         let count_ended_sessions = async || Ok::<_, anyhow::Error>(count_ended_sessions(&cluster.events().await?));
         let early = count_ended_sessions().await?;
@@ -168,8 +168,8 @@ fn mass_silence_raises_an_alarm_but_one_silent_agent_is_lost() {
         }
 
         // A single silent agent raises no alarm, and its session ends.
-        puppets[0].fall_silent();
-        is(&client, &name(0), State::Lost).await?;
+        puppets[0].stop_heartbeats();
+        wait_for_state(&client, &name(0), State::Lost).await?;
         ensure!(count_ended_sessions().await? == early + 1, "more than one session was ended");
 
         check_release(&terminal, &mut puppets, &name(0)).await?;
@@ -188,25 +188,25 @@ fn count_ended_sessions(events: &[v1::Event]) -> usize {
 }
 
 /// Checks that another agent can register a lost worker's name only after an operator has released it.
-async fn check_release(terminal: &Terminal, puppets: &mut [Puppet], lost: &str) -> Result<()> {
+async fn check_release(terminal: &Terminal, puppets: &mut [FakeAgent], lost: &str) -> Result<()> {
     let client = puppets[1].client().clone();
-    puppets[1].also(lost);
+    puppets[1].add_worker(lost);
     let refused = puppets[1].open().await?;
     ensure!(refused.len() == 1 && refused[0].refused == "ALREADY_REGISTERED", "{refused:?}");
     let answer = terminal.json(&["worker", "release", lost, "--reason", "its host burned"]).await?;
     ensure!(answer["worker"]["name"] == lost, "{answer}");
     let refused = puppets[1].open().await?;
     ensure!(refused.is_empty(), "{refused:?}");
-    let taken = is(&client, lost, State::Cleaning).await?;
-    ensure!(taken.agent == puppets[1].opening().agent_id, "{taken:?}");
+    let taken = wait_for_state(&client, lost, State::Cleaning).await?;
+    ensure!(taken.agent == puppets[1].session_request().agent_id, "{taken:?}");
     puppets[1].clean(lost).await?;
-    is(&client, lost, State::Available).await?;
+    wait_for_state(&client, lost, State::Available).await?;
     Ok(())
 }
 
 /// Checks that an available worker is retired immediately and a leased one when its lease ends, and that retirement is
 /// final.
-async fn check_retire(cluster: &Cluster, terminal: &Terminal, puppet: &Puppet, name: &str) -> Result<()> {
+async fn check_retire(cluster: &Cluster, terminal: &Terminal, puppet: &FakeAgent, name: &str) -> Result<()> {
     let next = "pools/choir/workers/v-3";
     let answer = terminal.json(&["worker", "retire", next, "--reason", "old"]).await?;
     ensure!(
@@ -225,6 +225,6 @@ async fn check_retire(cluster: &Cluster, terminal: &Terminal, puppet: &Puppet, n
     ensure!(answer["worker"]["state"] == "STATE_CLEANING", "{answer}");
     ensure!(cause(cluster, name).await? == "REVOKED");
     puppet.clean(name).await?;
-    is(&cluster.client, name, State::Retired).await?;
+    wait_for_state(&cluster.client, name, State::Retired).await?;
     Ok(())
 }

@@ -12,7 +12,7 @@ use remuda_wire::v1;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-use crate::cluster::{Cluster, Shape, limits, tried, until};
+use crate::cluster::{Cluster, ClusterOptions, limits, with_cluster, until};
 
 /// Returns the path of the `buf` executable, or `None` if it is not installed.
 fn buf() -> Option<PathBuf> {
@@ -96,7 +96,7 @@ fn buf_curl_leases_and_returns_a_worker_by_reflection() {
         eprintln!("skipped: there is no buf on this machine; `make check` installs it");
         return;
     }
-    tried(Shape { agents: &[1], ..Shape::default() }, async |cluster| {
+    with_cluster(ClusterOptions { agents: &[1], ..ClusterOptions::default() }, async |cluster| {
         // A replica's health status can lag behind its real state by up to half a second.
         until("a replica that says it serves", limits::WAIT, async || {
             let health = ask(cluster, "grpc.health.v1.Health/Check", &json!({})).await?;
@@ -128,7 +128,7 @@ fn buf_curl_leases_and_returns_a_worker_by_reflection() {
         let error = error.err().context("a worker that is not there was found")?;
         ensure!(error.contains("not_found") && error.contains("google.rpc.ErrorInfo"), "no details: {error}");
 
-        let giving_back = v1::ReturnWorkerRequest {
+        let return_request = v1::ReturnWorkerRequest {
             worker: worker.to_owned(),
             job_id: "by-hand".into(),
             epoch: number(&granted["lease"]["epoch"])?,
@@ -138,8 +138,8 @@ fn buf_curl_leases_and_returns_a_worker_by_reflection() {
             not_started: false,
             request: options("2"),
         };
-        let giving_back = to_json("remuda.v1.ReturnWorkerRequest", &giving_back).context("a public message")?;
-        let returned = ask(cluster, "remuda.v1.LeaseService/ReturnWorker", &giving_back).await?;
+        let return_request = to_json("remuda.v1.ReturnWorkerRequest", &return_request).context("a public message")?;
+        let returned = ask(cluster, "remuda.v1.LeaseService/ReturnWorker", &return_request).await?;
         let name = &returned["returnName"];
         let wait = json!({"name": name, "wait": "20s"});
         until("the end of the return", limits::WAIT, async || {

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use rustix::fs::{FlockOperation, flock};
 
 /// The interval between attempts to take a lock. Attempts are cheap, and clusters run far longer than this.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A permit to run one cluster, which is released on drop.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ impl Permit {
                     return Self { _lock: file, since: Instant::now() };
                 }
             }
-            thread::sleep(LOOK);
+            thread::sleep(POLL_INTERVAL);
         }
     }
 }

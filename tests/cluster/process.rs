@@ -15,14 +15,14 @@ use rustix::process::Signal;
 use crate::{program, transition_log};
 
 /// The interval at which the marks file is polled.
-pub(crate) const LOOK: Duration = Duration::from_millis(5);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A replica or agent process, which may be running or stopped.
 #[derive(Debug)]
 pub(crate) struct Process {
-    plain: remuda_testbed::Process,
+    inner: remuda_testbed::Process,
     /// The PID of each start of this process, oldest first.
-    lives: Vec<u32>,
+    pids: Vec<u32>,
     /// The `--set` arguments that override the configuration file.
     settings: Vec<String>,
 }
@@ -31,22 +31,22 @@ impl Deref for Process {
     type Target = remuda_testbed::Process;
 
     fn deref(&self) -> &Self::Target {
-        &self.plain
+        &self.inner
     }
 }
 
 impl DerefMut for Process {
     fn deref_mut(&mut self) -> &mut Self::Target {
-        &mut self.plain
+        &mut self.inner
     }
 }
 
 impl Process {
     /// Prepares a process that will run `remuda {subcommand}`, with its configuration, log, gate and marks files in
     /// `directory`.
-    pub(crate) fn new(word: &'static str, name: &str, folder: &Path, settings: &str) -> Result<Self> {
-        let plain = remuda_testbed::Process::new(program::path(), word, name, folder, settings)?;
-        Ok(Self { plain, lives: Vec::new(), settings: Vec::new() })
+    pub(crate) fn new(subcommand: &'static str, name: &str, folder: &Path, settings: &str) -> Result<Self> {
+        let inner = remuda_testbed::Process::new(program::path(), subcommand, name, folder, settings)?;
+        Ok(Self { inner, pids: Vec::new(), settings: Vec::new() })
     }
 
     /// Sets the executable to use from the next start on.
@@ -55,8 +55,8 @@ impl Process {
     }
 
     /// Returns the PID of each start of this process, oldest first.
-    pub(crate) fn lives(&self) -> &[u32] {
-        &self.lives
+    pub(crate) fn pids(&self) -> &[u32] {
+        &self.pids
     }
 
     /// Sets the `key=value` overrides of the configuration file to use from the next start on.
@@ -68,17 +68,17 @@ impl Process {
     pub(crate) fn start(&mut self, failpoints: &str) -> Result<()> {
         self.close_gate();
         let files = [("REMUDA_FAILPOINT_MARKS", self.file("marks")), ("REMUDA_FAILPOINT_GATE", self.file("gate"))];
-        let orders = [("REMUDA_LOG", transition_log::EVERYTHING), ("REMUDA_FAILPOINTS", failpoints)];
-        self.lives.push(self.plain.start_with(|command| command.args(&self.settings).envs(files).envs(orders))?);
+        let variables = [("REMUDA_LOG", transition_log::LOG_FILTER), ("REMUDA_FAILPOINTS", failpoints)];
+        self.pids.push(self.inner.start_with(|command| command.args(&self.settings).envs(files).envs(variables))?);
         Ok(())
     }
 
     /// Runs a second instance of this process until it exits, and returns its exit status and output.
-    pub(crate) async fn run_double(&self, limit: Duration) -> Result<(ExitStatus, String)> {
+    pub(crate) async fn run_second_instance(&self, timeout: Duration) -> Result<(ExitStatus, String)> {
         let mut command = tokio::process::Command::from(self.command());
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true).spawn()?;
         let _stdin = child.stdin.take();
-        let ended = tokio::time::timeout(limit, child.wait_with_output()).await;
+        let ended = tokio::time::timeout(timeout, child.wait_with_output()).await;
         let output = ended.with_context(|| format!("a second {} goes on", self.name))??;
         let text = [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).into_owned()).concat();
         Ok((output.status, text))
@@ -90,9 +90,9 @@ impl Process {
     }
 
     /// Opens the gate for the named failpoint only.
-    pub(crate) fn open_gate_of(&self, place: &str) -> Result<()> {
+    pub(crate) fn open_gate_of(&self, failpoint: &str) -> Result<()> {
         std::fs::create_dir_all(self.file("gate"))?;
-        Ok(std::fs::write(self.file("gate").join(place), "")?)
+        Ok(std::fs::write(self.file("gate").join(failpoint), "")?)
     }
 
     /// Closes the gate, which disables all failpoints.
@@ -107,24 +107,24 @@ impl Process {
     }
 
     /// Waits until at least `count` failpoints have fired.
-    pub(crate) async fn marked(&self, count: usize, limit: Duration) -> Result<()> {
+    pub(crate) async fn wait_for_failpoints(&self, count: usize, timeout: Duration) -> Result<()> {
         let began = Instant::now();
         while self.marks().len() < count {
-            ensure!(began.elapsed() < limit, "{}: {:?} instead of {count} marks", self.name, self.marks());
-            tokio::time::sleep(LOOK).await;
+            ensure!(began.elapsed() < timeout, "{}: {:?} instead of {count} marks", self.name, self.marks());
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
     /// Waits for the process to exit, and checks that it was aborted, as by an `abort` failpoint.
-    pub(crate) async fn aborted(&mut self, limit: Duration) -> Result<()> {
-        let status = self.ended(limit).await?;
+    pub(crate) async fn wait_for_abort(&mut self, timeout: Duration) -> Result<()> {
+        let status = self.ended(timeout).await?;
         ensure!(status.signal() == Some(Signal::ABORT.as_raw()), "{} ended with {status}", self.name);
         Ok(())
     }
 
     /// Returns the CPU time that the running process has used.
-    pub(crate) fn busy(&self) -> Result<Duration> {
+    pub(crate) fn cpu_time(&self) -> Result<Duration> {
         let pid = self.pid().with_context(|| format!("{} does not run", self.name))?;
         let stat = procfs::process::Process::new(i32::try_from(pid)?)?.stat()?;
         Ok(Duration::from_millis((stat.utime + stat.stime) * 1000 / procfs::ticks_per_second()))

@@ -23,8 +23,8 @@ pub(crate) fn path() -> &'static Path {
 }
 
 fn build() -> PathBuf {
-    let me = std::env::current_exe().expect("a test knows its executable");
-    let profile = me.parent().and_then(Path::parent).expect("TARGET/PROFILE/deps/test");
+    let test_executable = std::env::current_exe().expect("a test knows its executable");
+    let profile = test_executable.parent().and_then(Path::parent).expect("TARGET/PROFILE/deps/test");
     let target = profile.parent().expect("TARGET/PROFILE");
     let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo, or .ci/test, says where the package is");
     let root = Path::new(&package).parent().expect("the package is a folder of the workspace");

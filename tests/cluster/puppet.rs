@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 use crate::cluster::{limits, until};
 
 /// The interval between heartbeats.
-const BEAT: Duration = Duration::from_secs(1);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the spec of a pool for fake agents, with `stop` as its only cleaning step and an hour to start each run.
 pub(crate) fn pool_spec() -> v1::PoolSpec {
@@ -24,15 +24,15 @@ pub(crate) fn pool_spec() -> v1::PoolSpec {
 }
 
 /// A fake agent controlled by a test.
-pub(crate) struct Puppet {
+pub(crate) struct FakeAgent {
     /// The ID of the agent's current session.
     pub(crate) session: u64,
-    opening: v1::OpenSessionRequest,
+    session_request: v1::OpenSessionRequest,
     client: Client,
-    beating: Option<JoinHandle<()>>,
+    heartbeat_task: Option<JoinHandle<()>>,
 }
 
-impl Puppet {
+impl FakeAgent {
     /// Registers a fake agent with the named workers and starts its heartbeats. The agent key is derived from `id`.
     pub(crate) async fn join(client: &Client, id: &str, workers: &[String]) -> Result<Self> {
         let worker = |name: &String| v1::SessionWorker { name: name.clone(), ..Default::default() };
@@ -43,7 +43,7 @@ impl Puppet {
     pub(crate) async fn join_with(client: &Client, id: &str, workers: Vec<v1::SessionWorker>) -> Result<Self> {
         let mut key = id.as_bytes().to_vec();
         key.resize(32, 0);
-        let opening = v1::OpenSessionRequest {
+        let session_request = v1::OpenSessionRequest {
             agent_id: id.into(),
             agent_key: key,
             machine_id: format!("machine-{id}"),
@@ -52,7 +52,7 @@ impl Puppet {
             workers,
             ..Default::default()
         };
-        let mut made = Self { session: 0, opening, client: client.clone(), beating: None };
+        let mut made = Self { session: 0, session_request, client: client.clone(), heartbeat_task: None };
         let refused = made.open().await?;
         ensure!(refused.is_empty(), "{id}: {refused:?}");
         Ok(made)
@@ -60,17 +60,17 @@ impl Puppet {
 
     /// Opens a new session, and returns the results for the workers that the cluster refused.
     pub(crate) async fn open(&mut self) -> Result<Vec<v1::SessionWorkerResult>> {
-        self.fall_silent();
-        self.opening.incarnation += 1;
-        let answer = self.client.ask(self.opening.clone()).await?;
+        self.stop_heartbeats();
+        self.session_request.incarnation += 1;
+        let answer = self.client.ask(self.session_request.clone()).await?;
         self.session = answer.session;
-        self.speak();
+        self.start_heartbeats();
         Ok(answer.workers.into_iter().filter(|worker| !worker.refused.is_empty()).collect())
     }
 
     /// Adds a worker that will be registered with the next session.
-    pub(crate) fn also(&mut self, worker: &str) {
-        self.opening.workers.push(v1::SessionWorker { name: worker.into(), ..Default::default() });
+    pub(crate) fn add_worker(&mut self, worker: &str) {
+        self.session_request.workers.push(v1::SessionWorker { name: worker.into(), ..Default::default() });
     }
 
     /// Returns the client that the agent uses to call the cluster.
@@ -79,18 +79,18 @@ impl Puppet {
     }
 
     /// Returns the request that opened the current session.
-    pub(crate) fn opening(&self) -> &v1::OpenSessionRequest {
-        &self.opening
+    pub(crate) fn session_request(&self) -> &v1::OpenSessionRequest {
+        &self.session_request
     }
 
     /// Starts sending heartbeats in the background.
-    pub(crate) fn speak(&mut self) {
+    pub(crate) fn start_heartbeats(&mut self) {
         let (client, session) = (self.client.clone(), self.session);
-        let agent_id = self.opening.agent_id.clone();
-        self.fall_silent();
-        self.beating = Some(tokio::spawn(async move {
+        let agent_id = self.session_request.agent_id.clone();
+        self.stop_heartbeats();
+        self.heartbeat_task = Some(tokio::spawn(async move {
             // The session stays alive only as long as heartbeats keep arriving.
-            let mut beats = tokio::time::interval(BEAT);
+            let mut beats = tokio::time::interval(HEARTBEAT_INTERVAL);
             loop {
                 beats.tick().await;
                 let beat = v1::HeartbeatRequest { agent_id: agent_id.clone(), session, ..Default::default() };
@@ -101,15 +101,15 @@ impl Puppet {
 
     /// Sends a single heartbeat.
     pub(crate) async fn beat(&self) -> Result<()> {
-        let (agent_id, session) = (self.opening.agent_id.clone(), self.session);
+        let (agent_id, session) = (self.session_request.agent_id.clone(), self.session);
         self.client.ask(v1::HeartbeatRequest { agent_id, session, ..Default::default() }).await?;
         Ok(())
     }
 
     /// Stops the background heartbeats.
-    pub(crate) fn fall_silent(&mut self) {
-        if let Some(beating) = self.beating.take() {
-            beating.abort();
+    pub(crate) fn stop_heartbeats(&mut self) {
+        if let Some(heartbeat_task) = self.heartbeat_task.take() {
+            heartbeat_task.abort();
         }
     }
 
@@ -144,14 +144,14 @@ impl Puppet {
         };
         let (steps, measures) = (vec![step], Some(measures));
         let receipt = v1::CleaningReceipt { version: 1, generation: 1, steps, measures, ..Default::default() };
-        let (agent_id, session) = (self.opening.agent_id.clone(), self.session);
+        let (agent_id, session) = (self.session_request.agent_id.clone(), self.session);
         v1::ReportCleaningRequest { agent_id, session, worker: worker.into(), run, receipt: Some(receipt) }
     }
 }
 
-impl Drop for Puppet {
+impl Drop for FakeAgent {
     fn drop(&mut self) {
-        self.fall_silent();
+        self.stop_heartbeats();
     }
 }
 
@@ -168,7 +168,7 @@ pub(crate) async fn open_run(client: &Client, name: &str) -> Result<u64> {
 }
 
 /// Waits until the worker is in `state`, and returns it.
-pub(crate) async fn is(client: &Client, name: &str, state: v1::worker::State) -> Result<v1::Worker> {
+pub(crate) async fn wait_for_state(client: &Client, name: &str, state: v1::worker::State) -> Result<v1::Worker> {
     until(&format!("{name} to be {state:?}"), limits::WAIT, async || {
         let worker = worker(client, name).await?;
         ensure!(worker.state() == state, "it is {:?}", worker.state());

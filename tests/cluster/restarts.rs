@@ -13,15 +13,15 @@ use remuda_client::LeaseKey;
 use remuda_wire::v1;
 use remuda_wire::v1::event_service_client::EventServiceClient;
 
-use crate::cluster::{Cluster, Shape, limits, tried};
-use crate::stopped::straight_to;
+use crate::cluster::{Cluster, ClusterOptions, limits, with_cluster};
+use crate::stopped::direct_channel;
 
 /// How many leaders the watch test kills in a row.
-const DEATHS: usize = 2;
+const LEADER_KILLS: usize = 2;
 
 #[test]
-fn what_was_acknowledged_is_there_after_all_replicas_were_killed_at_once() {
-    tried(Shape { agents: &[3], ..Shape::electing() }, async |cluster| {
+fn acknowledged_writes_survive_killing_all_replicas() {
+    with_cluster(ClusterOptions { agents: &[3], ..ClusterOptions::fast_elections() }, async |cluster| {
         let (kept, returned) = (cluster.acquire().await?, cluster.acquire().await?);
         keep_busy(cluster, Duration::from_secs(1)).await?;
         // Kill the replicas immediately after this response.
@@ -57,18 +57,18 @@ async fn keep_busy(cluster: &Cluster, time: Duration) -> Result<()> {
 }
 
 #[test]
-fn a_dead_follower_does_not_keep_its_leader_busy() {
-    const WHILE: Duration = Duration::from_secs(2);
-    tried(Shape::default(), async |cluster| {
+fn leader_does_not_spin_on_a_dead_follower() {
+    const MEASUREMENT_INTERVAL: Duration = Duration::from_secs(2);
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let leader = cluster.leader(None).await?;
         let follower = (leader + 1) % cluster.replicas.len();
         cluster.replicas[follower].kill()?;
         let key = cluster.acquire().await?;
-        let before = cluster.replicas[leader].busy()?;
+        let before = cluster.replicas[leader].cpu_time()?;
         // Measure the leader's CPU time over this interval.
-        tokio::time::sleep(WHILE).await;
-        let busy = cluster.replicas[leader].busy()? - before;
-        ensure!(busy < WHILE / 3, "the leader was busy for {busy:?} of {WHILE:?}");
+        tokio::time::sleep(MEASUREMENT_INTERVAL).await;
+        let cpu_time = cluster.replicas[leader].cpu_time()? - before;
+        ensure!(cpu_time < MEASUREMENT_INTERVAL / 3, "the leader was busy for {cpu_time:?} of {MEASUREMENT_INTERVAL:?}");
         cluster.replicas[follower].start("")?;
         let answer = cluster.begin_return(&key).await?;
         cluster.accepted(&answer.return_name).await?;
@@ -78,17 +78,17 @@ fn a_dead_follower_does_not_keep_its_leader_busy() {
 
 /// If a watch ended with its leader, each election would make all agents and waiting clients reconnect at once.
 #[test]
-fn a_watch_at_a_follower_outlives_the_deaths_of_leaders() {
-    tried(Shape { agents: &[1], ..Shape::electing() }, async |cluster| {
+fn watch_on_a_follower_survives_leader_failures() {
+    with_cluster(ClusterOptions { agents: &[1], ..ClusterOptions::fast_elections() }, async |cluster| {
         let mut dead = None;
-        for _ in 0..DEATHS {
+        for _ in 0..LEADER_KILLS {
             let leader = cluster.leader(None).await?;
             // Avoid the replica that was just restarted, which may not be serving yet.
             let alive = (0..3).find(|replica| *replica != leader && Some(*replica) != dead);
             let watched = alive.context("a follower that was not killed")?;
             let request = v1::WatchEventsRequest { send_initial: true, ..Default::default() };
             let mut watch =
-                EventServiceClient::new(straight_to(cluster, watched)?).watch_events(request).await?.into_inner();
+                EventServiceClient::new(direct_channel(cluster, watched)?).watch_events(request).await?.into_inner();
             ensure!(watch.message().await?.is_some(), "the watch is open");
             cluster.replicas[leader].kill()?;
             cluster.leader(Some(leader)).await?;

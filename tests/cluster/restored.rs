@@ -10,14 +10,14 @@ use remuda_wire::v1::JobOutcome;
 use serde_json::Value;
 use tokio::process::Command;
 
-use crate::cluster::{Cluster, Shape, limits, tried_to_destruction, until};
+use crate::cluster::{Cluster, ClusterOptions, limits, with_unchecked_cluster, until};
 use crate::committed::get;
 use crate::program;
 use crate::terminal::Terminal;
 
 #[test]
-fn a_cluster_whose_disks_are_gone_goes_on_from_its_backup() {
-    tried_to_destruction(Shape { agents: &[3], ..Shape::default() }, async |cluster| {
+fn restores_a_cluster_from_backup_after_losing_all_disks() {
+    with_unchecked_cluster(ClusterOptions { agents: &[3], ..ClusterOptions::default() }, async |cluster| {
         let terminal = Terminal::of(cluster)?;
         let (kept, returned) = (cluster.acquire().await?, cluster.acquire().await?);
         let job = cluster.client.execution(&kept)?;
@@ -29,7 +29,7 @@ fn a_cluster_whose_disks_are_gone_goes_on_from_its_backup() {
         // Return a worker after the backup was taken, so that the backup still has it as leased.
         let answer = cluster.begin_return(&returned).await?;
         cluster.accepted(&answer.return_name).await?;
-        refuse(cluster, &terminal, &backup).await?;
+        check_invalid_backup_commands(cluster, &terminal, &backup).await?;
         for replica in &mut cluster.replicas {
             replica.kill()?;
         }
@@ -49,7 +49,7 @@ fn a_cluster_whose_disks_are_gone_goes_on_from_its_backup() {
         .await?;
         job.write(0, b"still here", true).await?;
         ensure!(output(&job).await? == b"still here", "the job was stopped");
-        give_back(cluster, &kept).await?;
+        return_and_wait(cluster, &kept).await?;
         cluster.all_available().await?;
         check_log(cluster)?;
         let renewed = cluster.client.renew(&returned, None).await?;
@@ -59,13 +59,13 @@ fn a_cluster_whose_disks_are_gone_goes_on_from_its_backup() {
         cluster.all_available().await?;
         let key = cluster.acquire().await?;
         cluster.run_job(&key, "exit 0").await?;
-        give_back(cluster, &key).await
+        return_and_wait(cluster, &key).await
     });
 }
 
 /// Returns a worker and waits for its cleaning. Unlike `Cluster::begin_return`, this does not read the events, since
 /// those from before the restore are gone.
-async fn give_back(cluster: &Cluster, key: &LeaseKey) -> Result<()> {
+async fn return_and_wait(cluster: &Cluster, key: &LeaseKey) -> Result<()> {
     let name = cluster.client.begin_return(key, JobOutcome::Success).await?;
     cluster.accepted(&name).await.map(drop)
 }
@@ -76,7 +76,7 @@ fn path(cluster: &Cluster, name: &str) -> String {
 
 /// Checks that restoring is rejected while the cluster is running, and that invalid backups and destinations are
 /// reported.
-async fn refuse(cluster: &Cluster, terminal: &Terminal, backup: &str) -> Result<()> {
+async fn check_invalid_backup_commands(cluster: &Cluster, terminal: &Terminal, backup: &str) -> Result<()> {
     let config = path(cluster, "replica-1.toml");
     let elsewhere = format!("data_dir={}", path(cluster, "elsewhere"));
     let restore = ["backup", "restore", backup, "--config", &config];

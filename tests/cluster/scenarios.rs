@@ -20,13 +20,13 @@ use remuda_wire::v1::JobOutcome;
 use serde::Deserialize;
 use tokio::process::Command;
 
-use crate::cluster::{Cluster, Shape, limits, tried};
+use crate::cluster::{Cluster, ClusterOptions, limits, with_cluster};
 
-const LIST: &str = include_str!("../../src/clients/scenarios.json");
+const SCENARIOS_JSON: &str = include_str!("../../src/clients/scenarios.json");
 /// The pause between leader kills, in which clients can make progress.
-const APART: Duration = Duration::from_secs(2);
+const KILL_INTERVAL: Duration = Duration::from_secs(2);
 /// The timeout for the Python client's tests, in seconds. It must be shorter than the timeout for the whole test.
-const PYTHON: &str = "70";
+const PYTHON_TIMEOUT_SECONDS: &str = "70";
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -84,24 +84,24 @@ struct Run {
 }
 
 #[test]
-fn holders_get_on_while_leaders_die() {
-    tried(Shape { agents: &[4], ..Shape::electing() }, async |cluster| while_leaders_die(cluster, false).await);
+fn rust_client_scenarios_pass_while_leaders_are_killed() {
+    with_cluster(ClusterOptions { agents: &[4], ..ClusterOptions::fast_elections() }, async |cluster| while_leaders_die(cluster, false).await);
 }
 
 /// Run by `make clusters`. In other test runs, the Python client runs the scenarios on its own cluster.
 #[test]
 #[ignore = "installs the Python client"]
-fn holders_with_clients_of_two_languages_get_on_while_leaders_die() {
-    tried(Shape { agents: &[4], ..Shape::electing() }, async |cluster| while_leaders_die(cluster, true).await);
+fn rust_and_python_scenarios_pass_while_leaders_are_killed() {
+    with_cluster(ClusterOptions { agents: &[4], ..ClusterOptions::fast_elections() }, async |cluster| while_leaders_die(cluster, true).await);
 }
 
 async fn while_leaders_die(cluster: &mut Cluster, with_python: bool) -> Result<()> {
-    let scenarios: Vec<Scenario> = serde_json::from_str(LIST)?;
+    let scenarios: Vec<Scenario> = serde_json::from_str(SCENARIOS_JSON)?;
     let client = cluster.client.clone();
     let python = if with_python { Some(python(cluster)?) } else { None };
     let mut deaths = 0;
     let played = async {
-        let ours = try_join_all(scenarios.iter().map(|scenario| play(&client, scenario)));
+        let ours = try_join_all(scenarios.iter().map(|scenario| run_scenario(&client, scenario)));
         tokio::try_join!(ours, succeeds(python))
     };
     tokio::select! {
@@ -123,7 +123,7 @@ async fn kill_leaders(cluster: &mut Cluster, deaths: &mut usize) -> Result<()> {
         *deaths += 1;
         cluster.leader(Some(leader)).await?;
         cluster.replicas[leader].start("")?;
-        tokio::time::sleep(APART).await;
+        tokio::time::sleep(KILL_INTERVAL).await;
     }
 }
 
@@ -132,7 +132,7 @@ fn python(cluster: &Cluster) -> Result<Command> {
     let package = std::env::var_os("CARGO_MANIFEST_DIR").context("cargo, or .ci/test, says where the package is")?;
     // On expiry, `timeout` also stops every process that the script has started.
     let mut command = Command::new("timeout");
-    command.arg(PYTHON).arg(Path::new(&package).join("../src/clients/python/test")).arg("tests/test_scenarios.py");
+    command.arg(PYTHON_TIMEOUT_SECONDS).arg(Path::new(&package).join("../src/clients/python/test")).arg("tests/test_scenarios.py");
     command.env("REMUDA_ENDPOINTS", cluster.endpoints()).env("REMUDA_TEST_FOLDER", cluster.folder());
     command.stdin(Stdio::null());
     Ok(command)
@@ -147,33 +147,33 @@ async fn succeeds(command: Option<Command>) -> Result<()> {
     Ok(())
 }
 
-async fn play(client: &Client, scenario: &Scenario) -> Result<()> {
+async fn run_scenario(client: &Client, scenario: &Scenario) -> Result<()> {
     let mut leases = BTreeMap::new();
     for (number, step) in scenario.steps.iter().enumerate() {
         let done = match step {
-            Step::Lease(wanted) => lease(client, &mut leases, (&job_of(scenario, number), wanted)).await,
-            Step::Run(command) => run(client, held(&leases, &command.on)?, command, number).await,
-            Step::Return { of } => give_back(client, held(&leases, of)?).await,
-            Step::Events { of, kinds } => read_events(client, held(&leases, of)?, kinds).await,
+            Step::Lease(wanted) => lease(client, &mut leases, (&job_id_for_step(scenario, number), wanted)).await,
+            Step::Run(command) => run(client, find_lease(&leases, &command.on)?, command, number).await,
+            Step::Return { of } => return_and_wait(client, find_lease(&leases, of)?).await,
+            Step::Events { of, kinds } => read_events(client, find_lease(&leases, of)?, kinds).await,
         };
         done.with_context(|| format!("{}: {step:?}", scenario.scenario))?;
     }
     Ok(())
 }
 
-fn held<'a>(leases: &'a BTreeMap<String, Lease>, name: &str) -> Result<&'a Lease> {
+fn find_lease<'a>(leases: &'a BTreeMap<String, Lease>, name: &str) -> Result<&'a Lease> {
     leases.get(name).with_context(|| format!("the scenario has no lease {name}"))
 }
 
 /// Returns a unique job ID for a step of a scenario.
-fn job_of(scenario: &Scenario, number: usize) -> String {
+fn job_id_for_step(scenario: &Scenario, number: usize) -> String {
     let letters = scenario.scenario.chars().map(|letter| if letter.is_ascii_alphanumeric() { letter } else { '-' });
     format!("{}-{number}", letters.collect::<String>())
 }
 
 async fn lease(client: &Client, leases: &mut BTreeMap<String, Lease>, (job, wanted): (&str, &Wanted)) -> Result<()> {
     let source = match &wanted.worker_of {
-        Some(name) => held(leases, name)?.worker().to_string(),
+        Some(name) => find_lease(leases, name)?.worker().to_string(),
         None => format!("pools/{}", wanted.pool.as_deref().unwrap_or("default")),
     };
     let wait = Duration::from_secs(wanted.wait.unwrap_or(60));
@@ -185,7 +185,7 @@ async fn lease(client: &Client, leases: &mut BTreeMap<String, Lease>, (job, want
             ensure!(granted.len() == wanted.names.len(), "{granted:?}");
             leases.extend(wanted.names.iter().cloned().zip(granted));
         }
-        (Err(error), Some(reason)) => ensure!(error.is(reason), "{}: {error}", error.reason()),
+        (Err(error), Some(reason)) => ensure!(error.wait_for_state(reason), "{}: {error}", error.reason()),
         (Ok(granted), Some(_)) => bail!("granted: {granted:?}"),
         (Err(error), None) => return Err(error.into()),
     }
@@ -214,7 +214,7 @@ async fn run(client: &Client, lease: &Lease, wanted: &Run, number: usize) -> Res
     Ok(())
 }
 
-async fn give_back(client: &Client, lease: &Lease) -> Result<()> {
+async fn return_and_wait(client: &Client, lease: &Lease) -> Result<()> {
     let name = client.begin_return(lease.key(), JobOutcome::Success).await?;
     client.finish_return(&name, limits::WAIT).await?;
     Ok(())

@@ -15,7 +15,7 @@ use remuda_wire::execution_endpoint::ExecutionEndpoint;
 use remuda_wire::v1;
 use rustix::process::Signal;
 
-use crate::cluster::{Cluster, REPLICAS, Shape, limits, tried, until};
+use crate::cluster::{Cluster, REPLICAS, ClusterOptions, limits, with_cluster, until};
 use crate::committed::get;
 use crate::outside;
 use crate::process::Process;
@@ -23,7 +23,7 @@ use crate::stopped::load;
 use crate::terminal::Terminal;
 
 /// The message that a replica or client logs after reloading its certificate files.
-const READ_AGAIN: &str = "changed certificates are in use";
+const RELOAD_MESSAGE: &str = "changed certificates are in use";
 
 /// A directory with a CA and the certificates of all replicas.
 struct Certificates(PathBuf);
@@ -68,11 +68,11 @@ impl Certificates {
     async fn start_agent(&self, cluster: &mut Cluster) -> Result<()> {
         let advertise = format!("advertise=https://{}", cluster.ports.executions(1));
         let ca = format!("ca={}", self.file("ca.pem"));
-        start_again(&mut cluster.agents[0], &[ca, advertise]).await
+        restart_with_settings(&mut cluster.agents[0], &[ca, advertise]).await
     }
 }
 
-pub(crate) async fn start_again(process: &mut Process, settings: &[String]) -> Result<()> {
+pub(crate) async fn restart_with_settings(process: &mut Process, settings: &[String]) -> Result<()> {
     process.signal(Signal::TERM)?;
     let status = process.ended(limits::STOP).await?;
     ensure!(status.success(), "{} ended with {status}", process.name);
@@ -81,14 +81,14 @@ pub(crate) async fn start_again(process: &mut Process, settings: &[String]) -> R
 }
 
 /// Restarts the replicas one at a time with new settings, while a client keeps acquiring and returning workers.
-pub(crate) async fn roll(cluster: &mut Cluster, settings: impl Fn(usize) -> Vec<String>) -> Result<()> {
+pub(crate) async fn rolling_restart(cluster: &mut Cluster, settings: impl Fn(usize) -> Vec<String>) -> Result<()> {
     for replica in 0..usize::from(REPLICAS) {
         let mut process = cluster.replicas.remove(replica);
         let done = Cell::new(false);
         let (there, done_there) = (&*cluster, &done);
         let starting = async {
             let started = async {
-                start_again(&mut process, &settings(replica)).await?;
+                restart_with_settings(&mut process, &settings(replica)).await?;
                 let ready = async || Ok((get(there, replica, "/readyz")?.0 == 200).then_some(()));
                 until("it to be ready", limits::WAIT, ready).await
             }
@@ -106,12 +106,12 @@ pub(crate) async fn roll(cluster: &mut Cluster, settings: impl Fn(usize) -> Vec<
 }
 
 #[test]
-fn a_running_cluster_moves_to_tls_and_no_call_fails() {
-    tried(Shape::default(), async |cluster| {
+fn enabling_tls_on_a_running_cluster_fails_no_calls() {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let terminal = Terminal::of(cluster)?;
         let certificates = Certificates::make(&terminal, cluster.folder().join("certs")).await?;
         let ca = certificates.file("ca.pem");
-        roll(cluster, |replica| [certificates.settings(replica), vec!["insecure=true".to_owned()]].concat()).await?;
+        rolling_restart(cluster, |replica| [certificates.settings(replica), vec!["insecure=true".to_owned()]].concat()).await?;
         // The replicas now accept both TLS and plain text. Switch the agent to TLS while a job runs; the holder must
         // follow it to the new endpoint.
         let key = cluster.acquire().await?;
@@ -134,8 +134,8 @@ fn a_running_cluster_moves_to_tls_and_no_call_fails() {
         let status = terminal.ok(&["cluster", "status"]).await?;
         ensure!(status.contains("PLAIN_TEXT"), "{status}");
 
-        cluster.go_on_with(certificates.client(cluster)?);
-        roll(cluster, |replica| certificates.settings(replica)).await?;
+        cluster.switch_client(certificates.client(cluster)?);
+        rolling_restart(cluster, |replica| certificates.settings(replica)).await?;
         let status = terminal.ok(&["cluster", "status", "--ca", &ca]).await?;
         ensure!(!status.contains("PLAIN_TEXT"), "{status}");
         terminal.ok(&["run", "--pool", "default", "--wait", "20s", "--ca", &ca, "--", "true"]).await?;
@@ -153,11 +153,11 @@ fn a_running_cluster_moves_to_tls_and_no_call_fails() {
 
 /// Waits until each replica has reloaded its certificates for both incoming and outgoing connections. Only log output
 /// after the offsets in `lengths` counts.
-async fn read_again(cluster: &Cluster, lengths: &[usize]) -> Result<()> {
+async fn wait_for_reload(cluster: &Cluster, lengths: &[usize]) -> Result<()> {
     for (replica, length) in cluster.replicas.iter().zip(lengths) {
         until("changed certificates to be read", limits::WAIT, async || {
             let log = replica.log();
-            let lines = log[*length..].lines().filter(|line| line.contains(READ_AGAIN) && line.contains("ca.pem"));
+            let lines = log[*length..].lines().filter(|line| line.contains(RELOAD_MESSAGE) && line.contains("ca.pem"));
             Ok((lines.count() >= 2).then_some(()))
         })
         .await
@@ -167,33 +167,33 @@ async fn read_again(cluster: &Cluster, lengths: &[usize]) -> Result<()> {
 }
 
 /// Renews all certificates, and then replaces their CA.
-async fn change(cluster: &Cluster, terminal: &Terminal, old: &Certificates) -> Result<()> {
+async fn rotate_certificates(cluster: &Cluster, terminal: &Terminal, old: &Certificates) -> Result<()> {
     let lengths = || cluster.replicas.iter().map(|replica| replica.log().len()).collect::<Vec<_>>();
     let before = lengths();
     old.sign(terminal).await?;
-    read_again(cluster, &before).await?;
+    wait_for_reload(cluster, &before).await?;
 
     let new = Certificates::make(terminal, cluster.folder().join("new")).await?;
     let [old_ca, new_ca] = [old, &new].map(|certificates| fs::read_to_string(certificates.file("ca.pem")));
     let (old_ca, new_ca, before) = (old_ca?, new_ca?, lengths());
     fs::write(old.file("ca.pem"), old_ca + &new_ca)?;
-    read_again(cluster, &before).await?;
+    wait_for_reload(cluster, &before).await?;
 
     let before = lengths();
     for name in (1..=REPLICAS).flat_map(|id| ["key", "pem"].map(|ending| format!("replica-{id}.{ending}"))) {
         fs::copy(new.file(&name), old.file(&name))?;
     }
-    read_again(cluster, &before).await?;
+    wait_for_reload(cluster, &before).await?;
 
     let before = lengths();
     fs::write(old.file("ca.pem"), new_ca)?;
-    read_again(cluster, &before).await
+    wait_for_reload(cluster, &before).await
 }
 
 #[test]
 #[ignore = "long: it mostly waits; make clusters has it"]
-fn certificates_and_their_ca_change_and_no_call_fails() {
-    tried(Shape::default(), async |cluster| {
+fn rotating_certificates_and_the_ca_fails_no_calls() {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let terminal = Terminal::of(cluster)?;
         let certificates = Certificates::make(&terminal, cluster.folder().join("certs")).await?;
         for replica in &mut cluster.replicas {
@@ -204,13 +204,13 @@ fn certificates_and_their_ca_change_and_no_call_fails() {
             replica.settings(&settings.iter().map(String::as_str).collect::<Vec<_>>());
             replica.start("")?;
         }
-        cluster.go_on_with(certificates.client(cluster)?);
+        cluster.switch_client(certificates.client(cluster)?);
         certificates.start_agent(cluster).await?;
         cluster.all_available().await?;
 
         let done = Cell::new(false);
         let changing = async {
-            let changed = change(cluster, &terminal, &certificates).await;
+            let changed = rotate_certificates(cluster, &terminal, &certificates).await;
             done.set(true);
             changed
         };

@@ -13,19 +13,19 @@ use remuda_wire::v1::agent_service_client::AgentServiceClient;
 use remuda_wire::v1::event_service_client::EventServiceClient;
 use remuda_wire::v1::{self, worker::State};
 
-use crate::cluster::{Cluster, REPLICAS, Shape, limits, tried, until};
+use crate::cluster::{Cluster, REPLICAS, ClusterOptions, limits, with_cluster, until};
 use crate::listed;
-use crate::puppet::{Puppet, is, pool_spec, worker};
-use crate::stopped::straight_to;
+use crate::puppet::{FakeAgent, wait_for_state, pool_spec, worker};
+use crate::stopped::direct_channel;
 
 const POOL: &str = "pools/shown";
 const WORKER: &str = "pools/shown/workers/v-1";
 /// The TTL of every lease in this test, in milliseconds.
-const TTL: u64 = 60_000;
+const TTL_MS: u64 = 60_000;
 
 #[test]
-fn what_is_shown_of_a_worker_and_its_pool_is_what_was_done() {
-    tried(Shape { agents: &[1], ..Shape::default() }, async |cluster| {
+fn api_reports_accurate_worker_and_pool_details() {
+    with_cluster(ClusterOptions { agents: &[1], ..ClusterOptions::default() }, async |cluster| {
         let (client, mut spec) = (cluster.client.clone(), pool_spec());
         spec.cleaning.as_mut().context("its steps")?.folders.push("/srv/shown".into());
         spec.priority_max = 9;
@@ -46,17 +46,17 @@ fn what_is_shown_of_a_worker_and_its_pool_is_what_was_done() {
             annotations: HashMap::from([("serial".into(), "R58".into())]),
             ..Default::default()
         };
-        let puppet = Puppet::join_with(&client, "puppet-shown", vec![own]).await?;
-        heard(&puppet).await?;
-        assigned(cluster, &puppet).await?;
+        let puppet = FakeAgent::join_with(&client, "puppet-shown", vec![own]).await?;
+        check_session_responses(&puppet).await?;
+        check_first_cleaning_run(cluster, &puppet).await?;
         puppet.clean(WORKER).await?;
-        let first = leased(cluster, &puppet).await?;
+        let first = check_lease_details(cluster, &puppet).await?;
         let second = check_queued_acquire(cluster, &puppet, first).await?;
-        failed(cluster, &puppet, second).await?;
-        watched(cluster).await?;
+        check_failed_return(cluster, &puppet, second).await?;
+        check_watch_filters(cluster).await?;
         listed::check_event_pages(cluster, POOL).await?;
-        suspended(cluster, &puppet).await?;
-        answered(cluster).await
+        check_probe_suspension(cluster, &puppet).await?;
+        check_response_headers(cluster).await
     });
 }
 
@@ -81,12 +81,12 @@ async fn event(cluster: &Cluster, kind: &str, wanted: impl Fn(&v1::Event) -> boo
 }
 
 /// Checks the responses to `OpenSession` and `Heartbeat`.
-async fn heard(puppet: &Puppet) -> Result<()> {
+async fn check_session_responses(puppet: &FakeAgent) -> Result<()> {
     // Repeating the same request must not open another session.
-    let opened = puppet.client().ask(puppet.opening().clone()).await?;
+    let opened = puppet.client().ask(puppet.session_request().clone()).await?;
     ensure!(opened.session == puppet.session && opened.workers.len() == 1, "{opened:?}");
     ensure!(opened.workers[0].name == WORKER && opened.workers[0].refused.is_empty(), "{opened:?}");
-    let (agent_id, session, began) = (puppet.opening().agent_id.clone(), puppet.session, Instant::now());
+    let (agent_id, session, began) = (puppet.session_request().agent_id.clone(), puppet.session, Instant::now());
     let beat = puppet.client().ask(v1::HeartbeatRequest { agent_id, session, ..Default::default() }).await?;
     ensure!(time(beat.held)? <= began.elapsed(), "{beat:?}");
     let wall = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis();
@@ -99,11 +99,11 @@ async fn heard(puppet: &Puppet) -> Result<()> {
 }
 
 /// Returns the fake agent's only assignment, from the first message of a watch at `min_revision` or later.
-pub(crate) async fn assignment(cluster: &Cluster, puppet: &Puppet, min_revision: u64) -> Result<v1::Assignment> {
-    let (agent_id, session) = (puppet.opening().agent_id.clone(), puppet.session);
+pub(crate) async fn assignment(cluster: &Cluster, puppet: &FakeAgent, min_revision: u64) -> Result<v1::Assignment> {
+    let (agent_id, session) = (puppet.session_request().agent_id.clone(), puppet.session);
     let request = v1::WatchAssignmentsRequest { agent_id, session, min_revision };
     until("the assignments", limits::WAIT, async || {
-        let channel = straight_to(cluster, 0)?;
+        let channel = direct_channel(cluster, 0)?;
         let mut watch = AgentServiceClient::new(channel).watch_assignments(request.clone()).await?.into_inner();
         let mut first = watch.message().await?.context("a first message")?;
         ensure!(first.whole && !first.more && first.assignments.len() == 1, "{first:?}");
@@ -113,7 +113,7 @@ pub(crate) async fn assignment(cluster: &Cluster, puppet: &Puppet, min_revision:
 }
 
 /// Checks the first cleaning run, as clients and the agent see it, up to the point where it has started.
-async fn assigned(cluster: &Cluster, puppet: &Puppet) -> Result<()> {
+async fn check_first_cleaning_run(cluster: &Cluster, puppet: &FakeAgent) -> Result<()> {
     let client = puppet.client();
     let shown = worker(client, WORKER).await?;
     let run = shown.run.clone().context("an open run")?;
@@ -152,7 +152,7 @@ async fn assigned(cluster: &Cluster, puppet: &Puppet) -> Result<()> {
 
     let phase = v1::run_progress::Phase::Started.into();
     let progress = vec![v1::RunProgress { worker: WORKER.into(), run: run.run, phase }];
-    let (agent_id, session) = (puppet.opening().agent_id.clone(), puppet.session);
+    let (agent_id, session) = (puppet.session_request().agent_id.clone(), puppet.session);
     client.ask(v1::HeartbeatRequest { agent_id, session, progress, ..Default::default() }).await?;
     until("the run to have started", limits::WAIT, async || {
         let run = worker(client, WORKER).await?.run.context("an open run")?;
@@ -162,13 +162,13 @@ async fn assigned(cluster: &Cluster, puppet: &Puppet) -> Result<()> {
 }
 
 /// The details needed to return a lease.
-struct Held {
+struct HeldLease {
     epoch: u64,
     job: &'static str,
     secret: Secret,
 }
 
-impl Held {
+impl HeldLease {
     /// Returns the worker, and yields the name of the return.
     async fn end(self, client: &Client) -> Result<String> {
         let request = v1::ReturnWorkerRequest {
@@ -200,15 +200,15 @@ fn acquire(job: &str, secret: &Secret) -> v1::AcquireWorkerRequest {
 }
 
 /// Acquires the worker, and checks the lease as its holder, other clients and the agent see it.
-async fn leased(cluster: &Cluster, puppet: &Puppet) -> Result<Held> {
+async fn check_lease_details(cluster: &Cluster, puppet: &FakeAgent) -> Result<HeldLease> {
     let (client, secret) = (puppet.client(), Secret::random());
     let answer = client.write(acquire("first", &secret)).await?;
     let told = answer.lease.context("a lease")?;
     ensure!(!answer.waited && !told.unclaimed && answer.leases.is_empty(), "{told:?}");
-    let own = &puppet.opening().workers[0];
+    let own = &puppet.session_request().workers[0];
     ensure!(told.worker_labels == own.labels && told.worker_annotations == own.annotations, "{told:?}");
     let granted = event(cluster, "WORKER_LEASED", |event| event.epoch == told.epoch).await?;
-    ensure!((granted.revision, granted.log_time_ms + TTL) == (told.granted_revision, told.deadline_ms), "{told:?}");
+    ensure!((granted.revision, granted.log_time_ms + TTL_MS) == (told.granted_revision, told.deadline_ms), "{told:?}");
 
     let shown = lease(client).await?;
     let expected = v1::Lease {
@@ -218,7 +218,7 @@ async fn leased(cluster: &Cluster, puppet: &Puppet) -> Result<Held> {
         job_labels: job_labels(),
         deadline_ms: told.deadline_ms,
         granted_revision: told.granted_revision,
-        execution_endpoint: puppet.opening().execution_endpoint.clone(),
+        execution_endpoint: puppet.session_request().execution_endpoint.clone(),
         granted_at: granted.at,
         holder: "tester".into(),
         worker_labels: own.labels.clone(),
@@ -229,7 +229,7 @@ async fn leased(cluster: &Cluster, puppet: &Puppet) -> Result<Held> {
     };
     ensure!(shown == expected, "{shown:?}\nis not {expected:?}");
     let left = time(shown.remaining)?;
-    ensure!(left <= Duration::from_millis(TTL) && time(shown.renew_after)? <= left / 2, "{shown:?}");
+    ensure!(left <= Duration::from_millis(TTL_MS) && time(shown.renew_after)? <= left / 2, "{shown:?}");
     until("time to pass", limits::WAIT, async || Ok((time(lease(client).await?.remaining)? < left).then_some(())))
         .await?;
 
@@ -240,24 +240,24 @@ async fn leased(cluster: &Cluster, puppet: &Puppet) -> Result<Held> {
     ensure!(mine.cache == "a/shop", "{mine:?}");
     let settings = pool(client).await?.spec.and_then(|spec| spec.lease).context("settings")?;
     ensure!(mine.stop_grace == settings.stop_grace, "{mine:?} {settings:?}");
-    Ok(Held { epoch: told.epoch, job: "first", secret })
+    Ok(HeldLease { epoch: told.epoch, job: "first", secret })
 }
 
 /// Queues an acquire behind the lease `first`. Checks that it is counted as waiting, and that its lease is unclaimed
 /// until renewed.
-async fn check_queued_acquire(cluster: &Cluster, puppet: &Puppet, first: Held) -> Result<Held> {
+async fn check_queued_acquire(cluster: &Cluster, puppet: &FakeAgent, first: HeldLease) -> Result<HeldLease> {
     let (client, secret) = (puppet.client(), Secret::random());
     let now = client.ask(v1::GetTimeRequest {}).await?.header.context("a header")?.log_time_ms;
     // Use an explicit request ID, so that the outcome can be looked up. Attempt zero counts as a retry, so the request
     // can be resent unchanged.
     let id = "shown-1";
-    let options = v1::RequestOptions { request_id: id.into(), not_after_ms: now + TTL, attempt: 0, answered_below: 0 };
+    let options = v1::RequestOptions { request_id: id.into(), not_after_ms: now + TTL_MS, attempt: 0, answered_below: 0 };
     let wait = Some(prost_types::Duration { seconds: 30, nanos: 0 });
     let request = v1::AcquireWorkerRequest { wait, request: Some(options), ..acquire("second", &secret) };
-    let patience = Patience::waiting(limits::WAIT);
+    let timeout = Patience::waiting(limits::WAIT);
     let waiting = tokio::spawn({
         let client = client.clone();
-        async move { client.ask_with(patience, request).await }
+        async move { client.ask_with(timeout, request).await }
     });
     until("the acquire to wait", limits::WAIT, async || {
         let stats = client.ask(v1::GetPoolStatsRequest { name: POOL.into(), ..Default::default() }).await?.stats;
@@ -269,8 +269,8 @@ async fn check_queued_acquire(cluster: &Cluster, puppet: &Puppet, first: Held) -
     let cleaned = assignment(cluster, puppet, worker(client, WORKER).await?.revision).await?.run.context("a run")?;
     ensure!((cleaned.epoch, cleaned.job_id.as_str()) == (epoch, "first"), "{cleaned:?}");
     let returned = tokio::spawn({
-        let (client, patience) = (client.clone(), Patience::waiting(limits::WAIT));
-        async move { client.ask_with(patience, v1::GetReturnRequest { name, wait, read: None }).await }
+        let (client, timeout) = (client.clone(), Patience::waiting(limits::WAIT));
+        async move { client.ask_with(timeout, v1::GetReturnRequest { name, wait, read: None }).await }
     });
     puppet.clean(WORKER).await?;
     let returned = returned.await??.answer.ret.context("the return")?;
@@ -283,9 +283,9 @@ async fn check_queued_acquire(cluster: &Cluster, puppet: &Puppet, first: Held) -
     ensure!(found == ("ACQUIRE", "", WORKER, told.epoch), "{recorded:?}");
     ensure!(recorded.revision == told.granted_revision, "{recorded:?}");
 
-    let held = Held { epoch: told.epoch, job: "second", secret };
+    let held = HeldLease { epoch: told.epoch, job: "second", secret };
     let (worker, secret) = (WORKER.to_owned(), held.secret.bytes().to_vec());
-    let longer = Duration::from_millis(TTL) * 2;
+    let longer = Duration::from_millis(TTL_MS) * 2;
     let renewals = vec![v1::Renewal { worker, epoch: held.epoch, secret, ttl: Some(longer.try_into()?) }];
     let renewed = client.ask(v1::RenewLeasesRequest { renewals }).await?.results.pop().context("a result")?;
     ensure!((renewed.worker.as_str(), renewed.epoch) == (WORKER, held.epoch), "{renewed:?}");
@@ -294,26 +294,26 @@ async fn check_queued_acquire(cluster: &Cluster, puppet: &Puppet, first: Held) -
     ensure!(granted > longer / 2 && granted <= longer, "{renewed:?}");
     ensure!(!again.is_zero() && again <= granted / 2, "{renewed:?}");
     ensure!(!lease(client).await?.unclaimed, "it was claimed");
-    let (acquire_request_id, acquire_not_after_ms) = (id.into(), now + TTL);
+    let (acquire_request_id, acquire_not_after_ms) = (id.into(), now + TTL_MS);
     let cancel = v1::CancelAcquireRequest { acquire_request_id, acquire_not_after_ms, request: None };
     ensure!(client.write(cancel).await?.met == "HELD", "a lease that was claimed was cancelled");
     Ok(held)
 }
 
 /// Returns the worker with a failing health check, and checks its Maintenance details and the pool's statistics.
-async fn failed(cluster: &Cluster, puppet: &Puppet, held: Held) -> Result<()> {
+async fn check_failed_return(cluster: &Cluster, puppet: &FakeAgent, held: HeldLease) -> Result<()> {
     let client = puppet.client();
     held.end(client).await?;
     let mut report = puppet.report(WORKER).await?;
     let measures = report.receipt.as_mut().and_then(|receipt| receipt.measures.as_mut()).context("measures")?;
     measures.disk_free_bytes = 0;
     let answer = client.ask(report).await?;
-    let rests = is(client, WORKER, State::Maintenance).await?;
-    let why = rests.maintenance.context("a reason")?;
+    let in_maintenance = wait_for_state(client, WORKER, State::Maintenance).await?;
+    let why = in_maintenance.maintenance.context("a reason")?;
     ensure!(!answer.accepted && answer.reason == why.reason, "{answer:?} {why:?}");
     // The default retry delay is one minute.
-    ensure!(why.retry_at_ms == rests.since_log_ms + 60_000, "{why:?}");
-    ensure!(rests.recovering == ["disk_free_bytes"], "{:?}", rests.recovering);
+    ensure!(why.retry_at_ms == in_maintenance.since_log_ms + 60_000, "{why:?}");
+    ensure!(in_maintenance.recovering == ["disk_free_bytes"], "{:?}", in_maintenance.recovering);
 
     let stats = client.ask(v1::GetPoolStatsRequest { name: POOL.into(), ..Default::default() }).await?.stats;
     let stats = stats.context("counters")?;
@@ -349,7 +349,7 @@ async fn failed(cluster: &Cluster, puppet: &Puppet, held: Held) -> Result<()> {
 }
 
 /// Checks that a watch on a pool or worker gets only the matching events, and starts with the workers if requested.
-async fn watched(cluster: &Cluster) -> Result<()> {
+async fn check_watch_filters(cluster: &Cluster) -> Result<()> {
     let (client, known) = (&cluster.client, cluster.events().await?);
     for parent in [POOL, WORKER] {
         let ours = |event: &v1::Event| {
@@ -378,7 +378,7 @@ async fn watched(cluster: &Cluster) -> Result<()> {
     let progress_interval = Some(prost_types::Duration { seconds: 0, nanos: 100_000_000 });
     let request = v1::WatchEventsRequest { parent: WORKER.into(), progress_interval, ..Default::default() };
     let began = Instant::now();
-    let mut quiet = EventServiceClient::new(straight_to(cluster, 0)?).watch_events(request).await?.into_inner();
+    let mut quiet = EventServiceClient::new(direct_channel(cluster, 0)?).watch_events(request).await?.into_inner();
     let message = quiet.message().await?.context("a bookmark")?;
     ensure!(message.bookmark && began.elapsed() < Duration::from_secs(9), "after {:?}: {message:?}", began.elapsed());
 
@@ -390,7 +390,7 @@ async fn watched(cluster: &Cluster) -> Result<()> {
 }
 
 /// Checks that a probe that fails on every worker is suspended until an operator resumes it.
-async fn suspended(cluster: &Cluster, puppet: &Puppet) -> Result<()> {
+async fn check_probe_suspension(cluster: &Cluster, puppet: &FakeAgent) -> Result<()> {
     let client = puppet.client();
     let action = Some(v1::probe::Action::Tcp(v1::TcpProbe { host: String::new(), port: 1 }));
     let probes = vec![v1::Probe { name: "db".into(), action, ..Default::default() }];
@@ -406,7 +406,7 @@ async fn suspended(cluster: &Cluster, puppet: &Puppet) -> Result<()> {
     };
     let generation = client.write(changed).await?.pool.context("the pool")?.generation;
     client.write(v1::ResumeWorkerRequest { name: WORKER.into(), ..Default::default() }).await?;
-    let began = is(client, WORKER, State::Cleaning).await?;
+    let began = wait_for_state(client, WORKER, State::Cleaning).await?;
 
     let mut report = puppet.report(WORKER).await?;
     let receipt = report.receipt.as_mut().context("a receipt")?;
@@ -428,7 +428,7 @@ async fn suspended(cluster: &Cluster, puppet: &Puppet) -> Result<()> {
 
 /// Checks that each replica's response header identifies the replica and the leader, and says whether the read may be
 /// stale.
-async fn answered(cluster: &Cluster) -> Result<()> {
+async fn check_response_headers(cluster: &Cluster) -> Result<()> {
     until("all replicas to name one leader", limits::WAIT, async || {
         let leading = Client::fixed([cluster.endpoint(cluster.leader(None).await?)])?;
         let status = leading.ask(v1::GetClusterStatusRequest {}).await?;

@@ -17,20 +17,20 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 use tonic_types::StatusExt as _;
 
-use crate::cluster::{Cluster, POOL, Shape, limits, tried, until};
+use crate::cluster::{Cluster, POOL, ClusterOptions, limits, with_cluster, until};
 
 /// The documented time limits of a graceful shutdown.
-mod promised {
+mod documented {
     use std::time::Duration;
 
     /// The time within which another replica must become leader.
-    pub(super) const HANDOVER: Duration = Duration::from_secs(5);
+    pub(super) const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
     /// The time within which the process must exit.
-    pub(super) const EXIT: Duration = Duration::from_secs(15);
+    pub(super) const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
 }
 
 /// Returns a direct channel to one replica, which bypasses the client's retries.
-pub(crate) fn straight_to(cluster: &Cluster, replica: usize) -> Result<Channel> {
+pub(crate) fn direct_channel(cluster: &Cluster, replica: usize) -> Result<Channel> {
     Ok(endpoints::channel(&format!("http://{}", cluster.endpoint(replica)))?)
 }
 
@@ -38,16 +38,16 @@ pub(crate) fn straight_to(cluster: &Cluster, replica: usize) -> Result<Channel> 
 pub(crate) async fn read(
     channel: Channel,
     worker: String,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<v1::GetWorkerResponse, Status> {
     let mut request = Request::new(v1::GetWorkerRequest { name: worker, read: None });
-    request.set_timeout(patience);
-    let answer = tokio::time::timeout(patience, WorkerServiceClient::new(channel).get_worker(request)).await;
+    request.set_timeout(timeout);
+    let answer = tokio::time::timeout(timeout, WorkerServiceClient::new(channel).get_worker(request)).await;
     Ok(answer.map_err(|_| Status::deadline_exceeded("no answer"))??.into_inner())
 }
 
 /// Checks that the response reflects the lease `key`, which was acknowledged before the read began.
-fn is_fresh(answer: &v1::GetWorkerResponse, key: &LeaseKey) -> Result<()> {
+fn check_read_is_fresh(answer: &v1::GetWorkerResponse, key: &LeaseKey) -> Result<()> {
     let header = answer.header.as_ref().context("every answer has a header")?;
     let epoch = answer.worker.as_ref().and_then(|worker| worker.lease.as_ref()).map(|lease| lease.epoch);
     ensure!(
@@ -60,15 +60,15 @@ fn is_fresh(answer: &v1::GetWorkerResponse, key: &LeaseKey) -> Result<()> {
 }
 
 #[test]
-fn followers_serve_fresh_reads_themselves_and_none_when_the_leader_stands_still() {
-    tried(Shape { agents: &[1], ..Shape::electing() }, async |cluster| {
+fn reads_are_never_stale_even_when_the_leader_is_paused() {
+    with_cluster(ClusterOptions { agents: &[1], ..ClusterOptions::fast_elections() }, async |cluster| {
         let leader = cluster.leader(None).await?;
         let followers: Vec<usize> = (0..3).filter(|replica| *replica != leader).collect();
         for _ in 0..5 {
             let key = cluster.acquire().await?;
             for follower in &followers {
-                let answer = read(straight_to(cluster, *follower)?, key.worker.to_string(), limits::WAIT).await?;
-                is_fresh(&answer, &key)?;
+                let answer = read(direct_channel(cluster, *follower)?, key.worker.to_string(), limits::WAIT).await?;
+                check_read_is_fresh(&answer, &key)?;
                 let served_by = answer.header.map_or(0, |header| header.served_by);
                 ensure!(served_by == *follower as u64 + 1, "replica {served_by} answered for {}", follower + 1);
             }
@@ -78,7 +78,7 @@ fn followers_serve_fresh_reads_themselves_and_none_when_the_leader_stands_still(
 
         let first = cluster.acquire().await?;
         for replica in [leader, followers[0]] {
-            a_deadline_is_told_before_the_caller_gives_up(cluster, replica).await?;
+            check_response_before_deadline(cluster, replica).await?;
         }
         cluster.replicas[leader].signal(Signal::STOP)?;
         let began = Instant::now();
@@ -87,9 +87,9 @@ fn followers_serve_fresh_reads_themselves_and_none_when_the_leader_stands_still(
         while began.elapsed() < Duration::from_secs(3) || answered == 0 {
             ensure!(began.elapsed() < limits::WAIT, "the followers elected no leader among them");
             for follower in &followers {
-                let channel = straight_to(cluster, *follower)?;
+                let channel = direct_channel(cluster, *follower)?;
                 if let Ok(answer) = read(channel, first.worker.to_string(), Duration::from_millis(500)).await {
-                    is_fresh(&answer, &first)?;
+                    check_read_is_fresh(&answer, &first)?;
                     answered += 1;
                 }
             }
@@ -99,7 +99,7 @@ fn followers_serve_fresh_reads_themselves_and_none_when_the_leader_stands_still(
         let answer = cluster.begin_return(&first).await?;
         cluster.accepted(&answer.return_name).await?;
         let second = cluster.acquire().await?;
-        let old = straight_to(cluster, leader)?;
+        let old = direct_channel(cluster, leader)?;
         let asked: Vec<_> =
             (0..20).map(|_| tokio::spawn(read(old.clone(), second.worker.to_string(), limits::STOP))).collect();
         // Let the requests reach the paused leader's socket before it continues.
@@ -107,7 +107,7 @@ fn followers_serve_fresh_reads_themselves_and_none_when_the_leader_stands_still(
         cluster.replicas[leader].signal(Signal::CONT)?;
         for answer in asked {
             match answer.await? {
-                Ok(answer) => is_fresh(&answer, &second)?,
+                Ok(answer) => check_read_is_fresh(&answer, &second)?,
                 Err(status) => ensure!(status.code() == tonic::Code::Unavailable, "{status:?}"),
             }
         }
@@ -119,7 +119,7 @@ fn followers_serve_fresh_reads_themselves_and_none_when_the_leader_stands_still(
 
 /// Sends an acquire that waits longer than the call's deadline. Checks that the replica responds before that deadline,
 /// with an unknown outcome.
-async fn a_deadline_is_told_before_the_caller_gives_up(cluster: &Cluster, replica: usize) -> Result<()> {
+async fn check_response_before_deadline(cluster: &Cluster, replica: usize) -> Result<()> {
     let log_time_ms = cluster.client.ask(v1::GetTimeRequest {}).await?.header.context("a header")?.log_time_ms;
     let (request_id, not_after_ms) = (format!("in-vain/{replica}"), log_time_ms + 60_000);
     let mut attempt = 0;
@@ -135,7 +135,7 @@ async fn a_deadline_is_told_before_the_caller_gives_up(cluster: &Cluster, replic
             ..Default::default()
         });
         request.set_timeout(Duration::from_millis(300));
-        let answer = LeaseServiceClient::new(straight_to(cluster, replica)?).acquire_worker(request).await;
+        let answer = LeaseServiceClient::new(direct_channel(cluster, replica)?).acquire_worker(request).await;
         let status = answer.err().context("the only worker was leased twice")?;
         // A timeout on the client's side would have no error details.
         let info = status.get_details_error_info().with_context(|| format!("not by the replica: {status:?}"))?;
@@ -168,21 +168,21 @@ pub(crate) async fn load(cluster: &Cluster, done: &Cell<bool>) -> Result<u32> {
 
 /// Returns the leader's ID according to `replica`, or 0 if it knows of none.
 pub(crate) async fn leader_seen_by(cluster: &Cluster, replica: usize) -> Result<u64> {
-    let mut client = ClusterServiceClient::new(straight_to(cluster, replica)?);
+    let mut client = ClusterServiceClient::new(direct_channel(cluster, replica)?);
     let mut request = Request::new(v1::GetClusterStatusRequest {});
     request.set_timeout(Duration::from_secs(2));
     Ok(client.get_cluster_status(request).await?.into_inner().leader_id)
 }
 
 #[test]
-fn a_leader_that_is_told_to_end_hands_over_and_no_client_sees_more_than_a_retry() {
-    tried(Shape::electing(), async |cluster| {
+fn terminated_leader_hands_over_without_failing_calls() {
+    with_cluster(ClusterOptions::fast_elections(), async |cluster| {
         let leader = cluster.leader(None).await?;
         let other = (leader + 1) % 3;
         let idle = TcpStream::connect(cluster.endpoint(leader))?;
         let request = v1::WatchEventsRequest { start_revision: 1, ..Default::default() };
         let mut watch =
-            EventServiceClient::new(straight_to(cluster, leader)?).watch_events(request).await?.into_inner();
+            EventServiceClient::new(direct_channel(cluster, leader)?).watch_events(request).await?.into_inner();
         ensure!(watch.message().await?.is_some(), "the watch is open");
 
         let mut process = cluster.replicas.remove(leader);
@@ -192,12 +192,12 @@ fn a_leader_that_is_told_to_end_hands_over_and_no_client_sees_more_than_a_retry(
             let result = async {
                 let began = Instant::now();
                 process.signal(Signal::TERM)?;
-                until("another leader", promised::HANDOVER, async || {
+                until("another leader", documented::HANDOVER_TIMEOUT, async || {
                     let seen = leader_seen_by(cluster, other).await?;
                     Ok((seen != 0 && seen != leader as u64 + 1).then_some(()))
                 })
                 .await?;
-                let left = promised::EXIT.saturating_sub(began.elapsed());
+                let left = documented::EXIT_TIMEOUT.saturating_sub(began.elapsed());
                 let status = process.ended(left).await?;
                 ensure!(status.success(), "the leader ended with {status}");
                 Ok(())

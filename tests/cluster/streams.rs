@@ -15,7 +15,7 @@ use remuda_wire::v1::{self, worker::State};
 use tokio::task::JoinSet;
 
 use crate::cluster::{Cluster, limits, until};
-use crate::puppet::{Puppet, pool_spec};
+use crate::puppet::{FakeAgent, pool_spec};
 
 const POOL: &str = "pools/streams";
 /// The number of available workers.
@@ -33,22 +33,22 @@ struct Granted {
 
 /// Crashes the leader while it serves a stream of acquires, and checks the results. The leader must have a failpoint
 /// that aborts it after a commit.
-pub(crate) async fn outlive_a_leader(cluster: &mut Cluster) -> Result<()> {
+pub(crate) async fn check_stream_survives_leader_crash(cluster: &mut Cluster) -> Result<()> {
     let create = v1::CreatePoolRequest { pool_id: "streams".into(), spec: Some(pool_spec()), ..Default::default() };
     cluster.client.write(create).await?;
     let names: Vec<String> = (0..WORKERS).map(|number| format!("{POOL}/workers/s-{number}")).collect();
-    let puppet = Puppet::join(&cluster.client, "streams-agent-1", &names).await?;
+    let puppet = FakeAgent::join(&cluster.client, "streams-agent-1", &names).await?;
     clean_all(cluster, &puppet).await?;
 
     // No deadline is pending and the last entry is recent, so the leader writes no tick for several seconds.
     let leader = cluster.leader(None).await?;
     cluster.replicas[leader].open_gate()?;
     let granted = acquire_all(&cluster.client.streamed()).await?;
-    cluster.replicas[leader].aborted(limits::WAIT).await?;
+    cluster.replicas[leader].wait_for_abort(limits::WAIT).await?;
     cluster.replicas[leader].start("")?;
-    as_the_log_says(cluster, &granted).await?;
+    check_leases_match_log(cluster, &granted).await?;
 
-    give_back_all(&cluster.client.streamed(), granted).await?;
+    return_all(&cluster.client.streamed(), granted).await?;
     clean_all(cluster, &puppet).await
 }
 
@@ -77,7 +77,7 @@ async fn acquire_all(client: &Client) -> Result<Vec<Granted>> {
     for answer in calls.join_all().await {
         match answer {
             Ok(lease) => granted.push(lease),
-            Err(error) if error.is("NO_AVAILABLE_WORKER") && error.outcome() == Outcome::Absent => refused += 1,
+            Err(error) if error.wait_for_state("NO_AVAILABLE_WORKER") && error.outcome() == Outcome::Absent => refused += 1,
             Err(error) => return Err(error.into()),
         }
     }
@@ -89,7 +89,7 @@ async fn acquire_all(client: &Client) -> Result<Vec<Granted>> {
 
 /// Checks that the leases in the log match the responses exactly, and that the new leader returned some that the old
 /// one had granted.
-async fn as_the_log_says(cluster: &Cluster, granted: &[Granted]) -> Result<()> {
+async fn check_leases_match_log(cluster: &Cluster, granted: &[Granted]) -> Result<()> {
     let events = cluster.events().await?;
     let leased: Vec<_> =
         events.iter().filter(|event| event.kind == "WORKER_LEASED" && event.worker.starts_with(POOL)).collect();
@@ -108,7 +108,7 @@ async fn as_the_log_says(cluster: &Cluster, granted: &[Granted]) -> Result<()> {
     Ok(())
 }
 
-async fn give_back_all(client: &Client, granted: Vec<Granted>) -> Result<()> {
+async fn return_all(client: &Client, granted: Vec<Granted>) -> Result<()> {
     let mut calls = JoinSet::new();
     for Granted { lease, secret, .. } in granted {
         let client = client.clone();
@@ -126,7 +126,7 @@ async fn give_back_all(client: &Client, granted: Vec<Granted>) -> Result<()> {
 }
 
 /// Reports all cleaning runs of the pool as successful over a stream, and waits until every worker is Available.
-async fn clean_all(cluster: &Cluster, puppet: &Puppet) -> Result<()> {
+async fn clean_all(cluster: &Cluster, puppet: &FakeAgent) -> Result<()> {
     let all = v1::ListWorkersRequest { parent: POOL.into(), page_size: 1_000, ..Default::default() };
     let endpoints: Vec<String> = (0..3).map(|replica| format!("http://{}", cluster.endpoint(replica))).collect();
     let link = Link::new(&endpoints)?;

@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, ensure};
 use remuda_wire::v1;
 
-use crate::cluster::{Cluster, Shape, limits, tried, until};
+use crate::cluster::{Cluster, ClusterOptions, limits, with_cluster, until};
 
 /// Returns a pool spec with a single cleaning attempt, so that a dirty worker enters Maintenance quickly.
 fn with_one_attempt(_: &std::path::Path) -> v1::PoolSpec {
@@ -17,8 +17,8 @@ async fn worker(cluster: &Cluster, name: &str) -> Result<v1::Worker> {
 }
 
 #[test]
-fn what_two_workers_may_have_left_is_seen_to_at_the_return_of_the_last() {
-    tried(Shape { pool: with_one_attempt, ..Shape::default() }, async |cluster| {
+fn ambiguous_leftovers_are_attributed_to_the_last_worker_returned() {
+    with_cluster(ClusterOptions { pool: with_one_attempt, ..ClusterOptions::default() }, async |cluster| {
         cluster.agents[0].kill()?;
         cluster.agents[0].settings(&["containment=off"]);
         cluster.agents[0].start("")?;

@@ -90,9 +90,9 @@ impl Terminal {
 
     /// Runs a command that must exit with `status`, print `expected_error` on standard error and print nothing on
     /// standard output. Returns the standard error.
-    pub(crate) async fn fails(&self, status: i32, naming: &str, words: &[&str]) -> Result<String> {
+    pub(crate) async fn fails(&self, status: i32, expected_error: &str, words: &[&str]) -> Result<String> {
         let said = self.types(words).await?;
-        ensure!(said.status == status && said.err.contains(naming), "{status} {naming}: {words:?}: {said:?}");
+        ensure!(said.status == status && said.err.contains(expected_error), "{status} {expected_error}: {words:?}: {said:?}");
         ensure!(said.out.is_empty(), "{words:?} failed and prints a result: {said:?}");
         Ok(said.err)
     }

@@ -18,32 +18,32 @@ use rustix::process::Signal;
 use tonic::{Code, Request, Status};
 use tonic_types::StatusExt as _;
 
-use crate::cluster::{Cluster, REPLICAS, Shape, limits, tried, until};
+use crate::cluster::{Cluster, REPLICAS, ClusterOptions, limits, with_cluster, until};
 use crate::links::Links;
 use crate::metrics::counter;
-use crate::stopped::{leader_seen_by, read, straight_to};
+use crate::stopped::{leader_seen_by, read, direct_channel};
 
 /// The TTL of every lease in these tests.
 const TTL: Duration = Duration::from_secs(2);
 /// How long each fault lasts, which is longer than the TTL.
-const LONGER: Duration = Duration::from_secs(3);
+const FAULT_DURATION: Duration = Duration::from_secs(3);
 /// The granularity of log time. A grant is stamped with the previous tick, so up to this much of a lease may have
 /// passed when it begins. Clients subtract one tick for the same reason.
 const TICK: Duration = Duration::from_millis(100);
 /// How long log time may keep advancing after the last contact with a quorum: the leader lease plus one tick.
-const STILL_MOVES: Duration = Duration::from_millis(900);
+const LOG_TIME_OVERRUN: Duration = Duration::from_millis(900);
 
 /// Checks that a lease that its client keeps renewing survives `fault`, and for longer than its TTL afterward.
-fn a_renewed_lease_outlives(shape: Shape, trouble: impl AsyncFnOnce(&mut Cluster) -> Result<()>) {
-    tried(shape, async |cluster| {
+fn check_renewed_lease_survives(shape: ClusterOptions, fault: impl AsyncFnOnce(&mut Cluster) -> Result<()>) {
+    with_cluster(shape, async |cluster| {
         let asked = cluster.asked();
         let mut acquire = Acquire::new("pools/default", "patient".parse()?);
         acquire.ttl = Some(TTL);
         let mut lease = cluster.client.acquire(&acquire).await?;
         let key = lease.key().clone();
-        cluster.note_acquire(asked, &key, Duration::ZERO);
-        trouble(cluster).await?;
-        let ended = tokio::time::timeout(LONGER, lease.ended()).await;
+        cluster.record_acquire(asked, &key, Duration::ZERO);
+        fault(cluster).await?;
+        let ended = tokio::time::timeout(FAULT_DURATION, lease.ended()).await;
         ensure!(ended.is_err(), "{ended:?}");
         let ended = cluster.events_of("WORKER_RETURNING", &key).await?;
         ensure!(ended.is_empty(), "{ended:?}");
@@ -54,23 +54,23 @@ fn a_renewed_lease_outlives(shape: Shape, trouble: impl AsyncFnOnce(&mut Cluster
 }
 
 #[test]
-fn a_renewed_lease_outlives_a_leader_that_stands_still_for_longer_than_it() {
-    a_renewed_lease_outlives(Shape::electing(), async |cluster| {
+fn renewed_lease_survives_a_paused_leader() {
+    check_renewed_lease_survives(ClusterOptions::fast_elections(), async |cluster| {
         let leader = cluster.leader(None).await?;
         cluster.replicas[leader].signal(Signal::STOP)?;
-        tokio::time::sleep(LONGER).await;
+        tokio::time::sleep(FAULT_DURATION).await;
         cluster.replicas[leader].signal(Signal::CONT)
     });
 }
 
 #[test]
 #[ignore = "long: it mostly waits; make clusters has it"]
-fn a_renewed_lease_outlives_a_cluster_that_stands_still_for_longer_than_it() {
-    a_renewed_lease_outlives(Shape::electing(), async |cluster| {
+fn renewed_lease_survives_a_paused_cluster() {
+    check_renewed_lease_survives(ClusterOptions::fast_elections(), async |cluster| {
         for replica in &cluster.replicas {
             replica.signal(Signal::STOP)?;
         }
-        tokio::time::sleep(LONGER).await;
+        tokio::time::sleep(FAULT_DURATION).await;
         for replica in &cluster.replicas {
             replica.signal(Signal::CONT)?;
         }
@@ -80,12 +80,12 @@ fn a_renewed_lease_outlives_a_cluster_that_stands_still_for_longer_than_it() {
 
 #[test]
 #[ignore = "long: it mostly waits; make clusters has it"]
-fn a_renewed_lease_outlives_a_storm_of_elections() {
+fn renewed_lease_survives_repeated_leader_changes() {
     /// The minimum number of leader changes that the test causes.
-    const CHANGES: u32 = 6;
-    a_renewed_lease_outlives(Shape::electing(), async |cluster| {
+    const MIN_LEADER_CHANGES: u32 = 6;
+    check_renewed_lease_survives(ClusterOptions::fast_elections(), async |cluster| {
         let (began, mut changes) = (Instant::now(), 0);
-        while began.elapsed() < LONGER || changes < CHANGES {
+        while began.elapsed() < FAULT_DURATION || changes < MIN_LEADER_CHANGES {
             ensure!(began.elapsed() < limits::WAIT, "only {changes} changes of leadership");
             let term = term_of_leader(cluster, 0).await?;
             // The transfer can fail if no follower is sufficiently caught up. It can also be retried at the new leader,
@@ -98,18 +98,18 @@ fn a_renewed_lease_outlives_a_storm_of_elections() {
         // A replica may have missed the briefest leaders, so require only half of the changes.
         for replica in 0..usize::from(REPLICAS) {
             let seen = counter(cluster, replica, "remuda_raft_leader_changes_total")?;
-            ensure!(seen > f64::from(CHANGES / 2), "replica {} has seen {seen} of {changes} changes", replica + 1);
+            ensure!(seen > f64::from(MIN_LEADER_CHANGES / 2), "replica {} has seen {seen} of {changes} changes", replica + 1);
         }
         Ok(())
     });
 }
 
 /// Waits for a leader whose term is at least `min_term`, and returns its term.
-async fn term_of_leader(cluster: &Cluster, least: u64) -> Result<u64> {
+async fn term_of_leader(cluster: &Cluster, min_term: u64) -> Result<u64> {
     until("a leader of a later term", limits::WAIT, async || {
         let status = cluster.client.ask(v1::GetClusterStatusRequest {}).await?;
         let term = status.header.map_or(0, |header| header.term);
-        Ok((status.leader_id != 0 && term >= least).then_some(term))
+        Ok((status.leader_id != 0 && term >= min_term).then_some(term))
     })
     .await
 }
@@ -147,13 +147,13 @@ fn wall_ms(event: &v1::Event) -> Result<i64> {
 
 #[test]
 #[ignore = "long: it mostly waits; make clusters has it"]
-fn a_renewed_lease_outlives_replicas_that_do_not_hear_each_other_and_keep_their_leader() {
-    a_renewed_lease_outlives(Shape { linked: true, ..Shape::electing() }, async |cluster| {
-        let forgotten = cluster.acquire_for(TTL).await?;
+fn renewed_lease_and_leader_survive_a_total_partition() {
+    check_renewed_lease_survives(ClusterOptions { proxied: true, ..ClusterOptions::fast_elections() }, async |cluster| {
+        let unrenewed = cluster.acquire_for(TTL).await?;
         let (leader, before) = (cluster.leader(None).await?, terms(cluster)?);
         let began = Instant::now();
         links(cluster)?.cut(|_| true);
-        tokio::time::sleep(LONGER).await;
+        tokio::time::sleep(FAULT_DURATION).await;
         let isolated = began.elapsed();
         // With pre-vote, a candidate that gets no responses does not increase its term.
         ensure!(terms(cluster)? == before, "before {before:?}, isolated {:?}", terms(cluster)?);
@@ -163,17 +163,17 @@ fn a_renewed_lease_outlives_replicas_that_do_not_hear_each_other_and_keep_their_
         // Heal the leader's connections first, since a replica that hears from the leader does not start an election.
         links(cluster)?.heal(|flow| flow.dialer == leader);
         until("the leader to be acknowledged", limits::WAIT, async || {
-            let answer = read(straight_to(cluster, leader)?, forgotten.worker.to_string(), limits::STOP).await?;
+            let answer = read(direct_channel(cluster, leader)?, unrenewed.worker.to_string(), limits::STOP).await?;
             Ok(answer.worker)
         })
         .await?;
         links(cluster)?.heal(|_| true);
 
-        let (granted, expired) = (granted(cluster, &forgotten).await?, expired(cluster, &forgotten).await?);
+        let (granted, expired) = (granted(cluster, &unrenewed).await?, expired(cluster, &unrenewed).await?);
         let log = Duration::from_millis(expired.log_time_ms - granted.log_time_ms);
         let wall = Duration::from_millis(u64::try_from(wall_ms(&expired)? - wall_ms(&granted)?)?);
         ensure!(log >= TTL, "expired after {log:?} of log time");
-        ensure!(wall >= log + isolated - STILL_MOVES, "{wall:?} for {log:?}: log time moved without a quorum");
+        ensure!(wall >= log + isolated - LOG_TIME_OVERRUN, "{wall:?} for {log:?}: log time moved without a quorum");
         ensure!(cluster.leader(None).await? == leader, "another leader");
         ensure!(terms(cluster)? == before, "before {before:?}, healed {:?}", terms(cluster)?);
         Ok(())
@@ -186,7 +186,7 @@ struct Replies {
     /// The number of calls that failed with `UNAVAILABLE`, as expected.
     unavailable: usize,
     /// A description of each unexpected response.
-    otherwise: Vec<String>,
+    unexpected: Vec<String>,
 }
 
 impl Replies {
@@ -196,8 +196,8 @@ impl Replies {
         match answer {
             Err(status) if status.code() == Code::Unavailable => self.unavailable += 1,
             Err(status) if early && status.code() == Code::DeadlineExceeded && is_unknown(&status) => {}
-            Err(status) => self.otherwise.push(format!("{call}: {status:?}")),
-            Ok(_) => self.otherwise.push(format!("{call}: success")),
+            Err(status) => self.unexpected.push(format!("{call}: {status:?}")),
+            Ok(_) => self.unexpected.push(format!("{call}: success")),
         }
     }
 }
@@ -209,7 +209,7 @@ fn is_unknown(status: &Status) -> bool {
 }
 
 /// Repeatedly sends `replica` the calls that need a quorum, for the duration `time`, and summarizes its responses.
-async fn ask_alone(cluster: &Cluster, replica: usize, held: &LeaseKey, time: Duration) -> Result<Replies> {
+async fn call_partitioned_replica(cluster: &Cluster, replica: usize, held: &LeaseKey, time: Duration) -> Result<Replies> {
     fn timed<T>(message: T) -> Request<T> {
         let mut request = Request::new(message);
         request.set_timeout(Duration::from_secs(2));
@@ -221,10 +221,10 @@ async fn ask_alone(cluster: &Cluster, replica: usize, held: &LeaseKey, time: Dur
         Some(v1::RequestOptions { request_id, not_after_ms, attempt: 1, answered_below: 0 })
     };
     let (worker, epoch, secret) = (held.worker.to_string(), held.epoch, held.secret.bytes().to_vec());
-    let mut leases = LeaseServiceClient::new(straight_to(cluster, replica)?);
+    let mut leases = LeaseServiceClient::new(direct_channel(cluster, replica)?);
     let (mut replies, began) = (Replies::default(), Instant::now());
     for round in 0.. {
-        let early = began.elapsed() < STILL_MOVES;
+        let early = began.elapsed() < LOG_TIME_OVERRUN;
         if began.elapsed() > time {
             break;
         }
@@ -235,7 +235,7 @@ async fn ask_alone(cluster: &Cluster, replica: usize, held: &LeaseKey, time: Dur
             request: options(format!("acquire-{round}")),
             ..Default::default()
         };
-        let giving_back = v1::ReturnWorkerRequest {
+        let return_request = v1::ReturnWorkerRequest {
             worker: worker.clone(),
             job_id: held.job.to_string(),
             epoch,
@@ -247,19 +247,19 @@ async fn ask_alone(cluster: &Cluster, replica: usize, held: &LeaseKey, time: Dur
         };
         let renewals = vec![v1::Renewal { worker: worker.clone(), epoch, secret: secret.clone(), ttl: None }];
         replies.note("acquire", early, leases.acquire_worker(timed(acquire)).await);
-        replies.note("return", early, leases.return_worker(timed(giving_back)).await);
+        replies.note("return", early, leases.return_worker(timed(return_request)).await);
         replies.note("renew", early, leases.renew_leases(timed(v1::RenewLeasesRequest { renewals })).await);
-        let seen = read(straight_to(cluster, replica)?, worker.clone(), Duration::from_secs(2)).await;
+        let seen = read(direct_channel(cluster, replica)?, worker.clone(), Duration::from_secs(2)).await;
         replies.note("read", false, seen.map(tonic::Response::new));
-        tokio::time::sleep(limits::ASK).await;
+        tokio::time::sleep(limits::POLL_INTERVAL).await;
     }
     Ok(replies)
 }
 
 #[test]
-fn a_leader_that_is_cut_off_answers_nobody_with_success_and_a_renewed_lease_goes_on_with_the_others() {
-    let shape = Shape { linked: true, agents: &[3], ..Shape::electing() };
-    a_renewed_lease_outlives(shape, async |cluster| {
+fn partitioned_leader_fails_all_calls_while_the_majority_renews_leases() {
+    let shape = ClusterOptions { proxied: true, agents: &[3], ..ClusterOptions::fast_elections() };
+    check_renewed_lease_survives(shape, async |cluster| {
         let (kept, old) = (cluster.acquire().await?, cluster.leader(None).await?);
         let cluster = &*cluster;
         links(cluster)?.cut(|flow| flow.touches(old));
@@ -269,10 +269,10 @@ fn a_leader_that_is_cut_off_answers_nobody_with_success_and_a_renewed_lease_goes
             let answer = cluster.begin_return(&key).await?;
             cluster.accepted(&answer.return_name).await
         };
-        let asked = ask_alone(cluster, old, &kept, LONGER);
+        let asked = call_partitioned_replica(cluster, old, &kept, FAULT_DURATION);
         let (replies, others) = tokio::join!(asked, others);
         let (replies, _) = (replies?, others.context("the others have a quorum")?);
-        ensure!(replies.otherwise.is_empty(), "the replica that was cut off said {:?}", replies.otherwise);
+        ensure!(replies.unexpected.is_empty(), "the replica that was cut off said {:?}", replies.unexpected);
         ensure!(replies.unavailable >= 8, "only {} answers", replies.unavailable);
         let held = links(cluster)?.held();
         ensure!(held.keys().all(|(from, to)| *from == old || *to == old) && held.len() == 4, "{held:?}");
@@ -294,14 +294,14 @@ fn a_leader_that_is_cut_off_answers_nobody_with_success_and_a_renewed_lease_goes
 
 #[test]
 #[ignore = "long: it mostly waits; make clusters has it"]
-fn a_renewed_lease_outlives_a_leader_that_is_heard_and_hears_nobody() {
-    a_renewed_lease_outlives(Shape { linked: true, ..Shape::electing() }, async |cluster| {
+fn renewed_lease_survives_a_leader_that_can_only_send() {
+    check_renewed_lease_survives(ClusterOptions { proxied: true, ..ClusterOptions::fast_elections() }, async |cluster| {
         let (old, before) = (cluster.leader(None).await?, terms(cluster)?);
         let began = Instant::now();
         links(cluster)?.cut(|flow| flow.to == old);
         // The old leader must stop sending heartbeats on its own, or the others would never start an election.
         ensure!(cluster.leader(Some(old)).await? != old);
-        tokio::time::sleep(LONGER.saturating_sub(began.elapsed())).await;
+        tokio::time::sleep(FAULT_DURATION.saturating_sub(began.elapsed())).await;
         let held = links(cluster)?.held();
         ensure!(held.len() == 2 && held.keys().all(|(_, to)| *to == old), "{held:?}");
         links(cluster)?.heal(|_| true);
@@ -320,37 +320,37 @@ fn a_renewed_lease_outlives_a_leader_that_is_heard_and_hears_nobody() {
 /// Returns `false` if the leader changed, which makes the attempt inconclusive.
 async fn jump(cluster: &Cluster, seconds: i64) -> Result<bool> {
     /// The allowed difference between an event's timestamp and the test's clock reading, in milliseconds.
-    const NEAR: i64 = 10_000;
+    const TOLERANCE_MS: i64 = 10_000;
     let leader = cluster.leader(None).await?;
     cluster.clocks[leader].jump(seconds)?;
     let began = Instant::now();
-    let forgotten = cluster.acquire_for(TTL).await?;
+    let unrenewed = cluster.acquire_for(TTL).await?;
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?.as_millis();
-    let granted = granted(cluster, &forgotten).await?;
+    let granted = granted(cluster, &unrenewed).await?;
     let shown = wall_ms(&granted)? - i64::try_from(now)?;
     if cluster.leader(None).await? != leader {
         cluster.clocks[leader].jump(0)?;
         return Ok(false);
     }
-    ensure!((shown - seconds * 1_000).abs() < NEAR, "moved by {seconds} s, and it shows {shown} ms more than the time");
-    let expired = expired(cluster, &forgotten).await?;
+    ensure!((shown - seconds * 1_000).abs() < TOLERANCE_MS, "moved by {seconds} s, and it shows {shown} ms more than the time");
+    let expired = expired(cluster, &unrenewed).await?;
     let (log, real) = (Duration::from_millis(expired.log_time_ms - granted.log_time_ms), began.elapsed());
     ensure!(log >= TTL, "expired after {log:?} of log time");
-    ensure!(log <= real + STILL_MOVES, "{log:?} of log time in {real:?}");
+    ensure!(log <= real + LOG_TIME_OVERRUN, "{log:?} of log time in {real:?}");
     ensure!(real + TICK >= TTL, "it was gone after {real:?}");
     cluster.accepted(&expired.return_name).await?;
     Ok(true)
 }
 
 #[test]
-fn a_renewed_lease_outlives_a_leader_whose_wall_clock_jumps_by_hours() {
+fn renewed_lease_survives_wall_clock_jumps() {
     const HOUR: i64 = 3_600;
     if wall::library().is_none() {
         assert!(std::env::var_os("CI").is_none(), "there is no libfaketime; `.ci/deps check` installs it");
         eprintln!("skipped: there is no libfaketime on this machine; `make check` installs it");
         return;
     }
-    a_renewed_lease_outlives(Shape { clocked: true, ..Shape::electing() }, async |cluster| {
+    check_renewed_lease_survives(ClusterOptions { fake_clocks: true, ..ClusterOptions::fast_elections() }, async |cluster| {
         for hours in [3, -5] {
             while !jump(cluster, hours * HOUR).await.with_context(|| format!("by {hours} h"))? {}
         }

@@ -9,7 +9,7 @@ use crate::history::TRANSITION_KINDS;
 use crate::process::Process;
 
 /// The `REMUDA_LOG` filter that makes replicas log every transition, including routine ones.
-pub(crate) const EVERYTHING: &str = "info,openraft=warn";
+pub(crate) const LOG_FILTER: &str = "info,openraft=warn";
 
 /// Counts how often each transition was logged at `info`, keyed by revision and ordinal.
 fn transitions(replicas: &[Process]) -> BTreeMap<(u64, u32), usize> {

@@ -10,7 +10,7 @@ use remuda_wire::v1;
 use remuda_wire::v1::event_service_client::EventServiceClient;
 use tonic::transport::Endpoint;
 
-use crate::cluster::{Cluster, REPLICAS, Shape, limits, tried_to_destruction, until};
+use crate::cluster::{Cluster, REPLICAS, ClusterOptions, limits, with_unchecked_cluster, until};
 use crate::terminal::Terminal;
 
 /// The number of entries after which a replica takes a snapshot.
@@ -33,7 +33,7 @@ async fn events_from(client: &Client, from: From) -> Result<(Vec<v1::Event>, Str
 
 /// Returns the oldest retained revision from a `REVISION_COMPACTED` error, or `None` for any other result.
 fn oldest_kept<T>(refused: &Result<T, Error>) -> Option<u64> {
-    let error = refused.as_ref().err().filter(|error| error.is("REVISION_COMPACTED"))?;
+    let error = refused.as_ref().err().filter(|error| error.wait_for_state("REVISION_COMPACTED"))?;
     error.fact("compact_revision")?.parse().ok()
 }
 
@@ -53,7 +53,7 @@ async fn next_lease(watch: &mut Changes) -> Result<v1::Event> {
 }
 
 /// Writes enough entries that every replica takes a new snapshot and purges its older log.
-async fn write_much(client: &Client) -> Result<()> {
+async fn force_snapshots(client: &Client) -> Result<()> {
     for _ in 0..SNAPSHOT_ENTRIES {
         client.write(v1::CreatePoolRequest { pool_id: "brief".into(), ..Default::default() }).await?;
         client.write(v1::DeletePoolRequest { name: "pools/brief".into(), ..Default::default() }).await?;
@@ -62,12 +62,12 @@ async fn write_much(client: &Client) -> Result<()> {
 }
 
 /// A watcher that reads one message and then stops reading.
-struct Slow {
+struct SlowWatcher {
     stream: tonic::Streaming<v1::WatchEventsResponse>,
     seen: Vec<v1::Event>,
 }
 
-impl Slow {
+impl SlowWatcher {
     /// Starts a watch on one replica with a small flow-control window, so that little unread data is buffered.
     async fn watch(cluster: &Cluster, replica: usize) -> Result<Self> {
         const WINDOW_BYTES: u32 = 1_024;
@@ -80,7 +80,7 @@ impl Slow {
         Ok(Self { stream, seen: first.context("the watch ended")?.events })
     }
 
-    async fn ends_and_misses_nothing(mut self, client: &Client) -> Result<()> {
+    async fn check_disconnected_without_gap(mut self, client: &Client) -> Result<()> {
         let status = loop {
             match tokio::time::timeout(limits::WAIT, self.stream.message()).await.context("the watch is not ended")? {
                 Ok(message) => self.seen.extend(message.context("the watch ended in order")?.events),
@@ -88,7 +88,7 @@ impl Slow {
             }
         };
         let error = Error::from_status(&status);
-        ensure!(error.is("SLOW_CONSUMER"), "{error:?}");
+        ensure!(error.wait_for_state("SLOW_CONSUMER"), "{error:?}");
         let last: u64 = error.fact("last_revision").context("the error does not say where it was")?.parse()?;
         let first = self.seen.first().context("it has seen something")?.revision;
         let (rest, _) = events_from(client, From::Revision(last + 1)).await?;
@@ -102,8 +102,8 @@ impl Slow {
 }
 
 #[test]
-fn events_beyond_their_hour_are_refused_by_name_everywhere_and_no_later_one_is_missed() {
-    tried_to_destruction(Shape::default(), async |cluster| {
+fn compacted_events_are_rejected_and_later_events_are_not_missed() {
+    with_unchecked_cluster(ClusterOptions::default(), async |cluster| {
         for replica in &mut cluster.replicas {
             replica.kill()?;
             replica.settings(&SETTINGS);
@@ -118,13 +118,13 @@ fn events_beyond_their_hour_are_refused_by_name_everywhere_and_no_later_one_is_m
         ensure!(last.epoch == early.epoch, "{last:?}");
 
         cluster.replicas[leader].open_gate()?;
-        cluster.replicas[leader].marked(1, limits::WAIT).await?;
+        cluster.replicas[leader].wait_for_failpoints(1, limits::WAIT).await?;
         // Write an entry to commit the time jump, which would otherwise be lost when the leader is killed.
         let leapt = cluster.acquire().await?;
         ensure!(next_lease(&mut following).await.context("after the leap")?.epoch == leapt.epoch);
-        let slow = Slow::watch(cluster, leader).await?;
-        write_much(&cluster.client).await?;
-        slow.ends_and_misses_nothing(&Client::new([cluster.endpoint(leader)])?).await?;
+        let slow = SlowWatcher::watch(cluster, leader).await?;
+        force_snapshots(&cluster.client).await?;
+        slow.check_disconnected_without_gap(&Client::new([cluster.endpoint(leader)])?).await?;
         let mut kept = 0;
         for replica in 0..usize::from(REPLICAS) {
             // Restart the replica, because it serves the events that it has applied since it started from memory. The
@@ -157,7 +157,7 @@ fn events_beyond_their_hour_are_refused_by_name_everywhere_and_no_later_one_is_m
                 ensure!(oldest_kept(&refused) == Some(kept), "replica {}: {gone:?} is not refused", replica + 1);
             }
         }
-        from_the_command_line(cluster, kept).await?;
+        check_events_command(cluster, kept).await?;
         let name = cluster.client.begin_return(&key, v1::JobOutcome::Success).await?;
         cluster.accepted(&name).await?;
         Ok(())
@@ -165,7 +165,7 @@ fn events_beyond_their_hour_are_refused_by_name_everywhere_and_no_later_one_is_m
 }
 
 /// Checks that `remuda events` rejects a compacted revision, and shows the retained events if none is given.
-async fn from_the_command_line(cluster: &Cluster, kept: u64) -> Result<()> {
+async fn check_events_command(cluster: &Cluster, kept: u64) -> Result<()> {
     let terminal = Terminal::of(cluster)?;
     terminal.fails(4, "REVISION_COMPACTED", &["events", "--since", "1"]).await?;
     let shown = terminal.json(&["events"]).await?;

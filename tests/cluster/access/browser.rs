@@ -11,7 +11,7 @@ use remuda_wire::v1;
 use serde_json::json;
 
 use super::{account, require_accounts};
-use crate::cluster::{Cluster, Shape, limits, tried, until};
+use crate::cluster::{Cluster, ClusterOptions, limits, with_cluster, until};
 use crate::console::{HttpResponse, ask, connect, read_event};
 
 /// Signs in at the first replica, retrying until it accepts the token, and returns the session cookie.
@@ -35,7 +35,7 @@ fn call_worker_method(cluster: &Cluster, cookie: &str, method: &str) -> Result<H
 
 #[test]
 fn console_users_are_limited_to_their_account_permissions() {
-    tried(Shape::default(), async |cluster| {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let client = cluster.client.clone();
         let viewer = account(&client, "viewer", v1::Role::Viewer, &["elsewhere"]).await?;
         let operator = account(&client, "operator", v1::Role::Operator, &["*"]).await?;

@@ -16,7 +16,7 @@ use tonic_types::StatusExt as _;
 
 use super::{account, require_accounts};
 use crate::bad::{call, calls, encode, embedded_error};
-use crate::cluster::{Cluster, Shape, limits, tried, until};
+use crate::cluster::{Cluster, ClusterOptions, limits, with_cluster, until};
 
 /// The number of caller columns in `calls.txt`.
 const CALLERS: usize = 9;
@@ -116,7 +116,7 @@ async fn invalid_tokens(cluster: &Cluster) -> Result<[(AccessToken, &'static str
     let own = Client::builder([cluster.endpoints()]).token(expired.clone()).build()?;
     until("the account to expire", limits::WAIT, async || {
         let error = own.ask(v1::WhoAmIRequest {}).await.err();
-        Ok(error.filter(|error| error.is("TOKEN_EXPIRED")).map(drop))
+        Ok(error.filter(|error| error.wait_for_state("TOKEN_EXPIRED")).map(drop))
     })
     .await?;
     Ok([(expired, "TOKEN_EXPIRED"), (removed, "TOKEN_UNKNOWN")])
@@ -124,7 +124,7 @@ async fn invalid_tokens(cluster: &Cluster) -> Result<[(AccessToken, &'static str
 
 #[test]
 fn each_caller_has_exactly_the_permissions_in_the_table() {
-    tried(Shape::default(), async |cluster| {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let callers = callers(&cluster.client).await?;
         let invalid_tokens = invalid_tokens(cluster).await?;
         require_accounts(cluster, callers[4].clone().context("an admin")?).await?;

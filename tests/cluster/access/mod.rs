@@ -14,12 +14,12 @@ use remuda_wire::v1;
 use remuda_wire::v1::cluster_service_client::ClusterServiceClient;
 use rustix::process::Signal;
 
-use crate::cluster::{Cluster, REPLICAS, Shape, limits, tried, tried_to_destruction, until};
+use crate::cluster::{Cluster, REPLICAS, ClusterOptions, limits, with_cluster, with_unchecked_cluster, until};
 use crate::committed::get;
 use crate::metrics::counter;
 use crate::outside;
-use crate::puppet::{Puppet, is, pool_spec, worker};
-use crate::secure::{roll, start_again};
+use crate::puppet::{FakeAgent, wait_for_state, pool_spec, worker};
+use crate::secure::{rolling_restart, restart_with_settings};
 use crate::shape;
 use crate::terminal::Terminal;
 
@@ -59,7 +59,7 @@ fn restart_requiring_accounts(cluster: &mut Cluster) -> Result<()> {
 /// Restarts all replicas with `access.required` enabled, and switches the cluster's client to the `admin` token.
 async fn require_accounts(cluster: &mut Cluster, admin: AccessToken) -> Result<()> {
     restart_requiring_accounts(cluster)?;
-    cluster.go_on_with(Client::builder([cluster.endpoints()]).token(admin).build()?);
+    cluster.switch_client(Client::builder([cluster.endpoints()]).token(admin).build()?);
     cluster.all_available().await.map(drop)
 }
 
@@ -75,12 +75,12 @@ async fn first_admin(cluster: &Cluster, terminal: &Terminal) -> Result<String> {
 
 #[test]
 fn enabling_accounts_on_a_running_cluster_fails_no_calls() {
-    tried(Shape::default(), async |cluster| {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let terminal = Terminal::of(cluster)?;
         let file = first_admin(cluster, &terminal).await?;
-        cluster.go_on_with(Client::builder([cluster.endpoints()]).token_file(&file).build()?);
+        cluster.switch_client(Client::builder([cluster.endpoints()]).token_file(&file).build()?);
         // The agent keeps running without any account configuration.
-        roll(cluster, |_| vec![REQUIRE_ACCOUNTS.to_owned()]).await?;
+        rolling_restart(cluster, |_| vec![REQUIRE_ACCOUNTS.to_owned()]).await?;
 
         terminal.fails(6, "TOKEN_NEEDED", &["worker", "list"]).await?;
         let log = outside::log(cluster).await?;
@@ -168,7 +168,7 @@ fn renewal_of_unknown_lease() -> v1::RenewLeasesRequest {
 
 #[test]
 fn every_replica_rejects_a_removed_account_immediately() {
-    tried(Shape { agents: &[1], ..Shape::default() }, async |cluster| {
+    with_cluster(ClusterOptions { agents: &[1], ..ClusterOptions::default() }, async |cluster| {
         for round in 0..8 {
             let name = format!("guest-{round}");
             let token = account(&cluster.client, &name, v1::Role::Admin, &["*"]).await?;
@@ -199,7 +199,7 @@ fn every_replica_rejects_a_removed_account_immediately() {
                     };
                     let name = "pools/default/workers/w-1".to_owned();
                     let write = client.write(v1::UncordonWorkerRequest { name, ..Default::default() }).await.err();
-                    let refused = [&first, &write].map(|error| error.as_ref().is_some_and(|e| e.is("TOKEN_UNKNOWN")));
+                    let refused = [&first, &write].map(|error| error.as_ref().is_some_and(|e| e.wait_for_state("TOKEN_UNKNOWN")));
                     ensure!(refused == [true, true], "replica {replica}: {first:?} {write:?}");
                 }
                 anyhow::Ok(())
@@ -207,7 +207,7 @@ fn every_replica_rejects_a_removed_account_immediately() {
             let (watched, removed) = tokio::join!(tokio::time::timeout(limits::WAIT, watching), removing);
             removed?;
             let watched = watched.context("a watch goes on under a removed account")?;
-            ensure!(watched.as_ref().is_err_and(|error| error.is("TOKEN_UNKNOWN")), "{watched:?}");
+            ensure!(watched.as_ref().is_err_and(|error| error.wait_for_state("TOKEN_UNKNOWN")), "{watched:?}");
         }
         check_waiting_call_is_revoked(cluster).await
     });
@@ -220,7 +220,7 @@ async fn check_waiting_call_is_revoked(cluster: &Cluster) -> Result<()> {
     let client = &cluster.client;
     let spec = Some(pool_spec());
     client.write(v1::CreatePoolRequest { pool_id: "puppets".into(), spec, ..Default::default() }).await?;
-    let puppet = Puppet::join(client, "puppet-asked", &[WORKER.to_owned()]).await?;
+    let puppet = FakeAgent::join(client, "puppet-asked", &[WORKER.to_owned()]).await?;
     let name = worker(client, WORKER).await?.last_return;
     let token = account(client, "curious", v1::Role::Viewer, &["*"]).await?;
     let own = Client::builder([cluster.endpoint(0)]).fixed().token(token).build()?;
@@ -231,7 +231,7 @@ async fn check_waiting_call_is_revoked(cluster: &Cluster) -> Result<()> {
     until("the call to wait", limits::WAIT, async || Ok((counter(cluster, 0, GET_RETURN_METRIC)? > 0.0).then_some(()))).await?;
     client.ask(v1::RemoveAccountRequest { name: "curious".into() }).await?;
     let ended = waiting.await?.map(|answered| answered.answer);
-    ensure!(ended.as_ref().is_err_and(|error| error.is("TOKEN_UNKNOWN")), "{ended:?}");
+    ensure!(ended.as_ref().is_err_and(|error| error.wait_for_state("TOKEN_UNKNOWN")), "{ended:?}");
     puppet.clean(WORKER).await
 }
 
@@ -243,7 +243,7 @@ fn secret(file: &Path) -> Result<String> {
 
 #[test]
 fn bootstraps_accounts_and_enrolls_an_agent_without_leaking_tokens() {
-    tried_to_destruction(Shape { agents: &[], ..Shape::default() }, async |cluster| {
+    with_unchecked_cluster(ClusterOptions { agents: &[], ..ClusterOptions::default() }, async |cluster| {
         restart_requiring_accounts(cluster)?;
         until("a replica to say that it is shut", limits::WAIT, async || {
             let (status, page) = get(cluster, 0, "/readyz")?;
@@ -256,7 +256,7 @@ fn bootstraps_accounts_and_enrolls_an_agent_without_leaking_tokens() {
         .await?;
         let terminal = Terminal::of(cluster)?;
         let admin = first_admin(cluster, &terminal).await?;
-        cluster.go_on_with(Client::builder([cluster.endpoints()]).token_file(&admin).build()?);
+        cluster.switch_client(Client::builder([cluster.endpoints()]).token_file(&admin).build()?);
         let join = cluster.folder().join("join").display().to_string();
         let words = ["account", "create", "hosts", "--role", "join", "--uses", "1", "--out", &join];
         terminal.ok(&with_token_file(&admin, &words)).await?;
@@ -268,7 +268,7 @@ fn bootstraps_accounts_and_enrolls_an_agent_without_leaking_tokens() {
             Ok(agent.log().contains("AGENT_NOT_ENROLLED").then_some(()))
         })
         .await?;
-        start_again(&mut agent, &[format!("join_file={join}"), "on_stop=finish".to_owned()]).await?;
+        restart_with_settings(&mut agent, &[format!("join_file={join}"), "on_stop=finish".to_owned()]).await?;
         cluster.agents.push(agent);
         let job = with_token_file(&admin, &["run", "--pool", "default", "--wait", "20s", "--", "env"]);
         let environment = terminal.ok(&job).await?;
@@ -293,5 +293,5 @@ async fn check_agent_retires_its_workers(cluster: &mut Cluster) -> Result<()> {
     agent.signal(Signal::TERM)?;
     let status = agent.ended(limits::WAIT).await?;
     ensure!(status.success(), "it ended with {status}: {}", agent.tail());
-    is(&cluster.client, "pools/default/workers/w-1", v1::worker::State::Retired).await.map(drop)
+    wait_for_state(&cluster.client, "pools/default/workers/w-1", v1::worker::State::Retired).await.map(drop)
 }

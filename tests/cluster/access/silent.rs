@@ -8,7 +8,7 @@ use remuda_wire::v1;
 use rustix::process::Signal;
 
 use super::{account, renewal_of_unknown_lease, require_accounts};
-use crate::cluster::{Shape, limits, tried};
+use crate::cluster::{ClusterOptions, limits, with_cluster};
 
 /// The number of attempts. An attempt can fail because an unrelated election had already begun, or because a busy
 /// machine does not elect a new leader in time.
@@ -18,7 +18,7 @@ const MAX_ATTEMPTS: u32 = 5;
 /// for an unresponsive leader, or the shortest leases would expire in the meantime.
 #[test]
 fn authenticated_renewal_survives_an_unresponsive_leader() {
-    tried(Shape { agents: &[1], ..Shape::electing() }, async |cluster| {
+    with_cluster(ClusterOptions { agents: &[1], ..ClusterOptions::fast_elections() }, async |cluster| {
         let admin = account(&cluster.client, "admin", v1::Role::Admin, &["*"]).await?;
         require_accounts(cluster, admin.clone()).await?;
         let mut last = None;

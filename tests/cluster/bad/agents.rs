@@ -41,7 +41,7 @@ pub(super) fn methods(world: &Fixture) -> Vec<Method> {
 fn open(world: &Fixture) -> Method {
     let many =
         |count: usize| Value::Array((0..count).map(|at| json!({"name": format!("{POOL}/workers/w{at}")})).collect());
-    let last = world.puppet.opening();
+    let last = world.puppet.session_request();
     let base = json!({
         "agent_id": AGENT,
         "agent_key": bytes(&last.agent_key),

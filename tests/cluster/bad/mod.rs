@@ -38,7 +38,7 @@ use anyhow::{Result, ensure};
 use prost_reflect::DescriptorPool;
 use remuda_wire::json::descriptors;
 
-use crate::cluster::{Shape, tried};
+use crate::cluster::{ClusterOptions, with_cluster};
 pub(crate) use call::call;
 pub(crate) use message::encode;
 pub(crate) use streams::embedded_error;
@@ -62,7 +62,7 @@ pub(crate) fn calls() -> Result<BTreeSet<String>> {
 
 #[test]
 fn invalid_input_is_rejected_without_side_effects() {
-    tried(Shape::default(), async |cluster| {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let mut world = Fixture::set_up(cluster).await?;
         let mut untested = calls()?;
         let (mut failures, mut rows) = (Vec::new(), 0);

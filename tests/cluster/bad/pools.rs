@@ -432,7 +432,7 @@ impl Method {
             .invalid_alone(&parent, &[&field("http.path")], paths)
             .invalid_alone(&parent, &[&field("grpc.service")], services)
             .invalid_alone(&parent, &[&field("exec.command")], commands);
-        let tried = [
+        let with_cluster = [
             "name",
             "initial_delay",
             "period",
@@ -450,6 +450,6 @@ impl Method {
             "grpc.port",
             "grpc.service",
         ];
-        tried.iter().fold(self, |method, field| method.any(&format!("{parent}[].{field}"), "tried with the whole list"))
+        with_cluster.iter().fold(self, |method, field| method.any(&format!("{parent}[].{field}"), "tried with the whole list"))
     }
 }

@@ -290,8 +290,8 @@ async fn send(world: &Fixture, method: &Method, row: &Case, bytes: Vec<u8>) -> R
 /// unknown field.
 fn coverage_failures(method: &Method, described: &MethodDescriptor) -> Vec<String> {
     let all = leaves(&described.input());
-    let tried: BTreeSet<_> = method.rows.iter().flat_map(|row| &row.set).map(|(path, _)| leaf(path)).collect();
-    let missing = all.iter().filter(|path| !tried.contains(*path) && !method.any.contains_key(*path));
+    let with_cluster: BTreeSet<_> = method.rows.iter().flat_map(|row| &row.set).map(|(path, _)| leaf(path)).collect();
+    let missing = all.iter().filter(|path| !with_cluster.contains(*path) && !method.any.contains_key(*path));
     let missing =
         missing.map(|path| format!("{}: {path} has no row, and no reason why any value is good", method.name));
     let idle = method.any.keys().filter(|path| !(all.contains(*path) || path.is_empty() && all.is_empty()));

@@ -20,7 +20,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::table::Target;
 use crate::cluster::{Cluster, limits};
-use crate::puppet::{Puppet, is, open_run, pool_spec};
+use crate::puppet::{FakeAgent, wait_for_state, open_run, pool_spec};
 
 /// The pool of the fake agent's workers.
 pub(super) const POOL: &str = "pools/table";
@@ -54,7 +54,7 @@ pub(super) struct Fixture {
     channels: [(Target, Channel); 5],
     peers: DescriptorPool,
     /// The fake agent that owns the workers in [`POOL`].
-    pub(super) puppet: Puppet,
+    pub(super) puppet: FakeAgent,
     last_revision: u64,
 }
 
@@ -78,7 +78,7 @@ impl Fixture {
         let now = time.header.context("every answer has a header")?.log_time_ms;
 
         make_pool(&channel, now).await?;
-        let mut puppet = Puppet::join(&cluster.client, AGENT, &[CLEANING.to_owned(), RETIRED.to_owned()]).await?;
+        let mut puppet = FakeAgent::join(&cluster.client, AGENT, &[CLEANING.to_owned(), RETIRED.to_owned()]).await?;
         let (session, run) = (puppet.session, open_run(&cluster.client, CLEANING).await?);
         puppet.open().await?;
         let (sessions, runs) = ((puppet.session, session), (open_run(&cluster.client, CLEANING).await?, run));
@@ -226,10 +226,10 @@ async fn make_pool(channel: &Channel, now: u64) -> Result<()> {
 }
 
 /// Retires the worker [`RETIRED`].
-async fn retire(client: &Client, puppet: &Puppet) -> Result<()> {
+async fn retire(client: &Client, puppet: &FakeAgent) -> Result<()> {
     client.write(v1::RetireWorkerRequest { name: RETIRED.into(), ..Default::default() }).await?;
     puppet.clean(RETIRED).await?;
-    is(client, RETIRED, v1::worker::State::Retired).await?;
+    wait_for_state(client, RETIRED, v1::worker::State::Retired).await?;
     Ok(())
 }
 

@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, ensure};
 use remuda_wire::v1;
 
-use crate::cluster::{Cluster, Shape, tried};
+use crate::cluster::{Cluster, ClusterOptions, with_cluster};
 use crate::program;
 use crate::upgrade::releases::program_of;
 
@@ -12,21 +12,21 @@ const NO_TIMEOUTS: &[&str] = &["raft.election_min_ms=60000", "raft.election_max_
 
 #[test]
 fn a_killed_leader_is_replaced_without_an_election_timeout() {
-    tried(Shape::default(), async |cluster| replace_leader(cluster, 2, NO_TIMEOUTS).await);
+    with_cluster(ClusterOptions::default(), async |cluster| replace_leader(cluster, 2, NO_TIMEOUTS).await);
 }
 
 #[test]
 fn upgraded_followers_replace_a_killed_leader_of_an_earlier_release_without_an_election_timeout() {
     let Some(program) = program_of("382ab7a2") else { return };
-    let shape = Shape { program: Some(program), ..Shape::default() };
-    tried(shape, async |cluster| replace_leader(cluster, 2, NO_TIMEOUTS).await);
+    let shape = ClusterOptions { program: Some(program), ..ClusterOptions::default() };
+    with_cluster(shape, async |cluster| replace_leader(cluster, 2, NO_TIMEOUTS).await);
 }
 
 #[test]
 fn survivors_of_different_releases_replace_a_killed_leader_after_the_election_timeout() {
     let Some(program) = program_of("382ab7a2") else { return };
-    let shape = Shape { program: Some(program), ..Shape::default() };
-    tried(shape, async |cluster| replace_leader(cluster, 1, &[]).await);
+    let shape = ClusterOptions { program: Some(program), ..ClusterOptions::default() };
+    with_cluster(shape, async |cluster| replace_leader(cluster, 1, &[]).await);
 }
 
 /// Restarts `upgraded` followers with this build and `settings`, kills the leader, and checks that the cluster continues.
@@ -38,11 +38,11 @@ async fn replace_leader(cluster: &mut Cluster, upgraded: usize, settings: &[&str
         replica.upgrade(program::path().to_owned());
         replica.settings(settings);
         replica.start("")?;
-        cluster.one_state().await?;
+        cluster.wait_for_convergence().await?;
     }
     let held = cluster.acquire().await?;
     // Every follower has the new lease, so each of them is connected to the leader.
-    cluster.one_state().await?;
+    cluster.wait_for_convergence().await?;
     let before = term(cluster).await?;
 
     cluster.replicas[leader].kill()?;

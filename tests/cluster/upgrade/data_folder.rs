@@ -30,22 +30,22 @@ use crate::shape;
 use crate::terminal::Terminal;
 
 /// Fields that are not compared, because they depend on the current time or on the responding replica.
-const PASSING: [&str; 3] = ["header", "remaining", "renewAfter"];
+const VOLATILE_FIELDS: [&str; 3] = ["header", "remaining", "renewAfter"];
 
 #[test]
-fn what_each_release_stored_opens_whole() {
+fn opens_data_directories_of_every_release() {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime");
     for release in releases::all() {
         let _permit = Permit::take();
-        let opened = runtime.block_on(async { tokio::time::timeout(limits::TEST, opens_whole(&release)).await });
+        let opened = runtime.block_on(async { tokio::time::timeout(limits::TEST, check_release_data(&release)).await });
         if let Err(error) = opened.expect("it is over in time") {
             panic!("release {}: {error:?}", release.name);
         }
     }
 }
 
-async fn opens_whole(release: &Release) -> Result<()> {
+async fn check_release_data(release: &Release) -> Result<()> {
     let folder = tempfile::Builder::new().prefix("remuda-cluster-").tempdir()?;
     let unpacked = Command::new("tar").arg("-xzf").arg(release.data()).arg("-C").arg(folder.path()).status()?;
     ensure!(unpacked.success(), "{} does not unpack", release.data().display());
@@ -55,16 +55,16 @@ async fn opens_whole(release: &Release) -> Result<()> {
     let first = first.context("where replica 1 served clients")?.parse()?;
     let ports = until("the replicas' ports to be free", limits::WAIT, async || Ok(Ports::block(first))).await?;
     let replicas: Result<Vec<_>> =
-        (1..=REPLICAS).map(|id| shape::replica(folder.path(), &ports, id, shape::Shape::electing())).collect();
+        (1..=REPLICAS).map(|id| shape::replica(folder.path(), &ports, id, shape::ClusterOptions::fast_elections())).collect();
     let mut replicas = replicas?;
     replicas[0].start("")?;
     let alone = Client::new([ports.client(1)])?;
-    shows_the_same(&alone, &status, &expected).await.with_context(|| replicas[0].tail())?;
+    check_state_matches(&alone, &status, &expected).await.with_context(|| replicas[0].tail())?;
     for replica in &mut replicas[1..] {
         replica.start("")?;
     }
     let endpoints: Vec<_> = (1..=REPLICAS).map(|id| ports.client(id)).collect();
-    goes_on(&endpoints, &expected).await.with_context(|| replicas[0].tail())
+    check_cluster_continues(&endpoints, &expected).await.with_context(|| replicas[0].tail())
 }
 
 fn read(expected: &Path, name: &str) -> Result<Value> {
@@ -73,17 +73,17 @@ fn read(expected: &Path, name: &str) -> Result<Value> {
 
 /// Checks that a single replica reaches the recorded revision and digest, and lists the same pools, workers and returns
 /// as the release did.
-async fn shows_the_same(client: &Client, status: &Value, expected: &Path) -> Result<()> {
-    let then = &status["replicas"][0];
+async fn check_state_matches(client: &Client, status: &Value, expected: &Path) -> Result<()> {
+    let before = &status["replicas"][0];
     until("the last entry to be applied", limits::WAIT, async || {
         let now = client.ask(v1::GetClusterStatusRequest {}).await?;
         let own = now
             .replicas
             .iter()
-            .find(|replica| then["id"].as_str() == Some(&*replica.id.to_string()))
+            .find(|replica| before["id"].as_str() == Some(&*replica.id.to_string()))
             .context("it is a member")?;
-        let same = then["applied"].as_str() == Some(&*own.applied.to_string()) && then["digest"] == own.digest;
-        ensure!(same, "{own:?} instead of {then}");
+        let same = before["applied"].as_str() == Some(&*own.applied.to_string()) && before["digest"] == own.digest;
+        ensure!(same, "{own:?} instead of {before}");
         Ok(Some(()))
     })
     .await?;
@@ -96,19 +96,19 @@ async fn shows_the_same(client: &Client, status: &Value, expected: &Path) -> Res
         ("workers.json", to_json("remuda.v1.ListWorkersResponse", &workers)),
         ("returns.json", to_json("remuda.v1.ListReturnsResponse", &returns)),
     ] {
-        keeps(name, &read(expected, name)?, &now.context("a public message")?)?;
+        check_fields_preserved(name, &read(expected, name)?, &now.context("a public message")?)?;
     }
     Ok(())
 }
 
 /// Checks that the full cluster still has its events, that the stored lease can be renewed and returned, and that it
 /// accepts new writes.
-async fn goes_on(endpoints: &[String], expected: &Path) -> Result<()> {
+async fn check_cluster_continues(endpoints: &[String], expected: &Path) -> Result<()> {
     let client = Client::new(endpoints)?;
     let events = until("a leader", limits::WAIT, async || all_events(&client).await.map(Some)).await?;
     for (number, line) in fs::read_to_string(expected.join("events.jsonl"))?.lines().enumerate() {
         let now = events.get(number).and_then(|event| to_json("remuda.v1.Event", event));
-        keeps(&format!("event {number}"), &serde_json::from_str(line)?, &now.context("it is gone")?)?;
+        check_fields_preserved(&format!("event {number}"), &serde_json::from_str(line)?, &now.context("it is gone")?)?;
     }
     let terminal = Terminal::with(program::path(), endpoints.join(","), expected)?;
     let lease = expected.join("lease.json").display().to_string();
@@ -118,20 +118,20 @@ async fn goes_on(endpoints: &[String], expected: &Path) -> Result<()> {
 }
 
 /// Checks that every field of `before` has the same value in `now`. Later releases may only add fields.
-fn keeps(place: &str, then: &Value, now: &Value) -> Result<()> {
-    match (then, now) {
-        (Value::Object(then), Value::Object(now)) => {
-            for (name, then) in then.iter().filter(|(name, _)| !PASSING.contains(&name.as_str())) {
-                keeps(&format!("{place}.{name}"), then, now.get(name).unwrap_or(&Value::Null))?;
+fn check_fields_preserved(path: &str, before: &Value, now: &Value) -> Result<()> {
+    match (before, now) {
+        (Value::Object(before), Value::Object(now)) => {
+            for (name, before) in before.iter().filter(|(name, _)| !VOLATILE_FIELDS.contains(&name.as_str())) {
+                check_fields_preserved(&format!("{path}.{name}"), before, now.get(name).unwrap_or(&Value::Null))?;
             }
         }
-        (Value::Array(then), Value::Array(now)) => {
-            ensure!(then.len() == now.len(), "{place} had {} items and has {}", then.len(), now.len());
-            for (number, (then, now)) in then.iter().zip(now).enumerate() {
-                keeps(&format!("{place}[{number}]"), then, now)?;
+        (Value::Array(before), Value::Array(now)) => {
+            ensure!(before.len() == now.len(), "{path} had {} items and has {}", before.len(), now.len());
+            for (number, (before, now)) in before.iter().zip(now).enumerate() {
+                check_fields_preserved(&format!("{path}[{number}]"), before, now)?;
             }
         }
-        _ => ensure!(then == now || (now.is_null() && is_unset(then)), "{place} was {then} and is {now}"),
+        _ => ensure!(before == now || (now.is_null() && is_unset(before)), "{path} was {before} and is {now}"),
     }
     Ok(())
 }

@@ -11,7 +11,7 @@ use remuda_wire::v1;
 use rustix::process::Signal;
 
 use super::releases::{self, Release};
-use crate::cluster::{Cluster, Shape, limits, tried, until};
+use crate::cluster::{Cluster, ClusterOptions, limits, with_cluster, until};
 use crate::committed::get;
 use crate::process::Process;
 use crate::program;
@@ -22,19 +22,19 @@ use crate::terminal::Terminal;
 fn on_release(release: &Release, test: impl AsyncFnOnce(&mut Cluster, &'static Path) -> Result<()>) {
     let Some(earlier) = release.program() else { return };
     println!("from release {}", release.name);
-    tried(Shape { program: Some(earlier), ..Shape::default() }, async |cluster| test(cluster, earlier).await);
+    with_cluster(ClusterOptions { program: Some(earlier), ..ClusterOptions::default() }, async |cluster| test(cluster, earlier).await);
 }
 
 /// Runs a test on a cluster of the first release, whose feature level is lower than the current one.
-fn from_the_first(test: impl AsyncFnOnce(&mut Cluster, &'static Path) -> Result<()>) {
+fn on_first_release(test: impl AsyncFnOnce(&mut Cluster, &'static Path) -> Result<()>) {
     on_release(&releases::all()[0], test);
 }
 
-fn from_each(test: impl AsyncFn(&mut Cluster, &'static Path) -> Result<()>) {
-    from_each_of(&releases::all(), test);
+fn on_every_release(test: impl AsyncFn(&mut Cluster, &'static Path) -> Result<()>) {
+    on_releases(&releases::all(), test);
 }
 
-fn from_each_of(releases: &[Release], test: impl AsyncFn(&mut Cluster, &'static Path) -> Result<()>) {
+fn on_releases(releases: &[Release], test: impl AsyncFn(&mut Cluster, &'static Path) -> Result<()>) {
     for release in releases {
         on_release(release, &test);
     }
@@ -78,18 +78,18 @@ async fn replace(cluster: &mut Cluster, replica: usize, program: &Path, earlier:
     calls.context("a call of the present client")?;
     jobs.context("a job of the earlier client")?;
     // Replicas of both releases have applied the same log.
-    cluster.one_state().await
+    cluster.wait_for_convergence().await
 }
 
 /// Returns the replica indices in upgrade order: the followers first and the leader last.
-async fn in_order(cluster: &Cluster) -> Result<[usize; 3]> {
+async fn upgrade_order(cluster: &Cluster) -> Result<[usize; 3]> {
     let leader = cluster.leader(None).await?;
     Ok([(leader + 1) % 3, (leader + 2) % 3, leader])
 }
 
 /// Starts a replica with the first release, and checks that it exits because of the unknown feature level. Then
 /// restarts it with the current build.
-async fn is_refused(cluster: &mut Cluster, replica: usize, earlier: &Path) -> Result<()> {
+async fn check_old_release_exits(cluster: &mut Cluster, replica: usize, earlier: &Path) -> Result<()> {
     let process = &mut cluster.replicas[replica];
     process.upgrade(earlier.to_owned());
     process.start("")?;
@@ -101,9 +101,9 @@ async fn is_refused(cluster: &mut Cluster, replica: usize, earlier: &Path) -> Re
 }
 
 #[test]
-fn replicas_are_upgraded_one_by_one_and_then_there_is_no_way_back() {
-    from_the_first(async |cluster, earlier| {
-        let [first, second, leader] = in_order(cluster).await?;
+fn finished_rolling_upgrade_prevents_downgrades() {
+    on_first_release(async |cluster, earlier| {
+        let [first, second, leader] = upgrade_order(cluster).await?;
         let terminal = Terminal::of(cluster)?;
         for replica in [first, second] {
             replace(cluster, replica, program::path(), earlier).await?;
@@ -119,22 +119,22 @@ fn replicas_are_upgraded_one_by_one_and_then_there_is_no_way_back() {
         let now = status().await?;
         let levels: Vec<_> = now.replicas.iter().map(|replica| replica.feature_level_max).collect();
         ensure!(now.feature_level == FEATURE_LEVEL && levels == [FEATURE_LEVEL; 3], "{now:?}");
-        cluster.one_state().await?;
+        cluster.wait_for_convergence().await?;
 
-        let follower = in_order(cluster).await?[0];
+        let follower = upgrade_order(cluster).await?[0];
         cluster.replicas[follower].signal(Signal::TERM)?;
         cluster.replicas[follower].ended(limits::STOP).await?;
-        is_refused(cluster, follower, earlier).await
+        check_old_release_exits(cluster, follower, earlier).await
     });
 }
 
 /// Upgrades every replica under load, then raises the feature level to the newest one.
 async fn upgrade_all(cluster: &mut Cluster, earlier: &'static Path) -> Result<()> {
-    for replica in in_order(cluster).await? {
+    for replica in upgrade_order(cluster).await? {
         replace(cluster, replica, program::path(), earlier).await?;
     }
     Terminal::of(cluster)?.ok(&["cluster", "finish-upgrade"]).await?;
-    cluster.one_state().await?;
+    cluster.wait_for_convergence().await?;
     let status = cluster.client.ask(v1::GetClusterStatusRequest {}).await?;
     ensure!(status.feature_level == FEATURE_LEVEL, "{status:?}");
     Ok(())
@@ -149,12 +149,12 @@ fn replicas_of_the_last_release_are_upgraded_one_by_one() {
 #[ignore = "long; make upgrades has it"]
 fn replicas_of_releases_between_the_first_and_the_last_are_upgraded_one_by_one() {
     let releases = releases::all();
-    from_each_of(&releases[1..releases.len() - 1], upgrade_all);
+    on_releases(&releases[1..releases.len() - 1], upgrade_all);
 }
 
 #[test]
 fn leases_and_waiters_from_before_an_upgrade_count_once_a_pool_is_shared() {
-    from_each(async |cluster, earlier| {
+    on_every_release(async |cluster, earlier| {
         let (old, new) = (Terminal::with(earlier, cluster.endpoints(), cluster.folder())?, Terminal::of(cluster)?);
         let words = |verb, job, team| [verb, "--pool", "default", "--wait", "5m", "--job", job, "--job-label", team];
         for job in ["web-1", "web-2"] {
@@ -166,7 +166,7 @@ fn leases_and_waiters_from_before_an_upgrade_count_once_a_pool_is_shared() {
             let is_it = |event: &v1::Event| event.kind == "WAITER_QUEUED" && event.job_id == job;
             until("it to wait", limits::WAIT, async || Ok(cluster.events().await?.into_iter().find(is_it))).await?;
         }
-        for replica in in_order(cluster).await? {
+        for replica in upgrade_order(cluster).await? {
             let mut process = cluster.replicas.remove(replica);
             let restarted = restart(cluster, (replica, &mut process), program::path()).await;
             cluster.replicas.insert(replica, process);
@@ -186,15 +186,15 @@ fn leases_and_waiters_from_before_an_upgrade_count_once_a_pool_is_shared() {
         let jobs: Vec<_> = leased.filter(|event| event.from != event.to).map(|event| event.job_id).collect();
         ensure!(jobs == ["web-1", "web-2", "ann-1", "web-3"], "{jobs:?}");
         new.ok(&["stop", "web-2"]).await?;
-        cluster.one_state().await
+        cluster.wait_for_convergence().await
     });
 }
 
 #[test]
 #[ignore = "long; make upgrades has it"]
-fn a_replica_may_go_back_until_the_upgrade_is_finished() {
-    from_each(async |cluster, earlier| {
-        let [first, _, leader] = in_order(cluster).await?;
+fn replica_can_be_downgraded_until_the_upgrade_is_finished() {
+    on_every_release(async |cluster, earlier| {
+        let [first, _, leader] = upgrade_order(cluster).await?;
         for replica in [first, leader] {
             for program in [program::path(), earlier, program::path()] {
                 replace(cluster, replica, program, earlier).await?;
@@ -206,9 +206,9 @@ fn a_replica_may_go_back_until_the_upgrade_is_finished() {
 
 #[test]
 #[ignore = "long; make upgrades has it"]
-fn a_machine_that_is_gone_does_not_hold_an_upgrade_up() {
-    from_the_first(async |cluster, earlier| {
-        let [gone, second, leader] = in_order(cluster).await?;
+fn upgrade_can_finish_without_a_dead_replica() {
+    on_first_release(async |cluster, earlier| {
+        let [gone, second, leader] = upgrade_order(cluster).await?;
         cluster.replicas[gone].kill()?;
         for replica in [second, leader] {
             let process = &mut cluster.replicas[replica];
@@ -226,15 +226,15 @@ fn a_machine_that_is_gone_does_not_hold_an_upgrade_up() {
         ensure!(said.contains(&format!("replica {} does not answer", gone + 1)), "{said}");
         terminal.ok(&["cluster", "finish-upgrade", "--without", &(gone + 1).to_string()]).await?;
         // This replica was down when the feature level was raised, and must stop before applying that entry.
-        is_refused(cluster, gone, earlier).await
+        check_old_release_exits(cluster, gone, earlier).await
     });
 }
 
 #[test]
 #[ignore = "long; make upgrades has it"]
-fn a_follower_of_an_earlier_release_takes_a_snapshot_of_the_present_one() {
-    from_each(async |cluster, earlier| {
-        let [behind, leader, _] = in_order(cluster).await?;
+fn old_follower_installs_a_snapshot_from_an_upgraded_leader() {
+    on_every_release(async |cluster, earlier| {
+        let [behind, leader, _] = upgrade_order(cluster).await?;
         cluster.replicas[leader].settings(&["raft.snapshot_entries=50", "raft.log_keep_entries=10"]);
         replace(cluster, leader, program::path(), earlier).await?;
         let terminal = Terminal::of(cluster)?;
@@ -246,7 +246,7 @@ fn a_follower_of_an_earlier_release_takes_a_snapshot_of_the_present_one() {
             cluster.client.write(v1::DeletePoolRequest { name: "pools/brief".into(), ..Default::default() }).await?;
         }
         cluster.replicas[behind].start("")?;
-        cluster.one_state().await?;
+        cluster.wait_for_convergence().await?;
         let log = cluster.replicas[behind].log();
         ensure!(
             log.contains("installed a snapshot"),
@@ -259,8 +259,8 @@ fn a_follower_of_an_earlier_release_takes_a_snapshot_of_the_present_one() {
 
 #[test]
 #[ignore = "long; make upgrades has it"]
-fn a_job_outlives_the_upgrade_of_its_agent_beside_earlier_replicas() {
-    from_each(async |cluster, _| {
+fn job_survives_an_agent_upgrade_with_old_replicas() {
+    on_every_release(async |cluster, _| {
         let key = cluster.acquire().await?;
         let execution = cluster.start_job(&key, "sleep 3; echo done").await?;
         let agent = &mut cluster.agents[0];
@@ -289,8 +289,8 @@ fn a_job_outlives_the_upgrade_of_its_agent_beside_earlier_replicas() {
 }
 
 #[test]
-fn what_an_earlier_release_lacks_is_named_and_not_passed_over() {
-    from_each_of(&releases::before("382ab7a2"), async |cluster, _| {
+fn features_missing_from_old_releases_give_explicit_errors() {
+    on_releases(&releases::before("382ab7a2"), async |cluster, _| {
         let terminal = Terminal::of(cluster)?;
         let (project, file) = (cluster.folder().join("shop"), cluster.folder().join("pools.toml"));
         std::fs::create_dir(&project)?;
