@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use remuda_wire::v1::{self, worker::State};
 use serde_json::Value;
 
-use crate::cluster::{Cluster, ClusterOptions, limits, with_cluster, with_unchecked_cluster, until};
+use crate::cluster::{Cluster, ClusterOptions, limits, until, with_cluster, with_unchecked_cluster};
 use crate::terminal::Terminal;
 
 /// The number of calls in each phase of the benchmark.
@@ -35,11 +35,11 @@ fn reported_counts_match_the_event_log() {
     with_cluster(ClusterOptions { agents: &[1], ..ClusterOptions::default() }, async |cluster| {
         let terminal = Terminal::of(cluster)?;
         let (calls, watchers) = (CALLS.to_string(), WATCHERS.to_string());
-        let mut words = vec!["bench"];
-        words.extend(PHASES);
-        words.extend(["--clients", "4", "--count", &calls, "--duration", "20s", "--watchers", &watchers]);
-        words.extend(["--workers", "8", "--agents", "2", "--connections", "2"]);
-        let report = terminal.json(&words).await?;
+        let mut args = vec!["bench"];
+        args.extend(PHASES);
+        args.extend(["--clients", "4", "--count", &calls, "--duration", "20s", "--watchers", &watchers]);
+        args.extend(["--workers", "8", "--agents", "2", "--connections", "2"]);
+        let report = terminal.json(&args).await?;
 
         for (phase, name) in PHASES.iter().enumerate() {
             ensure!(report["legs"][phase]["operation"] == *name, "{report}");
@@ -74,10 +74,10 @@ fn reported_counts_match_the_event_log() {
 
 /// Runs the benchmark over streams. The command itself compares its counts with the events.
 async fn check_streaming_mode(terminal: &Terminal) -> Result<()> {
-    let mut words = vec!["bench", "cycle", "acquire", "return", "renew", "--stream"];
+    let mut args = vec!["bench", "cycle", "acquire", "return", "renew", "--stream"];
     let calls = CALLS.to_string();
-    words.extend(["--clients", "8", "--count", &calls, "--duration", "20s", "--workers", "16", "--agents", "2"]);
-    let report = terminal.json(&words).await?;
+    args.extend(["--clients", "8", "--count", &calls, "--duration", "20s", "--workers", "16", "--agents", "2"]);
+    let report = terminal.json(&args).await?;
     for (phase, name) in PHASES[..4].iter().enumerate() {
         ensure!(succeeded(&report, phase, name)? == CALLS, "{name}: {report}");
     }
@@ -87,9 +87,9 @@ async fn check_streaming_mode(terminal: &Terminal) -> Result<()> {
 
 /// Runs the benchmark with a mix of one-worker and three-worker acquires whose total demand exceeds the pool.
 async fn check_multi_worker_acquires(terminal: &Terminal) -> Result<()> {
-    let mut words = vec!["bench", "cycle", "--several", "3", "--wait", "30s", "--clients", "24", "--workers", "8"];
-    words.extend(["--count", "200", "--duration", "20s"]);
-    let report = terminal.json(&words).await?;
+    let mut args = vec!["bench", "cycle", "--several", "3", "--wait", "30s", "--clients", "24", "--workers", "8"];
+    args.extend(["--count", "200", "--duration", "20s"]);
+    let report = terminal.json(&args).await?;
     let (ones, threes) = (succeeded(&report, 0, "acquire")?, succeeded(&report, 0, "acquire-several")?);
     ensure!(threes > 0 && ones + threes == 200, "{report}");
     ensure!(report["verdict"]["leases"] == ones + 3 * threes, "{report}");
@@ -99,8 +99,8 @@ async fn check_multi_worker_acquires(terminal: &Terminal) -> Result<()> {
 
 /// Checks fixed-rate mode, the table output and argument validation, and that the benchmark leaves no pool behind.
 async fn check_fixed_rate_mode(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
-    let words = ["bench", "cycle", "--clients", "4", "--rate", "50", "--duration", "600ms", "--workers", "8"];
-    let report = terminal.json(&words).await?;
+    let args = ["bench", "cycle", "--clients", "4", "--rate", "50", "--duration", "600ms", "--workers", "8"];
+    let report = terminal.json(&args).await?;
     // Calls that a slow machine has not started within twice the duration are counted as `notBegun`.
     let not_begun = report["legs"][0]["notBegun"].as_u64().context("notBegun")?;
     ensure!(succeeded(&report, 0, "cycle")? + not_begun == CALLS, "{report}");
@@ -121,19 +121,19 @@ async fn check_fixed_rate_mode(cluster: &Cluster, terminal: &Terminal) -> Result
 fn guarantees_hold_when_the_leader_dies() {
     with_cluster(ClusterOptions { agents: &[1], ..ClusterOptions::fast_elections() }, async |cluster| {
         let terminal = Terminal::of(cluster)?;
-        let words =
+        let args =
             ["bench", "--clients", "8", "--duration", "8s", "--workers", "20", "--clean-time", "20ms", "-o", "json"];
         let before = cluster.events().await?.len();
-        let child = terminal.begin(&words)?;
+        let child = terminal.begin(&args)?;
         until("the load", limits::WAIT, async || Ok((cluster.events().await?.len() > before + 200).then_some(())))
             .await?;
         let leader = cluster.leader(None).await?;
         cluster.replicas[leader].kill()?;
         cluster.leader(Some(leader)).await?;
         cluster.replicas[leader].start("")?;
-        let said = terminal.end(child).await?;
-        ensure!(said.status == 0, "{said:?}");
-        let report: Value = serde_json::from_str(&said.out)?;
+        let output = terminal.end(child).await?;
+        ensure!(output.status == 0, "{output:?}");
+        let report: Value = serde_json::from_str(&output.out)?;
         let succeeded = report["legs"][0]["figures"][0]["succeeded"].as_u64().context("a count")?;
         let slowest = report["legs"][0]["figures"][0]["latency"]["maxUs"].as_u64().context("a time")?;
         ensure!(succeeded > 50 && slowest > 200_000, "no leader died in this: {report}");
@@ -156,10 +156,10 @@ fn detects_a_worker_given_to_two_jobs() {
         })
         .await?;
         // Use more clients than workers, so that some acquires find no free worker.
-        let words = ["bench", "--clients", "8", "--workers", "2", "--count", "200", "--duration", "5s"];
-        let said = Terminal::of(cluster)?.types(&words).await?;
-        ensure!(said.status == 10 && said.err.contains("single_holder"), "{said:?}");
-        ensure!(said.out.contains("BROKEN"), "{said:?}");
+        let args = ["bench", "--clients", "8", "--workers", "2", "--count", "200", "--duration", "5s"];
+        let output = Terminal::of(cluster)?.run(&args).await?;
+        ensure!(output.status == 10 && output.err.contains("single_holder"), "{output:?}");
+        ensure!(output.out.contains("BROKEN"), "{output:?}");
         Ok(())
     });
 }

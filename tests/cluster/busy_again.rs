@@ -16,25 +16,25 @@ use remuda_client::{Acquire, LeaseKey};
 use remuda_wire::v1;
 use remuda_wire::v1::worker_service_client::WorkerServiceClient;
 
-use crate::cluster::{Cluster, ClusterOptions, limits, processes_with, with_cluster, until};
+use crate::cluster::{Cluster, ClusterOptions, limits, processes_with, until, with_cluster};
 use crate::puppet::{self, FakeAgent, pool_spec};
 use crate::stopped::direct_channel;
 
 /// Returns the path of the extra directory that the pool cleans.
-fn extra_directory(folder: &Path) -> PathBuf {
-    folder.join("further")
+fn extra_directory(directory: &Path) -> PathBuf {
+    directory.join("further")
 }
 
 /// Returns a pool spec with an extra directory that jobs may write to and that cleaning empties.
-fn pool_with_extra_directory(folder: &Path) -> v1::PoolSpec {
-    let folders = vec![extra_directory(folder).display().to_string()];
+fn pool_with_extra_directory(directory: &Path) -> v1::PoolSpec {
+    let folders = vec![extra_directory(directory).display().to_string()];
     let cleaning = v1::CleaningSettings { folders, ..Default::default() };
     v1::PoolSpec { cleaning: Some(cleaning), ..Default::default() }
 }
 
 /// Returns a pool spec with an extra directory, which is cleaned before the job's own, and a six-second cleaning
 /// timeout.
-fn pool_with_extra_directory_and_short_timeout(folder: &Path) -> v1::PoolSpec {
+fn pool_with_extra_directory_and_short_timeout(directory: &Path) -> v1::PoolSpec {
     use v1::step::Kind;
     let millis = |millis: i32| {
         Some(prost_types::Duration { seconds: i64::from(millis / 1_000), nanos: millis % 1_000 * 1_000_000 })
@@ -52,7 +52,7 @@ fn pool_with_extra_directory_and_short_timeout(folder: &Path) -> v1::PoolSpec {
         ("temp", Kind::Temp),
         ("files", Kind::Files),
     ];
-    let mut spec = pool_with_extra_directory(folder);
+    let mut spec = pool_with_extra_directory(directory);
     let cleaning = spec.cleaning.get_or_insert_default();
     cleaning.steps = steps.map(step).to_vec();
     (cleaning.timeout, cleaning.attempts, cleaning.backoff) = (millis(6_000), 9, millis(1_000));
@@ -67,7 +67,7 @@ fn pool_with_extra_directory_and_short_timeout(folder: &Path) -> v1::PoolSpec {
 async fn start_job_with_file(cluster: &Cluster, key: &LeaseKey) -> Result<(PathBuf, String)> {
     let endpoint = cluster.endpoint(0);
     let (_, port) = endpoint.rsplit_once(':').context("a port")?;
-    let (file, marker) = (extra_directory(cluster.folder()).join("kept"), format!("43.{port}{}", key.epoch));
+    let (file, marker) = (extra_directory(cluster.directory()).join("kept"), format!("43.{port}{}", key.epoch));
     cluster.start_job(key, &format!("echo kept > {}; exec sleep {marker}", file.display())).await?;
     until("the job's file", limits::WAIT, async || Ok(file.exists().then_some(()))).await?;
     Ok((file, marker))
@@ -89,7 +89,12 @@ async fn state_on_replica(cluster: &Cluster, replica: usize, key: &LeaseKey) -> 
 }
 
 /// Waits until `replica` reports the worker in `state`.
-async fn wait_for_state_on_replica(cluster: &Cluster, replica: usize, key: &LeaseKey, state: v1::worker::State) -> Result<()> {
+async fn wait_for_state_on_replica(
+    cluster: &Cluster,
+    replica: usize,
+    key: &LeaseKey,
+    state: v1::worker::State,
+) -> Result<()> {
     until("the replica to see it", limits::WAIT, async || {
         Ok((state_on_replica(cluster, replica, key).await? == state).then_some(()))
     })
@@ -100,15 +105,15 @@ async fn wait_for_state_on_replica(cluster: &Cluster, replica: usize, key: &Leas
 fn agent_on_a_lagging_follower_does_not_clean_a_leased_worker() {
     /// How long the agent can reach only the lagging replica. This must be too short for its session to expire.
     const LAG_DURATION: Duration = Duration::from_millis(2_500);
-    let shape = ClusterOptions {
+    let options = ClusterOptions {
         agents: &[1],
         agent_failpoints: "agent.clean.before_receipt=sleep(700)*1",
         pool: pool_with_extra_directory,
         proxied: true,
         ..ClusterOptions::default()
     };
-    with_cluster(shape, async |cluster| {
-        std::fs::create_dir_all(extra_directory(cluster.folder()))?;
+    with_cluster(options, async |cluster| {
+        std::fs::create_dir_all(extra_directory(cluster.directory()))?;
         let first = cluster.acquire().await?;
         cluster.run_job(&first, "echo dirt > dirt").await?;
         let leader = cluster.leader(None).await?;
@@ -120,7 +125,7 @@ fn agent_on_a_lagging_follower_does_not_clean_a_leased_worker() {
         // Block connections from the leader to this follower. The follower's own requests to the leader still work.
         cluster.links.as_ref().context("links")?.cut(|flow| flow.dialer == leader && flow.touches(lagging));
 
-        cluster.accepted(&answer.return_name).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
         let second = cluster.acquire().await?;
         let job = start_job_with_file(cluster, &second).await?;
         cluster.agents[0].kill()?;
@@ -143,7 +148,7 @@ fn agent_on_a_lagging_follower_does_not_clean_a_leased_worker() {
         check_job_untouched(&job)?;
         let answer = cluster.begin_return(&second).await?;
         // The file may be deleted only after the agent has learned of the second lease and of its end.
-        cluster.accepted(&answer.return_name).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
         ensure!(!job.0.exists() && processes_with(&job.1).is_empty(), "the second job's return left something");
         let cleaned = cluster.events_of("WORKER_CLEANED", &second).await?;
         // The worker is cleaned once when it joins and once for each return.
@@ -160,15 +165,15 @@ fn stale_cleaning_run_does_not_delete_the_next_jobs_files() {
     /// How long the deletion task sleeps between checking for cancellation and removing the file. It allows for runs
     /// not timing out during the first five seconds of log time after an election.
     const SLEEP: Duration = Duration::from_secs(12);
-    let shape = ClusterOptions {
+    let options = ClusterOptions {
         agents: &[1],
         // The first entry removed is the job's TMPDIR, and the second is its file in the extra directory.
         agent_failpoints: "agent.files.unlink=sleep(12000)*2",
         pool: pool_with_extra_directory_and_short_timeout,
         ..ClusterOptions::default()
     };
-    with_cluster(shape, async |cluster| {
-        std::fs::create_dir_all(extra_directory(cluster.folder()))?;
+    with_cluster(options, async |cluster| {
+        std::fs::create_dir_all(extra_directory(cluster.directory()))?;
         let first = cluster.acquire().await?;
         let first_job = start_job_with_file(cluster, &first).await?;
         cluster.agents[0].open_gate()?;
@@ -190,7 +195,7 @@ fn stale_cleaning_run_does_not_delete_the_next_jobs_files() {
         check_job_untouched(&job)?;
         ensure!(cluster.agents[0].marks() == ["agent.files.unlink sleep"], "{:?}", cluster.agents[0].marks());
         let answer = cluster.begin_return(&second).await?;
-        cluster.accepted(&answer.return_name).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
         ensure!(!job.0.exists(), "the second job's file is left");
         Ok(())
     });
@@ -214,7 +219,7 @@ async fn check_stale_report_is_rejected(cluster: &Cluster) -> Result<()> {
     let again = v1::ReportCleaningRequest { session: agent.session, ..late.clone() };
     for (report, reason) in [(late, "SESSION_ENDED"), (again, "STALE_RUN")] {
         let refused = client.ask(report).await.err().with_context(|| format!("accepted instead of {reason}"))?;
-        ensure!(refused.wait_for_state(reason), "{refused:?} instead of {reason}");
+        ensure!(refused.is(reason), "{refused:?} instead of {reason}");
     }
     let after = puppet::worker(client, WORKER).await?;
     let lease = after.lease.as_ref().context("the lease is gone")?;
@@ -226,20 +231,23 @@ async fn check_stale_report_is_rejected(cluster: &Cluster) -> Result<()> {
 
 #[test]
 fn second_agent_on_the_same_directory_exits_without_disturbing_the_job() {
-    with_cluster(ClusterOptions { agents: &[1], pool: pool_with_extra_directory, ..ClusterOptions::default() }, async |cluster| {
-        std::fs::create_dir_all(extra_directory(cluster.folder()))?;
-        let key = cluster.acquire().await?;
-        let job = start_job_with_file(cluster, &key).await?;
-        let before = cluster.events().await?.len();
-        let (status, text) = cluster.agents[0].run_second_instance(limits::STOP).await?;
-        ensure!(!status.success(), "a second agent ended with {status}");
-        ensure!(text.contains("agent-1"), "it does not name its folder: {text}");
-        check_job_untouched(&job)?;
-        let after = cluster.events().await?;
-        ensure!(after.len() == before, "the second agent was heard: {:?}", &after[before..]);
-        let answer = cluster.begin_return(&key).await?;
-        cluster.accepted(&answer.return_name).await?;
-        ensure!(!job.0.exists() && processes_with(&job.1).is_empty(), "the first agent has cleaned nothing");
-        Ok(())
-    });
+    with_cluster(
+        ClusterOptions { agents: &[1], pool: pool_with_extra_directory, ..ClusterOptions::default() },
+        async |cluster| {
+            std::fs::create_dir_all(extra_directory(cluster.directory()))?;
+            let key = cluster.acquire().await?;
+            let job = start_job_with_file(cluster, &key).await?;
+            let before = cluster.events().await?.len();
+            let (status, text) = cluster.agents[0].run_second_instance(limits::STOP).await?;
+            ensure!(!status.success(), "a second agent ended with {status}");
+            ensure!(text.contains("agent-1"), "it does not name its folder: {text}");
+            check_job_untouched(&job)?;
+            let after = cluster.events().await?;
+            ensure!(after.len() == before, "the second agent was heard: {:?}", &after[before..]);
+            let answer = cluster.begin_return(&key).await?;
+            cluster.wait_for_return(&answer.return_name).await?;
+            ensure!(!job.0.exists() && processes_with(&job.1).is_empty(), "the first agent has cleaned nothing");
+            Ok(())
+        },
+    );
 }

@@ -10,7 +10,7 @@ use remuda_client::Client;
 use remuda_wire::v1;
 use serde_json::Value;
 
-use crate::cluster::{Cluster, ClusterOptions, limits, with_cluster, until};
+use crate::cluster::{Cluster, ClusterOptions, limits, until, with_cluster};
 use crate::terminal::Terminal;
 
 /// A script that creates a file, named after its argument, in each of four cached locations.
@@ -21,7 +21,11 @@ const COUNT_FILES_SCRIPT: &str = r#"find ~/ "$PWD/" "$0" "$0"/workers/default.w-
     xargs -r stat -c %i | sort -u | wc -l"#;
 
 fn shape() -> ClusterOptions {
-    ClusterOptions { agents: &[1], pool: |_| v1::PoolSpec { cache_bytes: 1 << 30, ..Default::default() }, ..ClusterOptions::default() }
+    ClusterOptions {
+        agents: &[1],
+        pool: |_| v1::PoolSpec { cache_bytes: 1 << 30, ..Default::default() },
+        ..ClusterOptions::default()
+    }
 }
 
 /// A helper that runs jobs for one project through the CLI.
@@ -33,7 +37,7 @@ struct Jobs {
 
 impl Jobs {
     fn of(cluster: &Cluster) -> Result<Self> {
-        let [project, state] = ["shop", "agent-1"].map(|name| cluster.folder().join(name).display().to_string());
+        let [project, state] = ["shop", "agent-1"].map(|name| cluster.directory().join(name).display().to_string());
         std::fs::create_dir(&project)?;
         std::fs::write(Path::new(&project).join(".remudaignore"), "out\n")?;
         Ok(Self { terminal: Terminal::of(cluster)?, project, state })
@@ -93,7 +97,8 @@ fn caches_are_isolated_in_every_containment_mode() {
         }
         cluster.agents[0].settings(&["containment=off"]);
         restart_agent(cluster, "").await?;
-        until("what was kept to go", limits::WAIT, async || Ok((jobs.count_files(OTHER_KEY).await? == 0).then_some(()))).await
+        until("what was kept to go", limits::WAIT, async || Ok((jobs.count_files(OTHER_KEY).await? == 0).then_some(())))
+            .await
     });
 }
 
@@ -103,7 +108,7 @@ fn caches_are_isolated_between_pools_on_one_host() {
         let jobs = Jobs::of(cluster)?;
         jobs.write_files(OWNER).await?;
         jobs.terminal.ok(&["pool", "create", "other", "--set", "cache_bytes=1GiB"]).await?;
-        let file = cluster.folder().join("agent-1.toml");
+        let file = cluster.directory().join("agent-1.toml");
         std::fs::write(&file, std::fs::read_to_string(&file)? + "[[workers]]\npool = \"other\"\nname = \"w-9\"\n")?;
         restart_agent(cluster, "").await?;
         ensure!(jobs.count_files(&[OWNER, &["--pool", "other"]].concat()).await? == 0);
@@ -117,7 +122,7 @@ fn symlinks_do_not_expose_other_caches() {
         let jobs = Jobs::of(cluster)?;
         jobs.write_files(OWNER).await?;
         let Some(cache) = jobs.only_cache()? else { return Ok(()) };
-        let host = cluster.folder().join("host/repository");
+        let host = cluster.directory().join("host/repository");
         std::fs::create_dir_all(&host)?;
         std::fs::write(host.join("left-by-the-host"), "")?;
         let links = format!(
@@ -160,18 +165,19 @@ fn caches_stay_isolated_when_the_agent_crashes_at_any_rename() {
 #[test]
 fn account_determines_which_teams_cache_a_job_gets() {
     with_cluster(shape(), async |cluster| {
-        let (jobs, folder) = (Jobs::of(cluster)?, cluster.folder().to_owned());
-        let [admin, ann, bob, eve] = ["admin", "ann", "bob", "eve"].map(|name| folder.join(name).display().to_string());
-        let socket = format!("unix:{}", folder.join("replica-1/admin.sock").display());
+        let (jobs, directory) = (Jobs::of(cluster)?, cluster.directory().to_owned());
+        let [admin, ann, bob, eve] =
+            ["admin", "ann", "bob", "eve"].map(|name| directory.join(name).display().to_string());
+        let socket = format!("unix:{}", directory.join("replica-1/admin.sock").display());
         let first = ["--endpoints", &socket, "account", "create", "admin", "--role", "admin", "--out", &admin];
         jobs.terminal.ok(&first).await?;
         cluster.switch_client(Client::builder([cluster.endpoints()]).token_file(&admin).build()?);
         for (name, file, team) in
             [("ann", &ann, &["--team", "web"][..]), ("bob", &bob, &["--team", "web"]), ("eve", &eve, &[])]
         {
-            let words = ["--token-file", &admin, "account", "create", name, "--role", "client", "--out", file];
+            let args = ["--token-file", &admin, "account", "create", name, "--role", "client", "--out", file];
             until("the admin to be known", limits::WAIT, async || {
-                Ok(jobs.terminal.ok(&[&words, team].concat()).await.ok())
+                Ok(jobs.terminal.ok(&[&args, team].concat()).await.ok())
             })
             .await?;
         }

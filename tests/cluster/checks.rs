@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 
-use crate::cluster::{Cluster, ClusterOptions, limits, with_cluster, until};
+use crate::cluster::{Cluster, ClusterOptions, limits, until, with_cluster};
 use crate::committed::get;
 use crate::metrics::counter;
 use crate::terminal::Terminal;
@@ -28,9 +28,9 @@ fn health_check_fails_until_a_stopped_replica_has_caught_up() {
         let leader = cluster.leader(None).await?;
         let away = (leader + 1) % cluster.replicas.len();
         cluster.replicas[away].kill()?;
-        let said = terminal.types(&CHECK).await?;
-        ensure!(said.status == 10 && said.err.contains("NO_SPARE"), "{said:?}");
-        ensure!(said.out.contains("systemctl start remuda-server"), "it does not say what helps: {said:?}");
+        let output = terminal.run(&CHECK).await?;
+        ensure!(output.status == 10 && output.err.contains("NO_SPARE"), "{output:?}");
+        ensure!(output.out.contains("systemctl start remuda-server"), "it does not say what helps: {output:?}");
         until("the leader's metrics to say so", limits::WAIT, async || {
             Ok((severity(cluster, leader, "NO_SPARE")? > 1.0).then_some(()))
         })

@@ -60,15 +60,15 @@ pub(crate) struct Cluster {
     pub(crate) clocks: Vec<WallClock>,
     pub(crate) ports: Ports,
     recorder: Recorder,
-    folder: TempDir,
+    directory: TempDir,
     workers: usize,
     jobs: AtomicU64,
     passed: bool,
 }
 
 /// Runs `test` on a new cluster, and then checks the cluster's final state and recorded history.
-pub(crate) fn with_cluster(shape: ClusterOptions, test: impl AsyncFnOnce(&mut Cluster) -> Result<()>) {
-    run_on_new_cluster(shape, async |cluster| {
+pub(crate) fn with_cluster(options: ClusterOptions, test: impl AsyncFnOnce(&mut Cluster) -> Result<()>) {
+    run_on_new_cluster(options, async |cluster| {
         test(cluster).await?;
         cluster.check_guarantees().await
     });
@@ -76,17 +76,17 @@ pub(crate) fn with_cluster(shape: ClusterOptions, test: impl AsyncFnOnce(&mut Cl
 
 /// Runs `test` on a new cluster without the final checks. Use this for tests that permanently remove a replica or block
 /// writes.
-pub(crate) fn with_unchecked_cluster(shape: ClusterOptions, test: impl AsyncFnOnce(&mut Cluster) -> Result<()>) {
-    run_on_new_cluster(shape, test);
+pub(crate) fn with_unchecked_cluster(options: ClusterOptions, test: impl AsyncFnOnce(&mut Cluster) -> Result<()>) {
+    run_on_new_cluster(options, test);
 }
 
-fn run_on_new_cluster(shape: ClusterOptions, test: impl AsyncFnOnce(&mut Cluster) -> Result<()>) {
+fn run_on_new_cluster(options: ClusterOptions, test: impl AsyncFnOnce(&mut Cluster) -> Result<()>) {
     let _permit = Permit::take();
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime");
     let done = runtime.block_on(async {
         let work = async {
-            let mut cluster = Cluster::start(shape).await?;
+            let mut cluster = Cluster::start(options).await?;
             test(&mut cluster).await?;
             cluster.close().await
         };
@@ -122,30 +122,30 @@ pub(crate) async fn until<T>(
 }
 
 impl Cluster {
-    async fn start(shape: ClusterOptions) -> Result<Self> {
-        let place = shape.place.map_or_else(std::env::temp_dir, Path::to_owned);
-        let folder = tempfile::Builder::new().prefix("remuda-cluster-").tempdir_in(place)?;
+    async fn start(options: ClusterOptions) -> Result<Self> {
+        let place = options.place.map_or_else(std::env::temp_dir, Path::to_owned);
+        let directory = tempfile::Builder::new().prefix("remuda-cluster-").tempdir_in(place)?;
         let ports = Ports::take()?;
-        let links = if shape.proxied { Some(Links::serve(folder.path(), &ports).await?) } else { None };
+        let links = if options.proxied { Some(Links::serve(directory.path(), &ports).await?) } else { None };
         let replicas: Result<Vec<_>> =
-            (1..=REPLICAS).map(|id| shape::replica(folder.path(), &ports, id, shape)).collect();
+            (1..=REPLICAS).map(|id| shape::replica(directory.path(), &ports, id, options)).collect();
         let mut replicas = replicas?;
         let mut clocks = Vec::new();
-        if shape.fake_clocks {
+        if options.fake_clocks {
             let library = wall::library().context("there is no libfaketime")?;
             for replica in &mut replicas {
-                let clock = WallClock::new(folder.path(), &replica.name)?;
+                let clock = WallClock::new(directory.path(), &replica.name)?;
                 replica.set(clock.environment(&library));
                 clocks.push(clock);
             }
         }
         let mut workers = 0;
         let mut agents = Vec::new();
-        for (id, count) in (1..).zip(shape.agents) {
-            agents.push(shape::agent(folder.path(), &ports, id, workers + 1..=workers + count)?);
+        for (id, count) in (1..).zip(options.agents) {
+            agents.push(shape::agent(directory.path(), &ports, id, workers + 1..=workers + count)?);
             workers += count;
         }
-        if let Some(program) = shape.program {
+        if let Some(program) = options.program {
             replicas.iter_mut().chain(&mut agents).for_each(|process| process.upgrade(program.to_owned()));
         }
         let client = Client::new((1..=REPLICAS).map(|id| ports.client(id)))?;
@@ -158,17 +158,17 @@ impl Cluster {
             clocks,
             ports,
             recorder,
-            folder,
+            directory,
             workers: usize::from(workers),
             jobs: AtomicU64::new(0),
             passed: false,
         };
         for replica in &mut cluster.replicas {
-            replica.start(shape.replica_failpoints)?;
+            replica.start(options.replica_failpoints)?;
         }
-        cluster.make_pool((shape.pool)(cluster.folder.path())).await?;
+        cluster.make_pool((options.pool)(cluster.directory.path())).await?;
         for agent in &mut cluster.agents {
-            agent.start(shape.agent_failpoints)?;
+            agent.start(options.agent_failpoints)?;
         }
         cluster.all_available().await?;
         Ok(cluster)
@@ -227,8 +227,8 @@ impl Cluster {
     }
 
     /// Returns the temporary directory that contains all files of this cluster.
-    pub(crate) fn folder(&self) -> &Path {
-        self.folder.path()
+    pub(crate) fn directory(&self) -> &Path {
+        self.directory.path()
     }
 
     /// Acquires a worker for a new job with a one-minute lease that is not renewed.
@@ -242,7 +242,7 @@ impl Cluster {
         let wait = Duration::from_secs(20);
         let mut acquire = Acquire::new(POOL, job.parse()?).wait(wait);
         acquire.ttl = Some(ttl);
-        let asked = self.recorder.asked();
+        let asked = self.recorder.call_start();
         let (key, _) = self.client.acquire_unheld(&acquire).await.context("acquire")?;
         self.record_acquire(asked, &key, wait);
         Ok(key)
@@ -257,7 +257,7 @@ impl Cluster {
             any: true,
         };
         let effect = Effect::Granted { worker: key.worker.to_string(), epoch: key.epoch };
-        self.recorder.answered(asked, call, key.granted_revision, effect, 0);
+        self.recorder.record_success(asked, call, key.granted_revision, effect, 0);
     }
 
     /// Returns a worker without waiting for it to be cleaned, and records the call in the history.
@@ -272,7 +272,7 @@ impl Cluster {
             exit_code: None,
             not_started: false,
         };
-        let asked = self.recorder.asked();
+        let asked = self.recorder.call_start();
         let answered = self.client.write_with(Patience::within(limits::WAIT), request).await.context("return")?;
         let header = answered.answer.header.clone().context("every answer has a header")?;
         let call = Call::Return {
@@ -288,18 +288,18 @@ impl Cluster {
             began.with_context(|| format!("{} was acknowledged and has no event", answered.answer.return_name))?;
         ensure!(began.revision == header.revision, "{header:?} {began:?}");
         let effect = Effect::Returned { return_id: key.epoch };
-        self.recorder.answered(asked, call, header.revision, effect, header.served_by);
+        self.recorder.record_success(asked, call, header.revision, effect, header.served_by);
         Ok(answered.answer)
     }
 
     /// Waits until the return has finished, and returns its record.
-    pub(crate) async fn accepted(&self, return_name: &str) -> Result<v1::Return> {
+    pub(crate) async fn wait_for_return(&self, return_name: &str) -> Result<v1::Return> {
         Ok(self.client.finish_return(return_name, limits::WAIT).await?)
     }
 
     /// Returns the start timestamp for a call that the test makes and records itself.
-    pub(crate) fn asked(&self) -> CallStart {
-        self.recorder.asked()
+    pub(crate) fn call_start(&self) -> CallStart {
+        self.recorder.call_start()
     }
 
     /// Starts a shell script as the lease's job.
@@ -387,7 +387,7 @@ impl Cluster {
         for replica in &mut self.replicas {
             replica.kill()?;
         }
-        let left = leftovers(self.folder.path());
+        let left = leftovers(self.directory.path());
         ensure!(left.is_empty(), "left behind: {left:?}");
         self.passed = true;
         Ok(())
@@ -417,7 +417,7 @@ impl Drop for Cluster {
             return;
         }
         // Supervisors and jobs are designed to outlive their agent, so they must be killed separately.
-        for pid in leftovers(self.folder.path()) {
+        for pid in leftovers(self.directory.path()) {
             if let Some(pid) = rustix::process::Pid::from_raw(pid) {
                 let _ = rustix::process::kill_process(pid, Signal::KILL);
             }
@@ -426,12 +426,12 @@ impl Drop for Cluster {
 }
 
 /// Returns the PIDs of processes whose working directory is inside `directory` or whose command line mentions it.
-pub(crate) fn leftovers(folder: &Path) -> Vec<i32> {
-    let name = folder.display().to_string();
+pub(crate) fn leftovers(directory: &Path) -> Vec<i32> {
+    let name = directory.display().to_string();
     let processes = procfs::process::all_processes().into_iter().flatten().flatten();
     let ours = processes.filter(|process| {
-        let there = process.cwd().is_ok_and(|cwd| cwd.starts_with(folder));
-        there || process.cmdline().is_ok_and(|words| words.iter().any(|word| word.contains(&name)))
+        let there = process.cwd().is_ok_and(|cwd| cwd.starts_with(directory));
+        there || process.cmdline().is_ok_and(|args| args.iter().any(|word| word.contains(&name)))
     });
     ours.map(|process| process.pid).collect()
 }
@@ -439,6 +439,6 @@ pub(crate) fn leftovers(folder: &Path) -> Vec<i32> {
 /// Returns the PIDs of processes whose command line contains `word`.
 pub(crate) fn processes_with(word: &str) -> Vec<i32> {
     let processes = procfs::process::all_processes().into_iter().flatten().flatten();
-    let ours = processes.filter(|process| process.cmdline().is_ok_and(|words| words.iter().any(|w| w.contains(word))));
+    let ours = processes.filter(|process| process.cmdline().is_ok_and(|args| args.iter().any(|w| w.contains(word))));
     ours.map(|process| process.pid).collect()
 }

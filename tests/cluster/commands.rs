@@ -10,7 +10,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use crate::checks::wait_until_healthy;
-use crate::cluster::{Cluster, POOL, ClusterOptions, limits, processes_with, with_cluster, until};
+use crate::cluster::{Cluster, ClusterOptions, POOL, limits, processes_with, until, with_cluster};
 use crate::terminal::Terminal;
 
 /// A pools file with one existing pool and one new pool.
@@ -38,15 +38,15 @@ nonsense = 1
 fn run_propagates_the_exit_status_and_returns_the_worker() {
     with_cluster(ClusterOptions::default(), async |cluster| {
         let terminal = Terminal::of(cluster)?;
-        let run = async |status: i32, words: &[&str]| {
+        let run = async |status: i32, args: &[&str]| {
             let mut line = vec!["run", "--pool", "default", "--"];
-            line.extend(words);
-            let said = terminal.types(&line).await?;
-            ensure!(said.status == status, "{words:?} should have {status}: {said:?}");
-            Ok(said)
+            line.extend(args);
+            let output = terminal.run(&line).await?;
+            ensure!(output.status == status, "{args:?} should have {status}: {output:?}");
+            Ok(output)
         };
-        let said = run(0, &["sh", "-c", "echo out; echo err >&2; cat"]).await?;
-        ensure!(said.out == "out\n" && said.err.contains("err\n"), "{said:?}");
+        let output = run(0, &["sh", "-c", "echo out; echo err >&2; cat"]).await?;
+        ensure!(output.out == "out\n" && output.err.contains("err\n"), "{output:?}");
         run(7, &["sh", "-c", "exit 7"]).await?;
         run(137, &["sh", "-c", "kill -9 $$"]).await?;
         run(143, &["sh", "-c", "kill -15 $$"]).await?;
@@ -69,8 +69,8 @@ async fn check_interrupt(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     until("the job", limits::WAIT, runs).await?;
     let pid = i32::try_from(child.id().context("it runs")?)?;
     kill_process(Pid::from_raw(pid).context("a process")?, Signal::INT)?;
-    let said = terminal.end(child).await?;
-    ensure!(said.status == 130, "{said:?}");
+    let output = terminal.end(child).await?;
+    ensure!(output.status == 130, "{output:?}");
     cluster.all_available().await?;
     ensure!(processes_with(&stray).is_empty(), "the job still runs");
     let events = cluster.events().await?;
@@ -116,7 +116,7 @@ fn pools_and_leadership_are_changed_from_the_command_line() {
 /// Checks the `-o json` output of the list and get commands.
 async fn check_output_formats(terminal: &Terminal) -> Result<()> {
     terminal.ok(&["run", "--pool", "default", "--wait-clean", "--", "true"]).await?;
-    for (words, name) in [
+    for (args, name) in [
         (&["pool", "list"][..], "remuda.v1.ListPoolsResponse"),
         (&["pool", "get", "default"], "remuda.v1.GetPoolResponse"),
         (&["pool", "stats", "default"], "remuda.v1.GetPoolStatsResponse"),
@@ -126,7 +126,7 @@ async fn check_output_formats(terminal: &Terminal) -> Result<()> {
         (&["cluster", "status"], "remuda.v1.GetClusterStatusResponse"),
         (&["events", "--since", "1"], "remuda.v1.WatchEventsResponse"),
     ] {
-        check_canonical_json(name, &terminal.json(words).await?)?;
+        check_canonical_json(name, &terminal.json(args).await?)?;
     }
     let workers = terminal.json(&["worker", "list"]).await?;
     ensure!(workers["workers"][0]["name"] == "pools/default/workers/w-1", "{workers}");
@@ -141,7 +141,7 @@ async fn check_output_formats(terminal: &Terminal) -> Result<()> {
 
 /// Checks `pool apply` (dry run, real run and repeated run), stale etags, and deleting a pool that still has workers.
 async fn check_pool_apply(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
-    let file = tempfile::Builder::new().suffix(".toml").tempfile_in(cluster.folder())?;
+    let file = tempfile::Builder::new().suffix(".toml").tempfile_in(cluster.directory())?;
     std::fs::write(file.path(), POOLS)?;
     let path = file.path().display().to_string();
     let before = terminal.json(&["pool", "get", "default"]).await?;
@@ -166,7 +166,7 @@ async fn check_pool_apply(cluster: &Cluster, terminal: &Terminal) -> Result<()> 
     let (pool, read) = (v1::Pool { name: name(), etag: etag.clone(), ..Default::default() }, None);
     let stale = cluster.client.write(v1::UpdatePoolRequest { pool: Some(pool), ..Default::default() }).await;
     let error = stale.err().context("an update with a stale etag was taken")?;
-    ensure!(error.wait_for_state("ETAG_MISMATCH") && error.fact("presented_etag") == Some(etag.as_str()), "{error:?}");
+    ensure!(error.is("ETAG_MISMATCH") && error.fact("presented_etag") == Some(etag.as_str()), "{error:?}");
     let now = cluster.client.ask(v1::GetPoolRequest { name: name(), read }).await?.pool.context("a pool")?;
     ensure!(error.fact("current_etag") == Some(now.etag.as_str()), "{error:?} {now:?}");
     terminal.fails(4, "ETAG_MISMATCH", &["pool", "delete", "second", "--etag", "99"]).await?;

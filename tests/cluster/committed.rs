@@ -13,7 +13,7 @@ use remuda_wire::v1::pool_service_client::PoolServiceClient;
 use serde_json::Value;
 use tonic::{Code, Status};
 
-use crate::cluster::{Cluster, POOL, ClusterOptions, limits, with_cluster, until};
+use crate::cluster::{Cluster, ClusterOptions, POOL, limits, until, with_cluster};
 
 /// Sends an HTTP GET request to a replica's admin port and returns the status code and body.
 pub(crate) fn get(cluster: &Cluster, replica: usize, path: &str) -> Result<(u16, String)> {
@@ -99,7 +99,7 @@ fn retries_return_the_original_revision_on_every_replica_and_leader() {
             let answer = call_replica(cluster, replica, call).await??;
             Ok::<_, anyhow::Error>(revision(answer.header.as_ref()))
         };
-        let asked = cluster.asked();
+        let asked = cluster.call_start();
         let first = (acquired(cluster, 0, 1).await?, updated(cluster, 0, 1).await?);
         let key = remuda_client::LeaseKey {
             worker: first.0.1.parse()?,
@@ -142,11 +142,12 @@ fn retries_return_the_original_revision_on_every_replica_and_leader() {
         let by: Vec<_> = events.iter().filter(|event| event.kind == "POOL_UPDATED").map(|event| &event.actor).collect();
         ensure!(by == ["tester", ""], "the pool was updated by {by:?}");
         let answer = cluster.begin_return(&key).await?;
-        cluster.accepted(&answer.return_name).await?;
-        let over = call_replica(cluster, 0, async |channel| LeaseServiceClient::new(channel).acquire_worker(acquire(5)).await);
+        cluster.wait_for_return(&answer.return_name).await?;
+        let over =
+            call_replica(cluster, 0, async |channel| LeaseServiceClient::new(channel).acquire_worker(acquire(5)).await);
         let over = remuda_client::Error::from_status(&over.await?.expect_err("the lease was returned"));
         let named = over.fact("first_revision").and_then(|first| first.parse().ok());
-        ensure!(over.wait_for_state("LEASE_ENDED") && named == Some(first.0.0), "{over:?}");
+        ensure!(over.is("LEASE_ENDED") && named == Some(first.0.0), "{over:?}");
         Ok(())
     });
 }
@@ -199,9 +200,9 @@ fn log_endpoint_is_identical_on_every_replica_and_hides_secrets() {
         let key = cluster.acquire().await?;
         let again = v1::CreatePoolRequest { pool_id: "default".into(), ..Default::default() };
         let refused = cluster.client.write(again).await.expect_err("the pool exists");
-        ensure!(refused.wait_for_state("POOL_EXISTS"), "{refused:?}");
+        ensure!(refused.is("POOL_EXISTS"), "{refused:?}");
         let answer = cluster.begin_return(&key).await?;
-        let ended = cluster.accepted(&answer.return_name).await?;
+        let ended = cluster.wait_for_return(&answer.return_name).await?;
         ensure!(ended.receipt_digest.len() == 16, "{ended:?}");
         let mut all = Vec::new();
         for replica in 0..3 {
@@ -247,7 +248,7 @@ fn restarted_replica_serves_the_same_log_or_marks_commands_unknown() {
     with_cluster(ClusterOptions::default(), async |cluster| {
         let key = cluster.acquire().await?;
         let answer = cluster.begin_return(&key).await?;
-        let ended = cluster.accepted(&answer.return_name).await?;
+        let ended = cluster.wait_for_return(&answer.return_name).await?;
         let reaches = async |cluster: &Cluster, revision| {
             until("a revision in the log", limits::WAIT, async || {
                 let log = entries(cluster, 0)?;
@@ -281,7 +282,7 @@ fn restarted_replica_serves_the_same_log_or_marks_commands_unknown() {
         let granted = after.iter().find(|entry| number(&entry["revision"]) == next.granted_revision);
         ensure!(granted.is_some_and(|entry| entry["commands"][0]["kind"] == "ACQUIRE_WORKER"), "{granted:?}");
         let answer = cluster.begin_return(&next).await?;
-        cluster.accepted(&answer.return_name).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
         Ok(())
     });
 }

@@ -12,7 +12,7 @@ use remuda_wire::v1::worker::State;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, ClusterOptions, limits, with_cluster, until};
+use crate::cluster::{Cluster, ClusterOptions, limits, until, with_cluster};
 use crate::committed::get;
 use crate::puppet::wait_for_state;
 use crate::terminal::Terminal;
@@ -55,11 +55,17 @@ pub(crate) fn connect(
     let mut stream = TcpStream::connect(&address)?;
     stream.set_read_timeout(Some(limits::WAIT))?;
     // Use HTTP/1.0, so that the body is not chunked and ends when the connection closes.
-    stream.write_all(format!("{request_line} HTTP/1.0\r\n{headers}content-length: {length}\r\n\r\n{body}").as_bytes())?;
+    stream
+        .write_all(format!("{request_line} HTTP/1.0\r\n{headers}content-length: {length}\r\n\r\n{body}").as_bytes())?;
     Ok(BufReader::new(stream))
 }
 
-pub(crate) fn ask(cluster: &Cluster, request_line: &str, body: &str, extra_headers: &[(&str, &str)]) -> Result<HttpResponse> {
+pub(crate) fn ask(
+    cluster: &Cluster,
+    request_line: &str,
+    body: &str,
+    extra_headers: &[(&str, &str)],
+) -> Result<HttpResponse> {
     let mut text = String::new();
     connect(cluster, request_line, body, extra_headers)?.read_to_string(&mut text)?;
     let (head, body) = text.split_once("\r\n\r\n").context("an HTTP answer")?;
@@ -73,7 +79,11 @@ fn call(cluster: &Cluster, method: &str, request: &Value) -> Result<HttpResponse
 }
 
 /// Reads server-sent events until one of type `kind` satisfies `predicate`, and returns its data and resume token.
-pub(crate) fn read_event(stream: &mut impl BufRead, kind: &str, predicate: impl Fn(&Value) -> bool) -> Result<(Value, String)> {
+pub(crate) fn read_event(
+    stream: &mut impl BufRead,
+    kind: &str,
+    predicate: impl Fn(&Value) -> bool,
+) -> Result<(Value, String)> {
     let (mut event, mut id) = (String::new(), String::new());
     for line in stream.lines() {
         let line = line.with_context(|| format!("no {kind} that was wanted"))?;
@@ -197,7 +207,8 @@ async fn check_live_stream(cluster: &Cluster) -> Result<()> {
     let cordoned = |data: &Value| data["workers"][0]["cordon"]["reason"] == "to look";
     let (data, _) = read_event(&mut stream, "workers", cordoned)?;
     ensure!(data["workers"][0].get("capabilities").is_none(), "more than lists show: {data}");
-    let (_, token) = read_event(&mut stream, "events", |data| contains_item(&data["events"], "kind", "WORKER_CORDONED"))?;
+    let (_, token) =
+        read_event(&mut stream, "events", |data| contains_item(&data["events"], "kind", "WORKER_CORDONED"))?;
     drop(stream);
     terminal.ok(&["worker", "uncordon", "w-1"]).await?;
     cluster.all_available().await?;
@@ -225,15 +236,15 @@ fn console_reports_stuck_jobs_checks_epochs_and_shows_history() {
 /// Checks that a job waiting for a worker that does not exist is reported as stuck.
 async fn check_stuck_waiter(cluster: &Cluster) -> Result<()> {
     let terminal = Terminal::of(cluster)?;
-    let words = ["run", "--pool", "default", "--job", "vain", "--selector", "gpu=h100", "--wait", "5m", "--", "true"];
-    let job = terminal.begin(&words)?;
+    let args = ["run", "--pool", "default", "--job", "vain", "--selector", "gpu=h100", "--wait", "5m", "--", "true"];
+    let job = terminal.begin(&args)?;
     let waiter = until("the job to wait", limits::WAIT, async || {
         let listed = call(cluster, "PoolService/ListWaiters", &json!({}))?.json()?;
         Ok(listed["waiters"].get(0).cloned())
     })
     .await?;
     ensure!(waiter["jobId"] == "vain" && waiter["stuck"] == true && waiter["selector"] == "gpu=h100", "{waiter}");
-    let needs = terminal.types(&["needs"]).await?;
+    let needs = terminal.run(&["needs"]).await?;
     ensure!(needs.status == 10 && needs.out.contains("WAITS_IN_VAIN"), "{needs:?}");
     let pid = i32::try_from(job.id().context("it runs")?)?;
     kill_process(Pid::from_raw(pid).context("a process")?, Signal::TERM)?;
@@ -267,7 +278,7 @@ async fn check_action_epoch(cluster: &Cluster, key: &LeaseKey) -> Result<()> {
 /// Checks the worker history, the per-minute pool statistics and the recent events after a return.
 async fn check_history(cluster: &Cluster, key: &LeaseKey) -> Result<()> {
     let ended = cluster.begin_return(key).await?;
-    cluster.accepted(&ended.return_name).await?;
+    cluster.wait_for_return(&ended.return_name).await?;
     cluster.all_available().await?;
     let terminal = Terminal::of(cluster)?;
     let history = terminal.json(&["worker", "history", &key.worker.to_string()]).await?;

@@ -19,8 +19,8 @@ use crate::program;
 const BEYOND_RESTART_DELAY: Duration = Duration::from_millis(1_500);
 
 /// Returns the name (`role-id`), PID and client endpoint of each child process listed in `dev.json`.
-fn children(folder: &Path) -> Result<Vec<(String, i32, String)>> {
-    let file: Value = serde_json::from_slice(&std::fs::read(folder.join("dev.json"))?)?;
+fn children(directory: &Path) -> Result<Vec<(String, i32, String)>> {
+    let file: Value = serde_json::from_slice(&std::fs::read(directory.join("dev.json"))?)?;
     let children = file["children"].as_array().context("children")?.iter().map(|child| {
         let name = format!("{}-{}", child["role"].as_str()?, child["id"].as_str()?);
         let pid = i32::try_from(child["pid"].as_i64()?).ok()?;
@@ -35,18 +35,18 @@ fn kill(pid: i32, signal: Signal) -> Result<()> {
 }
 
 /// Starts `remuda dev` with two workers and waits until it prints `ready`.
-async fn start(folder: &Path, extra_args: &[&str]) -> Result<Started> {
-    start_with_command(Command::new(program::path()), folder, extra_args).await
+async fn start(directory: &Path, extra_args: &[&str]) -> Result<Started> {
+    start_with_command(Command::new(program::path()), directory, extra_args).await
 }
 
 /// A running `remuda dev`: its process, a reader for further output, and the lines that it printed before `ready`.
 pub(crate) type Started = (Child, Lines<BufReader<ChildStdout>>, Vec<String>);
 
 /// Starts `remuda dev` with two workers, using the given `command`, and waits until it prints `ready`.
-pub(crate) async fn start_with_command(mut command: Command, folder: &Path, extra_args: &[&str]) -> Result<Started> {
-    let folder = folder.display().to_string();
+pub(crate) async fn start_with_command(mut command: Command, directory: &Path, extra_args: &[&str]) -> Result<Started> {
+    let directory = directory.display().to_string();
     command
-        .args(["dev", "--base-port", "0", "--workers", "2", "--data-dir", &folder])
+        .args(["dev", "--base-port", "0", "--workers", "2", "--data-dir", &directory])
         .args(extra_args)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
@@ -54,27 +54,27 @@ pub(crate) async fn start_with_command(mut command: Command, folder: &Path, extr
         .kill_on_drop(true);
     let mut child = command.spawn()?;
     let mut lines = BufReader::new(child.stdout.take().context("stdout was piped")?).lines();
-    let mut said = Vec::new();
+    let mut output = Vec::new();
     let reading = async {
         while let Some(line) = lines.next_line().await? {
             if line == "ready" {
                 return Ok(());
             }
-            said.push(line);
+            output.push(line);
         }
-        bail!("it ended: {said:?}")
+        bail!("it ended: {output:?}")
     };
     tokio::time::timeout(limits::TEST, reading).await.context("it does not become ready")??;
-    Ok((child, lines, said))
+    Ok((child, lines, output))
 }
 
 /// Stops `remuda dev` with SIGTERM and checks that it leaves no process behind.
-pub(crate) async fn stop(mut child: Child, folder: &Path) -> Result<()> {
+pub(crate) async fn stop(mut child: Child, directory: &Path) -> Result<()> {
     kill(i32::try_from(child.id().context("it runs")?)?, Signal::TERM)?;
     let status = tokio::time::timeout(limits::WAIT, child.wait()).await.context("it does not end")??;
     ensure!(status.success(), "it ended with {status}");
-    ensure!(leftovers(folder).is_empty(), "left behind: {:?}", leftovers(folder));
-    ensure!(children(folder)?.is_empty(), "dev.json names processes");
+    ensure!(leftovers(directory).is_empty(), "left behind: {:?}", leftovers(directory));
+    ensure!(children(directory)?.is_empty(), "dev.json names processes");
     Ok(())
 }
 
@@ -109,7 +109,7 @@ async fn check_credentials_from_stdin(endpoints: &[String], ca: &Path, token: &P
 
 /// Kills `remuda dev` with SIGKILL while a job runs without its holder. The child processes must notice that their
 /// standard input has closed, stop the job and exit.
-async fn check_no_process_survives_a_kill(mut child: Child, folder: &Path, endpoints: &[String]) -> Result<()> {
+async fn check_no_process_survives_a_kill(mut child: Child, directory: &Path, endpoints: &[String]) -> Result<()> {
     let word = format!("44.{}", std::process::id());
     let mut command = Command::new(program::path());
     command.args(["run", "--pool", "default", "--wait", "20s", "--", "sleep", &word]);
@@ -121,7 +121,7 @@ async fn check_no_process_survives_a_kill(mut child: Child, folder: &Path, endpo
     ensure!(!processes_with(&word).is_empty(), "the job went with its holder");
     child.kill().await?;
     until("everything to end", limits::WAIT, async || {
-        let left = [leftovers(folder), processes_with(&word)];
+        let left = [leftovers(directory), processes_with(&word)];
         ensure!(left.iter().all(Vec::is_empty), "left behind: {left:?}");
         Ok(Some(()))
     })
@@ -130,9 +130,9 @@ async fn check_no_process_survives_a_kill(mut child: Child, folder: &Path, endpo
 
 pub(crate) async fn with_temp_directory(test: impl AsyncFnOnce(&Path) -> Result<()>) -> Result<()> {
     let _permit = tokio::task::block_in_place(Permit::take);
-    let folder = tempfile::Builder::new().prefix("remuda-cluster-").tempdir()?;
-    let done = test(folder.path()).await;
-    for pid in leftovers(folder.path()) {
+    let directory = tempfile::Builder::new().prefix("remuda-cluster-").tempdir()?;
+    let done = test(directory.path()).await;
+    for pid in leftovers(directory.path()) {
         let _ = kill(pid, Signal::KILL);
     }
     done
@@ -140,59 +140,59 @@ pub(crate) async fn with_temp_directory(test: impl AsyncFnOnce(&Path) -> Result<
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarts_a_dead_child_process() -> Result<()> {
-    with_temp_directory(async |folder| {
-        let (child, _lines, said) = start(folder, &[]).await?;
-        let before = children(folder)?;
+    with_temp_directory(async |directory| {
+        let (child, _lines, output) = start(directory, &[]).await?;
+        let before = children(directory)?;
         let names: Vec<_> = before.iter().map(|(name, ..)| name.as_str()).collect();
         ensure!(names == ["replica-1", "replica-2", "replica-3", "agent-1", "agent-2"], "{names:?}");
         let endpoints: Vec<_> = before.iter().take(3).map(|(.., endpoint)| endpoint.clone()).collect();
-        ensure!(said == endpoints, "it said {said:?}, dev.json {endpoints:?}");
+        ensure!(output == endpoints, "it said {output:?}, dev.json {endpoints:?}");
         for dead in [0, 4] {
             let (name, pid, _) = before[dead].clone();
             kill(pid, Signal::KILL)?;
             until("the child to be back", limits::WAIT, async || {
-                let now = children(folder)?;
+                let now = children(directory)?;
                 Ok(now.iter().any(|(known, other, _)| *known == name && *other != pid).then_some(()))
             })
             .await?;
         }
         run(&endpoints).await?;
-        stop(child, folder).await
+        stop(child, directory).await
     })
     .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn secure_mode_requires_the_ca_and_a_token() -> Result<()> {
-    with_temp_directory(async |folder| {
-        let (child, _lines, said) = start(folder, &["--secure", "--replicas", "1"]).await?;
-        let (ca, token) = (("REMUDA_CACERT", folder.join("certs/ca.pem")), folder.join("admin.token"));
-        check_credentials_from_stdin(&said, &ca.1, &token).await?;
-        run_with(&said, &[ca.clone(), ("REMUDA_TOKEN_FILE", token)]).await?;
-        let refused = run_with(&said, &[ca]).await.err().context("a command without a token got through")?;
+    with_temp_directory(async |directory| {
+        let (child, _lines, output) = start(directory, &["--secure", "--replicas", "1"]).await?;
+        let (ca, token) = (("REMUDA_CACERT", directory.join("certs/ca.pem")), directory.join("admin.token"));
+        check_credentials_from_stdin(&output, &ca.1, &token).await?;
+        run_with(&output, &[ca.clone(), ("REMUDA_TOKEN_FILE", token)]).await?;
+        let refused = run_with(&output, &[ca]).await.err().context("a command without a token got through")?;
         ensure!(refused.to_string().contains("TOKEN_NEEDED"), "{refused}");
-        let refused = run(&said).await.err().context("a command without the CA got through")?;
+        let refused = run(&output).await.err().context("a command without the CA got through")?;
         ensure!(refused.to_string().contains("this port takes TLS only"), "{refused}");
-        stop(child, folder).await
+        stop(child, directory).await
     })
     .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_restart_flag_leaves_a_dead_child_stopped() -> Result<()> {
-    with_temp_directory(async |folder| {
-        let (child, _lines, said) = start(folder, &["--no-restart"]).await?;
-        let before = children(folder)?;
+    with_temp_directory(async |directory| {
+        let (child, _lines, output) = start(directory, &["--no-restart"]).await?;
+        let before = children(directory)?;
         kill(before[1].1, Signal::KILL)?;
-        let gone = async || Ok((children(folder)?.len() < before.len()).then_some(()));
+        let gone = async || Ok((children(directory)?.len() < before.len()).then_some(()));
         until("the child to be gone", limits::WAIT, gone).await?;
         // Wait long enough for a restart to happen. There must be none.
         tokio::time::sleep(BEYOND_RESTART_DELAY).await;
         let mut left = before;
         left.remove(1);
-        ensure!(children(folder)? == left, "{:?}", children(folder)?);
-        run(&said).await?;
-        check_no_process_survives_a_kill(child, folder, &said).await
+        ensure!(children(directory)? == left, "{:?}", children(directory)?);
+        run(&output).await?;
+        check_no_process_survives_a_kill(child, directory, &output).await
     })
     .await
 }

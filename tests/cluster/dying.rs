@@ -14,7 +14,7 @@ use remuda_client::LeaseKey;
 use remuda_wire::v1;
 use rustix::process::Signal;
 
-use crate::cluster::{Cluster, POOL, ClusterOptions, limits, processes_with, with_cluster, until};
+use crate::cluster::{Cluster, ClusterOptions, POOL, limits, processes_with, until, with_cluster};
 use crate::figures::Metrics;
 use crate::metrics::counter;
 use crate::{program, streams};
@@ -30,8 +30,11 @@ async fn single_event(cluster: &Cluster, kind: &str, key: &LeaseKey) -> Result<v
 
 #[test]
 fn new_leader_accepts_a_report_for_a_return_begun_by_the_old_one() {
-    let shape = ClusterOptions { agent_failpoints: "agent.clean.before_files=sleep(2000)*1", ..ClusterOptions::fast_elections() };
-    with_cluster(shape, async |cluster| {
+    let options = ClusterOptions {
+        agent_failpoints: "agent.clean.before_files=sleep(2000)*1",
+        ..ClusterOptions::fast_elections()
+    };
+    with_cluster(options, async |cluster| {
         let key = cluster.acquire().await?;
         cluster.run_job(&key, "echo dirt > dirt").await?;
         cluster.agents[0].open_gate()?;
@@ -40,12 +43,14 @@ fn new_leader_accepts_a_report_for_a_return_begun_by_the_old_one() {
         let leader = cluster.leader(None).await?;
         cluster.replicas[leader].kill()?;
         ensure!(cluster.leader(Some(leader)).await? != leader);
-        let ret = cluster.accepted(&answer.return_name).await?;
+        let ret = cluster.wait_for_return(&answer.return_name).await?;
         ensure!(ret.result() == v1::r#return::Result::Accepted, "{ret:?}");
         cluster.replicas[leader].start("")?;
 
-        let (began, ended) =
-            (single_event(cluster, "WORKER_RETURNING", &key).await?, single_event(cluster, "WORKER_CLEANED", &key).await?);
+        let (began, ended) = (
+            single_event(cluster, "WORKER_RETURNING", &key).await?,
+            single_event(cluster, "WORKER_CLEANED", &key).await?,
+        );
         ensure!(ended.term > began.term, "returned in term {}, clean in term {}", began.term, ended.term);
         ensure!((ended.run, ended.attempt) == (began.run, 1), "{began:?} {ended:?}");
         ensure!(cluster.agents[0].marks() == ["agent.clean.before_files sleep"]);
@@ -55,18 +60,20 @@ fn new_leader_accepts_a_report_for_a_return_begun_by_the_old_one() {
 
 #[test]
 fn return_is_retried_if_the_leader_dies_before_committing_it() {
-    let shape = ClusterOptions { replica_failpoints: "propose.before_write=abort*1", ..ClusterOptions::fast_elections() };
-    with_cluster(shape, async |cluster| {
+    let options =
+        ClusterOptions { replica_failpoints: "propose.before_write=abort*1", ..ClusterOptions::fast_elections() };
+    with_cluster(options, async |cluster| {
         let key = cluster.acquire().await?;
         let leader = cluster.leader(None).await?;
         cluster.tick().await?;
         cluster.replicas[leader].open_gate()?;
         let answer = cluster.begin_return(&key).await?;
-        cluster.replicas[leader].aborted(limits::WAIT).await?;
+        cluster.replicas[leader].wait_for_abort(limits::WAIT).await?;
         cluster.replicas[leader].start("")?;
-        cluster.accepted(&answer.return_name).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
 
-        let (granted, began) = (grant_event(cluster, &key).await?, single_event(cluster, "WORKER_RETURNING", &key).await?);
+        let (granted, began) =
+            (grant_event(cluster, &key).await?, single_event(cluster, "WORKER_RETURNING", &key).await?);
         ensure!(began.term > granted.term, "the return is in the dead leader's term: {began:?}");
         ensure!(marks(cluster) == ["propose.before_write abort"]);
         Ok(())
@@ -75,18 +82,20 @@ fn return_is_retried_if_the_leader_dies_before_committing_it() {
 
 #[test]
 fn return_keeps_its_response_if_the_leader_dies_after_committing_it() {
-    let shape = ClusterOptions { replica_failpoints: "propose.after_commit=abort*1", ..ClusterOptions::fast_elections() };
-    with_cluster(shape, async |cluster| {
+    let options =
+        ClusterOptions { replica_failpoints: "propose.after_commit=abort*1", ..ClusterOptions::fast_elections() };
+    with_cluster(options, async |cluster| {
         let key = cluster.acquire().await?;
         let leader = cluster.leader(None).await?;
         cluster.tick().await?;
         cluster.replicas[leader].open_gate()?;
         let answer = cluster.begin_return(&key).await?;
-        cluster.replicas[leader].aborted(limits::WAIT).await?;
+        cluster.replicas[leader].wait_for_abort(limits::WAIT).await?;
         cluster.replicas[leader].start("")?;
-        cluster.accepted(&answer.return_name).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
 
-        let (granted, began) = (grant_event(cluster, &key).await?, single_event(cluster, "WORKER_RETURNING", &key).await?);
+        let (granted, began) =
+            (grant_event(cluster, &key).await?, single_event(cluster, "WORKER_RETURNING", &key).await?);
         ensure!(began.term == granted.term, "the return was not committed by the dead leader: {began:?}");
         ensure!(answer.return_name == began.return_name, "{} {began:?}", answer.return_name);
         ensure!(marks(cluster) == ["propose.after_commit abort"]);
@@ -112,30 +121,37 @@ fn marks(cluster: &Cluster) -> Vec<String> {
 fn agent_crash_during_cleaning_restarts_the_same_attempt() {
     const FAILPOINTS: [&str; 4] =
         ["agent.clean.after_stop", "agent.files.after_aside", "agent.clean.before_temp", "agent.clean.before_receipt"];
-    with_cluster(ClusterOptions { agent_failpoints: "agent.clean.after_stop=abort*1", ..ClusterOptions::default() }, async |cluster| {
-        for (at, failpoint) in FAILPOINTS.iter().enumerate() {
-            let key = cluster.acquire().await?;
-            let stray = format!("4217.{}{}", std::process::id(), at);
-            cluster.run_job(&key, &format!("mkdir d; echo x > d/f; setsid sleep {stray} > /dev/null 2>&1 &")).await?;
-            cluster.agents[0].open_gate()?;
-            let answer = cluster.begin_return(&key).await?;
-            cluster.agents[0].aborted(limits::WAIT).await.with_context(|| (*failpoint).to_owned())?;
-            let next = FAILPOINTS.get(at + 1).map(|next| format!("{next}=abort*1")).unwrap_or_default();
-            cluster.agents[0].start(&next)?;
-            cluster.accepted(&answer.return_name).await.with_context(|| (*failpoint).to_owned())?;
+    with_cluster(
+        ClusterOptions { agent_failpoints: "agent.clean.after_stop=abort*1", ..ClusterOptions::default() },
+        async |cluster| {
+            for (at, failpoint) in FAILPOINTS.iter().enumerate() {
+                let key = cluster.acquire().await?;
+                let stray = format!("4217.{}{}", std::process::id(), at);
+                cluster
+                    .run_job(&key, &format!("mkdir d; echo x > d/f; setsid sleep {stray} > /dev/null 2>&1 &"))
+                    .await?;
+                cluster.agents[0].open_gate()?;
+                let answer = cluster.begin_return(&key).await?;
+                cluster.agents[0].wait_for_abort(limits::WAIT).await.with_context(|| (*failpoint).to_owned())?;
+                let next = FAILPOINTS.get(at + 1).map(|next| format!("{next}=abort*1")).unwrap_or_default();
+                cluster.agents[0].start(&next)?;
+                cluster.wait_for_return(&answer.return_name).await.with_context(|| (*failpoint).to_owned())?;
 
-            let (began, ended) =
-                (single_event(cluster, "WORKER_RETURNING", &key).await?, single_event(cluster, "WORKER_CLEANED", &key).await?);
-            let replaced = single_event(cluster, "RUN_REPLACED", &key).await?;
-            ensure!(replaced.run > began.run && ended.run == replaced.run, "{began:?} {replaced:?} {ended:?}");
-            ensure!(replaced.attempt == 1, "a new session is no failed attempt: {replaced:?}");
-            ensure!(processes_with(&stray).is_empty(), "{failpoint}: a stray of the job is left");
-            let expected: Vec<_> = FAILPOINTS[..=at].iter().map(|failpoint| format!("{failpoint} abort")).collect();
-            ensure!(cluster.agents[0].marks() == expected, "{:?}", cluster.agents[0].marks());
-            cluster.all_available().await?;
-        }
-        Ok(())
-    });
+                let (began, ended) = (
+                    single_event(cluster, "WORKER_RETURNING", &key).await?,
+                    single_event(cluster, "WORKER_CLEANED", &key).await?,
+                );
+                let replaced = single_event(cluster, "RUN_REPLACED", &key).await?;
+                ensure!(replaced.run > began.run && ended.run == replaced.run, "{began:?} {replaced:?} {ended:?}");
+                ensure!(replaced.attempt == 1, "a new session is no failed attempt: {replaced:?}");
+                ensure!(processes_with(&stray).is_empty(), "{failpoint}: a stray of the job is left");
+                let expected: Vec<_> = FAILPOINTS[..=at].iter().map(|failpoint| format!("{failpoint} abort")).collect();
+                ensure!(cluster.agents[0].marks() == expected, "{:?}", cluster.agents[0].marks());
+                cluster.all_available().await?;
+            }
+            Ok(())
+        },
+    );
 }
 
 #[test]
@@ -143,13 +159,13 @@ fn report_counts_once_if_the_agent_dies_before_the_response() {
     // Delay the agent's watch. Otherwise the agent could see there that its report was accepted, and stop waiting for
     // the response.
     let failpoints = "agent.report.after_answer=abort*1;agent.session.before_take=sleep(300)";
-    let shape = ClusterOptions { agent_failpoints: failpoints, ..ClusterOptions::default() };
-    with_cluster(shape, async |cluster| {
+    let options = ClusterOptions { agent_failpoints: failpoints, ..ClusterOptions::default() };
+    with_cluster(options, async |cluster| {
         let key = cluster.acquire().await?;
         cluster.agents[0].open_gate()?;
         let answer = cluster.begin_return(&key).await?;
-        cluster.agents[0].aborted(limits::WAIT).await?;
-        cluster.accepted(&answer.return_name).await?;
+        cluster.agents[0].wait_for_abort(limits::WAIT).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
         cluster.agents[0].start("")?;
         let ended = single_event(cluster, "WORKER_CLEANED", &key).await?;
         ensure!(ended.run == single_event(cluster, "WORKER_RETURNING", &key).await?.run, "{ended:?}");
@@ -158,7 +174,7 @@ fn report_counts_once_if_the_agent_dies_before_the_response() {
         // The worker can be leased again, by the new session.
         let next = cluster.acquire().await?;
         let answer = cluster.begin_return(&next).await?;
-        cluster.accepted(&answer.return_name).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
         Ok(())
     });
 }
@@ -169,9 +185,12 @@ fn report_counts_once_if_the_agent_dies_before_the_response() {
 fn crash_leader_during_report(failpoint: &'static str, failpoints: &'static str, committed: bool) {
     // The delay is long enough to open the leader's gate before the report arrives, but well within the second in which
     // nothing else is written.
-    let shape =
-        ClusterOptions { replica_failpoints: failpoints, agent_failpoints: "agent.report.before_send=sleep(300)*1", ..ClusterOptions::fast_elections() };
-    with_cluster(shape, async |cluster| {
+    let options = ClusterOptions {
+        replica_failpoints: failpoints,
+        agent_failpoints: "agent.report.before_send=sleep(300)*1",
+        ..ClusterOptions::fast_elections()
+    };
+    with_cluster(options, async |cluster| {
         let key = cluster.acquire().await?;
         let leader = cluster.leader(None).await?;
         cluster.agents[0].open_gate()?;
@@ -181,10 +200,12 @@ fn crash_leader_during_report(failpoint: &'static str, failpoints: &'static str,
         let answer = cluster.begin_return(&key).await?;
         cluster.agents[0].wait_for_failpoints(1, limits::WAIT).await?;
         cluster.replicas[leader].open_gate()?;
-        cluster.replicas[leader].aborted(limits::WAIT).await?;
-        cluster.accepted(&answer.return_name).await?;
-        let (began, ended) =
-            (single_event(cluster, "WORKER_RETURNING", &key).await?, single_event(cluster, "WORKER_CLEANED", &key).await?);
+        cluster.replicas[leader].wait_for_abort(limits::WAIT).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
+        let (began, ended) = (
+            single_event(cluster, "WORKER_RETURNING", &key).await?,
+            single_event(cluster, "WORKER_CLEANED", &key).await?,
+        );
         ensure!((ended.run, ended.attempt) == (began.run, 1), "{began:?} {ended:?}");
         let fits = if committed { ended.term == began.term } else { ended.term > began.term };
         ensure!(fits, "the report is of term {}, the return of {}", ended.term, began.term);
@@ -199,7 +220,8 @@ fn crash_leader_during_report(failpoint: &'static str, failpoints: &'static str,
 
 /// Waits until a heartbeat has been handled. A single agent sends no further heartbeat for a second.
 async fn wait_for_heartbeat(cluster: &Cluster) -> Result<()> {
-    const HEARTBEAT_METRIC: &str = "grpc_server_handled_total{grpc_service=\"remuda.v1.AgentService\",grpc_method=\"Heartbeat\"";
+    const HEARTBEAT_METRIC: &str =
+        "grpc_server_handled_total{grpc_service=\"remuda.v1.AgentService\",grpc_method=\"Heartbeat\"";
     // The metric is missing on a replica that no agent has contacted.
     let counted = |replica| counter(cluster, replica, HEARTBEAT_METRIC).unwrap_or(0.0);
     let beats = || (0..cluster.replicas.len()).map(counted).sum::<f64>();
@@ -212,9 +234,9 @@ async fn wait_for_heartbeat(cluster: &Cluster) -> Result<()> {
 async fn check_reports_counted_once(cluster: &Cluster, replica: usize) -> Result<()> {
     let cleaned = cluster.events().await?.iter().filter(|event| event.kind == "WORKER_CLEANED").count();
     until("the replica to have applied it", limits::WAIT, async || {
-        let figures = Metrics::of(cluster, replica).await?;
-        let checks = figures.sum_with_labels("remuda_health_checks_total", &[("verdict", "CLEAN")]);
-        let stops = figures.sum_with_labels("remuda_return_step_seconds_count", &[("step", "stop")]);
+        let metrics = Metrics::of(cluster, replica).await?;
+        let checks = metrics.sum_with_labels("remuda_health_checks_total", &[("verdict", "CLEAN")]);
+        let stops = metrics.sum_with_labels("remuda_return_step_seconds_count", &[("step", "stop")]);
         ensure!(
             (checks, stops) == (cleaned as f64, cleaned as f64),
             "{cleaned} cleaned: {checks} checks, {stops} stops"
@@ -237,8 +259,9 @@ fn report_counts_once_if_the_leader_dies_after_committing_it() {
 #[test]
 fn new_leader_admits_a_worker_left_in_ready() {
     // The first command after the gate opens is the uncordon, and the second is the admission that follows from it.
-    let shape = ClusterOptions { replica_failpoints: "propose.before_write=abort*2", ..ClusterOptions::fast_elections() };
-    with_cluster(shape, async |cluster| {
+    let options =
+        ClusterOptions { replica_failpoints: "propose.before_write=abort*2", ..ClusterOptions::fast_elections() };
+    with_cluster(options, async |cluster| {
         let held = cluster.acquire().await?;
         let workers = cluster.client.list(v1::ListWorkersRequest { parent: POOL.into(), ..Default::default() }).await?;
         let free = workers.workers.into_iter().find(|worker| worker.name != held.worker.as_str());
@@ -248,7 +271,7 @@ fn new_leader_admits_a_worker_left_in_ready() {
         cluster.tick().await?;
         cluster.replicas[leader].open_gate()?;
         cluster.client.write(v1::UncordonWorkerRequest { name: name.clone(), ..Default::default() }).await?;
-        cluster.replicas[leader].aborted(limits::WAIT).await?;
+        cluster.replicas[leader].wait_for_abort(limits::WAIT).await?;
         let admitted = until("the admission", limits::WAIT, async || {
             let events = cluster.events().await?;
             let mut events = events.into_iter().filter(|event| event.worker == name);
@@ -261,7 +284,7 @@ fn new_leader_admits_a_worker_left_in_ready() {
         ensure!(marks(cluster) == ["propose.before_write abort"]);
         cluster.replicas[leader].start("")?;
         let answer = cluster.begin_return(&held).await?;
-        cluster.accepted(&answer.return_name).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
         Ok(())
     });
 }
@@ -269,8 +292,12 @@ fn new_leader_admits_a_worker_left_in_ready() {
 #[test]
 fn paused_agent_cleans_its_lost_worker_again() {
     // The sleep only has to last until the agent is stopped. It will have elapsed by the time the agent continues.
-    let shape = ClusterOptions { agents: &[1], agent_failpoints: "agent.clean.before_receipt=sleep(2000)*1", ..ClusterOptions::default() };
-    with_cluster(shape, async |cluster| {
+    let options = ClusterOptions {
+        agents: &[1],
+        agent_failpoints: "agent.clean.before_receipt=sleep(2000)*1",
+        ..ClusterOptions::default()
+    };
+    with_cluster(options, async |cluster| {
         let key = cluster.acquire().await?;
         cluster.agents[0].open_gate()?;
         let answer = cluster.begin_return(&key).await?;
@@ -284,7 +311,7 @@ fn paused_agent_cleans_its_lost_worker_again() {
         .await;
         cluster.agents[0].signal(Signal::CONT)?;
         let lost = lost?;
-        let ended = cluster.accepted(&answer.return_name).await;
+        let ended = cluster.wait_for_return(&answer.return_name).await;
         ensure!(ended.is_err(), "the return is said to have ended well: {ended:?}");
         cluster.all_available().await?;
 

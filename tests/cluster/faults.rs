@@ -6,8 +6,8 @@
 use anyhow::{Context as _, Result, ensure};
 use remuda_wire::v1::{self, worker::State};
 
-use crate::cluster::{Cluster, ClusterOptions, limits, with_cluster, until};
-use crate::puppet::{FakeAgent, wait_for_state, pool_spec};
+use crate::cluster::{Cluster, ClusterOptions, limits, until, with_cluster};
+use crate::puppet::{FakeAgent, pool_spec, wait_for_state};
 use crate::shown::assignment;
 use crate::terminal::Terminal;
 
@@ -16,9 +16,9 @@ const JOB_KEY_LABEL: &str = "job-key=nightly";
 /// Runs a script as a job with the job key [`JOB_KEY_LABEL`], checks its exit status, and returns the name of the worker that ran
 /// it.
 async fn job(cluster: &Cluster, terminal: &Terminal, job: &str, status: i32, script: &str) -> Result<String> {
-    let words = ["run", "--pool", "default", "--job", job, "--job-label", JOB_KEY_LABEL, "--", "sh", "-c", script];
-    let said = terminal.types(&words).await?;
-    ensure!(said.status == status, "{script}: {said:?}");
+    let args = ["run", "--pool", "default", "--job", job, "--job-label", JOB_KEY_LABEL, "--", "sh", "-c", script];
+    let output = terminal.run(&args).await?;
+    ensure!(output.status == status, "{script}: {output:?}");
     let events = cluster.events().await?;
     let leased = events.into_iter().find(|event| event.kind == "WORKER_LEASED" && event.job_id == job);
     Ok(leased.context("it had a worker")?.worker)
@@ -33,16 +33,19 @@ async fn wait_for_maintenance(cluster: &Cluster, name: &str, reason: &str) -> Re
 
 #[test]
 fn job_failures_count_against_the_job_key_and_the_worker() {
-    with_cluster(ClusterOptions { replica_failpoints: "propose.before_write=pause*1", ..ClusterOptions::fast_elections() }, async |cluster| {
-        let terminal = Terminal::of(cluster)?;
-        let codes = "faults.exit_codes=[{code = 75, declares = \"broken\"}]";
-        let (keys, jobs) = ("faults.job_key_workers=2", "faults.worker_jobs=2");
-        terminal.ok(&["pool", "update", "default", "--set", codes, "--set", keys, "--set", jobs]).await?;
-        check_declared_broken(cluster, &terminal).await?;
-        check_blocked_job_key(cluster, &terminal).await?;
-        check_quarantine(cluster, &terminal).await?;
-        check_do_not_reuse(cluster, &terminal).await
-    });
+    with_cluster(
+        ClusterOptions { replica_failpoints: "propose.before_write=pause*1", ..ClusterOptions::fast_elections() },
+        async |cluster| {
+            let terminal = Terminal::of(cluster)?;
+            let codes = "faults.exit_codes=[{code = 75, declares = \"broken\"}]";
+            let (keys, jobs) = ("faults.job_key_workers=2", "faults.worker_jobs=2");
+            terminal.ok(&["pool", "update", "default", "--set", codes, "--set", keys, "--set", jobs]).await?;
+            check_declared_broken(cluster, &terminal).await?;
+            check_blocked_job_key(cluster, &terminal).await?;
+            check_quarantine(cluster, &terminal).await?;
+            check_do_not_reuse(cluster, &terminal).await
+        },
+    );
 }
 
 /// Checks that a job can declare its worker broken through the outcome file or its exit code, and that the worker then
@@ -72,9 +75,11 @@ async fn check_declared_broken(cluster: &Cluster, terminal: &Terminal) -> Result
 /// Checks that a job key that has broken two workers is blocked until an operator unblocks it.
 async fn check_blocked_job_key(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     let acquire = ["acquire", "--pool", "default", "--job", "again", "--job-label", JOB_KEY_LABEL, "--wait", "1s"];
-    let said = terminal.fails(4, "JOB_KEY_FENCED", &acquire).await?;
-    ensure!(said.contains("w-1") && said.contains("w-2"), "{said}");
-    terminal.fails(125, "JOB_KEY_FENCED", &["run", "--pool", "default", "--job-label", JOB_KEY_LABEL, "--", "true"]).await?;
+    let output = terminal.fails(4, "JOB_KEY_FENCED", &acquire).await?;
+    ensure!(output.contains("w-1") && output.contains("w-2"), "{output}");
+    terminal
+        .fails(125, "JOB_KEY_FENCED", &["run", "--pool", "default", "--job-label", JOB_KEY_LABEL, "--", "true"])
+        .await?;
     terminal.ok(&["run", "--pool", "default", "--job-label", "job-key=daily", "--", "true"]).await?;
     let held = terminal.json(&["pool", "job-keys", "default", "--fenced"]).await?;
     let key = &held["jobKeys"][0];
@@ -95,9 +100,9 @@ async fn check_quarantine(cluster: &Cluster, terminal: &Terminal) -> Result<()> 
     for (job, other, program, status) in [("a", "w-2", "false", 1), ("ok", "w-1", "true", 0), ("b", "w-2", "false", 1)]
     {
         terminal.ok(&["worker", "cordon", other]).await?;
-        let words = ["run", "--pool", "default", "--job", job, "--wait", "20s", "--", program];
-        let said = terminal.types(&words).await?;
-        ensure!(said.status == status, "{said:?}");
+        let args = ["run", "--pool", "default", "--job", job, "--wait", "20s", "--", program];
+        let output = terminal.run(&args).await?;
+        ensure!(output.status == status, "{output:?}");
         terminal.ok(&["worker", "uncordon", other]).await?;
     }
     let worker = wait_for_maintenance(cluster, "pools/default/workers/w-1", "JOBS_FAILED").await?;
@@ -113,21 +118,22 @@ async fn check_do_not_reuse(cluster: &mut Cluster, terminal: &Terminal) -> Resul
     client
         .write(v1::CreatePoolRequest { pool_id: "once".into(), spec: Some(pool_spec()), ..Default::default() })
         .await?;
-    let puppet = FakeAgent::join(&client, "puppet-once", std::slice::from_ref(&name)).await?;
-    puppet.clean(&name).await?;
+    let fake_agent = FakeAgent::join(&client, "puppet-once", std::slice::from_ref(&name)).await?;
+    fake_agent.clean(&name).await?;
     wait_for_state(&client, &name, State::Available).await?;
     terminal.ok(&["acquire", "--pool", "once", "--job", "last", "--ttl", "1m"]).await?;
     terminal.ok(&["return", "--worker", &name, "--job", "last", "--outcome", "do_not_reuse", "--no-wait"]).await?;
     wait_for_state(&client, &name, State::Cleaning).await?;
-    puppet.clean(&name).await?;
+    fake_agent.clean(&name).await?;
     let retired = wait_for_state(&client, &name, State::Retired).await?;
     ensure!(retired.retired_reason == "DO_NOT_REUSE" && retired.declared() == v1::Declaration::DoNotReuse);
-    let told = assignment(cluster, &puppet, retired.revision).await?;
+    let told = assignment(cluster, &fake_agent, retired.revision).await?;
     ensure!(told.retired_reason == retired.retired_reason, "{told:?}");
     // The agent acknowledges the retirement only once, and the leader hangs before it can commit that.
     let leader = cluster.leader(None).await?;
     cluster.replicas[leader].open_gate()?;
-    let (agent_id, session, gone) = (puppet.session_request().agent_id.clone(), puppet.session, vec![name.clone()]);
+    let (agent_id, session, gone) =
+        (fake_agent.session_request().agent_id.clone(), fake_agent.session, vec![name.clone()]);
     client.ask(v1::HeartbeatRequest { agent_id, session, retired: gone, ..Default::default() }).await?;
     cluster.replicas[leader].kill()?;
     cluster.replicas[leader].start("")?;

@@ -8,7 +8,7 @@ use remuda_wire::v1;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::cluster::{Cluster, ClusterOptions, limits, with_cluster, until};
+use crate::cluster::{Cluster, ClusterOptions, limits, until, with_cluster};
 
 /// A parsed and validated scrape of a replica's `/metrics` endpoint.
 #[derive(Debug)]
@@ -58,9 +58,9 @@ impl Metrics {
         ensure!(ended, "no end");
         let unexplained: Vec<_> = kinds.keys().filter(|name| !documented.contains(*name)).collect();
         ensure!(unexplained.is_empty(), "{unexplained:?}");
-        let figures = Self { samples, kinds };
-        figures.check()?;
-        Ok(figures)
+        let metrics = Self { samples, kinds };
+        metrics.check()?;
+        Ok(metrics)
     }
 
     /// Checks that each sample belongs to a family and has the right suffix for its type, and that each histogram's
@@ -147,14 +147,14 @@ async fn check_metrics_increase(cluster: &Cluster) -> Result<bool> {
     let leader = cluster.leader(None).await?;
     let (mut before, mut terms) = (Vec::new(), BTreeSet::new());
     for replica in 0..3 {
-        let figures = Metrics::of(cluster, replica).await?;
-        terms.insert(figures.value("remuda_raft_term")?.to_bits());
-        before.push(figures);
+        let metrics = Metrics::of(cluster, replica).await?;
+        terms.insert(metrics.value("remuda_raft_term")?.to_bits());
+        before.push(metrics);
     }
     for _ in 0..3 {
         let key = cluster.acquire().await?;
         let answer = cluster.begin_return(&key).await?;
-        cluster.accepted(&answer.return_name).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
     }
     // Metrics are updated shortly after an entry is applied, and followers apply entries shortly after the leader.
     until("every replica to have counted it", limits::WAIT, async || {
@@ -213,9 +213,9 @@ async fn check_pool_metrics(cluster: &Cluster) -> Result<()> {
     ];
     for replica in 0..3 {
         until("the replica to have applied it", limits::WAIT, async || {
-            let figures = Metrics::of(cluster, replica).await?;
+            let metrics = Metrics::of(cluster, replica).await?;
             for (name, labels, value) in expected {
-                let found = figures.sum_with_labels(name, labels);
+                let found = metrics.sum_with_labels(name, labels);
                 ensure!(found == value, "replica {}: {name} {labels:?} is {found}, not {value}", replica + 1);
             }
             Ok(Some(()))
@@ -274,18 +274,18 @@ fn records_snapshot_build_and_install_metrics() {
         let built = until("a snapshot", limits::WAIT, async || {
             let key = cluster.acquire().await?;
             let answer = cluster.begin_return(&key).await?;
-            cluster.accepted(&answer.return_name).await?;
+            cluster.wait_for_return(&answer.return_name).await?;
             let leader = cluster.leader(None).await?;
-            let figures = Metrics::of(cluster, leader).await?;
-            Ok((figures.value("remuda_raft_snapshot_build_seconds_count")? >= 3.0).then_some(figures))
+            let metrics = Metrics::of(cluster, leader).await?;
+            Ok((metrics.value("remuda_raft_snapshot_build_seconds_count")? >= 3.0).then_some(metrics))
         })
         .await?;
         ensure!(built.value("remuda_raft_snapshot_size_bytes")? > 1000.0, "{built:?}");
         cluster.replicas[follower].start("")?;
         until("the snapshot to be installed", limits::WAIT + Duration::from_secs(10), async || {
-            let figures = Metrics::of(cluster, follower).await?;
-            let installed = figures.value("remuda_raft_snapshot_install_seconds_count")?;
-            Ok((installed >= 1.0 && figures.value("remuda_raft_snapshot_size_bytes")? > 1000.0).then_some(()))
+            let metrics = Metrics::of(cluster, follower).await?;
+            let installed = metrics.value("remuda_raft_snapshot_install_seconds_count")?;
+            Ok((installed >= 1.0 && metrics.value("remuda_raft_snapshot_size_bytes")? > 1000.0).then_some(()))
         })
         .await
     });

@@ -17,7 +17,7 @@ use remuda_wire::v1;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use tempfile::TempDir;
 
-use crate::cluster::{Cluster, POOL, ClusterOptions, limits, with_cluster, until};
+use crate::cluster::{Cluster, ClusterOptions, POOL, limits, until, with_cluster};
 use crate::program;
 use crate::upgrade::releases::program_of;
 
@@ -28,9 +28,15 @@ const TMPFS_OPTIONS: &str = "size=48m";
 struct Mounted(PathBuf);
 
 impl Mounted {
-    fn over(folder: &Path) -> Result<Self> {
-        mount("tmpfs", folder, "tmpfs", MountFlags::NOSUID, Some(std::ffi::CString::new(TMPFS_OPTIONS)?.as_c_str()))?;
-        Ok(Self(folder.to_owned()))
+    fn over(directory: &Path) -> Result<Self> {
+        mount(
+            "tmpfs",
+            directory,
+            "tmpfs",
+            MountFlags::NOSUID,
+            Some(std::ffi::CString::new(TMPFS_OPTIONS)?.as_c_str()),
+        )?;
+        Ok(Self(directory.to_owned()))
     }
 
     /// Fills all remaining space with one file, and returns its path.
@@ -62,13 +68,13 @@ fn has_private_mount_namespace() -> bool {
 async fn move_data_to_tmpfs(cluster: &mut Cluster) -> Result<Vec<Mounted>> {
     let mut mounted = Vec::new();
     for replica in 0..cluster.replicas.len() {
-        let folder = cluster.folder().join(format!("replica-{}", replica + 1));
-        let aside = cluster.folder().join("aside");
+        let directory = cluster.directory().join(format!("replica-{}", replica + 1));
+        let aside = cluster.directory().join("aside");
         cluster.replicas[replica].kill()?;
-        fs::rename(&folder, &aside)?;
-        fs::create_dir(&folder)?;
-        mounted.push(Mounted::over(&folder)?);
-        let copied = Command::new("cp").arg("-a").arg(aside.join(".")).arg(&folder).status()?;
+        fs::rename(&directory, &aside)?;
+        fs::create_dir(&directory)?;
+        mounted.push(Mounted::over(&directory)?);
+        let copied = Command::new("cp").arg("-a").arg(aside.join(".")).arg(&directory).status()?;
         ensure!(copied.success(), "cp: {copied}");
         fs::remove_dir_all(&aside)?;
         cluster.replicas[replica].settings(&["storage.disk_reserve_bytes=0"]);
@@ -103,12 +109,12 @@ fn mount_loop_disk(kind: &str) -> Result<Option<(TempDir, Mounted)>> {
     if !Path::new("/dev/loop-control").exists() {
         return skip("this machine has no loop devices");
     }
-    let folder = tempfile::tempdir()?;
-    let (file, point) = (folder.path().join("disk"), folder.path().join("point"));
+    let directory = tempfile::tempdir()?;
+    let (file, point) = (directory.path().join("disk"), directory.path().join("point"));
     File::create(&file)?.set_len(DISK_SIZE)?;
     fs::create_dir(&point)?;
-    let run = |program: &str, words: &[&str]| -> Result<()> {
-        let output = Command::new(program).args(words).args([&file]).output().with_context(|| program.to_owned())?;
+    let run = |program: &str, args: &[&str]| -> Result<()> {
+        let output = Command::new(program).args(args).args([&file]).output().with_context(|| program.to_owned())?;
         ensure!(output.status.success(), "{program}: {}", String::from_utf8_lossy(&output.stderr));
         Ok(())
     };
@@ -119,7 +125,7 @@ fn mount_loop_disk(kind: &str) -> Result<Option<(TempDir, Mounted)>> {
     if !mounted.status.success() {
         return skip(&format!("cannot mount {kind}: {}", String::from_utf8_lossy(&mounted.stderr)));
     }
-    Ok(Some((folder, Mounted(point))))
+    Ok(Some((directory, Mounted(point))))
 }
 
 #[test]
@@ -148,8 +154,9 @@ fn check_cluster_survives_full_disk(kind: &str, initial_program: Option<&'static
     }
     let Some((_folder, mounted)) = mount_loop_disk(kind).expect("a disk") else { return };
     let place: &'static Path = Box::leak(mounted.0.clone().into_boxed_path());
-    let shape = ClusterOptions { agents: &[1], program: initial_program, place: Some(place), ..ClusterOptions::default() };
-    with_cluster(shape, async |cluster| {
+    let options =
+        ClusterOptions { agents: &[1], program: initial_program, place: Some(place), ..ClusterOptions::default() };
+    with_cluster(options, async |cluster| {
         if initial_program.is_some() {
             restart_all(cluster).await?;
             cluster.all_available().await?;
@@ -165,15 +172,15 @@ fn check_cluster_survives_full_disk(kind: &str, initial_program: Option<&'static
         }
         restart_all(cluster).await.context("on a full disk")?;
         let answer = cluster.begin_return(&kept).await?;
-        cluster.accepted(&answer.return_name).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
         // This job keeps taking any space that is freed. The acquire may need retries, because replicas check their
         // free space only periodically.
         let greedy = until("a replica with room", limits::WAIT, async || cluster.acquire().await.map(Some)).await?;
         let job = cluster.start_job(&greedy, &format!("while :; do {fill}; echo full; done")).await?;
-        let mut said = job.attach();
-        while !matches!(said.next().await.context("it goes on")??, Output::Stdout(_)) {}
+        let mut output = job.attach();
+        while !matches!(output.next().await.context("it goes on")??, Output::Stdout(_)) {}
         let answer = cluster.begin_return(&greedy).await?;
-        cluster.accepted(&answer.return_name).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
         cluster.all_available().await.map(drop)
     });
 }
@@ -206,8 +213,8 @@ fn replicas_stop_on_a_full_disk_and_recover_without_data_loss() {
         })
         .await?;
         for replica in &ended {
-            let said = cluster.replicas[*replica].log();
-            ensure!(said.contains("No space left on device"), "{replica} does not say why it ended");
+            let output = cluster.replicas[*replica].log();
+            ensure!(output.contains("No space left on device"), "{replica} does not say why it ended");
             cluster.replicas[*replica].ended(limits::STOP).await?;
         }
         for filler in fillers {
@@ -220,7 +227,7 @@ fn replicas_stop_on_a_full_disk_and_recover_without_data_loss() {
         let lease = cluster.client.ask(request).await?.lease.context("what was granted is there")?;
         ensure!(lease.epoch == kept.epoch, "{kept:?}: {lease:?}");
         let answer = cluster.begin_return(&kept).await?;
-        cluster.accepted(&answer.return_name).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
         move_data_back(cluster, mounted).await
     });
 }
@@ -232,7 +239,7 @@ async fn work_until_refused(cluster: &Cluster) -> Result<()> {
     let begun = Instant::now();
     for number in 0_u32.. {
         ensure!(begun.elapsed() < limits::WAIT, "a full disk takes no end of writes");
-        let asked = cluster.asked();
+        let asked = cluster.call_start();
         let mut acquire = Acquire::new(POOL, format!("filling-{number}").parse()?);
         acquire.ttl = Some(CALL_TIMEOUT);
         let acquired = tokio::time::timeout(CALL_TIMEOUT, cluster.client.acquire_unheld(&acquire)).await;
@@ -240,7 +247,7 @@ async fn work_until_refused(cluster: &Cluster) -> Result<()> {
         cluster.record_acquire(asked, &key, Duration::ZERO);
         let returned = tokio::time::timeout(CALL_TIMEOUT, cluster.begin_return(&key)).await;
         let Ok(Ok(answer)) = returned else { return Ok(()) };
-        let accepted = tokio::time::timeout(CALL_TIMEOUT, cluster.accepted(&answer.return_name)).await;
+        let accepted = tokio::time::timeout(CALL_TIMEOUT, cluster.wait_for_return(&answer.return_name)).await;
         if !matches!(accepted, Ok(Ok(_))) {
             return Ok(());
         }
@@ -251,14 +258,14 @@ async fn work_until_refused(cluster: &Cluster) -> Result<()> {
 /// Moves each replica's data from its tmpfs back to the cluster's directory, and unmounts the tmpfs.
 async fn move_data_back(cluster: &mut Cluster, mounted: Vec<Mounted>) -> Result<()> {
     for (replica, mounted) in mounted.into_iter().enumerate() {
-        let folder = mounted.0.clone();
-        let aside = cluster.folder().join("aside");
+        let directory = mounted.0.clone();
+        let aside = cluster.directory().join("aside");
         cluster.replicas[replica].kill()?;
-        let copied = Command::new("cp").arg("-a").arg(&folder).arg(&aside).status()?;
+        let copied = Command::new("cp").arg("-a").arg(&directory).arg(&aside).status()?;
         ensure!(copied.success(), "cp: {copied}");
         drop(mounted);
-        fs::remove_dir(&folder)?;
-        fs::rename(&aside, &folder)?;
+        fs::remove_dir(&directory)?;
+        fs::rename(&aside, &directory)?;
         cluster.replicas[replica].settings(&[]);
         cluster.replicas[replica].start("")?;
         cluster.all_available().await?;

@@ -11,7 +11,7 @@ use remuda_wire::v1::lease_service_client::LeaseServiceClient;
 use rustix::process::Signal;
 use tonic::transport::Channel;
 
-use crate::cluster::{Cluster, POOL, ClusterOptions, limits, with_cluster, with_unchecked_cluster, until};
+use crate::cluster::{Cluster, ClusterOptions, POOL, limits, until, with_cluster, with_unchecked_cluster};
 use crate::committed::get;
 use crate::figures::Metrics;
 
@@ -34,31 +34,37 @@ fn direct_channel(cluster: &Cluster, replica: usize) -> Result<Channel> {
 
 async fn return_and_wait(cluster: &Cluster, key: &LeaseKey) -> Result<()> {
     let answer = cluster.begin_return(key).await?;
-    cluster.accepted(&answer.return_name).await?;
+    cluster.wait_for_return(&answer.return_name).await?;
     Ok(())
 }
 
 /// Stalls the leader at `failpoint`, and checks that it gives up leadership, logs which `part` stalled, and aborts.
 fn check_stalled_leader_aborts(failpoint: &'static str, failpoints: &'static str, part: &str) {
-    with_cluster(ClusterOptions { replica_failpoints: failpoints, ..ClusterOptions::fast_elections() }, async |cluster| {
-        let key = cluster.acquire().await?;
-        let leader = cluster.leader(None).await?;
-        cluster.replicas[leader].open_gate()?;
-        let begun = Instant::now();
-        let answer = cluster.begin_return(&key).await?;
-        cluster.replicas[leader].wait_for_failpoints(1, limits::WAIT).await?;
-        cluster.replicas[leader].wait_for_abort(documented::STALL_TIMEOUT + documented::EXIT_TIMEOUT).await?;
-        let took = begun.elapsed();
-        ensure!(took > documented::STALL_TIMEOUT - Duration::from_secs(1), "it ended after {took:?}, which may be a slow disk");
-        ensure!(cluster.replicas[leader].marks() == [format!("{failpoint} pause")]);
-        let log = cluster.replicas[leader].log();
-        let said = log.lines().find(|line| line.contains("no progress with work queued"));
-        ensure!(said.is_some_and(|line| line.contains(part)), "it does not say what stalled: {said:?}");
-        cluster.accepted(&answer.return_name).await?;
-        ensure!(cluster.leader(Some(leader)).await? != leader);
-        cluster.replicas[leader].start("")?;
-        Ok(())
-    });
+    with_cluster(
+        ClusterOptions { replica_failpoints: failpoints, ..ClusterOptions::fast_elections() },
+        async |cluster| {
+            let key = cluster.acquire().await?;
+            let leader = cluster.leader(None).await?;
+            cluster.replicas[leader].open_gate()?;
+            let begun = Instant::now();
+            let answer = cluster.begin_return(&key).await?;
+            cluster.replicas[leader].wait_for_failpoints(1, limits::WAIT).await?;
+            cluster.replicas[leader].wait_for_abort(documented::STALL_TIMEOUT + documented::EXIT_TIMEOUT).await?;
+            let took = begun.elapsed();
+            ensure!(
+                took > documented::STALL_TIMEOUT - Duration::from_secs(1),
+                "it ended after {took:?}, which may be a slow disk"
+            );
+            ensure!(cluster.replicas[leader].marks() == [format!("{failpoint} pause")]);
+            let log = cluster.replicas[leader].log();
+            let output = log.lines().find(|line| line.contains("no progress with work queued"));
+            ensure!(output.is_some_and(|line| line.contains(part)), "it does not say what stalled: {output:?}");
+            cluster.wait_for_return(&answer.return_name).await?;
+            ensure!(cluster.leader(Some(leader)).await? != leader);
+            cluster.replicas[leader].start("")?;
+            Ok(())
+        },
+    );
 }
 
 #[test]
@@ -99,18 +105,21 @@ fn replicas_survive_when_all_disks_stall_together() {
 #[ignore = "long: it mostly waits; make clusters has it"]
 fn leader_aborts_if_only_its_disk_stays_stalled() {
     let failpoints = "log.append.before_write=sleep(8000)*1;log.append.after_write=pause*1";
-    with_cluster(ClusterOptions { replica_failpoints: failpoints, ..ClusterOptions::fast_elections() }, async |cluster| {
-        let leader = cluster.leader(None).await?;
-        for follower in [(leader + 1) % 3, (leader + 2) % 3] {
-            cluster.replicas[follower].open_gate_of("log.append.before_write")?;
-        }
-        cluster.replicas[leader].open_gate_of("log.append.after_write")?;
-        let key = cluster.acquire().await?;
-        cluster.replicas[leader].wait_for_abort(limits::WAIT).await?;
-        ensure!(cluster.replicas[leader].log().contains("too few other replicas could go on"), "it has not waited");
-        cluster.replicas[leader].start("")?;
-        return_and_wait(cluster, &key).await
-    });
+    with_cluster(
+        ClusterOptions { replica_failpoints: failpoints, ..ClusterOptions::fast_elections() },
+        async |cluster| {
+            let leader = cluster.leader(None).await?;
+            for follower in [(leader + 1) % 3, (leader + 2) % 3] {
+                cluster.replicas[follower].open_gate_of("log.append.before_write")?;
+            }
+            cluster.replicas[leader].open_gate_of("log.append.after_write")?;
+            let key = cluster.acquire().await?;
+            cluster.replicas[leader].wait_for_abort(limits::WAIT).await?;
+            ensure!(cluster.replicas[leader].log().contains("too few other replicas could go on"), "it has not waited");
+            cluster.replicas[leader].start("")?;
+            return_and_wait(cluster, &key).await
+        },
+    );
 }
 
 #[test]
@@ -182,8 +191,8 @@ async fn restart_with(cluster: &mut Cluster, settings: &[&str]) -> Result<()> {
         cluster.replicas[replica].settings(settings);
         cluster.replicas[replica].start("")?;
         until("the replica to be ready", limits::WAIT, async || {
-            let figures = Metrics::of(cluster, replica).await?;
-            Ok((figures.value("remuda_raft_has_leader")? > 0.0).then_some(()))
+            let metrics = Metrics::of(cluster, replica).await?;
+            Ok((metrics.value("remuda_raft_has_leader")? > 0.0).then_some(()))
         })
         .await?;
     }
@@ -199,8 +208,8 @@ fn low_disk_rejects_new_leases_but_allows_renewals_and_returns() {
         restart_with(cluster, &[HUGE_RESERVE]).await?;
         for replica in 0..3 {
             until("the disk to count as low", limits::WAIT, async || {
-                let figures = Metrics::of(cluster, replica).await?;
-                Ok((figures.value("remuda_raft_disk_low")? > 0.0).then_some(()))
+                let metrics = Metrics::of(cluster, replica).await?;
+                Ok((metrics.value("remuda_raft_disk_low")? > 0.0).then_some(()))
             })
             .await?;
             for error in [
@@ -208,7 +217,7 @@ fn low_disk_rejects_new_leases_but_allows_renewals_and_returns() {
                 acquire_at(cluster, replica, Some(Duration::from_secs(5))).await?,
                 register_at(cluster, replica).await?,
             ] {
-                ensure!(error.wait_for_state("DISK_LOW"), "{error:?}");
+                ensure!(error.is("DISK_LOW"), "{error:?}");
                 ensure!(error.outcome() == remuda_client::Outcome::Absent, "{error:?}");
             }
             // The replica must stay ready. Otherwise it would also stop receiving renewals and returns.
@@ -236,29 +245,35 @@ fn low_disk_rejects_new_leases_but_allows_renewals_and_returns() {
 #[ignore = "long: it mostly waits; make clusters has it"]
 fn leader_reconnects_to_a_follower_that_never_acknowledges() {
     let failpoints = "net.append.swallow=error";
-    with_cluster(ClusterOptions { replica_failpoints: failpoints, ..ClusterOptions::fast_elections() }, async |cluster| {
-        let leader = cluster.leader(None).await?;
-        let follower = (leader + 1) % 3;
-        let stalls = async || Metrics::of(cluster, leader).await?.value("remuda_raft_append_stalls_total");
-        ensure!(stalls().await? == 0.0, "nothing has stalled yet");
-        cluster.replicas[follower].open_gate()?;
-        let begun = Instant::now();
-        while begun.elapsed() < documented::APPEND_TIMEOUT * 3 {
-            let key = cluster.acquire().await?;
-            return_and_wait(cluster, &key).await?;
-        }
-        let given_up = until("the leader to notice", limits::WAIT, async || {
-            let stalls = stalls().await?;
-            Ok((stalls >= 1.0).then_some(stalls))
-        })
-        .await?;
-        ensure!(given_up <= 2.0 + begun.elapsed().as_secs_f64() / documented::APPEND_TIMEOUT.as_secs_f64(), "{given_up} streams");
-        ensure!(!cluster.replicas[follower].marks().is_empty());
-        ensure!(cluster.leader(None).await? == leader, "the leader has changed");
-        // Let the follower respond again, on the stream that the leader has opened in the meantime.
-        cluster.replicas[follower].close_gate();
-        Ok(())
-    });
+    with_cluster(
+        ClusterOptions { replica_failpoints: failpoints, ..ClusterOptions::fast_elections() },
+        async |cluster| {
+            let leader = cluster.leader(None).await?;
+            let follower = (leader + 1) % 3;
+            let stalls = async || Metrics::of(cluster, leader).await?.value("remuda_raft_append_stalls_total");
+            ensure!(stalls().await? == 0.0, "nothing has stalled yet");
+            cluster.replicas[follower].open_gate()?;
+            let begun = Instant::now();
+            while begun.elapsed() < documented::APPEND_TIMEOUT * 3 {
+                let key = cluster.acquire().await?;
+                return_and_wait(cluster, &key).await?;
+            }
+            let given_up = until("the leader to notice", limits::WAIT, async || {
+                let stalls = stalls().await?;
+                Ok((stalls >= 1.0).then_some(stalls))
+            })
+            .await?;
+            ensure!(
+                given_up <= 2.0 + begun.elapsed().as_secs_f64() / documented::APPEND_TIMEOUT.as_secs_f64(),
+                "{given_up} streams"
+            );
+            ensure!(!cluster.replicas[follower].marks().is_empty());
+            ensure!(cluster.leader(None).await? == leader, "the leader has changed");
+            // Let the follower respond again, on the stream that the leader has opened in the meantime.
+            cluster.replicas[follower].close_gate();
+            Ok(())
+        },
+    );
 }
 
 /// Measurements taken while a follower was stalled.
@@ -271,12 +286,16 @@ struct StallObservation {
 
 /// Keeps writing until the leader detects that `follower` has stalled. Returns `None` if the leader changed, because
 /// the election would distort the write times.
-async fn write_until_stall_detected(cluster: &Cluster, follower: usize, stalls_before: &[f64; 3]) -> Result<Option<StallObservation>> {
+async fn write_until_stall_detected(
+    cluster: &Cluster,
+    follower: usize,
+    stalls_before: &[f64; 3],
+) -> Result<Option<StallObservation>> {
     let current_leader = async || {
         for replica in (0..3).filter(|replica| *replica != follower) {
-            let figures = Metrics::of(cluster, replica).await?;
-            if figures.value("remuda_raft_is_leader")? == 1.0 {
-                return Ok((replica, figures.value("remuda_raft_term")?, figures));
+            let metrics = Metrics::of(cluster, replica).await?;
+            if metrics.value("remuda_raft_is_leader")? == 1.0 {
+                return Ok((replica, metrics.value("remuda_raft_term")?, metrics));
             }
         }
         bail!("there is no leader")
@@ -288,13 +307,13 @@ async fn write_until_stall_detected(cluster: &Cluster, follower: usize, stalls_b
         let key = cluster.acquire().await?;
         slowest = slowest.max(asked.elapsed());
         return_and_wait(cluster, &key).await?;
-        let (leads, in_term, figures) = current_leader().await?;
+        let (leads, in_term, metrics) = current_leader().await?;
         if (leads, in_term) != (leader, term) {
             return Ok(None);
         }
-        if figures.value("remuda_raft_append_stalls_total")? > stalls_before[leader] {
+        if metrics.value("remuda_raft_append_stalls_total")? > stalls_before[leader] {
             let peer = (follower + 1).to_string();
-            let lag_entries = figures.sum_with_labels("remuda_raft_replication_lag_entries", &[("peer", &peer)]);
+            let lag_entries = metrics.sum_with_labels("remuda_raft_replication_lag_entries", &[("peer", &peer)]);
             return Ok(Some(StallObservation { slowest, lag_entries }));
         }
     }
@@ -313,7 +332,8 @@ fn stalled_follower_is_detected_and_does_not_delay_commits() {
         cluster.client = Client::fixed(others.collect::<Vec<_>>())?;
         cluster.replicas[follower].signal(Signal::STOP)?;
         let write_until_stall_detected = async || write_until_stall_detected(cluster, follower, &before).await;
-        let StallObservation { slowest, lag_entries } = until("a leader to notice", limits::WAIT, write_until_stall_detected).await?;
+        let StallObservation { slowest, lag_entries } =
+            until("a leader to notice", limits::WAIT, write_until_stall_detected).await?;
         ensure!(lag_entries > 0.0, "the leader does not tell what the follower lacks");
         ensure!(slowest < documented::APPEND_TIMEOUT, "a commit waited {slowest:?} for a follower that is not needed");
         cluster.replicas[follower].signal(Signal::CONT)?;
@@ -331,8 +351,8 @@ fn trigger_digest_comparison(cluster: &Cluster, leader: usize) -> Result<()> {
 
 #[test]
 fn diverged_replica_stops_while_the_majority_continues() {
-    let shape = ClusterOptions { replica_failpoints: DIVERGENCE_FAILPOINTS, ..ClusterOptions::default() };
-    with_unchecked_cluster(shape, async |cluster| {
+    let options = ClusterOptions { replica_failpoints: DIVERGENCE_FAILPOINTS, ..ClusterOptions::default() };
+    with_unchecked_cluster(options, async |cluster| {
         let leader = cluster.leader(None).await?;
         let other = (leader + 1) % 3;
         cluster.replicas[other].open_gate()?;
@@ -353,14 +373,14 @@ fn diverged_replica_stops_while_the_majority_continues() {
 
 #[test]
 fn writes_are_rejected_when_no_digest_has_a_majority() {
-    let shape = ClusterOptions { replica_failpoints: DIVERGENCE_FAILPOINTS, ..ClusterOptions::default() };
-    with_unchecked_cluster(shape, async |cluster| {
+    let options = ClusterOptions { replica_failpoints: DIVERGENCE_FAILPOINTS, ..ClusterOptions::default() };
+    with_unchecked_cluster(options, async |cluster| {
         let leader = cluster.leader(None).await?;
         for other in (0..3).filter(|replica| *replica != leader) {
             cluster.replicas[other].open_gate()?;
         }
         let returned = cluster.begin_return(&cluster.acquire().await?).await?.return_name;
-        cluster.accepted(&returned).await?;
+        cluster.wait_for_return(&returned).await?;
         for other in (0..3).filter(|replica| *replica != leader) {
             cluster.replicas[other].wait_for_failpoints(1, limits::WAIT).await?;
         }
@@ -368,7 +388,7 @@ fn writes_are_rejected_when_no_digest_has_a_majority() {
         let refused = until("writes to be refused", limits::WAIT, async || {
             let pool = v1::CreatePoolRequest { pool_id: "late".into(), ..Default::default() };
             let timeout = Patience::within(Duration::from_secs(3));
-            Ok(cluster.client.write_with(timeout, pool).await.err().filter(|error| error.wait_for_state("DIVERGED")))
+            Ok(cluster.client.write_with(timeout, pool).await.err().filter(|error| error.is("DIVERGED")))
         })
         .await?;
         // The outcome is unknown because the request was retried, and an earlier attempt might have taken effect.

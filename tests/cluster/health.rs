@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use remuda_wire::v1;
 
-use crate::cluster::{Cluster, ClusterOptions, limits, with_cluster, until};
+use crate::cluster::{Cluster, ClusterOptions, limits, until, with_cluster};
 
 /// The time allowed on top of the check itself, for delivering the assignment and committing the report on a busy
 /// machine.
@@ -22,8 +22,8 @@ fn seconds(seconds: i64) -> Option<prost_types::Duration> {
 }
 
 /// Returns the path of the file whose existence makes the probe pass.
-fn health_file(folder: &Path) -> PathBuf {
-    folder.join("well")
+fn health_file(directory: &Path) -> PathBuf {
+    directory.join("well")
 }
 
 /// Returns a pool spec that checks workers after one idle second, and retries one second after a failed check.
@@ -34,9 +34,10 @@ fn pool_with_idle_checks(health: v1::HealthSettings) -> v1::PoolSpec {
 }
 
 /// Returns a pool spec with a slow probe plugin that passes only while the health file exists.
-fn pool_with_probe(folder: &Path) -> v1::PoolSpec {
-    std::fs::write(health_file(folder), "").expect("a file can be made");
-    let script = format!("sleep 0.5; [ -e {} ] || {{ echo the file is gone; exit 1; }}", health_file(folder).display());
+fn pool_with_probe(directory: &Path) -> v1::PoolSpec {
+    std::fs::write(health_file(directory), "").expect("a file can be made");
+    let script =
+        format!("sleep 0.5; [ -e {} ] || {{ echo the file is gone; exit 1; }}", health_file(directory).display());
     let command = ["sh", "-c", &script].map(str::to_owned).to_vec();
     let probe = v1::Probe {
         name: "file".into(),
@@ -90,41 +91,52 @@ async fn disable_idle_checks(cluster: &Cluster) -> Result<()> {
 
 #[test]
 fn worker_is_unavailable_only_while_its_idle_check_runs() {
-    with_cluster(ClusterOptions { agents: &[1], pool: pool_with_probe, ..ClusterOptions::default() }, async |cluster| {
-        let began = next(cluster, "WORKER_RECHECKED", 0).await?;
-        ensure!(began.cause == "IDLE_CHECK", "{began:?}");
-        let (cleaned, admitted) = (
-            next(cluster, "WORKER_CLEANED", began.revision).await?,
-            next(cluster, "WORKER_ADMITTED", began.revision).await?,
-        );
-        ensure!(cleaned.revision == admitted.revision, "on offer in the entry of its report: {cleaned:?} {admitted:?}");
-        let read = v1::GetReturnRequest { name: began.return_name.clone(), ..Default::default() };
-        let receipt = cluster.client.ask(read).await?.ret.and_then(|ret| ret.receipt).context("a receipt")?;
-        let took = Duration::try_from(receipt.took.context("its time")?)?;
-        let away = Duration::from_millis(wall_ms(&admitted)?.saturating_sub(wall_ms(&began)?));
-        ensure!(took >= PROBE_DURATION && away < took + MAX_OVERHEAD, "away for {away:?}, checked for {took:?}");
+    with_cluster(
+        ClusterOptions { agents: &[1], pool: pool_with_probe, ..ClusterOptions::default() },
+        async |cluster| {
+            let began = next(cluster, "WORKER_RECHECKED", 0).await?;
+            ensure!(began.cause == "IDLE_CHECK", "{began:?}");
+            let (cleaned, admitted) = (
+                next(cluster, "WORKER_CLEANED", began.revision).await?,
+                next(cluster, "WORKER_ADMITTED", began.revision).await?,
+            );
+            ensure!(
+                cleaned.revision == admitted.revision,
+                "on offer in the entry of its report: {cleaned:?} {admitted:?}"
+            );
+            let read = v1::GetReturnRequest { name: began.return_name.clone(), ..Default::default() };
+            let receipt = cluster.client.ask(read).await?.ret.and_then(|ret| ret.receipt).context("a receipt")?;
+            let took = Duration::try_from(receipt.took.context("its time")?)?;
+            let away = Duration::from_millis(wall_ms(&admitted)?.saturating_sub(wall_ms(&began)?));
+            ensure!(took >= PROBE_DURATION && away < took + MAX_OVERHEAD, "away for {away:?}, checked for {took:?}");
 
-        std::fs::remove_file(health_file(cluster.folder()))?;
-        let found = maintenance(cluster).await?;
-        ensure!((found.reason.as_str(), found.subject.as_str()) == ("PROBE_FAILED", "file"), "{found:?}");
-        ensure!(found.evidence == "NONOK: the file is gone", "{found:?}");
-        std::fs::write(health_file(cluster.folder()), "")?;
-        let back = cluster.all_available().await?;
-        ensure!(back[0].probation > 0 && !back[0].falls.is_empty(), "{back:?}");
-        let key = cluster.acquire().await?;
-        let lease = cluster.client.lease(&key.worker).await?;
-        ensure!(lease.probation, "its holder does not learn that it fell ill: {lease:?}");
-        let answer = cluster.begin_return(&key).await?;
-        cluster.accepted(&answer.return_name).await?;
-        disable_idle_checks(cluster).await
-    });
+            std::fs::remove_file(health_file(cluster.directory()))?;
+            let found = maintenance(cluster).await?;
+            ensure!((found.reason.as_str(), found.subject.as_str()) == ("PROBE_FAILED", "file"), "{found:?}");
+            ensure!(found.evidence == "NONOK: the file is gone", "{found:?}");
+            std::fs::write(health_file(cluster.directory()), "")?;
+            let back = cluster.all_available().await?;
+            ensure!(back[0].probation > 0 && !back[0].falls.is_empty(), "{back:?}");
+            let key = cluster.acquire().await?;
+            let lease = cluster.client.lease(&key.worker).await?;
+            ensure!(lease.probation, "its holder does not learn that it fell ill: {lease:?}");
+            let answer = cluster.begin_return(&key).await?;
+            cluster.wait_for_return(&answer.return_name).await?;
+            disable_idle_checks(cluster).await
+        },
+    );
 }
 
 #[test]
 #[ignore = "long: it mostly waits; make clusters has it"]
 fn clock_skew_is_measured_against_the_majority_of_replicas() {
-    let shape = ClusterOptions { agents: &[1], pool: pool_with_clock_skew_limit, fake_clocks: true, ..ClusterOptions::default() };
-    with_cluster(shape, async |cluster| {
+    let options = ClusterOptions {
+        agents: &[1],
+        pool: pool_with_clock_skew_limit,
+        fake_clocks: true,
+        ..ClusterOptions::default()
+    };
+    with_cluster(options, async |cluster| {
         // Wait for the first check, which passes because the worker's clock matches those of the replicas.
         let first_check = next(cluster, "WORKER_CLEANED", 0).await?;
         let leader = cluster.leader(None).await?;
@@ -145,7 +157,10 @@ fn clock_skew_is_measured_against_the_majority_of_replicas() {
         ensure!(cluster.all_available().await?[0].falls.is_empty(), "it was in Maintenance meanwhile");
         cluster.clocks.iter().try_for_each(|clock| clock.jump(3_600))?;
         let found = maintenance(cluster).await?;
-        ensure!(found.reason == "CLOCK_SKEW" && found.evidence.starts_with("clock skew ms 3"), "{found:?} {first_check:?}");
+        ensure!(
+            found.reason == "CLOCK_SKEW" && found.evidence.starts_with("clock skew ms 3"),
+            "{found:?} {first_check:?}"
+        );
         cluster.clocks.iter().try_for_each(|clock| clock.jump(0))?;
         cluster.all_available().await?;
         disable_idle_checks(cluster).await

@@ -75,12 +75,12 @@ impl Recorder {
     }
 
     /// Returns the start timestamp for a call that is about to be made.
-    pub(crate) fn asked(&self) -> CallStart {
+    pub(crate) fn call_start(&self) -> CallStart {
         CallStart(self.now())
     }
 
     /// Records a call that succeeded.
-    pub(crate) fn answered(&self, asked: CallStart, call: Call, revision: u64, effect: Effect, served_by: u64) {
+    pub(crate) fn record_success(&self, asked: CallStart, call: Call, revision: u64, effect: Effect, served_by: u64) {
         let mut ops = self.ops.lock().unwrap_or_else(PoisonError::into_inner);
         let id = ops.len() as u64;
         ops.push(Op {

@@ -13,12 +13,12 @@ use crate::figures::Metrics;
 async fn acquire_and_return(cluster: &Cluster) -> Result<()> {
     let key = cluster.acquire().await?;
     let answer = cluster.begin_return(&key).await?;
-    cluster.accepted(&answer.return_name).await?;
+    cluster.wait_for_return(&answer.return_name).await?;
     Ok(())
 }
 
 fn data_dir(cluster: &Cluster, replica: usize) -> std::path::PathBuf {
-    cluster.folder().join(format!("replica-{}", replica + 1))
+    cluster.directory().join(format!("replica-{}", replica + 1))
 }
 
 #[test]
@@ -27,16 +27,16 @@ fn replica_refuses_to_start_with_a_missing_database() {
         let leader = cluster.leader(None).await?;
         let broken = (leader + 1) % 3;
         cluster.replicas[broken].kill()?;
-        let folder = data_dir(cluster, broken).join("replica");
+        let directory = data_dir(cluster, broken).join("replica");
         for part in ["log", "state", "store"] {
-            let aside = folder.join(format!("{part}.aside"));
-            fs::rename(folder.join(part), &aside)?;
+            let aside = directory.join(format!("{part}.aside"));
+            fs::rename(directory.join(part), &aside)?;
             cluster.replicas[broken].start("")?;
             let status = cluster.replicas[broken].ended(limits::WAIT).await?;
             ensure!(!status.success(), "without {part} it ended with {status}");
-            let said = cluster.replicas[broken].tail();
-            ensure!(said.lines().next_back().is_some_and(|line| line.contains(part)), "{part}: {said}");
-            fs::rename(aside, folder.join(part))?;
+            let output = cluster.replicas[broken].tail();
+            ensure!(output.lines().next_back().is_some_and(|line| line.contains(part)), "{part}: {output}");
+            fs::rename(aside, directory.join(part))?;
         }
         cluster.replicas[broken].start("")?;
         acquire_and_return(cluster).await
@@ -56,9 +56,9 @@ fn replica_cannot_take_another_replicas_id() {
         ensure!(!status.success(), "it ended with {status}");
         // With an empty data directory and an ID that is taken, the replica must wait, because the membership lists a
         // different store for that ID.
-        let elsewhere = cluster.folder().join("elsewhere");
-        let (id, folder) = (format!("replica_id={}", third + 1), format!("data_dir={}", elsewhere.display()));
-        cluster.replicas[other].settings(&[&id, &folder]);
+        let elsewhere = cluster.directory().join("elsewhere");
+        let (id, directory) = (format!("replica_id={}", third + 1), format!("data_dir={}", elsewhere.display()));
+        cluster.replicas[other].settings(&[&id, &directory]);
         cluster.replicas[other].start("")?;
         crate::cluster::until("it to wait", limits::WAIT, async || {
             Ok(cluster.replicas[other].tail().contains("waits to join cluster").then_some(()))
@@ -81,27 +81,27 @@ fn replicas_of_different_clusters_reject_each_other() {
         cluster.replicas[other].kill()?;
         // Let the replica form its own cluster in another directory, and then point it at this cluster with that data.
         let id = u16::try_from(other)? + 1;
-        let folder = format!("data_dir={}", cluster.folder().join("elsewhere").display());
+        let directory = format!("data_dir={}", cluster.directory().join("elsewhere").display());
         let alone = format!("cluster={id}={},{}", cluster.ports.peer(id), cluster.ports.client(id));
-        cluster.replicas[other].settings(&[&folder, &alone]);
+        cluster.replicas[other].settings(&[&directory, &alone]);
         cluster.replicas[other].start("")?;
         crate::cluster::until("a cluster of one", limits::WAIT, async || {
-            let figures = Metrics::of(cluster, other).await?;
-            Ok((figures.value("remuda_raft_is_leader")? > 0.0).then_some(()))
+            let metrics = Metrics::of(cluster, other).await?;
+            Ok((metrics.value("remuda_raft_is_leader")? > 0.0).then_some(()))
         })
         .await?;
         cluster.replicas[other].kill()?;
         let before = Metrics::of(cluster, leader).await?.value("remuda_raft_term")?;
-        cluster.replicas[other].settings(&[&folder]);
+        cluster.replicas[other].settings(&[&directory]);
         cluster.replicas[other].start("")?;
         let begun = Instant::now();
         while begun.elapsed() < Duration::from_secs(3) {
             write_through_replica(cluster, leader).await?;
         }
-        let figures = Metrics::of(cluster, leader).await?;
-        ensure!(figures.value("remuda_raft_term")? == before, "the stranger has moved the term");
+        let metrics = Metrics::of(cluster, leader).await?;
+        ensure!(metrics.value("remuda_raft_term")? == before, "the stranger has moved the term");
         let own = Metrics::of(cluster, other).await;
-        let leases = own.map(|figures| figures.value("remuda_leases_total").unwrap_or(0.0)).unwrap_or(0.0);
+        let leases = own.map(|metrics| metrics.value("remuda_leases_total").unwrap_or(0.0)).unwrap_or(0.0);
         ensure!(leases == 0.0, "the stranger was given entries of a cluster that it is no part of");
         cluster.replicas[other].kill()?;
         cluster.replicas[other].settings(&[]);

@@ -59,16 +59,16 @@ pub(crate) struct Links {
 
 #[derive(Debug)]
 struct Shared {
-    folder: PathBuf,
+    directory: PathBuf,
     cut: watch::Sender<BTreeSet<Flow>>,
     held: Mutex<BTreeMap<(usize, usize), u64>>,
 }
 
 impl Links {
     /// Starts a proxy for each replica of the cluster in `directory`.
-    pub(crate) async fn serve(folder: &Path, ports: &Ports) -> Result<Self> {
+    pub(crate) async fn serve(directory: &Path, ports: &Ports) -> Result<Self> {
         let (cut, held) = (watch::Sender::default(), Mutex::default());
-        let shared = Arc::new(Shared { folder: folder.to_owned(), cut, held });
+        let shared = Arc::new(Shared { directory: directory.to_owned(), cut, held });
         let mut serving = JoinSet::new();
         for id in 1..=REPLICAS {
             let listener = TcpListener::bind(ports.proxy(id)).await.with_context(|| ports.proxy(id))?;
@@ -111,9 +111,9 @@ async fn accept(shared: Arc<Shared>, listener: TcpListener, target: usize, addre
 
 /// Forwards a connection to the replica behind the proxy, until both directions have closed.
 async fn connect(shared: Arc<Shared>, stream: TcpStream, from: SocketAddr, target: usize, address: String) {
-    let folder = shared.folder.clone();
+    let directory = shared.directory.clone();
     // If no dialer is found, the connection has already been closed.
-    let Ok(Some(dialer)) = tokio::task::spawn_blocking(move || dialer(&folder, from)).await else { return };
+    let Ok(Some(dialer)) = tokio::task::spawn_blocking(move || dialer(&directory, from)).await else { return };
     // If the replica is down, drop the connection as well.
     let Ok(onward) = TcpStream::connect(address).await else { return };
     let _ = (stream.set_nodelay(true), onward.set_nodelay(true));
@@ -143,12 +143,13 @@ async fn pump(shared: &Shared, flow: Flow, mut from: OwnedReadHalf, mut to: Owne
 }
 
 /// Returns the index of the replica whose process opened the connection from the address `from`.
-fn dialer(folder: &Path, from: SocketAddr) -> Option<usize> {
+fn dialer(directory: &Path, from: SocketAddr) -> Option<usize> {
     let inode = procfs::net::tcp().ok()?.into_iter().find(|entry| entry.local_address == from)?.inode;
     (0..usize::from(REPLICAS)).find(|replica| {
-        let config = folder.join(format!("replica-{}.toml", replica + 1)).display().to_string();
+        let config = directory.join(format!("replica-{}.toml", replica + 1)).display().to_string();
         let processes = procfs::process::all_processes().into_iter().flatten().flatten();
-        let mut replica_processes = processes.filter(|process| process.cmdline().is_ok_and(|words| words.contains(&config)));
+        let mut replica_processes =
+            processes.filter(|process| process.cmdline().is_ok_and(|args| args.contains(&config)));
         replica_processes.any(|process| process.fd().is_ok_and(|mut fds| fds.any(|fd| is_socket(fd.ok(), inode))))
     })
 }

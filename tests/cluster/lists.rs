@@ -10,7 +10,7 @@ use remuda_wire::v1::{self, worker::State};
 use tonic::transport::{Channel, Endpoint};
 use tonic_types::StatusExt as _;
 
-use crate::cluster::{Cluster, POOL, ClusterOptions, limits, with_cluster, until};
+use crate::cluster::{Cluster, ClusterOptions, POOL, limits, until, with_cluster};
 use crate::puppet::{FakeAgent, pool_spec};
 
 /// The number of unfinished paginated listings that a replica keeps.
@@ -83,9 +83,9 @@ async fn check_large_page(cluster: &Cluster) -> Result<()> {
     let (pool, spec) = ("pools/wordy", Some(pool_spec()));
     cluster.client.write(v1::CreatePoolRequest { pool_id: "wordy".into(), spec, ..Default::default() }).await?;
     let workers: Vec<_> = (0..LARGE_RETURN_COUNT).map(|number| format!("{pool}/workers/w-{number}")).collect();
-    let puppet = FakeAgent::join(&cluster.client, "wordy-agent-1", &workers).await?;
+    let fake_agent = FakeAgent::join(&cluster.client, "wordy-agent-1", &workers).await?;
     for worker in &workers {
-        let mut report = puppet.report(worker).await?;
+        let mut report = fake_agent.report(worker).await?;
         let probe = |number| v1::ProbeResult {
             name: format!("probe-{number}"),
             passed: true,
@@ -105,7 +105,12 @@ async fn check_large_page(cluster: &Cluster) -> Result<()> {
     let mut names: Vec<_> = listed.iter().map(|ret| ret.worker.clone()).collect();
     names.sort_unstable();
     names.dedup();
-    ensure!((names.len(), listed.len()) == (LARGE_RETURN_COUNT, LARGE_RETURN_COUNT), "{} returns of {} workers", listed.len(), names.len());
+    ensure!(
+        (names.len(), listed.len()) == (LARGE_RETURN_COUNT, LARGE_RETURN_COUNT),
+        "{} returns of {} workers",
+        listed.len(),
+        names.len()
+    );
     Ok(())
 }
 

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use remuda_client::Client;
 use remuda_wire::v1;
 
-use crate::cluster::{Cluster, ClusterOptions, limits, with_cluster, until};
+use crate::cluster::{Cluster, ClusterOptions, limits, until, with_cluster};
 use crate::metrics::counter;
 
 /// The number of concurrent clients.
@@ -65,19 +65,22 @@ async fn load(cluster: &Cluster, leader: usize) -> Result<[f64; 3]> {
 
 #[test]
 fn concurrent_commands_are_batched_into_entries_and_syncs() {
-    with_cluster(ClusterOptions { agents: &[1], replica_failpoints: SLOW_SYNC, ..ClusterOptions::default() }, async |cluster| {
-        let leader = cluster.leader(None).await?;
-        for replica in &cluster.replicas {
-            replica.open_gate()?;
-        }
-        let [commands, entries, _] = load(cluster, leader).await?;
-        ensure!(commands / entries >= COMMANDS_PER_ENTRY, "{commands} commands in {entries} entries");
-        for follower in (0..cluster.replicas.len()).filter(|replica| *replica != leader) {
-            cluster.replicas[follower].close_gate();
-        }
-        let [_, entries, syncs] = load(cluster, leader).await?;
-        ensure!(entries / syncs >= ENTRIES_PER_SYNC, "{entries} entries in {syncs} syncs");
-        cluster.replicas[leader].close_gate();
-        Ok(())
-    });
+    with_cluster(
+        ClusterOptions { agents: &[1], replica_failpoints: SLOW_SYNC, ..ClusterOptions::default() },
+        async |cluster| {
+            let leader = cluster.leader(None).await?;
+            for replica in &cluster.replicas {
+                replica.open_gate()?;
+            }
+            let [commands, entries, _] = load(cluster, leader).await?;
+            ensure!(commands / entries >= COMMANDS_PER_ENTRY, "{commands} commands in {entries} entries");
+            for follower in (0..cluster.replicas.len()).filter(|replica| *replica != leader) {
+                cluster.replicas[follower].close_gate();
+            }
+            let [_, entries, syncs] = load(cluster, leader).await?;
+            ensure!(entries / syncs >= ENTRIES_PER_SYNC, "{entries} entries in {syncs} syncs");
+            cluster.replicas[leader].close_gate();
+            Ok(())
+        },
+    );
 }

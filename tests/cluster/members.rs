@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use remuda_client::Client;
 use remuda_wire::v1;
 
-use crate::cluster::{Cluster, ClusterOptions, limits, with_cluster, until};
+use crate::cluster::{Cluster, ClusterOptions, limits, until, with_cluster};
 use crate::process::Process;
 use crate::terminal::Terminal;
 
@@ -17,12 +17,12 @@ const AUTO_ID_BASE: u64 = 1_000;
 async fn acquire_and_return(cluster: &Cluster) -> Result<()> {
     let key = cluster.acquire().await?;
     let answer = cluster.begin_return(&key).await?;
-    cluster.accepted(&answer.return_name).await?;
+    cluster.wait_for_return(&answer.return_name).await?;
     Ok(())
 }
 
 fn data_dir(cluster: &Cluster, replica: usize) -> PathBuf {
-    cluster.folder().join(format!("replica-{}", replica + 1))
+    cluster.directory().join(format!("replica-{}", replica + 1))
 }
 
 /// Returns the peer endpoint of the replica with the given zero-based index.
@@ -46,7 +46,7 @@ fn start_another(cluster: &mut Cluster, lines: &str) -> Result<usize> {
     let founders = if lines.is_empty() { cluster.ports.founders(3) } else { Vec::new() };
     let text = remuda_testbed::settings::replica(None, &data_dir(cluster, index), &founders, cluster.ports.listen(id));
     let text = format!("{lines}\n{text}{}", remuda_testbed::settings::PATIENT);
-    let mut process = Process::new("server", &format!("replica-{id}"), cluster.folder(), &text)?;
+    let mut process = Process::new("server", &format!("replica-{id}"), cluster.directory(), &text)?;
     process.start("")?;
     cluster.replicas.push(process);
     Ok(index)
@@ -143,15 +143,17 @@ fn a_cluster_shrinks_to_one_and_grows_to_five_and_shrinks_again() {
         })
         .await?;
         terminal.ok(&["cluster", "add", &back[0], &back[1]]).await?;
-        ensure!(wait_for_voters(&cluster.client, 3).await?.iter().filter(|member| member.id > AUTO_ID_BASE).count() == 2);
+        ensure!(
+            wait_for_voters(&cluster.client, 3).await?.iter().filter(|member| member.id > AUTO_ID_BASE).count() == 2
+        );
         acquire_and_return(cluster).await?;
         let more = [peer(cluster, 3), peer(cluster, 4)];
         // Start the new replicas only after the command that adds them.
         let adding = terminal.begin(&["cluster", "add", &more[0], &more[1]])?;
         ensure!([start_another(cluster, "")?, start_another(cluster, "")?] == [3, 4]);
-        let said = terminal.end(adding).await?;
-        ensure!(said.status == 0, "{said:?}");
-        let added = said.out;
+        let output = terminal.end(adding).await?;
+        ensure!(output.status == 0, "{output:?}");
+        let added = output.out;
         wait_for_voters(&cluster.client, 5).await?;
         ensure!(terminal.ok(&["cluster", "add", &more[0], &more[1]]).await? == added, "repeated, it changes nothing");
         for index in [3, 4] {
@@ -189,9 +191,9 @@ fn unsafe_membership_changes_are_rejected_with_a_hint() {
         let add = v1::AddReplicaRequest { peer_endpoints: vec![absent.clone()] };
         let error = lonely.ask(add).await.err().context("a founder that knows no other")?;
         let line = format!("2={absent}");
-        ensure!(error.wait_for_state("FOUNDS_ALONE") && error.fact("line") == Some(line.as_str()), "{error:?}");
+        ensure!(error.is("FOUNDS_ALONE") && error.fact("line") == Some(line.as_str()), "{error:?}");
         let error = lonely.ask(v1::RemoveReplicaRequest { id: 1 }).await.err().context("the only voter")?;
-        ensure!(error.wait_for_state("QUORUM_AT_RISK") && error.message().contains("only one that votes"), "{error:?}");
+        ensure!(error.is("QUORUM_AT_RISK") && error.message().contains("only one that votes"), "{error:?}");
 
         let leads = leader(cluster).await?;
         let (dead, other) = ((leads + 1) % 3, (leads + 2) % 3);
@@ -210,7 +212,8 @@ fn unsafe_membership_changes_are_rejected_with_a_hint() {
 /// Checks that the cluster still has three members, and that only `dead` is not voting.
 async fn check_only_one_is_down(cluster: &Cluster, dead: usize) -> Result<()> {
     let members = members(&cluster.client).await?;
-    let silent: Vec<_> = members.iter().filter(|member| !is_voter(member)).map(|member| &member.peer_endpoint).collect();
+    let silent: Vec<_> =
+        members.iter().filter(|member| !is_voter(member)).map(|member| &member.peer_endpoint).collect();
     ensure!(members.len() == 3 && silent == [&peer(cluster, dead)], "{members:?}");
     Ok(())
 }
@@ -241,14 +244,14 @@ fn removed_member_discards_its_old_data_when_it_rejoins() {
 fn replica_with_a_rolled_back_disk_is_replaced() {
     with_cluster(ClusterOptions::default(), async |cluster| {
         let rolled_back = (leader(cluster).await? + 1) % 3;
-        let (folder, image) = (data_dir(cluster, rolled_back), cluster.folder().join("image"));
+        let (directory, image) = (data_dir(cluster, rolled_back), cluster.directory().join("image"));
         let copy = |from: &PathBuf, to: &PathBuf| -> Result<()> {
             let status = std::process::Command::new("cp").arg("-r").args([from, to]).status()?;
             ensure!(status.success(), "cp ended with {status}");
             Ok(())
         };
         cluster.replicas[rolled_back].kill()?;
-        copy(&folder, &image)?;
+        copy(&directory, &image)?;
         cluster.replicas[rolled_back].start("")?;
         wait_for_voters(&cluster.client, 3).await?;
         for _ in 0..3 {
@@ -256,8 +259,8 @@ fn replica_with_a_rolled_back_disk_is_replaced() {
         }
         cluster.tick().await?;
         cluster.replicas[rolled_back].kill()?;
-        fs::remove_dir_all(&folder)?;
-        copy(&image, &folder)?;
+        fs::remove_dir_all(&directory)?;
+        copy(&image, &directory)?;
         let before = cluster.replicas[rolled_back].log().len();
         cluster.replicas[rolled_back].start("")?;
         wait_for_log(&cluster.replicas[rolled_back], before, "put back to an earlier state").await?;
@@ -276,15 +279,15 @@ fn duplicate_of_a_running_replica_refuses_to_run() {
     with_cluster(ClusterOptions::default(), async |cluster| {
         let original = (leader(cluster).await? + 1) % 3;
         cluster.replicas[original].kill()?;
-        let copy = cluster.folder().join("copy");
+        let copy = cluster.directory().join("copy");
         let status = std::process::Command::new("cp").arg("-r").args([&data_dir(cluster, original), &copy]).status()?;
         ensure!(status.success(), "cp ended with {status}");
         cluster.replicas[original].start("")?;
         wait_for_voters(&cluster.client, 3).await?;
         let second = start_another(cluster, "")?;
         cluster.replicas[second].kill()?;
-        let folder = format!("data_dir={}", copy.display());
-        cluster.replicas[second].settings(&[&folder]);
+        let directory = format!("data_dir={}", copy.display());
+        cluster.replicas[second].settings(&[&directory]);
         // Whichever copy starts second must exit. The first one may take over the membership at its own address.
         for (first, second) in [(original, second), (second, original)] {
             cluster.replicas[original].kill()?;
@@ -348,8 +351,8 @@ fn all_replicas_can_change_address_at_once() {
 #[test]
 #[ignore = "waits for a successor; `make clusters` runs it"]
 fn new_leader_completes_an_interrupted_membership_change() {
-    let shape = ClusterOptions { replica_failpoints: "members.joint=abort*1", ..ClusterOptions::fast_elections() };
-    with_cluster(shape, async |cluster| {
+    let options = ClusterOptions { replica_failpoints: "members.joint=abort*1", ..ClusterOptions::fast_elections() };
+    with_cluster(options, async |cluster| {
         let terminal = Terminal::of(cluster)?;
         let leads = leader(cluster).await?;
         let leaving = (leads + 1) % 3;
@@ -359,8 +362,8 @@ fn new_leader_completes_an_interrupted_membership_change() {
         cluster.replicas[leads].wait_for_abort(limits::WAIT).await?;
         cluster.replicas[leads].start("")?;
         // The running command continues with the new leader.
-        let said = terminal.end(removal).await?;
-        ensure!(said.status == 0, "{said:?}");
+        let output = terminal.end(removal).await?;
+        ensure!(output.status == 0, "{output:?}");
         wait_for_voters(&cluster.client, 2).await?;
         cluster.replicas[leaving].ended(limits::WAIT).await?;
         cluster.replicas[leaving].start("")?;

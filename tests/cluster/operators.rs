@@ -6,8 +6,8 @@ use anyhow::{Context as _, Result, ensure};
 use remuda_wire::v1::{self, worker::State};
 use serde_json::Value;
 
-use crate::cluster::{Cluster, ClusterOptions, limits, with_cluster, until};
-use crate::puppet::{FakeAgent, wait_for_state, pool_spec, worker};
+use crate::cluster::{Cluster, ClusterOptions, limits, until, with_cluster};
+use crate::puppet::{FakeAgent, pool_spec, wait_for_state, worker};
 use crate::terminal::Terminal;
 
 /// Acquires a worker through the CLI, and returns its ID and full name.
@@ -16,8 +16,8 @@ async fn acquire(terminal: &Terminal, job: &str) -> Result<(String, String)> {
 }
 
 async fn acquire_for(terminal: &Terminal, job: &str, ttl: &str) -> Result<(String, String)> {
-    let words = ["acquire", "--pool", "default", "--job", job, "--wait", "20s", "--ttl", ttl];
-    let answer = terminal.json(&words).await?;
+    let args = ["acquire", "--pool", "default", "--job", job, "--wait", "20s", "--ttl", ttl];
+    let answer = terminal.json(&args).await?;
     let name = answer["lease"]["worker"].as_str().context("a worker")?.to_owned();
     let id = name.rsplit('/').next().context("a name")?.to_owned();
     Ok((id, name))
@@ -75,8 +75,8 @@ async fn check_drain(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     ensure!(out.maintenance.as_ref().is_some_and(|why| why.reason == "OPERATOR"), "{out:?}");
     ensure!(cause(cluster, &name("w-2")).await? == "DRAINED");
     terminal.fails(4, "LEASE_ENDED", &["renew", "--worker", "w-2"]).await?;
-    for words in [["worker", "uncordon", "w-1"], ["worker", "resume", "w-2"], ["worker", "uncordon", "w-2"]] {
-        terminal.ok(&words).await?;
+    for args in [["worker", "uncordon", "w-1"], ["worker", "resume", "w-2"], ["worker", "uncordon", "w-2"]] {
+        terminal.ok(&args).await?;
     }
     cluster.all_available().await?;
     Ok(())
@@ -140,40 +140,40 @@ fn mass_silence_raises_an_alarm_but_one_silent_agent_is_lost() {
         let spec = Some(pool_spec());
         client.write(v1::CreatePoolRequest { pool_id: "choir".into(), spec, ..Default::default() }).await?;
         let name = |at: usize| format!("pools/choir/workers/v-{at}");
-        let mut puppets = Vec::new();
+        let mut fake_agents = Vec::new();
         for at in 0..AGENT_COUNT {
-            let puppet = FakeAgent::join(&client, &format!("puppet-{at:03}"), &[name(at)]).await?;
-            puppet.clean(&name(at)).await?;
-            puppets.push(puppet);
+            let fake_agent = FakeAgent::join(&client, &format!("puppet-{at:03}"), &[name(at)]).await?;
+            fake_agent.clean(&name(at)).await?;
+            fake_agents.push(fake_agent);
         }
         // Six of the nine sessions send a last heartbeat at the same moment and then go silent.
         let leader = cluster.leader(None).await?;
-        puppets.iter_mut().skip(2).for_each(FakeAgent::stop_heartbeats);
-        futures_util::future::try_join_all(puppets.iter().skip(2).map(FakeAgent::beat)).await?;
+        fake_agents.iter_mut().skip(2).for_each(FakeAgent::stop_heartbeats);
+        futures_util::future::try_join_all(fake_agents.iter().skip(2).map(FakeAgent::beat)).await?;
         until("the alarm", limits::WAIT, async || {
             let alarms = crate::metrics::counter(cluster, leader, "remuda_mass_silence_alarms_total")?;
             Ok((alarms >= 1.0).then_some(()))
         })
         .await?;
-        puppets.iter_mut().skip(2).for_each(FakeAgent::start_heartbeats);
+        fake_agents.iter_mut().skip(2).for_each(FakeAgent::start_heartbeats);
         // A tick may have split the group, in which case up to three sessions end before the alarm is raised.
         let count_ended_sessions = async || Ok::<_, anyhow::Error>(count_ended_sessions(&cluster.events().await?));
         let early = count_ended_sessions().await?;
         ensure!(early <= 3, "{early} sessions were ended");
-        for (at, puppet) in puppets.iter_mut().enumerate().skip(2) {
+        for (at, fake_agent) in fake_agents.iter_mut().enumerate().skip(2) {
             if worker(&client, &name(at)).await?.state() == State::Lost {
-                puppet.open().await?;
-                puppet.clean(&name(at)).await?;
+                fake_agent.open().await?;
+                fake_agent.clean(&name(at)).await?;
             }
         }
 
         // A single silent agent raises no alarm, and its session ends.
-        puppets[0].stop_heartbeats();
+        fake_agents[0].stop_heartbeats();
         wait_for_state(&client, &name(0), State::Lost).await?;
         ensure!(count_ended_sessions().await? == early + 1, "more than one session was ended");
 
-        check_release(&terminal, &mut puppets, &name(0)).await?;
-        check_retire(cluster, &terminal, &puppets[2], &name(2)).await?;
+        check_release(&terminal, &mut fake_agents, &name(0)).await?;
+        check_retire(cluster, &terminal, &fake_agents[2], &name(2)).await?;
         for at in [0, 1, 4, 5, 6, 7] {
             terminal.ok(&["worker", "retire", &name(at)]).await?;
         }
@@ -188,25 +188,25 @@ fn count_ended_sessions(events: &[v1::Event]) -> usize {
 }
 
 /// Checks that another agent can register a lost worker's name only after an operator has released it.
-async fn check_release(terminal: &Terminal, puppets: &mut [FakeAgent], lost: &str) -> Result<()> {
-    let client = puppets[1].client().clone();
-    puppets[1].add_worker(lost);
-    let refused = puppets[1].open().await?;
+async fn check_release(terminal: &Terminal, fake_agents: &mut [FakeAgent], lost: &str) -> Result<()> {
+    let client = fake_agents[1].client().clone();
+    fake_agents[1].add_worker(lost);
+    let refused = fake_agents[1].open().await?;
     ensure!(refused.len() == 1 && refused[0].refused == "ALREADY_REGISTERED", "{refused:?}");
     let answer = terminal.json(&["worker", "release", lost, "--reason", "its host burned"]).await?;
     ensure!(answer["worker"]["name"] == lost, "{answer}");
-    let refused = puppets[1].open().await?;
+    let refused = fake_agents[1].open().await?;
     ensure!(refused.is_empty(), "{refused:?}");
     let taken = wait_for_state(&client, lost, State::Cleaning).await?;
-    ensure!(taken.agent == puppets[1].session_request().agent_id, "{taken:?}");
-    puppets[1].clean(lost).await?;
+    ensure!(taken.agent == fake_agents[1].session_request().agent_id, "{taken:?}");
+    fake_agents[1].clean(lost).await?;
     wait_for_state(&client, lost, State::Available).await?;
     Ok(())
 }
 
 /// Checks that an available worker is retired immediately and a leased one when its lease ends, and that retirement is
 /// final.
-async fn check_retire(cluster: &Cluster, terminal: &Terminal, puppet: &FakeAgent, name: &str) -> Result<()> {
+async fn check_retire(cluster: &Cluster, terminal: &Terminal, fake_agent: &FakeAgent, name: &str) -> Result<()> {
     let next = "pools/choir/workers/v-3";
     let answer = terminal.json(&["worker", "retire", next, "--reason", "old"]).await?;
     ensure!(
@@ -218,13 +218,13 @@ async fn check_retire(cluster: &Cluster, terminal: &Terminal, puppet: &FakeAgent
     for other in ["v-0", "v-1", "v-4", "v-5", "v-6", "v-7"] {
         terminal.ok(&["worker", "cordon", other]).await?;
     }
-    let words = ["acquire", "--pool", "choir", "--job", "last", "--ttl", "1m"];
-    let leased = terminal.json(&words).await?;
+    let args = ["acquire", "--pool", "choir", "--job", "last", "--ttl", "1m"];
+    let leased = terminal.json(&args).await?;
     ensure!(leased["lease"]["worker"] == name, "{leased}");
     let answer = terminal.json(&["worker", "retire", name, "--now"]).await?;
     ensure!(answer["worker"]["state"] == "STATE_CLEANING", "{answer}");
     ensure!(cause(cluster, name).await? == "REVOKED");
-    puppet.clean(name).await?;
+    fake_agent.clean(name).await?;
     wait_for_state(&cluster.client, name, State::Retired).await?;
     Ok(())
 }

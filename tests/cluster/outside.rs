@@ -12,7 +12,7 @@ use remuda_wire::v1;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-use crate::cluster::{Cluster, ClusterOptions, limits, with_cluster, until};
+use crate::cluster::{Cluster, ClusterOptions, limits, until, with_cluster};
 
 /// Returns the path of the `buf` executable, or `None` if it is not installed.
 fn buf() -> Option<PathBuf> {
@@ -20,7 +20,7 @@ fn buf() -> Option<PathBuf> {
     let cache = cache.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".cache")));
     let ours = cache.map(|cache| cache.join("remuda/tools/bin/buf"));
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let known = std::env::split_paths(&path).map(|folder| folder.join("buf"));
+    let known = std::env::split_paths(&path).map(|directory| directory.join("buf"));
     ours.into_iter().chain(known).find(|path| path.is_file())
 }
 
@@ -69,7 +69,7 @@ pub(crate) async fn log(cluster: &Cluster) -> Result<Option<String>> {
     let command = MANUAL.lines().find(|line| line.starts_with("curl ")).context("the manual says how")?;
     let command = command.replace("https://r1.example:7402", &format!("http://{}", cluster.ports.admin(1)));
     let mut shell = Command::new("sh");
-    shell.arg("-c").arg(command).current_dir(cluster.folder()).env("no_proxy", "*").kill_on_drop(true);
+    shell.arg("-c").arg(command).current_dir(cluster.directory()).env("no_proxy", "*").kill_on_drop(true);
     let output = tokio::time::timeout(limits::WAIT, shell.output()).await.context("curl does not end")??;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     Ok(Some(String::from_utf8_lossy(&output.stdout).into_owned()))

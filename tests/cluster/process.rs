@@ -44,8 +44,8 @@ impl DerefMut for Process {
 impl Process {
     /// Prepares a process that will run `remuda {subcommand}`, with its configuration, log, gate and marks files in
     /// `directory`.
-    pub(crate) fn new(subcommand: &'static str, name: &str, folder: &Path, settings: &str) -> Result<Self> {
-        let inner = remuda_testbed::Process::new(program::path(), subcommand, name, folder, settings)?;
+    pub(crate) fn new(subcommand: &'static str, name: &str, directory: &Path, settings: &str) -> Result<Self> {
+        let inner = remuda_testbed::Process::new(program::path(), subcommand, name, directory, settings)?;
         Ok(Self { inner, pids: Vec::new(), settings: Vec::new() })
     }
 

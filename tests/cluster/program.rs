@@ -17,7 +17,7 @@ const SUPERVISOR: &str = "remuda-supervisor";
 pub(crate) fn path() -> &'static Path {
     static PATH: OnceLock<PathBuf> = OnceLock::new();
     PATH.get_or_init(|| match std::env::var_os("REMUDA_TEST_TARGET") {
-        Some(folder) => Path::new(&folder).join(NAME),
+        Some(directory) => Path::new(&directory).join(NAME),
         None => build(),
     })
 }

@@ -33,14 +33,14 @@ fn acknowledged_writes_survive_killing_all_replicas() {
             replica.ended(limits::STOP).await?;
             replica.start("")?;
         }
-        cluster.accepted(&answer.return_name).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
         let request = remuda_wire::v1::GetLeaseRequest { worker: kept.worker.to_string(), read: None };
         let lease = cluster.client.ask(request).await?.lease.context("the lease is there")?;
         ensure!((lease.epoch, lease.job_id.as_str()) == (kept.epoch, kept.job.as_str()), "{lease:?}");
         let renewed = cluster.client.renew(&kept, None).await?;
         ensure!(renewed.refused.is_empty(), "{renewed:?}");
         let answer = cluster.begin_return(&kept).await?;
-        cluster.accepted(&answer.return_name).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
         Ok(())
     });
 }
@@ -51,7 +51,7 @@ async fn keep_busy(cluster: &Cluster, time: Duration) -> Result<()> {
     while began.elapsed() < time {
         let key: LeaseKey = cluster.acquire().await?;
         let answer = cluster.begin_return(&key).await?;
-        cluster.accepted(&answer.return_name).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
     }
     Ok(())
 }
@@ -68,10 +68,13 @@ fn leader_does_not_spin_on_a_dead_follower() {
         // Measure the leader's CPU time over this interval.
         tokio::time::sleep(MEASUREMENT_INTERVAL).await;
         let cpu_time = cluster.replicas[leader].cpu_time()? - before;
-        ensure!(cpu_time < MEASUREMENT_INTERVAL / 3, "the leader was busy for {cpu_time:?} of {MEASUREMENT_INTERVAL:?}");
+        ensure!(
+            cpu_time < MEASUREMENT_INTERVAL / 3,
+            "the leader was busy for {cpu_time:?} of {MEASUREMENT_INTERVAL:?}"
+        );
         cluster.replicas[follower].start("")?;
         let answer = cluster.begin_return(&key).await?;
-        cluster.accepted(&answer.return_name).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
         Ok(())
     });
 }
@@ -101,7 +104,7 @@ fn watch_on_a_follower_survives_leader_failures() {
                 }
             }
             let returned = cluster.begin_return(&lease).await?;
-            cluster.accepted(&returned.return_name).await?;
+            cluster.wait_for_return(&returned.return_name).await?;
             cluster.replicas[leader].start("")?;
             dead = Some(leader);
         }

@@ -10,7 +10,7 @@ use remuda_wire::v1::JobOutcome;
 use serde_json::Value;
 use tokio::process::Command;
 
-use crate::cluster::{Cluster, ClusterOptions, limits, with_unchecked_cluster, until};
+use crate::cluster::{Cluster, ClusterOptions, limits, until, with_unchecked_cluster};
 use crate::committed::get;
 use crate::program;
 use crate::terminal::Terminal;
@@ -28,13 +28,13 @@ fn restores_a_cluster_from_backup_after_losing_all_disks() {
         ensure!(checked["workers"] == 3 && checked["leased"] == 2, "{checked}");
         // Return a worker after the backup was taken, so that the backup still has it as leased.
         let answer = cluster.begin_return(&returned).await?;
-        cluster.accepted(&answer.return_name).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
         check_invalid_backup_commands(cluster, &terminal, &backup).await?;
         for replica in &mut cluster.replicas {
             replica.kill()?;
         }
         for id in 1..=3 {
-            fs::remove_dir_all(cluster.folder().join(format!("replica-{id}")))?;
+            fs::remove_dir_all(cluster.directory().join(format!("replica-{id}")))?;
         }
         restore(cluster, &terminal, &backup).await?;
         let backups = path(cluster, "backups");
@@ -67,11 +67,11 @@ fn restores_a_cluster_from_backup_after_losing_all_disks() {
 /// those from before the restore are gone.
 async fn return_and_wait(cluster: &Cluster, key: &LeaseKey) -> Result<()> {
     let name = cluster.client.begin_return(key, JobOutcome::Success).await?;
-    cluster.accepted(&name).await.map(drop)
+    cluster.wait_for_return(&name).await.map(drop)
 }
 
 fn path(cluster: &Cluster, name: &str) -> String {
-    cluster.folder().join(name).display().to_string()
+    cluster.directory().join(name).display().to_string()
 }
 
 /// Checks that restoring is rejected while the cluster is running, and that invalid backups and destinations are
@@ -86,40 +86,40 @@ async fn check_invalid_backup_commands(cluster: &Cluster, terminal: &Terminal, b
     terminal.fails(2, "no ordinary file", &["backup", "save", &path(cluster, "")]).await?;
     let mut unread = terminal.begin(&["backup", "save", "-"])?;
     drop(unread.stdout.take());
-    let said = terminal.end(unread).await?;
-    ensure!(said.status == 1 && said.err.contains("cut off"), "it passes for a backup: {said:?}");
+    let output = terminal.end(unread).await?;
+    ensure!(output.status == 1 && output.err.contains("cut off"), "it passes for a backup: {output:?}");
     let (good, bad) = (fs::read(backup)?, path(cluster, "bad.tar"));
     let (mut damaged, middle) = (good.clone(), good.len() / 2);
     damaged[middle] ^= 1;
     let foreign = fs::read(&config)?;
-    for (bytes, words) in
+    for (bytes, args) in
         [(&good[..middle], "bytes, not"), (&damaged[..], "damaged"), (&foreign[..], "no backup of Remuda")]
     {
         fs::write(&bad, bytes)?;
-        terminal.fails(2, words, &["backup", "check", &bad]).await?;
+        terminal.fails(2, args, &["backup", "check", &bad]).await?;
     }
     Ok(())
 }
 
 /// Restores the first replica from the backup. The first attempt is crashed just before it finishes.
 async fn restore(cluster: &Cluster, terminal: &Terminal, backup: &str) -> Result<()> {
-    let (config, folder) = (path(cluster, "replica-1.toml"), cluster.folder().join("replica-1"));
-    let words = ["backup", "restore", backup, "--config", &config];
+    let (config, directory) = (path(cluster, "replica-1.toml"), cluster.directory().join("replica-1"));
+    let args = ["backup", "restore", backup, "--config", &config];
     let mut dies = Command::new(program::path());
-    let died = dies.args(words).env("REMUDA_FAILPOINTS", "identity.before_rename=abort").output().await?;
+    let died = dies.args(args).env("REMUDA_FAILPOINTS", "identity.before_rename=abort").output().await?;
     ensure!(died.status.code().is_none(), "{died:?}");
-    let left = folder.join("replica.restoring");
-    ensure!(left.exists() && !folder.join("replica").exists());
+    let left = directory.join("replica.restoring");
+    ensure!(left.exists() && !directory.join("replica").exists());
     // After an interrupted restore, the server must refuse to start instead of starting empty.
     let mut starts = Command::new(program::path());
     let starts = starts.args(["server", "--config", &config]).kill_on_drop(true).output();
     let starts = tokio::time::timeout(limits::WAIT, starts).await.context("the replica starts")??;
-    let said = String::from_utf8_lossy(&starts.stderr).into_owned();
-    ensure!(starts.status.code() == Some(1) && said.contains("remuda backup restore"), "{}: {said}", starts.status);
-    let restored = terminal.json(&words).await?;
+    let output = String::from_utf8_lossy(&starts.stderr).into_owned();
+    ensure!(starts.status.code() == Some(1) && output.contains("remuda backup restore"), "{}: {output}", starts.status);
+    let restored = terminal.json(&args).await?;
     ensure!(restored["peerEndpoints"].as_array().is_some_and(|others| others.len() == 2), "{restored}");
     ensure!(!left.exists());
-    terminal.fails(4, "mv ", &words).await.map(drop)
+    terminal.fails(4, "mv ", &args).await.map(drop)
 }
 
 /// Reads a job's standard output until it exits.
@@ -144,9 +144,9 @@ fn check_log(cluster: &Cluster) -> Result<()> {
 }
 
 /// Checks that the replica writes a valid scheduled backup and reports it in the cluster status.
-async fn check_scheduled(terminal: &Terminal, folder: &str) -> Result<()> {
+async fn check_scheduled(terminal: &Terminal, directory: &str) -> Result<()> {
     let written = until("a scheduled backup", limits::WAIT, async || {
-        let files = fs::read_dir(folder)?.collect::<std::io::Result<Vec<_>>>()?;
+        let files = fs::read_dir(directory)?.collect::<std::io::Result<Vec<_>>>()?;
         let path = files.iter().map(|file| file.path()).find(|path| path.extension().is_some_and(|end| end == "tar"));
         Ok(path)
     })
@@ -168,12 +168,12 @@ fn name(path: &Path) -> Result<&str> {
 async fn recover(cluster: &mut Cluster, terminal: &Terminal) -> Result<()> {
     cluster.replicas[0].kill()?;
     let config = path(cluster, "replica-1.toml");
-    let words = ["recover", "--config", &config];
-    let found: Value = terminal.json(&[&words[..], &["--inspect"]].concat()).await?;
+    let args = ["recover", "--config", &config];
+    let found: Value = terminal.json(&[&args[..], &["--inspect"]].concat()).await?;
     ensure!(found["voters"].as_array().is_some_and(|voters| voters.len() == 1), "{found}");
-    terminal.fails(2, "--confirm", &words).await?;
-    terminal.fails(2, "nothing was changed", &[&words[..], &["--confirm", "another"]].concat()).await?;
+    terminal.fails(2, "--confirm", &args).await?;
+    terminal.fails(2, "nothing was changed", &[&args[..], &["--confirm", "another"]].concat()).await?;
     let cluster_id = found["cluster"].as_str().context("it has an id")?;
-    terminal.ok(&[&words[..], &["--confirm", cluster_id]].concat()).await?;
+    terminal.ok(&[&args[..], &["--confirm", cluster_id]].concat()).await?;
     cluster.replicas[0].start("")
 }

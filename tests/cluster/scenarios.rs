@@ -85,14 +85,18 @@ struct Run {
 
 #[test]
 fn rust_client_scenarios_pass_while_leaders_are_killed() {
-    with_cluster(ClusterOptions { agents: &[4], ..ClusterOptions::fast_elections() }, async |cluster| while_leaders_die(cluster, false).await);
+    with_cluster(ClusterOptions { agents: &[4], ..ClusterOptions::fast_elections() }, async |cluster| {
+        while_leaders_die(cluster, false).await
+    });
 }
 
 /// Run by `make clusters`. In other test runs, the Python client runs the scenarios on its own cluster.
 #[test]
 #[ignore = "installs the Python client"]
 fn rust_and_python_scenarios_pass_while_leaders_are_killed() {
-    with_cluster(ClusterOptions { agents: &[4], ..ClusterOptions::fast_elections() }, async |cluster| while_leaders_die(cluster, true).await);
+    with_cluster(ClusterOptions { agents: &[4], ..ClusterOptions::fast_elections() }, async |cluster| {
+        while_leaders_die(cluster, true).await
+    });
 }
 
 async fn while_leaders_die(cluster: &mut Cluster, with_python: bool) -> Result<()> {
@@ -132,8 +136,11 @@ fn python(cluster: &Cluster) -> Result<Command> {
     let package = std::env::var_os("CARGO_MANIFEST_DIR").context("cargo, or .ci/test, says where the package is")?;
     // On expiry, `timeout` also stops every process that the script has started.
     let mut command = Command::new("timeout");
-    command.arg(PYTHON_TIMEOUT_SECONDS).arg(Path::new(&package).join("../src/clients/python/test")).arg("tests/test_scenarios.py");
-    command.env("REMUDA_ENDPOINTS", cluster.endpoints()).env("REMUDA_TEST_FOLDER", cluster.folder());
+    command
+        .arg(PYTHON_TIMEOUT_SECONDS)
+        .arg(Path::new(&package).join("../src/clients/python/test"))
+        .arg("tests/test_scenarios.py");
+    command.env("REMUDA_ENDPOINTS", cluster.endpoints()).env("REMUDA_TEST_FOLDER", cluster.directory());
     command.stdin(Stdio::null());
     Ok(command)
 }
@@ -141,9 +148,9 @@ fn python(cluster: &Cluster) -> Result<Command> {
 async fn succeeds(command: Option<Command>) -> Result<()> {
     let Some(mut command) = command else { return Ok(()) };
     let ended = command.output().await?;
-    let said = [ended.stdout, ended.stderr].map(|text| String::from_utf8_lossy(&text).into_owned()).concat();
-    ensure!(ended.status.success(), "{}: {said}", ended.status);
-    println!("{said}");
+    let output = [ended.stdout, ended.stderr].map(|text| String::from_utf8_lossy(&text).into_owned()).concat();
+    ensure!(ended.status.success(), "{}: {output}", ended.status);
+    println!("{output}");
     Ok(())
 }
 
@@ -185,7 +192,7 @@ async fn lease(client: &Client, leases: &mut BTreeMap<String, Lease>, (job, want
             ensure!(granted.len() == wanted.names.len(), "{granted:?}");
             leases.extend(wanted.names.iter().cloned().zip(granted));
         }
-        (Err(error), Some(reason)) => ensure!(error.wait_for_state(reason), "{}: {error}", error.reason()),
+        (Err(error), Some(reason)) => ensure!(error.is(reason), "{}: {error}", error.reason()),
         (Ok(granted), Some(_)) => bail!("granted: {granted:?}"),
         (Err(error), None) => return Err(error.into()),
     }

@@ -15,7 +15,7 @@ use remuda_wire::execution_endpoint::ExecutionEndpoint;
 use remuda_wire::v1;
 use rustix::process::Signal;
 
-use crate::cluster::{Cluster, REPLICAS, ClusterOptions, limits, with_cluster, until};
+use crate::cluster::{Cluster, ClusterOptions, REPLICAS, limits, until, with_cluster};
 use crate::committed::get;
 use crate::outside;
 use crate::process::Process;
@@ -29,8 +29,8 @@ const RELOAD_MESSAGE: &str = "changed certificates are in use";
 struct Certificates(PathBuf);
 
 impl Certificates {
-    async fn make(terminal: &Terminal, folder: PathBuf) -> Result<Self> {
-        let certificates = Self(folder);
+    async fn make(terminal: &Terminal, directory: PathBuf) -> Result<Self> {
+        let certificates = Self(directory);
         terminal.ok(&["cert", "ca", "--dir", &certificates.file("")]).await?;
         certificates.sign(terminal).await?;
         terminal.ok(&["cert", "show", "--dir", &certificates.file("")]).await?;
@@ -109,9 +109,10 @@ pub(crate) async fn rolling_restart(cluster: &mut Cluster, settings: impl Fn(usi
 fn enabling_tls_on_a_running_cluster_fails_no_calls() {
     with_cluster(ClusterOptions::default(), async |cluster| {
         let terminal = Terminal::of(cluster)?;
-        let certificates = Certificates::make(&terminal, cluster.folder().join("certs")).await?;
+        let certificates = Certificates::make(&terminal, cluster.directory().join("certs")).await?;
         let ca = certificates.file("ca.pem");
-        rolling_restart(cluster, |replica| [certificates.settings(replica), vec!["insecure=true".to_owned()]].concat()).await?;
+        rolling_restart(cluster, |replica| [certificates.settings(replica), vec!["insecure=true".to_owned()]].concat())
+            .await?;
         // The replicas now accept both TLS and plain text. Switch the agent to TLS while a job runs; the holder must
         // follow it to the new endpoint.
         let key = cluster.acquire().await?;
@@ -130,7 +131,7 @@ fn enabling_tls_on_a_running_cluster_fails_no_calls() {
         let endpoint = ExecutionEndpoint::parse(&lease.execution_endpoint).context("an endpoint")?;
         ensure!(endpoint.certificate.is_some(), "{endpoint}");
         let answer = cluster.begin_return(&key).await?;
-        cluster.accepted(&answer.return_name).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
         let status = terminal.ok(&["cluster", "status"]).await?;
         ensure!(status.contains("PLAIN_TEXT"), "{status}");
 
@@ -139,11 +140,11 @@ fn enabling_tls_on_a_running_cluster_fails_no_calls() {
         let status = terminal.ok(&["cluster", "status", "--ca", &ca]).await?;
         ensure!(!status.contains("PLAIN_TEXT"), "{status}");
         terminal.ok(&["run", "--pool", "default", "--wait", "20s", "--ca", &ca, "--", "true"]).await?;
-        let said = terminal.fails(7, "TLS_FAILED", &["worker", "list"]).await?;
-        ensure!(said.contains("this port takes TLS only"), "{said}");
-        let other = Certificates::make(&terminal, cluster.folder().join("other")).await?.file("ca.pem");
-        let said = terminal.fails(7, "TLS_FAILED", &["worker", "list", "--ca", &other]).await?;
-        ensure!(said.contains("not signed by a CA that is trusted here"), "{said}");
+        let output = terminal.fails(7, "TLS_FAILED", &["worker", "list"]).await?;
+        ensure!(output.contains("this port takes TLS only"), "{output}");
+        let other = Certificates::make(&terminal, cluster.directory().join("other")).await?.file("ca.pem");
+        let output = terminal.fails(7, "TLS_FAILED", &["worker", "list", "--ca", &other]).await?;
+        ensure!(output.contains("not signed by a CA that is trusted here"), "{output}");
         // Check TLS with a third-party client as well.
         let services = outside::services(&cluster.endpoint(0), Some(&ca)).await?;
         ensure!(services.is_none_or(|services| services.contains("remuda.v1.WorkerService")), "reflection over TLS");
@@ -173,7 +174,7 @@ async fn rotate_certificates(cluster: &Cluster, terminal: &Terminal, old: &Certi
     old.sign(terminal).await?;
     wait_for_reload(cluster, &before).await?;
 
-    let new = Certificates::make(terminal, cluster.folder().join("new")).await?;
+    let new = Certificates::make(terminal, cluster.directory().join("new")).await?;
     let [old_ca, new_ca] = [old, &new].map(|certificates| fs::read_to_string(certificates.file("ca.pem")));
     let (old_ca, new_ca, before) = (old_ca?, new_ca?, lengths());
     fs::write(old.file("ca.pem"), old_ca + &new_ca)?;
@@ -195,7 +196,7 @@ async fn rotate_certificates(cluster: &Cluster, terminal: &Terminal, old: &Certi
 fn rotating_certificates_and_the_ca_fails_no_calls() {
     with_cluster(ClusterOptions::default(), async |cluster| {
         let terminal = Terminal::of(cluster)?;
-        let certificates = Certificates::make(&terminal, cluster.folder().join("certs")).await?;
+        let certificates = Certificates::make(&terminal, cluster.directory().join("certs")).await?;
         for replica in &mut cluster.replicas {
             replica.kill()?;
         }

@@ -57,22 +57,27 @@ impl ClusterOptions {
 }
 
 /// Writes a replica's configuration file and returns its process, which is not yet started.
-pub(crate) fn replica(folder: &Path, ports: &Ports, id: u16, shape: ClusterOptions) -> Result<Process> {
-    let peer = |id| if shape.proxied { ports.proxy(id) } else { ports.peer(id) };
+pub(crate) fn replica(directory: &Path, ports: &Ports, id: u16, options: ClusterOptions) -> Result<Process> {
+    let peer = |id| if options.proxied { ports.proxy(id) } else { ports.peer(id) };
     let founders: Vec<String> = (1..=REPLICAS).map(|id| settings::founder(id, &peer(id), &ports.client(id))).collect();
     let name = format!("replica-{id}");
-    let mut text = settings::replica(Some(id.into()), &folder.join(&name), &founders, ports.listen(id));
-    if !shape.fast_elections {
+    let mut text = settings::replica(Some(id.into()), &directory.join(&name), &founders, ports.listen(id));
+    if !options.fast_elections {
         text.push_str(settings::PATIENT);
     }
-    Process::new("server", &name, folder, &text)
+    Process::new("server", &name, directory, &text)
 }
 
 /// Writes an agent's configuration file and returns its process, which is not yet started.
-pub(crate) fn agent(folder: &Path, ports: &Ports, id: u16, workers: std::ops::RangeInclusive<u16>) -> Result<Process> {
+pub(crate) fn agent(
+    directory: &Path,
+    ports: &Ports,
+    id: u16,
+    workers: std::ops::RangeInclusive<u16>,
+) -> Result<Process> {
     let endpoints: Vec<String> = (1..=REPLICAS).map(|id| ports.client(id)).collect();
     let name = format!("agent-{id}");
-    let mut text = settings::agent(&endpoints, &folder.join(&name), &ports.executions(id));
+    let mut text = settings::agent(&endpoints, &directory.join(&name), &ports.executions(id));
     text.extend(workers.map(|number| settings::worker("default", number)));
-    Process::new("agent", &name, folder, &text)
+    Process::new("agent", &name, directory, &text)
 }

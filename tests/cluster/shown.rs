@@ -13,9 +13,9 @@ use remuda_wire::v1::agent_service_client::AgentServiceClient;
 use remuda_wire::v1::event_service_client::EventServiceClient;
 use remuda_wire::v1::{self, worker::State};
 
-use crate::cluster::{Cluster, REPLICAS, ClusterOptions, limits, with_cluster, until};
+use crate::cluster::{Cluster, ClusterOptions, REPLICAS, limits, until, with_cluster};
 use crate::listed;
-use crate::puppet::{FakeAgent, wait_for_state, pool_spec, worker};
+use crate::puppet::{FakeAgent, pool_spec, wait_for_state, worker};
 use crate::stopped::direct_channel;
 
 const POOL: &str = "pools/shown";
@@ -46,16 +46,16 @@ fn api_reports_accurate_worker_and_pool_details() {
             annotations: HashMap::from([("serial".into(), "R58".into())]),
             ..Default::default()
         };
-        let puppet = FakeAgent::join_with(&client, "puppet-shown", vec![own]).await?;
-        check_session_responses(&puppet).await?;
-        check_first_cleaning_run(cluster, &puppet).await?;
-        puppet.clean(WORKER).await?;
-        let first = check_lease_details(cluster, &puppet).await?;
-        let second = check_queued_acquire(cluster, &puppet, first).await?;
-        check_failed_return(cluster, &puppet, second).await?;
+        let fake_agent = FakeAgent::join_with(&client, "puppet-shown", vec![own]).await?;
+        check_session_responses(&fake_agent).await?;
+        check_first_cleaning_run(cluster, &fake_agent).await?;
+        fake_agent.clean(WORKER).await?;
+        let first = check_lease_details(cluster, &fake_agent).await?;
+        let second = check_queued_acquire(cluster, &fake_agent, first).await?;
+        check_failed_return(cluster, &fake_agent, second).await?;
         check_watch_filters(cluster).await?;
         listed::check_event_pages(cluster, POOL).await?;
-        check_probe_suspension(cluster, &puppet).await?;
+        check_probe_suspension(cluster, &fake_agent).await?;
         check_response_headers(cluster).await
     });
 }
@@ -81,13 +81,14 @@ async fn event(cluster: &Cluster, kind: &str, wanted: impl Fn(&v1::Event) -> boo
 }
 
 /// Checks the responses to `OpenSession` and `Heartbeat`.
-async fn check_session_responses(puppet: &FakeAgent) -> Result<()> {
+async fn check_session_responses(fake_agent: &FakeAgent) -> Result<()> {
     // Repeating the same request must not open another session.
-    let opened = puppet.client().ask(puppet.session_request().clone()).await?;
-    ensure!(opened.session == puppet.session && opened.workers.len() == 1, "{opened:?}");
+    let opened = fake_agent.client().ask(fake_agent.session_request().clone()).await?;
+    ensure!(opened.session == fake_agent.session && opened.workers.len() == 1, "{opened:?}");
     ensure!(opened.workers[0].name == WORKER && opened.workers[0].refused.is_empty(), "{opened:?}");
-    let (agent_id, session, began) = (puppet.session_request().agent_id.clone(), puppet.session, Instant::now());
-    let beat = puppet.client().ask(v1::HeartbeatRequest { agent_id, session, ..Default::default() }).await?;
+    let (agent_id, session, began) =
+        (fake_agent.session_request().agent_id.clone(), fake_agent.session, Instant::now());
+    let beat = fake_agent.client().ask(v1::HeartbeatRequest { agent_id, session, ..Default::default() }).await?;
     ensure!(time(beat.held)? <= began.elapsed(), "{beat:?}");
     let wall = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis();
     ensure!(wall.abs_diff(beat.leader_wall_ms.into()) < 60_000, "it is {wall}: {beat:?}");
@@ -99,8 +100,8 @@ async fn check_session_responses(puppet: &FakeAgent) -> Result<()> {
 }
 
 /// Returns the fake agent's only assignment, from the first message of a watch at `min_revision` or later.
-pub(crate) async fn assignment(cluster: &Cluster, puppet: &FakeAgent, min_revision: u64) -> Result<v1::Assignment> {
-    let (agent_id, session) = (puppet.session_request().agent_id.clone(), puppet.session);
+pub(crate) async fn assignment(cluster: &Cluster, fake_agent: &FakeAgent, min_revision: u64) -> Result<v1::Assignment> {
+    let (agent_id, session) = (fake_agent.session_request().agent_id.clone(), fake_agent.session);
     let request = v1::WatchAssignmentsRequest { agent_id, session, min_revision };
     until("the assignments", limits::WAIT, async || {
         let channel = direct_channel(cluster, 0)?;
@@ -113,8 +114,8 @@ pub(crate) async fn assignment(cluster: &Cluster, puppet: &FakeAgent, min_revisi
 }
 
 /// Checks the first cleaning run, as clients and the agent see it, up to the point where it has started.
-async fn check_first_cleaning_run(cluster: &Cluster, puppet: &FakeAgent) -> Result<()> {
-    let client = puppet.client();
+async fn check_first_cleaning_run(cluster: &Cluster, fake_agent: &FakeAgent) -> Result<()> {
+    let client = fake_agent.client();
     let shown = worker(client, WORKER).await?;
     let run = shown.run.clone().context("an open run")?;
     ensure!((run.attempt, run.phase.as_str()) == (1, "WAITING"), "{run:?}");
@@ -123,7 +124,7 @@ async fn check_first_cleaning_run(cluster: &Cluster, puppet: &FakeAgent) -> Resu
     ensure!(began.cause == run.cause && began.log_time_ms == shown.since_log_ms, "{began:?} {shown:?}");
     ensure!(began.at == shown.since && began.at == shown.registered_at, "{began:?} {shown:?}");
 
-    let given = assignment(cluster, puppet, shown.revision).await?;
+    let given = assignment(cluster, fake_agent, shown.revision).await?;
     ensure!((given.state(), given.token) == (State::Cleaning, run.run), "{given:?}");
     let mine = given.run.context("a run")?;
     let told = (mine.run, mine.attempt, &mine.cause, &mine.phase, mine.epoch);
@@ -152,7 +153,7 @@ async fn check_first_cleaning_run(cluster: &Cluster, puppet: &FakeAgent) -> Resu
 
     let phase = v1::run_progress::Phase::Started.into();
     let progress = vec![v1::RunProgress { worker: WORKER.into(), run: run.run, phase }];
-    let (agent_id, session) = (puppet.session_request().agent_id.clone(), puppet.session);
+    let (agent_id, session) = (fake_agent.session_request().agent_id.clone(), fake_agent.session);
     client.ask(v1::HeartbeatRequest { agent_id, session, progress, ..Default::default() }).await?;
     until("the run to have started", limits::WAIT, async || {
         let run = worker(client, WORKER).await?.run.context("an open run")?;
@@ -200,12 +201,12 @@ fn acquire(job: &str, secret: &Secret) -> v1::AcquireWorkerRequest {
 }
 
 /// Acquires the worker, and checks the lease as its holder, other clients and the agent see it.
-async fn check_lease_details(cluster: &Cluster, puppet: &FakeAgent) -> Result<HeldLease> {
-    let (client, secret) = (puppet.client(), Secret::random());
+async fn check_lease_details(cluster: &Cluster, fake_agent: &FakeAgent) -> Result<HeldLease> {
+    let (client, secret) = (fake_agent.client(), Secret::random());
     let answer = client.write(acquire("first", &secret)).await?;
     let told = answer.lease.context("a lease")?;
     ensure!(!answer.waited && !told.unclaimed && answer.leases.is_empty(), "{told:?}");
-    let own = &puppet.session_request().workers[0];
+    let own = &fake_agent.session_request().workers[0];
     ensure!(told.worker_labels == own.labels && told.worker_annotations == own.annotations, "{told:?}");
     let granted = event(cluster, "WORKER_LEASED", |event| event.epoch == told.epoch).await?;
     ensure!((granted.revision, granted.log_time_ms + TTL_MS) == (told.granted_revision, told.deadline_ms), "{told:?}");
@@ -218,7 +219,7 @@ async fn check_lease_details(cluster: &Cluster, puppet: &FakeAgent) -> Result<He
         job_labels: job_labels(),
         deadline_ms: told.deadline_ms,
         granted_revision: told.granted_revision,
-        execution_endpoint: puppet.session_request().execution_endpoint.clone(),
+        execution_endpoint: fake_agent.session_request().execution_endpoint.clone(),
         granted_at: granted.at,
         holder: "tester".into(),
         worker_labels: own.labels.clone(),
@@ -233,7 +234,7 @@ async fn check_lease_details(cluster: &Cluster, puppet: &FakeAgent) -> Result<He
     until("time to pass", limits::WAIT, async || Ok((time(lease(client).await?.remaining)? < left).then_some(())))
         .await?;
 
-    let given = assignment(cluster, puppet, told.granted_revision).await?;
+    let given = assignment(cluster, fake_agent, told.granted_revision).await?;
     let mine = given.lease.context("a lease")?;
     ensure!((mine.epoch, mine.job_id.as_str(), mine.interrupted) == (told.epoch, "first", false), "{mine:?}");
     ensure!(mine.secret_sha256 == secret.sha256() && mine.folders == ["/srv/shown"], "{mine:?}");
@@ -245,13 +246,14 @@ async fn check_lease_details(cluster: &Cluster, puppet: &FakeAgent) -> Result<He
 
 /// Queues an acquire behind the lease `first`. Checks that it is counted as waiting, and that its lease is unclaimed
 /// until renewed.
-async fn check_queued_acquire(cluster: &Cluster, puppet: &FakeAgent, first: HeldLease) -> Result<HeldLease> {
-    let (client, secret) = (puppet.client(), Secret::random());
+async fn check_queued_acquire(cluster: &Cluster, fake_agent: &FakeAgent, first: HeldLease) -> Result<HeldLease> {
+    let (client, secret) = (fake_agent.client(), Secret::random());
     let now = client.ask(v1::GetTimeRequest {}).await?.header.context("a header")?.log_time_ms;
     // Use an explicit request ID, so that the outcome can be looked up. Attempt zero counts as a retry, so the request
     // can be resent unchanged.
     let id = "shown-1";
-    let options = v1::RequestOptions { request_id: id.into(), not_after_ms: now + TTL_MS, attempt: 0, answered_below: 0 };
+    let options =
+        v1::RequestOptions { request_id: id.into(), not_after_ms: now + TTL_MS, attempt: 0, answered_below: 0 };
     let wait = Some(prost_types::Duration { seconds: 30, nanos: 0 });
     let request = v1::AcquireWorkerRequest { wait, request: Some(options), ..acquire("second", &secret) };
     let timeout = Patience::waiting(limits::WAIT);
@@ -266,13 +268,14 @@ async fn check_queued_acquire(cluster: &Cluster, puppet: &FakeAgent, first: Held
     .await?;
     listed::check_waiter_list(cluster, (POOL, WORKER), Duration::from_secs(30)).await?;
     let (epoch, name) = (first.epoch, first.end(client).await?);
-    let cleaned = assignment(cluster, puppet, worker(client, WORKER).await?.revision).await?.run.context("a run")?;
+    let cleaned =
+        assignment(cluster, fake_agent, worker(client, WORKER).await?.revision).await?.run.context("a run")?;
     ensure!((cleaned.epoch, cleaned.job_id.as_str()) == (epoch, "first"), "{cleaned:?}");
     let returned = tokio::spawn({
         let (client, timeout) = (client.clone(), Patience::waiting(limits::WAIT));
         async move { client.ask_with(timeout, v1::GetReturnRequest { name, wait, read: None }).await }
     });
-    puppet.clean(WORKER).await?;
+    fake_agent.clean(WORKER).await?;
     let returned = returned.await??.answer.ret.context("the return")?;
     ensure!(returned.result() == v1::r#return::Result::Accepted, "it was not waited for: {returned:?}");
     let answer = waiting.await??.answer;
@@ -301,10 +304,10 @@ async fn check_queued_acquire(cluster: &Cluster, puppet: &FakeAgent, first: Held
 }
 
 /// Returns the worker with a failing health check, and checks its Maintenance details and the pool's statistics.
-async fn check_failed_return(cluster: &Cluster, puppet: &FakeAgent, held: HeldLease) -> Result<()> {
-    let client = puppet.client();
+async fn check_failed_return(cluster: &Cluster, fake_agent: &FakeAgent, held: HeldLease) -> Result<()> {
+    let client = fake_agent.client();
     held.end(client).await?;
-    let mut report = puppet.report(WORKER).await?;
+    let mut report = fake_agent.report(WORKER).await?;
     let measures = report.receipt.as_mut().and_then(|receipt| receipt.measures.as_mut()).context("measures")?;
     measures.disk_free_bytes = 0;
     let answer = client.ask(report).await?;
@@ -390,8 +393,8 @@ async fn check_watch_filters(cluster: &Cluster) -> Result<()> {
 }
 
 /// Checks that a probe that fails on every worker is suspended until an operator resumes it.
-async fn check_probe_suspension(cluster: &Cluster, puppet: &FakeAgent) -> Result<()> {
-    let client = puppet.client();
+async fn check_probe_suspension(cluster: &Cluster, fake_agent: &FakeAgent) -> Result<()> {
+    let client = fake_agent.client();
     let action = Some(v1::probe::Action::Tcp(v1::TcpProbe { host: String::new(), port: 1 }));
     let probes = vec![v1::Probe { name: "db".into(), action, ..Default::default() }];
     let spec = v1::PoolSpec {
@@ -408,7 +411,7 @@ async fn check_probe_suspension(cluster: &Cluster, puppet: &FakeAgent) -> Result
     client.write(v1::ResumeWorkerRequest { name: WORKER.into(), ..Default::default() }).await?;
     let began = wait_for_state(client, WORKER, State::Cleaning).await?;
 
-    let mut report = puppet.report(WORKER).await?;
+    let mut report = fake_agent.report(WORKER).await?;
     let receipt = report.receipt.as_mut().context("a receipt")?;
     let outcome = v1::probe_result::Outcome::Failed.into();
     let refused = v1::ProbeResult { name: "db".into(), outcome, detail: "nobody answers".into(), ..Default::default() };

@@ -17,7 +17,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 use tonic_types::StatusExt as _;
 
-use crate::cluster::{Cluster, POOL, ClusterOptions, limits, with_cluster, until};
+use crate::cluster::{Cluster, ClusterOptions, POOL, limits, until, with_cluster};
 
 /// The documented time limits of a graceful shutdown.
 mod documented {
@@ -35,11 +35,7 @@ pub(crate) fn direct_channel(cluster: &Cluster, replica: usize) -> Result<Channe
 }
 
 /// Fetches a worker from one replica with a linearizable read.
-pub(crate) async fn read(
-    channel: Channel,
-    worker: String,
-    timeout: Duration,
-) -> Result<v1::GetWorkerResponse, Status> {
+pub(crate) async fn read(channel: Channel, worker: String, timeout: Duration) -> Result<v1::GetWorkerResponse, Status> {
     let mut request = Request::new(v1::GetWorkerRequest { name: worker, read: None });
     request.set_timeout(timeout);
     let answer = tokio::time::timeout(timeout, WorkerServiceClient::new(channel).get_worker(request)).await;
@@ -73,7 +69,7 @@ fn reads_are_never_stale_even_when_the_leader_is_paused() {
                 ensure!(served_by == *follower as u64 + 1, "replica {served_by} answered for {}", follower + 1);
             }
             let answer = cluster.begin_return(&key).await?;
-            cluster.accepted(&answer.return_name).await?;
+            cluster.wait_for_return(&answer.return_name).await?;
         }
 
         let first = cluster.acquire().await?;
@@ -97,7 +93,7 @@ fn reads_are_never_stale_even_when_the_leader_is_paused() {
 
         // When the paused leader continues, it must not respond from its outdated state.
         let answer = cluster.begin_return(&first).await?;
-        cluster.accepted(&answer.return_name).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
         let second = cluster.acquire().await?;
         let old = direct_channel(cluster, leader)?;
         let asked: Vec<_> =
@@ -112,7 +108,7 @@ fn reads_are_never_stale_even_when_the_leader_is_paused() {
             }
         }
         let answer = cluster.begin_return(&second).await?;
-        cluster.accepted(&answer.return_name).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
         Ok(())
     });
 }
@@ -158,7 +154,7 @@ pub(crate) async fn load(cluster: &Cluster, done: &Cell<bool>) -> Result<u32> {
         let last = done.get();
         let key = cluster.acquire().await?;
         let answer = cluster.begin_return(&key).await?;
-        cluster.accepted(&answer.return_name).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
         rounds += 1;
         if last {
             return Ok(rounds);

@@ -37,8 +37,8 @@ pub(crate) async fn check_stream_survives_leader_crash(cluster: &mut Cluster) ->
     let create = v1::CreatePoolRequest { pool_id: "streams".into(), spec: Some(pool_spec()), ..Default::default() };
     cluster.client.write(create).await?;
     let names: Vec<String> = (0..WORKERS).map(|number| format!("{POOL}/workers/s-{number}")).collect();
-    let puppet = FakeAgent::join(&cluster.client, "streams-agent-1", &names).await?;
-    clean_all(cluster, &puppet).await?;
+    let fake_agent = FakeAgent::join(&cluster.client, "streams-agent-1", &names).await?;
+    clean_all(cluster, &fake_agent).await?;
 
     // No deadline is pending and the last entry is recent, so the leader writes no tick for several seconds.
     let leader = cluster.leader(None).await?;
@@ -49,7 +49,7 @@ pub(crate) async fn check_stream_survives_leader_crash(cluster: &mut Cluster) ->
     check_leases_match_log(cluster, &granted).await?;
 
     return_all(&cluster.client.streamed(), granted).await?;
-    clean_all(cluster, &puppet).await
+    clean_all(cluster, &fake_agent).await
 }
 
 /// Sends all acquires concurrently, checks that each worker was granted exactly once, and returns the leases.
@@ -77,7 +77,7 @@ async fn acquire_all(client: &Client) -> Result<Vec<Granted>> {
     for answer in calls.join_all().await {
         match answer {
             Ok(lease) => granted.push(lease),
-            Err(error) if error.wait_for_state("NO_AVAILABLE_WORKER") && error.outcome() == Outcome::Absent => refused += 1,
+            Err(error) if error.is("NO_AVAILABLE_WORKER") && error.outcome() == Outcome::Absent => refused += 1,
             Err(error) => return Err(error.into()),
         }
     }
@@ -126,14 +126,14 @@ async fn return_all(client: &Client, granted: Vec<Granted>) -> Result<()> {
 }
 
 /// Reports all cleaning runs of the pool as successful over a stream, and waits until every worker is Available.
-async fn clean_all(cluster: &Cluster, puppet: &FakeAgent) -> Result<()> {
+async fn clean_all(cluster: &Cluster, fake_agent: &FakeAgent) -> Result<()> {
     let all = v1::ListWorkersRequest { parent: POOL.into(), page_size: 1_000, ..Default::default() };
     let endpoints: Vec<String> = (0..3).map(|replica| format!("http://{}", cluster.endpoint(replica))).collect();
     let link = Link::new(&endpoints)?;
     let mut reports = JoinSet::new();
     for worker in cluster.client.list(all.clone()).await?.workers {
         let run = worker.run.with_context(|| format!("{} has no open run", worker.name))?.run;
-        let (link, report) = (Arc::clone(&link), puppet.clean_report(&worker.name, run));
+        let (link, report) = (Arc::clone(&link), fake_agent.clean_report(&worker.name, run));
         reports.spawn(async move { link.report(&report).await.is_ok_and(|answer| answer.accepted) });
     }
     ensure!(reports.join_all().await == [true; WORKERS], "not every report was accepted");

@@ -12,7 +12,7 @@ use remuda_client::execution::{Attachment, Execution, Output};
 use remuda_wire::v1;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::cluster::{Cluster, ClusterOptions, leftovers, limits, processes_with, with_cluster, until};
+use crate::cluster::{Cluster, ClusterOptions, leftovers, limits, processes_with, until, with_cluster};
 use crate::process::copy_program;
 use crate::program;
 
@@ -51,7 +51,7 @@ async fn check_agent_upgrade(cluster: &mut Cluster) -> Result<()> {
         "the job's processes are children of {parents:?}"
     );
 
-    let next = cluster.folder().join("next").join("remuda");
+    let next = cluster.directory().join("next").join("remuda");
     std::fs::create_dir(next.parent().context("a file has a folder")?)?;
     copy_program(&next)?;
     let agent = &mut cluster.agents[0];
@@ -91,7 +91,7 @@ async fn check_reboot(cluster: &mut Cluster) -> Result<()> {
 
     let agent = &mut cluster.agents[0];
     agent.kill()?;
-    let state = cluster.folder().join("agent-1");
+    let state = cluster.directory().join("agent-1");
     until("the host to be down", limits::WAIT, async || {
         // Kill the supervisors first, so that none records an exit status for its job.
         let left = [leftovers(&state), processes_with(&marker)].concat();
@@ -108,10 +108,10 @@ async fn check_reboot(cluster: &mut Cluster) -> Result<()> {
     let ending = next_line(&mut attachment).await;
     let error = ending.err().context("the output goes on")?;
     let error = error.downcast::<remuda_client::Error>().context("what the agent says")?;
-    ensure!(error.wait_for_state("INTERRUPTED") && error.message().contains("restarted"), "{error:?}");
+    ensure!(error.is("INTERRUPTED") && error.message().contains("restarted"), "{error:?}");
     // An interrupted job must not be started again under the same lease.
     let again = start_script(&execution, &script).await;
-    ensure!(again.as_ref().is_err_and(|error| error.wait_for_state("INTERRUPTED")), "{again:?}");
+    ensure!(again.as_ref().is_err_and(|error| error.is("INTERRUPTED")), "{again:?}");
     let interrupted = until("the interruption", limits::WAIT, async || {
         Ok(cluster.events_of("JOB_INTERRUPTED", &key).await?.into_iter().next())
     })
@@ -140,7 +140,7 @@ async fn next_line(attachment: &mut Attachment<'_>) -> Result<String> {
 /// Returns the worker, and waits until it has been cleaned successfully.
 async fn return_and_wait(cluster: &Cluster, key: &LeaseKey) -> Result<v1::Return> {
     let answer = cluster.begin_return(key).await?;
-    let ended = cluster.accepted(&answer.return_name).await?;
+    let ended = cluster.wait_for_return(&answer.return_name).await?;
     ensure!(ended.result() == v1::r#return::Result::Accepted, "{ended:?}");
     Ok(ended)
 }

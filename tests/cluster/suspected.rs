@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, ensure};
 use remuda_wire::v1;
 
-use crate::cluster::{Cluster, ClusterOptions, limits, with_cluster, until};
+use crate::cluster::{Cluster, ClusterOptions, limits, until, with_cluster};
 
 /// Returns a pool spec with a single cleaning attempt, so that a dirty worker enters Maintenance quickly.
 fn with_one_attempt(_: &std::path::Path) -> v1::PoolSpec {
@@ -35,7 +35,7 @@ fn ambiguous_leftovers_are_attributed_to_the_last_worker_returned() {
         cluster.run_job(&first, &format!("echo x > {}", left.display())).await?;
 
         let answer = cluster.begin_return(&first).await?;
-        let receipt = cluster.accepted(&answer.return_name).await?.receipt.context("a receipt")?;
+        let receipt = cluster.wait_for_return(&answer.return_name).await?.receipt.context("a receipt")?;
         ensure!(receipt.shared_residue, "{receipt:#?}");
         let marked = cluster.events_of("WORKER_SUSPECTED", &last).await?;
         ensure!(marked.len() == 1 && marked[0].epoch == last.epoch, "{marked:?}");

@@ -32,20 +32,20 @@ pub(crate) struct Output {
 impl Terminal {
     /// Creates a terminal that runs the current build against `cluster`.
     pub(crate) fn of(cluster: &Cluster) -> Result<Self> {
-        Self::with(program::path(), cluster.endpoints(), cluster.folder())
+        Self::with(program::path(), cluster.endpoints(), cluster.directory())
     }
 
     /// Creates a terminal that runs `program` against `endpoints`, with its home inside `directory`.
-    pub(crate) fn with(program: &Path, endpoints: String, folder: &Path) -> Result<Self> {
-        let home = tempfile::Builder::new().prefix("terminal-").tempdir_in(folder)?;
+    pub(crate) fn with(program: &Path, endpoints: String, directory: &Path) -> Result<Self> {
+        let home = tempfile::Builder::new().prefix("terminal-").tempdir_in(directory)?;
         Ok(Self { program: program.to_owned(), endpoints, home })
     }
 
     /// Starts a command without waiting for it.
-    pub(crate) fn begin(&self, words: &[&str]) -> Result<Child> {
+    pub(crate) fn begin(&self, args: &[&str]) -> Result<Child> {
         let mut command = Command::new(&self.program);
         command
-            .args(words)
+            .args(args)
             .env("REMUDA_ENDPOINTS", &self.endpoints)
             .env("XDG_STATE_HOME", self.home.path())
             .env("XDG_CACHE_HOME", self.home.path())
@@ -55,7 +55,7 @@ impl Terminal {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .kill_on_drop(true);
-        command.spawn().with_context(|| format!("{words:?}"))
+        command.spawn().with_context(|| format!("{args:?}"))
     }
 
     /// Waits for a command to exit, and returns its output.
@@ -68,32 +68,35 @@ impl Terminal {
     }
 
     /// Runs a command and returns its output, whatever its exit status.
-    pub(crate) async fn types(&self, words: &[&str]) -> Result<Output> {
-        let child = self.begin(words)?;
-        self.end(child).await.with_context(|| words.join(" "))
+    pub(crate) async fn run(&self, args: &[&str]) -> Result<Output> {
+        let child = self.begin(args)?;
+        self.end(child).await.with_context(|| args.join(" "))
     }
 
     /// Runs a command that must succeed, and returns its standard output.
-    pub(crate) async fn ok(&self, words: &[&str]) -> Result<String> {
-        let said = self.types(words).await?;
-        ensure!(said.status == 0, "{words:?}: {said:?}");
-        Ok(said.out)
+    pub(crate) async fn ok(&self, args: &[&str]) -> Result<String> {
+        let output = self.run(args).await?;
+        ensure!(output.status == 0, "{args:?}: {output:?}");
+        Ok(output.out)
     }
 
     /// Runs a command with `-o json` that must succeed, and returns the parsed output.
-    pub(crate) async fn json(&self, words: &[&str]) -> Result<Value> {
-        let mut words = words.to_vec();
-        words.extend(["-o", "json"]);
-        let out = self.ok(&words).await?;
-        serde_json::from_str(&out).with_context(|| format!("{words:?}: {out}"))
+    pub(crate) async fn json(&self, args: &[&str]) -> Result<Value> {
+        let mut args = args.to_vec();
+        args.extend(["-o", "json"]);
+        let out = self.ok(&args).await?;
+        serde_json::from_str(&out).with_context(|| format!("{args:?}: {out}"))
     }
 
     /// Runs a command that must exit with `status`, print `expected_error` on standard error and print nothing on
     /// standard output. Returns the standard error.
-    pub(crate) async fn fails(&self, status: i32, expected_error: &str, words: &[&str]) -> Result<String> {
-        let said = self.types(words).await?;
-        ensure!(said.status == status && said.err.contains(expected_error), "{status} {expected_error}: {words:?}: {said:?}");
-        ensure!(said.out.is_empty(), "{words:?} failed and prints a result: {said:?}");
-        Ok(said.err)
+    pub(crate) async fn fails(&self, status: i32, expected_error: &str, args: &[&str]) -> Result<String> {
+        let output = self.run(args).await?;
+        ensure!(
+            output.status == status && output.err.contains(expected_error),
+            "{status} {expected_error}: {args:?}: {output:?}"
+        );
+        ensure!(output.out.is_empty(), "{args:?} failed and prints a result: {output:?}");
+        Ok(output.err)
     }
 }

@@ -18,10 +18,10 @@ use rustix::process::Signal;
 use tonic::{Code, Request, Status};
 use tonic_types::StatusExt as _;
 
-use crate::cluster::{Cluster, REPLICAS, ClusterOptions, limits, with_cluster, until};
+use crate::cluster::{Cluster, ClusterOptions, REPLICAS, limits, until, with_cluster};
 use crate::links::Links;
 use crate::metrics::counter;
-use crate::stopped::{leader_seen_by, read, direct_channel};
+use crate::stopped::{direct_channel, leader_seen_by, read};
 
 /// The TTL of every lease in these tests.
 const TTL: Duration = Duration::from_secs(2);
@@ -34,9 +34,9 @@ const TICK: Duration = Duration::from_millis(100);
 const LOG_TIME_OVERRUN: Duration = Duration::from_millis(900);
 
 /// Checks that a lease that its client keeps renewing survives `fault`, and for longer than its TTL afterward.
-fn check_renewed_lease_survives(shape: ClusterOptions, fault: impl AsyncFnOnce(&mut Cluster) -> Result<()>) {
-    with_cluster(shape, async |cluster| {
-        let asked = cluster.asked();
+fn check_renewed_lease_survives(options: ClusterOptions, fault: impl AsyncFnOnce(&mut Cluster) -> Result<()>) {
+    with_cluster(options, async |cluster| {
+        let asked = cluster.call_start();
         let mut acquire = Acquire::new("pools/default", "patient".parse()?);
         acquire.ttl = Some(TTL);
         let mut lease = cluster.client.acquire(&acquire).await?;
@@ -48,7 +48,7 @@ fn check_renewed_lease_survives(shape: ClusterOptions, fault: impl AsyncFnOnce(&
         let ended = cluster.events_of("WORKER_RETURNING", &key).await?;
         ensure!(ended.is_empty(), "{ended:?}");
         let answer = cluster.begin_return(&key).await?;
-        cluster.accepted(&answer.return_name).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
         Ok(())
     });
 }
@@ -98,7 +98,11 @@ fn renewed_lease_survives_repeated_leader_changes() {
         // A replica may have missed the briefest leaders, so require only half of the changes.
         for replica in 0..usize::from(REPLICAS) {
             let seen = counter(cluster, replica, "remuda_raft_leader_changes_total")?;
-            ensure!(seen > f64::from(MIN_LEADER_CHANGES / 2), "replica {} has seen {seen} of {changes} changes", replica + 1);
+            ensure!(
+                seen > f64::from(MIN_LEADER_CHANGES / 2),
+                "replica {} has seen {seen} of {changes} changes",
+                replica + 1
+            );
         }
         Ok(())
     });
@@ -148,36 +152,42 @@ fn wall_ms(event: &v1::Event) -> Result<i64> {
 #[test]
 #[ignore = "long: it mostly waits; make clusters has it"]
 fn renewed_lease_and_leader_survive_a_total_partition() {
-    check_renewed_lease_survives(ClusterOptions { proxied: true, ..ClusterOptions::fast_elections() }, async |cluster| {
-        let unrenewed = cluster.acquire_for(TTL).await?;
-        let (leader, before) = (cluster.leader(None).await?, terms(cluster)?);
-        let began = Instant::now();
-        links(cluster)?.cut(|_| true);
-        tokio::time::sleep(FAULT_DURATION).await;
-        let isolated = began.elapsed();
-        // With pre-vote, a candidate that gets no responses does not increase its term.
-        ensure!(terms(cluster)? == before, "before {before:?}, isolated {:?}", terms(cluster)?);
-        let held = links(cluster)?.held();
-        ensure!(held.len() == 6 && held.values().all(|bytes| *bytes > 0), "not every replica was cut off: {held:?}");
+    check_renewed_lease_survives(
+        ClusterOptions { proxied: true, ..ClusterOptions::fast_elections() },
+        async |cluster| {
+            let unrenewed = cluster.acquire_for(TTL).await?;
+            let (leader, before) = (cluster.leader(None).await?, terms(cluster)?);
+            let began = Instant::now();
+            links(cluster)?.cut(|_| true);
+            tokio::time::sleep(FAULT_DURATION).await;
+            let isolated = began.elapsed();
+            // With pre-vote, a candidate that gets no responses does not increase its term.
+            ensure!(terms(cluster)? == before, "before {before:?}, isolated {:?}", terms(cluster)?);
+            let held = links(cluster)?.held();
+            ensure!(
+                held.len() == 6 && held.values().all(|bytes| *bytes > 0),
+                "not every replica was cut off: {held:?}"
+            );
 
-        // Heal the leader's connections first, since a replica that hears from the leader does not start an election.
-        links(cluster)?.heal(|flow| flow.dialer == leader);
-        until("the leader to be acknowledged", limits::WAIT, async || {
-            let answer = read(direct_channel(cluster, leader)?, unrenewed.worker.to_string(), limits::STOP).await?;
-            Ok(answer.worker)
-        })
-        .await?;
-        links(cluster)?.heal(|_| true);
+            // Heal the leader's connections first, since a replica that hears from the leader does not start an election.
+            links(cluster)?.heal(|flow| flow.dialer == leader);
+            until("the leader to be acknowledged", limits::WAIT, async || {
+                let answer = read(direct_channel(cluster, leader)?, unrenewed.worker.to_string(), limits::STOP).await?;
+                Ok(answer.worker)
+            })
+            .await?;
+            links(cluster)?.heal(|_| true);
 
-        let (granted, expired) = (granted(cluster, &unrenewed).await?, expired(cluster, &unrenewed).await?);
-        let log = Duration::from_millis(expired.log_time_ms - granted.log_time_ms);
-        let wall = Duration::from_millis(u64::try_from(wall_ms(&expired)? - wall_ms(&granted)?)?);
-        ensure!(log >= TTL, "expired after {log:?} of log time");
-        ensure!(wall >= log + isolated - LOG_TIME_OVERRUN, "{wall:?} for {log:?}: log time moved without a quorum");
-        ensure!(cluster.leader(None).await? == leader, "another leader");
-        ensure!(terms(cluster)? == before, "before {before:?}, healed {:?}", terms(cluster)?);
-        Ok(())
-    });
+            let (granted, expired) = (granted(cluster, &unrenewed).await?, expired(cluster, &unrenewed).await?);
+            let log = Duration::from_millis(expired.log_time_ms - granted.log_time_ms);
+            let wall = Duration::from_millis(u64::try_from(wall_ms(&expired)? - wall_ms(&granted)?)?);
+            ensure!(log >= TTL, "expired after {log:?} of log time");
+            ensure!(wall >= log + isolated - LOG_TIME_OVERRUN, "{wall:?} for {log:?}: log time moved without a quorum");
+            ensure!(cluster.leader(None).await? == leader, "another leader");
+            ensure!(terms(cluster)? == before, "before {before:?}, healed {:?}", terms(cluster)?);
+            Ok(())
+        },
+    );
 }
 
 /// A summary of a replica's responses while it was partitioned.
@@ -209,7 +219,12 @@ fn is_unknown(status: &Status) -> bool {
 }
 
 /// Repeatedly sends `replica` the calls that need a quorum, for the duration `time`, and summarizes its responses.
-async fn call_partitioned_replica(cluster: &Cluster, replica: usize, held: &LeaseKey, time: Duration) -> Result<Replies> {
+async fn call_partitioned_replica(
+    cluster: &Cluster,
+    replica: usize,
+    held: &LeaseKey,
+    time: Duration,
+) -> Result<Replies> {
     fn timed<T>(message: T) -> Request<T> {
         let mut request = Request::new(message);
         request.set_timeout(Duration::from_secs(2));
@@ -258,8 +273,8 @@ async fn call_partitioned_replica(cluster: &Cluster, replica: usize, held: &Leas
 
 #[test]
 fn partitioned_leader_fails_all_calls_while_the_majority_renews_leases() {
-    let shape = ClusterOptions { proxied: true, agents: &[3], ..ClusterOptions::fast_elections() };
-    check_renewed_lease_survives(shape, async |cluster| {
+    let options = ClusterOptions { proxied: true, agents: &[3], ..ClusterOptions::fast_elections() };
+    check_renewed_lease_survives(options, async |cluster| {
         let (kept, old) = (cluster.acquire().await?, cluster.leader(None).await?);
         let cluster = &*cluster;
         links(cluster)?.cut(|flow| flow.touches(old));
@@ -267,7 +282,7 @@ fn partitioned_leader_fails_all_calls_while_the_majority_renews_leases() {
             cluster.leader(Some(old)).await?;
             let key = cluster.acquire().await?;
             let answer = cluster.begin_return(&key).await?;
-            cluster.accepted(&answer.return_name).await
+            cluster.wait_for_return(&answer.return_name).await
         };
         let asked = call_partitioned_replica(cluster, old, &kept, FAULT_DURATION);
         let (replies, others) = tokio::join!(asked, others);
@@ -287,7 +302,7 @@ fn partitioned_leader_fails_all_calls_while_the_majority_renews_leases() {
         ensure!(!events.iter().any(|event| event.job_id == "nobody"), "an acquire that failed had its effect");
         ensure!(cluster.events_of("WORKER_RETURNING", &kept).await?.is_empty(), "a return that failed had its effect");
         let answer = cluster.begin_return(&kept).await?;
-        cluster.accepted(&answer.return_name).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
         Ok(())
     });
 }
@@ -295,25 +310,31 @@ fn partitioned_leader_fails_all_calls_while_the_majority_renews_leases() {
 #[test]
 #[ignore = "long: it mostly waits; make clusters has it"]
 fn renewed_lease_survives_a_leader_that_can_only_send() {
-    check_renewed_lease_survives(ClusterOptions { proxied: true, ..ClusterOptions::fast_elections() }, async |cluster| {
-        let (old, before) = (cluster.leader(None).await?, terms(cluster)?);
-        let began = Instant::now();
-        links(cluster)?.cut(|flow| flow.to == old);
-        // The old leader must stop sending heartbeats on its own, or the others would never start an election.
-        ensure!(cluster.leader(Some(old)).await? != old);
-        tokio::time::sleep(FAULT_DURATION.saturating_sub(began.elapsed())).await;
-        let held = links(cluster)?.held();
-        ensure!(held.len() == 2 && held.keys().all(|(_, to)| *to == old), "{held:?}");
-        links(cluster)?.heal(|_| true);
-        until("the old leader to follow", limits::WAIT, async || {
-            let seen = leader_seen_by(cluster, old).await?;
-            Ok((seen != 0 && seen != old as u64 + 1).then_some(()))
-        })
-        .await?;
-        let after = terms(cluster)?;
-        ensure!(after.iter().zip(&before).all(|(after, before)| after > before), "before {before:?}, after {after:?}");
-        Ok(())
-    });
+    check_renewed_lease_survives(
+        ClusterOptions { proxied: true, ..ClusterOptions::fast_elections() },
+        async |cluster| {
+            let (old, before) = (cluster.leader(None).await?, terms(cluster)?);
+            let began = Instant::now();
+            links(cluster)?.cut(|flow| flow.to == old);
+            // The old leader must stop sending heartbeats on its own, or the others would never start an election.
+            ensure!(cluster.leader(Some(old)).await? != old);
+            tokio::time::sleep(FAULT_DURATION.saturating_sub(began.elapsed())).await;
+            let held = links(cluster)?.held();
+            ensure!(held.len() == 2 && held.keys().all(|(_, to)| *to == old), "{held:?}");
+            links(cluster)?.heal(|_| true);
+            until("the old leader to follow", limits::WAIT, async || {
+                let seen = leader_seen_by(cluster, old).await?;
+                Ok((seen != 0 && seen != old as u64 + 1).then_some(()))
+            })
+            .await?;
+            let after = terms(cluster)?;
+            ensure!(
+                after.iter().zip(&before).all(|(after, before)| after > before),
+                "before {before:?}, after {after:?}"
+            );
+            Ok(())
+        },
+    );
 }
 
 /// Shifts the leader's wall clock. Checks that event timestamps follow it, while log time and lease expiry do not.
@@ -332,13 +353,16 @@ async fn jump(cluster: &Cluster, seconds: i64) -> Result<bool> {
         cluster.clocks[leader].jump(0)?;
         return Ok(false);
     }
-    ensure!((shown - seconds * 1_000).abs() < TOLERANCE_MS, "moved by {seconds} s, and it shows {shown} ms more than the time");
+    ensure!(
+        (shown - seconds * 1_000).abs() < TOLERANCE_MS,
+        "moved by {seconds} s, and it shows {shown} ms more than the time"
+    );
     let expired = expired(cluster, &unrenewed).await?;
     let (log, real) = (Duration::from_millis(expired.log_time_ms - granted.log_time_ms), began.elapsed());
     ensure!(log >= TTL, "expired after {log:?} of log time");
     ensure!(log <= real + LOG_TIME_OVERRUN, "{log:?} of log time in {real:?}");
     ensure!(real + TICK >= TTL, "it was gone after {real:?}");
-    cluster.accepted(&expired.return_name).await?;
+    cluster.wait_for_return(&expired.return_name).await?;
     Ok(true)
 }
 
@@ -350,19 +374,22 @@ fn renewed_lease_survives_wall_clock_jumps() {
         eprintln!("skipped: there is no libfaketime on this machine; `make check` installs it");
         return;
     }
-    check_renewed_lease_survives(ClusterOptions { fake_clocks: true, ..ClusterOptions::fast_elections() }, async |cluster| {
-        for hours in [3, -5] {
-            while !jump(cluster, hours * HOUR).await.with_context(|| format!("by {hours} h"))? {}
-        }
-        // The new leader's clock is correct, and thus five hours ahead of the old leader's.
-        let leader = cluster.leader(None).await?;
-        until("a transfer", limits::WAIT, async || {
-            Ok(cluster.client.ask(v1::TransferLeaderRequest { to: 0 }).await.ok())
-        })
-        .await?;
-        cluster.leader(Some(leader)).await?;
-        let events = cluster.events().await?;
-        ensure!(events.windows(2).all(|pair| pair[0].log_time_ms <= pair[1].log_time_ms), "log time went back");
-        Ok(())
-    });
+    check_renewed_lease_survives(
+        ClusterOptions { fake_clocks: true, ..ClusterOptions::fast_elections() },
+        async |cluster| {
+            for hours in [3, -5] {
+                while !jump(cluster, hours * HOUR).await.with_context(|| format!("by {hours} h"))? {}
+            }
+            // The new leader's clock is correct, and thus five hours ahead of the old leader's.
+            let leader = cluster.leader(None).await?;
+            until("a transfer", limits::WAIT, async || {
+                Ok(cluster.client.ask(v1::TransferLeaderRequest { to: 0 }).await.ok())
+            })
+            .await?;
+            cluster.leader(Some(leader)).await?;
+            let events = cluster.events().await?;
+            ensure!(events.windows(2).all(|pair| pair[0].log_time_ms <= pair[1].log_time_ms), "log time went back");
+            Ok(())
+        },
+    );
 }

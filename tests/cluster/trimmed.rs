@@ -10,7 +10,7 @@ use remuda_wire::v1;
 use remuda_wire::v1::event_service_client::EventServiceClient;
 use tonic::transport::Endpoint;
 
-use crate::cluster::{Cluster, REPLICAS, ClusterOptions, limits, with_unchecked_cluster, until};
+use crate::cluster::{Cluster, ClusterOptions, REPLICAS, limits, until, with_unchecked_cluster};
 use crate::terminal::Terminal;
 
 /// The number of entries after which a replica takes a snapshot.
@@ -33,7 +33,7 @@ async fn events_from(client: &Client, from: From) -> Result<(Vec<v1::Event>, Str
 
 /// Returns the oldest retained revision from a `REVISION_COMPACTED` error, or `None` for any other result.
 fn oldest_kept<T>(refused: &Result<T, Error>) -> Option<u64> {
-    let error = refused.as_ref().err().filter(|error| error.wait_for_state("REVISION_COMPACTED"))?;
+    let error = refused.as_ref().err().filter(|error| error.is("REVISION_COMPACTED"))?;
     error.fact("compact_revision")?.parse().ok()
 }
 
@@ -88,7 +88,7 @@ impl SlowWatcher {
             }
         };
         let error = Error::from_status(&status);
-        ensure!(error.wait_for_state("SLOW_CONSUMER"), "{error:?}");
+        ensure!(error.is("SLOW_CONSUMER"), "{error:?}");
         let last: u64 = error.fact("last_revision").context("the error does not say where it was")?.parse()?;
         let first = self.seen.first().context("it has seen something")?.revision;
         let (rest, _) = events_from(client, From::Revision(last + 1)).await?;
@@ -141,7 +141,7 @@ fn compacted_events_are_rejected_and_later_events_are_not_missed() {
 
         // The watch continues where it was, even though every replica has been restarted.
         let name = cluster.client.begin_return(&leapt, v1::JobOutcome::Success).await?;
-        cluster.accepted(&name).await?;
+        cluster.wait_for_return(&name).await?;
         let key = cluster.acquire().await?;
         let leased = next_lease(&mut following).await.context("after the restarts")?;
         ensure!(leased.epoch == key.epoch, "{leased:?}");
@@ -159,7 +159,7 @@ fn compacted_events_are_rejected_and_later_events_are_not_missed() {
         }
         check_events_command(cluster, kept).await?;
         let name = cluster.client.begin_return(&key, v1::JobOutcome::Success).await?;
-        cluster.accepted(&name).await?;
+        cluster.wait_for_return(&name).await?;
         Ok(())
     });
 }

@@ -11,7 +11,7 @@ use remuda_wire::v1;
 use serde_json::json;
 
 use super::{account, require_accounts};
-use crate::cluster::{Cluster, ClusterOptions, limits, with_cluster, until};
+use crate::cluster::{Cluster, ClusterOptions, limits, until, with_cluster};
 use crate::console::{HttpResponse, ask, connect, read_event};
 
 /// Signs in at the first replica, retrying until it accepts the token, and returns the session cookie.

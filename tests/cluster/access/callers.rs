@@ -15,8 +15,8 @@ use tonic::transport::Channel;
 use tonic_types::StatusExt as _;
 
 use super::{account, require_accounts};
-use crate::bad::{call, calls, encode, embedded_error};
-use crate::cluster::{Cluster, ClusterOptions, limits, with_cluster, until};
+use crate::bad::{call, calls, embedded_error, encode};
+use crate::cluster::{Cluster, ClusterOptions, limits, until, with_cluster};
 
 /// The number of caller columns in `calls.txt`.
 const CALLERS: usize = 9;
@@ -116,7 +116,7 @@ async fn invalid_tokens(cluster: &Cluster) -> Result<[(AccessToken, &'static str
     let own = Client::builder([cluster.endpoints()]).token(expired.clone()).build()?;
     until("the account to expire", limits::WAIT, async || {
         let error = own.ask(v1::WhoAmIRequest {}).await.err();
-        Ok(error.filter(|error| error.wait_for_state("TOKEN_EXPIRED")).map(drop))
+        Ok(error.filter(|error| error.is("TOKEN_EXPIRED")).map(drop))
     })
     .await?;
     Ok([(expired, "TOKEN_EXPIRED"), (removed, "TOKEN_UNKNOWN")])
@@ -134,7 +134,8 @@ fn each_caller_has_exactly_the_permissions_in_the_table() {
         // A replica that has just started does not know the log time until it applies the next entry.
         let any = rows.first().context("a row")?;
         until("the replica to know the time", limits::WAIT, async || {
-            Ok((authorization_result(&channel, any, Some(&invalid_tokens[0].0)).await? == invalid_tokens[0].1).then_some(()))
+            Ok((authorization_result(&channel, any, Some(&invalid_tokens[0].0)).await? == invalid_tokens[0].1)
+                .then_some(()))
         })
         .await?;
         for row in rows {

@@ -14,12 +14,12 @@ use remuda_wire::v1;
 use remuda_wire::v1::cluster_service_client::ClusterServiceClient;
 use rustix::process::Signal;
 
-use crate::cluster::{Cluster, REPLICAS, ClusterOptions, limits, with_cluster, with_unchecked_cluster, until};
+use crate::cluster::{Cluster, ClusterOptions, REPLICAS, limits, until, with_cluster, with_unchecked_cluster};
 use crate::committed::get;
 use crate::metrics::counter;
 use crate::outside;
-use crate::puppet::{FakeAgent, wait_for_state, pool_spec, worker};
-use crate::secure::{rolling_restart, restart_with_settings};
+use crate::puppet::{FakeAgent, pool_spec, wait_for_state, worker};
+use crate::secure::{restart_with_settings, rolling_restart};
 use crate::shape;
 use crate::terminal::Terminal;
 
@@ -43,8 +43,8 @@ async fn account(client: &Client, name: &str, role: v1::Role, pools: &[&str]) ->
 }
 
 /// Prepends `--token-file FILE` to the command-line arguments.
-fn with_token_file<'a>(file: &'a str, words: &[&'a str]) -> Vec<&'a str> {
-    [&["--token-file", file][..], words].concat()
+fn with_token_file<'a>(file: &'a str, args: &[&'a str]) -> Vec<&'a str> {
+    [&["--token-file", file][..], args].concat()
 }
 
 /// Restarts all replicas with `access.required` enabled.
@@ -66,10 +66,10 @@ async fn require_accounts(cluster: &mut Cluster, admin: AccessToken) -> Result<(
 /// Creates the first admin account through a replica's local socket, as an operator would, and returns the path of the
 /// token file.
 async fn first_admin(cluster: &Cluster, terminal: &Terminal) -> Result<String> {
-    let file = cluster.folder().join("admin.token").display().to_string();
-    let socket = format!("unix:{}", cluster.folder().join("replica-1/admin.sock").display());
-    let words = ["account", "create", "admin", "--role", "admin", "--out", &file, "--endpoints", &socket];
-    until("the first account", limits::WAIT, async || terminal.ok(&words).await.map(Some)).await?;
+    let file = cluster.directory().join("admin.token").display().to_string();
+    let socket = format!("unix:{}", cluster.directory().join("replica-1/admin.sock").display());
+    let args = ["account", "create", "admin", "--role", "admin", "--out", &file, "--endpoints", &socket];
+    until("the first account", limits::WAIT, async || terminal.ok(&args).await.map(Some)).await?;
     Ok(file)
 }
 
@@ -143,7 +143,7 @@ async fn check_account_rotation(cluster: &Cluster, terminal: &Terminal, file: &s
     for _ in 0..3 {
         let key = cluster.acquire().await?;
         let answer = cluster.begin_return(&key).await?;
-        cluster.accepted(&answer.return_name).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
     }
     Ok(())
 }
@@ -199,7 +199,7 @@ fn every_replica_rejects_a_removed_account_immediately() {
                     };
                     let name = "pools/default/workers/w-1".to_owned();
                     let write = client.write(v1::UncordonWorkerRequest { name, ..Default::default() }).await.err();
-                    let refused = [&first, &write].map(|error| error.as_ref().is_some_and(|e| e.wait_for_state("TOKEN_UNKNOWN")));
+                    let refused = [&first, &write].map(|error| error.as_ref().is_some_and(|e| e.is("TOKEN_UNKNOWN")));
                     ensure!(refused == [true, true], "replica {replica}: {first:?} {write:?}");
                 }
                 anyhow::Ok(())
@@ -207,7 +207,7 @@ fn every_replica_rejects_a_removed_account_immediately() {
             let (watched, removed) = tokio::join!(tokio::time::timeout(limits::WAIT, watching), removing);
             removed?;
             let watched = watched.context("a watch goes on under a removed account")?;
-            ensure!(watched.as_ref().is_err_and(|error| error.wait_for_state("TOKEN_UNKNOWN")), "{watched:?}");
+            ensure!(watched.as_ref().is_err_and(|error| error.is("TOKEN_UNKNOWN")), "{watched:?}");
         }
         check_waiting_call_is_revoked(cluster).await
     });
@@ -216,11 +216,12 @@ fn every_replica_rejects_a_removed_account_immediately() {
 /// Checks that a `GetReturn` call that is waiting fails as soon as the caller's account is removed.
 async fn check_waiting_call_is_revoked(cluster: &Cluster) -> Result<()> {
     const WORKER: &str = "pools/puppets/workers/v-1";
-    const GET_RETURN_METRIC: &str = r#"grpc_server_started_total{grpc_service="remuda.v1.LeaseService",grpc_method="GetReturn""#;
+    const GET_RETURN_METRIC: &str =
+        r#"grpc_server_started_total{grpc_service="remuda.v1.LeaseService",grpc_method="GetReturn""#;
     let client = &cluster.client;
     let spec = Some(pool_spec());
     client.write(v1::CreatePoolRequest { pool_id: "puppets".into(), spec, ..Default::default() }).await?;
-    let puppet = FakeAgent::join(client, "puppet-asked", &[WORKER.to_owned()]).await?;
+    let fake_agent = FakeAgent::join(client, "puppet-asked", &[WORKER.to_owned()]).await?;
     let name = worker(client, WORKER).await?.last_return;
     let token = account(client, "curious", v1::Role::Viewer, &["*"]).await?;
     let own = Client::builder([cluster.endpoint(0)]).fixed().token(token).build()?;
@@ -228,11 +229,12 @@ async fn check_waiting_call_is_revoked(cluster: &Cluster) -> Result<()> {
         let wait = Some(prost_types::Duration { seconds: 20, nanos: 0 });
         own.ask_with(Patience::waiting(limits::WAIT), v1::GetReturnRequest { name, wait, read: None }).await
     });
-    until("the call to wait", limits::WAIT, async || Ok((counter(cluster, 0, GET_RETURN_METRIC)? > 0.0).then_some(()))).await?;
+    until("the call to wait", limits::WAIT, async || Ok((counter(cluster, 0, GET_RETURN_METRIC)? > 0.0).then_some(())))
+        .await?;
     client.ask(v1::RemoveAccountRequest { name: "curious".into() }).await?;
     let ended = waiting.await?.map(|answered| answered.answer);
-    ensure!(ended.as_ref().is_err_and(|error| error.wait_for_state("TOKEN_UNKNOWN")), "{ended:?}");
-    puppet.clean(WORKER).await
+    ensure!(ended.as_ref().is_err_and(|error| error.is("TOKEN_UNKNOWN")), "{ended:?}");
+    fake_agent.clean(WORKER).await
 }
 
 /// Returns the secret part of the token stored in `file`.
@@ -257,11 +259,11 @@ fn bootstraps_accounts_and_enrolls_an_agent_without_leaking_tokens() {
         let terminal = Terminal::of(cluster)?;
         let admin = first_admin(cluster, &terminal).await?;
         cluster.switch_client(Client::builder([cluster.endpoints()]).token_file(&admin).build()?);
-        let join = cluster.folder().join("join").display().to_string();
-        let words = ["account", "create", "hosts", "--role", "join", "--uses", "1", "--out", &join];
-        terminal.ok(&with_token_file(&admin, &words)).await?;
+        let join = cluster.directory().join("join").display().to_string();
+        let args = ["account", "create", "hosts", "--role", "join", "--uses", "1", "--out", &join];
+        terminal.ok(&with_token_file(&admin, &args)).await?;
 
-        let mut agent = shape::agent(cluster.folder(), &cluster.ports, 1, 1..=1)?;
+        let mut agent = shape::agent(cluster.directory(), &cluster.ports, 1, 1..=1)?;
         agent.set([("REMUDA_TOKEN_FILE", admin.clone().into())]);
         agent.start("")?;
         until("the agent to be refused", limits::WAIT, async || {

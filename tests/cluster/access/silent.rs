@@ -34,8 +34,9 @@ fn authenticated_renewal_survives_an_unresponsive_leader() {
             }
             cluster.replicas[leader].signal(Signal::STOP)?;
             // Disable retries, because a retry would reach the new leader in any case.
-            let renew =
-                |client: Client| async move { client.ask_with(Patience::once(limits::WAIT), renewal_of_unknown_lease()).await };
+            let renew = |client: Client| async move {
+                client.ask_with(Patience::once(limits::WAIT), renewal_of_unknown_lease()).await
+            };
             let answers = tokio::join!(renew(one), renew(other));
             cluster.replicas[leader].signal(Signal::CONT)?;
             match answers {

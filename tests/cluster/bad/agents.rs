@@ -2,9 +2,9 @@
 
 use serde_json::{Value, json};
 
-use super::shared::{long_string, invalid_labels, invalid_worker_names};
+use super::shared::{invalid_labels, invalid_worker_names, long_string};
 use super::table::{Method, method};
-use super::world::{AGENT, CLEANING, POOL, RETIRED, Fixture, bytes};
+use super::world::{AGENT, CLEANING, Fixture, POOL, RETIRED, bytes};
 
 /// Returns values that are not valid agent IDs.
 fn invalid_agent_ids() -> Vec<Value> {
@@ -65,8 +65,9 @@ fn open(world: &Fixture) -> Method {
         "http://a b:9",
         "http://h:9/x",
     ];
-    let names =
-        || [json!([long_string(257)]), Value::Array((0..65).map(|at| format!("c{at}").into()).collect()), json!(["a\n"])];
+    let names = || {
+        [json!([long_string(257)]), Value::Array((0..65).map(|at| format!("c{at}").into()).collect()), json!(["a\n"])]
+    };
     let first = "workers[0]";
     let field = |field: &str| format!("{first}.{field}");
     method("remuda.v1.AgentService/OpenSession", base)
@@ -83,7 +84,11 @@ fn open(world: &Fixture) -> Method {
         .bad("version", [long_string(257), "a\nb".into()])
         .bad("capabilities", names())
         .bad("missing_capabilities", names())
-        .invalid_alone("workers", &["workers"], [Value::Null, many(1_001), json!([{"name": CLEANING}, {"name": CLEANING}])])
+        .invalid_alone(
+            "workers",
+            &["workers"],
+            [Value::Null, many(1_001), json!([{"name": CLEANING}, {"name": CLEANING}])],
+        )
         .bad(&field("name"), invalid_worker_names())
         .bad(&field("labels"), invalid_labels())
         .bad(&field("annotations"), annotations)

@@ -8,7 +8,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use remuda_wire::v1;
 use serde_json::{Value, json};
 
-use super::shared::{long_string, invalid_selectors};
+use super::shared::{invalid_selectors, long_string};
 use super::table::{Method, Target, method};
 use super::world::Fixture;
 

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::shared::{long_string, invalid_worker_names};
+use super::shared::{invalid_worker_names, long_string};
 use super::table::{Method, Target, method};
 use super::world::{Fixture, bytes};
 

@@ -4,7 +4,7 @@ use anyhow::Result;
 use remuda_wire::v1;
 use serde_json::{Value, json};
 
-use super::shared::{long_string, invalid_selectors, invalid_worker_names};
+use super::shared::{invalid_selectors, invalid_worker_names, long_string};
 use super::table::{Method, Target, method};
 use super::world::{Fixture, bytes};
 

@@ -4,7 +4,7 @@ use anyhow::Result;
 use remuda_wire::v1;
 use serde_json::{Value, json};
 
-use super::shared::{long_string, invalid_pool_names};
+use super::shared::{invalid_pool_names, long_string};
 use super::table::{Method, Target, method};
 use super::world::Fixture;
 
@@ -64,7 +64,10 @@ pub(super) async fn methods(world: &Fixture) -> Result<Vec<Method>> {
 fn create(world: &Fixture) -> Method {
     let again = [("pool_id", "default".into()), ("validate_only", true.into())];
     method("remuda.v1.PoolService/CreatePool", json!({"pool_id": "spare", "spec": {}}))
-        .bad("pool_id", ["".into(), "A".into(), "1a".into(), "a-".into(), "pools/a".into(), "a b".into(), long_string(64)])
+        .bad(
+            "pool_id",
+            ["".into(), "A".into(), "1a".into(), "a-".into(), "pools/a".into(), "a b".into(), long_string(64)],
+        )
         .refused("POOL_EXISTS", &[("pool_id", "default".into())])
         .refused("POOL_EXISTS", &again)
         .actor()
@@ -187,8 +190,9 @@ impl Method {
                 root
             };
             let path = format!("{parent}.{field}");
-            self =
-                self.invalid_alone(&parent, &[&path], values.into_iter().map(with)).any(&path, "tried with the whole table");
+            self = self
+                .invalid_alone(&parent, &[&path], values.into_iter().map(with))
+                .any(&path, "tried with the whole table");
         }
         let own = json!([{"name": "stop", "kind": "KIND_STOP"}, {"name": "root", "kind": "KIND_ROOT"}]);
         let steps = format!("{at}.cleaning.steps");
@@ -265,7 +269,11 @@ impl Method {
             .bad(&path("backoff_max"), ["0.5s".into(), "86401s".into()])
             .invalid_alone(&steps, &[&step("name")], [named("Stop"), named("1a"), named(&"a".repeat(32))])
             .invalid_alone(&steps, &[&step("name"), &steps], [named("")])
-            .invalid_alone(&steps, &[&step("kind"), &steps], [json!([{"name": "a"}]), json!([{"name": "a", "kind": 99}])])
+            .invalid_alone(
+                &steps,
+                &[&step("kind"), &steps],
+                [json!([{"name": "a"}]), json!([{"name": "a", "kind": 99}])],
+            )
             .invalid_alone(&steps, &[&steps], [json!([stop, stop]), many(stop.clone(), 65)])
             .invalid_alone(&steps, &[&steps], [json!([{"name": "f", "kind": "KIND_FILES"}])])
             .invalid_alone(&steps, &[&hooked], [hook(json!([])), hook(json!([""])), hook(json!(["a\u{0}"]))])
@@ -318,7 +326,8 @@ impl Method {
             after(json!({"name": "b", "kind": "KIND_BASELINE", "baseline": rules}))
         };
         let named = |field: &str| format!("{parent}[1].{field}");
-        let urls = ["".into(), "https://h/".into(), "http://".into(), "http://h /".into(), long_string(2_049)].map(webhook);
+        let urls =
+            ["".into(), "https://h/".into(), "http://".into(), "http://h /".into(), long_string(2_049)].map(webhook);
         let paths = [json!(["etc/hosts"]), json!(["/a/../b"]), many("/a".into(), 65)];
         let words = [json!([""]), json!(["a".repeat(257)]), many("sockets".into(), 65)];
         self.invalid_alone(parent, &[&named("webhook.url")], urls)
@@ -426,13 +435,15 @@ impl Method {
             self = self.invalid_alone(&parent, &[&field(&format!("{action}.host"))], hosts);
         }
         let paths = ["x", "/a b"].map(|path| with_action("http", json!({"port": 1, "path": path})));
-        let services = [json!("a b"), long_string(254)].map(|service| with_action("grpc", json!({"port": 1, "service": service})));
-        let commands = [json!([]), json!([""]), json!(["a\u{0}"])].map(|words| with_action("exec", json!({"command": words})));
+        let services =
+            [json!("a b"), long_string(254)].map(|service| with_action("grpc", json!({"port": 1, "service": service})));
+        let commands =
+            [json!([]), json!([""]), json!(["a\u{0}"])].map(|words| with_action("exec", json!({"command": words})));
         self = self
             .invalid_alone(&parent, &[&field("http.path")], paths)
             .invalid_alone(&parent, &[&field("grpc.service")], services)
             .invalid_alone(&parent, &[&field("exec.command")], commands);
-        let with_cluster = [
+        let covered = [
             "name",
             "initial_delay",
             "period",
@@ -450,6 +461,8 @@ impl Method {
             "grpc.port",
             "grpc.service",
         ];
-        with_cluster.iter().fold(self, |method, field| method.any(&format!("{parent}[].{field}"), "tried with the whole list"))
+        covered
+            .iter()
+            .fold(self, |method, field| method.any(&format!("{parent}[].{field}"), "tried with the whole list"))
     }
 }

@@ -9,19 +9,18 @@ use serde_json::{Value, json};
 use tonic::{Code, Status};
 
 use super::message::FieldValue;
-use super::table::{Expect, Method, Case, method};
+use super::table::{Case, Expect, Method, method};
 use super::world::Fixture;
 use super::{agents, leases};
 
 /// Returns the test cases for `StreamCalls` and `StreamReports`.
 pub(super) fn methods(world: &Fixture) -> Vec<Method> {
     let many = Value::Array((0..1_025).map(|tag| json!({"tag": tag})).collect());
-    let stream =
-        |name: &str, list: &str, call: &str| {
-            method(name, json!({list: [{"tag": 7}]}))
-                .invalid_alone(list, &[list], [Value::Null, many.clone()])
-                .refused_naming("INVALID_FIELD", &[call], &[(&format!("{list}[0].tag"), 8.into())])
-        };
+    let stream = |name: &str, list: &str, call: &str| {
+        method(name, json!({list: [{"tag": 7}]}))
+            .invalid_alone(list, &[list], [Value::Null, many.clone()])
+            .refused_naming("INVALID_FIELD", &[call], &[(&format!("{list}[0].tag"), 8.into())])
+    };
     vec![
         stream("remuda.v1.LeaseService/StreamCalls", "calls", "call")
             .with_unary_cases("calls", "acquire_worker", leases::acquire(world))

@@ -10,7 +10,7 @@ use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 
 use super::call::call;
-use super::message::{FieldValue, encode, leaf, leaves, decode_to_json};
+use super::message::{FieldValue, decode_to_json, encode, leaf, leaves};
 use super::streams::embedded_error;
 use super::world::Fixture;
 use crate::cluster::Cluster;
@@ -290,8 +290,8 @@ async fn send(world: &Fixture, method: &Method, row: &Case, bytes: Vec<u8>) -> R
 /// unknown field.
 fn coverage_failures(method: &Method, described: &MethodDescriptor) -> Vec<String> {
     let all = leaves(&described.input());
-    let with_cluster: BTreeSet<_> = method.rows.iter().flat_map(|row| &row.set).map(|(path, _)| leaf(path)).collect();
-    let missing = all.iter().filter(|path| !with_cluster.contains(*path) && !method.any.contains_key(*path));
+    let covered: BTreeSet<_> = method.rows.iter().flat_map(|row| &row.set).map(|(path, _)| leaf(path)).collect();
+    let missing = all.iter().filter(|path| !covered.contains(*path) && !method.any.contains_key(*path));
     let missing =
         missing.map(|path| format!("{}: {path} has no row, and no reason why any value is good", method.name));
     let idle = method.any.keys().filter(|path| !(all.contains(*path) || path.is_empty() && all.is_empty()));

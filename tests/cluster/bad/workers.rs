@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::shared::{invalid_selectors, invalid_worker_names};
 use super::table::{Method, Target, method};
-use super::world::{RETIRED, Fixture};
+use super::world::{Fixture, RETIRED};
 
 /// Returns the test cases for each `WorkerService` method.
 pub(super) async fn methods(world: &Fixture) -> Result<Vec<Method>> {
@@ -39,9 +39,16 @@ pub(super) async fn methods(world: &Fixture) -> Result<Vec<Method>> {
             .refused("STALE_LEASE", &[another()])
             .refused("STALE_LEASE", &[another(), ("hold", true.into()), ("now", true.into())])
             .refused("WRONG_STATE", &[retired()]),
-        worker_action("ResumeWorker").refused("WRONG_STATE", &[retired()]).refused("WRONG_STATE", &[("actor", "me".into())]),
-        worker_action("RetireWorker").any("now", now).refused("STALE_LEASE", &[another()]).refused("WRONG_STATE", &[retired()]),
-        worker_action("ReleaseWorker").refused("WRONG_STATE", &[retired()]).refused("WRONG_STATE", &[("actor", "me".into())]),
+        worker_action("ResumeWorker")
+            .refused("WRONG_STATE", &[retired()])
+            .refused("WRONG_STATE", &[("actor", "me".into())]),
+        worker_action("RetireWorker")
+            .any("now", now)
+            .refused("STALE_LEASE", &[another()])
+            .refused("WRONG_STATE", &[retired()]),
+        worker_action("ReleaseWorker")
+            .refused("WRONG_STATE", &[retired()])
+            .refused("WRONG_STATE", &[("actor", "me".into())]),
     ])
 }
 

@@ -20,7 +20,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::table::Target;
 use crate::cluster::{Cluster, limits};
-use crate::puppet::{FakeAgent, wait_for_state, open_run, pool_spec};
+use crate::puppet::{FakeAgent, open_run, pool_spec, wait_for_state};
 
 /// The pool of the fake agent's workers.
 pub(super) const POOL: &str = "pools/table";
@@ -78,21 +78,22 @@ impl Fixture {
         let now = time.header.context("every answer has a header")?.log_time_ms;
 
         make_pool(&channel, now).await?;
-        let mut puppet = FakeAgent::join(&cluster.client, AGENT, &[CLEANING.to_owned(), RETIRED.to_owned()]).await?;
-        let (session, run) = (puppet.session, open_run(&cluster.client, CLEANING).await?);
-        puppet.open().await?;
-        let (sessions, runs) = ((puppet.session, session), (open_run(&cluster.client, CLEANING).await?, run));
+        let mut fake_agent =
+            FakeAgent::join(&cluster.client, AGENT, &[CLEANING.to_owned(), RETIRED.to_owned()]).await?;
+        let (session, run) = (fake_agent.session, open_run(&cluster.client, CLEANING).await?);
+        fake_agent.open().await?;
+        let (sessions, runs) = ((fake_agent.session, session), (open_run(&cluster.client, CLEANING).await?, run));
         ensure!(sessions.0 != sessions.1 && runs.0 > runs.1, "sessions {sessions:?}, runs {runs:?}");
-        retire(&cluster.client, &puppet).await?;
+        retire(&cluster.client, &fake_agent).await?;
 
         // Create an extra ended job, since listing them needs at least two to produce a second page.
         let answer = cluster.begin_return(&cluster.acquire_for(TTL).await?).await?;
-        cluster.accepted(&answer.return_name).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
         cluster.all_available().await?;
 
         let (acquire, ended) = grant(&channel, now).await?;
         let answer = cluster.begin_return(&ended).await?;
-        cluster.accepted(&answer.return_name).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
         cluster.all_available().await?;
         let (mut held, mut idle) = (cluster.acquire_for(TTL).await?, cluster.acquire_for(TTL).await?);
         if held.worker != ended.worker {
@@ -113,7 +114,20 @@ impl Fixture {
         ];
         let peers = DescriptorPool::decode(remuda_wire::PEER_DESCRIPTOR_SET)?;
         let last_revision = 0;
-        let mut world = Self { held, idle, ended, acquire, sessions, runs, now, caller, channels, peers, puppet, last_revision };
+        let mut world = Self {
+            held,
+            idle,
+            ended,
+            acquire,
+            sessions,
+            runs,
+            now,
+            caller,
+            channels,
+            peers,
+            puppet: fake_agent,
+            last_revision,
+        };
         world.new_events(cluster).await?;
         Ok(world)
     }
@@ -145,7 +159,8 @@ impl Fixture {
             match part? {
                 Part::Events { events, .. } => {
                     self.last_revision = events.iter().map(|event| event.revision).fold(self.last_revision, u64::max);
-                    new_events.extend(events.iter().map(|event| format!("{} {}{}", event.kind, event.pool, event.worker)));
+                    new_events
+                        .extend(events.iter().map(|event| format!("{} {}{}", event.kind, event.pool, event.worker)));
                 }
                 Part::Bookmark { revision, .. } => self.last_revision = self.last_revision.max(revision),
                 Part::Workers { .. } => {}
@@ -173,7 +188,7 @@ impl Fixture {
     pub(super) async fn tear_down(self, cluster: &Cluster) -> Result<()> {
         for key in [&self.held, &self.idle] {
             let answer = cluster.begin_return(key).await?;
-            cluster.accepted(&answer.return_name).await?;
+            cluster.wait_for_return(&answer.return_name).await?;
         }
         let client = &cluster.client;
         client.write(v1::RetireWorkerRequest { name: CLEANING.into(), ..Default::default() }).await?;
@@ -226,9 +241,9 @@ async fn make_pool(channel: &Channel, now: u64) -> Result<()> {
 }
 
 /// Retires the worker [`RETIRED`].
-async fn retire(client: &Client, puppet: &FakeAgent) -> Result<()> {
+async fn retire(client: &Client, fake_agent: &FakeAgent) -> Result<()> {
     client.write(v1::RetireWorkerRequest { name: RETIRED.into(), ..Default::default() }).await?;
-    puppet.clean(RETIRED).await?;
+    fake_agent.clean(RETIRED).await?;
     wait_for_state(client, RETIRED, v1::worker::State::Retired).await?;
     Ok(())
 }

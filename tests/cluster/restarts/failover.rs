@@ -18,15 +18,15 @@ fn a_killed_leader_is_replaced_without_an_election_timeout() {
 #[test]
 fn upgraded_followers_replace_a_killed_leader_of_an_earlier_release_without_an_election_timeout() {
     let Some(program) = program_of("382ab7a2") else { return };
-    let shape = ClusterOptions { program: Some(program), ..ClusterOptions::default() };
-    with_cluster(shape, async |cluster| replace_leader(cluster, 2, NO_TIMEOUTS).await);
+    let options = ClusterOptions { program: Some(program), ..ClusterOptions::default() };
+    with_cluster(options, async |cluster| replace_leader(cluster, 2, NO_TIMEOUTS).await);
 }
 
 #[test]
 fn survivors_of_different_releases_replace_a_killed_leader_after_the_election_timeout() {
     let Some(program) = program_of("382ab7a2") else { return };
-    let shape = ClusterOptions { program: Some(program), ..ClusterOptions::default() };
-    with_cluster(shape, async |cluster| replace_leader(cluster, 1, &[]).await);
+    let options = ClusterOptions { program: Some(program), ..ClusterOptions::default() };
+    with_cluster(options, async |cluster| replace_leader(cluster, 1, &[]).await);
 }
 
 /// Restarts `upgraded` followers with this build and `settings`, kills the leader, and checks that the cluster continues.
@@ -54,7 +54,7 @@ async fn replace_leader(cluster: &mut Cluster, upgraded: usize, settings: &[&str
     cluster.replicas[leader].start("")?;
     for lease in [held, acquired] {
         let returned = cluster.begin_return(&lease).await?;
-        cluster.accepted(&returned.return_name).await?;
+        cluster.wait_for_return(&returned.return_name).await?;
     }
     Ok(())
 }

@@ -65,7 +65,7 @@ fn commands_ignore_an_advertised_address_that_leads_to_another_cluster() {
         ensure!(pools.0 == ["pools/both"] && pools.1 == ["pools/new"], "local and remote pools: {pools:?}");
 
         let both = Terminal::with(program::path(), format!("{local},{remote}"), directory)?;
-        let output = both.types(&["cluster", "status", "--check"]).await?;
+        let output = both.run(&["cluster", "status", "--check"]).await?;
         ensure!(output.status == 10 && output.err.contains("different clusters"), "{output:?}");
         Ok(())
     });
@@ -94,7 +94,7 @@ fn jobs_are_listed_by_an_old_replica_while_another_endpoint_is_down() {
         let terminal = Terminal::with(program::path(), format!("{},{}", ports.client(1), ports.client(2)), directory)?;
         terminal.ok(&["jobs"]).await?;
         for command in ["jobs", "logs", "stop"] {
-            let output = terminal.types(&[command, "missing"]).await?;
+            let output = terminal.run(&[command, "missing"]).await?;
             ensure!(output.err.contains("there is no job missing"), "{command}: {output:?}");
         }
         Ok(())

@@ -46,16 +46,17 @@ fn opens_data_directories_of_every_release() {
 }
 
 async fn check_release_data(release: &Release) -> Result<()> {
-    let folder = tempfile::Builder::new().prefix("remuda-cluster-").tempdir()?;
-    let unpacked = Command::new("tar").arg("-xzf").arg(release.data()).arg("-C").arg(folder.path()).status()?;
+    let directory = tempfile::Builder::new().prefix("remuda-cluster-").tempdir()?;
+    let unpacked = Command::new("tar").arg("-xzf").arg(release.data()).arg("-C").arg(directory.path()).status()?;
     ensure!(unpacked.success(), "{} does not unpack", release.data().display());
-    let expected = folder.path().join("expected");
+    let expected = directory.path().join("expected");
     let status = read(&expected, "status.json")?;
     let first = status["replicas"][0]["clientEndpoint"].as_str().and_then(|endpoint| endpoint.rsplit(':').next());
     let first = first.context("where replica 1 served clients")?.parse()?;
     let ports = until("the replicas' ports to be free", limits::WAIT, async || Ok(Ports::block(first))).await?;
-    let replicas: Result<Vec<_>> =
-        (1..=REPLICAS).map(|id| shape::replica(folder.path(), &ports, id, shape::ClusterOptions::fast_elections())).collect();
+    let replicas: Result<Vec<_>> = (1..=REPLICAS)
+        .map(|id| shape::replica(directory.path(), &ports, id, shape::ClusterOptions::fast_elections()))
+        .collect();
     let mut replicas = replicas?;
     replicas[0].start("")?;
     let alone = Client::new([ports.client(1)])?;

@@ -52,8 +52,8 @@ impl Release {
             eprintln!("skipped: {why}");
             return None;
         }
-        let folder = String::from_utf8(found.stdout).expect("the folder's name is text");
-        Some(Box::leak(Path::new(folder.trim()).join("remuda").into_boxed_path()))
+        let directory = String::from_utf8(found.stdout).expect("the folder's name is text");
+        Some(Box::leak(Path::new(directory.trim()).join("remuda").into_boxed_path()))
     }
 
     /// Returns the path of the archive with the data directories that this release wrote.

@@ -11,7 +11,7 @@ use remuda_wire::v1;
 use rustix::process::Signal;
 
 use super::releases::{self, Release};
-use crate::cluster::{Cluster, ClusterOptions, limits, with_cluster, until};
+use crate::cluster::{Cluster, ClusterOptions, limits, until, with_cluster};
 use crate::committed::get;
 use crate::process::Process;
 use crate::program;
@@ -22,7 +22,9 @@ use crate::terminal::Terminal;
 fn on_release(release: &Release, test: impl AsyncFnOnce(&mut Cluster, &'static Path) -> Result<()>) {
     let Some(earlier) = release.program() else { return };
     println!("from release {}", release.name);
-    with_cluster(ClusterOptions { program: Some(earlier), ..ClusterOptions::default() }, async |cluster| test(cluster, earlier).await);
+    with_cluster(ClusterOptions { program: Some(earlier), ..ClusterOptions::default() }, async |cluster| {
+        test(cluster, earlier).await
+    });
 }
 
 /// Runs a test on a cluster of the first release, whose feature level is lower than the current one.
@@ -63,7 +65,7 @@ async fn restart(cluster: &Cluster, (replica, process): (usize, &mut Process), p
 
 /// Restarts a replica with `program`, as in a rolling upgrade, while clients of both releases keep working.
 async fn replace(cluster: &mut Cluster, replica: usize, program: &Path, earlier: &Path) -> Result<()> {
-    let terminal = Terminal::with(earlier, cluster.endpoints(), cluster.folder())?;
+    let terminal = Terminal::with(earlier, cluster.endpoints(), cluster.directory())?;
     let mut process = cluster.replicas.remove(replica);
     let done = Cell::new(false);
     let (there, done_there) = (&*cluster, &done);
@@ -108,8 +110,8 @@ fn finished_rolling_upgrade_prevents_downgrades() {
         for replica in [first, second] {
             replace(cluster, replica, program::path(), earlier).await?;
         }
-        let said = terminal.fails(4, "MEMBER_TOO_OLD", &["cluster", "finish-upgrade"]).await?;
-        ensure!(said.contains(&format!("replica {} runs an earlier release", leader + 1)), "{said}");
+        let output = terminal.fails(4, "MEMBER_TOO_OLD", &["cluster", "finish-upgrade"]).await?;
+        ensure!(output.contains(&format!("replica {} runs an earlier release", leader + 1)), "{output}");
         replace(cluster, leader, program::path(), earlier).await?;
         let status = async || cluster.client.ask(v1::GetClusterStatusRequest {}).await;
         ensure!(status().await?.feature_level == 1, "nothing has raised it yet");
@@ -155,14 +157,14 @@ fn replicas_of_releases_between_the_first_and_the_last_are_upgraded_one_by_one()
 #[test]
 fn leases_and_waiters_from_before_an_upgrade_count_once_a_pool_is_shared() {
     on_every_release(async |cluster, earlier| {
-        let (old, new) = (Terminal::with(earlier, cluster.endpoints(), cluster.folder())?, Terminal::of(cluster)?);
-        let words = |verb, job, team| [verb, "--pool", "default", "--wait", "5m", "--job", job, "--job-label", team];
+        let (old, new) = (Terminal::with(earlier, cluster.endpoints(), cluster.directory())?, Terminal::of(cluster)?);
+        let args = |verb, job, team| [verb, "--pool", "default", "--wait", "5m", "--job", job, "--job-label", team];
         for job in ["web-1", "web-2"] {
-            old.ok(&[&words("acquire", job, "team=web")[..], &["--ttl", "5m"]].concat()).await?;
+            old.ok(&[&args("acquire", job, "team=web")[..], &["--ttl", "5m"]].concat()).await?;
         }
         let mut waiting = Vec::new();
         for (job, team) in [("web-3", "team=web"), ("ann-1", "team=ann")] {
-            waiting.push(old.begin(&[&words("run", job, team)[..], &["--", "true"]].concat())?);
+            waiting.push(old.begin(&[&args("run", job, team)[..], &["--", "true"]].concat())?);
             let is_it = |event: &v1::Event| event.kind == "WAITER_QUEUED" && event.job_id == job;
             until("it to wait", limits::WAIT, async || Ok(cluster.events().await?.into_iter().find(is_it))).await?;
         }
@@ -179,8 +181,8 @@ fn leases_and_waiters_from_before_an_upgrade_count_once_a_pool_is_shared() {
         ensure!(told == [(1, 1, 2)], "{told:?}");
         new.ok(&["stop", "web-1"]).await?;
         for child in waiting {
-            let said = old.end(child).await?;
-            ensure!(said.status == 0, "{said:?}");
+            let output = old.end(child).await?;
+            ensure!(output.status == 0, "{output:?}");
         }
         let leased = cluster.events().await?.into_iter().filter(|event| event.to() == v1::worker::State::Busy);
         let jobs: Vec<_> = leased.filter(|event| event.from != event.to).map(|event| event.job_id).collect();
@@ -222,8 +224,8 @@ fn upgrade_can_finish_without_a_dead_replica() {
             .await?;
         }
         let terminal = Terminal::of(cluster)?;
-        let said = terminal.fails(4, "MEMBER_TOO_OLD", &["cluster", "finish-upgrade"]).await?;
-        ensure!(said.contains(&format!("replica {} does not answer", gone + 1)), "{said}");
+        let output = terminal.fails(4, "MEMBER_TOO_OLD", &["cluster", "finish-upgrade"]).await?;
+        ensure!(output.contains(&format!("replica {} does not answer", gone + 1)), "{output}");
         terminal.ok(&["cluster", "finish-upgrade", "--without", &(gone + 1).to_string()]).await?;
         // This replica was down when the feature level was raised, and must stop before applying that entry.
         check_old_release_exits(cluster, gone, earlier).await
@@ -284,7 +286,7 @@ fn job_survives_an_agent_upgrade_with_old_replicas() {
         let (code, text) = tokio::time::timeout(Duration::from_secs(30), ending).await.context("the job's end")??;
         ensure!((code, text.as_slice()) == (0, b"done\n".as_slice()), "{code} {text:?}");
         let answer = cluster.begin_return(&key).await?;
-        cluster.accepted(&answer.return_name).await.map(drop)
+        cluster.wait_for_return(&answer.return_name).await.map(drop)
     });
 }
 
@@ -292,11 +294,11 @@ fn job_survives_an_agent_upgrade_with_old_replicas() {
 fn features_missing_from_old_releases_give_explicit_errors() {
     on_releases(&releases::before("382ab7a2"), async |cluster, _| {
         let terminal = Terminal::of(cluster)?;
-        let (project, file) = (cluster.folder().join("shop"), cluster.folder().join("pools.toml"));
+        let (project, file) = (cluster.directory().join("shop"), cluster.directory().join("pools.toml"));
         std::fs::create_dir(&project)?;
         std::fs::write(&file, "[[pool]]\nname = \"ci\"\ncache_bytes = \"1GiB\"\n")?;
         terminal.fails(125, "AGENT_TOO_OLD", &["run", &project.display().to_string(), "--", "true"]).await?;
-        for words in [
+        for args in [
             &["pool", "create", "ci", "--set", "cache_bytes=1GiB"][..],
             &["pool", "update", "default", "--set", "cache_bytes=1GiB"],
             &["pool", "update", "default", "--set", "share_by=team"],
@@ -304,7 +306,7 @@ fn features_missing_from_old_releases_give_explicit_errors() {
             &["pool", "apply", "-f", &file.display().to_string()],
             &["account", "create", "ann", "--role", "client", "--team", "web"],
         ] {
-            terminal.fails(4, "UPGRADE_UNFINISHED", words).await?;
+            terminal.fails(4, "UPGRADE_UNFINISHED", args).await?;
         }
         let holder = ["acquire", "--job", "held", "--wait", "20s"];
         terminal.ok(&holder).await?;
