@@ -353,7 +353,7 @@ fn the_servers_modules_import_only_those_before_them() {
         if module == "lib" {
             continue;
         }
-        let own = layer_index(module).unwrap_or_else(|| panic!("{source} has no place in SERVER"));
+        let own = layer_index(module).unwrap_or_else(|| panic!("{source} has no place in SERVER_LAYERS"));
         let text = read(source);
         let code = text.split("#[cfg(test)]").next().unwrap_or_default();
         let code = code.lines().filter(|line| !line.trim_start().starts_with("//"));

@@ -1,12 +1,12 @@
-//! An agent that knows something old must not clean a worker that is Busy again.
+//! Tests that an agent with stale information never cleans a worker that has been leased again.
 //!
-//! The four ways to try it: a follower that lags behind the truth and is all that a restarted agent hears of; a walker that
-//! sleeps while its run is replaced; the report of a run whose session has ended, which comes when the worker is leased
-//! again; a second agent process. The new job writes into the pool's further folder, which a run empties where it is: there
-//! an old run would find the new job's files. The late report is sent by an agent that the test itself plays (`puppet.rs`):
-//! a real one drops it once it knows of its new session.
+//! There are four scenarios: a restarted agent can reach only a lagging follower; a file deletion task sleeps while its
+//! cleaning run is replaced; a report from an ended session arrives after the next lease; and a second agent process
+//! starts.
 //!
-//! Never here: deaths of replicas.
+//! The new job writes into one of the pool's extra directories. Cleaning empties these in place, so a stale run would
+//! delete the new job's files. The late report comes from a fake agent (`puppet.rs`), because a real agent drops the
+//! report once it has a new session.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -16,24 +16,25 @@ use remuda_client::{Acquire, LeaseKey};
 use remuda_wire::v1;
 use remuda_wire::v1::worker_service_client::WorkerServiceClient;
 
-use crate::cluster::{Cluster, Shape, limits, processes_with, tried, until};
-use crate::puppet::{self, Puppet, pool_spec};
-use crate::stopped::straight_to;
+use crate::cluster::{Cluster, ClusterOptions, limits, processes_with, until, with_cluster};
+use crate::puppet::{self, FakeAgent, pool_spec};
+use crate::stopped::direct_channel;
 
-/// The pool's further folder.
-fn further(folder: &Path) -> PathBuf {
-    folder.join("further")
+/// Returns the path of the extra directory that the pool cleans.
+fn extra_directory(directory: &Path) -> PathBuf {
+    directory.join("further")
 }
 
-/// A pool whose jobs may also write into a folder of the test's.
-fn with_a_further_folder(folder: &Path) -> v1::PoolSpec {
-    let folders = vec![further(folder).display().to_string()];
+/// Returns a pool spec with an extra directory that jobs may write to and that cleaning empties.
+fn pool_with_extra_directory(directory: &Path) -> v1::PoolSpec {
+    let folders = vec![extra_directory(directory).display().to_string()];
     let cleaning = v1::CleaningSettings { folders, ..Default::default() };
     v1::PoolSpec { cleaning: Some(cleaning), ..Default::default() }
 }
 
-/// The same, with runs that are late after six seconds, and in which the further folder comes before the job's own.
-fn with_a_further_folder_and_short_runs(folder: &Path) -> v1::PoolSpec {
+/// Returns a pool spec with an extra directory, which is cleaned before the job's own, and a six-second cleaning
+/// timeout.
+fn pool_with_extra_directory_and_short_timeout(directory: &Path) -> v1::PoolSpec {
     use v1::step::Kind;
     let millis = |millis: i32| {
         Some(prost_types::Duration { seconds: i64::from(millis / 1_000), nanos: millis % 1_000 * 1_000_000 })
@@ -51,7 +52,7 @@ fn with_a_further_folder_and_short_runs(folder: &Path) -> v1::PoolSpec {
         ("temp", Kind::Temp),
         ("files", Kind::Files),
     ];
-    let mut spec = with_a_further_folder(folder);
+    let mut spec = pool_with_extra_directory(directory);
     let cleaning = spec.cleaning.get_or_insert_default();
     cleaning.steps = steps.map(step).to_vec();
     (cleaning.timeout, cleaning.attempts, cleaning.backoff) = (millis(6_000), 9, millis(1_000));
@@ -59,67 +60,74 @@ fn with_a_further_folder_and_short_runs(folder: &Path) -> v1::PoolSpec {
     spec
 }
 
-/// Starts a job that leaves a file in the further folder and sleeps; the file's path, which is the same for all jobs, and
-/// a word that is in its command only. Clusters that run at the same time have the same epochs, and other ports.
-async fn leave_a_file(cluster: &Cluster, key: &LeaseKey) -> Result<(PathBuf, String)> {
+/// Starts a job that writes a file into the extra directory and then sleeps.
+///
+/// Returns the file's path, which is the same for all jobs, and a marker that appears only in this job's command line.
+/// The marker includes a port, because clusters that run concurrently have the same epochs.
+async fn start_job_with_file(cluster: &Cluster, key: &LeaseKey) -> Result<(PathBuf, String)> {
     let endpoint = cluster.endpoint(0);
     let (_, port) = endpoint.rsplit_once(':').context("a port")?;
-    let (file, word) = (further(cluster.folder()).join("kept"), format!("43.{port}{}", key.epoch));
-    cluster.start_job(key, &format!("echo kept > {}; exec sleep {word}", file.display())).await?;
+    let (file, marker) = (extra_directory(cluster.directory()).join("kept"), format!("43.{port}{}", key.epoch));
+    cluster.start_job(key, &format!("echo kept > {}; exec sleep {marker}", file.display())).await?;
     until("the job's file", limits::WAIT, async || Ok(file.exists().then_some(()))).await?;
-    Ok((file, word))
+    Ok((file, marker))
 }
 
-/// That the job of `leave_a_file` and its file are as it left them.
-fn is_untouched((file, word): &(PathBuf, String)) -> Result<()> {
+/// Checks that the job started by `start_job_with_file` is still running and that its file still exists.
+fn check_job_untouched((file, marker): &(PathBuf, String)) -> Result<()> {
     ensure!(file.exists(), "{} is gone", file.display());
-    ensure!(!processes_with(word).is_empty(), "the job is gone");
+    ensure!(!processes_with(marker).is_empty(), "the job is gone");
     Ok(())
 }
 
-/// How the worker stands as this replica has it, however old.
-async fn as_seen_by(cluster: &Cluster, replica: usize, key: &LeaseKey) -> Result<v1::worker::State> {
+/// Returns the worker's state according to a stale read from `replica`.
+async fn state_on_replica(cluster: &Cluster, replica: usize, key: &LeaseKey) -> Result<v1::worker::State> {
     let read = Some(v1::ReadOptions { consistency: v1::Consistency::Stale.into(), ..Default::default() });
     let request = v1::GetWorkerRequest { name: key.worker.to_string(), read };
-    let answer = WorkerServiceClient::new(straight_to(cluster, replica)?).get_worker(request).await?.into_inner();
+    let answer = WorkerServiceClient::new(direct_channel(cluster, replica)?).get_worker(request).await?.into_inner();
     Ok(answer.worker.context("a worker")?.state())
 }
 
-/// Waits until this replica has the worker in this state.
-async fn seen_by(cluster: &Cluster, replica: usize, key: &LeaseKey, state: v1::worker::State) -> Result<()> {
+/// Waits until `replica` reports the worker in `state`.
+async fn wait_for_state_on_replica(
+    cluster: &Cluster,
+    replica: usize,
+    key: &LeaseKey,
+    state: v1::worker::State,
+) -> Result<()> {
     until("the replica to see it", limits::WAIT, async || {
-        Ok((as_seen_by(cluster, replica, key).await? == state).then_some(()))
+        Ok((state_on_replica(cluster, replica, key).await? == state).then_some(()))
     })
     .await
 }
 
 #[test]
-fn an_agent_that_hears_of_a_lagging_follower_leaves_the_worker_that_is_busy_again_alone() {
-    /// How long the agent hears of no other replica. Its session must not end for that.
-    const LAGS: Duration = Duration::from_millis(2_500);
-    let shape = Shape {
+fn agent_on_a_lagging_follower_does_not_clean_a_leased_worker() {
+    /// How long the agent can reach only the lagging replica. This must be too short for its session to expire.
+    const LAG_DURATION: Duration = Duration::from_millis(2_500);
+    let options = ClusterOptions {
         agents: &[1],
-        agents_fail: "agent.clean.before_receipt=sleep(700)*1",
-        pool: with_a_further_folder,
-        linked: true,
-        ..Shape::default()
+        agent_failpoints: "agent.clean.before_receipt=sleep(700)*1",
+        pool: pool_with_extra_directory,
+        proxied: true,
+        ..ClusterOptions::default()
     };
-    tried(shape, async |cluster| {
-        std::fs::create_dir_all(further(cluster.folder()))?;
+    with_cluster(options, async |cluster| {
+        std::fs::create_dir_all(extra_directory(cluster.directory()))?;
         let first = cluster.acquire().await?;
         cluster.run_job(&first, "echo dirt > dirt").await?;
         let leader = cluster.leader(None).await?;
         let lagging = (leader + 1) % cluster.replicas.len();
         cluster.agents[0].open_gate()?;
         let answer = cluster.begin_return(&first).await?;
-        cluster.agents[0].marked(1, limits::WAIT).await?;
-        seen_by(cluster, lagging, &first, v1::worker::State::Cleaning).await?;
-        // The leader does not reach it; what it asks of the leader is answered.
+        cluster.agents[0].wait_for_failpoints(1, limits::WAIT).await?;
+        wait_for_state_on_replica(cluster, lagging, &first, v1::worker::State::Cleaning).await?;
+        // Block connections from the leader to this follower. The follower's own requests to the leader still work.
         cluster.links.as_ref().context("links")?.cut(|flow| flow.dialer == leader && flow.touches(lagging));
 
-        cluster.accepted(&answer.return_name).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
         let second = cluster.acquire().await?;
-        let left = leave_a_file(cluster, &second).await?;
+        let job = start_job_with_file(cluster, &second).await?;
         cluster.agents[0].kill()?;
         let endpoint = cluster.endpoint(lagging);
         cluster.agents[0].set([("REMUDA_AGENT__ENDPOINTS", endpoint.into())]);
@@ -129,21 +137,21 @@ fn an_agent_that_hears_of_a_lagging_follower_leaves_the_worker_that_is_busy_agai
             Ok((opened.count() == 2).then_some(()))
         })
         .await?;
-        // That nothing is done in this time is what is tested.
-        tokio::time::sleep(LAGS).await;
-        let behind = as_seen_by(cluster, lagging, &second).await?;
+        // Give the agent time to act on the stale state. It must do nothing.
+        tokio::time::sleep(LAG_DURATION).await;
+        let behind = state_on_replica(cluster, lagging, &second).await?;
         ensure!(behind == v1::worker::State::Cleaning, "the replica does not lag: it has the worker as {behind:?}");
-        is_untouched(&left)?;
+        check_job_untouched(&job)?;
 
         cluster.links.as_ref().context("links")?.heal(|_| true);
-        seen_by(cluster, lagging, &second, v1::worker::State::Busy).await?;
-        is_untouched(&left)?;
+        wait_for_state_on_replica(cluster, lagging, &second, v1::worker::State::Busy).await?;
+        check_job_untouched(&job)?;
         let answer = cluster.begin_return(&second).await?;
-        // The agent has heard of the lease, and of its end; the file was there until then.
-        cluster.accepted(&answer.return_name).await?;
-        ensure!(!left.0.exists() && processes_with(&left.1).is_empty(), "the second job's return left something");
+        // The file may be deleted only after the agent has learned of the second lease and of its end.
+        cluster.wait_for_return(&answer.return_name).await?;
+        ensure!(!job.0.exists() && processes_with(&job.1).is_empty(), "the second job's return left something");
         let cleaned = cluster.events_of("WORKER_CLEANED", &second).await?;
-        // Joined, and one for each return.
+        // The worker is cleaned once when it joins and once for each return.
         ensure!(cleaned.len() == 3, "{cleaned:?}");
         let lost = cluster.events_of("WORKER_LOST", &second).await?;
         ensure!(lost.is_empty(), "{lost:?}");
@@ -153,53 +161,54 @@ fn an_agent_that_hears_of_a_lagging_follower_leaves_the_worker_that_is_busy_agai
 
 #[test]
 #[ignore = "long: it mostly waits; make clusters has it"]
-fn a_walker_that_wakes_after_its_run_was_replaced_finds_nothing_of_the_next_job() {
-    /// How long the walker sleeps, between looking whether it is still wanted and removing the file. Runs are not late
-    /// before log time has reached five seconds: so long after an election.
+fn stale_cleaning_run_does_not_delete_the_next_jobs_files() {
+    /// How long the deletion task sleeps between checking for cancellation and removing the file. It allows for runs
+    /// not timing out during the first five seconds of log time after an election.
     const SLEEP: Duration = Duration::from_secs(12);
-    let shape = Shape {
+    let options = ClusterOptions {
         agents: &[1],
-        // The first entry that is removed is the job's TMPDIR, the second its file in the further folder.
-        agents_fail: "agent.files.unlink=sleep(12000)*2",
-        pool: with_a_further_folder_and_short_runs,
-        ..Shape::default()
+        // The first entry removed is the job's TMPDIR, and the second is its file in the extra directory.
+        agent_failpoints: "agent.files.unlink=sleep(12000)*2",
+        pool: pool_with_extra_directory_and_short_timeout,
+        ..ClusterOptions::default()
     };
-    tried(shape, async |cluster| {
-        std::fs::create_dir_all(further(cluster.folder()))?;
+    with_cluster(options, async |cluster| {
+        std::fs::create_dir_all(extra_directory(cluster.directory()))?;
         let first = cluster.acquire().await?;
-        let dirt = leave_a_file(cluster, &first).await?;
+        let first_job = start_job_with_file(cluster, &first).await?;
         cluster.agents[0].open_gate()?;
         cluster.begin_return(&first).await?;
-        cluster.agents[0].marked(1, limits::WAIT).await?;
+        cluster.agents[0].wait_for_failpoints(1, limits::WAIT).await?;
         let asleep = Instant::now();
-        ensure!(dirt.0.exists() && processes_with(&dirt.1).is_empty(), "it does not sleep where it should");
+        ensure!(first_job.0.exists() && processes_with(&first_job.1).is_empty(), "it does not sleep where it should");
         until("the sleeping run to be replaced", limits::WAIT, async || {
             Ok(cluster.events_of("RUN_FAILED", &first).await?.into_iter().next())
         })
         .await?;
-        ensure!(asleep.elapsed() < SLEEP && dirt.0.exists(), "the walker woke before its run was replaced");
+        ensure!(asleep.elapsed() < SLEEP && first_job.0.exists(), "the walker woke before its run was replaced");
 
         let second = cluster.acquire().await?;
-        let left = leave_a_file(cluster, &second).await?;
-        a_report_of_an_ended_session_leaves_the_next_lease_alone(cluster).await?;
-        // Whenever it wakes, it has by then.
+        let job = start_job_with_file(cluster, &second).await?;
+        check_stale_report_is_rejected(cluster).await?;
+        // Wait until the deletion task has certainly woken up.
         tokio::time::sleep((SLEEP + Duration::from_millis(500)).saturating_sub(asleep.elapsed())).await;
-        is_untouched(&left)?;
+        check_job_untouched(&job)?;
         ensure!(cluster.agents[0].marks() == ["agent.files.unlink sleep"], "{:?}", cluster.agents[0].marks());
         let answer = cluster.begin_return(&second).await?;
-        cluster.accepted(&answer.return_name).await?;
-        ensure!(!left.0.exists(), "the second job's file is left");
+        cluster.wait_for_return(&answer.return_name).await?;
+        ensure!(!job.0.exists(), "the second job's file is left");
         Ok(())
     });
 }
 
-/// A worker's agent opens a new session and cleans it, it is leased again, and then comes the report of the run before.
-async fn a_report_of_an_ended_session_leaves_the_next_lease_alone(cluster: &Cluster) -> Result<()> {
+/// Checks that a cleaning report from an earlier session is rejected after the worker has been cleaned and leased
+/// again.
+async fn check_stale_report_is_rejected(cluster: &Cluster) -> Result<()> {
     const WORKER: &str = "pools/puppets/workers/v-1";
     let client = &cluster.client;
     let spec = Some(pool_spec());
     client.write(v1::CreatePoolRequest { pool_id: "puppets".into(), spec, ..Default::default() }).await?;
-    let mut agent = Puppet::join(client, "puppet-late", &[WORKER.to_owned()]).await?;
+    let mut agent = FakeAgent::join(client, "puppet-late", &[WORKER.to_owned()]).await?;
     let late = agent.report(WORKER).await?;
     agent.open().await?;
     agent.clean(WORKER).await?;
@@ -221,21 +230,24 @@ async fn a_report_of_an_ended_session_leaves_the_next_lease_alone(cluster: &Clus
 }
 
 #[test]
-fn a_second_agent_on_the_same_folder_refuses_to_run_and_leaves_the_busy_worker_alone() {
-    tried(Shape { agents: &[1], pool: with_a_further_folder, ..Shape::default() }, async |cluster| {
-        std::fs::create_dir_all(further(cluster.folder()))?;
-        let key = cluster.acquire().await?;
-        let left = leave_a_file(cluster, &key).await?;
-        let before = cluster.events().await?.len();
-        let (status, text) = cluster.agents[0].run_double(limits::STOP).await?;
-        ensure!(!status.success(), "a second agent ended with {status}");
-        ensure!(text.contains("agent-1"), "it does not name its folder: {text}");
-        is_untouched(&left)?;
-        let after = cluster.events().await?;
-        ensure!(after.len() == before, "the second agent was heard: {:?}", &after[before..]);
-        let answer = cluster.begin_return(&key).await?;
-        cluster.accepted(&answer.return_name).await?;
-        ensure!(!left.0.exists() && processes_with(&left.1).is_empty(), "the first agent has cleaned nothing");
-        Ok(())
-    });
+fn second_agent_on_the_same_directory_exits_without_disturbing_the_job() {
+    with_cluster(
+        ClusterOptions { agents: &[1], pool: pool_with_extra_directory, ..ClusterOptions::default() },
+        async |cluster| {
+            std::fs::create_dir_all(extra_directory(cluster.directory()))?;
+            let key = cluster.acquire().await?;
+            let job = start_job_with_file(cluster, &key).await?;
+            let before = cluster.events().await?.len();
+            let (status, text) = cluster.agents[0].run_second_instance(limits::STOP).await?;
+            ensure!(!status.success(), "a second agent ended with {status}");
+            ensure!(text.contains("agent-1"), "it does not name its folder: {text}");
+            check_job_untouched(&job)?;
+            let after = cluster.events().await?;
+            ensure!(after.len() == before, "the second agent was heard: {:?}", &after[before..]);
+            let answer = cluster.begin_return(&key).await?;
+            cluster.wait_for_return(&answer.return_name).await?;
+            ensure!(!job.0.exists() && processes_with(&job.1).is_empty(), "the first agent has cleaned nothing");
+            Ok(())
+        },
+    );
 }

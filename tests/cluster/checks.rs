@@ -1,37 +1,36 @@
-//! The cluster's own health while a replica is away: on the command line, in the metrics, and by readiness.
-//!
-//! Never here: each check by itself; the server's tests have a table.
+//! Tests how the CLI, the metrics and the readiness endpoint report cluster health while a replica is down.
 
 use anyhow::{Result, ensure};
 
-use crate::cluster::{Cluster, Shape, limits, tried, until};
+use crate::cluster::{Cluster, ClusterOptions, limits, until, with_cluster};
 use crate::committed::get;
 use crate::metrics::counter;
 use crate::terminal::Terminal;
 
 const CHECK: [&str; 3] = ["cluster", "status", "--check"];
 
-/// Waits until `cluster status --check` finds nothing. A leader that has just been elected knows little of the others.
-pub(crate) async fn all_is_well(terminal: &Terminal) -> Result<()> {
+/// Waits until `cluster status --check` passes. It may fail at first, because a new leader knows little about its
+/// followers.
+pub(crate) async fn wait_until_healthy(terminal: &Terminal) -> Result<()> {
     until("every check to pass", limits::WAIT, async || terminal.ok(&CHECK).await.map(|_| Some(()))).await
 }
 
-/// What the leader's metrics say of a check.
+/// Returns the severity that the leader's metrics report for a health check.
 fn severity(cluster: &Cluster, leader: usize, check: &str) -> Result<f64> {
     counter(cluster, leader, &format!("remuda_health{{check=\"{check}\"}}"))
 }
 
 #[test]
-fn a_replica_is_missed_until_it_has_caught_up() {
-    tried(Shape::default(), async |cluster| {
+fn health_check_fails_until_a_stopped_replica_has_caught_up() {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let terminal = Terminal::of(cluster)?;
-        all_is_well(&terminal).await?;
+        wait_until_healthy(&terminal).await?;
         let leader = cluster.leader(None).await?;
         let away = (leader + 1) % cluster.replicas.len();
         cluster.replicas[away].kill()?;
-        let said = terminal.types(&CHECK).await?;
-        ensure!(said.status == 10 && said.err.contains("NO_SPARE"), "{said:?}");
-        ensure!(said.out.contains("systemctl start remuda-server"), "it does not say what helps: {said:?}");
+        let output = terminal.run(&CHECK).await?;
+        ensure!(output.status == 10 && output.err.contains("NO_SPARE"), "{output:?}");
+        ensure!(output.out.contains("systemctl start remuda-server"), "it does not say what helps: {output:?}");
         until("the leader's metrics to say so", limits::WAIT, async || {
             Ok((severity(cluster, leader, "NO_SPARE")? > 1.0).then_some(()))
         })
@@ -45,6 +44,6 @@ fn a_replica_is_missed_until_it_has_caught_up() {
             Ok(Some(()))
         })
         .await?;
-        all_is_well(&terminal).await
+        wait_until_healthy(&terminal).await
     });
 }

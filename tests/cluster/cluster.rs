@@ -1,10 +1,10 @@
-//! A cluster under test: three replicas, agents with their workers, a client, a watcher, and the verdict at the end.
+//! The test cluster: three replicas, agents with their workers, a client, and the checks that run after each test.
 //!
-//! Invariants
-//! * Whatever a test does, no process and no file of its cluster outlives it.
-//! * A test passes only if afterwards every worker is Available, the replicas have one state, and no judge objects.
+//! # Invariants
 //!
-//! Never here: what a test tries.
+//! * No process or file of a cluster outlives its test, whatever the test does.
+//! * A test passes only if, at the end, every worker is Available, all replicas have the same state, and no guarantee
+//!   was violated.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -26,65 +26,67 @@ use crate::links::Links;
 use crate::permit::Permit;
 use crate::process::Process;
 use crate::shape;
-pub(crate) use crate::shape::Shape;
+pub(crate) use crate::shape::ClusterOptions;
 use crate::transition_log;
 
-/// Bounds on a loaded machine. A test that needs them fails; one that passes is far below.
+/// Timeouts and intervals. The timeouts allow for a heavily loaded machine, so a passing test stays far below them.
 pub(crate) mod limits {
     use std::time::Duration;
 
-    /// A whole test.
+    /// The timeout for a whole test.
     pub(crate) const TEST: Duration = Duration::from_secs(90);
-    /// Election, first cleaning, catching up, and whatever else a test waits for.
+    /// The timeout for anything that a test waits for, such as an election, the first cleaning or a replica catching
+    /// up.
     pub(crate) const WAIT: Duration = Duration::from_secs(30);
-    /// Between two questions to the cluster.
-    pub(crate) const ASK: Duration = Duration::from_millis(30);
-    /// A stopped agent.
+    /// The interval at which a test polls for a condition.
+    pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(30);
+    /// The time that a process gets to exit after it is asked to stop.
     pub(crate) const STOP: Duration = Duration::from_secs(15);
 }
 
-/// The pool of all workers.
+/// The pool that all workers of the real agents belong to.
 pub(crate) const POOL: &str = "pools/default";
-/// How many replicas.
+/// The number of replicas in a test cluster.
 pub(crate) const REPLICAS: u16 = 3;
 
-/// A running cluster. Fields are dropped in this order: processes before their folder, ports and permit last.
+/// A running test cluster. The field order matters: processes must be dropped before their ports and directory.
 pub(crate) struct Cluster {
     pub(crate) replicas: Vec<Process>,
     pub(crate) agents: Vec<Process>,
     pub(crate) client: Client,
-    /// The proxies between the replicas, if the shape has them.
+    /// The proxies between the replicas, present if `ClusterOptions::proxied` is set.
     pub(crate) links: Option<Links>,
-    /// The replicas' wall clocks, if the shape has them.
+    /// The fake wall clock of each replica. Empty unless `ClusterOptions::fake_clocks` is set.
     pub(crate) clocks: Vec<WallClock>,
     pub(crate) ports: Ports,
     recorder: Recorder,
-    folder: TempDir,
+    directory: TempDir,
     workers: usize,
     jobs: AtomicU64,
     passed: bool,
 }
 
-/// Runs a test on a cluster of its own.
-pub(crate) fn tried(shape: Shape, test: impl AsyncFnOnce(&mut Cluster) -> Result<()>) {
-    on_a_cluster(shape, async |cluster| {
+/// Runs `test` on a new cluster, and then checks the cluster's final state and recorded history.
+pub(crate) fn with_cluster(options: ClusterOptions, test: impl AsyncFnOnce(&mut Cluster) -> Result<()>) {
+    run_on_new_cluster(options, async |cluster| {
         test(cluster).await?;
-        cluster.judge().await
+        cluster.check_guarantees().await
     });
 }
 
-/// Runs a test that leaves its cluster without a replica, or without writes, for good: it cannot be judged as a whole.
-pub(crate) fn tried_to_destruction(shape: Shape, test: impl AsyncFnOnce(&mut Cluster) -> Result<()>) {
-    on_a_cluster(shape, test);
+/// Runs `test` on a new cluster without the final checks. Use this for tests that permanently remove a replica or block
+/// writes.
+pub(crate) fn with_unchecked_cluster(options: ClusterOptions, test: impl AsyncFnOnce(&mut Cluster) -> Result<()>) {
+    run_on_new_cluster(options, test);
 }
 
-fn on_a_cluster(shape: Shape, test: impl AsyncFnOnce(&mut Cluster) -> Result<()>) {
+fn run_on_new_cluster(options: ClusterOptions, test: impl AsyncFnOnce(&mut Cluster) -> Result<()>) {
     let _permit = Permit::take();
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime");
     let done = runtime.block_on(async {
         let work = async {
-            let mut cluster = Cluster::start(shape).await?;
+            let mut cluster = Cluster::start(options).await?;
             test(&mut cluster).await?;
             cluster.close().await
         };
@@ -96,53 +98,54 @@ fn on_a_cluster(shape: Shape, test: impl AsyncFnOnce(&mut Cluster) -> Result<()>
     }
 }
 
-/// Asks until there is an answer. An error counts as none yet, and is returned if none comes.
+/// Polls `poll` until it returns `Some`, for at most `timeout`. Errors are retried, and the last one is returned on
+/// timeout.
 pub(crate) async fn until<T>(
     what: &str,
-    limit: Duration,
-    mut ask: impl AsyncFnMut() -> Result<Option<T>>,
+    timeout: Duration,
+    mut poll: impl AsyncFnMut() -> Result<Option<T>>,
 ) -> Result<T> {
     let began = Instant::now();
     let mut last = None;
     loop {
-        match tokio::time::timeout(limit, ask()).await {
+        match tokio::time::timeout(timeout, poll()).await {
             Ok(Ok(Some(answer))) => return Ok(answer),
             Ok(Ok(None)) => {}
             Ok(Err(error)) => last = Some(error),
             Err(_) => {}
         }
-        if began.elapsed() > limit {
-            return Err(last.unwrap_or_else(|| anyhow!("not yet")).context(format!("waited {limit:?} for {what}")));
+        if began.elapsed() > timeout {
+            return Err(last.unwrap_or_else(|| anyhow!("not yet")).context(format!("waited {timeout:?} for {what}")));
         }
-        tokio::time::sleep(limits::ASK).await;
+        tokio::time::sleep(limits::POLL_INTERVAL).await;
     }
 }
 
 impl Cluster {
-    async fn start(shape: Shape) -> Result<Self> {
-        let place = shape.place.map_or_else(std::env::temp_dir, Path::to_owned);
-        let folder = tempfile::Builder::new().prefix("remuda-cluster-").tempdir_in(place)?;
+    async fn start(options: ClusterOptions) -> Result<Self> {
+        let place = options.place.map_or_else(std::env::temp_dir, Path::to_owned);
+        let directory = tempfile::Builder::new().prefix("remuda-cluster-").tempdir_in(place)?;
         let ports = Ports::take()?;
-        let links = if shape.linked { Some(Links::serve(folder.path(), &ports).await?) } else { None };
+        let links = if options.proxied { Some(Links::serve(directory.path(), &ports).await?) } else { None };
         let replicas: Result<Vec<_>> =
-            (1..=REPLICAS).map(|id| shape::replica(folder.path(), &ports, id, shape)).collect();
+            (1..=REPLICAS).map(|id| shape::replica(directory.path(), &ports, id, options)).collect();
         let mut replicas = replicas?;
         let mut clocks = Vec::new();
-        if shape.clocked {
+        if options.fake_clocks {
             let library = wall::library().context("there is no libfaketime")?;
             for replica in &mut replicas {
-                let clock = WallClock::new(folder.path(), &replica.name)?;
+                let clock = WallClock::new(directory.path(), &replica.name)?;
                 replica.set(clock.environment(&library));
                 clocks.push(clock);
             }
         }
         let mut workers = 0;
         let mut agents = Vec::new();
-        for (id, count) in (1..).zip(shape.agents) {
-            agents.push(shape::agent(folder.path(), &ports, id, workers + 1..=workers + count)?);
+        for (id, count) in (1..).zip(options.agents) {
+            agents.push(shape::agent(directory.path(), &ports, id, workers + 1..=workers + count)?);
             workers += count;
         }
-        if let Some(program) = shape.program {
+        if let Some(program) = options.program {
             replicas.iter_mut().chain(&mut agents).for_each(|process| process.upgrade(program.to_owned()));
         }
         let client = Client::new((1..=REPLICAS).map(|id| ports.client(id)))?;
@@ -155,17 +158,17 @@ impl Cluster {
             clocks,
             ports,
             recorder,
-            folder,
+            directory,
             workers: usize::from(workers),
             jobs: AtomicU64::new(0),
             passed: false,
         };
         for replica in &mut cluster.replicas {
-            replica.start(shape.replicas_fail)?;
+            replica.start(options.replica_failpoints)?;
         }
-        cluster.make_pool((shape.pool)(cluster.folder.path())).await?;
+        cluster.make_pool((options.pool)(cluster.directory.path())).await?;
         for agent in &mut cluster.agents {
-            agent.start(shape.agents_fail)?;
+            agent.start(options.agent_failpoints)?;
         }
         cluster.all_available().await?;
         Ok(cluster)
@@ -196,13 +199,14 @@ impl Cluster {
         .await
     }
 
-    /// From here on this client calls, and what it did is judged: the one before no longer gets through.
-    pub(crate) fn go_on_with(&mut self, client: Client) {
+    /// Replaces the cluster's client, for example after a change that locks the old one out. Only calls made from this
+    /// point on are recorded and checked.
+    pub(crate) fn switch_client(&mut self, client: Client) {
         self.recorder = Recorder::new(&client);
         self.client = client;
     }
 
-    /// Who leads, as the replicas say who answer; never `except`.
+    /// Waits until the cluster reports a leader other than `except`, and returns its zero-based index.
     pub(crate) async fn leader(&self, except: Option<usize>) -> Result<usize> {
         until("a leader", limits::WAIT, async || {
             let status = self.client.ask(v1::GetClusterStatusRequest {}).await?;
@@ -212,40 +216,40 @@ impl Cluster {
         .await
     }
 
-    /// Where a replica serves clients; counted from 0.
+    /// Returns the client endpoint of the replica with the given zero-based index.
     pub(crate) fn endpoint(&self, replica: usize) -> String {
         self.ports.client(u16::try_from(replica).expect("three replicas") + 1)
     }
 
-    /// All endpoints, as the command line takes them.
+    /// Returns the client endpoints of all replicas, separated by commas as the CLI expects.
     pub(crate) fn endpoints(&self) -> String {
         (0..usize::from(REPLICAS)).map(|replica| self.endpoint(replica)).collect::<Vec<_>>().join(",")
     }
 
-    /// Where everything of this cluster lies.
-    pub(crate) fn folder(&self) -> &Path {
-        self.folder.path()
+    /// Returns the temporary directory that contains all files of this cluster.
+    pub(crate) fn directory(&self) -> &Path {
+        self.directory.path()
     }
 
-    /// A worker for a new job, held for a minute and not renewed.
+    /// Acquires a worker for a new job with a one-minute lease that is not renewed.
     pub(crate) async fn acquire(&self) -> Result<LeaseKey> {
         self.acquire_for(Duration::from_secs(60)).await
     }
 
-    /// A worker for a new job, held for `ttl` and not renewed.
+    /// Acquires a worker for a new job with a lease of `ttl` that is not renewed.
     pub(crate) async fn acquire_for(&self, ttl: Duration) -> Result<LeaseKey> {
         let job = format!("job-{}", self.jobs.fetch_add(1, Ordering::Relaxed));
         let wait = Duration::from_secs(20);
         let mut acquire = Acquire::new(POOL, job.parse()?).wait(wait);
         acquire.ttl = Some(ttl);
-        let asked = self.recorder.asked();
+        let asked = self.recorder.call_start();
         let (key, _) = self.client.acquire_unheld(&acquire).await.context("acquire")?;
-        self.note_acquire(asked, &key, wait);
+        self.record_acquire(asked, &key, wait);
         Ok(key)
     }
 
-    /// Notes an acquire that was answered.
-    pub(crate) fn note_acquire(&self, asked: CallStart, key: &LeaseKey, wait: Duration) {
+    /// Records a successful acquire in the history.
+    pub(crate) fn record_acquire(&self, asked: CallStart, key: &LeaseKey, wait: Duration) {
         let call = Call::Acquire {
             pool: "default".into(),
             job: key.job.to_string(),
@@ -253,10 +257,10 @@ impl Cluster {
             any: true,
         };
         let effect = Effect::Granted { worker: key.worker.to_string(), epoch: key.epoch };
-        self.recorder.answered(asked, call, key.granted_revision, effect, 0);
+        self.recorder.record_success(asked, call, key.granted_revision, effect, 0);
     }
 
-    /// Asks for the return of a worker, and gives the answer that came.
+    /// Returns a worker without waiting for it to be cleaned, and records the call in the history.
     pub(crate) async fn begin_return(&self, key: &LeaseKey) -> Result<v1::ReturnWorkerResponse> {
         let request = v1::ReturnWorkerRequest {
             worker: key.worker.to_string(),
@@ -268,7 +272,7 @@ impl Cluster {
             exit_code: None,
             not_started: false,
         };
-        let asked = self.recorder.asked();
+        let asked = self.recorder.call_start();
         let answered = self.client.write_with(Patience::within(limits::WAIT), request).await.context("return")?;
         let header = answered.answer.header.clone().context("every answer has a header")?;
         let call = Call::Return {
@@ -277,25 +281,25 @@ impl Cluster {
             epoch: key.epoch,
             declared: false,
         };
-        // However often it was sent, and to whichever leaders: the answer names the revision that did it.
+        // The response must carry the revision at which the return began, even after retries and leader changes.
         let events = self.events_of("WORKER_RETURNING", key).await?;
         let began = events.iter().find(|event| event.return_name == answered.answer.return_name);
         let began =
             began.with_context(|| format!("{} was acknowledged and has no event", answered.answer.return_name))?;
         ensure!(began.revision == header.revision, "{header:?} {began:?}");
         let effect = Effect::Returned { return_id: key.epoch };
-        self.recorder.answered(asked, call, header.revision, effect, header.served_by);
+        self.recorder.record_success(asked, call, header.revision, effect, header.served_by);
         Ok(answered.answer)
     }
 
-    /// Waits until a return was accepted.
-    pub(crate) async fn accepted(&self, return_name: &str) -> Result<v1::Return> {
+    /// Waits until the return has finished, and returns its record.
+    pub(crate) async fn wait_for_return(&self, return_name: &str) -> Result<v1::Return> {
         Ok(self.client.finish_return(return_name, limits::WAIT).await?)
     }
 
-    /// A moment now, for a call that the test makes itself.
-    pub(crate) fn asked(&self) -> CallStart {
-        self.recorder.asked()
+    /// Returns the start timestamp for a call that the test makes and records itself.
+    pub(crate) fn call_start(&self) -> CallStart {
+        self.recorder.call_start()
     }
 
     /// Starts a shell script as the lease's job.
@@ -306,7 +310,7 @@ impl Cluster {
         Ok(execution)
     }
 
-    /// Runs a shell script as the lease's job, to its end.
+    /// Runs a shell script as the lease's job and waits for it to exit. Fails if the exit code is not 0.
     pub(crate) async fn run_job(&self, key: &LeaseKey, script: &str) -> Result<()> {
         let execution = self.start_job(key, script).await?;
         let mut attachment = execution.attach();
@@ -319,8 +323,8 @@ impl Cluster {
         bail!("the job's output ended without its exit")
     }
 
-    /// Waits for an entry that the leader writes because time passes, so that the next second is quiet. Where no deadline is
-    /// pending, there is one every ten seconds only.
+    /// Waits for the leader's next tick entry, so that nothing is written during the following second. If no deadline
+    /// is pending, ticks are ten seconds apart.
     pub(crate) async fn tick(&self) -> Result<()> {
         let revision = async || -> Result<u64> {
             let answer = self.client.ask(v1::ListPoolsRequest::default()).await?;
@@ -330,19 +334,20 @@ impl Cluster {
         until("a tick", limits::WAIT, async || Ok((revision().await? > before).then_some(()))).await
     }
 
-    /// Every event so far.
+    /// Returns all events that the cluster has recorded so far.
     pub(crate) async fn events(&self) -> Result<Vec<v1::Event>> {
         crate::history::all_events(&self.client).await
     }
 
-    /// The events of one kind for one worker.
+    /// Returns the events of the given kind for the lease's worker.
     pub(crate) async fn events_of(&self, kind: &str, key: &LeaseKey) -> Result<Vec<v1::Event>> {
         let worker = key.worker.to_string();
         Ok(self.events().await?.into_iter().filter(|event| event.kind == kind && event.worker == worker).collect())
     }
 
-    /// Waits until all replicas, all of which must run, have the same state. Nothing may be written meanwhile.
-    pub(crate) async fn one_state(&self) -> Result<()> {
+    /// Waits until all replicas report the same revision and digest. All replicas must be running, and nothing may
+    /// write meanwhile.
+    pub(crate) async fn wait_for_convergence(&self) -> Result<()> {
         until("all replicas to have one state", limits::WAIT, async || {
             let status = self.client.ask(v1::GetClusterStatusRequest {}).await?;
             let states: Vec<_> = status.replicas.iter().map(|replica| (replica.applied, &replica.digest)).collect();
@@ -353,23 +358,24 @@ impl Cluster {
         .await
     }
 
-    /// Waits until all replicas have the same state; then asks the judges.
-    async fn judge(&self) -> Result<()> {
+    /// Waits for the cluster to settle, and then checks the transition logs and the recorded history against the
+    /// guarantees.
+    async fn check_guarantees(&self) -> Result<()> {
         let workers = self.all_available().await?;
-        self.one_state().await?;
+        self.wait_for_convergence().await?;
         let events = self.events().await?;
-        // What a leader had not logged when it died is missing.
-        if self.replicas.iter().all(|replica| replica.lives().len() == 1) {
-            // A replica logs an entry just after its state has it.
+        // Skip the log check if a replica was restarted, since a leader may have died before logging some transitions.
+        if self.replicas.iter().all(|replica| replica.pids().len() == 1) {
+            // A replica logs a transition shortly after applying it, so the check may need retries.
             until("every transition to be logged", limits::WAIT, async || {
                 transition_log::check(&self.replicas, &events).map(Some)
             })
             .await?;
         }
-        self.recorder.judge(events, &workers)
+        self.recorder.check_guarantees(events, &workers)
     }
 
-    /// Stops everything and looks that nothing is left.
+    /// Stops all processes and checks that none are left behind.
     async fn close(mut self) -> Result<()> {
         for agent in self.agents.iter_mut().filter(|agent| agent.runs()) {
             agent.signal(Signal::TERM)?;
@@ -381,13 +387,13 @@ impl Cluster {
         for replica in &mut self.replicas {
             replica.kill()?;
         }
-        let left = leftovers(self.folder.path());
+        let left = leftovers(self.directory.path());
         ensure!(left.is_empty(), "left behind: {left:?}");
         self.passed = true;
         Ok(())
     }
 
-    fn tell(&self) -> String {
+    fn format_logs(&self) -> String {
         let mut text = String::new();
         for process in self.replicas.iter().chain(&self.agents) {
             let _ = writeln!(text, "---- {} marks {:?}\n{}", process.name, process.marks(), process.tail());
@@ -399,19 +405,19 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         if !self.passed {
-            eprintln!("{}", self.tell());
+            eprintln!("{}", self.format_logs());
         }
         for process in self.agents.iter_mut().chain(&mut self.replicas) {
             let _ = process.kill();
         }
         if !self.clocks.is_empty() {
-            self.replicas.iter().flat_map(Process::lives).copied().for_each(wall::forget);
+            self.replicas.iter().flat_map(Process::pids).copied().for_each(wall::forget);
         }
         if self.passed {
             return;
         }
-        // Supervisors and jobs outlive an agent on purpose.
-        for pid in leftovers(self.folder.path()) {
+        // Supervisors and jobs are designed to outlive their agent, so they must be killed separately.
+        for pid in leftovers(self.directory.path()) {
             if let Some(pid) = rustix::process::Pid::from_raw(pid) {
                 let _ = rustix::process::kill_process(pid, Signal::KILL);
             }
@@ -419,20 +425,20 @@ impl Drop for Cluster {
     }
 }
 
-/// Processes that work in the cluster's folder, or whose command names it.
-pub(crate) fn leftovers(folder: &Path) -> Vec<i32> {
-    let name = folder.display().to_string();
+/// Returns the PIDs of processes whose working directory is inside `directory` or whose command line mentions it.
+pub(crate) fn leftovers(directory: &Path) -> Vec<i32> {
+    let name = directory.display().to_string();
     let processes = procfs::process::all_processes().into_iter().flatten().flatten();
     let ours = processes.filter(|process| {
-        let there = process.cwd().is_ok_and(|cwd| cwd.starts_with(folder));
-        there || process.cmdline().is_ok_and(|words| words.iter().any(|word| word.contains(&name)))
+        let there = process.cwd().is_ok_and(|cwd| cwd.starts_with(directory));
+        there || process.cmdline().is_ok_and(|args| args.iter().any(|word| word.contains(&name)))
     });
     ours.map(|process| process.pid).collect()
 }
 
-/// Processes whose command contains `word`.
+/// Returns the PIDs of processes whose command line contains `word`.
 pub(crate) fn processes_with(word: &str) -> Vec<i32> {
     let processes = procfs::process::all_processes().into_iter().flatten().flatten();
-    let ours = processes.filter(|process| process.cmdline().is_ok_and(|words| words.iter().any(|w| w.contains(word))));
+    let ours = processes.filter(|process| process.cmdline().is_ok_and(|args| args.iter().any(|w| w.contains(word))));
     ours.map(|process| process.pid).collect()
 }

@@ -1,6 +1,6 @@
-//! Jobs, pools and leadership, typed on the command line: what scripts rely on.
+//! Tests the CLI behavior that scripts rely on when they run jobs, manage pools and transfer leadership.
 //!
-//! Never here: orders to workers, see `operators.rs`.
+//! Operator actions on workers are tested in `operators.rs`.
 
 use anyhow::{Context as _, Result, ensure};
 use prost_reflect::DynamicMessage;
@@ -9,11 +9,11 @@ use remuda_wire::v1;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::checks::all_is_well;
-use crate::cluster::{Cluster, POOL, Shape, limits, processes_with, tried, until};
+use crate::checks::wait_until_healthy;
+use crate::cluster::{Cluster, ClusterOptions, POOL, limits, processes_with, until, with_cluster};
 use crate::terminal::Terminal;
 
-/// A pools file with one pool that there is and one that there is not.
+/// A pools file with one existing pool and one new pool.
 const POOLS: &str = "\
 [[pool]]
 name = \"default\"
@@ -23,8 +23,8 @@ ttl = \"45s\"
 name = \"second\"
 description = \"the second\"
 ";
-/// A pools file whose fourth and seventh lines are wrong.
-const WRONG_POOLS: &str = "\
+/// A pools file with errors on lines 4 and 7.
+const INVALID_POOLS: &str = "\
 [[pool]]
 name = \"default\"
 [pool.lease]
@@ -35,18 +35,18 @@ nonsense = 1
 ";
 
 #[test]
-fn run_passes_the_jobs_status_and_returns_its_worker() {
-    tried(Shape::default(), async |cluster| {
+fn run_propagates_the_exit_status_and_returns_the_worker() {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let terminal = Terminal::of(cluster)?;
-        let run = async |status: i32, words: &[&str]| {
+        let run = async |status: i32, args: &[&str]| {
             let mut line = vec!["run", "--pool", "default", "--"];
-            line.extend(words);
-            let said = terminal.types(&line).await?;
-            ensure!(said.status == status, "{words:?} should have {status}: {said:?}");
-            Ok(said)
+            line.extend(args);
+            let output = terminal.run(&line).await?;
+            ensure!(output.status == status, "{args:?} should have {status}: {output:?}");
+            Ok(output)
         };
-        let said = run(0, &["sh", "-c", "echo out; echo err >&2; cat"]).await?;
-        ensure!(said.out == "out\n" && said.err.contains("err\n"), "{said:?}");
+        let output = run(0, &["sh", "-c", "echo out; echo err >&2; cat"]).await?;
+        ensure!(output.out == "out\n" && output.err.contains("err\n"), "{output:?}");
         run(7, &["sh", "-c", "exit 7"]).await?;
         run(137, &["sh", "-c", "kill -9 $$"]).await?;
         run(143, &["sh", "-c", "kill -15 $$"]).await?;
@@ -56,21 +56,21 @@ fn run_passes_the_jobs_status_and_returns_its_worker() {
         let none = ["run", "--pool", "default", "--selector", "no=such", "--wait", "100ms", "--", "true"];
         terminal.fails(125, "no worker", &none).await?;
         terminal.ok(&["run", "--pool", "default", "--wait-clean", "--", "true"]).await?;
-        interrupted(cluster, &terminal).await
+        check_interrupt(cluster, &terminal).await
     });
 }
 
-/// Ctrl-C stops the job and returns the worker.
-async fn interrupted(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
+/// Checks that Ctrl-C stops the job and returns the worker.
+async fn check_interrupt(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     let stray = format!("4220.{}", std::process::id());
     let child = terminal.begin(&["run", "--pool", "default", "--job", "cut", "--ttl", "10m", "--", "sleep", &stray])?;
-    // The command itself names the job as well.
+    // The `remuda run` process also has the marker in its command line, so wait for a second match.
     let runs = async || Ok((processes_with(&stray).len() > 1).then_some(()));
     until("the job", limits::WAIT, runs).await?;
     let pid = i32::try_from(child.id().context("it runs")?)?;
     kill_process(Pid::from_raw(pid).context("a process")?, Signal::INT)?;
-    let said = terminal.end(child).await?;
-    ensure!(said.status == 130, "{said:?}");
+    let output = terminal.end(child).await?;
+    ensure!(output.status == 130, "{output:?}");
     cluster.all_available().await?;
     ensure!(processes_with(&stray).is_empty(), "the job still runs");
     let events = cluster.events().await?;
@@ -81,9 +81,9 @@ async fn interrupted(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     Ok(())
 }
 
-/// Whether JSON is what canonical JSON of this message is, with the lists that are empty: it reads back, and is written the
-/// same again.
-fn canonical(name: &str, json: &Value) -> Result<()> {
+/// Checks that `json` is the canonical JSON of the message type `name`, ignoring empty lists, by parsing and
+/// reserializing it.
+fn check_canonical_json(name: &str, json: &Value) -> Result<()> {
     let kind = descriptors().get_message_by_name(name).with_context(|| name.to_owned())?;
     let message = DynamicMessage::deserialize(kind, json).with_context(|| format!("{name}: {json}"))?;
     let again = serde_json::to_value(&message)?;
@@ -104,19 +104,19 @@ fn without_empty_lists(json: &Value) -> Value {
 
 #[test]
 fn pools_and_leadership_are_changed_from_the_command_line() {
-    tried(Shape::default(), async |cluster| {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let terminal = Terminal::of(cluster)?;
-        printed(&terminal).await?;
-        applied(cluster, &terminal).await?;
-        transferred(cluster, &terminal).await?;
-        reflected(cluster).await
+        check_output_formats(&terminal).await?;
+        check_pool_apply(cluster, &terminal).await?;
+        check_leader_transfer(cluster, &terminal).await?;
+        check_reflection(cluster).await
     });
 }
 
-/// `-o json` of every list and every single thing.
-async fn printed(terminal: &Terminal) -> Result<()> {
+/// Checks the `-o json` output of the list and get commands.
+async fn check_output_formats(terminal: &Terminal) -> Result<()> {
     terminal.ok(&["run", "--pool", "default", "--wait-clean", "--", "true"]).await?;
-    for (words, name) in [
+    for (args, name) in [
         (&["pool", "list"][..], "remuda.v1.ListPoolsResponse"),
         (&["pool", "get", "default"], "remuda.v1.GetPoolResponse"),
         (&["pool", "stats", "default"], "remuda.v1.GetPoolStatsResponse"),
@@ -126,7 +126,7 @@ async fn printed(terminal: &Terminal) -> Result<()> {
         (&["cluster", "status"], "remuda.v1.GetClusterStatusResponse"),
         (&["events", "--since", "1"], "remuda.v1.WatchEventsResponse"),
     ] {
-        canonical(name, &terminal.json(words).await?)?;
+        check_canonical_json(name, &terminal.json(args).await?)?;
     }
     let workers = terminal.json(&["worker", "list"]).await?;
     ensure!(workers["workers"][0]["name"] == "pools/default/workers/w-1", "{workers}");
@@ -139,9 +139,9 @@ async fn printed(terminal: &Terminal) -> Result<()> {
     Ok(())
 }
 
-/// `pool apply`: what it would do, what it did, and that doing it again changes nothing; stale etags and full pools.
-async fn applied(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
-    let file = tempfile::Builder::new().suffix(".toml").tempfile_in(cluster.folder())?;
+/// Checks `pool apply` (dry run, real run and repeated run), stale etags, and deleting a pool that still has workers.
+async fn check_pool_apply(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
+    let file = tempfile::Builder::new().suffix(".toml").tempfile_in(cluster.directory())?;
     std::fs::write(file.path(), POOLS)?;
     let path = file.path().display().to_string();
     let before = terminal.json(&["pool", "get", "default"]).await?;
@@ -155,7 +155,7 @@ async fn applied(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     ensure!(out.contains("pools/default updated\n") && out.contains("pools/second created\n"), "{out}");
     let out = terminal.ok(&["pool", "apply", "-f", &path]).await?;
     ensure!(out == "pools/default unchanged\npools/second unchanged\n", "{out}");
-    std::fs::write(file.path(), WRONG_POOLS)?;
+    std::fs::write(file.path(), INVALID_POOLS)?;
     let err = terminal.fails(2, "", &["pool", "apply", "-f", &path]).await?;
     for word in [format!("{path}:4: pool.lease.ttl"), format!("{path}:7: pool.nonsense")] {
         ensure!(err.contains(&word), "{word}: {err}");
@@ -176,23 +176,23 @@ async fn applied(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     Ok(())
 }
 
-async fn transferred(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
+async fn check_leader_transfer(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     let leader = cluster.leader(None).await?;
     let next = ((leader + 1) % 3 + 1).to_string();
     let answer = terminal.json(&["cluster", "transfer", "--to", &next]).await?;
     ensure!(answer["leaderId"] == next.as_str(), "{answer}");
     let now = cluster.leader(Some(leader)).await?;
     ensure!((now + 1).to_string() == next, "{now} leads");
-    // Once more is no error: the answer may have been lost.
+    // Repeating the transfer must succeed, because a caller may have lost the first response.
     terminal.ok(&["cluster", "transfer", "--to", &next]).await?;
     terminal.fails(3, "REPLICA_NOT_FOUND", &["cluster", "transfer", "--to", "9"]).await?;
     terminal.ok(&["cluster", "transfer"]).await?;
     cluster.leader(Some(now)).await?;
-    all_is_well(terminal).await
+    wait_until_healthy(terminal).await
 }
 
-/// The execution port tells strangers what it serves.
-async fn reflected(cluster: &Cluster) -> Result<()> {
+/// Checks that the agent's execution port supports gRPC reflection.
+async fn check_reflection(cluster: &Cluster) -> Result<()> {
     let endpoint = cluster.ports.executions(1);
     let services = crate::outside::services(&endpoint, None).await?;
     let Some(services) = services else { return Ok(()) };

@@ -1,7 +1,5 @@
-//! What a write was answered stays its answer, and what was committed can be read: retries under new leaders, and the
-//! log as the admin port tells it.
-//!
-//! Never here: the client's own retries.
+//! Tests that retried writes get their original response, even from a new leader, and that the admin port serves the
+//! committed log.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -15,14 +13,14 @@ use remuda_wire::v1::pool_service_client::PoolServiceClient;
 use serde_json::Value;
 use tonic::{Code, Status};
 
-use crate::cluster::{Cluster, POOL, Shape, limits, tried, until};
+use crate::cluster::{Cluster, ClusterOptions, POOL, limits, until, with_cluster};
 
-/// Gets a page of a replica's admin port: its status and its body.
+/// Sends an HTTP GET request to a replica's admin port and returns the status code and body.
 pub(crate) fn get(cluster: &Cluster, replica: usize, path: &str) -> Result<(u16, String)> {
     let id = u16::try_from(replica)? + 1;
     let mut stream = TcpStream::connect(cluster.ports.admin(id))?;
     stream.set_read_timeout(Some(limits::WAIT))?;
-    // HTTP/1.0: the body ends with the connection, and comes in no chunks.
+    // Use HTTP/1.0, so that the body is not chunked and ends when the connection closes.
     stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: replica\r\n\r\n").as_bytes())?;
     let mut text = String::new();
     stream.read_to_string(&mut text)?;
@@ -31,7 +29,7 @@ pub(crate) fn get(cluster: &Cluster, replica: usize, path: &str) -> Result<(u16,
     Ok((status, body.to_owned()))
 }
 
-/// The committed entries as a replica tells them.
+/// Returns the committed entries from a replica's `/log` endpoint.
 fn entries(cluster: &Cluster, replica: usize) -> Result<Vec<Value>> {
     let (status, body) = get(cluster, replica, "/log?from=1")?;
     ensure!(status == 200, "{status}: {body}");
@@ -42,8 +40,8 @@ fn number(value: &Value) -> u64 {
     value.as_str().and_then(|text| text.parse().ok()).or(value.as_u64()).unwrap_or(0)
 }
 
-/// Sends one call to one replica, again until some answer of the registry comes.
-async fn sent<T>(
+/// Sends a call directly to one replica, retrying for as long as it fails with `Unavailable`.
+async fn call_replica<T>(
     cluster: &Cluster,
     replica: usize,
     call: impl AsyncFn(tonic::transport::Channel) -> Result<tonic::Response<T>, Status>,
@@ -67,8 +65,8 @@ async fn log_time(cluster: &Cluster) -> Result<u64> {
 }
 
 #[test]
-fn a_retry_is_answered_with_the_first_revision_by_every_replica_and_leader() {
-    tried(Shape::electing(), async |cluster| {
+fn retries_return_the_original_revision_on_every_replica_and_leader() {
+    with_cluster(ClusterOptions::fast_elections(), async |cluster| {
         let options = |id: &str, not_after_ms, attempt| {
             Some(v1::RequestOptions { request_id: id.into(), not_after_ms, attempt, answered_below: 0 })
         };
@@ -92,16 +90,16 @@ fn a_retry_is_answered_with_the_first_revision_by_every_replica_and_leader() {
         };
         let acquired = async |cluster: &Cluster, replica, attempt| {
             let call = async |channel| LeaseServiceClient::new(channel).acquire_worker(acquire(attempt)).await;
-            let answer = sent(cluster, replica, call).await??;
+            let answer = call_replica(cluster, replica, call).await??;
             let lease = answer.lease.context("a lease")?;
             Ok::<_, anyhow::Error>((revision(answer.header.as_ref()), lease.worker, lease.epoch))
         };
         let updated = async |cluster: &Cluster, replica, attempt| {
             let call = async |channel| PoolServiceClient::new(channel).update_pool(update(attempt)).await;
-            let answer = sent(cluster, replica, call).await??;
+            let answer = call_replica(cluster, replica, call).await??;
             Ok::<_, anyhow::Error>(revision(answer.header.as_ref()))
         };
-        let asked = cluster.asked();
+        let asked = cluster.call_start();
         let first = (acquired(cluster, 0, 1).await?, updated(cluster, 0, 1).await?);
         let key = remuda_client::LeaseKey {
             worker: first.0.1.parse()?,
@@ -111,8 +109,8 @@ fn a_retry_is_answered_with_the_first_revision_by_every_replica_and_leader() {
             granted_revision: first.0.0,
             execution_endpoint: String::new(),
         };
-        cluster.note_acquire(asked, &key, Duration::ZERO);
-        // Another call changes the pool meanwhile, so that the same mask would lead to other settings.
+        cluster.record_acquire(asked, &key, Duration::ZERO);
+        // Change the pool with another call, so that applying the same update again would give different settings.
         let other = v1::PoolSpec { max_age: Some(prost_types::Duration { seconds: 9_000, nanos: 0 }), ..spec.clone() };
         let changed = v1::UpdatePoolRequest {
             pool: Some(v1::Pool { name: POOL.into(), spec: Some(other), ..Default::default() }),
@@ -144,8 +142,9 @@ fn a_retry_is_answered_with_the_first_revision_by_every_replica_and_leader() {
         let by: Vec<_> = events.iter().filter(|event| event.kind == "POOL_UPDATED").map(|event| &event.actor).collect();
         ensure!(by == ["tester", ""], "the pool was updated by {by:?}");
         let answer = cluster.begin_return(&key).await?;
-        cluster.accepted(&answer.return_name).await?;
-        let over = sent(cluster, 0, async |channel| LeaseServiceClient::new(channel).acquire_worker(acquire(5)).await);
+        cluster.wait_for_return(&answer.return_name).await?;
+        let over =
+            call_replica(cluster, 0, async |channel| LeaseServiceClient::new(channel).acquire_worker(acquire(5)).await);
         let over = remuda_client::Error::from_status(&over.await?.expect_err("the lease was returned"));
         let named = over.fact("first_revision").and_then(|first| first.parse().ok());
         ensure!(over.is("LEASE_ENDED") && named == Some(first.0.0), "{over:?}");
@@ -153,8 +152,8 @@ fn a_retry_is_answered_with_the_first_revision_by_every_replica_and_leader() {
     });
 }
 
-/// Whether two replicas tell the same of an entry; each names itself.
-fn same(mine: &Value, theirs: &Value) -> bool {
+/// Returns `true` if two replicas report the same log entry, ignoring the `servedBy` field.
+fn entries_match(mine: &Value, theirs: &Value) -> bool {
     let fields = |entry: &Value| {
         let mut fields = entry.as_object().cloned().unwrap_or_default();
         fields.remove("servedBy");
@@ -163,8 +162,8 @@ fn same(mine: &Value, theirs: &Value) -> bool {
     fields(mine) == fields(theirs) && mine["revision"].is_string()
 }
 
-/// Compares `/log` with what was done.
-fn holds(log: &[Value], key: &remuda_client::LeaseKey) -> Result<()> {
+/// Checks that the `/log` entries match the calls that the test made.
+fn check_log(log: &[Value], key: &remuda_client::LeaseKey) -> Result<()> {
     let revisions: Vec<u64> = log.iter().map(|entry| number(&entry["revision"])).collect();
     ensure!(revisions.windows(2).all(|pair| pair[0] + 1 == pair[1]), "there are gaps: {revisions:?}");
     let commands: Vec<(&Value, &Value)> = log
@@ -180,7 +179,7 @@ fn holds(log: &[Value], key: &remuda_client::LeaseKey) -> Result<()> {
     let result = &acquire["result"];
     ensure!(result["kind"] == "GRANTED" && result["worker"] == key.worker.to_string(), "{acquire}");
     ensure!(number(&result["token"]) == key.epoch, "{acquire}");
-    // The client's id and a number; what may wait is numbered apart.
+    // A request ID is the client's ID and a sequence number. Calls that may wait use a separate sequence and separator.
     ensure!(acquire["request"]["requestId"].as_str().is_some_and(|id| id.contains(['/', '-'])), "{acquire}");
     let (entry, _) = of("BEGIN_RETURN")?;
     let events: Vec<&str> =
@@ -196,14 +195,14 @@ fn holds(log: &[Value], key: &remuda_client::LeaseKey) -> Result<()> {
 }
 
 #[test]
-fn the_log_tells_commands_with_their_results_alike_on_every_replica_and_no_secret() {
-    tried(Shape::default(), async |cluster| {
+fn log_endpoint_is_identical_on_every_replica_and_hides_secrets() {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let key = cluster.acquire().await?;
         let again = v1::CreatePoolRequest { pool_id: "default".into(), ..Default::default() };
         let refused = cluster.client.write(again).await.expect_err("the pool exists");
         ensure!(refused.is("POOL_EXISTS"), "{refused:?}");
         let answer = cluster.begin_return(&key).await?;
-        let ended = cluster.accepted(&answer.return_name).await?;
+        let ended = cluster.wait_for_return(&answer.return_name).await?;
         ensure!(ended.receipt_digest.len() == 16, "{ended:?}");
         let mut all = Vec::new();
         for replica in 0..3 {
@@ -214,8 +213,8 @@ fn the_log_tells_commands_with_their_results_alike_on_every_replica_and_no_secre
             all.push(log.await?);
         }
         for (replica, log) in all.iter().enumerate() {
-            holds(log, &key).with_context(|| format!("replica {}", replica + 1))?;
-            let first = log.iter().zip(&all[0]).find(|(mine, theirs)| !same(mine, theirs));
+            check_log(log, &key).with_context(|| format!("replica {}", replica + 1))?;
+            let first = log.iter().zip(&all[0]).find(|(mine, theirs)| !entries_match(mine, theirs));
             ensure!(first.is_none(), "replica {}: {first:?}", replica + 1);
             let secret: String = key.secret.bytes().iter().map(|byte| format!("{byte:02x}")).collect();
             let hidden = remuda_wire::json::to_json(
@@ -226,12 +225,12 @@ fn the_log_tells_commands_with_their_results_alike_on_every_replica_and_no_secre
             let text = serde_json::to_string(log)?;
             ensure!(!text.contains(&secret) && !text.contains(&hidden), "the secret is in the log");
         }
-        digests(cluster, &all[0])
+        check_digests(cluster, &all[0])
     });
 }
 
-/// Digests of revisions, and clear errors for those that are not known.
-fn digests(cluster: &Cluster, log: &[Value]) -> Result<()> {
+/// Checks that `/digest` returns the digest of a known revision, and a clear error for an unknown one.
+fn check_digests(cluster: &Cluster, log: &[Value]) -> Result<()> {
     let last = log.last().context("entries")?;
     let (status, body) = get(cluster, 0, &format!("/digest?revision={}", number(&last["revision"])))?;
     let digest: Value = serde_json::from_str(&body)?;
@@ -245,11 +244,11 @@ fn digests(cluster: &Cluster, log: &[Value]) -> Result<()> {
 }
 
 #[test]
-fn a_replica_that_was_started_again_tells_the_same_or_says_what_it_does_not_know() {
-    tried(Shape::default(), async |cluster| {
+fn restarted_replica_serves_the_same_log_or_marks_commands_unknown() {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let key = cluster.acquire().await?;
         let answer = cluster.begin_return(&key).await?;
-        let ended = cluster.accepted(&answer.return_name).await?;
+        let ended = cluster.wait_for_return(&answer.return_name).await?;
         let reaches = async |cluster: &Cluster, revision| {
             until("a revision in the log", limits::WAIT, async || {
                 let log = entries(cluster, 0)?;
@@ -270,8 +269,9 @@ fn a_replica_that_was_started_again_tells_the_same_or_says_what_it_does_not_know
             let unknown = again.is_none_or(|again| again["commandsUnknown"] == true);
             let kept = match again {
                 Some(again) if unknown => again["events"] == entry["events"] && again["commands"].is_null(),
-                // What it applied again came to the same, digest and results included.
-                Some(again) => same(again, entry),
+                // An entry that was applied again after the restart must be identical, including its digest and
+                // results.
+                Some(again) => entries_match(again, entry),
                 None => entry["events"].is_null(),
             };
             ensure!(kept, "before: {entry}\nand after: {again:?}");
@@ -282,7 +282,7 @@ fn a_replica_that_was_started_again_tells_the_same_or_says_what_it_does_not_know
         let granted = after.iter().find(|entry| number(&entry["revision"]) == next.granted_revision);
         ensure!(granted.is_some_and(|entry| entry["commands"][0]["kind"] == "ACQUIRE_WORKER"), "{granted:?}");
         let answer = cluster.begin_return(&next).await?;
-        cluster.accepted(&answer.return_name).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
         Ok(())
     });
 }

@@ -1,6 +1,5 @@
-//! `remuda dev` as a program starts it: its words, its file, and what it does about a child that dies.
-//!
-//! Never here: what runs inside it.
+//! Tests `remuda dev` as a script would use it: its output, its `dev.json` file, and how it handles the death of a
+//! child process.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -16,12 +15,12 @@ use crate::cluster::{leftovers, limits, processes_with, until};
 use crate::permit::Permit;
 use crate::program;
 
-/// Longer than it waits before it starts a dead child again.
-const LONGER: Duration = Duration::from_millis(1_500);
+/// A delay longer than the one after which `remuda dev` restarts a dead child.
+const BEYOND_RESTART_DELAY: Duration = Duration::from_millis(1_500);
 
-/// The children as the file names them: role and id, process, endpoint.
-fn children(folder: &Path) -> Result<Vec<(String, i32, String)>> {
-    let file: Value = serde_json::from_slice(&std::fs::read(folder.join("dev.json"))?)?;
+/// Returns the name (`role-id`), PID and client endpoint of each child process listed in `dev.json`.
+fn children(directory: &Path) -> Result<Vec<(String, i32, String)>> {
+    let file: Value = serde_json::from_slice(&std::fs::read(directory.join("dev.json"))?)?;
     let children = file["children"].as_array().context("children")?.iter().map(|child| {
         let name = format!("{}-{}", child["role"].as_str()?, child["id"].as_str()?);
         let pid = i32::try_from(child["pid"].as_i64()?).ok()?;
@@ -35,47 +34,47 @@ fn kill(pid: i32, signal: Signal) -> Result<()> {
     Ok(kill_process(Pid::from_raw(pid).context("a process")?, signal)?)
 }
 
-/// Starts one with two workers and reads what it says until it is ready.
-async fn start(folder: &Path, more: &[&str]) -> Result<Started> {
-    start_by(Command::new(program::path()), folder, more).await
+/// Starts `remuda dev` with two workers and waits until it prints `ready`.
+async fn start(directory: &Path, extra_args: &[&str]) -> Result<Started> {
+    start_with_command(Command::new(program::path()), directory, extra_args).await
 }
 
-/// One that runs, what more it says, and what it has said.
+/// A running `remuda dev`: its process, a reader for further output, and the lines that it printed before `ready`.
 pub(crate) type Started = (Child, Lines<BufReader<ChildStdout>>, Vec<String>);
 
-/// The same, by this command.
-pub(crate) async fn start_by(mut command: Command, folder: &Path, more: &[&str]) -> Result<Started> {
-    let folder = folder.display().to_string();
+/// Starts `remuda dev` with two workers, using the given `command`, and waits until it prints `ready`.
+pub(crate) async fn start_with_command(mut command: Command, directory: &Path, extra_args: &[&str]) -> Result<Started> {
+    let directory = directory.display().to_string();
     command
-        .args(["dev", "--base-port", "0", "--workers", "2", "--data-dir", &folder])
-        .args(more)
+        .args(["dev", "--base-port", "0", "--workers", "2", "--data-dir", &directory])
+        .args(extra_args)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .kill_on_drop(true);
     let mut child = command.spawn()?;
     let mut lines = BufReader::new(child.stdout.take().context("stdout was piped")?).lines();
-    let mut said = Vec::new();
+    let mut output = Vec::new();
     let reading = async {
         while let Some(line) = lines.next_line().await? {
             if line == "ready" {
                 return Ok(());
             }
-            said.push(line);
+            output.push(line);
         }
-        bail!("it ended: {said:?}")
+        bail!("it ended: {output:?}")
     };
     tokio::time::timeout(limits::TEST, reading).await.context("it does not become ready")??;
-    Ok((child, lines, said))
+    Ok((child, lines, output))
 }
 
-/// Ends it in order; nothing of it is left.
-pub(crate) async fn stop(mut child: Child, folder: &Path) -> Result<()> {
+/// Stops `remuda dev` with SIGTERM and checks that it leaves no process behind.
+pub(crate) async fn stop(mut child: Child, directory: &Path) -> Result<()> {
     kill(i32::try_from(child.id().context("it runs")?)?, Signal::TERM)?;
     let status = tokio::time::timeout(limits::WAIT, child.wait()).await.context("it does not end")??;
     ensure!(status.success(), "it ended with {status}");
-    ensure!(leftovers(folder).is_empty(), "left behind: {:?}", leftovers(folder));
-    ensure!(children(folder)?.is_empty(), "dev.json names processes");
+    ensure!(leftovers(directory).is_empty(), "left behind: {:?}", leftovers(directory));
+    ensure!(children(directory)?.is_empty(), "dev.json names processes");
     Ok(())
 }
 
@@ -92,8 +91,8 @@ async fn run_with(endpoints: &[String], variables: &[(&str, PathBuf)]) -> Result
     Ok(())
 }
 
-/// `remuda worker list` with the one file or the other in a pipe, as from a store of secrets.
-async fn list_piped(endpoints: &[String], ca: &Path, token: &Path) -> Result<()> {
+/// Checks that `remuda worker list` can read either the CA or the token from standard input, but not both.
+async fn check_credentials_from_stdin(endpoints: &[String], ca: &Path, token: &Path) -> Result<()> {
     let (ca_shown, token_shown) = (ca.display().to_string(), token.display().to_string());
     for (ca_given, token_given, piped, status) in
         [("-", token_shown.as_str(), ca, 0), (ca_shown.as_str(), "-", token, 0), ("-", "-", ca, 2)]
@@ -108,92 +107,92 @@ async fn list_piped(endpoints: &[String], ca: &Path, token: &Path) -> Result<()>
     Ok(())
 }
 
-/// Killed with -9 while a job runs whose holder is gone: its children notice by the end of their standard input, end the
-/// job, and stop.
-async fn nothing_outlives_it(mut child: Child, folder: &Path, endpoints: &[String]) -> Result<()> {
+/// Kills `remuda dev` with SIGKILL while a job runs without its holder. The child processes must notice that their
+/// standard input has closed, stop the job and exit.
+async fn check_no_process_survives_a_kill(mut child: Child, directory: &Path, endpoints: &[String]) -> Result<()> {
     let word = format!("44.{}", std::process::id());
     let mut command = Command::new(program::path());
     command.args(["run", "--pool", "default", "--wait", "20s", "--", "sleep", &word]);
     command.env("REMUDA_ENDPOINTS", endpoints.join(",")).stdin(Stdio::null()).stdout(Stdio::null());
     let mut holder = command.kill_on_drop(true).spawn()?;
-    // The holder's command names the job's as well.
+    // The holder's command line also contains the marker, so wait for a second match.
     until("the job", limits::WAIT, async || Ok((processes_with(&word).len() > 1).then_some(()))).await?;
     holder.kill().await?;
     ensure!(!processes_with(&word).is_empty(), "the job went with its holder");
     child.kill().await?;
     until("everything to end", limits::WAIT, async || {
-        let left = [leftovers(folder), processes_with(&word)];
+        let left = [leftovers(directory), processes_with(&word)];
         ensure!(left.iter().all(Vec::is_empty), "left behind: {left:?}");
         Ok(Some(()))
     })
     .await
 }
 
-pub(crate) async fn tried(test: impl AsyncFnOnce(&Path) -> Result<()>) -> Result<()> {
+pub(crate) async fn with_temp_directory(test: impl AsyncFnOnce(&Path) -> Result<()>) -> Result<()> {
     let _permit = tokio::task::block_in_place(Permit::take);
-    let folder = tempfile::Builder::new().prefix("remuda-cluster-").tempdir()?;
-    let done = test(folder.path()).await;
-    for pid in leftovers(folder.path()) {
+    let directory = tempfile::Builder::new().prefix("remuda-cluster-").tempdir()?;
+    let done = test(directory.path()).await;
+    for pid in leftovers(directory.path()) {
         let _ = kill(pid, Signal::KILL);
     }
     done
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dead_child_is_started_again_after_a_second() -> Result<()> {
-    tried(async |folder| {
-        let (child, _lines, said) = start(folder, &[]).await?;
-        let before = children(folder)?;
+async fn restarts_a_dead_child_process() -> Result<()> {
+    with_temp_directory(async |directory| {
+        let (child, _lines, output) = start(directory, &[]).await?;
+        let before = children(directory)?;
         let names: Vec<_> = before.iter().map(|(name, ..)| name.as_str()).collect();
         ensure!(names == ["replica-1", "replica-2", "replica-3", "agent-1", "agent-2"], "{names:?}");
         let endpoints: Vec<_> = before.iter().take(3).map(|(.., endpoint)| endpoint.clone()).collect();
-        ensure!(said == endpoints, "it said {said:?}, dev.json {endpoints:?}");
+        ensure!(output == endpoints, "it said {output:?}, dev.json {endpoints:?}");
         for dead in [0, 4] {
             let (name, pid, _) = before[dead].clone();
             kill(pid, Signal::KILL)?;
             until("the child to be back", limits::WAIT, async || {
-                let now = children(folder)?;
+                let now = children(directory)?;
                 Ok(now.iter().any(|(known, other, _)| *known == name && *other != pid).then_some(()))
             })
             .await?;
         }
         run(&endpoints).await?;
-        stop(child, folder).await
+        stop(child, directory).await
     })
     .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn with_secure_nothing_goes_without_its_ca_and_a_token() -> Result<()> {
-    tried(async |folder| {
-        let (child, _lines, said) = start(folder, &["--secure", "--replicas", "1"]).await?;
-        let (ca, token) = (("REMUDA_CACERT", folder.join("certs/ca.pem")), folder.join("admin.token"));
-        list_piped(&said, &ca.1, &token).await?;
-        run_with(&said, &[ca.clone(), ("REMUDA_TOKEN_FILE", token)]).await?;
-        let refused = run_with(&said, &[ca]).await.err().context("a command without a token got through")?;
+async fn secure_mode_requires_the_ca_and_a_token() -> Result<()> {
+    with_temp_directory(async |directory| {
+        let (child, _lines, output) = start(directory, &["--secure", "--replicas", "1"]).await?;
+        let (ca, token) = (("REMUDA_CACERT", directory.join("certs/ca.pem")), directory.join("admin.token"));
+        check_credentials_from_stdin(&output, &ca.1, &token).await?;
+        run_with(&output, &[ca.clone(), ("REMUDA_TOKEN_FILE", token)]).await?;
+        let refused = run_with(&output, &[ca]).await.err().context("a command without a token got through")?;
         ensure!(refused.to_string().contains("TOKEN_NEEDED"), "{refused}");
-        let refused = run(&said).await.err().context("a command without the CA got through")?;
+        let refused = run(&output).await.err().context("a command without the CA got through")?;
         ensure!(refused.to_string().contains("this port takes TLS only"), "{refused}");
-        stop(child, folder).await
+        stop(child, directory).await
     })
     .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_restart_a_dead_child_stays_dead() -> Result<()> {
-    tried(async |folder| {
-        let (child, _lines, said) = start(folder, &["--no-restart"]).await?;
-        let before = children(folder)?;
+async fn no_restart_flag_leaves_a_dead_child_stopped() -> Result<()> {
+    with_temp_directory(async |directory| {
+        let (child, _lines, output) = start(directory, &["--no-restart"]).await?;
+        let before = children(directory)?;
         kill(before[1].1, Signal::KILL)?;
-        let gone = async || Ok((children(folder)?.len() < before.len()).then_some(()));
+        let gone = async || Ok((children(directory)?.len() < before.len()).then_some(()));
         until("the child to be gone", limits::WAIT, gone).await?;
-        // That nothing happens in this time is what is tested.
-        tokio::time::sleep(LONGER).await;
+        // Wait long enough for a restart to happen. There must be none.
+        tokio::time::sleep(BEYOND_RESTART_DELAY).await;
         let mut left = before;
         left.remove(1);
-        ensure!(children(folder)? == left, "{:?}", children(folder)?);
-        run(&said).await?;
-        nothing_outlives_it(child, folder, &said).await
+        ensure!(children(directory)? == left, "{:?}", children(directory)?);
+        run(&output).await?;
+        check_no_process_survives_a_kill(child, directory, &output).await
     })
     .await
 }

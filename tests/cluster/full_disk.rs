@@ -1,10 +1,8 @@
-//! Disks that are really full: each replica's data on a small file system in memory, or a whole cluster on one disk that its job
-//! fills to the last block.
+//! Tests clusters on disks that are really full. Either each replica's data is on a small tmpfs, or the whole cluster
+//! is on one loop device that a job fills completely.
 //!
-//! They are mounted by these tests, which need to be root in a mount namespace of their own, as `.ci/test` starts them. Elsewhere
-//! they say so and try nothing; with `CI` set they fail. Without loop devices, which are the machine's, only those in memory are tried.
-//!
-//! Never here: the disk reserve, which makes this rare.
+//! These tests mount file systems, so they must run as root in a private mount namespace, as `.ci/test` arranges.
+//! Otherwise they are skipped, or fail if `CI` is set. On a machine without loop devices, only the tmpfs test runs.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -19,23 +17,29 @@ use remuda_wire::v1;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use tempfile::TempDir;
 
-use crate::cluster::{Cluster, POOL, Shape, limits, tried, until};
+use crate::cluster::{Cluster, ClusterOptions, POOL, limits, until, with_cluster};
 use crate::program;
 use crate::upgrade::releases::program_of;
 
-/// Room for a replica that has hardly begun, and for little more.
-const ROOM: &str = "size=48m";
+/// The tmpfs mount option that leaves just enough space for a newly started replica.
+const TMPFS_OPTIONS: &str = "size=48m";
 
-/// A file system in memory at a folder, until this is dropped.
+/// A mounted file system, which is unmounted on drop.
 struct Mounted(PathBuf);
 
 impl Mounted {
-    fn over(folder: &Path) -> Result<Self> {
-        mount("tmpfs", folder, "tmpfs", MountFlags::NOSUID, Some(std::ffi::CString::new(ROOM)?.as_c_str()))?;
-        Ok(Self(folder.to_owned()))
+    fn over(directory: &Path) -> Result<Self> {
+        mount(
+            "tmpfs",
+            directory,
+            "tmpfs",
+            MountFlags::NOSUID,
+            Some(std::ffi::CString::new(TMPFS_OPTIONS)?.as_c_str()),
+        )?;
+        Ok(Self(directory.to_owned()))
     }
 
-    /// Takes all the room that is left.
+    /// Fills all remaining space with one file, and returns its path.
     fn fill(&self) -> Result<PathBuf> {
         let path = self.0.join("filler");
         let mut file = File::create(&path)?;
@@ -49,28 +53,28 @@ impl Mounted {
 
 impl Drop for Mounted {
     fn drop(&mut self) {
-        // A process that still works in it keeps it until it ends; the name is free at once.
+        // Unmount lazily. The mount point is freed immediately, even if a process still uses the file system.
         let _ = unmount(&self.0, UnmountFlags::DETACH);
     }
 }
 
-/// Whether mounts made here are seen by this test alone.
-fn owns_mounts() -> bool {
+/// Returns `true` if this process is root in a private mount namespace.
+fn has_private_mount_namespace() -> bool {
     let namespace = |of: &str| fs::read_link(format!("/proc/{of}/ns/mnt")).ok();
     rustix::process::geteuid().is_root() && namespace("self").is_some() && namespace("self") != namespace("1")
 }
 
-/// Puts every replica's data on a file system of its own, one replica after the other.
-async fn move_in(cluster: &mut Cluster) -> Result<Vec<Mounted>> {
+/// Moves each replica's data to its own tmpfs, restarting the replicas one at a time.
+async fn move_data_to_tmpfs(cluster: &mut Cluster) -> Result<Vec<Mounted>> {
     let mut mounted = Vec::new();
     for replica in 0..cluster.replicas.len() {
-        let folder = cluster.folder().join(format!("replica-{}", replica + 1));
-        let aside = cluster.folder().join("aside");
+        let directory = cluster.directory().join(format!("replica-{}", replica + 1));
+        let aside = cluster.directory().join("aside");
         cluster.replicas[replica].kill()?;
-        fs::rename(&folder, &aside)?;
-        fs::create_dir(&folder)?;
-        mounted.push(Mounted::over(&folder)?);
-        let copied = Command::new("cp").arg("-a").arg(aside.join(".")).arg(&folder).status()?;
+        fs::rename(&directory, &aside)?;
+        fs::create_dir(&directory)?;
+        mounted.push(Mounted::over(&directory)?);
+        let copied = Command::new("cp").arg("-a").arg(aside.join(".")).arg(&directory).status()?;
         ensure!(copied.success(), "cp: {copied}");
         fs::remove_dir_all(&aside)?;
         cluster.replicas[replica].settings(&["storage.disk_reserve_bytes=0"]);
@@ -80,9 +84,9 @@ async fn move_in(cluster: &mut Cluster) -> Result<Vec<Mounted>> {
     Ok(mounted)
 }
 
-/// Whether this test can be tried. In CI it can.
+/// Returns `true` if the test may mount file systems. Panics if it may not and `CI` is set.
 fn may_mount() -> bool {
-    let may = owns_mounts();
+    let may = has_private_mount_namespace();
     assert!(may || std::env::var_os("CI").is_none(), "CI runs this as root in a mount namespace of its own");
     if !may {
         eprintln!("skipped: not root in a mount namespace of its own");
@@ -97,19 +101,20 @@ fn skip<T>(reason: &str) -> Result<Option<T>> {
     Ok(None)
 }
 
-/// A disk in a file, with a file system of this kind, until it is dropped. None: this machine has no such thing.
-fn disk(kind: &str) -> Result<Option<(TempDir, Mounted)>> {
-    /// Room for a cluster above the reserve below which replicas give no leases.
-    const ROOM: u64 = 900 << 20;
+/// Creates and mounts a loop device with a file system of the given kind. Returns `None` if this machine does not
+/// support that.
+fn mount_loop_disk(kind: &str) -> Result<Option<(TempDir, Mounted)>> {
+    /// The size of the disk, which leaves space for a cluster above the reserve at which replicas stop granting leases.
+    const DISK_SIZE: u64 = 900 << 20;
     if !Path::new("/dev/loop-control").exists() {
         return skip("this machine has no loop devices");
     }
-    let folder = tempfile::tempdir()?;
-    let (file, point) = (folder.path().join("disk"), folder.path().join("point"));
-    File::create(&file)?.set_len(ROOM)?;
+    let directory = tempfile::tempdir()?;
+    let (file, point) = (directory.path().join("disk"), directory.path().join("point"));
+    File::create(&file)?.set_len(DISK_SIZE)?;
     fs::create_dir(&point)?;
-    let run = |program: &str, words: &[&str]| -> Result<()> {
-        let output = Command::new(program).args(words).args([&file]).output().with_context(|| program.to_owned())?;
+    let run = |program: &str, args: &[&str]| -> Result<()> {
+        let output = Command::new(program).args(args).args([&file]).output().with_context(|| program.to_owned())?;
         ensure!(output.status.success(), "{program}: {}", String::from_utf8_lossy(&output.stderr));
         Ok(())
     };
@@ -120,37 +125,39 @@ fn disk(kind: &str) -> Result<Option<(TempDir, Mounted)>> {
     if !mounted.status.success() {
         return skip(&format!("cannot mount {kind}: {}", String::from_utf8_lossy(&mounted.stderr)));
     }
-    Ok(Some((folder, Mounted(point))))
+    Ok(Some((directory, Mounted(point))))
 }
 
 #[test]
-fn a_job_that_fills_a_btrfs_harms_only_itself() {
-    a_job_that_fills_the_disk_harms_only_itself("btrfs", None);
+fn cluster_survives_a_job_that_fills_btrfs() {
+    check_cluster_survives_full_disk("btrfs", None);
 }
 
 #[test]
-fn a_job_that_fills_an_xfs_harms_only_itself() {
-    a_job_that_fills_the_disk_harms_only_itself("xfs", None);
+fn cluster_survives_a_job_that_fills_xfs() {
+    check_cluster_survives_full_disk("xfs", None);
 }
 
-/// What earlier releases made is copied on write, until a replica of this one has started with room.
+/// Files created by earlier releases stay copy-on-write until a replica of this release has started with free space.
 #[test]
-fn a_job_that_fills_a_btrfs_of_an_earlier_release_harms_only_itself() {
+fn upgraded_cluster_survives_a_job_that_fills_btrfs() {
     if let Some(program) = program_of("00c7b759") {
-        a_job_that_fills_the_disk_harms_only_itself("btrfs", Some(program));
+        check_cluster_survives_full_disk("btrfs", Some(program));
     }
 }
 
-/// All of a cluster on one disk, which its job fills.
-fn a_job_that_fills_the_disk_harms_only_itself(kind: &str, began_with: Option<&'static Path>) {
+/// Runs a whole cluster on one disk, lets a job fill it, and checks that the cluster keeps working. If
+/// `initial_program` is set, the cluster is created with that executable and then upgraded.
+fn check_cluster_survives_full_disk(kind: &str, initial_program: Option<&'static Path>) {
     if !may_mount() {
         return;
     }
-    let Some((_folder, mounted)) = disk(kind).expect("a disk") else { return };
+    let Some((_folder, mounted)) = mount_loop_disk(kind).expect("a disk") else { return };
     let place: &'static Path = Box::leak(mounted.0.clone().into_boxed_path());
-    let shape = Shape { agents: &[1], program: began_with, place: Some(place), ..Shape::default() };
-    tried(shape, async |cluster| {
-        if began_with.is_some() {
+    let options =
+        ClusterOptions { agents: &[1], program: initial_program, place: Some(place), ..ClusterOptions::default() };
+    with_cluster(options, async |cluster| {
+        if initial_program.is_some() {
             restart_all(cluster).await?;
             cluster.all_available().await?;
         }
@@ -165,19 +172,20 @@ fn a_job_that_fills_the_disk_harms_only_itself(kind: &str, began_with: Option<&'
         }
         restart_all(cluster).await.context("on a full disk")?;
         let answer = cluster.begin_return(&kept).await?;
-        cluster.accepted(&answer.return_name).await?;
-        // One that takes all room that becomes free while it lives. The replicas look at their disk now and then.
+        cluster.wait_for_return(&answer.return_name).await?;
+        // This job keeps taking any space that is freed. The acquire may need retries, because replicas check their
+        // free space only periodically.
         let greedy = until("a replica with room", limits::WAIT, async || cluster.acquire().await.map(Some)).await?;
         let job = cluster.start_job(&greedy, &format!("while :; do {fill}; echo full; done")).await?;
-        let mut said = job.attach();
-        while !matches!(said.next().await.context("it goes on")??, Output::Stdout(_)) {}
+        let mut output = job.attach();
+        while !matches!(output.next().await.context("it goes on")??, Output::Stdout(_)) {}
         let answer = cluster.begin_return(&greedy).await?;
-        cluster.accepted(&answer.return_name).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
         cluster.all_available().await.map(drop)
     });
 }
 
-/// Starts all processes anew, with this release's executable.
+/// Restarts all replicas and agents with the current build's executable.
 async fn restart_all(cluster: &mut Cluster) -> Result<()> {
     for process in cluster.replicas.iter_mut().chain(&mut cluster.agents) {
         ensure!(process.is_alive(), "{} has ended", process.name);
@@ -190,12 +198,12 @@ async fn restart_all(cluster: &mut Cluster) -> Result<()> {
 }
 
 #[test]
-fn a_full_disk_stops_replicas_loses_nothing_acknowledged_and_they_go_on_with_room() {
+fn replicas_stop_on_a_full_disk_and_recover_without_data_loss() {
     if !may_mount() {
         return;
     }
-    tried(Shape { agents: &[2], ..Shape::default() }, async |cluster| {
-        let mounted = move_in(cluster).await?;
+    with_cluster(ClusterOptions { agents: &[2], ..ClusterOptions::default() }, async |cluster| {
+        let mounted = move_data_to_tmpfs(cluster).await?;
         let kept = cluster.acquire().await?;
         let fillers: Vec<PathBuf> = mounted.iter().map(Mounted::fill).collect::<Result<_>>()?;
         work_until_refused(cluster).await?;
@@ -205,8 +213,8 @@ fn a_full_disk_stops_replicas_loses_nothing_acknowledged_and_they_go_on_with_roo
         })
         .await?;
         for replica in &ended {
-            let said = cluster.replicas[*replica].log();
-            ensure!(said.contains("No space left on device"), "{replica} does not say why it ended");
+            let output = cluster.replicas[*replica].log();
+            ensure!(output.contains("No space left on device"), "{replica} does not say why it ended");
             cluster.replicas[*replica].ended(limits::STOP).await?;
         }
         for filler in fillers {
@@ -219,27 +227,27 @@ fn a_full_disk_stops_replicas_loses_nothing_acknowledged_and_they_go_on_with_roo
         let lease = cluster.client.ask(request).await?.lease.context("what was granted is there")?;
         ensure!(lease.epoch == kept.epoch, "{kept:?}: {lease:?}");
         let answer = cluster.begin_return(&kept).await?;
-        cluster.accepted(&answer.return_name).await?;
-        drop_all(cluster, mounted).await
+        cluster.wait_for_return(&answer.return_name).await?;
+        move_data_back(cluster, mounted).await
     });
 }
 
-/// Acquires and returns until nothing is answered any more. What was answered is noted, and judged in the end.
+/// Acquires and returns workers until a call fails or times out. Successful calls are recorded for the final checks.
 async fn work_until_refused(cluster: &Cluster) -> Result<()> {
-    /// Long for an answer, short for a lease that was granted and never answered.
-    const PATIENCE: Duration = Duration::from_secs(4);
+    /// The timeout for each call, and also the lease TTL, so that a lease whose response was lost expires soon.
+    const CALL_TIMEOUT: Duration = Duration::from_secs(4);
     let begun = Instant::now();
     for number in 0_u32.. {
         ensure!(begun.elapsed() < limits::WAIT, "a full disk takes no end of writes");
-        let asked = cluster.asked();
+        let asked = cluster.call_start();
         let mut acquire = Acquire::new(POOL, format!("filling-{number}").parse()?);
-        acquire.ttl = Some(PATIENCE);
-        let acquired = tokio::time::timeout(PATIENCE, cluster.client.acquire_unheld(&acquire)).await;
+        acquire.ttl = Some(CALL_TIMEOUT);
+        let acquired = tokio::time::timeout(CALL_TIMEOUT, cluster.client.acquire_unheld(&acquire)).await;
         let Ok(Ok((key, _))) = acquired else { return Ok(()) };
-        cluster.note_acquire(asked, &key, Duration::ZERO);
-        let returned = tokio::time::timeout(PATIENCE, cluster.begin_return(&key)).await;
+        cluster.record_acquire(asked, &key, Duration::ZERO);
+        let returned = tokio::time::timeout(CALL_TIMEOUT, cluster.begin_return(&key)).await;
         let Ok(Ok(answer)) = returned else { return Ok(()) };
-        let accepted = tokio::time::timeout(PATIENCE, cluster.accepted(&answer.return_name)).await;
+        let accepted = tokio::time::timeout(CALL_TIMEOUT, cluster.wait_for_return(&answer.return_name)).await;
         if !matches!(accepted, Ok(Ok(_))) {
             return Ok(());
         }
@@ -247,17 +255,17 @@ async fn work_until_refused(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Brings the data back to where the cluster's end expects it.
-async fn drop_all(cluster: &mut Cluster, mounted: Vec<Mounted>) -> Result<()> {
+/// Moves each replica's data from its tmpfs back to the cluster's directory, and unmounts the tmpfs.
+async fn move_data_back(cluster: &mut Cluster, mounted: Vec<Mounted>) -> Result<()> {
     for (replica, mounted) in mounted.into_iter().enumerate() {
-        let folder = mounted.0.clone();
-        let aside = cluster.folder().join("aside");
+        let directory = mounted.0.clone();
+        let aside = cluster.directory().join("aside");
         cluster.replicas[replica].kill()?;
-        let copied = Command::new("cp").arg("-a").arg(&folder).arg(&aside).status()?;
+        let copied = Command::new("cp").arg("-a").arg(&directory).arg(&aside).status()?;
         ensure!(copied.success(), "cp: {copied}");
         drop(mounted);
-        fs::remove_dir(&folder)?;
-        fs::rename(&aside, &folder)?;
+        fs::remove_dir(&directory)?;
+        fs::rename(&aside, &directory)?;
         cluster.replicas[replica].settings(&[]);
         cluster.replicas[replica].start("")?;
         cluster.all_available().await?;

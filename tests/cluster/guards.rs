@@ -1,7 +1,5 @@
-//! What keeps a sick replica from dragging its cluster along: the stall guard, the disk reserve, the append stream's
-//! timeout, and the digests.
-//!
-//! Never here: deaths from outside.
+//! Tests the mechanisms that stop an unhealthy replica from harming its cluster: the stall watchdog, the disk reserve,
+//! the append stream timeout and state digests.
 
 use std::time::{Duration, Instant};
 
@@ -13,125 +11,136 @@ use remuda_wire::v1::lease_service_client::LeaseServiceClient;
 use rustix::process::Signal;
 use tonic::transport::Channel;
 
-use crate::cluster::{Cluster, POOL, Shape, limits, tried, tried_to_destruction, until};
+use crate::cluster::{Cluster, ClusterOptions, POOL, limits, until, with_cluster, with_unchecked_cluster};
 use crate::committed::get;
-use crate::figures::Figures;
+use crate::figures::Metrics;
 
-/// What is promised of the guards.
-mod promised {
+/// The documented time limits of these mechanisms.
+mod documented {
     use std::time::Duration;
 
-    /// No progress for so long is a stall.
-    pub(super) const STALL: Duration = Duration::from_secs(5);
-    /// After which the process has ended, hand-over included, on a loaded machine.
-    pub(super) const END: Duration = Duration::from_secs(15);
-    /// An append that is not acknowledged for so long ends its stream: two of the longest election timeouts.
-    pub(super) const APPEND: Duration = Duration::from_millis(1200);
+    /// How long a replica may make no progress before it counts as stalled.
+    pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+    /// The time within which a stalled replica must exit on a loaded machine, including the leadership transfer.
+    pub(super) const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
+    /// How long an append may go unacknowledged before its stream is closed. This is twice the longest election
+    /// timeout.
+    pub(super) const APPEND_TIMEOUT: Duration = Duration::from_millis(1200);
 }
 
-fn straight_to(cluster: &Cluster, replica: usize) -> Result<Channel> {
+fn direct_channel(cluster: &Cluster, replica: usize) -> Result<Channel> {
     Ok(endpoints::channel(&format!("http://{}", cluster.endpoint(replica)))?)
 }
 
-async fn give_back(cluster: &Cluster, key: &LeaseKey) -> Result<()> {
+async fn return_and_wait(cluster: &Cluster, key: &LeaseKey) -> Result<()> {
     let answer = cluster.begin_return(key).await?;
-    cluster.accepted(&answer.return_name).await?;
+    cluster.wait_for_return(&answer.return_name).await?;
     Ok(())
 }
 
-/// A leader that stands still at `place` hands over and ends by itself, saying which `part` stalled.
-fn a_stalled_leader_gives_up(place: &'static str, orders: &'static str, part: &str) {
-    tried(Shape { replicas_fail: orders, ..Shape::electing() }, async |cluster| {
-        let key = cluster.acquire().await?;
-        let leader = cluster.leader(None).await?;
-        cluster.replicas[leader].open_gate()?;
-        let begun = Instant::now();
-        let answer = cluster.begin_return(&key).await?;
-        cluster.replicas[leader].marked(1, limits::WAIT).await?;
-        cluster.replicas[leader].aborted(promised::STALL + promised::END).await?;
-        let took = begun.elapsed();
-        ensure!(took > promised::STALL - Duration::from_secs(1), "it ended after {took:?}, which may be a slow disk");
-        ensure!(cluster.replicas[leader].marks() == [format!("{place} pause")]);
-        let log = cluster.replicas[leader].log();
-        let said = log.lines().find(|line| line.contains("no progress with work queued"));
-        ensure!(said.is_some_and(|line| line.contains(part)), "it does not say what stalled: {said:?}");
-        cluster.accepted(&answer.return_name).await?;
-        ensure!(cluster.leader(Some(leader)).await? != leader);
-        cluster.replicas[leader].start("")?;
-        Ok(())
-    });
+/// Stalls the leader at `failpoint`, and checks that it gives up leadership, logs which `part` stalled, and aborts.
+fn check_stalled_leader_aborts(failpoint: &'static str, failpoints: &'static str, part: &str) {
+    with_cluster(
+        ClusterOptions { replica_failpoints: failpoints, ..ClusterOptions::fast_elections() },
+        async |cluster| {
+            let key = cluster.acquire().await?;
+            let leader = cluster.leader(None).await?;
+            cluster.replicas[leader].open_gate()?;
+            let begun = Instant::now();
+            let answer = cluster.begin_return(&key).await?;
+            cluster.replicas[leader].wait_for_failpoints(1, limits::WAIT).await?;
+            cluster.replicas[leader].wait_for_abort(documented::STALL_TIMEOUT + documented::EXIT_TIMEOUT).await?;
+            let took = begun.elapsed();
+            ensure!(
+                took > documented::STALL_TIMEOUT - Duration::from_secs(1),
+                "it ended after {took:?}, which may be a slow disk"
+            );
+            ensure!(cluster.replicas[leader].marks() == [format!("{failpoint} pause")]);
+            let log = cluster.replicas[leader].log();
+            let output = log.lines().find(|line| line.contains("no progress with work queued"));
+            ensure!(output.is_some_and(|line| line.contains(part)), "it does not say what stalled: {output:?}");
+            cluster.wait_for_return(&answer.return_name).await?;
+            ensure!(cluster.leader(Some(leader)).await? != leader);
+            cluster.replicas[leader].start("")?;
+            Ok(())
+        },
+    );
 }
 
 #[test]
-fn a_leader_whose_apply_stalls_hands_over_and_ends() {
-    a_stalled_leader_gives_up("state.apply.before_write", "state.apply.before_write=pause*1", "apply");
+fn leader_aborts_when_apply_stalls() {
+    check_stalled_leader_aborts("state.apply.before_write", "state.apply.before_write=pause*1", "apply");
 }
 
 #[test]
-fn a_leader_whose_log_writer_stalls_ends() {
-    a_stalled_leader_gives_up("log.append.before_write", "log.append.before_write=pause*1", "the log writer");
+fn leader_aborts_when_the_log_writer_stalls() {
+    check_stalled_leader_aborts("log.append.before_write", "log.append.before_write=pause*1", "the log writer");
 }
 
-/// As when the machines are copied at once, or their storage switches over. One disk comes back a little later than the others.
+/// All disks can stall together during a VM snapshot or a storage failover. In this test, one recovers slightly later
+/// than the others.
 #[test]
-fn replicas_whose_disks_all_stand_still_go_on_afterwards() {
+fn replicas_survive_when_all_disks_stall_together() {
     const FREEZE: &str = "log.append.before_write=sleep(8000)*1";
-    tried(Shape { replicas_fail: FREEZE, ..Shape::electing() }, async |cluster| {
+    with_cluster(ClusterOptions { replica_failpoints: FREEZE, ..ClusterOptions::fast_elections() }, async |cluster| {
         let last = (cluster.leader(None).await? + 1) % 3;
         cluster.replicas[last].kill()?;
         cluster.replicas[last].start("log.append.before_write=sleep(10000)*1")?;
-        cluster.one_state().await?;
+        cluster.wait_for_convergence().await?;
         let begun = Instant::now();
         cluster.replicas.iter().try_for_each(|replica| replica.open_gate())?;
         let key = cluster.acquire().await?;
         for replica in &mut cluster.replicas {
-            replica.marked(1, limits::WAIT).await?;
+            replica.wait_for_failpoints(1, limits::WAIT).await?;
         }
-        ensure!(begun.elapsed() > promised::STALL, "the disks did not stand still: {:?}", begun.elapsed());
-        let caught_up = cluster.one_state().await;
+        ensure!(begun.elapsed() > documented::STALL_TIMEOUT, "the disks did not stand still: {:?}", begun.elapsed());
+        let caught_up = cluster.wait_for_convergence().await;
         ensure!(cluster.replicas.iter_mut().all(|replica| replica.is_alive()), "one has ended");
         caught_up?;
-        give_back(cluster, &key).await
+        return_and_wait(cluster, &key).await
     });
 }
 
 #[test]
 #[ignore = "long: it mostly waits; make clusters has it"]
-fn a_leader_whose_disk_does_not_come_back_with_the_others_ends() {
-    let orders = "log.append.before_write=sleep(8000)*1;log.append.after_write=pause*1";
-    tried(Shape { replicas_fail: orders, ..Shape::electing() }, async |cluster| {
-        let leader = cluster.leader(None).await?;
-        for follower in [(leader + 1) % 3, (leader + 2) % 3] {
-            cluster.replicas[follower].open_gate_of("log.append.before_write")?;
-        }
-        cluster.replicas[leader].open_gate_of("log.append.after_write")?;
-        let key = cluster.acquire().await?;
-        cluster.replicas[leader].aborted(limits::WAIT).await?;
-        ensure!(cluster.replicas[leader].log().contains("the other replicas lack a quorum"), "it has not waited");
-        cluster.replicas[leader].start("")?;
-        give_back(cluster, &key).await
-    });
+fn leader_aborts_if_only_its_disk_stays_stalled() {
+    let failpoints = "log.append.before_write=sleep(8000)*1;log.append.after_write=pause*1";
+    with_cluster(
+        ClusterOptions { replica_failpoints: failpoints, ..ClusterOptions::fast_elections() },
+        async |cluster| {
+            let leader = cluster.leader(None).await?;
+            for follower in [(leader + 1) % 3, (leader + 2) % 3] {
+                cluster.replicas[follower].open_gate_of("log.append.before_write")?;
+            }
+            cluster.replicas[leader].open_gate_of("log.append.after_write")?;
+            let key = cluster.acquire().await?;
+            cluster.replicas[leader].wait_for_abort(limits::WAIT).await?;
+            ensure!(cluster.replicas[leader].log().contains("the other replicas lack a quorum"), "it has not waited");
+            cluster.replicas[leader].start("")?;
+            return_and_wait(cluster, &key).await
+        },
+    );
 }
 
 #[test]
 #[ignore = "long: it mostly waits; make clusters has it"]
-fn a_replica_that_was_stopped_for_longer_than_a_stall_goes_on() {
-    tried(Shape::electing(), async |cluster| {
+fn paused_replica_is_not_mistaken_for_stalled() {
+    with_cluster(ClusterOptions::fast_elections(), async |cluster| {
         let leader = cluster.leader(None).await?;
         let stopped = (leader + 1) % 3;
         cluster.replicas[stopped].signal(Signal::STOP)?;
         let begun = Instant::now();
-        while begun.elapsed() < promised::STALL + Duration::from_secs(2) {
+        while begun.elapsed() < documented::STALL_TIMEOUT + Duration::from_secs(2) {
             let key = cluster.acquire().await?;
-            give_back(cluster, &key).await?;
+            return_and_wait(cluster, &key).await?;
         }
         cluster.replicas[stopped].signal(Signal::CONT)?;
-        // That all replicas have one state afterwards is asked for all; one that had ended would have none.
+        // The final checks require all replicas to have the same state, so they fail if this one has exited.
         Ok(())
     });
 }
 
-/// Asks one replica for a worker, once.
+/// Sends a single acquire request to `replica`, which must reject it, and returns the error.
 async fn acquire_at(cluster: &Cluster, replica: usize, wait: Option<Duration>) -> Result<Error> {
     let header = cluster.client.ask(v1::ListPoolsRequest::default()).await?.header.context("every answer has one")?;
     let options = v1::RequestOptions {
@@ -150,13 +159,13 @@ async fn acquire_at(cluster: &Cluster, replica: usize, wait: Option<Duration>) -
     };
     let mut request = tonic::Request::new(request);
     request.set_timeout(limits::STOP);
-    match LeaseServiceClient::new(straight_to(cluster, replica)?).acquire_worker(request).await {
+    match LeaseServiceClient::new(direct_channel(cluster, replica)?).acquire_worker(request).await {
         Ok(answer) => bail!("a worker was granted below the reserve: {answer:?}"),
         Err(status) => Ok(Error::from_status(&status)),
     }
 }
 
-/// Opens a session of an unknown agent, with one worker.
+/// Tries to register a new agent with one worker at `replica`, which must reject it, and returns the error.
 async fn register_at(cluster: &Cluster, replica: usize) -> Result<Error> {
     let worker = v1::SessionWorker { name: format!("{POOL}/workers/new"), ..Default::default() };
     let request = v1::OpenSessionRequest {
@@ -169,21 +178,21 @@ async fn register_at(cluster: &Cluster, replica: usize) -> Result<Error> {
         workers: vec![worker],
         ..Default::default()
     };
-    match AgentServiceClient::new(straight_to(cluster, replica)?).open_session(request).await {
+    match AgentServiceClient::new(direct_channel(cluster, replica)?).open_session(request).await {
         Ok(answer) => bail!("a worker was registered below the reserve: {answer:?}"),
         Err(status) => Ok(Error::from_status(&status)),
     }
 }
 
-/// Starts every replica again, one after the other, with these settings.
+/// Restarts the replicas one at a time with the given settings.
 async fn restart_with(cluster: &mut Cluster, settings: &[&str]) -> Result<()> {
     for replica in 0..cluster.replicas.len() {
         cluster.replicas[replica].kill()?;
         cluster.replicas[replica].settings(settings);
         cluster.replicas[replica].start("")?;
         until("the replica to be ready", limits::WAIT, async || {
-            let figures = Figures::of(cluster, replica).await?;
-            Ok((figures.value("remuda_raft_has_leader")? > 0.0).then_some(()))
+            let metrics = Metrics::of(cluster, replica).await?;
+            Ok((metrics.value("remuda_raft_has_leader")? > 0.0).then_some(()))
         })
         .await?;
     }
@@ -191,16 +200,16 @@ async fn restart_with(cluster: &mut Cluster, settings: &[&str]) -> Result<()> {
 }
 
 #[test]
-fn below_the_disk_reserve_what_grows_is_refused_and_what_is_held_comes_back() {
-    /// No disk has so much room.
-    const ALL: &str = "storage.disk_reserve_bytes=1125899906842624";
-    tried(Shape::default(), async |cluster| {
+fn low_disk_rejects_new_leases_but_allows_renewals_and_returns() {
+    /// A disk reserve larger than any real disk.
+    const HUGE_RESERVE: &str = "storage.disk_reserve_bytes=1125899906842624";
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let (key, other) = (cluster.acquire().await?, cluster.acquire().await?);
-        restart_with(cluster, &[ALL]).await?;
+        restart_with(cluster, &[HUGE_RESERVE]).await?;
         for replica in 0..3 {
             until("the disk to count as low", limits::WAIT, async || {
-                let figures = Figures::of(cluster, replica).await?;
-                Ok((figures.value("remuda_raft_disk_low")? > 0.0).then_some(()))
+                let metrics = Metrics::of(cluster, replica).await?;
+                Ok((metrics.value("remuda_raft_disk_low")? > 0.0).then_some(()))
             })
             .await?;
             for error in [
@@ -211,7 +220,7 @@ fn below_the_disk_reserve_what_grows_is_refused_and_what_is_held_comes_back() {
                 ensure!(error.is("DISK_LOW"), "{error:?}");
                 ensure!(error.outcome() == remuda_client::Outcome::Absent, "{error:?}");
             }
-            // Taken for broken, it would take renewals and returns away as well.
+            // The replica must stay ready. Otherwise it would also stop receiving renewals and returns.
             until("it to be ready", limits::WAIT, async || {
                 Ok((get(cluster, replica, "/readyz")?.0 == 200).then_some(()))
             })
@@ -219,132 +228,143 @@ fn below_the_disk_reserve_what_grows_is_refused_and_what_is_held_comes_back() {
         }
         let renewed = cluster.client.renew(&key, None).await?;
         ensure!(renewed.refused.is_empty(), "{renewed:?}");
-        give_back(cluster, &key).await?;
-        // An agent that comes back is no newcomer: the open runs of its workers must be reported.
+        return_and_wait(cluster, &key).await?;
+        // A known agent must still be able to reconnect, so that it can report its workers' cleaning runs.
         cluster.agents[0].signal(Signal::TERM)?;
         cluster.agents[0].ended(limits::STOP).await?;
         cluster.agents[0].start("")?;
-        give_back(cluster, &other).await?;
+        return_and_wait(cluster, &other).await?;
         restart_with(cluster, &[]).await?;
         let key = cluster.acquire().await?;
-        give_back(cluster, &key).await?;
+        return_and_wait(cluster, &key).await?;
         Ok(())
     });
 }
 
 #[test]
 #[ignore = "long: it mostly waits; make clusters has it"]
-fn a_follower_that_takes_entries_and_never_answers_is_called_again() {
-    let orders = "net.append.swallow=error";
-    tried(Shape { replicas_fail: orders, ..Shape::electing() }, async |cluster| {
-        let leader = cluster.leader(None).await?;
-        let follower = (leader + 1) % 3;
-        let stalls = async || Figures::of(cluster, leader).await?.value("remuda_raft_append_stalls_total");
-        ensure!(stalls().await? == 0.0, "nothing has stalled yet");
-        cluster.replicas[follower].open_gate()?;
-        let begun = Instant::now();
-        while begun.elapsed() < promised::APPEND * 3 {
-            let key = cluster.acquire().await?;
-            give_back(cluster, &key).await?;
-        }
-        let given_up = until("the leader to notice", limits::WAIT, async || {
-            let stalls = stalls().await?;
-            Ok((stalls >= 1.0).then_some(stalls))
-        })
-        .await?;
-        ensure!(given_up <= 2.0 + begun.elapsed().as_secs_f64() / promised::APPEND.as_secs_f64(), "{given_up} streams");
-        ensure!(!cluster.replicas[follower].marks().is_empty());
-        ensure!(cluster.leader(None).await? == leader, "the leader has changed");
-        // The follower answers again, on a stream that was opened since.
-        cluster.replicas[follower].close_gate();
-        Ok(())
-    });
+fn leader_reconnects_to_a_follower_that_never_acknowledges() {
+    let failpoints = "net.append.swallow=error";
+    with_cluster(
+        ClusterOptions { replica_failpoints: failpoints, ..ClusterOptions::fast_elections() },
+        async |cluster| {
+            let leader = cluster.leader(None).await?;
+            let follower = (leader + 1) % 3;
+            let stalls = async || Metrics::of(cluster, leader).await?.value("remuda_raft_append_stalls_total");
+            ensure!(stalls().await? == 0.0, "nothing has stalled yet");
+            cluster.replicas[follower].open_gate()?;
+            let begun = Instant::now();
+            while begun.elapsed() < documented::APPEND_TIMEOUT * 3 {
+                let key = cluster.acquire().await?;
+                return_and_wait(cluster, &key).await?;
+            }
+            let given_up = until("the leader to notice", limits::WAIT, async || {
+                let stalls = stalls().await?;
+                Ok((stalls >= 1.0).then_some(stalls))
+            })
+            .await?;
+            ensure!(
+                given_up <= 2.0 + begun.elapsed().as_secs_f64() / documented::APPEND_TIMEOUT.as_secs_f64(),
+                "{given_up} streams"
+            );
+            ensure!(!cluster.replicas[follower].marks().is_empty());
+            ensure!(cluster.leader(None).await? == leader, "the leader has changed");
+            // Let the follower respond again, on the stream that the leader has opened in the meantime.
+            cluster.replicas[follower].close_gate();
+            Ok(())
+        },
+    );
 }
 
-/// What one leader was seen to do about a follower that stands still.
-struct Noticed {
-    /// The longest that a write took.
+/// Measurements taken while a follower was stalled.
+struct StallObservation {
+    /// The duration of the slowest write.
     slowest: Duration,
-    /// What the follower lacks, in entries.
-    lacks: f64,
+    /// The number of entries by which the follower lags behind the leader.
+    lag_entries: f64,
 }
 
-/// Writes until the leader has noticed that `follower` stands still; `None` if another leads by then, for writes wait for an
-/// election.
-async fn noticed(cluster: &Cluster, follower: usize, stalls_before: &[f64; 3]) -> Result<Option<Noticed>> {
-    let reign = async || {
+/// Keeps writing until the leader detects that `follower` has stalled. Returns `None` if the leader changed, because
+/// the election would distort the write times.
+async fn write_until_stall_detected(
+    cluster: &Cluster,
+    follower: usize,
+    stalls_before: &[f64; 3],
+) -> Result<Option<StallObservation>> {
+    let current_leader = async || {
         for replica in (0..3).filter(|replica| *replica != follower) {
-            let figures = Figures::of(cluster, replica).await?;
-            if figures.value("remuda_raft_is_leader")? == 1.0 {
-                return Ok((replica, figures.value("remuda_raft_term")?, figures));
+            let metrics = Metrics::of(cluster, replica).await?;
+            if metrics.value("remuda_raft_is_leader")? == 1.0 {
+                return Ok((replica, metrics.value("remuda_raft_term")?, metrics));
             }
         }
         bail!("there is no leader")
     };
-    let (leader, term, _) = reign().await?;
+    let (leader, term, _) = current_leader().await?;
     let mut slowest = Duration::ZERO;
     loop {
         let asked = Instant::now();
         let key = cluster.acquire().await?;
         slowest = slowest.max(asked.elapsed());
-        give_back(cluster, &key).await?;
-        let (leads, in_term, figures) = reign().await?;
+        return_and_wait(cluster, &key).await?;
+        let (leads, in_term, metrics) = current_leader().await?;
         if (leads, in_term) != (leader, term) {
             return Ok(None);
         }
-        if figures.value("remuda_raft_append_stalls_total")? > stalls_before[leader] {
+        if metrics.value("remuda_raft_append_stalls_total")? > stalls_before[leader] {
             let peer = (follower + 1).to_string();
-            let lacks = figures.of_labels("remuda_raft_replication_lag_entries", &[("peer", &peer)]);
-            return Ok(Some(Noticed { slowest, lacks }));
+            let lag_entries = metrics.sum_with_labels("remuda_raft_replication_lag_entries", &[("peer", &peer)]);
+            return Ok(Some(StallObservation { slowest, lag_entries }));
         }
     }
 }
 
 #[test]
-fn a_follower_that_stands_still_is_noticed_and_commits_go_on() {
-    tried(Shape::electing(), async |cluster| {
+fn stalled_follower_is_detected_and_does_not_delay_commits() {
+    with_cluster(ClusterOptions::fast_elections(), async |cluster| {
         let follower = (cluster.leader(None).await? + 1) % 3;
         let mut before = [0.0; 3];
         for (replica, stalls) in before.iter_mut().enumerate() {
-            *stalls = Figures::of(cluster, replica).await?.value("remuda_raft_append_stalls_total")?;
+            *stalls = Metrics::of(cluster, replica).await?.value("remuda_raft_append_stalls_total")?;
         }
-        // This is about commits. A client may turn to the one that stands still, and gets no answer.
+        // Exclude the stalled follower from the client's endpoints, so that the test measures only commit latency.
         let others = (0..3).filter(|replica| *replica != follower).map(|replica| cluster.endpoint(replica));
         cluster.client = Client::fixed(others.collect::<Vec<_>>())?;
         cluster.replicas[follower].signal(Signal::STOP)?;
-        let noticed = async || noticed(cluster, follower, &before).await;
-        let Noticed { slowest, lacks } = until("a leader to notice", limits::WAIT, noticed).await?;
-        ensure!(lacks > 0.0, "the leader does not tell what the follower lacks");
-        ensure!(slowest < promised::APPEND, "a commit waited {slowest:?} for a follower that is not needed");
+        let write_until_stall_detected = async || write_until_stall_detected(cluster, follower, &before).await;
+        let StallObservation { slowest, lag_entries } =
+            until("a leader to notice", limits::WAIT, write_until_stall_detected).await?;
+        ensure!(lag_entries > 0.0, "the leader does not tell what the follower lacks");
+        ensure!(slowest < documented::APPEND_TIMEOUT, "a commit waited {slowest:?} for a follower that is not needed");
         cluster.replicas[follower].signal(Signal::CONT)?;
         Ok(())
     });
 }
 
-/// Apply makes a mistake on the replicas whose gates are opened, once.
-const MISTAKES: &str = "state.apply.corrupt=error*1;clock.leap=error*1";
+/// Failpoints that corrupt a replica's state once and advance log time once, when their gates are opened.
+const DIVERGENCE_FAILPOINTS: &str = "state.apply.corrupt=error*1;clock.leap=error*1";
 
-/// Has an hour of log time pass: replicas compare their digests six times in it.
-fn pass_a_mark(cluster: &Cluster, leader: usize) -> Result<()> {
+/// Advances log time by an hour, which triggers a digest comparison. Replicas compare their digests every ten minutes.
+fn trigger_digest_comparison(cluster: &Cluster, leader: usize) -> Result<()> {
     cluster.replicas[leader].open_gate_of("clock.leap")
 }
 
 #[test]
-fn a_replica_whose_state_differs_finds_out_and_stops_while_the_majority_goes_on() {
-    let shape = Shape { replicas_fail: MISTAKES, ..Shape::default() };
-    tried_to_destruction(shape, async |cluster| {
+fn diverged_replica_stops_while_the_majority_continues() {
+    let options = ClusterOptions { replica_failpoints: DIVERGENCE_FAILPOINTS, ..ClusterOptions::default() };
+    with_unchecked_cluster(options, async |cluster| {
         let leader = cluster.leader(None).await?;
         let other = (leader + 1) % 3;
         cluster.replicas[other].open_gate()?;
-        give_back(cluster, &cluster.acquire().await?).await?;
-        cluster.replicas[other].marked(1, limits::WAIT).await?;
-        pass_a_mark(cluster, leader)?;
+        return_and_wait(cluster, &cluster.acquire().await?).await?;
+        cluster.replicas[other].wait_for_failpoints(1, limits::WAIT).await?;
+        trigger_digest_comparison(cluster, leader)?;
         let status = cluster.replicas[other].ended(limits::WAIT).await?;
         ensure!(!status.success(), "it ended with {status}");
         let log = cluster.replicas[other].log();
         ensure!(log.contains("this replica's state differs from the majority's"), "it does not say why");
-        // The majority goes on, and says which one differed.
-        give_back(cluster, &cluster.acquire().await?).await?;
+        // The remaining majority keeps working and agrees on the digest.
+        return_and_wait(cluster, &cluster.acquire().await?).await?;
         let agreed = cluster.events().await?.into_iter().filter(|event| event.kind == "DIGEST_AGREED").count();
         ensure!(agreed > 0, "the majority has settled the mark");
         Ok(())
@@ -352,31 +372,31 @@ fn a_replica_whose_state_differs_finds_out_and_stops_while_the_majority_goes_on(
 }
 
 #[test]
-fn without_a_majority_of_digests_writes_are_refused() {
-    let shape = Shape { replicas_fail: MISTAKES, ..Shape::default() };
-    tried_to_destruction(shape, async |cluster| {
+fn writes_are_rejected_when_no_digest_has_a_majority() {
+    let options = ClusterOptions { replica_failpoints: DIVERGENCE_FAILPOINTS, ..ClusterOptions::default() };
+    with_unchecked_cluster(options, async |cluster| {
         let leader = cluster.leader(None).await?;
         for other in (0..3).filter(|replica| *replica != leader) {
             cluster.replicas[other].open_gate()?;
         }
         let returned = cluster.begin_return(&cluster.acquire().await?).await?.return_name;
-        cluster.accepted(&returned).await?;
+        cluster.wait_for_return(&returned).await?;
         for other in (0..3).filter(|replica| *replica != leader) {
-            cluster.replicas[other].marked(1, limits::WAIT).await?;
+            cluster.replicas[other].wait_for_failpoints(1, limits::WAIT).await?;
         }
-        pass_a_mark(cluster, leader)?;
+        trigger_digest_comparison(cluster, leader)?;
         let refused = until("writes to be refused", limits::WAIT, async || {
             let pool = v1::CreatePoolRequest { pool_id: "late".into(), ..Default::default() };
-            let patience = Patience::within(Duration::from_secs(3));
-            Ok(cluster.client.write_with(patience, pool).await.err().filter(|error| error.is("DIVERGED")))
+            let timeout = Patience::within(Duration::from_secs(3));
+            Ok(cluster.client.write_with(timeout, pool).await.err().filter(|error| error.is("DIVERGED")))
         })
         .await?;
-        // Sent more than once, it is not known to be absent: an earlier copy might have been done.
+        // The outcome is unknown because the request was retried, and an earlier attempt might have taken effect.
         ensure!(refused.outcome() == remuda_client::Outcome::Unknown, "{refused:?}");
         for replica in &cluster.replicas {
             ensure!(replica.runs(), "without a majority no replica stops: {}", replica.name);
         }
-        // What was acknowledged can still be read.
+        // Acknowledged writes can still be read.
         let request = v1::GetReturnRequest { name: returned, ..Default::default() };
         let read = cluster.client.ask(request).await?.ret.context("the return is there")?;
         ensure!(read.result() == v1::r#return::Result::Accepted, "{read:?}");
@@ -385,8 +405,8 @@ fn without_a_majority_of_digests_writes_are_refused() {
 }
 
 #[test]
-fn an_orderly_end_logs_no_error() {
-    tried(Shape::default(), async |cluster| {
+fn graceful_shutdown_logs_no_errors() {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let leader = cluster.leader(None).await?;
         for replica in [(leader + 1) % 3, leader] {
             cluster.replicas[replica].signal(Signal::TERM)?;

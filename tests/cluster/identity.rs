@@ -1,63 +1,64 @@
-//! Who a replica is: none is taken for another.
+//! Tests that a replica is never mistaken for another replica or for a member of another cluster.
 //!
-//! Never here: replicas that lost their data (`members.rs`), the table of cases (the server's own tests).
+//! Replicas that lost their data are tested in `members.rs`.
 
 use std::fs;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::cluster::{Cluster, Shape, limits, tried};
-use crate::figures::Figures;
+use crate::cluster::{Cluster, ClusterOptions, limits, with_cluster};
+use crate::figures::Metrics;
 
-async fn work(cluster: &Cluster) -> Result<()> {
+async fn acquire_and_return(cluster: &Cluster) -> Result<()> {
     let key = cluster.acquire().await?;
     let answer = cluster.begin_return(&key).await?;
-    cluster.accepted(&answer.return_name).await?;
+    cluster.wait_for_return(&answer.return_name).await?;
     Ok(())
 }
 
 fn data_dir(cluster: &Cluster, replica: usize) -> std::path::PathBuf {
-    cluster.folder().join(format!("replica-{}", replica + 1))
+    cluster.directory().join(format!("replica-{}", replica + 1))
 }
 
 #[test]
-fn a_replica_with_one_of_its_databases_missing_is_damaged_and_says_so() {
-    tried(Shape::default(), async |cluster| {
+fn replica_refuses_to_start_with_a_missing_database() {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let leader = cluster.leader(None).await?;
         let broken = (leader + 1) % 3;
         cluster.replicas[broken].kill()?;
-        let folder = data_dir(cluster, broken).join("replica");
+        let directory = data_dir(cluster, broken).join("replica");
         for part in ["log", "state", "store"] {
-            let aside = folder.join(format!("{part}.aside"));
-            fs::rename(folder.join(part), &aside)?;
+            let aside = directory.join(format!("{part}.aside"));
+            fs::rename(directory.join(part), &aside)?;
             cluster.replicas[broken].start("")?;
             let status = cluster.replicas[broken].ended(limits::WAIT).await?;
             ensure!(!status.success(), "without {part} it ended with {status}");
-            let said = cluster.replicas[broken].tail();
-            ensure!(said.lines().next_back().is_some_and(|line| line.contains(part)), "{part}: {said}");
-            fs::rename(aside, folder.join(part))?;
+            let output = cluster.replicas[broken].tail();
+            ensure!(output.lines().next_back().is_some_and(|line| line.contains(part)), "{part}: {output}");
+            fs::rename(aside, directory.join(part))?;
         }
         cluster.replicas[broken].start("")?;
-        work(cluster).await
+        acquire_and_return(cluster).await
     });
 }
 
 #[test]
-fn a_replica_under_anothers_id_is_refused() {
-    tried(Shape::default(), async |cluster| {
+fn replica_cannot_take_another_replicas_id() {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let leader = cluster.leader(None).await?;
         let (other, third) = ((leader + 1) % 3, (leader + 2) % 3);
-        // Its folder says who it is, whatever its settings say.
+        // The data directory determines the replica's ID, so a conflicting setting is an error.
         cluster.replicas[other].kill()?;
         cluster.replicas[other].settings(&[&format!("replica_id={}", third + 1)]);
         cluster.replicas[other].start("")?;
         let status = cluster.replicas[other].ended(limits::WAIT).await?;
         ensure!(!status.success(), "it ended with {status}");
-        // A new folder under an id that is taken: the membership names another store, so it must wait.
-        let elsewhere = cluster.folder().join("elsewhere");
-        let (id, folder) = (format!("replica_id={}", third + 1), format!("data_dir={}", elsewhere.display()));
-        cluster.replicas[other].settings(&[&id, &folder]);
+        // With an empty data directory and an ID that is taken, the replica must wait, because the membership lists a
+        // different store for that ID.
+        let elsewhere = cluster.directory().join("elsewhere");
+        let (id, directory) = (format!("replica_id={}", third + 1), format!("data_dir={}", elsewhere.display()));
+        cluster.replicas[other].settings(&[&id, &directory]);
         cluster.replicas[other].start("")?;
         crate::cluster::until("it to wait", limits::WAIT, async || {
             Ok(cluster.replicas[other].tail().contains("waits to join cluster").then_some(()))
@@ -68,49 +69,49 @@ fn a_replica_under_anothers_id_is_refused() {
         cluster.replicas[other].kill()?;
         cluster.replicas[other].settings(&[]);
         cluster.replicas[other].start("")?;
-        work(cluster).await
+        acquire_and_return(cluster).await
     });
 }
 
 #[test]
-fn a_replica_of_another_cluster_is_refused_both_ways() {
-    tried(Shape::default(), async |cluster| {
+fn replicas_of_different_clusters_reject_each_other() {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let leader = cluster.leader(None).await?;
         let other = (leader + 1) % 3;
         cluster.replicas[other].kill()?;
-        // It becomes a cluster of its own in another folder, and then comes to this one with what it has.
+        // Let the replica form its own cluster in another directory, and then point it at this cluster with that data.
         let id = u16::try_from(other)? + 1;
-        let folder = format!("data_dir={}", cluster.folder().join("elsewhere").display());
+        let directory = format!("data_dir={}", cluster.directory().join("elsewhere").display());
         let alone = format!("cluster={id}={},{}", cluster.ports.peer(id), cluster.ports.client(id));
-        cluster.replicas[other].settings(&[&folder, &alone]);
+        cluster.replicas[other].settings(&[&directory, &alone]);
         cluster.replicas[other].start("")?;
         crate::cluster::until("a cluster of one", limits::WAIT, async || {
-            let figures = Figures::of(cluster, other).await?;
-            Ok((figures.value("remuda_raft_is_leader")? > 0.0).then_some(()))
+            let metrics = Metrics::of(cluster, other).await?;
+            Ok((metrics.value("remuda_raft_is_leader")? > 0.0).then_some(()))
         })
         .await?;
         cluster.replicas[other].kill()?;
-        let before = Figures::of(cluster, leader).await?.value("remuda_raft_term")?;
-        cluster.replicas[other].settings(&[&folder]);
+        let before = Metrics::of(cluster, leader).await?.value("remuda_raft_term")?;
+        cluster.replicas[other].settings(&[&directory]);
         cluster.replicas[other].start("")?;
         let begun = Instant::now();
         while begun.elapsed() < Duration::from_secs(3) {
-            work_at(cluster, leader).await?;
+            write_through_replica(cluster, leader).await?;
         }
-        let figures = Figures::of(cluster, leader).await?;
-        ensure!(figures.value("remuda_raft_term")? == before, "the stranger has moved the term");
-        let own = Figures::of(cluster, other).await;
-        let leases = own.map(|figures| figures.value("remuda_leases_total").unwrap_or(0.0)).unwrap_or(0.0);
+        let metrics = Metrics::of(cluster, leader).await?;
+        ensure!(metrics.value("remuda_raft_term")? == before, "the stranger has moved the term");
+        let own = Metrics::of(cluster, other).await;
+        let leases = own.map(|metrics| metrics.value("remuda_leases_total").unwrap_or(0.0)).unwrap_or(0.0);
         ensure!(leases == 0.0, "the stranger was given entries of a cluster that it is no part of");
         cluster.replicas[other].kill()?;
         cluster.replicas[other].settings(&[]);
         cluster.replicas[other].start("")?;
-        work(cluster).await
+        acquire_and_return(cluster).await
     });
 }
 
-/// Acquires and returns through one replica: the stranger answers for a cluster of its own.
-async fn work_at(cluster: &Cluster, replica: usize) -> Result<()> {
+/// Creates and deletes a pool through one specific replica, to avoid the replica that serves a different cluster.
+async fn write_through_replica(cluster: &Cluster, replica: usize) -> Result<()> {
     let client = remuda_client::Client::new([cluster.endpoint(replica)])?;
     let pool_id = "through-one".to_owned();
     client.write(remuda_wire::v1::CreatePoolRequest { pool_id: pool_id.clone(), ..Default::default() }).await?;

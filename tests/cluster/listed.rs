@@ -1,6 +1,5 @@
-//! Lists that people look at, held against what was done: who waits, what happened before, who has led and on which machines.
-//!
-//! Never here: the pages that are made of them, see `tests/console`.
+//! Checks the listings that operators use against what the test did: waiters, past events, replica details and past
+//! leaders.
 
 use std::collections::HashMap;
 use std::time::{Duration, SystemTime};
@@ -16,8 +15,8 @@ fn time(at: Option<Timestamp>) -> Result<SystemTime> {
     Ok(SystemTime::try_from(at.context("a time")?)?)
 }
 
-/// Waits until so many acquires wait in a pool.
-async fn waiting(client: &Client, pool: &str, count: u32) -> Result<()> {
+/// Waits until exactly `count` acquires are queued in the pool.
+async fn wait_for_queue_length(client: &Client, pool: &str, count: u32) -> Result<()> {
     until("the queue", limits::WAIT, async || {
         let pool = client.ask(v1::GetPoolRequest { name: pool.into(), read: None }).await?.pool.context("a pool")?;
         Ok((pool.waiting == count).then_some(()))
@@ -25,15 +24,16 @@ async fn waiting(client: &Client, pool: &str, count: u32) -> Result<()> {
     .await
 }
 
-/// Who waits in a pool whose only worker is leased. Job `second` does so already, for `wait`.
-pub(crate) async fn queue(cluster: &Cluster, (pool, worker): (&str, &str), wait: Duration) -> Result<()> {
+/// Checks the waiter list of a pool whose only worker is leased. The job `second` must already be queued, with the
+/// timeout `wait`.
+pub(crate) async fn check_waiter_list(cluster: &Cluster, (pool, worker): (&str, &str), wait: Duration) -> Result<()> {
     let (client, mut asking) = (&cluster.client, Vec::new());
     for (source, job, selector, count, priority) in [(worker, "named", "", 1, 9), (pool, "pair", "rack=7", 2, 0)] {
         let mut acquire = Acquire::new(source, job.parse()?).wait(limits::WAIT).selector(selector);
         acquire.priority = priority;
         let caller = client.held_by("bob@desk");
         asking.push(tokio::spawn(async move { caller.acquire_all(&acquire, count).await }));
-        waiting(client, pool, 1 + u32::try_from(asking.len())?).await?;
+        wait_for_queue_length(client, pool, 1 + u32::try_from(asking.len())?).await?;
     }
     let request = v1::ListWaitersRequest { pool: pool.into(), page_size: 1, ..Default::default() };
     let found = client.list(request).await?.waiters;
@@ -65,13 +65,14 @@ pub(crate) async fn queue(cluster: &Cluster, (pool, worker): (&str, &str), wait:
     let noted = time(queued.at)?;
     let apart = noted.duration_since(from).or_else(|_| from.duration_since(noted))?;
     ensure!(apart < Duration::from_secs(5), "{queued:?} {second:?}");
-    // Who no longer asks waits no longer.
+    // Cancelling an acquire removes it from the queue.
     asking.iter().for_each(tokio::task::JoinHandle::abort);
-    waiting(client, pool, 1).await
+    wait_for_queue_length(client, pool, 1).await
 }
 
-/// Pages of past events, from the latest back, have all events of a pool, but for the routine where nobody asks for that.
-pub(crate) async fn past(cluster: &Cluster, pool: &str) -> Result<()> {
+/// Checks that paging backward through `ListEvents` yields all events of a pool, and that routine events are included
+/// only on request.
+pub(crate) async fn check_event_pages(cluster: &Cluster, pool: &str) -> Result<()> {
     let events = cluster.events().await?.into_iter();
     let ours: Vec<v1::Event> = events.filter(|event| event.pool == pool).collect();
     for routine in [true, false] {
@@ -103,8 +104,8 @@ pub(crate) async fn past(cluster: &Cluster, pool: &str) -> Result<()> {
     Ok(())
 }
 
-/// Replicas tell of their machines, and the one that is asked who has led.
-pub(crate) fn replicas(cluster: &Cluster, status: &v1::GetClusterStatusResponse) -> Result<()> {
+/// Checks the host details of each replica and the history of leaders in a cluster status response.
+pub(crate) fn check_replica_details(cluster: &Cluster, status: &v1::GetClusterStatusResponse) -> Result<()> {
     for replica in &status.replicas {
         let admin = cluster.ports.admin(u16::try_from(replica.id)?);
         ensure!(replica.admin_endpoint == format!("http://{admin}"), "{replica:?}");

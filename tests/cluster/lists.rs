@@ -1,6 +1,6 @@
-//! Lists in pages and old events, against replicas by name: what a token and a revision promise.
+//! Tests the guarantees of page tokens and event history, by sending requests to specific replicas.
 //!
-//! Never here: malformed tokens, see `bad`.
+//! Malformed tokens are tested in the `bad` module.
 
 use anyhow::{Context as _, Result, ensure};
 use remuda_client::Client;
@@ -10,24 +10,24 @@ use remuda_wire::v1::{self, worker::State};
 use tonic::transport::{Channel, Endpoint};
 use tonic_types::StatusExt as _;
 
-use crate::cluster::{Cluster, POOL, Shape, limits, tried, until};
-use crate::puppet::{Puppet, pool_spec};
+use crate::cluster::{Cluster, ClusterOptions, POOL, limits, until, with_cluster};
+use crate::puppet::{FakeAgent, pool_spec};
 
-/// Lists under way that a replica keeps.
-const HELD: usize = 256;
-/// Returns with much evidence.
-const WORDY: usize = 80;
+/// The number of unfinished paginated listings that a replica keeps.
+const MAX_OPEN_LISTINGS: usize = 256;
+/// The number of returns with large receipts that the test creates.
+const LARGE_RETURN_COUNT: usize = 80;
 
 async fn connect(cluster: &Cluster, replica: usize) -> Result<WorkerServiceClient<Channel>> {
     let endpoint = Endpoint::from_shared(format!("http://{}", cluster.endpoint(replica)))?;
     Ok(WorkerServiceClient::new(endpoint.connect_timeout(limits::WAIT).connect().await?))
 }
 
-/// The page of a token; the reason where there is none.
-async fn page(of: &mut WorkerServiceClient<Channel>, token: &str) -> Result<v1::ListWorkersResponse, String> {
+/// Fetches the page of workers for `token`. On failure, returns the error reason.
+async fn page(client: &mut WorkerServiceClient<Channel>, token: &str) -> Result<v1::ListWorkersResponse, String> {
     let request =
         v1::ListWorkersRequest { parent: POOL.into(), page_size: 1, page_token: token.into(), ..Default::default() };
-    match of.list_workers(request).await {
+    match client.list_workers(request).await {
         Ok(answer) => Ok(answer.into_inner()),
         Err(status) => Err(status.get_details_error_info().map(|info| info.reason).unwrap_or_default()),
     }
@@ -38,15 +38,15 @@ fn revision(page: &v1::ListWorkersResponse) -> u64 {
 }
 
 #[test]
-fn a_list_shows_one_revision_or_says_that_it_is_over() {
-    tried(Shape { agents: &[3], ..Shape::default() }, async |cluster| {
+fn paginated_list_shows_one_revision_or_expires() {
+    with_cluster(ClusterOptions { agents: &[3], ..ClusterOptions::default() }, async |cluster| {
         let leader = cluster.leader(None).await?;
         let (here, elsewhere) = ((leader + 1) % 3, (leader + 2) % 3);
         let mut replica = connect(cluster, here).await?;
         let first = page(&mut replica, "").await.map_err(anyhow::Error::msg)?;
         let token = first.next_page_token.clone();
 
-        // A change between two pages is not seen by the second.
+        // A change made between two pages must not appear on the second.
         let name = "pools/default/workers/w-2";
         cluster.client.write(v1::CordonWorkerRequest { name: name.into(), ..Default::default() }).await?;
         let second = page(&mut replica, &token).await.map_err(anyhow::Error::msg)?;
@@ -59,32 +59,33 @@ fn a_list_shows_one_revision_or_says_that_it_is_over() {
         ensure!(revision(&fresh) > revision(&first), "the list begins in the past");
         cluster.client.write(v1::UncordonWorkerRequest { name: name.into(), ..Default::default() }).await?;
 
-        // The same page again, elsewhere, and once it was pushed out.
+        // A token can be reused on the same replica, but not on another one, and not after newer listings have evicted
+        // it.
         page(&mut replica, &token).await.map_err(anyhow::Error::msg)?;
         let away = page(&mut connect(cluster, elsewhere).await?, &token).await;
         ensure!(away.as_ref().err().is_some_and(|reason| reason == "PAGE_EXPIRED"), "{away:?}");
-        for _ in 0..HELD {
+        for _ in 0..MAX_OPEN_LISTINGS {
             page(&mut replica, "").await.map_err(anyhow::Error::msg)?;
         }
         let late = page(&mut replica, &token).await;
         ensure!(late.as_ref().err().is_some_and(|reason| reason == "PAGE_EXPIRED"), "{late:?}");
-        // The client begins such a list anew by itself.
+        // The client library handles pagination itself, and restarts an expired listing.
         let request = v1::ListWorkersRequest { parent: POOL.into(), page_size: 2, ..Default::default() };
         ensure!(cluster.client.list(request).await?.workers.len() == 3);
 
-        much_evidence(cluster).await?;
-        restarted(cluster, here, &fresh.next_page_token).await
+        check_large_page(cluster).await?;
+        check_after_restart(cluster, here, &fresh.next_page_token).await
     });
 }
 
-/// Returns of which each left much to read: more than gRPC libraries take as one message, asked for as one page.
-async fn much_evidence(cluster: &Cluster) -> Result<()> {
+/// Checks that returns can be listed even if the requested page would exceed gRPC's default message size limit.
+async fn check_large_page(cluster: &Cluster) -> Result<()> {
     let (pool, spec) = ("pools/wordy", Some(pool_spec()));
     cluster.client.write(v1::CreatePoolRequest { pool_id: "wordy".into(), spec, ..Default::default() }).await?;
-    let workers: Vec<_> = (0..WORDY).map(|number| format!("{pool}/workers/w-{number}")).collect();
-    let puppet = Puppet::join(&cluster.client, "wordy-agent-1", &workers).await?;
+    let workers: Vec<_> = (0..LARGE_RETURN_COUNT).map(|number| format!("{pool}/workers/w-{number}")).collect();
+    let fake_agent = FakeAgent::join(&cluster.client, "wordy-agent-1", &workers).await?;
     for worker in &workers {
-        let mut report = puppet.report(worker).await?;
+        let mut report = fake_agent.report(worker).await?;
         let probe = |number| v1::ProbeResult {
             name: format!("probe-{number}"),
             passed: true,
@@ -104,12 +105,17 @@ async fn much_evidence(cluster: &Cluster) -> Result<()> {
     let mut names: Vec<_> = listed.iter().map(|ret| ret.worker.clone()).collect();
     names.sort_unstable();
     names.dedup();
-    ensure!((names.len(), listed.len()) == (WORDY, WORDY), "{} returns of {} workers", listed.len(), names.len());
+    ensure!(
+        (names.len(), listed.len()) == (LARGE_RETURN_COUNT, LARGE_RETURN_COUNT),
+        "{} returns of {} workers",
+        listed.len(),
+        names.len()
+    );
     Ok(())
 }
 
-/// A replica that was restarted has no lists under way, and tells old events from its rows as the others do.
-async fn restarted(cluster: &mut Cluster, replica: usize, token: &str) -> Result<()> {
+/// Checks that a restarted replica rejects old page tokens, and serves the same past events as before.
+async fn check_after_restart(cluster: &mut Cluster, replica: usize, token: &str) -> Result<()> {
     let known = cluster.events().await?;
     cluster.replicas[replica].kill()?;
     cluster.replicas[replica].start("")?;
@@ -124,7 +130,7 @@ async fn restarted(cluster: &mut Cluster, replica: usize, token: &str) -> Result
 
     let last = known.last().context("something happened")?.revision;
     let endpoint = Endpoint::from_shared(format!("http://{}", cluster.endpoint(replica)))?;
-    // A replica that has just come back may lose its leader once more on a busy machine, and then ends the stream.
+    // On a busy machine, a restarted replica may lose its leader again and end the stream, so retry.
     let found = until("the events of the restarted replica", limits::WAIT, async || {
         let mut events = EventServiceClient::new(endpoint.connect().await?);
         let request = v1::WatchEventsRequest { start_revision: 1, no_follow: true, ..Default::default() };

@@ -1,6 +1,4 @@
-//! Replicas that are replaced, added, removed, moved and copied, while workers are leased and returned.
-//!
-//! Never here: every membership there is (the server's own tests).
+//! Tests replacing, adding, removing, moving and copying replicas while workers are leased and returned.
 
 use std::fs;
 use std::path::PathBuf;
@@ -9,105 +7,106 @@ use anyhow::{Context as _, Result, ensure};
 use remuda_client::Client;
 use remuda_wire::v1;
 
-use crate::cluster::{Cluster, Shape, limits, tried, until};
+use crate::cluster::{Cluster, ClusterOptions, limits, until, with_cluster};
 use crate::process::Process;
 use crate::terminal::Terminal;
 
-/// The first number that the cluster gives by itself.
-const ASSIGNED: u64 = 1_000;
+/// The boundary above which the cluster assigns replica IDs automatically.
+const AUTO_ID_BASE: u64 = 1_000;
 
-async fn work(cluster: &Cluster) -> Result<()> {
+async fn acquire_and_return(cluster: &Cluster) -> Result<()> {
     let key = cluster.acquire().await?;
     let answer = cluster.begin_return(&key).await?;
-    cluster.accepted(&answer.return_name).await?;
+    cluster.wait_for_return(&answer.return_name).await?;
     Ok(())
 }
 
 fn data_dir(cluster: &Cluster, replica: usize) -> PathBuf {
-    cluster.folder().join(format!("replica-{}", replica + 1))
+    cluster.directory().join(format!("replica-{}", replica + 1))
 }
 
-/// Where other replicas reach the replica that has this place, counted from 0.
+/// Returns the peer endpoint of the replica with the given zero-based index.
 fn peer(cluster: &Cluster, replica: usize) -> String {
     cluster.ports.peer(u16::try_from(replica).expect("few replicas") + 1)
 }
 
-/// The settings of all replicas that form the cluster, as a flag has them.
-fn founders(cluster: &Cluster, places: [u16; 3]) -> String {
+/// Returns the `cluster=` setting that lists the three founding replicas at the given port slots.
+fn founders(cluster: &Cluster, port_slots: [u16; 3]) -> String {
     let lines = (1..)
-        .zip(places)
-        .map(|(id, place)| format!("{id}={},{}", cluster.ports.peer(place), cluster.ports.client(place)));
+        .zip(port_slots)
+        .map(|(id, index)| format!("{id}={},{}", cluster.ports.peer(index), cluster.ports.client(index)));
     format!("cluster={}", lines.collect::<Vec<_>>().join(" "))
 }
 
-/// Starts one more replica, which no settings name. `lines` are settings of its own.
+/// Starts an additional replica that is not among the founders, and returns its index. `lines` is prepended to its
+/// configuration file.
 fn start_another(cluster: &mut Cluster, lines: &str) -> Result<usize> {
-    let place = cluster.replicas.len();
-    let id = u16::try_from(place)? + 1;
+    let index = cluster.replicas.len();
+    let id = u16::try_from(index)? + 1;
     let founders = if lines.is_empty() { cluster.ports.founders(3) } else { Vec::new() };
-    let text = remuda_testbed::settings::replica(None, &data_dir(cluster, place), &founders, cluster.ports.listen(id));
+    let text = remuda_testbed::settings::replica(None, &data_dir(cluster, index), &founders, cluster.ports.listen(id));
     let text = format!("{lines}\n{text}{}", remuda_testbed::settings::PATIENT);
-    let mut process = Process::new("server", &format!("replica-{id}"), cluster.folder(), &text)?;
+    let mut process = Process::new("server", &format!("replica-{id}"), cluster.directory(), &text)?;
     process.start("")?;
     cluster.replicas.push(process);
-    Ok(place)
+    Ok(index)
 }
 
 async fn members(client: &Client) -> Result<Vec<v1::Replica>> {
-    // The leader is asked: the first answer has named it.
+    // Call twice. The first response tells the client who the leader is, so the second call goes to the leader.
     client.ask(v1::GetClusterStatusRequest {}).await?;
     Ok(client.ask(v1::GetClusterStatusRequest {}).await?.replicas)
 }
 
-fn votes(member: &v1::Replica) -> bool {
+fn is_voter(member: &v1::Replica) -> bool {
     ["LEADER", "FOLLOWER"].contains(&member.role.as_str())
 }
 
-/// Waits until so many members there are, and all vote.
-async fn all_vote(client: &Client, count: usize) -> Result<Vec<v1::Replica>> {
+/// Waits until the cluster has exactly `count` members and all of them are voters.
+async fn wait_for_voters(client: &Client, count: usize) -> Result<Vec<v1::Replica>> {
     until("all members to vote", limits::WAIT, async || {
         let members = members(client).await?;
-        ensure!(members.len() == count && members.iter().all(votes), "{members:?}");
+        ensure!(members.len() == count && members.iter().all(is_voter), "{members:?}");
         Ok(Some(members))
     })
     .await
 }
 
-/// The number of the member that has this place.
+/// Returns the member ID of the replica with the given index.
 async fn id_of(cluster: &Cluster, replica: usize) -> Result<u64> {
     let members = members(&cluster.client).await?;
     let found = members.iter().find(|member| member.peer_endpoint == peer(cluster, replica));
     found.map(|member| member.id).with_context(|| format!("{} is no member: {members:?}", peer(cluster, replica)))
 }
 
-/// The place of the replica that leads.
+/// Waits for a leader and returns its index.
 async fn leader(cluster: &Cluster) -> Result<usize> {
     until("a leader", limits::WAIT, async || {
         let members = members(&cluster.client).await?;
         let leader = members.iter().find(|member| member.role == "LEADER").context("no leader")?;
-        Ok((0..cluster.replicas.len()).find(|place| peer(cluster, *place) == leader.peer_endpoint))
+        Ok((0..cluster.replicas.len()).find(|index| peer(cluster, *index) == leader.peer_endpoint))
     })
     .await
 }
 
-/// Waits until a replica has logged this since its last start.
-async fn said(process: &Process, from: usize, words: &str) -> Result<()> {
-    until(words, limits::WAIT, async || Ok(process.log()[from..].contains(words).then_some(()))).await
+/// Waits until the process's log contains `text` after the byte offset `from`.
+async fn wait_for_log(process: &Process, from: usize, text: &str) -> Result<()> {
+    until(text, limits::WAIT, async || Ok(process.log()[from..].contains(text).then_some(()))).await
 }
 
 #[test]
-fn a_disk_that_is_destroyed_under_load_is_replaced_without_a_command() {
-    tried(Shape::default(), async |cluster| {
+fn replica_that_lost_its_disk_is_replaced_automatically() {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let lost = (leader(cluster).await? + 1) % 3;
         cluster.replicas[lost].kill()?;
         fs::remove_dir_all(data_dir(cluster, lost))?;
         cluster.replicas[lost].start("")?;
         let began = std::time::Instant::now();
         loop {
-            work(cluster).await?;
+            acquire_and_return(cluster).await?;
             let members = members(&cluster.client).await?;
-            let replaced = members.iter().any(|member| member.id > ASSIGNED && votes(member));
-            if members.len() == 3 && members.iter().all(votes) && replaced {
+            let replaced = members.iter().any(|member| member.id > AUTO_ID_BASE && is_voter(member));
+            if members.len() == 3 && members.iter().all(is_voter) && replaced {
                 break;
             }
             ensure!(began.elapsed() < limits::WAIT, "not replaced: {members:?}");
@@ -120,22 +119,22 @@ fn a_disk_that_is_destroyed_under_load_is_replaced_without_a_command() {
 #[test]
 #[ignore = "waits for replicas that catch up; `make clusters` runs it"]
 fn a_cluster_shrinks_to_one_and_grows_to_five_and_shrinks_again() {
-    tried(Shape::default(), async |cluster| {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let terminal = Terminal::of(cluster)?;
-        // The leader goes first, and hands over.
+        // Always remove the leader, which has to transfer leadership first.
         for count in [2, 1] {
             let leaving = leader(cluster).await?;
             let before = cluster.replicas[leaving].log().len();
             terminal.ok(&["cluster", "remove", &peer(cluster, leaving)]).await?;
-            all_vote(&cluster.client, count).await?;
-            said(&cluster.replicas[leaving], before, "REPLICA_REMOVED").await?;
+            wait_for_voters(&cluster.client, count).await?;
+            wait_for_log(&cluster.replicas[leaving], before, "REPLICA_REMOVED").await?;
             cluster.replicas[leaving].ended(limits::STOP).await?;
-            // Whatever runs it starts it again.
+            // Restart the removed replica, as a service manager would.
             cluster.replicas[leaving].start("")?;
-            work(cluster).await?;
+            acquire_and_return(cluster).await?;
         }
         let alone = leader(cluster).await?;
-        let back: Vec<String> = (0..3).filter(|place| *place != alone).map(|place| peer(cluster, place)).collect();
+        let back: Vec<String> = (0..3).filter(|index| *index != alone).map(|index| peer(cluster, index)).collect();
         until("both to wait", limits::WAIT, async || {
             let status = cluster.client.ask(v1::GetClusterStatusRequest {}).await?;
             let waiting: Vec<_> = status.waiting.into_iter().map(|waiting| waiting.peer_endpoint).collect();
@@ -144,33 +143,35 @@ fn a_cluster_shrinks_to_one_and_grows_to_five_and_shrinks_again() {
         })
         .await?;
         terminal.ok(&["cluster", "add", &back[0], &back[1]]).await?;
-        ensure!(all_vote(&cluster.client, 3).await?.iter().filter(|member| member.id > ASSIGNED).count() == 2);
-        work(cluster).await?;
+        ensure!(
+            wait_for_voters(&cluster.client, 3).await?.iter().filter(|member| member.id > AUTO_ID_BASE).count() == 2
+        );
+        acquire_and_return(cluster).await?;
         let more = [peer(cluster, 3), peer(cluster, 4)];
-        // They are started only then.
+        // Start the new replicas only after the command that adds them.
         let adding = terminal.begin(&["cluster", "add", &more[0], &more[1]])?;
         ensure!([start_another(cluster, "")?, start_another(cluster, "")?] == [3, 4]);
-        let said = terminal.end(adding).await?;
-        ensure!(said.status == 0, "{said:?}");
-        let added = said.out;
-        all_vote(&cluster.client, 5).await?;
+        let output = terminal.end(adding).await?;
+        ensure!(output.status == 0, "{output:?}");
+        let added = output.out;
+        wait_for_voters(&cluster.client, 5).await?;
         ensure!(terminal.ok(&["cluster", "add", &more[0], &more[1]]).await? == added, "repeated, it changes nothing");
-        for place in [3, 4] {
-            let id = id_of(cluster, place).await?.to_string();
+        for index in [3, 4] {
+            let id = id_of(cluster, index).await?.to_string();
             terminal.ok(&["cluster", "remove", &id]).await?;
             terminal.ok(&["cluster", "remove", &id]).await?;
-            cluster.replicas[place].ended(limits::WAIT).await?;
-            work(cluster).await?;
+            cluster.replicas[index].ended(limits::WAIT).await?;
+            acquire_and_return(cluster).await?;
         }
-        all_vote(&cluster.client, 3).await?;
+        wait_for_voters(&cluster.client, 3).await?;
         Ok(())
     });
 }
 
 #[test]
 #[ignore = "waits for replicas that do not answer; `make clusters` runs it"]
-fn a_change_that_is_not_safe_is_refused_with_what_helps() {
-    tried(Shape::default(), async |cluster| {
+fn unsafe_membership_changes_are_rejected_with_a_hint() {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let terminal = Terminal::of(cluster)?;
         let alone = format!("cluster = [\"1={}\"]", peer(cluster, 3));
         let alone = start_another(cluster, &alone)?;
@@ -198,133 +199,134 @@ fn a_change_that_is_not_safe_is_refused_with_what_helps() {
         let (dead, other) = ((leads + 1) % 3, (leads + 2) % 3);
         let ids = (id_of(cluster, dead).await?.to_string(), id_of(cluster, other).await?.to_string());
         cluster.replicas[dead].kill()?;
-        // At once: the leader has heard it a moment ago.
+        // Do this immediately, while the leader still has a recent response from the dead replica.
         let error = terminal.fails(4, "QUORUM_AT_RISK", &["cluster", "remove", &ids.1]).await?;
         ensure!(error.contains(&format!("remove replica {} first", ids.0)), "{error}");
-        all_but(cluster, dead).await?;
+        check_only_one_is_down(cluster, dead).await?;
         cluster.replicas[dead].start("")?;
         cluster.replicas[alone].kill()?;
-        work(cluster).await
+        acquire_and_return(cluster).await
     });
 }
 
-/// A refusal has changed nothing.
-async fn all_but(cluster: &Cluster, dead: usize) -> Result<()> {
+/// Checks that the cluster still has three members, and that only `dead` is not voting.
+async fn check_only_one_is_down(cluster: &Cluster, dead: usize) -> Result<()> {
     let members = members(&cluster.client).await?;
-    let silent: Vec<_> = members.iter().filter(|member| !votes(member)).map(|member| &member.peer_endpoint).collect();
+    let silent: Vec<_> =
+        members.iter().filter(|member| !is_voter(member)).map(|member| &member.peer_endpoint).collect();
     ensure!(members.len() == 3 && silent == [&peer(cluster, dead)], "{members:?}");
     Ok(())
 }
 
 #[test]
 #[ignore = "waits for replicas that catch up; `make clusters` runs it"]
-fn a_former_member_that_comes_back_with_its_old_disk_begins_anew() {
-    tried(Shape::default(), async |cluster| {
+fn removed_member_discards_its_old_data_when_it_rejoins() {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let terminal = Terminal::of(cluster)?;
         let away = (leader(cluster).await? + 1) % 3;
         let id = id_of(cluster, away).await?;
         cluster.replicas[away].kill()?;
         let aside = data_dir(cluster, away).join(format!("replica.removed-{id}"));
-        // A dead one goes as a living one does.
+        // A dead replica can be removed just like a running one.
         terminal.ok(&["cluster", "remove", &id.to_string()]).await?;
-        work(cluster).await?;
+        acquire_and_return(cluster).await?;
         cluster.replicas[away].start("")?;
         until("its data to be set aside", limits::WAIT, async || Ok(aside.exists().then_some(()))).await?;
         ensure!(members(&cluster.client).await?.len() == 2, "it came back by itself");
         terminal.ok(&["cluster", "add", &peer(cluster, away)]).await?;
-        ensure!(id_of(cluster, away).await? > ASSIGNED);
+        ensure!(id_of(cluster, away).await? > AUTO_ID_BASE);
         until("its old data to be deleted", limits::WAIT, async || Ok((!aside.exists()).then_some(()))).await
     });
 }
 
 #[test]
 #[ignore = "waits until a member counts as lost; `make clusters` runs it"]
-fn a_disk_that_was_put_back_to_an_earlier_state_does_not_count() {
-    tried(Shape::default(), async |cluster| {
-        let put_back = (leader(cluster).await? + 1) % 3;
-        let (folder, image) = (data_dir(cluster, put_back), cluster.folder().join("image"));
+fn replica_with_a_rolled_back_disk_is_replaced() {
+    with_cluster(ClusterOptions::default(), async |cluster| {
+        let rolled_back = (leader(cluster).await? + 1) % 3;
+        let (directory, image) = (data_dir(cluster, rolled_back), cluster.directory().join("image"));
         let copy = |from: &PathBuf, to: &PathBuf| -> Result<()> {
             let status = std::process::Command::new("cp").arg("-r").args([from, to]).status()?;
             ensure!(status.success(), "cp ended with {status}");
             Ok(())
         };
-        cluster.replicas[put_back].kill()?;
-        copy(&folder, &image)?;
-        cluster.replicas[put_back].start("")?;
-        all_vote(&cluster.client, 3).await?;
+        cluster.replicas[rolled_back].kill()?;
+        copy(&directory, &image)?;
+        cluster.replicas[rolled_back].start("")?;
+        wait_for_voters(&cluster.client, 3).await?;
         for _ in 0..3 {
-            work(cluster).await?;
+            acquire_and_return(cluster).await?;
         }
         cluster.tick().await?;
-        cluster.replicas[put_back].kill()?;
-        fs::remove_dir_all(&folder)?;
-        copy(&image, &folder)?;
-        let before = cluster.replicas[put_back].log().len();
-        cluster.replicas[put_back].start("")?;
-        said(&cluster.replicas[put_back], before, "rolled back to an earlier state").await?;
+        cluster.replicas[rolled_back].kill()?;
+        fs::remove_dir_all(&directory)?;
+        copy(&image, &directory)?;
+        let before = cluster.replicas[rolled_back].log().len();
+        cluster.replicas[rolled_back].start("")?;
+        wait_for_log(&cluster.replicas[rolled_back], before, "rolled back to an earlier state").await?;
         until("another number to vote", limits::WAIT, async || {
-            let members = all_vote(&cluster.client, 3).await?;
-            Ok(members.iter().any(|member| member.id > ASSIGNED).then_some(()))
+            let members = wait_for_voters(&cluster.client, 3).await?;
+            Ok(members.iter().any(|member| member.id > AUTO_ID_BASE).then_some(()))
         })
         .await?;
-        work(cluster).await
+        acquire_and_return(cluster).await
     });
 }
 
 #[test]
 #[ignore = "waits for elections; `make clusters` runs it"]
-fn a_copy_of_a_data_folder_does_not_vote() {
-    tried(Shape::default(), async |cluster| {
+fn duplicate_of_a_running_replica_refuses_to_run() {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let original = (leader(cluster).await? + 1) % 3;
         cluster.replicas[original].kill()?;
-        let copy = cluster.folder().join("copy");
+        let copy = cluster.directory().join("copy");
         let status = std::process::Command::new("cp").arg("-r").args([&data_dir(cluster, original), &copy]).status()?;
         ensure!(status.success(), "cp ended with {status}");
         cluster.replicas[original].start("")?;
-        all_vote(&cluster.client, 3).await?;
+        wait_for_voters(&cluster.client, 3).await?;
         let second = start_another(cluster, "")?;
         cluster.replicas[second].kill()?;
-        let folder = format!("data_dir={}", copy.display());
-        cluster.replicas[second].settings(&[&folder]);
-        // Whichever comes second ends; the other one may have moved.
+        let directory = format!("data_dir={}", copy.display());
+        cluster.replicas[second].settings(&[&directory]);
+        // Whichever copy starts second must exit. The first one may take over the membership at its own address.
         for (first, second) in [(original, second), (second, original)] {
             cluster.replicas[original].kill()?;
             cluster.replicas[first].start("")?;
-            all_vote(&cluster.client, 3).await?;
+            wait_for_voters(&cluster.client, 3).await?;
             cluster.replicas[second].start("")?;
             let status = cluster.replicas[second].ended(limits::WAIT).await?;
             ensure!(status.code() == Some(9), "it ended with {status}");
             ensure!(cluster.replicas[second].tail().contains("REPLICA_DUPLICATED"));
         }
-        work(cluster).await
+        acquire_and_return(cluster).await
     });
 }
 
 #[test]
 #[ignore = "waits until a member counts as lost; `make clusters` runs it"]
-fn all_replicas_move_at_once_also_one_that_joined_later() {
-    tried(Shape::default(), async |cluster| {
+fn all_replicas_can_change_address_at_once() {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let replaced = (leader(cluster).await? + 1) % 3;
         cluster.replicas[replaced].kill()?;
         fs::remove_dir_all(data_dir(cluster, replaced))?;
         cluster.replicas[replaced].start("")?;
         until("its number to vote", limits::WAIT, async || {
             let members = members(&cluster.client).await?;
-            Ok((members.len() == 3 && members.iter().all(votes)).then_some(()))
+            Ok((members.len() == 3 && members.iter().all(is_voter)).then_some(()))
         })
         .await?;
         let id = id_of(cluster, replaced).await?;
-        ensure!(id > ASSIGNED);
-        // To other ports, and back: first all of them, then one whose own settings alone say so.
+        ensure!(id > AUTO_ID_BASE);
+        // Move all replicas to other ports and back. Then move a single replica, changing only its own settings.
         let mut alone = [1, 2, 3];
         alone[replaced] = 4;
-        for (moving, places) in [(vec![0, 1, 2], [4, 5, 6]), (vec![0, 1, 2], [1, 2, 3]), (vec![replaced], alone)] {
-            let listed = founders(cluster, places);
-            for place in &moving {
-                cluster.replicas[*place].kill()?;
+        for (moving, port_slots) in [(vec![0, 1, 2], [4, 5, 6]), (vec![0, 1, 2], [1, 2, 3]), (vec![replaced], alone)] {
+            let listed = founders(cluster, port_slots);
+            for index in &moving {
+                cluster.replicas[*index].kill()?;
             }
-            for place in &moving {
-                let at = places[*place];
+            for index in &moving {
+                let at = port_slots[*index];
                 let here = [
                     listed.clone(),
                     format!("listen.peer={}", cluster.ports.peer(at)),
@@ -332,41 +334,41 @@ fn all_replicas_move_at_once_also_one_that_joined_later() {
                     format!("listen.admin={}", cluster.ports.admin(at)),
                 ];
                 let flags: Vec<&str> = here.iter().map(String::as_str).collect();
-                cluster.replicas[*place].settings(&flags);
-                cluster.replicas[*place].start("")?;
+                cluster.replicas[*index].settings(&flags);
+                cluster.replicas[*index].start("")?;
             }
-            let there = Client::new((1..=6).map(|place| cluster.ports.client(place)))?;
-            let members = all_vote(&there, 3).await?;
+            let there = Client::new((1..=6).map(|index| cluster.ports.client(index)))?;
+            let members = wait_for_voters(&there, 3).await?;
             ensure!(members.iter().any(|member| member.id == id), "{members:?}");
         }
         cluster.replicas[replaced].kill()?;
         cluster.replicas[replaced].settings(&[]);
         cluster.replicas[replaced].start("")?;
-        work(cluster).await
+        acquire_and_return(cluster).await
     });
 }
 
 #[test]
 #[ignore = "waits for a successor; `make clusters` runs it"]
-fn a_change_that_its_leader_left_half_done_is_finished_by_the_next() {
-    let shape = Shape { replicas_fail: "members.joint=abort*1", ..Shape::electing() };
-    tried(shape, async |cluster| {
+fn new_leader_completes_an_interrupted_membership_change() {
+    let options = ClusterOptions { replica_failpoints: "members.joint=abort*1", ..ClusterOptions::fast_elections() };
+    with_cluster(options, async |cluster| {
         let terminal = Terminal::of(cluster)?;
         let leads = leader(cluster).await?;
         let leaving = (leads + 1) % 3;
         let id = id_of(cluster, leaving).await?.to_string();
         cluster.replicas[leads].open_gate()?;
         let removal = terminal.begin(&["cluster", "remove", &id])?;
-        cluster.replicas[leads].aborted(limits::WAIT).await?;
+        cluster.replicas[leads].wait_for_abort(limits::WAIT).await?;
         cluster.replicas[leads].start("")?;
-        // The same command goes on at the successor.
-        let said = terminal.end(removal).await?;
-        ensure!(said.status == 0, "{said:?}");
-        all_vote(&cluster.client, 2).await?;
+        // The running command continues with the new leader.
+        let output = terminal.end(removal).await?;
+        ensure!(output.status == 0, "{output:?}");
+        wait_for_voters(&cluster.client, 2).await?;
         cluster.replicas[leaving].ended(limits::WAIT).await?;
         cluster.replicas[leaving].start("")?;
         terminal.ok(&["cluster", "add", &peer(cluster, leaving)]).await?;
-        all_vote(&cluster.client, 3).await?;
-        work(cluster).await
+        wait_for_voters(&cluster.client, 3).await?;
+        acquire_and_return(cluster).await
     });
 }

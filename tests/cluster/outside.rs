@@ -1,9 +1,7 @@
-//! Clients that are not this project's: `buf curl`, which learns the API from the cluster by reflection, and curl.
+//! Tests the cluster with third-party clients: `buf curl`, which discovers the API through gRPC reflection, and curl.
 //!
-//! `make check` and `make test` install buf; it is looked for there and on the PATH. Without it this test says so and
-//! tries nothing; with `CI` set it fails.
-//!
-//! Never here: this project's client.
+//! `make check` and `make test` install buf. If it is neither in their tool directory nor on the PATH, the test is
+//! skipped, or fails if `CI` is set.
 
 use std::path::PathBuf;
 
@@ -14,19 +12,19 @@ use remuda_wire::v1;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-use crate::cluster::{Cluster, Shape, limits, tried, until};
+use crate::cluster::{Cluster, ClusterOptions, limits, until, with_cluster};
 
-/// `buf`, where this machine has it.
+/// Returns the path of the `buf` executable, or `None` if it is not installed.
 fn buf() -> Option<PathBuf> {
     let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
     let cache = cache.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".cache")));
     let ours = cache.map(|cache| cache.join("remuda/tools/bin/buf"));
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let known = std::env::split_paths(&path).map(|folder| folder.join("buf"));
+    let known = std::env::split_paths(&path).map(|directory| directory.join("buf"));
     ours.into_iter().chain(known).find(|path| path.is_file())
 }
 
-/// Calls `method` at some replica; the messages of the answer, or the error as buf prints it.
+/// Calls `method` on the first replica with `buf curl`. Returns the response messages, or buf's error output.
 async fn call(cluster: &Cluster, method: &str, request: &Value) -> Result<Result<Vec<Value>, String>> {
     let program = buf().context("buf was there a moment ago")?;
     let url = format!("http://{}/{method}", cluster.endpoint(0));
@@ -43,7 +41,8 @@ async fn call(cluster: &Cluster, method: &str, request: &Value) -> Result<Result
     Ok(Ok(messages))
 }
 
-/// The services that a port tells of by reflection, over TLS if there is a file with its CA; none where there is no buf.
+/// Lists an endpoint's services through reflection, using TLS if `ca` names a CA file. Returns `None` if buf is not
+/// installed.
 pub(crate) async fn services(endpoint: &str, ca: Option<&str>) -> Result<Option<String>> {
     let Some(program) = buf() else { return Ok(None) };
     let url = format!("{}://{endpoint}", if ca.is_some() { "https" } else { "http" });
@@ -58,8 +57,10 @@ pub(crate) async fn services(endpoint: &str, ca: Option<&str>) -> Result<Option<
     Ok(Some(String::from_utf8_lossy(&output.stdout).into_owned()))
 }
 
-/// What curl prints of a replica's log, asked for as the manual says; none where there is no curl. On loopback the port has no
-/// TLS. The access token is in the cluster's folder.
+/// Fetches a replica's log with the curl command from the manual, and returns the output, or `None` if curl is not
+/// installed.
+///
+/// The command is adapted to use plain HTTP on loopback. It reads the access token from the cluster's directory.
 pub(crate) async fn log(cluster: &Cluster) -> Result<Option<String>> {
     const MANUAL: &str = include_str!("../../docs/operations.md");
     if Command::new("curl").arg("--version").output().await.is_err() {
@@ -68,13 +69,13 @@ pub(crate) async fn log(cluster: &Cluster) -> Result<Option<String>> {
     let command = MANUAL.lines().find(|line| line.starts_with("curl ")).context("the manual says how")?;
     let command = command.replace("https://r1.example:7402", &format!("http://{}", cluster.ports.admin(1)));
     let mut shell = Command::new("sh");
-    shell.arg("-c").arg(command).current_dir(cluster.folder()).env("no_proxy", "*").kill_on_drop(true);
+    shell.arg("-c").arg(command).current_dir(cluster.directory()).env("no_proxy", "*").kill_on_drop(true);
     let output = tokio::time::timeout(limits::WAIT, shell.output()).await.context("curl does not end")??;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     Ok(Some(String::from_utf8_lossy(&output.stdout).into_owned()))
 }
 
-/// The one message of a successful answer.
+/// Calls `method`, and returns its single response message. Fails if the call does.
 async fn ask(cluster: &Cluster, method: &str, request: &Value) -> Result<Value> {
     match call(cluster, method, request).await? {
         Ok(mut messages) if messages.len() == 1 => Ok(messages.remove(0)),
@@ -83,7 +84,7 @@ async fn ask(cluster: &Cluster, method: &str, request: &Value) -> Result<Value> 
     }
 }
 
-/// A number that canonical JSON writes as a string.
+/// Parses a 64-bit integer, which canonical JSON represents as a string.
 fn number(value: &Value) -> Result<u64> {
     value.as_str().with_context(|| format!("{value} is no 64-bit number"))?.parse().map_err(Into::into)
 }
@@ -95,8 +96,8 @@ fn buf_curl_leases_and_returns_a_worker_by_reflection() {
         eprintln!("skipped: there is no buf on this machine; `make test-integration` installs it");
         return;
     }
-    tried(Shape { agents: &[1], ..Shape::default() }, async |cluster| {
-        // A replica's health follows what it serves by up to half a second.
+    with_cluster(ClusterOptions { agents: &[1], ..ClusterOptions::default() }, async |cluster| {
+        // A replica's health status can lag behind its real state by up to half a second.
         until("a replica that says it serves", limits::WAIT, async || {
             let health = ask(cluster, "grpc.health.v1.Health/Check", &json!({})).await?;
             Ok((health["status"] == "SERVING").then_some(()))
@@ -127,7 +128,7 @@ fn buf_curl_leases_and_returns_a_worker_by_reflection() {
         let error = error.err().context("a worker that is not there was found")?;
         ensure!(error.contains("not_found") && error.contains("google.rpc.ErrorInfo"), "no details: {error}");
 
-        let giving_back = v1::ReturnWorkerRequest {
+        let return_request = v1::ReturnWorkerRequest {
             worker: worker.to_owned(),
             job_id: "by-hand".into(),
             epoch: number(&granted["lease"]["epoch"])?,
@@ -137,8 +138,8 @@ fn buf_curl_leases_and_returns_a_worker_by_reflection() {
             not_started: false,
             request: options("2"),
         };
-        let giving_back = to_json("remuda.v1.ReturnWorkerRequest", &giving_back).context("a public message")?;
-        let returned = ask(cluster, "remuda.v1.LeaseService/ReturnWorker", &giving_back).await?;
+        let return_request = to_json("remuda.v1.ReturnWorkerRequest", &return_request).context("a public message")?;
+        let returned = ask(cluster, "remuda.v1.LeaseService/ReturnWorker", &return_request).await?;
         let name = &returned["returnName"];
         let wait = json!({"name": name, "wait": "20s"});
         until("the end of the return", limits::WAIT, async || {

@@ -1,32 +1,30 @@
-//! The executable under test: `remuda` of this build, which has failpoints.
+//! Locates the executable under test: this build's `remuda`, which includes failpoints.
 //!
-//! Cargo does not build another package's executable for a test, so it is built here before its first use, with the
-//! same profile and into the same target folder. `REMUDA_TEST_TARGET` names a folder with one that is known to be
-//! current.
-//!
-//! Never here: running it.
+//! Cargo does not build another package's executables for a test, so this module builds them on first use, with the
+//! same profile and target directory. Set `REMUDA_TEST_TARGET` to a directory with up-to-date executables to skip the
+//! build.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
-/// The executable's name.
+/// The file name of the main executable.
 const NAME: &str = "remuda";
-/// What its agents run beside each job.
+/// The file name of the executable that agents start to supervise each job.
 const SUPERVISOR: &str = "remuda-supervisor";
 
-/// Where the executable is.
+/// Returns the path of the `remuda` executable, building it first if necessary.
 pub(crate) fn path() -> &'static Path {
     static PATH: OnceLock<PathBuf> = OnceLock::new();
     PATH.get_or_init(|| match std::env::var_os("REMUDA_TEST_TARGET") {
-        Some(folder) => Path::new(&folder).join(NAME),
+        Some(directory) => Path::new(&directory).join(NAME),
         None => build(),
     })
 }
 
 fn build() -> PathBuf {
-    let me = std::env::current_exe().expect("a test knows its executable");
-    let profile = me.parent().and_then(Path::parent).expect("TARGET/PROFILE/deps/test");
+    let test_executable = std::env::current_exe().expect("a test knows its executable");
+    let profile = test_executable.parent().and_then(Path::parent).expect("TARGET/PROFILE/deps/test");
     let target = profile.parent().expect("TARGET/PROFILE");
     let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo, or .ci/test, says where the package is");
     let root = Path::new(&package).parent().expect("the package is a folder of the workspace");

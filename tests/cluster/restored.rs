@@ -1,6 +1,4 @@
-//! All disks are gone and a backup is left; and what operators must not do with it.
-//!
-//! Never here: replicas that join the restored one; a survivor with entries that the others lack (the server's own tests).
+//! Tests restoring a cluster from a backup after losing all disks, and that unsafe uses of a backup are rejected.
 
 use std::fs;
 use std::path::Path;
@@ -12,14 +10,14 @@ use remuda_wire::v1::JobOutcome;
 use serde_json::Value;
 use tokio::process::Command;
 
-use crate::cluster::{Cluster, Shape, limits, tried_to_destruction, until};
+use crate::cluster::{Cluster, ClusterOptions, limits, until, with_unchecked_cluster};
 use crate::committed::get;
 use crate::program;
 use crate::terminal::Terminal;
 
 #[test]
-fn a_cluster_whose_disks_are_gone_goes_on_from_its_backup() {
-    tried_to_destruction(Shape { agents: &[3], ..Shape::default() }, async |cluster| {
+fn restores_a_cluster_from_backup_after_losing_all_disks() {
+    with_unchecked_cluster(ClusterOptions { agents: &[3], ..ClusterOptions::default() }, async |cluster| {
         let terminal = Terminal::of(cluster)?;
         let (kept, returned) = (cluster.acquire().await?, cluster.acquire().await?);
         let job = cluster.client.execution(&kept)?;
@@ -28,15 +26,15 @@ fn a_cluster_whose_disks_are_gone_goes_on_from_its_backup() {
         terminal.ok(&["backup", "save", &backup]).await?;
         let checked = terminal.json(&["backup", "check", &backup]).await?;
         ensure!(checked["workers"] == 3 && checked["leased"] == 2, "{checked}");
-        // The backup does not know of this.
+        // Return a worker after the backup was taken, so that the backup still has it as leased.
         let answer = cluster.begin_return(&returned).await?;
-        cluster.accepted(&answer.return_name).await?;
-        refuse(cluster, &terminal, &backup).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
+        check_invalid_backup_commands(cluster, &terminal, &backup).await?;
         for replica in &mut cluster.replicas {
             replica.kill()?;
         }
         for id in 1..=3 {
-            fs::remove_dir_all(cluster.folder().join(format!("replica-{id}")))?;
+            fs::remove_dir_all(cluster.directory().join(format!("replica-{id}")))?;
         }
         restore(cluster, &terminal, &backup).await?;
         let backups = path(cluster, "backups");
@@ -51,7 +49,7 @@ fn a_cluster_whose_disks_are_gone_goes_on_from_its_backup() {
         .await?;
         job.write(0, b"still here", true).await?;
         ensure!(output(&job).await? == b"still here", "the job was stopped");
-        give_back(cluster, &kept).await?;
+        return_and_wait(cluster, &kept).await?;
         cluster.all_available().await?;
         check_log(cluster)?;
         let renewed = cluster.client.renew(&returned, None).await?;
@@ -61,22 +59,24 @@ fn a_cluster_whose_disks_are_gone_goes_on_from_its_backup() {
         cluster.all_available().await?;
         let key = cluster.acquire().await?;
         cluster.run_job(&key, "exit 0").await?;
-        give_back(cluster, &key).await
+        return_and_wait(cluster, &key).await
     });
 }
 
-/// Returns a worker. The events of the cluster before are gone, so they are not looked at.
-async fn give_back(cluster: &Cluster, key: &LeaseKey) -> Result<()> {
+/// Returns a worker and waits for its cleaning. Unlike `Cluster::begin_return`, this does not read the events, since
+/// those from before the restore are gone.
+async fn return_and_wait(cluster: &Cluster, key: &LeaseKey) -> Result<()> {
     let name = cluster.client.begin_return(key, JobOutcome::Success).await?;
-    cluster.accepted(&name).await.map(drop)
+    cluster.wait_for_return(&name).await.map(drop)
 }
 
 fn path(cluster: &Cluster, name: &str) -> String {
-    cluster.folder().join(name).display().to_string()
+    cluster.directory().join(name).display().to_string()
 }
 
-/// What is no backup, and a restore beside the cluster, while that runs.
-async fn refuse(cluster: &Cluster, terminal: &Terminal, backup: &str) -> Result<()> {
+/// Checks that restoring is rejected while the cluster is running, and that invalid backups and destinations are
+/// reported.
+async fn check_invalid_backup_commands(cluster: &Cluster, terminal: &Terminal, backup: &str) -> Result<()> {
     let config = path(cluster, "replica-1.toml");
     let elsewhere = format!("data_dir={}", path(cluster, "elsewhere"));
     let restore = ["backup", "restore", backup, "--config", &config];
@@ -86,43 +86,43 @@ async fn refuse(cluster: &Cluster, terminal: &Terminal, backup: &str) -> Result<
     terminal.fails(2, "not a regular file", &["backup", "save", &path(cluster, "")]).await?;
     let mut unread = terminal.begin(&["backup", "save", "-"])?;
     drop(unread.stdout.take());
-    let said = terminal.end(unread).await?;
-    ensure!(said.status == 1 && said.err.contains("cut off"), "it passes for a backup: {said:?}");
+    let output = terminal.end(unread).await?;
+    ensure!(output.status == 1 && output.err.contains("cut off"), "it passes for a backup: {output:?}");
     let (good, bad) = (fs::read(backup)?, path(cluster, "bad.tar"));
     let (mut damaged, middle) = (good.clone(), good.len() / 2);
     damaged[middle] ^= 1;
     let foreign = fs::read(&config)?;
-    for (bytes, words) in
+    for (bytes, message) in
         [(&good[..middle], "bytes, not"), (&damaged[..], "damaged"), (&foreign[..], "not a Remuda backup")]
     {
         fs::write(&bad, bytes)?;
-        terminal.fails(2, words, &["backup", "check", &bad]).await?;
+        terminal.fails(2, message, &["backup", "check", &bad]).await?;
     }
     Ok(())
 }
 
-/// Restores the first replica. The first try dies just before the end.
+/// Restores the first replica from the backup. The first attempt is crashed just before it finishes.
 async fn restore(cluster: &Cluster, terminal: &Terminal, backup: &str) -> Result<()> {
-    let (config, folder) = (path(cluster, "replica-1.toml"), cluster.folder().join("replica-1"));
-    let words = ["backup", "restore", backup, "--config", &config];
+    let (config, directory) = (path(cluster, "replica-1.toml"), cluster.directory().join("replica-1"));
+    let args = ["backup", "restore", backup, "--config", &config];
     let mut dies = Command::new(program::path());
-    let died = dies.args(words).env("REMUDA_FAILPOINTS", "identity.before_rename=abort").output().await?;
+    let died = dies.args(args).env("REMUDA_FAILPOINTS", "identity.before_rename=abort").output().await?;
     ensure!(died.status.code().is_none(), "{died:?}");
-    let left = folder.join("replica.restoring");
-    ensure!(left.exists() && !folder.join("replica").exists());
-    // Whoever starts the replica all the same must not find an empty one.
+    let left = directory.join("replica.restoring");
+    ensure!(left.exists() && !directory.join("replica").exists());
+    // After an interrupted restore, the server must refuse to start instead of starting empty.
     let mut starts = Command::new(program::path());
     let starts = starts.args(["server", "--config", &config]).kill_on_drop(true).output();
     let starts = tokio::time::timeout(limits::WAIT, starts).await.context("the replica starts")??;
-    let said = String::from_utf8_lossy(&starts.stderr).into_owned();
-    ensure!(starts.status.code() == Some(1) && said.contains("remuda backup restore"), "{}: {said}", starts.status);
-    let restored = terminal.json(&words).await?;
+    let output = String::from_utf8_lossy(&starts.stderr).into_owned();
+    ensure!(starts.status.code() == Some(1) && output.contains("remuda backup restore"), "{}: {output}", starts.status);
+    let restored = terminal.json(&args).await?;
     ensure!(restored["peerEndpoints"].as_array().is_some_and(|others| others.len() == 2), "{restored}");
     ensure!(!left.exists());
-    terminal.fails(4, "mv ", &words).await.map(drop)
+    terminal.fails(4, "mv ", &args).await.map(drop)
 }
 
-/// All that a job writes until it ends.
+/// Reads a job's standard output until it exits.
 async fn output(job: &Execution) -> Result<Vec<u8>> {
     let (mut attachment, mut written) = (job.attach(), Vec::new());
     while let Some(part) = attachment.next().await {
@@ -135,7 +135,7 @@ async fn output(job: &Execution) -> Result<Vec<u8>> {
     Ok(written)
 }
 
-/// The committed log begins with the new cluster's own entries: those of the cluster before are not kept.
+/// Checks that `/log` serves the restored cluster's entries, even though those of the old cluster are not kept.
 fn check_log(cluster: &Cluster) -> Result<()> {
     let (status, body) = get(cluster, 0, "/log")?;
     let first: Value = serde_json::from_str(body.lines().next().context("it has entries")?)?;
@@ -143,10 +143,10 @@ fn check_log(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The replica has written a backup by itself.
-async fn check_scheduled(terminal: &Terminal, folder: &str) -> Result<()> {
+/// Checks that the replica writes a valid scheduled backup and reports it in the cluster status.
+async fn check_scheduled(terminal: &Terminal, directory: &str) -> Result<()> {
     let written = until("a scheduled backup", limits::WAIT, async || {
-        let files = fs::read_dir(folder)?.collect::<std::io::Result<Vec<_>>>()?;
+        let files = fs::read_dir(directory)?.collect::<std::io::Result<Vec<_>>>()?;
         let path = files.iter().map(|file| file.path()).find(|path| path.extension().is_some_and(|end| end == "tar"));
         Ok(path)
     })
@@ -164,16 +164,16 @@ fn name(path: &Path) -> Result<&str> {
     path.to_str().context("its name is text")
 }
 
-/// The replica is stopped, and goes on as a cluster of its own.
+/// Stops the replica, runs `remuda recover` on it, and restarts it as a single-replica cluster.
 async fn recover(cluster: &mut Cluster, terminal: &Terminal) -> Result<()> {
     cluster.replicas[0].kill()?;
     let config = path(cluster, "replica-1.toml");
-    let words = ["recover", "--config", &config];
-    let found: Value = terminal.json(&[&words[..], &["--inspect"]].concat()).await?;
+    let args = ["recover", "--config", &config];
+    let found: Value = terminal.json(&[&args[..], &["--inspect"]].concat()).await?;
     ensure!(found["voters"].as_array().is_some_and(|voters| voters.len() == 1), "{found}");
-    terminal.fails(2, "--confirm", &words).await?;
-    terminal.fails(2, "nothing was changed", &[&words[..], &["--confirm", "another"]].concat()).await?;
+    terminal.fails(2, "--confirm", &args).await?;
+    terminal.fails(2, "nothing was changed", &[&args[..], &["--confirm", "another"]].concat()).await?;
     let cluster_id = found["cluster"].as_str().context("it has an id")?;
-    terminal.ok(&[&words[..], &["--confirm", cluster_id]].concat()).await?;
+    terminal.ok(&[&args[..], &["--confirm", cluster_id]].concat()).await?;
     cluster.replicas[0].start("")
 }

@@ -1,11 +1,11 @@
-//! What holders of leases do, step by step, while one leader after another dies: one list, for the clients of all languages.
+//! Runs the client scenarios shared by all languages while leaders are killed one after another.
 //!
 //! ```text
-//!   src/clients/scenarios.json ──┬── this file                          the Rust library, all scenarios at once
+//!   src/clients/scenarios.json ──┬── this file (the Rust library, all scenarios concurrently)
 //!                                └── src/clients/python/tests/test_scenarios.py
 //! ```
 //!
-//! Never here: a scenario; a client that needs one of its own has a fault, or the list is too short.
+//! Add new scenarios to the JSON file, so that every client runs them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
@@ -20,13 +20,13 @@ use remuda_wire::v1::JobOutcome;
 use serde::Deserialize;
 use tokio::process::Command;
 
-use crate::cluster::{Cluster, Shape, limits, tried};
+use crate::cluster::{Cluster, ClusterOptions, limits, with_cluster};
 
-const LIST: &str = include_str!("../../src/clients/scenarios.json");
-/// Between two deaths clients get on with their work.
-const APART: Duration = Duration::from_secs(2);
-/// The Python client's tests, less than the time of the whole test.
-const PYTHON: &str = "70";
+const SCENARIOS_JSON: &str = include_str!("../../src/clients/scenarios.json");
+/// The pause between leader kills, in which clients can make progress.
+const KILL_INTERVAL: Duration = Duration::from_secs(2);
+/// The timeout for the Python client's tests, in seconds. It must be shorter than the timeout for the whole test.
+const PYTHON_TIMEOUT_SECONDS: &str = "70";
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -35,37 +35,37 @@ struct Scenario {
     steps: Vec<Step>,
 }
 
-/// What a holder does. Leases have names within their scenario.
+/// One step of a scenario. Steps refer to leases by names that are local to the scenario.
 #[derive(Debug, Deserialize)]
 #[serde(tag = "do", rename_all = "lowercase")]
 enum Step {
-    /// Leases workers, all at once.
+    /// Acquires one or more workers in a single request.
     Lease(Wanted),
-    /// Runs a shell script to its end.
+    /// Runs a shell script and waits for it to exit.
     Run(Run),
-    /// Returns the worker, which is found clean.
+    /// Returns the lease's worker and waits until it has been cleaned successfully.
     Return { of: String },
-    /// Reads what happened to the lease; these are all events of these kinds.
+    /// Checks that the lease's events of the listed kinds are exactly this sequence.
     Events { of: String, kinds: Vec<String> },
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Wanted {
-    /// One name for each worker.
+    /// The names to give the leases, one for each worker to acquire.
     #[serde(rename = "as")]
     names: Vec<String>,
-    /// By default it is `default`.
+    /// The pool to acquire from. Defaults to `default`.
     pool: Option<String>,
-    /// The very worker that this lease had.
+    /// The name of an earlier lease, to acquire the same worker that it had.
     worker_of: Option<String>,
     #[serde(default)]
     selector: String,
-    /// Seconds; by default a minute.
+    /// How long to wait for a worker, in seconds. Defaults to 60.
     wait: Option<u64>,
-    /// Seconds.
+    /// The lease's time to live, in seconds.
     ttl: Option<u64>,
-    /// The reason why there is none.
+    /// The expected error reason, if the acquire should fail.
     fails: Option<String>,
 }
 
@@ -75,33 +75,37 @@ struct Run {
     on: String,
     script: String,
     input: Option<String>,
-    /// All of standard output.
+    /// The complete expected standard output.
     #[serde(default)]
     output: String,
-    /// Negative for a signal.
+    /// The expected exit code, or the negated signal number if the script should be killed.
     #[serde(default)]
     status: i32,
 }
 
 #[test]
-fn holders_get_on_while_leaders_die() {
-    tried(Shape { agents: &[4], ..Shape::electing() }, async |cluster| while_leaders_die(cluster, false).await);
+fn rust_client_scenarios_pass_while_leaders_are_killed() {
+    with_cluster(ClusterOptions { agents: &[4], ..ClusterOptions::fast_elections() }, async |cluster| {
+        while_leaders_die(cluster, false).await
+    });
 }
 
-/// `make clusters`; elsewhere the Python client plays the list on a cluster of its own.
+/// Run by `make clusters`. In other test runs, the Python client runs the scenarios on its own cluster.
 #[test]
 #[ignore = "installs the Python client"]
-fn holders_with_clients_of_two_languages_get_on_while_leaders_die() {
-    tried(Shape { agents: &[4], ..Shape::electing() }, async |cluster| while_leaders_die(cluster, true).await);
+fn rust_and_python_scenarios_pass_while_leaders_are_killed() {
+    with_cluster(ClusterOptions { agents: &[4], ..ClusterOptions::fast_elections() }, async |cluster| {
+        while_leaders_die(cluster, true).await
+    });
 }
 
 async fn while_leaders_die(cluster: &mut Cluster, with_python: bool) -> Result<()> {
-    let scenarios: Vec<Scenario> = serde_json::from_str(LIST)?;
+    let scenarios: Vec<Scenario> = serde_json::from_str(SCENARIOS_JSON)?;
     let client = cluster.client.clone();
     let python = if with_python { Some(python(cluster)?) } else { None };
     let mut deaths = 0;
     let played = async {
-        let ours = try_join_all(scenarios.iter().map(|scenario| play(&client, scenario)));
+        let ours = try_join_all(scenarios.iter().map(|scenario| run_scenario(&client, scenario)));
         tokio::try_join!(ours, succeeds(python))
     };
     tokio::select! {
@@ -115,7 +119,7 @@ async fn while_leaders_die(cluster: &mut Cluster, with_python: bool) -> Result<(
     Ok(())
 }
 
-/// Kills the leader, and starts it again once there is another, for ever.
+/// Kills the leader and restarts it once another has been elected, in an endless loop.
 async fn kill_leaders(cluster: &mut Cluster, deaths: &mut usize) -> Result<()> {
     loop {
         let leader = cluster.leader(None).await?;
@@ -123,17 +127,20 @@ async fn kill_leaders(cluster: &mut Cluster, deaths: &mut usize) -> Result<()> {
         *deaths += 1;
         cluster.leader(Some(leader)).await?;
         cluster.replicas[leader].start("")?;
-        tokio::time::sleep(APART).await;
+        tokio::time::sleep(KILL_INTERVAL).await;
     }
 }
 
-/// The command that plays the list with the Python client.
+/// Builds the command that runs the scenarios with the Python client.
 fn python(cluster: &Cluster) -> Result<Command> {
     let package = std::env::var_os("CARGO_MANIFEST_DIR").context("cargo, or .ci/test, says where the package is")?;
-    // It ends all that the script has started as well.
+    // On expiry, `timeout` also stops every process that the script has started.
     let mut command = Command::new("timeout");
-    command.arg(PYTHON).arg(Path::new(&package).join("../src/clients/python/test")).arg("tests/test_scenarios.py");
-    command.env("REMUDA_ENDPOINTS", cluster.endpoints()).env("REMUDA_TEST_FOLDER", cluster.folder());
+    command
+        .arg(PYTHON_TIMEOUT_SECONDS)
+        .arg(Path::new(&package).join("../src/clients/python/test"))
+        .arg("tests/test_scenarios.py");
+    command.env("REMUDA_ENDPOINTS", cluster.endpoints()).env("REMUDA_TEST_FOLDER", cluster.directory());
     command.stdin(Stdio::null());
     Ok(command)
 }
@@ -141,39 +148,39 @@ fn python(cluster: &Cluster) -> Result<Command> {
 async fn succeeds(command: Option<Command>) -> Result<()> {
     let Some(mut command) = command else { return Ok(()) };
     let ended = command.output().await?;
-    let said = [ended.stdout, ended.stderr].map(|text| String::from_utf8_lossy(&text).into_owned()).concat();
-    ensure!(ended.status.success(), "{}: {said}", ended.status);
-    println!("{said}");
+    let output = [ended.stdout, ended.stderr].map(|text| String::from_utf8_lossy(&text).into_owned()).concat();
+    ensure!(ended.status.success(), "{}: {output}", ended.status);
+    println!("{output}");
     Ok(())
 }
 
-async fn play(client: &Client, scenario: &Scenario) -> Result<()> {
+async fn run_scenario(client: &Client, scenario: &Scenario) -> Result<()> {
     let mut leases = BTreeMap::new();
     for (number, step) in scenario.steps.iter().enumerate() {
         let done = match step {
-            Step::Lease(wanted) => lease(client, &mut leases, (&job_of(scenario, number), wanted)).await,
-            Step::Run(command) => run(client, held(&leases, &command.on)?, command, number).await,
-            Step::Return { of } => give_back(client, held(&leases, of)?).await,
-            Step::Events { of, kinds } => read_events(client, held(&leases, of)?, kinds).await,
+            Step::Lease(wanted) => lease(client, &mut leases, (&job_id_for_step(scenario, number), wanted)).await,
+            Step::Run(command) => run(client, find_lease(&leases, &command.on)?, command, number).await,
+            Step::Return { of } => return_and_wait(client, find_lease(&leases, of)?).await,
+            Step::Events { of, kinds } => read_events(client, find_lease(&leases, of)?, kinds).await,
         };
         done.with_context(|| format!("{}: {step:?}", scenario.scenario))?;
     }
     Ok(())
 }
 
-fn held<'a>(leases: &'a BTreeMap<String, Lease>, name: &str) -> Result<&'a Lease> {
+fn find_lease<'a>(leases: &'a BTreeMap<String, Lease>, name: &str) -> Result<&'a Lease> {
     leases.get(name).with_context(|| format!("the scenario has no lease {name}"))
 }
 
-/// A job of its own for each step that leases workers.
-fn job_of(scenario: &Scenario, number: usize) -> String {
+/// Returns a unique job ID for a step of a scenario.
+fn job_id_for_step(scenario: &Scenario, number: usize) -> String {
     let letters = scenario.scenario.chars().map(|letter| if letter.is_ascii_alphanumeric() { letter } else { '-' });
     format!("{}-{number}", letters.collect::<String>())
 }
 
 async fn lease(client: &Client, leases: &mut BTreeMap<String, Lease>, (job, wanted): (&str, &Wanted)) -> Result<()> {
     let source = match &wanted.worker_of {
-        Some(name) => held(leases, name)?.worker().to_string(),
+        Some(name) => find_lease(leases, name)?.worker().to_string(),
         None => format!("pools/{}", wanted.pool.as_deref().unwrap_or("default")),
     };
     let wait = Duration::from_secs(wanted.wait.unwrap_or(60));
@@ -214,7 +221,7 @@ async fn run(client: &Client, lease: &Lease, wanted: &Run, number: usize) -> Res
     Ok(())
 }
 
-async fn give_back(client: &Client, lease: &Lease) -> Result<()> {
+async fn return_and_wait(client: &Client, lease: &Lease) -> Result<()> {
     let name = client.begin_return(lease.key(), JobOutcome::Success).await?;
     client.finish_return(&name, limits::WAIT).await?;
     Ok(())

@@ -1,8 +1,8 @@
-//! TLS on real clusters: one that begins in plain text and moves without a stop, and certificates and CAs that change under load.
+//! Tests TLS on real clusters: migrating from plain text without downtime, and rotating certificates and CAs under
+//! load.
 //!
-//! The certificates are made on the command line, as operators make them.
-//!
-//! Never here: what is wrong with a certificate (the tests of `remuda-transport`).
+//! The certificates are created with the CLI, as an operator would. Invalid certificates are tested in
+//! `remuda-transport`.
 
 use std::cell::Cell;
 use std::fs;
@@ -15,29 +15,29 @@ use remuda_wire::execution_endpoint::ExecutionEndpoint;
 use remuda_wire::v1;
 use rustix::process::Signal;
 
-use crate::cluster::{Cluster, REPLICAS, Shape, limits, tried, until};
+use crate::cluster::{Cluster, ClusterOptions, REPLICAS, limits, until, with_cluster};
 use crate::committed::get;
 use crate::outside;
 use crate::process::Process;
 use crate::stopped::load;
 use crate::terminal::Terminal;
 
-/// What a replica or a client logs once it has read changed files.
-const READ_AGAIN: &str = "changed certificates are in use";
+/// The message that a replica or client logs after reloading its certificate files.
+const RELOAD_MESSAGE: &str = "changed certificates are in use";
 
-/// A folder with a CA and the certificates of all replicas.
+/// A directory with a CA and the certificates of all replicas.
 struct Certificates(PathBuf);
 
 impl Certificates {
-    async fn make(terminal: &Terminal, folder: PathBuf) -> Result<Self> {
-        let certificates = Self(folder);
+    async fn make(terminal: &Terminal, directory: PathBuf) -> Result<Self> {
+        let certificates = Self(directory);
         terminal.ok(&["cert", "ca", "--dir", &certificates.file("")]).await?;
         certificates.sign(terminal).await?;
         terminal.ok(&["cert", "show", "--dir", &certificates.file("")]).await?;
         Ok(certificates)
     }
 
-    /// Makes the certificates of all replicas, anew where there are some.
+    /// Issues a certificate for each replica, replacing any existing one.
     async fn sign(&self, terminal: &Terminal) -> Result<()> {
         for id in 1..=REPLICAS {
             terminal.ok(&["cert", "replica", &format!("replica-{id}"), "--dir", &self.file("")]).await?;
@@ -49,7 +49,7 @@ impl Certificates {
         self.0.join(name).display().to_string()
     }
 
-    /// The settings of a replica, counted from 0.
+    /// Returns the TLS settings for the replica with the given zero-based index.
     fn settings(&self, replica: usize) -> Vec<String> {
         let own = |ending: &str| self.file(&format!("replica-{}.{ending}", replica + 1));
         vec![
@@ -59,20 +59,20 @@ impl Certificates {
         ]
     }
 
-    /// A client that trusts the CA.
+    /// Returns a client that trusts this CA.
     fn client(&self, cluster: &Cluster) -> Result<Client> {
         Ok(Client::builder([cluster.endpoints()]).ca_file(self.0.join("ca.pem")).build()?)
     }
 
-    /// Starts an agent again that trusts the CA, and takes TLS too.
+    /// Restarts the agent so that it trusts this CA and serves TLS itself.
     async fn start_agent(&self, cluster: &mut Cluster) -> Result<()> {
         let advertise = format!("advertise=https://{}", cluster.ports.executions(1));
         let ca = format!("ca={}", self.file("ca.pem"));
-        start_again(&mut cluster.agents[0], &[ca, advertise]).await
+        restart_with_settings(&mut cluster.agents[0], &[ca, advertise]).await
     }
 }
 
-pub(crate) async fn start_again(process: &mut Process, settings: &[String]) -> Result<()> {
+pub(crate) async fn restart_with_settings(process: &mut Process, settings: &[String]) -> Result<()> {
     process.signal(Signal::TERM)?;
     let status = process.ended(limits::STOP).await?;
     ensure!(status.success(), "{} ended with {status}", process.name);
@@ -80,15 +80,15 @@ pub(crate) async fn start_again(process: &mut Process, settings: &[String]) -> R
     process.start("")
 }
 
-/// Starts all replicas again with other settings, one by one as an operator does it. Clients lease and return meanwhile.
-pub(crate) async fn roll(cluster: &mut Cluster, settings: impl Fn(usize) -> Vec<String>) -> Result<()> {
+/// Restarts the replicas one at a time with new settings, while a client keeps acquiring and returning workers.
+pub(crate) async fn rolling_restart(cluster: &mut Cluster, settings: impl Fn(usize) -> Vec<String>) -> Result<()> {
     for replica in 0..usize::from(REPLICAS) {
         let mut process = cluster.replicas.remove(replica);
         let done = Cell::new(false);
         let (there, done_there) = (&*cluster, &done);
         let starting = async {
             let started = async {
-                start_again(&mut process, &settings(replica)).await?;
+                restart_with_settings(&mut process, &settings(replica)).await?;
                 let ready = async || Ok((get(there, replica, "/readyz")?.0 == 200).then_some(()));
                 until("it to be ready", limits::WAIT, ready).await
             }
@@ -106,13 +106,15 @@ pub(crate) async fn roll(cluster: &mut Cluster, settings: impl Fn(usize) -> Vec<
 }
 
 #[test]
-fn a_running_cluster_moves_to_tls_and_no_call_fails() {
-    tried(Shape::default(), async |cluster| {
+fn enabling_tls_on_a_running_cluster_fails_no_calls() {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let terminal = Terminal::of(cluster)?;
-        let certificates = Certificates::make(&terminal, cluster.folder().join("certs")).await?;
+        let certificates = Certificates::make(&terminal, cluster.directory().join("certs")).await?;
         let ca = certificates.file("ca.pem");
-        roll(cluster, |replica| [certificates.settings(replica), vec!["insecure=true".to_owned()]].concat()).await?;
-        // Both are served. The agent moves while a job runs, which its holder follows to the new port.
+        rolling_restart(cluster, |replica| [certificates.settings(replica), vec!["insecure=true".to_owned()]].concat())
+            .await?;
+        // The replicas now accept both TLS and plain text. Switch the agent to TLS while a job runs; the holder must
+        // follow it to the new endpoint.
         let key = cluster.acquire().await?;
         let execution = cluster.start_job(&key, "sleep 2; echo done").await?;
         certificates.start_agent(cluster).await?;
@@ -129,34 +131,34 @@ fn a_running_cluster_moves_to_tls_and_no_call_fails() {
         let endpoint = ExecutionEndpoint::parse(&lease.execution_endpoint).context("an endpoint")?;
         ensure!(endpoint.certificate.is_some(), "{endpoint}");
         let answer = cluster.begin_return(&key).await?;
-        cluster.accepted(&answer.return_name).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
         let status = terminal.ok(&["cluster", "status"]).await?;
         ensure!(status.contains("PLAIN_TEXT"), "{status}");
 
-        cluster.go_on_with(certificates.client(cluster)?);
-        roll(cluster, |replica| certificates.settings(replica)).await?;
+        cluster.switch_client(certificates.client(cluster)?);
+        rolling_restart(cluster, |replica| certificates.settings(replica)).await?;
         let status = terminal.ok(&["cluster", "status", "--ca", &ca]).await?;
         ensure!(!status.contains("PLAIN_TEXT"), "{status}");
         terminal.ok(&["run", "--pool", "default", "--wait", "20s", "--ca", &ca, "--", "true"]).await?;
-        let said = terminal.fails(7, "TLS_FAILED", &["worker", "list"]).await?;
-        ensure!(said.contains("this port takes TLS only"), "{said}");
-        let other = Certificates::make(&terminal, cluster.folder().join("other")).await?.file("ca.pem");
-        let said = terminal.fails(7, "TLS_FAILED", &["worker", "list", "--ca", &other]).await?;
-        ensure!(said.contains("not signed by a CA that is trusted here"), "{said}");
-        // A client that is not ours.
+        let output = terminal.fails(7, "TLS_FAILED", &["worker", "list"]).await?;
+        ensure!(output.contains("this port takes TLS only"), "{output}");
+        let other = Certificates::make(&terminal, cluster.directory().join("other")).await?.file("ca.pem");
+        let output = terminal.fails(7, "TLS_FAILED", &["worker", "list", "--ca", &other]).await?;
+        ensure!(output.contains("not signed by a CA that is trusted here"), "{output}");
+        // Check TLS with a third-party client as well.
         let services = outside::services(&cluster.endpoint(0), Some(&ca)).await?;
         ensure!(services.is_none_or(|services| services.contains("remuda.v1.WorkerService")), "reflection over TLS");
         Ok(())
     });
 }
 
-/// Waits until all replicas have read files that were changed after their logs had these lengths: for calls to the others, and
-/// for theirs.
-async fn read_again(cluster: &Cluster, lengths: &[usize]) -> Result<()> {
+/// Waits until each replica has reloaded its certificates for both incoming and outgoing connections. Only log output
+/// after the offsets in `lengths` counts.
+async fn wait_for_reload(cluster: &Cluster, lengths: &[usize]) -> Result<()> {
     for (replica, length) in cluster.replicas.iter().zip(lengths) {
         until("changed certificates to be read", limits::WAIT, async || {
             let log = replica.log();
-            let lines = log[*length..].lines().filter(|line| line.contains(READ_AGAIN) && line.contains("ca.pem"));
+            let lines = log[*length..].lines().filter(|line| line.contains(RELOAD_MESSAGE) && line.contains("ca.pem"));
             Ok((lines.count() >= 2).then_some(()))
         })
         .await
@@ -166,35 +168,35 @@ async fn read_again(cluster: &Cluster, lengths: &[usize]) -> Result<()> {
 }
 
 /// Renews all certificates, and then replaces their CA.
-async fn change(cluster: &Cluster, terminal: &Terminal, old: &Certificates) -> Result<()> {
+async fn rotate_certificates(cluster: &Cluster, terminal: &Terminal, old: &Certificates) -> Result<()> {
     let lengths = || cluster.replicas.iter().map(|replica| replica.log().len()).collect::<Vec<_>>();
     let before = lengths();
     old.sign(terminal).await?;
-    read_again(cluster, &before).await?;
+    wait_for_reload(cluster, &before).await?;
 
-    let new = Certificates::make(terminal, cluster.folder().join("new")).await?;
+    let new = Certificates::make(terminal, cluster.directory().join("new")).await?;
     let [old_ca, new_ca] = [old, &new].map(|certificates| fs::read_to_string(certificates.file("ca.pem")));
     let (old_ca, new_ca, before) = (old_ca?, new_ca?, lengths());
     fs::write(old.file("ca.pem"), old_ca + &new_ca)?;
-    read_again(cluster, &before).await?;
+    wait_for_reload(cluster, &before).await?;
 
     let before = lengths();
     for name in (1..=REPLICAS).flat_map(|id| ["key", "pem"].map(|ending| format!("replica-{id}.{ending}"))) {
         fs::copy(new.file(&name), old.file(&name))?;
     }
-    read_again(cluster, &before).await?;
+    wait_for_reload(cluster, &before).await?;
 
     let before = lengths();
     fs::write(old.file("ca.pem"), new_ca)?;
-    read_again(cluster, &before).await
+    wait_for_reload(cluster, &before).await
 }
 
 #[test]
 #[ignore = "long: it mostly waits; make clusters has it"]
-fn certificates_and_their_ca_change_and_no_call_fails() {
-    tried(Shape::default(), async |cluster| {
+fn rotating_certificates_and_the_ca_fails_no_calls() {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let terminal = Terminal::of(cluster)?;
-        let certificates = Certificates::make(&terminal, cluster.folder().join("certs")).await?;
+        let certificates = Certificates::make(&terminal, cluster.directory().join("certs")).await?;
         for replica in &mut cluster.replicas {
             replica.kill()?;
         }
@@ -203,20 +205,20 @@ fn certificates_and_their_ca_change_and_no_call_fails() {
             replica.settings(&settings.iter().map(String::as_str).collect::<Vec<_>>());
             replica.start("")?;
         }
-        cluster.go_on_with(certificates.client(cluster)?);
+        cluster.switch_client(certificates.client(cluster)?);
         certificates.start_agent(cluster).await?;
         cluster.all_available().await?;
 
         let done = Cell::new(false);
         let changing = async {
-            let changed = change(cluster, &terminal, &certificates).await;
+            let changed = rotate_certificates(cluster, &terminal, &certificates).await;
             done.set(true);
             changed
         };
         let (changed, calls) = tokio::join!(changing, load(cluster, &done));
         changed?;
         calls.context("a client's call")?;
-        // New connections of all kinds.
+        // Run a job, which opens new connections to both a replica and the agent.
         let ca = certificates.file("ca.pem");
         terminal.ok(&["run", "--pool", "default", "--wait", "20s", "--ca", &ca, "--", "true"]).await.map(drop)
     });

@@ -1,6 +1,4 @@
-//! What a test's cluster is made of, and the configuration files that say so to its processes.
-//!
-//! Never here: starting anything.
+//! Defines the options of a test cluster, and writes the configuration files of its processes.
 
 use std::path::Path;
 
@@ -11,70 +9,75 @@ use remuda_wire::v1;
 use crate::cluster::REPLICAS;
 use crate::process::Process;
 
-/// What a test's cluster is made of.
+/// The options for a test cluster.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Shape {
-    /// Workers of each agent.
+pub(crate) struct ClusterOptions {
+    /// The number of workers of each agent.
     pub(crate) agents: &'static [u16],
-    /// Orders for every replica's failpoints, behind its gate.
-    pub(crate) replicas_fail: &'static str,
-    /// Orders for every agent's failpoints, behind its gate.
-    pub(crate) agents_fail: &'static str,
-    /// The pool's settings, for a cluster in this folder.
+    /// The failpoints to configure on every replica. They fire only once the replica's gate is open.
+    pub(crate) replica_failpoints: &'static str,
+    /// The failpoints to configure on every agent. They fire only once the agent's gate is open.
+    pub(crate) agent_failpoints: &'static str,
+    /// A function that builds the default pool's spec, given the cluster's directory.
     pub(crate) pool: fn(&Path) -> v1::PoolSpec,
-    /// Whether the replicas elect as soon as they do for users. Otherwise they wait for seconds: a busy machine stands still for
-    /// longer than the usual timeout, and a test that has asked who leads would call a follower.
-    pub(crate) electing: bool,
-    /// Whether the replicas reach each other through proxies.
-    pub(crate) linked: bool,
-    /// Whether the replicas have wall clocks of their own; only where `wall::library` is there.
-    pub(crate) clocked: bool,
-    /// The executable that replicas and agents begin with, where it is another release's.
+    /// Whether to use the production election timeouts. Otherwise they are several seconds long, because a pause on a
+    /// busy machine could cause an election that the test does not expect.
+    pub(crate) fast_elections: bool,
+    /// Whether the replicas connect to each other through proxies that can simulate partitions.
+    pub(crate) proxied: bool,
+    /// Whether each replica gets its own fake wall clock. This requires libfaketime; see `wall::library`.
+    pub(crate) fake_clocks: bool,
+    /// The executable of an earlier release to start replicas and agents with. `None` uses the current build.
     pub(crate) program: Option<&'static Path>,
-    /// Where its folder is made, if not among other temporary files.
+    /// The directory in which to create the cluster's directory. `None` uses the system's temporary directory.
     pub(crate) place: Option<&'static Path>,
 }
 
-impl Default for Shape {
+impl Default for ClusterOptions {
     fn default() -> Self {
         Self {
             agents: &[2],
-            replicas_fail: "",
-            agents_fail: "",
+            replica_failpoints: "",
+            agent_failpoints: "",
             pool: |_| v1::PoolSpec::default(),
-            electing: false,
-            linked: false,
-            clocked: false,
+            fast_elections: false,
+            proxied: false,
+            fake_clocks: false,
             program: None,
             place: None,
         }
     }
 }
 
-impl Shape {
-    /// For a test of what happens when a leader fails.
-    pub(crate) fn electing() -> Self {
-        Self { electing: true, ..Self::default() }
+impl ClusterOptions {
+    /// Returns the default options with production election timeouts, for tests of leader failures.
+    pub(crate) fn fast_elections() -> Self {
+        Self { fast_elections: true, ..Self::default() }
     }
 }
 
-/// A replica that is not started yet, with its configuration written.
-pub(crate) fn replica(folder: &Path, ports: &Ports, id: u16, shape: Shape) -> Result<Process> {
-    let peer = |id| if shape.linked { ports.proxy(id) } else { ports.peer(id) };
+/// Writes a replica's configuration file and returns its process, which is not yet started.
+pub(crate) fn replica(directory: &Path, ports: &Ports, id: u16, options: ClusterOptions) -> Result<Process> {
+    let peer = |id| if options.proxied { ports.proxy(id) } else { ports.peer(id) };
     let founders: Vec<String> = (1..=REPLICAS).map(|id| settings::founder(id, &peer(id), &ports.client(id))).collect();
     let name = format!("replica-{id}");
-    let mut text = settings::replica(Some(id.into()), &folder.join(&name), &founders, ports.listen(id));
-    if !shape.electing {
+    let mut text = settings::replica(Some(id.into()), &directory.join(&name), &founders, ports.listen(id));
+    if !options.fast_elections {
         text.push_str(settings::PATIENT);
     }
-    Process::new("server", &name, folder, &text)
+    Process::new("server", &name, directory, &text)
 }
 
-/// An agent that is not started yet, with its configuration written.
-pub(crate) fn agent(folder: &Path, ports: &Ports, id: u16, workers: std::ops::RangeInclusive<u16>) -> Result<Process> {
+/// Writes an agent's configuration file and returns its process, which is not yet started.
+pub(crate) fn agent(
+    directory: &Path,
+    ports: &Ports,
+    id: u16,
+    workers: std::ops::RangeInclusive<u16>,
+) -> Result<Process> {
     let endpoints: Vec<String> = (1..=REPLICAS).map(|id| ports.client(id)).collect();
     let name = format!("agent-{id}");
-    let mut text = settings::agent(&endpoints, &folder.join(&name), &ports.executions(id));
+    let mut text = settings::agent(&endpoints, &directory.join(&name), &ports.executions(id));
     text.extend(workers.map(|number| settings::worker("default", number)));
-    Process::new("agent", &name, folder, &text)
+    Process::new("agent", &name, directory, &text)
 }

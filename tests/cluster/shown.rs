@@ -1,9 +1,8 @@
-//! What is shown of workers and pools beside their states: the particulars of a run and of a lease, what is counted, and who
-//! answered.
+//! Tests the details that the API reports about workers and pools: cleaning runs, leases, statistics and response
+//! headers.
 //!
-//! The test itself is the worker's agent, so it knows what is true.
-//!
-//! Never here: which state follows which; the registry's scripts say that.
+//! The test acts as the worker's agent, so it knows the correct values. State transitions are covered by the registry's
+//! scripts.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -14,19 +13,19 @@ use remuda_wire::v1::agent_service_client::AgentServiceClient;
 use remuda_wire::v1::event_service_client::EventServiceClient;
 use remuda_wire::v1::{self, worker::State};
 
-use crate::cluster::{Cluster, REPLICAS, Shape, limits, tried, until};
+use crate::cluster::{Cluster, ClusterOptions, REPLICAS, limits, until, with_cluster};
 use crate::listed;
-use crate::puppet::{Puppet, is, pool_spec, worker};
-use crate::stopped::straight_to;
+use crate::puppet::{FakeAgent, pool_spec, wait_for_state, worker};
+use crate::stopped::direct_channel;
 
 const POOL: &str = "pools/shown";
 const WORKER: &str = "pools/shown/workers/v-1";
-/// What every lease here is granted for, in milliseconds.
-const TTL: u64 = 60_000;
+/// The TTL of every lease in this test, in milliseconds.
+const TTL_MS: u64 = 60_000;
 
 #[test]
-fn what_is_shown_of_a_worker_and_its_pool_is_what_was_done() {
-    tried(Shape { agents: &[1], ..Shape::default() }, async |cluster| {
+fn api_reports_accurate_worker_and_pool_details() {
+    with_cluster(ClusterOptions { agents: &[1], ..ClusterOptions::default() }, async |cluster| {
         let (client, mut spec) = (cluster.client.clone(), pool_spec());
         spec.cleaning.as_mut().context("its steps")?.folders.push("/srv/shown".into());
         spec.priority_max = 9;
@@ -47,21 +46,21 @@ fn what_is_shown_of_a_worker_and_its_pool_is_what_was_done() {
             annotations: HashMap::from([("serial".into(), "R58".into())]),
             ..Default::default()
         };
-        let puppet = Puppet::join_with(&client, "puppet-shown", vec![own]).await?;
-        heard(&puppet).await?;
-        assigned(cluster, &puppet).await?;
-        puppet.clean(WORKER).await?;
-        let first = leased(cluster, &puppet).await?;
-        let second = waited(cluster, &puppet, first).await?;
-        failed(cluster, &puppet, second).await?;
-        watched(cluster).await?;
-        listed::past(cluster, POOL).await?;
-        suspended(cluster, &puppet).await?;
-        answered(cluster).await
+        let fake_agent = FakeAgent::join_with(&client, "puppet-shown", vec![own]).await?;
+        check_session_responses(&fake_agent).await?;
+        check_first_cleaning_run(cluster, &fake_agent).await?;
+        fake_agent.clean(WORKER).await?;
+        let first = check_lease_details(cluster, &fake_agent).await?;
+        let second = check_queued_acquire(cluster, &fake_agent, first).await?;
+        check_failed_return(cluster, &fake_agent, second).await?;
+        check_watch_filters(cluster).await?;
+        listed::check_event_pages(cluster, POOL).await?;
+        check_probe_suspension(cluster, &fake_agent).await?;
+        check_response_headers(cluster).await
     });
 }
 
-/// A duration of an answer.
+/// Converts a protobuf duration. Fails if it is unset.
 fn time(duration: Option<prost_types::Duration>) -> Result<Duration> {
     Ok(Duration::try_from(duration.context("a duration")?)?)
 }
@@ -74,21 +73,22 @@ async fn lease(client: &Client) -> Result<v1::Lease> {
     client.ask(v1::GetLeaseRequest { worker: WORKER.into(), read: None }).await?.lease.context("a lease")
 }
 
-/// The worker's event of this kind.
+/// Returns the first event in the test pool that has the given kind and satisfies the predicate.
 async fn event(cluster: &Cluster, kind: &str, wanted: impl Fn(&v1::Event) -> bool) -> Result<v1::Event> {
     let mut events = cluster.events().await?.into_iter();
     let found = events.find(|event| event.kind == kind && event.pool == POOL && wanted(event));
     found.with_context(|| format!("there is no such {kind}"))
 }
 
-/// What agents go by when they open a session and beat.
-async fn heard(puppet: &Puppet) -> Result<()> {
-    // The same once more opens no other session.
-    let opened = puppet.client().ask(puppet.opening().clone()).await?;
-    ensure!(opened.session == puppet.session && opened.workers.len() == 1, "{opened:?}");
+/// Checks the responses to `OpenSession` and `Heartbeat`.
+async fn check_session_responses(fake_agent: &FakeAgent) -> Result<()> {
+    // Repeating the same request must not open another session.
+    let opened = fake_agent.client().ask(fake_agent.session_request().clone()).await?;
+    ensure!(opened.session == fake_agent.session && opened.workers.len() == 1, "{opened:?}");
     ensure!(opened.workers[0].name == WORKER && opened.workers[0].refused.is_empty(), "{opened:?}");
-    let (agent_id, session, began) = (puppet.opening().agent_id.clone(), puppet.session, Instant::now());
-    let beat = puppet.client().ask(v1::HeartbeatRequest { agent_id, session, ..Default::default() }).await?;
+    let (agent_id, session, began) =
+        (fake_agent.session_request().agent_id.clone(), fake_agent.session, Instant::now());
+    let beat = fake_agent.client().ask(v1::HeartbeatRequest { agent_id, session, ..Default::default() }).await?;
     ensure!(time(beat.held)? <= began.elapsed(), "{beat:?}");
     let wall = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis();
     ensure!(wall.abs_diff(beat.leader_wall_ms.into()) < 60_000, "it is {wall}: {beat:?}");
@@ -99,12 +99,12 @@ async fn heard(puppet: &Puppet) -> Result<()> {
     Ok(())
 }
 
-/// The worker's assignment at this revision or later, as a watch begins with it.
-pub(crate) async fn assignment(cluster: &Cluster, puppet: &Puppet, min_revision: u64) -> Result<v1::Assignment> {
-    let (agent_id, session) = (puppet.opening().agent_id.clone(), puppet.session);
+/// Returns the fake agent's only assignment, from the first message of a watch at `min_revision` or later.
+pub(crate) async fn assignment(cluster: &Cluster, fake_agent: &FakeAgent, min_revision: u64) -> Result<v1::Assignment> {
+    let (agent_id, session) = (fake_agent.session_request().agent_id.clone(), fake_agent.session);
     let request = v1::WatchAssignmentsRequest { agent_id, session, min_revision };
     until("the assignments", limits::WAIT, async || {
-        let channel = straight_to(cluster, 0)?;
+        let channel = direct_channel(cluster, 0)?;
         let mut watch = AgentServiceClient::new(channel).watch_assignments(request.clone()).await?.into_inner();
         let mut first = watch.message().await?.context("a first message")?;
         ensure!(first.whole && !first.more && first.assignments.len() == 1, "{first:?}");
@@ -113,9 +113,9 @@ pub(crate) async fn assignment(cluster: &Cluster, puppet: &Puppet, min_revision:
     .await
 }
 
-/// The first run, as everybody sees it and as its agent does, until it has started.
-async fn assigned(cluster: &Cluster, puppet: &Puppet) -> Result<()> {
-    let client = puppet.client();
+/// Checks the first cleaning run, as clients and the agent see it, up to the point where it has started.
+async fn check_first_cleaning_run(cluster: &Cluster, fake_agent: &FakeAgent) -> Result<()> {
+    let client = fake_agent.client();
     let shown = worker(client, WORKER).await?;
     let run = shown.run.clone().context("an open run")?;
     ensure!((run.attempt, run.phase.as_str()) == (1, "WAITING"), "{run:?}");
@@ -124,7 +124,7 @@ async fn assigned(cluster: &Cluster, puppet: &Puppet) -> Result<()> {
     ensure!(began.cause == run.cause && began.log_time_ms == shown.since_log_ms, "{began:?} {shown:?}");
     ensure!(began.at == shown.since && began.at == shown.registered_at, "{began:?} {shown:?}");
 
-    let given = assignment(cluster, puppet, shown.revision).await?;
+    let given = assignment(cluster, fake_agent, shown.revision).await?;
     ensure!((given.state(), given.token) == (State::Cleaning, run.run), "{given:?}");
     let mine = given.run.context("a run")?;
     let told = (mine.run, mine.attempt, &mine.cause, &mine.phase, mine.epoch);
@@ -153,7 +153,7 @@ async fn assigned(cluster: &Cluster, puppet: &Puppet) -> Result<()> {
 
     let phase = v1::run_progress::Phase::Started.into();
     let progress = vec![v1::RunProgress { worker: WORKER.into(), run: run.run, phase }];
-    let (agent_id, session) = (puppet.opening().agent_id.clone(), puppet.session);
+    let (agent_id, session) = (fake_agent.session_request().agent_id.clone(), fake_agent.session);
     client.ask(v1::HeartbeatRequest { agent_id, session, progress, ..Default::default() }).await?;
     until("the run to have started", limits::WAIT, async || {
         let run = worker(client, WORKER).await?.run.context("an open run")?;
@@ -162,15 +162,15 @@ async fn assigned(cluster: &Cluster, puppet: &Puppet) -> Result<()> {
     .await
 }
 
-/// A lease that is to be given back.
-struct Held {
+/// The details needed to return a lease.
+struct HeldLease {
     epoch: u64,
     job: &'static str,
     secret: Secret,
 }
 
-impl Held {
-    /// Gives it back; the name of the return.
+impl HeldLease {
+    /// Returns the worker, and yields the name of the return.
     async fn end(self, client: &Client) -> Result<String> {
         let request = v1::ReturnWorkerRequest {
             worker: WORKER.into(),
@@ -183,7 +183,7 @@ impl Held {
     }
 }
 
-/// An acquire of the worker.
+/// Returns the job labels used by the acquires in this test.
 pub(crate) fn job_labels() -> HashMap<String, String> {
     HashMap::from([("team".into(), "a".into()), ("job-key".into(), "shop".into())])
 }
@@ -200,16 +200,16 @@ fn acquire(job: &str, secret: &Secret) -> v1::AcquireWorkerRequest {
     }
 }
 
-/// A lease, as its holder is told of it, as others see it, and as the agent does.
-async fn leased(cluster: &Cluster, puppet: &Puppet) -> Result<Held> {
-    let (client, secret) = (puppet.client(), Secret::random());
+/// Acquires the worker, and checks the lease as its holder, other clients and the agent see it.
+async fn check_lease_details(cluster: &Cluster, fake_agent: &FakeAgent) -> Result<HeldLease> {
+    let (client, secret) = (fake_agent.client(), Secret::random());
     let answer = client.write(acquire("first", &secret)).await?;
     let told = answer.lease.context("a lease")?;
     ensure!(!answer.waited && !told.unclaimed && answer.leases.is_empty(), "{told:?}");
-    let own = &puppet.opening().workers[0];
+    let own = &fake_agent.session_request().workers[0];
     ensure!(told.worker_labels == own.labels && told.worker_annotations == own.annotations, "{told:?}");
     let granted = event(cluster, "WORKER_LEASED", |event| event.epoch == told.epoch).await?;
-    ensure!((granted.revision, granted.log_time_ms + TTL) == (told.granted_revision, told.deadline_ms), "{told:?}");
+    ensure!((granted.revision, granted.log_time_ms + TTL_MS) == (told.granted_revision, told.deadline_ms), "{told:?}");
 
     let shown = lease(client).await?;
     let expected = v1::Lease {
@@ -219,7 +219,7 @@ async fn leased(cluster: &Cluster, puppet: &Puppet) -> Result<Held> {
         job_labels: job_labels(),
         deadline_ms: told.deadline_ms,
         granted_revision: told.granted_revision,
-        execution_endpoint: puppet.opening().execution_endpoint.clone(),
+        execution_endpoint: fake_agent.session_request().execution_endpoint.clone(),
         granted_at: granted.at,
         holder: "tester".into(),
         worker_labels: own.labels.clone(),
@@ -230,48 +230,52 @@ async fn leased(cluster: &Cluster, puppet: &Puppet) -> Result<Held> {
     };
     ensure!(shown == expected, "{shown:?}\nis not {expected:?}");
     let left = time(shown.remaining)?;
-    ensure!(left <= Duration::from_millis(TTL) && time(shown.renew_after)? <= left / 2, "{shown:?}");
+    ensure!(left <= Duration::from_millis(TTL_MS) && time(shown.renew_after)? <= left / 2, "{shown:?}");
     until("time to pass", limits::WAIT, async || Ok((time(lease(client).await?.remaining)? < left).then_some(())))
         .await?;
 
-    let given = assignment(cluster, puppet, told.granted_revision).await?;
+    let given = assignment(cluster, fake_agent, told.granted_revision).await?;
     let mine = given.lease.context("a lease")?;
     ensure!((mine.epoch, mine.job_id.as_str(), mine.interrupted) == (told.epoch, "first", false), "{mine:?}");
     ensure!(mine.secret_sha256 == secret.sha256() && mine.folders == ["/srv/shown"], "{mine:?}");
     ensure!(mine.cache == "a/shop", "{mine:?}");
     let settings = pool(client).await?.spec.and_then(|spec| spec.lease).context("settings")?;
     ensure!(mine.stop_grace == settings.stop_grace, "{mine:?} {settings:?}");
-    Ok(Held { epoch: told.epoch, job: "first", secret })
+    Ok(HeldLease { epoch: told.epoch, job: "first", secret })
 }
 
-/// An acquire that waits for that lease's end: it is counted, and its lease is to be claimed.
-async fn waited(cluster: &Cluster, puppet: &Puppet, first: Held) -> Result<Held> {
-    let (client, secret) = (puppet.client(), Secret::random());
+/// Queues an acquire behind the lease `first`. Checks that it is counted as waiting, and that its lease is unclaimed
+/// until renewed.
+async fn check_queued_acquire(cluster: &Cluster, fake_agent: &FakeAgent, first: HeldLease) -> Result<HeldLease> {
+    let (client, secret) = (fake_agent.client(), Secret::random());
     let now = client.ask(v1::GetTimeRequest {}).await?.header.context("a header")?.log_time_ms;
-    // Under an id of its own, so that it can be asked for. Attempt zero counts as a retry, and may be sent again as it is.
+    // Use an explicit request ID, so that the outcome can be looked up. Attempt zero counts as a retry, so the request
+    // can be resent unchanged.
     let id = "shown-1";
-    let options = v1::RequestOptions { request_id: id.into(), not_after_ms: now + TTL, attempt: 0, answered_below: 0 };
+    let options =
+        v1::RequestOptions { request_id: id.into(), not_after_ms: now + TTL_MS, attempt: 0, answered_below: 0 };
     let wait = Some(prost_types::Duration { seconds: 30, nanos: 0 });
     let request = v1::AcquireWorkerRequest { wait, request: Some(options), ..acquire("second", &secret) };
-    let patience = Patience::waiting(limits::WAIT);
+    let timeout = Patience::waiting(limits::WAIT);
     let waiting = tokio::spawn({
         let client = client.clone();
-        async move { client.ask_with(patience, request).await }
+        async move { client.ask_with(timeout, request).await }
     });
     until("the acquire to wait", limits::WAIT, async || {
         let stats = client.ask(v1::GetPoolStatsRequest { name: POOL.into(), ..Default::default() }).await?.stats;
         Ok((pool(client).await?.waiting == 1 && stats.is_some_and(|stats| stats.waiting == 1)).then_some(()))
     })
     .await?;
-    listed::queue(cluster, (POOL, WORKER), Duration::from_secs(30)).await?;
+    listed::check_waiter_list(cluster, (POOL, WORKER), Duration::from_secs(30)).await?;
     let (epoch, name) = (first.epoch, first.end(client).await?);
-    let cleaned = assignment(cluster, puppet, worker(client, WORKER).await?.revision).await?.run.context("a run")?;
+    let cleaned =
+        assignment(cluster, fake_agent, worker(client, WORKER).await?.revision).await?.run.context("a run")?;
     ensure!((cleaned.epoch, cleaned.job_id.as_str()) == (epoch, "first"), "{cleaned:?}");
     let returned = tokio::spawn({
-        let (client, patience) = (client.clone(), Patience::waiting(limits::WAIT));
-        async move { client.ask_with(patience, v1::GetReturnRequest { name, wait, read: None }).await }
+        let (client, timeout) = (client.clone(), Patience::waiting(limits::WAIT));
+        async move { client.ask_with(timeout, v1::GetReturnRequest { name, wait, read: None }).await }
     });
-    puppet.clean(WORKER).await?;
+    fake_agent.clean(WORKER).await?;
     let returned = returned.await??.answer.ret.context("the return")?;
     ensure!(returned.result() == v1::r#return::Result::Accepted, "it was not waited for: {returned:?}");
     let answer = waiting.await??.answer;
@@ -282,9 +286,9 @@ async fn waited(cluster: &Cluster, puppet: &Puppet, first: Held) -> Result<Held>
     ensure!(found == ("ACQUIRE", "", WORKER, told.epoch), "{recorded:?}");
     ensure!(recorded.revision == told.granted_revision, "{recorded:?}");
 
-    let held = Held { epoch: told.epoch, job: "second", secret };
+    let held = HeldLease { epoch: told.epoch, job: "second", secret };
     let (worker, secret) = (WORKER.to_owned(), held.secret.bytes().to_vec());
-    let longer = Duration::from_millis(TTL) * 2;
+    let longer = Duration::from_millis(TTL_MS) * 2;
     let renewals = vec![v1::Renewal { worker, epoch: held.epoch, secret, ttl: Some(longer.try_into()?) }];
     let renewed = client.ask(v1::RenewLeasesRequest { renewals }).await?.results.pop().context("a result")?;
     ensure!((renewed.worker.as_str(), renewed.epoch) == (WORKER, held.epoch), "{renewed:?}");
@@ -293,26 +297,26 @@ async fn waited(cluster: &Cluster, puppet: &Puppet, first: Held) -> Result<Held>
     ensure!(granted > longer / 2 && granted <= longer, "{renewed:?}");
     ensure!(!again.is_zero() && again <= granted / 2, "{renewed:?}");
     ensure!(!lease(client).await?.unclaimed, "it was claimed");
-    let (acquire_request_id, acquire_not_after_ms) = (id.into(), now + TTL);
+    let (acquire_request_id, acquire_not_after_ms) = (id.into(), now + TTL_MS);
     let cancel = v1::CancelAcquireRequest { acquire_request_id, acquire_not_after_ms, request: None };
     ensure!(client.write(cancel).await?.met == "HELD", "a lease that was claimed was cancelled");
     Ok(held)
 }
 
-/// A return after which the worker is unwell, and what the pool has counted by then.
-async fn failed(cluster: &Cluster, puppet: &Puppet, held: Held) -> Result<()> {
-    let client = puppet.client();
+/// Returns the worker with a failing health check, and checks its Maintenance details and the pool's statistics.
+async fn check_failed_return(cluster: &Cluster, fake_agent: &FakeAgent, held: HeldLease) -> Result<()> {
+    let client = fake_agent.client();
     held.end(client).await?;
-    let mut report = puppet.report(WORKER).await?;
+    let mut report = fake_agent.report(WORKER).await?;
     let measures = report.receipt.as_mut().and_then(|receipt| receipt.measures.as_mut()).context("measures")?;
     measures.disk_free_bytes = 0;
     let answer = client.ask(report).await?;
-    let rests = is(client, WORKER, State::Maintenance).await?;
-    let why = rests.maintenance.context("a reason")?;
+    let in_maintenance = wait_for_state(client, WORKER, State::Maintenance).await?;
+    let why = in_maintenance.maintenance.context("a reason")?;
     ensure!(!answer.accepted && answer.reason == why.reason, "{answer:?} {why:?}");
-    // A minute, as the settings have it by default.
-    ensure!(why.retry_at_ms == rests.since_log_ms + 60_000, "{why:?}");
-    ensure!(rests.recovering == ["disk_free_bytes"], "{:?}", rests.recovering);
+    // The default retry delay is one minute.
+    ensure!(why.retry_at_ms == in_maintenance.since_log_ms + 60_000, "{why:?}");
+    ensure!(in_maintenance.recovering == ["disk_free_bytes"], "{:?}", in_maintenance.recovering);
 
     let stats = client.ask(v1::GetPoolStatsRequest { name: POOL.into(), ..Default::default() }).await?.stats;
     let stats = stats.context("counters")?;
@@ -347,12 +351,12 @@ async fn failed(cluster: &Cluster, puppet: &Puppet, held: Held) -> Result<()> {
     Ok(())
 }
 
-/// A watch of a part has the part's events and no others, and begins with its workers where that is asked for.
-async fn watched(cluster: &Cluster) -> Result<()> {
+/// Checks that a watch on a pool or worker gets only the matching events, and starts with the workers if requested.
+async fn check_watch_filters(cluster: &Cluster) -> Result<()> {
     let (client, known) = (&cluster.client, cluster.events().await?);
     for parent in [POOL, WORKER] {
         let ours = |event: &v1::Event| {
-            // The end of a wait names the worker that was granted, and is about the pool.
+            // `WAITER_ENDED` names the worker that was granted, but is an event of the pool.
             let named = event.worker == WORKER && event.kind != "WAITER_ENDED";
             event.pool == POOL && (parent == POOL || named)
         };
@@ -373,11 +377,11 @@ async fn watched(cluster: &Cluster) -> Result<()> {
         let request = v1::ListWorkersRequest { parent: POOL.into(), states: vec![state.into()], ..Default::default() };
         ensure!(client.list(request).await?.workers.len() == count, "{state:?}");
     }
-    // Nothing happens to the worker, so the first message says that; by default it would come after ten seconds.
+    // The worker is idle, so the first message is a bookmark. With the default interval it would take ten seconds.
     let progress_interval = Some(prost_types::Duration { seconds: 0, nanos: 100_000_000 });
     let request = v1::WatchEventsRequest { parent: WORKER.into(), progress_interval, ..Default::default() };
     let began = Instant::now();
-    let mut quiet = EventServiceClient::new(straight_to(cluster, 0)?).watch_events(request).await?.into_inner();
+    let mut quiet = EventServiceClient::new(direct_channel(cluster, 0)?).watch_events(request).await?.into_inner();
     let message = quiet.message().await?.context("a bookmark")?;
     ensure!(message.bookmark && began.elapsed() < Duration::from_secs(9), "after {:?}: {message:?}", began.elapsed());
 
@@ -388,9 +392,9 @@ async fn watched(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A probe that fails on all workers there are: it is suspended until somebody resumes it.
-async fn suspended(cluster: &Cluster, puppet: &Puppet) -> Result<()> {
-    let client = puppet.client();
+/// Checks that a probe that fails on every worker is suspended until an operator resumes it.
+async fn check_probe_suspension(cluster: &Cluster, fake_agent: &FakeAgent) -> Result<()> {
+    let client = fake_agent.client();
     let action = Some(v1::probe::Action::Tcp(v1::TcpProbe { host: String::new(), port: 1 }));
     let probes = vec![v1::Probe { name: "db".into(), action, ..Default::default() }];
     let spec = v1::PoolSpec {
@@ -405,9 +409,9 @@ async fn suspended(cluster: &Cluster, puppet: &Puppet) -> Result<()> {
     };
     let generation = client.write(changed).await?.pool.context("the pool")?.generation;
     client.write(v1::ResumeWorkerRequest { name: WORKER.into(), ..Default::default() }).await?;
-    let began = is(client, WORKER, State::Cleaning).await?;
+    let began = wait_for_state(client, WORKER, State::Cleaning).await?;
 
-    let mut report = puppet.report(WORKER).await?;
+    let mut report = fake_agent.report(WORKER).await?;
     let receipt = report.receipt.as_mut().context("a receipt")?;
     let outcome = v1::probe_result::Outcome::Failed.into();
     let refused = v1::ProbeResult { name: "db".into(), outcome, detail: "nobody answers".into(), ..Default::default() };
@@ -425,13 +429,14 @@ async fn suspended(cluster: &Cluster, puppet: &Puppet) -> Result<()> {
     Ok(())
 }
 
-/// Each replica says who it is, who leads, and whether its answer may be old.
-async fn answered(cluster: &Cluster) -> Result<()> {
+/// Checks that each replica's response header identifies the replica and the leader, and says whether the read may be
+/// stale.
+async fn check_response_headers(cluster: &Cluster) -> Result<()> {
     until("all replicas to name one leader", limits::WAIT, async || {
         let leading = Client::fixed([cluster.endpoint(cluster.leader(None).await?)])?;
         let status = leading.ask(v1::GetClusterStatusRequest {}).await?;
         let leader = status.replicas.iter().find(|replica| replica.id == status.leader_id).context("a leader")?;
-        listed::replicas(cluster, &status)?;
+        listed::check_replica_details(cluster, &status)?;
         let known = status.header.clone().context("a header")?;
         ensure!(status.version == env!("CARGO_PKG_VERSION") && leader.version == status.version, "{status:?}");
         ensure!(leader.role == "LEADER" && leader.applied > 0 && leader.last_log >= leader.applied, "{status:?}");

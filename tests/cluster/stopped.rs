@@ -1,7 +1,5 @@
-//! Leaders that are stopped, and leaders that stand still: SIGTERM, SIGSTOP and SIGCONT; and callers whose time is over
-//! while they wait.
-//!
-//! Never here: deaths.
+//! Tests leaders that are shut down with SIGTERM or paused with SIGSTOP, and calls whose deadline passes while they
+//! wait.
 
 use std::cell::Cell;
 use std::net::TcpStream;
@@ -19,37 +17,33 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 use tonic_types::StatusExt as _;
 
-use crate::cluster::{Cluster, POOL, Shape, limits, tried, until};
+use crate::cluster::{Cluster, ClusterOptions, POOL, limits, until, with_cluster};
 
-/// What a shutdown is promised to take.
-mod promised {
+/// The documented time limits of a graceful shutdown.
+mod documented {
     use std::time::Duration;
 
-    /// Until another replica leads.
-    pub(super) const HANDOVER: Duration = Duration::from_secs(5);
-    /// Until the process has ended.
-    pub(super) const EXIT: Duration = Duration::from_secs(15);
+    /// The time within which another replica must become leader.
+    pub(super) const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
+    /// The time within which the process must exit.
+    pub(super) const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
 }
 
-/// A connection to one replica, without the client's retries.
-pub(crate) fn straight_to(cluster: &Cluster, replica: usize) -> Result<Channel> {
+/// Returns a direct channel to one replica, which bypasses the client's retries.
+pub(crate) fn direct_channel(cluster: &Cluster, replica: usize) -> Result<Channel> {
     Ok(endpoints::channel(&format!("http://{}", cluster.endpoint(replica)))?)
 }
 
-/// Asks one replica for a worker.
-pub(crate) async fn read(
-    channel: Channel,
-    worker: String,
-    patience: Duration,
-) -> Result<v1::GetWorkerResponse, Status> {
+/// Fetches a worker from one replica with a linearizable read.
+pub(crate) async fn read(channel: Channel, worker: String, timeout: Duration) -> Result<v1::GetWorkerResponse, Status> {
     let mut request = Request::new(v1::GetWorkerRequest { name: worker, read: None });
-    request.set_timeout(patience);
-    let answer = tokio::time::timeout(patience, WorkerServiceClient::new(channel).get_worker(request)).await;
+    request.set_timeout(timeout);
+    let answer = tokio::time::timeout(timeout, WorkerServiceClient::new(channel).get_worker(request)).await;
     Ok(answer.map_err(|_| Status::deadline_exceeded("no answer"))??.into_inner())
 }
 
-/// That an answer shows a lease which was acknowledged before it was asked for.
-fn is_fresh(answer: &v1::GetWorkerResponse, key: &LeaseKey) -> Result<()> {
+/// Checks that the response reflects the lease `key`, which was acknowledged before the read began.
+fn check_read_is_fresh(answer: &v1::GetWorkerResponse, key: &LeaseKey) -> Result<()> {
     let header = answer.header.as_ref().context("every answer has a header")?;
     let epoch = answer.worker.as_ref().and_then(|worker| worker.lease.as_ref()).map(|lease| lease.epoch);
     ensure!(
@@ -62,65 +56,66 @@ fn is_fresh(answer: &v1::GetWorkerResponse, key: &LeaseKey) -> Result<()> {
 }
 
 #[test]
-fn followers_serve_fresh_reads_themselves_and_none_when_the_leader_stands_still() {
-    tried(Shape { agents: &[1], ..Shape::electing() }, async |cluster| {
+fn reads_are_never_stale_even_when_the_leader_is_paused() {
+    with_cluster(ClusterOptions { agents: &[1], ..ClusterOptions::fast_elections() }, async |cluster| {
         let leader = cluster.leader(None).await?;
         let followers: Vec<usize> = (0..3).filter(|replica| *replica != leader).collect();
         for _ in 0..5 {
             let key = cluster.acquire().await?;
             for follower in &followers {
-                let answer = read(straight_to(cluster, *follower)?, key.worker.to_string(), limits::WAIT).await?;
-                is_fresh(&answer, &key)?;
+                let answer = read(direct_channel(cluster, *follower)?, key.worker.to_string(), limits::WAIT).await?;
+                check_read_is_fresh(&answer, &key)?;
                 let served_by = answer.header.map_or(0, |header| header.served_by);
                 ensure!(served_by == *follower as u64 + 1, "replica {served_by} answered for {}", follower + 1);
             }
             let answer = cluster.begin_return(&key).await?;
-            cluster.accepted(&answer.return_name).await?;
+            cluster.wait_for_return(&answer.return_name).await?;
         }
 
         let first = cluster.acquire().await?;
         for replica in [leader, followers[0]] {
-            a_deadline_is_told_before_the_caller_gives_up(cluster, replica).await?;
+            check_response_before_deadline(cluster, replica).await?;
         }
         cluster.replicas[leader].signal(Signal::STOP)?;
         let began = Instant::now();
         let mut answered = 0;
-        // Whatever comes meanwhile is fresh; and it comes, once one of them leads.
+        // Every successful read must be up to date, and reads must succeed once a follower has become leader.
         while began.elapsed() < Duration::from_secs(3) || answered == 0 {
             ensure!(began.elapsed() < limits::WAIT, "the followers elected no leader among them");
             for follower in &followers {
-                let channel = straight_to(cluster, *follower)?;
+                let channel = direct_channel(cluster, *follower)?;
                 if let Ok(answer) = read(channel, first.worker.to_string(), Duration::from_millis(500)).await {
-                    is_fresh(&answer, &first)?;
+                    check_read_is_fresh(&answer, &first)?;
                     answered += 1;
                 }
             }
         }
 
-        // The one that stood still must not answer with what it knew.
+        // When the paused leader continues, it must not respond from its outdated state.
         let answer = cluster.begin_return(&first).await?;
-        cluster.accepted(&answer.return_name).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
         let second = cluster.acquire().await?;
-        let old = straight_to(cluster, leader)?;
+        let old = direct_channel(cluster, leader)?;
         let asked: Vec<_> =
             (0..20).map(|_| tokio::spawn(read(old.clone(), second.worker.to_string(), limits::STOP))).collect();
-        // The questions lie in the socket before it runs again.
+        // Let the requests reach the paused leader's socket before it continues.
         tokio::time::sleep(Duration::from_millis(200)).await;
         cluster.replicas[leader].signal(Signal::CONT)?;
         for answer in asked {
             match answer.await? {
-                Ok(answer) => is_fresh(&answer, &second)?,
+                Ok(answer) => check_read_is_fresh(&answer, &second)?,
                 Err(status) => ensure!(status.code() == tonic::Code::Unavailable, "{status:?}"),
             }
         }
         let answer = cluster.begin_return(&second).await?;
-        cluster.accepted(&answer.return_name).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
         Ok(())
     });
 }
 
-/// An acquire that waits for longer than its caller: the replica says so in time, and that the acquire waits on.
-async fn a_deadline_is_told_before_the_caller_gives_up(cluster: &Cluster, replica: usize) -> Result<()> {
+/// Sends an acquire that waits longer than the call's deadline. Checks that the replica responds before that deadline,
+/// with an unknown outcome.
+async fn check_response_before_deadline(cluster: &Cluster, replica: usize) -> Result<()> {
     let log_time_ms = cluster.client.ask(v1::GetTimeRequest {}).await?.header.context("a header")?.log_time_ms;
     let (request_id, not_after_ms) = (format!("in-vain/{replica}"), log_time_ms + 60_000);
     let mut attempt = 0;
@@ -136,9 +131,9 @@ async fn a_deadline_is_told_before_the_caller_gives_up(cluster: &Cluster, replic
             ..Default::default()
         });
         request.set_timeout(Duration::from_millis(300));
-        let answer = LeaseServiceClient::new(straight_to(cluster, replica)?).acquire_worker(request).await;
+        let answer = LeaseServiceClient::new(direct_channel(cluster, replica)?).acquire_worker(request).await;
         let status = answer.err().context("the only worker was leased twice")?;
-        // What the caller's own clock ends has no details.
+        // A timeout on the client's side would have no error details.
         let info = status.get_details_error_info().with_context(|| format!("not by the replica: {status:?}"))?;
         ensure!(status.code() == tonic::Code::DeadlineExceeded && info.reason == "DEADLINE_PASSED", "{status:?}");
         ensure!(info.metadata.get("outcome").is_some_and(|outcome| outcome == "unknown"), "{info:?}");
@@ -151,14 +146,15 @@ async fn a_deadline_is_told_before_the_caller_gives_up(cluster: &Cluster, replic
     Ok(())
 }
 
-/// Acquires and returns until `done`; the calls may be tried again by the client, but none may fail.
+/// Acquires and returns workers until `done` is set, and returns the number of rounds. The client may retry calls, but
+/// none may fail.
 pub(crate) async fn load(cluster: &Cluster, done: &Cell<bool>) -> Result<u32> {
     let mut rounds = 0;
     loop {
         let last = done.get();
         let key = cluster.acquire().await?;
         let answer = cluster.begin_return(&key).await?;
-        cluster.accepted(&answer.return_name).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
         rounds += 1;
         if last {
             return Ok(rounds);
@@ -166,38 +162,38 @@ pub(crate) async fn load(cluster: &Cluster, done: &Cell<bool>) -> Result<u32> {
     }
 }
 
-/// Who leads, as one replica says.
+/// Returns the leader's ID according to `replica`, or 0 if it knows of none.
 pub(crate) async fn leader_seen_by(cluster: &Cluster, replica: usize) -> Result<u64> {
-    let mut client = ClusterServiceClient::new(straight_to(cluster, replica)?);
+    let mut client = ClusterServiceClient::new(direct_channel(cluster, replica)?);
     let mut request = Request::new(v1::GetClusterStatusRequest {});
     request.set_timeout(Duration::from_secs(2));
     Ok(client.get_cluster_status(request).await?.into_inner().leader_id)
 }
 
 #[test]
-fn a_leader_that_is_told_to_end_hands_over_and_no_client_sees_more_than_a_retry() {
-    tried(Shape::electing(), async |cluster| {
+fn terminated_leader_hands_over_without_failing_calls() {
+    with_cluster(ClusterOptions::fast_elections(), async |cluster| {
         let leader = cluster.leader(None).await?;
         let other = (leader + 1) % 3;
         let idle = TcpStream::connect(cluster.endpoint(leader))?;
         let request = v1::WatchEventsRequest { start_revision: 1, ..Default::default() };
         let mut watch =
-            EventServiceClient::new(straight_to(cluster, leader)?).watch_events(request).await?.into_inner();
+            EventServiceClient::new(direct_channel(cluster, leader)?).watch_events(request).await?.into_inner();
         ensure!(watch.message().await?.is_some(), "the watch is open");
 
         let mut process = cluster.replicas.remove(leader);
-        // Numbers of replicas are places in the list, so the rest of the test speaks of endpoints only.
+        // Removing the leader shifted the indices in `cluster.replicas`, so only endpoints are used from here on.
         let done = Cell::new(false);
         let end = async {
             let result = async {
                 let began = Instant::now();
                 process.signal(Signal::TERM)?;
-                until("another leader", promised::HANDOVER, async || {
+                until("another leader", documented::HANDOVER_TIMEOUT, async || {
                     let seen = leader_seen_by(cluster, other).await?;
                     Ok((seen != 0 && seen != leader as u64 + 1).then_some(()))
                 })
                 .await?;
-                let left = promised::EXIT.saturating_sub(began.elapsed());
+                let left = documented::EXIT_TIMEOUT.saturating_sub(began.elapsed());
                 let status = process.ended(left).await?;
                 ensure!(status.success(), "the leader ended with {status}");
                 Ok(())

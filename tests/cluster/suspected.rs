@@ -1,13 +1,11 @@
-//! What two workers of one agent may have left: nothing tells which, where jobs have the agent's user.
-//!
-//! Never here: which thing is whose; the agent's own tests do that.
+//! Tests leftovers that could belong to either of an agent's two workers, because their jobs run as the same user.
 
 use anyhow::{Context as _, Result, ensure};
 use remuda_wire::v1;
 
-use crate::cluster::{Cluster, Shape, limits, tried, until};
+use crate::cluster::{Cluster, ClusterOptions, limits, until, with_cluster};
 
-/// One run each, so that a worker that is not clean is in Maintenance soon.
+/// Returns a pool spec with a single cleaning attempt, so that a dirty worker enters Maintenance quickly.
 fn with_one_attempt(_: &std::path::Path) -> v1::PoolSpec {
     let cleaning = v1::CleaningSettings { attempts: 1, ..Default::default() };
     v1::PoolSpec { cleaning: Some(cleaning), ..Default::default() }
@@ -19,8 +17,8 @@ async fn worker(cluster: &Cluster, name: &str) -> Result<v1::Worker> {
 }
 
 #[test]
-fn what_two_workers_may_have_left_is_seen_to_at_the_return_of_the_last() {
-    tried(Shape { pool: with_one_attempt, ..Shape::default() }, async |cluster| {
+fn ambiguous_leftovers_are_attributed_to_the_last_worker_returned() {
+    with_cluster(ClusterOptions { pool: with_one_attempt, ..ClusterOptions::default() }, async |cluster| {
         cluster.agents[0].kill()?;
         cluster.agents[0].settings(&["containment=off"]);
         cluster.agents[0].start("")?;
@@ -37,7 +35,7 @@ fn what_two_workers_may_have_left_is_seen_to_at_the_return_of_the_last() {
         cluster.run_job(&first, &format!("echo x > {}", left.display())).await?;
 
         let answer = cluster.begin_return(&first).await?;
-        let receipt = cluster.accepted(&answer.return_name).await?.receipt.context("a receipt")?;
+        let receipt = cluster.wait_for_return(&answer.return_name).await?.receipt.context("a receipt")?;
         ensure!(receipt.shared_residue, "{receipt:#?}");
         let marked = cluster.events_of("WORKER_SUSPECTED", &last).await?;
         ensure!(marked.len() == 1 && marked[0].epoch == last.epoch, "{marked:?}");

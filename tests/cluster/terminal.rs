@@ -1,6 +1,4 @@
-//! A person at a terminal: the command line as one types it, with its status and what it prints.
-//!
-//! Never here: this project's client.
+//! Runs CLI commands against a test cluster, and captures their exit status and output.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -13,15 +11,17 @@ use tokio::process::{Child, Command};
 use crate::cluster::{Cluster, limits};
 use crate::program;
 
-/// A terminal with its own home, so that leases' files are its own. It lies in a cluster's folder: what is new in `/tmp`, and in no
-/// use, another cluster's agent may take for its job's.
+/// Runs CLI commands with a private home directory, so that their lease files are isolated.
+///
+/// The directory is inside the cluster's. If it were directly in `/tmp`, another cluster's agent could mistake it for a
+/// job's leftovers.
 pub(crate) struct Terminal {
     program: PathBuf,
     endpoints: String,
     home: TempDir,
 }
 
-/// What came of a command.
+/// The exit status, standard output and standard error of a command.
 #[derive(Debug)]
 pub(crate) struct Output {
     pub(crate) status: i32,
@@ -30,22 +30,22 @@ pub(crate) struct Output {
 }
 
 impl Terminal {
-    /// One that talks to a cluster.
+    /// Creates a terminal that runs the current build against `cluster`.
     pub(crate) fn of(cluster: &Cluster) -> Result<Self> {
-        Self::with(program::path(), cluster.endpoints(), cluster.folder())
+        Self::with(program::path(), cluster.endpoints(), cluster.directory())
     }
 
-    /// One with this executable, which talks to these replicas. Their cluster has this folder.
-    pub(crate) fn with(program: &Path, endpoints: String, folder: &Path) -> Result<Self> {
-        let home = tempfile::Builder::new().prefix("terminal-").tempdir_in(folder)?;
+    /// Creates a terminal that runs `program` against `endpoints`, with its home inside `directory`.
+    pub(crate) fn with(program: &Path, endpoints: String, directory: &Path) -> Result<Self> {
+        let home = tempfile::Builder::new().prefix("terminal-").tempdir_in(directory)?;
         Ok(Self { program: program.to_owned(), endpoints, home })
     }
 
-    /// Begins a command.
-    pub(crate) fn begin(&self, words: &[&str]) -> Result<Child> {
+    /// Starts a command without waiting for it.
+    pub(crate) fn begin(&self, args: &[&str]) -> Result<Child> {
         let mut command = Command::new(&self.program);
         command
-            .args(words)
+            .args(args)
             .env("REMUDA_ENDPOINTS", &self.endpoints)
             .env("XDG_STATE_HOME", self.home.path())
             .env("XDG_CACHE_HOME", self.home.path())
@@ -55,10 +55,10 @@ impl Terminal {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .kill_on_drop(true);
-        command.spawn().with_context(|| format!("{words:?}"))
+        command.spawn().with_context(|| format!("{args:?}"))
     }
 
-    /// Waits for the end of a command.
+    /// Waits for a command to exit, and returns its output.
     pub(crate) async fn end(&self, child: Child) -> Result<Output> {
         let output =
             tokio::time::timeout(limits::WAIT, child.wait_with_output()).await.context("it does not end")??;
@@ -67,32 +67,36 @@ impl Terminal {
         Ok(Output { status, out: text(output.stdout), err: text(output.stderr) })
     }
 
-    /// Types a command.
-    pub(crate) async fn types(&self, words: &[&str]) -> Result<Output> {
-        let child = self.begin(words)?;
-        self.end(child).await.with_context(|| words.join(" "))
+    /// Runs a command and returns its output, whatever its exit status.
+    pub(crate) async fn run(&self, args: &[&str]) -> Result<Output> {
+        let child = self.begin(args)?;
+        self.end(child).await.with_context(|| args.join(" "))
     }
 
-    /// Types a command that must succeed; what it printed.
-    pub(crate) async fn ok(&self, words: &[&str]) -> Result<String> {
-        let said = self.types(words).await?;
-        ensure!(said.status == 0, "{words:?}: {said:?}");
-        Ok(said.out)
+    /// Runs a command that must succeed, and returns its standard output.
+    pub(crate) async fn ok(&self, args: &[&str]) -> Result<String> {
+        let output = self.run(args).await?;
+        ensure!(output.status == 0, "{args:?}: {output:?}");
+        Ok(output.out)
     }
 
-    /// Types a command that must succeed; its answer as JSON.
-    pub(crate) async fn json(&self, words: &[&str]) -> Result<Value> {
-        let mut words = words.to_vec();
-        words.extend(["-o", "json"]);
-        let out = self.ok(&words).await?;
-        serde_json::from_str(&out).with_context(|| format!("{words:?}: {out}"))
+    /// Runs a command with `-o json` that must succeed, and returns the parsed output.
+    pub(crate) async fn json(&self, args: &[&str]) -> Result<Value> {
+        let mut args = args.to_vec();
+        args.extend(["-o", "json"]);
+        let out = self.ok(&args).await?;
+        serde_json::from_str(&out).with_context(|| format!("{args:?}: {out}"))
     }
 
-    /// Types a command that must fail with this status, naming this on stderr and printing nothing.
-    pub(crate) async fn fails(&self, status: i32, naming: &str, words: &[&str]) -> Result<String> {
-        let said = self.types(words).await?;
-        ensure!(said.status == status && said.err.contains(naming), "{status} {naming}: {words:?}: {said:?}");
-        ensure!(said.out.is_empty(), "{words:?} failed and prints a result: {said:?}");
-        Ok(said.err)
+    /// Runs a command that must exit with `status`, print `expected_error` on standard error and print nothing on
+    /// standard output. Returns the standard error.
+    pub(crate) async fn fails(&self, status: i32, expected_error: &str, args: &[&str]) -> Result<String> {
+        let output = self.run(args).await?;
+        ensure!(
+            output.status == status && output.err.contains(expected_error),
+            "{status} {expected_error}: {args:?}: {output:?}"
+        );
+        ensure!(output.out.is_empty(), "{args:?} failed and prints a result: {output:?}");
+        Ok(output.err)
     }
 }

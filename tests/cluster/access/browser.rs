@@ -1,6 +1,7 @@
-//! The console where accounts are required: people sign in, and see and order there what their accounts may.
+//! Tests the console on a cluster that requires accounts. Users sign in, and can see and do only what their account
+//! permits.
 //!
-//! Never here: the form in which they do it, see `tests/console`.
+//! The sign-in form itself is tested in `tests/console`.
 
 use std::io::Read as _;
 
@@ -10,10 +11,10 @@ use remuda_wire::v1;
 use serde_json::json;
 
 use super::{account, require_accounts};
-use crate::cluster::{Cluster, Shape, limits, tried, until};
-use crate::console::{Answer, ask, connect, hear};
+use crate::cluster::{Cluster, ClusterOptions, limits, until, with_cluster};
+use crate::console::{HttpResponse, ask, connect, read_event};
 
-/// Signs in at the first replica, once that serves; the cookie that its browser keeps.
+/// Signs in at the first replica, retrying until it accepts the token, and returns the session cookie.
 async fn sign_in(cluster: &Cluster, token: &AccessToken) -> Result<String> {
     let given = json!({"token": token.text()}).to_string();
     let answer = until("the replica to know the account", limits::WAIT, async || {
@@ -26,15 +27,15 @@ async fn sign_in(cluster: &Cluster, token: &AccessToken) -> Result<String> {
     Ok(cookie.context("a cookie")?.to_owned())
 }
 
-/// Makes a call about the first worker with a cookie.
-fn order(cluster: &Cluster, cookie: &str, method: &str) -> Result<Answer> {
+/// Calls a `WorkerService` method on worker `w-1` through the console, authenticated by `cookie`.
+fn call_worker_method(cluster: &Cluster, cookie: &str, method: &str) -> Result<HttpResponse> {
     let request = json!({"name": "pools/default/workers/w-1", "actor": "console"}).to_string();
     ask(cluster, &format!("POST /api/remuda.v1.WorkerService/{method}"), &request, &[("cookie", cookie)])
 }
 
 #[test]
-fn people_sign_in_to_the_console_and_may_there_what_their_account_may() {
-    tried(Shape::default(), async |cluster| {
+fn console_users_are_limited_to_their_account_permissions() {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let client = cluster.client.clone();
         let viewer = account(&client, "viewer", v1::Role::Viewer, &["elsewhere"]).await?;
         let operator = account(&client, "operator", v1::Role::Operator, &["*"]).await?;
@@ -47,11 +48,11 @@ fn people_sign_in_to_the_console_and_may_there_what_their_account_may() {
             ensure!(answer.status == 401 && answer.body.contains("TOKEN_NEEDED"), "{what}: {answer:?}");
         }
         let mut stream = connect(cluster, "GET /api/live?pools=-", "", &[("cookie", &viewer)])?;
-        let (state, _) = hear(&mut stream, "state", |_| true)?;
+        let (state, _) = read_event(&mut stream, "state", |_| true)?;
         ensure!(state["account"] == "accounts/viewer" && state["write"] == false, "{state}");
         ensure!(state["pools"] == json!([]), "pools of others are shown: {state}");
         drop(stream);
-        let refused = order(cluster, &viewer, "CordonWorker")?;
+        let refused = call_worker_method(cluster, &viewer, "CordonWorker")?;
         ensure!(refused.status == 403 && refused.body.contains("ROLE_MISSING"), "{refused:?}");
         until("the log to say who was refused", limits::WAIT, async || {
             let log = cluster.replicas[0].log();
@@ -62,7 +63,7 @@ fn people_sign_in_to_the_console_and_may_there_what_their_account_may() {
 
         let operator = sign_in(cluster, &operator).await?;
         for method in ["CordonWorker", "UncordonWorker"] {
-            let given = order(cluster, &operator, method)?;
+            let given = call_worker_method(cluster, &operator, method)?;
             ensure!(given.status == 200, "{method}: {given:?}");
         }
         let events = cluster.events().await?;
@@ -70,12 +71,12 @@ fn people_sign_in_to_the_console_and_may_there_what_their_account_may() {
         ensure!(cordoned.actor == "accounts/operator (console)", "{cordoned:?}");
 
         let mut stream = connect(cluster, "GET /api/live", "", &[("cookie", &operator)])?;
-        let (state, _) = hear(&mut stream, "state", |_| true)?;
+        let (state, _) = read_event(&mut stream, "state", |_| true)?;
         ensure!(state["write"] == true, "{state}");
         cluster.client.ask(v1::RemoveAccountRequest { name: "operator".into() }).await?;
-        // It ends by itself.
+        // The server closes the stream once the account has been removed.
         stream.read_to_end(&mut Vec::new())?;
-        let ended = order(cluster, &operator, "UncordonWorker")?;
+        let ended = call_worker_method(cluster, &operator, "UncordonWorker")?;
         ensure!(ended.status == 401 && ended.body.contains("TOKEN_UNKNOWN"), "{ended:?}");
         Ok(())
     });

@@ -1,8 +1,7 @@
-//! Who may make which call: every call of the protocol, by every kind of caller, against the reviewed table `calls.txt`.
+//! Tests authorization by making every RPC as every kind of caller and comparing the results with the table in
+//! `calls.txt`.
 //!
-//! The server's own table is what is on trial. A call without a row fails.
-//!
-//! Never here: what is wrong with a request, see `cluster/bad`.
+//! That table is an independent check on the server's own permission table. An RPC without a row fails the test.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,21 +15,21 @@ use tonic::transport::Channel;
 use tonic_types::StatusExt as _;
 
 use super::{account, require_accounts};
-use crate::bad::{call, calls, encode, failed};
-use crate::cluster::{Cluster, Shape, limits, tried, until};
+use crate::bad::{call, calls, embedded_error, encode};
+use crate::cluster::{Cluster, ClusterOptions, limits, until, with_cluster};
 
-/// The columns of the table.
+/// The number of caller columns in `calls.txt`.
 const CALLERS: usize = 9;
-/// The agent of whom rows speak.
+/// The ID of the agent that the requests in the table refer to.
 const AGENT: &str = "who-agent-1";
 const PACKAGE: &str = "remuda.v1.";
 
-/// One call of the table.
+/// One row of `calls.txt`: an RPC, a sample request and the expected result for each caller.
 struct Row {
-    /// `remuda.v1.Service/Method`.
+    /// The full method name, in the form `remuda.v1.Service/Method`.
     call: String,
-    /// One letter for each caller.
-    wanted: &'static str,
+    /// The expected results, one character per caller.
+    expected: &'static str,
     request: Value,
 }
 
@@ -38,15 +37,15 @@ fn rows() -> Result<Vec<Row>> {
     let lines = include_str!("calls.txt").lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     let row = |line: &'static str| {
         let (call, rest) = line.split_once(' ').context("a call")?;
-        let (wanted, request) = rest.trim_start().split_once(' ').context("letters and a request")?;
-        ensure!(wanted.len() == CALLERS, "{wanted:?} has not {CALLERS} letters");
-        Ok(Row { call: format!("{PACKAGE}{call}"), wanted, request: serde_json::from_str(request)? })
+        let (expected, request) = rest.trim_start().split_once(' ').context("letters and a request")?;
+        ensure!(expected.len() == CALLERS, "{expected:?} has not {CALLERS} letters");
+        Ok(Row { call: format!("{PACKAGE}{call}"), expected, request: serde_json::from_str(request)? })
     };
     lines.map(|line| row(line).with_context(|| line.to_owned())).collect()
 }
 
 #[test]
-fn every_call_has_a_row() {
+fn permission_table_covers_every_rpc() {
     let rows = rows().expect("a table");
     let listed: BTreeSet<_> = rows.iter().map(|row| row.call.clone()).collect();
     let there: BTreeSet<_> = calls().expect("calls").into_iter().filter(|call| call.starts_with(PACKAGE)).collect();
@@ -54,7 +53,7 @@ fn every_call_has_a_row() {
     assert_eq!(rows.len(), there.len(), "a call is listed twice");
 }
 
-/// Makes the accounts of the table, in the order of its columns. The fifth is the admin.
+/// Creates an account for each column of the table and returns the tokens in column order. Index 4 is the admin.
 async fn callers(client: &Client) -> Result<Vec<Option<AccessToken>>> {
     let everywhere = ["*"];
     let mut callers = vec![None];
@@ -79,14 +78,15 @@ async fn callers(client: &Client) -> Result<Vec<Option<AccessToken>>> {
     Ok(callers)
 }
 
-/// What a call comes to for its caller, as the table has it; or the reason, where the token itself was refused.
-async fn verdict(channel: &Channel, row: &Row, token: Option<&AccessToken>) -> Result<String> {
+/// Makes the call in `row` and returns the result in the table's notation: `+` if allowed, `-` if the role is missing
+/// and `?` if a token is required. If the token itself was rejected, returns the error reason.
+async fn authorization_result(channel: &Channel, row: &Row, token: Option<&AccessToken>) -> Result<String> {
     let (service, name) = row.call.split_once('/').context("a call")?;
     let service = descriptors().get_service_by_name(service).context("a service")?;
     let method = service.methods().find(|method| method.name() == name).context("a method")?;
     let request = encode(&method.input(), &row.request, &[])?;
     let status = match call(channel, &row.call, token, request, limits::WAIT).await {
-        Ok(answer) => failed(&row.call, &answer),
+        Ok(answer) => embedded_error(&row.call, &answer),
         Err(status) => Some(status),
     };
     let reason = status.and_then(|status| status.get_details_error_info()).map(|info| info.reason).unwrap_or_default();
@@ -98,8 +98,8 @@ async fn verdict(channel: &Channel, row: &Row, token: Option<&AccessToken>) -> R
     })
 }
 
-/// An account that has expired, and one that was removed.
-async fn ended(cluster: &Cluster) -> Result<[(AccessToken, &'static str); 2]> {
+/// Creates one expired and one removed account, and returns each token with the error reason that it should produce.
+async fn invalid_tokens(cluster: &Cluster) -> Result<[(AccessToken, &'static str); 2]> {
     let client = &cluster.client;
     let removed = account(client, "removed", v1::Role::Admin, &["*"]).await?;
     client.ask(v1::RemoveAccountRequest { name: "removed".into() }).await?;
@@ -123,35 +123,36 @@ async fn ended(cluster: &Cluster) -> Result<[(AccessToken, &'static str); 2]> {
 }
 
 #[test]
-fn each_caller_may_do_what_the_table_says_and_no_more() {
-    tried(Shape::default(), async |cluster| {
+fn each_caller_has_exactly_the_permissions_in_the_table() {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let callers = callers(&cluster.client).await?;
-        let ended = ended(cluster).await?;
+        let invalid_tokens = invalid_tokens(cluster).await?;
         require_accounts(cluster, callers[4].clone().context("an admin")?).await?;
         let follower = (cluster.leader(None).await? + 1) % 3;
         let channel = endpoints::channel(&cluster.endpoint(follower))?;
-        let (rows, mut faults) = (rows()?, Vec::new());
-        // A replica that has just started learns the time with the next entry.
+        let (rows, mut failures) = (rows()?, Vec::new());
+        // A replica that has just started does not know the log time until it applies the next entry.
         let any = rows.first().context("a row")?;
         until("the replica to know the time", limits::WAIT, async || {
-            Ok((verdict(&channel, any, Some(&ended[0].0)).await? == ended[0].1).then_some(()))
+            Ok((authorization_result(&channel, any, Some(&invalid_tokens[0].0)).await? == invalid_tokens[0].1)
+                .then_some(()))
         })
         .await?;
         for row in rows {
-            for (at, (token, wanted)) in callers.iter().zip(row.wanted.chars()).enumerate() {
-                let found = verdict(&channel, &row, token.as_ref()).await?;
-                if found != wanted.to_string() {
-                    faults.push(format!("{} by caller {at} ({token:?}): {found}, not {wanted}", row.call));
+            for (at, (token, expected)) in callers.iter().zip(row.expected.chars()).enumerate() {
+                let found = authorization_result(&channel, &row, token.as_ref()).await?;
+                if found != expected.to_string() {
+                    failures.push(format!("{} by caller {at} ({token:?}): {found}, not {expected}", row.call));
                 }
             }
-            for (token, wanted) in &ended {
-                let found = verdict(&channel, &row, Some(token)).await?;
-                if found != *wanted {
-                    faults.push(format!("{} by {token:?}: {found}, not {wanted}", row.call));
+            for (token, expected) in &invalid_tokens {
+                let found = authorization_result(&channel, &row, Some(token)).await?;
+                if found != *expected {
+                    failures.push(format!("{} by {token:?}: {found}, not {expected}", row.call));
                 }
             }
         }
-        ensure!(faults.is_empty(), "{} faults:\n{}", faults.len(), faults.join("\n"));
+        ensure!(failures.is_empty(), "{} faults:\n{}", failures.len(), failures.join("\n"));
         Ok(())
     });
 }

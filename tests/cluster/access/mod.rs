@@ -1,6 +1,4 @@
-//! Accounts on real clusters: who may do what, how a running cluster comes to require them, and how access ends.
-//!
-//! Never here: what the registry makes of accounts, see its scripts.
+//! Tests accounts on real clusters: permissions, enabling authentication on a running cluster, and revoking access.
 
 mod browser;
 mod callers;
@@ -16,21 +14,21 @@ use remuda_wire::v1;
 use remuda_wire::v1::cluster_service_client::ClusterServiceClient;
 use rustix::process::Signal;
 
-use crate::cluster::{Cluster, REPLICAS, Shape, limits, tried, tried_to_destruction, until};
+use crate::cluster::{Cluster, ClusterOptions, REPLICAS, limits, until, with_cluster, with_unchecked_cluster};
 use crate::committed::get;
 use crate::metrics::counter;
 use crate::outside;
-use crate::puppet::{Puppet, is, pool_spec, worker};
-use crate::secure::{roll, start_again};
+use crate::puppet::{FakeAgent, pool_spec, wait_for_state, worker};
+use crate::secure::{restart_with_settings, rolling_restart};
 use crate::shape;
 use crate::terminal::Terminal;
 
-/// The setting by which a replica takes accounts only.
-const REQUIRED: &str = "access.required=true";
-/// In seconds.
+/// The setting that makes a replica reject callers without an account.
+const REQUIRE_ACCOUNTS: &str = "access.required=true";
+/// The number of seconds in a day.
 const DAY: i64 = 86_400;
 
-/// Makes an account; its token.
+/// Creates an account and returns its access token.
 async fn account(client: &Client, name: &str, role: v1::Role, pools: &[&str]) -> Result<AccessToken> {
     let token = AccessToken::new(name.into(), rand::random());
     let request = v1::CreateAccountRequest {
@@ -44,62 +42,63 @@ async fn account(client: &Client, name: &str, role: v1::Role, pools: &[&str]) ->
     Ok(token)
 }
 
-/// Words typed with the token in a file.
-fn with<'a>(file: &'a str, words: &[&'a str]) -> Vec<&'a str> {
-    [&["--token-file", file][..], words].concat()
+/// Prepends `--token-file FILE` to the command-line arguments.
+fn with_token_file<'a>(file: &'a str, args: &[&'a str]) -> Vec<&'a str> {
+    [&["--token-file", file][..], args].concat()
 }
 
-/// Starts all replicas again, so that they take accounts only.
-fn require(cluster: &mut Cluster) -> Result<()> {
+/// Restarts all replicas with `access.required` enabled.
+fn restart_requiring_accounts(cluster: &mut Cluster) -> Result<()> {
     cluster.replicas.iter_mut().try_for_each(|replica| replica.kill())?;
     cluster.replicas.iter_mut().try_for_each(|replica| {
-        replica.settings(&[REQUIRED]);
+        replica.settings(&[REQUIRE_ACCOUNTS]);
         replica.start("")
     })
 }
 
-/// The same, and goes on as this admin.
+/// Restarts all replicas with `access.required` enabled, and switches the cluster's client to the `admin` token.
 async fn require_accounts(cluster: &mut Cluster, admin: AccessToken) -> Result<()> {
-    require(cluster)?;
-    cluster.go_on_with(Client::builder([cluster.endpoints()]).token(admin).build()?);
+    restart_requiring_accounts(cluster)?;
+    cluster.switch_client(Client::builder([cluster.endpoints()]).token(admin).build()?);
     cluster.all_available().await.map(drop)
 }
 
-/// Makes the first admin at a replica's own socket, as its operator does; the file with the token.
+/// Creates the first admin account through a replica's local socket, as an operator would, and returns the path of the
+/// token file.
 async fn first_admin(cluster: &Cluster, terminal: &Terminal) -> Result<String> {
-    let file = cluster.folder().join("admin.token").display().to_string();
-    let socket = format!("unix:{}", cluster.folder().join("replica-1/admin.sock").display());
-    let words = ["account", "create", "admin", "--role", "admin", "--out", &file, "--endpoints", &socket];
-    until("the first account", limits::WAIT, async || terminal.ok(&words).await.map(Some)).await?;
+    let file = cluster.directory().join("admin.token").display().to_string();
+    let socket = format!("unix:{}", cluster.directory().join("replica-1/admin.sock").display());
+    let args = ["account", "create", "admin", "--role", "admin", "--out", &file, "--endpoints", &socket];
+    until("the first account", limits::WAIT, async || terminal.ok(&args).await.map(Some)).await?;
     Ok(file)
 }
 
 #[test]
-fn a_running_cluster_comes_to_require_accounts_and_no_call_fails() {
-    tried(Shape::default(), async |cluster| {
+fn enabling_accounts_on_a_running_cluster_fails_no_calls() {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let terminal = Terminal::of(cluster)?;
         let file = first_admin(cluster, &terminal).await?;
-        cluster.go_on_with(Client::builder([cluster.endpoints()]).token_file(&file).build()?);
-        // Its agent is one that never heard of accounts.
-        roll(cluster, |_| vec![REQUIRED.to_owned()]).await?;
+        cluster.switch_client(Client::builder([cluster.endpoints()]).token_file(&file).build()?);
+        // The agent keeps running without any account configuration.
+        rolling_restart(cluster, |_| vec![REQUIRE_ACCOUNTS.to_owned()]).await?;
 
         terminal.fails(6, "TOKEN_NEEDED", &["worker", "list"]).await?;
         let log = outside::log(cluster).await?;
         ensure!(log.as_ref().is_none_or(|log| log.contains(r#""revision""#)), "{log:?}");
-        terminal.ok(&with(&file, &["run", "--pool", "default", "--wait", "20s", "--", "true"])).await?;
-        let listed = terminal.ok(&with(&file, &["account", "list"])).await?;
+        terminal.ok(&with_token_file(&file, &["run", "--pool", "default", "--wait", "20s", "--", "true"])).await?;
+        let listed = terminal.ok(&with_token_file(&file, &["account", "list"])).await?;
         ensure!(listed.contains("admin") && !listed.contains("remuda_"), "{listed}");
-        // Simulated agents come under the account of whoever measures.
+        // The benchmark's simulated agents use the account of the user who runs it.
         let bench = ["bench", "cycle", "--clients", "2", "--count", "10", "--workers", "4", "--agents", "2"];
-        terminal.ok(&with(&file, &bench)).await?;
-        shown(&cluster.client).await?;
+        terminal.ok(&with_token_file(&file, &bench)).await?;
+        check_account_is_listed(&cluster.client).await?;
 
-        replaced(cluster, &terminal, &file).await
+        check_account_rotation(cluster, &terminal, &file).await
     });
 }
 
-/// An account is shown as it was made, in the list and to whoever has its token.
-async fn shown(client: &Client) -> Result<()> {
+/// Checks that `ListAccounts` and `WhoAmI` both report an account as it was created.
+async fn check_account_is_listed(client: &Client) -> Result<()> {
     let token = AccessToken::new("shown".into(), rand::random());
     let request = v1::CreateAccountRequest {
         name: "shown".into(),
@@ -134,22 +133,22 @@ async fn shown(client: &Client) -> Result<()> {
     Ok(())
 }
 
-/// An account is replaced under its client, which reads the file again: no call fails.
-async fn replaced(cluster: &Cluster, terminal: &Terminal, file: &str) -> Result<()> {
+/// Checks that no call fails when a client's account is replaced, because the client rereads its token file.
+async fn check_account_rotation(cluster: &Cluster, terminal: &Terminal, file: &str) -> Result<()> {
     let new = format!("{file}.new");
-    terminal.fails(4, "OWN_ACCOUNT", &with(file, &["account", "remove", "admin"])).await?;
-    terminal.ok(&with(file, &["account", "create", "admin-2", "--role", "admin", "--out", &new])).await?;
+    terminal.fails(4, "OWN_ACCOUNT", &with_token_file(file, &["account", "remove", "admin"])).await?;
+    terminal.ok(&with_token_file(file, &["account", "create", "admin-2", "--role", "admin", "--out", &new])).await?;
     fs::rename(&new, file)?;
-    terminal.ok(&with(file, &["account", "remove", "admin"])).await?;
+    terminal.ok(&with_token_file(file, &["account", "remove", "admin"])).await?;
     for _ in 0..3 {
         let key = cluster.acquire().await?;
         let answer = cluster.begin_return(&key).await?;
-        cluster.accepted(&answer.return_name).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
     }
     Ok(())
 }
 
-/// Has a replica make a backup, and takes it to its end.
+/// Requests a backup from a replica and reads the stream to its end.
 async fn back_up(client: &Client) -> Result<(), remuda_client::Error> {
     let patience = Patience::default();
     let asked = client.call(&patience, |attempt| async move {
@@ -160,15 +159,16 @@ async fn back_up(client: &Client) -> Result<(), remuda_client::Error> {
     Ok(())
 }
 
-/// A renewal of a lease that nobody has. To a caller with access it is answered with a refusal for this lease alone.
-fn of_no_lease() -> v1::RenewLeasesRequest {
+/// Builds a request to renew a lease that does not exist. For an authorized caller the RPC succeeds, and only this
+/// renewal is refused.
+fn renewal_of_unknown_lease() -> v1::RenewLeasesRequest {
     let worker = "pools/default/workers/w-1".to_owned();
     v1::RenewLeasesRequest { renewals: vec![v1::Renewal { worker, epoch: 1, secret: vec![1; 32], ttl: None }] }
 }
 
 #[test]
-fn a_removed_account_is_refused_by_every_replica_from_the_answer_on() {
-    tried(Shape { agents: &[1], ..Shape::default() }, async |cluster| {
+fn every_replica_rejects_a_removed_account_immediately() {
+    with_cluster(ClusterOptions { agents: &[1], ..ClusterOptions::default() }, async |cluster| {
         for round in 0..8 {
             let name = format!("guest-{round}");
             let token = account(&cluster.client, &name, v1::Role::Admin, &["*"]).await?;
@@ -191,10 +191,10 @@ fn a_removed_account_is_refused_by_every_replica_from_the_answer_on() {
             let removing = async {
                 cluster.client.ask(v1::RemoveAccountRequest { name: name.clone() }).await?;
                 for (replica, client) in own.iter().enumerate() {
-                    // The first call of a replica finds it as far behind as it is.
+                    // Only the first call finds the replica still lagging, so vary which kind of call comes first.
                     let first = match round % 3 {
                         0 => client.ask(v1::ListWorkersRequest::default()).await.err(),
-                        1 => client.ask(of_no_lease()).await.err(),
+                        1 => client.ask(renewal_of_unknown_lease()).await.err(),
                         _ => back_up(client).await.err(),
                     };
                     let name = "pools/default/workers/w-1".to_owned();
@@ -209,18 +209,19 @@ fn a_removed_account_is_refused_by_every_replica_from_the_answer_on() {
             let watched = watched.context("a watch goes on under a removed account")?;
             ensure!(watched.as_ref().is_err_and(|error| error.is("TOKEN_UNKNOWN")), "{watched:?}");
         }
-        nobody_waits_on(cluster).await
+        check_waiting_call_is_revoked(cluster).await
     });
 }
 
-/// Whoever waits for the end of a return hears that the account has ended, and not what becomes of the worker.
-async fn nobody_waits_on(cluster: &Cluster) -> Result<()> {
+/// Checks that a `GetReturn` call that is waiting fails as soon as the caller's account is removed.
+async fn check_waiting_call_is_revoked(cluster: &Cluster) -> Result<()> {
     const WORKER: &str = "pools/puppets/workers/v-1";
-    const ASKED: &str = r#"grpc_server_started_total{grpc_service="remuda.v1.LeaseService",grpc_method="GetReturn""#;
+    const GET_RETURN_METRIC: &str =
+        r#"grpc_server_started_total{grpc_service="remuda.v1.LeaseService",grpc_method="GetReturn""#;
     let client = &cluster.client;
     let spec = Some(pool_spec());
     client.write(v1::CreatePoolRequest { pool_id: "puppets".into(), spec, ..Default::default() }).await?;
-    let puppet = Puppet::join(client, "puppet-asked", &[WORKER.to_owned()]).await?;
+    let fake_agent = FakeAgent::join(client, "puppet-asked", &[WORKER.to_owned()]).await?;
     let name = worker(client, WORKER).await?.last_return;
     let token = account(client, "curious", v1::Role::Viewer, &["*"]).await?;
     let own = Client::builder([cluster.endpoint(0)]).fixed().token(token).build()?;
@@ -228,23 +229,24 @@ async fn nobody_waits_on(cluster: &Cluster) -> Result<()> {
         let wait = Some(prost_types::Duration { seconds: 20, nanos: 0 });
         own.ask_with(Patience::waiting(limits::WAIT), v1::GetReturnRequest { name, wait, read: None }).await
     });
-    until("the call to wait", limits::WAIT, async || Ok((counter(cluster, 0, ASKED)? > 0.0).then_some(()))).await?;
+    until("the call to wait", limits::WAIT, async || Ok((counter(cluster, 0, GET_RETURN_METRIC)? > 0.0).then_some(())))
+        .await?;
     client.ask(v1::RemoveAccountRequest { name: "curious".into() }).await?;
     let ended = waiting.await?.map(|answered| answered.answer);
     ensure!(ended.as_ref().is_err_and(|error| error.is("TOKEN_UNKNOWN")), "{ended:?}");
-    puppet.clean(WORKER).await
+    fake_agent.clean(WORKER).await
 }
 
-/// What must not be shown anywhere: the secret part of the token in a file.
+/// Returns the secret part of the token stored in `file`.
 fn secret(file: &Path) -> Result<String> {
     let token = fs::read_to_string(file)?;
     Ok(token.trim().rsplit_once('_').context("a token")?.1.to_owned())
 }
 
 #[test]
-fn a_cluster_without_an_account_is_shut_and_an_agent_joins_by_a_token_that_nobody_is_shown() {
-    tried_to_destruction(Shape { agents: &[], ..Shape::default() }, async |cluster| {
-        require(cluster)?;
+fn bootstraps_accounts_and_enrolls_an_agent_without_leaking_tokens() {
+    with_unchecked_cluster(ClusterOptions { agents: &[], ..ClusterOptions::default() }, async |cluster| {
+        restart_requiring_accounts(cluster)?;
         until("a replica to say that it is shut", limits::WAIT, async || {
             let (status, page) = get(cluster, 0, "/readyz")?;
             Ok((status == 503 && page.contains("account create admin")).then_some(()))
@@ -256,26 +258,26 @@ fn a_cluster_without_an_account_is_shut_and_an_agent_joins_by_a_token_that_nobod
         .await?;
         let terminal = Terminal::of(cluster)?;
         let admin = first_admin(cluster, &terminal).await?;
-        cluster.go_on_with(Client::builder([cluster.endpoints()]).token_file(&admin).build()?);
-        let join = cluster.folder().join("join").display().to_string();
-        let words = ["account", "create", "hosts", "--role", "join", "--uses", "1", "--out", &join];
-        terminal.ok(&with(&admin, &words)).await?;
+        cluster.switch_client(Client::builder([cluster.endpoints()]).token_file(&admin).build()?);
+        let join = cluster.directory().join("join").display().to_string();
+        let args = ["account", "create", "hosts", "--role", "join", "--uses", "1", "--out", &join];
+        terminal.ok(&with_token_file(&admin, &args)).await?;
 
-        let mut agent = shape::agent(cluster.folder(), &cluster.ports, 1, 1..=1)?;
+        let mut agent = shape::agent(cluster.directory(), &cluster.ports, 1, 1..=1)?;
         agent.set([("REMUDA_TOKEN_FILE", admin.clone().into())]);
         agent.start("")?;
         until("the agent to be refused", limits::WAIT, async || {
             Ok(agent.log().contains("AGENT_NOT_ENROLLED").then_some(()))
         })
         .await?;
-        start_again(&mut agent, &[format!("join_file={join}"), "on_stop=finish".to_owned()]).await?;
+        restart_with_settings(&mut agent, &[format!("join_file={join}"), "on_stop=finish".to_owned()]).await?;
         cluster.agents.push(agent);
-        let job = with(&admin, &["run", "--pool", "default", "--wait", "20s", "--", "env"]);
+        let job = with_token_file(&admin, &["run", "--pool", "default", "--wait", "20s", "--", "env"]);
         let environment = terminal.ok(&job).await?;
         ensure!(!environment.contains("REMUDA_TOKEN"), "{environment}");
 
-        let accounts = terminal.json(&with(&admin, &["account", "list"])).await?.to_string();
-        let events = terminal.json(&with(&admin, &["events", "--since", "1"])).await?.to_string();
+        let accounts = terminal.json(&with_token_file(&admin, &["account", "list"])).await?.to_string();
+        let events = terminal.json(&with_token_file(&admin, &["events", "--since", "1"])).await?.to_string();
         let mut places = vec![("accounts", accounts), ("events", events)];
         places.extend(cluster.replicas.iter().chain(&cluster.agents).map(|process| ("a log", process.log())));
         let [admin, join] = [&admin, &join].map(|file| secret(Path::new(file)));
@@ -283,15 +285,15 @@ fn a_cluster_without_an_account_is_shut_and_an_agent_joins_by_a_token_that_nobod
             let shown = places.iter().find(|(_, text)| text.contains(&secret));
             ensure!(shown.is_none(), "a token is shown in {shown:?}");
         }
-        leaves(cluster).await
+        check_agent_retires_its_workers(cluster).await
     });
 }
 
-/// An agent whose host is taken away retires its own workers, under its own account.
-async fn leaves(cluster: &mut Cluster) -> Result<()> {
+/// Checks that an agent that is shut down for good retires its own workers, using its own account.
+async fn check_agent_retires_its_workers(cluster: &mut Cluster) -> Result<()> {
     let agent = cluster.agents.last_mut().context("an agent")?;
     agent.signal(Signal::TERM)?;
     let status = agent.ended(limits::WAIT).await?;
     ensure!(status.success(), "it ended with {status}: {}", agent.tail());
-    is(&cluster.client, "pools/default/workers/w-1", v1::worker::State::Retired).await.map(drop)
+    wait_for_state(&cluster.client, "pools/default/workers/w-1", v1::worker::State::Retired).await.map(drop)
 }

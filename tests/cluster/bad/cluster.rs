@@ -1,12 +1,10 @@
-//! Rows of ClusterService.
-//!
-//! Never here: a leadership that is handed over.
+//! Invalid-input cases for `ClusterService`.
 
 use serde_json::{Value, json};
 
 use super::table::{Method, Target, method};
 
-/// The calls.
+/// Returns the test cases for each `ClusterService` method.
 pub(super) fn methods() -> Vec<Method> {
     let nothing = "the request has no fields";
     vec![
@@ -20,18 +18,18 @@ pub(super) fn methods() -> Vec<Method> {
             .refused("REPLICA_NOT_FOUND", &[("to", u64::MAX.into())]),
         method("remuda.v1.ClusterService/AddReplica", json!({"peer_endpoints": ["127.0.0.1:7401"]}))
             .bad("peer_endpoints", [json!([])])
-            .bad_as(
+            .invalid_as(
                 "peer_endpoints",
                 &["peer_endpoints[0]"],
                 ["", "nowhere", "http://a:1", "a:-1"].map(|text| json!([text])),
             )
-            .bad_as("peer_endpoints", &["peer_endpoints[1]"], [json!(["a:1", "a"])])
+            .invalid_as("peer_endpoints", &["peer_endpoints[1]"], [json!(["a:1", "a"])])
             .refused("NO_LEADER", &[("peer_endpoints", json!(["127.0.0.1:7401"]))]),
         method("remuda.v1.ClusterService/RemoveReplica", json!({"id": 9}))
             .bad("id", [0.into()])
             .refused("NO_LEADER", &[("id", 9.into())])
             .to(Target::Leader)
-            // One that is no member: so the command can be repeated.
+            // Removing a replica that is not a member succeeds, so that the command is safe to retry.
             .answers("/nothing", Value::Null, &[("id", 9.into())]),
         // A new cluster has the newest feature level.
         method("remuda.v1.ClusterService/FinishUpgrade", json!({})).answers(

@@ -1,8 +1,6 @@
-//! Requests as data: a good one as JSON, and a row's fields set in it by their paths.
+//! Builds requests from a valid JSON request and a list of fields to overwrite.
 //!
-//! Paths are those of the errors: names as the protocol has them, `spec.cleaning.steps[0].name`.
-//!
-//! Never here: what is good or bad.
+//! Fields are addressed by the same paths that error messages use, such as `spec.cleaning.steps[0].name`.
 
 use std::collections::BTreeSet;
 
@@ -11,39 +9,39 @@ use prost::Message as _;
 use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, ReflectMessage as _, Value as Field};
 use serde_json::{Value, json};
 
-/// A value of a field.
+/// A value that a test case puts into a request field.
 #[derive(Debug, Clone)]
-pub(crate) enum Bad {
-    /// As canonical JSON; null is a missing field.
+pub(crate) enum FieldValue {
+    /// A value in canonical protobuf JSON. `null` means that the field is unset.
     Json(Value),
-    /// A duration that JSON cannot write: seconds and nanoseconds as they stand.
+    /// A duration as raw seconds and nanoseconds, for values that JSON cannot represent.
     Duration(i64, i32),
 }
 
-/// The bytes of `base` with these fields set.
-pub(crate) fn encode(kind: &MessageDescriptor, base: &Value, set: &[(String, Bad)]) -> Result<Vec<u8>> {
+/// Encodes `base` as a protobuf message, after overwriting the fields in `set`.
+pub(crate) fn encode(kind: &MessageDescriptor, base: &Value, set: &[(String, FieldValue)]) -> Result<Vec<u8>> {
     let mut json = base.clone();
     for (path, value) in set {
-        *place(&mut json, path) = match value {
-            Bad::Json(value) => value.clone(),
-            Bad::Duration(..) => json!("1s"),
+        *value_at_path(&mut json, path) = match value {
+            FieldValue::Json(value) => value.clone(),
+            FieldValue::Duration(..) => json!("1s"),
         };
     }
     let context = || format!("{} of {json}", kind.full_name());
     let mut message = DynamicMessage::deserialize(kind.clone(), &json).with_context(context)?;
     for (path, value) in set {
-        if let Bad::Duration(seconds, nanos) = value {
+        if let FieldValue::Duration(seconds, nanos) = value {
             set_duration(&mut message, path, *seconds, *nanos).with_context(|| path.clone())?;
         }
     }
     Ok(message.encode_to_vec())
 }
 
-/// The place in JSON that a path names; what lies on the way is made.
-fn place<'json>(json: &'json mut Value, path: &str) -> &'json mut Value {
+/// Returns the JSON value at `path`, creating missing objects and arrays along the way.
+fn value_at_path<'json>(json: &'json mut Value, path: &str) -> &'json mut Value {
     let mut at = json;
     for part in path.split('.') {
-        let (name, index) = indexed(part);
+        let (name, index) = split_index(part);
         if !at.is_object() {
             *at = json!({});
         }
@@ -62,8 +60,8 @@ fn place<'json>(json: &'json mut Value, path: &str) -> &'json mut Value {
     at
 }
 
-/// `steps[0]` as `steps` and 0.
-fn indexed(part: &str) -> (&str, Option<usize>) {
+/// Splits a path segment into its name and optional index: `steps[0]` becomes `steps` and 0.
+fn split_index(part: &str) -> (&str, Option<usize>) {
     match part.split_once('[') {
         Some((name, index)) => (name, index.trim_end_matches(']').parse().ok()),
         None => (part, None),
@@ -72,7 +70,7 @@ fn indexed(part: &str) -> (&str, Option<usize>) {
 
 fn set_duration(message: &mut DynamicMessage, path: &str, seconds: i64, nanos: i32) -> Option<()> {
     let (part, rest) = path.split_once('.').map_or((path, None), |(part, rest)| (part, Some(rest)));
-    let (name, index) = indexed(part);
+    let (name, index) = split_index(part);
     let field = message.get_field_by_name_mut(name)?;
     let field = match index {
         Some(index) => field.as_list_mut()?.get_mut(index)?,
@@ -89,18 +87,19 @@ fn set_duration(message: &mut DynamicMessage, path: &str, seconds: i64, nanos: i
     }
 }
 
-/// The paths of all fields of a message that hold no further fields of ours, with `[]` for every list on the way.
+/// Returns the paths of all leaf fields of a message, with `[]` after each repeated message field. Maps, empty messages
+/// and well-known types count as leaves.
 pub(super) fn leaves(kind: &MessageDescriptor) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     collect(kind, "", &mut found);
     found
 }
 
-fn collect(kind: &MessageDescriptor, before: &str, found: &mut BTreeSet<String>) {
+fn collect(kind: &MessageDescriptor, prefix: &str, found: &mut BTreeSet<String>) {
     for field in kind.fields() {
-        let path = format!("{before}{}", field.name());
+        let path = format!("{prefix}{}", field.name());
         match field.kind() {
-            Kind::Message(inner) if !field.is_map() && is_ours(&inner) => {
+            Kind::Message(inner) if !field.is_map() && has_nested_fields(&inner) => {
                 let list = if field.is_list() { "[]" } else { "" };
                 collect(&inner, &format!("{path}{list}."), found);
             }
@@ -111,13 +110,13 @@ fn collect(kind: &MessageDescriptor, before: &str, found: &mut BTreeSet<String>)
     }
 }
 
-fn is_ours(kind: &MessageDescriptor) -> bool {
+fn has_nested_fields(kind: &MessageDescriptor) -> bool {
     !kind.full_name().starts_with("google.") && kind.fields().len() > 0
 }
 
-/// A row's path as [`leaves`] writes it.
+/// Converts a field path to the form that [`leaves`] returns, by dropping its list indices.
 pub(super) fn leaf(path: &str) -> String {
-    let parts = path.split('.').map(|part| match indexed(part) {
+    let parts = path.split('.').map(|part| match split_index(part) {
         (name, Some(_)) => format!("{name}[]"),
         (name, None) => name.to_owned(),
     });
@@ -125,8 +124,8 @@ pub(super) fn leaf(path: &str) -> String {
     whole.strip_suffix("[]").map(str::to_owned).unwrap_or(whole)
 }
 
-/// An answer as canonical JSON.
-pub(super) fn shown(kind: &MessageDescriptor, bytes: &[u8]) -> Result<Value> {
+/// Decodes a response and returns it as canonical JSON.
+pub(super) fn decode_to_json(kind: &MessageDescriptor, bytes: &[u8]) -> Result<Value> {
     let message = DynamicMessage::decode(kind.clone(), bytes)?;
     debug_assert_eq!(message.descriptor(), *kind);
     Ok(serde_json::to_value(message)?)

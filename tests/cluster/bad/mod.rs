@@ -1,17 +1,19 @@
-//! Bad input: every call of every service, with values that are wrong, missing, oversized, negative, malformed or stale.
+//! Sends every method of every service values that are wrong, missing, oversized, negative, malformed or stale.
 //!
 //! ```text
-//!   descriptors ──> every call, every field of its request ──┐
-//!   pools.rs, workers.rs, leases.rs, .. ──> table.rs: rows ──┴─> none without a row, no field without a row or a reason
-//!   one live cluster (world.rs) <── call.rs ── message.rs: a good request with the row's fields set
-//!        └─ after each row: code, reason, every violation, effect absent; after each call: no event, the rows as before
+//!   protobuf descriptors ──> every method and request field ───┐
+//!   pools.rs, workers.rs, leases.rs, .. ──> table.rs: cases ───┴─> each field needs a case or an exemption
+//!   one live cluster (world.rs) <── call.rs ── message.rs: a valid request with the case's fields overwritten
+//!        ├─ after each case: check the code, the reason, the field violations and that the outcome is "absent"
+//!        └─ after each method: check that there are no new events and that the state is unchanged
 //! ```
 //!
-//! The good request that a row changes would be served, so what is refused is refused for the row's sake: a row names
-//! the very fields that the error must name, all of them and no other. From the rows of a call one more is made, with
-//! every field wrong at once.
+//! Each case changes a request that would otherwise succeed, so any rejection is caused by that change. A case lists
+//! exactly the fields that the error must name. For each method, one more case is generated in which all fields are
+//! invalid at once.
 //!
-//! Never here: this project's client (but for setting the world up), and the conversions that are on trial.
+//! The cases bypass Remuda's client library and protobuf conversions, since the conversions are under test. The client
+//! is used only for setup and to inspect the state.
 
 mod access;
 mod agents;
@@ -36,14 +38,14 @@ use anyhow::{Result, ensure};
 use prost_reflect::DescriptorPool;
 use remuda_wire::json::descriptors;
 
-use crate::cluster::{Shape, tried};
+use crate::cluster::{ClusterOptions, with_cluster};
 pub(crate) use call::call;
 pub(crate) use message::encode;
-pub(crate) use streams::failed;
+pub(crate) use streams::embedded_error;
 use table::Method;
-use world::World;
+use world::Fixture;
 
-/// Every call of the services that clients and agents reach, and of the peers'.
+/// Returns the full names of all RPCs in the client, agent and peer services.
 pub(crate) fn calls() -> Result<BTreeSet<String>> {
     let peers = DescriptorPool::decode(remuda_wire::PEER_DESCRIPTOR_SET)?;
     let services: Vec<_> = descriptors().services().chain(peers.services()).collect();
@@ -59,28 +61,29 @@ pub(crate) fn calls() -> Result<BTreeSet<String>> {
 }
 
 #[test]
-fn bad_input_is_named_and_has_no_effect() {
-    tried(Shape::default(), async |cluster| {
-        let mut world = World::make(cluster).await?;
-        let mut left = calls()?;
-        let (mut faults, mut rows) = (Vec::new(), 0);
+fn invalid_input_is_rejected_without_side_effects() {
+    with_cluster(ClusterOptions::default(), async |cluster| {
+        let mut world = Fixture::set_up(cluster).await?;
+        let mut untested = calls()?;
+        let (mut failures, mut rows) = (Vec::new(), 0);
         for part in 0.. {
-            let Some(methods) = part_of(part, &world).await? else { break };
+            let Some(methods) = cases_for_service(part, &world).await? else { break };
             for method in methods {
-                ensure!(left.remove(&method.name), "{} is no call, or is listed twice", method.name);
+                ensure!(untested.remove(&method.name), "{} is no call, or is listed twice", method.name);
                 rows += method.rows.len();
-                faults.extend(table::judge(cluster, &mut world, &method).await?);
+                failures.extend(table::run_cases(cluster, &mut world, &method).await?);
             }
         }
-        faults.extend(left.iter().map(|name| format!("{name} has no rows")));
+        failures.extend(untested.iter().map(|name| format!("{name} has no rows")));
         println!("{rows} rows of {} calls", calls()?.len());
-        ensure!(faults.is_empty(), "{} faults:\n{}", faults.len(), faults.join("\n"));
-        world.unmake(cluster).await
+        ensure!(failures.is_empty(), "{} faults:\n{}", failures.len(), failures.join("\n"));
+        world.tear_down(cluster).await
     });
 }
 
-/// The table, service by service: what a part needs of the world is made when its turn comes.
-async fn part_of(part: usize, world: &World) -> Result<Option<Vec<Method>>> {
+/// Returns the cases for the service with index `part`, or `None` after the last one. The cases are built on demand, so
+/// that any state they need is created just before they run.
+async fn cases_for_service(part: usize, world: &Fixture) -> Result<Option<Vec<Method>>> {
     Ok(Some(match part {
         0 => pools::methods(world).await?,
         1 => workers::methods(world).await?,

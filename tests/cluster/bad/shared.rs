@@ -1,20 +1,18 @@
-//! Rows of fields that many requests have: names, request options, read options, pages.
-//!
-//! Never here: rows of one call.
+//! Invalid-input cases for fields that many requests share: names, request options, read options and pagination.
 
 use serde_json::{Value, json};
 
 use super::table::{Method, Target};
-use super::world::World;
+use super::world::Fixture;
 
-/// A text of so many letters.
-pub(super) fn long(length: usize) -> Value {
+/// Returns a JSON string of `length` characters.
+pub(super) fn long_string(length: usize) -> Value {
     "a".repeat(length).into()
 }
 
-/// Names that are no worker's: none, of another kind, of another form.
-pub(super) fn not_workers() -> Vec<Value> {
-    let made = [
+/// Returns values that are not valid worker names: empty, malformed or naming another kind of resource.
+pub(super) fn invalid_worker_names() -> Vec<Value> {
+    let malformed = [
         "",
         "w-1",
         "pools/default",
@@ -28,28 +26,28 @@ pub(super) fn not_workers() -> Vec<Value> {
         "pools/default/workers/1w",
         "workers/w-1/pools/default",
     ];
-    let long = format!("pools/default/workers/{}", "a".repeat(64));
-    made.into_iter().map(Value::from).chain([long.into()]).collect()
+    let long_string = format!("pools/default/workers/{}", "a".repeat(64));
+    malformed.into_iter().map(Value::from).chain([long_string.into()]).collect()
 }
 
-/// Names that are no pool's.
-pub(super) fn not_pools() -> Vec<Value> {
-    let made =
+/// Returns values that are not valid pool names.
+pub(super) fn invalid_pool_names() -> Vec<Value> {
+    let malformed =
         ["", "default", "pools/", "pools/-", "pools/Default", "pools/default/workers/w-1", "pools/a_b", "pool/a"];
-    made.into_iter().map(Value::from).chain([format!("pools/{}", "a".repeat(64)).into()]).collect()
+    malformed.into_iter().map(Value::from).chain([format!("pools/{}", "a".repeat(64)).into()]).collect()
 }
 
-/// Texts that are no selector.
-pub(super) fn not_selectors() -> Vec<Value> {
+/// Returns values that are not valid label selectors.
+pub(super) fn invalid_selectors() -> Vec<Value> {
     let many = (0..65).map(|at| format!("k{at}")).collect::<Vec<_>>().join(",");
     let values = (0..65).map(|at| format!("v{at}")).collect::<Vec<_>>().join(",");
-    let made = ["=", "a in", "a in (b", "a=b=c", "a b", ",", "a,,b", "!", "a in (b))", "é=1", "a=\u{0}"];
+    let malformed = ["=", "a in", "a in (b", "a=b=c", "a b", ",", "a,,b", "!", "a in (b))", "é=1", "a=\u{0}"];
     let big = [many, format!("a in ({values})"), format!("a={}", "b".repeat(64)), "a,".repeat(2_100)];
-    made.into_iter().map(Value::from).chain(big.into_iter().map(Value::from)).collect()
+    malformed.into_iter().map(Value::from).chain(big.into_iter().map(Value::from)).collect()
 }
 
-/// Labels that are none: keys and values of another form, too many.
-pub(super) fn not_labels() -> Vec<Value> {
+/// Returns invalid label maps, with malformed keys, malformed values or too many entries.
+pub(super) fn invalid_labels() -> Vec<Value> {
     let many: serde_json::Map<_, _> = (0..65).map(|at| (format!("k{at}"), "v".into())).collect();
     vec![
         json!({"": "v"}),
@@ -63,14 +61,15 @@ pub(super) fn not_labels() -> Vec<Value> {
 }
 
 impl Method {
-    /// The rows of `RequestOptions`. The good request has none.
-    pub(super) fn options(self, world: &World) -> Self {
+    /// Adds the cases for `RequestOptions`, which the valid base request leaves unset.
+    pub(super) fn options(self, world: &Fixture) -> Self {
         let (id, until, below) = ("request.request_id", "request.not_after_ms", "request.answered_below");
         let (later, far) = (world.later(), json!(world.now + 60 * 60_000));
-        // Of what may be a retry it is not known whether an earlier copy had its effect.
+        // Mark the request as a first attempt. For a possible retry, the server cannot say that the request had no
+        // effect.
         let first = ("request.attempt", json!(1));
-        let malformed = ["a b".into(), long(37), "é".into(), "\u{7f}".into(), "\n".into()];
-        self.bad_as(id, &[id, until], malformed)
+        let malformed = ["a b".into(), long_string(37), "é".into(), "\u{7f}".into(), "\n".into()];
+        self.invalid_as(id, &[id, until], malformed)
             .refused_naming("INVALID_FIELD", &[id], &[(until, later.clone())])
             .refused_naming("INVALID_FIELD", &[id], &[(below, 1.into())])
             .refused_naming("INVALID_FIELD", &[until], &[(id, "row".into())])
@@ -84,35 +83,35 @@ impl Method {
             .any("request.attempt", "counts how often the request was sent; zero counts as a retry")
     }
 
-    /// The rows of `ReadOptions`.
+    /// Adds the cases for `ReadOptions`.
     pub(super) fn read(self) -> Self {
         self.bad("read.consistency", [99.into(), (-1).into()])
             .refused("LOG_BEHIND", &[("read.min_revision", u64::MAX.into())])
             .refused("LOG_BEHIND", &[("read.min_revision", u64::MAX.into()), ("read.consistency", 2.into())])
     }
 
-    /// The rows of a list in pages: `own` is a token of this list, `other` one of another.
+    /// Adds the pagination cases. `own` is a page token from this list, and `other` is one from a different list.
     pub(super) fn pages(self, own: &str, other: &str) -> Self {
         self.bad("page_size", [(-1).into(), i32::MIN.into()])
-            .bad("page_token", ["*".into(), "AAAA".into(), "é".into(), own[1..].into(), long(2_000)])
-            .bad_alone("page_token", &["page_token"], [other.into()])
+            .bad("page_token", ["*".into(), "AAAA".into(), "é".into(), own[1..].into(), long_string(2_000)])
+            .invalid_alone("page_token", &["page_token"], [other.into()])
             .refused("PAGE_EXPIRED", &[("page_token", own.into())])
             .sent_to(Target::OtherFollower)
     }
 
-    /// The rows of who asks.
+    /// Adds the cases for the `actor` field.
     pub(super) fn actor(self) -> Self {
-        self.bad("actor", [long(65), "a\nb".into()])
+        self.bad("actor", [long_string(65), "a\nb".into()])
     }
 
-    /// The rows of every order to a worker.
-    pub(super) fn order(self, world: &World) -> Self {
-        self.bad("name", not_workers())
+    /// Adds the cases common to all operator actions on a worker.
+    pub(super) fn worker_action(self, world: &Fixture) -> Self {
+        self.bad("name", invalid_worker_names())
             .refused("WORKER_NOT_FOUND", &[("name", "pools/default/workers/nobody".into())])
             .refused("WORKER_NOT_FOUND", &[("name", "pools/nowhere/workers/w-1".into())])
             .actor()
-            .bad("reason", [long(257), "a\u{0}b".into()])
-            .bad("etag", ["x".into(), "-1".into(), "1.5".into(), long(30)])
+            .bad("reason", [long_string(257), "a\u{0}b".into()])
+            .bad("etag", ["x".into(), "-1".into(), "1.5".into(), long_string(30)])
             .refused("ETAG_MISMATCH", &[("etag", "999".into())])
             .options(world)
     }

@@ -1,12 +1,10 @@
-//! The one live cluster of the table: what there is to be wrong about.
+//! Sets up the pools, workers and leases that the invalid-input cases refer to.
 //!
 //! ```text
-//!   pools/default   w: `held`, whose job reads its input; before it the lease `ended` on the same worker
-//!                   w: `idle`, a lease without a job
-//!   pools/table     t-1 Cleaning under `agent`, which is this test and keeps its session; t-2 Retired
+//!   pools/default   one worker has the lease `held`, whose job reads its input, and previously had the lease `ended`
+//!                   the other has the lease `idle`, which has no job
+//!   pools/table     t-1 is Cleaning and t-2 is Retired; both belong to a fake agent that keeps its session alive
 //! ```
-//!
-//! Never here: rows.
 
 use std::time::Duration;
 
@@ -22,45 +20,45 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::table::Target;
 use crate::cluster::{Cluster, limits};
-use crate::puppet::{Puppet, is, open_run, pool_spec};
+use crate::puppet::{FakeAgent, open_run, pool_spec, wait_for_state};
 
-/// The pool of the workers that this test is the agent of.
+/// The pool of the fake agent's workers.
 pub(super) const POOL: &str = "pools/table";
-/// The worker whose run is open.
+/// A worker with a cleaning run in progress.
 pub(super) const CLEANING: &str = "pools/table/workers/t-1";
-/// The worker that is retired for good.
+/// A worker in the Retired state.
 pub(super) const RETIRED: &str = "pools/table/workers/t-2";
-/// The id of the agent that this test is.
+/// The ID of the fake agent.
 pub(super) const AGENT: &str = "table-agent-1";
-/// Leases of the table outlive it.
+/// The TTL of the fixture's leases, long enough that they never expire during the test.
 const TTL: Duration = Duration::from_secs(3_600);
 
-/// What rows speak of.
-pub(super) struct World {
+/// The cluster state that the invalid-input cases refer to, and the connections used to send them.
+pub(super) struct Fixture {
     /// A lease with a running job.
     pub(super) held: LeaseKey,
     /// A lease without a job.
     pub(super) idle: LeaseKey,
     /// A lease that was returned, on the worker of `held`.
     pub(super) ended: LeaseKey,
-    /// The acquire that was granted `ended`.
+    /// The acquire request that was granted the lease `ended`.
     pub(super) acquire: Value,
-    /// The session and the one before it.
+    /// The fake agent's current and previous session IDs.
     pub(super) sessions: (u64, u64),
-    /// The open run of [`CLEANING`] and the one before it.
+    /// The current and previous cleaning run tokens of [`CLEANING`].
     pub(super) runs: (u64, u64),
-    /// Log time when the world was made.
+    /// The log time, in milliseconds, at which the fixture was created.
     pub(super) now: u64,
-    /// Whom peers know: a follower as it calls the leader.
+    /// A valid `Caller` message, with which a follower identifies itself to the leader.
     pub(super) caller: Value,
     channels: [(Target, Channel); 5],
     peers: DescriptorPool,
-    /// The agent.
-    pub(super) puppet: Puppet,
-    seen: u64,
+    /// The fake agent that owns the workers in [`POOL`].
+    pub(super) puppet: FakeAgent,
+    last_revision: u64,
 }
 
-/// Bytes as canonical JSON has them.
+/// Encodes bytes as a base64 string, as canonical protobuf JSON does.
 pub(super) fn bytes(bytes: &[u8]) -> Value {
     STANDARD.encode(bytes).into()
 }
@@ -70,31 +68,32 @@ async fn connect(endpoint: &str) -> Result<Channel> {
     Ok(Endpoint::from_shared(format!("http://{endpoint}"))?.connect_timeout(limits::WAIT).connect().await?)
 }
 
-impl World {
-    /// Makes it.
-    pub(super) async fn make(cluster: &Cluster) -> Result<Self> {
+impl Fixture {
+    /// Creates the pools, workers and leases, and connects to each target.
+    pub(super) async fn set_up(cluster: &Cluster) -> Result<Self> {
         let leader = cluster.leader(None).await?;
         let (follower, other) = ((leader + 1) % 3, (leader + 2) % 3);
-        let here = connect(&cluster.endpoint(follower)).await?;
+        let channel = connect(&cluster.endpoint(follower)).await?;
         let time = cluster.client.ask(v1::GetTimeRequest {}).await?;
         let now = time.header.context("every answer has a header")?.log_time_ms;
 
-        make_pool(&here, now).await?;
-        let mut puppet = Puppet::join(&cluster.client, AGENT, &[CLEANING.to_owned(), RETIRED.to_owned()]).await?;
-        let (session, run) = (puppet.session, open_run(&cluster.client, CLEANING).await?);
-        puppet.open().await?;
-        let (sessions, runs) = ((puppet.session, session), (open_run(&cluster.client, CLEANING).await?, run));
+        make_pool(&channel, now).await?;
+        let mut fake_agent =
+            FakeAgent::join(&cluster.client, AGENT, &[CLEANING.to_owned(), RETIRED.to_owned()]).await?;
+        let (session, run) = (fake_agent.session, open_run(&cluster.client, CLEANING).await?);
+        fake_agent.open().await?;
+        let (sessions, runs) = ((fake_agent.session, session), (open_run(&cluster.client, CLEANING).await?, run));
         ensure!(sessions.0 != sessions.1 && runs.0 > runs.1, "sessions {sessions:?}, runs {runs:?}");
-        retire(&cluster.client, &puppet).await?;
+        retire(&cluster.client, &fake_agent).await?;
 
-        // A list has a second page only with two ended jobs.
+        // Create an extra ended job, since listing them needs at least two to produce a second page.
         let answer = cluster.begin_return(&cluster.acquire_for(TTL).await?).await?;
-        cluster.accepted(&answer.return_name).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
         cluster.all_available().await?;
 
-        let (acquire, ended) = grant(&here, now).await?;
+        let (acquire, ended) = grant(&channel, now).await?;
         let answer = cluster.begin_return(&ended).await?;
-        cluster.accepted(&answer.return_name).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
         cluster.all_available().await?;
         let (mut held, mut idle) = (cluster.acquire_for(TTL).await?, cluster.acquire_for(TTL).await?);
         if held.worker != ended.worker {
@@ -107,56 +106,70 @@ impl World {
         let peer = connect(&cluster.ports.peer(id(leader))).await?;
         let caller = caller(&peer, id(follower).into(), id(leader).into()).await?;
         let channels = [
-            (Target::Follower, here),
+            (Target::Follower, channel),
             (Target::OtherFollower, connect(&cluster.endpoint(other)).await?),
             (Target::Leader, connect(&cluster.endpoint(leader)).await?),
             (Target::Agent, connect(&held.execution_endpoint).await?),
             (Target::Peer, peer),
         ];
         let peers = DescriptorPool::decode(remuda_wire::PEER_DESCRIPTOR_SET)?;
-        let seen = 0;
-        let mut world = Self { held, idle, ended, acquire, sessions, runs, now, caller, channels, peers, puppet, seen };
-        world.news(cluster).await?;
+        let last_revision = 0;
+        let mut world = Self {
+            held,
+            idle,
+            ended,
+            acquire,
+            sessions,
+            runs,
+            now,
+            caller,
+            channels,
+            peers,
+            puppet: fake_agent,
+            last_revision,
+        };
+        world.new_events(cluster).await?;
         Ok(world)
     }
 
-    /// The way to whom a row is sent.
+    /// Returns the connection to `target`.
     pub(super) fn channel(&self, target: Target) -> &Channel {
         let found = self.channels.iter().find(|(there, _)| *there == target);
         &found.expect("there is a channel to each").1
     }
 
-    /// A time at which a request is still good.
+    /// Returns a valid value for `not_after_ms`, nine minutes after the fixture was created.
     pub(super) fn later(&self) -> Value {
         (self.now + 9 * 60_000).into()
     }
 
-    /// The description of `package.Service/Method`.
+    /// Returns the descriptor of the method `name` (`package.Service/Method`), or `None` if there is no such method.
     pub(super) fn describe(&self, name: &str) -> Option<MethodDescriptor> {
         let (service, method) = name.split_once('/')?;
         let service = descriptors().get_service_by_name(service).or_else(|| self.peers.get_service_by_name(service))?;
         service.methods().find(|known| known.name() == method)
     }
 
-    /// What happened since this was asked last.
-    pub(super) async fn news(&mut self, cluster: &Cluster) -> Result<Vec<String>> {
-        let from = From::Revision(self.seen + 1);
+    /// Returns a summary of each event since the previous call.
+    pub(super) async fn new_events(&mut self, cluster: &Cluster) -> Result<Vec<String>> {
+        let from = From::Revision(self.last_revision + 1);
         let mut watch = cluster.client.watch(WatchOptions { from, no_follow: true, ..Default::default() });
-        let mut news = Vec::new();
+        let mut new_events = Vec::new();
         while let Some(part) = watch.next().await {
             match part? {
                 Part::Events { events, .. } => {
-                    self.seen = events.iter().map(|event| event.revision).fold(self.seen, u64::max);
-                    news.extend(events.iter().map(|event| format!("{} {}{}", event.kind, event.pool, event.worker)));
+                    self.last_revision = events.iter().map(|event| event.revision).fold(self.last_revision, u64::max);
+                    new_events
+                        .extend(events.iter().map(|event| format!("{} {}{}", event.kind, event.pool, event.worker)));
                 }
-                Part::Bookmark { revision, .. } => self.seen = self.seen.max(revision),
+                Part::Bookmark { revision, .. } => self.last_revision = self.last_revision.max(revision),
                 Part::Workers { .. } => {}
             }
         }
-        Ok(news)
+        Ok(new_events)
     }
 
-    /// All pools, workers and returns as they are, without what passing time changes.
+    /// Returns all pools, workers and returns as JSON, without the fields that change as time passes.
     pub(super) async fn rows(&self, cluster: &Cluster) -> Result<Value> {
         let client = &cluster.client;
         let pools = client.list(v1::ListPoolsRequest::default()).await?;
@@ -167,15 +180,15 @@ impl World {
             to_json("remuda.v1.ListWorkersResponse", &workers),
             to_json("remuda.v1.ListReturnsResponse", &returns),
         ]);
-        settle(&mut rows);
+        remove_volatile_fields(&mut rows);
         Ok(rows)
     }
 
-    /// Takes it apart: every lease is returned, and the pool of its own removed.
-    pub(super) async fn unmake(self, cluster: &Cluster) -> Result<()> {
+    /// Returns the remaining leases and deletes the fixture's pool.
+    pub(super) async fn tear_down(self, cluster: &Cluster) -> Result<()> {
         for key in [&self.held, &self.idle] {
             let answer = cluster.begin_return(key).await?;
-            cluster.accepted(&answer.return_name).await?;
+            cluster.wait_for_return(&answer.return_name).await?;
         }
         let client = &cluster.client;
         client.write(v1::RetireWorkerRequest { name: CLEANING.into(), ..Default::default() }).await?;
@@ -185,16 +198,16 @@ impl World {
     }
 }
 
-/// Removes from JSON what changes while nothing happens.
-fn settle(json: &mut Value) {
+/// Recursively removes the fields that change over time even when the cluster is idle.
+fn remove_volatile_fields(json: &mut Value) {
     match json {
         Value::Object(fields) => {
             for passing in ["header", "remaining", "renewAfter", "took"] {
                 fields.remove(passing);
             }
-            fields.values_mut().for_each(settle);
+            fields.values_mut().for_each(remove_volatile_fields);
         }
-        Value::Array(items) => items.iter_mut().for_each(settle),
+        Value::Array(items) => items.iter_mut().for_each(remove_volatile_fields),
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
     }
 }
@@ -204,20 +217,20 @@ fn options(id: &str, now: u64, answered_below: u64) -> Option<v1::RequestOptions
     Some(v1::RequestOptions { request_id: id.into(), not_after_ms, attempt: 1, answered_below })
 }
 
-/// The pool, whose only step is to stop; with it the request ids that rows reuse.
-async fn make_pool(here: &Channel, now: u64) -> Result<()> {
-    let mut pools = v1::pool_service_client::PoolServiceClient::new(here.clone());
+/// Creates the fixture's pool, whose only cleaning step is `stop`, and uses up the request IDs that the cases reuse.
+async fn make_pool(channel: &Channel, now: u64) -> Result<()> {
+    let mut pools = v1::pool_service_client::PoolServiceClient::new(channel.clone());
     let (pool_id, request) = ("table".to_owned(), options("used", now, 0));
     let create = v1::CreatePoolRequest { pool_id, spec: Some(pool_spec()), request, ..Default::default() };
     pools.create_pool(create).await?;
-    // The client `tbl` has said that it has the answers to what it asked before its third request.
+    // With this request, the client `tbl` acknowledges the responses to all its requests numbered below 3.
     let same = v1::UpdatePoolRequest {
         pool: pools.get_pool(v1::GetPoolRequest { name: POOL.into(), read: None }).await?.into_inner().pool,
         request: options("tbl/5", now, 3),
         ..Default::default()
     };
     pools.update_pool(same).await?;
-    let mut leases = v1::lease_service_client::LeaseServiceClient::new(here.clone());
+    let mut leases = v1::lease_service_client::LeaseServiceClient::new(channel.clone());
     let cancel = v1::CancelAcquireRequest {
         acquire_request_id: "cancelled".into(),
         acquire_not_after_ms: now + 9 * 60_000,
@@ -227,16 +240,16 @@ async fn make_pool(here: &Channel, now: u64) -> Result<()> {
     Ok(())
 }
 
-/// The worker that is retired for good.
-async fn retire(client: &Client, puppet: &Puppet) -> Result<()> {
+/// Retires the worker [`RETIRED`].
+async fn retire(client: &Client, fake_agent: &FakeAgent) -> Result<()> {
     client.write(v1::RetireWorkerRequest { name: RETIRED.into(), ..Default::default() }).await?;
-    puppet.clean(RETIRED).await?;
-    is(client, RETIRED, v1::worker::State::Retired).await?;
+    fake_agent.clean(RETIRED).await?;
+    wait_for_state(client, RETIRED, v1::worker::State::Retired).await?;
     Ok(())
 }
 
-/// A lease under a request id of the table's own, and the acquire as rows send it.
-async fn grant(here: &Channel, now: u64) -> Result<(Value, LeaseKey)> {
+/// Acquires a lease with the request ID `ended`, and returns the request as JSON together with the lease key.
+async fn grant(channel: &Channel, now: u64) -> Result<(Value, LeaseKey)> {
     let secret = Secret::random();
     let request = options("ended", now, 0);
     let acquire = v1::AcquireWorkerRequest {
@@ -252,7 +265,7 @@ async fn grant(here: &Channel, now: u64) -> Result<(Value, LeaseKey)> {
         "secret_sha256": bytes(&acquire.secret_sha256),
         "request": { "request_id": "ended", "not_after_ms": request.map_or(0, |request| request.not_after_ms) },
     });
-    let mut leases = v1::lease_service_client::LeaseServiceClient::new(here.clone());
+    let mut leases = v1::lease_service_client::LeaseServiceClient::new(channel.clone());
     let lease = leases.acquire_worker(acquire).await?.into_inner().lease.context("a lease")?;
     let key = LeaseKey {
         worker: lease.worker.parse()?,
@@ -265,7 +278,7 @@ async fn grant(here: &Channel, now: u64) -> Result<(Value, LeaseKey)> {
     Ok((shown, key))
 }
 
-/// How the replica `from` introduces itself to the replica `to`.
+/// Returns the `Caller` message with which replica `from` identifies itself to replica `to`.
 async fn caller(peer: &Channel, from: u64, to: u64) -> Result<Value> {
     use remuda_wire::raft::v1 as raft;
     let mut peers = raft::peer_service_client::PeerServiceClient::new(peer.clone());

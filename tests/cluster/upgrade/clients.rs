@@ -1,4 +1,4 @@
-//! The current command line against single replicas of each release.
+//! Tests the current CLI and client library against single-replica clusters of each release.
 
 use std::path::Path;
 
@@ -65,13 +65,13 @@ fn commands_ignore_an_advertised_address_that_leads_to_another_cluster() {
         ensure!(pools.0 == ["pools/both"] && pools.1 == ["pools/new"], "local and remote pools: {pools:?}");
 
         let both = Terminal::with(program::path(), format!("{local},{remote}"), directory)?;
-        let output = both.types(&["cluster", "status", "--check"]).await?;
+        let output = both.run(&["cluster", "status", "--check"]).await?;
         ensure!(output.status == 10 && output.err.contains("different clusters"), "{output:?}");
         Ok(())
     });
 }
 
-/// The check of a learned address must also succeed, whichever release serves it.
+/// The client verifies an advertised address before using it. This check must succeed against every release.
 #[test]
 fn a_client_follows_an_advertised_address_of_its_own_cluster() {
     let programs = releases::all().into_iter().filter_map(|release| release.program());
@@ -94,7 +94,7 @@ fn jobs_are_listed_by_an_old_replica_while_another_endpoint_is_down() {
         let terminal = Terminal::with(program::path(), format!("{},{}", ports.client(1), ports.client(2)), directory)?;
         terminal.ok(&["jobs"]).await?;
         for command in ["jobs", "logs", "stop"] {
-            let output = terminal.types(&[command, "missing"]).await?;
+            let output = terminal.run(&[command, "missing"]).await?;
             ensure!(output.err.contains("there is no job missing"), "{command}: {output:?}");
         }
         Ok(())

@@ -1,7 +1,5 @@
-//! Rolling upgrades from earlier releases, with their agent, their command and the present client at work: no call fails, and
-//! replicas of both releases have the same state.
-//!
-//! Never here: kills and cut networks during an upgrade.
+//! Tests rolling upgrades from earlier releases while the old agent, the old CLI and the current client library are in
+//! use. No call may fail, and replicas of both releases must have the same state.
 
 use std::cell::Cell;
 use std::path::Path;
@@ -13,36 +11,38 @@ use remuda_wire::v1;
 use rustix::process::Signal;
 
 use super::releases::{self, Release};
-use crate::cluster::{Cluster, Shape, limits, tried, until};
+use crate::cluster::{Cluster, ClusterOptions, limits, until, with_cluster};
 use crate::committed::get;
 use crate::process::Process;
 use crate::program;
 use crate::stopped::load;
 use crate::terminal::Terminal;
 
-/// Runs a test on a cluster of this release, if this machine has it.
-fn from(release: &Release, test: impl AsyncFnOnce(&mut Cluster, &'static Path) -> Result<()>) {
+/// Runs a test on a cluster of `release`. Skips it if the release's executable is not on this machine.
+fn on_release(release: &Release, test: impl AsyncFnOnce(&mut Cluster, &'static Path) -> Result<()>) {
     let Some(earlier) = release.program() else { return };
     println!("from release {}", release.name);
-    tried(Shape { program: Some(earlier), ..Shape::default() }, async |cluster| test(cluster, earlier).await);
+    with_cluster(ClusterOptions { program: Some(earlier), ..ClusterOptions::default() }, async |cluster| {
+        test(cluster, earlier).await
+    });
 }
 
-/// On one of the first release, whose feature level is lower than the present one.
-fn from_the_first(test: impl AsyncFnOnce(&mut Cluster, &'static Path) -> Result<()>) {
-    from(&releases::all()[0], test);
+/// Runs a test on a cluster of the first release, whose feature level is lower than the current one.
+fn on_first_release(test: impl AsyncFnOnce(&mut Cluster, &'static Path) -> Result<()>) {
+    on_release(&releases::all()[0], test);
 }
 
-fn from_each(test: impl AsyncFn(&mut Cluster, &'static Path) -> Result<()>) {
-    from_each_of(&releases::all(), test);
+fn on_every_release(test: impl AsyncFn(&mut Cluster, &'static Path) -> Result<()>) {
+    on_releases(&releases::all(), test);
 }
 
-fn from_each_of(releases: &[Release], test: impl AsyncFn(&mut Cluster, &'static Path) -> Result<()>) {
+fn on_releases(releases: &[Release], test: impl AsyncFn(&mut Cluster, &'static Path) -> Result<()>) {
     for release in releases {
-        from(release, &test);
+        on_release(release, &test);
     }
 }
 
-/// Runs jobs by the command of a release until `done`.
+/// Runs jobs through the terminal's CLI until `done` is set.
 async fn jobs(terminal: &Terminal, done: &Cell<bool>) -> Result<()> {
     loop {
         let last = done.get();
@@ -53,7 +53,7 @@ async fn jobs(terminal: &Terminal, done: &Cell<bool>) -> Result<()> {
     }
 }
 
-/// Ends a replica, and starts it with another executable.
+/// Stops a replica gracefully, restarts it with `program`, and waits until it is ready.
 async fn restart(cluster: &Cluster, (replica, process): (usize, &mut Process), program: &Path) -> Result<()> {
     process.signal(Signal::TERM)?;
     let status = process.ended(limits::STOP).await?;
@@ -63,9 +63,9 @@ async fn restart(cluster: &Cluster, (replica, process): (usize, &mut Process), p
     until("it to be ready", limits::WAIT, async || Ok((get(cluster, replica, "/readyz")?.0 == 200).then_some(()))).await
 }
 
-/// Has a replica go on with another executable, as an operator does it; clients of both releases go on meanwhile.
+/// Restarts a replica with `program`, as in a rolling upgrade, while clients of both releases keep working.
 async fn replace(cluster: &mut Cluster, replica: usize, program: &Path, earlier: &Path) -> Result<()> {
-    let terminal = Terminal::with(earlier, cluster.endpoints(), cluster.folder())?;
+    let terminal = Terminal::with(earlier, cluster.endpoints(), cluster.directory())?;
     let mut process = cluster.replicas.remove(replica);
     let done = Cell::new(false);
     let (there, done_there) = (&*cluster, &done);
@@ -80,17 +80,18 @@ async fn replace(cluster: &mut Cluster, replica: usize, program: &Path, earlier:
     calls.context("a call of the present client")?;
     jobs.context("a job of the earlier client")?;
     // Replicas of both releases have applied the same log.
-    cluster.one_state().await
+    cluster.wait_for_convergence().await
 }
 
-/// The followers, and the leader last.
-async fn in_order(cluster: &Cluster) -> Result<[usize; 3]> {
+/// Returns the replica indices in upgrade order: the followers first and the leader last.
+async fn upgrade_order(cluster: &Cluster) -> Result<[usize; 3]> {
     let leader = cluster.leader(None).await?;
     Ok([(leader + 1) % 3, (leader + 2) % 3, leader])
 }
 
-/// Starts a replica of the first release, which must end by itself and say why. The present one then takes its place.
-async fn is_refused(cluster: &mut Cluster, replica: usize, earlier: &Path) -> Result<()> {
+/// Starts a replica with the first release, and checks that it exits because of the unknown feature level. Then
+/// restarts it with the current build.
+async fn check_old_release_exits(cluster: &mut Cluster, replica: usize, earlier: &Path) -> Result<()> {
     let process = &mut cluster.replicas[replica];
     process.upgrade(earlier.to_owned());
     process.start("")?;
@@ -102,15 +103,15 @@ async fn is_refused(cluster: &mut Cluster, replica: usize, earlier: &Path) -> Re
 }
 
 #[test]
-fn replicas_are_upgraded_one_by_one_and_then_there_is_no_way_back() {
-    from_the_first(async |cluster, earlier| {
-        let [first, second, leader] = in_order(cluster).await?;
+fn finished_rolling_upgrade_prevents_downgrades() {
+    on_first_release(async |cluster, earlier| {
+        let [first, second, leader] = upgrade_order(cluster).await?;
         let terminal = Terminal::of(cluster)?;
         for replica in [first, second] {
             replace(cluster, replica, program::path(), earlier).await?;
         }
-        let said = terminal.fails(4, "MEMBER_TOO_OLD", &["cluster", "finish-upgrade"]).await?;
-        ensure!(said.contains(&format!("replica {} runs an earlier release", leader + 1)), "{said}");
+        let output = terminal.fails(4, "MEMBER_TOO_OLD", &["cluster", "finish-upgrade"]).await?;
+        ensure!(output.contains(&format!("replica {} runs an earlier release", leader + 1)), "{output}");
         replace(cluster, leader, program::path(), earlier).await?;
         let status = async || cluster.client.ask(v1::GetClusterStatusRequest {}).await;
         ensure!(status().await?.feature_level == 1, "nothing has raised it yet");
@@ -120,22 +121,22 @@ fn replicas_are_upgraded_one_by_one_and_then_there_is_no_way_back() {
         let now = status().await?;
         let levels: Vec<_> = now.replicas.iter().map(|replica| replica.feature_level_max).collect();
         ensure!(now.feature_level == FEATURE_LEVEL && levels == [FEATURE_LEVEL; 3], "{now:?}");
-        cluster.one_state().await?;
+        cluster.wait_for_convergence().await?;
 
-        let follower = in_order(cluster).await?[0];
+        let follower = upgrade_order(cluster).await?[0];
         cluster.replicas[follower].signal(Signal::TERM)?;
         cluster.replicas[follower].ended(limits::STOP).await?;
-        is_refused(cluster, follower, earlier).await
+        check_old_release_exits(cluster, follower, earlier).await
     });
 }
 
 /// Upgrades every replica under load, then raises the feature level to the newest one.
 async fn upgrade_all(cluster: &mut Cluster, earlier: &'static Path) -> Result<()> {
-    for replica in in_order(cluster).await? {
+    for replica in upgrade_order(cluster).await? {
         replace(cluster, replica, program::path(), earlier).await?;
     }
     Terminal::of(cluster)?.ok(&["cluster", "finish-upgrade"]).await?;
-    cluster.one_state().await?;
+    cluster.wait_for_convergence().await?;
     let status = cluster.client.ask(v1::GetClusterStatusRequest {}).await?;
     ensure!(status.feature_level == FEATURE_LEVEL, "{status:?}");
     Ok(())
@@ -143,31 +144,31 @@ async fn upgrade_all(cluster: &mut Cluster, earlier: &'static Path) -> Result<()
 
 #[test]
 fn replicas_of_the_last_release_are_upgraded_one_by_one() {
-    from(&releases::all().pop().expect("there is an earlier release"), upgrade_all);
+    on_release(&releases::all().pop().expect("there is an earlier release"), upgrade_all);
 }
 
 #[test]
 #[ignore = "long; make upgrades has it"]
 fn replicas_of_releases_between_the_first_and_the_last_are_upgraded_one_by_one() {
     let releases = releases::all();
-    from_each_of(&releases[1..releases.len() - 1], upgrade_all);
+    on_releases(&releases[1..releases.len() - 1], upgrade_all);
 }
 
 #[test]
 fn leases_and_waiters_from_before_an_upgrade_count_once_a_pool_is_shared() {
-    from_each(async |cluster, earlier| {
-        let (old, new) = (Terminal::with(earlier, cluster.endpoints(), cluster.folder())?, Terminal::of(cluster)?);
-        let words = |verb, job, team| [verb, "--pool", "default", "--wait", "5m", "--job", job, "--job-label", team];
+    on_every_release(async |cluster, earlier| {
+        let (old, new) = (Terminal::with(earlier, cluster.endpoints(), cluster.directory())?, Terminal::of(cluster)?);
+        let args = |verb, job, team| [verb, "--pool", "default", "--wait", "5m", "--job", job, "--job-label", team];
         for job in ["web-1", "web-2"] {
-            old.ok(&[&words("acquire", job, "team=web")[..], &["--ttl", "5m"]].concat()).await?;
+            old.ok(&[&args("acquire", job, "team=web")[..], &["--ttl", "5m"]].concat()).await?;
         }
         let mut waiting = Vec::new();
         for (job, team) in [("web-3", "team=web"), ("ann-1", "team=ann")] {
-            waiting.push(old.begin(&[&words("run", job, team)[..], &["--", "true"]].concat())?);
+            waiting.push(old.begin(&[&args("run", job, team)[..], &["--", "true"]].concat())?);
             let is_it = |event: &v1::Event| event.kind == "WAITER_QUEUED" && event.job_id == job;
             until("it to wait", limits::WAIT, async || Ok(cluster.events().await?.into_iter().find(is_it))).await?;
         }
-        for replica in in_order(cluster).await? {
+        for replica in upgrade_order(cluster).await? {
             let mut process = cluster.replicas.remove(replica);
             let restarted = restart(cluster, (replica, &mut process), program::path()).await;
             cluster.replicas.insert(replica, process);
@@ -180,22 +181,22 @@ fn leases_and_waiters_from_before_an_upgrade_count_once_a_pool_is_shared() {
         ensure!(told == [(1, 1, 2)], "{told:?}");
         new.ok(&["stop", "web-1"]).await?;
         for child in waiting {
-            let said = old.end(child).await?;
-            ensure!(said.status == 0, "{said:?}");
+            let output = old.end(child).await?;
+            ensure!(output.status == 0, "{output:?}");
         }
         let leased = cluster.events().await?.into_iter().filter(|event| event.to() == v1::worker::State::Busy);
         let jobs: Vec<_> = leased.filter(|event| event.from != event.to).map(|event| event.job_id).collect();
         ensure!(jobs == ["web-1", "web-2", "ann-1", "web-3"], "{jobs:?}");
         new.ok(&["stop", "web-2"]).await?;
-        cluster.one_state().await
+        cluster.wait_for_convergence().await
     });
 }
 
 #[test]
 #[ignore = "long; make upgrades has it"]
-fn a_replica_may_go_back_until_the_upgrade_is_finished() {
-    from_each(async |cluster, earlier| {
-        let [first, _, leader] = in_order(cluster).await?;
+fn replica_can_be_downgraded_until_the_upgrade_is_finished() {
+    on_every_release(async |cluster, earlier| {
+        let [first, _, leader] = upgrade_order(cluster).await?;
         for replica in [first, leader] {
             for program in [program::path(), earlier, program::path()] {
                 replace(cluster, replica, program, earlier).await?;
@@ -207,9 +208,9 @@ fn a_replica_may_go_back_until_the_upgrade_is_finished() {
 
 #[test]
 #[ignore = "long; make upgrades has it"]
-fn a_machine_that_is_gone_does_not_hold_an_upgrade_up() {
-    from_the_first(async |cluster, earlier| {
-        let [gone, second, leader] = in_order(cluster).await?;
+fn upgrade_can_finish_without_a_dead_replica() {
+    on_first_release(async |cluster, earlier| {
+        let [gone, second, leader] = upgrade_order(cluster).await?;
         cluster.replicas[gone].kill()?;
         for replica in [second, leader] {
             let process = &mut cluster.replicas[replica];
@@ -223,19 +224,19 @@ fn a_machine_that_is_gone_does_not_hold_an_upgrade_up() {
             .await?;
         }
         let terminal = Terminal::of(cluster)?;
-        let said = terminal.fails(4, "MEMBER_TOO_OLD", &["cluster", "finish-upgrade"]).await?;
-        ensure!(said.contains(&format!("replica {} does not answer", gone + 1)), "{said}");
+        let output = terminal.fails(4, "MEMBER_TOO_OLD", &["cluster", "finish-upgrade"]).await?;
+        ensure!(output.contains(&format!("replica {} does not answer", gone + 1)), "{output}");
         terminal.ok(&["cluster", "finish-upgrade", "--without", &(gone + 1).to_string()]).await?;
-        // It was away when the level was raised, and stops before that entry.
-        is_refused(cluster, gone, earlier).await
+        // This replica was down when the feature level was raised, and must stop before applying that entry.
+        check_old_release_exits(cluster, gone, earlier).await
     });
 }
 
 #[test]
 #[ignore = "long; make upgrades has it"]
-fn a_follower_of_an_earlier_release_takes_a_snapshot_of_the_present_one() {
-    from_each(async |cluster, earlier| {
-        let [behind, leader, _] = in_order(cluster).await?;
+fn old_follower_installs_a_snapshot_from_an_upgraded_leader() {
+    on_every_release(async |cluster, earlier| {
+        let [behind, leader, _] = upgrade_order(cluster).await?;
         cluster.replicas[leader].settings(&["raft.snapshot_entries=50", "raft.log_keep_entries=10"]);
         replace(cluster, leader, program::path(), earlier).await?;
         let terminal = Terminal::of(cluster)?;
@@ -247,7 +248,7 @@ fn a_follower_of_an_earlier_release_takes_a_snapshot_of_the_present_one() {
             cluster.client.write(v1::DeletePoolRequest { name: "pools/brief".into(), ..Default::default() }).await?;
         }
         cluster.replicas[behind].start("")?;
-        cluster.one_state().await?;
+        cluster.wait_for_convergence().await?;
         let log = cluster.replicas[behind].log();
         ensure!(
             log.contains("installed a snapshot"),
@@ -260,8 +261,8 @@ fn a_follower_of_an_earlier_release_takes_a_snapshot_of_the_present_one() {
 
 #[test]
 #[ignore = "long; make upgrades has it"]
-fn a_job_outlives_the_upgrade_of_its_agent_beside_earlier_replicas() {
-    from_each(async |cluster, _| {
+fn job_survives_an_agent_upgrade_with_old_replicas() {
+    on_every_release(async |cluster, _| {
         let key = cluster.acquire().await?;
         let execution = cluster.start_job(&key, "sleep 3; echo done").await?;
         let agent = &mut cluster.agents[0];
@@ -285,19 +286,19 @@ fn a_job_outlives_the_upgrade_of_its_agent_beside_earlier_replicas() {
         let (code, text) = tokio::time::timeout(Duration::from_secs(30), ending).await.context("the job's end")??;
         ensure!((code, text.as_slice()) == (0, b"done\n".as_slice()), "{code} {text:?}");
         let answer = cluster.begin_return(&key).await?;
-        cluster.accepted(&answer.return_name).await.map(drop)
+        cluster.wait_for_return(&answer.return_name).await.map(drop)
     });
 }
 
 #[test]
-fn what_an_earlier_release_lacks_is_named_and_not_passed_over() {
-    from_each_of(&releases::before("382ab7a2"), async |cluster, _| {
+fn features_missing_from_old_releases_give_explicit_errors() {
+    on_releases(&releases::before("382ab7a2"), async |cluster, _| {
         let terminal = Terminal::of(cluster)?;
-        let (project, file) = (cluster.folder().join("shop"), cluster.folder().join("pools.toml"));
+        let (project, file) = (cluster.directory().join("shop"), cluster.directory().join("pools.toml"));
         std::fs::create_dir(&project)?;
         std::fs::write(&file, "[[pool]]\nname = \"ci\"\ncache_bytes = \"1GiB\"\n")?;
         terminal.fails(125, "AGENT_TOO_OLD", &["run", &project.display().to_string(), "--", "true"]).await?;
-        for words in [
+        for args in [
             &["pool", "create", "ci", "--set", "cache_bytes=1GiB"][..],
             &["pool", "update", "default", "--set", "cache_bytes=1GiB"],
             &["pool", "update", "default", "--set", "share_by=team"],
@@ -305,7 +306,7 @@ fn what_an_earlier_release_lacks_is_named_and_not_passed_over() {
             &["pool", "apply", "-f", &file.display().to_string()],
             &["account", "create", "ann", "--role", "client", "--team", "web"],
         ] {
-            terminal.fails(4, "UPGRADE_UNFINISHED", words).await?;
+            terminal.fails(4, "UPGRADE_UNFINISHED", args).await?;
         }
         let holder = ["acquire", "--job", "held", "--wait", "20s"];
         terminal.ok(&holder).await?;
