@@ -2,7 +2,7 @@
 //! are banned.
 //!
 //! `cargo metadata` provides the direct dependencies, `cargo tree` the transitive ones, and a scan of the sources
-//! covers the rest. docs/architecture.md explains the rules, and the files that it names must exist.
+//! covers the rest. docs/development/architecture.md explains the rules, and the files that it names must exist.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -264,9 +264,9 @@ fn release_builds_contain_no_failpoints() {
     assert!(release.iter().all(|section| !section.contains("debug-assertions")), "these put them in: {release:?}");
 }
 
-/// Returns the module names in a crate's layer diagram in docs/architecture.md, from top to bottom.
+/// Returns the module names in a crate's layer diagram in docs/development/architecture.md, from top to bottom.
 fn layers_in_diagram(heading: &str) -> Vec<String> {
-    let page = read("docs/architecture.md");
+    let page = read("docs/development/architecture.md");
     let section = page.split(heading).nth(1).expect("the crate has a section");
     let picture = section.split("```").nth(1).expect("the section has a picture");
     let names = picture.lines().filter_map(|line| line.trim().split("  ").next()).flat_map(|names| names.split(", "));
@@ -282,7 +282,7 @@ fn architecture_diagrams_match_the_layers() {
 #[test]
 fn developer_docs_name_existing_files_and_functions() {
     let (mut named, mut functions) = (0, 0);
-    for page in ["docs/architecture.md", "CONTRIBUTING.md"] {
+    for page in ["docs/development/architecture.md", "CONTRIBUTING.md"] {
         let mut directory = String::new();
         for line in read(page).lines() {
             if line.starts_with('#') {

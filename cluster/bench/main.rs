@@ -7,7 +7,7 @@
 //!   report  rows.jsonl · table.md · chart.svg
 //! ```
 //! An interrupted run resumes where it stopped, because measurements with a stored result are skipped.
-//! docs/benchmarks.md explains the settings of each system.
+//! docs/development/benchmarks.md explains the settings of each system.
 //!
 //! `--earlier` adds an earlier release to the comparison. `--secure` instead compares Remuda with and without TLS and
 //! accounts. The `growth` subcommand measures how Remuda scales with more workers, agents, watchers and clients.
@@ -224,7 +224,8 @@ fn start(
                 Box::new(etcd::Etcd::start(&program, directory, args.workers, Arc::clone(runtime))?)
             }
             "postgres" => {
-                let programs = postgres::programs().context("PostgreSQL is not installed; see docs/benchmarks.md")?;
+                let programs =
+                    postgres::programs().context("PostgreSQL is not installed; see docs/development/benchmarks.md")?;
                 Box::new(postgres::Postgres::start(&programs, directory, args.workers)?)
             }
             other => bail!("there is no system {other}"),

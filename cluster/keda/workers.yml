@@ -1,4 +1,4 @@
-# Workers in pods, whose number follows the queue of pool `ci` by KEDA's Prometheus trigger. See docs/ci.md.
+# Workers in pods, whose number follows the queue of pool `ci` by KEDA's Prometheus trigger. See docs/guides/ci.md.
 # Set `image` to one that has Remuda and your jobs' tools, and `serverAddress` to the Prometheus that scrapes the replicas.
 apiVersion: apps/v1
 kind: Deployment

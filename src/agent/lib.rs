@@ -1,7 +1,7 @@
 //! The Remuda agent, which runs on each worker host. It runs and stops jobs, cleans up after them, checks the host's
 //! health and reports to the registry.
 //!
-//! The modules form layers, which docs/architecture.md shows in a diagram.
+//! The modules form layers, which docs/development/architecture.md shows in a diagram.
 
 pub mod cleanup;
 pub mod config;

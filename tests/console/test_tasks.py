@@ -1,4 +1,4 @@
-"""What people come for, click by click as `docs/console.md` tells it.
+"""What people come for, click by click as `docs/operations/console.md` tells it.
 
 Each click is on a text that the page shows. So a test fails where a person would be at a loss.
 """

@@ -1,4 +1,4 @@
-//! Tests who may access whose job. Covers each row of the table in `docs/security.md` for each role, and removing an
+//! Tests who may access whose job. Covers each row of the table in `docs/operations/security.md` for each role, and removing an
 //! account while it is accessing a job.
 
 use std::collections::HashMap;

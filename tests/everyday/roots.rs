@@ -201,8 +201,10 @@ fn private_network_reaches_outside_but_not_the_hosts_loopback() -> Result<()> {
         done
         job 'wget -qO- 127.0.0.1:82/page; httpd -p 80 2> /dev/null || echo no port 80'; fact root | grep -o "the host's.*"
         ip link delete lan; set_root root.network=own; job 'httpd -h /etc; wget -qO- localhost/hostname'"#;
-    let rule =
-        include_str!("../../docs/roots.md").split("```").find(|block| block.contains("skuid")).unwrap_or_default();
+    let rule = include_str!("../../docs/operations/fresh-roots.md")
+        .split("```")
+        .find(|block| block.contains("skuid"))
+        .unwrap_or_default();
     std::fs::write(host.machine.path("rule"), rule.replace("10.0.0.0", "10.9.0.0"))?;
     host.shows_apart(lines, "served\n1\nnone\n0\n0\nserved\n0\nserved\nserved\nno port 80\nthe host's network\nw-1\n")
 }

@@ -7,7 +7,7 @@ use crate::args::Cli;
 
 const ABOUT: &str = "\
 This page lists every `remuda` command and its arguments. `remuda COMMAND --help` prints the same information. \
-See [Command line](../commands.md) for examples.";
+See [Running jobs](../guides/running-jobs.md) for examples.";
 
 /// Returns the command-line reference page as Markdown.
 pub(super) fn page() -> String {

@@ -12,7 +12,7 @@ reason in the status's `google.rpc.ErrorInfo`, in the Rust client's `Error::reas
 
 The outcome tells you whether the call had an effect. `absent` means that it had none and never will. `unknown` means that it may \
 have had one, or may still have one. If the outcome depends on the call, each error reports its own. \
-[Rust and gRPC](../client.md#absent-and-unknown) explains how to retry.";
+[Rust and gRPC](../guides/rust-and-grpc.md#absent-and-unknown) explains how to retry.";
 
 /// Returns the error reference page as Markdown.
 pub(super) fn page() -> String {

@@ -21,7 +21,7 @@ use crate::spec::{self, DURATION};
 const ABOUT: &str = "\
 This page lists every pool setting. `remuda pool apply -f FILE` reads them from the `[[pool]]` tables of a TOML file, while \
 `remuda pool create` and `remuda pool update` take them as `--set KEY=VALUE` flags. Durations are strings such as `\"45s\"` or \
-`\"2m 30s\"`. [Pools](../pools.md) explains the settings with examples.";
+`\"2m 30s\"`. [Pools](../operations/pools.md) explains the settings with examples.";
 
 /// Minimal pools that together contain every kind of settings table, with only the required keys. Whatever a replica
 /// adds to them is a default. The first pool that has a setting determines its default, because some settings change

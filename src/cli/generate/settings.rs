@@ -7,7 +7,7 @@ use super::page::{Page, code, one_of, prose};
 const ABOUT: &str = "\
 This page lists every setting of a replica (`remuda server --config FILE`) and of an agent (`remuda agent --config FILE`). You can \
 set each one in the TOML file, in an environment variable, or with `--set KEY=VALUE`. A flag overrides a variable, and a variable \
-overrides the file. [Install](../install.md) shows complete files and recommends values.";
+overrides the file. [Install](../operations/install.md) shows complete files and recommends values.";
 
 /// Returns the settings reference page as Markdown.
 pub(super) fn page() -> String {

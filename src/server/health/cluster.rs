@@ -1,7 +1,7 @@
 //! The cluster health checks, as pure functions of the facts that `monitor` collects.
 //!
 //! A check fails if something is broken or if one more failure could stop the cluster. It warns if the cluster is less
-//! safe than it could be. docs/troubleshooting.md has a row for each check.
+//! safe than it could be. docs/operations/troubleshooting.md has a row for each check.
 //!
 //! # Invariants
 //! * A check whose inputs are unknown is omitted: it neither passes nor fails.

@@ -10,7 +10,7 @@ import pytest
 ROOT = Path(__file__).parents[4]
 EXAMPLES = [
     pytest.param(example, id=f"{page}-{number}")
-    for page in ("README.md", "docs/python.md")
+    for page in ("README.md", "docs/guides/python.md")
     for number, example in enumerate(
         re.findall(r"^```python\n(.*?)^```", (ROOT / page).read_text(), re.DOTALL | re.MULTILINE)
     )
