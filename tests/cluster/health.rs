@@ -48,7 +48,11 @@ fn pool_with_probe(directory: &Path) -> v1::PoolSpec {
         failure_threshold: 1,
         ..Default::default()
     };
-    pool_with_idle_checks(v1::HealthSettings { probes: vec![probe], ..Default::default() })
+    let spec = pool_with_idle_checks(v1::HealthSettings { probes: vec![probe], ..Default::default() });
+    // A failure counts against w-1 only if w-2 passes an idle check before the retry.
+    let retry_after = seconds(6);
+    let maintenance = v1::MaintenanceSettings { retry_after, retry_after_max: retry_after, ..Default::default() };
+    v1::PoolSpec { maintenance: Some(maintenance), ..spec }
 }
 
 /// Returns a pool spec that allows at most five seconds of clock skew between workers and replicas.

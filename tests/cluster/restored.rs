@@ -87,7 +87,7 @@ async fn check_invalid_backup_commands(cluster: &Cluster, terminal: &Terminal, b
     let mut unread = terminal.begin(&["backup", "save", "-"])?;
     drop(unread.stdout.take());
     let output = terminal.end(unread).await?;
-    ensure!(output.status == 1 && output.err.contains("cut off"), "it passes for a backup: {output:?}");
+    ensure!(output.status == 1 && output.err.contains("is incomplete"), "it passes for a backup: {output:?}");
     let (good, bad) = (fs::read(backup)?, path(cluster, "bad.tar"));
     let (mut damaged, middle) = (good.clone(), good.len() / 2);
     damaged[middle] ^= 1;
