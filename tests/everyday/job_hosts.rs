@@ -59,7 +59,7 @@ fn retained_output_is_bounded_and_readers_never_block_a_job() -> Result<()> {
             "up; remuda run --job loud -- sh -c 'echo begun; until [ -e go ]; do sleep 0.05; done; seq 5000000' > all & holder=$!; when 'grep begun all'
             remuda logs -f loud > said 2> notes & reader=$!; when 'grep begun said'; kill -STOP $reader
             go; wait $holder; wc -l < all; kill -CONT $reader; wait $reader; tail -n 1 said; sort -u notes | tail -n 1",
-            "5000001\n5000000\nremuda: {} are left out here: the host keeps only the end\n",
+            "5000001\n5000000\nremuda: {} are left out here: the host keeps only the end of the output\n",
         ),
         (
             "failed jobs stay for longer, and a detached one until it is read",

@@ -52,7 +52,7 @@ fn clients_access_their_teams_jobs_and_operators_access_all() -> Result<()> {
             "a job that waits",
             "by bot remuda run --job queued --selector no=such -- true 2> /dev/null & when 'remuda jobs queued'
             by stranger remuda stop queued 2> /dev/null; echo $?; by mate remuda stop queued; wait",
-            "6\nqueued no longer waits.\n",
+            "6\nqueued is no longer waiting.\n",
         ),
         (
             "the owner sees who was there, and so do events and the access log",

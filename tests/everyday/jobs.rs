@@ -107,14 +107,14 @@ fn job_can_be_entered_and_stopped_by_name() -> Result<()> {
             "one that waits (cedadev/nlds#158)",
             "remuda run --job queued --selector no=such -- true 2> said & when 'remuda jobs queued'
             remuda logs queued; remuda stop queued; wait $!; echo $?; grep '^error\\|^hint' said",
-            "error: queued waits for a worker of default: none has no=such\nqueued no longer waits.\n125\nerror: queued was stopped while it waited{}\n\
+            "error: queued waits for a worker of default: none has no=such\nqueued is no longer waiting.\n125\nerror: queued was stopped while it waited{}\n\
              hint: nothing has run; repeat the command to wait again\n",
         ),
         (
             "two of one name",
             "for n in 1 2; do remuda run --job twin --selector no=such -- true 2> /dev/null & done; when '[ $(remuda jobs | grep -c twin) = 2 ]'
             remuda stop twin 2> said; echo $?; remuda stop $(grep -o 'twin@[0-9]*' said); wait",
-            "2\ntwin no longer waits.\ntwin no longer waits.\n",
+            "2\ntwin is no longer waiting.\ntwin is no longer waiting.\n",
         ),
         (
             "Ctrl-C ends the looking",

@@ -72,7 +72,7 @@ fn local_command_holds_a_worker_while_it_runs(machine: &Machine) -> Result<()> {
         // When the lease is lost, the command and its child processes are stopped.
         (
             "remuda acquire --pool default/w-1 --ttl 1s --wait 30s -- sh -c 'remuda worker drain w-1 --now > /dev/null; \
-             sleep 98761; true' 2> err; echo $?; grep -c 'does not hold' err; \
+             sleep 98761; true' 2> err; echo $?; grep -c 'no longer holds' err; \
              for one in /proc/[0-9]*/cmdline; do tr '\\0' ' ' < $one; echo; done 2> /dev/null | grep -c '^sleep 98761'"
                 .to_owned(),
             "125\n1\n0\n",

@@ -58,13 +58,13 @@ fn detached_job_can_be_listed_entered_and_followed() -> Result<()> {
             {how} 'remuda {enter} soak -- touch go' > /dev/null 2>&1; {how} 'remuda logs -f soak; echo $?'"#
         )
     };
-    let listed = "JOB STATE WORKER\npytest waiting default\nsoak running default/w-1\npytest no longer waits.\n";
+    let listed = "JOB STATE WORKER\npytest waiting default\nsoak running default/w-1\npytest is no longer waiting.\n";
     Machine::with_dev(&["--workers", "1"])?.shows(&[
         (
             "at a terminal",
             &session("typed", "shell"),
             &format!(
-                "default/w-1: soak, 2 files sent ({{}})\ndefault/w-1: `remuda logs -f soak` shows it{{}}\nsoak\n{listed}\
+                "default/w-1: soak, 2 files sent ({{}})\ndefault/w-1: follow it with `remuda logs -f soak`{{}}\nsoak\n{listed}\
                  $ sh soak.sh\nbegun\ndone\n$ touch go\nremuda: this command's output was not kept; it went only to its caller\n\
                  remuda: soak failed with status 3 after {{}}\n3\n"
             ),
