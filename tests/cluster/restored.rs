@@ -93,7 +93,7 @@ async fn check_invalid_backup_commands(cluster: &Cluster, terminal: &Terminal, b
     damaged[middle] ^= 1;
     let foreign = fs::read(&config)?;
     for (bytes, message) in
-        [(&good[..middle], "bytes, not"), (&damaged[..], "damaged"), (&foreign[..], "not a Remuda backup")]
+        [(&good[..middle], "bytes, but the backup was saved with"), (&damaged[..], "damaged"), (&foreign[..], "not a Remuda backup")]
     {
         fs::write(&bad, bytes)?;
         terminal.fails(2, message, &["backup", "check", &bad]).await?;
