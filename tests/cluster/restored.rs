@@ -92,9 +92,11 @@ async fn check_invalid_backup_commands(cluster: &Cluster, terminal: &Terminal, b
     let (mut damaged, middle) = (good.clone(), good.len() / 2);
     damaged[middle] ^= 1;
     let foreign = fs::read(&config)?;
-    for (bytes, message) in
-        [(&good[..middle], "bytes, but the backup was saved with"), (&damaged[..], "damaged"), (&foreign[..], "not a Remuda backup")]
-    {
+    for (bytes, message) in [
+        (&good[..middle], "bytes, but the backup was saved with"),
+        (&damaged[..], "damaged"),
+        (&foreign[..], "not a Remuda backup"),
+    ] {
         fs::write(&bad, bytes)?;
         terminal.fails(2, message, &["backup", "check", &bad]).await?;
     }

@@ -35,7 +35,7 @@ fn template_can_be_a_directory_an_archive_or_an_image() -> Result<()> {
             "a template that an earlier release hard-linked to its source is rebuilt",
             r#"set_root root.timeout=2m; when "job 'grep second /etc/kind'"
             for template in $(grep -l second ~/dev/templates/*/base/etc/kind | sed 's,/base/.*,,'); do
-                ln ~/other/etc/kind $template/linked; sed -i 's/"links_only_packages": *true,//' $template/template.json
+                ln ~/other/etc/kind $template/linked; sed -i 's/"copies_directories": *true,//' $template/template.json
             done; stat -c %h ~/other/etc/kind
             set_root root.timeout=3m; when 'job true; [ $(stat -c %h ~/other/etc/kind) = 1 ]'; job 'cat /etc/kind'"#,
             "2\nsecond\n",

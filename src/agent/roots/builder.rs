@@ -76,7 +76,7 @@ impl Builder {
             made,
             fingerprint: String::new(),
             is_of_host: false,
-            links_only_packages: true,
+            copies_directories: true,
             prepared: None,
         };
 

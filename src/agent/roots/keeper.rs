@@ -310,7 +310,7 @@ async fn renew(builder: &Builder, settings: &RootSettings, status: &watch::Sende
     // If the source has disappeared, keep its template, unless the source can be fetched again.
     let is_fresh = match (&newest, Source::at(&settings.from, &host)) {
         // Breaking the links in place would change the template under running jobs, so it is rebuilt.
-        (Some(newest), Ok(Source::Host | Source::Folder(_))) if !newest.links_only_packages => false,
+        (Some(newest), Ok(Source::Folder(_))) if !newest.copies_directories => false,
         (Some(newest), Ok(source)) => {
             blocking(move || source.fingerprint(&host, None, &control)).await? == newest.fingerprint
         }

@@ -5,7 +5,8 @@
 //!
 //! | Host files | In the snapshot |
 //! |---|---|
-//! | owned by packages (in /etc, /opt, /var and /usr/local, only large programs and archives) | hard-linked, since updates replace them |
+//! | owned by packages outside /etc, /opt, /var and /usr/local | hard-linked, since updates replace them |
+//! | large programs and archives | hard-linked, since copying them can take minutes |
 //! | everything else in /etc, /opt and /usr | copied, since people edit them in place and may later restrict one and add a password |
 //! | /var | only directories and the package managers' files |
 //! | /home, /root, /srv, other mounts | empty |
@@ -208,7 +209,8 @@ impl Walk<'_> {
         }
         self.add_to_fingerprint(path, &found);
         let Some(to) = to else { return Ok(()) };
-        if is_packaged && (!is_edited || (found.st_size >= LARGE_FILE_BYTES && is_binary())) {
+        let is_host = self.system.host.is_some();
+        if (is_packaged && !is_edited) || (is_host && found.st_size >= LARGE_FILE_BYTES && is_binary()) {
             match rustix::fs::linkat(&file, c"", to, name, AtFlags::EMPTY_PATH) {
                 // The file is immutable or on another file system, so copy it instead.
                 Err(Errno::XDEV | Errno::MLINK | Errno::PERM | Errno::ROFS) => {}

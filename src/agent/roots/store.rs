@@ -45,9 +45,9 @@ pub(crate) struct Template {
     /// The source's fingerprint when the template was built (see `source::fingerprint`).
     pub(super) fingerprint: String,
     pub(super) is_of_host: bool,
-    /// `true` if nothing but packaged files is hard-linked to the source. Release 0.1.0 linked other files too, and omits this field.
+    /// `true` if a directory source would have been copied. Release 0.1.0 hard-linked it, and omits this field.
     #[serde(default)]
-    pub(super) links_only_packages: bool,
+    pub(super) copies_directories: bool,
     /// How long `prepare` took, and the first uid of the range that owns its files. `None` if there was no `prepare`.
     pub(super) prepared: Option<(Duration, u32)>,
 }
