@@ -110,7 +110,7 @@ impl Outlook {
     /// worker are not counted.
     pub fn short(&self, queue: &[Wanting]) -> Vec<(Arc<Selector>, u64)> {
         let mut demand: BTreeMap<_, Demand> = BTreeMap::new();
-        for ((party, key), line) in self.lines(queue).0 {
+        for ((party, key), line) in self.group_into_lines(queue).0 {
             if let Some((_, all)) = line.last().filter(|_| !party.makes_way && key.0.is_none())
                 && self.fitting.contains_key(key)
             {
@@ -131,7 +131,7 @@ impl Outlook {
             }
             // Until job durations are known, assume that each job needs its own worker.
             let usual = if wanted.work == 0 { Millis::hours(24 * 365).0 } else { wanted.work / wanted.workers };
-            let at_once = self.yielding(fitting) + fitting.workers[StateKind::Available as usize] + added;
+            let at_once = self.preemptible_workers(fitting) + fitting.workers[StateKind::Available as usize] + added;
             let (waiting, workers) =
                 (wanted.workers.saturating_sub(at_once), count_in_service(&fitting.workers) + added);
             short.push((waiting * usual).saturating_sub(workers * WAIT_ACCEPTED.0).div_ceil(usual + WAIT_ACCEPTED.0));

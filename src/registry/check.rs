@@ -33,7 +33,7 @@ impl State {
         })?;
         let recomputed = Digest(self.recompute_sum().to_be_bytes());
         ensure(recomputed == self.digest(), || "the digest differs from the rows".into())?;
-        self.deadlines.check(self.log_time(), |slot| self.workers.key_in(slot).cloned())?;
+        self.deadlines.check(self.log_time(), |slot| self.workers.key_in_slot(slot).cloned())?;
         self.check_group()?;
         for (id, worker) in self.workers.iter() {
             self.check_worker(id, worker).map_err(|why| format!("worker {id}: {why}"))?;
@@ -53,7 +53,7 @@ impl State {
         self.check_job_keys()?;
         self.check_failure_records()?;
         self.check_outcomes()?;
-        self.check_marks()
+        self.check_digest_marks()
     }
 
     fn check_group(&self) -> CheckResult {
@@ -139,7 +139,8 @@ impl State {
             }
             for (key, queue) in &index.wait_queues {
                 let first = queue.waiters.first().ok_or_else(|| format!("pool {id}: a wait queue is empty"))?;
-                let waits = self.index.shares.contains_key(id) || self.free_for(id, key, *first).is_none();
+                let waits =
+                    self.index.shares.contains_key(id) || self.free_workers_for_waiter(id, key, *first).is_none();
                 ensure(waits || pool.grants_pending, || {
                     format!("pool {id}: waiter {} is waiting although a worker is free for it", first.1)
                 })?;

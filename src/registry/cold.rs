@@ -39,7 +39,7 @@ pub(crate) type Run = (Token, HashBytes);
 
 /// The closed runs of a return. Most returns have one, which is stored inline.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Runs {
+struct ClosedRuns {
     first: Option<Run>,
     more: Vec<Run>,
 }
@@ -50,7 +50,7 @@ struct Return {
     worker: WorkerId,
     /// The hash of the return's row as it was last encoded.
     hash: HashBytes,
-    runs: Runs,
+    runs: ClosedRuns,
     /// The hash of the row of the job that preceded the return.
     job: HashBytes,
     job_failed: bool,
@@ -74,7 +74,7 @@ type TrimKey = (RetentionPriority, LogTime, Token);
 /// The returns collected while loading a state. A run's key starts with its return's key, so runs and returns arrive in
 /// the same order.
 #[derive(Debug, Clone, Default)]
-struct Loading {
+struct LoadedReturns {
     returns: Vec<(Token, Option<TrimKey>, Return)>,
     /// The index in `returns` of the return that the last loaded run belongs to.
     at: usize,
@@ -84,7 +84,7 @@ struct Loading {
 
 /// The in-memory keys and hashes of all cold rows.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Cold {
+pub(crate) struct ColdRows {
     events: BTreeMap<Revision, EventBatch>,
     events_count: u64,
     /// The open returns that have a row, a job or closed runs.
@@ -101,10 +101,10 @@ pub(crate) struct Cold {
     unwritten: Vec<(WorkerId, Token)>,
     /// The change in the digest since it was last settled.
     digest_delta: u128,
-    loading: Loading,
+    loading: LoadedReturns,
 }
 
-impl Runs {
+impl ClosedRuns {
     fn push(&mut self, run: Run) {
         if self.first.is_none() { self.first = Some(run) } else { self.more.push(run) }
     }
@@ -117,35 +117,35 @@ impl Runs {
 impl Return {
     /// Creates the metadata of a return that has no row yet.
     fn new(worker: &WorkerId) -> Self {
-        Self { worker: worker.clone(), hash: [0; 16], runs: Runs::default(), job: [0; 16], job_failed: false }
+        Self { worker: worker.clone(), hash: [0; 16], runs: ClosedRuns::default(), job: [0; 16], job_failed: false }
     }
 
     /// Returns the trim key, with its priority raised if the preceding job failed.
-    fn place(&self, (priority, at, id): TrimKey) -> TrimKey {
+    fn adjusted_trim_key(&self, (priority, at, id): TrimKey) -> TrimKey {
         (if self.job_failed { priority.max(RetentionPriority::JobFailed) } else { priority }, at, id)
     }
 }
 
-impl Loading {
+impl LoadedReturns {
     /// Returns the runs of return `id`, searching forward from the return of the previous run. Returns `None` if there
     /// is no such return.
-    fn runs_of(&mut self, id: Token) -> Option<&mut Runs> {
+    fn runs_of(&mut self, id: Token) -> Option<&mut ClosedRuns> {
         let ahead = self.returns[self.at..].iter().position(|(other, ..)| *other == id);
         self.at = ahead.map_or(self.returns.len(), |ahead| self.at + ahead);
         self.returns.get_mut(self.at).map(|(.., metadata)| &mut metadata.runs)
     }
 }
 
-impl Cold {
+impl ColdRows {
     /// Writes the events of one log entry.
     pub(crate) fn put_events(&mut self, to: &mut Changes, revision: Revision, events: &[Event]) {
         let Some(Event { at, .. }) = events.first() else { return };
         let hash = to.put(Tag::Event, |key| key.number(revision.0), |bytes| row::append_events(events, bytes), 0);
         self.digest_delta = self.digest_delta.wrapping_add(hash);
-        self.note_events(revision, EventBatch { at: *at, count: events.len() as u32, hash });
+        self.record_event_batch(revision, EventBatch { at: *at, count: events.len() as u32, hash });
     }
 
-    fn note_events(&mut self, revision: Revision, batch: EventBatch) {
+    fn record_event_batch(&mut self, revision: Revision, batch: EventBatch) {
         self.events_count += u64::from(batch.count);
         self.events.insert(revision, batch);
     }
@@ -171,13 +171,13 @@ impl Cold {
         self.digest_delta = self.digest_delta.wrapping_sub(before).wrapping_add(hash);
         metadata.hash = hash.to_le_bytes();
         metadata.runs.push(last);
-        let place = metadata.place(ended(row).expect("it has ended"));
+        let place = metadata.adjusted_trim_key(trim_key(row).expect("it has ended"));
         self.failed_jobs += usize::from(place.0 == RetentionPriority::JobFailed);
         self.ended.insert(place, metadata);
     }
 
     /// Writes a closed run and its report, in the form that [`row::append_run`] takes. The caller must pass the result
-    /// to [`Cold::end_return`] or [`Cold::keep_run`].
+    /// to [`ColdRows::end_return`] or [`ColdRows::add_closed_run`].
     pub(crate) fn put_run(
         &mut self,
         to: &mut Changes,
@@ -196,7 +196,7 @@ impl Cold {
     }
 
     /// Adds a closed run to a return that is still open.
-    pub(crate) fn keep_run(&mut self, worker: &WorkerId, return_id: Token, run: Run) {
+    pub(crate) fn add_closed_run(&mut self, worker: &WorkerId, return_id: Token, run: Run) {
         self.open.entry(return_id).or_insert_with(|| Return::new(worker)).runs.push(run);
     }
 
@@ -228,12 +228,12 @@ impl Cold {
         if table == Tag::Event {
             let revision = row::events_revision(key).ok_or_else(malformed)?;
             let (count, at) = row::count_events(value)?;
-            self.note_events(revision, EventBatch { at, count, hash });
+            self.record_event_batch(revision, EventBatch { at, count, hash });
         } else if table == Tag::Return {
             let row = row::decode_return(value)?;
             let worker = workers.get(&row.worker).map_or(&row.worker, |worker| &worker.id);
             let metadata = Return { hash: hash.to_le_bytes(), ..Return::new(worker) };
-            self.loading.returns.push((row.return_id, ended(&row), metadata));
+            self.loading.returns.push((row.return_id, trim_key(&row), metadata));
         } else if table == Tag::Run {
             let ((_, id), run) = parts.worker().zip(parts.number()).zip(parts.number()).ok_or_else(malformed)?;
             let runs = self.loading.runs_of(Token(id));
@@ -249,13 +249,13 @@ impl Cold {
     }
 
     /// Finishes loading by sorting the loaded returns into open and ended ones.
-    pub(crate) fn loaded(&mut self) {
-        let Loading { returns, jobs, .. } = std::mem::take(&mut self.loading);
+    pub(crate) fn finish_loading(&mut self) {
+        let LoadedReturns { returns, jobs, .. } = std::mem::take(&mut self.loading);
         let (mut open, mut ended) = (Vec::new(), Vec::with_capacity(returns.len()));
         for (id, end, mut metadata) in returns {
             (metadata.job, metadata.job_failed) = jobs.get(&id).copied().unwrap_or_default();
             match end {
-                Some(end) => ended.push((metadata.place(end), metadata)),
+                Some(end) => ended.push((metadata.adjusted_trim_key(end), metadata)),
                 None => open.push((id, metadata)),
             }
         }
@@ -309,14 +309,14 @@ impl Cold {
     }
 
     /// Returns the ended returns of one retention priority, oldest first.
-    fn ended_of(&self, priority: RetentionPriority) -> impl Iterator<Item = TrimKey> {
+    fn ended_returns(&self, priority: RetentionPriority) -> impl Iterator<Item = TrimKey> {
         let from = self.ended.range((priority, LogTime(0), Token(0))..);
         from.map(|(entry, _)| *entry).take_while(move |entry| entry.0 == priority)
     }
 
     /// Returns the oldest ended return of each retention priority.
-    fn oldest(&self) -> [Option<TrimKey>; 3] {
-        RETENTION_PRIORITIES.map(|priority| self.ended_of(priority).next())
+    fn oldest_ended_returns(&self) -> [Option<TrimKey>; 3] {
+        RETENTION_PRIORITIES.map(|priority| self.ended_returns(priority).next())
     }
 
     /// Picks the next return to trim from `oldest`, if any is older than `age` or there are more than `limit` returns.
@@ -337,12 +337,19 @@ impl Cold {
     /// a log entry.
     pub(crate) fn returns_trim_due(&self, now: LogTime) -> bool {
         let limit = limits::RETURNS_MAX + limits::RETURNS_SLACK;
-        self.next_return_to_trim(self.oldest(), now, limits::RETURNS_AGE_MAX.plus(limits::TRIM_SLACK), limit).is_some()
+        self.next_return_to_trim(
+            self.oldest_ended_returns(),
+            now,
+            limits::RETURNS_AGE_MAX.plus(limits::TRIM_SLACK),
+            limit,
+        )
+        .is_some()
     }
 
     /// Estimates the number of rows of ended returns that may be trimmed. Counting stops at about `limit`.
     pub(crate) fn returns_to_trim(&self, now: LogTime, limit: usize) -> usize {
-        let old = |priority| self.ended_of(priority).take_while(|entry| now.since(entry.1) > limits::RETURNS_AGE_MAX);
+        let old =
+            |priority| self.ended_returns(priority).take_while(|entry| now.since(entry.1) > limits::RETURNS_AGE_MAX);
         let over = self.ended.len().saturating_sub(limits::RETURNS_MAX);
         let least = RETENTION_PRIORITIES.into_iter().flat_map(old).take(limit).count().max(over);
         // Count one row for the return and one for its run, since few have more. The job's row is not counted here or
@@ -353,12 +360,12 @@ impl Cold {
     /// Trims the ended returns that exceed their retention, along with their runs and jobs. Returns the number of
     /// return and run rows removed.
     pub(crate) fn trim_returns(&mut self, to: &mut Changes, now: LogTime) -> u32 {
-        let (mut rows, mut oldest) = (0, self.oldest());
+        let (mut rows, mut oldest) = (0, self.oldest_ended_returns());
         while rows < limits::TRIM_ROWS_MAX as u32
             && let Some(entry) = self.next_return_to_trim(oldest, now, limits::RETURNS_AGE_MAX, limits::RETURNS_MAX)
         {
             let Return { worker, hash, runs, job, .. } = self.ended.remove(&entry).expect("it was there a moment ago");
-            oldest[entry.0 as usize] = self.ended_of(entry.0).next();
+            oldest[entry.0 as usize] = self.ended_returns(entry.0).next();
             self.failed_jobs -= usize::from(entry.0 == RetentionPriority::JobFailed);
             if job != [0; 16] {
                 to.remove(Tag::Job, |key| key.number(!entry.2.0));
@@ -393,24 +400,24 @@ impl Cold {
         self.open.len() + begun.filter(|(_, id)| !self.open.contains_key(id)).count()
     }
 
-    /// Returns an upper bound on the number of rows that [`Cold::write`] would write.
+    /// Returns an upper bound on the number of rows that [`ColdRows::write`] would write.
     pub(crate) fn changes_count(&self) -> usize {
         self.begun.len() + self.unwritten.len()
     }
 
-    /// Returns the amount by which [`Cold::settle`] would change the digest.
+    /// Returns the amount by which [`ColdRows::hash_changed_rows`] would change the digest.
     pub(crate) fn pending_digest_delta(&self, workers: &Workers) -> u128 {
         let mut buffer = Vec::new();
-        let rows = self.begun.iter().filter_map(|(worker, id)| open_row(worker, *id, workers));
-        rows.map(|row| hash_open(&row, &mut buffer)).fold(self.digest_delta, u128::wrapping_add)
+        let rows = self.begun.iter().filter_map(|(worker, id)| open_return_row(worker, *id, workers));
+        rows.map(|row| hash_open_return(&row, &mut buffer)).fold(self.digest_delta, u128::wrapping_add)
     }
 
     /// Hashes the newly opened returns, and returns the change in the digest since the last call. `buffer` is scratch
     /// space for the encoding.
-    pub(crate) fn settle(&mut self, workers: &Workers, buffer: &mut Vec<u8>) -> u128 {
+    pub(crate) fn hash_changed_rows(&mut self, workers: &Workers, buffer: &mut Vec<u8>) -> u128 {
         for (worker, id) in self.begun.drain(..) {
-            let Some(row) = open_row(&worker, id, workers) else { continue };
-            let hash = hash_open(&row, buffer);
+            let Some(row) = open_return_row(&worker, id, workers) else { continue };
+            let hash = hash_open_return(&row, buffer);
             self.open.entry(id).or_insert_with(|| Return::new(&worker)).hash = hash.to_le_bytes();
             self.digest_delta = self.digest_delta.wrapping_add(hash);
             self.unwritten.push((worker, id));
@@ -421,14 +428,14 @@ impl Cold {
     /// Writes the returns that began since the last call and are still open. The digest must have been settled first.
     pub(crate) fn write(&mut self, to: &mut Changes, workers: &Workers) {
         for (worker, id) in self.unwritten.drain(..) {
-            if let Some(row) = open_row(&worker, id, workers) {
+            if let Some(row) = open_return_row(&worker, id, workers) {
                 to.write_row(Tag::Return, |key| key.worker(&worker).number(id.0), &row);
             }
         }
     }
 
     /// Returns the sum of the hashes of all cold rows, including those not yet added to the digest.
-    pub(crate) fn sum(&self, workers: &Workers) -> u128 {
+    pub(crate) fn sum_row_hashes(&self, workers: &Workers) -> u128 {
         let events = self.events.values().map(|batch| batch.hash).chain(self.evidence.values().copied());
         let hashes = |metadata: &Return| {
             let runs = metadata.runs.iter().map(|(_, hash)| hash);
@@ -447,21 +454,21 @@ fn open_cleaning<'a>(workers: &'a Workers, worker: &WorkerId, id: Token) -> Opti
 
 /// Builds the row of an open return, or returns `None` if it has ended. The row does not change while the return is
 /// open.
-fn open_row(worker: &WorkerId, id: Token, workers: &Workers) -> Option<ReturnRow> {
-    Some(ReturnRow::of(worker, open_cleaning(workers, worker, id)?, None))
+fn open_return_row(worker: &WorkerId, id: Token, workers: &Workers) -> Option<ReturnRow> {
+    Some(ReturnRow::from_cleaning(worker, open_cleaning(workers, worker, id)?, None))
 }
 
 /// Returns the hash of an open return's row. `buffer` is scratch space for the encoding.
-fn hash_open(row: &ReturnRow, buffer: &mut Vec<u8>) -> RowHash {
+fn hash_open_return(row: &ReturnRow, buffer: &mut Vec<u8>) -> RowHash {
     hash_of(buffer, Tag::Return, |key| key.worker(&row.worker).number(row.return_id.0), row)
 }
 
 /// Returns the trim key of a return, or `None` if it is still open.
-fn ended(row: &ReturnRow) -> Option<TrimKey> {
-    row.end.as_ref().map(|end| (priority(&end.result), end.ended.at, row.return_id))
+fn trim_key(row: &ReturnRow) -> Option<TrimKey> {
+    row.end.as_ref().map(|end| (retention_priority(&end.result), end.ended.at, row.return_id))
 }
 
-fn priority(result: &ReturnResult) -> RetentionPriority {
+fn retention_priority(result: &ReturnResult) -> RetentionPriority {
     match result {
         ReturnResult::Clean | ReturnResult::Spent | ReturnResult::NotReused | ReturnResult::Diverted(_) => {
             RetentionPriority::Fine

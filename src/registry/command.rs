@@ -345,7 +345,7 @@ impl Command {
     /// Returns `true` if the command affects only a few workers regardless of the cluster's size, so that applying it
     /// takes microseconds. Commands on sessions and pools may affect thousands.
     pub fn is_small(&self) -> bool {
-        const SMALL_BATCH_MAX: usize = 64;
+        const MAX_SMALL_BATCH: usize = 64;
         match self {
             Self::AcquireWorker(_)
             | Self::AcquireWorkers { .. }
@@ -358,8 +358,8 @@ impl Command {
             | Self::DropWaiter { .. }
             | Self::ExpireWaiter { .. }
             | Self::Tick => true,
-            Self::RenewLeases { renewals } => renewals.len() <= SMALL_BATCH_MAX,
-            Self::ReportProgress { runs } => runs.len() <= SMALL_BATCH_MAX,
+            Self::RenewLeases { renewals } => renewals.len() <= MAX_SMALL_BATCH,
+            Self::ReportProgress { runs } => runs.len() <= MAX_SMALL_BATCH,
             _ => false,
         }
     }

@@ -26,7 +26,7 @@ use crate::time::LogTime;
 use crate::worker::WorkerState;
 
 /// The most rows that the commands of one call can trim. Any further rows are listed by a later call.
-const TRIMMED_MAX: usize = limits::TRIM_ROWS_PER_ENTRY_MAX;
+const MAX_TRIMMED_ROWS: usize = limits::TRIM_ROWS_PER_ENTRY_MAX;
 
 /// Returns up to [`DUE_MAX`](crate::limits::DUE_MAX) commands that are due at the state's log time. The cost is
 /// proportional to the number of due commands.
@@ -46,7 +46,7 @@ pub fn due(state: &State) -> Vec<Command> {
         commands.push(Command::Admit { worker: worker.clone(), token });
     }
     if let Some(until) = state.group().due_until() {
-        let mut workers = state.deadlines.order().iter().take_while(|(at, _)| *at <= until).peekable();
+        let mut workers = state.deadlines.sorted_deadlines().iter().take_while(|(at, _)| *at <= until).peekable();
         let mut timers = state.index.timers.iter().take_while(|(at, _)| *at <= until).peekable();
         for _ in 0..limits::DUE_MAX {
             let next = timers.peek().map_or(LogTime::MAX, |(at, _)| *at);
@@ -56,16 +56,16 @@ pub fn due(state: &State) -> Vec<Command> {
             }
             match timers.next() {
                 Some((_, Timer::Waiter(waiter))) => commands.push(Command::ExpireWaiter { waiter: *waiter }),
-                Some((_, Timer::Idle(pool))) => idle_checks(state, pool, until, &mut commands),
+                Some((_, Timer::Idle(pool))) => push_idle_checks(state, pool, until, &mut commands),
                 None => break,
             }
         }
     }
     let preempting = state.index.shares.keys().filter(|pool| state.next_preemption(pool).is_some());
     commands.extend(preempting.map(|pool| Command::AskToMakeWay { pool: pool.clone() }));
-    suspended_probes(state, &mut commands);
-    outage_retries(state, &mut commands);
-    trims(state, &mut commands);
+    push_suspended_probe_retries(state, &mut commands);
+    push_outage_retries(state, &mut commands);
+    push_trims(state, &mut commands);
     commands.truncate(limits::DUE_MAX);
     commands
 }
@@ -94,10 +94,10 @@ fn deadline_command(state: &State, id: &WorkerId) -> Command {
 }
 
 /// Adds the due idle checks of a pool, up to the number that it may run concurrently.
-fn idle_checks(state: &State, pool: &PoolId, until: LogTime, commands: &mut Vec<Command>) {
+fn push_idle_checks(state: &State, pool: &PoolId, until: LogTime, commands: &mut Vec<Command>) {
     let index = state.index.pools.get(pool).expect("the index lists only pools that exist");
     let due_checks = index.idle.iter().take_while(|(at, _)| *at <= until);
-    let room = usize::try_from(index.idle_room()).unwrap_or(limits::DUE_MAX).min(limits::DUE_MAX);
+    let room = usize::try_from(index.idle_check_capacity()).unwrap_or(limits::DUE_MAX).min(limits::DUE_MAX);
     for (_, worker) in due_checks.take(room) {
         let token = state.worker(worker).expect("the index lists only workers that exist").token;
         commands.push(Command::BeginIdleCheck { worker: worker.clone(), token });
@@ -105,7 +105,7 @@ fn idle_checks(state: &State, pool: &PoolId, until: LogTime, commands: &mut Vec<
 }
 
 /// Adds an immediate retry for each worker that is in Maintenance only because of a suspended probe.
-fn suspended_probes(state: &State, commands: &mut Vec<Command>) {
+fn push_suspended_probe_retries(state: &State, commands: &mut Vec<Command>) {
     for (pool, probe) in &state.index.suspended {
         let workers = state.index.pools.get(pool).and_then(|index| index.failed_probes.get(probe));
         for worker in workers.into_iter().flatten().take(limits::DUE_MAX) {
@@ -116,7 +116,7 @@ fn suspended_probes(state: &State, commands: &mut Vec<Command>) {
 }
 
 /// Retries the workers that began a long backoff, or gave up, before their failure turned out to be a pool outage.
-fn outage_retries(state: &State, commands: &mut Vec<Command>) {
+fn push_outage_retries(state: &State, commands: &mut Vec<Command>) {
     let workers = state.pool_checks.iter().filter_map(|(pool, _)| state.delayed_in_outage(pool)).flatten();
     for worker in workers.take(limits::DUE_MAX) {
         let token = state.worker(worker).expect("the index lists only workers that exist").token;
@@ -125,29 +125,29 @@ fn outage_retries(state: &State, commands: &mut Vec<Command>) {
 }
 
 /// Adds `Trim` commands for the tables that exceed their retention by more than the slack.
-fn trims(state: &State, commands: &mut Vec<Command>) {
+fn push_trims(state: &State, commands: &mut Vec<Command>) {
     let now = state.log_time();
     let mut trim = |table, rows: usize| {
-        let times = rows.min(TRIMMED_MAX).div_ceil(limits::TRIM_ROWS_MAX);
+        let times = rows.min(MAX_TRIMMED_ROWS).div_ceil(limits::TRIM_ROWS_MAX);
         commands.extend(std::iter::repeat_n(Command::Trim { table }, times));
     };
     if state.cold.events_trim_due(now) {
-        trim(TrimTable::Events, state.cold.events_to_trim(now, TRIMMED_MAX));
+        trim(TrimTable::Events, state.cold.events_to_trim(now, MAX_TRIMMED_ROWS));
     }
     if state.cold.returns_trim_due(now) {
-        trim(TrimTable::Returns, state.cold.returns_to_trim(now, TRIMMED_MAX));
+        trim(TrimTable::Returns, state.cold.returns_to_trim(now, MAX_TRIMMED_ROWS));
     }
     if state.index.job_key_ends.first().is_some_and(|(at, _)| *at + limits::TRIM_SLACK < now) {
         trim(
             TrimTable::JobKeys,
-            state.index.job_key_ends.iter().take_while(|(at, _)| *at < now).take(TRIMMED_MAX).count(),
+            state.index.job_key_ends.iter().take_while(|(at, _)| *at < now).take(MAX_TRIMMED_ROWS).count(),
         );
     }
-    let (outcomes, clients) = (state.outcomes.ends(), &state.index.client_ends);
+    let (outcomes, clients) = (state.outcomes.expiry_times(), &state.index.client_ends);
     let late = |at: LogTime| at + limits::TRIM_SLACK < now;
     if outcomes.first().is_some_and(|(at, _)| late(*at)) || clients.first().is_some_and(|(at, _)| late(*at)) {
-        let outcomes = outcomes.iter().take_while(|(at, _)| *at < now).take(TRIMMED_MAX).count();
-        let clients = clients.iter().take_while(|(at, _)| *at < now).take(TRIMMED_MAX).count();
+        let outcomes = outcomes.iter().take_while(|(at, _)| *at < now).take(MAX_TRIMMED_ROWS).count();
+        let clients = clients.iter().take_while(|(at, _)| *at < now).take(MAX_TRIMMED_ROWS).count();
         trim(TrimTable::Outcomes, outcomes.max(clients));
     }
 }

@@ -6,7 +6,8 @@
 //! # Invariants
 //!
 //! * The sorted index contains every deadline that is less than [`INDEX_DELAY`] away.
-//! * One log entry defers at most [`DEFERRED_PER_ENTRY_MAX`] deadlines, which bounds the work that it leaves for a later entry.
+//! * One log entry defers at most [`MAX_DEFERRED_PER_ENTRY`] deadlines, which bounds the work that it leaves for a
+//!   later entry.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -18,7 +19,7 @@ use crate::time::{LogTime, Millis};
 const INDEX_DELAY: Millis = Millis::secs(5);
 /// The most deadlines that one log entry may defer, which is enough for a full frame of acquires and returns. An entry
 /// that sets more, such as one that opens sessions, indexes the rest immediately.
-const DEFERRED_PER_ENTRY_MAX: usize = limits::FRAME_COMMANDS_MAX;
+const MAX_DEFERRED_PER_ENTRY: usize = limits::FRAME_COMMANDS_MAX;
 
 /// A deadline that is waiting to enter the sorted index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,7 +58,7 @@ impl<K: Ord> DeadlineIndex<K> {
     }
 
     /// Builds the index from all deadlines at once, which is faster than inserting them one by one.
-    pub(crate) fn of(all: impl Iterator<Item = (u32, K, LogTime)>) -> Self {
+    pub(crate) fn from_deadlines(all: impl Iterator<Item = (u32, K, LogTime)>) -> Self {
         let mut ends = Self::new();
         let mut order = Vec::new();
         for (slot, key, end) in all.filter(|(.., end)| *end < LogTime::MAX) {
@@ -96,7 +97,7 @@ impl<K: Ord> DeadlineIndex<K> {
         if end == LogTime::MAX {
             return;
         }
-        if end > now + INDEX_DELAY + INDEX_DELAY && self.deferred_in_entry < DEFERRED_PER_ENTRY_MAX {
+        if end > now + INDEX_DELAY + INDEX_DELAY && self.deferred_in_entry < MAX_DEFERRED_PER_ENTRY {
             self.deferred_in_entry += 1;
             self.deferred.push_back(DeferredDeadline { since: now, end, slot });
         } else {
@@ -121,7 +122,7 @@ impl<K: Ord> DeadlineIndex<K> {
     }
 
     /// Returns the indexed deadlines in order, which include all that are due soon.
-    pub(crate) const fn order(&self) -> &BTreeSet<(LogTime, K)> {
+    pub(crate) const fn sorted_deadlines(&self) -> &BTreeSet<(LogTime, K)> {
         &self.order
     }
 
@@ -168,8 +169,9 @@ mod tests {
             ends.set(slot, name(slot), far, start);
         }
         ends.set(4, name(4), LogTime(9_000), start);
-        let order =
-            |ends: &DeadlineIndex<String>| ends.order().iter().map(|(_, name)| name.clone()).collect::<Vec<_>>();
+        let order = |ends: &DeadlineIndex<String>| {
+            ends.sorted_deadlines().iter().map(|(_, name)| name.clone()).collect::<Vec<_>>()
+        };
         assert_eq!(order(&ends), ["thing-4"]);
         ends.set(4, name(4), LogTime::MAX, start);
         assert!(order(&ends).is_empty() && !ends.is_empty(), "none is near");
@@ -188,24 +190,24 @@ mod tests {
 
     #[test]
     fn entry_defers_a_bounded_number_of_deadlines() {
-        let (most, far) = (DEFERRED_PER_ENTRY_MAX as u32, LogTime(100_000));
+        let (most, far) = (MAX_DEFERRED_PER_ENTRY as u32, LogTime(100_000));
         let mut ends = DeadlineIndex::new();
         let enter = |ends: &mut DeadlineIndex<u32>, slots: std::ops::Range<u32>, now: LogTime| {
             ends.index_deferred(now, Some);
             slots.for_each(|slot| ends.set(slot, || slot, far, now));
-            ends.order().len()
+            ends.sorted_deadlines().len()
         };
         assert_eq!(
             enter(&mut ends, 0..3 * most, LogTime(0)),
-            2 * DEFERRED_PER_ENTRY_MAX,
+            2 * MAX_DEFERRED_PER_ENTRY,
             "it orders the others itself"
         );
         assert_eq!(
             enter(&mut ends, 3 * most..4 * most, LogTime(1)),
-            2 * DEFERRED_PER_ENTRY_MAX,
+            2 * MAX_DEFERRED_PER_ENTRY,
             "each may leave as many"
         );
-        assert_eq!(enter(&mut ends, 0..0, LogTime(0) + INDEX_DELAY), 3 * DEFERRED_PER_ENTRY_MAX);
+        assert_eq!(enter(&mut ends, 0..0, LogTime(0) + INDEX_DELAY), 3 * MAX_DEFERRED_PER_ENTRY);
         ends.check(LogTime(0) + INDEX_DELAY, Some).unwrap();
     }
 }

@@ -23,16 +23,16 @@ use crate::plan::EncodedReceipt;
 use crate::time::LogTime;
 
 /// The version of the frame encoding.
-const FORMAT: u8 = 1;
+const FRAME_FORMAT_VERSION: u8 = 1;
 /// The maximum size of a frame's header, which precedes its requests.
-const HEADER_BYTES_MAX: usize = 48;
+const MAX_HEADER_BYTES: usize = 48;
 /// The bytes to preallocate per request. This is enough for an acquire or a return; a report needs more.
-const REQUEST_BYTES: usize = 256;
+const INITIAL_BYTES_PER_REQUEST: usize = 256;
 
 /// The first byte of each hand-decoded command, which is its variant index in [`Command`].
-const ACQUIRE_WORKER: u8 = 6;
-const BEGIN_RETURN: u8 = 9;
-const COMPLETE_CLEANING: u8 = 12;
+const ACQUIRE_WORKER_TAG: u8 = 6;
+const BEGIN_RETURN_TAG: u8 = 9;
+const COMPLETE_CLEANING_TAG: u8 = 12;
 
 /// The payload of one log entry: a timestamp and a batch of requests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,7 +90,7 @@ pub struct RequestMark {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The version byte is missing or unknown. The replica must stop instead of applying the entry.
-    #[error("frame format {0:?} is unknown; this build knows {FORMAT}")]
+    #[error("frame format {0:?} is unknown; this build knows {FRAME_FORMAT_VERSION}")]
     UnknownFormat(Option<u8>),
     /// The frame's body is malformed.
     #[error("frame does not decode: {0}")]
@@ -104,8 +104,8 @@ pub enum FrameError {
 impl Frame {
     /// Encodes the frame.
     pub fn encode(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(HEADER_BYTES_MAX + self.requests.len() * REQUEST_BYTES);
-        bytes.push(FORMAT);
+        let mut bytes = Vec::with_capacity(MAX_HEADER_BYTES + self.requests.len() * INITIAL_BYTES_PER_REQUEST);
+        bytes.push(FRAME_FORMAT_VERSION);
         append(self, &mut bytes);
         bytes
     }
@@ -115,8 +115,8 @@ impl Frame {
         let count: usize = requests.iter().map(EncodedRequests::count).sum();
         let head: Header = (term, stamp, wall_ms, gap, count as u64);
         let size: usize = requests.iter().map(EncodedRequests::size).sum();
-        let mut bytes = Vec::with_capacity(HEADER_BYTES_MAX + size);
-        bytes.push(FORMAT);
+        let mut bytes = Vec::with_capacity(MAX_HEADER_BYTES + size);
+        bytes.push(FRAME_FORMAT_VERSION);
         append(&head, &mut bytes);
         requests.iter().for_each(|requests| bytes.extend_from_slice(&requests.bytes));
         bytes
@@ -129,14 +129,14 @@ impl Frame {
 
     /// Decodes a frame.
     pub fn decode(bytes: &[u8]) -> Result<Self, FrameError> {
-        let Some((&FORMAT, mut body)) = bytes.split_first() else {
+        let Some((&FRAME_FORMAT_VERSION, mut body)) = bytes.split_first() else {
             return Err(FrameError::UnknownFormat(bytes.first().copied()));
         };
         let frame = Self::read(&mut body).map_err(|error| FrameError::Malformed(error.to_string()))?;
         if !body.is_empty() {
             return Err(FrameError::Malformed(format!("{} bytes left over", body.len())));
         }
-        frame.unknown_level().map_or(Ok(frame), |level| Err(FrameError::UnknownFeatureLevel(level)))
+        frame.unsupported_feature_level().map_or(Ok(frame), |level| Err(FrameError::UnknownFeatureLevel(level)))
     }
 
     fn read(from: &mut &[u8]) -> postcard::Result<Self> {
@@ -150,7 +150,7 @@ impl Frame {
     }
 
     /// Returns the feature level that the frame raises the cluster to, if this build does not support it.
-    fn unknown_level(&self) -> Option<u32> {
+    fn unsupported_feature_level(&self) -> Option<u32> {
         let raised = |request: &Request| {
             if let Command::RaiseFeatureLevel { level } = &request.command { Some(*level) } else { None }
         };
@@ -159,13 +159,13 @@ impl Frame {
 
     /// Returns the number of commands in an encoded frame without decoding them, or `None` if the header is invalid.
     pub fn count(bytes: &[u8]) -> Option<usize> {
-        split(bytes).map(|(count, _)| count)
+        split_header(bytes).map(|(count, _)| count)
     }
 }
 
 /// Returns the request count of an encoded frame and the bytes of its requests.
-fn split(bytes: &[u8]) -> Option<(usize, &[u8])> {
-    let (&FORMAT, body) = bytes.split_first()? else { return None };
+fn split_header(bytes: &[u8]) -> Option<(usize, &[u8])> {
+    let (&FRAME_FORMAT_VERSION, body) = bytes.split_first()? else { return None };
     let (head, requests): (Header, &[u8]) = postcard::take_from_bytes(body).ok()?;
     Some((usize::try_from(head.4).ok()?, requests))
 }
@@ -180,13 +180,13 @@ impl Request {
 impl EncodedRequests {
     /// Creates an empty list with capacity for `requests` requests.
     pub fn with_room(requests: usize) -> Self {
-        Self { bytes: Vec::with_capacity(requests * REQUEST_BYTES), count: 0 }
+        Self { bytes: Vec::with_capacity(requests * INITIAL_BYTES_PER_REQUEST), count: 0 }
     }
 
     /// Extracts the requests from an encoded frame without validating them. [`Frame::decode`] must already have
     /// accepted the frame.
     pub fn of_frame(bytes: &[u8]) -> Option<Self> {
-        split(bytes).map(|(count, requests)| Self { bytes: requests.to_vec(), count })
+        split_header(bytes).map(|(count, requests)| Self { bytes: requests.to_vec(), count })
     }
 
     /// Appends a request and returns its encoded size.
@@ -224,12 +224,12 @@ struct DecodeCache {
 }
 
 impl DecodeCache {
-    fn receipt(&mut self, from: &mut &[u8]) -> postcard::Result<EncodedReceipt> {
+    fn read_receipt(&mut self, from: &mut &[u8]) -> postcard::Result<EncodedReceipt> {
         let buffer = self.receipts.get_or_insert_with(|| Arc::from(*from));
         EncodedReceipt::read(from, buffer.clone())
     }
 
-    fn name(&mut self, from: &mut &[u8]) -> postcard::Result<Arc<str>> {
+    fn read_name(&mut self, from: &mut &[u8]) -> postcard::Result<Arc<str>> {
         let text: &str = read(from)?;
         let last = text.as_bytes().last().copied().unwrap_or_default();
         let known = &mut self.names[(usize::from(last) + text.len()) % 16];
@@ -245,16 +245,16 @@ impl Request {
         let mark = if read(from)? { Some(read_mark(from, cache)?) } else { None };
         let whole = *from;
         let command = match read::<u8>(from)? {
-            ACQUIRE_WORKER => Command::AcquireWorker(Box::new(read_acquire(from, cache)?)),
-            BEGIN_RETURN => {
+            ACQUIRE_WORKER_TAG => Command::AcquireWorker(Box::new(read_acquire(from, cache)?)),
+            BEGIN_RETURN_TAG => {
                 let worker = read_worker(from, cache)?;
                 let (job, epoch, secret, outcome, exit_code) = read(from)?;
                 Command::BeginReturn { worker, job, epoch, secret, outcome, exit_code }
             }
-            COMPLETE_CLEANING => {
+            COMPLETE_CLEANING_TAG => {
                 let worker = read_worker(from, cache)?;
                 let (run, session) = read(from)?;
-                Command::CompleteCleaning { worker, run, session, receipt: cache.receipt(from)? }
+                Command::CompleteCleaning { worker, run, session, receipt: cache.read_receipt(from)? }
             }
             _ => {
                 *from = whole;
@@ -267,7 +267,7 @@ impl Request {
     fn write(&self, to: &mut Vec<u8>) {
         if let Command::CompleteCleaning { worker, run, session, receipt } = &self.command {
             append(&self.mark, to);
-            to.push(COMPLETE_CLEANING);
+            to.push(COMPLETE_CLEANING_TAG);
             append(&(worker, run, session), to);
             to.extend_from_slice(receipt.bytes());
         } else {
@@ -278,7 +278,7 @@ impl Request {
 
 fn read_mark(from: &mut &[u8], cache: &mut DecodeCache) -> postcard::Result<RequestMark> {
     let id = match read::<u8>(from)? {
-        0 => RequestId::Numbered { client: ClientId(cache.name(from)?), seq: read(from)? },
+        0 => RequestId::Numbered { client: ClientId(cache.read_name(from)?), seq: read(from)? },
         1 => RequestId::Named(read::<&str>(from)?.into()),
         _ => return Err(postcard::Error::DeserializeBadEnum),
     };
@@ -287,13 +287,13 @@ fn read_mark(from: &mut &[u8], cache: &mut DecodeCache) -> postcard::Result<Requ
 }
 
 fn read_worker(from: &mut &[u8], cache: &mut DecodeCache) -> postcard::Result<WorkerId> {
-    Ok(WorkerId { pool: PoolId(cache.name(from)?), name: read::<&str>(from)?.into() })
+    Ok(WorkerId { pool: PoolId(cache.read_name(from)?), name: read::<&str>(from)?.into() })
 }
 
 fn read_acquire(from: &mut &[u8], cache: &mut DecodeCache) -> postcard::Result<AcquireWorker> {
-    let pool = PoolId(cache.name(from)?);
+    let pool = PoolId(cache.read_name(from)?);
     let (selector, name, job, job_labels) = read(from)?;
-    let holder = cache.name(from)?;
+    let holder = cache.read_name(from)?;
     let (secret, ttl, wait, priority) = read(from)?;
     Ok(AcquireWorker { pool, selector, name, job, job_labels, holder, secret, ttl, wait, priority })
 }

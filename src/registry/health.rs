@@ -94,14 +94,14 @@ pub struct Measures {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Assessment {
     /// The first measurement that failed, if any.
-    pub(crate) first: Option<Miss>,
+    pub(crate) first: Option<MissedMeasurement>,
     /// The measurements that must clear their thresholds by the recovery margin from now on.
     pub(crate) missed: MissedThresholds,
 }
 
 /// A measurement that is missing or outside its threshold.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Miss {
+pub(crate) struct MissedMeasurement {
     /// The measurement that failed.
     pub(crate) measure: Measure,
     /// Whether the measurement is missing from the receipt.
@@ -158,7 +158,7 @@ impl Thresholds {
     pub(crate) fn assess(&self, measures: &Measures, before: MissedThresholds) -> Assessment {
         let (mut first, mut missed) = (None, MissedThresholds::default());
         for measure in Measure::ALL {
-            let Some(bound) = self.bound(measure, before) else { continue };
+            let Some(bound) = self.effective_threshold(measure, before) else { continue };
             let (name, side) = (measure.name(), measure.side());
             let miss = match measures.of(measure) {
                 None => {
@@ -174,7 +174,7 @@ impl Thresholds {
                 }
             };
             if let (None, Some((unmeasured, description))) = (&first, miss) {
-                first = Some(Miss { measure, unmeasured, description });
+                first = Some(MissedMeasurement { measure, unmeasured, description });
             }
         }
         Assessment { first, missed }

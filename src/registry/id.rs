@@ -18,9 +18,9 @@ use serde::{Deserialize, Serialize};
 /// Deserializes a string directly into an `Arc<str>`. Serde would allocate a `String` first, and every command and row
 /// contains several.
 pub(crate) fn shared<'de, D: Deserializer<'de>>(from: D) -> Result<Arc<str>, D::Error> {
-    struct Text;
+    struct ArcStrVisitor;
 
-    impl Visitor<'_> for Text {
+    impl Visitor<'_> for ArcStrVisitor {
         type Value = Arc<str>;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -32,7 +32,7 @@ pub(crate) fn shared<'de, D: Deserializer<'de>>(from: D) -> Result<Arc<str>, D::
         }
     }
 
-    from.deserialize_str(Text)
+    from.deserialize_str(ArcStrVisitor)
 }
 
 /// Compares two strings for equality, checking the pointers first because rows and commands usually share their names.

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::failure_policy::{Culprit, JobKey, JobKeyId, Strikes, slot};
+use crate::failure_policy::{Culprit, JobKey, JobKeyId, Strikes, time_slot};
 use crate::id::{AccountId, AgentId, ClientId, PoolId, SessionId, WaiterId, WorkerId};
 use crate::limits;
 use crate::needs::Absence;
@@ -136,7 +136,7 @@ struct RareKeys {
 }
 
 impl IndexKeys {
-    pub(crate) fn of(worker: &Worker) -> Self {
+    pub(crate) fn from_worker(worker: &Worker) -> Self {
         let cleaning = worker.cleaning();
         let (offer, idle) = match &worker.state {
             WorkerState::Available { offer, idle_check_at, .. } => (Some(*offer), *idle_check_at),
@@ -156,7 +156,7 @@ impl IndexKeys {
             idle,
             idle_checking: cleaning.is_some_and(|cleaning| cleaning.cause == Cause::IdleCheck),
             frozen: cleaning.map(|cleaning| cleaning.generation),
-            rare: if is_plain(worker) { None } else { RareKeys::of(worker) },
+            rare: if is_in_service_without_failures(worker) { None } else { RareKeys::from_worker(worker) },
         }
     }
 
@@ -168,13 +168,13 @@ impl IndexKeys {
         self.offer
     }
 
-    pub(crate) const fn frozen(&self) -> Option<u64> {
+    pub(crate) const fn frozen_generation(&self) -> Option<u64> {
         self.frozen
     }
 }
 
 /// Returns `true` if a worker is in service and has no recorded failures.
-fn is_plain(worker: &Worker) -> bool {
+fn is_in_service_without_failures(worker: &Worker) -> bool {
     let in_use = match worker.state.kind() {
         StateKind::Cleaning | StateKind::Available | StateKind::Busy => true,
         StateKind::Ready => worker.cordon.is_none(),
@@ -184,14 +184,14 @@ fn is_plain(worker: &Worker) -> bool {
 }
 
 impl RareKeys {
-    fn of(worker: &Worker) -> Option<Box<Self>> {
+    fn from_worker(worker: &Worker) -> Option<Box<Self>> {
         let retired = worker.state.kind() == StateKind::Retired;
         let keys = Self {
             strikes: if retired { Strikes::new() } else { worker.failures().culprits.clone() },
             failed_probe: worker.failed_probe().cloned(),
             delayed_retry: worker.delayed_retry_cause(),
             quarantined: !retired && worker.failures().quarantined,
-            absence: Absence::of(worker),
+            absence: Absence::from_worker(worker),
         };
         (keys != Self::default()).then(|| Box::new(keys))
     }
@@ -231,16 +231,16 @@ impl Index {
         }
         // Most pools have no idle checks.
         if pool.idle_timer.is_some() || !pool.idle.is_empty() {
-            self.refresh_idle(&id.pool);
+            self.update_idle_check_timer(&id.pool);
         }
     }
 
     /// Adds a worker to its agent's list.
-    pub(crate) fn list_worker(&mut self, agent: &AgentId, id: &WorkerId) {
+    pub(crate) fn add_worker_to_agent(&mut self, agent: &AgentId, id: &WorkerId) {
         self.agent_workers.entry(agent.clone()).or_default().insert(id.clone());
     }
 
-    pub(crate) fn unlist_worker(&mut self, agent: &AgentId, id: &WorkerId) {
+    pub(crate) fn remove_worker_from_agent(&mut self, agent: &AgentId, id: &WorkerId) {
         let workers = self.agent_workers.get_mut(agent).expect("every worker is listed with its agent");
         workers.remove(id);
         if workers.is_empty() {
@@ -250,7 +250,10 @@ impl Index {
 
     /// Fills the empty indexes from all workers, which must be sorted by ID. Each index is built in bulk, because
     /// inserting workers one by one would take a quarter of the startup time.
-    pub(crate) fn fill<'a>(&mut self, all: impl Iterator<Item = (&'a WorkerId, &'a Worker)>) -> Result<(), String> {
+    pub(crate) fn build_from_workers<'a>(
+        &mut self,
+        all: impl Iterator<Item = (&'a WorkerId, &'a Worker)>,
+    ) -> Result<(), String> {
         let mut admissions = Vec::new();
         let mut served: BTreeMap<AgentId, Vec<WorkerId>> = BTreeMap::new();
         let mut all = all.peekable();
@@ -259,12 +262,12 @@ impl Index {
                 self.pools.get_mut(&pool_id).ok_or_else(|| format!("workers belong to unknown pool {pool_id}"))?;
             let (mut free, mut idle): (BTreeMap<u32, Vec<_>>, _) = (BTreeMap::new(), Vec::new());
             while let Some((id, worker)) = all.next_if(|(id, _)| id.pool == pool_id) {
-                let keys = IndexKeys::of(worker);
+                let keys = IndexKeys::from_worker(worker);
                 let class = pool.classes.get_mut(&keys.class);
                 let class = class.ok_or_else(|| format!("worker {id} has unknown class {}", keys.class))?;
                 class.members += 1;
                 class.counts[keys.kind as usize] += 1;
-                pool.count(id, &keys);
+                pool.add_to_counters(id, &keys);
                 admissions.extend(keys.admission.then(|| id.clone()));
                 idle.extend(keys.idle.map(|at| (at, id.clone())));
                 if let Some(offer) = keys.offer {
@@ -281,7 +284,7 @@ impl Index {
         self.agent_workers =
             served.into_iter().map(|(agent, workers)| (agent, workers.into_iter().collect())).collect();
         let pools: Vec<_> = self.pools.keys().cloned().collect();
-        pools.iter().for_each(|pool| self.refresh_idle(pool));
+        pools.iter().for_each(|pool| self.update_idle_check_timer(pool));
         Ok(())
     }
 
@@ -298,9 +301,9 @@ impl Index {
     }
 
     /// Sets the pool's timer to its next idle check, or clears it if the pool has no room for another check.
-    fn refresh_idle(&mut self, id: &PoolId) {
+    fn update_idle_check_timer(&mut self, id: &PoolId) {
         let Some(pool) = self.pools.get_mut(id) else { return };
-        let wanted = if pool.idle_room() > 0 { pool.idle.first().map(|(at, _)| *at) } else { None };
+        let wanted = if pool.idle_check_capacity() > 0 { pool.idle.first().map(|(at, _)| *at) } else { None };
         if wanted == pool.idle_timer {
             return;
         }
@@ -373,17 +376,17 @@ impl PoolIndex {
             }
         }
         if let Some(keys) = &keys.rare {
-            self.remove_rare(id, keys);
+            self.remove_rare_keys(id, keys);
         }
     }
 
-    fn remove_rare(&mut self, id: &WorkerId, keys: &RareKeys) {
+    fn remove_rare_keys(&mut self, id: &WorkerId, keys: &RareKeys) {
         for strike in keys.strikes.iter() {
             let slots = self.strikes.get_mut(&strike.cause).expect("every strike is counted");
-            let workers = slots.get_mut(&slot(strike.at)).expect("in its slot");
+            let workers = slots.get_mut(&time_slot(strike.at)).expect("in its slot");
             *workers -= 1;
             if *workers == 0 {
-                slots.remove(&slot(strike.at));
+                slots.remove(&time_slot(strike.at));
             }
             if slots.is_empty() {
                 self.strikes.remove(&strike.cause);
@@ -424,24 +427,24 @@ impl PoolIndex {
         if let Some(at) = keys.idle {
             self.idle.insert((at, id.clone()));
         }
-        self.count(id, keys);
+        self.add_to_counters(id, keys);
     }
 
     /// Adds a worker with these keys to the pool's counters and failure indexes.
-    fn count(&mut self, id: &WorkerId, keys: &IndexKeys) {
+    fn add_to_counters(&mut self, id: &WorkerId, keys: &IndexKeys) {
         self.counts[keys.kind as usize] += 1;
         self.idle_checking += u64::from(keys.idle_checking);
         if let Some(generation) = keys.frozen {
             *self.frozen.entry(generation).or_default() += 1;
         }
         if let Some(keys) = &keys.rare {
-            self.count_rare(id, keys);
+            self.add_rare_keys(id, keys);
         }
     }
 
-    fn count_rare(&mut self, id: &WorkerId, keys: &RareKeys) {
+    fn add_rare_keys(&mut self, id: &WorkerId, keys: &RareKeys) {
         for strike in keys.strikes.iter() {
-            *self.strikes.entry(strike.cause.clone()).or_default().entry(slot(strike.at)).or_default() += 1;
+            *self.strikes.entry(strike.cause.clone()).or_default().entry(time_slot(strike.at)).or_default() += 1;
         }
         if let Some(probe) = &keys.failed_probe {
             self.failed_probes.entry(probe.clone()).or_default().insert(id.clone());
@@ -457,20 +460,20 @@ impl PoolIndex {
 
     /// Returns the number of additional idle checks that may start. The total is limited to 5% of the workers that are
     /// not Retired, but at least one.
-    pub(crate) fn idle_room(&self) -> u64 {
-        let limit = (self.living() * limits::IDLE_CHECK_PERMILLE_MAX as u64 / 1_000).max(1);
+    pub(crate) fn idle_check_capacity(&self) -> u64 {
+        let limit = (self.non_retired_count() * limits::IDLE_CHECK_PERMILLE_MAX as u64 / 1_000).max(1);
         limit.saturating_sub(self.idle_checking)
     }
 
     /// Returns the number of workers that are not Retired.
-    pub(crate) fn living(&self) -> u64 {
+    pub(crate) fn non_retired_count(&self) -> u64 {
         self.counts.iter().sum::<u64>() - self.counts[StateKind::Retired as usize]
     }
 
     /// Returns the number of workers that `culprit` sent to Maintenance since the start of the slot that contains
     /// `from`.
     pub(crate) fn strikes_since(&self, culprit: &Culprit, from: LogTime) -> u64 {
-        self.strikes.get(culprit).map_or(0, |slots| slots.range(slot(from)..).map(|(_, workers)| workers).sum())
+        self.strikes.get(culprit).map_or(0, |slots| slots.range(time_slot(from)..).map(|(_, workers)| workers).sum())
     }
 
     pub(crate) fn add_class(&mut self, number: u32, labels: &Arc<Labels>) {
@@ -497,7 +500,7 @@ impl PoolIndex {
     }
 
     /// Returns the number of workers in each state that match a queue.
-    pub(crate) fn fitting(&self, queue: &WaitQueue) -> [u64; 7] {
+    pub(crate) fn matching_workers_by_state(&self, queue: &WaitQueue) -> [u64; 7] {
         let mut sums = [0; 7];
         for class in queue.classes.iter().filter_map(|number| self.classes.get(number)) {
             sums.iter_mut().zip(class.counts).for_each(|(sum, count)| *sum += count);
@@ -514,7 +517,7 @@ impl PoolIndex {
     }
 
     /// Returns `true` if the queue's waiters want exactly one more worker than are free, leased or being cleaned.
-    pub(crate) fn lacks_one(&self, key: &QueueKey) -> bool {
+    pub(crate) fn is_one_worker_short(&self, key: &QueueKey) -> bool {
         let (queue, count) = (self.wait_queues.get(key), u64::from(key.1));
         queue.is_some_and(|queue| {
             count > 1 && !self.has_in_service(queue, count) && self.has_in_service(queue, count - 1)
@@ -531,7 +534,7 @@ impl PoolIndex {
     }
 
     /// Returns the queues that wait for the worker with this name.
-    pub(crate) fn named(&self, name: &Arc<str>) -> impl Iterator<Item = (&QueueKey, &WaitQueue)> {
+    pub(crate) fn queues_for_worker(&self, name: &Arc<str>) -> impl Iterator<Item = (&QueueKey, &WaitQueue)> {
         let first: QueueKey = ((Some(name.clone()), Arc::default()), 0);
         let name = name.clone();
         self.wait_queues.range(first..).take_while(move |(key, _)| key.0.0.as_ref() == Some(&name))

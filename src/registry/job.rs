@@ -81,7 +81,7 @@ pub enum JobEnd {
 impl JobEnd {
     /// Determines how a job ended if no operator stopped it. `reported` is the holder's outcome and exit code, and
     /// `has_session` says whether the worker's agent is connected.
-    pub(crate) fn of(
+    pub(crate) fn classify(
         lease: &Lease,
         cause: Cause,
         reported: (Option<JobOutcome>, Option<u8>),

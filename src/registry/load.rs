@@ -17,7 +17,7 @@ use crate::id::{AccountId, AgentId, ClientId, PoolId, RequestId, Revision, Sessi
 use crate::index::{Index, IndexKeys, deadline};
 use crate::limits;
 use crate::row::{RowError, Table as Tag, decode};
-use crate::selector::share;
+use crate::selector::labels_to_arc;
 use crate::state::{LoadError, State, each_table};
 use crate::table::{KeyParts, RowKey, Rows, row_hash};
 use crate::worker::Worker;
@@ -54,13 +54,13 @@ impl StateLoader {
     /// Returns an error if the rows are inconsistent or were written by a later release.
     pub fn done(self) -> Result<State, LoadError> {
         let mut state = self.state;
-        state.loaded().map_err(LoadError::Inconsistent)?;
+        state.finish_loading().map_err(LoadError::Inconsistent)?;
         let level = state.group().feature_level;
         if level > limits::FEATURE_LEVEL {
             return Err(LoadError::UnknownFeatureLevel(level));
         }
         state.index = state.build_index().map_err(LoadError::Inconsistent)?;
-        state.sum = state.sum.wrapping_add(state.cold.sum(&state.workers));
+        state.sum = state.sum.wrapping_add(state.cold.sum_row_hashes(&state.workers));
         state.pending = Changes::default();
         Ok(state)
     }
@@ -74,78 +74,78 @@ impl StateLoader {
         Some(if is(Tag::Applied) {
             decode(value).map(|revision| state.revision = revision).map(|()| 0)
         } else if is(Tag::Group) {
-            put(&mut state.group, Some(()), row)
+            load_table_row(&mut state.group, Some(()), row)
         } else if is(Tag::Pool) {
-            put(&mut state.pools, parts.text().map(PoolId), row)
+            load_table_row(&mut state.pools, parts.text().map(PoolId), row)
         } else if is(Tag::Plan) {
-            put(&mut state.frozen, parts.text().map(PoolId).zip(parts.number()), row)
+            load_table_row(&mut state.frozen, parts.text().map(PoolId).zip(parts.number()), row)
         } else if is(Tag::Class) {
-            put(&mut state.classes, parts.text().map(PoolId).zip(parts.ordinal()), row)
+            load_table_row(&mut state.classes, parts.text().map(PoolId).zip(parts.ordinal()), row)
         } else if is(Tag::Agent) {
-            put(&mut state.agents, parts.text().map(AgentId), row)
+            load_table_row(&mut state.agents, parts.text().map(AgentId), row)
         } else if is(Tag::Worker) {
-            self.worker(parts.worker(), row)
+            self.load_worker(parts.worker(), row)
         } else if is(Tag::Waiter) {
-            put(&mut state.waiters, parts.number().map(WaiterId), row)
+            load_table_row(&mut state.waiters, parts.number().map(WaiterId), row)
         } else if is(Tag::Count) {
-            put(&mut state.counts, parts.number().map(WaiterId), row)
+            load_table_row(&mut state.counts, parts.number().map(WaiterId), row)
         } else if is(Tag::Outcome) {
-            self.outcome(request_id(&mut parts), row)
+            self.load_outcome(request_id(&mut parts), row)
         } else if is(Tag::Client) {
-            put(&mut state.clients, parts.text().map(ClientId), row)
+            load_table_row(&mut state.clients, parts.text().map(ClientId), row)
         } else if is(Tag::Mark) {
-            put(&mut state.marks, parts.number().map(Revision), row)
+            load_table_row(&mut state.marks, parts.number().map(Revision), row)
         } else if is(Tag::Statistics) {
-            put(&mut state.statistics, parts.text().map(PoolId), row)
+            load_table_row(&mut state.statistics, parts.text().map(PoolId), row)
         } else if is(Tag::JobKey) {
-            put(&mut state.job_keys, parts.text().map(PoolId).zip(parts.text()), row)
+            load_table_row(&mut state.job_keys, parts.text().map(PoolId).zip(parts.text()), row)
         } else if is(Tag::Lineage) {
-            put(&mut state.lineage, Some(()), row)
+            load_table_row(&mut state.lineage, Some(()), row)
         } else if is(Tag::Account) {
-            put(&mut state.accounts, parts.text().map(AccountId), row)
+            load_table_row(&mut state.accounts, parts.text().map(AccountId), row)
         } else if is(Tag::Team) {
-            put(&mut state.teams, parts.text().map(AccountId), row)
+            load_table_row(&mut state.teams, parts.text().map(AccountId), row)
         } else if is(Tag::Warm) {
-            put(&mut state.warm, parts.worker(), row)
+            load_table_row(&mut state.warm, parts.worker(), row)
         } else if is(Tag::Visit) {
-            put(&mut state.visits, parts.worker(), row)
+            load_table_row(&mut state.visits, parts.worker(), row)
         } else if is(Tag::Since) {
-            put(&mut state.since, parts.number().map(WaiterId), row)
+            load_table_row(&mut state.since, parts.number().map(WaiterId), row)
         } else if is(Tag::Asked) {
-            put(&mut state.asked, parts.worker(), row)
+            load_table_row(&mut state.asked, parts.worker(), row)
         } else if is(Tag::Usage) {
-            put(&mut state.usage, parts.text().map(PoolId).zip(parts.text()), row)
+            load_table_row(&mut state.usage, parts.text().map(PoolId).zip(parts.text()), row)
         } else if is(Tag::FailedCheck) {
-            put(&mut state.failed_checks, parts.worker(), row)
+            load_table_row(&mut state.failed_checks, parts.worker(), row)
         } else if is(Tag::PoolChecks) {
-            put(&mut state.pool_checks, parts.text().map(PoolId), row)
+            load_table_row(&mut state.pool_checks, parts.text().map(PoolId), row)
         } else if is(Tag::JobResults) {
-            put(&mut state.job_results, parts.text().map(PoolId), row)
+            load_table_row(&mut state.job_results, parts.text().map(PoolId), row)
         } else {
             return None;
         })
     }
 
-    fn outcome(&mut self, id: Option<RequestId>, (key, value): Row<'_>) -> Result<u128, RowError> {
+    fn load_outcome(&mut self, id: Option<RequestId>, (key, value): Row<'_>) -> Result<u128, RowError> {
         let id = id.ok_or_else(|| RowError("key is malformed".into()))?;
         Ok(self.state.outcomes.load(id, decode(value)?, row_hash(key, value)))
     }
 
     /// Loads a worker, sharing the strings of its own name, its pool and its agent, whose rows are loaded earlier.
     /// Without sharing, a loaded state would use a quarter more memory.
-    fn worker(&mut self, id: Option<WorkerId>, (key, value): Row<'_>) -> Result<u128, RowError> {
+    fn load_worker(&mut self, id: Option<WorkerId>, (key, value): Row<'_>) -> Result<u128, RowError> {
         let mut worker: Worker = decode(value)?;
         if id.as_ref() != Some(&worker.id) {
             return Err(RowError("the key does not match the worker's ID".into()));
         }
-        if let Some(pool) = self.state.pools.known(&worker.id.pool) {
+        if let Some(pool) = self.state.pools.stored_key(&worker.id.pool) {
             worker.id.pool = pool.clone();
         }
-        if let Some(agent) = self.state.agents.known(&worker.agent) {
+        if let Some(agent) = self.state.agents.stored_key(&worker.agent) {
             worker.agent = agent.clone();
         }
         if worker.annotations.is_empty() {
-            worker.annotations = share(&worker.annotations);
+            worker.annotations = labels_to_arc(&worker.annotations);
         }
         Ok(self.state.workers.load(worker.id.clone(), worker, row_hash(key, value)))
     }
@@ -165,13 +165,14 @@ impl State {
     }
 
     /// Sorts the loaded tables and builds their lookup structures.
-    fn loaded(&mut self) -> Result<(), String> {
-        each_table!(self, loaded());
+    fn finish_loading(&mut self) -> Result<(), String> {
+        each_table!(self, finish_loading());
         let end = |(slot, id, worker): (_, &WorkerId, _)| deadline(worker).map(|end| (slot, id.clone(), end));
-        self.deadlines = DeadlineIndex::of(self.workers.iter_slots().filter_map(end));
-        self.cold.loaded();
+        self.deadlines = DeadlineIndex::from_deadlines(self.workers.iter_slots().filter_map(end));
+        self.cold.finish_loading();
         let clients = &self.clients;
-        self.outcomes.loaded(|id| if let RequestId::Numbered { client, .. } = id { clients.find(client) } else { None })
+        self.outcomes
+            .finish_loading(|id| if let RequestId::Numbered { client, .. } = id { clients.find(client) } else { None })
     }
 
     /// Rebuilds the indexes from the tables.
@@ -201,10 +202,10 @@ impl State {
                 index.sessions.insert(session, id.clone());
             }
         }
-        index.fill(self.workers.iter())?;
+        index.build_from_workers(self.workers.iter())?;
         for (id, caches) in self.warm.iter() {
             let worker = self.workers.get(id).ok_or_else(|| format!("caches belong to unknown worker {id}"))?;
-            if let Some((pool, offer)) = index.pools.get_mut(&id.pool).zip(IndexKeys::of(worker).offer()) {
+            if let Some((pool, offer)) = index.pools.get_mut(&id.pool).zip(IndexKeys::from_worker(worker).offer()) {
                 pool.warm.extend(caches.iter().map(|cache| (*cache, offer, id.name.clone())));
             }
         }
@@ -219,7 +220,7 @@ impl State {
             index.add_waiter(waiter, self.requested_count(*id));
         }
         for (id, pool) in self.pools.iter().filter(|(_, pool)| pool.spec.placement.sharing.is_set()) {
-            index.shares.insert(id.clone(), self.build_share(id, &index.pools[id], &pool.spec.placement.sharing));
+            index.shares.insert(id.clone(), self.build_share_index(id, &index.pools[id], &pool.spec.placement.sharing));
         }
         for (id, row) in self.job_keys.iter() {
             if !index.pools.contains_key(&id.0) {
@@ -235,8 +236,8 @@ impl State {
 
     /// Recomputes the sum of all row hashes from scratch.
     pub(crate) fn recompute_sum(&self) -> u128 {
-        let others = [self.outcomes.sum(), self.cold.sum(&self.workers)];
-        each_table!(self, sum()).into_iter().chain(others).fold(0, u128::wrapping_add)
+        let others = [self.outcomes.sum_row_hashes(), self.cold.sum_row_hashes(&self.workers)];
+        each_table!(self, sum_row_hashes()).into_iter().chain(others).fold(0, u128::wrapping_add)
     }
 
     /// Returns the agent of a live session.
@@ -245,7 +246,7 @@ impl State {
     }
 }
 
-fn put<K: RowKey, V: Serialize + DeserializeOwned>(
+fn load_table_row<K: RowKey, V: Serialize + DeserializeOwned>(
     table: &mut Rows<K, V>,
     id: Option<K>,
     (key, value): Row<'_>,

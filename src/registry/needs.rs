@@ -19,9 +19,9 @@ use crate::waiter::WaitKey;
 use crate::worker::{AuditInfo, MaintenanceReason, Worker, WorkerState};
 
 /// How long a worker may stay out of service by operator action before it is reported as possibly forgotten.
-const FORGOTTEN_AFTER: Millis = Millis::hours(24);
+const FORGOTTEN_WORKER_DELAY: Millis = Millis::hours(24);
 /// The maximum number of problems of one kind that are listed for a pool.
-const LISTED_MAX: usize = 100;
+const MAX_LISTED_PROBLEMS: usize = 100;
 
 /// The reason why a worker will not return to service on its own.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,7 +36,7 @@ pub(crate) enum Absence {
 
 impl Absence {
     /// Returns why and since when a worker is absent, or `None` if it is in service or will return on its own.
-    pub(crate) fn of(worker: &Worker) -> Option<(Self, LogTime)> {
+    pub(crate) fn from_worker(worker: &Worker) -> Option<(Self, LogTime)> {
         match &worker.state {
             WorkerState::Lost { .. } => Some((Self::Silent(worker.agent.clone()), worker.entered.at)),
             WorkerState::Maintenance(maintenance) => match (&maintenance.audit, maintenance.retry_at) {
@@ -131,7 +131,7 @@ impl Need {
 impl State {
     /// Returns the problems in a pool that need an operator's attention.
     pub fn needs_of(&self, pool: &PoolId) -> Vec<Need> {
-        let mut found = self.waiting_needs(pool);
+        let mut found = self.waiting_job_problems(pool);
         let need = |kind, subject: &Arc<str>, count, since| Need {
             kind,
             pool: pool.clone(),
@@ -153,24 +153,24 @@ impl State {
         let blocked = keys.filter_map(|((_, key), row)| Some((key, row.workers.len() as u64, row.blocked?)));
         found.extend(
             blocked
-                .take(LISTED_MAX)
+                .take(MAX_LISTED_PROBLEMS)
                 .map(|(key, workers, since)| need(NeedKind::JobKeyFenced, key, workers, Some(since))),
         );
         let absent = self.index.pools.get(pool).into_iter().flat_map(|index| &index.absent);
-        let absent = absent.filter_map(|(absence, workers)| self.absence_need(pool, absence, workers));
-        found.extend(absent.take(LISTED_MAX));
+        let absent = absent.filter_map(|(absence, workers)| self.absence_problem(pool, absence, workers));
+        found.extend(absent.take(MAX_LISTED_PROBLEMS));
         found
     }
 
     /// Returns the problems of waiting jobs: too few workers, or requests that cannot be met. The first waiter of each
     /// queue represents the whole queue.
-    fn waiting_needs(&self, pool: &PoolId) -> Vec<Need> {
+    fn waiting_job_problems(&self, pool: &PoolId) -> Vec<Need> {
         let Some(index) = self.index.pools.get(pool) else { return Vec::new() };
         let (mut found, mut served, mut first) = (Vec::new(), 0, None::<LogTime>);
         for ((key, several), queue) in &index.wait_queues {
             let Some(waiter) = queue.waiters.first().and_then(|(_, id)| self.waiters.get(id)) else { continue };
             let (count, wanted) = (queue.waiters.len() as u64, u64::from(*several));
-            if count_in_service(&self.fitting_workers(pool, index, (key, queue))) >= wanted {
+            if count_in_service(&self.matching_worker_counts(pool, index, (key, queue))) >= wanted {
                 // More workers would not help jobs that wait for a named worker, are preemptible or are held back by a
                 // limit.
                 let share = self.index.shares.get(pool);
@@ -183,7 +183,7 @@ impl State {
                     served += count;
                     first = Some(first.map_or(waiter.queued_at, |first| first.min(waiter.queued_at)));
                 }
-            } else if found.len() < LISTED_MAX {
+            } else if found.len() < MAX_LISTED_PROBLEMS {
                 found.push(Need {
                     kind: NeedKind::WaitsInVain,
                     pool: pool.clone(),
@@ -214,13 +214,18 @@ impl State {
     }
 
     /// Builds the problem for a group of workers that are absent for the same reason.
-    fn absence_need(&self, pool: &PoolId, absence: &Absence, workers: &BTreeSet<(LogTime, Arc<str>)>) -> Option<Need> {
+    fn absence_problem(
+        &self,
+        pool: &PoolId,
+        absence: &Absence,
+        workers: &BTreeSet<(LogTime, Arc<str>)>,
+    ) -> Option<Need> {
         let (since, name) = workers.first()?;
         let (kind, subject, count) = match absence {
             Absence::Silent(agent) => (NeedKind::AgentSilent, agent.0.clone(), workers.len() as u64),
             Absence::Failed => (NeedKind::WorkersOutOfService, Arc::from(""), workers.len() as u64),
             Absence::ByOperator => {
-                let long_ago = self.log_time() - FORGOTTEN_AFTER;
+                let long_ago = self.log_time() - FORGOTTEN_WORKER_DELAY;
                 let forgotten = workers.iter().take_while(|(since, _)| *since < long_ago).count() as u64;
                 (NeedKind::WorkersHeldBack, Arc::from(""), forgotten)
             }

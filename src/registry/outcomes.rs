@@ -60,7 +60,7 @@ impl Outcomes {
     }
 
     /// Returns all outcomes. Their order differs between replicas, so no decision may depend on it.
-    pub(crate) fn in_any_order(&self) -> impl Iterator<Item = (&RequestId, &OutcomeRow)> {
+    pub(crate) fn iter_unordered(&self) -> impl Iterator<Item = (&RequestId, &OutcomeRow)> {
         self.rows.iter().map(|(_, slot)| (&slot.key, &slot.value))
     }
 
@@ -79,7 +79,7 @@ impl Outcomes {
     }
 
     /// Returns the sequence numbers of a client's recorded requests in ascending order.
-    pub(crate) fn numbers_of(&self, client: Option<u32>) -> impl Iterator<Item = u64> {
+    pub(crate) fn sequence_numbers_of(&self, client: Option<u32>) -> impl Iterator<Item = u64> {
         let numbers = client.and_then(|client| self.numbers.get(client as usize));
         numbers.into_iter().flatten().map(|(seq, _)| *seq)
     }
@@ -170,19 +170,19 @@ impl Outcomes {
         self.ends.index_deferred(now, |at| self.rows.get(at).map(|slot| slot.key.clone()));
     }
 
-    /// Returns the indexed expiry times in order. See [`DeadlineIndex::order`].
-    pub(crate) const fn ends(&self) -> &BTreeSet<(LogTime, RequestId)> {
-        self.ends.order()
+    /// Returns the indexed expiry times in order. See [`DeadlineIndex::sorted_deadlines`].
+    pub(crate) const fn expiry_times(&self) -> &BTreeSet<(LogTime, RequestId)> {
+        self.ends.sorted_deadlines()
     }
 
     /// Loads a stored outcome with the given hash, and returns its contribution to the digest. It can be looked up only
-    /// after [`Outcomes::loaded`].
+    /// after [`Outcomes::finish_loading`].
     pub(crate) fn load(&mut self, id: RequestId, row: OutcomeRow, hash: RowHash) -> u128 {
         self.rows.load(None, id, row, hash).1
     }
 
     /// Indexes the loaded outcomes. `client` returns the slot of a request's client.
-    pub(crate) fn loaded(&mut self, client: impl Fn(&RequestId) -> Option<u32>) -> Result<(), String> {
+    pub(crate) fn finish_loading(&mut self, client: impl Fn(&RequestId) -> Option<u32>) -> Result<(), String> {
         let mut all: Vec<_> = self.rows.iter().map(|(at, slot)| (slot.key.clone(), at)).collect();
         // Sort first, so that each outcome is appended to the end of its client's list.
         all.sort_unstable();
@@ -193,8 +193,9 @@ impl Outcomes {
             }
             self.index_outcome(client, &id, at);
         }
-        self.ends =
-            DeadlineIndex::of(self.rows.iter().map(|(at, slot)| (at, slot.key.clone(), slot.value.lives_until)));
+        self.ends = DeadlineIndex::from_deadlines(
+            self.rows.iter().map(|(at, slot)| (at, slot.key.clone(), slot.value.lives_until)),
+        );
         Ok(())
     }
 
@@ -214,9 +215,9 @@ impl Outcomes {
         self.ends.check(now, |at| self.rows.get(at).map(|slot| slot.key.clone()))
     }
 
-    /// Hashes the changed rows and returns the change in the digest. See [`Slots::settle`].
-    pub(crate) fn settle(&mut self, buffer: &mut Vec<u8>) -> u128 {
-        self.rows.settle(buffer)
+    /// Hashes the changed rows and returns the change in the digest. See [`Slots::hash_changed_rows`].
+    pub(crate) fn hash_changed_rows(&mut self, buffer: &mut Vec<u8>) -> u128 {
+        self.rows.hash_changed_rows(buffer)
     }
 
     /// Writes the changed rows. See [`Slots::write`].
@@ -234,8 +235,8 @@ impl Outcomes {
         self.rows.pending_digest_delta()
     }
 
-    /// Returns the sum of all row hashes. See [`Slots::sum`].
-    pub(crate) fn sum(&self) -> u128 {
-        self.rows.sum()
+    /// Returns the sum of all row hashes. See [`Slots::sum_row_hashes`].
+    pub(crate) fn sum_row_hashes(&self) -> u128 {
+        self.rows.sum_row_hashes()
     }
 }

@@ -204,57 +204,57 @@ impl PoolSpec {
     /// Validates the spec and returns all violations in field order. The result is empty if the spec is valid.
     pub fn violations(&self) -> Vec<Violation> {
         let mut violations = Violations::default();
-        violations.at_most("priority_max", self.priority_max, bounds::PRIORITY_MAX);
+        violations.check_at_most("priority_max", self.priority_max, bounds::PRIORITY_MAX);
         if self.placement.cache_bytes.is_some_and(|bytes| bytes < bounds::CACHE_BYTES_MIN) {
             violations.add("cache_bytes", "must be at least 1 MiB");
         }
         self.placement.sharing.validate(&mut violations);
-        violations.within("lease.ttl", self.lease.ttl, bounds::LEASE_TTL_MIN, bounds::LEASE_TTL_MAX);
-        violations.within("lease.max", self.lease.max, self.lease.ttl, bounds::LEASE_MAX_MAX);
-        self.cleaning_violations(&mut violations);
-        self.plan_violations(&mut violations);
+        violations.check_within("lease.ttl", self.lease.ttl, bounds::LEASE_TTL_MIN, bounds::LEASE_TTL_MAX);
+        violations.check_within("lease.max", self.lease.max, self.lease.ttl, bounds::LEASE_MAX_MAX);
+        self.validate_cleaning(&mut violations);
+        self.validate_plan(&mut violations);
         let min = Millis(1);
-        violations.within("ready_max_age", self.ready_max_age, min, bounds::AGE_MAX);
+        violations.check_within("ready_max_age", self.ready_max_age, min, bounds::AGE_MAX);
         if let Some(idle_check) = self.idle_check {
-            violations.within("idle_check", idle_check, Millis::secs(1), bounds::AGE_MAX);
+            violations.check_within("idle_check", idle_check, Millis::secs(1), bounds::AGE_MAX);
         }
         self.maintenance.validate(&mut violations);
         if self.reuse.max_uses == Some(0) {
             violations.add("reuse.max_uses", "must be at least 1");
         }
         if let Some(max_age) = self.reuse.max_age {
-            violations.within("reuse.max_age", max_age, Millis::secs(1), Millis::hours(24 * 3650));
+            violations.check_within("reuse.max_age", max_age, Millis::secs(1), Millis::hours(24 * 3650));
         }
-        violations.within("retention.lost", self.retention.lost, min, bounds::AGE_MAX);
-        violations.within("retention.retired", self.retention.retired, min, bounds::AGE_MAX);
-        violations.within("retention.hold_max_age", self.retention.hold_max_age, min, bounds::AGE_MAX);
+        violations.check_within("retention.lost", self.retention.lost, min, bounds::AGE_MAX);
+        violations.check_within("retention.retired", self.retention.retired, min, bounds::AGE_MAX);
+        violations.check_within("retention.hold_max_age", self.retention.hold_max_age, min, bounds::AGE_MAX);
         self.faults.validate(&mut violations);
         self.breaker.validate(&mut violations);
         violations.0
     }
 
-    fn cleaning_violations(&self, violations: &mut Violations) {
+    fn validate_cleaning(&self, violations: &mut Violations) {
         let rules = &self.cleaning;
         let (min, max) = (bounds::CLEANING_DEADLINE_MIN, bounds::CLEANING_DEADLINE_MAX);
-        violations.within("cleaning.stop_grace", rules.stop_grace, Millis(0), bounds::STOP_GRACE_MAX);
-        violations.within("cleaning.start_within", rules.start_within, min, max);
-        violations.within("cleaning.queue_max", rules.queue_max, min, max);
-        violations.within("cleaning.timeout", rules.timeout, min, max);
+        violations.check_within("cleaning.stop_grace", rules.stop_grace, Millis(0), bounds::STOP_GRACE_MAX);
+        violations.check_within("cleaning.start_within", rules.start_within, min, max);
+        violations.check_within("cleaning.queue_max", rules.queue_max, min, max);
+        violations.check_within("cleaning.timeout", rules.timeout, min, max);
         if rules.attempts == 0 {
             violations.add("cleaning.attempts", "must be at least 1");
         }
-        violations.at_most("cleaning.attempts", rules.attempts, bounds::CLEANING_ATTEMPTS_MAX);
-        violations.within("cleaning.backoff", rules.backoff, Millis(0), max);
-        violations.within("cleaning.backoff_max", rules.backoff_max, rules.backoff, max);
+        violations.check_at_most("cleaning.attempts", rules.attempts, bounds::CLEANING_ATTEMPTS_MAX);
+        violations.check_within("cleaning.backoff", rules.backoff, Millis(0), max);
+        violations.check_within("cleaning.backoff_max", rules.backoff_max, rules.backoff, max);
     }
 
-    fn plan_violations(&self, violations: &mut Violations) {
+    fn validate_plan(&self, violations: &mut Violations) {
         let plan = &self.plan;
         if plan.steps.is_empty() {
             violations.add("plan.steps", "must not be empty");
         }
-        violations.at_most("plan.steps", plan.steps.len(), limits::PLAN_STEPS_MAX);
-        violations.at_most("plan.probes", plan.probes.len(), limits::PLAN_STEPS_MAX);
+        violations.check_at_most("plan.steps", plan.steps.len(), limits::PLAN_STEPS_MAX);
+        violations.check_at_most("plan.probes", plan.probes.len(), limits::PLAN_STEPS_MAX);
         if !plan.steps.iter().any(|step| step.kind == StepKind::Stop && step.from_attempt <= 1) {
             violations.add("plan.steps", "must have a stop step in every run");
         }
@@ -279,10 +279,10 @@ impl PoolSpec {
             let why = format!("must take less than cleaning.timeout, {max}, but timeouts and retries add up to {sum}");
             violations.add("plan.steps", why);
         }
-        self.check_violations(violations);
+        self.validate_checks(violations);
     }
 
-    fn check_violations(&self, violations: &mut Violations) {
+    fn validate_checks(&self, violations: &mut Violations) {
         let (plan, check) = (&self.plan, self.plan.check_timeout);
         let fits = Millis(plan.budget().0.saturating_add(check.0)) < self.cleaning.timeout;
         // Steps that exceed the timeout on their own have already been reported.
@@ -298,7 +298,7 @@ impl PoolSpec {
             );
         }
         let margin = self.thresholds.recovery_margin_permille;
-        violations.at_most(
+        violations.check_at_most(
             "thresholds.recovery_margin_permille",
             margin,
             crate::failure_policy::bounds::RECOVERY_MARGIN_MAX,

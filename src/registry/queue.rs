@@ -11,7 +11,7 @@ use std::sync::Arc;
 use crate::id::{PoolId, WorkerId};
 use crate::index::{PoolIndex, WaitQueue};
 use crate::limits;
-use crate::sharing::index::ByClass;
+use crate::sharing::index::LeasesByClass;
 use crate::sharing::{AppliedLimit, Counter, Party, Sharing, Team};
 use crate::state::State;
 use crate::time::{LogTime, Millis};
@@ -19,9 +19,9 @@ use crate::waiter::{WaitKey, Waiter};
 use crate::worker::{StateKind, Worker};
 
 /// The number of other teams that are listed as being ahead of a waiter.
-const RIVALS_LISTED_MAX: usize = 3;
+const MAX_LISTED_RIVALS: usize = 3;
 /// The minimum number of measured leases needed to estimate a wait.
-const LEASES_MEASURED_MIN: u64 = 3;
+const MIN_LEASES_FOR_ESTIMATE: u64 = 3;
 
 /// The workers that match the selector and name of a wait queue.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -96,7 +96,7 @@ pub struct Outlook {
     /// The matching workers for each selector and name that has waiters.
     pub fitting: BTreeMap<WaitKey, Fitting>,
     pub(crate) sharing: Sharing,
-    pub(crate) has: BTreeMap<Party, ByClass>,
+    pub(crate) has: BTreeMap<Party, LeasesByClass>,
     used: BTreeMap<Counter, u64>,
     /// The recent average lease duration of each team.
     usual: BTreeMap<Team, Millis>,
@@ -138,9 +138,9 @@ impl State {
         let fitting = index.wait_queues.iter().map(|((key, _), queue)| {
             let classes = match &key.0 {
                 None => queue.classes.clone(),
-                Some(name) => self.named(pool, name, queue).map(|worker| worker.class).into_iter().collect(),
+                Some(name) => self.requested_worker(pool, name, queue).map(|worker| worker.class).into_iter().collect(),
             };
-            (key.clone(), Fitting { classes, workers: self.fitting_workers(pool, index, (key, queue)) })
+            (key.clone(), Fitting { classes, workers: self.matching_worker_counts(pool, index, (key, queue)) })
         });
         let measured: Vec<_> = self.usage(pool).filter_map(|(team, usage)| Some((team, usage.usual()?))).collect();
         let leases: u64 = measured.iter().map(|(_, (_, leases))| leases).sum();
@@ -155,36 +155,36 @@ impl State {
             has: share.map(|share| share.has.clone()).unwrap_or_default(),
             used: used.collect(),
             usual: measured.iter().map(|(team, (usual, _))| (Team::clone(team), *usual)).collect(),
-            pool_average_lease: (leases >= LEASES_MEASURED_MIN).then(|| Millis(time / leases)),
+            pool_average_lease: (leases >= MIN_LEASES_FOR_ESTIMATE).then(|| Millis(time / leases)),
             now: self.log_time(),
             preemption_notice: row.spec.lease.ttl,
         }
     }
 
     /// Returns the number of workers in each state that match a queue.
-    pub(crate) fn fitting_workers(
+    pub(crate) fn matching_worker_counts(
         &self,
         pool: &PoolId,
         index: &PoolIndex,
         (key, queue): (&WaitKey, &WaitQueue),
     ) -> [u64; 7] {
-        let Some(name) = &key.0 else { return index.fitting(queue) };
+        let Some(name) = &key.0 else { return index.matching_workers_by_state(queue) };
         let mut one = [0; 7];
-        if let Some(worker) = self.named(pool, name, queue) {
+        if let Some(worker) = self.requested_worker(pool, name, queue) {
             one[worker.state.kind() as usize] = 1;
         }
         one
     }
 
     /// Returns the worker that a queue asks for by name, if it exists and matches the queue's selector.
-    pub(crate) fn named(&self, pool: &PoolId, name: &Arc<str>, queue: &WaitQueue) -> Option<&Worker> {
+    pub(crate) fn requested_worker(&self, pool: &PoolId, name: &Arc<str>, queue: &WaitQueue) -> Option<&Worker> {
         let worker = self.workers.get(&WorkerId { pool: pool.clone(), name: name.clone() })?;
         queue.classes.contains(&worker.class).then_some(worker)
     }
 }
 
 /// Returns `true` if waiters with these two keys compete for at least one worker.
-fn are_rivals(one: (&WaitKey, &Fitting), other: (&WaitKey, &Fitting)) -> bool {
+fn compete_for_workers(one: (&WaitKey, &Fitting), other: (&WaitKey, &Fitting)) -> bool {
     match (&one.0.0, &other.0.0) {
         // Two waiters for named workers compete only if they name the same one.
         (Some(name), Some(another)) => name == another,
@@ -195,15 +195,15 @@ fn are_rivals(one: (&WaitKey, &Fitting), other: (&WaitKey, &Fitting)) -> bool {
 impl Outlook {
     /// Returns the status of the waiters at `positions`. `queue` must be the pool's whole queue, sorted by rank.
     pub fn standings(&self, queue: &[Wanting], positions: impl Iterator<Item = usize>) -> Vec<Standing> {
-        let (lines, mut held) = self.lines(queue);
+        let (lines, mut held) = self.group_into_lines(queue);
         let mut known = BTreeMap::new();
         let standing = |position: usize| {
             let waiter = &queue[position].0;
             let party = self.sharing.party(&waiter.job_labels);
             let competitors = known.entry(&waiter.key).or_insert_with(|| self.competitors(&lines, &waiter.key));
-            let mut standing = self.standing(competitors, (position, &queue[position]), &party);
+            let mut standing = self.waiter_status(competitors, (position, &queue[position]), &party);
             if let Some(counter) = held.remove(&position) {
-                standing.held_back_by = Some(self.sharing.applied(&counter));
+                standing.held_back_by = Some(self.sharing.applied_limit(&counter));
                 (standing.expected, standing.gets_way) = (None, false);
             }
             standing
@@ -213,7 +213,7 @@ impl Outlook {
 
     /// Groups the waiters into lines. Also returns, by position, the waiters that a limit would hold back once all
     /// earlier waiters are running.
-    pub(crate) fn lines<'a>(&self, queue: &'a [Wanting]) -> (Lines<'a>, BTreeMap<usize, Counter>) {
+    pub(crate) fn group_into_lines<'a>(&self, queue: &'a [Wanting]) -> (Lines<'a>, BTreeMap<usize, Counter>) {
         let (mut lines, mut held, mut used) = (Lines::new(), BTreeMap::new(), self.used.clone());
         // Preemptible jobs get only the capacity that the others leave.
         for makes_way in [false, true] {
@@ -221,7 +221,7 @@ impl Outlook {
             for (position, (waiter, count)) in queue.iter().enumerate().filter(is_due) {
                 let (counters, wanted) = (self.sharing.counters(&waiter.job_labels), u64::from(*count));
                 let is_full =
-                    |counter: &&Counter| used.get(counter).unwrap_or(&0) + wanted > self.sharing.bound(counter);
+                    |counter: &&Counter| used.get(counter).unwrap_or(&0) + wanted > self.sharing.worker_limit(counter);
                 if let Some(full) = counters.iter().find(is_full) {
                     held.insert(position, full.clone());
                     continue;
@@ -244,25 +244,25 @@ impl Outlook {
     }
 
     /// Returns the number of the matching workers that run preemptible jobs.
-    pub(crate) fn yielding(&self, fitting: &Fitting) -> u64 {
+    pub(crate) fn preemptible_workers(&self, fitting: &Fitting) -> u64 {
         let parties = self.has.range(Party { makes_way: true, team: Team::default() }..);
         parties.map(|(party, _)| self.workers_held(party, fitting)).sum()
     }
 
     /// Returns a team's average lease duration in milliseconds, or 0 if it is unknown.
-    fn usual(&self, team: &Team) -> u64 {
+    fn average_lease_ms(&self, team: &Team) -> u64 {
         self.pool_average_lease.map_or(0, |of_all| self.usual.get(team).unwrap_or(&of_all).0.max(1))
     }
 
     fn demand(&self, waiter: &Waiter, count: u32) -> Demand {
         let workers = u64::from(count);
-        Demand { jobs: 1, workers, work: workers * self.usual(&self.sharing.account(&waiter.job_labels)) }
+        Demand { jobs: 1, workers, work: workers * self.average_lease_ms(&self.sharing.usage_team(&waiter.job_labels)) }
     }
 
     fn competitors<'a>(&'a self, lines: &'a Lines<'_>, key: &WaitKey) -> Vec<Competitor<'a>> {
         let none = Fitting::default();
         let own = (key, self.fitting.get(key).unwrap_or(&none));
-        let rivals = self.fitting.iter().filter(|other| are_rivals(own, *other)).map(|(other, _)| other);
+        let rivals = self.fitting.iter().filter(|other| compete_for_workers(own, *other)).map(|(other, _)| other);
         let rivals: BTreeSet<_> = rivals.chain([key]).collect();
         let mut parties: BTreeMap<_, Vec<_>> = self.has.keys().map(|party| (party, Vec::new())).collect();
         for ((party, _), line) in lines.iter().filter(|((_, key), _)| rivals.contains(key)) {
@@ -271,13 +271,13 @@ impl Outlook {
         let competitor = |(party, lines): (&'a Party, _)| Competitor {
             party,
             has: self.workers_held(party, own.1),
-            usual: self.usual(&party.team),
+            usual: self.average_lease_ms(&party.team),
             lines,
         };
         parties.into_iter().map(competitor).collect()
     }
 
-    fn standing(
+    fn waiter_status(
         &self,
         competitors: &[Competitor<'_>],
         (position, wanting): (usize, &Wanting),
@@ -285,17 +285,20 @@ impl Outlook {
     ) -> Standing {
         let ((waiter, count), none) = (wanting, Fitting::default());
         let fitting = self.fitting.get(&waiter.key).unwrap_or(&none);
-        let earlier =
-            competitors.iter().find(|it| it.party == party).map(|own| own.before(position)).unwrap_or_default();
+        let earlier = competitors
+            .iter()
+            .find(|it| it.party == party)
+            .map(|own| own.demand_ahead_of(position))
+            .unwrap_or_default();
         let own = Rival { team: party.team.clone(), has: self.workers_held(party, fitting), jobs: earlier.jobs };
         let others = || competitors.iter().filter(|other| other.party != party);
         let mut first: Vec<_> =
-            others().filter_map(|other| other.goes_first(party, own.has + earlier.workers, position)).collect();
+            others().filter_map(|other| other.jobs_served_before(party, own.has + earlier.workers, position)).collect();
         let ahead = earlier.jobs + first.iter().map(|(rival, _)| rival.jobs).sum::<u64>();
         let wanted = earlier.plus(self.demand(waiter, *count));
         let is_served = !party.makes_way && !fitting.is_stuck(*count);
         let all_wanted = wanted.workers + first.iter().map(|(_, workers)| workers).sum::<u64>();
-        let gets_way = is_served && waiter.key.0.is_none() && all_wanted <= self.yielding(fitting);
+        let gets_way = is_served && waiter.key.0.is_none() && all_wanted <= self.preemptible_workers(fitting);
         let wait_with_preemption =
             (waiter.queued_at + limits::MAKE_WAY_AFTER).since(self.now).plus(self.preemption_notice);
         let rivals = others().filter(|other| !other.party.makes_way);
@@ -303,7 +306,7 @@ impl Outlook {
             .then(|| estimate_wait((own.has, wanted), rivals, count_in_service(&fitting.workers)));
         let expected = in_turn.into_iter().chain(gets_way.then_some(wait_with_preemption)).min();
         first.sort_by_key(|(rival, _)| std::cmp::Reverse(rival.jobs));
-        let others = first.into_iter().take(RIVALS_LISTED_MAX).map(|(rival, _)| rival).collect();
+        let others = first.into_iter().take(MAX_LISTED_RIVALS).map(|(rival, _)| rival).collect();
         let team = self.sharing.share_by.as_ref().map(|_| TeamStanding { own, others });
         let place = position as u64 + 1;
         Standing { place, ahead, team, makes_way: party.makes_way, held_back_by: None, gets_way, expected }
@@ -320,7 +323,8 @@ fn estimate_wait<'a>(
     let usual = wanted.work / wanted.workers;
     // Each other team gets as much worker time as this one, minus its current lead, for as long as it has jobs.
     let share = |rival: &Competitor<'_>| (has + wanted.workers).saturating_sub(rival.has) * usual;
-    let work = wanted.work + rivals.clone().map(|rival| rival.before(usize::MAX).work.min(share(rival))).sum::<u64>();
+    let work =
+        wanted.work + rivals.clone().map(|rival| rival.demand_ahead_of(usize::MAX).work.min(share(rival))).sum::<u64>();
     // Running jobs of teams with longer leases hold their workers beyond that.
     let held = |rival: &Competitor<'_>| {
         let longer = u128::from(rival.usual.saturating_sub(usual)) * u128::from(rival.usual.min(work / workers));
@@ -337,15 +341,15 @@ impl Demand {
 
 impl Competitor<'_> {
     /// Returns the demand of the party's waiters that are ahead of `position`.
-    fn before(&self, position: usize) -> Demand {
+    fn demand_ahead_of(&self, position: usize) -> Demand {
         let before = self.lines.iter().filter_map(|line| line[..line.partition_point(|(at, _)| *at < position)].last());
         before.fold(Demand::default(), |all, (_, demand)| all.plus(*demand))
     }
 
     /// Returns this party's jobs that are served before the waiter at `position`, and their worker count. The party is
     /// served until it holds `level` workers, which is what the waiter's party will hold by then.
-    fn goes_first(&self, party: &Party, level: u64, position: usize) -> Option<(Rival, u64)> {
-        let (all, wins_ties) = (self.before(usize::MAX), self.before(position).jobs > 0);
+    fn jobs_served_before(&self, party: &Party, level: u64, position: usize) -> Option<(Rival, u64)> {
+        let (all, wins_ties) = (self.demand_ahead_of(usize::MAX), self.demand_ahead_of(position).jobs > 0);
         let got = match (self.party.makes_way, party.makes_way) {
             (true, false) => 0,
             (false, true) => all.workers,

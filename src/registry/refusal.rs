@@ -212,7 +212,7 @@ pub enum Refusal {
     /// The presented epoch, job or secret does not match the worker's current lease.
     #[error(
         "lease {presented} on {worker} is {}: newest token {current}, {state}{}",
-        staleness(.presented, .current),
+        describe_stale_lease(.presented, .current),
         format_holder(.job)
     )]
     StaleLease {
@@ -438,7 +438,7 @@ fn format_lease_end(end: &Option<LeaseEnd>) -> String {
 
 /// Describes why a lease was rejected. Tokens only grow, so an epoch above the worker's current token was not issued by
 /// this cluster.
-fn staleness(presented: &Token, current: &Token) -> &'static str {
+fn describe_stale_lease(presented: &Token, current: &Token) -> &'static str {
     if presented > current { "unknown here, as after a restore from an older backup" } else { "stale" }
 }
 

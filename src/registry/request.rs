@@ -137,7 +137,7 @@ pub struct ClientRow {
 
 impl ClientRow {
     /// Extends the row's life to cover an outcome that expires at `until`, unless that outcome has no expiry time.
-    pub(crate) fn outlive(&mut self, until: LogTime) {
+    pub(crate) fn extend_expiry(&mut self, until: LogTime) {
         if until < LogTime::MAX {
             self.lives_until = self.lives_until.max(until);
         }

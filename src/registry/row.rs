@@ -123,7 +123,7 @@ pub struct ReturnRow {
 
 impl ReturnRow {
     /// Builds the row of the return that `cleaning` belongs to.
-    pub(crate) fn of(worker: &WorkerId, cleaning: &Cleaning, end: Option<ReturnEnd>) -> Self {
+    pub(crate) fn from_cleaning(worker: &WorkerId, cleaning: &Cleaning, end: Option<ReturnEnd>) -> Self {
         Self {
             worker: worker.clone(),
             return_id: cleaning.return_id,

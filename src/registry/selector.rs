@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 pub type Labels = BTreeMap<Arc<str>, Arc<str>>;
 
 /// Copies labels or annotations into an `Arc`. Most jobs and workers have none, and these share one empty allocation.
-pub(crate) fn share(labels: &Labels) -> Arc<Labels> {
+pub(crate) fn labels_to_arc(labels: &Labels) -> Arc<Labels> {
     static NONE: LazyLock<Arc<Labels>> = LazyLock::new(Arc::default);
     if labels.is_empty() { NONE.clone() } else { Arc::new(labels.clone()) }
 }

@@ -134,17 +134,17 @@ impl Sharing {
     }
 
     /// Returns the team name under which a job's usage is recorded.
-    pub(crate) fn account(&self, job_labels: &Labels) -> Team {
-        job_labels.get(self.account_label()).cloned().unwrap_or_default()
+    pub(crate) fn usage_team(&self, job_labels: &Labels) -> Team {
+        job_labels.get(self.usage_team_label()).cloned().unwrap_or_default()
     }
 
-    pub(crate) fn account_label(&self) -> &str {
+    pub(crate) fn usage_team_label(&self) -> &str {
         self.share_by.as_deref().unwrap_or(TEAM_LABEL)
     }
 
     /// Returns the limits that apply to a job with these labels.
     pub fn limits_of(&self, job_labels: &Labels) -> Vec<AppliedLimit> {
-        self.counters(job_labels).iter().map(|counter| self.applied(counter)).collect()
+        self.counters(job_labels).iter().map(|counter| self.applied_limit(counter)).collect()
     }
 
     pub(crate) fn party(&self, job_labels: &Labels) -> Party {
@@ -159,30 +159,30 @@ impl Sharing {
     }
 
     /// Returns the maximum number of workers for a counter.
-    pub(crate) fn bound(&self, counter: &Counter) -> u64 {
+    pub(crate) fn worker_limit(&self, counter: &Counter) -> u64 {
         u64::from(self.limits[usize::from(counter.0)].workers)
     }
 
-    pub(crate) fn applied(&self, (at, value): &Counter) -> AppliedLimit {
+    pub(crate) fn applied_limit(&self, (at, value): &Counter) -> AppliedLimit {
         AppliedLimit { limit: self.limits[usize::from(*at)].clone(), value: value.clone() }
     }
 
     pub(crate) fn validate(&self, violations: &mut Violations) {
         if let Some(label) = &self.share_by {
-            violations.name("share_by", label, limits::LABEL_KEY_BYTES_MAX);
+            violations.check_name("share_by", label, limits::LABEL_KEY_BYTES_MAX);
         }
         if let Some(selector) = &self.make_way {
-            violations.at_most("make_way", selector.requirements.len(), limits::SELECTOR_REQUIREMENTS_MAX);
+            violations.check_at_most("make_way", selector.requirements.len(), limits::SELECTOR_REQUIREMENTS_MAX);
             if selector.requirements.is_empty() {
                 violations.add("make_way", "must not match all jobs");
             }
         }
-        violations.at_most("limits", self.limits.len(), limits::LIMITS_PER_POOL_MAX);
+        violations.check_at_most("limits", self.limits.len(), limits::LIMITS_PER_POOL_MAX);
         for (at, limit) in self.limits.iter().enumerate().take(limits::LIMITS_PER_POOL_MAX) {
             let terms = limit.jobs.requirements.len();
-            violations.at_most(&format!("limits[{at}].jobs"), terms, limits::SELECTOR_REQUIREMENTS_MAX);
+            violations.check_at_most(&format!("limits[{at}].jobs"), terms, limits::SELECTOR_REQUIREMENTS_MAX);
             if let Some(label) = &limit.each {
-                violations.name(&format!("limits[{at}].each"), label, limits::LABEL_KEY_BYTES_MAX);
+                violations.check_name(&format!("limits[{at}].each"), label, limits::LABEL_KEY_BYTES_MAX);
             }
             if limit.workers == 0 {
                 violations.add(&format!("limits[{at}].workers"), "must be at least 1");
@@ -203,11 +203,11 @@ impl AppliedLimit {
             let condition = if self.value.is_empty() { Condition::DoesNotExist } else { Condition::In(values) };
             Requirement { key: label.clone(), condition }
         });
-        Selector::new(self.other_terms().chain(each).collect())
+        Selector::new(self.other_requirements().chain(each).collect())
     }
 
     /// Returns the requirements of the limit's selector, except those on the `each` label.
-    fn other_terms(&self) -> impl Iterator<Item = Requirement> {
+    fn other_requirements(&self) -> impl Iterator<Item = Requirement> {
         self.limit.jobs.requirements.iter().filter(|term| Some(&term.key) != self.limit.each.as_ref()).cloned()
     }
 }
@@ -221,7 +221,7 @@ impl fmt::Display for AppliedLimit {
             "" => format!("jobs without {label}"),
             value => format!("{label}={value}"),
         });
-        let jobs = Some(Selector::new(self.other_terms().collect()).typed()).filter(|jobs| !jobs.is_empty());
+        let jobs = Some(Selector::new(self.other_requirements().collect()).typed()).filter(|jobs| !jobs.is_empty());
         let terms: Vec<_> = each.chain(jobs).collect();
         f.write_str(&if terms.is_empty() { "all jobs".to_owned() } else { terms.join(" and ") })
     }

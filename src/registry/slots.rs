@@ -7,7 +7,7 @@
 //!
 //! # Invariants
 //!
-//! * After [`Slots::settle`], the digest contains exactly the hashes of the existing rows.
+//! * After [`Slots::hash_changed_rows`], the digest contains exactly the hashes of the existing rows.
 //! * A row that is dirty for the digest is also dirty for storage.
 //! * Slot numbers differ between replicas, so no decision may depend on them.
 
@@ -133,7 +133,7 @@ impl<K: RowKey, V: Serialize> Slots<K, V> {
     }
 
     /// Hashes the changed rows and returns the change in the digest. `buffer` is scratch space for the encoding.
-    pub(crate) fn settle(&mut self, buffer: &mut Vec<u8>) -> u128 {
+    pub(crate) fn hash_changed_rows(&mut self, buffer: &mut Vec<u8>) -> u128 {
         let (tag, mut digest_delta) = (self.tag, std::mem::take(&mut self.digest_delta));
         for at in self.changed.drain(..) {
             let Some(slot) = self.slots[at as usize].as_mut().filter(|slot| slot.changed) else { continue };
@@ -171,7 +171,7 @@ impl<K: RowKey, V: Serialize> Slots<K, V> {
         self.unwritten.len() + self.removed.len()
     }
 
-    /// Returns the amount by which [`Slots::settle`] would change the digest.
+    /// Returns the amount by which [`Slots::hash_changed_rows`] would change the digest.
     pub(crate) fn pending_digest_delta(&self) -> u128 {
         let mut changed = self.changed.clone();
         // A slot that was emptied and reused may be listed twice.
@@ -185,7 +185,7 @@ impl<K: RowKey, V: Serialize> Slots<K, V> {
     }
 
     /// Recomputes the sum of all row hashes from scratch.
-    pub(crate) fn sum(&self) -> u128 {
+    pub(crate) fn sum_row_hashes(&self) -> u128 {
         let mut buffer = Vec::new();
         self.iter().map(|(_, slot)| self.hash(slot, &mut buffer)).fold(0, u128::wrapping_add)
     }

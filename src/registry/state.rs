@@ -19,7 +19,7 @@ use std::sync::Arc;
 use crate::account::Account;
 use crate::agent::Agent;
 use crate::changes::Changes;
-use crate::cold::Cold;
+use crate::cold::ColdRows;
 use crate::digest::Digest;
 use crate::ends::DeadlineIndex;
 use crate::failure_policy::{Breaker, Culprit, FailedCheck, JobKey, JobKeyId, JobResults, PoolChecks, bounds};
@@ -94,7 +94,7 @@ pub struct State {
     pub(crate) job_results: Table<PoolId, JobResults>,
     /// The shared pools in which the current command may have made a waiter eligible. Empty between commands.
     pub(crate) pools_to_serve: BTreeSet<PoolId>,
-    pub(crate) cold: Cold,
+    pub(crate) cold: ColdRows,
     pub(crate) index: Index,
     /// A cache of the classes that match each selector, by pool. It never affects results.
     pub(crate) selector_cache: BTreeMap<PoolId, BTreeMap<Selector, Arc<[u32]>>>,
@@ -160,7 +160,7 @@ impl Default for State {
             pool_checks: Table::new(Tag::PoolChecks),
             job_results: Table::new(Tag::JobResults),
             pools_to_serve: BTreeSet::new(),
-            cold: Cold::default(),
+            cold: ColdRows::default(),
             index: Index::default(),
             selector_cache: BTreeMap::new(),
             revision: Revision(0),
@@ -188,7 +188,7 @@ impl State {
     pub fn swap_changes(&mut self, next: Changes) -> Changes {
         let to = &mut self.pending;
         let hot = each_table!(self, write(to));
-        let others = [self.outcomes.write(to), self.cold.settle(&self.workers, &mut self.buffer)];
+        let others = [self.outcomes.write(to), self.cold.hash_changed_rows(&self.workers, &mut self.buffer)];
         self.sum = hot.into_iter().chain(others).fold(self.sum, u128::wrapping_add);
         self.cold.write(to, &self.workers);
         to.write_row(Tag::Applied, |key| key, &self.revision);
@@ -239,8 +239,8 @@ impl State {
     /// is useful only if the digest is read after each entry.
     pub fn settle_digest(&mut self) {
         let buffer = &mut self.buffer;
-        let hot = each_table!(self, settle(buffer));
-        let others = [self.outcomes.settle(buffer), self.cold.settle(&self.workers, buffer)];
+        let hot = each_table!(self, hash_changed_rows(buffer));
+        let others = [self.outcomes.hash_changed_rows(buffer), self.cold.hash_changed_rows(&self.workers, buffer)];
         self.sum = hot.into_iter().chain(others).fold(self.sum, u128::wrapping_add);
     }
 
@@ -248,18 +248,18 @@ impl State {
     pub(crate) fn index_deferred(&mut self) {
         let now = self.log_time();
         self.outcomes.index_deferred(now);
-        self.deadlines.index_deferred(now, |slot| self.workers.key_in(slot).cloned());
+        self.deadlines.index_deferred(now, |slot| self.workers.key_in_slot(slot).cloned());
     }
 
     /// Applies `change` to a worker and updates the indexes. To change its agent, use [`State::transfer_worker`].
     pub(crate) fn change_worker<T>(&mut self, id: &WorkerId, change: impl FnOnce(&mut Worker) -> T) -> T {
         let now = self.log_time();
         let (slot, worker) = self.workers.edit_slot(id).expect("only workers that exist are changed");
-        let before = IndexKeys::of(worker);
+        let before = IndexKeys::from_worker(worker);
         // Most clusters have no shared pool.
-        let counted = (!self.index.shares.is_empty()).then(|| CountedLease::of(worker));
+        let counted = (!self.index.shares.is_empty()).then(|| CountedLease::from_worker(worker));
         let result = change(worker);
-        let after = IndexKeys::of(worker);
+        let after = IndexKeys::from_worker(worker);
         self.deadlines.set(slot, || id.clone(), deadline(worker).unwrap_or(LogTime::MAX), now);
         if let Some(counted) = counted {
             self.update_share_for_worker(id, counted);
@@ -276,8 +276,8 @@ impl State {
     }
 
     pub(crate) fn add_worker(&mut self, worker: Worker) {
-        let (id, after) = (worker.id.clone(), IndexKeys::of(&worker));
-        self.index.list_worker(&worker.agent, &id);
+        let (id, after) = (worker.id.clone(), IndexKeys::from_worker(&worker));
+        self.index.add_worker_to_agent(&worker.agent, &id);
         let end = deadline(&worker).unwrap_or(LogTime::MAX);
         self.workers.put(id.clone(), worker);
         let slot = self.workers.find(&id).expect("it was put a moment ago");
@@ -289,17 +289,17 @@ impl State {
     /// Transfers a worker to another agent.
     pub(crate) fn transfer_worker(&mut self, id: &WorkerId, agent: &AgentId) {
         let before = self.change_worker(id, |worker| std::mem::replace(&mut worker.agent, agent.clone()));
-        self.index.unlist_worker(&before, id);
-        self.index.list_worker(agent, id);
+        self.index.remove_worker_from_agent(&before, id);
+        self.index.add_worker_to_agent(agent, id);
     }
 
     /// Returns a copy of `id` that shares its strings with the worker's row, or with its pool if the worker is new.
     /// Command handlers call this first, so that rows, indexes and events share one allocation.
     pub(crate) fn intern_worker_id(&mut self, id: &WorkerId) -> WorkerId {
-        if let Some(known) = self.workers.focus(id) {
+        if let Some(known) = self.workers.stored_key_cached(id) {
             return known.clone();
         }
-        WorkerId { pool: self.pools.known(&id.pool).unwrap_or(&id.pool).clone(), name: id.name.clone() }
+        WorkerId { pool: self.pools.stored_key(&id.pool).unwrap_or(&id.pool).clone(), name: id.name.clone() }
     }
 
     pub(crate) fn remove_worker(&mut self, id: &WorkerId) {
@@ -307,8 +307,8 @@ impl State {
         self.deadlines.set(slot, || id.clone(), LogTime::MAX, self.log_time());
         let worker = self.workers.remove(id).expect("it was there a moment ago");
         self.cold.put_evidence(&mut self.pending, id, None);
-        self.index.unlist_worker(&worker.agent, id);
-        self.move_worker(id, Some(IndexKeys::of(&worker)), None);
+        self.index.remove_worker_from_agent(&worker.agent, id);
+        self.move_worker(id, Some(IndexKeys::from_worker(&worker)), None);
         self.warm.remove(id);
         self.visits.remove(id);
         self.remove_agent_if_unused(&worker.agent);
@@ -369,8 +369,8 @@ impl State {
                 self.remove_class(&id.pool, before.class());
             }
         }
-        if let Some(generation) = before.frozen()
-            && after.is_none_or(|after| after.frozen() != Some(generation))
+        if let Some(generation) = before.frozen_generation()
+            && after.is_none_or(|after| after.frozen_generation() != Some(generation))
         {
             let pool = self.index.pools.get(&id.pool).expect("every worker has a pool");
             if !pool.frozen.contains_key(&generation) {
@@ -402,7 +402,7 @@ impl State {
     }
 
     /// Returns the classes that match a selector. The result is cached until the pool's classes change.
-    pub(crate) fn fitting(&mut self, pool: &PoolId, selector: &Selector) -> Arc<[u32]> {
+    pub(crate) fn matching_classes(&mut self, pool: &PoolId, selector: &Selector) -> Arc<[u32]> {
         if let Some(classes) = self.selector_cache.get(pool).and_then(|selector_cache| selector_cache.get(selector)) {
             return classes.clone();
         }
@@ -454,10 +454,10 @@ impl State {
         if let RequestId::Numbered { client, .. } = &mut id {
             self.change_client(client, |client| {
                 client.rows += 1;
-                client.outlive(row.lives_until);
+                client.extend_expiry(row.lives_until);
             });
             // Share one allocation of the client ID among all its requests.
-            *client = self.clients.known(client).expect("it was changed a moment ago").clone();
+            *client = self.clients.stored_key(client).expect("it was changed a moment ago").clone();
         }
         self.outcomes.add(self.client_of(&id), id, row, self.log_time());
     }
@@ -469,7 +469,7 @@ impl State {
         if let RequestId::Numbered { client, .. } = id
             && before != after
         {
-            self.change_client(client, |client| client.outlive(after));
+            self.change_client(client, |client| client.extend_expiry(after));
         }
     }
 
@@ -490,7 +490,7 @@ impl State {
     }
 
     pub(crate) fn change_client(&mut self, id: &ClientId, change: impl FnOnce(&mut ClientRow)) {
-        if self.clients.focus(id).is_none() {
+        if self.clients.stored_key_cached(id).is_none() {
             self.clients.put(id.clone(), ClientRow::default());
             self.index.client_ends.insert((ClientRow::default().lives_until, id.clone()));
         }

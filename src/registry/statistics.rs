@@ -101,7 +101,7 @@ impl Statistics {
     }
 
     /// Counts the end of a return.
-    pub(crate) fn return_ended(&mut self, result: &ReturnResult, took: Millis) {
+    pub(crate) fn record_return_end(&mut self, result: &ReturnResult, took: Millis) {
         self.took.count(took);
         let failure = match result {
             ReturnResult::Clean | ReturnResult::Spent | ReturnResult::NotReused | ReturnResult::Diverted(_) => None,

@@ -118,7 +118,7 @@ impl<K: RowKey, V: Serialize> Table<K, V> {
 
     /// Builds the key order after loading. The rows arrive nearly sorted, so a bulk build is much faster than inserting
     /// each.
-    pub(crate) fn loaded(&mut self) {
+    pub(crate) fn finish_loading(&mut self) {
         self.order = self.rows.slots.iter().map(|(at, slot)| (slot.key.clone(), at)).collect();
     }
 
@@ -166,12 +166,12 @@ impl<K: RowKey, V: Serialize> Rows<K, V> {
     }
 
     /// Returns the table's own copy of `key`, so that the caller can share its strings.
-    pub(crate) fn known(&self, key: &K) -> Option<&K> {
+    pub(crate) fn stored_key(&self, key: &K) -> Option<&K> {
         self.slots.get(self.find(key)?).map(|slot| &slot.key)
     }
 
     /// Returns the table's own copy of `key`, and makes further lookups of that row fast.
-    pub(crate) fn focus(&mut self, key: &K) -> Option<&K> {
+    pub(crate) fn stored_key_cached(&mut self, key: &K) -> Option<&K> {
         self.last = self.find(key)?;
         self.slots.get(self.last).map(|slot| &slot.key)
     }
@@ -193,7 +193,7 @@ impl<K: RowKey, V: Serialize> Rows<K, V> {
     }
 
     /// Returns the key of the row in a slot, or `None` if the slot is empty.
-    pub(crate) fn key_in(&self, slot: u32) -> Option<&K> {
+    pub(crate) fn key_in_slot(&self, slot: u32) -> Option<&K> {
         self.slots.get(slot).map(|slot| &slot.key)
     }
 
@@ -201,22 +201,22 @@ impl<K: RowKey, V: Serialize> Rows<K, V> {
     fn add(&mut self, key: K, value: V) -> u32 {
         let hash = self.hash(&key);
         let at = self.slots.add(key, value);
-        self.place(hash, at);
+        self.index_slot(hash, at);
         at
     }
 
-    fn place(&mut self, hash: u32, at: u32) {
+    fn index_slot(&mut self, hash: u32, at: u32) {
         self.places
             .insert_unique(SlotRef::widen_hash(hash), SlotRef { hash, at }, |place| SlotRef::widen_hash(place.hash));
     }
 
     /// Loads a stored row with its known hash, and returns the change in the digest. The row can be looked up
-    /// immediately, but is iterated only after [`Table::loaded`].
+    /// immediately, but is iterated only after [`Table::finish_loading`].
     pub(crate) fn load(&mut self, key: K, value: V, hash: RowHash) -> u128 {
         let (place, before) = (self.hash(&key), self.find(&key));
         let (at, digest_delta) = self.slots.load(before, key, value, hash);
         if before.is_none() {
-            self.place(place, at);
+            self.index_slot(place, at);
         }
         digest_delta
     }
@@ -229,9 +229,9 @@ impl<K: RowKey, V: Serialize> Rows<K, V> {
         self.slots.remove(at)
     }
 
-    /// Hashes the changed rows and returns the change in the digest. See [`Slots::settle`].
-    pub(crate) fn settle(&mut self, buffer: &mut Vec<u8>) -> u128 {
-        self.slots.settle(buffer)
+    /// Hashes the changed rows and returns the change in the digest. See [`Slots::hash_changed_rows`].
+    pub(crate) fn hash_changed_rows(&mut self, buffer: &mut Vec<u8>) -> u128 {
+        self.slots.hash_changed_rows(buffer)
     }
 
     /// Writes the changed rows. See [`Slots::write`].
@@ -250,8 +250,8 @@ impl<K: RowKey, V: Serialize> Rows<K, V> {
     }
 
     /// Recomputes the sum of all row hashes from scratch.
-    pub(crate) fn sum(&self) -> u128 {
-        self.slots.sum()
+    pub(crate) fn sum_row_hashes(&self) -> u128 {
+        self.slots.sum_row_hashes()
     }
 }
 

@@ -257,7 +257,7 @@ impl State {
 
     /// Returns the sequence numbers of a client's recorded requests in ascending order.
     pub(crate) fn outcomes_of(&self, client: &ClientId) -> impl Iterator<Item = u64> {
-        self.outcomes.numbers_of(self.clients.find(client))
+        self.outcomes.sequence_numbers_of(self.clients.find(client))
     }
 
     /// Returns the grant for a worker's current lease, or `None` if `epoch` is not that lease's epoch.

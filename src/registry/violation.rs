@@ -25,20 +25,20 @@ impl Violations {
 
     /// Checks that a name is not empty, has at most `max` bytes and contains no zero byte, which separates the parts of
     /// row keys.
-    pub(crate) fn name(&mut self, field: &str, name: &str, max: usize) {
+    pub(crate) fn check_name(&mut self, field: &str, name: &str, max: usize) {
         if name.is_empty() || name.len() > max || name.as_bytes().contains(&0) {
             self.add(field, format!("must have 1 to {max} bytes and no zero byte"));
         }
     }
 
-    pub(crate) fn at_most(&mut self, field: &str, value: impl TryInto<u64>, max: impl TryInto<u64>) {
+    pub(crate) fn check_at_most(&mut self, field: &str, value: impl TryInto<u64>, max: impl TryInto<u64>) {
         let [value, max] = [value.try_into().ok(), max.try_into().ok()].map(|number| number.unwrap_or(u64::MAX));
         if value > max {
             self.add(field, format!("must be at most {max}"));
         }
     }
 
-    pub(crate) fn within(&mut self, field: &str, value: Millis, min: Millis, max: Millis) {
+    pub(crate) fn check_within(&mut self, field: &str, value: Millis, min: Millis, max: Millis) {
         if value < min || value > max {
             self.add(field, format!("must be between {min} and {max}"));
         }

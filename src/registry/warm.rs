@@ -41,7 +41,7 @@ pub(crate) struct CacheId(u64);
 
 impl CacheId {
     /// Returns the ID of a job's cache, or `None` if it has none or the pool does not choose workers by cache.
-    pub(crate) fn of(spec: &PoolSpec, job_labels: &Labels) -> Option<Self> {
+    pub(crate) fn for_job(spec: &PoolSpec, job_labels: &Labels) -> Option<Self> {
         if spec.placement.policy != crate::pool::Policy::Warm {
             return None;
         }

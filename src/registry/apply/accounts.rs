@@ -131,16 +131,16 @@ impl Entry<'_> {
 /// Validates the fields of a new account.
 fn validate_account(new: &NewAccount, team: Option<&Arc<str>>) -> Result<(), Refusal> {
     let mut violations = Violations::default();
-    team.into_iter().for_each(|team| violations.name("team", team, limits::NAME_BYTES_MAX));
-    violations.name("name", new.account.as_str(), limits::ID_BYTES_MAX);
+    team.into_iter().for_each(|team| violations.check_name("team", team, limits::NAME_BYTES_MAX));
+    violations.check_name("name", new.account.as_str(), limits::ID_BYTES_MAX);
     if (new.role == Role::Agent) != new.account.agent().is_some() {
         violations.add("name", "must begin with agents/ for an agent, and for no other account");
     }
     if new.pools.0.is_empty() {
         violations.add("pools", "must not be empty");
     }
-    violations.at_most("pools", new.pools.0.len(), limits::ACCOUNT_POOLS_MAX);
-    new.pools.0.iter().for_each(|pattern| violations.name("pools", pattern, limits::NAME_BYTES_MAX + 1));
-    violations.at_most("actor", new.actor.len(), limits::ID_BYTES_MAX);
-    violations.refuse()
+    violations.check_at_most("pools", new.pools.0.len(), limits::ACCOUNT_POOLS_MAX);
+    new.pools.0.iter().for_each(|pattern| violations.check_name("pools", pattern, limits::NAME_BYTES_MAX + 1));
+    violations.check_at_most("actor", new.actor.len(), limits::ID_BYTES_MAX);
+    violations.into_result()
 }

@@ -21,14 +21,14 @@ use crate::outcome::{Outcome, PriorState};
 use crate::pool::{PoolSpec, bounds};
 use crate::refusal::Refusal;
 use crate::request::{OutcomeRow, Record};
-use crate::selector::share;
+use crate::selector::labels_to_arc;
 use crate::time::{LogTime, Millis};
 use crate::violation::Violations;
 use crate::waiter::{Place, QueueKey, Waiter, rank};
 use crate::worker::Cause;
 
 use super::entry::Entry;
-use super::grants::Holder;
+use super::grants::LeaseHolder;
 use super::leases::LeaseEnding;
 
 /// The reason why a waiter ends without a grant.
@@ -55,15 +55,16 @@ impl Entry<'_> {
         several.map_or(Ok(()), |count| validate_count(acquire, count))?;
         let (count, pending, spec) = (several.unwrap_or(1), pool.grants_pending, pool.spec.clone());
         self.check_job_key(&acquire.pool, &acquire.job_labels)?;
-        let place = self.place(acquire, &spec);
-        let held_back = self.held_back(acquire, count, place)?;
+        let place = self.queue_position(acquire, &spec);
+        let held_back = self.check_sharing_limits(acquire, count, place)?;
         let requester = (spec.placement.sharing.makes_way(&acquire.job_labels), place);
-        let free = if pending || held_back.is_some() { None } else { self.choose(acquire, count, requester, &spec) };
+        let free =
+            if pending || held_back.is_some() { None } else { self.choose_workers(acquire, count, requester, &spec) };
         if let Some(workers) = free {
             // The outcome of a multi-worker acquire is kept for a fixed time, rather than until its leases are renewed.
             let mark = mark.filter(|_| count == 1);
             let mut grants = workers.iter().map(|worker| {
-                let epoch = self.grant(worker, holder(acquire, &spec, mark));
+                let epoch = self.grant(worker, holder_for_acquire(acquire, &spec, mark));
                 self.state.grant(worker, epoch).expect("it was granted a moment ago")
             });
             return Ok(match count {
@@ -74,11 +75,11 @@ impl Entry<'_> {
         let key: QueueKey = ((acquire.name.clone(), Arc::new(acquire.selector.clone())), count);
         held_back.filter(|_| acquire.wait == Millis(0)).map_or(Ok(()), Err)?;
         self.check_can_queue(acquire, &key)?;
-        Ok(self.queue(acquire, place, key, holder(acquire, &spec, mark)))
+        Ok(self.enqueue_waiter(acquire, place, key, holder_for_acquire(acquire, &spec, mark)))
     }
 
     /// Returns the queue position of an acquire that arrives now, which is behind all waiters of the same rank.
-    fn place(&self, acquire: &AcquireWorker, spec: &PoolSpec) -> Place {
+    fn queue_position(&self, acquire: &AcquireWorker, spec: &PoolSpec) -> Place {
         (rank(self.now(), acquire.priority.min(spec.priority_max)), WaiterId(u64::MAX))
     }
 
@@ -100,7 +101,13 @@ impl Entry<'_> {
         Ok(())
     }
 
-    fn queue(&mut self, acquire: &AcquireWorker, (rank, _): Place, (key, count): QueueKey, holder: Holder) -> Outcome {
+    fn enqueue_waiter(
+        &mut self,
+        acquire: &AcquireWorker,
+        (rank, _): Place,
+        (key, count): QueueKey,
+        holder: LeaseHolder,
+    ) -> Outcome {
         let waiter = WaiterId(self.state.issue_token().0);
         let expires_at = self.now() + acquire.wait;
         let request = holder.request.clone();
@@ -120,7 +127,7 @@ impl Entry<'_> {
         };
         self.state.add_waiter(row, count);
         let (pool, job) = (acquire.pool.clone(), acquire.job.clone());
-        self.note(Fact::WaiterQueued { pool, waiter, job, request });
+        self.emit_fact(Fact::WaiterQueued { pool, waiter, job, request });
         Outcome::Queued { waiter, expires_at }
     }
 
@@ -138,7 +145,7 @@ impl Entry<'_> {
             self.update_outcome(request, record, self.now() + limits::REQUEST_LINGER);
         }
         let waited = self.now().since(waiter.queued_at);
-        self.note(Fact::WaiterEnded { pool: waiter.pool, waiter: id, request: waiter.request, end, waited });
+        self.emit_fact(Fact::WaiterEnded { pool: waiter.pool, waiter: id, request: waiter.request, end, waited });
     }
 
     /// Ends a waiter like `end_waiter`, and offers the workers reserved for it to other waiters.
@@ -227,10 +234,10 @@ impl Entry<'_> {
 }
 
 /// Builds the lease holder for an acquire, assuming that it is granted immediately.
-fn holder(acquire: &AcquireWorker, spec: &PoolSpec, mark: Option<&RequestMark>) -> Holder {
-    Holder {
+fn holder_for_acquire(acquire: &AcquireWorker, spec: &PoolSpec, mark: Option<&RequestMark>) -> LeaseHolder {
+    LeaseHolder {
         job: acquire.job.clone(),
-        job_labels: share(&acquire.job_labels),
+        job_labels: labels_to_arc(&acquire.job_labels),
         holder: acquire.holder.clone(),
         secret: acquire.secret,
         ttl: acquire.ttl.unwrap_or(spec.lease.ttl).min(spec.lease.max),
@@ -248,24 +255,24 @@ fn validate_count(acquire: &AcquireWorker, count: u32) -> Result<(), Refusal> {
     if acquire.name.is_some() {
         violations.add("name", "must not be set for several workers");
     }
-    violations.refuse()
+    violations.into_result()
 }
 
 /// Validates the fields of an acquire.
 fn validate_acquire(acquire: &AcquireWorker, level: u32) -> Result<(), Refusal> {
     let mut violations = Violations::default();
-    violations.name("job", acquire.job.as_str(), limits::ID_BYTES_MAX);
+    violations.check_name("job", acquire.job.as_str(), limits::ID_BYTES_MAX);
     let name = acquire.name.as_ref().map_or(0, |name| name.len());
-    violations.at_most("name", name, limits::NAME_BYTES_MAX);
-    violations.at_most("holder", acquire.holder.len(), limits::ID_BYTES_MAX);
+    violations.check_at_most("name", name, limits::NAME_BYTES_MAX);
+    violations.check_at_most("holder", acquire.holder.len(), limits::ID_BYTES_MAX);
     // Allow one extra label, because the replica adds the team label to those that the caller sets.
     let labels = limits::LABELS_MAX + usize::from(level >= limits::CACHES_LEVEL);
-    violations.at_most("job_labels", acquire.job_labels.len(), labels);
-    violations.at_most("selector", acquire.selector.requirements.len(), limits::SELECTOR_REQUIREMENTS_MAX);
+    violations.check_at_most("job_labels", acquire.job_labels.len(), labels);
+    violations.check_at_most("selector", acquire.selector.requirements.len(), limits::SELECTOR_REQUIREMENTS_MAX);
     let wait = if level < limits::LONG_WAIT_LEVEL { limits::SHORT_WAIT_MAX } else { limits::WAIT_MAX };
-    violations.at_most("wait", acquire.wait.0, wait.0);
+    violations.check_at_most("wait", acquire.wait.0, wait.0);
     if acquire.ttl.is_some_and(|ttl| ttl < bounds::LEASE_TTL_MIN || ttl > bounds::LEASE_TTL_MAX) {
         violations.add("ttl", format!("must be between {} and {}", bounds::LEASE_TTL_MIN, bounds::LEASE_TTL_MAX));
     }
-    violations.refuse()
+    violations.into_result()
 }

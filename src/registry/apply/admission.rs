@@ -13,7 +13,7 @@ use crate::time::LogTime;
 use crate::worker::{Cause, Offer, StateKind, Step, WorkerState};
 
 use super::cleaning::ReturnStart;
-use super::entry::{Entry, StepDetail};
+use super::entry::{Entry, TransitionDetail};
 
 impl Entry<'_> {
     pub(super) fn admit(&mut self, id: &WorkerId, token: Token) -> Result<Outcome, Refusal> {
@@ -30,7 +30,7 @@ impl Entry<'_> {
         } else {
             self.offer_unless_cordoned(id);
         }
-        Ok(self.moved(id))
+        Ok(self.moved_outcome(id))
     }
 
     /// Makes a Ready worker Available unless it is cordoned, and grants it to a matching waiter. The worker's receipt
@@ -51,7 +51,7 @@ impl Entry<'_> {
         let offer = Offer { policy_changes: pool.policy_changes, rank };
         let idle_check_at = pool.spec.idle_check.map(|after| next_idle_check(id, self.now(), after.0));
         let to = WorkerState::Available { cleaned_at, idle_check_at, offer };
-        self.step(id, Step::Admit, to, StepDetail::default());
+        self.transition_worker(id, Step::Admit, to, TransitionDetail::default());
         self.serve_waiter(id);
     }
 
@@ -63,18 +63,18 @@ impl Entry<'_> {
         };
         self.check_due(idle_check_at.ok_or(Refusal::NothingOwed)?)?;
         let index = self.state.index.pools.get(&id.pool).expect("every worker has a pool");
-        if index.idle_room() == 0 {
+        if index.idle_check_capacity() == 0 {
             return Err(Refusal::NothingOwed);
         }
         self.begin_cleaning(id, Step::Recheck, Cause::IdleCheck, ReturnStart::default());
-        Ok(self.moved(id))
+        Ok(self.moved_outcome(id))
     }
 
     /// Moves an Available worker back to Ready, keeping the time of its last cleaning.
-    pub(super) fn withhold(&mut self, id: &WorkerId) {
+    pub(super) fn withdraw_from_available(&mut self, id: &WorkerId) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         if let WorkerState::Available { cleaned_at, .. } = worker.state {
-            self.step(id, Step::Withhold, WorkerState::Ready { cleaned_at }, StepDetail::default());
+            self.transition_worker(id, Step::Withhold, WorkerState::Ready { cleaned_at }, TransitionDetail::default());
         }
     }
 }

@@ -20,12 +20,12 @@ use crate::worker::{
     AuditInfo, Maintenance, MaintenanceReason, ReasonClass, RetiredReason, Step, StopOnly, Then, Verdict, WorkerState,
 };
 
-use super::cleaning::{Exit, RunResult};
+use super::cleaning::{CleaningExit, RunResult};
 use super::entry::Entry;
 
 impl Entry<'_> {
     /// Ends the cleaning of a worker whose receipt was accepted.
-    pub(super) fn cleaned(&mut self, id: &WorkerId, mut run_result: RunResult<'_>) {
+    pub(super) fn finish_successful_cleaning(&mut self, id: &WorkerId, mut run_result: RunResult<'_>) {
         self.record_passed_check(id);
         let (now, spec) = (self.now(), self.spec(id).clone());
         let next = self.state.change_worker(id, |worker| {
@@ -35,37 +35,37 @@ impl Entry<'_> {
         let exit = match next.map(|next| (next.then, next.audit)) {
             None | Some((Then::Ready, _)) => self.state_after_cleaning(id, &mut run_result),
             Some((then @ Then::Retired, audit)) => {
-                let to = self.retired(id, RetiredReason::Operator);
-                Exit { step: Step::Retire, to, result: ReturnResult::Diverted(then), audit: Some(audit) }
+                let to = self.retired_state(id, RetiredReason::Operator);
+                CleaningExit { step: Step::Retire, to, result: ReturnResult::Diverted(then), audit: Some(audit) }
             }
             Some((then @ (Then::Maintenance | Then::Held), audit)) => {
                 let held = then == Then::Held;
                 let reason = if held { MaintenanceReason::Held } else { MaintenanceReason::Operator };
-                let (_, to) = self.maintenance_for(id, reason, Some(audit.clone()));
-                Exit { step: Step::Maintain, to, result: ReturnResult::Diverted(then), audit: Some(audit) }
+                let (_, to) = self.maintenance_state_for(id, reason, Some(audit.clone()));
+                CleaningExit { step: Step::Maintain, to, result: ReturnResult::Diverted(then), audit: Some(audit) }
             }
         };
         self.leave_cleaning(id, run_result, exit);
     }
 
     /// Returns the next state of a clean worker for which no operator action is pending.
-    fn state_after_cleaning(&self, id: &WorkerId, run_result: &mut RunResult<'_>) -> Exit {
-        let exit = |step, to, result| Exit { step, to, result, audit: None };
+    fn state_after_cleaning(&self, id: &WorkerId, run_result: &mut RunResult<'_>) -> CleaningExit {
+        let exit = |step, to, result| CleaningExit { step, to, result, audit: None };
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let reuse = &self.spec(id).reuse;
         let reached_max_uses = reuse.max_uses.is_some_and(|limit| worker.uses >= limit);
         let reached_max_age = reuse.max_age.is_some_and(|limit| self.now().since(worker.registered.at) >= limit);
         if worker.broken {
-            let (reason, to) = self.maintenance_for(id, MaintenanceReason::DeclaredBroken, None);
+            let (reason, to) = self.maintenance_state_for(id, MaintenanceReason::DeclaredBroken, None);
             exit(Step::Fail, to, ReturnResult::Failed(reason))
         } else if worker.do_not_reuse {
-            exit(Step::Spend, self.retired(id, RetiredReason::DoNotReuse), ReturnResult::NotReused)
+            exit(Step::Spend, self.retired_state(id, RetiredReason::DoNotReuse), ReturnResult::NotReused)
         } else if reached_max_uses || reached_max_age {
-            exit(Step::Spend, self.retired(id, RetiredReason::Spent), ReturnResult::Spent)
+            exit(Step::Spend, self.retired_state(id, RetiredReason::Spent), ReturnResult::Spent)
         } else if worker.failures().quarantined {
             let jobs = worker.failures().failed_jobs.causes();
             run_result.evidence = Some(Evidence::new(format!("failed in a row: {}", jobs.join(", "))));
-            let (reason, to) = self.maintenance_for(id, MaintenanceReason::JobsFailed, None);
+            let (reason, to) = self.maintenance_state_for(id, MaintenanceReason::JobsFailed, None);
             exit(Step::Fail, to, ReturnResult::Failed(reason))
         } else {
             exit(Step::Pass, WorkerState::Ready { cleaned_at: self.now() }, ReturnResult::Clean)
@@ -73,7 +73,12 @@ impl Entry<'_> {
     }
 
     /// Ends the cleaning of a worker that has used all its attempts, or that is unhealthy, broken or held.
-    pub(super) fn cleaning_failed(&mut self, id: &WorkerId, reason: MaintenanceReason, run_result: RunResult<'_>) {
+    pub(super) fn finish_failed_cleaning(
+        &mut self,
+        id: &WorkerId,
+        reason: MaintenanceReason,
+        run_result: RunResult<'_>,
+    ) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let reason = match worker.stop_only() {
             Some(StopOnly::Broken) => MaintenanceReason::DeclaredBroken,
@@ -88,14 +93,16 @@ impl Entry<'_> {
         let excused = self.record_failed_check(id, &reason);
         let next = self.state.change_worker(id, |worker| worker.pending_move.take());
         let (step, to, audit) = match next.map(|next| (next.then, next.audit)) {
-            Some((Then::Retired, audit)) => (Step::Retire, self.retired(id, RetiredReason::Operator), Some(audit)),
+            Some((Then::Retired, audit)) => {
+                (Step::Retire, self.retired_state(id, RetiredReason::Operator), Some(audit))
+            }
             Some((Then::Maintenance, audit)) => {
                 let asked = Some(audit.clone());
                 let state = Maintenance { reason, retry_at: None, audit: asked, lost_at: None, given_up: None };
                 (Step::Fail, WorkerState::Maintenance(Box::new(state)), Some(audit))
             }
             Some((Then::Held, audit)) => {
-                let (_, to) = self.maintenance_for(id, MaintenanceReason::Held, Some(audit.clone()));
+                let (_, to) = self.maintenance_state_for(id, MaintenanceReason::Held, Some(audit.clone()));
                 (Step::Fail, to, Some(audit))
             }
             None | Some((Then::Ready, _)) if excused => {
@@ -107,10 +114,10 @@ impl Entry<'_> {
             None | Some((Then::Ready, _)) => {
                 let (now, spec) = (self.now(), self.spec(id).clone());
                 self.state.change_worker(id, |worker| worker.record_outage(&reason, &spec.maintenance, now));
-                (Step::Fail, self.maintenance_for(id, reason, None).1, None)
+                (Step::Fail, self.maintenance_state_for(id, reason, None).1, None)
             }
         };
-        self.leave_cleaning(id, run_result, Exit { step, to, result, audit });
+        self.leave_cleaning(id, run_result, CleaningExit { step, to, result, audit });
         let worker = self.state.workers.get(id).expect("it is there after a step");
         if let WorkerState::Maintenance(maintenance) = &worker.state
             && maintenance.given_up == Some(NoRetryReason::Flapping)
@@ -122,7 +129,7 @@ impl Entry<'_> {
 
     /// Builds the Retired state for a worker. Its row is kept for `retention.retired`, or for `retention.lost` if that
     /// is longer and its agent is disconnected.
-    pub(super) fn retired(&self, id: &WorkerId, reason: RetiredReason) -> WorkerState {
+    pub(super) fn retired_state(&self, id: &WorkerId, reason: RetiredReason) -> WorkerState {
         let retention = &self.spec(id).retention;
         let has_session = self.state.workers.get(id).is_some_and(|worker| worker.session.is_some());
         let awaits_agent = !has_session && reason != RetiredReason::Lost;
@@ -132,7 +139,7 @@ impl Entry<'_> {
 
     /// Builds the Maintenance state for `reason`, including its retry time, and returns it with the effective reason. A
     /// worker that was declared broken always gets the reason `DeclaredBroken`.
-    pub(super) fn maintenance_for(
+    pub(super) fn maintenance_state_for(
         &self,
         id: &WorkerId,
         reason: MaintenanceReason,

@@ -25,7 +25,7 @@ use crate::pool::PoolSpec;
 use crate::row::{ReturnEnd, ReturnRow, RunRow};
 use crate::worker::{AuditInfo, Cause, Cleaning, MaintenanceReason, RunStage, Step, Verdict, Worker, WorkerState};
 
-use super::entry::{Entry, StepDetail};
+use super::entry::{Entry, TransitionDetail};
 
 /// The lease and operator details that are recorded when a return begins.
 #[derive(Default)]
@@ -54,7 +54,7 @@ pub(super) struct RunReport<'a> {
 }
 
 /// The transition by which a worker leaves Cleaning.
-pub(super) struct Exit {
+pub(super) struct CleaningExit {
     pub(super) step: Step,
     pub(super) to: WorkerState,
     pub(super) result: ReturnResult,
@@ -70,7 +70,7 @@ impl RunResult<'_> {
 
 impl Entry<'_> {
     /// Creates the first cleaning run of a new return. The caller stores it in the worker's row.
-    pub(super) fn first_run(&mut self, id: &WorkerId, cause: Cause, begin: &ReturnStart) -> Cleaning {
+    pub(super) fn create_first_run(&mut self, id: &WorkerId, cause: Cause, begin: &ReturnStart) -> Cleaning {
         let run = self.state.issue_token();
         let pool = self.state.pools.get(&id.pool).expect("every worker has a pool");
         let cleaning = Cleaning {
@@ -105,10 +105,10 @@ impl Entry<'_> {
 
     /// Begins a return and returns its ID. This is the only way for an existing worker to enter Cleaning.
     pub(super) fn begin_cleaning(&mut self, id: &WorkerId, step: Step, cause: Cause, begin: ReturnStart) -> Token {
-        let cleaning = self.first_run(id, cause, &begin);
+        let cleaning = self.create_first_run(id, cause, &begin);
         let return_id = cleaning.return_id;
-        let detail = StepDetail { audit: begin.audit, ..run_detail(&cleaning) };
-        self.step(id, step, WorkerState::Cleaning(Box::new(cleaning)), detail);
+        let detail = TransitionDetail { audit: begin.audit, ..run_detail(&cleaning) };
+        self.transition_worker(id, step, WorkerState::Cleaning(Box::new(cleaning)), detail);
         let worker = self.state.workers.get(id).expect("it was stepped a moment ago");
         if worker.session.is_none() {
             self.mark_lost(id);
@@ -122,33 +122,33 @@ impl Entry<'_> {
         let to = WorkerState::Lost { give_up_at };
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         if worker.cleaning().is_some() {
-            let exit = Exit { step: Step::Silence, to, result: ReturnResult::Lost, audit: None };
+            let exit = CleaningExit { step: Step::Silence, to, result: ReturnResult::Lost, audit: None };
             self.leave_cleaning(id, RunResult::without_report(Verdict::Lost), exit);
         } else {
-            self.step(id, Step::Silence, to, StepDetail::default());
+            self.transition_worker(id, Step::Silence, to, TransitionDetail::default());
         }
         self.state.change_worker(id, |worker| worker.session = None);
     }
 
     /// Closes the open run, moves the worker out of Cleaning and ends the return.
-    pub(super) fn leave_cleaning(&mut self, id: &WorkerId, run_result: RunResult<'_>, exit: Exit) {
-        let Exit { step, to, result, audit } = exit;
+    pub(super) fn leave_cleaning(&mut self, id: &WorkerId, run_result: RunResult<'_>, exit: CleaningExit) {
+        let CleaningExit { step, to, result, audit } = exit;
         // Check this first, because closing the run may delete the settings that contain its plan.
-        let dirty = self.left_dirty(id, &result, run_result.report.as_ref().map(|report| report.receipt));
+        let dirty = self.job_left_worker_dirty(id, &result, run_result.report.as_ref().map(|report| report.receipt));
         let (cleaning, run) = self.close_run(id, &run_result.verdict, run_result.report);
-        let mut detail = StepDetail { verdict: Some(run_result.verdict), audit, ..run_detail(cleaning) };
+        let mut detail = TransitionDetail { verdict: Some(run_result.verdict), audit, ..run_detail(cleaning) };
         if let WorkerState::Maintenance(maintenance) = &to {
             detail.reason = Some(maintenance.reason.clone());
             detail.evidence = run_result.evidence;
         } else if let WorkerState::Retired { reason, .. } = &to {
             detail.retired = Some(*reason);
         }
-        let WorkerState::Cleaning(cleaning) = self.step(id, step, to, detail) else {
+        let WorkerState::Cleaning(cleaning) = self.transition_worker(id, step, to, detail) else {
             unreachable!("{id}: a run was open")
         };
         self.end_return(id, &cleaning, result, run);
         if dirty {
-            self.count_dirty(id, cleaning.job_key.as_ref());
+            self.count_dirty_worker(id, cleaning.job_key.as_ref());
         }
         self.update_pool_outage(id);
     }
@@ -179,11 +179,11 @@ impl Entry<'_> {
         let took = self.moment.since(cleaning.began);
         if cleaning.epoch.is_some() {
             let statistics = self.state.statistics.edit(&id.pool).expect("every pool has statistics");
-            statistics.return_ended(&result, took);
+            statistics.record_return_end(&result, took);
         }
         let end = ReturnEnd { result: result.clone(), attempts: cleaning.attempt, ended: self.moment };
-        self.state.cold.end_return(&mut self.state.pending, &ReturnRow::of(id, cleaning, Some(end)), last);
-        self.note(Fact::ReturnEnded(Box::new(ReturnEnded {
+        self.state.cold.end_return(&mut self.state.pending, &ReturnRow::from_cleaning(id, cleaning, Some(end)), last);
+        self.emit_fact(Fact::ReturnEnded(Box::new(ReturnEnded {
             worker: id.clone(),
             return_id: cleaning.return_id,
             cause: cleaning.cause,
@@ -195,12 +195,12 @@ impl Entry<'_> {
     }
 
     /// Handles a failed or late run by starting another, or by moving the worker to Maintenance if no attempts remain.
-    pub(super) fn run_failed(&mut self, id: &WorkerId, reason: MaintenanceReason, run_result: RunResult<'_>) {
+    pub(super) fn handle_failed_run(&mut self, id: &WorkerId, reason: MaintenanceReason, run_result: RunResult<'_>) {
         let spec = self.spec(id).clone();
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let cleaning = worker.cleaning().expect("only an open run fails");
         if cleaning.attempt >= spec.cleaning.attempts {
-            self.cleaning_failed(id, reason, run_result);
+            self.finish_failed_cleaning(id, reason, run_result);
             return;
         }
         let rules = &spec.cleaning;
@@ -219,7 +219,7 @@ impl Entry<'_> {
         let replaced = worker.cleaning().expect("only an open run is replaced").replaced + 1;
         let run_result = RunResult::without_report(Verdict::Replaced);
         if replaced >= crate::limits::REPLACEMENTS_MAX {
-            self.run_failed(id, MaintenanceReason::CleaningTimedOut, run_result);
+            self.handle_failed_run(id, MaintenanceReason::CleaningTimedOut, run_result);
             return;
         }
         let spec = self.spec(id).clone();
@@ -248,7 +248,7 @@ impl Entry<'_> {
     ) {
         let (cleaning, run) = self.close_run(id, &run_result.verdict, run_result.report);
         let mut cleaning = cleaning.clone();
-        self.state.cold.keep_run(id, cleaning.return_id, run);
+        self.state.cold.add_closed_run(id, cleaning.return_id, run);
         change(&mut cleaning);
         // Declarations made during the previous run may limit the new run to the stop step.
         cleaning.stop_only = self.state.workers.get(id).and_then(Worker::stop_only);
@@ -259,21 +259,24 @@ impl Entry<'_> {
         cleaning.assigned = self.moment;
         cleaning.queued = None;
         cleaning.started = None;
-        let detail =
-            StepDetail { verdict: Some(run_result.verdict), evidence: run_result.evidence, ..run_detail(&cleaning) };
-        self.step(id, step, WorkerState::Cleaning(Box::new(cleaning)), detail);
+        let detail = TransitionDetail {
+            verdict: Some(run_result.verdict),
+            evidence: run_result.evidence,
+            ..run_detail(&cleaning)
+        };
+        self.transition_worker(id, step, WorkerState::Cleaning(Box::new(cleaning)), detail);
     }
 }
 
 /// Returns the details that every event about a cleaning run includes.
-pub(super) fn run_detail(cleaning: &Cleaning) -> StepDetail {
-    StepDetail {
+pub(super) fn run_detail(cleaning: &Cleaning) -> TransitionDetail {
+    TransitionDetail {
         cause: Some(cleaning.cause),
         epoch: cleaning.epoch,
         job: cleaning.job.clone(),
         run: Some(cleaning.run),
         attempt: Some(cleaning.attempt),
         return_id: Some(cleaning.return_id),
-        ..StepDetail::default()
+        ..TransitionDetail::default()
     }
 }

@@ -20,7 +20,7 @@ use crate::refusal::Refusal;
 use crate::worker::{Cause, MaintenanceReason, RetiredReason, StateKind, Step, WorkerState};
 
 use super::cleaning::ReturnStart;
-use super::entry::{Entry, StepDetail};
+use super::entry::{Entry, TransitionDetail};
 
 impl Entry<'_> {
     pub(super) fn retry_worker(&mut self, id: &WorkerId, token: Token) -> Result<Outcome, Refusal> {
@@ -38,7 +38,7 @@ impl Entry<'_> {
             self.check_due(maintenance.retry_at.ok_or(Refusal::NothingOwed)?)?;
         }
         let retry_increment = u16::from(maintenance.reason != MaintenanceReason::Held);
-        let is_free = self.is_retry_free(worker);
+        let is_free = self.is_retry_exempt_from_limit(worker);
         let ends_quarantine = worker.failures().quarantined && self.has_level(limits::AVAILABILITY_LEVEL);
         self.state.change_worker(id, |worker| {
             if suspended {
@@ -46,7 +46,7 @@ impl Entry<'_> {
             } else if is_free {
                 // The failure may have been counted as a flap before it was known to be part of a pool outage.
                 let failed_at = worker.entered.at;
-                worker.edit_rare(|rare| rare.failures.outages.forget_at(failed_at));
+                worker.edit_rare(|rare| rare.failures.outages.remove_strikes_at(failed_at));
             } else {
                 worker.retries = worker.retries.saturating_add(retry_increment);
             }
@@ -55,7 +55,7 @@ impl Entry<'_> {
             }
         });
         self.begin_cleaning(id, Step::Retry, Cause::Retry, ReturnStart::default());
-        Ok(self.moved(id))
+        Ok(self.moved_outcome(id))
     }
 
     pub(super) fn give_up_worker(&mut self, id: &WorkerId, token: Token) -> Result<Outcome, Refusal> {
@@ -73,11 +73,11 @@ impl Entry<'_> {
             }
         };
         self.check_due(at)?;
-        let to = self.retired(id, RetiredReason::Lost);
+        let to = self.retired_state(id, RetiredReason::Lost);
         let retired = Some(RetiredReason::Lost);
-        self.step(id, Step::GiveUp, to, StepDetail { retired, ..StepDetail::default() });
+        self.transition_worker(id, Step::GiveUp, to, TransitionDetail { retired, ..TransitionDetail::default() });
         self.state.change_worker(id, |worker| worker.pending_move = None);
-        Ok(self.moved(id))
+        Ok(self.moved_outcome(id))
     }
 
     pub(super) fn remove_worker(&mut self, id: &WorkerId, token: Token) -> Result<Outcome, Refusal> {
@@ -95,7 +95,7 @@ impl Entry<'_> {
         let worker = self.worker(id)?;
         let agent = self.state.agent_of(session);
         if agent != Some(&worker.agent) {
-            return Err(Refusal::SessionEnded { session, current: self.successor(worker, session) });
+            return Err(Refusal::SessionEnded { session, current: self.successor_session(worker, session) });
         }
         let WorkerState::Retired { acknowledged, .. } = worker.state else {
             return Err(Refusal::WrongState { worker: id.clone(), state: worker.state.kind() });

@@ -60,7 +60,7 @@ fn update_disputed_mark(state: &mut State) {
 impl Entry<'_> {
     /// Creates a digest mark at this entry if one is due, and returns `true` if it did. `only_ticks` says that the
     /// entry contains nothing but ticks.
-    pub(super) fn mark(&mut self, before: LogTime, only_ticks: bool) -> bool {
+    pub(super) fn create_digest_mark_if_due(&mut self, before: LogTime, only_ticks: bool) -> bool {
         let revision = self.moment.revision;
         let every = limits::DIGEST_MARK_EVERY.0;
         let passes = before.0 / every < self.now().0 / every;
@@ -94,7 +94,7 @@ impl Entry<'_> {
         mark.reports.insert(replica, digest);
         if let Some(agreed) = settled {
             if digest != agreed {
-                self.note(Fact::DigestAgreed { mark: revision, digest: agreed, differing: vec![replica] });
+                self.emit_fact(Fact::DigestAgreed { mark: revision, digest: agreed, differing: vec![replica] });
             }
             return Ok(Outcome::DigestNoted);
         }
@@ -104,15 +104,15 @@ impl Entry<'_> {
             *counts.entry(*value).or_default() += 1;
         }
         if let Some((agreed, _)) = counts.iter().find(|(_, count)| **count * 2 > voters.len()) {
-            self.settle(revision, *agreed, &reports);
+            self.record_agreed_digest(revision, *agreed, &reports);
         } else if counts.len() > 1 && self.state.group().diverged.is_none() {
             self.state.edit_group().diverged = Some(revision);
-            self.note(Fact::DigestDiverged { mark: revision });
+            self.emit_fact(Fact::DigestDiverged { mark: revision });
         }
         Ok(Outcome::DigestNoted)
     }
 
-    fn settle(&mut self, mark: Revision, agreed: Digest, reports: &BTreeMap<ReplicaId, Digest>) {
+    fn record_agreed_digest(&mut self, mark: Revision, agreed: Digest, reports: &BTreeMap<ReplicaId, Digest>) {
         self.state.marks.edit(&mark).expect("the caller has found the mark").agreed = Some(agreed);
         let older = self.state.marks.iter().take_while(|(older, _)| **older < mark);
         let superseded: Vec<Revision> =
@@ -124,6 +124,6 @@ impl Entry<'_> {
             update_disputed_mark(self.state);
         }
         let differing = reports.iter().filter(|(_, value)| **value != agreed).map(|(replica, _)| *replica).collect();
-        self.note(Fact::DigestAgreed { mark, digest: agreed, differing });
+        self.emit_fact(Fact::DigestAgreed { mark, digest: agreed, differing });
     }
 }

@@ -3,8 +3,8 @@
 //!
 //! # Invariants
 //!
-//! * `step` is the only function that replaces a worker's state. It asserts that the transition table allows the
-//!   change.
+//! * `transition_worker` is the only function that replaces a worker's state. It asserts that the transition table
+//!   allows the change.
 
 use std::sync::Arc;
 
@@ -43,7 +43,7 @@ pub(super) struct Entry<'a> {
 
 /// The details of a transition event, other than the old and new states.
 #[derive(Default)]
-pub(super) struct StepDetail {
+pub(super) struct TransitionDetail {
     pub(super) cause: Option<Cause>,
     pub(super) reason: Option<MaintenanceReason>,
     pub(super) retired: Option<RetiredReason>,
@@ -118,17 +118,17 @@ impl<'a> Entry<'a> {
         if worker.session == Some(session) {
             return Ok(());
         }
-        Err(Refusal::SessionEnded { session, current: self.successor(worker, session) })
+        Err(Refusal::SessionEnded { session, current: self.successor_session(worker, session) })
     }
 
     /// Returns the session that replaced `session`, if any. This is the session that serves the worker or, if the
     /// worker is retired or was not registered again, its agent's live session.
-    pub(super) fn successor(&self, worker: &Worker, session: SessionId) -> Option<SessionId> {
+    pub(super) fn successor_session(&self, worker: &Worker, session: SessionId) -> Option<SessionId> {
         let agents = || self.state.agents.get(&worker.agent).and_then(|agent| agent.session);
         worker.session.or_else(agents).filter(|live| *live != session)
     }
 
-    pub(super) fn note(&mut self, fact: Fact) {
+    pub(super) fn emit_fact(&mut self, fact: Fact) {
         let Moment { at, wall_ms, term, .. } = self.moment;
         let about = fact.worker().and_then(|worker| self.state.workers.get(worker));
         let labels = about.map(|worker| self.state.labels(worker).clone());
@@ -137,11 +137,17 @@ impl<'a> Entry<'a> {
 
     pub(super) fn emit_worker_note(&mut self, id: &WorkerId, note: Note) {
         let state = self.state.workers.get(id).expect("notes are about workers that exist").state.kind();
-        self.note(Fact::WorkerNoted { worker: id.clone(), state, note });
+        self.emit_fact(Fact::WorkerNoted { worker: id.clone(), state, note });
     }
 
     /// Moves a worker to a new state and emits an event. Returns the previous state.
-    pub(super) fn step(&mut self, id: &WorkerId, step: Step, to: WorkerState, detail: StepDetail) -> WorkerState {
+    pub(super) fn transition_worker(
+        &mut self,
+        id: &WorkerId,
+        step: Step,
+        to: WorkerState,
+        detail: TransitionDetail,
+    ) -> WorkerState {
         let moment = self.moment;
         let kind = to.kind();
         let (left, agent, session, elapsed) = self.state.change_worker(id, |worker| {
@@ -176,7 +182,7 @@ impl<'a> Entry<'a> {
             self.release_unsatisfiable(id);
         }
         let (actor, because) = detail.audit.map(|audit| (audit.actor, audit.reason)).unzip();
-        self.note(Fact::Worker(Box::new(WorkerMoved {
+        self.emit_fact(Fact::Worker(Box::new(WorkerMoved {
             worker: id.clone(),
             step: Some(step),
             from: Some(from),
@@ -201,9 +207,9 @@ impl<'a> Entry<'a> {
     }
 
     /// Emits an event for the creation or removal of a worker's row.
-    pub(super) fn emit_row_event(&mut self, worker: &Worker, to: Option<StateKind>, detail: StepDetail) {
+    pub(super) fn emit_row_event(&mut self, worker: &Worker, to: Option<StateKind>, detail: TransitionDetail) {
         let made = to.is_some();
-        self.note(Fact::Worker(Box::new(WorkerMoved {
+        self.emit_fact(Fact::Worker(Box::new(WorkerMoved {
             worker: worker.id.clone(),
             step: None,
             from: if made { None } else { Some(worker.state.kind()) },
@@ -230,14 +236,14 @@ impl<'a> Entry<'a> {
 /// Validates the lengths of an operator's name and reason.
 pub(super) fn validate_actor_and_reason(actor: &str, reason: &str) -> Result<(), Refusal> {
     let mut violations = Violations::default();
-    violations.at_most("actor", actor.len(), limits::ID_BYTES_MAX);
-    violations.at_most("reason", reason.len(), limits::REASON_BYTES_MAX);
-    violations.refuse()
+    violations.check_at_most("actor", actor.len(), limits::ID_BYTES_MAX);
+    violations.check_at_most("reason", reason.len(), limits::REASON_BYTES_MAX);
+    violations.into_result()
 }
 
 impl Violations {
     /// Returns an `Invalid` refusal if there are any violations.
-    pub(super) fn refuse(self) -> Result<(), Refusal> {
+    pub(super) fn into_result(self) -> Result<(), Refusal> {
         if self.0.is_empty() { Ok(()) } else { Err(Refusal::Invalid { violations: self.0 }) }
     }
 }

@@ -13,7 +13,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::event::{Fact, Note, ReturnResult};
-use crate::failure_policy::{Breaker, Culprit, JobKey, JobKeyId, is_residue, is_suspended, next_slot, split_job_key};
+use crate::failure_policy::{
+    Breaker, Culprit, JobKey, JobKeyId, is_residue, is_suspended, next_time_slot_start, split_job_key,
+};
 use crate::id::{JobId, PoolId, WorkerId};
 use crate::lease::{Declaration, JobOutcome};
 use crate::limits;
@@ -30,7 +32,8 @@ use crate::worker::Cleaning;
 use super::entry::{Entry, validate_actor_and_reason};
 
 impl Entry<'_> {
-    /// Returns the name under which a job with these labels is counted: `TEAM/KEY` like its caches, or `KEY` if it has no team.
+    /// Returns the name under which a job with these labels is counted: `TEAM/KEY` like its caches, or `KEY` if it has
+    /// no team.
     pub(super) fn job_key_of(&self, pool: &PoolId, labels: &Labels) -> Option<Arc<str>> {
         let spec = &self.state.pools.get(pool)?.spec;
         let key = spec.faults.key_of(labels)?;
@@ -42,7 +45,7 @@ impl Entry<'_> {
 
     /// Emits events for any declaration that the holder made at the end of a lease, and for a quarantine that the job's
     /// failure caused.
-    pub(super) fn note_job_outcome(
+    pub(super) fn emit_job_outcome_events(
         &mut self,
         id: &WorkerId,
         job: &JobId,
@@ -53,7 +56,7 @@ impl Entry<'_> {
             self.emit_worker_note(id, Note::Declared { declared, job: Some(job.clone()) });
             if !self.spec(id).failure_options.advisory_declarations {
                 let key = self.job_key_of(&id.pool, labels);
-                self.count_dirty(id, key.as_ref());
+                self.count_dirty_worker(id, key.as_ref());
             }
         }
         let failures = self.state.workers.get(id).expect("a lease's end removes no row").failures();
@@ -66,23 +69,29 @@ impl Entry<'_> {
 
     /// Records a declaration that the job left in its directory, as reported in a receipt. Later runs may report it
     /// again. The run still gets its verdict.
-    pub(super) fn declare(&mut self, id: &WorkerId, cleaning: &Cleaning, declared: Declaration) {
+    pub(super) fn record_declaration(&mut self, id: &WorkerId, cleaning: &Cleaning, declared: Declaration) {
         if self.spec(id).failure_options.advisory_declarations {
-            // The agent repeats the declaration in every receipt until the next lease, so only the first one is announced.
+            // The agent repeats the declaration in every receipt until the next lease, so only the first one is
+            // announced.
             let is_first_receipt = cleaning.epoch.is_some() && cleaning.attempt == 1;
             if is_first_receipt && cleaning.outcome.and_then(JobOutcome::declares) != Some(declared) {
                 self.emit_worker_note(id, Note::Declared { declared, job: cleaning.job.clone() });
             }
             return;
         }
-        if self.state.change_worker(id, |worker| worker.declare(declared)) {
+        if self.state.change_worker(id, |worker| worker.record_declaration(declared)) {
             self.emit_worker_note(id, Note::Declared { declared, job: cleaning.job.clone() });
         }
-        self.count_dirty(id, cleaning.job_key.as_ref());
+        self.count_dirty_worker(id, cleaning.job_key.as_ref());
     }
 
     /// Returns `true` if the return's result and the open run's receipt show that the job left the worker dirty.
-    pub(super) fn left_dirty(&self, id: &WorkerId, result: &ReturnResult, receipt: Option<&ReceiptView<'_>>) -> bool {
+    pub(super) fn job_left_worker_dirty(
+        &self,
+        id: &WorkerId,
+        result: &ReturnResult,
+        receipt: Option<&ReceiptView<'_>>,
+    ) -> bool {
         let ReturnResult::Failed(reason) = result else { return false };
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let generation = worker.cleaning().expect("a return ends with a run").generation;
@@ -91,7 +100,7 @@ impl Entry<'_> {
     }
 
     /// Counts a dirty worker against a job key.
-    pub(super) fn count_dirty(&mut self, worker: &WorkerId, key: Option<&Arc<str>>) {
+    pub(super) fn count_dirty_worker(&mut self, worker: &WorkerId, key: Option<&Arc<str>>) {
         let (now, spec) = (self.now(), self.spec(worker));
         let Some(key) = key.filter(|_| spec.faults.job_key_workers > 0) else { return };
         let id: JobKeyId = (worker.pool.clone(), key.clone());
@@ -100,18 +109,18 @@ impl Entry<'_> {
             return;
         }
         let mut row = known.unwrap_or_default();
-        let blocks = row.count(&worker.name, &spec.faults, now);
+        let blocks = row.add_strike(&worker.name, &spec.faults, now);
         let workers = row.workers.causes();
         self.state.put_job_key(&id, row);
         if blocks {
-            self.note(Fact::JobKeyFenced { pool: id.0, key: id.1, workers });
+            self.emit_fact(Fact::JobKeyFenced { pool: id.0, key: id.1, workers });
         }
     }
 
     /// Returns the refusal for a job with these labels if its key is blocked.
     ///
     /// A key that is blocked without a team applies to all teams. This preserves blocks from before keys had teams.
-    pub(super) fn blocked(&self, pool: &PoolId, labels: &Labels) -> Option<Refusal> {
+    pub(super) fn blocked_job_refusal(&self, pool: &PoolId, labels: &Labels) -> Option<Refusal> {
         let key = self.state.pools.get(pool)?.spec.faults.key_of(labels)?;
         let find = |name: Arc<str>| self.state.job_key(&(pool.clone(), name)).filter(|row| row.blocked.is_some());
         let row = find(self.job_key_of(pool, labels)?).or_else(|| find(key.clone()))?;
@@ -122,13 +131,13 @@ impl Entry<'_> {
     pub(super) fn check_job_key(&self, pool: &PoolId, labels: &Labels) -> Result<(), Refusal> {
         if let Some(key) = self.job_key_of(pool, labels) {
             let mut violations = Violations::default();
-            violations.name("job_labels", &key, limits::ID_BYTES_MAX);
-            violations.refuse()?;
+            violations.check_name("job_labels", &key, limits::ID_BYTES_MAX);
+            violations.into_result()?;
         }
-        self.blocked(pool, labels).map_or(Ok(()), Err)
+        self.blocked_job_refusal(pool, labels).map_or(Ok(()), Err)
     }
 
-    pub(super) fn unfence_job_key(
+    pub(super) fn unblock_job_key(
         &mut self,
         pool: &PoolId,
         key: &Arc<str>,
@@ -148,7 +157,12 @@ impl Entry<'_> {
         }
         for id in blocked {
             self.state.remove_job_key(&id);
-            self.note(Fact::JobKeyUnfenced { pool: id.0, key: id.1, actor: actor.clone(), because: reason.clone() });
+            self.emit_fact(Fact::JobKeyUnfenced {
+                pool: id.0,
+                key: id.1,
+                actor: actor.clone(),
+                because: reason.clone(),
+            });
         }
         Ok(Outcome::JobKeyUnfenced { pool: pool.clone(), key: key.clone() })
     }
@@ -166,7 +180,7 @@ impl Entry<'_> {
 
     /// Counts a worker's move to Maintenance against the probe or step that caused it, and opens the circuit breaker if
     /// it trips. Runs with an older settings `generation` are ignored, because they say nothing about the current plan.
-    pub(super) fn count_culprit(&mut self, id: &WorkerId, generation: u64, culprit: Culprit) {
+    pub(super) fn count_breaker_failure(&mut self, id: &WorkerId, generation: u64, culprit: Culprit) {
         let pool = self.state.pools.get(&id.pool).expect("every worker has a pool");
         let (rules, breaker) = (pool.spec.breaker, pool.breakers.get(&culprit).copied());
         let is_exempt = matches!(culprit, Culprit::Probe(_)) && pool.spec.failure_options.never_suspend_probes;
@@ -175,7 +189,7 @@ impl Entry<'_> {
         }
         let now = self.now();
         self.state.change_worker(id, |worker| {
-            worker.edit_rare(|rare| rare.failures.culprits.count(culprit.clone(), now, rules.window));
+            worker.edit_rare(|rare| rare.failures.culprits.add_strike(culprit.clone(), now, rules.window));
         });
         let open = breaker.and_then(|breaker| breaker.open_since).is_some_and(|since| match culprit {
             Culprit::Probe(_) => true,
@@ -185,13 +199,13 @@ impl Entry<'_> {
         let index = self.state.index.pools.get(&id.pool).expect("every pool has an index");
         let oldest = now - rules.window;
         let counts_from = breaker.map_or(oldest, |breaker| breaker.counts_from.max(oldest));
-        let (workers, of) = (index.strikes_since(&culprit, counts_from), index.living());
-        if open || !rules.trips(workers, of) {
+        let (workers, of) = (index.strikes_since(&culprit, counts_from), index.non_retired_count());
+        if open || !rules.should_trip(workers, of) {
             return;
         }
         self.state.set_breaker(&id.pool, culprit.clone(), Breaker { open_since: Some(now), counts_from });
         let pool = id.pool.clone();
-        self.note(match culprit {
+        self.emit_fact(match culprit {
             Culprit::Probe(probe) => Fact::ProbeSuspended { pool, probe, workers, of },
             Culprit::Step(step) => Fact::StepSuspect { pool, step, workers, of },
         });
@@ -235,11 +249,11 @@ impl Entry<'_> {
     fn reset_breaker(&mut self, pool: &PoolId, culprit: Culprit, actor: &Arc<str>, because: &Arc<str>) {
         let breakers = &self.state.pools.get(pool).expect("the caller has found the pool").breakers;
         let since = breakers.get(&culprit).and_then(|breaker| breaker.open_since);
-        let breaker = Breaker { open_since: None, counts_from: next_slot(self.now()) };
+        let breaker = Breaker { open_since: None, counts_from: next_time_slot_start(self.now()) };
         self.state.set_breaker(pool, culprit.clone(), breaker);
         if let (Culprit::Probe(probe), Some(_)) = (culprit, since) {
             let (pool, actor, because) = (pool.clone(), actor.clone(), because.clone());
-            self.note(Fact::ProbeResumed { pool, probe, actor, because });
+            self.emit_fact(Fact::ProbeResumed { pool, probe, actor, because });
         }
     }
 }

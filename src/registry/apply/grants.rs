@@ -35,13 +35,13 @@ use crate::warm::{CacheId, WARM};
 use crate::worker::{Offer, StateKind, Step, WorkerState};
 
 use super::acquire::WaiterEnding;
-use super::entry::{Entry, StepDetail};
+use super::entry::{Entry, TransitionDetail};
 
 /// Whether the requesting job is preemptible, and its position in the queue.
 type Requester = (bool, Place);
 
 /// The job and client to which a worker is granted, with the terms of the lease.
-pub(super) struct Holder {
+pub(super) struct LeaseHolder {
     pub(super) job: JobId,
     pub(super) job_labels: Arc<Labels>,
     pub(super) holder: Arc<str>,
@@ -56,7 +56,7 @@ pub(super) struct Holder {
 impl Entry<'_> {
     /// Picks the best `count` free workers that match an acquire at this queue position. Returns `None` if there are
     /// too few.
-    pub(super) fn choose(
+    pub(super) fn choose_workers(
         &mut self,
         acquire: &AcquireWorker,
         count: u32,
@@ -68,22 +68,22 @@ impl Entry<'_> {
             let id = self.state.intern_worker_id(&WorkerId { pool: pool.clone(), name: name.clone() });
             return self.state.is_free_for(&id, selector, place).then(|| vec![id]);
         }
-        if let Some(cache) = CacheId::of(spec, &acquire.job_labels).filter(|_| count == 1) {
+        if let Some(cache) = CacheId::for_job(spec, &acquire.job_labels).filter(|_| count == 1) {
             let warm =
                 self.state.workers_with_cache(pool, cache).find(|id| self.state.is_free_for(id, selector, place));
             if let Some(id) = warm {
                 return Some(vec![self.state.intern_worker_id(&id)]);
             }
         }
-        let classes = self.state.fitting(pool, selector);
-        self.state.free_in(pool, classes.iter(), place, count as usize)
+        let classes = self.state.matching_classes(pool, selector);
+        self.state.free_workers_in_classes(pool, classes.iter(), place, count as usize)
     }
 
     /// Leases an Available worker to `holder`, making it Busy. Returns the lease's epoch.
-    pub(super) fn grant(&mut self, id: &WorkerId, holder: Holder) -> Token {
-        self.state.workers.focus(id);
+    pub(super) fn grant(&mut self, id: &WorkerId, holder: LeaseHolder) -> Token {
+        self.state.workers.stored_key_cached(id);
         let spec = self.spec(id);
-        let (ends_by, cache) = (self.now() + spec.lease.max, CacheId::of(spec, &holder.job_labels));
+        let (ends_by, cache) = (self.now() + spec.lease.max, CacheId::for_job(spec, &holder.job_labels));
         let epoch = self.state.issue_token();
         let ttl = self.state.ttl_for(&id.pool, &holder.job_labels, holder.ttl);
         let first_ttl = if holder.immediate { ttl } else { bounds::CLAIM };
@@ -109,8 +109,9 @@ impl Entry<'_> {
         statistics.leases += 1;
         statistics.leases_reused += u64::from(is_reused);
         let because = cache.filter(|cache| self.state.has_cache(id, *cache)).map(|_| WARM.into());
-        let detail = StepDetail { epoch: Some(epoch), job: Some(holder.job), because, ..StepDetail::default() };
-        self.step(id, Step::Acquire, WorkerState::Busy(Box::new(lease)), detail);
+        let detail =
+            TransitionDetail { epoch: Some(epoch), job: Some(holder.job), because, ..TransitionDetail::default() };
+        self.transition_worker(id, Step::Acquire, WorkerState::Busy(Box::new(lease)), detail);
         if let Some(cache) = cache {
             self.state.remember_cache(id, cache);
         }
@@ -121,13 +122,13 @@ impl Entry<'_> {
     /// stays reserved until there are enough.
     pub(super) fn serve_waiter(&mut self, id: &WorkerId) {
         if self.state.index.shares.contains_key(&id.pool) {
-            return self.serve_in_turn(id);
+            return self.serve_shared_waiter(id);
         }
         while let Some(place) = self.first_waiter_for(id) {
             let count = self.state.requested_count(place.1);
             if count > 1 {
                 let waiter = self.state.waiters.get(&place.1).expect("queues list only waiters that exist");
-                if self.state.free_for(&id.pool, &(waiter.key.clone(), count), place).is_some() {
+                if self.state.free_workers_for_waiter(&id.pool, &(waiter.key.clone(), count), place).is_some() {
                     // Once this waiter has its workers, any surplus reservations can go to other waiters.
                     self.serve_pool(&id.pool);
                 }
@@ -153,7 +154,7 @@ impl Entry<'_> {
         let class = index.classes.get(&worker.class).expect("every worker has a class");
         let unnamed = class.wait_keys.iter().filter_map(|key| index.first_in_turn(key));
         let labels = &class.labels;
-        let named = index.named(&id.name).filter(|(key, _)| key.0.1.matches(labels));
+        let named = index.queues_for_worker(&id.name).filter(|(key, _)| key.0.1.matches(labels));
         unnamed.chain(named.filter_map(|(_, queue)| queue.waiters.first().copied())).min()
     }
 
@@ -163,7 +164,7 @@ impl Entry<'_> {
         self.grants_left -= workers.len();
         let Waiter { pool, job_labels, .. } =
             self.state.waiters.get(&waiter).expect("queues list only waiters that exist");
-        if let Some(refusal) = self.blocked(pool, job_labels) {
+        if let Some(refusal) = self.blocked_job_refusal(pool, job_labels) {
             self.end_waiter(waiter, WaiterEnding::KeyBlocked(Box::new(refusal)));
             return false;
         }
@@ -172,7 +173,7 @@ impl Entry<'_> {
         let several = workers.len() > 1;
         let mut leases = Vec::with_capacity(workers.len());
         for worker in workers {
-            let holder = Holder {
+            let holder = LeaseHolder {
                 job: waiter.job.clone(),
                 job_labels: waiter.job_labels.clone(),
                 holder: waiter.holder.clone(),
@@ -198,7 +199,13 @@ impl Entry<'_> {
             }
             None => WaiterEnd::Granted { worker, epoch },
         };
-        self.note(Fact::WaiterEnded { pool: waiter.pool, waiter: waiter.id, request: waiter.request, end, waited });
+        self.emit_fact(Fact::WaiterEnded {
+            pool: waiter.pool,
+            waiter: waiter.id,
+            request: waiter.request,
+            end,
+            waited,
+        });
         true
     }
 
@@ -218,7 +225,7 @@ impl Entry<'_> {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let index = self.state.index.pools.get(&id.pool).expect("every worker has a pool");
         let class = index.classes.get(&worker.class).expect("every worker has a class");
-        if class.wait_keys.iter().any(|key| index.lacks_one(key)) {
+        if class.wait_keys.iter().any(|key| index.is_one_worker_short(key)) {
             self.state.set_grants_pending(&id.pool, true);
         }
     }
@@ -230,13 +237,13 @@ impl Entry<'_> {
             return;
         }
         let index = self.state.index.pools.get(pool).expect("every worker has a pool");
-        if index.wait_queues.keys().any(|key| index.lacks_one(key)) {
+        if index.wait_queues.keys().any(|key| index.is_one_worker_short(key)) {
             self.state.set_grants_pending(pool, true);
         }
     }
 
     /// Makes the pending grants that did not fit into an earlier entry.
-    pub(super) fn grant_owed(&mut self, pool: &PoolId) -> Result<Outcome, Refusal> {
+    pub(super) fn grant_pending(&mut self, pool: &PoolId) -> Result<Outcome, Refusal> {
         if !self.pool(pool)?.grants_pending {
             return Err(Refusal::NothingOwed);
         }
@@ -248,12 +255,12 @@ impl Entry<'_> {
     /// remain pending.
     pub(super) fn serve_pool(&mut self, pool: &PoolId) -> (u32, bool) {
         let is_shared = self.state.index.shares.contains_key(pool);
-        let (granted, more) = if is_shared { self.serve_all_in_turn(pool) } else { self.serve_by_place(pool) };
+        let (granted, more) = if is_shared { self.serve_shared_pool(pool) } else { self.serve_in_queue_order(pool) };
         self.state.set_grants_pending(pool, more);
         (granted, more)
     }
 
-    fn serve_by_place(&mut self, pool: &PoolId) -> (u32, bool) {
+    fn serve_in_queue_order(&mut self, pool: &PoolId) -> (u32, bool) {
         let index = self.state.index.pools.get(pool).expect("every pool has an index");
         let head = |(key, queue): (&QueueKey, &WaitQueue)| Some((*queue.waiters.first()?, key.clone()));
         let mut heads: BTreeSet<_> = index.wait_queues.iter().filter_map(head).collect();
@@ -261,7 +268,7 @@ impl Entry<'_> {
         while self.grants_left > 0
             && let Some((place, key)) = heads.pop_first()
         {
-            let Some(workers) = self.state.free_for(pool, &key, place) else { continue };
+            let Some(workers) = self.state.free_workers_for_waiter(pool, &key, place) else { continue };
             if workers.len() > self.grants_left {
                 heads.insert((place, key));
                 break;
@@ -272,7 +279,7 @@ impl Entry<'_> {
                 heads.insert((*next, key));
             }
         }
-        (granted, heads.into_iter().any(|(place, key)| self.state.free_for(pool, &key, place).is_some()))
+        (granted, heads.into_iter().any(|(place, key)| self.state.free_workers_for_waiter(pool, &key, place).is_some()))
     }
 }
 
@@ -302,7 +309,10 @@ impl State {
         };
         // In a shared pool the acquire queues behind any eligible waiter, and is served in the same entry if its turn
         // comes first.
-        keys.all(|key| !(share.is_open(index, key, false) || (makes_way && share.is_open(index, key, true))))
+        keys.all(|key| {
+            !(share.has_eligible_waiter(index, key, false)
+                || (makes_way && share.has_eligible_waiter(index, key, true)))
+        })
     }
 
     /// Returns `true` if the worker is free, matches `selector` and is not reserved for an earlier waiter.
@@ -313,7 +323,7 @@ impl State {
     }
 
     /// Returns the best `count` free workers of these classes, or `None` if too few are available to this requester.
-    fn free_in<'a>(
+    fn free_workers_in_classes<'a>(
         &self,
         pool: &PoolId,
         classes: impl Iterator<Item = &'a u32>,
@@ -322,7 +332,7 @@ impl State {
     ) -> Option<Vec<WorkerId>> {
         let (pool, index) = self.index.pools.get_key_value(pool)?;
         let has_free = |class: &u32| !index.classes[class].free.is_empty();
-        first_free(
+        best_free_workers(
             pool,
             index,
             classes.filter(|class| has_free(class) && self.has_priority((pool, index), **class, place)),
@@ -331,19 +341,19 @@ impl State {
     }
 
     /// Returns the free workers for the first waiter of a queue in an unshared pool, or `None` if there are too few.
-    pub(crate) fn free_for(&self, pool: &PoolId, key: &QueueKey, place: Place) -> Option<Vec<WorkerId>> {
+    pub(crate) fn free_workers_for_waiter(&self, pool: &PoolId, key: &QueueKey, place: Place) -> Option<Vec<WorkerId>> {
         let (((name, selector), count), place) = (key, (false, place));
         if let Some(name) = name {
             let id = WorkerId { pool: pool.clone(), name: name.clone() };
             return self.is_free_for(&id, selector, place).then(|| vec![id]);
         }
         let queue = self.index.pools.get(pool)?.wait_queues.get(key)?;
-        self.free_in(pool, queue.classes.iter(), place, *count as usize)
+        self.free_workers_in_classes(pool, queue.classes.iter(), place, *count as usize)
     }
 }
 
 /// Returns the best `count` free workers of these classes, or `None` if there are too few.
-pub(super) fn first_free<'a>(
+pub(super) fn best_free_workers<'a>(
     pool: &PoolId,
     index: &PoolIndex,
     classes: impl Iterator<Item = &'a u32>,

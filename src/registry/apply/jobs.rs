@@ -31,7 +31,7 @@ impl Entry<'_> {
         let preemption = worker.drain.as_ref().map(|drain| &drain.audit).filter(|_| was_preempted);
         let end = match ending.audit.as_ref().or(preemption) {
             Some(audit) => JobEnd::Stopped { actor: audit.actor.clone(), reason: audit.reason.clone() },
-            None => JobEnd::of(lease, cause, (ending.outcome, ending.exit_code), worker.session.is_some()),
+            None => JobEnd::classify(lease, cause, (ending.outcome, ending.exit_code), worker.session.is_some()),
         };
         Some(EndedJob {
             job: lease.job.clone(),
@@ -71,9 +71,9 @@ impl Entry<'_> {
             labels.entry(ACQUIRED_AS_LABEL.into()).or_insert_with(|| lease.job.0.clone());
         }
         let mut violations = Violations::default();
-        violations.name("job", job.as_str(), limits::ID_BYTES_MAX);
-        violations.at_most("job_labels", labels.len(), limits::LABELS_MAX + 2);
-        violations.refuse()?;
+        violations.check_name("job", job.as_str(), limits::ID_BYTES_MAX);
+        violations.check_at_most("job_labels", labels.len(), limits::LABELS_MAX + 2);
+        violations.into_result()?;
         if job != lease.job || labels != *lease.job_labels {
             let labels = Arc::new(labels);
             self.state.change_worker(id, |worker| {

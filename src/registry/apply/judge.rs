@@ -12,7 +12,7 @@
 use std::borrow::Cow;
 
 use crate::failure_policy::{Breakers, Culprit, MissedThresholds, is_suspended};
-use crate::health::{Assessment, Miss};
+use crate::health::{Assessment, MissedMeasurement};
 use crate::limits;
 use crate::plan::{CheckOutcome, EncodedReceipt, Evidence, PlanStep, ReceiptView, StepKind, StepView};
 use crate::pool::PoolSpec;
@@ -21,7 +21,7 @@ use crate::worker::{Cause, MaintenanceReason, StopOnly, Verdict};
 
 /// The result of evaluating a receipt.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Evaluation {
+pub(super) struct ReceiptEvaluation {
     pub(super) verdict: Verdict,
     /// The evidence from the step, probe or measurement that decided the verdict.
     pub(super) evidence: Option<Evidence>,
@@ -33,7 +33,7 @@ pub(super) struct Evaluation {
 
 /// The settings and run details against which a receipt is evaluated.
 #[derive(Clone, Copy)]
-pub(super) struct Criteria<'a> {
+pub(super) struct ReceiptCriteria<'a> {
     /// The pool settings that were frozen when the run was assigned.
     pub(super) spec: &'a PoolSpec,
     /// The generation of the frozen settings.
@@ -51,8 +51,8 @@ pub(super) struct Criteria<'a> {
 }
 
 /// Evaluates a receipt against `criteria` and returns the verdict with its evidence.
-pub(super) fn evaluate_receipt(receipt: &ReceiptView<'_>, criteria: Criteria<'_>) -> Evaluation {
-    let good = |verdict| Evaluation { verdict, evidence: None, culprit: None, missed: criteria.missed };
+pub(super) fn evaluate_receipt(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> ReceiptEvaluation {
+    let good = |verdict| ReceiptEvaluation { verdict, evidence: None, culprit: None, missed: criteria.missed };
     // Skip the health checks of an unclean worker, since they do not show the state that the next job would find.
     if let Some(unclean) = unfinished_step(receipt, criteria) {
         return unclean;
@@ -62,14 +62,14 @@ pub(super) fn evaluate_receipt(receipt: &ReceiptView<'_>, criteria: Criteria<'_>
     }
     let Assessment { first, missed } = criteria.spec.thresholds.assess(&receipt.measures, criteria.missed);
     let unhealthy = failed_probe(receipt, criteria).or_else(|| first.map(|miss| missed_threshold(miss, criteria)));
-    Evaluation { missed, ..unhealthy.unwrap_or_else(|| good(Verdict::Clean)) }
+    ReceiptEvaluation { missed, ..unhealthy.unwrap_or_else(|| good(Verdict::Clean)) }
 }
 
 /// Returns a failing result for the first required step whose post-condition was not observed, or `None` if all were.
-fn unfinished_step(receipt: &ReceiptView<'_>, criteria: Criteria<'_>) -> Option<Evaluation> {
+fn unfinished_step(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> Option<ReceiptEvaluation> {
     if receipt.generation != criteria.generation {
         let verdict = Verdict::Unclean(MaintenanceReason::CleaningFailed { step: "plan".into() });
-        return Some(Evaluation { verdict, evidence: None, culprit: None, missed: criteria.missed });
+        return Some(ReceiptEvaluation { verdict, evidence: None, culprit: None, missed: criteria.missed });
     }
     let is_skipped = |step: &PlanStep| criteria.stop_only.is_some() && step.kind != StepKind::Stop;
     let required = criteria
@@ -93,7 +93,7 @@ fn unfinished_step(receipt: &ReceiptView<'_>, criteria: Criteria<'_>) -> Option<
             let evidence = seen.map(|seen| Evidence(seen.evidence.to_owned()));
             let culprit = Some(Culprit::Step(step.name.clone()));
             let verdict = Verdict::Unclean(unclean_reason(step));
-            return Some(Evaluation { verdict, evidence, culprit, missed: criteria.missed });
+            return Some(ReceiptEvaluation { verdict, evidence, culprit, missed: criteria.missed });
         }
     }
     None
@@ -106,7 +106,7 @@ fn step_failed(seen: &StepView<'_>) -> bool {
 }
 
 /// Returns a failing result for the first probe of the plan that did not pass, ignoring suspended probes.
-fn failed_probe(receipt: &ReceiptView<'_>, criteria: Criteria<'_>) -> Option<Evaluation> {
+fn failed_probe(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> Option<ReceiptEvaluation> {
     let mut active = criteria.spec.plan.probes.iter().filter(|probe| !is_suspended(criteria.breakers, &probe.name));
     active.find_map(|probe| {
         let mut named = receipt.checks.iter().filter(|seen| *seen.name == *probe.name);
@@ -122,7 +122,7 @@ fn failed_probe(receipt: &ReceiptView<'_>, criteria: Criteria<'_>) -> Option<Eva
         };
         let evidence = seen.map(|seen| Evidence(seen.evidence.to_owned()));
         let culprit = Some(Culprit::Probe(probe.name.clone()));
-        Some(Evaluation { verdict: Verdict::Unhealthy(reason), evidence, culprit, missed: criteria.missed })
+        Some(ReceiptEvaluation { verdict: Verdict::Unhealthy(reason), evidence, culprit, missed: criteria.missed })
     })
 }
 
@@ -143,13 +143,18 @@ fn unclean_reason(step: &PlanStep) -> MaintenanceReason {
 }
 
 /// Builds the result for a worker that missed a health threshold.
-fn missed_threshold(miss: Miss, criteria: Criteria<'_>) -> Evaluation {
+fn missed_threshold(miss: MissedMeasurement, criteria: ReceiptCriteria<'_>) -> ReceiptEvaluation {
     let verdict = if miss.unmeasured {
         Verdict::Unclean(MaintenanceReason::CleaningFailed { step: "measures".into() })
     } else {
         Verdict::Unhealthy(miss.measure.reason())
     };
-    Evaluation { verdict, evidence: Some(Evidence::new(miss.description)), culprit: None, missed: criteria.missed }
+    ReceiptEvaluation {
+        verdict,
+        evidence: Some(Evidence::new(miss.description)),
+        culprit: None,
+        missed: criteria.missed,
+    }
 }
 
 /// Returns the receipt's bytes for storage, with each evidence text truncated to the size limit.
@@ -207,15 +212,15 @@ mod tests {
     const NO_BREAKERS: &Breakers = &Breakers::new();
 
     /// Returns the criteria for the first cleaning run after a return.
-    fn criteria(spec: &PoolSpec) -> Criteria<'_> {
+    fn criteria(spec: &PoolSpec) -> ReceiptCriteria<'_> {
         let (stop_only, cause, missed) = (None, Cause::Returned, MissedThresholds::default());
-        Criteria { spec, generation: 1, stop_only, attempt: 1, cause, breakers: NO_BREAKERS, missed }
+        ReceiptCriteria { spec, generation: 1, stop_only, attempt: 1, cause, breakers: NO_BREAKERS, missed }
     }
 
     fn verdict(receipt: &Receipt, generation: u64, spec: &PoolSpec, stop_only: Option<StopOnly>) -> Verdict {
         evaluate_receipt(
             EncodedReceipt::from(receipt.clone()).view(),
-            Criteria { generation, stop_only, ..criteria(spec) },
+            ReceiptCriteria { generation, stop_only, ..criteria(spec) },
         )
         .verdict
     }
@@ -282,7 +287,7 @@ mod tests {
             assert_eq!(
                 evaluate_receipt(
                     EncodedReceipt::from(receipt.clone()).view(),
-                    Criteria { breakers, ..criteria(&spec) }
+                    ReceiptCriteria { breakers, ..criteria(&spec) }
                 )
                 .verdict,
                 Verdict::Clean,
@@ -301,7 +306,7 @@ mod tests {
         let evaluate = |attempt, cause| {
             evaluate_receipt(
                 EncodedReceipt::from(gentle.clone()).view(),
-                Criteria { attempt, cause, ..criteria(&spec) },
+                ReceiptCriteria { attempt, cause, ..criteria(&spec) },
             )
             .verdict
         };
@@ -316,7 +321,10 @@ mod tests {
         let mut low = passing_receipt(&spec);
         low.measures.disk_free_permille = Some(19);
         let evaluate = |receipt: &Receipt, missed| {
-            evaluate_receipt(EncodedReceipt::from(receipt.clone()).view(), Criteria { missed, ..criteria(&spec) })
+            evaluate_receipt(
+                EncodedReceipt::from(receipt.clone()).view(),
+                ReceiptCriteria { missed, ..criteria(&spec) },
+            )
         };
         let missed = evaluate(&low, MissedThresholds::default()).missed;
         assert!(!missed.is_empty());

@@ -125,7 +125,7 @@ impl Entry<'_> {
         let unclaimed = request.filter(|_| lease.renewed_at.is_none()).cloned();
         // The failure of a preempted job does not count against the worker.
         let counted = end.outcome.filter(|outcome| *outcome != JobOutcome::Failure || !worker.is_making_way());
-        self.count_lease(id, end.outcome.is_some_and(|outcome| outcome != JobOutcome::NotStarted));
+        self.record_lease_usage(id, end.outcome.is_some_and(|outcome| outcome != JobOutcome::NotStarted));
         self.schedule_outcome_expiry(unclaimed.as_ref());
         // Even a lease that ends as not started is a use: `max_uses` must not rely on what the holder claims.
         self.state.change_worker(id, |worker| {
@@ -139,7 +139,7 @@ impl Entry<'_> {
         let job_key = self.job_key_of(&id.pool, &labels);
         let begin = ReturnStart { epoch: Some(epoch), job: Some(job.clone()), outcome, audit, job_key, ended_job };
         let return_id = self.begin_cleaning(id, Step::EndLease, cause, begin);
-        self.note_job_outcome(id, &job, &labels, outcome);
+        self.emit_job_outcome_events(id, &job, &labels, outcome);
         let ended = EndedLease { epoch, job: acquired_as, secret, cause, return_id };
         let Worker { drain, last_lease: last, .. } = self.state.edit_worker(id);
         *drain = None;

@@ -23,7 +23,7 @@ use super::entry::Entry;
 
 impl Entry<'_> {
     /// Preempts jobs for as many waiters as one command may handle. `due` lists the pool again if more remain.
-    pub(super) fn ask_to_make_way(&mut self, pool: &PoolId) -> Result<Outcome, Refusal> {
+    pub(super) fn preempt_jobs(&mut self, pool: &PoolId) -> Result<Outcome, Refusal> {
         self.require_level(limits::SHARING_LEVEL)?;
         let mut waiters = 0;
         while waiters < limits::ASKERS_PER_COMMAND_MAX
@@ -33,7 +33,7 @@ impl Entry<'_> {
                 for part in self.state.workers_of_same_acquire(&id) {
                     self.preempt(&part, waiter);
                 }
-                self.state.set_asked(&id, Some(waiter));
+                self.state.set_preempted_for(&id, Some(waiter));
             }
             waiters += 1;
         }
@@ -74,7 +74,7 @@ impl State {
         let (share, index) = (&self.index.shares[pool], &self.index.pools[pool]);
         let queue = &index.wait_queues[key];
         if let Some(name) = &key.0.0 {
-            let worker = self.named(pool, name, queue).filter(|worker| {
+            let worker = self.requested_worker(pool, name, queue).filter(|worker| {
                 let listed = |leases: &std::collections::BTreeMap<_, _>| {
                     leases.contains_key(&(worker.drain.is_some(), worker.token))
                 };
@@ -83,7 +83,7 @@ impl State {
             return worker.map(|worker| worker.id.clone()).into_iter().collect();
         }
         // Free workers are already reserved for a multi-worker acquire, either this one or an earlier one.
-        let free = if key.1 > 1 { index.fitting(queue)[StateKind::Available as usize] } else { 0 };
+        let free = if key.1 > 1 { index.matching_workers_by_state(queue)[StateKind::Available as usize] } else { 0 };
         let count = usize::try_from(u64::from(key.1).saturating_sub(free)).unwrap_or(0).max(1);
         let names = share.preemption_victims(queue, count).into_iter();
         names.map(|name| WorkerId { pool: pool.clone(), name: name.clone() }).collect()

@@ -10,7 +10,7 @@
 //! # Invariants
 //!
 //! * A refused command leaves every table unchanged.
-//! * A worker's state changes only through `Entry::step`, and therefore only as `worker::next` allows.
+//! * A worker's state changes only through `Entry::transition_worker`, and therefore only as `worker::next` allows.
 //! * Behavior that differs from an earlier release depends on the state's feature level and never on the build, because
 //!   replicas of both releases apply the same log.
 
@@ -90,13 +90,13 @@ pub fn apply(state: &mut State, revision: Revision, term: u64, frame: &Frame) ->
     let (mut results, mut repeated) = (Vec::with_capacity(frame.requests.len()), BTreeMap::new());
     let mut ends = Vec::with_capacity(frame.requests.len());
     for (position, request) in (0..).zip(&frame.requests) {
-        results.push(entry.serve(request));
+        results.push(entry.handle_request(request));
         entry.serve_changed_pools();
         ends.push(u32::try_from(entry.events.len()).unwrap_or(u32::MAX));
         repeated.extend(entry.first.take().map(|first| (position, first)));
     }
     let ticks = frame.requests.iter().all(|request| matches!(request.command, Command::Tick));
-    let mark = entry.mark(before, ticks);
+    let mark = entry.create_digest_mark_if_due(before, ticks);
     let Entry { events, .. } = entry;
     state.cold.put_events(&mut state.pending, revision, &events);
     Applied { results, repeated, events, ends, mark }
@@ -152,12 +152,12 @@ impl Entry<'_> {
             Command::Operate { worker, operation, actor, reason, etag } => {
                 self.operate(worker, operation, actor, reason, *etag)
             }
-            Command::UnfenceJobKey { pool, key, actor, reason } => self.unfence_job_key(pool, key, actor, reason),
+            Command::UnfenceJobKey { pool, key, actor, reason } => self.unblock_job_key(pool, key, actor, reason),
             Command::ResumeProbe { pool, probe, actor, reason } => self.resume_probe(pool, probe, actor, reason),
             Command::DropWaiter { waiter } => self.drop_waiter(*waiter),
             Command::ExpireWaiter { waiter } => self.expire_waiter(*waiter),
-            Command::GrantOwed { pool } => self.grant_owed(pool),
-            Command::AskToMakeWay { pool } => self.ask_to_make_way(pool),
+            Command::GrantOwed { pool } => self.grant_pending(pool),
+            Command::AskToMakeWay { pool } => self.preempt_jobs(pool),
             Command::EmptyPool { pool } => self.empty_pool(pool),
             Command::Trim { table } => self.trim(*table),
             Command::ReportDigest { mark, replica, digest } => self.report_digest(*mark, *replica, *digest),

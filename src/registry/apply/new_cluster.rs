@@ -113,7 +113,7 @@ fn forget_requests(state: &mut State) {
     for waiter in waiters {
         state.remove_waiter(waiter);
     }
-    let requests: Vec<RequestId> = state.outcomes.in_any_order().map(|(id, _)| id.clone()).collect();
+    let requests: Vec<RequestId> = state.outcomes.iter_unordered().map(|(id, _)| id.clone()).collect();
     for request in requests {
         state.remove_outcome(&request);
     }

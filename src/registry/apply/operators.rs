@@ -25,7 +25,7 @@ use crate::worker::{
 };
 
 use super::cleaning::ReturnStart;
-use super::entry::{Entry, StepDetail, validate_actor_and_reason};
+use super::entry::{Entry, TransitionDetail, validate_actor_and_reason};
 use super::leases::LeaseEnding;
 use super::pools::check_etag;
 
@@ -74,7 +74,7 @@ impl Entry<'_> {
     fn cordon(&mut self, id: &WorkerId, audit: AuditInfo) {
         let (actor, because) = (audit.actor.clone(), audit.reason.clone());
         self.emit_worker_note(id, Note::Cordoned { actor, because });
-        self.withhold(id);
+        self.withdraw_from_available(id);
         self.state.change_worker(id, |worker| worker.cordon = Some(Box::new(audit)));
     }
 
@@ -99,7 +99,7 @@ impl Entry<'_> {
         let deadline = granted.max(self.now() + within);
         let (actor, because) = (audit.actor.clone(), audit.reason.clone());
         self.emit_worker_note(id, Note::Draining { deadline, then, actor, because });
-        self.withhold(id);
+        self.withdraw_from_available(id);
         self.state.change_worker(id, |worker| {
             worker.cordon = Some(Box::new(audit.clone()));
             if worker.lease().is_some() {
@@ -157,18 +157,23 @@ impl Entry<'_> {
             Then::Maintenance => MaintenanceReason::Operator,
             Then::Held => MaintenanceReason::Held,
             Then::Retired => {
-                let to = self.retired(id, RetiredReason::Operator);
+                let to = self.retired_state(id, RetiredReason::Operator);
                 let retired = Some(RetiredReason::Operator);
-                self.step(id, Step::Retire, to, StepDetail { retired, audit: Some(audit), ..StepDetail::default() });
+                self.transition_worker(
+                    id,
+                    Step::Retire,
+                    to,
+                    TransitionDetail { retired, audit: Some(audit), ..TransitionDetail::default() },
+                );
                 return;
             }
         };
-        let (reason, to) = self.maintenance_for(id, reason, Some(audit.clone()));
-        self.step(
+        let (reason, to) = self.maintenance_state_for(id, reason, Some(audit.clone()));
+        self.transition_worker(
             id,
             Step::Maintain,
             to,
-            StepDetail { reason: Some(reason), audit: Some(audit), ..StepDetail::default() },
+            TransitionDetail { reason: Some(reason), audit: Some(audit), ..TransitionDetail::default() },
         );
     }
 

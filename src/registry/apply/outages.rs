@@ -38,7 +38,7 @@ impl Entry<'_> {
     }
 
     /// Returns `true` if retrying this worker now must not spend one of its retries.
-    pub(super) fn is_retry_free(&self, worker: &Worker) -> bool {
+    pub(super) fn is_retry_exempt_from_limit(&self, worker: &Worker) -> bool {
         let WorkerState::Maintenance(maintenance) = &worker.state else { return false };
         let Some(cause) = outage_cause(&maintenance.reason) else { return false };
         let check = self.state.failed_checks.get(&worker.id).filter(|check| check.cause == cause);
@@ -46,7 +46,8 @@ impl Entry<'_> {
             || self.state.is_excused(&worker.id.pool, &cause, check.map(|check| check.at))
     }
 
-    /// Ends the pool's outage if it has lost its majority, and begins one if the check that `id` last failed now has a majority.
+    /// Ends the pool's outage if it has lost its majority, and begins one if the check that `id` last failed now has a
+    /// majority.
     pub(super) fn update_pool_outage(&mut self, id: &WorkerId) {
         let pool = &id.pool;
         let Some(checks) = self.state.pool_checks.get(pool) else { return };
@@ -55,19 +56,19 @@ impl Entry<'_> {
         }
         if let Some(ended) = checks.outage.clone() {
             self.set_pool_outage(pool, None);
-            self.note(Fact::PoolOutageEnded { pool: pool.clone(), cause: ended.cause });
+            self.emit_fact(Fact::PoolOutageEnded { pool: pool.clone(), cause: ended.cause });
         }
         let index = self.state.index.pools.get(pool).expect("every worker has a pool");
         if index.failing.is_empty() {
             self.state.pool_checks.remove(pool);
             return;
         }
-        let of = index.living();
+        let of = index.non_retired_count();
         let cause = self.state.failed_checks.get(id).map(|check| check.cause.clone());
         if let Some(cause) = cause.filter(|cause| self.state.fails_on_most_workers(pool, cause)) {
             let workers = self.state.failing_workers(pool, &cause);
             self.set_pool_outage(pool, Some(PoolOutage { cause: cause.clone(), since: self.now() }));
-            self.note(Fact::PoolOutageBegan { pool: pool.clone(), cause, workers, of });
+            self.emit_fact(Fact::PoolOutageBegan { pool: pool.clone(), cause, workers, of });
         }
     }
 

@@ -22,7 +22,7 @@ use crate::violation::Violations;
 use crate::worker::StateKind;
 
 use super::acquire::WaiterEnding;
-use super::entry::{Entry, StepDetail, validate_actor_and_reason};
+use super::entry::{Entry, TransitionDetail, validate_actor_and_reason};
 
 impl Entry<'_> {
     pub(super) fn bootstrap(&mut self, bootstrap: &Bootstrap) -> Result<Outcome, Refusal> {
@@ -30,18 +30,18 @@ impl Entry<'_> {
             return Err(Refusal::AlreadyBootstrapped);
         }
         let mut violations = Violations::default();
-        violations.name("cluster", bootstrap.cluster.as_str(), limits::ID_BYTES_MAX);
-        violations.at_most("unix_ms", bootstrap.unix_ms, u64::MAX >> (limits::TOKENS_PER_MILLISECOND_BITS + 1));
+        violations.check_name("cluster", bootstrap.cluster.as_str(), limits::ID_BYTES_MAX);
+        violations.check_at_most("unix_ms", bootstrap.unix_ms, u64::MAX >> (limits::TOKENS_PER_MILLISECOND_BITS + 1));
         if bootstrap.voters.is_empty() {
             violations.add("voters", "must not be empty");
         }
-        violations.refuse()?;
+        violations.into_result()?;
         let group = self.state.edit_group();
         group.cluster = Some(bootstrap.cluster.clone());
         group.voters = bootstrap.voters.clone();
         group.next_token = (bootstrap.unix_ms << limits::TOKENS_PER_MILLISECOND_BITS).max(1);
         group.feature_level = limits::FEATURE_LEVEL_FIRST;
-        self.note(Fact::Bootstrapped { cluster: bootstrap.cluster.clone() });
+        self.emit_fact(Fact::Bootstrapped { cluster: bootstrap.cluster.clone() });
         Ok(Outcome::Bootstrapped)
     }
 
@@ -52,7 +52,7 @@ impl Entry<'_> {
             return Err(Refusal::FeatureLevel { current });
         }
         self.state.edit_group().feature_level = level;
-        self.note(Fact::FeatureLevelRaised { level });
+        self.emit_fact(Fact::FeatureLevelRaised { level });
         Ok(Outcome::FeatureLevelRaised { level })
     }
 
@@ -64,8 +64,8 @@ impl Entry<'_> {
 
     pub(super) fn create_pool(&mut self, id: &PoolId, spec: &PoolSpec, actor: &Arc<str>) -> Result<Outcome, Refusal> {
         let mut violations = Violations::default();
-        violations.name("pool", id.as_str(), limits::NAME_BYTES_MAX);
-        violations.refuse()?;
+        violations.check_name("pool", id.as_str(), limits::NAME_BYTES_MAX);
+        violations.into_result()?;
         validate_actor_and_reason(actor, "")?;
         self.require_level(spec.feature_level())?;
         validate_spec(spec)?;
@@ -84,7 +84,7 @@ impl Entry<'_> {
             classes_made: 0,
             policy_changes: 0,
         });
-        self.note(Fact::PoolCreated { pool: id.clone(), generation, actor: actor.clone() });
+        self.emit_fact(Fact::PoolCreated { pool: id.clone(), generation, actor: actor.clone() });
         Ok(Outcome::PoolSaved { pool: id.clone(), generation })
     }
 
@@ -112,10 +112,10 @@ impl Entry<'_> {
         pool.policy_changes += u32::from(before.placement.policy != spec.placement.policy);
         pool.spec = Arc::new(spec.clone());
         let generation = pool.generation;
-        self.note(Fact::PoolUpdated { pool: id.clone(), generation, actor: actor.clone() });
+        self.emit_fact(Fact::PoolUpdated { pool: id.clone(), generation, actor: actor.clone() });
         self.reset_changed_breakers(id, &before, actor);
         let (old_sharing, new_sharing) = (&before.placement.sharing, &spec.placement.sharing);
-        if old_sharing.account_label() != new_sharing.account_label() {
+        if old_sharing.usage_team_label() != new_sharing.usage_team_label() {
             self.state.forget_usage(id);
         }
         if old_sharing != new_sharing {
@@ -136,9 +136,9 @@ impl Entry<'_> {
         check_etag(etag, self.pool(id)?.generation)?;
         validate_actor_and_reason(actor, "")?;
         let index = self.state.index.pools.get(id).expect("every pool has an index");
-        let living = index.counts.iter().sum::<u64>() - index.counts[StateKind::Retired as usize];
-        if living > 0 {
-            return Err(Refusal::PoolNotEmpty { pool: id.clone(), workers: living });
+        let non_retired = index.counts.iter().sum::<u64>() - index.counts[StateKind::Retired as usize];
+        if non_retired > 0 {
+            return Err(Refusal::PoolNotEmpty { pool: id.clone(), workers: non_retired });
         }
         self.state.close_pool(id, actor.clone());
         self.remove_pool_contents(id);
@@ -175,7 +175,7 @@ impl Entry<'_> {
         if index.waiting == 0 && index.job_keys == 0 && index.counts.iter().sum::<u64>() == 0 {
             let pool = self.state.remove_pool(id);
             let actor = pool.closed.expect("only a closed pool is emptied");
-            self.note(Fact::PoolDeleted { pool: id.clone(), actor });
+            self.emit_fact(Fact::PoolDeleted { pool: id.clone(), actor });
         }
     }
 
@@ -183,7 +183,7 @@ impl Entry<'_> {
     pub(super) fn remove_retired_worker(&mut self, id: &WorkerId) {
         let worker = self.state.workers.get(id).expect("the caller has found the row").clone();
         assert_eq!(worker.state.kind(), StateKind::Retired, "{id}: only Retired rows are removed");
-        self.emit_row_event(&worker, None, StepDetail::default());
+        self.emit_row_event(&worker, None, TransitionDetail::default());
         self.state.remove_worker(id);
     }
 }

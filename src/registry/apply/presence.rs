@@ -18,7 +18,7 @@ use crate::failure_policy::MissedThresholds;
 use crate::id::{SessionId, Token, WorkerId};
 use crate::limits;
 use crate::refusal::Refusal;
-use crate::selector::{Labels, share};
+use crate::selector::{Labels, labels_to_arc};
 use crate::worker::{Cause, RetiredReason, StateKind, Step, Worker, WorkerState};
 
 use super::cleaning::{ReturnStart, run_detail};
@@ -49,7 +49,7 @@ impl Entry<'_> {
         let id = &presence.worker;
         self.pool(&id.pool)?;
         let Some(worker) = self.state.workers.get(id) else {
-            if !self.class_fits(id, &presence.labels, None) {
+            if !self.has_room_for_class(id, &presence.labels, None) {
                 let limit = limits::CLASSES_PER_POOL_MAX as u64;
                 return Err(Refusal::TooManyClasses { pool: id.pool.clone(), limit });
             }
@@ -75,7 +75,7 @@ impl Entry<'_> {
 
     /// Returns `true` if a worker may have these labels, because their class exists or the pool has room for another
     /// class.
-    fn class_fits(&self, id: &WorkerId, labels: &Labels, leaving: Option<u32>) -> bool {
+    fn has_room_for_class(&self, id: &WorkerId, labels: &Labels, leaving: Option<u32>) -> bool {
         let index = self.state.index.pools.get(&id.pool).expect("the caller has found the pool");
         let ends = leaving.and_then(|class| index.classes.get(&class)).is_some_and(|class| class.members == 1);
         let room = index.classes.len() < limits::CLASSES_PER_POOL_MAX + usize::from(ends);
@@ -143,14 +143,14 @@ impl Entry<'_> {
 
     fn register(&mut self, id: &WorkerId, open: &OpenSession, presence: &WorkerPresence, session: SessionId) {
         let class = self.state.class_of(&id.pool, &presence.labels);
-        let cleaning = self.first_run(id, Cause::Joined, &ReturnStart::default());
+        let cleaning = self.create_first_run(id, Cause::Joined, &ReturnStart::default());
         let detail = run_detail(&cleaning);
         let worker = Worker {
             id: id.clone(),
-            agent: self.state.agents.known(&open.agent).unwrap_or(&open.agent).clone(),
+            agent: self.state.agents.stored_key(&open.agent).unwrap_or(&open.agent).clone(),
             session: Some(session),
             class,
-            annotations: share(&presence.annotations),
+            annotations: labels_to_arc(&presence.annotations),
             token: cleaning.run,
             last_return: cleaning.return_id,
             state: WorkerState::Cleaning(Box::new(cleaning)),
@@ -180,10 +180,10 @@ impl Entry<'_> {
         let same = *before == presence.labels;
         let annotated = *worker.annotations != presence.annotations;
         if annotated {
-            let annotations = share(&presence.annotations);
+            let annotations = labels_to_arc(&presence.annotations);
             self.state.change_worker(id, |worker| worker.annotations = annotations);
         }
-        if !same && !self.class_fits(id, &presence.labels, Some(old)) {
+        if !same && !self.has_room_for_class(id, &presence.labels, Some(old)) {
             self.emit_worker_note(id, Note::LabelsKept);
             return;
         }

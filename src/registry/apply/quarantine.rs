@@ -15,7 +15,7 @@ impl Entry<'_> {
     pub(super) fn record_job_outcome(&mut self, id: &WorkerId, outcome: JobOutcome) {
         let advisory = self.spec(id).failure_options.advisory_declarations;
         if let Some(declared) = outcome.declares().filter(|_| !advisory) {
-            self.state.change_worker(id, |worker| worker.declare(declared));
+            self.state.change_worker(id, |worker| worker.record_declaration(declared));
             return;
         }
         match outcome {
@@ -54,7 +54,7 @@ impl Entry<'_> {
             self.state.job_results.put(id.pool.clone(), results);
         }
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
-        let streak_is_long = worker.failures().failed_jobs.reach(rules.worker_jobs);
+        let streak_is_long = worker.failures().failed_jobs.has_reached(rules.worker_jobs);
         if streak_is_long && (!outliers_only || self.state.may_quarantine(worker)) {
             self.state.change_worker(id, |worker| worker.edit_rare(|rare| rare.failures.quarantined = true));
         }

@@ -46,10 +46,10 @@ enum RequestLookup {
 
 impl Entry<'_> {
     /// Executes one request, or returns its recorded response if it is a retry.
-    pub(super) fn serve(&mut self, request: &Request) -> Result<Outcome, Refusal> {
+    pub(super) fn handle_request(&mut self, request: &Request) -> Result<Outcome, Refusal> {
         let command = &request.command;
         self.check_cluster_writable(command)?;
-        let Some(mark) = request.mark.as_ref().filter(|_| keeps_outcome(command)) else {
+        let Some(mark) = request.mark.as_ref().filter(|_| is_outcome_recorded(command)) else {
             return self.execute(command, None);
         };
         match self.look_up_request(mark, command)? {
@@ -57,7 +57,7 @@ impl Entry<'_> {
             RequestLookup::Unrecorded => self.execute(command, None),
             RequestLookup::Recorded => {
                 let result = self.execute(command, Some(mark));
-                self.record(mark, &result);
+                self.record_outcome(mark, &result);
                 result
             }
         }
@@ -155,9 +155,9 @@ impl Entry<'_> {
         }
     }
 
-    fn record(&mut self, mark: &RequestMark, result: &Result<Outcome, Refusal>) {
+    fn record_outcome(&mut self, mark: &RequestMark, result: &Result<Outcome, Refusal>) {
         let record = match result {
-            Ok(outcome) => record_of(outcome),
+            Ok(outcome) => outcome_to_record(outcome),
             Err(refusal) if mark.retry && !refusal.is_unrecorded() => {
                 let whole = refusal.is_recorded_whole().then(|| Box::new(refusal.clone()));
                 Some(Record::Refused { code: refusal.code(), refusal: whole })
@@ -254,7 +254,7 @@ const fn releases_resources(command: &Command) -> bool {
 }
 
 /// Returns `true` if the command's outcome is recorded under its request ID.
-fn keeps_outcome(command: &Command) -> bool {
+fn is_outcome_recorded(command: &Command) -> bool {
     match command {
         Command::CreatePool { .. }
         | Command::UpdatePool { .. }
@@ -300,7 +300,7 @@ fn keeps_outcome(command: &Command) -> bool {
 }
 
 /// Converts an outcome to its stored record, or returns `None` if outcomes of this kind are not recorded.
-fn record_of(outcome: &Outcome) -> Option<Record> {
+fn outcome_to_record(outcome: &Outcome) -> Option<Record> {
     // Match by reference, because only a small part of a grant is stored.
     Some(match outcome {
         Outcome::Granted(grant) => Record::Granted { worker: grant.worker.clone(), epoch: grant.epoch },
@@ -348,8 +348,10 @@ fn record_of(outcome: &Outcome) -> Option<Record> {
 fn validate_request_id(id: &RequestId) -> Result<(), Refusal> {
     let mut violations = Violations::default();
     match id {
-        RequestId::Numbered { client, .. } => violations.name("request_id", client.as_str(), limits::ID_BYTES_MAX),
-        RequestId::Named(name) => violations.name("request_id", name, limits::ID_BYTES_MAX),
+        RequestId::Numbered { client, .. } => {
+            violations.check_name("request_id", client.as_str(), limits::ID_BYTES_MAX)
+        }
+        RequestId::Named(name) => violations.check_name("request_id", name, limits::ID_BYTES_MAX),
     }
-    violations.refuse()
+    violations.into_result()
 }

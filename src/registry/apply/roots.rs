@@ -29,7 +29,7 @@ impl Entry<'_> {
             return Err(Refusal::WrongState { worker: id.clone(), state: worker.state.kind() });
         }
         self.recheck_outdated(id);
-        Ok(self.moved(id))
+        Ok(self.moved_outcome(id))
     }
 
     /// Starts a new cleaning of a pool's free workers after its root has changed, and of the workers in Maintenance

@@ -19,19 +19,19 @@ use crate::worker::{
 
 use super::cleaning::{ReturnStart, RunReport, RunResult};
 use super::entry::Entry;
-use super::judge::{Criteria, Evaluation, evaluate_receipt, truncate_evidence};
+use super::judge::{ReceiptCriteria, ReceiptEvaluation, evaluate_receipt, truncate_evidence};
 
 impl Entry<'_> {
     pub(super) fn report_progress(&mut self, runs: &[RunProgress]) -> Outcome {
-        Outcome::ProgressNoted { results: runs.iter().map(|run| self.progress(run)).collect() }
+        Outcome::ProgressNoted { results: runs.iter().map(|run| self.apply_run_progress(run)).collect() }
     }
 
-    fn progress(&mut self, progress: &RunProgress) -> Result<RunStatus, Refusal> {
+    fn apply_run_progress(&mut self, progress: &RunProgress) -> Result<RunStatus, Refusal> {
         let RunProgress { worker, run, session, stage } = progress;
         let id = &self.state.intern_worker_id(worker);
         let worker = self.worker(id)?;
         self.check_session(worker, *session)?;
-        let cleaning = open_run(worker, *run)?;
+        let cleaning = require_open_run(worker, *run)?;
         let (now, not_before) = (self.now(), cleaning.not_before);
         if *stage <= cleaning.stage {
             let (stage, deadline) = (cleaning.stage, cleaning.deadline);
@@ -81,14 +81,14 @@ impl Entry<'_> {
             self.first = Some(first);
             return Ok(Outcome::CleaningCompleted { worker: id.clone(), run, verdict, to });
         }
-        let cleaning = open_run(worker, run)?;
+        let cleaning = require_open_run(worker, run)?;
         let (encoded, receipt) = (receipt, receipt.view());
         validate_receipt_size(receipt)?;
         let (agent, cause, declared) = (worker.agent.clone(), cleaning.cause, receipt.declared);
         let open = cleaning.clone();
-        let Evaluation { verdict, evidence, culprit, missed } =
-            evaluate_receipt(receipt, self.criteria(worker, cleaning));
-        let outdated = self.criteria(worker, cleaning).spec.plan.root() != self.spec(id).plan.root();
+        let ReceiptEvaluation { verdict, evidence, culprit, missed } =
+            evaluate_receipt(receipt, self.receipt_criteria(worker, cleaning));
+        let outdated = self.receipt_criteria(worker, cleaning).spec.plan.root() != self.spec(id).plan.root();
         self.state.statistics.edit(&id.pool).expect("every pool has statistics").receipt(&verdict);
         let shared_residue = receipt.shared_residue && cause != Cause::SharedResidue;
         if verdict == Verdict::Clean && self.state.workers.get(id).is_some_and(Worker::suspected) {
@@ -97,9 +97,9 @@ impl Entry<'_> {
         let evidence = evidence.map(|evidence| crate::plan::Evidence::new(evidence.0));
         let report = Some(RunReport { receipt, kept: truncate_evidence(encoded), digest });
         if let Some(declared) = declared {
-            self.declare(id, &open, declared);
+            self.record_declaration(id, &open, declared);
         }
-        self.close_by_report(id, RunResult { verdict: verdict.clone(), report, evidence });
+        self.close_reported_run(id, RunResult { verdict: verdict.clone(), report, evidence });
         let (revision, worker) = (self.moment.revision, self.state.edit_worker(id));
         let to = worker.state.kind();
         let (receipt, answer) = (digest.first_half(), verdict.clone());
@@ -121,7 +121,7 @@ impl Entry<'_> {
             self.offer_unless_cordoned(id);
         }
         if let (StateKind::Maintenance, Some(culprit)) = (to, culprit) {
-            self.count_culprit(id, open.generation, culprit);
+            self.count_breaker_failure(id, open.generation, culprit);
         }
         if shared_residue && !rechecked {
             self.recheck_siblings(id, &agent);
@@ -130,9 +130,9 @@ impl Entry<'_> {
     }
 
     /// Returns the criteria for evaluating the receipt of a worker's open run.
-    fn criteria<'a>(&'a self, worker: &Worker, open: &Cleaning) -> Criteria<'a> {
+    fn receipt_criteria<'a>(&'a self, worker: &Worker, open: &Cleaning) -> ReceiptCriteria<'a> {
         let pool = &worker.id.pool;
-        Criteria {
+        ReceiptCriteria {
             spec: self.state.settings(pool, open.generation).expect("the settings of open runs are kept"),
             generation: open.generation,
             stop_only: open.stop_only,
@@ -143,12 +143,12 @@ impl Entry<'_> {
         }
     }
 
-    fn close_by_report(&mut self, id: &WorkerId, run_result: RunResult<'_>) {
+    fn close_reported_run(&mut self, id: &WorkerId, run_result: RunResult<'_>) {
         match run_result.verdict.clone() {
-            Verdict::Clean => self.cleaned(id, run_result),
-            Verdict::Stopped => self.cleaning_failed(id, MaintenanceReason::DeclaredBroken, run_result),
-            Verdict::Unclean(reason) => self.run_failed(id, reason, run_result),
-            Verdict::Unhealthy(reason) => self.cleaning_failed(id, reason, run_result),
+            Verdict::Clean => self.finish_successful_cleaning(id, run_result),
+            Verdict::Stopped => self.finish_failed_cleaning(id, MaintenanceReason::DeclaredBroken, run_result),
+            Verdict::Unclean(reason) => self.handle_failed_run(id, reason, run_result),
+            Verdict::Unhealthy(reason) => self.finish_failed_cleaning(id, reason, run_result),
             verdict @ (Verdict::TimedOut | Verdict::Replaced | Verdict::Lost | Verdict::Overtaken) => {
                 unreachable!("no receipt is judged {verdict}")
             }
@@ -197,13 +197,13 @@ impl Entry<'_> {
 
     pub(super) fn end_run(&mut self, id: &WorkerId, run: Token) -> Result<Outcome, Refusal> {
         let id = &self.state.intern_worker_id(id);
-        let cleaning = open_run(self.worker(id)?, run)?;
+        let cleaning = require_open_run(self.worker(id)?, run)?;
         self.check_due(cleaning.deadline)?;
-        self.run_failed(id, MaintenanceReason::CleaningTimedOut, RunResult::without_report(Verdict::TimedOut));
-        Ok(self.moved(id))
+        self.handle_failed_run(id, MaintenanceReason::CleaningTimedOut, RunResult::without_report(Verdict::TimedOut));
+        Ok(self.moved_outcome(id))
     }
 
-    pub(super) fn moved(&self, id: &WorkerId) -> Outcome {
+    pub(super) fn moved_outcome(&self, id: &WorkerId) -> Outcome {
         let worker = self.state.workers.get(id).expect("the caller has moved the worker");
         Outcome::Moved { worker: id.clone(), to: worker.state.kind() }
     }
@@ -213,17 +213,17 @@ impl Entry<'_> {
 fn validate_receipt_size(receipt: &ReceiptView<'_>) -> Result<(), Refusal> {
     let mut violations = Violations::default();
     let limit = limits::RECEIPT_ENTRIES_MAX;
-    violations.at_most("receipt.steps", receipt.steps.len(), limit);
-    violations.at_most("receipt.checks", receipt.checks.len(), limit);
-    violations.at_most("receipt.missing_capabilities", receipt.missing_capabilities.len(), limit);
+    violations.check_at_most("receipt.steps", receipt.steps.len(), limit);
+    violations.check_at_most("receipt.checks", receipt.checks.len(), limit);
+    violations.check_at_most("receipt.missing_capabilities", receipt.missing_capabilities.len(), limit);
     let names = receipt.steps.iter().map(|step| step.name.len());
     let longest = names.chain(receipt.checks.iter().map(|check| check.name.len())).max().unwrap_or(0);
-    violations.at_most("receipt.names", longest, limits::ID_BYTES_MAX);
-    violations.refuse()
+    violations.check_at_most("receipt.names", longest, limits::ID_BYTES_MAX);
+    violations.into_result()
 }
 
 /// Returns the worker's open run, or a `StaleRun` refusal if its token is not `run`.
-fn open_run(worker: &Worker, run: Token) -> Result<&Cleaning, Refusal> {
+fn require_open_run(worker: &Worker, run: Token) -> Result<&Cleaning, Refusal> {
     let open = worker.cleaning().filter(|cleaning| cleaning.run == run);
     let (current, state) = (worker.token, worker.state.kind());
     open.ok_or_else(|| Refusal::StaleRun { worker: worker.id.clone(), presented: run, current, state })

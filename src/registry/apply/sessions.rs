@@ -25,7 +25,7 @@ use super::entry::Entry;
 
 impl Entry<'_> {
     pub(super) fn open_session(&mut self, open: &OpenSession) -> Result<Outcome, Refusal> {
-        validate_open(open)?;
+        validate_open_session(open)?;
         let account = self.state.accounts.get(&AccountId::of_agent(&open.agent));
         if account.is_some_and(|account| account.secret != open.key) {
             return Err(Refusal::AgentKeyMismatch { agent: open.agent.clone() });
@@ -51,7 +51,7 @@ impl Entry<'_> {
         self.state.index.sessions.insert(session, open.agent.clone());
         self.state.agents.put(open.agent.clone(), agent_row(open, opening, session, self.moment));
         self.state.set_agent_account_expiry(&open.agent, None);
-        self.note(Fact::SessionOpened { agent: open.agent.clone(), session, replaced });
+        self.emit_fact(Fact::SessionOpened { agent: open.agent.clone(), session, replaced });
         let named: BTreeSet<_> = open.workers.iter().map(|presence| &presence.worker).collect();
         if let Some(replaced) = replaced {
             for worker in self.workers_in_session(&open.agent, replaced) {
@@ -90,7 +90,7 @@ impl Entry<'_> {
     pub(super) fn end_session(&mut self, session: SessionId) -> Result<Outcome, Refusal> {
         let agent = self.state.agent_of(session).cloned();
         let agent = agent.ok_or(Refusal::SessionEnded { session, current: None })?;
-        self.note(Fact::SessionEnded { agent: agent.clone(), session });
+        self.emit_fact(Fact::SessionEnded { agent: agent.clone(), session });
         for worker in self.workers_in_session(&agent, session) {
             self.detach(&worker);
         }
@@ -141,29 +141,29 @@ impl Entry<'_> {
 }
 
 /// Validates the fields of a request to open a session.
-fn validate_open(open: &OpenSession) -> Result<(), Refusal> {
+fn validate_open_session(open: &OpenSession) -> Result<(), Refusal> {
     let mut violations = Violations::default();
-    violations.name("agent", open.agent.as_str(), limits::ID_BYTES_MAX);
-    violations.at_most("workers", open.workers.len(), limits::WORKERS_PER_AGENT_MAX);
+    violations.check_name("agent", open.agent.as_str(), limits::ID_BYTES_MAX);
+    violations.check_at_most("workers", open.workers.len(), limits::WORKERS_PER_AGENT_MAX);
     let texts = [("machine", &open.machine), ("boot", &open.boot), ("endpoint", &open.endpoint)];
     for (field, text) in texts.into_iter().chain([("version", &open.version)]) {
-        violations.at_most(field, text.len(), limits::ID_BYTES_MAX);
+        violations.check_at_most(field, text.len(), limits::ID_BYTES_MAX);
     }
     for (field, names) in [("capabilities", &open.capabilities), ("missing_capabilities", &open.missing_capabilities)] {
-        violations.at_most(field, names.len(), limits::LABELS_MAX);
+        violations.check_at_most(field, names.len(), limits::LABELS_MAX);
         let longest = names.iter().map(|name| name.len()).max().unwrap_or(0);
-        violations.at_most(field, longest, limits::ID_BYTES_MAX);
+        violations.check_at_most(field, longest, limits::ID_BYTES_MAX);
     }
     for presence in &open.workers {
-        violations.name("workers.name", &presence.worker.name, limits::NAME_BYTES_MAX);
-        violations.at_most("workers.labels", presence.labels.len(), limits::LABELS_MAX);
-        violations.at_most("workers.annotations", presence.annotations.len(), limits::LABELS_MAX);
+        violations.check_name("workers.name", &presence.worker.name, limits::NAME_BYTES_MAX);
+        violations.check_at_most("workers.labels", presence.labels.len(), limits::LABELS_MAX);
+        violations.check_at_most("workers.annotations", presence.annotations.len(), limits::LABELS_MAX);
     }
     let names: BTreeSet<_> = open.workers.iter().map(|presence| &presence.worker).collect();
     if names.len() < open.workers.len() {
         violations.add("workers", "must be distinct");
     }
-    violations.refuse()
+    violations.into_result()
 }
 
 /// Refuses an open with the wrong key, with an old incarnation, or from another machine while the agent has a live

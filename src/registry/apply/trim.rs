@@ -39,7 +39,7 @@ impl Entry<'_> {
     fn trim_outcomes(&mut self) -> u32 {
         let mut rows = 0;
         while rows < limits::TRIM_ROWS_MAX as u32
-            && let Some((at, id)) = self.state.outcomes.ends().first()
+            && let Some((at, id)) = self.state.outcomes.expiry_times().first()
             && *at < self.now()
         {
             let id: RequestId = id.clone();

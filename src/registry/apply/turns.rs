@@ -21,24 +21,29 @@ use crate::waiter::{Place, QueueKey, Waiter};
 use crate::worker::StateKind;
 
 use super::entry::Entry;
-use super::grants::first_free;
+use super::grants::best_free_workers;
 
 impl Entry<'_> {
     /// Checks an acquire against the pool's limits. Returns `Ok(Some(_))` if a limit holds it back, with the refusal to
     /// use if it does not wait. Returns an error if it wants more workers than a limit ever allows.
-    pub(super) fn held_back(&self, acquire: &AcquireWorker, count: u32, at: Place) -> Result<Option<Refusal>, Refusal> {
+    pub(super) fn check_sharing_limits(
+        &self,
+        acquire: &AcquireWorker,
+        count: u32,
+        at: Place,
+    ) -> Result<Option<Refusal>, Refusal> {
         let Some(share) = self.state.index.shares.get(&acquire.pool) else { return Ok(None) };
         let (sharing, index) = (&share.sharing, &self.state.index.pools[&acquire.pool]);
         let counters = sharing.counters(&acquire.job_labels);
         let mut violations = Violations::default();
-        if let Some(counter) = counters.iter().find(|counter| sharing.bound(counter) < u64::from(count)) {
-            violations.add("count", format!("must not exceed the pool's limit: {}", sharing.applied(counter)));
+        if let Some(counter) = counters.iter().find(|counter| sharing.worker_limit(counter) < u64::from(count)) {
+            violations.add("count", format!("must not exceed the pool's limit: {}", sharing.applied_limit(counter)));
         }
-        violations.refuse()?;
-        let counter = share.held_by(index, &counters, count, (sharing.makes_way(&acquire.job_labels), at));
+        violations.into_result()?;
+        let counter = share.blocking_limit(index, &counters, count, (sharing.makes_way(&acquire.job_labels), at));
         Ok(counter.map(|counter| Refusal::LimitReached {
             pool: acquire.pool.clone(),
-            limit: sharing.applied(counter).to_string(),
+            limit: sharing.applied_limit(counter).to_string(),
             waiting: index.waiting,
         }))
     }
@@ -54,7 +59,7 @@ impl Entry<'_> {
     }
 
     /// Implements [`Self::serve_waiter`] for a shared pool.
-    pub(super) fn serve_in_turn(&mut self, id: &WorkerId) {
+    pub(super) fn serve_shared_waiter(&mut self, id: &WorkerId) {
         let class = self.state.workers.get(id).expect("the caller has found the worker").class;
         while let Some(turn) = self.state.first_in_turn(&id.pool, class, Some(&id.name)) {
             if self.state.requested_count(turn.place.1) > 1 {
@@ -72,7 +77,7 @@ impl Entry<'_> {
     }
 
     /// Implements [`Self::serve_pool`] for a shared pool.
-    pub(super) fn serve_all_in_turn(&mut self, pool: &PoolId) -> (u32, bool) {
+    pub(super) fn serve_shared_pool(&mut self, pool: &PoolId) -> (u32, bool) {
         let mut granted = 0;
         while let Some((turn, workers)) = self.state.next_grant(pool) {
             if workers.len() > self.grants_left {
@@ -88,23 +93,23 @@ impl Entry<'_> {
         let share = &self.state.index.shares[&waiter.pool];
         let (sharing, party) = (&share.sharing, share.sharing.party(&waiter.job_labels));
         let counters = sharing.counters(&waiter.job_labels);
-        let filled = counters.iter().find(|counter| share.used[*counter] >= sharing.bound(counter));
+        let filled = counters.iter().find(|counter| share.used[*counter] >= sharing.worker_limit(counter));
         let grounds = Grounds {
             team: sharing.share_by.as_ref().map(|_| party.team.clone()),
             has: turn.has,
             late: !turn.in_time,
             makes_way: turn.makes_way,
-            filled: filled.map(|counter| sharing.applied(counter)),
+            filled: filled.map(|counter| sharing.applied_limit(counter)),
         };
         if grounds.team.is_some() {
-            self.state.set_since(&waiter.pool, (&party, &(waiter.key.clone(), count)), self.now());
+            self.state.set_waiting_since(&waiter.pool, (&party, &(waiter.key.clone(), count)), self.now());
         }
         grounds
     }
 
     /// Adds a lease that is about to end to its team's usage. `job_finished` says that the holder ended the lease, so
     /// that its duration is that of a whole job.
-    pub(super) fn count_lease(&mut self, id: &WorkerId, job_finished: bool) {
+    pub(super) fn record_lease_usage(&mut self, id: &WorkerId, job_finished: bool) {
         if self.state.feature_level() < limits::SHARING_LEVEL {
             return;
         }
@@ -112,12 +117,12 @@ impl Entry<'_> {
         let (lease, sharing) = (worker.lease().expect("only a lease is ended"), &self.spec(id).placement.sharing);
         let is_usual = job_finished && !sharing.makes_way(&lease.job_labels);
         let ended = LeaseUsage { took: self.moment.since(lease.granted), made_way: worker.is_making_way(), is_usual };
-        let account = sharing.account(&lease.job_labels);
+        let account = sharing.usage_team(&lease.job_labels);
         if sharing.share_by.is_some() {
             let (party, until) = (sharing.party(&lease.job_labels), self.now() + self.now().since(lease.granted.at));
             self.delay_party(&party, (id, worker.class), until);
         }
-        self.state.count_usage(&id.pool, account, &ended);
+        self.state.record_usage(&id.pool, account, &ended);
     }
 
     /// Moves a party's lines back to `until` when it gives up the last of the workers for which it is waiting. The
@@ -137,7 +142,7 @@ impl Entry<'_> {
             return;
         }
         for (key, since) in lines().map(|(key, since)| (key.clone(), since)).collect::<Vec<_>>() {
-            self.state.set_since(&id.pool, (party, &key), since.map_or(until, |since| since.max(until)));
+            self.state.set_waiting_since(&id.pool, (party, &key), since.map_or(until, |since| since.max(until)));
         }
     }
 }
@@ -159,7 +164,7 @@ impl State {
         if index.waiting == 0 {
             return None;
         }
-        let named = name.into_iter().flat_map(|name| index.named(name));
+        let named = name.into_iter().flat_map(|name| index.queues_for_worker(name));
         let named = named.filter(|(_, queue)| queue.classes.contains(&class)).map(|(key, _)| key);
         let keys: Vec<_> = index.classes[&class].wait_keys.iter().chain(named).collect();
         let late_before = self.log_time() - self.pools.get(pool)?.spec.lease.max;
@@ -171,9 +176,12 @@ impl State {
         let (index, share) = (&self.index.pools[pool], &self.index.shares[pool]);
         let (mut classes, mut named) = (BTreeSet::new(), Vec::new());
         for (key, queue) in &index.wait_queues {
-            let is_open = || share.is_open(index, key, false) || share.is_open(index, key, true);
+            let is_open =
+                || share.has_eligible_waiter(index, key, false) || share.has_eligible_waiter(index, key, true);
             if let Some(name) = &key.0.0 {
-                let worker = self.named(pool, name, queue).filter(|worker| worker.state.kind() == StateKind::Available);
+                let worker = self
+                    .requested_worker(pool, name, queue)
+                    .filter(|worker| worker.state.kind() == StateKind::Available);
                 named.extend(worker.filter(|_| is_open()).map(|worker| (worker.class, worker.id.clone())));
             } else {
                 let mut free = queue.classes.iter().filter(|class| !index.classes[*class].free.is_empty()).peekable();
@@ -201,7 +209,7 @@ impl State {
         }
         for (waiter, (turn, classes)) in firsts {
             let workers =
-                first_free(pool, &self.index.pools[pool], classes.iter(), self.requested_count(waiter) as usize);
+                best_free_workers(pool, &self.index.pools[pool], classes.iter(), self.requested_count(waiter) as usize);
             grants.extend(workers.map(|workers| (turn, workers)));
         }
         grants.into_iter().min_by_key(|(turn, _)| *turn)

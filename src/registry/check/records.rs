@@ -75,7 +75,7 @@ impl State {
 
     /// Checks `exactly_once`: an outcome is stored for as long as its request may be retried.
     pub(super) fn check_outcomes(&self) -> CheckResult {
-        for (id, row) in self.outcomes.in_any_order() {
+        for (id, row) in self.outcomes.iter_unordered() {
             self.check_outcome(id, row).map_err(|why| format!("request {id}: {why}"))?;
         }
         self.outcomes.check(|id| self.client_of(id), self.log_time())?;
@@ -121,7 +121,7 @@ impl State {
     }
 
     /// Checks `same_state`: writes are refused exactly while replicas disagree.
-    pub(super) fn check_marks(&self) -> CheckResult {
+    pub(super) fn check_digest_marks(&self) -> CheckResult {
         ensure(self.marks.len() <= limits::DIGEST_MARKS_MAX, || "there are too many digest marks".into())?;
         let disputed: Vec<_> = self.marks.iter().filter(|(_, mark)| mark.is_disputed()).map(|(at, _)| *at).collect();
         let diverged = self.group().diverged;

@@ -42,7 +42,7 @@ impl State {
                 format!("{id} is marked as preempted but is not being freed")
             })?;
             let may_ask = !share.sharing.makes_way(&waiter.job_labels);
-            let few = share.asked_for(waiter.id).count() <= self.requested_count(waiter.id) as usize;
+            let few = share.workers_being_freed_for(waiter.id).count() <= self.requested_count(waiter.id) as usize;
             ensure(may_ask && few, || format!("too many jobs make way for waiter {}", waiter.id))?;
         }
         for ((pool, _), _) in self.usage.iter() {
@@ -66,15 +66,15 @@ impl State {
         waiters.sort_by_key(|waiter| (waiter.rank, waiter.id));
         let workers = self.workers().filter(|worker| worker.id.pool == *pool).collect();
         let rows = PoolRows { state: self, sharing: &row.spec.placement.sharing, workers, waiters };
-        let open: Vec<_> = rows.waiters.iter().copied().filter(|waiter| rows.is_open(waiter)).collect();
+        let open: Vec<_> = rows.waiters.iter().copied().filter(|waiter| rows.is_eligible(waiter)).collect();
         // Work on a copy, because a query sorts the index. The copy starts with the same cached order.
         let mut share = self.index.shares[pool].clone();
         let late_before = self.log_time() - row.spec.lease.max;
         let mut is_anybody_late = false;
         let mut free: BTreeMap<_, u32> = BTreeMap::new();
         for worker in &rows.workers {
-            let first = rows.first_for(worker, &open, late_before);
-            let fits = |key: &&crate::waiter::QueueKey| rows.fits(&key.0, worker);
+            let first = rows.first_waiter_for(worker, &open, late_before);
+            let fits = |key: &&crate::waiter::QueueKey| rows.matches_wait_key(&key.0, worker);
             let keys: Vec<_> = index.wait_queues.keys().filter(fits).collect();
             let found = share.first_in_turn(index, &keys, late_before);
             ensure(found == first, || format!("first for {} is {first:?}, not {found:?}", worker.id))?;
@@ -94,38 +94,44 @@ impl State {
 }
 
 impl PoolRows<'_> {
-    fn fits(&self, (name, selector): &crate::waiter::WaitKey, worker: &Worker) -> bool {
+    fn matches_wait_key(&self, (name, selector): &crate::waiter::WaitKey, worker: &Worker) -> bool {
         name.as_ref().is_none_or(|name| *name == worker.id.name) && selector.matches(self.state.labels(worker))
     }
 
-    fn count(&self, waiter: &Waiter) -> u64 {
+    fn requested_count(&self, waiter: &Waiter) -> u64 {
         u64::from(self.state.requested_count(waiter.id))
     }
 
     fn is_satisfiable(&self, waiter: &Waiter) -> bool {
-        let coming =
-            |worker: &&&Worker| IN_SERVICE_STATES.contains(&worker.state.kind()) && self.fits(&waiter.key, worker);
-        self.count(waiter) == 1 || self.workers.iter().filter(coming).count() as u64 >= self.count(waiter)
+        let coming = |worker: &&&Worker| {
+            IN_SERVICE_STATES.contains(&worker.state.kind()) && self.matches_wait_key(&waiter.key, worker)
+        };
+        self.requested_count(waiter) == 1
+            || self.workers.iter().filter(coming).count() as u64 >= self.requested_count(waiter)
     }
 
     /// Returns `true` if a waiter is eligible: the pool can satisfy it and no limit holds it back.
-    fn is_open(&self, waiter: &Waiter) -> bool {
+    fn is_eligible(&self, waiter: &Waiter) -> bool {
         let at = |waiter: &Waiter| (self.sharing.makes_way(&waiter.job_labels), waiter.rank, waiter.id);
         let has_room = |counter| {
             let counts = |labels: &Labels| self.sharing.counters(labels).contains(counter);
             let leases = self.workers.iter().filter_map(|worker| worker.lease());
-            let (used, bound) = (leases.filter(|lease| counts(&lease.job_labels)).count(), self.sharing.bound(counter));
+            let (used, bound) =
+                (leases.filter(|lease| counts(&lease.job_labels)).count(), self.sharing.worker_limit(counter));
             let keepers = self.waiters.iter().filter(|other| {
-                (2..=bound).contains(&self.count(other)) && counts(&other.job_labels) && self.is_satisfiable(other)
+                (2..=bound).contains(&self.requested_count(other))
+                    && counts(&other.job_labels)
+                    && self.is_satisfiable(other)
             });
             let keeper = keepers.min_by_key(|other| at(other)).filter(|other| at(other) < at(waiter));
-            used as u64 + keeper.map_or(0, |keeper| self.count(keeper)) + self.count(waiter) <= bound
+            used as u64 + keeper.map_or(0, |keeper| self.requested_count(keeper)) + self.requested_count(waiter)
+                <= bound
         };
         self.is_satisfiable(waiter) && self.sharing.counters(&waiter.job_labels).iter().all(has_room)
     }
 
-    fn first_for(&self, worker: &Worker, open: &[&Waiter], late_before: crate::time::LogTime) -> Option<Turn> {
-        let mut rivals: Vec<_> = open.iter().filter(|waiter| self.fits(&waiter.key, worker)).collect();
+    fn first_waiter_for(&self, worker: &Worker, open: &[&Waiter], late_before: crate::time::LogTime) -> Option<Turn> {
+        let mut rivals: Vec<_> = open.iter().filter(|waiter| self.matches_wait_key(&waiter.key, worker)).collect();
         let makes_way = rivals.iter().all(|waiter| self.sharing.makes_way(&waiter.job_labels));
         rivals.retain(|waiter| self.sharing.makes_way(&waiter.job_labels) == makes_way);
         let classes = |selector: &Selector| {
@@ -139,7 +145,9 @@ impl PoolRows<'_> {
             let party = self.sharing.party(&waiter.job_labels);
             let is_same_party = |labels: &Labels| self.sharing.party(labels) == party;
             let is_in_line = |other: &&&Waiter| {
-                other.key == waiter.key && self.count(other) == self.count(waiter) && is_same_party(&other.job_labels)
+                other.key == waiter.key
+                    && self.requested_count(other) == self.requested_count(waiter)
+                    && is_same_party(&other.job_labels)
             };
             let first = self.waiters.iter().find(is_in_line).expect("it is in its own line");
             let since = self.state.since.get(&first.id).copied();

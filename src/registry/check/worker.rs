@@ -46,7 +46,7 @@ impl State {
         })?;
         self.check_deadline(worker)?;
         check_broken(worker, kind)?;
-        check_kept_from_use(worker, kind)?;
+        check_not_offered(worker, kind)?;
         check_failures(worker)?;
         check_operations(worker, kind)
     }
@@ -153,7 +153,7 @@ fn check_broken(worker: &Worker, kind: StateKind) -> CheckResult {
 }
 
 /// Checks that a worker that is quarantined, suspected or declared not reusable is not offered.
-fn check_kept_from_use(worker: &Worker, kind: StateKind) -> CheckResult {
+fn check_not_offered(worker: &Worker, kind: StateKind) -> CheckResult {
     let offered = matches!(kind, StateKind::Ready | StateKind::Available | StateKind::Busy);
     ensure(!(offered && worker.do_not_reuse), || format!("{kind}, though it must not be used again"))?;
     ensure(!(offered && worker.failures().quarantined), || format!("{kind}, though it is quarantined"))?;

@@ -63,11 +63,11 @@ pub(crate) fn is_suspended(breakers: &Breakers, probe: &Arc<str>) -> bool {
 }
 
 /// Returns the number of the time slot that contains `at`.
-pub(crate) const fn slot(at: LogTime) -> u64 {
+pub(crate) const fn time_slot(at: LogTime) -> u64 {
     at.0 / BREAKER_SLOT.0
 }
 
 /// Returns the start of the next time slot, from which a reset breaker counts again.
-pub(crate) const fn next_slot(now: LogTime) -> LogTime {
-    LogTime((slot(now) + 1).saturating_mul(BREAKER_SLOT.0))
+pub(crate) const fn next_time_slot_start(now: LogTime) -> LogTime {
+    LogTime((time_slot(now) + 1).saturating_mul(BREAKER_SLOT.0))
 }

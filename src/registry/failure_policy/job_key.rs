@@ -34,9 +34,9 @@ pub struct JobKey {
 
 impl JobKey {
     /// Adds a strike for a worker that the key's job left dirty. Returns `true` if this blocks the key.
-    pub(crate) fn count(&mut self, worker: &Arc<str>, rules: &FaultRules, now: LogTime) -> bool {
-        self.workers.count(worker.clone(), now, rules.window);
-        let blocks = self.blocked.is_none() && self.workers.reach(rules.job_key_workers);
+    pub(crate) fn add_strike(&mut self, worker: &Arc<str>, rules: &FaultRules, now: LogTime) -> bool {
+        self.workers.add_strike(worker.clone(), now, rules.window);
+        let blocks = self.blocked.is_none() && self.workers.has_reached(rules.job_key_workers);
         if blocks {
             self.blocked = Some(now);
         }

@@ -53,9 +53,9 @@ impl fmt::Display for MissedThresholds {
 
 impl Thresholds {
     /// Returns the threshold for `measure`, if it has one, tightened by the recovery margin if it is in `missed`.
-    pub(crate) fn bound(&self, measure: Measure, missed: MissedThresholds) -> Option<u64> {
+    pub(crate) fn effective_threshold(&self, measure: Measure, missed: MissedThresholds) -> Option<u64> {
         let bound = self.of(measure)?;
         let was_missed = missed.has(measure);
-        Some(if was_missed { measure.side().stricter(bound, self.recovery_margin_permille) } else { bound })
+        Some(if was_missed { measure.side().tighten_bound(bound, self.recovery_margin_permille) } else { bound })
     }
 }

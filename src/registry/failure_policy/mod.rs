@@ -1,7 +1,7 @@
 //! The failure policy: what happens when workers, jobs or checks fail repeatedly.
 //!
-//! The policy trusts what the agent measures, and treats a job's failure as a hint. A single failure costs a worker another
-//! cleaning. These mechanisms deal with failures that repeat:
+//! The policy trusts what the agent measures, and treats a job's failure as a hint. A single failure costs a worker
+//! another cleaning. These mechanisms deal with failures that repeat:
 //!
 //! | mechanism | what is counted | at the limit | until |
 //! |---|---|---|---|
@@ -15,8 +15,9 @@
 //! | suspended probe (opt-in) | workers that the probe sent to Maintenance | its result is ignored | `pool resume-probe` |
 //! | suspect step | workers that the step sent to Maintenance | an event | the window ends |
 //!
-//! Below [`AVAILABILITY_LEVEL`](crate::limits::AVAILABILITY_LEVEL), job keys are shared by all teams, any streak of failures
-//! quarantines a worker until an operator resumes it, there are no pool outages, and every pool can suspend probes.
+//! Below [`AVAILABILITY_LEVEL`](crate::limits::AVAILABILITY_LEVEL), job keys are shared by all teams, any streak of
+//! failures quarantines a worker until an operator resumes it, there are no pool outages, and every pool can suspend
+//! probes.
 //!
 //! This module holds the rules and their data. The commands and events are in `apply/{failures,outages,quarantine}.rs`.
 
@@ -36,7 +37,7 @@ use serde::{Deserialize, Serialize};
 use crate::time::{LogTime, Millis};
 
 pub use breaker::{Breaker, Breakers, Culprit};
-pub(crate) use breaker::{is_suspended, next_slot, slot};
+pub(crate) use breaker::{is_suspended, next_time_slot_start, time_slot};
 pub(crate) use job_key::is_residue;
 pub use job_key::{JobKey, JobKeyId, split_job_key};
 pub use margin::MissedThresholds;
@@ -72,12 +73,12 @@ impl<T> Strikes<T> {
     }
 
     /// Removes the strikes that were counted at this time.
-    pub(crate) fn forget_at(&mut self, at: LogTime) {
+    pub(crate) fn remove_strikes_at(&mut self, at: LogTime) {
         self.0.retain(|strike| strike.at != at);
     }
 
     /// Returns `true` if there are at least `limit` strikes. A limit of 0 is never reached.
-    pub(crate) fn reach(&self, limit: u32) -> bool {
+    pub(crate) fn has_reached(&self, limit: u32) -> bool {
         limit > 0 && self.0.len() >= limit as usize
     }
 }
@@ -85,7 +86,7 @@ impl<T> Strikes<T> {
 impl<T: Clone + PartialEq> Strikes<T> {
     /// Adds or refreshes the strike for `cause`, and drops strikes that are older than `window` or exceed the maximum
     /// count.
-    pub(crate) fn count(&mut self, cause: T, now: LogTime, window: Millis) {
+    pub(crate) fn add_strike(&mut self, cause: T, now: LogTime, window: Millis) {
         self.expire(now, window);
         self.0.retain(|strike| strike.cause != cause);
         self.0.push(Strike { cause, at: now });
@@ -122,15 +123,15 @@ mod tests {
         let mut strikes = Strikes::new();
         let window = Millis(100);
         for (cause, at) in [("a", 0), ("b", 10), ("a", 20)] {
-            strikes.count(cause, LogTime(at), window);
+            strikes.add_strike(cause, LogTime(at), window);
         }
         assert_eq!(strikes.causes(), ["b", "a"], "each once, the newest last");
-        strikes.count("c", LogTime(111), window);
+        strikes.add_strike("c", LogTime(111), window);
         assert_eq!(strikes.causes(), ["a", "c"], "what is older than the window is gone");
-        assert!(strikes.reach(2) && !strikes.reach(3) && !strikes.reach(0));
+        assert!(strikes.has_reached(2) && !strikes.has_reached(3) && !strikes.has_reached(0));
         let mut strikes = Strikes::new();
         for number in 0..100 {
-            strikes.count(number, LogTime(112), window);
+            strikes.add_strike(number, LogTime(112), window);
         }
         assert_eq!(strikes.len(), bounds::STRIKES_MAX as usize);
         assert_eq!(strikes.last().map(|strike| strike.cause), Some(99));
@@ -141,7 +142,7 @@ mod tests {
         let (db, files) = (Culprit::Probe("db".into()), Culprit::Step("files".into()));
         let mut strikes = Strikes::new();
         for (culprit, at) in [(&db, 0), (&files, 10), (&db, 20)] {
-            strikes.count(culprit.clone(), LogTime(at), Millis(100));
+            strikes.add_strike(culprit.clone(), LogTime(at), Millis(100));
         }
         assert_eq!(strikes.causes(), [files, db]);
     }

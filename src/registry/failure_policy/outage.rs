@@ -1,11 +1,12 @@
 //! Tells a worker's own fault from a failure that it shares with its pool.
 //!
-//! Retries, probation and the flap limit exist to hand a faulty worker to an operator. When a service that all workers depend on
-//! is down, they would hand over the whole pool. So a failed check is *excused*, and spends none of those allowances, if
+//! Retries, probation and the flap limit exist to hand a faulty worker to an operator. When a service that all workers
+//! depend on is down, they would hand over the whole pool. So a failed check is *excused*, and spends none of those
+//! allowances, if
 //!
 //! * more than half of the pool is failing for the same reason, which is a *pool outage*; or
-//! * it is a probe, and no worker of the pool has passed its checks since this one last failed. In a quiet pool, or one with
-//!   long jobs, an outage may never reach a majority, because the other workers are not being checked.
+//! * it is a probe, and no worker of the pool has passed its checks since this one last failed. In a quiet pool, or
+//!   one with long jobs, an outage may never reach a majority, because the other workers are not being checked.
 //!
 //! An excused worker stays in Maintenance and is retried at least every [`OUTAGE_RETRY_INTERVAL`] until it passes.
 
@@ -24,7 +25,8 @@ pub(crate) struct FailedCheck {
     pub(crate) cause: MaintenanceReason,
     /// The time at which the worker last failed.
     pub(crate) at: LogTime,
-    /// Whether the failure was excused when it happened. If so, the next retry is free even if the outage has ended by then.
+    /// Whether the failure was excused when it happened. If so, the next retry is free even if the outage has ended by
+    /// then.
     pub(crate) excused: bool,
 }
 
@@ -46,7 +48,8 @@ pub struct PoolOutage {
     pub since: LogTime,
 }
 
-/// Returns the cause under which a failure counts towards an outage, or `None` if a job or an operator removed the worker.
+/// Returns the cause under which a failure counts towards an outage, or `None` if a job or an operator removed the
+/// worker.
 ///
 /// A probe that failed and one whose result is unknown are the same cause.
 pub(crate) fn outage_cause(reason: &MaintenanceReason) -> Option<MaintenanceReason> {
@@ -60,8 +63,8 @@ pub(crate) fn outage_cause(reason: &MaintenanceReason) -> Option<MaintenanceReas
 }
 
 impl Worker {
-    /// Returns the cause of the worker's Maintenance if it would not be retried within [`OUTAGE_RETRY_INTERVAL`], because its
-    /// backoff has grown or it waits for an operator. An outage with that cause retries it at once.
+    /// Returns the cause of the worker's Maintenance if it would not be retried within [`OUTAGE_RETRY_INTERVAL`],
+    /// because its backoff has grown or it waits for an operator. An outage with that cause retries it at once.
     pub(crate) fn delayed_retry_cause(&self) -> Option<MaintenanceReason> {
         let WorkerState::Maintenance(maintenance) = &self.state else { return None };
         let retried_soon = maintenance.retry_at.is_some_and(|at| at <= self.entered.at + OUTAGE_RETRY_INTERVAL);
@@ -75,7 +78,8 @@ impl Worker {
 impl State {
     /// Returns the pool's current outage, if it has one.
     pub fn pool_outage(&self, pool: &PoolId) -> Option<&PoolOutage> {
-        // Operators can dissolve the majority by retiring or adding workers. The row only learns that from the next check.
+        // Operators can dissolve the majority by retiring or adding workers. The row only learns that from the next
+        // check.
         self.pool_checks.get(pool)?.outage.as_ref().filter(|outage| self.fails_on_most_workers(pool, &outage.cause))
     }
 
@@ -86,16 +90,16 @@ impl State {
 
     /// Returns `true` if enough workers fail for this cause to call it an outage.
     ///
-    /// A probe usually tests something that the workers share, so it counts even in a pool of one. Any other failure of a pool's
-    /// only worker is that worker's own.
+    /// A probe usually tests something that the workers share, so it counts even in a pool of one. Any other failure
+    /// of a pool's only worker is that worker's own.
     pub(crate) fn fails_on_most_workers(&self, pool: &PoolId, cause: &MaintenanceReason) -> bool {
         let failing = self.failing_workers(pool, cause);
-        let living = self.index.pools.get(pool).map_or(0, |index| index.living());
-        failing * 2 > living && (failing > 1 || cause.class() == ReasonClass::Probe)
+        let non_retired = self.index.pools.get(pool).map_or(0, |index| index.non_retired_count());
+        failing * 2 > non_retired && (failing > 1 || cause.class() == ReasonClass::Probe)
     }
 
-    /// Returns `true` if a failure for this cause is not held against the worker. `previous_failure` is when the worker last
-    /// failed for the same cause, if it has not passed since.
+    /// Returns `true` if a failure for this cause is not held against the worker. `previous_failure` is when the
+    /// worker last failed for the same cause, if it has not passed since.
     pub(crate) fn is_excused(
         &self,
         pool: &PoolId,

@@ -1,7 +1,8 @@
 //! Decides whether failing jobs are a worker's fault.
 //!
-//! Jobs fail for reasons of their own, so a streak of failures is only a hint. It quarantines a worker if another worker of the
-//! pool completed a job during the streak. If no job succeeds anywhere, the pool is reported instead and stays in service.
+//! Jobs fail for reasons of their own, so a streak of failures is only a hint. It quarantines a worker if another
+//! worker of the pool completed a job during the streak. If no job succeeds anywhere, the pool is reported instead and
+//! stays in service.
 //!
 //! Invariants
 //! * No worker is quarantined if that would put more than half of its pool in quarantine.
@@ -18,8 +19,8 @@ use crate::worker::Worker;
 /// The recent results of a pool's jobs. The row is created by the pool's first failed job.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) struct JobResults {
-    /// The time and the worker of the first success after the pool's latest failure. Further successes would not change any
-    /// decision, so they are not written.
+    /// The time and the worker of the first success after the pool's latest failure. Further successes would not
+    /// change any decision, so they are not written.
     pub(crate) last_success: Option<(LogTime, Arc<str>)>,
     /// The jobs that have failed since any job last succeeded.
     pub(crate) streak: Option<FailureStreak>,
@@ -43,7 +44,7 @@ impl State {
             .zip(first_failure)
             .is_some_and(|((succeeded_at, other), failure)| *succeeded_at >= failure.at && *other != worker.id.name);
         let index = self.index.pools.get(pool).expect("every worker has a pool");
-        is_outlier && index.quarantined < index.living() / 2
+        is_outlier && index.quarantined < index.non_retired_count() / 2
     }
 
     /// Returns the pool's streak of failed jobs, if it is recent and at least as long as `faults.worker_jobs`.

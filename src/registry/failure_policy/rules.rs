@@ -137,12 +137,12 @@ impl MaintenanceRules {
     /// Adds a violation to `violations` for each setting that is out of range.
     pub(crate) fn validate(&self, violations: &mut Violations) {
         let (min, max) = (Millis(1), bounds::WINDOW_MAX);
-        violations.within("maintenance.retry_after", self.retry_after, min, max);
-        violations.within("maintenance.retry_after_max", self.retry_after_max, self.retry_after, max);
-        violations.at_most("maintenance.retries", self.retries, bounds::RETRIES_MAX);
-        violations.at_most("maintenance.probation", self.probation, bounds::PROBATION_MAX);
-        violations.at_most("maintenance.flaps", self.flaps, bounds::STRIKES_MAX);
-        violations.within("maintenance.flap_window", self.flap_window, min, max);
+        violations.check_within("maintenance.retry_after", self.retry_after, min, max);
+        violations.check_within("maintenance.retry_after_max", self.retry_after_max, self.retry_after, max);
+        violations.check_at_most("maintenance.retries", self.retries, bounds::RETRIES_MAX);
+        violations.check_at_most("maintenance.probation", self.probation, bounds::PROBATION_MAX);
+        violations.check_at_most("maintenance.flaps", self.flaps, bounds::STRIKES_MAX);
+        violations.check_within("maintenance.flap_window", self.flap_window, min, max);
     }
 }
 
@@ -157,9 +157,9 @@ impl FaultRules {
         if !(1..=bounds::LABEL_BYTES_MAX).contains(&self.job_key.len()) {
             violations.add("faults.job_key", "must be the name of a label");
         }
-        violations.at_most("faults.job_key_workers", self.job_key_workers, bounds::STRIKES_MAX);
-        violations.at_most("faults.worker_jobs", self.worker_jobs, bounds::STRIKES_MAX);
-        violations.within("faults.window", self.window, bounds::FAULT_WINDOW_MIN, bounds::WINDOW_MAX);
+        violations.check_at_most("faults.job_key_workers", self.job_key_workers, bounds::STRIKES_MAX);
+        violations.check_at_most("faults.worker_jobs", self.worker_jobs, bounds::STRIKES_MAX);
+        violations.check_within("faults.window", self.window, bounds::FAULT_WINDOW_MIN, bounds::WINDOW_MAX);
         if self.exit_codes.contains_key(&0) {
             violations
                 .add("faults.exit_codes", "must not have status 0: a job that succeeds says nothing of its worker");
@@ -170,17 +170,17 @@ impl FaultRules {
 impl BreakerRules {
     /// Adds a violation to `violations` for each setting that is out of range.
     pub(crate) fn validate(&self, violations: &mut Violations) {
-        violations.at_most("breaker.share_permille", self.share_permille, 1_000_u64);
+        violations.check_at_most("breaker.share_permille", self.share_permille, 1_000_u64);
         if self.workers == 0 {
             violations.add("breaker.workers", "must be at least 1");
         }
-        violations.within("breaker.window", self.window, bounds::BREAKER_SLOT, bounds::BREAKER_WINDOW_MAX);
+        violations.check_within("breaker.window", self.window, bounds::BREAKER_SLOT, bounds::BREAKER_WINDOW_MAX);
     }
 
-    /// Returns `true` if `workers` failures open the breaker in a pool with `living` workers that are not Retired.
-    pub(crate) const fn trips(&self, workers: u64, living: u64) -> bool {
+    /// Returns `true` if `workers` failures open the breaker in a pool with `non_retired` workers that are not Retired.
+    pub(crate) const fn should_trip(&self, workers: u64, non_retired: u64) -> bool {
         let share = self.share_permille as u64;
-        share > 0 && workers >= self.workers as u64 && workers * 1_000 > living * share
+        share > 0 && workers >= self.workers as u64 && workers * 1_000 > non_retired * share
     }
 }
 
@@ -200,10 +200,10 @@ mod tests {
     #[test]
     fn breaker_needs_both_share_and_minimum_count() {
         let rules = BreakerRules { share_permille: 500, workers: 3, window: bounds::BREAKER_SLOT };
-        assert!(!rules.trips(2, 2), "two may be an accident");
-        assert!(!rules.trips(3, 6), "half is not more than half");
-        assert!(rules.trips(3, 5) && rules.trips(501, 1_000));
-        assert!(!BreakerRules { share_permille: 0, ..rules }.trips(9, 9));
-        assert!(!BreakerRules { share_permille: 1_000, ..rules }.trips(9, 9), "there are not more than all");
+        assert!(!rules.should_trip(2, 2), "two may be an accident");
+        assert!(!rules.should_trip(3, 6), "half is not more than half");
+        assert!(rules.should_trip(3, 5) && rules.should_trip(501, 1_000));
+        assert!(!BreakerRules { share_permille: 0, ..rules }.should_trip(9, 9));
+        assert!(!BreakerRules { share_permille: 1_000, ..rules }.should_trip(9, 9), "there are not more than all");
     }
 }

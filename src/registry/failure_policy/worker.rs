@@ -56,7 +56,7 @@ impl Worker {
     }
 
     /// Records a declaration by the worker's holder or job. Returns `true` if the declaration is new.
-    pub(crate) fn declare(&mut self, declared: Declaration) -> bool {
+    pub(crate) fn record_declaration(&mut self, declared: Declaration) -> bool {
         let mark = match declared {
             Declaration::Broken => &mut self.broken,
             Declaration::DoNotReuse => &mut self.do_not_reuse,
@@ -68,7 +68,7 @@ impl Worker {
     pub(crate) fn record_failed_job(&mut self, rules: &FaultRules, now: LogTime) {
         let lease = self.lease().expect("a job ends before its lease");
         let name = rules.key_of(&lease.job_labels).unwrap_or(&lease.job.0).clone();
-        self.edit_rare(|rare| rare.failures.failed_jobs.count(name, now, rules.window));
+        self.edit_rare(|rare| rare.failures.failed_jobs.add_strike(name, now, rules.window));
     }
 
     /// Ends the worker's streak of failed jobs, and its quarantine.
@@ -110,13 +110,13 @@ impl Worker {
             return;
         }
         let name = format!("{reason}@{}", cleaning.return_id).into();
-        self.edit_rare(|rare| rare.failures.outages.count(name, now, rules.flap_window));
+        self.edit_rare(|rare| rare.failures.outages.add_strike(name, now, rules.flap_window));
     }
 
     /// Returns the delay before the worker's next retry, or the reason why it is not retried.
     pub(crate) fn retry_after(&self, rules: &MaintenanceRules) -> Result<Millis, NoRetryReason> {
         let (failures, retries) = (self.failures(), u32::from(self.retries));
-        if failures.outages.reach(rules.flaps) {
+        if failures.outages.has_reached(rules.flaps) {
             Err(NoRetryReason::Flapping)
         } else if failures.probation > 0 {
             Err(NoRetryReason::FellInProbation)

@@ -44,7 +44,7 @@ pub enum Measure {
 
 /// Whether a threshold is a minimum or a maximum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Side {
+pub(crate) enum ThresholdKind {
     /// The measurement must be at or above the threshold.
     AtLeast {
         /// The highest possible value, which caps the threshold when the recovery margin is added.
@@ -110,10 +110,10 @@ impl Measure {
         }
     }
 
-    pub(crate) const fn side(self) -> Side {
+    pub(crate) const fn side(self) -> ThresholdKind {
         match self {
-            Self::DiskFreeBytes | Self::MemoryAvailableBytes => Side::AtLeast { max: u64::MAX },
-            Self::DiskFreePermille | Self::InodesFreePermille => Side::AtLeast { max: 1_000 },
+            Self::DiskFreeBytes | Self::MemoryAvailableBytes => ThresholdKind::AtLeast { max: u64::MAX },
+            Self::DiskFreePermille | Self::InodesFreePermille => ThresholdKind::AtLeast { max: 1_000 },
             Self::CpuPressure
             | Self::RunnablePerCpu
             | Self::ClockSkew
@@ -123,7 +123,7 @@ impl Measure {
             | Self::ReadOnly
             | Self::OomKillsHost
             | Self::OomKillsWorker
-            | Self::RoundTrip => Side::AtMost,
+            | Self::RoundTrip => ThresholdKind::AtMost,
         }
     }
 
@@ -132,7 +132,7 @@ impl Measure {
     }
 }
 
-impl Side {
+impl ThresholdKind {
     pub(crate) fn is_within(self, measured: u64, bound: u64) -> bool {
         match self {
             Self::AtLeast { .. } => measured >= bound,
@@ -142,7 +142,7 @@ impl Side {
 
     /// Tightens `bound` by the recovery margin. It rounds in the strict direction, so that the margin affects small
     /// thresholds too.
-    pub(crate) fn stricter(self, bound: u64, margin_permille: u32) -> u64 {
+    pub(crate) fn tighten_bound(self, bound: u64, margin_permille: u32) -> u64 {
         let (bound, margin) = (u128::from(bound), u128::from(margin_permille));
         let strict = match self {
             Self::AtLeast { .. } => (bound * (1_000 + margin)).div_ceil(1_000),

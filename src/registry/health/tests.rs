@@ -1,6 +1,6 @@
 //! Tests thresholds and recovery margins, with examples and against an independent model.
 
-use super::measure::Side;
+use super::measure::ThresholdKind;
 use super::*;
 use crate::worker::MaintenanceReason;
 
@@ -76,7 +76,7 @@ fn each_measurement_has_a_unique_bit_and_is_checked() {
         let thresholds = only(measure, 10, 0);
         let verdict = |value| thresholds.assess(&measured(measure, value), MissedThresholds::default());
         assert_eq!(verdict(Some(10)).first, None, "{}", measure.name());
-        let missed = if measure.side() == Side::AtMost { 11 } else { 9 };
+        let missed = if measure.side() == ThresholdKind::AtMost { 11 } else { 9 };
         let first = verdict(Some(missed)).first.expect("it is beyond its bound");
         assert!(first.measure == measure && !first.unmeasured && first.description.contains(measure.name()));
         assert!(verdict(None).first.is_some_and(|first| first.unmeasured));
@@ -113,14 +113,25 @@ fn all_misses_are_recorded_and_the_first_is_reported() {
 
 #[test]
 fn a_stricter_bound_can_be_met() {
-    let least = Side::AtLeast { max: 1_000 };
-    assert_eq!([least.stricter(20, 100), least.stricter(1, 100), least.stricter(950, 100)], [22, 2, 1_000]);
+    let least = ThresholdKind::AtLeast { max: 1_000 };
     assert_eq!(
-        [Side::AtMost.stricter(20, 100), Side::AtMost.stricter(1, 100), Side::AtMost.stricter(0, 500)],
+        [least.tighten_bound(20, 100), least.tighten_bound(1, 100), least.tighten_bound(950, 100)],
+        [22, 2, 1_000]
+    );
+    assert_eq!(
+        [
+            ThresholdKind::AtMost.tighten_bound(20, 100),
+            ThresholdKind::AtMost.tighten_bound(1, 100),
+            ThresholdKind::AtMost.tighten_bound(0, 500)
+        ],
         [18, 0, 0]
     );
-    assert_eq!(Side::AtLeast { max: u64::MAX }.stricter(u64::MAX, 500), u64::MAX);
-    assert_eq!([least.stricter(2_000, 0), Side::AtMost.stricter(7, 0)], [2_000, 7], "no margin changes nothing");
+    assert_eq!(ThresholdKind::AtLeast { max: u64::MAX }.tighten_bound(u64::MAX, 500), u64::MAX);
+    assert_eq!(
+        [least.tighten_bound(2_000, 0), ThresholdKind::AtMost.tighten_bound(7, 0)],
+        [2_000, 7],
+        "no margin changes nothing"
+    );
 }
 
 /// An independent model of the margin rule for one measurement. Returns `true` if `value` fails.
@@ -143,7 +154,7 @@ fn a_worker_at_the_edge_does_not_flap() {
     let (mut flips, mut flips_without_margin) = (0, 0);
     for _ in 0..2_000 {
         let measure = Measure::ALL[usize::try_from(random(14)).unwrap()];
-        let at_least = measure.side() != Side::AtMost;
+        let at_least = measure.side() != ThresholdKind::AtMost;
         let (bound, margin) = (10 + random(500), u32::try_from(random(501)).unwrap());
         let (thresholds, plain) = (only(measure, bound, margin), only(measure, bound, 0));
         let (mut missed, mut was_failing, mut was_failing_without_margin) = (MissedThresholds::default(), false, false);

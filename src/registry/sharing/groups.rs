@@ -10,18 +10,18 @@ use super::Counters;
 /// An ordered set of members `T`, grouped by owner `O` and by counters. It uses two flat sets, because a set per owner
 /// would take three times the memory.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Groups<O, T> {
+pub(super) struct GroupsByLimit<O, T> {
     members: BTreeSet<(O, Counters, T)>,
     /// The first member of each group.
     fronts: BTreeSet<(O, T, Counters)>,
 }
 
-impl<O: Ord + Clone, T: Ord + Copy + Default> Groups<O, T> {
+impl<O: Ord + Clone, T: Ord + Copy + Default> GroupsByLimit<O, T> {
     pub(super) fn insert(&mut self, owner: &O, counters: &Counters, member: T) {
         let front = self.front(owner, counters);
         self.members.insert((owner.clone(), counters.clone(), member));
         if front.is_none_or(|front| member < front) {
-            self.move_front(owner, counters, front, Some(member));
+            self.replace_first_member(owner, counters, front, Some(member));
         }
     }
 
@@ -29,18 +29,18 @@ impl<O: Ord + Clone, T: Ord + Copy + Default> Groups<O, T> {
         let front = self.front(owner, counters);
         self.members.remove(&(owner.clone(), counters.clone(), member));
         if front == Some(member) {
-            self.move_front(owner, counters, front, self.front(owner, counters));
+            self.replace_first_member(owner, counters, front, self.front(owner, counters));
         }
     }
 
     /// Returns the first member of each of an owner's groups, in order.
-    pub(super) fn fronts_of(&self, owner: &O) -> impl Iterator<Item = (T, &Counters)> {
+    pub(super) fn first_members_of(&self, owner: &O) -> impl Iterator<Item = (T, &Counters)> {
         let from = self.fronts.range((owner.clone(), T::default(), Counters::default())..);
         from.take_while(move |(of, ..)| of == owner).map(|(_, member, counters)| (*member, counters))
     }
 
     /// Returns the first member of each group of every owner.
-    pub(super) fn fronts(&self) -> impl Iterator<Item = (T, &Counters)> {
+    pub(super) fn first_members(&self) -> impl Iterator<Item = (T, &Counters)> {
         self.fronts.iter().map(|(_, member, counters)| (*member, counters))
     }
 
@@ -53,7 +53,7 @@ impl<O: Ord + Clone, T: Ord + Copy + Default> Groups<O, T> {
         (of == owner && group == counters).then_some(*member)
     }
 
-    fn move_front(&mut self, owner: &O, counters: &Counters, from: Option<T>, to: Option<T>) {
+    fn replace_first_member(&mut self, owner: &O, counters: &Counters, from: Option<T>, to: Option<T>) {
         if let Some(from) = from {
             self.fronts.remove(&(owner.clone(), from, counters.clone()));
         }

@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
 
-use super::lane::{Lane, Scope, Search};
+use super::lane::{Lane, TurnSearch, WorkerScope};
 use super::{Counter, Counters, Party, Sharing, Team, Turn};
 use crate::id::{Token, WaiterId};
 use crate::index::{PoolIndex, WaitQueue};
@@ -23,19 +23,19 @@ use crate::waiter::{Place, QueueKey, Waiter};
 static MIN_QUEUE_KEY: LazyLock<QueueKey> = LazyLock::new(QueueKey::default);
 
 /// The number of leases on workers of each class.
-pub(crate) type ByClass = BTreeMap<u32, u64>;
+pub(crate) type LeasesByClass = BTreeMap<u32, u64>;
 
 /// The order in which leases are preempted, greatest first: whether the lease is already draining, and then its epoch.
-pub(crate) type YieldKey = (bool, Token);
+pub(crate) type PreemptionOrder = (bool, Token);
 
 /// The sharing index of one pool.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ShareIndex {
     pub(crate) sharing: Sharing,
-    pub(crate) has: BTreeMap<Party, ByClass>,
+    pub(crate) has: BTreeMap<Party, LeasesByClass>,
     pub(crate) used: BTreeMap<Counter, u64>,
     /// The workers whose jobs could be preempted for a waiter, by class.
-    pub(crate) yielding: BTreeMap<u32, BTreeMap<YieldKey, Arc<str>>>,
+    pub(crate) yielding: BTreeMap<u32, BTreeMap<PreemptionOrder, Arc<str>>>,
     /// The two lanes of each queue. The second holds the preemptible jobs.
     lanes: BTreeMap<QueueKey, [Lane; 2]>,
     /// The queues in which each party has a line.
@@ -68,7 +68,7 @@ impl ShareIndex {
     }
 
     /// Adds (`by` = 1) or removes (`by` = -1) a lease from the counts. Returns `true` if any limit applies to it.
-    pub(crate) fn count(&mut self, (class, worker): (u32, &Labels), job_labels: &Labels, by: i64) -> bool {
+    pub(crate) fn adjust_lease_count(&mut self, (class, worker): (u32, &Labels), job_labels: &Labels, by: i64) -> bool {
         let (party, counters) = (self.party(job_labels), self.sharing.counters(job_labels));
         for counter in counters.iter() {
             add(&mut self.used, counter, by);
@@ -80,20 +80,26 @@ impl ShareIndex {
         }
         for key in queues_of(&self.lines, &party) {
             let lanes = self.lanes.get_mut(key).expect("every line has a lane");
-            lanes[usize::from(party.makes_way)].count(&party.team, worker, by);
+            lanes[usize::from(party.makes_way)].adjust_lease_count(&party.team, worker, by);
         }
         !counters.is_empty()
     }
 
     /// Adds a waiter to the index, or removes it if `insert` is false.
-    pub(crate) fn list(&mut self, pool: &PoolIndex, (waiter, count): (&Waiter, u32), insert: bool) -> FirstWaiters {
+    pub(crate) fn update_waiter(
+        &mut self,
+        pool: &PoolIndex,
+        (waiter, count): (&Waiter, u32),
+        insert: bool,
+    ) -> FirstWaiters {
         let (party, counters) = (self.party(&waiter.job_labels), self.sharing.counters(&waiter.job_labels));
         let key = (waiter.key.clone(), count);
         self.lanes.entry(key.clone()).or_default();
         self.update_preemptor((waiter, count), insert);
         let lanes = self.lanes.get_mut(&key).expect("it was there a moment ago");
-        let has = |_: &Team, scope: &Scope| workers_held(self.has.get(&party), pool, scope);
-        let (before, after) = lanes[usize::from(party.makes_way)].list((&party.team, &counters), waiter, insert, &has);
+        let has = |_: &Team, scope: &WorkerScope| workers_held(self.has.get(&party), pool, scope);
+        let (before, after) =
+            lanes[usize::from(party.makes_way)].update_waiter((&party.team, &counters), waiter, insert, &has);
         if lanes.iter().all(|lane| lane.lines.is_empty()) {
             self.lanes.remove(&key);
         }
@@ -134,7 +140,7 @@ impl ShareIndex {
             return;
         }
         let counters = self.sharing.counters(&waiter.job_labels);
-        if self.asked_for(waiter.id).next().is_some() {
+        if self.workers_being_freed_for(waiter.id).next().is_some() {
             let by = if insert { i64::from(count) } else { -i64::from(count) };
             counters.iter().for_each(|counter| add(&mut self.promised, counter, by));
             return;
@@ -149,7 +155,7 @@ impl ShareIndex {
     }
 
     /// Records that a worker is being freed for a waiter, or removes that record if `insert` is false.
-    pub(crate) fn list_asked(&mut self, waiter: (&Waiter, u32), worker: &Arc<str>, insert: bool) {
+    pub(crate) fn update_promised_worker(&mut self, waiter: (&Waiter, u32), worker: &Arc<str>, insert: bool) {
         self.update_preemptor(waiter, false);
         let pair = (waiter.0.id, worker.clone());
         if insert {
@@ -161,13 +167,18 @@ impl ShareIndex {
     }
 
     /// Returns the workers that are being freed for a waiter by preemption.
-    pub(crate) fn asked_for(&self, waiter: WaiterId) -> impl Iterator<Item = &Arc<str>> {
+    pub(crate) fn workers_being_freed_for(&self, waiter: WaiterId) -> impl Iterator<Item = &Arc<str>> {
         self.asked.range((waiter, Arc::default())..).take_while(move |(of, _)| *of == waiter).map(|(_, name)| name)
     }
 
     /// Lists a worker's lease as preemptible, with `leaving` saying whether it is already draining. `None` removes the
     /// lease from the list.
-    pub(crate) fn list_yielding(&mut self, (class, epoch): (u32, Token), name: &Arc<str>, leaving: Option<bool>) {
+    pub(crate) fn update_preemptible_lease(
+        &mut self,
+        (class, epoch): (u32, Token),
+        name: &Arc<str>,
+        leaving: Option<bool>,
+    ) {
         let leases = self.yielding.entry(class).or_default();
         leases.remove(&(false, epoch));
         leases.remove(&(true, epoch));
@@ -178,8 +189,8 @@ impl ShareIndex {
     }
 
     /// Sets the `since` time of a party's line and returns its first waiter, or `None` if there is no such line.
-    pub(crate) fn set_since(&mut self, party: &Party, key: &QueueKey, since: LogTime) -> Option<WaiterId> {
-        self.lanes.get_mut(key)?[usize::from(party.makes_way)].set_since(&party.team, since)
+    pub(crate) fn set_waiting_since(&mut self, party: &Party, key: &QueueKey, since: LogTime) -> Option<WaiterId> {
+        self.lanes.get_mut(key)?[usize::from(party.makes_way)].set_waiting_since(&party.team, since)
     }
 
     /// Returns the queues in which a party has a line, each with the line's `since` time.
@@ -196,23 +207,27 @@ impl ShareIndex {
 
     /// Returns the counters that apply to any waiter. The result may contain duplicates.
     pub(crate) fn wanted_counters(&self) -> impl Iterator<Item = &Counter> {
-        self.lanes.values().flatten().flat_map(|lane| lane.waiters.fronts()).flat_map(|(_, counters)| counters.iter())
+        self.lanes
+            .values()
+            .flatten()
+            .flat_map(|lane| lane.waiters.first_members())
+            .flat_map(|(_, counters)| counters.iter())
     }
 
     /// Returns the limit that holds back a request for `count` workers at position `at`, if any. The limit either has
     /// too little capacity or reserves it for an earlier multi-worker waiter.
-    pub(crate) fn held_by<'a>(
+    pub(crate) fn blocking_limit<'a>(
         &self,
         pool: &PoolIndex,
         counters: &'a Counters,
         count: u32,
         at: (bool, Place),
     ) -> Option<&'a Counter> {
-        counters.iter().find(|counter| self.room(pool, counter, at) < u64::from(count))
+        counters.iter().find(|counter| self.remaining_capacity(pool, counter, at) < u64::from(count))
     }
 
-    fn room(&self, pool: &PoolIndex, counter: &Counter, at: (bool, Place)) -> u64 {
-        let bound = self.sharing.bound(counter);
+    fn remaining_capacity(&self, pool: &PoolIndex, counter: &Counter, at: (bool, Place)) -> u64 {
+        let bound = self.sharing.worker_limit(counter);
         let room = bound.saturating_sub(self.used.get(counter).copied().unwrap_or(0));
         let Some(queues) = self.reservers.get(counter).filter(|_| room > 0) else { return room };
         let satisfiable =
@@ -222,16 +237,17 @@ impl ShareIndex {
     }
 
     /// Returns `true` if a lane has an eligible waiter: no limit holds it back, and the pool has enough workers for it.
-    pub(crate) fn is_open(&self, pool: &PoolIndex, key: &QueueKey, makes_way: bool) -> bool {
-        let is_held = |place, counters| self.held_by(pool, counters, key.1, (makes_way, place)).is_some();
+    pub(crate) fn has_eligible_waiter(&self, pool: &PoolIndex, key: &QueueKey, makes_way: bool) -> bool {
+        let is_held = |place, counters| self.blocking_limit(pool, counters, key.1, (makes_way, place)).is_some();
         let lane = &self.lanes[key][usize::from(makes_way)];
-        pool.first_in_turn(key).is_some() && lane.waiters.fronts().any(|((place, _), of)| !is_held(place, of))
+        pool.first_in_turn(key).is_some() && lane.waiters.first_members().any(|((place, _), of)| !is_held(place, of))
     }
 
     /// Returns the number of a queue's waiters that are neither preemptible nor held back, and the first of them.
     pub(crate) fn eligible_waiters(&self, pool: &PoolIndex, key: &QueueKey) -> (u64, Option<WaiterId>) {
         let all = self.lanes[key][0].waiters.members();
-        let open = all.filter(|((place, _), counters)| self.held_by(pool, counters, key.1, (false, *place)).is_none());
+        let open =
+            all.filter(|((place, _), counters)| self.blocking_limit(pool, counters, key.1, (false, *place)).is_none());
         let (count, first) = open.fold((0, None), |(count, first): (u64, Option<Place>), ((place, _), _)| {
             (count + 1, first.into_iter().chain([place]).min())
         });
@@ -241,13 +257,14 @@ impl ShareIndex {
     /// Returns the first waiter in turn among these queues, all of which must match the same worker.
     pub(crate) fn first_in_turn(&mut self, pool: &PoolIndex, keys: &[&QueueKey], late_before: LogTime) -> Option<Turn> {
         let (makes_way, open) = [false, true].into_iter().find_map(|makes_way| {
-            let open: Vec<_> = keys.iter().copied().filter(|key| self.is_open(pool, key, makes_way)).collect();
+            let open: Vec<_> =
+                keys.iter().copied().filter(|key| self.has_eligible_waiter(pool, key, makes_way)).collect();
             (!open.is_empty()).then_some((makes_way, open))
         })?;
         let is_fair = self.sharing.share_by.is_some();
         let unnamed = open.iter().filter(|key| is_fair && key.0.0.is_none());
         let scope = unnamed.max_by_key(|key| (pool.wait_queues[**key].classes.len(), **key)).map(|key| key.0.1.clone());
-        let has = |team: &Team, scope: &Scope| {
+        let has = |team: &Team, scope: &WorkerScope| {
             workers_held(self.has.get(&Party { makes_way, team: team.clone() }), pool, scope)
         };
         for key in &open {
@@ -256,8 +273,8 @@ impl ShareIndex {
         let late_before = if is_fair && !makes_way { late_before } else { LogTime(0) };
         let first = |key: &&QueueKey| {
             let is_held =
-                |counters: &Counters, place| self.held_by(pool, counters, key.1, (makes_way, place)).is_some();
-            let search = Search { makes_way, scope: &scope, late_before, is_held: &is_held };
+                |counters: &Counters, place| self.blocking_limit(pool, counters, key.1, (makes_way, place)).is_some();
+            let search = TurnSearch { makes_way, scope: &scope, late_before, is_held: &is_held };
             self.lanes[*key][usize::from(makes_way)].first(&search)
         };
         open.iter().filter_map(first).min()
@@ -271,10 +288,10 @@ impl ShareIndex {
         let last = (false, (u64::MAX, WaiterId(u64::MAX)));
         let has_room = |counter: &Counter| {
             let is_keeper = key.1 > 1;
-            let room = self.room(pool, counter, if is_keeper { Default::default() } else { last });
+            let room = self.remaining_capacity(pool, counter, if is_keeper { Default::default() } else { last });
             room >= self.promised.get(counter).copied().unwrap_or(0) + u64::from(key.1)
         };
-        let mut overdue = self.lanes[key][0].preemptors.fronts().take_while(|((came, _), _)| *came <= by);
+        let mut overdue = self.lanes[key][0].preemptors.first_members().take_while(|((came, _), _)| *came <= by);
         overdue.find(|(_, counters)| counters.iter().all(has_room)).map(|(asker, _)| asker)
     }
 
@@ -291,7 +308,7 @@ fn queues_of<'a>(lines: &'a BTreeSet<(Party, QueueKey)>, party: &'a Party) -> im
     lines.range((party.clone(), MIN_QUEUE_KEY.clone())..).take_while(move |(of, _)| of == party).map(|(_, key)| key)
 }
 
-fn workers_held(leases: Option<&ByClass>, pool: &PoolIndex, scope: &Scope) -> u64 {
+fn workers_held(leases: Option<&LeasesByClass>, pool: &PoolIndex, scope: &WorkerScope) -> u64 {
     let Some((leases, selector)) = leases.zip(scope.as_ref()) else { return 0 };
     leases.iter().filter(|(class, _)| selector.matches(&pool.classes[*class].labels)).map(|(_, count)| count).sum()
 }

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::groups::Groups;
+use super::groups::GroupsByLimit;
 use super::{Counters, Team, Turn};
 use crate::id::WaiterId;
 use crate::selector::{Labels, Selector};
@@ -15,22 +15,22 @@ use crate::time::LogTime;
 use crate::waiter::{Place, Waiter, rank};
 
 /// The number of line orders that a lane caches. Each grant must update all of them.
-const ORDERS_MAX: usize = 4;
+const MAX_CACHED_LINE_ORDERS: usize = 4;
 
 /// The selector for the workers that are counted when teams are compared, or `None` to count none.
-pub(super) type Scope = Option<Arc<Selector>>;
+pub(super) type WorkerScope = Option<Arc<Selector>>;
 
 /// The preemptible or the non-preemptible waiters of one queue, which all want the same number of the same workers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Lane {
     /// The waiters of each team, with their positions and arrival times.
-    pub(super) waiters: Groups<Team, (Place, LogTime)>,
+    pub(super) waiters: GroupsByLimit<Team, (Place, LogTime)>,
     pub(super) lines: BTreeMap<Team, Line>,
     /// The lines, ordered by how long they have gone unserved.
     by_age: BTreeSet<(LogTime, Place, Team)>,
     /// The waiters for which a job may be preempted, ordered by arrival time.
-    pub(super) preemptors: Groups<(), (LogTime, WaiterId)>,
-    orders: Orders,
+    pub(super) preemptors: GroupsByLimit<(), (LogTime, WaiterId)>,
+    orders: LineOrderCache,
 }
 
 /// The waiters of one team in a lane.
@@ -45,47 +45,47 @@ pub(super) struct Line {
 }
 
 #[derive(Debug, Clone, Default)]
-struct Orders(Vec<Order>);
+struct LineOrderCache(Vec<SortedLines>);
 
 #[derive(Debug, Clone)]
-struct Order {
-    scope: Scope,
+struct SortedLines {
+    scope: WorkerScope,
     has: BTreeMap<Team, u64>,
     /// The lines, ordered by the team's worker count, the line's effective rank and its first waiter.
     turns: BTreeSet<(u64, u64, Place, Team)>,
 }
 
 /// The parameters of a search for the first waiter in turn.
-pub(super) struct Search<'a> {
+pub(super) struct TurnSearch<'a> {
     pub(super) makes_way: bool,
-    pub(super) scope: &'a Scope,
+    pub(super) scope: &'a WorkerScope,
     /// Lines that have gone unserved since before this time are overdue.
     pub(super) late_before: LogTime,
     /// Returns `true` if a limit holds back the waiter at a position.
     pub(super) is_held: &'a dyn Fn(&Counters, Place) -> bool,
 }
 
-impl PartialEq for Orders {
+impl PartialEq for LineOrderCache {
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
 
-impl Eq for Orders {}
+impl Eq for LineOrderCache {}
 
 impl Line {
     fn waiting_since(self) -> LogTime {
         self.since.map_or(self.queued_at, |since| since.max(self.queued_at))
     }
 
-    fn standing(self, (own, _): Place) -> u64 {
+    fn effective_rank(self, (own, _): Place) -> u64 {
         self.since.map_or(own, |since| own.max(rank(since, 0)))
     }
 }
 
-impl Order {
+impl SortedLines {
     fn key(has: u64, team: &Team, line: Line) -> (u64, u64, Place, Team) {
-        (has, line.standing(line.first), line.first, team.clone())
+        (has, line.effective_rank(line.first), line.first, team.clone())
     }
 
     fn add(&mut self, team: &Team, line: Line, has: u64) {
@@ -102,12 +102,12 @@ impl Order {
 
 impl Lane {
     /// Adds a waiter, or removes it if `insert` is false. Returns its team's line before and after the change.
-    pub(super) fn list(
+    pub(super) fn update_waiter(
         &mut self,
         (team, counters): (&Team, &Counters),
         waiter: &Waiter,
         insert: bool,
-        has: &dyn Fn(&Team, &Scope) -> u64,
+        has: &dyn Fn(&Team, &WorkerScope) -> u64,
     ) -> (Option<Line>, Option<Line>) {
         let member = ((waiter.rank, waiter.id), waiter.queued_at);
         if insert {
@@ -117,20 +117,27 @@ impl Lane {
         }
         let before = self.lines.get(team).copied();
         let since = before.and_then(|line| line.since);
-        let after = self.waiters.fronts_of(team).next().map(|((first, queued_at), _)| Line { first, queued_at, since });
+        let after =
+            self.waiters.first_members_of(team).next().map(|((first, queued_at), _)| Line { first, queued_at, since });
         self.replace(team, before, after, has);
         (before, after)
     }
 
     /// Sets the `since` time of a team's line and returns its first waiter, or `None` if there is no such line.
-    pub(super) fn set_since(&mut self, team: &Team, since: LogTime) -> Option<WaiterId> {
+    pub(super) fn set_waiting_since(&mut self, team: &Team, since: LogTime) -> Option<WaiterId> {
         let line = *self.lines.get(team)?;
-        let has = |_: &Team, _: &Scope| unreachable!("the line is in every order");
+        let has = |_: &Team, _: &WorkerScope| unreachable!("the line is in every order");
         self.replace(team, Some(line), Some(Line { since: Some(since), ..line }), &has);
         Some(line.first.1)
     }
 
-    fn replace(&mut self, team: &Team, before: Option<Line>, after: Option<Line>, has: &dyn Fn(&Team, &Scope) -> u64) {
+    fn replace(
+        &mut self,
+        team: &Team,
+        before: Option<Line>,
+        after: Option<Line>,
+        has: &dyn Fn(&Team, &WorkerScope) -> u64,
+    ) {
         if before == after {
             return;
         }
@@ -151,7 +158,7 @@ impl Lane {
     }
 
     /// Updates the cached orders after a waiting team has gained or lost a worker with these labels.
-    pub(super) fn count(&mut self, team: &Team, worker: &Labels, by: i64) {
+    pub(super) fn adjust_lease_count(&mut self, team: &Team, worker: &Labels, by: i64) {
         let line = *self.lines.get(team).expect("the caller has found the line");
         for order in &mut self.orders.0 {
             if order.scope.as_ref().is_some_and(|selector| selector.matches(worker)) {
@@ -162,26 +169,26 @@ impl Lane {
     }
 
     /// Ensures that the order of the lines for `scope` is cached.
-    pub(super) fn sort(&mut self, scope: &Scope, has: &dyn Fn(&Team, &Scope) -> u64) {
+    pub(super) fn sort(&mut self, scope: &WorkerScope, has: &dyn Fn(&Team, &WorkerScope) -> u64) {
         let orders = &mut self.orders.0;
         let order = match orders.iter().position(|order| order.scope == *scope) {
             Some(at) => orders.remove(at),
             None => {
                 let has: BTreeMap<_, _> = self.lines.keys().map(|team| (team.clone(), has(team, scope))).collect();
                 let lines = self.lines.iter().zip(has.values());
-                let turns = lines.map(|((team, line), has)| Order::key(*has, team, *line)).collect();
-                Order { scope: scope.clone(), has, turns }
+                let turns = lines.map(|((team, line), has)| SortedLines::key(*has, team, *line)).collect();
+                SortedLines { scope: scope.clone(), has, turns }
             }
         };
-        orders.truncate(ORDERS_MAX - 1);
+        orders.truncate(MAX_CACHED_LINE_ORDERS - 1);
         orders.insert(0, order);
     }
 
     /// Returns the first waiter in turn. `sort` must have been called for the search's scope.
-    pub(super) fn first(&self, search: &Search<'_>) -> Option<Turn> {
-        let Search { makes_way, late_before, .. } = *search;
+    pub(super) fn first(&self, search: &TurnSearch<'_>) -> Option<Turn> {
+        let TurnSearch { makes_way, late_before, .. } = *search;
         let open = |team: &Team| {
-            let mut fronts = self.waiters.fronts_of(team);
+            let mut fronts = self.waiters.first_members_of(team);
             fronts.find(|((place, _), counters)| !(search.is_held)(counters, *place)).map(|((place, _), _)| place)
         };
         let late = self.by_age.iter().take_while(|(waiting_since, ..)| *waiting_since < late_before);
@@ -197,7 +204,7 @@ impl Lane {
         });
         lowest_turn(in_time, |turn, team| {
             let place = open(team)?;
-            Some(Turn { standing: self.lines[team].standing(place), place, ..turn })
+            Some(Turn { standing: self.lines[team].effective_rank(place), place, ..turn })
         })
     }
 }

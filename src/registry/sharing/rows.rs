@@ -26,7 +26,7 @@ pub(crate) struct CountedLease {
 }
 
 impl CountedLease {
-    pub(crate) fn of(worker: &Worker) -> Option<Self> {
+    pub(crate) fn from_worker(worker: &Worker) -> Option<Self> {
         let lease = worker.lease()?;
         Some(Self { class: worker.class, epoch: lease.epoch, job_labels: lease.job_labels.clone() })
     }
@@ -55,16 +55,16 @@ impl State {
     pub(crate) fn update_share_for_worker(&mut self, id: &WorkerId, before: Option<CountedLease>) {
         let Some(share) = self.index.shares.get_mut(&id.pool) else { return };
         let worker = self.workers.get(id).expect("only workers that exist are changed");
-        let (after, classes) = (CountedLease::of(worker), &self.index.pools[&id.pool].classes);
+        let (after, classes) = (CountedLease::from_worker(worker), &self.index.pools[&id.pool].classes);
         // The reservations of a multi-worker acquire can depend on any worker.
         let mut may_serve = share.several > 0;
         if before != after {
             if let Some(CountedLease { class, epoch, job_labels }) = &before {
-                may_serve |= share.count((*class, &classes[class].labels), job_labels, -1);
-                share.list_yielding((*class, *epoch), &id.name, None);
+                may_serve |= share.adjust_lease_count((*class, &classes[class].labels), job_labels, -1);
+                share.update_preemptible_lease((*class, *epoch), &id.name, None);
             }
             if let Some(CountedLease { class, job_labels, .. }) = &after {
-                share.count((*class, &classes[class].labels), job_labels, 1);
+                share.adjust_lease_count((*class, &classes[class].labels), job_labels, 1);
             }
         }
         if may_serve {
@@ -72,12 +72,12 @@ impl State {
         }
         if share.sharing.make_way.is_some() {
             let asked_for = self.asked.get(id).copied().filter(|_| worker.is_being_freed());
-            self.set_asked(id, asked_for);
+            self.set_preempted_for(id, asked_for);
         }
     }
 
     /// Sets or clears the waiter for which a worker is being freed.
-    pub(crate) fn set_asked(&mut self, id: &WorkerId, to: Option<WaiterId>) {
+    pub(crate) fn set_preempted_for(&mut self, id: &WorkerId, to: Option<WaiterId>) {
         let share = self.index.shares.get_mut(&id.pool).expect("the caller has found the pool shared");
         if self.asked.get(id).copied() != to {
             let before = self.asked.remove(id);
@@ -85,24 +85,24 @@ impl State {
                 let Some(waiter) = waiter else { continue };
                 let count = self.counts.get(&waiter).copied().unwrap_or(1);
                 let row = self.waiters.get(&waiter).expect("workers are on their way only to those who wait");
-                share.list_asked((row, count), &id.name, insert);
+                share.update_promised_worker((row, count), &id.name, insert);
             }
             to.into_iter().for_each(|waiter| self.asked.put(id.clone(), waiter));
         }
-        list_yielding(share, self.workers.get(id).expect("the caller has found the worker"), to.is_some());
+        update_preemptible_lease(share, self.workers.get(id).expect("the caller has found the worker"), to.is_some());
     }
 
     /// Adds a waiter to the sharing index after the other indexes have it, or removes it before its row is deleted.
     pub(crate) fn update_share_for_waiter(&mut self, pool: &PoolId, id: WaiterId, insert: bool) {
         let Some(share) = self.index.shares.get(pool) else { return };
-        for name in share.asked_for(id).cloned().collect::<Vec<_>>() {
+        for name in share.workers_being_freed_for(id).cloned().collect::<Vec<_>>() {
             // The preempted job still ends, since it has been told to. Its worker can be promised to the next waiter.
-            self.set_asked(&WorkerId { pool: pool.clone(), name }, None);
+            self.set_preempted_for(&WorkerId { pool: pool.clone(), name }, None);
         }
         let count = self.requested_count(id);
         let waiter = self.waiters.get(&id).expect("the caller has found the waiter");
         let share = self.index.shares.get_mut(pool).expect("it was there a moment ago");
-        let (before, after) = share.list(&self.index.pools[pool], (waiter, count), insert);
+        let (before, after) = share.update_waiter(&self.index.pools[pool], (waiter, count), insert);
         if share.several > 0 || count > 1 {
             self.pools_to_serve.insert(pool.clone());
         }
@@ -114,8 +114,10 @@ impl State {
     }
 
     /// Sets the `since` time of a party's line, if the line exists.
-    pub(crate) fn set_since(&mut self, pool: &PoolId, (party, key): (&Party, &QueueKey), since: LogTime) {
-        if let Some(first) = self.index.shares.get_mut(pool).and_then(|share| share.set_since(party, key, since)) {
+    pub(crate) fn set_waiting_since(&mut self, pool: &PoolId, (party, key): (&Party, &QueueKey), since: LogTime) {
+        if let Some(first) =
+            self.index.shares.get_mut(pool).and_then(|share| share.set_waiting_since(party, key, since))
+        {
             self.since.put(first, since);
         }
     }
@@ -132,21 +134,21 @@ impl State {
         }
         let sharing = self.pools.get(pool).map(|pool| &pool.spec.placement.sharing).filter(|sharing| sharing.is_set());
         if let Some(sharing) = sharing {
-            let share = self.build_share(pool, &self.index.pools[pool], sharing);
+            let share = self.build_share_index(pool, &self.index.pools[pool], sharing);
             self.index.shares.insert(pool.clone(), share);
         }
     }
 
     /// Builds the sharing index of a pool from its rows.
-    pub(crate) fn build_share(&self, pool: &PoolId, index: &PoolIndex, sharing: &Sharing) -> ShareIndex {
+    pub(crate) fn build_share_index(&self, pool: &PoolId, index: &PoolIndex, sharing: &Sharing) -> ShareIndex {
         let mut share = ShareIndex::new(sharing);
         let first = WorkerId { pool: pool.clone(), name: Arc::default() };
         for (id, worker) in self.workers.range(first..).take_while(|(id, _)| id.pool == *pool) {
             let asked_for = self.asked.get(id);
             share.asked.extend(asked_for.map(|waiter| (*waiter, id.name.clone())));
             if let Some(lease) = worker.lease() {
-                share.count((worker.class, &index.classes[&worker.class].labels), &lease.job_labels, 1);
-                list_yielding(&mut share, worker, asked_for.is_some());
+                share.adjust_lease_count((worker.class, &index.classes[&worker.class].labels), &lease.job_labels, 1);
+                update_preemptible_lease(&mut share, worker, asked_for.is_some());
             }
         }
         let waiters = || {
@@ -155,11 +157,11 @@ impl State {
             places.filter_map(|(key, (_, id))| -> Option<(_, &Waiter)> { Some((key, self.waiters.get(id)?)) })
         };
         for (key, waiter) in waiters() {
-            share.list(index, (waiter, key.1), true);
+            share.update_waiter(index, (waiter, key.1), true);
         }
         for (key, waiter) in waiters() {
             if let Some(since) = self.since.get(&waiter.id) {
-                share.set_since(&sharing.party(&waiter.job_labels), key, *since);
+                share.set_waiting_since(&sharing.party(&waiter.job_labels), key, *since);
             }
         }
         share
@@ -167,10 +169,10 @@ impl State {
 }
 
 /// Adds a worker to the list of preemptible leases or removes it, depending on its current state.
-fn list_yielding(share: &mut ShareIndex, worker: &Worker, is_taken: bool) {
+fn update_preemptible_lease(share: &mut ShareIndex, worker: &Worker, is_taken: bool) {
     let Some(lease) = worker.lease().filter(|_| share.sharing.make_way.is_some()) else { return };
     let leaving = worker.drain.is_some();
     let is_preemptible =
         worker.will_return_to_service() && !is_taken && (leaving || share.sharing.makes_way(&lease.job_labels));
-    share.list_yielding((worker.class, lease.epoch), &worker.id.name, is_preemptible.then_some(leaving));
+    share.update_preemptible_lease((worker.class, lease.epoch), &worker.id.name, is_preemptible.then_some(leaving));
 }

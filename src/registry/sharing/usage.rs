@@ -63,10 +63,10 @@ impl State {
         rows.take_while(move |((of, _), _)| of == pool).map(|((_, team), usage)| (team, usage))
     }
 
-    pub(crate) fn count_usage(&mut self, pool: &PoolId, team: Team, ended: &LeaseUsage) {
+    pub(crate) fn record_usage(&mut self, pool: &PoolId, team: Team, ended: &LeaseUsage) {
         // A row key must not contain a zero byte.
         let key = (pool.clone(), if team.contains('\0') { OTHER_TEAMS.into() } else { team });
-        if self.usage.focus(&key).is_none() {
+        if self.usage.stored_key_cached(&key).is_none() {
             self.make_room_for_team(pool);
             self.usage.put(key.clone(), Usage::default());
         }

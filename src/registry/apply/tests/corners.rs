@@ -484,7 +484,10 @@ fn has_deadline_while_there_is_a_waiter_or_lease() {
     let mut group = with_worker();
     assert!(!crate::has_deadline(&group.state), "nothing waits for the time");
     let (id, epoch) = group.acquire("j1");
-    assert!(group.state.deadlines.order().is_empty() && crate::has_deadline(&group.state), "the lease's end is far");
+    assert!(
+        group.state.deadlines.sorted_deadlines().is_empty() && crate::has_deadline(&group.state),
+        "the lease's end is far"
+    );
     group.return_worker(&id, epoch, JobOutcome::Success).expect("its holder returns it");
     group.report("w1");
     assert!(!crate::has_deadline(&group.state));
