@@ -57,7 +57,7 @@ const ACCOUNT_FORMAT: &str =
 const PARENT_FORMAT: &str = "empty, `pools/-`, `pools/{pool}` or `pools/{pool}/workers/{worker}`";
 const ID_FORMAT: &str = "an id of the form [a-z]([a-z0-9-]{0,61}[a-z0-9])?";
 
-fn error(text: &str, expected: &'static str) -> NameError {
+fn invalid_name_error(text: &str, expected: &'static str) -> NameError {
     const MAX_SHOWN_BYTES: usize = 80;
     NameError { found: text[..text.floor_char_boundary(MAX_SHOWN_BYTES)].to_owned(), expected }
 }
@@ -77,7 +77,7 @@ pub fn is_id(text: &str) -> bool {
 /// # Errors
 /// Fails if `text` is not a valid ID.
 pub fn pool_id(text: &str) -> Result<PoolId, NameError> {
-    if is_id(text) { Ok(PoolId::from(text)) } else { Err(error(text, ID_FORMAT)) }
+    if is_id(text) { Ok(PoolId::from(text)) } else { Err(invalid_name_error(text, ID_FORMAT)) }
 }
 
 /// Parses an account name, which is either an ID or `agents/{agent}`.
@@ -86,7 +86,7 @@ pub fn pool_id(text: &str) -> Result<PoolId, NameError> {
 /// Fails if `text` has neither form.
 pub fn account(text: &str) -> Result<AccountId, NameError> {
     let agent = text.strip_prefix("agents/").is_some_and(|agent| crate::convert::agent::agent_in(agent).is_ok());
-    if agent || is_id(text) { Ok(AccountId::from(text)) } else { Err(error(text, ACCOUNT_FORMAT)) }
+    if agent || is_id(text) { Ok(AccountId::from(text)) } else { Err(invalid_name_error(text, ACCOUNT_FORMAT)) }
 }
 
 /// Returns `true` if `text` is a pool ID, or a prefix of one followed by `*`.
@@ -102,7 +102,7 @@ pub fn is_pool_pattern(text: &str) -> bool {
 /// Fails if `text` does not have that form.
 pub fn pool(text: &str) -> Result<PoolId, NameError> {
     let id = text.strip_prefix("pools/").filter(|id| is_id(id));
-    id.map(PoolId::from).ok_or_else(|| error(text, POOL_FORMAT))
+    id.map(PoolId::from).ok_or_else(|| invalid_name_error(text, POOL_FORMAT))
 }
 
 /// Parses a worker name of the form `pools/{pool}/workers/{worker}`.
@@ -112,7 +112,7 @@ pub fn pool(text: &str) -> Result<PoolId, NameError> {
 pub fn worker(text: &str) -> Result<WorkerId, NameError> {
     match text.strip_prefix("pools/").and_then(|ids| ids.split_once("/workers/")) {
         Some((pool, worker)) if is_id(pool) && is_id(worker) => Ok(WorkerId::new(pool, worker)),
-        _ => Err(error(text, WORKER_FORMAT)),
+        _ => Err(invalid_name_error(text, WORKER_FORMAT)),
     }
 }
 
@@ -123,7 +123,7 @@ pub fn worker(text: &str) -> Result<WorkerId, NameError> {
 /// Fails if `text` has neither form.
 pub fn pool_or_worker(text: &str) -> Result<(PoolId, Option<Arc<str>>), NameError> {
     let worker = |_| worker(text).map(|worker| (worker.pool, Some(worker.name)));
-    pool(text).map(|pool| (pool, None)).or_else(worker).map_err(|_| error(text, POOL_OR_WORKER_FORMAT))
+    pool(text).map(|pool| (pool, None)).or_else(worker).map_err(|_| invalid_name_error(text, POOL_OR_WORKER_FORMAT))
 }
 
 /// Parses `pools/{pool}/workers/{worker}/returns/{return}`, and returns the worker ID and the return ID.
@@ -131,7 +131,7 @@ pub fn pool_or_worker(text: &str) -> Result<(PoolId, Option<Arc<str>>), NameErro
 /// # Errors
 /// Fails if `text` does not have that form, or if the number has a sign or a leading zero.
 pub fn return_(text: &str) -> Result<(WorkerId, Token), NameError> {
-    let refused = || error(text, RETURN_FORMAT);
+    let refused = || invalid_name_error(text, RETURN_FORMAT);
     let (of, number) = text.rsplit_once("/returns/").ok_or_else(refused)?;
     let worker = worker(of).map_err(|_| refused())?;
     let token = number.parse::<u64>().ok().filter(|token| token.to_string() == number).ok_or_else(refused)?;
@@ -146,7 +146,10 @@ pub fn parent(text: &str) -> Result<Parent, NameError> {
     if text.is_empty() || text == "pools/-" {
         return Ok(Parent::All);
     }
-    pool(text).map(Parent::Pool).or_else(|_| worker(text).map(Parent::Worker)).map_err(|_| error(text, PARENT_FORMAT))
+    pool(text)
+        .map(Parent::Pool)
+        .or_else(|_| worker(text).map(Parent::Worker))
+        .map_err(|_| invalid_name_error(text, PARENT_FORMAT))
 }
 
 /// Formats a pool's resource name, `pools/{pool}`.

@@ -65,7 +65,7 @@ pub fn shown(selector: &Selector) -> String {
     selector.typed()
 }
 
-type Parsed<T> = Result<T, ErrMode<ContextError>>;
+type ParseResult<T> = Result<T, ErrMode<ContextError>>;
 
 /// Parses a label selector.
 ///
@@ -78,7 +78,7 @@ pub fn parse(text: &str) -> Result<Selector, SelectorError> {
     }
     let requirements = selector.parse(text).map_err(|refused| SelectorError::Malformed {
         at: refused.offset(),
-        problem: problem(refused.inner(), &text[refused.offset()..]),
+        problem: describe_parse_error(refused.inner(), &text[refused.offset()..]),
     })?;
     if requirements.len() > SELECTOR_REQUIREMENTS_MAX {
         let (found, max) = (requirements.len(), SELECTOR_REQUIREMENTS_MAX);
@@ -98,15 +98,15 @@ pub fn parse(text: &str) -> Result<Selector, SelectorError> {
 /// Returns `true` if `key` is a valid label key.
 pub fn is_key(key: &str) -> bool {
     let (prefix, name) = key.split_once('/').map_or((None, key), |(prefix, name)| (Some(prefix), name));
-    is_word(name) && prefix.is_none_or(is_subdomain)
+    is_valid_label_name(name) && prefix.is_none_or(is_subdomain)
 }
 
 /// Returns `true` if `value` is a valid label value. The empty string is valid.
 pub fn is_value(value: &str) -> bool {
-    value.is_empty() || is_word(value)
+    value.is_empty() || is_valid_label_name(value)
 }
 
-fn is_word(word: &str) -> bool {
+fn is_valid_label_name(word: &str) -> bool {
     let bytes = word.as_bytes();
     (1..=limits::WORD_BYTES_MAX).contains(&bytes.len())
         && bytes.first().is_some_and(u8::is_ascii_alphanumeric)
@@ -125,7 +125,7 @@ fn is_subdomain(prefix: &str) -> bool {
     prefix.len() <= limits::PREFIX_BYTES_MAX && prefix.split('.').all(label)
 }
 
-fn problem(context: &ContextError, rest: &str) -> String {
+fn describe_parse_error(context: &ContextError, rest: &str) -> String {
     let expected = context.context().find_map(|part| match part {
         StrContext::Expected(StrContextValue::Description(text)) => Some(*text),
         _ => None,
@@ -138,34 +138,34 @@ fn expected(what: &'static str) -> StrContext {
     StrContext::Expected(StrContextValue::Description(what))
 }
 
-fn selector(input: &mut &str) -> Parsed<Vec<Requirement>> {
+fn selector(input: &mut &str) -> ParseResult<Vec<Requirement>> {
     let nothing = (multispace0, eof).map(|_| Vec::new());
     let list = terminated(separated(1.., requirement, ','), eof.context(expected("`,` or the end")));
     alt((nothing, cut_err(list))).parse_next(input)
 }
 
-fn requirement(input: &mut &str) -> Parsed<Requirement> {
+fn requirement(input: &mut &str) -> ParseResult<Requirement> {
     delimited(multispace0, cut_err(alt((negated_requirement, keyed_requirement))), multispace0).parse_next(input)
 }
 
-fn negated_requirement(input: &mut &str) -> Parsed<Requirement> {
+fn negated_requirement(input: &mut &str) -> ParseResult<Requirement> {
     let key = preceded(('!', multispace0), cut_err(key)).parse_next(input)?;
     Ok(Requirement { key, condition: Condition::DoesNotExist })
 }
 
-fn keyed_requirement(input: &mut &str) -> Parsed<Requirement> {
+fn keyed_requirement(input: &mut &str) -> ParseResult<Requirement> {
     let key = terminated(key, multispace0).parse_next(input)?;
     let condition = opt(alt((equality_condition, set_condition))).parse_next(input)?.unwrap_or(Condition::Exists);
     Ok(Requirement { key, condition })
 }
 
-fn equality_condition(input: &mut &str) -> Parsed<Condition> {
+fn equality_condition(input: &mut &str) -> ParseResult<Condition> {
     let equal = alt(("==".value(true), "!=".value(false), "=".value(true))).parse_next(input)?;
     let value = preceded(multispace0, cut_err(value)).parse_next(input)?;
     Ok(condition(equal, BTreeSet::from([value])))
 }
 
-fn set_condition(input: &mut &str) -> Parsed<Condition> {
+fn set_condition(input: &mut &str) -> ParseResult<Condition> {
     let within = terminated(alt(("notin".value(false), "in".value(true))), multispace0).parse_next(input)?;
     let open = '('.context(expected("`(` and a list of values"));
     let item = delimited(multispace0, value, multispace0);
@@ -178,18 +178,18 @@ fn condition(positive: bool, values: BTreeSet<Arc<str>>) -> Condition {
     if positive { Condition::In(values) } else { Condition::NotIn(values) }
 }
 
-fn text<'s>(input: &mut &'s str) -> Parsed<&'s str> {
+fn text<'s>(input: &mut &'s str) -> ParseResult<&'s str> {
     take_while(0.., |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '/')).parse_next(input)
 }
 
-fn key(input: &mut &str) -> Parsed<Arc<str>> {
+fn key(input: &mut &str) -> ParseResult<Arc<str>> {
     text.verify(|key: &str| is_key(key) && key != "in" && key != "notin")
         .map(Arc::from)
         .context(expected("a label key of the form [prefix/]name"))
         .parse_next(input)
 }
 
-fn value(input: &mut &str) -> Parsed<Arc<str>> {
+fn value(input: &mut &str) -> ParseResult<Arc<str>> {
     text.verify(is_value)
         .map(Arc::from)
         .context(expected(

@@ -18,9 +18,9 @@ use crate::name;
 /// The name of the gRPC metadata header that carries the token.
 pub const HEADER: &str = "authorization";
 /// The authentication scheme that precedes the token in the header value.
-const SCHEME: &str = "Bearer ";
+const AUTH_SCHEME: &str = "Bearer ";
 /// The prefix of every access token.
-const PREFIX: &str = "remuda_";
+const TOKEN_PREFIX: &str = "remuda_";
 
 /// An access token, consisting of an account name and a secret.
 #[derive(Clone, PartialEq, Eq)]
@@ -53,7 +53,7 @@ impl AccessToken {
     pub fn parse(text: &str) -> Result<Self, MalformedToken> {
         let text =
             text.trim_matches(|letter: char| letter.is_whitespace() || matches!(letter, '\u{feff}' | '"' | '\''));
-        let parts = text.strip_prefix(PREFIX).and_then(|rest| rest.rsplit_once('_'));
+        let parts = text.strip_prefix(TOKEN_PREFIX).and_then(|rest| rest.rsplit_once('_'));
         let (account, digits) = parts.ok_or(MalformedToken)?;
         let account = name::account(account).map_err(|_| MalformedToken)?;
         Ok(Self { account, secret: decode_hex_secret(digits).ok_or(MalformedToken)? })
@@ -64,10 +64,10 @@ impl AccessToken {
     /// # Errors
     /// Fails if the value starts like a Remuda token but is malformed.
     pub fn from_header(value: &[u8]) -> Result<Option<Self>, MalformedToken> {
-        let parts = std::str::from_utf8(value).ok().and_then(|value| value.split_at_checked(SCHEME.len()));
+        let parts = std::str::from_utf8(value).ok().and_then(|value| value.split_at_checked(AUTH_SCHEME.len()));
         // HTTP authentication schemes are case-insensitive.
-        let token = parts.filter(|(scheme, _)| scheme.eq_ignore_ascii_case(SCHEME)).map(|(_, token)| token);
-        match token.filter(|token| token.starts_with(PREFIX)) {
+        let token = parts.filter(|(scheme, _)| scheme.eq_ignore_ascii_case(AUTH_SCHEME)).map(|(_, token)| token);
+        match token.filter(|token| token.starts_with(TOKEN_PREFIX)) {
             Some(token) => Self::parse(token).map(Some),
             None => Ok(None),
         }
@@ -76,14 +76,14 @@ impl AccessToken {
     /// Returns the full token, including its secret. Show it only to the token's owner.
     pub fn text(&self) -> String {
         use fmt::Write as _;
-        let mut text = format!("{PREFIX}{}_", self.account);
+        let mut text = format!("{TOKEN_PREFIX}{}_", self.account);
         self.secret.iter().for_each(|byte| write!(text, "{byte:02x}").expect("writing to a String cannot fail"));
         text
     }
 
     /// Returns the value to send in the [`HEADER`] metadata header.
     pub fn header(&self) -> String {
-        format!("{SCHEME}{}", self.text())
+        format!("{AUTH_SCHEME}{}", self.text())
     }
 
     /// Returns the account that the token belongs to.

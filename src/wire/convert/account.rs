@@ -23,7 +23,7 @@ pub fn create_in(request: &v1::CreateAccountRequest, actor: &str) -> Result<NewA
         "name",
         "must not be an agent's account name; an agent creates its account when it joins",
     );
-    let role = role_in(request.role());
+    let role = role_from_proto(request.role());
     found.require(role.is_some(), "role", "must be VIEWER, CLIENT, OPERATOR, ADMIN or JOIN");
     found.require(!request.pools.is_empty(), "pools", "must not be empty; use `*` for all pools");
     let most = ACCOUNT_POOLS_MAX;
@@ -32,7 +32,7 @@ pub fn create_in(request: &v1::CreateAccountRequest, actor: &str) -> Result<NewA
         let form = "must be a pool id, or a prefix of one followed by `*`";
         found.add(format!("pools[{at}]"), format!("{form}, not {pattern:?}"));
     }
-    let secret = hash_in(&request.secret_sha256);
+    let secret = parse_token_hash(&request.secret_sha256);
     found.require(secret.is_some(), "secret_sha256", INVALID_HASH_MESSAGE);
     let lifetime = found.duration("lifetime", request.lifetime.as_ref());
     found.require(lifetime != Some(Millis(0)), "lifetime", "must be above zero");
@@ -66,7 +66,7 @@ pub fn create_in(request: &v1::CreateAccountRequest, actor: &str) -> Result<NewA
 pub fn enrol_in(request: &v1::EnrolAgentRequest) -> Result<NewAccount, Violations> {
     let mut found = Violations::default();
     let agent = found.take("agent_id", agent_in(&request.agent_id));
-    let key = hash_in(&request.key_sha256);
+    let key = parse_token_hash(&request.key_sha256);
     found.require(key.is_some(), "key_sha256", INVALID_HASH_MESSAGE);
     let made = agent.zip(key).map(|(agent, key)| NewAccount {
         account: AccountId::of_agent(&agent),
@@ -86,14 +86,14 @@ const INVALID_HASH_MESSAGE: &str = "must have 32 bytes, not all of them zero";
 
 /// Parses a 32-byte token hash. Returns `None` if the length is wrong or if all bytes are zero, which is how a removed
 /// account is marked.
-fn hash_in(bytes: &[u8]) -> Option<[u8; 32]> {
+fn parse_token_hash(bytes: &[u8]) -> Option<[u8; 32]> {
     let hash: [u8; 32] = bytes.try_into().ok()?;
     (hash != [0; 32]).then_some(hash)
 }
 
 /// Converts the role of a user-created account. Returns `None` if the role is unspecified or is the agent role, which
 /// users cannot assign.
-fn role_in(role: v1::Role) -> Option<Role> {
+fn role_from_proto(role: v1::Role) -> Option<Role> {
     match role {
         v1::Role::Viewer => Some(Role::Viewer),
         v1::Role::Client => Some(Role::Client),
@@ -104,7 +104,7 @@ fn role_in(role: v1::Role) -> Option<Role> {
     }
 }
 
-fn role_out(role: Role) -> v1::Role {
+fn role_to_proto(role: Role) -> v1::Role {
     match role {
         Role::Viewer => v1::Role::Viewer,
         Role::Client => v1::Role::Client,
@@ -122,7 +122,7 @@ pub fn account_out(id: &AccountId, (account, team): (&Account, &str), now: LogTi
     let wall = |at: LogTime| (wall_ms + at.since(now).0).saturating_sub(now.since(at).0);
     v1::Account {
         name: id.to_string(),
-        role: role_out(account.role).into(),
+        role: role_to_proto(account.role).into(),
         pools: account.pools.0.iter().map(ToString::to_string).collect(),
         expires_at: account.expires_at.and_then(|at| timestamp(wall(at))),
         uses: account.uses,
@@ -133,10 +133,10 @@ pub fn account_out(id: &AccountId, (account, team): (&Account, &str), now: LogTi
 }
 
 /// Converts the account in a create command to its protobuf form.
-pub(super) fn new_account_out(new: &NewAccount) -> v1::Account {
+pub(super) fn new_account_to_proto(new: &NewAccount) -> v1::Account {
     v1::Account {
         name: new.account.to_string(),
-        role: role_out(new.role).into(),
+        role: role_to_proto(new.role).into(),
         pools: new.pools.0.iter().map(ToString::to_string).collect(),
         expires_at: None,
         uses: new.uses,

@@ -8,8 +8,8 @@ use remuda_registry::warm::cache_name;
 use remuda_registry::worker::{RunStage, Worker, WorkerState};
 use remuda_registry::{AgentId, Command, LogTime, Millis, SessionId, State, Token, WorkerId};
 
-use super::plan::{FrozenPlan, plan_out, receipt_in};
-use super::worker::{capabilities_in, phase_out, retired_out, state_out};
+use super::plan::{FrozenPlan, plan_out, receipt_from_proto};
+use super::worker::{capabilities_from_proto, phase_out, retired_out, state_out};
 use super::{Violations, duration, limits, word};
 use crate::execution_endpoint::ExecutionEndpoint;
 use crate::name::limits::{AGENT_BYTES_MAX, AGENT_BYTES_MIN};
@@ -45,14 +45,15 @@ pub fn open_session_in(request: &v1::OpenSessionRequest) -> Result<OpenSession, 
     let form = "must have the form http://host:port or https://host:port#sha256:FINGERPRINT";
     found.require(ExecutionEndpoint::parse(&endpoint).is_some(), "execution_endpoint", form);
     let version = found.text("version", &request.version, limits::TEXT_BYTES_MAX);
-    let capabilities = capabilities_in(&mut found, "capabilities", &request.capabilities);
-    let missing_capabilities = capabilities_in(&mut found, "missing_capabilities", &request.missing_capabilities);
+    let capabilities = capabilities_from_proto(&mut found, "capabilities", &request.capabilities);
+    let missing_capabilities =
+        capabilities_from_proto(&mut found, "missing_capabilities", &request.missing_capabilities);
     let count = request.workers.len();
     found.require(count > 0, "workers", "must not be empty");
     found.require(count <= limits::SESSION_WORKERS_MAX, "workers", "must have at most 1000 entries");
     let mut workers: Vec<WorkerPresence> = Vec::new();
     for (at, worker) in request.workers.iter().take(limits::SESSION_WORKERS_MAX).enumerate() {
-        let presence = presence_in(&mut found, &format!("workers[{at}]"), worker);
+        let presence = presence_from_proto(&mut found, &format!("workers[{at}]"), worker);
         workers.extend(presence);
     }
     let mut names: Vec<&WorkerId> = workers.iter().map(|presence| &presence.worker).collect();
@@ -73,7 +74,7 @@ pub fn open_session_in(request: &v1::OpenSessionRequest) -> Result<OpenSession, 
     found.finish(made)
 }
 
-fn presence_in(found: &mut Violations, field: &str, worker: &v1::SessionWorker) -> Option<WorkerPresence> {
+fn presence_from_proto(found: &mut Violations, field: &str, worker: &v1::SessionWorker) -> Option<WorkerPresence> {
     let id = found.take(format_args!("{field}.name"), name::worker(&worker.name));
     let labels = found.labels(&format!("{field}.labels"), &worker.labels);
     let annotations = found.annotations(&format!("{field}.annotations"), &worker.annotations);
@@ -160,7 +161,8 @@ pub fn report_in(request: &v1::ReportCleaningRequest) -> Result<Command, Violati
     found.require(request.run > 0, "run", "must be set");
     let worker = found.take("worker", name::worker(&request.worker));
     found.require(request.receipt.is_some(), "receipt", "must be set");
-    let receipt = receipt_in(&mut found, "receipt", request.receipt.as_ref().unwrap_or(&Default::default())).into();
+    let receipt =
+        receipt_from_proto(&mut found, "receipt", request.receipt.as_ref().unwrap_or(&Default::default())).into();
     let (run, session) = (Token(request.run), SessionId(request.session));
     found.finish(worker.map(|worker| Command::CompleteCleaning { worker, run, session, receipt }))
 }
@@ -168,7 +170,7 @@ pub fn report_in(request: &v1::ReportCleaningRequest) -> Result<Command, Violati
 /// Builds the assignment that tells an agent what to do with worker `id`. A Cleaning worker uses the pool settings that
 /// were frozen for its cleaning run, and a Busy worker uses the pool's current settings.
 pub fn assignment_of(state: &State, id: &WorkerId, now: LogTime) -> v1::Assignment {
-    let Some(worker) = state.worker(id) else { return removed_worker_out(id) };
+    let Some(worker) = state.worker(id) else { return removed_worker_assignment(id) };
     let generation = match &worker.state {
         WorkerState::Cleaning(cleaning) => Some(cleaning.generation),
         WorkerState::Busy(_) => state.pool(&id.pool).map(|pool| pool.generation),
@@ -180,10 +182,10 @@ pub fn assignment_of(state: &State, id: &WorkerId, now: LogTime) -> v1::Assignme
     };
     let settings = generation.and_then(|generation| Some((generation, state.settings(&id.pool, generation)?)));
     let frozen = settings.map(|(generation, spec)| FrozenPlan { spec, generation });
-    assignment_out(worker, frozen, now)
+    assignment_to_proto(worker, frozen, now)
 }
 
-fn assignment_out(worker: &Worker, frozen: Option<FrozenPlan<'_>>, now: LogTime) -> v1::Assignment {
+fn assignment_to_proto(worker: &Worker, frozen: Option<FrozenPlan<'_>>, now: LogTime) -> v1::Assignment {
     let mut made = v1::Assignment {
         worker: name::worker_name(&worker.id),
         state: state_out(worker.state.kind()).into(),
@@ -213,7 +215,7 @@ fn assignment_out(worker: &Worker, frozen: Option<FrozenPlan<'_>>, now: LogTime)
                 stop_grace: Some(duration(frozen.map_or(Millis(0), |frozen| frozen.spec.cleaning.stop_grace))),
                 folders: frozen.map(|frozen| frozen.spec.plan.folders.clone()).unwrap_or_default(),
                 interrupted: lease.interrupted,
-                root: frozen.and_then(|frozen| super::root::settings_out(&frozen.spec.plan)),
+                root: frozen.and_then(|frozen| super::root::settings_to_proto(&frozen.spec.plan)),
                 cache: settings_with_cache
                     .and_then(|frozen| cache_name(frozen.spec, &lease.job_labels))
                     .unwrap_or_default(),
@@ -230,7 +232,7 @@ fn assignment_out(worker: &Worker, frozen: Option<FrozenPlan<'_>>, now: LogTime)
 
 /// Builds the empty assignment for a worker that has been removed from the registry, which tells the agent to forget
 /// it.
-fn removed_worker_out(worker: &WorkerId) -> v1::Assignment {
+fn removed_worker_assignment(worker: &WorkerId) -> v1::Assignment {
     v1::Assignment { worker: name::worker_name(worker), ..Default::default() }
 }
 

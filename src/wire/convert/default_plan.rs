@@ -21,7 +21,7 @@ use crate::v1::step::Kind;
 
 /// Builds the steps of the default plan, with the hooks, reset and baseline rules from `given`. If `timeout` is under a
 /// minute, the timeouts of the built-in steps shrink in proportion.
-pub(super) fn steps_in(
+pub(super) fn build_steps(
     found: &mut Violations,
     given: &v1::CleaningSettings,
     root: Option<&v1::RootSettings>,
@@ -45,19 +45,20 @@ pub(super) fn steps_in(
         };
         let at = position_of(&steps, &StepKind::Files).unwrap_or(steps.len());
         steps.retain(|step| !matches!(step.kind, StepKind::Files | StepKind::Temp));
-        steps.splice(at..at, plan::step_in(found, "cleaning.reset", &step));
+        steps.splice(at..at, plan::step_from_proto(found, "cleaning.reset", &step));
     }
     if let (Some(rules), Some(at)) = (&given.baseline, position_of(&steps, &StepKind::Baseline)) {
         let step = v1::Step { baseline: Some(rules.clone()), ..Default::default() };
         let condition = steps[at].post_condition.clone();
-        let (_, parameters) = step_parameters::parameters_in(found, "cleaning", &step, &StepKind::Baseline, condition);
+        let (_, parameters) =
+            step_parameters::parameters_from_proto(found, "cleaning", &step, &StepKind::Baseline, condition);
         steps[at].parameters = parameters;
     }
     if let Some(root) = root {
-        let timeout = Some(duration(Millis(root::timeout(root).0 + Millis::secs(5).0)));
+        let timeout = Some(duration(Millis(root::template_build_timeout(root).0 + Millis::secs(5).0)));
         let step = v1::Step { name: "root".into(), kind: Kind::Root.into(), timeout, ..Default::default() };
         let at = position_of(&steps, &StepKind::Baseline).unwrap_or(steps.len());
-        steps.splice(at..at, plan::step_in(found, "root", &step));
+        steps.splice(at..at, plan::step_from_proto(found, "root", &step));
     }
     let hooks = given.hooks.clone().unwrap_or_default();
     let hooks = [
@@ -71,21 +72,21 @@ pub(super) fn steps_in(
         let v1::CleaningHook { command, timeout, retries } = hook;
         let step = v1::Step { name, kind, timeout, retries, command, ..Default::default() };
         let at = before.and_then(|kind| position_of(&steps, &kind)).unwrap_or(steps.len());
-        steps.splice(at..at, plan::step_in(found, &format!("cleaning.hooks.{field}"), &step));
+        steps.splice(at..at, plan::step_from_proto(found, &format!("cleaning.hooks.{field}"), &step));
     }
     steps
 }
 
 /// Returns the default timeout of a cleaning run: the steps' total time budget plus 15 seconds, and at least one
 /// minute. Ten of the extra seconds are for the health check.
-pub(super) fn timeout(plan: &CleaningPlan) -> Millis {
+pub(super) fn default_run_timeout(plan: &CleaningPlan) -> Millis {
     Millis(plan.budget().0.saturating_add(Millis::secs(15).0)).max(Millis::mins(1))
 }
 
 /// Recovers the hook, reset and baseline settings that produce this pool's steps from the default plan. Returns `None`
 /// if the pool has a custom list of steps.
-pub(super) fn settings_out(spec: &PoolSpec) -> Option<v1::CleaningSettings> {
-    let steps = plan::steps_out(&spec.plan.steps);
+pub(super) fn settings_to_proto(spec: &PoolSpec) -> Option<v1::CleaningSettings> {
+    let steps = plan::steps_to_proto(&spec.plan.steps);
     let find_step =
         |name: &str, kind: Kind| steps.iter().find(|step| step.name == name && step.kind() == kind).cloned();
     let hook = |name: &str| {
@@ -106,8 +107,8 @@ pub(super) fn settings_out(spec: &PoolSpec) -> Option<v1::CleaningSettings> {
         baseline: find_step("baseline", Kind::Baseline).and_then(|step| step.baseline),
         ..Default::default()
     };
-    let root = root::settings_out(&spec.plan);
-    let mut made = steps_in(&mut Violations::default(), &settings, root.as_ref(), spec.cleaning.timeout);
+    let root = root::settings_to_proto(&spec.plan);
+    let mut made = build_steps(&mut Violations::default(), &settings, root.as_ref(), spec.cleaning.timeout);
     root::set_step_parameters(&mut Violations::default(), &mut made, spec.plan.root().cloned());
     (made == spec.plan.steps).then_some(settings)
 }
@@ -116,8 +117,8 @@ pub(super) fn settings_out(spec: &PoolSpec) -> Option<v1::CleaningSettings> {
 /// update. `steps` is `true` if the update replaces the list of steps.
 pub(super) fn clear_derived_settings(spec: &PoolSpec, shown: &mut v1::PoolSpec, steps: bool) {
     let (Some(cleaning), Some(health)) = (&mut shown.cleaning, &mut shown.health) else { return };
-    let uses_default_plan = settings_out(spec).is_some();
-    if uses_default_plan && spec.cleaning.timeout == timeout(&spec.plan) {
+    let uses_default_plan = settings_to_proto(spec).is_some();
+    if uses_default_plan && spec.cleaning.timeout == default_run_timeout(&spec.plan) {
         cleaning.timeout = None;
     }
     if steps {

@@ -47,7 +47,7 @@ pub fn event_out(revision: Revision, ordinal: u32, event: &Event) -> v1::Event {
         Fact::WorkerNoted { worker, state, note } => {
             made.from = state_out(*state).into();
             made.to = made.from;
-            note_out(&mut made, worker, note);
+            fill_worker_note(&mut made, worker, note);
         }
         Fact::ReturnEnded(ended) => {
             made.cause = state_reasons::cause(&ended.cause).to_owned();
@@ -110,13 +110,13 @@ pub fn event_out(revision: Revision, ordinal: u32, event: &Event) -> v1::Event {
     made
 }
 
-fn state(kind: Option<StateKind>) -> i32 {
+fn state_kind_to_proto(kind: Option<StateKind>) -> i32 {
     kind.map_or(v1::worker::State::Unspecified, state_out).into()
 }
 
 fn fill_worker_transition(made: &mut v1::Event, moved: &remuda_registry::event::WorkerMoved) {
-    made.from = state(moved.from);
-    made.to = state(moved.to);
+    made.from = state_kind_to_proto(moved.from);
+    made.to = state_kind_to_proto(moved.to);
     let reason = moved.reason.as_ref().map(|reason| reason_out(reason).0);
     let cause = || moved.cause.map(|cause| state_reasons::cause(&cause).to_owned());
     made.cause = reason.or_else(|| moved.retired.map(retired_out)).or_else(cause).unwrap_or_default();
@@ -150,7 +150,7 @@ pub fn verdict_out(verdict: &Verdict) -> String {
     }
 }
 
-fn note_out(made: &mut v1::Event, worker: &WorkerId, note: &Note) {
+fn fill_worker_note(made: &mut v1::Event, worker: &WorkerId, note: &Note) {
     let mut set_actor_and_reason = |actor: &str, because: &str| {
         made.actor = actor.to_owned();
         made.detail = because.to_owned();

@@ -13,12 +13,12 @@ use super::{Violations, duration, limits};
 use crate::{name, selector, v1};
 
 /// The maximum number of exit code rules in a pool, one for each nonzero exit code.
-const EXIT_CODES_MAX: usize = 255;
+const MAX_EXIT_CODE_RULES: usize = 255;
 /// The maximum length in bytes of a job key (which is a label value) or a probe name.
-const KEY_BYTES_MAX: usize = 63;
+const MAX_KEY_BYTES: usize = 63;
 
 /// Converts a protobuf declaration about a worker. Returns `None` if it is unspecified or invalid.
-pub(super) fn declared_in(found: &mut Violations, field: &str, declared: i32) -> Option<Declaration> {
+pub(super) fn declaration_from_proto(found: &mut Violations, field: &str, declared: i32) -> Option<Declaration> {
     match v1::Declaration::try_from(declared) {
         Ok(v1::Declaration::Unspecified) => None,
         Ok(v1::Declaration::DoNotReuse) => Some(Declaration::DoNotReuse),
@@ -40,12 +40,12 @@ pub const fn declared_out(declared: Option<Declaration>) -> v1::Declaration {
 }
 
 /// Returns the cause of each recorded failure, oldest first.
-pub(super) fn strikes_out(strikes: &Strikes) -> Vec<String> {
+pub(super) fn strikes_to_proto(strikes: &Strikes) -> Vec<String> {
     strikes.iter().map(|strike| strike.cause.to_string()).collect()
 }
 
 /// Validates a pool's fault settings and converts them to rules, using defaults for unset fields.
-pub(super) fn faults_in(found: &mut Violations, given: Option<&v1::FaultSettings>) -> FaultRules {
+pub(super) fn fault_rules_from_proto(found: &mut Violations, given: Option<&v1::FaultSettings>) -> FaultRules {
     let mut rules = FaultRules::default();
     let Some(given) = given else { return rules };
     if !given.job_key.is_empty() {
@@ -55,13 +55,13 @@ pub(super) fn faults_in(found: &mut Violations, given: Option<&v1::FaultSettings
     rules.job_key_workers = given.job_key_workers.unwrap_or(rules.job_key_workers);
     rules.worker_jobs = given.worker_jobs.unwrap_or(rules.worker_jobs);
     rules.window = found.duration("faults.window", given.window.as_ref()).unwrap_or(rules.window);
-    found.require(given.exit_codes.len() <= EXIT_CODES_MAX, "faults.exit_codes", "must have at most 255 entries");
+    found.require(given.exit_codes.len() <= MAX_EXIT_CODE_RULES, "faults.exit_codes", "must have at most 255 entries");
     let mut codes = BTreeMap::new();
-    for (at, rule) in given.exit_codes.iter().take(EXIT_CODES_MAX).enumerate() {
+    for (at, rule) in given.exit_codes.iter().take(MAX_EXIT_CODE_RULES).enumerate() {
         let field = format!("faults.exit_codes[{at}]");
         let code = u8::try_from(rule.code).ok().filter(|code| *code > 0);
         found.require(code.is_some(), format_args!("{field}.code"), "must be from 1 to 255");
-        let declared = declared_in(found, &format!("{field}.declares"), rule.declares);
+        let declared = declaration_from_proto(found, &format!("{field}.declares"), rule.declares);
         let known = v1::Declaration::try_from(rule.declares).is_ok();
         found.require(declared.is_some() || !known, format_args!("{field}.declares"), "must be DO_NOT_REUSE or BROKEN");
         if let Some((code, declared)) = code.zip(declared) {
@@ -75,7 +75,7 @@ pub(super) fn faults_in(found: &mut Violations, given: Option<&v1::FaultSettings
 
 /// Reads a pool's failure options. Setting `breaker` opts in to suspending probes, unless its `suspend_probes` field is
 /// `false`.
-pub(super) fn options_in(spec: &v1::PoolSpec) -> FailureOptions {
+pub(super) fn failure_options_from_proto(spec: &v1::PoolSpec) -> FailureOptions {
     FailureOptions {
         never_suspend_probes: !spec.breaker.is_some_and(|breaker| breaker.suspend_probes.unwrap_or(true)),
         advisory_declarations: spec.faults.as_ref().is_some_and(|faults| faults.advisory_declarations),
@@ -83,7 +83,7 @@ pub(super) fn options_in(spec: &v1::PoolSpec) -> FailureOptions {
 }
 
 /// Converts a pool's fault rules to protobuf, with all defaults filled in.
-pub(super) fn faults_out(rules: &FaultRules, options: FailureOptions) -> v1::FaultSettings {
+pub(super) fn fault_rules_to_proto(rules: &FaultRules, options: FailureOptions) -> v1::FaultSettings {
     let exit_code = |(code, declared): (&u8, &Declaration)| v1::ExitCode {
         code: u32::from(*code),
         declares: declared_out(Some(*declared)).into(),
@@ -105,7 +105,7 @@ pub fn job_key_out((pool, key): &JobKeyId, row: &JobKey) -> v1::JobKey {
         pool: name::pool_name(pool),
         team: team.unwrap_or_default().to_owned(),
         key: key.to_owned(),
-        workers: strikes_out(&row.workers),
+        workers: strikes_to_proto(&row.workers),
         fenced: row.blocked.is_some(),
         fenced_at_ms: row.blocked.map_or(0, |at| at.0),
         forgotten_at_ms: if row.blocked.is_some() { 0 } else { row.lives_until.0 },
@@ -113,7 +113,7 @@ pub fn job_key_out((pool, key): &JobKeyId, row: &JobKey) -> v1::JobKey {
 }
 
 /// Returns a pool's suspended probes in protobuf form.
-pub(super) fn suspended_out(pool: &Pool) -> Vec<v1::SuspendedProbe> {
+pub(super) fn suspended_probes_to_proto(pool: &Pool) -> Vec<v1::SuspendedProbe> {
     let out = |(name, since): (&Arc<str>, LogTime)| v1::SuspendedProbe { name: name.to_string(), since_ms: since.0 };
     pool.suspended_probes().map(out).collect()
 }
@@ -125,7 +125,7 @@ pub(super) fn suspended_out(pool: &Pool) -> Vec<v1::SuspendedProbe> {
 pub fn resume_probe_in(request: &v1::ResumeProbeRequest) -> Result<Command, Violations> {
     let mut found = Violations::default();
     let pool = found.take("pool", name::pool(&request.pool));
-    let probe: Arc<str> = found.needed_text("probe", &request.probe, KEY_BYTES_MAX);
+    let probe: Arc<str> = found.needed_text("probe", &request.probe, MAX_KEY_BYTES);
     let actor = found.text("actor", &request.actor, limits::ACTOR_MAX);
     let reason = found.text("reason", &request.reason, limits::REASON_MAX);
     found.finish(pool.map(|pool| Command::ResumeProbe { pool, probe, actor, reason }))
@@ -138,8 +138,8 @@ pub fn resume_probe_in(request: &v1::ResumeProbeRequest) -> Result<Command, Viol
 pub fn unfence_in(request: &v1::UnfenceJobKeyRequest) -> Result<Command, Violations> {
     let mut found = Violations::default();
     let pool = found.take("pool", name::pool(&request.pool));
-    let team_bytes = split_job_key(&request.key).0.map_or(0, |team| team.len().min(KEY_BYTES_MAX) + "/".len());
-    let key: Arc<str> = found.needed_text("key", &request.key, team_bytes + KEY_BYTES_MAX);
+    let team_bytes = split_job_key(&request.key).0.map_or(0, |team| team.len().min(MAX_KEY_BYTES) + "/".len());
+    let key: Arc<str> = found.needed_text("key", &request.key, team_bytes + MAX_KEY_BYTES);
     let actor = found.text("actor", &request.actor, limits::ACTOR_MAX);
     let reason = found.text("reason", &request.reason, limits::REASON_MAX);
     found.finish(pool.map(|pool| Command::UnfenceJobKey { pool, key, actor, reason }))

@@ -87,17 +87,17 @@ pub const SYSTEM: [(&str, Protection); 64] = [
     ("/var/tmp", Protection::Itself),
 ];
 
-/// Returns the protected system directory that `folder` equals, contains or is inside of. Returns `None` if a pool may
-/// use `folder`.
-pub fn conflict<'a>(folder: &Path, system: impl IntoIterator<Item = (&'a Path, Protection)>) -> Option<&'a Path> {
+/// Returns the protected system directory that `directory` equals, contains or is inside of. Returns `None` if a pool
+/// may use `directory`.
+pub fn conflict<'a>(directory: &Path, system: impl IntoIterator<Item = (&'a Path, Protection)>) -> Option<&'a Path> {
     let mut enclosing: Option<(&Path, Protection)> = None;
     for (listed, protection) in system {
-        if listed.starts_with(folder) {
+        if listed.starts_with(directory) {
             return Some(listed);
         }
         let depth =
             |(listed, protection): (&Path, Protection)| (listed.components().count(), protection == Protection::Whole);
-        if folder.starts_with(listed) && enclosing.is_none_or(|inner| depth(inner) < depth((listed, protection))) {
+        if directory.starts_with(listed) && enclosing.is_none_or(|inner| depth(inner) < depth((listed, protection))) {
             enclosing = Some((listed, protection));
         }
     }
@@ -106,37 +106,37 @@ pub fn conflict<'a>(folder: &Path, system: impl IntoIterator<Item = (&'a Path, P
 
 /// Validates a pool's extra directories. Each must be a unique, normalized absolute path that does not conflict with a
 /// system directory.
-pub(super) fn folders_in(found: &mut Violations, field: &str, folders: &[String]) -> Vec<String> {
-    found.require(folders.len() <= limits::FOLDERS_MAX, field, "must have at most 64 entries");
+pub(super) fn directories_from_proto(found: &mut Violations, field: &str, directories: &[String]) -> Vec<String> {
+    found.require(directories.len() <= limits::FOLDERS_MAX, field, "must have at most 64 entries");
     let mut seen = BTreeSet::new();
-    for folder in folders {
-        let is_normalized = folder.starts_with('/')
-            && folder.len() <= 4_096
-            && !folder.contains('\0')
-            && folder.split('/').skip(1).all(|part| !matches!(part, "" | "." | ".."));
+    for directory in directories {
+        let is_normalized = directory.starts_with('/')
+            && directory.len() <= 4_096
+            && !directory.contains('\0')
+            && directory.split('/').skip(1).all(|part| !matches!(part, "" | "." | ".."));
         let system = SYSTEM.iter().map(|(listed, protection)| (Path::new(listed), *protection));
-        if !is_normalized && folder != "/" {
-            found.add(field, format!("{folder:?} must be an absolute path without empty, `.` or `..` components"));
-        } else if let Some(listed) = conflict(Path::new(folder), system) {
-            let why = match listed.starts_with(folder) {
-                true if listed == Path::new(folder) => "is a system folder, which cannot be emptied".to_owned(),
+        if !is_normalized && directory != "/" {
+            found.add(field, format!("{directory:?} must be an absolute path without empty, `.` or `..` components"));
+        } else if let Some(listed) = conflict(Path::new(directory), system) {
+            let why = match listed.starts_with(directory) {
+                true if listed == Path::new(directory) => "is a system folder, which cannot be emptied".to_owned(),
                 true => format!("contains the system folder {}, which cannot be emptied", listed.display()),
                 false => format!("is inside the system folder {}, which cannot be emptied", listed.display()),
             };
-            found.add(field, format!("{folder:?} {why}"));
+            found.add(field, format!("{directory:?} {why}"));
         }
-        found.require(seen.insert(folder), field, format_args!("{folder:?} is listed twice"));
+        found.require(seen.insert(directory), field, format_args!("{directory:?} is listed twice"));
     }
-    folders.to_vec()
+    directories.to_vec()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn is_rejected(folder: &str) -> bool {
+    fn is_rejected(directory: &str) -> bool {
         let mut found = Violations::default();
-        folders_in(&mut found, "folders", &[folder.to_owned()]);
+        directories_from_proto(&mut found, "folders", &[directory.to_owned()]);
         !found.0.is_empty()
     }
 
@@ -174,8 +174,8 @@ mod tests {
             "/var/log",
             "/var/tmp",
         ];
-        for folder in wrong {
-            assert!(is_rejected(folder), "{folder}");
+        for directory in wrong {
+            assert!(is_rejected(directory), "{directory}");
         }
         let right = [
             "/data",
@@ -197,8 +197,8 @@ mod tests {
             "/var/lib/remuda-ci",
             "/var/log/ci",
         ];
-        for folder in right {
-            assert!(!is_rejected(folder), "{folder}");
+        for directory in right {
+            assert!(!is_rejected(directory), "{directory}");
         }
     }
 
@@ -210,8 +210,9 @@ mod tests {
             ("/a/b/c", Protection::Whole),
             ("/a/b/c", Protection::Itself),
         ];
-        let conflict =
-            |folder| conflict(Path::new(folder), system.map(|(listed, protection)| (Path::new(listed), protection)));
+        let conflict = |directory| {
+            conflict(Path::new(directory), system.map(|(listed, protection)| (Path::new(listed), protection)))
+        };
         assert_eq!(conflict("/a/x"), Some(Path::new("/a")));
         assert_eq!(conflict("/a/b/x"), None);
         assert_eq!(

@@ -8,7 +8,7 @@ use crate::v1;
 
 /// Validates a pool's health settings and stores them in `made`. Call this after setting the cleaning steps, because
 /// the default check timeout is the time that the steps leave over.
-pub(super) fn health_in(found: &mut Violations, health: &v1::HealthSettings, made: &mut PoolSpec) {
+pub(super) fn health_from_proto(found: &mut Violations, health: &v1::HealthSettings, made: &mut PoolSpec) {
     for (field, value) in [
         ("health.disk_free_permille", health.disk_free_permille),
         ("health.inodes_free_permille", health.inodes_free_permille),
@@ -23,13 +23,13 @@ pub(super) fn health_in(found: &mut Violations, health: &v1::HealthSettings, mad
     ] {
         found.require(value.is_none_or(|value| value <= 10_000), field, "must be at most 10000");
     }
-    made.thresholds = thresholds_in(health);
-    made.plan.probes = plan::probes_in(found, "health.probes", &health.probes);
+    made.thresholds = thresholds_from_proto(health);
+    made.plan.probes = plan::probes_from_proto(found, "health.probes", &health.probes);
     let given = found.duration("health.check_timeout", health.check_timeout.as_ref());
     made.plan.check_timeout = given.unwrap_or_else(|| made.plan.default_check_timeout(made.cleaning.timeout));
 }
 
-fn thresholds_in(health: &v1::HealthSettings) -> Thresholds {
+fn thresholds_from_proto(health: &v1::HealthSettings) -> Thresholds {
     let default = Thresholds::default();
     let to_u64 = |value: Option<u32>| value.map(u64::from);
     Thresholds {
@@ -52,7 +52,7 @@ fn thresholds_in(health: &v1::HealthSettings) -> Thresholds {
 }
 
 /// Converts a pool's health settings to their protobuf form.
-pub(super) fn health_out(spec: &PoolSpec) -> v1::HealthSettings {
+pub(super) fn health_to_proto(spec: &PoolSpec) -> v1::HealthSettings {
     let t = &spec.thresholds;
     v1::HealthSettings {
         disk_free_bytes: t.disk_free_bytes_min,
@@ -60,7 +60,7 @@ pub(super) fn health_out(spec: &PoolSpec) -> v1::HealthSettings {
         inodes_free_permille: saturating_u32(t.inodes_free_permille_min),
         memory_available_bytes: t.memory_available_bytes_min,
         runnable_per_cpu_permille: saturating_u32(t.runnable_per_cpu_permille_max),
-        probes: plan::probes_out(&spec.plan.probes),
+        probes: plan::probes_to_proto(&spec.plan.probes),
         swap_used_permille: saturating_u32(t.swap_used_permille_max),
         cpu_pressure_centipercent: saturating_u32(t.cpu_pressure_centipercent_max),
         memory_pressure_centipercent: saturating_u32(t.memory_pressure_centipercent_max),
@@ -76,7 +76,7 @@ pub(super) fn health_out(spec: &PoolSpec) -> v1::HealthSettings {
 }
 
 /// Converts the host measurements in a cleaning receipt from protobuf.
-pub(super) fn measures_in(measures: &v1::Measures) -> Measures {
+pub(super) fn measures_from_proto(measures: &v1::Measures) -> Measures {
     Measures {
         disk_free_bytes: Some(measures.disk_free_bytes),
         disk_free_permille: Some(u64::from(measures.disk_free_permille)),
@@ -98,7 +98,7 @@ pub(super) fn measures_in(measures: &v1::Measures) -> Measures {
 }
 
 /// Converts host measurements to their protobuf form.
-pub(super) fn measures_out(measures: &Measures) -> v1::Measures {
+pub(super) fn measures_to_proto(measures: &Measures) -> v1::Measures {
     v1::Measures {
         disk_free_bytes: measures.disk_free_bytes.unwrap_or(0),
         disk_free_permille: saturating_u32(measures.disk_free_permille).unwrap_or(0),
@@ -124,7 +124,7 @@ fn saturating_u32(value: Option<u64>) -> Option<u32> {
 }
 
 /// Reads the outcome of a probe. If the `outcome` and `passed` fields disagree, the worse result wins.
-pub(super) fn outcome_in(probe: &v1::ProbeResult) -> CheckOutcome {
+pub(super) fn outcome_from_proto(probe: &v1::ProbeResult) -> CheckOutcome {
     use v1::probe_result::Outcome;
     match (Outcome::try_from(probe.outcome), probe.passed) {
         (Ok(Outcome::Passed | Outcome::Unspecified), true) => CheckOutcome::Passed,
@@ -136,7 +136,7 @@ pub(super) fn outcome_in(probe: &v1::ProbeResult) -> CheckOutcome {
 }
 
 /// Converts a probe outcome to its protobuf form.
-pub(super) fn outcome_out(outcome: CheckOutcome) -> v1::probe_result::Outcome {
+pub(super) fn outcome_to_proto(outcome: CheckOutcome) -> v1::probe_result::Outcome {
     match outcome {
         CheckOutcome::Passed => v1::probe_result::Outcome::Passed,
         CheckOutcome::Failed => v1::probe_result::Outcome::Failed,
@@ -153,7 +153,8 @@ mod tests {
     #[test]
     fn probe_passes_only_if_both_result_fields_agree() {
         use v1::probe_result::Outcome;
-        let outcome_of = |passed, outcome: i32| outcome_in(&v1::ProbeResult { passed, outcome, ..Default::default() });
+        let outcome_of =
+            |passed, outcome: i32| outcome_from_proto(&v1::ProbeResult { passed, outcome, ..Default::default() });
         assert_eq!(outcome_of(true, Outcome::Unspecified.into()), CheckOutcome::Passed);
         assert_eq!(outcome_of(true, Outcome::Passed.into()), CheckOutcome::Passed);
         assert_eq!(outcome_of(false, Outcome::Unspecified.into()), CheckOutcome::Failed);
@@ -166,7 +167,7 @@ mod tests {
         for outcome in [Outcome::Failed, Outcome::Unknown, Outcome::TimedOut, Outcome::Skipped] {
             for passed in [true, false] {
                 let made = outcome_of(passed, outcome.into());
-                assert!(made != CheckOutcome::Passed && outcome_out(made) == outcome);
+                assert!(made != CheckOutcome::Passed && outcome_to_proto(made) == outcome);
             }
         }
     }
@@ -193,9 +194,9 @@ mod tests {
             check_timeout: Some(duration(remuda_registry::Millis(15))),
         };
         let (mut found, mut made) = (Violations::default(), PoolSpec::default());
-        health_in(&mut found, &health, &mut made);
+        health_from_proto(&mut found, &health, &mut made);
         assert!(found.0.is_empty() && made.violations().is_empty());
-        assert_eq!(health_out(&made), health);
+        assert_eq!(health_to_proto(&made), health);
         let measures = v1::Measures {
             disk_free_bytes: 1,
             disk_free_permille: 2,
@@ -214,8 +215,8 @@ mod tests {
             clock_skew_uncertainty_ms: Some(14),
             round_trip_ms: Some(15),
         };
-        assert_eq!(measures_out(&measures_in(&measures)), measures);
-        let silent = measures_in(&v1::Measures::default());
+        assert_eq!(measures_to_proto(&measures_from_proto(&measures)), measures);
+        let silent = measures_from_proto(&v1::Measures::default());
         assert_eq!((silent.read_only, silent.oom_kills_host, silent.clock_skew_ms), (None, None, None));
     }
 }

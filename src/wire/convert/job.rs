@@ -22,7 +22,8 @@ pub fn describe_in(request: &v1::DescribeJobRequest) -> Result<remuda_registry::
     let mut found = Violations::default();
     let lease = lease_in(&mut found, &request.worker, request.epoch);
     let secret = found.secret("secret", &request.secret);
-    let job = (!request.job_id.is_empty()).then(|| super::lease::job_in(&mut found, "job_id", &request.job_id));
+    let job =
+        (!request.job_id.is_empty()).then(|| super::lease::job_id_from_proto(&mut found, "job_id", &request.job_id));
     let labels = Box::new(found.labels("job_labels", &request.job_labels));
     found.finish(lease.map(|(worker, epoch)| remuda_registry::Command::DescribeJob {
         worker,
@@ -68,7 +69,7 @@ pub fn running_out(state: &State, (id, epoch): (&WorkerId, Token), now: LogTime)
         job_labels: map_of(&lease.job_labels),
         began_at: timestamp(lease.granted.wall_ms),
         took: Some(duration(now.since(lease.granted.at))),
-        execution_endpoint: endpoint(state, &worker.agent),
+        execution_endpoint: agent_endpoint(state, &worker.agent),
         ..Default::default()
     })
 }
@@ -97,7 +98,7 @@ pub fn ended_out(state: &State, return_id: Token, ended: &EndedJob) -> v1::Job {
         stopped_by: stopped_by.to_owned(),
         stop_reason: stop_reason.to_owned(),
         return_name: name::return_name(&ended.worker, return_id),
-        execution_endpoint: endpoint(state, &ended.agent),
+        execution_endpoint: agent_endpoint(state, &ended.agent),
     }
 }
 
@@ -106,7 +107,7 @@ pub fn visit_out(Visit { visitor, began }: &Visit) -> v1::Visit {
     v1::Visit { actor: visitor.actor.to_string(), enters: visitor.enters, began_at: timestamp(began.wall_ms) }
 }
 
-fn endpoint(state: &State, agent: &AgentId) -> String {
+fn agent_endpoint(state: &State, agent: &AgentId) -> String {
     let connected_agent = state.agent(agent).filter(|agent| agent.session.is_some());
     connected_agent.map(|agent| agent.endpoint.to_string()).unwrap_or_default()
 }

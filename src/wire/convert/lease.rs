@@ -15,7 +15,7 @@ use crate::name::limits::JOB_BYTES_MAX;
 use crate::{name, reasons, selector, v1};
 
 /// The longest TTL that a request may ask for. A pool may set a lower limit.
-const TTL_MAX: Millis = Millis::hours(24);
+const MAX_TTL: Millis = Millis::hours(24);
 /// Clients are told to renew after the TTL divided by this number, that is, after a third of it.
 const RENEWAL_TTL_DIVISOR: u64 = 3;
 
@@ -30,12 +30,12 @@ pub fn acquire_in(request: &v1::AcquireWorkerRequest) -> Result<AcquireWorker, V
     let selector = found.take("selector", selector::parse(&request.selector));
     let secret: Option<[u8; 32]> = request.secret_sha256.as_slice().try_into().ok();
     found.require(secret.is_some(), "secret_sha256", "must have 32 bytes");
-    let ttl = ttl_in(&mut found, "ttl", request.ttl.as_ref());
+    let ttl = ttl_from_proto(&mut found, "ttl", request.ttl.as_ref());
     let wait = found.duration("wait", request.wait.as_ref()).unwrap_or(Millis(0));
     found.require(wait <= WAIT_MAX, "wait", "must be at most 24 hours");
     let has_request_id = request.request.as_ref().is_some_and(|options| !options.request_id.is_empty());
     found.require(wait == Millis(0) || has_request_id, "request.request_id", "must be set if wait is set");
-    let job = job_in(&mut found, "job_id", &request.job_id);
+    let job = job_id_from_proto(&mut found, "job_id", &request.job_id);
     let job_labels: Labels = found.labels("job_labels", &request.job_labels);
     let holder = found.text("holder", &request.holder, limits::ACTOR_MAX);
     found.require(request.count <= COUNT_MAX, "count", format_args!("must be at most {COUNT_MAX}"));
@@ -60,14 +60,18 @@ pub fn acquire_in(request: &v1::AcquireWorkerRequest) -> Result<AcquireWorker, V
     found.finish(made)
 }
 
-pub(super) fn job_in(found: &mut Violations, field: &str, job: &str) -> JobId {
+pub(super) fn job_id_from_proto(found: &mut Violations, field: &str, job: &str) -> JobId {
     found.require(job.len() <= JOB_BYTES_MAX, field, "must have at most 128 bytes");
     JobId(found.needed_text(field, job, JOB_BYTES_MAX))
 }
 
-fn ttl_in(found: &mut Violations, field: impl Display + Copy, ttl: Option<&prost_types::Duration>) -> Option<Millis> {
+fn ttl_from_proto(
+    found: &mut Violations,
+    field: impl Display + Copy,
+    ttl: Option<&prost_types::Duration>,
+) -> Option<Millis> {
     let ttl = found.duration(field, ttl)?;
-    found.require((Millis::secs(1)..=TTL_MAX).contains(&ttl), field, "must be from 1 s to 24 h");
+    found.require((Millis::secs(1)..=MAX_TTL).contains(&ttl), field, "must be from 1 s to 24 h");
     Some(ttl)
 }
 
@@ -83,15 +87,15 @@ pub fn renewals_in(request: &v1::RenewLeasesRequest) -> Result<Vec<Renewal>, Vio
     let mut renewals = Vec::with_capacity(count.min(limits::RENEWALS_MAX));
     for (at, renewal) in request.renewals.iter().take(limits::RENEWALS_MAX).enumerate() {
         let worker = found.take(format_args!("renewals[{at}].worker"), name::worker(&renewal.worker));
-        let epoch = epoch_in(&mut found, format_args!("renewals[{at}].epoch"), renewal.epoch);
+        let epoch = epoch_from_proto(&mut found, format_args!("renewals[{at}].epoch"), renewal.epoch);
         let secret = found.secret(format_args!("renewals[{at}].secret"), &renewal.secret);
-        let ttl = ttl_in(&mut found, format_args!("renewals[{at}].ttl"), renewal.ttl.as_ref());
+        let ttl = ttl_from_proto(&mut found, format_args!("renewals[{at}].ttl"), renewal.ttl.as_ref());
         renewals.extend(worker.map(|worker| Renewal { worker, epoch, secret, ttl }));
     }
     found.finish(Some(renewals))
 }
 
-fn epoch_in(found: &mut Violations, field: impl Display, epoch: u64) -> Token {
+fn epoch_from_proto(found: &mut Violations, field: impl Display, epoch: u64) -> Token {
     found.require(epoch > 0, field, "must be set");
     Token(epoch)
 }
@@ -103,8 +107,8 @@ fn epoch_in(found: &mut Violations, field: impl Display, epoch: u64) -> Token {
 pub fn return_in(request: &v1::ReturnWorkerRequest) -> Result<Command, Violations> {
     let mut found = Violations::default();
     let worker = found.take("worker", name::worker(&request.worker));
-    let job = job_in(&mut found, "job_id", &request.job_id);
-    let epoch = epoch_in(&mut found, "epoch", request.epoch);
+    let job = job_id_from_proto(&mut found, "job_id", &request.job_id);
+    let epoch = epoch_from_proto(&mut found, "epoch", request.epoch);
     let secret = found.secret("secret", &request.secret);
     let outcome = match v1::JobOutcome::try_from(request.outcome) {
         Ok(v1::JobOutcome::Unspecified | v1::JobOutcome::Success) => JobOutcome::Success,

@@ -8,7 +8,7 @@ use remuda_registry::outcome::{Grant, PriorState, Registration};
 use remuda_registry::worker::StateKind;
 use remuda_registry::{Command, Outcome, PoolId, Refusal, RequestMark, Revision, Token, WorkerId};
 
-use super::account::new_account_out;
+use super::account::new_account_to_proto;
 use super::event::verdict_out;
 use super::lease::{met_out, outcome_out};
 use super::request::id_out;
@@ -27,13 +27,13 @@ pub fn command_out(
     result.first_revision = first.map_or(0, |first| first.0);
     v1::LogCommand {
         kind: word(command.name()),
-        request: mark.map(mark_out),
+        request: mark.map(request_mark_to_proto),
         result: Some(result),
-        ..arguments_out(command)
+        ..arguments_to_proto(command)
     }
 }
 
-fn mark_out(mark: &RequestMark) -> v1::LogRequest {
+fn request_mark_to_proto(mark: &RequestMark) -> v1::LogRequest {
     v1::LogRequest {
         request_id: id_out(&mark.id),
         not_after_ms: mark.not_after.0,
@@ -44,7 +44,7 @@ fn mark_out(mark: &RequestMark) -> v1::LogRequest {
 }
 
 /// Converts a command's arguments to protobuf, leaving the kind, request and result fields unset.
-fn arguments_out(command: &Command) -> v1::LogCommand {
+fn arguments_to_proto(command: &Command) -> v1::LogCommand {
     let none = v1::LogCommand::default;
     match command {
         Command::Bootstrap(group) => v1::LogCommand {
@@ -62,17 +62,17 @@ fn arguments_out(command: &Command) -> v1::LogCommand {
         Command::DeletePool { pool, etag, actor } => {
             v1::LogCommand { actor: actor.to_string(), ..pool_command(pool, *etag) }
         }
-        Command::OpenSession(open) => open_session_out(open),
+        Command::OpenSession(open) => open_session_to_proto(open),
         Command::EndSession { session } => v1::LogCommand { session: session.0, ..none() },
-        Command::AcquireWorker(acquire) => acquire_out(acquire, 1),
-        Command::AcquireWorkers { acquire, count } => acquire_out(acquire, *count),
+        Command::AcquireWorker(acquire) => acquire_to_proto(acquire, 1),
+        Command::AcquireWorkers { acquire, count } => acquire_to_proto(acquire, *count),
         Command::CancelAcquire { request, not_after } => {
             let acquire =
                 v1::LogRequest { request_id: id_out(request), not_after_ms: not_after.0, ..Default::default() };
             v1::LogCommand { acquire_request: Some(acquire), ..none() }
         }
         Command::RenewLeases { renewals } => {
-            v1::LogCommand { parts: renewals.iter().map(renewal_out).collect(), ..none() }
+            v1::LogCommand { parts: renewals.iter().map(renewal_to_proto).collect(), ..none() }
         }
         Command::BeginReturn { worker, job, epoch, secret, outcome, exit_code } => v1::LogCommand {
             job_id: job.to_string(),
@@ -83,7 +83,9 @@ fn arguments_out(command: &Command) -> v1::LogCommand {
             ..worker_command(worker)
         },
         Command::EndLease { worker, epoch } => v1::LogCommand { epoch: epoch.0, ..worker_command(worker) },
-        Command::ReportProgress { runs } => v1::LogCommand { parts: runs.iter().map(run_out).collect(), ..none() },
+        Command::ReportProgress { runs } => {
+            v1::LogCommand { parts: runs.iter().map(run_progress_to_proto).collect(), ..none() }
+        }
         Command::CompleteCleaning { worker, run, session, receipt } => v1::LogCommand {
             run: run.0,
             session: session.0,
@@ -106,7 +108,7 @@ fn arguments_out(command: &Command) -> v1::LogCommand {
             reason: reason.to_string(),
             etag: etag.map(|etag| etag.to_string()).unwrap_or_default(),
             worker: name::worker_name(worker),
-            ..operation_out(operation)
+            ..operation_to_proto(operation)
         },
         Command::UnfenceJobKey { pool, key, actor, reason } => v1::LogCommand {
             job_key: key.to_string(),
@@ -132,9 +134,9 @@ fn arguments_out(command: &Command) -> v1::LogCommand {
         }
         Command::Tick => none(),
         Command::RaiseFeatureLevel { level } => v1::LogCommand { level: *level, ..none() },
-        Command::CreateAccount(new) => v1::LogCommand { account: Some(new_account_out(new)), ..none() },
+        Command::CreateAccount(new) => v1::LogCommand { account: Some(new_account_to_proto(new)), ..none() },
         Command::CreateTeamAccount { account, team } => v1::LogCommand {
-            account: Some(v1::Account { team: team.to_string(), ..new_account_out(account) }),
+            account: Some(v1::Account { team: team.to_string(), ..new_account_to_proto(account) }),
             ..none()
         },
         Command::RemoveAccount { account } => {
@@ -175,7 +177,7 @@ fn worker_command(worker: &WorkerId) -> v1::LogCommand {
     v1::LogCommand { worker: name::worker_name(worker), ..Default::default() }
 }
 
-fn acquire_out(acquire: &AcquireWorker, count: u32) -> v1::LogCommand {
+fn acquire_to_proto(acquire: &AcquireWorker, count: u32) -> v1::LogCommand {
     let named = acquire.name.as_ref().map(|name| WorkerId { pool: acquire.pool.clone(), name: name.clone() });
     let request = v1::AcquireWorkerRequest {
         pool: name::pool_name(&acquire.pool),
@@ -201,7 +203,7 @@ fn acquire_out(acquire: &AcquireWorker, count: u32) -> v1::LogCommand {
     }
 }
 
-fn open_session_out(open: &OpenSession) -> v1::LogCommand {
+fn open_session_to_proto(open: &OpenSession) -> v1::LogCommand {
     let texts = |texts: &[std::sync::Arc<str>]| texts.iter().map(ToString::to_string).collect();
     let worker = |presence: &remuda_registry::command::WorkerPresence| v1::SessionWorker {
         name: name::worker_name(&presence.worker),
@@ -229,7 +231,7 @@ fn open_session_out(open: &OpenSession) -> v1::LogCommand {
     v1::LogCommand { secret_sha256: open.key.0.to_vec(), open: Some(request), ..Default::default() }
 }
 
-fn renewal_out(renewal: &Renewal) -> v1::LogPart {
+fn renewal_to_proto(renewal: &Renewal) -> v1::LogPart {
     v1::LogPart {
         worker: name::worker_name(&renewal.worker),
         epoch: renewal.epoch.0,
@@ -239,7 +241,7 @@ fn renewal_out(renewal: &Renewal) -> v1::LogPart {
     }
 }
 
-fn run_out(progress: &RunProgress) -> v1::LogPart {
+fn run_progress_to_proto(progress: &RunProgress) -> v1::LogPart {
     v1::LogPart {
         worker: name::worker_name(&progress.worker),
         run: progress.run.0,
@@ -249,7 +251,7 @@ fn run_out(progress: &RunProgress) -> v1::LogPart {
     }
 }
 
-fn operation_out(operation: &Operation) -> v1::LogCommand {
+fn operation_to_proto(operation: &Operation) -> v1::LogCommand {
     let verb = |verb: &str, now| v1::LogCommand { verb: verb.to_owned(), now, ..Default::default() };
     match operation {
         Operation::Cordon => verb("CORDON", false),
@@ -262,19 +264,19 @@ fn operation_out(operation: &Operation) -> v1::LogCommand {
         Operation::Retire { now } => verb("RETIRE", *now),
         Operation::Release => verb("RELEASE", false),
         Operation::Hold { now } => verb("HOLD", *now),
-        Operation::OfLease { epoch, operation } => v1::LogCommand { epoch: epoch.0, ..operation_out(operation) },
+        Operation::OfLease { epoch, operation } => v1::LogCommand { epoch: epoch.0, ..operation_to_proto(operation) },
     }
 }
 
 /// Converts the result of a command to its protobuf form.
 pub fn result_out(result: &Result<Outcome, Refusal>) -> v1::LogResult {
     match result {
-        Ok(outcome) => success_out(outcome),
-        Err(refusal) => refused_out(refusal),
+        Ok(outcome) => success_to_proto(outcome),
+        Err(refusal) => refusal_to_proto(refusal),
     }
 }
 
-fn refused_out(refusal: &Refusal) -> v1::LogResult {
+fn refusal_to_proto(refusal: &Refusal) -> v1::LogResult {
     let refused = reasons::of_refusal(refusal.code()).name.to_owned();
     let superseded_by = superseded_by(refusal).unwrap_or(0);
     v1::LogResult { refused, detail: refusal.to_string(), superseded_by, ..Default::default() }
@@ -306,7 +308,7 @@ fn state_name(state: StateKind) -> String {
     word(&state.to_string())
 }
 
-fn success_out(outcome: &Outcome) -> v1::LogResult {
+fn success_to_proto(outcome: &Outcome) -> v1::LogResult {
     let none = Token(0);
     match outcome {
         Outcome::Bootstrapped => result_of_kind("BOOTSTRAPPED"),
@@ -316,22 +318,22 @@ fn success_out(outcome: &Outcome) -> v1::LogResult {
         Outcome::PoolDeleted { .. } => result_of_kind("POOL_DELETED"),
         Outcome::SessionOpened(opened) => v1::LogResult {
             token: opened.session.0,
-            parts: opened.workers.iter().map(registration_out).collect(),
+            parts: opened.workers.iter().map(registration_to_proto).collect(),
             ..result_of_kind("SESSION_OPENED")
         },
         Outcome::SessionEnded { session } => v1::LogResult { token: session.0, ..result_of_kind("SESSION_ENDED") },
-        Outcome::Granted(grant) => grant_out(grant),
+        Outcome::Granted(grant) => grant_to_proto(grant),
         Outcome::Queued { waiter, expires_at } => {
             v1::LogResult { token: waiter.0, deadline_ms: expires_at.0, ..result_of_kind("QUEUED") }
         }
-        Outcome::AcquireCancelled { was } => cancelled_out(was),
+        Outcome::AcquireCancelled { was } => cancellation_to_proto(was),
         Outcome::Renewed { results } => {
             let part = |result: &Result<remuda_registry::outcome::GrantedRenewal, Refusal>| match result {
                 Ok(lease) => v1::LogResult {
                     deadline_ms: lease.deadline.0,
                     ..worker_result("RENEWED", &lease.worker, lease.epoch)
                 },
-                Err(refusal) => refused_out(refusal),
+                Err(refusal) => refusal_to_proto(refusal),
             };
             v1::LogResult { parts: results.iter().map(part).collect(), ..result_of_kind("RENEWED") }
         }
@@ -344,7 +346,7 @@ fn success_out(outcome: &Outcome) -> v1::LogResult {
                 Ok(run) => {
                     v1::LogResult { deadline_ms: run.deadline.0, ..worker_result("NOTED", &run.worker, run.run) }
                 }
-                Err(refusal) => refused_out(refusal),
+                Err(refusal) => refusal_to_proto(refusal),
             };
             v1::LogResult { parts: results.iter().map(part).collect(), ..result_of_kind("PROGRESS_NOTED") }
         }
@@ -377,7 +379,7 @@ fn success_out(outcome: &Outcome) -> v1::LogResult {
             v1::LogResult { count: *level, ..result_of_kind("FEATURE_LEVEL_RAISED") }
         }
         Outcome::GrantedAll(grants) => {
-            v1::LogResult { parts: grants.iter().map(grant_out).collect(), ..result_of_kind("GRANTED_ALL") }
+            v1::LogResult { parts: grants.iter().map(grant_to_proto).collect(), ..result_of_kind("GRANTED_ALL") }
         }
         Outcome::AccountMade { .. } => result_of_kind("ACCOUNT_MADE"),
         Outcome::AccountRemoved { .. } => result_of_kind("ACCOUNT_REMOVED"),
@@ -386,7 +388,7 @@ fn success_out(outcome: &Outcome) -> v1::LogResult {
     }
 }
 
-fn grant_out(grant: &Grant) -> v1::LogResult {
+fn grant_to_proto(grant: &Grant) -> v1::LogResult {
     v1::LogResult {
         deadline_ms: grant.deadline.0,
         unclaimed: grant.unclaimed,
@@ -394,7 +396,7 @@ fn grant_out(grant: &Grant) -> v1::LogResult {
     }
 }
 
-fn cancelled_out(was: &PriorState) -> v1::LogResult {
+fn cancellation_to_proto(was: &PriorState) -> v1::LogResult {
     let kind = "ACQUIRE_CANCELLED";
     let result = match was {
         PriorState::Unseen | PriorState::Waiting | PriorState::Over => result_of_kind(kind),
@@ -404,10 +406,10 @@ fn cancelled_out(was: &PriorState) -> v1::LogResult {
     v1::LogResult { cause: met_out(was).to_owned(), ..result }
 }
 
-fn registration_out(registration: &Registration) -> v1::LogResult {
+fn registration_to_proto(registration: &Registration) -> v1::LogResult {
     let worker = name::worker_name(&registration.worker);
     match &registration.result {
         Ok(state) => v1::LogResult { worker, state: state_name(*state), ..result_of_kind("REGISTERED") },
-        Err(refusal) => v1::LogResult { worker, ..refused_out(refusal) },
+        Err(refusal) => v1::LogResult { worker, ..refusal_to_proto(refusal) },
     }
 }

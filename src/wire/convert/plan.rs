@@ -9,7 +9,7 @@ use remuda_registry::plan::{
 };
 use remuda_registry::worker::Cleaning;
 
-use super::step_parameters::{self, command_in};
+use super::step_parameters::{self, validate_command};
 use super::{Violations, duration, failure_policy, health, limits, root};
 use crate::v1;
 
@@ -20,7 +20,7 @@ const DEFAULT_PROBE_TIMEOUT: Millis = Millis::secs(1);
 /// The default timeout of a plugin probe, which matches the default in node-problem-detector.
 const DEFAULT_PLUGIN_TIMEOUT: Millis = Millis::secs(5);
 /// The maximum number of bytes of evidence kept for each step or probe in a receipt.
-const STEP_EVIDENCE_BYTES: usize = 1_024;
+const MAX_STEP_EVIDENCE_BYTES: usize = 1_024;
 
 /// The version of a pool's settings that applies to a cleaning run or a lease.
 #[derive(Debug, Clone, Copy)]
@@ -32,13 +32,13 @@ pub struct FrozenPlan<'a> {
 }
 
 /// Validates and converts the cleaning steps in a pool's settings.
-pub(super) fn steps_in(found: &mut Violations, field: &str, steps: &[v1::Step]) -> Vec<PlanStep> {
-    steps.iter().enumerate().filter_map(|(at, step)| step_in(found, &format!("{field}[{at}]"), step)).collect()
+pub(super) fn steps_from_proto(found: &mut Violations, field: &str, steps: &[v1::Step]) -> Vec<PlanStep> {
+    steps.iter().enumerate().filter_map(|(at, step)| step_from_proto(found, &format!("{field}[{at}]"), step)).collect()
 }
 
 /// Validates and converts one cleaning step, reporting violations under `field`. Returns `None` if the kind of step is
 /// unknown.
-pub(super) fn step_in(found: &mut Violations, field: &str, step: &v1::Step) -> Option<PlanStep> {
+pub(super) fn step_from_proto(found: &mut Violations, field: &str, step: &v1::Step) -> Option<PlanStep> {
     found.require(is_valid_name(&step.name), format_args!("{field}.name"), "must have the form [a-z][a-z0-9-]{0,30}");
     found.require(step.retries <= 10, format_args!("{field}.retries"), "must be at most 10");
     let max_attempt = remuda_registry::pool::bounds::CLEANING_ATTEMPTS_MAX;
@@ -63,7 +63,8 @@ pub(super) fn step_in(found: &mut Violations, field: &str, step: &v1::Step) -> O
             return None;
         }
     };
-    let (post_condition, parameters) = step_parameters::parameters_in(found, field, step, &kind, post_condition);
+    let (post_condition, parameters) =
+        step_parameters::parameters_from_proto(found, field, step, &kind, post_condition);
     let name = Arc::from(step.name.as_str());
     let (retries, from_attempt) = (step.retries, step.from_attempt);
     Some(PlanStep { name, kind, timeout, retries, from_attempt, post_condition, parameters })
@@ -78,17 +79,18 @@ fn is_valid_name(name: &str) -> bool {
 }
 
 /// Converts cleaning steps to their protobuf form.
-pub(super) fn steps_out(steps: &[PlanStep]) -> Vec<v1::Step> {
+pub(super) fn steps_to_proto(steps: &[PlanStep]) -> Vec<v1::Step> {
     let out = |step: &PlanStep| {
-        let (command, webhook, baseline) = step_parameters::parameters_out(step);
-        let (name, kind, timeout) = (step.name.to_string(), kind_out(&step.kind).into(), Some(duration(step.timeout)));
+        let (command, webhook, baseline) = step_parameters::parameters_to_proto(step);
+        let (name, kind, timeout) =
+            (step.name.to_string(), step_kind_to_proto(&step.kind).into(), Some(duration(step.timeout)));
         let (retries, from_attempt) = (step.retries, step.from_attempt);
         v1::Step { name, kind, timeout, retries, command, webhook, baseline, from_attempt }
     };
     steps.iter().map(out).collect()
 }
 
-fn kind_out(kind: &StepKind) -> v1::step::Kind {
+fn step_kind_to_proto(kind: &StepKind) -> v1::step::Kind {
     match kind {
         StepKind::Stop => v1::step::Kind::Stop,
         StepKind::Strays => v1::step::Kind::Strays,
@@ -107,11 +109,15 @@ fn kind_out(kind: &StepKind) -> v1::step::Kind {
 }
 
 /// Validates and converts the health probes in a pool's settings.
-pub(super) fn probes_in(found: &mut Violations, field: &str, probes: &[v1::Probe]) -> Vec<Probe> {
-    probes.iter().enumerate().filter_map(|(at, probe)| probe_in(found, &format!("{field}[{at}]"), probe)).collect()
+pub(super) fn probes_from_proto(found: &mut Violations, field: &str, probes: &[v1::Probe]) -> Vec<Probe> {
+    probes
+        .iter()
+        .enumerate()
+        .filter_map(|(at, probe)| probe_from_proto(found, &format!("{field}[{at}]"), probe))
+        .collect()
 }
 
-fn probe_in(found: &mut Violations, field: &str, probe: &v1::Probe) -> Option<Probe> {
+fn probe_from_proto(found: &mut Violations, field: &str, probe: &v1::Probe) -> Option<Probe> {
     found.require(is_valid_name(&probe.name), format_args!("{field}.name"), "must have the form [a-z][a-z0-9-]{0,30}");
     let mut time = |name: &str, value: &Option<prost_types::Duration>, default: Millis| {
         let found_or_default = found.duration(format_args!("{field}.{name}"), value.as_ref()).unwrap_or(default);
@@ -136,7 +142,7 @@ fn probe_in(found: &mut Violations, field: &str, probe: &v1::Probe) -> Option<Pr
     };
     Some(Probe {
         name: Arc::from(probe.name.as_str()),
-        action: action_in(found, field, action),
+        action: probe_action_from_proto(found, field, action),
         initial_delay,
         period,
         timeout,
@@ -145,7 +151,7 @@ fn probe_in(found: &mut Violations, field: &str, probe: &v1::Probe) -> Option<Pr
     })
 }
 
-fn action_in(found: &mut Violations, field: &str, action: &v1::probe::Action) -> ProbeAction {
+fn probe_action_from_proto(found: &mut Violations, field: &str, action: &v1::probe::Action) -> ProbeAction {
     let mut address = |kind: &str, host: &str, port: u32| {
         found.require((1..=65_535).contains(&port), format_args!("{field}.{kind}.port"), "must be from 1 to 65535");
         let well_formed = host.len() <= 253 && !host.contains(|c: char| c.is_whitespace() || "/@?#".contains(c));
@@ -163,7 +169,7 @@ fn action_in(found: &mut Violations, field: &str, action: &v1::probe::Action) ->
             ProbeAction::Http { url: format!("http://{address}{path}") }
         }
         v1::probe::Action::Exec(probe) => {
-            command_in(found, &format!("{field}.exec.command"), &probe.command);
+            validate_command(found, &format!("{field}.exec.command"), &probe.command);
             ProbeAction::Exec { command: probe.command.clone(), plugin: probe.plugin }
         }
         v1::probe::Action::Grpc(probe) => {
@@ -177,10 +183,10 @@ fn action_in(found: &mut Violations, field: &str, action: &v1::probe::Action) ->
 }
 
 /// Converts health probes to their protobuf form.
-pub(super) fn probes_out(probes: &[Probe]) -> Vec<v1::Probe> {
+pub(super) fn probes_to_proto(probes: &[Probe]) -> Vec<v1::Probe> {
     let out = |probe: &Probe| v1::Probe {
         name: probe.name.to_string(),
-        action: Some(action_out(&probe.action)),
+        action: Some(probe_action_to_proto(&probe.action)),
         initial_delay: Some(duration(probe.initial_delay)),
         period: Some(duration(probe.period)),
         timeout: Some(duration(probe.timeout)),
@@ -190,7 +196,7 @@ pub(super) fn probes_out(probes: &[Probe]) -> Vec<v1::Probe> {
     probes.iter().map(out).collect()
 }
 
-fn action_out(action: &ProbeAction) -> v1::probe::Action {
+fn probe_action_to_proto(action: &ProbeAction) -> v1::probe::Action {
     let split = |address: &str| {
         let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
         (host.trim_matches(['[', ']']).to_owned(), port.parse().unwrap_or(0))
@@ -225,13 +231,13 @@ pub fn plan_out(frozen: FrozenPlan<'_>, run: &Cleaning) -> v1::CleaningPlan {
     v1::CleaningPlan {
         version: 1,
         generation: frozen.generation,
-        steps: steps_out(&plan.steps),
+        steps: steps_to_proto(&plan.steps),
         stop_grace: Some(duration(spec.cleaning.stop_grace)),
         folders: plan.folders.clone(),
-        probes: probes_out(&plan.probes),
+        probes: probes_to_proto(&plan.probes),
         timeout: Some(duration(spec.cleaning.timeout)),
         check_timeout: Some(duration(plan.check_timeout)),
-        root: root::settings_out(&plan),
+        root: root::settings_to_proto(&plan),
         cache_bytes: spec.placement.cache_bytes.unwrap_or(0),
         disk_free_bytes: thresholds.disk_free_bytes_min.unwrap_or(0),
         disk_free_permille: thresholds.disk_free_permille_min.unwrap_or(0),
@@ -240,7 +246,7 @@ pub fn plan_out(frozen: FrozenPlan<'_>, run: &Cleaning) -> v1::CleaningPlan {
 }
 
 /// Validates and converts a cleaning receipt reported by an agent.
-pub(super) fn receipt_in(found: &mut Violations, field: &str, receipt: &v1::CleaningReceipt) -> Receipt {
+pub(super) fn receipt_from_proto(found: &mut Violations, field: &str, receipt: &v1::CleaningReceipt) -> Receipt {
     found.require(receipt.version == 1, format_args!("{field}.version"), "must be 1");
     let most = remuda_registry::limits::PLAN_STEPS_MAX;
     found.require(receipt.steps.len() <= most, format_args!("{field}.steps"), "must have at most 64 entries");
@@ -249,7 +255,7 @@ pub(super) fn receipt_in(found: &mut Violations, field: &str, receipt: &v1::Clea
     let fits = missing.len() <= limits::CAPABILITIES_MAX && missing.iter().all(|name| name.len() <= 256);
     found.require(fits, format_args!("{field}.missing_capabilities"), "must have at most 64 entries of 256 bytes");
     let took = found.duration(format_args!("{field}.took"), receipt.took.as_ref()).unwrap_or_default();
-    let declared = failure_policy::declared_in(found, &format!("{field}.declared"), receipt.declared);
+    let declared = failure_policy::declaration_from_proto(found, &format!("{field}.declared"), receipt.declared);
     let mut steps = Vec::with_capacity(receipt.steps.len());
     for (at, step) in receipt.steps.iter().enumerate() {
         found.require(
@@ -260,11 +266,11 @@ pub(super) fn receipt_in(found: &mut Violations, field: &str, receipt: &v1::Clea
         let took = found.duration(format_args!("{field}.steps[{at}].took"), step.took.as_ref()).unwrap_or_default();
         steps.push(StepReceipt {
             name: Arc::from(step.name.as_str()),
-            outcome: outcome_in(step.outcome()),
+            outcome: outcome_from_proto(step.outcome()),
             observed: step.observed,
             tries: step.tries,
             took,
-            evidence: evidence_in(&step.evidence),
+            evidence: evidence_from_proto(&step.evidence),
             removed: step.removed,
             left: step.left,
         });
@@ -277,13 +283,13 @@ pub(super) fn receipt_in(found: &mut Violations, field: &str, receipt: &v1::Clea
             "must have the form [a-z][a-z0-9-]{0,30}",
         );
         let took = found.duration(format_args!("{field}.probes[{at}].took"), probe.took.as_ref()).unwrap_or_default();
-        let (outcome, evidence) = (health::outcome_in(probe), evidence_in(&probe.detail));
+        let (outcome, evidence) = (health::outcome_from_proto(probe), evidence_from_proto(&probe.detail));
         checks.push(CheckReceipt { name: Arc::from(probe.name.as_str()), outcome, took, evidence });
     }
     Receipt {
         generation: receipt.generation,
         steps,
-        measures: receipt.measures.as_ref().map(health::measures_in).unwrap_or_default(),
+        measures: receipt.measures.as_ref().map(health::measures_from_proto).unwrap_or_default(),
         checks,
         took,
         shared_residue: receipt.shared_residue,
@@ -292,11 +298,11 @@ pub(super) fn receipt_in(found: &mut Violations, field: &str, receipt: &v1::Clea
     }
 }
 
-fn evidence_in(text: &str) -> Evidence {
-    Evidence::new(&text[..text.floor_char_boundary(STEP_EVIDENCE_BYTES)])
+fn evidence_from_proto(text: &str) -> Evidence {
+    Evidence::new(&text[..text.floor_char_boundary(MAX_STEP_EVIDENCE_BYTES)])
 }
 
-fn outcome_in(outcome: v1::step_result::Outcome) -> StepOutcome {
+fn outcome_from_proto(outcome: v1::step_result::Outcome) -> StepOutcome {
     match outcome {
         v1::step_result::Outcome::Done => StepOutcome::Done,
         v1::step_result::Outcome::Failed | v1::step_result::Outcome::Unspecified => StepOutcome::Failed,
@@ -305,7 +311,7 @@ fn outcome_in(outcome: v1::step_result::Outcome) -> StepOutcome {
     }
 }
 
-fn outcome_out(outcome: &StepOutcome) -> v1::step_result::Outcome {
+fn outcome_to_proto(outcome: &StepOutcome) -> v1::step_result::Outcome {
     match outcome {
         StepOutcome::Done => v1::step_result::Outcome::Done,
         StepOutcome::Failed | StepOutcome::Unsupported | StepOutcome::Other(_) => v1::step_result::Outcome::Failed,
@@ -318,7 +324,7 @@ fn outcome_out(outcome: &StepOutcome) -> v1::step_result::Outcome {
 pub fn receipt_out(receipt: &Receipt) -> v1::CleaningReceipt {
     let step = |step: &StepReceipt| v1::StepResult {
         name: step.name.to_string(),
-        outcome: outcome_out(&step.outcome).into(),
+        outcome: outcome_to_proto(&step.outcome).into(),
         observed: step.observed,
         took: Some(duration(step.took)),
         tries: step.tries,
@@ -329,7 +335,7 @@ pub fn receipt_out(receipt: &Receipt) -> v1::CleaningReceipt {
     let probe = |check: &CheckReceipt| v1::ProbeResult {
         name: check.name.to_string(),
         passed: check.passed(),
-        outcome: health::outcome_out(check.outcome).into(),
+        outcome: health::outcome_to_proto(check.outcome).into(),
         took: Some(duration(check.took)),
         detail: check.evidence.0.clone(),
     };
@@ -338,7 +344,7 @@ pub fn receipt_out(receipt: &Receipt) -> v1::CleaningReceipt {
         generation: receipt.generation,
         steps: receipt.steps.iter().map(step).collect(),
         // Omit the measurements if none were taken, because zeros would look like real values.
-        measures: (receipt.measures != Measures::default()).then(|| health::measures_out(&receipt.measures)),
+        measures: (receipt.measures != Measures::default()).then(|| health::measures_to_proto(&receipt.measures)),
         probes: receipt.checks.iter().map(probe).collect(),
         took: Some(duration(receipt.took)),
         missing_capabilities: receipt.missing_capabilities.clone(),

@@ -26,7 +26,7 @@ pub fn create_in(request: &v1::CreatePoolRequest) -> Result<(PoolId, PoolSpec, A
     let mut found = Violations::default();
     let pool = found.take("pool_id", name::pool_id(&request.pool_id));
     let actor = found.text("actor", &request.actor, limits::ACTOR_MAX);
-    let spec = spec_in(&mut found, "spec", request.spec.as_ref().unwrap_or(&v1::PoolSpec::default()));
+    let spec = pool_spec_from_proto(&mut found, "spec", request.spec.as_ref().unwrap_or(&v1::PoolSpec::default()));
     found.finish(pool.map(|pool| (pool, spec, actor)))
 }
 
@@ -69,7 +69,7 @@ pub fn update_in(request: &v1::UpdatePoolRequest) -> Result<Update, Violations> 
     let pool = found.take("pool.name", name::pool(&given.name));
     let etag = found.etag("pool.etag", &given.etag);
     let actor = found.text("actor", &request.actor, limits::ACTOR_MAX);
-    let mask = mask_of(request);
+    let mask = update_mask_paths(request);
     for path in &mask {
         let known = mask::is_path(POOL_SPEC_MESSAGE, path);
         found.require(known, "update_mask", format_args!("{path:?} is not a field of `spec` or of a message in it"));
@@ -78,7 +78,7 @@ pub fn update_in(request: &v1::UpdatePoolRequest) -> Result<Update, Violations> 
     if mask.is_empty() || !found.0.is_empty() {
         // Masked settings are normally validated after merging. If the request is already invalid, check them now so
         // that all problems are reported together.
-        spec_in(&mut found, "pool.spec", &spec);
+        pool_spec_from_proto(&mut found, "pool.spec", &spec);
     }
     let fields = if mask.is_empty() {
         spec.encode_to_vec()
@@ -94,7 +94,7 @@ pub fn update_in(request: &v1::UpdatePoolRequest) -> Result<Update, Violations> 
 /// Returns a violation for every invalid field of the merged settings.
 pub fn merged(request: &v1::UpdatePoolRequest, now: &PoolSpec) -> Result<PoolSpec, Violations> {
     let given = request.pool.clone().unwrap_or_default().spec.unwrap_or_default();
-    let mask = mask_of(request);
+    let mask = update_mask_paths(request);
     let merged = if mask.is_empty() {
         given
     } else {
@@ -120,17 +120,17 @@ pub fn merged(request: &v1::UpdatePoolRequest, now: &PoolSpec) -> Result<PoolSpe
         mask::copied(POOL_SPEC_MESSAGE, &given, &shown, mask.iter())
     };
     let mut found = Violations::default();
-    let spec = spec_in(&mut found, "pool.spec", &merged);
+    let spec = pool_spec_from_proto(&mut found, "pool.spec", &merged);
     found.finish(Some(spec))
 }
 
 /// Returns the paths in a request's update mask. An empty set means that all fields are updated.
-fn mask_of(request: &v1::UpdatePoolRequest) -> BTreeSet<String> {
+fn update_mask_paths(request: &v1::UpdatePoolRequest) -> BTreeSet<String> {
     let paths: BTreeSet<String> = request.update_mask.iter().flat_map(|mask| mask.paths.iter().cloned()).collect();
     if paths.contains("*") { BTreeSet::new() } else { paths }
 }
 
-fn spec_in(found: &mut Violations, field: &str, spec: &v1::PoolSpec) -> PoolSpec {
+fn pool_spec_from_proto(found: &mut Violations, field: &str, spec: &v1::PoolSpec) -> PoolSpec {
     let mut made = PoolSpec::default();
     let mut part = Violations::default();
     made.description = part.text("description", &spec.description, limits::DESCRIPTION_MAX).to_string();
@@ -145,7 +145,7 @@ fn spec_in(found: &mut Violations, field: &str, spec: &v1::PoolSpec) -> PoolSpec
         Ok(v1::Choice::Warm) => made.placement.policy = Policy::Warm,
         Err(_) => part.add("choice", "must be a worker selection policy that this version supports"),
     }
-    made.placement.sharing = sharing::settings_in(&mut part, spec);
+    made.placement.sharing = sharing::settings_from_proto(&mut part, spec);
     made.priority_max = spec.priority_max;
     set_duration(&mut part, "ready_max_age", spec.ready_max_age.as_ref(), &mut made.ready_max_age);
     made.idle_check = part.duration("idle_check", spec.idle_check.as_ref());
@@ -156,9 +156,14 @@ fn spec_in(found: &mut Violations, field: &str, spec: &v1::PoolSpec) -> PoolSpec
         set_duration(&mut part, "lease.max", lease.max.as_ref(), &mut made.lease.max);
         set_duration(&mut part, "lease.stop_grace", lease.stop_grace.as_ref(), &mut made.cleaning.stop_grace);
     }
-    let parameters = spec.root.as_ref().and_then(|given| root::parameters_in(&mut part, given));
+    let parameters = spec.root.as_ref().and_then(|given| root::parameters_from_proto(&mut part, given));
     let fresh = spec.root.as_ref().filter(|_| parameters.is_some());
-    cleaning_in(&mut part, spec.cleaning.as_ref().unwrap_or(&v1::CleaningSettings::default()), fresh, &mut made);
+    cleaning_from_proto(
+        &mut part,
+        spec.cleaning.as_ref().unwrap_or(&v1::CleaningSettings::default()),
+        fresh,
+        &mut made,
+    );
     root::set_step_parameters(&mut part, &mut made.plan.steps, parameters);
     if spec.cache_bytes > 0 && fresh.is_some_and(|root| root.size_bytes > 0) {
         part.add(
@@ -172,17 +177,17 @@ fn spec_in(found: &mut Violations, field: &str, spec: &v1::PoolSpec) -> PoolSpec
             "increases disk usage between jobs, so it cannot be combined with `growth_bytes` or `growth_inodes`",
         );
     }
-    health::health_in(&mut part, spec.health.as_ref().unwrap_or(&v1::HealthSettings::default()), &mut made);
+    health::health_from_proto(&mut part, spec.health.as_ref().unwrap_or(&v1::HealthSettings::default()), &mut made);
     if let Some(given) = &spec.maintenance {
-        maintenance_in(&mut part, given, &mut made.maintenance);
+        maintenance_from_proto(&mut part, given, &mut made.maintenance);
     }
     if let Some(kept) = &spec.retention {
         set_duration(&mut part, "retention.lost", kept.lost.as_ref(), &mut made.retention.lost);
         set_duration(&mut part, "retention.retired", kept.retired.as_ref(), &mut made.retention.retired);
         set_duration(&mut part, "retention.hold_max_age", kept.hold_max_age.as_ref(), &mut made.retention.hold_max_age);
     }
-    made.faults = failure_policy::faults_in(&mut part, spec.faults.as_ref());
-    made.failure_options = failure_policy::options_in(spec);
+    made.faults = failure_policy::fault_rules_from_proto(&mut part, spec.faults.as_ref());
+    made.failure_options = failure_policy::failure_options_from_proto(spec);
     if let Some(breaker) = &spec.breaker {
         made.breaker.share_permille = breaker.share_permille.unwrap_or(made.breaker.share_permille);
         made.breaker.workers = breaker.workers.unwrap_or(made.breaker.workers);
@@ -190,7 +195,7 @@ fn spec_in(found: &mut Violations, field: &str, spec: &v1::PoolSpec) -> PoolSpec
     }
     let reported_fields: BTreeSet<String> = part.0.iter().map(|violation| violation.field.clone()).collect();
     for violation in made.violations() {
-        let path = public_path(&violation.field);
+        let path = proto_field_path(&violation.field);
         if !reported_fields.contains(path) {
             part.add(path, violation.why);
         }
@@ -200,7 +205,7 @@ fn spec_in(found: &mut Violations, field: &str, spec: &v1::PoolSpec) -> PoolSpec
 }
 
 /// Maps the registry's path for a setting to its path in the protobuf message.
-fn public_path(field: &str) -> &str {
+fn proto_field_path(field: &str) -> &str {
     match field {
         "cleaning.stop_grace" => "lease.stop_grace",
         "plan.steps" => "cleaning.steps",
@@ -220,7 +225,7 @@ fn set_duration(found: &mut Violations, field: &str, given: Option<&prost_types:
     }
 }
 
-fn cleaning_in(
+fn cleaning_from_proto(
     found: &mut Violations,
     cleaning: &v1::CleaningSettings,
     root: Option<&v1::RootSettings>,
@@ -238,14 +243,14 @@ fn cleaning_in(
     if cleaning.attempts > 0 {
         rules.attempts = cleaning.attempts;
     }
-    let default_steps = default_plan::steps_in(found, cleaning, root, rules.timeout);
+    let default_steps = default_plan::build_steps(found, cleaning, root, rules.timeout);
     if cleaning.steps.is_empty() {
         made.plan.steps = default_steps;
         if cleaning.timeout.is_none() {
-            rules.timeout = default_plan::timeout(&made.plan);
+            rules.timeout = default_plan::default_run_timeout(&made.plan);
         }
     } else {
-        made.plan.steps = plan::steps_in(found, "cleaning.steps", &cleaning.steps);
+        made.plan.steps = plan::steps_from_proto(found, "cleaning.steps", &cleaning.steps);
         let fields = [
             ("cleaning.hooks", cleaning.hooks.is_some()),
             ("cleaning.reset", cleaning.reset.is_some()),
@@ -255,10 +260,10 @@ fn cleaning_in(
             found.add(*field, "changes the default plan, so it cannot be combined with `steps`");
         }
     }
-    made.plan.folders = folders::folders_in(found, "cleaning.folders", &cleaning.folders);
+    made.plan.folders = folders::directories_from_proto(found, "cleaning.folders", &cleaning.folders);
 }
 
-fn maintenance_in(found: &mut Violations, given: &v1::MaintenanceSettings, rules: &mut MaintenanceRules) {
+fn maintenance_from_proto(found: &mut Violations, given: &v1::MaintenanceSettings, rules: &mut MaintenanceRules) {
     set_duration(found, "maintenance.retry_after", given.retry_after.as_ref(), &mut rules.retry_after);
     set_duration(found, "maintenance.retry_after_max", given.retry_after_max.as_ref(), &mut rules.retry_after_max);
     if given.retry_after_max.is_none() {
@@ -279,7 +284,7 @@ pub fn spec_out(spec: &PoolSpec) -> v1::PoolSpec {
         Policy::Warm => v1::Choice::Warm,
     };
     let rules = &spec.cleaning;
-    let plan_settings = default_plan::settings_out(spec).unwrap_or_default();
+    let plan_settings = default_plan::settings_to_proto(spec).unwrap_or_default();
     v1::PoolSpec {
         description: spec.description.clone(),
         choice: choice.into(),
@@ -295,23 +300,23 @@ pub fn spec_out(spec: &PoolSpec) -> v1::PoolSpec {
             attempts: rules.attempts,
             backoff: Some(duration(rules.backoff)),
             backoff_max: Some(duration(rules.backoff_max)),
-            steps: plan::steps_out(&spec.plan.steps),
+            steps: plan::steps_to_proto(&spec.plan.steps),
             folders: spec.plan.folders.clone(),
             hooks: plan_settings.hooks,
             reset: plan_settings.reset,
             baseline: plan_settings.baseline,
         }),
-        health: Some(health::health_out(spec)),
+        health: Some(health::health_to_proto(spec)),
         ready_max_age: Some(duration(spec.ready_max_age)),
         idle_check: spec.idle_check.map(duration),
         max_uses: spec.reuse.max_uses.unwrap_or(0),
         max_age: spec.reuse.max_age.map(duration),
         priority_max: spec.priority_max,
         cache_bytes: spec.placement.cache_bytes.unwrap_or(0),
-        root: root::settings_out(&spec.plan),
+        root: root::settings_to_proto(&spec.plan),
         share_by: spec.placement.sharing.share_by.as_deref().unwrap_or_default().to_owned(),
         make_way: spec.placement.sharing.make_way.as_ref().map(Selector::typed).unwrap_or_default(),
-        limits: spec.placement.sharing.limits.iter().map(sharing::limit_out).collect(),
+        limits: spec.placement.sharing.limits.iter().map(sharing::limit_to_proto).collect(),
         maintenance: Some(v1::MaintenanceSettings {
             retry_after: Some(duration(spec.maintenance.retry_after)),
             retry_after_max: Some(duration(spec.maintenance.retry_after_max)),
@@ -325,7 +330,7 @@ pub fn spec_out(spec: &PoolSpec) -> v1::PoolSpec {
             retired: Some(duration(spec.retention.retired)),
             hold_max_age: Some(duration(spec.retention.hold_max_age)),
         }),
-        faults: Some(failure_policy::faults_out(&spec.faults, spec.failure_options)),
+        faults: Some(failure_policy::fault_rules_to_proto(&spec.faults, spec.failure_options)),
         breaker: Some(v1::BreakerSettings {
             share_permille: Some(spec.breaker.share_permille),
             workers: Some(spec.breaker.workers),
@@ -351,6 +356,6 @@ pub fn pool_out(pool: &Pool, by_state: [u32; 7], waiting: u32) -> v1::Pool {
         workers: Some(counts_out(by_state)),
         waiting,
         generation: pool.generation,
-        suspended_probes: failure_policy::suspended_out(pool),
+        suspended_probes: failure_policy::suspended_probes_to_proto(pool),
     }
 }

@@ -5,7 +5,7 @@ use remuda_registry::waiter::Waiter;
 use remuda_registry::{State, WorkerId};
 
 use super::pool::counts_out;
-use super::sharing::{explain_wait, limit_out, saturating_u32};
+use super::sharing::{explain_wait, limit_to_proto, saturating_u32};
 use super::{duration, map_of, timestamp};
 use crate::{name, v1};
 
@@ -43,7 +43,7 @@ pub fn waiter_out(
         held_back_by: standing
             .held_back_by
             .as_ref()
-            .map(|it| v1::Limit { jobs: it.jobs().typed(), ..limit_out(&it.limit) }),
+            .map(|it| v1::Limit { jobs: it.jobs().typed(), ..limit_to_proto(&it.limit) }),
         makes_way: standing.makes_way,
         reason: explain_wait(standing),
     }

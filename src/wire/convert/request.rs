@@ -109,7 +109,7 @@ pub fn mark_in(
     }
     Some(RequestMark {
         id,
-        identity: identity(method, options.not_after_ms, effect?),
+        identity: hash_request(method, options.not_after_ms, effect?),
         not_after: LogTime(options.not_after_ms),
         retry: options.attempt != 1,
         answered_below: options.answered_below,
@@ -118,7 +118,7 @@ pub fn mark_in(
 
 /// Hashes the method, retry deadline and contents of a request, so that a retry can be told apart from a reused request
 /// ID.
-fn identity(method: &str, not_after_ms: u64, effect: &impl Serialize) -> Identity {
+fn hash_request(method: &str, not_after_ms: u64, effect: &impl Serialize) -> Identity {
     let mut hash = blake3::Hasher::new();
     hash.update(method.as_bytes());
     hash.update(&[0]);

@@ -35,7 +35,7 @@ pub fn return_out(parts: ReturnParts<'_>) -> v1::Return {
     let ReturnParts { row, runs, .. } = parts;
     let end = row.end.as_ref();
     let (result, reason) =
-        end.map_or((v1::r#return::Result::Unspecified, String::new()), |end| result_out(&end.result));
+        end.map_or((v1::r#return::Result::Unspecified, String::new()), |end| return_result_to_proto(&end.result));
     let reported = runs.iter().rev().find_map(|run| run.report.as_ref());
     let until = end.map_or(parts.now, |end| end.ended.at);
     let evidence = if result == v1::r#return::Result::Maintenance { failure_evidence(runs) } else { String::new() };
@@ -49,7 +49,7 @@ pub fn return_out(parts: ReturnParts<'_>) -> v1::Return {
         result: result.into(),
         reason,
         evidence,
-        steps: steps(parts),
+        steps: timeline_steps(parts),
         receipt: reported.map(|report| plan::receipt_out(&report.receipt)),
         receipt_digest: reported.map(|report| report.digest.0.to_vec()).unwrap_or_default(),
         began_at: timestamp(row.began.wall_ms),
@@ -59,7 +59,7 @@ pub fn return_out(parts: ReturnParts<'_>) -> v1::Return {
     }
 }
 
-fn result_out(result: &ReturnResult) -> (v1::r#return::Result, String) {
+fn return_result_to_proto(result: &ReturnResult) -> (v1::r#return::Result, String) {
     use v1::r#return::Result;
     match result {
         ReturnResult::Clean | ReturnResult::Diverted(Then::Ready) => (Result::Accepted, String::new()),
@@ -83,7 +83,7 @@ fn failure_evidence(runs: &[RunRow]) -> String {
     remuda_registry::plan::Evidence::new(lines.collect::<Vec<_>>().join("\n")).0
 }
 
-fn steps(parts: ReturnParts<'_>) -> Vec<v1::ReturnStep> {
+fn timeline_steps(parts: ReturnParts<'_>) -> Vec<v1::ReturnStep> {
     let row = parts.row;
     let step = |name: &str, run: u64, attempt: u32, at: &Moment, detail: String| v1::ReturnStep {
         name: name.to_owned(),
@@ -100,7 +100,7 @@ fn steps(parts: ReturnParts<'_>) -> Vec<v1::ReturnStep> {
         let number = run.run.0;
         steps.extend(run.queued.iter().map(|at| step("QUEUED", number, run.attempt, at, none())));
         steps.extend(run.started.iter().map(|at| step("STARTED", number, run.attempt, at, none())));
-        let (name, detail) = verdict_out(&run.verdict);
+        let (name, detail) = verdict_step_text(&run.verdict);
         steps.push(step(name, number, run.attempt, &run.closed, detail));
     }
     if let Some(open) = parts.open.filter(|open| open.return_id == row.return_id && row.end.is_none()) {
@@ -110,7 +110,7 @@ fn steps(parts: ReturnParts<'_>) -> Vec<v1::ReturnStep> {
     }
     let (run, attempt) = parts.runs.last().map_or((row.return_id.0, 1), |run| (run.run.0, run.attempt));
     if let Some(end) = &row.end {
-        let (result, reason) = result_out(&end.result);
+        let (result, reason) = return_result_to_proto(&end.result);
         let name = match result {
             v1::r#return::Result::Accepted => "READY",
             v1::r#return::Result::Retired => "RETIRED",
@@ -127,7 +127,7 @@ fn steps(parts: ReturnParts<'_>) -> Vec<v1::ReturnStep> {
 }
 
 /// Returns the name and detail of the timeline step that ends a cleaning run with this verdict.
-fn verdict_out(verdict: &Verdict) -> (&'static str, String) {
+fn verdict_step_text(verdict: &Verdict) -> (&'static str, String) {
     match verdict {
         Verdict::Clean => ("REPORTED", "CLEAN".to_owned()),
         Verdict::Stopped => ("REPORTED", "STOPPED".to_owned()),

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use remuda_registry::Millis;
 use remuda_registry::plan::{CleaningPlan, PlanStep, StepKind};
 
-use super::step_parameters::{command_in, is_normalized_absolute_path, to_json_list};
+use super::step_parameters::{is_normalized_absolute_path, to_json_list, validate_command};
 use super::{Violations, duration, limits};
 use crate::v1;
 use crate::v1::root_settings::Network;
@@ -26,26 +26,29 @@ pub const FAILED: &str = "; a new one has failed: ";
 
 /// The default timeout for building a template. It allows for a download and for installing the packages of a large
 /// build.
-const DEFAULT_TIMEOUT: Millis = Millis::mins(30);
+const DEFAULT_BUILD_TIMEOUT: Millis = Millis::mins(30);
 /// The maximum timeout for building a template. It is half of the longest cleaning run, because a run waits for the
 /// first template.
-const TIMEOUT_MAX: Millis = Millis::hours(12);
+const MAX_BUILD_TIMEOUT: Millis = Millis::hours(12);
 /// The minimum size of a root's disk in bytes. A smaller value cannot hold a file system, and probably lacks a unit.
-const SIZE_MIN: u64 = 16 << 20;
+const MIN_DISK_BYTES: u64 = 16 << 20;
 /// The maximum size of a root's disk in bytes, limited by the largest file that ext4 supports.
-const SIZE_MAX: u64 = 15 << 40;
+const MAX_DISK_BYTES: u64 = 15 << 40;
 /// The directories that a root provides itself, so host directories cannot be mounted in them.
 const RESERVED_DIRECTORIES: [&str; 4] = ["/dev", "/proc", "/sys", "/work"];
 
 /// Returns the timeout for building a template, or the default if it is unset or out of range.
-pub(super) fn timeout(given: &v1::RootSettings) -> Millis {
+pub(super) fn template_build_timeout(given: &v1::RootSettings) -> Millis {
     let requested = Violations::default().duration("", given.timeout.as_ref());
-    requested.filter(|time| (Millis::secs(1)..=TIMEOUT_MAX).contains(time)).unwrap_or(DEFAULT_TIMEOUT)
+    requested.filter(|time| (Millis::secs(1)..=MAX_BUILD_TIMEOUT).contains(time)).unwrap_or(DEFAULT_BUILD_TIMEOUT)
 }
 
 /// Validates the root settings and converts them to the parameters of the `root` step. Returns `None` if they do not
 /// ask for a fresh root.
-pub(super) fn parameters_in(found: &mut Violations, given: &v1::RootSettings) -> Option<BTreeMap<String, String>> {
+pub(super) fn parameters_from_proto(
+    found: &mut Violations,
+    given: &v1::RootSettings,
+) -> Option<BTreeMap<String, String>> {
     if given.from.is_empty() {
         found.require(*given == v1::RootSettings::default(), "root.from", "must be `host` or an absolute path");
         return None;
@@ -60,7 +63,7 @@ pub(super) fn parameters_in(found: &mut Violations, given: &v1::RootSettings) ->
     let mut parameters = BTreeMap::from([("from".to_owned(), given.from.clone())]);
     for (name, command) in [("fetch", &given.fetch), ("prepare", &given.prepare), ("start", &given.start)] {
         if !command.is_empty() {
-            command_in(found, &format!("root.{name}"), command);
+            validate_command(found, &format!("root.{name}"), command);
             parameters.insert(name.to_owned(), to_json_list(command));
         }
     }
@@ -78,12 +81,16 @@ pub(super) fn parameters_in(found: &mut Violations, given: &v1::RootSettings) ->
     let network = Network::try_from(given.network);
     found.require(network.is_ok(), "root.network", "must be a network mode that this version supports");
     parameters.insert("network".to_owned(), if network == Ok(Network::Host) { "host" } else { "own" }.to_owned());
-    let fits = given.size_bytes == 0 || (SIZE_MIN..=SIZE_MAX).contains(&given.size_bytes);
+    let fits = given.size_bytes == 0 || (MIN_DISK_BYTES..=MAX_DISK_BYTES).contains(&given.size_bytes);
     found.require(fits, "root.size_bytes", "must be from 16 MiB to 15 TiB");
     parameters.insert("size_bytes".to_owned(), given.size_bytes.to_string());
     let requested = found.duration("root.timeout", given.timeout.as_ref());
-    found.require(requested.is_none_or(|time| time == timeout(given)), "root.timeout", "must be from 1 s to 12 h");
-    parameters.insert("timeout_ms".to_owned(), timeout(given).0.to_string());
+    found.require(
+        requested.is_none_or(|time| time == template_build_timeout(given)),
+        "root.timeout",
+        "must be from 1 s to 12 h",
+    );
+    parameters.insert("timeout_ms".to_owned(), template_build_timeout(given).0.to_string());
     parameters.insert("on_demand".to_owned(), given.on_demand.to_string());
     Some(parameters)
 }
@@ -107,7 +114,7 @@ pub(super) fn set_step_parameters(
 }
 
 /// Returns a plan's fresh root settings in protobuf form, or `None` if it does not use a fresh root.
-pub(super) fn settings_out(plan: &CleaningPlan) -> Option<v1::RootSettings> {
+pub(super) fn settings_to_proto(plan: &CleaningPlan) -> Option<v1::RootSettings> {
     let parameters = plan.root()?;
     let text = |name: &str| parameters.get(name).map_or("", String::as_str);
     let list = |name: &str| serde_json::from_str(text(name)).unwrap_or_default();
@@ -119,7 +126,7 @@ pub(super) fn settings_out(plan: &CleaningPlan) -> Option<v1::RootSettings> {
         show: list("show"),
         network: if text("network") == "host" { Network::Host } else { Network::Own }.into(),
         size_bytes: text("size_bytes").parse().unwrap_or(0),
-        timeout: Some(duration(text("timeout_ms").parse().map_or(DEFAULT_TIMEOUT, Millis))),
+        timeout: Some(duration(text("timeout_ms").parse().map_or(DEFAULT_BUILD_TIMEOUT, Millis))),
         on_demand: text("on_demand") == "true",
     })
 }

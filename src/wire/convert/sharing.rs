@@ -17,27 +17,27 @@ use super::{Violations, duration};
 use crate::{selector, v1};
 
 /// The maximum number of teams or hosts listed in one response.
-const LISTED_MAX: usize = 1_000;
+const MAX_LISTED_ENTRIES: usize = 1_000;
 
-pub(super) fn settings_in(found: &mut Violations, spec: &v1::PoolSpec) -> Sharing {
+pub(super) fn settings_from_proto(found: &mut Violations, spec: &v1::PoolSpec) -> Sharing {
     let limit = |(at, limit): (usize, &v1::Limit)| Limit {
         jobs: found.take(format_args!("limits[{at}].jobs"), selector::parse(&limit.jobs)).unwrap_or_default(),
-        each: label_in(found, &format!("limits[{at}].each"), &limit.each),
+        each: label_key_from_proto(found, &format!("limits[{at}].each"), &limit.each),
         workers: limit.workers,
     };
     // Keep one more limit than is allowed, so that the registry's validation rejects the list.
     let limits =
         spec.limits.iter().take(remuda_registry::limits::LIMITS_PER_POOL_MAX + 1).enumerate().map(limit).collect();
     let make_way = found.take("make_way", selector::parse(&spec.make_way)).filter(|jobs| !jobs.requirements.is_empty());
-    Sharing { share_by: label_in(found, "share_by", &spec.share_by), make_way, limits }
+    Sharing { share_by: label_key_from_proto(found, "share_by", &spec.share_by), make_way, limits }
 }
 
-fn label_in(found: &mut Violations, field: &str, key: &str) -> Option<Arc<str>> {
+fn label_key_from_proto(found: &mut Violations, field: &str, key: &str) -> Option<Arc<str>> {
     found.require(key.is_empty() || selector::is_key(key), field, "must be the name of one job label, such as `team`");
     selector::is_key(key).then(|| key.into())
 }
 
-pub(super) fn limit_out(limit: &Limit) -> v1::Limit {
+pub(super) fn limit_to_proto(limit: &Limit) -> v1::Limit {
     let each = limit.each.as_deref().unwrap_or_default().to_owned();
     v1::Limit { jobs: limit.jobs.typed(), each, workers: limit.workers }
 }
@@ -49,7 +49,7 @@ pub fn limits_of<'a>(
     job_labels: impl IntoIterator<Item = (&'a String, &'a String)>,
 ) -> Vec<(String, u32, String)> {
     let labels = job_labels.into_iter().map(|(key, value)| (key.as_str().into(), value.as_str().into())).collect();
-    let limits = settings_in(&mut Violations::default(), spec).limits_of(&labels);
+    let limits = settings_from_proto(&mut Violations::default(), spec).limits_of(&labels);
     limits.iter().map(|it| (it.jobs().typed(), it.limit.workers, it.to_string())).collect()
 }
 
@@ -71,7 +71,7 @@ pub fn teams_out(teams: BTreeMap<Team, TeamFigures>, now: LogTime) -> Vec<v1::Te
         worker_time: Some(duration(team.had.worker_time)),
         made_way: team.had.made_way,
     };
-    teams.into_iter().take(LISTED_MAX).map(message).collect()
+    teams.into_iter().take(MAX_LISTED_ENTRIES).map(message).collect()
 }
 
 /// Converts a shortage of workers that match a selector to its protobuf form.
@@ -86,7 +86,7 @@ pub fn idle_hosts_out(hosts: Vec<IdleHost>, now: LogTime) -> Vec<v1::IdleHost> {
         workers: saturating_u32(workers),
         idle_for: Some(duration(now.since(since))),
     };
-    hosts.into_iter().take(LISTED_MAX).map(message).collect()
+    hosts.into_iter().take(MAX_LISTED_ENTRIES).map(message).collect()
 }
 
 /// Explains how the pool's limits, preemption and team sharing affect a waiting job.
@@ -100,10 +100,10 @@ pub(super) fn explain_wait(standing: &Standing) -> String {
     let preemption_note =
         standing.gets_way.then(|| "a job that makes way is stopped for it, unless another ends first".to_owned());
     let turn = standing.team.as_ref().map(|team| {
-        let own = format!("{} {}", describe_team(&team.own.team), has(&team.own.team, team.own.has));
+        let own = format!("{} {}", describe_team(&team.own.team), describe_workers_held(&team.own.team, team.own.has));
         let other = |Rival { team, has: workers, jobs }: &Rival| match &**team {
             "" => format!("{jobs} without a team"),
-            team => format!("{jobs} of team {team} ({})", has(team, *workers)),
+            team => format!("{jobs} of team {team} ({})", describe_workers_held(team, *workers)),
         };
         let mut first: Vec<_> = team.others.iter().map(other).collect();
         let unnamed = standing.ahead - team.own.jobs - team.others.iter().map(|rival| rival.jobs).sum::<u64>();
@@ -118,7 +118,7 @@ fn describe_team(team: &str) -> String {
     if team.is_empty() { "jobs without a team".to_owned() } else { format!("team {team}") }
 }
 
-fn has(team: &str, workers: u64) -> String {
+fn describe_workers_held(team: &str, workers: u64) -> String {
     let verb = if team.is_empty() { "have" } else { "has" };
     if workers == 0 { format!("{verb} none") } else { format!("{verb} {workers}") }
 }

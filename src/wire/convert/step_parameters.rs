@@ -15,25 +15,25 @@ use super::{Violations, limits};
 use crate::v1;
 
 /// The parameter that holds a command, as a JSON list.
-const COMMAND: &str = "command";
+const COMMAND_PARAMETER: &str = "command";
 /// The parameter that holds a webhook's URL.
-const WEBHOOK: &str = "webhook";
+const WEBHOOK_PARAMETER: &str = "webhook";
 /// The parameters that hold the baseline step's guarded paths and allowed differences, as JSON lists.
-const GUARDED: &str = "guarded";
-const ALLOWED: &str = "allowed";
+const GUARDED_PATHS_PARAMETER: &str = "guarded";
+const ALLOWED_DIFFERENCES_PARAMETER: &str = "allowed";
 /// The parameters that hold the maximum allowed growth in disk usage, as decimal numbers.
-const GROWTH_BYTES: &str = "growth_bytes";
-const GROWTH_INODES: &str = "growth_inodes";
+const GROWTH_BYTES_PARAMETER: &str = "growth_bytes";
+const GROWTH_INODES_PARAMETER: &str = "growth_inodes";
 
 /// The maximum length of a webhook URL in bytes. Proxies and servers accept this length by default.
-const URL_BYTES_MAX: usize = 2_048;
+const MAX_URL_BYTES: usize = 2_048;
 /// The maximum length in bytes of one entry in a baseline's list of allowed differences. No reported difference is this
 /// long.
-const ALLOWED_BYTES_MAX: usize = 256;
+const MAX_ALLOWED_DIFFERENCE_BYTES: usize = 256;
 
 /// Validates a step's kind-specific fields, and returns its post-condition and parameters. The post-condition is
 /// `by_kind` unless the step calls a webhook.
-pub(super) fn parameters_in(
+pub(super) fn parameters_from_proto(
     found: &mut Violations,
     field: &str,
     step: &v1::Step,
@@ -56,22 +56,24 @@ pub(super) fn parameters_in(
         "is allowed only with KIND_BASELINE",
     );
     if let (true, Some(webhook)) = (is_reset, &step.webhook) {
-        url_in(found, &format!("{field}.webhook.url"), &webhook.url);
+        validate_webhook_url(found, &format!("{field}.webhook.url"), &webhook.url);
         found.require(step.command.is_empty(), format_args!("{field}.command"), "must be empty if a webhook is set");
-        parameters.insert(WEBHOOK.to_owned(), webhook.url.clone());
+        parameters.insert(WEBHOOK_PARAMETER.to_owned(), webhook.url.clone());
         post_condition = PostCondition::Accepted;
     } else if takes_command {
-        command_in(found, &format!("{field}.command"), &step.command);
-        parameters.insert(COMMAND.to_owned(), to_json_list(&step.command));
+        validate_command(found, &format!("{field}.command"), &step.command);
+        parameters.insert(COMMAND_PARAMETER.to_owned(), to_json_list(&step.command));
     } else {
         let message = "is allowed only with KIND_HOOK and KIND_RESET";
         found.require(step.command.is_empty(), format_args!("{field}.command"), message);
     }
     if let (true, Some(rules)) = (is_baseline, &step.baseline) {
-        rules_in(found, &format!("{field}.baseline"), rules);
-        parameters.insert(GUARDED.to_owned(), to_json_list(&rules.guarded));
-        parameters.insert(ALLOWED.to_owned(), to_json_list(&rules.allowed));
-        for (name, growth) in [(GROWTH_BYTES, rules.growth_bytes), (GROWTH_INODES, rules.growth_inodes)] {
+        validate_baseline_rules(found, &format!("{field}.baseline"), rules);
+        parameters.insert(GUARDED_PATHS_PARAMETER.to_owned(), to_json_list(&rules.guarded));
+        parameters.insert(ALLOWED_DIFFERENCES_PARAMETER.to_owned(), to_json_list(&rules.allowed));
+        for (name, growth) in
+            [(GROWTH_BYTES_PARAMETER, rules.growth_bytes), (GROWTH_INODES_PARAMETER, rules.growth_inodes)]
+        {
             parameters.extend(growth.map(|growth| (name.to_owned(), growth.to_string())));
         }
     }
@@ -79,22 +81,22 @@ pub(super) fn parameters_in(
 }
 
 /// Converts a step's parameters back to their protobuf form: its command, webhook and baseline rules.
-pub(super) fn parameters_out(step: &PlanStep) -> (Vec<String>, Option<v1::Webhook>, Option<v1::BaselineRules>) {
+pub(super) fn parameters_to_proto(step: &PlanStep) -> (Vec<String>, Option<v1::Webhook>, Option<v1::BaselineRules>) {
     let list = |name: &str| step.parameters.get(name).and_then(|text| serde_json::from_str(text).ok());
-    let webhook = step.parameters.get(WEBHOOK).map(|url| v1::Webhook { url: url.clone() });
+    let webhook = step.parameters.get(WEBHOOK_PARAMETER).map(|url| v1::Webhook { url: url.clone() });
     let number = |name: &str| step.parameters.get(name).and_then(|text| text.parse().ok());
-    let rules = list(GUARDED).map(|guarded| v1::BaselineRules {
+    let rules = list(GUARDED_PATHS_PARAMETER).map(|guarded| v1::BaselineRules {
         guarded,
-        allowed: list(ALLOWED).unwrap_or_default(),
-        growth_bytes: number(GROWTH_BYTES),
-        growth_inodes: number(GROWTH_INODES),
+        allowed: list(ALLOWED_DIFFERENCES_PARAMETER).unwrap_or_default(),
+        growth_bytes: number(GROWTH_BYTES_PARAMETER),
+        growth_inodes: number(GROWTH_INODES_PARAMETER),
     });
-    (list(COMMAND).unwrap_or_default(), webhook, rules)
+    (list(COMMAND_PARAMETER).unwrap_or_default(), webhook, rules)
 }
 
 /// Checks that a command names a program and that its arguments are within limits. Only the agent can tell whether the
 /// program exists.
-pub(super) fn command_in(found: &mut Violations, field: &str, command: &[String]) {
+pub(super) fn validate_command(found: &mut Violations, field: &str, command: &[String]) {
     found.require(command.first().is_some_and(|program| !program.is_empty()), field, "must name a program");
     found.require(command.len() <= limits::ARGUMENTS_MAX, field, "must have at most 64 arguments");
     let fits = |argument: &String| argument.len() <= 4_096 && !argument.contains('\0');
@@ -105,8 +107,8 @@ pub(super) fn to_json_list(list: &[String]) -> String {
     serde_json::Value::from(list.to_vec()).to_string()
 }
 
-fn url_in(found: &mut Violations, field: &str, url: &str) {
-    found.require(url.len() <= URL_BYTES_MAX, field, "must have at most 2048 bytes");
+fn validate_webhook_url(found: &mut Violations, field: &str, url: &str) {
+    found.require(url.len() <= MAX_URL_BYTES, field, "must have at most 2048 bytes");
     let parsed = url.parse::<Uri>().ok();
     let well_formed = parsed.is_some_and(|uri| {
         let host = uri.host().is_some_and(|host| !host.is_empty());
@@ -123,7 +125,7 @@ pub(super) fn is_normalized_absolute_path(path: &str) -> bool {
         && path.strip_prefix('/').is_some_and(|rest| rest.split('/').all(|part| !matches!(part, "" | "." | "..")))
 }
 
-fn rules_in(found: &mut Violations, field: &str, rules: &v1::BaselineRules) {
+fn validate_baseline_rules(found: &mut Violations, field: &str, rules: &v1::BaselineRules) {
     let guarded = format!("{field}.guarded");
     found.require(rules.guarded.len() <= limits::FOLDERS_MAX, &guarded, "must have at most 64 entries");
     let words = "must have absolute paths without empty, `.` or `..` components";
@@ -131,13 +133,13 @@ fn rules_in(found: &mut Violations, field: &str, rules: &v1::BaselineRules) {
     let allowed = format!("{field}.allowed");
     found.require(rules.allowed.len() <= limits::FOLDERS_MAX, &allowed, "must have at most 64 entries");
     // An empty entry would allow every difference.
-    let fits = |words: &String| !words.trim().is_empty() && words.len() <= ALLOWED_BYTES_MAX;
+    let fits = |words: &String| !words.trim().is_empty() && words.len() <= MAX_ALLOWED_DIFFERENCE_BYTES;
     found.require(rules.allowed.iter().all(fits), &allowed, "must have entries of 1 to 256 bytes");
 }
 
 /// Returns `true` if the step limits how much disk usage may grow.
 pub(super) fn limits_disk_growth(step: &remuda_registry::plan::PlanStep) -> bool {
-    [GROWTH_BYTES, GROWTH_INODES].iter().any(|name| step.parameters.contains_key(*name))
+    [GROWTH_BYTES_PARAMETER, GROWTH_INODES_PARAMETER].iter().any(|name| step.parameters.contains_key(*name))
 }
 
 #[cfg(test)]
@@ -153,7 +155,7 @@ mod tests {
     /// Returns the names of the step's invalid fields, without the `steps[0].` prefix.
     fn invalid_fields(step: &v1::Step) -> Vec<String> {
         let mut found = Violations::default();
-        super::super::plan::steps_in(&mut found, "steps", std::slice::from_ref(step));
+        super::super::plan::steps_from_proto(&mut found, "steps", std::slice::from_ref(step));
         found.0.into_iter().map(|violation| violation.field.replace("steps[0].", "")).collect()
     }
 
@@ -174,9 +176,9 @@ mod tests {
             step(v1::step::Kind::Sockets),
         ];
         let mut found = Violations::default();
-        let made = super::super::plan::steps_in(&mut found, "steps", &given);
+        let made = super::super::plan::steps_from_proto(&mut found, "steps", &given);
         assert!(found.0.is_empty(), "{found:?}");
-        let shown = super::super::plan::steps_out(&made);
+        let shown = super::super::plan::steps_to_proto(&made);
         for (given, shown) in given.iter().zip(&shown) {
             let timeout = Some(super::super::duration(Millis::secs(10)));
             assert_eq!(shown, &v1::Step { timeout, ..given.clone() });

@@ -51,7 +51,7 @@ pub const fn state_out(state: StateKind) -> v1::worker::State {
 pub fn states_in(found: &mut Violations, field: &str, states: &[i32]) -> Vec<StateKind> {
     let mut wanted = Vec::new();
     for state in states {
-        match v1::worker::State::try_from(*state).ok().and_then(kind_of) {
+        match v1::worker::State::try_from(*state).ok().and_then(state_kind_from_proto) {
             Some(kind) => wanted.push(kind),
             None => found.add(field, format!("{state} is not a state")),
         }
@@ -59,7 +59,7 @@ pub fn states_in(found: &mut Violations, field: &str, states: &[i32]) -> Vec<Sta
     wanted
 }
 
-fn kind_of(state: v1::worker::State) -> Option<StateKind> {
+fn state_kind_from_proto(state: v1::worker::State) -> Option<StateKind> {
     StateKind::ALL.into_iter().find(|kind| state_out(*kind) == state)
 }
 
@@ -94,7 +94,7 @@ pub fn worker_out(worker: &Worker, context: WorkerContext) -> v1::Worker {
             });
         }
         WorkerState::Busy(_) => lease = super::lease::lease_out(worker, &context.endpoint, context.now),
-        WorkerState::Maintenance(held) => maintenance = Some(maintenance_out(held, context.evidence)),
+        WorkerState::Maintenance(held) => maintenance = Some(maintenance_to_proto(held, context.evidence)),
         WorkerState::Retired { reason, .. } => retired_reason = retired_out(*reason),
         WorkerState::Ready { .. } | WorkerState::Available { .. } | WorkerState::Lost { .. } => {}
     }
@@ -122,10 +122,10 @@ pub fn worker_out(worker: &Worker, context: WorkerContext) -> v1::Worker {
         since_log_ms: worker.entered.at.0,
         token: worker.token.0,
         declared: failure_policy::declared_out(worker.declared()).into(),
-        failed_jobs: failure_policy::strikes_out(&failures.failed_jobs),
+        failed_jobs: failure_policy::strikes_to_proto(&failures.failed_jobs),
         fenced: failures.quarantined,
         probation: failures.probation,
-        falls: failure_policy::strikes_out(&failures.outages),
+        falls: failure_policy::strikes_to_proto(&failures.outages),
         suspected: worker.suspected(),
         recovering: worker.missed_thresholds().measures().map(|measure| measure.name().replace(' ', "_")).collect(),
     }
@@ -155,7 +155,7 @@ pub fn cordon_out(worker: &Worker) -> Option<v1::Cordon> {
     Some(v1::Cordon { actor, reason, drain_deadline_ms: deadline, then })
 }
 
-fn maintenance_out(held: &Maintenance, evidence: String) -> v1::Maintenance {
+fn maintenance_to_proto(held: &Maintenance, evidence: String) -> v1::Maintenance {
     let (reason, subject) = reason_out(&held.reason);
     let audit = held.audit.as_ref();
     let given_up =
@@ -231,7 +231,7 @@ pub fn drain_in(request: &v1::DrainWorkerRequest) -> Result<Command, Violations>
 }
 
 /// Validates a host's capability names, and returns them sorted and deduplicated.
-pub(super) fn capabilities_in(found: &mut Violations, field: &str, names: &[String]) -> Vec<Arc<str>> {
+pub(super) fn capabilities_from_proto(found: &mut Violations, field: &str, names: &[String]) -> Vec<Arc<str>> {
     found.require(names.len() <= limits::CAPABILITIES_MAX, field, "must have at most 64 entries");
     let texts = names.iter().map(|name| (found.text(field, name, limits::TEXT_BYTES_MAX), ()));
     texts.collect::<BTreeMap<_, ()>>().into_keys().collect()
