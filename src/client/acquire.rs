@@ -22,9 +22,9 @@ use remuda_wire::v1;
 use tonic::Code;
 
 use crate::client::Client;
-use crate::clock::deadline;
+use crate::clock::deadline_after;
 use crate::error::{Error, Outcome, reason};
-use crate::lease::{Lease, LeaseKey, Secret, to_proto};
+use crate::lease::{Lease, LeaseKey, Secret, duration_to_proto};
 use crate::name::{JobId, WorkerId};
 use crate::requests::{self, Ticket};
 use crate::retry::{Patience, is_transient};
@@ -34,7 +34,7 @@ mod limits {
     use std::time::Duration;
 
     /// The minimum time allowed for a waiting acquire, however short its wait. It covers a round trip and one election.
-    pub(super) const MIN_WAITING_TIMEOUT: Duration = Duration::from_secs(5);
+    pub(super) const MIN_WAITING_ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
     /// The timeout for cancelling an abandoned acquire.
     pub(super) const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
     /// The delay before retrying when the queue is full, unless the cluster suggests a different delay.
@@ -104,13 +104,13 @@ impl Acquire {
 
     /// Builds the protobuf request. The caller still has to fill in the holder, the secret hash and the request id.
     fn request(&self, wait: Duration, count: u32) -> Result<v1::AcquireWorkerRequest, Error> {
-        let wait = (!wait.is_zero()).then(|| to_proto("wait", wait)).transpose()?;
+        let wait = (!wait.is_zero()).then(|| duration_to_proto("wait", wait)).transpose()?;
         Ok(v1::AcquireWorkerRequest {
             pool: self.pool.clone(),
             job_id: self.job.to_string(),
             job_labels: self.job_labels.clone(),
             selector: self.selector.clone(),
-            ttl: self.ttl.map(|ttl| to_proto("ttl", ttl)).transpose()?,
+            ttl: self.ttl.map(|ttl| duration_to_proto("ttl", ttl)).transpose()?,
             wait,
             priority: self.priority,
             count: if count > 1 { count } else { 0 },
@@ -173,8 +173,8 @@ impl Client {
         count: u32,
     ) -> Result<Vec<(Lease, v1::Lease)>, Error> {
         // Validate the full wait here, because each request below carries only the remaining time.
-        to_proto("wait", acquire.wait)?;
-        let wait_deadline = deadline(acquire.wait);
+        duration_to_proto("wait", acquire.wait)?;
+        let wait_deadline = deadline_after(acquire.wait);
         let mut attempts = 0;
         loop {
             attempts += 1;
@@ -227,14 +227,21 @@ impl Client {
         let mut request = acquire.request(wait, count).map_err(NextStep::Failed)?;
         request.holder = self.holder.to_string();
         let window = requests::limits::REQUEST_LIFETIME;
-        let ticket = if wait.is_zero() { self.ticket(window).await } else { self.separate_ticket(window).await };
+        let ticket = if wait.is_zero() {
+            self.allocate_ticket(window).await
+        } else {
+            self.allocate_unsequenced_ticket(window).await
+        };
         let ticket = ticket.map_err(NextStep::Failed)?;
-        let secret = Secret::random_of(&self.inner.endpoints.cluster());
+        let secret = Secret::random_of(&self.inner.endpoints.cluster_id());
         request.secret_sha256 = secret.sha256();
         let mut cancel = CancelOnDrop { client: self.clone(), ticket: Some(ticket), leases: Vec::new() };
         let ticket = cancel.ticket.as_ref().expect("the ticket is only removed once the acquire has ended");
-        let patience =
-            if wait.is_zero() { Patience::default() } else { Patience::waiting(wait.max(limits::MIN_WAITING_TIMEOUT)) };
+        let patience = if wait.is_zero() {
+            Patience::default()
+        } else {
+            Patience::waiting(wait.max(limits::MIN_WAITING_ACQUIRE_TIMEOUT))
+        };
         let answered = match self.write_with_ticket(ticket, patience, &request).await {
             Ok(answered) => answered.answer,
             Err(error) => return Err(self.handle_failed_acquire(&mut cancel, acquire, error, wait).await),

@@ -60,7 +60,7 @@ impl RoundBackoff {
     ///
     /// During an election, the delay that a replica suggests is only an upper limit. Any other suggestion means that
     /// the replica is overloaded, so it applies from the first round.
-    pub(crate) fn pause(&mut self, error: Option<&Error>) -> Duration {
+    pub(crate) fn next_delay(&mut self, error: Option<&Error>) -> Duration {
         let is_election = error.is_some_and(|error| Self::ELECTION_REASONS.contains(&error.reason()));
         let limit = match error.and_then(Error::retry_after) {
             Some(suggested) if is_election => suggested.min(self.bound),
@@ -91,7 +91,7 @@ mod tests {
     fn rounds_start_quickly_and_slow_down_in_a_long_outage() {
         for error in [None, Some(unavailable("NO_LEADER"))] {
             let mut backoff = RoundBackoff::default();
-            let pauses: Vec<_> = (0..30).map(|_| backoff.pause(error.as_ref())).collect();
+            let pauses: Vec<_> = (0..30).map(|_| backoff.next_delay(error.as_ref())).collect();
             assert!(pauses[..4].iter().sum::<Duration>() < Duration::from_millis(41), "{pauses:?}");
             assert!(pauses[10..].iter().all(|pause| (100..=500).contains(&pause.as_millis())), "{pauses:?}");
         }
@@ -99,7 +99,7 @@ mod tests {
 
     #[test]
     fn an_overloaded_replica_gets_the_delay_that_it_suggests() {
-        assert!(RoundBackoff::default().pause(Some(&unavailable("TOO_MANY_CALLS"))) >= Duration::from_millis(100));
+        assert!(RoundBackoff::default().next_delay(Some(&unavailable("TOO_MANY_CALLS"))) >= Duration::from_millis(100));
     }
 
     #[test]

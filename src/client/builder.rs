@@ -102,7 +102,7 @@ impl ClientBuilder {
             CaSource::InFile(path) => Dialer::trusting(&path),
         });
         let dialer = dialer.transpose().map_err(|error| Error::invalid(error.to_string()))?;
-        let mut endpoints = Endpoints::with(&self.endpoints, dialer)?;
+        let mut endpoints = Endpoints::with_dialer(&self.endpoints, dialer)?;
         if self.fixed {
             endpoints = endpoints.fixed();
         }

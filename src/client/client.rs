@@ -10,12 +10,12 @@ use remuda_wire::v1::{GetTimeRequest, GetTimeResponse};
 use tokio_util::sync::CancellationToken;
 use tonic::{Response, Status};
 
-use crate::clock::{BootInstant, LogClock, deadline};
+use crate::clock::{BootInstant, LogClock, deadline_after};
 use crate::connections::Purpose;
 use crate::endpoints::Endpoints;
 use crate::error::{Error, Outcome, reason};
-use crate::lease::Leases;
-use crate::requests::{self, Requests, Ticket};
+use crate::lease::LeaseTable;
+use crate::requests::{self, RequestIdAllocator, Ticket};
 use crate::retry::{self, Answered, Attempt, Headed, Patience};
 use crate::rpc::{Call, Paged, Write};
 use crate::streams::Streams;
@@ -42,8 +42,8 @@ pub struct Client {
 pub(crate) struct Inner {
     pub(crate) endpoints: Endpoints,
     pub(crate) clock: LogClock,
-    pub(crate) requests: Arc<Requests>,
-    pub(crate) leases: Leases,
+    pub(crate) requests: Arc<RequestIdAllocator>,
+    pub(crate) leases: LeaseTable,
     /// Cancelled when the last clone of the client is dropped, which stops background renewal.
     pub(crate) closed: CancellationToken,
 }
@@ -91,8 +91,8 @@ impl Client {
         let inner = Inner {
             endpoints,
             clock: LogClock::default(),
-            requests: Requests::new(),
-            leases: Leases::default(),
+            requests: RequestIdAllocator::new(),
+            leases: LeaseTable::default(),
             closed: CancellationToken::new(),
         };
         Self::from_inner(Arc::new(inner))
@@ -164,7 +164,7 @@ impl Client {
     /// # Errors
     /// Returns the same errors as [`Client::ask`].
     pub async fn ask_with<R: Call>(&self, patience: Patience, request: R) -> Result<Answered<R::Answer>, Error> {
-        self.call_for(request.purpose(), &patience, |attempt| self.send(request.clone(), attempt)).await
+        self.call_with_purpose(request.purpose(), &patience, |attempt| self.send(request.clone(), attempt)).await
     }
 
     /// Sends a write request of the gRPC API, such as `CordonWorkerRequest`, and retries it for up to 10 seconds.
@@ -184,12 +184,16 @@ impl Client {
     /// # Errors
     /// Returns the same errors as [`Client::write`].
     pub async fn write_with<R: Write>(&self, patience: Patience, request: R) -> Result<Answered<R::Answer>, Error> {
-        let deadline = deadline(patience.total);
+        let deadline = deadline_after(patience.total);
         let window = requests::limits::REQUEST_LIFETIME.max(patience.total);
         let (mut attempts, mut outcome_unknown) = (0, false);
         loop {
             attempts += 1;
-            let ticket = if request.waits() { self.separate_ticket(window).await } else { self.ticket(window).await };
+            let ticket = if request.waits() {
+                self.allocate_unsequenced_ticket(window).await
+            } else {
+                self.allocate_ticket(window).await
+            };
             // Failing to get a ticket sends no write, but the previous request may have taken effect.
             let ticket =
                 ticket.map_err(|error| if outcome_unknown { error.with_outcome(Outcome::Unknown) } else { error })?;
@@ -218,7 +222,7 @@ impl Client {
         patience: Patience,
         request: &R,
     ) -> Result<Answered<R::Answer>, Error> {
-        self.call_for(request.purpose(), &patience.with_effect(), |attempt| {
+        self.call_with_purpose(request.purpose(), &patience.with_effect(), |attempt| {
             let mut request = request.clone();
             request.stamp(ticket.options(attempt.number));
             self.send(request, attempt)
@@ -276,10 +280,15 @@ impl Client {
         F: FnMut(Attempt) -> Fut,
         Fut: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
-        self.call_for(Purpose::Other, patience, send).await
+        self.call_with_purpose(Purpose::Other, patience, send).await
     }
 
-    async fn call_for<T, F, Fut>(&self, purpose: Purpose, patience: &Patience, send: F) -> Result<Answered<T>, Error>
+    async fn call_with_purpose<T, F, Fut>(
+        &self,
+        purpose: Purpose,
+        patience: &Patience,
+        send: F,
+    ) -> Result<Answered<T>, Error>
     where
         T: Headed,
         F: FnMut(Attempt) -> Fut,
@@ -289,16 +298,16 @@ impl Client {
     }
 
     /// Allocates a new request id that stays valid for `window` of log time.
-    pub(crate) async fn ticket(&self, window: Duration) -> Result<Ticket, Error> {
+    pub(crate) async fn allocate_ticket(&self, window: Duration) -> Result<Ticket, Error> {
         let now = self.log_time().await?;
-        Ok(self.inner.requests.ticket(now, window).await)
+        Ok(self.inner.requests.allocate_ticket(now, window).await)
     }
 
     /// Allocates a request id for a call that may wait for a long time. The id is outside the client's sequence, so the
     /// cluster can discard the stored responses of later requests in the meantime.
-    pub(crate) async fn separate_ticket(&self, window: Duration) -> Result<Ticket, Error> {
+    pub(crate) async fn allocate_unsequenced_ticket(&self, window: Duration) -> Result<Ticket, Error> {
         let now = self.log_time().await?;
-        Ok(self.inner.requests.separate_ticket(now, window))
+        Ok(self.inner.requests.allocate_unsequenced_ticket(now, window))
     }
 
     /// Returns the cluster's log time in milliseconds. Estimates it from a recent response if possible, and otherwise
@@ -315,7 +324,7 @@ impl Client {
         let has_log_time =
             |r: &tonic::Response<GetTimeResponse>| r.get_ref().header.as_ref().is_some_and(|h| h.log_time_ms > 0);
         let answered = self
-            .call_for(Purpose::Lease, &Patience::default(), |attempt| async move {
+            .call_with_purpose(Purpose::Lease, &Patience::default(), |attempt| async move {
                 let response = GetTimeRequest {}.send(attempt.channel, attempt.timeout).await?;
                 if has_log_time(&response) {
                     Ok(response)

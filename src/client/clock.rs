@@ -54,7 +54,7 @@ impl LogClock {
 }
 
 /// Returns the deadline of a timeout that starts now. A timeout that would overflow the clock is clamped to 30 years.
-pub(crate) fn deadline(limit: Duration) -> Instant {
+pub(crate) fn deadline_after(limit: Duration) -> Instant {
     Instant::now() + limit.min(limits::MAX_TIMEOUT)
 }
 

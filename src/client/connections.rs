@@ -50,7 +50,7 @@ pub enum Purpose {
 
 /// A guard that counts a call as in flight on its connection until the guard is dropped.
 #[derive(Debug, Clone)]
-pub(crate) struct InUse {
+pub(crate) struct InFlightGuard {
     _call: Arc<()>,
 }
 
@@ -87,12 +87,12 @@ impl Connections {
     }
 
     /// Returns how many TCP connections to this replica have closed or failed.
-    pub(crate) fn closed(&self) -> u64 {
+    pub(crate) fn closed_count(&self) -> u64 {
         self.route.closed_connections()
     }
 
     /// Returns the least loaded connection for `purpose`, opening one if needed. Must be called within a Tokio runtime.
-    pub(crate) fn take(&mut self, purpose: Purpose) -> (Channel, InUse) {
+    pub(crate) fn least_loaded(&mut self, purpose: Purpose) -> (Channel, InFlightGuard) {
         let open = match purpose {
             Purpose::Lease => &mut self.leases,
             Purpose::Wait => &mut self.waits,
@@ -113,7 +113,7 @@ impl Connections {
         }
         let least =
             open.iter().min_by_key(|connection| connection.in_use()).expect("one was just opened, or all are full");
-        (least.channel.clone(), InUse { _call: Arc::clone(&least.calls) })
+        (least.channel.clone(), InFlightGuard { _call: Arc::clone(&least.calls) })
     }
 }
 
@@ -133,19 +133,20 @@ mod tests {
     use super::*;
 
     fn no_connections() -> Connections {
-        Connections::new(Route::to("http://127.0.0.1:1", None).expect("a URL"))
+        Connections::new(Route::new("http://127.0.0.1:1", None).expect("a URL"))
     }
 
     #[tokio::test]
     async fn opens_connections_on_demand_up_to_the_limit() {
         let mut connections = no_connections();
         let mut calls: Vec<_> =
-            (0..limits::MAX_CALLS_PER_CONNECTION).map(|_| connections.take(Purpose::Wait)).collect();
+            (0..limits::MAX_CALLS_PER_CONNECTION).map(|_| connections.least_loaded(Purpose::Wait)).collect();
         assert_eq!(connections.waits.len(), 1);
-        calls.push(connections.take(Purpose::Wait));
+        calls.push(connections.least_loaded(Purpose::Wait));
         assert_eq!(connections.waits.len(), 2);
         calls.extend(
-            (0..limits::MAX_CALLS_PER_CONNECTION * limits::MAX_CONNECTIONS).map(|_| connections.take(Purpose::Wait)),
+            (0..limits::MAX_CALLS_PER_CONNECTION * limits::MAX_CONNECTIONS)
+                .map(|_| connections.least_loaded(Purpose::Wait)),
         );
         assert_eq!(connections.waits.len(), limits::MAX_CONNECTIONS);
         let (most, least) = (
@@ -164,7 +165,7 @@ mod tests {
         let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         for _ in 0..limits::MAX_CONNECTIONS * 2 {
             let runtime = runtime();
-            runtime.block_on(async { drop(connections.take(Purpose::Lease)) });
+            runtime.block_on(async { drop(connections.least_loaded(Purpose::Lease)) });
             assert!(!connections.leases[0].runtime_sentinel.is_finished());
             drop(runtime);
             assert!(connections.leases[0].runtime_sentinel.is_finished());

@@ -18,9 +18,9 @@ use remuda_transport::Dialer;
 use remuda_wire::execution_endpoint::ExecutionEndpoint;
 use tonic::transport::Channel;
 
-use crate::connections::{Connections, InUse, Purpose};
+use crate::connections::{Connections, InFlightGuard, Purpose};
 use crate::error::Error;
-use crate::identity::{CheckLock, Identity, Sender};
+use crate::identity::{CheckLock, ClusterIdentity, Sender};
 use crate::private::transport_is_private;
 use crate::route::{Route, UNIX_SOCKET_PREFIX, normalize_url};
 use crate::token::{Credentials, TokenHeader};
@@ -32,10 +32,10 @@ mod limits {
     /// The maximum number of endpoints, configured and discovered. A cluster has at most seven voters.
     pub(super) const MAX_ENDPOINTS: usize = 32;
     /// How long a failed endpoint is skipped while others are available. This is about the duration of one election.
-    pub(super) const FAILED_COOLDOWN: Duration = Duration::from_secs(1);
+    pub(super) const FAILED_ENDPOINT_COOLDOWN: Duration = Duration::from_secs(1);
     /// How long a discovered address is skipped if it has never responded. It is probably private to the cluster's
     /// network, and each connection attempt would delay a call.
-    pub(super) const UNREACHED_COOLDOWN: Duration = Duration::from_secs(60);
+    pub(super) const UNREACHABLE_ENDPOINT_COOLDOWN: Duration = Duration::from_secs(60);
     /// The maximum size of an HTTP/2 frame from an agent, in bytes. Agents accept frames of the same size. With the
     /// usual 16 KiB, handling the frames costs more than handling their contents.
     pub(super) const MAX_FRAME_SIZE: u32 = 128 << 10;
@@ -53,7 +53,7 @@ pub struct Endpoints {
 #[derive(Debug)]
 struct EndpointSet {
     members: Vec<Member>,
-    identity: Identity,
+    identity: ClusterIdentity,
     /// The TLS dialer for all connections, including those to discovered replicas. If it is `None`, connections use
     /// plain text.
     dialer: Option<Dialer>,
@@ -79,16 +79,16 @@ struct Member {
 impl EndpointSet {
     /// Returns `true` if `member` is known to belong to another cluster.
     fn is_foreign(&self, member: &Member) -> bool {
-        self.identity.is_foreign(&member.url, member.connections.closed())
+        self.identity.is_foreign(&member.url, member.connections.closed_count())
     }
 
     /// Returns `true` if `member` has not failed recently and is not known to belong to another cluster.
     fn is_preferred(&self, member: &Member, now: Instant) -> bool {
         let has_recovered = |failed| {
             let wait = if self.identity.is_accepted(&member.url) {
-                limits::FAILED_COOLDOWN
+                limits::FAILED_ENDPOINT_COOLDOWN
             } else {
-                limits::UNREACHED_COOLDOWN
+                limits::UNREACHABLE_ENDPOINT_COOLDOWN
             };
             now.saturating_duration_since(failed) > wait
         };
@@ -106,11 +106,11 @@ impl EndpointSet {
 
 impl Member {
     fn new(url: String, dialer: Option<&Dialer>) -> Result<Self, Error> {
-        Ok(Self { connections: Connections::new(Route::to(&url, dialer)?), url, failed: None, check: Arc::default() })
+        Ok(Self { connections: Connections::new(Route::new(&url, dialer)?), url, failed: None, check: Arc::default() })
     }
 
-    fn take(&mut self, purpose: Purpose) -> (Chosen, InUse) {
-        let (channel, in_use) = self.connections.take(purpose);
+    fn take(&mut self, purpose: Purpose) -> (Chosen, InFlightGuard) {
+        let (channel, in_use) = self.connections.least_loaded(purpose);
         (Chosen { url: self.url.clone(), channel }, in_use)
     }
 }
@@ -133,11 +133,11 @@ impl Endpoints {
     /// # Errors
     /// Returns `INVALID_FIELD` if there are no endpoints, more than 32, or one that is not a valid URL.
     pub fn new<S: AsRef<str>>(endpoints: impl IntoIterator<Item = S>) -> Result<Self, Error> {
-        Self::with(endpoints, None)
+        Self::with_dialer(endpoints, None)
     }
 
     /// Creates a set like [`Endpoints::new`]. Connections use TLS if `dialer` is given.
-    pub(crate) fn with<S: AsRef<str>>(
+    pub(crate) fn with_dialer<S: AsRef<str>>(
         endpoints: impl IntoIterator<Item = S>,
         dialer: Option<Dialer>,
     ) -> Result<Self, Error> {
@@ -164,7 +164,7 @@ impl Endpoints {
         // A caller that is trusted on a replica's local socket is not trusted on other replicas' TCP ports, so do not
         // discover those.
         let fixed = members.iter().any(|member| member.url.starts_with(UNIX_SOCKET_PREFIX));
-        let identity = Identity::new(members.iter().map(|member| member.url.clone()).collect());
+        let identity = ClusterIdentity::new(members.iter().map(|member| member.url.clone()).collect());
         let set = EndpointSet { members, identity, dialer, fixed, sticky: false, leader: None, leader_term: 0, next };
         Ok(Self { set: Mutex::new(set), credentials: None })
     }
@@ -237,13 +237,13 @@ impl Endpoints {
     }
 
     /// Chooses an endpoint like [`Endpoints::choose`], with a connection suited to `purpose`. The connection counts the
-    /// call until the returned guard is dropped. The endpoint must pass [`check`](crate::identity::check) before it is
-    /// used.
-    pub(crate) fn choose_for(&self, purpose: Purpose, tried: &[String]) -> Option<(Chosen, InUse)> {
+    /// call until the returned guard is dropped. The endpoint must pass
+    /// [`verify_cluster`](crate::identity::verify_cluster) before it is used.
+    pub(crate) fn choose_for(&self, purpose: Purpose, tried: &[String]) -> Option<(Chosen, InFlightGuard)> {
         self.choose_at(purpose, tried, Instant::now())
     }
 
-    fn choose_at(&self, purpose: Purpose, tried: &[String], now: Instant) -> Option<(Chosen, InUse)> {
+    fn choose_at(&self, purpose: Purpose, tried: &[String], now: Instant) -> Option<(Chosen, InFlightGuard)> {
         let mut set = self.set.lock();
         let untried = |m: &Member| !tried.contains(&m.url);
         let is_preferred = |m: &Member| set.is_preferred(m, now);
@@ -267,12 +267,12 @@ impl Endpoints {
     /// Returns the endpoint with this URL, or `None` if it is not in the set. Must be called within a Tokio runtime.
     pub fn at(&self, url: &str) -> Option<Chosen> {
         let is_accepted = self.set.lock().identity.is_accepted(url);
-        self.at_for(Purpose::Other, url).filter(|_| is_accepted).map(|(chosen, _)| chosen)
+        self.connection_to(Purpose::Other, url).filter(|_| is_accepted).map(|(chosen, _)| chosen)
     }
 
     /// Returns the endpoint with this URL and a connection suited to `purpose`. See [`Endpoints::choose_for`] for the
     /// guard.
-    pub(crate) fn at_for(&self, purpose: Purpose, url: &str) -> Option<(Chosen, InUse)> {
+    pub(crate) fn connection_to(&self, purpose: Purpose, url: &str) -> Option<(Chosen, InFlightGuard)> {
         self.set.lock().members.iter_mut().find(|m| m.url == url).map(|member| member.take(purpose))
     }
 
@@ -298,15 +298,15 @@ impl Endpoints {
     }
 
     /// Returns the id of the client's cluster, or an empty string until a replica has responded.
-    pub(crate) fn cluster(&self) -> String {
-        self.set.lock().identity.cluster().to_owned()
+    pub(crate) fn cluster_id(&self) -> String {
+        self.set.lock().identity.cluster_id().to_owned()
     }
 
     /// Returns the lock for checking the cluster id of `url`, or `None` if no check is needed.
     pub(crate) fn pending_check(&self, url: &str) -> Option<Arc<CheckLock>> {
         let set = self.set.lock();
         let Some(member) = set.members.iter().find(|m| m.url == url) else { return Some(Arc::default()) };
-        (!set.identity.is_verified(url, member.connections.closed())).then(|| Arc::clone(&member.check))
+        (!set.identity.is_verified(url, member.connections.closed_count())).then(|| Arc::clone(&member.check))
     }
 
     /// Records a message that `url` has just sent, and applies its leader hint. Returns `false` if the message came
@@ -314,10 +314,10 @@ impl Endpoints {
     pub(crate) fn observe(&self, url: &str, sender: Sender<'_>) -> bool {
         let mut set = self.set.lock();
         let Some(member) = set.members.iter().find(|m| m.url == url) else {
-            return sender.cluster == set.identity.cluster();
+            return sender.cluster == set.identity.cluster_id();
         };
-        let closed = member.connections.closed();
-        let current = set.identity.cluster();
+        let closed = member.connections.closed_count();
+        let current = set.identity.cluster_id();
         let is_different = !current.is_empty() && !sender.cluster.is_empty() && sender.cluster != current;
         if !set.identity.record(url, closed, sender, Instant::now()) {
             return false;
@@ -326,20 +326,20 @@ impl Endpoints {
             set.forget_learned(url);
         }
         drop(set);
-        self.follow(sender);
+        self.follow_leader_hint(sender);
         true
     }
 
     /// Records that the client's cluster has served a call whose response carries no cluster id.
-    pub(crate) fn served(&self) {
+    pub(crate) fn record_served(&self) {
         self.set.lock().identity.record_served(Instant::now());
     }
 
     /// Applies the leader hint of a message, and returns `true` if the message came from the client's cluster. Unlike
     /// [`Endpoints::observe`], this concludes nothing about the sender, so it suits stream messages, which may have
     /// been buffered for a long time.
-    pub(crate) fn follow(&self, sender: Sender<'_>) -> bool {
-        let is_ours = !sender.cluster.is_empty() && sender.cluster == self.set.lock().identity.cluster();
+    pub(crate) fn follow_leader_hint(&self, sender: Sender<'_>) -> bool {
+        let is_ours = !sender.cluster.is_empty() && sender.cluster == self.set.lock().identity.cluster_id();
         if is_ours {
             self.hint(sender.leader, sender.leader_term);
         }
@@ -393,9 +393,9 @@ pub fn names_none(text: &str) -> bool {
 pub fn channel(url: &str) -> Result<Channel, Error> {
     let route = match ExecutionEndpoint::parse(url) {
         Some(ExecutionEndpoint { address, certificate: Some(certificate) }) => {
-            Route::to(&normalize_url(&address, true), Some(&Dialer::to_certificate(certificate)))
+            Route::new(&normalize_url(&address, true), Some(&Dialer::to_certificate(certificate)))
         }
-        _ => Route::to(&normalize_url(url, false), None),
+        _ => Route::new(&normalize_url(url, false), None),
     };
     let mut route = route?;
     route.endpoint = route.endpoint.max_frame_size(limits::MAX_FRAME_SIZE);
@@ -403,7 +403,7 @@ pub fn channel(url: &str) -> Result<Channel, Error> {
 }
 
 /// How long the client skips a failed endpoint while others are available.
-pub const PASSED_OVER: Duration = limits::FAILED_COOLDOWN;
+pub const PASSED_OVER: Duration = limits::FAILED_ENDPOINT_COOLDOWN;
 
 #[cfg(test)]
 mod tests {
@@ -446,7 +446,7 @@ mod tests {
         set.hint("b:1", 5);
         let other = set.choose(&[]).map(|c| c.url);
         assert_ne!(other.as_deref(), Some("http://b:1"), "a follower that still believes in the dead leader");
-        let later = set.choose_at(Purpose::Lease, &[], Instant::now() + limits::FAILED_COOLDOWN * 2);
+        let later = set.choose_at(Purpose::Lease, &[], Instant::now() + limits::FAILED_ENDPOINT_COOLDOWN * 2);
         assert_eq!(later.map(|(c, _)| c.url).as_deref(), Some("http://b:1"));
         set.hint("d:1", 4);
         assert_eq!(set.urls().len(), 3, "an old hint does not even add its endpoint");
@@ -460,7 +460,7 @@ mod tests {
         for _ in 0..3 {
             let first = chosen(Duration::ZERO).expect("there are three");
             set.urls().iter().for_each(|url| set.hint(url, 5));
-            assert!((0..5).all(|_| chosen(limits::FAILED_COOLDOWN * 2).as_ref() == Some(&first)));
+            assert!((0..5).all(|_| chosen(limits::FAILED_ENDPOINT_COOLDOWN * 2).as_ref() == Some(&first)));
             set.failed(&first);
             used.push(first);
         }

@@ -267,7 +267,7 @@ fn caused_by<E: std::error::Error + 'static>(status: &Status) -> bool {
 /// Marks a status that this library created before the call was sent. It is attached as the status's source.
 #[derive(Debug, thiserror::Error)]
 #[error("nothing was sent")]
-pub(crate) struct Unsent;
+pub(crate) struct UnsentMarker;
 
 /// Returns `true` if a status without an `ErrorInfo` proves that no replica has seen the call.
 ///
@@ -276,7 +276,7 @@ pub(crate) struct Unsent;
 fn never_sent(status: &Status) -> bool {
     matches!(status.code(), Code::Unimplemented | Code::Unauthenticated)
         || connect_failed(status)
-        || caused_by::<Unsent>(status)
+        || caused_by::<UnsentMarker>(status)
 }
 
 /// Returns the message of `status` followed by its chain of causes. tonic leaves the cause of a transport failure out
@@ -387,7 +387,7 @@ mod tests {
             assert_eq!(Error::from_status(&Status::new(code, "x")).outcome(), expected, "{code:?}");
         }
         let mut unsent = Status::out_of_range("too large");
-        unsent.set_source(std::sync::Arc::new(Unsent));
+        unsent.set_source(std::sync::Arc::new(UnsentMarker));
         assert_eq!(Error::from_status(&unsent).outcome(), Outcome::Absent);
     }
 }

@@ -25,7 +25,7 @@ use tonic::{Code, Request, Status, Streaming};
 
 use crate::backoff::Backoff;
 use crate::client::Client;
-use crate::clock::deadline;
+use crate::clock::deadline_after;
 use crate::endpoints;
 use crate::error::{Error, Outcome, reason};
 use crate::lease::LeaseKey;
@@ -338,7 +338,7 @@ impl Execution {
     /// # Errors
     /// Fails if the agent refuses the request or cannot be reached.
     pub async fn has_read_input(&self) -> Result<Option<bool>, Error> {
-        Ok(self.write_nothing().await?.read)
+        Ok(self.query_input_status().await?.read)
     }
 
     /// Returns the number of bytes of standard input that the agent has accepted so far. Pass this offset to
@@ -347,10 +347,10 @@ impl Execution {
     /// # Errors
     /// Fails if the agent refuses the request or cannot be reached.
     pub async fn written(&self) -> Result<u64, Error> {
-        Ok(self.write_nothing().await?.accepted)
+        Ok(self.query_input_status().await?.accepted)
     }
 
-    async fn write_nothing(&self) -> Result<WriteInputResponse, Error> {
+    async fn query_input_status(&self) -> Result<WriteInputResponse, Error> {
         let (lease, execution) = self.command_reference();
         let request = WriteInputRequest { lease, execution, ..Default::default() };
         self.call(&request, async |mut agent, r| agent.write_input(r).await).await
@@ -426,7 +426,7 @@ impl Execution {
         Error::own(reason::AGENT_TOO_OLD, Code::Unimplemented, Outcome::Absent, message)
     }
 
-    fn agent(&self) -> Result<ExecutionServiceClient<Channel>, Error> {
+    fn agent_client(&self) -> Result<ExecutionServiceClient<Channel>, Error> {
         let channel = self.connection.lock().channel.clone();
         channel.map(ExecutionServiceClient::new).ok_or_else(|| {
             let message = format!("the agent of {} is not connected to the cluster", self.key.worker);
@@ -450,12 +450,12 @@ impl Execution {
     where
         F: AsyncFn(ExecutionServiceClient<Channel>, Request<Q>) -> Result<tonic::Response<A>, Status>,
     {
-        let until = deadline(self.unreachable_timeout);
+        let until = deadline_after(self.unreachable_timeout);
         let mut backoff = RECONNECT_BACKOFF;
         loop {
             let mut sent = Request::new(request());
             sent.set_timeout(limits::CALL_TIMEOUT);
-            let error = match self.agent() {
+            let error = match self.agent_client() {
                 Err(error) => error,
                 Ok(agent) => match tokio::time::timeout(limits::CALL_TIMEOUT, send(agent, sent)).await {
                     Ok(Ok(response)) => return Ok(response.into_inner()),
@@ -587,7 +587,7 @@ impl Attachment<'_> {
         let (lease, execution) = self.execution.command_reference();
         let request =
             AttachExecutionRequest { lease, execution, stdout_offset: self.stdout, stderr_offset: self.stderr };
-        let mut agent = self.execution.agent()?;
+        let mut agent = self.execution.agent_client()?;
         let opened = tokio::time::timeout(limits::ATTACH_TIMEOUT, agent.attach_execution(Request::new(request))).await;
         let stream = match opened {
             Ok(Ok(response)) => response.into_inner(),

@@ -68,7 +68,7 @@ impl<'a> Sender<'a> {
 
 /// Tracks the id of a client's cluster, and the cluster id that each endpoint has reported.
 #[derive(Debug, Default)]
-pub(crate) struct Identity {
+pub(crate) struct ClusterIdentity {
     /// The URLs that the client was configured with.
     configured: Vec<String>,
     /// The id of the client's cluster, or empty until a configured endpoint has reported one.
@@ -89,12 +89,12 @@ struct ReportedCluster {
     closed: u64,
 }
 
-impl Identity {
+impl ClusterIdentity {
     pub(crate) fn new(configured: Vec<String>) -> Self {
         Self { configured, ..Self::default() }
     }
 
-    pub(crate) fn cluster(&self) -> &str {
+    pub(crate) fn cluster_id(&self) -> &str {
         &self.cluster
     }
 
@@ -196,7 +196,7 @@ pub(crate) type CheckLock = tokio::sync::Mutex<Option<(Instant, Result<bool, Err
 /// # Errors
 /// Fails if the endpoint does not respond within `timeout`. The caller's own call has not been sent, so the outcome is
 /// always [`Outcome::Absent`].
-pub(crate) async fn check(endpoints: &Endpoints, chosen: &Chosen, timeout: Duration) -> Result<bool, Error> {
+pub(crate) async fn verify_cluster(endpoints: &Endpoints, chosen: &Chosen, timeout: Duration) -> Result<bool, Error> {
     let Some(lock) = endpoints.pending_check(&chosen.url) else { return Ok(true) };
     let timeout = timeout.min(CHECK_TIMEOUT);
     let began = Instant::now();
@@ -230,8 +230,8 @@ async fn query_cluster_id(endpoints: &Endpoints, chosen: &Chosen, timeout: Durat
 }
 
 /// Returns the error for an endpoint that does not belong to the client's cluster.
-pub(crate) fn wrong_cluster(endpoints: &Endpoints, url: &str, outcome: Outcome) -> Error {
-    let message = format!("{url} does not belong to cluster {}", endpoints.cluster());
+pub(crate) fn wrong_cluster_error(endpoints: &Endpoints, url: &str, outcome: Outcome) -> Error {
+    let message = format!("{url} does not belong to cluster {}", endpoints.cluster_id());
     Error::own(reason::UNREACHABLE, Code::Unavailable, outcome, message)
 }
 
@@ -245,9 +245,9 @@ mod tests {
 
     /// Returns the identity of a client that is configured with `a` and `b` and has been served by `a`. Also returns a
     /// function that converts elapsed seconds to an instant.
-    fn served_by_a() -> (Identity, impl Fn(u64) -> Instant) {
+    fn served_by_a() -> (ClusterIdentity, impl Fn(u64) -> Instant) {
         let start = Instant::now();
-        let mut identity = Identity::new(vec!["a".into(), "b".into()]);
+        let mut identity = ClusterIdentity::new(vec!["a".into(), "b".into()]);
         assert!(identity.record("a", 0, serving("old"), start));
         (identity, move |seconds| start + Duration::from_secs(seconds))
     }
@@ -259,7 +259,7 @@ mod tests {
         assert!(!identity.record("b", 0, serving("new"), at(101)), "this could be an election");
         assert!(!identity.is_foreign("b", 0));
         assert!(identity.record("b", 0, serving("new"), at(104)));
-        assert_eq!(identity.cluster(), "new");
+        assert_eq!(identity.cluster_id(), "new");
         assert!(!identity.is_verified("a", 0) && !identity.is_foreign("a", 0));
     }
 

@@ -19,7 +19,7 @@ use crate::lease::{LeaseKey, Secret};
 use crate::name::WorkerId;
 
 /// How long the agent waits for new output before it responds.
-const OUTPUT_WAIT: prost_types::Duration = prost_types::Duration { seconds: 2, nanos: 0 };
+const OUTPUT_POLL_TIMEOUT: prost_types::Duration = prost_types::Duration { seconds: 2, nanos: 0 };
 /// The timeout for one call to the agent.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -102,7 +102,7 @@ impl Logs {
     /// Returns the same errors as [`Logs::commands`].
     pub async fn read(&self, id: &str, offsets: [u64; 2], wait: bool) -> Result<ReadOutputResponse, Error> {
         let ([stdout_offset, stderr_offset], lease) = (offsets, Some(lease_proof(&self.key)));
-        let (id, wait) = (id.to_owned(), wait.then_some(OUTPUT_WAIT));
+        let (id, wait) = (id.to_owned(), wait.then_some(OUTPUT_POLL_TIMEOUT));
         self.await_response(self.agent.clone().read_output(ReadOutputRequest {
             lease,
             id,

@@ -34,7 +34,7 @@
 /// Includes the manual's client page, so that its examples are compiled as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/guides/rust-and-grpc.md")]
-struct Manual;
+struct ManualDoctests;
 
 mod acquire;
 mod backoff;

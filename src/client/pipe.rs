@@ -20,7 +20,7 @@ use tonic::codegen::tokio_stream::{Stream, StreamExt as _};
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status, Streaming};
 
-use crate::error::Unsent;
+use crate::error::UnsentMarker;
 use crate::token::{TokenHeader, task_token, with_task_token};
 
 /// Size limits for call streams.
@@ -171,7 +171,7 @@ fn with_size<M: Message>(call: M) -> Result<(M, usize), Status> {
     if size > limits::CALL_BYTES {
         let message = format!("the call has {size} bytes; at most {} are allowed", limits::CALL_BYTES);
         let mut refused = Status::out_of_range(message);
-        refused.set_source(Arc::new(Unsent));
+        refused.set_source(Arc::new(UnsentMarker));
         return Err(refused);
     }
     Ok((call, size))

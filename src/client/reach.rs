@@ -22,7 +22,7 @@ use tonic::Code;
 
 use crate::acquire::Acquire;
 use crate::client::Client;
-use crate::clock::deadline;
+use crate::clock::deadline_after;
 use crate::error::{Error, Outcome};
 use crate::lease::{Lease, LeaseKey};
 use crate::name::WorkerId;
@@ -44,7 +44,7 @@ mod limits {
     /// The delay before background renewal starts. It must be well below the shortest lease, which lasts one second.
     pub(super) const RENEWAL_DELAY: Duration = Duration::from_millis(200);
     /// The time within which the cluster notices that an agent has stopped responding.
-    pub(super) const SILENCE_DETECTION_TIME: Duration = Duration::from_secs(10);
+    pub(super) const SILENCE_DETECTION_DELAY: Duration = Duration::from_secs(10);
     /// The interval at which to ask the cluster whether it still considers the agent unresponsive.
     pub(super) const SILENCE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 }
@@ -67,7 +67,7 @@ impl Client {
         acquire: &Acquire,
         mut given_up: impl FnMut(&WorkerId),
     ) -> Result<Lease, Error> {
-        let until = deadline(acquire.wait);
+        let until = deadline_after(acquire.wait);
         let mut unused = UnusedLease::new(self, self.acquire(acquire).await?, JobOutcome::Failure);
         let mut replacements = 0;
         loop {
@@ -81,7 +81,7 @@ impl Client {
                     answer = &mut answer => match answer {
                         Err(error) if is_unreachable(&error) => {
                             given_up(unused.lease.worker());
-                            unused.give_back().await;
+                            unused.return_worker().await;
                             if none_free {
                                 return Err(error);
                             }
@@ -101,7 +101,7 @@ impl Client {
             };
             replacements += 1;
             let mut first = std::mem::replace(&mut unused, UnusedLease::new(self, next, JobOutcome::Failure));
-            first.give_back().await;
+            first.return_worker().await;
         }
     }
 
@@ -130,7 +130,7 @@ impl Client {
         count: u32,
         mut given_up: impl FnMut(&WorkerId),
     ) -> Result<Vec<(LeaseKey, v1::Lease)>, Error> {
-        let until = deadline(acquire.wait);
+        let until = deadline_after(acquire.wait);
         let granted = if count == 0 { Vec::new() } else { self.acquire_granted(acquire, count).await? };
         let granted_at = Instant::now();
         // Do not record a failure against a worker unless its agent turns out to be unreachable.
@@ -150,7 +150,7 @@ impl Client {
                     let (mut silent, _) = std::mem::replace(entry, *other);
                     given_up(silent.lease.worker());
                     silent.outcome = JobOutcome::Failure;
-                    silent.give_back().await;
+                    silent.return_worker().await;
                 }
                 AgentCheck::Unreachable => break,
             }
@@ -164,7 +164,7 @@ impl Client {
         if let Some((worker, ended)) = ended {
             // The acquire is all-or-nothing, so return the other workers.
             for (unused, _) in &mut held {
-                unused.give_back().await;
+                unused.return_worker().await;
             }
             let message = format!("the lease of {worker} has ended: {}", ended.detail);
             return Err(Error::own(&ended.reason, Code::FailedPrecondition, Outcome::Absent, message));
@@ -217,14 +217,14 @@ impl Client {
         {
             return AgentCheck::Replaced(Box::new((unused, granted)));
         }
-        unused.give_back().await;
+        unused.return_worker().await;
         AgentCheck::Unreachable
     }
 
     /// Completes when the cluster still considers the worker's agent alive after it has had time to notice a failure.
     /// The network between this client and the agent is then at fault.
     async fn until_cluster_reports_agent_alive(&self, worker: &WorkerId) {
-        tokio::time::sleep(limits::SILENCE_DETECTION_TIME).await;
+        tokio::time::sleep(limits::SILENCE_DETECTION_DELAY).await;
         while self.lease(worker).await.is_ok_and(|lease| lease.agent_silent) {
             tokio::time::sleep(limits::SILENCE_POLL_INTERVAL).await;
         }
@@ -270,7 +270,7 @@ impl UnusedLease {
         !self.settled && self.lease.standing().ended.is_none()
     }
 
-    async fn give_back(&mut self) {
+    async fn return_worker(&mut self) {
         if !self.is_held() {
             return;
         }

@@ -40,7 +40,7 @@ pub(crate) mod limits {
 
 /// Allocates the request ids of one client.
 #[derive(Debug)]
-pub(crate) struct Requests {
+pub(crate) struct RequestIdAllocator {
     client_id: String,
     open: Mutex<SequenceState>,
     /// Wakes requests that are waiting for room in the sequence. It is notified once for each number that becomes
@@ -59,14 +59,14 @@ struct SequenceState {
 }
 
 impl SequenceState {
-    fn lowest(&self) -> u64 {
+    fn lowest_open(&self) -> u64 {
         self.open.first().copied().unwrap_or(self.next)
     }
 
     /// Opens the next sequence number, or returns `None` if it is too far above the lowest open one.
-    fn begin(&mut self) -> Option<u64> {
+    fn open_next_sequence(&mut self) -> Option<u64> {
         let sequence = self.next;
-        if sequence - self.lowest() >= limits::MAX_SEQUENCE_SPAN {
+        if sequence - self.lowest_open() >= limits::MAX_SEQUENCE_SPAN {
             self.has_waiters = true;
             return None;
         }
@@ -76,7 +76,7 @@ impl SequenceState {
     }
 }
 
-impl Requests {
+impl RequestIdAllocator {
     /// Creates an allocator with a new random client id.
     pub(crate) fn new() -> Arc<Self> {
         let mut client_id = uuid::Uuid::new_v4().simple().to_string();
@@ -87,9 +87,9 @@ impl Requests {
 
     /// Allocates the next sequence number for a request created at log time `now_ms`. Waits if older requests leave no
     /// room for it.
-    pub(crate) async fn ticket(self: &Arc<Self>, now_ms: u64, window: Duration) -> Ticket {
+    pub(crate) async fn allocate_ticket(self: &Arc<Self>, now_ms: u64, window: Duration) -> Ticket {
         let sequence = loop {
-            let begun = self.open.lock().begin();
+            let begun = self.open.lock().open_next_sequence();
             match begun {
                 Some(sequence) => break sequence,
                 // `Notify` stores a permit, so a number that closes after the check above is not missed.
@@ -100,7 +100,7 @@ impl Requests {
     }
 
     /// Allocates an id outside the sequence, for a request created at log time `now_ms` that may wait for a long time.
-    pub(crate) fn separate_ticket(self: &Arc<Self>, now_ms: u64, window: Duration) -> Ticket {
+    pub(crate) fn allocate_unsequenced_ticket(self: &Arc<Self>, now_ms: u64, window: Duration) -> Ticket {
         let number = {
             let mut open = self.open.lock();
             open.separate += 1;
@@ -116,9 +116,9 @@ impl Requests {
     fn close(&self, sequence: u64) {
         let (room, has_waiters) = {
             let mut open = self.open.lock();
-            let before = open.lowest();
+            let before = open.lowest_open();
             open.open.remove(&sequence);
-            (open.lowest() - before, open.has_waiters)
+            (open.lowest_open() - before, open.has_waiters)
         };
         if has_waiters {
             // Wake only as many waiters as there is room for. The others would just have to wait again.
@@ -130,7 +130,7 @@ impl Requests {
 /// The request id of one write. It lives from before the first attempt until the write is answered or abandoned.
 #[derive(Debug)]
 pub(crate) struct Ticket {
-    requests: Arc<Requests>,
+    requests: Arc<RequestIdAllocator>,
     id_number: RequestNumber,
     not_after_ms: u64,
 }
@@ -167,7 +167,7 @@ impl Ticket {
             not_after_ms: self.not_after_ms,
             attempt,
             answered_below: match self.id_number {
-                RequestNumber::Sequenced(_) => self.requests.open.lock().lowest(),
+                RequestNumber::Sequenced(_) => self.requests.open.lock().lowest_open(),
                 RequestNumber::Separate(_) => 0,
             },
         }
@@ -188,26 +188,29 @@ mod tests {
 
     #[tokio::test]
     async fn ids_are_short_enough_and_grow_by_one() {
-        let requests = Requests::new();
-        let (a, b) =
-            (requests.ticket(5, limits::REQUEST_LIFETIME).await, requests.ticket(5, limits::REQUEST_LIFETIME).await);
+        let requests = RequestIdAllocator::new();
+        let (a, b) = (
+            requests.allocate_ticket(5, limits::REQUEST_LIFETIME).await,
+            requests.allocate_ticket(5, limits::REQUEST_LIFETIME).await,
+        );
         let sequence = |t: &Ticket| t.request_id().split_once('/').map(|(_, s)| s.to_owned());
         assert_eq!((sequence(&a).as_deref(), sequence(&b).as_deref()), (Some("1"), Some("2")));
         assert_eq!(a.not_after_ms(), 60_005);
         for id_number in
             [RequestNumber::Sequenced(9_999_999_999_999_999_999), RequestNumber::Separate(9_999_999_999_999_999_999)]
         {
-            let longest = Ticket { requests: Requests::new(), id_number, not_after_ms: 0 };
+            let longest = Ticket { requests: RequestIdAllocator::new(), id_number, not_after_ms: 0 };
             assert!(longest.request_id().len() <= 36, "{}", longest.request_id());
         }
     }
 
     #[tokio::test]
     async fn a_retry_repeats_id_and_not_after() {
-        let requests = Requests::new();
-        for ticket in
-            [requests.ticket(7, limits::REQUEST_LIFETIME).await, requests.separate_ticket(7, limits::REQUEST_LIFETIME)]
-        {
+        let requests = RequestIdAllocator::new();
+        for ticket in [
+            requests.allocate_ticket(7, limits::REQUEST_LIFETIME).await,
+            requests.allocate_unsequenced_ticket(7, limits::REQUEST_LIFETIME),
+        ] {
             let (first, second) = (ticket.options(1), ticket.options(2));
             assert_eq!((&first.request_id, first.not_after_ms), (&second.request_id, second.not_after_ms));
             assert_eq!((first.attempt, second.attempt), (1, 2));
@@ -216,28 +219,30 @@ mod tests {
 
     #[tokio::test]
     async fn answered_below_tracks_the_oldest_sequenced_request_only() {
-        let requests = Requests::new();
-        let separate = requests.separate_ticket(0, limits::REQUEST_LIFETIME);
-        let (a, b) =
-            (requests.ticket(0, limits::REQUEST_LIFETIME).await, requests.ticket(0, limits::REQUEST_LIFETIME).await);
+        let requests = RequestIdAllocator::new();
+        let separate = requests.allocate_unsequenced_ticket(0, limits::REQUEST_LIFETIME);
+        let (a, b) = (
+            requests.allocate_ticket(0, limits::REQUEST_LIFETIME).await,
+            requests.allocate_ticket(0, limits::REQUEST_LIFETIME).await,
+        );
         assert_eq!((separate.options(1).answered_below, b.options(1).answered_below), (0, 1));
         drop(a);
         assert_eq!(b.options(2).answered_below, 2);
         drop(b);
-        let c = requests.ticket(0, limits::REQUEST_LIFETIME).await;
+        let c = requests.allocate_ticket(0, limits::REQUEST_LIFETIME).await;
         assert_eq!(c.options(1).answered_below, 3);
     }
 
     #[tokio::test]
     async fn request_waits_when_the_sequence_span_is_full() {
-        let requests = Requests::new();
-        let oldest = requests.ticket(0, limits::REQUEST_LIFETIME).await;
+        let requests = RequestIdAllocator::new();
+        let oldest = requests.allocate_ticket(0, limits::REQUEST_LIFETIME).await;
         for _ in 1..limits::MAX_SEQUENCE_SPAN {
-            requests.ticket(0, limits::REQUEST_LIFETIME).await;
+            requests.allocate_ticket(0, limits::REQUEST_LIFETIME).await;
         }
         let next = {
             let requests = Arc::clone(&requests);
-            tokio::spawn(async move { requests.ticket(0, limits::REQUEST_LIFETIME).await.request_id() })
+            tokio::spawn(async move { requests.allocate_ticket(0, limits::REQUEST_LIFETIME).await.request_id() })
         };
         // Both tasks run on this thread, so the other task is already waiting once the flag is set.
         while !requests.open.lock().has_waiters {

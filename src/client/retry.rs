@@ -25,11 +25,11 @@ use tonic::transport::Channel;
 use tonic::{Code, Response, Status, Streaming};
 
 use crate::backoff::RoundBackoff;
-use crate::clock::{BootInstant, LogClock, deadline};
-use crate::connections::{InUse, Purpose};
+use crate::clock::{BootInstant, LogClock, deadline_after};
+use crate::connections::{InFlightGuard, Purpose};
 use crate::endpoints::{Chosen, Endpoints};
 use crate::error::{Error, Outcome, reason};
-use crate::identity::{self, Sender, wrong_cluster};
+use crate::identity::{self, Sender, wrong_cluster_error};
 use crate::token::with_task_token;
 
 /// Default timeouts for calls.
@@ -179,24 +179,24 @@ where
     let mut retry = Retry::new(purpose, patience);
     loop {
         let Some((chosen, _in_use)) = retry.choose(endpoints) else {
-            retry.pause().await?;
+            retry.wait_for_next_round().await?;
             continue;
         };
-        let checked = identity::check(endpoints, &chosen, retry.attempt_timeout()?).await;
+        let checked = identity::verify_cluster(endpoints, &chosen, retry.attempt_timeout()?).await;
         let Chosen { url, channel } = chosen;
         match checked {
             Ok(true) => {}
             Ok(false) => {
-                retry.skip(endpoints, &url, Outcome::Absent);
+                retry.skip_foreign_endpoint(endpoints, &url, Outcome::Absent);
                 continue;
             }
             Err(error) => {
                 retry.attempts = retry.attempts.saturating_add(1);
-                retry.failed(endpoints, &url, error)?;
+                retry.record_failure(endpoints, &url, error)?;
                 continue;
             }
         }
-        let attempt = retry.begin(&url, channel)?;
+        let attempt = retry.begin_attempt(&url, channel)?;
         let (number, timeout, sent) = (attempt.number, attempt.timeout, BootInstant::now());
         let token = endpoints.token();
         let sending = with_task_token(token.clone(), async { send(attempt).await });
@@ -205,7 +205,7 @@ where
                 let answer = response.into_inner();
                 if let Some(header) = answer.header() {
                     if !record_sender(endpoints, &url, Sender::from_header(header)) {
-                        retry.skip(endpoints, &url, Outcome::Unknown);
+                        retry.skip_foreign_endpoint(endpoints, &url, Outcome::Unknown);
                         continue;
                     }
                     clock.observe(header.log_time_ms, BootInstant::now());
@@ -216,7 +216,7 @@ where
             Ok(Err(status)) => {
                 let error = Error::from_status(&status).with_endpoint(&url);
                 if Sender::from_error(&error).is_some_and(|sender| !record_sender(endpoints, &url, sender)) {
-                    retry.skip(endpoints, &url, error.outcome());
+                    retry.skip_foreign_endpoint(endpoints, &url, error.outcome());
                     continue;
                 }
                 if error.is(reason::REQUEST_TOO_OLD) {
@@ -225,10 +225,10 @@ where
                 // If the rejected token has been replaced, retry without counting a failure. The rejected attempt had
                 // no effect.
                 if error.code() != Code::Unauthenticated || !endpoints.has_replaced_token(token.as_ref()) {
-                    retry.failed(endpoints, &url, error)?;
+                    retry.record_failure(endpoints, &url, error)?;
                 }
             }
-            Err(_) => retry.failed(endpoints, &url, timeout_error(&url, timeout))?,
+            Err(_) => retry.record_failure(endpoints, &url, timeout_error(&url, timeout))?,
         }
     }
 }
@@ -239,7 +239,7 @@ fn record_sender(endpoints: &Endpoints, url: &str, sender: Sender<'_>) -> bool {
     if sender.cluster.is_empty() {
         // Responses on a call stream do not repeat the cluster id.
         if sender.is_serving {
-            endpoints.served();
+            endpoints.record_served();
         }
         return true;
     }
@@ -276,7 +276,7 @@ impl<'a> Retry<'a> {
         Self {
             purpose,
             patience,
-            deadline: deadline(patience.total),
+            deadline: deadline_after(patience.total),
             attempts: 0,
             round: Round::default(),
             backoff: RoundBackoff::default(),
@@ -285,9 +285,9 @@ impl<'a> Retry<'a> {
         }
     }
 
-    fn choose(&self, endpoints: &Endpoints) -> Option<(Chosen, InUse)> {
+    fn choose(&self, endpoints: &Endpoints) -> Option<(Chosen, InFlightGuard)> {
         let first = self.patience.first.as_ref().filter(|url| !self.round.tried.contains(url));
-        let first = first.and_then(|url| endpoints.at_for(self.purpose, url));
+        let first = first.and_then(|url| endpoints.connection_to(self.purpose, url));
         first.or_else(|| endpoints.choose_for(self.purpose, &self.round.tried))
     }
 
@@ -297,7 +297,7 @@ impl<'a> Retry<'a> {
         if remaining.is_zero() { Err(self.give_up()) } else { Ok(self.patience.attempt.min(remaining)) }
     }
 
-    fn begin(&mut self, url: &str, channel: Channel) -> Result<Attempt, Error> {
+    fn begin_attempt(&mut self, url: &str, channel: Channel) -> Result<Attempt, Error> {
         let timeout = self.attempt_timeout()?;
         self.attempts = self.attempts.saturating_add(1);
         Ok(Attempt { channel, url: url.to_owned(), timeout, number: self.attempts })
@@ -305,17 +305,17 @@ impl<'a> Retry<'a> {
 
     /// Skips an endpoint that belongs to another cluster. Errors from the client's own cluster are more informative, so
     /// this does not replace them.
-    fn skip(&mut self, endpoints: &Endpoints, url: &str, outcome: Outcome) {
+    fn skip_foreign_endpoint(&mut self, endpoints: &Endpoints, url: &str, outcome: Outcome) {
         tracing::debug!(url, "skipping an endpoint of another cluster");
         endpoints.failed(url);
         self.round.tried.push(url.to_owned());
         self.outcome_unknown |= outcome == Outcome::Unknown;
-        self.last_error.get_or_insert_with(|| wrong_cluster(endpoints, url, outcome));
+        self.last_error.get_or_insert_with(|| wrong_cluster_error(endpoints, url, outcome));
     }
 
     /// Records a failed attempt. Returns an error if the failure is final or no attempts are left, and `Ok` if the call
     /// should be retried.
-    fn failed(&mut self, endpoints: &Endpoints, url: &str, error: Error) -> Result<(), Error> {
+    fn record_failure(&mut self, endpoints: &Endpoints, url: &str, error: Error) -> Result<(), Error> {
         self.round.tried.push(url.to_owned());
         if error.is(DISK_LOW) || error.is(UNKNOWN_METHOD) {
             self.round.unable = Some(error.clone());
@@ -336,7 +336,7 @@ impl<'a> Retry<'a> {
     }
 
     /// Waits before another round, or returns the call's error if another round cannot help.
-    async fn pause(&mut self) -> Result<(), Error> {
+    async fn wait_for_next_round(&mut self) -> Result<(), Error> {
         let remaining = self.deadline.saturating_duration_since(Instant::now());
         // Every replica that responded lacks the method or disk space. Endpoints that are down may stay down, so do not
         // wait for them.
@@ -345,7 +345,7 @@ impl<'a> Retry<'a> {
             return Err(self.give_up());
         }
         let round = std::mem::take(&mut self.round);
-        let pause = self.backoff.pause(round.busy.as_ref());
+        let pause = self.backoff.next_delay(round.busy.as_ref());
         if round.unable.is_some() {
             self.last_error = round.busy;
         }

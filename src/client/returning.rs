@@ -9,9 +9,9 @@ use remuda_wire::state_reasons;
 use remuda_wire::v1::{self, JobOutcome, r#return::Result as Ended};
 
 use crate::client::Client;
-use crate::clock::deadline;
+use crate::clock::deadline_after;
 use crate::error::{Error, Outcome};
-use crate::lease::{LeaseKey, to_proto};
+use crate::lease::{LeaseKey, duration_to_proto};
 use crate::name::{JobId, WorkerId};
 use crate::retry::Patience;
 
@@ -166,13 +166,13 @@ impl Client {
         }
     }
 
-    /// Waits up to `patience` for the return `name` to finish, and fails unless the worker was found clean.
+    /// Waits up to `timeout` for the return `name` to finish, and fails unless the worker was found clean.
     ///
     /// # Errors
     /// See [`WorkerReturnError`] for the ways in which a return can fail.
-    pub async fn finish_return(&self, name: &str, patience: Duration) -> Result<v1::Return, WorkerReturnError> {
+    pub async fn finish_return(&self, name: &str, timeout: Duration) -> Result<v1::Return, WorkerReturnError> {
         let unfinished = |last| WorkerReturnError::Unfinished { return_name: name.to_owned(), committed: true, last };
-        let ret = match self.wait_return(name, patience).await {
+        let ret = match self.wait_return(name, timeout).await {
             Ok(ret) => ret,
             Err(e) if e.code() == tonic::Code::NotFound => return Err(WorkerReturnError::Refused(e)),
             Err(e) => return Err(unfinished(e)),
@@ -184,17 +184,17 @@ impl Client {
                 Err(WorkerReturnError::Maintenance { return_name, reason: ret.reason, evidence: ret.evidence })
             }
             Ended::Lost => Err(WorkerReturnError::Lost { return_name }),
-            Ended::Unspecified => Err(unfinished(still_in_progress_error(name, patience))),
+            Ended::Unspecified => Err(unfinished(still_in_progress_error(name, timeout))),
         }
     }
 
-    /// Waits up to `patience` for the return `name` to finish, and returns its record. The record shows an unfinished
+    /// Waits up to `timeout` for the return `name` to finish, and returns its record. The record shows an unfinished
     /// return if the time ran out.
     ///
     /// # Errors
     /// Returns `RETURN_NOT_FOUND` if there is no such return. Also fails if no replica responds.
-    pub async fn wait_return(&self, name: &str, patience: Duration) -> Result<v1::Return, Error> {
-        let until = deadline(patience);
+    pub async fn wait_return(&self, name: &str, timeout: Duration) -> Result<v1::Return, Error> {
+        let until = deadline_after(timeout);
         let mut min_revision = 0;
         loop {
             let remaining = until.saturating_duration_since(Instant::now());
@@ -202,7 +202,7 @@ impl Client {
             let request = v1::GetReturnRequest {
                 name: name.to_owned(),
                 read: Some(v1::ReadOptions { min_revision, ..Default::default() }),
-                wait: (!wait.is_zero()).then(|| to_proto("wait", wait)).transpose()?,
+                wait: (!wait.is_zero()).then(|| duration_to_proto("wait", wait)).transpose()?,
             };
             let answer = self.ask_with(Patience::waiting(wait), request).await?.answer;
             min_revision = answer.header.as_ref().map_or(min_revision, |h| h.revision.max(min_revision));
@@ -239,7 +239,7 @@ fn commit_unknown_error(key: &LeaseKey, last: Error) -> WorkerReturnError {
     WorkerReturnError::Unfinished { return_name: key.worker.to_string(), committed: false, last }
 }
 
-fn still_in_progress_error(name: &str, patience: Duration) -> Error {
-    let message = format!("{name} was still in progress after {patience:?}");
+fn still_in_progress_error(name: &str, timeout: Duration) -> Error {
+    let message = format!("{name} was still in progress after {timeout:?}");
     Error::own(crate::error::reason::DEADLINE_PASSED, tonic::Code::DeadlineExceeded, Outcome::Unknown, message)
 }

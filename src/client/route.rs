@@ -46,7 +46,7 @@ impl Drop for CloseGuard {
 
 impl Route {
     /// Creates the route to `url`, which must have been normalized with [`normalize_url`].
-    pub(crate) fn to(url: &str, dialer: Option<&Dialer>) -> Result<Self, Error> {
+    pub(crate) fn new(url: &str, dialer: Option<&Dialer>) -> Result<Self, Error> {
         let bad = |why: &dyn Display| Error::invalid(format!("{url:?} is not an endpoint: {why}"));
         // A Unix socket cannot be eavesdropped on, so it needs no TLS. tonic gives it a placeholder address.
         let is_socket = url.starts_with(UNIX_SOCKET_PREFIX);

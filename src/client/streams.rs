@@ -39,7 +39,7 @@ impl Streams {
 
     /// Sends one attempt. Uses a stream if both the call and the replica support that, and a unary call otherwise.
     pub(crate) async fn send<R: Call>(&self, request: R, attempt: Attempt) -> Result<Response<R::Answer>, Status> {
-        let pipe = if R::STREAMED { self.pipe(&attempt) } else { None };
+        let pipe = if R::STREAMED { self.stream_for(&attempt) } else { None };
         let Some(pipe) = pipe else { return request.send(attempt.channel, attempt.timeout).await };
         let answer = pipe.call(|tag| LeaseCall { tag, call: request.streamed() }).await?;
         R::answered(answer)
@@ -48,10 +48,10 @@ impl Streams {
     }
 
     /// Returns the stream to the attempt's replica. It uses the lease connection, where waiting calls cannot block it.
-    fn pipe(&self, attempt: &Attempt) -> Option<Arc<Pipe<LeaseCalls>>> {
+    fn stream_for(&self, attempt: &Attempt) -> Option<Arc<Pipe<LeaseCalls>>> {
         self.pipes.get_or_open(&attempt.url, || {
             let client = self.client.upgrade()?;
-            let (chosen, _in_use) = client.endpoints.at_for(Purpose::Lease, &attempt.url)?;
+            let (chosen, _in_use) = client.endpoints.connection_to(Purpose::Lease, &attempt.url)?;
             Some(Pipe::open(chosen.channel, self.header_observer()))
         })
     }
@@ -62,7 +62,7 @@ impl Streams {
         let client = Weak::clone(&self.client);
         Box::new(move |header| {
             if let Some(client) = client.upgrade()
-                && client.endpoints.follow(Sender::from_header(header))
+                && client.endpoints.follow_leader_hint(Sender::from_header(header))
             {
                 client.clock.observe(header.log_time_ms, BootInstant::now());
             }

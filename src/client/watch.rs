@@ -17,9 +17,9 @@ use tonic::{Code, Streaming};
 use crate::backoff::RoundBackoff;
 use crate::client::Client;
 use crate::clock::BootInstant;
-use crate::connections::{InUse, Purpose};
+use crate::connections::{InFlightGuard, Purpose};
 use crate::error::{Error, Outcome, reason};
-use crate::identity::{self, Sender, wrong_cluster};
+use crate::identity::{self, Sender, wrong_cluster_error};
 use crate::pipe;
 use crate::retry::is_transient;
 use crate::token::{TokenHeader, signed, with_task_token};
@@ -106,7 +106,7 @@ fn broken_stream_error(message: &str) -> Error {
 pub struct Changes {
     client: Client,
     options: WatchOptions,
-    stream: Option<(String, Streaming<WatchEventsResponse>, InUse)>,
+    stream: Option<(String, Streaming<WatchEventsResponse>, InFlightGuard)>,
     /// The access token with which the current stream was opened.
     access_token: Option<TokenHeader>,
     /// The token that resumes the watch after the last part that was delivered.
@@ -220,9 +220,9 @@ impl Changes {
         let endpoints = &self.client.inner.endpoints;
         let sender = Sender::from_header(header);
         if std::mem::take(&mut self.is_new_stream) && !endpoints.observe(url, sender) {
-            return Err(wrong_cluster(endpoints, url, Outcome::Absent));
+            return Err(wrong_cluster_error(endpoints, url, Outcome::Absent));
         }
-        if endpoints.follow(sender) {
+        if endpoints.follow_leader_hint(sender) {
             self.client.inner.clock.observe(header.log_time_ms, BootInstant::now());
         }
         Ok(())
@@ -266,16 +266,16 @@ impl Changes {
             self.options.from = From::Revision(revision + 1);
         }
         let Some((chosen, in_use)) = self.client.inner.endpoints.choose_for(Purpose::Watch, &self.tried) else {
-            tokio::time::sleep(self.backoff.pause(None)).await;
+            tokio::time::sleep(self.backoff.next_delay(None)).await;
             self.tried.clear();
             return Ok(());
         };
         self.tried.push(chosen.url.clone());
         let endpoints = &self.client.inner.endpoints;
-        let checked = identity::check(endpoints, &chosen, limits::OPEN_TIMEOUT).await;
+        let checked = identity::verify_cluster(endpoints, &chosen, limits::OPEN_TIMEOUT).await;
         if !matches!(checked, Ok(true)) {
             endpoints.failed(&chosen.url);
-            return Err(checked.err().unwrap_or_else(|| wrong_cluster(endpoints, &chosen.url, Outcome::Absent)));
+            return Err(checked.err().unwrap_or_else(|| wrong_cluster_error(endpoints, &chosen.url, Outcome::Absent)));
         }
         let mut service = EventServiceClient::new(chosen.channel).max_decoding_message_size(pipe::limits::ANSWER_BYTES);
         let request = self.request();

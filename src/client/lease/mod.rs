@@ -252,8 +252,8 @@ impl HeldLease {
             self.end(&result.refused, &result.detail);
             return true;
         }
-        let granted = duration(result.granted);
-        let renew_after = duration(result.renew_after).min(granted / 2);
+        let granted = duration_from_proto(result.granted);
+        let renew_after = duration_from_proto(result.renew_after).min(granted / 2);
         *self.renew_at.lock() = now.after(renew_after);
         self.standing.send_if_modified(|standing| {
             let before = standing.clone();
@@ -288,7 +288,7 @@ pub fn believed_until(sent: BootInstant, granted: Duration) -> BootInstant {
 }
 
 /// Converts a protobuf duration. A negative or missing duration becomes zero.
-pub(crate) fn duration(d: Option<prost_types::Duration>) -> Duration {
+pub(crate) fn duration_from_proto(d: Option<prost_types::Duration>) -> Duration {
     d.and_then(|d| Duration::try_from(d).ok()).unwrap_or_default()
 }
 
@@ -296,13 +296,13 @@ pub(crate) fn duration(d: Option<prost_types::Duration>) -> Duration {
 ///
 /// # Errors
 /// Returns `INVALID_FIELD` if the duration is too long to represent.
-pub(crate) fn to_proto(field: &str, duration: Duration) -> Result<prost_types::Duration, Error> {
+pub(crate) fn duration_to_proto(field: &str, duration: Duration) -> Result<prost_types::Duration, Error> {
     duration.try_into().map_err(|_| Error::invalid(format!("{field}: {duration:?} is too long")))
 }
 
 /// All leases that a client holds, by worker.
 #[derive(Default)]
-pub(crate) struct Leases {
+pub(crate) struct LeaseTable {
     table: Mutex<BTreeMap<WorkerId, Arc<HeldLease>>>,
     /// Notified when a lease is added, so that the renewal task rescans the table.
     added: Arc<Notify>,
@@ -310,7 +310,7 @@ pub(crate) struct Leases {
     renewal_task: Mutex<Option<JoinHandle<()>>>,
 }
 
-impl Leases {
+impl LeaseTable {
     /// Adds a newly granted lease. If the table has an older lease of the same worker, marks that one as ended.
     pub(crate) fn add(&self, key: LeaseKey) -> Lease {
         let held = HeldLease::new(key);
@@ -381,7 +381,7 @@ mod tests {
 
     #[tokio::test]
     async fn held_until_is_set_by_renewals_and_never_decreases() {
-        let leases = Leases::default();
+        let leases = LeaseTable::default();
         let lease = leases.add(key(1));
         assert_eq!(lease.standing().held_until, None);
         let sent = BootInstant::now();
@@ -396,7 +396,7 @@ mod tests {
 
     #[tokio::test]
     async fn lease_keeps_its_first_end_reason() {
-        let leases = Leases::default();
+        let leases = LeaseTable::default();
         let mut lease = leases.add(key(1));
         let newer = leases.add(key(2));
         assert_eq!(lease.ended().await.reason, "STALE_LEASE");

@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::{HeldLease, Lease, LeaseKey, Leases, to_proto};
+use super::{HeldLease, Lease, LeaseKey, LeaseTable, duration_to_proto};
 use crate::client::{Client, Inner};
 use crate::clock::BootInstant;
 use crate::error::{Error, reason};
@@ -76,7 +76,7 @@ impl Client {
     /// error: check the `refused` field of the result.
     pub async fn renew(&self, key: &LeaseKey, ttl: Option<Duration>) -> Result<RenewalResult, Error> {
         let mut renewal = renewal_of(key);
-        renewal.ttl = ttl.map(|ttl| to_proto("ttl", ttl)).transpose()?;
+        renewal.ttl = ttl.map(|ttl| duration_to_proto("ttl", ttl)).transpose()?;
         let answered = self.send_renewals(vec![renewal], None).await?;
         answered.answer.results.into_iter().next().ok_or_else(|| Error::incomplete_response("result"))
     }
@@ -152,7 +152,7 @@ async fn sleep_until(due: Option<BootInstant>) {
 async fn renew_once(client: &Client) {
     for leases in client.inner.leases.all().chunks(limits::MAX_LEASES_PER_CALL) {
         let renewals = leases.iter().map(|held| renewal_of(&held.key)).collect();
-        match client.send_renewals(renewals, Leases::shortest_remaining(leases)).await {
+        match client.send_renewals(renewals, LeaseTable::shortest_remaining(leases)).await {
             Ok(answered) => client.apply_results(leases, &answered),
             Err(error) => {
                 tracing::warn!(%error, leases = leases.len(), "renewal failed; trying again");
