@@ -47,7 +47,7 @@ impl PemFile {
     }
 
     /// Wraps `text` that was read elsewhere. `name` identifies it in errors.
-    pub(crate) fn of(name: &Path, text: &str) -> Self {
+    pub(crate) fn from_text(name: &Path, text: &str) -> Self {
         Self { path: name.to_path_buf(), bytes: text.as_bytes().to_vec() }
     }
 
@@ -64,7 +64,7 @@ impl PemFile {
     ///
     /// # Errors
     /// Fails if one of them cannot be used as a CA.
-    pub(crate) fn roots(&self) -> Result<RootCertStore, TlsError> {
+    pub(crate) fn root_store(&self) -> Result<RootCertStore, TlsError> {
         let (mut roots, text) = (RootCertStore::empty(), self.text());
         for (line, der) in self.certificates_of(&self.sections(&text)?)? {
             roots
@@ -141,7 +141,7 @@ impl PemFile {
                         Err(Error::InvalidCertificate(CertificateError::BadEncoding))
                     );
                     if is_damaged {
-                        return Err(self.error_with_path(section.damaged()));
+                        return Err(self.error_with_path(section.damaged_message()));
                     }
                     found.push((section.line, der));
                     continue;
@@ -161,7 +161,7 @@ impl PemFile {
 
     fn missing_error(&self, sections: &[Section<'_>], wanted: &str) -> TlsError {
         let labels: Vec<&str> = sections.iter().map(|section| section.label).collect();
-        self.error_with_path(forms::explain(&self.path, &self.bytes, &labels, wanted))
+        self.error_with_path(forms::explain_missing_pem(&self.path, &self.bytes, &labels, wanted))
     }
 
     /// Returns an error about this file, prefixed with its path.

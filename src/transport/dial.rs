@@ -31,10 +31,10 @@ use tower::{ServiceExt as _, service_fn};
 
 use crate::coalesced::CoalescedWrites;
 use crate::content::PemFile;
-use crate::files::{Files, trusted_cas};
+use crate::files::{ReloadingFiles, trusted_cas};
 use crate::joint_tasks::JointTasks;
-use crate::listen::{Connection, Trust};
-use crate::{AGENT_NAME, Fingerprint, ReplicaFiles, TLS_ONLY, TlsError, provider, words};
+use crate::listen::{Connection, TrustedCas};
+use crate::{AGENT_NAME, Fingerprint, ReplicaFiles, TLS_ONLY_MESSAGE, TlsError, provider, words};
 
 /// The timeout for the TLS handshake, after the TCP connection is established. A server can be slow when many clients
 /// connect at once, as after a failover.
@@ -49,13 +49,13 @@ struct ClientTls {
     /// The name that the server's certificate must have. If `None`, the endpoint's host is used.
     name: Option<ServerName<'static>>,
     /// The CAs that are trusted for the server. Set only if the client presents a certificate.
-    trust: Option<Trust>,
+    trust: Option<TrustedCas>,
 }
 
 /// Opens TLS connections. Clones share the same certificate files.
 #[derive(Debug, Clone)]
 pub struct Dialer {
-    tls: Arc<Files<ClientTls>>,
+    tls: Arc<ReloadingFiles<ClientTls>>,
     or_plain: bool,
 }
 
@@ -66,7 +66,7 @@ impl Dialer {
     /// # Errors
     /// Fails if the file cannot be read or contains no usable CA.
     pub fn trusting(ca: &Path) -> Result<Self, TlsError> {
-        let files = Files::open(vec![ca.to_path_buf()], |contents, _| ClientTls::trusting(&contents[0]))?;
+        let files = ReloadingFiles::open(vec![ca.to_path_buf()], |contents, _| ClientTls::trusting(&contents[0]))?;
         Ok(Self { tls: files, or_plain: false })
     }
 
@@ -76,7 +76,7 @@ impl Dialer {
     /// # Errors
     /// Fails if the text contains no usable CA.
     pub fn trusting_text(name: &Path, ca: &str) -> Result<Self, TlsError> {
-        Ok(Self { tls: Files::fixed(ClientTls::trusting(&PemFile::of(name, ca))?), or_plain: false })
+        Ok(Self { tls: ReloadingFiles::fixed(ClientTls::trusting(&PemFile::from_text(name, ca))?), or_plain: false })
     }
 
     /// Creates a dialer for mutual TLS with other replicas. If `or_plain` is `true`, it falls back to plaintext for a
@@ -86,15 +86,17 @@ impl Dialer {
     /// Fails if the files cannot be read or do not match each other.
     pub fn to_replicas(files: &ReplicaFiles, or_plain: bool) -> Result<Self, TlsError> {
         let name = files.server_name()?;
-        let files = Files::open(files.paths(), move |contents, previous: Option<&ClientTls>| {
+        let files = ReloadingFiles::open(files.paths(), move |contents, previous: Option<&ClientTls>| {
             let (identity, roots) =
                 ReplicaFiles::read(contents, &name, previous.map(|previous| &previous.client_chain[..]))?;
             let builder = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
             let builder = builder.expect("the provider knows TLS 1.3").with_root_certificates(roots);
             let client_chain = identity.cert.clone();
             let config = finish_config(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))));
-            let trust =
-                Trust::after(previous.and_then(|previous| previous.trust.as_ref()), contents[2].certificates()?);
+            let trust = TrustedCas::replacing(
+                previous.and_then(|previous| previous.trust.as_ref()),
+                contents[2].certificates()?,
+            );
             Ok(ClientTls { config, client_chain, name: Some(name.clone()), trust: Some(trust) })
         })?;
         Ok(Self { tls: files, or_plain })
@@ -109,7 +111,10 @@ impl Dialer {
         let verifier = Arc::new(PinnedCertificateVerifier { fingerprint, algorithms });
         let config = finish_config(builder.with_custom_certificate_verifier(verifier).with_no_client_auth());
         let name = Some(ServerName::try_from(AGENT_NAME).expect("a DNS name"));
-        Self { tls: Files::fixed(ClientTls { config, client_chain: Vec::new(), name, trust: None }), or_plain: false }
+        Self {
+            tls: ReloadingFiles::fixed(ClientTls { config, client_chain: Vec::new(), name, trust: None }),
+            or_plain: false,
+        }
     }
 
     /// Returns a channel to `endpoint` that connects on first use. `limit` is the TCP connect timeout. Do not set one
@@ -125,7 +130,7 @@ impl Dialer {
     /// Returns the error from reloading the certificate files, if their current content is unusable. The previous
     /// content stays in use until the next restart.
     pub fn refused(&self) -> Option<TlsError> {
-        self.tls.refused()
+        self.tls.reload_error()
     }
 
     /// Reloads the certificate files if they have changed. If a CA is no longer trusted, the connections opened under
@@ -159,8 +164,9 @@ pub fn connect(endpoint: &Endpoint, dialer: Option<&Dialer>, limit: Duration) ->
     connect_with_guard(endpoint, dialer, limit, || ())
 }
 
-/// Like [`connect`], but calls `guard` for every connection that the channel opens, and drops the result when that connection
-/// closes. A channel reconnects silently, so this is how its owner learns that a different process may be listening.
+/// Like [`connect`], but calls `guard` for every connection that the channel opens, and drops the result when that
+/// connection closes. A channel reconnects silently, so this is how its owner learns that a different process may be
+/// listening.
 pub fn connect_with_guard<G: Send + Unpin + 'static>(
     endpoint: &Endpoint,
     dialer: Option<&Dialer>,
@@ -191,7 +197,7 @@ impl ClientTls {
     async fn handshake(&self, uri: &Uri, stream: TcpStream) -> Result<Connection, DialError> {
         let name = match &self.name {
             Some(name) => name.clone(),
-            None => host(uri)?,
+            None => server_name_from_uri(uri)?,
         };
         let handshake = async {
             let mut stream = TlsConnector::from(Arc::clone(&self.config)).connect(name, stream).await?;
@@ -225,7 +231,7 @@ impl ClientTls {
 }
 
 /// Returns the host name or address of `uri`, in the form used to verify a certificate.
-fn host(uri: &Uri) -> Result<ServerName<'static>, DialError> {
+fn server_name_from_uri(uri: &Uri) -> Result<ServerName<'static>, DialError> {
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
     ServerName::try_from(host.clone()).map_err(|error| DialError {
         kind: DialErrorKind::CertificateRejected,
@@ -307,7 +313,7 @@ pub fn misfit(error: &(dyn std::error::Error + 'static)) -> Option<String> {
             && error.is_go_away()
             && error.reason() == Some(h2::Reason::INADEQUATE_SECURITY)
         {
-            return Some(TLS_ONLY.to_owned());
+            return Some(TLS_ONLY_MESSAGE.to_owned());
         }
         cause = error.source();
     }

@@ -24,12 +24,12 @@ use crate::{ReplicaFiles, TlsError, provider, words};
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A function that builds a value from the files' contents and the previous value, if any.
-type Make<T> = Box<dyn Fn(&[PemFile], Option<&T>) -> Result<T, TlsError> + Send + Sync>;
+type BuildFn<T> = Box<dyn Fn(&[PemFile], Option<&T>) -> Result<T, TlsError> + Send + Sync>;
 
 /// A value that is built from files and rebuilt when they change.
-pub(crate) struct Files<T> {
+pub(crate) struct ReloadingFiles<T> {
     paths: Vec<PathBuf>,
-    make: Make<T>,
+    make: BuildFn<T>,
     value: ArcSwap<T>,
     reload_state: Mutex<ReloadState>,
     /// Held during a reload. On a slow file system the next reload may be due before this one ends, and the older one
@@ -45,7 +45,7 @@ struct ReloadState {
     problem: Option<TlsError>,
 }
 
-impl<T: Send + Sync + 'static> Files<T> {
+impl<T: Send + Sync + 'static> ReloadingFiles<T> {
     /// Reads the files and builds the initial value.
     ///
     /// # Errors
@@ -63,14 +63,14 @@ impl<T: Send + Sync + 'static> Files<T> {
     /// Wraps a constant value that is not backed by any file.
     pub(crate) fn fixed(value: T) -> Arc<Self> {
         let reload_state = Mutex::new(ReloadState { at: Instant::now(), hash: [0; 32], problem: None });
-        let make: Make<T> = Box::new(|_, _| Err(TlsError("there are no files".to_owned())));
+        let make: BuildFn<T> = Box::new(|_, _| Err(TlsError("there are no files".to_owned())));
         let (value, reload_lock) = (ArcSwap::from_pointee(value), Mutex::default());
         Arc::new(Self { paths: Vec::new(), make, value, reload_state, reload_lock })
     }
 
     /// Returns the current value, reloading the files first if a check is due.
     pub(crate) async fn current(self: &Arc<Self>) -> Arc<T> {
-        if self.is_due() {
+        if self.is_reload_due() {
             let files = Arc::clone(self);
             // The file system may be slow, so use a blocking thread. If the task fails, the previous value is still
             // available.
@@ -85,13 +85,13 @@ impl<T: Send + Sync + 'static> Files<T> {
     }
 
     /// Returns the error from the last reload, if it failed and the previous value is still in use.
-    pub(crate) fn refused(&self) -> Option<TlsError> {
+    pub(crate) fn reload_error(&self) -> Option<TlsError> {
         self.reload_state.lock().problem.clone()
     }
 
     /// Returns `true` if a reload is due, and restarts the interval so that concurrent callers do not wait for that
     /// reload.
-    fn is_due(&self) -> bool {
+    fn is_reload_due(&self) -> bool {
         let mut reload_state = self.reload_state.lock();
         let is_due = !self.paths.is_empty() && reload_state.at.elapsed() >= RELOAD_INTERVAL;
         if is_due {
@@ -128,7 +128,7 @@ impl<T: Send + Sync + 'static> Files<T> {
     }
 }
 
-impl<T> std::fmt::Debug for Files<T> {
+impl<T> std::fmt::Debug for ReloadingFiles<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_list().entries(&self.paths).finish()
     }
@@ -211,7 +211,7 @@ pub(crate) fn trusted_cas(content: &PemFile) -> Result<RootCertStore, TlsError> 
         !matches!(verified, Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)))
     };
     if content.certificates()?.iter().any(is_trust_anchor) {
-        return content.roots();
+        return content.root_store();
     }
     Err(content.error_with_path(
         "it contains a server certificate but no CA certificate: use the certificate of the CA that signed it",
@@ -267,7 +267,7 @@ mod tests {
         let ((began, begins), (go, waits)) = (mpsc::channel(), mpsc::channel());
         let (waits, log) = (Mutex::new(waits), Arc::new(Mutex::new(Vec::new())));
         let value = Arc::clone(&log);
-        let files = Files::open(vec![path.to_path_buf()], move |contents, previous: Option<&String>| {
+        let files = ReloadingFiles::open(vec![path.to_path_buf()], move |contents, previous: Option<&String>| {
             let text = String::from_utf8(contents[0].bytes.clone()).unwrap();
             value.lock().push((previous.cloned(), text.clone()));
             if text == "2" {

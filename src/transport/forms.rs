@@ -12,7 +12,7 @@ pub(crate) fn is_pem(bytes: &[u8]) -> bool {
 
 /// Returns a message that explains why a file lacks the `wanted` certificate or private key. `labels` are the labels of
 /// its PEM sections.
-pub(crate) fn explain(path: &Path, bytes: &[u8], labels: &[&str], wanted: &str) -> String {
+pub(crate) fn explain_missing_pem(path: &Path, bytes: &[u8], labels: &[&str], wanted: &str) -> String {
     let (file, is_key) = (path.display(), wanted.ends_with("key"));
     let has = |end: &str| labels.iter().any(|label| label.ends_with(end));
     let found = match labels {

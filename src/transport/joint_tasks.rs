@@ -33,7 +33,7 @@ pub struct JointTasks(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
-    added: Mutex<Spawned>,
+    added: Mutex<SpawnedFutures>,
     /// The scheduling state of the task: `IDLE`, `RUNNING` or `WOKEN`.
     state: AtomicU8,
     /// The waker of the runtime task.
@@ -42,7 +42,7 @@ struct Shared {
 
 /// Futures that have been spawned but not yet picked up by the task.
 #[derive(Default)]
-struct Spawned {
+struct SpawnedFutures {
     futures: Vec<JointFuture>,
     /// Whether the runtime task currently exists.
     has_task: bool,

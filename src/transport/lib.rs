@@ -72,7 +72,7 @@ pub struct ReplicaFiles {
 }
 
 /// The message sent to a client that speaks plaintext to a TLS-only port.
-pub(crate) const TLS_ONLY: &str = "this port takes TLS only: clients and agents need the cluster's CA (--ca, REMUDA_CACERT, the \
+pub(crate) const TLS_ONLY_MESSAGE: &str = "this port takes TLS only: clients and agents need the cluster's CA (--ca, REMUDA_CACERT, the \
                                    setting `ca`), replicas the section `[tls]`";
 
 /// The SHA-256 hash of a certificate, which is used to trust it without a CA.
@@ -88,7 +88,7 @@ pub fn is_replica_name(name: &str) -> bool {
 /// when a program links two providers.
 #[expect(deprecated, reason = "the other provider has post-quantum key exchange, and minutes of C to compile")]
 pub fn provider() -> Arc<CryptoProvider> {
-    static PROVIDER: LazyLock<Arc<CryptoProvider>> =
+    static CRYPTO_PROVIDER: LazyLock<Arc<CryptoProvider>> =
         LazyLock::new(|| Arc::new(rustls::crypto::ring::default_provider()));
-    Arc::clone(&PROVIDER)
+    Arc::clone(&CRYPTO_PROVIDER)
 }

@@ -30,8 +30,8 @@ use tokio_util::either::Either;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use crate::content::PemFile;
-use crate::files::{Files, check_replacement};
-use crate::{ReplicaFiles, TLS_ONLY, TlsError, provider, words};
+use crate::files::{ReloadingFiles, check_replacement};
+use crate::{ReplicaFiles, TLS_ONLY_MESSAGE, TlsError, provider, words};
 
 /// Limits for accepting connections.
 mod limits {
@@ -41,7 +41,7 @@ mod limits {
     /// at once after a failover.
     pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
     /// The maximum number of concurrent handshakes on a port that is served through `incoming`.
-    pub(super) const CONCURRENT_HANDSHAKES_MAX: usize = 1_024;
+    pub(super) const MAX_CONCURRENT_HANDSHAKES: usize = 1_024;
     /// The delay after `accept` fails, for example because too many files are open.
     pub(super) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
     /// How long a plaintext client is given to read why it was rejected.
@@ -77,21 +77,21 @@ struct ServerTls {
     chain: Vec<CertificateDer<'static>>,
     /// The name that a client's certificate must have, if one is required.
     name: Option<ServerName<'static>>,
-    trust: Option<Trust>,
+    trust: Option<TrustedCas>,
 }
 
 /// The CAs that are trusted to sign the certificates of peers.
 #[derive(Debug, Clone)]
-pub(crate) struct Trust {
+pub(crate) struct TrustedCas {
     roots: Vec<CertificateDer<'static>>,
     /// Cancelled once any of these CAs is no longer trusted.
     withdrawn: CancellationToken,
 }
 
-impl Trust {
+impl TrustedCas {
     /// Creates the trust for `roots`, replacing `previous`. If a previously trusted CA has been removed, the
     /// connections opened under the old trust are closed.
-    pub(crate) fn after(previous: Option<&Self>, roots: Vec<CertificateDer<'static>>) -> Self {
+    pub(crate) fn replacing(previous: Option<&Self>, roots: Vec<CertificateDer<'static>>) -> Self {
         let withdrawn = match previous {
             Some(previous) if previous.roots.iter().all(|root| roots.contains(root)) => previous.withdrawn.clone(),
             Some(previous) => {
@@ -108,7 +108,7 @@ impl Trust {
 /// their state.
 #[derive(Debug, Clone, Default)]
 pub struct Door {
-    tls: Option<Arc<Files<ServerTls>>>,
+    tls: Option<Arc<ReloadingFiles<ServerTls>>>,
     also_plain: bool,
     /// The number of open plaintext connections.
     plain: Arc<AtomicUsize>,
@@ -121,13 +121,15 @@ impl Door {
     /// # Errors
     /// Fails if the files cannot be read or do not match each other.
     pub fn with_files(cert: &Path, key: &Path, protocol: Protocol) -> Result<Self, TlsError> {
-        let files =
-            Files::open(vec![cert.to_path_buf(), key.to_path_buf()], move |contents, previous: Option<&ServerTls>| {
+        let files = ReloadingFiles::open(
+            vec![cert.to_path_buf(), key.to_path_buf()],
+            move |contents, previous: Option<&ServerTls>| {
                 let identity = contents[0].with_key(&contents[1])?;
                 check_replacement(previous.map(|previous| &previous.chain[..]), &identity.cert, &contents[0])?;
                 // Allow TLS 1.2, because proxies and monitoring tools may not support 1.3.
                 Ok(ServerTls::without_client_auth(identity, &[&TLS13, &TLS12], protocol))
-            })?;
+            },
+        )?;
         Ok(Self { tls: Some(files), ..Self::default() })
     }
 
@@ -138,7 +140,7 @@ impl Door {
     /// Fails if the files cannot be read or do not match each other.
     pub fn with_replica_files(files: &ReplicaFiles, protocol: Protocol) -> Result<Self, TlsError> {
         let name = files.server_name()?;
-        let files = Files::open(files.paths(), move |contents, previous: Option<&ServerTls>| {
+        let files = ReloadingFiles::open(files.paths(), move |contents, previous: Option<&ServerTls>| {
             let (identity, _) = ReplicaFiles::read(contents, &name, previous.map(|previous| &previous.chain[..]))?;
             Ok(ServerTls::without_client_auth(identity, &[&TLS13, &TLS12], protocol))
         })?;
@@ -151,9 +153,9 @@ impl Door {
     /// # Errors
     /// Fails if the text does not contain a certificate with a matching key.
     pub fn with_certificate(name: &Path, text: &str, protocol: Protocol) -> Result<Self, TlsError> {
-        let content = PemFile::of(name, text);
+        let content = PemFile::from_text(name, text);
         let side = ServerTls::without_client_auth(content.with_key(&content)?, &[&TLS13], protocol);
-        Ok(Self { tls: Some(Files::fixed(side)), ..Self::default() })
+        Ok(Self { tls: Some(ReloadingFiles::fixed(side)), ..Self::default() })
     }
 
     /// Creates a mutual TLS acceptor that accepts only other replicas.
@@ -162,7 +164,7 @@ impl Door {
     /// Fails if the files cannot be read or do not match each other.
     pub fn for_replicas(files: &ReplicaFiles) -> Result<Self, TlsError> {
         let name = files.server_name()?;
-        let files = Files::open(files.paths(), move |contents, previous: Option<&ServerTls>| {
+        let files = ReloadingFiles::open(files.paths(), move |contents, previous: Option<&ServerTls>| {
             let (identity, roots) = ReplicaFiles::read(contents, &name, previous.map(|previous| &previous.chain[..]))?;
             let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider()).build();
             let verifier = verifier.map_err(|error| contents[2].error_with_path(error))?;
@@ -171,8 +173,10 @@ impl Door {
             let chain = identity.cert.clone();
             let config =
                 finish_config(builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(identity))), Protocol::Grpc);
-            let trust =
-                Trust::after(previous.and_then(|previous| previous.trust.as_ref()), contents[2].certificates()?);
+            let trust = TrustedCas::replacing(
+                previous.and_then(|previous| previous.trust.as_ref()),
+                contents[2].certificates()?,
+            );
             Ok(ServerTls { config, chain, name: Some(name.clone()), trust: Some(trust) })
         })?;
         Ok(Self { tls: Some(files), ..Self::default() })
@@ -204,7 +208,7 @@ impl Door {
     /// Returns the error from reloading the certificate files, if their current content is unusable. The previous
     /// content stays in use until the next restart.
     pub fn refused(&self) -> Option<TlsError> {
-        self.tls.as_ref().and_then(|tls| tls.refused())
+        self.tls.as_ref().and_then(|tls| tls.reload_error())
     }
 
     /// Reloads the certificate files if they have changed. If a CA is no longer trusted, the connections accepted under
@@ -235,7 +239,7 @@ impl Door {
         connection
     }
 
-    async fn handshake(&self, tls: &Arc<Files<ServerTls>>, stream: TcpStream) -> io::Result<Connection> {
+    async fn handshake(&self, tls: &Arc<ReloadingFiles<ServerTls>>, stream: TcpStream) -> io::Result<Connection> {
         let mut first = [0];
         if stream.peek(&mut first).await? == 0 {
             // A connection that closes without sending anything is a port check.
@@ -246,7 +250,7 @@ impl Door {
                 return Ok(self.plain(stream));
             }
             // Wait for the rejection here, so that the client counts toward the connection limit until it is gone.
-            refuse_plain(stream).await;
+            reject_plaintext(stream).await;
             return Err(io::Error::other("it speaks plain text, not TLS"));
         }
         let side = tls.current().await;
@@ -311,12 +315,13 @@ fn finish_config(mut config: ServerConfig, protocol: Protocol) -> Arc<ServerConf
 }
 
 /// Tells a plaintext client, in its own protocol, that it must use TLS.
-async fn refuse_plain(mut stream: TcpStream) {
+async fn reject_plaintext(mut stream: TcpStream) {
     let rejection = async {
         let mut first = [0; 3];
         stream.read_exact(&mut first).await?;
         // The HTTP/2 preface begins with `PRI`, and no HTTP/1 method does.
-        let answer = if first == *b"PRI" { go_away(TLS_ONLY) } else { bad_request(TLS_ONLY) };
+        let answer =
+            if first == *b"PRI" { http2_goaway_frames(TLS_ONLY_MESSAGE) } else { http1_bad_request(TLS_ONLY_MESSAGE) };
         stream.write_all(&answer).await?;
         stream.shutdown().await?;
         // Drain the input, because closing a socket with unread data resets it and may discard the response.
@@ -328,15 +333,15 @@ async fn refuse_plain(mut stream: TcpStream) {
 
 /// Builds an HTTP/2 SETTINGS frame followed by a GOAWAY with `INADEQUATE_SECURITY`, which tells the client that none of
 /// its calls were started.
-fn go_away(why: &str) -> Vec<u8> {
-    const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
-    const KIND_FLAGS_STREAM: [u8; 6] = [7, 0, 0, 0, 0, 0];
+fn http2_goaway_frames(why: &str) -> Vec<u8> {
+    const EMPTY_SETTINGS_FRAME: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
+    const GOAWAY_TYPE_FLAGS_STREAM: [u8; 6] = [7, 0, 0, 0, 0, 0];
     const LAST_STREAM_AND_CODE: [u8; 8] = [0, 0, 0, 0, 0, 0, 0, 0xc];
     let length = u32::try_from(LAST_STREAM_AND_CODE.len() + why.len()).expect("a few words").to_be_bytes();
-    [&SETTINGS[..], &length[1..], &KIND_FLAGS_STREAM, &LAST_STREAM_AND_CODE, why.as_bytes()].concat()
+    [&EMPTY_SETTINGS_FRAME[..], &length[1..], &GOAWAY_TYPE_FLAGS_STREAM, &LAST_STREAM_AND_CODE, why.as_bytes()].concat()
 }
 
-fn bad_request(why: &str) -> Vec<u8> {
+fn http1_bad_request(why: &str) -> Vec<u8> {
     let head = "HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Type: text/plain\r\n";
     let text = format!("{why}. In a browser or curl, use an https:// address\n");
     format!("{head}Content-Length: {}\r\n\r\n{text}", text.len()).into_bytes()
@@ -359,7 +364,7 @@ pub fn incoming(listener: TcpListener, door: Door) -> impl Stream<Item = io::Res
         let door = door.clone();
         async move { door.take(stream).await }
     });
-    connection.buffer_unordered(limits::CONCURRENT_HANDSHAKES_MAX)
+    connection.buffer_unordered(limits::MAX_CONCURRENT_HANDSHAKES)
 }
 
 /// A TLS or plaintext connection.
@@ -382,7 +387,7 @@ impl Drop for ConnectionCountGuard {
 }
 
 impl Connection {
-    pub(crate) fn secure(stream: TlsStream<TcpStream>, trust: Option<&Trust>) -> Self {
+    pub(crate) fn secure(stream: TlsStream<TcpStream>, trust: Option<&TrustedCas>) -> Self {
         let distrusted = trust.map(|trust| Box::pin(trust.withdrawn.clone().cancelled_owned()));
         Self { io: Either::Right(Box::new(stream)), distrusted, _counted: None }
     }

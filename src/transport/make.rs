@@ -25,7 +25,7 @@ use crate::files::verify_chain;
 use crate::{AGENT_NAME, Fingerprint, TlsError, words};
 
 /// The names by which clients on the same host reach a replica.
-const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+const LOOPBACK_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 /// A certificate with its key, both as PEM.
 #[derive(Clone)]
@@ -74,7 +74,7 @@ impl Validity {
 /// Fails if no randomness is available for the key.
 pub fn ca(validity: Validity) -> Result<Pair, TlsError> {
     let key = new_key()?;
-    let mut params = params(&[], "Remuda CA", &key)?;
+    let mut params = certificate_params(&[], "Remuda CA", &key)?;
     validity.apply(&mut params);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -91,7 +91,8 @@ pub fn replica(ca: &Pair, hosts: &[String], name: &str, validity: Validity) -> R
     if let Some(wrong) = hosts.iter().find(|host| !is_host(host)) {
         return Err(TlsError(format!("{wrong:?} is not a valid host name or IP address")));
     }
-    let (authority, key) = (PemFile::of(Path::new("ca.pem"), &ca.cert), PemFile::of(Path::new("ca.key"), &ca.key));
+    let (authority, key) =
+        (PemFile::from_text(Path::new("ca.pem"), &ca.cert), PemFile::from_text(Path::new("ca.key"), &ca.key));
     let signing_key = KeyPair::try_from(&key.private_key()?).map_err(|_| {
         let command = "openssl pkcs8 -topk8 -nocrypt -in ca.key -out NEW";
         key.error_with_path(format!(
@@ -108,16 +109,16 @@ pub fn replica(ca: &Pair, hosts: &[String], name: &str, validity: Validity) -> R
             .error_with_path(format!("this CA expired at {ended}: make another one with `remuda cert ca --dir NEW`")));
     }
     let mut names: Vec<String> = hosts.to_vec();
-    names.extend(LOOPBACK.iter().map(|host| (*host).to_owned()).filter(|host| !hosts.contains(host)));
+    names.extend(LOOPBACK_NAMES.iter().map(|host| (*host).to_owned()).filter(|host| !hosts.contains(host)));
     names.push(name.to_owned());
     let key = new_key()?;
-    let mut params = params(&names, hosts.first().map_or(name, String::as_str), &key)?;
+    let mut params = certificate_params(&names, hosts.first().map_or(name, String::as_str), &key)?;
     Validity { until: validity.until.min(ends), ..validity }.apply(&mut params);
     params.use_authority_key_identifier_extension = true;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     let cert = params.signed_by(&key, &issuer).map_err(generation_error)?;
-    match verify_chain(std::slice::from_ref(cert.der()), &authority.roots()?, UnixTime::now()) {
+    match verify_chain(std::slice::from_ref(cert.der()), &authority.root_store()?, UnixTime::now()) {
         Err(error) if words::describe_date_error(&error).is_none() => {
             Err(TlsError("the CA's key does not match its certificate".to_owned()))
         }
@@ -131,7 +132,9 @@ pub fn replica(ca: &Pair, hosts: &[String], name: &str, validity: Validity) -> R
 /// Fails if no randomness is available for the key.
 pub fn agent() -> Result<Pair, TlsError> {
     let key = new_key()?;
-    let cert = params(&[AGENT_NAME.to_owned()], "Remuda agent", &key)?.self_signed(&key).map_err(generation_error)?;
+    let cert = certificate_params(&[AGENT_NAME.to_owned()], "Remuda agent", &key)?
+        .self_signed(&key)
+        .map_err(generation_error)?;
     Ok(Pair { cert: cert.pem(), key: key.serialize_pem() })
 }
 
@@ -142,7 +145,7 @@ fn new_key() -> Result<KeyPair, TlsError> {
 
 /// Returns certificate parameters whose subject is unique to `key`, because two CAs with the same name would be
 /// confused.
-fn params(names: &[String], subject: &str, key: &KeyPair) -> Result<CertificateParams, TlsError> {
+fn certificate_params(names: &[String], subject: &str, key: &KeyPair) -> Result<CertificateParams, TlsError> {
     let mut params = CertificateParams::new(names).map_err(generation_error)?;
     let digest: Fingerprint = Sha256::digest(key.public_key_raw()).into();
     params.distinguished_name.push(DnType::CommonName, format!("{subject} {}", hex(&digest[..4])));
@@ -157,7 +160,7 @@ fn is_host(text: &str) -> bool {
     ServerName::try_from(text.strip_prefix("*.").unwrap_or(text)).is_ok()
 }
 
-fn unix(time: SystemTime) -> UnixTime {
+fn to_unix_time(time: SystemTime) -> UnixTime {
     UnixTime::since_unix_epoch(time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default())
 }
 
@@ -210,7 +213,7 @@ pub fn accepted(chain: &[CertificateDer<'static>], cas: &[CertificateDer<'static
         let good =
             cas.iter().zip(&trusted).filter(|(_, ca)| ca.as_ref().is_some_and(|ca| ca.validity.until >= end.until));
         roots.add_parsable_certificates(good.map(|(der, _)| der.clone()));
-        verify_chain(chain, &roots, unix(end.until)).is_ok()
+        verify_chain(chain, &roots, to_unix_time(end.until)).is_ok()
     };
     if let Some(end) = ends.iter().find(leads_to_a_ca) {
         return Some(*end);
@@ -225,7 +228,7 @@ pub fn accepted(chain: &[CertificateDer<'static>], cas: &[CertificateDer<'static
 /// # Errors
 /// Fails if the text contains no certificate or one is damaged.
 pub fn describe_text(name: &Path, text: &str) -> Result<(Vec<Description>, Option<TlsError>), TlsError> {
-    let content = PemFile::of(name, text);
+    let content = PemFile::from_text(name, text);
     let date_error = check_dates(&content.certificates()?, &[]).err();
     Ok((
         describe_all(&content)?,
@@ -238,7 +241,7 @@ pub fn describe_text(name: &Path, text: &str) -> Result<(Vec<Description>, Optio
 /// # Errors
 /// Fails if the text contains no certificate.
 pub fn fingerprint(name: &Path, text: &str) -> Result<Fingerprint, TlsError> {
-    let certificates = PemFile::of(name, text).certificates()?;
+    let certificates = PemFile::from_text(name, text).certificates()?;
     Ok(Sha256::digest(&certificates[0]).into())
 }
 
@@ -256,7 +259,7 @@ pub fn check(cert: &Path, key: Option<&Path>, ca: Option<&Path>) -> Result<(), T
     let checked = match ca.filter(|_| !own.is_root()) {
         Some(ca) => {
             let ca = PemFile::read(ca)?;
-            verify_chain(&chain, &ca.roots()?, UnixTime::now()).and(check_dates(&chain, &ca.certificates()?))
+            verify_chain(&chain, &ca.root_store()?, UnixTime::now()).and(check_dates(&chain, &ca.certificates()?))
         }
         None => check_dates(&chain, &[]),
     };
@@ -273,7 +276,7 @@ fn check_dates(chain: &[CertificateDer<'static>], cas: &[CertificateDer<'static>
         accepted(chain, cas)
     };
     let Some(Validity { from, until }) = found else { return Ok(()) };
-    let (time, not_before, not_after) = (UnixTime::now(), unix(from), unix(until));
+    let (time, not_before, not_after) = (UnixTime::now(), to_unix_time(from), to_unix_time(until));
     if time > not_after {
         return Err(CertificateError::ExpiredContext { time, not_after }.into());
     }
@@ -291,7 +294,9 @@ fn describe_one(der: &CertificateDer<'_>) -> Result<Description, String> {
     let (_, found) =
         x509_parser::parse_x509_certificate(der).map_err(|error| format!("cannot parse a certificate: {error}"))?;
     let names = found.subject_alternative_name().map_err(|error| format!("a certificate's names: {error}"))?;
-    let names = names.map(|names| names.value.general_names.iter().filter_map(host).collect()).unwrap_or_default();
+    let names = names
+        .map(|names| names.value.general_names.iter().filter_map(host_from_general_name).collect())
+        .unwrap_or_default();
     let moment = |seconds: i64| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds.try_into().unwrap_or(0));
     Ok(Description {
         subject: found.subject().to_string(),
@@ -306,7 +311,7 @@ fn describe_one(der: &CertificateDer<'_>) -> Result<Description, String> {
     })
 }
 
-fn host(name: &GeneralName<'_>) -> Option<String> {
+fn host_from_general_name(name: &GeneralName<'_>) -> Option<String> {
     match name {
         GeneralName::DNSName(name) => Some((*name).to_owned()),
         GeneralName::IPAddress(bytes) => {
@@ -340,7 +345,7 @@ mod tests {
         signer: Option<(&str, &KeyPair)>,
     ) -> CertificateDer<'static> {
         let ca = |name: &str, key: &KeyPair| {
-            let mut params = params(&[], name, key).unwrap();
+            let mut params = certificate_params(&[], name, key).unwrap();
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
             params
         };

@@ -8,11 +8,11 @@
 
 use rustls::pki_types::pem::PemObject;
 
-const BEGIN: &str = "-----BEGIN ";
-const END: &str = "-----END ";
+const BEGIN_MARKER: &str = "-----BEGIN ";
+const END_MARKER: &str = "-----END ";
 const DASHES: &str = "-----";
 
-/// One `BEGIN`/`END` section of a PEM file.
+/// One `BEGIN_MARKER`/`END_MARKER` section of a PEM file.
 #[derive(Debug)]
 pub(crate) struct Section<'a> {
     /// The line on which the section begins, counted from 1.
@@ -25,17 +25,17 @@ pub(crate) struct Section<'a> {
 /// Splits `text` into its PEM sections.
 ///
 /// # Errors
-/// Fails if a section lacks its `BEGIN` or `END` line.
+/// Fails if a section lacks its `BEGIN_MARKER` or `END_MARKER` line.
 pub(crate) fn sections(text: &str) -> Result<Vec<Section<'_>>, String> {
     let (mut found, mut rest, mut line) = (Vec::new(), text, 1);
     loop {
-        let (begin, end) = (rest.find(BEGIN), rest.find(END));
+        let (begin, end) = (rest.find(BEGIN_MARKER), rest.find(END_MARKER));
         let Some(offset) = begin.into_iter().chain(end).min() else { return Ok(found) };
         line += count_newlines(&rest[..offset]);
         if begin != Some(offset) {
             return Err(format!("line {line}: this END line has no matching BEGIN line"));
         }
-        let section = rest[offset + BEGIN.len()..].split_once(DASHES).and_then(|(label, after)| {
+        let section = rest[offset + BEGIN_MARKER.len()..].split_once(DASHES).and_then(|(label, after)| {
             let (body, after) = after.split_once(DASHES)?;
             let after = after.strip_prefix(&format!("END {label}{DASHES}"))?;
             Some((Section { line, label, body }, after))
@@ -71,12 +71,12 @@ impl Section<'_> {
             return Err(format!("line {line}: unexpected character {:?}", invalid.unwrap_or_default()));
         }
         let body: String = self.body.split_whitespace().collect();
-        let text = format!("{BEGIN}{label}{DASHES}\n{body}\n{END}{label}{DASHES}\n");
-        T::from_pem_slice(text.as_bytes()).map_err(|_| self.damaged())
+        let text = format!("{BEGIN_MARKER}{label}{DASHES}\n{body}\n{END_MARKER}{label}{DASHES}\n");
+        T::from_pem_slice(text.as_bytes()).map_err(|_| self.damaged_message())
     }
 
     /// Returns the error message for a damaged section.
-    pub(crate) fn damaged(&self) -> String {
+    pub(crate) fn damaged_message(&self) -> String {
         format!("line {}: the PEM section that begins here is damaged", self.line)
     }
 }

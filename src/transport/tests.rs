@@ -105,7 +105,8 @@ async fn connect_and_read_greeting(dialer: &Dialer, uri: &Uri) -> Result<Connect
     Ok(connection)
 }
 
-/// Checks that the server still responds on this connection. A write alone also succeeds after the server has closed it.
+/// Checks that the server still responds on this connection. A write alone also succeeds after the server has closed
+/// it.
 async fn assert_open(connection: &mut Connection) {
     connection.write_all(b"?").await.unwrap();
     connection.flush().await.unwrap();
@@ -309,7 +310,7 @@ async fn peer_port_accepts_only_replicas_of_its_cluster() {
     let content = |name: &str| PemFile::read(&ours.path(name)).unwrap();
     let identity = content("foreign.pem").with_key(&content("foreign.key")).unwrap();
     let config = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]).unwrap();
-    let config = config.with_root_certificates(content("ca.pem").roots().unwrap());
+    let config = config.with_root_certificates(content("ca.pem").root_store().unwrap());
     let config = config.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity)));
     let stream = TcpStream::connect(uri.authority().unwrap().as_str()).await.unwrap();
     let name = ServerName::try_from(REPLICA_NAME).unwrap();

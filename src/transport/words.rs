@@ -65,7 +65,7 @@ fn describe_certificate_error(problem: &CertificateError) -> String {
             "its certificate is not signed by a CA that is trusted here".to_owned()
         }
         CertificateError::NotValidForNameContext { expected, presented } => {
-            let names: Vec<String> = presented.iter().map(|name| plain_name(name)).collect();
+            let names: Vec<String> = presented.iter().map(|name| name_from_debug_form(name)).collect();
             if names.is_empty() {
                 let why = "it has no Subject Alternative Name, and its Common Name does not count";
                 return format!("its certificate is not for {}: {why}", expected.to_str());
@@ -87,7 +87,7 @@ fn describe_certificate_error(problem: &CertificateError) -> String {
 
 /// Extracts the name from its debug form, such as `r1.example` from `DnsName("r1.example")` or `::1` from
 /// `IpAddress(0::1)`.
-fn plain_name(name: &str) -> String {
+fn name_from_debug_form(name: &str) -> String {
     let inner = name.split_once('(').and_then(|(_, rest)| rest.strip_suffix(')'));
     let name = inner.unwrap_or(name).trim_matches('"');
     name.parse().map_or_else(|_| name.to_owned(), |address: IpAddr| address.to_string())

@@ -121,7 +121,7 @@ impl<H: Handler> OpenStream<H> {
             let read = async { self.requests.as_mut()?.next().await };
             tokio::select! {
                 biased;
-                Some(ended) = self.in_flight.next() => self.take(ended),
+                Some(ended) = self.in_flight.next() => self.collect_responses(ended),
                 Some(answer) = self.waiting.next() => self.ready.push(answer),
                 request = read, if is_open && self.calls < H::UNDER_WAY_MAX => self.start(request),
                 failure = &mut self.closing, if is_open => (self.requests, self.failure) = (None, Some(failure)),
@@ -141,7 +141,7 @@ impl<H: Handler> OpenStream<H> {
         }
     }
 
-    fn take(&mut self, ended: CallAnswers<H::Answer>) {
+    fn collect_responses(&mut self, ended: CallAnswers<H::Answer>) {
         self.calls -= ended.answers.len() + ended.waiting.len();
         self.waiting.extend(ended.waiting);
         if self.ready.is_empty() {
@@ -162,7 +162,7 @@ impl<H: Handler> OpenStream<H> {
                 }
                 count += 1;
             } else if let Some(Some(ended)) = self.in_flight.next().now_or_never() {
-                self.take(ended);
+                self.collect_responses(ended);
             } else if let Some(Some(answer)) = self.waiting.next().now_or_never() {
                 self.ready.push(answer);
             } else {
