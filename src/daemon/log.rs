@@ -34,7 +34,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
 static LOG: Queue = Queue::new(QUEUE_CAPACITY_BYTES);
 /// Whether the writer thread has been started.
-static STARTED: AtomicBool = AtomicBool::new(false);
+static WRITER_STARTED: AtomicBool = AtomicBool::new(false);
 /// Whether this process is a long-running service, in which case user messages also go through the queue.
 static IS_SERVICE: AtomicBool = AtomicBool::new(false);
 
@@ -55,7 +55,7 @@ pub fn start(is_service: bool) -> io::Result<()> {
         }
     })?;
     IS_SERVICE.store(is_service, Ordering::Release);
-    STARTED.store(true, Ordering::Release);
+    WRITER_STARTED.store(true, Ordering::Release);
     Ok(())
 }
 
@@ -92,7 +92,7 @@ pub fn lines_lost() -> u64 {
 
 /// Waits briefly for all queued lines to be written. Call this before the process exits.
 pub fn flush() {
-    if STARTED.load(Ordering::Acquire) {
+    if WRITER_STARTED.load(Ordering::Acquire) {
         LOG.wait(FLUSH_TIMEOUT);
     }
 }

@@ -162,11 +162,11 @@ impl Schema {
             if value == Ok("") {
                 continue;
             }
-            settings.overlay(&key, value.and_then(|value| self.parse(&key, value)), origin, &mut problems);
+            settings.override_setting(&key, value.and_then(|value| self.parse(&key, value)), origin, &mut problems);
         }
         for (key, value) in &sources.flags {
             let value = self.unquote(key, value).and_then(|value| self.parse(key, value));
-            settings.overlay(key, value, Origin::Flag, &mut problems);
+            settings.override_setting(key, value, Origin::Flag, &mut problems);
         }
         for key in self.keys.iter().filter(|key| key.unset == Unset::Refused && !self.is_nested(key.path)) {
             // A key with an invalid value has already been reported, so do not also report it as missing.
@@ -201,8 +201,8 @@ impl Schema {
         }
         // Skip validation after a syntax error, because the partially parsed file would cause misleading errors.
         if errors.is_empty() {
-            let mut walk = walk::Walk { schema: self, place: &place, settings, problems };
-            walk.section("", table.get_ref());
+            let mut walk = walk::FileValidator { schema: self, place: &place, settings, problems };
+            walk.validate_section("", table.get_ref());
         }
     }
 
@@ -266,7 +266,13 @@ impl Settings {
     }
 
     /// Overrides the setting `key` with `value`, or records a problem if the value is invalid.
-    fn overlay(&mut self, key: &str, value: Result<Value, String>, origin: Origin, problems: &mut Vec<Problem>) {
+    fn override_setting(
+        &mut self,
+        key: &str,
+        value: Result<Value, String>,
+        origin: Origin,
+        problems: &mut Vec<Problem>,
+    ) {
         match value {
             Ok(value) => insert_at_path(&mut self.values, key, value),
             Err(problem) => problems.push(Problem { origin: origin.clone(), key: key.to_owned(), problem }),

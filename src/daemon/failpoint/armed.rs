@@ -55,8 +55,8 @@ pub fn fails(name: &'static str) -> bool {
 }
 
 fn triggered_action(name: &'static str) -> Option<Action> {
-    static ARMED: OnceLock<HashMap<String, Failpoint>> = OnceLock::new();
-    let armed = ARMED.get_or_init(|| {
+    static ENABLED_FAILPOINTS: OnceLock<HashMap<String, Failpoint>> = OnceLock::new();
+    let armed = ENABLED_FAILPOINTS.get_or_init(|| {
         let text = std::env::var("REMUDA_FAILPOINTS").unwrap_or_default();
         parse(&text).unwrap_or_else(|reason| panic!("REMUDA_FAILPOINTS: {reason}"))
     });

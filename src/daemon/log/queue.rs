@@ -30,7 +30,7 @@ pub(super) struct Queue {
 #[derive(Debug)]
 struct State {
     text: Vec<u8>,
-    counts: Counts,
+    counts: LineCounts,
     /// The number of lines dropped because the queue was full, since the writer last took a batch.
     dropped: u64,
     /// Whether the writer is waiting on `filled`.
@@ -39,7 +39,7 @@ struct State {
 
 /// Counts of log lines since the process started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Counts {
+pub(super) struct LineCounts {
     /// The number of lines accepted into the queue.
     pub(super) taken: u64,
     /// The number of accepted lines that have been either written or lost.
@@ -60,14 +60,14 @@ pub(super) struct LineBatch {
 impl Queue {
     /// Creates an empty queue with the given capacity.
     pub(super) const fn new(capacity_bytes: usize) -> Self {
-        let counts = Counts { taken: 0, settled: 0, lost: 0 };
+        let counts = LineCounts { taken: 0, settled: 0, lost: 0 };
         let state = State { text: Vec::new(), counts, dropped: 0, idle: false };
         Self { capacity_bytes, state: Mutex::new(state), filled: Condvar::new(), settled: Condvar::new() }
     }
 
     /// Queues `event` as a single line, or drops and counts it if the queue is full.
     pub(super) fn push(&self, event: &[u8]) {
-        let line = one_line(event);
+        let line = escape_to_single_line(event);
         let mut state = self.lock();
         if state.text.len() + line.len() >= self.capacity_bytes && !IS_REPORTING_LOSS.get() {
             state.dropped += 1;
@@ -86,7 +86,7 @@ impl Queue {
     }
 
     /// Waits for lines and moves them into `batch`.
-    pub(super) fn take(&self, batch: &mut Vec<u8>) -> LineBatch {
+    pub(super) fn take_batch(&self, batch: &mut Vec<u8>) -> LineBatch {
         batch.clear();
         let mut state = self.lock();
         while state.text.is_empty() {
@@ -98,7 +98,7 @@ impl Queue {
     }
 
     /// Records that a batch has been written, except for `lost` lines.
-    pub(super) fn settle(&self, taken: LineBatch, lost: u64) {
+    pub(super) fn record_written(&self, taken: LineBatch, lost: u64) {
         let mut state = self.lock();
         state.counts.settled = taken.up_to;
         state.counts.lost += lost;
@@ -113,7 +113,7 @@ impl Queue {
         IS_REPORTING_LOSS.set(false);
     }
 
-    pub(super) fn counts(&self) -> Counts {
+    pub(super) fn counts(&self) -> LineCounts {
         self.lock().counts
     }
 
@@ -138,7 +138,7 @@ impl Queue {
 
 /// Strips the trailing newline from `event` and escapes its control characters, so that text from users and jobs cannot
 /// forge log lines or control a terminal.
-fn one_line(event: &[u8]) -> Cow<'_, [u8]> {
+fn escape_to_single_line(event: &[u8]) -> Cow<'_, [u8]> {
     let event = event.strip_suffix(b"\n").unwrap_or(event);
     let text = String::from_utf8_lossy(event);
     match escape::event(&text) {
@@ -153,7 +153,7 @@ mod tests {
 
     #[test]
     fn escapes_each_event_to_one_line() {
-        let line = |event: &str| String::from_utf8(one_line(event.as_bytes()).into_owned()).unwrap();
+        let line = |event: &str| String::from_utf8(escape_to_single_line(event.as_bytes()).into_owned()).unwrap();
         assert_eq!(line("plain \t ümlaut\n"), "plain \t ümlaut");
         assert_eq!(line("a\r\n2026 ERROR forged\x1b[2J\n"), r"a\r\n2026 ERROR forged\u001b[2J");
         assert_eq!(line("a\u{9b}2J\u{202e}b"), r"a\u009b2J\u202eb", "Unicode control characters are escaped too");
@@ -166,12 +166,12 @@ mod tests {
         for line in ["one\n", "two\n", "three\n", "x\n"] {
             queue.push(line.as_bytes());
         }
-        assert_eq!(queue.counts(), Counts { taken: 3, settled: 0, lost: 1 });
+        assert_eq!(queue.counts(), LineCounts { taken: 3, settled: 0, lost: 1 });
         assert!(!queue.wait(Duration::from_millis(1)), "they are not written yet");
         let mut batch = b"old".to_vec();
-        let taken = queue.take(&mut batch);
+        let taken = queue.take_batch(&mut batch);
         assert_eq!((batch.as_slice(), taken.dropped), (&b"one\ntwo\nx\n"[..], 1));
-        queue.settle(taken, 0);
+        queue.record_written(taken, 0);
         assert!(queue.wait(Duration::ZERO));
     }
 }

@@ -31,7 +31,7 @@ impl<'q, W: Write> Writer<'q, W> {
 
     /// Waits for a batch of lines and writes it. Calls `report` to log the number of lost lines, if there are any.
     pub(super) fn write(&mut self, report: impl FnOnce(u64)) {
-        let taken = self.queue.take(&mut self.batch);
+        let taken = self.queue.take_batch(&mut self.batch);
         let (written, done) = self.write_batch();
         let lost = count_lines(&self.batch[written..]);
         self.unreported += taken.dropped + lost;
@@ -43,7 +43,7 @@ impl<'q, W: Write> Writer<'q, W> {
                 Queue::ignoring_capacity(|| report(self.reporting));
             }
         }
-        self.queue.settle(taken, lost);
+        self.queue.record_written(taken, lost);
         if self.batch.capacity() > MAX_RETAINED_BUFFER_BYTES {
             self.batch = Vec::new();
         }

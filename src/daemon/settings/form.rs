@@ -63,14 +63,16 @@ impl Form {
     pub(super) fn parse(&self, text: &str) -> Result<Value, String> {
         let checked = |check: &Check| check(text).map(|()| Value::String(text.to_owned()));
         match self {
-            Form::Number { .. } => text.parse().map_or_else(|_| self.invalid_value(text), |number| self.number(number)),
+            Form::Number { .. } => {
+                text.parse().map_or_else(|_| self.invalid_value(text), |number| self.convert_number(number))
+            }
             Form::Flag => text.parse().map(Value::Boolean).or_else(|_| self.invalid_value(text)),
-            Form::Path | Form::Address | Form::Word(_) => self.string(text),
+            Form::Path | Form::Address | Form::Word(_) => self.convert_string(text),
             Form::Text(check) => checked(check),
             Form::List { between, check } => {
                 let is_separator = |c: char| c.is_whitespace() || between.contains(&c);
                 let items = text.split(is_separator).filter(|text| !text.is_empty());
-                list(items.map(str::to_owned).collect(), *check)
+                list_value(items.map(str::to_owned).collect(), *check)
             }
             Form::Table | Form::Tables => Err("can only be given in the file".to_owned()),
         }
@@ -84,31 +86,31 @@ impl Form {
             (Form::Number { .. }, DeValue::Integer(number)) => {
                 let digits = number.as_str().replace('_', "");
                 u64::from_str_radix(&digits, number.radix())
-                    .map_or_else(|_| self.invalid_value(&digits), |n| self.number(n))
+                    .map_or_else(|_| self.invalid_value(&digits), |n| self.convert_number(n))
             }
             (Form::Flag, DeValue::Boolean(flag)) => Ok(Value::Boolean(*flag)),
-            (Form::Path | Form::Address | Form::Word(_), DeValue::String(text)) => self.string(text),
+            (Form::Path | Form::Address | Form::Word(_), DeValue::String(text)) => self.convert_string(text),
             (Form::Text(check), DeValue::String(text)) => check(text).map(|()| Value::String(text.to_string())),
             (Form::List { check, .. }, DeValue::Array(items)) => {
-                let texts = items.iter().map(|item| self.text(item)).collect::<Result<Vec<_>, _>>()?;
-                list(texts, *check)
+                let texts = items.iter().map(|item| self.require_string(item)).collect::<Result<Vec<_>, _>>()?;
+                list_value(texts, *check)
             }
-            (Form::Table, DeValue::Table(table)) => return self.table(table),
+            (Form::Table, DeValue::Table(table)) => return self.convert_table(table),
             (_, other) => Err(format!("must be {}, not {}", self.expected_description(), describe_value(other))),
         };
         value.map_err(|problem| ValueError { at, problem })
     }
 
-    fn number(&self, number: u64) -> Result<Value, String> {
+    fn convert_number(&self, number: u64) -> Result<Value, String> {
         match (self, i64::try_from(number)) {
             (Form::Number { min, max }, Ok(value)) if (*min..=*max).contains(&number) => Ok(Value::Integer(value)),
             _ => self.invalid_value(&number.to_string()),
         }
     }
 
-    fn string(&self, text: &str) -> Result<Value, String> {
+    fn convert_string(&self, text: &str) -> Result<Value, String> {
         let is_valid = match self {
-            Form::Path if !text.is_empty() && !text.contains('\0') => return path(text),
+            Form::Path if !text.is_empty() && !text.contains('\0') => return path_value(text),
             Form::Path => false,
             Form::Address => text.parse::<SocketAddr>().is_ok(),
             Form::Word(words) => words.contains(&text),
@@ -121,13 +123,14 @@ impl Form {
         }
     }
 
-    fn table(&self, table: &DeTable<'_>) -> Result<Value, ValueError> {
-        let entries = table.iter().map(|(name, value)| Ok((name.get_ref().to_string(), self.text(value)?.into())));
+    fn convert_table(&self, table: &DeTable<'_>) -> Result<Value, ValueError> {
+        let entries =
+            table.iter().map(|(name, value)| Ok((name.get_ref().to_string(), self.require_string(value)?.into())));
         entries.collect::<Result<Table, _>>().map(Value::Table)
     }
 
     /// Returns an item of a list or table as a string, or fails if it has another type.
-    fn text(&self, item: &Spanned<DeValue<'_>>) -> Result<String, ValueError> {
+    fn require_string(&self, item: &Spanned<DeValue<'_>>) -> Result<String, ValueError> {
         match item.get_ref() {
             DeValue::String(text) => Ok(text.to_string()),
             other => {
@@ -157,13 +160,13 @@ impl Form {
 }
 
 /// Converts `text` to a path value, expanding a leading `~` to the current user's home directory.
-fn path(text: &str) -> Result<Value, String> {
+fn path_value(text: &str) -> Result<Value, String> {
     let located = files::locate(Path::new(text))?;
     let located = located.into_os_string().into_string();
     located.map(Value::String).map_err(|_| "is in a home directory whose path is not valid UTF-8".to_owned())
 }
 
-fn list(texts: Vec<String>, check: ListCheck) -> Result<Value, String> {
+fn list_value(texts: Vec<String>, check: ListCheck) -> Result<Value, String> {
     check(&texts).map(|()| Value::Array(texts.into_iter().map(Value::String).collect()))
 }
 

@@ -10,7 +10,7 @@ use super::form::describe_value;
 use super::{Form, Key, Origin, Problem, Schema, Settings, Unset, insert_at_path};
 
 /// The state of a validation pass over one settings file.
-pub(super) struct Walk<'a> {
+pub(super) struct FileValidator<'a> {
     pub(super) schema: &'a Schema,
     /// Maps a byte offset in the file to its file name and line.
     pub(super) place: &'a dyn Fn(usize) -> Origin,
@@ -18,10 +18,10 @@ pub(super) struct Walk<'a> {
     pub(super) problems: &'a mut Vec<Problem>,
 }
 
-impl Walk<'_> {
+impl FileValidator<'_> {
     /// Validates and stores the keys of one section. `prefix` is the section's path with a trailing dot, or empty for
     /// the top level.
-    pub(super) fn section(&mut self, prefix: &str, table: &DeTable<'_>) {
+    pub(super) fn validate_section(&mut self, prefix: &str, table: &DeTable<'_>) {
         for (name, value) in table {
             let path = format!("{prefix}{}", name.get_ref());
             let inside = format!("{path}.");
@@ -31,16 +31,17 @@ impl Walk<'_> {
             let known = self.schema.find(&path).filter(|_| !name.get_ref().contains('.'));
             match (known, value.get_ref()) {
                 (Some(Key { form: Form::Tables, .. }), DeValue::Array(items)) => {
-                    let tables = items.iter().enumerate().map(|(i, item)| self.row(&path, i, item)).collect();
+                    let tables =
+                        items.iter().enumerate().map(|(i, item)| self.convert_list_entry(&path, i, item)).collect();
                     insert_at_path(&mut self.settings.values, &path, Value::Array(tables));
                 }
                 (Some(key), _) => {
-                    if let Some(value) = self.value(key, &path, value) {
+                    if let Some(value) = self.convert_value(key, &path, value) {
                         insert_at_path(&mut self.settings.values, &path, value);
                     }
                 }
                 (None, DeValue::Table(table)) if self.schema.keys.iter().any(|key| key.path.starts_with(&inside)) => {
-                    self.section(&inside, table);
+                    self.validate_section(&inside, table);
                 }
                 (None, _) => self.report_problem(&path, name.span().start, self.schema.unknown_key_message(&path)),
             }
@@ -48,7 +49,7 @@ impl Walk<'_> {
     }
 
     /// Validates and converts one entry in a list of tables.
-    fn row(&mut self, list: &str, index: usize, item: &Spanned<DeValue<'_>>) -> Value {
+    fn convert_list_entry(&mut self, list: &str, index: usize, item: &Spanned<DeValue<'_>>) -> Value {
         let (offset, path) = (item.span().start, format!("{list}[{index}]"));
         self.record_origin(&path, offset);
         let mut row = Table::new();
@@ -60,7 +61,9 @@ impl Walk<'_> {
             let (offset, path) = (name.span().start, format!("{path}.{}", name.get_ref()));
             self.record_origin(&path, offset);
             match self.schema.find(&format!("{list}.{}", name.get_ref())) {
-                Some(key) => row.extend(self.value(key, &path, value).map(|value| (name.get_ref().to_string(), value))),
+                Some(key) => {
+                    row.extend(self.convert_value(key, &path, value).map(|value| (name.get_ref().to_string(), value)))
+                }
                 None => self.report_problem(
                     &path,
                     offset,
@@ -78,7 +81,7 @@ impl Walk<'_> {
     }
 
     /// Converts the value of `key`. If it is invalid, records the problem and returns `None`.
-    fn value(&mut self, key: &Key, path: &str, value: &Spanned<DeValue<'_>>) -> Option<Value> {
+    fn convert_value(&mut self, key: &Key, path: &str, value: &Spanned<DeValue<'_>>) -> Option<Value> {
         match key.form.convert(value) {
             Ok(value) => Some(value),
             Err(fault) => {
