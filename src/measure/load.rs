@@ -131,7 +131,7 @@ impl Load {
         F: Future<Output = ()> + Send + 'static,
     {
         let schedule = Schedule { began: Instant::now(), per_second };
-        let total = schedule.due_within(self.time).min(self.count.unwrap_or(u64::MAX));
+        let total = schedule.calls_due_within(self.time).min(self.count.unwrap_or(u64::MAX));
         let start_deadline = schedule.began + self.time * limits::LATE;
         let (gate, next) = (Arc::new(Semaphore::new(0)), Arc::new(AtomicU64::new(0)));
         let pacer = Pacer::start(schedule, total, self.callers, Arc::clone(&gate));
@@ -146,7 +146,7 @@ impl Load {
                     if number >= total || Instant::now() >= start_deadline {
                         return made;
                     }
-                    work(Call { caller, number, due: schedule.due(number) }).await;
+                    work(Call { caller, number, due: schedule.due_time(number) }).await;
                     made += 1;
                 }
             });
@@ -174,13 +174,13 @@ struct Schedule {
 }
 
 impl Schedule {
-    fn due(&self, number: u64) -> Instant {
+    fn due_time(&self, number: u64) -> Instant {
         // An `f64` is exact for up to 2^53 nanoseconds, which is about a hundred days.
         self.began + Duration::from_secs_f64(number as f64 / self.per_second)
     }
 
     /// Returns the number of calls that are due within `time`. The first call is due immediately.
-    fn due_within(&self, time: Duration) -> u64 {
+    fn calls_due_within(&self, time: Duration) -> u64 {
         (time.as_secs_f64() * self.per_second).ceil() as u64
     }
 }
@@ -196,7 +196,7 @@ impl Pacer {
         let stopped = Arc::clone(&stop);
         std::thread::spawn(move || {
             for number in 0..total {
-                let wait = schedule.due(number).saturating_duration_since(Instant::now());
+                let wait = schedule.due_time(number).saturating_duration_since(Instant::now());
                 if !wait.is_zero() {
                     std::thread::sleep(wait);
                 }

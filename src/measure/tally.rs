@@ -20,16 +20,16 @@ const SIGNIFICANT_DIGITS: u8 = 3;
 /// A thread-safe recorder of latencies and failures, grouped by operation name.
 #[derive(Debug, Default)]
 pub struct Tally {
-    series: Mutex<BTreeMap<String, Series>>,
+    series: Mutex<BTreeMap<String, OperationStats>>,
 }
 
 #[derive(Debug)]
-struct Series {
+struct OperationStats {
     took: Histogram<u64>,
     failed: BTreeMap<String, u64>,
 }
 
-impl Series {
+impl OperationStats {
     fn new() -> Self {
         let longest = micros(MAX_LATENCY);
         let took = Histogram::new_with_bounds(1, longest, SIGNIFICANT_DIGITS)
@@ -69,11 +69,11 @@ impl Tally {
         self.series.lock().iter().map(|(name, series)| Summary::new(name, series, time)).collect()
     }
 
-    fn update_series(&self, name: &str, change: impl FnOnce(&mut Series)) {
+    fn update_series(&self, name: &str, change: impl FnOnce(&mut OperationStats)) {
         let mut all = self.series.lock();
         match all.get_mut(name) {
             Some(series) => change(series),
-            None => change(all.entry(name.to_owned()).or_insert_with(Series::new)),
+            None => change(all.entry(name.to_owned()).or_insert_with(OperationStats::new)),
         }
     }
 }
@@ -117,7 +117,7 @@ pub struct Latency {
 }
 
 impl Summary {
-    fn new(name: &str, series: &Series, time: Duration) -> Self {
+    fn new(name: &str, series: &OperationStats, time: Duration) -> Self {
         let (succeeded, seconds) = (series.took.len(), time.as_secs_f64());
         Self {
             operation: name.to_owned(),
