@@ -1,11 +1,11 @@
-//! JobService: jobs that have ended, describing and stopping a job, and visits.
+//! Implements the gRPC `JobService`, which lists, describes and stops jobs, and manages visits. A visit gives an
+//! account temporary access to a job.
 //!
-//! A job's team never changes, so whose it is can be judged before anything is proposed.
+//! A job's team never changes, so ownership can be checked before a command is proposed. Requests for a job's commands
+//! and output are relayed to its agent by `job/relay.rs`.
 //!
-//! Invariants
-//! * Without accounts there are no visits: whoever reaches a replica, a job included, could enter every job.
-//!
-//! Never here: commands and output; `job/relay.rs` only passes them on.
+//! # Invariants
+//! * Visits require accounts. Otherwise anyone who can reach a replica, including a job, could enter every job.
 
 mod relay;
 
@@ -30,16 +30,16 @@ use crate::pages::query_hash;
 use crate::raft::Rows;
 use crate::replica::Replica;
 
-/// Rows read at once.
+/// The number of rows read from storage at a time.
 const CHUNK: usize = 500;
 
-/// Jobs.
+/// The gRPC service that inspects and controls jobs.
 pub struct JobService {
     replica: Arc<Replica>,
 }
 
 impl JobService {
-    /// The service of a replica.
+    /// Creates the service for `replica`.
     pub fn new(replica: Arc<Replica>) -> Self {
         Self { replica }
     }
@@ -104,7 +104,8 @@ async fn get(replica: &Replica, request: v1::GetJobRequest, deadline: Instant) -
     Ok(v1::GetJobResponse { header, job: Some(job), visits, waited, reason })
 }
 
-/// A job that runs, or else one that has ended: in this order none is missed that ends meanwhile. With the entry that granted its lease.
+/// Returns a job and the revision at which its lease was granted. Running jobs are searched before ended ones, so that
+/// a job that ends during the call is not missed.
 async fn find(replica: &Replica, worker: &WorkerId, epoch: Token) -> Result<(v1::Job, Revision), Failure> {
     let node = &replica.node;
     let running = node.read(|state| {
@@ -119,7 +120,8 @@ async fn find(replica: &Replica, worker: &WorkerId, epoch: Token) -> Result<(v1:
     Ok((node.read(|state| ended_out(state, return_id, &job)), job.granted_in))
 }
 
-/// The return that follows a lease is its worker's first with a higher token.
+/// Returns the ended job with the lease `epoch`, and the id of its return. That return is the worker's first one with a
+/// token above `epoch`.
 async fn find_ended(rows: &Rows, worker: &WorkerId, epoch: Token) -> Result<Option<(Token, EndedJob)>, Failure> {
     let (from, until) = (row::return_key(worker, epoch), row::return_key(worker, Token(u64::MAX)));
     let Some((_, value)) = rows.scan(from, until, 1).await.map_err(Failure::unreadable)?.pop() else { return Ok(None) };
@@ -242,7 +244,8 @@ async fn check(
     Ok(v1::CheckVisitResponse { header: Some(replica.header(shown, false)), visit: Some(visit_out(&visit)) })
 }
 
-/// The visit that is presented, if it lasts after all that was written before the call.
+/// Returns the visit that `secret` identifies. Fails if the visit has ended, taking into account every write that
+/// preceded the call.
 async fn lasting(
     replica: &Replica,
     (worker, epoch, secret): (&str, u64, &[u8]),

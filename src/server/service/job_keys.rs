@@ -1,6 +1,4 @@
-//! Job keys with failures on record, and the operation that unblocks one.
-//!
-//! Never here: when a key is blocked; the registry decides.
+//! Lists the job keys that have recorded failures, and unblocks them. The registry decides when a key is blocked.
 
 use std::time::Instant;
 
@@ -18,13 +16,13 @@ use crate::failure::Failure;
 use crate::pages::query_hash;
 use crate::replica::Replica;
 
-/// Rows read at once.
+/// The number of rows read from storage at a time.
 const CHUNK: usize = 500;
 
-/// A page of a pool's job keys.
+/// Returns one page of a pool's job keys.
 ///
 /// # Errors
-/// What reads can fail for.
+/// Fails with `POOL_NOT_FOUND`, or with any error of a read.
 pub async fn list(
     replica: &Replica,
     request: v1::ListJobKeysRequest,
@@ -57,7 +55,7 @@ pub async fn list(
 /// Unblocks a job key.
 ///
 /// # Errors
-/// JOB_KEY_NOT_FENCED, and what writes can fail for.
+/// Fails with `JOB_KEY_NOT_FENCED`, or with any error of a write.
 pub async fn unfence(
     replica: &Replica,
     request: v1::UnfenceJobKeyRequest,

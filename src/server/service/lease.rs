@@ -1,7 +1,7 @@
-//! LeaseService.
+//! Implements the gRPC `LeaseService`, which acquires, renews and returns workers.
 //!
-//! Acquire, renew, return and cancel are calls of their own, or calls on a stream. Both ways share the proposal of a
-//! request and the answer to its outcome; only the header differs.
+//! Acquire, renew, return and cancel requests arrive either as unary calls or on a stream. Both paths use the same code
+//! to build the proposal and the response. Only the response header differs.
 
 mod acquire;
 mod calls;
@@ -31,13 +31,13 @@ use crate::replica::Replica;
 use acquire::{AcquireCall, LeaseTimes};
 use calls::LeaseCalls;
 
-/// Leases and returns.
+/// The gRPC service for leases and returns.
 pub struct LeaseService {
     replica: Arc<Replica>,
 }
 
 impl LeaseService {
-    /// The service of a replica.
+    /// Creates the service for `replica`.
     pub fn new(replica: Arc<Replica>) -> Self {
         Self { replica }
     }
@@ -126,20 +126,21 @@ impl LeaseService {
     }
 }
 
-/// The proposal of a cancel.
+/// Validates a `CancelAcquire` request and converts it to a proposal.
 fn cancel_proposal(request: &v1::CancelAcquireRequest) -> Result<Proposal, Violations> {
     marked("CancelAcquire", request.request.as_ref(), cancel_in(request))
 }
 
-/// The answer to a cancel, but for its header.
+/// Builds the response to a `CancelAcquire` request, without its header.
 fn cancel_answer(outcome: Outcome) -> Result<v1::CancelAcquireResponse, Failure> {
     let Outcome::AcquireCancelled { was } = outcome else { return Err(Failure::unexpected(&outcome)) };
     Ok(v1::CancelAcquireResponse { header: None, met: met_out(&was).to_owned() })
 }
 
-/// The proposal of a return.
+/// Validates a `ReturnWorker` request and converts it to a proposal.
 ///
-/// `not_started` is applied after the request has been marked, so that a retry is recognized by every release and at every level.
+/// `not_started` is applied after the request's deduplication mark has been computed, so that a retry is recognized by
+/// every release and at every feature level.
 fn return_proposal(replica: &Replica, request: &v1::ReturnWorkerRequest) -> Result<Proposal, Violations> {
     let mut proposal = marked("ReturnWorker", request.request.as_ref(), return_in(request))?;
     if request.not_started
@@ -151,7 +152,7 @@ fn return_proposal(replica: &Replica, request: &v1::ReturnWorkerRequest) -> Resu
     Ok(proposal)
 }
 
-/// The answer to a return, but for its header.
+/// Builds the response to a `ReturnWorker` request, without its header.
 fn return_answer(outcome: Outcome) -> Result<v1::ReturnWorkerResponse, Failure> {
     let Outcome::ReturnBegun { worker, return_id } = outcome else { return Err(Failure::unexpected(&outcome)) };
     Ok(v1::ReturnWorkerResponse { header: None, return_name: name::return_name(&worker, return_id) })
@@ -202,12 +203,12 @@ fn outcome_out(row: &OutcomeRow) -> v1::GetRequestOutcomeResponse {
 }
 
 fn wait_of(wait: Option<&prost_types::Duration>) -> Duration {
-    // An invalid duration is refused later, with the field's name.
+    // An invalid duration is rejected later, with an error that names the field.
     let wait = Violations::default().duration("wait", wait).unwrap_or_default();
     Duration::from_millis(wait.0.min(WAIT_MAX.0))
 }
 
-/// What a client calls on one stream, and the answers.
+/// The stream of calls that a client sends.
 type Calls = Streaming<v1::StreamCallsRequest>;
 type Answers = BoxStream<'static, Result<v1::StreamCallsResponse, Status>>;
 

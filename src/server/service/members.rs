@@ -1,6 +1,4 @@
-//! Replicas that are added to the cluster and removed from it.
-//!
-//! Never here: whether that is safe (`raft::members`).
+//! Handles requests to add replicas to the cluster and to remove them. The safety checks are in `raft::members`.
 
 use std::time::Instant;
 
@@ -13,10 +11,11 @@ use crate::failure::Failure;
 use crate::raft::{MembershipError, TransferError};
 use crate::replica::Replica;
 
-/// Admits the empty replicas at these peer endpoints.
+/// Adds the empty replicas at the given peer endpoints to the cluster.
 ///
 /// # Errors
-/// FOUNDS_ALONE, REPLICA_NOT_EMPTY, REPLICA_UNREACHABLE, MEMBER_TOO_OLD, UPGRADE_UNFINISHED, NO_LEADER.
+/// Fails with `FOUNDS_ALONE`, `REPLICA_NOT_EMPTY`, `REPLICA_UNREACHABLE`, `MEMBER_TOO_OLD`, `UPGRADE_UNFINISHED` or
+/// `NO_LEADER`.
 pub(super) async fn add(
     replica: &Replica,
     endpoints: &[String],
@@ -35,10 +34,10 @@ pub(super) async fn add(
     Ok(v1::AddReplicaResponse { header: Some(header(replica)), replica_ids })
 }
 
-/// Removes a member.
+/// Removes the replica `id` from the cluster.
 ///
 /// # Errors
-/// QUORUM_AT_RISK, UPGRADE_UNFINISHED, NO_LEADER.
+/// Fails with `QUORUM_AT_RISK`, `UPGRADE_UNFINISHED` or `NO_LEADER`.
 pub(super) async fn remove(
     replica: &Replica,
     id: u64,

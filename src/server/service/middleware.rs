@@ -1,10 +1,8 @@
-//! The middleware of every call: its caller, its deadline, its metrics, and the containment of panics.
+//! Middleware for all gRPC calls. It identifies the caller, enforces the deadline, records metrics and catches panics.
 //!
-//! tonic answers an expired deadline with CANCELLED and drops the handler. Here the handler gets the deadline, and the
-//! caller gets DEADLINE_EXCEEDED when it passes. A command that was proposed by then goes on, and a retry with the same
-//! request id gets its answer. A panic in a handler ends only its call.
-//!
-//! Never here: the meaning of any call.
+//! When a deadline expires, tonic would respond with `CANCELLED` and drop the handler. This middleware instead passes
+//! the deadline to the handler and responds with `DEADLINE_EXCEEDED`. A command that has already been proposed is not
+//! cancelled, and a retry with the same request id returns its result. A panic in a handler fails only that call.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -29,19 +27,20 @@ use crate::access::{self, Caller, Newcomer, Origin, Refused};
 use crate::failure::Failure;
 use crate::replica::Replica;
 
-/// Bounds of deadlines.
+/// Limits on call deadlines.
 mod limits {
     use std::time::Duration;
 
-    /// A call that names no deadline has this one; waiting calls add their wait.
+    /// The timeout for a call that does not specify one. A call that waits adds its wait time to this.
     pub(super) const DEFAULT: Duration = Duration::from_secs(15);
-    /// The handler's own deadline lies this much before the call's, so that it can answer with details.
+    /// How much earlier than the caller's deadline the handler's deadline expires, so that the handler can still return
+    /// a detailed error.
     pub(super) const MARGIN: Duration = Duration::from_millis(20);
-    /// No deadline lies further ahead.
+    /// The longest timeout that a call can have.
     pub(super) const MAX: Duration = Duration::from_secs(24 * 3_600);
 }
 
-/// A call's deadline, in the extensions of its request.
+/// A call's deadline, which is stored in the extensions of its request.
 #[derive(Debug, Clone, Copy)]
 pub struct Deadline {
     at: Instant,
@@ -49,7 +48,7 @@ pub struct Deadline {
 }
 
 impl Deadline {
-    /// The deadline of a request; `wait` is added where the caller named none.
+    /// Returns the deadline of `request`. If the caller did not set one, `wait` is added to the default timeout.
     pub fn of<T>(request: &tonic::Request<T>, wait: Duration) -> Instant {
         match request.extensions().get::<Self>() {
             Some(deadline) if deadline.named => deadline.at,
@@ -59,7 +58,7 @@ impl Deadline {
     }
 }
 
-/// The service around the routes.
+/// The Tower service that wraps the gRPC routes of one connection.
 #[derive(Clone)]
 pub struct CallMiddleware<S> {
     inner: S,
@@ -67,28 +66,29 @@ pub struct CallMiddleware<S> {
     party: Arc<Party>,
 }
 
-/// The other side of a connection on which calls come.
+/// The client side of a connection, as shared by all calls on that connection.
 pub struct Party {
-    /// Where it comes from.
+    /// The origin of the connection.
     pub origin: Origin,
-    /// Its place among those on which nobody has shown an account yet, where one is required.
+    /// The connection's entry in the list of unauthenticated connections, if accounts are required.
     pub newcomer: Option<Newcomer>,
-    /// Calls on the connection that are not answered yet.
+    /// The number of calls in flight on the connection.
     open_calls: AtomicUsize,
 }
 
 impl Party {
-    /// Nobody has called yet.
+    /// Creates the state for a new connection that has no calls yet.
     pub fn new(origin: Origin, newcomer: Option<Newcomer>) -> Arc<Self> {
         Arc::new(Self { origin, newcomer, open_calls: AtomicUsize::new(0) })
     }
 
-    /// How many calls on the connection are not answered yet.
+    /// Returns the number of calls in flight on the connection.
     pub fn open_calls(&self) -> usize {
         self.open_calls.load(Ordering::Relaxed)
     }
 
-    /// Resolves when it has to make room for others; never once somebody has shown an account on it.
+    /// Waits until the connection is evicted to make room for others. Never completes once the connection has
+    /// authenticated.
     pub async fn turned_out(&self) {
         match &self.newcomer {
             Some(newcomer) => newcomer.turned_out().await,
@@ -96,7 +96,8 @@ impl Party {
         }
     }
 
-    /// Lets the connection stay if its caller may, whose call has been allowed or has `succeeded`.
+    /// Marks the connection as authenticated if `caller` qualifies. `succeeded` is `false` if the call has only been
+    /// authorized so far.
     fn keep(&self, caller: &Caller, succeeded: bool) {
         if let Some(newcomer) = self.newcomer.as_ref().filter(|_| caller.may_stay(succeeded)) {
             newcomer.accept();
@@ -105,7 +106,7 @@ impl Party {
 }
 
 impl<S> CallMiddleware<S> {
-    /// Around `inner`, for the calls of a connection.
+    /// Wraps `inner` to handle the calls of one connection.
     pub fn new(inner: S, replica: Arc<Replica>, party: Arc<Party>) -> Self {
         Self { inner, replica, party }
     }
@@ -137,7 +138,7 @@ where
         let mut timer =
             CallTimer { replica: replica.clone(), party: party.clone(), caller: None, method, begun, _open: open };
         let token = request.headers_mut().remove(HEADER);
-        // The clone that was polled ready must be the one that is called.
+        // Call the instance that was polled for readiness, and leave the fresh clone in its place.
         let ready = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, ready);
         Box::pin(async move {
@@ -167,7 +168,7 @@ where
                 },
             };
             let answered = answered.unwrap_or_else(|panicked| {
-                // It may have been proposed before.
+                // The handler may have proposed its command before it panicked.
                 Ok(replica.status(Failure::new(reasons::INTERNAL, panicked.to_string())).into_http())
             });
             let response = with_reason(answered?, &timer.method, &replica);
@@ -177,15 +178,15 @@ where
     }
 }
 
-/// Has a call that may take long run as a task of its own. The others of a connection take turns in one task
-/// ([`remuda_transport::JointTasks`]), which a search through a million workers would hold up.
+/// Moves a potentially slow call to its own task. The other calls of a connection share one task
+/// ([`remuda_transport::JointTasks`]), which a search through a million workers would block.
 async fn take_place(path: &str) {
     if !is_short(path) {
         own_task().await;
     }
 }
 
-/// Whether a call takes microseconds of a processor each time that it runs.
+/// Returns `true` if the method at `path` needs only microseconds of CPU time per poll.
 fn is_short(path: &str) -> bool {
     let call = path.rsplit('/').next().unwrap_or_default();
     let leases = ["AcquireWorker", "CancelAcquire", "RenewLeases", "ReturnWorker", "StreamCalls"];
@@ -194,7 +195,7 @@ fn is_short(path: &str) -> bool {
     [&leases[..], &agents, &reads].iter().any(|calls| calls.contains(&call))
 }
 
-/// Adds the reason to an error that tonic made before one of our services was reached.
+/// Adds a reason code to an error that tonic generated before the request reached one of our services.
 fn with_reason(response: Response<Body>, method: &str, replica: &Replica) -> Response<Body> {
     match missing_reason(method, response.headers()) {
         Some(failure) => replica.status(failure).into_http(),
@@ -202,9 +203,11 @@ fn with_reason(response: Response<Body>, method: &str, replica: &Replica) -> Res
     }
 }
 
-/// The failure of an answer that has no reason.
+/// Returns a failure with a reason code for an error response that lacks one, or `None` if the response should stay
+/// unchanged.
 fn missing_reason(method: &str, headers: &HeaderMap) -> Option<Failure> {
-    // An error with the accepted encodings refuses a compression. Clients learn from it how to send the same again.
+    // An error that lists the accepted encodings rejects the request's compression. Keep it, because clients use the
+    // list to retry.
     let explained = ["grpc-status-details-bin", "grpc-accept-encoding"].iter().any(|name| headers.contains_key(*name));
     if !method.starts_with("/remuda.") || explained {
         return None;
@@ -212,10 +215,11 @@ fn missing_reason(method: &str, headers: &HeaderMap) -> Option<Failure> {
     transport_failure(&Status::from_header_map(headers)?)
 }
 
-/// The failure of a message that tonic refused before a service saw it; `None` for all other errors.
+/// Converts the status of a message that tonic rejected before any service saw it to a failure. Returns `None` for all
+/// other errors.
 pub(super) fn transport_failure(status: &Status) -> Option<Failure> {
     let reason = match status.code() {
-        // tonic's codes for bytes that are no message, for one that is too long, and for a call that it does not know.
+        // tonic uses these codes for an undecodable message, an oversized message and an unknown method.
         Code::Internal => reasons::MALFORMED_MESSAGE,
         Code::OutOfRange => reasons::MESSAGE_TOO_LARGE,
         Code::Unimplemented => reasons::UNKNOWN_METHOD,
@@ -225,7 +229,7 @@ pub(super) fn transport_failure(status: &Status) -> Option<Failure> {
     Some(Failure::new(reason, message))
 }
 
-/// The timeout that a caller names: digits and a unit.
+/// Parses the `grpc-timeout` header, which consists of digits and a unit. Returns `None` if it is missing or invalid.
 fn timeout_of(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get("grpc-timeout")?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
@@ -249,18 +253,18 @@ fn code_of(headers: &HeaderMap) -> Option<i32> {
     headers.get("grpc-status")?.to_str().ok()?.parse().ok()
 }
 
-/// Follows a call until its body ends.
+/// Tracks a call until its response body ends, for the metrics and the audit log.
 struct CallTimer {
     replica: Arc<Replica>,
     party: Arc<Party>,
-    /// Once it is known.
+    /// The caller, once it has been identified.
     caller: Option<Arc<Caller>>,
     method: String,
     begun: Instant,
     _open: OpenCall,
 }
 
-/// Counts a call on its connection until it is dropped.
+/// A guard that counts a call as in flight on its connection until it is dropped.
 struct OpenCall(Arc<Party>);
 
 impl OpenCall {
@@ -276,7 +280,7 @@ impl Drop for OpenCall {
     }
 }
 
-/// A body whose end is measured.
+/// A response body that records its call's metrics and audit entry when it ends.
 pub struct MeteredBody {
     body: Body,
     timer: Option<CallTimer>,
@@ -286,7 +290,7 @@ pub struct MeteredBody {
 impl MeteredBody {
     fn end(&mut self, code: Option<i32>) {
         if let Some(timer) = self.timer.take() {
-            // A body dropped before its trailers was cancelled by the caller.
+            // If the body is dropped before its trailers are sent, the caller has cancelled the call.
             let code = tonic::Code::from_i32(code.or(self.known).unwrap_or(tonic::Code::Cancelled as i32));
             let CallTimer { replica, party, caller, method, begun, .. } = timer;
             if let Some(caller) = caller.as_ref().filter(|_| code == Code::Ok) {
@@ -309,7 +313,7 @@ impl HttpBody for MeteredBody {
     type Error = tonic::Status;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, tonic::Status>>> {
-        // Streams are served here.
+        // Streaming handlers run while the body is polled, so set the caller and catch panics here too.
         let caller = self.timer.as_ref().and_then(|timer| timer.caller.clone());
         let mut poll = || Pin::new(&mut self.body).poll_frame(cx);
         let polled = catch_panic(|| match &caller {

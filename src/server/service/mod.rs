@@ -1,6 +1,7 @@
-//! The gRPC services. Each call is validated, translated, proposed or read, and answered.
+//! The gRPC services. Each handler validates its request, proposes a command or reads the state, and builds the
+//! response.
 //!
-//! Never here: decisions about workers; those are the registry's.
+//! Decisions about workers belong in the registry crate.
 
 pub mod access;
 pub mod agent;
@@ -29,16 +30,17 @@ use remuda_registry::Revision;
 use remuda_wire::convert::Violations;
 use remuda_wire::v1;
 
-/// How long a call may take at most beside its wait.
+/// The timeout for a call on a stream, not counting the time that it asks to wait for a worker.
 const PATIENCE: Duration = Duration::from_secs(15);
 
-/// Checks how fresh a read is asked to be.
+/// Validates the consistency level of a read, and records an invalid one in `found`.
 fn read_in(found: &mut Violations, options: Option<&v1::ReadOptions>) {
     let known = options.is_none_or(|options| v1::Consistency::try_from(options.consistency).is_ok());
     found.require(known, "read.consistency", "must be LINEARIZABLE or STALE");
 }
 
-/// The header of one answer in a message of many: only its revision. The message's own header has the rest.
+/// Returns the header for one response in a batched message. It holds only the revision, because the message's own
+/// header has the other fields.
 fn brief_header(revision: Revision) -> Option<v1::ResponseHeader> {
     Some(v1::ResponseHeader { revision: revision.0, ..Default::default() })
 }

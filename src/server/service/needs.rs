@@ -1,6 +1,5 @@
-//! What needs a person, over all pools of the caller.
-//!
-//! Never here: what does; the registry finds it.
+//! Lists needs, which are problems that require an operator's attention, across all of the caller's pools. The registry
+//! detects them.
 
 use std::cmp::Reverse;
 use std::time::Instant;
@@ -16,13 +15,14 @@ use crate::failure::Failure;
 use crate::portion::Portion;
 use crate::replica::Replica;
 
-/// Needs in one answer: nobody sees to more at once. There are fewer where a message would be too large.
+/// The maximum number of needs in one response, which is more than anyone can handle at once. Fewer are returned if the
+/// message would be too large.
 const LISTED_MAX: usize = 1_000;
 
-/// All needs, the most harmful first.
+/// Lists the needs of the caller's pools, most harmful first.
 ///
 /// # Errors
-/// What reads can fail for.
+/// Fails with any error of a read.
 pub(super) async fn list(
     replica: &Replica,
     request: &v1::ListNeedsRequest,
@@ -38,7 +38,7 @@ pub(super) async fn list(
         (own.map(|pool| pool.id.clone()).collect(), state.revision())
     });
     let mut needs = Vec::new();
-    // Apply may go on between two pools.
+    // Lock the state separately for each pool, so that entries can be applied in between.
     for pool in &pools {
         needs.extend(replica.node.read(|state| {
             let found = state.needs_of(pool);
@@ -48,7 +48,7 @@ pub(super) async fn list(
     Ok(v1::ListNeedsResponse { header: Some(replica.read_header(point, shown)?), needs: most_harmful(needs) })
 }
 
-/// As many as one answer has room for, the most harmful first. Equal ones stay in their order.
+/// Returns as many needs as fit into one response, most harmful first. Needs of equal harm keep their order.
 fn most_harmful(mut needs: Vec<v1::Need>) -> Vec<v1::Need> {
     needs.sort_by_key(|need| Reverse(need.harm));
     let mut room = Portion::default();

@@ -1,8 +1,8 @@
-//! PoolService.
+//! Implements the gRPC `PoolService`, which manages pools and reports their statistics.
 //!
-//! A retried update is recognized by what the client sent, mask and fields, not by the settings that result: the pool
-//! may have changed in between. The replica merges the fields into the pool's settings, proposes the result for that
-//! generation only, and merges again where the pool has changed meanwhile.
+//! A retried update is recognized by the mask and fields that the client sent, not by the resulting settings, because
+//! the pool may have changed in between. The replica merges the fields into the pool's settings and proposes the result
+//! for that generation only. If the pool has changed meanwhile, it merges again.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -26,11 +26,12 @@ use crate::method::method;
 use crate::pages::query_hash;
 use crate::replica::{Replica, WriteResult};
 
-/// How often an update is merged where the pool keeps changing and the caller named no etag.
+/// The maximum number of attempts to merge an update that has no etag into a pool that keeps changing.
 const MERGES: u32 = 5;
-/// Rows read at once for a list: each may have some megabytes.
+/// The number of rows read from storage at a time. It is small because one pool's row may take several megabytes.
 const CHUNK: usize = 20;
-/// Generations count from 1. A proposal for this one changes no pool; it only gets the recorded answer.
+/// A generation that no pool has, since generations start at 1. An update with this etag changes nothing, and only
+/// fetches the recorded outcome of a request.
 const NO_GENERATION: u64 = 0;
 
 /// Makes a pool suspend its probes, as every pool does below feature level 4. If the request explicitly asks for the opposite, the
@@ -42,13 +43,13 @@ fn with_default_before_level_4(mut spec: PoolSpec, requested: Option<&v1::PoolSp
     spec
 }
 
-/// Pools and their settings.
+/// The gRPC service for pools and their settings.
 pub struct PoolService {
     replica: Arc<Replica>,
 }
 
 impl PoolService {
-    /// The service of a replica.
+    /// Creates the service for `replica`.
     pub fn new(replica: Arc<Replica>) -> Self {
         Self { replica }
     }
@@ -61,7 +62,7 @@ impl PoolService {
         self.replica.node.read(|state| state.feature_level()) >= AVAILABILITY_LEVEL
     }
 
-    /// The pool as it is in memory, and the revision that shows it.
+    /// Returns the pool from the in-memory state, and the revision of that state.
     fn shown(&self, id: &PoolId) -> Result<(v1::Pool, Revision), Failure> {
         self.replica.node.read(|state| {
             let pool = state.pool(id).ok_or_else(|| Refusal::PoolNotFound { pool: id.clone() })?;
@@ -78,10 +79,11 @@ impl PoolService {
         deadline: Instant,
     ) -> Result<v1::CreatePoolResponse, Failure> {
         let ((pool, mut spec, actor), _) = mark_of("CreatePool", request.request.as_ref(), create_in(&request))?;
-        // The mark ignores the default that depends on the feature level, so that every release recognizes a retry.
+        // Compute the deduplication mark without the default that depends on the feature level, so that every release
+        // recognizes a retry.
         let portable = Box::new(with_default_before_level_4(spec.clone(), request.spec.as_ref()));
         if !self.has_availability_level() {
-            // This replica may only be behind.
+            // This replica may just be lagging, so catch up and check the level again.
             self.replica.prepare_read(About::None, None, deadline).await?;
             if !self.has_availability_level() {
                 spec = (*portable).clone();
@@ -105,10 +107,10 @@ impl PoolService {
         Ok(v1::CreatePoolResponse { header: Some(self.replica.header(revision, false)), pool: Some(made) })
     }
 
-    /// The pool once this replica has applied what changed it.
+    /// Waits until this replica has applied `revision`, then returns the pool.
     async fn after(&self, pool: &PoolId, revision: Revision, deadline: Instant) -> Result<v1::Pool, Failure> {
         let waited = self.replica.node.wait_applied(revision, deadline).await;
-        // The write is done. That the pool cannot be shown must not make it look undone.
+        // The write has succeeded, so return only the pool's name rather than an error if the pool cannot be read.
         if waited.is_err() {
             return Ok(v1::Pool { name: name::pool_name(pool), ..Default::default() });
         }
@@ -132,12 +134,13 @@ impl PoolService {
             if request.validate_only {
                 return self.preview(&update, &spec, etag);
             }
-            // Where the pool has changed in between and the caller named no etag, it is merged again. Only the last
-            // refusal may be recorded: the caller does not see the others.
+            // If the pool changes concurrently and the caller gave no etag, the update is merged again. Only the last
+            // attempt's refusal may be recorded, because the caller never sees the others.
             let last = update.etag.is_some() || merge == MERGES;
             let mark = mark.clone().map(|mark| RequestMark { retry: mark.retry && last, ..mark });
             let Update { pool, actor, .. } = update.clone();
-            // A whole replacement needs no etag; a masked one must not lose a change made meanwhile.
+            // A full replacement needs no etag. A masked update needs one so that it does not overwrite a concurrent
+            // change.
             let etag = if update.mask.is_empty() && etag != NO_GENERATION { update.etag } else { Some(etag) };
             let command = Command::UpdatePool { pool: pool.clone(), spec: Box::new(spec), etag, actor };
             self.replica.check_level(&command)?;
@@ -153,7 +156,7 @@ impl PoolService {
         }
     }
 
-    /// The pool's settings as they are to be, and the generation that they follow.
+    /// Returns the pool's settings with the update applied, and the generation on which they are based.
     fn merge(
         &self,
         request: &v1::UpdatePoolRequest,
@@ -165,7 +168,8 @@ impl PoolService {
             (found, mark.is_some_and(|mark| state.outcome(&mark.id).is_some()))
         });
         match found {
-            // It was done before: the record answers, whatever the pool is now.
+            // The request has already been applied, so its recorded outcome is returned regardless of the pool's
+            // current state.
             _ if known => Ok((PoolSpec::default(), NO_GENERATION)),
             Some((now, generation)) => Ok((merged(request, &now)?, update.etag.unwrap_or(generation))),
             None if request.validate_only => Err(Refusal::PoolNotFound { pool: update.pool.clone() }.into()),
@@ -173,7 +177,7 @@ impl PoolService {
         }
     }
 
-    /// The answer to an update with `validate_only`.
+    /// Builds the response to an update with `validate_only`.
     fn preview(&self, update: &Update, spec: &PoolSpec, presented: u64) -> Result<v1::UpdatePoolResponse, Failure> {
         let mut would = self.pool(&update.pool)?;
         if presented != would.generation {
@@ -219,7 +223,7 @@ impl PoolService {
             Ok(Some(pool_out(&pool, by_state, u32::try_from(counts.waiting).unwrap_or(u32::MAX))))
         };
         let (pools, last) = page.collect(Table::Pool, None, size, CHUNK, message).await?;
-        // The key of a pool that the caller may not see must not be in its token.
+        // The page token must not reveal the key of a pool that the caller may not see.
         let shown = pools.last().and_then(|pool| name::pool(&pool.name).ok());
         let last = last.map(|last| shown.map_or(last, |shown| row::pool_key(&shown)));
         let header = Some(self.replica.page_header(&page, request.read.as_ref()));
@@ -242,7 +246,7 @@ impl PoolService {
     }
 }
 
-/// The last hour of a pool.
+/// Returns a pool's per-minute statistics for the last hour.
 async fn minutes(
     replica: &Replica,
     request: &v1::ListPoolMinutesRequest,
@@ -258,7 +262,7 @@ async fn minutes(
     Ok(v1::ListPoolMinutesResponse { header: Some(replica.read_header(point, shown)?), minutes })
 }
 
-/// The revision in which a pool was saved.
+/// Returns the revision at which a pool was saved. Fails if the write had any other outcome.
 fn saved_at(done: &WriteResult) -> Result<Revision, Failure> {
     match &done.outcome {
         Outcome::PoolSaved { .. } => Ok(done.revision),
@@ -266,7 +270,7 @@ fn saved_at(done: &WriteResult) -> Result<Revision, Failure> {
     }
 }
 
-/// The pool that a read names.
+/// Validates the pool name and options of a read request, and returns the pool's id.
 fn pool_in(text: &str, read: Option<&v1::ReadOptions>) -> Result<PoolId, Failure> {
     let mut found = Violations::default();
     let pool = found.take("name", name::pool(text));

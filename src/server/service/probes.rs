@@ -1,6 +1,5 @@
-//! Suspended probes of a pool: the operation that resumes one.
-//!
-//! Never here: when a probe is suspended; the registry decides, and `GetPool` shows it.
+//! Handles requests to resume a pool's suspended probe. The registry decides when a probe is suspended, and `GetPool`
+//! reports it.
 
 use std::time::Instant;
 
@@ -12,10 +11,10 @@ use remuda_wire::v1;
 use crate::failure::Failure;
 use crate::replica::Replica;
 
-/// Resumes a suspended probe: its results count again.
+/// Resumes a suspended probe, so that its results count again.
 ///
 /// # Errors
-/// PROBE_NOT_SUSPENDED, and what writes can fail for.
+/// Fails with `PROBE_NOT_SUSPENDED`, or with any error of a write.
 pub async fn resume(
     replica: &Replica,
     request: v1::ResumeProbeRequest,

@@ -1,8 +1,7 @@
-//! Acquires that wait, and what they say of the size of their pool.
+//! Lists waiting acquires, and derives a pool's capacity statistics from them.
 //!
-//! The waiters are those of one revision, read from the rows; which workers could serve them is as in memory.
-//!
-//! Never here: who is served next; the registry decides.
+//! The waiters are read from storage at a single revision. The workers that could serve them come from the current
+//! in-memory state. The registry decides which waiter is served next.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -23,13 +22,14 @@ use crate::pages::{PageBuilder, key_after, key_range, query_hash};
 use crate::raft::Rows;
 use crate::replica::Replica;
 
-/// Rows read at once.
+/// The number of rows read from storage at a time.
 const CHUNK: usize = 2_000;
 
-/// A page of the waiting acquires. Its position is their number in the whole list, which is the same for all pages.
+/// Returns one page of the waiting acquires. The page token holds an index into the full list, which is the same for
+/// all pages.
 ///
 /// # Errors
-/// POOL_NOT_FOUND and what reads can fail for.
+/// Fails with `POOL_NOT_FOUND`, or with any error of a read.
 pub(super) async fn list(
     replica: &Replica,
     request: &v1::ListWaitersRequest,
@@ -59,7 +59,7 @@ pub(super) async fn list(
         let skip = first.saturating_sub(begin).min(queue.len());
         begin += queue.len();
         let is_meant = |at: &usize| request.job_id.is_empty() || queue[*at].0.job.as_str() == request.job_id;
-        // One more says whether there is another page.
+        // Take one extra item to find out whether there is another page.
         let positions: Vec<_> = (skip..queue.len()).filter(is_meant).take(size + 1).collect();
         if positions.is_empty() {
             continue;
@@ -81,7 +81,7 @@ pub(super) async fn list(
     Ok(v1::ListWaitersResponse { header, waiters, next_page_token: replica.pages.next_token(&page, last) })
 }
 
-/// All rows of a table, as `decode` has them.
+/// Reads all rows of `table` and decodes each with `decode`.
 async fn read<T>(
     rows: &Rows,
     table: Table,
@@ -99,10 +99,11 @@ async fn read<T>(
     }
 }
 
-/// Adds to a pool's figures what each team has and had, how many workers are missing, and which hosts could go.
+/// Adds capacity data to a pool's statistics: each team's current and past usage, the number of missing workers, and
+/// the idle hosts that could be removed.
 ///
 /// # Errors
-/// What reads can fail for.
+/// Fails with any error of a read.
 pub(super) async fn add_capacity(replica: &Replica, pool: &PoolId, stats: &mut v1::PoolStats) -> Result<(), Failure> {
     let queue = waiting(&replica.node.rows().await?, &Parent::Pool(pool.clone())).await?;
     let node = &replica.node;
@@ -115,7 +116,7 @@ pub(super) async fn add_capacity(replica: &Replica, pool: &PoolId, stats: &mut v
     Ok(())
 }
 
-/// All waiters of a pool or of all, pool by pool in the order of their places.
+/// Reads the waiters of one pool or of all pools, sorted by pool and then by queue position.
 async fn waiting(rows: &Rows, parent: &Parent) -> Result<Vec<Wanting>, Failure> {
     let mut found = read(rows, Table::Waiter, |_, value| row::decode_waiter(value)).await?;
     found.retain(|waiter| !matches!(parent, Parent::Pool(pool) if *pool != waiter.pool));

@@ -1,4 +1,4 @@
-//! Returns, read from the rows: one, with a wait for its end if asked for, and lists.
+//! Reads returns from storage, either as a list or singly. A single read can wait for the return to end.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -21,26 +21,26 @@ use crate::pages::{PageBuilder, key_after, key_range, query_hash};
 use crate::raft::Rows;
 use crate::replica::Replica;
 
-/// Bounds of calls about returns.
+/// Limits for calls that read returns.
 mod limits {
     use std::time::Duration;
 
-    /// Longest wait for a return's end.
+    /// The longest time that a call may wait for a return to end.
     pub(super) const WAIT: Duration = Duration::from_secs(600);
-    /// A waiting call answers this much before its deadline.
+    /// How long before its deadline a waiting call responds.
     pub(super) const MARGIN: Duration = Duration::from_millis(20);
-    /// How often a waiting call checks its contact with the leader.
+    /// The interval at which a waiting call checks that this replica is in contact with the leader.
     pub(super) const CHECK_EVERY: Duration = Duration::from_millis(250);
-    /// Rows read at once.
+    /// The number of rows read from storage at a time.
     pub(super) const CHUNK: usize = 2_000;
-    /// Runs of one return: attempts and replacements.
+    /// The maximum number of cleaning runs read for one return, including retries and replacements.
     pub(super) const RUNS: usize = 2_000;
 }
 
-/// One return; with `wait`, once it has ended or the wait is over.
+/// Reads one return. If `wait` is set, first waits up to that long for the return to end.
 ///
 /// # Errors
-/// RETURN_NOT_FOUND and what reads can fail for.
+/// Fails with `RETURN_NOT_FOUND`, or with any error of a read.
 pub async fn get(
     replica: &Replica,
     request: v1::GetReturnRequest,
@@ -67,7 +67,7 @@ pub async fn get(
     }
 }
 
-/// Waits until an event has taken the worker out of the return, or the time is over.
+/// Waits until the return `token` of `worker` has ended, or until the time `until`.
 async fn wait_for_end(
     replica: &Replica,
     inbox: &Inbox,
@@ -78,12 +78,12 @@ async fn wait_for_end(
     loop {
         replica.check_contact()?;
         tokio::select! {
-            // Inboxes are woken after the rows are written, so the next read has the event.
+            // Inboxes are woken after the rows are written, so the next read sees the change.
             _ = inbox.next() => {}
             () = replica.closing.cancelled() => return Err(Failure::stopping()),
             () = tokio::time::sleep_until((Instant::now() + limits::CHECK_EVERY).min(until).into()) => {}
         }
-        // The account may have ended since.
+        // The account may have been removed or expired during the wait.
         access::check(&replica.node, About::Worker(worker))?;
         let open = replica.node.read(|state| {
             let cleaning = state.worker(worker).and_then(|worker| worker.cleaning());
@@ -95,10 +95,10 @@ async fn wait_for_end(
     }
 }
 
-/// Returns below a parent, newest first.
+/// Lists the returns of a worker, a pool or all pools, newest first.
 ///
 /// # Errors
-/// What reads can fail for.
+/// Fails with any error of a read.
 pub async fn list(
     replica: &Replica,
     request: v1::ListReturnsRequest,
@@ -115,7 +115,7 @@ pub async fn list(
     let before = page.after.as_slice().try_into().map_or(u64::MAX, u64::from_be_bytes);
     let mut builder = PageBuilder::new(size, page.after.clone());
     let mut whole = true;
-    // One more says whether there is another page.
+    // Read one extra item to find out whether there is another page.
     for (token, key) in newest(&page.rows, &parent, before, size + 1).await? {
         let value = page.rows.get(key).await.map_err(Failure::unreadable)?;
         let message = match value {
@@ -135,8 +135,10 @@ pub async fn list(
     Ok(v1::ListReturnsResponse { header, returns, next_page_token: replica.pages.next_token(&page, last) })
 }
 
-/// The keys of the `count` newest returns with a token below `before`, newest first: tokens grow with time. The rows lie by
-/// worker, so all are looked at; no more than the page wants is kept of them.
+/// Returns the tokens and row keys of the `count` newest returns whose token is below `before`, newest first.
+///
+/// Tokens increase over time, but the rows are sorted by worker. All rows are therefore scanned, and only `count` of
+/// them are kept in memory.
 pub(super) async fn newest(
     rows: &Rows,
     parent: &Parent,
@@ -166,10 +168,10 @@ pub(super) async fn newest(
     }
 }
 
-/// The so many largest of what is added.
+/// Keeps the `count` returns with the highest tokens among those added.
 struct NewestReturns {
     count: usize,
-    /// The smallest of them on top.
+    /// A min-heap of tokens and row keys, so that the oldest return is on top.
     kept: BinaryHeap<Reverse<(u64, Vec<u8>)>>,
 }
 
@@ -189,13 +191,13 @@ impl NewestReturns {
         }
     }
 
-    /// Largest first.
+    /// Returns the kept tokens and keys, newest first.
     fn sorted(self) -> Vec<(u64, Vec<u8>)> {
         self.kept.into_sorted_vec().into_iter().map(|Reverse(kept)| kept).collect()
     }
 }
 
-/// A return, and the revision of what is shown of it.
+/// Reads one return, along with the revision that the result reflects.
 async fn read(
     replica: &Replica,
     rows: &Rows,
@@ -228,7 +230,7 @@ async fn message(replica: &Replica, rows: &Rows, row: &ReturnRow) -> Result<(v1:
         None => {
             let (cleaning, revision) = replica.node.read(|state| {
                 let cleaning = state.worker(&row.worker).and_then(|worker| worker.cleaning());
-                // Memory is ahead of the rows: the worker may be in another return by now.
+                // The in-memory state is ahead of the rows, so the worker may already be in a later return.
                 (cleaning.filter(|cleaning| cleaning.return_id == row.return_id).cloned(), state.revision())
             });
             shown = if cleaning.is_some() { shown.max(revision) } else { shown };
@@ -240,7 +242,8 @@ async fn message(replica: &Replica, rows: &Rows, row: &ReturnRow) -> Result<(v1:
     Ok((return_out(ReturnParts { row, runs: &runs, open: open.as_ref(), admitted, now }), shown))
 }
 
-/// When the worker became Available in the entry that ended its return.
+/// Returns the revision and term of the entry `ended` if that entry, which ended the return, also made the worker
+/// Available.
 async fn admission(rows: &Rows, worker: &WorkerId, ended: Revision) -> Result<Option<(Revision, u64)>, Failure> {
     let Some(value) = rows.get(row::events_key(ended)).await.map_err(Failure::unreadable)? else { return Ok(None) };
     for event in row::decode_events(&value).map_err(Failure::unreadable)? {
@@ -261,7 +264,7 @@ mod tests {
 
     #[test]
     fn the_newest_are_those_that_sorting_all_would_give() {
-        // A multiplicative hash scatters the tokens; a few stand twice, under two workers.
+        // A multiplicative hash scatters the tokens. A few occur twice, with different keys.
         let tokens = (0..500_u64).map(|n| n.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 55);
         let all: Vec<(u64, Vec<u8>)> =
             tokens.zip(0_u16..).map(|(token, n)| (token, n.to_be_bytes().to_vec())).collect();

@@ -1,9 +1,8 @@
-//! The streams of calls of clients and agents: their bounds, headers and failures. [`remuda_transport::calls::server`] runs them.
+//! Defines the limits, headers and errors of the call streams that clients and agents open.
+//! [`remuda_transport::calls::server`] runs the streams.
 //!
-//! The calls of a message are proposed together and answered together. What was proposed goes on when its stream is dropped;
-//! a retry gets its answer.
-//!
-//! Never here: what a call means.
+//! The calls in one message are proposed together, and their responses are sent together. Dropping a stream does not
+//! cancel commands that were already proposed, and a retry returns their results.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -21,39 +20,41 @@ use super::middleware::transport_failure;
 use crate::failure::Failure;
 use crate::replica::Replica;
 
-/// Bounds of a stream; the protocol's comments state them.
+/// Limits per stream. They are also documented in the protocol definition.
 pub(super) mod limits {
-    /// Unanswered calls at which no further message is read: as many as one connection may have open outside streams,
-    /// and all that four frames under way can hold.
+    /// The number of in-flight calls at which the stream stops reading messages. It equals both the limit of unary
+    /// calls per connection and the capacity of four in-flight frames.
     pub(crate) const UNANSWERED: usize = 1_024;
-    /// Calls in one message.
+    /// The maximum number of calls in one message.
     pub(crate) const CALLS: usize = 1_024;
-    /// Acquires that wait for a worker. They are not among the unanswered: returns must get through to free their workers.
+    /// The maximum number of acquires that wait for a worker. They do not count as in flight, because returns must
+    /// still get through to free workers for them.
     pub(crate) const WAITING: usize = 1_024;
 }
 
-/// The calls of one kind of stream.
+/// A handler for one type of call stream.
 pub(super) trait StreamCalls: Send + 'static {
-    /// The field of [`Request`](Self::Request) that holds the calls.
+    /// The name of the field of [`Request`](Self::Request) that holds the calls.
     const FIELD: &'static str;
-    /// A message of calls.
+    /// The request message, which holds a batch of calls.
     type Request: Send + 'static;
-    /// The answer to one call.
+    /// The response to a single call.
     type CallAnswer: Message + 'static;
-    /// A message of answers.
+    /// The response message, which holds a batch of call responses.
     type Response: Send + 'static;
 
-    /// How many calls are in a message.
+    /// Returns the number of calls in `request`.
     fn count(request: &Self::Request) -> usize;
 
-    /// Starts all calls of a message. The futures answer each of them once, by `deadline` but for those that wait.
+    /// Starts all calls in `request`. The returned futures produce exactly one response per call. They do so by
+    /// `deadline`, except for calls that wait.
     fn start(&self, request: Self::Request, deadline: Instant) -> Started<Self::CallAnswer>;
 
-    /// A message of these answers.
+    /// Builds a response message from the responses to individual calls.
     fn response(header: v1::ResponseHeader, answers: Vec<Self::CallAnswer>) -> Self::Response;
 }
 
-/// Serves a stream of calls until its client ends it, breaks a rule of the stream, or the replica closes.
+/// Serves a call stream until the client ends it or violates the protocol, or the replica shuts down.
 pub(super) fn serve<C: StreamCalls>(
     replica: &Arc<Replica>,
     calls: C,
@@ -76,7 +77,7 @@ impl<C: StreamCalls> Handler for Served<C> {
     type Failure = Failure;
 
     fn start(&mut self, request: Self::Request) -> Result<Counted<Self::Answer>, Option<Failure>> {
-        // All other errors mean that the client is gone.
+        // Any error other than a rejected message means that the client has disconnected.
         let request = request.map_err(|status| transport_failure(&status))?;
         let (count, mut found) = (C::count(&request), Violations::default());
         found.require((1..=limits::CALLS).contains(&count), C::FIELD, "must have from 1 to 1024 entries");

@@ -1,9 +1,8 @@
-//! The end of an upgrade: the feature level is raised once every replica knows the next one.
+//! Finishes an upgrade by raising the cluster's feature level once every replica supports the new one.
 //!
-//! Until then each replica can go back to the earlier release. Afterwards that release stops before the entry that raises
-//! the level, since it would apply later ones in another way.
-//!
-//! Never here: the level of a new cluster; its first leader sets it.
+//! Until then, any replica can be rolled back to the earlier release. Afterwards, the earlier release stops at the
+//! entry that raises the level, because it would apply later entries differently. The level of a new cluster is set by
+//! its first leader instead.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -16,10 +15,11 @@ use crate::access::About;
 use crate::failure::Failure;
 use crate::replica::Replica;
 
-/// Raises the cluster's feature level to the highest that any member knows. Members in `without` may be silent.
+/// Raises the cluster's feature level to the highest that any member supports. The members in `without` may be
+/// unreachable.
 ///
 /// # Errors
-/// MEMBER_TOO_OLD, and what reads and writes can fail for.
+/// Fails with `MEMBER_TOO_OLD`, or with any error of a read or write.
 pub(super) async fn finish(
     replica: &Replica,
     without: &[u64],
@@ -36,19 +36,20 @@ pub(super) async fn finish(
     Ok(v1::FinishUpgradeResponse { header: Some(replica.header(revision, false)), feature_level: newest })
 }
 
-/// Raises it to the highest that this build knows: no other member knows a higher one.
+/// Raises the feature level to the highest that this build supports. The caller has checked that no member supports a
+/// higher one.
 async fn raise(replica: &Replica, deadline: Instant) -> Result<Revision, Failure> {
     let command = Command::RaiseFeatureLevel { level: FEATURE_LEVEL };
     match replica.propose(Request::unmarked(command), deadline).await {
         Ok(written) => Ok(written.revision),
-        // Another call has raised it meanwhile.
+        // A concurrent call has already raised the level.
         Err(Failure { reason, revision: Some(revision), .. }) if reason == reasons::FEATURE_LEVEL => Ok(revision),
         Err(failure) => Err(failure),
     }
 }
 
-/// Refuses if a member, this one included, may not know the newest level. Nothing excuses one that runs an earlier release: it
-/// would stop.
+/// Fails if any member, including this one, may not support the level `newest`. Listing a member in `without` does not
+/// help if it runs an earlier release, because it would stop.
 fn judge(levels: &BTreeMap<ReplicaId, Result<u32, String>>, newest: u32, without: &[u64]) -> Result<(), Failure> {
     let problem = |(id, level): (&ReplicaId, &Result<u32, String>)| match level {
         Ok(level) if *level >= newest => None,

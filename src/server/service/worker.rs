@@ -1,4 +1,4 @@
-//! WorkerService.
+//! Implements the gRPC `WorkerService`, which reads workers and applies operator actions to them.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,16 +23,16 @@ use crate::pages::query_hash;
 use crate::replica::Replica;
 use crate::worker_list::{self, WorkerList};
 
-/// The message that a read mask is about.
+/// The name of the protobuf message to which read masks apply.
 const WORKER: &str = "remuda.v1.Worker";
 
-/// Workers, and the operations on them.
+/// The gRPC service for workers and operator actions.
 pub struct WorkerService {
     replica: Arc<Replica>,
 }
 
 impl WorkerService {
-    /// The service of a replica.
+    /// Creates the service for `replica`.
     pub fn new(replica: Arc<Replica>) -> Self {
         Self { replica }
     }
@@ -71,7 +71,7 @@ impl WorkerService {
         let (parent, selector) = found.finish(parent.zip(selector))?;
         let page = self.replica.page((&parent).into(), token, query, request.read.as_ref(), deadline).await?;
         let node = &self.replica.node;
-        // An unknown pool is a mistake of the caller, not an empty list.
+        // Report an unknown pool as an error rather than as an empty list.
         if let name::Parent::Pool(pool) = &parent
             && page.after.is_empty()
             && node.read(|state| state.pool(pool).is_none())
@@ -85,7 +85,7 @@ impl WorkerService {
         Ok(v1::ListWorkersResponse { header, workers, next_page_token: self.replica.pages.next_token(&page, last) })
     }
 
-    /// Proposes an operation. Returns its revision, and the worker after it.
+    /// Proposes an operator action. Returns its revision and the updated worker.
     async fn operate(
         &self,
         method: &'static str,
@@ -113,7 +113,7 @@ impl WorkerService {
     }
 }
 
-/// The method of an operation. It answers with the worker as it is now.
+/// Defines the gRPC method for an operator action. The method responds with the updated worker.
 macro_rules! operation {
     ($method:ident, $name:literal, $request:ident, $response:ident, $operation:expr) => {
         method!(WorkerService, $method, v1::$request, v1::$response, |service, request| {

@@ -1,9 +1,9 @@
-//! Asks a job's agent for commands and output on behalf of a visitor who cannot reach it: the console in a browser.
+//! Fetches a job's commands and output from its agent, on behalf of a visitor that cannot reach the agent, such as the
+//! console in a browser.
 //!
-//! Invariants
-//! * Only the agent that has the job is called, and only for the account whose visit it is.
-//!
-//! Never here: keeping or logging what is passed on.
+//! # Invariants
+//! * Only the agent that has the job is called, and only for the account that owns the visit.
+//! * The relayed data is never stored or logged.
 
 use std::time::{Duration, Instant};
 
@@ -21,9 +21,9 @@ use crate::access;
 use crate::failure::Failure;
 use crate::replica::Replica;
 
-/// For a connection to the agent.
+/// The timeout for connecting to the agent.
 const CONNECT: Duration = Duration::from_secs(2);
-/// For its answer, which may wait for output for 5 s.
+/// The timeout for the agent's response. The agent may wait up to 5 seconds for new output.
 const ANSWER: Duration = Duration::from_secs(8);
 
 pub(super) async fn read(
@@ -60,7 +60,8 @@ fn connect(endpoint: &str) -> Option<Channel> {
     Some(remuda_transport::connect(&endpoint, certificate.map(Dialer::to_certificate).as_ref(), CONNECT))
 }
 
-/// What the agent has said, if it has.
+/// Converts an error that the agent returned to a failure. Returns `None` if `status` has no known reason, as after a
+/// connection error.
 fn refusal(status: &Status) -> Option<Failure> {
     if status.code() == Code::Unimplemented {
         return Some(Failure::new(

@@ -1,10 +1,10 @@
-//! An acquire: validated, proposed, maybe waiting, answered.
+//! Handles one acquire call: validates it, waits if it was queued, and builds the response.
 //!
 //! ```text
-//!   validate ──command──> the registry ──> [queued: wait] ──> answer
+//!   validate ──command──> the registry ──> [queued: wait] ──> response
 //! ```
 //!
-//! Never here: how the command gets to the registry, alone or with others.
+//! The caller proposes the command, either alone or in a batch.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,53 +23,54 @@ use crate::hub::Key;
 use crate::renewals;
 use crate::replica::{Replica, WriteResult};
 
-/// How often a waiting acquire checks its contact with the leader.
+/// The interval at which a waiting acquire checks that this replica is in contact with the leader.
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 
-/// An acquire call that was found valid.
+/// A validated acquire call.
 pub(super) struct AcquireCall {
     pool: PoolId,
     labels: Labels,
     holder: Arc<str>,
     begun: Instant,
     waited: bool,
-    /// The same proposal as a retry, where the call may wait: the registry may have to be asked for the end.
+    /// A copy of the proposal, marked as a retry. It is set if the call may wait, because the final outcome may have to
+    /// be fetched by proposing again.
     retry: Option<Box<Proposal>>,
-    /// Its part of what the caller's account may have waiting here.
+    /// This call's share of the account's quota of waiting acquires on this replica.
     _share: Option<Share>,
 }
 
-/// What leases say of time, read once for all that are answered together.
+/// The current log time and renewal interval, which are read once for all leases in a batch of responses.
 pub(super) struct LeaseTimes {
     now: LogTime,
     fair: Millis,
 }
 
-/// Where a waiter stands.
+/// The state of a queued acquire.
 enum WaiterState {
     Waiting,
     Granted(WriteResult),
-    /// It was granted a lease that has ended since.
+    /// The waiter was granted a lease, but that lease has already ended.
     LeaseEnded,
 }
 
 impl LeaseTimes {
-    /// The present ones.
+    /// Reads the current values from the replica's state.
     pub(super) fn read(replica: &Replica) -> Self {
         replica.node.read(|state| Self { now: replica.node.log_time(state), fair: renewals::fair_interval(state) })
     }
 }
 
-/// Whether the registry has put the acquire into the pool's queue.
+/// Returns `true` if the registry has added the acquire to the pool's queue.
 pub(super) fn is_queued(result: &Result<WriteResult, Failure>) -> bool {
     matches!(result, Ok(WriteResult { outcome: Outcome::Queued { .. }, .. }))
 }
 
 impl AcquireCall {
-    /// Validates a request. The proposal is for the registry, the call for what follows.
+    /// Validates a request. Returns the proposal for the registry, and the call that will handle its result.
     ///
     /// # Errors
-    /// All violations; DISK_LOW, UPGRADE_UNFINISHED, TOO_MANY_CALLS.
+    /// Fails with all invalid fields, or with `DISK_LOW`, `UPGRADE_UNFINISHED` or `TOO_MANY_CALLS`.
     pub(super) fn validate(replica: &Replica, request: &v1::AcquireWorkerRequest) -> Result<(Proposal, Self), Failure> {
         let begun = Instant::now();
         let acquire = acquire_in(request);
@@ -95,15 +96,15 @@ impl AcquireCall {
         Ok((proposal, Self { pool, labels, holder, begun, waited: false, retry, _share: share }))
     }
 
-    /// Whether it may wait for a worker.
+    /// Returns `true` if the call may wait for a free worker.
     pub(super) fn may_wait(&self) -> bool {
         self.retry.is_some()
     }
 
-    /// Waits for the end of a queued acquire; any other result is final.
+    /// Waits until a queued acquire is granted or fails. If the acquire was not queued, returns `result` unchanged.
     ///
     /// # Errors
-    /// How the waiter ended without a worker, or why its end is not known here.
+    /// Fails if the waiter ended without a worker, or if this replica cannot determine its outcome.
     pub(super) async fn wait(
         &mut self,
         replica: &Replica,
@@ -120,12 +121,13 @@ impl AcquireCall {
         let inbox = replica.hub.inbox(vec![Key::Waiter(waiter)]);
         replica.node.wait_applied(revision, deadline).await.map_err(|_| Failure::deadline(true))?;
         loop {
-            // The account may have ended since. Nobody confirms the waiter then, or what it was granted, and so it ends, too.
+            // The account may have been removed or expired during the wait. In that case nobody keeps the waiter or its
+            // lease alive, so they expire too.
             access::check(&replica.node, About::Pool(&self.pool)).map_err(Failure::outcome_unknown)?;
             match waiter_state(replica, id)? {
                 WaiterState::Waiting => {}
                 WaiterState::Granted(granted) => return Ok(granted),
-                // The registry has recorded the answer.
+                // The registry has recorded the outcome, so a retry returns it.
                 WaiterState::LeaseEnded => {
                     let repeated = replica.propose(Proposal::clone(retry), deadline).await;
                     return repeated.map_err(Failure::outcome_unknown);
@@ -149,10 +151,10 @@ impl AcquireCall {
         }
     }
 
-    /// The answer, but for its header, and its revision.
+    /// Returns the revision of the grant, and the response without its header.
     ///
     /// # Errors
-    /// Why there is no worker.
+    /// Fails with the reason why no worker was granted.
     pub(super) fn answer(
         self,
         replica: &Replica,
@@ -178,14 +180,14 @@ impl AcquireCall {
             };
             grants.iter().map(lease).collect::<Vec<_>>()
         });
-        // One lease is not listed, and so not copied.
+        // A single lease is omitted from `leases`, which avoids copying it.
         let lease = if leases.len() == 1 { leases.pop() } else { leases.first().cloned() };
         Ok((revision, v1::AcquireWorkerResponse { header: None, lease, waited: self.waited, leases }))
     }
 }
 
-/// Refuses a new acquire below the disk reserve. An earlier one has its outcome, waiter or grant, and gets its answer.
-/// Where that is not known here, its effect is unknown.
+/// Rejects a new acquire if free disk space is below the reserve. A retry is allowed if its outcome is recorded, since
+/// it only fetches that outcome. If this replica has no record of it, the error reports the outcome as unknown.
 fn check_disk(replica: &Replica, proposal: &Proposal) -> Result<(), Failure> {
     let Err(low) = replica.check_disk() else { return Ok(()) };
     match proposal.mark.as_ref().filter(|mark| mark.retry) {
@@ -195,10 +197,10 @@ fn check_disk(replica: &Replica, proposal: &Proposal) -> Result<(), Failure> {
     }
 }
 
-/// Where the waiter of `id` stands.
+/// Returns the state of the waiter that the request `id` created.
 ///
 /// # Errors
-/// How it ended without a worker.
+/// Fails if the waiter ended without a worker.
 fn waiter_state(replica: &Replica, id: &RequestId) -> Result<WaiterState, Failure> {
     let known = replica.node.read(|state| state.outcome(id).map(|row| (row.revision, state.first_answer(id, row))));
     let Some((revision, answer)) = known else { return Ok(WaiterState::LeaseEnded) };

@@ -1,9 +1,7 @@
-//! Leases on a stream: the commands of a message are proposed together.
+//! Handles lease calls that arrive on a stream. The commands in one message are proposed together.
 //!
-//! Renewals are batched with those of all other callers, as outside a stream, and delay no other call. An acquire that
-//! finds no worker free waits by itself.
-//!
-//! Never here: what a call means, or how it is answered.
+//! Renewals are batched with those of all other callers, just like unary renewals, and do not delay other calls. An
+//! acquire that finds no free worker waits independently of the rest of its message.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -26,14 +24,14 @@ use crate::replica::{Replica, WriteResult};
 use crate::service::brief_header;
 use crate::service::stream::{StreamCalls, limits};
 
-/// The calls of one stream.
+/// The handler for one stream of lease calls.
 pub(super) struct LeaseCalls {
     replica: Arc<Replica>,
-    /// One permit for each acquire that may wait.
+    /// Limits the number of acquires on this stream that may wait. Each holds one permit.
     waiting: Arc<Semaphore>,
 }
 
-/// A call whose command is proposed, by what it needs for its answer.
+/// A call whose command is being proposed, with the data that is needed to build its response.
 enum ProposedCall {
     Acquire { call: AcquireCall, wait: Duration, permit: Option<OwnedSemaphorePermit> },
     Return,
@@ -41,12 +39,12 @@ enum ProposedCall {
 }
 
 impl LeaseCalls {
-    /// No calls.
+    /// Creates the handler for a new stream.
     pub(super) fn new(replica: Arc<Replica>) -> Self {
         Self { replica, waiting: Arc::new(Semaphore::new(limits::WAITING)) }
     }
 
-    /// The proposal of a call.
+    /// Validates a call and converts it to a proposal.
     fn proposal(&self, call: Option<Call>) -> Result<(Proposal, ProposedCall), Failure> {
         match call {
             Some(Call::AcquireWorker(request)) => {
@@ -106,12 +104,12 @@ impl StreamCalls for LeaseCalls {
     }
 }
 
-/// The commands of one message.
+/// The calls of one stream message, except for renewals.
 struct Batch {
     replica: Arc<Replica>,
-    /// The calls that are proposed, each with its tag.
+    /// The valid calls, each with its tag.
     calls: Vec<(u64, ProposedCall)>,
-    /// The calls that are not.
+    /// The calls that failed validation, each with its tag and error.
     invalid: Vec<(u64, Failure)>,
     deadline: Instant,
 }
