@@ -116,7 +116,7 @@ async fn find(replica: &Replica, worker: &WorkerId, epoch: Token) -> Result<(v1:
         return Ok(running);
     }
     let ended = find_ended(&node.rows().await?, worker, epoch).await?;
-    let (return_id, job) = ended.ok_or_else(|| not_found(format!("{worker} has had no job with epoch {epoch}")))?;
+    let (return_id, job) = ended.ok_or_else(|| not_found(format!("no job with epoch {epoch} was found on worker {worker}")))?;
     Ok((node.read(|state| ended_out(state, return_id, &job)), job.granted_in))
 }
 
@@ -189,7 +189,7 @@ async fn stop(
     let about = if let LiveJob::Running(worker, _) = &job { About::Worker(worker) } else { About::None };
     replica.prepare_read(about, None, deadline).await?;
     replica.check_level(&command)?;
-    let gone = || not_found("the job neither waits nor runs there");
+    let gone = || not_found("the job is no longer waiting or running");
     let live = replica.node.read(|state| match &job {
         LiveJob::Waiting(id) => state.waiter(*id).map(|waiter| (waiter.pool.clone(), waiter.job_labels.clone())),
         LiveJob::Running(id, epoch) => {
@@ -262,5 +262,5 @@ async fn lasting(
 }
 
 fn visit_ended() -> Failure {
-    Failure::new(reasons::VISIT_ENDED, "this visit has ended, or there never was one")
+    Failure::new(reasons::VISIT_ENDED, "this visit has ended or does not exist")
 }

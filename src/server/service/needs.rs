@@ -68,6 +68,6 @@ mod tests {
         };
         assert_eq!(needs(3, 1), [2, 1, 0]);
         assert_eq!(needs(2_000, 1), (1_000..2_000).rev().collect::<Vec<_>>());
-        assert_eq!(needs(9, BYTES_MAX / 4), [8, 7, 6], "of such long wishes three fit");
+        assert_eq!(needs(9, BYTES_MAX / 4), [8, 7, 6], "only three needs of this size fit");
     }
 }

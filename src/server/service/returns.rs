@@ -270,7 +270,7 @@ mod tests {
             tokens.zip(0_u16..).map(|(token, n)| (token, n.to_be_bytes().to_vec())).collect();
         let mut sorted = all.clone();
         sorted.sort_unstable_by(|a, b| b.cmp(a));
-        assert!(sorted.windows(2).any(|pair| pair[0].0 == pair[1].0), "no token stands twice");
+        assert!(sorted.windows(2).any(|pair| pair[0].0 == pair[1].0), "the input must contain a duplicate token");
         for count in [0, 1, 2, 101, 499, 500, 1_000] {
             let mut newest = NewestReturns::of(count);
             all.iter().cloned().for_each(|(token, key)| newest.add(token, key));

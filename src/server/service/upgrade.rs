@@ -54,10 +54,10 @@ fn judge(levels: &BTreeMap<ReplicaId, Result<u32, String>>, newest: u32, without
     let problem = |(id, level): (&ReplicaId, &Result<u32, String>)| match level {
         Ok(level) if *level >= newest => None,
         Ok(level) => {
-            Some((*id, format!("replica {id} runs an earlier release, which knows feature level {level} only")))
+            Some((*id, format!("replica {id} runs an earlier release, which supports only feature level {level}")))
         }
         Err(_) if without.contains(&id.0) => None,
-        Err(reason) => Some((*id, format!("replica {id} does not answer: {reason}"))),
+        Err(reason) => Some((*id, format!("replica {id} does not respond: {reason}"))),
     };
     let (replicas, problems): (Vec<_>, Vec<_>) = levels.iter().filter_map(problem).unzip();
     if problems.is_empty() {
@@ -82,7 +82,7 @@ mod tests {
         assert_eq!(judged(Ok(7), &[]), Ok(()));
         assert_eq!(judged(Err("refused"), &[2]), Ok(()));
         let silent = judged(Err("refused"), &[1]).unwrap_err();
-        assert!(silent.contains("replica 2 does not answer: refused"), "{silent}");
+        assert!(silent.contains("replica 2 does not respond: refused"), "{silent}");
         let old = judged(Ok(6), &[2]).unwrap_err();
         assert!(old.contains("replica 2 runs an earlier release"), "{old}");
     }

@@ -62,7 +62,7 @@ impl WorkerService {
         let size = found.page_size("page_size", request.page_size);
         let paths = request.read_mask.map(|mask| mask.paths).unwrap_or_default();
         for path in paths.iter().filter(|path| !is_path(WORKER, path)) {
-            found.add("read_mask", format!("{path:?} is no field of a worker"));
+            found.add("read_mask", format!("{path:?} is not a field of a worker"));
         }
         let query_text = format!("{states:?} {paths:?}");
         let query = query_hash(&["workers", &request.parent, &request.selector, &query_text]);

@@ -39,7 +39,7 @@ pub(super) async fn read(
     }
     let (job, _) = find(replica, &worker, visit.visitor.epoch).await?;
     let host = if job.host.is_empty() { "the job's host" } else { &job.host };
-    let silent = || Failure::new(reasons::HOST_UNREACHABLE, format!("{host} does not answer this replica"));
+    let silent = || Failure::new(reasons::HOST_UNREACHABLE, format!("this replica cannot reach {host}"));
     let mut agent = OutputServiceClient::new(connect(&job.execution_endpoint).ok_or_else(silent)?);
     let mut answer = v1::GetJobOutputResponse { header: Some(replica.header(shown, false)), ..Default::default() };
     let called = tokio::time::timeout(ANSWER, async {
@@ -66,7 +66,7 @@ fn refusal(status: &Status) -> Option<Failure> {
     if status.code() == Code::Unimplemented {
         return Some(Failure::new(
             reasons::OUTPUT_NOT_KEPT,
-            "the job's agent runs an earlier release, which shows none",
+            "the job's agent runs an earlier release that cannot show job output",
         ));
     }
     let reason = reasons::find(&status.get_details_error_info()?.reason)?;

@@ -83,7 +83,7 @@ impl AcquireCall {
             count => Command::AcquireWorkers { acquire, count },
         });
         let proposal = marked("AcquireWorker", request.request.as_ref(), command)?;
-        let (pool, mut labels, holder, may_wait) = facts.expect("a proposal is made of an acquire");
+        let (pool, mut labels, holder, may_wait) = facts.expect("the acquire is valid if its proposal is");
         let caller = access::caller();
         let holder = caller.signed(&holder);
         if caller.account().is_some() {
@@ -114,9 +114,9 @@ impl AcquireCall {
         let Ok(WriteResult { outcome: Outcome::Queued { waiter, .. }, revision }) = result else { return result };
         self.waited = true;
         let internal = |why| Failure::new(reasons::INTERNAL, why);
-        let retry = self.retry.as_ref().ok_or_else(|| internal("an acquire that must not wait waits"))?;
+        let retry = self.retry.as_ref().ok_or_else(|| internal("an acquire was queued although it may not wait"))?;
         let id = retry.mark.as_ref().map(|mark| &mark.id);
-        let id = id.ok_or_else(|| internal("a waiter without a request"))?;
+        let id = id.ok_or_else(|| internal("a queued acquire has no request id"))?;
         let open = replica.acquires.open(id_out(id));
         let inbox = replica.hub.inbox(vec![Key::Waiter(waiter)]);
         replica.node.wait_applied(revision, deadline).await.map_err(|_| Failure::deadline(true))?;
@@ -137,7 +137,7 @@ impl AcquireCall {
                 return Err(Failure::deadline(true));
             }
             if !open.is_reported() {
-                return Err(Failure::new(reasons::UNATTENDED, "the leader cannot learn that this call waits"));
+                return Err(Failure::new(reasons::UNATTENDED, "this replica cannot tell the leader that the acquire is still waiting"));
             }
             replica.check_contact().map_err(Failure::outcome_unknown)?;
             tokio::select! {

@@ -58,7 +58,7 @@ impl LeaseCalls {
             Some(Call::CancelAcquire(request)) => Ok((cancel_proposal(&request)?, ProposedCall::Cancel)),
             Some(Call::RenewLeases(_)) | None => {
                 let mut found = Violations::default();
-                found.add("call", "must be one that this replica knows");
+                found.add("call", "must be a type of call that this replica supports");
                 Err(found.into())
             }
         }
