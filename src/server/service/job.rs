@@ -71,7 +71,7 @@ impl v1::job_service_server::JobService for JobService {
         request,
         deadline
     ));
-    call!(JobService, check_visit, v1::CheckVisitRequest, v1::CheckVisitResponse, |service, request, deadline| check(
+    call!(JobService, check_visit, v1::CheckVisitRequest, v1::CheckVisitResponse, |service, request, deadline| check_visit(
         &service.replica,
         request,
         deadline
@@ -106,7 +106,7 @@ async fn get(replica: &Replica, request: v1::GetJobRequest, deadline: Instant) -
 
 /// Returns a job and the revision at which its lease was granted. Running jobs are searched before ended ones, so that
 /// a job that ends during the call is not missed.
-async fn find(replica: &Replica, worker: &WorkerId, epoch: Token) -> Result<(v1::Job, Revision), Failure> {
+async fn find_job(replica: &Replica, worker: &WorkerId, epoch: Token) -> Result<(v1::Job, Revision), Failure> {
     let node = &replica.node;
     let running = node.read(|state| {
         let job = running_out(state, (worker, epoch), node.log_time(state))?;
@@ -235,7 +235,7 @@ async fn visit(
     Ok(v1::VisitJobResponse { header, secret: secret.to_vec(), job: Some(job) })
 }
 
-async fn check(
+async fn check_visit(
     replica: &Replica,
     request: v1::CheckVisitRequest,
     deadline: Instant,

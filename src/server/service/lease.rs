@@ -50,7 +50,7 @@ impl LeaseService {
         let (proposal, mut call) = AcquireCall::validate(&self.replica, &request)?;
         let result = self.replica.propose(proposal, deadline).await;
         let result = call.wait(&self.replica, result, deadline).await;
-        let (revision, answer) = call.answer(&self.replica, &LeaseTimes::read(&self.replica), result)?;
+        let (revision, answer) = call.into_response(&self.replica, &LeaseTimes::read(&self.replica), result)?;
         Ok(v1::AcquireWorkerResponse { header: Some(self.replica.header(revision, false)), ..answer })
     }
 
@@ -85,7 +85,7 @@ impl LeaseService {
         Ok(v1::ReturnWorkerResponse { header, ..return_answer(done.outcome)? })
     }
 
-    async fn lease(&self, request: v1::GetLeaseRequest, deadline: Instant) -> Result<v1::GetLeaseResponse, Failure> {
+    async fn read_lease(&self, request: v1::GetLeaseRequest, deadline: Instant) -> Result<v1::GetLeaseResponse, Failure> {
         let mut found = Violations::default();
         let worker = found.take("worker", name::worker(&request.worker));
         read_in(&mut found, request.read.as_ref());
@@ -104,7 +104,7 @@ impl LeaseService {
         Ok(v1::GetLeaseResponse { header: Some(self.replica.read_header(point, shown)?), lease: Some(lease) })
     }
 
-    async fn outcome(
+    async fn read_outcome(
         &self,
         request: v1::GetRequestOutcomeRequest,
         deadline: Instant,
@@ -242,7 +242,7 @@ impl v1::lease_service_server::LeaseService for LeaseService {
         Ok(Response::new(stream::serve(&service.replica, calls, request.into_inner())))
     });
     call!(LeaseService, get_lease, v1::GetLeaseRequest, v1::GetLeaseResponse, |service, request, deadline| service
-        .lease(request, deadline));
+        .read_lease(request, deadline));
     method!(LeaseService, get_return, v1::GetReturnRequest, v1::GetReturnResponse, |service, request| {
         let deadline = Deadline::of(&request, wait_of(request.get_ref().wait.as_ref()));
         service.replica.respond(returns::get(&service.replica, request.into_inner(), deadline).await)
@@ -255,6 +255,6 @@ impl v1::lease_service_server::LeaseService for LeaseService {
         get_request_outcome,
         v1::GetRequestOutcomeRequest,
         v1::GetRequestOutcomeResponse,
-        |service, request, deadline| service.outcome(request, deadline)
+        |service, request, deadline| service.read_outcome(request, deadline)
     );
 }

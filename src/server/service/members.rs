@@ -55,7 +55,7 @@ fn header(replica: &Replica) -> v1::ResponseHeader {
     replica.header(replica.node.applied().borrow().revision, false)
 }
 
-fn failure(error: MembershipError) -> Failure {
+fn membership_failure(error: MembershipError) -> Failure {
     let message = error.to_string();
     match error {
         MembershipError::NotLeader => Failure::new(reasons::NO_LEADER, message),

@@ -55,7 +55,7 @@ impl PoolService {
     }
 
     fn pool(&self, id: &PoolId) -> Result<v1::Pool, Failure> {
-        Ok(self.shown(id)?.0)
+        Ok(self.pool_with_revision(id)?.0)
     }
 
     fn has_availability_level(&self) -> bool {
@@ -63,7 +63,7 @@ impl PoolService {
     }
 
     /// Returns the pool from the in-memory state, and the revision of that state.
-    fn shown(&self, id: &PoolId) -> Result<(v1::Pool, Revision), Failure> {
+    fn pool_with_revision(&self, id: &PoolId) -> Result<(v1::Pool, Revision), Failure> {
         self.replica.node.read(|state| {
             let pool = state.pool(id).ok_or_else(|| Refusal::PoolNotFound { pool: id.clone() })?;
             let counts = state.pool_counts(id).unwrap_or_default();
@@ -103,12 +103,12 @@ impl PoolService {
         let portable = Command::CreatePool { pool: pool.clone(), spec: portable, actor };
         let proposal = Proposal { command, ..marked("CreatePool", request.request.as_ref(), Ok(portable))? };
         let revision = saved_at(&self.replica.propose(proposal, deadline).await?)?;
-        let made = self.after(&pool, revision, deadline).await?;
+        let made = self.pool_after_write(&pool, revision, deadline).await?;
         Ok(v1::CreatePoolResponse { header: Some(self.replica.header(revision, false)), pool: Some(made) })
     }
 
     /// Waits until this replica has applied `revision`, then returns the pool.
-    async fn after(&self, pool: &PoolId, revision: Revision, deadline: Instant) -> Result<v1::Pool, Failure> {
+    async fn pool_after_write(&self, pool: &PoolId, revision: Revision, deadline: Instant) -> Result<v1::Pool, Failure> {
         let waited = self.replica.node.wait_applied(revision, deadline).await;
         // The write has succeeded, so return only the pool's name rather than an error if the pool cannot be read.
         if waited.is_err() {
@@ -149,7 +149,7 @@ impl PoolService {
                 Err(failure) => return Err(failure),
                 Ok(done) => {
                     let revision = saved_at(&done)?;
-                    let pool = Some(self.after(&pool, revision, deadline).await?);
+                    let pool = Some(self.pool_after_write(&pool, revision, deadline).await?);
                     return Ok(v1::UpdatePoolResponse { header: Some(self.replica.header(revision, false)), pool });
                 }
             }
@@ -247,7 +247,7 @@ impl PoolService {
 }
 
 /// Returns a pool's per-minute statistics for the last hour.
-async fn minutes(
+async fn list_minutes(
     replica: &Replica,
     request: &v1::ListPoolMinutesRequest,
     deadline: Instant,
@@ -323,7 +323,7 @@ impl v1::pool_service_server::PoolService for PoolService {
         let answer = async {
             let pool = pool_in(&request.name, request.read.as_ref())?;
             let point = service.replica.prepare_read(About::Pool(&pool), request.read.as_ref(), deadline).await?;
-            let (pool, shown) = service.shown(&pool)?;
+            let (pool, shown) = service.pool_with_revision(&pool)?;
             Ok(v1::GetPoolResponse { header: Some(service.replica.read_header(point, shown)?), pool: Some(pool) })
         };
         service.replica.respond(answer.await)
@@ -351,7 +351,7 @@ impl v1::pool_service_server::PoolService for PoolService {
         list_pool_minutes,
         v1::ListPoolMinutesRequest,
         v1::ListPoolMinutesResponse,
-        |service, request, deadline| minutes(&service.replica, &request, deadline)
+        |service, request, deadline| list_minutes(&service.replica, &request, deadline)
     );
     call!(PoolService, list_job_keys, v1::ListJobKeysRequest, v1::ListJobKeysResponse, |service, request, deadline| {
         job_keys::list(&service.replica, request, deadline)

@@ -54,7 +54,7 @@ pub(super) async fn list(
     let first = page.after.as_slice().try_into().map_or(0, u64::from_be_bytes);
     let (first, mut begin) = (usize::try_from(first).unwrap_or(usize::MAX), 0);
     let (mut builder, mut whole) = (PageBuilder::new(size, page.after.clone()), true);
-    let waiting = waiting(&page.rows, &parent).await?;
+    let waiting = read_waiters(&page.rows, &parent).await?;
     'pools: for queue in waiting.chunk_by(|(one, _), (next, _)| one.pool == next.pool) {
         let skip = first.saturating_sub(begin).min(queue.len());
         begin += queue.len();
@@ -82,7 +82,7 @@ pub(super) async fn list(
 }
 
 /// Reads all rows of `table` and decodes each with `decode`.
-async fn read<T>(
+async fn read_table<T>(
     rows: &Rows,
     table: Table,
     decode: impl Fn(&[u8], &[u8]) -> Result<T, RowError>,
@@ -105,7 +105,7 @@ async fn read<T>(
 /// # Errors
 /// Fails with any error of a read.
 pub(super) async fn add_capacity(replica: &Replica, pool: &PoolId, stats: &mut v1::PoolStats) -> Result<(), Failure> {
-    let queue = waiting(&replica.node.rows().await?, &Parent::Pool(pool.clone())).await?;
+    let queue = read_waiters(&replica.node.rows().await?, &Parent::Pool(pool.clone())).await?;
     let node = &replica.node;
     let (outlook, mut teams, hosts, now) =
         node.read(|state| (state.outlook(pool), state.teams_of(pool), state.idle_hosts(pool), node.log_time(state)));
@@ -117,11 +117,11 @@ pub(super) async fn add_capacity(replica: &Replica, pool: &PoolId, stats: &mut v
 }
 
 /// Reads the waiters of one pool or of all pools, sorted by pool and then by queue position.
-async fn waiting(rows: &Rows, parent: &Parent) -> Result<Vec<Wanting>, Failure> {
-    let mut found = read(rows, Table::Waiter, |_, value| row::decode_waiter(value)).await?;
+async fn read_waiters(rows: &Rows, parent: &Parent) -> Result<Vec<Wanting>, Failure> {
+    let mut found = read_table(rows, Table::Waiter, |_, value| row::decode_waiter(value)).await?;
     found.retain(|waiter| !matches!(parent, Parent::Pool(pool) if *pool != waiter.pool));
     found.sort_by(|a, b| (&a.pool, a.rank, a.id).cmp(&(&b.pool, b.rank, b.id)));
-    let counts: BTreeMap<WaiterId, u32> = read(rows, Table::Count, row::decode_count).await?.into_iter().collect();
+    let counts: BTreeMap<WaiterId, u32> = read_table(rows, Table::Count, row::decode_count).await?.into_iter().collect();
     let wanting = found.into_iter().map(|waiter| {
         let count = counts.get(&waiter.id).copied().unwrap_or(1);
         (waiter, count)

@@ -58,7 +58,7 @@ pub async fn get(
     let point = replica.prepare_read(About::Worker(&worker), request.read.as_ref(), deadline).await?;
     loop {
         let rows = replica.node.rows().await?;
-        let (ret, shown) = read(replica, &rows, &worker, token).await?;
+        let (ret, shown) = read_return(replica, &rows, &worker, token).await?;
         let over = ret.ended_revision > 0 || Instant::now() >= until;
         if over {
             return Ok(v1::GetReturnResponse { header: Some(replica.read_header(point, shown)?), ret: Some(ret) });
@@ -116,12 +116,12 @@ pub async fn list(
     let mut builder = PageBuilder::new(size, page.after.clone());
     let mut whole = true;
     // Read one extra item to find out whether there is another page.
-    for (token, key) in newest(&page.rows, &parent, before, size + 1).await? {
+    for (token, key) in newest_return_keys(&page.rows, &parent, before, size + 1).await? {
         let value = page.rows.get(key).await.map_err(Failure::unreadable)?;
         let message = match value {
             Some(value) => {
                 let row = row::decode_return(&value).map_err(Failure::unreadable)?;
-                Some(message(replica, &page.rows, &row).await?.0)
+                Some(return_to_proto(replica, &page.rows, &row).await?.0)
             }
             None => None,
         };
@@ -139,7 +139,7 @@ pub async fn list(
 ///
 /// Tokens increase over time, but the rows are sorted by worker. All rows are therefore scanned, and only `count` of
 /// them are kept in memory.
-pub(super) async fn newest(
+pub(super) async fn newest_return_keys(
     rows: &Rows,
     parent: &Parent,
     before: u64,
@@ -192,13 +192,13 @@ impl NewestReturns {
     }
 
     /// Returns the kept tokens and keys, newest first.
-    fn sorted(self) -> Vec<(u64, Vec<u8>)> {
+    fn into_newest_first(self) -> Vec<(u64, Vec<u8>)> {
         self.kept.into_sorted_vec().into_iter().map(|Reverse(kept)| kept).collect()
     }
 }
 
 /// Reads one return, along with the revision that the result reflects.
-async fn read(
+async fn read_return(
     replica: &Replica,
     rows: &Rows,
     worker: &WorkerId,
@@ -214,10 +214,10 @@ async fn read(
         return Err(failure.about("remuda.v1.Return", name::return_name(worker, token)));
     };
     let row = row::decode_return(&value).map_err(Failure::unreadable)?;
-    message(replica, rows, &row).await
+    return_to_proto(replica, rows, &row).await
 }
 
-async fn message(replica: &Replica, rows: &Rows, row: &ReturnRow) -> Result<(v1::Return, Revision), Failure> {
+async fn return_to_proto(replica: &Replica, rows: &Rows, row: &ReturnRow) -> Result<(v1::Return, Revision), Failure> {
     let from = row::run_prefix(&row.worker, row.return_id);
     let until = row::run_prefix(&row.worker, Token(row.return_id.0 + 1));
     let found = rows.scan(from, until, limits::RUNS).await.map_err(Failure::unreadable)?;
@@ -275,7 +275,7 @@ mod tests {
             let mut newest = NewestReturns::of(count);
             all.iter().cloned().for_each(|(token, key)| newest.add(token, key));
             assert!(newest.kept.len() <= count, "{count}");
-            assert_eq!(newest.sorted(), sorted[..count.min(500)], "{count}");
+            assert_eq!(newest.into_newest_first(), sorted[..count.min(500)], "{count}");
         }
     }
 }

@@ -16,7 +16,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 
-use super::{find, lasting, visit_ended};
+use super::{find_job, lasting, visit_ended};
 use crate::access;
 use crate::failure::Failure;
 use crate::replica::Replica;
@@ -37,7 +37,7 @@ pub(super) async fn read(
     if access::caller().account().is_none_or(|caller| caller.account != visit.visitor.account) {
         return Err(visit_ended());
     }
-    let (job, _) = find(replica, &worker, visit.visitor.epoch).await?;
+    let (job, _) = find_job(replica, &worker, visit.visitor.epoch).await?;
     let host = if job.host.is_empty() { "the job's host" } else { &job.host };
     let silent = || Failure::new(reasons::HOST_UNREACHABLE, format!("this replica cannot reach {host}"));
     let mut agent = OutputServiceClient::new(connect(&job.execution_endpoint).ok_or_else(silent)?);

@@ -155,7 +155,7 @@ impl AcquireCall {
     ///
     /// # Errors
     /// Fails with the reason why no worker was granted.
-    pub(super) fn answer(
+    pub(super) fn into_response(
         self,
         replica: &Replica,
         times: &LeaseTimes,

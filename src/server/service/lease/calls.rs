@@ -155,7 +155,7 @@ fn acquire_answer(
     call: AcquireCall,
     result: Result<WriteResult, Failure>,
 ) -> Result<Answer, Failure> {
-    let (revision, answer) = call.answer(replica, times, result)?;
+    let (revision, answer) = call.into_response(replica, times, result)?;
     Ok(Answer::AcquireWorker(v1::AcquireWorkerResponse { header: brief_header(revision), ..answer }))
 }
 
@@ -176,7 +176,7 @@ async fn renew(
     CallAnswers::one(lease_answer(&replica, tag, answer))
 }
 
-fn lease_answer(replica: &Replica, tag: u64, answer: Result<Answer, Failure>) -> v1::LeaseAnswer {
+fn tagged_response(replica: &Replica, tag: u64, answer: Result<Answer, Failure>) -> v1::LeaseAnswer {
     let answer = answer.unwrap_or_else(|failure| Answer::Failure(replica.call_failure(failure)));
     v1::LeaseAnswer { tag, answer: Some(answer) }
 }
