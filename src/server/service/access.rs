@@ -14,7 +14,7 @@ use tonic::Response;
 
 use super::call::call;
 use super::middleware::Deadline;
-use super::read_in;
+use super::validate_read_options;
 use crate::access::{self, About};
 use crate::failure::Failure;
 use crate::method::method;
@@ -108,7 +108,7 @@ impl AccessService {
         let size = violations.page_size("page_size", request.page_size);
         let query = query_hash(&["accounts"]);
         let token = self.replica.pages.token_in(&mut violations, &request.page_token, query);
-        read_in(&mut violations, request.read.as_ref());
+        validate_read_options(&mut violations, request.read.as_ref());
         let size = violations.finish(Some(size))?;
         let page = self.replica.page(About::None, token, query, request.read.as_ref(), deadline).await?;
         let now = self.replica.node.read(|state| self.replica.node.log_time(state));

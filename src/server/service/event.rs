@@ -11,7 +11,7 @@ use tonic::{Response, Status};
 
 use super::call::call;
 use super::middleware::Deadline;
-use super::read_in;
+use super::validate_read_options;
 use crate::access;
 use crate::failure::Failure;
 use crate::method::method;
@@ -47,7 +47,7 @@ impl EventService {
         let mut violations = Violations::default();
         let parent = violations.take("parent", name::parent(&request.parent));
         let wanted = violations.page_size("page_size", request.page_size);
-        read_in(&mut violations, request.read.as_ref());
+        validate_read_options(&mut violations, request.read.as_ref());
         let parent = violations.finish(parent)?;
         let before = if request.before_revision == 0 { u64::MAX } else { request.before_revision };
         let query = PastQuery { parent, before: Revision(before), wanted, routine: request.routine };

@@ -14,7 +14,7 @@ use remuda_wire::convert::history::{PastReturn, PresentState, history_out};
 use remuda_wire::name::{self, Parent};
 use remuda_wire::v1;
 
-use super::{read_in, returns};
+use super::{validate_read_options, returns};
 use crate::access::About;
 use crate::failure::Failure;
 use crate::raft::Rows;
@@ -34,7 +34,7 @@ pub(super) async fn get(
 ) -> Result<v1::GetWorkerHistoryResponse, Failure> {
     let mut found = Violations::default();
     let worker = found.take("name", name::worker(&request.name));
-    read_in(&mut found, request.read.as_ref());
+    validate_read_options(&mut found, request.read.as_ref());
     let id = found.finish(worker)?;
     let point = replica.prepare_read(About::Worker(&id), request.read.as_ref(), deadline).await?;
     // Read the rows first, so that the worker's state is never older than its returns.

@@ -23,7 +23,7 @@ use remuda_wire::name::{self, Parent};
 use remuda_wire::{VISIT_PREFIX, reasons, selector, v1};
 
 use super::call::call;
-use super::read_in;
+use super::validate_read_options;
 use crate::access::{self, About};
 use crate::failure::Failure;
 use crate::pages::query_hash;
@@ -31,7 +31,7 @@ use crate::raft::Rows;
 use crate::replica::Replica;
 
 /// The number of rows read from storage at a time.
-const CHUNK: usize = 500;
+const ROWS_PER_SCAN: usize = 500;
 
 /// The gRPC service that inspects and controls jobs.
 pub struct JobService {
@@ -88,10 +88,10 @@ impl v1::job_service_server::JobService for JobService {
 async fn get(replica: &Replica, request: v1::GetJobRequest, deadline: Instant) -> Result<v1::GetJobResponse, Failure> {
     let mut found = Violations::default();
     let lease = lease_in(&mut found, &request.worker, request.epoch);
-    read_in(&mut found, request.read.as_ref());
+    validate_read_options(&mut found, request.read.as_ref());
     let (worker, epoch) = found.finish(lease)?;
     let point = replica.prepare_read(About::Worker(&worker), request.read.as_ref(), deadline).await?;
-    let (job, granted_in) = find(replica, &worker, epoch).await?;
+    let (job, granted_in) = find_job(replica, &worker, epoch).await?;
     let events = replica.node.rows().await?.get(row::events_key(granted_in)).await.map_err(Failure::unreadable)?;
     let events = events.map(|row| row::decode_events(&row)).transpose().map_err(Failure::unreadable)?;
     let (waited, reason) = events.and_then(|events| why_granted(&events, epoch)).unzip();
@@ -147,24 +147,24 @@ async fn list(
     let failed = if request.failed { "failed" } else { "" };
     let query = query_hash(&["ended_jobs", &request.parent, &request.job_id, &request.selector, failed]);
     let token = replica.pages.token_in(&mut found, &request.page_token, query);
-    read_in(&mut found, request.read.as_ref());
+    validate_read_options(&mut found, request.read.as_ref());
     let (parent, selector) = found.finish(parent.zip(selector))?;
     let about = if matches!(parent, Parent::All) { About::None } else { (&parent).into() };
     let page = replica.page(about, token, query, request.read.as_ref(), deadline).await?;
     let pools = replica.node.read(|state| access::caller().scope(state));
     let message = |key: &[u8], value: &[u8]| {
         let (return_id, job) = row::decode_ended_job(key, value).map_err(Failure::unreadable)?;
-        let is_below = match &parent {
+        let is_under_parent = match &parent {
             Parent::All => pools.covers(&job.worker.pool),
             Parent::Pool(pool) => job.worker.pool == *pool,
             Parent::Worker(worker) => job.worker == *worker,
         };
-        let is_meant = (request.job_id.is_empty() || job.job.as_str() == request.job_id)
+        let matches_filters = (request.job_id.is_empty() || job.job.as_str() == request.job_id)
             && !(request.failed && job.end == JobEnd::Succeeded)
             && selector.matches(&job.labels);
-        Ok((is_below && is_meant).then(|| replica.node.read(|state| ended_out(state, return_id, &job))))
+        Ok((is_under_parent && matches_filters).then(|| replica.node.read(|state| ended_out(state, return_id, &job))))
     };
-    let (jobs, last) = page.collect(Table::Job, None, size, CHUNK, message).await?;
+    let (jobs, last) = page.collect(Table::Job, None, size, ROWS_PER_SCAN, message).await?;
     let header = Some(replica.page_header(&page, request.read.as_ref()));
     Ok(v1::ListEndedJobsResponse { header, jobs, next_page_token: replica.pages.next_token(&page, last) })
 }
@@ -222,7 +222,7 @@ async fn visit(
     let account = account.ok_or_else(|| {
         Failure::new(reasons::ACCOUNTS_NOT_REQUIRED, "without accounts only whoever started a job can look into it")
     })?;
-    let (job, _) = find(replica, &worker, epoch).await?;
+    let (job, _) = find_job(replica, &worker, epoch).await?;
     access::check_team(&replica.node, &worker.pool, job.job_labels.get(TEAM_LABEL).map(String::as_str))?;
     if request.enter && job.state() != v1::job::State::Running {
         return Err(not_found(format!("job {} has ended", job.job_id)));
@@ -240,13 +240,13 @@ async fn check_visit(
     request: v1::CheckVisitRequest,
     deadline: Instant,
 ) -> Result<v1::CheckVisitResponse, Failure> {
-    let (_, visit, shown) = lasting(replica, (&request.worker, request.epoch, &request.secret), deadline).await?;
+    let (_, visit, shown) = find_active_visit(replica, (&request.worker, request.epoch, &request.secret), deadline).await?;
     Ok(v1::CheckVisitResponse { header: Some(replica.header(shown, false)), visit: Some(visit_out(&visit)) })
 }
 
 /// Returns the visit that `secret` identifies. Fails if the visit has ended, taking into account every write that
 /// preceded the call.
-async fn lasting(
+async fn find_active_visit(
     replica: &Replica,
     (worker, epoch, secret): (&str, u64, &[u8]),
     deadline: Instant,

@@ -10,14 +10,14 @@ use remuda_wire::convert::failure_policy::{job_key_out, unfence_in};
 use remuda_wire::convert::request::marked;
 use remuda_wire::{name, v1};
 
-use super::read_in;
+use super::validate_read_options;
 use crate::access::About;
 use crate::failure::Failure;
 use crate::pages::query_hash;
 use crate::replica::Replica;
 
 /// The number of rows read from storage at a time.
-const CHUNK: usize = 500;
+const ROWS_PER_SCAN: usize = 500;
 
 /// Returns one page of a pool's job keys.
 ///
@@ -33,7 +33,7 @@ pub async fn list(
     let size = found.page_size("page_size", request.page_size);
     let query = query_hash(&["job_keys", &request.pool, if request.fenced { "fenced" } else { "" }]);
     let token = replica.pages.token_in(&mut found, &request.page_token, query);
-    read_in(&mut found, request.read.as_ref());
+    validate_read_options(&mut found, request.read.as_ref());
     let pool = found.finish(pool)?;
     let page = replica.page(About::Pool(&pool), token, query, request.read.as_ref(), deadline).await?;
     if page.after.is_empty() && replica.node.read(|state| state.pool(&pool).is_none()) {
@@ -46,7 +46,7 @@ pub async fn list(
         Ok(listed.then(|| job_key_out(&named, &record)))
     };
     let prefix = row::job_key_prefix(&pool);
-    let (job_keys, last) = page.collect(Table::JobKey, Some(prefix), size, CHUNK, message).await?;
+    let (job_keys, last) = page.collect(Table::JobKey, Some(prefix), size, ROWS_PER_SCAN, message).await?;
     let next_page_token = replica.pages.next_token(&page, last);
     let header = Some(replica.page_header(&page, request.read.as_ref()));
     Ok(v1::ListJobKeysResponse { header, job_keys, next_page_token })

@@ -23,7 +23,7 @@ use tonic::{Response, Status, Streaming};
 
 use super::call::call;
 use super::middleware::Deadline;
-use super::{read_in, returns, stream};
+use super::{validate_read_options, returns, stream};
 use crate::access::{self, About};
 use crate::failure::Failure;
 use crate::method::method;
@@ -61,7 +61,7 @@ impl LeaseService {
     ) -> Result<v1::CancelAcquireResponse, Failure> {
         let done = self.replica.propose(cancel_proposal(&request)?, deadline).await?;
         let header = Some(self.replica.header(done.revision, false));
-        Ok(v1::CancelAcquireResponse { header, ..cancel_answer(done.outcome)? })
+        Ok(v1::CancelAcquireResponse { header, ..cancel_response(done.outcome)? })
     }
 
     async fn renew(
@@ -82,13 +82,13 @@ impl LeaseService {
     ) -> Result<v1::ReturnWorkerResponse, Failure> {
         let done = self.replica.propose(return_proposal(&self.replica, &request)?, deadline).await?;
         let header = Some(self.replica.header(done.revision, false));
-        Ok(v1::ReturnWorkerResponse { header, ..return_answer(done.outcome)? })
+        Ok(v1::ReturnWorkerResponse { header, ..return_response(done.outcome)? })
     }
 
     async fn read_lease(&self, request: v1::GetLeaseRequest, deadline: Instant) -> Result<v1::GetLeaseResponse, Failure> {
         let mut found = Violations::default();
         let worker = found.take("worker", name::worker(&request.worker));
-        read_in(&mut found, request.read.as_ref());
+        validate_read_options(&mut found, request.read.as_ref());
         let worker = found.finish(worker)?;
         let point = self.replica.prepare_read(About::Worker(&worker), request.read.as_ref(), deadline).await?;
         let (lease, shown) = self.replica.node.read(|state| {
@@ -111,7 +111,7 @@ impl LeaseService {
     ) -> Result<v1::GetRequestOutcomeResponse, Failure> {
         let mut found = Violations::default();
         let id = found.take("request_id", id_in(&request.request_id));
-        read_in(&mut found, request.read.as_ref());
+        validate_read_options(&mut found, request.read.as_ref());
         let id = found.finish(id)?;
         let point = self.replica.prepare_read(About::None, request.read.as_ref(), deadline).await?;
         let caller = access::caller();
@@ -122,7 +122,7 @@ impl LeaseService {
         let none = || Failure::new(reasons::OUTCOME_NOT_FOUND, "no outcome is recorded for this request id");
         let row = row.ok_or_else(none)?;
         let header = Some(self.replica.read_header(point, shown)?);
-        Ok(v1::GetRequestOutcomeResponse { header, ..outcome_out(&row) })
+        Ok(v1::GetRequestOutcomeResponse { header, ..outcome_to_proto(&row) })
     }
 }
 
@@ -132,7 +132,7 @@ fn cancel_proposal(request: &v1::CancelAcquireRequest) -> Result<Proposal, Viola
 }
 
 /// Builds the response to a `CancelAcquire` request, without its header.
-fn cancel_answer(outcome: Outcome) -> Result<v1::CancelAcquireResponse, Failure> {
+fn cancel_response(outcome: Outcome) -> Result<v1::CancelAcquireResponse, Failure> {
     let Outcome::AcquireCancelled { was } = outcome else { return Err(Failure::unexpected(&outcome)) };
     Ok(v1::CancelAcquireResponse { header: None, met: met_out(&was).to_owned() })
 }
@@ -153,20 +153,20 @@ fn return_proposal(replica: &Replica, request: &v1::ReturnWorkerRequest) -> Resu
 }
 
 /// Builds the response to a `ReturnWorker` request, without its header.
-fn return_answer(outcome: Outcome) -> Result<v1::ReturnWorkerResponse, Failure> {
+fn return_response(outcome: Outcome) -> Result<v1::ReturnWorkerResponse, Failure> {
     let Outcome::ReturnBegun { worker, return_id } = outcome else { return Err(Failure::unexpected(&outcome)) };
     Ok(v1::ReturnWorkerResponse { header: None, return_name: name::return_name(&worker, return_id) })
 }
 
-fn outcome_out(row: &OutcomeRow) -> v1::GetRequestOutcomeResponse {
-    let mut made = v1::GetRequestOutcomeResponse { revision: row.revision.0, ..Default::default() };
+fn outcome_to_proto(row: &OutcomeRow) -> v1::GetRequestOutcomeResponse {
+    let mut response = v1::GetRequestOutcomeResponse { revision: row.revision.0, ..Default::default() };
     let (kind, refused) = match &row.record {
         Record::Waiting { waiter } => {
-            made.token = waiter.0;
+            response.token = waiter.0;
             ("ACQUIRE", "")
         }
         Record::Granted { worker, epoch } => {
-            (made.worker, made.token) = (name::worker_name(worker), epoch.0);
+            (response.worker, response.token) = (name::worker_name(worker), epoch.0);
             ("ACQUIRE", "")
         }
         Record::Cancelled => ("ACQUIRE", reasons::REQUEST_CANCELLED.name),
@@ -174,23 +174,23 @@ fn outcome_out(row: &OutcomeRow) -> v1::GetRequestOutcomeResponse {
         Record::Expired => ("ACQUIRE", reasons::WAITER_EXPIRED.name),
         Record::PoolGone { .. } => ("ACQUIRE", reasons::POOL_DELETED.name),
         Record::Returned { worker, return_id } => {
-            (made.worker, made.token) = (name::worker_name(worker), return_id.0);
+            (response.worker, response.token) = (name::worker_name(worker), return_id.0);
             ("RETURN", "")
         }
         Record::PoolSaved { generation, .. } => {
-            made.token = *generation;
+            response.token = *generation;
             ("SAVE_POOL", "")
         }
         Record::PoolDeleted { .. } => ("DELETE_POOL", ""),
         Record::Operated { worker, generation, .. } => {
-            (made.worker, made.token) = (name::worker_name(worker), *generation);
+            (response.worker, response.token) = (name::worker_name(worker), *generation);
             ("OPERATE", "")
         }
         Record::JobKeyUnblocked { .. } => ("UNFENCE_JOB_KEY", ""),
         Record::ProbeResumed { .. } => ("RESUME_PROBE", ""),
         Record::GrantedAll { leases } => {
             if let Some((worker, epoch)) = leases.first() {
-                (made.worker, made.token) = (name::worker_name(worker), epoch.0);
+                (response.worker, response.token) = (name::worker_name(worker), epoch.0);
             }
             ("ACQUIRE", "")
         }
@@ -198,23 +198,23 @@ fn outcome_out(row: &OutcomeRow) -> v1::GetRequestOutcomeResponse {
         Record::Cancellation { .. } => ("CANCEL", ""),
         Record::Refused { code, .. } => ("", reasons::of_refusal(*code).name),
     };
-    (made.kind, made.refused) = (kind.to_owned(), refused.to_owned());
-    made
+    (response.kind, response.refused) = (kind.to_owned(), refused.to_owned());
+    response
 }
 
-fn wait_of(wait: Option<&prost_types::Duration>) -> Duration {
+fn requested_wait(wait: Option<&prost_types::Duration>) -> Duration {
     // An invalid duration is rejected later, with an error that names the field.
     let wait = Violations::default().duration("wait", wait).unwrap_or_default();
     Duration::from_millis(wait.0.min(WAIT_MAX.0))
 }
 
 /// The stream of calls that a client sends.
-type Calls = Streaming<v1::StreamCallsRequest>;
-type Answers = BoxStream<'static, Result<v1::StreamCallsResponse, Status>>;
+type CallRequests = Streaming<v1::StreamCallsRequest>;
+type CallResponses = BoxStream<'static, Result<v1::StreamCallsResponse, Status>>;
 
 impl v1::lease_service_server::LeaseService for LeaseService {
     method!(LeaseService, acquire_worker, v1::AcquireWorkerRequest, v1::AcquireWorkerResponse, |service, request| {
-        let deadline = Deadline::of(&request, wait_of(request.get_ref().wait.as_ref()));
+        let deadline = Deadline::of(&request, requested_wait(request.get_ref().wait.as_ref()));
         service.replica.respond(service.acquire(request.into_inner(), deadline).await)
     });
     call!(
@@ -235,16 +235,16 @@ impl v1::lease_service_server::LeaseService for LeaseService {
         |service, request, deadline| service.return_worker(request, deadline)
     );
 
-    type StreamCallsStream = Answers;
+    type StreamCallsStream = CallResponses;
 
-    method!(LeaseService, stream_calls, Calls, Answers, |service, request| {
+    method!(LeaseService, stream_calls, CallRequests, CallResponses, |service, request| {
         let calls = LeaseCalls::new(service.replica.clone());
         Ok(Response::new(stream::serve(&service.replica, calls, request.into_inner())))
     });
     call!(LeaseService, get_lease, v1::GetLeaseRequest, v1::GetLeaseResponse, |service, request, deadline| service
         .read_lease(request, deadline));
     method!(LeaseService, get_return, v1::GetReturnRequest, v1::GetReturnResponse, |service, request| {
-        let deadline = Deadline::of(&request, wait_of(request.get_ref().wait.as_ref()));
+        let deadline = Deadline::of(&request, requested_wait(request.get_ref().wait.as_ref()));
         service.replica.respond(returns::get(&service.replica, request.into_inner(), deadline).await)
     });
     call!(LeaseService, list_returns, v1::ListReturnsRequest, v1::ListReturnsResponse, |service, request, deadline| {

@@ -23,13 +23,13 @@ pub(super) async fn add(
 ) -> Result<v1::AddReplicaResponse, Failure> {
     let mut found = Violations::default();
     found.require(!endpoints.is_empty(), "peer_endpoints", "must name at least one replica");
-    for (place, endpoint) in endpoints.iter().enumerate() {
+    for (index, endpoint) in endpoints.iter().enumerate() {
         let is_endpoint = config::endpoint(endpoint).is_some();
-        found.require(is_endpoint, format_args!("peer_endpoints[{place}]"), "must have the form host:port");
+        found.require(is_endpoint, format_args!("peer_endpoints[{index}]"), "must have the form host:port");
     }
     found.finish(Some(()))?;
     let adding = tokio::time::timeout_at(deadline.into(), replica.node.add_replicas(endpoints));
-    let ids = adding.await.map_err(|_| Failure::deadline(true))?.map_err(failure)?;
+    let ids = adding.await.map_err(|_| Failure::deadline(true))?.map_err(membership_failure)?;
     let replica_ids = ids.into_iter().map(|id| id.0).collect();
     Ok(v1::AddReplicaResponse { header: Some(header(replica)), replica_ids })
 }
@@ -47,7 +47,7 @@ pub(super) async fn remove(
     found.require(id > 0, "id", "must be the id of a replica");
     found.finish(Some(()))?;
     let removing = tokio::time::timeout_at(deadline.into(), replica.node.remove_replica(ReplicaId(id), deadline));
-    removing.await.map_err(|_| Failure::deadline(true))?.map_err(failure)?;
+    removing.await.map_err(|_| Failure::deadline(true))?.map_err(membership_failure)?;
     Ok(v1::RemoveReplicaResponse { header: Some(header(replica)) })
 }
 

@@ -32,12 +32,12 @@ mod limits {
     use std::time::Duration;
 
     /// The timeout for a call that does not specify one. A call that waits adds its wait time to this.
-    pub(super) const DEFAULT: Duration = Duration::from_secs(15);
+    pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(15);
     /// How much earlier than the caller's deadline the handler's deadline expires, so that the handler can still return
     /// a detailed error.
-    pub(super) const MARGIN: Duration = Duration::from_millis(20);
+    pub(super) const DEADLINE_MARGIN: Duration = Duration::from_millis(20);
     /// The longest timeout that a call can have.
-    pub(super) const MAX: Duration = Duration::from_secs(24 * 3_600);
+    pub(super) const MAX_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 }
 
 /// A call's deadline, which is stored in the extensions of its request.
@@ -53,7 +53,7 @@ impl Deadline {
         match request.extensions().get::<Self>() {
             Some(deadline) if deadline.named => deadline.at,
             Some(deadline) => deadline.at + wait,
-            None => Instant::now() + limits::DEFAULT + wait,
+            None => Instant::now() + limits::DEFAULT_TIMEOUT + wait,
         }
     }
 }
@@ -98,7 +98,7 @@ impl Party {
 
     /// Marks the connection as authenticated if `caller` qualifies. `succeeded` is `false` if the call has only been
     /// authorized so far.
-    fn keep(&self, caller: &Caller, succeeded: bool) {
+    fn mark_authenticated(&self, caller: &Caller, succeeded: bool) {
         if let Some(newcomer) = self.newcomer.as_ref().filter(|_| caller.may_stay(succeeded)) {
             newcomer.accept();
         }
@@ -127,34 +127,34 @@ where
     }
 
     fn call(&mut self, mut request: Request<B>) -> Self::Future {
-        let begun = Instant::now();
-        let named = timeout_of(request.headers());
-        let left = named.map_or(limits::DEFAULT, |timeout| timeout.saturating_sub(limits::MARGIN.min(timeout / 4)));
-        request.extensions_mut().insert(Deadline { at: begun + left, named: named.is_some() });
+        let started_at = Instant::now();
+        let named = parse_grpc_timeout(request.headers());
+        let left = named.map_or(limits::DEFAULT_TIMEOUT, |timeout| timeout.saturating_sub(limits::DEADLINE_MARGIN.min(timeout / 4)));
+        request.extensions_mut().insert(Deadline { at: started_at + left, named: named.is_some() });
         self.replica.metrics.count_call(request.uri().path());
         let (replica, party) = (self.replica.clone(), self.party.clone());
         let method = request.uri().path().to_owned();
-        let open = OpenCall::on(&party);
+        let open = OpenCall::begin(&party);
         let mut timer =
-            CallTimer { replica: replica.clone(), party: party.clone(), caller: None, method, begun, _open: open };
+            CallTimer { replica: replica.clone(), party: party.clone(), caller: None, method, started_at, _open: open };
         let token = request.headers_mut().remove(HEADER);
         // Call the instance that was polled for readiness, and leave the fresh clone in its place.
         let ready = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, ready);
         Box::pin(async move {
-            take_place(&timer.method).await;
+            move_slow_call_to_own_task(&timer.method).await;
             let presented = (timer.method.as_str(), token);
-            let caller = replica.access.identify(&replica.node, presented, party.origin, begun + left).await;
+            let caller = replica.access.identify(&replica.node, presented, party.origin, started_at + left).await;
             let caller = match caller {
                 Ok(caller) => caller,
                 Err(Refused { failure, caller }) => {
                     timer.caller = caller;
                     let response = replica.status(failure).into_http();
-                    let known = code_of(response.headers());
-                    return Ok(response.map(|body| MeteredBody { body, timer: Some(timer), known }));
+                    let header_code = parse_grpc_status(response.headers());
+                    return Ok(response.map(|body| MeteredBody { body, timer: Some(timer), header_code }));
                 }
             };
-            party.keep(&caller, false);
+            party.mark_authenticated(&caller, false);
             if !caller.has_name() {
                 replica.metrics.count_anonymous_call(&timer.method);
             }
@@ -172,22 +172,22 @@ where
                 Ok(replica.status(Failure::new(reasons::INTERNAL, panicked.to_string())).into_http())
             });
             let response = with_reason(answered?, &timer.method, &replica);
-            let known = code_of(response.headers());
-            Ok(response.map(|body| MeteredBody { body, timer: Some(timer), known }))
+            let header_code = parse_grpc_status(response.headers());
+            Ok(response.map(|body| MeteredBody { body, timer: Some(timer), header_code }))
         })
     }
 }
 
 /// Moves a potentially slow call to its own task. The other calls of a connection share one task
 /// ([`remuda_transport::JointTasks`]), which a search through a million workers would block.
-async fn take_place(path: &str) {
-    if !is_short(path) {
+async fn move_slow_call_to_own_task(path: &str) {
+    if !is_fast_method(path) {
         own_task().await;
     }
 }
 
 /// Returns `true` if the method at `path` needs only microseconds of CPU time per poll.
-fn is_short(path: &str) -> bool {
+fn is_fast_method(path: &str) -> bool {
     let call = path.rsplit('/').next().unwrap_or_default();
     let leases = ["AcquireWorker", "CancelAcquire", "RenewLeases", "ReturnWorker", "StreamCalls"];
     let agents = ["OpenSession", "Heartbeat", "ReportCleaning", "StreamReports", "WatchAssignments"];
@@ -197,7 +197,7 @@ fn is_short(path: &str) -> bool {
 
 /// Adds a reason code to an error that tonic generated before the request reached one of our services.
 fn with_reason(response: Response<Body>, method: &str, replica: &Replica) -> Response<Body> {
-    match missing_reason(method, response.headers()) {
+    match failure_for_missing_reason(method, response.headers()) {
         Some(failure) => replica.status(failure).into_http(),
         None => response,
     }
@@ -205,7 +205,7 @@ fn with_reason(response: Response<Body>, method: &str, replica: &Replica) -> Res
 
 /// Returns a failure with a reason code for an error response that lacks one, or `None` if the response should stay
 /// unchanged.
-fn missing_reason(method: &str, headers: &HeaderMap) -> Option<Failure> {
+fn failure_for_missing_reason(method: &str, headers: &HeaderMap) -> Option<Failure> {
     // An error that lists the accepted encodings rejects the request's compression. Keep it, because clients use the
     // list to retry.
     let explained = ["grpc-status-details-bin", "grpc-accept-encoding"].iter().any(|name| headers.contains_key(*name));
@@ -230,7 +230,7 @@ pub(super) fn transport_failure(status: &Status) -> Option<Failure> {
 }
 
 /// Parses the `grpc-timeout` header, which consists of digits and a unit. Returns `None` if it is missing or invalid.
-fn timeout_of(headers: &HeaderMap) -> Option<Duration> {
+fn parse_grpc_timeout(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get("grpc-timeout")?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     if digits.is_empty() || digits.len() > 8 || !digits.bytes().all(|b| b.is_ascii_digit()) {
@@ -246,10 +246,10 @@ fn timeout_of(headers: &HeaderMap) -> Option<Duration> {
         "n" => Duration::from_nanos(number),
         _ => return None,
     };
-    Some(timeout.min(limits::MAX))
+    Some(timeout.min(limits::MAX_TIMEOUT))
 }
 
-fn code_of(headers: &HeaderMap) -> Option<i32> {
+fn parse_grpc_status(headers: &HeaderMap) -> Option<i32> {
     headers.get("grpc-status")?.to_str().ok()?.parse().ok()
 }
 
@@ -260,7 +260,7 @@ struct CallTimer {
     /// The caller, once it has been identified.
     caller: Option<Arc<Caller>>,
     method: String,
-    begun: Instant,
+    started_at: Instant,
     _open: OpenCall,
 }
 
@@ -268,7 +268,7 @@ struct CallTimer {
 struct OpenCall(Arc<Party>);
 
 impl OpenCall {
-    fn on(party: &Arc<Party>) -> Self {
+    fn begin(party: &Arc<Party>) -> Self {
         party.open_calls.fetch_add(1, Ordering::Relaxed);
         Self(Arc::clone(party))
     }
@@ -284,19 +284,19 @@ impl Drop for OpenCall {
 pub struct MeteredBody {
     body: Body,
     timer: Option<CallTimer>,
-    known: Option<i32>,
+    header_code: Option<i32>,
 }
 
 impl MeteredBody {
-    fn end(&mut self, code: Option<i32>) {
+    fn record_completion(&mut self, code: Option<i32>) {
         if let Some(timer) = self.timer.take() {
             // If the body is dropped before its trailers are sent, the caller has cancelled the call.
-            let code = tonic::Code::from_i32(code.or(self.known).unwrap_or(tonic::Code::Cancelled as i32));
-            let CallTimer { replica, party, caller, method, begun, .. } = timer;
+            let code = tonic::Code::from_i32(code.or(self.header_code).unwrap_or(tonic::Code::Cancelled as i32));
+            let CallTimer { replica, party, caller, method, started_at, .. } = timer;
             if let Some(caller) = caller.as_ref().filter(|_| code == Code::Ok) {
-                party.keep(caller, true);
+                party.mark_authenticated(caller, true);
             }
-            replica.metrics.count_answer(&method, code, begun.elapsed());
+            replica.metrics.count_answer(&method, code, started_at.elapsed());
             replica.access.record(caller.as_deref(), &method, party.origin, code);
         }
     }
@@ -304,7 +304,7 @@ impl MeteredBody {
 
 impl Drop for MeteredBody {
     fn drop(&mut self) {
-        self.end(None);
+        self.record_completion(None);
     }
 }
 
@@ -327,8 +327,8 @@ impl HttpBody for MeteredBody {
         if let Some(Ok(frame)) = &frame
             && let Some(trailers) = frame.trailers_ref()
         {
-            let code = code_of(trailers);
-            self.end(code);
+            let code = parse_grpc_status(trailers);
+            self.record_completion(code);
         }
         Poll::Ready(frame)
     }
@@ -352,15 +352,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timeouts_are_read_as_grpc_writes_them() {
+    fn parses_grpc_timeout_headers() {
         let timeout = |text: &str| {
             let mut headers = HeaderMap::new();
             headers.insert("grpc-timeout", text.parse().unwrap());
-            timeout_of(&headers)
+            parse_grpc_timeout(&headers)
         };
         assert_eq!(timeout("5S"), Some(Duration::from_secs(5)));
         assert_eq!(timeout("250m"), Some(Duration::from_millis(250)));
-        assert_eq!(timeout("99999999H"), Some(limits::MAX));
+        assert_eq!(timeout("99999999H"), Some(limits::MAX_TIMEOUT));
         for wrong in ["", "S", "5", "5s", "-5S", "999999999S", "5 S", "é"] {
             assert_eq!(wrong.parse().ok().and_then(|_: http::HeaderValue| timeout(wrong)), None, "{wrong:?}");
         }
@@ -382,7 +382,7 @@ mod tests {
             let (tell, told) = oneshot::channel();
             connection.execute(async move {
                 let task = task::id();
-                take_place(path).await;
+                move_slow_call_to_own_task(path).await;
                 tell.send(task::id() == task).unwrap();
             });
             assert_eq!(told.await, Ok(short), "{path}");
@@ -390,13 +390,13 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_compression_names_the_accepted_ones_and_is_no_unknown_method() {
+    fn unsupported_compression_is_not_reported_as_an_unknown_method() {
         let reason = |mut status: Status, encodings: Option<&str>| {
             if let Some(encodings) = encodings {
                 status.metadata_mut().insert("grpc-accept-encoding", encodings.parse().unwrap());
             }
             let answer = status.into_http::<Body>();
-            missing_reason("/remuda.v1.PoolService/ListPools", answer.headers()).map(|failure| failure.reason)
+            failure_for_missing_reason("/remuda.v1.PoolService/ListPools", answer.headers()).map(|failure| failure.reason)
         };
         assert_eq!(reason(Status::unimplemented(""), None), Some(reasons::UNKNOWN_METHOD));
         assert_eq!(reason(Status::unimplemented("compressed with `gzip`"), Some("identity")), None);

@@ -31,16 +31,16 @@ use remuda_wire::convert::Violations;
 use remuda_wire::v1;
 
 /// The timeout for a call on a stream, not counting the time that it asks to wait for a worker.
-const PATIENCE: Duration = Duration::from_secs(15);
+const STREAM_CALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Validates the consistency level of a read, and records an invalid one in `found`.
-fn read_in(found: &mut Violations, options: Option<&v1::ReadOptions>) {
+fn validate_read_options(found: &mut Violations, options: Option<&v1::ReadOptions>) {
     let known = options.is_none_or(|options| v1::Consistency::try_from(options.consistency).is_ok());
     found.require(known, "read.consistency", "must be LINEARIZABLE or STALE");
 }
 
 /// Returns the header for one response in a batched message. It holds only the revision, because the message's own
 /// header has the other fields.
-fn brief_header(revision: Revision) -> Option<v1::ResponseHeader> {
+fn revision_only_header(revision: Revision) -> Option<v1::ResponseHeader> {
     Some(v1::ResponseHeader { revision: revision.0, ..Default::default() })
 }

@@ -9,7 +9,7 @@ use remuda_wire::convert::Violations;
 use remuda_wire::convert::needs::need_out;
 use remuda_wire::v1;
 
-use super::read_in;
+use super::validate_read_options;
 use crate::access::{self, About};
 use crate::failure::Failure;
 use crate::portion::Portion;
@@ -17,7 +17,7 @@ use crate::replica::Replica;
 
 /// The maximum number of needs in one response, which is more than anyone can handle at once. Fewer are returned if the
 /// message would be too large.
-const LISTED_MAX: usize = 1_000;
+const MAX_LISTED_NEEDS: usize = 1_000;
 
 /// Lists the needs of the caller's pools, most harmful first.
 ///
@@ -29,7 +29,7 @@ pub(super) async fn list(
     deadline: Instant,
 ) -> Result<v1::ListNeedsResponse, Failure> {
     let mut found = Violations::default();
-    read_in(&mut found, request.read.as_ref());
+    validate_read_options(&mut found, request.read.as_ref());
     found.finish(Some(()))?;
     let point = replica.prepare_read(About::None, request.read.as_ref(), deadline).await?;
     let caller = access::caller();
@@ -52,7 +52,7 @@ pub(super) async fn list(
 fn most_harmful(mut needs: Vec<v1::Need>) -> Vec<v1::Need> {
     needs.sort_by_key(|need| Reverse(need.harm));
     let mut room = Portion::default();
-    needs.into_iter().take(LISTED_MAX).take_while(|need| room.takes(need)).collect()
+    needs.into_iter().take(MAX_LISTED_NEEDS).take_while(|need| room.takes(need)).collect()
 }
 
 #[cfg(test)]
@@ -61,7 +61,7 @@ mod tests {
     use crate::portion::BYTES_MAX;
 
     #[test]
-    fn an_answer_has_the_worst_and_no_more_than_a_message_takes() {
+    fn lists_the_most_harmful_needs_that_fit_in_a_message() {
         let needs = |count: u32, detail: usize| {
             let need = |harm| v1::Need { harm, detail: "x".repeat(detail), ..Default::default() };
             most_harmful((0..count).map(need).collect()).into_iter().map(|need| need.harm).collect::<Vec<_>>()

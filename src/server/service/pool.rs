@@ -19,7 +19,7 @@ use remuda_wire::{name, reasons, v1};
 
 use super::call::call;
 use super::middleware::Deadline;
-use super::{job_keys, probes, queue, read_in};
+use super::{job_keys, probes, queue, validate_read_options};
 use crate::access::{self, About};
 use crate::failure::Failure;
 use crate::method::method;
@@ -27,9 +27,9 @@ use crate::pages::query_hash;
 use crate::replica::{Replica, WriteResult};
 
 /// The maximum number of attempts to merge an update that has no etag into a pool that keeps changing.
-const MERGES: u32 = 5;
+const MAX_MERGE_ATTEMPTS: u32 = 5;
 /// The number of rows read from storage at a time. It is small because one pool's row may take several megabytes.
-const CHUNK: usize = 20;
+const ROWS_PER_SCAN: usize = 20;
 /// A generation that no pool has, since generations start at 1. An update with this etag changes nothing, and only
 /// fetches the recorded outcome of a request.
 const NO_GENERATION: u64 = 0;
@@ -94,17 +94,17 @@ impl PoolService {
             if self.replica.node.read(|state| state.pool(&pool).is_some()) {
                 return Err(Refusal::PoolExists { pool }.into());
             }
-            let would = v1::Pool { name: name::pool_name(&pool), spec: Some(spec_out(&spec)), ..Default::default() };
+            let preview = v1::Pool { name: name::pool_name(&pool), spec: Some(spec_out(&spec)), ..Default::default() };
             let header = self.replica.header(self.replica.node.applied().borrow().revision, false);
-            return Ok(v1::CreatePoolResponse { header: Some(header), pool: Some(would) });
+            return Ok(v1::CreatePoolResponse { header: Some(header), pool: Some(preview) });
         }
         let command = Command::CreatePool { pool: pool.clone(), spec: Box::new(spec), actor: actor.clone() };
         self.replica.check_level(&command)?;
         let portable = Command::CreatePool { pool: pool.clone(), spec: portable, actor };
         let proposal = Proposal { command, ..marked("CreatePool", request.request.as_ref(), Ok(portable))? };
-        let revision = saved_at(&self.replica.propose(proposal, deadline).await?)?;
-        let made = self.pool_after_write(&pool, revision, deadline).await?;
-        Ok(v1::CreatePoolResponse { header: Some(self.replica.header(revision, false)), pool: Some(made) })
+        let revision = saved_revision(&self.replica.propose(proposal, deadline).await?)?;
+        let created = self.pool_after_write(&pool, revision, deadline).await?;
+        Ok(v1::CreatePoolResponse { header: Some(self.replica.header(revision, false)), pool: Some(created) })
     }
 
     /// Waits until this replica has applied `revision`, then returns the pool.
@@ -132,11 +132,11 @@ impl PoolService {
                 spec = with_default_before_level_4(spec, request.pool.as_ref().and_then(|pool| pool.spec.as_ref()));
             }
             if request.validate_only {
-                return self.preview(&update, &spec, etag);
+                return self.preview_update(&update, &spec, etag);
             }
             // If the pool changes concurrently and the caller gave no etag, the update is merged again. Only the last
             // attempt's refusal may be recorded, because the caller never sees the others.
-            let last = update.etag.is_some() || merge == MERGES;
+            let last = update.etag.is_some() || merge == MAX_MERGE_ATTEMPTS;
             let mark = mark.clone().map(|mark| RequestMark { retry: mark.retry && last, ..mark });
             let Update { pool, actor, .. } = update.clone();
             // A full replacement needs no etag. A masked update needs one so that it does not overwrite a concurrent
@@ -148,7 +148,7 @@ impl PoolService {
                 Err(failure) if failure.reason == reasons::ETAG_MISMATCH && !last => merge += 1,
                 Err(failure) => return Err(failure),
                 Ok(done) => {
-                    let revision = saved_at(&done)?;
+                    let revision = saved_revision(&done)?;
                     let pool = Some(self.pool_after_write(&pool, revision, deadline).await?);
                     return Ok(v1::UpdatePoolResponse { header: Some(self.replica.header(revision, false)), pool });
                 }
@@ -178,14 +178,14 @@ impl PoolService {
     }
 
     /// Builds the response to an update with `validate_only`.
-    fn preview(&self, update: &Update, spec: &PoolSpec, presented: u64) -> Result<v1::UpdatePoolResponse, Failure> {
-        let mut would = self.pool(&update.pool)?;
-        if presented != would.generation {
-            return Err(Refusal::EtagMismatch { presented, current: would.generation }.into());
+    fn preview_update(&self, update: &Update, spec: &PoolSpec, presented: u64) -> Result<v1::UpdatePoolResponse, Failure> {
+        let mut preview = self.pool(&update.pool)?;
+        if presented != preview.generation {
+            return Err(Refusal::EtagMismatch { presented, current: preview.generation }.into());
         }
-        would.spec = Some(spec_out(spec));
+        preview.spec = Some(spec_out(spec));
         let header = self.replica.header(self.replica.node.applied().borrow().revision, false);
-        Ok(v1::UpdatePoolResponse { header: Some(header), pool: Some(would) })
+        Ok(v1::UpdatePoolResponse { header: Some(header), pool: Some(preview) })
     }
 
     async fn delete(
@@ -208,7 +208,7 @@ impl PoolService {
         let size = found.page_size("page_size", request.page_size);
         let query = query_hash(&["pools"]);
         let token = self.replica.pages.token_in(&mut found, &request.page_token, query);
-        read_in(&mut found, request.read.as_ref());
+        validate_read_options(&mut found, request.read.as_ref());
         let size = found.finish(Some(size))?;
         let page = self.replica.page(About::None, token, query, request.read.as_ref(), deadline).await?;
         let caller = access::caller();
@@ -222,7 +222,7 @@ impl PoolService {
             let by_state = counts.by_state.map(|count| u32::try_from(count).unwrap_or(u32::MAX));
             Ok(Some(pool_out(&pool, by_state, u32::try_from(counts.waiting).unwrap_or(u32::MAX))))
         };
-        let (pools, last) = page.collect(Table::Pool, None, size, CHUNK, message).await?;
+        let (pools, last) = page.collect(Table::Pool, None, size, ROWS_PER_SCAN, message).await?;
         // The page token must not reveal the key of a pool that the caller may not see.
         let shown = pools.last().and_then(|pool| name::pool(&pool.name).ok());
         let last = last.map(|last| shown.map_or(last, |shown| row::pool_key(&shown)));
@@ -235,12 +235,12 @@ impl PoolService {
         request: v1::GetPoolStatsRequest,
         deadline: Instant,
     ) -> Result<v1::GetPoolStatsResponse, Failure> {
-        let pool = pool_in(&request.name, request.read.as_ref())?;
+        let pool = parse_pool_read(&request.name, request.read.as_ref())?;
         let point = self.replica.prepare_read(About::Pool(&pool), request.read.as_ref(), deadline).await?;
-        let (stats, shown) = self.replica.node.read(|state| (stats_of(state, &pool), state.revision()));
+        let (stats, shown) = self.replica.node.read(|state| (pool_stats(state, &pool), state.revision()));
         let mut stats = stats.ok_or_else(|| Refusal::PoolNotFound { pool: pool.clone() })?;
         if request.capacity {
-            super::queue::add_capacity(&self.replica, &pool, &mut stats).await?;
+            super::queue::add_capacity_stats(&self.replica, &pool, &mut stats).await?;
         }
         Ok(v1::GetPoolStatsResponse { header: Some(self.replica.read_header(point, shown)?), stats: Some(stats) })
     }
@@ -252,7 +252,7 @@ async fn list_minutes(
     request: &v1::ListPoolMinutesRequest,
     deadline: Instant,
 ) -> Result<v1::ListPoolMinutesResponse, Failure> {
-    let pool = pool_in(&request.name, request.read.as_ref())?;
+    let pool = parse_pool_read(&request.name, request.read.as_ref())?;
     let point = replica.prepare_read(About::Pool(&pool), request.read.as_ref(), deadline).await?;
     let (known, shown) = replica.node.read(|state| (state.pool(&pool).is_some(), state.revision()));
     if !known {
@@ -263,7 +263,7 @@ async fn list_minutes(
 }
 
 /// Returns the revision at which a pool was saved. Fails if the write had any other outcome.
-fn saved_at(done: &WriteResult) -> Result<Revision, Failure> {
+fn saved_revision(done: &WriteResult) -> Result<Revision, Failure> {
     match &done.outcome {
         Outcome::PoolSaved { .. } => Ok(done.revision),
         other => Err(Failure::unexpected(other)),
@@ -271,24 +271,24 @@ fn saved_at(done: &WriteResult) -> Result<Revision, Failure> {
 }
 
 /// Validates the pool name and options of a read request, and returns the pool's id.
-fn pool_in(text: &str, read: Option<&v1::ReadOptions>) -> Result<PoolId, Failure> {
+fn parse_pool_read(text: &str, read: Option<&v1::ReadOptions>) -> Result<PoolId, Failure> {
     let mut found = Violations::default();
     let pool = found.take("name", name::pool(text));
-    read_in(&mut found, read);
+    validate_read_options(&mut found, read);
     Ok(found.finish(pool)?)
 }
 
-fn stats_of(state: &remuda_registry::State, pool: &PoolId) -> Option<v1::PoolStats> {
+fn pool_stats(state: &remuda_registry::State, pool: &PoolId) -> Option<v1::PoolStats> {
     state.pool(pool)?;
     let counts = state.pool_counts(pool).unwrap_or_default();
-    let figures = state.statistics(pool).cloned().unwrap_or_default();
+    let statistics = state.statistics(pool).cloned().unwrap_or_default();
     let share = |part: u64, of: u64, none: u32| {
         u32::try_from((part * 1_000).checked_div(of).unwrap_or(u64::from(none))).unwrap_or(u32::MAX)
     };
-    let ended = figures.returns_succeeded + figures.returns_failed;
-    let failed_checks = figures.receipts_unhealthy;
-    let open = figures.returns_begun.saturating_sub(ended);
-    let by_reason = figures.returns_failed_by_reason.iter().map(|(reason, count)| (word(reason), *count));
+    let ended = statistics.returns_succeeded + statistics.returns_failed;
+    let failed_checks = statistics.receipts_unhealthy;
+    let open = statistics.returns_begun.saturating_sub(ended);
+    let by_reason = statistics.returns_failed_by_reason.iter().map(|(reason, count)| (word(reason), *count));
     Some(v1::PoolStats {
         teams: Vec::new(),
         shortages: Vec::new(),
@@ -296,19 +296,19 @@ fn stats_of(state: &remuda_registry::State, pool: &PoolId) -> Option<v1::PoolSta
         pool: name::pool_name(pool),
         workers: Some(counts_out(counts.by_state.map(|count| u32::try_from(count).unwrap_or(u32::MAX)))),
         waiting: u32::try_from(counts.waiting).unwrap_or(u32::MAX),
-        leases: figures.leases,
-        leases_reused: figures.leases_reused,
-        returns_succeeded: figures.returns_succeeded,
-        returns_failed: figures.returns_failed,
+        leases: statistics.leases,
+        leases_reused: statistics.leases_reused,
+        returns_succeeded: statistics.returns_succeeded,
+        returns_failed: statistics.returns_failed,
         returns_open: u32::try_from(open).unwrap_or(u32::MAX),
-        health_passed: figures.receipts_accepted,
+        health_passed: statistics.receipts_accepted,
         health_failed: failed_checks,
-        return_p50: figures.took.permille(500).map(duration),
-        return_p99: figures.took.permille(990).map(duration),
-        return_max: Some(duration(figures.took.max)),
-        return_success_permille: share(figures.returns_succeeded, ended, 1_000),
-        health_pass_permille: share(figures.receipts_accepted, figures.receipts_accepted + failed_checks, 1_000),
-        reuse_permille: share(figures.leases_reused, figures.leases, 0),
+        return_p50: statistics.took.permille(500).map(duration),
+        return_p99: statistics.took.permille(990).map(duration),
+        return_max: Some(duration(statistics.took.max)),
+        return_success_permille: share(statistics.returns_succeeded, ended, 1_000),
+        health_pass_permille: share(statistics.receipts_accepted, statistics.receipts_accepted + failed_checks, 1_000),
+        reuse_permille: share(statistics.leases_reused, statistics.leases, 0),
         returns_failed_by_reason: by_reason.collect(),
     })
 }
@@ -321,7 +321,7 @@ impl v1::pool_service_server::PoolService for PoolService {
         let deadline = Deadline::of(&request, Duration::ZERO);
         let request = request.into_inner();
         let answer = async {
-            let pool = pool_in(&request.name, request.read.as_ref())?;
+            let pool = parse_pool_read(&request.name, request.read.as_ref())?;
             let point = service.replica.prepare_read(About::Pool(&pool), request.read.as_ref(), deadline).await?;
             let (pool, shown) = service.pool_with_revision(&pool)?;
             Ok(v1::GetPoolResponse { header: Some(service.replica.read_header(point, shown)?), pool: Some(pool) })

@@ -16,14 +16,14 @@ use remuda_wire::convert::sharing::{idle_hosts_out, shortage_out, teams_out};
 use remuda_wire::name::{self, Parent};
 use remuda_wire::v1;
 
-use super::read_in;
+use super::validate_read_options;
 use crate::failure::Failure;
 use crate::pages::{PageBuilder, key_after, key_range, query_hash};
 use crate::raft::Rows;
 use crate::replica::Replica;
 
 /// The number of rows read from storage at a time.
-const CHUNK: usize = 2_000;
+const ROWS_PER_SCAN: usize = 2_000;
 
 /// Returns one page of the waiting acquires. The page token holds an index into the full list, which is the same for
 /// all pages.
@@ -42,7 +42,7 @@ pub(super) async fn list(
     let size = found.page_size("page_size", request.page_size);
     let query = query_hash(&["waiters", &request.pool, &request.job_id]);
     let token = replica.pages.token_in(&mut found, &request.page_token, query);
-    read_in(&mut found, request.read.as_ref());
+    validate_read_options(&mut found, request.read.as_ref());
     let parent = found.finish(parent)?;
     let page = replica.page((&parent).into(), token, query, request.read.as_ref(), deadline).await?;
     if let Parent::Pool(pool) = &parent
@@ -58,17 +58,17 @@ pub(super) async fn list(
     'pools: for queue in waiting.chunk_by(|(one, _), (next, _)| one.pool == next.pool) {
         let skip = first.saturating_sub(begin).min(queue.len());
         begin += queue.len();
-        let is_meant = |at: &usize| request.job_id.is_empty() || queue[*at].0.job.as_str() == request.job_id;
+        let matches_job = |at: &usize| request.job_id.is_empty() || queue[*at].0.job.as_str() == request.job_id;
         // Take one extra item to find out whether there is another page.
-        let positions: Vec<_> = (skip..queue.len()).filter(is_meant).take(size + 1).collect();
+        let positions: Vec<_> = (skip..queue.len()).filter(matches_job).take(size + 1).collect();
         if positions.is_empty() {
             continue;
         }
         let outlook = replica.node.read(|state| state.outlook(&queue[0].0.pool));
-        for (at, standing) in positions.iter().zip(outlook.standings(queue, positions.iter().copied())) {
+        for (at, status) in positions.iter().zip(outlook.standings(queue, positions.iter().copied())) {
             let (waiter, count) = &queue[*at];
             let fits = outlook.fitting.get(&waiter.key);
-            let message = replica.node.read(|state| waiter_out(state, (waiter, *count), &standing, fits));
+            let message = replica.node.read(|state| waiter_out(state, (waiter, *count), &status, fits));
             let position = begin - queue.len() + at + 1;
             whole = builder.add((position as u64).to_be_bytes().to_vec(), Some(message));
             if !whole {
@@ -90,7 +90,7 @@ async fn read_table<T>(
     let (mut next, until) = key_range(table, None);
     let mut found = Vec::new();
     loop {
-        let chunk = rows.scan(next, until.clone(), CHUNK).await.map_err(Failure::unreadable)?;
+        let chunk = rows.scan(next, until.clone(), ROWS_PER_SCAN).await.map_err(Failure::unreadable)?;
         let Some((last, _)) = chunk.last() else { return Ok(found) };
         next = key_after(Vec::new(), last.clone());
         for (key, value) in &chunk {
@@ -104,7 +104,7 @@ async fn read_table<T>(
 ///
 /// # Errors
 /// Fails with any error of a read.
-pub(super) async fn add_capacity(replica: &Replica, pool: &PoolId, stats: &mut v1::PoolStats) -> Result<(), Failure> {
+pub(super) async fn add_capacity_stats(replica: &Replica, pool: &PoolId, stats: &mut v1::PoolStats) -> Result<(), Failure> {
     let queue = read_waiters(&replica.node.rows().await?, &Parent::Pool(pool.clone())).await?;
     let node = &replica.node;
     let (outlook, mut teams, hosts, now) =

@@ -13,7 +13,7 @@ use remuda_wire::convert::returns::{ReturnParts, return_out};
 use remuda_wire::name::{self, Parent};
 use remuda_wire::{reasons, v1};
 
-use super::read_in;
+use super::validate_read_options;
 use crate::access::{self, About};
 use crate::failure::Failure;
 use crate::hub::{Inbox, Key};
@@ -26,15 +26,15 @@ mod limits {
     use std::time::Duration;
 
     /// The longest time that a call may wait for a return to end.
-    pub(super) const WAIT: Duration = Duration::from_secs(600);
+    pub(super) const MAX_WAIT: Duration = Duration::from_secs(600);
     /// How long before its deadline a waiting call responds.
-    pub(super) const MARGIN: Duration = Duration::from_millis(20);
+    pub(super) const DEADLINE_MARGIN: Duration = Duration::from_millis(20);
     /// The interval at which a waiting call checks that this replica is in contact with the leader.
-    pub(super) const CHECK_EVERY: Duration = Duration::from_millis(250);
+    pub(super) const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
     /// The number of rows read from storage at a time.
-    pub(super) const CHUNK: usize = 2_000;
+    pub(super) const ROWS_PER_SCAN: usize = 2_000;
     /// The maximum number of cleaning runs read for one return, including retries and replacements.
-    pub(super) const RUNS: usize = 2_000;
+    pub(super) const MAX_RUNS_PER_RETURN: usize = 2_000;
 }
 
 /// Reads one return. If `wait` is set, first waits up to that long for the return to end.
@@ -50,10 +50,10 @@ pub async fn get(
     let named = found.take("name", name::return_(&request.name));
     let wait =
         found.duration("wait", request.wait.as_ref()).map_or(Duration::ZERO, |wait| Duration::from_millis(wait.0));
-    found.require(wait <= limits::WAIT, "wait", "must be at most ten minutes");
-    read_in(&mut found, request.read.as_ref());
+    found.require(wait <= limits::MAX_WAIT, "wait", "must be at most ten minutes");
+    validate_read_options(&mut found, request.read.as_ref());
     let (worker, token) = found.finish(named)?;
-    let until = (Instant::now() + wait).min(deadline.checked_sub(limits::MARGIN).unwrap_or(deadline));
+    let until = (Instant::now() + wait).min(deadline.checked_sub(limits::DEADLINE_MARGIN).unwrap_or(deadline));
     let inbox = replica.hub.inbox(vec![Key::Worker(worker.clone())]);
     let point = replica.prepare_read(About::Worker(&worker), request.read.as_ref(), deadline).await?;
     loop {
@@ -81,7 +81,7 @@ async fn wait_for_end(
             // Inboxes are woken after the rows are written, so the next read sees the change.
             _ = inbox.next() => {}
             () = replica.closing.cancelled() => return Err(Failure::stopping()),
-            () = tokio::time::sleep_until((Instant::now() + limits::CHECK_EVERY).min(until).into()) => {}
+            () = tokio::time::sleep_until((Instant::now() + limits::LEADER_CHECK_INTERVAL).min(until).into()) => {}
         }
         // The account may have been removed or expired during the wait.
         access::check(&replica.node, About::Worker(worker))?;
@@ -109,7 +109,7 @@ pub async fn list(
     let size = found.page_size("page_size", request.page_size);
     let query = query_hash(&["returns", &request.parent]);
     let token = replica.pages.token_in(&mut found, &request.page_token, query);
-    read_in(&mut found, request.read.as_ref());
+    validate_read_options(&mut found, request.read.as_ref());
     let parent = found.finish(parent)?;
     let page = replica.page((&parent).into(), token, query, request.read.as_ref(), deadline).await?;
     let before = page.after.as_slice().try_into().map_or(u64::MAX, u64::from_be_bytes);
@@ -150,11 +150,11 @@ pub(super) async fn newest_return_keys(
         Parent::Pool(pool) => key_range(Table::Return, Some(row::return_prefix(pool))),
         Parent::Worker(worker) => (row::return_key(worker, Token(0)), row::return_key(worker, Token(u64::MAX))),
     };
-    let mut newest = NewestReturns::of(count);
+    let mut newest = NewestReturns::new(count);
     let mut next = from;
     loop {
-        let chunk = rows.scan(next, until.clone(), limits::CHUNK).await.map_err(Failure::unreadable)?;
-        let last = chunk.len() < limits::CHUNK;
+        let chunk = rows.scan(next, until.clone(), limits::ROWS_PER_SCAN).await.map_err(Failure::unreadable)?;
+        let last = chunk.len() < limits::ROWS_PER_SCAN;
         next = chunk.last().map_or_else(Vec::new, |(key, _)| key_after(Vec::new(), key.clone()));
         for (key, _) in chunk {
             let token = key.last_chunk::<8>().map_or(0, |bytes| u64::from_be_bytes(*bytes));
@@ -163,7 +163,7 @@ pub(super) async fn newest_return_keys(
             }
         }
         if last {
-            return Ok(newest.sorted());
+            return Ok(newest.into_newest_first());
         }
     }
 }
@@ -176,7 +176,7 @@ struct NewestReturns {
 }
 
 impl NewestReturns {
-    fn of(count: usize) -> Self {
+    fn new(count: usize) -> Self {
         Self { count, kept: BinaryHeap::with_capacity(count + 1) }
     }
 
@@ -220,7 +220,7 @@ async fn read_return(
 async fn return_to_proto(replica: &Replica, rows: &Rows, row: &ReturnRow) -> Result<(v1::Return, Revision), Failure> {
     let from = row::run_prefix(&row.worker, row.return_id);
     let until = row::run_prefix(&row.worker, Token(row.return_id.0 + 1));
-    let found = rows.scan(from, until, limits::RUNS).await.map_err(Failure::unreadable)?;
+    let found = rows.scan(from, until, limits::MAX_RUNS_PER_RETURN).await.map_err(Failure::unreadable)?;
     let runs = found.iter().map(|(_, value)| row::decode_run(value)).collect::<Result<Vec<RunRow>, _>>();
     let runs = runs.map_err(Failure::unreadable)?;
     let mut open: Option<Cleaning> = None;
@@ -236,7 +236,7 @@ async fn return_to_proto(replica: &Replica, rows: &Rows, row: &ReturnRow) -> Res
             shown = if cleaning.is_some() { shown.max(revision) } else { shown };
             open = cleaning;
         }
-        Some(end) => admitted = admission(rows, &row.worker, end.ended.revision).await?,
+        Some(end) => admitted = find_admission(rows, &row.worker, end.ended.revision).await?,
     }
     let now = replica.node.read(|state| replica.node.log_time(state));
     Ok((return_out(ReturnParts { row, runs: &runs, open: open.as_ref(), admitted, now }), shown))
@@ -244,7 +244,7 @@ async fn return_to_proto(replica: &Replica, rows: &Rows, row: &ReturnRow) -> Res
 
 /// Returns the revision and term of the entry `ended` if that entry, which ended the return, also made the worker
 /// Available.
-async fn admission(rows: &Rows, worker: &WorkerId, ended: Revision) -> Result<Option<(Revision, u64)>, Failure> {
+async fn find_admission(rows: &Rows, worker: &WorkerId, ended: Revision) -> Result<Option<(Revision, u64)>, Failure> {
     let Some(value) = rows.get(row::events_key(ended)).await.map_err(Failure::unreadable)? else { return Ok(None) };
     for event in row::decode_events(&value).map_err(Failure::unreadable)? {
         if let Fact::Worker(moved) = &event.fact
@@ -263,7 +263,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_are_those_that_sorting_all_would_give() {
+    fn newest_returns_match_a_full_sort() {
         // A multiplicative hash scatters the tokens. A few occur twice, with different keys.
         let tokens = (0..500_u64).map(|n| n.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 55);
         let all: Vec<(u64, Vec<u8>)> =
@@ -272,7 +272,7 @@ mod tests {
         sorted.sort_unstable_by(|a, b| b.cmp(a));
         assert!(sorted.windows(2).any(|pair| pair[0].0 == pair[1].0), "the input must contain a duplicate token");
         for count in [0, 1, 2, 101, 499, 500, 1_000] {
-            let mut newest = NewestReturns::of(count);
+            let mut newest = NewestReturns::new(count);
             all.iter().cloned().for_each(|(token, key)| newest.add(token, key));
             assert!(newest.kept.len() <= count, "{count}");
             assert_eq!(newest.into_newest_first(), sorted[..count.min(500)], "{count}");

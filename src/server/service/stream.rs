@@ -15,7 +15,7 @@ use remuda_wire::convert::Violations;
 use remuda_wire::v1;
 use tonic::{Status, Streaming};
 
-use super::PATIENCE;
+use super::STREAM_CALL_TIMEOUT;
 use super::middleware::transport_failure;
 use crate::failure::Failure;
 use crate::replica::Replica;
@@ -24,22 +24,22 @@ use crate::replica::Replica;
 pub(super) mod limits {
     /// The number of in-flight calls at which the stream stops reading messages. It equals both the limit of unary
     /// calls per connection and the capacity of four in-flight frames.
-    pub(crate) const UNANSWERED: usize = 1_024;
+    pub(crate) const MAX_IN_FLIGHT_CALLS: usize = 1_024;
     /// The maximum number of calls in one message.
-    pub(crate) const CALLS: usize = 1_024;
+    pub(crate) const MAX_CALLS_PER_MESSAGE: usize = 1_024;
     /// The maximum number of acquires that wait for a worker. They do not count as in flight, because returns must
     /// still get through to free workers for them.
-    pub(crate) const WAITING: usize = 1_024;
+    pub(crate) const MAX_WAITING_ACQUIRES: usize = 1_024;
 }
 
 /// A handler for one type of call stream.
 pub(super) trait StreamCalls: Send + 'static {
     /// The name of the field of [`Request`](Self::Request) that holds the calls.
-    const FIELD: &'static str;
+    const CALLS_FIELD: &'static str;
     /// The request message, which holds a batch of calls.
     type Request: Send + 'static;
     /// The response to a single call.
-    type CallAnswer: Message + 'static;
+    type CallResponse: Message + 'static;
     /// The response message, which holds a batch of call responses.
     type Response: Send + 'static;
 
@@ -48,10 +48,10 @@ pub(super) trait StreamCalls: Send + 'static {
 
     /// Starts all calls in `request`. The returned futures produce exactly one response per call. They do so by
     /// `deadline`, except for calls that wait.
-    fn start(&self, request: Self::Request, deadline: Instant) -> Started<Self::CallAnswer>;
+    fn start(&self, request: Self::Request, deadline: Instant) -> Started<Self::CallResponse>;
 
     /// Builds a response message from the responses to individual calls.
-    fn response(header: v1::ResponseHeader, answers: Vec<Self::CallAnswer>) -> Self::Response;
+    fn response(header: v1::ResponseHeader, answers: Vec<Self::CallResponse>) -> Self::Response;
 }
 
 /// Serves a call stream until the client ends it or violates the protocol, or the replica shuts down.
@@ -61,18 +61,18 @@ pub(super) fn serve<C: StreamCalls>(
     requests: Streaming<C::Request>,
 ) -> BoxStream<'static, Result<C::Response, Status>> {
     let closing = replica.closing.clone().cancelled_owned().map(|()| Failure::stopping());
-    server::serve(Served { replica: Arc::clone(replica), calls }, requests, closing)
+    server::serve(StreamHandler { replica: Arc::clone(replica), calls }, requests, closing)
 }
 
-struct Served<C> {
+struct StreamHandler<C> {
     replica: Arc<Replica>,
     calls: C,
 }
 
-impl<C: StreamCalls> Handler for Served<C> {
-    const UNDER_WAY_MAX: usize = limits::UNANSWERED;
+impl<C: StreamCalls> Handler for StreamHandler<C> {
+    const UNDER_WAY_MAX: usize = limits::MAX_IN_FLIGHT_CALLS;
     type Request = Result<C::Request, Status>;
-    type Answer = C::CallAnswer;
+    type Answer = C::CallResponse;
     type Response = C::Response;
     type Failure = Failure;
 
@@ -80,9 +80,9 @@ impl<C: StreamCalls> Handler for Served<C> {
         // Any error other than a rejected message means that the client has disconnected.
         let request = request.map_err(|status| transport_failure(&status))?;
         let (count, mut found) = (C::count(&request), Violations::default());
-        found.require((1..=limits::CALLS).contains(&count), C::FIELD, "must have from 1 to 1024 entries");
+        found.require((1..=limits::MAX_CALLS_PER_MESSAGE).contains(&count), C::CALLS_FIELD, "must have from 1 to 1024 entries");
         found.finish(Some(())).map_err(Failure::from)?;
-        Ok((count, self.calls.start(request, Instant::now() + PATIENCE)))
+        Ok((count, self.calls.start(request, Instant::now() + STREAM_CALL_TIMEOUT)))
     }
 
     fn size(answer: &Self::Answer) -> usize {

@@ -30,15 +30,15 @@ pub(super) async fn finish(
     let (level, mut revision) = replica.node.read(|state| (state.feature_level(), state.revision()));
     let newest = levels.values().flatten().copied().max().unwrap_or(FEATURE_LEVEL);
     if level < newest {
-        judge(&levels, newest, without)?;
-        revision = raise(replica, deadline).await?;
+        check_members_support_level(&levels, newest, without)?;
+        revision = raise_feature_level(replica, deadline).await?;
     }
     Ok(v1::FinishUpgradeResponse { header: Some(replica.header(revision, false)), feature_level: newest })
 }
 
 /// Raises the feature level to the highest that this build supports. The caller has checked that no member supports a
 /// higher one.
-async fn raise(replica: &Replica, deadline: Instant) -> Result<Revision, Failure> {
+async fn raise_feature_level(replica: &Replica, deadline: Instant) -> Result<Revision, Failure> {
     let command = Command::RaiseFeatureLevel { level: FEATURE_LEVEL };
     match replica.propose(Request::unmarked(command), deadline).await {
         Ok(written) => Ok(written.revision),
@@ -50,7 +50,7 @@ async fn raise(replica: &Replica, deadline: Instant) -> Result<Revision, Failure
 
 /// Fails if any member, including this one, may not support the level `newest`. Listing a member in `without` does not
 /// help if it runs an earlier release, because it would stop.
-fn judge(levels: &BTreeMap<ReplicaId, Result<u32, String>>, newest: u32, without: &[u64]) -> Result<(), Failure> {
+fn check_members_support_level(levels: &BTreeMap<ReplicaId, Result<u32, String>>, newest: u32, without: &[u64]) -> Result<(), Failure> {
     let problem = |(id, level): (&ReplicaId, &Result<u32, String>)| match level {
         Ok(level) if *level >= newest => None,
         Ok(level) => {
@@ -73,17 +73,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_member_must_know_the_level_unless_it_is_gone() {
-        let judged = |second: Result<u32, &str>, without: &[u64]| {
+    fn every_member_must_support_the_level_unless_unreachable_and_excluded() {
+        let check = |second: Result<u32, &str>, without: &[u64]| {
             let levels = [(1, Ok(7)), (2, second.map_err(str::to_owned)), (3, Ok(7))];
             let levels = levels.map(|(id, level)| (ReplicaId(id), level)).into();
-            judge(&levels, 7, without).map_err(|failure| failure.message)
+            check_members_support_level(&levels, 7, without).map_err(|failure| failure.message)
         };
-        assert_eq!(judged(Ok(7), &[]), Ok(()));
-        assert_eq!(judged(Err("refused"), &[2]), Ok(()));
-        let silent = judged(Err("refused"), &[1]).unwrap_err();
+        assert_eq!(check(Ok(7), &[]), Ok(()));
+        assert_eq!(check(Err("refused"), &[2]), Ok(()));
+        let silent = check(Err("refused"), &[1]).unwrap_err();
         assert!(silent.contains("replica 2 does not respond: refused"), "{silent}");
-        let old = judged(Ok(6), &[2]).unwrap_err();
+        let old = check(Ok(6), &[2]).unwrap_err();
         assert!(old.contains("replica 2 runs an earlier release"), "{old}");
     }
 }

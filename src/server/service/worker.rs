@@ -15,7 +15,7 @@ use tonic::Response;
 
 use super::call::call;
 use super::middleware::Deadline;
-use super::{history, read_in};
+use super::{history, validate_read_options};
 use crate::access::About;
 use crate::failure::Failure;
 use crate::method::method;
@@ -24,7 +24,7 @@ use crate::replica::Replica;
 use crate::worker_list::{self, WorkerList};
 
 /// The name of the protobuf message to which read masks apply.
-const WORKER: &str = "remuda.v1.Worker";
+const WORKER_MESSAGE_NAME: &str = "remuda.v1.Worker";
 
 /// The gRPC service for workers and operator actions.
 pub struct WorkerService {
@@ -40,7 +40,7 @@ impl WorkerService {
     async fn get(&self, request: v1::GetWorkerRequest, deadline: Instant) -> Result<v1::GetWorkerResponse, Failure> {
         let mut found = Violations::default();
         let worker = found.take("name", name::worker(&request.name));
-        read_in(&mut found, request.read.as_ref());
+        validate_read_options(&mut found, request.read.as_ref());
         let worker = found.finish(worker)?;
         let point = self.replica.prepare_read(About::Worker(&worker), request.read.as_ref(), deadline).await?;
         let found = worker_list::get(&self.replica.node, &worker).await?;
@@ -61,13 +61,13 @@ impl WorkerService {
         let states = states_in(&mut found, "states", &request.states);
         let size = found.page_size("page_size", request.page_size);
         let paths = request.read_mask.map(|mask| mask.paths).unwrap_or_default();
-        for path in paths.iter().filter(|path| !is_path(WORKER, path)) {
+        for path in paths.iter().filter(|path| !is_path(WORKER_MESSAGE_NAME, path)) {
             found.add("read_mask", format!("{path:?} is not a field of a worker"));
         }
         let query_text = format!("{states:?} {paths:?}");
         let query = query_hash(&["workers", &request.parent, &request.selector, &query_text]);
         let token = self.replica.pages.token_in(&mut found, &request.page_token, query);
-        read_in(&mut found, request.read.as_ref());
+        validate_read_options(&mut found, request.read.as_ref());
         let (parent, selector) = found.finish(parent.zip(selector))?;
         let page = self.replica.page((&parent).into(), token, query, request.read.as_ref(), deadline).await?;
         let node = &self.replica.node;
@@ -78,7 +78,7 @@ impl WorkerService {
         {
             return Err(Refusal::PoolNotFound { pool: pool.clone() }.into());
         }
-        let mask = ReadMask::new(WORKER, paths.iter().map(String::as_str));
+        let mask = ReadMask::new(WORKER_MESSAGE_NAME, paths.iter().map(String::as_str));
         let list = WorkerList { node, parent: &parent, selector: &selector, states: &states, mask: &mask };
         let (workers, last) = list.page(&page.rows, page.after.clone(), size).await?;
         let header = Some(self.replica.page_header(&page, request.read.as_ref()));
@@ -86,7 +86,7 @@ impl WorkerService {
     }
 
     /// Proposes an operator action. Returns its revision and the updated worker.
-    async fn operate(
+    async fn propose_operation(
         &self,
         method: &'static str,
         command: Result<Command, Violations>,
@@ -122,7 +122,7 @@ macro_rules! operation {
             let operation: fn(&v1::$request) -> Operation = $operation;
             let v1::$request { name, actor, reason, etag, .. } = &request;
             let command = operate_in(OperatorRequest { name, actor, reason, etag }, operation(&request));
-            let answer = service.operate($name, command, request.request.as_ref(), deadline).await;
+            let answer = service.propose_operation($name, command, request.request.as_ref(), deadline).await;
             let (revision, worker) = answer.map_err(|failure| service.replica.status(failure))?;
             let header = Some(service.replica.header(revision, false));
             Ok(Response::new(v1::$response { header, worker: Some(worker) }))
@@ -156,7 +156,7 @@ impl v1::worker_service_server::WorkerService for WorkerService {
     method!(WorkerService, drain_worker, v1::DrainWorkerRequest, v1::DrainWorkerResponse, |service, request| {
         let deadline = Deadline::of(&request, Duration::ZERO);
         let request = request.into_inner();
-        let answer = service.operate("DrainWorker", drain_in(&request), request.request.as_ref(), deadline).await;
+        let answer = service.propose_operation("DrainWorker", drain_in(&request), request.request.as_ref(), deadline).await;
         let (revision, worker) = answer.map_err(|failure| service.replica.status(failure))?;
         let header = Some(service.replica.header(revision, false));
         Ok(Response::new(v1::DrainWorkerResponse { header, worker: Some(worker) }))

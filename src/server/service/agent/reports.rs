@@ -12,7 +12,7 @@ use remuda_wire::v1::report_answer::Answer;
 use super::{AgentService, Report, report_response};
 use crate::failure::Failure;
 use crate::replica::{Replica, WriteResult};
-use crate::service::brief_header;
+use crate::service::revision_only_header;
 use crate::service::stream::StreamCalls;
 use crate::watch::assignments::check_session;
 
@@ -29,9 +29,9 @@ impl ReportCalls {
 }
 
 impl StreamCalls for ReportCalls {
-    const FIELD: &'static str = "reports";
+    const CALLS_FIELD: &'static str = "reports";
     type Request = v1::StreamReportsRequest;
-    type CallAnswer = v1::ReportAnswer;
+    type CallResponse = v1::ReportAnswer;
     type Response = v1::StreamReportsResponse;
 
     fn count(request: &v1::StreamReportsRequest) -> usize {
@@ -86,7 +86,7 @@ async fn report_batch(
     let results = replica.propose_all(proposals, deadline).await;
     let answer = |result: Result<WriteResult, Failure>| {
         let WriteResult { revision, outcome } = result?;
-        Ok(v1::ReportCleaningResponse { header: brief_header(revision), ..report_response(&outcome)? })
+        Ok(v1::ReportCleaningResponse { header: revision_only_header(revision), ..report_response(&outcome)? })
     };
     let proposed = tags.into_iter().zip(results).map(|(tag, result)| tagged_response(&replica, tag, answer(result)));
     let mut answers: Vec<_> = proposed.collect();

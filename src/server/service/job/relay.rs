@@ -16,53 +16,53 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 
-use super::{find_job, lasting, visit_ended};
+use super::{find_job, find_active_visit, visit_ended};
 use crate::access;
 use crate::failure::Failure;
 use crate::replica::Replica;
 
 /// The timeout for connecting to the agent.
-const CONNECT: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for the agent's response. The agent may wait up to 5 seconds for new output.
-const ANSWER: Duration = Duration::from_secs(8);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
 
 pub(super) async fn read(
     replica: &Replica,
     request: v1::GetJobOutputRequest,
     deadline: Instant,
 ) -> Result<v1::GetJobOutputResponse, Failure> {
-    let asked = request.output.unwrap_or_default();
-    let proof = asked.lease.clone().unwrap_or_default();
-    let (worker, visit, shown) = lasting(replica, (&proof.worker, proof.epoch, &proof.secret), deadline).await?;
+    let output_request = request.output.unwrap_or_default();
+    let proof = output_request.lease.clone().unwrap_or_default();
+    let (worker, visit, shown) = find_active_visit(replica, (&proof.worker, proof.epoch, &proof.secret), deadline).await?;
     if access::caller().account().is_none_or(|caller| caller.account != visit.visitor.account) {
         return Err(visit_ended());
     }
     let (job, _) = find_job(replica, &worker, visit.visitor.epoch).await?;
     let host = if job.host.is_empty() { "the job's host" } else { &job.host };
-    let silent = || Failure::new(reasons::HOST_UNREACHABLE, format!("this replica cannot reach {host}"));
-    let mut agent = OutputServiceClient::new(connect(&job.execution_endpoint).ok_or_else(silent)?);
+    let unreachable = || Failure::new(reasons::HOST_UNREACHABLE, format!("this replica cannot reach {host}"));
+    let mut agent = OutputServiceClient::new(connect(&job.execution_endpoint).ok_or_else(unreachable)?);
     let mut answer = v1::GetJobOutputResponse { header: Some(replica.header(shown, false)), ..Default::default() };
-    let called = tokio::time::timeout(ANSWER, async {
+    let called = tokio::time::timeout(RESPONSE_TIMEOUT, async {
         if request.list {
             answer.commands = Some(agent.list_commands(ListCommandsRequest { lease: Some(proof) }).await?.into_inner());
         } else {
-            answer.output = Some(agent.read_output(asked).await?.into_inner());
+            answer.output = Some(agent.read_output(output_request).await?.into_inner());
         }
         Ok(())
     });
-    called.await.map_err(|_| silent())?.map_err(|status| refusal(&status).unwrap_or_else(silent))?;
+    called.await.map_err(|_| unreachable())?.map_err(|status| agent_failure(&status).unwrap_or_else(unreachable))?;
     Ok(answer)
 }
 
 fn connect(endpoint: &str) -> Option<Channel> {
     let ExecutionEndpoint { address, certificate } = ExecutionEndpoint::parse(endpoint)?;
     let endpoint = Endpoint::from_shared(format!("http://{address}")).ok()?;
-    Some(remuda_transport::connect(&endpoint, certificate.map(Dialer::to_certificate).as_ref(), CONNECT))
+    Some(remuda_transport::connect(&endpoint, certificate.map(Dialer::to_certificate).as_ref(), CONNECT_TIMEOUT))
 }
 
 /// Converts an error that the agent returned to a failure. Returns `None` if `status` has no known reason, as after a
 /// connection error.
-fn refusal(status: &Status) -> Option<Failure> {
+fn agent_failure(status: &Status) -> Option<Failure> {
     if status.code() == Code::Unimplemented {
         return Some(Failure::new(
             reasons::OUTPUT_NOT_KEPT,

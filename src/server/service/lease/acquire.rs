@@ -24,14 +24,14 @@ use crate::renewals;
 use crate::replica::{Replica, WriteResult};
 
 /// The interval at which a waiting acquire checks that this replica is in contact with the leader.
-const CHECK_EVERY: Duration = Duration::from_millis(250);
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A validated acquire call.
 pub(super) struct AcquireCall {
     pool: PoolId,
     labels: Labels,
     holder: Arc<str>,
-    begun: Instant,
+    started_at: Instant,
     waited: bool,
     /// A copy of the proposal, marked as a retry. It is set if the call may wait, because the final outcome may have to
     /// be fetched by proposing again.
@@ -43,7 +43,7 @@ pub(super) struct AcquireCall {
 /// The current log time and renewal interval, which are read once for all leases in a batch of responses.
 pub(super) struct LeaseTimes {
     now: LogTime,
-    fair: Millis,
+    fair_interval: Millis,
 }
 
 /// The state of a queued acquire.
@@ -57,7 +57,7 @@ enum WaiterState {
 impl LeaseTimes {
     /// Reads the current values from the replica's state.
     pub(super) fn read(replica: &Replica) -> Self {
-        replica.node.read(|state| Self { now: replica.node.log_time(state), fair: renewals::fair_interval(state) })
+        replica.node.read(|state| Self { now: replica.node.log_time(state), fair_interval: renewals::fair_interval(state) })
     }
 }
 
@@ -72,7 +72,7 @@ impl AcquireCall {
     /// # Errors
     /// Fails with all invalid fields, or with `DISK_LOW`, `UPGRADE_UNFINISHED` or `TOO_MANY_CALLS`.
     pub(super) fn validate(replica: &Replica, request: &v1::AcquireWorkerRequest) -> Result<(Proposal, Self), Failure> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let acquire = acquire_in(request);
         let facts = acquire.as_ref().ok().map(|acquire| {
             let may_wait = acquire.wait > Millis(0);
@@ -91,9 +91,9 @@ impl AcquireCall {
         }
         replica.check_level(&proposal.command)?;
         check_disk(replica, &proposal)?;
-        let retry = may_wait.then(|| Box::new(retry_of(&proposal)));
+        let retry = may_wait.then(|| Box::new(marked_as_retry(&proposal)));
         let share = if may_wait { replica.access.take_wait()? } else { None };
-        Ok((proposal, Self { pool, labels, holder, begun, waited: false, retry, _share: share }))
+        Ok((proposal, Self { pool, labels, holder, started_at, waited: false, retry, _share: share }))
     }
 
     /// Returns `true` if the call may wait for a free worker.
@@ -146,7 +146,7 @@ impl AcquireCall {
                     let why = "this replica is stopping; the acquire keeps its place in the queue";
                     return Err(Failure::new(reasons::SHUTTING_DOWN, why).outcome_unknown());
                 }
-                () = tokio::time::sleep_until((Instant::now() + CHECK_EVERY).min(deadline).into()) => {}
+                () = tokio::time::sleep_until((Instant::now() + LEADER_CHECK_INTERVAL).min(deadline).into()) => {}
             }
         }
     }
@@ -167,11 +167,11 @@ impl AcquireCall {
             other => Err(Failure::unexpected(&other)),
         });
         let label = granted.as_ref().map_or_else(|failure| failure.reason.name, |_| "GRANTED");
-        replica.metrics.count_acquire(&self.pool, label, self.begun.elapsed());
+        replica.metrics.count_acquire(&self.pool, label, self.started_at.elapsed());
         let (revision, grants) = granted?;
         let mut leases = replica.node.read(|state| {
             let lease = |grant: &Grant| {
-                let renew_in = |remaining| renewals::renew_in(remaining, times.fair);
+                let renew_in = |remaining| renewals::renew_in(remaining, times.fair_interval);
                 let lease = grant_out(grant, &self.labels, &self.holder, times.now, renew_in);
                 match state.worker(&grant.worker) {
                     Some(worker) => with_worker(lease, state.labels(worker), worker),
@@ -216,7 +216,7 @@ fn waiter_state(replica: &Replica, id: &RequestId) -> Result<WaiterState, Failur
     Err(Failure::from(refusal).decided_at(revision))
 }
 
-fn retry_of(proposal: &Proposal) -> Proposal {
+fn marked_as_retry(proposal: &Proposal) -> Proposal {
     let mut proposal = proposal.clone();
     if let Some(mark) = &mut proposal.mark {
         mark.retry = true;

@@ -17,11 +17,11 @@ use remuda_wire::{reasons, v1};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::acquire::{AcquireCall, LeaseTimes, is_queued};
-use super::{cancel_answer, cancel_proposal, return_answer, return_proposal, wait_of};
+use super::{cancel_response, cancel_proposal, return_response, return_proposal, requested_wait};
 use crate::access;
 use crate::failure::Failure;
 use crate::replica::{Replica, WriteResult};
-use crate::service::brief_header;
+use crate::service::revision_only_header;
 use crate::service::stream::{StreamCalls, limits};
 
 /// The handler for one stream of lease calls.
@@ -41,7 +41,7 @@ enum ProposedCall {
 impl LeaseCalls {
     /// Creates the handler for a new stream.
     pub(super) fn new(replica: Arc<Replica>) -> Self {
-        Self { replica, waiting: Arc::new(Semaphore::new(limits::WAITING)) }
+        Self { replica, waiting: Arc::new(Semaphore::new(limits::MAX_WAITING_ACQUIRES)) }
     }
 
     /// Validates a call and converts it to a proposal.
@@ -51,7 +51,7 @@ impl LeaseCalls {
                 let (proposal, call) = AcquireCall::validate(&self.replica, &request)?;
                 let permit = call.may_wait().then(|| Arc::clone(&self.waiting).try_acquire_owned()).transpose();
                 let many = |_| Failure::new(reasons::NOT_ACCEPTED, "too many acquires are waiting on this stream");
-                let (permit, wait) = (permit.map_err(many)?, wait_of(request.wait.as_ref()));
+                let (permit, wait) = (permit.map_err(many)?, requested_wait(request.wait.as_ref()));
                 Ok((proposal, ProposedCall::Acquire { call, wait, permit }))
             }
             Some(Call::ReturnWorker(request)) => Ok((return_proposal(&self.replica, &request)?, ProposedCall::Return)),
@@ -66,9 +66,9 @@ impl LeaseCalls {
 }
 
 impl StreamCalls for LeaseCalls {
-    const FIELD: &'static str = "calls";
+    const CALLS_FIELD: &'static str = "calls";
     type Request = v1::StreamCallsRequest;
-    type CallAnswer = v1::LeaseAnswer;
+    type CallResponse = v1::LeaseAnswer;
     type Response = v1::StreamCallsResponse;
 
     fn count(request: &v1::StreamCallsRequest) -> usize {
@@ -93,7 +93,7 @@ impl StreamCalls for LeaseCalls {
             }
         }
         if !(calls.is_empty() && invalid.is_empty()) {
-            let batch = Batch { replica: Arc::clone(&self.replica), calls, invalid, deadline };
+            let batch = CallBatch { replica: Arc::clone(&self.replica), calls, invalid, deadline };
             started.push(batch.run(proposals).boxed());
         }
         started
@@ -105,7 +105,7 @@ impl StreamCalls for LeaseCalls {
 }
 
 /// The calls of one stream message, except for renewals.
-struct Batch {
+struct CallBatch {
     replica: Arc<Replica>,
     /// The valid calls, each with its tag.
     calls: Vec<(u64, ProposedCall)>,
@@ -114,7 +114,7 @@ struct Batch {
     deadline: Instant,
 }
 
-impl Batch {
+impl CallBatch {
     async fn run(self, proposals: Vec<Proposal>) -> CallAnswers<v1::LeaseAnswer> {
         let Self { replica, calls, invalid, deadline } = self;
         let results = replica.propose_all(proposals, deadline).await;
@@ -127,36 +127,36 @@ impl Batch {
                     let waiting = async move {
                         let _permit = permit;
                         let result = call.wait(&replica, result, deadline).await;
-                        lease_answer(&replica, tag, acquire_answer(&replica, &LeaseTimes::read(&replica), call, result))
+                        tagged_response(&replica, tag, acquire_response(&replica, &LeaseTimes::read(&replica), call, result))
                     };
                     ended.waiting.push(waiting.boxed());
                     continue;
                 }
-                ProposedCall::Acquire { call, .. } => acquire_answer(&replica, &times, call, result),
+                ProposedCall::Acquire { call, .. } => acquire_response(&replica, &times, call, result),
                 ProposedCall::Return => result.and_then(|WriteResult { revision, outcome }| {
-                    let header = brief_header(revision);
-                    Ok(Answer::ReturnWorker(v1::ReturnWorkerResponse { header, ..return_answer(outcome)? }))
+                    let header = revision_only_header(revision);
+                    Ok(Answer::ReturnWorker(v1::ReturnWorkerResponse { header, ..return_response(outcome)? }))
                 }),
                 ProposedCall::Cancel => result.and_then(|WriteResult { revision, outcome }| {
-                    let header = brief_header(revision);
-                    Ok(Answer::CancelAcquire(v1::CancelAcquireResponse { header, ..cancel_answer(outcome)? }))
+                    let header = revision_only_header(revision);
+                    Ok(Answer::CancelAcquire(v1::CancelAcquireResponse { header, ..cancel_response(outcome)? }))
                 }),
             };
-            ended.answers.push(lease_answer(&replica, tag, answer));
+            ended.answers.push(tagged_response(&replica, tag, answer));
         }
-        ended.answers.extend(invalid.into_iter().map(|(tag, failure)| lease_answer(&replica, tag, Err(failure))));
+        ended.answers.extend(invalid.into_iter().map(|(tag, failure)| tagged_response(&replica, tag, Err(failure))));
         ended
     }
 }
 
-fn acquire_answer(
+fn acquire_response(
     replica: &Replica,
     times: &LeaseTimes,
     call: AcquireCall,
     result: Result<WriteResult, Failure>,
 ) -> Result<Answer, Failure> {
     let (revision, answer) = call.into_response(replica, times, result)?;
-    Ok(Answer::AcquireWorker(v1::AcquireWorkerResponse { header: brief_header(revision), ..answer }))
+    Ok(Answer::AcquireWorker(v1::AcquireWorkerResponse { header: revision_only_header(revision), ..answer }))
 }
 
 async fn renew(
@@ -171,9 +171,9 @@ async fn renew(
         replica.renewals.renew(renewals, deadline).await
     };
     let answer = renewed.await.map(|(revision, results)| {
-        Answer::RenewLeases(v1::RenewLeasesResponse { header: brief_header(revision), results })
+        Answer::RenewLeases(v1::RenewLeasesResponse { header: revision_only_header(revision), results })
     });
-    CallAnswers::one(lease_answer(&replica, tag, answer))
+    CallAnswers::one(tagged_response(&replica, tag, answer))
 }
 
 fn tagged_response(replica: &Replica, tag: u64, answer: Result<Answer, Failure>) -> v1::LeaseAnswer {
