@@ -1,8 +1,7 @@
-//! Incremental syncing: large files are written in parts, each on the disk before the next.
+//! Syncs large files incrementally, so that each chunk reaches the disk before the next is written.
 //!
-//! To sync a large file at once blocks the Raft log's syncs, for which callers wait, for tens of milliseconds.
-//!
-//! Never here: what is in a file.
+//! Syncing a large file all at once would block the Raft log's syncs, and the callers that wait for them, for tens of
+//! milliseconds.
 
 #![expect(unsafe_code, reason = "there is no safe call for it; see `waits_for_parts`")]
 
@@ -14,27 +13,27 @@ use std::path::Path;
 
 use rocksdb::Options;
 
-/// Bytes of a part: a sync that waits behind them takes little longer.
+/// The number of bytes written between two syncs. It is small enough to barely delay a concurrent sync of the log.
 const PART: usize = 1 << 20;
 
-/// These settings of a database, whose files are then written in parts.
+/// Returns `settings` with the RocksDB options that make it sync its files incrementally.
 pub(crate) fn steadily(mut settings: Options) -> Options {
     let parts = format!("bytes_per_sync={PART};strict_bytes_per_sync={}", waits_for_parts());
     settings.get_options_from_string(parts).expect("RocksDB knows these settings")
 }
 
-/// Whether the system can wait until earlier parts of a file are written. gVisor cannot, and RocksDB would take that for a failure of
-/// the disk.
+/// Returns `true` if the system can wait for a range of a file to be written. gVisor cannot, and RocksDB would treat
+/// the error as a disk failure.
 fn waits_for_parts() -> bool {
     let Ok(file) = File::open("/proc/self/exe") else { return false };
-    // SAFETY: the file is open, and the call gets no memory.
+    // SAFETY: the file descriptor is open, and the call takes no pointers.
     let answer = unsafe {
         libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE)
     };
     answer == 0
 }
 
-/// A file that is written in parts, if it is on the disk of the replica's data.
+/// A file that is synced incrementally if it is on the same disk as the replica's data.
 #[derive(Debug)]
 pub(crate) struct SteadyFile {
     file: File,
@@ -43,14 +42,14 @@ pub(crate) struct SteadyFile {
 }
 
 impl SteadyFile {
-    /// `data` is on the disk of the replica's data.
+    /// Wraps `file`. `data` is any path on the disk that holds the replica's data.
     pub(crate) fn new(file: File, data: &Path) -> io::Result<Self> {
-        // Elsewhere no log waits, and each sync may be an upload.
+        // Sync only once on other disks, where the log is not affected and each sync may cause an upload.
         let part = if file.metadata()?.dev() == fs::metadata(data)?.dev() { PART } else { usize::MAX };
         Ok(Self { file, part, unsynced: 0 })
     }
 
-    /// The file is on the disk after this.
+    /// Syncs the rest of the file to disk and closes it.
     pub(crate) fn finish(self) -> io::Result<()> {
         self.file.sync_all()
     }

@@ -1,14 +1,15 @@
-//! One shared beat for all periodic loops of a process.
+//! Aligns the timers of all periodic loops in the process.
 //!
-//! Waking an idle processor costs far more than the work for which it wakes, so all loops wake at the same moments.
-//! openraft's own clock, which ticks five times per heartbeat interval, is most of what still wakes an idle replica.
+//! Waking an idle CPU costs far more than the work that these loops do, so they all wake at the same instants. Most
+//! remaining wakeups of an idle replica come from openraft's own timer, which ticks five times per heartbeat interval.
 
 use std::sync::LazyLock;
 use std::time::Duration;
 
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
-/// Ticks at the multiples of `period` since the first call in this process. Missed ticks are skipped.
+/// Returns an interval that ticks at multiples of `period`, counted from the first call in this process. Missed ticks
+/// are skipped.
 pub(crate) fn every(period: Duration) -> Interval {
     static START: LazyLock<Instant> = LazyLock::new(Instant::now);
     let mut ticks = interval_at(next(*START, Instant::now(), period), period);
@@ -16,7 +17,7 @@ pub(crate) fn every(period: Duration) -> Interval {
     ticks
 }
 
-/// The first multiple of `period` since `start` after `now`.
+/// Returns the first instant after `now` that is a whole number of periods after `start`.
 fn next(start: Instant, now: Instant, period: Duration) -> Instant {
     let since = now.duration_since(start).as_nanos() % period.as_nanos();
     now + period - Duration::from_nanos(u64::try_from(since).unwrap_or_default())

@@ -1,4 +1,4 @@
-//! How a replica's connections are protected: what its ports show and take, and how it calls the other replicas.
+//! Configures TLS for a replica's ports and for its calls to other replicas.
 //!
 //! | settings | client and peer port | admin port | calls to replicas |
 //! |---|---|---|---|
@@ -6,13 +6,12 @@
 //! | `[tls]` | TLS | TLS; plain text on loopback | TLS |
 //! | `[tls]` and `insecure` | both | both | TLS, or else plain text |
 //!
-//! So a running cluster moves from the first row by the last to the second, one replica after the other. Certificates are read
-//! again when they have changed.
+//! To migrate a running cluster to TLS, move the replicas one at a time from the first row to the last, and then to the
+//! second. Certificates are reloaded when their files change.
 //!
-//! Invariants
-//! * What is said of certificates is said of those in use, never of files: changed ones may have been refused.
-//!
-//! Never here: what a caller may do.
+//! # Invariants
+//! * Expiry and validity are reported for the certificates in use, not for the files, because changed files may have
+//!   been rejected.
 
 use std::time::{Duration, SystemTime};
 
@@ -23,35 +22,36 @@ use tokio_util::sync::CancellationToken;
 use crate::config::ServerConfig;
 use crate::ticks;
 
-/// Between two looks at the files. New connections look for themselves.
+/// The interval at which certificate files are checked for changes. New connections also trigger a check.
 const LOOK: Duration = Duration::from_secs(10);
-/// Certificates should be renewed so long before they expire, and those of less than half a year in their last sixth.
+/// How long before its expiry a certificate should be renewed. One that is valid for less than half a year is due in
+/// the last sixth of its lifetime instead.
 const RENEW: Duration = Duration::from_secs(30 * 86_400);
 
-/// What protects one replica's connections. The default is plain text; clones are the same.
+/// The TLS configuration of a replica's connections. The default is plain text. Clones share their state.
 #[derive(Debug, Clone, Default)]
 pub struct Transport {
-    /// The client port.
+    /// The acceptor for the client port.
     pub clients: Door,
-    /// The admin port.
+    /// The acceptor for the admin port.
     pub operators: Door,
-    /// The peer port.
+    /// The acceptor for the peer port.
     pub peers: Door,
-    /// Calls other replicas; without it they are called in plain text.
+    /// The TLS connector for calls to other replicas, or `None` to call them in plain text.
     pub dialer: Option<Dialer>,
-    /// Plain text is taken beside TLS.
+    /// Whether plain text is accepted in addition to TLS, as during a migration to TLS.
     moves: bool,
 }
 
 impl Transport {
-    /// What the settings ask for.
+    /// Loads the certificates and builds the transport that `config` describes.
     ///
     /// # Errors
-    /// The certificates cannot be used.
+    /// Fails if the certificates cannot be used.
     pub fn open(config: &ServerConfig) -> Result<Self, TlsError> {
         let Some(files) = config.tls.replica() else { return Ok(Self::default()) };
         let public_port = |protocol| match config.tls.for_clients() {
-            // A certificate for clients alone may come from a CA that the replica does not know.
+            // A separate certificate for clients may be signed by a CA that the replica does not know.
             Some((cert, key)) if cert != files.cert => Door::with_files(cert, key, protocol),
             Some(_) | None => Door::with_replica_files(&files, protocol),
         };
@@ -67,13 +67,14 @@ impl Transport {
         })
     }
 
-    /// Whether nobody but the other replicas gets through the peer port, which asks for no account.
+    /// Returns `true` if only other replicas can connect to the peer port. This matters because that port does not
+    /// check accounts.
     pub fn shuts_peer_port(&self) -> bool {
         self.dialer.is_some() && !self.moves
     }
 
-    /// What is wrong beside [the end](Self::expires_ms) of certificates: changed files that are not in use, with which the next
-    /// start would fail, or a certificate that others do not accept yet.
+    /// Describes a certificate problem other than [expiry](Self::expires_ms), if there is one: changed files that were
+    /// rejected and would make the next start fail, or a certificate that is not valid yet.
     pub fn problem(&self) -> Option<String> {
         let refused = self.dialer.as_ref().and_then(Dialer::refused);
         let refused = refused.or_else(|| self.doors().into_iter().find_map(Door::refused));
@@ -87,14 +88,14 @@ impl Transport {
         [&self.peers, &self.clients, &self.operators]
     }
 
-    /// From when until when others accept what each port shows.
+    /// Returns the validity period of the certificate that each port presents.
     fn accepted(&self) -> impl Iterator<Item = Validity> {
         let cas = self.peers.trusted();
         self.doors().into_iter().filter_map(move |door| accepted(&door.shown(), &cas))
     }
 
-    /// When the first of this replica's certificates expires, in milliseconds since 1970, if it should have been renewed;
-    /// otherwise 0.
+    /// Returns the earliest expiry time among the certificates that are due for renewal, in milliseconds since the Unix
+    /// epoch. Returns 0 if none is due.
     pub fn expires_ms(&self) -> u64 {
         let late = self.accepted().filter(is_late).map(|end| end.until).min();
         let expires =
@@ -102,13 +103,14 @@ impl Transport {
         u64::try_from(expires.as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// How many clients and replicas are connected in plain text, where that is only taken until the cluster has moved to TLS.
+    /// Returns the number of plain-text connections from clients and replicas, or `None` unless this replica accepts
+    /// both plain text and TLS.
     pub fn left_in_plain_text(&self) -> Option<u32> {
         let open = || self.clients.plain_connections() + self.peers.plain_connections();
         self.moves.then(|| u32::try_from(open()).unwrap_or(u32::MAX))
     }
 
-    /// Looks after the certificates until the replica closes.
+    /// Periodically reloads changed certificates until the replica closes.
     pub async fn keep(self, closing: CancellationToken) {
         let mut ticks = ticks::every(LOOK);
         while self.dialer.is_some() {
@@ -120,8 +122,8 @@ impl Transport {
         }
     }
 
-    /// Takes changed certificates into use, also where nobody connects. A CA that is no longer trusted ends the connections that it
-    /// has vouched for.
+    /// Reloads changed certificates, even on ports that get no new connections. If a CA is no longer trusted, the
+    /// connections that were authenticated through it are closed.
     async fn look(&self) {
         for door in self.doors() {
             door.look().await;
@@ -132,7 +134,7 @@ impl Transport {
     }
 }
 
-/// Whether a certificate should have been renewed.
+/// Returns `true` if a certificate with this validity period is due for renewal.
 fn is_late(found: &Validity) -> bool {
     let life = found.until.duration_since(found.from).unwrap_or_default();
     let left = found.until.duration_since(SystemTime::now()).unwrap_or_default();
@@ -159,13 +161,13 @@ mod tests {
         fs::write(folder.join(format!("{name}.key")), &pair.key).unwrap();
     }
 
-    /// The certificate of a replica that ends in so many days.
+    /// Creates a replica certificate, signed by `ca`, that expires in `days` days.
     fn signed(ca: &Pair, days: u32) -> Pair {
         make::replica(ca, &[], REPLICA_NAME, Validity { from: SystemTime::now() - DAY * 300, ..Validity::days(days) })
             .unwrap()
     }
 
-    /// The transport of a replica with the files `own.pem`, `own.key` and `ca.pem`, and those named here.
+    /// Opens a transport that uses `own.pem`, `own.key` and `ca.pem`, plus the file settings in `more`.
     fn open(folder: &Path, more: &[(&str, &str)]) -> Transport {
         let own = [("tls.cert", "own.pem"), ("tls.key", "own.key"), ("tls.ca", "ca.pem")];
         let files = own.iter().chain(more).map(|(key, file)| (*key, folder.join(file).display().to_string()));
@@ -176,7 +178,7 @@ mod tests {
         Transport::open(&config).unwrap()
     }
 
-    /// Has the files looked at until `holds`.
+    /// Reloads the certificates repeatedly until `holds` returns `true`.
     async fn until(transport: &Transport, holds: impl Fn(&Transport) -> bool) {
         let begun = Instant::now();
         while !holds(transport) {
@@ -197,13 +199,13 @@ mod tests {
         let old = transport.expires_ms();
         assert!(old > 0 && transport.problem().is_none());
 
-        // Without its key.
+        // Replace the certificate but not its key.
         write(folder.path(), "new", &signed(&ca, 600));
         fs::copy(path("new.pem"), path("own.pem")).unwrap();
         until(&transport, |transport| transport.problem().is_some()).await;
         let why = transport.problem().unwrap();
         assert!(why.contains("own.key: it is not the key of the certificate in"), "{why}");
-        // All ports have looked by now, and show what they had.
+        // All ports have tried to reload by now, and still present the old certificate.
         assert_eq!(transport.expires_ms(), old);
 
         fs::copy(path("new.key"), path("own.key")).unwrap();

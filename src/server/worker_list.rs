@@ -1,4 +1,4 @@
-//! Workers as messages: one, or pages of those that match.
+//! Reads workers as protobuf messages, either by id or as filtered pages.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,15 +18,16 @@ use crate::failure::Failure;
 use crate::pages::{PageBuilder, key_after, key_range};
 use crate::raft::{Node, Rows};
 
-/// Rows read at once.
+/// The number of rows read from storage at a time.
 const CHUNK: usize = 500;
-/// Workers read under one lock on the state: apply waits meanwhile.
+/// The number of workers read per lock of the state. Entries cannot be applied while the lock is held.
 const READ_AT_ONCE: usize = 50;
 
-/// One worker as it is in memory, at the revision given with it, and the evidence of its Maintenance from its row.
+/// Returns a worker from the in-memory state with that state's revision, or `None` if it does not exist. For a worker
+/// in Maintenance, the evidence is read from storage.
 ///
 /// # Errors
-/// Where the row cannot be read.
+/// Fails if the evidence row cannot be read.
 pub async fn get(node: &Node, id: &WorkerId) -> Result<Option<(Revision, v1::Worker)>, Failure> {
     let found = node.read(|state| {
         let worker = state.worker(id)?.clone();
@@ -44,8 +45,8 @@ pub async fn get(node: &Node, id: &WorkerId) -> Result<Option<(Revision, v1::Wor
     Ok(Some((shown, worker_out(&worker, beside))))
 }
 
-/// Workers as they are in memory, with these fields and without the evidence of a Maintenance; those that are gone are left
-/// out.
+/// Returns the fields in `mask` of the given workers, from the in-memory state. Omits maintenance evidence, and workers
+/// that no longer exist.
 pub fn present(node: &Node, ids: &[WorkerId], mask: &ReadMask) -> Vec<v1::Worker> {
     let mut found = Vec::with_capacity(ids.len());
     for some in ids.chunks(READ_AT_ONCE) {
@@ -62,26 +63,26 @@ pub fn present(node: &Node, ids: &[WorkerId], mask: &ReadMask) -> Vec<v1::Worker
     found.into_iter().map(|worker| mask.keep(worker)).collect()
 }
 
-/// A list of workers.
+/// A query that lists workers.
 pub struct WorkerList<'a> {
-    /// Where agents are read from.
+    /// The node from whose state the workers' agents are read.
     pub node: &'a Node,
-    /// Only workers below it.
+    /// The pool or worker to which the list is restricted.
     pub parent: &'a Parent,
-    /// Only workers whose labels match.
+    /// The selector that a worker's labels must match.
     pub selector: &'a Selector,
-    /// Only workers in these states; empty: all.
+    /// The states to include. An empty slice includes all states.
     pub states: &'a [StateKind],
-    /// Only these fields of each.
+    /// The fields to return for each worker.
     pub mask: &'a ReadMask,
 }
 
 impl WorkerList<'_> {
-    /// The next page after the key `after`: at most `size` workers, and the last key that it covers where there may be
-    /// more.
+    /// Returns up to `size` workers after the key `after`. If there may be more, also returns the last key that the
+    /// page covers.
     ///
     /// # Errors
-    /// Where a row cannot be read.
+    /// Fails if a row cannot be read.
     pub async fn page(
         &self,
         rows: &Rows,
@@ -147,7 +148,7 @@ impl WorkerList<'_> {
         if matches!(worker.state, WorkerState::Maintenance(_)) {
             evidence = evidence_of(rows, worker).await?;
         }
-        // The agent is read from memory: only its present endpoint is of use.
+        // Read the agent from memory, because only its current endpoint is useful.
         let beside = self
             .node
             .read(|state| beside(worker, state.agent(&worker.agent), labels, evidence, self.node.log_time(state)));
@@ -155,7 +156,7 @@ impl WorkerList<'_> {
     }
 }
 
-/// What is not in the worker's row.
+/// Collects the data for a worker's message that is not stored in the worker's own row.
 fn beside(
     worker: &Worker,
     agent: Option<&Agent>,

@@ -1,4 +1,4 @@
-//! What the settings accept, and how they say no.
+//! Tests for loading and validating a replica's settings.
 
 use remuda_daemon::settings::{Form, Key, Origin, Problem, Unset};
 
@@ -146,12 +146,12 @@ fn one_file_serves_all_machines() {
     assert_eq!(named, ("r-2:7401".to_owned(), "r-2:7400".to_owned()));
     let found = problems(load(text, &[], &everywhere));
     assert_eq!(found.iter().map(|problem| problem.key.as_str()).collect::<Vec<_>>(), ["advertise.peer"]);
-    // One that joins later is not in the list.
+    // A replica that joins later is not listed in `cluster`.
     let joins = endpoints(&[("listen.peer", "10.0.0.9:7401"), ("listen.client", "10.0.0.9:7400")]);
     assert_eq!(joins, ("10.0.0.9:7401".to_owned(), "10.0.0.9:7400".to_owned()));
 }
 
-/// Texts that violate each form.
+/// Returns values that are invalid for `key`.
 fn bad(key: &Key) -> Vec<String> {
     let own = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect();
     if key.path == "console.hosts" {

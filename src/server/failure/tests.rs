@@ -1,4 +1,4 @@
-//! Every reason becomes a status with all that the API promises.
+//! Tests that failures are converted to gRPC statuses with all the details that the API guarantees.
 
 use remuda_registry::{Revision, WorkerId};
 use remuda_wire::reasons::ALL;
@@ -84,7 +84,7 @@ fn a_refusal_given_before_keeps_its_code() {
     assert_eq!(failure.reason, reasons::POOL_EXISTS);
 }
 
-/// Bytes of a status as HTTP/2 counts its headers.
+/// Returns the size of a status's headers, as HTTP/2 counts it.
 fn header_bytes(status: &Status) -> usize {
     let headers = status.clone().into_http::<()>();
     headers.headers().iter().map(|(name, value)| name.as_str().len() + value.len() + 32).sum()

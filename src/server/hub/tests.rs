@@ -1,4 +1,4 @@
-//! The ring, the inboxes, and what order the head keeps.
+//! Tests for the hub's ring buffer and inboxes.
 
 use std::time::Duration;
 

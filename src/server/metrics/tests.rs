@@ -1,4 +1,4 @@
-//! Names and shape of the exposition.
+//! Tests for the names and format of the exported metrics.
 
 use super::*;
 
@@ -23,7 +23,7 @@ fn names_are_as_prometheus_wants_them_and_stand_once() {
         assert!(["counter", "gauge", "histogram"].contains(&kind), "{line}");
         assert!(!name.ends_with("_total") && !name.ends_with("_count"), "the encoder adds that: {name}");
         assert!(text.contains(&format!("# HELP {name} ")), "{name} is not explained");
-        // A histogram is of a unit, or of a count per something.
+        // A histogram measures either seconds or a count per item.
         assert!(kind != "histogram" || name.ends_with("_seconds") || name.contains("_per_"), "{name}");
     }
     names.sort_unstable();

@@ -1,16 +1,17 @@
-//! The stream of WatchAssignments: the assignments of one session's workers, as they change.
+//! The `WatchAssignments` stream, which sends an agent the assignments of its workers as they change.
 //!
-//! It begins with all of them, sends one again whenever an event concerns its worker, and a mark each second. An
-//! assignment shows the state at the time of sending. The header's revision is one whose changes were all sent.
+//! The stream starts with all assignments, resends one whenever an event concerns its worker, and sends a progress
+//! message at least once per second. An assignment reflects the state at the time of sending. All changes up to the
+//! revision in the header have been sent. The hub routes events by worker and session, so the stream never sees those
+//! of other agents.
 //!
-//! The assignment of a worker that is cleaned contains the whole plan, so the changes of a revision may not fit into
-//! one message. They are sent in parts, each made when the one before is on its way; only the last has the revision.
+//! The assignment of a worker that is being cleaned contains the whole plan, so one revision's changes may not fit into
+//! a message. They are then split into parts. Each part is built after the previous one has been sent, and only the
+//! last carries the new revision.
 //!
-//! Invariants
+//! # Invariants
 //! * A replica that has not applied the session's revision sends nothing.
-//! * Once the session has ended the stream ends with SESSION_ENDED.
-//!
-//! Never here: filtering other agents' events; the hub routes by worker and session.
+//! * Once the session has ended, the stream ends with `SESSION_ENDED`.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -27,40 +28,40 @@ use crate::hub::{Inbox, Key};
 use crate::portion::Portion;
 use crate::replica::Replica;
 
-/// A mark this often: an agent drops a watch that is two seconds behind.
+/// The interval between progress messages on an idle stream. An agent drops a watch that is two seconds behind.
 const MARK_EVERY: Duration = Duration::from_secs(1);
-/// How often a waiting stream checks its contact with the leader.
+/// The interval at which an idle stream checks that this replica is in contact with the leader.
 const CHECK_EVERY: Duration = Duration::from_millis(250);
-/// Workers read under one lock on the state: apply waits meanwhile.
+/// The number of workers read per lock of the state. Entries cannot be applied while the lock is held.
 const READ_AT_ONCE: usize = 50;
 
-/// One session's stream.
+/// The stream of assignments for one agent session.
 pub struct AssignmentStream {
     replica: Arc<Replica>,
     agent: AgentId,
     session: SessionId,
     inbox: Arc<Inbox>,
-    /// At first all of the agent's workers.
+    /// The changes that have yet to be sent. Initially these cover all of the agent's workers.
     unsent: UnsentChanges,
-    /// Everything up to here was sent, on this stream or before it.
+    /// The revision up to which all changes have been sent, on this stream or an earlier one.
     sent: Revision,
     first: bool,
     last_message: Instant,
     over: bool,
 }
 
-/// The changes up to a revision that are not sent yet.
+/// The workers whose changes up to the revision `through` have not been sent yet.
 struct UnsentChanges {
     workers: VecDeque<WorkerId>,
     through: Revision,
 }
 
 impl AssignmentStream {
-    /// The stream of a session whose agent knows everything up to `sent`. The replica has applied that revision, at
-    /// which the session was open.
+    /// Opens the stream for an agent that has seen all changes up to `sent`. The replica must have applied that
+    /// revision, and the session must have been open at it.
     ///
     /// # Errors
-    /// SESSION_ENDED where it is not the agent's live session.
+    /// Fails with `SESSION_ENDED` if `session` is not the agent's current session.
     pub fn open(replica: Arc<Replica>, agent: AgentId, session: SessionId, sent: Revision) -> Result<Self, Failure> {
         let found = replica.node.read(|state| {
             let live = check_session(state, &agent, session);
@@ -74,12 +75,12 @@ impl AssignmentStream {
         Ok(Self { replica, agent, session, inbox, unsent, sent, first, last_message, over })
     }
 
-    /// The next message; `None` at the end.
+    /// Returns the next message, or `None` once the stream has ended.
     pub async fn next(&mut self) -> Option<Result<v1::WatchAssignmentsResponse, Failure>> {
         if self.over {
             return None;
         }
-        // The account may have ended since the watch began.
+        // The account may have been removed or expired since the watch began.
         let step = self.step().await;
         let message = step.and_then(|message| access::check(&self.replica.node, About::None).map(|()| message));
         self.last_message = Instant::now();
@@ -110,10 +111,10 @@ impl AssignmentStream {
         }
     }
 
-    /// Gathers the changes of these keys and of all in the inbox.
+    /// Queues the workers in `keys` and in the inbox for sending.
     fn gather(&mut self, mut keys: BTreeSet<Key>) {
         let through = self.replica.hub.head();
-        // The inbox has every key up to the head by now.
+        // The inbox now holds every key that changed up to `through`.
         keys.extend(self.inbox.take());
         let workers = keys.into_iter().filter_map(|key| match key {
             Key::Worker(worker) => Some(worker),
@@ -122,7 +123,7 @@ impl AssignmentStream {
         self.unsent = UnsentChanges { workers: workers.collect(), through };
     }
 
-    /// As many of the unsent assignments as one message holds.
+    /// Builds a message with as many unsent assignments as fit.
     fn part(&mut self) -> Result<v1::WatchAssignmentsResponse, Failure> {
         let (mut assignments, mut portion) = (Vec::new(), Portion::default());
         loop {
@@ -159,10 +160,10 @@ impl AssignmentStream {
     }
 }
 
-/// Fails where `session` is not the agent's live one.
+/// Checks that `session` is the agent's current session.
 ///
 /// # Errors
-/// The refusal that names the live one.
+/// Returns a refusal that names the current session, if there is one.
 pub fn check_session(state: &State, agent: &AgentId, session: SessionId) -> Result<(), Refusal> {
     let current = state.agent(agent).and_then(|agent| agent.session);
     if current == Some(session) { Ok(()) } else { Err(Refusal::SessionEnded { session, current }) }

@@ -1,18 +1,18 @@
-//! The stream of WatchEvents: a cursor over initial workers, rows and ring.
+//! The `WatchEvents` stream. It is a cursor that moves through the initial workers, the stored events and the hub's
+//! ring buffer.
 //!
 //! ```text
-//!   [send_initial: workers of one revision] ──> [rows: what left the ring] ──> [ring] <──> wait for the head
+//!   [send_initial: workers at one revision] ──> [rows: events evicted from the ring] ──> [ring] <──> wait for the head
 //! ```
 //!
-//! REVISION_COMPACTED is for events that neither has: the ring may keep events whose rows are trimmed.
+//! The ring may still hold events whose rows have been trimmed, so `REVISION_COMPACTED` is returned only if neither has
+//! them.
 //!
-//! Invariants
-//! * Revisions never go back, a revision's events are sent one after another, and none between two that were sent is
-//!   skipped. Only the last message of a revision, and none beyond `until`, carries a token.
-//! * Whether a watcher gets an event depends on the event alone, so a resumed stream shows what a live one did.
-//! * A point that is no longer kept ends the stream with REVISION_COMPACTED.
-//!
-//! Never here: reading requests (the service does), writing to the transport (it pulls).
+//! # Invariants
+//! * Revisions never decrease, a revision's events are sent consecutively, and no revision between two sent ones is
+//!   skipped. Only the last message of a revision carries a resume token, and no token points beyond `until`.
+//! * Whether a watcher receives an event depends only on the event, so a resumed stream shows the same as a live one.
+//! * If the next revision is no longer retained, the stream ends with `REVISION_COMPACTED`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -34,47 +34,47 @@ use crate::raft::Rows;
 use crate::replica::Replica;
 use crate::worker_list::WorkerList;
 
-/// Bounds of streams.
+/// Limits for event streams.
 mod limits {
     use std::time::Duration;
 
-    /// Batches taken from the ring at once.
+    /// The maximum number of batches read from the ring buffer at a time.
     pub(super) const BATCHES: usize = 256;
-    /// Revisions read from rows at once: each may have thousands of events.
+    /// The number of revisions read from storage at a time. Each may have thousands of events.
     pub(super) const REVISIONS: usize = 64;
-    /// Workers in one initial message.
+    /// The maximum number of workers in one initial message.
     pub(super) const INITIAL: usize = 200;
-    /// How often a waiting stream checks its contact with the leader.
+    /// The interval at which an idle stream checks that this replica is in contact with the leader.
     pub(super) const CHECK_EVERY: Duration = Duration::from_millis(250);
 }
 
-/// Which events a watcher gets, and how.
+/// The filters and options of an event stream.
 #[derive(Debug, Clone)]
 pub struct WatchOptions {
-    /// Only events below it.
+    /// The pool or worker to which the stream is restricted.
     pub parent: Parent,
-    /// Only workers whose labels match.
+    /// The selector that a worker's labels must match.
     pub selector: Selector,
-    /// The first revision.
+    /// The first revision to send.
     pub next: Revision,
-    /// Begin with all workers as they are.
+    /// Whether to start by sending the current state of all matching workers.
     pub initial: bool,
-    /// A bookmark after this long without an event.
+    /// How long the stream may be idle before it sends a bookmark.
     pub progress: Duration,
-    /// End at this revision.
+    /// The last revision to send, or `None` to continue indefinitely.
     pub until: Option<Revision>,
 }
 
-/// One event stream.
+/// The stream of events for one watcher.
 pub struct EventStream {
     replica: Arc<Replica>,
     options: WatchOptions,
     initial: Option<(Rows, Vec<u8>)>,
     rows: Option<Rows>,
     ready: VecDeque<v1::WatchEventsResponse>,
-    /// The last revision that was read.
+    /// The last revision that has been read.
     passed: Revision,
-    /// The last revision that a message had.
+    /// The last revision that has been sent completely.
     sent: Revision,
     last_message: Instant,
     live: bool,
@@ -82,10 +82,10 @@ pub struct EventStream {
 }
 
 impl EventStream {
-    /// A stream with these options.
+    /// Opens a stream with the given options.
     ///
     /// # Errors
-    /// Where the rows cannot be read.
+    /// Fails if the stored rows cannot be read.
     pub async fn open(replica: Arc<Replica>, mut options: WatchOptions) -> Result<Self, Failure> {
         let mut initial = None;
         if options.initial {
@@ -99,13 +99,13 @@ impl EventStream {
         Ok(Self { replica, options, initial, rows, ready, passed, sent: passed, last_message, live, over })
     }
 
-    /// The next message; `None` at the end.
+    /// Returns the next message, or `None` once the stream has ended.
     pub async fn next(&mut self) -> Option<Result<v1::WatchEventsResponse, Failure>> {
         if self.over {
             return None;
         }
         let step = self.step().await;
-        // The account may have ended since the watch began.
+        // The account may have been removed or expired since the watch began.
         match step.and_then(|message| access::check(&self.replica.node, About::None).map(|()| message)) {
             Ok(Some(message)) => {
                 self.last_message = Instant::now();
@@ -158,7 +158,8 @@ impl EventStream {
         }
     }
 
-    /// Takes what lies after `passed`, from ring or rows. False where there is nothing.
+    /// Reads the events after `last_read` from the ring buffer or from storage. Returns `false` if there are no new
+    /// revisions.
     async fn take_more(&mut self) -> Result<bool, Failure> {
         let next = Revision(self.passed.0 + 1);
         let (behind, left) = self.replica.hub.behind(next);
@@ -184,7 +185,7 @@ impl EventStream {
         }
     }
 
-    /// Reads the events from `next` on as the durable copy has them.
+    /// Reads events from storage, starting at the revision `next`.
     async fn take_rows(&mut self, next: Revision) -> Result<(), Failure> {
         let rows = match self.rows.take() {
             Some(rows) if rows.revision() >= next => rows,
@@ -192,7 +193,8 @@ impl EventStream {
         };
         let until = row::events_key(Revision(rows.revision().0 + 1));
         let found = rows.scan(row::events_key(next), until, limits::REVISIONS).await.map_err(Failure::unreadable)?;
-        // The state is at or ahead of these rows, so they may lack what it has trimmed.
+        // Check for trimming after the scan. The state is at least as new as the rows, so it covers anything that they
+        // lack.
         let trimmed = self.replica.node.read(|state| state.events_trimmed());
         if next <= trimmed {
             let kept = trimmed.0 + 1;
@@ -214,13 +216,14 @@ impl EventStream {
         Ok(())
     }
 
-    /// Notes that everything up to this revision was read, but not beyond `until`: the last token must skip nothing.
+    /// Records that all events up to `revision` have been read. The position never passes `until`, so that the last
+    /// resume token skips nothing.
     fn reach(&mut self, revision: Revision) {
         let wanted = self.options.until.map_or(revision, |until| until.min(revision));
         self.passed = self.passed.max(wanted);
     }
 
-    /// Makes messages of what a batch holds for this watcher.
+    /// Queues messages for the events in `batch` that match this watcher's filters.
     fn pass(&mut self, batch: &Batch) {
         if self.options.until.is_some_and(|until| batch.revision > until) {
             return;
@@ -250,7 +253,7 @@ impl EventStream {
                 self.ready.push_back(bookmark);
             }
         }
-        // A stream that breaks here begins again: only the bookmark resumes.
+        // Initial pages carry no resume token, so a stream that breaks before the bookmark must start over.
         Ok(v1::WatchEventsResponse { initial, resume_token: String::new(), ..message })
     }
 
@@ -271,7 +274,7 @@ impl WatchOptions {
     }
 }
 
-/// Whether an event is about something below a parent.
+/// Returns `true` if `event` concerns `parent` or a resource within it.
 pub fn is_below(parent: &Parent, event: &Event) -> bool {
     match parent {
         Parent::All => true,
@@ -280,7 +283,7 @@ pub fn is_below(parent: &Parent, event: &Event) -> bool {
     }
 }
 
-/// Events in their order, in portions of so many bytes.
+/// Splits `events` into consecutive parts of at most `bytes_max` bytes. A larger event gets a part to itself.
 fn parts(events: impl Iterator<Item = v1::Event>, bytes_max: usize) -> Vec<Vec<v1::Event>> {
     let mut parts = Vec::<Vec<v1::Event>>::new();
     let mut portion = Portion::of(bytes_max);

@@ -1,18 +1,18 @@
-//! The ledger: recent entries with their commands and results, and the stream of them that `/log` serves.
+//! The ledger, an in-memory buffer of recent entries with their commands and results, and the stream that serves it at
+//! `/log`.
 //!
-//! The log keeps commands, and the state keeps their outcomes. Both are together only while an entry is applied, so the
-//! ledger keeps them for the last entries of this process. Of entries before, or in a snapshot, the stream has only the
-//! events, as far as they are kept, and says so. Digests, too, are known only of entries that this process has applied.
+//! The Raft log stores commands and the state stores their outcomes. Both are available together only while an entry is
+//! being applied, so the ledger keeps them for the most recent entries that this process applied. For older entries, or
+//! those covered by a snapshot, the stream sends only the retained events and marks the commands as unknown. Digests
+//! are likewise known only for entries that this process applied.
 //!
 //! ```text
 //!   [rows and ring: events of earlier entries] ──> [ledger] <──> wait for the head
 //! ```
 //!
-//! Invariants
-//! * Revisions go up. None comes twice, but for one with very many events, which comes in parts. The ledger has every
-//!   revision, with or without commands.
-//!
-//! Never here: who may read it, see `access`.
+//! # Invariants
+//! * Revisions increase. A revision is repeated only if it has so many events that it is split into parts. The ledger
+//!   holds every revision in its range, with or without commands.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -34,22 +34,22 @@ use crate::raft::AppliedEntry;
 use crate::replica::Replica;
 use crate::ring::Ring;
 
-/// Bounds of what is kept and read.
+/// Limits on the ledger's size and on reads from it.
 mod limits {
     use std::time::Duration;
 
-    /// Entries kept: a reader may pause for a minute under the load of a large pool.
+    /// The maximum number of entries to keep. It lets a reader pause for a minute under the load of a large pool.
     pub(super) const ENTRIES: usize = 10_000;
-    /// Commands in them. Receipts are the largest, up to some kilobytes each. They are kept as bytes, which take a
-    /// tenth of the space.
+    /// The maximum total number of commands in the kept entries. Receipts are the largest, at up to a few kilobytes.
+    /// Commands are kept encoded, which takes a tenth of the space.
     pub(super) const COMMANDS: usize = 20_000;
-    /// Entries taken at once.
+    /// The maximum number of entries read from the ledger at a time.
     pub(super) const AT_ONCE: usize = 64;
-    /// How often a waiting stream reads again.
+    /// The interval at which an idle stream checks for new entries.
     pub(super) const READ_EVERY: Duration = Duration::from_millis(250);
 }
 
-/// Recent entries.
+/// A bounded buffer of recently applied entries.
 pub struct Ledger(Mutex<Ring<AppliedEntry>>);
 
 impl Default for Ledger {
@@ -59,18 +59,19 @@ impl Default for Ledger {
 }
 
 impl Ledger {
-    /// Adds an entry.
+    /// Appends an entry, evicting the oldest ones if the ledger is full.
     pub fn add(&self, published: AppliedEntry) {
         let commands = published.executed.as_ref().map_or(0, |executed| executed.results.len());
         self.0.lock().push(published.revision, commands, published);
     }
 
-    /// Removes all: the state was loaded or replaced at `revision`.
+    /// Clears the ledger after the state was loaded or replaced at `revision`.
     pub fn jumped(&self, revision: Revision) {
         self.0.lock().restart(revision);
     }
 
-    /// Entries from `next` on, without gaps; none where nothing has come yet. Or the revision after which the ledger begins.
+    /// Returns consecutive entries from the revision `next`, or an empty list if there are none yet. If `next` is too
+    /// old, the error holds the revision after which the ledger begins.
     fn since(&self, next: Revision) -> Result<Vec<AppliedEntry>, Revision> {
         let kept = self.0.lock();
         if next <= kept.floor() {
@@ -80,28 +81,29 @@ impl Ledger {
     }
 }
 
-/// The committed entries from a revision on.
+/// A stream of committed entries, starting at a given revision.
 pub struct LogStream {
     replica: Arc<Replica>,
     publisher: Arc<Publisher>,
     next: Revision,
-    /// Ends with this revision.
+    /// The last revision to send, or `None` to continue indefinitely.
     until: Option<Revision>,
     ready: VecDeque<v1::LogEntry>,
-    /// Events of what the ledger does not have, up to and including a revision.
+    /// The event stream for revisions that are older than the ledger, and the last revision that it covers.
     earlier: Option<(EventStream, Revision)>,
 }
 
 impl LogStream {
-    /// Entries from `next` on, up to `until` or for ever.
+    /// Creates a stream of the entries from `next` to `until`. If `until` is `None`, the stream follows new entries
+    /// indefinitely.
     pub fn new(replica: Arc<Replica>, publisher: Arc<Publisher>, next: Revision, until: Option<Revision>) -> Self {
         Self { replica, publisher, next, until, ready: VecDeque::new(), earlier: None }
     }
 
-    /// The next entry; `None` at the end.
+    /// Returns the next entry, or `None` once the stream has ended.
     pub async fn next(&mut self) -> Option<Result<v1::LogEntry, Failure>> {
         let step = self.step().await;
-        // The account may have ended since it began.
+        // The account may have been removed or expired since the stream began.
         step.and_then(|entry| access::check(&self.replica.node, About::None).map(|()| entry)).transpose()
     }
 
@@ -113,7 +115,7 @@ impl LogStream {
                 let served_by = self.replica.node.replica_id().0;
                 return Ok(Some(v1::LogEntry { served_by, ..entry }));
             }
-            // First, since a revision with very many events comes in several messages.
+            // Do this before checking `until`, because a revision with many events spans several messages.
             if self.earlier.is_some() {
                 self.take_earlier().await?;
                 continue;
@@ -156,8 +158,8 @@ impl LogStream {
         Ok(())
     }
 
-    /// Takes the next entry of which only events are kept. At the end of them an entry without events says how far they
-    /// went.
+    /// Queues the next entry for which only events are retained. After the last one, an entry without events marks the
+    /// revision that was reached.
     async fn take_earlier(&mut self) -> Result<(), Failure> {
         let Some((stream, last)) = &mut self.earlier else { return Ok(()) };
         let Some(message) = stream.next().await else {
@@ -165,10 +167,10 @@ impl LogStream {
             return Ok(());
         };
         let message = message?;
-        // More may have been read than was asked for. The ledger has the rest.
+        // The event stream may have read beyond `last`. Later revisions come from the ledger.
         let revision = message.header.as_ref().map_or(0, |header| header.revision).min(last.0);
         if message.events.is_empty() && Revision(revision) < self.next {
-            // The bookmark after the last events.
+            // Skip the bookmark that follows the last events.
             return Ok(());
         }
         let digest = self.publisher.digest(Revision(revision));
@@ -187,10 +189,10 @@ impl LogStream {
     }
 }
 
-/// An entry of the ledger as a message.
+/// Converts a ledger entry to its protobuf form.
 fn entry_out(published: &AppliedEntry) -> v1::LogEntry {
     let executed = published.executed.as_ref();
-    // It was decoded when it was applied, so it is valid.
+    // The frame was already decoded when it was applied, so it is valid.
     let frame = executed.and_then(|executed| Frame::decode(&executed.frame).ok());
     let commands = executed.zip(frame.as_ref()).map_or_else(Vec::new, |(executed, frame)| {
         let executed_commands = (0_u32..).zip(frame.requests.iter().zip(&executed.results));

@@ -1,11 +1,11 @@
-//! What has happened, as streams: events, assignments, and committed commands.
+//! Streams of events, assignments and committed commands.
 //!
 //! ```text
 //!   apply ──> Publisher ──> Hub ──────> events, assignments ─┐
 //!                 └───────> Ledger ───> /log ────────────────┴── pulled by the transport when the client can take more
 //! ```
 //!
-//! Streams are pulled: a client that does not read costs its cursor, nothing else.
+//! The streams are pull-based, so a client that stops reading costs only the memory for its cursor.
 
 pub mod assignments;
 pub mod events;

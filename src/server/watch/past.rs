@@ -1,11 +1,10 @@
-//! Past events, read backwards from a revision: for those who want to know what happened before they came.
+//! Lists past events, searching backward from a revision. Live events are streamed by `events`.
 //!
-//! Rows can be read forwards only, so revisions are taken in stretches, the latest first.
+//! Rows can only be scanned forward, so revisions are read in ranges, newest range first.
 //!
-//! Invariants
-//! * An answer holds whole revisions, and no more bytes than a message should: a single revision may pass that.
-//!
-//! Never here: reading requests (the service does); events as they come, see `events`.
+//! # Invariants
+//! * A response holds only whole revisions. It stays within the message size limit, unless a single revision exceeds
+//!   it.
 
 use std::collections::VecDeque;
 
@@ -20,43 +19,44 @@ use crate::failure::Failure;
 use crate::portion::Portion;
 use crate::raft::{Node, Rows};
 
-/// Revisions in one stretch: each may have thousands of events.
+/// The number of revisions read from storage at a time. Each may have thousands of events.
 const STRETCH: u64 = 256;
-/// Revisions read for one answer, so that a search without a find does not occupy a call for long.
+/// The maximum number of revisions searched for one response, so that a search with no matches stays fast.
 const REVISIONS_MAX: u64 = 20_000;
 
-/// Which past events are wanted.
+/// A query for past events.
 #[derive(Debug, Clone)]
 pub struct PastQuery {
-    /// Only events below it.
+    /// The pool or worker to which the query is restricted.
     pub parent: Parent,
-    /// Only events before this revision.
+    /// The revision before which to search, exclusive.
     pub before: Revision,
-    /// At least so many, if there are and they fit.
+    /// The number of events to aim for. The result may have more to complete a revision, or fewer if no more are found
+    /// or fit.
     pub wanted: usize,
-    /// The routine of leasing, returning and cleaning, too.
+    /// Whether to include the routine events of leasing, returning and cleaning.
     pub routine: bool,
 }
 
-/// What was found.
+/// The result of a [`PastQuery`].
 #[derive(Debug, Default)]
 pub struct PastEvents {
-    /// The events, oldest first.
+    /// The matching events, oldest first.
     pub events: VecDeque<v1::Event>,
-    /// Every one from here on is among them.
+    /// The oldest revision that was searched. All matching events from this revision on are included.
     pub from: Revision,
-    /// Earlier ones are kept.
+    /// Whether revisions before `from` are still retained.
     pub more: bool,
-    /// Routine events that were left out.
+    /// The number of routine events that were omitted.
     pub left_out: u32,
-    /// What else fits.
+    /// The space that is left in the response.
     room: Portion,
 }
 
-/// The latest events that fit, from these rows.
+/// Returns the newest events in `rows` that match `query` and fit into one response.
 ///
 /// # Errors
-/// Where a row cannot be read.
+/// Fails if a row cannot be read.
 pub async fn read(node: &Node, rows: &Rows, query: &PastQuery) -> Result<PastEvents, Failure> {
     let first = node.read(|state| state.events_trimmed()).0 + 1;
     let mut until = query.before.0.min(rows.revision().0 + 1).max(first);
@@ -88,7 +88,8 @@ pub async fn read(node: &Node, rows: &Rows, query: &PastQuery) -> Result<PastEve
 }
 
 impl PastEvents {
-    /// Takes what is wanted of a revision before those that were taken. False where that does not fit.
+    /// Prepends the matching events of a revision that precedes all those added so far. Returns `false`, and adds
+    /// nothing, if they do not fit.
     fn take(&mut self, query: &PastQuery, revision: Revision, events: &[Event]) -> bool {
         let (mut taken, mut left_out) = (Vec::new(), 0);
         for (ordinal, event) in (0_u32..).zip(events).filter(|(_, event)| is_below(&query.parent, event)) {
@@ -115,7 +116,7 @@ mod tests {
     use super::*;
     use crate::portion::BYTES_MAX;
 
-    /// Pools that somebody with a long name has deleted.
+    /// Returns one large `PoolDeleted` event for each of `pools` pools.
     fn events(pools: usize) -> Vec<Event> {
         let deleted = |pool: usize| Event {
             at: LogTime(1),

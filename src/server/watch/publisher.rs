@@ -1,14 +1,14 @@
-//! Publishes applied entries: to the log as structured events, to the metrics and the minutes of pools, to the hub, and to the
-//! ledger and recent digests.
+//! Publishes applied entries to the structured log, the metrics, the per-minute pool statistics, the hub, the ledger
+//! and the buffer of recent digests.
 //!
-//! Invariants
-//! * Every replica logs each transition: the leader of its term at info, the others at debug. What a leader had not
-//!   logged when it died is missing at info; the events have it.
-//! * Routine transitions (`routine.rs`) are logged only where the filter has `remuda::routine`: a busy leader would log
-//!   megabytes of them every second.
+//! # Invariants
+//! * Every replica logs each transition: the leader of the entry's term at info level, and the others at debug level.
+//!   Transitions that a leader had not logged when it crashed never appear at info level, but remain available as
+//!   events.
+//! * Routine transitions (see `routine.rs`) are logged only if the filter enables `remuda::routine`, because a busy
+//!   leader would log megabytes of them per second.
 //! * Entries that an earlier process of this replica has counted are not counted again.
-//!
-//! Never here: waiting; this runs in the apply task.
+//! * Publishing never waits, because it runs in the task that applies entries.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,12 +27,13 @@ use crate::minutes::Minutes;
 use crate::raft::{AppliedEntry, Sink};
 use crate::ring::Ring;
 
-/// Digests kept, of the last revisions.
+/// The number of recent revisions whose digests are kept.
 const DIGESTS: usize = 10_000;
-/// Filters switch routine transitions by this name. The lines themselves have the same targets as all others.
+/// The log target that enables logging of routine transitions. The log lines themselves use the same targets as all
+/// other events.
 const ROUTINE: &str = "remuda::routine";
 
-/// A transition's fields, at the level that the macro is given.
+/// Logs a worker's state transition at the given level.
 macro_rules! log_transition {
     ($level:ident, $revision:expr, $ordinal:expr, $event:expr, $moved:expr) => {{
         let moved: &WorkerMoved = $moved;
@@ -62,7 +63,7 @@ macro_rules! log_transition {
     }};
 }
 
-/// A fact that is no transition, at the level that the macro is given.
+/// Logs an event other than a worker transition at the given level.
 macro_rules! log_fact {
     ($level:ident, $revision:expr, $ordinal:expr, $event:expr, $fact:expr) => {{
         tracing::$level!(
@@ -77,19 +78,19 @@ macro_rules! log_fact {
     }};
 }
 
-/// Publishes applied entries.
+/// Distributes applied entries to the log, the metrics and all watchers.
 pub struct Publisher {
     hub: Arc<Hub>,
     metrics: Arc<Metrics>,
     minutes: Arc<Minutes>,
-    /// The last term in which this replica has led; 0 before the first.
+    /// The last term in which this replica was the leader, or 0 if it has never led.
     led: AtomicU64,
     digests: Mutex<Ring<Digest>>,
     ledger: Ledger,
 }
 
 impl Publisher {
-    /// Publishes to these.
+    /// Creates a publisher that feeds `hub`, `metrics` and `minutes`.
     pub fn new(hub: Arc<Hub>, metrics: Arc<Metrics>, minutes: Arc<Minutes>) -> Arc<Self> {
         Arc::new(Self {
             hub,
@@ -101,22 +102,22 @@ impl Publisher {
         })
     }
 
-    /// The digest after `revision`, if it is kept.
+    /// Returns the digest of the state after `revision`, or `None` if it is not retained.
     pub fn digest(&self, revision: Revision) -> Option<Digest> {
         self.digests.lock().since(revision).next().filter(|(at, _)| *at == revision).map(|(_, digest)| *digest)
     }
 
-    /// The first revision whose digest is kept, if any is.
+    /// Returns the oldest revision whose digest is retained, if there is one.
     pub fn first_digest(&self) -> Option<Revision> {
         self.digests.lock().since(Revision(0)).next().map(|(revision, _)| revision)
     }
 
-    /// Recent entries.
+    /// Returns the ledger of recent entries.
     pub fn ledger(&self) -> &Ledger {
         &self.ledger
     }
 
-    /// Counts events and the verdicts on cleaning receipts.
+    /// Updates the metrics with an entry's events and its verdicts on cleaning receipts.
     fn count(&self, published: &AppliedEntry) {
         published.events.iter().for_each(|event| self.metrics.count_event(event));
         let (Some(frame), Some(executed)) = (&published.frame, &published.executed) else { return };
@@ -131,7 +132,8 @@ impl Publisher {
     }
 }
 
-/// Logs the events of an entry: at info where this replica led in the entry's term, else at debug.
+/// Logs an entry's events, at info level if `led` says that this replica was the leader of the entry's term, and
+/// otherwise at debug level.
 fn log_events(led: bool, published: &AppliedEntry) {
     let revision = published.revision;
     let routine = tracing::enabled!(target: ROUTINE, tracing::Level::INFO);
@@ -157,7 +159,7 @@ impl Sink for Publisher {
         if let Some(digest) = published.digest {
             self.digests.lock().push(published.revision, 0, digest);
         }
-        // The ledger has an entry before the hub's head reaches it.
+        // Add the entry to the ledger first, so that readers woken by the hub can find it.
         self.ledger.add(published.clone());
         self.hub.published(published);
     }

@@ -1,15 +1,16 @@
-//! Resume tokens of event streams: opaque, and tied to their cluster.
+//! Encodes and decodes the resume tokens of event streams. A token is opaque and valid only in the cluster that issued
+//! it.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use remuda_registry::Revision;
 use serde::{Deserialize, Serialize};
 
-/// Longest token.
+/// The maximum length of a token, in bytes.
 const BYTES_MAX: usize = 256;
-/// Version of a token's bytes, the first of them.
+/// The format version, which is the first byte of a token.
 const FORMAT: u8 = 1;
-/// The only group that there is; tokens name it so that pools can be placed on several one day.
+/// The id of the only Raft group. Tokens include it so that pools can be spread over several groups in the future.
 const GROUP: u32 = 0;
 
 #[derive(Serialize, Deserialize)]
@@ -19,25 +20,25 @@ struct Token {
     revision: u64,
 }
 
-/// Why a token leads nowhere.
+/// The reason why a resume token cannot be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ResumeError {
-    /// It is no token.
+    /// The text is not a valid resume token.
     Malformed,
-    /// It is one of another cluster: what it points at is not here.
+    /// The token was issued by another cluster, so its revision has no meaning here.
     Foreign,
 }
 
-/// The token that resumes after `revision`.
+/// Returns the token that resumes a stream after `revision`.
 pub fn token(cluster: &str, revision: Revision) -> String {
     let token = Token { cluster: cluster.to_owned(), group: GROUP, revision: revision.0 };
     URL_SAFE_NO_PAD.encode(postcard::to_extend(&token, vec![FORMAT]).expect("a token holds only plain fields"))
 }
 
-/// The revision after which a token resumes.
+/// Decodes a token and returns the revision after which it resumes.
 ///
 /// # Errors
-/// [`ResumeError`].
+/// Returns a [`ResumeError`] if the token is malformed or belongs to another cluster.
 pub fn read(cluster: &str, text: &str) -> Result<Revision, ResumeError> {
     let bytes = Some(text).filter(|text| text.len() <= BYTES_MAX);
     let bytes = bytes.and_then(|text| URL_SAFE_NO_PAD.decode(text).ok()).ok_or(ResumeError::Malformed)?;

@@ -1,21 +1,20 @@
-//! Which events are routine, and left out by default: of the log, and where people look at events.
+//! Classifies events as routine. By default, routine events are left out of the log and of the event lists that people
+//! read.
 //!
-//! Workers are leased, returned, cleaned and offered again thousands of times a second, and the cluster keeps that as
-//! events. The log has the rest: what operators do or may have to act on, and what happens once to a worker, a session
-//! or a cluster.
-//!
-//! Never here: how they are logged.
+//! Workers are leased, returned, cleaned and made available again thousands of times per second, and the cluster
+//! records each step as an event. Only the other events are logged: operator actions, problems that may need attention,
+//! and things that happen once in the life of a worker, session or cluster.
 
 use remuda_registry::Fact;
 use remuda_registry::event::{Note, ReturnResult, WorkerMoved};
 use remuda_registry::worker::{Cause, Step};
 
-/// Whether the log leaves it out by default.
+/// Returns `true` if `fact` is routine, which means that it is not logged by default.
 pub fn is_routine(fact: &Fact) -> bool {
     match fact {
         Fact::Worker(moved) => is_round(moved),
         Fact::WorkerNoted { note, .. } => matches!(note, Note::RunProgressed { .. } | Note::LeaseClaimed { .. }),
-        // All other ends are logged, with the number of attempts.
+        // Returns with any other result are logged, along with their number of attempts.
         Fact::ReturnEnded(ended) => ended.result == ReturnResult::Clean,
         Fact::WaiterQueued { .. } | Fact::WaiterEnded { .. } => true,
         Fact::DigestAgreed { differing, .. } => differing.is_empty(),
@@ -23,8 +22,8 @@ pub fn is_routine(fact: &Fact) -> bool {
     }
 }
 
-/// A step of a worker's usual round. A cleaning after trouble is logged to its end, which shows that the trouble is
-/// over.
+/// Returns `true` if `moved` is a step in a worker's normal lease and cleaning cycle. A cleaning that follows a problem
+/// is not routine, so that the log shows when the problem was resolved.
 fn is_round(moved: &WorkerMoved) -> bool {
     match moved.step {
         Some(Step::Acquire | Step::Admit) => true,

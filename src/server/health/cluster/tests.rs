@@ -1,10 +1,10 @@
-//! What each check makes of a cluster that is well but for one thing.
+//! Tests each health check against a cluster that is healthy except for one problem.
 
 use super::*;
 
 const DAY: Duration = Duration::from_secs(86_400);
 
-/// Three voters in step, of which nothing is unknown.
+/// Returns the facts of a healthy cluster with three voters that are in sync.
 fn well() -> ClusterFacts {
     let status = MemberStatus {
         last_log: 900,
@@ -41,7 +41,8 @@ fn well() -> ClusterFacts {
     }
 }
 
-/// Seconds out of step, and without another entry.
+/// Returns the progress of a member that has been out of sync for `out_of_step` seconds and has received no entry for
+/// `stuck` seconds.
 fn seen(out_of_step: u64, stuck: u64) -> Progress {
     Progress {
         in_step: out_of_step == 0,
@@ -54,7 +55,7 @@ fn set(facts: &mut ClusterFacts, id: u64, progress: Progress) {
     facts.progress.as_mut().unwrap().insert(ReplicaId(id), progress);
 }
 
-/// Adds a copy of the third member.
+/// Adds a member that is a copy of the third one, with the given id, role and progress.
 fn add(facts: &mut ClusterFacts, id: u64, votes: bool, progress: Progress) {
     facts.members.push(MemberFacts { id: ReplicaId(id), votes, ..facts.members[2].clone() });
     set(facts, id, progress);
@@ -68,7 +69,7 @@ fn backups(facts: &mut ClusterFacts, member: usize) -> &mut BackupFacts {
     status(facts, member).backups.as_mut().unwrap()
 }
 
-/// The checks that did not pass: `!` before those that failed, `?` before warnings.
+/// Returns the names of the checks that did not pass, prefixed with `!` for failures and `?` for warnings.
 fn found(facts: &ClusterFacts) -> Vec<String> {
     let marked = checks(facts).into_iter().filter_map(|check| match check.result {
         CheckResult::Passed => None,
