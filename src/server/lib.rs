@@ -163,7 +163,7 @@ async fn run_on(raft: &RaftRuntime, mut config: ServerConfig, shutdown: Cancella
     if replica.access.is_required() && !node.transport().shuts_peer_port() {
         tracing::warn!(
             port = %replica.settings.listen.peer,
-            "whoever reaches the port for replicas needs no account: set `[tls]`, and `insecure` to false"
+            "anyone who can reach the peer port has full access and needs no account: set `[tls]`, and `insecure` to false"
         );
     }
     let reason = tokio::select! {

@@ -3,7 +3,7 @@
 //! Syncing a large file all at once would block the Raft log's syncs, and the callers that wait for them, for tens of
 //! milliseconds.
 
-#![expect(unsafe_code, reason = "there is no safe call for it; see `waits_for_parts`")]
+#![expect(unsafe_code, reason = "`sync_file_range` has no safe wrapper; see `supports_range_sync`")]
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -19,7 +19,7 @@ const PART: usize = 1 << 20;
 /// Returns `settings` with the RocksDB options that make it sync its files incrementally.
 pub(crate) fn steadily(mut settings: Options) -> Options {
     let parts = format!("bytes_per_sync={PART};strict_bytes_per_sync={}", waits_for_parts());
-    settings.get_options_from_string(parts).expect("RocksDB knows these settings")
+    settings.get_options_from_string(parts).expect("these are valid RocksDB options")
 }
 
 /// Returns `true` if the system can wait for a range of a file to be written. gVisor cannot, and RocksDB would treat

@@ -169,7 +169,7 @@ fn bad(key: &Key) -> Vec<String> {
         Form::Address => own(&["localhost", "1.2.3.4", "1.2.3.4:99999"]),
         Form::Text(_) => own(&["http://a:1", "a", ":1"]),
         Form::List { .. } => own(&["", "1", "0=a:1", "x=a:1", "1=a", "1=a:1,b:c", "1=a:1 1=b:2"]),
-        Form::Word(_) | Form::Table | Form::Tables => panic!("{} is of a form that is new here", key.path),
+        Form::Word(_) | Form::Table | Form::Tables => panic!("{} has a form that this test does not cover", key.path),
     }
 }
 

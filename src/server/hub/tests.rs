@@ -30,7 +30,7 @@ fn publish(hub: &Hub, revision: u64, events: Vec<Event>) {
 fn revisions(since: RecentEvents) -> (Vec<u64>, u64) {
     match since {
         RecentEvents::Batches { batches, through } => (batches.iter().map(|b| b.revision.0).collect(), through.0),
-        RecentEvents::Earlier => panic!("the ring begins later"),
+        RecentEvents::Earlier => panic!("the revision is no longer in the ring"),
     }
 }
 
@@ -92,7 +92,7 @@ async fn many_events_at_once_are_one_wake_up() {
         publish(&hub, revision, (1..=3).map(ended).collect());
         let woken = tokio::time::timeout(Duration::from_secs(5), next).await;
         assert_eq!(woken, Ok(keys.clone().collect()));
-        assert!(futures_util::poll!(Box::pin(inbox.woken.notified())).is_pending(), "it would be woken for nothing");
+        assert!(futures_util::poll!(Box::pin(inbox.woken.notified())).is_pending(), "a spurious wakeup is pending");
     }
 }
 

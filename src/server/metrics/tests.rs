@@ -6,7 +6,7 @@ use super::*;
 fn the_catalogue_has_all_that_is_registered() {
     let metrics = Metrics::complete();
     let registered = format!("{:?}", metrics.registry.lock()).matches("Descriptor {").count();
-    assert_eq!(metrics.text().matches("# TYPE ").count(), registered, "begin a series of each new family");
+    assert_eq!(metrics.text().matches("# TYPE ").count(), registered, "add each new metric family to `create_empty_series`");
 }
 
 #[test]
@@ -22,13 +22,13 @@ fn names_are_as_prometheus_wants_them_and_stand_once() {
         assert!(name.starts_with("remuda_") || name.starts_with("grpc_server_"), "{name}");
         assert!(["counter", "gauge", "histogram"].contains(&kind), "{line}");
         assert!(!name.ends_with("_total") && !name.ends_with("_count"), "the encoder adds that: {name}");
-        assert!(text.contains(&format!("# HELP {name} ")), "{name} is not explained");
+        assert!(text.contains(&format!("# HELP {name} ")), "{name} has no help text");
         // A histogram measures either seconds or a count per item.
         assert!(kind != "histogram" || name.ends_with("_seconds") || name.contains("_per_"), "{name}");
     }
     names.sort_unstable();
     names.dedup();
-    assert_eq!(names.len(), count, "a name stands twice");
+    assert_eq!(names.len(), count, "a metric name is duplicated");
 }
 
 #[test]

@@ -164,7 +164,7 @@ impl EventStream {
         let next = Revision(self.passed.0 + 1);
         let (behind, left) = self.replica.hub.behind(next);
         if self.live && (left || behind > self.replica.settings.watch.lag_messages_max) {
-            let lag = format!("this watcher has fallen {behind} revisions behind, which is too many");
+            let lag = format!("this watcher is reading too slowly and has fallen {behind} revisions behind");
             return Err(Failure::new(reasons::SLOW_CONSUMER, lag));
         }
         match self.replica.hub.since(next, limits::BATCHES) {
@@ -199,11 +199,11 @@ impl EventStream {
         if next <= trimmed {
             let kept = trimmed.0 + 1;
             let failure =
-                Failure::new(reasons::REVISION_COMPACTED, format!("events before revision {kept} are not kept"));
+                Failure::new(reasons::REVISION_COMPACTED, format!("events before revision {kept} are no longer retained"));
             return Err(failure.with("compact_revision", kept));
         }
         for (key, value) in &found {
-            let revision = row::events_revision(key).ok_or_else(|| Failure::unreadable("its key has no revision"))?;
+            let revision = row::events_revision(key).ok_or_else(|| Failure::unreadable("the key of an event row has no revision"))?;
             let events = row::decode_events(value).map_err(Failure::unreadable)?;
             let term = events.first().map_or(0, |event| event.term);
             self.pass(&Batch { revision, term, events: events.into() });
@@ -310,12 +310,12 @@ mod tests {
         let lengths = |count, most| {
             let parts = parts((0..count).map(event), most);
             let order: Vec<_> = parts.iter().flatten().map(|event| event.ordinal).collect();
-            assert_eq!(order, (0..count).collect::<Vec<_>>(), "all of them, in their order");
+            assert_eq!(order, (0..count).collect::<Vec<_>>(), "all events must be present and in order");
             parts.iter().map(Vec::len).collect::<Vec<_>>()
         };
         assert_eq!(lengths(0, 1_000), Vec::<usize>::new());
         assert_eq!(lengths(5, 1_000), [5]);
-        assert_eq!(lengths(12, 550), [5, 5, 2], "108 bytes the first, 110 the others");
+        assert_eq!(lengths(12, 550), [5, 5, 2], "the first event takes 108 bytes, the others 110");
         assert_eq!(lengths(2, 10), [1, 1], "a single event is never split");
     }
 }

@@ -70,7 +70,7 @@ pub async fn read(node: &Node, rows: &Rows, query: &PastQuery) -> Result<PastEve
         let stretch = rows.scan(range.0, range.1, limit).await.map_err(Failure::unreadable)?;
         until = from;
         for (key, value) in stretch.iter().rev() {
-            let revision = row::events_revision(key).ok_or_else(|| Failure::unreadable("its key has no revision"))?;
+            let revision = row::events_revision(key).ok_or_else(|| Failure::unreadable("the key of an event row has no revision"))?;
             let events = row::decode_events(value).map_err(Failure::unreadable)?;
             if !found.take(query, revision, &events) {
                 (is_full, until) = (true, revision.0 + 1);

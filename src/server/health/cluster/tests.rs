@@ -109,7 +109,7 @@ fn each_check_finds_what_it_is_for() {
         ("a late backup", |f| backups(f, 0).age = Duration::from_secs(7_200), &[]),
         ("no backup", |f| backups(f, 0).age = Duration::from_secs(7_201), &["!BACKUP_LATE"]),
         ("no backup on a follower", |f| backups(f, 2).age = Duration::from_secs(7_201), &["!BACKUP_LATE"]),
-        ("a folder that is away", |f| backups(f, 2).problem = "no such folder".to_owned(), &["!BACKUP_LATE"]),
+        ("a missing backup directory", |f| backups(f, 2).problem = "no such folder".to_owned(), &["!BACKUP_LATE"]),
         ("another cluster", |f| f.other_clusters = vec!["old:7401".to_owned()], &["!OTHER_CLUSTER"]),
         ("an old certificate", |f| status(f, 0).certificate_left = Some(8 * DAY), &["?CERTIFICATE_EXPIRES"]),
         ("an expired certificate", |f| status(f, 0).certificate_left = Some(Duration::ZERO), &["!CERTIFICATE_EXPIRES"]),
