@@ -81,7 +81,7 @@ impl Transport {
         if let Some(why) = refused {
             return Some(format!("changed certificate files are not in use: {why}"));
         }
-        self.accepted().find_map(Validity::begins_later)
+        self.validity_periods().find_map(Validity::begins_later)
     }
 
     fn doors(&self) -> [&Door; 3] {
@@ -89,7 +89,7 @@ impl Transport {
     }
 
     /// Returns the validity period of the certificate that each port presents.
-    fn accepted(&self) -> impl Iterator<Item = Validity> {
+    fn validity_periods(&self) -> impl Iterator<Item = Validity> {
         let cas = self.peers.trusted();
         self.doors().into_iter().filter_map(move |door| accepted(&door.shown(), &cas))
     }
@@ -97,7 +97,7 @@ impl Transport {
     /// Returns the earliest expiry time among the certificates that are due for renewal, in milliseconds since the Unix
     /// epoch. Returns 0 if none is due.
     pub fn expires_ms(&self) -> u64 {
-        let late = self.accepted().filter(is_late).map(|end| end.until).min();
+        let late = self.validity_periods().filter(is_late).map(|end| end.until).min();
         let expires =
             late.map_or(Duration::ZERO, |late| late.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default());
         u64::try_from(expires.as_millis()).unwrap_or(u64::MAX)
@@ -114,7 +114,7 @@ impl Transport {
     pub async fn keep(self, closing: CancellationToken) {
         let mut ticks = ticks::every(LOOK);
         while self.dialer.is_some() {
-            self.look().await;
+            self.reload_certificates().await;
             tokio::select! {
                 _ = ticks.tick() => {}
                 () = closing.cancelled() => return,
@@ -124,7 +124,7 @@ impl Transport {
 
     /// Reloads changed certificates, even on ports that get no new connections. If a CA is no longer trusted, the
     /// connections that were authenticated through it are closed.
-    async fn look(&self) {
+    async fn reload_certificates(&self) {
         for door in self.doors() {
             door.look().await;
         }
@@ -184,7 +184,7 @@ mod tests {
         while !holds(transport) {
             assert!(begun.elapsed() < Duration::from_secs(20), "{:?} {}", transport.problem(), transport.expires_ms());
             tokio::time::sleep(Duration::from_millis(50)).await;
-            transport.look().await;
+            transport.reload_certificates().await;
         }
     }
 

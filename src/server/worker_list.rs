@@ -41,8 +41,8 @@ pub async fn get(node: &Node, id: &WorkerId) -> Result<Option<(Revision, v1::Wor
         let rows = node.rows().await?;
         evidence = evidence_of(&rows, &worker).await?;
     }
-    let beside = beside(&worker, agent.as_ref(), labels, evidence, now);
-    Ok(Some((shown, worker_out(&worker, beside))))
+    let context = worker_context(&worker, agent.as_ref(), labels, evidence, now);
+    Ok(Some((shown, worker_out(&worker, context))))
 }
 
 /// Returns the fields in `mask` of the given workers, from the in-memory state. Omits maintenance evidence, and workers
@@ -55,7 +55,7 @@ pub fn present(node: &Node, ids: &[WorkerId], mask: &ReadMask) -> Vec<v1::Worker
             let message = |id| {
                 let worker = state.worker(id)?;
                 let labels = state.labels(worker).clone();
-                Some(worker_out(worker, beside(worker, state.agent(&worker.agent), labels, String::new(), now)))
+                Some(worker_out(worker, worker_context(worker, state.agent(&worker.agent), labels, String::new(), now)))
             };
             some.iter().filter_map(message).collect::<Vec<_>>()
         }));
@@ -107,7 +107,7 @@ impl WorkerList<'_> {
             let last = chunk.len() < CHUNK;
             for (key, value) in chunk {
                 let worker = row::decode_worker(&value).map_err(Failure::unreadable)?;
-                let message = self.message(rows, &worker, &mut labels).await?;
+                let message = self.message_if_matching(rows, &worker, &mut labels).await?;
                 if !page.add(key, message) {
                     return Ok(page.partial());
                 }
@@ -118,7 +118,7 @@ impl WorkerList<'_> {
         }
     }
 
-    async fn message(
+    async fn message_if_matching(
         &self,
         rows: &Rows,
         worker: &Worker,
@@ -149,15 +149,15 @@ impl WorkerList<'_> {
             evidence = evidence_of(rows, worker).await?;
         }
         // Read the agent from memory, because only its current endpoint is useful.
-        let beside = self
+        let context = self
             .node
-            .read(|state| beside(worker, state.agent(&worker.agent), labels, evidence, self.node.log_time(state)));
-        Ok(Some(self.mask.keep(worker_out(worker, beside))))
+            .read(|state| worker_context(worker, state.agent(&worker.agent), labels, evidence, self.node.log_time(state)));
+        Ok(Some(self.mask.keep(worker_out(worker, context))))
     }
 }
 
 /// Collects the data for a worker's message that is not stored in the worker's own row.
-fn beside(
+fn worker_context(
     worker: &Worker,
     agent: Option<&Agent>,
     labels: Arc<Labels>,

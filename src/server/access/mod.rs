@@ -12,7 +12,7 @@
 //! # Invariants
 //! * Accounts are looked up in the replicated state at each step and never cached. Once an account's removal has been
 //!   acknowledged, no later call can read newer data with it: reads and renewals are authorized after the quorum has
-//!   confirmed the read index, and the leader authorizes all other writes again (`Node::vouch`).
+//!   confirmed the read index, and the leader authorizes all other writes again (`Node::check_proposer`).
 //! * A call is authorized before its resource is looked up, so a denial does not reveal whether the resource exists.
 //! * Tokens never appear in logs or errors.
 

@@ -152,7 +152,7 @@ fn one_file_serves_all_machines() {
 }
 
 /// Returns values that are invalid for `key`.
-fn bad(key: &Key) -> Vec<String> {
+fn invalid_values(key: &Key) -> Vec<String> {
     let own = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect();
     if key.path == "console.hosts" {
         return own(&["a:1", "http://a", "a/b", "[a]"]);
@@ -176,7 +176,7 @@ fn bad(key: &Key) -> Vec<String> {
 #[test]
 fn every_key_refuses_what_is_not_of_its_form() {
     for key in SCHEMA.keys {
-        for value in bad(key) {
+        for value in invalid_values(key) {
             let found = problems(load(GOOD, &[], &[(key.path, &value)]));
             assert!(found.iter().any(|p| p.key == key.path && p.origin == Origin::Flag), "{}={value:?}", key.path);
         }

@@ -81,14 +81,14 @@ impl AssignmentStream {
             return None;
         }
         // The account may have been removed or expired since the watch began.
-        let step = self.step().await;
-        let message = step.and_then(|message| access::check(&self.replica.node, About::None).map(|()| message));
+        let result = self.step().await;
+        let message = result.and_then(|message| access::check(&self.replica.node, About::None).map(|()| message));
         self.last_message = Instant::now();
         self.over = message.is_err();
         Some(message)
     }
 
-    async fn step(&mut self) -> Result<v1::WatchAssignmentsResponse, Failure> {
+    async fn wait_for_message(&mut self) -> Result<v1::WatchAssignmentsResponse, Failure> {
         loop {
             self.replica.check_contact()?;
             if self.first || !self.unsent.workers.is_empty() {

@@ -104,9 +104,9 @@ impl EventStream {
         if self.over {
             return None;
         }
-        let step = self.step().await;
+        let result = self.wait_for_message().await;
         // The account may have been removed or expired since the watch began.
-        match step.and_then(|message| access::check(&self.replica.node, About::None).map(|()| message)) {
+        match result.and_then(|message| access::check(&self.replica.node, About::None).map(|()| message)) {
             Ok(Some(message)) => {
                 self.last_message = Instant::now();
                 if !message.more {
@@ -125,7 +125,7 @@ impl EventStream {
         }
     }
 
-    async fn step(&mut self) -> Result<Option<v1::WatchEventsResponse>, Failure> {
+    async fn wait_for_message(&mut self) -> Result<Option<v1::WatchEventsResponse>, Failure> {
         if let Some((rows, after)) = self.initial.take() {
             return self.initial_page(rows, after).await.map(Some);
         }
@@ -231,7 +231,7 @@ impl EventStream {
         let numbered = (0_u32..).zip(batch.events.iter());
         let fits = numbered.filter(|(_, event)| self.options.includes(event));
         let events = fits.map(|(ordinal, event)| event_out(batch.revision, ordinal, event));
-        let mut parts = parts(events, BYTES_MAX).into_iter().peekable();
+        let mut parts = split_by_size(events, BYTES_MAX).into_iter().peekable();
         while let Some(events) = parts.next() {
             let (more, message) = (parts.peek().is_some(), self.message(batch.revision));
             let resume_token = if more { String::new() } else { message.resume_token.clone() };
@@ -284,7 +284,7 @@ pub fn is_below(parent: &Parent, event: &Event) -> bool {
 }
 
 /// Splits `events` into consecutive parts of at most `bytes_max` bytes. A larger event gets a part to itself.
-fn parts(events: impl Iterator<Item = v1::Event>, bytes_max: usize) -> Vec<Vec<v1::Event>> {
+fn split_by_size(events: impl Iterator<Item = v1::Event>, bytes_max: usize) -> Vec<Vec<v1::Event>> {
     let mut parts = Vec::<Vec<v1::Event>>::new();
     let mut portion = Portion::of(bytes_max);
     for event in events {
@@ -308,7 +308,7 @@ mod tests {
     fn a_large_revision_is_split_and_complete() {
         let event = |ordinal| v1::Event { ordinal, kind: "x".repeat(100), ..Default::default() };
         let lengths = |count, most| {
-            let parts = parts((0..count).map(event), most);
+            let parts = split_by_size((0..count).map(event), most);
             let order: Vec<_> = parts.iter().flatten().map(|event| event.ordinal).collect();
             assert_eq!(order, (0..count).collect::<Vec<_>>(), "all events must be present and in order");
             parts.iter().map(Vec::len).collect::<Vec<_>>()

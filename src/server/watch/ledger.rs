@@ -102,12 +102,12 @@ impl LogStream {
 
     /// Returns the next entry, or `None` once the stream has ended.
     pub async fn next(&mut self) -> Option<Result<v1::LogEntry, Failure>> {
-        let step = self.step().await;
+        let result = self.wait_for_entry().await;
         // The account may have been removed or expired since the stream began.
-        step.and_then(|entry| access::check(&self.replica.node, About::None).map(|()| entry)).transpose()
+        result.and_then(|entry| access::check(&self.replica.node, About::None).map(|()| entry)).transpose()
     }
 
-    async fn step(&mut self) -> Result<Option<v1::LogEntry>, Failure> {
+    async fn wait_for_entry(&mut self) -> Result<Option<v1::LogEntry>, Failure> {
         let mut head = self.replica.hub.follow();
         loop {
             if let Some(entry) = self.ready.pop_front() {

@@ -70,7 +70,7 @@ fn backups(facts: &mut ClusterFacts, member: usize) -> &mut BackupFacts {
 }
 
 /// Returns the names of the checks that did not pass, prefixed with `!` for failures and `?` for warnings.
-fn found(facts: &ClusterFacts) -> Vec<String> {
+fn problems(facts: &ClusterFacts) -> Vec<String> {
     let marked = checks(facts).into_iter().filter_map(|check| match check.result {
         CheckResult::Passed => None,
         CheckResult::Warning(_) => Some(format!("?{}", check.name)),
@@ -129,7 +129,7 @@ fn each_check_finds_what_it_is_for() {
     for (what, change, expected) in table {
         let mut facts = well();
         change(&mut facts);
-        assert_eq!(found(&facts), expected, "{what}");
+        assert_eq!(problems(&facts), expected, "{what}");
     }
 }
 
