@@ -32,7 +32,7 @@ use crate::raft::Node;
 use crate::raft::state::SnapshotDir;
 use crate::raft::state::archive::{self, Archive};
 use crate::raft::state::manifest::CHUNK_BYTES;
-use crate::steady::SteadyFile;
+use crate::steady::IncrementalSyncFile;
 
 /// The delay before retrying a failed backup, for example after a missing mount.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
@@ -307,7 +307,7 @@ fn short_cluster_id(cluster: &str) -> &str {
 
 fn write_synced(snapshot: &SnapshotDir, path: &Path) -> io::Result<()> {
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
-    let mut output = BufWriter::with_capacity(CHUNK_BYTES, SteadyFile::new(file, snapshot.path())?);
+    let mut output = BufWriter::with_capacity(CHUNK_BYTES, IncrementalSyncFile::new(file, snapshot.path())?);
     archive::write(snapshot, &mut output)?;
     output.into_inner()?.finish()
 }

@@ -85,7 +85,7 @@ use transport::Transport;
 use watch::publisher::Publisher;
 
 /// The listen backlog of the client port, which matches Tokio's default.
-const BACKLOG: u32 = 1_024;
+const LISTEN_BACKLOG: u32 = 1_024;
 
 /// The reason why a replica failed to start or stopped without being asked to.
 #[derive(Debug, thiserror::Error)]
@@ -123,15 +123,15 @@ pub enum ServeError {
 /// Returns a [`ServeError`] if the replica could not start or had to stop.
 pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<(), ServeError> {
     let raft = RaftRuntime::start().map_err(ServeError::Threads)?;
-    let result = run_on(&raft, config, shutdown).await;
+    let result = run_with_raft_runtime(&raft, config, shutdown).await;
     // Wait for the threads even after an error, because RocksDB aborts a process that exits while they still use it.
     raft.end().await;
     result
 }
 
-async fn run_on(raft: &RaftRuntime, mut config: ServerConfig, shutdown: CancellationToken) -> Result<(), ServeError> {
+async fn run_with_raft_runtime(raft: &RaftRuntime, mut config: ServerConfig, shutdown: CancellationToken) -> Result<(), ServeError> {
     descriptors::raise();
-    let clients = reserve("client", config.listen.client)?;
+    let clients = reserve_port("client", config.listen.client)?;
     // The configured port may be 0, in which case the operating system has chosen one.
     config.listen.client = clients.local_addr().unwrap_or(config.listen.client);
     let operators = bind("admin", config.listen.admin).await?;
@@ -155,7 +155,7 @@ async fn run_on(raft: &RaftRuntime, mut config: ServerConfig, shutdown: Cancella
     let replica = parts.replica(&node, config);
     let address = replica.settings.listen.client;
     // Let the next start reuse the port even if old connections linger.
-    let clients = clients.set_reuseaddr(true).and_then(|()| clients.listen(BACKLOG));
+    let clients = clients.set_reuseaddr(true).and_then(|()| clients.listen(LISTEN_BACKLOG));
     let clients = clients.map_err(|source| ServeError::Listen { which: "client", address, source })?;
     let (client_port, health) = start_serving(&replica, clients, &parts.console)?;
     let accounts = if replica.access.is_required() { "required" } else { "not required" };
@@ -305,7 +305,7 @@ impl Components {
 
 /// Binds a port without listening, so that connections are refused immediately. A replica may wait a long time for its
 /// cluster, and clients should try another replica meanwhile.
-fn reserve(which: &'static str, address: SocketAddr) -> Result<TcpSocket, ServeError> {
+fn reserve_port(which: &'static str, address: SocketAddr) -> Result<TcpSocket, ServeError> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
     let bound = socket.and_then(|socket| {
         // Try without `SO_REUSEADDR` first, since it would let another process take the port before we listen. Fall

@@ -23,10 +23,10 @@ use crate::config::ServerConfig;
 use crate::ticks;
 
 /// The interval at which certificate files are checked for changes. New connections also trigger a check.
-const LOOK: Duration = Duration::from_secs(10);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 /// How long before its expiry a certificate should be renewed. One that is valid for less than half a year is due in
 /// the last sixth of its lifetime instead.
-const RENEW: Duration = Duration::from_secs(30 * 86_400);
+const RENEW_BEFORE_EXPIRY: Duration = Duration::from_secs(30 * 86_400);
 
 /// The TLS configuration of a replica's connections. The default is plain text. Clones share their state.
 #[derive(Debug, Clone, Default)]
@@ -40,7 +40,7 @@ pub struct Transport {
     /// The TLS connector for calls to other replicas, or `None` to call them in plain text.
     pub dialer: Option<Dialer>,
     /// Whether plain text is accepted in addition to TLS, as during a migration to TLS.
-    moves: bool,
+    allows_plain_text: bool,
 }
 
 impl Transport {
@@ -55,49 +55,49 @@ impl Transport {
             Some((cert, key)) if cert != files.cert => Door::with_files(cert, key, protocol),
             Some(_) | None => Door::with_replica_files(&files, protocol),
         };
-        let moves = config.insecure;
+        let allows_plain_text = config.insecure;
         let operators =
-            if config.protects_admin() { public_port(Protocol::Http)?.or_plain(moves) } else { Door::default() };
+            if config.protects_admin() { public_port(Protocol::Http)?.or_plain(allows_plain_text) } else { Door::default() };
         Ok(Self {
-            clients: public_port(Protocol::Grpc)?.or_plain(moves),
+            clients: public_port(Protocol::Grpc)?.or_plain(allows_plain_text),
             operators,
-            peers: Door::for_replicas(&files)?.or_plain(moves),
-            dialer: Some(Dialer::to_replicas(&files, moves)?),
-            moves,
+            peers: Door::for_replicas(&files)?.or_plain(allows_plain_text),
+            dialer: Some(Dialer::to_replicas(&files, allows_plain_text)?),
+            allows_plain_text,
         })
     }
 
     /// Returns `true` if only other replicas can connect to the peer port. This matters because that port does not
     /// check accounts.
     pub fn shuts_peer_port(&self) -> bool {
-        self.dialer.is_some() && !self.moves
+        self.dialer.is_some() && !self.allows_plain_text
     }
 
     /// Describes a certificate problem other than [expiry](Self::expires_ms), if there is one: changed files that were
     /// rejected and would make the next start fail, or a certificate that is not valid yet.
     pub fn problem(&self) -> Option<String> {
         let refused = self.dialer.as_ref().and_then(Dialer::refused);
-        let refused = refused.or_else(|| self.doors().into_iter().find_map(Door::refused));
+        let refused = refused.or_else(|| self.acceptors().into_iter().find_map(Door::refused));
         if let Some(why) = refused {
             return Some(format!("changed certificate files are not in use: {why}"));
         }
         self.validity_periods().find_map(Validity::begins_later)
     }
 
-    fn doors(&self) -> [&Door; 3] {
+    fn acceptors(&self) -> [&Door; 3] {
         [&self.peers, &self.clients, &self.operators]
     }
 
     /// Returns the validity period of the certificate that each port presents.
     fn validity_periods(&self) -> impl Iterator<Item = Validity> {
         let cas = self.peers.trusted();
-        self.doors().into_iter().filter_map(move |door| accepted(&door.shown(), &cas))
+        self.acceptors().into_iter().filter_map(move |door| accepted(&door.shown(), &cas))
     }
 
     /// Returns the earliest expiry time among the certificates that are due for renewal, in milliseconds since the Unix
     /// epoch. Returns 0 if none is due.
     pub fn expires_ms(&self) -> u64 {
-        let late = self.validity_periods().filter(is_late).map(|end| end.until).min();
+        let late = self.validity_periods().filter(is_due_for_renewal).map(|end| end.until).min();
         let expires =
             late.map_or(Duration::ZERO, |late| late.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default());
         u64::try_from(expires.as_millis()).unwrap_or(u64::MAX)
@@ -107,12 +107,12 @@ impl Transport {
     /// both plain text and TLS.
     pub fn left_in_plain_text(&self) -> Option<u32> {
         let open = || self.clients.plain_connections() + self.peers.plain_connections();
-        self.moves.then(|| u32::try_from(open()).unwrap_or(u32::MAX))
+        self.allows_plain_text.then(|| u32::try_from(open()).unwrap_or(u32::MAX))
     }
 
     /// Periodically reloads changed certificates until the replica closes.
     pub async fn keep(self, closing: CancellationToken) {
-        let mut ticks = ticks::every(LOOK);
+        let mut ticks = ticks::every(RELOAD_INTERVAL);
         while self.dialer.is_some() {
             self.reload_certificates().await;
             tokio::select! {
@@ -125,7 +125,7 @@ impl Transport {
     /// Reloads changed certificates, even on ports that get no new connections. If a CA is no longer trusted, the
     /// connections that were authenticated through it are closed.
     async fn reload_certificates(&self) {
-        for door in self.doors() {
+        for door in self.acceptors() {
             door.look().await;
         }
         if let Some(dialer) = &self.dialer {
@@ -135,10 +135,10 @@ impl Transport {
 }
 
 /// Returns `true` if a certificate with this validity period is due for renewal.
-fn is_late(found: &Validity) -> bool {
+fn is_due_for_renewal(found: &Validity) -> bool {
     let life = found.until.duration_since(found.from).unwrap_or_default();
     let left = found.until.duration_since(SystemTime::now()).unwrap_or_default();
-    left < RENEW.min(life / 6)
+    left < RENEW_BEFORE_EXPIRY.min(life / 6)
 }
 
 #[cfg(test)]
@@ -156,9 +156,9 @@ mod tests {
     const DAY: Duration = Duration::from_secs(86_400);
 
     /// Writes `NAME.pem` and `NAME.key`.
-    fn write(folder: &Path, name: &str, pair: &Pair) {
-        fs::write(folder.join(format!("{name}.pem")), &pair.cert).unwrap();
-        fs::write(folder.join(format!("{name}.key")), &pair.key).unwrap();
+    fn write(directory: &Path, name: &str, pair: &Pair) {
+        fs::write(directory.join(format!("{name}.pem")), &pair.cert).unwrap();
+        fs::write(directory.join(format!("{name}.key")), &pair.key).unwrap();
     }
 
     /// Creates a replica certificate, signed by `ca`, that expires in `days` days.
@@ -168,9 +168,9 @@ mod tests {
     }
 
     /// Opens a transport that uses `own.pem`, `own.key` and `ca.pem`, plus the file settings in `more`.
-    fn open(folder: &Path, more: &[(&str, &str)]) -> Transport {
+    fn open(directory: &Path, more: &[(&str, &str)]) -> Transport {
         let own = [("tls.cert", "own.pem"), ("tls.key", "own.key"), ("tls.ca", "ca.pem")];
-        let files = own.iter().chain(more).map(|(key, file)| (*key, folder.join(file).display().to_string()));
+        let files = own.iter().chain(more).map(|(key, file)| (*key, directory.join(file).display().to_string()));
         let others = [("data_dir", "d"), ("replica_id", "1"), ("cluster", "1=h:1")];
         let flags = others.into_iter().map(|(key, value)| (key, value.to_owned())).chain(files);
         let flags = flags.map(|(key, value)| (key.to_owned(), value)).collect();
@@ -189,18 +189,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_renewed_certificate_counts_once_it_is_in_use() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = |name: &str| folder.path().join(name);
+    async fn expiry_is_updated_only_once_the_renewed_certificate_is_in_use() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name);
         let ca = make::ca(Validity::days(999)).unwrap();
-        write(folder.path(), "ca", &ca);
-        write(folder.path(), "own", &signed(&ca, 3));
-        let transport = open(folder.path(), &[]);
+        write(directory.path(), "ca", &ca);
+        write(directory.path(), "own", &signed(&ca, 3));
+        let transport = open(directory.path(), &[]);
         let old = transport.expires_ms();
         assert!(old > 0 && transport.problem().is_none());
 
         // Replace the certificate but not its key.
-        write(folder.path(), "new", &signed(&ca, 600));
+        write(directory.path(), "new", &signed(&ca, 600));
         fs::copy(path("new.pem"), path("own.pem")).unwrap();
         until(&transport, |transport| transport.problem().is_some()).await;
         let why = transport.problem().unwrap();
@@ -240,15 +240,15 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_that_begins_later_is_a_problem() {
-        let folder = tempfile::tempdir().unwrap();
+    fn reports_a_certificate_that_is_not_valid_yet() {
+        let directory = tempfile::tempdir().unwrap();
         let ca = make::ca(Validity::days(999)).unwrap();
-        write(folder.path(), "ca", &ca);
-        write(folder.path(), "own", &signed(&ca, 600));
-        assert_eq!(open(folder.path(), &[]).problem(), None);
+        write(directory.path(), "ca", &ca);
+        write(directory.path(), "own", &signed(&ca, 600));
+        assert_eq!(open(directory.path(), &[]).problem(), None);
         let later = Validity { from: SystemTime::now() + DAY, ..Validity::days(600) };
-        write(folder.path(), "later", &make::replica(&ca, &[], REPLICA_NAME, later).unwrap());
-        let transport = open(folder.path(), &[("tls.client_cert", "later.pem"), ("tls.client_key", "later.key")]);
+        write(directory.path(), "later", &make::replica(&ca, &[], REPLICA_NAME, later).unwrap());
+        let transport = open(directory.path(), &[("tls.client_cert", "later.pem"), ("tls.client_key", "later.key")]);
         let problem = transport.problem().unwrap();
         assert!(problem.contains("is not valid before"), "{problem}");
     }

@@ -5,13 +5,13 @@ use remuda_daemon::settings::{Form, Key, Origin, Problem, Unset};
 use super::*;
 
 fn write(text: &str) -> (tempfile::TempDir, PathBuf) {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("server.toml");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("server.toml");
     std::fs::write(&path, text).unwrap();
-    (folder, path)
+    (directory, path)
 }
 
-const GOOD: &str = r#"
+const VALID_CONFIG: &str = r#"
 replica_id = 1
 data_dir = "/var/lib/remuda"
 cluster = ["1=127.0.0.1:7401,7400", "2=127.0.0.1:7411,127.0.0.1:7410", "3=127.0.0.1:7421"]
@@ -21,7 +21,7 @@ heartbeat_ms = 50
 "#;
 
 fn load(text: &str, environment: &[(&str, &str)], flags: &[(&str, &str)]) -> Result<ServerConfig, ConfigError> {
-    let (_folder, path) = write(text);
+    let (_directory, path) = write(text);
     ServerConfig::load(&sources(Some(path), environment, flags))
 }
 
@@ -38,9 +38,9 @@ fn problems(result: Result<ServerConfig, ConfigError>) -> Vec<Problem> {
 }
 
 #[test]
-fn a_file_environment_and_flags_lie_over_each_other() {
+fn flags_override_the_environment_which_overrides_the_file() {
     let environment = [("REMUDA_SERVER__RAFT__HEARTBEAT_MS", "60"), ("REMUDA_SERVER__RAFT__ELECTION_MIN_MS", "300")];
-    let config = load(GOOD, &environment, &[("raft.heartbeat_ms", "70")]).unwrap();
+    let config = load(VALID_CONFIG, &environment, &[("raft.heartbeat_ms", "70")]).unwrap();
     assert_eq!(config.raft.heartbeat_ms, 70);
     assert_eq!(config.raft.election_min_ms, 300);
     assert_eq!(config.raft.election_max_ms, 400);
@@ -76,7 +76,7 @@ fn broken_toml_names_its_line() {
 }
 
 #[test]
-fn rules_over_several_keys_hold() {
+fn enforces_rules_that_involve_several_keys() {
     for (key, value, blamed) in [
         ("replica_id", "9", "replica_id"),
         ("listen.client", "0.0.0.0:7400", "listen.client"),
@@ -86,24 +86,24 @@ fn rules_over_several_keys_hold() {
         ("agents.heartbeat_max_ms", "500", "agents.heartbeat_max_ms"),
         ("shutdown.transfer_ms", "15000", "shutdown.transfer_ms"),
     ] {
-        let found = problems(load(GOOD, &[], &[(key, value)]));
+        let found = problems(load(VALID_CONFIG, &[], &[(key, value)]));
         assert!(found.iter().any(|p| p.key == blamed), "{key}={value}: {found:?}");
     }
     let everywhere = ("listen.client", "0.0.0.0:7400");
-    assert!(load(GOOD, &[], &[everywhere, ("insecure", "true")]).is_ok());
-    assert!(load(GOOD, &[], &[everywhere, ("tls.cert", "c"), ("tls.key", "k"), ("tls.ca", "a")]).is_ok());
+    assert!(load(VALID_CONFIG, &[], &[everywhere, ("insecure", "true")]).is_ok());
+    assert!(load(VALID_CONFIG, &[], &[everywhere, ("tls.cert", "c"), ("tls.key", "k"), ("tls.ca", "a")]).is_ok());
 }
 
 #[test]
-fn accounts_are_required_where_strangers_can_connect() {
-    let required = |flags: &[(&str, &str)]| load(GOOD, &[], flags).unwrap().requires_accounts();
+fn accounts_are_required_only_on_request_without_tls() {
+    let required = |flags: &[(&str, &str)]| load(VALID_CONFIG, &[], flags).unwrap().requires_accounts();
     assert!(!required(&[]) && required(&[("access.required", "true")]));
     let open = [("listen.client", "0.0.0.0:7400"), ("insecure", "true")];
     assert!(!required(&open) && required(&[&open[..], &[("access.required", "true")]].concat()));
 }
 
 #[test]
-fn nobody_is_sent_to_an_address_that_means_every_machine() {
+fn never_advertises_a_wildcard_address() {
     let advertised = |flags: &[(&str, &str)]| {
         let text = "replica_id = 1\ndata_dir = \"d\"\ninsecure = true\ncluster = [\"1=10.0.0.1:7401\"]\n";
         load(text, &[], flags).unwrap().client_endpoint()
@@ -116,7 +116,7 @@ fn nobody_is_sent_to_an_address_that_means_every_machine() {
 }
 
 #[test]
-fn operators_are_sent_where_the_admin_port_listens() {
+fn advertises_the_address_of_the_admin_port() {
     let admin = |flags: &[(&str, &str)]| {
         let text = "replica_id = 1\ndata_dir = \"d\"\ninsecure = true\ncluster = [\"1=10.0.0.1:7401,7400\"]\n";
         load(text, &[], flags).unwrap().admin_endpoint()
@@ -127,7 +127,7 @@ fn operators_are_sent_where_the_admin_port_listens() {
     assert_eq!(admin(&[("listen.admin", "10.0.0.9:80")]), "10.0.0.9:80");
     let has_tls = |address| {
         let flags = [("listen.admin", address), ("tls.cert", "c"), ("tls.key", "k"), ("tls.ca", "a")];
-        load(GOOD, &[], &flags).unwrap().protects_admin()
+        load(VALID_CONFIG, &[], &flags).unwrap().protects_admin()
     };
     assert!(has_tls("10.0.0.9:80") && !has_tls("127.0.0.1:80"));
 }
@@ -174,17 +174,17 @@ fn invalid_values(key: &Key) -> Vec<String> {
 }
 
 #[test]
-fn every_key_refuses_what_is_not_of_its_form() {
+fn every_key_rejects_invalid_values() {
     for key in SCHEMA.keys {
         for value in invalid_values(key) {
-            let found = problems(load(GOOD, &[], &[(key.path, &value)]));
+            let found = problems(load(VALID_CONFIG, &[], &[(key.path, &value)]));
             assert!(found.iter().any(|p| p.key == key.path && p.origin == Origin::Flag), "{}={value:?}", key.path);
         }
     }
 }
 
 #[test]
-fn every_required_key_is_missed() {
+fn reports_every_missing_required_key() {
     let found = problems(load("", &[], &[]));
     let required: Vec<_> = SCHEMA.keys.iter().filter(|key| key.unset == Unset::Refused).map(|key| key.path).collect();
     let missed: Vec<_> = found.iter().map(|problem| problem.key.as_str()).collect();

@@ -19,7 +19,7 @@ fn header() -> ResponseHeader {
 }
 
 #[test]
-fn every_error_says_where_when_and_whether_it_happened() {
+fn every_error_carries_the_standard_metadata() {
     for reason in ALL {
         let status = Failure::new(reason, "words").status(&header());
         assert_eq!(status.code(), reason.code, "{}", reason.name);
@@ -49,7 +49,7 @@ fn all_violations_are_listed() {
 }
 
 #[test]
-fn a_newer_hint_replaces_an_older_one_and_never_the_other_way() {
+fn the_leader_hint_with_the_newer_term_wins() {
     let hint = |term| LeaderHint { id: remuda_registry::ReplicaId(3), client: "new:1".into(), term };
     let leader = |term| {
         let status = Failure::from(ProposeError::NoLeader { hint: Some(hint(term)) }).status(&header());
@@ -60,7 +60,7 @@ fn a_newer_hint_replaces_an_older_one_and_never_the_other_way() {
 }
 
 #[test]
-fn a_stale_caller_hears_what_superseded_it() {
+fn a_stale_lease_error_names_the_current_lease() {
     let worker = WorkerId::new("ci", "w");
     let refusal = Refusal::StaleLease {
         worker,
@@ -78,7 +78,7 @@ fn a_stale_caller_hears_what_superseded_it() {
 }
 
 #[test]
-fn a_refusal_given_before_keeps_its_code() {
+fn a_replayed_refusal_keeps_its_code() {
     let code = remuda_registry::RefusalCode::PoolExists;
     let failure = Failure::from(Refusal::RefusedBefore { code, revision: Revision(5) });
     assert_eq!(failure.reason, reasons::POOL_EXISTS);

@@ -10,7 +10,7 @@ fn event(fact: Fact) -> Event {
     Event { at: LogTime(1), wall_ms: 1, term: 1, labels: None, fact }
 }
 
-fn ended(session: u64) -> Event {
+fn session_ended(session: u64) -> Event {
     event(Fact::SessionEnded { agent: AgentId::from("agent-01"), session: SessionId(session) })
 }
 
@@ -38,7 +38,7 @@ fn revisions(since: RecentEvents) -> (Vec<u64>, u64) {
 fn a_watcher_resumes_where_it_stopped() {
     let hub = Hub::new(100);
     for revision in 1..=10 {
-        publish(&hub, revision, if revision % 2 == 0 { vec![ended(revision)] } else { Vec::new() });
+        publish(&hub, revision, if revision % 2 == 0 { vec![session_ended(revision)] } else { Vec::new() });
     }
     assert_eq!(revisions(hub.since(Revision(1), 100)), (vec![2, 4, 6, 8, 10], 10));
     assert_eq!(revisions(hub.since(Revision(5), 2)), (vec![6, 8], 8));
@@ -49,10 +49,10 @@ fn a_watcher_resumes_where_it_stopped() {
 }
 
 #[test]
-fn what_left_the_ring_is_said_to_be_earlier() {
+fn evicted_revisions_are_reported_as_earlier() {
     let hub = Hub::new(3);
     for revision in 1..=5 {
-        publish(&hub, revision, vec![ended(revision)]);
+        publish(&hub, revision, vec![session_ended(revision)]);
     }
     assert!(matches!(hub.since(Revision(2), 10), RecentEvents::Earlier));
     assert_eq!(revisions(hub.since(Revision(3), 10)), (vec![3, 4, 5], 5));
@@ -61,20 +61,20 @@ fn what_left_the_ring_is_said_to_be_earlier() {
 }
 
 #[test]
-fn a_batch_stays_whole_or_leaves_whole() {
+fn batches_are_evicted_whole() {
     let hub = Hub::new(3);
-    publish(&hub, 1, vec![ended(1), ended(2)]);
-    publish(&hub, 2, vec![ended(3), ended(4)]);
+    publish(&hub, 1, vec![session_ended(1), session_ended(2)]);
+    publish(&hub, 2, vec![session_ended(3), session_ended(4)]);
     assert!(matches!(hub.since(Revision(1), 10), RecentEvents::Earlier));
     assert_eq!(revisions(hub.since(Revision(2), 10)), (vec![2], 2));
 }
 
 #[tokio::test]
-async fn only_those_who_wait_for_a_key_are_woken() {
+async fn only_subscribers_of_a_key_are_woken() {
     let hub = Hub::new(10);
     let mine = hub.inbox(vec![Key::Session(SessionId(1))]);
     let other = hub.inbox(vec![Key::Session(SessionId(2)), Key::Waiter(WaiterId(2))]);
-    publish(&hub, 1, vec![ended(1)]);
+    publish(&hub, 1, vec![session_ended(1)]);
     let woken = tokio::time::timeout(Duration::from_secs(5), mine.next()).await.unwrap();
     assert_eq!(woken, BTreeSet::from([Key::Session(SessionId(1))]));
     assert!(other.take().is_empty());
@@ -82,14 +82,14 @@ async fn only_those_who_wait_for_a_key_are_woken() {
 }
 
 #[tokio::test]
-async fn many_events_at_once_are_one_wake_up() {
+async fn events_of_one_entry_cause_a_single_wakeup() {
     let hub = Hub::new(10);
     let keys = (1..=3).map(|session| Key::Session(SessionId(session)));
     let inbox = hub.inbox(keys.clone().collect());
     for revision in 1..=2 {
         let mut next = Box::pin(inbox.next());
         assert!(futures_util::poll!(&mut next).is_pending());
-        publish(&hub, revision, (1..=3).map(ended).collect());
+        publish(&hub, revision, (1..=3).map(session_ended).collect());
         let woken = tokio::time::timeout(Duration::from_secs(5), next).await;
         assert_eq!(woken, Ok(keys.clone().collect()));
         assert!(futures_util::poll!(Box::pin(inbox.woken.notified())).is_pending(), "a spurious wakeup is pending");
@@ -97,9 +97,9 @@ async fn many_events_at_once_are_one_wake_up() {
 }
 
 #[tokio::test]
-async fn a_jump_wakes_everyone() {
+async fn replacing_the_state_wakes_every_inbox() {
     let hub = Hub::new(10);
-    publish(&hub, 1, vec![ended(9)]);
+    publish(&hub, 1, vec![session_ended(9)]);
     let inbox = hub.inbox(vec![Key::Session(SessionId(1)), Key::Session(SessionId(2))]);
     hub.jumped(Revision(50));
     let woken = tokio::time::timeout(Duration::from_secs(5), inbox.next()).await.unwrap();
@@ -109,7 +109,7 @@ async fn a_jump_wakes_everyone() {
 }
 
 #[test]
-fn a_dropped_inbox_leaves_nothing_behind() {
+fn dropping_an_inbox_unsubscribes_it() {
     let hub = Hub::new(10);
     drop(hub.inbox(vec![Key::Session(SessionId(1))]));
     assert!(hub.inboxes.lock().is_empty());

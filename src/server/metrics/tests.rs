@@ -3,14 +3,14 @@
 use super::*;
 
 #[test]
-fn the_catalogue_has_all_that_is_registered() {
+fn the_catalogue_lists_every_registered_metric() {
     let metrics = Metrics::complete();
     let registered = format!("{:?}", metrics.registry.lock()).matches("Descriptor {").count();
     assert_eq!(metrics.text().matches("# TYPE ").count(), registered, "add each new metric family to `create_empty_series`");
 }
 
 #[test]
-fn names_are_as_prometheus_wants_them_and_stand_once() {
+fn names_are_unique_and_follow_prometheus_conventions() {
     let text = Metrics::catalogue();
     let described: Vec<&str> = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")).collect();
     assert!(described.len() > 40, "{text}");
@@ -32,14 +32,14 @@ fn names_are_as_prometheus_wants_them_and_stand_once() {
 }
 
 #[test]
-fn a_replica_that_waits_knows_no_leader() {
+fn a_starting_replica_reports_no_leader_contact() {
     let text = Metrics::new().text();
     let contact = text.lines().find_map(|line| line.strip_prefix("remuda_raft_leader_last_contact_seconds "));
     assert!(contact.is_some_and(|age| age.parse::<f64>().is_ok_and(f64::is_infinite)), "{text}");
 }
 
 #[test]
-fn calls_are_counted_in_the_words_that_dashboards_know() {
+fn call_metrics_use_the_standard_grpc_labels() {
     let metrics = Metrics::new();
     let took = Duration::from_millis(3);
     let acquire = "/remuda.v1.LeaseService/AcquireWorker";

@@ -29,11 +29,11 @@ use crate::portion::Portion;
 use crate::replica::Replica;
 
 /// The interval between progress messages on an idle stream. An agent drops a watch that is two seconds behind.
-const MARK_EVERY: Duration = Duration::from_secs(1);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which an idle stream checks that this replica is in contact with the leader.
-const CHECK_EVERY: Duration = Duration::from_millis(250);
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The number of workers read per lock of the state. Entries cannot be applied while the lock is held.
-const READ_AT_ONCE: usize = 50;
+const WORKERS_PER_LOCK: usize = 50;
 
 /// The stream of assignments for one agent session.
 pub struct AssignmentStream {
@@ -47,7 +47,7 @@ pub struct AssignmentStream {
     sent: Revision,
     first: bool,
     last_message: Instant,
-    over: bool,
+    finished: bool,
 }
 
 /// The workers whose changes up to the revision `through` have not been sent yet.
@@ -71,20 +71,20 @@ impl AssignmentStream {
         let keys = workers.iter().cloned().map(Key::Worker).chain([Key::Session(session)]).collect();
         let inbox = replica.hub.inbox(keys);
         let unsent = UnsentChanges { workers: workers.into(), through: replica.hub.head() };
-        let (first, last_message, over) = (true, Instant::now(), false);
-        Ok(Self { replica, agent, session, inbox, unsent, sent, first, last_message, over })
+        let (first, last_message, finished) = (true, Instant::now(), false);
+        Ok(Self { replica, agent, session, inbox, unsent, sent, first, last_message, finished })
     }
 
     /// Returns the next message, or `None` once the stream has ended.
     pub async fn next(&mut self) -> Option<Result<v1::WatchAssignmentsResponse, Failure>> {
-        if self.over {
+        if self.finished {
             return None;
         }
         // The account may have been removed or expired since the watch began.
-        let result = self.step().await;
+        let result = self.wait_for_message().await;
         let message = result.and_then(|message| access::check(&self.replica.node, About::None).map(|()| message));
         self.last_message = Instant::now();
-        self.over = message.is_err();
+        self.finished = message.is_err();
         Some(message)
     }
 
@@ -92,27 +92,27 @@ impl AssignmentStream {
         loop {
             self.replica.check_contact()?;
             if self.first || !self.unsent.workers.is_empty() {
-                return self.part();
+                return self.build_message();
             }
-            let wait = MARK_EVERY.saturating_sub(self.last_message.elapsed());
+            let wait = PROGRESS_INTERVAL.saturating_sub(self.last_message.elapsed());
             if wait.is_zero() {
-                self.gather(BTreeSet::new());
-                return self.part();
+                self.collect_changes(BTreeSet::new());
+                return self.build_message();
             }
             tokio::select! {
                 biased;
                 () = self.replica.closing.cancelled() => return Err(Failure::stopping()),
                 keys = self.inbox.next() => {
-                    self.gather(keys);
-                    return self.part();
+                    self.collect_changes(keys);
+                    return self.build_message();
                 }
-                () = tokio::time::sleep(wait.min(CHECK_EVERY)) => {}
+                () = tokio::time::sleep(wait.min(LEADER_CHECK_INTERVAL)) => {}
             }
         }
     }
 
     /// Queues the workers in `keys` and in the inbox for sending.
-    fn gather(&mut self, mut keys: BTreeSet<Key>) {
+    fn collect_changes(&mut self, mut keys: BTreeSet<Key>) {
         let through = self.replica.hub.head();
         // The inbox now holds every key that changed up to `through`.
         keys.extend(self.inbox.take());
@@ -124,10 +124,10 @@ impl AssignmentStream {
     }
 
     /// Builds a message with as many unsent assignments as fit.
-    fn part(&mut self) -> Result<v1::WatchAssignmentsResponse, Failure> {
+    fn build_message(&mut self) -> Result<v1::WatchAssignmentsResponse, Failure> {
         let (mut assignments, mut portion) = (Vec::new(), Portion::default());
         loop {
-            let next: Vec<_> = self.unsent.workers.iter().take(READ_AT_ONCE).cloned().collect();
+            let next: Vec<_> = self.unsent.workers.iter().take(WORKERS_PER_LOCK).cloned().collect();
             let fit = self.replica.node.read(|state| {
                 check_session(state, &self.agent, self.session)?;
                 let now = self.replica.node.log_time(state);
@@ -155,8 +155,8 @@ impl AssignmentStream {
     }
 
     fn assignment(&self, state: &State, id: &WorkerId, now: remuda_registry::LogTime) -> Option<v1::Assignment> {
-        let others = state.worker(id).is_some_and(|worker| worker.agent != self.agent);
-        (!others).then(|| assignment_of(state, id, now))
+        let belongs_to_other_agent = state.worker(id).is_some_and(|worker| worker.agent != self.agent);
+        (!belongs_to_other_agent).then(|| assignment_of(state, id, now))
     }
 }
 

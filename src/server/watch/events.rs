@@ -39,13 +39,13 @@ mod limits {
     use std::time::Duration;
 
     /// The maximum number of batches read from the ring buffer at a time.
-    pub(super) const BATCHES: usize = 256;
+    pub(super) const BATCHES_PER_READ: usize = 256;
     /// The number of revisions read from storage at a time. Each may have thousands of events.
-    pub(super) const REVISIONS: usize = 64;
+    pub(super) const REVISIONS_PER_SCAN: usize = 64;
     /// The maximum number of workers in one initial message.
-    pub(super) const INITIAL: usize = 200;
+    pub(super) const INITIAL_WORKERS_PER_MESSAGE: usize = 200;
     /// The interval at which an idle stream checks that this replica is in contact with the leader.
-    pub(super) const CHECK_EVERY: Duration = Duration::from_millis(250);
+    pub(super) const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 }
 
 /// The filters and options of an event stream.
@@ -73,12 +73,12 @@ pub struct EventStream {
     rows: Option<Rows>,
     ready: VecDeque<v1::WatchEventsResponse>,
     /// The last revision that has been read.
-    passed: Revision,
+    last_read: Revision,
     /// The last revision that has been sent completely.
     sent: Revision,
     last_message: Instant,
     live: bool,
-    over: bool,
+    finished: bool,
 }
 
 impl EventStream {
@@ -93,15 +93,15 @@ impl EventStream {
             options.next = Revision(rows.revision().0 + 1);
             initial = Some((rows, Vec::new()));
         }
-        let passed = Revision(options.next.0.saturating_sub(1));
+        let last_read = Revision(options.next.0.saturating_sub(1));
         let (rows, ready) = (None, VecDeque::new());
-        let (last_message, live, over) = (Instant::now(), false, false);
-        Ok(Self { replica, options, initial, rows, ready, passed, sent: passed, last_message, live, over })
+        let (last_message, live, finished) = (Instant::now(), false, false);
+        Ok(Self { replica, options, initial, rows, ready, last_read, sent: last_read, last_message, live, finished })
     }
 
     /// Returns the next message, or `None` once the stream has ended.
     pub async fn next(&mut self) -> Option<Result<v1::WatchEventsResponse, Failure>> {
-        if self.over {
+        if self.finished {
             return None;
         }
         let result = self.wait_for_message().await;
@@ -115,11 +115,11 @@ impl EventStream {
                 Some(Ok(message))
             }
             Ok(None) => {
-                self.over = true;
+                self.finished = true;
                 None
             }
             Err(failure) => {
-                self.over = true;
+                self.finished = true;
                 Some(Err(failure.with("last_revision", self.sent)))
             }
         }
@@ -135,11 +135,11 @@ impl EventStream {
                 return Ok(Some(message));
             }
             self.replica.check_contact()?;
-            if self.options.until.is_some_and(|until| self.passed >= until) {
-                self.over = true;
+            if self.options.until.is_some_and(|until| self.last_read >= until) {
+                self.finished = true;
                 return Ok(Some(self.bookmark()));
             }
-            if self.take_more().await? {
+            if self.read_more().await? {
                 continue;
             }
             let wait = self.options.progress.saturating_sub(self.last_message.elapsed());
@@ -147,10 +147,10 @@ impl EventStream {
                 return Ok(Some(self.bookmark()));
             }
             let _ = head.borrow_and_update();
-            if self.replica.hub.head() > self.passed {
+            if self.replica.hub.head() > self.last_read {
                 continue;
             }
-            let changed = tokio::time::timeout(wait.min(limits::CHECK_EVERY), head.changed());
+            let changed = tokio::time::timeout(wait.min(limits::LEADER_CHECK_INTERVAL), head.changed());
             tokio::select! {
                 _ = changed => {}
                 () = self.replica.closing.cancelled() => return Err(Failure::stopping()),
@@ -160,39 +160,39 @@ impl EventStream {
 
     /// Reads the events after `last_read` from the ring buffer or from storage. Returns `false` if there are no new
     /// revisions.
-    async fn take_more(&mut self) -> Result<bool, Failure> {
-        let next = Revision(self.passed.0 + 1);
+    async fn read_more(&mut self) -> Result<bool, Failure> {
+        let next = Revision(self.last_read.0 + 1);
         let (behind, left) = self.replica.hub.behind(next);
         if self.live && (left || behind > self.replica.settings.watch.lag_messages_max) {
             let lag = format!("this watcher is reading too slowly and has fallen {behind} revisions behind");
             return Err(Failure::new(reasons::SLOW_CONSUMER, lag));
         }
-        match self.replica.hub.since(next, limits::BATCHES) {
+        match self.replica.hub.since(next, limits::BATCHES_PER_READ) {
             RecentEvents::Earlier => {
-                self.take_rows(next).await?;
+                self.read_from_storage(next).await?;
                 Ok(true)
             }
             RecentEvents::Batches { batches, through } => {
                 self.rows = None;
-                let progress = through > self.passed;
+                let progress = through > self.last_read;
                 for batch in &batches {
-                    self.pass(batch);
+                    self.queue_matching_events(batch);
                 }
-                self.reach(through);
-                self.live = self.passed >= self.replica.hub.head();
+                self.advance_to(through);
+                self.live = self.last_read >= self.replica.hub.head();
                 Ok(progress)
             }
         }
     }
 
     /// Reads events from storage, starting at the revision `next`.
-    async fn take_rows(&mut self, next: Revision) -> Result<(), Failure> {
+    async fn read_from_storage(&mut self, next: Revision) -> Result<(), Failure> {
         let rows = match self.rows.take() {
             Some(rows) if rows.revision() >= next => rows,
             Some(_) | None => self.replica.node.rows().await?,
         };
         let until = row::events_key(Revision(rows.revision().0 + 1));
-        let found = rows.scan(row::events_key(next), until, limits::REVISIONS).await.map_err(Failure::unreadable)?;
+        let found = rows.scan(row::events_key(next), until, limits::REVISIONS_PER_SCAN).await.map_err(Failure::unreadable)?;
         // Check for trimming after the scan. The state is at least as new as the rows, so it covers anything that they
         // lack.
         let trimmed = self.replica.node.read(|state| state.events_trimmed());
@@ -206,11 +206,11 @@ impl EventStream {
             let revision = row::events_revision(key).ok_or_else(|| Failure::unreadable("the key of an event row has no revision"))?;
             let events = row::decode_events(value).map_err(Failure::unreadable)?;
             let term = events.first().map_or(0, |event| event.term);
-            self.pass(&Batch { revision, term, events: events.into() });
-            self.reach(revision);
+            self.queue_matching_events(&Batch { revision, term, events: events.into() });
+            self.advance_to(revision);
         }
-        if found.len() < limits::REVISIONS {
-            self.reach(rows.revision());
+        if found.len() < limits::REVISIONS_PER_SCAN {
+            self.advance_to(rows.revision());
         }
         self.rows = Some(rows);
         Ok(())
@@ -218,13 +218,13 @@ impl EventStream {
 
     /// Records that all events up to `revision` have been read. The position never passes `until`, so that the last
     /// resume token skips nothing.
-    fn reach(&mut self, revision: Revision) {
+    fn advance_to(&mut self, revision: Revision) {
         let wanted = self.options.until.map_or(revision, |until| until.min(revision));
-        self.passed = self.passed.max(wanted);
+        self.last_read = self.last_read.max(wanted);
     }
 
     /// Queues messages for the events in `batch` that match this watcher's filters.
-    fn pass(&mut self, batch: &Batch) {
+    fn queue_matching_events(&mut self, batch: &Batch) {
         if self.options.until.is_some_and(|until| batch.revision > until) {
             return;
         }
@@ -243,7 +243,7 @@ impl EventStream {
         let WatchOptions { parent, selector, .. } = &self.options;
         let mask = ReadMask::default();
         let list = WorkerList { node: &self.replica.node, parent, selector, states: &[], mask: &mask };
-        let (initial, last) = list.page(&rows, after, limits::INITIAL).await?;
+        let (initial, last) = list.page(&rows, after, limits::INITIAL_WORKERS_PER_MESSAGE).await?;
         let revision = rows.revision();
         let message = self.message(revision);
         match last {
@@ -258,7 +258,7 @@ impl EventStream {
     }
 
     fn bookmark(&self) -> v1::WatchEventsResponse {
-        v1::WatchEventsResponse { bookmark: true, ..self.message(self.passed) }
+        v1::WatchEventsResponse { bookmark: true, ..self.message(self.last_read) }
     }
 
     fn message(&self, revision: Revision) -> v1::WatchEventsResponse {

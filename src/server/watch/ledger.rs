@@ -39,14 +39,14 @@ mod limits {
     use std::time::Duration;
 
     /// The maximum number of entries to keep. It lets a reader pause for a minute under the load of a large pool.
-    pub(super) const ENTRIES: usize = 10_000;
+    pub(super) const MAX_ENTRIES: usize = 10_000;
     /// The maximum total number of commands in the kept entries. Receipts are the largest, at up to a few kilobytes.
     /// Commands are kept encoded, which takes a tenth of the space.
-    pub(super) const COMMANDS: usize = 20_000;
+    pub(super) const MAX_COMMANDS: usize = 20_000;
     /// The maximum number of entries read from the ledger at a time.
-    pub(super) const AT_ONCE: usize = 64;
+    pub(super) const ENTRIES_PER_READ: usize = 64;
     /// The interval at which an idle stream checks for new entries.
-    pub(super) const READ_EVERY: Duration = Duration::from_millis(250);
+    pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 }
 
 /// A bounded buffer of recently applied entries.
@@ -54,7 +54,7 @@ pub struct Ledger(Mutex<Ring<AppliedEntry>>);
 
 impl Default for Ledger {
     fn default() -> Self {
-        Self(Mutex::new(Ring::new(limits::ENTRIES, limits::COMMANDS)))
+        Self(Mutex::new(Ring::new(limits::MAX_ENTRIES, limits::MAX_COMMANDS)))
     }
 }
 
@@ -77,7 +77,7 @@ impl Ledger {
         if next <= kept.floor() {
             return Err(kept.floor());
         }
-        Ok(kept.since(next).take(limits::AT_ONCE).map(|(_, entry)| entry.clone()).collect())
+        Ok(kept.since(next).take(limits::ENTRIES_PER_READ).map(|(_, entry)| entry.clone()).collect())
     }
 }
 
@@ -90,14 +90,14 @@ pub struct LogStream {
     until: Option<Revision>,
     ready: VecDeque<v1::LogEntry>,
     /// The event stream for revisions that are older than the ledger, and the last revision that it covers.
-    earlier: Option<(EventStream, Revision)>,
+    older_events: Option<(EventStream, Revision)>,
 }
 
 impl LogStream {
     /// Creates a stream of the entries from `next` to `until`. If `until` is `None`, the stream follows new entries
     /// indefinitely.
     pub fn new(replica: Arc<Replica>, publisher: Arc<Publisher>, next: Revision, until: Option<Revision>) -> Self {
-        Self { replica, publisher, next, until, ready: VecDeque::new(), earlier: None }
+        Self { replica, publisher, next, until, ready: VecDeque::new(), older_events: None }
     }
 
     /// Returns the next entry, or `None` once the stream has ended.
@@ -116,8 +116,8 @@ impl LogStream {
                 return Ok(Some(v1::LogEntry { served_by, ..entry }));
             }
             // Do this before checking `until`, because a revision with many events spans several messages.
-            if self.earlier.is_some() {
-                self.take_earlier().await?;
+            if self.older_events.is_some() {
+                self.read_older_events().await?;
                 continue;
             }
             if self.until.is_some_and(|until| self.next > until) {
@@ -125,9 +125,9 @@ impl LogStream {
             }
             let _ = head.borrow_and_update();
             match self.publisher.ledger().since(self.next) {
-                Err(floor) => self.begin_earlier(floor).await?,
+                Err(floor) => self.open_older_events(floor).await?,
                 Ok(entries) if entries.is_empty() => {
-                    let changed = tokio::time::timeout(limits::READ_EVERY, head.changed());
+                    let changed = tokio::time::timeout(limits::POLL_INTERVAL, head.changed());
                     tokio::select! {
                         _ = changed => {}
                         () = self.replica.closing.cancelled() => return Ok(None),
@@ -135,7 +135,7 @@ impl LogStream {
                 }
                 Ok(entries) => {
                     let wanted = |entry: &&AppliedEntry| self.until.is_none_or(|until| entry.revision <= until);
-                    self.ready.extend(entries.iter().filter(wanted).map(entry_out));
+                    self.ready.extend(entries.iter().filter(wanted).map(entry_to_proto));
                     if self.ready.is_empty() {
                         return Ok(None);
                     }
@@ -144,7 +144,7 @@ impl LogStream {
         }
     }
 
-    async fn begin_earlier(&mut self, floor: Revision) -> Result<(), Failure> {
+    async fn open_older_events(&mut self, floor: Revision) -> Result<(), Failure> {
         let last = self.until.map_or(floor, |until| until.min(floor));
         let options = WatchOptions {
             parent: Parent::All,
@@ -154,16 +154,16 @@ impl LogStream {
             progress: Duration::MAX,
             until: Some(last),
         };
-        self.earlier = Some((EventStream::open(self.replica.clone(), options).await?, last));
+        self.older_events = Some((EventStream::open(self.replica.clone(), options).await?, last));
         Ok(())
     }
 
     /// Queues the next entry for which only events are retained. After the last one, an entry without events marks the
     /// revision that was reached.
-    async fn take_earlier(&mut self) -> Result<(), Failure> {
-        let Some((stream, last)) = &mut self.earlier else { return Ok(()) };
+    async fn read_older_events(&mut self) -> Result<(), Failure> {
+        let Some((stream, last)) = &mut self.older_events else { return Ok(()) };
         let Some(message) = stream.next().await else {
-            self.earlier = None;
+            self.older_events = None;
             return Ok(());
         };
         let message = message?;
@@ -190,7 +190,7 @@ impl LogStream {
 }
 
 /// Converts a ledger entry to its protobuf form.
-fn entry_out(published: &AppliedEntry) -> v1::LogEntry {
+fn entry_to_proto(published: &AppliedEntry) -> v1::LogEntry {
     let executed = published.executed.as_ref();
     // The frame was already decoded when it was applied, so it is valid.
     let frame = executed.and_then(|executed| Frame::decode(&executed.frame).ok());
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn it_says_where_it_begins() {
+    fn reading_before_the_first_entry_returns_the_floor() {
         let ledger = Ledger::default();
         ledger.jumped(Revision(4));
         assert_eq!(revisions(&ledger, 5), Ok(vec![]));
@@ -273,19 +273,19 @@ mod tests {
     }
 
     #[test]
-    fn it_keeps_a_bounded_number_of_commands() {
+    fn keeps_a_bounded_number_of_commands() {
         let ledger = Ledger::default();
         for revision in 1..=100 {
             ledger.add(entry(revision, 256));
         }
-        let kept = limits::COMMANDS as u64 / 256;
+        let kept = limits::MAX_COMMANDS as u64 / 256;
         assert_eq!(revisions(&ledger, 1), Err(100 - kept));
-        assert_eq!(revisions(&ledger, 100 - kept + 1).map(|found| found.len()), Ok(limits::AT_ONCE));
+        assert_eq!(revisions(&ledger, 100 - kept + 1).map(|found| found.len()), Ok(limits::ENTRIES_PER_READ));
     }
 
     #[test]
     fn an_entry_has_its_commands_with_their_results() {
-        let entry = entry_out(&entry(9, 2));
+        let entry = entry_to_proto(&entry(9, 2));
         assert_eq!((entry.revision, entry.log_time_ms, entry.commands_unknown), (9, 7, false));
         let kinds: Vec<_> = entry.commands.iter().map(|command| command.kind.as_str()).collect();
         assert_eq!(kinds, ["TICK", "TICK"]);

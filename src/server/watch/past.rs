@@ -20,9 +20,9 @@ use crate::portion::Portion;
 use crate::raft::{Node, Rows};
 
 /// The number of revisions read from storage at a time. Each may have thousands of events.
-const STRETCH: u64 = 256;
+const REVISIONS_PER_SCAN: u64 = 256;
 /// The maximum number of revisions searched for one response, so that a search with no matches stays fast.
-const REVISIONS_MAX: u64 = 20_000;
+const MAX_REVISIONS_SEARCHED: u64 = 20_000;
 
 /// A query for past events.
 #[derive(Debug, Clone)]
@@ -60,11 +60,11 @@ pub struct PastEvents {
 pub async fn read(node: &Node, rows: &Rows, query: &PastQuery) -> Result<PastEvents, Failure> {
     let first = node.read(|state| state.events_trimmed()).0 + 1;
     let mut until = query.before.0.min(rows.revision().0 + 1).max(first);
-    let oldest = until.saturating_sub(REVISIONS_MAX).max(first);
+    let oldest = until.saturating_sub(MAX_REVISIONS_SEARCHED).max(first);
     let mut found = PastEvents::default();
     let mut is_full = false;
     while !is_full && until > oldest {
-        let from = until.saturating_sub(STRETCH).max(oldest);
+        let from = until.saturating_sub(REVISIONS_PER_SCAN).max(oldest);
         let range = (row::events_key(Revision(from)), row::events_key(Revision(until)));
         let limit = usize::try_from(until - from).unwrap_or(usize::MAX);
         let stretch = rows.scan(range.0, range.1, limit).await.map_err(Failure::unreadable)?;
@@ -72,7 +72,7 @@ pub async fn read(node: &Node, rows: &Rows, query: &PastQuery) -> Result<PastEve
         for (key, value) in stretch.iter().rev() {
             let revision = row::events_revision(key).ok_or_else(|| Failure::unreadable("the key of an event row has no revision"))?;
             let events = row::decode_events(value).map_err(Failure::unreadable)?;
-            if !found.take(query, revision, &events) {
+            if !found.try_prepend(query, revision, &events) {
                 (is_full, until) = (true, revision.0 + 1);
                 break;
             }
@@ -90,7 +90,7 @@ pub async fn read(node: &Node, rows: &Rows, query: &PastQuery) -> Result<PastEve
 impl PastEvents {
     /// Prepends the matching events of a revision that precedes all those added so far. Returns `false`, and adds
     /// nothing, if they do not fit.
-    fn take(&mut self, query: &PastQuery, revision: Revision, events: &[Event]) -> bool {
+    fn try_prepend(&mut self, query: &PastQuery, revision: Revision, events: &[Event]) -> bool {
         let (mut taken, mut left_out) = (Vec::new(), 0);
         for (ordinal, event) in (0_u32..).zip(events).filter(|(_, event)| is_below(&query.parent, event)) {
             if query.routine || !is_routine(&event.fact) {
@@ -129,11 +129,11 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_ends_where_a_message_is_full_and_parts_no_revision() {
+    fn a_response_respects_the_size_limit_without_splitting_revisions() {
         let query = PastQuery { parent: Parent::All, before: Revision(10), wanted: 1_000, routine: true };
         let third = BYTES_MAX / 3 / 1_100;
         let mut found = PastEvents::default();
-        let takes = |found: &mut PastEvents, revision, pools| found.take(&query, Revision(revision), &events(pools));
+        let takes = |found: &mut PastEvents, revision, pools| found.try_prepend(&query, Revision(revision), &events(pools));
         assert!(takes(&mut found, 9, third) && takes(&mut found, 8, 0) && takes(&mut found, 7, third));
         assert!(!takes(&mut found, 6, 2 * third), "it does not fit");
         let order: Vec<_> = found.events.iter().map(|event| (event.revision, event.ordinal)).collect();

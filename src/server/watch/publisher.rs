@@ -28,10 +28,10 @@ use crate::raft::{AppliedEntry, Sink};
 use crate::ring::Ring;
 
 /// The number of recent revisions whose digests are kept.
-const DIGESTS: usize = 10_000;
+const MAX_DIGESTS: usize = 10_000;
 /// The log target that enables logging of routine transitions. The log lines themselves use the same targets as all
 /// other events.
-const ROUTINE: &str = "remuda::routine";
+const ROUTINE_LOG_TARGET: &str = "remuda::routine";
 
 /// Logs a worker's state transition at the given level.
 macro_rules! log_transition {
@@ -97,7 +97,7 @@ impl Publisher {
             metrics,
             minutes,
             led: AtomicU64::new(0),
-            digests: Mutex::new(Ring::new(DIGESTS, 0)),
+            digests: Mutex::new(Ring::new(MAX_DIGESTS, 0)),
             ledger: Ledger::default(),
         })
     }
@@ -118,7 +118,7 @@ impl Publisher {
     }
 
     /// Updates the metrics with an entry's events and its verdicts on cleaning receipts.
-    fn count(&self, published: &AppliedEntry) {
+    fn update_metrics(&self, published: &AppliedEntry) {
         published.events.iter().for_each(|event| self.metrics.count_event(event));
         let (Some(frame), Some(executed)) = (&published.frame, &published.executed) else { return };
         for (position, (request, result)) in (0_u32..).zip(frame.requests.iter().zip(&executed.results)) {
@@ -136,12 +136,12 @@ impl Publisher {
 /// otherwise at debug level.
 fn log_events(led: bool, published: &AppliedEntry) {
     let revision = published.revision;
-    let routine = tracing::enabled!(target: ROUTINE, tracing::Level::INFO);
+    let routine = tracing::enabled!(target: ROUTINE_LOG_TARGET, tracing::Level::INFO);
     let wanted = |(_, event): &(u32, &Event)| routine || !is_routine(&event.fact);
     for (ordinal, event) in (0_u32..).zip(published.events.iter()).filter(wanted) {
         match &event.fact {
-            Fact::Worker(moved) if led => info_transition(revision, ordinal, event, moved),
-            Fact::Worker(moved) => debug_transition(revision, ordinal, event, moved),
+            Fact::Worker(moved) if led => log_transition_at_info(revision, ordinal, event, moved),
+            Fact::Worker(moved) => log_transition_at_debug(revision, ordinal, event, moved),
             fact if led => log_fact!(info, revision, ordinal, event, fact),
             fact => log_fact!(debug, revision, ordinal, event, fact),
         }
@@ -151,7 +151,7 @@ fn log_events(led: bool, published: &AppliedEntry) {
 impl Sink for Publisher {
     fn published(&self, mut published: AppliedEntry) {
         if !published.again {
-            self.count(&published);
+            self.update_metrics(&published);
         }
         self.minutes.add(published.revision, &published.events);
         published.frame = None;
@@ -176,10 +176,10 @@ impl Sink for Publisher {
     }
 }
 
-fn info_transition(revision: Revision, ordinal: u32, event: &Event, moved: &WorkerMoved) {
+fn log_transition_at_info(revision: Revision, ordinal: u32, event: &Event, moved: &WorkerMoved) {
     log_transition!(info, revision, ordinal, event, moved);
 }
 
-fn debug_transition(revision: Revision, ordinal: u32, event: &Event, moved: &WorkerMoved) {
+fn log_transition_at_debug(revision: Revision, ordinal: u32, event: &Event, moved: &WorkerMoved) {
     log_transition!(debug, revision, ordinal, event, moved);
 }

@@ -7,11 +7,11 @@ use remuda_registry::Revision;
 use serde::{Deserialize, Serialize};
 
 /// The maximum length of a token, in bytes.
-const BYTES_MAX: usize = 256;
+const MAX_TOKEN_BYTES: usize = 256;
 /// The format version, which is the first byte of a token.
-const FORMAT: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 /// The id of the only Raft group. Tokens include it so that pools can be spread over several groups in the future.
-const GROUP: u32 = 0;
+const RAFT_GROUP_ID: u32 = 0;
 
 #[derive(Serialize, Deserialize)]
 struct Token {
@@ -31,8 +31,8 @@ pub enum ResumeError {
 
 /// Returns the token that resumes a stream after `revision`.
 pub fn token(cluster: &str, revision: Revision) -> String {
-    let token = Token { cluster: cluster.to_owned(), group: GROUP, revision: revision.0 };
-    URL_SAFE_NO_PAD.encode(postcard::to_extend(&token, vec![FORMAT]).expect("a token holds only plain fields"))
+    let token = Token { cluster: cluster.to_owned(), group: RAFT_GROUP_ID, revision: revision.0 };
+    URL_SAFE_NO_PAD.encode(postcard::to_extend(&token, vec![FORMAT_VERSION]).expect("a token holds only plain fields"))
 }
 
 /// Decodes a token and returns the revision after which it resumes.
@@ -40,14 +40,14 @@ pub fn token(cluster: &str, revision: Revision) -> String {
 /// # Errors
 /// Returns a [`ResumeError`] if the token is malformed or belongs to another cluster.
 pub fn read(cluster: &str, text: &str) -> Result<Revision, ResumeError> {
-    let bytes = Some(text).filter(|text| text.len() <= BYTES_MAX);
+    let bytes = Some(text).filter(|text| text.len() <= MAX_TOKEN_BYTES);
     let bytes = bytes.and_then(|text| URL_SAFE_NO_PAD.decode(text).ok()).ok_or(ResumeError::Malformed)?;
-    let body = bytes.strip_prefix(&[FORMAT]).ok_or(ResumeError::Malformed)?;
+    let body = bytes.strip_prefix(&[FORMAT_VERSION]).ok_or(ResumeError::Malformed)?;
     let (token, rest) = postcard::take_from_bytes::<Token>(body).map_err(|_| ResumeError::Malformed)?;
     if !rest.is_empty() {
         return Err(ResumeError::Malformed);
     }
-    let ours = token.cluster == cluster && token.group == GROUP;
+    let ours = token.cluster == cluster && token.group == RAFT_GROUP_ID;
     if ours { Ok(Revision(token.revision)) } else { Err(ResumeError::Foreign) }
 }
 

@@ -12,7 +12,7 @@ use remuda_registry::worker::{Cause, Step};
 /// Returns `true` if `fact` is routine, which means that it is not logged by default.
 pub fn is_routine(fact: &Fact) -> bool {
     match fact {
-        Fact::Worker(moved) => is_round(moved),
+        Fact::Worker(moved) => is_normal_cycle_step(moved),
         Fact::WorkerNoted { note, .. } => matches!(note, Note::RunProgressed { .. } | Note::LeaseClaimed { .. }),
         // Returns with any other result are logged, along with their number of attempts.
         Fact::ReturnEnded(ended) => ended.result == ReturnResult::Clean,
@@ -24,7 +24,7 @@ pub fn is_routine(fact: &Fact) -> bool {
 
 /// Returns `true` if `moved` is a step in a worker's normal lease and cleaning cycle. A cleaning that follows a problem
 /// is not routine, so that the log shows when the problem was resolved.
-fn is_round(moved: &WorkerMoved) -> bool {
+fn is_normal_cycle_step(moved: &WorkerMoved) -> bool {
     match moved.step {
         Some(Step::Acquire | Step::Admit) => true,
         Some(Step::EndLease | Step::Pass | Step::Recheck) => {
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_is_routine_and_what_breaks_it_is_not() {
+    fn only_the_normal_cycle_is_routine() {
         let returned = Some(Cause::Returned);
         for step in [(Step::Acquire, None), (Step::EndLease, returned), (Step::Pass, returned), (Step::Admit, None)] {
             assert!(is_routine(&moved(step.0, step.1)), "{step:?}");

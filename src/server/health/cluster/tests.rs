@@ -5,7 +5,7 @@ use super::*;
 const DAY: Duration = Duration::from_secs(86_400);
 
 /// Returns the facts of a healthy cluster with three voters that are in sync.
-fn well() -> ClusterFacts {
+fn healthy_cluster() -> ClusterFacts {
     let status = MemberStatus {
         last_log: 900,
         snapshot: 700,
@@ -31,7 +31,7 @@ fn well() -> ClusterFacts {
     ClusterFacts {
         has_leader: true,
         members: (1..=3).map(member).collect(),
-        progress: Some((1..=3).map(|id| (ReplicaId(id), seen(0, 0))).collect()),
+        progress: Some((1..=3).map(|id| (ReplicaId(id), lagging(0, 0))).collect()),
         snapshot_entries: 100,
         diverged: None,
         feature_level: 2,
@@ -43,7 +43,7 @@ fn well() -> ClusterFacts {
 
 /// Returns the progress of a member that has been out of sync for `out_of_step` seconds and has received no entry for
 /// `stuck` seconds.
-fn seen(out_of_step: u64, stuck: u64) -> Progress {
+fn lagging(out_of_step: u64, stuck: u64) -> Progress {
     Progress {
         in_step: out_of_step == 0,
         out_of_step_for: Duration::from_secs(out_of_step),
@@ -51,14 +51,14 @@ fn seen(out_of_step: u64, stuck: u64) -> Progress {
     }
 }
 
-fn set(facts: &mut ClusterFacts, id: u64, progress: Progress) {
+fn set_progress(facts: &mut ClusterFacts, id: u64, progress: Progress) {
     facts.progress.as_mut().unwrap().insert(ReplicaId(id), progress);
 }
 
 /// Adds a member that is a copy of the third one, with the given id, role and progress.
-fn add(facts: &mut ClusterFacts, id: u64, votes: bool, progress: Progress) {
+fn add_member(facts: &mut ClusterFacts, id: u64, votes: bool, progress: Progress) {
     facts.members.push(MemberFacts { id: ReplicaId(id), votes, ..facts.members[2].clone() });
-    set(facts, id, progress);
+    set_progress(facts, id, progress);
 }
 
 fn status(facts: &mut ClusterFacts, member: usize) -> &mut MemberStatus {
@@ -80,28 +80,28 @@ fn problems(facts: &ClusterFacts) -> Vec<String> {
 }
 
 #[test]
-fn each_check_finds_what_it_is_for() {
+fn each_check_detects_its_problem() {
     type Change = fn(&mut ClusterFacts);
     let table: [(&str, Change, &[&str]); 31] = [
         ("all is well", |_| {}, &[]),
         ("no contact", |f| f.has_leader = false, &["!NO_LEADER"]),
-        ("a voter restarts", |f| set(f, 3, seen(5, 5)), &["!NO_SPARE"]),
-        ("a voter is away", |f| set(f, 3, seen(60, 60)), &["!NO_SPARE", "!OUT_OF_STEP"]),
+        ("a voter restarts", |f| set_progress(f, 3, lagging(5, 5)), &["!NO_SPARE"]),
+        ("a voter is away", |f| set_progress(f, 3, lagging(60, 60)), &["!NO_SPARE", "!OUT_OF_STEP"]),
         ("a voter was never seen", |f| f.progress.as_mut().unwrap().retain(|id, _| id.0 != 3), &["!NO_SPARE"]),
-        ("four voters", |f| add(f, 4, true, seen(0, 0)), &["?VOTER_COUNT"]),
-        ("one of four restarts", |f| add(f, 4, true, seen(5, 5)), &["!NO_SPARE", "?VOTER_COUNT"]),
+        ("four voters", |f| add_member(f, 4, true, lagging(0, 0)), &["?VOTER_COUNT"]),
+        ("one of four restarts", |f| add_member(f, 4, true, lagging(5, 5)), &["!NO_SPARE", "?VOTER_COUNT"]),
         (
             "one of five is away",
             |f| {
-                add(f, 4, true, seen(0, 0));
-                add(f, 5, true, seen(61, 61));
+                add_member(f, 4, true, lagging(0, 0));
+                add_member(f, 5, true, lagging(61, 61));
             },
             &["!OUT_OF_STEP"],
         ),
         ("two voters, both needed", |f| f.members.truncate(2), &["?VOTER_COUNT"]),
         ("one voter", |f| f.members.truncate(1), &["?VOTER_COUNT"]),
-        ("a learner catches up", |f| add(f, 1_042, false, seen(900, 3)), &[]),
-        ("a learner is stuck", |f| add(f, 1_042, false, seen(900, 600)), &["!LEARNER_STUCK"]),
+        ("a learner catches up", |f| add_member(f, 1_042, false, lagging(900, 3)), &[]),
+        ("a learner is stuck", |f| add_member(f, 1_042, false, lagging(900, 600)), &["!LEARNER_STUCK"]),
         ("a low disk", |f| status(f, 1).disk_is_low = true, &["!DISK_LOW"]),
         ("a late snapshot", |f| status(f, 1).last_log = 1_000, &[]),
         ("an old snapshot", |f| status(f, 1).last_log = 1_001, &["!SNAPSHOT_OLD"]),
@@ -127,26 +127,26 @@ fn each_check_finds_what_it_is_for() {
         ("a cluster that only its members know", |f| f.members.clear(), &[]),
     ];
     for (what, change, expected) in table {
-        let mut facts = well();
+        let mut facts = healthy_cluster();
         change(&mut facts);
         assert_eq!(problems(&facts), expected, "{what}");
     }
 }
 
 #[test]
-fn what_is_not_known_is_not_judged() {
-    assert_eq!(checks(&well()).len(), names().count());
-    let mut follower = ClusterFacts { progress: None, waiting: None, ..well() };
+fn checks_with_unknown_inputs_are_skipped() {
+    assert_eq!(checks(&healthy_cluster()).len(), names().count());
+    let mut follower = ClusterFacts { progress: None, waiting: None, ..healthy_cluster() };
     (0..3).for_each(|member| status(&mut follower, member).backups = None);
     let left_out = ["NO_SPARE", "OUT_OF_STEP", "LEARNER_STUCK", "BACKUP_LATE", "REPLICA_WAITING"];
-    let judged: Vec<_> = checks(&follower).into_iter().map(|check| check.name).collect();
-    assert_eq!(judged, names().filter(|name| !left_out.contains(name)).collect::<Vec<_>>());
+    let evaluated: Vec<_> = checks(&follower).into_iter().map(|check| check.name).collect();
+    assert_eq!(evaluated, names().filter(|name| !left_out.contains(name)).collect::<Vec<_>>());
 }
 
 #[test]
-fn a_replica_that_counts_no_plain_text_says_for_how_long() {
-    let said = |connections, runs_for| {
-        let mut facts = well();
+fn zero_plain_text_connections_are_reported_with_the_observation_period() {
+    let message_suffix = |connections, runs_for| {
+        let mut facts = healthy_cluster();
         (status(&mut facts, 0).plain_connections, status(&mut facts, 1).plain_connections) =
             (Some(0), Some(connections));
         status(&mut facts, 1).runs_for = runs_for;
@@ -154,15 +154,15 @@ fn a_replica_that_counts_no_plain_text_says_for_how_long() {
         let CheckResult::Warning(problem) = found.result else { panic!("it is a warning") };
         problem.rsplit_once(": ").unwrap().1.to_owned()
     };
-    assert_eq!(said(2, Some(Duration::from_secs(12))), "2");
-    assert_eq!(said(0, Some(Duration::from_secs(12))), "0, counted for 12 s", "since the last restart");
-    assert_eq!(said(0, Some(DAY)), "0, counted for 1440 min");
-    assert_eq!(said(0, None), "0, counted for 1440 min", "an earlier release does not say it");
+    assert_eq!(message_suffix(2, Some(Duration::from_secs(12))), "2");
+    assert_eq!(message_suffix(0, Some(Duration::from_secs(12))), "0, counted for 12 s", "since the last restart");
+    assert_eq!(message_suffix(0, Some(DAY)), "0, counted for 1440 min");
+    assert_eq!(message_suffix(0, None), "0, counted for 1440 min", "an earlier release does not say it");
 }
 
 #[test]
-fn what_is_wrong_comes_with_what_helps() {
-    let mut facts = well();
+fn problems_come_with_a_remedy() {
+    let mut facts = healthy_cluster();
     facts.has_leader = false;
     facts.members[1].status = None;
     facts.members[2].status = None;

@@ -44,7 +44,7 @@ use super::tail::Tail;
 use super::{seal, spare};
 use crate::raft::framing::{HangingRecord, find_hanging};
 use crate::raft::types::{Entry, Identity, LogId, StoreId, Vote};
-use crate::steady::steadily;
+use crate::steady::with_incremental_sync;
 
 mod limits {
     /// The maximum size of one of RocksDB's diagnostic log files. It is enough for several days of output.
@@ -316,7 +316,7 @@ fn database_options(options: &LogOptions) -> Options {
     settings.set_max_log_file_size(limits::INFO_LOG_BYTES);
     settings.set_keep_log_file_num(limits::INFO_LOGS);
     settings.set_stats_dump_period_sec(0);
-    steadily(settings)
+    with_incremental_sync(settings)
 }
 
 /// Restores the normal compaction threshold after startup, and reserves the spare disk space again if the start used

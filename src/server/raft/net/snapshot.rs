@@ -37,7 +37,7 @@ use crate::raft::state::manifest::{CHUNK_BYTES, Manifest};
 use crate::raft::state::record::{decode_meta, encode_meta};
 use crate::raft::state::{Shared, SnapshotDir};
 use crate::raft::types::{TypeConfig, Vote};
-use crate::steady::SteadyFile;
+use crate::steady::IncrementalSyncFile;
 
 /// The longest that either side waits for the next chunk to be sent or accepted.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -205,7 +205,7 @@ pub async fn receive(
     let path = shared.next_incoming();
     tokio::fs::create_dir(&path).await.map_err(storage_error)?;
     let snapshot = SnapshotDir::new(path.clone(), manifest.clone(), meta, true);
-    let mut file: Option<SteadyFile> = None;
+    let mut file: Option<IncrementalSyncFile> = None;
     loop {
         match next_part(parts).await? {
             Part::Head(_) => return Err(Status::invalid_argument("the snapshot stream has a second header")),
@@ -256,15 +256,15 @@ async fn next_part(parts: &mut Streaming<peer::InstallSnapshotRequest>) -> Resul
     message.and_then(|request| request.part).ok_or_else(|| Status::aborted("the snapshot's stream ended early"))
 }
 
-async fn create(path: PathBuf) -> Result<SteadyFile, Status> {
-    blocking(move || SteadyFile::new(File::create_new(&path)?, &path)).await
+async fn create(path: PathBuf) -> Result<IncrementalSyncFile, Status> {
+    blocking(move || IncrementalSyncFile::new(File::create_new(&path)?, &path)).await
 }
 
-async fn append(mut file: SteadyFile, chunk: Bytes) -> Result<SteadyFile, Status> {
+async fn append(mut file: IncrementalSyncFile, chunk: Bytes) -> Result<IncrementalSyncFile, Status> {
     blocking(move || file.write_all(&chunk).map(|()| file)).await
 }
 
-async fn close(file: Option<SteadyFile>) -> Result<(), Status> {
+async fn close(file: Option<IncrementalSyncFile>) -> Result<(), Status> {
     match file {
         Some(file) => blocking(move || file.finish()).await,
         None => Ok(()),

@@ -15,7 +15,7 @@ use rocksdb::{DB, DBCompressionType, Options, ReadOptions, WriteBatch, WriteOpti
 use super::record::{APPLIED_KEY, AppliedRecord, IDENTITY_KEY, SERVER_TAG, decode_identity, encode_identity};
 use crate::raft::framing::find_hanging;
 use crate::raft::types::Identity;
-use crate::steady::steadily;
+use crate::steady::with_incremental_sync;
 
 /// The readahead size for full scans. It fetches hundreds of rows per read instead of a few.
 const READAHEAD_BYTES: usize = 1 << 20;
@@ -248,7 +248,7 @@ fn options() -> Options {
     options.set_keep_log_file_num(2);
     options.set_max_log_file_size(4 << 20);
     let extra_options = [DELAY_BOTTOMMOST_COMPACTION, INSERT_HINTS, LARGE_BLOCKS].join(";");
-    steadily(options.get_options_from_string(extra_options).expect("RocksDB knows these options"))
+    with_incremental_sync(options.get_options_from_string(extra_options).expect("RocksDB knows these options"))
 }
 
 #[cfg(test)]
