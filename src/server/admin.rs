@@ -145,13 +145,13 @@ async fn readyz(State(admin): State<Arc<Admin>>, Query(query): Query<ReadyQuery>
         Some(replica) => replica.health.readiness(),
         None => vec![("start", CheckResult::Failed(admin.progress.borrow().clone()))],
     };
-    let (ready, text) = describe(&checks, query.verbose.is_some());
+    let (ready, text) = readiness_report(&checks, query.verbose.is_some());
     let status = if ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     (status, text).into_response()
 }
 
 /// Returns whether the replica is ready, and the response body for `/readyz`.
-fn describe(checks: &[(&str, CheckResult)], verbose: bool) -> (bool, String) {
+fn readiness_report(checks: &[(&str, CheckResult)], verbose: bool) -> (bool, String) {
     let ready = is_ready(checks);
     let mut text = String::new();
     if verbose || !ready {
@@ -294,10 +294,10 @@ mod tests {
     #[test]
     fn a_warning_does_not_make_a_replica_unready() {
         let warning = || ("disk", CheckResult::Warning("little space".to_owned()));
-        assert_eq!(describe(&[("leader", CheckResult::Passed), warning()], false), (true, "ok\n".to_owned()));
-        let (ready, text) = describe(&[("leader", CheckResult::Passed), warning()], true);
+        assert_eq!(readiness_report(&[("leader", CheckResult::Passed), warning()], false), (true, "ok\n".to_owned()));
+        let (ready, text) = readiness_report(&[("leader", CheckResult::Passed), warning()], true);
         assert!(ready && text == "[+]leader ok\n[!]disk warning: little space\nok\n", "{text}");
-        let (ready, text) = describe(&[("leader", CheckResult::Failed("silent".to_owned())), warning()], false);
+        let (ready, text) = readiness_report(&[("leader", CheckResult::Failed("silent".to_owned())), warning()], false);
         assert!(!ready && text.starts_with("[-]leader failed: silent\n[!]disk"), "{text}");
     }
 }

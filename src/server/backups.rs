@@ -174,7 +174,7 @@ impl Backups {
         let found = tokio::task::spawn_blocking(move || {
             // This records the mount at startup, although the next backup may not be due for a long time.
             mount::check(&directory.path, &directory.data_dir)?;
-            directory.written(&cluster, FINISHED_SUFFIX)
+            directory.list_files(&cluster, FINISHED_SUFFIX)
         });
         Ok(found.await.map_err(io::Error::other)??.pop())
     }
@@ -233,7 +233,7 @@ impl BackupFile {
 
 impl BackupDirectory {
     /// Lists the files with the suffix `end` that this replica wrote for `cluster`, oldest first.
-    fn written(&self, cluster: &str, end: &str) -> io::Result<Vec<BackupFile>> {
+    fn list_files(&self, cluster: &str, end: &str) -> io::Result<Vec<BackupFile>> {
         access(&self.path, Access::WRITE_OK | Access::EXEC_OK)?;
         let mut found = Vec::new();
         for item in fs::read_dir(&self.path)? {
@@ -266,7 +266,7 @@ impl BackupDirectory {
     fn write(&self, snapshot: &SnapshotDir, changed: SystemTime) -> io::Result<PathBuf> {
         let (cluster, revision) = (&snapshot.manifest().cluster, snapshot.manifest().revision);
         // Remove partial files left by a crash.
-        self.written(cluster, PARTIAL_SUFFIX)?.iter().try_for_each(|left| fs::remove_file(&left.path))?;
+        self.list_files(cluster, PARTIAL_SUFFIX)?.iter().try_for_each(|left| fs::remove_file(&left.path))?;
         mount::check(&self.path, &self.data_dir)?;
         self.check_free_space(snapshot)?;
         let name = format!("{NAME_PREFIX}{}-{revision:012}-{}", short_cluster_id(cluster), self.writer);
@@ -281,7 +281,7 @@ impl BackupDirectory {
         let _ = File::open(&partial).and_then(|file| file.set_modified(changed));
         fs::rename(&partial, &path)?;
         File::open(&self.path)?.sync_all()?;
-        let all = self.written(cluster, FINISHED_SUFFIX)?;
+        let all = self.list_files(cluster, FINISHED_SUFFIX)?;
         let too_many = all.len().saturating_sub(self.keep);
         all.iter().take(too_many).try_for_each(|old| fs::remove_file(&old.path))?;
         Ok(path)
@@ -342,7 +342,7 @@ mod tests {
     fn retention_deletes_only_this_replicas_oldest_backups() {
         let (state, target) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let directory = directory(target.path());
-        assert_eq!(directory.written(CLUSTER, FINISHED_SUFFIX).unwrap(), []);
+        assert_eq!(directory.list_files(CLUSTER, FINISHED_SUFFIX).unwrap(), []);
         let others = [
             "notes",
             // Files of another cluster's replica with the same address, and of another replica in this cluster.
@@ -367,7 +367,7 @@ mod tests {
         let full = BackupDirectory { reserve: u64::MAX, ..directory.clone() };
         assert!(full.write(&snapshot(state.path(), CLUSTER, 901), changed).is_err(), "the disk reserve must stay free");
         assert_eq!(names(target.path()), expected);
-        let newest = directory.written(CLUSTER, FINISHED_SUFFIX).unwrap().pop().unwrap();
+        let newest = directory.list_files(CLUSTER, FINISHED_SUFFIX).unwrap().pop().unwrap();
         assert_eq!(newest.revision, 900);
         assert_eq!(fs::metadata(&newest.path).unwrap().modified().unwrap(), changed);
         archive::Archive::open(File::open(newest.path).unwrap()).unwrap().unpack(None).unwrap();
@@ -403,7 +403,7 @@ mod tests {
     fn missing_directory_is_not_created() {
         let temporary = tempfile::tempdir().unwrap();
         let directory = directory(&temporary.path().join("mount"));
-        assert!(directory.written(CLUSTER, FINISHED_SUFFIX).is_err());
+        assert!(directory.list_files(CLUSTER, FINISHED_SUFFIX).is_err());
         assert!(!directory.path.exists());
     }
 

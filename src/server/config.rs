@@ -251,7 +251,7 @@ impl TlsSettings {
     }
 
     /// Validates the TLS settings. Returns each violation with the key to change.
-    fn rules(&self) -> Vec<(&'static str, String)> {
+    fn rule_violations(&self) -> Vec<(&'static str, String)> {
         let own = [("tls.cert", &self.cert), ("tls.key", &self.key), ("tls.ca", &self.ca)];
         let for_clients = [("tls.client_cert", &self.client_cert), ("tls.client_key", &self.client_key)];
         let mut found = Vec::new();
@@ -279,7 +279,7 @@ impl ServerConfig {
     pub fn load(sources: &Sources) -> Result<Self, ConfigError> {
         let settings = SCHEMA.read(sources)?;
         let config: Self = settings.build()?;
-        settings.judge(config.rules())?;
+        settings.judge(config.rule_violations())?;
         Ok(config)
     }
 
@@ -335,7 +335,7 @@ impl ServerConfig {
     }
 
     /// Checks the rules that involve several keys. Returns each violation with the key to change.
-    fn rules(&self) -> Vec<(&'static str, String)> {
+    fn rule_violations(&self) -> Vec<(&'static str, String)> {
         let mut found = Vec::new();
         match self.replica_id {
             Some(id) if !self.cluster.contains_key(&id) => {
@@ -372,7 +372,7 @@ impl ServerConfig {
                 found.push((key, format!("{address} is already used by another listener")));
             }
         }
-        found.extend(self.tls.rules());
+        found.extend(self.tls.rule_violations());
         let raft = &self.raft;
         if raft.election_min_ms < 2 * raft.heartbeat_ms {
             found.push(("raft.election_min_ms", "must be at least twice raft.heartbeat_ms".to_owned()));

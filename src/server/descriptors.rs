@@ -9,7 +9,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 const RESERVED_DESCRIPTORS: u64 = 512;
 
 /// Raises the soft limit on open files to the hard limit.
-pub(crate) fn raise() {
+pub(crate) fn raise_open_file_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     if current == maximum {
         return;
@@ -20,7 +20,7 @@ pub(crate) fn raise() {
 }
 
 /// Returns how many client connections may be open at once, at most `wanted`.
-pub(crate) fn connections(wanted: usize) -> usize {
+pub(crate) fn connection_limit(wanted: usize) -> usize {
     let current = getrlimit(Resource::Nofile).current;
     current.map_or(wanted, |current| usize::try_from(available_for_connections(current)).unwrap_or(wanted).min(wanted))
 }

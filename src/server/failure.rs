@@ -281,9 +281,9 @@ fn add_request_details(failure: Failure, refusal: Refusal) -> Failure {
         | Refusal::WaiterExpired { request }
         | Refusal::RequestCancelled { request }
         | Refusal::RequestTooOld { request }
-        | Refusal::RequestIdReused { request } => failure.with("request_id", id(&request)),
+        | Refusal::RequestIdReused { request } => failure.with("request_id", format_request_id(&request)),
         Refusal::WindowTooLong { request, latest } => {
-            failure.with("request_id", id(&request)).with("latest_ms", latest.0)
+            failure.with("request_id", format_request_id(&request)).with("latest_ms", latest.0)
         }
         Refusal::WaiterNotFound { waiter } => failure.with("waiter", waiter),
         Refusal::TooManyOutcomes { limit } | Refusal::TooManyAccounts { limit } => failure.with("limit", limit),
@@ -297,7 +297,7 @@ fn add_request_details(failure: Failure, refusal: Refusal) -> Failure {
     }
 }
 
-fn id(request: &remuda_registry::RequestId) -> String {
+fn format_request_id(request: &remuda_registry::RequestId) -> String {
     remuda_wire::convert::request::id_out(request)
 }
 

@@ -125,12 +125,12 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
     let raft = RaftRuntime::start().map_err(ServeError::Threads)?;
     let result = run_with_raft_runtime(&raft, config, shutdown).await;
     // Wait for the threads even after an error, because RocksDB aborts a process that exits while they still use it.
-    raft.end().await;
+    raft.shutdown().await;
     result
 }
 
 async fn run_with_raft_runtime(raft: &RaftRuntime, mut config: ServerConfig, shutdown: CancellationToken) -> Result<(), ServeError> {
-    descriptors::raise();
+    descriptors::raise_open_file_limit();
     let clients = reserve_port("client", config.listen.client)?;
     // The configured port may be 0, in which case the operating system has chosen one.
     config.listen.client = clients.local_addr().unwrap_or(config.listen.client);

@@ -226,7 +226,7 @@ impl Liveness {
                 "too many agents fell silent at once, as if the network had failed: keeping their sessions for now"
             );
         }
-        let mut batches = node.read(|state| batches(&expired.sessions, |session| state.workers_in(session)));
+        let mut batches = node.read(|state| end_session_batches(&expired.sessions, |session| state.workers_in(session)));
         if !expired.waiters.is_empty() {
             batches.push(expired.waiters.into_iter().map(|waiter| Command::DropWaiter { waiter }).collect());
         }
@@ -324,7 +324,7 @@ fn millis(duration: Duration) -> u64 {
 
 /// Builds the commands that end `sessions`, split into batches so that no log entry affects many more workers than one
 /// agent may have.
-fn batches(sessions: &[SessionId], workers: impl Fn(SessionId) -> usize) -> Vec<Vec<Command>> {
+fn end_session_batches(sessions: &[SessionId], workers: impl Fn(SessionId) -> usize) -> Vec<Vec<Command>> {
     let (mut batches, mut touched) = (Vec::<Vec<Command>>::new(), 0);
     for &session in sessions {
         let worker_count = workers(session);
@@ -351,7 +351,7 @@ mod tests {
     fn large_sessions_are_ended_in_separate_entries() {
         let sizes = |workers: &[usize]| {
             let sessions: Vec<_> = (0..workers.len()).map(|number| SessionId(number as u64)).collect();
-            let batches = batches(&sessions, |session| workers[usize::try_from(session.0).unwrap()]);
+            let batches = end_session_batches(&sessions, |session| workers[usize::try_from(session.0).unwrap()]);
             batches.iter().map(Vec::len).collect::<Vec<_>>()
         };
         assert_eq!(sizes(&[]), Vec::<usize>::new());

@@ -51,7 +51,7 @@ impl CountChange {
     }
 
     /// Combines this period with the `earlier` period that directly precedes it.
-    fn after(self, earlier: Self) -> Self {
+    fn combined_with_earlier(self, earlier: Self) -> Self {
         Self { change: earlier.change + self.change, least: earlier.least.min(earlier.change + self.least) }
     }
 }
@@ -67,7 +67,7 @@ struct Minute {
 
 impl Minute {
     /// Merges an earlier part of the same minute into this one.
-    fn after(&mut self, earlier: &Self) {
+    fn merge_earlier(&mut self, earlier: &Self) {
         self.free = self.free.after(earlier.free);
         self.waiting = self.waiting.after(earlier.waiting);
         add(&mut self.waits, &earlier.waits);
@@ -93,7 +93,7 @@ struct PoolActivity(BTreeMap<PoolId, Hour>);
 impl PoolActivity {
     /// Counts the events of one log entry.
     fn add(&mut self, events: &[Event]) {
-        let waits = waits(events);
+        let waits = wait_times_by_epoch(events);
         for event in events {
             let at = event.wall_ms / MINUTE_MS;
             match &event.fact {
@@ -144,7 +144,7 @@ impl PoolActivity {
 
 /// Returns the wait time of each lease in `events` that was granted to a waiter, keyed by epoch. The wait time is in a
 /// `WaiterEnded` event, which follows the waiter's leases and names the first of them.
-fn waits(events: &[Event]) -> BTreeMap<Token, Millis> {
+fn wait_times_by_epoch(events: &[Event]) -> BTreeMap<Token, Millis> {
     let (mut found, mut ended) = (BTreeMap::new(), None);
     for event in events.iter().rev() {
         match &event.fact {
@@ -436,7 +436,7 @@ mod tests {
         let end = WaiterEnd::Granted { worker: WorkerId::new("ci", "w-1"), epoch: Token(5) };
         let (pool, waiter, waited) = (PoolId::from("ci"), WaiterId(1), Millis(1_500));
         let served = event(1, Fact::WaiterEnded { pool, waiter, request: None, end, waited });
-        let found = waits(&[leased(4), leased(5), leased(6), served, leased(7)]);
+        let found = wait_times_by_epoch(&[leased(4), leased(5), leased(6), served, leased(7)]);
         assert_eq!(found, BTreeMap::from([(Token(5), waited), (Token(6), waited)]));
     }
 

@@ -22,13 +22,13 @@ pub(crate) struct Portion {
 
 impl Default for Portion {
     fn default() -> Self {
-        Self::of(BYTES_MAX)
+        Self::with_capacity(BYTES_MAX)
     }
 }
 
 impl Portion {
     /// Creates an empty portion with a capacity of `bytes`.
-    pub(crate) fn of(bytes: usize) -> Self {
+    pub(crate) fn with_capacity(bytes: usize) -> Self {
         Self { left: bytes, empty: true }
     }
 
@@ -51,10 +51,10 @@ mod tests {
     #[test]
     fn only_the_first_item_may_exceed_the_limit() {
         let item = |bytes: usize| "x".repeat(bytes);
-        let mut portion = Portion::of(100);
+        let mut portion = Portion::with_capacity(100);
         assert!(portion.takes(&item(500)), "the first");
         assert!(!portion.takes(&item(0)), "it is full");
-        let mut portion = Portion::of(100);
+        let mut portion = Portion::with_capacity(100);
         let taken = (0..10).filter(|_| portion.takes(&item(30))).count();
         assert_eq!(taken, 2, "of 38 bytes each");
     }

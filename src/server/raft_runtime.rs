@@ -54,7 +54,7 @@ impl RaftRuntime {
     }
 
     /// Cancels the runtime's tasks and waits for its threads to exit.
-    pub(crate) async fn end(mut self) {
+    pub(crate) async fn shutdown(mut self) {
         if let Some(runtime) = self.0.take() {
             // The task fails only if it panics, and panics are logged where they happen.
             let _ = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(SHUTDOWN_TIMEOUT)).await;

@@ -150,7 +150,7 @@ impl Renewals {
         if waiting.is_empty() {
             return std::future::ready(()).boxed();
         }
-        let (requests, groups) = commands(waiting);
+        let (requests, groups) = pack_into_commands(waiting);
         self.metrics.count_renewals(groups.iter().flatten().map(|request| request.renewals.len()).sum());
         let mut proposal = self.node.propose(requests, Instant::now() + limits::PROPOSE_TIMEOUT);
         // The first poll puts the requests into the leader's queue. If there is no leader, no lease can expire in the
@@ -191,7 +191,7 @@ fn is_unconfirmed(state: &State, renewal: &Renewal) -> bool {
 
 /// Packs requests into commands of bounded size without splitting any request. Returns the commands and the requests
 /// that each one contains.
-fn commands(waiting: Vec<RenewalRequest>) -> (Vec<Request>, Vec<Vec<RenewalRequest>>) {
+fn pack_into_commands(waiting: Vec<RenewalRequest>) -> (Vec<Request>, Vec<Vec<RenewalRequest>>) {
     let mut commands: Vec<Vec<Renewal>> = Vec::new();
     let mut groups: Vec<Vec<RenewalRequest>> = Vec::new();
     for request in waiting {
@@ -254,7 +254,7 @@ mod tests {
 
     #[test]
     fn commands_are_bounded_and_requests_stay_whole() {
-        let (requests, groups) = commands(vec![request(600), request(400), request(1), request(1_000)]);
+        let (requests, groups) = pack_into_commands(vec![request(600), request(400), request(1), request(1_000)]);
         assert_eq!(requests.len(), 3);
         let sizes =
             |group: &Vec<RenewalRequest>| group.iter().map(|request| request.renewals.len()).collect::<Vec<_>>();

@@ -146,7 +146,7 @@ pub fn routes(replica: &Arc<Replica>) -> Result<(Routes, HealthReporter), tonic_
 }
 
 /// Configures HTTP/2 for a connection whose calls are started in `tasks`.
-fn http(tasks: &JointTasks) -> Builder<JointTasks> {
+fn http2_builder(tasks: &JointTasks) -> Builder<JointTasks> {
     let mut builder = Builder::new(tasks.clone()).http2_only();
     builder
         .http2()
@@ -161,7 +161,7 @@ fn http(tasks: &JointTasks) -> Builder<JointTasks> {
 /// Accepts connections until the replica closes, then waits a short time for them to finish.
 pub async fn serve(listener: TcpListener, routes: Routes, replica: Arc<Replica>) {
     let graceful = GracefulShutdown::new();
-    let limit = ConnectionLimit::new(descriptors::connections(limits::CONNECTIONS_MAX));
+    let limit = ConnectionLimit::new(descriptors::connection_limit(limits::CONNECTIONS_MAX));
     let newcomers = Arc::<Newcomers>::default();
     loop {
         let accepted = async {
@@ -184,7 +184,7 @@ pub async fn serve(listener: TcpListener, routes: Routes, replica: Arc<Replica>)
         let service = CallMiddleware::new(routes.clone(), replica.clone(), party.clone());
         let service = TowerToHyperService::new(service);
         let (tasks, watcher, replica) = (JointTasks::default(), graceful.watcher(), replica.clone());
-        let builder = http(&tasks);
+        let builder = http2_builder(&tasks);
         tasks.execute(async move {
             let _permit = permit;
             let established = tokio::select! {
@@ -241,7 +241,7 @@ pub async fn serve_socket(socket: UnixListener, routes: Routes, replica: Arc<Rep
         let service = CallMiddleware::new(routes.clone(), replica.clone(), party);
         let tasks = JointTasks::default();
         let served =
-            http(&tasks).serve_connection(TokioIo::new(stream), TowerToHyperService::new(service)).into_owned();
+            http2_builder(&tasks).serve_connection(TokioIo::new(stream), TowerToHyperService::new(service)).into_owned();
         let closing = replica.closing.clone();
         tasks.execute(async move {
             tokio::select! {
@@ -322,7 +322,7 @@ mod tests {
             let (_reporter, health) = tonic_health::server::health_reporter();
             let service = TowerToHyperService::new(Routes::new(health).prepare());
             let (stream, _) = listener.accept().await.unwrap();
-            http(&JointTasks::default()).serve_connection(TokioIo::new(stream), service).into_owned().await
+            http2_builder(&JointTasks::default()).serve_connection(TokioIo::new(stream), service).into_owned().await
         });
         assert!(cancelled_calls::next_is_answered(port).await, "the connection has ended");
     }

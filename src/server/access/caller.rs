@@ -253,7 +253,7 @@ impl Caller {
             }
             Identity::Account(proposer) => proposer,
         };
-        let (role, expired) = state.role_of(account, secret, now).ok_or_else(|| unknown(account))?;
+        let (role, expired) = state.role_of(account, secret, now).ok_or_else(|| unknown_account_error(account))?;
         if expired {
             let message = format!("the access token of account {account} has expired");
             return Err(Failure::new(reasons::TOKEN_EXPIRED, message).with("account", account));
@@ -275,7 +275,7 @@ impl Caller {
             None if matches!(about, About::None) && !matches!(rule, Rule::Cluster(_)) => "its pools".to_owned(),
             None => "all pools; specify one of your pools if the call accepts one".to_owned(),
         };
-        let needed = rule.needs();
+        let needed = rule.required_role();
         let message = format!("account {account} is a {role}; this needs role {needed} for {pools}");
         let failure = Failure::new(reasons::ROLE_MISSING, message).with("account", account).with("role", role);
         Err(failure.with("needed_role", needed).with("pool", pools))

@@ -143,7 +143,7 @@ impl Access {
         let rule = table::rule(method);
         let who = match origin {
             Origin::Socket { uid } => Identity::Trusted(Some(format!("local/{uid}"))),
-            Origin::Port(_) | Origin::Pages => self.who(node, presented, deadline).await?,
+            Origin::Port(_) | Origin::Pages => self.authenticate(node, presented, deadline).await?,
         };
         // Trusted callers pass through, so that the services report an unknown method themselves.
         let unknown = || Failure::new(reasons::UNKNOWN_METHOD, reasons::UNKNOWN_METHOD.meaning);
@@ -154,7 +154,7 @@ impl Access {
             self.catch_up(node, deadline).await?;
         }
         let share = match &who {
-            Identity::Account(proposer) => Some(taken(self.calls.take(&proposer.account, 1))?),
+            Identity::Account(proposer) => Some(require_share(self.calls.take(&proposer.account, 1))?),
             Identity::Trusted(_) | Identity::Anonymous => None,
         };
         let caller = Arc::new(Caller::new(who, rule, share));
@@ -164,7 +164,7 @@ impl Access {
         Ok(caller)
     }
 
-    async fn who(&self, node: &Node, presented: Option<HeaderValue>, deadline: Instant) -> Result<Identity, Failure> {
+    async fn authenticate(&self, node: &Node, presented: Option<HeaderValue>, deadline: Instant) -> Result<Identity, Failure> {
         let anonymous = if self.required { Identity::Anonymous } else { Identity::Trusted(None) };
         let token = presented.map(|value| AccessToken::from_header(value.as_bytes())).transpose();
         let token = token.map_err(|malformed| Failure::new(reasons::TOKEN_UNKNOWN, malformed.to_string()))?;
@@ -179,7 +179,7 @@ impl Access {
             // The account may be newer than this replica's state.
             self.catch_up(node, deadline).await?;
             if !is_known() {
-                return Err(unknown(&account));
+                return Err(unknown_account_error(&account));
             }
         }
         Ok(Identity::Account(Proposer { account, secret }))
@@ -215,14 +215,14 @@ impl Access {
     fn take(&self, of: &Arc<Quota>, count: usize) -> Result<Option<Share>, Failure> {
         let caller = caller();
         let account = caller.account().map(|proposer| &proposer.account);
-        account.map(|account| taken(of.take(account, count))).transpose()
+        account.map(|account| require_share(of.take(account, count))).transpose()
     }
 
     /// Writes a call to the audit log if it was denied or is a privileged call by a named caller.
     pub fn record(&self, caller: Option<&Caller>, method: &str, origin: Origin, code: Code) {
         let is_refused = matches!(code, Code::Unauthenticated | Code::PermissionDenied);
         let notable = |caller: &Caller| {
-            caller.rule == Rule::Team || matches!(caller.rule.needs(), Role::Operator | Role::Admin | Role::Join)
+            caller.rule == Rule::Team || matches!(caller.rule.required_role(), Role::Operator | Role::Admin | Role::Join)
         };
         if is_refused || caller.is_some_and(|caller| caller.has_name() && notable(caller)) {
             let (actor, from) = (caller.map_or_else(|| "nobody".to_owned(), Caller::name), origin.to_string());
@@ -277,13 +277,13 @@ impl Drop for Share {
 }
 
 /// Converts a failed reservation into a TOO_MANY_CALLS error.
-fn taken(share: Option<Share>) -> Result<Share, Failure> {
+fn require_share(share: Option<Share>) -> Result<Share, Failure> {
     share.ok_or_else(|| {
         Failure::new(reasons::TOO_MANY_CALLS, "this account has too many calls in flight on this replica")
     })
 }
 
-fn unknown(account: &AccountId) -> Failure {
+fn unknown_account_error(account: &AccountId) -> Failure {
     if account.agent().is_some() {
         return Failure::new(reasons::AGENT_NOT_ENROLLED, format!("{account} has no account")).with("account", account);
     }

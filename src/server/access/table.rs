@@ -45,7 +45,7 @@ impl Rule {
     }
 
     /// Returns the role to name in the error when this rule denies a caller.
-    pub(super) fn needs(self) -> Role {
+    pub(super) fn required_role(self) -> Role {
         match self {
             Self::Anybody | Self::ViewerOrAgent => Role::Viewer,
             Self::Role(needed) | Self::Cluster(needed) => needed,

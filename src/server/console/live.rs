@@ -194,7 +194,7 @@ impl LiveStream {
         let mut ready = VecDeque::new();
         let after = revision_of(&replica.node.cluster_id(), resumed);
         if after.is_none() && !resumed.is_empty() {
-            ready.push_back(message("gone", None, &json!({})));
+            ready.push_back(format_event("gone", None, &json!({})));
         }
         // A new page loads its data after the stream is open, so it misses nothing in between.
         let next = Revision(after.unwrap_or(head).0 + 1);
@@ -251,7 +251,7 @@ impl LiveStream {
         let stale = !self.replica.health.has_contact();
         if stale {
             let age = self.replica.node.clock().contact_age().map_or(0, |age| age.as_millis());
-            self.ready.push_back(message("stale", None, &json!({ "ageMs": u64::try_from(age).unwrap_or(u64::MAX) })));
+            self.ready.push_back(format_event("stale", None, &json!({ "ageMs": u64::try_from(age).unwrap_or(u64::MAX) })));
         }
         let last_state = json!({ "pools": self.pools(), "stale": stale });
         let sent_recently = self.state_sent_at.is_some_and(|at| at.elapsed() < limits::STATE_RESEND_INTERVAL);
@@ -269,7 +269,7 @@ impl LiveStream {
             "build": *files::BUILD,
         });
         // All processed changes are already queued, so the stream can be resumed from this message.
-        self.ready.push_back(message("state", Some(&self.token()), &state));
+        self.ready.push_back(format_event("state", Some(&self.resume_token()), &state));
         (self.last_state, self.state_sent_at) = (last_state, Some(Instant::now()));
     }
 
@@ -300,11 +300,11 @@ impl LiveStream {
             match self.replica.hub.since(self.next, limits::MAX_BATCHES) {
                 RecentEvents::Earlier => {
                     self.next = Revision(self.replica.hub.head().0 + 1);
-                    self.ready.push_back(message("gone", Some(&self.token()), &json!({})));
+                    self.ready.push_back(format_event("gone", Some(&self.resume_token()), &json!({})));
                     return;
                 }
                 RecentEvents::Batches { batches, through } => {
-                    batches.iter().for_each(|batch| self.take(batch, &mut changes));
+                    batches.iter().for_each(|batch| self.add_batch(batch, &mut changes));
                     self.next = self.next.max(Revision(through.0 + 1));
                     if batches.len() < limits::MAX_BATCHES {
                         break;
@@ -312,7 +312,7 @@ impl LiveStream {
                 }
             }
         }
-        let token = self.token();
+        let token = self.resume_token();
         let Changes { workers, events, routine, more } = changes;
         let happened = !events.is_empty() || !routine.is_empty();
         if !workers.is_empty() {
@@ -324,15 +324,15 @@ impl LiveStream {
             let workers: Value = workers.iter().filter_map(|worker| to_json("remuda.v1.Worker", worker)).collect();
             // Only the last message of a batch carries the resume token, so an interrupted batch is sent again in full.
             let id = (!happened).then_some(token.as_str());
-            self.ready.push_back(message("workers", id, &json!({ "workers": workers, "gone": gone })));
+            self.ready.push_back(format_event("workers", id, &json!({ "workers": workers, "gone": gone })));
         }
         if happened {
             let events = json!({ "events": events, "routine": routine, "more": more });
-            self.ready.push_back(message("events", Some(&token), &events));
+            self.ready.push_back(format_event("events", Some(&token), &events));
         }
     }
 
-    fn take(&self, batch: &Batch, changes: &mut Changes) {
+    fn add_batch(&self, batch: &Batch, changes: &mut Changes) {
         let is_own = |event: &Event| pool_of(&event.fact).map_or(self.own.is_all(), |pool| self.own.covers(pool));
         for (ordinal, event) in (0_u32..).zip(batch.events.iter()).filter(|(_, event)| is_own(event)) {
             changes.workers.extend(event.fact.worker().filter(|worker| self.shown.has(worker)).cloned());
@@ -350,7 +350,7 @@ impl LiveStream {
     }
 
     /// Returns the token that resumes the stream after the last processed revision.
-    fn token(&self) -> String {
+    fn resume_token(&self) -> String {
         resume::token(&self.replica.node.cluster_id(), Revision(self.next.0.saturating_sub(1)))
     }
 }
@@ -362,7 +362,7 @@ fn revision_of(cluster: &str, id: &str) -> Option<Revision> {
 }
 
 /// Formats a server-sent event. Compact JSON contains no line breaks, so the data fits on one line.
-fn message(kind: &str, id: Option<&str>, data: &Value) -> String {
+fn format_event(kind: &str, id: Option<&str>, data: &Value) -> String {
     let id = id.map(|id| format!("id: {id}\n")).unwrap_or_default();
     format!("event: {kind}\n{id}data: {data}\n\n")
 }
@@ -374,9 +374,9 @@ mod tests {
     #[test]
     fn messages_are_server_sent_events() {
         let data = json!({ "text": "a\nb\u{2028}" });
-        let text = message("events", Some("x"), &data);
+        let text = format_event("events", Some("x"), &data);
         assert_eq!(text, "event: events\nid: x\ndata: {\"text\":\"a\\nb\u{2028}\"}\n\n");
-        assert_eq!(message("gone", None, &json!({})), "event: gone\ndata: {}\n\n");
+        assert_eq!(format_event("gone", None, &json!({})), "event: gone\ndata: {}\n\n");
     }
 
     #[test]

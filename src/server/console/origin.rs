@@ -70,30 +70,30 @@ pub(super) fn host(authority: &str) -> &str {
     }
 }
 
-fn text(headers: &HeaderMap, name: impl header::AsHeaderName) -> Option<&str> {
+fn header_text(headers: &HeaderMap, name: impl header::AsHeaderName) -> Option<&str> {
     headers.get(name)?.to_str().ok()
 }
 
 /// Returns the host name in the `Host` header, in lower case.
-fn name(headers: &HeaderMap) -> String {
-    host(text(headers, header::HOST).unwrap_or_default()).to_ascii_lowercase()
+fn request_host_name(headers: &HeaderMap) -> String {
+    host(header_text(headers, header::HOST).unwrap_or_default()).to_ascii_lowercase()
 }
 
 /// Returns `true` if the `Host` header is `localhost` or a loopback address.
 pub(super) fn is_loopback(headers: &HeaderMap) -> bool {
-    let name = name(headers);
+    let name = request_host_name(headers);
     let address = name.trim_matches(['[', ']']).parse::<IpAddr>();
     name == "localhost" || address.is_ok_and(|address| address.is_loopback())
 }
 
 /// Returns `true` if the calling page was loaded over HTTPS, possibly through a proxy.
 pub(super) fn is_secure(headers: &HeaderMap) -> bool {
-    text(headers, header::ORIGIN).is_some_and(|origin| origin.starts_with("https://"))
+    header_text(headers, header::ORIGIN).is_some_and(|origin| origin.starts_with("https://"))
 }
 
 /// Rejects requests whose `Host` is neither loopback nor one of this replica's names.
 fn check_host(names: &[String], headers: &HeaderMap) -> Result<(), Refusal> {
-    if is_loopback(headers) || names.contains(&name(headers)) {
+    if is_loopback(headers) || names.contains(&request_host_name(headers)) {
         return Ok(());
     }
     Err((StatusCode::MISDIRECTED_REQUEST, UNKNOWN_HOST_MESSAGE))
@@ -102,21 +102,21 @@ fn check_host(names: &[String], headers: &HeaderMap) -> Result<(), Refusal> {
 /// Rejects API requests that do not come from a console page.
 fn check_origin(method: &Method, headers: &HeaderMap) -> Result<(), Refusal> {
     const FOREIGN: Refusal = (StatusCode::FORBIDDEN, "only the console's own pages may call this");
-    let site = text(headers, "sec-fetch-site");
+    let site = header_text(headers, "sec-fetch-site");
     if site.is_some_and(|site| site != "same-origin") {
         return Err(FOREIGN);
     }
     if method == Method::GET {
         return Ok(());
     }
-    let is_json = text(headers, header::CONTENT_TYPE).is_some_and(|kind| kind.starts_with("application/json"));
+    let is_json = header_text(headers, header::CONTENT_TYPE).is_some_and(|kind| kind.starts_with("application/json"));
     if !is_json {
         return Err((StatusCode::UNSUPPORTED_MEDIA_TYPE, "the request must be application/json"));
     }
-    let origin = text(headers, header::ORIGIN).unwrap_or_default();
+    let origin = header_text(headers, header::ORIGIN).unwrap_or_default();
     let from = origin.strip_prefix("http://").or_else(|| origin.strip_prefix("https://"));
-    let Some(from) = from.filter(|_| text(headers, "remuda-console") == Some("1")) else { return Err(FOREIGN) };
-    let requested_host = text(headers, header::HOST).unwrap_or_default();
+    let Some(from) = from.filter(|_| header_text(headers, "remuda-console") == Some("1")) else { return Err(FOREIGN) };
+    let requested_host = header_text(headers, header::HOST).unwrap_or_default();
     // Proxies may strip the port. If the browser reports a same-origin request, matching host names are enough.
     let own = from.eq_ignore_ascii_case(requested_host)
         || (site.is_some() && host(from).eq_ignore_ascii_case(host(requested_host)));

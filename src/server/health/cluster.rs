@@ -167,7 +167,7 @@ fn majority(voters: usize) -> usize {
 }
 
 /// Formats a list of members for a message, such as `replicas 2 (b:7401), 3 (c:7401)`.
-fn name(members: &[&MemberFacts]) -> String {
+fn format_members(members: &[&MemberFacts]) -> String {
     let named: Vec<_> = members.iter().map(|member| format!("{} ({})", member.id, member.endpoint)).collect();
     format!("{} {}", if named.len() == 1 { "replica" } else { "replicas" }, named.join(", "))
 }
@@ -184,7 +184,7 @@ impl ClusterFacts {
     }
 }
 
-fn leader(facts: &ClusterFacts) -> Finding {
+fn check_leader(facts: &ClusterFacts) -> Finding {
     if facts.has_leader {
         return passed();
     }
@@ -194,7 +194,7 @@ fn leader(facts: &ClusterFacts) -> Finding {
     if responding < needed && !silent.is_empty() {
         let remedy = format!(
             "Start {}: `sudo systemctl start remuda-server`. Only if their disks are permanently lost, run `remuda recover`",
-            name(&silent)
+            format_members(&silent)
         );
         return failed(format!("{responding} of {voters} voters respond, but {needed} are needed"), remedy);
     }
@@ -204,7 +204,7 @@ fn leader(facts: &ClusterFacts) -> Finding {
     )
 }
 
-fn spare(facts: &ClusterFacts) -> Finding {
+fn check_spare_voter(facts: &ClusterFacts) -> Finding {
     let progress = facts.progress.as_ref()?;
     let voters = facts.members_where(|member| member.votes).len();
     let is_missing = |id: ReplicaId| progress.get(&id).is_none_or(|progress| !progress.in_step);
@@ -220,12 +220,12 @@ fn spare(facts: &ClusterFacts) -> Finding {
         format!(
             "Start {}: `sudo systemctl start remuda-server`. If a machine is gone: `remuda cluster add` a new one, then \
              `remuda cluster remove` the old one",
-            name(&missing)
+            format_members(&missing)
         ),
     )
 }
 
-fn voters_in_step(facts: &ClusterFacts) -> Finding {
+fn check_voters_in_sync(facts: &ClusterFacts) -> Finding {
     let progress = facts.progress.as_ref()?;
     let is_late =
         |id: ReplicaId| progress.get(&id).is_some_and(|progress| progress.out_of_step_for >= limits::MAX_OUT_OF_SYNC);
@@ -234,13 +234,13 @@ fn voters_in_step(facts: &ClusterFacts) -> Finding {
         return passed();
     }
     failed(
-        format!("{}: out of sync for more than a minute", name(&late)),
+        format!("{}: out of sync for more than a minute", format_members(&late)),
         "Check the replica's log: `journalctl -u remuda-server`. If the machine is gone: `remuda cluster add` a new one, then \
          `remuda cluster remove` the old one",
     )
 }
 
-fn learners(facts: &ClusterFacts) -> Finding {
+fn check_learners(facts: &ClusterFacts) -> Finding {
     let progress = facts.progress.as_ref()?;
     let is_stuck =
         |id: ReplicaId| progress.get(&id).is_some_and(|progress| progress.stuck_for >= limits::MAX_LEARNER_STALL);
@@ -249,12 +249,12 @@ fn learners(facts: &ClusterFacts) -> Finding {
         return passed();
     }
     failed(
-        format!("{}: joining, but has received no new data for ten minutes", name(&stuck)),
+        format!("{}: joining, but has received no new data for ten minutes", format_members(&stuck)),
         "Check the replica's log: `journalctl -u remuda-server`. To cancel the join, run `remuda cluster remove`",
     )
 }
 
-fn disks(facts: &ClusterFacts) -> Finding {
+fn check_disks(facts: &ClusterFacts) -> Finding {
     let low = facts.members_reporting(|status| status.disk_is_low);
     if low.is_empty() {
         return passed();
@@ -262,25 +262,25 @@ fn disks(facts: &ClusterFacts) -> Finding {
     failed(
         format!(
             "{}: free disk space is below `storage.disk_reserve_bytes`, so new leases are refused there",
-            name(&low)
+            format_members(&low)
         ),
         "Free up space on the disk that holds `data_dir`; check it with `df -h`",
     )
 }
 
-fn snapshots(facts: &ClusterFacts) -> Finding {
+fn check_snapshots(facts: &ClusterFacts) -> Finding {
     let bound = facts.snapshot_entries.saturating_mul(limits::SNAPSHOT_AGE_FACTOR);
     let old = facts.members_reporting(|status| status.last_log.saturating_sub(status.snapshot) > bound);
     if old.is_empty() {
         return passed();
     }
     failed(
-        format!("{}: the newest snapshot is more than {bound} entries old, so the log on disk grows", name(&old)),
+        format!("{}: the newest snapshot is more than {bound} entries old, so the log on disk grows", format_members(&old)),
         "Low disk space is the usual cause. For other causes, check the log: `journalctl -u remuda-server --grep snapshot`",
     )
 }
 
-fn states(facts: &ClusterFacts) -> Finding {
+fn check_divergence(facts: &ClusterFacts) -> Finding {
     let Some(revision) = facts.diverged else { return passed() };
     failed(
         format!("the replicas have different states at revision {revision}, so writes are blocked"),
@@ -288,7 +288,7 @@ fn states(facts: &ClusterFacts) -> Finding {
     )
 }
 
-fn backups(facts: &ClusterFacts) -> Finding {
+fn check_backups(facts: &ClusterFacts) -> Finding {
     let enabled = facts.members_reporting(|status| status.backups.is_some());
     let with_backups = |predicate: fn(&BackupFacts) -> bool| {
         facts.members_reporting(|status| status.backups.as_ref().is_some_and(predicate))
@@ -296,7 +296,7 @@ fn backups(facts: &ClusterFacts) -> Finding {
     if let [first, ..] = with_backups(|backups| !backups.problem.is_empty()).as_slice() {
         let problem = first.status.as_ref().and_then(|status| Some(status.backups.as_ref()?.problem.as_str()));
         return failed(
-            format!("{} cannot write its scheduled backups: {}", name(&[*first]), problem.unwrap_or_default()),
+            format!("{} cannot write its scheduled backups: {}", format_members(&[*first]), problem.unwrap_or_default()),
             "The replica retries every minute. To take a backup now: `remuda backup save FILE`",
         );
     }
@@ -306,13 +306,13 @@ fn backups(facts: &ClusterFacts) -> Finding {
         None if enabled.is_empty() => None,
         None => passed(),
         Some(age) => failed(
-            format!("{}: the newest scheduled backup is {} minutes old", name(&late), age.as_secs() / 60),
+            format!("{}: the newest scheduled backup is {} minutes old", format_members(&late), age.as_secs() / 60),
             "Check the replica's log: `journalctl -u remuda-server --grep backup`. To take a backup now: `remuda backup save FILE`",
         ),
     }
 }
 
-fn addresses(facts: &ClusterFacts) -> Finding {
+fn check_addresses(facts: &ClusterFacts) -> Finding {
     if facts.other_clusters.is_empty() {
         return passed();
     }
@@ -323,13 +323,13 @@ fn addresses(facts: &ClusterFacts) -> Finding {
     )
 }
 
-fn certificates(facts: &ClusterFacts) -> Finding {
+fn check_certificates(facts: &ClusterFacts) -> Finding {
     let late = facts.members_reporting(|status| status.certificate_left.is_some());
     let is_urgent = |left: Duration| left < limits::CERTIFICATE_URGENT_WITHIN;
     let urgent = facts.members_reporting(|status| status.certificate_left.is_some_and(is_urgent));
     let others = facts.members.iter().filter_map(|member| {
         let why = member.status.as_ref()?.certificate_problem.as_ref()?;
-        Some(format!("{}: {why}", name(&[member])))
+        Some(format!("{}: {why}", format_members(&[member])))
     });
     let mut problems: Vec<String> = others.collect();
     let remedy = if problems.is_empty() {
@@ -340,19 +340,19 @@ fn certificates(facts: &ClusterFacts) -> Finding {
          clock. No restart is needed, and a restart with unusable files would fail"
     };
     if !urgent.is_empty() {
-        problems.insert(0, format!("{}: a certificate has expired, or expires within a week", name(&urgent)));
+        problems.insert(0, format!("{}: a certificate has expired, or expires within a week", format_members(&urgent)));
         return failed(problems.join("; "), remedy);
     }
     if !late.is_empty() {
-        problems.insert(0, format!("{}: a certificate expires soon", name(&late)));
+        problems.insert(0, format!("{}: a certificate expires soon", format_members(&late)));
     }
     if problems.is_empty() { passed() } else { warning(problems.join("; "), remedy) }
 }
 
-fn clocks(facts: &ClusterFacts) -> Finding {
+fn check_clocks(facts: &ClusterFacts) -> Finding {
     let Some((replicas, by)) = &facts.odd_clocks else { return passed() };
     let odd = facts.members_where(|member| replicas.contains(&member.id));
-    let (who, by) = (name(&odd), by.as_secs());
+    let (who, by) = (format_members(&odd), by.as_secs());
     let problem = match odd.len() {
         1 => format!("{who}: its clock differs from the others by {by} s"),
         _ => format!("{who}: their clocks are up to {by} s apart"),
@@ -360,7 +360,7 @@ fn clocks(facts: &ClusterFacts) -> Finding {
     warning(problem, "Synchronize the clock with a time server; check with `timedatectl` on that machine")
 }
 
-fn voter_count(facts: &ClusterFacts) -> Finding {
+fn check_voter_count(facts: &ClusterFacts) -> Finding {
     let voters = facts.members_where(|member| member.votes).len();
     match voters {
         // The membership is not known yet.
@@ -377,7 +377,7 @@ fn voter_count(facts: &ClusterFacts) -> Finding {
     }
 }
 
-fn upgrade(facts: &ClusterFacts) -> Finding {
+fn check_upgrade(facts: &ClusterFacts) -> Finding {
     let mut versions: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     let mut level_max = 0_u32;
     for (id, status) in facts.members.iter().filter_map(|member| Some((member.id, member.status.as_ref()?))) {
@@ -400,7 +400,7 @@ fn upgrade(facts: &ClusterFacts) -> Finding {
     )
 }
 
-fn plain_text(facts: &ClusterFacts) -> Finding {
+fn check_plain_text(facts: &ClusterFacts) -> Finding {
     let open = facts.members_reporting(|status| status.plain_connections.is_some());
     if open.is_empty() {
         return passed();
@@ -414,13 +414,13 @@ fn plain_text(facts: &ClusterFacts) -> Finding {
         seconds => format!(", counted for {} min", seconds / 60),
     });
     warning(
-        format!("{}: plaintext is accepted alongside TLS; plaintext connections: {connections}{counted}", name(&open)),
+        format!("{}: plaintext is accepted alongside TLS; plaintext connections: {connections}{counted}", format_members(&open)),
         "Once there have been no plaintext connections for longer than the longest lease `ttl`, remove `insecure` from the \
          settings and restart the replicas one at a time",
     )
 }
 
-fn waiting(facts: &ClusterFacts) -> Finding {
+fn check_waiting_replicas(facts: &ClusterFacts) -> Finding {
     let waiting = facts.waiting.as_ref()?.join(" ");
     if waiting.is_empty() {
         return passed();

@@ -134,7 +134,7 @@ impl Node {
         let (sent_at, call) = (Instant::now(), client.status(peer::StatusRequest { caller: Some(caller) }));
         let result = tokio::time::timeout(STATUS_TIMEOUT, call).await.map_err(|_| "no answer in time".to_owned())?;
         let status = result.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())?;
-        self.inner.wall_clocks.note(id, status.wall_unix_ms, sent_at, Instant::now());
+        self.inner.wall_clocks.record_sample(id, status.wall_unix_ms, sent_at, Instant::now());
         // Update the clock comparison now, without waiting for the slowest member to respond.
         self.compare_wall_clocks();
         Ok(status)

@@ -213,7 +213,7 @@ impl Node {
 
     /// Returns the replicas whose wall clocks disagree with the others, or `None` if all agree.
     pub fn odd_clocks(&self) -> Option<OddClocks> {
-        self.inner.wall_clocks.odd(wall_ms(), Instant::now())
+        self.inner.wall_clocks.skewed_clocks(wall_ms(), Instant::now())
     }
 
     /// Returns the current log time, but never less than that of `state`.

@@ -84,7 +84,7 @@ impl WallClocks {
 
     /// Records that another replica's clock showed `wall_ms` at some time between `asked` and `answered`. Earlier
     /// releases report 0, which is ignored.
-    pub(super) fn note(&self, replica: ReplicaId, wall_ms: u64, asked: Instant, answered: Instant) {
+    pub(super) fn record_sample(&self, replica: ReplicaId, wall_ms: u64, asked: Instant, answered: Instant) {
         if wall_ms == 0 {
             return;
         }
@@ -105,7 +105,7 @@ impl WallClocks {
 
     /// Recomputes the median of the voters' clocks. `wall_ms` is this replica's current wall-clock time.
     pub(super) fn settle(&self, voters: &BTreeSet<ReplicaId>, wall_ms: u64, now: Instant) {
-        let known = self.known(wall_ms, now);
+        let known = self.current_intervals(wall_ms, now);
         let median = median(&known, voters);
         *self.median.lock() = median;
         // Settle early only if the clocks agree. Otherwise the missing responses may show which one is right.
@@ -134,9 +134,9 @@ impl WallClocks {
     }
 
     /// Returns the clocks that are currently skewed, if any.
-    pub(super) fn odd(&self, wall_ms: u64, now: Instant) -> Option<OddClocks> {
+    pub(super) fn skewed_clocks(&self, wall_ms: u64, now: Instant) -> Option<OddClocks> {
         let median = (*self.median.lock())?;
-        let known = self.known(wall_ms, now);
+        let known = self.current_intervals(wall_ms, now);
         let skewed = known
             .iter()
             .map(|(id, clock)| (*id, clock.distance(median)))
@@ -152,7 +152,7 @@ impl WallClocks {
             .then(|| OddClocks { replicas: known.into_keys().collect(), by: millis(apart) })
     }
 
-    fn known(&self, wall_ms: u64, now: Instant) -> BTreeMap<ReplicaId, Interval> {
+    fn current_intervals(&self, wall_ms: u64, now: Instant) -> BTreeMap<ReplicaId, Interval> {
         let mut others = self.others.lock();
         others.retain(|_, (_, at)| now.saturating_duration_since(*at) < limits::SAMPLE_TTL);
         let own = self.time_at_process_start(wall_ms, now);
@@ -195,7 +195,7 @@ mod tests {
         for (id, ahead) in (2..).zip(others) {
             let Some(ahead) = ahead else { continue };
             let wall = (DAY_MS + 102).saturating_add_signed(*ahead);
-            clocks.note(id, wall, asked, asked + Duration::from_millis(4));
+            clocks.record_sample(id, wall, asked, asked + Duration::from_millis(4));
         }
         let voters = (1..).take(others.len() + 1).collect();
         let answered = asked + Duration::from_millis(4);
@@ -205,7 +205,7 @@ mod tests {
         (clocks, asked + Duration::from_millis(4))
     }
 
-    fn odd(by: u64, replicas: &[ReplicaId]) -> Option<OddClocks> {
+    fn skewed_clocks(by: u64, replicas: &[ReplicaId]) -> Option<OddClocks> {
         Some(OddClocks { replicas: replicas.to_vec(), by: Duration::from_millis(by) })
     }
 
@@ -214,7 +214,7 @@ mod tests {
         let (clocks, now) = clocks(others);
         let own = DAY_MS + 104;
         let ahead = i64::try_from(clocks.now(own, now)).unwrap() - i64::try_from(own).unwrap();
-        let odd = clocks.odd(own, now).map(|odd| {
+        let odd = clocks.skewed_clocks(own, now).map(|odd| {
             // Round to whole seconds, allowing for the response time.
             let by = odd.by + Duration::from_millis(10);
             OddClocks { by: Duration::from_secs(by.as_secs()), ..odd }
@@ -226,18 +226,18 @@ mod tests {
     fn one_skewed_clock_does_not_affect_cluster_time() {
         assert_eq!(offset_and_skew(&[]), (0, None));
         assert_eq!(offset_and_skew(&[Some(0), Some(1)]), (0, None));
-        assert_eq!(offset_and_skew(&[Some(0), Some(300_000)]), (0, odd(300_000, &[3])));
+        assert_eq!(offset_and_skew(&[Some(0), Some(300_000)]), (0, skewed_clocks(300_000, &[3])));
         assert_eq!(offset_and_skew(&[Some(700), Some(-700)]), (0, None), "they differ by as much as clocks do");
         let (ahead, found) = offset_and_skew(&[Some(-300_000), Some(-300_010)]);
         assert!((-300_003..=-299_997).contains(&ahead), "{ahead}");
-        assert_eq!(found, odd(300_000, &[1]), "the one that is asked");
-        assert_eq!(offset_and_skew(&[Some(0), Some(0), Some(9_000), Some(-9_000)]), (0, odd(9_000, &[4, 5])));
+        assert_eq!(found, skewed_clocks(300_000, &[1]), "the one that is asked");
+        assert_eq!(offset_and_skew(&[Some(0), Some(0), Some(9_000), Some(-9_000)]), (0, skewed_clocks(9_000, &[4, 5])));
     }
 
     #[test]
     fn reports_both_clocks_if_only_two_disagree() {
-        assert_eq!(offset_and_skew(&[Some(5_000)]), (0, odd(5_000, &[1, 2])));
-        assert_eq!(offset_and_skew(&[Some(5_000), None]), (0, odd(5_000, &[1, 2])), "the third one is away");
+        assert_eq!(offset_and_skew(&[Some(5_000)]), (0, skewed_clocks(5_000, &[1, 2])));
+        assert_eq!(offset_and_skew(&[Some(5_000), None]), (0, skewed_clocks(5_000, &[1, 2])), "the third one is away");
         assert_eq!(offset_and_skew(&[None, None]), (0, None), "no majority is heard");
     }
 
@@ -246,7 +246,7 @@ mod tests {
         let (clocks, now) = clocks(&[Some(0), Some(0)]);
         let jumped = DAY_MS + 104 + 60_000;
         assert!(clocks.now(jumped, now).abs_diff(DAY_MS + 104) <= 5);
-        assert_eq!(clocks.odd(jumped, now).unwrap().replicas, [1]);
+        assert_eq!(clocks.skewed_clocks(jumped, now).unwrap().replicas, [1]);
     }
 
     #[test]

@@ -57,7 +57,7 @@ fn check_members_support_level(levels: &BTreeMap<ReplicaId, Result<u32, String>>
             Some((*id, format!("replica {id} runs an earlier release, which supports only feature level {level}")))
         }
         Err(_) if without.contains(&id.0) => None,
-        Err(reason) => Some((*id, format!("replica {id} does not respond: {reason}"))),
+        Err(reason) => Some((*id, format!("replica {id} does not answer: {reason}"))),
     };
     let (replicas, problems): (Vec<_>, Vec<_>) = levels.iter().filter_map(problem).unzip();
     if problems.is_empty() {
@@ -82,7 +82,7 @@ mod tests {
         assert_eq!(check(Ok(7), &[]), Ok(()));
         assert_eq!(check(Err("refused"), &[2]), Ok(()));
         let silent = check(Err("refused"), &[1]).unwrap_err();
-        assert!(silent.contains("replica 2 does not respond: refused"), "{silent}");
+        assert!(silent.contains("replica 2 does not answer: refused"), "{silent}");
         let old = check(Ok(6), &[2]).unwrap_err();
         assert!(old.contains("replica 2 runs an earlier release"), "{old}");
     }

@@ -286,12 +286,12 @@ pub fn is_below(parent: &Parent, event: &Event) -> bool {
 /// Splits `events` into consecutive parts of at most `bytes_max` bytes. A larger event gets a part to itself.
 fn split_by_size(events: impl Iterator<Item = v1::Event>, bytes_max: usize) -> Vec<Vec<v1::Event>> {
     let mut parts = Vec::<Vec<v1::Event>>::new();
-    let mut portion = Portion::of(bytes_max);
+    let mut portion = Portion::with_capacity(bytes_max);
     for event in events {
         match parts.last_mut() {
             Some(part) if portion.takes(&event) => part.push(event),
             Some(_) | None => {
-                portion = Portion::of(bytes_max);
+                portion = Portion::with_capacity(bytes_max);
                 portion.takes(&event);
                 parts.push(vec![event]);
             }

@@ -3,8 +3,8 @@
 use remuda_wire::reasons;
 
 use super::{
-    CheckFn, addresses, backups, certificates, clocks, disks, leader, learners, plain_text, snapshots, spare, states,
-    upgrade, voter_count, voters_in_step, waiting,
+    CheckFn, check_addresses, check_backups, check_certificates, check_clocks, check_disks, check_leader, check_learners, check_plain_text, check_snapshots, check_spare_voter, check_divergence,
+    check_upgrade, check_voter_count, check_voters_in_sync, check_waiting_replicas,
 };
 
 /// The definition of one cluster health check.
@@ -27,93 +27,93 @@ const fn kind(name: &'static str, evaluate: CheckFn, meaning: &'static str, reme
 pub static KINDS: [Kind; 15] = [
     kind(
         reasons::NO_LEADER.name,
-        leader,
+        check_leader,
         "Nothing can be leased, renewed or returned. Jobs keep running, and leases do not expire in the meantime.",
         "Start the replicas that do not respond. If a majority of the disks are permanently lost, run `remuda recover`.",
     ),
     kind(
         "NO_SPARE",
-        spare,
+        check_spare_voter,
         "The cluster works, but would stop if another replica failed. This is normal while a replica restarts.",
         "Start the missing replica. If its machine is gone: `remuda cluster add` a new one, then `remuda cluster remove` the \
          old one.",
     ),
     kind(
         "OUT_OF_STEP",
-        voters_in_step,
+        check_voters_in_sync,
         "A replica has been unreachable or behind the leader for more than a minute.",
         "Check the replica's log: `journalctl -u remuda-server`. If its machine is gone, replace it.",
     ),
     kind(
         "LEARNER_STUCK",
-        learners,
+        check_learners,
         "A joining replica has received no data for ten minutes.",
         "Check the replica's log: `journalctl -u remuda-server`. To cancel the join, run `remuda cluster remove`.",
     ),
     kind(
         reasons::DISK_LOW.name,
-        disks,
+        check_disks,
         "A replica has less free disk space than `storage.disk_reserve_bytes`, and refuses new leases.",
         "Free up space on the disk that holds `data_dir`. The replica recovers automatically.",
     ),
     kind(
         "SNAPSHOT_OLD",
-        snapshots,
+        check_snapshots,
         "A replica is not building snapshots, so the log on its disk grows.",
         "Free up space on its disk, or check its log: `journalctl -u remuda-server --grep snapshot`.",
     ),
     kind(
         reasons::DIVERGED.name,
-        states,
+        check_divergence,
         "The replicas have computed different states. Nothing is written until a majority agrees.",
         "Start all replicas. The one that differs stops by itself. Keep its data directory and log, and report the bug.",
     ),
     kind(
         "BACKUP_LATE",
-        backups,
+        check_backups,
         "A replica cannot write its scheduled backups, or its newest backup is older than twice the backup interval.",
         "Check the replica's log: `journalctl -u remuda-server --grep backup`. To take a backup now: `remuda backup save FILE`.",
     ),
     kind(
         "OTHER_CLUSTER",
-        addresses,
+        check_addresses,
         "An address in the setting `cluster` belongs to replicas of another cluster, such as the one from before a restore.",
         "Stop those replicas or remove the address from the settings, or clients may reach the wrong cluster.",
     ),
     kind(
         "CERTIFICATE_EXPIRES",
-        certificates,
+        check_certificates,
         "A replica's certificate has expired or will expire soon, or its replacement cannot be used.",
         "Create a certificate with `remuda cert replica`, and copy it and its key to the replica. No restart is needed.",
     ),
     kind(
         "CLOCK_ODD",
-        clocks,
+        check_clocks,
         "A replica's clock differs from most others by more than a second. This affects displayed times and certificate \
          validation, but not leases or worker health checks.",
         "Synchronize the clock with a time server; check with `timedatectl` on that machine.",
     ),
     kind(
         "VOTER_COUNT",
-        voter_count,
+        check_voter_count,
         "The cluster has a single voter or an even number of voters, so it tolerates no more failures than with one fewer.",
         "Use `remuda cluster add` or `remuda cluster remove`.",
     ),
     kind(
         "UPGRADE_UNFINISHED",
-        upgrade,
+        check_upgrade,
         "The replicas run different versions, or they support a higher feature level than the cluster uses.",
         "Upgrade the other replicas, then run `remuda cluster finish-upgrade`.",
     ),
     kind(
         "PLAIN_TEXT",
-        plain_text,
+        check_plain_text,
         "Replicas accept plaintext connections alongside TLS, because `insecure` is set.",
         "Once no client uses plaintext, remove `insecure` and restart the replicas one at a time.",
     ),
     kind(
         "REPLICA_WAITING",
-        waiting,
+        check_waiting_replicas,
         "A replica runs with an empty disk, and is not a member of the cluster.",
         "Run `remuda cluster add` with the address that `remuda cluster status` shows.",
     ),

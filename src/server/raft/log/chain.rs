@@ -37,7 +37,7 @@ pub(super) struct ChainValue(pub(super) u128);
 
 impl ChainValue {
     /// Returns the chain value that follows this one for a group with the given bytes.
-    pub(super) fn then(self, bytes: &[u8]) -> ChainValue {
+    pub(super) fn extend(self, bytes: &[u8]) -> ChainValue {
         let mut hasher = blake3::Hasher::new();
         hasher.update(&self.0.to_le_bytes());
         hasher.update(bytes);
@@ -206,7 +206,7 @@ impl<'a> Draft<'a> {
         if let Some(group) = self.chain.groups.back().copied().filter(|group| group.last >= from) {
             let kept = self.kept_bytes(group, from)?;
             self.chain.groups.pop_back();
-            let chain = self.last_chain().then(&kept);
+            let chain = self.last_chain().extend(&kept);
             self.batch.put(row::group_key(group.first), group_row(chain, &kept));
             self.chain.groups.push_back(Group { last: from - 1, chain, ..group });
         }
@@ -238,7 +238,7 @@ impl<'a> Draft<'a> {
         if self.chain.groups.is_empty() {
             let mut bytes = Vec::new();
             put_log_id(&mut bytes, Some(&upto));
-            anchor.chain = self.chain.head.chain.then(&bytes);
+            anchor.chain = self.chain.head.chain.extend(&bytes);
             self.chain.head.chain = anchor.chain;
             self.chain.head.last = Some(upto);
         }
@@ -250,7 +250,7 @@ impl<'a> Draft<'a> {
     /// Adds the appended entries as one group, then the head row, and returns the finished batch.
     pub(super) fn finish(mut self) -> WriteBatch {
         if let (Some(first), Some(last)) = (self.pending.first(), self.pending.last().copied()) {
-            let chain = self.last_chain().then(&self.pending.bytes);
+            let chain = self.last_chain().extend(&self.pending.bytes);
             self.batch.put(row::group_key(first), group_row(chain, &self.pending.bytes));
             self.chain.groups.push_back(Group { first, last: last.index, chain });
             self.chain.head.last = Some(last);

@@ -116,7 +116,7 @@ impl Disk {
     }
 
     /// Returns the time at which the buffered batches should be written to RocksDB, or `None` if there are none.
-    pub(super) fn due(&self) -> Option<Instant> {
+    pub(super) fn flush_deadline(&self) -> Option<Instant> {
         self.due
     }
 

@@ -45,7 +45,7 @@ pub(super) type Batches = Vec<(u64, Vec<u8>)>;
 
 impl Journal {
     /// Creates a journal file of at least `bytes` bytes, and syncs it and its directory.
-    pub(super) fn make(directory: &Path, bytes: u64) -> io::Result<()> {
+    pub(super) fn create(directory: &Path, bytes: u64) -> io::Result<()> {
         let bytes = bytes.next_multiple_of(2 * BLOCK_BYTES as u64);
         let unfinished = directory.join("journal.new");
         let result = File::create(&unfinished).and_then(|file| {
@@ -177,7 +177,7 @@ mod tests {
 
     fn new(bytes: u64) -> (TempDir, Journal) {
         let directory = tempfile::tempdir().unwrap();
-        Journal::make(directory.path(), bytes).unwrap();
+        Journal::create(directory.path(), bytes).unwrap();
         let journal = Journal::open(directory.path(), STORE).unwrap().0;
         (directory, journal)
     }
@@ -246,7 +246,7 @@ mod tests {
     fn failed_creation_leaves_no_journal() {
         let directory = tempfile::tempdir().unwrap();
         fs::create_dir(directory.path().join("journal.new")).unwrap();
-        assert!(Journal::make(directory.path(), 600).is_err());
+        assert!(Journal::create(directory.path(), 600).is_err());
         assert!(!directory.path().join("journal").exists());
     }
 }

@@ -258,7 +258,7 @@ fn recover_journal(
 ) -> Result<Option<Journal>, Problem> {
     let (mut journal, batches) = match Journal::open(directory, store) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            match Journal::make(directory, options.journal).and_then(|()| Journal::open(directory, store)) {
+            match Journal::create(directory, options.journal).and_then(|()| Journal::open(directory, store)) {
                 Ok(made) => made,
                 Err(error) => {
                     // A replica must be able to start on a full disk, because it may be needed to free space.
@@ -275,7 +275,7 @@ fn recover_journal(
     }
     journal.clear()?;
     if in_place::copies_on_write(&File::open(directory.join("journal"))?)?
-        && Journal::make(directory, options.journal).is_ok()
+        && Journal::create(directory, options.journal).is_ok()
     {
         journal = Journal::open(directory, store)?.0;
     }
@@ -366,7 +366,7 @@ fn verify_chain(db: &DB, head: &Head, options: &LogOptions) -> Result<(VecDeque<
         let Some(first) = row::group_first_index(&key) else { break };
         let broken = |index, reason: String| Problem::ChainBroken { index, reason };
         let (stored, bytes) = decode_group(Bytes::from(value)).map_err(|error| broken(first, error.to_string()))?;
-        chain = chain.then(&bytes);
+        chain = chain.extend(&bytes);
         if chain != stored {
             return Err(broken(first, "a group's chain value does not follow from the one before".to_owned()));
         }

@@ -86,13 +86,13 @@ impl BatchSummary {
 impl Writer {
     /// Runs the writer thread until the queue is closed and empty.
     pub(super) fn run(mut self) {
-        while let Some(taken) = self.queue.take(limits::BATCH_REQUESTS, limits::BATCH_BYTES, self.disk.due()) {
+        while let Some(taken) = self.queue.take(limits::BATCH_REQUESTS, limits::BATCH_BYTES, self.disk.flush_deadline()) {
             let count = taken.requests.len();
             if count > 0 || taken.committed.is_some() {
                 self.write_batch(taken);
                 self.finish_startup_if_due();
             }
-            if self.disk.due().is_some_and(|due| due <= Instant::now()) {
+            if self.disk.flush_deadline().is_some_and(|due| due <= Instant::now()) {
                 self.flush_to_rocksdb();
             }
             self.queue.finish(count);

@@ -220,7 +220,7 @@ impl Node {
             // Another machine may have taken over the address since the call.
             let has_same_address = response.peer_endpoint == *endpoint;
             (waits && has_same_address && view.replica_id_of(&response.store_id).is_none())
-                .then(|| newcomer(response))?
+                .then(|| member_from_response(response))?
         });
         waiting.collect()
     }
@@ -277,7 +277,7 @@ impl Node {
 }
 
 /// Builds the membership record for an empty replica from its `Identify` response.
-pub(super) fn newcomer(response: peer::IdentifyResponse) -> Option<Member> {
+pub(super) fn member_from_response(response: peer::IdentifyResponse) -> Option<Member> {
     let store_id = response.store_id.parse().ok()?;
     Some(Member { peer: response.peer_endpoint, client: response.client_endpoint, store_id })
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use remuda_registry::ReplicaId;
 use remuda_wire::raft::v1 as peer;
 
-use super::reconciler::{LastCheck, MEMBERSHIP_FEATURE_LEVEL, MembersView, newcomer};
+use super::reconciler::{LastCheck, MEMBERSHIP_FEATURE_LEVEL, MembersView, member_from_response};
 use super::{Change, QuorumAtRisk, admission, limits, removal};
 use crate::raft::introduction::ask;
 use crate::raft::node::Node;
@@ -215,7 +215,7 @@ impl Node {
                 format!("its setting `cluster` must name replicas of this cluster, and it has found {found} there");
             return Err(unreachable(reason));
         }
-        let newcomer = newcomer(response).ok_or_else(|| unreachable("its store id is invalid".to_owned()))?;
+        let newcomer = member_from_response(response).ok_or_else(|| unreachable("its store id is invalid".to_owned()))?;
         Ok(Candidate::Newcomer(self.choose_peer_address(newcomer, endpoint).await))
     }
 

@@ -175,7 +175,7 @@ struct Predecessor {
 
 impl Predecessor {
     /// Turns the state into a new cluster with one replica, and completes that replica's directory.
-    async fn renew(
+    async fn into_new_cluster(
         mut self,
         replica: &FirstReplica,
     ) -> Result<(UnfinishedDir, LockedFile, Successor), NewClusterError> {

@@ -100,7 +100,7 @@ impl Survivor {
             replica.listed.iter().chain(self.summary.voters.iter().map(|(_, peer)| peer)),
         )
         .await?;
-        let (directory, _lock, successor) = self.predecessor.renew(replica).await?;
+        let (directory, _lock, successor) = self.predecessor.into_new_cluster(replica).await?;
         directory.replace_existing()?;
         Ok(successor)
     }

@@ -78,7 +78,7 @@ pub async fn restore(replica: &FirstReplica, backup: Archive<impl Read>) -> Resu
     }
     let (last, term) = (record.last_applied, record.last_applied.as_ref().map_or(0, term_of));
     let predecessor = Predecessor { directory, database, state, record, last, term, lock };
-    let (directory, _lock, successor) = predecessor.renew(replica).await?;
+    let (directory, _lock, successor) = predecessor.into_new_cluster(replica).await?;
     directory.move_into_place()?;
     Ok(successor)
 }

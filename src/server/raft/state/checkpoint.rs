@@ -81,7 +81,7 @@ pub async fn take(shared: &Arc<Shared>) -> io::Result<SnapshotDir> {
         let written = write_checkpoint(&shared, &path);
         // Hashing the files takes a long time, so release the state to let the replica close its database meanwhile.
         drop(shared);
-        let described = written.and_then(|(meta, cluster)| Ok((describe(&path, &meta, cluster)?, meta)));
+        let described = written.and_then(|(meta, cluster)| Ok((build_manifest(&path, &meta, cluster)?, meta)));
         let (manifest, meta) = described.inspect_err(|_| remove_failed_attempt(&path))?;
         Ok(SnapshotDir::new(path, manifest, meta, true))
     };
@@ -101,7 +101,7 @@ fn write_checkpoint(shared: &Shared, path: &Path) -> io::Result<(SnapshotMeta, S
     Ok((read_meta(path)?, shared.read(super::shared::cluster_of)))
 }
 
-fn describe(path: &Path, meta: &SnapshotMeta, cluster: String) -> io::Result<Manifest> {
+fn build_manifest(path: &Path, meta: &SnapshotMeta, cluster: String) -> io::Result<Manifest> {
     let (revision, term) = meta.last_log_id.as_ref().map_or((0, 0), |id| (id.index, term_of(id)));
     Manifest::describe(path, cluster, revision, term)
 }
@@ -109,7 +109,7 @@ fn describe(path: &Path, meta: &SnapshotMeta, cluster: String) -> io::Result<Man
 fn build(shared: &Shared, building: &Path) -> io::Result<SnapshotDir> {
     let started = std::time::Instant::now();
     let (meta, cluster) = write_checkpoint(shared, building)?;
-    let manifest = describe(building, &meta, cluster)?;
+    let manifest = build_manifest(building, &meta, cluster)?;
     let (revision, term) = (manifest.revision, manifest.term);
     manifest.write(building)?;
     sync_files(building)?;
