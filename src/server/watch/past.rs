@@ -100,7 +100,7 @@ impl PastEvents {
             }
         }
         let taken = v1::ListEventsResponse { events: taken, ..Default::default() };
-        if !taken.events.is_empty() && !self.room.takes(&taken) {
+        if !taken.events.is_empty() && !self.room.try_reserve(&taken) {
             return false;
         }
         taken.events.into_iter().rev().for_each(|event| self.events.push_front(event));
