@@ -56,7 +56,7 @@ pub struct Admin {
 
 /// Serves the admin pages and the routes in `more` until the process exits or the replica closes.
 pub async fn serve(listener: TcpListener, door: Door, admin: Arc<Admin>, more: Router) {
-    let port = Port(remuda_transport::incoming(listener, door).boxed());
+    let port = AdminListener(remuda_transport::incoming(listener, door).boxed());
     let closing = admin.closing.clone();
     let router = Router::new()
         .route("/metrics", get(metrics))
@@ -97,9 +97,9 @@ async fn authorize(State(admin): State<Arc<Admin>>, request: Request, next: Next
 }
 
 /// Adapts the admin port's stream of connections to axum's `Listener`.
-struct Port(BoxStream<'static, io::Result<Connection>>);
+struct AdminListener(BoxStream<'static, io::Result<Connection>>);
 
-impl Listener for Port {
+impl Listener for AdminListener {
     type Io = Connection;
     // No handler needs the peer address.
     type Addr = ();

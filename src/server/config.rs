@@ -20,7 +20,7 @@ use serde::{Deserialize, Deserializer};
 
 pub use remuda_daemon::settings::{ConfigError, Sources};
 
-const ENDPOINT: Form = Form::Text(|text| {
+const ENDPOINT_FORM: Form = Form::Text(|text| {
     let good = text.is_empty() || endpoint(text).is_some();
     if good {
         Ok(())
@@ -28,15 +28,15 @@ const ENDPOINT: Form = Form::Text(|text| {
         Err(with_bracket_hint(format!("must be an endpoint of the form host:port, not {text:?}"), text))
     }
 });
-const PEER_NAME: Form = Form::Text(|text| {
+const PEER_NAME_FORM: Form = Form::Text(|text| {
     let form = "must be a DNS name that contains a dot and is not a real host's name";
     is_replica_name(text).then_some(()).ok_or_else(|| format!("{form}, not {text:?}"))
 });
 /// The list of cluster members. Members are separated by spaces, because each may contain a comma.
-const MEMBERS: Form = Form::List { between: &[' '], check: |list| member_list(list).map(|_| ()) };
+const MEMBER_LIST_FORM: Form = Form::List { between: &[' '], check: |list| parse_member_list(list).map(|_| ()) };
 
 /// A comma-separated list of host names without ports.
-const HOSTS: Form = Form::List {
+const HOST_LIST_FORM: Form = Form::List {
     between: &[','],
     check: |list| match list.iter().find(|text| !is_host(text)) {
         Some(wrong) => Err(with_bracket_hint(format!("must contain host names without a port, not {wrong:?}"), wrong)),
@@ -60,7 +60,7 @@ remuda_daemon::settings! {
         /// same list on every replica. After the first start the list is only used to find the other replicas, so
         /// addresses may change.
         #[serde(deserialize_with = "members")]
-        cluster: BTreeMap<u64, MemberAddress> = MEMBERS, Unset::Refused;
+        cluster: BTreeMap<u64, MemberAddress> = MEMBER_LIST_FORM, Unset::Refused;
         /// Whether the replicas in `cluster` create a new cluster when all of them have an empty disk. With `false`,
         /// they wait for a replica that was restored from a backup. Set it to `false` after the first start if all
         /// disks could be lost at once.
@@ -120,9 +120,9 @@ remuda_daemon::settings! {
     pub struct Advertise in "advertise." {
         /// The `host:port` at which clients and agents reach this replica. If empty, the client endpoint in `cluster`
         /// is used, or else `listen.client`. If that is `0.0.0.0` or `[::]`, the host is taken from `cluster`.
-        client: String = ENDPOINT, Unset::Default("");
+        client: String = ENDPOINT_FORM, Unset::Default("");
         /// The `host:port` at which the other replicas reach this one. Empty: the one in `cluster`.
-        peer: String = ENDPOINT, Unset::Default("");
+        peer: String = ENDPOINT_FORM, Unset::Default("");
     }
 
     /// The paths of TLS certificates and keys, in PEM format.
@@ -142,7 +142,7 @@ remuda_daemon::settings! {
         client_key: Option<PathBuf> = Form::Path, Unset::Allowed;
         /// The DNS name that identifies a certificate as a replica's. Every replica's certificate must contain it, and
         /// no other certificate from the same CA may. Clusters that share a CA need different names.
-        peer_name: String = PEER_NAME, Unset::Default(REPLICA_NAME);
+        peer_name: String = PEER_NAME_FORM, Unset::Default(REPLICA_NAME);
     }
 
     /// Raft timing and snapshot settings.
@@ -215,7 +215,7 @@ remuda_daemon::settings! {
         /// Additional host names under which browsers may open the console, such as the name of a proxy. Loopback
         /// addresses and the names that this replica advertises are always accepted.
         #[serde(default)]
-        hosts: Vec<String> = HOSTS, Unset::Allowed;
+        hosts: Vec<String> = HOST_LIST_FORM, Unset::Allowed;
     }
 
     /// Graceful shutdown settings.
@@ -427,11 +427,11 @@ pub(crate) fn is_host(text: &str) -> bool {
 }
 
 fn members<'de, D: Deserializer<'de>>(input: D) -> Result<BTreeMap<u64, MemberAddress>, D::Error> {
-    member_list(&Vec::deserialize(input)?).map_err(serde::de::Error::custom)
+    parse_member_list(&Vec::deserialize(input)?).map_err(serde::de::Error::custom)
 }
 
 /// Parses a list of members, rejecting duplicate ids and an empty list.
-fn member_list(list: &[String]) -> Result<BTreeMap<u64, MemberAddress>, String> {
+fn parse_member_list(list: &[String]) -> Result<BTreeMap<u64, MemberAddress>, String> {
     let mut members = BTreeMap::new();
     for text in list {
         let (id, address) = member(text)?;

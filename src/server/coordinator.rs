@@ -23,7 +23,7 @@ mod limits {
     use std::time::Duration;
 
     /// The minimum time between two rounds, however many entries are applied.
-    pub(super) const TICK: Duration = Duration::from_millis(100);
+    pub(super) const RECONCILE_INTERVAL: Duration = Duration::from_millis(100);
     /// How long to wait for a batch's result. After a timeout, its commands become due again.
     pub(super) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 }
@@ -31,7 +31,7 @@ mod limits {
 /// Proposes due commands until the replica closes.
 pub async fn run(node: Node, renewals: Arc<Renewals>, closing: CancellationToken) {
     let (mut applied, mut leadership) = (node.applied(), node.leadership());
-    let (mut ticks, mut last) = (ticks::every(limits::TICK), BatchResult::Failed);
+    let (mut ticks, mut last) = (ticks::every(limits::RECONCILE_INTERVAL), BatchResult::Failed);
     loop {
         // A failed batch is tried again without waiting for a change.
         if last != BatchResult::Failed {

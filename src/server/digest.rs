@@ -17,9 +17,9 @@ use crate::raft::state::shared::Mark;
 use crate::raft::{Node, StopReason};
 
 /// The timeout for one attempt to report a digest.
-const REPORT_DEADLINE: Duration = Duration::from_secs(5);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of attempts before a report is dropped.
-const REPORT_TRIES: u32 = 10;
+const MAX_REPORT_ATTEMPTS: u32 = 10;
 /// The interval between report attempts and between digest comparisons.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a diverged leader tries to transfer leadership before it stops anyway.
@@ -44,7 +44,7 @@ pub(crate) async fn run(node: Node, mut marks: mpsc::UnboundedReceiver<Mark>) {
                 }
             }
             _ = ticks.tick(), if !own.is_empty() => {
-                if let Some(text) = own.iter().find_map(|mark| difference(&node, mark)) {
+                if let Some(text) = own.iter().find_map(|mark| describe_divergence(&node, mark)) {
                     return stop(&node, text).await;
                 }
             }
@@ -54,7 +54,7 @@ pub(crate) async fn run(node: Node, mut marks: mpsc::UnboundedReceiver<Mark>) {
 
 /// Describes how this replica's digest at `mark` differs from the majority's. Returns `None` if it matches or there is
 /// no majority yet.
-fn difference(node: &Node, mark: &Mark) -> Option<String> {
+fn describe_divergence(node: &Node, mark: &Mark) -> Option<String> {
     let majority = node.read_blocking(|state| state.reported(mark.revision))?;
     (majority != mark.digest).then(|| {
         format!("at revision {} this replica's digest is {}, the majority's {majority}", mark.revision.0, mark.digest)
@@ -81,9 +81,9 @@ async fn report(node: Node, mark: Mark) {
 
 async fn try_to_report(node: &Node, mark: Mark) {
     let command = Command::ReportDigest { mark: mark.revision, replica: node.replica_id(), digest: mark.digest };
-    for _ in 0..REPORT_TRIES {
+    for _ in 0..MAX_REPORT_ATTEMPTS {
         let requests = vec![Request::unmarked(command.clone())];
-        let results = node.propose(requests, Instant::now() + REPORT_DEADLINE).await;
+        let results = node.propose(requests, Instant::now() + REPORT_TIMEOUT).await;
         // Only the first report per replica and mark counts, so retrying after an unknown outcome is safe. A refusal is
         // final.
         if results.iter().all(Result::is_ok) {

@@ -109,14 +109,14 @@ impl Failure {
     /// Converts the failure to a gRPC status, taking the replica, revision and leader from `header`.
     pub fn status(self, header: &ResponseHeader) -> Status {
         let reason = self.reason;
-        let message = truncate::text(&self.message, truncate::MESSAGE_BYTES);
+        let message = truncate::text(&self.message, truncate::MAX_MESSAGE_BYTES);
         let (leader, leader_term) = match &self.hint {
             Some(hint) if hint.term >= header.leader_term => (hint.client.as_str(), hint.term),
             Some(_) | None => (header.leader_endpoint.as_str(), header.leader_term),
         };
         let facts = self.metadata.iter();
         let mut metadata: HashMap<String, String> = facts
-            .map(|(key, value)| ((*key).to_owned(), truncate::text(value, truncate::METADATA_VALUE_BYTES)))
+            .map(|(key, value)| ((*key).to_owned(), truncate::text(value, truncate::MAX_METADATA_VALUE_BYTES)))
             .collect();
         for (key, value) in [
             ("outcome", if self.unknown { "unknown" } else { "absent" }.to_owned()),

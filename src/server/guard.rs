@@ -25,16 +25,16 @@ use tokio::runtime::Handle;
 use crate::raft::{Node, WeakNode};
 
 /// How long pending work may make no progress before the replica counts as stalled.
-const STALLED_AFTER: Duration = Duration::from_secs(5);
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a snapshot installation may take before it counts as a stall. The sender gives up after the same time.
-const INSTALL_STALLED_AFTER: Duration = Duration::from_secs(300);
+const INSTALL_STALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long another voter may be stalled and still count toward a quorum without this replica. It is short because
 /// shared storage stalls all replicas at about the same time.
-const OTHERS_STALLED_AFTER: Duration = Duration::from_secs(1);
+const PEER_STALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout for asking the other replicas whether they are making progress.
 const PEER_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a stall may last before the replica aborts even though no other can lead, in case a restart helps.
-const FORCED_ABORT_AFTER: Duration = Duration::from_secs(300);
+const FORCED_ABORT_TIMEOUT: Duration = Duration::from_secs(300);
 /// How often progress and disk are checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a stalled leader tries to transfer leadership.
@@ -69,15 +69,15 @@ fn run(node: &WeakNode, runtime: &Handle, data_dir: &std::path::Path, reserve: u
         check_disk(&node, data_dir, reserve);
         let (stalled_for, part) = work.stalled_for(&node, now);
         node.note_stall(stalled_for);
-        if stalled_for < STALLED_AFTER {
+        if stalled_for < STALL_TIMEOUT {
             waited = None;
-        } else if stalled_for >= FORCED_ABORT_AFTER {
+        } else if stalled_for >= FORCED_ABORT_TIMEOUT {
             abort(&node, runtime, part);
         } else if !others_can_continue(&node, runtime) {
             if waited.replace(now).is_none() {
                 tracing::warn!(part, "no progress with work queued; waiting, because the other replicas lack a quorum");
             }
-        } else if waited.is_none_or(|waited| now.duration_since(waited) >= STALLED_AFTER) {
+        } else if waited.is_none_or(|waited| now.duration_since(waited) >= STALL_TIMEOUT) {
             abort(&node, runtime, part);
         }
         drop(node);
@@ -92,7 +92,7 @@ fn others_can_continue(node: &Node, runtime: &Handle) -> bool {
     let node = node.clone();
     runtime.spawn(async move {
         // The watchdog may have timed out already.
-        let _ = sender.send(node.is_dispensable(OTHERS_STALLED_AFTER).await);
+        let _ = sender.send(node.has_quorum_without_self(PEER_STALL_TIMEOUT).await);
     });
     // No result means that the runtime itself is stalled.
     receiver.recv_timeout(PEER_QUERY_TIMEOUT).unwrap_or(true)
@@ -113,9 +113,9 @@ impl StallDetector {
         let log = self.log.stalled_for(written.done, written.submitted, now);
         let rows = self.rows.stalled_for(rows.done, rows.submitted, now);
         let applied = node.applied().borrow().revision.0;
-        let apply = self.apply.applying_for(applied, node.committed(), node.installing_for(), now);
+        let apply = self.apply.apply_stalled_for(applied, node.committed(), node.installing_for(), now);
         let apply = rows.max(apply);
-        if log >= apply.min(STALLED_AFTER) { (log, "the log writer") } else { (apply, "apply") }
+        if log >= apply.min(STALL_TIMEOUT) { (log, "the log writer") } else { (apply, "apply") }
     }
 }
 
@@ -136,12 +136,12 @@ impl Progress {
     }
 
     /// Like `stalled_for`, but does not count a snapshot installation as a stall until it exceeds its own limit.
-    fn applying_for(&mut self, done: u64, wanted: u64, installing: Option<Duration>, now: Instant) -> Duration {
+    fn apply_stalled_for(&mut self, done: u64, wanted: u64, installing: Option<Duration>, now: Instant) -> Duration {
         match installing {
             None => self.stalled_for(done, wanted, now),
             Some(lasted) => {
                 *self = Progress { done, since: Some(now) };
-                if lasted >= INSTALL_STALLED_AFTER { lasted } else { Duration::ZERO }
+                if lasted >= INSTALL_STALL_TIMEOUT { lasted } else { Duration::ZERO }
             }
         }
     }
@@ -152,7 +152,7 @@ fn abort(node: &Node, runtime: &Handle, part: &'static str) -> ! {
     let (handed_over, waits) = mpsc::channel();
     tracing::error!(
         part,
-        seconds = STALLED_AFTER.as_secs(),
+        seconds = STALL_TIMEOUT.as_secs(),
         "no progress with work queued: aborting, so that another replica can lead; start this one again"
     );
     let leader = node.clone();
@@ -169,7 +169,7 @@ fn abort(node: &Node, runtime: &Handle, part: &'static str) -> ! {
 fn check_disk(node: &Node, data_dir: &std::path::Path, reserve: u64) {
     let Ok(stats) = rustix::fs::statvfs(data_dir) else { return };
     let free = stats.f_bavail.saturating_mul(stats.f_frsize);
-    let flag = &node.disk_flag();
+    let flag = &node.low_disk_flag();
     let low = flag.load(Ordering::Relaxed);
     let now_low = if low { free < reserve.saturating_add(reserve / RECOVERY_MARGIN_DIVISOR) } else { free < reserve };
     if now_low != low {
@@ -182,10 +182,10 @@ fn check_disk(node: &Node, data_dir: &std::path::Path, reserve: u64) {
         flag.store(now_low, Ordering::Relaxed);
     }
     if free < reserve.saturating_mul(FOLLOWER_LOG_RESERVE_FACTOR) {
-        node.keep_no_log_for_followers();
+        node.stop_retaining_log_for_followers();
     }
     if !now_low {
-        node.build_refused_snapshot();
+        node.build_skipped_snapshot();
     }
 }
 
@@ -211,13 +211,13 @@ mod tests {
         let after = |seconds| start + Duration::from_secs(seconds);
         let mut progress = Progress::default();
         let mut is_stalled =
-            |done, wanted, installing, now| progress.applying_for(done, wanted, installing, now) >= STALLED_AFTER;
+            |done, wanted, installing, now| progress.apply_stalled_for(done, wanted, installing, now) >= STALL_TIMEOUT;
         assert!(!is_stalled(5, 5, None, start));
-        for seconds in 1..INSTALL_STALLED_AFTER.as_secs() {
+        for seconds in 1..INSTALL_STALL_TIMEOUT.as_secs() {
             assert!(!is_stalled(5, 900, Some(Duration::from_secs(seconds)), after(seconds)), "{seconds}");
         }
         assert!(!is_stalled(5, 900, None, after(302)), "the timer restarts after the installation");
         assert!(is_stalled(5, 900, None, after(305)));
-        assert!(is_stalled(5, 900, Some(INSTALL_STALLED_AFTER), after(306)));
+        assert!(is_stalled(5, 900, Some(INSTALL_STALL_TIMEOUT), after(306)));
     }
 }

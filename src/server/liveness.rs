@@ -42,7 +42,7 @@ mod limits {
     /// The interval at which open acquire calls are reported to the leader.
     pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(1);
     /// The maximum age of a heartbeat that is still relayed. Older ones are dropped.
-    pub(super) const HEARTBEAT_AGE_MAX: Duration = Duration::from_secs(1);
+    pub(super) const MAX_HEARTBEAT_AGE: Duration = Duration::from_secs(1);
     /// The timeout for one relay call to the leader.
     pub(super) const RELAY_TIMEOUT: Duration = Duration::from_secs(1);
     /// The timeout for committing the commands that end sessions and drop waiters.
@@ -151,7 +151,7 @@ impl Liveness {
         let (reply, response) = oneshot::channel();
         self.pending.lock().push(PendingHeartbeat { agent, session, since: Instant::now(), reply });
         self.arrived.notify_one();
-        let until = deadline.min(Instant::now() + limits::RELAY_TIMEOUT + limits::HEARTBEAT_AGE_MAX);
+        let until = deadline.min(Instant::now() + limits::RELAY_TIMEOUT + limits::MAX_HEARTBEAT_AGE);
         match tokio::time::timeout_at(until.into(), response).await {
             Ok(Ok(response)) => response,
             Ok(Err(_)) | Err(_) => Err(no_leader()),
@@ -248,7 +248,7 @@ impl Liveness {
         // Only the leader knows which agents are silent.
         self.metrics.set_silent_agents(0);
         let mut pending = std::mem::take(&mut *self.pending.lock());
-        pending.retain(|heartbeat| heartbeat.since.elapsed() < limits::HEARTBEAT_AGE_MAX);
+        pending.retain(|heartbeat| heartbeat.since.elapsed() < limits::MAX_HEARTBEAT_AGE);
         if pending.is_empty() && !report {
             return;
         }
@@ -295,7 +295,7 @@ impl RelaySink for Liveness {
     fn relayed(&self, from: ReplicaId, term: u64, request: peer::RelayRequest) -> Option<peer::RelayResponse> {
         let node = self.node.get()?;
         let mut ended = Vec::new();
-        for beat in request.beats.iter().filter(|beat| beat.age_ms <= millis(limits::HEARTBEAT_AGE_MAX)) {
+        for beat in request.beats.iter().filter(|beat| beat.age_ms <= millis(limits::MAX_HEARTBEAT_AGE)) {
             match self.record.heartbeat(node, term, SessionId(beat.session), from) {
                 HeartbeatResult::Recorded => {}
                 HeartbeatResult::SessionEnded => ended.push(beat.session),

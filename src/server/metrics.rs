@@ -42,10 +42,10 @@ mod replication;
 #[cfg(test)]
 mod tests;
 
-use calls::Calls;
+use calls::CallMetrics;
 pub use calls::OpenWatch;
-use pools::Pools;
-use replication::Replication;
+use pools::PoolMetrics;
+use replication::ReplicationMetrics;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct CheckName {
@@ -55,9 +55,9 @@ struct CheckName {
 /// All metrics of a replica.
 pub struct Metrics {
     registry: Mutex<Registry>,
-    calls: Calls,
-    pools: Pools,
-    replication: Replication,
+    calls: CallMetrics,
+    pools: PoolMetrics,
+    replication: ReplicationMetrics,
     health: Family<CheckName, Gauge>,
     log_lines_lost: Counter,
 }
@@ -71,7 +71,7 @@ impl Default for Metrics {
 impl Metrics {
     /// Creates and registers the metrics, with all values at zero.
     pub fn new() -> Self {
-        let (calls, pools, replication) = (Calls::default(), Pools::default(), Replication::default());
+        let (calls, pools, replication) = (CallMetrics::default(), PoolMetrics::default(), ReplicationMetrics::default());
         let (mut registry, log_lines_lost) = (Registry::default(), Counter::default());
         calls.register(&mut registry);
         let ours = registry.sub_registry_with_prefix("remuda");
@@ -203,12 +203,12 @@ impl Metrics {
 }
 
 /// Creates a histogram for call latencies, with buckets from half a millisecond to a minute.
-fn calls_histogram() -> Histogram {
+fn call_latency_histogram() -> Histogram {
     Histogram::new(exponential_buckets(0.000_5, 2.0, 18))
 }
 
 /// Creates a histogram for work that agents do, with buckets from a millisecond to nine minutes.
-fn long_histogram() -> Histogram {
+fn agent_work_histogram() -> Histogram {
     Histogram::new(exponential_buckets(0.001, 2.0, 20))
 }
 
@@ -222,6 +222,6 @@ fn per_replica_help(description: &str) -> String {
     format!("{description}. Each replica reports only its own part: aggregate by sum")
 }
 
-fn signed(value: u64) -> i64 {
+fn saturating_i64(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
 }

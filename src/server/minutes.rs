@@ -58,14 +58,14 @@ impl CountChange {
 
 /// The activity in one pool during one minute.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Minute {
+struct MinuteActivity {
     free: CountChange,
     waiting: CountChange,
     waits: Durations,
     returns: Durations,
 }
 
-impl Minute {
+impl MinuteActivity {
     /// Merges an earlier part of the same minute into this one.
     fn merge_earlier(&mut self, earlier: &Self) {
         self.free = self.free.after(earlier.free);
@@ -84,11 +84,11 @@ fn add(to: &mut Durations, more: &Durations) {
 }
 
 /// The minutes that had activity, keyed by minutes since the Unix epoch.
-type Hour = BTreeMap<u64, Minute>;
+type ActivityByMinute = BTreeMap<u64, MinuteActivity>;
 
 /// The per-minute activity of every pool.
 #[derive(Debug, Default)]
-struct PoolActivity(BTreeMap<PoolId, Hour>);
+struct PoolActivity(BTreeMap<PoolId, ActivityByMinute>);
 
 impl PoolActivity {
     /// Counts the events of one log entry.
@@ -121,9 +121,9 @@ impl PoolActivity {
         }
     }
 
-    fn minute(&mut self, pool: &PoolId, at: u64) -> &mut Minute {
+    fn minute(&mut self, pool: &PoolId, at: u64) -> &mut MinuteActivity {
         if !self.0.contains_key(pool) {
-            self.0.insert(pool.clone(), Hour::new());
+            self.0.insert(pool.clone(), ActivityByMinute::new());
         }
         let hour = self.0.get_mut(pool).expect("it was there a moment ago");
         while hour.first_key_value().is_some_and(|(first, _)| *first + HISTORY_MINUTES < at) {
@@ -249,7 +249,7 @@ impl Minutes {
     /// state has been replaced.
     fn report(&self, pool: &PoolId, present: CurrentCounts, now: u64) -> Option<Vec<v1::PoolMinute>> {
         let history = self.history.lock();
-        let empty = Hour::new();
+        let empty = ActivityByMinute::new();
         let hour = history.counted.0.get(pool).unwrap_or(&empty);
         let first = present.created.max(history.first);
         history.backfilled.then(|| minute_series(hour, (first, now), present.free, present.waiting))
@@ -308,12 +308,12 @@ where
 
 /// Computes the statistics of each minute from `first` to `now`, for at most an hour. Works backward from the current
 /// `free` and `waiting` counts.
-fn minute_series(hour: &Hour, (first, now): (u64, u64), free: u64, waiting: u64) -> Vec<v1::PoolMinute> {
+fn minute_series(hour: &ActivityByMinute, (first, now): (u64, u64), free: u64, waiting: u64) -> Vec<v1::PoolMinute> {
     let signed = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
     // The counted events may be a few entries ahead of the state, so a count can come out negative.
     let clamp_to_u32 = |count: i64| u32::try_from(count.max(0)).unwrap_or(u32::MAX);
     let (mut free, mut waiting) = (signed(free), signed(waiting));
-    let empty = Minute::default();
+    let empty = MinuteActivity::default();
     let mut series = Vec::new();
     // The leader's clock may be ahead.
     let first = first.clamp(now.saturating_sub(HISTORY_MINUTES - 1), now);

@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
 use crate::failure::Failure;
-use crate::portion::Portion;
+use crate::portion::MessageBudget;
 use crate::raft::Rows;
 use crate::ticks;
 
@@ -37,26 +37,26 @@ mod limits {
     /// would otherwise free.
     pub(super) const SNAPSHOT_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
     /// The maximum lifetime of a snapshot, however many pages its list has.
-    pub(super) const SNAPSHOT_LIFETIME_MAX: Duration = Duration::from_secs(600);
+    pub(super) const MAX_SNAPSHOT_LIFETIME: Duration = Duration::from_secs(600);
     /// The interval at which expired snapshots are dropped.
     pub(super) const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
     /// The maximum number of snapshots. The least recently used one is dropped first.
-    pub(super) const SNAPSHOTS_MAX: usize = 256;
+    pub(super) const MAX_SNAPSHOTS: usize = 256;
     /// The maximum number of rows read for one page, so that a selector with few matches cannot make a call slow.
-    pub(super) const ROWS_READ_MAX: usize = 20_000;
+    pub(super) const MAX_ROWS_READ: usize = 20_000;
     /// The maximum length of a page token, in bytes.
-    pub(super) const TOKEN_BYTES_MAX: usize = 1_024;
+    pub(super) const MAX_TOKEN_BYTES: usize = 1_024;
 }
 
 /// Holds the snapshots of paginated lists that are in progress.
 pub struct Pages {
-    issuer: Issuer,
+    issuer: TokenIssuer,
     snapshots: Mutex<HashMap<u64, KeptSnapshot>>,
 }
 
 /// Identifies the replica process that issued a page token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Issuer {
+struct TokenIssuer {
     cluster: String,
     replica: u64,
     /// A random number that is chosen each time the process starts.
@@ -73,14 +73,14 @@ struct KeptSnapshot {
 impl KeptSnapshot {
     fn is_expired(&self) -> bool {
         self.last_used.elapsed() >= limits::SNAPSHOT_IDLE_TIMEOUT
-            || self.since.elapsed() >= limits::SNAPSHOT_LIFETIME_MAX
+            || self.since.elapsed() >= limits::MAX_SNAPSHOT_LIFETIME
     }
 }
 
 /// The decoded contents of a page token.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PageToken {
-    issuer: Issuer,
+    issuer: TokenIssuer,
     snapshot: u64,
     query: u64,
     after: Vec<u8>,
@@ -140,7 +140,7 @@ impl Page {
 pub struct PageBuilder<M> {
     messages: Vec<M>,
     size: usize,
-    portion: Portion,
+    portion: MessageBudget,
     rows_read: usize,
     /// The last key that the page covers.
     last_key: Vec<u8>,
@@ -149,7 +149,7 @@ pub struct PageBuilder<M> {
 impl<M: Message> PageBuilder<M> {
     /// Starts a page of at most `size` rows that begins after the key `after`.
     pub fn new(size: usize, after: Vec<u8>) -> Self {
-        Self { messages: Vec::new(), size, portion: Portion::default(), rows_read: 0, last_key: after }
+        Self { messages: Vec::new(), size, portion: MessageBudget::default(), rows_read: 0, last_key: after }
     }
 
     /// Returns the last key that the page covers, which is empty at the start of a list.
@@ -161,14 +161,14 @@ impl<M: Message> PageBuilder<M> {
     /// the row may have been left for the next page.
     pub fn add(&mut self, key: Vec<u8>, message: Option<M>) -> bool {
         if let Some(message) = message {
-            if self.messages.len() >= self.size || !self.portion.takes(&message) {
+            if self.messages.len() >= self.size || !self.portion.try_reserve(&message) {
                 return false;
             }
             self.messages.push(message);
         }
         self.last_key = key;
         self.rows_read += 1;
-        self.rows_read < limits::ROWS_READ_MAX
+        self.rows_read < limits::MAX_ROWS_READ
     }
 
     /// Finishes the final page of a list and returns its messages.
@@ -185,7 +185,7 @@ impl<M: Message> PageBuilder<M> {
 impl Pages {
     /// Creates an empty snapshot store for this replica.
     pub fn new(cluster: String, replica: ReplicaId) -> Arc<Self> {
-        let issuer = Issuer { cluster, replica: replica.0, run: rand::random() };
+        let issuer = TokenIssuer { cluster, replica: replica.0, run: rand::random() };
         Arc::new(Self { issuer, snapshots: Mutex::default() })
     }
 
@@ -196,7 +196,7 @@ impl Pages {
         if text.is_empty() {
             return None;
         }
-        let bytes = Some(text).filter(|text| text.len() <= limits::TOKEN_BYTES_MAX);
+        let bytes = Some(text).filter(|text| text.len() <= limits::MAX_TOKEN_BYTES);
         let bytes = bytes.and_then(|text| URL_SAFE_NO_PAD.decode(text).ok());
         let token = bytes.and_then(|bytes| postcard::from_bytes::<PageToken>(&bytes).ok());
         let token = violations.take("page_token", token.ok_or("is not a valid page token"))?;
@@ -231,7 +231,7 @@ impl Pages {
         if let Some(known) = snapshots.get_mut(&page.snapshot) {
             known.last_used = now;
         } else {
-            while snapshots.len() >= limits::SNAPSHOTS_MAX {
+            while snapshots.len() >= limits::MAX_SNAPSHOTS {
                 let oldest = snapshots.iter().min_by_key(|(_, snapshot)| snapshot.last_used).map(|(number, _)| *number);
                 snapshots.remove(&oldest.expect("the table is not empty"));
             }
@@ -284,7 +284,7 @@ pub fn key_after(from: Vec<u8>, after: Vec<u8>) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::portion::BYTES_MAX;
+    use crate::portion::MAX_RESPONSE_BYTES;
 
     /// Paginates rows of the given lengths and returns the lengths on each page. A length of zero stands for a skipped
     /// row.
@@ -309,13 +309,13 @@ mod tests {
 
     #[test]
     fn pages_end_at_their_size_or_where_a_message_is_full_and_skip_nothing() {
-        let large = BYTES_MAX / 2 - 100;
+        let large = MAX_RESPONSE_BYTES / 2 - 100;
         assert_eq!(pages(2, &[1, 2, 0, 3, 4, 5]), [vec![1, 2], vec![3, 4], vec![5]]);
         assert_eq!(pages(2, &[1, 2]), [[1, 2]], "no empty page follows");
         assert_eq!(pages(1_000, &[large, large, 0, large, 1]), [vec![large, large], vec![large, 1]]);
         assert_eq!(
-            pages(1_000, &[1, 5 * BYTES_MAX, 1]),
-            [vec![1], vec![5 * BYTES_MAX], vec![1]],
+            pages(1_000, &[1, 5 * MAX_RESPONSE_BYTES, 1]),
+            [vec![1], vec![5 * MAX_RESPONSE_BYTES], vec![1]],
             "a row is never split"
         );
     }

@@ -4,29 +4,29 @@
 //! into portions, which become the pages of a list or the messages of a stream.
 //!
 //! # Invariants
-//! * A portion holds at most [`BYTES_MAX`] bytes, unless it consists of a single item.
+//! * A portion holds at most [`MAX_RESPONSE_BYTES`] bytes, unless it consists of a single item.
 
 use prost::Message;
 
 /// The maximum total size of the items in one message, which is well below the limit of gRPC libraries.
-pub(crate) const BYTES_MAX: usize = 1 << 20;
+pub(crate) const MAX_RESPONSE_BYTES: usize = 1 << 20;
 /// The number of bytes reserved for each item's protobuf tag and length.
-const ITEM_HEADER: usize = 6;
+const ITEM_HEADER_BYTES: usize = 6;
 
 /// Tracks how much space is left in a response message.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Portion {
+pub(crate) struct MessageBudget {
     left: usize,
     empty: bool,
 }
 
-impl Default for Portion {
+impl Default for MessageBudget {
     fn default() -> Self {
-        Self::with_capacity(BYTES_MAX)
+        Self::with_capacity(MAX_RESPONSE_BYTES)
     }
 }
 
-impl Portion {
+impl MessageBudget {
     /// Creates an empty portion with a capacity of `bytes`.
     pub(crate) fn with_capacity(bytes: usize) -> Self {
         Self { left: bytes, empty: true }
@@ -34,8 +34,8 @@ impl Portion {
 
     /// Reserves space for `item` and returns `true` if it fits. The first item is always accepted, because it cannot be
     /// split.
-    pub(crate) fn takes(&mut self, item: &impl Message) -> bool {
-        let bytes = item.encoded_len() + ITEM_HEADER;
+    pub(crate) fn try_reserve(&mut self, item: &impl Message) -> bool {
+        let bytes = item.encoded_len() + ITEM_HEADER_BYTES;
         if bytes > self.left && !self.empty {
             return false;
         }
@@ -51,11 +51,11 @@ mod tests {
     #[test]
     fn only_the_first_item_may_exceed_the_limit() {
         let item = |bytes: usize| "x".repeat(bytes);
-        let mut portion = Portion::with_capacity(100);
-        assert!(portion.takes(&item(500)), "the first");
-        assert!(!portion.takes(&item(0)), "it is full");
-        let mut portion = Portion::with_capacity(100);
-        let taken = (0..10).filter(|_| portion.takes(&item(30))).count();
+        let mut portion = MessageBudget::with_capacity(100);
+        assert!(portion.try_reserve(&item(500)), "the first");
+        assert!(!portion.try_reserve(&item(0)), "it is full");
+        let mut portion = MessageBudget::with_capacity(100);
+        let taken = (0..10).filter(|_| portion.try_reserve(&item(30))).count();
         assert_eq!(taken, 2, "of 38 bytes each");
     }
 }

@@ -15,7 +15,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 /// The number of Raft worker threads. With more than one, most tasks would wake another thread, which takes longer than
 /// the work itself.
-const THREADS: usize = 1;
+const WORKER_THREADS: usize = 1;
 
 /// How long shutdown waits for the runtime's threads, which may be closing files or writing a snapshot that is no
 /// longer needed.
@@ -39,7 +39,7 @@ impl RaftRuntime {
     /// # Errors
     /// Fails if the operating system cannot create them.
     pub(crate) fn start() -> io::Result<Self> {
-        let runtime = Builder::new_multi_thread().worker_threads(THREADS).thread_name("raft").enable_all().build()?;
+        let runtime = Builder::new_multi_thread().worker_threads(WORKER_THREADS).thread_name("raft").enable_all().build()?;
         Ok(Self(Some(runtime)))
     }
 

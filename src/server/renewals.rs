@@ -39,11 +39,11 @@ mod limits {
     /// The minimum interval between batches of renewals.
     pub(super) const BATCH_INTERVAL: Duration = Duration::from_millis(100);
     /// The maximum number of renewals in one command, chosen so that the entry can replicate within a tick.
-    pub(super) const RENEWALS_PER_COMMAND_MAX: usize = 1_000;
+    pub(super) const MAX_RENEWALS_PER_COMMAND: usize = 1_000;
     /// The timeout for committing a batch. Individual callers may give up earlier.
     pub(super) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
     /// The target rate of renewals across all leases.
-    pub(super) const RENEWALS_PER_SECOND_MAX: u64 = 2_000;
+    pub(super) const MAX_RENEWALS_PER_SECOND: u64 = 2_000;
     /// The delay before responding about a lease that its agent has not yet confirmed after a restore. It must be
     /// short, because a client's attempt may time out after only 300 ms.
     pub(super) const UNCONFIRMED_RESPONSE_DELAY: Duration = Duration::from_millis(200);
@@ -196,7 +196,7 @@ fn pack_into_commands(waiting: Vec<RenewalRequest>) -> (Vec<Request>, Vec<Vec<Re
     let mut groups: Vec<Vec<RenewalRequest>> = Vec::new();
     for request in waiting {
         let fits =
-            commands.last().is_some_and(|last| last.len() + request.renewals.len() <= limits::RENEWALS_PER_COMMAND_MAX);
+            commands.last().is_some_and(|last| last.len() + request.renewals.len() <= limits::MAX_RENEWALS_PER_COMMAND);
         if !fits {
             commands.push(Vec::new());
             groups.push(Vec::new());
@@ -214,7 +214,7 @@ fn pack_into_commands(waiting: Vec<RenewalRequest>) -> (Vec<Request>, Vec<Vec<Re
 pub fn fair_interval(state: &State) -> Millis {
     let busy = StateKind::ALL.iter().position(|kind| *kind == StateKind::Busy).unwrap_or(0);
     let counts = state.pools().filter_map(|pool| state.pool_counts(&pool.id));
-    Millis(counts.map(|counts| counts.by_state[busy]).sum::<u64>() * 1_000 / limits::RENEWALS_PER_SECOND_MAX)
+    Millis(counts.map(|counts| counts.by_state[busy]).sum::<u64>() * 1_000 / limits::MAX_RENEWALS_PER_SECOND)
 }
 
 /// Returns how long a holder should wait before renewing a lease that has `granted` left. This is a third of that time,

@@ -53,9 +53,9 @@ mod limits {
 
     /// The maximum number of open connections, if the open file limit allows that many. Further connections wait in the
     /// listen queue.
-    pub(super) const CONNECTIONS_MAX: usize = 16_384;
+    pub(super) const MAX_CONNECTIONS: usize = 16_384;
     /// The maximum number of concurrent calls on one connection.
-    pub(super) const STREAMS_MAX: u32 = 1_024;
+    pub(super) const MAX_STREAMS: u32 = 1_024;
     /// The number of open calls on a connection at which its writes are coalesced. With fewer calls, another response
     /// is unlikely to be ready soon enough to be worth waiting for.
     pub(super) const COALESCE_MIN_CALLS: usize = 8;
@@ -153,7 +153,7 @@ fn http2_builder(tasks: &JointTasks) -> Builder<JointTasks> {
         .timer(TokioTimer::new())
         .keep_alive_interval(limits::PING_INTERVAL)
         .keep_alive_timeout(limits::PING_TIMEOUT)
-        .max_concurrent_streams(limits::STREAMS_MAX)
+        .max_concurrent_streams(limits::MAX_STREAMS)
         .max_pending_accept_reset_streams(CANCELLED_CALLS);
     builder
 }
@@ -161,7 +161,7 @@ fn http2_builder(tasks: &JointTasks) -> Builder<JointTasks> {
 /// Accepts connections until the replica closes, then waits a short time for them to finish.
 pub async fn serve(listener: TcpListener, routes: Routes, replica: Arc<Replica>) {
     let graceful = GracefulShutdown::new();
-    let limit = ConnectionLimit::new(descriptors::connection_limit(limits::CONNECTIONS_MAX));
+    let limit = ConnectionLimit::new(descriptors::connection_limit(limits::MAX_CONNECTIONS));
     let newcomers = Arc::<Newcomers>::default();
     loop {
         let accepted = async {
@@ -324,6 +324,6 @@ mod tests {
             let (stream, _) = listener.accept().await.unwrap();
             http2_builder(&JointTasks::default()).serve_connection(TokioIo::new(stream), service).into_owned().await
         });
-        assert!(cancelled_calls::next_is_answered(port).await, "the connection has ended");
+        assert!(cancelled_calls::responds_after_cancelled_calls(port).await, "the connection has ended");
     }
 }

@@ -15,7 +15,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 const PRUNE_THRESHOLD: usize = 1_000;
 
 /// The audit record of one call.
-pub(super) struct Record<'a> {
+pub(super) struct AuditRecord<'a> {
     /// The name of the caller.
     pub(super) actor: &'a str,
     /// The address or port that the call came from.
@@ -31,12 +31,12 @@ pub(super) struct Record<'a> {
 /// Recent denials by caller and status code, with the time at which each was last logged and a count of its
 /// occurrences.
 #[derive(Default)]
-pub(super) struct Refusals(Mutex<HashMap<(String, Code), (Instant, u64)>>);
+pub(super) struct RecentDenials(Mutex<HashMap<(String, Code), (Instant, u64)>>);
 
-impl Refusals {
+impl RecentDenials {
     /// Logs a call, unless the same denial was logged less than `LOG_INTERVAL` ago.
-    pub(super) fn record(&self, record: &Record<'_>) {
-        let Record { actor, from, method, about, code } = *record;
+    pub(super) fn record(&self, record: &AuditRecord<'_>) {
+        let AuditRecord { actor, from, method, about, code } = *record;
         if !matches!(code, Code::Unauthenticated | Code::PermissionDenied) {
             tracing::info!(target: "remuda::access", actor, from, method, about, answer = ?code, "call");
             return;
@@ -71,7 +71,7 @@ mod tests {
 
     #[test]
     fn a_repeated_refusal_is_counted_and_logged_once_a_minute() {
-        let (refusals, start) = (Refusals::default(), Instant::now());
+        let (refusals, start) = (RecentDenials::default(), Instant::now());
         let count_denial =
             |actor, after| refusals.count_denial(actor, Code::Unauthenticated, start + Duration::from_secs(after));
         assert_eq!(

@@ -38,7 +38,7 @@ use tonic::Code;
 use crate::failure::Failure;
 use crate::raft::Node;
 use crate::raft::propose::Proposer;
-use audit::{Record, Refusals};
+use audit::{AuditRecord, RecentDenials};
 use caller::Identity;
 pub use caller::{About, Caller, caller, check, check_agent, check_holder, check_team, pool_of, serving, serving_now};
 pub use newcomers::{Newcomer, Newcomers};
@@ -49,15 +49,15 @@ mod limits {
     use std::time::Duration;
 
     /// The maximum number of in-flight calls per account. This is twice what one client library can open.
-    pub(super) const CALLS: usize = 16_384;
+    pub(super) const MAX_CALLS_PER_ACCOUNT: usize = 16_384;
     /// The maximum number of commands per account that this replica has pending at the leader. The total across
     /// replicas leaves room in the leader's queue.
-    pub(super) const COMMANDS: usize = 8_192;
+    pub(super) const MAX_COMMANDS_PER_ACCOUNT: usize = 8_192;
     /// The maximum number of waiting acquires per account. The total across replicas leaves half of a pool's queue to
     /// other accounts.
-    pub(super) const WAITS: usize = 16_384;
+    pub(super) const MAX_WAITERS_PER_ACCOUNT: usize = 16_384;
     /// The maximum number of unrecognized callers that may wait for this replica to catch up with the leader.
-    pub(super) const UNRECOGNIZED_CALLERS: usize = 64;
+    pub(super) const MAX_UNRECOGNIZED_CALLERS: usize = 64;
     /// How long an unrecognized caller waits for this replica to catch up.
     pub(super) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 }
@@ -91,7 +91,7 @@ pub struct Access {
     calls: Arc<Quota>,
     commands: Arc<Quota>,
     waits: Arc<Quota>,
-    refusals: Refusals,
+    refusals: RecentDenials,
 }
 
 impl std::fmt::Display for Origin {
@@ -115,11 +115,11 @@ impl Access {
     pub fn new(required: bool) -> Arc<Self> {
         Arc::new(Self {
             required,
-            unrecognized_callers: Semaphore::new(limits::UNRECOGNIZED_CALLERS),
-            calls: Quota::new(limits::CALLS),
-            commands: Quota::new(limits::COMMANDS),
-            waits: Quota::new(limits::WAITS),
-            refusals: Refusals::default(),
+            unrecognized_callers: Semaphore::new(limits::MAX_UNRECOGNIZED_CALLERS),
+            calls: Quota::new(limits::MAX_CALLS_PER_ACCOUNT),
+            commands: Quota::new(limits::MAX_COMMANDS_PER_ACCOUNT),
+            waits: Quota::new(limits::MAX_WAITERS_PER_ACCOUNT),
+            refusals: RecentDenials::default(),
         })
     }
 
@@ -227,7 +227,7 @@ impl Access {
         if is_refused || caller.is_some_and(|caller| caller.has_name() && notable(caller)) {
             let (actor, from) = (caller.map_or_else(|| "nobody".to_owned(), Caller::name), origin.to_string());
             let about = caller.and_then(|caller| caller.about.get()).map_or("", String::as_str);
-            self.refusals.record(&Record { actor: &actor, from: &from, method, about, code });
+            self.refusals.record(&AuditRecord { actor: &actor, from: &from, method, about, code });
         }
     }
 }

@@ -16,10 +16,10 @@ const MAX_UNAUTHENTICATED: usize = 1_024;
 
 /// The set of unauthenticated connections, ordered by age.
 #[derive(Default)]
-pub struct Newcomers(Mutex<Waiting>);
+pub struct Newcomers(Mutex<UnauthenticatedConnections>);
 
 #[derive(Default)]
-struct Waiting {
+struct UnauthenticatedConnections {
     last: u64,
     connections: BTreeMap<u64, CancellationToken>,
 }

@@ -14,19 +14,19 @@ use std::path::{Path, PathBuf};
 use remuda_daemon::atomic_file::{AtomicFile, Durability};
 
 /// The name of the record in the data directory. It contains the backup directory, a NUL byte and the mount point.
-const RECORD: &str = "backup-mount";
+const MOUNT_RECORD_FILE: &str = "backup-mount";
 
 /// Checks that `backup_dir` is still on a mount of its own if it was before, and records the mount that it is on now.
 ///
 /// # Errors
 /// The mount is missing, or the record cannot be read or written.
 pub(super) fn check(backup_dir: &Path, data_dir: &Path) -> io::Result<()> {
-    let record = data_dir.join(RECORD);
+    let record = data_dir.join(MOUNT_RECORD_FILE);
     let current = mount_point(backup_dir)?;
     let on_data_disk = fs::metadata(backup_dir)?.dev() == fs::metadata(data_dir)?.dev();
     match recorded_mount_point(&record, backup_dir)? {
         Some(recorded) if recorded == current => Ok(()),
-        Some(recorded) if is_missing(&recorded, &current, on_data_disk) => Err(io::Error::other(format!(
+        Some(recorded) if is_mount_missing(&recorded, &current, on_data_disk) => Err(io::Error::other(format!(
             "the backup directory is no longer on the file system that was mounted at {}. Mount it again, or delete {} to write \
              backups without it",
             recorded.display(),
@@ -44,7 +44,7 @@ pub(super) fn check(backup_dir: &Path, data_dir: &Path) -> io::Result<()> {
 
 /// Returns `true` if the directory has fallen back from the `recorded` mount to the data disk or to a mount above it. A move to any
 /// other mount is taken to be deliberate.
-fn is_missing(recorded: &Path, current: &Path, on_data_disk: bool) -> bool {
+fn is_mount_missing(recorded: &Path, current: &Path, on_data_disk: bool) -> bool {
     on_data_disk || recorded.starts_with(current)
 }
 
@@ -76,7 +76,7 @@ mod tests {
 
     #[test]
     fn a_mount_is_also_missed_when_the_data_has_a_disk_of_its_own() {
-        let missing_at = |current: &str| is_missing(Path::new("/srv/backups"), Path::new(current), false);
+        let missing_at = |current: &str| is_mount_missing(Path::new("/srv/backups"), Path::new(current), false);
         assert!(missing_at("/") && missing_at("/srv"));
         assert!(!missing_at("/srv/backups/remuda") && !missing_at("/mnt/other"));
     }
@@ -86,7 +86,7 @@ mod tests {
         let data = tempfile::tempdir().unwrap();
         let mounted = tempfile::tempdir_in("/dev/shm").unwrap();
         check(mounted.path(), data.path()).unwrap();
-        let recorded = recorded_mount_point(&data.path().join(RECORD), mounted.path()).unwrap();
+        let recorded = recorded_mount_point(&data.path().join(MOUNT_RECORD_FILE), mounted.path()).unwrap();
         assert_eq!(recorded, Some(Path::new("/dev/shm").canonicalize().unwrap()));
         check(data.path(), data.path()).expect("the operator has changed `backup.dir`");
     }

@@ -95,7 +95,7 @@ fn enforces_rules_that_involve_several_keys() {
 }
 
 #[test]
-fn accounts_are_required_only_on_request_without_tls() {
+fn accounts_are_optional_by_default_on_loopback_or_if_insecure() {
     let required = |flags: &[(&str, &str)]| load(VALID_CONFIG, &[], flags).unwrap().requires_accounts();
     assert!(!required(&[]) && required(&[("access.required", "true")]));
     let open = [("listen.client", "0.0.0.0:7400"), ("insecure", "true")];

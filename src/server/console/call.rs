@@ -25,18 +25,18 @@ use super::{Backend, Console, session};
 use crate::failure::Failure;
 
 /// The maximum size of a request body, which is ample for a pool's settings.
-const REQUEST_BYTES_MAX: usize = 1 << 20;
+const MAX_REQUEST_BYTES: usize = 1 << 20;
 /// The timeout for a console call, in the format of the `grpc-timeout` header.
-const TIMEOUT: &str = "10S";
+const GRPC_TIMEOUT: &str = "10S";
 /// The size of the gRPC message header, which holds a compression flag and the length.
-const FRAME_BYTES: usize = 5;
+const GRPC_HEADER_BYTES: usize = 5;
 /// The services whose write methods the console may call. Leases and sessions are left to jobs and agents.
 const WRITABLE_SERVICES: [&str; 4] =
     ["remuda.v1.PoolService", "remuda.v1.WorkerService", "remuda.v1.ClusterService", "remuda.v1.JobService"];
 
 /// The JSON form of an error that is sent to the browser.
 #[derive(Debug, Default, Serialize)]
-struct Problem {
+struct ErrorBody {
     code: String,
     message: String,
     reason: String,
@@ -64,8 +64,8 @@ pub(super) async fn call(
 }
 
 /// Builds the error response for a request that is rejected before it reaches a service.
-pub(super) fn refusal(status: StatusCode, message: &str) -> Response {
-    (status, axum::Json(Problem { message: message.to_owned(), ..Problem::default() })).into_response()
+pub(super) fn rejection_response(status: StatusCode, message: &str) -> Response {
+    (status, axum::Json(ErrorBody { message: message.to_owned(), ..ErrorBody::default() })).into_response()
 }
 
 /// Checks that the console may call a method. If `write` is true, write methods are allowed too, subject to the
@@ -92,7 +92,7 @@ async fn dispatch(
     // The services authorize signed-in users themselves.
     check_method(service, method, write || token.is_some())
         .map_err(|reason| refused(reason, reason.meaning.to_owned()))?;
-    let json = to_bytes(request.into_body(), REQUEST_BYTES_MAX).await;
+    let json = to_bytes(request.into_body(), MAX_REQUEST_BYTES).await;
     let json = json.map_err(|error| refused(reasons::MESSAGE_TOO_LARGE, error.to_string()))?;
     let message = known.request(&json).map_err(|error| refused(reasons::MALFORMED_MESSAGE, error.to_string()))?;
     let answered = send(open, &format!("/{service}/{method}"), token, &message).await?;
@@ -110,7 +110,7 @@ async fn send(open: &Backend, path: &str, token: Option<HeaderValue>, message: &
     let headers = request.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     headers.insert(header::TE, HeaderValue::from_static("trailers"));
-    headers.insert("grpc-timeout", HeaderValue::from_static(TIMEOUT));
+    headers.insert("grpc-timeout", HeaderValue::from_static(GRPC_TIMEOUT));
     headers.extend(token.map(|token| (header::AUTHORIZATION, token)));
     let mut services = open.services.clone();
     let Ok(()) = poll_fn(|cx| tower::Service::<Request>::poll_ready(&mut services, cx)).await;
@@ -126,7 +126,7 @@ async fn send(open: &Backend, path: &str, token: Option<HeaderValue>, message: &
     // An error without a response message carries its status in the headers rather than the trailers.
     let status = Status::from_header_map(&head.headers).or_else(|| Status::from_header_map(trailers.as_ref()?));
     match status {
-        Some(status) if status.code() == Code::Ok && bytes.len() >= FRAME_BYTES => Ok(bytes.split_off(FRAME_BYTES)),
+        Some(status) if status.code() == Code::Ok && bytes.len() >= GRPC_HEADER_BYTES => Ok(bytes.split_off(GRPC_HEADER_BYTES)),
         Some(status) if status.code() != Code::Ok => Err(status),
         Some(_) | None => Err(Status::unknown("the response was truncated")),
     }
@@ -140,7 +140,7 @@ pub(super) fn error_response(status: &Status) -> Response {
     let fields = details.bad_request().map(|wrong| wrong.field_violations.as_slice()).unwrap_or_default();
     let fields = fields.iter().map(|field| format!("{} {}", field.field, field.description));
     let message = [status.message().to_owned()].into_iter().chain(fields).collect::<Vec<_>>().join("; ");
-    let problem = Problem {
+    let problem = ErrorBody {
         code: word(&format!("{:?}", status.code())).to_ascii_lowercase(),
         message,
         reason: info.map(|info| info.reason.clone()).unwrap_or_default(),

@@ -37,7 +37,7 @@ files! {
 }
 
 /// A hash of all console files. A page reloads itself when the server reports a different hash from its own.
-pub(super) static BUILD: LazyLock<String> = LazyLock::new(|| {
+pub(super) static FILES_HASH: LazyLock<String> = LazyLock::new(|| {
     let mut hash = blake3::Hasher::new();
     for file in FILES {
         hash.update(file.bytes);
@@ -59,7 +59,7 @@ fn serve_file(path: &str, headers: &HeaderMap) -> Response {
     let Some(file) = FILES.iter().find(|file| file.path == path) else {
         return (StatusCode::NOT_FOUND, "the console has no such file\n").into_response();
     };
-    let tag = format!("\"{}\"", *BUILD);
+    let tag = format!("\"{}\"", *FILES_HASH);
     let known = headers.get(header::IF_NONE_MATCH).is_some_and(|known| known.as_bytes() == tag.as_bytes());
     let cache_headers = [(header::ETAG, tag), (header::CACHE_CONTROL, "no-cache".to_owned())];
     if known {

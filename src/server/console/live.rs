@@ -58,7 +58,7 @@ mod limits {
 }
 
 /// The fields of workers that the console shows in lists; `web/api.js` asks for the same.
-const FIELDS: [&str; 19] = [
+const WORKER_LIST_FIELDS: [&str; 19] = [
     "name",
     "state",
     "labels",
@@ -79,7 +79,7 @@ const FIELDS: [&str; 19] = [
     "retired_reason",
     "since",
 ];
-static MASK: LazyLock<ReadMask> = LazyLock::new(|| ReadMask::new("remuda.v1.Worker", FIELDS));
+static WORKER_LIST_MASK: LazyLock<ReadMask> = LazyLock::new(|| ReadMask::new("remuda.v1.Worker", WORKER_LIST_FIELDS));
 
 /// The query parameters of `/api/live`.
 #[derive(Debug, Default, Deserialize)]
@@ -126,7 +126,7 @@ pub(super) async fn live(
     headers: HeaderMap,
 ) -> Response {
     let Some(open) = console.open.get() else {
-        return call::refusal(StatusCode::SERVICE_UNAVAILABLE, "this replica is starting");
+        return call::rejection_response(StatusCode::SERVICE_UNAVAILABLE, "this replica is starting");
     };
     let token = session::usable_token(open, session::token(open, &headers)).await;
     let caller = match session::identify(open, token).await {
@@ -192,7 +192,7 @@ impl LiveStream {
         let (own, role) = replica.node.read(|state| (caller.scope(state), caller.role(state)));
         let head = replica.hub.head();
         let mut ready = VecDeque::new();
-        let after = revision_of(&replica.node.cluster_id(), resumed);
+        let after = resume_revision(&replica.node.cluster_id(), resumed);
         if after.is_none() && !resumed.is_empty() {
             ready.push_back(format_event("gone", None, &json!({})));
         }
@@ -266,7 +266,7 @@ impl LiveStream {
             "write": self.write,
             "encrypted": self.encrypted,
             "account": self.caller.account().map(|_| self.caller.name()),
-            "build": *files::BUILD,
+            "build": *files::FILES_HASH,
         });
         // All processed changes are already queued, so the stream can be resumed from this message.
         self.ready.push_back(format_event("state", Some(&self.resume_token()), &state));
@@ -317,7 +317,7 @@ impl LiveStream {
         let happened = !events.is_empty() || !routine.is_empty();
         if !workers.is_empty() {
             let changed: Vec<WorkerId> = workers.into_iter().collect();
-            let workers = worker_list::present(&self.replica.node, &changed, &MASK);
+            let workers = worker_list::present(&self.replica.node, &changed, &WORKER_LIST_MASK);
             let present: BTreeSet<&str> = workers.iter().map(|worker| worker.name.as_str()).collect();
             let names = changed.iter().map(name::worker_name);
             let gone: Vec<String> = names.filter(|name| !present.contains(name.as_str())).collect();
@@ -356,7 +356,7 @@ impl LiveStream {
 }
 
 /// Returns the revision that a message id resumes after, or `None` if the id is not valid for this cluster.
-fn revision_of(cluster: &str, id: &str) -> Option<Revision> {
+fn resume_revision(cluster: &str, id: &str) -> Option<Revision> {
     // Clients can forge ids, and `u64::MAX` has no next revision.
     resume::read(cluster, id).ok().filter(|revision| revision.0 < u64::MAX)
 }
@@ -381,9 +381,9 @@ mod tests {
 
     #[test]
     fn rejects_forged_message_ids() {
-        let of = |cluster, revision| revision_of("a", &resume::token(cluster, Revision(revision)));
+        let of = |cluster, revision| resume_revision("a", &resume::token(cluster, Revision(revision)));
         assert_eq!(of("a", 7), Some(Revision(7)));
-        assert_eq!([of("b", 7), of("a", u64::MAX), revision_of("a", "x")], [None; 3]);
+        assert_eq!([of("b", 7), of("a", u64::MAX), resume_revision("a", "x")], [None; 3]);
     }
 
     #[test]
@@ -402,7 +402,7 @@ mod tests {
             let first = words.next().unwrap_or_default().to_owned();
             words.fold(first, |text, word| text + &word[..1].to_uppercase() + &word[1..])
         };
-        let mask = FIELDS.map(camel).join(",");
+        let mask = WORKER_LIST_FIELDS.map(camel).join(",");
         assert!(include_str!("web/api.js").contains(&format!("\"{mask}\"")), "{mask}");
     }
 }

@@ -39,7 +39,7 @@ const ORIGIN_MISMATCH_MESSAGE: &str = "the origin of the page does not match the
                           Host that the browser sent: in nginx, `proxy_set_header Host $http_host`";
 
 /// The HTTP status and message of a rejected request.
-type Refusal = (StatusCode, &'static str);
+type Rejection = (StatusCode, &'static str);
 
 /// Middleware that rejects requests with an unknown host or a foreign origin, and adds the security headers.
 pub(super) async fn check(State(console): State<Arc<Console>>, request: Request, next: Next) -> Response {
@@ -49,7 +49,7 @@ pub(super) async fn check(State(console): State<Arc<Console>>, request: Request,
         checked.and_then(|()| if is_api { check_origin(request.method(), request.headers()) } else { Ok(()) });
     let mut response = match checked {
         Ok(()) => next.run(request).await,
-        Err((status, message)) if is_api => call::refusal(status, message),
+        Err((status, message)) if is_api => call::rejection_response(status, message),
         Err((status, message)) => (status, format!("{message}\n")).into_response(),
     };
     let headers = response.headers_mut();
@@ -92,7 +92,7 @@ pub(super) fn is_secure(headers: &HeaderMap) -> bool {
 }
 
 /// Rejects requests whose `Host` is neither loopback nor one of this replica's names.
-fn check_host(names: &[String], headers: &HeaderMap) -> Result<(), Refusal> {
+fn check_host(names: &[String], headers: &HeaderMap) -> Result<(), Rejection> {
     if is_loopback(headers) || names.contains(&request_host_name(headers)) {
         return Ok(());
     }
@@ -100,11 +100,11 @@ fn check_host(names: &[String], headers: &HeaderMap) -> Result<(), Refusal> {
 }
 
 /// Rejects API requests that do not come from a console page.
-fn check_origin(method: &Method, headers: &HeaderMap) -> Result<(), Refusal> {
-    const FOREIGN: Refusal = (StatusCode::FORBIDDEN, "only the console's own pages may call this");
+fn check_origin(method: &Method, headers: &HeaderMap) -> Result<(), Rejection> {
+    const FOREIGN_ORIGIN_REJECTION: Rejection = (StatusCode::FORBIDDEN, "only the console's own pages may call this");
     let site = header_text(headers, "sec-fetch-site");
     if site.is_some_and(|site| site != "same-origin") {
-        return Err(FOREIGN);
+        return Err(FOREIGN_ORIGIN_REJECTION);
     }
     if method == Method::GET {
         return Ok(());
@@ -115,7 +115,7 @@ fn check_origin(method: &Method, headers: &HeaderMap) -> Result<(), Refusal> {
     }
     let origin = header_text(headers, header::ORIGIN).unwrap_or_default();
     let from = origin.strip_prefix("http://").or_else(|| origin.strip_prefix("https://"));
-    let Some(from) = from.filter(|_| header_text(headers, "remuda-console") == Some("1")) else { return Err(FOREIGN) };
+    let Some(from) = from.filter(|_| header_text(headers, "remuda-console") == Some("1")) else { return Err(FOREIGN_ORIGIN_REJECTION) };
     let requested_host = header_text(headers, header::HOST).unwrap_or_default();
     // Proxies may strip the port. If the browser reports a same-origin request, matching host names are enough.
     let own = from.eq_ignore_ascii_case(requested_host)

@@ -43,11 +43,11 @@ pub(super) async fn sign_in_or_out(
     Json(SignInRequest { token }): Json<SignInRequest>,
 ) -> Response {
     let Some(open) = console.open.get() else {
-        return call::refusal(StatusCode::SERVICE_UNAVAILABLE, "this replica is starting");
+        return call::rejection_response(StatusCode::SERVICE_UNAVAILABLE, "this replica is starting");
     };
     let secure = origin::is_secure(&headers);
     if !secure && !origin::is_loopback(&headers) {
-        return call::refusal(
+        return call::rejection_response(
             StatusCode::FORBIDDEN,
             "signing in without encryption would expose the access token: use https",
         );
@@ -62,9 +62,9 @@ pub(super) async fn sign_in_or_out(
         return set_cookie_response((&cluster, secure), ("", Duration::ZERO), earlier);
     }
     let Some(token) = parse_user_token(&token) else {
-        return call::refusal(StatusCode::BAD_REQUEST, "this is not the access token of a person or a program");
+        return call::rejection_response(StatusCode::BAD_REQUEST, "this is not the access token of a person or a program");
     };
-    match identify(open, header_of(&token)).await {
+    match identify(open, authorization_header(&token)).await {
         Ok(_) => set_cookie_response((&cluster, secure), (&token.text(), COOKIE_LIFETIME), earlier),
         Err(failure) => call::error_response(&open.replica.status(failure)),
     }
@@ -90,7 +90,7 @@ async fn is_known(open: &Backend, token: HeaderValue) -> bool {
     access.identify(&open.replica.node, (VIEW_METHOD, Some(token)), Origin::Pages, deadline).await.is_ok()
 }
 
-fn header_of(token: &AccessToken) -> Option<HeaderValue> {
+fn authorization_header(token: &AccessToken) -> Option<HeaderValue> {
     let mut header = HeaderValue::try_from(token.header()).ok()?;
     header.set_sensitive(true);
     Some(header)
@@ -140,7 +140,7 @@ fn token_from_cookie(headers: &HeaderMap, cluster: &str) -> Option<HeaderValue> 
     };
     // Trust the plain cookie only on loopback, because a page on a sibling domain could set it.
     let plain = || find(PLAIN_COOKIE_PREFIX).filter(|_| origin::is_loopback(headers));
-    header_of(&find(SECURE_COOKIE_PREFIX).or_else(plain)?)
+    authorization_header(&find(SECURE_COOKIE_PREFIX).or_else(plain)?)
 }
 
 /// Authenticates a console user.

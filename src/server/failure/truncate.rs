@@ -8,13 +8,13 @@ use tonic_types::FieldViolation;
 /// The maximum number of invalid fields that are listed individually.
 pub(super) const MAX_FIELDS: usize = 20;
 /// The maximum size of the message, which can appear up to four times in one status.
-pub(super) const MESSAGE_BYTES: usize = 700;
+pub(super) const MAX_MESSAGE_BYTES: usize = 700;
 /// The maximum size of one metadata value.
-pub(super) const METADATA_VALUE_BYTES: usize = 500;
+pub(super) const MAX_METADATA_VALUE_BYTES: usize = 500;
 /// The maximum total size of all field violations.
-const VIOLATIONS_BYTES: usize = 2_000;
+const MAX_TOTAL_VIOLATION_BYTES: usize = 2_000;
 /// The maximum size of one violation's field name or description.
-const VIOLATION_BYTES: usize = 250;
+const MAX_VIOLATION_TEXT_BYTES: usize = 250;
 /// The marker appended to truncated text.
 const TRUNCATION_MARKER: &str = " ..";
 
@@ -42,11 +42,11 @@ pub(super) fn names<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String
 
 /// Keeps as many violations as fit, and appends the number of omitted ones to the last.
 pub(super) fn violations(all: Vec<FieldViolation>) -> Vec<FieldViolation> {
-    let (count, mut left) = (all.len(), VIOLATIONS_BYTES);
+    let (count, mut left) = (all.len(), MAX_TOTAL_VIOLATION_BYTES);
     let mut kept = Vec::new();
     for violation in all.into_iter().take(MAX_FIELDS) {
-        let field = text(&violation.field, VIOLATION_BYTES);
-        let description = text(&violation.description, VIOLATION_BYTES);
+        let field = text(&violation.field, MAX_VIOLATION_TEXT_BYTES);
+        let description = text(&violation.description, MAX_VIOLATION_TEXT_BYTES);
         let bytes = field.len() + description.len();
         if bytes > left && !kept.is_empty() {
             break;

@@ -33,7 +33,7 @@ mod limits {
     /// The number of backup intervals that may pass without a scheduled backup.
     pub(super) const BACKUP_AGE_FACTOR: u32 = 2;
     /// The remaining certificate lifetime below which an overdue renewal is a failure rather than a warning.
-    pub(super) const CERTIFICATE_URGENT_WITHIN: Duration = Duration::from_secs(7 * 86_400);
+    pub(super) const CERTIFICATE_EXPIRY_FAILURE_THRESHOLD: Duration = Duration::from_secs(7 * 86_400);
 }
 
 /// The inputs to the cluster health checks. `None` means unknown.
@@ -325,7 +325,7 @@ fn check_addresses(facts: &ClusterFacts) -> Finding {
 
 fn check_certificates(facts: &ClusterFacts) -> Finding {
     let late = facts.members_reporting(|status| status.certificate_left.is_some());
-    let is_urgent = |left: Duration| left < limits::CERTIFICATE_URGENT_WITHIN;
+    let is_urgent = |left: Duration| left < limits::CERTIFICATE_EXPIRY_FAILURE_THRESHOLD;
     let urgent = facts.members_reporting(|status| status.certificate_left.is_some_and(is_urgent));
     let others = facts.members.iter().filter_map(|member| {
         let why = member.status.as_ref()?.certificate_problem.as_ref()?;

@@ -63,7 +63,7 @@ struct MethodCounters {
 }
 
 /// The metric families for calls, refusals, streams and agent sessions.
-pub(super) struct Calls {
+pub(super) struct CallMetrics {
     /// The cached counters, indexed by method number.
     cache: Box<[MethodCounters]>,
     started: Family<MethodLabels, Counter>,
@@ -78,14 +78,14 @@ pub(super) struct Calls {
     alarms: Counter,
 }
 
-impl Default for Calls {
+impl Default for CallMetrics {
     fn default() -> Self {
         Self {
             cache: (0..methods::count()).map(|_| MethodCounters::default()).collect(),
             started: Family::default(),
             anonymous: Family::default(),
             handled: Family::default(),
-            handling: Family::new_with_constructor(super::calls_histogram),
+            handling: Family::new_with_constructor(super::call_latency_histogram),
             refused: Family::default(),
             outdated: Family::default(),
             watching: Family::default(),
@@ -96,7 +96,7 @@ impl Default for Calls {
     }
 }
 
-impl Calls {
+impl CallMetrics {
     pub(super) fn register(&self, registry: &mut Registry) {
         registry.register(
             "grpc_server_started",

@@ -26,12 +26,12 @@ use remuda_wire::convert::event::verdict_out;
 use remuda_wire::convert::word;
 use remuda_wire::convert::worker::reason_out;
 
-use super::{cluster_wide_help, per_replica_help, signed};
+use super::{cluster_wide_help, per_replica_help, saturating_i64};
 use crate::raft::Node;
 
 /// The maximum number of teams per pool that get their own series. This keeps a label that differs for every job from
 /// flooding Prometheus.
-const TEAMS_MAX: usize = 100;
+const MAX_TEAMS: usize = 100;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct Pool {
@@ -39,26 +39,26 @@ struct Pool {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct PoolState {
+struct PoolStateLabels {
     pool: String,
     state: String,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct PoolTeam {
+struct PoolTeamLabels {
     pool: String,
     team: String,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Transition {
+struct TransitionLabels {
     pool: String,
     step: String,
     state: String,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct PoolResult {
+struct PoolResultLabels {
     pool: String,
     result: String,
 }
@@ -71,41 +71,41 @@ struct ReturnLabels {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct PoolReason {
+struct PoolReasonLabels {
     pool: String,
     reason: String,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct StepName {
+struct StepLabels {
     step: String,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct VerdictName {
+struct VerdictLabels {
     verdict: String,
 }
 
 /// The metric families that describe pools and their workers.
-pub(super) struct Pools {
-    workers: Family<PoolState, Gauge>,
-    transitions: Family<Transition, Counter>,
+pub(super) struct PoolMetrics {
+    workers: Family<PoolStateLabels, Gauge>,
+    transitions: Family<TransitionLabels, Counter>,
     returns: Family<ReturnLabels, Counter>,
     return_seconds: Family<Pool, Histogram, fn() -> Histogram>,
-    step_seconds: Family<StepName, Histogram, fn() -> Histogram>,
-    health: Family<VerdictName, Counter>,
-    acquires: Family<PoolResult, Counter>,
+    step_seconds: Family<StepLabels, Histogram, fn() -> Histogram>,
+    health: Family<VerdictLabels, Counter>,
+    acquires: Family<PoolResultLabels, Counter>,
     acquire_seconds: Family<Pool, Histogram, fn() -> Histogram>,
     leases: Family<Pool, Counter>,
     leases_reused: Family<Pool, Counter>,
     leases_expired: Family<Pool, Counter>,
     waiters: Family<Pool, Gauge>,
-    waiters_ended: Family<PoolResult, Counter>,
-    maintenance: Family<PoolReason, Counter>,
+    waiters_ended: Family<PoolResultLabels, Counter>,
+    maintenance: Family<PoolReasonLabels, Counter>,
     suspended: Family<Pool, Gauge>,
     outage: Family<Pool, Gauge>,
-    team_workers: Family<PoolTeam, Gauge>,
-    team_seconds: Family<PoolTeam, Counter>,
+    team_workers: Family<PoolTeamLabels, Gauge>,
+    team_seconds: Family<PoolTeamLabels, Counter>,
     made_way: Family<Pool, Counter>,
     events: Gauge,
     outcomes: Gauge,
@@ -124,17 +124,17 @@ struct CounterCache {
     steps: HashMap<Arc<str>, Histogram>,
 }
 
-impl Default for Pools {
+impl Default for PoolMetrics {
     fn default() -> Self {
         Self {
             workers: Family::default(),
             transitions: Family::default(),
             returns: Family::default(),
-            return_seconds: Family::new_with_constructor(super::long_histogram),
-            step_seconds: Family::new_with_constructor(super::long_histogram),
+            return_seconds: Family::new_with_constructor(super::agent_work_histogram),
+            step_seconds: Family::new_with_constructor(super::agent_work_histogram),
             health: Family::default(),
             acquires: Family::default(),
-            acquire_seconds: Family::new_with_constructor(super::long_histogram),
+            acquire_seconds: Family::new_with_constructor(super::agent_work_histogram),
             leases: Family::default(),
             leases_reused: Family::default(),
             leases_expired: Family::default(),
@@ -153,7 +153,7 @@ impl Default for Pools {
     }
 }
 
-impl Pools {
+impl PoolMetrics {
     pub(super) fn register(&self, registry: &mut Registry) {
         registry.register("workers", cluster_wide_help("Workers in each state"), self.workers.clone());
         let transitions = cluster_wide_help("State transitions of workers, by transition and new state");
@@ -233,24 +233,24 @@ impl Pools {
 
     /// Creates one series with empty labels in each family, so that the family appears in the reference.
     pub(super) fn create_empty_series(&self) {
-        self.workers.get_or_create_owned(&PoolState::default());
-        self.transitions.get_or_create_owned(&Transition::default());
+        self.workers.get_or_create_owned(&PoolStateLabels::default());
+        self.transitions.get_or_create_owned(&TransitionLabels::default());
         self.returns.get_or_create_owned(&ReturnLabels::default());
         self.return_seconds.get_or_create_owned(&Pool::default());
-        self.step_seconds.get_or_create_owned(&StepName::default());
-        self.health.get_or_create_owned(&VerdictName::default());
-        self.acquires.get_or_create_owned(&PoolResult::default());
+        self.step_seconds.get_or_create_owned(&StepLabels::default());
+        self.health.get_or_create_owned(&VerdictLabels::default());
+        self.acquires.get_or_create_owned(&PoolResultLabels::default());
         self.acquire_seconds.get_or_create_owned(&Pool::default());
         self.leases.get_or_create_owned(&Pool::default());
         self.leases_reused.get_or_create_owned(&Pool::default());
         self.leases_expired.get_or_create_owned(&Pool::default());
         self.waiters.get_or_create_owned(&Pool::default());
-        self.waiters_ended.get_or_create_owned(&PoolResult::default());
-        self.maintenance.get_or_create_owned(&PoolReason::default());
+        self.waiters_ended.get_or_create_owned(&PoolResultLabels::default());
+        self.maintenance.get_or_create_owned(&PoolReasonLabels::default());
         self.suspended.get_or_create_owned(&Pool::default());
         self.outage.get_or_create_owned(&Pool::default());
-        self.team_workers.get_or_create_owned(&PoolTeam::default());
-        self.team_seconds.get_or_create_owned(&PoolTeam::default());
+        self.team_workers.get_or_create_owned(&PoolTeamLabels::default());
+        self.team_seconds.get_or_create_owned(&PoolTeamLabels::default());
         self.made_way.get_or_create_owned(&Pool::default());
     }
 
@@ -259,14 +259,14 @@ impl Pools {
         let (seconds, count) = cache.acquires.entry((pool.clone(), result)).or_insert_with(|| {
             let pool = pool.to_string();
             let seconds = self.acquire_seconds.get_or_create_owned(&Pool { pool: pool.clone() });
-            (seconds, self.acquires.get_or_create_owned(&PoolResult { pool, result: result.to_owned() }))
+            (seconds, self.acquires.get_or_create_owned(&PoolResultLabels { pool, result: result.to_owned() }))
         });
         seconds.observe(took.as_secs_f64());
         count.inc();
     }
 
     pub(super) fn count_receipt(&self, receipt: &ReceiptView<'_>, verdict: &Verdict) {
-        self.health.get_or_create_owned(&VerdictName { verdict: verdict_out(verdict) }).inc();
+        self.health.get_or_create_owned(&VerdictLabels { verdict: verdict_out(verdict) }).inc();
         let mut cache = self.cache.lock();
         for step in &receipt.steps {
             let took = seconds_of(step.took);
@@ -274,7 +274,7 @@ impl Pools {
                 seconds.observe(took);
                 continue;
             }
-            let seconds = self.step_seconds.get_or_create_owned(&StepName { step: step.name.to_owned() });
+            let seconds = self.step_seconds.get_or_create_owned(&StepLabels { step: step.name.to_owned() });
             seconds.observe(took);
             cache.steps.insert(step.name.into(), seconds);
         }
@@ -293,7 +293,7 @@ impl Pools {
                     WaiterEnd::PoolDeleted => "POOL_DELETED",
                     WaiterEnd::JobKeyFenced => "JOB_KEY_FENCED",
                 };
-                let labels = PoolResult { pool: pool.to_string(), result: result.to_owned() };
+                let labels = PoolResultLabels { pool: pool.to_string(), result: result.to_owned() };
                 self.waiters_ended.get_or_create_owned(&labels).inc();
             }
             _ => {}
@@ -341,7 +341,7 @@ impl Pools {
             self.leases_expired.get_or_create_owned(&Pool { pool: pool.to_string() }).inc();
         }
         if let Some(reason) = &moved.reason {
-            let labels = PoolReason { pool: pool.to_string(), reason: reason_out(reason).0 };
+            let labels = PoolReasonLabels { pool: pool.to_string(), reason: reason_out(reason).0 };
             self.maintenance.get_or_create_owned(&labels).inc();
         }
     }
@@ -351,7 +351,7 @@ impl Pools {
         let pool = moved.worker.pool.to_string();
         let step = moved.step.map_or_else(|| word(moved.name()), |step| word(&step.to_string()));
         let state = moved.to.map(|to| word(&to.to_string())).unwrap_or_default();
-        self.transitions.get_or_create_owned(&Transition { pool, step, state })
+        self.transitions.get_or_create_owned(&TransitionLabels { pool, step, state })
     }
 
     pub(super) fn refresh(&self, node: &Node) {
@@ -366,19 +366,19 @@ impl Pools {
         self.team_seconds.clear();
         self.made_way.clear();
         node.read(|state| {
-            self.events.set(signed(state.events_count()));
+            self.events.set(saturating_i64(state.events_count()));
             self.outcomes.set(i64::try_from(state.outcomes_count()).unwrap_or(i64::MAX));
             for pool in state.pools() {
                 let counts = state.pool_counts(&pool.id).unwrap_or_default();
                 let name = pool.id.to_string();
                 for (kind, count) in StateKind::ALL.iter().zip(counts.by_state) {
-                    let labels = PoolState { pool: name.clone(), state: word(&kind.to_string()) };
-                    self.workers.get_or_create_owned(&labels).set(signed(count));
+                    let labels = PoolStateLabels { pool: name.clone(), state: word(&kind.to_string()) };
+                    self.workers.get_or_create_owned(&labels).set(saturating_i64(count));
                 }
                 let pool_name = Pool { pool: name };
-                self.waiters.get_or_create_owned(&pool_name).set(signed(counts.waiting));
+                self.waiters.get_or_create_owned(&pool_name).set(saturating_i64(counts.waiting));
                 let suspended = pool.suspended_probes().count() as u64;
-                self.suspended.get_or_create_owned(&pool_name).set(signed(suspended));
+                self.suspended.get_or_create_owned(&pool_name).set(saturating_i64(suspended));
                 self.outage.get_or_create_owned(&pool_name).set(state.pool_outage(&pool.id).is_some().into());
                 let counted = state.statistics(&pool.id).map_or((0, 0), |all| (all.leases, all.leases_reused));
                 for (family, count) in [(&self.leases, counted.0), (&self.leases_reused, counted.1)] {
@@ -397,9 +397,9 @@ impl Pools {
         self.made_way.get_or_create_owned(name).inner().store(made_way, Ordering::Relaxed);
         teams.retain(|_| pool.spec.placement.sharing.share_by.is_some());
         teams.sort_by_key(|(_, team)| std::cmp::Reverse(team.had.worker_time));
-        for (team, usage) in teams.into_iter().take(TEAMS_MAX) {
-            let labels = PoolTeam { pool: name.pool.clone(), team: team.to_string() };
-            self.team_workers.get_or_create_owned(&labels).set(signed(usage.has));
+        for (team, usage) in teams.into_iter().take(MAX_TEAMS) {
+            let labels = PoolTeamLabels { pool: name.pool.clone(), team: team.to_string() };
+            self.team_workers.get_or_create_owned(&labels).set(saturating_i64(usage.has));
             let seconds = usage.had.worker_time.0 / 1_000;
             self.team_seconds.get_or_create_owned(&labels).inner().store(seconds, Ordering::Relaxed);
         }

@@ -10,7 +10,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
 
-use super::signed;
+use super::saturating_i64;
 use crate::raft::Node;
 use crate::raft::propose::ProposeError;
 
@@ -26,7 +26,7 @@ struct ReasonLabel {
 
 /// The metrics that describe this replica's Raft status.
 #[derive(Default)]
-pub(super) struct Replication {
+pub(super) struct ReplicationMetrics {
     has_leader: Gauge,
     is_leader: Gauge,
     term: Gauge,
@@ -40,7 +40,7 @@ pub(super) struct Replication {
     disk_low: Gauge,
 }
 
-impl Replication {
+impl ReplicationMetrics {
     pub(super) fn register(&self, raft: &mut Registry) {
         raft.register("has_leader", "1 while this replica knows a leader, otherwise 0", self.has_leader.clone());
         raft.register("is_leader", "1 while this replica is the leader, otherwise 0", self.is_leader.clone());
@@ -105,17 +105,17 @@ impl Replication {
         let leader = status.leadership.leader.as_ref().map_or(0, |leader| leader.id.0);
         self.has_leader.set(i64::from(leader > 0));
         self.is_leader.set(i64::from(status.leadership.leads));
-        self.term.set(signed(status.own.term));
-        self.committed.set(signed(node.committed()));
-        self.applied.set(signed(status.own.applied));
-        self.last_log.set(signed(status.own.last_log));
-        self.snapshot.set(signed(status.own.snapshot));
+        self.term.set(saturating_i64(status.own.term));
+        self.committed.set(saturating_i64(node.committed()));
+        self.applied.set(saturating_i64(status.own.applied));
+        self.last_log.set(saturating_i64(status.own.last_log));
+        self.snapshot.set(saturating_i64(status.own.snapshot));
         self.contact_seconds.set(node.clock().contact_age().map_or(f64::INFINITY, |age| age.as_secs_f64()));
         self.disk_low.set(i64::from(status.disk_is_low));
         // Drop the series of former members, and those left over from when this replica was the leader.
         self.lag.clear();
         for (peer, lag) in node.lags() {
-            self.lag.get_or_create_owned(&PeerLabel { peer: peer.to_string() }).set(signed(lag));
+            self.lag.get_or_create_owned(&PeerLabel { peer: peer.to_string() }).set(saturating_i64(lag));
         }
     }
 }

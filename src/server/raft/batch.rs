@@ -40,7 +40,7 @@ use tokio::time::Interval;
 use super::Raft;
 use super::clock::{Clock, Stamp, TICK};
 use super::metrics::RaftMetrics;
-use super::propose::{Committed, ProposeError, Proposed, unknown};
+use super::propose::{Committed, ProposeError, Proposed, outcome_unknown};
 use super::types::{Answer, CommittedLeaderId, Payload, TypeConfig};
 use crate::{failpoint, ticks};
 
@@ -48,17 +48,17 @@ use crate::{failpoint, ticks};
 pub const QUEUE_COMMANDS_MAX: usize = 65_536;
 /// The maximum size of a frame's commands in bytes, chosen so that a frame is sent and synced well within the stall
 /// timeout. A larger command gets a frame to itself.
-const FRAME_BYTES_MAX: usize = 1 << 20;
+const MAX_FRAME_BYTES: usize = 1 << 20;
 /// The maximum size of one command in bytes. It is twice the size limit of a client request and an eighth of the size
 /// limit of a peer message.
 pub const COMMAND_BYTES_MAX: usize = 8 << 20;
 /// The maximum number of commands in a group. It is a quarter of a frame, so that groups of any size fill frames well.
-const GROUP_COMMANDS_MAX: usize = FRAME_COMMANDS_MAX / 4;
+const MAX_GROUP_COMMANDS: usize = FRAME_COMMANDS_MAX / 4;
 /// The maximum size of a group in bytes, which is a quarter of a frame. A larger command gets a group to itself.
-const GROUP_BYTES_MAX: usize = FRAME_BYTES_MAX / 4;
+const MAX_GROUP_BYTES: usize = MAX_FRAME_BYTES / 4;
 /// The maximum number of frames in flight per term: one being synced, one being replicated, one being applied, and a
 /// spare so that no stage sits idle.
-const FRAMES_IN_FLIGHT_MAX: usize = 4;
+const MAX_FRAMES_IN_FLIGHT: usize = 4;
 /// The longest time to wait for a frame's result, regardless of the callers' deadlines. A deposed leader may never get
 /// the result.
 const FRAME_RESULT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -147,8 +147,8 @@ impl Batcher {
                         answers.extend(part);
                         continue;
                     }
-                    Ok(Err(_)) => unknown("the replica stopped before the result arrived"),
-                    Err(_) => unknown("the deadline passed before the result arrived"),
+                    Ok(Err(_)) => outcome_unknown("the replica stopped before the result arrived"),
+                    Err(_) => outcome_unknown("the deadline passed before the result arrived"),
                 },
                 Err(error) => error,
             };
@@ -207,14 +207,14 @@ impl Part {
 
 /// Encodes `requests` and splits them into groups. A large request gets a group to itself.
 fn group(requests: &[Request]) -> Vec<Part> {
-    let mut parts = Vec::with_capacity(requests.len().div_ceil(GROUP_COMMANDS_MAX));
+    let mut parts = Vec::with_capacity(requests.len().div_ceil(MAX_GROUP_COMMANDS));
     let mut group = EncodedRequests::default();
     for (index, request) in requests.iter().enumerate() {
         if group.count() == 0 {
-            group = EncodedRequests::with_room((requests.len() - index).min(GROUP_COMMANDS_MAX));
+            group = EncodedRequests::with_room((requests.len() - index).min(MAX_GROUP_COMMANDS));
         }
         let size = group.push(request);
-        let is_group_too_large = group.count() > 1 && group.size() > GROUP_BYTES_MAX;
+        let is_group_too_large = group.count() > 1 && group.size() > MAX_GROUP_BYTES;
         if is_group_too_large || size > COMMAND_BYTES_MAX {
             let last = group.pop(size);
             if group.count() > 0 {
@@ -226,7 +226,7 @@ fn group(requests: &[Request]) -> Vec<Part> {
                 group = last;
             }
         }
-        if group.count() == GROUP_COMMANDS_MAX {
+        if group.count() == MAX_GROUP_COMMANDS {
             parts.push(Part::Group(std::mem::take(&mut group)));
         }
     }
@@ -245,7 +245,7 @@ fn group(requests: &[Request]) -> Vec<Part> {
 fn group_frame(frame: &[u8]) -> Result<Vec<Part>, FrameError> {
     let requests = Frame::decode(frame)?.requests;
     let fits =
-        |group: &EncodedRequests| (1..=GROUP_COMMANDS_MAX).contains(&group.count()) && group.size() <= GROUP_BYTES_MAX;
+        |group: &EncodedRequests| (1..=MAX_GROUP_COMMANDS).contains(&group.count()) && group.size() <= MAX_GROUP_BYTES;
     let whole = EncodedRequests::of_frame(frame).filter(fits);
     Ok(whole.map_or_else(|| group(&requests), |whole| vec![Part::Group(whole)]))
 }
@@ -358,7 +358,7 @@ impl Pipeline {
     /// Takes a slot for a frame with the given number of commands, or returns the reason why the frame must wait.
     fn try_acquire_slot(pipeline: &Arc<Self>, commands: usize) -> Result<FrameSlot, WaitReason> {
         let mut load = pipeline.load.lock();
-        if load.frames == FRAMES_IN_FLIGHT_MAX {
+        if load.frames == MAX_FRAMES_IN_FLIGHT {
             return Err(WaitReason::NoFreeSlot);
         }
         if commands < load.commands.min(FRAME_COMMANDS_MAX) {
@@ -392,7 +392,7 @@ fn next_frame<T>(gathered: &mut VecDeque<T>, size: impl Fn(&T) -> (usize, usize)
     for item in gathered.iter() {
         let (item_commands, item_bytes) = size(item);
         (commands, bytes) = (commands + item_commands, bytes + item_bytes);
-        if count > 0 && (commands > FRAME_COMMANDS_MAX || bytes > FRAME_BYTES_MAX) {
+        if count > 0 && (commands > FRAME_COMMANDS_MAX || bytes > MAX_FRAME_BYTES) {
             break;
         }
         count += 1;
@@ -432,7 +432,7 @@ async fn send(writer: &FrameWriter, items: Vec<QueueItem>, slot: FrameSlot) {
     let write = raft.write(Payload::from(frame)).with_leader(CommittedLeaderId::new(term)).responder(responder);
     let started = Instant::now();
     if let Err(fatal) = write.await {
-        return fail_all(answers, &unknown(&format!("the replica has stopped: {fatal}")));
+        return fail_all(answers, &outcome_unknown(&format!("the replica has stopped: {fatal}")));
     }
     let (clock, commit_seconds) = (Arc::clone(clock), metrics.commit_seconds.clone());
     tokio::spawn(async move {
@@ -441,7 +441,7 @@ async fn send(writer: &FrameWriter, items: Vec<QueueItem>, slot: FrameSlot) {
             biased;
             response = &mut response => (response, Some(answers)),
             () = lost_quorum(&clock) => {
-                fail_all(answers, &unknown("the leader has lost its quorum"));
+                fail_all(answers, &outcome_unknown("the leader has lost its quorum"));
                 // The frame keeps its slot until openraft resolves it.
                 (response.await, None)
             }
@@ -488,8 +488,8 @@ fn finish(
             }
             ProposeError::NoLeader { hint: None }
         }
-        Some(Err(error)) => unknown(&format!("the entry was not applied here: {error}")),
-        None => unknown("the Raft log returned no result for the entry"),
+        Some(Err(error)) => outcome_unknown(&format!("the entry was not applied here: {error}")),
+        None => outcome_unknown("the Raft log returned no result for the entry"),
     };
     fail_all(callers.unwrap_or_default(), &error);
 }

@@ -40,13 +40,13 @@ pub struct Clock {
 
 #[derive(Debug, Default)]
 struct Inner {
-    leading: Option<Accumulator>,
+    leading: Option<LogTimeAccumulator>,
     contact: Option<LeaderContact>,
 }
 
 /// The running log time for a term in which this replica is the leader.
 #[derive(Debug)]
-struct Accumulator {
+struct LogTimeAccumulator {
     term: u64,
     elapsed: Duration,
     ticked_at: Instant,
@@ -152,7 +152,7 @@ impl Clock {
     pub(crate) fn leader_contact(&self) -> (Duration, LogTime) {
         let inner = self.inner.lock();
         let acked_at = inner.leading.as_ref().and_then(|leading| leading.acked_at);
-        let time = inner.leading.as_ref().map_or(LogTime::default(), Accumulator::time);
+        let time = inner.leading.as_ref().map_or(LogTime::default(), LogTimeAccumulator::time);
         (acked_at.map_or(NEVER_ACKED_AGE, |at| at.elapsed()), time)
     }
 
@@ -172,12 +172,12 @@ impl Clock {
         }
         let now = Instant::now();
         let elapsed = Duration::from_millis(log_time.0);
-        let accumulator = Accumulator { term, elapsed, ticked_at: now, acked_at, stamped_at: now, gap: false };
+        let accumulator = LogTimeAccumulator { term, elapsed, ticked_at: now, acked_at, stamped_at: now, gap: false };
         inner.leading = Some(accumulator);
     }
 
     /// Advances log time immediately by the given duration. Used by a failpoint.
-    pub(crate) fn leap(&self, by: Duration) {
+    pub(crate) fn jump_forward(&self, by: Duration) {
         if let Some(leading) = &mut self.inner.lock().leading {
             leading.elapsed += by;
         }
@@ -218,7 +218,7 @@ impl LeaderContact {
     }
 }
 
-impl Accumulator {
+impl LogTimeAccumulator {
     fn time(&self) -> LogTime {
         LogTime(u64::try_from(self.elapsed.as_millis()).unwrap_or(u64::MAX))
     }
@@ -242,9 +242,9 @@ mod tests {
 
     const LEASE: Duration = Duration::from_millis(600);
 
-    fn leading(at: Instant) -> Accumulator {
+    fn leading(at: Instant) -> LogTimeAccumulator {
         let elapsed = Duration::from_secs(5);
-        Accumulator { term: 3, elapsed, ticked_at: at, acked_at: None, stamped_at: at, gap: false }
+        LogTimeAccumulator { term: 3, elapsed, ticked_at: at, acked_at: None, stamped_at: at, gap: false }
     }
 
     #[test]

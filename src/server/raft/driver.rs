@@ -28,10 +28,10 @@ use crate::raft::propose::LeaderHint;
 use crate::{failpoint, ticks};
 
 /// While a deadline is pending, the leader writes a tick entry if it has stamped no entry for this long.
-const TICK_ENTRY_AFTER: Duration = Duration::from_secs(1);
+const TICK_ENTRY_INTERVAL: Duration = Duration::from_secs(1);
 /// While no deadline is pending, the leader writes a tick entry once the state's log time lags by this much. This is a
 /// third of the maximum age of the log time in a client's request (`REQUEST_TIME_AGE_MAX`).
-const LOG_TIME_LAG_MAX: Millis = Millis::secs(10);
+const MAX_LOG_TIME_LAG: Millis = Millis::secs(10);
 /// The amount of log time that the `clock.leap` failpoint adds. It exceeds the one hour for which events are kept.
 const FAILPOINT_TIME_LEAP: Duration = Duration::from_secs(3_700);
 /// How long the leader waits for one of its own commands to commit before it tries again.
@@ -101,11 +101,11 @@ impl Driver {
         {
             // This failpoint simulates the passing of an hour.
             if failpoint::fails("clock.leap") {
-                self.node.clock().leap(FAILPOINT_TIME_LEAP);
+                self.node.clock().jump_forward(FAILPOINT_TIME_LEAP);
             }
             let diverged = self.node.read_blocking(|state| state.group().diverged.is_some());
             self.node.clock().tick(elected.acked_at, diverged);
-            self.propose_own(elected.term);
+            self.propose_internal_commands(elected.term);
         }
         self.replace_outdated_snapshot();
         self.purge_log();
@@ -236,20 +236,20 @@ impl Driver {
         let now = self.node.clock().now();
         self.node.read_blocking(|state| {
             remuda_registry::has_deadline(state)
-                || now.since(state.log_time()) >= LOG_TIME_LAG_MAX
+                || now.since(state.log_time()) >= MAX_LOG_TIME_LAG
                 || state.group().diverged.is_some()
         })
     }
 
     /// Proposes the bootstrap command if the cluster has no id yet, and otherwise a tick entry if one is needed.
-    fn propose_own(&mut self, term: u64) {
-        if self.proposed_at.is_some_and(|at| at.elapsed() < TICK_ENTRY_AFTER) {
+    fn propose_internal_commands(&mut self, term: u64) {
+        if self.proposed_at.is_some_and(|at| at.elapsed() < TICK_ENTRY_INTERVAL) {
             return;
         }
         if self.node.cluster_id().is_empty() {
             return self.bootstrap(term);
         }
-        if self.node.clock().since_stamp().is_none_or(|since| since < TICK_ENTRY_AFTER) || !self.needs_tick() {
+        if self.node.clock().since_stamp().is_none_or(|since| since < TICK_ENTRY_INTERVAL) || !self.needs_tick() {
             return;
         }
         self.proposed_at = Some(Instant::now());

@@ -34,11 +34,11 @@ use super::types::{LogId, ReplicaId, Vote, term_of};
 
 /// How many probes in a row must fail before the leader counts as lost. The first may fail only because it used a connection that
 /// was reset together with the append streams.
-const FAILED_PROBES: u32 = 3;
+const FAILED_PROBE_THRESHOLD: u32 = 3;
 /// The shortest pause between two probes. The pause grows while the leader stays disconnected.
-const PROBE_INTERVAL_MIN: Duration = Duration::from_millis(3);
+const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(3);
 /// The longest pause between two probes.
-const PROBE_INTERVAL_MAX: Duration = Duration::from_millis(100);
+const MAX_PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a probe may take. This is below the connect timeout, so that a host that drops packets never looks like a failure.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 
@@ -55,12 +55,12 @@ pub(super) struct LinkState {
     open_streams: usize,
     /// Increases whenever the leader connects or disconnects, which makes the results of earlier probes obsolete.
     generation: u64,
-    verdict: Verdict,
+    verdict: LeaderVerdict,
 }
 
 /// A follower's assessment of whether its leader's process is still running.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-enum Verdict {
+enum LeaderVerdict {
     /// Nothing suggests that the leader has crashed.
     #[default]
     Trusted,
@@ -85,7 +85,7 @@ impl LeaderLink {
                 return false;
             }
             let open_streams = if term == state.term { state.open_streams + 1 } else { 1 };
-            *state = LinkState { term, open_streams, generation: state.generation + 1, verdict: Verdict::Trusted };
+            *state = LinkState { term, open_streams, generation: state.generation + 1, verdict: LeaderVerdict::Trusted };
             true
         });
         OpenStream { link: Arc::clone(self), term }
@@ -99,13 +99,13 @@ impl LeaderLink {
     /// Returns `true` if the leader of `term` may have crashed.
     pub(super) fn suspects(&self, term: u64) -> bool {
         let state = self.0.borrow();
-        state.term == term && state.verdict != Verdict::Trusted
+        state.term == term && state.verdict != LeaderVerdict::Trusted
     }
 
     /// Returns this replica's report for its peers, or `None` if it has not lost its leader.
     pub(super) fn report(&self) -> Option<peer::LostLeader> {
         let state = *self.0.borrow();
-        let Verdict::Lost { last_log } = state.verdict else { return None };
+        let LeaderVerdict::Lost { last_log } = state.verdict else { return None };
         Some(peer::LostLeader {
             term: state.term,
             last_log_term: last_log.as_ref().map_or(0, term_of),
@@ -114,7 +114,7 @@ impl LeaderLink {
     }
 
     /// Sets the verdict, unless the leader has connected or disconnected since `generation`.
-    fn conclude(&self, generation: u64, verdict: Verdict) {
+    fn set_verdict(&self, generation: u64, verdict: LeaderVerdict) {
         self.0.send_if_modified(|state| {
             let changes = state.generation == generation && state.verdict != verdict;
             if changes {
@@ -136,7 +136,7 @@ impl Drop for OpenStream {
                 return false;
             }
             state.generation += 1;
-            state.verdict = Verdict::Suspected;
+            state.verdict = LeaderVerdict::Suspected;
             true
         });
     }
@@ -149,8 +149,8 @@ pub(super) async fn run(node: Node, timing: Timing) {
         loop {
             let state = *link.borrow_and_update();
             let investigation = async {
-                if state.verdict == Verdict::Suspected {
-                    investigate(&node, state, timing).await;
+                if state.verdict == LeaderVerdict::Suspected {
+                    probe_leader_and_fail_over(&node, state, timing).await;
                 }
                 std::future::pending().await
             };
@@ -171,9 +171,9 @@ pub(super) async fn run(node: Node, timing: Timing) {
 
 /// Probes a leader that has disconnected, and starts an election if this replica is to succeed it. Returns when the leader's term is
 /// over, or when regular elections have had time to begin.
-async fn investigate(node: &Node, link: LinkState, timing: Timing) {
+async fn probe_leader_and_fail_over(node: &Node, link: LinkState, timing: Timing) {
     let started = Instant::now();
-    let conclude = |verdict| node.inner.leader_link.conclude(link.generation, verdict);
+    let set_verdict = |verdict| node.inner.leader_link.set_verdict(link.generation, verdict);
     let mut failed_probes = 0;
     while started.elapsed() < timing.election_max * 2 {
         // Raft handles this request after all entries of the closed streams, so the log does not grow any more.
@@ -186,26 +186,26 @@ async fn investigate(node: &Node, link: LinkState, timing: Timing) {
             Probe::Responded(status) if status.role == "LEADER" || status.term > link.term => {
                 // Keep probing: a leader that is shutting down closes its streams before its port.
                 failed_probes = 0;
-                conclude(Verdict::Trusted);
+                set_verdict(LeaderVerdict::Trusted);
             }
             Probe::TimedOut => {
                 failed_probes = 0;
-                conclude(Verdict::Suspected);
+                set_verdict(LeaderVerdict::Suspected);
             }
             // A replica that responds but does not lead has been restarted.
             Probe::Responded(_) | Probe::Failed => failed_probes += 1,
         }
-        if failed_probes >= FAILED_PROBES {
-            conclude(Verdict::Lost { last_log });
+        if failed_probes >= FAILED_PROBE_THRESHOLD {
+            set_verdict(LeaderVerdict::Lost { last_log });
             // Waiting for the slower voters keeps two replicas from each believing that they have the longest log.
             let wait_for_all = started.elapsed() < timing.election_min / 4;
             if is_successor(node, vote, wait_for_all).await {
                 start_election(node, vote, last_log).await;
             }
         }
-        tokio::time::sleep((started.elapsed() / 4).clamp(PROBE_INTERVAL_MIN, PROBE_INTERVAL_MAX)).await;
+        tokio::time::sleep((started.elapsed() / 4).clamp(MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL)).await;
     }
-    conclude(Verdict::Trusted);
+    set_verdict(LeaderVerdict::Trusted);
 }
 
 /// The result of asking a replica for its status.
@@ -321,7 +321,7 @@ mod tests {
 
         let generation = link.0.borrow().generation;
         let _reconnected = link.open_stream(7);
-        link.conclude(generation, Verdict::Lost { last_log: None });
+        link.set_verdict(generation, LeaderVerdict::Lost { last_log: None });
         assert!(!link.suspects(7), "a probe from before the reconnection is obsolete");
         assert_eq!(link.report(), None);
     }

@@ -28,7 +28,7 @@ impl Node {
     ///
     /// If the leader changes during the call, the new leader is asked. An unreachable host never responds, and lease
     /// renewals wait for this result when accounts are required.
-    pub(super) async fn ask_leader(&self, timeout: Duration) -> ReadConfirmation {
+    pub(super) async fn fetch_read_revision(&self, timeout: Duration) -> ReadConfirmation {
         let deadline = Instant::now() + timeout;
         let no_leader = || ReadError::NoLeader { hint: self.hint() };
         loop {
@@ -109,18 +109,18 @@ impl Node {
         }))
         .await;
         self.compare_wall_clocks();
-        self.inner.wall_clocks.all_asked();
+        self.inner.wall_clocks.mark_all_polled();
         all
     }
 
     fn compare_wall_clocks(&self) {
         let voters = self.voters().into_iter().map(|id| id.0).collect();
-        self.inner.wall_clocks.settle(&voters, wall_ms(), Instant::now());
+        self.inner.wall_clocks.update_median(&voters, wall_ms(), Instant::now());
     }
 
     /// Returns `true` if the cluster can continue without this replica: the other voters that respond and have been
     /// stalled for less than `stalled` form a majority of all voters.
-    pub(crate) async fn is_dispensable(&self, stalled: Duration) -> bool {
+    pub(crate) async fn has_quorum_without_self(&self, stalled: Duration) -> bool {
         let voters = self.voters();
         let others = voters.iter().filter(|id| **id != self.replica_id());
         let statuses = join_all(others.map(|id| self.status_of(id.0))).await;

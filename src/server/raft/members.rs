@@ -36,9 +36,9 @@ mod limits {
 
     /// How long a member must be unresponsive before an empty replica automatically replaces it. This allows for a disk
     /// that is mounted late.
-    pub(super) const REPLACE_AFTER: Duration = Duration::from_secs(10);
+    pub(super) const AUTO_REPLACE_DELAY: Duration = Duration::from_secs(10);
     /// The maximum number of voters. More would slow down each write, and seven already tolerate three failures.
-    pub(super) const VOTERS_MAX: usize = 7;
+    pub(super) const MAX_VOTERS: usize = 7;
 }
 
 /// The leader's view of one member's health and replication progress.
@@ -124,10 +124,10 @@ pub fn plan(membership: &Membership, progress: &BTreeMap<ReplicaId, Progress>, w
         [..] => return Some(Change::Finish),
     };
     let replacement = waiting.iter().find_map(|newcomer| {
-        let lost = find_lost(voters, progress, &newcomer.peer, |member| member.silent_for >= limits::REPLACE_AFTER)?;
+        let lost = find_lost_member(voters, progress, &newcomer.peer, |member| member.silent_for >= limits::AUTO_REPLACE_DELAY)?;
         Some(Change::Admit { newcomer: newcomer.clone(), lost: Some(lost) })
     });
-    replacement.or_else(|| promotion(voters, membership, progress))
+    replacement.or_else(|| choose_promotion(voters, membership, progress))
 }
 
 /// Chooses learners to promote among those that are in step. If other learners are still behind, it keeps the number of
@@ -135,7 +135,7 @@ pub fn plan(membership: &Membership, progress: &BTreeMap<ReplicaId, Progress>, w
 ///
 /// A cluster thus grows from one voter to three without ever depending on both of two voters, and a learner that does
 /// not catch up does not block the others.
-fn promotion(
+fn choose_promotion(
     voters: &BTreeSet<ReplicaId>,
     membership: &Membership,
     progress: &BTreeMap<ReplicaId, Progress>,
@@ -144,7 +144,7 @@ fn promotion(
         progress.get(id).is_some_and(|member| member.was_in_step && member.caught_up && member.is_in_step())
     };
     let (ready, behind): (Vec<ReplicaId>, Vec<ReplicaId>) = membership.learner_ids().partition(is_ready);
-    let mut count = ready.len().min(limits::VOTERS_MAX.saturating_sub(voters.len()));
+    let mut count = ready.len().min(limits::MAX_VOTERS.saturating_sub(voters.len()));
     if !behind.is_empty() && (voters.len() + count).is_multiple_of(2) {
         count = count.saturating_sub(1);
     }
@@ -155,7 +155,7 @@ fn promotion(
 
 /// Returns a member at the address `peer` for which `is_lost` holds, provided that the other voters have a quorum
 /// without it.
-fn find_lost(
+fn find_lost_member(
     voters: &BTreeSet<ReplicaId>,
     progress: &BTreeMap<ReplicaId, Progress>,
     peer: &str,
@@ -168,7 +168,7 @@ fn find_lost(
 
 /// Returns the change that adds an empty replica at an operator's request.
 pub fn admission(voters: &BTreeSet<ReplicaId>, progress: &BTreeMap<ReplicaId, Progress>, newcomer: Member) -> Change {
-    let lost = find_lost(voters, progress, &newcomer.peer, |member| !member.answers);
+    let lost = find_lost_member(voters, progress, &newcomer.peer, |member| !member.answers);
     Change::Admit { newcomer, lost }
 }
 

@@ -67,7 +67,7 @@ impl WeakNode {
 pub type HostProbe = Box<dyn Fn() -> peer::HostStatus + Send + Sync>;
 
 /// A shared cell that holds the node while it is running.
-pub(super) type Slot = Arc<RwLock<Option<Node>>>;
+pub(super) type NodeSlot = Arc<RwLock<Option<Node>>>;
 
 pub(super) struct Inner {
     pub(super) raft: Raft,
@@ -103,7 +103,7 @@ pub(super) struct Inner {
     pub(super) stop: watch::Sender<Option<StopReason>>,
     pub(super) stop_serving: mpsc::Sender<()>,
     /// The cell through which the peer service reaches this node. It is cleared on shutdown.
-    pub(super) slot: Slot,
+    pub(super) slot: NodeSlot,
     /// Reports the status of this replica's host. It is set once the replica serves clients.
     pub(super) host: std::sync::OnceLock<HostProbe>,
     /// Tracks the peer calls that openraft is still handling.
@@ -330,17 +330,17 @@ impl Node {
         self.inner.stalled_ms.store(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    pub(crate) fn disk_flag(&self) -> &AtomicBool {
+    pub(crate) fn low_disk_flag(&self) -> &AtomicBool {
         &self.inner.shared.disk_is_low
     }
 
     /// Stops retaining log entries for followers that are catching up. Called when disk space runs low.
-    pub(crate) fn keep_no_log_for_followers(&self) {
+    pub(crate) fn stop_retaining_log_for_followers(&self) {
         self.inner.purge.forget_followers();
     }
 
     /// Triggers a snapshot build if one was skipped while disk space was low.
-    pub(crate) fn build_refused_snapshot(&self) {
+    pub(crate) fn build_skipped_snapshot(&self) {
         if self.inner.shared.snapshot_refused.swap(false, Ordering::Relaxed) {
             self.inner.shared.rebuild.notify_one();
         }

@@ -25,12 +25,12 @@ use super::node::{Election, Node};
 use super::view::Leadership;
 
 /// How long a call waits for a leader to be known. This covers a typical election.
-const ELECTION_WAIT: Duration = Duration::from_millis(1_500);
+const LEADER_WAIT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The amount by which a forwarded proposal's timeout is shortened, so that the leader gives up first and its response
 /// still arrives in time.
 const FORWARDING_MARGIN: Duration = Duration::from_millis(50);
 /// The maximum size of the commands forwarded in one call. It is the peer message limit minus room for the envelope.
-const FORWARDED_BYTES_MAX: usize = MESSAGE_BYTES_MAX - (64 << 10);
+const MAX_FORWARDED_BYTES: usize = MESSAGE_BYTES_MAX - (64 << 10);
 
 /// The location of the leader, relative to this replica.
 pub(super) enum LeaderLocation {
@@ -131,7 +131,7 @@ impl Node {
             match node.leader_location(deadline).await {
                 Some(LeaderLocation::Elsewhere(leader)) => node.forward(leader, proposer, requests, deadline).await,
                 Some(LeaderLocation::Here) => match node.check_proposer(proposer.as_ref()) {
-                    Ok(term) => node.propose_here(term, requests, deadline).await,
+                    Ok(term) => node.propose_locally(term, requests, deadline).await,
                     Err(error) => vec![Err(error); requests.len()],
                 },
                 None => vec![Err(ProposeError::NoLeader { hint: None }); requests.len()],
@@ -148,11 +148,11 @@ impl Node {
         deadline: Instant,
     ) -> BoxFuture<'static, Vec<Proposed>> {
         let node = self.clone();
-        Box::pin(async move { node.propose_here(Some(term), requests, deadline).await })
+        Box::pin(async move { node.propose_locally(Some(term), requests, deadline).await })
     }
 
     /// Proposes `requests` on this replica, without forwarding them.
-    pub(super) async fn propose_here(
+    pub(super) async fn propose_locally(
         &self,
         term: Option<u64>,
         requests: Vec<Request>,
@@ -226,7 +226,7 @@ impl Node {
                 }
             }
         };
-        let wait_until = deadline.min(Instant::now() + ELECTION_WAIT);
+        let wait_until = deadline.min(Instant::now() + LEADER_WAIT_TIMEOUT);
         tokio::time::timeout_at(wait_until.into(), located).await.ok()?
     }
 
@@ -239,7 +239,7 @@ impl Node {
         let Some(Election { term, .. }) = self.election() else { return };
         let mut leadership = self.leadership();
         let settled = leadership.wait_for(|now| now.leads || now.term > term);
-        let wait_until = deadline.min(Instant::now() + ELECTION_WAIT);
+        let wait_until = deadline.min(Instant::now() + LEADER_WAIT_TIMEOUT);
         // If the time runs out, the command is refused as usual.
         let _ = tokio::time::timeout_at(wait_until.into(), settled).await;
     }
@@ -255,7 +255,7 @@ impl Node {
         let count = requests.len();
         let frame = Frame { term: 0, stamp: LogTime::default(), wall_ms: 0, gap: false, requests };
         let frame = frame.encode();
-        if frame.len() > FORWARDED_BYTES_MAX {
+        if frame.len() > MAX_FORWARDED_BYTES {
             let reason = format!("the commands of this call are too large to forward ({} bytes)", frame.len());
             return vec![Err(ProposeError::NotAccepted { reason }); count];
         }
@@ -265,10 +265,10 @@ impl Node {
         let (frame, account_secret_sha256) = (frame.into(), secret.into());
         let proposal = peer::Proposal { tag: 0, frame, timeout_ms, account, account_secret_sha256 };
         let sent = tokio::time::timeout_at(deadline.into(), self.send_to_leader(leader, proposal)).await;
-        match sent.unwrap_or_else(|_| Err(unknown("the deadline passed before the leader answered"))) {
+        match sent.unwrap_or_else(|_| Err(outcome_unknown("the deadline passed before the leader answered"))) {
             Ok(results) => {
                 let mut results: Vec<_> = results.iter().map(|bytes| answer::decode(bytes)).collect();
-                results.resize(count, Err(unknown("the leader did not return a result for every command")));
+                results.resize(count, Err(outcome_unknown("the leader did not return a result for every command")));
                 results
             }
             Err(error) => vec![Err(error); count],
@@ -293,7 +293,7 @@ impl Node {
             Ok(answer) => return Err(ProposeError::NotAccepted { reason: answer.refused }),
             Err(Unanswered::Unsent(_)) => return Err(ProposeError::NoLeader { hint: Some(leader) }),
             Err(Unanswered::Lost(why)) => {
-                return Err(unknown(&format!("the stream to the leader ended: {}", why.message())));
+                return Err(outcome_unknown(&format!("the stream to the leader ended: {}", why.message())));
             }
             Err(Unanswered::Unserved) => {}
         }
@@ -313,7 +313,7 @@ fn classify_failure(status: &Status, hint: Option<LeaderHint>) -> ProposeError {
             ProposeError::NotAccepted { reason: status.message().to_owned() }
         }
         _ if never_connected(status) => ProposeError::NoLeader { hint },
-        _ => unknown(&format!("the call to the leader failed: {}", status.message())),
+        _ => outcome_unknown(&format!("the call to the leader failed: {}", status.message())),
     }
 }
 
@@ -328,6 +328,6 @@ fn never_connected(status: &Status) -> bool {
     false
 }
 
-pub(super) fn unknown(reason: &str) -> ProposeError {
+pub(super) fn outcome_unknown(reason: &str) -> ProposeError {
     ProposeError::Unknown { reason: reason.to_owned() }
 }

@@ -37,18 +37,18 @@ use super::types::{Entry, EntryPayload, Member, Membership, ReplicaId};
 
 /// The initial delay between rounds of asking the peers. It is short because the first election waits for the replicas
 /// to find each other.
-const RETRY_DELAY_MIN: Duration = Duration::from_millis(25);
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(25);
 /// The upper limit for the delay between rounds, which doubles each time.
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A data directory whose log and state have been opened.
-pub(super) struct OpenData {
+pub(super) struct OpenedDataDir {
     pub(super) folder: DataDir,
     pub(super) log: LogStore,
     pub(super) shared: Arc<Shared>,
 }
 
-impl OpenData {
+impl OpenedDataDir {
     /// Returns a summary of the stored Raft state, or `None` if the replica is empty.
     async fn stored_summary(&self) -> Option<Memory> {
         if self.log.is_empty() {
@@ -126,14 +126,14 @@ impl RoleResolver<'_> {
     /// See [`StartError`].
     pub(super) async fn find_role(
         &self,
-        mut folder: DataDir,
-    ) -> Result<(OpenData, Option<BTreeMap<ReplicaId, Member>>), StartError> {
+        mut data_dir: DataDir,
+    ) -> Result<(OpenedDataDir, Option<BTreeMap<ReplicaId, Member>>), StartError> {
         loop {
-            let identity = folder.identity;
+            let identity = data_dir.identity;
             self.introduce(Introduction { identity, ..self.introduction() });
             let me = self.introduction();
             let (opened, mut answers) =
-                tokio::join!(self.open(folder), ask_around(&me, self.endpoints(), self.channels));
+                tokio::join!(self.open(data_dir), ask_around(&me, self.endpoints(), self.channels));
             let opened = opened?;
             if !has_leader(&answers) {
                 self.ask_members(&me, &opened, &mut answers).await;
@@ -145,19 +145,19 @@ impl RoleResolver<'_> {
             self.introduce(Introduction { cluster, empty: stored_summary.is_none(), removed, ..me });
             let may_found = self.founders.may_found && !removed;
             let founders = Founders { may_found, ..self.founders.clone() };
-            let (mut logged, mut pause) = (String::new(), RETRY_DELAY_MIN);
-            folder = loop {
+            let (mut logged, mut pause) = (String::new(), MIN_RETRY_DELAY);
+            data_dir = loop {
                 match decide(&self.introduction(), stored_summary.as_ref(), &founders, &answers) {
                     Decision::Continue => return Ok((opened, None)),
                     Decision::Join(id) if id == identity.replica => return Ok((opened, None)),
                     Decision::Initialize(id, members) if id == identity.replica => return Ok((opened, Some(members))),
                     Decision::Join(id) | Decision::Initialize(id, _) => {
-                        break recreate_data_dir(opened, move |folder| folder.renumber(id)).await?;
+                        break recreate_data_dir(opened, move |data_dir| data_dir.renumber(id)).await?;
                     }
                     Decision::StartAnew(reason) => {
                         tracing::warn!(reason, "REPLICA_REMOVED: this replica moves its data aside and starts empty");
                         let configured = self.settings.replica_id.map(|id| id.0);
-                        break recreate_data_dir(opened, move |folder| folder.start_anew(configured)).await?;
+                        break recreate_data_dir(opened, move |data_dir| data_dir.start_anew(configured)).await?;
                     }
                     Decision::Duplicated(endpoint) => {
                         return Err(StartError::Duplicated { replica: identity.replica, endpoint });
@@ -167,12 +167,12 @@ impl RoleResolver<'_> {
                             tracing::info!(%reason, "waiting to become a member");
                             logged.clone_from(&reason);
                             // Reset the backoff, because one change is often followed by another.
-                            pause = RETRY_DELAY_MIN;
+                            pause = MIN_RETRY_DELAY;
                         }
                         self.hooks.progress.send_replace(reason);
                         self.introduce(Introduction { cluster, ..self.introduction() });
                         tokio::time::sleep(pause).await;
-                        pause = RETRY_DELAY_MAX.min(pause * 2);
+                        pause = MAX_RETRY_DELAY.min(pause * 2);
                         answers = ask_around(&self.introduction(), self.endpoints(), self.channels).await;
                     }
                 }
@@ -196,7 +196,7 @@ impl RoleResolver<'_> {
     }
 
     /// Asks the members recorded in the data, because all replicas in the settings may have been replaced.
-    async fn ask_members(&self, me: &Introduction, opened: &OpenData, answers: &mut Answers) {
+    async fn ask_members(&self, me: &Introduction, opened: &OpenedDataDir, answers: &mut Answers) {
         let members = find_members(&opened.log, &opened.shared).await;
         let others = members.nodes().filter(|(id, _)| **id != me.identity.replica);
         let endpoints =
@@ -205,16 +205,16 @@ impl RoleResolver<'_> {
         answers.extend(ask_around(me, endpoints, self.channels).await);
     }
 
-    async fn open(&self, folder: DataDir) -> Result<OpenData, StartError> {
-        let (sink, marks, root) = (Arc::clone(&self.hooks.sink), self.marks.clone(), folder.root().to_owned());
+    async fn open(&self, data_dir: DataDir) -> Result<OpenedDataDir, StartError> {
+        let (sink, marks, root) = (Arc::clone(&self.hooks.sink), self.marks.clone(), data_dir.root().to_owned());
         let entry_digests = self.settings.entry_digests;
         let work = move || {
-            let log = LogStore::open(&folder.log(), &LogOptions::default())?;
-            folder.check("log", Some(log.identity()))?;
-            let state = Folder::new(folder.state());
-            let shared = Shared::open(state, folder.identity, sink, marks).map_err(StartError::State)?;
+            let log = LogStore::open(&data_dir.log(), &LogOptions::default())?;
+            data_dir.check("log", Some(log.identity()))?;
+            let state = Folder::new(data_dir.state());
+            let shared = Shared::open(state, data_dir.identity, sink, marks).map_err(StartError::State)?;
             shared.entry_digests.store(entry_digests, Ordering::Relaxed);
-            Ok(OpenData { folder, log, shared })
+            Ok(OpenedDataDir { folder: data_dir, log, shared })
         };
         // RocksDB reports a permission error only in the message text.
         let is_denied = |error: &StartError| error.to_string().contains("Permission denied");
@@ -227,7 +227,7 @@ impl RoleResolver<'_> {
 
 /// Closes the databases and recreates the data directory with `make`.
 async fn recreate_data_dir(
-    opened: OpenData,
+    opened: OpenedDataDir,
     make: impl FnOnce(DataDir) -> Result<DataDir, DataDirError> + Send + 'static,
 ) -> Result<DataDir, StartError> {
     blocking(move || make(opened.close()).map_err(StartError::from)).await

@@ -36,11 +36,11 @@ use super::net::client::Network;
 use super::net::proposals::Proposals;
 use super::net::service::Service;
 use super::net::stream::StallTimeout;
-use super::node::{Inner, Node, Slot};
+use super::node::{Inner, Node, NodeSlot};
 use super::purge::PurgePolicy;
 use super::quorum::Answers;
 use super::read::{ReadIndex, ask_quorum};
-use super::role::{OpenData, RoleResolver, blocking};
+use super::role::{OpenedDataDir, RoleResolver, blocking};
 use super::settings::{NodeSettings, openraft_config};
 use super::state::StateMachine;
 use super::state::shared::{Mark, cluster_of};
@@ -149,7 +149,7 @@ impl Node {
             process: rand::random(),
             founds_alone: false,
         }));
-        let slot = Slot::default();
+        let slot = NodeSlot::default();
         let (stop_serving, stopping) = mpsc::channel(1);
         let service = Service::new(Arc::clone(&me), Arc::clone(&slot));
         let server = PeerServerGuard { stop: Some(stop_serving.clone()) };
@@ -254,10 +254,10 @@ fn founders(settings: &NodeSettings) -> Founders {
 async fn build(
     settings: &NodeSettings,
     hooks: &Hooks,
-    opened: OpenData,
+    opened: OpenedDataDir,
     config: Arc<Config>,
     (parties, channels): (Arc<Parties>, Arc<Channels>),
-    (stop_serving, slot): (mpsc::Sender<()>, Slot),
+    (stop_serving, slot): (mpsc::Sender<()>, NodeSlot),
     introduction: Arc<Introduction>,
 ) -> Result<Node, StartError> {
     let identity = opened.folder.identity;
@@ -322,7 +322,7 @@ async fn build(
         let inner = weak.upgrade();
         Box::pin(async move {
             let inner = inner.ok_or(super::ReadError::Stopping)?;
-            Node { inner }.ask_leader(read::CONFIRMATION_TIMEOUT).await
+            Node { inner }.fetch_read_revision(read::CONFIRMATION_TIMEOUT).await
         })
     });
     assert!(node.inner.reads.set(reads).is_ok(), "set here only");

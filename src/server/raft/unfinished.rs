@@ -33,7 +33,7 @@ use crate::failpoint;
 /// The name of the replica's directory within the data directory.
 pub(super) const REPLICA_DIR: &str = "replica";
 /// The name under which a recovery keeps the replica's previous directory.
-pub(super) const BEFORE_RECOVER: &str = "replica.before-recover";
+pub(super) const PRE_RECOVERY_DIR: &str = "replica.before-recover";
 
 /// The source from which a replica's directory is built.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -128,7 +128,7 @@ impl UnfinishedDir {
     /// Returns any file system error. Either the old directory has been moved back, or the next start moves this one
     /// into place.
     pub(super) fn replace_existing(self) -> Result<(), DataDirError> {
-        let (replica_dir, aside) = (self.root.join(REPLICA_DIR), self.root.join(BEFORE_RECOVER));
+        let (replica_dir, aside) = (self.root.join(REPLICA_DIR), self.root.join(PRE_RECOVERY_DIR));
         fs::rename(&replica_dir, &aside).map_err(io_error("set the data directory aside"))?;
         let moved = self.move_into_place();
         if moved.is_err() && self.path.exists() && fs::rename(&aside, &replica_dir).is_err() {
@@ -171,7 +171,7 @@ pub(super) fn remove_unfinished(root: &Path) -> io::Result<()> {
 /// Completes a recovery that was killed after moving the old directory aside but before moving the new one into place.
 pub(super) fn finish_interrupted_recovery(root: &Path) -> io::Result<()> {
     let (is_interrupted, new_dir) =
-        (!root.join(REPLICA_DIR).exists() && root.join(BEFORE_RECOVER).exists(), Origin::Survivor.path(root));
+        (!root.join(REPLICA_DIR).exists() && root.join(PRE_RECOVERY_DIR).exists(), Origin::Survivor.path(root));
     if is_interrupted && new_dir.join("store").exists() { put_into_place(root, &new_dir) } else { Ok(()) }
 }
 

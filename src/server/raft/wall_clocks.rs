@@ -104,19 +104,19 @@ impl WallClocks {
     }
 
     /// Recomputes the median of the voters' clocks. `wall_ms` is this replica's current wall-clock time.
-    pub(super) fn settle(&self, voters: &BTreeSet<ReplicaId>, wall_ms: u64, now: Instant) {
+    pub(super) fn update_median(&self, voters: &BTreeSet<ReplicaId>, wall_ms: u64, now: Instant) {
         let known = self.current_intervals(wall_ms, now);
         let median = median(&known, voters);
         *self.median.lock() = median;
         // Settle early only if the clocks agree. Otherwise the missing responses may show which one is right.
         if median.is_some_and(|median| median.high - median.low <= limits::SKEW_THRESHOLD_MS) {
-            self.all_asked();
+            self.mark_all_polled();
         }
     }
 
     /// Records that all replicas have been asked. If most report no time, as earlier releases do, this replica's own
     /// clock is used.
-    pub(super) fn all_asked(&self) {
+    pub(super) fn mark_all_polled(&self) {
         self.settled.store(true, Ordering::Relaxed);
     }
 
@@ -200,8 +200,8 @@ mod tests {
         let voters = (1..).take(others.len() + 1).collect();
         let answered = asked + Duration::from_millis(4);
         assert_eq!(clocks.now(DAY_MS + 104, answered), 0, "nobody was asked yet");
-        clocks.settle(&voters, DAY_MS + 104, answered);
-        clocks.all_asked();
+        clocks.update_median(&voters, DAY_MS + 104, answered);
+        clocks.mark_all_polled();
         (clocks, asked + Duration::from_millis(4))
     }
 
@@ -254,7 +254,7 @@ mod tests {
         let (clocks, now) = clocks(&[Some(-300_000), Some(-300_000)]);
         let corrected = |after: u64| {
             let (own, now) = (DAY_MS + 104 + after * 1_000, now + Duration::from_secs(after));
-            clocks.settle(&[1, 2, 3].into(), own, now);
+            clocks.update_median(&[1, 2, 3].into(), own, now);
             clocks.now(own, now) < own
         };
         assert!(corrected(1_800) && !corrected(3_601));

@@ -125,7 +125,7 @@ impl AgentService {
         let heartbeat = heartbeat_in(&request)?;
         self.check_session(&heartbeat.agent, heartbeat.session, deadline).await?;
         let (progress, retired) = self.unrecorded_updates(&heartbeat);
-        let repeated: Vec<_> = progress.into_iter().chain(self.rechecks(&heartbeat)).collect();
+        let repeated: Vec<_> = progress.into_iter().chain(self.recheck_proposals(&heartbeat)).collect();
         if !repeated.is_empty() {
             // The agent does not wait for these commands. It repeats the information until its assignment stream
             // reflects it.
@@ -181,7 +181,7 @@ impl AgentService {
     }
 
     /// Returns proposals to recheck the Available workers for which the agent has requested it.
-    fn rechecks(&self, heartbeat: &Heartbeat) -> Vec<Proposal> {
+    fn recheck_proposals(&self, heartbeat: &Heartbeat) -> Vec<Proposal> {
         if heartbeat.recheck.is_empty() {
             return Vec::new();
         }

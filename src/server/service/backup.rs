@@ -1,7 +1,7 @@
 //! Streams a snapshot to a client as a backup. The file format is defined in `raft/state/archive.rs`.
 //!
 //! # Invariants
-//! * [`Transfers`] limits the number of snapshots and threads that backups occupy, however slowly clients read.
+//! * [`TransferLimit`] limits the number of snapshots and threads that backups occupy, however slowly clients read.
 
 use std::io::{self, BufWriter, ErrorKind, Write};
 use std::sync::Arc;
@@ -23,21 +23,21 @@ use crate::replica::Replica;
 const BUFFERED_MESSAGES: usize = 4;
 /// The maximum number of concurrent backup transfers. Each one occupies a thread and keeps obsolete state files on
 /// disk.
-const TRANSFERS_MAX: usize = 4;
+const MAX_TRANSFERS: usize = 4;
 
 type Message = Result<v1::SaveBackupResponse, Status>;
 
 /// Limits the number of backups that a replica sends concurrently.
-pub(super) struct Transfers(Arc<Semaphore>);
+pub(super) struct TransferLimit(Arc<Semaphore>);
 
-impl Transfers {
+impl TransferLimit {
     pub(super) fn new() -> Self {
-        Self(Arc::new(Semaphore::new(TRANSFERS_MAX)))
+        Self(Arc::new(Semaphore::new(MAX_TRANSFERS)))
     }
 
     /// Reserves a transfer slot until the permit is dropped. Fails if all slots are in use.
     fn begin(&self) -> Result<OwnedSemaphorePermit, Failure> {
-        let too_many = format!("this replica is already sending {TRANSFERS_MAX} backups");
+        let too_many = format!("this replica is already sending {MAX_TRANSFERS} backups");
         Arc::clone(&self.0).try_acquire_owned().map_err(|_| Failure::new(reasons::TOO_MANY_BACKUPS, too_many))
     }
 }
@@ -49,7 +49,7 @@ impl Transfers {
 /// with an access error such as `ROLE_MISSING`.
 pub(super) async fn save(
     replica: Arc<Replica>,
-    transfers: &Transfers,
+    transfers: &TransferLimit,
     deadline: Instant,
 ) -> Result<BoxStream<'static, Message>, Failure> {
     replica.check_disk()?;
@@ -118,8 +118,8 @@ mod tests {
 
     #[test]
     fn rejects_backups_beyond_the_concurrency_limit() {
-        let transfers = Transfers::new();
-        let mut sent: Vec<_> = (0..TRANSFERS_MAX).map(|_| transfers.begin().unwrap()).collect();
+        let transfers = TransferLimit::new();
+        let mut sent: Vec<_> = (0..MAX_TRANSFERS).map(|_| transfers.begin().unwrap()).collect();
         assert_eq!(transfers.begin().unwrap_err().reason, reasons::TOO_MANY_BACKUPS);
         sent.pop();
         sent.push(transfers.begin().unwrap());

@@ -25,13 +25,13 @@ use crate::replica::Replica;
 /// The gRPC service for inspecting and administering the cluster's replicas.
 pub struct ClusterService {
     replica: Arc<Replica>,
-    backups: backup::Transfers,
+    backups: backup::TransferLimit,
 }
 
 impl ClusterService {
     /// Creates the service for `replica`.
     pub fn new(replica: Arc<Replica>) -> Self {
-        Self { replica, backups: backup::Transfers::new() }
+        Self { replica, backups: backup::TransferLimit::new() }
     }
 
     async fn describe(&self) -> v1::GetClusterStatusResponse {
@@ -67,7 +67,7 @@ impl ClusterService {
                 disk_free_bytes: host.disk_free_bytes,
                 disk_total_bytes: host.disk_total_bytes,
                 last_backup_at: timestamp(host.last_backup_unix_ms),
-                processor_time: processor_time(host.processor_us),
+                cpu_time_to_proto: cpu_time_to_proto(host.processor_us),
             }
         });
         let revision = node.applied().borrow().revision;
@@ -77,9 +77,9 @@ impl ClusterService {
             leader_id: leadership.leader.map_or(0, |leader| leader.id.0),
             feature_level: node.read(|state| state.feature_level()),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            checks: checks(&facts).into_iter().map(check_out).collect(),
-            waiting: facts.waiting.into_iter().flatten().map(waiting_out).collect(),
-            leaders: self.replica.health.leaders.all().into_iter().map(leader_out).collect(),
+            checks: checks(&facts).into_iter().map(check_to_proto).collect(),
+            waiting: facts.waiting.into_iter().flatten().map(waiting_replica_to_proto).collect(),
+            leaders: self.replica.health.leaders.all().into_iter().map(leader_term_to_proto).collect(),
         }
     }
 }
@@ -90,7 +90,7 @@ fn processor_time(micros: u64) -> Option<prost_types::Duration> {
     Duration::from_micros(micros).try_into().ok().filter(|_| micros > 0)
 }
 
-fn check_out(check: Check) -> v1::HealthCheck {
+fn check_to_proto(check: Check) -> v1::HealthCheck {
     use v1::health_check::Result;
     let (result, problem) = match check.result {
         CheckResult::Passed => (Result::Passed, String::new()),
@@ -100,16 +100,16 @@ fn check_out(check: Check) -> v1::HealthCheck {
     v1::HealthCheck { name: check.name.to_owned(), result: result.into(), problem, remedy: check.remedy }
 }
 
-fn leader_out(term: LeaderTerm) -> v1::LeaderTerm {
+fn leader_term_to_proto(term: LeaderTerm) -> v1::LeaderTerm {
     v1::LeaderTerm { id: term.id.0, term: term.term, from: Some(term.from.into()), to: term.to.map(Into::into) }
 }
 
-fn waiting_out(peer_endpoint: String) -> v1::WaitingReplica {
+fn waiting_replica_to_proto(peer_endpoint: String) -> v1::WaitingReplica {
     v1::WaitingReplica { peer_endpoint }
 }
 
 /// The stream of chunks that make up a backup.
-type Backup = BoxStream<'static, Result<v1::SaveBackupResponse, Status>>;
+type BackupStream = BoxStream<'static, Result<v1::SaveBackupResponse, Status>>;
 
 impl v1::cluster_service_server::ClusterService for ClusterService {
     method!(
@@ -179,9 +179,9 @@ impl v1::cluster_service_server::ClusterService for ClusterService {
         |service, request, deadline| members::remove(&service.replica, request.id, deadline)
     );
 
-    type SaveBackupStream = Backup;
+    type SaveBackupStream = BackupStream;
 
-    method!(ClusterService, save_backup, v1::SaveBackupRequest, Backup, |service, request| {
+    method!(ClusterService, save_backup, v1::SaveBackupRequest, BackupStream, |service, request| {
         let deadline = Deadline::of(&request, Duration::ZERO);
         service.replica.respond(backup::save(service.replica.clone(), &service.backups, deadline).await)
     });

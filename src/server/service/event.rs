@@ -27,9 +27,9 @@ mod limits {
     /// The default interval between progress bookmarks on a watch.
     pub(super) const PROGRESS_INTERVAL_DEFAULT: Millis = Millis::secs(10);
     /// The shortest allowed progress interval. A shorter one would only waste traffic.
-    pub(super) const PROGRESS_INTERVAL_MIN: Millis = Millis(100);
+    pub(super) const MIN_PROGRESS_INTERVAL: Millis = Millis(100);
     /// The longest allowed progress interval. A longer one would hide a dead stream.
-    pub(super) const PROGRESS_INTERVAL_MAX: Millis = Millis::hours(1);
+    pub(super) const MAX_PROGRESS_INTERVAL: Millis = Millis::hours(1);
 }
 
 /// The gRPC service for listing and watching events.
@@ -69,7 +69,7 @@ impl EventService {
         let selector = violations.take("selector", selector::parse(&request.selector));
         let progress = violations.duration("progress_interval", request.progress_interval.as_ref());
         let progress = progress.unwrap_or(limits::PROGRESS_INTERVAL_DEFAULT);
-        let fits = (limits::PROGRESS_INTERVAL_MIN..=limits::PROGRESS_INTERVAL_MAX).contains(&progress);
+        let fits = (limits::MIN_PROGRESS_INTERVAL..=limits::MAX_PROGRESS_INTERVAL).contains(&progress);
         violations.require(fits, "progress_interval", "must be from 100 ms to 1 h");
         let token = !request.resume_token.is_empty();
         let points = [token, request.start_revision > 0, request.send_initial].into_iter().filter(|set| *set).count();

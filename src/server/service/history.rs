@@ -21,7 +21,7 @@ use crate::raft::Rows;
 use crate::replica::Replica;
 
 /// The maximum number of recent returns to read, which covers hours of a constantly busy worker.
-const RETURNS_MAX: usize = 100;
+const MAX_RETURNS: usize = 100;
 
 /// Returns the recent state history of a worker.
 ///
@@ -46,7 +46,7 @@ pub(super) async fn get(
     });
     let (present, shown) = found.ok_or_else(|| Refusal::WorkerNotFound { worker: id.clone() })?;
     let mut past = Vec::new();
-    for (_, key) in returns::newest_return_keys(&rows, &Parent::Worker(id), u64::MAX, RETURNS_MAX).await?.into_iter().rev() {
+    for (_, key) in returns::newest_return_keys(&rows, &Parent::Worker(id), u64::MAX, MAX_RETURNS).await?.into_iter().rev() {
         let Some(value) = rows.get(key).await.map_err(Failure::unreadable)? else { continue };
         let row = row::decode_return(&value).map_err(Failure::unreadable)?;
         let before = state_before(&rows, &row).await?;

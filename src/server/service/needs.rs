@@ -12,7 +12,7 @@ use remuda_wire::v1;
 use super::validate_read_options;
 use crate::access::{self, About};
 use crate::failure::Failure;
-use crate::portion::Portion;
+use crate::portion::MessageBudget;
 use crate::replica::Replica;
 
 /// The maximum number of needs in one response, which is more than anyone can handle at once. Fewer are returned if the
@@ -51,14 +51,14 @@ pub(super) async fn list(
 /// Returns as many needs as fit into one response, most harmful first. Needs of equal harm keep their order.
 fn most_harmful(mut needs: Vec<v1::Need>) -> Vec<v1::Need> {
     needs.sort_by_key(|need| Reverse(need.harm));
-    let mut room = Portion::default();
-    needs.into_iter().take(MAX_LISTED_NEEDS).take_while(|need| room.takes(need)).collect()
+    let mut room = MessageBudget::default();
+    needs.into_iter().take(MAX_LISTED_NEEDS).take_while(|need| room.try_reserve(need)).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::portion::BYTES_MAX;
+    use crate::portion::MAX_RESPONSE_BYTES;
 
     #[test]
     fn lists_the_most_harmful_needs_that_fit_in_a_message() {
@@ -68,6 +68,6 @@ mod tests {
         };
         assert_eq!(needs(3, 1), [2, 1, 0]);
         assert_eq!(needs(2_000, 1), (1_000..2_000).rev().collect::<Vec<_>>());
-        assert_eq!(needs(9, BYTES_MAX / 4), [8, 7, 6], "only three needs of this size fit");
+        assert_eq!(needs(9, MAX_RESPONSE_BYTES / 4), [8, 7, 6], "only three needs of this size fit");
     }
 }

@@ -70,7 +70,7 @@ struct StreamHandler<C> {
 }
 
 impl<C: StreamCalls> Handler for StreamHandler<C> {
-    const UNDER_WAY_MAX: usize = limits::MAX_IN_FLIGHT_CALLS;
+    const MAX_UNDER_WAY: usize = limits::MAX_IN_FLIGHT_CALLS;
     type Request = Result<C::Request, Status>;
     type Answer = C::CallResponse;
     type Response = C::Response;

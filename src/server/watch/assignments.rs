@@ -25,7 +25,7 @@ use remuda_wire::v1;
 use crate::access::{self, About};
 use crate::failure::Failure;
 use crate::hub::{Inbox, Key};
-use crate::portion::Portion;
+use crate::portion::MessageBudget;
 use crate::replica::Replica;
 
 /// The interval between progress messages on an idle stream. An agent drops a watch that is two seconds behind.
@@ -125,7 +125,7 @@ impl AssignmentStream {
 
     /// Builds a message with as many unsent assignments as fit.
     fn build_message(&mut self) -> Result<v1::WatchAssignmentsResponse, Failure> {
-        let (mut assignments, mut portion) = (Vec::new(), Portion::default());
+        let (mut assignments, mut portion) = (Vec::new(), MessageBudget::default());
         loop {
             let next: Vec<_> = self.unsent.workers.iter().take(WORKERS_PER_LOCK).cloned().collect();
             let fit = self.replica.node.read(|state| {
@@ -133,7 +133,7 @@ impl AssignmentStream {
                 let now = self.replica.node.log_time(state);
                 for (position, id) in next.iter().enumerate() {
                     let Some(assignment) = self.assignment(state, id, now) else { continue };
-                    if !portion.takes(&assignment) {
+                    if !portion.try_reserve(&assignment) {
                         return Ok::<_, Refusal>(position);
                     }
                     assignments.push(assignment);

@@ -29,7 +29,7 @@ use super::resume;
 use crate::access::{self, About};
 use crate::failure::Failure;
 use crate::hub::{Batch, RecentEvents};
-use crate::portion::{BYTES_MAX, Portion};
+use crate::portion::{MAX_RESPONSE_BYTES, MessageBudget};
 use crate::raft::Rows;
 use crate::replica::Replica;
 use crate::worker_list::WorkerList;
@@ -231,7 +231,7 @@ impl EventStream {
         let numbered = (0_u32..).zip(batch.events.iter());
         let fits = numbered.filter(|(_, event)| self.options.includes(event));
         let events = fits.map(|(ordinal, event)| event_out(batch.revision, ordinal, event));
-        let mut parts = split_by_size(events, BYTES_MAX).into_iter().peekable();
+        let mut parts = split_by_size(events, MAX_RESPONSE_BYTES).into_iter().peekable();
         while let Some(events) = parts.next() {
             let (more, message) = (parts.peek().is_some(), self.message(batch.revision));
             let resume_token = if more { String::new() } else { message.resume_token.clone() };
@@ -286,13 +286,13 @@ pub fn is_below(parent: &Parent, event: &Event) -> bool {
 /// Splits `events` into consecutive parts of at most `bytes_max` bytes. A larger event gets a part to itself.
 fn split_by_size(events: impl Iterator<Item = v1::Event>, bytes_max: usize) -> Vec<Vec<v1::Event>> {
     let mut parts = Vec::<Vec<v1::Event>>::new();
-    let mut portion = Portion::with_capacity(bytes_max);
+    let mut portion = MessageBudget::with_capacity(bytes_max);
     for event in events {
         match parts.last_mut() {
-            Some(part) if portion.takes(&event) => part.push(event),
+            Some(part) if portion.try_reserve(&event) => part.push(event),
             Some(_) | None => {
-                portion = Portion::with_capacity(bytes_max);
-                portion.takes(&event);
+                portion = MessageBudget::with_capacity(bytes_max);
+                portion.try_reserve(&event);
                 parts.push(vec![event]);
             }
         }

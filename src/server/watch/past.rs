@@ -16,7 +16,7 @@ use remuda_wire::v1;
 use super::events::is_below;
 use super::routine::is_routine;
 use crate::failure::Failure;
-use crate::portion::Portion;
+use crate::portion::MessageBudget;
 use crate::raft::{Node, Rows};
 
 /// The number of revisions read from storage at a time. Each may have thousands of events.
@@ -50,7 +50,7 @@ pub struct PastEvents {
     /// The number of routine events that were omitted.
     pub left_out: u32,
     /// The space that is left in the response.
-    room: Portion,
+    room: MessageBudget,
 }
 
 /// Returns the newest events in `rows` that match `query` and fit into one response.
@@ -114,7 +114,7 @@ mod tests {
     use remuda_registry::{Fact, LogTime, PoolId};
 
     use super::*;
-    use crate::portion::BYTES_MAX;
+    use crate::portion::MAX_RESPONSE_BYTES;
 
     /// Returns one large `PoolDeleted` event for each of `pools` pools.
     fn events(pools: usize) -> Vec<Event> {
@@ -131,7 +131,7 @@ mod tests {
     #[test]
     fn a_response_respects_the_size_limit_without_splitting_revisions() {
         let query = PastQuery { parent: Parent::All, before: Revision(10), wanted: 1_000, routine: true };
-        let third = BYTES_MAX / 3 / 1_100;
+        let third = MAX_RESPONSE_BYTES / 3 / 1_100;
         let mut found = PastEvents::default();
         let takes = |found: &mut PastEvents, revision, pools| found.try_prepend(&query, Revision(revision), &events(pools));
         assert!(takes(&mut found, 9, third) && takes(&mut found, 8, 0) && takes(&mut found, 7, third));

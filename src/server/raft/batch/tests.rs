@@ -10,14 +10,14 @@ async fn full_queue_rejects_commands_until_drained() {
     let (sender, mut queue) = mpsc::unbounded_channel();
     let batcher = Batcher::new(sender, RaftMetrics::default());
     let ticks = |count| batcher.propose(None, vec![Request::unmarked(Command::Tick); count], Instant::now());
-    let late = Err(unknown("the deadline passed before the result arrived"));
+    let late = Err(outcome_unknown("the deadline passed before the result arrived"));
     let full = Err(not_accepted("the leader's queue is full"));
     let mut answers = ticks(QUEUE_COMMANDS_MAX + 1).await;
     assert_eq!(answers.pop().as_ref(), Some(&full));
     assert!(answers.iter().all(|answer| *answer == late));
     assert_eq!(ticks(1).await.first(), Some(&full), "callers that have gone leave their commands in the queue");
     drop(queue.try_recv().unwrap());
-    assert_eq!(ticks(GROUP_COMMANDS_MAX + 1).await, [vec![late; GROUP_COMMANDS_MAX], vec![full]].concat());
+    assert_eq!(ticks(MAX_GROUP_COMMANDS + 1).await, [vec![late; MAX_GROUP_COMMANDS], vec![full]].concat());
 }
 
 #[test]
@@ -33,7 +33,7 @@ fn frames_respect_command_and_byte_limits() {
     assert_eq!(frames(vec![(1, 10); 300]).iter().map(Vec::len).collect::<Vec<_>>(), [256, 44]);
     assert_eq!(frames(vec![(60, 10); 9]).iter().map(Vec::len).collect::<Vec<_>>(), [4, 4, 1], "groups stay whole");
     let of = |sizes: &[usize]| sizes.iter().map(|size| (1, *size)).collect::<Vec<_>>();
-    let half = FRAME_BYTES_MAX / 2;
+    let half = MAX_FRAME_BYTES / 2;
     assert_eq!(frames(of(&[half, half, 1, half])), [of(&[half, half]), of(&[1, half])]);
     let large = COMMAND_BYTES_MAX;
     assert_eq!(frames(of(&[1, large, large, 1])), [of(&[1]), of(&[large]), of(&[large]), of(&[1])]);
@@ -67,10 +67,10 @@ fn grouping_keeps_order_and_isolates_large_commands() {
     };
     let parts = |sizes: &[usize]| group(&sizes.iter().map(|bytes| request(*bytes)).collect::<Vec<_>>());
     assert_eq!(parts(&[]), []);
-    let many: Vec<usize> = (0..GROUP_COMMANDS_MAX * 2 + 3).collect();
-    let expected: Vec<Part> = many.chunks(GROUP_COMMANDS_MAX).map(encoded).collect();
+    let many: Vec<usize> = (0..MAX_GROUP_COMMANDS * 2 + 3).collect();
+    let expected: Vec<Part> = many.chunks(MAX_GROUP_COMMANDS).map(encoded).collect();
     assert_eq!(parts(&many), expected);
-    let large = GROUP_BYTES_MAX + 1;
+    let large = MAX_GROUP_BYTES + 1;
     assert_eq!(parts(&[1, 2, large, 3, 4]), [encoded(&[1, 2]), encoded(&[large]), encoded(&[3, 4])]);
     let sizes = parts(&[1, COMMAND_BYTES_MAX, 2]);
     let [first, Part::TooLarge(bytes), last] = sizes.as_slice() else { panic!("{} parts", sizes.len()) };
@@ -79,7 +79,7 @@ fn grouping_keeps_order_and_isolates_large_commands() {
 
 #[test]
 fn forwarded_frames_are_grouped_like_local_proposals() {
-    for count in [0, 1, GROUP_COMMANDS_MAX, GROUP_COMMANDS_MAX + 1] {
+    for count in [0, 1, MAX_GROUP_COMMANDS, MAX_GROUP_COMMANDS + 1] {
         let requests = vec![Request::unmarked(Command::Tick); count];
         let here = group(&requests);
         assert_eq!(group_frame(&frame(requests)), Ok(here), "{count}");

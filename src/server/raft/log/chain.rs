@@ -10,7 +10,7 @@
 //!   └ moved up by purge                                   purge past the end: a new anchor, no group
 //! ```
 //!
-//! [`Chain`] is the writer's in-memory index of these rows. [`Draft`] collects the changes from one drain of the queue
+//! [`Chain`] is the writer's in-memory index of these rows. [`BatchBuilder`] collects the changes from one drain of the queue
 //! into one write batch.
 //!
 //! # Invariants
@@ -49,7 +49,7 @@ impl ChainValue {
 
 /// The starting point of the hash chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct Anchor {
+pub(super) struct ChainStart {
     /// The index of the first group. Rows below this index are not part of the log.
     pub(super) first: u64,
     /// The chain value before the first group.
@@ -58,7 +58,7 @@ pub(super) struct Anchor {
 
 /// The index range and chain value of one group row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Group {
+pub(super) struct EntryGroup {
     /// The index of the group's first entry, which is also the key of its row.
     pub(super) first: u64,
     /// The index of the group's last entry.
@@ -129,7 +129,7 @@ impl EncodedEntries {
 /// Encodes a group row from its chain value and its encoded entries.
 pub(super) fn group_row(chain: ChainValue, entries: &[u8]) -> Vec<u8> {
     let mut row = Vec::with_capacity(GROUP_HEADER_BYTES + entries.len());
-    row.push(row::FORMAT);
+    row.push(row::FORMAT_VERSION);
     row.extend_from_slice(&chain.0.to_le_bytes());
     row.extend_from_slice(entries);
     row
@@ -138,7 +138,7 @@ pub(super) fn group_row(chain: ChainValue, entries: &[u8]) -> Vec<u8> {
 /// Splits a group row into its chain value and its encoded entries.
 pub(super) fn decode_group(mut row: Bytes) -> Result<(ChainValue, Bytes), DecodeError> {
     let format = super::encoding::take_u8(&mut row, "a group's format")?;
-    if format != row::FORMAT {
+    if format != row::FORMAT_VERSION {
         return Err(DecodeError::Unknown { what: "group format", value: format.into() });
     }
     Ok((ChainValue(super::encoding::take_u128(&mut row, "a group's chain value")?), row))
@@ -150,21 +150,21 @@ pub(super) struct Chain {
     /// The head row.
     pub(super) head: Head,
     /// The groups in log order, starting at the anchor.
-    pub(super) groups: VecDeque<Group>,
+    pub(super) groups: VecDeque<EntryGroup>,
 }
 
 /// Collects the log changes from one drain of the queue into a RocksDB write batch.
-pub(super) struct Draft<'a> {
+pub(super) struct BatchBuilder<'a> {
     chain: &'a mut Chain,
     db: &'a DB,
     batch: WriteBatch,
     pending: EncodedEntries,
 }
 
-impl<'a> Draft<'a> {
+impl<'a> BatchBuilder<'a> {
     /// Creates an empty draft. Changes are applied to `chain` immediately, so the resulting batch must be written.
-    pub(super) fn new(chain: &'a mut Chain, db: &'a DB) -> Draft<'a> {
-        Draft { chain, db, batch: WriteBatch::default(), pending: EncodedEntries::default() }
+    pub(super) fn new(chain: &'a mut Chain, db: &'a DB) -> BatchBuilder<'a> {
+        BatchBuilder { chain, db, batch: WriteBatch::default(), pending: EncodedEntries::default() }
     }
 
     /// Adds a metadata row to the batch.
@@ -174,7 +174,7 @@ impl<'a> Draft<'a> {
 
     /// Adds the vote row to the batch, and records its checksum in the head.
     pub(super) fn put_vote(&mut self, row: &[u8]) {
-        self.batch.put(row::VOTE, row);
+        self.batch.put(row::VOTE_KEY, row);
         self.chain.head.vote_checksum = row::vote_checksum(row);
     }
 
@@ -202,13 +202,13 @@ impl<'a> Draft<'a> {
         while self.chain.groups.back().is_some_and(|group| group.first >= from) {
             self.chain.groups.pop_back();
         }
-        self.batch.delete_range(&row::group_key(from)[..], row::GROUPS_END);
+        self.batch.delete_range(&row::group_key(from)[..], row::GROUP_KEYS_END);
         if let Some(group) = self.chain.groups.back().copied().filter(|group| group.last >= from) {
             let kept = self.kept_bytes(group, from)?;
             self.chain.groups.pop_back();
             let chain = self.last_chain().extend(&kept);
             self.batch.put(row::group_key(group.first), group_row(chain, &kept));
-            self.chain.groups.push_back(Group { last: from - 1, chain, ..group });
+            self.chain.groups.push_back(EntryGroup { last: from - 1, chain, ..group });
         }
         self.chain.head.last = last;
         self.chain.head.chain = self.last_chain();
@@ -216,7 +216,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns the encoded entries of `group` whose index is below `from`.
-    fn kept_bytes(&self, group: Group, from: u64) -> Result<Bytes, TruncateError> {
+    fn kept_bytes(&self, group: EntryGroup, from: u64) -> Result<Bytes, TruncateError> {
         let row = self.db.get(row::group_key(group.first))?.ok_or(TruncateError::Missing(group.first))?;
         let (_, entries) = decode_group(Bytes::from(row))?;
         let mut rest = entries.clone();
@@ -242,7 +242,7 @@ impl<'a> Draft<'a> {
             self.chain.head.chain = anchor.chain;
             self.chain.head.last = Some(upto);
         }
-        self.batch.delete_range(row::GROUPS_BEGIN, &row::group_key(anchor.first)[..]);
+        self.batch.delete_range(row::GROUP_KEYS_START, &row::group_key(anchor.first)[..]);
         self.chain.head.anchor = anchor;
         self.chain.head.purged = Some(upto);
     }
@@ -252,12 +252,12 @@ impl<'a> Draft<'a> {
         if let (Some(first), Some(last)) = (self.pending.first(), self.pending.last().copied()) {
             let chain = self.last_chain().extend(&self.pending.bytes);
             self.batch.put(row::group_key(first), group_row(chain, &self.pending.bytes));
-            self.chain.groups.push_back(Group { first, last: last.index, chain });
+            self.chain.groups.push_back(EntryGroup { first, last: last.index, chain });
             self.chain.head.last = Some(last);
             self.chain.head.chain = chain;
         }
         self.chain.head.number += 1;
-        self.batch.put(row::HEAD, self.chain.head.encode());
+        self.batch.put(row::HEAD_KEY, self.chain.head.encode());
         self.batch
     }
 

@@ -27,7 +27,7 @@ use crate::failpoint;
 mod limits {
     /// The number of buffered bytes at which batches are flushed to RocksDB without further delay. It is small compared
     /// with the entries that are cached in memory anyway.
-    pub(super) const BUFFER_BYTES_MAX: usize = 256 << 10;
+    pub(super) const MAX_BUFFER_BYTES: usize = 256 << 10;
 }
 
 /// The size of the header of a RocksDB write batch, which holds a sequence number and then the record count as a `u32`.
@@ -51,7 +51,7 @@ pub(super) struct Disk {
 }
 
 /// The location to which a batch was written.
-pub(super) enum Written {
+pub(super) enum WriteLocation {
     /// The batch is in the journal. It must be buffered for RocksDB after it has been acknowledged.
     Journal(WriteBatch),
     /// The batch went directly to RocksDB. It must be synced, even if no caller is waiting for that.
@@ -64,7 +64,7 @@ impl Disk {
     }
 
     /// Writes a batch to the journal, or directly to RocksDB if the journal cannot hold it.
-    pub(super) fn write(&mut self, number: u64, batch: WriteBatch) -> io::Result<Written> {
+    pub(super) fn write(&mut self, number: u64, batch: WriteBatch) -> io::Result<WriteLocation> {
         let has_room = self.journal.as_ref().is_some_and(|journal| journal.has_room(batch.data()));
         if !has_room {
             self.flush_to_rocksdb()?;
@@ -74,7 +74,7 @@ impl Disk {
                 self.db.flush_wal(true).map_err(io::Error::other)?;
             }
             self.db.write(batch).map_err(io::Error::other)?;
-            return Ok(Written::Rows);
+            return Ok(WriteLocation::Rows);
         };
         if !has_room {
             join_sync_thread(self.syncing.take())?;
@@ -87,14 +87,14 @@ impl Disk {
             }
         }
         journal.write(number, batch.data())?;
-        Ok(Written::Journal(batch))
+        Ok(WriteLocation::Journal(batch))
     }
 
     /// Syncs the written batch and all earlier batches to disk.
-    pub(super) fn sync(&self, written: &Written) -> io::Result<()> {
+    pub(super) fn sync(&self, written: &WriteLocation) -> io::Result<()> {
         match (written, &self.journal) {
-            (Written::Journal(_), Some(journal)) => journal.sync(),
-            (Written::Rows, _) | (_, None) => self.db.flush_wal(true).map_err(io::Error::other),
+            (WriteLocation::Journal(_), Some(journal)) => journal.sync(),
+            (WriteLocation::Rows, _) | (_, None) => self.db.flush_wal(true).map_err(io::Error::other),
         }
     }
 
@@ -110,7 +110,7 @@ impl Disk {
             self.buffered[BATCH_HEADER_BYTES - 4..BATCH_HEADER_BYTES].copy_from_slice(&count.to_le_bytes());
             self.buffered.extend_from_slice(&data[BATCH_HEADER_BYTES..]);
         }
-        if self.buffered.len() >= limits::BUFFER_BYTES_MAX {
+        if self.buffered.len() >= limits::MAX_BUFFER_BYTES {
             self.due = Some(Instant::now());
         }
     }

@@ -52,7 +52,7 @@ use rocksdb::DB;
 
 use self::chain::EncodedEntries;
 use self::disk::Disk;
-use self::queue::{Done, Queue, Request};
+use self::queue::{CompletionSender, Queue, Request};
 use self::seal::SealWriter;
 use self::tail::Tail;
 use self::writer::Writer;
@@ -253,7 +253,7 @@ impl Inner {
         self.queue.push(request);
     }
 
-    async fn submit_and_wait(&self, request: impl FnOnce(Done) -> Request) -> Result<(), io::Error> {
+    async fn submit_and_wait(&self, request: impl FnOnce(CompletionSender) -> Request) -> Result<(), io::Error> {
         self.metrics.queued.inc();
         self.queue.submit_and_wait(request).await
     }

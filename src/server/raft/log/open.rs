@@ -34,7 +34,7 @@ use rocksdb::{DB, DBRecoveryMode, Direction, IteratorMode, Options, WriteBatch, 
 use thiserror::Error;
 
 use super::LogOptions;
-use super::chain::{Anchor, Chain, Group, decode_group};
+use super::chain::{ChainStart, Chain, EntryGroup, decode_group};
 use super::encoding::{DecodeError, take_entry};
 use super::journal::{Batches, Journal};
 use super::row;
@@ -48,13 +48,13 @@ use crate::steady::with_incremental_sync;
 
 mod limits {
     /// The maximum size of one of RocksDB's diagnostic log files. It is enough for several days of output.
-    pub(super) const INFO_LOG_BYTES: usize = 4 << 20;
+    pub(super) const MAX_INFO_LOG_BYTES: usize = 4 << 20;
     /// The number of RocksDB diagnostic log files to keep.
-    pub(super) const INFO_LOGS: usize = 3;
+    pub(super) const MAX_INFO_LOGS: usize = 3;
     /// The maximum number of RocksDB write buffers. Two can wait to be flushed while a third fills.
-    pub(super) const WRITE_BUFFERS: i32 = 3;
+    pub(super) const MAX_WRITE_BUFFERS: i32 = 3;
     /// The maximum number of concurrent flushes and compactions. The log needs few of either.
-    pub(super) const BACKGROUND_JOBS: i32 = 2;
+    pub(super) const MAX_BACKGROUND_JOBS: i32 = 2;
     /// The number of level-0 files that triggers a compaction, which also drops purged entries. This is RocksDB's
     /// default.
     pub(super) const COMPACTION_TRIGGER: i32 = 4;
@@ -177,8 +177,8 @@ fn try_create(directory: &Path, identity: &Identity, options: &LogOptions) -> Re
     let db = DB::open(&settings, directory.join("rows"))?;
     let head = Head { number: 1, ..Head::default() };
     let mut batch = WriteBatch::default();
-    batch.put(row::IDENTITY, row::encode_identity(identity));
-    batch.put(row::HEAD, head.encode());
+    batch.put(row::IDENTITY_KEY, row::encode_identity(identity));
+    batch.put(row::HEAD_KEY, head.encode());
     let mut synced = WriteOptions::default();
     synced.set_sync(true);
     db.write_opt(batch, &synced)?;
@@ -207,7 +207,7 @@ fn try_open(directory: &Path, options: &LogOptions) -> Result<OpenLog, Problem> 
         return Err(Problem::Framing(hanging));
     }
     let db = DB::open(&database_options(options), rows)?;
-    let identity = read_required_row(&db, row::IDENTITY, "identity", row::decode_identity)?;
+    let identity = read_required_row(&db, row::IDENTITY_KEY, "identity", row::decode_identity)?;
     if identity.store != seal.store() {
         return Err(Problem::ForeignSeal { seal: seal.store(), database: identity.store });
     }
@@ -215,12 +215,12 @@ fn try_open(directory: &Path, options: &LogOptions) -> Result<OpenLog, Problem> 
     if !is_full {
         spare::reserve(directory);
     }
-    let head = read_required_row(&db, row::HEAD, "head", Head::decode)?;
+    let head = read_required_row(&db, row::HEAD_KEY, "head", Head::decode)?;
     if head.number < seal.number() {
         return Err(Problem::BatchesLost { sealed: seal.number(), found: head.number });
     }
     let vote = read_vote(&db, &head)?;
-    let committed = read_optional_row(&db, row::COMMITTED, "committed", row::decode_committed)?.flatten();
+    let committed = read_optional_row(&db, row::COMMITTED_KEY, "committed", row::decode_committed)?.flatten();
     let (groups, tail) = verify_chain(&db, &head, options)?;
     // The stored commit index may be ahead of the log. Clamp it so that it never refers to a missing entry.
     let committed = committed.map(|id| tail.last().filter(|last| last.index < id.index).unwrap_or(id));
@@ -285,7 +285,7 @@ fn recover_journal(
 /// Replays the journal's batches into RocksDB. Batches only put and delete rows, so replaying one that RocksDB already
 /// has is harmless.
 fn replay_batches(db: &DB, batches: &Batches) -> Result<(), Problem> {
-    let found = read_required_row(db, row::HEAD, "head", Head::decode)?.number;
+    let found = read_required_row(db, row::HEAD_KEY, "head", Head::decode)?.number;
     // Replay only the last contiguous run. A gap is a batch that bypassed the journal, and RocksDB synced all earlier
     // batches at that point.
     let is_gap = |pair: &[(u64, Vec<u8>)]| pair[0].0 + 1 != pair[1].0;
@@ -309,12 +309,12 @@ fn database_options(options: &LogOptions) -> Options {
     settings.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     settings.set_track_and_verify_wals_in_manifest(true);
     settings.set_write_buffer_size(options.write_buffer);
-    settings.set_max_write_buffer_number(limits::WRITE_BUFFERS);
+    settings.set_max_write_buffer_number(limits::MAX_WRITE_BUFFERS);
     settings.set_level_zero_file_num_compaction_trigger(limits::STARTUP_COMPACTION_TRIGGER);
-    settings.set_max_background_jobs(limits::BACKGROUND_JOBS);
+    settings.set_max_background_jobs(limits::MAX_BACKGROUND_JOBS);
     settings.set_compression_type(rocksdb::DBCompressionType::None);
-    settings.set_max_log_file_size(limits::INFO_LOG_BYTES);
-    settings.set_keep_log_file_num(limits::INFO_LOGS);
+    settings.set_max_log_file_size(limits::MAX_INFO_LOG_BYTES);
+    settings.set_keep_log_file_num(limits::MAX_INFO_LOGS);
     settings.set_stats_dump_period_sec(0);
     with_incremental_sync(settings)
 }
@@ -346,7 +346,7 @@ fn read_required_row<T>(
 }
 
 fn read_vote(db: &DB, head: &Head) -> Result<Option<Vote>, Problem> {
-    let Some(row) = db.get_pinned(row::VOTE)? else {
+    let Some(row) = db.get_pinned(row::VOTE_KEY)? else {
         return if head.vote_checksum == 0 { Ok(None) } else { Err(Problem::RowMissing("vote")) };
     };
     let vote = row::decode_vote(&row).map_err(|error| Problem::Row { name: "vote", error })?;
@@ -355,10 +355,10 @@ fn read_vote(db: &DB, head: &Head) -> Result<Option<Vote>, Problem> {
 
 /// Follows the hash chain from the anchor and checks that it ends where the head row says. Returns the groups and the
 /// in-memory tail.
-fn verify_chain(db: &DB, head: &Head, options: &LogOptions) -> Result<(VecDeque<Group>, Tail), Problem> {
+fn verify_chain(db: &DB, head: &Head, options: &LogOptions) -> Result<(VecDeque<EntryGroup>, Tail), Problem> {
     let mut groups = VecDeque::new();
     let mut tail = Tail::new(head.purged, options.tail_bytes);
-    let Anchor { first, mut chain } = head.anchor;
+    let ChainStart { first, mut chain } = head.anchor;
     let mut next = None;
     let begin = row::group_key(first);
     for item in db.iterator(IteratorMode::From(&begin, Direction::Forward)) {
@@ -374,7 +374,7 @@ fn verify_chain(db: &DB, head: &Head, options: &LogOptions) -> Result<(VecDeque<
             return Err(broken(first, "a group does not begin where the one before ends".to_owned()));
         }
         let last = load_group(first, bytes, &mut tail).map_err(|error| broken(first, error.to_string()))?;
-        groups.push_back(Group { first, last, chain });
+        groups.push_back(EntryGroup { first, last, chain });
         next = Some(last + 1);
     }
     let end = head.last.map_or(0, |id| id.index);

@@ -26,26 +26,26 @@ use crate::raft::types::{IoFlushed, LogId, Vote};
 mod limits {
     /// The number of unwritten bytes above which an append waits. This is eight full batches, which is more than a disk
     /// can sync within an election timeout, and small compared with the in-memory tail that holds the same entries.
-    pub(super) const QUEUED_BYTES_MAX: usize = 32 << 20;
+    pub(super) const MAX_QUEUED_BYTES: usize = 32 << 20;
     /// The number of bytes that each request counts for, in addition to its entries.
     pub(super) const REQUEST_OVERHEAD_BYTES: usize = 256;
 }
 
 /// A sender that is notified once a request is on disk.
-pub(super) type Done = oneshot::Sender<Result<(), io::Error>>;
+pub(super) type CompletionSender = oneshot::Sender<Result<(), io::Error>>;
 
 /// One request to the writer.
 pub(super) enum Request {
     /// Appends entries to the log. `flushed` is called once they are synced.
     Append { entries: EncodedEntries, commands: u64, generation: u64, flushed: IoFlushed },
     /// Writes and syncs the vote.
-    Vote { vote: Vote, done: Done },
+    Vote { vote: Vote, done: CompletionSender },
     /// Drops all entries after this id, which is the last entry to keep or the last purged entry.
     Truncate(Option<LogId>),
     /// Drops all entries up to and including this id.
     Purge(LogId),
     /// Syncs all earlier requests without adding any data.
-    Sync(Done),
+    Sync(CompletionSender),
 }
 
 impl Request {
@@ -153,11 +153,11 @@ impl Queue {
 
     fn has_room(&self) -> bool {
         let state = self.state.lock();
-        state.closed || state.bytes < limits::QUEUED_BYTES_MAX
+        state.closed || state.bytes < limits::MAX_QUEUED_BYTES
     }
 
     /// Submits a request and waits until it is on disk.
-    pub(super) async fn submit_and_wait(&self, request: impl FnOnce(Done) -> Request) -> Result<(), io::Error> {
+    pub(super) async fn submit_and_wait(&self, request: impl FnOnce(CompletionSender) -> Request) -> Result<(), io::Error> {
         let (done, result) = oneshot::channel();
         self.push(request(done));
         result.await.map_err(|_| io::Error::other("the log is closing"))?

@@ -27,10 +27,10 @@ use crate::raft::types::{Entry, TypeConfig, Vote};
 mod limits {
     /// The maximum size in bytes of the entries in one replication message or one step of a stream. It is large enough
     /// to saturate the network, and small enough not to delay other work on the same connection or thread.
-    pub(super) const READ_BYTES: usize = 1 << 20;
+    pub(super) const MAX_READ_BYTES: usize = 1 << 20;
     /// The maximum number of attempts for a read that races with truncations or purges. The log changes this way only a
     /// few times per election.
-    pub(super) const READ_ATTEMPTS_MAX: usize = 100;
+    pub(super) const MAX_READ_ATTEMPTS: usize = 100;
 }
 
 /// A reader of the log; clones and the store see the same entries.
@@ -41,7 +41,7 @@ pub struct LogReader {
 
 impl LogReader {
     async fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<Entry>, io::Error> {
-        for _ in 0..limits::READ_ATTEMPTS_MAX {
+        for _ in 0..limits::MAX_READ_ATTEMPTS {
             let (mut found, purged) = {
                 let tail = self.inner.tail.read();
                 (tail.find(range.clone(), max_bytes), tail.purged())
@@ -75,7 +75,7 @@ fn read_groups(db: &DB, range: Range<u64>, max_bytes: usize) -> Result<Vec<Entry
     let mut bytes = 0;
     let mut rows = db.raw_iterator();
     rows.seek_for_prev(row::group_key(range.start));
-    while let Some((key, value)) = rows.item().filter(|(key, _)| key.starts_with(row::GROUPS_BEGIN)) {
+    while let Some((key, value)) = rows.item().filter(|(key, _)| key.starts_with(row::GROUP_KEYS_START)) {
         let damaged = |error| io::Error::new(io::ErrorKind::InvalidData, format!("group {key:?}: {error}"));
         let (_, mut group) = decode_group(Bytes::copy_from_slice(value)).map_err(damaged)?;
         while !group.is_empty() {
@@ -130,7 +130,7 @@ impl RaftLogReader<TypeConfig> for LogReader {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
-        self.read(start..end.max(start), limits::READ_BYTES).await
+        self.read(start..end.max(start), limits::MAX_READ_BYTES).await
     }
 
     /// Streams the entries in chunks instead of loading them all at once, because the state machine may be far behind.
@@ -140,7 +140,7 @@ impl RaftLogReader<TypeConfig> for LogReader {
     {
         let reader = self.clone();
         let steps = stream::try_unfold((reader, indices(&range)), |(reader, range)| async move {
-            let entries = reader.read(range.clone(), limits::READ_BYTES).await?;
+            let entries = reader.read(range.clone(), limits::MAX_READ_BYTES).await?;
             let Some(last) = entries.last() else { return Ok::<_, io::Error>(None) };
             let rest = last.log_id.index + 1..range.end;
             Ok(Some((entries, (reader, rest))))

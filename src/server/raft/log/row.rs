@@ -18,27 +18,27 @@
 use bytes::Bytes;
 use thiserror::Error;
 
-use super::chain::{Anchor, ChainValue};
+use super::chain::{ChainStart, ChainValue};
 use super::encoding::{
     DecodeError, finish, put_log_id, put_vote, take_log_id, take_u32, take_u64, take_u128, take_vote,
 };
 use crate::raft::types::{Identity, LogId, StoreId, Vote};
 
 /// The format version of all rows.
-pub(super) const FORMAT: u8 = 1;
+pub(super) const FORMAT_VERSION: u8 = 1;
 
 /// Key of the head row.
-pub(super) const HEAD: &[u8] = b"head";
+pub(super) const HEAD_KEY: &[u8] = b"head";
 /// Key of the vote row.
-pub(super) const VOTE: &[u8] = b"vote";
+pub(super) const VOTE_KEY: &[u8] = b"vote";
 /// Key of the committed row.
-pub(super) const COMMITTED: &[u8] = b"committed";
+pub(super) const COMMITTED_KEY: &[u8] = b"committed";
 /// Key of the identity row.
-pub(super) const IDENTITY: &[u8] = b"identity";
+pub(super) const IDENTITY_KEY: &[u8] = b"identity";
 /// The inclusive lower bound of all group keys.
-pub(super) const GROUPS_BEGIN: &[u8] = b"g";
+pub(super) const GROUP_KEYS_START: &[u8] = b"g";
 /// The exclusive upper bound of all group keys.
-pub(super) const GROUPS_END: &[u8] = b"h";
+pub(super) const GROUP_KEYS_END: &[u8] = b"h";
 
 /// Returns the key of the group whose first entry has the index `first`.
 pub(super) fn group_key(first: u64) -> [u8; 9] {
@@ -57,7 +57,7 @@ pub(super) fn group_first_index(key: &[u8]) -> Option<u64> {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum RowError {
     /// The row has a format version that this build does not support.
-    #[error("format {0} is unknown; this build supports format {FORMAT}")]
+    #[error("format {0} is unknown; this build supports format {FORMAT_VERSION}")]
     Format(u8),
     /// The row's checksum does not match its content.
     #[error("checksum does not match")]
@@ -77,7 +77,7 @@ pub(super) struct Head {
     /// The id of the last purged entry.
     pub(super) purged: Option<LogId>,
     /// The starting point of the hash chain.
-    pub(super) anchor: Anchor,
+    pub(super) anchor: ChainStart,
     /// The id of the last entry, or of the last purged entry if the log is empty.
     pub(super) last: Option<LogId>,
     /// The chain value of the last group, or of the anchor if there are no groups.
@@ -87,7 +87,7 @@ pub(super) struct Head {
 impl Head {
     /// Encodes the head row.
     pub(super) fn encode(&self) -> Vec<u8> {
-        encode_with_checksum(HEAD, |out| {
+        encode_with_checksum(HEAD_KEY, |out| {
             out.extend_from_slice(&self.number.to_le_bytes());
             out.extend_from_slice(&self.vote_checksum.to_le_bytes());
             put_log_id(out, self.purged.as_ref());
@@ -100,12 +100,12 @@ impl Head {
 
     /// Decodes the head row.
     pub(super) fn decode(row: &[u8]) -> Result<Head, RowError> {
-        let mut body = verify_and_strip_checksum(HEAD, row)?;
+        let mut body = verify_and_strip_checksum(HEAD_KEY, row)?;
         let head = Head {
             number: take_u64(&mut body, "the batch number")?,
             vote_checksum: take_u32(&mut body, "the vote's checksum")?,
             purged: take_log_id(&mut body)?,
-            anchor: Anchor {
+            anchor: ChainStart {
                 first: take_u64(&mut body, "the anchor's index")?,
                 chain: ChainValue(take_u128(&mut body, "the anchor's value")?),
             },
@@ -119,12 +119,12 @@ impl Head {
 
 /// Encodes the vote row.
 pub(super) fn encode_vote(vote: &Vote) -> Vec<u8> {
-    encode_with_checksum(VOTE, |out| put_vote(out, vote))
+    encode_with_checksum(VOTE_KEY, |out| put_vote(out, vote))
 }
 
 /// Decodes the vote row.
 pub(super) fn decode_vote(row: &[u8]) -> Result<Vote, RowError> {
-    let mut body = verify_and_strip_checksum(VOTE, row)?;
+    let mut body = verify_and_strip_checksum(VOTE_KEY, row)?;
     let vote = take_vote(&mut body)?;
     finish(&body)?;
     Ok(vote)
@@ -141,12 +141,12 @@ pub(super) fn vote_checksum(row: &[u8]) -> u32 {
 
 /// Encodes the row that holds the last committed log id.
 pub(super) fn encode_committed(committed: Option<&LogId>) -> Vec<u8> {
-    encode_with_checksum(COMMITTED, |out| put_log_id(out, committed))
+    encode_with_checksum(COMMITTED_KEY, |out| put_log_id(out, committed))
 }
 
 /// Decodes the row that holds the last committed log id.
 pub(super) fn decode_committed(row: &[u8]) -> Result<Option<LogId>, RowError> {
-    let mut body = verify_and_strip_checksum(COMMITTED, row)?;
+    let mut body = verify_and_strip_checksum(COMMITTED_KEY, row)?;
     let committed = take_log_id(&mut body)?;
     finish(&body)?;
     Ok(committed)
@@ -154,7 +154,7 @@ pub(super) fn decode_committed(row: &[u8]) -> Result<Option<LogId>, RowError> {
 
 /// Encodes the identity row.
 pub(super) fn encode_identity(identity: &Identity) -> Vec<u8> {
-    encode_with_checksum(IDENTITY, |out| {
+    encode_with_checksum(IDENTITY_KEY, |out| {
         out.extend_from_slice(&identity.store.0.to_le_bytes());
         out.extend_from_slice(&identity.replica.to_le_bytes());
     })
@@ -162,7 +162,7 @@ pub(super) fn encode_identity(identity: &Identity) -> Vec<u8> {
 
 /// Decodes the identity row.
 pub(super) fn decode_identity(row: &[u8]) -> Result<Identity, RowError> {
-    let mut body = verify_and_strip_checksum(IDENTITY, row)?;
+    let mut body = verify_and_strip_checksum(IDENTITY_KEY, row)?;
     let store = StoreId(take_u128(&mut body, "the store id")?);
     let replica = take_u64(&mut body, "the replica id")?;
     finish(&body)?;
@@ -170,7 +170,7 @@ pub(super) fn decode_identity(row: &[u8]) -> Result<Identity, RowError> {
 }
 
 fn encode_with_checksum(key: &[u8], write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
-    let mut row = vec![FORMAT];
+    let mut row = vec![FORMAT_VERSION];
     write(&mut row);
     let sum = checksum(key, &row);
     row.extend_from_slice(&sum.to_le_bytes());
@@ -183,7 +183,7 @@ fn verify_and_strip_checksum(key: &[u8], row: &[u8]) -> Result<Bytes, RowError> 
         return Err(RowError::Checksum);
     }
     match content.split_first() {
-        Some((&FORMAT, body)) => Ok(Bytes::copy_from_slice(body)),
+        Some((&FORMAT_VERSION, body)) => Ok(Bytes::copy_from_slice(body)),
         Some((&other, _)) => Err(RowError::Format(other)),
         None => Err(RowError::Checksum),
     }
@@ -206,7 +206,7 @@ mod tests {
             number: 77,
             vote_checksum: 5,
             purged: Some(log_id(1, 9)),
-            anchor: Anchor { first: 10, chain: ChainValue(1 << 100) },
+            anchor: ChainStart { first: 10, chain: ChainValue(1 << 100) },
             last: Some(log_id(2, 12)),
             chain: ChainValue(3),
         }
@@ -250,8 +250,8 @@ mod tests {
     fn group_keys_sort_by_index() {
         let keys = [0, 1, 255, 256, u64::MAX].map(group_key);
         assert!(keys.is_sorted());
-        assert!(keys.iter().all(|key| GROUPS_BEGIN < &key[..] && &key[..] < GROUPS_END));
+        assert!(keys.iter().all(|key| GROUP_KEYS_START < &key[..] && &key[..] < GROUP_KEYS_END));
         assert_eq!(keys.map(|key| group_first_index(&key)), [Some(0), Some(1), Some(255), Some(256), Some(u64::MAX)]);
-        assert_eq!(group_first_index(HEAD), None);
+        assert_eq!(group_first_index(HEAD_KEY), None);
     }
 }

@@ -80,7 +80,7 @@ pub(in crate::raft) async fn run(node: Node) {
             ticks.tick().await;
             if !is_voter && node.votes() {
                 is_voter = true;
-                node.delete_removed().await;
+                node.delete_removed_member_data().await;
             }
             node.reconcile_members().await;
         }
@@ -128,9 +128,9 @@ impl Node {
 
     /// Deletes the data that this replica kept from an earlier membership. It is no longer needed once the replica is a
     /// voter again.
-    async fn delete_removed(&self) {
+    async fn delete_removed_member_data(&self) {
         let node = self.clone();
-        let deleted = tokio::task::spawn_blocking(move || node.inner.folder.delete_removed()).await;
+        let deleted = tokio::task::spawn_blocking(move || node.inner.folder.delete_removed_member_data()).await;
         if let Ok(Err(error)) = deleted {
             tracing::warn!(%error, "cannot delete the data of a former member, which wastes disk space");
         }
@@ -145,7 +145,7 @@ impl Node {
         last.last_log = Some(view.log.last);
         last.in_step = view.progress.iter().filter(|(_, member)| member.is_in_step()).map(|(id, _)| *id).collect();
         let level = self.read_blocking(|state| state.feature_level());
-        let waiting = self.find_waiting(&view, level).await;
+        let waiting = self.find_waiting_replicas(&view, level).await;
         self.inner.reconciler.waiting.lock().clone_from(&waiting);
         if level < MEMBERSHIP_FEATURE_LEVEL {
             return;
@@ -210,7 +210,7 @@ impl Node {
 
     /// Returns the non-members that have called recently and are empty, waiting for this cluster, and able to run its
     /// feature level.
-    async fn find_waiting(&self, view: &MembersView, level: u32) -> Vec<Member> {
+    async fn find_waiting_replicas(&self, view: &MembersView, level: u32) -> Vec<Member> {
         let (me, cluster) = (&self.inner.introduction, self.cluster_id());
         let callers = self.parties().addresses().strangers();
         let responses = join_all(callers.iter().map(|endpoint| ask(me, endpoint, self.channels()))).await;
@@ -265,7 +265,7 @@ impl Node {
     async fn next_replica_id(&self, membership: &StoredMembership) -> Result<ReplicaId, String> {
         loop {
             let deadline = Instant::now() + CHANGE_TIMEOUT;
-            let mut written = self.propose_here(None, vec![Request::unmarked(Command::Tick)], deadline).await;
+            let mut written = self.propose_locally(None, vec![Request::unmarked(Command::Tick)], deadline).await;
             let written = written.pop().ok_or("no answer")?.map_err(|error| error.to_string())?;
             let id = ASSIGNED_FROM + written.revision.0;
             // An operator may have given a founder an id in this range.

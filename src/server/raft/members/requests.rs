@@ -69,7 +69,7 @@ pub enum MembershipError {
         level: u32,
     },
     /// The cluster would have this many members, which exceeds the limit.
-    #[error("the cluster would have {0} members, but the maximum is {most}", most = limits::VOTERS_MAX)]
+    #[error("the cluster would have {0} members, but the maximum is {most}", most = limits::MAX_VOTERS)]
     TooMany(usize),
     /// The removal would leave too few responsive, up-to-date voters for a majority.
     #[error("{0}")]
@@ -110,7 +110,7 @@ impl Node {
             Candidate::Member(_) => false,
         };
         let members = view.progress.len() + found.iter().filter(grows).count();
-        if members > limits::VOTERS_MAX {
+        if members > limits::MAX_VOTERS {
             return Err(MembershipError::TooMany(members));
         }
         let mut ids = Vec::new();

@@ -31,7 +31,7 @@ fn successor(id: ReplicaId) -> Member {
 }
 
 fn progress(id: ReplicaId, is_healthy: bool) -> Progress {
-    let silent_for = if is_healthy { Duration::ZERO } else { limits::REPLACE_AFTER };
+    let silent_for = if is_healthy { Duration::ZERO } else { limits::AUTO_REPLACE_DELAY };
     let peer = member(id).peer;
     Progress { peer, answers: is_healthy, silent_for, behind: 0, was_in_step: is_healthy, caught_up: is_healthy }
 }

@@ -32,7 +32,7 @@ use crate::raft::view::StopReason;
 
 /// The initial delay between discovery rounds. It is short so that replicas that start together find each other within
 /// one election.
-const DISCOVERY_INTERVAL_MIN: Duration = Duration::from_millis(100);
+const MIN_DISCOVERY_INTERVAL: Duration = Duration::from_millis(100);
 /// The longest delay between discovery rounds while a member is unresponsive or no leader has responded.
 const DISCOVERY_INTERVAL_DEGRADED: Duration = Duration::from_secs(1);
 /// The delay between discovery rounds while all members respond.
@@ -41,11 +41,11 @@ const DISCOVERY_INTERVAL_HEALTHY: Duration = Duration::from_secs(5);
 /// usually just starting late.
 const WARN_AFTER_ROUNDS: u32 = 12;
 /// The maximum length of an endpoint that a caller advertises.
-const ENDPOINT_BYTES_MAX: usize = 300;
+const MAX_ENDPOINT_BYTES: usize = 300;
 /// How long a non-member is remembered after its last call. Waiting replicas call every second.
 const NON_MEMBER_TTL: Duration = Duration::from_secs(5);
 /// The maximum number of non-members to remember. It is more than an operator would add at once.
-const NON_MEMBERS_MAX: usize = 32;
+const MAX_NON_MEMBERS: usize = 32;
 
 /// The addresses of one replica.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -115,7 +115,7 @@ impl PeerAddresses {
     pub fn record_stranger(&self, endpoint: &str) {
         let mut strangers = self.strangers.lock();
         strangers.retain(|_, called| called.elapsed() < NON_MEMBER_TTL);
-        if is_usable(endpoint) && (strangers.len() < NON_MEMBERS_MAX || strangers.contains_key(endpoint)) {
+        if is_usable(endpoint) && (strangers.len() < MAX_NON_MEMBERS || strangers.contains_key(endpoint)) {
             strangers.insert(endpoint.to_owned(), Instant::now());
         }
     }
@@ -164,7 +164,7 @@ impl PeerAddresses {
 }
 
 fn is_usable(endpoint: &str) -> bool {
-    !endpoint.is_empty() && endpoint.len() <= ENDPOINT_BYTES_MAX
+    !endpoint.is_empty() && endpoint.len() <= MAX_ENDPOINT_BYTES
 }
 
 /// Returns the address at which a member responded. Its advertised address is preferred, because that may be on a
@@ -181,7 +181,7 @@ fn find_address(id: ReplicaId, member: &Member, answers: &Answers) -> Option<Add
 /// the cluster.
 pub(in crate::raft) async fn run_discovery(node: Node) {
     let searching = async {
-        let (mut silent, mut pause, mut objected) = (BTreeMap::new(), DISCOVERY_INTERVAL_MIN, false);
+        let (mut silent, mut pause, mut objected) = (BTreeMap::new(), MIN_DISCOVERY_INTERVAL, false);
         loop {
             let answers = identify_members(&node, &mut silent).await;
             let objection = removal_reason(&node, &answers);
@@ -329,10 +329,10 @@ mod tests {
     #[test]
     fn limits_the_number_of_remembered_non_members() {
         let addresses = PeerAddresses::default();
-        for number in 0..2 * NON_MEMBERS_MAX {
+        for number in 0..2 * MAX_NON_MEMBERS {
             addresses.record_stranger(&format!("host-{number}:1"));
         }
         addresses.record_stranger("");
-        assert_eq!(addresses.strangers().len(), NON_MEMBERS_MAX);
+        assert_eq!(addresses.strangers().len(), MAX_NON_MEMBERS);
     }
 }

@@ -15,7 +15,7 @@ use crate::raft::types::ReplicaId;
 
 /// The limits of the proposal stream. It is closed when idle, because both ends of an open stream are pinged twice a
 /// second.
-const STREAM_RULES: Rules = Rules { calls: usize::MAX, crowd: usize::MAX, idle: Some(Duration::from_secs(5)) };
+const STREAM_LIMITS: Rules = Rules { calls: usize::MAX, crowd: usize::MAX, idle: Some(Duration::from_secs(5)) };
 
 /// A leader's replica id and term.
 type Leader = (ReplicaId, u64);
@@ -55,7 +55,7 @@ impl Proposals {
 fn open((mut client, caller): (PeerClient, peer::Caller)) -> Stream {
     // Only the first message identifies the caller.
     let mut caller = Some(caller);
-    Stream::open(STREAM_RULES, |batches| async move {
+    Stream::open(STREAM_LIMITS, |batches| async move {
         let requests = batches.map(move |proposals| peer::ProposeAllRequest { caller: caller.take(), proposals });
         let messages = client.propose_all(requests).await?.into_inner();
         Ok(messages.map_ok(|message| message.answers.into_iter().map(|answer| (answer.tag, answer)).collect()))
@@ -73,7 +73,7 @@ mod tests {
     #[tokio::test]
     async fn does_not_retry_streams_on_a_leader_that_lacks_them() {
         let stream =
-            Stream::open(STREAM_RULES, |_| async { Err::<Empty<_>, _>(Status::unimplemented("no such call")) });
+            Stream::open(STREAM_LIMITS, |_| async { Err::<Empty<_>, _>(Status::unimplemented("no such call")) });
         let proposals = Proposals(Mutex::new(Some(((2, 5), stream))));
         let send = |leader| proposals.send(leader, peer::Proposal::default(), || Err("another stream".to_owned()));
         let first = send((2, 5)).unwrap().unwrap();

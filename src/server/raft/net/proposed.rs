@@ -20,11 +20,11 @@ use crate::raft::node::Node;
 use crate::raft::propose::Proposer;
 
 /// The longest timeout that a peer may request. It exceeds a client's longest wait, which is one hour.
-const PEER_TIMEOUT_MAX: Duration = Duration::from_secs(2 * 3_600);
+const MAX_PEER_TIMEOUT: Duration = Duration::from_secs(2 * 3_600);
 
-/// Converts the timeout of a peer's call to a deadline, at most [`PEER_TIMEOUT_MAX`] from now.
+/// Converts the timeout of a peer's call to a deadline, at most [`MAX_PEER_TIMEOUT`] from now.
 pub(super) fn deadline(timeout_ms: u64) -> Instant {
-    Instant::now() + Duration::from_millis(timeout_ms).min(PEER_TIMEOUT_MAX)
+    Instant::now() + Duration::from_millis(timeout_ms).min(MAX_PEER_TIMEOUT)
 }
 
 /// Proposes the commands of a forwarded frame and returns one encoded result for each.
@@ -67,7 +67,7 @@ struct ProposalHandler {
 
 impl Handler for ProposalHandler {
     /// There is no limit here, because the leader's queue already bounds the proposals in flight.
-    const UNDER_WAY_MAX: usize = usize::MAX;
+    const MAX_UNDER_WAY: usize = usize::MAX;
     type Request = Result<peer::ProposeAllRequest, Status>;
     type Answer = peer::ProposalAnswer;
     type Response = peer::ProposeAllResponse;

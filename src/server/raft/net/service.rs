@@ -31,13 +31,13 @@ use crate::failpoint;
 use crate::method::method;
 use crate::raft::failover::{LeaderLink, OpenStream};
 use crate::raft::introduction::Introduction;
-use crate::raft::node::{Node, Slot};
+use crate::raft::node::{Node, NodeSlot};
 use crate::raft::types::{TypeConfig, term_of};
 use crate::raft::view::StopReason;
 
 /// How long a vote request waits for a starting replica. This is at most the minimum election timeout, which is also
 /// the request's own timeout.
-const VOTE_STARTUP_WAIT: Duration = Duration::from_millis(200);
+const VOTE_STARTUP_TIMEOUT: Duration = Duration::from_millis(200);
 /// The interval at which a waiting vote request checks whether the replica has started.
 const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -46,12 +46,12 @@ const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 pub struct Service {
     /// The identity that `Identify` reports. It changes while the replica starts.
     introduction: Arc<ArcSwap<Introduction>>,
-    slot: Slot,
+    slot: NodeSlot,
 }
 
 impl Service {
     /// Creates a service that always serves `Identify`, and serves the other calls while `slot` holds the node.
-    pub(in crate::raft) fn new(introduction: Arc<ArcSwap<Introduction>>, slot: Slot) -> Service {
+    pub(in crate::raft) fn new(introduction: Arc<ArcSwap<Introduction>>, slot: NodeSlot) -> Service {
         Service { introduction, slot }
     }
 
@@ -65,7 +65,7 @@ impl Service {
         let started = Instant::now();
         loop {
             match self.node() {
-                Err(_) if started.elapsed() < VOTE_STARTUP_WAIT => tokio::time::sleep(STARTUP_POLL_INTERVAL).await,
+                Err(_) if started.elapsed() < VOTE_STARTUP_TIMEOUT => tokio::time::sleep(STARTUP_POLL_INTERVAL).await,
                 answer => return answer,
             }
         }
@@ -87,15 +87,15 @@ impl Service {
 }
 
 type AppendRequest = AppendEntriesRequest<TypeConfig>;
-type Appends = Streaming<peer::AppendRequest>;
+type AppendRequestStream = Streaming<peer::AppendRequest>;
 type Snapshot = Streaming<peer::InstallSnapshotRequest>;
-type Proposals = Streaming<peer::ProposeAllRequest>;
-type Responses = BoxStream<'static, Result<peer::AppendResponse, Status>>;
-type Answers = BoxStream<'static, Result<peer::ProposeAllResponse, Status>>;
+type ProposalStream = Streaming<peer::ProposeAllRequest>;
+type AppendResponseStream = BoxStream<'static, Result<peer::AppendResponse, Status>>;
+type ProposalResponseStream = BoxStream<'static, Result<peer::ProposeAllResponse, Status>>;
 
 impl PeerService for Service {
-    type AppendStream = Responses;
-    type ProposeAllStream = Answers;
+    type AppendStream = AppendResponseStream;
+    type ProposeAllStream = ProposalResponseStream;
 
     method!(Service, identify, peer::IdentifyRequest, peer::IdentifyResponse, |service, request| {
         let request = request.into_inner();
@@ -109,7 +109,7 @@ impl PeerService for Service {
         Ok(Response::new(introduction.answer(cluster, &members, standing)))
     });
 
-    method!(Service, append, Appends, Responses, |service, request| {
+    method!(Service, append, AppendRequestStream, AppendResponseStream, |service, request| {
         let node = service.node()?;
         let incoming = AppendRequests::new(&node, request.into_inner());
         let (accepted, failed) = (Arc::clone(&incoming.received), Arc::clone(&incoming.failed));
@@ -189,7 +189,7 @@ impl PeerService for Service {
         Ok(Response::new(peer::ProposeResponse { answers }))
     });
 
-    method!(Service, propose_all, Proposals, Answers, |service, request| {
+    method!(Service, propose_all, ProposalStream, ProposalResponseStream, |service, request| {
         Ok(Response::new(proposed::answers(service.node()?, request.into_inner()).boxed()))
     });
 

@@ -32,7 +32,7 @@ use tonic::{Code, Status, Streaming};
 use super::channel::PeerClient;
 use super::{frame, stream};
 use crate::failpoint;
-use crate::raft::state::install::examine;
+use crate::raft::state::install::verify_received_snapshot;
 use crate::raft::state::manifest::{CHUNK_BYTES, Manifest};
 use crate::raft::state::record::{decode_meta, encode_meta};
 use crate::raft::state::{Shared, SnapshotDir};
@@ -240,7 +240,7 @@ pub async fn receive(
 
 async fn verify_received(shared: Arc<Shared>, snapshot: SnapshotDir) -> Result<SnapshotDir, Status> {
     let files = snapshot.clone();
-    let examined = tokio::task::spawn_blocking(move || examine(&shared, &files)).await;
+    let examined = tokio::task::spawn_blocking(move || verify_received_snapshot(&shared, &files)).await;
     match examined.unwrap_or_else(|error| Err(io::Error::other(error))) {
         Ok(()) => Ok(snapshot),
         Err(error) => {

@@ -36,7 +36,7 @@ type Error = RPCError<TypeConfig>;
 
 /// How long a commit index may be held back to go out with the next entries. This delays reads and watchers on
 /// followers, but is short compared with a commit.
-const COMMIT_WAIT: Duration = Duration::from_millis(2);
+const COMMIT_INDEX_DELAY: Duration = Duration::from_millis(2);
 
 /// The timeout that closes an append stream when the follower stops acknowledging.
 #[derive(Debug, Clone)]
@@ -89,12 +89,12 @@ impl Follower {
 }
 
 /// The requests that have been sent to a follower but not yet acknowledged. Responses arrive in the same order.
-struct Outstanding {
+struct UnacknowledgedRequests {
     follower: Follower,
     sent: Mutex<VecDeque<Sent>>,
 }
 
-impl Outstanding {
+impl UnacknowledgedRequests {
     fn new(follower: Follower) -> Arc<Self> {
         Arc::new(Self { follower, sent: Mutex::default() })
     }
@@ -133,7 +133,7 @@ pub async fn append<S>(
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
 {
-    let outstanding = Outstanding::new(follower);
+    let outstanding = UnacknowledgedRequests::new(follower);
     let sent = Arc::clone(&outstanding);
     let mut caller = Some(caller);
     let requests = merge_commits(wait_for_first_item(input).await, is_busy).map(move |request| {
@@ -174,7 +174,7 @@ where
         if !first && request.entries.is_empty() {
             yield_now().await;
         }
-        let until = tokio::time::Instant::now() + COMMIT_WAIT;
+        let until = tokio::time::Instant::now() + COMMIT_INDEX_DELAY;
         while !first && request.entries.is_empty() && is_busy() {
             match tokio::time::timeout_at(until, input.next()).await {
                 Ok(Some(next)) => request = next,
@@ -187,7 +187,7 @@ where
 
 struct Acknowledgements {
     responses: Streaming<peer::AppendResponse>,
-    outstanding: Arc<Outstanding>,
+    outstanding: Arc<UnacknowledgedRequests>,
     stall: StallTimeout,
 }
 
@@ -240,7 +240,7 @@ mod tests {
         let nodes: BTreeMap<_, _> = (1..=3).map(|id| (id, Member::default())).collect();
         let members = StoredMembership::new(None, Membership::new(vec![[1, 2, 3].into()], nodes).unwrap());
         let answers = Arc::new(Answers::default());
-        let outstanding = Outstanding::new(Follower { id: 2, answers: Arc::clone(&answers) });
+        let outstanding = UnacknowledgedRequests::new(Follower { id: 2, answers: Arc::clone(&answers) });
         // Simulate one request with entries, and a second that carries only their commit index.
         outstanding.send(1);
         let between = Instant::now();

@@ -160,7 +160,7 @@ impl FirstReplica {
 }
 
 /// The state of the previous cluster, loaded into a directory that has not been moved into place yet.
-struct Predecessor {
+struct PreviousCluster {
     // Declared first, so that the database is closed before its directory is deleted.
     database: Database,
     directory: UnfinishedDir,
@@ -173,7 +173,7 @@ struct Predecessor {
     lock: LockedFile,
 }
 
-impl Predecessor {
+impl PreviousCluster {
     /// Turns the state into a new cluster with one replica, and completes that replica's directory.
     async fn into_new_cluster(
         mut self,

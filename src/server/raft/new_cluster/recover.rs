@@ -10,7 +10,7 @@ use openraft::RaftLogReader;
 use openraft::storage::RaftLogStorage;
 use remuda_registry::{Frame, ReplicaId, Revision, State};
 
-use super::{FirstReplica, NewClusterError, Predecessor, Successor, alive, invalid, write_rows};
+use super::{FirstReplica, NewClusterError, PreviousCluster, Successor, alive, invalid, write_rows};
 use crate::raft::log::{LogOptions, LogStore};
 use crate::raft::state::database::Database;
 use crate::raft::state::folder::{Folder, sync_files};
@@ -19,7 +19,7 @@ use crate::raft::state::manifest::read_meta;
 use crate::raft::state::record::AppliedRecord;
 use crate::raft::state::shared::cluster_of;
 use crate::raft::types::{Entry, EntryPayload, LogId, StoredMembership, term_of};
-use crate::raft::unfinished::{BEFORE_RECOVER, Origin};
+use crate::raft::unfinished::{PRE_RECOVERY_DIR, Origin};
 
 /// A summary of a surviving replica's data.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,7 +41,7 @@ pub struct SurvivorSummary {
 
 /// A stopped replica whose data has been loaded. Its data is not replaced until [`Survivor::recover`] is called.
 pub struct Survivor {
-    predecessor: Predecessor,
+    predecessor: PreviousCluster,
     summary: SurvivorSummary,
 }
 
@@ -55,7 +55,7 @@ impl Survivor {
         if !replica_dir.exists() {
             return Err(NewClusterError::Empty(replica.data_dir.clone()));
         }
-        let aside = replica.data_dir.join(BEFORE_RECOVER);
+        let aside = replica.data_dir.join(PRE_RECOVERY_DIR);
         if aside.exists() {
             return Err(NewClusterError::Recovered(aside));
         }
@@ -82,7 +82,7 @@ impl Survivor {
         if summary.cluster.is_empty() {
             return Err(NewClusterError::Empty(replica.data_dir.clone()));
         }
-        Ok(Survivor { predecessor: Predecessor { directory, database, state, record, last, term, lock }, summary })
+        Ok(Survivor { predecessor: PreviousCluster { directory, database, state, record, last, term, lock }, summary })
     }
 
     /// Returns a summary of the replica's data.

@@ -8,7 +8,7 @@ use remuda_registry::State;
 use remuda_registry::limits::FEATURE_LEVEL;
 use remuda_registry::worker::Worker;
 
-use super::{FirstReplica, NewClusterError, Predecessor, Successor, alive, invalid};
+use super::{FirstReplica, NewClusterError, PreviousCluster, Successor, alive, invalid};
 use crate::raft::state::archive::Archive;
 use crate::raft::state::database::Database;
 use crate::raft::state::folder::sync_files;
@@ -77,7 +77,7 @@ pub async fn restore(replica: &FirstReplica, backup: Archive<impl Read>) -> Resu
         alive::ensure_none_running(replica, record.membership.nodes().map(|(_, member)| &member.peer)).await?;
     }
     let (last, term) = (record.last_applied, record.last_applied.as_ref().map_or(0, term_of));
-    let predecessor = Predecessor { directory, database, state, record, last, term, lock };
+    let predecessor = PreviousCluster { directory, database, state, record, last, term, lock };
     let (directory, _lock, successor) = predecessor.into_new_cluster(replica).await?;
     directory.move_into_place()?;
     Ok(successor)

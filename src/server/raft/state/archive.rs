@@ -23,7 +23,7 @@ const BLOCK_BYTES: usize = 512;
 const END_MARKER: [u8; 2 * BLOCK_BYTES] = [0; 2 * BLOCK_BYTES];
 /// The size limit for a manifest. A manifest takes about 150 bytes per file, and a snapshot has a few files per
 /// gigabyte.
-const MANIFEST_BYTES_MAX: u64 = 16 << 20;
+const MAX_MANIFEST_BYTES: u64 = 16 << 20;
 
 /// Writes `snapshot` to `output` as a tar archive.
 ///
@@ -71,7 +71,7 @@ impl<R: Read> Archive<R> {
         if header(MANIFEST, length)? != first {
             return Err(foreign());
         }
-        if length > MANIFEST_BYTES_MAX {
+        if length > MAX_MANIFEST_BYTES {
             return Err(invalid(format!("the backup is damaged: its {MANIFEST} has {length} bytes")));
         }
         let mut bytes: Vec<u8> = Vec::new();

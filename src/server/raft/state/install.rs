@@ -65,7 +65,7 @@ impl Drop for InstallGuard<'_> {
 ///
 /// # Errors
 /// Fails if the snapshot is damaged or belongs to another cluster. It is up to the sender to fix that.
-pub(crate) fn examine(shared: &Shared, snapshot: &SnapshotDir) -> io::Result<()> {
+pub(crate) fn verify_received_snapshot(shared: &Shared, snapshot: &SnapshotDir) -> io::Result<()> {
     check_cluster(shared, snapshot)?;
     snapshot.verify()
 }

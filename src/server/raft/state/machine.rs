@@ -156,13 +156,13 @@ impl StateMachine {
     /// It first waits for the previous write to finish. A hung disk therefore shows up as a stalled state machine, and
     /// changes cannot accumulate without bound.
     async fn write_rows(&mut self) -> io::Result<()> {
-        let is_due = self.shared.rows_are_due();
+        let is_due = self.shared.should_write_rows();
         if let Some(writing) = self.writing.take_if(|writing| is_due || writing.is_finished()) {
             writing.await.map_err(io::Error::other)??;
         }
         if is_due {
             let (shared, (taken, are_taken)) = (Arc::clone(&self.shared), oneshot::channel());
-            let write = move || shared.write_rows_and(|| drop(taken));
+            let write = move || shared.write_rows_with_callback(|| drop(taken));
             self.writing = Some(tokio::task::spawn_blocking(write));
             // Wait until the changes have been taken, or another write would be due after the next entry.
             let _: Result<(), RecvError> = are_taken.await;

@@ -22,7 +22,7 @@ use crate::raft::types::SnapshotMeta;
 /// The file name of the manifest within a snapshot directory.
 pub const MANIFEST: &str = "MANIFEST.json";
 
-const FORMAT: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 
 /// The number of bytes of a snapshot file that are hashed or sent at a time.
 pub const CHUNK_BYTES: usize = 256 << 10;
@@ -72,7 +72,7 @@ impl Manifest {
             files.push(FileEntry { name, length, blake3 });
         }
         files.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(Manifest { format: FORMAT, cluster, revision, term, files })
+        Ok(Manifest { format: FORMAT_VERSION, cluster, revision, term, files })
     }
 
     /// Encodes the manifest as JSON.
@@ -88,7 +88,7 @@ impl Manifest {
         let invalid = |text: String| io::Error::new(io::ErrorKind::InvalidData, text);
         let manifest: Manifest =
             serde_json::from_slice(bytes).map_err(|error| invalid(format!("{MANIFEST}: {error}")))?;
-        if manifest.format != FORMAT {
+        if manifest.format != FORMAT_VERSION {
             return Err(invalid(format!("{MANIFEST}: format {} is unknown", manifest.format)));
         }
         match manifest.files.iter().find(|file| file.name.contains('/') || file.name.starts_with('.')) {

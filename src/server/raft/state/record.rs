@@ -22,7 +22,7 @@ pub const APPLIED_KEY: &[u8] = b"\0applied";
 /// The key of the row that holds the [`Identity`].
 pub const IDENTITY_KEY: &[u8] = b"\0identity";
 
-const FORMAT: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 
 /// The last entry that the database's rows reflect, with the membership and the registry's digest at that entry.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -69,7 +69,7 @@ impl AppliedRecord {
 
 /// Encodes a snapshot's metadata, as used in the `applied` row and on the wire.
 pub fn encode_meta(meta: &SnapshotMeta) -> Vec<u8> {
-    let mut out = vec![FORMAT];
+    let mut out = vec![FORMAT_VERSION];
     put_log_id(&mut out, meta.last_log_id.as_ref());
     put_log_id(&mut out, meta.last_membership.log_id().as_ref());
     put_membership(&mut out, meta.last_membership.membership());
@@ -97,7 +97,7 @@ fn take_meta(input: &mut Bytes) -> Result<SnapshotMeta, DecodeError> {
 
 /// Encodes the identity row.
 pub fn encode_identity(identity: &Identity) -> Vec<u8> {
-    let mut out = vec![FORMAT];
+    let mut out = vec![FORMAT_VERSION];
     out.extend_from_slice(&identity.replica.to_le_bytes());
     out.extend_from_slice(&identity.store.0.to_le_bytes());
     out
@@ -119,7 +119,7 @@ pub fn decode_identity(bytes: &[u8]) -> io::Result<Identity> {
 
 fn check_format(input: &mut Bytes) -> Result<(), DecodeError> {
     match input.try_get_u8() {
-        Ok(FORMAT) => Ok(()),
+        Ok(FORMAT_VERSION) => Ok(()),
         Ok(value) => Err(DecodeError::Unknown { what: "row format", value: value.into() }),
         Err(_) => Err(DecodeError::Short("the row format")),
     }

@@ -231,7 +231,7 @@ impl Shared {
     }
 
     /// Returns `true` if the buffered changes should now be written to the database.
-    pub(super) fn rows_are_due(&self) -> bool {
+    pub(super) fn should_write_rows(&self) -> bool {
         self.taken_at.lock().elapsed() >= limits::WRITE_INTERVAL
             || self.read_blocking(State::changes_count) >= self.buffer_limit.load(Ordering::Relaxed)
     }
@@ -242,12 +242,12 @@ impl Shared {
     /// Returns any RocksDB error, after which the replica must stop. All later writes fail too, so the state machine
     /// notices the failure.
     pub(super) fn write_rows(&self) -> io::Result<()> {
-        self.write_rows_and(|| ())
+        self.write_rows_with_callback(|| ())
     }
 
     /// Like [`Shared::write_rows`], but calls `on_taken` as soon as the changes have been collected and the registry
     /// may change again.
-    pub(super) fn write_rows_and(&self, on_taken: impl FnOnce()) -> io::Result<()> {
+    pub(super) fn write_rows_with_callback(&self, on_taken: impl FnOnce()) -> io::Result<()> {
         let mut written = self.written.lock();
         if written.failed {
             return Err(io::Error::other("an earlier write to the state database failed"));
@@ -383,11 +383,11 @@ mod tests {
         let entry = futures_util::stream::iter([Ok((blank(1, 1), None))]);
         tokio::runtime::Runtime::new().unwrap().block_on(machine.apply(entry)).unwrap();
         *shared.taken_at.lock() = Instant::now();
-        assert!(!shared.rows_are_due());
+        assert!(!shared.should_write_rows());
         shared.buffer_limit.store(0, Ordering::Relaxed);
-        assert!(shared.rows_are_due());
+        assert!(shared.should_write_rows());
         shared.write_rows().unwrap();
-        assert!(!shared.rows_are_due(), "the next ones would be written one by one");
+        assert!(!shared.should_write_rows(), "the next ones would be written one by one");
     }
 
     #[test]

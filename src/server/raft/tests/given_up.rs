@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 
 use crate::raft::introduction::Introduction;
 use crate::raft::net::service::Service;
-use crate::raft::node::Slot;
+use crate::raft::node::NodeSlot;
 use crate::raft::start::serve;
 use crate::raft::types::{Identity, StoreId};
 use crate::serve::cancelled_calls;
@@ -23,8 +23,8 @@ async fn cancelled_calls_do_not_close_the_connection() {
     let (peer, client, cluster) = (port.to_string(), String::new(), String::new());
     let me =
         Introduction { identity, cluster, empty: true, removed: false, peer, client, process: 1, founds_alone: false };
-    let service = Service::new(Arc::new(ArcSwap::from_pointee(me)), Slot::default());
+    let service = Service::new(Arc::new(ArcSwap::from_pointee(me)), NodeSlot::default());
     let (_stop, stopping) = mpsc::channel(1);
     tokio::spawn(serve(listener, Door::default(), service, stopping));
-    assert!(cancelled_calls::next_is_answered(port).await, "the connection has ended");
+    assert!(cancelled_calls::responds_after_cancelled_calls(port).await, "the connection has ended");
 }

@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, watch};
 use super::cluster::{Cluster, Recorder, TEST_TIMEOUT, commit};
 use crate::raft::introduction::Introduction;
 use crate::raft::net::service::Service;
-use crate::raft::node::Slot;
+use crate::raft::node::NodeSlot;
 use crate::raft::start::serve;
 use crate::raft::types::{Identity, StoreId};
 use crate::raft::{Hooks, MembershipError};
@@ -53,7 +53,7 @@ async fn starting_replica_is_not_reported_as_having_data() {
     let (peer, client) = (endpoint.clone(), String::new());
     let (empty, removed, process, founds_alone) = (false, false, 4, false);
     let me = Introduction { identity, cluster: cluster_id, empty, removed, peer, client, process, founds_alone };
-    let service = Service::new(Arc::new(ArcSwap::from_pointee(me)), Slot::default());
+    let service = Service::new(Arc::new(ArcSwap::from_pointee(me)), NodeSlot::default());
     let (_stop, stopping) = mpsc::channel(1);
     tokio::spawn(serve(listener, Door::default(), service, stopping));
     let refused = add(&cluster, &endpoint).await.expect_err("it is still starting");

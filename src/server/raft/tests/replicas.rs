@@ -277,7 +277,7 @@ async fn leader_without_quorum_fails_pending_and_new_writes() {
         cluster.kill(other).await;
     }
     let (began, deadline) = (Instant::now(), Instant::now() + Duration::from_secs(60));
-    let taken = leader.propose_here(None, vec![Request::unmarked(Command::Tick)], deadline);
+    let taken = leader.propose_locally(None, vec![Request::unmarked(Command::Tick)], deadline);
     let mut taken = std::pin::pin!(taken);
     assert!(
         tokio::time::timeout(Duration::from_millis(50), &mut taken).await.is_err(),
@@ -287,14 +287,14 @@ async fn leader_without_quorum_fails_pending_and_new_writes() {
     let leader = &leader;
     let one_by_one = (0..100).map(async |number| {
         tokio::time::sleep(Duration::from_millis(2) * number).await;
-        leader.propose_here(None, vec![Request::unmarked(Command::Tick)], deadline).await.remove(0)
+        leader.propose_locally(None, vec![Request::unmarked(Command::Tick)], deadline).await.remove(0)
     });
     let waited = futures_util::future::join_all(one_by_one).await;
     let failed = |answer: &_| matches!(answer, Err(ProposeError::Unknown { .. } | ProposeError::NoLeader { .. }));
     assert!(waited.iter().all(failed), "{waited:?}");
     let taken = taken.await.remove(0);
     assert!(matches!(taken, Err(ProposeError::Unknown { .. })), "it may be in a log: {taken:?}");
-    let refused = leader.propose_here(None, vec![Request::unmarked(Command::Tick)], deadline).await.remove(0);
+    let refused = leader.propose_locally(None, vec![Request::unmarked(Command::Tick)], deadline).await.remove(0);
     assert!(matches!(refused, Err(ProposeError::NoLeader { .. })), "{refused:?}");
     assert!(began.elapsed() < Duration::from_secs(10), "{:?}", began.elapsed());
 }

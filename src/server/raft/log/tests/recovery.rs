@@ -205,17 +205,17 @@ fn detects_rows_modified_outside_the_log() {
         });
     }
     let vote = |vote: &Vote| row::encode_vote(vote);
-    let wrong = changed("an older vote", &|db| db.put(row::VOTE, vote(&Vote::new(1, 2))).unwrap());
+    let wrong = changed("an older vote", &|db| db.put(row::VOTE_KEY, vote(&Vote::new(1, 2))).unwrap());
     assert!(matches!(wrong, Problem::WrongVote));
-    let wrong = changed("no vote", &|db| db.delete(row::VOTE).unwrap());
+    let wrong = changed("no vote", &|db| db.delete(row::VOTE_KEY).unwrap());
     assert!(matches!(wrong, Problem::RowMissing("vote")));
-    let wrong = changed("no head", &|db| db.delete(row::HEAD).unwrap());
+    let wrong = changed("no head", &|db| db.delete(row::HEAD_KEY).unwrap());
     assert!(matches!(wrong, Problem::RowMissing("head")));
-    let wrong = changed("a damaged identity", &|db| db.put(row::IDENTITY, [1, 2, 3]).unwrap());
+    let wrong = changed("a damaged identity", &|db| db.put(row::IDENTITY_KEY, [1, 2, 3]).unwrap());
     assert!(matches!(wrong, Problem::Row { name: "identity", .. }));
     let wrong = changed("an older head", &|db| {
-        let head = row::Head::decode(&db.get(row::HEAD).unwrap().unwrap()).unwrap();
-        db.put(row::HEAD, row::Head { number: head.number - 1, ..head }.encode()).unwrap();
+        let head = row::Head::decode(&db.get(row::HEAD_KEY).unwrap().unwrap()).unwrap();
+        db.put(row::HEAD_KEY, row::Head { number: head.number - 1, ..head }.encode()).unwrap();
     });
     assert!(matches!(wrong, Problem::BatchesLost { .. }));
     open(directory.path()).unwrap();
