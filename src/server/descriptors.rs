@@ -37,6 +37,6 @@ mod tests {
     #[test]
     fn connections_leave_files_to_the_databases() {
         assert_eq!([1 << 20, 1_024, 600, 100, 0].map(available_for_connections), [(1 << 20) - 512, 512, 150, 25, 1]);
-        assert_eq!(connections(1), 1);
+        assert_eq!(connection_limit(1), 1);
     }
 }

@@ -129,7 +129,11 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
     result
 }
 
-async fn run_with_raft_runtime(raft: &RaftRuntime, mut config: ServerConfig, shutdown: CancellationToken) -> Result<(), ServeError> {
+async fn run_with_raft_runtime(
+    raft: &RaftRuntime,
+    mut config: ServerConfig,
+    shutdown: CancellationToken,
+) -> Result<(), ServeError> {
     descriptors::raise_open_file_limit();
     let clients = reserve_port("client", config.listen.client)?;
     // The configured port may be 0, in which case the operating system has chosen one.

@@ -226,7 +226,8 @@ impl Liveness {
                 "too many agents fell silent at once, as if the network had failed: keeping their sessions for now"
             );
         }
-        let mut batches = node.read(|state| end_session_batches(&expired.sessions, |session| state.workers_in(session)));
+        let mut batches =
+            node.read(|state| end_session_batches(&expired.sessions, |session| state.workers_in(session)));
         if !expired.waiters.is_empty() {
             batches.push(expired.waiters.into_iter().map(|waiter| Command::DropWaiter { waiter }).collect());
         }

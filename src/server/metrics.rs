@@ -71,7 +71,8 @@ impl Default for Metrics {
 impl Metrics {
     /// Creates and registers the metrics, with all values at zero.
     pub fn new() -> Self {
-        let (calls, pools, replication) = (CallMetrics::default(), PoolMetrics::default(), ReplicationMetrics::default());
+        let (calls, pools, replication) =
+            (CallMetrics::default(), PoolMetrics::default(), ReplicationMetrics::default());
         let (mut registry, log_lines_lost) = (Registry::default(), Counter::default());
         calls.register(&mut registry);
         let ours = registry.sub_registry_with_prefix("remuda");

@@ -68,8 +68,8 @@ struct MinuteActivity {
 impl MinuteActivity {
     /// Merges an earlier part of the same minute into this one.
     fn merge_earlier(&mut self, earlier: &Self) {
-        self.free = self.free.after(earlier.free);
-        self.waiting = self.waiting.after(earlier.waiting);
+        self.free = self.free.combined_with_earlier(earlier.free);
+        self.waiting = self.waiting.combined_with_earlier(earlier.waiting);
         add(&mut self.waits, &earlier.waits);
         add(&mut self.returns, &earlier.returns);
     }
@@ -136,7 +136,7 @@ impl PoolActivity {
     fn add_earlier(&mut self, earlier: Self) {
         for (pool, hour) in earlier.0 {
             for (at, minute) in hour {
-                self.0.entry(pool.clone()).or_default().entry(at).or_default().after(&minute);
+                self.0.entry(pool.clone()).or_default().entry(at).or_default().merge_earlier(&minute);
             }
         }
     }

@@ -39,7 +39,8 @@ impl RaftRuntime {
     /// # Errors
     /// Fails if the operating system cannot create them.
     pub(crate) fn start() -> io::Result<Self> {
-        let runtime = Builder::new_multi_thread().worker_threads(WORKER_THREADS).thread_name("raft").enable_all().build()?;
+        let runtime =
+            Builder::new_multi_thread().worker_threads(WORKER_THREADS).thread_name("raft").enable_all().build()?;
         Ok(Self(Some(runtime)))
     }
 

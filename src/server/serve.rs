@@ -240,8 +240,9 @@ pub async fn serve_socket(socket: UnixListener, routes: Routes, replica: Arc<Rep
         let party = Party::new(Origin::Socket { uid }, None);
         let service = CallMiddleware::new(routes.clone(), replica.clone(), party);
         let tasks = JointTasks::default();
-        let served =
-            http2_builder(&tasks).serve_connection(TokioIo::new(stream), TowerToHyperService::new(service)).into_owned();
+        let served = http2_builder(&tasks)
+            .serve_connection(TokioIo::new(stream), TowerToHyperService::new(service))
+            .into_owned();
         let closing = replica.closing.clone();
         tasks.execute(async move {
             tokio::select! {

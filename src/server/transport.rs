@@ -56,8 +56,11 @@ impl Transport {
             Some(_) | None => Door::with_replica_files(&files, protocol),
         };
         let allows_plain_text = config.insecure;
-        let operators =
-            if config.protects_admin() { public_port(Protocol::Http)?.or_plain(allows_plain_text) } else { Door::default() };
+        let operators = if config.protects_admin() {
+            public_port(Protocol::Http)?.or_plain(allows_plain_text)
+        } else {
+            Door::default()
+        };
         Ok(Self {
             clients: public_port(Protocol::Grpc)?.or_plain(allows_plain_text),
             operators,

@@ -149,9 +149,9 @@ impl WorkerList<'_> {
             evidence = read_evidence(rows, worker).await?;
         }
         // Read the agent from memory, because only its current endpoint is useful.
-        let context = self
-            .node
-            .read(|state| worker_context(worker, state.agent(&worker.agent), labels, evidence, self.node.log_time(state)));
+        let context = self.node.read(|state| {
+            worker_context(worker, state.agent(&worker.agent), labels, evidence, self.node.log_time(state))
+        });
         Ok(Some(self.mask.keep(worker_out(worker, context))))
     }
 }

@@ -16,7 +16,7 @@ use remuda_wire::reasons;
 
 use super::Share;
 use super::table::Rule;
-use super::unknown;
+use super::unknown_account_error;
 use crate::failure::Failure;
 use crate::raft::Node;
 use crate::raft::propose::Proposer;

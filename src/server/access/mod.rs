@@ -164,7 +164,12 @@ impl Access {
         Ok(caller)
     }
 
-    async fn authenticate(&self, node: &Node, presented: Option<HeaderValue>, deadline: Instant) -> Result<Identity, Failure> {
+    async fn authenticate(
+        &self,
+        node: &Node,
+        presented: Option<HeaderValue>,
+        deadline: Instant,
+    ) -> Result<Identity, Failure> {
         let anonymous = if self.required { Identity::Anonymous } else { Identity::Trusted(None) };
         let token = presented.map(|value| AccessToken::from_header(value.as_bytes())).transpose();
         let token = token.map_err(|malformed| Failure::new(reasons::TOKEN_UNKNOWN, malformed.to_string()))?;
@@ -222,7 +227,8 @@ impl Access {
     pub fn record(&self, caller: Option<&Caller>, method: &str, origin: Origin, code: Code) {
         let is_refused = matches!(code, Code::Unauthenticated | Code::PermissionDenied);
         let notable = |caller: &Caller| {
-            caller.rule == Rule::Team || matches!(caller.rule.required_role(), Role::Operator | Role::Admin | Role::Join)
+            caller.rule == Rule::Team
+                || matches!(caller.rule.required_role(), Role::Operator | Role::Admin | Role::Join)
         };
         if is_refused || caller.is_some_and(|caller| caller.has_name() && notable(caller)) {
             let (actor, from) = (caller.map_or_else(|| "nobody".to_owned(), Caller::name), origin.to_string());

@@ -126,7 +126,9 @@ async fn send(open: &Backend, path: &str, token: Option<HeaderValue>, message: &
     // An error without a response message carries its status in the headers rather than the trailers.
     let status = Status::from_header_map(&head.headers).or_else(|| Status::from_header_map(trailers.as_ref()?));
     match status {
-        Some(status) if status.code() == Code::Ok && bytes.len() >= GRPC_HEADER_BYTES => Ok(bytes.split_off(GRPC_HEADER_BYTES)),
+        Some(status) if status.code() == Code::Ok && bytes.len() >= GRPC_HEADER_BYTES => {
+            Ok(bytes.split_off(GRPC_HEADER_BYTES))
+        }
         Some(status) if status.code() != Code::Ok => Err(status),
         Some(_) | None => Err(Status::unknown("the response was truncated")),
     }

@@ -251,7 +251,11 @@ impl LiveStream {
         let stale = !self.replica.health.has_contact();
         if stale {
             let age = self.replica.node.clock().contact_age().map_or(0, |age| age.as_millis());
-            self.ready.push_back(format_event("stale", None, &json!({ "ageMs": u64::try_from(age).unwrap_or(u64::MAX) })));
+            self.ready.push_back(format_event(
+                "stale",
+                None,
+                &json!({ "ageMs": u64::try_from(age).unwrap_or(u64::MAX) }),
+            ));
         }
         let last_state = json!({ "pools": self.pools(), "stale": stale });
         let sent_recently = self.state_sent_at.is_some_and(|at| at.elapsed() < limits::STATE_RESEND_INTERVAL);

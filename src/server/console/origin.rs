@@ -115,7 +115,9 @@ fn check_origin(method: &Method, headers: &HeaderMap) -> Result<(), Rejection> {
     }
     let origin = header_text(headers, header::ORIGIN).unwrap_or_default();
     let from = origin.strip_prefix("http://").or_else(|| origin.strip_prefix("https://"));
-    let Some(from) = from.filter(|_| header_text(headers, "remuda-console") == Some("1")) else { return Err(FOREIGN_ORIGIN_REJECTION) };
+    let Some(from) = from.filter(|_| header_text(headers, "remuda-console") == Some("1")) else {
+        return Err(FOREIGN_ORIGIN_REJECTION);
+    };
     let requested_host = header_text(headers, header::HOST).unwrap_or_default();
     // Proxies may strip the port. If the browser reports a same-origin request, matching host names are enough.
     let own = from.eq_ignore_ascii_case(requested_host)

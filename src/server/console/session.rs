@@ -62,7 +62,10 @@ pub(super) async fn sign_in_or_out(
         return set_cookie_response((&cluster, secure), ("", Duration::ZERO), earlier);
     }
     let Some(token) = parse_user_token(&token) else {
-        return call::rejection_response(StatusCode::BAD_REQUEST, "this is not the access token of a person or a program");
+        return call::rejection_response(
+            StatusCode::BAD_REQUEST,
+            "this is not the access token of a person or a program",
+        );
     };
     match identify(open, authorization_header(&token)).await {
         Ok(_) => set_cookie_response((&cluster, secure), (&token.text(), COOKIE_LIFETIME), earlier),

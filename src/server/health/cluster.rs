@@ -275,7 +275,10 @@ fn check_snapshots(facts: &ClusterFacts) -> Finding {
         return passed();
     }
     failed(
-        format!("{}: the newest snapshot is more than {bound} entries old, so the log on disk grows", format_members(&old)),
+        format!(
+            "{}: the newest snapshot is more than {bound} entries old, so the log on disk grows",
+            format_members(&old)
+        ),
         "Low disk space is the usual cause. For other causes, check the log: `journalctl -u remuda-server --grep snapshot`",
     )
 }
@@ -296,7 +299,11 @@ fn check_backups(facts: &ClusterFacts) -> Finding {
     if let [first, ..] = with_backups(|backups| !backups.problem.is_empty()).as_slice() {
         let problem = first.status.as_ref().and_then(|status| Some(status.backups.as_ref()?.problem.as_str()));
         return failed(
-            format!("{} cannot write its scheduled backups: {}", format_members(&[*first]), problem.unwrap_or_default()),
+            format!(
+                "{} cannot write its scheduled backups: {}",
+                format_members(&[*first]),
+                problem.unwrap_or_default()
+            ),
             "The replica retries every minute. To take a backup now: `remuda backup save FILE`",
         );
     }
@@ -414,7 +421,10 @@ fn check_plain_text(facts: &ClusterFacts) -> Finding {
         seconds => format!(", counted for {} min", seconds / 60),
     });
     warning(
-        format!("{}: plaintext is accepted alongside TLS; plaintext connections: {connections}{counted}", format_members(&open)),
+        format!(
+            "{}: plaintext is accepted alongside TLS; plaintext connections: {connections}{counted}",
+            format_members(&open)
+        ),
         "Once there have been no plaintext connections for longer than the longest lease `ttl`, remove `insecure` from the \
          settings and restart the replicas one at a time",
     )

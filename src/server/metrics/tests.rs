@@ -6,7 +6,11 @@ use super::*;
 fn the_catalogue_lists_every_registered_metric() {
     let metrics = Metrics::complete();
     let registered = format!("{:?}", metrics.registry.lock()).matches("Descriptor {").count();
-    assert_eq!(metrics.text().matches("# TYPE ").count(), registered, "add each new metric family to `create_empty_series`");
+    assert_eq!(
+        metrics.text().matches("# TYPE ").count(),
+        registered,
+        "add each new metric family to `create_empty_series`"
+    );
 }
 
 #[test]

@@ -85,7 +85,8 @@ impl LeaderLink {
                 return false;
             }
             let open_streams = if term == state.term { state.open_streams + 1 } else { 1 };
-            *state = LinkState { term, open_streams, generation: state.generation + 1, verdict: LeaderVerdict::Trusted };
+            *state =
+                LinkState { term, open_streams, generation: state.generation + 1, verdict: LeaderVerdict::Trusted };
             true
         });
         OpenStream { link: Arc::clone(self), term }

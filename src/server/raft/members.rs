@@ -124,7 +124,9 @@ pub fn plan(membership: &Membership, progress: &BTreeMap<ReplicaId, Progress>, w
         [..] => return Some(Change::Finish),
     };
     let replacement = waiting.iter().find_map(|newcomer| {
-        let lost = find_lost_member(voters, progress, &newcomer.peer, |member| member.silent_for >= limits::AUTO_REPLACE_DELAY)?;
+        let lost = find_lost_member(voters, progress, &newcomer.peer, |member| {
+            member.silent_for >= limits::AUTO_REPLACE_DELAY
+        })?;
         Some(Change::Admit { newcomer: newcomer.clone(), lost: Some(lost) })
     });
     replacement.or_else(|| choose_promotion(voters, membership, progress))

@@ -255,7 +255,7 @@ impl v1::agent_service_server::AgentService for AgentService {
     type WatchAssignmentsStream = Assignments;
 
     method!(AgentService, watch_assignments, v1::WatchAssignmentsRequest, Assignments, |service, request| {
-        let deadline = Deadline::of(&request, Duration::ZERO).min(Instant::now() + super::PATIENCE);
+        let deadline = Deadline::of(&request, Duration::ZERO).min(Instant::now() + super::CALL_TIMEOUT);
         let opened = service.watch(request.into_inner(), deadline).await;
         let open = opened.map_err(|failure| service.replica.status(failure))?;
         let watching = service.replica.metrics.open_watch("assignments");

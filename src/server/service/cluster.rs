@@ -67,7 +67,7 @@ impl ClusterService {
                 disk_free_bytes: host.disk_free_bytes,
                 disk_total_bytes: host.disk_total_bytes,
                 last_backup_at: timestamp(host.last_backup_unix_ms),
-                cpu_time_to_proto: cpu_time_to_proto(host.processor_us),
+                processor_time: cpu_time_to_proto(host.processor_us),
             }
         });
         let revision = node.applied().borrow().revision;
@@ -86,7 +86,7 @@ impl ClusterService {
 
 /// Converts a replica's CPU time to its protobuf form. Returns `None` for zero, which means that its release does not
 /// report CPU time.
-fn processor_time(micros: u64) -> Option<prost_types::Duration> {
+fn cpu_time_to_proto(micros: u64) -> Option<prost_types::Duration> {
     Duration::from_micros(micros).try_into().ok().filter(|_| micros > 0)
 }
 

@@ -117,7 +117,7 @@ impl v1::event_service_server::EventService for EventService {
     type WatchEventsStream = Events;
 
     method!(EventService, watch_events, v1::WatchEventsRequest, Events, |service, request| {
-        let deadline = Deadline::of(&request, Duration::ZERO).min(Instant::now() + super::PATIENCE);
+        let deadline = Deadline::of(&request, Duration::ZERO).min(Instant::now() + super::CALL_TIMEOUT);
         let opened = service.open(request.into_inner(), deadline).await;
         let open = opened.map_err(|failure| service.replica.status(failure))?;
         let watching = service.replica.metrics.open_watch("events");

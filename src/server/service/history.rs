@@ -14,7 +14,7 @@ use remuda_wire::convert::history::{PastReturn, PresentState, history_out};
 use remuda_wire::name::{self, Parent};
 use remuda_wire::v1;
 
-use super::{validate_read_options, returns};
+use super::{returns, validate_read_options};
 use crate::access::About;
 use crate::failure::Failure;
 use crate::raft::Rows;
@@ -46,7 +46,9 @@ pub(super) async fn get(
     });
     let (present, shown) = found.ok_or_else(|| Refusal::WorkerNotFound { worker: id.clone() })?;
     let mut past = Vec::new();
-    for (_, key) in returns::newest_return_keys(&rows, &Parent::Worker(id), u64::MAX, MAX_RETURNS).await?.into_iter().rev() {
+    for (_, key) in
+        returns::newest_return_keys(&rows, &Parent::Worker(id), u64::MAX, MAX_RETURNS).await?.into_iter().rev()
+    {
         let Some(value) = rows.get(key).await.map_err(Failure::unreadable)? else { continue };
         let row = row::decode_return(&value).map_err(Failure::unreadable)?;
         let before = state_before(&rows, &row).await?;

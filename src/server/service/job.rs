@@ -71,11 +71,9 @@ impl v1::job_service_server::JobService for JobService {
         request,
         deadline
     ));
-    call!(JobService, check_visit, v1::CheckVisitRequest, v1::CheckVisitResponse, |service, request, deadline| check_visit(
-        &service.replica,
-        request,
-        deadline
-    ));
+    call!(JobService, check_visit, v1::CheckVisitRequest, v1::CheckVisitResponse, |service, request, deadline| {
+        check_visit(&service.replica, request, deadline)
+    });
     call!(
         JobService,
         get_job_output,
@@ -116,7 +114,8 @@ async fn find_job(replica: &Replica, worker: &WorkerId, epoch: Token) -> Result<
         return Ok(running);
     }
     let ended = find_ended(&node.rows().await?, worker, epoch).await?;
-    let (return_id, job) = ended.ok_or_else(|| not_found(format!("no job with epoch {epoch} was found on worker {worker}")))?;
+    let (return_id, job) =
+        ended.ok_or_else(|| not_found(format!("no job with epoch {epoch} was found on worker {worker}")))?;
     Ok((node.read(|state| ended_out(state, return_id, &job)), job.granted_in))
 }
 
@@ -240,7 +239,8 @@ async fn check_visit(
     request: v1::CheckVisitRequest,
     deadline: Instant,
 ) -> Result<v1::CheckVisitResponse, Failure> {
-    let (_, visit, shown) = find_active_visit(replica, (&request.worker, request.epoch, &request.secret), deadline).await?;
+    let (_, visit, shown) =
+        find_active_visit(replica, (&request.worker, request.epoch, &request.secret), deadline).await?;
     Ok(v1::CheckVisitResponse { header: Some(replica.header(shown, false)), visit: Some(visit_out(&visit)) })
 }
 

@@ -23,7 +23,7 @@ use tonic::{Response, Status, Streaming};
 
 use super::call::call;
 use super::middleware::Deadline;
-use super::{validate_read_options, returns, stream};
+use super::{returns, stream, validate_read_options};
 use crate::access::{self, About};
 use crate::failure::Failure;
 use crate::method::method;
@@ -85,7 +85,11 @@ impl LeaseService {
         Ok(v1::ReturnWorkerResponse { header, ..return_response(done.outcome)? })
     }
 
-    async fn read_lease(&self, request: v1::GetLeaseRequest, deadline: Instant) -> Result<v1::GetLeaseResponse, Failure> {
+    async fn read_lease(
+        &self,
+        request: v1::GetLeaseRequest,
+        deadline: Instant,
+    ) -> Result<v1::GetLeaseResponse, Failure> {
         let mut found = Violations::default();
         let worker = found.take("worker", name::worker(&request.worker));
         validate_read_options(&mut found, request.read.as_ref());

@@ -129,7 +129,9 @@ where
     fn call(&mut self, mut request: Request<B>) -> Self::Future {
         let started_at = Instant::now();
         let named = parse_grpc_timeout(request.headers());
-        let left = named.map_or(limits::DEFAULT_TIMEOUT, |timeout| timeout.saturating_sub(limits::DEADLINE_MARGIN.min(timeout / 4)));
+        let left = named.map_or(limits::DEFAULT_TIMEOUT, |timeout| {
+            timeout.saturating_sub(limits::DEADLINE_MARGIN.min(timeout / 4))
+        });
         request.extensions_mut().insert(Deadline { at: started_at + left, named: named.is_some() });
         self.replica.metrics.count_call(request.uri().path());
         let (replica, party) = (self.replica.clone(), self.party.clone());
@@ -396,7 +398,8 @@ mod tests {
                 status.metadata_mut().insert("grpc-accept-encoding", encodings.parse().unwrap());
             }
             let answer = status.into_http::<Body>();
-            failure_for_missing_reason("/remuda.v1.PoolService/ListPools", answer.headers()).map(|failure| failure.reason)
+            failure_for_missing_reason("/remuda.v1.PoolService/ListPools", answer.headers())
+                .map(|failure| failure.reason)
         };
         assert_eq!(reason(Status::unimplemented(""), None), Some(reasons::UNKNOWN_METHOD));
         assert_eq!(reason(Status::unimplemented("compressed with `gzip`"), Some("identity")), None);

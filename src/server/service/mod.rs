@@ -30,8 +30,8 @@ use remuda_registry::Revision;
 use remuda_wire::convert::Violations;
 use remuda_wire::v1;
 
-/// The timeout for a call on a stream, not counting the time that it asks to wait for a worker.
-const STREAM_CALL_TIMEOUT: Duration = Duration::from_secs(15);
+/// The timeout for opening a watch or handling a call on a stream, not counting any wait that the call requests.
+const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Validates the consistency level of a read, and records an invalid one in `found`.
 fn validate_read_options(found: &mut Violations, options: Option<&v1::ReadOptions>) {

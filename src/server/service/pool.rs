@@ -108,7 +108,12 @@ impl PoolService {
     }
 
     /// Waits until this replica has applied `revision`, then returns the pool.
-    async fn pool_after_write(&self, pool: &PoolId, revision: Revision, deadline: Instant) -> Result<v1::Pool, Failure> {
+    async fn pool_after_write(
+        &self,
+        pool: &PoolId,
+        revision: Revision,
+        deadline: Instant,
+    ) -> Result<v1::Pool, Failure> {
         let waited = self.replica.node.wait_applied(revision, deadline).await;
         // The write has succeeded, so return only the pool's name rather than an error if the pool cannot be read.
         if waited.is_err() {
@@ -178,7 +183,12 @@ impl PoolService {
     }
 
     /// Builds the response to an update with `validate_only`.
-    fn preview_update(&self, update: &Update, spec: &PoolSpec, presented: u64) -> Result<v1::UpdatePoolResponse, Failure> {
+    fn preview_update(
+        &self,
+        update: &Update,
+        spec: &PoolSpec,
+        presented: u64,
+    ) -> Result<v1::UpdatePoolResponse, Failure> {
         let mut preview = self.pool(&update.pool)?;
         if presented != preview.generation {
             return Err(Refusal::EtagMismatch { presented, current: preview.generation }.into());

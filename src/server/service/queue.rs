@@ -104,7 +104,11 @@ async fn read_table<T>(
 ///
 /// # Errors
 /// Fails with any error of a read.
-pub(super) async fn add_capacity_stats(replica: &Replica, pool: &PoolId, stats: &mut v1::PoolStats) -> Result<(), Failure> {
+pub(super) async fn add_capacity_stats(
+    replica: &Replica,
+    pool: &PoolId,
+    stats: &mut v1::PoolStats,
+) -> Result<(), Failure> {
     let queue = read_waiters(&replica.node.rows().await?, &Parent::Pool(pool.clone())).await?;
     let node = &replica.node;
     let (outlook, mut teams, hosts, now) =
@@ -121,7 +125,8 @@ async fn read_waiters(rows: &Rows, parent: &Parent) -> Result<Vec<Wanting>, Fail
     let mut found = read_table(rows, Table::Waiter, |_, value| row::decode_waiter(value)).await?;
     found.retain(|waiter| !matches!(parent, Parent::Pool(pool) if *pool != waiter.pool));
     found.sort_by(|a, b| (&a.pool, a.rank, a.id).cmp(&(&b.pool, b.rank, b.id)));
-    let counts: BTreeMap<WaiterId, u32> = read_table(rows, Table::Count, row::decode_count).await?.into_iter().collect();
+    let counts: BTreeMap<WaiterId, u32> =
+        read_table(rows, Table::Count, row::decode_count).await?.into_iter().collect();
     let wanting = found.into_iter().map(|waiter| {
         let count = counts.get(&waiter.id).copied().unwrap_or(1);
         (waiter, count)

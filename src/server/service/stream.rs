@@ -15,7 +15,7 @@ use remuda_wire::convert::Violations;
 use remuda_wire::v1;
 use tonic::{Status, Streaming};
 
-use super::STREAM_CALL_TIMEOUT;
+use super::CALL_TIMEOUT;
 use super::middleware::transport_failure;
 use crate::failure::Failure;
 use crate::replica::Replica;
@@ -70,7 +70,7 @@ struct StreamHandler<C> {
 }
 
 impl<C: StreamCalls> Handler for StreamHandler<C> {
-    const MAX_UNDER_WAY: usize = limits::MAX_IN_FLIGHT_CALLS;
+    const UNDER_WAY_MAX: usize = limits::MAX_IN_FLIGHT_CALLS;
     type Request = Result<C::Request, Status>;
     type Answer = C::CallResponse;
     type Response = C::Response;
@@ -80,9 +80,13 @@ impl<C: StreamCalls> Handler for StreamHandler<C> {
         // Any error other than a rejected message means that the client has disconnected.
         let request = request.map_err(|status| transport_failure(&status))?;
         let (count, mut found) = (C::count(&request), Violations::default());
-        found.require((1..=limits::MAX_CALLS_PER_MESSAGE).contains(&count), C::CALLS_FIELD, "must have from 1 to 1024 entries");
+        found.require(
+            (1..=limits::MAX_CALLS_PER_MESSAGE).contains(&count),
+            C::CALLS_FIELD,
+            "must have from 1 to 1024 entries",
+        );
         found.finish(Some(())).map_err(Failure::from)?;
-        Ok((count, self.calls.start(request, Instant::now() + STREAM_CALL_TIMEOUT)))
+        Ok((count, self.calls.start(request, Instant::now() + CALL_TIMEOUT)))
     }
 
     fn size(answer: &Self::Answer) -> usize {

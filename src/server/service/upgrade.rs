@@ -50,7 +50,11 @@ async fn raise_feature_level(replica: &Replica, deadline: Instant) -> Result<Rev
 
 /// Fails if any member, including this one, may not support the level `newest`. Listing a member in `without` does not
 /// help if it runs an earlier release, because it would stop.
-fn check_members_support_level(levels: &BTreeMap<ReplicaId, Result<u32, String>>, newest: u32, without: &[u64]) -> Result<(), Failure> {
+fn check_members_support_level(
+    levels: &BTreeMap<ReplicaId, Result<u32, String>>,
+    newest: u32,
+    without: &[u64],
+) -> Result<(), Failure> {
     let problem = |(id, level): (&ReplicaId, &Result<u32, String>)| match level {
         Ok(level) if *level >= newest => None,
         Ok(level) => {

@@ -156,7 +156,8 @@ impl v1::worker_service_server::WorkerService for WorkerService {
     method!(WorkerService, drain_worker, v1::DrainWorkerRequest, v1::DrainWorkerResponse, |service, request| {
         let deadline = Deadline::of(&request, Duration::ZERO);
         let request = request.into_inner();
-        let answer = service.propose_operation("DrainWorker", drain_in(&request), request.request.as_ref(), deadline).await;
+        let answer =
+            service.propose_operation("DrainWorker", drain_in(&request), request.request.as_ref(), deadline).await;
         let (revision, worker) = answer.map_err(|failure| service.replica.status(failure))?;
         let header = Some(service.replica.header(revision, false));
         Ok(Response::new(v1::DrainWorkerResponse { header, worker: Some(worker) }))

@@ -192,18 +192,22 @@ impl EventStream {
             Some(_) | None => self.replica.node.rows().await?,
         };
         let until = row::events_key(Revision(rows.revision().0 + 1));
-        let found = rows.scan(row::events_key(next), until, limits::REVISIONS_PER_SCAN).await.map_err(Failure::unreadable)?;
+        let found =
+            rows.scan(row::events_key(next), until, limits::REVISIONS_PER_SCAN).await.map_err(Failure::unreadable)?;
         // Check for trimming after the scan. The state is at least as new as the rows, so it covers anything that they
         // lack.
         let trimmed = self.replica.node.read(|state| state.events_trimmed());
         if next <= trimmed {
             let kept = trimmed.0 + 1;
-            let failure =
-                Failure::new(reasons::REVISION_COMPACTED, format!("events before revision {kept} are no longer retained"));
+            let failure = Failure::new(
+                reasons::REVISION_COMPACTED,
+                format!("events before revision {kept} are no longer retained"),
+            );
             return Err(failure.with("compact_revision", kept));
         }
         for (key, value) in &found {
-            let revision = row::events_revision(key).ok_or_else(|| Failure::unreadable("the key of an event row has no revision"))?;
+            let revision = row::events_revision(key)
+                .ok_or_else(|| Failure::unreadable("the key of an event row has no revision"))?;
             let events = row::decode_events(value).map_err(Failure::unreadable)?;
             let term = events.first().map_or(0, |event| event.term);
             self.queue_matching_events(&Batch { revision, term, events: events.into() });

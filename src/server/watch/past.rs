@@ -70,7 +70,8 @@ pub async fn read(node: &Node, rows: &Rows, query: &PastQuery) -> Result<PastEve
         let stretch = rows.scan(range.0, range.1, limit).await.map_err(Failure::unreadable)?;
         until = from;
         for (key, value) in stretch.iter().rev() {
-            let revision = row::events_revision(key).ok_or_else(|| Failure::unreadable("the key of an event row has no revision"))?;
+            let revision = row::events_revision(key)
+                .ok_or_else(|| Failure::unreadable("the key of an event row has no revision"))?;
             let events = row::decode_events(value).map_err(Failure::unreadable)?;
             if !found.try_prepend(query, revision, &events) {
                 (is_full, until) = (true, revision.0 + 1);
@@ -133,7 +134,8 @@ mod tests {
         let query = PastQuery { parent: Parent::All, before: Revision(10), wanted: 1_000, routine: true };
         let third = MAX_RESPONSE_BYTES / 3 / 1_100;
         let mut found = PastEvents::default();
-        let takes = |found: &mut PastEvents, revision, pools| found.try_prepend(&query, Revision(revision), &events(pools));
+        let takes =
+            |found: &mut PastEvents, revision, pools| found.try_prepend(&query, Revision(revision), &events(pools));
         assert!(takes(&mut found, 9, third) && takes(&mut found, 8, 0) && takes(&mut found, 7, third));
         assert!(!takes(&mut found, 6, 2 * third), "it does not fit");
         let order: Vec<_> = found.events.iter().map(|event| (event.revision, event.ordinal)).collect();

@@ -3,8 +3,9 @@
 use remuda_wire::reasons;
 
 use super::{
-    CheckFn, check_addresses, check_backups, check_certificates, check_clocks, check_disks, check_leader, check_learners, check_plain_text, check_snapshots, check_spare_voter, check_divergence,
-    check_upgrade, check_voter_count, check_voters_in_sync, check_waiting_replicas,
+    CheckFn, check_addresses, check_backups, check_certificates, check_clocks, check_disks, check_divergence,
+    check_leader, check_learners, check_plain_text, check_snapshots, check_spare_voter, check_upgrade,
+    check_voter_count, check_voters_in_sync, check_waiting_replicas,
 };
 
 /// The definition of one cluster health check.

@@ -34,7 +34,7 @@ use rocksdb::{DB, DBRecoveryMode, Direction, IteratorMode, Options, WriteBatch, 
 use thiserror::Error;
 
 use super::LogOptions;
-use super::chain::{ChainStart, Chain, EntryGroup, decode_group};
+use super::chain::{Chain, ChainStart, EntryGroup, decode_group};
 use super::encoding::{DecodeError, take_entry};
 use super::journal::{Batches, Journal};
 use super::row;

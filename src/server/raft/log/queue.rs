@@ -157,7 +157,10 @@ impl Queue {
     }
 
     /// Submits a request and waits until it is on disk.
-    pub(super) async fn submit_and_wait(&self, request: impl FnOnce(CompletionSender) -> Request) -> Result<(), io::Error> {
+    pub(super) async fn submit_and_wait(
+        &self,
+        request: impl FnOnce(CompletionSender) -> Request,
+    ) -> Result<(), io::Error> {
         let (done, result) = oneshot::channel();
         self.push(request(done));
         result.await.map_err(|_| io::Error::other("the log is closing"))?

@@ -25,7 +25,7 @@ use std::time::Instant;
 use rocksdb::{DB, WriteBatch};
 
 use super::LogMetrics;
-use super::chain::{Chain, BatchBuilder};
+use super::chain::{BatchBuilder, Chain};
 use super::disk::{Disk, WriteLocation};
 use super::queue::{CompletionSender, PendingWrites, Queue, Request};
 use super::seal::SealWriter;
@@ -86,7 +86,9 @@ impl BatchSummary {
 impl Writer {
     /// Runs the writer thread until the queue is closed and empty.
     pub(super) fn run(mut self) {
-        while let Some(taken) = self.queue.take(limits::MAX_BATCH_REQUESTS, limits::MAX_BATCH_BYTES, self.disk.flush_deadline()) {
+        while let Some(taken) =
+            self.queue.take(limits::MAX_BATCH_REQUESTS, limits::MAX_BATCH_BYTES, self.disk.flush_deadline())
+        {
             let count = taken.requests.len();
             if count > 0 || taken.committed.is_some() {
                 self.write_batch(taken);
@@ -120,27 +122,27 @@ impl Writer {
             // A truncation reads the group that it splits from RocksDB, so flush first.
             self.flush_to_rocksdb();
         }
-        let mut summary = BatchSummary::default();
+        let mut load = BatchSummary::default();
         let mut draft = BatchBuilder::new(&mut self.chain, &self.db);
         for request in requests {
-            add_request(request, &mut draft, &mut summary);
+            add_request(request, &mut draft, &mut load);
         }
         if let Some(committed) = committed {
             draft.put(row::COMMITTED_KEY, &row::encode_committed(committed.as_ref()));
-            summary.committed = true;
+            load.committed = true;
         }
         let batch = draft.finish();
         let number = self.chain.head.number;
-        hit_failpoints_before_write(&summary);
+        hit_failpoints_before_write(&load);
         let written = self.write(number, batch);
-        hit_failpoints_after_write(&summary);
-        let needs_sync = summary.needs_sync() || matches!(written, WriteLocation::Rows);
+        hit_failpoints_after_write(&load);
+        let needs_sync = load.needs_sync() || matches!(written, WriteLocation::Rows);
         if needs_sync {
-            self.sync(&written, &summary);
-            hit_failpoints_after_sync(&summary);
+            self.sync(&written, &load);
+            hit_failpoints_after_sync(&load);
         }
-        let (synced, appended, has_unsynced) = (needs_sync, summary.appended, !summary.needs_sync());
-        complete_callbacks(summary);
+        let (synced, appended, has_unsynced) = (needs_sync, load.appended, !load.needs_sync());
+        complete_callbacks(load);
         if synced && let Err(error) = self.sealer.publish(number) {
             abort("cannot write the Raft log's seal file", &error);
         }
@@ -183,7 +185,7 @@ impl Writer {
         written
     }
 
-    fn sync(&self, written: &WriteLocation, summary: &BatchSummary) {
+    fn sync(&self, written: &WriteLocation, load: &BatchSummary) {
         let started = Instant::now();
         let result = if failpoint::fails("log.sync") {
             Err(io::Error::other("failpoint log.sync"))
@@ -196,52 +198,52 @@ impl Writer {
         let metrics = &self.metrics;
         metrics.sync_seconds.observe(started.elapsed().as_secs_f64());
         metrics.syncs.inc();
-        if summary.entries > 0 {
-            metrics.entries.inc_by(summary.entries);
-            metrics.commands.inc_by(summary.commands);
-            metrics.bytes.inc_by(summary.bytes);
-            metrics.entries_per_sync.observe(summary.entries as f64);
-            metrics.commands_per_sync.observe(summary.commands as f64);
+        if load.entries > 0 {
+            metrics.entries.inc_by(load.entries);
+            metrics.commands.inc_by(load.commands);
+            metrics.bytes.inc_by(load.bytes);
+            metrics.entries_per_sync.observe(load.entries as f64);
+            metrics.commands_per_sync.observe(load.commands as f64);
         }
     }
 }
 
 /// Adds `request` to the draft batch, and records its contents and callbacks in `load`.
-fn add_request(request: Request, draft: &mut BatchBuilder<'_>, summary: &mut BatchSummary) {
+fn add_request(request: Request, draft: &mut BatchBuilder<'_>, load: &mut BatchSummary) {
     match request {
         Request::Append { entries, commands, generation, flushed } => {
-            summary.entries += entries.len() as u64;
-            summary.commands += commands;
-            summary.bytes += entries.size() as u64;
-            summary.appended = entries.last().map(|id| (id.index, generation)).or(summary.appended);
-            summary.flushed.push(flushed);
+            load.entries += entries.len() as u64;
+            load.commands += commands;
+            load.bytes += entries.size() as u64;
+            load.appended = entries.last().map(|id| (id.index, generation)).or(load.appended);
+            load.flushed.push(flushed);
             draft.append(entries);
         }
         Request::Vote { vote, done } => {
             draft.put_vote(&row::encode_vote(&vote));
-            summary.done.push(done);
-            summary.vote = true;
+            load.done.push(done);
+            load.vote = true;
         }
         Request::Truncate(last) => {
-            summary.truncate = true;
+            load.truncate = true;
             if let Err(error) = draft.truncate(last) {
                 abort("cannot read the end of the Raft log in order to truncate it", &error);
             }
         }
         Request::Purge(upto) => {
-            summary.purge = true;
+            load.purge = true;
             draft.purge(upto);
         }
-        Request::Sync(done) => summary.done.push(done),
+        Request::Sync(done) => load.done.push(done),
     }
 }
 
-fn complete_callbacks(summary: BatchSummary) {
-    let append = !summary.flushed.is_empty();
-    for flushed in summary.flushed.into_iter().rev() {
+fn complete_callbacks(load: BatchSummary) {
+    let append = !load.flushed.is_empty();
+    for flushed in load.flushed.into_iter().rev() {
         flushed.io_completed(Ok(()));
     }
-    for done in summary.done.into_iter().rev() {
+    for done in load.done.into_iter().rev() {
         // The send fails only if the caller has stopped waiting. The row has been written regardless.
         let _ = done.send(Ok(()));
     }
@@ -250,44 +252,44 @@ fn complete_callbacks(summary: BatchSummary) {
     }
 }
 
-fn hit_failpoints_before_write(summary: &BatchSummary) {
-    if !summary.flushed.is_empty() {
+fn hit_failpoints_before_write(load: &BatchSummary) {
+    if !load.flushed.is_empty() {
         failpoint::hit("log.append.before_write");
     }
-    if summary.vote {
+    if load.vote {
         failpoint::hit("log.vote.before_write");
     }
-    if summary.truncate {
+    if load.truncate {
         failpoint::hit("log.truncate.before_write");
     }
-    if summary.purge {
+    if load.purge {
         failpoint::hit("log.purge.before_write");
     }
 }
 
-fn hit_failpoints_after_write(summary: &BatchSummary) {
-    if !summary.flushed.is_empty() {
+fn hit_failpoints_after_write(load: &BatchSummary) {
+    if !load.flushed.is_empty() {
         failpoint::hit("log.append.after_write");
     }
-    if summary.vote {
+    if load.vote {
         failpoint::hit("log.vote.after_write");
     }
-    if summary.truncate {
+    if load.truncate {
         failpoint::hit("log.truncate.after_write");
     }
-    if summary.purge {
+    if load.purge {
         failpoint::hit("log.purge.after_write");
     }
-    if summary.committed {
+    if load.committed {
         failpoint::hit("log.committed.after_write");
     }
 }
 
-fn hit_failpoints_after_sync(summary: &BatchSummary) {
-    if !summary.flushed.is_empty() {
+fn hit_failpoints_after_sync(load: &BatchSummary) {
+    if !load.flushed.is_empty() {
         failpoint::hit("log.append.after_sync");
     }
-    if summary.vote {
+    if load.vote {
         failpoint::hit("log.vote.after_sync");
     }
 }

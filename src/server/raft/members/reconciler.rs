@@ -130,7 +130,7 @@ impl Node {
     /// voter again.
     async fn delete_removed_member_data(&self) {
         let node = self.clone();
-        let deleted = tokio::task::spawn_blocking(move || node.inner.folder.delete_removed_member_data()).await;
+        let deleted = tokio::task::spawn_blocking(move || node.inner.folder.delete_removed()).await;
         if let Ok(Err(error)) = deleted {
             tracing::warn!(%error, "cannot delete the data of a former member, which wastes disk space");
         }

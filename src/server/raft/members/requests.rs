@@ -215,7 +215,8 @@ impl Node {
                 format!("its setting `cluster` must name replicas of this cluster, and it has found {found} there");
             return Err(unreachable(reason));
         }
-        let newcomer = member_from_response(response).ok_or_else(|| unreachable("its store id is invalid".to_owned()))?;
+        let newcomer =
+            member_from_response(response).ok_or_else(|| unreachable("its store id is invalid".to_owned()))?;
         Ok(Candidate::Newcomer(self.choose_peer_address(newcomer, endpoint).await))
     }
 

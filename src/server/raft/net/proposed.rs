@@ -67,7 +67,7 @@ struct ProposalHandler {
 
 impl Handler for ProposalHandler {
     /// There is no limit here, because the leader's queue already bounds the proposals in flight.
-    const MAX_UNDER_WAY: usize = usize::MAX;
+    const UNDER_WAY_MAX: usize = usize::MAX;
     type Request = Result<peer::ProposeAllRequest, Status>;
     type Answer = peer::ProposalAnswer;
     type Response = peer::ProposeAllResponse;

@@ -19,7 +19,7 @@ use crate::raft::state::manifest::read_meta;
 use crate::raft::state::record::AppliedRecord;
 use crate::raft::state::shared::cluster_of;
 use crate::raft::types::{Entry, EntryPayload, LogId, StoredMembership, term_of};
-use crate::raft::unfinished::{PRE_RECOVERY_DIR, Origin};
+use crate::raft::unfinished::{Origin, PRE_RECOVERY_DIR};
 
 /// A summary of a surviving replica's data.
 #[derive(Debug, Clone, PartialEq, Eq)]

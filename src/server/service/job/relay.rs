@@ -16,7 +16,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 
-use super::{find_job, find_active_visit, visit_ended};
+use super::{find_active_visit, find_job, visit_ended};
 use crate::access;
 use crate::failure::Failure;
 use crate::replica::Replica;
@@ -33,7 +33,8 @@ pub(super) async fn read(
 ) -> Result<v1::GetJobOutputResponse, Failure> {
     let output_request = request.output.unwrap_or_default();
     let proof = output_request.lease.clone().unwrap_or_default();
-    let (worker, visit, shown) = find_active_visit(replica, (&proof.worker, proof.epoch, &proof.secret), deadline).await?;
+    let (worker, visit, shown) =
+        find_active_visit(replica, (&proof.worker, proof.epoch, &proof.secret), deadline).await?;
     if access::caller().account().is_none_or(|caller| caller.account != visit.visitor.account) {
         return Err(visit_ended());
     }

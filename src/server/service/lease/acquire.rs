@@ -57,7 +57,9 @@ enum WaiterState {
 impl LeaseTimes {
     /// Reads the current values from the replica's state.
     pub(super) fn read(replica: &Replica) -> Self {
-        replica.node.read(|state| Self { now: replica.node.log_time(state), fair_interval: renewals::fair_interval(state) })
+        replica
+            .node
+            .read(|state| Self { now: replica.node.log_time(state), fair_interval: renewals::fair_interval(state) })
     }
 }
 
@@ -137,7 +139,10 @@ impl AcquireCall {
                 return Err(Failure::deadline(true));
             }
             if !open.is_reported() {
-                return Err(Failure::new(reasons::UNATTENDED, "this replica cannot tell the leader that the acquire is still waiting"));
+                return Err(Failure::new(
+                    reasons::UNATTENDED,
+                    "this replica cannot tell the leader that the acquire is still waiting",
+                ));
             }
             replica.check_contact().map_err(Failure::outcome_unknown)?;
             tokio::select! {

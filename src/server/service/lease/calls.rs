@@ -17,7 +17,7 @@ use remuda_wire::{reasons, v1};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::acquire::{AcquireCall, LeaseTimes, is_queued};
-use super::{cancel_response, cancel_proposal, return_response, return_proposal, requested_wait};
+use super::{cancel_proposal, cancel_response, requested_wait, return_proposal, return_response};
 use crate::access;
 use crate::failure::Failure;
 use crate::replica::{Replica, WriteResult};
@@ -127,7 +127,11 @@ impl CallBatch {
                     let waiting = async move {
                         let _permit = permit;
                         let result = call.wait(&replica, result, deadline).await;
-                        tagged_response(&replica, tag, acquire_response(&replica, &LeaseTimes::read(&replica), call, result))
+                        tagged_response(
+                            &replica,
+                            tag,
+                            acquire_response(&replica, &LeaseTimes::read(&replica), call, result),
+                        )
                     };
                     ended.waiting.push(waiting.boxed());
                     continue;
