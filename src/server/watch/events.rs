@@ -2,7 +2,7 @@
 //! ring buffer.
 //!
 //! ```text
-//!   [send_initial: workers at one revision] ──> [rows: events evicted from the ring] ──> [ring] <──> wait for the head
+//!   [send_initial: workers at one revision] ──> [rows: older events] ──> [ring] <──> wait for the head
 //! ```
 //!
 //! The ring may still hold events whose rows have been trimmed, so `REVISION_COMPACTED` is returned only if neither has

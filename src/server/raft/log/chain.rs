@@ -10,8 +10,8 @@
 //!   └ moved up by purge                                   purge past the end: a new anchor, no group
 //! ```
 //!
-//! [`Chain`] is the writer's in-memory index of these rows. [`BatchBuilder`] collects the changes from one drain of the queue
-//! into one write batch.
+//! [`Chain`] is the writer's in-memory index of these rows. [`BatchBuilder`] collects the changes from one drain of the
+//! queue into one write batch.
 //!
 //! # Invariants
 //! * Groups are contiguous, and the first group contains or directly follows the last purged index. A log that was
