@@ -56,7 +56,7 @@ pub struct Admin {
 
 /// Serves the admin pages and the routes in `more` until the process exits or the replica closes.
 pub async fn serve(listener: TcpListener, door: Door, admin: Arc<Admin>, more: Router) {
-    let port = Port(remuda_transport::incoming(listener, door).boxed());
+    let port = AdminListener(remuda_transport::incoming(listener, door).boxed());
     let closing = admin.closing.clone();
     let router = Router::new()
         .route("/metrics", get(metrics))
@@ -97,9 +97,9 @@ async fn authorize(State(admin): State<Arc<Admin>>, request: Request, next: Next
 }
 
 /// Adapts the admin port's stream of connections to axum's `Listener`.
-struct Port(BoxStream<'static, io::Result<Connection>>);
+struct AdminListener(BoxStream<'static, io::Result<Connection>>);
 
-impl Listener for Port {
+impl Listener for AdminListener {
     type Io = Connection;
     // No handler needs the peer address.
     type Addr = ();
@@ -145,13 +145,13 @@ async fn readyz(State(admin): State<Arc<Admin>>, Query(query): Query<ReadyQuery>
         Some(replica) => replica.health.readiness(),
         None => vec![("start", CheckResult::Failed(admin.progress.borrow().clone()))],
     };
-    let (ready, text) = describe(&checks, query.verbose.is_some());
+    let (ready, text) = readiness_report(&checks, query.verbose.is_some());
     let status = if ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     (status, text).into_response()
 }
 
 /// Returns whether the replica is ready, and the response body for `/readyz`.
-fn describe(checks: &[(&str, CheckResult)], verbose: bool) -> (bool, String) {
+fn readiness_report(checks: &[(&str, CheckResult)], verbose: bool) -> (bool, String) {
     let ready = is_ready(checks);
     let mut text = String::new();
     if verbose || !ready {
@@ -294,10 +294,10 @@ mod tests {
     #[test]
     fn a_warning_does_not_make_a_replica_unready() {
         let warning = || ("disk", CheckResult::Warning("little space".to_owned()));
-        assert_eq!(describe(&[("leader", CheckResult::Passed), warning()], false), (true, "ok\n".to_owned()));
-        let (ready, text) = describe(&[("leader", CheckResult::Passed), warning()], true);
+        assert_eq!(readiness_report(&[("leader", CheckResult::Passed), warning()], false), (true, "ok\n".to_owned()));
+        let (ready, text) = readiness_report(&[("leader", CheckResult::Passed), warning()], true);
         assert!(ready && text == "[+]leader ok\n[!]disk warning: little space\nok\n", "{text}");
-        let (ready, text) = describe(&[("leader", CheckResult::Failed("silent".to_owned())), warning()], false);
+        let (ready, text) = readiness_report(&[("leader", CheckResult::Failed("silent".to_owned())), warning()], false);
         assert!(!ready && text.starts_with("[-]leader failed: silent\n[!]disk"), "{text}");
     }
 }

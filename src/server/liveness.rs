@@ -42,7 +42,7 @@ mod limits {
     /// The interval at which open acquire calls are reported to the leader.
     pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(1);
     /// The maximum age of a heartbeat that is still relayed. Older ones are dropped.
-    pub(super) const HEARTBEAT_AGE_MAX: Duration = Duration::from_secs(1);
+    pub(super) const MAX_HEARTBEAT_AGE: Duration = Duration::from_secs(1);
     /// The timeout for one relay call to the leader.
     pub(super) const RELAY_TIMEOUT: Duration = Duration::from_secs(1);
     /// The timeout for committing the commands that end sessions and drop waiters.
@@ -151,7 +151,7 @@ impl Liveness {
         let (reply, response) = oneshot::channel();
         self.pending.lock().push(PendingHeartbeat { agent, session, since: Instant::now(), reply });
         self.arrived.notify_one();
-        let until = deadline.min(Instant::now() + limits::RELAY_TIMEOUT + limits::HEARTBEAT_AGE_MAX);
+        let until = deadline.min(Instant::now() + limits::RELAY_TIMEOUT + limits::MAX_HEARTBEAT_AGE);
         match tokio::time::timeout_at(until.into(), response).await {
             Ok(Ok(response)) => response,
             Ok(Err(_)) | Err(_) => Err(no_leader()),
@@ -226,7 +226,8 @@ impl Liveness {
                 "too many agents fell silent at once, as if the network had failed: keeping their sessions for now"
             );
         }
-        let mut batches = node.read(|state| batches(&expired.sessions, |session| state.workers_in(session)));
+        let mut batches =
+            node.read(|state| end_session_batches(&expired.sessions, |session| state.workers_in(session)));
         if !expired.waiters.is_empty() {
             batches.push(expired.waiters.into_iter().map(|waiter| Command::DropWaiter { waiter }).collect());
         }
@@ -248,7 +249,7 @@ impl Liveness {
         // Only the leader knows which agents are silent.
         self.metrics.set_silent_agents(0);
         let mut pending = std::mem::take(&mut *self.pending.lock());
-        pending.retain(|heartbeat| heartbeat.since.elapsed() < limits::HEARTBEAT_AGE_MAX);
+        pending.retain(|heartbeat| heartbeat.since.elapsed() < limits::MAX_HEARTBEAT_AGE);
         if pending.is_empty() && !report {
             return;
         }
@@ -295,7 +296,7 @@ impl RelaySink for Liveness {
     fn relayed(&self, from: ReplicaId, term: u64, request: peer::RelayRequest) -> Option<peer::RelayResponse> {
         let node = self.node.get()?;
         let mut ended = Vec::new();
-        for beat in request.beats.iter().filter(|beat| beat.age_ms <= millis(limits::HEARTBEAT_AGE_MAX)) {
+        for beat in request.beats.iter().filter(|beat| beat.age_ms <= millis(limits::MAX_HEARTBEAT_AGE)) {
             match self.record.heartbeat(node, term, SessionId(beat.session), from) {
                 HeartbeatResult::Recorded => {}
                 HeartbeatResult::SessionEnded => ended.push(beat.session),
@@ -324,7 +325,7 @@ fn millis(duration: Duration) -> u64 {
 
 /// Builds the commands that end `sessions`, split into batches so that no log entry affects many more workers than one
 /// agent may have.
-fn batches(sessions: &[SessionId], workers: impl Fn(SessionId) -> usize) -> Vec<Vec<Command>> {
+fn end_session_batches(sessions: &[SessionId], workers: impl Fn(SessionId) -> usize) -> Vec<Vec<Command>> {
     let (mut batches, mut touched) = (Vec::<Vec<Command>>::new(), 0);
     for &session in sessions {
         let worker_count = workers(session);
@@ -351,7 +352,7 @@ mod tests {
     fn large_sessions_are_ended_in_separate_entries() {
         let sizes = |workers: &[usize]| {
             let sessions: Vec<_> = (0..workers.len()).map(|number| SessionId(number as u64)).collect();
-            let batches = batches(&sessions, |session| workers[usize::try_from(session.0).unwrap()]);
+            let batches = end_session_batches(&sessions, |session| workers[usize::try_from(session.0).unwrap()]);
             batches.iter().map(Vec::len).collect::<Vec<_>>()
         };
         assert_eq!(sizes(&[]), Vec::<usize>::new());

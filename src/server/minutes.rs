@@ -51,25 +51,25 @@ impl CountChange {
     }
 
     /// Combines this period with the `earlier` period that directly precedes it.
-    fn after(self, earlier: Self) -> Self {
+    fn combined_with_earlier(self, earlier: Self) -> Self {
         Self { change: earlier.change + self.change, least: earlier.least.min(earlier.change + self.least) }
     }
 }
 
 /// The activity in one pool during one minute.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Minute {
+struct MinuteActivity {
     free: CountChange,
     waiting: CountChange,
     waits: Durations,
     returns: Durations,
 }
 
-impl Minute {
+impl MinuteActivity {
     /// Merges an earlier part of the same minute into this one.
-    fn after(&mut self, earlier: &Self) {
-        self.free = self.free.after(earlier.free);
-        self.waiting = self.waiting.after(earlier.waiting);
+    fn merge_earlier(&mut self, earlier: &Self) {
+        self.free = self.free.combined_with_earlier(earlier.free);
+        self.waiting = self.waiting.combined_with_earlier(earlier.waiting);
         add(&mut self.waits, &earlier.waits);
         add(&mut self.returns, &earlier.returns);
     }
@@ -84,16 +84,16 @@ fn add(to: &mut Durations, more: &Durations) {
 }
 
 /// The minutes that had activity, keyed by minutes since the Unix epoch.
-type Hour = BTreeMap<u64, Minute>;
+type ActivityByMinute = BTreeMap<u64, MinuteActivity>;
 
 /// The per-minute activity of every pool.
 #[derive(Debug, Default)]
-struct PoolActivity(BTreeMap<PoolId, Hour>);
+struct PoolActivity(BTreeMap<PoolId, ActivityByMinute>);
 
 impl PoolActivity {
     /// Counts the events of one log entry.
     fn add(&mut self, events: &[Event]) {
-        let waits = waits(events);
+        let waits = wait_times_by_epoch(events);
         for event in events {
             let at = event.wall_ms / MINUTE_MS;
             match &event.fact {
@@ -121,9 +121,9 @@ impl PoolActivity {
         }
     }
 
-    fn minute(&mut self, pool: &PoolId, at: u64) -> &mut Minute {
+    fn minute(&mut self, pool: &PoolId, at: u64) -> &mut MinuteActivity {
         if !self.0.contains_key(pool) {
-            self.0.insert(pool.clone(), Hour::new());
+            self.0.insert(pool.clone(), ActivityByMinute::new());
         }
         let hour = self.0.get_mut(pool).expect("it was there a moment ago");
         while hour.first_key_value().is_some_and(|(first, _)| *first + HISTORY_MINUTES < at) {
@@ -136,7 +136,7 @@ impl PoolActivity {
     fn add_earlier(&mut self, earlier: Self) {
         for (pool, hour) in earlier.0 {
             for (at, minute) in hour {
-                self.0.entry(pool.clone()).or_default().entry(at).or_default().after(&minute);
+                self.0.entry(pool.clone()).or_default().entry(at).or_default().merge_earlier(&minute);
             }
         }
     }
@@ -144,7 +144,7 @@ impl PoolActivity {
 
 /// Returns the wait time of each lease in `events` that was granted to a waiter, keyed by epoch. The wait time is in a
 /// `WaiterEnded` event, which follows the waiter's leases and names the first of them.
-fn waits(events: &[Event]) -> BTreeMap<Token, Millis> {
+fn wait_times_by_epoch(events: &[Event]) -> BTreeMap<Token, Millis> {
     let (mut found, mut ended) = (BTreeMap::new(), None);
     for event in events.iter().rev() {
         match &event.fact {
@@ -249,7 +249,7 @@ impl Minutes {
     /// state has been replaced.
     fn report(&self, pool: &PoolId, present: CurrentCounts, now: u64) -> Option<Vec<v1::PoolMinute>> {
         let history = self.history.lock();
-        let empty = Hour::new();
+        let empty = ActivityByMinute::new();
         let hour = history.counted.0.get(pool).unwrap_or(&empty);
         let first = present.created.max(history.first);
         history.backfilled.then(|| minute_series(hour, (first, now), present.free, present.waiting))
@@ -308,12 +308,12 @@ where
 
 /// Computes the statistics of each minute from `first` to `now`, for at most an hour. Works backward from the current
 /// `free` and `waiting` counts.
-fn minute_series(hour: &Hour, (first, now): (u64, u64), free: u64, waiting: u64) -> Vec<v1::PoolMinute> {
+fn minute_series(hour: &ActivityByMinute, (first, now): (u64, u64), free: u64, waiting: u64) -> Vec<v1::PoolMinute> {
     let signed = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
     // The counted events may be a few entries ahead of the state, so a count can come out negative.
     let clamp_to_u32 = |count: i64| u32::try_from(count.max(0)).unwrap_or(u32::MAX);
     let (mut free, mut waiting) = (signed(free), signed(waiting));
-    let empty = Minute::default();
+    let empty = MinuteActivity::default();
     let mut series = Vec::new();
     // The leader's clock may be ahead.
     let first = first.clamp(now.saturating_sub(HISTORY_MINUTES - 1), now);
@@ -436,7 +436,7 @@ mod tests {
         let end = WaiterEnd::Granted { worker: WorkerId::new("ci", "w-1"), epoch: Token(5) };
         let (pool, waiter, waited) = (PoolId::from("ci"), WaiterId(1), Millis(1_500));
         let served = event(1, Fact::WaiterEnded { pool, waiter, request: None, end, waited });
-        let found = waits(&[leased(4), leased(5), leased(6), served, leased(7)]);
+        let found = wait_times_by_epoch(&[leased(4), leased(5), leased(6), served, leased(7)]);
         assert_eq!(found, BTreeMap::from([(Token(5), waited), (Token(6), waited)]));
     }
 

@@ -15,7 +15,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 /// The number of Raft worker threads. With more than one, most tasks would wake another thread, which takes longer than
 /// the work itself.
-const THREADS: usize = 1;
+const WORKER_THREADS: usize = 1;
 
 /// How long shutdown waits for the runtime's threads, which may be closing files or writing a snapshot that is no
 /// longer needed.
@@ -39,7 +39,8 @@ impl RaftRuntime {
     /// # Errors
     /// Fails if the operating system cannot create them.
     pub(crate) fn start() -> io::Result<Self> {
-        let runtime = Builder::new_multi_thread().worker_threads(THREADS).thread_name("raft").enable_all().build()?;
+        let runtime =
+            Builder::new_multi_thread().worker_threads(WORKER_THREADS).thread_name("raft").enable_all().build()?;
         Ok(Self(Some(runtime)))
     }
 
@@ -54,7 +55,7 @@ impl RaftRuntime {
     }
 
     /// Cancels the runtime's tasks and waits for its threads to exit.
-    pub(crate) async fn end(mut self) {
+    pub(crate) async fn shutdown(mut self) {
         if let Some(runtime) = self.0.take() {
             // The task fails only if it panics, and panics are logged where they happen.
             let _ = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(SHUTDOWN_TIMEOUT)).await;

@@ -53,9 +53,9 @@ mod limits {
 
     /// The maximum number of open connections, if the open file limit allows that many. Further connections wait in the
     /// listen queue.
-    pub(super) const CONNECTIONS_MAX: usize = 16_384;
+    pub(super) const MAX_CONNECTIONS: usize = 16_384;
     /// The maximum number of concurrent calls on one connection.
-    pub(super) const STREAMS_MAX: u32 = 1_024;
+    pub(super) const MAX_STREAMS: u32 = 1_024;
     /// The number of open calls on a connection at which its writes are coalesced. With fewer calls, another response
     /// is unlikely to be ready soon enough to be worth waiting for.
     pub(super) const COALESCE_MIN_CALLS: usize = 8;
@@ -146,14 +146,14 @@ pub fn routes(replica: &Arc<Replica>) -> Result<(Routes, HealthReporter), tonic_
 }
 
 /// Configures HTTP/2 for a connection whose calls are started in `tasks`.
-fn http(tasks: &JointTasks) -> Builder<JointTasks> {
+fn http2_builder(tasks: &JointTasks) -> Builder<JointTasks> {
     let mut builder = Builder::new(tasks.clone()).http2_only();
     builder
         .http2()
         .timer(TokioTimer::new())
         .keep_alive_interval(limits::PING_INTERVAL)
         .keep_alive_timeout(limits::PING_TIMEOUT)
-        .max_concurrent_streams(limits::STREAMS_MAX)
+        .max_concurrent_streams(limits::MAX_STREAMS)
         .max_pending_accept_reset_streams(CANCELLED_CALLS);
     builder
 }
@@ -161,7 +161,7 @@ fn http(tasks: &JointTasks) -> Builder<JointTasks> {
 /// Accepts connections until the replica closes, then waits a short time for them to finish.
 pub async fn serve(listener: TcpListener, routes: Routes, replica: Arc<Replica>) {
     let graceful = GracefulShutdown::new();
-    let limit = ConnectionLimit::new(descriptors::connections(limits::CONNECTIONS_MAX));
+    let limit = ConnectionLimit::new(descriptors::connection_limit(limits::MAX_CONNECTIONS));
     let newcomers = Arc::<Newcomers>::default();
     loop {
         let accepted = async {
@@ -184,7 +184,7 @@ pub async fn serve(listener: TcpListener, routes: Routes, replica: Arc<Replica>)
         let service = CallMiddleware::new(routes.clone(), replica.clone(), party.clone());
         let service = TowerToHyperService::new(service);
         let (tasks, watcher, replica) = (JointTasks::default(), graceful.watcher(), replica.clone());
-        let builder = http(&tasks);
+        let builder = http2_builder(&tasks);
         tasks.execute(async move {
             let _permit = permit;
             let established = tokio::select! {
@@ -240,8 +240,9 @@ pub async fn serve_socket(socket: UnixListener, routes: Routes, replica: Arc<Rep
         let party = Party::new(Origin::Socket { uid }, None);
         let service = CallMiddleware::new(routes.clone(), replica.clone(), party);
         let tasks = JointTasks::default();
-        let served =
-            http(&tasks).serve_connection(TokioIo::new(stream), TowerToHyperService::new(service)).into_owned();
+        let served = http2_builder(&tasks)
+            .serve_connection(TokioIo::new(stream), TowerToHyperService::new(service))
+            .into_owned();
         let closing = replica.closing.clone();
         tasks.execute(async move {
             tokio::select! {
@@ -322,8 +323,8 @@ mod tests {
             let (_reporter, health) = tonic_health::server::health_reporter();
             let service = TowerToHyperService::new(Routes::new(health).prepare());
             let (stream, _) = listener.accept().await.unwrap();
-            http(&JointTasks::default()).serve_connection(TokioIo::new(stream), service).into_owned().await
+            http2_builder(&JointTasks::default()).serve_connection(TokioIo::new(stream), service).into_owned().await
         });
-        assert!(cancelled_calls::next_is_answered(port).await, "the connection has ended");
+        assert!(cancelled_calls::responds_after_cancelled_calls(port).await, "the connection has ended");
     }
 }

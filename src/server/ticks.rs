@@ -1,23 +1,24 @@
-//! One shared beat for all periodic loops of a process.
+//! Aligns the timers of all periodic loops in the process.
 //!
-//! Waking an idle processor costs far more than the work for which it wakes, so all loops wake at the same moments.
-//! openraft's own clock, which ticks five times per heartbeat interval, is most of what still wakes an idle replica.
+//! Waking an idle CPU costs far more than the work that these loops do, so they all wake at the same instants. Most
+//! remaining wakeups of an idle replica come from openraft's own timer, which ticks five times per heartbeat interval.
 
 use std::sync::LazyLock;
 use std::time::Duration;
 
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
-/// Ticks at the multiples of `period` since the first call in this process. Missed ticks are skipped.
+/// Returns an interval that ticks at multiples of `period`, counted from the first call in this process. Missed ticks
+/// are skipped.
 pub(crate) fn every(period: Duration) -> Interval {
     static START: LazyLock<Instant> = LazyLock::new(Instant::now);
-    let mut ticks = interval_at(next(*START, Instant::now(), period), period);
+    let mut ticks = interval_at(next_tick(*START, Instant::now(), period), period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     ticks
 }
 
-/// The first multiple of `period` since `start` after `now`.
-fn next(start: Instant, now: Instant, period: Duration) -> Instant {
+/// Returns the first instant after `now` that is a whole number of periods after `start`.
+fn next_tick(start: Instant, now: Instant, period: Duration) -> Instant {
     let since = now.duration_since(start).as_nanos() % period.as_nanos();
     now + period - Duration::from_nanos(u64::try_from(since).unwrap_or_default())
 }
@@ -29,7 +30,7 @@ mod tests {
     #[test]
     fn loops_that_begin_at_different_times_tick_together() {
         let (start, period) = (Instant::now(), Duration::from_millis(100));
-        let at = |millis| next(start, start + Duration::from_millis(millis), period);
+        let at = |millis| next_tick(start, start + Duration::from_millis(millis), period);
         assert_eq!([at(0), at(1), at(99)], [start + period; 3]);
         assert_eq!([at(100), at(130)], [start + period * 2; 2]);
     }

@@ -1,4 +1,4 @@
-//! How a replica's connections are protected: what its ports show and take, and how it calls the other replicas.
+//! Configures TLS for a replica's ports and for its calls to other replicas.
 //!
 //! | settings | client and peer port | admin port | calls to replicas |
 //! |---|---|---|---|
@@ -6,13 +6,12 @@
 //! | `[tls]` | TLS | TLS; plain text on loopback | TLS |
 //! | `[tls]` and `insecure` | both | both | TLS, or else plain text |
 //!
-//! So a running cluster moves from the first row by the last to the second, one replica after the other. Certificates are read
-//! again when they have changed.
+//! To migrate a running cluster to TLS, move the replicas one at a time from the first row to the last, and then to the
+//! second. Certificates are reloaded when their files change.
 //!
-//! Invariants
-//! * What is said of certificates is said of those in use, never of files: changed ones may have been refused.
-//!
-//! Never here: what a caller may do.
+//! # Invariants
+//! * Expiry and validity are reported for the certificates in use, not for the files, because changed files may have
+//!   been rejected.
 
 use std::time::{Duration, SystemTime};
 
@@ -23,96 +22,102 @@ use tokio_util::sync::CancellationToken;
 use crate::config::ServerConfig;
 use crate::ticks;
 
-/// Between two looks at the files. New connections look for themselves.
-const LOOK: Duration = Duration::from_secs(10);
-/// Certificates should be renewed so long before they expire, and those of less than half a year in their last sixth.
-const RENEW: Duration = Duration::from_secs(30 * 86_400);
+/// The interval at which certificate files are checked for changes. New connections also trigger a check.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
+/// How long before its expiry a certificate should be renewed. One that is valid for less than half a year is due in
+/// the last sixth of its lifetime instead.
+const RENEW_BEFORE_EXPIRY: Duration = Duration::from_secs(30 * 86_400);
 
-/// What protects one replica's connections. The default is plain text; clones are the same.
+/// The TLS configuration of a replica's connections. The default is plain text. Clones share their state.
 #[derive(Debug, Clone, Default)]
 pub struct Transport {
-    /// The client port.
+    /// The acceptor for the client port.
     pub clients: Door,
-    /// The admin port.
+    /// The acceptor for the admin port.
     pub operators: Door,
-    /// The peer port.
+    /// The acceptor for the peer port.
     pub peers: Door,
-    /// Calls other replicas; without it they are called in plain text.
+    /// The TLS connector for calls to other replicas, or `None` to call them in plain text.
     pub dialer: Option<Dialer>,
-    /// Plain text is taken beside TLS.
-    moves: bool,
+    /// Whether plain text is accepted in addition to TLS, as during a migration to TLS.
+    allows_plain_text: bool,
 }
 
 impl Transport {
-    /// What the settings ask for.
+    /// Loads the certificates and builds the transport that `config` describes.
     ///
     /// # Errors
-    /// The certificates cannot be used.
+    /// Fails if the certificates cannot be used.
     pub fn open(config: &ServerConfig) -> Result<Self, TlsError> {
         let Some(files) = config.tls.replica() else { return Ok(Self::default()) };
         let public_port = |protocol| match config.tls.for_clients() {
-            // A certificate for clients alone may come from a CA that the replica does not know.
+            // A separate certificate for clients may be signed by a CA that the replica does not know.
             Some((cert, key)) if cert != files.cert => Door::with_files(cert, key, protocol),
             Some(_) | None => Door::with_replica_files(&files, protocol),
         };
-        let moves = config.insecure;
-        let operators =
-            if config.protects_admin() { public_port(Protocol::Http)?.or_plain(moves) } else { Door::default() };
+        let allows_plain_text = config.insecure;
+        let operators = if config.protects_admin() {
+            public_port(Protocol::Http)?.or_plain(allows_plain_text)
+        } else {
+            Door::default()
+        };
         Ok(Self {
-            clients: public_port(Protocol::Grpc)?.or_plain(moves),
+            clients: public_port(Protocol::Grpc)?.or_plain(allows_plain_text),
             operators,
-            peers: Door::for_replicas(&files)?.or_plain(moves),
-            dialer: Some(Dialer::to_replicas(&files, moves)?),
-            moves,
+            peers: Door::for_replicas(&files)?.or_plain(allows_plain_text),
+            dialer: Some(Dialer::to_replicas(&files, allows_plain_text)?),
+            allows_plain_text,
         })
     }
 
-    /// Whether nobody but the other replicas gets through the peer port, which asks for no account.
+    /// Returns `true` if only other replicas can connect to the peer port. This matters because that port does not
+    /// check accounts.
     pub fn shuts_peer_port(&self) -> bool {
-        self.dialer.is_some() && !self.moves
+        self.dialer.is_some() && !self.allows_plain_text
     }
 
-    /// What is wrong beside [the end](Self::expires_ms) of certificates: changed files that are not in use, with which the next
-    /// start would fail, or a certificate that others do not accept yet.
+    /// Describes a certificate problem other than [expiry](Self::expires_ms), if there is one: changed files that were
+    /// rejected and would make the next start fail, or a certificate that is not valid yet.
     pub fn problem(&self) -> Option<String> {
         let refused = self.dialer.as_ref().and_then(Dialer::refused);
-        let refused = refused.or_else(|| self.doors().into_iter().find_map(Door::refused));
+        let refused = refused.or_else(|| self.acceptors().into_iter().find_map(Door::refused));
         if let Some(why) = refused {
             return Some(format!("changed certificate files are not in use: {why}"));
         }
-        self.accepted().find_map(Validity::begins_later)
+        self.validity_periods().find_map(Validity::begins_later)
     }
 
-    fn doors(&self) -> [&Door; 3] {
+    fn acceptors(&self) -> [&Door; 3] {
         [&self.peers, &self.clients, &self.operators]
     }
 
-    /// From when until when others accept what each port shows.
-    fn accepted(&self) -> impl Iterator<Item = Validity> {
+    /// Returns the validity period of the certificate that each port presents.
+    fn validity_periods(&self) -> impl Iterator<Item = Validity> {
         let cas = self.peers.trusted();
-        self.doors().into_iter().filter_map(move |door| accepted(&door.shown(), &cas))
+        self.acceptors().into_iter().filter_map(move |door| accepted(&door.shown(), &cas))
     }
 
-    /// When the first of this replica's certificates expires, in milliseconds since 1970, if it should have been renewed;
-    /// otherwise 0.
+    /// Returns the earliest expiry time among the certificates that are due for renewal, in milliseconds since the Unix
+    /// epoch. Returns 0 if none is due.
     pub fn expires_ms(&self) -> u64 {
-        let late = self.accepted().filter(is_late).map(|end| end.until).min();
+        let late = self.validity_periods().filter(is_due_for_renewal).map(|end| end.until).min();
         let expires =
             late.map_or(Duration::ZERO, |late| late.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default());
         u64::try_from(expires.as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// How many clients and replicas are connected in plain text, where that is only taken until the cluster has moved to TLS.
+    /// Returns the number of plain-text connections from clients and replicas, or `None` unless this replica accepts
+    /// both plain text and TLS.
     pub fn left_in_plain_text(&self) -> Option<u32> {
         let open = || self.clients.plain_connections() + self.peers.plain_connections();
-        self.moves.then(|| u32::try_from(open()).unwrap_or(u32::MAX))
+        self.allows_plain_text.then(|| u32::try_from(open()).unwrap_or(u32::MAX))
     }
 
-    /// Looks after the certificates until the replica closes.
+    /// Periodically reloads changed certificates until the replica closes.
     pub async fn keep(self, closing: CancellationToken) {
-        let mut ticks = ticks::every(LOOK);
+        let mut ticks = ticks::every(RELOAD_INTERVAL);
         while self.dialer.is_some() {
-            self.look().await;
+            self.reload_certificates().await;
             tokio::select! {
                 _ = ticks.tick() => {}
                 () = closing.cancelled() => return,
@@ -120,10 +125,10 @@ impl Transport {
         }
     }
 
-    /// Takes changed certificates into use, also where nobody connects. A CA that is no longer trusted ends the connections that it
-    /// has vouched for.
-    async fn look(&self) {
-        for door in self.doors() {
+    /// Reloads changed certificates, even on ports that get no new connections. If a CA is no longer trusted, the
+    /// connections that were authenticated through it are closed.
+    async fn reload_certificates(&self) {
+        for door in self.acceptors() {
             door.look().await;
         }
         if let Some(dialer) = &self.dialer {
@@ -132,11 +137,11 @@ impl Transport {
     }
 }
 
-/// Whether a certificate should have been renewed.
-fn is_late(found: &Validity) -> bool {
+/// Returns `true` if a certificate with this validity period is due for renewal.
+fn is_due_for_renewal(found: &Validity) -> bool {
     let life = found.until.duration_since(found.from).unwrap_or_default();
     let left = found.until.duration_since(SystemTime::now()).unwrap_or_default();
-    left < RENEW.min(life / 6)
+    left < RENEW_BEFORE_EXPIRY.min(life / 6)
 }
 
 #[cfg(test)]
@@ -154,21 +159,21 @@ mod tests {
     const DAY: Duration = Duration::from_secs(86_400);
 
     /// Writes `NAME.pem` and `NAME.key`.
-    fn write(folder: &Path, name: &str, pair: &Pair) {
-        fs::write(folder.join(format!("{name}.pem")), &pair.cert).unwrap();
-        fs::write(folder.join(format!("{name}.key")), &pair.key).unwrap();
+    fn write(directory: &Path, name: &str, pair: &Pair) {
+        fs::write(directory.join(format!("{name}.pem")), &pair.cert).unwrap();
+        fs::write(directory.join(format!("{name}.key")), &pair.key).unwrap();
     }
 
-    /// The certificate of a replica that ends in so many days.
+    /// Creates a replica certificate, signed by `ca`, that expires in `days` days.
     fn signed(ca: &Pair, days: u32) -> Pair {
         make::replica(ca, &[], REPLICA_NAME, Validity { from: SystemTime::now() - DAY * 300, ..Validity::days(days) })
             .unwrap()
     }
 
-    /// The transport of a replica with the files `own.pem`, `own.key` and `ca.pem`, and those named here.
-    fn open(folder: &Path, more: &[(&str, &str)]) -> Transport {
+    /// Opens a transport that uses `own.pem`, `own.key` and `ca.pem`, plus the file settings in `more`.
+    fn open(directory: &Path, more: &[(&str, &str)]) -> Transport {
         let own = [("tls.cert", "own.pem"), ("tls.key", "own.key"), ("tls.ca", "ca.pem")];
-        let files = own.iter().chain(more).map(|(key, file)| (*key, folder.join(file).display().to_string()));
+        let files = own.iter().chain(more).map(|(key, file)| (*key, directory.join(file).display().to_string()));
         let others = [("data_dir", "d"), ("replica_id", "1"), ("cluster", "1=h:1")];
         let flags = others.into_iter().map(|(key, value)| (key, value.to_owned())).chain(files);
         let flags = flags.map(|(key, value)| (key.to_owned(), value)).collect();
@@ -176,34 +181,34 @@ mod tests {
         Transport::open(&config).unwrap()
     }
 
-    /// Has the files looked at until `holds`.
+    /// Reloads the certificates repeatedly until `holds` returns `true`.
     async fn until(transport: &Transport, holds: impl Fn(&Transport) -> bool) {
         let begun = Instant::now();
         while !holds(transport) {
             assert!(begun.elapsed() < Duration::from_secs(20), "{:?} {}", transport.problem(), transport.expires_ms());
             tokio::time::sleep(Duration::from_millis(50)).await;
-            transport.look().await;
+            transport.reload_certificates().await;
         }
     }
 
     #[tokio::test]
-    async fn a_renewed_certificate_counts_once_it_is_in_use() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = |name: &str| folder.path().join(name);
+    async fn expiry_is_updated_only_once_the_renewed_certificate_is_in_use() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name);
         let ca = make::ca(Validity::days(999)).unwrap();
-        write(folder.path(), "ca", &ca);
-        write(folder.path(), "own", &signed(&ca, 3));
-        let transport = open(folder.path(), &[]);
+        write(directory.path(), "ca", &ca);
+        write(directory.path(), "own", &signed(&ca, 3));
+        let transport = open(directory.path(), &[]);
         let old = transport.expires_ms();
         assert!(old > 0 && transport.problem().is_none());
 
-        // Without its key.
-        write(folder.path(), "new", &signed(&ca, 600));
+        // Replace the certificate but not its key.
+        write(directory.path(), "new", &signed(&ca, 600));
         fs::copy(path("new.pem"), path("own.pem")).unwrap();
         until(&transport, |transport| transport.problem().is_some()).await;
         let why = transport.problem().unwrap();
         assert!(why.contains("own.key: it is not the key of the certificate in"), "{why}");
-        // All ports have looked by now, and show what they had.
+        // All ports have tried to reload by now, and still present the old certificate.
         assert_eq!(transport.expires_ms(), old);
 
         fs::copy(path("new.key"), path("own.key")).unwrap();
@@ -238,15 +243,15 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_that_begins_later_is_a_problem() {
-        let folder = tempfile::tempdir().unwrap();
+    fn reports_a_certificate_that_is_not_valid_yet() {
+        let directory = tempfile::tempdir().unwrap();
         let ca = make::ca(Validity::days(999)).unwrap();
-        write(folder.path(), "ca", &ca);
-        write(folder.path(), "own", &signed(&ca, 600));
-        assert_eq!(open(folder.path(), &[]).problem(), None);
+        write(directory.path(), "ca", &ca);
+        write(directory.path(), "own", &signed(&ca, 600));
+        assert_eq!(open(directory.path(), &[]).problem(), None);
         let later = Validity { from: SystemTime::now() + DAY, ..Validity::days(600) };
-        write(folder.path(), "later", &make::replica(&ca, &[], REPLICA_NAME, later).unwrap());
-        let transport = open(folder.path(), &[("tls.client_cert", "later.pem"), ("tls.client_key", "later.key")]);
+        write(directory.path(), "later", &make::replica(&ca, &[], REPLICA_NAME, later).unwrap());
+        let transport = open(directory.path(), &[("tls.client_cert", "later.pem"), ("tls.client_key", "later.key")]);
         let problem = transport.problem().unwrap();
         assert!(problem.contains("is not valid before"), "{problem}");
     }

@@ -1,4 +1,4 @@
-//! Workers as messages: one, or pages of those that match.
+//! Reads workers as protobuf messages, either by id or as filtered pages.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,15 +18,16 @@ use crate::failure::Failure;
 use crate::pages::{PageBuilder, key_after, key_range};
 use crate::raft::{Node, Rows};
 
-/// Rows read at once.
-const CHUNK: usize = 500;
-/// Workers read under one lock on the state: apply waits meanwhile.
-const READ_AT_ONCE: usize = 50;
+/// The number of rows read from storage at a time.
+const ROWS_PER_SCAN: usize = 500;
+/// The number of workers read per lock of the state. Entries cannot be applied while the lock is held.
+const WORKERS_PER_LOCK: usize = 50;
 
-/// One worker as it is in memory, at the revision given with it, and the evidence of its Maintenance from its row.
+/// Returns a worker from the in-memory state with that state's revision, or `None` if it does not exist. For a worker
+/// in Maintenance, the evidence is read from storage.
 ///
 /// # Errors
-/// Where the row cannot be read.
+/// Fails if the evidence row cannot be read.
 pub async fn get(node: &Node, id: &WorkerId) -> Result<Option<(Revision, v1::Worker)>, Failure> {
     let found = node.read(|state| {
         let worker = state.worker(id)?.clone();
@@ -38,23 +39,23 @@ pub async fn get(node: &Node, id: &WorkerId) -> Result<Option<(Revision, v1::Wor
     let mut evidence = String::new();
     if matches!(worker.state, WorkerState::Maintenance(_)) {
         let rows = node.rows().await?;
-        evidence = evidence_of(&rows, &worker).await?;
+        evidence = read_evidence(&rows, &worker).await?;
     }
-    let beside = beside(&worker, agent.as_ref(), labels, evidence, now);
-    Ok(Some((shown, worker_out(&worker, beside))))
+    let context = worker_context(&worker, agent.as_ref(), labels, evidence, now);
+    Ok(Some((shown, worker_out(&worker, context))))
 }
 
-/// Workers as they are in memory, with these fields and without the evidence of a Maintenance; those that are gone are left
-/// out.
+/// Returns the fields in `mask` of the given workers, from the in-memory state. Omits maintenance evidence, and workers
+/// that no longer exist.
 pub fn present(node: &Node, ids: &[WorkerId], mask: &ReadMask) -> Vec<v1::Worker> {
     let mut found = Vec::with_capacity(ids.len());
-    for some in ids.chunks(READ_AT_ONCE) {
+    for some in ids.chunks(WORKERS_PER_LOCK) {
         found.extend(node.read(|state| {
             let now = node.log_time(state);
             let message = |id| {
                 let worker = state.worker(id)?;
                 let labels = state.labels(worker).clone();
-                Some(worker_out(worker, beside(worker, state.agent(&worker.agent), labels, String::new(), now)))
+                Some(worker_out(worker, worker_context(worker, state.agent(&worker.agent), labels, String::new(), now)))
             };
             some.iter().filter_map(message).collect::<Vec<_>>()
         }));
@@ -62,26 +63,26 @@ pub fn present(node: &Node, ids: &[WorkerId], mask: &ReadMask) -> Vec<v1::Worker
     found.into_iter().map(|worker| mask.keep(worker)).collect()
 }
 
-/// A list of workers.
+/// A query that lists workers.
 pub struct WorkerList<'a> {
-    /// Where agents are read from.
+    /// The node from whose state the workers' agents are read.
     pub node: &'a Node,
-    /// Only workers below it.
+    /// The pool or worker to which the list is restricted.
     pub parent: &'a Parent,
-    /// Only workers whose labels match.
+    /// The selector that a worker's labels must match.
     pub selector: &'a Selector,
-    /// Only workers in these states; empty: all.
+    /// The states to include. An empty slice includes all states.
     pub states: &'a [StateKind],
-    /// Only these fields of each.
+    /// The fields to return for each worker.
     pub mask: &'a ReadMask,
 }
 
 impl WorkerList<'_> {
-    /// The next page after the key `after`: at most `size` workers, and the last key that it covers where there may be
-    /// more.
+    /// Returns up to `size` workers after the key `after`. If there may be more, also returns the last key that the
+    /// page covers.
     ///
     /// # Errors
-    /// Where a row cannot be read.
+    /// Fails if a row cannot be read.
     pub async fn page(
         &self,
         rows: &Rows,
@@ -102,11 +103,11 @@ impl WorkerList<'_> {
         let mut labels = HashMap::new();
         loop {
             let next = key_after(from.clone(), page.last_key().to_vec());
-            let chunk = rows.scan(next, until.clone(), CHUNK).await.map_err(Failure::unreadable)?;
-            let last = chunk.len() < CHUNK;
+            let chunk = rows.scan(next, until.clone(), ROWS_PER_SCAN).await.map_err(Failure::unreadable)?;
+            let last = chunk.len() < ROWS_PER_SCAN;
             for (key, value) in chunk {
                 let worker = row::decode_worker(&value).map_err(Failure::unreadable)?;
-                let message = self.message(rows, &worker, &mut labels).await?;
+                let message = self.message_if_matching(rows, &worker, &mut labels).await?;
                 if !page.add(key, message) {
                     return Ok(page.partial());
                 }
@@ -117,7 +118,7 @@ impl WorkerList<'_> {
         }
     }
 
-    async fn message(
+    async fn message_if_matching(
         &self,
         rows: &Rows,
         worker: &Worker,
@@ -145,18 +146,18 @@ impl WorkerList<'_> {
         }
         let mut evidence = String::new();
         if matches!(worker.state, WorkerState::Maintenance(_)) {
-            evidence = evidence_of(rows, worker).await?;
+            evidence = read_evidence(rows, worker).await?;
         }
-        // The agent is read from memory: only its present endpoint is of use.
-        let beside = self
-            .node
-            .read(|state| beside(worker, state.agent(&worker.agent), labels, evidence, self.node.log_time(state)));
-        Ok(Some(self.mask.keep(worker_out(worker, beside))))
+        // Read the agent from memory, because only its current endpoint is useful.
+        let context = self.node.read(|state| {
+            worker_context(worker, state.agent(&worker.agent), labels, evidence, self.node.log_time(state))
+        });
+        Ok(Some(self.mask.keep(worker_out(worker, context))))
     }
 }
 
-/// What is not in the worker's row.
-fn beside(
+/// Collects the data for a worker's message that is not stored in the worker's own row.
+fn worker_context(
     worker: &Worker,
     agent: Option<&Agent>,
     labels: Arc<Labels>,
@@ -174,7 +175,7 @@ fn beside(
     }
 }
 
-async fn evidence_of(rows: &Rows, worker: &Worker) -> Result<String, Failure> {
+async fn read_evidence(rows: &Rows, worker: &Worker) -> Result<String, Failure> {
     let value = rows.get(row::evidence_key(&worker.id)).await.map_err(Failure::unreadable)?;
     let evidence: Option<Evidence> =
         value.map(|value| row::decode_evidence(&value)).transpose().map_err(Failure::unreadable)?;

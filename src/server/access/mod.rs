@@ -12,7 +12,7 @@
 //! # Invariants
 //! * Accounts are looked up in the replicated state at each step and never cached. Once an account's removal has been
 //!   acknowledged, no later call can read newer data with it: reads and renewals are authorized after the quorum has
-//!   confirmed the read index, and the leader authorizes all other writes again (`Node::vouch`).
+//!   confirmed the read index, and the leader authorizes all other writes again (`Node::check_proposer`).
 //! * A call is authorized before its resource is looked up, so a denial does not reveal whether the resource exists.
 //! * Tokens never appear in logs or errors.
 
@@ -38,7 +38,7 @@ use tonic::Code;
 use crate::failure::Failure;
 use crate::raft::Node;
 use crate::raft::propose::Proposer;
-use audit::{Record, Refusals};
+use audit::{AuditRecord, RecentDenials};
 use caller::Identity;
 pub use caller::{About, Caller, caller, check, check_agent, check_holder, check_team, pool_of, serving, serving_now};
 pub use newcomers::{Newcomer, Newcomers};
@@ -49,15 +49,15 @@ mod limits {
     use std::time::Duration;
 
     /// The maximum number of in-flight calls per account. This is twice what one client library can open.
-    pub(super) const CALLS: usize = 16_384;
+    pub(super) const MAX_CALLS_PER_ACCOUNT: usize = 16_384;
     /// The maximum number of commands per account that this replica has pending at the leader. The total across
     /// replicas leaves room in the leader's queue.
-    pub(super) const COMMANDS: usize = 8_192;
+    pub(super) const MAX_COMMANDS_PER_ACCOUNT: usize = 8_192;
     /// The maximum number of waiting acquires per account. The total across replicas leaves half of a pool's queue to
     /// other accounts.
-    pub(super) const WAITS: usize = 16_384;
+    pub(super) const MAX_WAITERS_PER_ACCOUNT: usize = 16_384;
     /// The maximum number of unrecognized callers that may wait for this replica to catch up with the leader.
-    pub(super) const UNRECOGNIZED_CALLERS: usize = 64;
+    pub(super) const MAX_UNRECOGNIZED_CALLERS: usize = 64;
     /// How long an unrecognized caller waits for this replica to catch up.
     pub(super) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 }
@@ -91,7 +91,7 @@ pub struct Access {
     calls: Arc<Quota>,
     commands: Arc<Quota>,
     waits: Arc<Quota>,
-    refusals: Refusals,
+    refusals: RecentDenials,
 }
 
 impl std::fmt::Display for Origin {
@@ -115,11 +115,11 @@ impl Access {
     pub fn new(required: bool) -> Arc<Self> {
         Arc::new(Self {
             required,
-            unrecognized_callers: Semaphore::new(limits::UNRECOGNIZED_CALLERS),
-            calls: Quota::new(limits::CALLS),
-            commands: Quota::new(limits::COMMANDS),
-            waits: Quota::new(limits::WAITS),
-            refusals: Refusals::default(),
+            unrecognized_callers: Semaphore::new(limits::MAX_UNRECOGNIZED_CALLERS),
+            calls: Quota::new(limits::MAX_CALLS_PER_ACCOUNT),
+            commands: Quota::new(limits::MAX_COMMANDS_PER_ACCOUNT),
+            waits: Quota::new(limits::MAX_WAITERS_PER_ACCOUNT),
+            refusals: RecentDenials::default(),
         })
     }
 
@@ -143,7 +143,7 @@ impl Access {
         let rule = table::rule(method);
         let who = match origin {
             Origin::Socket { uid } => Identity::Trusted(Some(format!("local/{uid}"))),
-            Origin::Port(_) | Origin::Pages => self.who(node, presented, deadline).await?,
+            Origin::Port(_) | Origin::Pages => self.authenticate(node, presented, deadline).await?,
         };
         // Trusted callers pass through, so that the services report an unknown method themselves.
         let unknown = || Failure::new(reasons::UNKNOWN_METHOD, reasons::UNKNOWN_METHOD.meaning);
@@ -154,7 +154,7 @@ impl Access {
             self.catch_up(node, deadline).await?;
         }
         let share = match &who {
-            Identity::Account(proposer) => Some(taken(self.calls.take(&proposer.account, 1))?),
+            Identity::Account(proposer) => Some(require_share(self.calls.take(&proposer.account, 1))?),
             Identity::Trusted(_) | Identity::Anonymous => None,
         };
         let caller = Arc::new(Caller::new(who, rule, share));
@@ -164,7 +164,12 @@ impl Access {
         Ok(caller)
     }
 
-    async fn who(&self, node: &Node, presented: Option<HeaderValue>, deadline: Instant) -> Result<Identity, Failure> {
+    async fn authenticate(
+        &self,
+        node: &Node,
+        presented: Option<HeaderValue>,
+        deadline: Instant,
+    ) -> Result<Identity, Failure> {
         let anonymous = if self.required { Identity::Anonymous } else { Identity::Trusted(None) };
         let token = presented.map(|value| AccessToken::from_header(value.as_bytes())).transpose();
         let token = token.map_err(|malformed| Failure::new(reasons::TOKEN_UNKNOWN, malformed.to_string()))?;
@@ -179,7 +184,7 @@ impl Access {
             // The account may be newer than this replica's state.
             self.catch_up(node, deadline).await?;
             if !is_known() {
-                return Err(unknown(&account));
+                return Err(unknown_account_error(&account));
             }
         }
         Ok(Identity::Account(Proposer { account, secret }))
@@ -215,19 +220,20 @@ impl Access {
     fn take(&self, of: &Arc<Quota>, count: usize) -> Result<Option<Share>, Failure> {
         let caller = caller();
         let account = caller.account().map(|proposer| &proposer.account);
-        account.map(|account| taken(of.take(account, count))).transpose()
+        account.map(|account| require_share(of.take(account, count))).transpose()
     }
 
     /// Writes a call to the audit log if it was denied or is a privileged call by a named caller.
     pub fn record(&self, caller: Option<&Caller>, method: &str, origin: Origin, code: Code) {
         let is_refused = matches!(code, Code::Unauthenticated | Code::PermissionDenied);
         let notable = |caller: &Caller| {
-            caller.rule == Rule::Team || matches!(caller.rule.needs(), Role::Operator | Role::Admin | Role::Join)
+            caller.rule == Rule::Team
+                || matches!(caller.rule.required_role(), Role::Operator | Role::Admin | Role::Join)
         };
         if is_refused || caller.is_some_and(|caller| caller.has_name() && notable(caller)) {
             let (actor, from) = (caller.map_or_else(|| "nobody".to_owned(), Caller::name), origin.to_string());
             let about = caller.and_then(|caller| caller.about.get()).map_or("", String::as_str);
-            self.refusals.record(&Record { actor: &actor, from: &from, method, about, code });
+            self.refusals.record(&AuditRecord { actor: &actor, from: &from, method, about, code });
         }
     }
 }
@@ -277,13 +283,13 @@ impl Drop for Share {
 }
 
 /// Converts a failed reservation into a TOO_MANY_CALLS error.
-fn taken(share: Option<Share>) -> Result<Share, Failure> {
+fn require_share(share: Option<Share>) -> Result<Share, Failure> {
     share.ok_or_else(|| {
         Failure::new(reasons::TOO_MANY_CALLS, "this account has too many calls in flight on this replica")
     })
 }
 
-fn unknown(account: &AccountId) -> Failure {
+fn unknown_account_error(account: &AccountId) -> Failure {
     if account.agent().is_some() {
         return Failure::new(reasons::AGENT_NOT_ENROLLED, format!("{account} has no account")).with("account", account);
     }

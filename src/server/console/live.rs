@@ -58,7 +58,7 @@ mod limits {
 }
 
 /// The fields of workers that the console shows in lists; `web/api.js` asks for the same.
-const FIELDS: [&str; 19] = [
+const WORKER_LIST_FIELDS: [&str; 19] = [
     "name",
     "state",
     "labels",
@@ -79,7 +79,7 @@ const FIELDS: [&str; 19] = [
     "retired_reason",
     "since",
 ];
-static MASK: LazyLock<ReadMask> = LazyLock::new(|| ReadMask::new("remuda.v1.Worker", FIELDS));
+static WORKER_LIST_MASK: LazyLock<ReadMask> = LazyLock::new(|| ReadMask::new("remuda.v1.Worker", WORKER_LIST_FIELDS));
 
 /// The query parameters of `/api/live`.
 #[derive(Debug, Default, Deserialize)]
@@ -126,7 +126,7 @@ pub(super) async fn live(
     headers: HeaderMap,
 ) -> Response {
     let Some(open) = console.open.get() else {
-        return call::refusal(StatusCode::SERVICE_UNAVAILABLE, "this replica is starting");
+        return call::rejection_response(StatusCode::SERVICE_UNAVAILABLE, "this replica is starting");
     };
     let token = session::usable_token(open, session::token(open, &headers)).await;
     let caller = match session::identify(open, token).await {
@@ -192,9 +192,9 @@ impl LiveStream {
         let (own, role) = replica.node.read(|state| (caller.scope(state), caller.role(state)));
         let head = replica.hub.head();
         let mut ready = VecDeque::new();
-        let after = revision_of(&replica.node.cluster_id(), resumed);
+        let after = resume_revision(&replica.node.cluster_id(), resumed);
         if after.is_none() && !resumed.is_empty() {
-            ready.push_back(message("gone", None, &json!({})));
+            ready.push_back(format_event("gone", None, &json!({})));
         }
         // A new page loads its data after the stream is open, so it misses nothing in between.
         let next = Revision(after.unwrap_or(head).0 + 1);
@@ -251,7 +251,11 @@ impl LiveStream {
         let stale = !self.replica.health.has_contact();
         if stale {
             let age = self.replica.node.clock().contact_age().map_or(0, |age| age.as_millis());
-            self.ready.push_back(message("stale", None, &json!({ "ageMs": u64::try_from(age).unwrap_or(u64::MAX) })));
+            self.ready.push_back(format_event(
+                "stale",
+                None,
+                &json!({ "ageMs": u64::try_from(age).unwrap_or(u64::MAX) }),
+            ));
         }
         let last_state = json!({ "pools": self.pools(), "stale": stale });
         let sent_recently = self.state_sent_at.is_some_and(|at| at.elapsed() < limits::STATE_RESEND_INTERVAL);
@@ -266,10 +270,10 @@ impl LiveStream {
             "write": self.write,
             "encrypted": self.encrypted,
             "account": self.caller.account().map(|_| self.caller.name()),
-            "build": *files::BUILD,
+            "build": *files::FILES_HASH,
         });
         // All processed changes are already queued, so the stream can be resumed from this message.
-        self.ready.push_back(message("state", Some(&self.token()), &state));
+        self.ready.push_back(format_event("state", Some(&self.resume_token()), &state));
         (self.last_state, self.state_sent_at) = (last_state, Some(Instant::now()));
     }
 
@@ -300,11 +304,11 @@ impl LiveStream {
             match self.replica.hub.since(self.next, limits::MAX_BATCHES) {
                 RecentEvents::Earlier => {
                     self.next = Revision(self.replica.hub.head().0 + 1);
-                    self.ready.push_back(message("gone", Some(&self.token()), &json!({})));
+                    self.ready.push_back(format_event("gone", Some(&self.resume_token()), &json!({})));
                     return;
                 }
                 RecentEvents::Batches { batches, through } => {
-                    batches.iter().for_each(|batch| self.take(batch, &mut changes));
+                    batches.iter().for_each(|batch| self.add_batch(batch, &mut changes));
                     self.next = self.next.max(Revision(through.0 + 1));
                     if batches.len() < limits::MAX_BATCHES {
                         break;
@@ -312,27 +316,27 @@ impl LiveStream {
                 }
             }
         }
-        let token = self.token();
+        let token = self.resume_token();
         let Changes { workers, events, routine, more } = changes;
         let happened = !events.is_empty() || !routine.is_empty();
         if !workers.is_empty() {
             let changed: Vec<WorkerId> = workers.into_iter().collect();
-            let workers = worker_list::present(&self.replica.node, &changed, &MASK);
+            let workers = worker_list::present(&self.replica.node, &changed, &WORKER_LIST_MASK);
             let present: BTreeSet<&str> = workers.iter().map(|worker| worker.name.as_str()).collect();
             let names = changed.iter().map(name::worker_name);
             let gone: Vec<String> = names.filter(|name| !present.contains(name.as_str())).collect();
             let workers: Value = workers.iter().filter_map(|worker| to_json("remuda.v1.Worker", worker)).collect();
             // Only the last message of a batch carries the resume token, so an interrupted batch is sent again in full.
             let id = (!happened).then_some(token.as_str());
-            self.ready.push_back(message("workers", id, &json!({ "workers": workers, "gone": gone })));
+            self.ready.push_back(format_event("workers", id, &json!({ "workers": workers, "gone": gone })));
         }
         if happened {
             let events = json!({ "events": events, "routine": routine, "more": more });
-            self.ready.push_back(message("events", Some(&token), &events));
+            self.ready.push_back(format_event("events", Some(&token), &events));
         }
     }
 
-    fn take(&self, batch: &Batch, changes: &mut Changes) {
+    fn add_batch(&self, batch: &Batch, changes: &mut Changes) {
         let is_own = |event: &Event| pool_of(&event.fact).map_or(self.own.is_all(), |pool| self.own.covers(pool));
         for (ordinal, event) in (0_u32..).zip(batch.events.iter()).filter(|(_, event)| is_own(event)) {
             changes.workers.extend(event.fact.worker().filter(|worker| self.shown.has(worker)).cloned());
@@ -350,19 +354,19 @@ impl LiveStream {
     }
 
     /// Returns the token that resumes the stream after the last processed revision.
-    fn token(&self) -> String {
+    fn resume_token(&self) -> String {
         resume::token(&self.replica.node.cluster_id(), Revision(self.next.0.saturating_sub(1)))
     }
 }
 
 /// Returns the revision that a message id resumes after, or `None` if the id is not valid for this cluster.
-fn revision_of(cluster: &str, id: &str) -> Option<Revision> {
+fn resume_revision(cluster: &str, id: &str) -> Option<Revision> {
     // Clients can forge ids, and `u64::MAX` has no next revision.
     resume::read(cluster, id).ok().filter(|revision| revision.0 < u64::MAX)
 }
 
 /// Formats a server-sent event. Compact JSON contains no line breaks, so the data fits on one line.
-fn message(kind: &str, id: Option<&str>, data: &Value) -> String {
+fn format_event(kind: &str, id: Option<&str>, data: &Value) -> String {
     let id = id.map(|id| format!("id: {id}\n")).unwrap_or_default();
     format!("event: {kind}\n{id}data: {data}\n\n")
 }
@@ -374,16 +378,16 @@ mod tests {
     #[test]
     fn messages_are_server_sent_events() {
         let data = json!({ "text": "a\nb\u{2028}" });
-        let text = message("events", Some("x"), &data);
+        let text = format_event("events", Some("x"), &data);
         assert_eq!(text, "event: events\nid: x\ndata: {\"text\":\"a\\nb\u{2028}\"}\n\n");
-        assert_eq!(message("gone", None, &json!({})), "event: gone\ndata: {}\n\n");
+        assert_eq!(format_event("gone", None, &json!({})), "event: gone\ndata: {}\n\n");
     }
 
     #[test]
     fn rejects_forged_message_ids() {
-        let of = |cluster, revision| revision_of("a", &resume::token(cluster, Revision(revision)));
+        let of = |cluster, revision| resume_revision("a", &resume::token(cluster, Revision(revision)));
         assert_eq!(of("a", 7), Some(Revision(7)));
-        assert_eq!([of("b", 7), of("a", u64::MAX), revision_of("a", "x")], [None; 3]);
+        assert_eq!([of("b", 7), of("a", u64::MAX), resume_revision("a", "x")], [None; 3]);
     }
 
     #[test]
@@ -402,7 +406,7 @@ mod tests {
             let first = words.next().unwrap_or_default().to_owned();
             words.fold(first, |text, word| text + &word[..1].to_uppercase() + &word[1..])
         };
-        let mask = FIELDS.map(camel).join(",");
+        let mask = WORKER_LIST_FIELDS.map(camel).join(",");
         assert!(include_str!("web/api.js").contains(&format!("\"{mask}\"")), "{mask}");
     }
 }

@@ -1,16 +1,20 @@
-//! Names and shape of the exposition.
+//! Tests for the names and format of the exported metrics.
 
 use super::*;
 
 #[test]
-fn the_catalogue_has_all_that_is_registered() {
+fn the_catalogue_lists_every_registered_metric() {
     let metrics = Metrics::complete();
     let registered = format!("{:?}", metrics.registry.lock()).matches("Descriptor {").count();
-    assert_eq!(metrics.text().matches("# TYPE ").count(), registered, "begin a series of each new family");
+    assert_eq!(
+        metrics.text().matches("# TYPE ").count(),
+        registered,
+        "add each new metric family to `create_empty_series`"
+    );
 }
 
 #[test]
-fn names_are_as_prometheus_wants_them_and_stand_once() {
+fn names_are_unique_and_follow_prometheus_conventions() {
     let text = Metrics::catalogue();
     let described: Vec<&str> = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")).collect();
     assert!(described.len() > 40, "{text}");
@@ -22,24 +26,24 @@ fn names_are_as_prometheus_wants_them_and_stand_once() {
         assert!(name.starts_with("remuda_") || name.starts_with("grpc_server_"), "{name}");
         assert!(["counter", "gauge", "histogram"].contains(&kind), "{line}");
         assert!(!name.ends_with("_total") && !name.ends_with("_count"), "the encoder adds that: {name}");
-        assert!(text.contains(&format!("# HELP {name} ")), "{name} is not explained");
-        // A histogram is of a unit, or of a count per something.
+        assert!(text.contains(&format!("# HELP {name} ")), "{name} has no help text");
+        // A histogram measures either seconds or a count per item.
         assert!(kind != "histogram" || name.ends_with("_seconds") || name.contains("_per_"), "{name}");
     }
     names.sort_unstable();
     names.dedup();
-    assert_eq!(names.len(), count, "a name stands twice");
+    assert_eq!(names.len(), count, "a metric name is duplicated");
 }
 
 #[test]
-fn a_replica_that_waits_knows_no_leader() {
+fn a_starting_replica_reports_no_leader_contact() {
     let text = Metrics::new().text();
     let contact = text.lines().find_map(|line| line.strip_prefix("remuda_raft_leader_last_contact_seconds "));
     assert!(contact.is_some_and(|age| age.parse::<f64>().is_ok_and(f64::is_infinite)), "{text}");
 }
 
 #[test]
-fn calls_are_counted_in_the_words_that_dashboards_know() {
+fn call_metrics_use_the_standard_grpc_labels() {
     let metrics = Metrics::new();
     let took = Duration::from_millis(3);
     let acquire = "/remuda.v1.LeaseService/AcquireWorker";

@@ -11,7 +11,7 @@ use tonic::{Response, Status};
 
 use super::call::call;
 use super::middleware::Deadline;
-use super::read_in;
+use super::validate_read_options;
 use crate::access;
 use crate::failure::Failure;
 use crate::method::method;
@@ -27,9 +27,9 @@ mod limits {
     /// The default interval between progress bookmarks on a watch.
     pub(super) const PROGRESS_INTERVAL_DEFAULT: Millis = Millis::secs(10);
     /// The shortest allowed progress interval. A shorter one would only waste traffic.
-    pub(super) const PROGRESS_INTERVAL_MIN: Millis = Millis(100);
+    pub(super) const MIN_PROGRESS_INTERVAL: Millis = Millis(100);
     /// The longest allowed progress interval. A longer one would hide a dead stream.
-    pub(super) const PROGRESS_INTERVAL_MAX: Millis = Millis::hours(1);
+    pub(super) const MAX_PROGRESS_INTERVAL: Millis = Millis::hours(1);
 }
 
 /// The gRPC service for listing and watching events.
@@ -47,7 +47,7 @@ impl EventService {
         let mut violations = Violations::default();
         let parent = violations.take("parent", name::parent(&request.parent));
         let wanted = violations.page_size("page_size", request.page_size);
-        read_in(&mut violations, request.read.as_ref());
+        validate_read_options(&mut violations, request.read.as_ref());
         let parent = violations.finish(parent)?;
         let before = if request.before_revision == 0 { u64::MAX } else { request.before_revision };
         let query = PastQuery { parent, before: Revision(before), wanted, routine: request.routine };
@@ -69,7 +69,7 @@ impl EventService {
         let selector = violations.take("selector", selector::parse(&request.selector));
         let progress = violations.duration("progress_interval", request.progress_interval.as_ref());
         let progress = progress.unwrap_or(limits::PROGRESS_INTERVAL_DEFAULT);
-        let fits = (limits::PROGRESS_INTERVAL_MIN..=limits::PROGRESS_INTERVAL_MAX).contains(&progress);
+        let fits = (limits::MIN_PROGRESS_INTERVAL..=limits::MAX_PROGRESS_INTERVAL).contains(&progress);
         violations.require(fits, "progress_interval", "must be from 100 ms to 1 h");
         let token = !request.resume_token.is_empty();
         let points = [token, request.start_revision > 0, request.send_initial].into_iter().filter(|set| *set).count();
@@ -117,7 +117,7 @@ impl v1::event_service_server::EventService for EventService {
     type WatchEventsStream = Events;
 
     method!(EventService, watch_events, v1::WatchEventsRequest, Events, |service, request| {
-        let deadline = Deadline::of(&request, Duration::ZERO).min(Instant::now() + super::PATIENCE);
+        let deadline = Deadline::of(&request, Duration::ZERO).min(Instant::now() + super::CALL_TIMEOUT);
         let opened = service.open(request.into_inner(), deadline).await;
         let open = opened.map_err(|failure| service.replica.status(failure))?;
         let watching = service.replica.metrics.open_watch("events");

@@ -14,14 +14,14 @@ use remuda_wire::convert::history::{PastReturn, PresentState, history_out};
 use remuda_wire::name::{self, Parent};
 use remuda_wire::v1;
 
-use super::{read_in, returns};
+use super::{returns, validate_read_options};
 use crate::access::About;
 use crate::failure::Failure;
 use crate::raft::Rows;
 use crate::replica::Replica;
 
 /// The maximum number of recent returns to read, which covers hours of a constantly busy worker.
-const RETURNS_MAX: usize = 100;
+const MAX_RETURNS: usize = 100;
 
 /// Returns the recent state history of a worker.
 ///
@@ -34,7 +34,7 @@ pub(super) async fn get(
 ) -> Result<v1::GetWorkerHistoryResponse, Failure> {
     let mut found = Violations::default();
     let worker = found.take("name", name::worker(&request.name));
-    read_in(&mut found, request.read.as_ref());
+    validate_read_options(&mut found, request.read.as_ref());
     let id = found.finish(worker)?;
     let point = replica.prepare_read(About::Worker(&id), request.read.as_ref(), deadline).await?;
     // Read the rows first, so that the worker's state is never older than its returns.
@@ -46,7 +46,9 @@ pub(super) async fn get(
     });
     let (present, shown) = found.ok_or_else(|| Refusal::WorkerNotFound { worker: id.clone() })?;
     let mut past = Vec::new();
-    for (_, key) in returns::newest(&rows, &Parent::Worker(id), u64::MAX, RETURNS_MAX).await?.into_iter().rev() {
+    for (_, key) in
+        returns::newest_return_keys(&rows, &Parent::Worker(id), u64::MAX, MAX_RETURNS).await?.into_iter().rev()
+    {
         let Some(value) = rows.get(key).await.map_err(Failure::unreadable)? else { continue };
         let row = row::decode_return(&value).map_err(Failure::unreadable)?;
         let before = state_before(&rows, &row).await?;

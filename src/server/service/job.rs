@@ -1,11 +1,11 @@
-//! JobService: jobs that have ended, describing and stopping a job, and visits.
+//! Implements the gRPC `JobService`, which lists, describes and stops jobs, and manages visits. A visit gives an
+//! account temporary access to a job.
 //!
-//! A job's team never changes, so whose it is can be judged before anything is proposed.
+//! A job's team never changes, so ownership can be checked before a command is proposed. Requests for a job's commands
+//! and output are relayed to its agent by `job/relay.rs`.
 //!
-//! Invariants
-//! * Without accounts there are no visits: whoever reaches a replica, a job included, could enter every job.
-//!
-//! Never here: commands and output; `job/relay.rs` only passes them on.
+//! # Invariants
+//! * Visits require accounts. Otherwise anyone who can reach a replica, including a job, could enter every job.
 
 mod relay;
 
@@ -23,23 +23,23 @@ use remuda_wire::name::{self, Parent};
 use remuda_wire::{VISIT_PREFIX, reasons, selector, v1};
 
 use super::call::call;
-use super::read_in;
+use super::validate_read_options;
 use crate::access::{self, About};
 use crate::failure::Failure;
 use crate::pages::query_hash;
 use crate::raft::Rows;
 use crate::replica::Replica;
 
-/// Rows read at once.
-const CHUNK: usize = 500;
+/// The number of rows read from storage at a time.
+const ROWS_PER_SCAN: usize = 500;
 
-/// Jobs.
+/// The gRPC service that inspects and controls jobs.
 pub struct JobService {
     replica: Arc<Replica>,
 }
 
 impl JobService {
-    /// The service of a replica.
+    /// Creates the service for `replica`.
     pub fn new(replica: Arc<Replica>) -> Self {
         Self { replica }
     }
@@ -71,11 +71,9 @@ impl v1::job_service_server::JobService for JobService {
         request,
         deadline
     ));
-    call!(JobService, check_visit, v1::CheckVisitRequest, v1::CheckVisitResponse, |service, request, deadline| check(
-        &service.replica,
-        request,
-        deadline
-    ));
+    call!(JobService, check_visit, v1::CheckVisitRequest, v1::CheckVisitResponse, |service, request, deadline| {
+        check_visit(&service.replica, request, deadline)
+    });
     call!(
         JobService,
         get_job_output,
@@ -88,10 +86,10 @@ impl v1::job_service_server::JobService for JobService {
 async fn get(replica: &Replica, request: v1::GetJobRequest, deadline: Instant) -> Result<v1::GetJobResponse, Failure> {
     let mut found = Violations::default();
     let lease = lease_in(&mut found, &request.worker, request.epoch);
-    read_in(&mut found, request.read.as_ref());
+    validate_read_options(&mut found, request.read.as_ref());
     let (worker, epoch) = found.finish(lease)?;
     let point = replica.prepare_read(About::Worker(&worker), request.read.as_ref(), deadline).await?;
-    let (job, granted_in) = find(replica, &worker, epoch).await?;
+    let (job, granted_in) = find_job(replica, &worker, epoch).await?;
     let events = replica.node.rows().await?.get(row::events_key(granted_in)).await.map_err(Failure::unreadable)?;
     let events = events.map(|row| row::decode_events(&row)).transpose().map_err(Failure::unreadable)?;
     let (waited, reason) = events.and_then(|events| why_granted(&events, epoch)).unzip();
@@ -104,8 +102,9 @@ async fn get(replica: &Replica, request: v1::GetJobRequest, deadline: Instant) -
     Ok(v1::GetJobResponse { header, job: Some(job), visits, waited, reason })
 }
 
-/// A job that runs, or else one that has ended: in this order none is missed that ends meanwhile. With the entry that granted its lease.
-async fn find(replica: &Replica, worker: &WorkerId, epoch: Token) -> Result<(v1::Job, Revision), Failure> {
+/// Returns a job and the revision at which its lease was granted. Running jobs are searched before ended ones, so that
+/// a job that ends during the call is not missed.
+async fn find_job(replica: &Replica, worker: &WorkerId, epoch: Token) -> Result<(v1::Job, Revision), Failure> {
     let node = &replica.node;
     let running = node.read(|state| {
         let job = running_out(state, (worker, epoch), node.log_time(state))?;
@@ -115,11 +114,13 @@ async fn find(replica: &Replica, worker: &WorkerId, epoch: Token) -> Result<(v1:
         return Ok(running);
     }
     let ended = find_ended(&node.rows().await?, worker, epoch).await?;
-    let (return_id, job) = ended.ok_or_else(|| not_found(format!("{worker} has had no job with epoch {epoch}")))?;
+    let (return_id, job) =
+        ended.ok_or_else(|| not_found(format!("no job with epoch {epoch} was found on worker {worker}")))?;
     Ok((node.read(|state| ended_out(state, return_id, &job)), job.granted_in))
 }
 
-/// The return that follows a lease is its worker's first with a higher token.
+/// Returns the ended job with the lease `epoch`, and the id of its return. That return is the worker's first one with a
+/// token above `epoch`.
 async fn find_ended(rows: &Rows, worker: &WorkerId, epoch: Token) -> Result<Option<(Token, EndedJob)>, Failure> {
     let (from, until) = (row::return_key(worker, epoch), row::return_key(worker, Token(u64::MAX)));
     let Some((_, value)) = rows.scan(from, until, 1).await.map_err(Failure::unreadable)?.pop() else { return Ok(None) };
@@ -145,24 +146,24 @@ async fn list(
     let failed = if request.failed { "failed" } else { "" };
     let query = query_hash(&["ended_jobs", &request.parent, &request.job_id, &request.selector, failed]);
     let token = replica.pages.token_in(&mut found, &request.page_token, query);
-    read_in(&mut found, request.read.as_ref());
+    validate_read_options(&mut found, request.read.as_ref());
     let (parent, selector) = found.finish(parent.zip(selector))?;
     let about = if matches!(parent, Parent::All) { About::None } else { (&parent).into() };
     let page = replica.page(about, token, query, request.read.as_ref(), deadline).await?;
     let pools = replica.node.read(|state| access::caller().scope(state));
     let message = |key: &[u8], value: &[u8]| {
         let (return_id, job) = row::decode_ended_job(key, value).map_err(Failure::unreadable)?;
-        let is_below = match &parent {
+        let is_under_parent = match &parent {
             Parent::All => pools.covers(&job.worker.pool),
             Parent::Pool(pool) => job.worker.pool == *pool,
             Parent::Worker(worker) => job.worker == *worker,
         };
-        let is_meant = (request.job_id.is_empty() || job.job.as_str() == request.job_id)
+        let matches_filters = (request.job_id.is_empty() || job.job.as_str() == request.job_id)
             && !(request.failed && job.end == JobEnd::Succeeded)
             && selector.matches(&job.labels);
-        Ok((is_below && is_meant).then(|| replica.node.read(|state| ended_out(state, return_id, &job))))
+        Ok((is_under_parent && matches_filters).then(|| replica.node.read(|state| ended_out(state, return_id, &job))))
     };
-    let (jobs, last) = page.collect(Table::Job, None, size, CHUNK, message).await?;
+    let (jobs, last) = page.collect(Table::Job, None, size, ROWS_PER_SCAN, message).await?;
     let header = Some(replica.page_header(&page, request.read.as_ref()));
     Ok(v1::ListEndedJobsResponse { header, jobs, next_page_token: replica.pages.next_token(&page, last) })
 }
@@ -187,7 +188,7 @@ async fn stop(
     let about = if let LiveJob::Running(worker, _) = &job { About::Worker(worker) } else { About::None };
     replica.prepare_read(about, None, deadline).await?;
     replica.check_level(&command)?;
-    let gone = || not_found("the job neither waits nor runs there");
+    let gone = || not_found("the job is no longer waiting or running");
     let live = replica.node.read(|state| match &job {
         LiveJob::Waiting(id) => state.waiter(*id).map(|waiter| (waiter.pool.clone(), waiter.job_labels.clone())),
         LiveJob::Running(id, epoch) => {
@@ -220,7 +221,7 @@ async fn visit(
     let account = account.ok_or_else(|| {
         Failure::new(reasons::ACCOUNTS_NOT_REQUIRED, "without accounts only whoever started a job can look into it")
     })?;
-    let (job, _) = find(replica, &worker, epoch).await?;
+    let (job, _) = find_job(replica, &worker, epoch).await?;
     access::check_team(&replica.node, &worker.pool, job.job_labels.get(TEAM_LABEL).map(String::as_str))?;
     if request.enter && job.state() != v1::job::State::Running {
         return Err(not_found(format!("job {} has ended", job.job_id)));
@@ -233,17 +234,19 @@ async fn visit(
     Ok(v1::VisitJobResponse { header, secret: secret.to_vec(), job: Some(job) })
 }
 
-async fn check(
+async fn check_visit(
     replica: &Replica,
     request: v1::CheckVisitRequest,
     deadline: Instant,
 ) -> Result<v1::CheckVisitResponse, Failure> {
-    let (_, visit, shown) = lasting(replica, (&request.worker, request.epoch, &request.secret), deadline).await?;
+    let (_, visit, shown) =
+        find_active_visit(replica, (&request.worker, request.epoch, &request.secret), deadline).await?;
     Ok(v1::CheckVisitResponse { header: Some(replica.header(shown, false)), visit: Some(visit_out(&visit)) })
 }
 
-/// The visit that is presented, if it lasts after all that was written before the call.
-async fn lasting(
+/// Returns the visit that `secret` identifies. Fails if the visit has ended, taking into account every write that
+/// preceded the call.
+async fn find_active_visit(
     replica: &Replica,
     (worker, epoch, secret): (&str, u64, &[u8]),
     deadline: Instant,
@@ -259,5 +262,5 @@ async fn lasting(
 }
 
 fn visit_ended() -> Failure {
-    Failure::new(reasons::VISIT_ENDED, "this visit has ended, or there never was one")
+    Failure::new(reasons::VISIT_ENDED, "this visit has ended or does not exist")
 }

@@ -1,6 +1,4 @@
-//! Job keys with failures on record, and the operation that unblocks one.
-//!
-//! Never here: when a key is blocked; the registry decides.
+//! Lists the job keys that have recorded failures, and unblocks them. The registry decides when a key is blocked.
 
 use std::time::Instant;
 
@@ -12,19 +10,19 @@ use remuda_wire::convert::failure_policy::{job_key_out, unfence_in};
 use remuda_wire::convert::request::marked;
 use remuda_wire::{name, v1};
 
-use super::read_in;
+use super::validate_read_options;
 use crate::access::About;
 use crate::failure::Failure;
 use crate::pages::query_hash;
 use crate::replica::Replica;
 
-/// Rows read at once.
-const CHUNK: usize = 500;
+/// The number of rows read from storage at a time.
+const ROWS_PER_SCAN: usize = 500;
 
-/// A page of a pool's job keys.
+/// Returns one page of a pool's job keys.
 ///
 /// # Errors
-/// What reads can fail for.
+/// Fails with `POOL_NOT_FOUND`, or with any error of a read.
 pub async fn list(
     replica: &Replica,
     request: v1::ListJobKeysRequest,
@@ -35,7 +33,7 @@ pub async fn list(
     let size = found.page_size("page_size", request.page_size);
     let query = query_hash(&["job_keys", &request.pool, if request.fenced { "fenced" } else { "" }]);
     let token = replica.pages.token_in(&mut found, &request.page_token, query);
-    read_in(&mut found, request.read.as_ref());
+    validate_read_options(&mut found, request.read.as_ref());
     let pool = found.finish(pool)?;
     let page = replica.page(About::Pool(&pool), token, query, request.read.as_ref(), deadline).await?;
     if page.after.is_empty() && replica.node.read(|state| state.pool(&pool).is_none()) {
@@ -48,7 +46,7 @@ pub async fn list(
         Ok(listed.then(|| job_key_out(&named, &record)))
     };
     let prefix = row::job_key_prefix(&pool);
-    let (job_keys, last) = page.collect(Table::JobKey, Some(prefix), size, CHUNK, message).await?;
+    let (job_keys, last) = page.collect(Table::JobKey, Some(prefix), size, ROWS_PER_SCAN, message).await?;
     let next_page_token = replica.pages.next_token(&page, last);
     let header = Some(replica.page_header(&page, request.read.as_ref()));
     Ok(v1::ListJobKeysResponse { header, job_keys, next_page_token })
@@ -57,7 +55,7 @@ pub async fn list(
 /// Unblocks a job key.
 ///
 /// # Errors
-/// JOB_KEY_NOT_FENCED, and what writes can fail for.
+/// Fails with `JOB_KEY_NOT_FENCED`, or with any error of a write.
 pub async fn unfence(
     replica: &Replica,
     request: v1::UnfenceJobKeyRequest,

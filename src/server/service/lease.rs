@@ -1,7 +1,7 @@
-//! LeaseService.
+//! Implements the gRPC `LeaseService`, which acquires, renews and returns workers.
 //!
-//! Acquire, renew, return and cancel are calls of their own, or calls on a stream. Both ways share the proposal of a
-//! request and the answer to its outcome; only the header differs.
+//! Acquire, renew, return and cancel requests arrive either as unary calls or on a stream. Both paths use the same code
+//! to build the proposal and the response. Only the response header differs.
 
 mod acquire;
 mod calls;
@@ -23,7 +23,7 @@ use tonic::{Response, Status, Streaming};
 
 use super::call::call;
 use super::middleware::Deadline;
-use super::{read_in, returns, stream};
+use super::{returns, stream, validate_read_options};
 use crate::access::{self, About};
 use crate::failure::Failure;
 use crate::method::method;
@@ -31,13 +31,13 @@ use crate::replica::Replica;
 use acquire::{AcquireCall, LeaseTimes};
 use calls::LeaseCalls;
 
-/// Leases and returns.
+/// The gRPC service for leases and returns.
 pub struct LeaseService {
     replica: Arc<Replica>,
 }
 
 impl LeaseService {
-    /// The service of a replica.
+    /// Creates the service for `replica`.
     pub fn new(replica: Arc<Replica>) -> Self {
         Self { replica }
     }
@@ -50,7 +50,7 @@ impl LeaseService {
         let (proposal, mut call) = AcquireCall::validate(&self.replica, &request)?;
         let result = self.replica.propose(proposal, deadline).await;
         let result = call.wait(&self.replica, result, deadline).await;
-        let (revision, answer) = call.answer(&self.replica, &LeaseTimes::read(&self.replica), result)?;
+        let (revision, answer) = call.into_response(&self.replica, &LeaseTimes::read(&self.replica), result)?;
         Ok(v1::AcquireWorkerResponse { header: Some(self.replica.header(revision, false)), ..answer })
     }
 
@@ -61,7 +61,7 @@ impl LeaseService {
     ) -> Result<v1::CancelAcquireResponse, Failure> {
         let done = self.replica.propose(cancel_proposal(&request)?, deadline).await?;
         let header = Some(self.replica.header(done.revision, false));
-        Ok(v1::CancelAcquireResponse { header, ..cancel_answer(done.outcome)? })
+        Ok(v1::CancelAcquireResponse { header, ..cancel_response(done.outcome)? })
     }
 
     async fn renew(
@@ -82,13 +82,17 @@ impl LeaseService {
     ) -> Result<v1::ReturnWorkerResponse, Failure> {
         let done = self.replica.propose(return_proposal(&self.replica, &request)?, deadline).await?;
         let header = Some(self.replica.header(done.revision, false));
-        Ok(v1::ReturnWorkerResponse { header, ..return_answer(done.outcome)? })
+        Ok(v1::ReturnWorkerResponse { header, ..return_response(done.outcome)? })
     }
 
-    async fn lease(&self, request: v1::GetLeaseRequest, deadline: Instant) -> Result<v1::GetLeaseResponse, Failure> {
+    async fn read_lease(
+        &self,
+        request: v1::GetLeaseRequest,
+        deadline: Instant,
+    ) -> Result<v1::GetLeaseResponse, Failure> {
         let mut found = Violations::default();
         let worker = found.take("worker", name::worker(&request.worker));
-        read_in(&mut found, request.read.as_ref());
+        validate_read_options(&mut found, request.read.as_ref());
         let worker = found.finish(worker)?;
         let point = self.replica.prepare_read(About::Worker(&worker), request.read.as_ref(), deadline).await?;
         let (lease, shown) = self.replica.node.read(|state| {
@@ -104,14 +108,14 @@ impl LeaseService {
         Ok(v1::GetLeaseResponse { header: Some(self.replica.read_header(point, shown)?), lease: Some(lease) })
     }
 
-    async fn outcome(
+    async fn read_outcome(
         &self,
         request: v1::GetRequestOutcomeRequest,
         deadline: Instant,
     ) -> Result<v1::GetRequestOutcomeResponse, Failure> {
         let mut found = Violations::default();
         let id = found.take("request_id", id_in(&request.request_id));
-        read_in(&mut found, request.read.as_ref());
+        validate_read_options(&mut found, request.read.as_ref());
         let id = found.finish(id)?;
         let point = self.replica.prepare_read(About::None, request.read.as_ref(), deadline).await?;
         let caller = access::caller();
@@ -119,27 +123,28 @@ impl LeaseService {
             let own = access::pool_of(state, &id).is_none_or(|pool| caller.covers(state, &pool));
             (state.outcome(&id).filter(|_| own).cloned(), state.revision())
         });
-        let none = || Failure::new(reasons::OUTCOME_NOT_FOUND, "nothing is recorded for this request id");
+        let none = || Failure::new(reasons::OUTCOME_NOT_FOUND, "no outcome is recorded for this request id");
         let row = row.ok_or_else(none)?;
         let header = Some(self.replica.read_header(point, shown)?);
-        Ok(v1::GetRequestOutcomeResponse { header, ..outcome_out(&row) })
+        Ok(v1::GetRequestOutcomeResponse { header, ..outcome_to_proto(&row) })
     }
 }
 
-/// The proposal of a cancel.
+/// Validates a `CancelAcquire` request and converts it to a proposal.
 fn cancel_proposal(request: &v1::CancelAcquireRequest) -> Result<Proposal, Violations> {
     marked("CancelAcquire", request.request.as_ref(), cancel_in(request))
 }
 
-/// The answer to a cancel, but for its header.
-fn cancel_answer(outcome: Outcome) -> Result<v1::CancelAcquireResponse, Failure> {
+/// Builds the response to a `CancelAcquire` request, without its header.
+fn cancel_response(outcome: Outcome) -> Result<v1::CancelAcquireResponse, Failure> {
     let Outcome::AcquireCancelled { was } = outcome else { return Err(Failure::unexpected(&outcome)) };
     Ok(v1::CancelAcquireResponse { header: None, met: met_out(&was).to_owned() })
 }
 
-/// The proposal of a return.
+/// Validates a `ReturnWorker` request and converts it to a proposal.
 ///
-/// `not_started` is applied after the request has been marked, so that a retry is recognized by every release and at every level.
+/// `not_started` is applied after the request's deduplication mark has been computed, so that a retry is recognized by
+/// every release and at every feature level.
 fn return_proposal(replica: &Replica, request: &v1::ReturnWorkerRequest) -> Result<Proposal, Violations> {
     let mut proposal = marked("ReturnWorker", request.request.as_ref(), return_in(request))?;
     if request.not_started
@@ -151,21 +156,21 @@ fn return_proposal(replica: &Replica, request: &v1::ReturnWorkerRequest) -> Resu
     Ok(proposal)
 }
 
-/// The answer to a return, but for its header.
-fn return_answer(outcome: Outcome) -> Result<v1::ReturnWorkerResponse, Failure> {
+/// Builds the response to a `ReturnWorker` request, without its header.
+fn return_response(outcome: Outcome) -> Result<v1::ReturnWorkerResponse, Failure> {
     let Outcome::ReturnBegun { worker, return_id } = outcome else { return Err(Failure::unexpected(&outcome)) };
     Ok(v1::ReturnWorkerResponse { header: None, return_name: name::return_name(&worker, return_id) })
 }
 
-fn outcome_out(row: &OutcomeRow) -> v1::GetRequestOutcomeResponse {
-    let mut made = v1::GetRequestOutcomeResponse { revision: row.revision.0, ..Default::default() };
+fn outcome_to_proto(row: &OutcomeRow) -> v1::GetRequestOutcomeResponse {
+    let mut response = v1::GetRequestOutcomeResponse { revision: row.revision.0, ..Default::default() };
     let (kind, refused) = match &row.record {
         Record::Waiting { waiter } => {
-            made.token = waiter.0;
+            response.token = waiter.0;
             ("ACQUIRE", "")
         }
         Record::Granted { worker, epoch } => {
-            (made.worker, made.token) = (name::worker_name(worker), epoch.0);
+            (response.worker, response.token) = (name::worker_name(worker), epoch.0);
             ("ACQUIRE", "")
         }
         Record::Cancelled => ("ACQUIRE", reasons::REQUEST_CANCELLED.name),
@@ -173,23 +178,23 @@ fn outcome_out(row: &OutcomeRow) -> v1::GetRequestOutcomeResponse {
         Record::Expired => ("ACQUIRE", reasons::WAITER_EXPIRED.name),
         Record::PoolGone { .. } => ("ACQUIRE", reasons::POOL_DELETED.name),
         Record::Returned { worker, return_id } => {
-            (made.worker, made.token) = (name::worker_name(worker), return_id.0);
+            (response.worker, response.token) = (name::worker_name(worker), return_id.0);
             ("RETURN", "")
         }
         Record::PoolSaved { generation, .. } => {
-            made.token = *generation;
+            response.token = *generation;
             ("SAVE_POOL", "")
         }
         Record::PoolDeleted { .. } => ("DELETE_POOL", ""),
         Record::Operated { worker, generation, .. } => {
-            (made.worker, made.token) = (name::worker_name(worker), *generation);
+            (response.worker, response.token) = (name::worker_name(worker), *generation);
             ("OPERATE", "")
         }
         Record::JobKeyUnblocked { .. } => ("UNFENCE_JOB_KEY", ""),
         Record::ProbeResumed { .. } => ("RESUME_PROBE", ""),
         Record::GrantedAll { leases } => {
             if let Some((worker, epoch)) = leases.first() {
-                (made.worker, made.token) = (name::worker_name(worker), epoch.0);
+                (response.worker, response.token) = (name::worker_name(worker), epoch.0);
             }
             ("ACQUIRE", "")
         }
@@ -197,23 +202,23 @@ fn outcome_out(row: &OutcomeRow) -> v1::GetRequestOutcomeResponse {
         Record::Cancellation { .. } => ("CANCEL", ""),
         Record::Refused { code, .. } => ("", reasons::of_refusal(*code).name),
     };
-    (made.kind, made.refused) = (kind.to_owned(), refused.to_owned());
-    made
+    (response.kind, response.refused) = (kind.to_owned(), refused.to_owned());
+    response
 }
 
-fn wait_of(wait: Option<&prost_types::Duration>) -> Duration {
-    // An invalid duration is refused later, with the field's name.
+fn requested_wait(wait: Option<&prost_types::Duration>) -> Duration {
+    // An invalid duration is rejected later, with an error that names the field.
     let wait = Violations::default().duration("wait", wait).unwrap_or_default();
     Duration::from_millis(wait.0.min(WAIT_MAX.0))
 }
 
-/// What a client calls on one stream, and the answers.
-type Calls = Streaming<v1::StreamCallsRequest>;
-type Answers = BoxStream<'static, Result<v1::StreamCallsResponse, Status>>;
+/// The stream of calls that a client sends.
+type CallRequests = Streaming<v1::StreamCallsRequest>;
+type CallResponses = BoxStream<'static, Result<v1::StreamCallsResponse, Status>>;
 
 impl v1::lease_service_server::LeaseService for LeaseService {
     method!(LeaseService, acquire_worker, v1::AcquireWorkerRequest, v1::AcquireWorkerResponse, |service, request| {
-        let deadline = Deadline::of(&request, wait_of(request.get_ref().wait.as_ref()));
+        let deadline = Deadline::of(&request, requested_wait(request.get_ref().wait.as_ref()));
         service.replica.respond(service.acquire(request.into_inner(), deadline).await)
     });
     call!(
@@ -234,16 +239,16 @@ impl v1::lease_service_server::LeaseService for LeaseService {
         |service, request, deadline| service.return_worker(request, deadline)
     );
 
-    type StreamCallsStream = Answers;
+    type StreamCallsStream = CallResponses;
 
-    method!(LeaseService, stream_calls, Calls, Answers, |service, request| {
+    method!(LeaseService, stream_calls, CallRequests, CallResponses, |service, request| {
         let calls = LeaseCalls::new(service.replica.clone());
         Ok(Response::new(stream::serve(&service.replica, calls, request.into_inner())))
     });
     call!(LeaseService, get_lease, v1::GetLeaseRequest, v1::GetLeaseResponse, |service, request, deadline| service
-        .lease(request, deadline));
+        .read_lease(request, deadline));
     method!(LeaseService, get_return, v1::GetReturnRequest, v1::GetReturnResponse, |service, request| {
-        let deadline = Deadline::of(&request, wait_of(request.get_ref().wait.as_ref()));
+        let deadline = Deadline::of(&request, requested_wait(request.get_ref().wait.as_ref()));
         service.replica.respond(returns::get(&service.replica, request.into_inner(), deadline).await)
     });
     call!(LeaseService, list_returns, v1::ListReturnsRequest, v1::ListReturnsResponse, |service, request, deadline| {
@@ -254,6 +259,6 @@ impl v1::lease_service_server::LeaseService for LeaseService {
         get_request_outcome,
         v1::GetRequestOutcomeRequest,
         v1::GetRequestOutcomeResponse,
-        |service, request, deadline| service.outcome(request, deadline)
+        |service, request, deadline| service.read_outcome(request, deadline)
     );
 }

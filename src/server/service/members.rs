@@ -1,6 +1,4 @@
-//! Replicas that are added to the cluster and removed from it.
-//!
-//! Never here: whether that is safe (`raft::members`).
+//! Handles requests to add replicas to the cluster and to remove them. The safety checks are in `raft::members`.
 
 use std::time::Instant;
 
@@ -13,10 +11,11 @@ use crate::failure::Failure;
 use crate::raft::{MembershipError, TransferError};
 use crate::replica::Replica;
 
-/// Admits the empty replicas at these peer endpoints.
+/// Adds the empty replicas at the given peer endpoints to the cluster.
 ///
 /// # Errors
-/// FOUNDS_ALONE, REPLICA_NOT_EMPTY, REPLICA_UNREACHABLE, MEMBER_TOO_OLD, UPGRADE_UNFINISHED, NO_LEADER.
+/// Fails with `FOUNDS_ALONE`, `REPLICA_NOT_EMPTY`, `REPLICA_UNREACHABLE`, `MEMBER_TOO_OLD`, `UPGRADE_UNFINISHED` or
+/// `NO_LEADER`.
 pub(super) async fn add(
     replica: &Replica,
     endpoints: &[String],
@@ -24,21 +23,21 @@ pub(super) async fn add(
 ) -> Result<v1::AddReplicaResponse, Failure> {
     let mut found = Violations::default();
     found.require(!endpoints.is_empty(), "peer_endpoints", "must name at least one replica");
-    for (place, endpoint) in endpoints.iter().enumerate() {
+    for (index, endpoint) in endpoints.iter().enumerate() {
         let is_endpoint = config::endpoint(endpoint).is_some();
-        found.require(is_endpoint, format_args!("peer_endpoints[{place}]"), "must have the form host:port");
+        found.require(is_endpoint, format_args!("peer_endpoints[{index}]"), "must have the form host:port");
     }
     found.finish(Some(()))?;
     let adding = tokio::time::timeout_at(deadline.into(), replica.node.add_replicas(endpoints));
-    let ids = adding.await.map_err(|_| Failure::deadline(true))?.map_err(failure)?;
+    let ids = adding.await.map_err(|_| Failure::deadline(true))?.map_err(membership_failure)?;
     let replica_ids = ids.into_iter().map(|id| id.0).collect();
     Ok(v1::AddReplicaResponse { header: Some(header(replica)), replica_ids })
 }
 
-/// Removes a member.
+/// Removes the replica `id` from the cluster.
 ///
 /// # Errors
-/// QUORUM_AT_RISK, UPGRADE_UNFINISHED, NO_LEADER.
+/// Fails with `QUORUM_AT_RISK`, `UPGRADE_UNFINISHED` or `NO_LEADER`.
 pub(super) async fn remove(
     replica: &Replica,
     id: u64,
@@ -48,7 +47,7 @@ pub(super) async fn remove(
     found.require(id > 0, "id", "must be the id of a replica");
     found.finish(Some(()))?;
     let removing = tokio::time::timeout_at(deadline.into(), replica.node.remove_replica(ReplicaId(id), deadline));
-    removing.await.map_err(|_| Failure::deadline(true))?.map_err(failure)?;
+    removing.await.map_err(|_| Failure::deadline(true))?.map_err(membership_failure)?;
     Ok(v1::RemoveReplicaResponse { header: Some(header(replica)) })
 }
 
@@ -56,7 +55,7 @@ fn header(replica: &Replica) -> v1::ResponseHeader {
     replica.header(replica.node.applied().borrow().revision, false)
 }
 
-fn failure(error: MembershipError) -> Failure {
+fn membership_failure(error: MembershipError) -> Failure {
     let message = error.to_string();
     match error {
         MembershipError::NotLeader => Failure::new(reasons::NO_LEADER, message),

@@ -1,10 +1,8 @@
-//! The middleware of every call: its caller, its deadline, its metrics, and the containment of panics.
+//! Middleware for all gRPC calls. It identifies the caller, enforces the deadline, records metrics and catches panics.
 //!
-//! tonic answers an expired deadline with CANCELLED and drops the handler. Here the handler gets the deadline, and the
-//! caller gets DEADLINE_EXCEEDED when it passes. A command that was proposed by then goes on, and a retry with the same
-//! request id gets its answer. A panic in a handler ends only its call.
-//!
-//! Never here: the meaning of any call.
+//! When a deadline expires, tonic would respond with `CANCELLED` and drop the handler. This middleware instead passes
+//! the deadline to the handler and responds with `DEADLINE_EXCEEDED`. A command that has already been proposed is not
+//! cancelled, and a retry with the same request id returns its result. A panic in a handler fails only that call.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -29,19 +27,20 @@ use crate::access::{self, Caller, Newcomer, Origin, Refused};
 use crate::failure::Failure;
 use crate::replica::Replica;
 
-/// Bounds of deadlines.
+/// Limits on call deadlines.
 mod limits {
     use std::time::Duration;
 
-    /// A call that names no deadline has this one; waiting calls add their wait.
-    pub(super) const DEFAULT: Duration = Duration::from_secs(15);
-    /// The handler's own deadline lies this much before the call's, so that it can answer with details.
-    pub(super) const MARGIN: Duration = Duration::from_millis(20);
-    /// No deadline lies further ahead.
-    pub(super) const MAX: Duration = Duration::from_secs(24 * 3_600);
+    /// The timeout for a call that does not specify one. A call that waits adds its wait time to this.
+    pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(15);
+    /// How much earlier than the caller's deadline the handler's deadline expires, so that the handler can still return
+    /// a detailed error.
+    pub(super) const DEADLINE_MARGIN: Duration = Duration::from_millis(20);
+    /// The longest timeout that a call can have.
+    pub(super) const MAX_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 }
 
-/// A call's deadline, in the extensions of its request.
+/// A call's deadline, which is stored in the extensions of its request.
 #[derive(Debug, Clone, Copy)]
 pub struct Deadline {
     at: Instant,
@@ -49,17 +48,17 @@ pub struct Deadline {
 }
 
 impl Deadline {
-    /// The deadline of a request; `wait` is added where the caller named none.
+    /// Returns the deadline of `request`. If the caller did not set one, `wait` is added to the default timeout.
     pub fn of<T>(request: &tonic::Request<T>, wait: Duration) -> Instant {
         match request.extensions().get::<Self>() {
             Some(deadline) if deadline.named => deadline.at,
             Some(deadline) => deadline.at + wait,
-            None => Instant::now() + limits::DEFAULT + wait,
+            None => Instant::now() + limits::DEFAULT_TIMEOUT + wait,
         }
     }
 }
 
-/// The service around the routes.
+/// The Tower service that wraps the gRPC routes of one connection.
 #[derive(Clone)]
 pub struct CallMiddleware<S> {
     inner: S,
@@ -67,28 +66,29 @@ pub struct CallMiddleware<S> {
     party: Arc<Party>,
 }
 
-/// The other side of a connection on which calls come.
+/// The client side of a connection, as shared by all calls on that connection.
 pub struct Party {
-    /// Where it comes from.
+    /// The origin of the connection.
     pub origin: Origin,
-    /// Its place among those on which nobody has shown an account yet, where one is required.
+    /// The connection's entry in the list of unauthenticated connections, if accounts are required.
     pub newcomer: Option<Newcomer>,
-    /// Calls on the connection that are not answered yet.
+    /// The number of calls in flight on the connection.
     open_calls: AtomicUsize,
 }
 
 impl Party {
-    /// Nobody has called yet.
+    /// Creates the state for a new connection that has no calls yet.
     pub fn new(origin: Origin, newcomer: Option<Newcomer>) -> Arc<Self> {
         Arc::new(Self { origin, newcomer, open_calls: AtomicUsize::new(0) })
     }
 
-    /// How many calls on the connection are not answered yet.
+    /// Returns the number of calls in flight on the connection.
     pub fn open_calls(&self) -> usize {
         self.open_calls.load(Ordering::Relaxed)
     }
 
-    /// Resolves when it has to make room for others; never once somebody has shown an account on it.
+    /// Waits until the connection is evicted to make room for others. Never completes once the connection has
+    /// authenticated.
     pub async fn turned_out(&self) {
         match &self.newcomer {
             Some(newcomer) => newcomer.turned_out().await,
@@ -96,8 +96,9 @@ impl Party {
         }
     }
 
-    /// Lets the connection stay if its caller may, whose call has been allowed or has `succeeded`.
-    fn keep(&self, caller: &Caller, succeeded: bool) {
+    /// Marks the connection as authenticated if `caller` qualifies. `succeeded` is `false` if the call has only been
+    /// authorized so far.
+    fn mark_authenticated(&self, caller: &Caller, succeeded: bool) {
         if let Some(newcomer) = self.newcomer.as_ref().filter(|_| caller.may_stay(succeeded)) {
             newcomer.accept();
         }
@@ -105,7 +106,7 @@ impl Party {
 }
 
 impl<S> CallMiddleware<S> {
-    /// Around `inner`, for the calls of a connection.
+    /// Wraps `inner` to handle the calls of one connection.
     pub fn new(inner: S, replica: Arc<Replica>, party: Arc<Party>) -> Self {
         Self { inner, replica, party }
     }
@@ -126,34 +127,36 @@ where
     }
 
     fn call(&mut self, mut request: Request<B>) -> Self::Future {
-        let begun = Instant::now();
-        let named = timeout_of(request.headers());
-        let left = named.map_or(limits::DEFAULT, |timeout| timeout.saturating_sub(limits::MARGIN.min(timeout / 4)));
-        request.extensions_mut().insert(Deadline { at: begun + left, named: named.is_some() });
+        let started_at = Instant::now();
+        let named = parse_grpc_timeout(request.headers());
+        let left = named.map_or(limits::DEFAULT_TIMEOUT, |timeout| {
+            timeout.saturating_sub(limits::DEADLINE_MARGIN.min(timeout / 4))
+        });
+        request.extensions_mut().insert(Deadline { at: started_at + left, named: named.is_some() });
         self.replica.metrics.count_call(request.uri().path());
         let (replica, party) = (self.replica.clone(), self.party.clone());
         let method = request.uri().path().to_owned();
-        let open = OpenCall::on(&party);
+        let open = OpenCall::begin(&party);
         let mut timer =
-            CallTimer { replica: replica.clone(), party: party.clone(), caller: None, method, begun, _open: open };
+            CallTimer { replica: replica.clone(), party: party.clone(), caller: None, method, started_at, _open: open };
         let token = request.headers_mut().remove(HEADER);
-        // The clone that was polled ready must be the one that is called.
+        // Call the instance that was polled for readiness, and leave the fresh clone in its place.
         let ready = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, ready);
         Box::pin(async move {
-            take_place(&timer.method).await;
+            move_slow_call_to_own_task(&timer.method).await;
             let presented = (timer.method.as_str(), token);
-            let caller = replica.access.identify(&replica.node, presented, party.origin, begun + left).await;
+            let caller = replica.access.identify(&replica.node, presented, party.origin, started_at + left).await;
             let caller = match caller {
                 Ok(caller) => caller,
                 Err(Refused { failure, caller }) => {
                     timer.caller = caller;
                     let response = replica.status(failure).into_http();
-                    let known = code_of(response.headers());
-                    return Ok(response.map(|body| MeteredBody { body, timer: Some(timer), known }));
+                    let header_code = parse_grpc_status(response.headers());
+                    return Ok(response.map(|body| MeteredBody { body, timer: Some(timer), header_code }));
                 }
             };
-            party.keep(&caller, false);
+            party.mark_authenticated(&caller, false);
             if !caller.has_name() {
                 replica.metrics.count_anonymous_call(&timer.method);
             }
@@ -167,26 +170,26 @@ where
                 },
             };
             let answered = answered.unwrap_or_else(|panicked| {
-                // It may have been proposed before.
+                // The handler may have proposed its command before it panicked.
                 Ok(replica.status(Failure::new(reasons::INTERNAL, panicked.to_string())).into_http())
             });
             let response = with_reason(answered?, &timer.method, &replica);
-            let known = code_of(response.headers());
-            Ok(response.map(|body| MeteredBody { body, timer: Some(timer), known }))
+            let header_code = parse_grpc_status(response.headers());
+            Ok(response.map(|body| MeteredBody { body, timer: Some(timer), header_code }))
         })
     }
 }
 
-/// Has a call that may take long run as a task of its own. The others of a connection take turns in one task
-/// ([`remuda_transport::JointTasks`]), which a search through a million workers would hold up.
-async fn take_place(path: &str) {
-    if !is_short(path) {
+/// Moves a potentially slow call to its own task. The other calls of a connection share one task
+/// ([`remuda_transport::JointTasks`]), which a search through a million workers would block.
+async fn move_slow_call_to_own_task(path: &str) {
+    if !is_fast_method(path) {
         own_task().await;
     }
 }
 
-/// Whether a call takes microseconds of a processor each time that it runs.
-fn is_short(path: &str) -> bool {
+/// Returns `true` if the method at `path` needs only microseconds of CPU time per poll.
+fn is_fast_method(path: &str) -> bool {
     let call = path.rsplit('/').next().unwrap_or_default();
     let leases = ["AcquireWorker", "CancelAcquire", "RenewLeases", "ReturnWorker", "StreamCalls"];
     let agents = ["OpenSession", "Heartbeat", "ReportCleaning", "StreamReports", "WatchAssignments"];
@@ -194,17 +197,19 @@ fn is_short(path: &str) -> bool {
     [&leases[..], &agents, &reads].iter().any(|calls| calls.contains(&call))
 }
 
-/// Adds the reason to an error that tonic made before one of our services was reached.
+/// Adds a reason code to an error that tonic generated before the request reached one of our services.
 fn with_reason(response: Response<Body>, method: &str, replica: &Replica) -> Response<Body> {
-    match missing_reason(method, response.headers()) {
+    match failure_for_missing_reason(method, response.headers()) {
         Some(failure) => replica.status(failure).into_http(),
         None => response,
     }
 }
 
-/// The failure of an answer that has no reason.
-fn missing_reason(method: &str, headers: &HeaderMap) -> Option<Failure> {
-    // An error with the accepted encodings refuses a compression. Clients learn from it how to send the same again.
+/// Returns a failure with a reason code for an error response that lacks one, or `None` if the response should stay
+/// unchanged.
+fn failure_for_missing_reason(method: &str, headers: &HeaderMap) -> Option<Failure> {
+    // An error that lists the accepted encodings rejects the request's compression. Keep it, because clients use the
+    // list to retry.
     let explained = ["grpc-status-details-bin", "grpc-accept-encoding"].iter().any(|name| headers.contains_key(*name));
     if !method.starts_with("/remuda.") || explained {
         return None;
@@ -212,10 +217,11 @@ fn missing_reason(method: &str, headers: &HeaderMap) -> Option<Failure> {
     transport_failure(&Status::from_header_map(headers)?)
 }
 
-/// The failure of a message that tonic refused before a service saw it; `None` for all other errors.
+/// Converts the status of a message that tonic rejected before any service saw it to a failure. Returns `None` for all
+/// other errors.
 pub(super) fn transport_failure(status: &Status) -> Option<Failure> {
     let reason = match status.code() {
-        // tonic's codes for bytes that are no message, for one that is too long, and for a call that it does not know.
+        // tonic uses these codes for an undecodable message, an oversized message and an unknown method.
         Code::Internal => reasons::MALFORMED_MESSAGE,
         Code::OutOfRange => reasons::MESSAGE_TOO_LARGE,
         Code::Unimplemented => reasons::UNKNOWN_METHOD,
@@ -225,8 +231,8 @@ pub(super) fn transport_failure(status: &Status) -> Option<Failure> {
     Some(Failure::new(reason, message))
 }
 
-/// The timeout that a caller names: digits and a unit.
-fn timeout_of(headers: &HeaderMap) -> Option<Duration> {
+/// Parses the `grpc-timeout` header, which consists of digits and a unit. Returns `None` if it is missing or invalid.
+fn parse_grpc_timeout(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get("grpc-timeout")?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     if digits.is_empty() || digits.len() > 8 || !digits.bytes().all(|b| b.is_ascii_digit()) {
@@ -242,29 +248,29 @@ fn timeout_of(headers: &HeaderMap) -> Option<Duration> {
         "n" => Duration::from_nanos(number),
         _ => return None,
     };
-    Some(timeout.min(limits::MAX))
+    Some(timeout.min(limits::MAX_TIMEOUT))
 }
 
-fn code_of(headers: &HeaderMap) -> Option<i32> {
+fn parse_grpc_status(headers: &HeaderMap) -> Option<i32> {
     headers.get("grpc-status")?.to_str().ok()?.parse().ok()
 }
 
-/// Follows a call until its body ends.
+/// Tracks a call until its response body ends, for the metrics and the audit log.
 struct CallTimer {
     replica: Arc<Replica>,
     party: Arc<Party>,
-    /// Once it is known.
+    /// The caller, once it has been identified.
     caller: Option<Arc<Caller>>,
     method: String,
-    begun: Instant,
+    started_at: Instant,
     _open: OpenCall,
 }
 
-/// Counts a call on its connection until it is dropped.
+/// A guard that counts a call as in flight on its connection until it is dropped.
 struct OpenCall(Arc<Party>);
 
 impl OpenCall {
-    fn on(party: &Arc<Party>) -> Self {
+    fn begin(party: &Arc<Party>) -> Self {
         party.open_calls.fetch_add(1, Ordering::Relaxed);
         Self(Arc::clone(party))
     }
@@ -276,23 +282,23 @@ impl Drop for OpenCall {
     }
 }
 
-/// A body whose end is measured.
+/// A response body that records its call's metrics and audit entry when it ends.
 pub struct MeteredBody {
     body: Body,
     timer: Option<CallTimer>,
-    known: Option<i32>,
+    header_code: Option<i32>,
 }
 
 impl MeteredBody {
-    fn end(&mut self, code: Option<i32>) {
+    fn record_completion(&mut self, code: Option<i32>) {
         if let Some(timer) = self.timer.take() {
-            // A body dropped before its trailers was cancelled by the caller.
-            let code = tonic::Code::from_i32(code.or(self.known).unwrap_or(tonic::Code::Cancelled as i32));
-            let CallTimer { replica, party, caller, method, begun, .. } = timer;
+            // If the body is dropped before its trailers are sent, the caller has cancelled the call.
+            let code = tonic::Code::from_i32(code.or(self.header_code).unwrap_or(tonic::Code::Cancelled as i32));
+            let CallTimer { replica, party, caller, method, started_at, .. } = timer;
             if let Some(caller) = caller.as_ref().filter(|_| code == Code::Ok) {
-                party.keep(caller, true);
+                party.mark_authenticated(caller, true);
             }
-            replica.metrics.count_answer(&method, code, begun.elapsed());
+            replica.metrics.count_answer(&method, code, started_at.elapsed());
             replica.access.record(caller.as_deref(), &method, party.origin, code);
         }
     }
@@ -300,7 +306,7 @@ impl MeteredBody {
 
 impl Drop for MeteredBody {
     fn drop(&mut self) {
-        self.end(None);
+        self.record_completion(None);
     }
 }
 
@@ -309,7 +315,7 @@ impl HttpBody for MeteredBody {
     type Error = tonic::Status;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, tonic::Status>>> {
-        // Streams are served here.
+        // Streaming handlers run while the body is polled, so set the caller and catch panics here too.
         let caller = self.timer.as_ref().and_then(|timer| timer.caller.clone());
         let mut poll = || Pin::new(&mut self.body).poll_frame(cx);
         let polled = catch_panic(|| match &caller {
@@ -323,8 +329,8 @@ impl HttpBody for MeteredBody {
         if let Some(Ok(frame)) = &frame
             && let Some(trailers) = frame.trailers_ref()
         {
-            let code = code_of(trailers);
-            self.end(code);
+            let code = parse_grpc_status(trailers);
+            self.record_completion(code);
         }
         Poll::Ready(frame)
     }
@@ -348,15 +354,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timeouts_are_read_as_grpc_writes_them() {
+    fn parses_grpc_timeout_headers() {
         let timeout = |text: &str| {
             let mut headers = HeaderMap::new();
             headers.insert("grpc-timeout", text.parse().unwrap());
-            timeout_of(&headers)
+            parse_grpc_timeout(&headers)
         };
         assert_eq!(timeout("5S"), Some(Duration::from_secs(5)));
         assert_eq!(timeout("250m"), Some(Duration::from_millis(250)));
-        assert_eq!(timeout("99999999H"), Some(limits::MAX));
+        assert_eq!(timeout("99999999H"), Some(limits::MAX_TIMEOUT));
         for wrong in ["", "S", "5", "5s", "-5S", "999999999S", "5 S", "é"] {
             assert_eq!(wrong.parse().ok().and_then(|_: http::HeaderValue| timeout(wrong)), None, "{wrong:?}");
         }
@@ -378,7 +384,7 @@ mod tests {
             let (tell, told) = oneshot::channel();
             connection.execute(async move {
                 let task = task::id();
-                take_place(path).await;
+                move_slow_call_to_own_task(path).await;
                 tell.send(task::id() == task).unwrap();
             });
             assert_eq!(told.await, Ok(short), "{path}");
@@ -386,13 +392,14 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_compression_names_the_accepted_ones_and_is_no_unknown_method() {
+    fn unsupported_compression_is_not_reported_as_an_unknown_method() {
         let reason = |mut status: Status, encodings: Option<&str>| {
             if let Some(encodings) = encodings {
                 status.metadata_mut().insert("grpc-accept-encoding", encodings.parse().unwrap());
             }
             let answer = status.into_http::<Body>();
-            missing_reason("/remuda.v1.PoolService/ListPools", answer.headers()).map(|failure| failure.reason)
+            failure_for_missing_reason("/remuda.v1.PoolService/ListPools", answer.headers())
+                .map(|failure| failure.reason)
         };
         assert_eq!(reason(Status::unimplemented(""), None), Some(reasons::UNKNOWN_METHOD));
         assert_eq!(reason(Status::unimplemented("compressed with `gzip`"), Some("identity")), None);

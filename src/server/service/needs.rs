@@ -1,6 +1,5 @@
-//! What needs a person, over all pools of the caller.
-//!
-//! Never here: what does; the registry finds it.
+//! Lists needs, which are problems that require an operator's attention, across all of the caller's pools. The registry
+//! detects them.
 
 use std::cmp::Reverse;
 use std::time::Instant;
@@ -10,26 +9,27 @@ use remuda_wire::convert::Violations;
 use remuda_wire::convert::needs::need_out;
 use remuda_wire::v1;
 
-use super::read_in;
+use super::validate_read_options;
 use crate::access::{self, About};
 use crate::failure::Failure;
-use crate::portion::Portion;
+use crate::portion::MessageBudget;
 use crate::replica::Replica;
 
-/// Needs in one answer: nobody sees to more at once. There are fewer where a message would be too large.
-const LISTED_MAX: usize = 1_000;
+/// The maximum number of needs in one response, which is more than anyone can handle at once. Fewer are returned if the
+/// message would be too large.
+const MAX_LISTED_NEEDS: usize = 1_000;
 
-/// All needs, the most harmful first.
+/// Lists the needs of the caller's pools, most harmful first.
 ///
 /// # Errors
-/// What reads can fail for.
+/// Fails with any error of a read.
 pub(super) async fn list(
     replica: &Replica,
     request: &v1::ListNeedsRequest,
     deadline: Instant,
 ) -> Result<v1::ListNeedsResponse, Failure> {
     let mut found = Violations::default();
-    read_in(&mut found, request.read.as_ref());
+    validate_read_options(&mut found, request.read.as_ref());
     found.finish(Some(()))?;
     let point = replica.prepare_read(About::None, request.read.as_ref(), deadline).await?;
     let caller = access::caller();
@@ -38,7 +38,7 @@ pub(super) async fn list(
         (own.map(|pool| pool.id.clone()).collect(), state.revision())
     });
     let mut needs = Vec::new();
-    // Apply may go on between two pools.
+    // Lock the state separately for each pool, so that entries can be applied in between.
     for pool in &pools {
         needs.extend(replica.node.read(|state| {
             let found = state.needs_of(pool);
@@ -48,26 +48,26 @@ pub(super) async fn list(
     Ok(v1::ListNeedsResponse { header: Some(replica.read_header(point, shown)?), needs: most_harmful(needs) })
 }
 
-/// As many as one answer has room for, the most harmful first. Equal ones stay in their order.
+/// Returns as many needs as fit into one response, most harmful first. Needs of equal harm keep their order.
 fn most_harmful(mut needs: Vec<v1::Need>) -> Vec<v1::Need> {
     needs.sort_by_key(|need| Reverse(need.harm));
-    let mut room = Portion::default();
-    needs.into_iter().take(LISTED_MAX).take_while(|need| room.takes(need)).collect()
+    let mut room = MessageBudget::default();
+    needs.into_iter().take(MAX_LISTED_NEEDS).take_while(|need| room.try_reserve(need)).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::portion::BYTES_MAX;
+    use crate::portion::MAX_RESPONSE_BYTES;
 
     #[test]
-    fn an_answer_has_the_worst_and_no_more_than_a_message_takes() {
+    fn lists_the_most_harmful_needs_that_fit_in_a_message() {
         let needs = |count: u32, detail: usize| {
             let need = |harm| v1::Need { harm, detail: "x".repeat(detail), ..Default::default() };
             most_harmful((0..count).map(need).collect()).into_iter().map(|need| need.harm).collect::<Vec<_>>()
         };
         assert_eq!(needs(3, 1), [2, 1, 0]);
         assert_eq!(needs(2_000, 1), (1_000..2_000).rev().collect::<Vec<_>>());
-        assert_eq!(needs(9, BYTES_MAX / 4), [8, 7, 6], "of such long wishes three fit");
+        assert_eq!(needs(9, MAX_RESPONSE_BYTES / 4), [8, 7, 6], "only three needs of this size fit");
     }
 }

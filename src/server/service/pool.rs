@@ -1,8 +1,8 @@
-//! PoolService.
+//! Implements the gRPC `PoolService`, which manages pools and reports their statistics.
 //!
-//! A retried update is recognized by what the client sent, mask and fields, not by the settings that result: the pool
-//! may have changed in between. The replica merges the fields into the pool's settings, proposes the result for that
-//! generation only, and merges again where the pool has changed meanwhile.
+//! A retried update is recognized by the mask and fields that the client sent, not by the resulting settings, because
+//! the pool may have changed in between. The replica merges the fields into the pool's settings and proposes the result
+//! for that generation only. If the pool has changed meanwhile, it merges again.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,18 +19,19 @@ use remuda_wire::{name, reasons, v1};
 
 use super::call::call;
 use super::middleware::Deadline;
-use super::{job_keys, probes, queue, read_in};
+use super::{job_keys, probes, queue, validate_read_options};
 use crate::access::{self, About};
 use crate::failure::Failure;
 use crate::method::method;
 use crate::pages::query_hash;
 use crate::replica::{Replica, WriteResult};
 
-/// How often an update is merged where the pool keeps changing and the caller named no etag.
-const MERGES: u32 = 5;
-/// Rows read at once for a list: each may have some megabytes.
-const CHUNK: usize = 20;
-/// Generations count from 1. A proposal for this one changes no pool; it only gets the recorded answer.
+/// The maximum number of attempts to merge an update that has no etag into a pool that keeps changing.
+const MAX_MERGE_ATTEMPTS: u32 = 5;
+/// The number of rows read from storage at a time. It is small because one pool's row may take several megabytes.
+const ROWS_PER_SCAN: usize = 20;
+/// A generation that no pool has, since generations start at 1. An update with this etag changes nothing, and only
+/// fetches the recorded outcome of a request.
 const NO_GENERATION: u64 = 0;
 
 /// Makes a pool suspend its probes, as every pool does below feature level 4. If the request explicitly asks for the opposite, the
@@ -42,27 +43,27 @@ fn with_default_before_level_4(mut spec: PoolSpec, requested: Option<&v1::PoolSp
     spec
 }
 
-/// Pools and their settings.
+/// The gRPC service for pools and their settings.
 pub struct PoolService {
     replica: Arc<Replica>,
 }
 
 impl PoolService {
-    /// The service of a replica.
+    /// Creates the service for `replica`.
     pub fn new(replica: Arc<Replica>) -> Self {
         Self { replica }
     }
 
     fn pool(&self, id: &PoolId) -> Result<v1::Pool, Failure> {
-        Ok(self.shown(id)?.0)
+        Ok(self.pool_with_revision(id)?.0)
     }
 
     fn has_availability_level(&self) -> bool {
         self.replica.node.read(|state| state.feature_level()) >= AVAILABILITY_LEVEL
     }
 
-    /// The pool as it is in memory, and the revision that shows it.
-    fn shown(&self, id: &PoolId) -> Result<(v1::Pool, Revision), Failure> {
+    /// Returns the pool from the in-memory state, and the revision of that state.
+    fn pool_with_revision(&self, id: &PoolId) -> Result<(v1::Pool, Revision), Failure> {
         self.replica.node.read(|state| {
             let pool = state.pool(id).ok_or_else(|| Refusal::PoolNotFound { pool: id.clone() })?;
             let counts = state.pool_counts(id).unwrap_or_default();
@@ -78,10 +79,11 @@ impl PoolService {
         deadline: Instant,
     ) -> Result<v1::CreatePoolResponse, Failure> {
         let ((pool, mut spec, actor), _) = mark_of("CreatePool", request.request.as_ref(), create_in(&request))?;
-        // The mark ignores the default that depends on the feature level, so that every release recognizes a retry.
+        // Compute the deduplication mark without the default that depends on the feature level, so that every release
+        // recognizes a retry.
         let portable = Box::new(with_default_before_level_4(spec.clone(), request.spec.as_ref()));
         if !self.has_availability_level() {
-            // This replica may only be behind.
+            // This replica may just be lagging, so catch up and check the level again.
             self.replica.prepare_read(About::None, None, deadline).await?;
             if !self.has_availability_level() {
                 spec = (*portable).clone();
@@ -92,23 +94,28 @@ impl PoolService {
             if self.replica.node.read(|state| state.pool(&pool).is_some()) {
                 return Err(Refusal::PoolExists { pool }.into());
             }
-            let would = v1::Pool { name: name::pool_name(&pool), spec: Some(spec_out(&spec)), ..Default::default() };
+            let preview = v1::Pool { name: name::pool_name(&pool), spec: Some(spec_out(&spec)), ..Default::default() };
             let header = self.replica.header(self.replica.node.applied().borrow().revision, false);
-            return Ok(v1::CreatePoolResponse { header: Some(header), pool: Some(would) });
+            return Ok(v1::CreatePoolResponse { header: Some(header), pool: Some(preview) });
         }
         let command = Command::CreatePool { pool: pool.clone(), spec: Box::new(spec), actor: actor.clone() };
         self.replica.check_level(&command)?;
         let portable = Command::CreatePool { pool: pool.clone(), spec: portable, actor };
         let proposal = Proposal { command, ..marked("CreatePool", request.request.as_ref(), Ok(portable))? };
-        let revision = saved_at(&self.replica.propose(proposal, deadline).await?)?;
-        let made = self.after(&pool, revision, deadline).await?;
-        Ok(v1::CreatePoolResponse { header: Some(self.replica.header(revision, false)), pool: Some(made) })
+        let revision = saved_revision(&self.replica.propose(proposal, deadline).await?)?;
+        let created = self.pool_after_write(&pool, revision, deadline).await?;
+        Ok(v1::CreatePoolResponse { header: Some(self.replica.header(revision, false)), pool: Some(created) })
     }
 
-    /// The pool once this replica has applied what changed it.
-    async fn after(&self, pool: &PoolId, revision: Revision, deadline: Instant) -> Result<v1::Pool, Failure> {
+    /// Waits until this replica has applied `revision`, then returns the pool.
+    async fn pool_after_write(
+        &self,
+        pool: &PoolId,
+        revision: Revision,
+        deadline: Instant,
+    ) -> Result<v1::Pool, Failure> {
         let waited = self.replica.node.wait_applied(revision, deadline).await;
-        // The write is done. That the pool cannot be shown must not make it look undone.
+        // The write has succeeded, so return only the pool's name rather than an error if the pool cannot be read.
         if waited.is_err() {
             return Ok(v1::Pool { name: name::pool_name(pool), ..Default::default() });
         }
@@ -130,14 +137,15 @@ impl PoolService {
                 spec = with_default_before_level_4(spec, request.pool.as_ref().and_then(|pool| pool.spec.as_ref()));
             }
             if request.validate_only {
-                return self.preview(&update, &spec, etag);
+                return self.preview_update(&update, &spec, etag);
             }
-            // Where the pool has changed in between and the caller named no etag, it is merged again. Only the last
-            // refusal may be recorded: the caller does not see the others.
-            let last = update.etag.is_some() || merge == MERGES;
+            // If the pool changes concurrently and the caller gave no etag, the update is merged again. Only the last
+            // attempt's refusal may be recorded, because the caller never sees the others.
+            let last = update.etag.is_some() || merge == MAX_MERGE_ATTEMPTS;
             let mark = mark.clone().map(|mark| RequestMark { retry: mark.retry && last, ..mark });
             let Update { pool, actor, .. } = update.clone();
-            // A whole replacement needs no etag; a masked one must not lose a change made meanwhile.
+            // A full replacement needs no etag. A masked update needs one so that it does not overwrite a concurrent
+            // change.
             let etag = if update.mask.is_empty() && etag != NO_GENERATION { update.etag } else { Some(etag) };
             let command = Command::UpdatePool { pool: pool.clone(), spec: Box::new(spec), etag, actor };
             self.replica.check_level(&command)?;
@@ -145,15 +153,15 @@ impl PoolService {
                 Err(failure) if failure.reason == reasons::ETAG_MISMATCH && !last => merge += 1,
                 Err(failure) => return Err(failure),
                 Ok(done) => {
-                    let revision = saved_at(&done)?;
-                    let pool = Some(self.after(&pool, revision, deadline).await?);
+                    let revision = saved_revision(&done)?;
+                    let pool = Some(self.pool_after_write(&pool, revision, deadline).await?);
                     return Ok(v1::UpdatePoolResponse { header: Some(self.replica.header(revision, false)), pool });
                 }
             }
         }
     }
 
-    /// The pool's settings as they are to be, and the generation that they follow.
+    /// Returns the pool's settings with the update applied, and the generation on which they are based.
     fn merge(
         &self,
         request: &v1::UpdatePoolRequest,
@@ -165,7 +173,8 @@ impl PoolService {
             (found, mark.is_some_and(|mark| state.outcome(&mark.id).is_some()))
         });
         match found {
-            // It was done before: the record answers, whatever the pool is now.
+            // The request has already been applied, so its recorded outcome is returned regardless of the pool's
+            // current state.
             _ if known => Ok((PoolSpec::default(), NO_GENERATION)),
             Some((now, generation)) => Ok((merged(request, &now)?, update.etag.unwrap_or(generation))),
             None if request.validate_only => Err(Refusal::PoolNotFound { pool: update.pool.clone() }.into()),
@@ -173,15 +182,20 @@ impl PoolService {
         }
     }
 
-    /// The answer to an update with `validate_only`.
-    fn preview(&self, update: &Update, spec: &PoolSpec, presented: u64) -> Result<v1::UpdatePoolResponse, Failure> {
-        let mut would = self.pool(&update.pool)?;
-        if presented != would.generation {
-            return Err(Refusal::EtagMismatch { presented, current: would.generation }.into());
+    /// Builds the response to an update with `validate_only`.
+    fn preview_update(
+        &self,
+        update: &Update,
+        spec: &PoolSpec,
+        presented: u64,
+    ) -> Result<v1::UpdatePoolResponse, Failure> {
+        let mut preview = self.pool(&update.pool)?;
+        if presented != preview.generation {
+            return Err(Refusal::EtagMismatch { presented, current: preview.generation }.into());
         }
-        would.spec = Some(spec_out(spec));
+        preview.spec = Some(spec_out(spec));
         let header = self.replica.header(self.replica.node.applied().borrow().revision, false);
-        Ok(v1::UpdatePoolResponse { header: Some(header), pool: Some(would) })
+        Ok(v1::UpdatePoolResponse { header: Some(header), pool: Some(preview) })
     }
 
     async fn delete(
@@ -204,7 +218,7 @@ impl PoolService {
         let size = found.page_size("page_size", request.page_size);
         let query = query_hash(&["pools"]);
         let token = self.replica.pages.token_in(&mut found, &request.page_token, query);
-        read_in(&mut found, request.read.as_ref());
+        validate_read_options(&mut found, request.read.as_ref());
         let size = found.finish(Some(size))?;
         let page = self.replica.page(About::None, token, query, request.read.as_ref(), deadline).await?;
         let caller = access::caller();
@@ -218,8 +232,8 @@ impl PoolService {
             let by_state = counts.by_state.map(|count| u32::try_from(count).unwrap_or(u32::MAX));
             Ok(Some(pool_out(&pool, by_state, u32::try_from(counts.waiting).unwrap_or(u32::MAX))))
         };
-        let (pools, last) = page.collect(Table::Pool, None, size, CHUNK, message).await?;
-        // The key of a pool that the caller may not see must not be in its token.
+        let (pools, last) = page.collect(Table::Pool, None, size, ROWS_PER_SCAN, message).await?;
+        // The page token must not reveal the key of a pool that the caller may not see.
         let shown = pools.last().and_then(|pool| name::pool(&pool.name).ok());
         let last = last.map(|last| shown.map_or(last, |shown| row::pool_key(&shown)));
         let header = Some(self.replica.page_header(&page, request.read.as_ref()));
@@ -231,24 +245,24 @@ impl PoolService {
         request: v1::GetPoolStatsRequest,
         deadline: Instant,
     ) -> Result<v1::GetPoolStatsResponse, Failure> {
-        let pool = pool_in(&request.name, request.read.as_ref())?;
+        let pool = parse_pool_read(&request.name, request.read.as_ref())?;
         let point = self.replica.prepare_read(About::Pool(&pool), request.read.as_ref(), deadline).await?;
-        let (stats, shown) = self.replica.node.read(|state| (stats_of(state, &pool), state.revision()));
+        let (stats, shown) = self.replica.node.read(|state| (pool_stats(state, &pool), state.revision()));
         let mut stats = stats.ok_or_else(|| Refusal::PoolNotFound { pool: pool.clone() })?;
         if request.capacity {
-            super::queue::add_capacity(&self.replica, &pool, &mut stats).await?;
+            super::queue::add_capacity_stats(&self.replica, &pool, &mut stats).await?;
         }
         Ok(v1::GetPoolStatsResponse { header: Some(self.replica.read_header(point, shown)?), stats: Some(stats) })
     }
 }
 
-/// The last hour of a pool.
-async fn minutes(
+/// Returns a pool's per-minute statistics for the last hour.
+async fn list_minutes(
     replica: &Replica,
     request: &v1::ListPoolMinutesRequest,
     deadline: Instant,
 ) -> Result<v1::ListPoolMinutesResponse, Failure> {
-    let pool = pool_in(&request.name, request.read.as_ref())?;
+    let pool = parse_pool_read(&request.name, request.read.as_ref())?;
     let point = replica.prepare_read(About::Pool(&pool), request.read.as_ref(), deadline).await?;
     let (known, shown) = replica.node.read(|state| (state.pool(&pool).is_some(), state.revision()));
     if !known {
@@ -258,33 +272,33 @@ async fn minutes(
     Ok(v1::ListPoolMinutesResponse { header: Some(replica.read_header(point, shown)?), minutes })
 }
 
-/// The revision in which a pool was saved.
-fn saved_at(done: &WriteResult) -> Result<Revision, Failure> {
+/// Returns the revision at which a pool was saved. Fails if the write had any other outcome.
+fn saved_revision(done: &WriteResult) -> Result<Revision, Failure> {
     match &done.outcome {
         Outcome::PoolSaved { .. } => Ok(done.revision),
         other => Err(Failure::unexpected(other)),
     }
 }
 
-/// The pool that a read names.
-fn pool_in(text: &str, read: Option<&v1::ReadOptions>) -> Result<PoolId, Failure> {
+/// Validates the pool name and options of a read request, and returns the pool's id.
+fn parse_pool_read(text: &str, read: Option<&v1::ReadOptions>) -> Result<PoolId, Failure> {
     let mut found = Violations::default();
     let pool = found.take("name", name::pool(text));
-    read_in(&mut found, read);
+    validate_read_options(&mut found, read);
     Ok(found.finish(pool)?)
 }
 
-fn stats_of(state: &remuda_registry::State, pool: &PoolId) -> Option<v1::PoolStats> {
+fn pool_stats(state: &remuda_registry::State, pool: &PoolId) -> Option<v1::PoolStats> {
     state.pool(pool)?;
     let counts = state.pool_counts(pool).unwrap_or_default();
-    let figures = state.statistics(pool).cloned().unwrap_or_default();
+    let statistics = state.statistics(pool).cloned().unwrap_or_default();
     let share = |part: u64, of: u64, none: u32| {
         u32::try_from((part * 1_000).checked_div(of).unwrap_or(u64::from(none))).unwrap_or(u32::MAX)
     };
-    let ended = figures.returns_succeeded + figures.returns_failed;
-    let failed_checks = figures.receipts_unhealthy;
-    let open = figures.returns_begun.saturating_sub(ended);
-    let by_reason = figures.returns_failed_by_reason.iter().map(|(reason, count)| (word(reason), *count));
+    let ended = statistics.returns_succeeded + statistics.returns_failed;
+    let failed_checks = statistics.receipts_unhealthy;
+    let open = statistics.returns_begun.saturating_sub(ended);
+    let by_reason = statistics.returns_failed_by_reason.iter().map(|(reason, count)| (word(reason), *count));
     Some(v1::PoolStats {
         teams: Vec::new(),
         shortages: Vec::new(),
@@ -292,19 +306,19 @@ fn stats_of(state: &remuda_registry::State, pool: &PoolId) -> Option<v1::PoolSta
         pool: name::pool_name(pool),
         workers: Some(counts_out(counts.by_state.map(|count| u32::try_from(count).unwrap_or(u32::MAX)))),
         waiting: u32::try_from(counts.waiting).unwrap_or(u32::MAX),
-        leases: figures.leases,
-        leases_reused: figures.leases_reused,
-        returns_succeeded: figures.returns_succeeded,
-        returns_failed: figures.returns_failed,
+        leases: statistics.leases,
+        leases_reused: statistics.leases_reused,
+        returns_succeeded: statistics.returns_succeeded,
+        returns_failed: statistics.returns_failed,
         returns_open: u32::try_from(open).unwrap_or(u32::MAX),
-        health_passed: figures.receipts_accepted,
+        health_passed: statistics.receipts_accepted,
         health_failed: failed_checks,
-        return_p50: figures.took.permille(500).map(duration),
-        return_p99: figures.took.permille(990).map(duration),
-        return_max: Some(duration(figures.took.max)),
-        return_success_permille: share(figures.returns_succeeded, ended, 1_000),
-        health_pass_permille: share(figures.receipts_accepted, figures.receipts_accepted + failed_checks, 1_000),
-        reuse_permille: share(figures.leases_reused, figures.leases, 0),
+        return_p50: statistics.took.permille(500).map(duration),
+        return_p99: statistics.took.permille(990).map(duration),
+        return_max: Some(duration(statistics.took.max)),
+        return_success_permille: share(statistics.returns_succeeded, ended, 1_000),
+        health_pass_permille: share(statistics.receipts_accepted, statistics.receipts_accepted + failed_checks, 1_000),
+        reuse_permille: share(statistics.leases_reused, statistics.leases, 0),
         returns_failed_by_reason: by_reason.collect(),
     })
 }
@@ -317,9 +331,9 @@ impl v1::pool_service_server::PoolService for PoolService {
         let deadline = Deadline::of(&request, Duration::ZERO);
         let request = request.into_inner();
         let answer = async {
-            let pool = pool_in(&request.name, request.read.as_ref())?;
+            let pool = parse_pool_read(&request.name, request.read.as_ref())?;
             let point = service.replica.prepare_read(About::Pool(&pool), request.read.as_ref(), deadline).await?;
-            let (pool, shown) = service.shown(&pool)?;
+            let (pool, shown) = service.pool_with_revision(&pool)?;
             Ok(v1::GetPoolResponse { header: Some(service.replica.read_header(point, shown)?), pool: Some(pool) })
         };
         service.replica.respond(answer.await)
@@ -347,7 +361,7 @@ impl v1::pool_service_server::PoolService for PoolService {
         list_pool_minutes,
         v1::ListPoolMinutesRequest,
         v1::ListPoolMinutesResponse,
-        |service, request, deadline| minutes(&service.replica, &request, deadline)
+        |service, request, deadline| list_minutes(&service.replica, &request, deadline)
     );
     call!(PoolService, list_job_keys, v1::ListJobKeysRequest, v1::ListJobKeysResponse, |service, request, deadline| {
         job_keys::list(&service.replica, request, deadline)

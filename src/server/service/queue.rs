@@ -1,8 +1,7 @@
-//! Acquires that wait, and what they say of the size of their pool.
+//! Lists waiting acquires, and derives a pool's capacity statistics from them.
 //!
-//! The waiters are those of one revision, read from the rows; which workers could serve them is as in memory.
-//!
-//! Never here: who is served next; the registry decides.
+//! The waiters are read from storage at a single revision. The workers that could serve them come from the current
+//! in-memory state. The registry decides which waiter is served next.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -17,19 +16,20 @@ use remuda_wire::convert::sharing::{idle_hosts_out, shortage_out, teams_out};
 use remuda_wire::name::{self, Parent};
 use remuda_wire::v1;
 
-use super::read_in;
+use super::validate_read_options;
 use crate::failure::Failure;
 use crate::pages::{PageBuilder, key_after, key_range, query_hash};
 use crate::raft::Rows;
 use crate::replica::Replica;
 
-/// Rows read at once.
-const CHUNK: usize = 2_000;
+/// The number of rows read from storage at a time.
+const ROWS_PER_SCAN: usize = 2_000;
 
-/// A page of the waiting acquires. Its position is their number in the whole list, which is the same for all pages.
+/// Returns one page of the waiting acquires. The page token holds an index into the full list, which is the same for
+/// all pages.
 ///
 /// # Errors
-/// POOL_NOT_FOUND and what reads can fail for.
+/// Fails with `POOL_NOT_FOUND`, or with any error of a read.
 pub(super) async fn list(
     replica: &Replica,
     request: &v1::ListWaitersRequest,
@@ -42,7 +42,7 @@ pub(super) async fn list(
     let size = found.page_size("page_size", request.page_size);
     let query = query_hash(&["waiters", &request.pool, &request.job_id]);
     let token = replica.pages.token_in(&mut found, &request.page_token, query);
-    read_in(&mut found, request.read.as_ref());
+    validate_read_options(&mut found, request.read.as_ref());
     let parent = found.finish(parent)?;
     let page = replica.page((&parent).into(), token, query, request.read.as_ref(), deadline).await?;
     if let Parent::Pool(pool) = &parent
@@ -54,21 +54,21 @@ pub(super) async fn list(
     let first = page.after.as_slice().try_into().map_or(0, u64::from_be_bytes);
     let (first, mut begin) = (usize::try_from(first).unwrap_or(usize::MAX), 0);
     let (mut builder, mut whole) = (PageBuilder::new(size, page.after.clone()), true);
-    let waiting = waiting(&page.rows, &parent).await?;
+    let waiting = read_waiters(&page.rows, &parent).await?;
     'pools: for queue in waiting.chunk_by(|(one, _), (next, _)| one.pool == next.pool) {
         let skip = first.saturating_sub(begin).min(queue.len());
         begin += queue.len();
-        let is_meant = |at: &usize| request.job_id.is_empty() || queue[*at].0.job.as_str() == request.job_id;
-        // One more says whether there is another page.
-        let positions: Vec<_> = (skip..queue.len()).filter(is_meant).take(size + 1).collect();
+        let matches_job = |at: &usize| request.job_id.is_empty() || queue[*at].0.job.as_str() == request.job_id;
+        // Take one extra item to find out whether there is another page.
+        let positions: Vec<_> = (skip..queue.len()).filter(matches_job).take(size + 1).collect();
         if positions.is_empty() {
             continue;
         }
         let outlook = replica.node.read(|state| state.outlook(&queue[0].0.pool));
-        for (at, standing) in positions.iter().zip(outlook.standings(queue, positions.iter().copied())) {
+        for (at, status) in positions.iter().zip(outlook.standings(queue, positions.iter().copied())) {
             let (waiter, count) = &queue[*at];
             let fits = outlook.fitting.get(&waiter.key);
-            let message = replica.node.read(|state| waiter_out(state, (waiter, *count), &standing, fits));
+            let message = replica.node.read(|state| waiter_out(state, (waiter, *count), &status, fits));
             let position = begin - queue.len() + at + 1;
             whole = builder.add((position as u64).to_be_bytes().to_vec(), Some(message));
             if !whole {
@@ -81,8 +81,8 @@ pub(super) async fn list(
     Ok(v1::ListWaitersResponse { header, waiters, next_page_token: replica.pages.next_token(&page, last) })
 }
 
-/// All rows of a table, as `decode` has them.
-async fn read<T>(
+/// Reads all rows of `table` and decodes each with `decode`.
+async fn read_table<T>(
     rows: &Rows,
     table: Table,
     decode: impl Fn(&[u8], &[u8]) -> Result<T, RowError>,
@@ -90,7 +90,7 @@ async fn read<T>(
     let (mut next, until) = key_range(table, None);
     let mut found = Vec::new();
     loop {
-        let chunk = rows.scan(next, until.clone(), CHUNK).await.map_err(Failure::unreadable)?;
+        let chunk = rows.scan(next, until.clone(), ROWS_PER_SCAN).await.map_err(Failure::unreadable)?;
         let Some((last, _)) = chunk.last() else { return Ok(found) };
         next = key_after(Vec::new(), last.clone());
         for (key, value) in &chunk {
@@ -99,12 +99,17 @@ async fn read<T>(
     }
 }
 
-/// Adds to a pool's figures what each team has and had, how many workers are missing, and which hosts could go.
+/// Adds capacity data to a pool's statistics: each team's current and past usage, the number of missing workers, and
+/// the idle hosts that could be removed.
 ///
 /// # Errors
-/// What reads can fail for.
-pub(super) async fn add_capacity(replica: &Replica, pool: &PoolId, stats: &mut v1::PoolStats) -> Result<(), Failure> {
-    let queue = waiting(&replica.node.rows().await?, &Parent::Pool(pool.clone())).await?;
+/// Fails with any error of a read.
+pub(super) async fn add_capacity_stats(
+    replica: &Replica,
+    pool: &PoolId,
+    stats: &mut v1::PoolStats,
+) -> Result<(), Failure> {
+    let queue = read_waiters(&replica.node.rows().await?, &Parent::Pool(pool.clone())).await?;
     let node = &replica.node;
     let (outlook, mut teams, hosts, now) =
         node.read(|state| (state.outlook(pool), state.teams_of(pool), state.idle_hosts(pool), node.log_time(state)));
@@ -115,12 +120,13 @@ pub(super) async fn add_capacity(replica: &Replica, pool: &PoolId, stats: &mut v
     Ok(())
 }
 
-/// All waiters of a pool or of all, pool by pool in the order of their places.
-async fn waiting(rows: &Rows, parent: &Parent) -> Result<Vec<Wanting>, Failure> {
-    let mut found = read(rows, Table::Waiter, |_, value| row::decode_waiter(value)).await?;
+/// Reads the waiters of one pool or of all pools, sorted by pool and then by queue position.
+async fn read_waiters(rows: &Rows, parent: &Parent) -> Result<Vec<Wanting>, Failure> {
+    let mut found = read_table(rows, Table::Waiter, |_, value| row::decode_waiter(value)).await?;
     found.retain(|waiter| !matches!(parent, Parent::Pool(pool) if *pool != waiter.pool));
     found.sort_by(|a, b| (&a.pool, a.rank, a.id).cmp(&(&b.pool, b.rank, b.id)));
-    let counts: BTreeMap<WaiterId, u32> = read(rows, Table::Count, row::decode_count).await?.into_iter().collect();
+    let counts: BTreeMap<WaiterId, u32> =
+        read_table(rows, Table::Count, row::decode_count).await?.into_iter().collect();
     let wanting = found.into_iter().map(|waiter| {
         let count = counts.get(&waiter.id).copied().unwrap_or(1);
         (waiter, count)

@@ -1,4 +1,4 @@
-//! Returns, read from the rows: one, with a wait for its end if asked for, and lists.
+//! Reads returns from storage, either as a list or singly. A single read can wait for the return to end.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -13,7 +13,7 @@ use remuda_wire::convert::returns::{ReturnParts, return_out};
 use remuda_wire::name::{self, Parent};
 use remuda_wire::{reasons, v1};
 
-use super::read_in;
+use super::validate_read_options;
 use crate::access::{self, About};
 use crate::failure::Failure;
 use crate::hub::{Inbox, Key};
@@ -21,26 +21,26 @@ use crate::pages::{PageBuilder, key_after, key_range, query_hash};
 use crate::raft::Rows;
 use crate::replica::Replica;
 
-/// Bounds of calls about returns.
+/// Limits for calls that read returns.
 mod limits {
     use std::time::Duration;
 
-    /// Longest wait for a return's end.
-    pub(super) const WAIT: Duration = Duration::from_secs(600);
-    /// A waiting call answers this much before its deadline.
-    pub(super) const MARGIN: Duration = Duration::from_millis(20);
-    /// How often a waiting call checks its contact with the leader.
-    pub(super) const CHECK_EVERY: Duration = Duration::from_millis(250);
-    /// Rows read at once.
-    pub(super) const CHUNK: usize = 2_000;
-    /// Runs of one return: attempts and replacements.
-    pub(super) const RUNS: usize = 2_000;
+    /// The longest time that a call may wait for a return to end.
+    pub(super) const MAX_WAIT: Duration = Duration::from_secs(600);
+    /// How long before its deadline a waiting call responds.
+    pub(super) const DEADLINE_MARGIN: Duration = Duration::from_millis(20);
+    /// The interval at which a waiting call checks that this replica is in contact with the leader.
+    pub(super) const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+    /// The number of rows read from storage at a time.
+    pub(super) const ROWS_PER_SCAN: usize = 2_000;
+    /// The maximum number of cleaning runs read for one return, including retries and replacements.
+    pub(super) const MAX_RUNS_PER_RETURN: usize = 2_000;
 }
 
-/// One return; with `wait`, once it has ended or the wait is over.
+/// Reads one return. If `wait` is set, first waits up to that long for the return to end.
 ///
 /// # Errors
-/// RETURN_NOT_FOUND and what reads can fail for.
+/// Fails with `RETURN_NOT_FOUND`, or with any error of a read.
 pub async fn get(
     replica: &Replica,
     request: v1::GetReturnRequest,
@@ -50,15 +50,15 @@ pub async fn get(
     let named = found.take("name", name::return_(&request.name));
     let wait =
         found.duration("wait", request.wait.as_ref()).map_or(Duration::ZERO, |wait| Duration::from_millis(wait.0));
-    found.require(wait <= limits::WAIT, "wait", "must be at most ten minutes");
-    read_in(&mut found, request.read.as_ref());
+    found.require(wait <= limits::MAX_WAIT, "wait", "must be at most ten minutes");
+    validate_read_options(&mut found, request.read.as_ref());
     let (worker, token) = found.finish(named)?;
-    let until = (Instant::now() + wait).min(deadline.checked_sub(limits::MARGIN).unwrap_or(deadline));
+    let until = (Instant::now() + wait).min(deadline.checked_sub(limits::DEADLINE_MARGIN).unwrap_or(deadline));
     let inbox = replica.hub.inbox(vec![Key::Worker(worker.clone())]);
     let point = replica.prepare_read(About::Worker(&worker), request.read.as_ref(), deadline).await?;
     loop {
         let rows = replica.node.rows().await?;
-        let (ret, shown) = read(replica, &rows, &worker, token).await?;
+        let (ret, shown) = read_return(replica, &rows, &worker, token).await?;
         let over = ret.ended_revision > 0 || Instant::now() >= until;
         if over {
             return Ok(v1::GetReturnResponse { header: Some(replica.read_header(point, shown)?), ret: Some(ret) });
@@ -67,7 +67,7 @@ pub async fn get(
     }
 }
 
-/// Waits until an event has taken the worker out of the return, or the time is over.
+/// Waits until the return `token` of `worker` has ended, or until the time `until`.
 async fn wait_for_end(
     replica: &Replica,
     inbox: &Inbox,
@@ -78,12 +78,12 @@ async fn wait_for_end(
     loop {
         replica.check_contact()?;
         tokio::select! {
-            // Inboxes are woken after the rows are written, so the next read has the event.
+            // Inboxes are woken after the rows are written, so the next read sees the change.
             _ = inbox.next() => {}
             () = replica.closing.cancelled() => return Err(Failure::stopping()),
-            () = tokio::time::sleep_until((Instant::now() + limits::CHECK_EVERY).min(until).into()) => {}
+            () = tokio::time::sleep_until((Instant::now() + limits::LEADER_CHECK_INTERVAL).min(until).into()) => {}
         }
-        // The account may have ended since.
+        // The account may have been removed or expired during the wait.
         access::check(&replica.node, About::Worker(worker))?;
         let open = replica.node.read(|state| {
             let cleaning = state.worker(worker).and_then(|worker| worker.cleaning());
@@ -95,10 +95,10 @@ async fn wait_for_end(
     }
 }
 
-/// Returns below a parent, newest first.
+/// Lists the returns of a worker, a pool or all pools, newest first.
 ///
 /// # Errors
-/// What reads can fail for.
+/// Fails with any error of a read.
 pub async fn list(
     replica: &Replica,
     request: v1::ListReturnsRequest,
@@ -109,19 +109,19 @@ pub async fn list(
     let size = found.page_size("page_size", request.page_size);
     let query = query_hash(&["returns", &request.parent]);
     let token = replica.pages.token_in(&mut found, &request.page_token, query);
-    read_in(&mut found, request.read.as_ref());
+    validate_read_options(&mut found, request.read.as_ref());
     let parent = found.finish(parent)?;
     let page = replica.page((&parent).into(), token, query, request.read.as_ref(), deadline).await?;
     let before = page.after.as_slice().try_into().map_or(u64::MAX, u64::from_be_bytes);
     let mut builder = PageBuilder::new(size, page.after.clone());
     let mut whole = true;
-    // One more says whether there is another page.
-    for (token, key) in newest(&page.rows, &parent, before, size + 1).await? {
+    // Read one extra item to find out whether there is another page.
+    for (token, key) in newest_return_keys(&page.rows, &parent, before, size + 1).await? {
         let value = page.rows.get(key).await.map_err(Failure::unreadable)?;
         let message = match value {
             Some(value) => {
                 let row = row::decode_return(&value).map_err(Failure::unreadable)?;
-                Some(message(replica, &page.rows, &row).await?.0)
+                Some(return_to_proto(replica, &page.rows, &row).await?.0)
             }
             None => None,
         };
@@ -135,9 +135,11 @@ pub async fn list(
     Ok(v1::ListReturnsResponse { header, returns, next_page_token: replica.pages.next_token(&page, last) })
 }
 
-/// The keys of the `count` newest returns with a token below `before`, newest first: tokens grow with time. The rows lie by
-/// worker, so all are looked at; no more than the page wants is kept of them.
-pub(super) async fn newest(
+/// Returns the tokens and row keys of the `count` newest returns whose token is below `before`, newest first.
+///
+/// Tokens increase over time, but the rows are sorted by worker. All rows are therefore scanned, and only `count` of
+/// them are kept in memory.
+pub(super) async fn newest_return_keys(
     rows: &Rows,
     parent: &Parent,
     before: u64,
@@ -148,11 +150,11 @@ pub(super) async fn newest(
         Parent::Pool(pool) => key_range(Table::Return, Some(row::return_prefix(pool))),
         Parent::Worker(worker) => (row::return_key(worker, Token(0)), row::return_key(worker, Token(u64::MAX))),
     };
-    let mut newest = NewestReturns::of(count);
+    let mut newest = NewestReturns::new(count);
     let mut next = from;
     loop {
-        let chunk = rows.scan(next, until.clone(), limits::CHUNK).await.map_err(Failure::unreadable)?;
-        let last = chunk.len() < limits::CHUNK;
+        let chunk = rows.scan(next, until.clone(), limits::ROWS_PER_SCAN).await.map_err(Failure::unreadable)?;
+        let last = chunk.len() < limits::ROWS_PER_SCAN;
         next = chunk.last().map_or_else(Vec::new, |(key, _)| key_after(Vec::new(), key.clone()));
         for (key, _) in chunk {
             let token = key.last_chunk::<8>().map_or(0, |bytes| u64::from_be_bytes(*bytes));
@@ -161,20 +163,20 @@ pub(super) async fn newest(
             }
         }
         if last {
-            return Ok(newest.sorted());
+            return Ok(newest.into_newest_first());
         }
     }
 }
 
-/// The so many largest of what is added.
+/// Keeps the `count` returns with the highest tokens among those added.
 struct NewestReturns {
     count: usize,
-    /// The smallest of them on top.
+    /// A min-heap of tokens and row keys, so that the oldest return is on top.
     kept: BinaryHeap<Reverse<(u64, Vec<u8>)>>,
 }
 
 impl NewestReturns {
-    fn of(count: usize) -> Self {
+    fn new(count: usize) -> Self {
         Self { count, kept: BinaryHeap::with_capacity(count + 1) }
     }
 
@@ -189,14 +191,14 @@ impl NewestReturns {
         }
     }
 
-    /// Largest first.
-    fn sorted(self) -> Vec<(u64, Vec<u8>)> {
+    /// Returns the kept tokens and keys, newest first.
+    fn into_newest_first(self) -> Vec<(u64, Vec<u8>)> {
         self.kept.into_sorted_vec().into_iter().map(|Reverse(kept)| kept).collect()
     }
 }
 
-/// A return, and the revision of what is shown of it.
-async fn read(
+/// Reads one return, along with the revision that the result reflects.
+async fn read_return(
     replica: &Replica,
     rows: &Rows,
     worker: &WorkerId,
@@ -212,13 +214,13 @@ async fn read(
         return Err(failure.about("remuda.v1.Return", name::return_name(worker, token)));
     };
     let row = row::decode_return(&value).map_err(Failure::unreadable)?;
-    message(replica, rows, &row).await
+    return_to_proto(replica, rows, &row).await
 }
 
-async fn message(replica: &Replica, rows: &Rows, row: &ReturnRow) -> Result<(v1::Return, Revision), Failure> {
+async fn return_to_proto(replica: &Replica, rows: &Rows, row: &ReturnRow) -> Result<(v1::Return, Revision), Failure> {
     let from = row::run_prefix(&row.worker, row.return_id);
     let until = row::run_prefix(&row.worker, Token(row.return_id.0 + 1));
-    let found = rows.scan(from, until, limits::RUNS).await.map_err(Failure::unreadable)?;
+    let found = rows.scan(from, until, limits::MAX_RUNS_PER_RETURN).await.map_err(Failure::unreadable)?;
     let runs = found.iter().map(|(_, value)| row::decode_run(value)).collect::<Result<Vec<RunRow>, _>>();
     let runs = runs.map_err(Failure::unreadable)?;
     let mut open: Option<Cleaning> = None;
@@ -228,20 +230,21 @@ async fn message(replica: &Replica, rows: &Rows, row: &ReturnRow) -> Result<(v1:
         None => {
             let (cleaning, revision) = replica.node.read(|state| {
                 let cleaning = state.worker(&row.worker).and_then(|worker| worker.cleaning());
-                // Memory is ahead of the rows: the worker may be in another return by now.
+                // The in-memory state is ahead of the rows, so the worker may already be in a later return.
                 (cleaning.filter(|cleaning| cleaning.return_id == row.return_id).cloned(), state.revision())
             });
             shown = if cleaning.is_some() { shown.max(revision) } else { shown };
             open = cleaning;
         }
-        Some(end) => admitted = admission(rows, &row.worker, end.ended.revision).await?,
+        Some(end) => admitted = find_admission(rows, &row.worker, end.ended.revision).await?,
     }
     let now = replica.node.read(|state| replica.node.log_time(state));
     Ok((return_out(ReturnParts { row, runs: &runs, open: open.as_ref(), admitted, now }), shown))
 }
 
-/// When the worker became Available in the entry that ended its return.
-async fn admission(rows: &Rows, worker: &WorkerId, ended: Revision) -> Result<Option<(Revision, u64)>, Failure> {
+/// Returns the revision and term of the entry `ended` if that entry, which ended the return, also made the worker
+/// Available.
+async fn find_admission(rows: &Rows, worker: &WorkerId, ended: Revision) -> Result<Option<(Revision, u64)>, Failure> {
     let Some(value) = rows.get(row::events_key(ended)).await.map_err(Failure::unreadable)? else { return Ok(None) };
     for event in row::decode_events(&value).map_err(Failure::unreadable)? {
         if let Fact::Worker(moved) = &event.fact
@@ -260,19 +263,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_are_those_that_sorting_all_would_give() {
-        // A multiplicative hash scatters the tokens; a few stand twice, under two workers.
+    fn newest_returns_match_a_full_sort() {
+        // A multiplicative hash scatters the tokens. A few occur twice, with different keys.
         let tokens = (0..500_u64).map(|n| n.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 55);
         let all: Vec<(u64, Vec<u8>)> =
             tokens.zip(0_u16..).map(|(token, n)| (token, n.to_be_bytes().to_vec())).collect();
         let mut sorted = all.clone();
         sorted.sort_unstable_by(|a, b| b.cmp(a));
-        assert!(sorted.windows(2).any(|pair| pair[0].0 == pair[1].0), "no token stands twice");
+        assert!(sorted.windows(2).any(|pair| pair[0].0 == pair[1].0), "the input must contain a duplicate token");
         for count in [0, 1, 2, 101, 499, 500, 1_000] {
-            let mut newest = NewestReturns::of(count);
+            let mut newest = NewestReturns::new(count);
             all.iter().cloned().for_each(|(token, key)| newest.add(token, key));
             assert!(newest.kept.len() <= count, "{count}");
-            assert_eq!(newest.sorted(), sorted[..count.min(500)], "{count}");
+            assert_eq!(newest.into_newest_first(), sorted[..count.min(500)], "{count}");
         }
     }
 }

@@ -1,9 +1,8 @@
-//! The end of an upgrade: the feature level is raised once every replica knows the next one.
+//! Finishes an upgrade by raising the cluster's feature level once every replica supports the new one.
 //!
-//! Until then each replica can go back to the earlier release. Afterwards that release stops before the entry that raises
-//! the level, since it would apply later ones in another way.
-//!
-//! Never here: the level of a new cluster; its first leader sets it.
+//! Until then, any replica can be rolled back to the earlier release. Afterwards, the earlier release stops at the
+//! entry that raises the level, because it would apply later entries differently. The level of a new cluster is set by
+//! its first leader instead.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -16,10 +15,11 @@ use crate::access::About;
 use crate::failure::Failure;
 use crate::replica::Replica;
 
-/// Raises the cluster's feature level to the highest that any member knows. Members in `without` may be silent.
+/// Raises the cluster's feature level to the highest that any member supports. The members in `without` may be
+/// unreachable.
 ///
 /// # Errors
-/// MEMBER_TOO_OLD, and what reads and writes can fail for.
+/// Fails with `MEMBER_TOO_OLD`, or with any error of a read or write.
 pub(super) async fn finish(
     replica: &Replica,
     without: &[u64],
@@ -30,30 +30,35 @@ pub(super) async fn finish(
     let (level, mut revision) = replica.node.read(|state| (state.feature_level(), state.revision()));
     let newest = levels.values().flatten().copied().max().unwrap_or(FEATURE_LEVEL);
     if level < newest {
-        judge(&levels, newest, without)?;
-        revision = raise(replica, deadline).await?;
+        check_members_support_level(&levels, newest, without)?;
+        revision = raise_feature_level(replica, deadline).await?;
     }
     Ok(v1::FinishUpgradeResponse { header: Some(replica.header(revision, false)), feature_level: newest })
 }
 
-/// Raises it to the highest that this build knows: no other member knows a higher one.
-async fn raise(replica: &Replica, deadline: Instant) -> Result<Revision, Failure> {
+/// Raises the feature level to the highest that this build supports. The caller has checked that no member supports a
+/// higher one.
+async fn raise_feature_level(replica: &Replica, deadline: Instant) -> Result<Revision, Failure> {
     let command = Command::RaiseFeatureLevel { level: FEATURE_LEVEL };
     match replica.propose(Request::unmarked(command), deadline).await {
         Ok(written) => Ok(written.revision),
-        // Another call has raised it meanwhile.
+        // A concurrent call has already raised the level.
         Err(Failure { reason, revision: Some(revision), .. }) if reason == reasons::FEATURE_LEVEL => Ok(revision),
         Err(failure) => Err(failure),
     }
 }
 
-/// Refuses if a member, this one included, may not know the newest level. Nothing excuses one that runs an earlier release: it
-/// would stop.
-fn judge(levels: &BTreeMap<ReplicaId, Result<u32, String>>, newest: u32, without: &[u64]) -> Result<(), Failure> {
+/// Fails if any member, including this one, may not support the level `newest`. Listing a member in `without` does not
+/// help if it runs an earlier release, because it would stop.
+fn check_members_support_level(
+    levels: &BTreeMap<ReplicaId, Result<u32, String>>,
+    newest: u32,
+    without: &[u64],
+) -> Result<(), Failure> {
     let problem = |(id, level): (&ReplicaId, &Result<u32, String>)| match level {
         Ok(level) if *level >= newest => None,
         Ok(level) => {
-            Some((*id, format!("replica {id} runs an earlier release, which knows feature level {level} only")))
+            Some((*id, format!("replica {id} runs an earlier release, which supports only feature level {level}")))
         }
         Err(_) if without.contains(&id.0) => None,
         Err(reason) => Some((*id, format!("replica {id} does not answer: {reason}"))),
@@ -72,17 +77,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_member_must_know_the_level_unless_it_is_gone() {
-        let judged = |second: Result<u32, &str>, without: &[u64]| {
+    fn every_member_must_support_the_level_unless_unreachable_and_excluded() {
+        let check = |second: Result<u32, &str>, without: &[u64]| {
             let levels = [(1, Ok(7)), (2, second.map_err(str::to_owned)), (3, Ok(7))];
             let levels = levels.map(|(id, level)| (ReplicaId(id), level)).into();
-            judge(&levels, 7, without).map_err(|failure| failure.message)
+            check_members_support_level(&levels, 7, without).map_err(|failure| failure.message)
         };
-        assert_eq!(judged(Ok(7), &[]), Ok(()));
-        assert_eq!(judged(Err("refused"), &[2]), Ok(()));
-        let silent = judged(Err("refused"), &[1]).unwrap_err();
+        assert_eq!(check(Ok(7), &[]), Ok(()));
+        assert_eq!(check(Err("refused"), &[2]), Ok(()));
+        let silent = check(Err("refused"), &[1]).unwrap_err();
         assert!(silent.contains("replica 2 does not answer: refused"), "{silent}");
-        let old = judged(Ok(6), &[2]).unwrap_err();
+        let old = check(Ok(6), &[2]).unwrap_err();
         assert!(old.contains("replica 2 runs an earlier release"), "{old}");
     }
 }

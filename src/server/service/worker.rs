@@ -1,4 +1,4 @@
-//! WorkerService.
+//! Implements the gRPC `WorkerService`, which reads workers and applies operator actions to them.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ use tonic::Response;
 
 use super::call::call;
 use super::middleware::Deadline;
-use super::{history, read_in};
+use super::{history, validate_read_options};
 use crate::access::About;
 use crate::failure::Failure;
 use crate::method::method;
@@ -23,16 +23,16 @@ use crate::pages::query_hash;
 use crate::replica::Replica;
 use crate::worker_list::{self, WorkerList};
 
-/// The message that a read mask is about.
-const WORKER: &str = "remuda.v1.Worker";
+/// The name of the protobuf message to which read masks apply.
+const WORKER_MESSAGE_NAME: &str = "remuda.v1.Worker";
 
-/// Workers, and the operations on them.
+/// The gRPC service for workers and operator actions.
 pub struct WorkerService {
     replica: Arc<Replica>,
 }
 
 impl WorkerService {
-    /// The service of a replica.
+    /// Creates the service for `replica`.
     pub fn new(replica: Arc<Replica>) -> Self {
         Self { replica }
     }
@@ -40,7 +40,7 @@ impl WorkerService {
     async fn get(&self, request: v1::GetWorkerRequest, deadline: Instant) -> Result<v1::GetWorkerResponse, Failure> {
         let mut found = Violations::default();
         let worker = found.take("name", name::worker(&request.name));
-        read_in(&mut found, request.read.as_ref());
+        validate_read_options(&mut found, request.read.as_ref());
         let worker = found.finish(worker)?;
         let point = self.replica.prepare_read(About::Worker(&worker), request.read.as_ref(), deadline).await?;
         let found = worker_list::get(&self.replica.node, &worker).await?;
@@ -61,32 +61,32 @@ impl WorkerService {
         let states = states_in(&mut found, "states", &request.states);
         let size = found.page_size("page_size", request.page_size);
         let paths = request.read_mask.map(|mask| mask.paths).unwrap_or_default();
-        for path in paths.iter().filter(|path| !is_path(WORKER, path)) {
-            found.add("read_mask", format!("{path:?} is no field of a worker"));
+        for path in paths.iter().filter(|path| !is_path(WORKER_MESSAGE_NAME, path)) {
+            found.add("read_mask", format!("{path:?} is not a field of a worker"));
         }
         let query_text = format!("{states:?} {paths:?}");
         let query = query_hash(&["workers", &request.parent, &request.selector, &query_text]);
         let token = self.replica.pages.token_in(&mut found, &request.page_token, query);
-        read_in(&mut found, request.read.as_ref());
+        validate_read_options(&mut found, request.read.as_ref());
         let (parent, selector) = found.finish(parent.zip(selector))?;
         let page = self.replica.page((&parent).into(), token, query, request.read.as_ref(), deadline).await?;
         let node = &self.replica.node;
-        // An unknown pool is a mistake of the caller, not an empty list.
+        // Report an unknown pool as an error rather than as an empty list.
         if let name::Parent::Pool(pool) = &parent
             && page.after.is_empty()
             && node.read(|state| state.pool(pool).is_none())
         {
             return Err(Refusal::PoolNotFound { pool: pool.clone() }.into());
         }
-        let mask = ReadMask::new(WORKER, paths.iter().map(String::as_str));
+        let mask = ReadMask::new(WORKER_MESSAGE_NAME, paths.iter().map(String::as_str));
         let list = WorkerList { node, parent: &parent, selector: &selector, states: &states, mask: &mask };
         let (workers, last) = list.page(&page.rows, page.after.clone(), size).await?;
         let header = Some(self.replica.page_header(&page, request.read.as_ref()));
         Ok(v1::ListWorkersResponse { header, workers, next_page_token: self.replica.pages.next_token(&page, last) })
     }
 
-    /// Proposes an operation. Returns its revision, and the worker after it.
-    async fn operate(
+    /// Proposes an operator action. Returns its revision and the updated worker.
+    async fn propose_operation(
         &self,
         method: &'static str,
         command: Result<Command, Violations>,
@@ -113,7 +113,7 @@ impl WorkerService {
     }
 }
 
-/// The method of an operation. It answers with the worker as it is now.
+/// Defines the gRPC method for an operator action. The method responds with the updated worker.
 macro_rules! operation {
     ($method:ident, $name:literal, $request:ident, $response:ident, $operation:expr) => {
         method!(WorkerService, $method, v1::$request, v1::$response, |service, request| {
@@ -122,7 +122,7 @@ macro_rules! operation {
             let operation: fn(&v1::$request) -> Operation = $operation;
             let v1::$request { name, actor, reason, etag, .. } = &request;
             let command = operate_in(OperatorRequest { name, actor, reason, etag }, operation(&request));
-            let answer = service.operate($name, command, request.request.as_ref(), deadline).await;
+            let answer = service.propose_operation($name, command, request.request.as_ref(), deadline).await;
             let (revision, worker) = answer.map_err(|failure| service.replica.status(failure))?;
             let header = Some(service.replica.header(revision, false));
             Ok(Response::new(v1::$response { header, worker: Some(worker) }))
@@ -156,7 +156,8 @@ impl v1::worker_service_server::WorkerService for WorkerService {
     method!(WorkerService, drain_worker, v1::DrainWorkerRequest, v1::DrainWorkerResponse, |service, request| {
         let deadline = Deadline::of(&request, Duration::ZERO);
         let request = request.into_inner();
-        let answer = service.operate("DrainWorker", drain_in(&request), request.request.as_ref(), deadline).await;
+        let answer =
+            service.propose_operation("DrainWorker", drain_in(&request), request.request.as_ref(), deadline).await;
         let (revision, worker) = answer.map_err(|failure| service.replica.status(failure))?;
         let header = Some(service.replica.header(revision, false));
         Ok(Response::new(v1::DrainWorkerResponse { header, worker: Some(worker) }))

@@ -1,18 +1,18 @@
-//! The stream of WatchEvents: a cursor over initial workers, rows and ring.
+//! The `WatchEvents` stream. It is a cursor that moves through the initial workers, the stored events and the hub's
+//! ring buffer.
 //!
 //! ```text
-//!   [send_initial: workers of one revision] ──> [rows: what left the ring] ──> [ring] <──> wait for the head
+//!   [send_initial: workers at one revision] ──> [rows: older events] ──> [ring] <──> wait for the head
 //! ```
 //!
-//! REVISION_COMPACTED is for events that neither has: the ring may keep events whose rows are trimmed.
+//! The ring may still hold events whose rows have been trimmed, so `REVISION_COMPACTED` is returned only if neither has
+//! them.
 //!
-//! Invariants
-//! * Revisions never go back, a revision's events are sent one after another, and none between two that were sent is
-//!   skipped. Only the last message of a revision, and none beyond `until`, carries a token.
-//! * Whether a watcher gets an event depends on the event alone, so a resumed stream shows what a live one did.
-//! * A point that is no longer kept ends the stream with REVISION_COMPACTED.
-//!
-//! Never here: reading requests (the service does), writing to the transport (it pulls).
+//! # Invariants
+//! * Revisions never decrease, a revision's events are sent consecutively, and no revision between two sent ones is
+//!   skipped. Only the last message of a revision carries a resume token, and no token points beyond `until`.
+//! * Whether a watcher receives an event depends only on the event, so a resumed stream shows the same as a live one.
+//! * If the next revision is no longer retained, the stream ends with `REVISION_COMPACTED`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -29,63 +29,63 @@ use super::resume;
 use crate::access::{self, About};
 use crate::failure::Failure;
 use crate::hub::{Batch, RecentEvents};
-use crate::portion::{BYTES_MAX, Portion};
+use crate::portion::{MAX_RESPONSE_BYTES, MessageBudget};
 use crate::raft::Rows;
 use crate::replica::Replica;
 use crate::worker_list::WorkerList;
 
-/// Bounds of streams.
+/// Limits for event streams.
 mod limits {
     use std::time::Duration;
 
-    /// Batches taken from the ring at once.
-    pub(super) const BATCHES: usize = 256;
-    /// Revisions read from rows at once: each may have thousands of events.
-    pub(super) const REVISIONS: usize = 64;
-    /// Workers in one initial message.
-    pub(super) const INITIAL: usize = 200;
-    /// How often a waiting stream checks its contact with the leader.
-    pub(super) const CHECK_EVERY: Duration = Duration::from_millis(250);
+    /// The maximum number of batches read from the ring buffer at a time.
+    pub(super) const BATCHES_PER_READ: usize = 256;
+    /// The number of revisions read from storage at a time. Each may have thousands of events.
+    pub(super) const REVISIONS_PER_SCAN: usize = 64;
+    /// The maximum number of workers in one initial message.
+    pub(super) const INITIAL_WORKERS_PER_MESSAGE: usize = 200;
+    /// The interval at which an idle stream checks that this replica is in contact with the leader.
+    pub(super) const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 }
 
-/// Which events a watcher gets, and how.
+/// The filters and options of an event stream.
 #[derive(Debug, Clone)]
 pub struct WatchOptions {
-    /// Only events below it.
+    /// The pool or worker to which the stream is restricted.
     pub parent: Parent,
-    /// Only workers whose labels match.
+    /// The selector that a worker's labels must match.
     pub selector: Selector,
-    /// The first revision.
+    /// The first revision to send.
     pub next: Revision,
-    /// Begin with all workers as they are.
+    /// Whether to start by sending the current state of all matching workers.
     pub initial: bool,
-    /// A bookmark after this long without an event.
+    /// How long the stream may be idle before it sends a bookmark.
     pub progress: Duration,
-    /// End at this revision.
+    /// The last revision to send, or `None` to continue indefinitely.
     pub until: Option<Revision>,
 }
 
-/// One event stream.
+/// The stream of events for one watcher.
 pub struct EventStream {
     replica: Arc<Replica>,
     options: WatchOptions,
     initial: Option<(Rows, Vec<u8>)>,
     rows: Option<Rows>,
     ready: VecDeque<v1::WatchEventsResponse>,
-    /// The last revision that was read.
-    passed: Revision,
-    /// The last revision that a message had.
+    /// The last revision that has been read.
+    last_read: Revision,
+    /// The last revision that has been sent completely.
     sent: Revision,
     last_message: Instant,
     live: bool,
-    over: bool,
+    finished: bool,
 }
 
 impl EventStream {
-    /// A stream with these options.
+    /// Opens a stream with the given options.
     ///
     /// # Errors
-    /// Where the rows cannot be read.
+    /// Fails if the stored rows cannot be read.
     pub async fn open(replica: Arc<Replica>, mut options: WatchOptions) -> Result<Self, Failure> {
         let mut initial = None;
         if options.initial {
@@ -93,20 +93,20 @@ impl EventStream {
             options.next = Revision(rows.revision().0 + 1);
             initial = Some((rows, Vec::new()));
         }
-        let passed = Revision(options.next.0.saturating_sub(1));
+        let last_read = Revision(options.next.0.saturating_sub(1));
         let (rows, ready) = (None, VecDeque::new());
-        let (last_message, live, over) = (Instant::now(), false, false);
-        Ok(Self { replica, options, initial, rows, ready, passed, sent: passed, last_message, live, over })
+        let (last_message, live, finished) = (Instant::now(), false, false);
+        Ok(Self { replica, options, initial, rows, ready, last_read, sent: last_read, last_message, live, finished })
     }
 
-    /// The next message; `None` at the end.
+    /// Returns the next message, or `None` once the stream has ended.
     pub async fn next(&mut self) -> Option<Result<v1::WatchEventsResponse, Failure>> {
-        if self.over {
+        if self.finished {
             return None;
         }
-        let step = self.step().await;
-        // The account may have ended since the watch began.
-        match step.and_then(|message| access::check(&self.replica.node, About::None).map(|()| message)) {
+        let result = self.wait_for_message().await;
+        // The account may have been removed or expired since the watch began.
+        match result.and_then(|message| access::check(&self.replica.node, About::None).map(|()| message)) {
             Ok(Some(message)) => {
                 self.last_message = Instant::now();
                 if !message.more {
@@ -115,17 +115,17 @@ impl EventStream {
                 Some(Ok(message))
             }
             Ok(None) => {
-                self.over = true;
+                self.finished = true;
                 None
             }
             Err(failure) => {
-                self.over = true;
+                self.finished = true;
                 Some(Err(failure.with("last_revision", self.sent)))
             }
         }
     }
 
-    async fn step(&mut self) -> Result<Option<v1::WatchEventsResponse>, Failure> {
+    async fn wait_for_message(&mut self) -> Result<Option<v1::WatchEventsResponse>, Failure> {
         if let Some((rows, after)) = self.initial.take() {
             return self.initial_page(rows, after).await.map(Some);
         }
@@ -135,11 +135,11 @@ impl EventStream {
                 return Ok(Some(message));
             }
             self.replica.check_contact()?;
-            if self.options.until.is_some_and(|until| self.passed >= until) {
-                self.over = true;
+            if self.options.until.is_some_and(|until| self.last_read >= until) {
+                self.finished = true;
                 return Ok(Some(self.bookmark()));
             }
-            if self.take_more().await? {
+            if self.read_more().await? {
                 continue;
             }
             let wait = self.options.progress.saturating_sub(self.last_message.elapsed());
@@ -147,10 +147,10 @@ impl EventStream {
                 return Ok(Some(self.bookmark()));
             }
             let _ = head.borrow_and_update();
-            if self.replica.hub.head() > self.passed {
+            if self.replica.hub.head() > self.last_read {
                 continue;
             }
-            let changed = tokio::time::timeout(wait.min(limits::CHECK_EVERY), head.changed());
+            let changed = tokio::time::timeout(wait.min(limits::LEADER_CHECK_INTERVAL), head.changed());
             tokio::select! {
                 _ = changed => {}
                 () = self.replica.closing.cancelled() => return Err(Failure::stopping()),
@@ -158,77 +158,84 @@ impl EventStream {
         }
     }
 
-    /// Takes what lies after `passed`, from ring or rows. False where there is nothing.
-    async fn take_more(&mut self) -> Result<bool, Failure> {
-        let next = Revision(self.passed.0 + 1);
+    /// Reads the events after `last_read` from the ring buffer or from storage. Returns `false` if there are no new
+    /// revisions.
+    async fn read_more(&mut self) -> Result<bool, Failure> {
+        let next = Revision(self.last_read.0 + 1);
         let (behind, left) = self.replica.hub.behind(next);
         if self.live && (left || behind > self.replica.settings.watch.lag_messages_max) {
-            let lag = format!("this watcher has fallen {behind} revisions behind, which is too many");
+            let lag = format!("this watcher is reading too slowly and has fallen {behind} revisions behind");
             return Err(Failure::new(reasons::SLOW_CONSUMER, lag));
         }
-        match self.replica.hub.since(next, limits::BATCHES) {
+        match self.replica.hub.since(next, limits::BATCHES_PER_READ) {
             RecentEvents::Earlier => {
-                self.take_rows(next).await?;
+                self.read_from_storage(next).await?;
                 Ok(true)
             }
             RecentEvents::Batches { batches, through } => {
                 self.rows = None;
-                let progress = through > self.passed;
+                let progress = through > self.last_read;
                 for batch in &batches {
-                    self.pass(batch);
+                    self.queue_matching_events(batch);
                 }
-                self.reach(through);
-                self.live = self.passed >= self.replica.hub.head();
+                self.advance_to(through);
+                self.live = self.last_read >= self.replica.hub.head();
                 Ok(progress)
             }
         }
     }
 
-    /// Reads the events from `next` on as the durable copy has them.
-    async fn take_rows(&mut self, next: Revision) -> Result<(), Failure> {
+    /// Reads events from storage, starting at the revision `next`.
+    async fn read_from_storage(&mut self, next: Revision) -> Result<(), Failure> {
         let rows = match self.rows.take() {
             Some(rows) if rows.revision() >= next => rows,
             Some(_) | None => self.replica.node.rows().await?,
         };
         let until = row::events_key(Revision(rows.revision().0 + 1));
-        let found = rows.scan(row::events_key(next), until, limits::REVISIONS).await.map_err(Failure::unreadable)?;
-        // The state is at or ahead of these rows, so they may lack what it has trimmed.
+        let found =
+            rows.scan(row::events_key(next), until, limits::REVISIONS_PER_SCAN).await.map_err(Failure::unreadable)?;
+        // Check for trimming after the scan. The state is at least as new as the rows, so it covers anything that they
+        // lack.
         let trimmed = self.replica.node.read(|state| state.events_trimmed());
         if next <= trimmed {
             let kept = trimmed.0 + 1;
-            let failure =
-                Failure::new(reasons::REVISION_COMPACTED, format!("events before revision {kept} are not kept"));
+            let failure = Failure::new(
+                reasons::REVISION_COMPACTED,
+                format!("events before revision {kept} are no longer retained"),
+            );
             return Err(failure.with("compact_revision", kept));
         }
         for (key, value) in &found {
-            let revision = row::events_revision(key).ok_or_else(|| Failure::unreadable("its key has no revision"))?;
+            let revision = row::events_revision(key)
+                .ok_or_else(|| Failure::unreadable("the key of an event row has no revision"))?;
             let events = row::decode_events(value).map_err(Failure::unreadable)?;
             let term = events.first().map_or(0, |event| event.term);
-            self.pass(&Batch { revision, term, events: events.into() });
-            self.reach(revision);
+            self.queue_matching_events(&Batch { revision, term, events: events.into() });
+            self.advance_to(revision);
         }
-        if found.len() < limits::REVISIONS {
-            self.reach(rows.revision());
+        if found.len() < limits::REVISIONS_PER_SCAN {
+            self.advance_to(rows.revision());
         }
         self.rows = Some(rows);
         Ok(())
     }
 
-    /// Notes that everything up to this revision was read, but not beyond `until`: the last token must skip nothing.
-    fn reach(&mut self, revision: Revision) {
+    /// Records that all events up to `revision` have been read. The position never passes `until`, so that the last
+    /// resume token skips nothing.
+    fn advance_to(&mut self, revision: Revision) {
         let wanted = self.options.until.map_or(revision, |until| until.min(revision));
-        self.passed = self.passed.max(wanted);
+        self.last_read = self.last_read.max(wanted);
     }
 
-    /// Makes messages of what a batch holds for this watcher.
-    fn pass(&mut self, batch: &Batch) {
+    /// Queues messages for the events in `batch` that match this watcher's filters.
+    fn queue_matching_events(&mut self, batch: &Batch) {
         if self.options.until.is_some_and(|until| batch.revision > until) {
             return;
         }
         let numbered = (0_u32..).zip(batch.events.iter());
         let fits = numbered.filter(|(_, event)| self.options.includes(event));
         let events = fits.map(|(ordinal, event)| event_out(batch.revision, ordinal, event));
-        let mut parts = parts(events, BYTES_MAX).into_iter().peekable();
+        let mut parts = split_by_size(events, MAX_RESPONSE_BYTES).into_iter().peekable();
         while let Some(events) = parts.next() {
             let (more, message) = (parts.peek().is_some(), self.message(batch.revision));
             let resume_token = if more { String::new() } else { message.resume_token.clone() };
@@ -240,7 +247,7 @@ impl EventStream {
         let WatchOptions { parent, selector, .. } = &self.options;
         let mask = ReadMask::default();
         let list = WorkerList { node: &self.replica.node, parent, selector, states: &[], mask: &mask };
-        let (initial, last) = list.page(&rows, after, limits::INITIAL).await?;
+        let (initial, last) = list.page(&rows, after, limits::INITIAL_WORKERS_PER_MESSAGE).await?;
         let revision = rows.revision();
         let message = self.message(revision);
         match last {
@@ -250,12 +257,12 @@ impl EventStream {
                 self.ready.push_back(bookmark);
             }
         }
-        // A stream that breaks here begins again: only the bookmark resumes.
+        // Initial pages carry no resume token, so a stream that breaks before the bookmark must start over.
         Ok(v1::WatchEventsResponse { initial, resume_token: String::new(), ..message })
     }
 
     fn bookmark(&self) -> v1::WatchEventsResponse {
-        v1::WatchEventsResponse { bookmark: true, ..self.message(self.passed) }
+        v1::WatchEventsResponse { bookmark: true, ..self.message(self.last_read) }
     }
 
     fn message(&self, revision: Revision) -> v1::WatchEventsResponse {
@@ -271,7 +278,7 @@ impl WatchOptions {
     }
 }
 
-/// Whether an event is about something below a parent.
+/// Returns `true` if `event` concerns `parent` or a resource within it.
 pub fn is_below(parent: &Parent, event: &Event) -> bool {
     match parent {
         Parent::All => true,
@@ -280,16 +287,16 @@ pub fn is_below(parent: &Parent, event: &Event) -> bool {
     }
 }
 
-/// Events in their order, in portions of so many bytes.
-fn parts(events: impl Iterator<Item = v1::Event>, bytes_max: usize) -> Vec<Vec<v1::Event>> {
+/// Splits `events` into consecutive parts of at most `bytes_max` bytes. A larger event gets a part to itself.
+fn split_by_size(events: impl Iterator<Item = v1::Event>, bytes_max: usize) -> Vec<Vec<v1::Event>> {
     let mut parts = Vec::<Vec<v1::Event>>::new();
-    let mut portion = Portion::of(bytes_max);
+    let mut portion = MessageBudget::with_capacity(bytes_max);
     for event in events {
         match parts.last_mut() {
-            Some(part) if portion.takes(&event) => part.push(event),
+            Some(part) if portion.try_reserve(&event) => part.push(event),
             Some(_) | None => {
-                portion = Portion::of(bytes_max);
-                portion.takes(&event);
+                portion = MessageBudget::with_capacity(bytes_max);
+                portion.try_reserve(&event);
                 parts.push(vec![event]);
             }
         }
@@ -305,14 +312,14 @@ mod tests {
     fn a_large_revision_is_split_and_complete() {
         let event = |ordinal| v1::Event { ordinal, kind: "x".repeat(100), ..Default::default() };
         let lengths = |count, most| {
-            let parts = parts((0..count).map(event), most);
+            let parts = split_by_size((0..count).map(event), most);
             let order: Vec<_> = parts.iter().flatten().map(|event| event.ordinal).collect();
-            assert_eq!(order, (0..count).collect::<Vec<_>>(), "all of them, in their order");
+            assert_eq!(order, (0..count).collect::<Vec<_>>(), "all events must be present and in order");
             parts.iter().map(Vec::len).collect::<Vec<_>>()
         };
         assert_eq!(lengths(0, 1_000), Vec::<usize>::new());
         assert_eq!(lengths(5, 1_000), [5]);
-        assert_eq!(lengths(12, 550), [5, 5, 2], "108 bytes the first, 110 the others");
+        assert_eq!(lengths(12, 550), [5, 5, 2], "the first event takes 108 bytes, the others 110");
         assert_eq!(lengths(2, 10), [1, 1], "a single event is never split");
     }
 }

@@ -1,18 +1,18 @@
-//! The ledger: recent entries with their commands and results, and the stream of them that `/log` serves.
+//! The ledger, an in-memory buffer of recent entries with their commands and results, and the stream that serves it at
+//! `/log`.
 //!
-//! The log keeps commands, and the state keeps their outcomes. Both are together only while an entry is applied, so the
-//! ledger keeps them for the last entries of this process. Of entries before, or in a snapshot, the stream has only the
-//! events, as far as they are kept, and says so. Digests, too, are known only of entries that this process has applied.
+//! The Raft log stores commands and the state stores their outcomes. Both are available together only while an entry is
+//! being applied, so the ledger keeps them for the most recent entries that this process applied. For older entries, or
+//! those covered by a snapshot, the stream sends only the retained events and marks the commands as unknown. Digests
+//! are likewise known only for entries that this process applied.
 //!
 //! ```text
 //!   [rows and ring: events of earlier entries] ──> [ledger] <──> wait for the head
 //! ```
 //!
-//! Invariants
-//! * Revisions go up. None comes twice, but for one with very many events, which comes in parts. The ledger has every
-//!   revision, with or without commands.
-//!
-//! Never here: who may read it, see `access`.
+//! # Invariants
+//! * Revisions increase. A revision is repeated only if it has so many events that it is split into parts. The ledger
+//!   holds every revision in its range, with or without commands.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -34,78 +34,80 @@ use crate::raft::AppliedEntry;
 use crate::replica::Replica;
 use crate::ring::Ring;
 
-/// Bounds of what is kept and read.
+/// Limits on the ledger's size and on reads from it.
 mod limits {
     use std::time::Duration;
 
-    /// Entries kept: a reader may pause for a minute under the load of a large pool.
-    pub(super) const ENTRIES: usize = 10_000;
-    /// Commands in them. Receipts are the largest, up to some kilobytes each. They are kept as bytes, which take a
-    /// tenth of the space.
-    pub(super) const COMMANDS: usize = 20_000;
-    /// Entries taken at once.
-    pub(super) const AT_ONCE: usize = 64;
-    /// How often a waiting stream reads again.
-    pub(super) const READ_EVERY: Duration = Duration::from_millis(250);
+    /// The maximum number of entries to keep. It lets a reader pause for a minute under the load of a large pool.
+    pub(super) const MAX_ENTRIES: usize = 10_000;
+    /// The maximum total number of commands in the kept entries. Receipts are the largest, at up to a few kilobytes.
+    /// Commands are kept encoded, which takes a tenth of the space.
+    pub(super) const MAX_COMMANDS: usize = 20_000;
+    /// The maximum number of entries read from the ledger at a time.
+    pub(super) const ENTRIES_PER_READ: usize = 64;
+    /// The interval at which an idle stream checks for new entries.
+    pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 }
 
-/// Recent entries.
+/// A bounded buffer of recently applied entries.
 pub struct Ledger(Mutex<Ring<AppliedEntry>>);
 
 impl Default for Ledger {
     fn default() -> Self {
-        Self(Mutex::new(Ring::new(limits::ENTRIES, limits::COMMANDS)))
+        Self(Mutex::new(Ring::new(limits::MAX_ENTRIES, limits::MAX_COMMANDS)))
     }
 }
 
 impl Ledger {
-    /// Adds an entry.
+    /// Appends an entry, evicting the oldest ones if the ledger is full.
     pub fn add(&self, published: AppliedEntry) {
         let commands = published.executed.as_ref().map_or(0, |executed| executed.results.len());
         self.0.lock().push(published.revision, commands, published);
     }
 
-    /// Removes all: the state was loaded or replaced at `revision`.
+    /// Clears the ledger after the state was loaded or replaced at `revision`.
     pub fn jumped(&self, revision: Revision) {
         self.0.lock().restart(revision);
     }
 
-    /// Entries from `next` on, without gaps; none where nothing has come yet. Or the revision after which the ledger begins.
+    /// Returns consecutive entries from the revision `next`, or an empty list if there are none yet. If `next` is too
+    /// old, the error holds the revision after which the ledger begins.
     fn since(&self, next: Revision) -> Result<Vec<AppliedEntry>, Revision> {
         let kept = self.0.lock();
         if next <= kept.floor() {
             return Err(kept.floor());
         }
-        Ok(kept.since(next).take(limits::AT_ONCE).map(|(_, entry)| entry.clone()).collect())
+        Ok(kept.since(next).take(limits::ENTRIES_PER_READ).map(|(_, entry)| entry.clone()).collect())
     }
 }
 
-/// The committed entries from a revision on.
+/// A stream of committed entries, starting at a given revision.
 pub struct LogStream {
     replica: Arc<Replica>,
     publisher: Arc<Publisher>,
     next: Revision,
-    /// Ends with this revision.
+    /// The last revision to send, or `None` to continue indefinitely.
     until: Option<Revision>,
     ready: VecDeque<v1::LogEntry>,
-    /// Events of what the ledger does not have, up to and including a revision.
-    earlier: Option<(EventStream, Revision)>,
+    /// The event stream for revisions that are older than the ledger, and the last revision that it covers.
+    older_events: Option<(EventStream, Revision)>,
 }
 
 impl LogStream {
-    /// Entries from `next` on, up to `until` or for ever.
+    /// Creates a stream of the entries from `next` to `until`. If `until` is `None`, the stream follows new entries
+    /// indefinitely.
     pub fn new(replica: Arc<Replica>, publisher: Arc<Publisher>, next: Revision, until: Option<Revision>) -> Self {
-        Self { replica, publisher, next, until, ready: VecDeque::new(), earlier: None }
+        Self { replica, publisher, next, until, ready: VecDeque::new(), older_events: None }
     }
 
-    /// The next entry; `None` at the end.
+    /// Returns the next entry, or `None` once the stream has ended.
     pub async fn next(&mut self) -> Option<Result<v1::LogEntry, Failure>> {
-        let step = self.step().await;
-        // The account may have ended since it began.
-        step.and_then(|entry| access::check(&self.replica.node, About::None).map(|()| entry)).transpose()
+        let result = self.wait_for_entry().await;
+        // The account may have been removed or expired since the stream began.
+        result.and_then(|entry| access::check(&self.replica.node, About::None).map(|()| entry)).transpose()
     }
 
-    async fn step(&mut self) -> Result<Option<v1::LogEntry>, Failure> {
+    async fn wait_for_entry(&mut self) -> Result<Option<v1::LogEntry>, Failure> {
         let mut head = self.replica.hub.follow();
         loop {
             if let Some(entry) = self.ready.pop_front() {
@@ -113,9 +115,9 @@ impl LogStream {
                 let served_by = self.replica.node.replica_id().0;
                 return Ok(Some(v1::LogEntry { served_by, ..entry }));
             }
-            // First, since a revision with very many events comes in several messages.
-            if self.earlier.is_some() {
-                self.take_earlier().await?;
+            // Do this before checking `until`, because a revision with many events spans several messages.
+            if self.older_events.is_some() {
+                self.read_older_events().await?;
                 continue;
             }
             if self.until.is_some_and(|until| self.next > until) {
@@ -123,9 +125,9 @@ impl LogStream {
             }
             let _ = head.borrow_and_update();
             match self.publisher.ledger().since(self.next) {
-                Err(floor) => self.begin_earlier(floor).await?,
+                Err(floor) => self.open_older_events(floor).await?,
                 Ok(entries) if entries.is_empty() => {
-                    let changed = tokio::time::timeout(limits::READ_EVERY, head.changed());
+                    let changed = tokio::time::timeout(limits::POLL_INTERVAL, head.changed());
                     tokio::select! {
                         _ = changed => {}
                         () = self.replica.closing.cancelled() => return Ok(None),
@@ -133,7 +135,7 @@ impl LogStream {
                 }
                 Ok(entries) => {
                     let wanted = |entry: &&AppliedEntry| self.until.is_none_or(|until| entry.revision <= until);
-                    self.ready.extend(entries.iter().filter(wanted).map(entry_out));
+                    self.ready.extend(entries.iter().filter(wanted).map(entry_to_proto));
                     if self.ready.is_empty() {
                         return Ok(None);
                     }
@@ -142,7 +144,7 @@ impl LogStream {
         }
     }
 
-    async fn begin_earlier(&mut self, floor: Revision) -> Result<(), Failure> {
+    async fn open_older_events(&mut self, floor: Revision) -> Result<(), Failure> {
         let last = self.until.map_or(floor, |until| until.min(floor));
         let options = WatchOptions {
             parent: Parent::All,
@@ -152,23 +154,23 @@ impl LogStream {
             progress: Duration::MAX,
             until: Some(last),
         };
-        self.earlier = Some((EventStream::open(self.replica.clone(), options).await?, last));
+        self.older_events = Some((EventStream::open(self.replica.clone(), options).await?, last));
         Ok(())
     }
 
-    /// Takes the next entry of which only events are kept. At the end of them an entry without events says how far they
-    /// went.
-    async fn take_earlier(&mut self) -> Result<(), Failure> {
-        let Some((stream, last)) = &mut self.earlier else { return Ok(()) };
+    /// Queues the next entry for which only events are retained. After the last one, an entry without events marks the
+    /// revision that was reached.
+    async fn read_older_events(&mut self) -> Result<(), Failure> {
+        let Some((stream, last)) = &mut self.older_events else { return Ok(()) };
         let Some(message) = stream.next().await else {
-            self.earlier = None;
+            self.older_events = None;
             return Ok(());
         };
         let message = message?;
-        // More may have been read than was asked for. The ledger has the rest.
+        // The event stream may have read beyond `last`. Later revisions come from the ledger.
         let revision = message.header.as_ref().map_or(0, |header| header.revision).min(last.0);
         if message.events.is_empty() && Revision(revision) < self.next {
-            // The bookmark after the last events.
+            // Skip the bookmark that follows the last events.
             return Ok(());
         }
         let digest = self.publisher.digest(Revision(revision));
@@ -187,10 +189,10 @@ impl LogStream {
     }
 }
 
-/// An entry of the ledger as a message.
-fn entry_out(published: &AppliedEntry) -> v1::LogEntry {
+/// Converts a ledger entry to its protobuf form.
+fn entry_to_proto(published: &AppliedEntry) -> v1::LogEntry {
     let executed = published.executed.as_ref();
-    // It was decoded when it was applied, so it is valid.
+    // The frame was already decoded when it was applied, so it is valid.
     let frame = executed.and_then(|executed| Frame::decode(&executed.frame).ok());
     let commands = executed.zip(frame.as_ref()).map_or_else(Vec::new, |(executed, frame)| {
         let executed_commands = (0_u32..).zip(frame.requests.iter().zip(&executed.results));
@@ -257,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn it_says_where_it_begins() {
+    fn reading_before_the_first_entry_returns_the_floor() {
         let ledger = Ledger::default();
         ledger.jumped(Revision(4));
         assert_eq!(revisions(&ledger, 5), Ok(vec![]));
@@ -271,19 +273,19 @@ mod tests {
     }
 
     #[test]
-    fn it_keeps_a_bounded_number_of_commands() {
+    fn keeps_a_bounded_number_of_commands() {
         let ledger = Ledger::default();
         for revision in 1..=100 {
             ledger.add(entry(revision, 256));
         }
-        let kept = limits::COMMANDS as u64 / 256;
+        let kept = limits::MAX_COMMANDS as u64 / 256;
         assert_eq!(revisions(&ledger, 1), Err(100 - kept));
-        assert_eq!(revisions(&ledger, 100 - kept + 1).map(|found| found.len()), Ok(limits::AT_ONCE));
+        assert_eq!(revisions(&ledger, 100 - kept + 1).map(|found| found.len()), Ok(limits::ENTRIES_PER_READ));
     }
 
     #[test]
     fn an_entry_has_its_commands_with_their_results() {
-        let entry = entry_out(&entry(9, 2));
+        let entry = entry_to_proto(&entry(9, 2));
         assert_eq!((entry.revision, entry.log_time_ms, entry.commands_unknown), (9, 7, false));
         let kinds: Vec<_> = entry.commands.iter().map(|command| command.kind.as_str()).collect();
         assert_eq!(kinds, ["TICK", "TICK"]);

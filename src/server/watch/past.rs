@@ -1,11 +1,10 @@
-//! Past events, read backwards from a revision: for those who want to know what happened before they came.
+//! Lists past events, searching backward from a revision. Live events are streamed by `events`.
 //!
-//! Rows can be read forwards only, so revisions are taken in stretches, the latest first.
+//! Rows can only be scanned forward, so revisions are read in ranges, newest range first.
 //!
-//! Invariants
-//! * An answer holds whole revisions, and no more bytes than a message should: a single revision may pass that.
-//!
-//! Never here: reading requests (the service does); events as they come, see `events`.
+//! # Invariants
+//! * A response holds only whole revisions. It stays within the message size limit, unless a single revision exceeds
+//!   it.
 
 use std::collections::VecDeque;
 
@@ -17,62 +16,64 @@ use remuda_wire::v1;
 use super::events::is_below;
 use super::routine::is_routine;
 use crate::failure::Failure;
-use crate::portion::Portion;
+use crate::portion::MessageBudget;
 use crate::raft::{Node, Rows};
 
-/// Revisions in one stretch: each may have thousands of events.
-const STRETCH: u64 = 256;
-/// Revisions read for one answer, so that a search without a find does not occupy a call for long.
-const REVISIONS_MAX: u64 = 20_000;
+/// The number of revisions read from storage at a time. Each may have thousands of events.
+const REVISIONS_PER_SCAN: u64 = 256;
+/// The maximum number of revisions searched for one response, so that a search with no matches stays fast.
+const MAX_REVISIONS_SEARCHED: u64 = 20_000;
 
-/// Which past events are wanted.
+/// A query for past events.
 #[derive(Debug, Clone)]
 pub struct PastQuery {
-    /// Only events below it.
+    /// The pool or worker to which the query is restricted.
     pub parent: Parent,
-    /// Only events before this revision.
+    /// The revision before which to search, exclusive.
     pub before: Revision,
-    /// At least so many, if there are and they fit.
+    /// The number of events to aim for. The result may have more to complete a revision, or fewer if no more are found
+    /// or fit.
     pub wanted: usize,
-    /// The routine of leasing, returning and cleaning, too.
+    /// Whether to include the routine events of leasing, returning and cleaning.
     pub routine: bool,
 }
 
-/// What was found.
+/// The result of a [`PastQuery`].
 #[derive(Debug, Default)]
 pub struct PastEvents {
-    /// The events, oldest first.
+    /// The matching events, oldest first.
     pub events: VecDeque<v1::Event>,
-    /// Every one from here on is among them.
+    /// The oldest revision that was searched. All matching events from this revision on are included.
     pub from: Revision,
-    /// Earlier ones are kept.
+    /// Whether revisions before `from` are still retained.
     pub more: bool,
-    /// Routine events that were left out.
+    /// The number of routine events that were omitted.
     pub left_out: u32,
-    /// What else fits.
-    room: Portion,
+    /// The space that is left in the response.
+    room: MessageBudget,
 }
 
-/// The latest events that fit, from these rows.
+/// Returns the newest events in `rows` that match `query` and fit into one response.
 ///
 /// # Errors
-/// Where a row cannot be read.
+/// Fails if a row cannot be read.
 pub async fn read(node: &Node, rows: &Rows, query: &PastQuery) -> Result<PastEvents, Failure> {
     let first = node.read(|state| state.events_trimmed()).0 + 1;
     let mut until = query.before.0.min(rows.revision().0 + 1).max(first);
-    let oldest = until.saturating_sub(REVISIONS_MAX).max(first);
+    let oldest = until.saturating_sub(MAX_REVISIONS_SEARCHED).max(first);
     let mut found = PastEvents::default();
     let mut is_full = false;
     while !is_full && until > oldest {
-        let from = until.saturating_sub(STRETCH).max(oldest);
+        let from = until.saturating_sub(REVISIONS_PER_SCAN).max(oldest);
         let range = (row::events_key(Revision(from)), row::events_key(Revision(until)));
         let limit = usize::try_from(until - from).unwrap_or(usize::MAX);
         let stretch = rows.scan(range.0, range.1, limit).await.map_err(Failure::unreadable)?;
         until = from;
         for (key, value) in stretch.iter().rev() {
-            let revision = row::events_revision(key).ok_or_else(|| Failure::unreadable("its key has no revision"))?;
+            let revision = row::events_revision(key)
+                .ok_or_else(|| Failure::unreadable("the key of an event row has no revision"))?;
             let events = row::decode_events(value).map_err(Failure::unreadable)?;
-            if !found.take(query, revision, &events) {
+            if !found.try_prepend(query, revision, &events) {
                 (is_full, until) = (true, revision.0 + 1);
                 break;
             }
@@ -88,8 +89,9 @@ pub async fn read(node: &Node, rows: &Rows, query: &PastQuery) -> Result<PastEve
 }
 
 impl PastEvents {
-    /// Takes what is wanted of a revision before those that were taken. False where that does not fit.
-    fn take(&mut self, query: &PastQuery, revision: Revision, events: &[Event]) -> bool {
+    /// Prepends the matching events of a revision that precedes all those added so far. Returns `false`, and adds
+    /// nothing, if they do not fit.
+    fn try_prepend(&mut self, query: &PastQuery, revision: Revision, events: &[Event]) -> bool {
         let (mut taken, mut left_out) = (Vec::new(), 0);
         for (ordinal, event) in (0_u32..).zip(events).filter(|(_, event)| is_below(&query.parent, event)) {
             if query.routine || !is_routine(&event.fact) {
@@ -99,7 +101,7 @@ impl PastEvents {
             }
         }
         let taken = v1::ListEventsResponse { events: taken, ..Default::default() };
-        if !taken.events.is_empty() && !self.room.takes(&taken) {
+        if !taken.events.is_empty() && !self.room.try_reserve(&taken) {
             return false;
         }
         taken.events.into_iter().rev().for_each(|event| self.events.push_front(event));
@@ -113,9 +115,9 @@ mod tests {
     use remuda_registry::{Fact, LogTime, PoolId};
 
     use super::*;
-    use crate::portion::BYTES_MAX;
+    use crate::portion::MAX_RESPONSE_BYTES;
 
-    /// Pools that somebody with a long name has deleted.
+    /// Returns one large `PoolDeleted` event for each of `pools` pools.
     fn events(pools: usize) -> Vec<Event> {
         let deleted = |pool: usize| Event {
             at: LogTime(1),
@@ -128,11 +130,12 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_ends_where_a_message_is_full_and_parts_no_revision() {
+    fn a_response_respects_the_size_limit_without_splitting_revisions() {
         let query = PastQuery { parent: Parent::All, before: Revision(10), wanted: 1_000, routine: true };
-        let third = BYTES_MAX / 3 / 1_100;
+        let third = MAX_RESPONSE_BYTES / 3 / 1_100;
         let mut found = PastEvents::default();
-        let takes = |found: &mut PastEvents, revision, pools| found.take(&query, Revision(revision), &events(pools));
+        let takes =
+            |found: &mut PastEvents, revision, pools| found.try_prepend(&query, Revision(revision), &events(pools));
         assert!(takes(&mut found, 9, third) && takes(&mut found, 8, 0) && takes(&mut found, 7, third));
         assert!(!takes(&mut found, 6, 2 * third), "it does not fit");
         let order: Vec<_> = found.events.iter().map(|event| (event.revision, event.ordinal)).collect();

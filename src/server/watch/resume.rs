@@ -1,16 +1,17 @@
-//! Resume tokens of event streams: opaque, and tied to their cluster.
+//! Encodes and decodes the resume tokens of event streams. A token is opaque and valid only in the cluster that issued
+//! it.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use remuda_registry::Revision;
 use serde::{Deserialize, Serialize};
 
-/// Longest token.
-const BYTES_MAX: usize = 256;
-/// Version of a token's bytes, the first of them.
-const FORMAT: u8 = 1;
-/// The only group that there is; tokens name it so that pools can be placed on several one day.
-const GROUP: u32 = 0;
+/// The maximum length of a token, in bytes.
+const MAX_TOKEN_BYTES: usize = 256;
+/// The format version, which is the first byte of a token.
+const FORMAT_VERSION: u8 = 1;
+/// The id of the only Raft group. Tokens include it so that pools can be spread over several groups in the future.
+const RAFT_GROUP_ID: u32 = 0;
 
 #[derive(Serialize, Deserialize)]
 struct Token {
@@ -19,34 +20,34 @@ struct Token {
     revision: u64,
 }
 
-/// Why a token leads nowhere.
+/// The reason why a resume token cannot be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ResumeError {
-    /// It is no token.
+    /// The text is not a valid resume token.
     Malformed,
-    /// It is one of another cluster: what it points at is not here.
+    /// The token was issued by another cluster, so its revision has no meaning here.
     Foreign,
 }
 
-/// The token that resumes after `revision`.
+/// Returns the token that resumes a stream after `revision`.
 pub fn token(cluster: &str, revision: Revision) -> String {
-    let token = Token { cluster: cluster.to_owned(), group: GROUP, revision: revision.0 };
-    URL_SAFE_NO_PAD.encode(postcard::to_extend(&token, vec![FORMAT]).expect("a token holds only plain fields"))
+    let token = Token { cluster: cluster.to_owned(), group: RAFT_GROUP_ID, revision: revision.0 };
+    URL_SAFE_NO_PAD.encode(postcard::to_extend(&token, vec![FORMAT_VERSION]).expect("a token holds only plain fields"))
 }
 
-/// The revision after which a token resumes.
+/// Decodes a token and returns the revision after which it resumes.
 ///
 /// # Errors
-/// [`ResumeError`].
+/// Returns a [`ResumeError`] if the token is malformed or belongs to another cluster.
 pub fn read(cluster: &str, text: &str) -> Result<Revision, ResumeError> {
-    let bytes = Some(text).filter(|text| text.len() <= BYTES_MAX);
+    let bytes = Some(text).filter(|text| text.len() <= MAX_TOKEN_BYTES);
     let bytes = bytes.and_then(|text| URL_SAFE_NO_PAD.decode(text).ok()).ok_or(ResumeError::Malformed)?;
-    let body = bytes.strip_prefix(&[FORMAT]).ok_or(ResumeError::Malformed)?;
+    let body = bytes.strip_prefix(&[FORMAT_VERSION]).ok_or(ResumeError::Malformed)?;
     let (token, rest) = postcard::take_from_bytes::<Token>(body).map_err(|_| ResumeError::Malformed)?;
     if !rest.is_empty() {
         return Err(ResumeError::Malformed);
     }
-    let ours = token.cluster == cluster && token.group == GROUP;
+    let ours = token.cluster == cluster && token.group == RAFT_GROUP_ID;
     if ours { Ok(Revision(token.revision)) } else { Err(ResumeError::Foreign) }
 }
 

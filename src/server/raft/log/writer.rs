@@ -25,9 +25,9 @@ use std::time::Instant;
 use rocksdb::{DB, WriteBatch};
 
 use super::LogMetrics;
-use super::chain::{Chain, Draft};
-use super::disk::{Disk, Written};
-use super::queue::{Done, PendingWrites, Queue, Request};
+use super::chain::{BatchBuilder, Chain};
+use super::disk::{Disk, WriteLocation};
+use super::queue::{CompletionSender, PendingWrites, Queue, Request};
 use super::seal::SealWriter;
 use super::tail::Tail;
 use super::{open, row};
@@ -37,10 +37,10 @@ use crate::raft::types::IoFlushed;
 mod limits {
     /// The maximum number of requests in one batch. It is far more than 64 clients submit during one sync, yet keeps
     /// the callback loop short.
-    pub(super) const BATCH_REQUESTS: usize = 4096;
+    pub(super) const MAX_BATCH_REQUESTS: usize = 4096;
     /// The maximum size of the entries in one batch, in bytes. A batch becomes one group row, which a reader must
     /// decode as a whole.
-    pub(super) const BATCH_BYTES: usize = 4 << 20;
+    pub(super) const MAX_BATCH_BYTES: usize = 4 << 20;
 }
 
 /// The state of the log's writer thread.
@@ -63,7 +63,7 @@ pub(super) struct Writer {
 #[derive(Default)]
 struct BatchSummary {
     flushed: Vec<IoFlushed>,
-    done: Vec<Done>,
+    done: Vec<CompletionSender>,
     /// The index of the last appended entry, and the tail's generation when it was appended.
     appended: Option<(u64, u64)>,
     entries: u64,
@@ -86,13 +86,15 @@ impl BatchSummary {
 impl Writer {
     /// Runs the writer thread until the queue is closed and empty.
     pub(super) fn run(mut self) {
-        while let Some(taken) = self.queue.take(limits::BATCH_REQUESTS, limits::BATCH_BYTES, self.disk.due()) {
+        while let Some(taken) =
+            self.queue.take(limits::MAX_BATCH_REQUESTS, limits::MAX_BATCH_BYTES, self.disk.flush_deadline())
+        {
             let count = taken.requests.len();
             if count > 0 || taken.committed.is_some() {
                 self.write_batch(taken);
                 self.finish_startup_if_due();
             }
-            if self.disk.due().is_some_and(|due| due <= Instant::now()) {
+            if self.disk.flush_deadline().is_some_and(|due| due <= Instant::now()) {
                 self.flush_to_rocksdb();
             }
             self.queue.finish(count);
@@ -121,12 +123,12 @@ impl Writer {
             self.flush_to_rocksdb();
         }
         let mut load = BatchSummary::default();
-        let mut draft = Draft::new(&mut self.chain, &self.db);
+        let mut draft = BatchBuilder::new(&mut self.chain, &self.db);
         for request in requests {
             add_request(request, &mut draft, &mut load);
         }
         if let Some(committed) = committed {
-            draft.put(row::COMMITTED, &row::encode_committed(committed.as_ref()));
+            draft.put(row::COMMITTED_KEY, &row::encode_committed(committed.as_ref()));
             load.committed = true;
         }
         let batch = draft.finish();
@@ -134,7 +136,7 @@ impl Writer {
         hit_failpoints_before_write(&load);
         let written = self.write(number, batch);
         hit_failpoints_after_write(&load);
-        let needs_sync = load.needs_sync() || matches!(written, Written::Rows);
+        let needs_sync = load.needs_sync() || matches!(written, WriteLocation::Rows);
         if needs_sync {
             self.sync(&written, &load);
             hit_failpoints_after_sync(&load);
@@ -146,8 +148,8 @@ impl Writer {
         }
         self.unevicted = appended.or(self.unevicted);
         match written {
-            Written::Journal(batch) => self.disk.buffer_batch(&batch, has_unsynced),
-            Written::Rows => self.evict(),
+            WriteLocation::Journal(batch) => self.disk.buffer_batch(&batch, has_unsynced),
+            WriteLocation::Rows => self.evict(),
         }
     }
 
@@ -169,7 +171,7 @@ impl Writer {
         }
     }
 
-    fn write(&mut self, number: u64, batch: WriteBatch) -> Written {
+    fn write(&mut self, number: u64, batch: WriteBatch) -> WriteLocation {
         let started = Instant::now();
         // Writing and syncing are separate calls, so that a test can crash the process between them.
         let result = if failpoint::fails("log.write") {
@@ -183,7 +185,7 @@ impl Writer {
         written
     }
 
-    fn sync(&self, written: &Written, load: &BatchSummary) {
+    fn sync(&self, written: &WriteLocation, load: &BatchSummary) {
         let started = Instant::now();
         let result = if failpoint::fails("log.sync") {
             Err(io::Error::other("failpoint log.sync"))
@@ -207,7 +209,7 @@ impl Writer {
 }
 
 /// Adds `request` to the draft batch, and records its contents and callbacks in `load`.
-fn add_request(request: Request, draft: &mut Draft<'_>, load: &mut BatchSummary) {
+fn add_request(request: Request, draft: &mut BatchBuilder<'_>, load: &mut BatchSummary) {
     match request {
         Request::Append { entries, commands, generation, flushed } => {
             load.entries += entries.len() as u64;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use remuda_registry::ReplicaId;
 use remuda_wire::raft::v1 as peer;
 
-use super::reconciler::{LastCheck, MEMBERSHIP_FEATURE_LEVEL, MembersView, newcomer};
+use super::reconciler::{LastCheck, MEMBERSHIP_FEATURE_LEVEL, MembersView, member_from_response};
 use super::{Change, QuorumAtRisk, admission, limits, removal};
 use crate::raft::introduction::ask;
 use crate::raft::node::Node;
@@ -69,7 +69,7 @@ pub enum MembershipError {
         level: u32,
     },
     /// The cluster would have this many members, which exceeds the limit.
-    #[error("the cluster would have {0} members, but the maximum is {most}", most = limits::VOTERS_MAX)]
+    #[error("the cluster would have {0} members, but the maximum is {most}", most = limits::MAX_VOTERS)]
     TooMany(usize),
     /// The removal would leave too few responsive, up-to-date voters for a majority.
     #[error("{0}")]
@@ -110,7 +110,7 @@ impl Node {
             Candidate::Member(_) => false,
         };
         let members = view.progress.len() + found.iter().filter(grows).count();
-        if members > limits::VOTERS_MAX {
+        if members > limits::MAX_VOTERS {
             return Err(MembershipError::TooMany(members));
         }
         let mut ids = Vec::new();
@@ -215,7 +215,8 @@ impl Node {
                 format!("its setting `cluster` must name replicas of this cluster, and it has found {found} there");
             return Err(unreachable(reason));
         }
-        let newcomer = newcomer(response).ok_or_else(|| unreachable("its store id is invalid".to_owned()))?;
+        let newcomer =
+            member_from_response(response).ok_or_else(|| unreachable("its store id is invalid".to_owned()))?;
         Ok(Candidate::Newcomer(self.choose_peer_address(newcomer, endpoint).await))
     }
 

@@ -1,9 +1,9 @@
-//! Asks a job's agent for commands and output on behalf of a visitor who cannot reach it: the console in a browser.
+//! Fetches a job's commands and output from its agent, on behalf of a visitor that cannot reach the agent, such as the
+//! console in a browser.
 //!
-//! Invariants
-//! * Only the agent that has the job is called, and only for the account whose visit it is.
-//!
-//! Never here: keeping or logging what is passed on.
+//! # Invariants
+//! * Only the agent that has the job is called, and only for the account that owns the visit.
+//! * The relayed data is never stored or logged.
 
 use std::time::{Duration, Instant};
 
@@ -16,56 +16,58 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 
-use super::{find, lasting, visit_ended};
+use super::{find_active_visit, find_job, visit_ended};
 use crate::access;
 use crate::failure::Failure;
 use crate::replica::Replica;
 
-/// For a connection to the agent.
-const CONNECT: Duration = Duration::from_secs(2);
-/// For its answer, which may wait for output for 5 s.
-const ANSWER: Duration = Duration::from_secs(8);
+/// The timeout for connecting to the agent.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for the agent's response. The agent may wait up to 5 seconds for new output.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
 
 pub(super) async fn read(
     replica: &Replica,
     request: v1::GetJobOutputRequest,
     deadline: Instant,
 ) -> Result<v1::GetJobOutputResponse, Failure> {
-    let asked = request.output.unwrap_or_default();
-    let proof = asked.lease.clone().unwrap_or_default();
-    let (worker, visit, shown) = lasting(replica, (&proof.worker, proof.epoch, &proof.secret), deadline).await?;
+    let output_request = request.output.unwrap_or_default();
+    let proof = output_request.lease.clone().unwrap_or_default();
+    let (worker, visit, shown) =
+        find_active_visit(replica, (&proof.worker, proof.epoch, &proof.secret), deadline).await?;
     if access::caller().account().is_none_or(|caller| caller.account != visit.visitor.account) {
         return Err(visit_ended());
     }
-    let (job, _) = find(replica, &worker, visit.visitor.epoch).await?;
+    let (job, _) = find_job(replica, &worker, visit.visitor.epoch).await?;
     let host = if job.host.is_empty() { "the job's host" } else { &job.host };
-    let silent = || Failure::new(reasons::HOST_UNREACHABLE, format!("{host} does not answer this replica"));
-    let mut agent = OutputServiceClient::new(connect(&job.execution_endpoint).ok_or_else(silent)?);
+    let unreachable = || Failure::new(reasons::HOST_UNREACHABLE, format!("this replica cannot reach {host}"));
+    let mut agent = OutputServiceClient::new(connect(&job.execution_endpoint).ok_or_else(unreachable)?);
     let mut answer = v1::GetJobOutputResponse { header: Some(replica.header(shown, false)), ..Default::default() };
-    let called = tokio::time::timeout(ANSWER, async {
+    let called = tokio::time::timeout(RESPONSE_TIMEOUT, async {
         if request.list {
             answer.commands = Some(agent.list_commands(ListCommandsRequest { lease: Some(proof) }).await?.into_inner());
         } else {
-            answer.output = Some(agent.read_output(asked).await?.into_inner());
+            answer.output = Some(agent.read_output(output_request).await?.into_inner());
         }
         Ok(())
     });
-    called.await.map_err(|_| silent())?.map_err(|status| refusal(&status).unwrap_or_else(silent))?;
+    called.await.map_err(|_| unreachable())?.map_err(|status| agent_failure(&status).unwrap_or_else(unreachable))?;
     Ok(answer)
 }
 
 fn connect(endpoint: &str) -> Option<Channel> {
     let ExecutionEndpoint { address, certificate } = ExecutionEndpoint::parse(endpoint)?;
     let endpoint = Endpoint::from_shared(format!("http://{address}")).ok()?;
-    Some(remuda_transport::connect(&endpoint, certificate.map(Dialer::to_certificate).as_ref(), CONNECT))
+    Some(remuda_transport::connect(&endpoint, certificate.map(Dialer::to_certificate).as_ref(), CONNECT_TIMEOUT))
 }
 
-/// What the agent has said, if it has.
-fn refusal(status: &Status) -> Option<Failure> {
+/// Converts an error that the agent returned to a failure. Returns `None` if `status` has no known reason, as after a
+/// connection error.
+fn agent_failure(status: &Status) -> Option<Failure> {
     if status.code() == Code::Unimplemented {
         return Some(Failure::new(
             reasons::OUTPUT_NOT_KEPT,
-            "the job's agent runs an earlier release, which shows none",
+            "the job's agent runs an earlier release that cannot show job output",
         ));
     }
     let reason = reasons::find(&status.get_details_error_info()?.reason)?;
