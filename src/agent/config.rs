@@ -57,7 +57,7 @@ pub mod limits {
     pub const UIDS_FROM_MAX: u64 = (1 << 31) - (1 << 16);
 }
 
-const ENDPOINTS: Form = Form::List {
+const ENDPOINTS_FORM: Form = Form::List {
     // `docker run --env-file` keeps quotes in a variable's value, so treat them as separators.
     between: &[',', '"', '\''],
     check: |list| match list.iter().find(|text| !is_endpoint(&as_url(text))) {
@@ -71,24 +71,24 @@ const ENDPOINTS: Form = Form::List {
         None => Ok(()),
     },
 };
-const URL: Form = Form::Text(|text| {
+const URL_FORM: Form = Form::Text(|text| {
     let form = "must be of the form [http[s]://]host:port";
     is_endpoint(&as_url(text)).then_some(()).ok_or_else(|| with_bracket_hint(format!("{form}, not {text:?}"), text))
 });
-const ID: Form = Form::Text(|text| {
+const ID_FORM: Form = Form::Text(|text| {
     let form = "lower-case letters, digits and dashes, beginning with a letter and not ending with a dash";
     is_id(text).then_some(()).ok_or_else(|| format!("must be 1 to {} {form}, not {text:?}", limits::ID_MAX))
 });
-const PARALLEL_CLEANS: Form = Form::Number { min: 1, max: limits::PARALLEL_CLEANS_MAX };
-const JOB_OUTPUT_BYTES: Form = Form::Number { min: limits::JOB_OUTPUT_MIN, max: limits::JOB_OUTPUT_MAX };
-const KEEP_OUTPUT_SECONDS: Form = Form::Number { min: 0, max: limits::KEEP_OUTPUT_MAX };
-const CGROUP: Form = Form::Word(&["auto", "off"]);
-const CONTAINMENT: Form = Form::Word(&["strongest", "own-uid", "namespaces", "off"]);
-const ON_STOP: Form = Form::Word(&["leave", "finish"]);
-const FINISH_SECONDS: Form = Form::Number { min: 1, max: limits::FINISH_MAX };
-const PROCESSES: Form = Form::Number { min: limits::JOB_PROCESSES_MIN, max: limits::JOB_PROCESSES_MAX };
-const MEMORY: Form = Form::Number { min: limits::JOB_MEMORY_MIN, max: limits::JOB_MEMORY_MAX };
-const GROUPS: Form = Form::List {
+const PARALLEL_CLEANS_FORM: Form = Form::Number { min: 1, max: limits::PARALLEL_CLEANS_MAX };
+const JOB_OUTPUT_BYTES_FORM: Form = Form::Number { min: limits::JOB_OUTPUT_MIN, max: limits::JOB_OUTPUT_MAX };
+const KEEP_OUTPUT_SECONDS_FORM: Form = Form::Number { min: 0, max: limits::KEEP_OUTPUT_MAX };
+const CGROUP_MODE_FORM: Form = Form::Word(&["auto", "off"]);
+const CONTAINMENT_FORM: Form = Form::Word(&["strongest", "own-uid", "namespaces", "off"]);
+const ON_STOP_FORM: Form = Form::Word(&["leave", "finish"]);
+const FINISH_SECONDS_FORM: Form = Form::Number { min: 1, max: limits::FINISH_MAX };
+const PROCESS_LIMIT_FORM: Form = Form::Number { min: limits::JOB_PROCESSES_MIN, max: limits::JOB_PROCESSES_MAX };
+const MEMORY_LIMIT_FORM: Form = Form::Number { min: limits::JOB_MEMORY_MIN, max: limits::JOB_MEMORY_MAX };
+const GROUP_NAMES_FORM: Form = Form::List {
     between: &[',', ' '],
     check: |list| match list.iter().find(|name| name.is_empty() || !name.chars().all(is_group_name_char)) {
         Some(invalid) => Err(format!("must hold names or numbers of groups, not {invalid:?}")),
@@ -96,7 +96,7 @@ const GROUPS: Form = Form::List {
         None => Ok(()),
     },
 };
-const UIDS: Form = Form::Number { min: limits::UIDS_FROM_MIN, max: limits::UIDS_FROM_MAX };
+const FIRST_UID_FORM: Form = Form::Number { min: limits::UIDS_FROM_MIN, max: limits::UIDS_FROM_MAX };
 
 remuda_daemon::settings! {
     /// The schema of all agent settings.
@@ -107,7 +107,7 @@ remuda_daemon::settings! {
     pub struct AgentConfig in "" {
         /// Client endpoints of the replicas, each as `[http[s]://]host:port`.
         #[serde(default)]
-        endpoints: Vec<String> = ENDPOINTS, Unset::Refused;
+        endpoints: Vec<String> = ENDPOINTS_FORM, Unset::Refused;
         /// PEM file with the certificates of the CAs that sign the replicas' certificates. If set, the agent connects
         /// with TLS and reloads the file when it changes. If unset, it connects in plain text.
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -125,7 +125,7 @@ remuda_daemon::settings! {
         /// The `[http[s]://]host:port` at which clients can reach `listen`. `https` enables TLS even on a loopback
         /// address. Defaults to the address in `listen`.
         #[serde(skip_serializing_if = "Option::is_none")]
-        advertise: Option<String> = URL, Unset::Allowed;
+        advertise: Option<String> = URL_FORM, Unset::Allowed;
         /// Address on which to serve /metrics, /livez and /readyz. If unset, they are not served.
         #[serde(skip_serializing_if = "Option::is_none")]
         admin: Option<SocketAddr> = Form::Address, Unset::Allowed;
@@ -133,36 +133,36 @@ remuda_daemon::settings! {
         /// use a certificate that the agent generates.
         insecure: bool = Form::Flag, Unset::Default("false");
         /// Maximum number of cleaning runs in progress at the same time. Additional runs are queued.
-        max_parallel_cleans: u32 = PARALLEL_CLEANS, Unset::Default("4");
+        max_parallel_cleans: u32 = PARALLEL_CLEANS_FORM, Unset::Default("4");
         /// Maximum number of bytes kept of each output stream of a job. At the limit, the job waits for its reader to
         /// catch up. If there is no reader, the oldest output is dropped.
-        job_output_bytes: u64 = JOB_OUTPUT_BYTES, Unset::Default("67108864");
+        job_output_bytes: u64 = JOB_OUTPUT_BYTES_FORM, Unset::Default("67108864");
         /// How long to keep the commands and output of ended jobs for `remuda logs`; 0 keeps nothing. Their total size,
         /// including the results of detached jobs, is limited to 16 times `job_output_bytes`.
-        keep_output_seconds: u64 = KEEP_OUTPUT_SECONDS, Unset::Default("86400");
+        keep_output_seconds: u64 = KEEP_OUTPUT_SECONDS_FORM, Unset::Default("86400");
         /// Whether to use cgroups. `auto` runs each job in its own cgroup if the host allows it, and `off` disables
         /// cgroups.
-        cgroup: CgroupMode = CGROUP, Unset::Default("auto");
+        cgroup: CgroupMode = CGROUP_MODE_FORM, Unset::Default("auto");
         /// How jobs are isolated from the host. `own-uid` gives each worker a dedicated user, `namespaces` gives each
         /// job a private view of processes and files, `strongest` uses both if the host allows it, and `off` uses
         /// neither.
-        containment: ContainmentMode = CONTAINMENT, Unset::Default("strongest");
+        containment: ContainmentMode = CONTAINMENT_FORM, Unset::Default("strongest");
         /// First of the 65,536 user IDs that are assigned to jobs. If unset, the agent picks a range that the host does
         /// not use.
         #[serde(skip_serializing_if = "Option::is_none")]
-        uids_from: Option<u32> = UIDS, Unset::Allowed;
+        uids_from: Option<u32> = FIRST_UID_FORM, Unset::Allowed;
         /// Supplementary groups, by name or number, for jobs that run as a dedicated user. For example, `kvm`, `render`
         /// and `dialout` give access to devices.
         #[serde(default)]
-        groups: Vec<String> = GROUPS, Unset::Allowed;
+        groups: Vec<String> = GROUP_NAMES_FORM, Unset::Allowed;
         /// Maximum total number of processes and threads for one worker's jobs, if they run as a dedicated user.
         /// Defaults to 256 per core, and at least 4096.
         #[serde(skip_serializing_if = "Option::is_none")]
-        job_processes: Option<u64> = PROCESSES, Unset::Allowed;
+        job_processes: Option<u64> = PROCESS_LIMIT_FORM, Unset::Allowed;
         /// Memory limit for one worker's job in bytes, including swap. If the job exceeds it, the kernel kills the
         /// job's largest process and other jobs are unaffected. If unset, a job can use all of the host's memory.
         #[serde(skip_serializing_if = "Option::is_none")]
-        job_memory_bytes: Option<u64> = MEMORY, Unset::Allowed;
+        job_memory_bytes: Option<u64> = MEMORY_LIMIT_FORM, Unset::Allowed;
         /// Environment variables for all jobs, such as HTTPS_PROXY = "http://proxy:3128". Variables set by the client
         /// that starts a job take precedence.
         #[serde(default)]
@@ -174,9 +174,9 @@ remuda_daemon::settings! {
         drain: bool = Form::Flag, Unset::Default("false");
         /// The action to take on the workers when the agent stops. With `leave`, they wait for the agent to restart.
         /// With `finish`, they accept no new jobs, finish their current jobs and are retired.
-        on_stop: OnStop = ON_STOP, Unset::Default("leave");
+        on_stop: OnStop = ON_STOP_FORM, Unset::Default("leave");
         /// How many seconds jobs have to finish when `on_stop = "finish"`. After that, their leases are ended.
-        finish_seconds: u64 = FINISH_SECONDS, Unset::Default("3600");
+        finish_seconds: u64 = FINISH_SECONDS_FORM, Unset::Default("3600");
         /// Program that supervises jobs. Defaults to `remuda-supervisor` in the same directory as this executable, or
         /// to this executable if that is missing.
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -190,9 +190,9 @@ remuda_daemon::settings! {
     #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
     pub struct WorkerConfig in "workers." {
         /// ID of the worker's pool.
-        pool: String = ID, Unset::Refused;
+        pool: String = ID_FORM, Unset::Refused;
         /// Name of the worker, unique among this agent's workers.
-        name: String = ID, Unset::Refused;
+        name: String = ID_FORM, Unset::Refused;
         /// Labels by which clients can select this worker, such as gpu = "a100". The labels host, os and arch are set
         /// by default.
         #[serde(default)]
@@ -203,7 +203,7 @@ remuda_daemon::settings! {
         annotations: BTreeMap<String, String> = Form::Table, Unset::Allowed;
         /// Additional supplementary groups for this worker's jobs.
         #[serde(default)]
-        groups: Vec<String> = GROUPS, Unset::Allowed;
+        groups: Vec<String> = GROUP_NAMES_FORM, Unset::Allowed;
         /// Environment variables for this worker's jobs. They take precedence over the agent's `env`.
         #[serde(default)]
         env: BTreeMap<String, String> = Form::Table, Unset::Allowed;
@@ -282,7 +282,7 @@ impl AgentConfig {
 
     /// Adds the default labels `host`, `os` and `arch` to each worker, unless they are already set or the label limit
     /// is reached.
-    pub(crate) fn label_workers(&mut self, host: &str) {
+    pub(crate) fn add_default_worker_labels(&mut self, host: &str) {
         // On some clouds the full host name is too long for a label, so fall back to its first component.
         let host =
             [host, host.split('.').next().unwrap_or_default()].into_iter().find(|it| it.len() <= 63 && is_value(it));

@@ -62,16 +62,16 @@ mod limits {
     /// How long shutdown waits for open connections before it drops them.
     pub(super) const SERVER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
     /// The grace period between SIGTERM and SIGKILL for jobs whose lease does not specify one.
-    pub(super) const STOP_GRACE: Duration = Duration::from_secs(5);
+    pub(super) const STOP_GRACE_PERIOD: Duration = Duration::from_secs(5);
     /// The time allowed, after the grace period, for a detached job that is ended at shutdown. Collecting its results
     /// may use half of it.
-    pub(super) const RESULTS_DEADLINE: Duration = Duration::from_secs(40);
+    pub(super) const RESULTS_TIMEOUT: Duration = Duration::from_secs(40);
     /// The maximum HTTP/2 frame size in bytes. The default of 16 KiB has too much overhead per frame. Frames cannot be
     /// much larger, because a ping queued behind one must be answered within 3 s even on a slow link.
     pub(super) const MAX_FRAME_BYTES: u32 = 128 << 10;
     /// The HTTP/2 flow control windows per call and per connection, in bytes. Each holds several chunks of input.
-    pub(super) const CALL_WINDOW: u32 = 2 << 20;
-    pub(super) const CONNECTION_WINDOW: u32 = 4 << 20;
+    pub(super) const CALL_WINDOW_BYTES: u32 = 2 << 20;
+    pub(super) const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
 }
 
 /// Runs an agent until `shutdown` is cancelled or, with `exit_with_parent`, until the parent process dies.
@@ -81,7 +81,7 @@ mod limits {
 /// Returns an error if the state directory is in use or damaged, the host cannot be used, or a listener cannot be
 /// bound.
 pub async fn run(mut config: AgentConfig, shutdown: CancellationToken) -> anyhow::Result<()> {
-    config.label_workers(&rustix::system::uname().nodename().to_string_lossy());
+    config.add_default_worker_labels(&rustix::system::uname().nodename().to_string_lossy());
     let launcher = config.supervisor.as_ref().map_or_else(Launcher::own, |program| Launcher::new(program, [HIDDEN]));
     let agent = Agent::start(&config, launcher).await?;
     let orphaned = CancellationToken::new();
@@ -119,7 +119,7 @@ impl Agent {
         let records = records.collect::<anyhow::Result<Vec<_>>>()?;
         let labels = configs_by_full_name(config, &records);
         let context = Arc::new(AgentContext {
-            link: create_link(config, &identity)?,
+            link: create_cluster_link(config, &identity)?,
             agent: identity.id.clone(),
             cleaner: HostCleaner::start(&host, &tasks, &stop),
             distance: host.distance(),
@@ -188,7 +188,7 @@ impl Agent {
         drain: bool,
     ) -> anyhow::Result<()> {
         let reap_orphans = async {
-            if let Err(error) = orphans::reap_always().await {
+            if let Err(error) = orphans::reap_continuously().await {
                 tracing::error!(%error, "cannot reap jobs' orphaned processes any more: restart the agent");
             }
             std::future::pending().await
@@ -200,9 +200,9 @@ impl Agent {
             }
             () = self.wait_for_shutdown(shutdown, orphaned, drain) => Ok(()),
         };
-        self.end().await;
-        for roots in self.host.others("").unwrap_or_default() {
-            if let Err(error) = crate::roots::lease::discard_ahead(&roots) {
+        self.stop_tasks().await;
+        for roots in self.host.other_workers("").unwrap_or_default() {
+            if let Err(error) = crate::roots::lease::discard_unused_roots(&roots) {
                 tracing::warn!(
                     worker = roots.worker(),
                     %error,
@@ -224,7 +224,7 @@ impl Agent {
         }
         if let Some(timeout) = self.finish_timeout {
             tokio::select! {
-                () = self.finish(timeout) => {}
+                () = self.retire_all_workers(timeout) => {}
                 () = orphaned.cancelled() => {}
             }
         }
@@ -257,11 +257,11 @@ impl Agent {
             // Skip roots that were prepared in advance and have no lease yet. They are discarded when the agent exits.
             let is_lease = |lease: &LeasePaths| crate::supervisor::is_prepared(lease).unwrap_or(true);
             for lease in epochs.into_iter().map(|epoch| roots.lease(epoch)).filter(is_lease) {
-                let (worker, grace) = (handle.name.clone(), grace.unwrap_or(limits::STOP_GRACE));
+                let (worker, grace) = (handle.name.clone(), grace.unwrap_or(limits::STOP_GRACE_PERIOD));
                 ending.spawn(async move {
                     let cancel = CancellationToken::new();
-                    let deadline = std::time::Instant::now() + grace + limits::RESULTS_DEADLINE;
-                    crate::cleanup::results::collect(&lease, grace, deadline, &cancel).await;
+                    let deadline = std::time::Instant::now() + grace + limits::RESULTS_TIMEOUT;
+                    crate::cleanup::results::end_job_and_collect_results(&lease, grace, deadline, &cancel).await;
                     let observed = stop_lease(&lease, grace, &cancel).await;
                     tracing::info!(worker, epoch = lease.epoch(), ?observed, "job ended");
                 });
@@ -271,7 +271,7 @@ impl Agent {
     }
 
     /// Stops all of the agent's tasks and waits for them. Jobs keep running.
-    async fn end(&mut self) {
+    async fn stop_tasks(&mut self) {
         self.closing.cancel();
         self.stop.cancel();
         self.workers.stop().await;
@@ -293,7 +293,7 @@ fn open_host(config: &AgentConfig, launcher: Launcher) -> anyhow::Result<Arc<Hos
     }
     let names = without.split(',').map(str::trim).filter(|name| !name.is_empty());
     let switches = Switches::without(names).map_err(|error| anyhow::anyhow!("REMUDA_WITHOUT: {error}"))?;
-    let job_defaults = JobDefaults::of(config).context("cannot give jobs their groups (setting `groups`)")?;
+    let job_defaults = JobDefaults::from_config(config).context("cannot give jobs their groups (setting `groups`)")?;
     let switches = switches.with_uids_from(config.uids_from).with_job_defaults(job_defaults);
     Host::open(&config.state_dir, &switches, launcher.keeping(config.job_output_bytes))
         .with_context(|| format!("cannot prepare the workers' directories in {}", config.state_dir.display()))
@@ -367,7 +367,7 @@ fn describe_workers(
 
 /// Creates the agent's connection to the replicas. The agent's key serves as its access token, and is sent only if no
 /// endpoint could expose it to eavesdroppers.
-fn create_link(config: &AgentConfig, identity: &Identity) -> Result<Arc<Link>, remuda_client::Error> {
+fn create_cluster_link(config: &AgentConfig, identity: &Identity) -> Result<Arc<Link>, remuda_client::Error> {
     let builder = Client::builder(&config.endpoints).sticky();
     let builder = config.ca.iter().fold(builder, ClientBuilder::ca_file);
     let client = builder.clone().build()?;
@@ -407,8 +407,8 @@ fn serve(
         .http2_max_pending_accept_reset_streams(Some(CANCELLED_CALLS))
         .http2_keepalive_interval(Some(Duration::from_secs(30)))
         .max_frame_size(limits::MAX_FRAME_BYTES)
-        .initial_stream_window_size(limits::CALL_WINDOW)
-        .initial_connection_window_size(limits::CONNECTION_WINDOW)
+        .initial_stream_window_size(limits::CALL_WINDOW_BYTES)
+        .initial_connection_window_size(limits::CONNECTION_WINDOW_BYTES)
         .add_service(health)
         .add_service(reflection().build_v1()?)
         .add_service(reflection().build_v1alpha()?)

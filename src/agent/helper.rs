@@ -13,9 +13,9 @@ use std::process::{Command, ExitCode};
 use remuda_daemon::log;
 
 use crate::os::cgroup::Cgroup;
-use crate::os::inherited::begin_anew;
-use crate::os::signals::catch_ignored;
-use crate::sandbox::{HIDDEN, HelperTask, NOT_EXECUTABLE, NOT_FOUND, SOURCES, interpreter, root, sweep, trial};
+use crate::os::inherited::reset_priorities_and_limits;
+use crate::os::signals::catch_ignored_signals;
+use crate::sandbox::{HIDDEN, HelperTask, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, SOURCES_HASH, interpreter, root, sweep, trial};
 use crate::{sandbox, supervisor, transfer};
 
 /// Runs the helper task given on the command line. Call this when the first argument is [`HIDDEN`], before starting any
@@ -31,23 +31,23 @@ type Env<'a> = Option<&'a BTreeMap<String, String>>;
 fn run_task(words: &[OsString], env: Env<'_>) -> ExitCode {
     let command_arguments = |count| command_arguments(words, count);
     match words.last().and_then(|last| last.to_str()).map(serde_json::from_str) {
-        Some(Ok(HelperTask::Compare { sources })) => ExitCode::from(u8::from(sources != SOURCES)),
+        Some(Ok(HelperTask::Compare { sources })) => ExitCode::from(u8::from(sources != SOURCES_HASH)),
         Some(Ok(HelperTask::Supervise { folder, lease })) => {
-            begin_anew();
+            reset_priorities_and_limits();
             supervisor::supervise(&folder, &lease)
         }
         Some(Ok(HelperTask::Init {})) => sandbox::init(),
-        Some(Ok(HelperTask::Try { spec })) => trial::tried(&spec),
-        Some(Ok(HelperTask::Sweep { uid })) => sweep::swept(uid),
+        Some(Ok(HelperTask::Try { spec })) => trial::containment_trial_main(&spec),
+        Some(Ok(HelperTask::Sweep { uid })) => sweep::kill_user_processes_main(uid),
         Some(Ok(HelperTask::Enter { group, words })) => exec_in_cgroup(group, &command_arguments(words)),
         Some(Ok(HelperTask::AtTerminal { words })) => {
             with_controlling_terminal(|| exec_command(&command_arguments(words), env))
         }
         Some(Ok(HelperTask::AsJob { words, copy })) => {
-            let words: Vec<OsString> = command_arguments(words).iter().map(|word| transfer::to_word(word)).collect();
+            let words: Vec<OsString> = command_arguments(words).iter().map(|word| transfer::decode_argument(word)).collect();
             copy.map_or_else(|| exec_command(&words, env), |task| transfer::run(task, &words))
         }
-        Some(Ok(HelperTask::InPlace {})) => match sandbox::take_place() {
+        Some(Ok(HelperTask::InPlace {})) => match sandbox::wait_and_enter_sandbox() {
             Ok(spec) => {
                 let (words, env) = (spec.command.iter().map(OsString::from).collect::<Vec<_>>(), Some(&spec.env));
                 let work = || if spec.is_own { run_task(&words, env) } else { exec_command(&words, env) };
@@ -55,15 +55,15 @@ fn run_task(words: &[OsString], env: Env<'_>) -> ExitCode {
             }
             Err(error) => {
                 log::say(&format!("cannot enter the job's environment: {error}"));
-                ExitCode::from(NOT_EXECUTABLE)
+                ExitCode::from(EXIT_NOT_EXECUTABLE)
             }
         },
         Some(Ok(HelperTask::MakeRoot { folder, group })) => {
-            begin_anew();
-            root::make(&folder, &group)
+            reset_priorities_and_limits();
+            root::create_root_main(&folder, &group)
         }
         Some(Ok(HelperTask::HoldNamespaces { network })) => root::hold_namespaces(network),
-        Some(Ok(HelperTask::FirstOfRoot {})) => root::first_process(),
+        Some(Ok(HelperTask::FirstOfRoot {})) => root::first_process_main(),
         Some(Err(_)) | None => {
             log::say(&format!("{HIDDEN} is for remuda's own use"));
             ExitCode::from(2)
@@ -83,7 +83,7 @@ fn with_controlling_terminal(work: impl FnOnce() -> ExitCode) -> ExitCode {
     let terminal = rustix::stdio::stdin();
     if let Err(error) = rustix::process::setsid().and_then(|_| rustix::process::ioctl_tiocsctty(terminal)) {
         log::say(&format!("cannot attach to the terminal: {error}"));
-        return ExitCode::from(NOT_EXECUTABLE);
+        return ExitCode::from(EXIT_NOT_EXECUTABLE);
     }
     work()
 }
@@ -91,16 +91,16 @@ fn with_controlling_terminal(work: impl FnOnce() -> ExitCode) -> ExitCode {
 fn exec_in_cgroup(group: Option<PathBuf>, command: &[OsString]) -> ExitCode {
     // This fails for a process group leader, which does not need a new session.
     let _ = rustix::process::setsid();
-    begin_anew();
+    reset_priorities_and_limits();
     if let Some(group) = group
         && let Err(error) = Cgroup::at(group.clone()).enter()
     {
         log::say(&format!("{}: {error}", group.display()));
-        return ExitCode::from(NOT_EXECUTABLE);
+        return ExitCode::from(EXIT_NOT_EXECUTABLE);
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build();
     // Undo inherited ignored signals, so that the command can be stopped when it times out.
-    if let Err(error) = runtime.and_then(|runtime| runtime.block_on(async { catch_ignored() })) {
+    if let Err(error) = runtime.and_then(|runtime| runtime.block_on(async { catch_ignored_signals() })) {
         log::say(&format!("cannot reset ignored signals: {error}"));
     }
     exec_command(command, None)
@@ -109,7 +109,7 @@ fn exec_in_cgroup(group: Option<PathBuf>, command: &[OsString]) -> ExitCode {
 fn exec_command(command: &[OsString], env: Env<'_>) -> ExitCode {
     let Some((program, arguments)) = command.split_first() else {
         log::say("no command");
-        return ExitCode::from(NOT_FOUND);
+        return ExitCode::from(EXIT_NOT_FOUND);
     };
     let mut command = Command::new(program);
     if let Some(env) = env {
@@ -117,9 +117,9 @@ fn exec_command(command: &[OsString], env: Env<'_>) -> ExitCode {
     }
     let error = command.args(arguments).exec();
     let search_path = env.map_or_else(|| std::env::var_os("PATH"), |env| env.get("PATH").map(OsString::from));
-    match interpreter::explain(&error, program, search_path.as_deref(), Path::new(".")) {
+    match interpreter::explain_missing_interpreter(&error, program, search_path.as_deref(), Path::new(".")) {
         Some(explanation) => log::say(&format!("{} {explanation}", program.display())),
         None => log::say(&format!("{}: {error}", program.display())),
     }
-    ExitCode::from(if error.kind() == io::ErrorKind::NotFound { NOT_FOUND } else { NOT_EXECUTABLE })
+    ExitCode::from(if error.kind() == io::ErrorKind::NotFound { EXIT_NOT_FOUND } else { EXIT_NOT_EXECUTABLE })
 }

@@ -24,18 +24,18 @@ use remuda_wire::v1;
 use tokio_util::sync::CancellationToken;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Result {
+struct ResultLabels {
     result: &'static str,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Step {
+struct StepLabels {
     step: &'static str,
     outcome: &'static str,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ProbeType {
+struct ProbeLabels {
     r#type: &'static str,
 }
 
@@ -43,9 +43,9 @@ struct ProbeType {
 #[derive(Debug)]
 pub struct Metrics {
     registry: Mutex<Registry>,
-    runs: Family<Result, Counter>,
-    steps: Family<Step, Histogram>,
-    probe_failures: Family<ProbeType, Counter>,
+    runs: Family<ResultLabels, Counter>,
+    steps: Family<StepLabels, Histogram>,
+    probe_failures: Family<ProbeLabels, Counter>,
     sessions: Counter,
     jobs: Counter,
     running: Gauge,
@@ -99,9 +99,9 @@ impl Metrics {
     pub fn catalogue() -> String {
         let metrics = Metrics::new();
         // The encoder omits families that have no series.
-        metrics.runs.get_or_create_owned(&Result::default());
-        metrics.steps.get_or_create_owned(&Step::default());
-        metrics.probe_failures.get_or_create_owned(&ProbeType::default());
+        metrics.runs.get_or_create_owned(&ResultLabels::default());
+        metrics.steps.get_or_create_owned(&StepLabels::default());
+        metrics.probe_failures.get_or_create_owned(&ProbeLabels::default());
         metrics.text()
     }
 
@@ -138,16 +138,16 @@ impl Metrics {
             Some(receipt) if receipt.steps.iter().all(|step| step.observed) => "observed",
             Some(_) => "failed",
         };
-        self.runs.get_or_create(&Result { result }).inc();
+        self.runs.get_or_create(&ResultLabels { result }).inc();
         let Some(receipt) = receipt else { return };
         for (step, planned) in receipt.steps.iter().zip(&plan.steps) {
             let took = step.took.and_then(|took| Duration::try_from(took).ok()).unwrap_or_default();
-            let labels = Step { step: kind_label(planned.kind()), outcome: outcome_label(step.outcome()) };
+            let labels = StepLabels { step: kind_label(planned.kind()), outcome: outcome_label(step.outcome()) };
             self.steps.get_or_create(&labels).observe(took.as_secs_f64());
         }
         for (probe, planned) in receipt.probes.iter().zip(&plan.probes).filter(|(probe, _)| !probe.passed) {
             tracing::warn!(probe = probe.name, detail = probe.detail, "health probe failed");
-            self.probe_failures.get_or_create(&ProbeType { r#type: probe_label(planned) }).inc();
+            self.probe_failures.get_or_create(&ProbeLabels { r#type: probe_label(planned) }).inc();
         }
     }
 

@@ -8,7 +8,7 @@
 //!   background:    measure ──> sync the disk ──> record the sizes ──> trim ──> delete the trash
 //! ```
 //!
-//! The unit of eviction is a [`Piece`] of a cache. `folders::caches` defines how caches are stored and moved.
+//! The unit of eviction is a [`EvictionUnit`] of a cache. `folders::caches` defines how caches are stored and moved.
 //!
 //! # Invariants
 //!
@@ -33,11 +33,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::files::entry_names;
 use super::marker;
-use super::walk::Walker;
-use crate::folders::caches::{self, MEASURED, Measured, Piece, SHARED, TRASH};
+use super::walk::TreeDeleter;
+use crate::folders::caches::{self, SIZES_FILE, CacheSizes, EvictionUnit, SHARED_CACHE_DIRECTORY, TRASH_DIRECTORY};
 use crate::host::{Host, Roots};
 use crate::os::{open, record};
-use crate::processes::{Control, StepError, Tally, log_and_continue};
+use crate::processes::{StepControl, StepError, StepTally, log_and_continue};
 
 mod limits {
     /// The maximum directory depth of a cache. Measuring holds one descriptor per level, so a deeper piece is treated
@@ -45,7 +45,7 @@ mod limits {
     pub(super) const MAX_DEPTH: usize = 128;
     /// The maximum number of entries in `.cache` that are evicted individually. With more entries, the whole directory
     /// is one piece.
-    pub(super) const MAX_PIECES: usize = 256;
+    pub(super) const MAX_EVICTION_UNITS: usize = 256;
     /// The maximum number of caches per worker, regardless of size. Every return reads one record per cache.
     pub(super) const MAX_CACHES: usize = 256;
 }
@@ -53,25 +53,25 @@ mod limits {
 /// Moves the caches of all leases up to `run` back into the worker's store and trims the store to `max_bytes`.
 ///
 /// The `files` step calls this before it deletes the lease directories.
-pub(super) fn keep(roots: &Roots, run: u64, max_bytes: u64, tally: &mut Tally) {
-    let store = caches::store(&roots.folder());
+pub(super) fn store_and_trim_caches(roots: &Roots, run: u64, max_bytes: u64, tally: &mut StepTally) {
+    let store = caches::store_path(&roots.folder());
     let mut keep_and_trim = || -> io::Result<()> {
-        let is_unprotected = max_bytes > 0 && !caches::are_possible(roots);
+        let is_unprotected = max_bytes > 0 && !caches::supports_caches(roots);
         if is_unprotected {
             tally
                 .evidence
                 .note("cache-not-kept", "with this containment jobs could read the caches of others".to_owned());
         }
         // Caches built on a worker that was declared broken cannot be trusted.
-        if max_bytes == 0 || is_unprotected || marker::declared(roots, run) != Declaration::Unspecified {
-            return if store.exists() { caches::drop_all(roots) } else { Ok(()) };
+        if max_bytes == 0 || is_unprotected || marker::last_declaration(roots, run) != Declaration::Unspecified {
+            return if store.exists() { caches::discard_all(roots) } else { Ok(()) };
         }
         for epoch in roots.epochs()?.into_iter().filter(|epoch| *epoch <= run) {
-            if let Some(name) = caches::keep(&roots.lease(epoch))? {
+            if let Some(name) = caches::return_to_store(&roots.lease(epoch))? {
                 tally.evidence.note("cache-kept", name);
             }
         }
-        trim(&store, max_bytes)
+        trim_store(&store, max_bytes)
     };
     if let Err(error) = keep_and_trim() {
         tally.evidence.note("cache-not-kept", error.to_string());
@@ -79,12 +79,12 @@ pub(super) fn keep(roots: &Roots, run: u64, max_bytes: u64, tally: &mut Tally) {
 }
 
 /// Evicts the least recently used pieces until the measured size of the store is at most `max_bytes`.
-fn trim(store: &Path, max_bytes: u64) -> io::Result<()> {
-    let mut kept: Vec<_> = caches::kept_in(store).into_iter().map(|cache| (caches::record_of(&cache), cache)).collect();
+fn trim_store(store: &Path, max_bytes: u64) -> io::Result<()> {
+    let mut kept: Vec<_> = caches::list_caches(store).into_iter().map(|cache| (caches::read_record(&cache), cache)).collect();
     kept.sort_by_key(|(record, _)| std::cmp::Reverse(record.as_ref().map(|record| record.used)));
     let mut remaining_bytes = max_bytes;
     for (number, (record, cache)) in kept.into_iter().enumerate() {
-        let mut pieces = caches::measured(&cache).pieces;
+        let mut pieces = caches::read_sizes(&cache).pieces;
         pieces.retain(|piece| cache.join(&piece.path).symlink_metadata().is_ok());
         pieces.sort_by_key(|piece| std::cmp::Reverse(piece.used));
         let is_budget_used = remaining_bytes == 0;
@@ -112,45 +112,45 @@ fn trim(store: &Path, max_bytes: u64) -> io::Result<()> {
 
 /// Measures a cache and syncs it to disk, unless it has been measured since its last lease. A job may take the cache
 /// concurrently.
-fn measure(cache: &Path, control: &Control) -> Result<(), StepError> {
-    let directory = caches::open(CWD, cache)?;
+fn measure_cache(cache: &Path, control: &StepControl) -> Result<(), StepError> {
+    let directory = caches::open_directory(CWD, cache)?;
     let fd_path = PathBuf::from(open::proc_path(directory.as_fd()));
-    let Some(epoch) = caches::record_of(&fd_path).map(|record| record.epoch) else { return Ok(()) };
-    if caches::measured(&fd_path).epoch == epoch {
+    let Some(epoch) = caches::read_record(&fd_path).map(|record| record.epoch) else { return Ok(()) };
+    if caches::read_sizes(&fd_path).epoch == epoch {
         return Ok(());
     }
     // Open all subdirectories first, because the next job moves them.
     let parts = entry_names(directory.as_fd())?
         .into_iter()
-        .filter_map(|name| Some((caches::open(&directory, &*name).ok()?, name)));
+        .filter_map(|name| Some((caches::open_directory(&directory, &*name).ok()?, name)));
     let mut pieces = Vec::new();
     for (part, name) in parts.collect::<Vec<_>>() {
         let (path, entries) = (PathBuf::from(OsStr::from_bytes(name.to_bytes())), entry_names(part.as_fd())?);
         let evict_individually =
-            entries.len() <= limits::MAX_PIECES && entries.iter().all(|name| name.to_str().is_ok());
-        let groups: Vec<_> = match path == Path::new(SHARED) && evict_individually {
+            entries.len() <= limits::MAX_EVICTION_UNITS && entries.iter().all(|name| name.to_str().is_ok());
+        let groups: Vec<_> = match path == Path::new(SHARED_CACHE_DIRECTORY) && evict_individually {
             true => {
                 entries.into_iter().map(|name| (path.join(OsStr::from_bytes(name.to_bytes())), vec![name])).collect()
             }
             false => vec![(path, entries)],
         };
         for (path, entries) in groups {
-            let mut piece = Piece { path, bytes: 0, used: 0 };
+            let mut piece = EvictionUnit { path, bytes: 0, used: 0 };
             entries.iter().try_for_each(|name| add_usage(&mut piece, (part.as_fd(), name), 0, control))?;
             pieces.push(piece);
         }
     }
     rustix::fs::syncfs(&directory).map_err(io::Error::from)?;
-    Ok(record::write(&fd_path.join(MEASURED), &Measured { epoch, pieces })?)
+    Ok(record::write(&fd_path.join(SIZES_FILE), &CacheSizes { epoch, pieces })?)
 }
 
 /// Adds the size and last use of a file or directory tree to `piece`. Entries that disappear during the scan are
 /// ignored.
 fn add_usage(
-    piece: &mut Piece,
+    piece: &mut EvictionUnit,
     (parent, name): (BorrowedFd<'_>, &std::ffi::CStr),
     depth: usize,
-    control: &Control,
+    control: &StepControl,
 ) -> Result<(), StepError> {
     let Ok(stat) = rustix::fs::statat(parent, name, AtFlags::SYMLINK_NOFOLLOW) else { return Ok(()) };
     let bytes = u64::try_from(stat.st_blocks).unwrap_or(0).saturating_mul(512);
@@ -165,7 +165,7 @@ fn add_usage(
     }
     control.check()?;
     piece.bytes = piece.bytes.saturating_add(bytes);
-    match caches::open(parent, name).and_then(|directory| Ok((entry_names(directory.as_fd())?, directory))) {
+    match caches::open_directory(parent, name).and_then(|directory| Ok((entry_names(directory.as_fd())?, directory))) {
         Ok((entries, directory)) if depth < limits::MAX_DEPTH => {
             entries.iter().try_for_each(|name| add_usage(piece, (directory.as_fd(), name), depth + 1, control))?;
         }
@@ -177,27 +177,27 @@ fn add_usage(
 }
 
 /// Returns the cache stores of all workers that have a directory on this host.
-fn stores(host: &Host) -> Vec<PathBuf> {
+fn cache_stores(host: &Host) -> Vec<PathBuf> {
     let workers = std::fs::read_dir(host.state().join("workers")).into_iter().flatten().flatten();
-    workers.map(|worker| caches::store(&worker.path())).filter(|store| store.exists()).collect()
+    workers.map(|worker| caches::store_path(&worker.path())).filter(|store| store.exists()).collect()
 }
 
-fn empty_trash(store: &Path, mut walker: Walker<'_>) -> Result<(), StepError> {
-    caches::open(CWD, store.join(TRASH)).map_or(Ok(()), |trash| walker.empty(trash))
+fn empty_trash(store: &Path, mut walker: TreeDeleter<'_>) -> Result<(), StepError> {
+    caches::open_directory(CWD, store.join(TRASH_DIRECTORY)).map_or(Ok(()), |trash| walker.empty_directory(trash))
 }
 
 /// Evicts the caches of all workers, least recently used first, until `is_disk_low` returns `false`.
-pub(super) fn make_room(
+pub(super) fn evict_while_disk_is_low(
     host: &Host,
-    control: &Control,
+    control: &StepControl,
     is_disk_low: impl Fn() -> io::Result<bool>,
 ) -> Result<(), StepError> {
-    let (stores, walker) = (stores(host), || Walker::new(control, host.capabilities().openat2));
+    let (stores, walker) = (cache_stores(host), || TreeDeleter::new(control, host.capabilities().openat2));
     for store in &stores {
         log_and_continue(empty_trash(store, walker()), "delete discarded caches", store)?;
     }
-    let kept = stores.iter().flat_map(|store| caches::kept_in(store).into_iter().map(move |cache| (store, cache)));
-    let kept = kept.map(|(store, cache)| (caches::record_of(&cache).map(|record| record.used), store, cache));
+    let kept = stores.iter().flat_map(|store| caches::list_caches(store).into_iter().map(move |cache| (store, cache)));
+    let kept = kept.map(|(store, cache)| (caches::read_record(&cache).map(|record| record.used), store, cache));
     for (_, store, cache) in BTreeSet::from_iter(kept) {
         if !is_disk_low()? {
             break;
@@ -219,7 +219,7 @@ pub(crate) struct CacheTrimmer {
 impl CacheTrimmer {
     /// Schedules a worker's caches, if it has any, to be measured and trimmed to `max_bytes`.
     pub(crate) fn request_trim(&self, roots: &Roots, max_bytes: u64) {
-        let store = caches::store(&roots.folder());
+        let store = caches::store_path(&roots.folder());
         if store.exists() {
             self.pending_limits.lock().insert(store, max_bytes);
             self.wakeup.notify_one();
@@ -229,7 +229,7 @@ impl CacheTrimmer {
     /// Processes trim requests until `stop` is cancelled.
     pub(crate) async fn run(self: Arc<Self>, host: Arc<Host>, stop: CancellationToken) {
         while stop.run_until_cancelled(self.wakeup.notified()).await.is_some() {
-            let (host, control) = (Arc::clone(&host), Control::new(Duration::MAX, &stop));
+            let (host, control) = (Arc::clone(&host), StepControl::new(Duration::MAX, &stop));
             let pending_limits = std::mem::take(&mut *self.pending_limits.lock());
             match tokio::task::spawn_blocking(move || measure_and_trim(&host, pending_limits, &control)).await {
                 Ok(Ok(()) | Err(StepError::Cancelled)) => {}
@@ -247,29 +247,29 @@ impl CacheTrimmer {
 fn measure_and_trim(
     host: &Arc<Host>,
     mut pending_limits: BTreeMap<PathBuf, u64>,
-    control: &Control,
+    control: &StepControl,
 ) -> Result<(), StepError> {
     // A worker that was removed from the configuration is never cleaned again, so delete its caches here. All
     // configured workers are known by the time the first one is cleaned.
-    match host.others("") {
+    match host.other_workers("") {
         Ok(workers) => {
-            let served: BTreeSet<_> = workers.iter().map(|roots| caches::store(&roots.folder())).collect();
+            let served: BTreeSet<_> = workers.iter().map(|roots| caches::store_path(&roots.folder())).collect();
             pending_limits
-                .extend(stores(host).into_iter().filter(|store| !served.contains(store)).map(|store| (store, 0)));
+                .extend(cache_stores(host).into_iter().filter(|store| !served.contains(store)).map(|store| (store, 0)));
         }
         Err(error) => tracing::warn!(%error, "cannot list the workers; the caches of removed workers stay for now"),
     }
     for (store, max_bytes) in pending_limits {
-        for cache in caches::kept_in(&store).into_iter().filter(|_| max_bytes > 0) {
-            match measure(&cache, control) {
+        for cache in caches::list_caches(&store).into_iter().filter(|_| max_bytes > 0) {
+            match measure_cache(&cache, control) {
                 Err(StepError::Io(error)) => {
                     tracing::debug!(cache = %cache.display(), %error, "cannot measure a cache")
                 }
                 measured => measured?,
             }
         }
-        log_and_continue(trim(&store, max_bytes).map_err(StepError::from), "trim a worker's caches", &store)?;
-        let walker = Walker::new(control, host.capabilities().openat2).throttled();
+        log_and_continue(trim_store(&store, max_bytes).map_err(StepError::from), "trim a worker's caches", &store)?;
+        let walker = TreeDeleter::new(control, host.capabilities().openat2).throttled();
         log_and_continue(empty_trash(&store, walker), "delete discarded caches", &store)?;
     }
     Ok(())
@@ -280,33 +280,33 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::host::trial::{Bench, NEVER};
+    use crate::host::trial::{TestHost, TEST_TIMEOUT};
 
     /// Gives two workers a cache each. The first one's cannot be discarded, because its trash is a regular file.
     /// Returns the second worker's cache.
     fn cache_behind_a_broken_store(host: &Host) -> PathBuf {
-        let [broken, healthy] = ["a", "b"].map(|name| caches::store(&host.state().join("workers").join(name)));
+        let [broken, healthy] = ["a", "b"].map(|name| caches::store_path(&host.state().join("workers").join(name)));
         for store in [&broken, &healthy] {
             fs::create_dir_all(store.join("cache")).unwrap();
         }
-        fs::write(broken.join(TRASH), "").unwrap();
+        fs::write(broken.join(TRASH_DIRECTORY), "").unwrap();
         healthy.join("cache")
     }
 
     #[test]
     fn trimming_continues_after_one_workers_error() {
-        let bench = Bench::plain(&["cgroup"]);
+        let bench = TestHost::uncontained(&["cgroup"]);
         let cache = cache_behind_a_broken_store(bench.roots.host());
         let result =
-            measure_and_trim(bench.roots.host(), BTreeMap::new(), &Control::new(NEVER, &CancellationToken::new()));
+            measure_and_trim(bench.roots.host(), BTreeMap::new(), &StepControl::new(TEST_TIMEOUT, &CancellationToken::new()));
         assert!(!cache.exists(), "{result:?}");
     }
 
     #[test]
     fn eviction_from_a_full_disk_continues_after_one_workers_error() {
-        let bench = Bench::plain(&["cgroup"]);
+        let bench = TestHost::uncontained(&["cgroup"]);
         let cache = cache_behind_a_broken_store(bench.roots.host());
-        let result = make_room(bench.roots.host(), &Control::new(NEVER, &CancellationToken::new()), || Ok(true));
+        let result = evict_while_disk_is_low(bench.roots.host(), &StepControl::new(TEST_TIMEOUT, &CancellationToken::new()), || Ok(true));
         assert!(!cache.exists(), "{result:?}");
     }
 }

@@ -28,21 +28,21 @@ use std::time::Duration;
 use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags};
 use rustix::io::Errno;
 
-use super::walk::{Walker, is_disk_space_low};
+use super::walk::{TreeDeleter, is_disk_space_low};
 use crate::failpoint;
-use crate::folders::attributes::FolderAttributes;
+use crate::folders::attributes::DirectoryAttributes;
 use crate::folders::{aside, attributes};
 use crate::host::Roots;
 use crate::os::mounts::Stacks;
 use crate::os::{mounts, open};
-use crate::processes::{Control, StepError, Tally};
+use crate::processes::{StepControl, StepError, StepTally};
 use crate::residue::baseline;
 
 mod limits {
     use std::time::Duration;
 
     /// How long a return waits for files to be deleted. The files of most jobs can be deleted within this time.
-    pub(super) const BRIEF_WAIT: Duration = Duration::from_millis(100);
+    pub(super) const BRIEF_DELETION_TIMEOUT: Duration = Duration::from_millis(100);
 }
 
 /// The entries that the agent itself creates in a worker's directory.
@@ -51,7 +51,7 @@ const AGENT_ENTRIES: [&[u8]; 5] = [b"leases", b"tmp", b"aside", b"kept", b"basel
 /// How long a return waits for the deletion of files that no job can access. If disk space is low, it always waits for
 /// all of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Wait {
+pub(crate) enum DeletionWait {
     /// Wait until the step times out, because disk usage is about to be measured.
     ForAll,
     /// Wait long enough to delete the files of a typical job.
@@ -65,11 +65,11 @@ pub(crate) enum Wait {
 pub(crate) fn remove_leases(
     roots: &Roots,
     run: u64,
-    (control, wait): (&Control, Wait),
-    tally: &mut Tally,
+    (control, wait): (&StepControl, DeletionWait),
+    tally: &mut StepTally,
 ) -> Result<(), StepError> {
     let openat2 = roots.host().capabilities().openat2;
-    for (directory, original) in baseline::noted_tops(roots, &[])? {
+    for (directory, original) in baseline::recorded_directory_attributes(roots, &[])? {
         attributes::restore(&directory, &original, openat2, &mut tally.evidence)
             .map_err(|error| with_path(&directory, error))?;
     }
@@ -82,18 +82,18 @@ pub(crate) fn remove_leases(
 }
 
 /// Removes the temporary directories of all leases up to `run`, and empties the pool's extra directories.
-pub(crate) fn remove_temporaries(
+pub(crate) fn remove_temporary_files(
     roots: &Roots,
     run: u64,
     directories: &[PathBuf],
     baseline_mounts: &Stacks,
-    (control, wait): (&Control, Wait),
-    tally: &mut Tally,
+    (control, wait): (&StepControl, DeletionWait),
+    tally: &mut StepTally,
 ) -> Result<(), StepError> {
     let mut removal = Removal::begin(roots, run, (control, wait))?;
     removal.set_aside_ended_leases("tmp", tally)?;
     removal.finish(Some("tmp"), &|_| false, tally)?;
-    let noted = baseline::noted_tops(roots, directories)?;
+    let noted = baseline::recorded_directory_attributes(roots, directories)?;
     for directory in directories {
         let original = noted.iter().find(|(noted, _)| noted == directory).map(|(_, original)| original);
         empty_directory(roots, directory, original, baseline_mounts, control, tally)?;
@@ -106,10 +106,10 @@ pub(crate) fn remove_temporaries(
 fn empty_directory(
     roots: &Roots,
     directory: &Path,
-    original: Option<&FolderAttributes>,
+    original: Option<&DirectoryAttributes>,
     baseline_mounts: &Stacks,
-    control: &Control,
-    tally: &mut Tally,
+    control: &StepControl,
+    tally: &mut StepTally,
 ) -> Result<(), StepError> {
     let openat2 = roots.host().capabilities().openat2;
     let mounted = mounts::at_or_below(&[directory.to_path_buf()])?;
@@ -121,18 +121,18 @@ fn empty_directory(
         tally.evidence.note("mount-over", mounts::shown(directory));
         return Ok(());
     }
-    let restore = |tally: &mut Tally| match original {
+    let restore = |tally: &mut StepTally| match original {
         Some(original) => attributes::restore(directory, original, openat2, &mut tally.evidence)
             .map_err(|error| with_path(directory, error)),
         None => Ok(()),
     };
     restore(tally)?;
-    let open_top = || open::open_folder(directory, openat2).map_err(|error| with_path(directory, error));
+    let open_top = || open::open_directory(directory, openat2).map_err(|error| with_path(directory, error));
     let Some(top) = open_top()? else { return Ok(()) };
     let below = mounted.into_iter().map(|mount| mount.point).filter(|point| point != directory);
     let kept: Vec<PathBuf> = below.filter(|point| baseline_mounts.contains_key(&mounts::shown(point))).collect();
-    let mut walker = Walker::new(control, openat2).keeping_mounts(kept.clone());
-    let walked = walker.empty(top);
+    let mut walker = TreeDeleter::new(control, openat2).keeping_mounts(kept.clone());
+    let walked = walker.empty_directory(top);
     let left_inside = walker.left;
     add_to_tally(walker, tally);
     walked?;
@@ -152,7 +152,7 @@ fn with_path(directory: &Path, error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", directory.display()))
 }
 
-fn add_to_tally(walker: Walker<'_>, tally: &mut Tally) {
+fn add_to_tally(walker: TreeDeleter<'_>, tally: &mut StepTally) {
     tally.evidence.merge(walker.evidence);
     tally.removed += walker.removed;
 }
@@ -163,23 +163,23 @@ struct Removal<'a> {
     worker: OwnedFd,
     aside: OwnedFd,
     run: u64,
-    control: &'a Control,
-    wait: Wait,
+    control: &'a StepControl,
+    wait: DeletionWait,
     openat2: bool,
     moved: u32,
 }
 
 impl<'a> Removal<'a> {
-    fn begin(roots: &'a Roots, run: u64, (control, wait): (&'a Control, Wait)) -> Result<Self, StepError> {
+    fn begin(roots: &'a Roots, run: u64, (control, wait): (&'a StepControl, DeletionWait)) -> Result<Self, StepError> {
         let openat2 = roots.host().capabilities().openat2;
         let missing = || io::Error::new(io::ErrorKind::NotFound, "the worker's directory does not exist");
-        let worker = open::open_folder(&roots.folder(), openat2)?.ok_or_else(missing)?;
+        let worker = open::open_directory(&roots.folder(), openat2)?.ok_or_else(missing)?;
         let aside = open_subdirectory(worker.as_fd(), "aside", control, openat2)?;
         Ok(Self { roots, worker, aside, run, control, wait, openat2, moved: 0 })
     }
 
     /// Moves the entries of `leases` or `tmp` that this run must remove into `aside`.
-    fn set_aside_ended_leases(&mut self, name: &str, tally: &mut Tally) -> Result<(), StepError> {
+    fn set_aside_ended_leases(&mut self, name: &str, tally: &mut StepTally) -> Result<(), StepError> {
         let directory = open_subdirectory(self.worker.as_fd(), name, self.control, self.openat2)?;
         let run = self.run;
         self.set_aside_matching(Some(directory.as_fd()), &|name| should_remove(name, run), tally)
@@ -189,7 +189,7 @@ impl<'a> Removal<'a> {
         &mut self,
         directory: Option<BorrowedFd<'_>>,
         should_remove: &dyn Fn(&CStr) -> bool,
-        tally: &mut Tally,
+        tally: &mut StepTally,
     ) -> Result<(), StepError> {
         let directory =
             directory.map_or_else(|| rustix::io::dup(&self.worker), rustix::io::dup).map_err(io::Error::from)?;
@@ -197,7 +197,7 @@ impl<'a> Removal<'a> {
             self.control.check()?;
             if let Err(error) = self.set_aside(directory.as_fd(), name, tally) {
                 tally.evidence.note("not-moved-aside", format!("{} ({error})", name.to_bytes().escape_ascii()));
-                let mut walker = Walker::new(self.control, self.openat2);
+                let mut walker = TreeDeleter::new(self.control, self.openat2);
                 let removed = walker.remove_entry(directory.as_fd(), name);
                 add_to_tally(walker, tally);
                 removed?;
@@ -206,7 +206,7 @@ impl<'a> Removal<'a> {
         Ok(())
     }
 
-    fn set_aside(&mut self, directory: BorrowedFd<'_>, name: &CStr, tally: &mut Tally) -> Result<(), Errno> {
+    fn set_aside(&mut self, directory: BorrowedFd<'_>, name: &CStr, tally: &mut StepTally) -> Result<(), Errno> {
         let mut fixed_permissions = false;
         loop {
             self.moved += 1;
@@ -217,7 +217,7 @@ impl<'a> Removal<'a> {
                 Err(Errno::EXIST) => {}
                 Err(Errno::PERM | Errno::ACCESS) if !fixed_permissions => {
                     fixed_permissions = true;
-                    let mut walker = Walker::new(self.control, self.openat2);
+                    let mut walker = TreeDeleter::new(self.control, self.openat2);
                     walker.make_removable(directory, name);
                     // Moving a directory updates its `..` entry, so the directory itself must be writable too.
                     walker.make_subdirectory_accessible(directory, name);
@@ -236,21 +236,21 @@ impl<'a> Removal<'a> {
         &mut self,
         name: Option<&str>,
         is_unexpected: &dyn Fn(&CStr) -> bool,
-        tally: &mut Tally,
+        tally: &mut StepTally,
     ) -> Result<(), StepError> {
         let host = self.roots.host();
         let top = open_subdirectory(self.worker.as_fd(), "aside", self.control, self.openat2)?;
         let found = entry_names(top.as_fd())?;
-        aside::close(host, &self.roots.aside(), top.as_fd(), &found)?;
-        let can_defer = found.iter().all(|name| aside::is_closed(host, top.as_fd(), name));
-        let time = match if can_defer && !is_disk_space_low(&top) { self.wait } else { Wait::ForAll } {
-            Wait::ForAll => self.control.left(),
-            Wait::Briefly => limits::BRIEF_WAIT.min(self.control.left()),
-            Wait::ForNone => Duration::ZERO,
+        aside::make_inaccessible(host, &self.roots.aside(), top.as_fd(), &found)?;
+        let can_defer = found.iter().all(|name| aside::is_inaccessible(host, top.as_fd(), name));
+        let time = match if can_defer && !is_disk_space_low(&top) { self.wait } else { DeletionWait::ForAll } {
+            DeletionWait::ForAll => self.control.time_left(),
+            DeletionWait::Briefly => limits::BRIEF_DELETION_TIMEOUT.min(self.control.time_left()),
+            DeletionWait::ForNone => Duration::ZERO,
         };
-        let control = Control::new(time, self.control.token());
-        let mut walker = Walker::new(&control, self.openat2);
-        let walked = walker.empty(top);
+        let control = StepControl::new(time, self.control.token());
+        let mut walker = TreeDeleter::new(&control, self.openat2);
+        let walked = walker.empty_directory(top);
         add_to_tally(walker, tally);
         let is_deferred = can_defer && matches!(walked, Err(StepError::TimedOut));
         if !is_deferred {
@@ -259,7 +259,7 @@ impl<'a> Removal<'a> {
         let fresh = open_subdirectory(self.worker.as_fd(), "aside", self.control, self.openat2)?;
         let (later, left): (Vec<_>, Vec<_>) = entry_names(fresh.as_fd())?
             .into_iter()
-            .partition(|name| is_deferred && aside::is_closed(host, fresh.as_fd(), name));
+            .partition(|name| is_deferred && aside::is_inaccessible(host, fresh.as_fd(), name));
         tally.evidence.count("deleted-later", later.len() as u64);
         let mut left = left.len();
         left += entry_names(self.worker.as_fd())?.iter().filter(|name| is_unexpected(name)).count();
@@ -284,7 +284,7 @@ fn should_remove(name: &CStr, run: u64) -> bool {
 fn open_subdirectory(
     worker: BorrowedFd<'_>,
     name: &str,
-    control: &Control,
+    control: &StepControl,
     openat2: bool,
 ) -> Result<OwnedFd, StepError> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
@@ -301,7 +301,7 @@ fn open_subdirectory(
             },
             Err(Errno::ACCESS) => {
                 let name = CString::new(name).map_err(io::Error::other)?;
-                Walker::new(control, openat2).make_subdirectory_accessible(worker, &name);
+                TreeDeleter::new(control, openat2).make_subdirectory_accessible(worker, &name);
             }
             Err(error) => return Err(io::Error::from(error).into()),
         }

@@ -14,27 +14,27 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use crate::host::capability;
-use crate::host::reach::Reach;
+use crate::host::reach::HostAccess;
 use crate::os::{mounts, orphans};
-use crate::processes::{Control, StepError, Tally};
+use crate::processes::{StepControl, StepError, StepTally};
 use crate::residue::ipc_objects;
-use crate::residue::ipc_objects::Queues;
+use crate::residue::ipc_objects::MessageQueues;
 
 /// Removes the IPC objects and message queues of `uid` from the places that its jobs could reach, and counts those that
 /// remain.
-pub(super) fn remove(uid: u32, reach: Reach, control: &Control, tally: &mut Tally) -> Result<(), StepError> {
-    if reach != Reach::Nothing {
+pub(super) fn remove_ipc_leftovers(uid: u32, reach: HostAccess, control: &StepControl, tally: &mut StepTally) -> Result<(), StepError> {
+    if reach != HostAccess::Nothing {
         remove_objects(uid, control, tally)?;
     } else if !mounts::read()?
         .iter()
-        .any(|mount| mount.kind == b"mqueue" && mount.point != Path::new(ipc_objects::QUEUES))
+        .any(|mount| mount.kind == b"mqueue" && mount.point != Path::new(ipc_objects::MQUEUE_DIRECTORY))
     {
         // A job has its own queues at the standard mount point. It can create queues on the host only if they are also
         // mounted elsewhere.
-        tally.evidence.note("nothing-to-look-for", ENDED_WITH_NAMESPACES);
+        tally.evidence.note("nothing-to-look-for", ENDED_WITH_NAMESPACES_MESSAGE);
         return Ok(());
     }
-    let Some(queues) = Queues::open()? else {
+    let Some(queues) = MessageQueues::open()? else {
         tally.evidence.count("queues-unseen", 1);
         return Ok(());
     };
@@ -44,22 +44,22 @@ pub(super) fn remove(uid: u32, reach: Reach, control: &Control, tally: &mut Tall
         control.check()?;
         queues.remove(queue)?;
     }
-    count("queue", found.len(), list_owned()?.len(), tally);
+    add_to_tally("queue", found.len(), list_owned()?.len(), tally);
     Ok(())
 }
 
 /// The evidence text that explains why a step is unnecessary after a job that ran in its own namespaces.
-pub(super) const ENDED_WITH_NAMESPACES: &str = "it ended with the job's namespaces";
+pub(super) const ENDED_WITH_NAMESPACES_MESSAGE: &str = "it ended with the job's namespaces";
 
 /// Removes the user's System V objects from the agent's IPC namespace, and counts those that remain.
-pub(super) fn remove_objects(uid: u32, control: &Control, tally: &mut Tally) -> Result<(), StepError> {
-    for kind in ipc_objects::KINDS {
+pub(super) fn remove_objects(uid: u32, control: &StepControl, tally: &mut StepTally) -> Result<(), StepError> {
+    for kind in ipc_objects::SYSV_KINDS {
         let list_owned = || {
-            let all = ipc_objects::of_kind(kind)?.into_iter();
-            Ok::<_, io::Error>(all.filter(|object| object.is_of(uid)).collect::<Vec<_>>())
+            let all = ipc_objects::list_sysv_objects(kind)?.into_iter();
+            Ok::<_, io::Error>(all.filter(|object| object.belongs_to(uid)).collect::<Vec<_>>())
         };
         let found = list_owned()?;
-        if let (false, Some(remover)) = (found.is_empty(), capability::ipc_remover()) {
+        if let (false, Some(remover)) = (found.is_empty(), capability::find_ipcrm()) {
             for object in &found {
                 control.check()?;
                 let mut command = Command::new(&remover);
@@ -69,12 +69,12 @@ pub(super) fn remove_objects(uid: u32, control: &Control, tally: &mut Tally) -> 
                 let _ = orphans::spawn(|| command.spawn(), |child| Some(child.id()))?.wait()?;
             }
         }
-        count(kind, found.len(), list_owned()?.len(), tally);
+        add_to_tally(kind, found.len(), list_owned()?.len(), tally);
     }
     Ok(())
 }
 
-fn count(kind: &str, found: usize, left: usize, tally: &mut Tally) {
+fn add_to_tally(kind: &str, found: usize, left: usize, tally: &mut StepTally) {
     let removed = found.saturating_sub(left) as u64;
     tally.removed += removed;
     tally.left += left as u64;

@@ -19,12 +19,12 @@ use tokio_util::sync::CancellationToken;
 
 use super::caches;
 use super::files::entry_names;
-use super::walk::{Walker, is_disk_space_low};
+use super::walk::{TreeDeleter, is_disk_space_low};
 use crate::folders::aside;
 use crate::host::Host;
 use crate::host::archive::DiskSpace;
 use crate::os::open;
-use crate::processes::{Control, StepError, log_and_continue};
+use crate::processes::{StepControl, StepError, log_and_continue};
 use crate::roots;
 
 /// How long to wait for btrfs to report deleted files as free space.
@@ -37,12 +37,12 @@ const RETENTION_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// until `stop` is cancelled.
 pub(crate) async fn delete_in_background(host: Arc<Host>, wakeup: Arc<Notify>, stop: CancellationToken) {
     while !stop.is_cancelled() {
-        let (host, control) = (Arc::clone(&host), Control::new(Duration::MAX, &stop));
+        let (host, control) = (Arc::clone(&host), StepControl::new(Duration::MAX, &stop));
         let deleted = tokio::task::spawn_blocking(move || {
             host.archive().trim(|| Ok(DiskSpace::Enough))?;
-            delete(&host, &control, Walker::throttled)?;
+            delete_set_aside_directories(&host, &control, TreeDeleter::throttled)?;
             // A template becomes unused only after the last root that was based on it has been deleted.
-            if roots::discard_unused(&host)? { delete(&host, &control, Walker::throttled) } else { Ok(()) }
+            if roots::discard_unused(&host)? { delete_set_aside_directories(&host, &control, TreeDeleter::throttled) } else { Ok(()) }
         });
         let deleted = deleted.await;
         match deleted {
@@ -69,7 +69,7 @@ pub(super) struct MinFreeDisk {
 }
 
 impl MinFreeDisk {
-    pub(super) fn of(plan: &CleaningPlan) -> Self {
+    pub(super) fn from_plan(plan: &CleaningPlan) -> Self {
         Self {
             bytes: plan.disk_free_bytes,
             permille: plan.disk_free_permille,
@@ -99,8 +99,8 @@ impl MinFreeDisk {
 /// Frees disk space if it is low, by deleting set-aside files, then caches, then archived job output.
 ///
 /// This keeps a worker from failing its disk check because of data that can be deleted. Stops when `control` times out.
-pub(super) fn make_room(host: &Host, min_free: MinFreeDisk, control: &Control) -> Result<(), StepError> {
-    let Some(state) = open::open_folder(host.state(), host.capabilities().openat2)? else { return Ok(()) };
+pub(super) fn free_disk_space(host: &Host, min_free: MinFreeDisk, control: &StepControl) -> Result<(), StepError> {
+    let Some(state) = open::open_directory(host.state(), host.capabilities().openat2)? else { return Ok(()) };
     // Require twice the minimum, because the next job needs space too.
     let is_short = || min_free.is_unmet(2, &state);
     if !is_disk_space_low(&state) && !is_short() {
@@ -122,10 +122,10 @@ pub(super) fn make_room(host: &Host, min_free: MinFreeDisk, control: &Control) -
             min_free.is_unmet(1, &state) && !min_free.is_unmet_after_freeing(host.archive().usage(), 1, &state);
         Ok(if archive_is_the_cause { DiskSpace::Critical } else { DiskSpace::Low })
     };
-    let deleted = delete(host, control, |walker| walker).and_then(|()| {
+    let deleted = delete_set_aside_directories(host, control, |walker| walker).and_then(|()| {
         wait_for_btrfs(&state, min_free, control)?;
         if is_short_after_sync()? {
-            caches::make_room(host, control, is_short_after_sync)?;
+            caches::evict_while_disk_is_low(host, control, is_short_after_sync)?;
             host.archive().trim(disk_space)?;
             is_short_after_sync()?;
         }
@@ -139,7 +139,7 @@ pub(super) fn make_room(host: &Host, min_free: MinFreeDisk, control: &Control) -
 
 /// Waits for btrfs to release deleted space. If a file is deleted while it is being written, btrfs frees it
 /// asynchronously, several syncs later.
-fn wait_for_btrfs(directory: &impl AsFd, min_free: MinFreeDisk, control: &Control) -> Result<(), StepError> {
+fn wait_for_btrfs(directory: &impl AsFd, min_free: MinFreeDisk, control: &StepControl) -> Result<(), StepError> {
     let (is_btrfs, began) = (remuda_daemon::in_place::is_on_btrfs(directory)?, Instant::now());
     while is_btrfs && min_free.is_unmet(1, directory) && began.elapsed() < BTRFS_FREE_TIMEOUT {
         control.check()?;
@@ -151,14 +151,14 @@ fn wait_for_btrfs(directory: &impl AsFd, min_free: MinFreeDisk, control: &Contro
 
 /// Deletes the closed directories of all workers. An I/O error in one worker's directory is logged and does not stop
 /// the others.
-pub(super) fn delete<'a>(
+pub(super) fn delete_set_aside_directories<'a>(
     host: &Host,
-    control: &'a Control,
-    throttle: impl Fn(Walker<'a>) -> Walker<'a>,
+    control: &'a StepControl,
+    throttle: impl Fn(TreeDeleter<'a>) -> TreeDeleter<'a>,
 ) -> Result<(), StepError> {
-    for aside_path in aside::all(host)? {
+    for aside_path in aside::all_aside_directories(host)? {
         log_and_continue(
-            delete_in(host, &aside_path, control, &throttle),
+            delete_set_aside_in(host, &aside_path, control, &throttle),
             "delete the files of ended jobs",
             &aside_path,
         )?;
@@ -167,23 +167,23 @@ pub(super) fn delete<'a>(
 }
 
 /// Deletes the closed directories in one worker's `aside` directory.
-fn delete_in<'a>(
+fn delete_set_aside_in<'a>(
     host: &Host,
     aside_path: &Path,
-    control: &'a Control,
-    throttle: impl Fn(Walker<'a>) -> Walker<'a>,
+    control: &'a StepControl,
+    throttle: impl Fn(TreeDeleter<'a>) -> TreeDeleter<'a>,
 ) -> Result<(), StepError> {
     let openat2 = host.capabilities().openat2;
-    let Some(top) = open::open_folder(aside_path, openat2)? else { return Ok(()) };
-    for name in entry_names(top.as_fd())?.iter().filter(|name| aside::is_closed(host, top.as_fd(), name)) {
-        let mut walker = throttle(Walker::new(control, openat2));
+    let Some(top) = open::open_directory(aside_path, openat2)? else { return Ok(()) };
+    for name in entry_names(top.as_fd())?.iter().filter(|name| aside::is_inaccessible(host, top.as_fd(), name)) {
+        let mut walker = throttle(TreeDeleter::new(control, openat2));
         walker.remove_entry(top.as_fd(), name)?;
         let removed = walker.removed;
         let stays = rustix::fs::statat(&top, name, AtFlags::SYMLINK_NOFOLLOW).is_ok();
         tracing::debug!(folder = %aside_path.display(), ?name, removed, stays, "deleted the files of an ended job");
         if stays {
             // If this fails, the next background pass retries the deletion.
-            let _ = aside::leave_to_cleaning(top.as_fd(), name);
+            let _ = aside::mark_deletion_failed(top.as_fd(), name);
         }
     }
     Ok(())

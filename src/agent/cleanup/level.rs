@@ -19,7 +19,7 @@ mod limits {
 }
 
 /// One directory on the walker's stack.
-pub(super) struct Level {
+pub(super) struct DirectoryFrame {
     /// The directory's name in its parent. Empty for the top directory.
     pub(super) name: CString,
     /// The directory's descriptor, or `None` if it was closed to save descriptors.
@@ -27,7 +27,7 @@ pub(super) struct Level {
     pub(super) identity: (u64, u64),
     /// The entries still to process, as inode, name and file type. They are taken from the end.
     pub(super) batch: Vec<(u64, CString, FileType)>,
-    pub(super) pass: Pass,
+    pub(super) pass: DirectoryPass,
     pub(super) passes: u32,
     /// Subdirectories that could not be removed and were so deep that this directory had to be reopened. Later passes
     /// skip them.
@@ -40,7 +40,7 @@ pub(super) struct Level {
 
 /// The results of the current pass over a directory.
 #[derive(Default)]
-pub(super) struct Pass {
+pub(super) struct DirectoryPass {
     pub(super) removed: u64,
     pub(super) stuck: Vec<(CString, String)>,
     pub(super) stuck_count: u64,
@@ -53,14 +53,14 @@ pub(super) struct Pass {
     pub(super) ended: bool,
 }
 
-impl Level {
+impl DirectoryFrame {
     pub(super) fn new(name: CString, directory: OwnedFd, identity: (u64, u64)) -> Self {
         Self {
             name,
             directory: Some(directory),
             identity,
             batch: Vec::new(),
-            pass: Pass::default(),
+            pass: DirectoryPass::default(),
             passes: 0,
             skipped: HashSet::new(),
             left_in_skipped: 0,
@@ -69,27 +69,27 @@ impl Level {
     }
 
     /// Returns the number of entries that remain in this directory and all its subdirectories.
-    pub(super) fn left(&self) -> u64 {
+    pub(super) fn remaining_entries(&self) -> u64 {
         self.pass.stuck_count + self.pass.left_inside + self.skipped.len() as u64 + self.left_in_skipped
     }
 
-    pub(super) fn stuck(&mut self, name: CString, reason: String) {
+    pub(super) fn record_stuck_entry(&mut self, name: CString, reason: String) {
         self.pass.stuck_count += 1;
         if self.pass.stuck.len() < limits::MAX_REPORTED_ENTRIES {
             self.pass.stuck.push((name, reason));
         }
     }
 
-    pub(super) fn reopened(&mut self, directory: OwnedFd) {
+    pub(super) fn set_reopened_directory(&mut self, directory: OwnedFd) {
         self.directory = Some(directory);
         self.batch.clear();
-        self.pass = Pass::default();
+        self.pass = DirectoryPass::default();
     }
 }
 
 /// Pushes a subdirectory onto the stack, and closes an outer directory if too many are open. The top directory stays
 /// open.
-pub(super) fn push(stack: &mut Vec<Level>, level: Level) {
+pub(super) fn push(stack: &mut Vec<DirectoryFrame>, level: DirectoryFrame) {
     stack.push(level);
     if let Some(index) = stack.len().checked_sub(limits::MAX_OPEN_DIRECTORIES + 1)
         && index > 0

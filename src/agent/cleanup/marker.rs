@@ -24,11 +24,11 @@ use remuda_wire::v1::Declaration;
 use rustix::fs::{FileType, Mode, OFlags};
 use serde::{Deserialize, Serialize};
 
-use crate::host::{LeasePaths, OUTCOME, Roots};
+use crate::host::{LeasePaths, OUTCOME_FILE, Roots};
 use crate::os::{open, record};
 
 /// The value saved in place of a claim after an operator has resumed the worker.
-const RESUMED: &str = "resumed";
+const RESUMED_MARKER: &str = "resumed";
 
 mod limits {
     /// The number of bytes read from a marker file: enough for the longest keyword and a newline, and to detect extra
@@ -38,15 +38,15 @@ mod limits {
 
 /// A job's declaration about its worker, with the epoch of the job's lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Claim {
+pub(super) struct UnfitClaim {
     epoch: u64,
     word: String,
 }
 
-impl Claim {
+impl UnfitClaim {
     /// Saves the claim in a directory that cleaning does not remove. Returns `false` if the write fails, for example on
     /// a full disk.
-    pub(super) fn keep(&self, roots: &Roots) -> bool {
+    pub(super) fn save(&self, roots: &Roots) -> bool {
         let written = record::write(&claim_path(roots), self);
         if let Err(error) = &written {
             tracing::warn!(worker = roots.worker(), %error, "cannot save a job's declaration about its worker");
@@ -59,11 +59,11 @@ impl Claim {
 /// claim.
 ///
 /// Returns the claim if it could not be saved, so that the caller can retry after freeing disk space.
-pub(super) fn save_before_removal(roots: &Roots, run: u64) -> Option<Claim> {
-    if let Some(claim) = find(roots, run) {
-        return (!claim.keep(roots)).then_some(claim);
+pub(super) fn save_before_removal(roots: &Roots, run: u64) -> Option<UnfitClaim> {
+    if let Some(claim) = find_newest_claim(roots, run) {
+        return (!claim.save(roots)).then_some(claim);
     }
-    let has_later_lease = |saved: &Claim| roots.epochs().unwrap_or_default().iter().any(|epoch| saved.epoch < *epoch);
+    let has_later_lease = |saved: &UnfitClaim| roots.epochs().unwrap_or_default().iter().any(|epoch| saved.epoch < *epoch);
     if saved_claim(roots).is_some_and(|saved| has_later_lease(&saved))
         && let Err(error) = fs::remove_file(claim_path(roots))
     {
@@ -74,34 +74,34 @@ pub(super) fn save_before_removal(roots: &Roots, run: u64) -> Option<Claim> {
 
 /// Returns the claim of the newest lease up to `run` that made one, ignoring leases from before the worker was last
 /// resumed.
-fn find(roots: &Roots, run: u64) -> Option<Claim> {
-    let resumed_epoch = saved_claim(roots).filter(|saved| saved.word == RESUMED).map_or(0, |saved| saved.epoch);
+fn find_newest_claim(roots: &Roots, run: u64) -> Option<UnfitClaim> {
+    let resumed_epoch = saved_claim(roots).filter(|saved| saved.word == RESUMED_MARKER).map_or(0, |saved| saved.epoch);
     let epochs = roots.epochs().unwrap_or_default();
     let claims = epochs.into_iter().rev().filter(|epoch| resumed_epoch < *epoch && *epoch <= run);
-    let mut claims = claims.filter_map(|epoch| Some(Claim { epoch, word: read_marker(&roots.lease(epoch))? }));
+    let mut claims = claims.filter_map(|epoch| Some(UnfitClaim { epoch, word: read_marker(&roots.lease(epoch))? }));
     claims.next()
 }
 
 /// Returns the declaration of the worker's last job, from its marker file or from the claim that an earlier cleaning
 /// run saved.
-pub(super) fn declared(roots: &Roots, run: u64) -> Declaration {
+pub(super) fn last_declaration(roots: &Roots, run: u64) -> Declaration {
     let newest = roots.epochs().unwrap_or_default().last().copied().unwrap_or(0);
-    let claim = find(roots, run).or_else(|| saved_claim(roots).filter(|saved| saved.epoch >= newest));
+    let claim = find_newest_claim(roots, run).or_else(|| saved_claim(roots).filter(|saved| saved.epoch >= newest));
     claim.and_then(|claim| parse_declaration(claim.word.as_bytes())).unwrap_or(Declaration::Unspecified)
 }
 
 /// Discards all earlier declarations after an operator has resumed the worker.
 ///
 /// This includes marker files that still exist because the cleaning plan was reduced to its `stop` step.
-pub(crate) fn forget(roots: &Roots) {
+pub(crate) fn discard_declarations(roots: &Roots) {
     let newest = roots.epochs().unwrap_or_default().last().copied().unwrap_or(0);
     let epoch = saved_claim(roots).map_or(newest, |saved| saved.epoch.max(newest));
     if epoch > 0 {
-        Claim { epoch, word: RESUMED.to_owned() }.keep(roots);
+        UnfitClaim { epoch, word: RESUMED_MARKER.to_owned() }.save(roots);
     }
 }
 
-fn saved_claim(roots: &Roots) -> Option<Claim> {
+fn saved_claim(roots: &Roots) -> Option<UnfitClaim> {
     record::read(&claim_path(roots)).ok().flatten()
 }
 
@@ -112,7 +112,7 @@ fn claim_path(roots: &Roots) -> PathBuf {
 /// Returns the contents of a lease's marker file, or `None` if the file is missing or is not a valid declaration.
 fn read_marker(lease: &LeasePaths) -> Option<String> {
     let openat2 = lease.roots().host().capabilities().openat2;
-    let directory = open::open_folder(&lease.work(), openat2).ok().flatten()?;
+    let directory = open::open_directory(&lease.work(), openat2).ok().flatten()?;
     let file = open_marker(directory.as_fd(), openat2)?;
     let mut bytes = Vec::new();
     File::from(file).take(limits::MAX_MARKER_BYTES).read_to_end(&mut bytes).ok()?;
@@ -125,9 +125,9 @@ fn read_marker(lease: &LeasePaths) -> Option<String> {
 fn open_marker(directory: BorrowedFd<'_>, openat2: bool) -> Option<OwnedFd> {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let handle = if openat2 {
-        open::open_beneath(directory, OUTCOME, flags)
+        open::open_beneath(directory, OUTCOME_FILE, flags)
     } else {
-        rustix::fs::openat(directory, OUTCOME, flags, Mode::empty())
+        rustix::fs::openat(directory, OUTCOME_FILE, flags, Mode::empty())
     };
     let handle = handle.ok()?;
     let status = rustix::fs::fstat(&handle).ok()?;

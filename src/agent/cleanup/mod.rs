@@ -31,10 +31,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::folders::links;
 use crate::host::reach;
-use crate::host::reach::Reach;
-use crate::processes::{Control, EVIDENCE_BYTES, StepError, Target, cut, duration_or, to_wire};
+use crate::host::reach::HostAccess;
+use crate::processes::{StepControl, MAX_EVIDENCE_BYTES, StepError, Target, truncate, duration_or, duration_to_proto};
 use crate::residue::{SnapshotScope, baseline, reported};
-use crate::roots::Templates;
+use crate::roots::TemplateManager;
 use crate::{failpoint, folders, health};
 
 pub(crate) mod caches;
@@ -52,7 +52,7 @@ mod step;
 mod unmount;
 mod walk;
 
-pub(crate) use marker::forget as forget_declared;
+pub(crate) use marker::discard_declarations as forget_declared;
 
 /// The version of the receipt format.
 const RECEIPT_VERSION: u32 = 1;
@@ -91,14 +91,14 @@ pub async fn run(
     target: &Target,
     cancel: CancellationToken,
 ) -> Result<CleaningReceipt, CleaningError> {
-    run_with(plan, target, None, cancel).await
+    run_with_templates(plan, target, None, cancel).await
 }
 
 /// Runs a cleaning plan like [`run`], using the host's `templates` for the `root` step.
-pub(crate) async fn run_with(
+pub(crate) async fn run_with_templates(
     plan: &CleaningPlan,
     target: &Target,
-    templates: Option<&Arc<Templates>>,
+    templates: Option<&Arc<TemplateManager>>,
     cancel: CancellationToken,
 ) -> Result<CleaningReceipt, CleaningError> {
     let (cancel, templates) = (cancel.child_token(), templates.cloned());
@@ -118,7 +118,7 @@ pub(crate) async fn run_with(
 
 /// Runs a cleaning plan on the current thread, which must be allowed to block.
 async fn run_blocking(
-    (plan, templates): (&CleaningPlan, Option<&Templates>),
+    (plan, templates): (&CleaningPlan, Option<&TemplateManager>),
     target: &Target,
     cancel: &CancellationToken,
 ) -> Result<CleaningReceipt, CleaningError> {
@@ -144,7 +144,7 @@ async fn run_blocking(
     let (mut steps, mut shared) = run_steps((plan, templates), target, deadline, cancel).await?;
     let failed = steps.iter().find(|step| step.outcome() != Outcome::Done).map(|step| step.name.clone());
     if failed.is_none() {
-        make_room(plan, target, deadline, cancel).await;
+        free_disk_space(plan, target, deadline, cancel).await;
     }
     let check = health::Check::begin(plan, target);
     let probes = match failed.clone() {
@@ -171,19 +171,19 @@ async fn run_blocking(
         steps,
         measures,
         probes,
-        took: Some(to_wire(started.elapsed())),
+        took: Some(duration_to_proto(started.elapsed())),
         missing_capabilities: target.roots.host().capabilities().shortfalls(),
-        declared: marker::declared(&target.roots, target.run).into(),
+        declared: marker::last_declaration(&target.roots, target.run).into(),
         shared_residue: shared,
     })
 }
 
 /// Deletes the files of earlier jobs if disk space is low, using at most half of the time left until `deadline`.
-async fn make_room(plan: &CleaningPlan, target: &Target, deadline: Instant, cancel: &CancellationToken) {
+async fn free_disk_space(plan: &CleaningPlan, target: &Target, deadline: Instant, cancel: &CancellationToken) {
     let (host, control) =
-        (Arc::clone(target.roots.host()), Control::new(deadline.saturating_duration_since(Instant::now()) / 2, cancel));
-    let min_free = later::MinFreeDisk::of(plan);
-    let made = tokio::task::spawn_blocking(move || later::make_room(&host, min_free, &control)).await;
+        (Arc::clone(target.roots.host()), StepControl::new(deadline.saturating_duration_since(Instant::now()) / 2, cancel));
+    let min_free = later::MinFreeDisk::from_plan(plan);
+    let made = tokio::task::spawn_blocking(move || later::free_disk_space(&host, min_free, &control)).await;
     if let Ok(Err(error)) = made {
         tracing::warn!(worker = target.roots.worker(), %error, "cannot delete the files of earlier jobs");
     }
@@ -192,7 +192,7 @@ async fn make_room(plan: &CleaningPlan, target: &Target, deadline: Instant, canc
 /// Runs the plan's steps stage by stage. Returns their results, and `true` if another worker of this agent may be
 /// responsible for a leftover.
 async fn run_steps(
-    (plan, templates): (&CleaningPlan, Option<&Templates>),
+    (plan, templates): (&CleaningPlan, Option<&TemplateManager>),
     target: &Target,
     deadline: Instant,
     cancel: &CancellationToken,
@@ -201,8 +201,8 @@ async fn run_steps(
     let (mut failed, mut shared): (Option<&str>, bool) = (None, false);
     // After a job that ran in its own namespaces, the `ipc` and `sockets` steps have too little work to justify extra
     // threads.
-    let has_little_work = Reach::since_clean(&target.roots).is_ok_and(|reach| reach == Reach::Nothing);
-    for stage in stages::stages(&plan.steps) {
+    let has_little_work = HostAccess::since_clean(&target.roots).is_ok_and(|reach| reach == HostAccess::Nothing);
+    for stage in stages::split_into_stages(&plan.steps) {
         let concurrent = stage.len() > 1 && !has_little_work;
         let lanes = stage.into_iter().map(async |lane| {
             let (mut failed, mut ended) = (failed, Vec::with_capacity(lane.len()));
@@ -210,7 +210,7 @@ async fn run_steps(
                 let planned = &plan.steps[index];
                 let step = match failed {
                     None => step::run_step((planned, concurrent), (plan, templates), target, deadline, cancel).await,
-                    Some(failed) => step::FinishedStep { result: skipped(&planned.name, failed), shared: false },
+                    Some(failed) => step::FinishedStep { result: skipped_step(&planned.name, failed), shared: false },
                 };
                 if step.result.outcome() != Outcome::Done {
                     failed = failed.or(Some(&planned.name));
@@ -239,7 +239,7 @@ fn extra_directories(plan: &CleaningPlan, target: &Target) -> Vec<PathBuf> {
     plan.folders.iter().map(|folder| target.roots.further(folder)).collect()
 }
 
-fn skipped(name: &str, failed: &str) -> StepResult {
+fn skipped_step(name: &str, failed: &str) -> StepResult {
     let evidence = format!("{failed} failed before");
     StepResult { name: name.to_owned(), outcome: Outcome::Skipped.into(), evidence, ..StepResult::default() }
 }
@@ -257,17 +257,17 @@ fn compare_with_baseline(
 ) -> bool {
     let Some(last) = steps.last_mut() else { return false };
     let (roots, configured) = (&target.roots, extra_directories(plan, target));
-    let (coverage, scope) = (baseline::PlanCoverage::by(plan), SnapshotScope::by(plan));
-    let control = Control::new(limits::DEFAULT_STEP_TIMEOUT, cancel);
+    let (coverage, scope) = (baseline::PlanCoverage::by(plan), SnapshotScope::from_plan(plan));
+    let control = StepControl::new(limits::DEFAULT_STEP_TIMEOUT, cancel);
     let find_residue = || {
         // If a path cannot be resolved, an earlier step has already reported it.
-        let folders = folders::real(&configured, roots).unwrap_or_else(|_| configured.clone());
+        let folders = folders::resolve_real_paths(&configured, roots).unwrap_or_else(|_| configured.clone());
         let should_retry = sockets::wait_for_close(&control);
         let residue = baseline::compare_and_accept(roots, target.run, &folders, (coverage, &scope), should_retry)?;
         if residue.count == 0 {
-            reach::forget(roots, plan)?;
-            links::forget(roots, plan)?;
-            reported::forget(roots)?;
+            reach::clear_record(roots, plan)?;
+            links::clear_real_paths(roots, plan)?;
+            reported::clear_record(roots)?;
         }
         Ok::<_, StepError>(residue)
     };
@@ -281,8 +281,8 @@ fn compare_with_baseline(
     };
     last.outcome = Outcome::Failed.into();
     last.observed = false;
-    let room = EVIDENCE_BYTES.saturating_sub(text.len() + 2);
-    last.evidence = format!("{}; {text}", cut(&last.evidence, room)).trim_start_matches("; ").to_owned();
+    let room = MAX_EVIDENCE_BYTES.saturating_sub(text.len() + 2);
+    last.evidence = format!("{}; {text}", truncate(&last.evidence, room)).trim_start_matches("; ").to_owned();
     shared
 }
 

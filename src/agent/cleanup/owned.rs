@@ -20,11 +20,11 @@ use rustix::fs::{AtFlags, FileType, Mode, OFlags};
 use rustix::io::Errno;
 
 use super::ipc;
-use super::walk::Walker;
+use super::walk::TreeDeleter;
 use crate::host::Roots;
-use crate::host::reach::Reach;
+use crate::host::reach::HostAccess;
 use crate::os::{mounts, open};
-use crate::processes::{Control, StepError, Tally};
+use crate::processes::{StepControl, StepError, StepTally};
 
 /// World-writable locations for temporary files, shared memory and message queues. A job in its own namespaces has
 /// private copies of them.
@@ -39,16 +39,16 @@ const SHARED_LOCATIONS: [&str; 5] = ["/run/lock", "/var/spool/cron", "/var/spool
 /// Removes the files that the worker's user owns in shared locations. Does nothing if jobs run as the agent's user.
 ///
 /// The pool's extra `directories` may lie inside these locations. They have already been emptied and are kept.
-pub(super) fn remove_owned(
+pub(super) fn remove_owned_files(
     roots: &Roots,
     directories: &[PathBuf],
-    control: &Control,
-    tally: &mut Tally,
+    control: &StepControl,
+    tally: &mut StepTally,
 ) -> Result<(), StepError> {
     let Some(uid) = roots.uid() else { return Ok(()) };
-    let had_host_access = Reach::since_clean(roots)? != Reach::Nothing;
+    let had_host_access = HostAccess::since_clean(roots)? != HostAccess::Nothing;
     let kept: Vec<&Path> = directories.iter().map(PathBuf::as_path).chain([roots.host().state()]).collect();
-    let sweep = Sweep { uid, kept, openat2: roots.host().capabilities().openat2, control };
+    let sweep = OwnedFileSweep { uid, kept, openat2: roots.host().capabilities().openat2, control };
     let hidden = PRIVATE_LOCATIONS.into_iter().filter(|_| had_host_access);
     for location in hidden.chain(SHARED_LOCATIONS) {
         // A symlink at one of these paths, such as /var/mail to /var/spool/mail, was made by the operator and is safe
@@ -60,17 +60,17 @@ pub(super) fn remove_owned(
 }
 
 /// A scan of shared locations that removes one user's files.
-struct Sweep<'a> {
+struct OwnedFileSweep<'a> {
     uid: u32,
     /// The worker's own directories, which other steps clean.
     kept: Vec<&'a Path>,
     openat2: bool,
-    control: &'a Control,
+    control: &'a StepControl,
 }
 
-impl Sweep<'_> {
-    fn remove_in(&self, location: &Path, tally: &mut Tally) -> Result<(), StepError> {
-        let Some(top) = open::open_folder(location, self.openat2)? else { return Ok(()) };
+impl OwnedFileSweep<'_> {
+    fn remove_in(&self, location: &Path, tally: &mut StepTally) -> Result<(), StepError> {
+        let Some(top) = open::open_directory(location, self.openat2)? else { return Ok(()) };
         // Queue paths relative to the top, because one descriptor per pending directory could exceed the descriptor
         // limit.
         let mut pending: Vec<Vec<CString>> = vec![Vec::new()];
@@ -101,8 +101,8 @@ impl Sweep<'_> {
         Ok(())
     }
 
-    fn remove(&self, directory: BorrowedFd<'_>, name: &CStr, path: &Path, tally: &mut Tally) -> Result<(), StepError> {
-        let mut walker = Walker::new(self.control, self.openat2);
+    fn remove(&self, directory: BorrowedFd<'_>, name: &CStr, path: &Path, tally: &mut StepTally) -> Result<(), StepError> {
+        let mut walker = TreeDeleter::new(self.control, self.openat2);
         let walked = walker.remove_entry(directory, name);
         tally.evidence.merge(walker.evidence);
         tally.removed += walker.removed;
@@ -119,7 +119,7 @@ impl Sweep<'_> {
 fn open_descendant(top: BorrowedFd<'_>, components: &[CString]) -> io::Result<Option<OwnedFd>> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let mut current = rustix::fs::openat(top, c".", flags, Mode::empty())?;
-    let mount = open::mount_of(current.as_fd())?;
+    let mount = open::mount_id(current.as_fd())?;
     for name in components {
         current = match rustix::fs::openat(&current, name, flags, Mode::empty()) {
             Ok(directory) => directory,
@@ -131,5 +131,5 @@ fn open_descendant(top: BorrowedFd<'_>, components: &[CString]) -> io::Result<Op
         };
     }
     // A different mount is its owner's responsibility.
-    Ok((open::mount_of(current.as_fd())? == mount).then_some(current))
+    Ok((open::mount_id(current.as_fd())? == mount).then_some(current))
 }

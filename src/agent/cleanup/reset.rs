@@ -18,8 +18,8 @@ use serde::Serialize;
 use tokio::net::TcpStream;
 
 use crate::folders;
-use crate::health::http::{request, send};
-use crate::processes::{Control, StepError, Tally, Target, command};
+use crate::health::http::{format_request, send};
+use crate::processes::{StepControl, StepError, StepTally, Target, command};
 
 /// The body of a request to a webhook.
 #[derive(Debug, Serialize)]
@@ -31,17 +31,17 @@ struct WebhookRequest<'a> {
 }
 
 /// Runs a reset step. The tally's `left` is zero if the command or webhook reported success.
-pub(super) async fn reset(
+pub(super) async fn run_reset(
     step: &Step,
     plan: &CleaningPlan,
     target: &Target,
-    control: &Control,
-) -> (Result<(), StepError>, Tally) {
-    let Some(webhook) = &step.webhook else { return command(step, plan, target, control).await };
-    let mut tally = Tally { left: 1, ..Tally::default() };
+    control: &StepControl,
+) -> (Result<(), StepError>, StepTally) {
+    let Some(webhook) = &step.webhook else { return run_step_command(step, plan, target, control).await };
+    let mut tally = StepTally { left: 1, ..StepTally::default() };
     let response = tokio::select! {
-        response = post(&webhook.url, target) => response,
-        () = tokio::time::sleep(control.left()) => return (control.check().and(Err(StepError::TimedOut)), tally),
+        response = post_webhook(&webhook.url, target) => response,
+        () = tokio::time::sleep(control.time_left()) => return (control.check().and(Err(StepError::TimedOut)), tally),
         () = control.token().cancelled() => return (Err(StepError::Cancelled), tally),
     };
     match response {
@@ -57,18 +57,18 @@ pub(super) async fn reset(
 
 /// Runs the command of a hook or reset step. The step succeeds if the command exits with status zero and none of its
 /// processes survive.
-pub(super) async fn command(
+pub(super) async fn run_step_command(
     step: &Step,
     plan: &CleaningPlan,
     target: &Target,
-    control: &Control,
-) -> (Result<(), StepError>, Tally) {
-    let mut tally = Tally { left: 1, ..Tally::default() };
-    let directories: Vec<String> = match folders::allowed(&plan.folders, &target.roots) {
+    control: &StepControl,
+) -> (Result<(), StepError>, StepTally) {
+    let mut tally = StepTally { left: 1, ..StepTally::default() };
+    let directories: Vec<String> = match folders::resolve_extra_directories(&plan.folders, &target.roots) {
         Ok(directories) => directories.iter().map(|path| path.display().to_string()).collect(),
         Err(error) => return (Err(error.into()), tally),
     };
-    let lease = match last_lease(target) {
+    let lease = match last_lease_epoch(target) {
         Ok(lease) => lease,
         Err(error) => return (Err(error.into()), tally),
     };
@@ -78,9 +78,9 @@ pub(super) async fn command(
         ("REMUDA_JOB", target.job.clone()),
         ("REMUDA_FOLDERS", directories.join(":")),
     ];
-    let mut env = target.roots.variables();
+    let mut env = target.roots.worker_variables();
     env.extend(run.map(|(name, value)| (name.to_owned(), value)));
-    let ran = match command::run(&step.command, &env, target, control.left(), control.token()).await {
+    let ran = match command::run(&step.command, &env, target, control.time_left(), control.token()).await {
         Ok(ran) => ran,
         Err(error) => return (Err(error.into()), tally),
     };
@@ -107,24 +107,24 @@ pub(super) async fn command(
 }
 
 /// Returns the epoch of the newest lease that this run cleans up, or zero if no lease directory remains.
-fn last_lease(target: &Target) -> io::Result<u64> {
+fn last_lease_epoch(target: &Target) -> io::Result<u64> {
     Ok(target.roots.epochs()?.into_iter().rfind(|epoch| *epoch <= target.run).unwrap_or(0))
 }
 
 /// Sends a POST request to the webhook. Returns whether the response status was 2xx, and the status line.
-async fn post(url: &str, target: &Target) -> io::Result<(bool, String)> {
+async fn post_webhook(url: &str, target: &Target) -> io::Result<(bool, String)> {
     let invalid_url = |message: &str| io::Error::new(io::ErrorKind::InvalidInput, message.to_owned());
     let uri: Uri = url.parse().map_err(|_| invalid_url("not a URL"))?;
     let host = uri.authority().filter(|host| uri.scheme_str() == Some("http") && !host.host().is_empty());
     let host = host.ok_or_else(|| invalid_url("not of the form http://host"))?;
     let (worker, run) = (target.roots.worker(), target.run);
-    let body = serde_json::to_string(&WebhookRequest { worker, run, lease: last_lease(target)? })?;
+    let body = serde_json::to_string(&WebhookRequest { worker, run, lease: last_lease_epoch(target)? })?;
     let headers = format!(
         "Idempotency-Key: \"{worker}/{run}\"\r\nContent-Type: application/json\r\nContent-Length: {}\r\n",
         body.len()
     );
     let path = uri.path_and_query().map_or("/", PathAndQuery::as_str);
-    let request = request("POST", host.as_str(), path, &headers) + &body;
+    let request = format_request("POST", host.as_str(), path, &headers) + &body;
     let stream = TcpStream::connect((host.host().trim_matches(['[', ']']), host.port_u16().unwrap_or(80))).await?;
     let head = send(stream, &request).await?;
     Ok(((200..=299).contains(&head.status), head.line))

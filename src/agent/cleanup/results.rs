@@ -1,7 +1,7 @@
 //! Collects the results of a detached job after its processes have ended, however they ended.
 //!
 //! The results are the output of one more command under the lease, which runs as the job's user and sees the job's files. When a job
-//! ends by itself, `worker::execution::detached` starts that command. When the lease ends first, or the agent ends its jobs, [`collect`]
+//! ends by itself, `worker::execution::detached` starts that command. When the lease ends first, or the agent ends its jobs, [`end_job_and_collect_results`]
 //! does, just before the lease is closed to new commands:
 //!
 //! ```text
@@ -19,8 +19,8 @@ use sha2::{Digest as _, Sha256};
 use tokio_util::sync::CancellationToken;
 
 use crate::host::LeasePaths;
-use crate::processes::{self, Control, StepError, Tally};
-use crate::supervisor::commands::{DetachedJob, RESULTS};
+use crate::processes::{self, StepControl, StepError, StepTally};
+use crate::supervisor::commands::{DetachedJob, RESULTS_EXECUTION_ID};
 use crate::supervisor::{self, ExecutionState, HelperWork, JobSpec};
 use crate::transfer::{self, Task};
 
@@ -31,19 +31,19 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Returns the job's record if its results are being collected or still can be.
-pub(crate) fn wanted(lease: &LeasePaths) -> Option<DetachedJob> {
+pub(crate) fn job_awaiting_results(lease: &LeasePaths) -> Option<DetachedJob> {
     let job = DetachedJob::read(lease).filter(|job| !job.results.is_empty())?;
-    (lease.roots().host().keeps_output() && !supervisor::is_forbidden(lease)).then_some(job)
+    (lease.roots().host().keeps_output() && !supervisor::is_lease_closed(lease)).then_some(job)
 }
 
 /// Ends the job's processes, so that their files are final, unless the results command has already been started.
-pub(crate) async fn end_job(lease: &LeasePaths, grace: Duration, cancel: &CancellationToken) -> Tally {
+pub(crate) async fn end_job(lease: &LeasePaths, grace: Duration, cancel: &CancellationToken) -> StepTally {
     let lease = lease.clone();
-    let control = Control::new(grace + KILL_TIMEOUT, cancel);
+    let control = StepControl::new(grace + KILL_TIMEOUT, cancel);
     let ending = tokio::task::spawn_blocking(move || {
         // This directory is created before the command's first process.
-        let records = lease.execution(Some(RESULTS)).records();
-        let mut tally = Tally::default();
+        let records = lease.execution(Some(RESULTS_EXECUTION_ID)).records();
+        let mut tally = StepTally::default();
         match processes::end_job_processes(&lease, grace, &control, &mut tally, || records.exists()) {
             Ok(()) | Err(StepError::Cancelled) => {}
             Err(error) => {
@@ -59,16 +59,16 @@ pub(crate) async fn end_job(lease: &LeasePaths, grace: Duration, cancel: &Cancel
 ///
 /// Collecting may take half of the time that is left until `deadline` once the processes have ended. The caller must make sure that no
 /// other command is being started under the lease, and must stop the lease afterwards.
-pub(crate) async fn collect(
+pub(crate) async fn end_job_and_collect_results(
     lease: &LeasePaths,
     grace: Duration,
     deadline: Instant,
     cancel: &CancellationToken,
-) -> Tally {
-    let Some(job) = wanted(lease) else { return Tally::default() };
+) -> StepTally {
+    let Some(job) = job_awaiting_results(lease) else { return StepTally::default() };
     let time_left = || deadline.saturating_duration_since(Instant::now());
     let tally = end_job(lease, grace.min(time_left()), cancel).await;
-    match run_command(lease, job, &Control::new(time_left() / 2, cancel)).await {
+    match run_command(lease, job, &StepControl::new(time_left() / 2, cancel)).await {
         Ok(()) | Err(StepError::Cancelled) => {}
         Err(error) => {
             let worker = lease.roots().worker();
@@ -79,22 +79,22 @@ pub(crate) async fn collect(
 }
 
 /// Starts the results command, unless that has been done, and waits for it to exit.
-async fn run_command(lease: &LeasePaths, job: DetachedJob, control: &Control) -> Result<(), StepError> {
+async fn run_command(lease: &LeasePaths, job: DetachedJob, control: &StepControl) -> Result<(), StepError> {
     control.check()?;
     if !supervisor::is_prepared(lease)? {
         // The job never started.
         return Ok(());
     }
-    let execution = lease.execution(Some(RESULTS));
-    if supervisor::settled(&execution)?.is_none() {
+    let execution = lease.execution(Some(RESULTS_EXECUTION_ID));
+    if supervisor::known_start_result(&execution)?.is_none() {
         let spec = JobSpec {
             job: job.job,
-            command: job.results.iter().map(|path| transfer::to_text(path)).collect(),
+            command: job.results.iter().map(|path| transfer::encode_argument(path)).collect(),
             helper: Some(HelperWork::Copy(Task::Results)),
             secret_sha256: Sha256::digest(&job.secret).to_vec(),
             ..JobSpec::default()
         };
-        supervisor::start(&execution, &spec, supervisor::folders(lease), None).await.map_err(io::Error::other)?;
+        supervisor::start(&execution, &spec, supervisor::extra_directories(lease), None).await.map_err(io::Error::other)?;
     }
     while matches!(supervisor::execution_state(&execution)?, ExecutionState::Running { .. }) {
         control.check()?;

@@ -11,7 +11,7 @@
 use std::time::Instant;
 
 use crate::os::process;
-use crate::processes::{Backoff, Control, Scope, StepError, Tally, kill};
+use crate::processes::{Backoff, StepControl, LeaseScope, StepError, StepTally, kill};
 use crate::residue::listeners;
 
 mod limits {
@@ -22,13 +22,13 @@ mod limits {
 }
 
 /// Kills the user's processes that hold its listening sockets, and counts the sockets that remain open.
-pub(super) fn close(uid: u32, scope: &Scope, control: &Control, tally: &mut Tally) -> Result<(), StepError> {
+pub(super) fn close_listening_sockets(uid: u32, scope: &LeaseScope, control: &StepControl, tally: &mut StepTally) -> Result<(), StepError> {
     let started = Instant::now();
     let mut backoff = Backoff::new();
     let mut peak_count = 0;
     loop {
         control.check()?;
-        let mut found = listeners::all()?;
+        let mut found = listeners::list_listeners()?;
         found.retain(|listener| listener.uid == Some(uid));
         peak_count = peak_count.max(found.len() as u64);
         tally.left = found.len() as u64;
@@ -37,7 +37,7 @@ pub(super) fn close(uid: u32, scope: &Scope, control: &Control, tally: &mut Tall
             tally.evidence.count("closed", tally.removed);
             return Ok(());
         }
-        let holders = listeners::holders(&found.iter().map(|listener| listener.inode).collect())?;
+        let holders = listeners::socket_holders(&found.iter().map(|listener| listener.inode).collect())?;
         let timed_out = started.elapsed() >= limits::CLOSE_TIMEOUT;
         for listener in &found {
             let held = holders.get(&listener.inode).map(Vec::as_slice).unwrap_or_default();
@@ -61,11 +61,11 @@ pub(super) fn close(uid: u32, scope: &Scope, control: &Control, tally: &mut Tall
 /// Verifies that no process in `scope` is alive, which implies that their sockets are closed.
 ///
 /// This is used when jobs run as the agent's user, so that a socket's owner does not identify the worker.
-pub(super) fn verify_no_processes(scope: &Scope, control: &Control, tally: &mut Tally) -> Result<(), StepError> {
+pub(super) fn verify_no_processes(scope: &LeaseScope, control: &StepControl, tally: &mut StepTally) -> Result<(), StepError> {
     let mut backoff = Backoff::new();
     loop {
         control.check()?;
-        let found = scope.everyone()?;
+        let found = scope.scan_all()?;
         tally.left = found.processes.len() as u64;
         if tally.left > 0 || found.sure {
             for (process, _) in found.processes {
@@ -79,7 +79,7 @@ pub(super) fn verify_no_processes(scope: &Scope, control: &Control, tally: &mut 
 
 /// Returns a retry callback for waiting until closing sockets and similar transient leftovers disappear. Each call
 /// sleeps briefly and returns `true`, or returns `false` once the timeout has passed.
-pub(super) fn wait_for_close(control: &Control) -> impl FnMut() -> Result<bool, StepError> {
+pub(super) fn wait_for_close(control: &StepControl) -> impl FnMut() -> Result<bool, StepError> {
     let (until, mut backoff) = (Instant::now() + limits::CLOSE_TIMEOUT, Backoff::new());
     move || {
         let should_retry = Instant::now() < until;

@@ -25,7 +25,7 @@ use remuda_wire::v1::step::Kind;
 pub(super) type Stage = Vec<Vec<usize>>;
 
 /// Returns the lane in which a kind of step runs, or `None` if it needs a stage of its own.
-fn lane(kind: Kind) -> Option<usize> {
+fn lane_for_kind(kind: Kind) -> Option<usize> {
     match kind {
         Kind::Files | Kind::Temp => Some(0),
         Kind::Ipc => Some(1),
@@ -42,21 +42,21 @@ fn lane(kind: Kind) -> Option<usize> {
 }
 
 /// Splits a plan's steps into stages, in order. Every step belongs to exactly one stage.
-pub(super) fn stages(steps: &[Step]) -> Vec<Stage> {
+pub(super) fn split_into_stages(steps: &[Step]) -> Vec<Stage> {
     let mut stages = Vec::new();
     let mut next = 0;
     while next < steps.len() {
-        let stage_len = steps[next..].iter().take_while(|step| lane(step.kind()).is_some()).count().max(1);
-        stages.push(lanes(steps, next..next + stage_len));
+        let stage_len = steps[next..].iter().take_while(|step| lane_for_kind(step.kind()).is_some()).count().max(1);
+        stages.push(group_into_lanes(steps, next..next + stage_len));
         next += stage_len;
     }
     stages
 }
 
-fn lanes(steps: &[Step], indices: Range<usize>) -> Stage {
+fn group_into_lanes(steps: &[Step], indices: Range<usize>) -> Stage {
     let mut lanes = vec![Vec::new(); 3];
     for index in indices {
-        lanes[lane(steps[index].kind()).unwrap_or(0)].push(index);
+        lanes[lane_for_kind(steps[index].kind()).unwrap_or(0)].push(index);
     }
     lanes.retain(|lane| !lane.is_empty());
     lanes
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     fn stages_of(kinds: &[Kind]) -> Vec<Stage> {
-        stages(&kinds.iter().map(|kind| Step { kind: (*kind).into(), ..Step::default() }).collect::<Vec<_>>())
+        split_into_stages(&kinds.iter().map(|kind| Step { kind: (*kind).into(), ..Step::default() }).collect::<Vec<_>>())
     }
 
     #[test]

@@ -16,11 +16,11 @@ use remuda_wire::v1::{CleaningPlan, Step, StepResult};
 use tokio_util::sync::CancellationToken;
 
 use super::{caches, files, ipc, limits, marker, owned, reset, results, sockets, unmount};
-use crate::host::reach::Reach;
+use crate::host::reach::HostAccess;
 use crate::os::mounts::Stacks;
-use crate::processes::{Control, Scope, StepError, Tally, Target};
+use crate::processes::{StepControl, LeaseScope, StepError, StepTally, Target};
 use crate::residue::{SnapshotScope, baseline, installed};
-use crate::roots::Templates;
+use crate::roots::TemplateManager;
 use crate::supervisor::commands;
 use crate::{failpoint, folders, processes};
 
@@ -38,10 +38,10 @@ struct BlockingStep {
     /// The parts of the host that are compared with the baseline.
     snapshot_scope: SnapshotScope,
     /// How long to wait for file deletion before the run continues.
-    wait: files::Wait,
+    wait: files::DeletionWait,
     /// The maximum total size of the caches that the worker keeps.
     cache_bytes: u64,
-    control: Control,
+    control: StepControl,
 }
 
 /// The outcome of a cleaning step.
@@ -54,18 +54,18 @@ pub(super) struct FinishedStep {
 /// Runs one step, with retries. `concurrent` is `true` if other steps run at the same time.
 pub(super) async fn run_step(
     (step, concurrent): (&Step, bool),
-    (plan, templates): (&CleaningPlan, Option<&Templates>),
+    (plan, templates): (&CleaningPlan, Option<&TemplateManager>),
     target: &Target,
     deadline: Instant,
     cancel: &CancellationToken,
 ) -> FinishedStep {
     let started = Instant::now();
     let step_timeout = crate::processes::duration_or(step.timeout.as_ref(), limits::DEFAULT_STEP_TIMEOUT);
-    let new_control = || Control::new(step_timeout.min(deadline.saturating_duration_since(Instant::now())), cancel);
+    let new_control = || StepControl::new(step_timeout.min(deadline.saturating_duration_since(Instant::now())), cancel);
     let mut total = match step.kind() {
         // The step's own timeout starts afterwards, so large results cannot make it fail.
         Kind::Stop => collect_results(plan, target, deadline, cancel).await,
-        _ => Tally::default(),
+        _ => StepTally::default(),
     };
     let mut control = new_control();
     let retries_after_timeout =
@@ -73,7 +73,7 @@ pub(super) async fn run_step(
     let mut tries = 0;
     let outcome = loop {
         tries += 1;
-        let (ended, tally) = attempt((step, concurrent), (plan, templates), target, &control).await;
+        let (ended, tally) = attempt_step((step, concurrent), (plan, templates), target, &control).await;
         total.evidence.merge(tally.evidence);
         total.removed += tally.removed;
         total.left = tally.left;
@@ -113,7 +113,7 @@ pub(super) async fn run_step(
         name: step.name.clone(),
         outcome: outcome.into(),
         observed: outcome == Outcome::Done,
-        took: Some(crate::processes::to_wire(took)),
+        took: Some(crate::processes::duration_to_proto(took)),
         tries,
         evidence: total.evidence.text(),
         removed: total.removed,
@@ -123,49 +123,49 @@ pub(super) async fn run_step(
 }
 
 /// Collects the results of the worker's last job, if it was a detached job whose results have not been collected yet.
-async fn collect_results(plan: &CleaningPlan, target: &Target, deadline: Instant, cancel: &CancellationToken) -> Tally {
+async fn collect_results(plan: &CleaningPlan, target: &Target, deadline: Instant, cancel: &CancellationToken) -> StepTally {
     let epochs = target.roots.epochs().unwrap_or_default();
     let mut leases =
         epochs.into_iter().rev().filter(|epoch| *epoch <= target.run).map(|epoch| target.roots.lease(epoch));
-    let Some(lease) = leases.find(|lease| results::wanted(lease).is_some()) else { return Tally::default() };
+    let Some(lease) = leases.find(|lease| results::job_awaiting_results(lease).is_some()) else { return StepTally::default() };
     let grace = crate::processes::duration_or(plan.stop_grace.as_ref(), limits::DEFAULT_STEP_TIMEOUT);
-    results::collect(&lease, grace, deadline, cancel).await
+    results::end_job_and_collect_results(&lease, grace, deadline, cancel).await
 }
 
-async fn attempt(
+async fn attempt_step(
     (step, concurrent): (&Step, bool),
-    (plan, templates): (&CleaningPlan, Option<&Templates>),
+    (plan, templates): (&CleaningPlan, Option<&TemplateManager>),
     target: &Target,
-    control: &Control,
-) -> (Result<(), StepError>, Tally) {
+    control: &StepControl,
+) -> (Result<(), StepError>, StepTally) {
     match Kind::try_from(step.kind) {
         Ok(Kind::Hook) => {
             failpoint::hit("agent.clean.before_hook");
-            let ended = reset::command(step, plan, target, control).await;
+            let ended = reset::run_step_command(step, plan, target, control).await;
             failpoint::hit("agent.clean.after_hook");
             ended
         }
         Ok(Kind::Reset) => {
             failpoint::hit("agent.clean.before_reset");
-            let (reset, mut tally) = reset::reset(step, plan, target, control).await;
+            let (reset, mut tally) = reset::run_reset(step, plan, target, control).await;
             if reset.is_err() || tally.left > 0 {
                 return (reset, tally);
             }
             let (wiped, rest) = BlockingStep::new(Kind::Reset, plan, target, control).execute(concurrent).await;
             failpoint::hit("agent.clean.after_reset");
             tally.evidence.merge(rest.evidence);
-            (wiped, Tally { removed: tally.removed + rest.removed, left: rest.left, ..tally })
+            (wiped, StepTally { removed: tally.removed + rest.removed, left: rest.left, ..tally })
         }
         Ok(Kind::Root) if let Some(templates) = templates => {
-            let mut tally = Tally::default();
-            let checked = templates.check(&target.roots, control).await.map(|verdict| {
+            let mut tally = StepTally::default();
+            let checked = templates.wait_for_template(&target.roots, control).await.map(|verdict| {
                 tally.left = verdict.is_err().into();
-                tally.evidence.say(verdict.unwrap_or_else(|why| why));
+                tally.evidence.set_summary(verdict.unwrap_or_else(|why| why));
             });
             (checked, tally)
         }
         Ok(Kind::Unspecified | Kind::Root) | Err(_) => {
-            let mut tally = Tally::default();
+            let mut tally = StepTally::default();
             tally.evidence.note("unknown-kind", step.kind.to_string());
             tally.left = 1;
             (Ok(()), tally)
@@ -175,15 +175,15 @@ async fn attempt(
 }
 
 impl BlockingStep {
-    fn new(kind: Kind, plan: &CleaningPlan, target: &Target, control: &Control) -> Self {
+    fn new(kind: Kind, plan: &CleaningPlan, target: &Target, control: &StepControl) -> Self {
         let grace = crate::processes::duration_or(plan.stop_grace.as_ref(), limits::DEFAULT_STEP_TIMEOUT);
-        let (folders, snapshot_scope) = (plan.folders.clone(), SnapshotScope::by(plan));
+        let (folders, snapshot_scope) = (plan.folders.clone(), SnapshotScope::from_plan(plan));
         let wait = match () {
-            () if snapshot_scope.bounds_growth() => files::Wait::ForAll,
-            () if plan.root.is_some() => files::Wait::ForNone,
-            () => files::Wait::Briefly,
+            () if snapshot_scope.limits_disk_growth() => files::DeletionWait::ForAll,
+            () if plan.root.is_some() => files::DeletionWait::ForNone,
+            () => files::DeletionWait::Briefly,
         };
-        let snapshot_scope = snapshot_scope.of_kind(kind);
+        let snapshot_scope = snapshot_scope.for_step_kind(kind);
         Self {
             target: target.clone(),
             kind,
@@ -196,32 +196,32 @@ impl BlockingStep {
         }
     }
 
-    async fn execute(self, concurrent: bool) -> (Result<(), StepError>, Tally) {
+    async fn execute(self, concurrent: bool) -> (Result<(), StepError>, StepTally) {
         let work = move || {
-            let mut tally = Tally::default();
+            let mut tally = StepTally::default();
             (self.perform(&mut tally), tally)
         };
         if !concurrent {
             return work();
         }
         let worked = tokio::task::spawn_blocking(work);
-        worked.await.unwrap_or_else(|panic| (Err(std::io::Error::other(panic).into()), Tally::default()))
+        worked.await.unwrap_or_else(|panic| (Err(std::io::Error::other(panic).into()), StepTally::default()))
     }
 
-    fn perform(&self, tally: &mut Tally) -> Result<(), StepError> {
+    fn perform(&self, tally: &mut StepTally) -> Result<(), StepError> {
         let (roots, run) = (&self.target.roots, self.target.run);
-        let scope = Scope { roots: roots.clone(), tokens: 0..=run };
+        let scope = LeaseScope { roots: roots.clone(), tokens: 0..=run };
         self.control.check()?;
         // The `ipc` and `sockets` steps do not use the worker's directories, and may run concurrently with a step that
         // does.
         if !matches!(self.kind, Kind::Ipc | Kind::Sockets) {
-            unmount::uncover(roots, &self.control, tally)?;
+            unmount::unmount_covering_mounts(roots, &self.control, tally)?;
         }
         // Validate the directories before any step acts on them. A plan that lists `/` must fail before it unmounts
         // anything.
         let folders = match self.kind {
             Kind::Stop | Kind::Strays | Kind::Ipc | Kind::Sockets => Vec::new(),
-            _ => folders::allowed(&self.folders, roots)?,
+            _ => folders::resolve_extra_directories(&self.folders, roots)?,
         };
         match self.kind {
             Kind::Stop => {
@@ -231,49 +231,49 @@ impl BlockingStep {
             }
             Kind::Strays => {
                 failpoint::hit("agent.clean.before_strays");
-                processes::end_strays(&scope, &self.control, tally)?;
+                processes::kill_stray_processes(&scope, &self.control, tally)?;
                 failpoint::hit("agent.clean.after_strays");
             }
             Kind::Mounts => {
                 failpoint::hit("agent.clean.before_mounts");
-                let baseline_mounts = baseline::given_mounts(roots, &folders)?;
+                let baseline_mounts = baseline::operator_mounts(roots, &folders)?;
                 unmount::unmount_leftovers(roots, &folders, &baseline_mounts, &self.control, tally)?;
                 failpoint::hit("agent.clean.after_mounts");
             }
             Kind::Files => {
                 failpoint::hit("agent.clean.before_files");
                 let claim = marker::save_before_removal(roots, run);
-                caches::keep(roots, run, self.cache_bytes, tally);
-                commands::keep(roots, run);
+                caches::store_and_trim_caches(roots, run, self.cache_bytes, tally);
+                commands::archive_jobs(roots, run);
                 files::remove_leases(roots, run, (&self.control, self.wait), tally)?;
                 if let Some(claim) = claim {
                     // Saving the claim failed earlier. If the disk was full, there may be space now.
-                    claim.keep(roots);
+                    claim.save(roots);
                 }
                 failpoint::hit("agent.clean.after_files");
             }
             Kind::Temp => {
                 failpoint::hit("agent.clean.before_temp");
-                let baseline_mounts = baseline::given_mounts(roots, &folders)?;
-                files::remove_temporaries(roots, run, &folders, &baseline_mounts, (&self.control, self.wait), tally)?;
-                owned::remove_owned(roots, &folders, &self.control, tally)?;
+                let baseline_mounts = baseline::operator_mounts(roots, &folders)?;
+                files::remove_temporary_files(roots, run, &folders, &baseline_mounts, (&self.control, self.wait), tally)?;
+                owned::remove_owned_files(roots, &folders, &self.control, tally)?;
                 failpoint::hit("agent.clean.after_temp");
             }
             Kind::Ipc => {
                 failpoint::hit("agent.clean.before_ipc");
                 match roots.uid() {
-                    Some(uid) => ipc::remove(uid, Reach::since_clean(roots)?, &self.control, tally)?,
+                    Some(uid) => ipc::remove_ipc_leftovers(uid, HostAccess::since_clean(roots)?, &self.control, tally)?,
                     None => self.count_differences(tally)?,
                 }
                 failpoint::hit("agent.clean.after_ipc");
             }
             Kind::Sockets => {
                 failpoint::hit("agent.clean.before_sockets");
-                match (roots.uid(), Reach::since_clean(roots)?) {
+                match (roots.uid(), HostAccess::since_clean(roots)?) {
                     // This also skips sockets that were passed to another user's process, which could have created them
                     // itself.
-                    (_, Reach::Nothing) => tally.evidence.note("nothing-to-look-for", ipc::ENDED_WITH_NAMESPACES),
-                    (Some(uid), _) => sockets::close(uid, &scope, &self.control, tally)?,
+                    (_, HostAccess::Nothing) => tally.evidence.note("nothing-to-look-for", ipc::ENDED_WITH_NAMESPACES_MESSAGE),
+                    (Some(uid), _) => sockets::close_listening_sockets(uid, &scope, &self.control, tally)?,
                     (None, _) if roots.host().capabilities().subreaper => {
                         sockets::verify_no_processes(&scope, &self.control, tally)?;
                     }
@@ -283,15 +283,15 @@ impl BlockingStep {
             }
             Kind::Baseline => {
                 failpoint::hit("agent.clean.before_baseline");
-                installed::name_changes(roots, &mut tally.evidence)?;
+                installed::report_changes(roots, &mut tally.evidence)?;
                 self.count_differences(tally)?;
             }
             Kind::Reset => {
                 // Remove only the agent's own directories. The reset is responsible for everything else, and the final
                 // comparison verifies it.
-                commands::keep(roots, run);
+                commands::archive_jobs(roots, run);
                 files::remove_leases(roots, run, (&self.control, self.wait), tally)?;
-                files::remove_temporaries(roots, run, &[], &Stacks::new(), (&self.control, self.wait), tally)?;
+                files::remove_temporary_files(roots, run, &[], &Stacks::new(), (&self.control, self.wait), tally)?;
             }
             Kind::Hook | Kind::Root | Kind::Unspecified => unreachable!("not blocking steps"),
         }
@@ -300,8 +300,8 @@ impl BlockingStep {
 
     /// Counts everything that did not exist when the worker was last clean, after waiting briefly for the kernel to
     /// finish closing things.
-    fn count_differences(&self, tally: &mut Tally) -> Result<(), StepError> {
-        let (found, _) = baseline::lasting_differences(
+    fn count_differences(&self, tally: &mut StepTally) -> Result<(), StepError> {
+        let (found, _) = baseline::persistent_differences(
             &self.target.roots,
             &self.snapshot_scope,
             sockets::wait_for_close(&self.control),

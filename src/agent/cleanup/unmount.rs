@@ -22,7 +22,7 @@ use rustix::mount::UnmountFlags;
 use crate::host::Roots;
 use crate::os::mounts;
 use crate::os::mounts::{Mount, Stacks};
-use crate::processes::{Backoff, Control, StepError, Tally};
+use crate::processes::{Backoff, StepControl, StepError, StepTally};
 
 mod limits {
     use std::time::Duration;
@@ -38,8 +38,8 @@ pub(crate) fn unmount_leftovers(
     roots: &Roots,
     directories: &[PathBuf],
     baseline_mounts: &Stacks,
-    control: &Control,
-    tally: &mut Tally,
+    control: &StepControl,
+    tally: &mut StepTally,
 ) -> Result<(), StepError> {
     let own = [roots.folder()];
     let find_mounts = || {
@@ -54,24 +54,24 @@ pub(crate) fn unmount_leftovers(
 ///
 /// Returns an error if a mount covers the state directory or one of its ancestors, because a worker must not remove
 /// such a mount.
-pub(crate) fn uncover(roots: &Roots, control: &Control, tally: &mut Tally) -> Result<(), StepError> {
-    roots.host().in_place()?;
+pub(crate) fn unmount_covering_mounts(roots: &Roots, control: &StepControl, tally: &mut StepTally) -> Result<(), StepError> {
+    roots.host().check_not_moved()?;
     // Fast path: every step calls this, and usually nothing is mounted over the directories.
-    if roots.folder().parent().is_some_and(mounts::is_open_folder) && roots.are_open() {
+    if roots.folder().parent().is_some_and(mounts::is_accessible_plain_directory) && roots.directories_are_accessible() {
         return Ok(());
     }
     let left = tally.left;
-    unmount_all(|| roots.covers(), "uncovered", control, tally)?;
+    unmount_all(|| roots.covering_mounts(), "uncovered", control, tally)?;
     tally.left = left;
     // Create missing directories only now, or they would have been created inside the covering mount.
-    Ok(roots.make()?)
+    Ok(roots.create_directories()?)
 }
 
 fn unmount_all(
     find_mounts: impl Fn() -> io::Result<Vec<Mount>>,
     evidence_key: &str,
-    control: &Control,
-    tally: &mut Tally,
+    control: &StepControl,
+    tally: &mut StepTally,
 ) -> Result<(), StepError> {
     let since = Instant::now();
     let mut backoff = Backoff::new();

@@ -28,10 +28,10 @@ use std::time::Instant;
 use rustix::fs::{AtFlags, FileType, IFlags, Mode, OFlags, RawDir, SeekFrom, openat};
 use rustix::io::Errno;
 
-use super::level::{Level, Pass, push};
+use super::level::{DirectoryFrame, DirectoryPass, push};
 use crate::failpoint;
-use crate::os::open::{identity, mount_of, open_beneath, proc_path, reason, reopen, reopen_above};
-use crate::processes::{Control, Evidence, StepError};
+use crate::os::open::{device_and_inode, mount_id, open_beneath, proc_path, errno_keyword, reopen, reopen_parent};
+use crate::processes::{StepControl, Evidence, StepError};
 
 mod limits {
     use std::time::Duration;
@@ -67,8 +67,8 @@ pub(super) fn is_disk_space_low(directory: impl AsFd) -> bool {
 }
 
 /// Deletes directory trees and records what it removed and what it could not remove.
-pub(crate) struct Walker<'a> {
-    control: &'a Control,
+pub(crate) struct TreeDeleter<'a> {
+    control: &'a StepControl,
     openat2: bool,
     /// The observations to include in the step's result.
     pub(crate) evidence: Evidence,
@@ -90,9 +90,9 @@ enum EntryOutcome {
     Stuck(String),
 }
 
-impl<'a> Walker<'a> {
+impl<'a> TreeDeleter<'a> {
     /// Creates an unthrottled walker.
-    pub(crate) fn new(control: &'a Control, openat2: bool) -> Self {
+    pub(crate) fn new(control: &'a StepControl, openat2: bool) -> Self {
         let buffer = vec![MaybeUninit::uninit(); limits::READ_BUFFER_BYTES];
         Self {
             control,
@@ -127,7 +127,7 @@ impl<'a> Walker<'a> {
     }
 
     /// Returns `true` if the entry is a mount point that must be kept.
-    fn is_kept(&self, directory: BorrowedFd<'_>, name: &CStr) -> bool {
+    fn is_kept_mount(&self, directory: BorrowedFd<'_>, name: &CStr) -> bool {
         !self.kept.is_empty()
             && std::fs::read_link(proc_path(directory))
                 .is_ok_and(|directory| self.kept.contains(&directory.join(OsStr::from_bytes(name.to_bytes()))))
@@ -137,10 +137,10 @@ impl<'a> Walker<'a> {
     ///
     /// Entries that cannot be removed are counted in `left`. Returns an error on timeout or cancellation, or if a
     /// directory cannot be read.
-    pub(crate) fn empty(&mut self, top: OwnedFd) -> Result<(), StepError> {
-        let identity = identity(top.as_fd())?;
-        let mount = if self.openat2 { 0 } else { mount_of(top.as_fd())? };
-        let mut stack = vec![Level::new(CString::default(), top, identity)];
+    pub(crate) fn empty_directory(&mut self, top: OwnedFd) -> Result<(), StepError> {
+        let identity = device_and_inode(top.as_fd())?;
+        let mount = if self.openat2 { 0 } else { mount_id(top.as_fd())? };
+        let mut stack = vec![DirectoryFrame::new(CString::default(), top, identity)];
         while let Some(level) = stack.last_mut() {
             self.control.check()?;
             match self.next_entry(level)? {
@@ -153,24 +153,24 @@ impl<'a> Walker<'a> {
                             level.pass.removed += 1;
                             self.removed += 1;
                         }
-                        EntryOutcome::Stuck(_) if self.is_kept(directory.as_fd(), &name) => {
+                        EntryOutcome::Stuck(_) if self.is_kept_mount(directory.as_fd(), &name) => {
                             level.kept.insert(name);
                         }
-                        EntryOutcome::Stuck(reason) => level.stuck(name, reason),
-                        EntryOutcome::Enter if self.is_kept(directory.as_fd(), &name) => drop(level.kept.insert(name)),
-                        EntryOutcome::Enter => match self.enter(directory.as_fd(), &name, mount) {
-                            Ok((directory, identity)) => push(&mut stack, Level::new(name, directory, identity)),
-                            Err(reason) => level.stuck(name, reason),
+                        EntryOutcome::Stuck(reason) => level.record_stuck_entry(name, reason),
+                        EntryOutcome::Enter if self.is_kept_mount(directory.as_fd(), &name) => drop(level.kept.insert(name)),
+                        EntryOutcome::Enter => match self.enter_directory(directory.as_fd(), &name, mount) {
+                            Ok((directory, identity)) => push(&mut stack, DirectoryFrame::new(name, directory, identity)),
+                            Err(reason) => level.record_stuck_entry(name, reason),
                         },
                     }
                 }
                 None if stack.len() == 1 => {
                     if let Some(top) = stack.pop() {
-                        self.left += top.left();
+                        self.left += top.remaining_entries();
                         self.report_stuck_entries(top);
                     }
                 }
-                None => self.leave(&mut stack)?,
+                None => self.leave_directory(&mut stack)?,
             }
         }
         Ok(())
@@ -178,7 +178,7 @@ impl<'a> Walker<'a> {
 
     /// Returns the next entry of a directory, starting new passes as needed. Returns `None` when the directory is empty
     /// or nothing more can be removed.
-    fn next_entry(&mut self, level: &mut Level) -> Result<Option<(CString, FileType)>, StepError> {
+    fn next_entry(&mut self, level: &mut DirectoryFrame) -> Result<Option<(CString, FileType)>, StepError> {
         loop {
             if let Some((_, name, kind)) = level.batch.pop() {
                 if level.skipped.contains(&name) || level.kept.contains(&name) {
@@ -204,7 +204,7 @@ impl<'a> Walker<'a> {
             }
             self.control.check()?;
             rustix::fs::seek(directory, SeekFrom::Start(0)).map_err(io::Error::from)?;
-            level.pass = Pass::default();
+            level.pass = DirectoryPass::default();
             level.passes += 1;
         }
     }
@@ -247,10 +247,10 @@ impl<'a> Walker<'a> {
                 Err(error @ (Errno::PERM | Errno::ACCESS)) if !fixed_permissions => {
                     fixed_permissions = true;
                     if !self.make_removable(directory, name) {
-                        return EntryOutcome::Stuck(reason(error));
+                        return EntryOutcome::Stuck(errno_keyword(error));
                     }
                 }
-                Err(error) => return EntryOutcome::Stuck(reason(error)),
+                Err(error) => return EntryOutcome::Stuck(errno_keyword(error)),
             }
         }
         EntryOutcome::Stuck("changes".to_owned())
@@ -260,7 +260,7 @@ impl<'a> Walker<'a> {
     /// directory. Returns `true` if anything changed.
     pub(crate) fn make_removable(&mut self, directory: BorrowedFd<'_>, name: &CStr) -> bool {
         let mut changed = self.clear_flags(directory);
-        if let Ok(entry) = self.handle(directory, name)
+        if let Ok(entry) = self.open_path_handle(directory, name)
             && let Ok(status) = rustix::fs::fstat(&entry)
             // Never open devices, which can have side effects, or symlinks.
             && matches!(FileType::from_raw_mode(status.st_mode), FileType::RegularFile | FileType::Directory)
@@ -273,7 +273,7 @@ impl<'a> Walker<'a> {
 
     /// Gives the owner full access to a subdirectory, so that it can be moved or opened.
     pub(crate) fn make_subdirectory_accessible(&mut self, parent: BorrowedFd<'_>, name: &CStr) {
-        if let Ok(handle) = self.handle(parent, name)
+        if let Ok(handle) = self.open_path_handle(parent, name)
             && rustix::fs::fstat(&handle)
                 .is_ok_and(|status| FileType::from_raw_mode(status.st_mode) == FileType::Directory)
             && rustix::fs::chmod(proc_path(handle.as_fd()), Mode::RWXU).is_ok()
@@ -302,26 +302,26 @@ impl<'a> Walker<'a> {
     }
 
     /// Opens a subdirectory to descend into. The error is the reason why it cannot be removed.
-    fn enter(&mut self, parent: BorrowedFd<'_>, name: &CStr, mount: u64) -> Result<(OwnedFd, (u64, u64)), String> {
+    fn enter_directory(&mut self, parent: BorrowedFd<'_>, name: &CStr, mount: u64) -> Result<(OwnedFd, (u64, u64)), String> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let mut opened = self.open(parent, name, flags);
         if matches!(opened, Err(Errno::ACCESS)) {
-            let handle = self.handle(parent, name).map_err(reason)?;
-            rustix::fs::chmod(proc_path(handle.as_fd()), Mode::RWXU).map_err(reason)?;
+            let handle = self.open_path_handle(parent, name).map_err(errno_keyword)?;
+            rustix::fs::chmod(proc_path(handle.as_fd()), Mode::RWXU).map_err(errno_keyword)?;
             self.evidence.count("opened", 1);
             opened = self.open(parent, name, flags);
         }
         let directory =
-            opened.map_err(|error| if error == Errno::XDEV { "mount".to_owned() } else { reason(error) })?;
-        if !self.openat2 && mount_of(directory.as_fd()).map_err(|error| error.to_string())? != mount {
+            opened.map_err(|error| if error == Errno::XDEV { "mount".to_owned() } else { errno_keyword(error) })?;
+        if !self.openat2 && mount_id(directory.as_fd()).map_err(|error| error.to_string())? != mount {
             return Err("mount".to_owned());
         }
-        let identity = identity(directory.as_fd()).map_err(|error| error.to_string())?;
+        let identity = device_and_inode(directory.as_fd()).map_err(|error| error.to_string())?;
         Ok((directory, identity))
     }
 
     /// Returns an `O_PATH` descriptor, which refers to the entry without opening it.
-    fn handle(&self, directory: BorrowedFd<'_>, name: &CStr) -> Result<OwnedFd, Errno> {
+    fn open_path_handle(&self, directory: BorrowedFd<'_>, name: &CStr) -> Result<OwnedFd, Errno> {
         self.open(directory, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC)
     }
 
@@ -340,10 +340,10 @@ impl<'a> Walker<'a> {
             EntryOutcome::Enter => String::new(),
         };
         if reason.is_empty() {
-            let mount = if self.openat2 { 0 } else { mount_of(directory)? };
-            match self.enter(directory, name, mount) {
+            let mount = if self.openat2 { 0 } else { mount_id(directory)? };
+            match self.enter_directory(directory, name, mount) {
                 Ok((inner, _)) => {
-                    self.empty(inner)?;
+                    self.empty_directory(inner)?;
                     match self.remove(directory, name, FileType::Directory) {
                         EntryOutcome::Gone => {
                             self.removed += 1;
@@ -362,15 +362,15 @@ impl<'a> Walker<'a> {
     }
 
     /// Pops a finished directory from the stack and removes it from its parent.
-    fn leave(&mut self, stack: &mut Vec<Level>) -> Result<(), StepError> {
+    fn leave_directory(&mut self, stack: &mut Vec<DirectoryFrame>) -> Result<(), StepError> {
         let Some(mut done) = stack.pop() else { return Ok(()) };
         let parent = stack.last_mut().expect("the top is never left");
         let must_reopen = parent.directory.is_none();
         if must_reopen {
             let inner = done.directory.as_ref().expect("the innermost folder is open").as_fd();
-            match reopen_above(inner, parent.identity) {
+            match reopen_parent(inner, parent.identity) {
                 // A new descriptor reads from the beginning, so the pass restarts.
-                Ok(directory) => parent.reopened(directory),
+                Ok(directory) => parent.set_reopened_directory(directory),
                 Err(reason) => {
                     self.unwind_to_top(stack, &reason);
                     return Ok(());
@@ -378,7 +378,7 @@ impl<'a> Walker<'a> {
             }
         }
         let name = std::mem::take(&mut done.name);
-        let (left_inside, keeps) = (done.left(), !done.kept.is_empty());
+        let (left_inside, keeps) = (done.remaining_entries(), !done.kept.is_empty());
         self.report_stuck_entries(done);
         let parent = stack.last_mut().expect("the top is never left");
         if keeps {
@@ -406,7 +406,7 @@ impl<'a> Walker<'a> {
             parent.skipped.insert(name);
             parent.left_in_skipped += left_inside;
         } else {
-            parent.stuck(name, reason);
+            parent.record_stuck_entry(name, reason);
             parent.pass.left_inside += left_inside;
         }
         Ok(())
@@ -414,7 +414,7 @@ impl<'a> Walker<'a> {
 
     /// Unwinds to the top directory after a directory on the stack was moved. The abandoned directories are left for
     /// the next walk.
-    fn unwind_to_top(&mut self, stack: &mut Vec<Level>, reason: &str) {
+    fn unwind_to_top(&mut self, stack: &mut Vec<DirectoryFrame>, reason: &str) {
         self.evidence.note("moved-away", reason);
         while stack.len() > 1 {
             stack.pop();
@@ -430,7 +430,7 @@ impl<'a> Walker<'a> {
     }
 
     /// Adds the entries that a directory's last pass could not remove to the evidence, with their reasons.
-    fn report_stuck_entries(&mut self, level: Level) {
+    fn report_stuck_entries(&mut self, level: DirectoryFrame) {
         for (name, reason) in level.pass.stuck {
             self.evidence.note(&reason, name.to_bytes().escape_ascii().to_string());
         }

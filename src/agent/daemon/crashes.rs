@@ -28,10 +28,10 @@ use tonic_types::StatusExt as _;
 
 use crate::failpoint;
 use crate::fake::{AgentProcess, Rig};
-use crate::host::trial::{NEVER, skip};
+use crate::host::trial::{TEST_TIMEOUT, skip};
 use crate::os::process::Id;
 
-const W1: &str = "pools/ci/workers/w-1";
+const WORKER_NAME: &str = "pools/ci/workers/w-1";
 const SECRET: &[u8] = b"s";
 /// The original mode of the pool's extra directory, which the job changes.
 const EXTRA_DIRECTORY_MODE: u32 = 0o1777;
@@ -101,8 +101,8 @@ impl CrashCase {
     }
 
     /// Polls `ask` until it returns a value, restarting the agent if it crashes in the meantime.
-    async fn until<T>(&mut self, what: &str, mut ask: impl AsyncFnMut(&Self) -> Option<T>) -> T {
-        let deadline = Instant::now() + NEVER;
+    async fn poll_until<T>(&mut self, what: &str, mut ask: impl AsyncFnMut(&Self) -> Option<T>) -> T {
+        let deadline = Instant::now() + TEST_TIMEOUT;
         loop {
             if let Some(answer) = ask(self).await {
                 return answer;
@@ -126,27 +126,27 @@ impl CrashCase {
     /// Runs the whole scenario and checks that the worker ends up clean.
     async fn run_scenario(mut self) {
         let place = self.place;
-        self.until("a session", async |case| {
+        self.poll_until("a session", async |case| {
             let memory = case.rig.registry.memory.lock();
             memory.session.filter(|_| !memory.heartbeats.is_empty())
         })
         .await;
-        let epoch = self.rig.registry.lease(W1, SECRET);
-        let request = self.job(epoch);
-        let begun = self.until("the job to start", async |case| case.execute(request.clone()).await).await;
+        let epoch = self.rig.registry.lease(WORKER_NAME, SECRET);
+        let request = self.job_request(epoch);
+        let begun = self.poll_until("the job to start", async |case| case.execute(request.clone()).await).await;
         if begun {
             let (daemon_file, process_tag) = (self.extra_directory().join("daemon"), self.process_tag.clone());
             // If the supervisor crashes before it starts the job, no job process ever appears.
             let may_have_ended = place.starts_with("agent.supervisor.");
-            self.until("the job's leftovers", async |_| {
-                (daemon_file.exists() || (may_have_ended && count(&process_tag) == 0)).then_some(())
+            self.poll_until("the job's leftovers", async |_| {
+                (daemon_file.exists() || (may_have_ended && count_tagged_processes(&process_tag) == 0)).then_some(())
             })
             .await;
             self.assert_contained(may_have_ended);
         }
-        let first = self.rig.registry.assign(W1);
+        let first = self.rig.registry.assign(WORKER_NAME);
         let receipt = self
-            .until("an accepted report", async |case| {
+            .poll_until("an accepted report", async |case| {
                 let memory = case.rig.registry.memory.lock();
                 let run = memory.reports.iter().rev().find(|report| memory.accepted.contains(&report.run))?;
                 assert!(run.run >= first);
@@ -156,9 +156,9 @@ impl CrashCase {
         receipt.check(place);
         assert_eq!(receipt.steps.len(), self.steps, "{place}: {receipt:?}");
         // A failpoint after the report's response fires only now.
-        self.until("the mark", async |case| (!case.agent.marks().is_empty()).then_some(())).await;
+        self.poll_until("the mark", async |case| (!case.agent.marks().is_empty()).then_some(())).await;
         if !place.starts_with("agent.supervisor.") {
-            self.until("the death", async |case| (case.crashes == 1).then_some(())).await;
+            self.poll_until("the death", async |case| (case.crashes == 1).then_some(())).await;
         }
         self.assert_clean().await;
         assert_eq!(self.agent.marks(), [format!("{place} abort")]);
@@ -196,7 +196,7 @@ impl CrashCase {
     /// Asserts that the job has left no processes or files behind.
     async fn assert_clean(&mut self) {
         let process_tag = self.process_tag.clone();
-        assert_eq!(count(&process_tag), 0, "{}: processes of the job are left", self.place);
+        assert_eq!(count_tagged_processes(&process_tag), 0, "{}: processes of the job are left", self.place);
         let state = self.rig.home.path().join("state");
         let extra_directory = self.extra_directory();
         for name in ["leases", "tmp"] {
@@ -204,7 +204,7 @@ impl CrashCase {
             assert!(left.is_empty(), "{}: left in {name}: {left:?}", self.place);
         }
         // On a busy machine, some files are deleted in the background after the report.
-        self.until("nothing to be left aside", async |_| worker_entries(&state, "aside").is_empty().then_some(()))
+        self.poll_until("nothing to be left aside", async |_| worker_entries(&state, "aside").is_empty().then_some(()))
             .await;
         assert_eq!(
             std::fs::read_dir(&extra_directory).unwrap().count(),
@@ -216,7 +216,7 @@ impl CrashCase {
         assert_eq!(mode, EXTRA_DIRECTORY_MODE, "{}: the extra directory's mode was not restored", self.place);
     }
 
-    fn job(&self, epoch: u64) -> ExecuteRequest {
+    fn job_request(&self, epoch: u64) -> ExecuteRequest {
         let script = format!(
             "mkdir -p deep/er; echo x > deep/er/f; echo x > \"$TMPDIR/t\"; echo x > {extra_directory}/f; \
              chmod 000 deep/er; chmod 700 {extra_directory}; \
@@ -227,7 +227,7 @@ impl CrashCase {
         );
         let command = ["sh", "-c", &script].map(str::to_owned).to_vec();
         let env = HashMap::from([("STORY".to_owned(), self.process_tag.clone())]);
-        let lease = LeaseProof { worker: W1.into(), epoch, secret: SECRET.into(), granted_revision: 0 };
+        let lease = LeaseProof { worker: WORKER_NAME.into(), epoch, secret: SECRET.into(), granted_revision: 0 };
         ExecuteRequest { lease: Some(lease), command, env, ..Default::default() }
     }
 
@@ -238,7 +238,7 @@ impl CrashCase {
         let asked = tokio::time::timeout(Duration::from_secs(5), client.execute(request)).await.ok()?;
         match asked {
             Ok(_) => Some(true),
-            Err(status) if reason(&status) == "INTERRUPTED" => Some(false),
+            Err(status) if error_reason(&status) == "INTERRUPTED" => Some(false),
             Err(status) if matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled) => None,
             // The supervisor crashed before it accepted the job. The next attempt starts a new one.
             Err(status) if self.place.starts_with("agent.supervisor.") => {
@@ -265,7 +265,7 @@ impl AssertClean for v1::CleaningReceipt {
     }
 }
 
-fn reason(status: &Status) -> String {
+fn error_reason(status: &Status) -> String {
     status.get_details_error_info().map(|info| info.reason).unwrap_or_default()
 }
 
@@ -300,7 +300,7 @@ fn plan(extra_directory: &Path) -> v1::CleaningPlan {
 }
 
 /// Returns the plan of a pool that uses the default steps.
-fn default(extra_directory: &Path) -> v1::CleaningPlan {
+fn default_plan(extra_directory: &Path) -> v1::CleaningPlan {
     let request = v1::CreatePoolRequest { pool_id: "ci".into(), spec: Some(Default::default()), ..Default::default() };
     let (_, spec, _) = remuda_wire::convert::pool::create_in(&request).unwrap();
     let steps = remuda_wire::convert::pool::spec_out(&spec).cleaning.unwrap().steps;
@@ -314,7 +314,7 @@ fn plan_with_hooks(extra_directory: &Path) -> v1::CleaningPlan {
 }
 
 /// Returns a plan in which a reset replaces the `files` step.
-fn reset(extra_directory: &Path) -> v1::CleaningPlan {
+fn plan_with_reset(extra_directory: &Path) -> v1::CleaningPlan {
     plan_with_steps(extra_directory, &[Kind::Stop, Kind::Strays, Kind::Mounts, Kind::Reset, Kind::Temp])
 }
 
@@ -340,7 +340,7 @@ fn tagged_processes(process_tag: &str) -> Vec<Id> {
 }
 
 /// Returns the number of live processes that have this tag in their environment.
-fn count(process_tag: &str) -> usize {
+fn count_tagged_processes(process_tag: &str) -> usize {
     tagged_processes(process_tag).len()
 }
 
@@ -389,13 +389,13 @@ async fn independent_steps_run_concurrently() {
     rig.registry.change(|memory| memory.plan = Some(plan(&extra_directory)));
     let places = ["files", "ipc", "sockets"].map(|step| format!("agent.clean.before_{step}=sleep(2000)*1"));
     let agent = AgentProcess::start(&rig, &places.join(";"));
-    rig.registry.until("a session", |memory| !memory.heartbeats.is_empty()).await;
+    rig.registry.poll_until("a session", |memory| !memory.heartbeats.is_empty()).await;
     // Pretend that a job had access to the host. Otherwise the steps have too little work to get their own threads.
     for worker in std::fs::read_dir(rig.home.path().join("state/workers")).unwrap().flatten() {
         std::fs::write(worker.path().join("kept/reached"), "\"Everything\"").unwrap();
     }
-    let run = rig.registry.assign(W1);
-    rig.registry.until("its report", |memory| memory.accepted.contains(&run)).await;
+    let run = rig.registry.assign(WORKER_NAME);
+    rig.registry.poll_until("its report", |memory| memory.accepted.contains(&run)).await;
     let memory = rig.registry.memory.lock();
     let receipt =
         memory.reports.iter().find(|report| report.run == run).and_then(|report| report.receipt.clone()).unwrap();
@@ -412,21 +412,21 @@ async fn independent_steps_run_concurrently() {
 /// step.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_session_waits_for_the_stalled_run_of_the_old_session() {
-    const SLEEP: Duration = Duration::from_millis(2_500);
+    const STALL_DURATION: Duration = Duration::from_millis(2_500);
     let rig = Rig::new(1).await;
     let agent = AgentProcess::start(&rig, "agent.clean.before_files=sleep(2500)*1");
-    rig.registry.until("a session", |memory| !memory.heartbeats.is_empty()).await;
-    let old = rig.registry.assign(W1);
-    let deadline = Instant::now() + NEVER;
+    rig.registry.poll_until("a session", |memory| !memory.heartbeats.is_empty()).await;
+    let old = rig.registry.assign(WORKER_NAME);
+    let deadline = Instant::now() + TEST_TIMEOUT;
     while agent.marks().is_empty() {
         assert!(Instant::now() < deadline, "the walker never slept");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     let asleep = Instant::now();
     rig.registry.end_session();
-    rig.registry.until("another session", |memory| memory.opens.len() == 2).await;
-    rig.registry.until("the new session's run", |memory| memory.accepted.iter().any(|run| *run > old)).await;
-    assert!(asleep.elapsed() >= SLEEP, "the new run ended after {:?}, beside the walker", asleep.elapsed());
+    rig.registry.poll_until("another session", |memory| memory.opens.len() == 2).await;
+    rig.registry.poll_until("the new session's run", |memory| memory.accepted.iter().any(|run| *run > old)).await;
+    assert!(asleep.elapsed() >= STALL_DURATION, "the new run ended after {:?}, beside the walker", asleep.elapsed());
     let memory = rig.registry.memory.lock();
     assert!(memory.reports.iter().all(|report| report.run > old), "the old run was reported: {:#?}", memory.reports);
     drop(memory);

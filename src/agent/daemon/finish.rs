@@ -23,7 +23,7 @@ mod limits {
 
 impl Agent {
     /// Retires all workers. Jobs have `timeout` to finish, after which their leases are ended.
-    pub(super) async fn finish(&self, timeout: Duration) {
+    pub(super) async fn retire_all_workers(&self, timeout: Duration) {
         for (now, time) in [(false, timeout), (true, limits::FORCED_RETIREMENT_TIMEOUT)] {
             let retired = join_all(self.workers.handles().map(|worker| self.retire(worker, now)));
             if tokio::time::timeout(time, retired).await.is_ok() {

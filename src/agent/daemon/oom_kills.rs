@@ -12,7 +12,7 @@ use remuda_wire::v1::worker::State;
 use crate::fake::{AgentProcess, Rig, eventually};
 use crate::worker::state::Assignment;
 
-const W1: &str = "pools/ci/workers/w-1";
+const WORKER_NAME: &str = "pools/ci/workers/w-1";
 
 /// Starts an agent with these failpoints, and records an out-of-memory kill for its worker.
 async fn start_agent_with_oom_kill(rig: &Rig, failpoints: &str) -> AgentProcess {
@@ -38,10 +38,10 @@ async fn reported_kills(rig: &Rig, run: u64) -> Option<u64> {
 
 /// Leases and returns the worker. Returns the token of the resulting cleaning run.
 fn lease_and_return(rig: &Rig) -> u64 {
-    let epoch = rig.registry.lease(W1, b"s");
+    let epoch = rig.registry.lease(WORKER_NAME, b"s");
     rig.registry.change(|memory| {
-        let run = memory.assign(W1, "RETURNED");
-        memory.assignments.get_mut(W1).unwrap().run.as_mut().unwrap().epoch = epoch;
+        let run = memory.assign(WORKER_NAME, "RETURNED");
+        memory.assignments.get_mut(WORKER_NAME).unwrap().run.as_mut().unwrap().epoch = epoch;
         run
     })
 }
@@ -61,7 +61,7 @@ async fn accepted_kill_is_not_reported_again_after_a_lost_response() {
     let rig = Rig::new(1).await;
     rig.replicas[0].faults.lose_reports.store(usize::MAX, Ordering::SeqCst);
     let agent = start_agent_with_oom_kill(&rig, "").await;
-    assert_eq!(reported_kills(&rig, rig.registry.assign(W1)).await, Some(1));
+    assert_eq!(reported_kills(&rig, rig.registry.assign(WORKER_NAME)).await, Some(1));
     assert_eq!(reported_kills(&rig, lease_and_return(&rig)).await, Some(0));
     agent.stop();
 }
@@ -71,7 +71,7 @@ async fn accepted_kill_is_not_reported_again_after_an_agent_crash() {
     let rig = Rig::new(1).await;
     rig.replicas[0].faults.lags_with_report.store(true, Ordering::SeqCst);
     let agent = start_agent_with_oom_kill(&rig, "agent.report.after_answer=abort*1").await;
-    assert_eq!(reported_kills(&rig, rig.registry.assign(W1)).await, Some(1));
+    assert_eq!(reported_kills(&rig, rig.registry.assign(WORKER_NAME)).await, Some(1));
     let agent = restart_after_crash(&rig, agent).await;
     assert_eq!(reported_kills(&rig, lease_and_return(&rig)).await, Some(0));
     agent.stop();

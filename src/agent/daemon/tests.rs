@@ -79,7 +79,7 @@ async fn ending_jobs_waits_for_starts_in_progress() {
         drop(starting);
         ending.await;
     }
-    agent.end().await;
+    agent.stop_tasks().await;
 }
 
 #[tokio::test]

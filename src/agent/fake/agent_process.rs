@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use super::rig::Rig;
 use crate::config::{AgentConfig, WorkerConfig};
 use crate::daemon::Agent;
-use crate::host::trial::{NEVER, launcher};
+use crate::host::trial::{TEST_TIMEOUT, launcher};
 
 /// The environment variable that holds the state directory. If it is set, [`helper`] runs an agent.
 const STATE_DIR_VAR: &str = "REMUDA_TEST_AGENT_STATE";
@@ -85,7 +85,7 @@ impl AgentProcess {
     /// Stops the agent and its jobs by closing its standard input, as if its parent had died.
     pub(crate) fn stop(mut self) {
         drop(self.child.stdin.take());
-        let deadline = Instant::now() + NEVER;
+        let deadline = Instant::now() + TEST_TIMEOUT;
         while self.ended().is_none() && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(5));
         }

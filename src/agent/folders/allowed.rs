@@ -20,24 +20,24 @@ use crate::supervisor;
 
 /// Expands `{worker}` in a pool's extra directories and returns their real paths for this worker. Fails if any of them
 /// is not allowed.
-pub(crate) fn allowed(named: &[String], roots: &Roots) -> io::Result<Vec<PathBuf>> {
+pub(crate) fn resolve_extra_directories(named: &[String], roots: &Roots) -> io::Result<Vec<PathBuf>> {
     if named.is_empty() {
         return Ok(Vec::new());
     }
     let own = |roots: &Roots| named.iter().map(|name| roots.further(name)).collect::<Vec<_>>();
     let names = own(roots);
     names.iter().try_for_each(|name| check_absolute(name))?;
-    let directories = links::real(&names, roots)?;
-    let system = SystemDirectories::below(Path::new("/")).and(roots.host().state());
+    let directories = links::resolve_real_paths(&names, roots)?;
+    let system = SystemDirectories::for_root(Path::new("/")).with_protected(roots.host().state());
     for (name, directory) in names.iter().zip(&directories) {
-        check(name, directory, &system)?;
+        check_no_system_overlap(name, directory, &system)?;
     }
-    for other in roots.host().others(roots.worker())? {
+    for other in roots.host().other_workers(roots.worker())? {
         let mut theirs = if other.pool() == roots.pool() { own(&other) } else { Vec::new() };
         // If the other worker's paths cannot be resolved, its own cleaning steps report that.
-        theirs = links::real(&theirs, &other).unwrap_or(theirs);
+        theirs = links::resolve_real_paths(&theirs, &other).unwrap_or(theirs);
         for epoch in other.epochs().unwrap_or_default() {
-            theirs.extend(supervisor::folders(&other.lease(epoch)));
+            theirs.extend(supervisor::extra_directories(&other.lease(epoch)));
         }
         for directory in &directories {
             if let Some(shared) =
@@ -57,30 +57,30 @@ pub(crate) fn allowed(named: &[String], roots: &Roots) -> io::Result<Vec<PathBuf
 /// Rejects a path that is relative or contains `..`.
 fn check_absolute(name: &Path) -> io::Result<()> {
     let is_normal = name.components().all(|part| matches!(part, Component::RootDir | Component::Normal(_)));
-    if name.is_absolute() && is_normal { Ok(()) } else { refused(name, "is not an absolute path without `..`") }
+    if name.is_absolute() && is_normal { Ok(()) } else { rejection_error(name, "is not an absolute path without `..`") }
 }
 
 /// Rejects a directory that overlaps one that the host or the agent needs. `name` is the configured path and
 /// `directory` is its real path.
-fn check(name: &Path, directory: &Path, system: &SystemDirectories) -> io::Result<()> {
-    let Some(listed) = system.conflict(directory)? else { return Ok(()) };
+fn check_no_system_overlap(name: &Path, directory: &Path, system: &SystemDirectories) -> io::Result<()> {
+    let Some(listed) = system.find_conflict(directory)? else { return Ok(()) };
     let at = if name == directory { String::new() } else { format!("leads to {}, which ", directory.display()) };
-    refused(name, &format!("{at}overlaps {}, a directory that the system or the agent needs", listed.display()))
+    rejection_error(name, &format!("{at}overlaps {}, a directory that the system or the agent needs", listed.display()))
 }
 
-fn refused(name: &Path, why: &str) -> io::Result<()> {
+fn rejection_error(name: &Path, why: &str) -> io::Result<()> {
     Err(io::Error::new(io::ErrorKind::InvalidInput, format!("{} {why}; not touched", name.display())))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::trial::Bench;
+    use crate::host::trial::TestHost;
 
     // This test calls only the check. These paths must never reach a real cleaning step.
     #[test]
     fn rejects_system_and_agent_directories() {
-        let bench = Bench::without(&["cgroup"]);
+        let bench = TestHost::without(&["cgroup"]);
         let state = bench.roots.host().state();
         let wrong = [
             "/",
@@ -101,41 +101,41 @@ mod tests {
             "",
             "/tmp/../etc",
         ];
-        let system = SystemDirectories::below(Path::new("/")).and(state);
-        let check = |directory: &Path| check_absolute(directory).and_then(|()| check(directory, directory, &system));
+        let system = SystemDirectories::for_root(Path::new("/")).with_protected(state);
+        let check = |directory: &Path| check_absolute(directory).and_then(|()| check_no_system_overlap(directory, directory, &system));
         let own = ["", "workers", "workers/ci.w-1/tmp", "workers/ci.w-2", "uids"].map(|part| state.join(part));
         let above = state.parent().unwrap();
         for directory in wrong.iter().map(Path::new).chain(own.iter().map(PathBuf::as_path)).chain([above]) {
-            assert!(check(directory).is_err(), "{}", directory.display());
+            assert!(check_no_system_overlap(directory).is_err(), "{}", directory.display());
         }
         for directory in ["/var/cache/ci", "/home/ci/cache", "/opt/ci", "/dev/shm/ci", "/usr/local/ci", "/tmp/ci"] {
-            assert!(check(Path::new(directory)).is_ok(), "{directory}");
+            assert!(check_no_system_overlap(Path::new(directory)).is_ok(), "{directory}");
         }
     }
 
     #[test]
     fn rejects_directories_shared_between_workers() {
-        let bench = Bench::without(&["cgroup"]);
+        let bench = TestHost::without(&["cgroup"]);
         let host = bench.roots.host();
         let other = host.roots("pools/ci/workers/w-10").unwrap();
         let elsewhere = host.roots("pools/gpu/workers/g-1").unwrap();
         let allowed = |names: &[&str], roots: &Roots| {
-            super::allowed(&names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>(), roots)
+            super::resolve_extra_directories(&names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>(), roots)
         };
         for wrong in
             [&["/var/tmp/ci-scratch"][..], &["/scratch/{worker}", "/scratch"], &["/scratch/w-10", "/scratch/{worker}"]]
         {
-            let refused = allowed(wrong, &bench.roots).unwrap_err().to_string();
+            let refused = resolve_extra_directories(wrong, &bench.roots).unwrap_err().to_string();
             assert!(refused.contains("pools/ci/workers/w-10") && refused.contains("{worker}"), "{refused}");
         }
         for right in ["/scratch/{worker}", "/scratch-{worker}", "/scratch/{worker}/x"] {
-            assert_eq!(allowed(&[right], &bench.roots).unwrap(), [bench.roots.further(right)]);
+            assert_eq!(resolve_extra_directories(&[right], &bench.roots).unwrap(), [bench.roots.further(right)]);
         }
         // A worker that is alone in its pool may use the directory, until a lease in another pool gets an overlapping
         // one.
         let shared = ["/scratch"].as_slice();
-        assert!(allowed(shared, &elsewhere).is_ok());
+        assert!(resolve_extra_directories(shared, &elsewhere).is_ok());
         supervisor::write_spec_for_test(&other.lease(7), &["/scratch/deep"]);
-        assert!(allowed(shared, &elsewhere).unwrap_err().to_string().contains("w-10"));
+        assert!(resolve_extra_directories(shared, &elsewhere).unwrap_err().to_string().contains("w-10"));
     }
 }

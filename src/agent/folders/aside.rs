@@ -32,7 +32,7 @@ use crate::os::open::proc_path;
 const UNDELETED_PREFIX: &str = "stays-";
 
 /// Makes these entries of a worker's `aside` directory (at `aside_path`) inaccessible to jobs, where possible.
-pub(crate) fn close(host: &Host, aside_path: &Path, aside: BorrowedFd<'_>, names: &[CString]) -> io::Result<()> {
+pub(crate) fn make_inaccessible(host: &Host, aside_path: &Path, aside: BorrowedFd<'_>, names: &[CString]) -> io::Result<()> {
     if !host.capabilities().own_uid || !mounts::below(&[aside_path.to_owned()])?.is_empty() {
         return Ok(());
     }
@@ -48,7 +48,7 @@ pub(crate) fn close(host: &Host, aside_path: &Path, aside: BorrowedFd<'_>, names
 }
 
 /// Returns `true` if an entry of a worker's `aside` directory is inaccessible to jobs and awaiting deletion.
-pub(crate) fn is_closed(host: &Host, aside: BorrowedFd<'_>, name: &CStr) -> bool {
+pub(crate) fn is_inaccessible(host: &Host, aside: BorrowedFd<'_>, name: &CStr) -> bool {
     host.capabilities().own_uid
         && !name.to_bytes().starts_with(UNDELETED_PREFIX.as_bytes())
         && rustix::fs::statat(aside, name, AtFlags::SYMLINK_NOFOLLOW).is_ok_and(|status| is_private_directory(&status))
@@ -62,7 +62,7 @@ fn is_private_directory(status: &Stat) -> bool {
 }
 
 /// Returns the path of the `aside` directory of every worker on this host.
-pub(crate) fn all(host: &Host) -> io::Result<Vec<PathBuf>> {
+pub(crate) fn all_aside_directories(host: &Host) -> io::Result<Vec<PathBuf>> {
     let workers = fs::read_dir(host.state().join("workers"))?;
     workers.map(|worker| Ok(worker?.path().join("aside"))).collect()
 }
@@ -70,11 +70,11 @@ pub(crate) fn all(host: &Host) -> io::Result<Vec<PathBuf>> {
 /// Returns `true` if any worker has files awaiting deletion. They use disk space that no job is responsible for.
 pub(crate) fn has_pending_deletions(host: &Host) -> io::Result<bool> {
     let has_entries = |aside: &Path| fs::read_dir(aside).is_ok_and(|mut entries| entries.next().is_some());
-    Ok(all(host)?.iter().any(|aside| has_entries(aside)))
+    Ok(all_aside_directories(host)?.iter().any(|aside| has_entries(aside)))
 }
 
 /// Marks a directory that could not be deleted, so that the next cleaning run handles it.
-pub(crate) fn leave_to_cleaning(aside: BorrowedFd<'_>, name: &CStr) -> Result<(), Errno> {
+pub(crate) fn mark_deletion_failed(aside: BorrowedFd<'_>, name: &CStr) -> Result<(), Errno> {
     let new_name = [UNDELETED_PREFIX.as_bytes(), name.to_bytes()].concat();
     rustix::fs::renameat_with(aside, name, aside, new_name, RenameFlags::NOREPLACE)
 }

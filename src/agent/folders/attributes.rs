@@ -26,7 +26,7 @@ use crate::processes::Evidence;
 
 /// The recorded metadata of a directory. Fields that an older agent did not record are `None`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct FolderAttributes {
+pub(crate) struct DirectoryAttributes {
     mode: u32,
     owner: u32,
     group: u32,
@@ -39,7 +39,7 @@ pub(crate) struct FolderAttributes {
 }
 
 /// Directory metadata, keyed by the name that the baseline uses for each directory.
-pub(crate) type AttributesByFolder = BTreeMap<String, FolderAttributes>;
+pub(crate) type AttributesByDirectory = BTreeMap<String, DirectoryAttributes>;
 
 /// The inode flags that users can set on a directory; the others describe the filesystem's storage format. The
 /// immutable and append-only flags are excluded, because cleaning always removes them.
@@ -64,9 +64,9 @@ const KERNEL_MANAGED_ATTRIBUTES: [&str; 2] = ["security.ima", "security.evm"];
 /// The maximum size of a file's list of attribute names, and of one value (XATTR_LIST_MAX, XATTR_SIZE_MAX).
 const MAX_ATTRIBUTE_BYTES: usize = 65_536;
 
-impl FolderAttributes {
+impl DirectoryAttributes {
     /// Returns `true` if this metadata matches the recorded metadata. Fields that were not recorded are ignored.
-    pub(crate) fn is_still(&self, recorded: &Self) -> bool {
+    pub(crate) fn matches_recorded(&self, recorded: &Self) -> bool {
         (self.mode, self.owner, self.group) == (recorded.mode, recorded.owner, recorded.group)
             && (recorded.flags.is_none() || self.flags == recorded.flags)
             && (recorded.attributes.is_none() || self.attributes == recorded.attributes)
@@ -74,7 +74,7 @@ impl FolderAttributes {
 }
 
 /// Reads a directory's current metadata. Returns `None` if there is no directory at the path.
-pub(crate) fn look(directory: &Path) -> io::Result<Option<FolderAttributes>> {
+pub(crate) fn read_attributes(directory: &Path) -> io::Result<Option<DirectoryAttributes>> {
     match rustix::fs::open(directory, PATH_HANDLE_FLAGS, Mode::empty()) {
         Ok(handle) => read_metadata(&handle).map(Some),
         Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => Ok(None),
@@ -86,14 +86,14 @@ pub(crate) fn look(directory: &Path) -> io::Result<Option<FolderAttributes>> {
 /// or was replaced.
 pub(crate) fn restore(
     directory: &Path,
-    recorded: &FolderAttributes,
+    recorded: &DirectoryAttributes,
     openat2: bool,
     evidence: &mut Evidence,
 ) -> io::Result<()> {
     let shown = || directory.as_os_str().as_bytes().escape_ascii().to_string();
     let (Some(parent), Some(name)) = (directory.parent(), directory.file_name()) else { return Ok(()) };
     let missing = || io::Error::new(io::ErrorKind::NotFound, format!("{} is gone", parent.display()));
-    let parent = open::open_folder(parent, openat2)?.ok_or_else(missing)?;
+    let parent = open::open_directory(parent, openat2)?.ok_or_else(missing)?;
     let handle = match open_child(&parent, name) {
         Ok(handle) => handle,
         Err(error @ (Errno::NOENT | Errno::NOTDIR | Errno::LOOP)) => {
@@ -117,7 +117,7 @@ pub(crate) fn restore(
     let flags = |file| rustix::fs::ioctl_getflags(file).unwrap_or(IFlags::empty());
     let is_accessible = before.mode & 0o700 == 0o700
         && reopened.as_ref().is_ok_and(|file| !flags(file).intersects(WRITE_PROTECTION_FLAGS));
-    if is_accessible && before.is_still(recorded) {
+    if is_accessible && before.matches_recorded(recorded) {
         return Ok(());
     }
     let mut changed = false;
@@ -128,7 +128,7 @@ pub(crate) fn restore(
         changed = true;
     }
     if let Some(recorded) = &recorded.attributes {
-        set_attributes(&path, recorded)?;
+        restore_xattrs(&path, recorded)?;
     }
     let current = read_metadata(&handle)?;
     if (current.owner, current.group) != (recorded.owner, recorded.group) {
@@ -147,7 +147,7 @@ pub(crate) fn restore(
             Err(error) => return Err(error.into()),
         }
     }
-    if changed || !before.is_still(recorded) {
+    if changed || !before.matches_recorded(recorded) {
         evidence.note("set-right", shown());
     }
     Ok(())
@@ -159,20 +159,20 @@ fn open_child(parent: &OwnedFd, name: &OsStr) -> Result<OwnedFd, Errno> {
     rustix::fs::openat(parent, name, PATH_HANDLE_FLAGS, Mode::empty())
 }
 
-fn read_metadata(handle: &OwnedFd) -> io::Result<FolderAttributes> {
+fn read_metadata(handle: &OwnedFd) -> io::Result<DirectoryAttributes> {
     let status = rustix::fs::fstat(handle)?;
     let flags = open::reopen(handle.as_fd(), OFlags::DIRECTORY).and_then(|file| rustix::fs::ioctl_getflags(&file));
-    Ok(FolderAttributes {
+    Ok(DirectoryAttributes {
         mode: status.st_mode & 0o7777,
         owner: status.st_uid,
         group: status.st_gid,
         flags: flags.ok().map(|flags| flags.intersection(USER_FLAGS).bits()),
-        attributes: attributes(&CString::new(open::proc_path(handle.as_fd()))?)?,
+        attributes: read_xattrs(&CString::new(open::proc_path(handle.as_fd()))?)?,
     })
 }
 
 /// Reads the extended attributes at a path. Returns `None` if they are unsupported or cannot be listed.
-fn attributes(path: &CStr) -> io::Result<Option<BTreeMap<String, Vec<u8>>>> {
+fn read_xattrs(path: &CStr) -> io::Result<Option<BTreeMap<String, Vec<u8>>>> {
     let mut names = Vec::new();
     match rustix::fs::listxattr_query(path) {
         Ok(0) => return Ok(Some(BTreeMap::new())),
@@ -200,8 +200,8 @@ fn attributes(path: &CStr) -> io::Result<Option<BTreeMap<String, Vec<u8>>>> {
 }
 
 /// Removes extended attributes that were not recorded, and resets those whose values changed.
-fn set_attributes(path: &CStr, recorded: &BTreeMap<String, Vec<u8>>) -> io::Result<()> {
-    let current = attributes(path)?.unwrap_or_default();
+fn restore_xattrs(path: &CStr, recorded: &BTreeMap<String, Vec<u8>>) -> io::Result<()> {
+    let current = read_xattrs(path)?.unwrap_or_default();
     for name in current.keys().filter(|name| !recorded.contains_key(*name)) {
         rustix::fs::removexattr(path, name.as_str())?;
     }

@@ -30,13 +30,13 @@ use std::time::SystemTime;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags};
 use serde::{Deserialize, Serialize};
 
-use crate::host::{LeasePaths, OUTCOME, Roots};
+use crate::host::{LeasePaths, OUTCOME_FILE, Roots};
 use crate::os::{process, record};
 use crate::{failpoint, sandbox};
 
 /// The directories in HOME that are cached. Most tools use the first one, and others can be configured to.
 const CACHED_HOME_DIRECTORIES: [&str; 8] = [
-    SHARED,
+    SHARED_CACHE_DIRECTORY,
     ".cargo/registry",
     ".cargo/git",
     ".gradle/caches",
@@ -46,21 +46,21 @@ const CACHED_HOME_DIRECTORIES: [&str; 8] = [
     "go/pkg/mod",
 ];
 /// The cached directory in HOME that many tools share, each with its own subdirectory.
-pub(crate) const SHARED: &str = ".cache";
+pub(crate) const SHARED_CACHE_DIRECTORY: &str = ".cache";
 /// The name of the cache part that holds the working directory.
 const WORK_PART: &str = "work";
-/// The file in a cache that holds its [`Record`].
+/// The file in a cache that holds its [`CacheRecord`].
 const RECORD_FILE: &str = "record.json";
-/// The file in a cache that holds its [`Measured`] sizes.
-pub(crate) const MEASURED: &str = "measured.json";
+/// The file in a cache that holds its [`CacheSizes`] sizes.
+pub(crate) const SIZES_FILE: &str = "measured.json";
 /// A marker file in a leased cache. It means that a project was sent, so the working directory is cached too.
 const PROJECT_MARKER: &str = "has-project";
 /// The directory in the cache store that holds entries awaiting deletion.
-pub(crate) const TRASH: &str = "trash";
+pub(crate) const TRASH_DIRECTORY: &str = "trash";
 
 /// The owner of a cache and the lease that last used it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Record {
+pub(crate) struct CacheRecord {
     /// The cache's name, made of the team and the job key.
     name: String,
     /// The user that owns the cache's files.
@@ -73,15 +73,15 @@ pub(crate) struct Record {
 
 /// The sizes of a cache's contents after a lease. This is written only once the contents are synced to disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Measured {
+pub(crate) struct CacheSizes {
     /// The epoch of the lease after which the cache was measured.
     pub(crate) epoch: u64,
-    pub(crate) pieces: Vec<Piece>,
+    pub(crate) pieces: Vec<EvictionUnit>,
 }
 
 /// The unit of cache eviction: a whole part, or one tool's directory in `.cache`. Partly deleting one could corrupt it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Piece {
+pub(crate) struct EvictionUnit {
     /// The path, relative to the cache's directory.
     pub(crate) path: PathBuf,
     pub(crate) bytes: u64,
@@ -91,67 +91,67 @@ pub(crate) struct Piece {
 
 /// Returns the cache store within a worker's directory. It is under `kept`, which release 0.1.0 leaves alone after a
 /// downgrade.
-pub(crate) fn store(worker: &Path) -> PathBuf {
+pub(crate) fn store_path(worker: &Path) -> PathBuf {
     worker.join("kept/caches")
 }
 
-fn leased_cache(lease: &LeasePaths) -> PathBuf {
+fn leased_cache_path(lease: &LeasePaths) -> PathBuf {
     lease.folder().join("cache")
 }
 
 fn stored_cache_path(roots: &Roots, name: &str) -> PathBuf {
-    store(&roots.folder()).join(&blake3::hash(name.as_bytes()).to_hex()[..32])
+    store_path(&roots.folder()).join(&blake3::hash(name.as_bytes()).to_hex()[..32])
 }
 
 /// Reads a cache's record. Returns `None` if it is missing or unreadable.
-pub(crate) fn record_of(cache: &Path) -> Option<Record> {
+pub(crate) fn read_record(cache: &Path) -> Option<CacheRecord> {
     record::read(&cache.join(RECORD_FILE)).ok().flatten()
 }
 
-pub(crate) fn measured(cache: &Path) -> Measured {
-    record::read(&cache.join(MEASURED)).ok().flatten().unwrap_or_default()
+pub(crate) fn read_sizes(cache: &Path) -> CacheSizes {
+    record::read(&cache.join(SIZES_FILE)).ok().flatten().unwrap_or_default()
 }
 
 /// Returns `true` if this worker can have caches, which requires that jobs cannot reach each other's.
-pub(crate) fn are_possible(roots: &Roots) -> bool {
-    roots.uid().is_some() || roots.host().capabilities().namespaces && roots.host().closes_privileges()
+pub(crate) fn supports_caches(roots: &Roots) -> bool {
+    roots.uid().is_some() || roots.host().capabilities().namespaces && roots.host().restricts_privileges()
 }
 
 /// Moves the named cache to a lease, before its first command. Safe to retry after a failure or crash.
 ///
 /// If `is_wanted` is `false`, the stored cache is discarded and the lease starts with an empty one. `uid` is the job's
 /// user.
-pub(crate) fn take(
+pub(crate) fn move_to_lease(
     lease: &LeasePaths,
     name: &str,
     uid: Option<u32>,
     (is_wanted, has_project): (bool, bool),
 ) -> io::Result<()> {
-    let (roots, leased_cache, boot_id) = (lease.roots(), leased_cache(lease), process::boot_id()?);
+    let (roots, leased_cache, boot_id) = (lease.roots(), leased_cache_path(lease), process::boot_id()?);
     let kept = stored_cache_path(roots, name);
     fs::create_dir_all(lease.home())?;
     if !leased_cache.try_exists()? {
-        let is_intact = |record: &Record| record.boot_id == boot_id || measured(&kept).epoch == record.epoch;
+        let is_intact = |record: &CacheRecord| record.boot_id == boot_id || read_sizes(&kept).epoch == record.epoch;
         if is_wanted
-            && record_of(&kept).is_some_and(|record| record.name == name && record.uid == uid && is_intact(&record))
+            && read_record(&kept).is_some_and(|record| record.name == name && record.uid == uid && is_intact(&record))
         {
             fs::rename(&kept, &leased_cache)?;
             // Sync the rename, so that a power cut cannot put a half-written cache back in the store.
-            File::open(store(&roots.folder()))?.sync_all()?;
+            File::open(store_path(&roots.folder()))?.sync_all()?;
         } else {
-            discard(&store(&roots.folder()), &kept)?;
+            discard(&store_path(&roots.folder()), &kept)?;
             DirBuilder::new().mode(0o700).create(&leased_cache)?;
         }
     }
     failpoint::hit("agent.cache.after_taken");
-    let record = Record { name: name.to_owned(), uid, boot_id, epoch: lease.epoch(), used: SystemTime::now() };
+    let record = CacheRecord { name: name.to_owned(), uid, boot_id, epoch: lease.epoch(), used: SystemTime::now() };
     record::write_unsynced(&leased_cache.join(RECORD_FILE), &record)?;
     for path in
         CACHED_HOME_DIRECTORIES.map(Path::new).into_iter().filter(|path| leased_cache.join(part_name(path)).exists())
     {
         fs::create_dir_all(lease.home().join(path.parent().unwrap_or(path)))?;
         for parent in path.ancestors().skip(1) {
-            sandbox::hand_over(&lease.home().join(parent), uid)?;
+            sandbox::give_to_job_user(&lease.home().join(parent), uid)?;
         }
         fs::rename(leased_cache.join(part_name(path)), lease.home().join(path))?;
         failpoint::hit("agent.cache.after_part_taken");
@@ -162,18 +162,18 @@ pub(crate) fn take(
 
 /// Records that a project was sent under this lease, so that its working directory is cached. Does nothing if the lease
 /// has no cache.
-pub(crate) fn note_project(lease: &LeasePaths) -> io::Result<()> {
-    ignore_not_found(record::private(&leased_cache(lease).join(PROJECT_MARKER)).map(drop))
+pub(crate) fn record_project_sent(lease: &LeasePaths) -> io::Result<()> {
+    ignore_not_found(record::create_private_file(&leased_cache_path(lease).join(PROJECT_MARKER)).map(drop))
 }
 
 /// Moves a lease's cache back to the store and returns its name. Safe to retry after a failure or crash.
 ///
 /// Returns `None` if the lease has no cache, or if the host rebooted during the job.
-pub(crate) fn keep(lease: &LeasePaths) -> io::Result<Option<String>> {
-    let (roots, leased_cache, boot_id) = (lease.roots(), leased_cache(lease), process::boot_id()?);
-    let record = record_of(&leased_cache).filter(|record| record.boot_id == boot_id && record.epoch == lease.epoch());
-    let Some(record) = record.filter(|_| are_possible(roots)) else { return Ok(None) };
-    let cache = open(rustix::fs::CWD, &leased_cache)?;
+pub(crate) fn return_to_store(lease: &LeasePaths) -> io::Result<Option<String>> {
+    let (roots, leased_cache, boot_id) = (lease.roots(), leased_cache_path(lease), process::boot_id()?);
+    let record = read_record(&leased_cache).filter(|record| record.boot_id == boot_id && record.epoch == lease.epoch());
+    let Some(record) = record.filter(|_| supports_caches(roots)) else { return Ok(None) };
+    let cache = open_directory(rustix::fs::CWD, &leased_cache)?;
     for path in CACHED_HOME_DIRECTORIES.map(Path::new) {
         // A part that is inaccessible or not a directory is deleted with the lease.
         let _ = move_into_cache(&lease.home(), path, &cache, &part_name(path));
@@ -183,13 +183,13 @@ pub(crate) fn keep(lease: &LeasePaths) -> io::Result<Option<String>> {
         ignore_not_found(fs::rename(leased_cache.join(WORK_PART), lease.folder().join("earlier-work")))?;
         if let Ok(work) = move_into_cache(&lease.folder(), Path::new(WORK_PART), &cache, WORK_PART) {
             // The outcome file applies only to the job that wrote it.
-            let _ = rustix::fs::unlinkat(work, OUTCOME, AtFlags::empty());
+            let _ = rustix::fs::unlinkat(work, OUTCOME_FILE, AtFlags::empty());
         }
     }
     ignore_not_found(fs::remove_file(leased_cache.join(PROJECT_MARKER)))?;
-    let record = Record { used: SystemTime::now(), ..record };
+    let record = CacheRecord { used: SystemTime::now(), ..record };
     record::write(&leased_cache.join(RECORD_FILE), &record)?;
-    let (store, kept) = (store(&roots.folder()), stored_cache_path(roots, &record.name));
+    let (store, kept) = (store_path(&roots.folder()), stored_cache_path(roots, &record.name));
     DirBuilder::new().recursive(true).mode(0o700).create(&store)?;
     discard(&store, &kept)?;
     failpoint::hit("agent.cache.before_kept");
@@ -198,18 +198,18 @@ pub(crate) fn keep(lease: &LeasePaths) -> io::Result<Option<String>> {
 }
 
 /// Discards all of a worker's caches, including those held by its leases.
-pub(crate) fn drop_all(roots: &Roots) -> io::Result<()> {
+pub(crate) fn discard_all(roots: &Roots) -> io::Result<()> {
     for epoch in roots.epochs()? {
-        ignore_not_found(fs::remove_file(leased_cache(&roots.lease(epoch)).join(RECORD_FILE)))?;
+        ignore_not_found(fs::remove_file(leased_cache_path(&roots.lease(epoch)).join(RECORD_FILE)))?;
     }
-    let store = store(&roots.folder());
-    kept_in(&store).iter().try_for_each(|cache| discard(&store, cache))
+    let store = store_path(&roots.folder());
+    list_caches(&store).iter().try_for_each(|cache| discard(&store, cache))
 }
 
 /// Lists the caches in a store.
-pub(crate) fn kept_in(store: &Path) -> Vec<PathBuf> {
+pub(crate) fn list_caches(store: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(store).into_iter().flatten().flatten();
-    entries.filter(|entry| entry.file_name() != TRASH).map(|entry| entry.path()).collect()
+    entries.filter(|entry| entry.file_name() != TRASH_DIRECTORY).map(|entry| entry.path()).collect()
 }
 
 /// Moves a cache, or a piece of one, to the trash to be deleted later.
@@ -217,8 +217,8 @@ pub(crate) fn discard(store: &Path, path: &Path) -> io::Result<()> {
     if fs::symlink_metadata(path).is_err() {
         return Ok(());
     }
-    fs::create_dir_all(store.join(TRASH))?;
-    ignore_not_found(fs::rename(path, store.join(TRASH).join(uuid::Uuid::new_v4().simple().to_string())))
+    fs::create_dir_all(store.join(TRASH_DIRECTORY))?;
+    ignore_not_found(fs::rename(path, store.join(TRASH_DIRECTORY).join(uuid::Uuid::new_v4().simple().to_string())))
 }
 
 /// Returns the name under which a directory in HOME is stored in a cache.
@@ -231,7 +231,7 @@ fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
 }
 
 /// Opens a directory without following a symlink.
-pub(crate) fn open(parent: impl std::os::fd::AsFd, name: impl rustix::path::Arg) -> io::Result<OwnedFd> {
+pub(crate) fn open_directory(parent: impl std::os::fd::AsFd, name: impl rustix::path::Arg) -> io::Result<OwnedFd> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     Ok(rustix::fs::openat(parent, name, flags, Mode::empty())?)
 }
@@ -240,7 +240,7 @@ pub(crate) fn open(parent: impl std::os::fd::AsFd, name: impl rustix::path::Arg)
 fn move_into_cache(top: &Path, path: &Path, cache: &OwnedFd, part: &str) -> io::Result<OwnedFd> {
     let mut names = path.iter();
     let name = names.next_back().ok_or(ErrorKind::InvalidInput)?;
-    let parent = names.try_fold(open(rustix::fs::CWD, top)?, |parent, name| open(parent.as_fd(), name))?;
+    let parent = names.try_fold(open_directory(rustix::fs::CWD, top)?, |parent, name| open_directory(parent.as_fd(), name))?;
     let found = rustix::fs::statat(&parent, name, AtFlags::SYMLINK_NOFOLLOW)?;
     if FileType::from_raw_mode(found.st_mode) != FileType::Directory {
         return Err(ErrorKind::NotADirectory.into());
@@ -248,7 +248,7 @@ fn move_into_cache(top: &Path, path: &Path, cache: &OwnedFd, part: &str) -> io::
     rustix::fs::renameat(&parent, name, cache, part)?;
     // If the cleaning plan deletes files before it stops the job, a process may have swapped the directory since the
     // check.
-    open(cache, part).inspect_err(|_| {
+    open_directory(cache, part).inspect_err(|_| {
         let _ = rustix::fs::unlinkat(cache, part, AtFlags::empty());
     })
 }

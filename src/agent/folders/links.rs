@@ -35,15 +35,15 @@ const MAX_SYMLINKS: u32 = 40;
 type RealPaths = BTreeMap<PathBuf, PathBuf>;
 
 /// Returns the real paths of these directories, in the same order.
-pub(crate) fn real(named: &[PathBuf], roots: &Roots) -> io::Result<Vec<PathBuf>> {
+pub(crate) fn resolve_real_paths(named: &[PathBuf], roots: &Roots) -> io::Result<Vec<PathBuf>> {
     if named.is_empty() {
         return Ok(Vec::new());
     }
-    let recorded = record::read::<RealPaths>(&path(roots))?;
+    let recorded = record::read::<RealPaths>(&record_path(roots))?;
     // Computed only when a link belongs to another user, because an agent resolves the paths of each of its many
     // workers.
     let job_users = LazyCell::new(|| -> io::Result<Vec<u32>> {
-        let others = roots.host().others(roots.worker())?;
+        let others = roots.host().other_workers(roots.worker())?;
         Ok(others.iter().chain([roots]).filter_map(Roots::uid).collect())
     });
     let is_job_user = |user: u32| match &*job_users {
@@ -54,7 +54,7 @@ pub(crate) fn real(named: &[PathBuf], roots: &Roots) -> io::Result<Vec<PathBuf>>
         let previous = match &recorded {
             Some(recorded) => recorded.get(directory).cloned(),
             // Release 0.1.0 does not record real paths, and never gives a job a directory behind a link.
-            None => (reach::is_noted(roots)? && was_given(roots, directory)?).then(|| directory.clone()),
+            None => (reach::has_record(roots)? && was_given_to_job(roots, directory)?).then(|| directory.clone()),
         };
         match previous {
             Some(previous) if previous == *directory => Ok(previous),
@@ -69,7 +69,7 @@ pub(crate) fn real(named: &[PathBuf], roots: &Roots) -> io::Result<Vec<PathBuf>>
 }
 
 /// Returns `true` if the worker's baseline shows that a job was given this extra directory.
-fn was_given(roots: &Roots, directory: &Path) -> io::Result<bool> {
+fn was_given_to_job(roots: &Roots, directory: &Path) -> io::Result<bool> {
     #[derive(Deserialize)]
     struct Baseline {
         #[serde(default)]
@@ -80,34 +80,34 @@ fn was_given(roots: &Roots, directory: &Path) -> io::Result<bool> {
 }
 
 /// Records the real paths of the extra directories before a job starts.
-pub(crate) fn note(roots: &Roots, named: &[String], directories: &[PathBuf]) -> io::Result<()> {
+pub(crate) fn record_real_paths(roots: &Roots, named: &[String], directories: &[PathBuf]) -> io::Result<()> {
     if named.is_empty() {
         return Ok(());
     }
     let real_paths: RealPaths = named.iter().map(|name| roots.further(name)).zip(directories.iter().cloned()).collect();
-    record::write_unsynced(&path(roots), &real_paths)
+    record::write_unsynced(&record_path(roots), &real_paths)
 }
 
 /// Accepts the current link targets after an operator has resumed the worker. Paths that had no links still may not
 /// gain any.
-pub(crate) fn accept(roots: &Roots) -> io::Result<()> {
-    let Some(mut real_paths) = record::read::<RealPaths>(&path(roots))? else { return Ok(()) };
+pub(crate) fn accept_link_targets(roots: &Roots) -> io::Result<()> {
+    let Some(mut real_paths) = record::read::<RealPaths>(&record_path(roots))? else { return Ok(()) };
     real_paths.retain(|name, real| name == real);
-    record::write_unsynced(&path(roots), &real_paths)
+    record::write_unsynced(&record_path(roots), &real_paths)
 }
 
 /// Deletes the recorded real paths if the plan has emptied the directories.
-pub(crate) fn forget(roots: &Roots, plan: &CleaningPlan) -> io::Result<()> {
+pub(crate) fn clear_real_paths(roots: &Roots, plan: &CleaningPlan) -> io::Result<()> {
     if plan.folders.is_empty() || !plan.steps.iter().any(|step| step.kind() == Kind::Temp) {
         return Ok(());
     }
-    match fs::remove_file(path(roots)) {
+    match fs::remove_file(record_path(roots)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
 }
 
-fn path(roots: &Roots) -> PathBuf {
+fn record_path(roots: &Roots) -> PathBuf {
     roots.kept().join("ways")
 }
 

@@ -10,5 +10,5 @@ pub(crate) mod caches;
 pub(crate) mod links;
 mod system;
 
-pub(crate) use allowed::allowed;
-pub(crate) use links::real;
+pub(crate) use allowed::resolve_extra_directories;
+pub(crate) use links::resolve_real_paths;

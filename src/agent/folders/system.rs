@@ -16,7 +16,7 @@ pub(super) struct SystemDirectories(Vec<(PathBuf, Protection)>);
 
 impl SystemDirectories {
     /// Builds the list for the host whose root directory is `root`.
-    pub(super) fn below(root: &Path) -> Self {
+    pub(super) fn for_root(root: &Path) -> Self {
         let mut listed = Vec::with_capacity(SYSTEM.len());
         for (name, protection) in SYSTEM {
             let path = root.join(name.trim_start_matches('/'));
@@ -28,14 +28,14 @@ impl SystemDirectories {
     }
 
     /// Also protects `directory` and all of its contents. The path must not contain symlinks.
-    pub(super) fn and(mut self, directory: &Path) -> Self {
+    pub(super) fn with_protected(mut self, directory: &Path) -> Self {
         self.0.push((directory.to_owned(), Protection::Whole));
         self
     }
 
     /// Returns the system directory that `directory` overlaps in a way that pools may not, if any. The path must not
     /// contain symlinks.
-    pub(super) fn conflict(&self, directory: &Path) -> io::Result<Option<&Path>> {
+    pub(super) fn find_conflict(&self, directory: &Path) -> io::Result<Option<&Path>> {
         let find_conflict = |directory: &Path| {
             conflict(directory, self.0.iter().map(|(listed, protection)| (listed.as_path(), *protection)))
         };
@@ -82,14 +82,14 @@ mod tests {
         for (link, target) in links {
             symlink(target, root.join(link)).unwrap();
         }
-        let system = SystemDirectories::below(root);
+        let system = SystemDirectories::for_root(root);
         let wrong =
             ["", "bin", "usr/bin", "usr/lib", "usr/lib/x", "etc/ssh", "data", "data/home", "var/lib/dpkg", "run"];
         for directory in wrong.into_iter().chain(["var/lib/remuda/uids", "data/remuda/replica"]) {
-            assert!(system.conflict(&root.join(directory)).unwrap().is_some(), "{directory}");
+            assert!(system.find_conflict(&root.join(directory)).unwrap().is_some(), "{directory}");
         }
         for directory in ["data/home/ci", "data/other", "srv", "srv/ci", "run/ci", "var/lib/ci", "usr/local/ci"] {
-            assert_eq!(system.conflict(&root.join(directory)).unwrap(), None, "{directory}");
+            assert_eq!(system.find_conflict(&root.join(directory)).unwrap(), None, "{directory}");
         }
     }
 
@@ -105,9 +105,9 @@ mod tests {
             return crate::host::trial::skip(&format!("no right to mount: {error}"));
         }
         bind("disk/home", "home").unwrap();
-        let system = SystemDirectories::below(root).and(&root.join("home/agent"));
+        let system = SystemDirectories::for_root(root).with_protected(&root.join("home/agent"));
         let folders = ["srv/tools", "srv/tools/x", "srv/ci", "disk", "disk/home/agent/uids"];
-        let found = folders.map(|directory| system.conflict(&root.join(directory)));
+        let found = folders.map(|directory| system.find_conflict(&root.join(directory)));
         for point in ["srv/tools", "home"] {
             rustix::mount::unmount(root.join(point), rustix::mount::UnmountFlags::DETACH).unwrap();
         }

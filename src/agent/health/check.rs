@@ -18,9 +18,9 @@ use remuda_wire::v1::{CleaningPlan, Measures, ProbeResult};
 use tokio_util::sync::CancellationToken;
 
 use super::measure::measure;
-use super::probe::probe;
+use super::probe::run_probe;
 use crate::host::oom;
-use crate::processes::{Target, cut, duration_or, to_wire};
+use crate::processes::{Target, truncate, duration_or, duration_to_proto};
 
 mod limits {
     use std::time::Duration;
@@ -68,7 +68,7 @@ impl<'a> Check<'a> {
                 continue;
             }
             let ended = cancel.child_token();
-            let tried = probe(planned, self.target, &ended);
+            let tried = run_probe(planned, self.target, &ended);
             tokio::pin!(tried);
             let result = tokio::select! {
                 result = &mut tried => result,
@@ -119,12 +119,12 @@ impl<'a> Check<'a> {
 
 /// Returns the result for a probe that was not run.
 pub fn skipped(name: &str, why: &str) -> ProbeResult {
-    let detail = cut(&format!("not tried: {why}"), limits::MAX_DETAIL_BYTES).to_owned();
+    let detail = truncate(&format!("not tried: {why}"), limits::MAX_DETAIL_BYTES).to_owned();
     ProbeResult {
         name: name.to_owned(),
         passed: false,
         outcome: Outcome::Skipped.into(),
-        took: Some(to_wire(Duration::ZERO)),
+        took: Some(duration_to_proto(Duration::ZERO)),
         detail,
     }
 }

@@ -18,7 +18,7 @@ use remuda_wire::v1::HttpProbe;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 
-use super::probe::{authority, connect};
+use super::probe::{url_authority, connect};
 
 mod limits {
     use std::time::Duration;
@@ -26,14 +26,14 @@ mod limits {
     /// The maximum number of redirects in one probe attempt.
     pub(super) const MAX_REDIRECTS: usize = 10;
     /// The maximum number of bytes read from a response.
-    pub(super) const MAX_HEAD_BYTES: u64 = 64 << 10;
+    pub(super) const MAX_RESPONSE_HEAD_BYTES: u64 = 64 << 10;
     /// How long to wait for the headers of a redirect after its status line. Some servers never finish sending them.
     pub(super) const HEADERS_TIMEOUT: Duration = Duration::from_millis(300);
 }
 
 /// The parts of an HTTP response that the agent uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Head {
+pub(crate) struct ResponseHead {
     pub(crate) status: u16,
     /// The status line, as the server sent it.
     pub(crate) line: String,
@@ -42,7 +42,7 @@ pub(crate) struct Head {
 }
 
 /// Formats an HTTP request without a body. `headers` holds any additional header lines, each ending in CRLF.
-pub(crate) fn request(method: &str, host: &str, path: &str, headers: &str) -> String {
+pub(crate) fn format_request(method: &str, host: &str, path: &str, headers: &str) -> String {
     format!(
         "{method} {path} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: remuda\r\nAccept: */*\r\nConnection: close\r\n\
          {headers}\r\n"
@@ -50,9 +50,9 @@ pub(crate) fn request(method: &str, host: &str, path: &str, headers: &str) -> St
 }
 
 /// Sends a request and returns the head of the response.
-pub(crate) async fn send(mut stream: TcpStream, request: &str) -> io::Result<Head> {
+pub(crate) async fn send(mut stream: TcpStream, request: &str) -> io::Result<ResponseHead> {
     stream.write_all(request.as_bytes()).await?;
-    let mut response = BufReader::new(stream).take(limits::MAX_HEAD_BYTES);
+    let mut response = BufReader::new(stream).take(limits::MAX_RESPONSE_HEAD_BYTES);
     loop {
         let line = loop {
             match next_line(&mut response).await? {
@@ -65,9 +65,9 @@ pub(crate) async fn send(mut stream: TcpStream, request: &str) -> io::Result<Hea
             // This is an informational response. Skip its headers and read the next one.
             Some(100 | 102..=199) => while next_line(&mut response).await?.is_some_and(|line| !line.is_empty()) {},
             Some(status) => {
-                let location = async { if is_redirect(status) { location(&mut response).await } else { None } };
+                let location = async { if is_redirect(status) { read_location_header(&mut response).await } else { None } };
                 let location = tokio::time::timeout(limits::HEADERS_TIMEOUT, location).await.unwrap_or_default();
-                return Ok(Head { status, line, location });
+                return Ok(ResponseHead { status, line, location });
             }
             None => {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, format!("not an HTTP answer: {line:?}")));
@@ -88,7 +88,7 @@ async fn next_line(response: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Opt
 }
 
 /// Reads the headers and returns the value of `Location`, if it is present and valid UTF-8.
-async fn location(response: &mut (impl AsyncBufRead + Unpin)) -> Option<String> {
+async fn read_location_header(response: &mut (impl AsyncBufRead + Unpin)) -> Option<String> {
     loop {
         // Read bytes, because servers often fail to escape non-ASCII characters in this header.
         let line = next_line(response).await.ok()?.filter(|line| !line.is_empty())?;
@@ -117,7 +117,7 @@ pub(super) async fn probe_http(http: &HttpProbe) -> Result<String, String> {
     }
     let mut url = Url { host: http.host.clone(), port: http.port, path: path.to_owned() };
     for _ in 0..=limits::MAX_REDIRECTS {
-        let Head { status, line, location } = get(&url).await?;
+        let ResponseHead { status, line, location } = get(&url).await?;
         match status {
             200..=399 => match location.map(|location| (url.resolve_redirect(&location), location)) {
                 Some((Some(next), _)) => url = next,
@@ -131,10 +131,10 @@ pub(super) async fn probe_http(http: &HttpProbe) -> Result<String, String> {
     Err(format!("more than {} redirects, the last to {}", limits::MAX_REDIRECTS, url.path))
 }
 
-async fn get(url: &Url) -> Result<Head, String> {
+async fn get(url: &Url) -> Result<ResponseHead, String> {
     let stream = connect(&url.host, url.port).await?;
     // Send the path exactly as configured, because a script may compare it as text.
-    let request = request("GET", &authority(&url.host, url.port), &url.path, "");
+    let request = format_request("GET", &url_authority(&url.host, url.port), &url.path, "");
     send(stream, &request).await.map_err(|error| error.to_string())
 }
 
@@ -172,7 +172,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::host::trial::NEVER;
+    use crate::host::trial::TEST_TIMEOUT;
 
     #[tokio::test]
     async fn accepts_an_early_response_with_malformed_headers() {
@@ -181,7 +181,7 @@ mod tests {
         let (mut server, _) = listener.accept().await.unwrap();
         server.write_all(b"HTTP/1.1 200 Fine\nno header\n\nyes\n").await.unwrap();
         stream.readable().await.unwrap();
-        let head = send(stream, &request("GET", "app", "/", "")).await.unwrap();
+        let head = send(stream, &format_request("GET", "app", "/", "")).await.unwrap();
         assert_eq!((head.status, head.line.as_str()), (200, "HTTP/1.1 200 Fine"));
     }
 
@@ -197,7 +197,7 @@ mod tests {
             server.write_all(response).await.unwrap();
             (!closes).then_some(server)
         };
-        let (result, _held) = tokio::join!(tokio::time::timeout(NEVER, probe_http(&probe)), serving);
+        let (result, _held) = tokio::join!(tokio::time::timeout(TEST_TIMEOUT, probe_http(&probe)), serving);
         result.expect("the probe should not wait for more data")
     }
 

@@ -15,7 +15,7 @@ use remuda_wire::v1::Measures;
 use rustix::fs::{Mode, OFlags, StatVfsMountFlags};
 use rustix::io::Errno;
 
-use super::memory::memory_left;
+use super::memory::available_cgroup_memory;
 use crate::os::kernel;
 
 /// Measures the host and the file system that contains `directory`.
@@ -26,10 +26,10 @@ use crate::os::kernel;
 /// format.
 pub fn measure(directory: &Path) -> io::Result<Measures> {
     let disk = rustix::fs::statvfs(directory)?;
-    let (runnable, cpus) = runnable(&kernel::text("/proc/stat")?).ok_or_else(|| format_error("/proc/stat"))?;
-    let meminfo = kernel::text("/proc/meminfo")?;
-    let memory = kibibytes(&meminfo, "MemAvailable").ok_or_else(|| format_error("/proc/meminfo"))?.saturating_mul(1024);
-    let load = kernel::text("/proc/loadavg")?;
+    let (runnable, cpus) = parse_runnable_and_cpus(&kernel::read_text("/proc/stat")?).ok_or_else(|| format_error("/proc/stat"))?;
+    let meminfo = kernel::read_text("/proc/meminfo")?;
+    let memory = meminfo_field_kib(&meminfo, "MemAvailable").ok_or_else(|| format_error("/proc/meminfo"))?.saturating_mul(1024);
+    let load = kernel::read_text("/proc/loadavg")?;
     let load = load
         .split(' ')
         .next()
@@ -39,15 +39,15 @@ pub fn measure(directory: &Path) -> io::Result<Measures> {
         disk_free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize),
         disk_free_permille: permille(disk.f_bavail, disk.f_blocks),
         inodes_free_permille: permille(disk.f_favail, disk.f_files),
-        memory_available_bytes: memory.min(memory_left().unwrap_or(u64::MAX)),
+        memory_available_bytes: memory.min(available_cgroup_memory().unwrap_or(u64::MAX)),
         // Do not count the current thread.
         runnable_per_cpu_permille: saturate_to_u32(runnable.saturating_sub(1) * 1000 / cpus),
-        cpu_pressure_centipercent: pressure("cpu"),
-        memory_pressure_centipercent: pressure("memory"),
-        io_pressure_centipercent: pressure("io"),
+        cpu_pressure_centipercent: read_pressure("cpu"),
+        memory_pressure_centipercent: read_pressure("memory"),
+        io_pressure_centipercent: read_pressure("io"),
         load1_permille: saturate_to_u32(load),
-        swap_used_permille: swap_used(&meminfo),
-        read_only: Some(read_only(directory, disk.f_flag)),
+        swap_used_permille: parse_swap_usage(&meminfo),
+        read_only: Some(is_read_only(directory, disk.f_flag)),
         ..Measures::default()
     })
 }
@@ -69,7 +69,7 @@ fn saturate_to_u32(number: u64) -> u32 {
 }
 
 /// Parses the number of runnable tasks and the number of CPUs from `/proc/stat`.
-fn runnable(stat: &str) -> Option<(u64, u64)> {
+fn parse_runnable_and_cpus(stat: &str) -> Option<(u64, u64)> {
     let running = stat.lines().find_map(|line| line.strip_prefix("procs_running "))?.trim().parse().ok()?;
     let is_cpu =
         |line: &&str| line.strip_prefix("cpu").is_some_and(|rest| rest.starts_with(|c: char| c.is_ascii_digit()));
@@ -78,14 +78,14 @@ fn runnable(stat: &str) -> Option<(u64, u64)> {
 }
 
 /// Returns the value of a field of `/proc/meminfo`, in KiB.
-fn kibibytes(meminfo: &str, name: &str) -> Option<u64> {
+fn meminfo_field_kib(meminfo: &str, name: &str) -> Option<u64> {
     let line = meminfo.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
     line.trim().strip_suffix("kB")?.trim().parse().ok()
 }
 
 /// Returns the share of swap space in use, in thousandths. It is zero if the host has no swap.
-fn swap_used(meminfo: &str) -> Option<u32> {
-    let (whole, free) = (kibibytes(meminfo, "SwapTotal")?, kibibytes(meminfo, "SwapFree")?);
+fn parse_swap_usage(meminfo: &str) -> Option<u32> {
+    let (whole, free) = (meminfo_field_kib(meminfo, "SwapTotal")?, meminfo_field_kib(meminfo, "SwapFree")?);
     Some(if whole == 0 { 0 } else { permille(whole.saturating_sub(free), whole) })
 }
 
@@ -93,7 +93,7 @@ fn swap_used(meminfo: &str) -> Option<u32> {
 /// either.
 ///
 /// The test write uses an unnamed temporary file, so nothing is left behind if this process dies.
-fn read_only(directory: &Path, flags: StatVfsMountFlags) -> bool {
+fn is_read_only(directory: &Path, flags: StatVfsMountFlags) -> bool {
     let tmpfile_flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
     let tried = rustix::fs::open(directory, tmpfile_flags, Mode::RUSR | Mode::WUSR)
         .and_then(|file| rustix::io::write(&file, b"x").map(drop));
@@ -103,12 +103,12 @@ fn read_only(directory: &Path, flags: StatVfsMountFlags) -> bool {
 }
 
 /// Returns the `some avg10` pressure of a resource in units of 0.01%, or `None` if the kernel does not report it.
-fn pressure(resource: &str) -> Option<u32> {
-    let text = kernel::text(format!("/proc/pressure/{resource}")).ok()?;
-    some_avg10(&text)
+fn read_pressure(resource: &str) -> Option<u32> {
+    let text = kernel::read_text(format!("/proc/pressure/{resource}")).ok()?;
+    parse_some_avg10(&text)
 }
 
-fn some_avg10(text: &str) -> Option<u32> {
+fn parse_some_avg10(text: &str) -> Option<u32> {
     let some = text.lines().find_map(|line| line.strip_prefix("some "))?;
     let value = some.split(' ').find_map(|field| field.strip_prefix("avg10="))?;
     parse_fixed_point(value, 2).map(saturate_to_u32)
@@ -136,17 +136,17 @@ mod tests {
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0, "measuring must not leave files behind");
         assert!(measure(&directory.path().join("none")).is_err());
         assert_eq!(measure(Path::new("/proc")).unwrap().read_only, Some(false), "no place for files is not read-only");
-        assert!(read_only(directory.path(), StatVfsMountFlags::RDONLY));
+        assert!(is_read_only(directory.path(), StatVfsMountFlags::RDONLY));
     }
 
     #[test]
     fn parses_proc_files() {
-        assert_eq!(runnable("cpu  1 2\ncpu0 1\ncpu1 1\nintr 9\nprocs_running 5\n"), Some((5, 2)));
-        assert_eq!(kibibytes("MemFree: 1 kB\nMemAvailable:    2048 kB\n", "MemAvailable"), Some(2048));
-        let swap = |total, free| swap_used(&format!("SwapCached: 9 kB\nSwapTotal: {total} kB\nSwapFree: {free} kB\n"));
+        assert_eq!(parse_runnable_and_cpus("cpu  1 2\ncpu0 1\ncpu1 1\nintr 9\nprocs_running 5\n"), Some((5, 2)));
+        assert_eq!(meminfo_field_kib("MemFree: 1 kB\nMemAvailable:    2048 kB\n", "MemAvailable"), Some(2048));
+        let swap = |total, free| parse_swap_usage(&format!("SwapCached: 9 kB\nSwapTotal: {total} kB\nSwapFree: {free} kB\n"));
         assert_eq!((swap(0, 0), swap(1_000, 1_000), swap(1_000, 250)), (Some(0), Some(0), Some(750)));
-        assert_eq!(swap_used("MemFree: 1 kB\n"), None);
-        assert_eq!(some_avg10("some avg10=12.34 avg60=1.00\nfull avg10=0.00"), Some(1234));
+        assert_eq!(parse_swap_usage("MemFree: 1 kB\n"), None);
+        assert_eq!(parse_some_avg10("some avg10=12.34 avg60=1.00\nfull avg10=0.00"), Some(1234));
         assert_eq!(
             (parse_fixed_point("0.5", 3), parse_fixed_point("7", 2), parse_fixed_point("x", 2)),
             (Some(500), Some(700), None)

@@ -8,26 +8,26 @@ use crate::os::{cgroup, kernel, mounts};
 
 /// Returns the memory still available under the limits of this process's cgroup and its ancestors, or `None` if there
 /// is no limit.
-pub(super) fn memory_left() -> Option<u64> {
+pub(super) fn available_cgroup_memory() -> Option<u64> {
     // Cache both paths. They do not change, and a host may have thousands of mounts to search.
     static CGROUP_PATHS: OnceLock<Option<(PathBuf, PathBuf)>> = OnceLock::new();
     let own = CGROUP_PATHS.get_or_init(|| {
         let root = mounts::read().ok()?.into_iter().find(|mount| mount.kind == b"cgroup2")?.point;
         // Inside a container, the process's own cgroup appears as the root.
-        let own = root.join(cgroup::own_group().unwrap_or_default());
+        let own = root.join(cgroup::own_cgroup().unwrap_or_default());
         Some((root, own))
     });
-    own.as_ref().and_then(|(root, own)| memory_left_in(root, own))
+    own.as_ref().and_then(|(root, own)| available_memory_in(root, own))
 }
 
 /// Returns the smallest amount of memory left in any cgroup from `own` up to `root`. The page cache counts as free,
 /// because the kernel reclaims it before it kills a process.
-fn memory_left_in(root: &Path, own: &Path) -> Option<u64> {
-    let number = |group: &Path, name: &str| kernel::text(group.join(name)).ok()?.trim().parse::<u64>().ok();
+fn available_memory_in(root: &Path, own: &Path) -> Option<u64> {
+    let number = |group: &Path, name: &str| kernel::read_text(group.join(name)).ok()?.trim().parse::<u64>().ok();
     let left = |group: &Path| {
         // The value `max` means no limit, and does not parse as a number.
         let limit = number(group, "memory.max")?;
-        let stat = kernel::text(group.join("memory.stat")).unwrap_or_default();
+        let stat = kernel::read_text(group.join("memory.stat")).unwrap_or_default();
         let fields = stat.lines().filter_map(|line| line.split_once(' '));
         let cache = fields.filter(|(name, _)| ["inactive_file", "active_file", "slab_reclaimable"].contains(name));
         let cache: u64 = cache.filter_map(|(_, bytes)| bytes.trim().parse::<u64>().ok()).sum();
@@ -51,14 +51,14 @@ mod tests {
             fs::write(group.join("memory.max"), format!("{max}\n")).unwrap();
             fs::write(group.join("memory.current"), format!("{current}\n")).unwrap();
         };
-        assert_eq!(memory_left_in(root.path(), &own), None, "no memory controller");
+        assert_eq!(available_memory_in(root.path(), &own), None, "no memory controller");
         limit(&own, "max", "70");
-        assert_eq!(memory_left_in(root.path(), &own), None, "no limit");
+        assert_eq!(available_memory_in(root.path(), &own), None, "no limit");
         limit(&pod, "100", "70");
-        assert_eq!(memory_left_in(root.path(), &own), Some(30));
+        assert_eq!(available_memory_in(root.path(), &own), Some(30));
         fs::write(pod.join("memory.stat"), "anon 40\ninactive_file 20\nactive_file 10\n").unwrap();
-        assert_eq!(memory_left_in(root.path(), &own), Some(60), "the kernel takes back what it keeps of files");
+        assert_eq!(available_memory_in(root.path(), &own), Some(60), "the kernel takes back what it keeps of files");
         limit(&own, "60", "70");
-        assert_eq!(memory_left_in(root.path(), &own), Some(0));
+        assert_eq!(available_memory_in(root.path(), &own), Some(0));
     }
 }

@@ -26,7 +26,7 @@ use tonic_health::pb::health_client::HealthClient;
 
 use super::http::probe_http;
 use crate::processes::command::CommandResult;
-use crate::processes::{Target, command, cut, duration_or, to_wire};
+use crate::processes::{Target, command, truncate, duration_or, duration_to_proto};
 
 mod limits {
     use std::time::Duration;
@@ -78,11 +78,11 @@ impl From<String> for ProbeFailure {
 }
 
 /// Runs one probe, including its retries. If cancelled, returns promptly with a failed result.
-pub(super) async fn probe(probe: &Probe, target: &Target, cancel: &CancellationToken) -> ProbeResult {
+pub(super) async fn run_probe(probe: &Probe, target: &Target, cancel: &CancellationToken) -> ProbeResult {
     let started = Instant::now();
     let (outcome, detail) = run_attempts(probe, target, cancel).await;
-    let (passed, detail) = (outcome == Outcome::Passed, cut(&detail, limits::MAX_DETAIL_BYTES).to_owned());
-    let took = Some(to_wire(started.elapsed()));
+    let (passed, detail) = (outcome == Outcome::Passed, truncate(&detail, limits::MAX_DETAIL_BYTES).to_owned());
+    let took = Some(duration_to_proto(started.elapsed()));
     ProbeResult { name: probe.name.clone(), passed, took, detail, outcome: outcome.into() }
 }
 
@@ -111,7 +111,7 @@ async fn run_attempts(probe: &Probe, target: &Target, cancel: &CancellationToken
             () = tokio::time::sleep(wait) => wait = retry_delay,
             () = cancel.cancelled() => return (Outcome::Failed, "cancelled".to_owned()),
         }
-        match attempt(probe, target, timeout, cancel).await {
+        match attempt_probe(probe, target, timeout, cancel).await {
             Ok(message) => {
                 (successes, failures, last) = (successes + 1, 0, message);
                 if successes >= success_threshold {
@@ -131,13 +131,13 @@ async fn run_attempts(probe: &Probe, target: &Target, cancel: &CancellationToken
 }
 
 /// Makes one attempt of a probe. Both the success and the error describe what was observed.
-async fn attempt(
+async fn attempt_probe(
     probe: &Probe,
     target: &Target,
     timeout: Duration,
     cancel: &CancellationToken,
 ) -> Result<String, ProbeFailure> {
-    let hung = || ProbeFailure::Hung(format!("{} probe hung: no answer within {timeout:?}", kind(probe)));
+    let hung = || ProbeFailure::Hung(format!("{} probe hung: no answer within {timeout:?}", probe_kind_name(probe)));
     let tried = async {
         match &probe.action {
             Some(Action::Exec(exec)) => probe_exec(exec, target, timeout, cancel).await,
@@ -158,7 +158,7 @@ async fn attempt(
     }
 }
 
-fn kind(probe: &Probe) -> &'static str {
+fn probe_kind_name(probe: &Probe) -> &'static str {
     match &probe.action {
         Some(Action::Tcp(_)) => "tcp",
         Some(Action::Http(_)) => "http",
@@ -179,7 +179,7 @@ pub(super) fn host_or_local(host: &str) -> &str {
 }
 
 /// Formats `host:port` for use in a URL, with brackets around an IPv6 address.
-pub(super) fn authority(host: &str, port: u32) -> String {
+pub(super) fn url_authority(host: &str, port: u32) -> String {
     let host = host_or_local(host);
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
@@ -189,7 +189,7 @@ async fn probe_tcp(tcp: &TcpProbe) -> Result<String, String> {
 }
 
 async fn probe_grpc(grpc: &GrpcProbe) -> Result<String, String> {
-    let endpoint = format!("http://{}", authority(&grpc.host, grpc.port));
+    let endpoint = format!("http://{}", url_authority(&grpc.host, grpc.port));
     let endpoint = tonic::transport::Endpoint::from_shared(endpoint).map_err(|error| error.to_string())?;
     let channel = endpoint.connect().await.map_err(|error| format!("connect: {error}"))?;
     let request = HealthCheckRequest { service: grpc.service.clone() };
@@ -207,8 +207,8 @@ async fn probe_exec(
     timeout: Duration,
     cancel: &CancellationToken,
 ) -> Result<String, ProbeFailure> {
-    match command::run(&exec.command, &target.roots.variables(), target, timeout, cancel).await {
-        Ok(ran) => verdict(ran, exec, timeout, cancel.is_cancelled()),
+    match command::run(&exec.command, &target.roots.worker_variables(), target, timeout, cancel).await {
+        Ok(ran) => interpret_exec_result(ran, exec, timeout, cancel.is_cancelled()),
         Err(error) if exec.plugin => Err(ProbeFailure::Unknown(format!("UNKNOWN: {error}"))),
         Err(error) => Err(ProbeFailure::Failed(error.to_string())),
     }
@@ -216,14 +216,14 @@ async fn probe_exec(
 
 /// Interprets the result of an exec probe. It fails, regardless of its exit status, if it left processes that could not
 /// be killed.
-fn verdict(ran: CommandResult, exec: &ExecProbe, timeout: Duration, cancelled: bool) -> Result<String, ProbeFailure> {
+fn interpret_exec_result(ran: CommandResult, exec: &ExecProbe, timeout: Duration, cancelled: bool) -> Result<String, ProbeFailure> {
     let command = || exec.command.join(" ");
     if ran.left > 0 {
         let message = format!("{} processes of {} could not be ended {}", ran.left, command(), ran.output);
         return Err(ProbeFailure::Failed(message));
     }
     match ran.status {
-        Some(status) if exec.plugin => plugin_verdict(status, &ran),
+        Some(status) if exec.plugin => interpret_plugin_result(status, &ran),
         Some(status) if status.success() => Ok(ran.output),
         Some(status) => Err(ProbeFailure::Failed(format!("{status}: {}", ran.output))),
         None if cancelled => Err(ProbeFailure::Failed("cancelled".to_owned())),
@@ -237,7 +237,7 @@ fn verdict(ran: CommandResult, exec: &ExecProbe, timeout: Duration, cancelled: b
 ///
 /// The message is the first line of standard output. For an unexpected exit status, it is the command's output, which
 /// may explain the problem.
-fn plugin_verdict(status: ExitStatus, ran: &CommandResult) -> Result<String, ProbeFailure> {
+fn interpret_plugin_result(status: ExitStatus, ran: &CommandResult) -> Result<String, ProbeFailure> {
     let message = ran.head.trim().lines().next().unwrap_or_default().trim();
     match status.code() {
         Some(0) => Ok(message.to_owned()),
@@ -263,7 +263,7 @@ mod tests {
 
     fn verdict_for(plugin: bool, ran: CommandResult) -> Result<String, ProbeFailure> {
         let exec = ExecProbe { command: vec!["probe".to_owned()], plugin };
-        verdict(ran, &exec, Duration::from_secs(1), false)
+        interpret_exec_result(ran, &exec, Duration::from_secs(1), false)
     }
 
     #[test]

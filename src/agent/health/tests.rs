@@ -10,23 +10,23 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use super::check::Check;
-use crate::host::trial::{Bench, NEVER, ignored_in, lives, pid_in};
-use crate::processes::{Target, to_wire};
+use crate::host::trial::{TestHost, TEST_TIMEOUT, ignored_signal_mask, is_alive, wait_for_pid_file};
+use crate::processes::{Target, duration_to_proto};
 
 fn sh(script: String, plugin: bool) -> Action {
     Action::Exec(ExecProbe { command: vec!["sh".into(), "-c".into(), script], plugin })
 }
 
-async fn probe(bench: &Bench, action: Action) -> ProbeResult {
+async fn probe(bench: &TestHost, action: Action) -> ProbeResult {
     let probe = Probe { name: "p".to_owned(), action: Some(action), failure_threshold: 1, ..Probe::default() };
     run(bench, &probe).await
 }
 
-async fn run(bench: &Bench, probe: &Probe) -> ProbeResult {
+async fn run(bench: &TestHost, probe: &Probe) -> ProbeResult {
     let target = Target { roots: bench.roots.clone(), run: 3, job: String::new() };
     let begun = Instant::now();
-    let result = super::probe::probe(probe, &target, &CancellationToken::new()).await;
-    assert!(begun.elapsed() < NEVER);
+    let result = super::probe::run_probe(probe, &target, &CancellationToken::new()).await;
+    assert!(begun.elapsed() < TEST_TIMEOUT);
     assert!(result.detail.len() <= 256 && result.took.is_some() && result.name == "p");
     result
 }
@@ -56,7 +56,7 @@ async fn closed_port() -> u32 {
 
 #[tokio::test]
 async fn tcp() {
-    let bench = Bench::without(&[]);
+    let bench = TestHost::without(&[]);
     let tcp = |port| Action::Tcp(TcpProbe { host: String::new(), port });
     assert!(probe(&bench, tcp(server(None).await)).await.passed);
     let refused = probe(&bench, tcp(closed_port().await)).await;
@@ -66,7 +66,7 @@ async fn tcp() {
 
 #[tokio::test]
 async fn http() {
-    let bench = Bench::without(&[]);
+    let bench = TestHost::without(&[]);
     let http = |port, path: &str| Action::Http(HttpProbe { host: "localhost".into(), port, path: path.into() });
     let cases = [
         (Some("HTTP/1.1 200 OK\r\n\r\n"), true, "200"),
@@ -105,7 +105,7 @@ async fn server_by_path(responses: &'static [(&'static str, &'static str)]) -> u
 
 #[tokio::test]
 async fn http_probe_uses_the_final_response_after_redirects() {
-    let bench = Bench::without(&["cgroup"]);
+    let bench = TestHost::without(&["cgroup"]);
     let port = server_by_path(&[
         ("/up", "HTTP/1.1 302 Found\r\nLocation: /fine"),
         ("/fine", "HTTP/1.1 200 OK"),
@@ -131,7 +131,7 @@ async fn http_probe_uses_the_final_response_after_redirects() {
 
 #[tokio::test]
 async fn grpc() {
-    let bench = Bench::without(&[]);
+    let bench = TestHost::without(&[]);
     let (reporter, service) = tonic_health::server::health_reporter();
     reporter.set_service_status("up", tonic_health::ServingStatus::Serving).await;
     reporter.set_service_status("down", tonic_health::ServingStatus::NotServing).await;
@@ -153,7 +153,7 @@ async fn grpc() {
 
 #[tokio::test]
 async fn exec() {
-    for bench in Bench::with_and_without_groups() {
+    for bench in TestHost::with_and_without_cgroups() {
         let exec = |script: String| sh(script, false);
         assert!(probe(&bench, exec("true".into())).await.passed);
         let failed = probe(&bench, exec("echo why; exit 3".into())).await;
@@ -161,7 +161,7 @@ async fn exec() {
         let pid = bench.outside.join("pid");
         let hung = probe(&bench, exec(format!("sleep 1000 & echo $! > {}; wait", pid.display()))).await;
         assert!(!hung.passed && hung.detail.contains("exec probe hung"), "{hung:?}");
-        assert!(!lives(pid_in(&pid).await), "what it had started was killed");
+        assert!(!is_alive(wait_for_pid_file(&pid).await), "what it had started was killed");
         let missing = Action::Exec(ExecProbe { command: vec!["/nowhere/x".into()], plugin: false });
         assert!(!probe(&bench, missing).await.passed);
         assert!(bench.roots.groups().unwrap().is_empty());
@@ -170,7 +170,7 @@ async fn exec() {
 
 #[tokio::test]
 async fn thresholds_count_consecutive_results() {
-    let bench = Bench::without(&["cgroup"]);
+    let bench = TestHost::without(&["cgroup"]);
     let tries = bench.outside.join("tries");
     // The script fails, succeeds, fails, and then always succeeds.
     let script = format!("echo >> {0}; n=$(wc -l < {0}); [ $n = 2 ] || [ $n -gt 3 ]", tries.display());
@@ -178,7 +178,7 @@ async fn thresholds_count_consecutive_results() {
     let mut planned = Probe {
         name: "p".to_owned(),
         action: exec(script),
-        period: Some(to_wire(Duration::from_millis(1))),
+        period: Some(duration_to_proto(Duration::from_millis(1))),
         success_threshold: 2,
         failure_threshold: 2,
         ..Probe::default()
@@ -194,16 +194,16 @@ async fn thresholds_count_consecutive_results() {
 
 #[tokio::test]
 async fn exec_probe_does_not_inherit_ignored_signals() {
-    let bench = Bench::deaf(&[]);
+    let bench = TestHost::with_ignored_signals(&[]);
     let script = "grep -e SigIgn -e SigBlk /proc/self/status; exit 1";
     let result = probe(&bench, sh(script.to_owned(), false)).await;
     let masks = result.detail.replace("Sig", "\nSig");
-    assert_eq!(ignored_in(&masks), 0, "{}", result.detail);
+    assert_eq!(ignored_signal_mask(&masks), 0, "{}", result.detail);
 }
 
 #[tokio::test]
 async fn plugin_unknown_is_distinguished_from_failure() {
-    for bench in Bench::with_and_without_groups() {
+    for bench in TestHost::with_and_without_cgroups() {
         for (script, outcome, word) in [
             ("echo fine", Outcome::Passed, ""),
             ("echo no; exit 1", Outcome::Failed, "NONOK: "),
@@ -225,16 +225,16 @@ fn plan(check: Duration, probes: Vec<(&str, String)>) -> CleaningPlan {
     let planned = |(name, script): (&str, String)| Probe {
         name: name.to_owned(),
         action: Some(sh(script, false)),
-        timeout: Some(to_wire(NEVER)),
+        timeout: Some(duration_to_proto(TEST_TIMEOUT)),
         ..Probe::default()
     };
     let probes = probes.into_iter().map(planned).collect();
-    CleaningPlan { check_timeout: Some(to_wire(check)), probes, ..CleaningPlan::default() }
+    CleaningPlan { check_timeout: Some(duration_to_proto(check)), probes, ..CleaningPlan::default() }
 }
 
 #[tokio::test]
 async fn check_timeout_kills_and_names_the_running_probe() {
-    for bench in Bench::with_and_without_groups() {
+    for bench in TestHost::with_and_without_cgroups() {
         let pid = bench.outside.join("pid");
         let hangs = format!("trap '' TERM; (trap '' TERM; setsid sleep 1000) & echo $! > {}; wait", pid.display());
         let probes = vec![("well", "true".to_owned()), ("hangs", hangs), ("late", "true".to_owned())];
@@ -244,13 +244,13 @@ async fn check_timeout_kills_and_names_the_running_probe() {
         let check = Check::begin(&plan, &target);
         let results = check.probes(&CancellationToken::new()).await;
         let measures = check.measures().await;
-        assert!(begun.elapsed() < NEVER / 2, "the probe alone had {NEVER:?}");
+        assert!(begun.elapsed() < TEST_TIMEOUT / 2, "the probe alone had {TEST_TIMEOUT:?}");
         let outcomes: Vec<_> = results.iter().map(|result| (result.name.as_str(), result.outcome())).collect();
         let expected = [("well", Outcome::Passed), ("hangs", Outcome::TimedOut), ("late", Outcome::Skipped)];
         assert_eq!(outcomes, expected, "{results:?}");
         assert!(results[1].detail.contains("still running") && !results[1].passed, "{results:?}");
         assert!(results[2].detail.contains("ran out during hangs"), "{results:?}");
-        assert!(!lives(pid_in(&pid).await), "what was running was killed");
+        assert!(!is_alive(wait_for_pid_file(&pid).await), "what was running was killed");
         assert!(bench.roots.groups().unwrap().is_empty());
         assert!(measures.is_some_and(|measures| measures.read_only == Some(false)), "and the host was measured");
     }
@@ -258,8 +258,8 @@ async fn check_timeout_kills_and_names_the_running_probe() {
 
 #[tokio::test]
 async fn check_is_cancelled_with_its_run() {
-    let bench = Bench::without(&["cgroup"]);
-    let plan = plan(NEVER, vec![("hangs", "sleep 1000".to_owned())]);
+    let bench = TestHost::without(&["cgroup"]);
+    let plan = plan(TEST_TIMEOUT, vec![("hangs", "sleep 1000".to_owned())]);
     let target = Target { roots: bench.roots.clone(), run: 3, job: String::new() };
     let cancel = CancellationToken::new();
     let (begun, cancelled) = (Instant::now(), cancel.clone());
@@ -268,5 +268,5 @@ async fn check_is_cancelled_with_its_run() {
         cancelled.cancel();
     });
     let results = Check::begin(&plan, &target).probes(&cancel).await;
-    assert!(begun.elapsed() < NEVER / 2 && !results[0].passed, "{results:?}");
+    assert!(begun.elapsed() < TEST_TIMEOUT / 2 && !results[0].passed, "{results:?}");
 }

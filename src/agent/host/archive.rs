@@ -27,16 +27,16 @@ use serde::{Deserialize, Serialize};
 use crate::os::record;
 
 /// The name of the record file in an archived job's directory.
-pub(crate) const RECORD: &str = "job.json";
-const UNREAD: &str = "unread";
+pub(crate) const RECORD_FILE: &str = "job.json";
+const UNREAD_MARKER: &str = "unread";
 /// The archive's size limit, as a multiple of the limit for one output stream.
-const SIZE_LIMIT_IN_STREAMS: u64 = 16;
+const ARCHIVE_SIZE_FACTOR: u64 = 16;
 /// The maximum number of archived jobs, regardless of size. The agent reads every job's record after a restart.
 const MAX_JOBS: usize = 10_000;
 
 /// The fields of a job's record that determine when it is deleted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Weight {
+pub(crate) struct RetentionInfo {
     /// The time at which the job was archived, in seconds since the Unix epoch.
     pub(crate) ended: u64,
     /// The disk space that the job uses.
@@ -47,7 +47,7 @@ pub(crate) struct Weight {
 
 #[derive(Debug, Clone, Copy)]
 struct ArchivedJob {
-    weight: Weight,
+    weight: RetentionInfo,
     unread: bool,
 }
 
@@ -76,12 +76,12 @@ impl Archive {
     /// Creates the archive for a state directory. `stream_bytes` is the limit for one output stream, and `max_age` the
     /// retention time.
     pub(super) fn new(state: &Path, stream_bytes: u64, max_age: Duration) -> Self {
-        let bytes = stream_bytes.saturating_mul(SIZE_LIMIT_IN_STREAMS);
+        let bytes = stream_bytes.saturating_mul(ARCHIVE_SIZE_FACTOR);
         Self { directory: state.join("jobs"), bytes, max_age, index: Mutex::default() }
     }
 
     /// Returns the path of a job's directory, which may not exist.
-    pub(crate) fn folder_of(&self, epoch: u64) -> PathBuf {
+    pub(crate) fn job_directory(&self, epoch: u64) -> PathBuf {
         self.directory.join(epoch.to_string())
     }
 
@@ -91,17 +91,17 @@ impl Archive {
         &self,
         epoch: u64,
         unread: bool,
-        fill: impl FnOnce(&Path) -> io::Result<Weight>,
+        fill: impl FnOnce(&Path) -> io::Result<RetentionInfo>,
     ) -> io::Result<()> {
-        let (mut index, directory) = (self.index(), self.folder_of(epoch));
-        let filled = make_folder(&directory).and_then(|()| {
+        let (mut index, directory) = (self.index(), self.job_directory(epoch));
+        let filled = create_private_directory(&directory).and_then(|()| {
             if unread {
-                record::private(&directory.join(UNREAD))?;
+                record::create_private_file(&directory.join(UNREAD_MARKER))?;
             }
             fill(&directory)
         });
         // After a failure, the default weight makes this the oldest job, so the next trim deletes it.
-        let weight = *filled.as_ref().unwrap_or(&Weight::default());
+        let weight = *filled.as_ref().unwrap_or(&RetentionInfo::default());
         index.insert(epoch, ArchivedJob { weight, unread });
         filled.map(drop)
     }
@@ -109,7 +109,7 @@ impl Archive {
     /// Records that a client has read the output of a detached job.
     pub(crate) fn mark_read(&self, epoch: u64) {
         if let Some(job) = self.index().get_mut(&epoch).filter(|job| job.unread) {
-            job.unread = fs::remove_file(self.folder_of(epoch).join(UNREAD)).is_err();
+            job.unread = fs::remove_file(self.job_directory(epoch).join(UNREAD_MARKER)).is_err();
         }
     }
 
@@ -120,7 +120,7 @@ impl Archive {
 
     /// Deletes jobs that exceed the retention limits, and keeps deleting while disk space is low.
     pub(crate) fn trim(&self, disk_space: impl Fn() -> io::Result<DiskSpace>) -> io::Result<()> {
-        let oldest = now().saturating_sub(self.max_age.as_secs());
+        let oldest = unix_time_secs().saturating_sub(self.max_age.as_secs());
         loop {
             let space = disk_space()?;
             let mut index = self.index();
@@ -130,7 +130,7 @@ impl Archive {
             if removed.is_some_and(|job| job.unread && job.weight.ended > oldest) {
                 tracing::warn!(epoch, ?space, "deleting the unread output and results of a detached job to make room");
             }
-            match fs::remove_dir_all(self.folder_of(epoch)) {
+            match fs::remove_dir_all(self.job_directory(epoch)) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
                     tracing::warn!(epoch, %error, "cannot delete the output of a job; will try again after a restart");
                 }
@@ -141,8 +141,8 @@ impl Archive {
 
     fn index(&self) -> MappedMutexGuard<'_, BTreeMap<u64, ArchivedJob>> {
         let read_entry = |entry: fs::DirEntry| {
-            let weight = record::read(&entry.path().join(RECORD)).ok().flatten().unwrap_or_default();
-            let job = ArchivedJob { weight, unread: entry.path().join(UNREAD).exists() };
+            let weight = record::read(&entry.path().join(RECORD_FILE)).ok().flatten().unwrap_or_default();
+            let job = ArchivedJob { weight, unread: entry.path().join(UNREAD_MARKER).exists() };
             Some((entry.file_name().to_str()?.parse().ok()?, job))
         };
         let load = || fs::read_dir(&self.directory).into_iter().flatten().flatten().filter_map(read_entry).collect();
@@ -151,12 +151,12 @@ impl Archive {
 }
 
 /// Creates a directory and its parents, accessible only to the agent's user.
-pub(crate) fn make_folder(directory: &Path) -> io::Result<()> {
+pub(crate) fn create_private_directory(directory: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)
 }
 
 /// Returns the current time in seconds since the Unix epoch.
-pub(crate) fn now() -> u64 {
+pub(crate) fn unix_time_secs() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs())
 }
 
@@ -195,7 +195,7 @@ mod tests {
     /// and an uppercase letter is a failed job.
     fn remaining_after_trim(jobs: &str, oldest: u64, bounds: (u64, usize), space: DiskSpace) -> String {
         let job = |(ended, letter): (u64, char)| {
-            let weight = Weight { ended, bytes: 10, inodes: 1, failed: letter.is_uppercase() };
+            let weight = RetentionInfo { ended, bytes: 10, inodes: 1, failed: letter.is_uppercase() };
             (ended, ArchivedJob { weight, unread: letter == 'u' })
         };
         let mut index: BTreeMap<_, _> = (1..).zip(jobs.chars()).map(job).collect();
@@ -209,11 +209,11 @@ mod tests {
     fn trimming_continues_after_a_job_that_cannot_be_deleted() {
         let state = tempfile::tempdir().unwrap();
         let archive = Archive::new(state.path(), 1, Duration::ZERO);
-        make_folder(&archive.folder_of(2)).unwrap();
+        create_private_directory(&archive.job_directory(2)).unwrap();
         // `remove_dir_all` fails on a regular file.
-        fs::write(archive.folder_of(1), "").unwrap();
+        fs::write(archive.job_directory(1), "").unwrap();
         let result = archive.trim(|| Ok(DiskSpace::Enough));
-        assert!(!archive.folder_of(2).exists(), "{result:?}");
+        assert!(!archive.job_directory(2).exists(), "{result:?}");
     }
 
     #[test]

@@ -123,8 +123,8 @@ impl Capabilities {
             own_uid,
             namespaces,
             // Keyrings are blocked together with gaining new privileges, which is allowed when `own-uid` is disabled.
-            keyrings: switches.allows("keyrings") && switches.allows("own-uid") && keyrings::can_refuse(),
-            ipc: switches.allows("ipc") && (namespaces || (own_uid && ipc_remover().is_some())),
+            keyrings: switches.allows("keyrings") && switches.allows("own-uid") && keyrings::can_block_keyring_calls(),
+            ipc: switches.allows("ipc") && (namespaces || (own_uid && find_ipcrm().is_some())),
             cgroup_kill: switches.allows("cgroup-kill") && kill,
             cgroup,
             openat2: switches.allows("openat2") && has_openat2(),
@@ -135,12 +135,12 @@ impl Capabilities {
 
     /// Returns the sorted names of the supported capabilities.
     pub fn present(&self) -> Vec<String> {
-        self.names_where(true)
+        self.capability_names(true)
     }
 
     /// Returns the sorted names of the missing capabilities.
     pub fn missing(&self) -> Vec<String> {
-        self.names_where(false)
+        self.capability_names(false)
     }
 
     /// Returns one line per missing capability, with the fallback that the agent uses, for inclusion in receipts.
@@ -152,7 +152,7 @@ impl Capabilities {
         shortfalls.collect()
     }
 
-    fn names_where(&self, wanted: bool) -> Vec<String> {
+    fn capability_names(&self, wanted: bool) -> Vec<String> {
         let all = [
             ("cgroup", self.cgroup.is_some()),
             ("cgroup-kill", self.cgroup_kill),
@@ -217,7 +217,7 @@ fn strongest_containment(
 }
 
 /// Returns the path of `ipcrm`, or `None` if it is not installed.
-pub(crate) fn ipc_remover() -> Option<PathBuf> {
+pub(crate) fn find_ipcrm() -> Option<PathBuf> {
     IPCRM_PATHS.iter().map(PathBuf::from).find(|path| path.is_file())
 }
 

@@ -23,14 +23,14 @@ use crate::os::{mounts, open, record};
 impl Host {
     /// Returns an error if the state directory's path no longer leads to the directory that was opened, because it was
     /// moved or covered by a mount.
-    pub(crate) fn in_place(&self) -> io::Result<()> {
+    pub(crate) fn check_not_moved(&self) -> io::Result<()> {
         // Fast path, because every step of a cleaning run calls this.
-        if open::leads_to(&self.state, self.state_fd.as_fd()) {
+        if open::path_refers_to(&self.state, self.state_fd.as_fd()) {
             return Ok(());
         }
-        let now = open(&self.state)?;
+        let now = open_directory(&self.state)?;
         let place = |directory: &OwnedFd| {
-            Ok::<_, io::Error>((open::identity(directory.as_fd())?, open::mount_of(directory.as_fd())?))
+            Ok::<_, io::Error>((open::device_and_inode(directory.as_fd())?, open::mount_id(directory.as_fd())?))
         };
         if place(&now)? == place(&self.state_fd)? {
             return Ok(());
@@ -43,7 +43,7 @@ impl Host {
     /// Records the current mounts on a directory as the operator's, unless its mounts have already been recorded.
     pub(super) fn record_operator_mounts(&self, directory: &Path) -> io::Result<()> {
         let point = mounts::shown(directory);
-        let mut operator_mounts = locked(&self.operator_mounts);
+        let mut operator_mounts = lock_ignoring_poison(&self.operator_mounts);
         if operator_mounts.contains_key(&point) {
             return Ok(());
         }
@@ -55,7 +55,7 @@ impl Host {
 
 impl Roots {
     /// Returns the mounts over the worker's directories that are not the operator's, newest first.
-    pub(crate) fn covers(&self) -> io::Result<Vec<Mount>> {
+    pub(crate) fn covering_mounts(&self) -> io::Result<Vec<Mount>> {
         let directory = self.folder();
         let workers = self.host.state.join("workers");
         let hides = |point: &Path| {
@@ -66,14 +66,14 @@ impl Roots {
         let mut found = mounts::read()?;
         found.retain(|mount| hides(&mount.point));
         found.reverse();
-        Ok(mounts::beyond(found, &locked(&self.host.operator_mounts)))
+        Ok(mounts::beyond(found, &lock_ignoring_poison(&self.host.operator_mounts)))
     }
 
     /// Returns `true` if the worker's directories exist, are accessible and are not covered by a mount.
-    pub(crate) fn are_open(&self) -> bool {
+    pub(crate) fn directories_are_accessible(&self) -> bool {
         let directory = self.folder();
-        mounts::is_open_folder(&directory)
-            && WORKER_SUBDIRECTORIES.iter().all(|part| mounts::is_open_folder(&directory.join(part)))
+        mounts::is_accessible_plain_directory(&directory)
+            && WORKER_SUBDIRECTORIES.iter().all(|part| mounts::is_accessible_plain_directory(&directory.join(part)))
     }
 
     /// Restores the owner's permissions on the worker's directories where possible. Otherwise an unprivileged agent
@@ -81,7 +81,7 @@ impl Roots {
     fn restore_permissions(&self) {
         let parts = WORKER_SUBDIRECTORIES.iter().map(|part| self.folder().join(part));
         for directory in std::iter::once(self.folder()).chain(parts) {
-            if let Ok(handle) = open(&directory)
+            if let Ok(handle) = open_directory(&directory)
                 && let Ok(status) = rustix::fs::fstat(&handle)
                 && status.st_mode & 0o700 != 0o700
             {
@@ -92,15 +92,15 @@ impl Roots {
     }
 
     /// Creates any of the worker's directories that are missing, unless a mount covers them.
-    pub(crate) fn make(&self) -> io::Result<()> {
+    pub(crate) fn create_directories(&self) -> io::Result<()> {
         // Fast path: this is called for every operation on the worker, and the directories usually exist.
-        if self.are_open() {
+        if self.directories_are_accessible() {
             return Ok(());
         }
         // A job that runs as the agent's user may have removed their permissions.
         self.restore_permissions();
         let missing = |part: &&&str| !self.folder().join(part).is_dir();
-        if WORKER_SUBDIRECTORIES.iter().any(|part| missing(&part)) && self.covers()?.is_empty() {
+        if WORKER_SUBDIRECTORIES.iter().any(|part| missing(&part)) && self.covering_mounts()?.is_empty() {
             for part in WORKER_SUBDIRECTORIES {
                 fs::create_dir_all(self.folder().join(part))?;
             }
@@ -109,12 +109,12 @@ impl Roots {
     }
 }
 
-pub(super) fn open(directory: &Path) -> io::Result<OwnedFd> {
+pub(super) fn open_directory(directory: &Path) -> io::Result<OwnedFd> {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     Ok(rustix::fs::open(directory, flags, Mode::empty())?)
 }
 
 /// Locks a mutex and ignores poisoning. No code that holds these locks can leave the data in an inconsistent state.
-pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(super) fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -31,7 +31,7 @@ const MIN_FREE_INODES: u64 = 256;
 
 /// The result of detecting the host's capabilities.
 #[derive(Debug)]
-pub(super) struct Detection {
+pub(super) struct DetectedCapabilities {
     pub(super) capabilities: Capabilities,
     /// The user IDs for jobs, or `None` if jobs run as the agent's user.
     users: Option<UserIds>,
@@ -41,7 +41,7 @@ pub(super) struct Detection {
     temporary_error: Option<io::Error>,
 }
 
-impl Detection {
+impl DetectedCapabilities {
     /// Tests every capability that `switches` does not disable. `base` is the cgroup directory that was chosen earlier,
     /// if any.
     pub(super) fn detect_host(
@@ -77,15 +77,15 @@ impl Detection {
             if own_uid && !namespaces {
                 // Without namespaces, jobs reach their directories through the host's paths, so these must be
                 // accessible to them.
-                sandbox::enterable(state)?;
-                sandbox::enterable(&state.join("workers"))?;
+                sandbox::make_traversable(state)?;
+                sandbox::make_traversable(&state.join("workers"))?;
             }
-            let Err(error) = trial::try_out(launcher, state, uid, namespaces) else { return Ok(()) };
+            let Err(error) = trial::try_containment(launcher, state, uid, namespaces) else { return Ok(()) };
             let error_to_retry = match () {
                 () if is_full(state) => {
                     io::Error::new(io::ErrorKind::StorageFull, format!("no space left in {}", state.display()))
                 }
-                () if trial::may_pass(&error) => error,
+                () if trial::is_transient_error(&error) => error,
                 () => return Err(error),
             };
             tracing::warn!(
@@ -102,7 +102,7 @@ impl Detection {
 }
 
 impl Host {
-    pub(super) fn detection(&self) -> &Detection {
+    pub(super) fn detection(&self) -> &DetectedCapabilities {
         self.later_detection.get().unwrap_or(&self.detection)
     }
 
@@ -117,26 +117,26 @@ impl Host {
     /// their leftovers.
     pub(super) fn uid_for_worker(&self, worker: &str) -> io::Result<Option<u32>> {
         match self.users() {
-            Some(users) => users.of(worker).map(Some),
-            None if self.detection().users_unknown => user_ids::recorded(&self.state, &self.record.instance, worker),
+            Some(users) => users.get_or_assign(worker).map(Some),
+            None if self.detection().users_unknown => user_ids::recorded_uid(&self.state, &self.record.instance, worker),
             None => Ok(None),
         }
     }
 
     /// Repeats the capability detection if it was inconclusive. Call this before starting a job. Returns an error if it
     /// is still inconclusive.
-    pub(crate) fn settle(&self) -> io::Result<()> {
+    pub(crate) fn retry_inconclusive_detection(&self) -> io::Result<()> {
         if self.detection().temporary_error.is_none() {
             return Ok(());
         }
         // Run one detection at a time, because the containment test uses a fixed directory.
-        let _guard = super::covers::locked(&self.served_workers);
+        let _guard = super::covers::lock_ignoring_poison(&self.served_workers);
         if self.detection().temporary_error.is_none() {
             return Ok(());
         }
         let base = self.record.groups.as_deref().and_then(Path::parent);
         let mut detection =
-            Detection::detect_host(&self.state, &self.record.instance, base, &self.switches, &self.launcher)?;
+            DetectedCapabilities::detect_host(&self.state, &self.record.instance, base, &self.switches, &self.launcher)?;
         if let Some(temporary_error) = detection.temporary_error.take() {
             return Err(temporary_error);
         }
@@ -154,15 +154,15 @@ impl LeasePaths {
     ///
     /// If the worker still has an ID from an earlier range, it gets a new one, provided that this is the `first`
     /// attempt to start the job and no leftovers of the old user remain.
-    pub(crate) fn renewed(&self, first: bool, directories: &[PathBuf]) -> io::Result<Self> {
+    pub(crate) fn with_current_uid(&self, first: bool, directories: &[PathBuf]) -> io::Result<Self> {
         let (host, worker) = (&self.roots.host, &self.roots.worker);
         if let Some(users) = host.users()
-            && let Some(held) = users.held(worker).filter(|_| first)
+            && let Some(held) = users.uid_from_earlier_range(worker).filter(|_| first)
             && !self.may_have_leftovers(held, directories)?
         {
-            users.renew(worker)?;
+            users.reassign_uid(worker)?;
         }
-        Ok(Self { roots: host.roots_of(Arc::clone(worker))?, ..self.clone() })
+        Ok(Self { roots: host.roots_for_worker(Arc::clone(worker))?, ..self.clone() })
     }
 
     /// Returns `true` if earlier leases may have left something that belongs to `uid`.
@@ -183,7 +183,7 @@ impl LeasePaths {
                 }
             }
         }
-        Ok(reach::recorded(roots)? != reach::Reach::Nothing)
+        Ok(reach::recorded_access(roots)? != reach::HostAccess::Nothing)
     }
 }
 
@@ -194,7 +194,7 @@ fn is_full(directory: &Path) -> bool {
         return true;
     }
     let file = directory.join("room");
-    let written = record::private(&file).and_then(|mut file| file.write_all(&[b' '; MIN_FREE_BYTES]));
+    let written = record::create_private_file(&file).and_then(|mut file| file.write_all(&[b' '; MIN_FREE_BYTES]));
     let _ = fs::remove_file(&file);
     written.is_err_and(|error| matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
 }
@@ -209,12 +209,12 @@ mod tests {
 
     use crate::host::Host;
     use crate::host::capability::Switches;
-    use crate::host::trial::{Bench, ended, launcher, skip};
+    use crate::host::trial::{TestHost, wait_for_exit, launcher, skip};
     use crate::supervisor::JobSpec;
 
     #[tokio::test]
     async fn temporary_error_at_startup_does_not_run_jobs_as_root() {
-        let bench = Bench::in_open_folder(&[]);
+        let bench = TestHost::in_traversable_directory(&[]);
         let Some(uid) = bench.roots.uid() else { return skip("no users for jobs here") };
         let worker = bench.roots.worker();
         // Make the file unreadable, as it would be if the agent had run out of descriptors.
@@ -225,12 +225,12 @@ mod tests {
         hide();
         let host = Host::open(bench.roots.host().state(), &Switches::default(), launcher()).unwrap();
         assert!(host.roots(worker).is_err(), "the owner of the worker's leftovers is unknown");
-        assert!(host.settle().unwrap_err().to_string().contains("user ids"));
+        assert!(host.retry_inconclusive_detection().unwrap_err().to_string().contains("user ids"));
 
         show();
         let roots = host.roots(worker).unwrap();
         assert_eq!(roots.uid(), Some(uid), "cleaning need not wait for a job");
-        let others = || host.others("pools/ci/workers/w-2").map(|others| others.len());
+        let others = || host.other_workers("pools/ci/workers/w-2").map(|others| others.len());
         assert_eq!(others().unwrap(), 1);
         hide();
         assert!(others().is_err(), "the worker's directories must not be treated as unowned");
@@ -238,7 +238,7 @@ mod tests {
         let command = ["sh", "-c", "id -u > user"].map(str::to_owned).to_vec();
         let lease = roots.lease(7);
         crate::worker::start_job(&lease, &JobSpec { command, ..JobSpec::default() }).await.unwrap();
-        assert_eq!(ended(&lease).await.code, 0);
+        assert_eq!(wait_for_exit(&lease).await.code, 0);
         assert_eq!(fs::read_to_string(lease.work().join("user")).unwrap(), format!("{uid}\n"));
         assert_eq!(host.capabilities(), bench.roots.host().capabilities());
     }
@@ -248,10 +248,10 @@ mod tests {
         // Simulate the two ways in which a test fails for lack of memory: a temporary exit code, and a kill by the
         // kernel.
         for end in ["exit 75", "kill -9 $$"] {
-            let bench = Bench::started_after(&format!(r#"case "$*" in *'{{"try":'*) {end};; esac"#), &[]);
+            let bench = TestHost::with_shell_prelude(&format!(r#"case "$*" in *'{{"try":'*) {end};; esac"#), &[]);
             let host = bench.roots.host();
             assert!(host.capabilities().namespaces, "{end} refuses nothing");
-            assert!(host.settle().is_err(), "{end}: no job starts until it is known");
+            assert!(host.retry_inconclusive_detection().is_err(), "{end}: no job starts until it is known");
         }
     }
 
@@ -274,13 +274,13 @@ mod tests {
             if rustix::mount::mount("tmpfs", place.path(), "tmpfs", flags, c"size=4m,nr_inodes=2k,mode=0755").is_err() {
                 return skip("no right to mount");
             }
-            let bench = Bench::within(place.path(), &[]);
+            let bench = TestHost::within(place.path(), &[]);
             let strongest = bench.roots.host().capabilities().clone();
             bench.roots.host().dissolve();
             let filler = place.path().join("filler");
             fill(&filler, with_files);
 
-            let again = bench.again(&[]);
+            let again = bench.reopen(&[]);
             assert_eq!((again.host().capabilities(), again.uid()), (&strongest, bench.roots.uid()), "{with_files}");
             let command = ["sh", "-c", "id -u"].map(str::to_owned).to_vec();
             let spec = JobSpec { command, ..JobSpec::default() };
@@ -290,7 +290,7 @@ mod tests {
             fs::remove_dir_all(filler).unwrap();
             let lease = again.lease(7);
             crate::worker::start_job(&lease, &spec).await.unwrap();
-            assert_eq!(ended(&lease).await.code, 0);
+            assert_eq!(wait_for_exit(&lease).await.code, 0);
             assert!(again.host().later_detection.get().is_some_and(|detection| detection.temporary_error.is_none()));
             assert_eq!(again.host().capabilities(), &strongest);
             drop((again, lease, bench));

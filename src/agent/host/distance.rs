@@ -59,7 +59,7 @@ struct HeartbeatSample {
 
 /// The bounds of the absolute clock skew, in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Skew {
+struct ClockSkew {
     least: u64,
     most: u64,
 }
@@ -129,7 +129,7 @@ impl HeartbeatSample {
     }
 
     /// Returns the bounds of the clock skew at `now`, when this host's wall clock reads `wall_ms`.
-    fn skew(&self, now: Instant, wall_ms: u64) -> Option<Skew> {
+    fn skew(&self, now: Instant, wall_ms: u64) -> Option<ClockSkew> {
         let millis = |duration: Duration| i128::try_from(duration.as_millis()).unwrap_or(i128::MAX);
         let leader = i128::from(self.leader_wall_ms?);
         let earliest = leader + millis(now.duration_since(self.answered));
@@ -139,7 +139,7 @@ impl HeartbeatSample {
         let (low, high) = (wall - 1 - latest, wall - earliest);
         let (least, most) =
             (if low <= 0 && high >= 0 { 0 } else { low.abs().min(high.abs()) }, low.abs().max(high.abs()));
-        Some(Skew { least: u64::try_from(least).ok()?, most: u64::try_from(most).ok()? })
+        Some(ClockSkew { least: u64::try_from(least).ok()?, most: u64::try_from(most).ok()? })
     }
 }
 

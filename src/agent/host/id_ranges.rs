@@ -35,17 +35,17 @@ const CONFIGURED_RANGE_SIZE: u32 = 1 << 16;
 /// The first user ID that does not fit in the header of a ustar archive.
 const USTAR_ID_LIMIT: u64 = 1 << 21;
 /// The zones from which ranges are picked, in order of preference.
-const ZONES: [Range<u32>; 3] = [65_536..98_304, 786_432..999_424, 0x7000_0000..0x8000_0000];
+const ID_ZONES: [Range<u32>; 3] = [65_536..98_304, 786_432..999_424, 0x7000_0000..0x8000_0000];
 /// The zone to use if IDs above 65,535 are not mapped. It lies near the top of the range that useradd assigns to
 /// regular users.
-const LOW_ZONE: Range<u32> = 45_056..57_344;
+const LOW_ID_ZONE: Range<u32> = 45_056..57_344;
 
 /// The kubelet's directory of pods. Each pod's ID mappings are in a file in its subdirectory.
 const KUBELET_PODS_DIR: &str = "/var/lib/kubelet/pods";
 /// The prefix of the `kubelet` user's line in /etc/subuid. If that line exists, pods get their IDs only from its range.
 const KUBELET_SUBUID_PREFIX: &str = "kubelet:";
 /// The IDs that a Kubernetes node may eventually assign to pods. The range covers more pods than any node runs.
-const POD_ID_RANGE: Range<u64> = 65_536..ZONES[2].start as u64;
+const POD_ID_RANGE: Range<u64> = 65_536..ID_ZONES[2].start as u64;
 
 /// A contiguous range of user IDs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,7 +57,7 @@ pub(super) struct IdRange {
 }
 
 /// Returns the size of a range that starts at the `uids_from` setting.
-pub(super) fn configured() -> u32 {
+pub(super) fn configured_range_size() -> u32 {
     CONFIGURED_RANGE_SIZE
 }
 
@@ -95,9 +95,9 @@ impl IdSpace {
     /// Reads the current ID mappings and assignments of this host.
     pub(super) fn read_from_host() -> io::Result<Self> {
         let [users, groups] =
-            ["uid_map", "gid_map"].map(|map| read(format!("/proc/self/{map}")).map(|text| mapped(&text)));
-        let (mut taken, mut reserved) = (taken()?, Vec::new());
-        if let Some(pod_ranges) = taken_by_pods(Path::new(KUBELET_PODS_DIR))? {
+            ["uid_map", "gid_map"].map(|map| read(format!("/proc/self/{map}")).map(|text| parse_id_map(&text)));
+        let (mut taken, mut reserved) = (assigned_ids()?, Vec::new());
+        if let Some(pod_ranges) = ids_assigned_to_pods(Path::new(KUBELET_PODS_DIR))? {
             taken.extend(pod_ranges);
             reserved.extend(
                 (!read("/etc/subuid")?.lines().any(|line| line.starts_with(KUBELET_SUBUID_PREFIX)))
@@ -110,12 +110,12 @@ impl IdSpace {
     /// Returns `true` if all IDs in the range exist and none is assigned.
     pub(super) fn is_free(&self, range: &Range<u64>) -> bool {
         let exists = self.mapped.iter().any(|mapped| mapped.start <= range.start && range.end <= mapped.end);
-        exists && range.start > 0 && self.taken.iter().all(|taken| disjoint(taken, range))
+        exists && range.start > 0 && self.taken.iter().all(|taken| are_disjoint(taken, range))
     }
 
     /// Returns `true` if no other software is expected to assign IDs in the range.
     pub(super) fn is_unreserved(&self, range: &Range<u64>) -> bool {
-        self.reserved.iter().all(|reserved| disjoint(reserved, range))
+        self.reserved.iter().all(|reserved| are_disjoint(reserved, range))
     }
 
     /// Returns the candidate ranges in order of preference.
@@ -124,8 +124,8 @@ impl IdSpace {
     /// rarely collide.
     pub(super) fn candidate_ranges(&self, instance: &str) -> impl Iterator<Item = IdRange> {
         let hash = hash(instance);
-        let large = self.mapped.iter().any(|mapped| mapped.end >= u64::from(ZONES[0].start + AUTOMATIC_RANGE_SIZE));
-        let zones = if large { ZONES.to_vec() } else { vec![LOW_ZONE] };
+        let large = self.mapped.iter().any(|mapped| mapped.end >= u64::from(ID_ZONES[0].start + AUTOMATIC_RANGE_SIZE));
+        let zones = if large { ID_ZONES.to_vec() } else { vec![LOW_ID_ZONE] };
         zones.into_iter().flat_map(move |zone| {
             let ranges = (zone.end - zone.start) / AUTOMATIC_RANGE_SIZE;
             (0..ranges).map(move |next| IdRange {
@@ -142,7 +142,7 @@ pub(super) fn hash(text: &str) -> u32 {
     u32::from_le_bytes(hash.as_bytes()[..4].try_into().expect("four bytes"))
 }
 
-pub(super) fn disjoint(one: &Range<u64>, other: &Range<u64>) -> bool {
+pub(super) fn are_disjoint(one: &Range<u64>, other: &Range<u64>) -> bool {
     one.end <= other.start || other.end <= one.start
 }
 
@@ -154,7 +154,7 @@ fn read(path: impl AsRef<Path>) -> io::Result<String> {
 }
 
 /// Parses a `uid_map` or `gid_map`, whose lines are `inside outside count`. An empty map means that all IDs exist.
-fn mapped(map: &str) -> Vec<Range<u64>> {
+fn parse_id_map(map: &str) -> Vec<Range<u64>> {
     let line = |line: &str| {
         let mut fields = line.split_whitespace().map(|field| field.parse::<u64>().ok());
         let (inside, _, count) = (fields.next()??, fields.next()??, fields.next()??);
@@ -183,7 +183,7 @@ fn intersection(ones: &[Range<u64>], others: &[Range<u64>]) -> Vec<Range<u64>> {
 }
 
 /// Returns the IDs that are assigned in /etc/passwd, /etc/group, /etc/subuid and /etc/subgid.
-fn taken() -> io::Result<Vec<Range<u64>>> {
+fn assigned_ids() -> io::Result<Vec<Range<u64>>> {
     let files: [(&str, &[usize], Option<usize>); 4] = [
         ("/etc/passwd", &[2, 3], None),
         ("/etc/group", &[2], None),
@@ -198,7 +198,7 @@ fn taken() -> io::Result<Vec<Range<u64>>> {
 }
 
 /// Returns the IDs assigned to pods, or `None` if the host is not a Kubernetes node.
-fn taken_by_pods(pods: &Path) -> io::Result<Option<Vec<Range<u64>>>> {
+fn ids_assigned_to_pods(pods: &Path) -> io::Result<Option<Vec<Range<u64>>>> {
     let pods = match fs::read_dir(pods) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         pods => pods?,
@@ -245,13 +245,13 @@ fn parse_id_ranges(text: &str, fields: &[usize], count: Option<usize>) -> Vec<Ra
 #[cfg(test)]
 impl IdSpace {
     /// Returns an ID space in which every ID exists and only `taken` is assigned.
-    pub(super) fn without(taken: &[Range<u64>]) -> Self {
-        Self { mapped: mapped(""), taken: taken.to_vec(), reserved: Vec::new() }
+    pub(super) fn with_assigned(taken: &[Range<u64>]) -> Self {
+        Self { mapped: parse_id_map(""), taken: taken.to_vec(), reserved: Vec::new() }
     }
 
-    /// Returns an ID space like [`Self::without`], on a Kubernetes node.
+    /// Returns an ID space like [`Self::with_assigned`], on a Kubernetes node.
     pub(super) fn on_kubernetes_node(taken: &[Range<u64>]) -> Self {
-        Self { reserved: vec![POD_ID_RANGE], ..Self::without(taken) }
+        Self { reserved: vec![POD_ID_RANGE], ..Self::with_assigned(taken) }
     }
 }
 
@@ -260,7 +260,7 @@ mod tests {
     use super::*;
 
     fn host(map: &str, subuid: &str) -> IdSpace {
-        IdSpace { mapped: mapped(map), taken: parse_id_ranges(subuid, &[1], Some(2)), reserved: Vec::new() }
+        IdSpace { mapped: parse_id_map(map), taken: parse_id_ranges(subuid, &[1], Some(2)), reserved: Vec::new() }
     }
 
     fn first_free(id_space: &IdSpace, instance: &str) -> IdRange {
@@ -286,25 +286,25 @@ mod tests {
         // The maps of a pod with `hostUsers: false` and of rootless Podman.
         for map in ["0 2147483648 65536\n", "0 1000 1\n1 100000 65536\n"] {
             let span = first_free(&host(map, ""), "one");
-            assert!(LOW_ZONE.contains(&span.first) && span.range().end <= 65_536, "{span:?} in {map:?}");
+            assert!(LOW_ID_ZONE.contains(&span.first) && span.range().end <= 65_536, "{span:?} in {map:?}");
         }
         let alone = host("0 1000 1\n", "");
         assert!(alone.candidate_ranges("one").all(|span| !alone.is_free(&span.range())), "there is no user but root");
-        assert_eq!(intersection(&mapped("0 0 100\n"), &mapped("50 0 100\n")), vec![50..100]);
+        assert_eq!(intersection(&parse_id_map("0 0 100\n"), &parse_id_map("50 0 100\n")), vec![50..100]);
     }
 
     #[test]
     fn reads_pod_ids_from_the_kubelet_directory() {
         let node = tempfile::tempdir().unwrap();
         let pods = node.path().join("pods");
-        assert_eq!(taken_by_pods(&pods).unwrap(), None, "no node");
+        assert_eq!(ids_assigned_to_pods(&pods).unwrap(), None, "no node");
         for pod in ["own", "of-the-host", "half-written"] {
             fs::create_dir_all(pods.join(pod)).unwrap();
         }
         let ids = r#"[{"hostId":131072,"containerId":0,"length":65536}]"#;
         fs::write(pods.join("own/userns"), format!(r#"{{"uidMappings":{ids},"gidMappings":{ids}}}"#)).unwrap();
         fs::write(pods.join("half-written/userns"), r#"{"uidMap"#).unwrap();
-        assert_eq!(taken_by_pods(&pods).unwrap(), Some(vec![131_072..196_608; 2]));
+        assert_eq!(ids_assigned_to_pods(&pods).unwrap(), Some(vec![131_072..196_608; 2]));
     }
 
     #[test]

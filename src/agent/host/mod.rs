@@ -53,8 +53,8 @@ mod user_ids;
 
 use archive::Archive;
 use capability::{Capabilities, Switches};
-use covers::locked;
-use detection::Detection;
+use covers::lock_ignoring_poison;
+use detection::DetectedCapabilities;
 
 pub use distance::Distance;
 pub(crate) use short_paths::ShortPaths;
@@ -64,7 +64,7 @@ pub const MARK: &str = "REMUDA_LEASE_MARK";
 
 /// The name of the file in a job's working directory in which the job can declare its worker unfit (see
 /// `cleanup::marker`).
-pub(crate) const OUTCOME: &CStr = c".remuda-outcome";
+pub(crate) const OUTCOME_FILE: &CStr = c".remuda-outcome";
 
 /// The subdirectories that the agent creates in each worker's directory.
 const WORKER_SUBDIRECTORIES: [&str; 4] = ["leases", "tmp", "aside", "kept"];
@@ -75,9 +75,9 @@ pub struct Host {
     state: PathBuf,
     switches: Switches,
     /// The capabilities detected at startup.
-    detection: Detection,
+    detection: DetectedCapabilities,
     /// The capabilities detected later, if a temporary error made the detection at startup inconclusive.
-    later_detection: OnceLock<Detection>,
+    later_detection: OnceLock<DetectedCapabilities>,
     launcher: Launcher,
     record: HostRecord,
     /// A descriptor of the state directory. It still refers to the original directory if something is mounted over its
@@ -116,16 +116,16 @@ impl Host {
         let fresh = || HostRecord { instance: uuid::Uuid::new_v4().simple().to_string(), groups: None };
         let mut record = before.clone().unwrap_or_else(fresh);
         let preferred = record.groups.as_deref().and_then(Path::parent);
-        let detection = Detection::detect_host(&state, &record.instance, preferred, switches, &launcher)?;
+        let detection = DetectedCapabilities::detect_host(&state, &record.instance, preferred, switches, &launcher)?;
         if let Some(base) = &detection.capabilities.cgroup {
             let groups = base.join(format!("remuda-{}", record.instance));
             fs::create_dir_all(&groups)?;
-            cgroup::account_memory_below(&groups);
+            cgroup::enable_memory_accounting_below(&groups);
             record.groups = Some(groups);
         }
         let cgroup_dir = record.groups.as_deref().filter(|_| detection.capabilities.cgroup.is_some());
         let mut memory_groups = None;
-        if switches.job_defaults().memory.is_some() && !cgroup_dir.is_some_and(cgroup::limits_memory) {
+        if switches.job_defaults().memory.is_some() && !cgroup_dir.is_some_and(cgroup::supports_memory_limits) {
             let own = memory_limit::own_v1_group().filter(|_| detection.capabilities.root);
             let message =
                 "job_memory_bytes needs cgroups with the memory controller, which requires systemd 254 or later";
@@ -137,7 +137,7 @@ impl Host {
         if before.as_ref() != Some(&record) {
             record::write(&file, &record)?;
         }
-        let state_fd = covers::open(&state)?;
+        let state_fd = covers::open_directory(&state)?;
         let operator_mounts = Mutex::new(record::read(&state.join("mounted.json"))?.unwrap_or_default());
         let served_workers = Mutex::default();
         let host = Self {
@@ -171,23 +171,23 @@ impl Host {
     /// Returns the paths of `worker`, given as `pools/{pool}/workers/{worker}`, and creates its directories if they are
     /// missing.
     pub fn roots(self: &Arc<Self>, worker: &str) -> io::Result<Roots> {
-        let roots = self.roots_of(worker.into())?;
-        if locked(&self.served_workers).insert(Arc::clone(&roots.worker)) {
+        let roots = self.roots_for_worker(worker.into())?;
+        if lock_ignoring_poison(&self.served_workers).insert(Arc::clone(&roots.worker)) {
             self.record_operator_mounts(&roots.folder())?;
         }
-        roots.make()?;
+        roots.create_directories()?;
         Ok(roots)
     }
 
     /// Like [`Self::roots`], but for the agent's internal work that needs a worker's directories. It is not listed by
-    /// [`Self::others`].
+    /// [`Self::other_workers`].
     pub(crate) fn unlisted_roots(self: &Arc<Self>, worker: &str) -> io::Result<Roots> {
-        let roots = self.roots_of(worker.into())?;
-        roots.make()?;
+        let roots = self.roots_for_worker(worker.into())?;
+        roots.create_directories()?;
         Ok(roots)
     }
 
-    fn roots_of(self: &Arc<Self>, worker: Arc<str>) -> io::Result<Roots> {
+    fn roots_for_worker(self: &Arc<Self>, worker: Arc<str>) -> io::Result<Roots> {
         let uid = self.uid_for_worker(&worker)?;
         let name = directory_name(&worker).into();
         Ok(Roots { host: Arc::clone(self), worker, name, uid })
@@ -197,10 +197,10 @@ impl Host {
     ///
     /// Fails if the user ID of any of them cannot be read. Omitting that worker could let another worker's cleaning
     /// empty its directories.
-    pub(crate) fn others(self: &Arc<Self>, worker: &str) -> io::Result<Vec<Roots>> {
-        let served_workers = locked(&self.served_workers);
+    pub(crate) fn other_workers(self: &Arc<Self>, worker: &str) -> io::Result<Vec<Roots>> {
+        let served_workers = lock_ignoring_poison(&self.served_workers);
         let others = served_workers.iter().filter(|other| &***other != worker);
-        others.map(|other| self.roots_of(Arc::clone(other))).collect()
+        others.map(|other| self.roots_for_worker(Arc::clone(other))).collect()
     }
 
     /// Removes the agent's empty cgroups at shutdown, ignoring errors.
@@ -237,7 +237,7 @@ impl Host {
 
     /// Returns `true` if jobs are prevented from gaining privileges. They are unless the operator has disabled
     /// `own-uid`.
-    pub(crate) fn closes_privileges(&self) -> bool {
+    pub(crate) fn restricts_privileges(&self) -> bool {
         self.switches.allows("own-uid")
     }
 
@@ -289,9 +289,9 @@ impl Roots {
 
     /// Returns the environment variables that describe the worker to hooks and probes: its name, user ID, labels and
     /// annotations.
-    pub(crate) fn variables(&self) -> BTreeMap<String, String> {
+    pub(crate) fn worker_variables(&self) -> BTreeMap<String, String> {
         let uid = self.uid.unwrap_or_else(|| rustix::process::getuid().as_raw());
-        let mut variables = self.host.job_defaults().about(&self.worker);
+        let mut variables = self.host.job_defaults().metadata_variables(&self.worker);
         variables.insert("REMUDA_WORKER".to_owned(), self.worker.to_string());
         variables.insert("REMUDA_UID".to_owned(), uid.to_string());
         variables
@@ -373,7 +373,7 @@ impl Roots {
     }
 
     /// Returns the prefix that the [`MARK`] environment entries of all this agent's workers share.
-    pub(crate) fn mark_of_any(&self) -> Vec<u8> {
+    pub(crate) fn agent_mark_prefix(&self) -> Vec<u8> {
         format!("{MARK}={}/", self.host.record.instance).into_bytes()
     }
 
@@ -464,7 +464,7 @@ impl LeasePaths {
 
 /// Returns the path of the file in which a job with this working directory can declare its worker unfit.
 pub(crate) fn outcome_file(work: &Path) -> PathBuf {
-    work.join(OUTCOME.to_str().expect("the name is ASCII"))
+    work.join(OUTCOME_FILE.to_str().expect("the name is ASCII"))
 }
 
 /// Converts `pools/{pool}/workers/{worker}` to the file name `pool.worker`, percent-encoding any unsafe bytes.

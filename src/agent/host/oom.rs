@@ -93,7 +93,7 @@ impl OomRecord {
     }
 
     /// Marks the kills up to this host count as not the worker's, so that they are not looked up in the kernel log.
-    fn pass_over(&mut self, host: u64) {
+    fn skip_kills_up_to(&mut self, host: u64) {
         self.looked.0 = self.looked.0.max(host);
     }
 
@@ -129,7 +129,7 @@ impl OomRecord {
     }
 
     /// Returns the kills not yet accepted, given the host's current count.
-    fn since(&self, host: Option<u64>) -> OomKills {
+    fn unaccepted_kills(&self, host: Option<u64>) -> OomKills {
         let worker = Some(self.jobs.values().sum());
         OomKills { host: host.map(|count| count.saturating_sub(self.host)), worker }
     }
@@ -146,7 +146,7 @@ impl OomRecord {
 
     /// Treats the last reported receipt as accepted if `passed`, the highest token at which the worker was available or
     /// leased, is at least its token.
-    fn settle(&mut self, passed: u64) {
+    fn accept_if_passed(&mut self, passed: u64) {
         if let Some((run, host)) = self.reported.take().filter(|(run, _)| *run <= passed) {
             self.accept(run, OomKills { host: Some(host), worker: None });
         }
@@ -170,37 +170,37 @@ impl OomRecord {
 /// which the worker is known to have been available or leased.
 pub fn begin(roots: &Roots, resumed: bool, passed: u64) -> io::Result<()> {
     let _guard = RECORD_LOCK.lock();
-    let (before, groups) = (read(roots)?, roots.groups()?);
+    let (before, groups) = (read_record(roots)?, roots.groups()?);
     let mut oom_record = before.clone();
-    oom_record.settle(passed);
+    oom_record.accept_if_passed(passed);
     let found = groups.iter().filter_map(|(epoch, group)| Some((*epoch, cgroup_kill_count(group.path())?)));
-    let mut host = host_count()?;
+    let mut host = host_kill_count()?;
     if host.is_some_and(|host| oom_record.has_unattributed_kills(host)) && !cgroups_count_kills(roots) {
         let epoch = roots.epochs()?.last().copied().unwrap_or(oom_record.run);
-        let snapshot = count_with_log();
+        let snapshot = read_kill_count_and_log();
         host = snapshot.as_ref().map_or(host, |(host, _)| Some(*host));
         oom_record.attribute_from_log(epoch, snapshot, belongs_to_worker(roots));
     }
     oom_record.record_cgroup_kills(found, host, resumed);
-    write(roots, &before, &oom_record)
+    write_record(roots, &before, &oom_record)
 }
 
 /// Excludes all earlier kills from attribution to the job that is about to start. By the time it ends, the kernel log
 /// may no longer list them.
-pub(crate) fn pass_over(roots: &Roots) -> io::Result<()> {
+pub(crate) fn skip_earlier_kills(roots: &Roots) -> io::Result<()> {
     let _guard = RECORD_LOCK.lock();
-    let before = read(roots)?;
+    let before = read_record(roots)?;
     let mut oom_record = before.clone();
-    oom_record.pass_over(host_count()?.unwrap_or(0));
-    write(roots, &before, &oom_record)
+    oom_record.skip_kills_up_to(host_kill_count()?.unwrap_or(0));
+    write_record(roots, &before, &oom_record)
 }
 
 /// Returns a predicate that tells whether a killed process belonged to the worker's jobs. Jobs that run as the agent's
 /// user are recognized by being in its cgroup.
 fn belongs_to_worker(roots: &Roots) -> impl Fn(&OomKill) -> Option<bool> {
-    let (own, me, group) = (roots.uid(), rustix::process::geteuid().as_raw(), oom_log::own_group());
+    let (own, me, group) = (roots.uid(), rustix::process::geteuid().as_raw(), oom_log::own_cgroup());
     let group = group.unwrap_or_default();
-    let in_roots = roots.recorded_root_ids().map_or(0..0, |first| first..first + crate::sandbox::root::IDS);
+    let in_roots = roots.recorded_root_ids().map_or(0..0, |first| first..first + crate::sandbox::root::ID_COUNT);
     move |killed| match (own, killed.uid?) {
         (Some(own), uid) => Some(uid == own || in_roots.contains(&uid)),
         (None, uid) if uid != me => Some(false),
@@ -209,10 +209,10 @@ fn belongs_to_worker(roots: &Roots) -> impl Fn(&OomKill) -> Option<bool> {
 }
 
 /// Returns the host's kill count together with a matching snapshot of the kernel log.
-fn count_with_log() -> io::Result<(u64, Vec<OomKill>)> {
+fn read_kill_count_and_log() -> io::Result<(u64, Vec<OomKill>)> {
     for _ in 0..MAX_READ_ATTEMPTS {
-        let (host, log) = (host_count()?, oom_log::all(Path::new(oom_log::KERNEL_LOG))?);
-        if let Some(count) = host.filter(|_| host_count().is_ok_and(|now| now == host)) {
+        let (host, log) = (host_kill_count()?, oom_log::read_oom_kills(Path::new(oom_log::KERNEL_LOG_PATH))?);
+        if let Some(count) = host.filter(|_| host_kill_count().is_ok_and(|now| now == host)) {
             return Ok((count, log));
         }
     }
@@ -226,8 +226,8 @@ fn cgroups_count_kills(roots: &Roots) -> bool {
 /// Returns the kills since the worker's last accepted receipt.
 pub fn kills(roots: &Roots) -> io::Result<OomKills> {
     let _guard = RECORD_LOCK.lock();
-    let oom_record = read(roots)?;
-    let kills = oom_record.since(host_count()?);
+    let oom_record = read_record(roots)?;
+    let kills = oom_record.unaccepted_kills(host_kill_count()?);
     let counted =
         cgroups_count_kills(roots) || (kills.host.is_some() && !oom_record.log_missed && !oom_record.overwritten);
     Ok(OomKills { worker: kills.worker.filter(|_| counted), ..kills })
@@ -239,8 +239,8 @@ pub fn report(roots: &Roots, run: u64, kills: OomKills) -> io::Result<()> {
         return Ok(());
     }
     let _guard = RECORD_LOCK.lock();
-    let before = read(roots)?;
-    write(roots, &before, &OomRecord { reported: Some((run, kills.host.unwrap_or(0))), ..before.clone() })
+    let before = read_record(roots)?;
+    write_record(roots, &before, &OomRecord { reported: Some((run, kills.host.unwrap_or(0))), ..before.clone() })
 }
 
 /// Records that a receipt with these kills was accepted, so that they are not reported again.
@@ -249,21 +249,21 @@ pub fn accept(roots: &Roots, run: u64, kills: OomKills) -> io::Result<()> {
         return Ok(());
     }
     let _guard = RECORD_LOCK.lock();
-    let before = read(roots)?;
+    let before = read_record(roots)?;
     let mut oom_record = before.clone();
     oom_record.accept(run, kills);
-    write(roots, &before, &oom_record)
+    write_record(roots, &before, &oom_record)
 }
 
 /// Reads the worker's record for the current boot. If there is none, creates one that starts at the host's current
 /// count.
-fn read(roots: &Roots) -> io::Result<OomRecord> {
+fn read_record(roots: &Roots) -> io::Result<OomRecord> {
     let boot_id = process::boot_id()?;
-    let path = path(roots)?;
+    let path = record_path(roots)?;
     match record::read::<OomRecord>(&path)? {
         Some(oom_record) => Ok(oom_record.for_boot(boot_id)),
         None => {
-            let host = host_count()?.unwrap_or(0);
+            let host = host_kill_count()?.unwrap_or(0);
             let oom_record = OomRecord { boot_id, host, looked: (host, 0), ..OomRecord::default() };
             fs::create_dir_all(path.parent().unwrap_or(&path))?;
             // The record matters little after a reboot, so it does not need to survive a power failure.
@@ -274,24 +274,24 @@ fn read(roots: &Roots) -> io::Result<OomRecord> {
 }
 
 /// Returns the path of the worker's record. It is outside the worker's directory, so that cleaning does not remove it.
-fn path(roots: &Roots) -> io::Result<PathBuf> {
+fn record_path(roots: &Roots) -> io::Result<PathBuf> {
     let directory = roots.folder();
     let name = directory.file_name().ok_or(io::ErrorKind::NotFound)?;
     Ok(roots.host().state().join("oom").join(name).with_added_extension("json"))
 }
 
-fn write(roots: &Roots, before: &OomRecord, oom_record: &OomRecord) -> io::Result<()> {
-    if oom_record == before { Ok(()) } else { record::write_unsynced(&path(roots)?, oom_record) }
+fn write_record(roots: &Roots, before: &OomRecord, oom_record: &OomRecord) -> io::Result<()> {
+    if oom_record == before { Ok(()) } else { record::write_unsynced(&record_path(roots)?, oom_record) }
 }
 
 /// Returns the host's kill count since boot, or `None` if the kernel does not count kills.
-fn host_count() -> io::Result<Option<u64>> {
-    Ok(parse_counter(&kernel::text("/proc/vmstat")?, "oom_kill"))
+fn host_kill_count() -> io::Result<Option<u64>> {
+    Ok(parse_counter(&kernel::read_text("/proc/vmstat")?, "oom_kill"))
 }
 
 /// Returns the kill count of a cgroup and its descendants.
 fn cgroup_kill_count(group: &Path) -> Option<u64> {
-    parse_counter(&kernel::text(group.join("memory.events")).ok()?, "oom_kill")
+    parse_counter(&kernel::read_text(group.join("memory.events")).ok()?, "oom_kill")
 }
 
 fn cgroup_parent(roots: &Roots) -> Option<PathBuf> {
@@ -299,7 +299,7 @@ fn cgroup_parent(roots: &Roots) -> Option<PathBuf> {
 }
 
 fn has_memory_controller(groups: &Path) -> bool {
-    let enabled = kernel::text(groups.join("cgroup.subtree_control"));
+    let enabled = kernel::read_text(groups.join("cgroup.subtree_control"));
     enabled.is_ok_and(|enabled| enabled.split_whitespace().any(|controller| controller == "memory"))
 }
 
@@ -311,7 +311,7 @@ fn parse_counter(text: &str, key: &str) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::trial::Bench;
+    use crate::host::trial::TestHost;
     use crate::os::cgroup;
 
     #[test]
@@ -321,7 +321,7 @@ mod tests {
         let group = tempfile::tempdir().unwrap();
         assert_eq!((cgroup_kill_count(group.path()), has_memory_controller(group.path())), (None, false));
         fs::write(group.path().join("memory.events"), "low 0\nmax 4\noom 2\noom_kill 2\noom_group_kill 0\n").unwrap();
-        cgroup::account_memory_in(group.path());
+        cgroup::enable_memory_accounting(group.path());
         fs::write(group.path().join("cgroup.subtree_control"), "pids memory").unwrap();
         assert_eq!((cgroup_kill_count(group.path()), has_memory_controller(group.path())), (Some(2), true));
     }
@@ -331,22 +331,22 @@ mod tests {
         let mut oom_record = OomRecord { boot_id: "a".to_owned(), host: 10, ..OomRecord::default() };
         let kills = |host, worker| OomKills { host: Some(host), worker: Some(worker) };
         oom_record.record_cgroup_kills([(7, 0), (8, 3)].into_iter(), Some(12), false);
-        assert_eq!(oom_record.since(Some(12)), kills(2, 3));
+        assert_eq!(oom_record.unaccepted_kills(Some(12)), kills(2, 3));
         // The cgroup is gone and the run is retried. No kill may be lost or counted twice.
         oom_record.record_cgroup_kills([].into_iter(), Some(13), false);
         oom_record.record_cgroup_kills([(8, 3)].into_iter(), Some(13), false);
-        assert_eq!(oom_record.since(Some(13)), kills(3, 3));
+        assert_eq!(oom_record.unaccepted_kills(Some(13)), kills(3, 3));
         for again in ["accepted", "the same answer again"] {
             oom_record.accept(9, kills(2, 3));
-            assert_eq!(oom_record.since(Some(13)), kills(1, 0), "{again}: what was killed after the receipt counts");
+            assert_eq!(oom_record.unaccepted_kills(Some(13)), kills(1, 0), "{again}: what was killed after the receipt counts");
         }
         oom_record.record_cgroup_kills([(10, 1)].into_iter(), Some(13), false);
         let rebooted = oom_record.clone().for_boot("b".to_owned());
-        assert_eq!(rebooted.since(Some(4)), kills(4, 1), "the host counts from zero");
+        assert_eq!(rebooted.unaccepted_kills(Some(4)), kills(4, 1), "the host counts from zero");
         assert_eq!(oom_record.clone().for_boot("a".to_owned()), oom_record);
         oom_record.record_cgroup_kills([(11, 5)].into_iter(), Some(13), true);
-        assert_eq!(oom_record.since(Some(13)), kills(0, 0), "an operator has looked at it");
-        assert_eq!(oom_record.since(None).host, None, "a kernel that does not count");
+        assert_eq!(oom_record.unaccepted_kills(Some(13)), kills(0, 0), "an operator has looked at it");
+        assert_eq!(oom_record.unaccepted_kills(None).host, None, "a kernel that does not count");
     }
 
     #[test]
@@ -355,9 +355,9 @@ mod tests {
         let sent = OomRecord { boot_id: "a".to_owned(), host: 10, jobs, reported, ..OomRecord::default() };
         let after = |mut oom_record: OomRecord, passed: &[u64], host| {
             for passed in passed {
-                oom_record.settle(*passed);
+                oom_record.accept_if_passed(*passed);
             }
-            let kills = oom_record.since(Some(host));
+            let kills = oom_record.unaccepted_kills(Some(host));
             (kills.host.unwrap(), kills.worker.unwrap())
         };
         assert_eq!(after(sent.clone(), &[8], 13), (3, 1), "the lease before it shows nothing");
@@ -384,20 +384,20 @@ mod tests {
         assert!(!oom_record.has_unattributed_kills(3) && oom_record.has_unattributed_kills(6));
         oom_record.attribute_from_log(20, Ok((6, log.clone())), ours);
         assert_eq!(
-            oom_record.since(Some(6)),
+            oom_record.unaccepted_kills(Some(6)),
             OomKills { host: Some(3), worker: Some(2) },
             "the oldest is not of the three"
         );
         assert!(!oom_record.has_unattributed_kills(6), "asked once");
         oom_record.attribute_from_log(20, Ok((7, [&log[..], &[killed(12, 0)]].concat())), ours);
-        assert_eq!(oom_record.since(Some(7)).worker, Some(2), "nothing counts twice");
+        assert_eq!(oom_record.unaccepted_kills(Some(7)).worker, Some(2), "nothing counts twice");
         oom_record.attribute_from_log(21, Err(io::ErrorKind::PermissionDenied.into()), ours);
         assert!(
             oom_record.log_missed && !oom_record.overwritten && oom_record.has_unattributed_kills(9),
             "to be asked again"
         );
         oom_record.accept(21, OomKills { host: Some(6), worker: None });
-        assert!(!oom_record.log_missed && oom_record.since(Some(9)) == OomKills { host: Some(0), worker: Some(0) });
+        assert!(!oom_record.log_missed && oom_record.unaccepted_kills(Some(9)) == OomKills { host: Some(0), worker: Some(0) });
     }
 
     #[test]
@@ -417,15 +417,15 @@ mod tests {
     #[test]
     fn kills_before_a_job_are_not_looked_up_in_the_log() {
         let mut oom_record = OomRecord::default();
-        oom_record.pass_over(5);
+        oom_record.skip_kills_up_to(5);
         assert!(!oom_record.has_unattributed_kills(5));
         oom_record.attribute_from_log(20, Ok((6, vec![killed(9, 7)])), ours);
-        assert!(!oom_record.overwritten && oom_record.since(Some(6)).worker == Some(1), "{oom_record:?}");
+        assert!(!oom_record.overwritten && oom_record.unaccepted_kills(Some(6)).worker == Some(1), "{oom_record:?}");
     }
 
     #[test]
     fn record_survives_cleaning_and_is_rewritten_only_for_kills() {
-        let bench = Bench::without(&["cgroup"]);
+        let bench = TestHost::without(&["cgroup"]);
         let roots = &bench.roots;
         begin(roots, false, 0).unwrap();
         assert_eq!(
@@ -433,7 +433,7 @@ mod tests {
             OomKills { host: Some(0), worker: Some(0) },
             "a new worker begins with what there is"
         );
-        let file = path(roots).unwrap();
+        let file = record_path(roots).unwrap();
         assert!(!file.starts_with(roots.folder()), "cleaning empties that");
         let written = || fs::metadata(&file).unwrap().modified().unwrap();
         let first = written();
@@ -441,9 +441,9 @@ mod tests {
         accept(roots, 3, OomKills { host: Some(0), worker: None }).unwrap();
         assert_eq!(written(), first);
         // Test only the worker's count, because the test cannot raise the kernel's count for the host.
-        let oom_record = read(roots).unwrap();
+        let oom_record = read_record(roots).unwrap();
         record::write_unsynced(&file, &OomRecord { jobs: BTreeMap::from([(7, 1)]), ..oom_record.clone() }).unwrap();
         accept(roots, 8, OomKills { host: Some(0), worker: Some(1) }).unwrap();
-        assert_eq!(read(roots).unwrap(), OomRecord { run: 8, ..oom_record });
+        assert_eq!(read_record(roots).unwrap(), OomRecord { run: 8, ..oom_record });
     }
 }

@@ -22,7 +22,7 @@ use rustix::fs::OFlags;
 use rustix::io::Errno;
 
 /// The device from which the kernel log is read, one record per read.
-pub(super) const KERNEL_LOG: &str = "/dev/kmsg";
+pub(super) const KERNEL_LOG_PATH: &str = "/dev/kmsg";
 
 mod limits {
     /// The maximum size of a kernel log record, in bytes.
@@ -52,7 +52,7 @@ enum OomRecordLine {
 }
 
 /// Returns all kills that are still in the kernel log, oldest first.
-pub(super) fn all(log: &Path) -> io::Result<Vec<OomKill>> {
+pub(super) fn read_oom_kills(log: &Path) -> io::Result<Vec<OomKill>> {
     let mut log = File::options().read(true).custom_flags(OFlags::NONBLOCK.bits().cast_signed()).open(log)?;
     let (mut lines, mut record) = (Vec::new(), vec![0; limits::MAX_RECORD_BYTES]);
     for _ in 0..limits::MAX_RECORDS {
@@ -66,11 +66,11 @@ pub(super) fn all(log: &Path) -> io::Result<Vec<OomKill>> {
             Err(error) => return Err(error),
         }
     }
-    Ok(kills(lines))
+    Ok(combine_kill_records(lines))
 }
 
 /// Combines each `Killed` record with the preceding `Chosen` record for the same process.
-fn kills(lines: Vec<OomRecordLine>) -> Vec<OomKill> {
+fn combine_kill_records(lines: Vec<OomRecordLine>) -> Vec<OomKill> {
     let (mut found, mut chosen) = (Vec::new(), None);
     for line in lines {
         match line {
@@ -108,8 +108,8 @@ fn parse(record: &str) -> Option<OomRecordLine> {
 }
 
 /// Returns this process's cgroup, as it would appear in the kernel log.
-pub(super) fn own_group() -> Option<String> {
-    let text = crate::os::kernel::text("/proc/self/cgroup").ok()?;
+pub(super) fn own_cgroup() -> Option<String> {
+    let text = crate::os::kernel::read_text("/proc/self/cgroup").ok()?;
     // Lines look like `4:memory:/group` for cgroup v1 and `0::/group` for v2.
     let groups: Vec<(&str, &str)> = text.lines().filter_map(|line| line.split_once(':')?.1.split_once(':')).collect();
     let with = |wanted: &str| groups.iter().find(|(names, _)| names.split(',').any(|name| name == wanted));
@@ -128,7 +128,7 @@ mod tests {
                           file-rss:0kB, shmem-rss:0kB, UID:70001 pgtables:44kB oom_score_adj:0\n";
 
     fn kills_in(records: &[&str]) -> Vec<OomKill> {
-        kills(records.iter().filter_map(|record| parse(record)).collect())
+        combine_kill_records(records.iter().filter_map(|record| parse(record)).collect())
     }
 
     #[test]
@@ -160,10 +160,10 @@ mod tests {
     #[test]
     fn a_log_that_cannot_be_read_is_an_error() {
         let directory = tempfile::tempdir().unwrap();
-        assert!(all(&directory.path().join("none")).is_err());
+        assert!(read_oom_kills(&directory.path().join("none")).is_err());
         // The real log returns one record per read, so the file holds only one.
         std::fs::write(directory.path().join("log"), KILLED).unwrap();
-        assert_eq!(all(&directory.path().join("log")).unwrap().len(), 1);
-        assert!(own_group().is_some_and(|group| group.starts_with('/')));
+        assert_eq!(read_oom_kills(&directory.path().join("log")).unwrap().len(), 1);
+        assert!(own_cgroup().is_some_and(|group| group.starts_with('/')));
     }
 }

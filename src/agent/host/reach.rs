@@ -24,7 +24,7 @@ const RECORD_FILE: &str = "reached";
 
 /// The parts of the host that jobs could modify, apart from their own directories.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) enum Reach {
+pub(crate) enum HostAccess {
     /// Jobs could not modify anything else.
     Nothing,
     /// Jobs could modify the host's files, except those that namespaces hide.
@@ -33,9 +33,9 @@ pub(crate) enum Reach {
     Everything,
 }
 
-impl Reach {
+impl HostAccess {
     /// Returns the reach that the worker's next job will have.
-    pub(crate) fn of_jobs(roots: &Roots) -> Self {
+    pub(crate) fn of_next_job(roots: &Roots) -> Self {
         match (roots.uid().is_some(), roots.host().capabilities().namespaces) {
             (true, true) => Self::Nothing,
             (false, true) => Self::Files,
@@ -48,39 +48,39 @@ impl Reach {
     /// With a dedicated user, the result is at least the reach of the current containment. Anything that such a user
     /// owns is a leftover, however old, so cleaning always searches for it where that is cheap.
     pub(crate) fn since_clean(roots: &Roots) -> io::Result<Self> {
-        let always = if roots.uid().is_some() { Self::of_jobs(roots) } else { Self::Nothing };
-        Ok(recorded(roots)?.max(always))
+        let always = if roots.uid().is_some() { Self::of_next_job(roots) } else { Self::Nothing };
+        Ok(recorded_access(roots)?.max(always))
     }
 }
 
 /// Returns the recorded reach of the jobs since the worker was last clean.
-pub(crate) fn recorded(roots: &Roots) -> io::Result<Reach> {
-    Ok(record::read(&path(roots))?.unwrap_or(Reach::Nothing))
+pub(crate) fn recorded_access(roots: &Roots) -> io::Result<HostAccess> {
+    Ok(record::read(&record_path(roots))?.unwrap_or(HostAccess::Nothing))
 }
 
 /// Returns `true` if a job that could modify the host has been recorded.
-pub(crate) fn is_noted(roots: &Roots) -> io::Result<bool> {
-    Ok(recorded(roots)? > Reach::Nothing)
+pub(crate) fn has_record(roots: &Roots) -> io::Result<bool> {
+    Ok(recorded_access(roots)? > HostAccess::Nothing)
 }
 
 /// Records the reach of a job that is about to start.
-pub(crate) fn note(roots: &Roots) -> io::Result<()> {
-    let reach = Reach::of_jobs(roots);
-    if reach > recorded(roots)? { record::write(&path(roots), &reach) } else { Ok(()) }
+pub(crate) fn record_job_access(roots: &Roots) -> io::Result<()> {
+    let reach = HostAccess::of_next_job(roots);
+    if reach > recorded_access(roots)? { record::write(&record_path(roots), &reach) } else { Ok(()) }
 }
 
 /// Clears the record after cleaning found no leftovers, if the plan searched everywhere that a job could have reached.
-pub(crate) fn forget(roots: &Roots, plan: &CleaningPlan) -> io::Result<()> {
+pub(crate) fn clear_record(roots: &Roots, plan: &CleaningPlan) -> io::Result<()> {
     let required_step = if roots.uid().is_some() { Kind::Temp } else { Kind::Baseline };
     if !plan.steps.iter().any(|step| step.kind() == required_step) {
         return Ok(());
     }
-    match fs::remove_file(path(roots)) {
+    match fs::remove_file(record_path(roots)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
 }
 
-fn path(roots: &Roots) -> PathBuf {
+fn record_path(roots: &Roots) -> PathBuf {
     roots.kept().join(RECORD_FILE)
 }

@@ -36,7 +36,7 @@ use crate::sandbox;
 const FIXED_PATHS_DIR: &str = "/run/remuda";
 
 /// The possible lengths of a link's name. The shortest one that does not collide with another worker's link is used.
-const TAG_LENGTHS: std::ops::RangeInclusive<usize> = 4..=64;
+const LINK_NAME_LENGTHS: std::ops::RangeInclusive<usize> = 4..=64;
 
 /// The paths at which a job sees its directories.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,7 +52,7 @@ pub(crate) struct ShortPaths {
 impl ShortPaths {
     /// Picks a path for each of the lease's directories: its first short path in `ends`, or its real path if it has
     /// none.
-    pub(crate) fn ending(ends: Vec<(PathBuf, PathBuf)>, lease: &LeasePaths) -> Self {
+    pub(crate) fn from_links(ends: Vec<(PathBuf, PathBuf)>, lease: &LeasePaths) -> Self {
         let path = |directory: PathBuf| {
             let end = ends.iter().find(|(_, real_path)| *real_path == directory);
             end.map_or(directory, |(end, _)| end.clone())
@@ -64,7 +64,7 @@ impl ShortPaths {
 
 impl LeasePaths {
     /// Returns the job's short paths, creating them if needed. Falls back to the real paths if that fails.
-    pub(crate) fn ways(&self) -> ShortPaths {
+    pub(crate) fn short_paths(&self) -> ShortPaths {
         static WARNED: Once = Once::new();
         let mut ends = Vec::new();
         if self.roots.can_use_fixed_paths() {
@@ -75,7 +75,7 @@ impl LeasePaths {
                 }),
             }
         }
-        match (self.link("l", "leases"), self.link("t", "tmp")) {
+        match (self.create_short_link("l", "leases"), self.create_short_link("t", "tmp")) {
             (Ok(leases), Ok(temporaries)) => {
                 let epoch = self.epoch.to_string();
                 let lease = leases.join(&epoch);
@@ -94,7 +94,7 @@ impl LeasePaths {
                 );
             }
         }
-        ShortPaths::ending(ends, self)
+        ShortPaths::from_links(ends, self)
     }
 
     fn fixed_paths(&self) -> io::Result<Vec<(PathBuf, PathBuf)>> {
@@ -113,7 +113,7 @@ impl LeasePaths {
 
     /// Returns a short symlink in the state directory's subdirectory `directory` that points to `part` of the worker's
     /// directory. Creates it if needed.
-    fn link(&self, directory: &str, part: &str) -> io::Result<PathBuf> {
+    fn create_short_link(&self, directory: &str, part: &str) -> io::Result<PathBuf> {
         let directory = self.roots.host.state.join(directory);
         let target = Path::new("../workers").join(&*self.roots.name).join(part);
         match fs::create_dir(&directory) {
@@ -121,10 +121,10 @@ impl LeasePaths {
             _ => {}
         }
         if self.roots.uid.is_some() {
-            sandbox::enterable(&directory)?;
+            sandbox::make_traversable(&directory)?;
         }
         let hash = blake3::hash(self.roots.name.as_bytes()).to_hex();
-        for length in TAG_LENGTHS {
+        for length in LINK_NAME_LENGTHS {
             let link = directory.join(&hash[..length]);
             match symlink(&target, &link) {
                 Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
@@ -150,14 +150,14 @@ impl Roots {
 
 #[cfg(test)]
 mod tests {
-    use crate::host::trial::Bench;
+    use crate::host::trial::TestHost;
 
     #[test]
     fn paths_are_short_regardless_of_pool_and_worker_names() {
-        let bench = Bench::plain(&[]);
+        let bench = TestHost::uncontained(&[]);
         let host = bench.roots.host();
         let name = |letter: &str| format!("pools/{0}/workers/{0}", letter.repeat(63));
-        let ways = ["a", "b"].map(|letter| host.roots(&name(letter)).unwrap().lease(u64::MAX).ways());
+        let ways = ["a", "b"].map(|letter| host.roots(&name(letter)).unwrap().lease(u64::MAX).short_paths());
         for ways in &ways {
             for path in [&ways.home, &ways.run, &ways.tmp] {
                 let length = path.as_os_str().len() - host.state().as_os_str().len();
@@ -166,14 +166,14 @@ mod tests {
         }
         assert_ne!(ways[0].home, ways[1].home);
         let again = host.roots(&name("a")).unwrap().lease(u64::MAX);
-        assert_eq!(again.ways(), ways[0]);
+        assert_eq!(again.short_paths(), ways[0]);
         std::fs::create_dir_all(again.home()).unwrap();
         assert_eq!(std::fs::canonicalize(&ways[0].home).unwrap(), again.home());
         // Simulate another user replacing the link.
         let taken = ways[0].home.ancestors().nth(2).unwrap();
         std::fs::remove_file(taken).unwrap();
         std::os::unix::fs::symlink("/", taken).unwrap();
-        let round = again.ways();
+        let round = again.short_paths();
         assert!(round.home != ways[0].home && std::fs::canonicalize(&round.home).unwrap() == again.home());
     }
 }

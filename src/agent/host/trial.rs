@@ -5,7 +5,7 @@
 //!
 //! # Invariants
 //!
-//! * When a [`Bench`] is dropped, the processes that its test started are killed and its cgroups are removed.
+//! * When a [`TestHost`] is dropped, the processes that its test started are killed and its cgroups are removed.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ use crate::supervisor::{ExecutionState, JobSpec};
 use crate::{cleanup, supervisor};
 
 /// The timeout for anything that a test waits for.
-pub(crate) const NEVER: Duration = Duration::from_secs(30);
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
 fn helper() {
@@ -47,14 +47,14 @@ pub(crate) fn copy_program(from: &str, to: &Path) {
 }
 
 /// A test fixture with one worker on a temporary host.
-pub(crate) struct Bench {
+pub(crate) struct TestHost {
     /// A directory outside the state directory, for files that cleaning must not touch.
     pub(crate) outside: PathBuf,
     pub(crate) roots: Roots,
     folder: Option<TempDir>,
 }
 
-impl Bench {
+impl TestHost {
     /// Creates a fixture with the named capabilities disabled.
     pub(crate) fn without(names: &[&str]) -> Self {
         Self::in_directory(tempfile::tempdir().unwrap(), names)
@@ -62,12 +62,12 @@ impl Bench {
 
     /// Creates a fixture without containment, so that jobs see the host's directories and process IDs. Used to test the
     /// cleanup of such jobs.
-    pub(crate) fn plain(names: &[&str]) -> Self {
+    pub(crate) fn uncontained(names: &[&str]) -> Self {
         Self::without(&[names, &["own-uid", "namespaces"]].concat())
     }
 
     /// Creates a fixture in a directory that every user can traverse.
-    pub(crate) fn in_open_folder(names: &[&str]) -> Self {
+    pub(crate) fn in_traversable_directory(names: &[&str]) -> Self {
         let directory = tempfile::tempdir().unwrap();
         fs::set_permissions(directory.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
         Self::in_directory(directory, names)
@@ -85,12 +85,12 @@ impl Bench {
     }
 
     /// Creates a fixture whose helpers start with signals ignored, as under `nohup`.
-    pub(crate) fn deaf(names: &[&str]) -> Self {
-        Self::started_after(r#"trap "" HUP INT TERM WINCH"#, names)
+    pub(crate) fn with_ignored_signals(names: &[&str]) -> Self {
+        Self::with_shell_prelude(r#"trap "" HUP INT TERM WINCH"#, names)
     }
 
     /// Creates a fixture whose helpers are started by a shell that first runs `line`.
-    pub(crate) fn started_after(line: &str, names: &[&str]) -> Self {
+    pub(crate) fn with_shell_prelude(line: &str, names: &[&str]) -> Self {
         let test = std::env::current_exe().unwrap().display().to_string();
         let exec = format!(r#"{line}; exec "$0" "$@""#);
         let launcher = Launcher::new("sh", [&["-c", &exec, &test][..], &HELPER_ARGS].concat());
@@ -98,15 +98,15 @@ impl Bench {
     }
 
     /// Creates a fixture with the job defaults from `config`, in a directory that every user can traverse.
-    pub(crate) fn giving(config: &AgentConfig, names: &[&str]) -> Self {
+    pub(crate) fn with_job_defaults(config: &AgentConfig, names: &[&str]) -> Self {
         let directory = tempfile::tempdir().unwrap();
         fs::set_permissions(directory.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
         let switches = Switches::without(names.iter().copied()).unwrap();
-        Self::launched_by(launcher(), directory, &switches.with_job_defaults(JobDefaults::of(config).unwrap()))
+        Self::launched_by(launcher(), directory, &switches.with_job_defaults(JobDefaults::from_config(config).unwrap()))
     }
 
     /// Creates a fixture whose state directory has been populated by `fill`, as if by an earlier release.
-    pub(crate) fn upgraded(place: &Path, names: &[&str], fill: impl FnOnce(&Path)) -> Self {
+    pub(crate) fn with_existing_state(place: &Path, names: &[&str], fill: impl FnOnce(&Path)) -> Self {
         let directory = tempfile::tempdir_in(place).unwrap();
         fs::set_permissions(directory.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
         fs::create_dir(directory.path().join("state")).unwrap();
@@ -127,7 +127,7 @@ impl Bench {
     }
 
     /// Reopens the host with the named capabilities disabled, as a restarted agent would, and returns the same worker.
-    pub(crate) fn again(&self, names: &[&str]) -> Roots {
+    pub(crate) fn reopen(&self, names: &[&str]) -> Roots {
         let switches = Switches::without(names.iter().copied()).unwrap();
         let host = Host::open(self.roots.host().state(), &switches, launcher()).unwrap();
         host.roots(self.roots.worker()).unwrap()
@@ -135,9 +135,9 @@ impl Bench {
 
     /// Returns two fixtures without containment, one without cgroups and one with. The second is omitted if the host
     /// has no cgroups, which is an error in CI.
-    pub(crate) fn with_and_without_groups() -> Vec<Self> {
-        let mut benches = vec![Self::plain(&["cgroup"])];
-        let grouped = Self::plain(&[]);
+    pub(crate) fn with_and_without_cgroups() -> Vec<Self> {
+        let mut benches = vec![Self::uncontained(&["cgroup"])];
+        let grouped = Self::uncontained(&[]);
         if grouped.roots.host().capabilities().cgroup.is_some() {
             benches.push(grouped);
         } else {
@@ -155,7 +155,7 @@ impl Bench {
     }
 }
 
-impl Drop for Bench {
+impl Drop for TestHost {
     fn drop(&mut self) {
         cleanup::end_all_in_a_test(&self.roots);
         self.roots.host().dissolve();
@@ -176,9 +176,9 @@ pub(crate) fn skip(why: &str) {
     eprintln!("skipped: {why}");
 }
 
-/// Waits until `holds` returns `true`. Panics after [`NEVER`].
-pub(crate) async fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + NEVER;
+/// Waits until `holds` returns `true`. Panics after [`TEST_TIMEOUT`].
+pub(crate) async fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
+    let deadline = Instant::now() + TEST_TIMEOUT;
     while !holds() {
         assert!(Instant::now() < deadline, "timed out waiting for {what}");
         tokio::time::sleep(Duration::from_millis(2)).await;
@@ -186,22 +186,22 @@ pub(crate) async fn until(what: &str, mut holds: impl FnMut() -> bool) {
 }
 
 /// Waits for a job to write a PID to `file`, and returns it.
-pub(crate) async fn pid_in(file: &Path) -> Pid {
+pub(crate) async fn wait_for_pid_file(file: &Path) -> Pid {
     let read = || fs::read_to_string(file).ok().filter(|text| text.ends_with('\n'));
-    until(&format!("{}", file.display()), || read().is_some()).await;
+    wait_until(&format!("{}", file.display()), || read().is_some()).await;
     read().unwrap().trim().parse().unwrap()
 }
 
-/// Like [`pid_in`], but also waits until the process has executed `sleep`. Until then, it still has the environment,
+/// Like [`wait_for_pid_file`], but also waits until the process has executed `sleep`. Until then, it still has the environment,
 /// files and signal handlers of its shell.
-pub(crate) async fn sleeper_in(file: &Path) -> Pid {
-    let pid = pid_in(file).await;
-    until("the sleep", || matches!(crate::os::process::read(pid), Ok(Some(process)) if process.name == b"sleep")).await;
+pub(crate) async fn wait_for_sleeping_pid(file: &Path) -> Pid {
+    let pid = wait_for_pid_file(file).await;
+    wait_until("the sleep", || matches!(crate::os::process::read(pid), Ok(Some(process)) if process.name == b"sleep")).await;
     pid
 }
 
-pub(crate) async fn ended(lease: &LeasePaths) -> supervisor::Exit {
-    until("the job's end", || !matches!(supervisor::execution_state(lease).unwrap(), ExecutionState::Running { .. }))
+pub(crate) async fn wait_for_exit(lease: &LeasePaths) -> supervisor::Exit {
+    wait_until("the job's end", || !matches!(supervisor::execution_state(lease).unwrap(), ExecutionState::Running { .. }))
         .await;
     match supervisor::execution_state(lease).unwrap() {
         ExecutionState::Ended(exit) => exit,
@@ -210,7 +210,7 @@ pub(crate) async fn ended(lease: &LeasePaths) -> supervisor::Exit {
 }
 
 /// Returns the mask of standard signals that are ignored or blocked according to this `/proc/self/status`.
-pub(crate) fn ignored_in(status: &str) -> u64 {
+pub(crate) fn ignored_signal_mask(status: &str) -> u64 {
     let masks = status.lines().filter_map(|line| line.strip_prefix("SigIgn:").or(line.strip_prefix("SigBlk:")));
     let masks: Vec<_> = masks.map(|mask| u64::from_str_radix(mask.trim(), 16).unwrap()).collect();
     assert!(!masks.is_empty(), "{status}");
@@ -218,6 +218,6 @@ pub(crate) fn ignored_in(status: &str) -> u64 {
     masks.iter().fold(0, |all, mask| all | mask) & ((1 << 31) - 1)
 }
 
-pub(crate) fn lives(pid: Pid) -> bool {
+pub(crate) fn is_alive(pid: Pid) -> bool {
     matches!(crate::os::process::read(pid), Ok(Some(process)) if process.is_alive())
 }

@@ -11,7 +11,7 @@
 //! ```
 //!
 //! Cleaning identifies a worker's processes and files by its ID. So when the agent's range changes, a worker keeps its
-//! old ID until nothing owned by that ID can remain (see [`UserIds::renew`]).
+//! old ID until nothing owned by that ID can remain (see [`UserIds::reassign_uid`]).
 //!
 //! Users that exist only in a directory service are not detected. On such hosts, the operator must configure the range.
 //!
@@ -34,7 +34,7 @@ use serde::{Deserialize, Serialize};
 use super::id_ranges;
 use super::id_ranges::{IdRange, IdSpace};
 use crate::host::capability::Switches;
-use crate::os::file_lock::Lock;
+use crate::os::file_lock::LockKind;
 use crate::os::{file_lock, record};
 
 /// The directory in which all agents on a host record their claimed ranges.
@@ -64,7 +64,7 @@ struct UserIdRecord {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Claim {
+struct IdRangeClaim {
     instance: String,
     state: PathBuf,
     /// The size of the range. Claims from older releases omit it.
@@ -97,9 +97,9 @@ impl UserIds {
     ) -> io::Result<Self> {
         let file = state.join("users.json");
         let before = record::read::<UserIdRecord>(&file)?.filter(|record| record.instance == instance);
-        let others = others(claims, instance)?;
+        let others = other_claimed_ranges(claims, instance)?;
         let free = |range: &Range<u64>| {
-            id_space.is_free(range) && others.iter().all(|other| id_ranges::disjoint(other, range))
+            id_space.is_free(range) && others.iter().all(|other| id_ranges::are_disjoint(other, range))
         };
         let mut candidates: Vec<IdRange> = match configured {
             Some(first) => vec![IdRange::from(first)],
@@ -119,14 +119,14 @@ impl UserIds {
             io::Error::new(io::ErrorKind::AddrInUse, message)
         };
         let span = candidates.into_iter().find(|span| free(&span.range())).ok_or_else(no_free_range)?;
-        let claim = Claim { instance: instance.to_owned(), state: state.to_path_buf(), count: span.count };
+        let claim = IdRangeClaim { instance: instance.to_owned(), state: state.to_path_buf(), count: span.count };
         let claim_path = claims.join(span.first.to_string());
-        if record::read::<Claim>(&claim_path).ok().flatten().as_ref() != Some(&claim) {
+        if record::read::<IdRangeClaim>(&claim_path).ok().flatten().as_ref() != Some(&claim) {
             record::write(&claim_path, &claim)?;
         }
         let mut updated = match before.clone() {
             Some(before) if before.span == span => before,
-            Some(before) => before.moved_to(span),
+            Some(before) => before.with_range(span),
             None => UserIdRecord { instance: instance.to_owned(), span, given: BTreeMap::new(), held: BTreeMap::new() },
         };
         // Give up old IDs that have since been assigned to another user, whose files must not be mistaken for a job's.
@@ -143,7 +143,7 @@ impl UserIds {
     }
 
     /// Returns a worker's user ID, assigning one on first use.
-    pub(crate) fn of(&self, worker: &str) -> io::Result<u32> {
+    pub(crate) fn get_or_assign(&self, worker: &str) -> io::Result<u32> {
         let mut record = self.record();
         if let Some(uid) = record.uid_of(worker) {
             return Ok(uid);
@@ -157,13 +157,13 @@ impl UserIds {
     }
 
     /// Returns the worker's ID if it is from an earlier range.
-    pub(crate) fn held(&self, worker: &str) -> Option<u32> {
+    pub(crate) fn uid_from_earlier_range(&self, worker: &str) -> Option<u32> {
         self.record().held.get(worker).copied()
     }
 
     /// Replaces a worker's ID from an earlier range with one from the current range. Call this only when nothing owned
     /// by the old ID can remain.
-    pub(crate) fn renew(&self, worker: &str) -> io::Result<()> {
+    pub(crate) fn reassign_uid(&self, worker: &str) -> io::Result<()> {
         let mut record = self.record();
         let mut updated = record.clone();
         if updated.held.remove(worker).is_some() {
@@ -186,7 +186,7 @@ impl UserIds {
 
 impl UserIdRecord {
     /// Switches to a new range. All workers keep their current IDs for now.
-    fn moved_to(self, span: IdRange) -> Self {
+    fn with_range(self, span: IdRange) -> Self {
         let mut held = self.held;
         let given = self.given.into_iter().filter(|(_, offset)| *offset < self.span.count);
         held.extend(given.map(|(worker, offset)| (worker, self.span.first + offset)));
@@ -213,7 +213,7 @@ impl UserIdRecord {
 }
 
 /// Returns the user ID recorded for a worker, even if the range has since been claimed by someone else.
-pub(super) fn recorded(state: &Path, instance: &str, worker: &str) -> io::Result<Option<u32>> {
+pub(super) fn recorded_uid(state: &Path, instance: &str, worker: &str) -> io::Result<Option<u32>> {
     let record = record::read::<UserIdRecord>(&state.join("users.json"))?.filter(|record| record.instance == instance);
     Ok(record.and_then(|record| record.uid_of(worker)))
 }
@@ -236,22 +236,22 @@ pub(super) fn lock_claims(shared: &Path, state: &Path) -> io::Result<(PathBuf, F
 /// Creates a claims directory if needed, and locks it.
 fn lock_in(claims: &Path) -> io::Result<File> {
     files::make_private_folder(claims)?;
-    let lock = record::private(&claims.join("lock"))?;
-    file_lock::lock(&lock, Lock::Exclusive, LOCK_TIMEOUT)?;
+    let lock = record::create_private_file(&claims.join("lock"))?;
+    file_lock::lock(&lock, LockKind::Exclusive, LOCK_TIMEOUT)?;
     Ok(lock)
 }
 
 /// Returns the ranges claimed by other agents and by fresh roots. Deletes stale claims.
-pub(super) fn others(claims: &Path, instance: &str) -> io::Result<Vec<Range<u64>>> {
+pub(super) fn other_claimed_ranges(claims: &Path, instance: &str) -> io::Result<Vec<Range<u64>>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(claims)? {
         let path = entry?.path();
-        found.extend(super::root_ids::claimed(&path));
+        found.extend(super::root_ids::claimed_id_range(&path));
         let name = path.file_name().and_then(|name| name.to_str());
         let Some(first) = name.and_then(|name| name.parse::<u32>().ok()) else { continue };
-        match record::read::<Claim>(&path) {
+        match record::read::<IdRangeClaim>(&path) {
             Ok(Some(claim)) if claim.instance == instance => {}
-            Ok(Some(claim)) if claim.holds(first) => found.push(claim.span(first).range()),
+            Ok(Some(claim)) if claim.is_still_in_use(first) => found.push(claim.span(first).range()),
             // The claim may already be gone, because removing an agent deletes its claim without taking the lock.
             Ok(_) => match fs::remove_file(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -264,13 +264,13 @@ pub(super) fn others(claims: &Path, instance: &str) -> io::Result<Vec<Range<u64>
     Ok(found)
 }
 
-impl Claim {
+impl IdRangeClaim {
     fn span(&self, first: u32) -> IdRange {
         IdRange { first, count: self.count }
     }
 
     /// Returns `true` if the claiming agent's record still uses this range, or cannot be read.
-    fn holds(&self, first: u32) -> bool {
+    fn is_still_in_use(&self, first: u32) -> bool {
         match record::read::<UserIdRecord>(&self.state.join("users.json")) {
             Ok(Some(record)) if record.instance == self.instance => {
                 let span = self.span(first);
@@ -313,7 +313,7 @@ mod tests {
         }
 
         fn claim(&self, agent: &str, configured: Option<u32>, taken: &[Range<u64>]) -> io::Result<UserIds> {
-            self.claim_on(&IdSpace::without(taken), agent, configured)
+            self.claim_on(&IdSpace::with_assigned(taken), agent, configured)
         }
 
         fn claim_on(&self, id_space: &IdSpace, agent: &str, configured: Option<u32>) -> io::Result<UserIds> {
@@ -383,14 +383,14 @@ mod tests {
     fn moves_its_range_when_the_host_becomes_a_kubernetes_node() {
         let host = TestHost::new();
         let worker = "pools/ci/workers/a";
-        let uid = host.claim("one", None, &[]).unwrap().of(worker).unwrap();
+        let uid = host.claim("one", None, &[]).unwrap().get_or_assign(worker).unwrap();
         assert!(uid < 1 << 21);
         let pod = 65_536..131_072;
         for (pods, keeps) in [(&[][..], true), (from_ref(&pod), !pod.contains(&u64::from(uid)))] {
             let users = host.claim_on(&IdSpace::on_kubernetes_node(pods), "one", None).unwrap();
             assert!(users.unassigned_uid() >= 0x7000_0000, "{}: pods will have that", users.unassigned_uid());
             // The worker keeps its ID so that its leftovers can be found, unless a pod now uses that ID.
-            assert_eq!(users.of(worker).unwrap() == uid, keeps);
+            assert_eq!(users.get_or_assign(worker).unwrap() == uid, keeps);
         }
         // An explicitly configured range is respected.
         assert_eq!(
@@ -403,10 +403,10 @@ mod tests {
     fn worker_ids_are_stable_and_unique() {
         let host = TestHost::new();
         let users = host.claim("one", None, &[]).unwrap();
-        let (a, b) = (users.of("pools/ci/workers/a").unwrap(), users.of("pools/ci/workers/b").unwrap());
+        let (a, b) = (users.get_or_assign("pools/ci/workers/a").unwrap(), users.get_or_assign("pools/ci/workers/b").unwrap());
         assert!(a != b && a != users.unassigned_uid() && b != users.unassigned_uid());
         let again = host.claim("one", None, &[]).unwrap();
-        assert_eq!((again.of("pools/ci/workers/b").unwrap(), again.of("pools/ci/workers/a").unwrap()), (b, a));
+        assert_eq!((again.get_or_assign("pools/ci/workers/b").unwrap(), again.get_or_assign("pools/ci/workers/a").unwrap()), (b, a));
     }
 
     #[test]
@@ -422,7 +422,7 @@ mod tests {
 
         for _ in 0..2 {
             let users = host.claim("one", None, &[]).unwrap();
-            let [a, b, c] = ["a", "b", "c"].map(|worker| users.of(&format!("pools/ci/workers/{worker}")).unwrap());
+            let [a, b, c] = ["a", "b", "c"].map(|worker| users.get_or_assign(&format!("pools/ci/workers/{worker}")).unwrap());
             assert_eq!([a, b], [1_894_318_081, 1_894_318_082]);
             assert!(c < 1 << 21 && users.unassigned_uid() < 1 << 21, "{c}");
         }
@@ -430,9 +430,9 @@ mod tests {
         assert!(host.claim("two", Some(1_894_318_080 + 60_000), &[]).is_err());
         let users = host.claim("one", None, &[]).unwrap();
         for worker in ["pools/ci/workers/a", "pools/ci/workers/b"] {
-            assert!(users.held(worker).is_some());
-            users.renew(worker).unwrap();
-            assert!(users.held(worker).is_none() && users.of(worker).unwrap() < 1 << 21);
+            assert!(users.uid_from_earlier_range(worker).is_some());
+            users.reassign_uid(worker).unwrap();
+            assert!(users.uid_from_earlier_range(worker).is_none() && users.get_or_assign(worker).unwrap() < 1 << 21);
         }
         assert!(host.claim("two", Some(1_894_318_080 + 60_000), &[]).is_ok());
     }
@@ -442,8 +442,8 @@ mod tests {
         let host = TestHost::new();
         let users = host.claim("one", Some(1 << 20), &[]).unwrap();
         let worker = "pools/ci/workers/a";
-        let uid = users.of(worker).unwrap();
+        let uid = users.get_or_assign(worker).unwrap();
         let joe = u64::from(uid)..u64::from(uid) + 1;
-        assert_ne!(host.claim("one", None, from_ref(&joe)).unwrap().of(worker).unwrap(), uid);
+        assert_ne!(host.claim("one", None, from_ref(&joe)).unwrap().get_or_assign(worker).unwrap(), uid);
     }
 }

@@ -34,13 +34,13 @@ mod limits {
     pub(super) const MAX_LISTED_GROUPS: usize = 4096;
     /// The maximum number of list-and-kill rounds on kernels without `cgroup.kill`. The first rounds may finish before
     /// every process is frozen.
-    pub(super) const KILL_ROUNDS: u32 = 50;
+    pub(super) const MAX_KILL_ROUNDS: u32 = 50;
 }
 
 /// Finds a directory in which this process can create cgroups. Tries `preferred`, then its own cgroup, then the root of
 /// the mount.
 pub fn usable_base(preferred: Option<&Path>) -> Option<PathBuf> {
-    let own = own_group();
+    let own = own_cgroup();
     let mounts = mounts::read().ok()?;
     let points = mounts.iter().filter(|mount| mount.kind == b"cgroup2").map(|mount| mount.point.clone());
     let mut candidates: Vec<PathBuf> = preferred.map(Path::to_path_buf).into_iter().collect();
@@ -67,13 +67,13 @@ fn enclosing_unit(own: &Path) -> Option<PathBuf> {
 
 /// Tries to enable memory accounting for the children of `group`. The kernel refuses if `group` itself contains
 /// processes.
-pub(crate) fn account_memory_in(group: &Path) {
+pub(crate) fn enable_memory_accounting(group: &Path) {
     // If the controller is unavailable, memory usage is reported as missing.
     let _ = fs::write(group.join("cgroup.subtree_control"), "+memory");
 }
 
 /// Tries to enable memory accounting for the cgroups that will be created in `groups`.
-pub(crate) fn account_memory_below(groups: &Path) {
+pub(crate) fn enable_memory_accounting_below(groups: &Path) {
     enable_controller_below(groups, "+memory");
 }
 
@@ -87,7 +87,7 @@ pub(crate) fn enable_controller(group: &Path, controller: &str) {
 /// That is only done if the unit's processes are in a subgroup, because systemd could not restart them otherwise.
 fn enable_controller_below(groups: &Path, controller: &str) {
     let around = |base: &Path| {
-        let own = own_group()?;
+        let own = own_cgroup()?;
         let around = own.parent().filter(|around| !around.as_os_str().is_empty())?;
         Some(base.ends_with(around))
     };
@@ -97,8 +97,8 @@ fn enable_controller_below(groups: &Path, controller: &str) {
 }
 
 /// Returns `true` if cgroups created in `groups` support memory limits.
-pub(crate) fn limits_memory(groups: &Path) -> bool {
-    kernel::text(groups.join("cgroup.subtree_control"))
+pub(crate) fn supports_memory_limits(groups: &Path) -> bool {
+    kernel::read_text(groups.join("cgroup.subtree_control"))
         .is_ok_and(|names| names.split_whitespace().any(|it| it == "memory"))
 }
 
@@ -125,13 +125,13 @@ fn with_probe_group(base: &Path, check: impl FnOnce(&Path) -> bool) -> bool {
 }
 
 /// Returns this process's v2 cgroup, relative to the mount point.
-pub(crate) fn own_group() -> Option<PathBuf> {
-    group_of("self")
+pub(crate) fn own_cgroup() -> Option<PathBuf> {
+    cgroup_of("self")
 }
 
 /// Returns the v2 cgroup of the process with this pid, relative to the mount point.
-pub(crate) fn group_of(process: impl std::fmt::Display) -> Option<PathBuf> {
-    let text = kernel::text(format!("/proc/{process}/cgroup")).ok()?;
+pub(crate) fn cgroup_of(process: impl std::fmt::Display) -> Option<PathBuf> {
+    let text = kernel::read_text(format!("/proc/{process}/cgroup")).ok()?;
     let path = text.lines().find_map(|line| line.strip_prefix("0::"))?;
     let relative = path.trim_start_matches('/');
     // A cgroup outside this namespace appears as `/..` and cannot be reached through the mount.
@@ -177,7 +177,7 @@ impl Cgroup {
 
     /// Returns `true` if the cgroup or a descendant contains a live process. Zombies do not count.
     pub fn populated(&self) -> io::Result<bool> {
-        match kernel::text(self.path.join("cgroup.events")) {
+        match kernel::read_text(self.path.join("cgroup.events")) {
             Ok(text) => Ok(text.lines().any(|line| line == "populated 1")),
             Err(error) if is_gone(&error) => Ok(false),
             Err(error) => Err(error),
@@ -188,10 +188,10 @@ impl Cgroup {
     pub fn processes(&self) -> io::Result<Vec<Pid>> {
         let mut found = Vec::new();
         for group in self.subtree()? {
-            match kernel::text(group.join("cgroup.procs")) {
-                Ok(text) => found.extend(pids(&text)),
+            match kernel::read_text(group.join("cgroup.procs")) {
+                Ok(text) => found.extend(parse_pids(&text)),
                 Err(error) if is_gone(&error) => {}
-                Err(error) if is_threaded(&error) => found.extend(processes_of_threads(&group)?),
+                Err(error) if is_threaded_cgroup_error(&error) => found.extend(processes_of_threads(&group)?),
                 Err(error) => return Err(error),
             }
         }
@@ -204,7 +204,7 @@ impl Cgroup {
             self.thaw()?;
             match fs::write(self.path.join("cgroup.kill"), "1") {
                 // Threaded cgroups do not support `cgroup.kill`, so fall back to killing each process.
-                Err(error) if is_threaded(&error) => {}
+                Err(error) if is_threaded_cgroup_error(&error) => {}
                 killed => return ignore_gone(killed),
             }
         }
@@ -216,7 +216,7 @@ impl Cgroup {
     }
 
     fn kill_one_by_one(&self) -> io::Result<()> {
-        for _ in 0..limits::KILL_ROUNDS {
+        for _ in 0..limits::MAX_KILL_ROUNDS {
             let processes = self.processes()?;
             if processes.is_empty() {
                 break;
@@ -325,25 +325,25 @@ impl Cgroup {
     }
 }
 
-fn pids(text: &str) -> impl Iterator<Item = Pid> {
+fn parse_pids(text: &str) -> impl Iterator<Item = Pid> {
     text.lines().filter_map(|line| line.parse::<Pid>().ok()).filter(|pid| *pid > 0)
 }
 
 /// Returns `true` for the error that a threaded cgroup gives for operations on whole processes.
-fn is_threaded(error: &io::Error) -> bool {
+fn is_threaded_cgroup_error(error: &io::Error) -> bool {
     error.raw_os_error() == Some(Errno::OPNOTSUPP.raw_os_error())
 }
 
 /// Lists the processes that have threads in a threaded cgroup.
 fn processes_of_threads(group: &Path) -> io::Result<Vec<Pid>> {
-    let threads = match kernel::text(group.join("cgroup.threads")) {
+    let threads = match kernel::read_text(group.join("cgroup.threads")) {
         Ok(text) => text,
         Err(error) if is_gone(&error) => return Ok(Vec::new()),
         Err(error) => return Err(error),
     };
     let mut found = Vec::new();
-    for thread in pids(&threads) {
-        let status = match kernel::text(format!("/proc/{thread}/status")) {
+    for thread in parse_pids(&threads) {
+        let status = match kernel::read_text(format!("/proc/{thread}/status")) {
             Ok(status) => status,
             Err(error) if is_gone(&error) || error.raw_os_error() == Some(Errno::SRCH.raw_os_error()) => continue,
             Err(error) => return Err(error),

@@ -18,11 +18,11 @@ use crate::os::process;
 use crate::os::process::Id;
 
 /// Waits up to `timeout` for all of these processes to exit. Returns `true` if they did.
-pub(crate) fn wait(ids: &[Id], timeout: Duration) -> io::Result<bool> {
+pub(crate) fn wait_for_exits(ids: &[Id], timeout: Duration) -> io::Result<bool> {
     wait_with_opener(|pid| rustix::process::pidfd_open(pid, PidfdFlags::empty()), ids, timeout)
 }
 
-/// Like [`wait`], but gets each pidfd from `open`.
+/// Like [`wait_for_exits`], but gets each pidfd from `open`.
 fn wait_with_opener(
     open: impl Fn(Pid) -> rustix::io::Result<OwnedFd>,
     ids: &[Id],
@@ -78,15 +78,15 @@ mod tests {
         assert_eq!(opened.get(), 1, "one after the other");
         assert!(!wait_with_opener(|_| Err(Errno::MFILE), &ids, short_timeout).unwrap(), "no descriptor is left");
         let others = ids.map(|id| Id { start: id.start + 1, ..id });
-        assert!(wait(&others, short_timeout).unwrap(), "these pids are of others now");
+        assert!(wait_for_exits(&others, short_timeout).unwrap(), "these pids are of others now");
         children[0].kill().unwrap();
-        assert!(!wait(&ids, short_timeout).unwrap(), "one is left");
+        assert!(!wait_for_exits(&ids, short_timeout).unwrap(), "one is left");
         children[1].kill().unwrap();
         // The process counts as exited even though it has not been reaped.
-        assert!(wait(&ids, Duration::from_secs(30)).unwrap());
+        assert!(wait_for_exits(&ids, Duration::from_secs(30)).unwrap());
         for child in &mut children {
             child.wait().unwrap();
         }
-        assert!(wait(&ids, short_timeout).unwrap());
+        assert!(wait_for_exits(&ids, short_timeout).unwrap());
     }
 }

@@ -12,7 +12,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The kind of file lock to take.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Lock {
+pub(crate) enum LockKind {
     /// A lock that excludes all other holders.
     Exclusive,
     /// A lock that can be held together with other shared locks.
@@ -20,12 +20,12 @@ pub(crate) enum Lock {
 }
 
 /// Locks a file until it is closed. Fails with `WouldBlock` if a conflicting lock is still held after `timeout`.
-pub(crate) fn lock(file: &File, lock: Lock, timeout: Duration) -> io::Result<()> {
+pub(crate) fn lock(file: &File, lock: LockKind, timeout: Duration) -> io::Result<()> {
     let deadline = Instant::now() + timeout;
     loop {
         let locked = match lock {
-            Lock::Exclusive => file.try_lock(),
-            Lock::Shared => file.try_lock_shared(),
+            LockKind::Exclusive => file.try_lock(),
+            LockKind::Shared => file.try_lock_shared(),
         };
         match locked {
             Ok(()) => return Ok(()),
@@ -47,15 +47,15 @@ mod tests {
         let path = tempfile::NamedTempFile::new().unwrap();
         let open = || File::open(path.path()).unwrap();
         let (first, second, third) = (open(), open(), open());
-        lock(&first, Lock::Shared, Duration::ZERO).unwrap();
-        lock(&second, Lock::Shared, Duration::ZERO).unwrap();
-        let refused = lock(&third, Lock::Exclusive, Duration::from_millis(5)).unwrap_err();
+        lock(&first, LockKind::Shared, Duration::ZERO).unwrap();
+        lock(&second, LockKind::Shared, Duration::ZERO).unwrap();
+        let refused = lock(&third, LockKind::Exclusive, Duration::from_millis(5)).unwrap_err();
         assert_eq!(refused.kind(), io::ErrorKind::WouldBlock);
         std::thread::scope(|scope| {
-            let waits = scope.spawn(|| lock(&third, Lock::Exclusive, Duration::from_secs(30)));
+            let waits = scope.spawn(|| lock(&third, LockKind::Exclusive, Duration::from_secs(30)));
             drop((first, second));
             waits.join().unwrap().unwrap();
         });
-        assert!(lock(&open(), Lock::Shared, Duration::ZERO).is_err());
+        assert!(lock(&open(), LockKind::Shared, Duration::ZERO).is_err());
     }
 }

@@ -49,7 +49,7 @@ pub fn keep_open_files() -> io::Result<()> {
 
 /// Resets this process's priorities and limits to the defaults, which its children then inherit. Without root
 /// privileges, values that were lowered stay lowered.
-pub(crate) fn begin_anew() {
+pub(crate) fn reset_priorities_and_limits() {
     let normal = libc::sched_param { sched_priority: 0 };
     // SAFETY: The kernel only reads `normal`, which outlives the call. All other arguments are integers.
     unsafe {

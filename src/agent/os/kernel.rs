@@ -33,7 +33,7 @@ pub(crate) fn read_once(path: impl AsRef<Path>, buffer: &mut [u8]) -> io::Result
 
 /// Reads a whole file as text, replacing invalid UTF-8. Such bytes only occur in user-chosen names, which callers never
 /// search for.
-pub(crate) fn text(path: impl AsRef<Path>) -> io::Result<String> {
+pub(crate) fn read_text(path: impl AsRef<Path>) -> io::Result<String> {
     Ok(String::from_utf8(read(path)?).unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned()))
 }
 
@@ -46,7 +46,7 @@ mod tests {
         assert_eq!(read("/proc/self/cmdline").unwrap(), std::fs::read("/proc/self/cmdline").unwrap());
         let long = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&long, "x".repeat(3 * INITIAL_BUFFER_BYTES)).unwrap();
-        assert_eq!(text(&long).unwrap().len(), 3 * INITIAL_BUFFER_BYTES);
+        assert_eq!(read_text(&long).unwrap().len(), 3 * INITIAL_BUFFER_BYTES);
         assert_eq!(read_up_to(&long, 7).unwrap(), b"xxxxxxx");
         let mut buffer = [0; INITIAL_BUFFER_BYTES];
         assert_eq!(read_once("/proc/self/cmdline", &mut buffer).unwrap(), std::fs::read("/proc/self/cmdline").unwrap());

@@ -47,12 +47,12 @@ pub struct Listing {
 }
 
 /// Lists every process except kernel threads.
-pub(super) fn all() -> io::Result<Listing> {
-    began_since(0)
+pub(super) fn list_processes() -> io::Result<Listing> {
+    list_processes_since(0)
 }
 
 /// Lists every process except kernel threads, returning only IDs for those that started before `time`.
-pub(crate) fn began_since(time: u64) -> io::Result<Listing> {
+pub(crate) fn list_processes_since(time: u64) -> io::Result<Listing> {
     let mut found = Listing::default();
     let mut seen: HashSet<Pid> = HashSet::new();
     for _ in 0..limits::MAX_PASSES {
@@ -64,7 +64,7 @@ pub(crate) fn began_since(time: u64) -> io::Result<Listing> {
                 continue;
             }
             found_new = true;
-            let known = known(pid, entry.ino());
+            let known = cached_process(pid, entry.ino());
             if let Some(known) = known.filter(|known| known.kernel || known.id.start < time) {
                 found.older.extend((!known.kernel).then_some(known.id));
                 continue;
@@ -88,7 +88,7 @@ pub(crate) fn began_since(time: u64) -> io::Result<Listing> {
 
 /// Returns the cached entry for a process if its inode number still matches. The kernel reports inode 1 when it cannot
 /// assign a number.
-fn known(pid: Pid, inode: u64) -> Option<KnownProcess> {
+fn cached_process(pid: Pid, inode: u64) -> Option<KnownProcess> {
     KNOWN_PROCESSES.lock().get(&pid).copied().filter(|known| known.inode == inode && inode > 1)
 }
 
@@ -105,18 +105,18 @@ mod tests {
         let id = process::read(child.id().try_into().unwrap()).unwrap().unwrap().id;
         // The second scan uses the entries cached by the first.
         for _ in 0..2 {
-            let all = began_since(0).unwrap();
+            let all = list_processes_since(0).unwrap();
             assert!(all.older.is_empty());
             assert!([own, id].iter().all(|id| all.processes.iter().any(|process| process.id == *id)));
-            let since = began_since(id.start).unwrap();
+            let since = list_processes_since(id.start).unwrap();
             assert!(since.processes.iter().any(|process| process.id == id));
             assert!(since.processes.iter().all(|process| process.id.start >= id.start && !process.kernel));
             assert!(own.start == id.start || since.older.contains(&own));
-            assert!(began_since(id.start + 1).unwrap().older.contains(&id));
+            assert!(list_processes_since(id.start + 1).unwrap().older.contains(&id));
         }
         child.kill().unwrap();
         child.wait().unwrap();
-        assert!(!began_since(id.start + 1).unwrap().older.contains(&id));
+        assert!(!list_processes_since(id.start + 1).unwrap().older.contains(&id));
     }
 
     #[test]

@@ -50,7 +50,7 @@ impl MemoryLimit {
 
 /// Returns this process's cgroup in the v1 memory hierarchy, or `None` if the host has no such hierarchy.
 pub(crate) fn own_v1_group() -> Option<PathBuf> {
-    let groups = kernel::text("/proc/self/cgroup").ok()?;
+    let groups = kernel::read_text("/proc/self/cgroup").ok()?;
     let own = Path::new(groups.lines().find_map(|line| line.split_once(":memory:"))?.1);
     let mounts = mounts::read().ok()?.into_iter().filter(|mount| mount.kind == b"cgroup");
     let mut groups = mounts.filter_map(|mount| Some(mount.point.join(own.strip_prefix(&mount.root).ok()?)));

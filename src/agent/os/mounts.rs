@@ -38,15 +38,15 @@ pub fn read() -> io::Result<Vec<Mount>> {
 
 /// Returns the mounts strictly below any of `roots`, newest first, which is the order in which to unmount them.
 pub fn below(roots: &[PathBuf]) -> io::Result<Vec<Mount>> {
-    matching(roots, is_below)
+    matching_mounts(roots, is_below)
 }
 
 /// Returns the mounts at or below any of `roots`, newest first.
 pub fn at_or_below(roots: &[PathBuf]) -> io::Result<Vec<Mount>> {
-    matching(roots, |point, root| point.starts_with(root))
+    matching_mounts(roots, |point, root| point.starts_with(root))
 }
 
-fn matching(roots: &[PathBuf], matches_root: impl Fn(&Path, &Path) -> bool) -> io::Result<Vec<Mount>> {
+fn matching_mounts(roots: &[PathBuf], matches_root: impl Fn(&Path, &Path) -> bool) -> io::Result<Vec<Mount>> {
     // Skip reading the table: most pools have no extra directories, and a host may have thousands of mounts.
     if roots.is_empty() {
         return Ok(Vec::new());
@@ -61,7 +61,7 @@ fn matching(roots: &[PathBuf], matches_root: impl Fn(&Path, &Path) -> bool) -> i
 ///
 /// This takes one system call, whereas the mount table may have thousands of lines. It always returns `false` before
 /// Linux 5.8, which does not report mount points.
-pub(crate) fn is_open_folder(path: &Path) -> bool {
+pub(crate) fn is_accessible_plain_directory(path: &Path) -> bool {
     let wanted = StatxFlags::TYPE | StatxFlags::MODE;
     let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT;
     rustix::fs::statx(CWD, path, flags, wanted).is_ok_and(|found| {
@@ -200,15 +200,15 @@ mod tests {
     fn is_open_folder_rejects_links_mount_points_and_restricted_modes() {
         let temp_dir = tempfile::tempdir().unwrap();
         let [directory, link] = ["folder", "link"].map(|name| temp_dir.path().join(name));
-        assert!(!is_open_folder(&directory), "there is none");
+        assert!(!is_accessible_plain_directory(&directory), "there is none");
         std::fs::create_dir(&directory).unwrap();
         std::os::unix::fs::symlink(&directory, &link).unwrap();
         assert!(
-            !is_open_folder(&link) && !is_open_folder(Path::new("/proc")) && !is_open_folder(Path::new("/dev/null"))
+            !is_accessible_plain_directory(&link) && !is_accessible_plain_directory(Path::new("/proc")) && !is_accessible_plain_directory(Path::new("/dev/null"))
         );
-        let seen = is_open_folder(&directory);
+        let seen = is_accessible_plain_directory(&directory);
         std::fs::set_permissions(&directory, std::fs::Permissions::from_mode(0o500)).unwrap();
-        assert!(!is_open_folder(&directory));
+        assert!(!is_accessible_plain_directory(&directory));
         let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
         let mut numbers = kernel.split(|c: char| !c.is_ascii_digit()).map(|part| part.parse::<u32>().unwrap_or(0));
         let version = (numbers.next().unwrap(), numbers.next().unwrap());

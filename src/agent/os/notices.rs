@@ -36,7 +36,7 @@ type WatchDescriptor = i32;
 
 /// The inotify instance and its subscribers. A directory may have several subscribers.
 #[derive(Debug)]
-struct Queue {
+struct InotifyQueue {
     file: OwnedFd,
     watches: Mutex<HashMap<WatchDescriptor, Vec<Subscriber>>>,
 }
@@ -52,7 +52,7 @@ struct Subscriber {
 /// A subscription to a directory's changes, which ends when it is dropped.
 #[derive(Debug)]
 pub(crate) struct Watch {
-    queue: Arc<Queue>,
+    queue: Arc<InotifyQueue>,
     descriptor: WatchDescriptor,
     notify: Arc<Notify>,
 }
@@ -60,7 +60,7 @@ pub(crate) struct Watch {
 /// Watches a directory for changes to files whose names pass `name_filter`, and for its own removal. Fails if inotify
 /// is unavailable or cannot watch the directory.
 pub(crate) fn watch(directory: &Path, name_filter: fn(&[u8]) -> bool) -> io::Result<Watch> {
-    let queue = queue()?;
+    let queue = shared_queue()?;
     let notify = Arc::new(Notify::new());
     // Hold the lock, so that dropping another watch of this directory cannot remove the descriptor in between.
     let mut watches = queue.watches.lock();
@@ -91,20 +91,20 @@ impl Drop for Watch {
 }
 
 /// Returns the process-wide inotify queue, creating it on first use.
-fn queue() -> io::Result<Arc<Queue>> {
-    static QUEUE: Mutex<Option<Arc<Queue>>> = Mutex::new(None);
-    let mut cached = QUEUE.lock();
+fn shared_queue() -> io::Result<Arc<InotifyQueue>> {
+    static SHARED_QUEUE: Mutex<Option<Arc<InotifyQueue>>> = Mutex::new(None);
+    let mut cached = SHARED_QUEUE.lock();
     if let Some(queue) = &*cached {
         return Ok(Arc::clone(queue));
     }
-    let queue = Arc::new(Queue { file: inotify::init(CreateFlags::CLOEXEC)?, watches: Mutex::default() });
+    let queue = Arc::new(InotifyQueue { file: inotify::init(CreateFlags::CLOEXEC)?, watches: Mutex::default() });
     let served = Arc::clone(&queue);
     // Store the queue only once its thread is running, since nothing else would wake the subscribers.
     std::thread::Builder::new().name("notices".to_owned()).spawn(move || served.dispatch_events())?;
     Ok(Arc::clone(cached.insert(queue)))
 }
 
-impl Queue {
+impl InotifyQueue {
     /// Dispatches inotify events to their subscribers for the lifetime of the process.
     fn dispatch_events(&self) {
         let mut buffer = [MaybeUninit::uninit(); 16 << 10];

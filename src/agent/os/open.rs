@@ -10,7 +10,7 @@ use rustix::fs::{AtFlags, CWD, Mode, OFlags, ResolveFlags, Statx, StatxFlags};
 use rustix::io::Errno;
 
 /// The number of times to try an `openat2` call that a concurrent rename interrupts.
-const OPENAT2_ATTEMPTS: u32 = 64;
+const MAX_OPENAT2_ATTEMPTS: u32 = 64;
 
 /// Opens an entry of `directory`, having the kernel ensure that it stays beneath the directory, on the same mount, and
 /// follows no symlink.
@@ -19,7 +19,7 @@ pub(crate) fn open_beneath(directory: BorrowedFd<'_>, name: &CStr, flags: OFlags
     // An `O_PATH` handle may refer to a symlink itself. Any other open must not end in one.
     let resolve = if flags.contains(OFlags::PATH) { resolve } else { resolve | ResolveFlags::NO_SYMLINKS };
     let mut opened = Err(Errno::AGAIN);
-    for _ in 0..OPENAT2_ATTEMPTS {
+    for _ in 0..MAX_OPENAT2_ATTEMPTS {
         opened = rustix::fs::openat2(directory, name, flags, Mode::empty(), resolve);
         if !matches!(opened, Err(Errno::AGAIN | Errno::INTR)) {
             break;
@@ -29,38 +29,38 @@ pub(crate) fn open_beneath(directory: BorrowedFd<'_>, name: &CStr, flags: OFlags
 }
 
 /// Opens the parent of `inner`, and checks that it still has the `expected` device and inode numbers.
-pub(crate) fn reopen_above(inner: BorrowedFd<'_>, expected: (u64, u64)) -> Result<OwnedFd, String> {
+pub(crate) fn reopen_parent(inner: BorrowedFd<'_>, expected: (u64, u64)) -> Result<OwnedFd, String> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let directory = rustix::fs::openat(inner, "..", flags, Mode::empty()).map_err(reason)?;
-    match identity(directory.as_fd()) {
+    let directory = rustix::fs::openat(inner, "..", flags, Mode::empty()).map_err(errno_keyword)?;
+    match device_and_inode(directory.as_fd()) {
         Ok(found) if found == expected => Ok(directory),
         Ok(_) => Err("another folder".to_owned()),
         Err(error) => Err(error.to_string()),
     }
 }
 
-pub(crate) fn identity(directory: BorrowedFd<'_>) -> io::Result<(u64, u64)> {
+pub(crate) fn device_and_inode(directory: BorrowedFd<'_>) -> io::Result<(u64, u64)> {
     let status = rustix::fs::fstat(directory)?;
     Ok((status.st_dev, status.st_ino))
 }
 
 /// Returns the ID of the mount that contains an open file. Unlike device numbers, mount IDs distinguish bind mounts of
 /// the same filesystem.
-pub(crate) fn mount_of(file: BorrowedFd<'_>) -> io::Result<u64> {
+pub(crate) fn mount_id(file: BorrowedFd<'_>) -> io::Result<u64> {
     if let Ok(found) = rustix::fs::statx(file, c"", AtFlags::EMPTY_PATH, StatxFlags::MNT_ID)
         && StatxFlags::from_bits_retain(found.stx_mask).contains(StatxFlags::MNT_ID)
     {
         return Ok(found.stx_mnt_id);
     }
     // Before Linux 5.8, the mount ID is only available in /proc.
-    let info = crate::os::kernel::text(format!("/proc/self/fdinfo/{}", file.as_raw_fd()))?;
+    let info = crate::os::kernel::read_text(format!("/proc/self/fdinfo/{}", file.as_raw_fd()))?;
     let id = info.lines().find_map(|line| line.strip_prefix("mnt_id:")).and_then(|id| id.trim().parse().ok());
     id.ok_or_else(|| io::Error::other("no mount id"))
 }
 
 /// Returns `true` if `path` refers to this open directory, on the same mount, without following a final symlink. Always
 /// returns `false` before Linux 5.8, which does not report the mount.
-pub(crate) fn leads_to(path: &Path, directory: BorrowedFd<'_>) -> bool {
+pub(crate) fn path_refers_to(path: &Path, directory: BorrowedFd<'_>) -> bool {
     let wanted = StatxFlags::INO | StatxFlags::MNT_ID;
     let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT;
     let location = |found: Statx| {
@@ -81,7 +81,7 @@ pub(crate) fn reopen(handle: BorrowedFd<'_>, flags: OFlags) -> Result<OwnedFd, E
 }
 
 /// Formats an OS error as a short keyword for a receipt's evidence.
-pub(crate) fn reason(error: Errno) -> String {
+pub(crate) fn errno_keyword(error: Errno) -> String {
     match error {
         Errno::PERM => "not-permitted".to_owned(),
         Errno::ACCESS => "no-access".to_owned(),
@@ -91,7 +91,7 @@ pub(crate) fn reason(error: Errno) -> String {
 }
 
 /// Opens a directory by a path that must not contain symlinks. Returns `None` if it does not exist.
-pub(crate) fn open_folder(path: &Path, openat2: bool) -> io::Result<Option<OwnedFd>> {
+pub(crate) fn open_directory(path: &Path, openat2: bool) -> io::Result<Option<OwnedFd>> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let opened = if openat2 {
         let resolve = ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;

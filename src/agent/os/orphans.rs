@@ -57,7 +57,7 @@ pub(crate) fn spawn<T>(start: impl FnOnce() -> io::Result<T>, pid: impl FnOnce(&
 }
 
 /// Returns the processes in `all` that this process has adopted, or `None` if it does not adopt orphans.
-pub(crate) fn orphans(all: &[Process]) -> Option<Vec<Process>> {
+pub(crate) fn adopted_orphans(all: &[Process]) -> Option<Vec<Process>> {
     // Once we hold the lock, every child in `all` that we started has been recorded.
     let started = SPAWNED_CHILDREN.lock().unwrap_or_else(PoisonError::into_inner);
     let started = started.as_ref()?;
@@ -70,7 +70,7 @@ pub(crate) fn orphans(all: &[Process]) -> Option<Vec<Process>> {
 pub(crate) fn reap() -> io::Result<()> {
     // Usually the exited children are our own and their tasks have already reaped them, so no scan is needed.
     let all = if has_unreaped_child() { process::all()?.processes } else { Vec::new() };
-    for orphan in orphans(&all).unwrap_or_default().iter().filter(|orphan| !orphan.is_alive()) {
+    for orphan in adopted_orphans(&all).unwrap_or_default().iter().filter(|orphan| !orphan.is_alive()) {
         if let Some(pid) = rustix::process::Pid::from_raw(orphan.id.pid) {
             // The orphan may have been reaped already.
             let _ = rustix::process::waitpid(Some(pid), WaitOptions::NOHANG);
@@ -89,8 +89,8 @@ fn has_unreaped_child() -> bool {
 }
 
 /// Reaps orphans as they exit, until the future is dropped.
-pub(crate) async fn reap_always() -> io::Result<()> {
-    if orphans(&[]).is_none() {
+pub(crate) async fn reap_continuously() -> io::Result<()> {
+    if adopted_orphans(&[]).is_none() {
         return std::future::pending().await;
     }
     let mut ended = signal(SignalKind::child())?;

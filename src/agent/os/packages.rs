@@ -17,13 +17,13 @@ use super::orphans;
 
 const DPKG_STATUS_FILE: &str = "var/lib/dpkg/status";
 /// The package database files, which change with every installation.
-const DATABASES: [&str; 4] =
+const DATABASE_FILES: [&str; 4] =
     [DPKG_STATUS_FILE, "var/lib/rpm/rpmdb.sqlite", "var/lib/rpm/Packages", "usr/lib/sysimage/rpm/rpmdb.sqlite"];
-const LOCKS: [&str; 3] = ["var/lib/dpkg/lock-frontend", "var/lib/dpkg/lock", "var/lib/rpm/.rpm.lock"];
+const LOCK_FILES: [&str; 3] = ["var/lib/dpkg/lock-frontend", "var/lib/dpkg/lock", "var/lib/rpm/.rpm.lock"];
 
 /// Returns a fingerprint that changes whenever the installed packages do.
-pub(crate) fn stamp(system: &Path) -> String {
-    let found = DATABASES.iter().filter_map(|database| fs::metadata(system.join(database)).ok());
+pub(crate) fn database_fingerprint(system: &Path) -> String {
+    let found = DATABASE_FILES.iter().filter_map(|database| fs::metadata(system.join(database)).ok());
     found.map(|found| format!("{} {}.{};", found.len(), found.mtime(), found.mtime_nsec())).collect()
 }
 
@@ -31,13 +31,13 @@ pub(crate) fn stamp(system: &Path) -> String {
 pub(crate) fn is_installing(system: &Path) -> bool {
     let is_held =
         |lock: File| matches!(rustix::process::fcntl_getlk(lock, &Flock::from(FlockType::ReadLock)), Ok(Some(_)));
-    LOCKS.iter().any(|lock| File::open(system.join(lock)).is_ok_and(is_held))
+    LOCK_FILES.iter().any(|lock| File::open(system.join(lock)).is_ok_and(is_held))
 }
 
 /// Returns every installed package as `name version`.
-pub(crate) fn installed(system: &Path) -> BTreeSet<String> {
+pub(crate) fn installed_packages(system: &Path) -> BTreeSet<String> {
     let Ok(status) = fs::read(system.join(DPKG_STATUS_FILE)) else {
-        let listed = rpm(system, &["-qa", "--qf", "%{NAME} %{VERSION}-%{RELEASE}\n"]);
+        let listed = run_rpm(system, &["-qa", "--qf", "%{NAME} %{VERSION}-%{RELEASE}\n"]);
         return String::from_utf8_lossy(&listed).lines().map(str::to_owned).collect();
     };
     let package = |lines: &str| {
@@ -50,14 +50,14 @@ pub(crate) fn installed(system: &Path) -> BTreeSet<String> {
 
 /// The set of files and directories that belong to installed packages.
 #[derive(Debug, Default)]
-pub(crate) struct Owned(HashSet<PathBuf>);
+pub(crate) struct PackageFiles(HashSet<PathBuf>);
 
-impl Owned {
+impl PackageFiles {
     pub(crate) fn read(system: &Path) -> Self {
         let info = fs::read_dir(system.join("var/lib/dpkg/info")).into_iter().flatten().flatten();
         let lists = info.map(|entry| entry.path()).filter(|file| file.extension() == Some(OsStr::new("list")));
         let mut owned = HashSet::new();
-        for list in lists.filter_map(|list| fs::read(list).ok()).chain([rpm(system, &["-qal"])]) {
+        for list in lists.filter_map(|list| fs::read(list).ok()).chain([run_rpm(system, &["-qal"])]) {
             let paths = list.split(|byte| *byte == b'\n').filter_map(|line| line.strip_prefix(b"/"));
             owned.extend(paths.map(|path| strip_usr(Path::new(OsStr::from_bytes(path))).to_owned()));
         }
@@ -76,8 +76,8 @@ fn strip_usr(path: &Path) -> &Path {
 }
 
 /// Runs `rpm` and returns its standard output, which is empty if the system has no rpm database.
-fn rpm(system: &Path, arguments: &[&str]) -> Vec<u8> {
-    if !DATABASES[1..].iter().any(|database| system.join(database).exists()) {
+fn run_rpm(system: &Path, arguments: &[&str]) -> Vec<u8> {
+    if !DATABASE_FILES[1..].iter().any(|database| system.join(database).exists()) {
         return Vec::new();
     }
     let mut command = Command::new("rpm");

@@ -36,7 +36,7 @@ mod limits {
 }
 
 /// The flag in /proc/pid/stat that marks a kernel thread (PF_KTHREAD).
-const KERNEL_THREAD: u32 = 0x0020_0000;
+const KERNEL_THREAD_FLAG: u32 = 0x0020_0000;
 
 /// Identifies a process uniquely within one boot, even if its pid is reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -88,33 +88,33 @@ pub fn boot_id() -> io::Result<String> {
     if let Ok(overridden) = std::env::var(BOOT_ID_VARIABLE) {
         return Ok(overridden);
     }
-    static ID: OnceLock<String> = OnceLock::new();
-    if let Some(id) = ID.get() {
+    static BOOT_ID: OnceLock<String> = OnceLock::new();
+    if let Some(id) = BOOT_ID.get() {
         return Ok(id.clone());
     }
-    let id = kernel::text("/proc/sys/kernel/random/boot_id")?.trim().to_owned();
-    Ok(ID.get_or_init(|| id).clone())
+    let id = kernel::read_text("/proc/sys/kernel/random/boot_id")?.trim().to_owned();
+    Ok(BOOT_ID.get_or_init(|| id).clone())
 }
 
 /// Returns the ID of the current process.
 pub fn own() -> io::Result<Id> {
-    read_own().map(|process| process.id)
+    read_current_process().map(|process| process.id)
 }
 
 /// Returns this process's session ID, or zero if it is unknown, as when the session leader is outside this pid
 /// namespace.
 pub fn session() -> Pid {
-    read_own().map_or(0, |process| process.session)
+    read_current_process().map_or(0, |process| process.session)
 }
 
 /// Returns this process's group ID, or zero if it is unknown, as when the group leader is outside this pid namespace.
 pub fn group() -> Pid {
-    read_own().map_or(0, |process| process.group)
+    read_current_process().map_or(0, |process| process.group)
 }
 
 /// Reads the current process from /proc. We avoid `getsid` and `getpgrp` because they return zero if the leader is
 /// outside this pid namespace, which `rustix` assumes is impossible.
-fn read_own() -> io::Result<Process> {
+fn read_current_process() -> io::Result<Process> {
     let pid = rustix::process::getpid().as_raw_nonzero().get();
     read(pid)?.ok_or_else(|| io::Error::other("/proc does not show this process"))
 }
@@ -122,7 +122,7 @@ fn read_own() -> io::Result<Process> {
 /// Reads the process with this pid. Returns `None` if there is none.
 pub fn read(pid: Pid) -> io::Result<Option<Process>> {
     match kernel::read_once(format!("/proc/{pid}/stat"), &mut [0; limits::PROC_FILE_BYTES]) {
-        Ok(stat) => Ok(parse(stat)),
+        Ok(stat) => Ok(parse_stat(stat)),
         Err(error) if is_gone(&error) => Ok(None),
         Err(error) => Err(error),
     }
@@ -135,7 +135,7 @@ pub fn is_alive(id: Id) -> bool {
 
 /// Lists every process except kernel threads.
 pub fn all() -> io::Result<Listing> {
-    listing::all()
+    listing::list_processes()
 }
 
 /// Returns this process and its ancestors, without scanning all processes.
@@ -294,7 +294,7 @@ pub fn holds(pid: Pid) -> Vec<PathBuf> {
 
 /// Returns `true` if a process's descriptor `fd` is open for writing.
 fn is_writable(pid: Pid, fd: &str) -> bool {
-    let Ok(info) = kernel::text(format!("/proc/{pid}/fdinfo/{fd}")) else { return false };
+    let Ok(info) = kernel::read_text(format!("/proc/{pid}/fdinfo/{fd}")) else { return false };
     let flags = info.lines().find_map(|line| line.strip_prefix("flags:"));
     flags.and_then(|flags| u32::from_str_radix(flags.trim(), 8).ok()).is_some_and(|flags| flags & 0o3 != 0)
 }
@@ -378,7 +378,7 @@ fn is_gone(error: &io::Error) -> bool {
 
 /// Parses /proc/pid/stat: `pid (name) state ppid pgrp session tty tpgid flags ...`, with the start time in field 22.
 /// The name may contain any bytes.
-fn parse(stat: &[u8]) -> Option<Process> {
+fn parse_stat(stat: &[u8]) -> Option<Process> {
     let open = stat.iter().position(|byte| *byte == b'(')?;
     let close = stat.iter().rposition(|byte| *byte == b')')?;
     let pid = std::str::from_utf8(stat.get(..open)?).ok()?.trim().parse().ok()?;
@@ -389,7 +389,7 @@ fn parse(stat: &[u8]) -> Option<Process> {
     let (group, session) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
     let flags: u32 = fields.nth(2)?.parse().ok()?;
     let start = fields.nth(12)?.parse().ok()?;
-    Some(Process { id: Id { pid, start }, parent, group, session, name, state, kernel: flags & KERNEL_THREAD != 0 })
+    Some(Process { id: Id { pid, start }, parent, group, session, name, state, kernel: flags & KERNEL_THREAD_FLAG != 0 })
 }
 
 #[cfg(test)]
@@ -401,12 +401,12 @@ mod tests {
     #[test]
     fn names_may_hold_parentheses_and_spaces() {
         let stat = b"42 (a) R (b) S 7 42 42 0 -1 4194304 1 2 3 4 5 6 7 8 20 0 1 0 9876 1 1";
-        let process = parse(stat).unwrap();
+        let process = parse_stat(stat).unwrap();
         assert_eq!(process.id, Id { pid: 42, start: 9876 });
         assert_eq!((process.parent, process.state, process.kernel), (7, b'S', false));
         assert_eq!((process.group, process.session), (42, 42));
         assert_eq!(process.name, b"a) R (b");
-        assert!(parse(b"").is_none() && parse(b"1 (x").is_none());
+        assert!(parse_stat(b"").is_none() && parse_stat(b"1 (x").is_none());
     }
 
     #[test]

@@ -54,7 +54,7 @@ fn replace<T: Serialize>(path: &Path, record: &T, synced: Durability) -> io::Res
 }
 
 /// Creates or truncates a file that only the agent's user can access, and asks the filesystem to overwrite it in place.
-pub(crate) fn private(path: &Path) -> io::Result<File> {
+pub(crate) fn create_private_file(path: &Path) -> io::Result<File> {
     let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
     // If this fails, the file is still writable except on a full disk.
     let _ = in_place::write_in_place(&file);
@@ -63,22 +63,22 @@ pub(crate) fn private(path: &Path) -> io::Result<File> {
 
 /// Preallocated space for a record, so that it can be written later even if the disk is full.
 #[derive(Debug)]
-pub(crate) struct Slot {
+pub(crate) struct ReservedRecord {
     file: File,
     slot: PathBuf,
     path: PathBuf,
 }
 
-impl Slot {
+impl ReservedRecord {
     /// The size of a slot: one block on common filesystems, and larger than any record stored in a slot.
-    const BYTES: usize = 4096;
+    const SLOT_BYTES: usize = 4096;
 
     /// Allocates space for the record at `path`. The record does not exist until the slot is filled.
     pub(crate) fn prepare(path: &Path) -> io::Result<Self> {
         let slot = slot_path(path);
-        let mut file = private(&slot)?;
-        let allocated = rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, Self::BYTES as u64);
-        file.write_all(&[b' '; Self::BYTES])?;
+        let mut file = create_private_file(&slot)?;
+        let allocated = rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, Self::SLOT_BYTES as u64);
+        file.write_all(&[b' '; Self::SLOT_BYTES])?;
         match allocated {
             Ok(()) => {}
             // Without fallocate, the blocks may not be allocated until the data is synced.
@@ -92,9 +92,9 @@ impl Slot {
     /// at its path or in its slot file.
     pub(crate) fn fill<T: Serialize>(&mut self, record: &T, synced: bool) -> io::Result<()> {
         let mut bytes = serde_json::to_vec(record).map_err(io::Error::other)?;
-        if bytes.len() < Self::BYTES {
+        if bytes.len() < Self::SLOT_BYTES {
             // JSON parsers ignore the trailing spaces.
-            bytes.resize(Self::BYTES, b' ');
+            bytes.resize(Self::SLOT_BYTES, b' ');
         }
         match self.write(&bytes, synced) {
             Err(error) if atomic_file::is_full(&error) => {

@@ -50,7 +50,7 @@ const SIGNALS: [Signal; 31] = [
 
 /// The signals that the kernel or tokio does not let us handle. None of them needs a handler: a fault kills a process
 /// even if it is ignored, and the standard library resets SIGPIPE in every child.
-const UNCATCHABLE: [Signal; 6] = [Signal::KILL, Signal::STOP, Signal::ILL, Signal::FPE, Signal::SEGV, Signal::PIPE];
+const UNCATCHABLE_SIGNALS: [Signal; 6] = [Signal::KILL, Signal::STOP, Signal::ILL, Signal::FPE, Signal::SEGV, Signal::PIPE];
 
 /// Returns the signal with this number, or `None` if it is unknown.
 pub(crate) fn known_signal(number: u8) -> Option<Signal> {
@@ -62,11 +62,11 @@ pub(crate) fn known_signal(number: u8) -> Option<Signal> {
 ///
 /// A child inherits ignored signals, whereas handled signals revert to their defaults, and we cannot run code between
 /// fork and exec. Without this, a job would ignore the same signals as its agent.
-pub(crate) fn catch_ignored() -> io::Result<()> {
-    let status = kernel::text("/proc/self/status")?;
+pub(crate) fn catch_ignored_signals() -> io::Result<()> {
+    let status = kernel::read_text("/proc/self/status")?;
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     let ignored = ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or_default();
-    for number in SIGNALS.into_iter().filter(|signal| !UNCATCHABLE.contains(signal)).map(Signal::as_raw) {
+    for number in SIGNALS.into_iter().filter(|signal| !UNCATCHABLE_SIGNALS.contains(signal)).map(Signal::as_raw) {
         if ignored & (1 << (number - 1)) != 0 {
             // The handler stays installed after the listener is dropped.
             drop(signal(SignalKind::from_raw(number))?);

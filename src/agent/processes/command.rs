@@ -17,9 +17,9 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio_util::sync::CancellationToken;
 
-use super::control::{Control, StepError};
-use super::evidence::Tally;
-use super::search::Scope;
+use super::control::{StepControl, StepError};
+use super::evidence::StepTally;
+use super::search::LeaseScope;
 use super::strays;
 use super::target::Target;
 use crate::host::MARK;
@@ -65,7 +65,7 @@ pub(crate) async fn run(
         group.create()?;
     }
     let group = group.map(|group| group.path().to_path_buf());
-    let mut process = tokio::process::Command::from(target.roots.host().launcher().entering(group, command)?);
+    let mut process = tokio::process::Command::from(target.roots.host().launcher().command_in_cgroup(group, command)?);
     process.env(MARK, target.roots.mark(target.run)).envs(env).current_dir("/");
     #[cfg(debug_assertions)]
     process.env_remove("REMUDA_FAILPOINTS");
@@ -107,13 +107,13 @@ pub(crate) async fn run(
 }
 
 /// Kills every process that is in the run's cgroup or has its mark, then removes the cgroup.
-async fn kill_leftovers(target: &Target) -> Tally {
-    let scope = Scope { roots: target.roots.clone(), tokens: target.run..=target.run };
+async fn kill_leftovers(target: &Target) -> StepTally {
+    let scope = LeaseScope { roots: target.roots.clone(), tokens: target.run..=target.run };
     let swept = tokio::task::spawn_blocking(move || {
         // Use a separate token, because whoever cancels the run is waiting for exactly this cleanup.
-        let control = Control::new(limits::KILL_TIMEOUT, &CancellationToken::new());
-        let mut tally = Tally::default();
-        let ended = strays::end_strays(&scope, &control, &mut tally).and_then(|()| remove_groups(&scope));
+        let control = StepControl::new(limits::KILL_TIMEOUT, &CancellationToken::new());
+        let mut tally = StepTally::default();
+        let ended = strays::kill_stray_processes(&scope, &control, &mut tally).and_then(|()| remove_groups(&scope));
         if let Err(error) = ended {
             tracing::warn!(
                 worker = scope.roots.worker(),
@@ -124,10 +124,10 @@ async fn kill_leftovers(target: &Target) -> Tally {
         }
         tally
     });
-    swept.await.unwrap_or_else(|_| Tally { left: 1, ..Tally::default() })
+    swept.await.unwrap_or_else(|_| StepTally { left: 1, ..StepTally::default() })
 }
 
-fn remove_groups(scope: &Scope) -> Result<(), StepError> {
+fn remove_groups(scope: &LeaseScope) -> Result<(), StepError> {
     for group in scope.groups()? {
         group.remove()?;
     }

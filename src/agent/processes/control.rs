@@ -1,11 +1,11 @@
 //! The deadline and cancellation of a cleaning step.
 //!
-//! Steps are blocking code that runs on separate threads. They call [`Control::check`] in every loop iteration, so that
+//! Steps are blocking code that runs on separate threads. They call [`StepControl::check`] in every loop iteration, so that
 //! a cancelled run stops promptly and the canceller can wait for it.
 //!
 //! # Invariants
 //!
-//! * Steps only sleep through [`Control::pause`] and [`Control::wait_for_exits`].
+//! * Steps only sleep through [`StepControl::pause`] and [`StepControl::wait_for_exits`].
 
 use std::io;
 use std::path::Path;
@@ -56,12 +56,12 @@ pub(crate) fn log_and_continue(result: Result<(), StepError>, action: &str, path
 
 /// The deadline and cancellation token of a cleaning step.
 #[derive(Debug, Clone)]
-pub(crate) struct Control {
+pub(crate) struct StepControl {
     deadline: Instant,
     cancel: CancellationToken,
 }
 
-impl Control {
+impl StepControl {
     /// Creates a control whose deadline is `timeout` from now.
     pub(crate) fn new(timeout: Duration, cancel: &CancellationToken) -> Self {
         let max_timeout = Duration::from_secs(365 * 24 * 3600);
@@ -97,7 +97,7 @@ impl Control {
         loop {
             self.check()?;
             let left = until.saturating_duration_since(Instant::now());
-            if endings::wait(ids, left.min(limits::CANCEL_CHECK_INTERVAL))? {
+            if endings::wait_for_exits(ids, left.min(limits::CANCEL_CHECK_INTERVAL))? {
                 return Ok(true);
             }
             if left.is_zero() {
@@ -107,7 +107,7 @@ impl Control {
     }
 
     /// Returns the time remaining until the deadline.
-    pub(crate) fn left(&self) -> Duration {
+    pub(crate) fn time_left(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
     }
 
@@ -132,14 +132,14 @@ impl Backoff {
     }
 
     /// Sleeps for the current delay and doubles the next one.
-    pub(crate) fn wait(&mut self, control: &Control) -> Result<(), StepError> {
+    pub(crate) fn wait(&mut self, control: &StepControl) -> Result<(), StepError> {
         let time = self.next;
         self.next = (time * 2).min(limits::MAX_POLL_INTERVAL);
         control.pause(time)
     }
 
     /// Sleeps once, waking early if all of these processes exit. Set `use_pidfd` if the kernel supports pidfds.
-    pub(crate) fn wait_for(&mut self, ids: &[Id], use_pidfd: bool, control: &Control) -> Result<(), StepError> {
+    pub(crate) fn wait_for(&mut self, ids: &[Id], use_pidfd: bool, control: &StepControl) -> Result<(), StepError> {
         if !use_pidfd || ids.is_empty() || self.early_wakeups >= limits::MAX_EARLY_WAKEUPS {
             return self.wait(control);
         }

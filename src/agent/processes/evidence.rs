@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 /// The maximum size of one step's evidence in a receipt.
-pub(crate) const EVIDENCE_BYTES: usize = 1024;
+pub(crate) const MAX_EVIDENCE_BYTES: usize = 1024;
 
 mod limits {
     /// The maximum number of examples kept per keyword. Further occurrences are only counted.
@@ -42,14 +42,14 @@ impl Evidence {
     pub(crate) fn note(&mut self, keyword: &str, example: impl Into<String>) {
         let seen = self.observations.entry(keyword.to_owned()).or_default();
         seen.count += 1;
-        let example = cut(&example.into(), limits::MAX_EXAMPLE_BYTES).to_owned();
+        let example = truncate(&example.into(), limits::MAX_EXAMPLE_BYTES).to_owned();
         if seen.examples.len() < limits::MAX_EXAMPLES && !seen.examples.contains(&example) {
             seen.examples.push(example);
         }
     }
 
     /// Sets the summary sentence, replacing any previous one.
-    pub(crate) fn say(&mut self, sentence: String) {
+    pub(crate) fn set_summary(&mut self, sentence: String) {
         self.sentence = sentence;
     }
 
@@ -74,17 +74,17 @@ impl Evidence {
         });
         let sentence = Some(self.sentence.clone()).filter(|sentence| !sentence.is_empty());
         let text = sentence.into_iter().chain(observations).collect::<Vec<_>>().join("; ");
-        if text.len() <= EVIDENCE_BYTES {
+        if text.len() <= MAX_EVIDENCE_BYTES {
             return text;
         }
         let ellipsis = " ...";
-        format!("{}{ellipsis}", cut(&text, EVIDENCE_BYTES - ellipsis.len()))
+        format!("{}{ellipsis}", truncate(&text, MAX_EVIDENCE_BYTES - ellipsis.len()))
     }
 }
 
 /// A cleaning step's results so far.
 #[derive(Debug, Default)]
-pub(crate) struct Tally {
+pub(crate) struct StepTally {
     /// The step's observations.
     pub(crate) evidence: Evidence,
     /// The number of processes, mounts or files that the step removed.
@@ -96,7 +96,7 @@ pub(crate) struct Tally {
 }
 
 /// Truncates `text` to at most `bytes` bytes, at a character boundary.
-pub(crate) fn cut(text: &str, bytes: usize) -> &str {
+pub(crate) fn truncate(text: &str, bytes: usize) -> &str {
     &text[..text.floor_char_boundary(bytes)]
 }
 

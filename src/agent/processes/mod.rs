@@ -11,10 +11,10 @@ mod stop;
 mod strays;
 mod target;
 
-pub(crate) use control::{Backoff, Control, StepError, log_and_continue};
-pub(crate) use evidence::{EVIDENCE_BYTES, Evidence, Tally, cut};
-pub(crate) use search::Scope;
+pub(crate) use control::{Backoff, StepControl, StepError, log_and_continue};
+pub(crate) use evidence::{MAX_EVIDENCE_BYTES, Evidence, StepTally, truncate};
+pub(crate) use search::LeaseScope;
 pub(crate) use stop::{end_job_processes, kill, stop, stop_lease};
-pub(crate) use strays::end_strays;
+pub(crate) use strays::kill_stray_processes;
 pub use target::Target;
-pub(crate) use target::{duration_or, to_wire};
+pub(crate) use target::{duration_or, duration_to_proto};

@@ -40,16 +40,16 @@ use crate::os::cgroup::Cgroup;
 use crate::os::listing::Listing;
 use crate::os::process::{Id, Process};
 use crate::os::{listing, orphans, process};
-use crate::sandbox::root::ROOT;
+use crate::sandbox::root::ROOT_DIRECTORY;
 use crate::supervisor;
 use crate::supervisor::{SupervisorRecord, executions, finished};
 
 /// The processes known to have none of a worker's marks, keyed by the worker's mark prefix.
-static UNMARKED: Mutex<BTreeMap<Vec<u8>, Unmarked>> = Mutex::new(BTreeMap::new());
+static UNMARKED_PROCESSES: Mutex<BTreeMap<Vec<u8>, UnmarkedProcesses>> = Mutex::new(BTreeMap::new());
 
 /// The processes that a complete scan showed to have none of a worker's marks.
 #[derive(Debug, Clone, Default)]
-struct Unmarked {
+struct UnmarkedProcesses {
     /// Processes that started before this time have none of the worker's marks.
     before: u64,
     /// The exceptions: older processes whose environments could not be read.
@@ -58,7 +58,7 @@ struct Unmarked {
 
 /// A range of one worker's leases and cleaning runs, selected by their tokens.
 #[derive(Debug, Clone)]
-pub(crate) struct Scope {
+pub(crate) struct LeaseScope {
     /// The worker's paths.
     pub(crate) roots: Roots,
     /// The lease epochs and cleaning run tokens to include.
@@ -99,7 +99,7 @@ impl ProcessScan {
     }
 }
 
-impl Scope {
+impl LeaseScope {
     /// Returns the scope's existing cgroups.
     pub(crate) fn groups(&self) -> io::Result<Vec<Cgroup>> {
         let groups = self.roots.groups()?.into_iter();
@@ -114,56 +114,56 @@ impl Scope {
     /// Returns all executions of the scope's leases.
     pub(super) fn executions(&self) -> io::Result<Vec<LeasePaths>> {
         let leases = self.epochs()?.into_iter().map(|epoch| self.roots.lease(epoch));
-        Ok(leases.flat_map(|lease| executions::all(&lease)).collect())
+        Ok(leases.flat_map(|lease| executions::list_executions(&lease)).collect())
     }
 
     /// Scans by cgroup and ancestry only. This is cheap, and finds every process of most jobs.
-    pub(crate) fn family(&self) -> io::Result<ProcessScan> {
-        Search::for_family_scan(self)?.family()
+    pub(crate) fn scan_family(&self) -> io::Result<ProcessScan> {
+        ProcessSearch::for_family_scan(self)?.scan_family()
     }
 
     /// Scans using every kind of proof.
-    pub(crate) fn everyone(&self) -> io::Result<ProcessScan> {
-        Search::new(self)?.everyone(false)
+    pub(crate) fn scan_all(&self) -> io::Result<ProcessScan> {
+        ProcessSearch::new(self)?.scan_all(false)
     }
 
     /// Scans using every kind of proof, and also lists bystanders.
-    pub(crate) fn everyone_and_bystanders(&self) -> io::Result<ProcessScan> {
-        Search::new(self)?.everyone(true)
+    pub(crate) fn scan_all_with_bystanders(&self) -> io::Result<ProcessScan> {
+        ProcessSearch::new(self)?.scan_all(true)
     }
 
     /// Confirms an empty scan with a second one. If the worker's jobs have a dedicated user, any missed process would
     /// have that user, so asking the kernel about it is enough.
-    pub(crate) fn anyone_again(&self) -> io::Result<ProcessScan> {
+    pub(crate) fn confirm_empty_scan(&self) -> io::Result<ProcessScan> {
         match self.roots.uid() {
             Some(uid) if process::is_unused_user(uid) => Ok(ProcessScan { sure: true, ..ProcessScan::default() }),
-            Some(_) | None => self.everyone(),
+            Some(_) | None => self.scan_all(),
         }
     }
 
-    /// Like [`Self::everyone`], for use after all processes of [`ProcessScan::user`] have been killed.
-    pub(crate) fn everyone_after_sweep(&self) -> io::Result<ProcessScan> {
-        let mut found = Search::new(self)?.everyone(false)?;
+    /// Like [`Self::scan_all`], for use after all processes of [`ProcessScan::user`] have been killed.
+    pub(crate) fn scan_all_after_user_kill(&self) -> io::Result<ProcessScan> {
+        let mut found = ProcessSearch::new(self)?.scan_all(false)?;
         found.sure |= found.user.is_some();
         Ok(found)
     }
 
     /// Records, after a conclusively empty scan, that the scanned processes need not be checked for marks again.
-    pub(super) fn remember(&self, found: &ProcessScan) {
+    pub(super) fn remember_unmarked(&self, found: &ProcessScan) {
         if let (0, true, Some(newest)) = (*self.tokens.start(), found.proves_empty(), found.newest) {
-            UNMARKED.lock().insert(self.roots.mark_prefix(), Unmarked { before: newest, unread: found.unread.clone() });
+            UNMARKED_PROCESSES.lock().insert(self.roots.mark_prefix(), UnmarkedProcesses { before: newest, unread: found.unread.clone() });
         }
     }
 
     /// Lists all processes, returning only IDs for those known not to belong to these leases. While any process has the
     /// worker's user, every process is read in full.
-    fn listing(&self, records: &[SupervisorRecord]) -> io::Result<Listing> {
+    fn list_processes(&self, records: &[SupervisorRecord]) -> io::Result<Listing> {
         if self.roots.uid().is_some_and(|uid| !process::is_unused_user(uid)) {
             return process::all();
         }
-        let Unmarked { before, unread } = UNMARKED.lock().get(&self.roots.mark_prefix()).cloned().unwrap_or_default();
+        let UnmarkedProcesses { before, unread } = UNMARKED_PROCESSES.lock().get(&self.roots.mark_prefix()).cloned().unwrap_or_default();
         let since = records.iter().map(|record| record.supervisor.start).fold(before, u64::min);
-        let mut listing = listing::began_since(since)?;
+        let mut listing = listing::list_processes_since(since)?;
         let (to_retry, older) = listing.older.into_iter().partition(|id| unread.contains(id));
         listing.older = older;
         for id in to_retry {
@@ -178,7 +178,7 @@ impl Scope {
     }
 
     /// Returns the supervisor records of the scope's executions that started in this boot.
-    fn records(&self) -> io::Result<Vec<SupervisorRecord>> {
+    fn supervisor_records(&self) -> io::Result<Vec<SupervisorRecord>> {
         let boot = process::boot_id()?;
         let mut found = Vec::new();
         for execution in self.executions()? {
@@ -191,8 +191,8 @@ impl Scope {
 }
 
 /// The state of one scan of the host's processes.
-struct Search<'a> {
-    scope: &'a Scope,
+struct ProcessSearch<'a> {
+    scope: &'a LeaseScope,
     all: Vec<Process>,
     own_ancestors: HashSet<process::Pid>,
     records: Vec<SupervisorRecord>,
@@ -204,17 +204,17 @@ struct Search<'a> {
     other_workers: HashSet<Id>,
 }
 
-impl<'a> Search<'a> {
-    fn new(scope: &'a Scope) -> io::Result<Self> {
-        let records = scope.records()?;
+impl<'a> ProcessSearch<'a> {
+    fn new(scope: &'a LeaseScope) -> io::Result<Self> {
+        let records = scope.supervisor_records()?;
         // List processes after reading the records, so that any process in a record is either listed or already gone.
-        let listing = scope.listing(&records)?;
+        let listing = scope.list_processes(&records)?;
         Ok(Self::from_listing(scope, records, listing, &process::ancestry()?))
     }
 
     /// Prepares a scan by cgroup and ancestry. If no process can leave its cgroup, the rest of the host is not listed.
-    fn for_family_scan(scope: &'a Scope) -> io::Result<Self> {
-        let records = scope.records()?;
+    fn for_family_scan(scope: &'a LeaseScope) -> io::Result<Self> {
+        let records = scope.supervisor_records()?;
         let ancestors = process::ancestry()?;
         // The caller empties and removes the cgroups, and none of the job's processes can be outside them.
         if scope.user(&records).is_none() || !records.iter().all(|record| record.grouped) {
@@ -228,7 +228,7 @@ impl<'a> Search<'a> {
     }
 
     /// Prepares a scan of `listing`. `ancestors` holds this process and its ancestors.
-    fn from_listing(scope: &'a Scope, records: Vec<SupervisorRecord>, listing: Listing, ancestors: &[Process]) -> Self {
+    fn from_listing(scope: &'a LeaseScope, records: Vec<SupervisorRecord>, listing: Listing, ancestors: &[Process]) -> Self {
         let Listing { processes: all, older, settled } = listing;
         let own_ancestors = process::ancestors_in(ancestors);
         let newest = all.iter().map(|process| process.id.start).chain(older.iter().map(|id| id.start)).max();
@@ -237,14 +237,14 @@ impl<'a> Search<'a> {
         Self { scope, all, own_ancestors, records, found, seen: HashSet::new(), older, other_workers: HashSet::new() }
     }
 
-    fn family(mut self) -> io::Result<ProcessScan> {
+    fn scan_family(mut self) -> io::Result<ProcessScan> {
         self.add_supervisors();
         self.add_by_cgroup(true)?;
         self.add_by_ancestry();
         Ok(self.found)
     }
 
-    fn everyone(mut self, bystanders: bool) -> io::Result<ProcessScan> {
+    fn scan_all(mut self, bystanders: bool) -> io::Result<ProcessScan> {
         self.add_supervisors();
         self.add_by_cgroup(false)?;
         self.add_by_ancestry();
@@ -283,7 +283,7 @@ impl<'a> Search<'a> {
         let by_pid: HashMap<process::Pid, Process> =
             self.all.iter().map(|process| (process.id.pid, process.clone())).collect();
         for group in groups {
-            let is_spared = spares_roots && group.child(ROOT).exists();
+            let is_spared = spares_roots && group.child(ROOT_DIRECTORY).exists();
             for pid in group.processes()? {
                 if is_spared {
                     self.all.extend(if by_pid.contains_key(&pid) { None } else { process::read(pid)? });
@@ -321,7 +321,7 @@ impl<'a> Search<'a> {
         for record in self.records.iter().filter(by_descent) {
             let execution = roots.lease(record.epoch).execution(record.execution.as_deref());
             if finished::was_killed(&execution, record) {
-                match orphans::orphans(&[]) {
+                match orphans::adopted_orphans(&[]) {
                     Some(_) if record.parent.is_some() && record.parent == me => ours = true,
                     _ => unknown_orphans.push(format!("{} of lease {}", record.supervisor.pid, record.epoch)),
                 }
@@ -329,7 +329,7 @@ impl<'a> Search<'a> {
         }
         self.found.unknown_orphans = unknown_orphans;
         let (mark, own_mark) = (format!("{MARK}=").into_bytes(), roots.mark_prefix());
-        for orphan in orphans::orphans(&self.all).filter(|_| ours).unwrap_or_default() {
+        for orphan in orphans::adopted_orphans(&self.all).filter(|_| ours).unwrap_or_default() {
             // Leave an orphan alone if its mark says that it belongs to another worker.
             let is_other_workers = matches!(process::environment_entry(orphan.id.pid, &mark), Ok(Some(_)))
                 && !matches!(process::environment_entry(orphan.id.pid, &own_mark), Ok(Some(_)));
@@ -481,17 +481,17 @@ impl<'a> Search<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::trial::Bench;
+    use crate::host::trial::TestHost;
 
     #[test]
     fn rereads_only_old_processes_that_were_unreadable() {
-        let bench = Bench::plain(&["cgroup"]);
-        let scope = Scope { roots: bench.roots.clone(), tokens: 0..=1 };
+        let bench = TestHost::uncontained(&["cgroup"]);
+        let scope = LeaseScope { roots: bench.roots.clone(), tokens: 0..=1 };
         let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
         let id = process::read(child.id().try_into().unwrap()).unwrap().unwrap().id;
         let is_read = |unread| {
-            UNMARKED.lock().insert(scope.roots.mark_prefix(), Unmarked { before: u64::MAX, unread });
-            scope.listing(&[]).unwrap().processes.iter().any(|process| process.id == id)
+            UNMARKED_PROCESSES.lock().insert(scope.roots.mark_prefix(), UnmarkedProcesses { before: u64::MAX, unread });
+            scope.list_processes(&[]).unwrap().processes.iter().any(|process| process.id == id)
         };
         let results = (is_read(HashSet::new()), is_read(HashSet::from([id])));
         child.kill().unwrap();

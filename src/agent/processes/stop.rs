@@ -26,14 +26,14 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use tokio_util::sync::CancellationToken;
 
-use super::control::{Backoff, Control, StepError};
-use super::evidence::{Evidence, Tally};
-use super::search::{ProcessScan, Scope};
+use super::control::{Backoff, StepControl, StepError};
+use super::evidence::{Evidence, StepTally};
+use super::search::{ProcessScan, LeaseScope};
 use crate::host::LeasePaths;
 use crate::os::cgroup::Cgroup;
 use crate::os::process;
 use crate::os::process::{Id, Process};
-use crate::sandbox::root::{Made, ROOT};
+use crate::sandbox::root::{RootCreationResult, ROOT_DIRECTORY};
 use crate::supervisor::finished;
 use crate::{failpoint, supervisor};
 
@@ -52,10 +52,10 @@ pub(super) mod limits {
 }
 
 /// Stops the processes of all leases in the scope. `tally` is kept up to date, so it is valid even after an error.
-pub(crate) fn stop(scope: &Scope, grace: Duration, control: &Control, tally: &mut Tally) -> Result<(), StepError> {
+pub(crate) fn stop(scope: &LeaseScope, grace: Duration, control: &StepControl, tally: &mut StepTally) -> Result<(), StepError> {
     let mut termination = Termination::new(scope, control, tally);
-    termination.forbid()?;
-    let _mounts = termination.hold_roots()?;
+    termination.close_leases()?;
+    let _mounts = termination.hold_root_mounts()?;
     // Usually the job has exited before its lease ends, and there is nothing to signal.
     let mut found = termination.scan()?;
     if !found.proves_empty() {
@@ -74,8 +74,8 @@ pub(crate) fn stop(scope: &Scope, grace: Duration, control: &Control, tally: &mu
 /// Nothing can be started under the lease afterwards. To abort, cancel the token and await the future.
 pub(crate) async fn stop_lease(lease: &LeasePaths, grace: Duration, cancel: &CancellationToken) -> io::Result<bool> {
     let scope = scope_of(lease)?;
-    let control = Control::new(grace + limits::TIMEOUT_AFTER_GRACE, cancel);
-    let stopped = tokio::task::spawn_blocking(move || stop(&scope, grace, &control, &mut Tally::default()));
+    let control = StepControl::new(grace + limits::TIMEOUT_AFTER_GRACE, cancel);
+    let stopped = tokio::task::spawn_blocking(move || stop(&scope, grace, &control, &mut StepTally::default()));
     match stopped.await.map_err(io::Error::other)? {
         Ok(()) => Ok(true),
         Err(StepError::Io(error)) => Err(error),
@@ -91,8 +91,8 @@ pub(crate) async fn stop_lease(lease: &LeasePaths, grace: Duration, cancel: &Can
 pub(crate) fn end_job_processes(
     lease: &LeasePaths,
     grace: Duration,
-    control: &Control,
-    tally: &mut Tally,
+    control: &StepControl,
+    tally: &mut StepTally,
     has_next_command: impl Fn() -> bool,
 ) -> Result<(), StepError> {
     let scope = scope_of(lease)?;
@@ -119,10 +119,10 @@ pub(crate) fn end_job_processes(
 }
 
 /// Returns the scope of one lease, including the fresh root that was prepared for it in advance.
-fn scope_of(lease: &LeasePaths) -> io::Result<Scope> {
+fn scope_of(lease: &LeasePaths) -> io::Result<LeaseScope> {
     let before = lease.roots().epochs()?.into_iter().rev().find(|epoch| *epoch < lease.epoch());
-    let first = before.filter(|token| lease.roots().lease(*token).folder().join(ROOT).exists());
-    Ok(Scope { roots: lease.roots().clone(), tokens: first.unwrap_or(lease.epoch())..=lease.epoch() })
+    let first = before.filter(|token| lease.roots().lease(*token).folder().join(ROOT_DIRECTORY).exists());
+    Ok(LeaseScope { roots: lease.roots().clone(), tokens: first.unwrap_or(lease.epoch())..=lease.epoch() })
 }
 
 /// Open mount namespaces that are closed on a background thread when dropped. Unmounting takes longer the more files a
@@ -140,9 +140,9 @@ impl Drop for HeldMounts {
 }
 
 struct Termination<'a> {
-    scope: &'a Scope,
-    control: &'a Control,
-    tally: &'a mut Tally,
+    scope: &'a LeaseScope,
+    control: &'a StepControl,
+    tally: &'a mut StepTally,
     /// The processes that have been sent SIGTERM.
     terminated: HashSet<Id>,
     /// The processes that have been killed, individually or with their cgroup.
@@ -152,7 +152,7 @@ struct Termination<'a> {
 }
 
 impl<'a> Termination<'a> {
-    fn new(scope: &'a Scope, control: &'a Control, tally: &'a mut Tally) -> Self {
+    fn new(scope: &'a LeaseScope, control: &'a StepControl, tally: &'a mut StepTally) -> Self {
         Self { scope, control, tally, terminated: HashSet::new(), killed: HashSet::new(), seen: HashSet::new() }
     }
 
@@ -171,8 +171,8 @@ impl<'a> Termination<'a> {
     fn terminate_each(&mut self, found: &ProcessScan) -> Result<(), StepError> {
         for (process, _) in &found.processes {
             if self.terminated.insert(process.id) {
-                self.send(process.id, Signal::TERM)?;
-                self.send(process.id, Signal::CONT)?;
+                self.send_signal(process.id, Signal::TERM)?;
+                self.send_signal(process.id, Signal::CONT)?;
             }
         }
         Ok(())
@@ -192,17 +192,17 @@ impl<'a> Termination<'a> {
     ///
     /// If a lease stays locked, its processes are killed first. The lock holder may be a job that can see its lease's
     /// directory, or a supervisor that was suspended while claiming a job and may have no record yet.
-    fn forbid(&mut self) -> Result<(), StepError> {
+    fn close_leases(&mut self) -> Result<(), StepError> {
         for epoch in self.scope.epochs()? {
             let lease = self.scope.roots.lease(epoch);
             let (deadline, mut backoff) = (Instant::now() + limits::CLAIM_TIMEOUT, Backoff::new());
             let mut is_noted = false;
-            while !supervisor::forbid(&lease)? {
+            while !supervisor::close_lease(&lease)? {
                 if Instant::now() >= deadline {
                     if !std::mem::replace(&mut is_noted, true) {
                         self.tally.evidence.note("kept-locked", format!("lease {epoch}"));
                     }
-                    let found = self.scope.everyone()?;
+                    let found = self.scope.scan_all()?;
                     let left = self.kill(found)?;
                     self.wait_for_supervisors(left)?;
                 }
@@ -214,15 +214,15 @@ impl<'a> Termination<'a> {
 
     /// Holds the mount namespaces of the leases' fresh roots open, so that they outlive their processes. Kills roots
     /// that are still being created, because a supervisor may be waiting for them.
-    fn hold_roots(&self) -> io::Result<HeldMounts> {
+    fn hold_root_mounts(&self) -> io::Result<HeldMounts> {
         let mut held = HeldMounts(Vec::new());
         for lease in self.scope.epochs()?.into_iter().map(|epoch| self.scope.roots.lease(epoch)) {
-            let root_group = lease.group().map(|group| group.child(ROOT)).filter(Cgroup::exists);
-            match root_group.map(|root_group| (root_group, Made::read(&lease.folder().join(ROOT)))) {
+            let root_group = lease.group().map(|group| group.child(ROOT_DIRECTORY)).filter(Cgroup::exists);
+            match root_group.map(|root_group| (root_group, RootCreationResult::read(&lease.folder().join(ROOT_DIRECTORY)))) {
                 Some((root_group, None)) => root_group.kill(true)?,
                 Some((_, Some(made))) => {
                     held.0
-                        .extend(made.living().and_then(|first| File::open(format!("/proc/{}/ns/mnt", first.pid)).ok()));
+                        .extend(made.live_first_process().and_then(|first| File::open(format!("/proc/{}/ns/mnt", first.pid)).ok()));
                 }
                 None => {}
             }
@@ -279,7 +279,7 @@ impl<'a> Termination<'a> {
                     if found.sure && found.processes.is_empty() {
                         record_finished(self.scope, id);
                     }
-                    self.send(id, Signal::KILL)?;
+                    self.send_signal(id, Signal::KILL)?;
                     self.tally.evidence.count("supervisors-killed", 1);
                 }
             }
@@ -331,15 +331,15 @@ impl<'a> Termination<'a> {
 
     fn scan(&mut self) -> Result<ProcessScan, StepError> {
         self.control.check()?;
-        let found = self.scope.family()?;
+        let found = self.scope.scan_family()?;
         self.seen.extend(found.processes.iter().map(|(process, _)| process.id));
         self.tally.left = found.processes.len() as u64 + found.supervisors.len() as u64;
         self.tally.removed = (self.seen.len() as u64).saturating_sub(found.processes.len() as u64);
         Ok(found)
     }
 
-    fn send(&mut self, id: Id, signal: Signal) -> Result<bool, StepError> {
-        send(self.scope, id, signal, &mut self.tally.evidence)
+    fn send_signal(&mut self, id: Id, signal: Signal) -> Result<bool, StepError> {
+        send_signal(self.scope, id, signal, &mut self.tally.evidence)
     }
 }
 
@@ -347,8 +347,8 @@ impl<'a> Termination<'a> {
 ///
 /// A lease's processes are in the lease's own sessions, which no other process can join, and so are their groups. That
 /// only holds for processes descended from the lease, not for one that merely has a file open in its directory.
-pub(crate) fn kill(scope: &Scope, process: &Process, proof: &str, evidence: &mut Evidence) -> Result<(), StepError> {
-    let was_delivered = send(scope, process.id, Signal::KILL, evidence)?;
+pub(crate) fn kill(scope: &LeaseScope, process: &Process, proof: &str, evidence: &mut Evidence) -> Result<(), StepError> {
+    let was_delivered = send_signal(scope, process.id, Signal::KILL, evidence)?;
     let by_descent = matches!(proof, "cgroup" | "tree" | "mark");
     if !was_delivered && by_descent && process.session > 1 && process.session != process::session() {
         process::kill_group(process.group);
@@ -357,17 +357,17 @@ pub(crate) fn kill(scope: &Scope, process: &Process, proof: &str, evidence: &mut
 }
 
 /// Records, on behalf of a supervisor that is about to be killed, that it had no descendants left.
-pub(super) fn record_finished(scope: &Scope, supervisor: Id) {
+pub(super) fn record_finished(scope: &LeaseScope, supervisor: Id) {
     for execution in scope.executions().unwrap_or_default() {
         if matches!(supervisor::supervisor_record(&execution), Ok(Some(record)) if record.supervisor == supervisor) {
-            finished::record_end(&execution.records());
+            finished::write_finished_marker(&execution.records());
         }
     }
 }
 
 /// Sends a signal, and returns `true` if it was delivered. A permission error is only noted in the evidence, since the
 /// final check reports any survivor.
-pub(super) fn send(scope: &Scope, id: Id, signal: Signal, evidence: &mut Evidence) -> Result<bool, StepError> {
+pub(super) fn send_signal(scope: &LeaseScope, id: Id, signal: Signal, evidence: &mut Evidence) -> Result<bool, StepError> {
     match process::signal(id, signal, scope.roots.host().capabilities().pidfd) {
         Ok(sent) => Ok(sent),
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {

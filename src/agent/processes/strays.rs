@@ -19,15 +19,15 @@ use std::collections::HashSet;
 
 use rustix::process::Signal;
 
-use super::control::{Backoff, Control, StepError};
-use super::evidence::Tally;
-use super::search::Scope;
-use super::stop::{kill, limits, record_finished, send};
+use super::control::{Backoff, StepControl, StepError};
+use super::evidence::StepTally;
+use super::search::LeaseScope;
+use super::stop::{kill, limits, record_finished, send_signal};
 use crate::os::process;
 use crate::sandbox::sweep;
 
 /// Kills all remaining processes of the scope's leases.
-pub(crate) fn end_strays(scope: &Scope, control: &Control, tally: &mut Tally) -> Result<(), StepError> {
+pub(crate) fn kill_stray_processes(scope: &LeaseScope, control: &StepControl, tally: &mut StepTally) -> Result<(), StepError> {
     let mut seen = HashSet::new();
     let mut bystanders = HashSet::new();
     let mut backoff = Backoff::new();
@@ -36,9 +36,9 @@ pub(crate) fn end_strays(scope: &Scope, control: &Control, tally: &mut Tally) ->
     loop {
         control.check()?;
         let found = match user_to_sweep {
-            _ if std::mem::take(&mut is_first_scan) => scope.everyone_and_bystanders()?,
-            Some(uid) if sweep::end(scope.roots.host().launcher(), uid)? => scope.everyone_after_sweep()?,
-            Some(_) | None => scope.everyone()?,
+            _ if std::mem::take(&mut is_first_scan) => scope.scan_all_with_bystanders()?,
+            Some(uid) if sweep::kill_user_processes(scope.roots.host().launcher(), uid)? => scope.scan_all_after_user_kill()?,
+            Some(_) | None => scope.scan_all()?,
         };
         // If processes churn too fast for a conclusive scan, kill all of the job user's processes before each further
         // scan.
@@ -60,7 +60,7 @@ pub(crate) fn end_strays(scope: &Scope, control: &Control, tally: &mut Tally) ->
             if found.sure && found.processes.is_empty() {
                 record_finished(scope, *id);
             }
-            send(scope, *id, Signal::KILL, &mut tally.evidence)?;
+            send_signal(scope, *id, Signal::KILL, &mut tally.evidence)?;
         }
         tally.left = found.processes.len() as u64 + found.supervisors.len() as u64;
         tally.removed = (seen.len() as u64).saturating_sub(tally.left);
@@ -70,7 +70,7 @@ pub(crate) fn end_strays(scope: &Scope, control: &Control, tally: &mut Tally) ->
             false => 0,
         };
         if empty_scans >= limits::REQUIRED_EMPTY_SCANS {
-            scope.remember(&found);
+            scope.remember_unmarked(&found);
             tally.evidence.count("unreadable", unreadable);
             tally.left = found.unknown_orphans.len() as u64;
             for supervisor in found.unknown_orphans {

@@ -24,7 +24,7 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 
 use super::ended::ExitedCpuTime;
-use super::units::{Kind, Unit, UnitPaths, unit_of};
+use super::units::{UnitKind, Unit, UnitPaths, unit_of};
 use super::{daemons, unit_files};
 use crate::host::Roots;
 use crate::os::process::Pid;
@@ -47,55 +47,55 @@ struct CpuTimes {
 
 /// The host's current units, together with their CPU times before the job.
 #[derive(Debug, Default)]
-pub(super) struct Activity {
+pub(super) struct HostActivity {
     units: BTreeMap<String, Unit>,
     ended: ExitedCpuTime,
     before: Option<CpuTimes>,
 }
 
 /// Records the CPU times of all units before a job starts.
-pub(super) fn note(roots: &Roots) -> io::Result<()> {
-    let now = Activity::now()?;
+pub(super) fn record_cpu_times(roots: &Roots) -> io::Result<()> {
+    let now = HostActivity::now()?;
     let used = now.units.into_iter().map(|(name, unit)| (name, unit.used)).collect();
     let recorded = CpuTimes { boot_id: process::boot_id()?, used, ended: now.ended, at: SystemTime::now() };
     // The record is meaningless after a reboot, so it need not be synced.
-    record::write_unsynced(&path(roots), &recorded)
+    record::write_unsynced(&record_path(roots), &recorded)
 }
 
 /// Returns `true` if a job has started since the worker was last found clean.
-pub(super) fn is_noted(roots: &Roots) -> io::Result<bool> {
-    path(roots).try_exists()
+pub(super) fn has_record(roots: &Roots) -> io::Result<bool> {
+    record_path(roots).try_exists()
 }
 
 /// Deletes the recorded CPU times once the worker has been found clean.
-pub(super) fn forget(roots: &Roots) -> io::Result<()> {
-    match fs::remove_file(path(roots)) {
+pub(super) fn clear_record(roots: &Roots) -> io::Result<()> {
+    match fs::remove_file(record_path(roots)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
 }
 
-impl Activity {
+impl HostActivity {
     /// Measures the host's activity since this worker's last job started.
-    pub(super) fn since(roots: &Roots) -> io::Result<Self> {
+    pub(super) fn since_job_start(roots: &Roots) -> io::Result<Self> {
         let boot_id = process::boot_id()?;
         // Treat a corrupt record like a missing one.
-        let recorded = record::read::<CpuTimes>(&path(roots)).ok().flatten();
+        let recorded = record::read::<CpuTimes>(&record_path(roots)).ok().flatten();
         Ok(Self { before: recorded.filter(|recorded| recorded.boot_id == boot_id), ..Self::now()? })
     }
 
     fn now() -> io::Result<Self> {
         let Some(directories) = UnitPaths::of_host()? else { return Ok(Self::default()) };
-        Ok(Self { units: directories.units()?, ended: directories.ended(), before: None })
+        Ok(Self { units: directories.units()?, ended: directories.exited_cpu_time(), before: None })
     }
 
     /// Returns the units that a job may have started: containers, transient units, and services installed during the
     /// job.
     pub(super) fn job_startable_units(&self) -> impl Iterator<Item = &String> {
         let is_candidate = move |(name, unit): &(&String, &Unit)| match unit.kind {
-            Kind::Requested => true,
-            Kind::Service => self.was_installed_during_job(Path::new("/"), name),
-            Kind::Session => false,
+            UnitKind::Requested => true,
+            UnitKind::Service => self.was_installed_during_job(Path::new("/"), name),
+            UnitKind::Session => false,
         };
         self.units.iter().filter(is_candidate).map(|(name, _)| name)
     }
@@ -109,20 +109,20 @@ impl Activity {
     /// Like [`Self::possible_starters`], for a host whose root directory is `root`.
     fn possible_starters_in(&self, root: &Path, requested: &str) -> Vec<String> {
         let is_suspect = |(name, unit): &(&String, &Unit)| match unit.kind {
-            Kind::Session => self.was_active(name, unit),
-            Kind::Service => self.started_during_job(name) && !self.started_for_job(root, name, requested),
-            Kind::Requested => false,
+            UnitKind::Session => self.was_active(name, unit),
+            UnitKind::Service => self.started_during_job(name) && !self.started_for_job(root, name, requested),
+            UnitKind::Requested => false,
         };
         self.units.iter().filter(is_suspect).map(|(name, _)| name.clone()).collect()
     }
 
     /// Returns `true` if this unit is an installed service, rather than a session, container or transient unit.
     pub(super) fn is_service(&self, name: &str) -> bool {
-        self.units.get(name).is_some_and(|unit| unit.kind == Kind::Service)
+        self.units.get(name).is_some_and(|unit| unit.kind == UnitKind::Service)
     }
 
     /// Returns the automatic package updates that ran during the job, which may account for newly installed files.
-    pub(super) fn updates(&self) -> Vec<String> {
+    pub(super) fn automatic_updates(&self) -> Vec<String> {
         self.updates_recorded_in(Path::new(TIMER_STAMP_DIRECTORY))
     }
 
@@ -182,12 +182,12 @@ fn acts_only_on_request(unit: &str) -> bool {
     ["/systemd-", "/virtlockd.", "/virtlogd."].iter().any(|name| unit.contains(name))
 }
 
-fn path(roots: &Roots) -> PathBuf {
+fn record_path(roots: &Roots) -> PathBuf {
     roots.kept().join("activity")
 }
 
 #[cfg(test)]
-impl Activity {
+impl HostActivity {
     /// Returns the activity of a host that has been idle since a job started, except that a service exited if `ended`
     /// is set.
     pub(super) fn for_test(ended: bool) -> Self {
@@ -203,13 +203,13 @@ impl Activity {
 
     /// Returns the activity of an otherwise idle host with one new, active login session.
     pub(super) fn with_session_for_test(name: &str) -> Self {
-        let session = Unit { kind: Kind::Session, used: Some(1) };
+        let session = Unit { kind: UnitKind::Session, used: Some(1) };
         Self { units: BTreeMap::from([(name.to_owned(), session)]), ..Self::for_test(false) }
     }
 
     /// Returns the activity of a host that is updating its packages and running this service and this container.
     pub(super) fn during_update_for_test(service: &str, container: &str) -> Self {
-        let units = [(service, Kind::Service), (container, Kind::Requested)];
+        let units = [(service, UnitKind::Service), (container, UnitKind::Requested)];
         let units = units.map(|(name, kind)| (name.to_owned(), Unit { kind, used: Some(1) }));
         let idle = Self::for_test(false);
         // List the service as already running, because a newly started one could have started the container.
@@ -225,35 +225,35 @@ mod tests {
 
     use super::*;
 
-    fn unit(kind: Kind, used: u64) -> Unit {
+    fn unit(kind: UnitKind, used: u64) -> Unit {
         Unit { kind, used: Some(used) }
     }
 
-    fn units(units: &[(&str, Kind, u64)]) -> BTreeMap<String, Unit> {
+    fn units(units: &[(&str, UnitKind, u64)]) -> BTreeMap<String, Unit> {
         units.iter().map(|(name, kind, used)| ((*name).to_owned(), unit(*kind, *used))).collect()
     }
 
     /// Builds an activity from the current units and their CPU times before a job that started a minute ago.
-    fn activity(now: &[(&str, Kind, u64)], before: &[(&str, u64)]) -> Activity {
+    fn activity(now: &[(&str, UnitKind, u64)], before: &[(&str, u64)]) -> HostActivity {
         let used = before.iter().map(|(name, used)| ((*name).to_owned(), Some(*used))).collect();
         let at = SystemTime::now() - Duration::from_secs(60);
         let before = CpuTimes { boot_id: String::new(), used, ended: ExitedCpuTime::default(), at };
-        Activity { units: units(now), before: Some(before), ended: ExitedCpuTime::default() }
+        HostActivity { units: units(now), before: Some(before), ended: ExitedCpuTime::default() }
     }
 
     #[test]
     fn idle_units_are_not_suspected() {
         let now = [
-            ("ssh.service", Kind::Service, 5),
-            ("backup.service", Kind::Service, 7),
-            ("session-1.scope", Kind::Session, 9),
-            ("session-2.scope", Kind::Session, 9),
-            ("docker/1", Kind::Requested, 1),
+            ("ssh.service", UnitKind::Service, 5),
+            ("backup.service", UnitKind::Service, 7),
+            ("session-1.scope", UnitKind::Session, 9),
+            ("session-2.scope", UnitKind::Session, 9),
+            ("docker/1", UnitKind::Requested, 1),
         ];
         let activity = activity(&now, &[("ssh.service", 5), ("session-1.scope", 9), ("session-2.scope", 8)]);
         assert_eq!(activity.possible_starters("docker/1"), ["backup.service", "session-2.scope"]);
         assert!(!activity.was_active("ssh.service", &activity.units["ssh.service"]));
-        let unknown = Activity { before: None, ..activity };
+        let unknown = HostActivity { before: None, ..activity };
         assert_eq!(unknown.possible_starters("docker/1"), ["session-1.scope", "session-2.scope"]);
     }
 
@@ -272,10 +272,10 @@ mod tests {
         let id = "0123456789abcdef".repeat(4);
         let container = format!("system.slice/docker-{id}.scope");
         let now = [
-            ("system.slice/docker.service", Kind::Service, 5),
-            ("system.slice/containerd.service", Kind::Service, 5),
-            ("system.slice/systemd-machined.service", Kind::Service, 5),
-            (&container[..], Kind::Requested, 5),
+            ("system.slice/docker.service", UnitKind::Service, 5),
+            ("system.slice/containerd.service", UnitKind::Service, 5),
+            ("system.slice/systemd-machined.service", UnitKind::Service, 5),
+            (&container[..], UnitKind::Requested, 5),
         ];
         let begun = activity(&now, &[]);
         let docker = "usr/lib/systemd/system/docker.service";
@@ -287,7 +287,7 @@ mod tests {
         // Docker restarts existing containers on its own.
         let later = SystemTime::now() + Duration::from_secs(60);
         let before = begun.before.clone().map(|before| CpuTimes { at: later, ..before });
-        let restarted = Activity { before, ..begun };
+        let restarted = HostActivity { before, ..begun };
         let services = ["system.slice/containerd.service", "system.slice/docker.service"];
         fs::write(host.path().join("usr/lib/systemd/system/containerd.service"), "").unwrap();
         assert_eq!(restarted.possible_starters_in(host.path(), &container), services);
@@ -295,14 +295,14 @@ mod tests {
 
     #[test]
     fn service_installed_during_the_job_is_not_a_possible_starter() {
-        let now = [("system.slice/new.service", Kind::Service, 5), ("system.slice/old.service", Kind::Service, 5)];
+        let now = [("system.slice/new.service", UnitKind::Service, 5), ("system.slice/old.service", UnitKind::Service, 5)];
         let host = host(&["etc/systemd/system/new.service", "usr/lib/systemd/system/old.service"]);
         let running = activity(&now, &[("system.slice/old.service", 5)]);
         let installed =
-            |activity: &Activity| now.map(|(name, ..)| activity.was_installed_during_job(host.path(), name));
+            |activity: &HostActivity| now.map(|(name, ..)| activity.was_installed_during_job(host.path(), name));
         assert_eq!(installed(&running), [true, false], "what ran before is the host's, also after an update");
         assert_eq!(running.possible_starters_in(host.path(), "docker/1"), [""; 0]);
-        assert_eq!(installed(&Activity { before: None, ..running }), [false; 2]);
+        assert_eq!(installed(&HostActivity { before: None, ..running }), [false; 2]);
     }
 
     #[test]
@@ -315,7 +315,7 @@ mod tests {
         assert_eq!(idle.updates_recorded_in(fired.path()), ["stamp-apt-daily-upgrade.timer"]);
         let later = SystemTime::now() + Duration::from_secs(60);
         let before = idle.before.map(|before| CpuTimes { at: later, ..before });
-        let idle = Activity { before, ..Activity::default() };
+        let idle = HostActivity { before, ..HostActivity::default() };
         assert_eq!(idle.updates_recorded_in(fired.path()), [""; 0], "it was over when the job began");
         let busy = activity(&[], &[("system.slice/dnf-automatic.service", 1)]);
         assert_eq!(busy.updates_recorded_in(Path::new("/not/there")), ["system.slice/dnf-automatic.service"]);
@@ -323,15 +323,15 @@ mod tests {
 
     #[test]
     fn records_and_forgets_activity() {
-        let bench = crate::host::trial::Bench::plain(&["cgroup"]);
-        assert!(!is_noted(&bench.roots).unwrap());
-        note(&bench.roots).unwrap();
-        let activity = Activity::since(&bench.roots).unwrap();
-        assert!(activity.before.is_some() && is_noted(&bench.roots).unwrap());
+        let bench = crate::host::trial::TestHost::uncontained(&["cgroup"]);
+        assert!(!has_record(&bench.roots).unwrap());
+        record_cpu_times(&bench.roots).unwrap();
+        let activity = HostActivity::since_job_start(&bench.roots).unwrap();
+        assert!(activity.before.is_some() && has_record(&bench.roots).unwrap());
         assert!(!activity.was_idle(rustix::process::getpid().as_raw_nonzero().get()), "this one is in no unit");
-        fs::write(path(&bench.roots), "{}").unwrap();
-        assert!(Activity::since(&bench.roots).unwrap().before.is_none(), "a note of another kind says nothing");
-        forget(&bench.roots).unwrap();
-        assert!(!is_noted(&bench.roots).unwrap());
+        fs::write(record_path(&bench.roots), "{}").unwrap();
+        assert!(HostActivity::since_job_start(&bench.roots).unwrap().before.is_none(), "a note of another kind says nothing");
+        clear_record(&bench.roots).unwrap();
+        assert!(!has_record(&bench.roots).unwrap());
     }
 }

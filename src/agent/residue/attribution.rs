@@ -29,7 +29,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use super::activity::Activity;
+use super::activity::HostActivity;
 use super::snapshot::{Difference, HostSnapshot};
 use super::{daemons, ipc_objects, listeners, shared_folders, snapshot};
 use crate::host::Roots;
@@ -52,50 +52,50 @@ pub(crate) struct Attribution {
 type BaselineLookup = fn(&Roots) -> io::Result<Option<HostSnapshot>>;
 
 /// Separates the changes that this worker's jobs made from those that someone else may have made.
-pub(crate) fn attribute(roots: &Roots, found: Vec<Difference>, baseline_of: BaselineLookup) -> io::Result<Attribution> {
+pub(crate) fn attribute_changes(roots: &Roots, found: Vec<Difference>, baseline_of: BaselineLookup) -> io::Result<Attribution> {
     // If the activity cannot be read, no service counts as idle or as having started anything.
-    let activity = || Activity::since(roots).unwrap_or_default();
-    let has_programs = |activity: &Activity| user_has_other_programs(roots, activity).unwrap_or(false);
-    attribute_with(roots, found, baseline_of, activity, has_programs)
+    let activity = || HostActivity::since_job_start(roots).unwrap_or_default();
+    let has_programs = |activity: &HostActivity| user_has_other_programs(roots, activity).unwrap_or(false);
+    attribute_with_activity(roots, found, baseline_of, activity, has_programs)
 }
 
-/// Like [`attribute`], with the host's `activity` supplied by the caller. `has_programs` says whether other programs
+/// Like [`attribute_changes`], with the host's `activity` supplied by the caller. `has_programs` says whether other programs
 /// that may leave temporary files are running. Both are only called when needed.
-fn attribute_with(
+fn attribute_with_activity(
     roots: &Roots,
     found: Vec<Difference>,
     baseline_of: BaselineLookup,
-    activity: impl FnOnce() -> Activity,
-    has_programs: impl FnOnce(&Activity) -> bool,
+    activity: impl FnOnce() -> HostActivity,
+    has_programs: impl FnOnce(&HostActivity) -> bool,
 ) -> io::Result<Attribution> {
     let (doubtful, mut residue): (Vec<_>, Vec<_>) = found.into_iter().partition(Difference::may_be_external);
     if doubtful.is_empty() {
         return Ok(Attribution { residue, ..Attribution::default() });
     }
-    let in_use = in_use(&doubtful)?;
+    let in_use = items_in_use(&doubtful)?;
     let busy_workers = busy_workers(roots, baseline_of)?;
     let activity = LazyCell::new(activity);
     let others_were_active = LazyCell::new(|| activity.has_any_exited() || has_programs(&activity));
     let (mut unattributed, mut others) = (Vec::new(), BTreeSet::new());
     for difference in doubtful.into_iter().filter(|difference| !in_use.contains(&difference.thing)) {
         let suspects = match difference.subject.as_str() {
-            snapshot::UNITS if activity.is_service(&difference.thing) => {
-                [activity.possible_starters(&difference.thing), activity.updates()].concat()
+            snapshot::UNITS_SUBJECT if activity.is_service(&difference.thing) => {
+                [activity.possible_starters(&difference.thing), activity.automatic_updates()].concat()
             }
-            snapshot::UNITS => activity.possible_starters(&difference.thing),
-            snapshot::UNIT_FILES | snapshot::TIMERS | snapshot::SCHEDULES => activity.updates(),
+            snapshot::UNITS_SUBJECT => activity.possible_starters(&difference.thing),
+            snapshot::UNIT_FILES_SUBJECT | snapshot::TIMERS_SUBJECT | snapshot::SCHEDULES_SUBJECT => activity.automatic_updates(),
             _ => Vec::new(),
         };
         let is_ambiguous = busy_workers.iter().any(|rival| rival.may_have_made(&difference))
-            || difference.subject == snapshot::USERS
-            || (difference.subject == snapshot::TEMPORARY && *others_were_active)
+            || difference.subject == snapshot::USERS_SUBJECT
+            || (difference.subject == snapshot::TEMP_FILES_SUBJECT && *others_were_active)
             || !suspects.is_empty();
         others.extend(suspects);
         if is_ambiguous { unattributed.push(difference) } else { residue.push(difference) }
     }
     let left =
-        residue.iter().chain(&unattributed).any(|left| left.may_be_external() && left.subject != snapshot::USERS);
-    let shared = left && !roots.host().others(roots.worker())?.is_empty();
+        residue.iter().chain(&unattributed).any(|left| left.may_be_external() && left.subject != snapshot::USERS_SUBJECT);
+    let shared = left && !roots.host().other_workers(roots.worker())?.is_empty();
     Ok(Attribution { residue, unattributed, shared, others: others.into_iter().collect() })
 }
 
@@ -114,7 +114,7 @@ impl BusyWorker {
 }
 
 fn busy_workers(roots: &Roots, baseline_of: BaselineLookup) -> io::Result<Vec<BusyWorker>> {
-    let others = roots.host().others(roots.worker())?.into_iter().filter(daemons::can_use_daemon);
+    let others = roots.host().other_workers(roots.worker())?.into_iter().filter(daemons::can_use_daemon);
     // A worker's lease directory is removed before its own check, so if two workers return together, one of them is
     // held responsible.
     let open = others.filter(|other| other.epochs().is_ok_and(|epochs| !epochs.is_empty()));
@@ -122,21 +122,21 @@ fn busy_workers(roots: &Roots, baseline_of: BaselineLookup) -> io::Result<Vec<Bu
 }
 
 /// Returns the items among these changes that a live process is using.
-fn in_use(found: &[Difference]) -> io::Result<HashSet<String>> {
+fn items_in_use(found: &[Difference]) -> io::Result<HashSet<String>> {
     let items_of = |subjects: &[&str]| {
         let chosen = found.iter().filter(|difference| subjects.contains(&difference.subject.as_str()));
         chosen.map(|difference| difference.thing.clone()).collect::<Vec<_>>()
     };
     let mut in_use = HashSet::new();
-    if !items_of(&[snapshot::OBJECTS]).is_empty() {
-        let attached = ipc_objects::of_kind("shm")?.into_iter().filter(|object| object.attached);
-        in_use.extend(attached.map(|object| object.shown()));
+    if !items_of(&[snapshot::IPC_SUBJECT]).is_empty() {
+        let attached = ipc_objects::list_sysv_objects("shm")?.into_iter().filter(|object| object.attached);
+        in_use.extend(attached.map(|object| object.description()));
     }
-    let files = items_of(&[snapshot::MEMORY, snapshot::TEMPORARY]);
+    let files = items_of(&[snapshot::SHARED_MEMORY_SUBJECT, snapshot::TEMP_FILES_SUBJECT]);
     if files.is_empty() {
         return Ok(in_use);
     }
-    let files: Vec<(PathBuf, String)> = files.into_iter().map(|thing| (shared_folders::real(&thing), thing)).collect();
+    let files: Vec<(PathBuf, String)> = files.into_iter().map(|thing| (shared_folders::real_path(&thing), thing)).collect();
     let mut mark_in_use = |target: &Path| {
         let target = PathBuf::from(mounts::shown(target));
         // Sockets are listed by the path they were bound to, and open files by their real path.
@@ -146,7 +146,7 @@ fn in_use(found: &[Difference]) -> io::Result<HashSet<String>> {
         let inside = files.iter().filter(|(path, thing)| covers(path, thing));
         in_use.extend(inside.map(|(_, thing)| thing.clone()));
     };
-    for listener in listeners::all()? {
+    for listener in listeners::list_listeners()? {
         if let Some(path) = listener.shown.strip_prefix("unix /") {
             mark_in_use(&Path::new("/").join(path));
         }
@@ -159,14 +159,14 @@ fn in_use(found: &[Difference]) -> io::Result<HashSet<String>> {
 
 /// Returns `true` if a program other than the agent and its jobs may have left temporary files as the agent's user.
 /// Such a program shares the host's temporary directories and has been active since the job started.
-fn user_has_other_programs(roots: &Roots, activity: &Activity) -> io::Result<bool> {
+fn user_has_other_programs(roots: &Roots, activity: &HostActivity) -> io::Result<bool> {
     let me = rustix::process::geteuid().as_raw();
     let all = process::all()?.processes;
     let ancestors = process::ancestors_in(&all);
     let program = |path: &Path| fs::metadata(path).map(|found| (found.dev(), found.ino())).ok();
     let own = program(Path::new("/proc/self/exe"));
     // Other workers' jobs are checked at their own returns.
-    let mark = roots.mark_of_any();
+    let mark = roots.agent_mark_prefix();
     let is_job = |pid: process::Pid| matches!(process::environment_entry(pid, &mark), Ok(Some(_)));
     Ok(all.iter().any(|process| {
         let pid = process.id.pid;
@@ -183,7 +183,7 @@ fn user_has_other_programs(roots: &Roots, activity: &Activity) -> io::Result<boo
 /// Returns `true` if a process shares one of the host's temporary directories. Services may have private ones.
 fn shares_temp_directory(pid: process::Pid) -> bool {
     let file_id = |path: &Path| fs::metadata(path).map(|found| (found.dev(), found.ino())).ok();
-    shared_folders::TEMPORARY.iter().any(|shared| {
+    shared_folders::TEMP_DIRECTORIES.iter().any(|shared| {
         let (own, theirs) = (file_id(Path::new(shared)), file_id(Path::new(&format!("/proc/{pid}/root{shared}"))));
         // If we cannot see the process's directories, assume that they are the host's.
         own.is_some() && theirs.is_none_or(|theirs| own == Some(theirs))
@@ -195,7 +195,7 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     use super::*;
-    use crate::host::trial::Bench;
+    use crate::host::trial::TestHost;
     use crate::residue::baseline;
 
     #[test]
@@ -207,8 +207,8 @@ mod tests {
         let _open = fs::File::create(disk.join("open")).unwrap();
         fs::write(disk.join("left"), "").unwrap();
         let thing = |name: &str| shared_folders::with_owner(&mounts::shown(&temp_dir.path().join("tmp").join(name)), 0);
-        let found = ["open", "left"].map(|name| difference(snapshot::TEMPORARY, thing(name)));
-        assert_eq!(in_use(&found).unwrap(), HashSet::from([thing("open")]));
+        let found = ["open", "left"].map(|name| difference(snapshot::TEMP_FILES_SUBJECT, thing(name)));
+        assert_eq!(items_in_use(&found).unwrap(), HashSet::from([thing("open")]));
     }
 
     #[test]
@@ -221,59 +221,59 @@ mod tests {
     }
 
     /// Attributes one change on a host with the given activity and no other running programs.
-    fn attribute_one(roots: &Roots, found: Difference, activity: Activity) -> Attribution {
-        attribute_with(roots, vec![found], baseline::stored_host_snapshot, || activity, |_| false).unwrap()
+    fn attribute_one(roots: &Roots, found: Difference, activity: HostActivity) -> Attribution {
+        attribute_with_activity(roots, vec![found], baseline::stored_host_snapshot, || activity, |_| false).unwrap()
     }
 
     #[test]
     fn blames_job_for_new_container_unless_others_could_have_started_it() {
-        let bench = Bench::plain(&["cgroup"]);
+        let bench = TestHost::uncontained(&["cgroup"]);
         let ordered = "user.slice/user-0.slice/user@0.service/run-u1.service";
-        let attribute_one = |activity| attribute_one(&bench.roots, difference(snapshot::UNITS, ordered), activity);
-        assert_eq!(attribute_one(Activity::for_test(false)).residue.len(), 1);
+        let attribute_one = |activity| attribute_one(&bench.roots, difference(snapshot::UNITS_SUBJECT, ordered), activity);
+        assert_eq!(attribute_one(HostActivity::for_test(false)).residue.len(), 1);
         let people = "user.slice/user-0.slice/session-1.scope";
-        let found = attribute_one(Activity::with_session_for_test(people));
+        let found = attribute_one(HostActivity::with_session_for_test(people));
         assert_eq!((found.unattributed.len(), &found.others[..]), (1, &[people.to_owned()][..]));
         let other = bench.roots.host().roots("pools/ci/workers/w-2").unwrap();
         crate::supervisor::write_spec_for_test(&other.lease(7), &[]);
-        let found = attribute_one(Activity::for_test(false));
+        let found = attribute_one(HostActivity::for_test(false));
         assert!(found.residue.is_empty() && found.unattributed.len() == 1 && found.shared, "{found:?}");
     }
 
     #[test]
     fn host_update_explains_new_services_but_not_containers() {
-        let bench = Bench::plain(&["cgroup"]);
+        let bench = TestHost::uncontained(&["cgroup"]);
         let (service, container) = ("system.slice/new.service", "docker/1");
         let attribute_one = |subject: &str, thing: &str| {
             attribute_one(
                 &bench.roots,
                 difference(subject, thing),
-                Activity::during_update_for_test(service, container),
+                HostActivity::during_update_for_test(service, container),
             )
         };
         for (subject, thing) in
-            [(snapshot::UNIT_FILES, "/etc/systemd/system/new.service 0"), (snapshot::UNITS, service)]
+            [(snapshot::UNIT_FILES_SUBJECT, "/etc/systemd/system/new.service 0"), (snapshot::UNITS_SUBJECT, service)]
         {
             let found = attribute_one(subject, thing);
             assert!(found.residue.is_empty() && found.unattributed.len() == 1, "{found:?}");
         }
-        assert_eq!(attribute_one(snapshot::UNITS, container).residue.len(), 1);
+        assert_eq!(attribute_one(snapshot::UNITS_SUBJECT, container).residue.len(), 1);
     }
 
     #[test]
     fn temporary_files_may_be_those_of_a_service_that_has_ended() {
-        let bench = Bench::plain(&["cgroup"]);
-        let left = || difference(snapshot::TEMPORARY, format!("/tmp/remuda-not-there-{} of 0", std::process::id()));
+        let bench = TestHost::uncontained(&["cgroup"]);
+        let left = || difference(snapshot::TEMP_FILES_SUBJECT, format!("/tmp/remuda-not-there-{} of 0", std::process::id()));
         assert_eq!(
-            attribute_one(&bench.roots, left(), Activity::for_test(false)).residue,
+            attribute_one(&bench.roots, left(), HostActivity::for_test(false)).residue,
             [left()],
             "nobody else was there"
         );
-        let found = attribute_one(&bench.roots, left(), Activity::for_test(true));
+        let found = attribute_one(&bench.roots, left(), HostActivity::for_test(true));
         assert!(found.residue.is_empty() && found.unattributed == [left()], "{found:?}");
         // Only a job has a reason to leave these behind.
-        for subject in [snapshot::MEMORY, snapshot::UNIT_FILES] {
-            let found = attribute_one(&bench.roots, difference(subject, "/x of 0"), Activity::for_test(true));
+        for subject in [snapshot::SHARED_MEMORY_SUBJECT, snapshot::UNIT_FILES_SUBJECT] {
+            let found = attribute_one(&bench.roots, difference(subject, "/x of 0"), HostActivity::for_test(true));
             assert_eq!(found.residue.len(), 1, "{subject}");
         }
     }

@@ -26,13 +26,13 @@ use remuda_wire::v1::CleaningPlan;
 use remuda_wire::v1::step::Kind;
 use serde::{Deserialize, Serialize};
 
-use crate::folders::attributes::AttributesByFolder;
+use crate::folders::attributes::AttributesByDirectory;
 use crate::folders::{aside, attributes, links};
-use crate::host::reach::Reach;
+use crate::host::reach::HostAccess;
 use crate::host::{Roots, oom};
 use crate::os::mounts::Stacks;
 use crate::os::{mounts, record};
-use crate::processes::Scope;
+use crate::processes::LeaseScope;
 use crate::residue::attribution::Attribution;
 use crate::residue::snapshot::HostSnapshot;
 use crate::residue::{SnapshotScope, activity, attribution, daemons, reported};
@@ -40,7 +40,7 @@ use crate::residue::{SnapshotScope, activity, attribution, daemons, reported};
 mod limits {
     /// The maximum number of entry names recorded per directory. A larger directory, such as a cache filled by a hook,
     /// is only partly compared.
-    pub(super) const MAX_NAMES: usize = 10_000;
+    pub(super) const MAX_ENTRY_NAMES: usize = 10_000;
     /// The maximum number of residue examples to report.
     pub(super) const MAX_EXAMPLES: usize = 6;
 }
@@ -57,7 +57,7 @@ pub struct Baseline {
     covered: BTreeSet<String>,
     /// The metadata of the worker's own and extra directories, under the same keys as their entries.
     #[serde(default)]
-    tops: AttributesByFolder,
+    tops: AttributesByDirectory,
     /// The entries of each directory. The worker's own directories are keyed by name, and extra directories by path.
     folders: BTreeMap<String, BTreeSet<String>>,
     /// The snapshot of the rest of the host, or `None` if no step of the plan checked it.
@@ -117,26 +117,26 @@ const OWN_DIRECTORIES: [&str; 5] = ["", "leases", "aside", "tmp", "kept"];
 impl Baseline {
     /// Takes a snapshot of the worker, covering leases and cleaning runs up to the token `run`.
     pub fn take(roots: &Roots, run: u64, directories: &[PathBuf], coverage: PlanCoverage) -> io::Result<Self> {
-        let scope = Scope { roots: roots.clone(), tokens: 0..=run };
+        let scope = LeaseScope { roots: roots.clone(), tokens: 0..=run };
         // A quick check is enough: since the strays step, only the plan's own commands have run, and each ends with its
         // own search.
-        let found = if coverage.processes { scope.anyone_again() } else { scope.everyone() }?;
+        let found = if coverage.processes { scope.confirm_empty_scan() } else { scope.scan_all() }?;
         let processes = found.processes.iter().map(|(process, proof)| format!("{} by {proof}", process.shown()));
         let mut mounted = mounts::at_or_below(directories)?;
         mounted.extend(mounts::below(&[roots.folder()])?);
         let mut listed = BTreeMap::new();
         for part in COMPARED_DIRECTORIES {
-            listed.insert(part.to_owned(), names(&roots.folder().join(part))?);
+            listed.insert(part.to_owned(), entry_names(&roots.folder().join(part))?);
         }
         // Ignore entries that are awaiting deletion, since no job can reach them.
         if let (Some(names), Ok(directory)) = (listed.get_mut("aside"), File::open(roots.aside())) {
             names.retain(|name: &String| {
                 let name = CString::new(name.as_str());
-                !name.is_ok_and(|name| aside::is_closed(roots.host(), directory.as_fd(), &name))
+                !name.is_ok_and(|name| aside::is_inaccessible(roots.host(), directory.as_fd(), &name))
             });
         }
         for directory in directories {
-            listed.insert(mounts::shown(directory), names(directory)?);
+            listed.insert(mounts::shown(directory), entry_names(directory)?);
         }
         let covered = directories.iter().map(|directory| mounts::shown(directory)).collect();
         Ok(Self {
@@ -165,7 +165,7 @@ impl Baseline {
         if coverage.temporaries {
             // Only directories whose metadata was recorded earlier are compared.
             let changed =
-                before.tops.iter().filter(|(name, was)| !self.tops.get(*name).is_some_and(|now| now.is_still(was)));
+                before.tops.iter().filter(|(name, was)| !self.tops.get(*name).is_some_and(|now| now.matches_recorded(was)));
             let is_inspected = |name: &String| self.covered.contains(name) || OWN_DIRECTORIES.contains(&name.as_str());
             residue.add("folder itself", changed.map(|(name, _)| name).filter(|name| is_inspected(name)));
         }
@@ -208,19 +208,19 @@ fn contains_mount_point(path: &Path, point: &str) -> bool {
 ///
 /// This accepts the mounts in the extra directories as the operator's, accepts whatever the job's user already has on
 /// the host, and records the metadata of the directories that cleaning keeps.
-pub(crate) fn before_a_job(roots: &Roots, directories: &[PathBuf]) -> io::Result<()> {
+pub(crate) fn update_before_job(roots: &Roots, directories: &[PathBuf]) -> io::Result<()> {
     let file = roots.folder().join("baseline.json");
     let before = record::read::<Baseline>(&file)?;
-    let mut now = before.clone().unwrap_or_else(pristine);
+    let mut now = before.clone().unwrap_or_else(pristine_baseline);
     now.mounted = mounts::stacks(&mounts::at_or_below(directories)?);
     now.covered = directories.iter().map(|directory| mounts::shown(directory)).collect();
     now.tops = read_directory_attributes(roots, directories)?;
-    oom::pass_over(roots)?;
+    oom::skip_earlier_kills(roots)?;
     if daemons::can_use_daemon(roots) {
-        let around = HostSnapshot::look(roots, &SnapshotScope::subjects(), Reach::of_jobs(roots))?;
-        now.around.get_or_insert_default().renew(around);
-        activity::note(roots)?;
-        super::installed::note(roots)?;
+        let around = HostSnapshot::capture(roots, &SnapshotScope::all_subjects(), HostAccess::of_next_job(roots))?;
+        now.around.get_or_insert_default().update_items(around);
+        activity::record_cpu_times(roots)?;
+        super::installed::record_packages_and_users(roots)?;
     }
     if before.as_ref() == Some(&now) {
         return Ok(());
@@ -229,22 +229,22 @@ pub(crate) fn before_a_job(roots: &Roots, directories: &[PathBuf]) -> io::Result
 }
 
 /// Reads the metadata of the worker's own and extra directories, skipping any that do not exist.
-fn read_directory_attributes(roots: &Roots, directories: &[PathBuf]) -> io::Result<AttributesByFolder> {
+fn read_directory_attributes(roots: &Roots, directories: &[PathBuf]) -> io::Result<AttributesByDirectory> {
     let own = OWN_DIRECTORIES.iter().map(|part| ((*part).to_owned(), own_directory(roots, part)));
     let extra = directories.iter().map(|directory| (mounts::shown(directory), directory.clone()));
-    let mut found = AttributesByFolder::new();
+    let mut found = AttributesByDirectory::new();
     for (name, directory) in own.chain(extra) {
-        found.extend(attributes::look(&directory)?.map(|top| (name, top)));
+        found.extend(attributes::read_attributes(&directory)?.map(|top| (name, top)));
     }
     Ok(found)
 }
 
 /// Returns the path and the metadata recorded before the last job for each of the worker's own and extra directories.
 /// Directories without a record are skipped.
-pub(crate) fn noted_tops(
+pub(crate) fn recorded_directory_attributes(
     roots: &Roots,
     directories: &[PathBuf],
-) -> io::Result<Vec<(PathBuf, attributes::FolderAttributes)>> {
+) -> io::Result<Vec<(PathBuf, attributes::DirectoryAttributes)>> {
     let recorded = record::read::<Baseline>(&roots.folder().join("baseline.json"))?.unwrap_or_default().tops;
     let own = OWN_DIRECTORIES.iter().map(|part| ((*part).to_owned(), own_directory(roots, part)));
     let extra = directories.iter().map(|directory| (mounts::shown(directory), directory.clone()));
@@ -257,8 +257,8 @@ fn own_directory(roots: &Roots, part: &str) -> PathBuf {
 
 /// Returns the operator's mounts at or below the pool's extra directories. These are the ones that existed before the
 /// last job, plus all mounts in directories that no job of this worker has been given yet.
-pub(crate) fn given_mounts(roots: &Roots, directories: &[PathBuf]) -> io::Result<Stacks> {
-    let before = record::read::<Baseline>(&roots.folder().join("baseline.json"))?.unwrap_or_else(pristine);
+pub(crate) fn operator_mounts(roots: &Roots, directories: &[PathBuf]) -> io::Result<Stacks> {
+    let before = record::read::<Baseline>(&roots.folder().join("baseline.json"))?.unwrap_or_else(pristine_baseline);
     let mut given = before.mounted;
     let unknown: Vec<PathBuf> =
         directories.iter().filter(|directory| !before.covered.contains(&mounts::shown(directory))).cloned().collect();
@@ -279,23 +279,23 @@ pub(crate) fn stored_host_snapshot(roots: &Roots) -> io::Result<Option<HostSnaps
 /// Compares the `wanted` parts of the host with the baseline. Returns the attributed differences and the new snapshot.
 pub(crate) fn host_differences(roots: &Roots, wanted: &SnapshotScope) -> io::Result<(Attribution, HostSnapshot)> {
     let (before, own_user) = (stored_host_snapshot(roots)?, roots.uid().is_some());
-    let now = HostSnapshot::look(roots, wanted, Reach::since_clean(roots)?)?;
-    let mut differences = now.beyond(before.as_ref(), own_user, wanted);
-    if !activity::is_noted(roots)? {
+    let now = HostSnapshot::capture(roots, wanted, HostAccess::since_clean(roots)?)?;
+    let mut differences = now.differences_from(before.as_ref(), own_user, wanted);
+    if !activity::has_record(roots)? {
         // No job has run since the worker was clean, so someone else started any new units.
         differences.retain(|difference| !difference.is_unit());
     }
     // Anything owned by the worker's dedicated user belongs to the worker.
     let (sure, doubtful): (Vec<_>, Vec<_>) =
         differences.into_iter().partition(|difference| own_user && !difference.is_unit());
-    let mut found = attribution::attribute(roots, doubtful, stored_host_snapshot)?;
+    let mut found = attribution::attribute_changes(roots, doubtful, stored_host_snapshot)?;
     found.residue.extend(sure);
     Ok((found, now))
 }
 
 /// Compares the host with the baseline, retrying while there is residue and `should_retry` returns `true`. This avoids
 /// reporting items that are in the middle of being removed.
-pub(crate) fn lasting_differences<E: From<io::Error>>(
+pub(crate) fn persistent_differences<E: From<io::Error>>(
     roots: &Roots,
     wanted: &SnapshotScope,
     mut should_retry: impl FnMut() -> Result<bool, E>,
@@ -303,7 +303,7 @@ pub(crate) fn lasting_differences<E: From<io::Error>>(
     loop {
         let (found, now) = host_differences(roots, wanted)?;
         if found.residue.is_empty() || !should_retry()? {
-            reported::note(roots, &found.residue)?;
+            reported::record_residue(roots, &found.residue)?;
             return Ok((found, now));
         }
     }
@@ -311,15 +311,15 @@ pub(crate) fn lasting_differences<E: From<io::Error>>(
 
 /// Adds the residue that was reported to the operator to the baseline, if it still exists. Called once the operator has
 /// resumed the worker.
-pub(crate) fn accept_named(roots: &Roots) -> io::Result<()> {
+pub(crate) fn accept_reported_residue(roots: &Roots) -> io::Result<()> {
     let (file, named) = (roots.folder().join("baseline.json"), reported::read(roots)?);
     if let (false, Some(mut stored)) = (named.is_empty(), record::read::<Baseline>(&file)?) {
-        let now = HostSnapshot::look(roots, &SnapshotScope::subjects(), Reach::since_clean(roots)?)?;
+        let now = HostSnapshot::capture(roots, &SnapshotScope::all_subjects(), HostAccess::since_clean(roots)?)?;
         stored.around.get_or_insert_default().accept(named, &now);
         record::write(&file, &stored)?;
     }
-    links::accept(roots)?;
-    reported::forget(roots)
+    links::accept_link_targets(roots)?;
+    reported::clear_record(roots)
 }
 
 /// Compares the worker and the `wanted` parts of the host with the baseline, and returns the residue.
@@ -335,12 +335,12 @@ pub(crate) fn compare_and_accept<E: From<io::Error>>(
 ) -> Result<Residue, E> {
     let file = roots.folder().join("baseline.json");
     let stored = record::read::<Baseline>(&file)?;
-    let mut before = stored.clone().unwrap_or_else(pristine);
-    before.mounted = given_mounts(roots, directories)?;
+    let mut before = stored.clone().unwrap_or_else(pristine_baseline);
+    before.mounted = operator_mounts(roots, directories)?;
     before.folders.entry(String::new()).or_default().extend(AGENT_ENTRIES.map(str::to_owned));
     let mut now = Baseline::take(roots, run, directories, coverage)?;
     let mut residue = now.beyond(&before, coverage);
-    let around = if wanted.is_empty() { None } else { Some(lasting_differences(roots, wanted, should_retry)?) };
+    let around = if wanted.is_empty() { None } else { Some(persistent_differences(roots, wanted, should_retry)?) };
     if let Some((found, _)) = &around {
         residue.shared = found.shared;
         for difference in &found.residue {
@@ -352,13 +352,13 @@ pub(crate) fn compare_and_accept<E: From<io::Error>>(
         around.inherit_disk_usage(before.around.as_ref());
     }
     if !coverage.is_complete() {
-        now = Baseline { around: now.around, ..stored.clone().unwrap_or_else(pristine) };
+        now = Baseline { around: now.around, ..stored.clone().unwrap_or_else(pristine_baseline) };
     }
     if residue.count == 0 && (coverage.is_complete() || now.around.is_some()) && stored.as_ref() != Some(&now) {
         record::write(&file, &now)?;
     }
     if residue.count == 0 && wanted.everything {
-        activity::forget(roots)?;
+        activity::clear_record(roots)?;
     }
     Ok(residue)
 }
@@ -367,21 +367,21 @@ pub(crate) fn compare_and_accept<E: From<io::Error>>(
 const AGENT_ENTRIES: [&str; 5] = ["aside", "baseline.json", "kept", "leases", "tmp"];
 
 /// Returns the baseline of a worker that contains only what the agent created.
-fn pristine() -> Baseline {
+fn pristine_baseline() -> Baseline {
     Baseline {
         folders: BTreeMap::from([(String::new(), BTreeSet::from(AGENT_ENTRIES.map(str::to_owned)))]),
         ..Baseline::default()
     }
 }
 
-fn names(directory: &Path) -> io::Result<BTreeSet<String>> {
+fn entry_names(directory: &Path) -> io::Result<BTreeSet<String>> {
     let entries = match std::fs::read_dir(directory) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
         Err(error) => return Err(error),
     };
     let names =
-        entries.take(limits::MAX_NAMES).map(|entry| Ok(entry?.file_name().as_bytes().escape_ascii().to_string()));
+        entries.take(limits::MAX_ENTRY_NAMES).map(|entry| Ok(entry?.file_name().as_bytes().escape_ascii().to_string()));
     names.collect()
 }
 

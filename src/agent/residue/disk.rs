@@ -17,12 +17,12 @@ pub(crate) struct DiskUsage {
 
 /// The limits on how much disk usage may grow. `None` means that the value is not checked.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct DiskGrowth {
+pub(crate) struct DiskGrowthLimits {
     pub(crate) bytes: Option<u64>,
     pub(crate) inodes: Option<u64>,
 }
 
-impl DiskGrowth {
+impl DiskGrowthLimits {
     pub(crate) fn is_bounded(self) -> bool {
         self.bytes.is_some() || self.inodes.is_some()
     }
@@ -44,7 +44,7 @@ impl DiskUsage {
     }
 
     /// Returns a message for each growth limit that usage has exceeded since `before`.
-    pub(crate) fn beyond(self, before: Self, growth: DiskGrowth) -> Vec<String> {
+    pub(crate) fn exceeded_limits(self, before: Self, growth: DiskGrowthLimits) -> Vec<String> {
         let kinds =
             [("bytes", self.bytes, before.bytes, growth.bytes), ("inodes", self.inodes, before.inodes, growth.inodes)];
         let over = kinds.into_iter().filter_map(|(what, now, then, limit)| {
@@ -62,7 +62,7 @@ mod tests {
     #[test]
     fn reports_growth_only_beyond_a_configured_limit() {
         let (before, now) = (DiskUsage { bytes: 10, inodes: 5 }, DiskUsage { bytes: 30, inodes: 4 });
-        let grown = |bytes, inodes| now.beyond(before, DiskGrowth { bytes, inodes });
+        let grown = |bytes, inodes| now.exceeded_limits(before, DiskGrowthLimits { bytes, inodes });
         assert!(grown(None, None).is_empty() && grown(Some(20), Some(0)).is_empty());
         assert_eq!(grown(Some(19), Some(0)), ["20 bytes more in use, 19 allowed"]);
         assert!(DiskUsage::at(Path::new("/")).unwrap().bytes > 0);

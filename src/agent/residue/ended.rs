@@ -15,7 +15,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::units::used;
+use super::units::cpu_time_micros;
 
 /// The maximum depth of nested slices to inspect, since a job may create its own.
 const MAX_SLICE_DEPTH: u32 = 8;
@@ -35,19 +35,19 @@ impl ExitedCpuTime {
     }
 
     fn measure_to_depth(slice: &Path, depth: u32) -> Self {
-        let (before, mut live_time, mut inner) = (used(slice), 0, Self::default());
+        let (before, mut live_time, mut inner) = (cpu_time_micros(slice), 0, Self::default());
         for entry in fs::read_dir(slice).into_iter().flatten().flatten() {
             if !entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                 continue;
             }
             let group = entry.path();
-            live_time += used(&group).unwrap_or(0);
+            live_time += cpu_time_micros(&group).unwrap_or(0);
             if depth > 0 && group.extension().is_some_and(|extension| extension == "slice") {
                 inner = inner.plus(Self::measure_to_depth(&group, depth - 1));
             }
         }
         let ended = |all: Option<u64>| all.unwrap_or(0).saturating_sub(live_time);
-        inner.plus(Self { least: ended(before), most: ended(used(slice)) })
+        inner.plus(Self { least: ended(before), most: ended(cpu_time_micros(slice)) })
     }
 
     /// Returns the sum of two measurements.
@@ -107,7 +107,7 @@ mod tests {
         let ran = std::process::Command::new("sh").args(["-c", script]).arg(&service).status();
         let during = ExitedCpuTime::in_slice(&slice);
         // A process may still be in its cgroup briefly after its parent has reaped it.
-        let deadline = std::time::Instant::now() + crate::host::trial::NEVER;
+        let deadline = std::time::Instant::now() + crate::host::trial::TEST_TIMEOUT;
         while fs::remove_dir(&service).is_err() {
             assert!(std::time::Instant::now() < deadline, "the group stays busy");
             std::thread::yield_now();

@@ -54,7 +54,7 @@ pub(super) fn any_name(_name: &[u8]) -> bool {
 }
 
 /// Lists the files in all of these locations on the host.
-pub(super) fn all(locations: &[FileLocation]) -> io::Result<Vec<ListedFile>> {
+pub(super) fn list_files(locations: &[FileLocation]) -> io::Result<Vec<ListedFile>> {
     let mut found = Vec::new();
     for location in locations {
         collect_files(Path::new(location.path), location.depth, location.name_filter, &mut found)?;

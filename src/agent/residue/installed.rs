@@ -14,27 +14,27 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
-use super::activity::{self, Activity};
+use super::activity::{self, HostActivity};
 use crate::host::Roots;
 use crate::os::{packages, record};
 use crate::processes::Evidence;
 
 /// A system's installed packages and users.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Installed {
+struct PackagesAndUsers {
     stamp: String,
     /// The installed packages, as `name version`.
     packages: BTreeSet<String>,
     users: BTreeSet<String>,
 }
 
-impl Installed {
+impl PackagesAndUsers {
     /// Reads the system's packages and users. Reuses the package list from `before` if the package database is
     /// unchanged.
     fn read_system(system: &Path, before: Option<&Self>) -> Self {
-        let stamp = packages::stamp(system);
+        let stamp = packages::database_fingerprint(system);
         let same = before.filter(|before| before.stamp == stamp);
-        let packages = same.map_or_else(|| packages::installed(system), |before| before.packages.clone());
+        let packages = same.map_or_else(|| packages::installed_packages(system), |before| before.packages.clone());
         let table = fs::read(system.join("etc/passwd")).unwrap_or_default();
         let table = String::from_utf8_lossy(&table);
         let users = table.lines().filter_map(|line| line.split_once(':')).map(|(name, _)| name.to_owned()).collect();
@@ -42,7 +42,7 @@ impl Installed {
     }
 
     /// Adds the changes since `before` to the evidence. Set `is_updated` if an automatic host update ran in between.
-    fn name_changes(&self, before: &Self, is_updated: bool, evidence: &mut Evidence) {
+    fn report_changes(&self, before: &Self, is_updated: bool, evidence: &mut Evidence) {
         let name = |item: &str| item.split(' ').next().unwrap_or_default().to_owned();
         for (subject, now, was) in
             [("packages", &self.packages, &before.packages), ("users", &self.users, &before.users)]
@@ -60,24 +60,24 @@ impl Installed {
 }
 
 /// Records the host's packages and users, if the job about to start runs as root.
-pub(super) fn note(roots: &Roots) -> io::Result<()> {
+pub(super) fn record_packages_and_users(roots: &Roots) -> io::Result<()> {
     if !job_runs_as_root(roots) {
         return Ok(());
     }
     let before = read_recorded(roots);
-    let now = Installed::read_system(Path::new("/"), before.as_ref());
-    if before.as_ref() == Some(&now) { Ok(()) } else { record::write(&path(roots), &now) }
+    let now = PackagesAndUsers::read_system(Path::new("/"), before.as_ref());
+    if before.as_ref() == Some(&now) { Ok(()) } else { record::write(&record_path(roots), &now) }
 }
 
 /// Adds the packages and users that changed since the worker's job started to the evidence.
-pub(crate) fn name_changes(roots: &Roots, evidence: &mut Evidence) -> io::Result<()> {
+pub(crate) fn report_changes(roots: &Roots, evidence: &mut Evidence) -> io::Result<()> {
     if job_runs_as_root(roots)
-        && activity::is_noted(roots)?
+        && activity::has_record(roots)?
         && let Some(before) = read_recorded(roots)
-        && let now = Installed::read_system(Path::new("/"), Some(&before))
+        && let now = PackagesAndUsers::read_system(Path::new("/"), Some(&before))
         && now != before
     {
-        now.name_changes(&before, !Activity::since(roots)?.updates().is_empty(), evidence);
+        now.report_changes(&before, !HostActivity::since_job_start(roots)?.automatic_updates().is_empty(), evidence);
     }
     Ok(())
 }
@@ -86,11 +86,11 @@ fn job_runs_as_root(roots: &Roots) -> bool {
     roots.uid().is_none() && rustix::process::geteuid().is_root()
 }
 
-fn read_recorded(roots: &Roots) -> Option<Installed> {
-    record::read(&path(roots)).ok().flatten()
+fn read_recorded(roots: &Roots) -> Option<PackagesAndUsers> {
+    record::read(&record_path(roots)).ok().flatten()
 }
 
-fn path(roots: &Roots) -> PathBuf {
+fn record_path(roots: &Roots) -> PathBuf {
     roots.kept().join("installed")
 }
 
@@ -108,7 +108,7 @@ mod tests {
             };
             fs::write(system.path().join("var/lib/dpkg/status"), packages.iter().map(one).collect::<String>()).unwrap();
             fs::write(system.path().join("etc/passwd"), users).unwrap();
-            Installed::read_system(system.path(), None)
+            PackagesAndUsers::read_system(system.path(), None)
         };
         let (there, gone) = ("install ok installed", "deinstall ok config-files");
         let before = read_system(&[("curl", there, "7"), ("make", there, "4"), ("vim", there, "9")], "root:x\n");
@@ -118,7 +118,7 @@ mod tests {
         );
         let evidence_text = |is_updated| {
             let mut evidence = Evidence::default();
-            now.name_changes(&before, is_updated, &mut evidence);
+            now.report_changes(&before, is_updated, &mut evidence);
             evidence.text()
         };
         assert_eq!(evidence_text(false), "packages-changed=3 [curl 8, jq 1, vim is gone]; users-changed=1 [joe]");

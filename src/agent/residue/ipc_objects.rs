@@ -20,15 +20,15 @@ use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags};
 use crate::os::{kernel, mounts};
 
 /// The usual mount point of the message queue filesystem.
-pub(crate) const QUEUES: &str = "/dev/mqueue";
+pub(crate) const MQUEUE_DIRECTORY: &str = "/dev/mqueue";
 
 /// The kinds of System V objects, as named in /proc/sysvipc.
-pub(crate) const KINDS: [&str; 3] = ["shm", "msg", "sem"];
+pub(crate) const SYSV_KINDS: [&str; 3] = ["shm", "msg", "sem"];
 
 /// A System V shared memory segment, message queue or semaphore set.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Object {
-    /// The object's kind, one of [`KINDS`].
+pub(crate) struct SysvObject {
+    /// The object's kind, one of [`SYSV_KINDS`].
     pub(crate) kind: &'static str,
     /// The object's numeric ID.
     pub(crate) id: String,
@@ -40,28 +40,28 @@ pub(crate) struct Object {
     pub(crate) attached: bool,
 }
 
-impl Object {
+impl SysvObject {
     /// Returns `true` if this user owns or created the object.
-    pub(crate) fn is_of(&self, uid: u32) -> bool {
+    pub(crate) fn belongs_to(&self, uid: u32) -> bool {
         self.owner == uid || self.creator == uid
     }
 
     /// Formats the object's kind, ID and owner, for example `shm 7 of 1000`.
-    pub(crate) fn shown(&self) -> String {
+    pub(crate) fn description(&self) -> String {
         format!("{} {} of {}", self.kind, self.id, self.owner)
     }
 }
 
 /// Lists all System V objects of this kind. The list is empty if the kernel does not support them.
-pub(crate) fn of_kind(kind: &'static str) -> io::Result<Vec<Object>> {
-    match kernel::text(format!("/proc/sysvipc/{kind}")) {
+pub(crate) fn list_sysv_objects(kind: &'static str) -> io::Result<Vec<SysvObject>> {
+    match kernel::read_text(format!("/proc/sysvipc/{kind}")) {
         Ok(list) => Ok(parse(kind, &list)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         Err(error) => Err(error),
     }
 }
 
-fn parse(kind: &'static str, list: &str) -> Vec<Object> {
+fn parse(kind: &'static str, list: &str) -> Vec<SysvObject> {
     let mut lines = list.lines();
     let titles: Vec<&str> = lines.next().unwrap_or_default().split_whitespace().collect();
     let column = |title: &str| titles.iter().position(|found| *found == title);
@@ -70,24 +70,24 @@ fn parse(kind: &'static str, list: &str) -> Vec<Object> {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let number = |column: Option<usize>| fields.get(column?)?.parse::<u32>().ok();
         let (id, attached) = ((*fields.get(1)?).to_owned(), number(attached).is_some_and(|count| count > 0));
-        Some(Object { kind, id, owner: number(owner)?, creator: number(creator)?, attached })
+        Some(SysvObject { kind, id, owner: number(owner)?, creator: number(creator)?, attached })
     };
     lines.filter_map(object).collect()
 }
 
 /// A handle to the POSIX message queues of this IPC namespace.
-pub(crate) struct Queues {
+pub(crate) struct MessageQueues {
     directory: OwnedFd,
 }
 
 /// A POSIX message queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Queue {
+pub(crate) struct MessageQueue {
     pub(crate) name: CString,
     pub(crate) owner: u32,
 }
 
-impl Queues {
+impl MessageQueues {
     /// Opens the message queue filesystem. Returns `None` if it is not accessible.
     pub(crate) fn open() -> io::Result<Option<Self>> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
@@ -95,15 +95,15 @@ impl Queues {
             let directory = rustix::fs::openat(&mounted, c".", flags, Mode::empty())?;
             return Ok(Some(Self { directory }));
         }
-        let here = mounts::read()?.into_iter().rfind(|mount| mount.point == Path::new(QUEUES));
+        let here = mounts::read()?.into_iter().rfind(|mount| mount.point == Path::new(MQUEUE_DIRECTORY));
         if here.is_none_or(|mount| mount.kind != b"mqueue") {
             return Ok(None);
         }
-        Ok(Some(Self { directory: rustix::fs::open(QUEUES, flags | OFlags::NOFOLLOW, Mode::empty())? }))
+        Ok(Some(Self { directory: rustix::fs::open(MQUEUE_DIRECTORY, flags | OFlags::NOFOLLOW, Mode::empty())? }))
     }
 
     /// Lists the queues that currently exist.
-    pub(crate) fn list(&self) -> io::Result<Vec<Queue>> {
+    pub(crate) fn list(&self) -> io::Result<Vec<MessageQueue>> {
         let mut found = Vec::new();
         for entry in rustix::fs::Dir::read_from(&self.directory)? {
             let name = entry?.file_name().to_owned();
@@ -111,7 +111,7 @@ impl Queues {
                 continue;
             }
             match rustix::fs::statat(&self.directory, &name, AtFlags::SYMLINK_NOFOLLOW) {
-                Ok(status) => found.push(Queue { name, owner: status.st_uid }),
+                Ok(status) => found.push(MessageQueue { name, owner: status.st_uid }),
                 Err(Errno::NOENT) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -120,7 +120,7 @@ impl Queues {
     }
 
     /// Removes a queue. Succeeds if it no longer exists.
-    pub(crate) fn remove(&self, queue: &Queue) -> io::Result<()> {
+    pub(crate) fn remove(&self, queue: &MessageQueue) -> io::Result<()> {
         match rustix::fs::unlinkat(self.directory.as_fd(), &queue.name, AtFlags::empty()) {
             Ok(()) | Err(Errno::NOENT) => Ok(()),
             Err(error) => Err(error.into()),
@@ -129,9 +129,9 @@ impl Queues {
 }
 
 #[cfg(test)]
-impl Queues {
+impl MessageQueues {
     /// Creates a queue owned by this user.
-    pub(crate) fn make_in_a_test(&self, name: &str, owner: u32) {
+    pub(crate) fn create_for_test(&self, name: &str, owner: u32) {
         let flags = OFlags::CREATE | OFlags::RDONLY | OFlags::CLOEXEC;
         let queue = rustix::fs::openat(&self.directory, name, flags, Mode::RUSR | Mode::WUSR).unwrap();
         rustix::fs::fchown(&queue, Some(rustix::fs::Uid::from_raw(owner)), None).unwrap();
@@ -156,7 +156,7 @@ mod tests {
                              0          3   600          1  1000  1000  1000  1000          0 1700000000\n\
                              7          9   600          1     0     0  4711  4711          0 1700000000\n";
         let found = parse("sem", list);
-        let of = |uid| found.iter().filter(|object| object.is_of(uid)).map(|object| &object.id[..]).collect::<Vec<_>>();
+        let of = |uid| found.iter().filter(|object| object.belongs_to(uid)).map(|object| &object.id[..]).collect::<Vec<_>>();
         assert_eq!(of(1000), ["3"]);
         assert_eq!(of(4711), ["9"]);
         assert!(of(9).is_empty() && parse("sem", "").is_empty());

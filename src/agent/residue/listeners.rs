@@ -15,12 +15,12 @@ use crate::os::process::Process;
 use crate::os::{kernel, process};
 
 /// The socket tables in /proc/net, each with the state code of a socket that is waiting for peers.
-const TABLES: [(&str, &str); 6] =
+const SOCKET_TABLES: [(&str, &str); 6] =
     [("tcp", "0A"), ("tcp6", "0A"), ("udp", "07"), ("udp6", "07"), ("udplite", "07"), ("udplite6", "07")];
 /// The flag that marks a Unix socket as listening.
 const LISTENING_FLAG: u32 = 0x1_0000;
 /// The type code of a Unix datagram socket, which receives without listening.
-const DATAGRAM: &str = "0002";
+const DATAGRAM_TYPE: &str = "0002";
 
 /// A listening socket or bound datagram socket.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,21 +34,21 @@ pub(crate) struct Listener {
 }
 
 /// Lists all waiting sockets in this network namespace.
-pub(crate) fn all() -> io::Result<Vec<Listener>> {
+pub(crate) fn list_listeners() -> io::Result<Vec<Listener>> {
     let mut found = Vec::new();
-    for (kind, waiting_state) in TABLES {
-        if let Some(table) = table(kind)? {
+    for (kind, waiting_state) in SOCKET_TABLES {
+        if let Some(table) = read_socket_table(kind)? {
             found.extend(table.lines().skip(1).filter_map(|line| parse_inet_line(kind, waiting_state, line)));
         }
     }
-    if let Some(table) = table("unix")? {
-        found.extend(table.lines().skip(1).filter_map(unix));
+    if let Some(table) = read_socket_table("unix")? {
+        found.extend(table.lines().skip(1).filter_map(parse_unix_line));
     }
     Ok(found)
 }
 
 /// Reads a socket table. Returns `None` if the kernel does not support this kind of socket.
-fn table(kind: &str) -> io::Result<Option<String>> {
+fn read_socket_table(kind: &str) -> io::Result<Option<String>> {
     match kernel::read(format!("/proc/self/net/{kind}")) {
         // Unix socket names may contain arbitrary bytes.
         Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
@@ -61,7 +61,7 @@ fn table(kind: &str) -> io::Result<Option<String>> {
 fn parse_inet_line(kind: &str, waiting_state: &str, line: &str) -> Option<Listener> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     let [_, local, _, state, _, _, _, uid, _, inode, ..] = fields.as_slice() else { return None };
-    let shown = match address(local) {
+    let shown = match parse_address(local) {
         Some(address) => format!("{} {address}", kind.trim_end_matches('6')),
         None => format!("{kind} {local}"),
     };
@@ -70,12 +70,12 @@ fn parse_inet_line(kind: &str, waiting_state: &str, line: &str) -> Option<Listen
 
 /// Parses a line of the Unix socket table: `Num RefCount Protocol Flags Type St Inode Path`. Skips unnamed sockets,
 /// which cannot be reached.
-fn unix(line: &str) -> Option<Listener> {
+fn parse_unix_line(line: &str) -> Option<Listener> {
     let mut fields = line.split_whitespace();
     let flags = u32::from_str_radix(fields.nth(3)?, 16).ok()?;
     let (kind, inode) = (fields.next()?, fields.nth(1)?.parse().ok()?);
     let name = fields.collect::<Vec<_>>().join(" ");
-    let is_waiting = flags & LISTENING_FLAG != 0 || kind == DATAGRAM;
+    let is_waiting = flags & LISTENING_FLAG != 0 || kind == DATAGRAM_TYPE;
     (is_waiting && !name.is_empty()).then(|| Listener {
         shown: format!("unix {}", name.escape_debug()),
         uid: None,
@@ -84,7 +84,7 @@ fn unix(line: &str) -> Option<Listener> {
 }
 
 /// Parses an address from a socket table: hexadecimal 32-bit words in native byte order, then the port.
-fn address(text: &str) -> Option<SocketAddr> {
+fn parse_address(text: &str) -> Option<SocketAddr> {
     let (host, port) = text.split_once(':')?;
     let words = host.as_bytes().chunks(8).map(|word| u32::from_str_radix(std::str::from_utf8(word).ok()?, 16).ok());
     let words: Vec<u32> = words.collect::<Option<_>>()?;
@@ -98,7 +98,7 @@ fn address(text: &str) -> Option<SocketAddr> {
 }
 
 /// Returns the processes that hold each of these sockets, among those that we may inspect.
-pub(crate) fn holders(inodes: &HashSet<u64>) -> io::Result<HashMap<u64, Vec<Process>>> {
+pub(crate) fn socket_holders(inodes: &HashSet<u64>) -> io::Result<HashMap<u64, Vec<Process>>> {
     let mut found: HashMap<u64, Vec<Process>> = HashMap::new();
     for process in process::all()?.processes {
         // The process has exited, or we may not inspect it.
@@ -137,18 +137,18 @@ mod tests {
         ];
         let ipv6 = TcpListener::bind("[::1]:0").ok();
         wanted.extend(ipv6.iter().map(|ipv6| format!("tcp {}", ipv6.local_addr().unwrap())));
-        let found = all().unwrap();
+        let found = list_listeners().unwrap();
         let me = rustix::process::geteuid().as_raw();
         for shown in wanted {
             let listener = found.iter().find(|listener| listener.shown == shown);
             let listener = listener.unwrap_or_else(|| panic!("{shown} is not among {found:#?}"));
             assert!(shown.starts_with("unix") || listener.uid == Some(me), "{listener:?}");
-            let holders = holders(&HashSet::from([listener.inode])).unwrap();
+            let holders = socket_holders(&HashSet::from([listener.inode])).unwrap();
             let own = process::own().unwrap();
             assert!(holders[&listener.inode].iter().any(|holder| holder.id == own), "{shown}: {holders:?}");
         }
         let connection = std::net::TcpStream::connect(tcp.local_addr().unwrap()).unwrap();
         let here = format!("tcp {}", connection.local_addr().unwrap());
-        assert!(all().unwrap().iter().all(|listener| listener.shown != here), "a connection does not wait");
+        assert!(list_listeners().unwrap().iter().all(|listener| listener.shown != here), "a connection does not wait");
     }
 }

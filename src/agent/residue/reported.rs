@@ -12,24 +12,24 @@ use crate::host::Roots;
 use crate::os::record;
 
 /// Records the residue that a cleaning run reported.
-pub(crate) fn note(roots: &Roots, found: &[Difference]) -> io::Result<()> {
+pub(crate) fn record_residue(roots: &Roots, found: &[Difference]) -> io::Result<()> {
     let things: Vec<&Difference> = found.iter().filter(|difference| difference.may_be_external()).collect();
-    if things.is_empty() { Ok(()) } else { record::write(&path(roots), &things) }
+    if things.is_empty() { Ok(()) } else { record::write(&record_path(roots), &things) }
 }
 
 /// Returns the most recently reported residue.
 pub(crate) fn read(roots: &Roots) -> io::Result<Vec<Difference>> {
-    Ok(record::read(&path(roots))?.unwrap_or_default())
+    Ok(record::read(&record_path(roots))?.unwrap_or_default())
 }
 
 /// Deletes the record, once the residue has been accepted or has disappeared.
-pub(crate) fn forget(roots: &Roots) -> io::Result<()> {
-    match fs::remove_file(path(roots)) {
+pub(crate) fn clear_record(roots: &Roots) -> io::Result<()> {
+    match fs::remove_file(record_path(roots)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
 }
 
-fn path(roots: &Roots) -> PathBuf {
+fn record_path(roots: &Roots) -> PathBuf {
     roots.kept().join("named")
 }

@@ -13,11 +13,11 @@ use std::{fs, io};
 use crate::os::mounts;
 
 /// The directories that hold named shared memory.
-pub(super) const MEMORY: [&str; 1] = ["/dev/shm"];
+pub(super) const SHARED_MEMORY_DIRECTORIES: [&str; 1] = ["/dev/shm"];
 /// The directories that hold temporary files.
-pub(super) const TEMPORARY: [&str; 2] = ["/tmp", "/var/tmp"];
+pub(super) const TEMP_DIRECTORIES: [&str; 2] = ["/tmp", "/var/tmp"];
 /// The directories in which the host lists the users that have something running.
-const USERS: [&str; 2] = ["/run/user", "/run/systemd/users"];
+const ACTIVE_USER_DIRECTORIES: [&str; 2] = ["/run/user", "/run/systemd/users"];
 /// The name prefixes of the private temporary directories that the host creates for running services.
 const SERVICE_PRIVATE_PREFIXES: [&str; 2] = ["systemd-private-", "snap-private-tmp"];
 
@@ -27,7 +27,7 @@ mod limits {
 }
 
 /// Lists the entries that this user owns in these directories.
-pub(super) fn of(uid: u32, directories: &[&str]) -> io::Result<Vec<String>> {
+pub(super) fn entries_owned_by(uid: u32, directories: &[&str]) -> io::Result<Vec<String>> {
     let mut found = Vec::new();
     for directory in directories {
         let entries = match fs::read_dir(directory) {
@@ -58,9 +58,9 @@ pub(super) fn of(uid: u32, directories: &[&str]) -> io::Result<Vec<String>> {
 }
 
 /// Lists the runtime directory or file of every active user, or only of the user `only`.
-pub(super) fn users(only: Option<u32>) -> io::Result<Vec<String>> {
+pub(super) fn active_user_entries(only: Option<u32>) -> io::Result<Vec<String>> {
     let mut found = Vec::new();
-    for directory in USERS {
+    for directory in ACTIVE_USER_DIRECTORIES {
         let entries = match fs::read_dir(directory) {
             Ok(entries) => entries,
             // The host does not track active users here, or does not let us see them.
@@ -89,7 +89,7 @@ pub(super) fn without_owner(item: &str) -> &str {
 }
 
 /// Returns an item's real path. On many hosts /tmp links to a larger disk, and open files are reported under that path.
-pub(super) fn real(item: &str) -> PathBuf {
+pub(super) fn real_path(item: &str) -> PathBuf {
     let path = Path::new(without_owner(item));
     let directory = path.parent().and_then(|directory| fs::canonicalize(directory).ok());
     match (directory, path.file_name()) {
@@ -113,8 +113,8 @@ mod tests {
         for name in ["mine", "systemd-private-1-x.service-2"] {
             fs::create_dir(directory.path().join(name)).unwrap();
         }
-        assert_eq!(of(me, &[&path, "/not/there"]).unwrap(), [format!("{path}/mine of {me}")]);
-        assert_eq!(of(me + 1, &[&path]).unwrap(), [""; 0]);
+        assert_eq!(entries_owned_by(me, &[&path, "/not/there"]).unwrap(), [format!("{path}/mine of {me}")]);
+        assert_eq!(entries_owned_by(me + 1, &[&path]).unwrap(), [""; 0]);
         assert_eq!(without_owner(&with_owner("/tmp/a of b", 7)), "/tmp/a of b");
     }
 }

@@ -24,34 +24,34 @@ use remuda_wire::v1::CleaningPlan;
 use remuda_wire::v1::step::Kind;
 use serde::{Deserialize, Serialize};
 
-use super::activity::Activity;
-use super::disk::{DiskGrowth, DiskUsage};
+use super::activity::HostActivity;
+use super::disk::{DiskGrowthLimits, DiskUsage};
 use super::{daemons, guarded, ipc_objects, listeners, shared_folders, timers, unit_files};
 use crate::folders;
 use crate::folders::aside;
 use crate::host::Roots;
-use crate::host::reach::Reach;
+use crate::host::reach::HostAccess;
 use crate::os::process::Id;
 use crate::os::{mounts, process};
-use crate::processes::Scope;
+use crate::processes::LeaseScope;
 
-const SOCKETS: &str = "sockets";
-pub(super) const OBJECTS: &str = "ipc";
-const QUEUES: &str = "queues";
-pub(super) const MEMORY: &str = "memory";
-pub(super) const TEMPORARY: &str = "temporary";
-pub(super) const TIMERS: &str = "timers";
-pub(super) const SCHEDULES: &str = "schedules";
+const SOCKETS_SUBJECT: &str = "sockets";
+pub(super) const IPC_SUBJECT: &str = "ipc";
+const QUEUES_SUBJECT: &str = "queues";
+pub(super) const SHARED_MEMORY_SUBJECT: &str = "memory";
+pub(super) const TEMP_FILES_SUBJECT: &str = "temporary";
+pub(super) const TIMERS_SUBJECT: &str = "timers";
+pub(super) const SCHEDULES_SUBJECT: &str = "schedules";
 /// The subject for files and links that start something at boot.
-pub(super) const UNIT_FILES: &str = "unit-files";
-const PROCESSES: &str = "processes";
-pub(super) const USERS: &str = "users";
+pub(super) const UNIT_FILES_SUBJECT: &str = "unit-files";
+const PROCESSES_SUBJECT: &str = "processes";
+pub(super) const USERS_SUBJECT: &str = "users";
 /// The subject for containers and units that a user started.
-pub(super) const UNITS: &str = "units";
+pub(super) const UNITS_SUBJECT: &str = "units";
 /// The subject for files and directories that jobs must not change.
-const GUARDED: &str = "guarded";
+const GUARDED_PATHS_SUBJECT: &str = "guarded";
 /// The subject for disk usage that has grown beyond its limit.
-const DISK: &str = "disk";
+const DISK_SUBJECT: &str = "disk";
 
 /// The parts of the host that a cleaning plan checks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -62,7 +62,7 @@ pub(crate) struct SnapshotScope {
     pub(crate) everything: bool,
     guarded: Vec<PathBuf>,
     allowed: Vec<String>,
-    growth: DiskGrowth,
+    growth: DiskGrowthLimits,
     /// The pool's extra directories, as configured in the plan. The worker's user may own them, and they are not
     /// residue.
     folders: Vec<String>,
@@ -70,7 +70,7 @@ pub(crate) struct SnapshotScope {
 
 impl SnapshotScope {
     /// Derives the scope from a plan's steps.
-    pub(crate) fn by(plan: &CleaningPlan) -> Self {
+    pub(crate) fn from_plan(plan: &CleaningPlan) -> Self {
         let mut wanted = Self { folders: plan.folders.clone(), ..Self::default() };
         for step in &plan.steps {
             wanted.objects |= matches!(step.kind(), Kind::Ipc | Kind::Baseline);
@@ -88,12 +88,12 @@ impl SnapshotScope {
     }
 
     /// Returns a scope with every subject, but without any pool's guarded paths, exceptions or limits.
-    pub(crate) fn subjects() -> Self {
+    pub(crate) fn all_subjects() -> Self {
         Self { objects: true, sockets: true, everything: true, ..Self::default() }
     }
 
     /// Narrows the scope to what a step of this kind checks.
-    pub(crate) fn of_kind(&self, kind: Kind) -> Self {
+    pub(crate) fn for_step_kind(&self, kind: Kind) -> Self {
         match kind {
             Kind::Baseline => self.clone(),
             kind => Self {
@@ -106,7 +106,7 @@ impl SnapshotScope {
     }
 
     /// Returns `true` if the plan limits the growth of disk usage.
-    pub(crate) fn bounds_growth(&self) -> bool {
+    pub(crate) fn limits_disk_growth(&self) -> bool {
         self.growth.is_bounded()
     }
 
@@ -142,23 +142,23 @@ impl Difference {
 
     /// Returns `true` if the item is a container or unit. These have no owner.
     pub(crate) fn is_unit(&self) -> bool {
-        self.subject == UNITS
+        self.subject == UNITS_SUBJECT
     }
 
     /// Returns `true` if someone other than the job may legitimately have made this change. That never applies to a
     /// pool's guarded paths or disk limit.
     pub(super) fn may_be_external(&self) -> bool {
-        self.subject != GUARDED && self.subject != DISK
+        self.subject != GUARDED_PATHS_SUBJECT && self.subject != DISK_SUBJECT
     }
 }
 
 impl HostSnapshot {
     /// Takes a snapshot of the `wanted` parts of the host that this worker's jobs could reach.
-    pub(crate) fn look(roots: &Roots, wanted: &SnapshotScope, reach: Reach) -> io::Result<Self> {
+    pub(crate) fn capture(roots: &Roots, wanted: &SnapshotScope, reach: HostAccess) -> io::Result<Self> {
         let mut snapshot = Self::default();
         let me = rustix::process::geteuid();
         let (own, user) = (roots.uid(), roots.uid().unwrap_or(me.as_raw()));
-        if reach == Reach::Everything {
+        if reach == HostAccess::Everything {
             snapshot.add_ipc_objects(wanted, user)?;
             // Sockets and processes of the agent's user belong to other programs, because none of the worker's job
             // processes is alive. The agent has adopted any orphans and `strays` has killed them, unless the host lacks
@@ -168,30 +168,30 @@ impl HostSnapshot {
             }
             if wanted.everything {
                 let mut folders: Vec<PathBuf> = wanted.folders.iter().map(|folder| roots.further(folder)).collect();
-                folders.extend(folders::real(&folders, roots).unwrap_or_default());
+                folders.extend(folders::resolve_real_paths(&folders, roots).unwrap_or_default());
                 let shown: Vec<PathBuf> = folders.iter().map(|folder| mounts::shown(folder).into()).collect();
                 let is_pool_directory =
                     |thing: &str| shown.iter().any(|folder| folder.starts_with(shared_folders::without_owner(thing)));
                 for (subject, shared) in
-                    [(MEMORY, &shared_folders::MEMORY[..]), (TEMPORARY, &shared_folders::TEMPORARY[..])]
+                    [(SHARED_MEMORY_SUBJECT, &shared_folders::SHARED_MEMORY_DIRECTORIES[..]), (TEMP_FILES_SUBJECT, &shared_folders::TEMP_DIRECTORIES[..])]
                 {
-                    let found = shared_folders::of(user, shared)?;
+                    let found = shared_folders::entries_owned_by(user, shared)?;
                     snapshot.add(subject, found.into_iter().filter(|thing| !is_pool_directory(thing)));
                 }
-                snapshot.add(USERS, shared_folders::users(own)?);
+                snapshot.add(USERS_SUBJECT, shared_folders::active_user_entries(own)?);
             }
         }
         if wanted.everything && daemons::can_use_daemon(roots) {
             // Skip units that the worker's jobs could not have started.
-            let activity = Activity::since(roots)?;
+            let activity = HostActivity::since_job_start(roots)?;
             let ordered = activity.job_startable_units().filter(|unit| daemons::could_have_started(roots, unit));
-            snapshot.add(UNITS, ordered.cloned());
+            snapshot.add(UNITS_SUBJECT, ordered.cloned());
         }
-        if wanted.everything && reach != Reach::Nothing {
+        if wanted.everything && reach != HostAccess::Nothing {
             // A job running as root can write any user's files.
             let is_writable_by_job = |owner: u32| owner == user || (own.is_none() && me.is_root());
             let listed =
-                [(TIMERS, timers::tables()?), (SCHEDULES, timers::schedules()?), (UNIT_FILES, unit_files::all()?)];
+                [(TIMERS_SUBJECT, timers::list_crontabs_and_at_jobs()?), (SCHEDULES_SUBJECT, timers::list_other_schedules()?), (UNIT_FILES_SUBJECT, unit_files::list_unit_files()?)];
             for (subject, files) in listed {
                 snapshot.add(
                     subject,
@@ -216,15 +216,15 @@ impl HostSnapshot {
             return Ok(());
         }
         let mut found = Vec::new();
-        for kind in ipc_objects::KINDS {
-            let objects = ipc_objects::of_kind(kind)?;
-            found.extend(objects.iter().filter(|object| object.is_of(user)).map(ipc_objects::Object::shown));
+        for kind in ipc_objects::SYSV_KINDS {
+            let objects = ipc_objects::list_sysv_objects(kind)?;
+            found.extend(objects.iter().filter(|object| object.belongs_to(user)).map(ipc_objects::SysvObject::description));
         }
-        self.add(OBJECTS, found);
-        if let Some(queues) = ipc_objects::Queues::open()? {
+        self.add(IPC_SUBJECT, found);
+        if let Some(queues) = ipc_objects::MessageQueues::open()? {
             let queues = queues.list()?.into_iter().filter(|queue| queue.owner == user);
             let shown = queues.map(|queue| format!("/{} of {}", queue.name.to_bytes().escape_ascii(), queue.owner));
-            self.add(QUEUES, shown);
+            self.add(QUEUES_SUBJECT, shown);
         }
         Ok(())
     }
@@ -233,10 +233,10 @@ impl HostSnapshot {
         let own = roots.uid();
         let others = if own.is_some() || !wanted.sockets { HashSet::new() } else { other_workers_processes(roots)? };
         if wanted.sockets {
-            self.add(SOCKETS, sockets(own, &others)?);
+            self.add(SOCKETS_SUBJECT, list_sockets(own, &others)?);
         }
         if wanted.everything && own.is_none() {
-            self.add(PROCESSES, orphans(&others)?);
+            self.add(PROCESSES_SUBJECT, list_orphans(&others)?);
         }
         Ok(())
     }
@@ -273,36 +273,36 @@ impl HostSnapshot {
     }
 
     /// Replaces this snapshot's items with those of `newer`, keeping the guarded paths and disk usage.
-    pub(crate) fn renew(&mut self, newer: Self) {
+    pub(crate) fn update_items(&mut self, newer: Self) {
         self.subjects = newer.subjects;
     }
 
     /// Returns the differences from `before`. Set `own_user` if the worker has a dedicated user, whose items all count
     /// as new.
-    pub(crate) fn beyond(&self, before: Option<&Self>, own_user: bool, wanted: &SnapshotScope) -> Vec<Difference> {
+    pub(crate) fn differences_from(&self, before: Option<&Self>, own_user: bool, wanted: &SnapshotScope) -> Vec<Difference> {
         let mut found = Vec::new();
         let nothing = BTreeMap::new();
         for (subject, items) in &self.subjects {
             let known = before.and_then(|before| before.subjects.get(subject));
             // Units have no owner, so they are always compared with the earlier snapshot.
-            let Some(known) = (if own_user && subject != UNITS { Some(&nothing) } else { known }) else { continue };
+            let Some(known) = (if own_user && subject != UNITS_SUBJECT { Some(&nothing) } else { known }) else { continue };
             let more = items.iter().filter(|(thing, count)| **count > known.get(*thing).copied().unwrap_or(0));
             found.extend(more.map(|(thing, _)| Difference::new(subject, thing)));
             // Report removals too: an operator's deleted timer will not run, and a service without its link will not
             // start.
-            let reports_removals = [TIMERS, SCHEDULES, UNIT_FILES].contains(&subject.as_str());
+            let reports_removals = [TIMERS_SUBJECT, SCHEDULES_SUBJECT, UNIT_FILES_SUBJECT].contains(&subject.as_str());
             let is_gone = |thing: &&String| !items.contains_key(*thing) && !timers::expires_by_itself(thing);
             let gone = known.keys().filter(|thing| reports_removals && is_gone(thing));
             found.extend(gone.map(|thing| Difference::new(subject, format!("{thing}{GONE_SUFFIX}"))));
         }
         for (path, is) in &self.guarded {
             if let Some(was) = before.and_then(|before| before.guarded.get(path)).filter(|was| *was != is) {
-                found.push(Difference::new(GUARDED, format!("{path} is {is}; was {was}")));
+                found.push(Difference::new(GUARDED_PATHS_SUBJECT, format!("{path} is {is}; was {was}")));
             }
         }
         if let (Some(now), Some(then)) = (self.room, before.and_then(|before| before.room)) {
             found.extend(
-                now.beyond(then, wanted.growth).into_iter().map(|description| Difference::new(DISK, description)),
+                now.exceeded_limits(then, wanted.growth).into_iter().map(|description| Difference::new(DISK_SUBJECT, description)),
             );
         }
         found.retain(|difference| {
@@ -319,19 +319,19 @@ const GONE_SUFFIX: &str = " is gone";
 /// Returns the processes and supervisors of the agent's other workers.
 fn other_workers_processes(roots: &Roots) -> io::Result<HashSet<Id>> {
     let mut found = HashSet::new();
-    for other in roots.host().others(roots.worker())? {
-        let theirs = Scope { roots: other, tokens: 0..=u64::MAX }.everyone()?;
+    for other in roots.host().other_workers(roots.worker())? {
+        let theirs = LeaseScope { roots: other, tokens: 0..=u64::MAX }.scan_all()?;
         found.extend(theirs.processes.iter().map(|(process, _)| process.id));
         found.extend(theirs.supervisors);
     }
     Ok(found)
 }
 
-fn sockets(own: Option<u32>, others: &HashSet<Id>) -> io::Result<Vec<String>> {
-    let mut found = listeners::all()?;
+fn list_sockets(own: Option<u32>, others: &HashSet<Id>) -> io::Result<Vec<String>> {
+    let mut found = listeners::list_listeners()?;
     found.retain(|listener| own.is_none() || listener.uid == own);
     if !others.is_empty() {
-        let holders = listeners::holders(&found.iter().map(|listener| listener.inode).collect())?;
+        let holders = listeners::socket_holders(&found.iter().map(|listener| listener.inode).collect())?;
         let is_theirs = |inode: &u64| holders.get(inode).is_some_and(|all| all.iter().any(|p| others.contains(&p.id)));
         found.retain(|listener| !is_theirs(&listener.inode));
     }
@@ -343,7 +343,7 @@ fn sockets(own: Option<u32>, others: &HashSet<Id>) -> io::Result<Vec<String>> {
 }
 
 /// Lists the orphaned processes (such as daemons) of the agent's user, excluding those of other workers' jobs.
-fn orphans(others: &HashSet<Id>) -> io::Result<Vec<String>> {
+fn list_orphans(others: &HashSet<Id>) -> io::Result<Vec<String>> {
     let all = process::all()?.processes;
     let ancestors = process::ancestors_in(&all);
     let me = rustix::process::geteuid().as_raw();

@@ -22,14 +22,14 @@ const fn location(path: &'static str, depth: u32, name_filter: fn(&[u8]) -> bool
 }
 
 /// The locations of crontabs and at jobs on common distributions.
-const TABLES: [FileLocation; 4] = [
+const CRONTAB_LOCATIONS: [FileLocation; 4] = [
     location("/etc/crontab", 0, any_name),
     location("/etc/cron.d", 1, any_name),
     location("/var/spool/cron", 2, |name| is_pending(name) && name != b"atspool"),
     location("/var/spool/at", 2, |name| is_pending(name) && name != b"spool"),
 ];
 /// The locations of periodic cron and anacron scripts, other distributions' at jobs, and transient systemd timers.
-const SCHEDULES: [FileLocation; 7] = [
+const SCHEDULE_LOCATIONS: [FileLocation; 7] = [
     location("/etc/anacrontab", 0, any_name),
     location("/etc/cron.hourly", 1, any_name),
     location("/etc/cron.daily", 1, any_name),
@@ -49,13 +49,13 @@ const AT_JOB_TIME_DIGITS: usize = 8;
 const AT_JOB_NAME_LENGTH: usize = 14;
 
 /// Lists the host's crontabs and at jobs.
-pub(super) fn tables() -> io::Result<Vec<ListedFile>> {
-    file_list::all(&TABLES)
+pub(super) fn list_crontabs_and_at_jobs() -> io::Result<Vec<ListedFile>> {
+    file_list::list_files(&CRONTAB_LOCATIONS)
 }
 
-/// Lists the scheduled tasks that [`tables`] does not cover.
-pub(super) fn schedules() -> io::Result<Vec<ListedFile>> {
-    file_list::all(&SCHEDULES)
+/// Lists the scheduled tasks that [`list_crontabs_and_at_jobs`] does not cover.
+pub(super) fn list_other_schedules() -> io::Result<Vec<ListedFile>> {
+    file_list::list_files(&SCHEDULE_LOCATIONS)
 }
 
 /// Returns `true` unless a spool file is a running at job or the job counter.
@@ -98,7 +98,7 @@ mod tests {
 
     #[test]
     fn does_not_list_anacron_timestamps() {
-        let places = TABLES.iter().chain(&SCHEDULES);
+        let places = CRONTAB_LOCATIONS.iter().chain(&SCHEDULE_LOCATIONS);
         assert!(places.clone().all(|location| !location.path.contains("anacron/")));
         assert!(places.clone().any(|location| location.path == "/etc/cron.daily"));
         assert!(places.clone().all(|location| !Path::new("/var/spool/anacron").starts_with(location.path)));
@@ -114,7 +114,7 @@ mod tests {
         let mut found = Vec::new();
         file_list::collect_files(location.path(), 1, is_pending, &mut found).unwrap();
         assert!(found.len() == 1 && found[0].path.ends_with("a0000701c0ffee"), "{found:?}");
-        let spools = TABLES.iter().filter(|location| location.path.starts_with("/var/spool/"));
+        let spools = CRONTAB_LOCATIONS.iter().filter(|location| location.path.starts_with("/var/spool/"));
         for (location, output) in spools.zip(["atspool", "spool"]) {
             assert!(!(location.name_filter)(output.as_bytes()) && (location.name_filter)(b"root"), "{location:?}");
         }

@@ -49,13 +49,13 @@ const GENERATED_UNIT_DIRECTORIES: [&str; 4] =
     ["run/systemd/generator.early", "run/systemd/generator", "run/systemd/generator.late", "run/systemd/transient"];
 
 /// Lists the unit files and links that do not come from packages. A new one can enable or disable something at boot.
-pub(super) fn all() -> io::Result<Vec<ListedFile>> {
-    let mut found = file_list::all(&LISTED_LOCATIONS)?;
-    if let Some(home) = home() {
+pub(super) fn list_unit_files() -> io::Result<Vec<ListedFile>> {
+    let mut found = file_list::list_files(&LISTED_LOCATIONS)?;
+    if let Some(home) = home_directory() {
         file_list::collect_files(&home.join(USER_UNIT_DIRECTORY), 2, any_name, &mut found)?;
     }
     for file in &mut found {
-        if let Some(link) = link(&file.path) {
+        if let Some(link) = describe_symlink(&file.path) {
             file.shown = link;
         }
     }
@@ -63,7 +63,7 @@ pub(super) fn all() -> io::Result<Vec<ListedFile>> {
 }
 
 /// Returns the snapshot line for a symlink, which shows its target, or `None` if `path` is not a symlink.
-fn link(path: &Path) -> Option<String> {
+fn describe_symlink(path: &Path) -> Option<String> {
     let target = std::fs::read_link(path).ok()?;
     Some(format!("{} leads to {}", mounts::shown(path), mounts::shown(&target)))
 }
@@ -75,7 +75,7 @@ fn is_not_snap(name: &[u8]) -> bool {
 }
 
 /// Returns the home directory of the agent's user. A service running as root may have no `HOME` set.
-fn home() -> Option<PathBuf> {
+fn home_directory() -> Option<PathBuf> {
     let from_env = std::env::var_os("HOME").map(PathBuf::from).filter(|home| home.is_absolute());
     from_env.or_else(|| rustix::process::geteuid().is_root().then(|| PathBuf::from("/root")))
 }
@@ -174,6 +174,6 @@ mod tests {
         file_list::collect_files(temp_dir.path(), 2, is_not_snap, &mut found).unwrap();
         assert!(found.len() == 1 && found[0].path.ends_with("x.service"), "{found:?}");
         let line = format!("{}/x.service leads to /usr/lib/systemd/system/x.service", wants.display());
-        assert_eq!(link(&found[0].path), Some(line));
+        assert_eq!(describe_symlink(&found[0].path), Some(line));
     }
 }

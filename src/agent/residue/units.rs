@@ -43,7 +43,7 @@ mod limits {
 
 /// The classification of a unit when searching for a job's leftovers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum UnitKind {
     /// A service that belongs to the host.
     Service,
     /// A container or transient unit that a user requested.
@@ -55,7 +55,7 @@ pub(crate) enum Kind {
 /// A unit that has running processes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Unit {
-    pub(crate) kind: Kind,
+    pub(crate) kind: UnitKind,
     /// The CPU time that the unit has used, in microseconds, or `None` if the kernel does not report it.
     pub(crate) used: Option<u64>,
 }
@@ -77,13 +77,13 @@ impl UnitPaths {
     pub(crate) fn of_host() -> io::Result<Option<Self>> {
         let uid = rustix::process::geteuid().as_raw();
         let mount = mounts::read()?.into_iter().find(|mount| mount.kind == b"cgroup2");
-        let own = cgroup::own_group();
+        let own = cgroup::own_cgroup();
         Ok(mount.map(|mount| Self { groups: mount.point, run: PathBuf::from("/run"), own, uid }))
     }
 
     /// Returns the CPU time of exited units. For root this covers all services and user programs, and otherwise only
     /// this user's.
-    pub(super) fn ended(&self) -> ExitedCpuTime {
+    pub(super) fn exited_cpu_time(&self) -> ExitedCpuTime {
         let slices = match self.uid {
             0 => vec!["system.slice".to_owned(), "user.slice".to_owned()],
             uid => vec![format!("user.slice/user-{uid}.slice")],
@@ -117,7 +117,7 @@ impl UnitPaths {
                     Some(kind) if !contains_agent && !own_manager => {
                         let path = self.groups.join(&group);
                         if Cgroup::at(path.clone()).populated().unwrap_or(false) {
-                            found.insert(mounts::shown(&group), Unit { kind, used: used(&path) });
+                            found.insert(mounts::shown(&group), Unit { kind, used: cpu_time_micros(&path) });
                         }
                     }
                     Some(_) if !own_manager => {}
@@ -130,16 +130,16 @@ impl UnitPaths {
     }
 
     /// Classifies a cgroup by its name. Returns `None` for one that only contains other cgroups.
-    fn kind(&self, name: &str) -> Option<Kind> {
+    fn kind(&self, name: &str) -> Option<UnitKind> {
         if container_id(name).is_some() {
-            return Some(Kind::Requested);
+            return Some(UnitKind::Requested);
         }
         let is_unit = name.ends_with(".service") || name.ends_with(".scope");
         is_unit.then(|| match () {
-            () if name.starts_with("session-") => Kind::Session,
-            () if HOST_TRANSIENT_PREFIXES.iter().any(|own| name.starts_with(own)) => Kind::Service,
-            () if self.is_transient(name) => Kind::Requested,
-            () => Kind::Service,
+            () if name.starts_with("session-") => UnitKind::Session,
+            () if HOST_TRANSIENT_PREFIXES.iter().any(|own| name.starts_with(own)) => UnitKind::Service,
+            () if self.is_transient(name) => UnitKind::Requested,
+            () => UnitKind::Service,
         })
     }
 
@@ -168,13 +168,13 @@ pub(super) fn container_id(name: &str) -> Option<&str> {
 
 /// Returns the name of the unit among `units` that contains this process.
 pub(crate) fn unit_of(pid: crate::os::process::Pid, units: &BTreeMap<String, Unit>) -> Option<String> {
-    let group = cgroup::group_of(pid)?;
+    let group = cgroup::cgroup_of(pid)?;
     group.ancestors().map(mounts::shown).find(|group| units.contains_key(group))
 }
 
 /// Returns the CPU time used by every process that was ever in a cgroup, in microseconds.
-pub(super) fn used(group: &Path) -> Option<u64> {
-    let text = kernel::text(group.join("cpu.stat")).ok()?;
+pub(super) fn cpu_time_micros(group: &Path) -> Option<u64> {
+    let text = kernel::read_text(group.join("cpu.stat")).ok()?;
     text.lines().find_map(|line| line.strip_prefix("usage_usec "))?.trim().parse().ok()
 }
 
@@ -218,10 +218,10 @@ mod tests {
         let found = paths.units().unwrap();
         let of =
             |kind| found.iter().filter(|(_, unit)| unit.kind == kind).map(|(name, _)| &name[..]).collect::<Vec<_>>();
-        assert_eq!(of(Kind::Service), ["system.slice/cron.service", "system.slice/dbus-:1.3-org.x@0.service"]);
-        assert_eq!(of(Kind::Session), ["user.slice/user-0.slice/session-3.scope"]);
+        assert_eq!(of(UnitKind::Service), ["system.slice/cron.service", "system.slice/dbus-:1.3-org.x@0.service"]);
+        assert_eq!(of(UnitKind::Session), ["user.slice/user-0.slice/session-3.scope"]);
         let ordered = [populated[3], populated[4], populated[2], populated[1], populated[6]];
-        assert_eq!(of(Kind::Requested), ordered);
+        assert_eq!(of(UnitKind::Requested), ordered);
         assert!(found.values().all(|unit| unit.used == Some(12)));
     }
 

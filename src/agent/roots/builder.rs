@@ -20,17 +20,17 @@ use remuda_wire::v1::RootSettings;
 use tokio_util::sync::CancellationToken;
 
 use super::lease;
-use super::source::{self, Source};
-use super::store::{self, Current, Template};
+use super::source::{self, TemplateSource};
+use super::store::{self, CurrentTemplate, Template};
 use crate::failpoint;
 use crate::host::{Host, LeasePaths, Roots};
 use crate::os::record;
-use crate::processes::{self, Control, Scope, StepError, Tally, Target};
-use crate::sandbox::root::{BASE, PREPARED, RootSpec, UPPER};
+use crate::processes::{self, StepControl, LeaseScope, StepError, StepTally, Target};
+use crate::sandbox::root::{BASE_LAYER, PREPARED_LAYER, RootSpec, UPPER_LAYER};
 use crate::supervisor::{self, ExecutionState, JobSpec, Reader, Stream};
 
 /// The builder's worker name within its pool. No real worker can have this name.
-pub(super) const NAME: &str = "_root";
+pub(super) const BUILDER_WORKER_NAME: &str = "_root";
 
 mod limits {
     use std::time::Duration;
@@ -50,27 +50,27 @@ mod limits {
 }
 
 /// Builds templates for one pool, until it is cancelled.
-pub(super) struct Builder {
+pub(super) struct TemplateBuilder {
     pub(super) roots: Roots,
     pub(super) cancel: CancellationToken,
 }
 
 /// Returns the worker paths of a pool's builder.
-pub(super) fn roots_of(host: &Arc<Host>, pool: &str) -> io::Result<Roots> {
-    host.unlisted_roots(&format!("pools/{pool}/workers/{NAME}"))
+pub(super) fn builder_roots(host: &Arc<Host>, pool: &str) -> io::Result<Roots> {
+    host.unlisted_roots(&format!("pools/{pool}/workers/{BUILDER_WORKER_NAME}"))
 }
 
-impl Builder {
+impl TemplateBuilder {
     /// Builds a template. The caller must hold the lock for its key. Set `is_first` if this host has no template for
     /// these settings yet.
-    pub(super) async fn make(&self, settings: &RootSettings, is_first: bool) -> Result<Template, StepError> {
+    pub(super) async fn build_template(&self, settings: &RootSettings, is_first: bool) -> Result<Template, StepError> {
         let host = Arc::clone(self.roots.host());
         let control =
-            Control::new(processes::duration_or(settings.timeout.as_ref(), limits::TEST_TIMEOUT), &self.cancel);
-        let folder = store::unfinished(&store::folder(&host)?, &store::key(settings));
+            StepControl::new(processes::duration_or(settings.timeout.as_ref(), limits::TEST_TIMEOUT), &self.cancel);
+        let folder = store::build_directory(&store::templates_directory(&host)?, &store::template_key(settings));
         store::discard(&folder, &self.roots)?;
-        store::begin(&folder)?;
-        let (base, made) = (folder.join(BASE), SystemTime::now());
+        store::create_template_directory(&folder)?;
+        let (base, made) = (folder.join(BASE_LAYER), SystemTime::now());
         let mut template = Template {
             folder,
             made,
@@ -83,7 +83,7 @@ impl Builder {
         // Test an empty root first, so that a missing host feature is reported before a long download.
         fs::create_dir(&base)?;
         let without_start = RootSettings { start: Vec::new(), ..settings.clone() };
-        self.test_root(&Current { settings: without_start.clone(), template: template.clone() }).await?;
+        self.test_root(&CurrentTemplate { settings: without_start.clone(), template: template.clone() }).await?;
         fs::remove_dir(&base)?;
 
         if !settings.fetch.is_empty() && (is_first || !Path::new(&settings.from).exists()) {
@@ -91,55 +91,55 @@ impl Builder {
             let env = BTreeMap::from([("REMUDA_ROOT_FROM".to_owned(), settings.from.clone())]);
             self.run("root.fetch", &settings.fetch, &env, &control).await?;
         }
-        let source = Source::at(&settings.from, &host)?;
-        template.is_of_host = source == Source::Host;
+        let source = TemplateSource::resolve(&settings.from, &host)?;
+        template.is_of_host = source == TemplateSource::Host;
         let (walked, into, bounds) = (source.clone(), base.clone(), control.clone());
         template.fingerprint = blocking(move || walked.fingerprint(&host, Some(&into), &bounds)).await?;
-        if let Source::File(file) = &source {
+        if let TemplateSource::File(file) = &source {
             fs::create_dir(&base)?;
             self.run("unpacking root.from", &source::unpack_command(file, &base)?, &BTreeMap::new(), &control).await?;
         }
-        source::check_base(&base, &settings.from)?;
+        source::check_base_layer(&base, &settings.from)?;
         failpoint::hit("agent.template.after_base");
         if !settings.prepare.is_empty() {
             let (started_at, current) =
-                (Instant::now(), Current { settings: without_start, template: template.clone() });
+                (Instant::now(), CurrentTemplate { settings: without_start, template: template.clone() });
             let prepared = self.prepare(&current, &control).await;
             self.clear().await?;
             prepared?;
-            template.prepared = Some((started_at.elapsed(), self.roots.root_ids()?));
+            template.prepared = Some((started_at.elapsed(), self.roots.claim_root_ids()?));
         }
         blocking(move || Ok(template.complete()?)).await
     }
 
     /// Tests a template by creating one root from it and removing it again.
-    pub(super) async fn test_root(&self, current: &Current) -> Result<(), StepError> {
+    pub(super) async fn test_root(&self, current: &CurrentTemplate) -> Result<(), StepError> {
         let result = async {
             let lease = self.next_lease().await?;
-            let place = lease::begin(&lease, &lease::spec(&self.roots, current)?)?;
-            let control = Control::new(limits::TEST_TIMEOUT, &self.cancel);
-            while lease::is_being_made(&place) {
+            let place = lease::start_root_creation(&lease, &lease::build_root_spec(&self.roots, current)?)?;
+            let control = StepControl::new(limits::TEST_TIMEOUT, &self.cancel);
+            while lease::is_being_created(&place) {
                 pause(&control).await?;
             }
-            Ok(lease::outcome(&place)?)
+            Ok(lease::check_root_alive(&place)?)
         };
         let result = result.await;
         self.clear().await.and(result)
     }
 
     /// Runs `prepare` as a job, and keeps the files that it wrote as the template's second layer.
-    async fn prepare(&self, current: &Current, control: &Control) -> Result<(), StepError> {
+    async fn prepare(&self, current: &CurrentTemplate, control: &StepControl) -> Result<(), StepError> {
         let lease = self.next_lease().await?;
-        let spec = RootSpec { size_bytes: 0, is_to_prepare: true, ..lease::spec(&self.roots, current)? };
-        let place = lease::give(&lease, spec, &[], false)?;
-        let upper = place.folder.join(UPPER);
+        let spec = RootSpec { size_bytes: 0, is_to_prepare: true, ..lease::build_root_spec(&self.roots, current)? };
+        let place = lease::assign_root(&lease, spec, &[], false)?;
+        let upper = place.folder.join(UPPER_LAYER);
         let command = current.settings.prepare.clone();
         let job = JobSpec { job: "prepare".to_owned(), command, merge_output: true, ..JobSpec::default() };
         supervisor::start(&lease, &job, Vec::new(), Some(place)).await.map_err(io::Error::other)?;
         failpoint::hit("agent.template.in_prepare");
         let log = self.roots.kept().join("prepare.log");
         let (mut output, mut logged, mut output_tail) =
-            (Reader::new(&lease, Stream::Stdout, 0), record::private(&log)?, Vec::new());
+            (Reader::new(&lease, Stream::Stdout, 0), record::create_private_file(&log)?, Vec::new());
         let failure = loop {
             let state = supervisor::execution_state(&lease)?;
             while let Some(chunk) = output.next(1 << 16)? {
@@ -155,7 +155,7 @@ impl Builder {
                         .await?
                         .then_some(())
                         .ok_or(StepError::TimedOut)?;
-                    return Ok(fs::rename(upper, current.template.folder.join(PREPARED))?);
+                    return Ok(fs::rename(upper, current.template.folder.join(PREPARED_LAYER))?);
                 }
                 ExecutionState::Ended(exit) if !exit.failure.is_empty() => {
                     break format!("cannot run: {}", exit.failure);
@@ -178,10 +178,10 @@ impl Builder {
         what: &str,
         command: &[String],
         env: &BTreeMap<String, String>,
-        control: &Control,
+        control: &StepControl,
     ) -> Result<(), StepError> {
         let target = Target { roots: self.roots.clone(), run: self.next_lease().await?.epoch(), job: String::new() };
-        let result = processes::command::run(command, env, &target, control.left(), &self.cancel).await?;
+        let result = processes::command::run(command, env, &target, control.time_left(), &self.cancel).await?;
         match result.status {
             Some(status) if status.success() => Ok(()),
             Some(status) => Err(io::Error::other(format!("{what} has failed ({status}): {}", result.output)).into()),
@@ -201,9 +201,9 @@ impl Builder {
     pub(super) async fn clear(&self) -> Result<(), StepError> {
         let roots = self.roots.clone();
         blocking(move || {
-            let scope = Scope { roots: roots.clone(), tokens: 0..=u64::MAX };
-            let control = Control::new(limits::KILL_TIMEOUT, &CancellationToken::new());
-            processes::stop(&scope, Duration::ZERO, &control, &mut Tally::default())?;
+            let scope = LeaseScope { roots: roots.clone(), tokens: 0..=u64::MAX };
+            let control = StepControl::new(limits::KILL_TIMEOUT, &CancellationToken::new());
+            processes::stop(&scope, Duration::ZERO, &control, &mut StepTally::default())?;
             for epoch in roots.epochs()? {
                 store::discard(&roots.lease(epoch).folder(), &roots)?;
             }
@@ -213,7 +213,7 @@ impl Builder {
     }
 }
 
-async fn pause(control: &Control) -> Result<(), StepError> {
+async fn pause(control: &StepControl) -> Result<(), StepError> {
     control.check()?;
     tokio::time::sleep(limits::POLL_INTERVAL).await;
     Ok(())

@@ -26,12 +26,12 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::builder::{self, Builder, blocking};
+use super::builder::{self, TemplateBuilder, blocking};
 use super::lease;
-use super::source::Source;
-use super::store::{self, Current};
+use super::source::TemplateSource;
+use super::store::{self, CurrentTemplate};
 use crate::host::{Host, Roots};
-use crate::processes::{Control, StepError, log_and_continue};
+use crate::processes::{StepControl, StepError, log_and_continue};
 
 mod limits {
     use std::time::Duration;
@@ -50,9 +50,9 @@ mod limits {
 }
 
 /// Manages the templates of all of an agent's pools.
-pub(crate) struct Templates {
+pub(crate) struct TemplateManager {
     host: Arc<Host>,
-    pools: Mutex<BTreeMap<String, Pool>>,
+    pools: Mutex<BTreeMap<String, PoolTemplateState>>,
     /// Wakes the task that deletes directories that were set aside.
     deletion_trigger: Arc<Notify>,
     tasks: TaskTracker,
@@ -60,27 +60,27 @@ pub(crate) struct Templates {
 }
 
 #[derive(Default)]
-struct Pool {
+struct PoolTemplateState {
     /// The generation of the newest pool settings seen so far.
     generation: u64,
-    keeper: Option<Keeper>,
-    status: watch::Sender<Status>,
+    keeper: Option<KeeperTask>,
+    status: watch::Sender<TemplateStatus>,
     /// A lock held by the pool's keeper task, so that its replacement only starts once it has finished.
     task_lock: Arc<tokio::sync::Mutex<()>>,
     /// The root status in each worker's last receipt, and the time at which it was reported.
     reported: BTreeMap<String, (String, Instant)>,
 }
 
-struct Keeper {
+struct KeeperTask {
     settings: RootSettings,
     refresh_requested: Arc<Notify>,
     cancel: CancellationToken,
 }
 
 #[derive(Debug, Clone, Default)]
-struct Status {
+struct TemplateStatus {
     /// The template that jobs get. It has passed a test since the agent started.
-    current: Option<Arc<Current>>,
+    current: Option<Arc<CurrentTemplate>>,
     /// Whether a template is being built because the current one does not match the pool's settings or source.
     is_building: bool,
     /// The error from the last round, if it failed.
@@ -89,7 +89,7 @@ struct Status {
     stamp: String,
 }
 
-impl Templates {
+impl TemplateManager {
     pub(crate) fn new(
         host: &Arc<Host>,
         deletion_trigger: &Arc<Notify>,
@@ -102,7 +102,7 @@ impl Templates {
     }
 
     /// Applies a pool's root settings, unless a newer generation is already known.
-    pub(crate) fn want(self: &Arc<Self>, pool: &str, generation: u64, settings: Option<&RootSettings>) {
+    pub(crate) fn apply_settings(self: &Arc<Self>, pool: &str, generation: u64, settings: Option<&RootSettings>) {
         let mut pools = self.pools.lock();
         let is_new = !pools.contains_key(pool);
         let known = pools.entry(pool.to_owned()).or_default();
@@ -113,7 +113,7 @@ impl Templates {
         known.generation = generation;
         // The first time we see a pool without a root, continue anyway, since an earlier agent may have left a
         // template.
-        if is_same && !(is_new && self.host.state().join(store::TEMPLATES).exists()) {
+        if is_same && !(is_new && self.host.state().join(store::TEMPLATES_DIRECTORY).exists()) {
             return;
         }
         known.keeper.take().inspect(|keeper| keeper.cancel.cancel());
@@ -122,7 +122,7 @@ impl Templates {
             (status.is_building, status.failure) = (true, None);
         });
         let (refresh_requested, cancel) = (Arc::new(Notify::new()), self.stop.child_token());
-        known.keeper = settings.map(|it| Keeper {
+        known.keeper = settings.map(|it| KeeperTask {
             settings: it.clone(),
             refresh_requested: Arc::clone(&refresh_requested),
             cancel: cancel.clone(),
@@ -150,7 +150,7 @@ impl Templates {
 
     /// Marks a pool's template as untested after a root failed, so that it is tested again before its workers become
     /// available.
-    pub(crate) fn doubt(&self, pool: &str) {
+    pub(crate) fn mark_untested(&self, pool: &str) {
         if let Some(pool) = self.pools.lock().get(pool) {
             pool.status.send_modify(|status| status.current = None);
         }
@@ -158,7 +158,7 @@ impl Templates {
 
     /// Runs the `root` cleaning step, which waits until the worker's pool has a template. The inner result describes
     /// the root, or says why there is none.
-    pub(crate) async fn check(&self, roots: &Roots, control: &Control) -> Result<Result<String, String>, StepError> {
+    pub(crate) async fn wait_for_template(&self, roots: &Roots, control: &StepControl) -> Result<Result<String, String>, StepError> {
         let (mut status, is_changed) = {
             let pools = self.pools.lock();
             let Some((pool, keeper)) = pools.get(roots.pool()).and_then(|pool| Some((pool, pool.keeper.as_ref()?)))
@@ -166,7 +166,7 @@ impl Templates {
                 return Ok(Ok("none: the pool has changed".to_owned()));
             };
             let now = pool.status.borrow().clone();
-            if !now.is_building && (now.current.is_none() || now.stamp != Source::stamp(&keeper.settings.from)) {
+            if !now.is_building && (now.current.is_none() || now.stamp != TemplateSource::change_indicator(&keeper.settings.from)) {
                 pool.status.send_modify(|status| status.is_building |= status.current.is_none());
                 keeper.refresh_requested.notify_one();
             }
@@ -179,14 +179,14 @@ impl Templates {
                     .await;
         }
         let settled = status.wait_for(|status| status.current.is_some() || !status.is_building);
-        let status = match control.token().run_until_cancelled(tokio::time::timeout(control.left(), settled)).await {
+        let status = match control.token().run_until_cancelled(tokio::time::timeout(control.time_left(), settled)).await {
             None | Some(Ok(Err(_))) => return Err(StepError::Cancelled),
             Some(Err(_)) => return Err(StepError::TimedOut),
             Some(Ok(Ok(status))) => status.clone(),
         };
         let Some(description) = status.description() else { return Ok(Err(status.failure.unwrap_or_default())) };
         // Report now, before a job arrives, if the host has no user IDs left for this worker.
-        if let Err(error) = roots.root_ids() {
+        if let Err(error) = roots.claim_root_ids() {
             return Ok(Err(error.to_string()));
         }
         if let Some(pool) = self.pools.lock().get_mut(roots.pool()) {
@@ -197,10 +197,10 @@ impl Templates {
 
     /// Returns the template for a job in this pool. `settings` come from the job's lease, and start a keeper task if
     /// the pool has none yet.
-    pub(crate) fn current(self: &Arc<Self>, pool: &str, settings: &RootSettings) -> io::Result<Arc<Current>> {
-        self.want(pool, 0, Some(settings));
+    pub(crate) fn current_template(self: &Arc<Self>, pool: &str, settings: &RootSettings) -> io::Result<Arc<CurrentTemplate>> {
+        self.apply_settings(pool, 0, Some(settings));
         let status = self.pools.lock().get(pool).map(|pool| pool.status.borrow().clone()).unwrap_or_default();
-        let stored = || Current::load(&builder::roots_of(&self.host, pool).ok()?).map(Arc::new);
+        let stored = || CurrentTemplate::load(&builder::builder_roots(&self.host, pool).ok()?).map(Arc::new);
         status.current.or_else(stored).ok_or_else(|| {
             let why = status.failure.unwrap_or_else(|| "it is still being built; try again".to_owned());
             io::Error::other(format!("this host has no root for the pool yet: {why}"))
@@ -229,13 +229,13 @@ impl Templates {
         &self,
         pool: &str,
         settings: &RootSettings,
-        status: &watch::Sender<Status>,
+        status: &watch::Sender<TemplateStatus>,
         cancel: &CancellationToken,
     ) {
-        status.send_modify(|status| status.stamp = Source::stamp(&settings.from));
+        status.send_modify(|status| status.stamp = TemplateSource::change_indicator(&settings.from));
         let renewed = async {
-            let builder = Builder { roots: builder::roots_of(&self.host, pool)?, cancel: cancel.clone() };
-            renew(&builder, settings, status).await
+            let builder = TemplateBuilder { roots: builder::builder_roots(&self.host, pool)?, cancel: cancel.clone() };
+            rebuild_if_outdated(&builder, settings, status).await
         };
         let failure = match renewed.await {
             _ if cancel.is_cancelled() => return,
@@ -254,12 +254,12 @@ impl Templates {
     async fn release_unused(&self, without_root: Option<&str>) {
         let (host, without_root) = (Arc::clone(&self.host), without_root.map(str::to_owned));
         let released = async {
-            let workers = host.others("")?;
+            let workers = host.other_workers("")?;
             let has_root =
                 |pool: &str| without_root.as_deref() != Some(pool) && workers.iter().any(|it| it.pool() == pool);
             for folder in fs::read_dir(host.state().join("workers"))?.flatten() {
                 let name = folder.file_name().to_string_lossy().into_owned();
-                let pool = name.strip_suffix(builder::NAME).and_then(|pool| pool.strip_suffix('.'));
+                let pool = name.strip_suffix(builder::BUILDER_WORKER_NAME).and_then(|pool| pool.strip_suffix('.'));
                 if let Some(pool) = pool.filter(|pool| !has_root(pool)) {
                     log_and_continue(self.release(pool).await, "release a pool's template", &folder.path())?;
                 }
@@ -274,20 +274,20 @@ impl Templates {
 
     /// Stops the pool's builder and drops its hold on the pool's template.
     async fn release(&self, pool: &str) -> Result<(), StepError> {
-        let builder = Builder { roots: builder::roots_of(&self.host, pool)?, cancel: self.stop.clone() };
+        let builder = TemplateBuilder { roots: builder::builder_roots(&self.host, pool)?, cancel: self.stop.clone() };
         builder.clear().await?;
-        Ok(Current::remove(&builder.roots.kept())?)
+        Ok(CurrentTemplate::remove(&builder.roots.kept())?)
     }
 }
 
 /// Ensures that the current template matches these settings and the source's present contents, rebuilding it if needed.
-async fn renew(builder: &Builder, settings: &RootSettings, status: &watch::Sender<Status>) -> Result<(), StepError> {
+async fn rebuild_if_outdated(builder: &TemplateBuilder, settings: &RootSettings, status: &watch::Sender<TemplateStatus>) -> Result<(), StepError> {
     let host = Arc::clone(builder.roots.host());
-    host.settle()?;
+    host.retry_inconclusive_detection()?;
     lease::check_host(&builder.roots)?;
     let mut failed_test = None;
     if status.borrow().current.is_none()
-        && let Some(stored) = Current::load(&builder.roots)
+        && let Some(stored) = CurrentTemplate::load(&builder.roots)
     {
         match builder.test_root(&stored).await {
             Ok(()) => status.send_modify(|status| {
@@ -297,8 +297,8 @@ async fn renew(builder: &Builder, settings: &RootSettings, status: &watch::Sende
             Err(error) => failed_test = Some((stored, error)),
         }
     }
-    let (folder, key) = (store::folder(&host)?, store::key(settings));
-    let control = Control::new(Duration::MAX, &builder.cancel);
+    let (folder, key) = (store::templates_directory(&host)?, store::template_key(settings));
+    let control = StepControl::new(Duration::MAX, &builder.cancel);
     let _lock = loop {
         match store::try_lock(&folder, &key)? {
             Some(lock) => break lock,
@@ -306,11 +306,11 @@ async fn renew(builder: &Builder, settings: &RootSettings, status: &watch::Sende
         }
         tokio::time::sleep(limits::LOCK_RETRY_INTERVAL).await;
     };
-    let newest = store::newest(&folder, &key);
+    let newest = store::newest_template(&folder, &key);
     // If the source has disappeared, keep its template, unless the source can be fetched again.
-    let is_fresh = match (&newest, Source::at(&settings.from, &host)) {
+    let is_fresh = match (&newest, TemplateSource::resolve(&settings.from, &host)) {
         // Breaking the links in place would change the template under running jobs, so it is rebuilt.
-        (Some(newest), Ok(Source::Folder(_))) if !newest.copies_directories => false,
+        (Some(newest), Ok(TemplateSource::Folder(_))) if !newest.copies_directories => false,
         (Some(newest), Ok(source)) => {
             blocking(move || source.fingerprint(&host, None, &control)).await? == newest.fingerprint
         }
@@ -321,14 +321,14 @@ async fn renew(builder: &Builder, settings: &RootSettings, status: &watch::Sende
         Some(newest) if is_fresh => newest,
         newest => {
             status.send_modify(|status| status.is_building = true);
-            let template = builder.make(settings, newest.is_none()).await?;
+            let template = builder.build_template(settings, newest.is_none()).await?;
             tracing::info!(template = %template.folder.display(), from = settings.from, "template made");
             // Update the stamp, since `fetch` may have changed the source.
-            status.send_modify(|status| status.stamp = Source::stamp(&settings.from));
+            status.send_modify(|status| status.stamp = TemplateSource::change_indicator(&settings.from));
             template
         }
     };
-    let wanted = Current { settings: settings.clone(), template };
+    let wanted = CurrentTemplate { settings: settings.clone(), template };
     if status.borrow().current.as_deref() != Some(&wanted) {
         match failed_test {
             Some((stored, error)) if stored == wanted => return Err(error),
@@ -342,10 +342,10 @@ async fn renew(builder: &Builder, settings: &RootSettings, status: &watch::Sende
     Ok(())
 }
 
-impl Status {
+impl TemplateStatus {
     /// Describes the root that the next job will get, for a receipt. Returns `None` if there is none.
     fn description(&self) -> Option<String> {
-        let Current { settings, template } = self.current.as_deref()?;
+        let CurrentTemplate { settings, template } = self.current.as_deref()?;
         let made = prost_types::Timestamp { nanos: 0, ..template.made.into() };
         let prepared =
             template.prepared.map(|(took, _)| format!(", prepared in {}s", took.as_secs())).unwrap_or_default();

@@ -20,11 +20,11 @@ use std::process::Stdio;
 use remuda_wire::v1::root_settings;
 
 use super::source;
-use super::store::{self, Current};
+use super::store::{self, CurrentTemplate};
 use crate::config::is_reserved_variable;
 use crate::host::{LeasePaths, MARK, Roots, outcome_file};
 use crate::os::{orphans, record};
-use crate::sandbox::root::{Device, HOME, LOCK, Made, Network, ROOT, RootPlace, RootSpec, SPEC};
+use crate::sandbox::root::{Device, HOME_DIRECTORY, LOCK_FILE, RootCreationResult, Network, ROOT_DIRECTORY, LeaseRoot, RootSpec, SPEC_FILE};
 use crate::sandbox::{HelperTask, user_names};
 use crate::{failpoint, supervisor};
 
@@ -46,7 +46,7 @@ pub(super) fn check_host(roots: &Roots) -> io::Result<()> {
 }
 
 /// Builds the specification of a fresh root for this worker, without the pool's extra directories.
-pub(crate) fn spec(roots: &Roots, Current { settings, template }: &Current) -> io::Result<RootSpec> {
+pub(crate) fn build_root_spec(roots: &Roots, CurrentTemplate { settings, template }: &CurrentTemplate) -> io::Result<RootSpec> {
     check_host(roots)?;
     let (host, worker) = (roots.host(), roots.worker());
     let show: Vec<PathBuf> = settings.show.iter().map(PathBuf::from).collect();
@@ -58,7 +58,7 @@ pub(crate) fn spec(roots: &Roots, Current { settings, template }: &Current) -> i
     // The builder's name starts with an underscore, which is not valid in a host name.
     let host_name = worker.rsplit('/').next().unwrap_or(worker).trim_start_matches('_').to_owned();
     let mut path: Vec<String> = Vec::new();
-    let own = std::env::var("PATH").ok().filter(|_| template.is_of_host).map(|own| supervisor::path_for_others(&own));
+    let own = std::env::var("PATH").ok().filter(|_| template.is_of_host).map(|own| supervisor::world_accessible_search_path(&own));
     for directory in own.iter().flat_map(|own| own.split(':')).chain(DEFAULT_PATH.split(':')) {
         if directory.starts_with('/') && !path.iter().any(|known| known == directory) {
             path.push(directory.to_owned());
@@ -66,10 +66,10 @@ pub(crate) fn spec(roots: &Roots, Current { settings, template }: &Current) -> i
     }
     let defaults = [
         ("PATH", path.join(":").as_str()),
-        ("HOME", HOME),
+        ("HOME", HOME_DIRECTORY),
         ("USER", "root"),
         ("LOGNAME", "root"),
-        ("SHELL", user_names::SHELL),
+        ("SHELL", user_names::LOGIN_SHELL),
         ("LANG", "C.UTF-8"),
         // GitHub's runner refuses to run as root without this.
         ("RUNNER_ALLOW_RUNASROOT", "1"),
@@ -77,18 +77,18 @@ pub(crate) fn spec(roots: &Roots, Current { settings, template }: &Current) -> i
     ]
     .map(|(name, value)| (name.to_owned(), value.to_owned()));
     let given = host.job_defaults().env(worker).into_iter().filter(|(name, _)| !is_reserved_variable(name));
-    let env: BTreeMap<_, _> = defaults.into_iter().chain(given).chain(host.job_defaults().about(worker)).collect();
+    let env: BTreeMap<_, _> = defaults.into_iter().chain(given).chain(host.job_defaults().metadata_variables(worker)).collect();
     Ok(RootSpec {
         template: template.folder.clone(),
         prepared_by: template.prepared.map(|(_, ids)| ids),
-        ids: roots.root_ids()?,
+        ids: roots.claim_root_ids()?,
         network: Network::of_host(settings.network() != root_settings::Network::Host, &host_name),
         host_name,
         show,
         further: Vec::new(),
-        devices: Device::open_to(Path::new("/dev"), &host.job_defaults().groups(worker)),
+        devices: Device::list_accessible(Path::new("/dev"), &host.job_defaults().groups(worker)),
         size_bytes: settings.size_bytes,
-        processes: host.job_defaults().processes(),
+        processes: host.job_defaults().process_limit(),
         memory: roots.memory_limit(),
         start: settings.start.clone(),
         env,
@@ -97,47 +97,47 @@ pub(crate) fn spec(roots: &Roots, Current { settings, template }: &Current) -> i
 }
 
 /// Starts creating the root for a free worker's next lease, after the cleaning run with the token `run`.
-pub(crate) fn make_ahead(roots: &Roots, run: u64, current: &Current, directories: Vec<PathBuf>) -> io::Result<()> {
+pub(crate) fn create_in_advance(roots: &Roots, run: u64, current: &CurrentTemplate, directories: Vec<PathBuf>) -> io::Result<()> {
     let further = directories.into_iter().filter(|directory| directory.is_dir()).collect();
-    begin(&roots.lease(run), &RootSpec { further, ..spec(roots, current)? }).map(drop)
+    start_root_creation(&roots.lease(run), &RootSpec { further, ..build_root_spec(roots, current)? }).map(drop)
 }
 
 /// Assigns a root to a lease, although the root may not be ready yet. Safe to retry after a failure or crash, until the
 /// lease's first command starts.
-pub(crate) fn give(
+pub(crate) fn assign_root(
     lease: &LeasePaths,
     spec: RootSpec,
     directories: &[PathBuf],
     has_caches: bool,
-) -> io::Result<RootPlace> {
+) -> io::Result<LeaseRoot> {
     let roots = lease.roots();
-    let spec = RootSpec { further: supervisor::give_folders(roots, directories, Some(spec.ids))?, ..spec };
+    let spec = RootSpec { further: supervisor::give_extra_directories(roots, directories, Some(spec.ids))?, ..spec };
     let mut reusable = None;
     for token in roots.epochs()?.into_iter().rev().filter(|token| *token <= lease.epoch()).map(|it| roots.lease(it)) {
         let directory = root_directory(&token);
-        let is_same = record::read::<RootSpec>(&directory.join(SPEC)).is_ok_and(|made| made.as_ref() == Some(&spec));
-        if reusable.is_none() && is_same && (is_being_made(&directory) || outcome(&directory).is_ok()) {
+        let is_same = record::read::<RootSpec>(&directory.join(SPEC_FILE)).is_ok_and(|made| made.as_ref() == Some(&spec));
+        if reusable.is_none() && is_same && (is_being_created(&directory) || check_root_alive(&directory).is_ok()) {
             reusable = Some(token);
         } else if directory.exists() {
             discard(&token)?;
         }
     }
-    let token = reusable.map_or_else(|| begin(lease, &spec).map(|_| lease.clone()), Ok)?;
+    let token = reusable.map_or_else(|| start_root_creation(lease, &spec).map(|_| lease.clone()), Ok)?;
     let group = token.group().map(|group| group.path().to_owned()).unwrap_or_default();
     let (directory, outcome) = (root_directory(&token), outcome_file(&lease.work()));
-    Ok(RootPlace { folder: directory, group, spec, lease: lease.folder(), outcome, has_caches })
+    Ok(LeaseRoot { folder: directory, group, spec, lease: lease.folder(), outcome, has_caches })
 }
 
 /// Starts the helper process that creates a root, and returns the root's directory.
-pub(super) fn begin(token: &LeasePaths, spec: &RootSpec) -> io::Result<PathBuf> {
+pub(super) fn start_root_creation(token: &LeasePaths, spec: &RootSpec) -> io::Result<PathBuf> {
     let (directory, group) = (root_directory(token), token.group().ok_or_else(|| io::Error::other("no cgroup"))?);
     DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
-    store::hold(&spec.template, &directory.join("template"))?;
-    record::write_unsynced(&directory.join(SPEC), spec)?;
-    let lock = record::private(&directory.join(LOCK))?;
+    store::add_reference(&spec.template, &directory.join("template"))?;
+    record::write_unsynced(&directory.join(SPEC_FILE), spec)?;
+    let lock = record::create_private_file(&directory.join(LOCK_FILE))?;
     lock.lock()?;
     // Create the cgroup here, so that a helper that starts after cleaning has removed it exits.
-    group.child(ROOT).create()?;
+    group.child(ROOT_DIRECTORY).create()?;
     failpoint::hit("agent.root.before_maker");
     let task = HelperTask::MakeRoot { folder: directory.clone(), group: group.path().to_owned() };
     let mut command = tokio::process::Command::from(token.roots().host().launcher().command(&task)?);
@@ -147,29 +147,29 @@ pub(super) fn begin(token: &LeasePaths, spec: &RootSpec) -> io::Result<PathBuf> 
 }
 
 /// Returns `true` if the root in this directory is still being created.
-pub(super) fn is_being_made(directory: &Path) -> bool {
-    let is_held = File::open(directory.join(LOCK)).is_ok_and(|lock| lock.try_lock_shared().is_err());
-    is_held && Made::read(directory).is_none()
+pub(super) fn is_being_created(directory: &Path) -> bool {
+    let is_held = File::open(directory.join(LOCK_FILE)).is_ok_and(|lock| lock.try_lock_shared().is_err());
+    is_held && RootCreationResult::read(directory).is_none()
 }
 
 /// Checks that the root in this directory is alive. The error says why it is not.
-pub(super) fn outcome(directory: &Path) -> io::Result<()> {
-    match Made::read(directory) {
-        Some(Made::Failed(why)) => Err(io::Error::other(why)),
-        Some(made) if made.living().is_some() => Ok(()),
+pub(super) fn check_root_alive(directory: &Path) -> io::Result<()> {
+    match RootCreationResult::read(directory) {
+        Some(RootCreationResult::Failed(why)) => Err(io::Error::other(why)),
+        Some(made) if made.live_first_process().is_some() => Ok(()),
         Some(_) | None => Err(io::Error::other("the process that was creating the fresh root was killed")),
     }
 }
 
 /// Returns `true` if creating a root for this worker has failed since it was last cleaned.
 pub(crate) fn has_failed(roots: &Roots) -> bool {
-    let failed = |token: &u64| matches!(Made::read(&root_directory(&roots.lease(*token))), Some(Made::Failed(_)));
+    let failed = |token: &u64| matches!(RootCreationResult::read(&root_directory(&roots.lease(*token))), Some(RootCreationResult::Failed(_)));
     roots.epochs().unwrap_or_default().iter().any(failed)
 }
 
 /// Kills and removes the unused roots of a worker that is being retired or whose agent is stopping. Does nothing if it
 /// has a job.
-pub(crate) fn discard_ahead(roots: &Roots) -> io::Result<()> {
+pub(crate) fn discard_unused_roots(roots: &Roots) -> io::Result<()> {
     let tokens: Vec<LeasePaths> = roots.epochs()?.into_iter().map(|token| roots.lease(token)).collect();
     for token in &tokens {
         if supervisor::is_prepared(token)? {
@@ -189,7 +189,7 @@ fn discard(token: &LeasePaths) -> io::Result<()> {
     const KILL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
     if let Some(group) = token.group() {
         let started_at = std::time::Instant::now();
-        for part in [ROOT, "job"].map(|name| group.child(name)) {
+        for part in [ROOT_DIRECTORY, "job"].map(|name| group.child(name)) {
             while part.populated()? || part.remove().is_err() {
                 part.kill(true)?;
                 if started_at.elapsed() > KILL_TIMEOUT {
@@ -203,5 +203,5 @@ fn discard(token: &LeasePaths) -> io::Result<()> {
 }
 
 fn root_directory(token: &LeasePaths) -> PathBuf {
-    token.folder().join(ROOT)
+    token.folder().join(ROOT_DIRECTORY)
 }

@@ -14,5 +14,5 @@ mod snapshot;
 mod source;
 mod store;
 
-pub(crate) use keeper::Templates;
+pub(crate) use keeper::TemplateManager;
 pub(crate) use store::discard_unused;

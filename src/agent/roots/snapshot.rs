@@ -32,7 +32,7 @@ use rustix::fs::{AtFlags, CWD, FileType, Gid, Mode, OFlags, Stat, Timespec, Time
 use rustix::io::Errno;
 
 use crate::os::{open, packages};
-use crate::processes::{Control, StepError};
+use crate::processes::{StepControl, StepError};
 use crate::transfer::copy_content;
 
 /// The host's top-level directories whose contents are included in a snapshot.
@@ -63,16 +63,16 @@ const VOLATILE_NAMES: [&str; 6] = ["__pycache__", "adjtime", "hostname", "hosts"
 /// Restricted files that `su` and `sudo` need. The snapshot gets generated replacements.
 const REGENERATED_FILES: [&str; 3] = ["etc/shadow", "etc/gshadow", "etc/sudoers"];
 /// The magic numbers of programs, libraries and archives.
-const MAGIC: [&[u8; 4]; 3] = [b"\x7fELF", b"!<ar", b"PK\x03\x04"];
+const BINARY_MAGIC_NUMBERS: [&[u8; 4]; 3] = [b"\x7fELF", b"!<ar", b"PK\x03\x04"];
 const LARGE_FILE_BYTES: i64 = 1 << 20;
 /// The maximum directory depth. Each level holds two open descriptors.
 const MAX_DEPTH: usize = 200;
 
 /// A directory tree to snapshot: the host's system or a source directory.
-pub(super) struct System {
+pub(super) struct SourceTree {
     top: PathBuf,
     /// The files that packages own, or `None` if the source is a plain directory.
-    host: Option<packages::Owned>,
+    host: Option<packages::PackageFiles>,
     /// The device and inode numbers of the agent's own directories, which are excluded.
     excluded: Vec<(u64, u64)>,
 }
@@ -87,24 +87,24 @@ pub(super) struct WalkResult {
     pub(super) closed: Vec<PathBuf>,
 }
 
-impl System {
+impl SourceTree {
     pub(super) fn host(top: &Path, excluded: &[&Path]) -> Self {
         let excluded = excluded.iter().filter_map(|folder| fs::metadata(folder).ok());
         let excluded = excluded.map(|folder| (folder.dev(), folder.ino())).collect();
-        Self { top: top.to_owned(), host: Some(packages::Owned::read(top)), excluded }
+        Self { top: top.to_owned(), host: Some(packages::PackageFiles::read(top)), excluded }
     }
 
-    pub(super) fn folder(top: &Path) -> Self {
+    pub(super) fn from_directory(top: &Path) -> Self {
         Self { top: top.to_owned(), host: None, excluded: Vec::new() }
     }
 
     /// Walks the whole source. If `into` is given, also creates that directory and writes the snapshot there.
-    pub(super) fn walk(&self, into: Option<&Path>, control: &Control) -> Result<WalkResult, StepError> {
-        let from = folder(CWD, &self.top)?;
-        let to = into.map(|into| fs::create_dir(into).and_then(|()| folder(CWD, into))).transpose()?;
+    pub(super) fn walk(&self, into: Option<&Path>, control: &StepControl) -> Result<WalkResult, StepError> {
+        let from = open_directory(CWD, &self.top)?;
+        let to = into.map(|into| fs::create_dir(into).and_then(|()| open_directory(CWD, into))).transpose()?;
         let mut walk =
-            Walk { system: self, control, seen: WalkResult::default(), snapshot: to.as_ref(), copies: HashMap::new() };
-        walk.folder((&from, to.as_ref()), Path::new(""))?;
+            SnapshotWalk { system: self, control, seen: WalkResult::default(), snapshot: to.as_ref(), copies: HashMap::new() };
+        walk.visit_directory((&from, to.as_ref()), Path::new(""))?;
         if let (Some(into), Some(_)) = (into, &self.host) {
             write_account_files(into)?;
         }
@@ -112,9 +112,9 @@ impl System {
     }
 }
 
-struct Walk<'a> {
-    system: &'a System,
-    control: &'a Control,
+struct SnapshotWalk<'a> {
+    system: &'a SourceTree,
+    control: &'a StepControl,
     seen: WalkResult,
     /// The top directory of the snapshot, if one is being made.
     snapshot: Option<&'a OwnedFd>,
@@ -125,8 +125,8 @@ struct Walk<'a> {
 /// A source directory, and the matching directory of the snapshot if one is being made.
 type DirectoryPair<'a> = (&'a OwnedFd, Option<&'a OwnedFd>);
 
-impl Walk<'_> {
-    fn folder(&mut self, (from, to): DirectoryPair<'_>, path: &Path) -> Result<(), StepError> {
+impl SnapshotWalk<'_> {
+    fn visit_directory(&mut self, (from, to): DirectoryPair<'_>, path: &Path) -> Result<(), StepError> {
         self.control.check()?;
         let device = rustix::fs::fstat(from).map_err(io::Error::from)?.st_dev;
         for entry in rustix::fs::Dir::read_from(from).map_err(io::Error::from)? {
@@ -135,7 +135,7 @@ impl Walk<'_> {
             if matches!(name.to_bytes(), b"." | b"..") {
                 continue;
             }
-            match self.entry((from, to), name, &path, device) {
+            match self.visit_entry((from, to), name, &path, device) {
                 // The entry was deleted while we were reading the directory.
                 Err(StepError::Io(error)) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(StepError::Io(error)) if error.raw_os_error().is_some() => {
@@ -148,7 +148,7 @@ impl Walk<'_> {
         Ok(())
     }
 
-    fn entry(&mut self, (from, to): DirectoryPair<'_>, name: &CStr, path: &Path, device: u64) -> Result<(), StepError> {
+    fn visit_entry(&mut self, (from, to): DirectoryPair<'_>, name: &CStr, path: &Path, device: u64) -> Result<(), StepError> {
         let found = rustix::fs::statat(from, name, AtFlags::SYMLINK_NOFOLLOW).map_err(io::Error::from)?;
         let kind = FileType::from_raw_mode(found.st_mode);
         if !self.is_included(path, kind) || self.system.excluded.contains(&(found.st_dev, found.st_ino)) {
@@ -159,13 +159,13 @@ impl Walk<'_> {
                 self.add_to_fingerprint(path, &found);
                 let made = |to: &OwnedFd| {
                     rustix::fs::mkdirat(to, name, Mode::RWXU)?;
-                    folder(to, name)
+                    open_directory(to, name)
                 };
                 let to = to.map(made).transpose()?;
                 if self.should_descend(path, found.st_dev == device) {
-                    let inner = folder(from, name)?;
-                    if self.is_open(rustix::fs::fstat(&inner).map_err(io::Error::from)?.st_mode, 0o005) {
-                        self.folder((&inner, to.as_ref()), path)?;
+                    let inner = open_directory(from, name)?;
+                    if self.is_accessible(rustix::fs::fstat(&inner).map_err(io::Error::from)?.st_mode, 0o005) {
+                        self.visit_directory((&inner, to.as_ref()), path)?;
                     } else {
                         self.seen.closed.push(path.to_owned());
                     }
@@ -181,28 +181,28 @@ impl Walk<'_> {
                     .and_then(|()| rustix::fs::chownat(to, name, Some(user), Some(group), AtFlags::SYMLINK_NOFOLLOW));
                 Ok(linked.map_err(io::Error::from)?)
             }
-            FileType::RegularFile if to.is_none() && self.is_open(found.st_mode, 0o004) => {
+            FileType::RegularFile if to.is_none() && self.is_accessible(found.st_mode, 0o004) => {
                 self.add_to_fingerprint(path, &found);
                 Ok(())
             }
-            FileType::RegularFile => Ok(self.file((from, to), name, path)?),
+            FileType::RegularFile => Ok(self.visit_file((from, to), name, path)?),
             _ => Ok(()),
         }
     }
 
-    fn file(&mut self, (from, to): DirectoryPair<'_>, name: &CStr, path: &Path) -> io::Result<()> {
+    fn visit_file(&mut self, (from, to): DirectoryPair<'_>, name: &CStr, path: &Path) -> io::Result<()> {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let file = File::from(rustix::fs::openat(from, name, flags, Mode::empty())?);
         let found = rustix::fs::fstat(&file)?;
         let is_binary = || {
             let mut first = [0; 4];
-            file.read_exact_at(&mut first, 0).is_ok() && MAGIC.contains(&&first)
+            file.read_exact_at(&mut first, 0).is_ok() && BINARY_MAGIC_NUMBERS.contains(&&first)
         };
         let is_edited = ["etc", "opt", "var", "usr/local"].iter().any(|top| path.starts_with(top));
         let is_packaged = self.system.host.as_ref().is_some_and(|owned| owned.has(path));
         // Some programs, such as Red Hat's `sudo`, are executable but not readable.
         let is_system_program = || is_packaged && !is_edited && found.st_mode & 0o111 != 0 && is_binary();
-        let is_open = self.is_open(found.st_mode, 0o004) || is_system_program();
+        let is_open = self.is_accessible(found.st_mode, 0o004) || is_system_program();
         if !is_open || FileType::from_raw_mode(found.st_mode) != FileType::RegularFile {
             self.seen.closed.push(path.to_owned());
             return Ok(());
@@ -231,7 +231,7 @@ impl Walk<'_> {
         Ok(())
     }
 
-    fn is_open(&self, mode: u32, to_others: u32) -> bool {
+    fn is_accessible(&self, mode: u32, to_others: u32) -> bool {
         self.system.host.is_none() || mode & to_others == to_others
     }
 
@@ -270,8 +270,8 @@ impl Walk<'_> {
     }
 }
 
-fn folder(parent: impl std::os::fd::AsFd, name: impl rustix::path::Arg) -> io::Result<OwnedFd> {
-    crate::folders::caches::open(parent, name)
+fn open_directory(parent: impl std::os::fd::AsFd, name: impl rustix::path::Arg) -> io::Result<OwnedFd> {
+    crate::folders::caches::open_directory(parent, name)
 }
 
 /// Copies a file into `directory` with its holes, owner, mode, modification time and capabilities.
@@ -304,7 +304,7 @@ fn copy_metadata(made: &OwnedFd, found: &Stat) -> io::Result<()> {
 
 /// Generates the files that `su`, `sudo` and `useradd` need, without the host's passwords or sudo rules.
 fn write_account_files(snapshot: &Path) -> io::Result<()> {
-    let Some(etc) = open::open_folder(&snapshot.join("etc"), true)? else { return Ok(()) };
+    let Some(etc) = open::open_directory(&snapshot.join("etc"), true)? else { return Ok(()) };
     let etc = PathBuf::from(open::proc_path(etc.as_fd()));
     let table = |name: &str| fs::read_to_string(etc.join(name)).unwrap_or_default();
     let lines = |name: &str, rest: &str| -> String {
@@ -332,7 +332,7 @@ fn write_account_files(snapshot: &Path) -> io::Result<()> {
 pub(super) fn remove_restricted(snapshot: &Path, closed: &[PathBuf]) -> io::Result<()> {
     for path in closed.iter().filter(|path| !REGENERATED_FILES.iter().any(|rewritten| *path == Path::new(rewritten))) {
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { continue };
-        let Ok(Some(parent)) = open::open_folder(&snapshot.join(parent), true) else { continue };
+        let Ok(Some(parent)) = open::open_directory(&snapshot.join(parent), true) else { continue };
         let there = Path::new(&open::proc_path(parent.as_fd())).join(name);
         let inside = match there.symlink_metadata() {
             Ok(found) if found.is_dir() => fs::read_dir(&there)?.flatten().map(|entry| entry.path()).collect(),

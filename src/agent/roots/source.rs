@@ -12,27 +12,27 @@ use std::time::Duration;
 
 use remuda_wire::convert::root::HOST;
 
-use super::snapshot::{self, System};
+use super::snapshot::{self, SourceTree};
 use super::store;
 use crate::host::Host;
 use crate::os::packages;
-use crate::processes::{Control, StepError};
-use crate::sandbox::root::BASE;
+use crate::processes::{StepControl, StepError};
+use crate::sandbox::root::BASE_LAYER;
 
 /// The interval for checking whether the package manager has finished.
 const PACKAGE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// An existing source for a template.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Source {
+pub(super) enum TemplateSource {
     Host,
     Folder(PathBuf),
     File(PathBuf),
 }
 
-impl Source {
+impl TemplateSource {
     /// Resolves the value of `root.from`. Fails if it is missing or not allowed.
-    pub(super) fn at(from: &str, host: &Host) -> io::Result<Self> {
+    pub(super) fn resolve(from: &str, host: &Host) -> io::Result<Self> {
         if from == HOST {
             return Ok(Self::Host);
         }
@@ -46,21 +46,21 @@ impl Source {
     }
 
     /// Returns a cheap change indicator for a source. It catches the usual changes, but not all of them.
-    pub(super) fn stamp(from: &str) -> String {
+    pub(super) fn change_indicator(from: &str) -> String {
         if from == HOST {
-            return packages::stamp(Path::new("/"));
+            return packages::database_fingerprint(Path::new("/"));
         }
         let Ok(found) = fs::metadata(from) else { return String::new() };
-        let packages = packages::stamp(Path::new(from));
+        let packages = packages::database_fingerprint(Path::new(from));
         format!("{} {} {}.{};{packages}", found.ino(), found.len(), found.mtime(), found.mtime_nsec())
     }
 
     /// Returns a fingerprint of everything relevant in the source. If `into` is given and the source is not a file,
     /// also creates that directory and writes a snapshot there.
-    pub(super) fn fingerprint(&self, host: &Host, into: Option<&Path>, control: &Control) -> Result<String, StepError> {
-        let templates = store::folder(host)?;
+    pub(super) fn fingerprint(&self, host: &Host, into: Option<&Path>, control: &StepControl) -> Result<String, StepError> {
+        let templates = store::templates_directory(host)?;
         let top = match self {
-            Self::File(file) => return Ok(Self::stamp(&file.to_string_lossy())),
+            Self::File(file) => return Ok(Self::change_indicator(&file.to_string_lossy())),
             Self::Folder(folder) => folder,
             Self::Host => Path::new("/"),
         };
@@ -69,18 +69,18 @@ impl Source {
             while into.is_some() && packages::is_installing(top) {
                 control.pause(PACKAGE_POLL_INTERVAL)?;
             }
-            let before = packages::stamp(top);
+            let before = packages::database_fingerprint(top);
             let system =
-                if *self == Self::Host { System::host(top, &[host.state(), &templates]) } else { System::folder(top) };
+                if *self == Self::Host { SourceTree::host(top, &[host.state(), &templates]) } else { SourceTree::from_directory(top) };
             let seen = system.walk(into, control)?;
             // An error in one template must not leave the closed files readable in the others.
             let mut removed = Ok(());
-            for template in store::all(&templates).iter().filter(|template| template.is_of_host) {
-                removed = removed.and(snapshot::remove_restricted(&template.folder.join(BASE), &seen.closed));
+            for template in store::list_templates(&templates).iter().filter(|template| template.is_of_host) {
+                removed = removed.and(snapshot::remove_restricted(&template.folder.join(BASE_LAYER), &seen.closed));
             }
             removed?;
             match into {
-                Some(into) if packages::is_installing(top) || packages::stamp(top) != before => {
+                Some(into) if packages::is_installing(top) || packages::database_fingerprint(top) != before => {
                     fs::remove_dir_all(into)?
                 }
                 _ => return Ok(format!("{:x} {before}", seen.fingerprint)),
@@ -116,7 +116,7 @@ pub(super) fn unpack_command(file: &Path, into: &Path) -> io::Result<Vec<String>
 }
 
 /// Rejects a base layer that is not a root file system, explaining the likely mistake.
-pub(super) fn check_base(base: &Path, from: &str) -> io::Result<()> {
+pub(super) fn check_base_layer(base: &Path, from: &str) -> io::Result<()> {
     let has = |names: &[&str]| names.iter().any(|name| base.join(name).symlink_metadata().is_ok());
     let why = match () {
         () if has(&["bin", "usr", "sbin", "nix"]) => return Ok(()),

@@ -31,7 +31,7 @@ use crate::host::{Host, Roots};
 use crate::os::record;
 
 /// The subdirectory of the agent's state directory that holds the templates.
-pub(super) const TEMPLATES: &str = "templates";
+pub(super) const TEMPLATES_DIRECTORY: &str = "templates";
 const RECORD_FILE: &str = "template.json";
 const REFERENCE_FILE: &str = "used";
 /// The file in the builder's `kept` directory that names the pool's current template.
@@ -54,20 +54,20 @@ pub(crate) struct Template {
 
 /// The template that a pool's jobs get, and the settings with which it passed its test.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Current {
+pub(crate) struct CurrentTemplate {
     pub(crate) settings: RootSettings,
     pub(super) template: Template,
 }
 
 /// Returns the directory that holds all templates, creating it if needed.
-pub(super) fn folder(host: &Host) -> io::Result<PathBuf> {
-    let folder = host.state().join(TEMPLATES);
+pub(super) fn templates_directory(host: &Host) -> io::Result<PathBuf> {
+    let folder = host.state().join(TEMPLATES_DIRECTORY);
     DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
     fs::canonicalize(folder)
 }
 
 /// Returns the name prefix shared by all templates built from these settings.
-pub(super) fn key(settings: &RootSettings) -> String {
+pub(super) fn template_key(settings: &RootSettings) -> String {
     let inputs = serde_json::json!([settings.from, settings.fetch, settings.prepare]);
     blake3::hash(inputs.to_string().as_bytes()).to_hex()[..16].to_owned()
 }
@@ -83,20 +83,20 @@ pub(super) fn try_lock(folder: &Path, key: &str) -> io::Result<Option<LockedFile
 }
 
 /// Returns the directory in which the next template with this key is built.
-pub(super) fn unfinished(folder: &Path, key: &str) -> PathBuf {
+pub(super) fn build_directory(folder: &Path, key: &str) -> PathBuf {
     folder.join(format!("{key}-new"))
 }
 
 /// Lists all complete templates.
-pub(super) fn all(folder: &Path) -> Vec<Template> {
+pub(super) fn list_templates(folder: &Path) -> Vec<Template> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let folders = entries.map(|entry| entry.path()).filter(|folder| !folder.to_string_lossy().ends_with("-new"));
-    folders.filter_map(|folder| Template::at(&folder)).collect()
+    folders.filter_map(|folder| Template::load_from(&folder)).collect()
 }
 
 /// Returns the most recently built template with this key.
-pub(super) fn newest(folder: &Path, key: &str) -> Option<Template> {
-    all(folder).into_iter().filter(|template| key_of(&template.folder) == key).max_by_key(|template| template.made)
+pub(super) fn newest_template(folder: &Path, key: &str) -> Option<Template> {
+    list_templates(folder).into_iter().filter(|template| key_of(&template.folder) == key).max_by_key(|template| template.made)
 }
 
 fn key_of(template: &Path) -> String {
@@ -105,7 +105,7 @@ fn key_of(template: &Path) -> String {
 }
 
 impl Template {
-    fn at(folder: &Path) -> Option<Self> {
+    fn load_from(folder: &Path) -> Option<Self> {
         let template: Self = record::read(&folder.join(RECORD_FILE)).ok().flatten()?;
         Some(Self { folder: folder.to_owned(), ..template })
     }
@@ -125,13 +125,13 @@ impl Template {
 }
 
 /// Creates the directory for a new, empty template.
-pub(super) fn begin(template: &Path) -> io::Result<()> {
+pub(super) fn create_template_directory(template: &Path) -> io::Result<()> {
     DirBuilder::new().mode(0o700).create(template)?;
-    record::private(&template.join(REFERENCE_FILE)).map(drop)
+    record::create_private_file(&template.join(REFERENCE_FILE)).map(drop)
 }
 
 /// Creates `file` as a reference to a template, which is kept for as long as that file exists.
-pub(super) fn hold(template: &Path, file: &Path) -> io::Result<()> {
+pub(super) fn add_reference(template: &Path, file: &Path) -> io::Result<()> {
     match fs::hard_link(template.join(REFERENCE_FILE), file) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
             Err(io::Error::new(error.kind(), format!("{}: {error}", template.display())))
@@ -152,7 +152,7 @@ pub(super) fn discard(folder: &Path, worker: &Roots) -> io::Result<()> {
 
 /// Discards the templates that are neither referenced nor being built. Returns `true` if there were any.
 pub(crate) fn discard_unused(host: &Arc<Host>) -> io::Result<bool> {
-    let Ok(folder) = fs::canonicalize(host.state().join(TEMPLATES)) else { return Ok(false) };
+    let Ok(folder) = fs::canonicalize(host.state().join(TEMPLATES_DIRECTORY)) else { return Ok(false) };
     let mut has_discarded = false;
     for template in fs::read_dir(&folder)?.flatten().map(|entry| entry.path()).filter(|path| path.is_dir()) {
         let is_unused = || !fs::metadata(template.join(REFERENCE_FILE)).is_ok_and(|used| used.nlink() > 1);
@@ -160,7 +160,7 @@ pub(crate) fn discard_unused(host: &Arc<Host>) -> io::Result<bool> {
             && let Some(_lock) = try_lock(&folder, &key_of(&template))?
             && is_unused()
             // Any worker's `aside` directory will do.
-            && let Some(worker) = host.others("")?.first()
+            && let Some(worker) = host.other_workers("")?.first()
         {
             tracing::info!(template = %template.display(), "deleting a template that nothing uses");
             match discard(&template, worker) {
@@ -172,17 +172,17 @@ pub(crate) fn discard_unused(host: &Arc<Host>) -> io::Result<bool> {
     Ok(has_discarded)
 }
 
-impl Current {
+impl CurrentTemplate {
     /// Loads the current template of the pool that has this builder.
     pub(super) fn load(builder: &Roots) -> Option<Self> {
         let (settings, folder): (Vec<u8>, PathBuf) = record::read(&builder.kept().join(CURRENT_FILE)).ok().flatten()?;
-        Some(Self { settings: RootSettings::decode(&settings[..]).ok()?, template: Template::at(&folder)? })
+        Some(Self { settings: RootSettings::decode(&settings[..]).ok()?, template: Template::load_from(&folder)? })
     }
 
     pub(super) fn save(&self, builder: &Roots) -> io::Result<()> {
         let folder = &self.template.folder;
         let held = builder.kept().join(folder.file_name().unwrap_or_default());
-        hold(folder, &held)?;
+        add_reference(folder, &held)?;
         record::write(&builder.kept().join(CURRENT_FILE), &(self.settings.encode_to_vec(), folder))?;
         release_references(&builder.kept(), Some(&held))
     }

@@ -44,14 +44,14 @@ pub(crate) enum InitMessage {
     },
     /// The job's program exists, but its interpreter or dynamic loader does not.
     MissingInterpreter {
-        /// The description from `interpreter::explain`.
+        /// The description from `interpreter::explain_missing_interpreter`.
         explanation: String,
     },
     /// The job's sandbox could not be set up.
     Uncontained {
         /// The error message, which names the failed operation and the OS error.
         words: String,
-        /// Whether the error may be transient (see `trial::may_pass`).
+        /// Whether the error may be transient (see `trial::is_transient_error`).
         #[serde(default)]
         passes: bool,
     },

@@ -40,7 +40,7 @@ impl WaitingHelper {
     /// Starts the helper. The job's init process must call this before it enters the sandbox.
     pub(super) fn start(spec: &ProcessSpec) -> io::Result<Self> {
         let (socket, theirs) = channel::pair()?;
-        let mut command = Launcher::again().command(&HelperTask::InPlace {})?;
+        let mut command = Launcher::for_reexec().command(&HelperTask::InPlace {})?;
         // The helper starts with the agent's privileges, so it must not get caller-supplied variables such as
         // LD_PRELOAD.
         command.env_clear().envs(spec.env.iter().filter(|(name, _)| PASSED_VARIABLES.contains(&name.as_str())));
@@ -52,9 +52,9 @@ impl WaitingHelper {
     }
 
     /// Tells the helper to enter the sandbox, which must be ready.
-    pub(super) fn begin(self, spec: &ProcessSpec, pipes: &JobPipes) -> io::Result<Child> {
+    pub(super) fn enter_sandbox(self, spec: &ProcessSpec, pipes: &JobPipes) -> io::Result<Child> {
         if let Some(uid) = spec.containment.user() {
-            pipes.hand_over(uid)?;
+            pipes.set_owner(uid)?;
         }
         channel::send_spec(&self.socket, &ProcessSpec { joins: Some(self.init), ..spec.clone() }, pipes)?;
         Ok(self.child)
@@ -71,7 +71,7 @@ fn own_id_on_host() -> io::Result<Id> {
 }
 
 /// Waits until the job's sandbox is ready and enters it. Returns the spec of the task to run.
-pub(crate) fn take_place() -> io::Result<ProcessSpec> {
+pub(crate) fn wait_and_enter_sandbox() -> io::Result<ProcessSpec> {
     let (spec, pipes) = channel::receive_spec(rustix::stdio::stdin())?;
     // Redirect stderr first, so that the caller sees any errors from the steps below.
     rustix::stdio::dup2_stderr(&pipes.stderr)?;
@@ -82,8 +82,8 @@ pub(crate) fn take_place() -> io::Result<ProcessSpec> {
     if let Some(root) = &spec.containment.root {
         root.enter()?;
     } else {
-        spec.joins.map(shared::enter_view).transpose()?;
-        privileges::give_up(&spec.containment)?;
+        spec.joins.map(shared::enter_mount_and_ipc_namespaces).transpose()?;
+        privileges::drop_privileges(&spec.containment)?;
     }
     if let Some(uid) = spec.containment.user() {
         privileges::become_user(uid, &spec.containment.groups)?;

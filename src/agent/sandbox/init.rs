@@ -75,7 +75,7 @@ fn run_init() -> io::Result<()> {
             drop(signal(kind)?);
         }
     }
-    let job = match begin(&spec, pipes) {
+    let job = match set_up_and_start_job(&spec, pipes) {
         Ok(job) => job,
         Err(message) => return channel::send_message(&socket, &message),
     };
@@ -88,28 +88,28 @@ fn run_init() -> io::Result<()> {
 }
 
 /// Sets up the job's sandbox and starts the job.
-fn begin(spec: &ProcessSpec, pipes: JobPipes) -> Result<Pid, InitMessage> {
+fn set_up_and_start_job(spec: &ProcessSpec, pipes: JobPipes) -> Result<Pid, InitMessage> {
     let uncontained =
-        |error: io::Error| InitMessage::Uncontained { words: error.to_string(), passes: trial::may_pass(&error) };
+        |error: io::Error| InitMessage::Uncontained { words: error.to_string(), passes: trial::is_transient_error(&error) };
     let containment = &spec.containment;
     let groups = spec.groups();
-    containment.root.iter().try_for_each(|root| root.enter_group()).map_err(uncontained)?;
+    containment.root.iter().try_for_each(|root| root.enter_cgroup()).map_err(uncontained)?;
     // Start the helper early, because a fresh root may lack its libraries. Terminal jobs need it to start their
     // session.
     let needs_helper = if spec.terminal { containment.root.is_some() } else { spec.is_own };
     let helper = needs_helper.then(|| WaitingHelper::start(spec)).transpose().map_err(uncontained)?;
     match (&containment.root, &containment.view, spec.joins) {
         (Some(root), ..) => root.enter(),
-        (None, Some(_), Some(first)) => shared::enter_view(first).and_then(|()| privileges::give_up(containment)),
-        (None, Some(view), None) => view::enter(view, containment.uid).and_then(|()| privileges::give_up(containment)),
-        (None, None, _) => privileges::give_up(containment),
+        (None, Some(_), Some(first)) => shared::enter_mount_and_ipc_namespaces(first).and_then(|()| privileges::drop_privileges(containment)),
+        (None, Some(view), None) => view::enter(view, containment.uid).and_then(|()| privileges::drop_privileges(containment)),
+        (None, None, _) => privileges::drop_privileges(containment),
     }
     .map_err(uncontained)?;
     if let Some((job, _)) = &groups {
         job.enter().map_err(uncontained)?;
     }
     let child = match helper {
-        Some(helper) => helper.begin(spec, &pipes),
+        Some(helper) => helper.enter_sandbox(spec, &pipes),
         None => spec.spawn(pipes),
     };
     if let Some((_, own)) = &groups {
@@ -143,7 +143,7 @@ impl Init {
         let mut has_reported_childless = false;
         loop {
             let childless = self.reap()?;
-            if self.may_end(childless) {
+            if self.may_exit(childless) {
                 return Ok(());
             }
             if childless && !has_reported_childless {
@@ -167,9 +167,9 @@ impl Init {
 
     /// Returns `true` if this process is no longer needed. If it is the first in its namespaces, its exit kills
     /// everything left in them.
-    fn may_end(&self, childless: bool) -> bool {
+    fn may_exit(&self, childless: bool) -> bool {
         match &self.shared {
-            Some(shared) => (childless || self.socket.is_none()) && shared.may_end(),
+            Some(shared) => (childless || self.socket.is_none()) && shared.close_if_unused(),
             None => childless,
         }
     }

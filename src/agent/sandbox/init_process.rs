@@ -21,7 +21,7 @@ use tokio::net::UnixStream;
 
 use super::channel::InitMessage;
 use super::job_process::{JobPipes, ProcessSpec, SpawnError};
-use super::shared::{NamespaceHold, SharedNamespaces};
+use super::shared::{NamespaceLock, SharedNamespaces};
 use super::{channel, shared, trial};
 use crate::os::process::Id;
 use crate::os::{kernel, process};
@@ -34,7 +34,7 @@ pub(crate) struct NamespaceInit {
     pub(crate) pid: Pid,
     socket: Socket,
     /// Keeps another execution's namespaces alive while this one is in them.
-    hold: Option<NamespaceHold>,
+    hold: Option<NamespaceLock>,
 }
 
 #[derive(Debug)]
@@ -46,7 +46,7 @@ enum Socket {
 impl NamespaceInit {
     /// Creates the namespaces and starts the job in them. Returns once the job is running or has failed to start.
     pub(super) fn start(spec: &ProcessSpec, pipes: JobPipes) -> Result<Self, SpawnError> {
-        let hold = spec.shared.as_deref().map(|path| SharedNamespaces::open(path).and_then(SharedNamespaces::hold));
+        let hold = spec.shared.as_deref().map(|path| SharedNamespaces::open(path).and_then(SharedNamespaces::acquire));
         let hold = hold.transpose().map_err(SpawnError::Containment)?;
         let joins = hold.as_ref().map_or(spec.joins, |hold| hold.joined);
         let spec = ProcessSpec { joins, ..spec.clone() };
@@ -56,7 +56,7 @@ impl NamespaceInit {
             if let (Some(hold), None) = (&hold, joins)
                 && let Ok(Some(first)) = process::read(pid.as_raw_nonzero().get())
             {
-                hold.name(first.id);
+                hold.record_first_process(first.id);
             }
             return Ok(Self { pid, socket: Socket::Blocking(socket), hold: hold.filter(|_| joins.is_some()) });
         }
@@ -73,13 +73,13 @@ impl NamespaceInit {
         // Children are listed under the thread that started them. If the kernel has no such list, the job is still
         // found as a descendant.
         let threads = fs::read_dir(format!("/proc/{own}/task")).into_iter().flatten().flatten();
-        let mut children = threads.filter_map(|thread| kernel::text(thread.path().join("children")).ok());
+        let mut children = threads.filter_map(|thread| kernel::read_text(thread.path().join("children")).ok());
         let job = children.find_map(|children| children.split_whitespace().next()?.parse().ok());
         Ok((id(own)?, job.map(id).transpose()?.flatten()))
     }
 
     /// Makes the channel asynchronous. Must be called within a tokio runtime.
-    pub(crate) fn serve(self) -> io::Result<Self> {
+    pub(crate) fn into_async(self) -> io::Result<Self> {
         let socket = match self.socket {
             Socket::Blocking(socket) => Socket::Async(channel::into_stream(socket)?),
             served @ Socket::Async(_) => served,
@@ -104,7 +104,7 @@ impl NamespaceInit {
     }
 
     /// Returns a pending message, if there is one, without waiting.
-    pub(crate) fn last_message(&self) -> Option<InitMessage> {
+    pub(crate) fn pending_message(&self) -> Option<InitMessage> {
         match &self.socket {
             Socket::Async(socket) => channel::receive_message(socket).ok().flatten(),
             Socket::Blocking(_) => None,
@@ -126,10 +126,10 @@ impl NamespaceInit {
 /// Starts the init process and sends it the job's spec.
 fn spawn_init(spec: &ProcessSpec, pipes: JobPipes) -> io::Result<(Pid, OwnedFd)> {
     let (socket, theirs) = channel::pair()?;
-    let mut command = Launcher::again().command(&HelperTask::Init {})?;
+    let mut command = Launcher::for_reexec().command(&HelperTask::Init {})?;
     command.stdin(Stdio::from(theirs)).stdout(Stdio::null()).stderr(Stdio::inherit());
     let entered = spec.joins.map_or_else(create_pid_namespace, join_pid_namespace);
-    entered.map_err(|error| trial::explained("namespaces", &error))?;
+    entered.map_err(|error| trial::with_context("namespaces", &error))?;
     let pid = spawn(&mut command)?;
     drop(command);
     channel::send_spec(&socket, spec, &pipes)?;
@@ -212,7 +212,7 @@ mod tests {
     #[test]
     fn transient_errors_in_init_stay_transient_in_the_supervisor() {
         let passes = |message, was_killed| match to_spawn_error(message, was_killed) {
-            SpawnError::Command(error) | SpawnError::Containment(error) => trial::may_pass(&error),
+            SpawnError::Command(error) | SpawnError::Containment(error) => trial::is_transient_error(&error),
             SpawnError::MissingInterpreter(explanation) => panic!("{explanation}"),
         };
         let (theirs, socket) = channel::pair().unwrap();

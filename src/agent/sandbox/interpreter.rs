@@ -17,7 +17,7 @@ use crate::transfer::shown;
 /// The kernel reads this much of a file to find its `#!` line.
 const HEADER_BYTES: u64 = 256;
 /// The kernel follows a chain of at most five scripts, and then the last program's loader.
-const MAX_DEPTH: usize = 6;
+const MAX_INTERPRETER_DEPTH: usize = 6;
 const PATH_MAX: u64 = 4096;
 /// The directories that `execvp` searches when `PATH` is not set.
 const DEFAULT_PATH: &str = "/bin:/usr/bin";
@@ -28,7 +28,7 @@ const PT_INTERP: u64 = 3;
 ///
 /// Relative paths start at `directory`. The text has no `: `, because clients take `NOT_FOUND: NAME: ...` for a missing program and
 /// suggest copying it to the worker.
-pub(crate) fn explain(
+pub(crate) fn explain_missing_interpreter(
     error: &io::Error,
     program: &OsStr,
     search_path: Option<&OsStr>,
@@ -39,7 +39,7 @@ pub(crate) fn explain(
     }
     let mut file = find_program(program, search_path.unwrap_or(OsStr::new(DEFAULT_PATH)), directory)?;
     let mut chain = String::new();
-    for _ in 0..MAX_DEPTH {
+    for _ in 0..MAX_INTERPRETER_DEPTH {
         let (kind, name) = interpreter_of(&file)?;
         chain.push_str(&format!("needs the {kind} {}, which ", shown(Path::new(&name))));
         file = directory.join(&name);
@@ -115,7 +115,7 @@ mod tests {
             fs::write(directory.path().join(name), content).unwrap();
             fs::set_permissions(directory.path().join(name), fs::Permissions::from_mode(0o755)).unwrap();
         }
-        explain(&io::ErrorKind::NotFound.into(), program.as_ref(), Some("/missing:.".as_ref()), directory.path())
+        explain_missing_interpreter(&io::ErrorKind::NotFound.into(), program.as_ref(), Some("/missing:.".as_ref()), directory.path())
     }
 
     /// Returns a little-endian 32-bit ELF file whose only program header names the loader `/missing/ld.so`.

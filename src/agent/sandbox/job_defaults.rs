@@ -40,7 +40,7 @@ pub(crate) struct JobDefaults {
 
 impl JobDefaults {
     /// Builds the defaults from the agent's settings. Fails if they name a group that the host does not have.
-    pub(crate) fn of(config: &AgentConfig) -> io::Result<Self> {
+    pub(crate) fn from_config(config: &AgentConfig) -> io::Result<Self> {
         let table = std::fs::read_to_string("/etc/group").unwrap_or_default();
         let groups = |names: &[String]| names.iter().map(|name| group_id(name, &table)).collect::<io::Result<Vec<_>>>();
         let workers = config.workers.iter().map(|worker| {
@@ -54,12 +54,12 @@ impl JobDefaults {
             env: config.env.clone(),
             groups: groups(&config.groups)?,
             workers: workers.collect::<io::Result<_>>()?,
-            about: config.workers.iter().map(|worker| (worker.name.clone(), about(worker))).collect(),
+            about: config.workers.iter().map(|worker| (worker.name.clone(), metadata_variables(worker))).collect(),
         })
     }
 
     /// Returns the environment variables that hold a worker's labels and annotations.
-    pub(crate) fn about(&self, worker: &str) -> BTreeMap<String, String> {
+    pub(crate) fn metadata_variables(&self, worker: &str) -> BTreeMap<String, String> {
         self.about.get(short_name(worker)).cloned().unwrap_or_default()
     }
 
@@ -81,15 +81,15 @@ impl JobDefaults {
     }
 
     /// Returns the maximum number of processes and threads for a worker's user.
-    pub(crate) fn processes(&self) -> u64 {
+    pub(crate) fn process_limit(&self) -> u64 {
         // Cache the count, since computing it reads this process's cgroups and the result does not change.
         static CORES: OnceLock<u64> = OnceLock::new();
         let cores = || *CORES.get_or_init(|| available_parallelism().map_or(1, |cores| cores.get() as u64));
-        self.processes.unwrap_or_else(|| processes_for(cores()))
+        self.processes.unwrap_or_else(|| process_limit_for(cores()))
     }
 }
 
-fn processes_for(cores: u64) -> u64 {
+fn process_limit_for(cores: u64) -> u64 {
     (cores * limits::PROCESSES_PER_CORE).max(limits::DEFAULT_PROCESS_LIMIT)
 }
 
@@ -98,7 +98,7 @@ pub(super) const MIN_PROCESS_LIMIT: u64 = limits::DEFAULT_PROCESS_LIMIT;
 
 /// Converts a worker's labels and annotations to environment variables. For example, `gpu-type` becomes
 /// `REMUDA_LABEL_GPU_TYPE`.
-fn about(worker: &WorkerConfig) -> BTreeMap<String, String> {
+fn metadata_variables(worker: &WorkerConfig) -> BTreeMap<String, String> {
     let variable = |kind: &str, (key, value): (&String, &String)| {
         let normalize = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
         (format!("REMUDA_{kind}_{}", key.chars().map(normalize).collect::<String>()), value.clone())
@@ -159,13 +159,13 @@ mod tests {
             annotations: BTreeMap::from([("example.com/serial".to_owned(), "R58 M1".to_owned())]),
             ..WorkerConfig::default()
         };
-        let variables = about(&worker);
+        let variables = metadata_variables(&worker);
         assert_eq!(variables["REMUDA_LABEL_GPU_TYPE"], "a100");
         assert_eq!(variables["REMUDA_ANNOTATION_EXAMPLE_COM_SERIAL"], "R58 M1");
     }
 
     #[test]
     fn process_limit_grows_with_core_count() {
-        assert_eq!([2, 16, 128].map(processes_for), [4096, 4096, 32_768]);
+        assert_eq!([2, 16, 128].map(process_limit_for), [4096, 4096, 32_768]);
     }
 }

@@ -10,8 +10,8 @@ use std::path::PathBuf;
 use rustix::fs::{FileType, Gid, Mode, Uid};
 use serde::{Deserialize, Serialize};
 
-use super::root::RootPlace;
-use super::view::View;
+use super::root::LeaseRoot;
+use super::view::FilesystemView;
 use crate::os::memory_limit::MemoryLimit;
 use crate::os::process::Id;
 
@@ -26,7 +26,7 @@ pub(crate) struct Containment {
     #[serde(default)]
     pub(crate) keyrings: bool,
     /// The job's view of the host's file system, or `None` if it has no namespaces of its own.
-    pub(crate) view: Option<View>,
+    pub(crate) view: Option<FilesystemView>,
     /// The supplementary groups of the job's user, if that is not the agent's user.
     #[serde(default)]
     pub(crate) groups: Vec<u32>,
@@ -39,7 +39,7 @@ pub(crate) struct Containment {
     pub(crate) memory: Option<MemoryLimit>,
     /// The job's fresh root, which replaces the user, privilege and view settings.
     #[serde(default)]
-    pub(crate) root: Option<Box<RootPlace>>,
+    pub(crate) root: Option<Box<LeaseRoot>>,
 }
 
 impl Containment {
@@ -80,13 +80,13 @@ pub(crate) struct JobPipes {
 impl JobPipes {
     /// Makes the job's user the owner of the pipes or terminal. Opening /dev/stdout reopens the pipe, which only its
     /// owner may do.
-    pub(super) fn hand_over(&self, uid: u32) -> io::Result<()> {
+    pub(super) fn set_owner(&self, uid: u32) -> io::Result<()> {
         self.for_each_private_stream(|end| rustix::fs::fchown(end, Some(Uid::from_raw(uid)), Some(Gid::from_raw(uid))))
     }
 
     /// Lets every user in a fresh root reopen the pipes, as in `su postgres -c 'echo > /dev/stderr'`. Only processes
     /// that already hold the pipes can reach them.
-    pub(super) fn open_to_all(&self) -> io::Result<()> {
+    pub(super) fn allow_all_users(&self) -> io::Result<()> {
         self.for_each_private_stream(|end| {
             if rustix::termios::isatty(end) { Ok(()) } else { rustix::fs::fchmod(end, Mode::from_raw_mode(0o666)) }
         })

@@ -22,7 +22,7 @@ const ADD_KEY_NUMBERS: [(u32, u32); 5] =
     [(0xc000_003e, 248), (0x4000_0003, 286), (0xc000_00b7, 217), (0x4000_0028, 309), (0xc000_00f3, 217)];
 
 /// The bit that is set in x32 system call numbers, which otherwise match those of x86-64.
-const X32: u32 = 0x4000_0000;
+const X32_SYSCALL_BIT: u32 = 0x4000_0000;
 
 /// Classic BPF and seccomp constants, from linux/bpf_common.h and linux/seccomp.h.
 mod code {
@@ -41,16 +41,16 @@ mod code {
 }
 
 /// Permanently blocks the keyring calls for this thread and its children. This also sets `no_new_privs`.
-pub(crate) fn refuse() -> io::Result<()> {
-    seccompiler::apply_filter(&filter()).map_err(io::Error::other)
+pub(crate) fn block_keyring_calls() -> io::Result<()> {
+    seccompiler::apply_filter(&seccomp_filter()).map_err(io::Error::other)
 }
 
 /// Returns `true` if the kernel supports the filter, by trying it on a temporary thread.
-pub(crate) fn can_refuse() -> bool {
-    std::thread::spawn(refuse).join().is_ok_and(|refused| refused.is_ok())
+pub(crate) fn can_block_keyring_calls() -> bool {
+    std::thread::spawn(block_keyring_calls).join().is_ok_and(|refused| refused.is_ok())
 }
 
-fn filter() -> Vec<sock_filter> {
+fn seccomp_filter() -> Vec<sock_filter> {
     let instruction = |code, jt, jf, k| sock_filter { code, jt, jf, k };
     let mut filter = vec![instruction(code::LOAD_WORD, 0, 0, code::ARCHITECTURE_OFFSET)];
     for (architecture, first) in ADD_KEY_NUMBERS {
@@ -58,7 +58,7 @@ fn filter() -> Vec<sock_filter> {
             // If the architecture does not match, skip the rest of this block.
             instruction(code::JUMP_IF_EQUAL, 0, 6, architecture),
             instruction(code::LOAD_WORD, 0, 0, code::SYSCALL_NUMBER_OFFSET),
-            instruction(code::AND, 0, 0, !X32),
+            instruction(code::AND, 0, 0, !X32_SYSCALL_BIT),
             instruction(code::JUMP_IF_AT_LEAST, 0, 2, first),
             instruction(code::JUMP_IF_ABOVE, 1, 0, first + 2),
             instruction(code::RETURN, 0, 0, code::ERROR | Errno::NOSYS.raw_os_error().unsigned_abs()),

@@ -27,15 +27,15 @@ use crate::transfer::Task;
 pub const HIDDEN: &str = "__supervise";
 
 /// An identifier of the sources that this binary was built from.
-pub(crate) const SOURCES: &str = env!("REMUDA_AGENT_SOURCES");
+pub(crate) const SOURCES_HASH: &str = env!("REMUDA_AGENT_SOURCES");
 
 /// The suffix that turns the executable's name into its supervisor's.
 const SUPERVISOR_SUFFIX: &str = "-supervisor";
 
 /// The exit code for a command that exists but cannot be executed, following the shell convention.
-pub(crate) const NOT_EXECUTABLE: u8 = 126;
+pub(crate) const EXIT_NOT_EXECUTABLE: u8 = 126;
 /// The exit code for a command that was not found, following the shell convention.
-pub(crate) const NOT_FOUND: u8 = 127;
+pub(crate) const EXIT_NOT_FOUND: u8 = 127;
 
 /// The agent's environment variables that hooks must not inherit: its access token and its service manager's variables.
 /// A program that uses the latter, such as `podman run`, would report to the service manager on the agent's behalf.
@@ -53,21 +53,21 @@ const AGENT_ONLY_VARIABLES: [&str; 8] = [
 /// Builds the commands that start the agent's helper program.
 #[derive(Debug, Clone)]
 pub struct Launcher {
-    program: Program,
+    program: HelperProgram,
     arguments: Vec<OsString>,
     /// The number of bytes of each output stream that supervisors keep.
     output_bytes: u64,
 }
 
 #[derive(Debug, Clone)]
-enum Program {
+enum HelperProgram {
     At(PathBuf),
     /// An executable that is held open, so that replacing the file does not affect it.
     Open(Arc<File>),
 }
 
 /// The default number of bytes kept of each output stream.
-pub(crate) const OUTPUT_BYTES: u64 = 64 << 20;
+pub(crate) const DEFAULT_OUTPUT_BYTES: u64 = 64 << 20;
 
 /// The task for a helper process, passed as JSON in its last argument.
 #[derive(Debug, Serialize, Deserialize)]
@@ -115,8 +115,8 @@ impl Launcher {
         let mut program = executable.into_os_string();
         program.push(SUPERVISOR_SUFFIX);
         let file = File::open(&program).ok()?;
-        let launcher = Self::from_program(Program::Open(Arc::new(file)), [HIDDEN]);
-        if launcher.is_built_from(SOURCES) {
+        let launcher = Self::from_program(HelperProgram::Open(Arc::new(file)), [HIDDEN]);
+        if launcher.is_built_from(SOURCES_HASH) {
             return Some(launcher);
         }
         tracing::warn!(
@@ -135,16 +135,16 @@ impl Launcher {
     /// Returns a launcher for any program and arguments that lead to [`crate::supervisor_main`]. The task is appended
     /// as the last argument.
     pub fn new(program: impl Into<PathBuf>, arguments: impl IntoIterator<Item = impl Into<OsString>>) -> Self {
-        Self::from_program(Program::At(program.into()), arguments)
+        Self::from_program(HelperProgram::At(program.into()), arguments)
     }
 
-    fn from_program(program: Program, arguments: impl IntoIterator<Item = impl Into<OsString>>) -> Self {
+    fn from_program(program: HelperProgram, arguments: impl IntoIterator<Item = impl Into<OsString>>) -> Self {
         let arguments = arguments.into_iter().map(Into::into).collect();
-        Self { program, arguments, output_bytes: OUTPUT_BYTES }
+        Self { program, arguments, output_bytes: DEFAULT_OUTPUT_BYTES }
     }
 
     /// Returns a launcher that re-executes this process with the same arguments, except for the task.
-    pub(crate) fn again() -> Self {
+    pub(crate) fn for_reexec() -> Self {
         let mut arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
         arguments.pop();
         Self::new("/proc/self/exe", arguments)
@@ -161,17 +161,17 @@ impl Launcher {
 
     /// Builds a helper command that starts a session, enters `group` and executes `command`. Each argument is passed
     /// separately, because the kernel limits one argument to 128 KiB.
-    pub(crate) fn entering(&self, group: Option<PathBuf>, command: &[String]) -> io::Result<Command> {
+    pub(crate) fn command_in_cgroup(&self, group: Option<PathBuf>, command: &[String]) -> io::Result<Command> {
         self.build_command(command, &HelperTask::Enter { group, words: command.len() })
     }
 
     /// Builds a helper command that starts a session on the terminal at its standard input and executes `command`.
-    pub(super) fn at_terminal(&self, command: &[String]) -> io::Result<Command> {
+    pub(super) fn command_with_terminal(&self, command: &[String]) -> io::Result<Command> {
         self.build_command(command, &HelperTask::AtTerminal { words: command.len() })
     }
 
     /// Builds a helper command that runs a built-in task as the job, with these arguments.
-    pub(crate) fn as_job(&self, words: &[String], copy: Option<Task>) -> io::Result<Command> {
+    pub(crate) fn command_as_job(&self, words: &[String], copy: Option<Task>) -> io::Result<Command> {
         self.build_command(words, &HelperTask::AsJob { words: words.len(), copy })
     }
 
@@ -181,9 +181,9 @@ impl Launcher {
 
     fn build_command(&self, words: &[String], task: &HelperTask) -> io::Result<Command> {
         let mut command = match &self.program {
-            Program::At(path) => Command::new(path),
+            HelperProgram::At(path) => Command::new(path),
             // The child inherits the descriptor until it calls exec.
-            Program::Open(file) => Command::new(format!("/proc/self/fd/{}", file.as_raw_fd())),
+            HelperProgram::Open(file) => Command::new(format!("/proc/self/fd/{}", file.as_raw_fd())),
         };
         for name in AGENT_ONLY_VARIABLES {
             command.env_remove(name);
@@ -201,7 +201,7 @@ mod tests {
     #[test]
     fn helper_recognizes_its_own_build() {
         let launcher = crate::host::trial::launcher();
-        assert!(launcher.is_built_from(SOURCES));
+        assert!(launcher.is_built_from(SOURCES_HASH));
         assert!(!launcher.is_built_from("others"));
     }
 
@@ -214,6 +214,6 @@ mod tests {
         copy_program("/bin/false", &supervisor);
         assert!(chosen().is_none(), "another build");
         copy_program("/bin/true", &supervisor);
-        assert!(matches!(chosen(), Some(Program::Open(_))), "the same build");
+        assert!(matches!(chosen(), Some(HelperProgram::Open(_))), "the same build");
     }
 }

@@ -54,15 +54,15 @@ pub(crate) mod user_names;
 pub(crate) mod view;
 
 pub(crate) use channel::InitMessage;
-pub(crate) use in_place::take_place;
+pub(crate) use in_place::wait_and_enter_sandbox;
 pub(crate) use init::init;
 pub(crate) use init_process::NamespaceInit;
 pub(crate) use job_defaults::JobDefaults;
 pub(crate) use job_process::{Containment, JobPipes, ProcessSpec, SpawnError};
 pub use launcher::{HIDDEN, Launcher};
-pub(crate) use launcher::{HelperTask, NOT_EXECUTABLE, NOT_FOUND, OUTPUT_BYTES, SOURCES};
+pub(crate) use launcher::{HelperTask, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, DEFAULT_OUTPUT_BYTES, SOURCES_HASH};
 pub use root::RootSpec;
-pub(crate) use view::View;
+pub(crate) use view::FilesystemView;
 
 /// A handle to a job that has started.
 #[derive(Debug)]
@@ -86,11 +86,11 @@ impl ProcessSpec {
         let (program, arguments) = self.command.split_first().ok_or_else(not_found)?;
         let uid = self.containment.user();
         if let Some(uid) = uid {
-            pipes.hand_over(uid)?;
+            pipes.set_owner(uid)?;
         }
         let mut command = if self.terminal {
             // The helper starts a session, which also creates a process group.
-            Launcher::again().at_terminal(&self.command)?
+            Launcher::for_reexec().command_with_terminal(&self.command)?
         } else {
             let mut command = Command::new(program);
             command.args(arguments).process_group(0);
@@ -118,7 +118,7 @@ impl ProcessSpec {
     /// Names the missing interpreter or loader, if that is why [`Self::spawn`] failed with `error`.
     fn explain_missing_interpreter(&self, error: &io::Error) -> Option<String> {
         let program = OsStr::new(self.command.first()?);
-        let explain = || interpreter::explain(error, program, self.env.get("PATH").map(OsStr::new), &self.work);
+        let explain = || interpreter::explain_missing_interpreter(error, program, self.env.get("PATH").map(OsStr::new), &self.work);
         let Some(uid) = self.containment.user() else { return explain() };
         // The job chooses the path, so the file is read with the job's permissions, on a thread that has given up ours.
         let explain_as_job = || privileges::become_user(uid, &self.containment.groups).ok().and_then(|()| explain());
@@ -134,12 +134,12 @@ pub(crate) fn start(spec: &ProcessSpec, pipes: JobPipes) -> Result<SpawnedJob, S
         limit.set(group.map(|group| Cgroup::at(group.join("job"))).as_ref()).map_err(SpawnError::Containment)?;
     }
     if let Some(root) = &containment.root {
-        pipes.hand_over(root.spec.ids).and_then(|()| pipes.open_to_all()).map_err(SpawnError::Containment)?;
+        pipes.set_owner(root.spec.ids).and_then(|()| pipes.allow_all_users()).map_err(SpawnError::Containment)?;
     }
     if containment.view.is_some() || containment.root.is_some() {
         return NamespaceInit::start(spec, pipes).map(SpawnedJob::Namespaced);
     }
-    privileges::give_up(containment).map_err(SpawnError::Containment)?;
+    privileges::drop_privileges(containment).map_err(SpawnError::Containment)?;
     // Enter the job's cgroup so that the child inherits it. This process has no other threads that would move too.
     let groups = spec.groups();
     if let Some((job, _)) = &groups {
@@ -161,7 +161,7 @@ pub(crate) fn start(spec: &ProcessSpec, pipes: JobPipes) -> Result<SpawnedJob, S
 }
 
 /// Gives a directory that the agent created to a job's user, and removes everyone else's access.
-pub(crate) fn hand_over(directory: &Path, uid: Option<u32>) -> io::Result<()> {
+pub(crate) fn give_to_job_user(directory: &Path, uid: Option<u32>) -> io::Result<()> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let opened = rustix::fs::open(directory, flags, Mode::empty())?;
     if let Some(uid) = uid {
@@ -171,7 +171,7 @@ pub(crate) fn hand_over(directory: &Path, uid: Option<u32>) -> io::Result<()> {
 }
 
 /// Lets all users traverse one of the agent's directories, but not list it.
-pub(crate) fn enterable(directory: &Path) -> io::Result<()> {
+pub(crate) fn make_traversable(directory: &Path) -> io::Result<()> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let opened = rustix::fs::open(directory, flags, Mode::empty())?;
     Ok(rustix::fs::fchmod(&opened, Mode::RWXU | Mode::XGRP | Mode::XOTH)?)

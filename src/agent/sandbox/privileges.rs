@@ -5,7 +5,7 @@
 //!
 //! # Invariants
 //!
-//! * After [`give_up`], no program that this process executes can gain a privilege that it does not have.
+//! * After [`drop_privileges`], no program that this process executes can gain a privilege that it does not have.
 
 use std::io;
 
@@ -23,7 +23,7 @@ pub(super) const UMASK: Mode = Mode::WGRP.union(Mode::WOTH);
 
 /// Sets the umask and limits that this process's children inherit. If `containment.privileges` is set, also permanently
 /// prevents them from gaining privileges.
-pub(crate) fn give_up(containment: &Containment) -> io::Result<()> {
+pub(crate) fn drop_privileges(containment: &Containment) -> io::Result<()> {
     // This is true if the job will run as a dedicated user.
     let own_user = containment.uid.is_some();
     rustix::process::umask(UMASK);
@@ -37,13 +37,13 @@ pub(crate) fn give_up(containment: &Containment) -> io::Result<()> {
         rustix::thread::clear_ambient_capability_set()?;
         drop_capabilities(own_user)?;
     }
-    if containment.keyrings { keyrings::refuse() } else { Ok(()) }
+    if containment.keyrings { keyrings::block_keyring_calls() } else { Ok(()) }
 }
 
 /// Disables core dumps. The job may re-enable them if they go to its working directory, but not if they go to a host
 /// location that cleaning does not cover.
 pub(super) fn disable_core_dumps() -> io::Result<()> {
-    let pattern = crate::os::kernel::text("/proc/sys/kernel/core_pattern").unwrap_or_else(|_| "/".to_owned());
+    let pattern = crate::os::kernel::read_text("/proc/sys/kernel/core_pattern").unwrap_or_else(|_| "/".to_owned());
     if pattern.starts_with(['/', '|']) {
         return set_limit(Resource::Core, 0);
     }
@@ -65,7 +65,7 @@ pub(super) fn become_user(uid: u32, groups: &[u32]) -> io::Result<()> {
 
 /// Raises the hard limit on open files to what Docker's start script requests, because the root user of a fresh root
 /// cannot raise it.
-pub(super) fn allow_many_files() {
+pub(super) fn raise_open_file_limit() {
     const MAX_OPEN_FILES: u64 = 1 << 20;
     let files = rustix::process::getrlimit(Resource::Nofile);
     if files.maximum.is_some_and(|limit| limit < MAX_OPEN_FILES) {

@@ -36,7 +36,7 @@ pub(super) struct SharedNamespaces(File);
 
 /// A supervisor's lock on the shared namespaces.
 #[derive(Debug)]
-pub(super) struct NamespaceHold {
+pub(super) struct NamespaceLock {
     file: SharedNamespaces,
     /// The first process of the existing namespaces, or `None` if this supervisor must create them.
     pub(super) joined: Option<Id>,
@@ -50,23 +50,23 @@ impl SharedNamespaces {
     }
 
     /// Waits for the lock needed to join the namespaces, or to create them.
-    pub(super) fn hold(self) -> io::Result<NamespaceHold> {
+    pub(super) fn acquire(self) -> io::Result<NamespaceLock> {
         loop {
             self.lock(FlockOperation::LockShared)?;
             if let Some(init) = self.live_first_process()? {
-                return Ok(NamespaceHold { file: self, joined: Some(init) });
+                return Ok(NamespaceLock { file: self, joined: Some(init) });
             }
             // Upgrading the lock releases it first, so another supervisor may win the race.
             self.lock(FlockOperation::LockExclusive)?;
             if self.live_first_process()?.is_none() {
-                return Ok(NamespaceHold { file: self, joined: None });
+                return Ok(NamespaceLock { file: self, joined: None });
             }
         }
     }
 
     /// Returns `true` if no execution is in the namespaces or joining them, and then prevents any from joining. Called
     /// by their first process before it exits.
-    pub(super) fn may_end(&self) -> bool {
+    pub(super) fn close_if_unused(&self) -> bool {
         match rustix::fs::flock(&self.0, FlockOperation::NonBlockingLockExclusive) {
             Err(Errno::WOULDBLOCK | Errno::INTR) => false,
             // Clear the record for the next lock holder. If locking is unsupported, nobody can have joined.
@@ -113,10 +113,10 @@ impl SharedNamespaces {
     }
 }
 
-impl NamespaceHold {
+impl NamespaceLock {
     /// Records the first process of newly created namespaces, and lets other executions join. If the disk is full, they
     /// find no record and create their own.
-    pub(super) fn name(&self, init: Id) {
+    pub(super) fn record_first_process(&self, init: Id) {
         if let Err(error) = self.write(init) {
             log::say(&format!("cannot record the namespaces, so later executions will not share them: {error}"));
         }
@@ -138,7 +138,7 @@ impl NamespaceHold {
     }
 }
 
-impl Drop for NamespaceHold {
+impl Drop for NamespaceLock {
     fn drop(&mut self) {
         if let Some(init) = self.joined {
             self.release(init);
@@ -157,7 +157,7 @@ pub(super) fn enter_pid_namespace(init: Id) -> io::Result<()> {
 }
 
 /// Joins the mount and IPC namespaces of `init`, which is identified by its pid on the host.
-pub(super) fn enter_view(init: Id) -> io::Result<()> {
+pub(super) fn enter_mount_and_ipc_namespaces(init: Id) -> io::Result<()> {
     let (mounts, ipc) = (open_namespace(init, "mnt")?, open_namespace(init, "ipc")?);
     // A thread that shares its working directory with others cannot change its mount namespace.
     super::unshare(UnshareFlags::FS)?;
@@ -171,7 +171,7 @@ fn open_namespace(init: Id, name: &str) -> io::Result<File> {
     let opened = |path: &Path| {
         let file =
             File::open(path).map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
-        Ok::<_, io::Error>((open::identity(file.as_fd())?, file))
+        Ok::<_, io::Error>((open::device_and_inode(file.as_fd())?, file))
     };
     let (own, _) = opened(&Path::new("/proc/thread-self/ns").join(name))?;
     let mut last_error = io::Error::other(format!("process {} is in this one's namespace `{name}`", init.pid));
@@ -205,7 +205,7 @@ mod tests {
         let own = process::own().unwrap();
         let left = |recorded: Id| {
             std::fs::write(&file, serde_json::to_vec(&recorded).unwrap()).unwrap();
-            assert!(SharedNamespaces::open(&file).unwrap().may_end());
+            assert!(SharedNamespaces::open(&file).unwrap().close_if_unused());
             SharedNamespaces::open(&file).unwrap().read().unwrap()
         };
         let other = Id { start: own.start + 1, ..own };
@@ -222,14 +222,14 @@ mod tests {
         let (made, found) = std::thread::scope(|scope| {
             scope.spawn(|| {
                 let made = super::super::unshare(UnshareFlags::NEWNS);
-                let made = made.and_then(|()| open::identity(File::open("/proc/thread-self/ns/mnt")?.as_fd()));
+                let made = made.and_then(|()| open::device_and_inode(File::open("/proc/thread-self/ns/mnt")?.as_fd()));
                 let _ = sender.send(made);
                 end.wait();
             });
             let made = receiver.recv();
             // Start a later thread, which has a higher ID.
             scope.spawn(|| end.wait());
-            let found = open_namespace(own, "mnt").and_then(|found| open::identity(found.as_fd()));
+            let found = open_namespace(own, "mnt").and_then(|found| open::device_and_inode(found.as_fd()));
             end.wait();
             (made, found)
         });

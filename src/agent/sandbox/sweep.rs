@@ -22,7 +22,7 @@ use crate::sandbox::{HelperTask, Launcher};
 
 /// Kills all processes of `uid`. Returns `false` if the helper failed, for example because one of those processes
 /// killed it first.
-pub(crate) fn end(launcher: &Launcher, uid: u32) -> io::Result<bool> {
+pub(crate) fn kill_user_processes(launcher: &Launcher, uid: u32) -> io::Result<bool> {
     let mut command = launcher.command(&HelperTask::Sweep { uid })?;
     command.current_dir("/").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     let mut helper = orphans::spawn(|| command.spawn(), |child| Some(child.id()))?;
@@ -30,8 +30,8 @@ pub(crate) fn end(launcher: &Launcher, uid: u32) -> io::Result<bool> {
 }
 
 /// Runs the helper task that switches to `uid` and kills all of that user's processes.
-pub(crate) fn swept(uid: u32) -> ExitCode {
-    match become_only(uid).and_then(|()| Ok(rustix::process::kill_process_group(Pid::INIT, Signal::KILL)?)) {
+pub(crate) fn kill_user_processes_main(uid: u32) -> ExitCode {
+    match become_unprivileged_user(uid).and_then(|()| Ok(rustix::process::kill_process_group(Pid::INIT, Signal::KILL)?)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             log::say(&format!("user {uid}: {error}"));
@@ -41,7 +41,7 @@ pub(crate) fn swept(uid: u32) -> ExitCode {
 }
 
 /// Switches this thread to this user and drops all its capabilities.
-fn become_only(uid: u32) -> io::Result<()> {
+fn become_unprivileged_user(uid: u32) -> io::Result<()> {
     let (user, group) = (Uid::from_raw(uid), Gid::from_raw(uid));
     rustix::thread::set_thread_groups(&[])?;
     rustix::thread::set_thread_res_gid(group, group, group)?;

@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use crate::config::AgentConfig;
 use crate::host::LeasePaths;
 use crate::host::capability::Capabilities;
-use crate::host::trial::{Bench, ended, skip, until};
+use crate::host::trial::{TestHost, wait_for_exit, skip, wait_until};
 use crate::os::process;
 use crate::supervisor::{ExecutionState, JobSpec, Stream};
 use crate::{cleanup, processes, supervisor};
@@ -18,14 +18,14 @@ use crate::{cleanup, processes, supervisor};
 mod everyday;
 mod shared;
 
-fn capabilities(bench: &Bench) -> &Capabilities {
+fn capabilities(bench: &TestHost) -> &Capabilities {
     bench.roots.host().capabilities()
 }
 
 /// Returns a test host with full containment. Returns `None` if that is unsupported, which is an error in CI when
 /// running as root.
-fn contained() -> Option<Bench> {
-    let bench = Bench::without(&[]);
+fn contained() -> Option<TestHost> {
+    let bench = TestHost::without(&[]);
     let found = capabilities(&bench);
     if found.own_uid && found.namespaces {
         return Some(bench);
@@ -36,8 +36,8 @@ fn contained() -> Option<Bench> {
 
 /// Returns a test host on which jobs have a dedicated user but no namespaces. Every user may traverse its state
 /// directory.
-fn with_dedicated_user() -> Option<Bench> {
-    let bench = Bench::in_open_folder(&["namespaces"]);
+fn with_dedicated_user() -> Option<TestHost> {
+    let bench = TestHost::in_traversable_directory(&["namespaces"]);
     if capabilities(&bench).own_uid {
         return Some(bench);
     }
@@ -54,9 +54,9 @@ fn output(lease: &LeasePaths) -> String {
 }
 
 /// Runs a script as a job, asserts that it succeeds, and returns its output.
-async fn job_output(bench: &Bench, epoch: u64, script: &str) -> String {
+async fn job_output(bench: &TestHost, epoch: u64, script: &str) -> String {
     let lease = bench.start(epoch, script).await;
-    let exit = ended(&lease).await;
+    let exit = wait_for_exit(&lease).await;
     assert_eq!((exit.code, exit.signal, exit.failure.as_str()), (0, 0, ""), "{script}: {}", output(&lease));
     output(&lease)
 }
@@ -94,7 +94,7 @@ async fn job_has_private_processes_and_temp_directories() {
     assert_eq!([x, y, z, net, dev], ["x", "x", "x", "net", "dev"], "{printed}");
     // The init process may have threads, which use up pids too.
     assert!(count.parse::<u32>().unwrap() < 8 && pid.parse::<u32>().unwrap() < 8, "{printed}");
-    assert_eq!(Path::new(work), bench.roots.lease(7).ways().work);
+    assert_eq!(Path::new(work), bench.roots.lease(7).short_paths().work);
     for place in ["/tmp", "/var/tmp", "/dev/shm"] {
         assert!(!Path::new(place).join(&name).exists(), "{place} is the host's");
     }
@@ -137,7 +137,7 @@ async fn job_with_daemon_access_gets_paths_that_exist_on_the_host() {
         return;
     }
     let config = AgentConfig { groups: vec!["4711".to_owned()], ..AgentConfig::default() };
-    let bench = Bench::giving(&config, &[]);
+    let bench = TestHost::with_job_defaults(&config, &[]);
     let lease = bench.roots.lease(7);
     let places = job_output(&bench, 7, r#"pwd; echo "$HOME"; echo "$TMPDIR""#).await;
     let found: Vec<_> = places.lines().map(|place| fs::canonicalize(place).unwrap()).collect();
@@ -166,7 +166,7 @@ async fn a_job_cannot_reach_the_agents_own_files() {
     let closed = tempfile::tempdir_in("/run").ok().filter(|_| contained().is_some());
     let elsewhere = closed.as_ref().map(|closed| {
         fs::set_permissions(closed.path(), fs::Permissions::from_mode(0o700)).unwrap();
-        Bench::within(closed.path(), &[])
+        TestHost::within(closed.path(), &[])
     });
     for bench in [contained(), with_dedicated_user(), elsewhere].into_iter().flatten() {
         let lease = bench.roots.lease(7);
@@ -179,7 +179,7 @@ async fn a_job_cannot_reach_the_agents_own_files() {
             state = state.display()
         );
         bench.start(7, &script).await;
-        assert_eq!(ended(&lease).await.code, 0);
+        assert_eq!(wait_for_exit(&lease).await.code, 0);
         let printed = output(&lease);
         assert!(!printed.contains("epoch") && !printed.contains("instance"), "{printed}");
         if capabilities(&bench).namespaces {
@@ -203,7 +203,7 @@ async fn job_can_write_to_its_extra_directories() {
         let folders = [&there, &missing].map(|path| path.display().to_string()).to_vec();
         let spec = JobSpec { command, folders: folders.clone(), ..JobSpec::default() };
         crate::worker::start_job(&lease, &spec).await.unwrap();
-        assert_eq!(ended(&lease).await.code, 0);
+        assert_eq!(wait_for_exit(&lease).await.code, 0);
         for file in [there.join("file"), missing.join("file")] {
             assert_eq!(fs::metadata(file).unwrap().uid(), bench.roots.uid().unwrap());
         }
@@ -225,28 +225,28 @@ async fn reports_exit_codes_and_signals_accurately() {
     let cases = [("exit 7", 7, 0), ("kill -9 $$", 0, 9), ("kill -15 $$", 0, 15), ("sleep 1000 & exit 0", 0, 0)];
     for (epoch, (script, code, signal)) in (1..).zip(cases) {
         let lease = bench.start(epoch, script).await;
-        until("its record", || matches!(supervisor::execution_state(&lease), Ok(ExecutionState::Ended(_)))).await;
-        let exit = ended(&lease).await;
+        wait_until("its record", || matches!(supervisor::execution_state(&lease), Ok(ExecutionState::Ended(_)))).await;
+        let exit = wait_for_exit(&lease).await;
         assert_eq!((exit.code, exit.signal), (code, signal), "{script}");
     }
     // Send signals from outside, both through the lease and directly to the supervisor.
     for (epoch, by_lease) in [(11, true), (12, false)] {
         let lease = bench.start(epoch, "trap 'echo heard; exit 5' HUP; echo begun; while :; do sleep 0.01; done").await;
-        until("its begin", || output(&lease) == "begun\n").await;
+        wait_until("its begin", || output(&lease) == "begun\n").await;
         if by_lease {
             assert!(supervisor::signal(&lease, 1).unwrap());
         } else {
             let supervisor = supervisor::supervisor_record(&lease).unwrap().unwrap().supervisor;
             assert!(process::signal(supervisor, Signal::HUP, true).unwrap());
         }
-        assert_eq!(ended(&lease).await.code, 5);
+        assert_eq!(wait_for_exit(&lease).await.code, 5);
         assert_eq!(output(&lease), "begun\nheard\n");
     }
     for (epoch, program, code, reason) in [(21, "/nowhere/x", 127, "NOT_FOUND"), (22, "/etc", 126, "NOT_EXECUTABLE")] {
         let lease = bench.roots.lease(epoch);
         let spec = JobSpec { command: vec![program.to_owned()], ..JobSpec::default() };
         crate::worker::start_job(&lease, &spec).await.unwrap();
-        let exit = ended(&lease).await;
+        let exit = wait_for_exit(&lease).await;
         assert_eq!(exit.code, code, "{program}");
         assert!(exit.failure.starts_with(reason), "{}", exit.failure);
     }
@@ -262,7 +262,7 @@ async fn job_does_not_run_if_containment_fails() {
     let missing = bench.outside.join("missing");
     fs::create_dir(&missing).unwrap();
     let command = ["sh", "-c", &format!("echo ran > {}", guarded.display())].map(str::to_owned).to_vec();
-    let view = super::view::View {
+    let view = super::view::FilesystemView {
         hidden: bench.roots.host().state().to_path_buf(),
         shown: vec![guarded.clone(), missing.clone()],
         private: lease.folder(),
@@ -274,7 +274,7 @@ async fn job_does_not_run_if_containment_fails() {
     let containment = super::job_process::Containment { uid, privileges: true, view: Some(view), ..Default::default() };
     let spec = JobSpec { command, ..JobSpec::default() };
     supervisor::start_contained_for_test(&lease, &spec, containment).await.unwrap();
-    let exit = ended(&lease).await;
+    let exit = wait_for_exit(&lease).await;
     assert_eq!(exit.code, 126);
     assert!(exit.failure.contains("not contained") && exit.failure.contains("missing"), "{}", exit.failure);
     assert_eq!(fs::read_dir(&guarded).unwrap().count(), 0);
@@ -286,14 +286,14 @@ async fn killing_init_or_the_supervisor_kills_the_whole_namespace() {
     let script = "setsid sh -c \"trap '' TERM HUP; sleep 1000 & wait\" & sleep 1000";
     for (epoch, kill_supervisor) in [(7, true), (8, false)] {
         let lease = bench.start(epoch, script).await;
-        until("all of it", || marked(&lease).iter().filter(|process| process.name == b"sleep").count() == 2).await;
+        wait_until("all of it", || marked(&lease).iter().filter(|process| process.name == b"sleep").count() == 2).await;
         // The job may start before its supervisor has recorded it.
         let taken = || supervisor::supervisor_record(&lease).unwrap().unwrap();
-        until("the first process to be on record", || taken().init.is_some()).await;
+        wait_until("the first process to be on record", || taken().init.is_some()).await;
         let taken = taken();
         let init = taken.init.unwrap();
         process::signal(if kill_supervisor { taken.supervisor } else { init }, Signal::KILL, true).unwrap();
-        until("no process", || marked(&lease).is_empty()).await;
+        wait_until("no process", || marked(&lease).is_empty()).await;
         match supervisor::execution_state(&lease).unwrap() {
             ExecutionState::Lost { .. } => assert!(kill_supervisor),
             ExecutionState::Ended(exit) => assert!(!kill_supervisor && exit.signal == 9, "{exit:?}"),
@@ -305,12 +305,12 @@ async fn killing_init_or_the_supervisor_kills_the_whole_namespace() {
 #[tokio::test]
 async fn a_daemon_in_a_namespace_is_stopped_without_a_stray() {
     for without in [&["cgroup"][..], &[]] {
-        let bench = Bench::without(without);
+        let bench = TestHost::without(without);
         if !capabilities(&bench).namespaces {
             return skip("no namespaces here");
         }
         let lease = bench.start(7, "env -i setsid sleep 1000 & exit 3").await;
-        until("the record", || matches!(supervisor::execution_state(&lease), Ok(ExecutionState::Ended(_)))).await;
+        wait_until("the record", || matches!(supervisor::execution_state(&lease), Ok(ExecutionState::Ended(_)))).await;
         let receipt = cleanup::whole_in_a_test(&bench.roots, 8).await;
         assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
         assert_eq!((receipt.steps[0].removed, receipt.steps[1].removed), (1, 0), "{receipt:#?}");
@@ -325,11 +325,11 @@ async fn a_job_that_is_root_cannot_mount_into_the_host() {
         return skip("no right to mount");
     }
     rustix::mount::mount_change(place.path(), rustix::mount::MountPropagationFlags::SHARED).unwrap();
-    let bench = Bench::within(place.path(), &["own-uid"]);
+    let bench = TestHost::within(place.path(), &["own-uid"]);
     if capabilities(&bench).namespaces {
         let lease =
             bench.start(7, "mkdir m && mount -t tmpfs x m && echo x > m/f && echo on; read x; sleep 1000").await;
-        until("its mount", || output(&lease) == "on\n").await;
+        wait_until("its mount", || output(&lease) == "on\n").await;
         assert!(crate::os::mounts::below(&[bench.roots.folder()]).unwrap().is_empty(), "seen from the host");
         assert!(!lease.work().join("m/f").exists());
         let receipt = cleanup::whole_in_a_test(&bench.roots, 8).await;
@@ -352,8 +352,8 @@ async fn cleaning_removes_the_job_users_files_from_shared_directories() {
          env -i setsid sleep 1000 & exit 0"
     );
     let lease = bench.start(7, &script).await;
-    until("the record", || matches!(supervisor::execution_state(&lease), Ok(ExecutionState::Ended(_)))).await;
-    assert_eq!(ended(&lease).await.code, 0);
+    wait_until("the record", || matches!(supervisor::execution_state(&lease), Ok(ExecutionState::Ended(_)))).await;
+    assert_eq!(wait_for_exit(&lease).await.code, 0);
     let objects = || {
         let list = |kind: &str| fs::read_to_string(format!("/proc/sysvipc/{kind}")).unwrap();
         ["shm", "msg", "sem"].iter().filter(|kind| list(kind).contains(&format!(" {uid} "))).count()
@@ -379,7 +379,7 @@ async fn cleans_up_leftovers_from_before_namespaces_were_enabled() {
     let Some(bench) = with_dedicated_user() else { return };
     let left = format!("/tmp/remuda-before-{}", std::process::id());
     assert_eq!(job_output(&bench, 7, &format!("echo x > {left}")).await, "");
-    let again = bench.again(&[]);
+    let again = bench.reopen(&[]);
     if !again.host().capabilities().namespaces {
         return skip("no namespaces here");
     }
@@ -401,12 +401,12 @@ async fn a_process_of_the_workers_user_is_a_stray_wherever_it_is() {
     let mut elsewhere = std::process::Command::new("sleep");
     let mut child = elsewhere.arg("1000").env_clear().uid(uid).gid(uid).current_dir("/").spawn().unwrap();
     let pid = i32::try_from(child.id()).unwrap();
-    until("its user", || process::has_user(pid, uid).unwrap()).await;
+    wait_until("its user", || process::has_user(pid, uid).unwrap()).await;
     // While a newer lease exists, the process may belong to it.
     fs::create_dir_all(bench.roots.lease(9).folder()).unwrap();
-    let scope = |end| processes::Scope { roots: bench.roots.clone(), tokens: 0..=end };
-    assert!(scope(8).everyone().unwrap().processes.is_empty());
-    let found = scope(10).everyone().unwrap().processes;
+    let scope = |end| processes::LeaseScope { roots: bench.roots.clone(), tokens: 0..=end };
+    assert!(scope(8).scan_all().unwrap().processes.is_empty());
+    let found = scope(10).scan_all().unwrap().processes;
     assert!(found.iter().any(|(process, proof)| process.id.pid == pid && *proof == "user"), "{found:?}");
     fs::remove_dir(bench.roots.lease(9).folder()).unwrap();
     let receipt = cleanup::whole_in_a_test(&bench.roots, 8).await;
@@ -425,10 +425,10 @@ async fn ignores_a_mark_forged_by_another_workers_user() {
     sleeper.arg("1000").env(crate::host::MARK, bench.roots.lease(7).mark()).uid(uid).gid(uid).current_dir("/");
     let mut child = sleeper.spawn().unwrap();
     let pid = i32::try_from(child.id()).unwrap();
-    until("its user", || process::has_user(pid, uid).unwrap()).await;
+    wait_until("its user", || process::has_user(pid, uid).unwrap()).await;
     let found = [&bench.roots, &other].map(|roots| {
-        let scope = processes::Scope { roots: roots.clone(), tokens: 0..=10 };
-        scope.everyone().unwrap().processes.len()
+        let scope = processes::LeaseScope { roots: roots.clone(), tokens: 0..=10 };
+        scope.scan_all().unwrap().processes.len()
     });
     child.kill().unwrap();
     child.wait().unwrap();
@@ -482,7 +482,7 @@ async fn cleaning_kills_a_fork_chain_of_the_workers_user() {
     let receipt = cleanup::whole_in_a_test(&bench.roots, 8).await;
     assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
     // Exited processes remain visible until their parent reaps them.
-    until("the chain's end", || !chain.is_running()).await;
+    wait_until("the chain's end", || !chain.is_running()).await;
 }
 
 #[tokio::test]
@@ -507,7 +507,7 @@ async fn kernel_keys_do_not_reach_the_next_job() {
 async fn reports_missing_capabilities_and_still_runs_jobs() {
     let root = rustix::process::geteuid().is_root();
     for without in [&["own-uid"][..], &["namespaces"], &["own-uid", "namespaces"], &["root"]] {
-        let bench = Bench::in_open_folder(without);
+        let bench = TestHost::in_traversable_directory(without);
         let missing = capabilities(&bench).missing();
         assert!(without.iter().all(|name| missing.contains(&(*name).to_owned())), "{missing:?}");
         let printed = job_output(&bench, 7, "id -u").await;
@@ -525,14 +525,14 @@ async fn unreachable_state_directory_disables_dedicated_users() {
     // Without namespaces, the job has no other path to its directories.
     let place = tempfile::tempdir().unwrap();
     fs::set_permissions(place.path(), fs::Permissions::from_mode(0o700)).unwrap();
-    let bench = Bench::within(place.path(), &["namespaces"]);
+    let bench = TestHost::within(place.path(), &["namespaces"]);
     assert!(capabilities(&bench).missing().contains(&"own-uid".to_owned()));
     assert_eq!(bench.roots.uid(), None);
     let lease = bench.start(7, "exit 3").await;
-    assert_eq!(ended(&lease).await.code, 3);
+    assert_eq!(wait_for_exit(&lease).await.code, 3);
     drop(bench);
     let Some(_) = contained() else { return };
-    let bench = Bench::within(place.path(), &[]);
+    let bench = TestHost::within(place.path(), &[]);
     assert!(bench.roots.uid().is_some(), "with them there is");
-    assert_eq!(job_output(&bench, 7, "pwd").await.trim(), bench.roots.lease(7).ways().work.display().to_string());
+    assert_eq!(job_output(&bench, 7, "pwd").await.trim(), bench.roots.lease(7).short_paths().work.display().to_string());
 }

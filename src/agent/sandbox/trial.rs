@@ -17,7 +17,7 @@ use rustix::io::Errno;
 use rustix::process::Signal;
 
 use super::job_process::{Containment, JobPipes, ProcessSpec, SpawnError};
-use super::view::{PRIVATE, View};
+use super::view::{PRIVATE_DIRECTORIES, FilesystemView};
 use crate::sandbox::{HelperTask, Launcher};
 
 /// A path that can never be a program, because it is below a file. It fails with ENOTDIR, which no earlier step
@@ -28,7 +28,7 @@ const TRANSIENT_EXIT_CODE: u8 = 75;
 
 /// Tries a kind of containment, using scratch space in the agent's `state` directory. The error says what this host
 /// does not support.
-pub(crate) fn try_out(launcher: &Launcher, state: &Path, uid: Option<u32>, namespaces: bool) -> io::Result<()> {
+pub(crate) fn try_containment(launcher: &Launcher, state: &Path, uid: Option<u32>, namespaces: bool) -> io::Result<()> {
     let scratch = state.join("trial");
     // An agent that crashed during a trial may have left the directory behind.
     let clear = || match fs::remove_dir_all(&scratch) {
@@ -38,7 +38,7 @@ pub(crate) fn try_out(launcher: &Launcher, state: &Path, uid: Option<u32>, names
     clear()?;
     let tried = prepare(&scratch, uid).and_then(|work| {
         let (hidden, shown) = (state.to_path_buf(), vec![work.clone()]);
-        let view = View { hidden, shown, private: scratch.join("private"), home: work.clone(), ..View::default() };
+        let view = FilesystemView { hidden, shown, private: scratch.join("private"), home: work.clone(), ..FilesystemView::default() };
         let view = namespaces.then_some(view);
         let containment = Containment { uid, privileges: true, view, ..Containment::default() };
         let command = vec![IMPOSSIBLE_PROGRAM.to_owned()];
@@ -62,30 +62,30 @@ pub(crate) fn try_out(launcher: &Launcher, state: &Path, uid: Option<u32>, names
 fn prepare(scratch: &Path, uid: Option<u32>) -> io::Result<PathBuf> {
     let work = scratch.join("work");
     fs::create_dir_all(&work)?;
-    for (_, name) in PRIVATE {
+    for (_, name) in PRIVATE_DIRECTORIES {
         let directory = scratch.join("private").join(name);
         fs::create_dir_all(&directory)?;
         // Set the owner as for a real job. With a restrictive umask and a state directory under /tmp, every other path
         // goes through this one.
-        super::hand_over(&directory, uid)?;
+        super::give_to_job_user(&directory, uid)?;
     }
     if uid.is_some() {
-        super::enterable(scratch)?;
+        super::make_traversable(scratch)?;
     }
-    super::hand_over(&work, uid)?;
+    super::give_to_job_user(&work, uid)?;
     Ok(work)
 }
 
 /// Runs the helper task that performs a containment trial.
-pub(crate) fn tried(spec: &ProcessSpec) -> ExitCode {
+pub(crate) fn containment_trial_main(spec: &ProcessSpec) -> ExitCode {
     let null = || io::Result::Ok(fs::OpenOptions::new().write(true).open("/dev/null")?.into());
     let pipes = null().and_then(|stdout| Ok(JobPipes { stdin: None, stdout, stderr: null()? }));
     match pipes.map_err(SpawnError::Containment).and_then(|pipes| super::start(spec, pipes)) {
         Err(SpawnError::Command(error)) if error.raw_os_error() == Some(Errno::NOTDIR.raw_os_error()) => {
             ExitCode::SUCCESS
         }
-        Err(SpawnError::Command(error)) => report_failure(&format!("as another user: {error}"), may_pass(&error)),
-        Err(SpawnError::Containment(error)) => report_failure(&error.to_string(), may_pass(&error)),
+        Err(SpawnError::Command(error)) => report_failure(&format!("as another user: {error}"), is_transient_error(&error)),
+        Err(SpawnError::Containment(error)) => report_failure(&error.to_string(), is_transient_error(&error)),
         Ok(_) | Err(SpawnError::MissingInterpreter(_)) => {
             report_failure("the trial unexpectedly executed a path that should not exist", false)
         }
@@ -99,7 +99,7 @@ fn report_failure(message: &str, is_transient: bool) -> ExitCode {
 
 /// Returns `true` if an error may be transient, such as a lack of memory, processes or file descriptors. ENOSPC does
 /// not count, because it also means that namespaces are disabled.
-pub(crate) fn may_pass(error: &io::Error) -> bool {
+pub(crate) fn is_transient_error(error: &io::Error) -> bool {
     use io::ErrorKind::{Interrupted, OutOfMemory, TimedOut, WouldBlock};
     let errno = error.raw_os_error().map(Errno::from_raw_os_error);
     matches!(error.kind(), Interrupted | OutOfMemory | TimedOut | WouldBlock)
@@ -108,8 +108,8 @@ pub(crate) fn may_pass(error: &io::Error) -> bool {
 
 /// Prefixes an error with the attempted operation. That loses the OS error number, so transient errors are marked with
 /// the kind `Interrupted`.
-pub(super) fn explained(what: impl fmt::Display, error: &io::Error) -> io::Error {
-    let kind = if may_pass(error) { io::ErrorKind::Interrupted } else { error.kind() };
+pub(super) fn with_context(what: impl fmt::Display, error: &io::Error) -> io::Error {
+    let kind = if is_transient_error(error) { io::ErrorKind::Interrupted } else { error.kind() };
     io::Error::new(kind, format!("{what}: {error}"))
 }
 
@@ -121,8 +121,8 @@ mod tests {
     fn only_resource_shortages_count_as_transient() {
         let is_transient = |errno: Errno| {
             let error = io::Error::from(errno);
-            assert_eq!(may_pass(&explained("open /", &error)), may_pass(&error), "{error}");
-            may_pass(&error)
+            assert_eq!(is_transient_error(&with_context("open /", &error)), is_transient_error(&error), "{error}");
+            is_transient_error(&error)
         };
         assert!([Errno::AGAIN, Errno::NOMEM, Errno::MFILE, Errno::NFILE, Errno::INTR].into_iter().all(is_transient));
         assert!(![Errno::PERM, Errno::NOSPC, Errno::INVAL, Errno::NOSYS].into_iter().any(is_transient));

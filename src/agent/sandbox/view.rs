@@ -36,24 +36,24 @@ use super::privileges::UMASK;
 use super::{trial, user_names};
 use crate::os::open;
 
-/// The paths at which a job gets a private directory on disk, each with that directory's name in [`View::private`].
-pub(crate) const PRIVATE: [(&str, &str); 2] = [("/tmp", "tmp"), ("/var/tmp", "var-tmp")];
+/// The paths at which a job gets a private directory on disk, each with that directory's name in [`FilesystemView::private`].
+pub(crate) const PRIVATE_DIRECTORIES: [(&str, &str); 2] = [("/tmp", "tmp"), ("/var/tmp", "var-tmp")];
 /// The directory that holds named shared memory.
-const SHARED_MEMORY: &str = "/dev/shm";
+const SHARED_MEMORY_DIRECTORY: &str = "/dev/shm";
 /// The socket directory of the name service cache daemon. It is hidden because programs ask the daemon first and would
 /// be told that the job's user does not exist.
 const NSCD_DIRECTORY: &str = "/run/nscd";
 /// The mount point of POSIX message queues, on hosts that have one.
-const QUEUES: &str = "/dev/mqueue";
+const MQUEUE_DIRECTORY: &str = "/dev/mqueue";
 
 /// The directories to hide and expose in a job's mount namespace.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct View {
+pub(crate) struct FilesystemView {
     /// The agent's state directory, which is hidden.
     pub(crate) hidden: PathBuf,
     /// The directories to expose at their own paths.
     pub(crate) shown: Vec<PathBuf>,
-    /// The directory that contains the [`PRIVATE`] directories.
+    /// The directory that contains the [`PRIVATE_DIRECTORIES`] directories.
     pub(crate) private: PathBuf,
     /// The home directory of the job's user.
     pub(crate) home: PathBuf,
@@ -64,7 +64,7 @@ pub(crate) struct View {
 
 /// Enters new mount and IPC namespaces and builds the view in them. `uid` is the job's user, if that differs from the
 /// current one.
-pub(crate) fn enter(view: &View, uid: Option<u32>) -> io::Result<()> {
+pub(crate) fn enter(view: &FilesystemView, uid: Option<u32>) -> io::Result<()> {
     // The job must be able to traverse the directories created here, whatever the agent's umask is.
     rustix::process::umask(UMASK);
     super::unshare(UnshareFlags::NEWNS | UnshareFlags::NEWIPC)
@@ -81,16 +81,16 @@ pub(crate) fn enter(view: &View, uid: Option<u32>) -> io::Result<()> {
     }
     shown.sort_by(|(one, _), (two, _)| one.cmp(two));
     let mut own = Vec::new();
-    for (point, name) in PRIVATE {
+    for (point, name) in PRIVATE_DIRECTORIES {
         if let Some(point) = resolve_directory(point) {
             own.push((point, clone_tree(&view.private.join(name))?));
         }
     }
-    let memory = resolve_directory(SHARED_MEMORY);
+    let memory = resolve_directory(SHARED_MEMORY_DIRECTORY);
     let directories_to_hide = directories_to_hide(view, uid.is_some())?;
 
     for (point, clone_tree) in &own {
-        attach(clone_tree, point)?;
+        attach_mount(clone_tree, point)?;
     }
     let is_already_covered =
         |point: &Path| own.iter().map(|(own, _)| own).chain(&memory).any(|own| point.starts_with(own));
@@ -109,8 +109,8 @@ pub(crate) fn enter(view: &View, uid: Option<u32>) -> io::Result<()> {
             }
         }
         fs::create_dir_all(&view.hidden).map_err(|error| path_error("make", &view.hidden, error))?;
-        for (table, copy) in user_names::write(&view.hidden, uid, &view.home)? {
-            attach(&clone_file(&copy)?, &table)?;
+        for (table, copy) in user_names::write_user_databases(&view.hidden, uid, &view.home)? {
+            attach_mount(&clone_file(&copy)?, &table)?;
             // The bind mount keeps the copy alive, so its name can go.
             fs::remove_file(&copy)?;
         }
@@ -118,9 +118,9 @@ pub(crate) fn enter(view: &View, uid: Option<u32>) -> io::Result<()> {
     for (point, clone_tree) in &shown {
         // This only creates directories under a hidden path. Elsewhere they already exist.
         fs::create_dir_all(point).map_err(|error| path_error("way to", point, error))?;
-        attach(clone_tree, point)?;
+        attach_mount(clone_tree, point)?;
     }
-    if let Some(queues) = resolve_directory(QUEUES) {
+    if let Some(queues) = resolve_directory(MQUEUE_DIRECTORY) {
         mount("mqueue", &queues, MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC, "")?;
     }
     mount("proc", Path::new("/proc"), MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC, "")
@@ -128,7 +128,7 @@ pub(crate) fn enter(view: &View, uid: Option<u32>) -> io::Result<()> {
 
 /// Returns the directories to hide: the agent's, plus the outermost ancestor of each exposed directory that other users
 /// may not enter. Nested results are dropped, since hiding a directory hides everything below it.
-fn directories_to_hide(view: &View, others: bool) -> io::Result<BTreeSet<PathBuf>> {
+fn directories_to_hide(view: &FilesystemView, others: bool) -> io::Result<BTreeSet<PathBuf>> {
     let mut directories_to_hide = BTreeSet::from([view.hidden.clone()]);
     for directory in view.shown.iter().filter(|_| others) {
         let mut ancestors: Vec<&Path> = directory.ancestors().skip(1).collect();
@@ -159,8 +159,8 @@ fn resolve_directory(name: &str) -> Option<PathBuf> {
 /// Returns a detached clone of a directory and all the mounts below it.
 fn clone_tree(directory: &Path) -> io::Result<OwnedFd> {
     let missing = || io::Error::from(io::ErrorKind::NotFound);
-    let opened = match open::open_folder(directory, true) {
-        Err(error) if error.raw_os_error() == Some(Errno::NOSYS.raw_os_error()) => open::open_folder(directory, false),
+    let opened = match open::open_directory(directory, true) {
+        Err(error) if error.raw_os_error() == Some(Errno::NOSYS.raw_os_error()) => open::open_directory(directory, false),
         opened => opened,
     };
     let opened =
@@ -178,7 +178,7 @@ fn clone_file(path: &Path) -> io::Result<OwnedFd> {
     rustix::mount::open_tree(CWD, path, flags).map_err(|error| path_error("copy", path, error.into()))
 }
 
-fn attach(clone_tree: &OwnedFd, point: &Path) -> io::Result<()> {
+fn attach_mount(clone_tree: &OwnedFd, point: &Path) -> io::Result<()> {
     let placed = rustix::mount::move_mount(clone_tree, c"", CWD, point, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH);
     placed.map_err(|error| path_error("place", point, error.into()))
 }
@@ -190,5 +190,5 @@ fn mount(kind: &str, point: &Path, flags: MountFlags, options: &str) -> io::Resu
 }
 
 fn path_error(what: &str, path: &Path, error: io::Error) -> io::Error {
-    trial::explained(format_args!("{what} {}", path.display()), &error)
+    trial::with_context(format_args!("{what} {}", path.display()), &error)
 }

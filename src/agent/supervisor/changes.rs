@@ -44,17 +44,17 @@ fn is_output_or_exit(name: &[u8]) -> bool {
 mod tests {
     use super::super::{ExecutionState, Stream, execution_state, output_len};
     use super::*;
-    use crate::host::trial::{Bench, NEVER};
+    use crate::host::trial::{TestHost, TEST_TIMEOUT};
 
     #[tokio::test]
     async fn inotify_reports_output_and_exit() {
-        let bench = Bench::plain(&["cgroup"]);
+        let bench = TestHost::uncontained(&["cgroup"]);
         let wait = |name| format!("until [ -e {name} ]; do sleep 0.01; done");
         let lease = bench.start(7, &format!("{}; echo hello; {}", wait("go"), wait("end"))).await;
         let watch = Changes::of(&lease).watch.unwrap();
         let until = async |condition: &dyn Fn() -> bool| {
             while !condition() {
-                tokio::time::timeout(NEVER, watch.changed()).await.expect("a notice");
+                tokio::time::timeout(TEST_TIMEOUT, watch.changed()).await.expect("a notice");
             }
         };
         std::fs::write(lease.work().join("go"), "").unwrap();

@@ -14,11 +14,11 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::SystemTime;
 
-use super::spec::Spec;
+use super::spec::ExecutionSpec;
 use super::{SupervisorRecord, spare};
 use crate::failpoint;
-use crate::os::cgroup::{Cgroup, account_memory_in};
-use crate::os::record::Slot;
+use crate::os::cgroup::{Cgroup, enable_memory_accounting};
+use crate::os::record::ReservedRecord;
 use crate::os::{process, record};
 
 /// Writes a line to the supervisor's log, ignoring errors such as a full disk.
@@ -28,16 +28,16 @@ pub(super) fn log_line(message: &str) {
 
 /// The resources that a supervisor holds once it has claimed a job.
 pub(super) struct ClaimedJob {
-    pub(super) spec: Spec,
+    pub(super) spec: ExecutionSpec,
     pub(super) record: SupervisorRecord,
     pub(super) control: File,
-    pub(super) slots: Slots,
+    pub(super) slots: ReservedRecords,
 }
 
 /// The preallocated space for the records that the supervisor writes later.
-pub(super) struct Slots {
-    pub(super) lease: Slot,
-    pub(super) exit: Slot,
+pub(super) struct ReservedRecords {
+    pub(super) lease: ReservedRecord,
+    pub(super) exit: ReservedRecord,
 }
 
 /// Claims the job whose records are in `directory`. Returns `None` if it has no spec, another supervisor has claimed
@@ -47,7 +47,7 @@ pub(super) fn claim(directory: &Path, lease: &Path) -> io::Result<Option<Claimed
     let _lock = super::forbid::lock(lease)?;
     let mut records = ["lease.json", "exit.json"].into_iter();
     let settled = lease.join("stop").exists() || records.any(|name| directory.join(name).exists());
-    let Some(spec) = record::read::<Spec>(&directory.join("spec.json"))? else { return Ok(None) };
+    let Some(spec) = record::read::<ExecutionSpec>(&directory.join("spec.json"))? else { return Ok(None) };
     if settled {
         return Ok(None);
     }
@@ -73,17 +73,17 @@ pub(super) fn claim(directory: &Path, lease: &Path) -> io::Result<Option<Claimed
         supervisor: process::own()?,
         init: None,
         main: None,
-        parent: parent()?,
+        parent: parent_process()?,
         since_unix_ms: u64::try_from(now.as_millis()).unwrap_or(u64::MAX),
         grouped,
         uid: spec.containment.uid,
         minds_ends: true,
     };
-    let slot = |name: &str| Slot::prepare(&directory.join(name));
+    let slot = |name: &str| ReservedRecord::prepare(&directory.join(name));
     for stream in ["out", "err"] {
-        spare::prepare(&directory.join(stream))?;
+        spare::reserve_spare(&directory.join(stream))?;
     }
-    let slots = Slots { lease: slot("lease.json")?, exit: slot("exit.json")? };
+    let slots = ReservedRecords { lease: slot("lease.json")?, exit: slot("exit.json")? };
     record::write_unsynced(&directory.join("lease.json"), &record)?;
     notify_agent();
     failpoint::hit("agent.supervisor.after_record");
@@ -98,7 +98,7 @@ fn notify_agent() {
 }
 
 /// Returns this process's parent, if it still exists.
-fn parent() -> io::Result<Option<process::Id>> {
+fn parent_process() -> io::Result<Option<process::Id>> {
     let Some(pid) = rustix::process::getppid() else { return Ok(None) };
     Ok(process::read(pid.as_raw_nonzero().get())?.map(|process| process.id))
 }
@@ -108,6 +108,6 @@ fn set_up_cgroups(path: &Path) -> io::Result<()> {
     lease.child("job").create()?;
     lease.child("self").create()?;
     // systemd-oomd kills the largest leaf cgroup, and skips those without memory accounting.
-    account_memory_in(lease.path());
+    enable_memory_accounting(lease.path());
     lease.child("self").enter()
 }

@@ -18,19 +18,19 @@ use std::path::{Path, PathBuf};
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
-use super::spec::Spec;
+use super::spec::ExecutionSpec;
 use super::{Chunk, ExecutionState, Exit, HelperWork, Stream, execution_state, executions, spool, supervisor_record};
-use crate::host::archive::{self, RECORD, Weight};
+use crate::host::archive::{self, RECORD_FILE, RetentionInfo};
 use crate::host::{LeasePaths, Roots};
 use crate::os::record;
 use crate::transfer::{self, Task};
 
 /// The prefix of the execution IDs of visitors' commands.
-pub(crate) const VISITOR: &str = "visit-";
+pub(crate) const VISITOR_ID_PREFIX: &str = "visit-";
 /// The execution ID of the copy that collects a detached job's results.
-pub(crate) const RESULTS: &str = "remuda-results";
+pub(crate) const RESULTS_EXECUTION_ID: &str = "remuda-results";
 /// The file in a lease's directory that marks the job as detached, meaning that the agent has taken over the lease.
-pub(crate) const DETACHED: &str = "detached.json";
+pub(crate) const DETACHED_JOB_FILE: &str = "detached.json";
 
 mod limits {
     /// The maximum number of commands with IDs to list and archive per job. The most recent ones are kept.
@@ -53,7 +53,7 @@ pub(crate) struct DetachedJob {
 impl DetachedJob {
     /// Reads the lease's record. Returns `None` if the job is not detached or the record cannot be read.
     pub(crate) fn read(lease: &LeasePaths) -> Option<Self> {
-        record::read(&lease.folder().join(DETACHED)).ok().flatten()
+        record::read(&lease.folder().join(DETACHED_JOB_FILE)).ok().flatten()
     }
 }
 
@@ -67,7 +67,7 @@ pub(crate) struct JobRecord {
     /// The job's commands, in the order in which they started.
     pub(crate) commands: Vec<CommandRecord>,
     #[serde(flatten)]
-    weight: Weight,
+    weight: RetentionInfo,
     /// Whether this record was read from the archive.
     #[serde(skip)]
     pub(crate) is_archived: bool,
@@ -79,7 +79,7 @@ pub(crate) struct CommandRecord {
     /// The execution ID, or `None` for the lease's main command.
     pub(crate) id: Option<String>,
     /// The command and its arguments. For a results copy, these are the untruncated paths as encoded by
-    /// `transfer::to_text`.
+    /// `transfer::encode_argument`.
     pub(crate) words: Vec<String>,
     pub(crate) started_unix_ms: u64,
     pub(crate) running: bool,
@@ -93,38 +93,38 @@ pub(crate) struct CommandRecord {
 const STREAMS: [Stream; 2] = [Stream::Stdout, Stream::Stderr];
 
 /// Returns the record of a lease's job, or `None` if it ran no command or nothing was kept.
-pub(crate) fn of(lease: &LeasePaths) -> io::Result<Option<JobRecord>> {
-    if let Some(kept) = archived(lease) {
+pub(crate) fn job_record(lease: &LeasePaths) -> io::Result<Option<JobRecord>> {
+    if let Some(kept) = archived_job_record(lease) {
         return Ok(Some(kept));
     }
-    let live = live(lease)?;
+    let live = live_job_record(lease)?;
     // Check the archive again, since the lease's directory may have been removed while we read it.
-    Ok(archived(lease).or(live))
+    Ok(archived_job_record(lease).or(live))
 }
 
-fn archived(lease: &LeasePaths) -> Option<JobRecord> {
+fn archived_job_record(lease: &LeasePaths) -> Option<JobRecord> {
     // A power cut may have left the record incomplete.
-    let kept: JobRecord = record::read(&archive_directory(&lease.execution(None)).join(RECORD)).ok()??;
+    let kept: JobRecord = record::read(&archive_directory(&lease.execution(None)).join(RECORD_FILE)).ok()??;
     (kept.worker == lease.roots().worker()).then_some(JobRecord { is_archived: true, ..kept })
 }
 
-fn live(lease: &LeasePaths) -> io::Result<Option<JobRecord>> {
-    let mut all = executions::all(lease);
-    all.retain(|one| !one.execution_id().is_some_and(|id| id.starts_with(VISITOR)));
+fn live_job_record(lease: &LeasePaths) -> io::Result<Option<JobRecord>> {
+    let mut all = executions::list_executions(lease);
+    all.retain(|one| !one.execution_id().is_some_and(|id| id.starts_with(VISITOR_ID_PREFIX)));
     let started =
         |one: &LeasePaths| fs::metadata(one.records().join("spec.json")).and_then(|spec| spec.modified()).ok();
     // Keep the lease's main command first.
     all[1..].sort_by_cached_key(|one| std::cmp::Reverse(started(one)));
     let mut job: Option<JobRecord> = None;
     for one in &all {
-        let Some(spec) = record::read::<Spec>(&one.records().join("spec.json")).ok().flatten() else { continue };
-        let Some(command) = command(one, &spec)? else { continue };
+        let Some(spec) = record::read::<ExecutionSpec>(&one.records().join("spec.json")).ok().flatten() else { continue };
+        let Some(command) = command_record(one, &spec)? else { continue };
         let job = job.get_or_insert_with(|| JobRecord {
             worker: spec.worker,
             job: spec.job,
             secret_sha256: spec.secret_sha256,
             commands: Vec::new(),
-            weight: Weight::default(),
+            weight: RetentionInfo::default(),
             is_archived: false,
         });
         job.commands.push(command);
@@ -137,9 +137,9 @@ fn live(lease: &LeasePaths) -> io::Result<Option<JobRecord>> {
 }
 
 /// Summarizes an execution. Returns `None` if it was never started or is an ordinary file copy.
-fn command(execution: &LeasePaths, spec: &Spec) -> io::Result<Option<CommandRecord>> {
-    let is_results = execution.execution_id() == Some(RESULTS) && spec.helper == Some(HelperWork::Copy(Task::Results));
-    let lossy = |word: &String| transfer::to_word(OsStr::new(word)).to_string_lossy().into_owned();
+fn command_record(execution: &LeasePaths, spec: &ExecutionSpec) -> io::Result<Option<CommandRecord>> {
+    let is_results = execution.execution_id() == Some(RESULTS_EXECUTION_ID) && spec.helper == Some(HelperWork::Copy(Task::Results));
+    let lossy = |word: &String| transfer::decode_argument(OsStr::new(word)).to_string_lossy().into_owned();
     let words = match &spec.helper {
         None => truncate_arguments(spec.command.iter().cloned()),
         Some(HelperWork::Command) => truncate_arguments(spec.command.iter().map(lossy)),
@@ -152,7 +152,7 @@ fn command(execution: &LeasePaths, spec: &Spec) -> io::Result<Option<CommandReco
         ExecutionState::Ended(exit) => (false, Some(exit)),
         ExecutionState::Lost { .. } => (false, None),
     };
-    let [stdout, stderr] = STREAMS.map(|stream| spool::end(&stream.path(execution)));
+    let [stdout, stderr] = STREAMS.map(|stream| spool::end_offset(&stream.path(execution)));
     let on_disk = [stdout?, stderr?];
     let at_end = exit.as_ref().map_or([0; 2], |exit| [exit.stdout_bytes, exit.stderr_bytes]);
     Ok(Some(CommandRecord {
@@ -182,16 +182,16 @@ fn truncate_arguments(words: impl Iterator<Item = String>) -> Vec<String> {
 
 /// Returns the archive directory for an execution's output.
 fn archive_directory(execution: &LeasePaths) -> PathBuf {
-    let job = execution.roots().host().archive().folder_of(execution.epoch());
+    let job = execution.roots().host().archive().job_directory(execution.epoch());
     execution.execution_id().map_or_else(|| job.clone(), |id| job.join("executions").join(id))
 }
 
 /// Reads up to `max` bytes of an execution's output, starting at `offset` or at the next byte that still exists.
-pub(crate) fn peek(execution: &LeasePaths, stream: Stream, offset: u64, max: usize) -> io::Result<Option<Chunk>> {
+pub(crate) fn peek_output(execution: &LeasePaths, stream: Stream, offset: u64, max: usize) -> io::Result<Option<Chunk>> {
     let locations = [stream.path(execution), archive_directory(execution).join(stream.name())];
     let mut begins = BTreeSet::new();
     for location in &locations {
-        begins.extend(spool::segments(location)?);
+        begins.extend(spool::segment_offsets(location)?);
     }
     let first = begins.range(..=offset).next_back().copied().unwrap_or(0);
     for begin in begins.range(first..) {
@@ -217,7 +217,7 @@ fn open(segment: &Path) -> Option<File> {
 
 /// Moves the commands and output of all leases up to the token `run` into the archive. Failures are only logged, and
 /// the output is then deleted with its lease.
-pub(crate) fn keep(roots: &Roots, run: u64) {
+pub(crate) fn archive_jobs(roots: &Roots, run: u64) {
     if !roots.host().keeps_output() {
         return;
     }
@@ -229,7 +229,7 @@ pub(crate) fn keep(roots: &Roots, run: u64) {
 }
 
 fn archive_job(lease: &LeasePaths) -> io::Result<()> {
-    let Some(mut job) = of(lease)? else { return Ok(()) };
+    let Some(mut job) = job_record(lease)? else { return Ok(()) };
     let (mut moves, mut inodes, mut bytes) = (Vec::new(), 2, 2 * limits::BLOCK_BYTES);
     for command in &mut job.commands {
         command.running = false;
@@ -237,7 +237,7 @@ fn archive_job(lease: &LeasePaths) -> io::Result<()> {
         let before = moves.len();
         for stream in STREAMS.into_iter().filter(|_| command.readable) {
             let (from, to) = (stream.path(&execution), archive_directory(&execution).join(stream.name()));
-            for begin in spool::segments(&from)? {
+            for begin in spool::segment_offsets(&from)? {
                 let found = fs::symlink_metadata(spool::segment_path(&from, begin))?;
                 if found.is_file() {
                     (inodes, bytes) = (inodes + 1, bytes + found.blocks() * 512);
@@ -249,17 +249,17 @@ fn archive_job(lease: &LeasePaths) -> io::Result<()> {
             (inodes, bytes) = (inodes + 2, bytes + 2 * limits::BLOCK_BYTES);
         }
     }
-    let unread = lease.folder().join(DETACHED).exists();
+    let unread = lease.folder().join(DETACHED_JOB_FILE).exists();
     lease.roots().host().archive().add(lease.epoch(), unread, |folder| {
         // If the record exists, an earlier cleaning run wrote it while all the output was still in place.
         if !job.is_archived {
             let succeeded = |exit: &Exit| exit.code == 0 && exit.signal == 0 && exit.failure.is_empty();
             let failed = job.commands.iter().any(|command| !command.exit.as_ref().is_some_and(succeeded));
-            job.weight = Weight { ended: archive::now(), bytes, inodes, failed };
-            record::write_unsynced(&folder.join(RECORD), &job)?;
+            job.weight = RetentionInfo { ended: archive::unix_time_secs(), bytes, inodes, failed };
+            record::write_unsynced(&folder.join(RECORD_FILE), &job)?;
         }
         for (from, to) in moves {
-            archive::make_folder(to.parent().unwrap_or(folder))?;
+            archive::create_private_directory(to.parent().unwrap_or(folder))?;
             fs::rename(from, to)?;
         }
         Ok(job.weight)

@@ -20,7 +20,7 @@ use super::spool::segment_path;
 
 /// Consumes the bytes of a stream in order.
 #[derive(Debug)]
-pub(super) struct Consumer {
+pub(super) struct StreamConsumer {
     stream: PathBuf,
     /// The offset of the next byte to consume.
     offset: u64,
@@ -28,7 +28,7 @@ pub(super) struct Consumer {
     segment: Option<(u64, File)>,
 }
 
-impl Consumer {
+impl StreamConsumer {
     /// Creates a consumer at the start of a stream, which need not exist yet.
     pub(super) fn new(stream: PathBuf) -> Self {
         Self { stream, offset: 0, segment: None }
@@ -90,7 +90,7 @@ impl Consumer {
 mod tests {
     use std::io::Read;
 
-    use super::super::spool::{Writer, add, extent};
+    use super::super::spool::{SpoolWriter, append_segment, offset_range};
     use super::*;
 
     #[test]
@@ -98,16 +98,16 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let stream = directory.path().join("in");
         let bytes: Vec<u8> = (0..100).collect();
-        let mut consumer = Consumer::new(stream.clone());
+        let mut consumer = StreamConsumer::new(stream.clone());
         assert_eq!(consumer.available().unwrap(), 0, "nothing yet");
         let (mut reader, pipe) = io::pipe().unwrap();
         let mut seen = Vec::new();
         for (round, part) in bytes.chunks(23).enumerate() {
             // Alternate between both ways of writing, since agents of other releases use the first.
             if round % 2 == 0 {
-                Writer::open(&stream, 10, u64::MAX).unwrap().append(part);
+                SpoolWriter::open(&stream, 10, u64::MAX).unwrap().append(part);
             } else {
-                assert_eq!(add(&stream, extent(&stream).unwrap().end, part), part.len());
+                assert_eq!(append_segment(&stream, offset_range(&stream).unwrap().end, part), part.len());
             }
             loop {
                 let known = consumer.available().unwrap();
@@ -124,7 +124,7 @@ mod tests {
                     seen.push(next);
                 }
             }
-            let left = extent(&stream).unwrap();
+            let left = offset_range(&stream).unwrap();
             assert!(left.end - left.start <= 23 && left.end == seen.len() as u64, "{left:?}");
         }
         assert_eq!((seen, consumer.offset()), (bytes, 100));
@@ -134,7 +134,7 @@ mod tests {
     fn keeps_reading_a_growing_segment() {
         let directory = tempfile::tempdir().unwrap();
         let stream = directory.path().join("in");
-        let mut consumer = Consumer::new(stream.clone());
+        let mut consumer = StreamConsumer::new(stream.clone());
         // A full disk may leave an empty segment.
         File::create(segment_path(&stream, 0)).unwrap();
         assert_eq!(consumer.available().unwrap(), 0);

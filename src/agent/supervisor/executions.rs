@@ -10,27 +10,27 @@
 
 use std::{fs, io};
 
-use super::spec::Spec;
+use super::spec::ExecutionSpec;
 use super::{finished, spare, spool};
 use crate::host::LeasePaths;
 use crate::os::record;
 
 /// Returns the lease's main command, whether or not it has started, followed by every execution with an ID.
-pub(crate) fn all(lease: &LeasePaths) -> Vec<LeasePaths> {
+pub(crate) fn list_executions(lease: &LeasePaths) -> Vec<LeasePaths> {
     let entries = fs::read_dir(lease.executions()).into_iter().flatten().flatten();
     let named = entries.filter_map(|entry| entry.file_name().to_str().map(|id| lease.execution(Some(id))));
     std::iter::once(lease.execution(None)).chain(named).collect()
 }
 
 /// Returns the digest of the request that started this execution, or `None` if its ID is new.
-pub(crate) fn digest(lease: &LeasePaths) -> io::Result<Option<String>> {
-    Ok(record::read::<Spec>(&lease.records().join("spec.json"))?.map(|spec| spec.digest))
+pub(crate) fn request_digest(lease: &LeasePaths) -> io::Result<Option<String>> {
+    Ok(record::read::<ExecutionSpec>(&lease.records().join("spec.json"))?.map(|spec| spec.digest))
 }
 
 /// Deletes an execution's stored output and input. Returns `false`, deleting nothing, if it or any process that it
 /// started may still be writing.
 pub fn remove_output(lease: &LeasePaths) -> io::Result<bool> {
-    if !finished::is_over(lease) {
+    if !finished::has_finished(lease) {
         return Ok(false);
     }
     for stream in ["out", "err", "in"].map(|name| lease.records().join(name)) {

@@ -24,9 +24,9 @@ const FINISHED_MARKER: &str = "over";
 pub(super) const RESERVED_MARKER: &str = "over.ready";
 
 /// Writes the marker. The agent also calls this for a childless supervisor that it is about to kill.
-pub(crate) fn record_end(directory: &Path) {
-    let opened = match open::open_folder(directory, true) {
-        Err(error) if error.raw_os_error() == Some(Errno::NOSYS.raw_os_error()) => open::open_folder(directory, false),
+pub(crate) fn write_finished_marker(directory: &Path) {
+    let opened = match open::open_directory(directory, true) {
+        Err(error) if error.raw_os_error() == Some(Errno::NOSYS.raw_os_error()) => open::open_directory(directory, false),
         opened => opened,
     };
     // Without the marker, the supervisor counts as killed, which errs on the safe side.
@@ -39,10 +39,10 @@ pub(crate) fn record_end(directory: &Path) {
 
 /// Returns `true` if this execution's supervisor is gone without having written the marker.
 pub(crate) fn was_killed(lease: &LeasePaths, record: &SupervisorRecord) -> bool {
-    !process::is_alive(record.supervisor) && !is_over(lease)
+    !process::is_alive(record.supervisor) && !has_finished(lease)
 }
 
 /// Returns `true` if the execution's supervisor has recorded that no process was left.
-pub(super) fn is_over(lease: &LeasePaths) -> bool {
+pub(super) fn has_finished(lease: &LeasePaths) -> bool {
     lease.records().join(FINISHED_MARKER).exists()
 }

@@ -14,13 +14,13 @@ use rustix::fs::FlockOperation;
 use rustix::io::Errno;
 
 use super::limits;
-use super::spool::{Chunk, segment_path, segments};
+use super::spool::{Chunk, segment_path, segment_offsets};
 use crate::os::file_lock;
-use crate::os::file_lock::Lock;
+use crate::os::file_lock::LockKind;
 
 /// A reader that keeps the writer from dropping the part of a stream that it has not read.
 #[derive(Debug)]
-pub(crate) struct Follower {
+pub(crate) struct StreamFollower {
     stream: PathBuf,
     /// The offset of the next byte to read.
     offset: u64,
@@ -28,7 +28,7 @@ pub(crate) struct Follower {
     segment: Option<(u64, LockedFile)>,
 }
 
-impl Follower {
+impl StreamFollower {
     /// Creates a follower that starts at `offset`, or at the next byte that still exists.
     pub(crate) fn new(stream: PathBuf, offset: u64) -> Self {
         Self { stream, offset, segment: None }
@@ -83,7 +83,7 @@ impl Follower {
 
     /// Returns the start offset of the segment to read next.
     fn next_segment_offset(&self) -> io::Result<Option<u64>> {
-        let segments = segments(&self.stream)?;
+        let segments = segment_offsets(&self.stream)?;
         Ok(match &self.segment {
             Some((current, file)) if file.metadata()?.nlink() > 0 => segments.into_iter().find(|begin| begin > current),
             // An empty segment may have been replaced because the disk was full.
@@ -102,7 +102,7 @@ fn lock_segment(path: &Path) -> io::Result<Option<LockedFile>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
     };
-    file_lock::lock(&file, Lock::Shared, limits::LOCK_TIMEOUT)?;
+    file_lock::lock(&file, LockKind::Shared, limits::LOCK_TIMEOUT)?;
     let file = LockedFile(file);
     Ok((file.metadata()?.nlink() > 0).then_some(file))
 }
@@ -121,11 +121,11 @@ pub(super) fn lock_if_unfollowed(path: &Path) -> io::Result<Option<LockedFile>> 
 mod tests {
     use std::time::Duration;
 
-    use super::super::spool::Writer;
+    use super::super::spool::SpoolWriter;
     use super::*;
 
     /// Reads all the data that is currently available.
-    fn follow(follower: &mut Follower) -> Vec<u8> {
+    fn follow(follower: &mut StreamFollower) -> Vec<u8> {
         let mut all = Vec::new();
         while let Some(chunk) = follower.next(7).unwrap() {
             assert_eq!(chunk.offset + chunk.data.len() as u64, follower.offset());
@@ -134,9 +134,9 @@ mod tests {
         all
     }
 
-    fn fill(writer: &mut Writer, next: &mut u8) -> usize {
+    fn fill(writer: &mut SpoolWriter, next: &mut u8) -> usize {
         let before = writer.end();
-        while writer.room() > 0 {
+        while writer.available_capacity() > 0 {
             writer.append(&[*next]);
             *next += 1;
         }
@@ -147,8 +147,8 @@ mod tests {
     fn writer_waits_for_the_slowest_follower() {
         let directory = tempfile::tempdir().unwrap();
         let stream = directory.path().join("out");
-        let mut writer = Writer::open(&stream, 10, 30).unwrap();
-        let (mut slow, mut fast) = (Follower::new(stream.clone(), 0), Follower::new(stream.clone(), 0));
+        let mut writer = SpoolWriter::open(&stream, 10, 30).unwrap();
+        let (mut slow, mut fast) = (StreamFollower::new(stream.clone(), 0), StreamFollower::new(stream.clone(), 0));
         assert_eq!(slow.next(7).unwrap(), None, "nothing yet");
         writer.append(&[0]);
         let mut next = 1;
@@ -156,37 +156,37 @@ mod tests {
         for _ in 0..5 {
             assert!(fill(&mut writer, &mut next) > 0, "all was read");
             seen[1].extend(follow(&mut fast));
-            assert_eq!(writer.room(), 0, "the slower one counts");
+            assert_eq!(writer.available_capacity(), 0, "the slower one counts");
             seen[0].extend(follow(&mut slow));
         }
         let all: Vec<u8> = (0..next).collect();
         assert_eq!(seen, [all.clone(), all]);
         drop((slow, fast));
-        assert!(writer.room() > 0, "there is no follower");
+        assert!(writer.available_capacity() > 0, "there is no follower");
     }
 
     #[test]
     fn dropped_follower_unblocks_the_writer_despite_a_duplicated_descriptor() {
         let directory = tempfile::tempdir().unwrap();
         let stream = directory.path().join("out");
-        let mut writer = Writer::open(&stream, 10, 30).unwrap();
+        let mut writer = SpoolWriter::open(&stream, 10, 30).unwrap();
         writer.append(&[0]);
-        let mut follower = Follower::new(stream, 0);
+        let mut follower = StreamFollower::new(stream, 0);
         follower.next(1).unwrap().unwrap();
         fill(&mut writer, &mut 1);
         // Duplicate the descriptor, as a child process does between `fork` and `exec`.
         let _copy = follower.segment.as_ref().unwrap().1.try_clone().unwrap();
         drop(follower);
-        assert!(writer.room() > 0);
+        assert!(writer.available_capacity() > 0);
     }
 
     #[test]
     fn data_appended_over_the_limit_is_kept_for_followers() {
         let directory = tempfile::tempdir().unwrap();
         let stream = directory.path().join("out");
-        let mut writer = Writer::open(&stream, 10, 30).unwrap();
+        let mut writer = SpoolWriter::open(&stream, 10, 30).unwrap();
         writer.append(&[0]);
-        let mut follower = Follower::new(stream, 0);
+        let mut follower = StreamFollower::new(stream, 0);
         let mut seen = follower.next(1).unwrap().unwrap().data;
         let rest: Vec<u8> = (1..100).collect();
         writer.append(&rest);
@@ -198,11 +198,11 @@ mod tests {
     fn returning_reader_finds_its_unread_data() {
         let directory = tempfile::tempdir().unwrap();
         let stream = directory.path().join("out");
-        let mut writer = Writer::open(&stream, 10, 30).unwrap().with_reader_timeout(Duration::from_secs(3600));
+        let mut writer = SpoolWriter::open(&stream, 10, 30).unwrap().with_reader_timeout(Duration::from_secs(3600));
         let mut next = 0;
         assert_eq!(fill(&mut writer, &mut next), 30);
-        let mut back = Follower::new(stream, 5);
+        let mut back = StreamFollower::new(stream, 5);
         assert_eq!(follow(&mut back), (5..30).collect::<Vec<u8>>());
-        assert!(writer.room() > 0, "it has got on");
+        assert!(writer.available_capacity() > 0, "it has got on");
     }
 }

@@ -23,10 +23,10 @@ use crate::os::mounts;
 ///
 /// Returns `false` if another process holds the directory's lock. That may be a supervisor claiming a job, and it may
 /// hold the lock indefinitely.
-pub(crate) fn forbid(lease: &LeasePaths) -> io::Result<bool> {
+pub(crate) fn close_lease(lease: &LeasePaths) -> io::Result<bool> {
     // If the job mounted something over the lease's directory, leave the mounted files alone. That job has a record,
     // and no new one can start behind the mount.
-    if !mounts::is_open_folder(&lease.folder()) && mounts::read()?.iter().any(|mount| mount.point == lease.folder()) {
+    if !mounts::is_accessible_plain_directory(&lease.folder()) && mounts::read()?.iter().any(|mount| mount.point == lease.folder()) {
         return Ok(true);
     }
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
@@ -53,8 +53,8 @@ pub(crate) fn forbid(lease: &LeasePaths) -> io::Result<bool> {
     }
 }
 
-/// Returns `true` once [`forbid`] has closed the lease.
-pub(crate) fn is_forbidden(lease: &LeasePaths) -> bool {
+/// Returns `true` once [`close_lease`] has closed the lease.
+pub(crate) fn is_lease_closed(lease: &LeasePaths) -> bool {
     lease.folder().join("stop").exists()
 }
 

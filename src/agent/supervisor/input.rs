@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Mode, OFlags};
 use tokio::net::unix::pipe;
 
-use super::consumer::Consumer;
+use super::consumer::StreamConsumer;
 use super::streams::{INPUT_END_MARKER, INPUT_READ_MARKER, INPUT_STREAM};
 use crate::os::record;
 
@@ -33,12 +33,12 @@ mod limits {
 const END_OF_TRANSMISSION: u8 = 4;
 
 /// The state of a job's standard input.
-pub(super) struct Input {
+pub(super) struct JobInput {
     directory: PathBuf,
     pipe: Option<pipe::Sender>,
     /// Set if the input is a terminal. A terminal stays open, so the end of input is sent as a single Ctrl-D.
     terminal_eof: Option<TerminalEof>,
-    stream: Consumer,
+    stream: StreamConsumer,
     /// The number of bytes known to be ready in the stream.
     ready_bytes: u64,
     /// Whether we have already tried to enlarge the pipe.
@@ -58,13 +58,13 @@ enum TerminalEof {
     Sent,
 }
 
-impl Input {
+impl JobInput {
     pub(super) fn new(directory: &Path) -> Self {
         Self {
             directory: directory.to_path_buf(),
             pipe: None,
             terminal_eof: None,
-            stream: Consumer::new(directory.join(INPUT_STREAM)),
+            stream: StreamConsumer::new(directory.join(INPUT_STREAM)),
             ready_bytes: 0,
             is_large: false,
             read_end: None,
@@ -74,12 +74,12 @@ impl Input {
     }
 
     /// Starts sending input to the job's terminal.
-    pub(super) fn begin_terminal(&mut self, terminal: pipe::Sender) {
+    pub(super) fn attach_terminal(&mut self, terminal: pipe::Sender) {
         (self.pipe, self.terminal_eof) = (Some(terminal), Some(TerminalEof::NotYet));
     }
 
     /// Starts sending input to the job through this pipe.
-    pub(super) fn begin(&mut self, pipe: pipe::Sender) {
+    pub(super) fn attach_pipe(&mut self, pipe: pipe::Sender) {
         self.pipe = Some(pipe);
     }
 
@@ -98,7 +98,7 @@ impl Input {
     }
 
     /// Returns the number of bytes that the job has read.
-    pub(super) fn read(&self) -> u64 {
+    pub(super) fn bytes_read(&self) -> u64 {
         let given = self.stream.offset();
         if self.terminal_eof.is_some() {
             // We cannot tell how much of a terminal's input was read, so count all of it.
@@ -114,9 +114,9 @@ impl Input {
 
     /// Checks the stream for new data and for the end of input.
     pub(super) fn poll(&mut self) {
-        if !self.is_read_recorded && self.read() > 0 {
+        if !self.is_read_recorded && self.bytes_read() > 0 {
             // If this cannot be written, the client keeps waiting, but the job still gets its input.
-            self.is_read_recorded = record::private(&self.directory.join(INPUT_READ_MARKER)).is_ok();
+            self.is_read_recorded = record::create_private_file(&self.directory.join(INPUT_READ_MARKER)).is_ok();
         }
         if self.pipe.is_none() || self.has_pending() {
             return;
@@ -131,7 +131,7 @@ impl Input {
     }
 
     /// Waits until the job can accept input, then sends as much as fits.
-    pub(super) async fn step(&mut self) {
+    pub(super) async fn send_when_ready(&mut self) {
         let Some(pipe) = &self.pipe else { return };
         let _ = pipe.writable().await;
         if self.terminal_eof.is_none() {
@@ -185,7 +185,7 @@ impl Input {
 
     /// Closes the input because the job has stopped reading.
     pub(super) fn close(&mut self) {
-        self.read = Some(self.read());
+        self.read = Some(self.bytes_read());
         (self.pipe, self.read_end) = (None, None);
     }
 }

@@ -50,7 +50,7 @@ use crate::failpoint;
 use crate::host::{LeasePaths, MARK};
 use crate::os::process::Id;
 use crate::os::{orphans, process, record, signals};
-use crate::sandbox::root::RootPlace;
+use crate::sandbox::root::LeaseRoot;
 use crate::sandbox::{Containment, HelperTask, RootSpec};
 
 mod changes;
@@ -70,16 +70,16 @@ mod spool;
 mod streams;
 mod terminal;
 
-use spec::Spec;
+use spec::ExecutionSpec;
 
 pub use changes::Changes;
 pub use executions::remove_output;
-pub(crate) use forbid::{forbid, is_forbidden};
+pub(crate) use forbid::{close_lease, is_lease_closed};
 pub(crate) use serve::supervise;
 pub use spec::HelperWork;
 #[cfg(test)]
 pub(crate) use spec::write_spec_for_test;
-pub(crate) use spec::{folders, give_folders, is_prepared, path_for_others};
+pub(crate) use spec::{extra_directories, give_extra_directories, is_prepared, world_accessible_search_path};
 pub use spool::Chunk;
 #[cfg(test)]
 pub(crate) use streams::read_output;
@@ -94,7 +94,7 @@ mod limits {
     /// size limit only slightly.
     pub(super) const OUTPUT_SEGMENTS: u64 = 8;
     /// The maximum amount of input that the job has not read yet. Beyond this, the writer must wait.
-    pub(super) const MAX_UNREAD_INPUT: u64 = 16 << 20;
+    pub(super) const MAX_UNREAD_INPUT_BYTES: u64 = 16 << 20;
     /// The time allowed for a supervisor to claim its job.
     pub(super) const START_TIMEOUT: Duration = Duration::from_secs(10);
     /// The timeout for locking a stream. Such locks are held only briefly, unless a job takes one in its own directory.
@@ -141,7 +141,7 @@ pub struct JobSpec {
 }
 
 /// The environment variable that identifies the processes of a visit.
-pub(crate) const VISIT_MARK: &str = "REMUDA_VISIT";
+pub(crate) const VISIT_MARK_VARIABLE: &str = "REMUDA_VISIT";
 
 /// The result of a successful request to start a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -242,7 +242,7 @@ pub(crate) async fn start(
     lease: &LeasePaths,
     job: &JobSpec,
     folders: Vec<PathBuf>,
-    root: Option<RootPlace>,
+    root: Option<LeaseRoot>,
 ) -> Result<StartOutcome, StartError> {
     let containment = spec::containment(lease, &folders, root)?;
     start_contained(lease, job, folders, containment).await
@@ -262,13 +262,13 @@ async fn start_contained(
     }
     make_fifo(&folder.join("control"))?;
     let log_path = folder.join("supervisor.log");
-    let log = record::private(&log_path)?;
+    let log = record::create_private_file(&log_path)?;
     for made in [lease.folder().join("stop.ready"), folder.join(finished::RESERVED_MARKER)] {
-        reserve_name(&made, &log_path)?;
+        reserve_marker_file(&made, &log_path)?;
     }
     failpoint::hit("agent.start.after_folder");
     // No sync is needed: the worker's state, which survives a power cut, already records that a job was starting.
-    record::write_unsynced(&folder.join("spec.json"), &spec::of(lease, job, folders, containment)?)?;
+    record::write_unsynced(&folder.join("spec.json"), &spec::build_spec(lease, job, folders, containment)?)?;
 
     let task = HelperTask::Supervise { folder: folder.clone(), lease: lease.folder() };
     let mut command = tokio::process::Command::from(lease.roots().host().launcher().command(&task)?);
@@ -284,7 +284,7 @@ async fn start_contained(
     let deadline = Instant::now() + limits::START_TIMEOUT;
     loop {
         let ended = supervisor.try_wait()?;
-        match settled(lease)? {
+        match known_start_result(lease)? {
             // The job may have been claimed by a supervisor from an earlier attempt rather than by ours.
             Some(Ok(_)) => return Ok(StartOutcome::New),
             Some(stopped) => return stopped,
@@ -315,16 +315,16 @@ async fn wait_for_eof(pipe: &mut pipe::Receiver) {
 
 /// Reserves a marker file, whose existence is all that matters. It is made as a hard link to the file `of`, because
 /// creating and deleting a new file for every job is slower.
-fn reserve_name(name: &Path, of: &Path) -> io::Result<()> {
+fn reserve_marker_file(name: &Path, of: &Path) -> io::Result<()> {
     match fs::hard_link(of, name) {
-        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => record::private(name).map(drop),
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => record::create_private_file(name).map(drop),
         _ => Ok(()),
     }
 }
 
 /// Returns the result of starting an execution if it is already decided, because a supervisor has claimed it or the
 /// lease was stopped.
-pub(crate) fn settled(lease: &LeasePaths) -> io::Result<Option<Result<StartOutcome, StartError>>> {
+pub(crate) fn known_start_result(lease: &LeasePaths) -> io::Result<Option<Result<StartOutcome, StartError>>> {
     if lease.records().join("lease.json").try_exists()? {
         return Ok(Some(Ok(StartOutcome::Existing)));
     }
@@ -349,7 +349,7 @@ pub fn execution_state(lease: &LeasePaths) -> io::Result<ExecutionState> {
         Ok(exit_in_slot()?
             .map_or_else(|| ExecutionState::Lost { why: "the host was restarted".to_owned() }, ExecutionState::Ended))
     };
-    if let Some(exit) = exit(&folder)? {
+    if let Some(exit) = read_exit(&folder)? {
         return Ok(ExecutionState::Ended(exit));
     }
     // Records are written atomically. Only a power cut can leave an unsynced one incomplete or missing.
@@ -359,7 +359,7 @@ pub fn execution_state(lease: &LeasePaths) -> io::Result<ExecutionState> {
         record => record?,
     };
     let Some(record) = record else {
-        return match record::read::<Spec>(&folder.join("spec.json")) {
+        return match record::read::<ExecutionSpec>(&folder.join("spec.json")) {
             Ok(Some(spec)) if spec.boot_id == boot => Ok(ExecutionState::None),
             Ok(None) => Ok(exit_in_slot()?.map_or(ExecutionState::None, ExecutionState::Ended)),
             Err(error) if !is_incomplete(&error) => Err(error),
@@ -375,7 +375,7 @@ pub fn execution_state(lease: &LeasePaths) -> io::Result<ExecutionState> {
         });
     }
     // The job may have ended between the two checks, in which case its exit record now exists.
-    Ok(match exit(&folder)? {
+    Ok(match read_exit(&folder)? {
         Some(exit) => ExecutionState::Ended(exit),
         None => ExecutionState::Lost {
             why: "its supervisor was killed before it could record how the job ended".to_owned(),
@@ -383,7 +383,7 @@ pub fn execution_state(lease: &LeasePaths) -> io::Result<ExecutionState> {
     })
 }
 
-fn exit(folder: &Path) -> io::Result<Option<Exit>> {
+fn read_exit(folder: &Path) -> io::Result<Option<Exit>> {
     record::read(&folder.join("exit.json"))
 }
 

@@ -23,33 +23,33 @@ mod limits {
 }
 
 /// Copies data from one of the job's output pipes to a stream.
-pub(super) struct Pump {
+pub(super) struct OutputPump {
     pub(super) pipe: Option<pipe::Receiver>,
-    pub(super) spool: spool::Writer,
+    pub(super) spool: spool::SpoolWriter,
 }
 
-impl Pump {
+impl OutputPump {
     pub(super) fn new(stream: &Path, keep: u64) -> io::Result<Self> {
         let segment = (keep / super::limits::OUTPUT_SEGMENTS).max(1);
-        let spool = spool::Writer::open(stream, segment, keep)?.with_reader_timeout(limits::READER_GRACE_PERIOD);
+        let spool = spool::SpoolWriter::open(stream, segment, keep)?.with_reader_timeout(limits::READER_GRACE_PERIOD);
         Ok(Self { pipe: None, spool })
     }
 
     /// Returns the number of bytes that can be moved now, which is zero while a reader is behind.
-    pub(super) fn room(&mut self) -> usize {
+    pub(super) fn available_capacity(&mut self) -> usize {
         if self.pipe.is_none() {
             return 0;
         }
-        usize::try_from(self.spool.room()).unwrap_or(usize::MAX).min(limits::CHUNK_BYTES)
+        usize::try_from(self.spool.available_capacity()).unwrap_or(usize::MAX).min(limits::CHUNK_BYTES)
     }
 
     /// Waits for data in the pipe and moves up to `room` bytes.
-    pub(super) async fn step(&mut self, room: usize) {
+    pub(super) async fn transfer_when_ready(&mut self, room: usize) {
         let Some(pipe) = &self.pipe else { return };
         let _ = pipe.readable().await;
         let mut bytes = vec![0; room];
         let read = pipe.try_read(&mut bytes);
-        self.moved(read, &bytes);
+        self.handle_read(read, &bytes);
     }
 
     /// Moves the data that is in the pipe now. Stops after one pipe capacity, since other processes may keep writing.
@@ -64,7 +64,7 @@ impl Pump {
             }
             // Read directly, because the runtime may not have seen the readiness event yet.
             let read = rustix::io::read(pipe, &mut bytes).map_err(io::Error::from);
-            match self.moved(read, &bytes) {
+            match self.handle_read(read, &bytes) {
                 0 => return,
                 count => moved += count,
             }
@@ -73,7 +73,7 @@ impl Pump {
 
     /// Appends the result of a read to the stream and returns its length, which may be zero. Closes the pipe at EOF or
     /// on an error.
-    fn moved(&mut self, read: io::Result<usize>, bytes: &[u8]) -> usize {
+    fn handle_read(&mut self, read: io::Result<usize>, bytes: &[u8]) -> usize {
         match read {
             Ok(count @ 1..) => {
                 self.spool.append(&bytes[..count]);

@@ -21,17 +21,17 @@ use rustix::process::WaitOptions;
 use tokio::net::unix::pipe;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::claim::{ClaimedJob, Slots, claim, log_line};
-use super::input::Input;
-use super::pumps::Pump;
-use super::spec::Spec;
-use super::streams::{CLOSE_ERR, CLOSE_OUT};
-use super::terminal::RESIZE;
+use super::claim::{ClaimedJob, ReservedRecords, claim, log_line};
+use super::input::JobInput;
+use super::pumps::OutputPump;
+use super::spec::ExecutionSpec;
+use super::streams::{CLOSE_STDERR_BYTE, CLOSE_STDOUT_BYTE};
+use super::terminal::RESIZE_BYTE;
 use super::{Exit, SupervisorRecord, finished, terminal};
 use crate::os::process;
-use crate::os::record::Slot;
-use crate::os::signals::{Signals, catch_ignored, known_signal};
-use crate::sandbox::{InitMessage, JobPipes, NOT_EXECUTABLE, NOT_FOUND, NamespaceInit, SpawnError, SpawnedJob};
+use crate::os::record::ReservedRecord;
+use crate::os::signals::{Signals, catch_ignored_signals, known_signal};
+use crate::sandbox::{InitMessage, JobPipes, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, NamespaceInit, SpawnError, SpawnedJob};
 use crate::{failpoint, sandbox};
 
 mod limits {
@@ -46,7 +46,7 @@ pub(crate) fn supervise(directory: &Path, lease: &Path) -> ExitCode {
     let ended = claim(directory, lease).and_then(|claimed| match claimed {
         Some(ClaimedJob { spec, record, control, slots }) => {
             tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-                catch_ignored()?;
+                catch_ignored_signals()?;
                 Supervisor::start((directory, lease), &spec, record, slots)?.run(control).await.map(|()| true)
             })
         }
@@ -55,7 +55,7 @@ pub(crate) fn supervise(directory: &Path, lease: &Path) -> ExitCode {
     match ended {
         Ok(true) => {
             // Only at this point is no descendant left.
-            finished::record_end(directory);
+            finished::write_finished_marker(directory);
             ExitCode::SUCCESS
         }
         Ok(false) => ExitCode::SUCCESS,
@@ -77,10 +77,10 @@ struct Supervisor {
     namespaced_main: Option<process::Id>,
     /// Whether none of the job's processes is left in its namespaces. Init may keep running for other executions.
     childless: bool,
-    out: Pump,
-    err: Pump,
-    input: Input,
-    slot: Slot,
+    out: OutputPump,
+    err: OutputPump,
+    input: JobInput,
+    slot: ReservedRecord,
     /// The job's exit status, until it has been written to disk.
     pending_exit: Option<Exit>,
     exited: bool,
@@ -89,9 +89,9 @@ struct Supervisor {
 impl Supervisor {
     fn start(
         (directory, lease): (&Path, &Path),
-        spec: &Spec,
+        spec: &ExecutionSpec,
         mut record: SupervisorRecord,
-        mut slots: Slots,
+        mut slots: ReservedRecords,
     ) -> io::Result<Self> {
         let mut this = Self {
             folder: directory.to_path_buf(),
@@ -100,15 +100,15 @@ impl Supervisor {
             init: None,
             namespaced_main: None,
             childless: false,
-            out: Pump::new(&directory.join("out"), spec.output_bytes)?,
-            err: Pump::new(&directory.join("err"), spec.output_bytes)?,
-            input: Input::new(directory),
+            out: OutputPump::new(&directory.join("out"), spec.output_bytes)?,
+            err: OutputPump::new(&directory.join("err"), spec.output_bytes)?,
+            input: JobInput::new(directory),
             slot: slots.exit,
             pending_exit: None,
             exited: false,
         };
         let prepare = || {
-            let root = spec.containment.root.as_ref().map(|root| root.ready()).transpose()?;
+            let root = spec.containment.root.as_ref().map(|root| root.wait_until_ready()).transpose()?;
             let ends = match spec.terminal {
                 None => open_pipes(spec.input, spec.merge_output),
                 Some(size) => terminal::open(size, root),
@@ -120,8 +120,8 @@ impl Supervisor {
             .and_then(|(spec, (theirs, ours))| Ok((sandbox::start(&spec, theirs)?, ours)));
         match started {
             Ok((started, ours)) => {
-                this.take_ends(ours, spec.terminal.is_some())?;
-                this.started(started, &mut record)?;
+                this.take_pipe_ends(ours, spec.terminal.is_some())?;
+                this.handle_job_started(started, &mut record)?;
                 // If this fails, the job can still be found as a descendant of this process.
                 if let Err(error) = slots.lease.fill(&record, false) {
                     log_line(&format!("cannot record the job's process in lease.json: {error}"));
@@ -130,31 +130,31 @@ impl Supervisor {
             }
             Err(refused) => {
                 this.handle_spawn_error(spec, &refused);
-                this.record();
+                this.record_exit();
             }
         }
         Ok(this)
     }
 
     /// Takes ownership of the supervisor's ends of the job's pipes or terminal.
-    fn take_ends(&mut self, ours: JobPipes, is_terminal: bool) -> io::Result<()> {
+    fn take_pipe_ends(&mut self, ours: JobPipes, is_terminal: bool) -> io::Result<()> {
         self.err.pipe = Some(pipe::Receiver::from_owned_fd(ours.stderr)?);
         if is_terminal {
             // A terminal is not a pipe, but can be read and written like one.
             self.out.pipe = Some(pipe::Receiver::from_owned_fd_unchecked(ours.stdout)?);
             if let Some(terminal) = ours.stdin {
-                self.input.begin_terminal(pipe::Sender::from_owned_fd_unchecked(terminal)?);
+                self.input.attach_terminal(pipe::Sender::from_owned_fd_unchecked(terminal)?);
             }
             return Ok(());
         }
         self.out.pipe = Some(pipe::Receiver::from_owned_fd(ours.stdout)?);
         if let Some(stdin) = ours.stdin {
-            self.input.begin(pipe::Sender::from_owned_fd(stdin)?);
+            self.input.attach_pipe(pipe::Sender::from_owned_fd(stdin)?);
         }
         Ok(())
     }
 
-    fn started(&mut self, started: SpawnedJob, record: &mut SupervisorRecord) -> io::Result<()> {
+    fn handle_job_started(&mut self, started: SpawnedJob, record: &mut SupervisorRecord) -> io::Result<()> {
         match started {
             SpawnedJob::Direct(child) => {
                 let pid = i32::try_from(child.id()).map_err(io::Error::other)?;
@@ -164,7 +164,7 @@ impl Supervisor {
             SpawnedJob::Namespaced(init) => {
                 (record.init, record.main) = init.ids()?;
                 self.namespaced_main = record.main;
-                self.init = Some(init.serve()?);
+                self.init = Some(init.into_async()?);
             }
         }
         Ok(())
@@ -185,25 +185,25 @@ impl Supervisor {
                 self.err.drain();
                 return Ok(());
             }
-            let (out, err) = (self.out.room(), self.err.room());
+            let (out, err) = (self.out.available_capacity(), self.err.available_capacity());
             let is_output_blocked = (self.out.pipe.is_some() && out == 0) || (self.err.pipe.is_some() && err == 0);
             tokio::select! {
                 _ = children.recv() => {}
-                () = self.out.step(out), if out > 0 => {}
-                () = self.err.step(err), if err > 0 => {}
-                () = self.input.step(), if self.input.has_pending() => {}
+                () = self.out.transfer_when_ready(out), if out > 0 => {}
+                () = self.err.transfer_when_ready(err), if err > 0 => {}
+                () = self.input.send_when_ready(), if self.input.has_pending() => {}
                 control_byte = read_byte(&mut control) => match control_byte {
                     // There is new input, or a reader has made progress.
                     0 => self.input.poll(),
-                    CLOSE_OUT => self.close_output(),
-                    CLOSE_ERR => self.err.pipe = None,
-                    RESIZE => self.resize(),
+                    CLOSE_STDOUT_BYTE => self.close_output(),
+                    CLOSE_STDERR_BYTE => self.err.pipe = None,
+                    RESIZE_BYTE => self.resize(),
                     number => self.forward_signal(number),
                 },
                 number = signals.next() => self.forward_signal(number),
-                message = next_message(self.init.as_ref()) => self.message(&message),
+                message = next_message(self.init.as_ref()) => self.handle_init_message(&message),
                 _ = poll_timer.tick(), if is_output_blocked || self.input.is_open() || self.pending_exit.is_some() => {
-                    self.record();
+                    self.record_exit();
                     self.input.poll();
                 }
             }
@@ -233,11 +233,11 @@ impl Supervisor {
         self.out.drain();
         self.err.drain();
         self.set_exit(code, signal, String::new());
-        self.record();
+        self.record_exit();
     }
 
     /// Handles a message from the init process.
-    fn message(&mut self, message: &InitMessage) {
+    fn handle_init_message(&mut self, message: &InitMessage) {
         match message {
             InitMessage::Ended { code, signal } => self.handle_job_exit(*code, *signal),
             InitMessage::Childless => self.childless = self.exited,
@@ -250,8 +250,8 @@ impl Supervisor {
 
     /// Handles the exit of the init process. If it had not reported the job's exit, the job counts as killed.
     fn handle_init_exit(&mut self) {
-        if let Some(message) = self.init.take().and_then(|init| init.last_message()) {
-            self.message(&message);
+        if let Some(message) = self.init.take().and_then(|init| init.pending_message()) {
+            self.handle_init_message(&message);
         }
         if !self.exited {
             // If init was the first process of its namespaces, the kernel has already killed the job.
@@ -262,16 +262,16 @@ impl Supervisor {
         }
     }
 
-    fn handle_spawn_error(&mut self, spec: &Spec, refused: &SpawnError) {
+    fn handle_spawn_error(&mut self, spec: &ExecutionSpec, refused: &SpawnError) {
         let (program, reason) =
             (spec.program(), if spec.containment.root.is_some() { "no root" } else { "not contained" });
         let (code, failure) = match refused {
             SpawnError::Command(error) if error.kind() == io::ErrorKind::NotFound => {
-                (NOT_FOUND, format!("NOT_FOUND: {program}: {error}"))
+                (EXIT_NOT_FOUND, format!("NOT_FOUND: {program}: {error}"))
             }
-            SpawnError::MissingInterpreter(explanation) => (NOT_FOUND, format!("NOT_FOUND: {program} {explanation}")),
-            SpawnError::Command(error) => (NOT_EXECUTABLE, format!("NOT_EXECUTABLE: {program}: {error}")),
-            SpawnError::Containment(error) => (NOT_EXECUTABLE, format!("NOT_EXECUTABLE: {reason}: {error}")),
+            SpawnError::MissingInterpreter(explanation) => (EXIT_NOT_FOUND, format!("NOT_FOUND: {program} {explanation}")),
+            SpawnError::Command(error) => (EXIT_NOT_EXECUTABLE, format!("NOT_EXECUTABLE: {program}: {error}")),
+            SpawnError::Containment(error) => (EXIT_NOT_EXECUTABLE, format!("NOT_EXECUTABLE: {reason}: {error}")),
         };
         self.set_exit(i32::from(code), 0, failure);
     }
@@ -282,13 +282,13 @@ impl Supervisor {
         failpoint::hit("agent.supervisor.before_exit_record");
         let took = self.begun.elapsed();
         let (stdout_bytes, stderr_bytes) = (self.out.spool.end(), self.err.spool.end());
-        let stdin_bytes = Some(self.input.read());
+        let stdin_bytes = Some(self.input.bytes_read());
         self.pending_exit = Some(Exit { code, signal, failure, took, stdout_bytes, stderr_bytes, stdin_bytes });
     }
 
     /// Writes the exit status to disk. A failed write is retried later, and the supervisor keeps reaping in the
     /// meantime.
-    fn record(&mut self) {
+    fn record_exit(&mut self) {
         if let Some(exit) = &self.pending_exit {
             match self.slot.fill(exit, true) {
                 Ok(()) => self.pending_exit = None,

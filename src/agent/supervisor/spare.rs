@@ -20,8 +20,8 @@ use crate::os::record;
 const SPARE_BYTES: u64 = 16 << 10;
 
 /// Reserves the spare space for a stream, if the filesystem supports preallocation.
-pub(super) fn prepare(stream: &Path) -> io::Result<()> {
-    let file = record::private(&spare_path(stream))?;
+pub(super) fn reserve_spare(stream: &Path) -> io::Result<()> {
+    let file = record::create_private_file(&spare_path(stream))?;
     match rustix::fs::fallocate(&file, FallocateFlags::KEEP_SIZE, 0, SPARE_BYTES) {
         Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
         Err(error) => Err(error.into()),
@@ -29,7 +29,7 @@ pub(super) fn prepare(stream: &Path) -> io::Result<()> {
 }
 
 /// Renames the stream's spare file to `segment` and opens it. Returns `None` if it was already used.
-pub(super) fn take(stream: &Path, segment: &Path) -> Option<File> {
+pub(super) fn take_spare(stream: &Path, segment: &Path) -> Option<File> {
     fs::rename(spare_path(stream), segment).ok()?;
     File::options().append(true).open(segment).ok()
 }
@@ -62,9 +62,9 @@ mod tests {
         }
         let silent = temp_dir.path().join("err");
         let busy = temp_dir.path().join("out");
-        prepare(&silent).unwrap();
-        prepare(&busy).unwrap();
-        let [mut err, mut out] = [&silent, &busy].map(|stream| spool::Writer::open(stream, 1 << 18, 1 << 21).unwrap());
+        reserve_spare(&silent).unwrap();
+        reserve_spare(&busy).unwrap();
+        let [mut err, mut out] = [&silent, &busy].map(|stream| spool::SpoolWriter::open(stream, 1 << 18, 1 << 21).unwrap());
         out.append(b"begin ");
         io::copy(&mut io::repeat(b'x'), &mut File::create(temp_dir.path().join("filler")).unwrap()).unwrap_err();
         err.append(b"no space left");

@@ -20,15 +20,15 @@ use rustix::fs::{Gid, Mode, Uid};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use super::{JobSpec, TerminalSize, VISIT_MARK, commands, terminal};
+use super::{JobSpec, TerminalSize, VISIT_MARK_VARIABLE, commands, terminal};
 use crate::config::is_reserved_variable;
 use crate::host::{LeasePaths, MARK, Roots, ShortPaths, outcome_file, reach};
 use crate::os::process::Id;
 use crate::os::{open, process, record};
 use crate::sandbox;
-use crate::sandbox::root::{self, RootPlace, RootSpec};
-use crate::sandbox::view::PRIVATE;
-use crate::sandbox::{Containment, Launcher, ProcessSpec, View, user_names};
+use crate::sandbox::root::{self, LeaseRoot, RootSpec};
+use crate::sandbox::view::PRIVATE_DIRECTORIES;
+use crate::sandbox::{Containment, Launcher, ProcessSpec, FilesystemView, user_names};
 use crate::transfer::{RESULTS_LIMIT_VARIABLE, Task};
 
 /// The XDG base directories, relative to HOME. They are set regardless of the agent's own environment.
@@ -47,7 +47,7 @@ const TERMINAL_OUTPUT_BYTES: u64 = 1 << 20;
 /// output and read later.
 const RESULTS_LIMIT_FACTOR: u64 = 8;
 /// Extra room for results that overshoot their limit. Without it the spool would drop the start of the stream, and all would be lost.
-const RESULTS_SLACK: u64 = 2 << 20;
+const RESULTS_SLACK_BYTES: u64 = 2 << 20;
 
 /// A built-in task that the agent's helper runs instead of directly executing a command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,7 +61,7 @@ pub enum HelperWork {
 
 /// Everything that a supervisor needs to run an execution, stored as `spec.json`.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Spec {
+pub(crate) struct ExecutionSpec {
     pub(super) worker: String,
     pub(super) epoch: u64,
     /// The execution ID, or `None` for the lease's main command.
@@ -100,7 +100,7 @@ pub(crate) struct Spec {
     pub(super) containment: Containment,
 }
 
-impl Spec {
+impl ExecutionSpec {
     /// Returns the program's name as the client gave it.
     pub(super) fn program(&self) -> &str {
         self.command.first().map_or("", String::as_str)
@@ -113,8 +113,8 @@ impl Spec {
     pub(super) fn process_spec(&self, lease: &Path, grouped: bool, root: Option<Id>) -> io::Result<ProcessSpec> {
         let command = match &self.helper {
             None => self.command.clone(),
-            Some(HelperWork::Command) => command_line(&Launcher::again().as_job(&self.command, None)?),
-            Some(HelperWork::Copy(task)) => command_line(&Launcher::again().as_job(&self.command, Some(*task))?),
+            Some(HelperWork::Command) => command_line(&Launcher::for_reexec().command_as_job(&self.command, None)?),
+            Some(HelperWork::Copy(task)) => command_line(&Launcher::for_reexec().command_as_job(&self.command, Some(*task))?),
         };
         Ok(ProcessSpec {
             command,
@@ -137,7 +137,7 @@ fn command_line(command: &Command) -> Vec<String> {
 }
 
 fn output_bytes() -> u64 {
-    sandbox::OUTPUT_BYTES
+    sandbox::DEFAULT_OUTPUT_BYTES
 }
 
 /// The directories and containment of a lease's first execution, which later executions share.
@@ -169,12 +169,12 @@ pub(crate) fn is_prepared(lease: &LeasePaths) -> io::Result<bool> {
 
 /// Returns an execution's containment. Reuses that of the lease's first execution, or creates the job's directories if
 /// this is the first.
-pub(super) fn containment(lease: &LeasePaths, folders: &[PathBuf], root: Option<RootPlace>) -> io::Result<Containment> {
+pub(super) fn containment(lease: &LeasePaths, folders: &[PathBuf], root: Option<LeaseRoot>) -> io::Result<Containment> {
     if let Some(SharedSetup { mut containment, .. }) = shared_setup(lease) {
         if let Some(view) = containment.view.as_mut().filter(|view| view.short_paths.is_empty()) {
             // The environment refers to these paths. Records written by commit 23df20b lack them, and their namespaces
             // cannot be joined.
-            let paths = lease.ways();
+            let paths = lease.short_paths();
             (view.home, view.short_paths) = (paths.home, paths.ends);
         }
         return Ok(containment);
@@ -191,29 +191,29 @@ pub(super) fn containment(lease: &LeasePaths, folders: &[PathBuf], root: Option<
 }
 
 /// Builds the spec of an execution.
-pub(super) fn of(
+pub(super) fn build_spec(
     lease: &LeasePaths,
     job: &JobSpec,
     folders: Vec<PathBuf>,
     containment: Containment,
-) -> io::Result<Spec> {
+) -> io::Result<ExecutionSpec> {
     // Use the first execution's paths, since this one may join its view.
     let paths = match (&containment.root, &containment.view) {
         (Some(_), _) => {
-            let [work, home, run, tmp] = [root::WORK, root::HOME, "/run", "/tmp"].map(PathBuf::from);
+            let [work, home, run, tmp] = [root::WORK_DIRECTORY, root::HOME_DIRECTORY, "/run", "/tmp"].map(PathBuf::from);
             ShortPaths { work, home, run, tmp, ends: Vec::new() }
         }
-        (None, Some(view)) => ShortPaths::ending(view.short_paths.clone(), lease),
-        (None, None) => lease.ways(),
+        (None, Some(view)) => ShortPaths::from_links(view.short_paths.clone(), lease),
+        (None, None) => lease.short_paths(),
     };
     let mut env = environment(lease, job, &folders, &paths, containment.root.as_ref().map(|root| &root.spec))?;
     let mut output_bytes = lease.roots().host().launcher().output_bytes();
-    if lease.execution_id() == Some(commands::RESULTS) {
+    if lease.execution_id() == Some(commands::RESULTS_EXECUTION_ID) {
         let limit = output_bytes.saturating_mul(RESULTS_LIMIT_FACTOR);
         env.insert(RESULTS_LIMIT_VARIABLE.to_owned(), limit.to_string());
-        output_bytes = limit.saturating_add(RESULTS_SLACK);
+        output_bytes = limit.saturating_add(RESULTS_SLACK_BYTES);
     }
-    Ok(Spec {
+    Ok(ExecutionSpec {
         worker: lease.roots().worker().to_owned(),
         epoch: lease.epoch(),
         execution: lease.execution_id().map(str::to_owned),
@@ -238,24 +238,24 @@ pub(super) fn of(
 /// Returns the standard environment variables of a user session.
 fn standard_environment(roots: &Roots, paths: &ShortPaths) -> io::Result<BTreeMap<String, String>> {
     let path = std::env::var("PATH").unwrap_or_else(|_| "/usr/local/bin:/usr/bin:/bin".to_owned());
-    let (home, user) = (text(&paths.home)?, user_names::name_of(roots.uid()));
+    let (home, user) = (path_to_string(&paths.home)?, user_names::user_name(roots.uid()));
     let mut env: BTreeMap<String, String> = [
-        ("PATH", if roots.uid().is_some() { path_for_others(&path) } else { path }),
+        ("PATH", if roots.uid().is_some() { world_accessible_search_path(&path) } else { path }),
         // Keep Kerberos tickets in the job's own file, because daemons cache them by uid, where the next job would find
         // them.
         ("KRB5CCNAME", format!("FILE:{home}/.krb5cc")),
         ("HOME", home),
-        ("XDG_RUNTIME_DIR", text(&paths.run)?),
+        ("XDG_RUNTIME_DIR", path_to_string(&paths.run)?),
         ("LOGNAME", user.clone()),
         ("USER", user),
-        ("SHELL", user_names::SHELL.to_owned()),
+        ("SHELL", user_names::LOGIN_SHELL.to_owned()),
         // This locale is the same on every host and needs no package.
         ("LANG", "C.UTF-8".to_owned()),
     ]
     .map(|(name, value)| (name.to_owned(), value))
     .into();
     for (name, folder) in XDG_DIRECTORIES {
-        env.insert(name.to_owned(), text(&paths.home.join(folder))?);
+        env.insert(name.to_owned(), path_to_string(&paths.home.join(folder))?);
     }
     Ok(env)
 }
@@ -289,36 +289,36 @@ fn environment(
     {
         env.insert("TERM".to_owned(), name.to_owned());
     }
-    env.extend(roots.host().job_defaults().about(roots.worker()));
-    let named: Result<Vec<String>, _> = folders.iter().map(|folder| text(folder)).collect();
+    env.extend(roots.host().job_defaults().metadata_variables(roots.worker()));
+    let named: Result<Vec<String>, _> = folders.iter().map(|folder| path_to_string(folder)).collect();
     let has_own_disk = root.is_some_and(|root| root.size_bytes > 0);
     let ours = [
-        ("TMPDIR", text(&paths.tmp)?),
+        ("TMPDIR", path_to_string(&paths.tmp)?),
         ("REMUDA_WORKER", roots.worker().to_owned()),
         ("REMUDA_EPOCH", lease.epoch().to_string()),
         ("REMUDA_JOB", job.job.clone()),
-        ("REMUDA_FOLDER", text(&paths.work)?),
+        ("REMUDA_FOLDER", path_to_string(&paths.work)?),
         (
             "REMUDA_OUTCOME",
-            if has_own_disk { root::SEPARATE_OUTCOME_FILE.to_owned() } else { text(&outcome_file(&paths.work))? },
+            if has_own_disk { root::SEPARATE_OUTCOME_FILE.to_owned() } else { path_to_string(&outcome_file(&paths.work))? },
         ),
         ("REMUDA_FOLDERS", named?.join(":")),
         (MARK, lease.mark()),
     ];
     env.extend(ours.map(|(name, value)| (name.to_owned(), value)));
-    env.extend(job.visit.clone().map(|mark| (VISIT_MARK.to_owned(), mark)));
+    env.extend(job.visit.clone().map(|mark| (VISIT_MARK_VARIABLE.to_owned(), mark)));
     Ok(env)
 }
 
 /// Removes the directories that other users cannot enter from a search path. Searching them would fail with a
 /// permission error, so a missing command would be reported as not executable.
-pub(crate) fn path_for_others(path: &str) -> String {
+pub(crate) fn world_accessible_search_path(path: &str) -> String {
     let closed = |part: &Path| fs::metadata(part).is_ok_and(|found| found.is_dir() && found.mode() & 0o001 == 0);
     let open = path.split(':').filter(|folder| !Path::new(folder).ancestors().any(closed));
     open.collect::<Vec<_>>().join(":")
 }
 
-fn text(path: &Path) -> io::Result<String> {
+fn path_to_string(path: &Path) -> io::Result<String> {
     let text =
         path.to_str().ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "a directory path is not valid UTF-8"));
     text.map(str::to_owned)
@@ -333,18 +333,18 @@ pub(super) fn create_job_directories(lease: &LeasePaths, folders: &[PathBuf]) ->
         // Without namespaces, the job reaches its directories through the agent's, so those must be traversable.
         let roots = lease.roots();
         for folder in [roots.folder(), roots.leases(), roots.temporaries(), lease.folder()] {
-            sandbox::enterable(&folder)?;
+            sandbox::make_traversable(&folder)?;
         }
     }
-    reach::note(lease.roots())?;
+    reach::record_job_access(lease.roots())?;
     let own = [lease.work(), lease.home(), lease.run(), lease.tmp()];
     for directory in &own {
         fs::create_dir_all(directory)?;
-        sandbox::hand_over(directory, uid)?;
+        sandbox::give_to_job_user(directory, uid)?;
     }
-    let shown = [own.to_vec(), give_folders(lease.roots(), folders, uid)?].concat();
-    let paths = lease.ways();
-    let view = host.capabilities().namespaces.then(|| View {
+    let shown = [own.to_vec(), give_extra_directories(lease.roots(), folders, uid)?].concat();
+    let paths = lease.short_paths();
+    let view = host.capabilities().namespaces.then(|| FilesystemView {
         hidden: host.state().to_path_buf(),
         shown,
         private: lease.folder(),
@@ -352,7 +352,7 @@ pub(super) fn create_job_directories(lease: &LeasePaths, folders: &[PathBuf]) ->
         short_paths: paths.ends,
     });
     if view.is_some() {
-        for (_, name) in PRIVATE {
+        for (_, name) in PRIVATE_DIRECTORIES {
             let directory = lease.folder().join(name);
             fs::create_dir_all(&directory)?;
             let mode = Mode::RWXU | Mode::RWXG | Mode::RWXO | Mode::SVTX;
@@ -361,21 +361,21 @@ pub(super) fn create_job_directories(lease: &LeasePaths, folders: &[PathBuf]) ->
     }
     Ok(Containment {
         uid,
-        privileges: host.closes_privileges(),
+        privileges: host.restricts_privileges(),
         keyrings: host.capabilities().keyrings,
         view,
         groups: host.job_defaults().groups(lease.roots().worker()),
-        processes: Some(host.job_defaults().processes()),
+        processes: Some(host.job_defaults().process_limit()),
         memory: lease.roots().memory_limit(),
         root: None,
     })
 }
 
 /// Creates the directories of a job with a fresh root, and returns its containment.
-fn create_job_directories_for_root(lease: &LeasePaths, root: RootPlace) -> io::Result<Containment> {
+fn create_job_directories_for_root(lease: &LeasePaths, root: LeaseRoot) -> io::Result<Containment> {
     for directory in [lease.work(), lease.home()] {
         fs::create_dir_all(&directory)?;
-        sandbox::hand_over(&directory, Some(root.spec.ids))?;
+        sandbox::give_to_job_user(&directory, Some(root.spec.ids))?;
     }
     // As in a container, the job's other users, such as a database's, can read the project. Host users cannot get past
     // the lease's directory.
@@ -386,7 +386,7 @@ fn create_job_directories_for_root(lease: &LeasePaths, root: RootPlace) -> io::R
 }
 
 /// Gives the extra directories to a job's user, and returns those that exist.
-pub(crate) fn give_folders(roots: &Roots, folders: &[PathBuf], uid: Option<u32>) -> io::Result<Vec<PathBuf>> {
+pub(crate) fn give_extra_directories(roots: &Roots, folders: &[PathBuf], uid: Option<u32>) -> io::Result<Vec<PathBuf>> {
     let mut existing = Vec::new();
     for folder in folders {
         if give_extra_directory(folder, uid, roots.host().capabilities().openat2)? {
@@ -401,12 +401,12 @@ pub(crate) fn give_folders(roots: &Roots, folders: &[PathBuf], uid: Option<u32>)
 fn give_extra_directory(folder: &Path, uid: Option<u32>, openat2: bool) -> io::Result<bool> {
     let Some(uid) = uid else { return Ok(folder.is_dir()) };
     let (parent, name) = (folder.parent().unwrap_or(Path::new("/")), folder.file_name().unwrap_or(OsStr::new(".")));
-    let Some(parent) = open::open_folder(parent, openat2)? else { return Ok(false) };
+    let Some(parent) = open::open_directory(parent, openat2)? else { return Ok(false) };
     match rustix::fs::mkdirat(parent.as_fd(), name, Mode::RWXU) {
         Ok(()) | Err(Errno::EXIST | Errno::ROFS | Errno::ACCESS | Errno::PERM) => {}
         Err(error) => return Err(error.into()),
     }
-    let Some(opened) = open::open_folder(folder, openat2)? else { return Ok(false) };
+    let Some(opened) = open::open_directory(folder, openat2)? else { return Ok(false) };
     match rustix::fs::fchown(&opened, Some(Uid::from_raw(uid)), Some(Gid::from_raw(uid))) {
         // The filesystem is read-only or manages owners elsewhere. Its permissions are up to the operator.
         Ok(()) | Err(Errno::PERM | Errno::ROFS | Errno::INVAL) => Ok(true),
@@ -416,7 +416,7 @@ fn give_extra_directory(folder: &Path, uid: Option<u32>, openat2: bool) -> io::R
 
 /// Returns the extra directories that a lease's job was given. The list is empty if nothing was started or the record
 /// cannot be read.
-pub(crate) fn folders(lease: &LeasePaths) -> Vec<PathBuf> {
+pub(crate) fn extra_directories(lease: &LeasePaths) -> Vec<PathBuf> {
     shared_setup(lease).map(|shared_setup| shared_setup.folders).unwrap_or_default()
 }
 
@@ -425,7 +425,7 @@ pub(crate) fn folders(lease: &LeasePaths) -> Vec<PathBuf> {
 pub(crate) fn write_spec_for_test(lease: &LeasePaths, folders: &[&str]) {
     fs::create_dir_all(lease.folder()).unwrap();
     let folders = folders.iter().map(PathBuf::from).collect();
-    let spec = of(lease, &JobSpec::default(), folders, Containment::default()).unwrap();
+    let spec = build_spec(lease, &JobSpec::default(), folders, Containment::default()).unwrap();
     record::write(&lease.folder().join("spec.json"), &spec).unwrap();
 }
 
@@ -444,6 +444,6 @@ mod tests {
         fs::set_permissions(temp_dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
         fs::set_permissions(closed.parent().unwrap(), fs::Permissions::from_mode(0o700)).unwrap();
         let path = format!("{}:{}:/usr/bin:/not/there", closed.display(), open.display());
-        assert_eq!(path_for_others(&path), format!("{}:/usr/bin:/not/there", open.display()));
+        assert_eq!(world_accessible_search_path(&path), format!("{}:/usr/bin:/not/there", open.display()));
     }
 }

@@ -34,7 +34,7 @@ pub struct Chunk {
 
 /// Appends to a stream.
 #[derive(Debug)]
-pub(crate) struct Writer {
+pub(crate) struct SpoolWriter {
     stream: PathBuf,
     /// The segment being written, or `None` if the next append must start a new one.
     current: Option<File>,
@@ -50,10 +50,10 @@ pub(crate) struct Writer {
     unread_since: Option<Instant>,
 }
 
-impl Writer {
+impl SpoolWriter {
     /// Opens a stream for appending. No file is created until there is data to write.
     pub(crate) fn open(stream: &Path, segment: u64, limit: u64) -> io::Result<Self> {
-        let end = end(stream)?;
+        let end = end_offset(stream)?;
         let (stream, reader_timeout) = (stream.to_path_buf(), Duration::ZERO);
         Ok(Self {
             stream,
@@ -80,13 +80,13 @@ impl Writer {
 
     /// Returns the number of bytes that can be appended without dropping data that a reader needs. This must be cheap,
     /// because it is called on every event, even for a silent job.
-    pub(crate) fn room(&mut self) -> u64 {
+    pub(crate) fn available_capacity(&mut self) -> u64 {
         let rest = (self.begin + self.segment).saturating_sub(self.end);
         if self.current.is_some() && rest > 0 {
             return rest;
         }
         // Ignore errors here. They recur during the append, which accounts for them.
-        if self.has_room || self.make_room().unwrap_or(true) { self.segment } else { 0 }
+        if self.has_room || self.drop_oldest_segments().unwrap_or(true) { self.segment } else { 0 }
     }
 
     /// Appends data, whether or not there is room. Bytes that cannot be written count as dropped, since a write error
@@ -99,30 +99,30 @@ impl Writer {
                 self.begin = self.end;
                 self.current = self.next_segment().ok();
                 let part = usize::try_from(self.segment).unwrap_or(usize::MAX).min(data.len());
-                self.put(&data[..part]);
+                self.write_to_segment(&data[..part]);
                 data = &data[part..];
                 continue;
             }
-            self.put(&data[..part]);
+            self.write_to_segment(&data[..part]);
             data = &data[part..];
         }
     }
 
-    fn put(&mut self, data: &[u8]) {
+    fn write_to_segment(&mut self, data: &[u8]) {
         let written = self.current.as_mut().map(|file| file.write_all(data));
         if !matches!(written, Some(Ok(()))) {
             // If the spare space fails too, the next append starts a new segment at the correct offset.
-            self.current = self.put_in_spare(data);
+            self.current = self.write_to_spare(data);
         }
         self.end += data.len() as u64;
     }
 
     /// Writes the part of `data` that did not fit on the disk to the reserved spare space, if that is still unused.
-    fn put_in_spare(&mut self, data: &[u8]) -> Option<File> {
+    fn write_to_spare(&mut self, data: &[u8]) -> Option<File> {
         let on_disk = fs::metadata(segment_path(&self.stream, self.begin)).map_or(0, |segment| segment.len());
         let begin = (self.begin + on_disk).max(self.end);
         let rest = data.get(usize::try_from(begin - self.end).ok()?..)?;
-        let mut file = spare::take(&self.stream, &segment_path(&self.stream, begin))?;
+        let mut file = spare::take_spare(&self.stream, &segment_path(&self.stream, begin))?;
         (self.begin, self.has_room) = (begin, false);
         file.write_all(rest).ok()?;
         Some(file)
@@ -130,15 +130,15 @@ impl Writer {
 
     fn next_segment(&mut self) -> io::Result<File> {
         if !self.has_room {
-            self.make_room()?;
+            self.drop_oldest_segments()?;
         }
         self.has_room = false;
         open_segment(&self.stream, self.begin)
     }
 
     /// Drops the oldest segments to make room for a new one. Returns `false` if a reader still needs them.
-    fn make_room(&mut self) -> io::Result<bool> {
-        let segments = segments(&self.stream)?;
+    fn drop_oldest_segments(&mut self) -> io::Result<bool> {
+        let segments = segment_offsets(&self.stream)?;
         let keep = (self.limit / self.segment).max(1);
         let surplus = (segments.len() as u64 + 1).saturating_sub(keep);
         for (index, begin) in segments.iter().enumerate().take(usize::try_from(surplus).unwrap_or(usize::MAX)) {
@@ -169,7 +169,7 @@ impl Writer {
 }
 
 /// Adds a segment at the end of a stream that has no other writer. Returns the number of bytes written.
-pub(super) fn add(stream: &Path, end: u64, data: &[u8]) -> usize {
+pub(super) fn append_segment(stream: &Path, end: u64, data: &[u8]) -> usize {
     if data.is_empty() {
         return 0;
     }
@@ -190,14 +190,14 @@ fn open_segment(stream: &Path, begin: u64) -> io::Result<File> {
 }
 
 /// Returns the stream's end offset, according to the segments on disk.
-pub(crate) fn end(stream: &Path) -> io::Result<u64> {
-    extent(stream).map(|extent| extent.end)
+pub(crate) fn end_offset(stream: &Path) -> io::Result<u64> {
+    offset_range(stream).map(|extent| extent.end)
 }
 
 /// Returns the range from the first byte that still exists to the end of the stream.
-pub(super) fn extent(stream: &Path) -> io::Result<Range<u64>> {
+pub(super) fn offset_range(stream: &Path) -> io::Result<Range<u64>> {
     loop {
-        let segments = segments(stream)?;
+        let segments = segment_offsets(stream)?;
         let (Some(first), Some(last)) = (segments.first(), segments.last()) else { return Ok(0..0) };
         match fs::metadata(segment_path(stream, *last)) {
             Ok(found) => return Ok(*first..last + found.len()),
@@ -212,18 +212,18 @@ pub(super) fn extent(stream: &Path) -> io::Result<Range<u64>> {
 /// none yet.
 #[cfg(test)]
 pub(crate) fn read(stream: &Path, offset: u64, max: usize) -> io::Result<Option<Chunk>> {
-    super::follower::Follower::new(stream.to_owned(), offset).next(max)
+    super::follower::StreamFollower::new(stream.to_owned(), offset).next(max)
 }
 
 /// Deletes all segments of a stream that is no longer being written. Concurrent calls are safe.
 pub(super) fn remove(stream: &Path) -> io::Result<()> {
-    segments(stream)?.into_iter().try_for_each(|begin| match fs::remove_file(segment_path(stream, begin)) {
+    segment_offsets(stream)?.into_iter().try_for_each(|begin| match fs::remove_file(segment_path(stream, begin)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     })
 }
 
-pub(super) fn segments(stream: &Path) -> io::Result<Vec<u64>> {
+pub(super) fn segment_offsets(stream: &Path) -> io::Result<Vec<u64>> {
     let (Some(directory), Some(name)) = (stream.parent(), stream.file_name()) else { return Ok(Vec::new()) };
     let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,
@@ -263,11 +263,11 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let stream = directory.path().join("out");
         let bytes: Vec<u8> = (0..100).collect();
-        let mut writer = Writer::open(&stream, 10, 30).unwrap();
+        let mut writer = SpoolWriter::open(&stream, 10, 30).unwrap();
         for part in bytes.chunks(9) {
             writer.append(part);
         }
-        assert_eq!((writer.end(), end(&stream).unwrap()), (100, 100));
+        assert_eq!((writer.end(), end_offset(&stream).unwrap()), (100, 100));
         let chunks = all(&stream, 0);
         assert!(chunks[0].offset >= 70, "at most three segments are kept");
         for chunk in &chunks {
@@ -281,28 +281,28 @@ mod tests {
     fn reopened_writer_continues_at_the_end() {
         let directory = tempfile::tempdir().unwrap();
         let stream = directory.path().join("out");
-        Writer::open(&stream, 10, 1000).unwrap().append(b"hello ");
-        Writer::open(&stream, 10, 1000).unwrap().append(b"world, again");
+        SpoolWriter::open(&stream, 10, 1000).unwrap().append(b"hello ");
+        SpoolWriter::open(&stream, 10, 1000).unwrap().append(b"world, again");
         let text: Vec<u8> = all(&stream, 0).into_iter().flat_map(|chunk| chunk.data).collect();
         assert_eq!(text, b"hello world, again");
-        assert_eq!((end(&stream).unwrap(), read(&stream, 18, 10).unwrap()), (18, None));
+        assert_eq!((end_offset(&stream).unwrap(), read(&stream, 18, 10).unwrap()), (18, None));
     }
 
     #[test]
     fn idle_writer_does_not_rescan_its_directory() {
         let directory = tempfile::tempdir().unwrap();
         let stream = directory.path().join("out");
-        let mut writer = Writer::open(&stream, 10, 20).unwrap();
-        assert_eq!(writer.room(), 10);
+        let mut writer = SpoolWriter::open(&stream, 10, 20).unwrap();
+        assert_eq!(writer.available_capacity(), 10);
         // If the writer listed the directory, it would find too many segments and drop some.
         for begin in 0..5 {
             fs::write(segment_path(&stream, begin), "x").unwrap();
         }
-        assert_eq!(writer.room(), 10);
-        assert_eq!(segments(&stream).unwrap().len(), 5);
+        assert_eq!(writer.available_capacity(), 10);
+        assert_eq!(segment_offsets(&stream).unwrap().len(), 5);
         writer.append(b"0123456789");
-        assert_eq!(writer.room(), 10, "another segment needs room of its own");
-        assert_eq!(segments(&stream).unwrap().len(), 1);
+        assert_eq!(writer.available_capacity(), 10, "another segment needs room of its own");
+        assert_eq!(segment_offsets(&stream).unwrap().len(), 1);
     }
 
     #[test]
@@ -310,16 +310,16 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let stream = directory.path().join("out");
         for _ in 0..50 {
-            let mut writer = Writer::open(&stream, 1, 1000).unwrap();
+            let mut writer = SpoolWriter::open(&stream, 1, 1000).unwrap();
             writer.append(&[7; 20]);
             std::thread::scope(|scope| {
                 let removing = [0; 3].map(|_| scope.spawn(|| remove(&stream)));
                 while !removing.iter().all(|one| one.is_finished()) {
-                    assert!(extent(&stream).unwrap().end <= 20);
+                    assert!(offset_range(&stream).unwrap().end <= 20);
                 }
                 removing.into_iter().for_each(|one| one.join().unwrap().unwrap());
             });
-            assert_eq!(extent(&stream).unwrap(), 0..0);
+            assert_eq!(offset_range(&stream).unwrap(), 0..0);
         }
     }
 
@@ -328,7 +328,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let stream = directory.path().join("s/out");
         fs::create_dir(directory.path().join("s")).unwrap();
-        let mut writer = Writer::open(&stream, 10, 100).unwrap();
+        let mut writer = SpoolWriter::open(&stream, 10, 100).unwrap();
         writer.append(b"abc");
         fs::rename(directory.path().join("s"), directory.path().join("away")).unwrap();
         writer.append(b"0123456789ABC");

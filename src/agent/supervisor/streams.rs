@@ -3,11 +3,11 @@
 use std::io;
 use std::path::PathBuf;
 
-use super::follower::Follower;
+use super::follower::StreamFollower;
 use super::spool::Chunk;
 use super::{finished, limits, send_control, spool, supervisor_record};
 use crate::host::LeasePaths;
-use crate::os::file_lock::Lock;
+use crate::os::file_lock::LockKind;
 use crate::os::{file_lock, record};
 
 const SIGPIPE: u8 = 13;
@@ -28,20 +28,20 @@ pub enum Stream {
 }
 
 /// The control byte that tells a supervisor to close standard output because it no longer has a reader.
-pub(super) const CLOSE_OUT: u8 = 0xf1;
-pub(super) const CLOSE_ERR: u8 = 0xf2;
+pub(super) const CLOSE_STDOUT_BYTE: u8 = 0xf1;
+pub(super) const CLOSE_STDERR_BYTE: u8 = 0xf2;
 
 /// Reads an output stream in order. The job blocks rather than dropping output that this reader has not read.
 #[derive(Debug)]
 pub struct Reader {
     lease: LeasePaths,
-    follower: Follower,
+    follower: StreamFollower,
 }
 
 impl Reader {
     /// Creates a reader that starts at `offset`, or at the next byte that still exists.
     pub fn new(lease: &LeasePaths, stream: Stream, offset: u64) -> Self {
-        Self { lease: lease.clone(), follower: Follower::new(stream.path(lease), offset) }
+        Self { lease: lease.clone(), follower: StreamFollower::new(stream.path(lease), offset) }
     }
 
     /// Returns the offset just past the last byte read.
@@ -64,8 +64,8 @@ impl Reader {
 /// Closes an output stream that no longer has a reader. A process that writes to it gets SIGPIPE, as in a pipeline.
 pub fn close_output(lease: &LeasePaths, stream: Stream) -> io::Result<()> {
     let byte = match stream {
-        Stream::Stdout => CLOSE_OUT,
-        Stream::Stderr => CLOSE_ERR,
+        Stream::Stdout => CLOSE_STDOUT_BYTE,
+        Stream::Stderr => CLOSE_STDERR_BYTE,
     };
     // A supervisor from an older release can only forward signals.
     let supports_close = supervisor_record(lease)?.is_some_and(|record| record.minds_ends);
@@ -80,9 +80,9 @@ pub fn close_output(lease: &LeasePaths, stream: Stream) -> io::Result<()> {
 pub fn write_input(lease: &LeasePaths, offset: u64, data: &[u8], end: bool) -> io::Result<u64> {
     let stream = lease.records().join(INPUT_STREAM);
     // Allow one writer at a time, so that a retried call sees what the previous one appended.
-    let lock = record::private(&lease.records().join("in.lock"))?;
-    file_lock::lock(&lock, Lock::Exclusive, limits::LOCK_TIMEOUT)?;
-    let extent = spool::extent(&stream)?;
+    let lock = record::create_private_file(&lease.records().join("in.lock"))?;
+    file_lock::lock(&lock, LockKind::Exclusive, limits::LOCK_TIMEOUT)?;
+    let extent = spool::offset_range(&stream)?;
     let known = usize::try_from(extent.end.saturating_sub(offset)).unwrap_or(usize::MAX);
     let fresh = data.get(known..).unwrap_or_default();
     let mut accepted = extent.end;
@@ -90,17 +90,17 @@ pub fn write_input(lease: &LeasePaths, offset: u64, data: &[u8], end: bool) -> i
     // job has read anything, which the supervisor records when woken.
     let mut should_wake = fresh.is_empty();
     if offset <= extent.end && !input_has_ended(lease)? {
-        let room = (extent.start + limits::MAX_UNREAD_INPUT).saturating_sub(extent.end);
+        let room = (extent.start + limits::MAX_UNREAD_INPUT_BYTES).saturating_sub(extent.end);
         let fits = usize::try_from(room).unwrap_or(usize::MAX).min(fresh.len());
         // Wake it even if the disk is full, so that it deletes the input that the job has read.
         should_wake |= fits > 0;
-        let taken = spool::add(&stream, extent.end, &fresh[..fits]);
+        let taken = spool::append_segment(&stream, extent.end, &fresh[..fits]);
         accepted += taken as u64;
         // Only mark the end if all data was written, or the job would mistake partial input for all of it.
         if end && taken == fresh.len() {
-            record::private(&lease.records().join(INPUT_END_MARKER))?;
+            record::create_private_file(&lease.records().join(INPUT_END_MARKER))?;
         }
-        if taken > 0 && finished::is_over(lease) {
+        if taken > 0 && finished::has_finished(lease) {
             // Nothing will read this input, and the rest of the stream may already have been deleted.
             spool::remove(&stream)?;
         }
@@ -132,7 +132,7 @@ pub(crate) fn read_output(lease: &LeasePaths, stream: Stream, offset: u64, max: 
 
 /// Returns the total number of bytes written to a stream so far, including dropped ones.
 pub fn output_len(lease: &LeasePaths, stream: Stream) -> io::Result<u64> {
-    spool::end(&stream.path(lease))
+    spool::end_offset(&stream.path(lease))
 }
 
 impl Stream {

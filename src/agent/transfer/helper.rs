@@ -37,7 +37,7 @@ pub enum Task {
 }
 
 /// Percent-encodes arbitrary bytes, so that they can be stored as a command argument in JSON.
-pub(crate) fn to_text(word: &[u8]) -> String {
+pub(crate) fn encode_argument(word: &[u8]) -> String {
     let mut text = String::with_capacity(word.len());
     for byte in word {
         match byte {
@@ -48,8 +48,8 @@ pub(crate) fn to_text(word: &[u8]) -> String {
     text
 }
 
-/// Decodes an argument that was encoded by [`to_text`].
-pub(crate) fn to_word(text: &OsStr) -> OsString {
+/// Decodes an argument that was encoded by [`encode_argument`].
+pub(crate) fn decode_argument(text: &OsStr) -> OsString {
     let (text, mut word, mut at) = (text.as_bytes(), Vec::new(), 0);
     while let Some(byte) = text.get(at) {
         let number = text.get(at + 1..at + 3).and_then(|digits| std::str::from_utf8(digits).ok());
@@ -70,7 +70,7 @@ pub(crate) fn run(task: Task, paths: &[OsString]) -> ExitCode {
         Task::Project => receive_project(),
         Task::Results => {
             let limit = std::env::var(RESULTS_LIMIT_VARIABLE).ok().and_then(|bytes| bytes.parse().ok());
-            output().and_then(|to| project::send_results(&project_location(), paths, limit, to, &mut report))
+            raw_stdout().and_then(|to| project::send_results(&project_location(), paths, limit, to, &mut report))
         }
     };
     if let Err(error) = &result
@@ -82,7 +82,7 @@ pub(crate) fn run(task: Task, paths: &[OsString]) -> ExitCode {
 }
 
 fn send(paths: &[OsString], report: &mut Report) -> io::Result<()> {
-    let mut sender = Sender::new(output()?, report);
+    let mut sender = Sender::new(raw_stdout()?, report);
     for path in paths {
         let path = expand_home(path);
         let found = if path.symlink_metadata().is_ok() { Vec::new() } else { pattern::expand(&path) };
@@ -104,7 +104,7 @@ fn receive_files(paths: &[OsString], into_folder: bool, report: &mut Report) -> 
 fn receive_project() -> io::Result<()> {
     let input = InterruptibleStdin { interrupt_pipe: interrupt_pipe()? };
     enlarge_pipe(rustix::stdio::stdin());
-    project::receive(&project_location(), input, output()?)
+    project::receive(&project_location(), input, raw_stdout()?)
 }
 
 /// Returns the location of the current job's project.
@@ -114,7 +114,7 @@ fn project_location() -> project::ProjectLocation {
 }
 
 /// Returns standard output as a file, bypassing line buffering.
-fn output() -> io::Result<std::fs::File> {
+fn raw_stdout() -> io::Result<std::fs::File> {
     let stdout = rustix::stdio::stdout();
     enlarge_pipe(stdout);
     Ok(stdout.try_clone_to_owned()?.into())

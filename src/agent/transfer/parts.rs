@@ -9,7 +9,7 @@ use remuda_wire::agent::v1::copy_part::Part;
 use super::limits;
 
 /// Appends an encoded part to a buffer.
-pub(super) fn add(part: Part, to: &mut Vec<u8>) {
+pub(super) fn encode_part(part: Part, to: &mut Vec<u8>) {
     // Encoding only fails if the buffer is full, and a vector grows as needed.
     let _ = CopyPart { part: Some(part) }.encode_length_delimited(to);
 }
@@ -42,8 +42,8 @@ impl<R: BufRead> PartReader<R> {
     }
 
     /// Reads the next length-delimited message of any type.
-    pub(super) fn message<M: Message + Default>(&mut self) -> io::Result<M> {
-        let length = self.length()?;
+    pub(super) fn read_message<M: Message + Default>(&mut self) -> io::Result<M> {
+        let length = self.read_length()?;
         if length > limits::MAX_PART_BYTES {
             return Err(io::Error::new(ErrorKind::InvalidData, "invalid copy stream: a message is too long"));
         }
@@ -53,7 +53,7 @@ impl<R: BufRead> PartReader<R> {
         message.map_err(|error| io::Error::new(ErrorKind::InvalidData, format!("invalid copy stream: {error}")))
     }
 
-    fn length(&mut self) -> io::Result<usize> {
+    fn read_length(&mut self) -> io::Result<usize> {
         let mut length = 0;
         for shift in (0..32).step_by(7) {
             let mut byte = [0];

@@ -21,7 +21,7 @@ pub(super) fn expand(pattern: &Path) -> Vec<PathBuf> {
             // A trailing `**` acts like `*`, since a matched directory is copied with all its contents.
             Component::Normal(name) if name == GLOBSTAR && parts.peek().is_some() => with_subdirectories(found),
             Component::Normal(name) if is_pattern(name) => {
-                found.iter().flat_map(|parent| matching(parent, name)).collect()
+                found.iter().flat_map(|parent| matching_entries(parent, name)).collect()
             }
             _ => found.iter().map(|parent| parent.join(part)).collect(),
         };
@@ -32,7 +32,7 @@ pub(super) fn expand(pattern: &Path) -> Vec<PathBuf> {
 
 /// Returns `true` if the pattern matches `path` or one of its parents. Each pattern component also matches its own
 /// literal text.
-pub(super) fn covers(pattern: &Path, path: &Path) -> bool {
+pub(super) fn matches_path_or_parent(pattern: &Path, path: &Path) -> bool {
     let names: Vec<&OsStr> = path.iter().collect();
     // The possible numbers of path components that the pattern has matched so far.
     let mut taken = BTreeSet::from([0]);
@@ -52,7 +52,7 @@ fn with_subdirectories(mut pending: Vec<PathBuf>) -> Vec<PathBuf> {
     while let Some(directory) = pending.pop() {
         if !found.contains(&directory) {
             let is_directory = |path: &PathBuf| path.symlink_metadata().is_ok_and(|found| found.is_dir());
-            pending.extend(matching(&directory, OsStr::new("*")).into_iter().filter(is_directory));
+            pending.extend(matching_entries(&directory, OsStr::new("*")).into_iter().filter(is_directory));
             found.insert(directory);
         }
     }
@@ -63,7 +63,7 @@ fn is_pattern(name: &OsStr) -> bool {
     name.as_bytes().iter().any(|byte| b"*?[".contains(byte))
 }
 
-fn matching(directory: &Path, pattern: &OsStr) -> Vec<PathBuf> {
+fn matching_entries(directory: &Path, pattern: &OsStr) -> Vec<PathBuf> {
     let listed = if directory.as_os_str().is_empty() { Path::new(".") } else { directory };
     let mut names: Vec<OsString> =
         fs::read_dir(listed).into_iter().flatten().flatten().map(|e| e.file_name()).collect();
@@ -94,7 +94,7 @@ fn matches(pattern: &[u8], name: &[u8]) -> bool {
             (Some((used, length)), _) => (at, from) = (at + used, from + length),
             (None, Some((star, tried))) => {
                 // The star takes one more character. Resuming inside a character would match its remaining bytes.
-                *tried += first(&name[*tried..]).1;
+                *tried += first_character(&name[*tried..]).1;
                 (at, from) = (*star + 1, *tried);
             }
             (None, None) => return false,
@@ -105,7 +105,7 @@ fn matches(pattern: &[u8], name: &[u8]) -> bool {
 
 /// Matches one pattern element against the start of `name`. Returns the number of bytes consumed from each.
 fn match_element(pattern: &[u8], name: &[u8]) -> Option<(usize, usize)> {
-    let (character, length) = first(name);
+    let (character, length) = first_character(name);
     match pattern[0] {
         b'?' => Some((1, length)),
         b'[' => match match_class(pattern, character) {
@@ -127,20 +127,20 @@ fn match_class(pattern: &[u8], character: u32) -> Option<(usize, bool)> {
         if rest[0] == b']' && at > begin {
             return Some((at + 1, is_match != is_negated));
         }
-        let (low, length) = first(rest);
+        let (low, length) = first_character(rest);
         at += length;
         let mut high = low;
         if let [b'-', next, ..] = pattern[at..]
             && next != b']'
         {
-            let (end, length) = first(&pattern[at + 1..]);
+            let (end, length) = first_character(&pattern[at + 1..]);
             (high, at) = (end, at + 1 + length);
         }
         is_match |= (low..=high).contains(&character);
     }
 }
 
-fn first(bytes: &[u8]) -> (u32, usize) {
+fn first_character(bytes: &[u8]) -> (u32, usize) {
     let prefix = &bytes[..bytes.len().min(4)];
     let valid = match std::str::from_utf8(prefix) {
         Ok(text) => text,
@@ -202,8 +202,8 @@ mod tests {
             ("a/**/r/*", "a/1/2/r/x", "b/r/x"),
             ("[id]/x", "[id]/x", "[id]"),
         ] {
-            assert!(covers(Path::new(pattern), Path::new(yes)), "{pattern} {yes}");
-            assert!(!covers(Path::new(pattern), Path::new(no)), "{pattern} {no}");
+            assert!(matches_path_or_parent(Path::new(pattern), Path::new(yes)), "{pattern} {yes}");
+            assert!(!matches_path_or_parent(Path::new(pattern), Path::new(no)), "{pattern} {no}");
         }
     }
 }

@@ -24,7 +24,7 @@ use std::path::{Path, PathBuf};
 use remuda_daemon::files::behind_links;
 use rustix::fs::{AtFlags, CWD, Mode, Timespec, Timestamps};
 
-use super::send::next_data;
+use super::send::next_data_region;
 use super::{Report, Target, error_message, limits, shown, with_path};
 
 /// The kind of destination that a copy's target path refers to.
@@ -71,7 +71,7 @@ fn not_a_directory_error(path: &Path) -> io::Error {
     io::Error::other(format!("cannot copy several files to {}, which is not a directory", shown(path)))
 }
 
-enum Step {
+enum PlacementStep {
     /// Moves a file or directory to its destination.
     Put(PathBuf, PathBuf),
     /// Merges a directory's entries into an existing directory.
@@ -79,7 +79,7 @@ enum Step {
 }
 
 /// Moves staged files to their destination.
-pub(super) struct Placer<'a> {
+pub(super) struct StagedFileMover<'a> {
     /// The directory that symlinks must not lead out of.
     bounds: Option<PathBuf>,
     confined: bool,
@@ -87,7 +87,7 @@ pub(super) struct Placer<'a> {
     report: &'a mut Report,
 }
 
-impl<'a> Placer<'a> {
+impl<'a> StagedFileMover<'a> {
     pub(super) fn new(target: &Target, report: &'a mut Report) -> Self {
         Self { bounds: None, confined: target.confined, into_folder: target.into_folder, report }
     }
@@ -131,28 +131,28 @@ impl<'a> Placer<'a> {
             if name.is_empty() && found.is_dir() && to.is_dir() {
                 // Merge only the contents, and keep the destination directory's own metadata.
                 match fs::read_dir(&path) {
-                    Ok(entries) => self.run(Step::Merge(entries, to, None)),
+                    Ok(entries) => self.run(PlacementStep::Merge(entries, to, None)),
                     Err(error) => self.report.failed(&to, error_message(&error)),
                 }
             } else {
-                self.run(Step::Put(path, to));
+                self.run(PlacementStep::Put(path, to));
             }
         }
         Ok(())
     }
 
-    fn run(&mut self, first: Step) {
+    fn run(&mut self, first: PlacementStep) {
         let mut steps = vec![first];
         while let Some(step) = steps.pop() {
             match step {
-                Step::Put(from, to) => match self.put(&from, &to) {
+                PlacementStep::Put(from, to) => match self.move_entry(&from, &to) {
                     Ok(next) => steps.extend(next),
                     Err(error) => self.report.failed(&to, error_message(&error)),
                 },
-                Step::Merge(mut entries, to, like) => match entries.next() {
+                PlacementStep::Merge(mut entries, to, like) => match entries.next() {
                     Some(Ok(entry)) => {
-                        let next = Step::Put(entry.path(), to.join(entry.file_name()));
-                        steps.push(Step::Merge(entries, to, like));
+                        let next = PlacementStep::Put(entry.path(), to.join(entry.file_name()));
+                        steps.push(PlacementStep::Merge(entries, to, like));
                         steps.push(next);
                     }
                     Some(Err(error)) => self.report.failed(&to, error_message(&error)),
@@ -166,7 +166,7 @@ impl<'a> Placer<'a> {
         }
     }
 
-    fn put(&self, from: &Path, to: &Path) -> io::Result<Option<Step>> {
+    fn move_entry(&self, from: &Path, to: &Path) -> io::Result<Option<PlacementStep>> {
         let new = fs::symlink_metadata(from)?;
         let old = match fs::symlink_metadata(to) {
             Err(error) if error.kind() == ErrorKind::NotFound => return replace(from, to, &new),
@@ -182,10 +182,10 @@ impl<'a> Placer<'a> {
                     "is a link to {real}, outside the destination; copy to that path directly to write there"
                 )));
             }
-            return Ok(Some(Step::Put(from.to_owned(), real)));
+            return Ok(Some(PlacementStep::Put(from.to_owned(), real)));
         }
         match (new.is_dir(), old.is_dir()) {
-            (true, true) => merge(from, to, new).map(Some),
+            (true, true) => merge_directory(from, to, new).map(Some),
             (true, false) => Err(io::Error::other("cannot replace a file with a directory")),
             (false, true) => Err(io::Error::other("cannot replace a directory with a file")),
             (false, false) if old.is_file() || old.is_symlink() => replace(from, to, &new),
@@ -216,10 +216,10 @@ fn ignore_already_exists(error: io::Error) -> io::Result<()> {
     if error.kind() == ErrorKind::AlreadyExists { Ok(()) } else { Err(error) }
 }
 
-fn merge(from: &Path, to: &Path, new: Metadata) -> io::Result<Step> {
+fn merge_directory(from: &Path, to: &Path, new: Metadata) -> io::Result<PlacementStep> {
     // Make the directory writable, since files are about to be moved out of it.
     grant_owner_access(from, &new)?;
-    Ok(Step::Merge(fs::read_dir(from)?, to.to_owned(), Some(new)))
+    Ok(PlacementStep::Merge(fs::read_dir(from)?, to.to_owned(), Some(new)))
 }
 
 /// Gives a directory's owner full access, so that it and its contents can be moved. Returns `true` if the permissions
@@ -233,7 +233,7 @@ fn grant_owner_access(directory: &Path, found: &Metadata) -> io::Result<bool> {
 }
 
 /// Moves a file or directory to a destination that is either free or may be replaced.
-fn replace(from: &Path, to: &Path, new: &Metadata) -> io::Result<Option<Step>> {
+fn replace(from: &Path, to: &Path, new: &Metadata) -> io::Result<Option<PlacementStep>> {
     let was_closed = grant_owner_access(from, new)?;
     match fs::rename(from, to) {
         Ok(()) => {
@@ -245,7 +245,7 @@ fn replace(from: &Path, to: &Path, new: &Metadata) -> io::Result<Option<Step>> {
         // The destination is on another file system, is in a read-only directory, or is a mount point.
         Err(error) if new.is_dir() => {
             fs::create_dir(to).map_err(|_| error)?;
-            merge(from, to, new.clone()).map(Some)
+            merge_directory(from, to, new.clone()).map(Some)
         }
         Err(error) if !new.is_file() => {
             if fs::symlink_metadata(to).is_ok() {
@@ -260,12 +260,12 @@ fn replace(from: &Path, to: &Path, new: &Metadata) -> io::Result<Option<Step>> {
             }
             Ok(None)
         }
-        Err(_) => write_over(from, to, new).map(|()| None),
+        Err(_) => overwrite_file(from, to, new).map(|()| None),
     }
 }
 
 /// Copies a file's contents into the existing file at `to`, or into a new one.
-pub(super) fn write_over(from: &Path, to: &Path, new: &Metadata) -> io::Result<()> {
+pub(super) fn overwrite_file(from: &Path, to: &Path, new: &Metadata) -> io::Result<()> {
     let is_new = fs::symlink_metadata(to).is_err();
     let source = File::open(from)?;
     let target = OpenOptions::new().write(true).create(true).truncate(true).open(to)?;
@@ -283,7 +283,7 @@ pub(crate) fn copy_content(from: &File, to: &File, size: u64) -> io::Result<()> 
     let (mut at, mut bytes) = (0, vec![0; limits::MAX_DATA_BYTES]);
     while at < size {
         // If the file system cannot report holes, treat everything as data.
-        let Some((begin, end)) = next_data(from, at).unwrap_or(Some((at, size))) else { break };
+        let Some((begin, end)) = next_data_region(from, at).unwrap_or(Some((at, size))) else { break };
         at = begin;
         while at < end {
             let wanted = usize::try_from(end - at).unwrap_or(usize::MAX).min(bytes.len());

@@ -20,8 +20,8 @@ use remuda_wire::agent::v1::{CopiedData, CopiedEnd, CopiedFile, FileKind};
 use rustix::fs::{AtFlags, CWD, Mode, Timespec, Timestamps};
 
 use super::parts::PartReader;
-use super::place::{Destination, Placer, StagedEntry};
-use super::stage::Stage;
+use super::place::{Destination, StagedFileMover, StagedEntry};
+use super::stage::StagingDirectory;
 use super::{Report, error_message, is_plain_name, path_error, path_from_bytes, with_path};
 
 /// The destination of a copy.
@@ -48,17 +48,17 @@ pub fn receive(target: &Target, from: impl BufRead, report: &mut Report) -> io::
     let (directory, target_exists) = match &place {
         Destination::Stream(path) => {
             let opened = OpenOptions::new().write(true).truncate(true).open(path);
-            return stream(&mut parts, opened.map_err(|error| with_path(path, &error))?, path, report);
+            return receive_stream(&mut parts, opened.map_err(|error| with_path(path, &error))?, path, report);
         }
         Destination::Directory(path) => (path.as_path(), true),
         Destination::Path(path) | Destination::NewDirectory(path) => (parent(path), path.exists()),
     };
-    let stage = Stage::make(directory, target_exists).map_err(|error| with_path(directory, &error))?;
+    let stage = StagingDirectory::create(directory, target_exists).map_err(|error| with_path(directory, &error))?;
     let mut incoming =
         IncomingCopy { stage: &stage, staged: Vec::new(), open: Vec::new(), current_path: stage.0.clone(), report };
-    while incoming.take(parts.next()?)? {}
+    while incoming.handle_part(parts.next()?)? {}
     let staged = incoming.staged;
-    Placer::new(target, report).place(&place, staged)
+    StagedFileMover::new(target, report).place(&place, staged)
 }
 
 /// Receives a copy of a single file, writing its contents to `to` as they arrive.
@@ -67,10 +67,10 @@ pub fn receive(target: &Target, from: impl BufRead, report: &mut Report) -> io::
 ///
 /// Fails if the copy is truncated or is not a single file, or if writing fails.
 pub fn receive_into(to: impl Write, from: impl BufRead, report: &mut Report) -> io::Result<()> {
-    stream(&mut PartReader::new(from), to, Path::new("-"), report)
+    receive_stream(&mut PartReader::new(from), to, Path::new("-"), report)
 }
 
-fn stream(
+fn receive_stream(
     parts: &mut PartReader<impl BufRead>,
     mut to: impl Write,
     path: &Path,
@@ -110,7 +110,7 @@ fn parent(path: &Path) -> &Path {
 
 /// The state of a copy that is being unpacked into its staging directory.
 struct IncomingCopy<'a> {
-    stage: &'a Stage,
+    stage: &'a StagingDirectory,
     staged: Vec<StagedEntry>,
     open: Vec<OpenEntry>,
     /// The staging path of the innermost open file or directory.
@@ -127,22 +127,22 @@ struct OpenEntry {
 
 impl IncomingCopy<'_> {
     /// Handles one part of the stream. Returns `false` at the end of the copy.
-    fn take(&mut self, part: Part) -> io::Result<bool> {
+    fn handle_part(&mut self, part: Part) -> io::Result<bool> {
         match part {
-            Part::Begin(file) => self.begin(file)?,
+            Part::Begin(file) => self.begin_entry(file)?,
             Part::Data(CopiedData { offset, data }) => {
                 if let Some(OpenEntry { content: Some(content), .. }) = self.open.last() {
                     content.write_all_at(&data, offset).map_err(|error| self.entry_error(&error))?;
                 }
             }
-            Part::End(end) => self.end(&end)?,
+            Part::End(end) => self.end_entry(&end)?,
             Part::Done(_) if self.open.is_empty() => return Ok(false),
             Part::Done(_) => return Err(invalid_stream("it ends in the middle of a file")),
         }
         Ok(true)
     }
 
-    fn begin(&mut self, mut file: CopiedFile) -> io::Result<()> {
+    fn begin_entry(&mut self, mut file: CopiedFile) -> io::Result<()> {
         let name = OsString::from_vec(std::mem::take(&mut file.name));
         match self.open.last() {
             Some(open) if open.file.kind() != FileKind::Folder => {
@@ -162,7 +162,7 @@ impl IncomingCopy<'_> {
             }
             None => return Err(invalid_stream("a file name is not allowed")),
         }
-        let made = self.make(&file);
+        let made = self.create_entry(&file);
         let is_created = made.is_ok();
         let content = match made {
             Ok(content) => content,
@@ -171,7 +171,7 @@ impl IncomingCopy<'_> {
                 if error.kind() == ErrorKind::InvalidFilename
                     || !matches!(file.kind(), FileKind::File | FileKind::Folder) =>
             {
-                self.report.failed(&self.shown(), error_message(&error));
+                self.report.failed(&self.display_path(), error_message(&error));
                 None
             }
             Err(error) => return Err(self.entry_error(&error)),
@@ -181,7 +181,7 @@ impl IncomingCopy<'_> {
     }
 
     /// Creates the entry that has just begun, accessible only to its owner until it is complete.
-    fn make(&self, file: &CopiedFile) -> io::Result<Option<File>> {
+    fn create_entry(&self, file: &CopiedFile) -> io::Result<Option<File>> {
         let path = &self.current_path;
         match file.kind() {
             FileKind::File => OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).map(Some),
@@ -215,7 +215,7 @@ impl IncomingCopy<'_> {
         }
     }
 
-    fn end(&mut self, end: &CopiedEnd) -> io::Result<()> {
+    fn end_entry(&mut self, end: &CopiedEnd) -> io::Result<()> {
         let Some(OpenEntry { file, content, is_created }) = self.open.pop() else {
             return Err(invalid_stream("an end marker has no matching file"));
         };
@@ -225,14 +225,14 @@ impl IncomingCopy<'_> {
             if let Some(content) = &content {
                 content.set_len(end.size).map_err(|error| self.entry_error(&error))?;
             }
-            self.finish(&file, content.as_ref());
+            self.apply_metadata(&file, content.as_ref());
         }
         self.current_path.pop();
         Ok(())
     }
 
     /// Sets an entry's timestamps and permissions, where the file system supports them.
-    fn finish(&self, file: &CopiedFile, content: Option<&File>) {
+    fn apply_metadata(&self, file: &CopiedFile, content: Option<&File>) {
         if file.kind() == FileKind::Same {
             return;
         }
@@ -253,11 +253,11 @@ impl IncomingCopy<'_> {
     }
 
     fn entry_error(&self, error: &io::Error) -> io::Error {
-        with_path(&self.shown(), error)
+        with_path(&self.display_path(), error)
     }
 
     /// Returns the current entry's path within the copy, for messages.
-    fn shown(&self) -> PathBuf {
+    fn display_path(&self) -> PathBuf {
         let inner = self.current_path.strip_prefix(&self.stage.0).unwrap_or(&self.current_path);
         let mut names = inner.iter();
         names.next();

@@ -62,8 +62,8 @@ impl<'a, W: Write> Sender<'a, W> {
         let name = name_of(path);
         self.sent.clear();
         match fs::metadata(path) {
-            Ok(found) if found.is_dir() => self.directory(path, name, &found),
-            Ok(found) if found.is_file() => self.file(path, name, false),
+            Ok(found) if found.is_dir() => self.send_directory(path, name, &found),
+            Ok(found) if found.is_file() => self.send_file(path, name, false),
             // Pipes and terminals are read as a stream.
             Ok(found) if !found.file_type().is_socket() => match File::open(path) {
                 Ok(file) => self.stream(path, name, file),
@@ -131,7 +131,7 @@ impl<'a, W: Write> Sender<'a, W> {
     }
 
     fn add(&mut self, part: Part) -> io::Result<()> {
-        parts::add(part, &mut self.buffer);
+        parts::encode_part(part, &mut self.buffer);
         if self.buffer.len() + limits::MAX_DATA_BYTES > limits::WRITE_BUFFER_BYTES { self.flush() } else { Ok(()) }
     }
 
@@ -140,7 +140,7 @@ impl<'a, W: Write> Sender<'a, W> {
         Ok(())
     }
 
-    fn directory(&mut self, path: &Path, name: OsString, found: &Metadata) -> io::Result<()> {
+    fn send_directory(&mut self, path: &Path, name: OsString, found: &Metadata) -> io::Result<()> {
         // The current path in the copy, which later hard links refer to.
         let mut copy_path = Vec::new();
         let mut open: Vec<OpenDirectory> = self.enter(path.to_owned(), name, found, 0)?.into_iter().collect();
@@ -154,7 +154,7 @@ impl<'a, W: Write> Sender<'a, W> {
                 None => {
                     copy_path.truncate(directory.parent_length);
                     open.pop();
-                    self.end(0)?;
+                    self.end_entry(0)?;
                     continue;
                 }
             };
@@ -173,7 +173,7 @@ impl<'a, W: Write> Sender<'a, W> {
                         continue;
                     }
                 }
-                Ok(found) => self.entry(&path, name, &found, &copy_path)?,
+                Ok(found) => self.send_entry(&path, name, &found, &copy_path)?,
                 Err(error) => self.report_unreadable(&path, &error),
             }
             copy_path.truncate(parent_length);
@@ -190,7 +190,7 @@ impl<'a, W: Write> Sender<'a, W> {
     ) -> io::Result<Option<OpenDirectory>> {
         match fs::read_dir(&path) {
             Ok(entries) => {
-                self.begin(name, FileKind::Folder, found, Vec::new())?;
+                self.begin_entry(name, FileKind::Folder, found, Vec::new())?;
                 Ok(Some(OpenDirectory { path, entries, parent_length }))
             }
             Err(error) => {
@@ -209,19 +209,19 @@ impl<'a, W: Write> Sender<'a, W> {
     }
 
     /// Sends a directory entry that is not itself a directory.
-    fn entry(&mut self, path: &Path, name: OsString, found: &Metadata, copy_path: &[u8]) -> io::Result<()> {
+    fn send_entry(&mut self, path: &Path, name: OsString, found: &Metadata, copy_path: &[u8]) -> io::Result<()> {
         let kind = found.file_type();
         if kind.is_symlink() {
             match fs::read_link(path) {
                 Ok(target) => {
-                    self.begin(name, FileKind::Link, found, target.into_os_string().into_vec())?;
-                    return self.end(0);
+                    self.begin_entry(name, FileKind::Link, found, target.into_os_string().into_vec())?;
+                    return self.end_entry(0);
                 }
                 Err(error) => self.report_unreadable(path, &error),
             }
         } else if kind.is_fifo() {
-            self.begin(name, FileKind::Pipe, found, Vec::new())?;
-            return self.end(0);
+            self.begin_entry(name, FileKind::Pipe, found, Vec::new())?;
+            return self.end_entry(0);
         } else if !kind.is_file() {
             self.report.warn(
                 path,
@@ -230,18 +230,18 @@ impl<'a, W: Write> Sender<'a, W> {
         } else if found.nlink() > 1 {
             let file = (found.dev(), found.ino());
             if let Some(first) = self.sent.get(&file).cloned() {
-                self.begin(name, FileKind::Same, found, first)?;
-                return self.end(0);
+                self.begin_entry(name, FileKind::Same, found, first)?;
+                return self.end_entry(0);
             }
-            self.file(path, name, true)?;
+            self.send_file(path, name, true)?;
             self.sent.insert(file, copy_path.to_vec());
         } else {
-            return self.file(path, name, true);
+            return self.send_file(path, name, true);
         }
         Ok(())
     }
 
-    fn begin(&mut self, name: OsString, kind: FileKind, found: &Metadata, target: Vec<u8>) -> io::Result<()> {
+    fn begin_entry(&mut self, name: OsString, kind: FileKind, found: &Metadata, target: Vec<u8>) -> io::Result<()> {
         let nanos = i32::try_from(found.mtime_nsec()).unwrap_or(0);
         let modified = Some(prost_types::Timestamp { seconds: found.mtime(), nanos });
         // Drop the setuid and setgid bits, which would mean something else under a different owner.
@@ -249,12 +249,12 @@ impl<'a, W: Write> Sender<'a, W> {
         self.add(Part::Begin(CopiedFile { name: name.into_vec(), kind: kind.into(), mode, modified, target }))
     }
 
-    fn end(&mut self, size: u64) -> io::Result<()> {
+    fn end_entry(&mut self, size: u64) -> io::Result<()> {
         self.add(Part::End(CopiedEnd { size, cut: false }))
     }
 
     /// Sends a regular file. Set `listed` if it was found in a directory rather than named by the user.
-    fn file(&mut self, path: &Path, name: OsString, listed: bool) -> io::Result<()> {
+    fn send_file(&mut self, path: &Path, name: OsString, listed: bool) -> io::Result<()> {
         // Open without blocking, in case the file has been replaced by a pipe.
         let flags = if listed { OFlags::NOFOLLOW | OFlags::NONBLOCK } else { OFlags::NONBLOCK };
         let opened = OpenOptions::new().read(true).custom_flags(flags.bits().cast_signed()).open(path);
@@ -267,11 +267,11 @@ impl<'a, W: Write> Sender<'a, W> {
             }
             Err(error) => return self.failed(path, &error_message(&error)),
         };
-        self.begin(name, FileKind::File, &found, Vec::new())?;
+        self.begin_entry(name, FileKind::File, &found, Vec::new())?;
         if is_generated(&file, &found) {
             return self.send_until_eof(path, file);
         }
-        match self.content(&file, &found)? {
+        match self.send_content(&file, &found)? {
             Ok(size) => {
                 let now = file.metadata().ok();
                 let is_same = |now: &Metadata| {
@@ -280,7 +280,7 @@ impl<'a, W: Write> Sender<'a, W> {
                 if size != found.len() || !now.is_some_and(|now| is_same(&now)) {
                     self.report.warn(path, "changed while it was copied");
                 }
-                self.end(size)
+                self.end_entry(size)
             }
             Err(error) => {
                 self.report.failed(path, error_message(&error));
@@ -291,14 +291,14 @@ impl<'a, W: Write> Sender<'a, W> {
 
     /// Sends a file's contents, skipping holes, and returns its size. The inner error is from reading the file, and the
     /// outer one from the stream.
-    fn content(&mut self, file: &File, found: &Metadata) -> io::Result<io::Result<u64>> {
+    fn send_content(&mut self, file: &File, found: &Metadata) -> io::Result<io::Result<u64>> {
         let (size, mut at) = (found.len(), 0);
         // Only look for holes if there must be some, since each lookup costs a system call.
         let mut has_holes = found.blocks() * 512 < size;
         while at < size {
             let mut until = size;
             if has_holes {
-                match next_data(file, at) {
+                match next_data_region(file, at) {
                     Ok(Some(piece)) => (at, until) = (piece.0, piece.1.min(size)),
                     Ok(None) => return Ok(Ok(size)),
                     // The file system cannot report holes.
@@ -332,7 +332,7 @@ fn is_generated(file: &File, found: &Metadata) -> bool {
 }
 
 /// Returns the start and end of the next data region in a file, or `None` if only a hole remains.
-pub(super) fn next_data(file: &File, from: u64) -> Result<Option<(u64, u64)>, Errno> {
+pub(super) fn next_data_region(file: &File, from: u64) -> Result<Option<(u64, u64)>, Errno> {
     match rustix::fs::seek(file, SeekFrom::Data(from)) {
         Ok(begin) => Ok(Some((begin, rustix::fs::seek(file, SeekFrom::Hole(begin))?))),
         Err(Errno::NXIO) => Ok(None),

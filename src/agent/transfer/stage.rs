@@ -13,25 +13,25 @@ use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 /// The name prefix of a staging directory, which is followed by 32 hexadecimal digits.
-const PREFIX: &str = ".remuda-";
+const STAGING_PREFIX: &str = ".remuda-";
 
 /// A staging directory that only its owner may enter, and that is removed when dropped.
 #[derive(Debug)]
-pub(super) struct Stage(pub(super) PathBuf);
+pub(super) struct StagingDirectory(pub(super) PathBuf);
 
 /// Returns `true` if this is the name of a staging directory.
 pub(super) fn is_staging_name(name: &OsStr) -> bool {
-    let suffix = name.as_bytes().strip_prefix(PREFIX.as_bytes());
+    let suffix = name.as_bytes().strip_prefix(STAGING_PREFIX.as_bytes());
     suffix.is_some_and(|suffix| suffix.len() == 32 && suffix.iter().all(u8::is_ascii_hexdigit))
 }
 
-impl Stage {
+impl StagingDirectory {
     /// Creates a staging directory inside `directory`.
     ///
     /// If the target exists, it may be writable even though its directory is not. In that case this falls back to the
     /// system's temporary directory.
-    pub(super) fn make(directory: &Path, target_exists: bool) -> io::Result<Self> {
-        let name = format!("{PREFIX}{}", uuid::Uuid::new_v4().simple());
+    pub(super) fn create(directory: &Path, target_exists: bool) -> io::Result<Self> {
+        let name = format!("{STAGING_PREFIX}{}", uuid::Uuid::new_v4().simple());
         let make = |directory: &Path| {
             let path = directory.join(&name);
             DirBuilder::new().mode(0o700).create(&path).map(|()| Self(path))
@@ -48,7 +48,7 @@ impl Stage {
     }
 }
 
-impl Drop for Stage {
+impl Drop for StagingDirectory {
     fn drop(&mut self) {
         if fs::remove_dir_all(&self.0).is_err() {
             make_removable(&self.0);

@@ -203,7 +203,7 @@ fn an_unnamed_symlink_is_not_read_as_a_directory() {
     let link = CopiedFile { kind: FileKind::Link.into(), target, ..CopiedFile::default() };
     let mut stream = Vec::new();
     for part in [Part::Begin(link), Part::End(CopiedEnd::default()), Part::Done(CopyDone {})] {
-        parts::add(part, &mut stream);
+        parts::encode_part(part, &mut stream);
     }
 
     let (mut report, _) = report();
@@ -221,8 +221,8 @@ fn overwrites_a_file_in_place_if_it_cannot_be_replaced() {
     let source = source(temp_dir.path());
     let new = path("new").metadata().unwrap();
     // This is the fallback for a failed rename.
-    place::write_over(&path("new"), &path("old"), &new).unwrap();
-    place::write_over(&source.join("holes"), &path("holes"), &source.join("holes").metadata().unwrap()).unwrap();
+    place::overwrite_file(&path("new"), &path("old"), &new).unwrap();
+    place::overwrite_file(&source.join("holes"), &path("holes"), &source.join("holes").metadata().unwrap()).unwrap();
     assert_eq!(fs::read(path("old")).unwrap(), [b'n'; 5000]);
     let holes = path("holes").metadata().unwrap();
     assert!(holes.len() == 1 << 40 && holes.blocks() < 1000);
@@ -323,14 +323,14 @@ fn truncated_or_invalid_stream_changes_nothing() {
         ],
     ] {
         let mut bytes = Vec::new();
-        stream.into_iter().for_each(|part| parts::add(part, &mut bytes));
+        stream.into_iter().for_each(|part| parts::encode_part(part, &mut bytes));
         fails(&bytes);
     }
     // A hard link to a file outside the copy is reported as a failed file.
     let mut bytes = Vec::new();
     let names =
         [begin("d", FileKind::Folder, ""), begin("s", FileKind::Same, "../../source/same"), end(), end(), done()];
-    names.into_iter().for_each(|part| parts::add(part, &mut bytes));
+    names.into_iter().for_each(|part| parts::encode_part(part, &mut bytes));
     let (mut failures, _) = report();
     receive(&target, &bytes[..], &mut failures).unwrap();
     assert_eq!((failures.failures(), listed(&path("new")).len()), (1, 0));
@@ -350,7 +350,7 @@ fn a_path_that_is_too_long_keeps_nothing_else_from_being_copied() {
     stream.extend((0..depth).map(|_| end()));
     stream.extend([begin("f", FileKind::File), end(), end(), Part::Done(CopyDone {})]);
     let mut bytes = Vec::new();
-    stream.into_iter().for_each(|part| parts::add(part, &mut bytes));
+    stream.into_iter().for_each(|part| parts::encode_part(part, &mut bytes));
     let (mut failures, messages) = report();
     let target = Target { path: temp_dir.path().join("new"), into_folder: false, confined: true };
     receive(&target, &bytes[..], &mut failures).unwrap();
@@ -367,7 +367,7 @@ fn a_stream_gets_zeros_for_holes() {
         Part::Done(CopyDone {}),
     ];
     let (mut bytes, mut to) = (Vec::new(), Vec::new());
-    parts.into_iter().for_each(|part| parts::add(part, &mut bytes));
+    parts.into_iter().for_each(|part| parts::encode_part(part, &mut bytes));
     receive_into(&mut to, &bytes[..], &mut report().0).unwrap();
     assert_eq!(to, b"\0\0\0abc\0\0");
 }
@@ -375,8 +375,8 @@ fn a_stream_gets_zeros_for_holes() {
 #[test]
 fn arguments_survive_percent_encoding() {
     for word in [&b"plain-./~*"[..], b"", b"100% %41", b"caf\xe9\n\x1b\0", "ä".as_bytes()] {
-        let text = to_text(word);
+        let text = encode_argument(word);
         assert!(text.is_ascii());
-        assert_eq!(to_word(OsStr::new(&text)).into_vec(), word);
+        assert_eq!(decode_argument(OsStr::new(&text)).into_vec(), word);
     }
 }

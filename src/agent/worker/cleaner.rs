@@ -20,7 +20,7 @@ use crate::cleanup::later;
 use crate::host::{Host, oom};
 use crate::processes::Target;
 use crate::residue::baseline;
-use crate::roots::{Templates, lease};
+use crate::roots::{TemplateManager, lease};
 use crate::sandbox::RootSpec;
 use crate::worker::state::CleaningRun;
 use crate::{cleanup, folders, supervisor};
@@ -67,7 +67,7 @@ pub(crate) struct HostCleaner {
     /// Wakes the background task that deletes set-aside files.
     deletion_wakeup: Arc<Notify>,
     caches: Arc<CacheTrimmer>,
-    templates: Arc<Templates>,
+    templates: Arc<TemplateManager>,
     /// The highest token at which each worker was available or leased.
     passed: Mutex<HashMap<String, u64>>,
 }
@@ -80,7 +80,7 @@ impl HostCleaner {
         tasks.spawn(later::delete_in_background(Arc::clone(host), Arc::clone(&deletion_wakeup), stop.clone()));
         let caches = Arc::new(CacheTrimmer::default());
         tasks.spawn(Arc::clone(&caches).run(Arc::clone(host), stop.clone()));
-        let templates = Templates::new(host, &deletion_wakeup, tasks, stop);
+        let templates = TemplateManager::new(host, &deletion_wakeup, tasks, stop);
         Arc::new(Self { host: Arc::clone(host), deletion_wakeup, caches, templates, passed: Mutex::default() })
     }
 }
@@ -107,14 +107,14 @@ impl Cleaner for HostCleaner {
             }
             // A plan that only stops the job does not show whether the pool uses fresh roots.
             if plan.steps.iter().any(|step| step.kind() != Kind::Stop) {
-                templates.want(roots.pool(), plan.generation, plan.root.as_ref());
+                templates.apply_settings(roots.pool(), plan.generation, plan.root.as_ref());
             }
             if plan.root.is_some() && lease::has_failed(&roots) {
-                templates.doubt(roots.pool());
+                templates.mark_untested(roots.pool());
             }
             let worker_roots = roots.clone();
             let prepared = tokio::task::spawn_blocking(move || {
-                if resumed && let Err(error) = baseline::accept_named(&worker_roots) {
+                if resumed && let Err(error) = baseline::accept_reported_residue(&worker_roots) {
                     tracing::warn!(
                         worker = worker_roots.worker(),
                         %error,
@@ -125,7 +125,7 @@ impl Cleaner for HostCleaner {
                 // be trusted.
                 let had_job = |epoch: &u64| supervisor::is_prepared(&worker_roots.lease(*epoch)).unwrap_or(true);
                 let kept_job_files = resumed && worker_roots.epochs().is_ok_and(|epochs| epochs.iter().any(had_job));
-                if kept_job_files && let Err(error) = folders::caches::drop_all(&worker_roots) {
+                if kept_job_files && let Err(error) = folders::caches::discard_all(&worker_roots) {
                     tracing::warn!(worker = worker_roots.worker(), %error, "cannot drop the worker's caches");
                 }
                 oom::begin(&worker_roots, resumed, passed)
@@ -134,9 +134,9 @@ impl Cleaner for HostCleaner {
                 tracing::warn!(worker, %error, "cannot count out-of-memory kills for this cleaning run");
             }
             let target = Target { roots: roots.clone(), run, job };
-            let receipt = cleanup::run_with(&plan, &target, Some(&templates), cancel.clone()).await;
+            let receipt = cleanup::run_with_templates(&plan, &target, Some(&templates), cancel.clone()).await;
             if let Ok(receipt) = &receipt
-                && let Err(error) = oom::report(&roots, run, kills_in(receipt))
+                && let Err(error) = oom::report(&roots, run, oom_kills_in(receipt))
             {
                 tracing::warn!(worker, %error, "cannot save which out-of-memory kills are being reported");
             }
@@ -155,7 +155,7 @@ impl Cleaner for HostCleaner {
     fn retired(&self, worker: &str) {
         if let Ok(roots) = self.host.roots(worker) {
             self.caches.request_trim(&roots, 0);
-            if let Err(error) = lease::discard_ahead(&roots) {
+            if let Err(error) = lease::discard_unused_roots(&roots) {
                 tracing::warn!(worker, %error, "cannot discard the root that was prepared for the next lease");
             }
             self.deletion_wakeup.notify_one();
@@ -164,7 +164,7 @@ impl Cleaner for HostCleaner {
 
     fn root(&self, worker: &str, settings: &v1::RootSettings) -> io::Result<RootSpec> {
         let roots = self.host.roots(worker)?;
-        lease::spec(&roots, &*self.templates.current(roots.pool(), settings)?)
+        lease::build_root_spec(&roots, &*self.templates.current_template(roots.pool(), settings)?)
     }
 
     fn outdated(&self) -> Vec<String> {
@@ -172,7 +172,7 @@ impl Cleaner for HostCleaner {
     }
 
     fn accepted(&self, worker: &str, run: u64, receipt: &v1::CleaningReceipt) {
-        let noted = self.host.roots(worker).and_then(|roots| oom::accept(&roots, run, kills_in(receipt)));
+        let noted = self.host.roots(worker).and_then(|roots| oom::accept(&roots, run, oom_kills_in(receipt)));
         if let Err(error) = noted {
             tracing::warn!(
                 worker,
@@ -189,7 +189,7 @@ impl Cleaner for HostCleaner {
     }
 }
 
-fn kills_in(receipt: &v1::CleaningReceipt) -> oom::OomKills {
+fn oom_kills_in(receipt: &v1::CleaningReceipt) -> oom::OomKills {
     let to_kills =
         |measures: &v1::Measures| oom::OomKills { host: measures.oom_kills_host, worker: measures.oom_kills_worker };
     receipt.measures.as_ref().map(to_kills).unwrap_or_default()
@@ -203,15 +203,15 @@ fn is_clean(receipt: &v1::CleaningReceipt) -> bool {
 /// Starts to prepare the fresh root for a clean worker's next job, unless the pool has no roots or creates them on
 /// demand.
 fn prepare_next_root(
-    templates: &Arc<Templates>,
+    templates: &Arc<TemplateManager>,
     plan: &v1::CleaningPlan,
     Target { roots, run, .. }: &Target,
 ) -> io::Result<()> {
     let Some(settings) = plan.root.as_ref().filter(|settings| !settings.on_demand) else { return Ok(()) };
-    lease::make_ahead(
+    lease::create_in_advance(
         roots,
         *run,
-        &*templates.current(roots.pool(), settings)?,
-        folders::allowed(&plan.folders, roots)?,
+        &*templates.current_template(roots.pool(), settings)?,
+        folders::resolve_extra_directories(&plan.folders, roots)?,
     )
 }

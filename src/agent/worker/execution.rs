@@ -59,10 +59,10 @@ mod refusal;
 mod tests;
 mod visits;
 
-use check::Subject;
+use check::ExecutionRef;
 use input::OfferedInput;
 use output::send_output;
-use refusal::{failed, refused};
+use refusal::{internal_error, refusal_error};
 use visits::{Visit, Visits};
 
 /// Limits on executions.
@@ -135,13 +135,13 @@ pub fn job_lost(facts: &Facts, lease: &LeasePaths, boot_id: &str) -> io::Result<
 impl Executions {
     fn handle(&self, proof: &LeaseProof) -> Result<&WorkerHandle, Status> {
         let message = "this agent does not serve that worker";
-        let absent = || refused(Code::NotFound, "WORKER_NOT_FOUND", message, &[("worker", &proof.worker)]);
+        let absent = || refusal_error(Code::NotFound, "WORKER_NOT_FOUND", message, &[("worker", &proof.worker)]);
         self.workers.handle(&proof.worker).ok_or_else(absent)
     }
 
     /// Returns the paths of an execution, or of the lease's main command if `id` is `None`.
     fn lease(&self, worker: &str, epoch: u64, id: Option<&str>) -> Result<LeasePaths, Status> {
-        let roots = self.host.roots(worker).map_err(|error| failed(&error))?;
+        let roots = self.host.roots(worker).map_err(|error| internal_error(&error))?;
         Ok(roots.lease(epoch).execution(id))
     }
 
@@ -153,7 +153,7 @@ impl Executions {
             // problem.
             let Ok(roots) = self.host.roots(&handle.name) else { continue };
             for epoch in roots.epochs().unwrap_or_default() {
-                self.end_commands(&handle.name, epoch, supervisor::commands::VISITOR).await;
+                self.kill_commands(&handle.name, epoch, supervisor::commands::VISITOR_ID_PREFIX).await;
                 self.resume_detached(&roots.lease(epoch));
             }
         }
@@ -162,12 +162,12 @@ impl Executions {
     /// Checks that the caller holds this lease or is a visitor, and returns the execution that the request refers to.
     async fn authorize(
         &self,
-        Subject { proof, id }: Subject<'_>,
+        ExecutionRef { proof, id }: ExecutionRef<'_>,
         assigned: &AssignedLease,
     ) -> Result<AuthorizedExecution, Status> {
-        let visit = self.visit(proof).await?;
+        let visit = self.verify_visit(proof).await?;
         let visitor_id = match &visit {
-            Some(visit) => Some(visit.id_of(id)?),
+            Some(visit) => Some(visit.execution_id(id)?),
             None => check_secret(proof, &assigned.secret_sha256).map(|()| None)?,
         };
         Ok(AuthorizedExecution {
@@ -177,32 +177,32 @@ impl Executions {
     }
 
     /// Authorizes access to an execution of the lease that is currently open.
-    async fn open(&self, subject: Subject<'_>) -> Result<(&WorkerHandle, AssignedLease, AuthorizedExecution), Status> {
+    async fn authorize_open_lease(&self, subject: ExecutionRef<'_>) -> Result<(&WorkerHandle, AssignedLease, AuthorizedExecution), Status> {
         let handle = self.handle(subject.proof)?;
-        let assigned = grant::wait(&self.workers, handle, subject.proof).await?;
+        let assigned = grant::wait_for_lease(&self.workers, handle, subject.proof).await?;
         let reached = self.authorize(subject, &assigned).await?;
         if assigned.interrupted {
-            return Err(interrupted(subject.proof));
+            return Err(interrupted_error(subject.proof));
         }
         Ok((handle, assigned, reached))
     }
 
-    /// Like [`Self::open`], but also requires that the execution has been started.
-    async fn running(&self, subject: Subject<'_>) -> Result<LeasePaths, Status> {
-        let (.., AuthorizedExecution { execution, .. }) = self.open(subject).await?;
+    /// Like [`Self::authorize_open_lease`], but also requires that the execution has been started.
+    async fn authorize_started(&self, subject: ExecutionRef<'_>) -> Result<LeasePaths, Status> {
+        let (.., AuthorizedExecution { execution, .. }) = self.authorize_open_lease(subject).await?;
         if execution_state(&execution).await? == ExecutionState::None {
-            return Err(not_found(subject.proof));
+            return Err(not_found_error(subject.proof));
         }
         Ok(execution)
     }
 
     /// Authorizes reading an execution of the open lease or of the most recent one, whose output may still exist.
-    async fn readable(&self, subject: Subject<'_>) -> Result<AuthorizedExecution, Status> {
+    async fn authorize_read(&self, subject: ExecutionRef<'_>) -> Result<AuthorizedExecution, Status> {
         let handle = self.handle(subject.proof)?;
         let last = handle.status().borrow().last.clone().filter(|last| last.epoch == subject.proof.epoch);
         let assigned = match last {
             Some(assigned) => assigned,
-            None => grant::wait(&self.workers, handle, subject.proof).await?,
+            None => grant::wait_for_lease(&self.workers, handle, subject.proof).await?,
         };
         self.authorize(subject, &assigned).await
     }
@@ -212,23 +212,23 @@ impl Executions {
         let (epoch, boot_id) = (lease.epoch(), self.boot_id.clone());
         let facts = handle.status().borrow().facts.clone();
         if lease.execution_id().is_none() {
-            if job_lost(&facts, lease, &boot_id).map_err(|error| failed(&error))? {
+            if job_lost(&facts, lease, &boot_id).map_err(|error| internal_error(&error))? {
                 return Ok(JobVerdict::Interrupted);
             }
             // Create the directory before recording the job, so that a missing directory always means a lost job.
-            std::fs::create_dir_all(lease.folder()).map_err(|error| failed(&error))?;
+            std::fs::create_dir_all(lease.folder()).map_err(|error| internal_error(&error))?;
             return Ok(handle.admit_job(JobFact { epoch, boot_id, digest: digest.to_owned() }).await);
         }
         // Further commands may inspect a job whose supervisor was killed, but not a job that was lost in a reboot.
         if facts.job.is_some_and(|job| job.epoch == epoch && job.boot_id != boot_id) {
             return Ok(JobVerdict::Interrupted);
         }
-        match executions::digest(lease).map_err(|error| failed(&error))? {
+        match executions::request_digest(lease).map_err(|error| internal_error(&error))? {
             Some(known) if known != digest => return Ok(JobVerdict::Another),
-            None if executions::all(lease).len() > limits::MAX_EXECUTIONS => {
+            None if executions::list_executions(lease).len() > limits::MAX_EXECUTIONS => {
                 let message =
                     format!("{} commands were started under this lease, which is the limit", limits::MAX_EXECUTIONS);
-                return Err(refused(Code::ResourceExhausted, "TOO_MANY_EXECUTIONS", &message, &[]));
+                return Err(refusal_error(Code::ResourceExhausted, "TOO_MANY_EXECUTIONS", &message, &[]));
             }
             Some(_) | None => {}
         }
@@ -239,24 +239,24 @@ impl Executions {
     fn start_in_task(&self, request: ExecuteRequest) -> BoxFuture<'static, Result<StartOutcome, Status>> {
         let service = self.clone();
         let starting = self.workers.context().tasks.spawn(async move { service.start(request).await });
-        Box::pin(async move { starting.await.map_err(|error| failed(&io::Error::other(error)))? })
+        Box::pin(async move { starting.await.map_err(|error| internal_error(&io::Error::other(error)))? })
     }
 
     /// Starts a command if the worker's state machine admits it, unless it has already been started.
     async fn start(&self, request: ExecuteRequest) -> Result<StartOutcome, Status> {
-        let Subject { proof, id } = check::execute(&request)?;
+        let ExecutionRef { proof, id } = check::validate_execute(&request)?;
         let (proof, id) = (proof.clone(), id.map(str::to_owned));
         if self.closing.is_cancelled() {
-            return Err(refusal::stopping());
+            return Err(refusal::agent_stopping_error());
         }
-        let subject = Subject { proof: &proof, id: id.as_deref() };
-        let (handle, assigned, AuthorizedExecution { execution: lease, visit }) = self.open(subject).await?;
-        let digest = digest(&request);
+        let subject = ExecutionRef { proof: &proof, id: id.as_deref() };
+        let (handle, assigned, AuthorizedExecution { execution: lease, visit }) = self.authorize_open_lease(subject).await?;
+        let digest = request_digest(&request);
         let _gate = handle.gate().await;
         // Check again under the gate. At shutdown, the agent waits for starts that hold the gate and would miss any
         // later one.
         if self.closing.is_cancelled() {
-            return Err(refusal::stopping());
+            return Err(refusal::agent_stopping_error());
         }
         if visit.as_ref().is_some_and(|visit| visit.ended.is_cancelled()) {
             return Err(visits::ended());
@@ -265,24 +265,24 @@ impl Executions {
             // The agent may have crashed after recording the job but before starting it. The supervisor prevents a
             // double start.
             JobVerdict::Admitted | JobVerdict::Begun => {}
-            JobVerdict::Another => return Err(exists(&proof, id.as_deref())),
-            JobVerdict::Interrupted => return Err(interrupted(&proof)),
-            JobVerdict::Stale { seen } => return Err(grant::stale(&proof, seen)),
+            JobVerdict::Another => return Err(already_exists_error(&proof, id.as_deref())),
+            JobVerdict::Interrupted => return Err(interrupted_error(&proof)),
+            JobVerdict::Stale { seen } => return Err(grant::stale_epoch_error(&proof, seen)),
             JobVerdict::NotYet => return Err(grant::grant_not_seen(&proof)),
         }
         failpoint::hit("agent.job.after_admitted");
         if let Some(detach) = request.detach.clone() {
             let detached_job =
                 DetachedJob { job: assigned.job_id.clone(), secret: proof.secret.clone(), results: detach.results };
-            self.adopt_detached(&lease, detached_job).map_err(|error| failed(&error))?;
+            self.adopt_detached(&lease, detached_job).map_err(|error| internal_error(&error))?;
         }
-        let (command, helper) = work(&request);
+        let (command, helper) = arguments_and_helper(&request);
         let root = assigned.root.filter(|_| !supervisor::is_prepared(&lease).unwrap_or(false));
         let root = root.map(|settings| self.workers.context().cleaner.root(&handle.name, &settings)).transpose();
         let spec = JobSpec {
-            root: root.map_err(|error| failed(&error))?,
+            root: root.map_err(|error| internal_error(&error))?,
             digest,
-            terminal: request.terminal.map(terminal_size),
+            terminal: request.terminal.map(terminal_size_from_proto),
             job: assigned.job_id,
             command,
             helper,
@@ -303,8 +303,8 @@ impl Executions {
                 }
                 Ok(started)
             }
-            Err(StartError::Stopped) => Err(grant::stale(&proof, assigned.epoch)),
-            Err(StartError::Io(error)) => Err(failed(&error)),
+            Err(StartError::Stopped) => Err(grant::stale_epoch_error(&proof, assigned.epoch)),
+            Err(StartError::Io(error)) => Err(internal_error(&error)),
         }
     }
 }
@@ -333,10 +333,10 @@ impl ExecutionService for Executions {
         request: Request<AttachExecutionRequest>,
     ) -> Result<Response<Self::AttachExecutionStream>, Status> {
         let request = request.into_inner();
-        let subject = check::subject(request.lease.as_ref(), request.execution.as_ref())?;
-        let AuthorizedExecution { execution: lease, visit } = self.readable(subject).await?;
+        let subject = check::validate_reference(request.lease.as_ref(), request.execution.as_ref())?;
+        let AuthorizedExecution { execution: lease, visit } = self.authorize_read(subject).await?;
         if execution_state(&lease).await? == ExecutionState::None {
-            return Err(not_found(subject.proof));
+            return Err(not_found_error(subject.proof));
         }
         let (parts, stream) = mpsc::channel(limits::OUTPUT_BUFFER_MESSAGES);
         let (stop, proof) = (self.stop.clone(), subject.proof.clone());
@@ -347,11 +347,11 @@ impl ExecutionService for Executions {
                 () = visit_ended.cancelled() => Err(visits::ended()),
                 sent = send_output(&lease, request.stdout_offset, request.stderr_offset, &parts) => sent,
                 () = parts.closed() => return,
-                () = stop.cancelled() => Err(refusal::stopping()),
+                () = stop.cancelled() => Err(refusal::agent_stopping_error()),
             };
             let last = match sent {
                 Ok(Some(exit)) => Ok(AttachExecutionResponse { part: Some(Part::Exit(exit)) }),
-                Ok(None) => Err(not_found(&proof)),
+                Ok(None) => Err(not_found_error(&proof)),
                 Err(status) => Err(status),
             };
             // Sending fails only if the reader has disconnected.
@@ -365,11 +365,11 @@ impl ExecutionService for Executions {
         let (deadline, mut poll_interval) = (Instant::now() + input::WRITE_TIMEOUT, input::MIN_POLL_INTERVAL);
         loop {
             // Authorize on every iteration, because the lease may end while the call waits for the job to read.
-            let subject = check::input(&request)?;
-            let (proof, lease) = (subject.proof, self.open(subject).await?.2.execution);
+            let subject = check::validate_input(&request)?;
+            let (proof, lease) = (subject.proof, self.authorize_open_lease(subject).await?.2.execution);
             let offered = Arc::clone(&request);
-            let offered = blocking(move || input::offer(&lease, &offered)).await?;
-            let OfferedInput { response, should_wait } = offered.ok_or_else(|| not_found(proof))?;
+            let offered = blocking(move || input::offer_input(&lease, &offered)).await?;
+            let OfferedInput { response, should_wait } = offered.ok_or_else(|| not_found_error(proof))?;
             if !should_wait || Instant::now() >= deadline {
                 return Ok(Response::new(response));
             }
@@ -388,7 +388,7 @@ impl ExecutionService for Executions {
         request: Request<SignalExecutionRequest>,
     ) -> Result<Response<SignalExecutionResponse>, Status> {
         let request = request.into_inner();
-        let lease = self.running(check::signal(&request)?).await?;
+        let lease = self.authorize_started(check::validate_signal(&request)?).await?;
         // Signalling a command that has already ended is not an error.
         blocking(move || {
             if request.close_stdout {
@@ -411,11 +411,11 @@ impl ExecutionService for Executions {
         request: Request<GetExecutionRequest>,
     ) -> Result<Response<GetExecutionResponse>, Status> {
         let request = request.into_inner();
-        let subject = check::subject(request.lease.as_ref(), request.execution.as_ref())?;
-        let lease = self.readable(subject).await?.execution;
+        let subject = check::validate_reference(request.lease.as_ref(), request.execution.as_ref())?;
+        let lease = self.authorize_read(subject).await?.execution;
         let exit = match execution_state(&lease).await? {
-            ExecutionState::None => return Err(not_found(subject.proof)),
-            ExecutionState::Lost { why } => return Err(lost(&why)),
+            ExecutionState::None => return Err(not_found_error(subject.proof)),
+            ExecutionState::Lost { why } => return Err(lost_error(&why)),
             ExecutionState::Running { .. } => None,
             ExecutionState::Ended(exit) => Some(exit),
         };
@@ -428,7 +428,7 @@ impl ExecutionService for Executions {
         let at_end = exit.as_ref().map_or((0, 0), |exit| (exit.stdout_bytes, exit.stderr_bytes));
         Ok(Response::new(GetExecutionResponse {
             running: exit.is_none(),
-            exit: exit.as_ref().map(status_of),
+            exit: exit.as_ref().map(exit_to_proto),
             stdout_bytes: stdout.max(at_end.0),
             stderr_bytes: stderr.max(at_end.1),
         }))
@@ -439,8 +439,8 @@ impl ExecutionService for Executions {
         request: Request<ResizeTerminalRequest>,
     ) -> Result<Response<ResizeTerminalResponse>, Status> {
         let request = request.into_inner();
-        let lease = self.running(check::resize(request.execution.as_ref(), request.size)?).await?;
-        let size = request.size.map(terminal_size);
+        let lease = self.authorize_started(check::validate_resize(request.execution.as_ref(), request.size)?).await?;
+        let size = request.size.map(terminal_size_from_proto);
         blocking(move || size.map_or(Ok(()), |size| supervisor::resize_terminal(&lease, size))).await?;
         Ok(Response::new(ResizeTerminalResponse {}))
     }
@@ -450,13 +450,13 @@ impl ExecutionService for Executions {
         request: Request<RemoveOutputRequest>,
     ) -> Result<Response<RemoveOutputResponse>, Status> {
         let request = request.into_inner();
-        let subject = check::named(request.execution.as_ref())?;
-        let lease = self.readable(subject).await?.execution;
+        let subject = check::validate_named(request.execution.as_ref())?;
+        let lease = self.authorize_read(subject).await?.execution;
         let deadline = Instant::now() + limits::SUPERVISOR_EXIT_TIMEOUT;
         loop {
             let state = execution_state(&lease).await?;
             if state == ExecutionState::None {
-                return Err(not_found(subject.proof));
+                return Err(not_found_error(subject.proof));
             }
             let execution = lease.clone();
             let removed = blocking(move || supervisor::remove_output(&execution)).await?;
@@ -470,8 +470,8 @@ impl ExecutionService for Executions {
 }
 
 /// Returns the arguments for a request and the helper that handles them, or `None` if the command is executed directly.
-fn work(request: &ExecuteRequest) -> (Vec<String>, Option<HelperWork>) {
-    let texts = |arguments: &[Vec<u8>]| arguments.iter().map(|word| transfer::to_text(word)).collect();
+fn arguments_and_helper(request: &ExecuteRequest) -> (Vec<String>, Option<HelperWork>) {
+    let texts = |arguments: &[Vec<u8>]| arguments.iter().map(|word| transfer::encode_argument(word)).collect();
     match request.copy.as_ref().and_then(|copy| copy.direction.as_ref()) {
         Some(Direction::Send(files)) => (texts(&files.paths), Some(HelperWork::Copy(Task::Send))),
         Some(Direction::Receive(files)) => {
@@ -486,7 +486,7 @@ fn work(request: &ExecuteRequest) -> (Vec<String>, Option<HelperWork>) {
 }
 
 /// Converts a terminal size that has already been validated.
-fn terminal_size(size: remuda_wire::agent::v1::TerminalSize) -> TerminalSize {
+fn terminal_size_from_proto(size: remuda_wire::agent::v1::TerminalSize) -> TerminalSize {
     let fit = |number: u32| u16::try_from(number).unwrap_or(u16::MAX);
     TerminalSize { rows: fit(size.rows), columns: fit(size.columns) }
 }
@@ -500,12 +500,12 @@ async fn execution_state(lease: &LeasePaths) -> Result<ExecutionState, Status> {
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, Status> {
     match tokio::task::spawn_blocking(work).await {
         Ok(Ok(done)) => Ok(done),
-        Ok(Err(error)) => Err(failed(&error)),
-        Err(error) => Err(failed(&io::Error::other(error))),
+        Ok(Err(error)) => Err(internal_error(&error)),
+        Err(error) => Err(internal_error(&io::Error::other(error))),
     }
 }
 
-fn status_of(exit: &Exit) -> ExitStatus {
+fn exit_to_proto(exit: &Exit) -> ExitStatus {
     let took = prost_types::Duration::try_from(exit.took.min(Duration::from_secs(1 << 40)));
     let (code, signal, failure) = (exit.code, exit.signal, exit.failure.clone());
     ExitStatus { code, signal, failure, took: took.ok(), stdin_bytes: exit.stdin_bytes }
@@ -517,11 +517,11 @@ fn check_secret(proof: &LeaseProof, secret_sha256: &[u8]) -> Result<(), Status> 
         return Ok(());
     }
     let message = "the secret does not belong to this lease";
-    Err(refused(Code::PermissionDenied, "WRONG_SECRET", message, &[("worker", &proof.worker)]))
+    Err(refusal_error(Code::PermissionDenied, "WRONG_SECRET", message, &[("worker", &proof.worker)]))
 }
 
 /// Returns a digest of a request, excluding its lease proof, so that a retry of the same request can be recognized.
-fn digest(request: &ExecuteRequest) -> String {
+fn request_digest(request: &ExecuteRequest) -> String {
     let mut hash = blake3::Hasher::new();
     let mut part = |bytes: &[u8]| {
         hash.update(&(bytes.len() as u64).to_le_bytes());
@@ -554,24 +554,24 @@ fn digest(request: &ExecuteRequest) -> String {
     hash.finalize().to_hex().to_string()
 }
 
-fn exists(proof: &LeaseProof, id: Option<&str>) -> Status {
+fn already_exists_error(proof: &LeaseProof, id: Option<&str>) -> Status {
     let message = match id {
         None => "another job was started under this lease; give further commands an id".to_owned(),
         Some(id) => format!("another command was started as `{id}` under this lease"),
     };
-    refused(Code::AlreadyExists, "EXECUTION_EXISTS", &message, &[("worker", &proof.worker)])
+    refusal_error(Code::AlreadyExists, "EXECUTION_EXISTS", &message, &[("worker", &proof.worker)])
 }
 
-fn not_found(proof: &LeaseProof) -> Status {
+fn not_found_error(proof: &LeaseProof) -> Status {
     let message = "no such command was started under this lease, or its files have been removed";
-    refused(Code::NotFound, "EXECUTION_NOT_FOUND", message, &[("worker", &proof.worker)])
+    refusal_error(Code::NotFound, "EXECUTION_NOT_FOUND", message, &[("worker", &proof.worker)])
 }
 
-fn interrupted(proof: &LeaseProof) -> Status {
+fn interrupted_error(proof: &LeaseProof) -> Status {
     let message = "the job of this lease was lost: return the worker";
-    refused(Code::FailedPrecondition, "INTERRUPTED", message, &[("worker", &proof.worker)])
+    refusal_error(Code::FailedPrecondition, "INTERRUPTED", message, &[("worker", &proof.worker)])
 }
 
-fn lost(why: &str) -> Status {
-    refused(Code::FailedPrecondition, "INTERRUPTED", &format!("the job was lost: {why}"), &[("why", why)])
+fn lost_error(why: &str) -> Status {
+    refusal_error(Code::FailedPrecondition, "INTERRUPTED", &format!("the job was lost: {why}"), &[("why", why)])
 }

@@ -12,7 +12,7 @@ use super::AgentContext;
 use crate::failpoint;
 
 /// Sends a report until any replica responds.
-pub(super) async fn send(context: &AgentContext, message: v1::ReportCleaningRequest) {
+pub(super) async fn send_report(context: &AgentContext, message: v1::ReportCleaningRequest) {
     let (worker, run) = (message.worker.as_str(), message.run);
     let report = context.link.call(|attempt| {
         failpoint::hit("agent.report.before_send");

@@ -174,7 +174,7 @@ impl SessionManager {
                 Ok(response) => {
                     failpoint::hit("agent.session.after_open");
                     self.save_machine(&message.machine_id).await;
-                    return Ok(self.opened(&message, &response));
+                    return Ok(self.handle_opened(&message, &response));
                 }
                 Err(refusal) => refusal,
             };
@@ -256,7 +256,7 @@ impl SessionManager {
     }
 
     /// Tells each worker about the new session, and logs the workers whose registration was refused.
-    fn opened(&self, request: &v1::OpenSessionRequest, response: &v1::OpenSessionResponse) -> OpenSession {
+    fn handle_opened(&self, request: &v1::OpenSessionRequest, response: &v1::OpenSessionResponse) -> OpenSession {
         let (revision, term) = stood_at(response.header.as_ref());
         let session = response.session;
         let mut refused = 0;
@@ -328,7 +328,7 @@ impl SessionManager {
             let (mut sent, mut retired) = (Instant::now(), Vec::new());
             let call = context.link.call(|attempt| {
                 sent = Instant::now();
-                let heartbeat = self.heartbeat(opened, lag);
+                let heartbeat = self.heartbeat_request(opened, lag);
                 retired.clone_from(&heartbeat.retired);
                 heartbeat.send(attempt.channel, attempt.timeout)
             });
@@ -336,7 +336,7 @@ impl SessionManager {
                 Ok(Answered { answer: response, .. }) => {
                     context.distance.answered(&response, sent);
                     context.metrics.heartbeat_answered();
-                    self.farewell.answered(retired);
+                    self.farewell.record_acknowledged(retired);
                     lag.lock().record_leader_revision(stood_at(response.header.as_ref()).0, Instant::now());
                     interval = duration(response.heartbeat_interval.as_ref()).unwrap_or(interval);
                 }
@@ -349,7 +349,7 @@ impl SessionManager {
         }
     }
 
-    fn heartbeat(&self, opened: &OpenSession, lag: &Mutex<WatchLag>) -> v1::HeartbeatRequest {
+    fn heartbeat_request(&self, opened: &OpenSession, lag: &Mutex<WatchLag>) -> v1::HeartbeatRequest {
         let (watch_revision, watch_term) = lag.lock().passed;
         v1::HeartbeatRequest {
             agent_id: self.identity.id.clone(),
@@ -373,7 +373,7 @@ impl SessionManager {
                 min_revision: before.0.max(opened.revision),
             };
             let (replica, error) = match link.watch(message).await {
-                Ok(Answered { answer: stream, url, .. }) => (url, self.follow(stream, opened, lag).await),
+                Ok(Answered { answer: stream, url, .. }) => (url, self.follow_assignments(stream, opened, lag).await),
                 Err(refusal) => (String::new(), refusal),
             };
             if error.is(SESSION_ENDED.name) {
@@ -389,7 +389,7 @@ impl SessionManager {
     }
 
     /// Processes assignments from a stream until it ends, falls silent or lags. Returns the reason as an error.
-    async fn follow(
+    async fn follow_assignments(
         &self,
         mut stream: Streaming<v1::WatchAssignmentsResponse>,
         opened: &OpenSession,
@@ -445,7 +445,7 @@ impl SessionManager {
             handle.send(Input::Assigned { session: opened.session, revision, assignment });
         }
         let mut lag = lag.lock();
-        lag.watch_passed(revision, term);
+        lag.record_watch_progress(revision, term);
         if message.more {
             lag.restart_timer(Instant::now());
         }

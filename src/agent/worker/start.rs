@@ -19,16 +19,16 @@ use crate::{folders, roots, supervisor};
 /// Starts an execution under a lease, and returns once its supervisor has accepted it. Safe to retry after any failure
 /// or crash.
 pub(crate) async fn start_job(lease: &LeasePaths, job: &JobSpec) -> Result<StartOutcome, StartError> {
-    if let Some(settled) = supervisor::settled(lease)? {
+    if let Some(settled) = supervisor::known_start_result(lease)? {
         return settled;
     }
-    lease.roots().host().settle()?;
-    let folders = folders::allowed(&job.folders, lease.roots())?;
+    lease.roots().host().retry_inconclusive_detection()?;
+    let folders = folders::resolve_extra_directories(&job.folders, lease.roots())?;
     let first = !supervisor::is_prepared(lease)?;
-    let lease = &lease.renewed(first, &folders)?;
+    let lease = &lease.with_current_uid(first, &folders)?;
     if first {
-        baseline::before_a_job(lease.roots(), &folders)?;
-        links::note(lease.roots(), &job.folders, &folders)?;
+        baseline::update_before_job(lease.roots(), &folders)?;
+        links::record_real_paths(lease.roots(), &job.folders, &folders)?;
     }
     if let Err(error) = restore_caches(lease, job, first) {
         tracing::warn!(
@@ -38,15 +38,15 @@ pub(crate) async fn start_job(lease: &LeasePaths, job: &JobSpec) -> Result<Start
         );
     }
     let root = job.root.clone().filter(|_| first);
-    let root = root.map(|root| roots::lease::give(lease, root, &folders, !job.cache.is_empty())).transpose()?;
+    let root = root.map(|root| roots::lease::assign_root(lease, root, &folders, !job.cache.is_empty())).transpose()?;
     supervisor::start(lease, job, folders, root).await
 }
 
 fn restore_caches(lease: &LeasePaths, job: &JobSpec, first: bool) -> std::io::Result<()> {
     let is_project = job.helper == Some(HelperWork::Copy(Task::Project));
-    if first && !job.cache.is_empty() && caches::are_possible(lease.roots()) {
+    if first && !job.cache.is_empty() && caches::supports_caches(lease.roots()) {
         let uid = job.root.as_ref().map(|root| root.ids).or(lease.roots().uid());
-        caches::take(lease, &job.cache, uid, (!job.no_cache, is_project))?;
+        caches::move_to_lease(lease, &job.cache, uid, (!job.no_cache, is_project))?;
     }
-    if is_project { caches::note_project(lease) } else { Ok(()) }
+    if is_project { caches::record_project_sent(lease) } else { Ok(()) }
 }

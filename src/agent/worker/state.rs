@@ -130,21 +130,21 @@ impl WorkerStateMachine {
     pub fn step(&mut self, now: Millis, input: Input) -> Vec<Action> {
         let mut actions = Vec::new();
         match input {
-            Input::SessionOpened { session, revision } => self.opened(session, revision),
+            Input::SessionOpened { session, revision } => self.on_session_opened(session, revision),
             Input::Assigned { session, revision, assignment } => {
                 if self.is_current(session, revision) {
-                    self.assigned(now, session, assignment, &mut actions);
+                    self.on_assignment(now, session, assignment, &mut actions);
                 }
             }
             Input::TimerFired => {}
-            Input::SlotGranted { run } => self.slot_granted(run, &mut actions),
-            Input::RunEnded { run, receipt } => self.run_ended(now, run, receipt, &mut actions),
-            Input::ReportAnswered { run } => self.report_answered(run),
+            Input::SlotGranted { run } => self.on_slot_granted(run, &mut actions),
+            Input::RunEnded { run, receipt } => self.on_run_ended(now, run, receipt, &mut actions),
+            Input::ReportAnswered { run } => self.on_report_answered(run),
             Input::JobRequested { epoch, boot_id, digest } => {
-                self.job_requested(JobFact { epoch, boot_id, digest }, &mut actions);
+                self.on_job_requested(JobFact { epoch, boot_id, digest }, &mut actions);
             }
             Input::ExecutionRequested { epoch, boot_id } => {
-                self.execution_requested(ExecutionsFact { epoch, boot_id }, &mut actions);
+                self.on_execution_requested(ExecutionsFact { epoch, boot_id }, &mut actions);
             }
         }
         self.reconcile(now, &mut actions);
@@ -158,7 +158,7 @@ impl WorkerStateMachine {
 
     /// Switches to a new session. Opening it replaced every unfinished run, so a run from an earlier session is
     /// dropped. A lease is unaffected, because it does not belong to a session.
-    fn opened(&mut self, session: u64, revision: u64) {
+    fn on_session_opened(&mut self, session: u64, revision: u64) {
         if self.session.is_some_and(|(current, _)| current >= session) {
             return;
         }
@@ -168,12 +168,12 @@ impl WorkerStateMachine {
         }
     }
 
-    fn assigned(&mut self, now: Millis, session: u64, assignment: Assignment, actions: &mut Vec<Action>) {
+    fn on_assignment(&mut self, now: Millis, session: u64, assignment: Assignment, actions: &mut Vec<Action>) {
         match assignment.kind {
             AssignmentKind::Clean(cleaning_run) => {
                 let run = cleaning_run.run;
                 if matches!(&self.desired, DesiredState::Run { cleaning_run, .. } if cleaning_run.run == run) {
-                    self.note_reported(cleaning_run.reported);
+                    self.record_reported_phase(cleaning_run.reported);
                 } else if run > self.facts.seen {
                     let finished = self.facts.finished;
                     assert!(run > finished, "run {run} is not above the finished run {finished}");
@@ -182,28 +182,28 @@ impl WorkerStateMachine {
                     actions.push(Action::Persist(self.facts.clone()));
                 }
             }
-            AssignmentKind::Serve(lease) => self.serve(lease, actions),
-            AssignmentKind::Idle => self.idle(assignment.token),
+            AssignmentKind::Serve(lease) => self.on_lease_assigned(lease, actions),
+            AssignmentKind::Idle => self.on_idle_assignment(assignment.token),
             AssignmentKind::Retired(reason) => {
                 // Do not persist a `LOST` retirement, because a worker whose agent was silent may be registered again.
                 if reason != "LOST" && self.facts.retired.is_none() {
                     self.facts.retired = Some(reason);
                     actions.push(Action::Persist(self.facts.clone()));
                 }
-                self.idle(assignment.token);
+                self.on_idle_assignment(assignment.token);
             }
             AssignmentKind::Unknown => {}
         }
     }
 
     /// Records the run phase that the registry knows. It never moves backwards, even if a replica lags.
-    fn note_reported(&mut self, reported: RunPhase) {
+    fn record_reported_phase(&mut self, reported: RunPhase) {
         if let DesiredState::Run { cleaning_run, .. } = &mut self.desired {
             cleaning_run.reported = cleaning_run.reported.max(reported);
         }
     }
 
-    fn serve(&mut self, lease: AssignedLease, actions: &mut Vec<Action>) {
+    fn on_lease_assigned(&mut self, lease: AssignedLease, actions: &mut Vec<Action>) {
         if lease.epoch > self.facts.seen {
             let (seen, epoch) = (lease.epoch, lease.epoch);
             self.facts = Facts { seen, epoch, job: None, executions: None, ..self.facts.clone() };
@@ -221,7 +221,7 @@ impl WorkerStateMachine {
     }
 
     /// Handles an idle assignment, which ends any run or lease whose token is at most `token`.
-    fn idle(&mut self, token: u64) {
+    fn on_idle_assignment(&mut self, token: u64) {
         let is_superseded = match &self.desired {
             DesiredState::Run { cleaning_run, .. } => cleaning_run.run <= token,
             DesiredState::Lease(lease) => lease.epoch <= token,
@@ -232,7 +232,7 @@ impl WorkerStateMachine {
         }
     }
 
-    fn slot_granted(&mut self, run: u64, actions: &mut Vec<Action>) {
+    fn on_slot_granted(&mut self, run: u64, actions: &mut Vec<Action>) {
         if self.run_state != (RunState::Queued { run }) {
             return;
         }
@@ -244,7 +244,7 @@ impl WorkerStateMachine {
         }
     }
 
-    fn run_ended(
+    fn on_run_ended(
         &mut self,
         now: Millis,
         run: u64,
@@ -267,14 +267,14 @@ impl WorkerStateMachine {
         }
     }
 
-    fn report_answered(&mut self, run: u64) {
+    fn on_report_answered(&mut self, run: u64) {
         if self.run_state == (RunState::Reporting { run }) {
             self.run_state = RunState::Idle;
             self.desired = DesiredState::Idle;
         }
     }
 
-    fn job_requested(&mut self, job: JobFact, actions: &mut Vec<Action>) {
+    fn on_job_requested(&mut self, job: JobFact, actions: &mut Vec<Action>) {
         let epoch = job.epoch;
         let begun = self.facts.job.as_ref().filter(|known| known.epoch == epoch);
         let verdict = match begun {
@@ -290,7 +290,7 @@ impl WorkerStateMachine {
         actions.push(Action::Job { epoch, verdict });
     }
 
-    fn execution_requested(&mut self, requested: ExecutionsFact, actions: &mut Vec<Action>) {
+    fn on_execution_requested(&mut self, requested: ExecutionsFact, actions: &mut Vec<Action>) {
         let epoch = requested.epoch;
         let begun = self.facts.executions.as_ref().filter(|known| known.epoch == epoch);
         let verdict = match begun {

@@ -34,7 +34,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::os::file_lock;
-use crate::os::file_lock::Lock;
+use crate::os::file_lock::LockKind;
 use crate::worker::state::Facts;
 
 mod place;
@@ -168,7 +168,7 @@ impl StateFolder {
             .mode(0o600)
             .open(&lock_path)
             .map_err(|source| FolderError::Io { path: lock_path.clone(), source })?;
-        match file_lock::lock(&lock, Lock::Exclusive, limits::LOCK_TIMEOUT) {
+        match file_lock::lock(&lock, LockKind::Exclusive, limits::LOCK_TIMEOUT) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 let mut text = String::new();

@@ -157,14 +157,14 @@ impl WorkerTask {
                 return self.persist(facts, is_cleaning).await;
             }
             Action::SetTimer(at) => self.timer_deadline = Some(self.timer_deadline.map_or(at, |known| known.min(at))),
-            Action::Queue { run } => self.queue(run),
+            Action::Queue { run } => self.queue_run(run),
             Action::Dequeue { run } => {
                 tracing::info!(worker = self.name, run, "cleaning run superseded before it started");
                 if let Some(slot_wait) = self.slot_wait.take() {
                     slot_wait.cancel();
                 }
             }
-            Action::Start(assigned) => self.start(assigned),
+            Action::Start(assigned) => self.start_run(assigned),
             Action::Cancel { run } => {
                 tracing::info!(worker = self.name, run, "cleaning run superseded: cancelling it");
                 if let Some((_, cancel)) = self.run.as_ref().filter(|(current, _)| *current == run) {
@@ -175,7 +175,7 @@ impl WorkerTask {
                 if self.unsaved && !self.persist(self.machine.facts().clone(), false).await {
                     return false;
                 }
-                self.report(session, run, &receipt);
+                self.send_report(session, run, &receipt);
             }
             Action::DropReport { run } => {
                 if let Some((_, cancel)) = self.report.take_if(|(current, _)| *current == run) {
@@ -234,7 +234,7 @@ impl WorkerTask {
         saved.expect("writing a record does not panic")
     }
 
-    fn queue(&mut self, run: u64) {
+    fn queue_run(&mut self, run: u64) {
         let cancel = self.context.stop.child_token();
         self.slot_wait = Some(cancel.clone());
         let (slots, inputs) = (Arc::clone(&self.context.slots), self.inputs.clone());
@@ -257,7 +257,7 @@ impl WorkerTask {
         });
     }
 
-    fn start(&mut self, assigned: CleaningRun) {
+    fn start_run(&mut self, assigned: CleaningRun) {
         self.slot_wait = None;
         let slot = self.slot.take().expect("a run is started only when it was granted a slot");
         let cancel = self.context.stop.child_token();
@@ -291,7 +291,7 @@ impl WorkerTask {
         });
     }
 
-    fn report(&mut self, session: u64, run: u64, receipt: &Arc<v1::CleaningReceipt>) {
+    fn send_report(&mut self, session: u64, run: u64, receipt: &Arc<v1::CleaningReceipt>) {
         let cancel = self.context.stop.child_token();
         self.report = Some((run, cancel.clone()));
         let message = v1::ReportCleaningRequest {
@@ -304,7 +304,7 @@ impl WorkerTask {
         let (context, inputs) = (Arc::clone(&self.context), self.inputs.clone());
         self.context.tasks.spawn(async move {
             tokio::select! {
-                () = report::send(&context, message) => {}
+                () = report::send_report(&context, message) => {}
                 () = cancel.cancelled() => return,
             }
             if let Some(inputs) = inputs.upgrade() {

@@ -10,16 +10,16 @@ use remuda_wire::v1::BaselineRules;
 use rustix::fs::{Gid, Uid};
 
 use super::*;
-use crate::host::reach::Reach;
-use crate::host::trial::{skip, until};
-use crate::residue::ipc_objects::Queues;
+use crate::host::reach::HostAccess;
+use crate::host::trial::{skip, wait_until};
+use crate::residue::ipc_objects::MessageQueues;
 use crate::residue::{baseline, ipc_objects};
 use crate::supervisor;
 use crate::supervisor::ExecutionState;
 
 /// Returns a worker that has a dedicated user but no namespaces, or `None` if dedicated users are unavailable.
-fn bench_with_dedicated_user() -> Option<Bench> {
-    let bench = Bench::in_open_folder(&["namespaces"]);
+fn bench_with_dedicated_user() -> Option<TestHost> {
+    let bench = TestHost::in_traversable_directory(&["namespaces"]);
     if bench.roots.uid().is_some() {
         return Some(bench);
     }
@@ -35,17 +35,17 @@ async fn removes_only_the_ipc_objects_of_the_workers_user() {
     let Some(bench) = bench_with_dedicated_user() else { return };
     let uid = bench.roots.uid().unwrap();
     let lease = bench.start(7, "ipcmk -M 64 && ipcmk -Q && ipcmk -S 1 && ipcmk -M 64").await;
-    until("the record", || matches!(supervisor::execution_state(&lease), Ok(ExecutionState::Ended(_)))).await;
+    wait_until("the record", || matches!(supervisor::execution_state(&lease), Ok(ExecutionState::Ended(_)))).await;
     let of_user =
-        || ipc_objects::KINDS.map(|kind| ipc_objects::of_kind(kind).unwrap().iter().filter(|o| o.is_of(uid)).count());
+        || ipc_objects::SYSV_KINDS.map(|kind| ipc_objects::list_sysv_objects(kind).unwrap().iter().filter(|o| o.belongs_to(uid)).count());
     let made = of_user();
     if made == [0; 3] {
         skip("no ipcmk to make System V objects with");
     }
-    let Some(queues) = Queues::open().unwrap() else { return skip("no message queues here") };
+    let Some(queues) = MessageQueues::open().unwrap() else { return skip("no message queues here") };
     let names = [("left", uid), ("others", 0)].map(|(name, owner)| {
         let name = format!("remuda-{name}-{}", std::process::id());
-        queues.make_in_a_test(&name, owner);
+        queues.create_for_test(&name, owner);
         name
     });
     let receipt = clean(&bench, 8, &plan(&IPC)).await;
@@ -66,7 +66,7 @@ async fn kills_the_workers_processes_that_hold_sockets() {
                   open F, \">\", \"$ENV{HOME}/listens\"; close F; sleep 1000'";
     let lease = bench.start(7, script).await;
     let listens = lease.home().join("listens");
-    until("a listener, or none", || {
+    wait_until("a listener, or none", || {
         listens.exists() || !matches!(supervisor::execution_state(&lease).unwrap(), ExecutionState::Running { .. })
     })
     .await;
@@ -107,7 +107,7 @@ fn plan_guarding(path: &str) -> CleaningPlan {
 
 #[tokio::test]
 async fn guarded_paths_are_compared_with_the_clean_baseline() {
-    let bench = Bench::plain(&["cgroup"]);
+    let bench = TestHost::uncontained(&["cgroup"]);
     let guarded = bench.outside.join("guarded");
     fs::write(&guarded, "precious").unwrap();
     let plan = plan_guarding(guarded.to_str().unwrap());
@@ -133,7 +133,7 @@ async fn guarded_paths_are_compared_with_the_clean_baseline() {
 
 #[tokio::test]
 async fn guarded_path_changed_by_a_later_hook_is_residue() {
-    let bench = Bench::plain(&["cgroup"]);
+    let bench = TestHost::uncontained(&["cgroup"]);
     let guarded = bench.outside.join("guarded");
     fs::write(&guarded, "precious").unwrap();
     let mut plan = plan_guarding(guarded.to_str().unwrap());
@@ -180,14 +180,14 @@ impl Drop for SharedMemoryFiles {
     }
 }
 
-async fn run_job_leaving(bench: &Bench, epoch: u64, left: &SharedMemoryFiles) {
+async fn run_job_leaving(bench: &TestHost, epoch: u64, left: &SharedMemoryFiles) {
     let lease = bench.start(epoch, &left.script()).await;
-    until("the job's leftovers", || lease.work().join("done").exists()).await;
+    wait_until("the job's leftovers", || lease.work().join("done").exists()).await;
 }
 
 #[tokio::test]
 async fn uncontained_leftovers_fail_cleaning_until_an_operator_accepts_them() {
-    let (bench, left) = (Bench::plain(&[]), SharedMemoryFiles::of("left"));
+    let (bench, left) = (TestHost::uncontained(&[]), SharedMemoryFiles::of("left"));
     assert!(clean(&bench, 6, &default_plan("left")).await.steps.iter().all(|step| step.observed));
     run_job_leaving(&bench, 7, &left).await;
     for run in [8, 9] {
@@ -203,7 +203,7 @@ async fn uncontained_leftovers_fail_cleaning_until_an_operator_accepts_them() {
     // This file records that a job has run. Without it, a new container would not be attributed to the worker.
     let noted = || bench.roots.kept().join("activity").exists();
     assert!(noted());
-    baseline::accept_named(&bench.roots).unwrap();
+    baseline::accept_reported_residue(&bench.roots).unwrap();
     assert_clean(&bench, &clean(&bench, 10, &default_plan("left")).await);
     assert!(!noted(), "what others order from here on is no job's");
     // The accepted files must not be blamed on the next job.
@@ -215,7 +215,7 @@ async fn uncontained_leftovers_fail_cleaning_until_an_operator_accepts_them() {
 
 #[tokio::test]
 async fn files_open_in_another_process_are_not_residue() {
-    let (bench, left) = (Bench::plain(&[]), SharedMemoryFiles::of("used"));
+    let (bench, left) = (TestHost::uncontained(&[]), SharedMemoryFiles::of("used"));
     run_job_leaving(&bench, 7, &left).await;
     let used = left.0.each_ref().map(|path| fs::File::options().append(true).open(path).unwrap());
     assert_clean(&bench, &clean(&bench, 8, &default_plan("used")).await);
@@ -224,7 +224,7 @@ async fn files_open_in_another_process_are_not_residue() {
 
 #[tokio::test]
 async fn shared_leftovers_are_blamed_on_the_last_worker_cleaned() {
-    let (bench, left) = (Bench::plain(&[]), SharedMemoryFiles::of("shared"));
+    let (bench, left) = (TestHost::uncontained(&[]), SharedMemoryFiles::of("shared"));
     let other = bench.roots.host().roots("pools/ci/workers/w-2").unwrap();
     let spec = supervisor::JobSpec { command: vec!["sleep".into(), "1000".into()], ..Default::default() };
     crate::worker::start_job(&other.lease(3), &spec).await.unwrap();
@@ -239,14 +239,14 @@ async fn shared_leftovers_are_blamed_on_the_last_worker_cleaned() {
 
 #[tokio::test]
 async fn skips_host_scans_after_a_fully_contained_job() {
-    let bench = Bench::without(&[]);
+    let bench = TestHost::without(&[]);
     let capabilities = bench.roots.host().capabilities();
     if !(capabilities.own_uid && capabilities.namespaces) {
         return skip("no containment here");
     }
     let lease = bench.start(7, "echo x > /tmp/x; echo x > /dev/shm/x; echo > done").await;
-    until("the job's leftovers", || lease.work().join("done").exists()).await;
-    assert_eq!(Reach::since_clean(&bench.roots).unwrap(), Reach::Nothing);
+    wait_until("the job's leftovers", || lease.work().join("done").exists()).await;
+    assert_eq!(HostAccess::since_clean(&bench.roots).unwrap(), HostAccess::Nothing);
     let receipt = clean(&bench, 8, &default_plan("")).await;
     assert_clean(&bench, &receipt);
     for name in ["ipc", "sockets"] {

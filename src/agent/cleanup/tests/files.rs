@@ -12,29 +12,29 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use rustix::fs::{IFlags, Mode, OFlags};
 
 use super::*;
-use crate::host::trial::{skip, until};
+use crate::host::trial::{skip, wait_until};
 use crate::supervisor;
 
 /// Returns one fixture that uses `openat2` and one that uses the fallback.
-fn benches() -> [Bench; 2] {
-    [Bench::without(&["cgroup"]), Bench::without(&["cgroup", "openat2"])]
+fn benches() -> [TestHost; 2] {
+    [TestHost::without(&["cgroup"]), TestHost::without(&["cgroup", "openat2"])]
 }
 
 /// Creates the working directory of lease 7 without running a job.
-fn create_work_dir(bench: &Bench) -> PathBuf {
+fn create_work_dir(bench: &TestHost) -> PathBuf {
     let work = bench.roots.lease(7).work();
     fs::create_dir_all(&work).unwrap();
     work
 }
 
-async fn assert_removed(bench: &Bench) -> CleaningReceipt {
+async fn assert_removed(bench: &TestHost) -> CleaningReceipt {
     let receipt = clean(bench, 8, &plan(&BASIC_STEPS)).await;
     assert_clean(bench, &receipt);
     receipt
 }
 
 /// Creates a directory outside the worker that cleaning must not change.
-fn guarded(bench: &Bench) -> PathBuf {
+fn guarded(bench: &TestHost) -> PathBuf {
     let guarded = bench.outside.join("guarded");
     fs::create_dir_all(guarded.join("inner")).unwrap();
     fs::write(guarded.join("inner/file"), "precious").unwrap();
@@ -56,7 +56,7 @@ fn open(path: &Path) -> OwnedFd {
 async fn deletes_a_tree_ten_thousand_levels_deep() {
     // Disable dedicated users, which would let the deletion be deferred.
     for without in [["cgroup", "own-uid"].as_slice(), &["cgroup", "own-uid", "openat2"]] {
-        let bench = Bench::in_memory_without(without);
+        let bench = TestHost::in_memory_without(without);
         let mut directory = open(&create_work_dir(&bench));
         for _ in 0..10_000 {
             rustix::fs::mkdirat(&directory, "d", Mode::RWXU).unwrap();
@@ -70,7 +70,7 @@ async fn deletes_a_tree_ten_thousand_levels_deep() {
 
 #[tokio::test]
 async fn deletes_a_directory_with_100_000_entries() {
-    let bench = Bench::in_memory_without(&["cgroup", "own-uid"]);
+    let bench = TestHost::in_memory_without(&["cgroup", "own-uid"]);
     let directory = open(&create_work_dir(&bench));
     for number in 0..100_000 {
         rustix::fs::symlinkat("x", &directory, format!("{number}")).unwrap();
@@ -136,11 +136,11 @@ async fn does_not_follow_symlinks_swapped_in_during_the_walk() {
             }
         });
         let limit = std::time::Instant::now() + Duration::from_millis(400);
-        let control = Control::new(Duration::from_secs(30), &CancellationToken::new());
+        let control = StepControl::new(Duration::from_secs(30), &CancellationToken::new());
         let openat2 = bench.roots.host().capabilities().openat2;
         while std::time::Instant::now() < limit {
-            let mut walker = walk::Walker::new(&control, openat2);
-            walker.empty(open(&work)).unwrap();
+            let mut walker = walk::TreeDeleter::new(&control, openat2);
+            walker.empty_directory(open(&work)).unwrap();
         }
         done.store(true, Ordering::Relaxed);
         assert!(swapper.join().unwrap() > 10, "there was a race");
@@ -212,7 +212,7 @@ async fn mounts_are_unmounted_and_never_entered() {
 
 #[tokio::test]
 async fn unmounts_a_busy_mount_and_one_over_the_lease_directory() {
-    let bench = Bench::without(&["cgroup"]);
+    let bench = TestHost::without(&["cgroup"]);
     let (work, guarded) = (create_work_dir(&bench), guarded(&bench));
     let directory = bench.roots.lease(7).folder();
     fs::create_dir(work.join("busy")).unwrap();
@@ -228,7 +228,7 @@ async fn unmounts_a_busy_mount_and_one_over_the_lease_directory() {
 
 #[tokio::test]
 async fn keeps_operator_mounts_and_removes_job_mounts() {
-    let bench = Bench::without(&["cgroup"]);
+    let bench = TestHost::without(&["cgroup"]);
     let (cache, guarded) = (bench.outside.join("cache"), guarded(&bench));
     let [operators, jobs] = ["operators", "jobs"].map(|name| cache.join(name));
     fs::create_dir_all(&operators).unwrap();
@@ -253,12 +253,12 @@ async fn keeps_operator_mounts_and_removes_job_mounts() {
 
 /// Runs a job with the plan's extra directories, then mounts `source` on `point` as if the job had done it. The test
 /// and the job share a mount namespace, so the effect is the same.
-async fn run_job_and_mount(bench: &Bench, epoch: u64, plan: &CleaningPlan, source: &Path, point: &Path) {
+async fn run_job_and_mount(bench: &TestHost, epoch: u64, plan: &CleaningPlan, source: &Path, point: &Path) {
     let lease = bench.roots.lease(epoch);
     let command = vec!["true".to_owned()];
     let spec = supervisor::JobSpec { command, folders: plan.folders.clone(), ..supervisor::JobSpec::default() };
     crate::worker::start_job(&lease, &spec).await.unwrap();
-    crate::host::trial::ended(&lease).await;
+    crate::host::trial::wait_for_exit(&lease).await;
     rustix::mount::mount_bind(source, point).unwrap();
 }
 
@@ -300,7 +300,7 @@ async fn every_run_keeps_operator_mounts_in_extra_directories() {
 
 #[tokio::test]
 async fn does_not_empty_a_job_mount_over_an_extra_directory() {
-    let bench = Bench::without(&["cgroup"]);
+    let bench = TestHost::without(&["cgroup"]);
     let (cache, guarded) = (bench.outside.join("cache"), guarded(&bench));
     fs::create_dir(&cache).unwrap();
     fs::write(cache.join("below"), "of the job").unwrap();
@@ -326,10 +326,10 @@ async fn does_not_empty_a_job_mount_over_an_extra_directory() {
 #[tokio::test]
 async fn mount_over_the_worker_directory_does_not_hide_leftovers() {
     for target in ["", "leases", "kept", ".."] {
-        let bench = Bench::plain(&["cgroup"]);
+        let bench = TestHost::uncontained(&["cgroup"]);
         let guarded = guarded(&bench);
         let lease = bench.start(7, "setsid sleep 1000 & echo $! > pid; sleep 1000").await;
-        let daemon = crate::host::trial::sleeper_in(&lease.work().join("pid")).await;
+        let daemon = crate::host::trial::wait_for_sleeping_pid(&lease.work().join("pid")).await;
         let point = fs::canonicalize(bench.roots.folder().join(target)).unwrap();
         if rustix::mount::mount_bind(&guarded, &point).is_err() {
             return skip("no right to mount");
@@ -343,7 +343,7 @@ async fn mount_over_the_worker_directory_does_not_hide_leftovers() {
             stopped.outcome() == Outcome::Done && stopped.evidence.contains("uncovered=1"),
             "{target}: {stopped:?}"
         );
-        assert!(!crate::host::trial::lives(daemon), "{target}: a stop that saw only the cover would have missed it");
+        assert!(!crate::host::trial::is_alive(daemon), "{target}: a stop that saw only the cover would have missed it");
         let receipt = clean(&bench, 9, &plan(&BASIC_STEPS)).await;
         assert_clean(&bench, &receipt);
         assert!(!lease.folder().exists());
@@ -353,7 +353,7 @@ async fn mount_over_the_worker_directory_does_not_hide_leftovers() {
 
 #[tokio::test]
 async fn keeps_an_operator_mount_on_the_worker_directory() {
-    let bench = Bench::without(&["cgroup"]);
+    let bench = TestHost::without(&["cgroup"]);
     let volume = bench.outside.join("volume");
     let point = bench.roots.folder().parent().unwrap().join("ci.w-2");
     fs::create_dir_all(&volume).unwrap();
@@ -374,7 +374,7 @@ async fn keeps_an_operator_mount_on_the_worker_directory() {
 
 #[tokio::test]
 async fn mount_over_the_state_directory_fails_every_step() {
-    let bench = Bench::without(&["cgroup"]);
+    let bench = TestHost::without(&["cgroup"]);
     let (state, guarded) = (bench.outside.parent().unwrap().join("state"), guarded(&bench));
     if rustix::mount::mount_bind(&guarded, &state).is_err() {
         return skip("no right to mount");
@@ -388,7 +388,7 @@ async fn mount_over_the_state_directory_fails_every_step() {
 
 #[tokio::test]
 async fn leftovers_of_a_stop_only_plan_do_not_become_the_baseline() {
-    let bench = Bench::without(&["cgroup"]);
+    let bench = TestHost::without(&["cgroup"]);
     let (work, guarded) = (create_work_dir(&bench), guarded(&bench));
     fs::create_dir(work.join("m")).unwrap();
     if rustix::mount::mount_bind(&guarded, work.join("m")).is_err() {
@@ -405,7 +405,7 @@ async fn leftovers_of_a_stop_only_plan_do_not_become_the_baseline() {
 
 #[tokio::test]
 async fn directory_shared_between_workers_is_not_emptied() {
-    let bench = Bench::without(&["cgroup"]);
+    let bench = TestHost::without(&["cgroup"]);
     let shared = bench.outside.join("scratch");
     fs::create_dir(&shared).unwrap();
     fs::write(shared.join("of-w-2"), "precious").unwrap();
@@ -442,7 +442,7 @@ async fn extra_directories_are_emptied_but_kept() {
 
 #[tokio::test]
 async fn symlinked_extra_directory_is_rejected_after_a_job_retargets_it() {
-    let bench = Bench::plain(&["cgroup"]);
+    let bench = TestHost::uncontained(&["cgroup"]);
     let (guarded, disk, cache) = (guarded(&bench), bench.outside.join("disk"), bench.outside.join("cache"));
     fs::create_dir(&disk).unwrap();
     symlink(&disk, &cache).unwrap();
@@ -453,7 +453,7 @@ async fn symlinked_extra_directory_is_rejected_after_a_job_retargets_it() {
         let command = vec!["sh".to_owned(), "-c".to_owned(), format!("{script}; echo > done")];
         let spec = supervisor::JobSpec { command, folders: plan.folders.clone(), ..Default::default() };
         crate::worker::start_job(&lease, &spec).await.unwrap();
-        until("the job's end", || lease.work().join("done").exists()).await;
+        wait_until("the job's end", || lease.work().join("done").exists()).await;
     };
     job(7, r#"echo x > "$REMUDA_FOLDERS/file""#.to_owned()).await;
     assert!(disk.join("file").exists());
@@ -473,7 +473,7 @@ async fn symlinked_extra_directory_is_rejected_after_a_job_retargets_it() {
 
 #[tokio::test]
 async fn handles_files_created_during_cleaning() {
-    let bench = Bench::without(&["cgroup"]);
+    let bench = TestHost::without(&["cgroup"]);
     let work = create_work_dir(&bench);
     let (directory, done) = (open(&work), Arc::new(AtomicBool::new(false)));
     let grower = std::thread::spawn({

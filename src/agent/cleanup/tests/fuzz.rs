@@ -111,10 +111,10 @@ fn snapshot(guarded: &Path) -> Vec<(String, u32, Vec<u8>)> {
 }
 
 fn walk_once(top: &Path, openat2: bool) -> (u64, String) {
-    let control = Control::new(Duration::from_secs(60), &CancellationToken::new());
-    let mut walker = walk::Walker::new(&control, openat2);
+    let control = StepControl::new(Duration::from_secs(60), &CancellationToken::new());
+    let mut walker = walk::TreeDeleter::new(&control, openat2);
     let top = rustix::fs::open(top, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap();
-    walker.empty(top).unwrap();
+    walker.empty_directory(top).unwrap();
     (walker.left, walker.evidence.text())
 }
 

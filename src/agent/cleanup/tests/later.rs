@@ -14,29 +14,29 @@ use crate::supervisor::JobSpec;
 const MANY_FILES: usize = 200_000;
 
 /// Fills the working directory of lease 7 with many files.
-fn create_many_files(bench: &Bench) {
+fn create_many_files(bench: &TestHost) {
     let work = bench.roots.lease(7).work();
     fs::create_dir_all(&work).unwrap();
     let directory = fs::File::open(&work).unwrap();
     (0..MANY_FILES).for_each(|number| rustix::fs::symlinkat("x", &directory, format!("{number}")).unwrap());
 }
 
-fn set_aside(bench: &Bench) -> Vec<PathBuf> {
+fn set_aside(bench: &TestHost) -> Vec<PathBuf> {
     fs::read_dir(bench.roots.aside()).unwrap().map(|entry| entry.unwrap().path()).collect()
 }
 
 /// Runs a script as the worker's next job, and returns its exit code.
-async fn job(bench: &Bench, script: &str) -> i32 {
+async fn job(bench: &TestHost, script: &str) -> i32 {
     let lease = bench.roots.lease(9);
     let command = ["sh", "-c", script].map(str::to_owned).to_vec();
     crate::worker::start_job(&lease, &JobSpec { command, ..JobSpec::default() }).await.unwrap();
-    crate::host::trial::ended(&lease).await.code
+    crate::host::trial::wait_for_exit(&lease).await.code
 }
 
 #[tokio::test]
 async fn large_tree_becomes_inaccessible_immediately_and_is_deleted_later() {
     // Disable namespaces so that jobs see the host's paths. Use a tmpfs, which has free space even if the disk is low.
-    let bench = Bench::upgraded(Path::new("/dev/shm"), &["cgroup", "namespaces"], |_| {});
+    let bench = TestHost::with_existing_state(Path::new("/dev/shm"), &["cgroup", "namespaces"], |_| {});
     if !bench.roots.host().capabilities().own_uid {
         return skip("jobs have the agent's user");
     }
@@ -58,7 +58,7 @@ async fn large_tree_becomes_inaccessible_immediately_and_is_deleted_later() {
 
 #[tokio::test]
 async fn deletion_is_not_deferred_if_jobs_run_as_the_agents_user() {
-    let bench = Bench::in_memory_without(&["cgroup", "own-uid"]);
+    let bench = TestHost::in_memory_without(&["cgroup", "own-uid"]);
     create_many_files(&bench);
     let receipt = clean(&bench, 8, &plan(&BASIC_STEPS)).await;
     assert!(step(&receipt, "files").removed > MANY_FILES as u64, "{receipt:#?}");
@@ -67,7 +67,7 @@ async fn deletion_is_not_deferred_if_jobs_run_as_the_agents_user() {
 
 #[tokio::test]
 async fn next_run_reports_what_background_deletion_could_not_remove() {
-    let bench = Bench::without(&["cgroup"]);
+    let bench = TestHost::without(&["cgroup"]);
     if !bench.roots.host().capabilities().own_uid {
         return skip("jobs have the agent's user");
     }
@@ -89,7 +89,7 @@ async fn next_run_reports_what_background_deletion_could_not_remove() {
 
 #[test]
 fn deferred_deletion_continues_after_one_workers_error() {
-    let bench = Bench::without(&["cgroup"]);
+    let bench = TestHost::without(&["cgroup"]);
     if !bench.roots.host().capabilities().own_uid {
         return skip("jobs have the agent's user");
     }

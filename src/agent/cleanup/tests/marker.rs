@@ -6,18 +6,18 @@ use std::fs;
 use remuda_wire::v1::Declaration;
 
 use super::*;
-use crate::host::trial::ended;
+use crate::host::trial::wait_for_exit;
 
 const STOP: [(&str, Kind); 1] = [("stop", Kind::Stop)];
 
 /// Runs a script as a job and waits for it to end.
-async fn job(bench: &Bench, epoch: u64, script: &str) {
+async fn job(bench: &TestHost, epoch: u64, script: &str) {
     let lease = bench.start(epoch, script).await;
-    ended(&lease).await;
+    wait_for_exit(&lease).await;
 }
 
 /// Runs a script as a job, cleans the worker, and returns the declaration in the receipt.
-async fn declaration_after(bench: &Bench, epoch: u64, script: &str) -> Declaration {
+async fn declaration_after(bench: &TestHost, epoch: u64, script: &str) -> Declaration {
     job(bench, epoch, script).await;
     let receipt = clean(bench, epoch + 1, &plan(&BASIC_STEPS)).await;
     assert_clean(bench, &receipt);
@@ -27,7 +27,7 @@ async fn declaration_after(bench: &Bench, epoch: u64, script: &str) -> Declarati
 #[tokio::test]
 async fn job_declares_its_outcome_through_the_marker_file() {
     for without in [&["cgroup"][..], &["cgroup", "openat2"]] {
-        let bench = Bench::without(without);
+        let bench = TestHost::without(without);
         assert_eq!(declaration_after(&bench, 1, "echo all is well > file").await, Declaration::Unspecified);
         assert_eq!(declaration_after(&bench, 3, "echo broken > $REMUDA_OUTCOME").await, Declaration::Broken);
         assert_eq!(
@@ -39,29 +39,29 @@ async fn job_declares_its_outcome_through_the_marker_file() {
 
 #[tokio::test]
 async fn declaration_is_reported_by_a_stop_only_plan() {
-    let bench = Bench::without(&["cgroup"]);
+    let bench = TestHost::without(&["cgroup"]);
     job(&bench, 1, "echo broken > $REMUDA_OUTCOME").await;
     assert_eq!(clean(&bench, 2, &plan(&STOP)).await.declared(), Declaration::Broken);
 }
 
 #[tokio::test]
 async fn declaration_persists_until_a_later_job_or_a_resume() {
-    let bench = Bench::without(&["cgroup"]);
+    let bench = TestHost::without(&["cgroup"]);
     // Clean twice, as if the agent had crashed before it reported the first run.
     assert_eq!(declaration_after(&bench, 1, "echo broken > $REMUDA_OUTCOME").await, Declaration::Broken);
     assert_eq!(clean(&bench, 3, &plan(&BASIC_STEPS)).await.declared(), Declaration::Broken);
     assert_eq!(declaration_after(&bench, 5, "true").await, Declaration::Unspecified, "a later job says nothing");
     assert_eq!(declaration_after(&bench, 7, "echo broken > $REMUDA_OUTCOME").await, Declaration::Broken);
-    crate::cleanup::marker::forget(&bench.roots);
+    crate::cleanup::marker::discard_declarations(&bench.roots);
     assert_eq!(clean(&bench, 9, &plan(&BASIC_STEPS)).await.declared(), Declaration::Unspecified);
 }
 
 #[tokio::test]
 async fn old_marker_file_is_ignored_after_a_resume() {
-    let bench = Bench::without(&["cgroup"]);
+    let bench = TestHost::without(&["cgroup"]);
     job(&bench, 1, "echo broken > $REMUDA_OUTCOME").await;
     assert_eq!(clean(&bench, 2, &plan(&STOP)).await.declared(), Declaration::Broken);
-    crate::cleanup::marker::forget(&bench.roots);
+    crate::cleanup::marker::discard_declarations(&bench.roots);
     let receipt = clean(&bench, 3, &plan(&BASIC_STEPS)).await;
     assert_clean(&bench, &receipt);
     assert_eq!(receipt.declared(), Declaration::Unspecified);
@@ -74,7 +74,7 @@ async fn old_marker_file_is_ignored_after_a_resume() {
 
 #[tokio::test]
 async fn marker_must_be_a_short_regular_file() {
-    let bench = Bench::without(&["cgroup"]);
+    let bench = TestHost::without(&["cgroup"]);
     let secret = bench.outside.join("secret");
     fs::write(&secret, "broken").unwrap();
     let link = format!("ln -s {} $REMUDA_OUTCOME", secret.display());

@@ -20,7 +20,7 @@ use remuda_wire::v1::{BaselineRules, CleaningPlan, CleaningReceipt, Step, StepRe
 
 use super::*;
 use crate::host::Roots;
-use crate::host::trial::Bench;
+use crate::host::trial::TestHost;
 
 const BASIC_STEPS: [(&str, Kind); 5] = [
     ("stop", Kind::Stop),
@@ -32,44 +32,44 @@ const BASIC_STEPS: [(&str, Kind); 5] = [
 
 fn plan(kinds: &[(&str, Kind)]) -> CleaningPlan {
     // Use a generous timeout, because these tests do not measure speed.
-    let timeout = Some(to_wire(Duration::from_secs(60)));
+    let timeout = Some(duration_to_proto(Duration::from_secs(60)));
     let step = |(name, kind): &(&str, Kind)| Step {
         name: (*name).to_owned(),
         kind: (*kind).into(),
         timeout,
         ..Step::default()
     };
-    let stop_grace = Some(to_wire(Duration::from_millis(200)));
+    let stop_grace = Some(duration_to_proto(Duration::from_millis(200)));
     CleaningPlan { version: 1, steps: kinds.iter().map(step).collect(), stop_grace, ..CleaningPlan::default() }
 }
 
 fn hook(name: &str, script: &str, timeout: Duration) -> Step {
     let command = ["sh", "-c", script].map(str::to_owned).to_vec();
-    Step { name: name.to_owned(), kind: Kind::Hook.into(), command, timeout: Some(to_wire(timeout)), ..Step::default() }
+    Step { name: name.to_owned(), kind: Kind::Hook.into(), command, timeout: Some(duration_to_proto(timeout)), ..Step::default() }
 }
 
-async fn clean(bench: &Bench, run_token: u64, plan: &CleaningPlan) -> CleaningReceipt {
+async fn clean(bench: &TestHost, run_token: u64, plan: &CleaningPlan) -> CleaningReceipt {
     let target = Target { roots: bench.roots.clone(), run: run_token, job: "build".to_owned() };
     run(plan, &target, CancellationToken::new()).await.unwrap()
 }
 
 /// Like [`clean`], but never defers deletion, even on a busy machine. It gets this by limiting disk growth, as a pool
 /// can.
-async fn clean_without_deferring(bench: &Bench, run_token: u64, plan: &CleaningPlan) -> CleaningReceipt {
+async fn clean_without_deferring(bench: &TestHost, run_token: u64, plan: &CleaningPlan) -> CleaningReceipt {
     let mut plan = plan.clone();
     plan.steps[0].baseline = Some(BaselineRules { growth_bytes: Some(u64::MAX), ..BaselineRules::default() });
     clean(bench, run_token, &plan).await
 }
 
 /// Deletes the files that cleaning has deferred.
-fn delete_deferred_files(bench: &Bench) {
-    let control = Control::new(crate::host::trial::NEVER, &CancellationToken::new());
-    super::later::delete(bench.roots.host(), &control, |walker| walker).unwrap();
+fn delete_deferred_files(bench: &TestHost) {
+    let control = StepControl::new(crate::host::trial::TEST_TIMEOUT, &CancellationToken::new());
+    super::later::delete_set_aside_directories(bench.roots.host(), &control, |walker| walker).unwrap();
 }
 
 /// Asserts that every step succeeded and that the worker's directories and cgroups are empty.
 #[track_caller]
-fn assert_clean(bench: &Bench, receipt: &CleaningReceipt) {
+fn assert_clean(bench: &TestHost, receipt: &CleaningReceipt) {
     for step in &receipt.steps {
         assert!(step.outcome() == Outcome::Done && step.observed && step.left == 0, "{step:#?}");
     }
@@ -96,20 +96,20 @@ pub(crate) async fn whole_with_folders_in_a_test(roots: &Roots, token: u64, fold
     let plan = CleaningPlan { folders, ..plan(&BASIC_STEPS) };
     let receipt = run(&plan, &target, CancellationToken::new()).await.unwrap();
     // Run the deferred deletion, as the agent would. The next run reports anything that cannot be deleted.
-    let control = Control::new(crate::host::trial::NEVER, &CancellationToken::new());
-    let _ = super::later::delete(roots.host(), &control, |walker| walker);
+    let control = StepControl::new(crate::host::trial::TEST_TIMEOUT, &CancellationToken::new());
+    let _ = super::later::delete_set_aside_directories(roots.host(), &control, |walker| walker);
     receipt
 }
 
 /// Kills all processes and removes all mounts of a worker, whichever lease they belong to.
 pub(crate) fn end_all_in_a_test(roots: &Roots) {
-    let scope = crate::processes::Scope { roots: roots.clone(), tokens: 0..=u64::MAX };
+    let scope = crate::processes::LeaseScope { roots: roots.clone(), tokens: 0..=u64::MAX };
     // Allow plenty of time. While other tests keep forking, many scans may be needed to get a conclusive one.
-    let control = Control::new(crate::host::trial::NEVER, &CancellationToken::new());
-    let mut tally = crate::processes::Tally::default();
+    let control = StepControl::new(crate::host::trial::TEST_TIMEOUT, &CancellationToken::new());
+    let mut tally = crate::processes::StepTally::default();
     let ended = crate::processes::stop(&scope, Duration::ZERO, &control, &mut tally)
-        .and_then(|()| crate::processes::end_strays(&scope, &control, &mut tally))
-        .and_then(|()| unmount::uncover(roots, &control, &mut tally))
+        .and_then(|()| crate::processes::kill_stray_processes(&scope, &control, &mut tally))
+        .and_then(|()| unmount::unmount_covering_mounts(roots, &control, &mut tally))
         .and_then(|()| unmount::unmount_leftovers(roots, &[], &Default::default(), &control, &mut tally));
     assert!(std::thread::panicking() || ended.is_ok(), "{ended:?}");
 }

@@ -211,10 +211,10 @@ fn walker_matches_the_reference_implementation() {
         for openat2 in [true, false] {
             let [ours, theirs] =
                 ["ours", "theirs"].map(|name| generate_tree(seed, &directory, name, &guarded, may_mount));
-            let control = Control::new(Duration::from_secs(60), &CancellationToken::new());
-            let mut walker = walk::Walker::new(&control, openat2);
+            let control = StepControl::new(Duration::from_secs(60), &CancellationToken::new());
+            let mut walker = walk::TreeDeleter::new(&control, openat2);
             let top = rustix::fs::open(&ours.top, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap();
-            walker.empty(top).unwrap();
+            walker.empty_directory(top).unwrap();
             make_accessible(&theirs.top, &theirs.mounts);
             let gone = reference_remove(&theirs.top, &theirs.mounts);
             let [mut found, mut expected] = [BTreeSet::new(), BTreeSet::new()];
@@ -264,11 +264,11 @@ fn walker_outlasts_a_process_that_refills_a_directory() {
             }
             filled
         });
-        let control = Control::new(Duration::from_secs(30), &CancellationToken::new());
-        let mut walker = walk::Walker::new(&control, round % 2 == 0);
+        let control = StepControl::new(Duration::from_secs(30), &CancellationToken::new());
+        let mut walker = walk::TreeDeleter::new(&control, round % 2 == 0);
         let top = rustix::fs::open(place.path(), OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap();
         receiver.recv().unwrap();
-        walker.empty(top).unwrap();
+        walker.empty_directory(top).unwrap();
         let left = (walker.left, fs::read_dir(place.path()).unwrap().count());
         assert_eq!(left, (0, 0), "round {round}: {}", walker.evidence.text());
         filled += filling.join().unwrap();

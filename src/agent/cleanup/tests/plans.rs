@@ -7,7 +7,7 @@ use remuda_wire::v1::probe::Action;
 use remuda_wire::v1::{ExecProbe, Probe, probe_result};
 
 use super::*;
-use crate::host::trial::{NEVER, lives, pid_in};
+use crate::host::trial::{TEST_TIMEOUT, is_alive, wait_for_pid_file};
 
 const HOOK_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -22,7 +22,7 @@ fn exec(name: &str, command: &[&str]) -> Probe {
 
 #[tokio::test]
 async fn receipt_has_a_result_for_every_step_and_probe() {
-    let bench = Bench::without(&["cgroup"]);
+    let bench = TestHost::without(&["cgroup"]);
     let mut plan = plan(&BASIC_STEPS);
     plan.generation = 42;
     plan.steps.push(hook("hook", "echo all is well", HOOK_TIMEOUT));
@@ -43,7 +43,7 @@ async fn receipt_has_a_result_for_every_step_and_probe() {
 
 #[tokio::test]
 async fn cleans_a_worker_that_never_had_a_lease() {
-    for bench in Bench::with_and_without_groups() {
+    for bench in TestHost::with_and_without_cgroups() {
         let receipt = clean(&bench, 1, &plan(&BASIC_STEPS)).await;
         assert_clean(&bench, &receipt);
         assert!(receipt.steps.iter().all(|step| step.removed == 0 && step.tries == 1));
@@ -52,7 +52,7 @@ async fn cleans_a_worker_that_never_had_a_lease() {
 
 #[tokio::test]
 async fn an_unknown_step_fails_and_the_rest_is_skipped() {
-    let bench = Bench::without(&[]);
+    let bench = TestHost::without(&[]);
     let mut plan = plan(&BASIC_STEPS);
     plan.steps[1].kind = 17;
     plan.probes = vec![exec("yes", &["true"])];
@@ -66,7 +66,7 @@ async fn an_unknown_step_fails_and_the_rest_is_skipped() {
 
 #[tokio::test]
 async fn failing_hook_is_retried() {
-    let bench = Bench::without(&[]);
+    let bench = TestHost::without(&[]);
     let tries = bench.outside.join("tries");
     let script = format!("echo >> {0}; [ $(wc -l < {0}) = 3 ]", tries.display());
     let mut plan = plan(&[]);
@@ -80,7 +80,7 @@ async fn failing_hook_is_retried() {
 
 #[tokio::test]
 async fn a_hook_that_hangs_is_killed_with_its_daemons() {
-    for bench in Bench::with_and_without_groups() {
+    for bench in TestHost::with_and_without_cgroups() {
         let pid = bench.outside.join("pid");
         let script = format!("setsid sleep 1000 & echo $! > {}; sleep 1000", pid.display());
         let mut plan = plan(&[]);
@@ -88,15 +88,15 @@ async fn a_hook_that_hangs_is_killed_with_its_daemons() {
         let begun = Instant::now();
         let receipt = clean(&bench, 1, &plan).await;
         assert_eq!(receipt.steps[0].outcome(), Outcome::TimedOut, "{receipt:#?}");
-        assert!(begun.elapsed() < NEVER, "its time was kept");
-        assert!(!lives(pid_in(&pid).await));
+        assert!(begun.elapsed() < TEST_TIMEOUT, "its time was kept");
+        assert!(!is_alive(wait_for_pid_file(&pid).await));
         assert!(bench.roots.groups().unwrap().is_empty());
     }
 }
 
 #[tokio::test]
 async fn a_hook_leaves_no_daemon() {
-    for bench in Bench::with_and_without_groups() {
+    for bench in TestHost::with_and_without_cgroups() {
         let pid = bench.outside.join("pid");
         let script = format!("setsid sh -c 'sleep 1000 & echo $! > {}' & wait", pid.display());
         let mut plan = plan(&[]);
@@ -104,13 +104,13 @@ async fn a_hook_leaves_no_daemon() {
         let receipt = clean(&bench, 1, &plan).await;
         assert_eq!(receipt.steps[0].outcome(), Outcome::Done, "{receipt:#?}");
         assert!(receipt.steps[0].evidence.contains("left-behind=1"), "{receipt:#?}");
-        assert!(!lives(pid_in(&pid).await));
+        assert!(!is_alive(wait_for_pid_file(&pid).await));
     }
 }
 
 #[tokio::test]
 async fn cancellation_waits_for_running_hooks_to_end() {
-    for bench in Bench::with_and_without_groups() {
+    for bench in TestHost::with_and_without_cgroups() {
         let pid = bench.outside.join("pid");
         let mut plan = plan(&BASIC_STEPS);
         plan.steps.push(hook("hangs", &format!("echo $$ > {}; sleep 1000", pid.display()), Duration::from_secs(60)));
@@ -120,17 +120,17 @@ async fn cancellation_waits_for_running_hooks_to_end() {
             let cancel = cancel.clone();
             async move { run(&plan, &target, cancel).await }
         });
-        let hook = pid_in(&pid).await;
-        assert!(lives(hook));
+        let hook = wait_for_pid_file(&pid).await;
+        assert!(is_alive(hook));
         cancel.cancel();
         assert_eq!(running.await.unwrap().unwrap_err(), CleaningError::Cancelled);
-        assert!(!lives(hook) && bench.roots.groups().unwrap().is_empty());
+        assert!(!is_alive(hook) && bench.roots.groups().unwrap().is_empty());
     }
 }
 
 #[tokio::test]
 async fn cancelled_deletion_stops_and_the_next_run_finishes_it() {
-    let bench = Bench::without(&[]);
+    let bench = TestHost::without(&[]);
     let lease = bench.roots.lease(7);
     for directory in 0..200 {
         let directory = lease.work().join(format!("{directory}"));
@@ -143,7 +143,7 @@ async fn cancelled_deletion_stops_and_the_next_run_finishes_it() {
         let cancel = cancel.clone();
         async move { run(&plan(&BASIC_STEPS), &target, cancel).await }
     });
-    crate::host::trial::until("the walk", || !lease.folder().exists()).await;
+    crate::host::trial::wait_until("the walk", || !lease.folder().exists()).await;
     cancel.cancel();
     if let Err(interrupted) = running.await.unwrap() {
         assert_eq!(interrupted, CleaningError::Cancelled);
@@ -159,7 +159,7 @@ async fn cancelled_deletion_stops_and_the_next_run_finishes_it() {
 
 #[tokio::test]
 async fn file_created_after_the_files_step_is_residue() {
-    let bench = Bench::without(&[]);
+    let bench = TestHost::without(&[]);
     let left = bench.roots.folder().join("left-by-a-hook");
     let mut plan = plan(&BASIC_STEPS);
     plan.steps.push(hook("sloppy", &format!("touch {}", left.display()), HOOK_TIMEOUT));
@@ -175,7 +175,7 @@ async fn file_created_after_the_files_step_is_residue() {
 
 #[tokio::test]
 async fn file_left_by_a_probe_is_residue() {
-    let bench = Bench::without(&[]);
+    let bench = TestHost::without(&[]);
     let left = bench.roots.folder().join("left-by-a-probe");
     let mut plan = plan(&BASIC_STEPS);
     plan.probes = vec![exec("sloppy", &["touch", &left.display().to_string()])];
@@ -187,7 +187,7 @@ async fn file_left_by_a_probe_is_residue() {
 
 #[tokio::test]
 async fn receipt_lists_missing_capabilities() {
-    let bench = Bench::plain(&["cgroup"]);
+    let bench = TestHost::uncontained(&["cgroup"]);
     let receipt = clean(&bench, 1, &plan(&BASIC_STEPS)).await;
     for what in ["shm: ", "ipc: "] {
         assert!(receipt.missing_capabilities.iter().any(|line| line.starts_with(what)), "{receipt:#?}");
@@ -196,10 +196,10 @@ async fn receipt_lists_missing_capabilities() {
 
 #[tokio::test]
 async fn plan_timeout_limits_step_timeouts() {
-    let bench = Bench::without(&[]);
+    let bench = TestHost::without(&[]);
     let mut plan = plan(&[]);
     plan.steps = vec![hook("long", "sleep 1000", Duration::from_secs(600)), hook("later", "true", HOOK_TIMEOUT)];
-    plan.timeout = Some(to_wire(Duration::from_millis(500)));
+    plan.timeout = Some(duration_to_proto(Duration::from_millis(500)));
     let receipt = clean(&bench, 1, &plan).await;
     assert_eq!(receipt.steps[0].outcome(), Outcome::TimedOut);
     assert_eq!(receipt.steps[1].outcome(), Outcome::Skipped);
@@ -207,7 +207,7 @@ async fn plan_timeout_limits_step_timeouts() {
 
 #[tokio::test]
 async fn kept_directory_survives_cleaning() {
-    let bench = Bench::without(&[]);
+    let bench = TestHost::without(&[]);
     fs::write(bench.roots.kept().join("pool"), "ci").unwrap();
     let receipt = clean(&bench, 1, &plan(&BASIC_STEPS)).await;
     assert_clean(&bench, &receipt);

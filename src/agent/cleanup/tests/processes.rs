@@ -1,22 +1,22 @@
 //! Tests the cleanup of processes that resist being stopped.
 
 use super::*;
-use crate::host::trial::{ended, lives, pid_in, skip, sleeper_in, until};
+use crate::host::trial::{wait_for_exit, is_alive, wait_for_pid_file, skip, wait_for_sleeping_pid, wait_until};
 use crate::host::{LeasePaths, MARK};
 use crate::os::process;
 use crate::supervisor;
 
 #[tokio::test]
 async fn kills_a_double_forked_daemon() {
-    for bench in Bench::with_and_without_groups() {
+    for bench in TestHost::with_and_without_cgroups() {
         let script = "setsid sh -c 'sleep 1000 & echo $! > daemon' & wait; echo bye";
         let lease = bench.start(7, script).await;
-        let daemon = sleeper_in(&lease.work().join("daemon")).await;
-        ended(&lease).await;
-        assert!(lives(daemon), "it outlived the job");
+        let daemon = wait_for_sleeping_pid(&lease.work().join("daemon")).await;
+        wait_for_exit(&lease).await;
+        assert!(is_alive(daemon), "it outlived the job");
         let receipt = clean(&bench, 8, &plan(&BASIC_STEPS)).await;
         assert_clean(&bench, &receipt);
-        assert!(!lives(daemon));
+        assert!(!is_alive(daemon));
         assert_eq!(step(&receipt, "stop").removed, 1, "{receipt:#?}");
         assert_eq!(step(&receipt, "strays").removed, 0, "nothing was left for it");
     }
@@ -24,26 +24,26 @@ async fn kills_a_double_forked_daemon() {
 
 #[tokio::test]
 async fn kills_a_daemon_that_cleared_its_environment() {
-    for bench in Bench::with_and_without_groups() {
+    for bench in TestHost::with_and_without_cgroups() {
         let pid = bench.outside.join("pid");
         let script = format!("env -i setsid sh -c 'cd /; sleep 1000 & echo $! > {}' & wait", pid.display());
         let lease = bench.start(7, &script).await;
-        let daemon = sleeper_in(&pid).await;
-        ended(&lease).await;
+        let daemon = wait_for_sleeping_pid(&pid).await;
+        wait_for_exit(&lease).await;
         let receipt = clean(&bench, 8, &plan(&BASIC_STEPS)).await;
         assert_clean(&bench, &receipt);
-        assert!(!lives(daemon));
+        assert!(!is_alive(daemon));
     }
 }
 
 #[tokio::test]
 async fn job_that_ignores_sigterm_is_killed_after_the_grace_period() {
-    for bench in Bench::with_and_without_groups() {
+    for bench in TestHost::with_and_without_cgroups() {
         let lease = bench.start(7, "trap '' TERM; echo $$ > pid; while :; do sleep 0.05; done").await;
-        let job = pid_in(&lease.work().join("pid")).await;
+        let job = wait_for_pid_file(&lease.work().join("pid")).await;
         let receipt = clean(&bench, 8, &plan(&BASIC_STEPS)).await;
         assert_clean(&bench, &receipt);
-        assert!(!lives(job));
+        assert!(!is_alive(job));
         let stop = step(&receipt, "stop");
         assert!(stop.evidence.contains("killed="), "{stop:?}");
         assert!(Duration::try_from(stop.took.unwrap()).unwrap() >= Duration::from_millis(200), "the grace was given");
@@ -52,16 +52,16 @@ async fn job_that_ignores_sigterm_is_killed_after_the_grace_period() {
 
 #[tokio::test]
 async fn job_that_exits_on_sigterm_is_not_killed() {
-    for bench in Bench::with_and_without_groups() {
+    for bench in TestHost::with_and_without_cgroups() {
         let farewell_file = bench.outside.join("said");
         let script = format!(
             "trap 'echo bye > {}; exit 0' TERM; echo $$ > pid; while :; do sleep 0.01; done",
             farewell_file.display()
         );
         let lease = bench.start(7, &script).await;
-        pid_in(&lease.work().join("pid")).await;
+        wait_for_pid_file(&lease.work().join("pid")).await;
         let mut plan = plan(&BASIC_STEPS);
-        plan.stop_grace = Some(to_wire(Duration::from_secs(9)));
+        plan.stop_grace = Some(duration_to_proto(Duration::from_secs(9)));
         let receipt = clean(&bench, 8, &plan).await;
         assert_clean(&bench, &receipt);
         assert_eq!(std::fs::read_to_string(&farewell_file).unwrap(), "bye\n");
@@ -71,33 +71,33 @@ async fn job_that_exits_on_sigterm_is_not_killed() {
 
 #[tokio::test]
 async fn suspended_process_receives_sigterm() {
-    for bench in Bench::with_and_without_groups() {
+    for bench in TestHost::with_and_without_cgroups() {
         let lease = bench.start(7, "sleep 1000 & echo $! > pid; kill -STOP $!; wait").await;
-        let job = pid_in(&lease.work().join("pid")).await;
-        until("stopped", || matches!(process::read(job), Ok(Some(process)) if process.state == b'T')).await;
+        let job = wait_for_pid_file(&lease.work().join("pid")).await;
+        wait_until("stopped", || matches!(process::read(job), Ok(Some(process)) if process.state == b'T')).await;
         let receipt = clean(&bench, 8, &plan(&BASIC_STEPS)).await;
         assert_clean(&bench, &receipt);
-        assert!(!lives(job));
+        assert!(!is_alive(job));
     }
 }
 
 #[tokio::test]
 async fn kills_a_frozen_cgroup() {
-    let bench = Bench::plain(&[]);
+    let bench = TestHost::uncontained(&[]);
     let lease = bench.start(7, "echo $$ > pid; sleep 1000").await;
-    let job = pid_in(&lease.work().join("pid")).await;
+    let job = wait_for_pid_file(&lease.work().join("pid")).await;
     let Some(group) = lease.group() else { return skip("no usable cgroup v2") };
     std::fs::write(group.child("job").path().join("cgroup.freeze"), "1").unwrap();
     let receipt = clean(&bench, 8, &plan(&BASIC_STEPS)).await;
     assert_clean(&bench, &receipt);
-    assert!(!lives(job));
+    assert!(!is_alive(job));
 }
 
 #[tokio::test]
 async fn process_that_escaped_its_cgroup_and_tree_is_killed_as_a_stray() {
-    let bench = Bench::plain(&[]);
+    let bench = TestHost::uncontained(&[]);
     let lease = bench.start(7, "setsid sh -c 'sleep 1000 & echo $! > daemon' & wait; sleep 1000").await;
-    let daemon = sleeper_in(&lease.work().join("daemon")).await;
+    let daemon = wait_for_sleeping_pid(&lease.work().join("daemon")).await;
     let Some(base) = &bench.roots.host().capabilities().cgroup else { return skip("no usable cgroup v2") };
     if std::fs::write(base.join("cgroup.procs"), daemon.to_string()).is_err() {
         return skip("processes cannot be moved out of a group");
@@ -105,11 +105,11 @@ async fn process_that_escaped_its_cgroup_and_tree_is_killed_as_a_stray() {
     // Once the supervisor is dead, only the daemon's environment mark ties it to the lease.
     let supervisor = supervisor::supervisor_record(&lease).unwrap().unwrap().supervisor;
     process::signal(supervisor, rustix::process::Signal::KILL, true).unwrap();
-    until("the supervisor's end", || !process::is_alive(supervisor)).await;
+    wait_until("the supervisor's end", || !process::is_alive(supervisor)).await;
     wait_until_reparented(supervisor, daemon).await;
     let receipt = clean(&bench, 8, &plan(&BASIC_STEPS)).await;
     assert_clean(&bench, &receipt);
-    assert!(!lives(daemon));
+    assert!(!is_alive(daemon));
     let strays = step(&receipt, "strays");
     assert!(strays.removed == 1 && strays.evidence.contains("stray-by-mark=1"), "{strays:?}");
 }
@@ -118,29 +118,29 @@ async fn process_that_escaped_its_cgroup_and_tree_is_killed_as_a_stray() {
 /// thread has exited.
 async fn wait_until_reparented(supervisor: process::Id, orphan: process::Pid) {
     let is_left = || matches!(process::read(orphan), Ok(Some(process)) if process.parent != supervisor.pid);
-    until("the last of the supervisor", is_left).await;
+    wait_until("the last of the supervisor", is_left).await;
 }
 
 /// Kills a job and its supervisor, so that the job's daemon becomes an orphan.
 async fn orphan(lease: &LeasePaths, daemon: process::Pid) {
     // The job may start before its supervisor has recorded it.
-    until("the job to be on record", || supervisor::supervisor_record(lease).unwrap().unwrap().main.is_some()).await;
+    wait_until("the job to be on record", || supervisor::supervisor_record(lease).unwrap().unwrap().main.is_some()).await;
     let record = supervisor::supervisor_record(lease).unwrap().unwrap();
     process::signal(record.supervisor, rustix::process::Signal::KILL, true).unwrap();
     process::signal(record.main.unwrap(), rustix::process::Signal::KILL, true).unwrap();
-    until("the family's end", || !process::is_alive(record.supervisor) && !process::is_alive(record.main.unwrap()))
+    wait_until("the family's end", || !process::is_alive(record.supervisor) && !process::is_alive(record.main.unwrap()))
         .await;
     wait_until_reparented(record.supervisor, daemon).await;
 }
 
 #[tokio::test]
 async fn unmarked_stray_is_found_by_its_working_directory() {
-    let bench = Bench::plain(&["cgroup"]);
+    let bench = TestHost::uncontained(&["cgroup"]);
     let lease = bench.start(7, "env -i setsid sh -c 'exec sleep 1000 > log' & echo $! > daemon; sleep 1000").await;
-    let daemon = sleeper_in(&lease.work().join("daemon")).await;
+    let daemon = wait_for_sleeping_pid(&lease.work().join("daemon")).await;
     orphan(&lease, daemon).await;
     let receipt = clean(&bench, 8, &plan(&BASIC_STEPS)).await;
-    assert!(!lives(daemon));
+    assert!(!is_alive(daemon));
     let strays = step(&receipt, "strays");
     assert!(strays.evidence.contains("stray-by-cwd=1"), "{receipt:#?}");
     assert_eq!((strays.outcome(), strays.left), (Outcome::Failed, 1), "there may be others: {strays:#?}");
@@ -149,7 +149,7 @@ async fn unmarked_stray_is_found_by_its_working_directory() {
 /// Scans skip processes whose environment they have already read. This must not hide the processes of a later job.
 #[tokio::test]
 async fn marked_stray_is_found_after_earlier_clean_runs() {
-    let bench = Bench::plain(&["cgroup"]);
+    let bench = TestHost::uncontained(&["cgroup"]);
     for run in [2, 4] {
         assert_clean(&bench, &clean(&bench, run, &plan(&BASIC_STEPS)).await);
     }
@@ -157,10 +157,10 @@ async fn marked_stray_is_found_after_earlier_clean_runs() {
     let script =
         format!("cd /; setsid sleep 1000 < /dev/null > /dev/null 2>&1 & echo $! > {}; exec sleep 1000", pid.display());
     let lease = bench.start(7, &script).await;
-    let daemon = sleeper_in(&pid).await;
+    let daemon = wait_for_sleeping_pid(&pid).await;
     orphan(&lease, daemon).await;
     let receipt = clean(&bench, 8, &plan(&BASIC_STEPS)).await;
-    assert!(!lives(daemon));
+    assert!(!is_alive(daemon));
     assert!(step(&receipt, "strays").evidence.contains("stray-by-mark=1"), "{receipt:#?}");
 }
 
@@ -168,17 +168,17 @@ async fn marked_stray_is_found_after_earlier_clean_runs() {
 /// restarted agent.
 #[tokio::test]
 async fn cleaning_fails_if_a_killed_supervisor_may_have_left_orphans() {
-    let bench = Bench::plain(&["cgroup"]);
+    let bench = TestHost::uncontained(&["cgroup"]);
     let pid = bench.outside.join("pid");
     let script = format!("(cd /; env -i setsid sleep 1000 < /dev/null > /dev/null 2>&1 & echo $! > {})", pid.display());
     let lease = bench.start(7, &script).await;
-    let orphan = sleeper_in(&pid).await;
+    let orphan = wait_for_sleeping_pid(&pid).await;
     let record = supervisor::supervisor_record(&lease).unwrap().unwrap();
     // Wait for its shell to exit. Until then it is in the job's process tree and would be killed normally.
     let is_orphan = || matches!(process::read(orphan), Ok(Some(process)) if process.parent == record.supervisor.pid);
-    until("the end of its shell", is_orphan).await;
+    wait_until("the end of its shell", is_orphan).await;
     process::signal(record.supervisor, rustix::process::Signal::KILL, true).unwrap();
-    until("the supervisor's end", || !process::is_alive(record.supervisor)).await;
+    wait_until("the supervisor's end", || !process::is_alive(record.supervisor)).await;
     wait_until_reparented(record.supervisor, orphan).await;
     for run in [8, 9] {
         let receipt = clean(&bench, run, &plan(&BASIC_STEPS)).await;
@@ -186,7 +186,7 @@ async fn cleaning_fails_if_a_killed_supervisor_may_have_left_orphans() {
         assert_eq!((strays.outcome(), strays.left), (Outcome::Failed, 1), "{receipt:#?}");
         let named = format!("killed-supervisor-left-unknown-processes=1 [{} of lease 7]", record.supervisor.pid);
         assert!(strays.evidence.contains(&named), "{strays:#?}");
-        assert!(lives(orphan), "else this shows nothing");
+        assert!(is_alive(orphan), "else this shows nothing");
     }
     process::kill_pid(orphan);
     // Remove the lease directory, as an operator would after inspecting the worker.
@@ -198,10 +198,10 @@ async fn cleaning_fails_if_a_killed_supervisor_may_have_left_orphans() {
 /// processes.
 #[tokio::test]
 async fn supervisor_without_orphans_does_not_fail_cleaning() {
-    let bench = Bench::plain(&["cgroup"]);
+    let bench = TestHost::uncontained(&["cgroup"]);
     let lease = bench.start(7, "true").await;
     let record = supervisor::supervisor_record(&lease).unwrap().unwrap();
-    until("the supervisor's end", || !process::is_alive(record.supervisor)).await;
+    wait_until("the supervisor's end", || !process::is_alive(record.supervisor)).await;
     assert_clean(&bench, &clean(&bench, 8, &plan(&BASIC_STEPS)).await);
     let lease = bench.start(9, "sleep 1000").await;
     let record = supervisor::supervisor_record(&lease).unwrap().unwrap();
@@ -213,20 +213,20 @@ async fn supervisor_without_orphans_does_not_fail_cleaning() {
 /// supervisor that was suspended before it recorded its job.
 #[tokio::test]
 async fn kills_a_process_that_keeps_the_lease_directory_locked() {
-    let bench = Bench::plain(&["cgroup"]);
+    let bench = TestHost::uncontained(&["cgroup"]);
     let lease = bench.start(7, "exec flock .. sh -c 'echo $$ > pid; exec sleep 1000'").await;
-    let job = sleeper_in(&lease.work().join("pid")).await;
+    let job = wait_for_sleeping_pid(&lease.work().join("pid")).await;
     let receipt = clean(&bench, 8, &plan(&BASIC_STEPS)).await;
     assert_clean(&bench, &receipt);
-    assert!(!lives(job));
+    assert!(!is_alive(job));
     assert!(step(&receipt, "stop").evidence.contains("kept-locked=1 [lease 7]"), "{receipt:#?}");
 
     let lease = bench.start(9, "true").await;
-    ended(&lease).await;
+    wait_for_exit(&lease).await;
     let mut unrecorded = std::process::Command::new("flock");
     unrecorded.arg(lease.folder()).args(["sleep", "1000"]).env(MARK, lease.mark()).current_dir("/");
     let mut unrecorded = unrecorded.spawn().unwrap();
-    until("the lock", || !supervisor::forbid(&lease).unwrap()).await;
+    wait_until("the lock", || !supervisor::close_lease(&lease).unwrap()).await;
     assert_clean(&bench, &clean(&bench, 10, &plan(&BASIC_STEPS)).await);
     assert!(!unrecorded.wait().unwrap().success());
 }
@@ -234,12 +234,12 @@ async fn kills_a_process_that_keeps_the_lease_directory_locked() {
 #[tokio::test]
 async fn process_older_than_the_lease_is_not_killed() {
     use std::io::Write;
-    let bench = Bench::without(&[]);
+    let bench = TestHost::without(&[]);
     let mut shell = std::process::Command::new("sh").stdin(std::process::Stdio::piped()).spawn().unwrap();
     let pid = i32::try_from(shell.id()).unwrap();
     // The lease must start at least one clock tick after the bystander.
     let before = process::read(pid).unwrap().unwrap().id.start;
-    until("a later tick", || {
+    wait_until("a later tick", || {
         let mut probe = std::process::Command::new("sleep").arg("1000").spawn().unwrap();
         let start = process::read(i32::try_from(probe.id()).unwrap()).unwrap().unwrap().id.start;
         probe.kill().unwrap();
@@ -252,10 +252,10 @@ async fn process_older_than_the_lease_is_not_killed() {
         let lease = bench.start(epoch, "true").await;
         writeln!(shell.stdin.as_mut().unwrap(), "cd {}", lease.work().display()).unwrap();
         let there = || std::fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|cwd| cwd == lease.work());
-        until("the visit", there).await;
+        wait_until("the visit", there).await;
         let receipt = clean(&bench, epoch + 1, &plan(&BASIC_STEPS)).await;
         assert_clean(&bench, &receipt);
-        assert!(lives(pid));
+        assert!(is_alive(pid));
         assert!(step(&receipt, "strays").evidence.contains("bystander=1"), "{receipt:#?}");
     }
     shell.kill().unwrap();
@@ -264,10 +264,10 @@ async fn process_older_than_the_lease_is_not_killed() {
 
 #[tokio::test]
 async fn kills_a_job_that_forks_rapidly() {
-    for bench in Bench::with_and_without_groups() {
+    for bench in TestHost::with_and_without_cgroups() {
         let script = "trap '' TERM; f() { while :; do (sleep 0.02) & sleep 0.002; done; }; f & f & echo $$ > pid; wait";
         let lease = bench.start(7, script).await;
-        pid_in(&lease.work().join("pid")).await;
+        wait_for_pid_file(&lease.work().join("pid")).await;
         let receipt = clean(&bench, 8, &plan(&BASIC_STEPS)).await;
         assert_clean(&bench, &receipt);
     }
@@ -275,7 +275,7 @@ async fn kills_a_job_that_forks_rapidly() {
 
 #[tokio::test]
 async fn a_newer_lease_is_not_touched() {
-    let bench = Bench::without(&[]);
+    let bench = TestHost::without(&[]);
     let old = bench.start(7, "sleep 1000").await;
     let new = bench.start(9, "sleep 1000").await;
     let target = Target { roots: bench.roots.clone(), run: 8, job: String::new() };
@@ -293,22 +293,22 @@ const FORK_CHAIN_SCRIPT: &str = r#"f() { [ -e "$OUT/end" ] || { echo >> "$OUT/ho
 
 #[tokio::test]
 async fn fork_chain_is_killed_or_reported() {
-    let bench = Bench::plain(&["cgroup"]);
+    let bench = TestHost::uncontained(&["cgroup"]);
     let hops = bench.outside.join("hops");
     let lease = bench.start(7, &FORK_CHAIN_SCRIPT.replace("$OUT", &bench.outside.display().to_string())).await;
     let record = supervisor::supervisor_record(&lease).unwrap().unwrap();
     let count = || std::fs::metadata(&hops).map_or(0, |file| file.len());
-    until("the chain", || count() > 100).await;
+    wait_until("the chain", || count() > 100).await;
     // Once the supervisor is dead, the chain is reparented to init, and only its environment mark ties it to the lease.
     process::signal(record.supervisor, rustix::process::Signal::KILL, true).unwrap();
-    until("the supervisor's end", || !process::is_alive(record.supervisor)).await;
+    wait_until("the supervisor's end", || !process::is_alive(record.supervisor)).await;
     let mut plan = plan(&BASIC_STEPS);
-    plan.steps.iter_mut().for_each(|step| step.timeout = Some(to_wire(Duration::from_secs(5))));
+    plan.steps.iter_mut().for_each(|step| step.timeout = Some(duration_to_proto(Duration::from_secs(5))));
     let receipt = clean(&bench, 8, &plan).await;
     let ended = receipt.steps.iter().all(|step| step.outcome() == Outcome::Done);
     let before = count();
     let later = std::time::Instant::now() + Duration::from_millis(200);
-    until("some time", || std::time::Instant::now() > later).await;
+    wait_until("some time", || std::time::Instant::now() > later).await;
     let grew = count() > before;
     std::fs::write(bench.outside.join("end"), "").unwrap();
     assert!(!(ended && grew), "said to be clean while the chain went on: {receipt:#?}");

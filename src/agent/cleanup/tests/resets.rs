@@ -7,7 +7,7 @@ use std::net::{TcpListener, TcpStream};
 use remuda_wire::v1::Webhook;
 
 use super::*;
-use crate::host::trial::pid_in;
+use crate::host::trial::wait_for_pid_file;
 
 const HOOK_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -20,10 +20,10 @@ fn plan_with_reset(reset: Step) -> CleaningPlan {
 
 #[tokio::test]
 async fn hook_runs_at_its_position_in_the_plan() {
-    let bench = Bench::plain(&[]);
+    let bench = TestHost::uncontained(&[]);
     let pid = bench.outside.join("pid");
     let lease = bench.start(7, &format!("echo $$ > {}; touch file; exec sleep 1000", pid.display())).await;
-    pid_in(&pid).await;
+    wait_for_pid_file(&pid).await;
     let (lives, file) = (format!("kill -0 $(cat {})", pid.display()), lease.work().join("file"));
     let mut plan = plan(&BASIC_STEPS);
     plan.steps.insert(0, hook("pre-clean", &format!("{lives} && test -e {}", file.display()), HOOK_TIMEOUT));
@@ -35,10 +35,10 @@ async fn hook_runs_at_its_position_in_the_plan() {
 
 #[tokio::test]
 async fn reset_command_replaces_file_deletion() {
-    for bench in Bench::with_and_without_groups() {
+    for bench in TestHost::with_and_without_cgroups() {
         let vm = bench.outside.join("vm");
         bench.start(7, &format!("echo x > file; mkdir {}", vm.display())).await;
-        crate::host::trial::until("the dirt", || vm.exists()).await;
+        crate::host::trial::wait_until("the dirt", || vm.exists()).await;
         let script = format!("rmdir {} && echo reverted after $REMUDA_LEASE", vm.display());
         let reset = hook("", &script, HOOK_TIMEOUT);
         let receipt = clean(&bench, 8, &plan_with_reset(reset.clone())).await;
@@ -55,7 +55,7 @@ async fn reset_command_replaces_file_deletion() {
 
 #[tokio::test]
 async fn files_that_survive_a_reset_are_residue() {
-    let bench = Bench::plain(&["cgroup"]);
+    let bench = TestHost::uncontained(&["cgroup"]);
     let further = bench.outside.join("further");
     fs::create_dir(&further).unwrap();
     let mut plan = plan_with_reset(hook("", "true", HOOK_TIMEOUT));
@@ -103,11 +103,11 @@ fn server(responses: &'static [&'static str]) -> (String, WebhookServer) {
 
 #[tokio::test]
 async fn webhook_is_retried_with_the_same_request_until_it_succeeds() {
-    let bench = Bench::plain(&["cgroup"]);
+    let bench = TestHost::uncontained(&["cgroup"]);
     bench.start(7, "echo x > file").await;
     let (url, serving) = server(&["", "HTTP/1.1 503 Busy\r\n\r\n", "HTTP/1.1 204 No Content\r\n\r\n"]);
     let webhook = Some(Webhook { url });
-    let reset = Step { webhook, timeout: Some(to_wire(Duration::from_millis(500))), retries: 2, ..Step::default() };
+    let reset = Step { webhook, timeout: Some(duration_to_proto(Duration::from_millis(500))), retries: 2, ..Step::default() };
     let receipt = clean(&bench, 8, &plan_with_reset(reset)).await;
     let (requests, _) = serving.join().unwrap();
     assert_clean(&bench, &receipt);
@@ -136,10 +136,10 @@ async fn failed_webhook_leaves_the_worker_dirty() {
         (hangs, Outcome::TimedOut, ""),
     ];
     for (index, (url, outcome, expected_evidence)) in cases.into_iter().enumerate() {
-        let bench = Bench::plain(&["cgroup"]);
+        let bench = TestHost::uncontained(&["cgroup"]);
         bench.start(7, "echo x > file").await;
         let reset =
-            Step { webhook: Some(Webhook { url }), timeout: Some(to_wire(HOOK_TIMEOUT / 10)), ..Step::default() };
+            Step { webhook: Some(Webhook { url }), timeout: Some(duration_to_proto(HOOK_TIMEOUT / 10)), ..Step::default() };
         let receipt = clean(&bench, 8, &plan_with_reset(reset)).await;
         let reset = step(&receipt, "reset");
         assert!(reset.outcome() == outcome && !reset.observed && reset.left == 1, "case {index}: {reset:#?}");
@@ -153,10 +153,10 @@ async fn failed_webhook_leaves_the_worker_dirty() {
 
 #[tokio::test]
 async fn cancelling_a_webhook_that_hangs_is_quick() {
-    let bench = Bench::plain(&["cgroup"]);
+    let bench = TestHost::uncontained(&["cgroup"]);
     let (url, serving) = server(&[""]);
     let webhook = Some(Webhook { url });
-    let plan = plan_with_reset(Step { webhook, timeout: Some(to_wire(Duration::from_secs(600))), ..Step::default() });
+    let plan = plan_with_reset(Step { webhook, timeout: Some(duration_to_proto(Duration::from_secs(600))), ..Step::default() });
     let plan = CleaningPlan { steps: plan.steps[3..].to_vec(), ..plan };
     let (target, cancel) =
         (Target { roots: bench.roots.clone(), run: 8, job: String::new() }, CancellationToken::new());
@@ -164,8 +164,8 @@ async fn cancelling_a_webhook_that_hangs_is_quick() {
         let cancel = cancel.clone();
         async move { run(&plan, &target, cancel).await }
     });
-    crate::host::trial::until("the request", || serving.is_finished()).await;
+    crate::host::trial::wait_until("the request", || serving.is_finished()).await;
     cancel.cancel();
-    let ended = tokio::time::timeout(crate::host::trial::NEVER, running).await.expect("it ends").unwrap();
+    let ended = tokio::time::timeout(crate::host::trial::TEST_TIMEOUT, running).await.expect("it ends").unwrap();
     assert_eq!(ended.unwrap_err(), CleaningError::Cancelled);
 }

@@ -34,9 +34,9 @@ fn create_tree(place: &Path, name: &str, directories: usize, files: usize) -> Pa
 
 fn time_walker(top: &Path) -> u128 {
     let begun = Instant::now();
-    let control = Control::new(Duration::from_secs(600), &CancellationToken::new());
-    let mut walker = walk::Walker::new(&control, true);
-    walker.empty(rustix::fs::open(top, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap()).unwrap();
+    let control = StepControl::new(Duration::from_secs(600), &CancellationToken::new());
+    let mut walker = walk::TreeDeleter::new(&control, true);
+    walker.empty_directory(rustix::fs::open(top, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap()).unwrap();
     fs::remove_dir(top).unwrap();
     begun.elapsed().as_micros()
 }

@@ -13,8 +13,8 @@ use crate::supervisor;
 type Tamper = fn(&Path, &Path);
 
 /// Returns a fixture, an extra directory with a non-default mode, and a plan that empties it.
-fn bench() -> (Bench, PathBuf, CleaningPlan) {
-    let bench = Bench::without(&["cgroup"]);
+fn bench() -> (TestHost, PathBuf, CleaningPlan) {
+    let bench = TestHost::without(&["cgroup"]);
     let cache = bench.outside.join("cache");
     fs::create_dir(&cache).unwrap();
     fs::set_permissions(&cache, fs::Permissions::from_mode(0o1770)).unwrap();
@@ -23,12 +23,12 @@ fn bench() -> (Bench, PathBuf, CleaningPlan) {
     (bench, cache, plan)
 }
 
-async fn job(bench: &Bench, epoch: u64, plan: &CleaningPlan) {
+async fn job(bench: &TestHost, epoch: u64, plan: &CleaningPlan) {
     let lease = bench.roots.lease(epoch);
     let command = vec!["true".to_owned()];
     let spec = supervisor::JobSpec { command, folders: plan.folders.clone(), ..supervisor::JobSpec::default() };
     crate::worker::start_job(&lease, &spec).await.unwrap();
-    crate::host::trial::ended(&lease).await;
+    crate::host::trial::wait_for_exit(&lease).await;
 }
 
 fn mode(path: &Path) -> u32 {

@@ -3,7 +3,7 @@
 use remuda_wire::v1::Step;
 
 use super::*;
-use crate::host::trial::Bench;
+use crate::host::trial::TestHost;
 
 fn plan(kinds: &[Kind]) -> CleaningPlan {
     let step = |kind: &Kind| Step { kind: (*kind).into(), ..Step::default() };
@@ -12,7 +12,7 @@ fn plan(kinds: &[Kind]) -> CleaningPlan {
 
 #[test]
 fn residue_counts_only_if_a_plan_step_covers_it() {
-    let before = pristine();
+    let before = pristine_baseline();
     let mut now = before.clone();
     now.processes.insert("sleep(7) by mark".to_owned());
     now.mounted.insert("/w/m".to_owned(), 1);
@@ -31,7 +31,7 @@ fn residue_counts_only_if_a_plan_step_covers_it() {
 
 #[test]
 fn records_earlier_oom_kills_even_with_a_dedicated_user() {
-    let bench = Bench::in_open_folder(&["cgroup"]);
-    before_a_job(&bench.roots, &[]).unwrap();
+    let bench = TestHost::in_traversable_directory(&["cgroup"]);
+    update_before_job(&bench.roots, &[]).unwrap();
     assert!(bench.roots.host().state().join("oom/ci.w-1.json").is_file(), "for user {:?}", bench.roots.uid());
 }

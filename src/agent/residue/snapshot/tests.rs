@@ -16,34 +16,34 @@ fn lines(found: &[Difference]) -> Vec<&str> {
 
 #[test]
 fn existing_items_are_residue_only_for_a_dedicated_user() {
-    let (before, now) = (snapshot_with(SOCKETS, &["a", "b"]), snapshot_with(SOCKETS, &["a", "a", "c"]));
+    let (before, now) = (snapshot_with(SOCKETS_SUBJECT, &["a", "b"]), snapshot_with(SOCKETS_SUBJECT, &["a", "a", "c"]));
     let wanted = SnapshotScope::default();
-    assert_eq!(lines(&now.beyond(Some(&before), false, &wanted)), ["a", "c"], "the second of one counts, too");
-    assert_eq!(lines(&now.beyond(Some(&before), true, &wanted)), ["a", "c"]);
-    assert_eq!(lines(&before.beyond(Some(&before), true, &wanted)), ["a", "b"]);
+    assert_eq!(lines(&now.differences_from(Some(&before), false, &wanted)), ["a", "c"], "the second of one counts, too");
+    assert_eq!(lines(&now.differences_from(Some(&before), true, &wanted)), ["a", "c"]);
+    assert_eq!(lines(&before.differences_from(Some(&before), true, &wanted)), ["a", "b"]);
     // A subject that was not in the earlier snapshot is not reported.
-    assert!(now.beyond(None, false, &wanted).is_empty());
-    assert!(now.beyond(Some(&snapshot_with(TIMERS, &[])), false, &wanted).is_empty());
+    assert!(now.differences_from(None, false, &wanted).is_empty());
+    assert!(now.differences_from(Some(&snapshot_with(TIMERS_SUBJECT, &[])), false, &wanted).is_empty());
     assert_eq!(
-        lines(&snapshot_with(TIMERS, &[]).beyond(Some(&snapshot_with(TIMERS, &["x"])), false, &wanted)),
+        lines(&snapshot_with(TIMERS_SUBJECT, &[]).differences_from(Some(&snapshot_with(TIMERS_SUBJECT, &["x"])), false, &wanted)),
         ["x is gone"]
     );
 }
 
 #[test]
 fn accepting_skips_differences_that_were_already_fixed() {
-    let mut before = snapshot_with(TIMERS, &["theirs", "removed"]);
-    let reported = differences(&before, &snapshot_with(TIMERS, &["theirs", "left", "undone"]));
+    let mut before = snapshot_with(TIMERS_SUBJECT, &["theirs", "removed"]);
+    let reported = differences(&before, &snapshot_with(TIMERS_SUBJECT, &["theirs", "left", "undone"]));
     assert_eq!(lines(&reported), ["left", "undone", "removed is gone"]);
-    let now = snapshot_with(TIMERS, &["theirs", "left", "removed"]);
+    let now = snapshot_with(TIMERS_SUBJECT, &["theirs", "left", "removed"]);
     before.accept(reported, &now);
     assert!(differences(&before, &now).is_empty(), "{before:?}");
-    before.accept(vec![Difference::new(TIMERS, "theirs is gone")], &snapshot_with(TIMERS, &[]));
-    assert!(!before.has(&Difference::new(TIMERS, "theirs")));
+    before.accept(vec![Difference::new(TIMERS_SUBJECT, "theirs is gone")], &snapshot_with(TIMERS_SUBJECT, &[]));
+    assert!(!before.has(&Difference::new(TIMERS_SUBJECT, "theirs")));
 }
 
 fn differences(before: &HostSnapshot, now: &HostSnapshot) -> Vec<Difference> {
-    now.beyond(Some(before), false, &SnapshotScope::default())
+    now.differences_from(Some(before), false, &SnapshotScope::default())
 }
 
 #[test]
@@ -52,56 +52,56 @@ fn allowed_items_match_by_prefix() {
         let allowed = allowed.iter().map(|prefixes| (*prefixes).to_owned()).collect();
         let rules = BaselineRules { guarded: vec!["/g".to_owned()], allowed, ..Default::default() };
         let step = Step { kind: Kind::Baseline.into(), baseline: Some(rules), ..Step::default() };
-        SnapshotScope::by(&CleaningPlan { steps: vec![step], ..CleaningPlan::default() })
+        SnapshotScope::from_plan(&CleaningPlan { steps: vec![step], ..CleaningPlan::default() })
     };
     let (before, mut now) =
-        (snapshot_with(SOCKETS, &[]), snapshot_with(SOCKETS, &["tcp 1.2.3.4:80 of 0", "tcp 1.2.3.4:81 of 0"]));
-    let left = |now: &HostSnapshot, prefixes: &[&str]| now.beyond(Some(&before), false, &allowed(prefixes)).len();
+        (snapshot_with(SOCKETS_SUBJECT, &[]), snapshot_with(SOCKETS_SUBJECT, &["tcp 1.2.3.4:80 of 0", "tcp 1.2.3.4:81 of 0"]));
+    let left = |now: &HostSnapshot, prefixes: &[&str]| now.differences_from(Some(&before), false, &allowed(prefixes)).len();
     assert_eq!([left(&now, &[]), left(&now, &["sockets tcp 1.2.3.4:80"]), left(&now, &["sockets"])], [2, 1, 0]);
     let mut guarded = before.clone();
     guarded.guarded.insert("/g".to_owned(), "one".to_owned());
     now.guarded.insert("/g".to_owned(), "two".to_owned());
     assert_eq!(left(&now, &["sockets"]), 0, "what it was is unknown");
-    let found = now.beyond(Some(&guarded), false, &allowed(&["sockets"]));
+    let found = now.differences_from(Some(&guarded), false, &allowed(&["sockets"]));
     assert_eq!(lines(&found), ["/g is two; was one"]);
 }
 
 #[test]
 fn accepted_differences_are_no_longer_reported() {
-    let (mut before, now) = (snapshot_with(TIMERS, &["x 1", "y"]), snapshot_with(TIMERS, &["x 2", "y"]));
+    let (mut before, now) = (snapshot_with(TIMERS_SUBJECT, &["x 1", "y"]), snapshot_with(TIMERS_SUBJECT, &["x 2", "y"]));
     let wanted = SnapshotScope::default();
-    let found = now.beyond(Some(&before), false, &wanted);
+    let found = now.differences_from(Some(&before), false, &wanted);
     assert_eq!(lines(&found), ["x 2", "x 1 is gone"]);
     before.accept(found, &now);
-    assert!(now.beyond(Some(&before), false, &wanted).is_empty());
+    assert!(now.differences_from(Some(&before), false, &wanted).is_empty());
 }
 
 #[test]
 fn scope_is_narrowed_to_the_step_kind() {
     let steps = [Kind::Ipc, Kind::Baseline].map(|kind| Step { kind: kind.into(), ..Step::default() });
-    let wanted = SnapshotScope::by(&CleaningPlan { steps: steps.to_vec(), ..CleaningPlan::default() });
+    let wanted = SnapshotScope::from_plan(&CleaningPlan { steps: steps.to_vec(), ..CleaningPlan::default() });
     assert!(wanted.objects && wanted.sockets && wanted.everything);
-    let ipc = wanted.of_kind(Kind::Ipc);
+    let ipc = wanted.for_step_kind(Kind::Ipc);
     assert!(ipc.objects && !ipc.sockets && !ipc.everything);
-    assert!(SnapshotScope::by(&CleaningPlan::default()).is_empty());
+    assert!(SnapshotScope::from_plan(&CleaningPlan::default()).is_empty());
 }
 
 #[test]
 fn expired_timers_are_not_reported_as_gone() {
-    let dates = snapshot_with(TIMERS, &["/var/spool/anacron/cron.daily 1", "/etc/crontab 1"]);
-    let left = snapshot_with(TIMERS, &["/etc/crontab 1"]);
+    let dates = snapshot_with(TIMERS_SUBJECT, &["/var/spool/anacron/cron.daily 1", "/etc/crontab 1"]);
+    let left = snapshot_with(TIMERS_SUBJECT, &["/etc/crontab 1"]);
     assert!(differences(&dates, &left).is_empty());
-    let fired = snapshot_with(SCHEDULES, &["/run/systemd/transient/run-u7.timer 1", "/etc/cron.daily/x 1"]);
-    assert_eq!(lines(&differences(&fired, &snapshot_with(SCHEDULES, &[]))), ["/etc/cron.daily/x 1 is gone"]);
-    let enabled = snapshot_with(UNIT_FILES, &["/etc/systemd/system/multi-user.target.wants/ssh.service leads to x"]);
-    assert_eq!(differences(&enabled, &snapshot_with(UNIT_FILES, &[])).len(), 1, "the host would start without it");
+    let fired = snapshot_with(SCHEDULES_SUBJECT, &["/run/systemd/transient/run-u7.timer 1", "/etc/cron.daily/x 1"]);
+    assert_eq!(lines(&differences(&fired, &snapshot_with(SCHEDULES_SUBJECT, &[]))), ["/etc/cron.daily/x 1 is gone"]);
+    let enabled = snapshot_with(UNIT_FILES_SUBJECT, &["/etc/systemd/system/multi-user.target.wants/ssh.service leads to x"]);
+    assert_eq!(differences(&enabled, &snapshot_with(UNIT_FILES_SUBJECT, &[])).len(), 1, "the host would start without it");
 }
 
 #[test]
 fn reports_new_containers_regardless_of_the_job_user() {
-    let (before, now) = (snapshot_with(UNITS, &["docker/1"]), snapshot_with(UNITS, &["docker/1", "docker/2"]));
+    let (before, now) = (snapshot_with(UNITS_SUBJECT, &["docker/1"]), snapshot_with(UNITS_SUBJECT, &["docker/1", "docker/2"]));
     for own_user in [false, true] {
-        assert_eq!(lines(&now.beyond(Some(&before), own_user, &SnapshotScope::default())), ["docker/2"]);
-        assert!(now.beyond(None, own_user, &SnapshotScope::default()).is_empty(), "there is no earlier snapshot");
+        assert_eq!(lines(&now.differences_from(Some(&before), own_user, &SnapshotScope::default())), ["docker/2"]);
+        assert!(now.differences_from(None, own_user, &SnapshotScope::default()).is_empty(), "there is no earlier snapshot");
     }
 }

@@ -50,8 +50,8 @@ impl FakeHost {
     }
 
     fn walk(&self, into: Option<&Path>) -> WalkResult {
-        let control = Control::new(Duration::from_secs(60), &CancellationToken::new());
-        System::host(&self.host(""), &[]).walk(into, &control).unwrap()
+        let control = StepControl::new(Duration::from_secs(60), &CancellationToken::new());
+        SourceTree::host(&self.host(""), &[]).walk(into, &control).unwrap()
     }
 
     /// Returns the sorted paths of the snapshot's files that contain this text.
@@ -132,8 +132,8 @@ fn a_snapshot_of_a_directory_is_a_copy_that_keeps_hard_links_and_holes() {
     fs::hard_link(fake.host("usr/bin/tool"), fake.host("opt/app/alias")).unwrap();
     let sparse = File::create(fake.host("var/log/lastlog")).unwrap();
     sparse.write_all_at(b"end", 64 << 20).unwrap();
-    let control = Control::new(Duration::from_secs(60), &CancellationToken::new());
-    System::folder(&fake.host("")).walk(Some(&fake.snapshot()), &control).unwrap();
+    let control = StepControl::new(Duration::from_secs(60), &CancellationToken::new());
+    SourceTree::from_directory(&fake.host("")).walk(Some(&fake.snapshot()), &control).unwrap();
 
     fake.write("usr/bin/tool", "overwritten", 0o755);
     let copied = |path: &str| fs::metadata(fake.snapshot().join(path)).unwrap();

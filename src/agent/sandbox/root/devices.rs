@@ -11,7 +11,7 @@ use rustix::fs::{CWD, FileType, Mode};
 use serde::{Deserialize, Serialize};
 
 /// The standard symlinks in /dev.
-const LINKS: [(&str, &str); 5] = [
+const DEV_SYMLINKS: [(&str, &str); 5] = [
     ("fd", "/proc/self/fd"),
     ("stdin", "/proc/self/fd/0"),
     ("stdout", "/proc/self/fd/1"),
@@ -36,7 +36,7 @@ pub(crate) struct Device {
 
 impl Device {
     /// Returns a sorted list of the devices in a host's /dev that everyone, or one of these groups, can open.
-    pub(crate) fn open_to(dev: &Path, groups: &[u32]) -> Vec<Self> {
+    pub(crate) fn list_accessible(dev: &Path, groups: &[u32]) -> Vec<Self> {
         let (mut found, mut pending) = (Vec::new(), vec![(PathBuf::new(), MAX_DEPTH)]);
         while let Some((directory, depth)) = pending.pop() {
             for entry in fs::read_dir(dev.join(&directory)).into_iter().flatten().flatten() {
@@ -63,7 +63,7 @@ impl Device {
 }
 
 /// Populates an empty /dev. Its directories and symlinks get `owner` as their user and group.
-pub(super) fn fill(dev: &Path, devices: &[Device], owner: u32) -> io::Result<()> {
+pub(super) fn populate_dev(dev: &Path, devices: &[Device], owner: u32) -> io::Result<()> {
     let set_owner = |path: &Path| lchown(path, Some(owner), Some(owner));
     set_owner(dev)?;
     for device in devices {
@@ -71,9 +71,9 @@ pub(super) fn fill(dev: &Path, devices: &[Device], owner: u32) -> io::Result<()>
         fs::create_dir_all(path.parent().unwrap_or(dev))?;
         device.path.ancestors().skip(1).try_for_each(|directory| set_owner(&dev.join(directory)))?;
         let kind = if device.is_block { FileType::BlockDevice } else { FileType::CharacterDevice };
-        node(&path, kind, device.number, device.access * 0o111)?;
+        create_device_node(&path, kind, device.number, device.access * 0o111)?;
     }
-    for (name, target) in LINKS {
+    for (name, target) in DEV_SYMLINKS {
         symlink(target, dev.join(name))?;
         set_owner(&dev.join(name))?;
     }
@@ -81,7 +81,7 @@ pub(super) fn fill(dev: &Path, devices: &[Device], owner: u32) -> io::Result<()>
 }
 
 /// Creates a device node with exactly this mode, regardless of the umask.
-pub(super) fn node(path: &Path, kind: FileType, number: u64, mode: u32) -> io::Result<()> {
+pub(super) fn create_device_node(path: &Path, kind: FileType, number: u64, mode: u32) -> io::Result<()> {
     rustix::fs::mknodat(CWD, path, kind, Mode::empty(), number)?;
     fs::set_permissions(path, fs::Permissions::from_mode(mode))
 }
@@ -98,12 +98,12 @@ mod tests {
             [("null", 0o666, 0), ("kmsg", 0o644, 0), ("kvm", 0o660, 7), ("vda", 0o660, 6), ("dri/card", 0o640, 7)];
         for (name, mode, group) in nodes {
             let path = host.path().join(name);
-            if node(&path, FileType::CharacterDevice, rustix::fs::makedev(1, 3), mode).is_err() {
+            if create_device_node(&path, FileType::CharacterDevice, rustix::fs::makedev(1, 3), mode).is_err() {
                 return crate::host::trial::skip("no right to make devices");
             }
             lchown(&path, None, Some(group)).unwrap();
         }
-        fill(root.path(), &Device::open_to(host.path(), &[7]), 5000).unwrap();
+        populate_dev(root.path(), &Device::list_accessible(host.path(), &[7]), 5000).unwrap();
         let found = nodes
             .map(|(name, ..)| fs::metadata(root.path().join(name)).ok().map(|node| (node.mode() & 0o777, node.uid())));
         assert_eq!(found, [Some((0o666, 0)), Some((0o444, 0)), Some((0o666, 0)), None, Some((0o444, 0))]);

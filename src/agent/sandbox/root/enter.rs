@@ -25,8 +25,8 @@ use rustix::process::{DumpableBehavior, Pid, PidfdFlags, Resource};
 use rustix::thread::{LinkNameSpaceType, ThreadNameSpaceType, UnshareFlags};
 use serde::{Deserialize, Serialize};
 
-use super::layers::{overlay, place, tree};
-use super::{ErrorContext as _, HOME, LOCK, Made, RootSpec, SEPARATE_OUTCOME_FILE, WORK, ids};
+use super::layers::{mount_overlay, attach_mount, clone_mount};
+use super::{ErrorContext as _, HOME_DIRECTORY, LOCK_FILE, RootCreationResult, RootSpec, SEPARATE_OUTCOME_FILE, WORK_DIRECTORY, ids};
 use crate::os::cgroup::Cgroup;
 use crate::os::process::Id;
 use crate::os::record;
@@ -42,7 +42,7 @@ const DEVPTS_MAGIC: rustix::fs::FsWord = 0x1cd1;
 
 /// A lease's fresh root, and the lease's files to mount in it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct RootPlace {
+pub(crate) struct LeaseRoot {
     /// The root's directory on the host.
     pub(crate) folder: PathBuf,
     /// The root's cgroup.
@@ -56,15 +56,15 @@ pub(crate) struct RootPlace {
     pub(crate) has_caches: bool,
 }
 
-impl RootPlace {
+impl LeaseRoot {
     /// Waits until the root has been created, and mounts the lease's directories in it if needed. Returns the root's
     /// first process.
-    pub(crate) fn ready(&self) -> io::Result<Id> {
-        let lock = File::open(self.folder.join(LOCK))?;
+    pub(crate) fn wait_until_ready(&self) -> io::Result<Id> {
+        let lock = File::open(self.folder.join(LOCK_FILE))?;
         rustix::io::retry_on_intr(|| rustix::fs::flock(&lock, FlockOperation::LockExclusive))?;
-        let first = match Made::read(&self.folder) {
-            Some(Made::Failed(why)) => return Err(io::Error::other(why)),
-            Some(made) => made.living().ok_or_else(|| io::Error::other("the lease's root has ended"))?,
+        let first = match RootCreationResult::read(&self.folder) {
+            Some(RootCreationResult::Failed(why)) => return Err(io::Error::other(why)),
+            Some(made) => made.live_first_process().ok_or_else(|| io::Error::other("the lease's root has ended"))?,
             None => return Err(io::Error::other("the lease's root was not completed")),
         };
         if !self.folder.join(MOUNTED_MARKER).try_exists()? {
@@ -73,7 +73,7 @@ impl RootPlace {
             mounted
                 .unwrap_or_else(|_| Err(io::Error::other("the thread that mounts the lease's directories panicked")))?;
             crate::failpoint::hit("agent.root.after_folders");
-            record::private(&self.folder.join(MOUNTED_MARKER))?;
+            record::create_private_file(&self.folder.join(MOUNTED_MARKER))?;
         }
         Ok(first)
     }
@@ -85,9 +85,9 @@ impl RootPlace {
             File::create(&self.outcome)?;
             chown(&self.outcome, ids, ids)?;
         }
-        let work = tree(&if has_own_disk { self.outcome.clone() } else { self.lease.join("work") }, false)?;
+        let work = clone_mount(&if has_own_disk { self.outcome.clone() } else { self.lease.join("work") }, false)?;
         crate::os::syscalls::mount_setattr(work.as_fd(), MountAttrFlags::MOUNT_ATTR_NODEV, None)?;
-        let lease = self.has_caches.then(|| tree(&self.lease, false)).transpose()?;
+        let lease = self.has_caches.then(|| clone_mount(&self.lease, false)).transpose()?;
         let mounts = File::open(format!("/proc/{}/ns/mnt", first.pid))?;
         unshare(UnshareFlags::FS)?;
         rustix::thread::move_into_link_name_space(mounts.as_fd(), Some(LinkNameSpaceType::Mount))?;
@@ -104,11 +104,11 @@ impl RootPlace {
         if has_own_disk {
             as_job(&|| File::create(SEPARATE_OUTCOME_FILE).map(drop))?;
         }
-        place(&work, if has_own_disk { SEPARATE_OUTCOME_FILE } else { WORK }).context(WORK)?;
+        attach_mount(&work, if has_own_disk { SEPARATE_OUTCOME_FILE } else { WORK_DIRECTORY }).context(WORK_DIRECTORY)?;
         let Some(lease) = lease else { return Ok(()) };
         as_job(&|| fs::create_dir(LEASE_MOUNT_POINT))?;
-        place(&lease, LEASE_MOUNT_POINT)?;
-        let home = self.overlay_home().context(HOME);
+        attach_mount(&lease, LEASE_MOUNT_POINT)?;
+        let home = self.overlay_home().context(HOME_DIRECTORY);
         rustix::mount::unmount(LEASE_MOUNT_POINT, UnmountFlags::DETACH)?;
         home.and(as_job(&|| fs::remove_dir(LEASE_MOUNT_POINT)))
     }
@@ -116,15 +116,15 @@ impl RootPlace {
     /// Overlays the lease's `home` on the root's, which may contain tools from the template.
     fn overlay_home(&self) -> io::Result<()> {
         let mut below: Vec<_> =
-            self.spec.show.iter().chain(&self.spec.further).filter(|at| at.starts_with(HOME)).collect();
+            self.spec.show.iter().chain(&self.spec.further).filter(|at| at.starts_with(HOME_DIRECTORY)).collect();
         below.sort();
-        let below = below.into_iter().map(|point| Ok((point, tree(point, true)?))).collect::<io::Result<Vec<_>>>()?;
+        let below = below.into_iter().map(|point| Ok((point, clone_mount(point, true)?))).collect::<io::Result<Vec<_>>>()?;
         let work = format!("{LEASE_MOUNT_POINT}/overlay-{}", std::process::id());
         fs::create_dir(&work)?;
         // Copy whole files up (no metacopy), because caches outlive the template.
         let options = "redirect_dir=on,metacopy=off,index=off,volatile";
-        overlay(HOME, &format!("lowerdir={HOME},upperdir={LEASE_MOUNT_POINT}/home,workdir={work},{options}"))?;
-        below.iter().try_for_each(|(point, mount)| place(mount, point))
+        mount_overlay(HOME_DIRECTORY, &format!("lowerdir={HOME_DIRECTORY},upperdir={LEASE_MOUNT_POINT}/home,workdir={work},{options}"))?;
+        below.iter().try_for_each(|(point, mount)| attach_mount(mount, point))
     }
 
     /// Opens the master side of a new terminal in the root. One of the host's terminals would have no device name
@@ -143,11 +143,11 @@ impl RootPlace {
     }
 
     /// Moves this process into the job's cgroup and applies the job's limits, which its children inherit.
-    pub(crate) fn enter_group(&self) -> io::Result<()> {
+    pub(crate) fn enter_cgroup(&self) -> io::Result<()> {
         let job = Cgroup::at(self.group.join("job"));
         // Create the cgroup again, since the job may have emptied and removed it.
         job.child("init").create().and_then(|()| job.child("init").enter()).context("cgroup")?;
-        privileges::allow_many_files();
+        privileges::raise_open_file_limit();
         set_limits(&job, self.spec.processes)
     }
 

@@ -13,49 +13,49 @@
 
 use rustix::net::{AddressFamily, SendFlags, SocketFlags, SocketType, netlink};
 
-const BATCH_BEGIN: u16 = 16;
-const BATCH_END: u16 = 17;
-const NFTABLES: u16 = 10;
-const NEW_TABLE: u16 = NFTABLES << 8;
-const NEW_CHAIN: u16 = NEW_TABLE | 3;
-const NEW_RULE: u16 = NEW_TABLE | 6;
+const NFNL_MSG_BATCH_BEGIN: u16 = 16;
+const NFNL_MSG_BATCH_END: u16 = 17;
+const NFNL_SUBSYS_NFTABLES: u16 = 10;
+const NEW_TABLE_MESSAGE: u16 = NFNL_SUBSYS_NFTABLES << 8;
+const NEW_CHAIN_MESSAGE: u16 = NEW_TABLE_MESSAGE | 3;
+const NEW_RULE_MESSAGE: u16 = NEW_TABLE_MESSAGE | 6;
 
 /// Installs the rule in this process's network namespace. Errors are ignored, since the root still works on a kernel
 /// without nftables.
-pub(super) fn drop_flagless_segments() {
+pub(super) fn drop_flagless_tcp_segments() {
     let socket = rustix::net::socket_with(
         AddressFamily::NETLINK,
         SocketType::RAW,
         SocketFlags::CLOEXEC,
         Some(netlink::NETFILTER),
     );
-    let _ = socket.and_then(|socket| rustix::net::send(socket, &batch(), SendFlags::empty()));
+    let _ = socket.and_then(|socket| rustix::net::send(socket, &encode_rule_batch(), SendFlags::empty()));
 }
 
-fn batch() -> Vec<u8> {
+fn encode_rule_batch() -> Vec<u8> {
     // Each value is loaded into register 1 and then compared.
-    let meta = |key| expression("meta", &[number(1, 1), number(2, key)]);
-    let equals = |value: &[u8]| expression("cmp", &[number(1, 1), number(2, 0), nested(3, &[attribute(1, value)])]);
+    let meta = |key| expression("meta", &[u32_attribute(1, 1), u32_attribute(2, key)]);
+    let equals = |value: &[u8]| expression("cmp", &[u32_attribute(1, 1), u32_attribute(2, 0), nested_attribute(3, &[attribute(1, value)])]);
     let [interface, protocol] = [meta(6), meta(16)];
     // The TCP flags are in byte 13 of the transport header.
-    let flags = expression("payload", &[number(1, 1), number(2, 2), number(3, 13), number(4, 1)]);
-    let drop = expression("immediate", &[number(1, 0), nested(2, &[nested(2, &[number(1, 0)])])]);
+    let flags = expression("payload", &[u32_attribute(1, 1), u32_attribute(2, 2), u32_attribute(3, 13), u32_attribute(4, 1)]);
+    let drop = expression("immediate", &[u32_attribute(1, 0), nested_attribute(2, &[nested_attribute(2, &[u32_attribute(1, 0)])])]);
     let rule = [interface, equals(b"eth0\0"), protocol, equals(&[6]), flags, equals(&[0]), drop];
-    let (table, on_input) = (text(1, "remuda"), nested(4, &[number(1, 1), number(2, 0)]));
+    let (table, on_input) = (string_attribute(1, "remuda"), nested_attribute(4, &[u32_attribute(1, 1), u32_attribute(2, 0)]));
     let messages = [
-        message(BATCH_BEGIN, &[]),
-        message(NEW_TABLE, std::slice::from_ref(&table)),
-        message(NEW_CHAIN, &[table.clone(), text(3, "input"), on_input, text(7, "filter")]),
-        message(NEW_RULE, &[table, text(2, "input"), nested(4, &rule)]),
-        message(BATCH_END, &[]),
+        netlink_message(NFNL_MSG_BATCH_BEGIN, &[]),
+        netlink_message(NEW_TABLE_MESSAGE, std::slice::from_ref(&table)),
+        netlink_message(NEW_CHAIN_MESSAGE, &[table.clone(), string_attribute(3, "input"), on_input, string_attribute(7, "filter")]),
+        netlink_message(NEW_RULE_MESSAGE, &[table, string_attribute(2, "input"), nested_attribute(4, &rule)]),
+        netlink_message(NFNL_MSG_BATCH_END, &[]),
     ];
     messages.concat()
 }
 
 /// Encodes a netlink message: a `struct nlmsghdr` with NLM_F_REQUEST and NLM_F_CREATE, a `struct nfgenmsg` for IPv4 and
 /// IPv6, and the attributes.
-fn message(kind: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
-    let body = [&[1, 0][..], &NFTABLES.to_be_bytes(), &attributes.concat()].concat();
+fn netlink_message(kind: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
+    let body = [&[1, 0][..], &NFNL_SUBSYS_NFTABLES.to_be_bytes(), &attributes.concat()].concat();
     let length = u32::try_from(16 + body.len()).unwrap_or_default();
     [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), &0x401_u16.to_ne_bytes(), &[0; 8], &body].concat()
 }
@@ -67,18 +67,18 @@ fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     bytes
 }
 
-fn nested(kind: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
+fn nested_attribute(kind: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
     attribute(kind | 0x8000, &attributes.concat())
 }
 
-fn number(kind: u16, value: u32) -> Vec<u8> {
+fn u32_attribute(kind: u16, value: u32) -> Vec<u8> {
     attribute(kind, &value.to_be_bytes())
 }
 
-fn text(kind: u16, value: &str) -> Vec<u8> {
+fn string_attribute(kind: u16, value: &str) -> Vec<u8> {
     attribute(kind, format!("{value}\0").as_bytes())
 }
 
 fn expression(name: &str, attributes: &[Vec<u8>]) -> Vec<u8> {
-    nested(1, &[text(1, name), nested(2, attributes)])
+    nested_attribute(1, &[string_attribute(1, name), nested_attribute(2, attributes)])
 }

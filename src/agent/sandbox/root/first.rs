@@ -20,15 +20,15 @@ use rustix::process::WaitOptions;
 use rustix::thread::{CapabilitySet, UnshareFlags};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::layers::{OVERLAY, place, points, tree};
-use super::{CGROUP_LINK, ErrorContext as _, HOME, IDS, RootSpec, SPEC, WORK, enter, ids};
+use super::layers::{OVERLAY_MOUNT_NAME, attach_mount, mount_points, clone_mount};
+use super::{CGROUP_LINK, ErrorContext as _, HOME_DIRECTORY, ID_COUNT, RootSpec, SPEC_FILE, WORK_DIRECTORY, enter, ids};
 use crate::os::cgroup::Cgroup;
 use crate::os::record;
-use crate::os::signals::catch_ignored;
+use crate::os::signals::catch_ignored_signals;
 use crate::sandbox::{interpreter, unshare};
 
 /// The output that tells the maker process that the root is ready. Any other output is an error message.
-pub(super) const READY: &str = "ready";
+pub(super) const READY_MESSAGE: &str = "ready";
 /// The log file for the output of `start` and its daemons.
 const START_LOG: &str = "/var/log/remuda-start.log";
 
@@ -43,7 +43,7 @@ mod limits {
 }
 
 /// Runs the root's first process. The current directory must be the one in which the root was staged.
-pub(crate) fn first_process() -> ExitCode {
+pub(crate) fn first_process_main() -> ExitCode {
     if let Err(error) = run_first_process() {
         let _ = write!(io::stdout(), "{error}");
     }
@@ -52,7 +52,7 @@ pub(crate) fn first_process() -> ExitCode {
 
 fn run_first_process() -> io::Result<()> {
     let directory = Path::new("..");
-    let spec: RootSpec = record::read(&directory.join(SPEC))?.ok_or(io::ErrorKind::NotFound)?;
+    let spec: RootSpec = record::read(&directory.join(SPEC_FILE))?.ok_or(io::ErrorKind::NotFound)?;
     let job = Cgroup::at(fs::read_link(directory.join(CGROUP_LINK))?);
     job.enter().context("cgroup")?;
     unshare(UnshareFlags::NEWNS | UnshareFlags::NEWIPC | UnshareFlags::NEWUTS | UnshareFlags::NEWCGROUP)?;
@@ -69,10 +69,10 @@ fn run_first_process() -> io::Result<()> {
     io::stdin().read_to_end(&mut Vec::new())?;
     let null = File::options().read(true).write(true).open("/dev/null")?;
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        catch_ignored()?;
+        catch_ignored_signals()?;
         let mut children = signal(SignalKind::child())?;
-        start(&spec).await?;
-        io::stdout().write_all(READY.as_bytes())?;
+        run_start_command(&spec).await?;
+        io::stdout().write_all(READY_MESSAGE.as_bytes())?;
         io::stdout().flush()?;
         rustix::stdio::dup2_stdin(&null)?;
         rustix::stdio::dup2_stdout(&null)?;
@@ -87,11 +87,11 @@ fn run_first_process() -> io::Result<()> {
 /// Makes the overlay and its mounts this process's `/`, and switches to the root user of the new namespace.
 fn switch_root(spec: &RootSpec) -> io::Result<()> {
     // Clone the mounts, because those inherited from outside the user namespace cannot be moved or become `/`.
-    let staged = points(spec).into_iter().enumerate();
-    let staged = staged.map(|(number, (point, _))| Ok((point, tree(Path::new(&number.to_string()), true)?)));
+    let staged = mount_points(spec).into_iter().enumerate();
+    let staged = staged.map(|(number, (point, _))| Ok((point, clone_mount(Path::new(&number.to_string()), true)?)));
     let mut mounts = staged.collect::<io::Result<Vec<(PathBuf, OwnedFd)>>>()?;
-    let root = tree(Path::new(OVERLAY), true)?;
-    place(&root, OVERLAY)?;
+    let root = clone_mount(Path::new(OVERLAY_MOUNT_NAME), true)?;
+    attach_mount(&root, OVERLAY_MOUNT_NAME)?;
     ids::become_root()?;
     rustix::process::fchdir(&root)?;
     // Create these before detaching from the host, because the kernel only allows mounting /proc or /sys while another
@@ -123,7 +123,7 @@ fn switch_root(spec: &RootSpec) -> io::Result<()> {
     let in_run: Vec<_> = in_run.collect();
     mounts.sort_by(|(one, _), (other, _)| one.cmp(other));
     for (point, mount) in &mounts {
-        create_directory(point).and_then(|()| place(mount, point)).context(point.display())?;
+        create_directory(point).and_then(|()| attach_mount(mount, point)).context(point.display())?;
     }
     for (directory, metadata) in in_run.iter().filter(|(directory, _)| !directory.exists()) {
         fs::create_dir(directory)?;
@@ -158,7 +158,7 @@ fn create_directory(directory: &Path) -> io::Result<()> {
 /// Sets the root's host name, and creates the files and directories that programs expect.
 fn set_up_system_files(spec: &RootSpec) -> io::Result<()> {
     rustix::system::sethostname(spec.host_name.as_bytes())?;
-    for directory in ["/etc", "/var/log", "/run/lock", HOME, WORK] {
+    for directory in ["/etc", "/var/log", "/run/lock", HOME_DIRECTORY, WORK_DIRECTORY] {
         create_directory(Path::new(directory)).context(directory)?;
     }
     let _ = fs::set_permissions("/run/lock", fs::Permissions::from_mode(0o1777));
@@ -172,13 +172,13 @@ fn set_up_system_files(spec: &RootSpec) -> io::Result<()> {
     }
     if spec.network.is_own {
         // On newer distributions, `ping` has no capabilities and relies on this setting.
-        let _ = fs::write("/proc/sys/net/ipv4/ping_group_range", format!("0 {}", IDS - 1));
+        let _ = fs::write("/proc/sys/net/ipv4/ping_group_range", format!("0 {}", ID_COUNT - 1));
     }
     Ok(())
 }
 
 /// Runs the pool's `start` command to completion. Processes that it put in the background keep running.
-async fn start(spec: &RootSpec) -> io::Result<()> {
+async fn run_start_command(spec: &RootSpec) -> io::Result<()> {
     let Some((program, arguments)) = spec.start.split_first() else { return Ok(()) };
     let _ = fs::remove_file(START_LOG);
     let mut log = File::options().read(true).append(true).create(true).open(START_LOG).context(START_LOG)?;
@@ -188,7 +188,7 @@ async fn start(spec: &RootSpec) -> io::Result<()> {
     let spawned = tokio::process::Command::from(command).spawn();
     let search_path = spec.env.get("PATH").map(OsStr::new);
     if let Err(error) = &spawned
-        && let Some(explanation) = interpreter::explain(error, OsStr::new(program), search_path, Path::new("."))
+        && let Some(explanation) = interpreter::explain_missing_interpreter(error, OsStr::new(program), search_path, Path::new("."))
     {
         return Err(io::Error::other(format!("root.start: {program} {explanation}")));
     }
@@ -196,7 +196,7 @@ async fn start(spec: &RootSpec) -> io::Result<()> {
     let failure = match tokio::time::timeout(limits::START_TIMEOUT, child.wait()).await {
         Ok(Ok(status)) if status.success() => return Ok(()),
         Ok(status) => format!("has failed ({})", status?),
-        Err(_) => format!("has not ended after {}: a daemon needs `&`", minutes(limits::START_TIMEOUT)),
+        Err(_) => format!("has not ended after {}: a daemon needs `&`", format_minutes(limits::START_TIMEOUT)),
     };
     let mut output_tail = Vec::new();
     log.seek(SeekFrom::Start(log.metadata()?.len().saturating_sub(limits::OUTPUT_TAIL_BYTES)))?;
@@ -204,6 +204,6 @@ async fn start(spec: &RootSpec) -> io::Result<()> {
     Err(io::Error::other(format!("root.start {failure}: {}", String::from_utf8_lossy(&output_tail).trim())))
 }
 
-fn minutes(time: Duration) -> String {
+fn format_minutes(time: Duration) -> String {
     format!("{} minutes", time.as_secs() / 60)
 }

@@ -22,11 +22,11 @@ use rustix::io::Errno;
 use rustix::mount::{MountAttrFlags, MountFlags, MoveMountFlags, OpenTreeFlags};
 
 use super::ids::Namespaces;
-use super::{BASE, ErrorContext as _, PREPARED, RootSpec, WORK, devices};
+use super::{BASE_LAYER, ErrorContext as _, PREPARED_LAYER, RootSpec, WORK_DIRECTORY, devices};
 use crate::os::syscalls::mount_setattr;
 
 /// The name of the staged overlay mount.
-pub(super) const OVERLAY: &str = "root";
+pub(super) const OVERLAY_MOUNT_NAME: &str = "root";
 /// The overlay's mount options. They allow renaming template directories, make `chown` copy no data, and skip syncing,
 /// since no root survives a crash.
 const OVERLAY_OPTIONS: &str = "redirect_dir=on,metacopy=on,index=off,xino=auto,volatile";
@@ -41,7 +41,7 @@ const NON_OVERLAY_DIRECTORIES: [(&str, u32); 5] = [
 ];
 
 /// The source of a mount in a fresh root.
-pub(super) enum Source {
+pub(super) enum MountSource {
     /// A directory on the root's disk, with this mode.
     Plain(u32),
     Devices,
@@ -54,23 +54,23 @@ pub(super) enum Source {
 }
 
 /// Returns the mount points in a root and their sources, parents first.
-pub(super) fn points(spec: &RootSpec) -> Vec<(PathBuf, Source)> {
-    let work = (spec.size_bytes > 0).then_some((WORK, 0o755));
+pub(super) fn mount_points(spec: &RootSpec) -> Vec<(PathBuf, MountSource)> {
+    let work = (spec.size_bytes > 0).then_some((WORK_DIRECTORY, 0o755));
     let plain =
-        NON_OVERLAY_DIRECTORIES.into_iter().chain(work).map(|(point, mode)| (point.into(), Source::Plain(mode)));
-    let mut points: Vec<(PathBuf, Source)> = plain.chain([("/dev".into(), Source::Devices)]).collect();
-    points.extend((!spec.network.is_own).then(|| ("/sys".into(), Source::Sys)));
-    points.extend(spec.show.iter().map(|directory| (directory.clone(), Source::Shown)));
-    points.extend(spec.further.iter().map(|directory| (directory.clone(), Source::Extra)));
+        NON_OVERLAY_DIRECTORIES.into_iter().chain(work).map(|(point, mode)| (point.into(), MountSource::Plain(mode)));
+    let mut points: Vec<(PathBuf, MountSource)> = plain.chain([("/dev".into(), MountSource::Devices)]).collect();
+    points.extend((!spec.network.is_own).then(|| ("/sys".into(), MountSource::Sys)));
+    points.extend(spec.show.iter().map(|directory| (directory.clone(), MountSource::Shown)));
+    points.extend(spec.further.iter().map(|directory| (directory.clone(), MountSource::Extra)));
     points.sort_by(|(one, _), (other, _)| one.cmp(other));
     points
 }
 
 /// Stages all of a root's mounts in the current directory, which must be empty and inside the root's `directory`.
-pub(super) fn stage(directory: &Path, spec: &RootSpec, user: &File) -> io::Result<()> {
-    stage_mapped_layer(&spec.template.join(BASE), BASE, user)?;
+pub(super) fn stage_mounts(directory: &Path, spec: &RootSpec, user: &File) -> io::Result<()> {
+    stage_mapped_layer(&spec.template.join(BASE_LAYER), BASE_LAYER, user)?;
     if let Some(owner) = spec.prepared_by {
-        stage_mapped_layer(&spec.template.join(PREPARED), PREPARED, &Namespaces::make(owner, spec.ids, false)?.user)?;
+        stage_mapped_layer(&spec.template.join(PREPARED_LAYER), PREPARED_LAYER, &Namespaces::create(owner, spec.ids, false)?.user)?;
     }
     stage_disk(directory, spec.size_bytes)?;
     let create_owned = |name: &str, mode: u32| {
@@ -78,75 +78,75 @@ pub(super) fn stage(directory: &Path, spec: &RootSpec, user: &File) -> io::Resul
         chown(name, Some(spec.ids), Some(spec.ids))?;
         fs::set_permissions(name, fs::Permissions::from_mode(mode))
     };
-    create_owned(super::UPPER, 0o755)?;
-    ["disk/overlay", OVERLAY].into_iter().try_for_each(fs::create_dir)?;
-    let lower = if spec.prepared_by.is_some() { format!("{PREPARED}:{BASE}") } else { BASE.to_owned() };
-    let options = format!("lowerdir={lower},upperdir={},workdir=disk/overlay,{OVERLAY_OPTIONS}", super::UPPER);
-    overlay(OVERLAY, &options).map_err(|error| match Errno::from_io_error(&error) {
-        Some(Errno::INVAL) => unsupported("does not support overlays with ID-mapped owners"),
+    create_owned(super::UPPER_LAYER, 0o755)?;
+    ["disk/overlay", OVERLAY_MOUNT_NAME].into_iter().try_for_each(fs::create_dir)?;
+    let lower = if spec.prepared_by.is_some() { format!("{PREPARED_LAYER}:{BASE_LAYER}") } else { BASE_LAYER.to_owned() };
+    let options = format!("lowerdir={lower},upperdir={},workdir=disk/overlay,{OVERLAY_OPTIONS}", super::UPPER_LAYER);
+    mount_overlay(OVERLAY_MOUNT_NAME, &options).map_err(|error| match Errno::from_io_error(&error) {
+        Some(Errno::INVAL) => unsupported_error("does not support overlays with ID-mapped owners"),
         Some(Errno::NODEV) => io::Error::other("the kernel has no overlay file system"),
-        _ => crate::sandbox::trial::explained("overlay", &error),
+        _ => crate::sandbox::trial::with_context("overlay", &error),
     })?;
     let read_only = MountAttrFlags::MOUNT_ATTR_RDONLY | MountAttrFlags::MOUNT_ATTR_NOSUID;
-    for (number, (point, source)) in points(spec).into_iter().enumerate() {
+    for (number, (point, source)) in mount_points(spec).into_iter().enumerate() {
         let name = number.to_string();
         let staged = match source {
-            Source::Plain(mode) => {
+            MountSource::Plain(mode) => {
                 let plain = format!("disk/{}", point.to_string_lossy()[1..].replace('/', "-"));
-                create_owned(&plain, mode).and_then(|()| bind(Path::new(&plain), &name, MountAttrFlags::empty(), false))
+                create_owned(&plain, mode).and_then(|()| bind_mount(Path::new(&plain), &name, MountAttrFlags::empty(), false))
             }
-            Source::Devices => fs::create_dir(&name).and_then(|()| {
+            MountSource::Devices => fs::create_dir(&name).and_then(|()| {
                 rustix::mount::mount("tmpfs", &name, "tmpfs", MountFlags::NOSUID, c"mode=0755,size=64m")?;
-                devices::fill(Path::new(&name), &spec.devices, spec.ids)
+                devices::populate_dev(Path::new(&name), &spec.devices, spec.ids)
             }),
-            Source::Sys => bind(&point, &name, read_only, false),
-            Source::Shown => bind(&point, &name, read_only, true),
-            Source::Extra => bind(&point, &name, MountAttrFlags::MOUNT_ATTR_NOSUID, true),
+            MountSource::Sys => bind_mount(&point, &name, read_only, false),
+            MountSource::Shown => bind_mount(&point, &name, read_only, true),
+            MountSource::Extra => bind_mount(&point, &name, MountAttrFlags::MOUNT_ATTR_NOSUID, true),
         };
         staged.context(point.display())?;
     }
     Ok(())
 }
 
-pub(super) fn overlay(point: &str, options: &str) -> io::Result<()> {
+pub(super) fn mount_overlay(point: &str, options: &str) -> io::Result<()> {
     let options = std::ffi::CString::new(options)?;
     Ok(rustix::mount::mount("overlay", point, "overlay", MountFlags::NODEV, options.as_c_str())?)
 }
 
 /// Returns a detached clone of the mount at `path`. If `recursive` is set, the clone includes the mounts below it.
-pub(super) fn tree(path: &Path, recursive: bool) -> io::Result<OwnedFd> {
+pub(super) fn clone_mount(path: &Path, recursive: bool) -> io::Result<OwnedFd> {
     let mut flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
     flags.set(OpenTreeFlags::AT_RECURSIVE, recursive);
     Ok(rustix::mount::open_tree(CWD, path, flags)?)
 }
 
-pub(super) fn place(tree: &OwnedFd, point: impl AsRef<Path>) -> io::Result<()> {
+pub(super) fn attach_mount(tree: &OwnedFd, point: impl AsRef<Path>) -> io::Result<()> {
     let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_SYMLINKS;
     Ok(rustix::mount::move_mount(tree, c"", CWD, point.as_ref(), flags)?)
 }
 
-fn bind(directory: &Path, name: &str, flags: MountAttrFlags, recursive: bool) -> io::Result<()> {
-    let tree = tree(&directory.join("."), recursive)?;
+fn bind_mount(directory: &Path, name: &str, flags: MountAttrFlags, recursive: bool) -> io::Result<()> {
+    let tree = clone_mount(&directory.join("."), recursive)?;
     mount_setattr(tree.as_fd(), flags | MountAttrFlags::MOUNT_ATTR_NODEV, None)?;
     fs::create_dir(name)?;
-    place(&tree, name)
+    attach_mount(&tree, name)
 }
 
 /// Stages a template layer, with its file owners mapped through this user namespace.
 fn stage_mapped_layer(layer: &Path, name: &str, user: &File) -> io::Result<()> {
-    let tree = tree(layer, false).context(layer.display())?;
+    let tree = clone_mount(layer, false).context(layer.display())?;
     let flags = MountAttrFlags::MOUNT_ATTR_RDONLY | MountAttrFlags::MOUNT_ATTR_NODEV;
     mount_setattr(tree.as_fd(), flags, Some(user.as_fd())).map_err(|error| match Errno::from_io_error(&error) {
-        Some(Errno::NOSYS | Errno::INVAL) => unsupported("cannot map owners of files"),
+        Some(Errno::NOSYS | Errno::INVAL) => unsupported_error("cannot map owners of files"),
         Some(Errno::PERM) => io::Error::other("the agent must run as root on the host itself: it cannot map owners"),
         _ => error,
     })?;
     fs::create_dir(name)?;
-    place(&tree, name)
+    attach_mount(&tree, name)
 }
 
 /// Explains an EINVAL, which can mean either that the kernel is too old or that the file system lacks a feature.
-fn unsupported(what: &str) -> io::Error {
+fn unsupported_error(what: &str) -> io::Error {
     unsupported_on_kernel(&rustix::system::uname().release().to_string_lossy(), what)
 }
 
@@ -165,7 +165,7 @@ fn unsupported_on_kernel(release: &str, what: &str) -> io::Error {
 fn stage_disk(directory: &Path, size_bytes: u64) -> io::Result<()> {
     fs::create_dir(directory.join("disk"))?;
     if size_bytes == 0 {
-        return bind(&directory.join("disk"), "disk", MountAttrFlags::empty(), false);
+        return bind_mount(&directory.join("disk"), "disk", MountAttrFlags::empty(), false);
     }
     let image = directory.join("disk/image");
     File::create(&image)?.set_len(size_bytes).context("root.size_bytes")?;

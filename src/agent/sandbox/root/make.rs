@@ -18,9 +18,9 @@ use std::process::{ExitCode, Stdio};
 use rustix::mount::{MountFlags, MountPropagationFlags};
 use rustix::thread::{CapabilitySet, LinkNameSpaceType, UnshareFlags, move_into_link_name_space};
 
-use super::first::READY;
+use super::first::READY_MESSAGE;
 use super::ids::Namespaces;
-use super::{CGROUP_LINK, ErrorContext as _, Made, RESULT_FILE, ROOT, RootSpec, SPEC, layers, network};
+use super::{CGROUP_LINK, ErrorContext as _, RootCreationResult, RESULT_FILE, ROOT_DIRECTORY, RootSpec, SPEC_FILE, layers, network};
 use crate::failpoint;
 use crate::os::cgroup::Cgroup;
 use crate::os::process::Id;
@@ -29,36 +29,36 @@ use crate::sandbox::{HelperTask, Launcher, privileges, unshare};
 
 /// The cgroup controllers delegated to the job, where the host has them. Container engines use them for their own
 /// cgroups.
-const CONTROLLERS: [&str; 5] = ["+memory", "+pids", "+cpu", "+cpuset", "+io"];
+const DELEGATED_CONTROLLERS: [&str; 5] = ["+memory", "+pids", "+cpu", "+cpuset", "+io"];
 
 /// Creates the fresh root described in `directory`, in the cgroup `group`.
-pub(crate) fn make(directory: &Path, group: &Path) -> ExitCode {
+pub(crate) fn create_root_main(directory: &Path, group: &Path) -> ExitCode {
     let _ = rustix::process::setsid();
-    let ready = create_root(directory, group).and_then(|first| Ok(Made::Ready { boot_id: process::boot_id()?, first }));
-    let result = ready.unwrap_or_else(|error| Made::Failed(error.to_string()));
+    let ready = create_root(directory, group).and_then(|first| Ok(RootCreationResult::Ready { boot_id: process::boot_id()?, first }));
+    let result = ready.unwrap_or_else(|error| RootCreationResult::Failed(error.to_string()));
     failpoint::hit("agent.root.before_record");
     ExitCode::from(u8::from(record::write_unsynced(&directory.join(RESULT_FILE), &result).is_err()))
 }
 
 fn create_root(directory: &Path, group: &Path) -> io::Result<Id> {
-    let spec: RootSpec = record::read(&directory.join(SPEC))?.ok_or(io::ErrorKind::NotFound)?;
+    let spec: RootSpec = record::read(&directory.join(SPEC_FILE))?.ok_or(io::ErrorKind::NotFound)?;
     rustix::process::umask(privileges::UMASK);
-    enter_groups(&Cgroup::at(group.to_owned()), &spec).context("cgroup")?;
+    enter_cgroups(&Cgroup::at(group.to_owned()), &spec).context("cgroup")?;
     std::os::unix::fs::symlink(group.join("job"), directory.join(CGROUP_LINK))?;
     failpoint::hit("agent.root.after_group");
-    let namespaces = Namespaces::make(0, spec.ids, spec.network.is_own)?;
+    let namespaces = Namespaces::create(0, spec.ids, spec.network.is_own)?;
     unshare(UnshareFlags::NEWNS).context("the agent must run as root on the host itself: it cannot mount")?;
     rustix::mount::mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
     let staging = directory.join("staging");
     fs::create_dir(&staging)?;
     rustix::mount::mount("tmpfs", &staging, "tmpfs", MountFlags::NOSUID, c"mode=0700").context("tmpfs")?;
     std::env::set_current_dir(&staging)?;
-    layers::stage(directory, &spec, &namespaces.user)?;
+    layers::stage_mounts(directory, &spec, &namespaces.user)?;
     failpoint::hit("agent.root.after_layers");
     if spec.network.needs_pasta() {
-        network::open_tun(&staging)?;
+        network::allow_tun_access(&staging)?;
     }
-    privileges::allow_many_files();
+    privileges::raise_open_file_limit();
 
     // From here on we have no capabilities on the host, although we still own the files of its root user.
     rustix::thread::set_thread_groups(&[])?;
@@ -66,15 +66,15 @@ fn create_root(directory: &Path, group: &Path) -> io::Result<Id> {
         .context("enter the user namespace")?;
     let (log, mut pasta) = (directory.join("pasta.log"), None);
     if let Some(namespace) = &namespaces.network {
-        pasta = spec.network.needs_pasta().then(|| spec.network.connect(namespace, File::create(&log)?)).transpose()?;
+        pasta = spec.network.needs_pasta().then(|| spec.network.start_pasta(namespace, File::create(&log)?)).transpose()?;
         move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network)).context("enter the network")?;
         network::bring_up_loopback()?;
-        super::filter::drop_flagless_segments();
+        super::filter::drop_flagless_tcp_segments();
     }
     failpoint::hit("agent.root.after_network");
     unshare(UnshareFlags::NEWPID).context("create a pid namespace")?;
     keep_all_capabilities_on_exec()?;
-    let mut command = Launcher::again().command(&HelperTask::FirstOfRoot {})?;
+    let mut command = Launcher::for_reexec().command(&HelperTask::FirstOfRoot {})?;
     let (mut reader, writer) = io::pipe()?;
     let mut first = command.env_clear().stdin(Stdio::piped()).stdout(writer.try_clone()?).stderr(writer).spawn()?;
     drop(command);
@@ -94,20 +94,20 @@ fn create_root(directory: &Path, group: &Path) -> io::Result<Id> {
     let mut report = Vec::new();
     reader.read_to_end(&mut report)?;
     match (id, String::from_utf8_lossy(&report).trim()) {
-        (Some(id), READY) => Ok(id),
-        (_, "" | READY) => Err(io::Error::other("its first process was killed")),
+        (Some(id), READY_MESSAGE) => Ok(id),
+        (_, "" | READY_MESSAGE) => Err(io::Error::other("its first process was killed")),
         (_, why) => Err(io::Error::other(why.to_owned())),
     }
 }
 
 /// Enters the maker's cgroup and creates the job's. The job's cgroup has the limits, and everything below it is
 /// delegated to the job.
-fn enter_groups(group: &Cgroup, spec: &RootSpec) -> io::Result<()> {
+fn enter_cgroups(group: &Cgroup, spec: &RootSpec) -> io::Result<()> {
     // Do this while still in the agent's cgroup, which identifies the systemd unit.
-    for name in CONTROLLERS {
+    for name in DELEGATED_CONTROLLERS {
         crate::os::cgroup::enable_controller(group.path(), name);
     }
-    group.child(ROOT).enter()?;
+    group.child(ROOT_DIRECTORY).enter()?;
     let job = group.child("job");
     job.child("init").create()?;
     for own in ["", "cgroup.procs", "cgroup.subtree_control", "cgroup.threads"] {

@@ -46,31 +46,31 @@ mod make;
 mod network;
 
 pub(crate) use devices::Device;
-pub(crate) use enter::RootPlace;
-pub(crate) use first::first_process;
-pub(crate) use ids::{IDS, hold_namespaces};
-pub(crate) use make::make;
+pub(crate) use enter::LeaseRoot;
+pub(crate) use first::first_process_main;
+pub(crate) use ids::{ID_COUNT, hold_namespaces};
+pub(crate) use make::create_root_main;
 pub(crate) use network::Network;
 
 /// The name of a root's directory within a lease's directory, and of the maker's cgroup within the lease's cgroup.
-pub(crate) const ROOT: &str = "root";
+pub(crate) const ROOT_DIRECTORY: &str = "root";
 /// The file in a root's directory that holds its [`RootSpec`].
-pub(crate) const SPEC: &str = "spec.json";
-pub(crate) const LOCK: &str = "lock";
+pub(crate) const SPEC_FILE: &str = "spec.json";
+pub(crate) const LOCK_FILE: &str = "lock";
 const RESULT_FILE: &str = "made.json";
 /// The symlink in a root's directory that points to the job's cgroup. The first process reads it from there because the
 /// job can see that process's arguments.
 const CGROUP_LINK: &str = "group";
 /// The overlay's upper layer, relative to a root's directory. It holds everything written on top of the template.
-pub(crate) const UPPER: &str = "disk/upper";
+pub(crate) const UPPER_LAYER: &str = "disk/upper";
 /// The subdirectory of a template that holds the base system.
-pub(crate) const BASE: &str = "base";
+pub(crate) const BASE_LAYER: &str = "base";
 /// The subdirectory of a template that holds the files written by `prepare`.
-pub(crate) const PREPARED: &str = "prepared";
+pub(crate) const PREPARED_LAYER: &str = "prepared";
 
 /// The job's working directory in a fresh root.
-pub(crate) const WORK: &str = "/work";
-pub(crate) const HOME: &str = "/root";
+pub(crate) const WORK_DIRECTORY: &str = "/work";
+pub(crate) const HOME_DIRECTORY: &str = "/root";
 /// The file in which a job may declare its worker unfit, if its working directory is on a separate disk.
 pub(crate) const SEPARATE_OUTCOME_FILE: &str = "/run/remuda-outcome";
 
@@ -104,21 +104,21 @@ pub struct RootSpec {
 /// The result of creating a root, as stored in `made.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Made {
+pub(crate) enum RootCreationResult {
     /// The root is ready, and stays usable while the process `first` is alive.
     Ready { boot_id: String, first: Id },
     /// Creating the root failed with this error message.
     Failed(String),
 }
 
-impl Made {
+impl RootCreationResult {
     /// Reads the result for the root in this directory. Returns `None` if its maker is still running or was killed.
     pub(crate) fn read(directory: &Path) -> Option<Self> {
         record::read(&directory.join(RESULT_FILE)).ok().flatten()
     }
 
     /// Returns the root's first process, if the root is alive.
-    pub(crate) fn living(&self) -> Option<Id> {
+    pub(crate) fn live_first_process(&self) -> Option<Id> {
         let Self::Ready { boot_id, first } = self else { return None };
         (process::boot_id().is_ok_and(|now| now == *boot_id) && process::is_alive(*first)).then_some(*first)
     }
@@ -131,6 +131,6 @@ trait ErrorContext<T> {
 
 impl<T, E: Into<io::Error>> ErrorContext<T> for Result<T, E> {
     fn context(self, what: impl Display) -> io::Result<T> {
-        self.map_err(|error| trial::explained(what, &error.into()))
+        self.map_err(|error| trial::with_context(what, &error.into()))
     }
 }

@@ -26,13 +26,13 @@ use crate::os::kernel;
 
 /// The root's address. It is in 192.0.0.0/29, which RFC 7335 reserves for use within a host, so it cannot clash with a
 /// user's network.
-const ADDRESS: &str = "192.0.0.2";
-const GATEWAY: &str = "192.0.0.1";
+const ROOT_ADDRESS: &str = "192.0.0.2";
+const GATEWAY_ADDRESS: &str = "192.0.0.1";
 /// The address that stands in for a resolver on the host's loopback interface, such as systemd-resolved.
-const RESOLVER: &str = "192.0.0.3";
+const RESOLVER_ADDRESS: &str = "192.0.0.3";
 /// The options that stop pasta from forwarding ports to the host's loopback interface and mapping the gateway to it.
 const ISOLATION_OPTIONS: [&str; 9] = ["--no-map-gw", "-t", "none", "-u", "none", "-T", "none", "-U", "none"];
-const TUN: &str = "/dev/net/tun";
+const TUN_DEVICE: &str = "/dev/net/tun";
 
 /// The network configuration of a fresh root.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,7 +62,7 @@ impl Network {
         let has_ipv6 = read("/proc/net/ipv6_route").lines().any(is_default_route);
         Self {
             is_own,
-            interface: interface(&read("/proc/net/route")),
+            interface: default_interface(&read("/proc/net/route")),
             has_ipv6,
             hosts,
             resolvers: rewrite_resolvers(&resolvers),
@@ -76,7 +76,7 @@ impl Network {
 
     /// Starts pasta for this network namespace. The returned process exits once the network is ready, leaving a daemon
     /// to serve it.
-    pub(super) fn connect(&self, namespace: &File, log: File) -> io::Result<Child> {
+    pub(super) fn start_pasta(&self, namespace: &File, log: File) -> io::Result<Child> {
         let path = std::env::var_os("PATH").unwrap_or_default();
         let directories = std::env::split_paths(&path).chain(["/usr/bin".into()]);
         let missing = || io::Error::other("package passt is missing: install it, or set root.network = \"host\"");
@@ -87,11 +87,11 @@ impl Network {
         let mut pasta = Command::new(program);
         pasta.args(["--config-net", "--quiet", "--ns-ifname", "eth0"]).args(ISOLATION_OPTIONS);
         if let Some(interface) = &self.interface {
-            pasta.args(["--address", ADDRESS, "--netmask", "29", "--gateway", GATEWAY]);
+            pasta.args(["--address", ROOT_ADDRESS, "--netmask", "29", "--gateway", GATEWAY_ADDRESS]);
             // Forward DNS only if needed, because older releases rewrite all responses from the host's first resolver
             // to this address.
-            if self.resolvers.contains(RESOLVER) {
-                pasta.args(["--dns-forward", RESOLVER]);
+            if self.resolvers.contains(RESOLVER_ADDRESS) {
+                pasta.args(["--dns-forward", RESOLVER_ADDRESS]);
             }
             if !self.has_ipv6 {
                 // Name the interface, because pasta would look for a default route, which a host on an isolated network
@@ -106,7 +106,7 @@ impl Network {
 }
 
 /// Returns the interface of the default route in /proc/net/route, or else that of any route.
-fn interface(routes: &str) -> Option<String> {
+fn default_interface(routes: &str) -> Option<String> {
     let routes = routes.lines().skip(1).filter_map(|route| route.split_once('\t')).filter(|(name, _)| *name != "*");
     routes.min_by_key(|(_, route)| !route.starts_with("00000000")).map(|(name, _)| name.to_owned())
 }
@@ -117,7 +117,7 @@ fn rewrite_resolvers(resolvers: &str) -> String {
     let server = |line: &str| line.strip_prefix("nameserver")?.split_whitespace().next()?.parse::<IpAddr>().ok();
     let first = resolvers.lines().filter_map(server).find(IpAddr::is_ipv4);
     let lines = resolvers.lines().filter_map(|line| match server(line) {
-        Some(server) if server.is_loopback() && Some(server) == first => Some(format!("nameserver {RESOLVER}\n")),
+        Some(server) if server.is_loopback() && Some(server) == first => Some(format!("nameserver {RESOLVER_ADDRESS}\n")),
         Some(server) if server.is_loopback() => None,
         Some(_) | None => Some(format!("{line}\n")),
     });
@@ -126,22 +126,22 @@ fn rewrite_resolvers(resolvers: &str) -> String {
 
 /// Lets pasta create its interface on hosts where only root may open the TUN device. This only affects the maker's
 /// mount namespace.
-pub(super) fn open_tun(staging: &Path) -> io::Result<()> {
-    let tun = fs::metadata(TUN).context(format_args!("root.network = \"own\" needs {TUN}"))?;
+pub(super) fn allow_tun_access(staging: &Path) -> io::Result<()> {
+    let tun = fs::metadata(TUN_DEVICE).context(format_args!("root.network = \"own\" needs {TUN_DEVICE}"))?;
     if tun.mode() & 0o006 != 0o006 {
-        devices::node(&staging.join("tun"), FileType::CharacterDevice, tun.rdev(), 0o666)?;
-        rustix::mount::mount_bind(staging.join("tun"), TUN).context(TUN)?;
+        devices::create_device_node(&staging.join("tun"), FileType::CharacterDevice, tun.rdev(), 0o666)?;
+        rustix::mount::mount_bind(staging.join("tun"), TUN_DEVICE).context(TUN_DEVICE)?;
     }
     Ok(())
 }
 
 /// Brings up the loopback interface in this process's new network namespace.
 pub(super) fn bring_up_loopback() -> io::Result<()> {
-    const REQUEST: u16 = 1;
-    const NEW_LINK: u16 = 16;
+    const NLM_F_REQUEST: u16 = 1;
+    const RTM_NEWLINK: u16 = 16;
     let (index, up) = (1_u32.to_ne_bytes(), libc::IFF_UP.to_ne_bytes());
     // The message is a `struct nlmsghdr` followed by a `struct ifinfomsg` (see rtnetlink(7)).
-    let header = [&32_u32.to_ne_bytes()[..], &NEW_LINK.to_ne_bytes(), &REQUEST.to_ne_bytes(), &[0; 8]].concat();
+    let header = [&32_u32.to_ne_bytes()[..], &RTM_NEWLINK.to_ne_bytes(), &NLM_F_REQUEST.to_ne_bytes(), &[0; 8]].concat();
     let message = [&header[..], &[0; 4], &index, &up, &up].concat();
     let socket = rustix::net::socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, None);
     socket.and_then(|socket| rustix::net::send(socket, &message, SendFlags::empty())).map(drop).context("loopback")
@@ -165,8 +165,8 @@ mod tests {
     #[test]
     fn a_host_without_a_default_route_has_an_interface() {
         let (head, near, far) = ("Iface\tDestination\n", "docker0\t000011AC\t0\n", "eth0\t00000000\t1\n");
-        assert_eq!(interface(&[head, near, far].concat()).as_deref(), Some("eth0"));
-        assert_eq!(interface(&[head, near].concat()).as_deref(), Some("docker0"));
-        assert_eq!(interface(head), None);
+        assert_eq!(default_interface(&[head, near, far].concat()).as_deref(), Some("eth0"));
+        assert_eq!(default_interface(&[head, near].concat()).as_deref(), Some("docker0"));
+        assert_eq!(default_interface(head), None);
     }
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use super::{contained, job_output, with_dedicated_user};
 use crate::cleanup;
 use crate::config::{AgentConfig, WorkerConfig};
-use crate::host::trial::{Bench, skip};
+use crate::host::trial::{TestHost, skip};
 
 #[tokio::test]
 async fn standard_streams_can_be_opened_by_name() {
@@ -19,7 +19,7 @@ async fn standard_streams_can_be_opened_by_name() {
 
 #[tokio::test]
 async fn jobs_keep_their_dedicated_user_under_a_restrictive_agent_umask() {
-    let bench = Bench::started_after("umask 077", &[]);
+    let bench = TestHost::with_shell_prelude("umask 077", &[]);
     if contained().is_none() {
         return;
     }
@@ -53,7 +53,7 @@ async fn job_has_exactly_its_configured_groups() {
     let workers = vec![worker("w-1", "4242"), worker("w-2", "4343")];
     let config = AgentConfig { groups: vec!["4141".into()], workers, ..AgentConfig::default() };
     for without in [&[][..], &["namespaces"]] {
-        let bench = Bench::giving(&config, without);
+        let bench = TestHost::with_job_defaults(&config, without);
         let Some(uid) = bench.roots.uid() else { return skip("no users for jobs here") };
         let script = "id -G; grep -E '^Cap(Inh|Prm|Eff|Bnd|Amb)' /proc/self/status | grep -vc 0000000000000000$; :";
         assert_eq!(job_output(&bench, 7, script).await, format!("{uid} 4141 4242\n0\n"));
@@ -73,7 +73,7 @@ async fn job_has_exactly_its_configured_groups() {
 #[tokio::test]
 async fn applies_the_configured_process_limit() {
     let config = AgentConfig { job_processes: Some(777), ..AgentConfig::default() };
-    let bench = Bench::giving(&config, &[]);
+    let bench = TestHost::with_job_defaults(&config, &[]);
     if bench.roots.uid().is_none() {
         return skip("no users for jobs here");
     }
@@ -107,7 +107,7 @@ async fn worker_from_an_older_release_gets_a_smaller_uid_after_cleaning() {
     for without in [&[][..], &["namespaces"]] {
         let temp_dir = tempfile::tempdir().unwrap();
         fs::set_permissions(temp_dir.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
-        let bench = Bench::upgraded(temp_dir.path(), without, |state| {
+        let bench = TestHost::with_existing_state(temp_dir.path(), without, |state| {
             let instance = "0123456789abcdef0123456789abcdef";
             fs::write(state.join("host.json"), format!(r#"{{"instance":"{instance}","groups":null}}"#)).unwrap();
             let users =

@@ -18,11 +18,11 @@ use remuda_wire::agent::v1::ProjectFile;
 use remuda_wire::agent::v1::project_part::Part;
 use rustix::fs::FileType;
 
-use super::files::{self, NewFile, Tree, as_path, parent_of};
+use super::files::{self, NewFile, ProjectTree, as_path, parent_of};
 use super::index::{Hash, changed_at, hash_of};
 use super::protocol_error;
 use super::stream::Reader;
-use crate::transfer::stage::Stage;
+use crate::transfer::stage::StagingDirectory;
 use crate::transfer::{Report, error_message, pattern, shown, with_path};
 
 /// The results to fetch, and where to put them.
@@ -45,22 +45,22 @@ pub struct Wanted {
 ///
 /// Fails if the stream is truncated or contains a file that was not requested, or if the disk is full.
 pub fn fetch(wanted: &Wanted, from: impl Read, report: &mut Report) -> io::Result<Vec<PathBuf>> {
-    let (mut from, mut tree, mut fetched) = (Reader::new(from)?, Tree::new(&wanted.top), Vec::new());
+    let (mut from, mut tree, mut fetched) = (Reader::new(from)?, ProjectTree::new(&wanted.top), Vec::new());
     loop {
         let file = match from.next()? {
             Part::File(file) => file,
             Part::Done(_) => return Ok(fetched),
             _ => return Err(protocol_error("received an unexpected message")),
         };
-        let (kind, path) = (files::kind_of(&file)?, as_path(&file.path));
-        if kind == FileType::Directory || !wanted.paths.iter().any(|asked| pattern::covers(asked, path)) {
+        let (kind, path) = (files::validated_file_type(&file)?, as_path(&file.path));
+        if kind == FileType::Directory || !wanted.paths.iter().any(|asked| pattern::matches_path_or_parent(asked, path)) {
             return Err(protocol_error(&format!("{} was not asked for", shown(path))));
         }
-        let stage = match prepare(&mut tree, &file.path) {
+        let stage = match create_staging_directory(&mut tree, &file.path) {
             Ok(stage) => stage,
             Err(error) => {
                 report.failed(path, error_message(&error));
-                from.content(|_| Ok(()))?;
+                from.read_content(|_| Ok(()))?;
                 continue;
             }
         };
@@ -74,7 +74,7 @@ pub fn fetch(wanted: &Wanted, from: impl Read, report: &mut Report) -> io::Resul
 }
 
 /// Creates a result's parent directory, and a staging directory inside it.
-fn prepare(tree: &mut Tree, path: &[u8]) -> io::Result<Stage> {
+fn create_staging_directory(tree: &mut ProjectTree, path: &[u8]) -> io::Result<StagingDirectory> {
     // Git runs commands named in its configuration, so protect `.git`. Some file systems ignore case.
     if as_path(path).iter().any(|name| name.eq_ignore_ascii_case(".git")) {
         return Err(io::Error::other("nothing is fetched into .git"));
@@ -85,7 +85,7 @@ fn prepare(tree: &mut Tree, path: &[u8]) -> io::Result<Stage> {
             Err(io::Error::other("is a file or symlink locally, but a directory on the worker"))
         })?;
     }
-    Stage::make(&tree.path(directory), false)
+    StagingDirectory::create(&tree.path(directory), false)
 }
 
 /// Receives a result into the file `new` and returns its hash, or `None` if it is skipped.
@@ -98,8 +98,8 @@ fn receive_result(
     let (path, mut hasher) = (as_path(&file.path), blake3::Hasher::new());
     let with_context = |error: io::Error| with_path(path, &error);
     let is_whole = if FileType::from_raw_mode(file.mode) == FileType::Symlink {
-        let Some(target) = from.link()? else { return Ok(None) };
-        if !stays_inside(path, as_path(&target)) {
+        let Some(target) = from.read_link_target()? else { return Ok(None) };
+        if !stays_inside_project(path, as_path(&target)) {
             let target = shown(as_path(&target));
             report.warn(path, format_args!("is a link to {target}, outside the project, and is left out"));
             return Ok(None);
@@ -109,7 +109,7 @@ fn receive_result(
         true
     } else {
         let mut written = NewFile::create(new, file.mode).map_err(with_context)?;
-        let is_whole = from.content(|data| {
+        let is_whole = from.read_content(|data| {
             hasher.update(data);
             written.write(data).map_err(with_context)
         })?;
@@ -121,7 +121,7 @@ fn receive_result(
 
 /// Returns `true` if a symlink's target is inside the project. `..` is only allowed at the start of the target, where
 /// the directories are known not to be symlinks.
-fn stays_inside(link: &Path, target: &Path) -> bool {
+fn stays_inside_project(link: &Path, target: &Path) -> bool {
     let parts: Vec<_> = target.components().filter(|part| *part != Component::CurDir).collect();
     let up = parts.iter().take_while(|part| **part == Component::ParentDir).count();
     let is_name = |part: &Component<'_>| matches!(part, Component::Normal(name) if !name.eq_ignore_ascii_case(".git"));
@@ -131,7 +131,7 @@ fn stays_inside(link: &Path, target: &Path) -> bool {
 /// Moves a result to its destination and returns its path, or `None` if an identical file is already there.
 fn place_result(
     wanted: &Wanted,
-    tree: &mut Tree,
+    tree: &mut ProjectTree,
     (file, hash): (&ProjectFile, Hash),
     new: &Path,
     report: &mut Report,

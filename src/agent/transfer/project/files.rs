@@ -29,7 +29,7 @@ pub(super) fn parent_of(path: &[u8]) -> Option<&[u8]> {
 }
 
 /// Validates a file entry from the other side and returns its type.
-pub(super) fn kind_of(file: &ProjectFile) -> io::Result<FileType> {
+pub(super) fn validated_file_type(file: &ProjectFile) -> io::Result<FileType> {
     let kind = FileType::from_raw_mode(file.mode);
     let is_known = matches!(kind, FileType::RegularFile | FileType::Symlink | FileType::Directory);
     let is_path = is_below(&file.path) && file.path.len() <= PATH_MAX && file.hash.len() <= size_of::<Hash>();
@@ -48,12 +48,12 @@ pub(super) fn mode_of(found: &Metadata) -> Option<u32> {
 
 /// A project's directory tree, with a cache of the subdirectories known not to be symlinks.
 #[derive(Debug)]
-pub(super) struct Tree {
+pub(super) struct ProjectTree {
     top: PathBuf,
     known_directories: HashSet<Vec<u8>>,
 }
 
-impl Tree {
+impl ProjectTree {
     pub(super) fn new(top: &Path) -> Self {
         Self { top: top.to_owned(), known_directories: HashSet::new() }
     }
@@ -171,7 +171,7 @@ pub(super) fn send(
 }
 
 /// Like [`send`], but marks the file as cut once the stream is longer than `limit`. The inner error is then `FileTooLarge`.
-pub(super) fn send_within(
+pub(super) fn send_with_limit(
     to: &mut Writer<impl Write>,
     file: ProjectFile,
     (path, found): (&Path, &Metadata),

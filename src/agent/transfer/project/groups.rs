@@ -15,7 +15,7 @@ const MAX_GROUPS: usize = 16_384;
 pub(super) const DIGEST_BYTES: usize = 16;
 
 /// Returns the number of groups to use for this many files.
-pub(super) fn count_for(files: usize) -> usize {
+pub(super) fn group_count_for(files: usize) -> usize {
     files.div_ceil(FILES_PER_GROUP).min(MAX_GROUPS)
 }
 

@@ -24,16 +24,16 @@ use super::files;
 
 /// The format version, stored in the index's first byte and followed by a signature of the rest. An index in another
 /// format is ignored.
-const FORMAT: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 /// The resolution of the kernel's file timestamps at 100 Hz.
-const TICK: Duration = Duration::from_millis(10);
+const TIMESTAMP_RESOLUTION: Duration = Duration::from_millis(10);
 /// The timestamp resolution of coarse file systems such as FAT.
-const COARSE_TICK: Duration = Duration::from_secs(2);
+const COARSE_TIMESTAMP_RESOLUTION: Duration = Duration::from_secs(2);
 
 /// The first half of a BLAKE3 hash.
 pub(super) type Hash = [u8; 16];
 /// The secret key that an index is signed with.
-pub(super) type Key = [u8; 32];
+pub(super) type SigningKey = [u8; 32];
 
 pub(super) fn hash_of(hasher: &blake3::Hasher) -> Hash {
     let mut hash = Hash::default();
@@ -43,32 +43,32 @@ pub(super) fn hash_of(hasher: &blake3::Hasher) -> Hash {
 
 /// The file metadata that changes whenever the file does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Stamp {
+pub(super) struct FileStamp {
     size: u64,
     inode: u64,
     written: (i64, i64),
     changed: (i64, i64),
 }
 
-impl Stamp {
+impl FileStamp {
     pub(super) fn of(found: &Metadata) -> Self {
         let (written, changed) = ((found.mtime(), found.mtime_nsec()), (found.ctime(), found.ctime_nsec()));
         Self { size: found.len(), inode: found.ino(), written, changed }
     }
 
     /// Returns `true` if any change after the time `at` is certain to produce a different stamp.
-    fn is_settled(&self, at: SystemTime) -> bool {
+    fn detects_changes_after(&self, at: SystemTime) -> bool {
         let is_coarse = self.changed.1 % 10_000_000 == 0;
-        time_of(self.changed) + if is_coarse { COARSE_TICK } else { TICK } < at
+        to_system_time(self.changed) + if is_coarse { COARSE_TIMESTAMP_RESOLUTION } else { TIMESTAMP_RESOLUTION } < at
     }
 }
 
 /// Returns the time at which a file's contents or inode last changed (its ctime).
 pub(super) fn changed_at(found: &Metadata) -> SystemTime {
-    time_of((found.ctime(), found.ctime_nsec()))
+    to_system_time((found.ctime(), found.ctime_nsec()))
 }
 
-fn time_of((seconds, nanos): (i64, i64)) -> SystemTime {
+fn to_system_time((seconds, nanos): (i64, i64)) -> SystemTime {
     UNIX_EPOCH + Duration::new(u32::try_from(seconds).unwrap_or(0).into(), nanos.try_into().unwrap_or(0))
 }
 
@@ -76,7 +76,7 @@ fn time_of((seconds, nanos): (i64, i64)) -> SystemTime {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct IndexEntry {
     pub(super) hash: Hash,
-    pub(super) stamp: Option<Stamp>,
+    pub(super) stamp: Option<FileStamp>,
 }
 
 /// The known hashes of a project's files.
@@ -92,11 +92,11 @@ pub(super) struct Index {
 impl Index {
     /// Reads an index, or returns an empty one if there is none. If it was not signed with this key, only its paths are
     /// trusted.
-    pub(super) fn load(path: &Path, key: &Key) -> Self {
+    pub(super) fn load(path: &Path, key: &SigningKey) -> Self {
         // A job may have put anything at this path, such as a pipe.
         let is_file = fs::symlink_metadata(path).is_ok_and(|found| found.is_file());
         let bytes = if is_file { fs::read(path).unwrap_or_default() } else { Vec::new() };
-        let Some((signature, rest)) = bytes.strip_prefix(&[FORMAT]).and_then(<[u8]>::split_first_chunk::<32>) else {
+        let Some((signature, rest)) = bytes.strip_prefix(&[FORMAT_VERSION]).and_then(<[u8]>::split_first_chunk::<32>) else {
             return Self::default();
         };
         let mut index: Self = postcard::from_bytes(rest).unwrap_or_default();
@@ -110,15 +110,15 @@ impl Index {
     }
 
     /// Removes the stamps of files that could change after the time `at` without getting a new stamp.
-    pub(super) fn settle(&mut self, at: SystemTime) {
+    pub(super) fn drop_unreliable_stamps(&mut self, at: SystemTime) {
         for known in self.files.values_mut() {
-            known.stamp.take_if(|stamp| !stamp.is_settled(at));
+            known.stamp.take_if(|stamp| !stamp.detects_changes_after(at));
         }
     }
 
-    pub(super) fn save(&self, path: &Path, key: &Key) -> io::Result<()> {
+    pub(super) fn save(&self, path: &Path, key: &SigningKey) -> io::Result<()> {
         let rest = postcard::to_allocvec(self).map_err(io::Error::other)?;
-        let bytes = [&[FORMAT][..], blake3::keyed_hash(key, &rest).as_bytes(), &rest].concat();
+        let bytes = [&[FORMAT_VERSION][..], blake3::keyed_hash(key, &rest).as_bytes(), &rest].concat();
         fs::create_dir_all(folder_of(path))?;
         let temporary = path.with_extension(uuid::Uuid::new_v4().simple().to_string());
         AtomicFile { path, temporary: &temporary, mode: 0o600, synced: Durability::Nothing }.write(&bytes)
@@ -128,7 +128,7 @@ impl Index {
 impl IndexEntry {
     /// Creates the entry for a file whose metadata was `found` at the time `at`, and which was hashed afterwards.
     pub(super) fn new(hash: Hash, found: &Metadata, at: SystemTime) -> Self {
-        Self { hash, stamp: Some(Stamp::of(found)).filter(|stamp| stamp.is_settled(at)) }
+        Self { hash, stamp: Some(FileStamp::of(found)).filter(|stamp| stamp.detects_changes_after(at)) }
     }
 
     /// Returns the cached entry if it is still valid, and otherwise hashes the file. `found` must have been read after
@@ -140,7 +140,7 @@ impl IndexEntry {
         at: SystemTime,
     ) -> io::Result<Self> {
         match known {
-            Some(known) if known.stamp == Some(Stamp::of(found)) => Ok(*known),
+            Some(known) if known.stamp == Some(FileStamp::of(found)) => Ok(*known),
             _ => Ok(Self::new(files::hash(path, found)?, found, at)),
         }
     }

@@ -16,8 +16,8 @@ use remuda_wire::agent::v1::project_part::Part;
 use remuda_wire::agent::v1::{ProjectDone, ProjectFile, ProjectSummary};
 use rustix::fs::{FileType, FlockOperation};
 
-use super::files::{self, NewFile, Tree, as_path, parent_of};
-use super::index::{Index, IndexEntry, Key, Stamp, hash_of};
+use super::files::{self, NewFile, ProjectTree, as_path, parent_of};
+use super::index::{Index, IndexEntry, SigningKey, FileStamp, hash_of};
 use super::stream::{Reader, Writer};
 use super::{FILES_MAX, ProjectLocation, groups, protocol_error, sweep};
 use crate::transfer::{is_below, with_path};
@@ -26,7 +26,7 @@ use crate::transfer::{is_below, with_path};
 pub(in crate::transfer) fn receive(place: &ProjectLocation, from: impl Read, to: impl Write) -> io::Result<()> {
     let (mut from, mut to) = (Reader::new(from)?, Writer::new(to)?);
     let Part::Offer(offer) = from.next()? else { return Err(protocol_error("expected a project offer")) };
-    let key = Key::try_from(offer.key).map_err(|_| protocol_error("the offer has no valid key"))?;
+    let key = SigningKey::try_from(offer.key).map_err(|_| protocol_error("the offer has no valid key"))?;
     // Allow one sync at a time, if the file system supports locks.
     let directory = File::open(&place.folder)?;
     let _ = rustix::fs::flock(&directory, FlockOperation::LockExclusive);
@@ -35,9 +35,9 @@ pub(in crate::transfer) fn receive(place: &ProjectLocation, from: impl Read, to:
         return Err(io::Error::other("this lease has another project: return the worker, or lease a second one"));
     }
     let mut incoming =
-        IncomingProject { tree: Tree::new(&place.folder), files: HashMap::new(), time: SystemTime::now() };
+        IncomingProject { tree: ProjectTree::new(&place.folder), files: HashMap::new(), time: SystemTime::now() };
     let existing = incoming.existing_files(index);
-    let count = groups::count_for(existing.len());
+    let count = groups::group_count_for(existing.len());
     to.send_now(Part::Summary(ProjectSummary { digests: groups::digests(&existing, count) }))?;
     let ignored = loop {
         match from.next()? {
@@ -53,10 +53,10 @@ pub(in crate::transfer) fn receive(place: &ProjectLocation, from: impl Read, to:
             _ => return Err(protocol_error("received an unexpected message")),
         }
     };
-    sweep::sweep(&place.folder, &incoming.files, &ignored)?;
+    sweep::remove_stray_files(&place.folder, &incoming.files, &ignored)?;
     let mut index = Index { id: offer.id, lease: place.lease, files: incoming.files };
     // The job starts after this, and nothing else writes to these files.
-    index.settle(SystemTime::now());
+    index.drop_unreliable_stamps(SystemTime::now());
     // Ignore errors, since a job may have put anything at this path. Without an index, everything is sent again next
     // time.
     let _ = index.save(&place.list, &key);
@@ -65,7 +65,7 @@ pub(in crate::transfer) fn receive(place: &ProjectLocation, from: impl Read, to:
 
 /// The state of a project while it is being received.
 struct IncomingProject {
-    tree: Tree,
+    tree: ProjectTree,
     files: HashMap<Vec<u8>, IndexEntry>,
     /// The modification time to give to received files.
     time: SystemTime,
@@ -91,7 +91,7 @@ impl IncomingProject {
 
     /// Runs `work` on a path. If permission is denied, makes the path's parent directories accessible and retries,
     /// since a job may have restricted them.
-    fn with_access<T>(&mut self, path: &[u8], work: impl Fn(&mut Tree) -> io::Result<T>) -> io::Result<T> {
+    fn with_access<T>(&mut self, path: &[u8], work: impl Fn(&mut ProjectTree) -> io::Result<T>) -> io::Result<T> {
         match work(&mut self.tree) {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {
                 let directories: Vec<_> =
@@ -120,7 +120,7 @@ impl IncomingProject {
     }
 
     /// Creates something at a path, replacing whatever is at that path or blocks one of its parents.
-    fn make<T>(&mut self, path: &[u8], make: impl Fn(&Path) -> io::Result<T>) -> io::Result<T> {
+    fn create_replacing<T>(&mut self, path: &[u8], make: impl Fn(&Path) -> io::Result<T>) -> io::Result<T> {
         self.with_access(path, |tree| {
             if let Some(directory) = parent_of(path) {
                 tree.create_directory(directory, &files::remove)?;
@@ -141,21 +141,21 @@ impl IncomingProject {
     }
 
     fn write(&mut self, file: ProjectFile, from: &mut Reader<impl Read>) -> io::Result<()> {
-        let (kind, path, mut hasher) = (files::kind_of(&file)?, &file.path, blake3::Hasher::new());
+        let (kind, path, mut hasher) = (files::validated_file_type(&file)?, &file.path, blake3::Hasher::new());
         let written = if kind == FileType::RegularFile {
             self.write_content(&file, from, &mut hasher)?
         } else {
-            let Some(target) = from.link()? else { return self.remove(path) };
+            let Some(target) = from.read_link_target()? else { return self.remove(path) };
             hasher.update(&target);
             if kind == FileType::Symlink {
-                self.make(path, |place| std::os::unix::fs::symlink(as_path(&target), place))?;
+                self.create_replacing(path, |place| std::os::unix::fs::symlink(as_path(&target), place))?;
             } else {
                 self.with_access(path, |tree| tree.create_directory(path, &files::remove))?;
             }
             self.tree.metadata(path)?
         };
         let Some(found) = written else { return self.remove(path) };
-        self.files.insert(file.path, IndexEntry { hash: hash_of(&hasher), stamp: Some(Stamp::of(&found)) });
+        self.files.insert(file.path, IndexEntry { hash: hash_of(&hasher), stamp: Some(FileStamp::of(&found)) });
         Ok(())
     }
 
@@ -166,9 +166,9 @@ impl IncomingProject {
         from: &mut Reader<impl Read>,
         hasher: &mut blake3::Hasher,
     ) -> io::Result<Option<Metadata>> {
-        let mut new = self.make(&file.path, |place| NewFile::create(place, file.mode))?;
+        let mut new = self.create_replacing(&file.path, |place| NewFile::create(place, file.mode))?;
         let with_context = |error: io::Error| with_path(as_path(&file.path), &error);
-        let is_whole = from.content(|data| {
+        let is_whole = from.read_content(|data| {
             hasher.update(data);
             new.write(data).map_err(with_context)
         })?;

@@ -23,9 +23,9 @@ use super::{ProjectLocation, files};
 use crate::transfer::{Report, error_message, limits, pattern, stage};
 
 /// How many files that do not fit are named one by one. The rest are only counted.
-const MAX_NAMED: usize = 100;
+const MAX_NAMED_OMISSIONS: usize = 100;
 /// The number of files that may be trial-compressed in vain. After that, only a file's uncompressed size is considered.
-const MAX_FAILED_TRIALS: usize = 8;
+const MAX_FAILED_COMPRESSION_TRIALS: usize = 8;
 const OVER_LIMIT_MESSAGE: &str = "left out, because a detached job's results are limited to 8 times job_output_bytes";
 
 /// Sends the files that match these paths and patterns. A pattern that matches nothing produces a warning, not a
@@ -40,7 +40,7 @@ pub(in crate::transfer) fn send_results(
     report: &mut Report,
 ) -> io::Result<()> {
     let synced = fs::metadata(&place.list).ok().map(|list| changed_at(&list));
-    let mut results = Results { top: &place.folder, files: Vec::new(), seen: HashSet::new(), report };
+    let mut results = ResultLister { top: &place.folder, files: Vec::new(), seen: HashSet::new(), report };
     for path in paths {
         let requested = place.folder.join(path);
         let mut found =
@@ -75,12 +75,12 @@ fn send_files(files: &[ResultFile], limit: u64, mut to: Writer<impl Write>, repo
         }
         let room = limit.saturating_sub(to.written());
         let fits = size.saturating_add(file.path.as_os_str().len() as u64) <= room
-            || (left_out < MAX_FAILED_TRIALS && file.compresses_to(room)?);
+            || (left_out < MAX_FAILED_COMPRESSION_TRIALS && file.fits_when_compressed(room)?);
         let sent = if fits { file.send(&mut to, limit)? } else { Err(ErrorKind::FileTooLarge.into()) };
         match sent {
             Err(error) if error.kind() == ErrorKind::FileTooLarge => {
                 left_out += 1;
-                if left_out <= MAX_NAMED {
+                if left_out <= MAX_NAMED_OMISSIONS {
                     report.warn(&file.path, format_args!("{size} bytes, {OVER_LIMIT_MESSAGE}"));
                 }
             }
@@ -88,8 +88,8 @@ fn send_files(files: &[ResultFile], limit: u64, mut to: Writer<impl Write>, repo
             Ok(()) => {}
         }
     }
-    if left_out > MAX_NAMED {
-        (report.say)(format!("{} more files: {OVER_LIMIT_MESSAGE}", left_out - MAX_NAMED));
+    if left_out > MAX_NAMED_OMISSIONS {
+        (report.say)(format!("{} more files: {OVER_LIMIT_MESSAGE}", left_out - MAX_NAMED_OMISSIONS));
     }
     to.send_now(Part::Done(ProjectDone::default()))
 }
@@ -115,11 +115,11 @@ impl ResultFile {
     /// Sends the file. The outer error concerns the stream, and the inner one only this file.
     fn send(&self, to: &mut Writer<impl Write>, limit: u64) -> io::Result<io::Result<()>> {
         let file = ProjectFile { path: self.path.as_os_str().as_bytes().to_vec(), mode: self.mode, hash: Vec::new() };
-        files::send_within(to, file, (&self.source, &self.metadata), limit)
+        files::send_with_limit(to, file, (&self.source, &self.metadata), limit)
     }
 
     /// Returns `true` if the compressed file takes at most `room` bytes. A read error is left for the real attempt to report.
-    fn compresses_to(&self, room: u64) -> io::Result<bool> {
+    fn fits_when_compressed(&self, room: u64) -> io::Result<bool> {
         let mut trial = Writer::new(io::sink())?;
         let _ = self.send(&mut trial, room)?;
         trial.flush()?;
@@ -128,7 +128,7 @@ impl ResultFile {
 }
 
 /// Builds the list of files to send.
-struct Results<'a> {
+struct ResultLister<'a> {
     top: &'a Path,
     files: Vec<ResultFile>,
     /// The paths listed so far, since two patterns may match the same file.
@@ -136,7 +136,7 @@ struct Results<'a> {
     report: &'a mut Report,
 }
 
-impl Results<'_> {
+impl ResultLister<'_> {
     /// Lists a file or a directory tree, and returns the latest change time of its files.
     fn list(&mut self, named: &Path) -> Option<SystemTime> {
         let (mut pending, mut newest) = (vec![(named.to_owned(), fs::metadata(named))], None);

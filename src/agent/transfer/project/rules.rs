@@ -7,7 +7,7 @@ use ignore::Match;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 
 /// Parses an ignore file. Returns its patterns, and the line number and error of each invalid line.
-pub(super) fn patterns(text: &str) -> (Gitignore, Vec<(usize, String)>) {
+pub(super) fn parse_ignore_file(text: &str) -> (Gitignore, Vec<(usize, String)>) {
     let (mut builder, mut errors) = (GitignoreBuilder::new("."), Vec::new());
     for (number, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {
         // Escape braces, which git treats literally but the library would treat as alternatives.
@@ -25,7 +25,7 @@ pub(super) fn patterns(text: &str) -> (Gitignore, Vec<(usize, String)>) {
 
 /// Returns `Some(true)` if a pattern ignores the path, `Some(false)` if a `!` pattern re-includes it, and `None` if no
 /// pattern matches.
-pub(super) fn ignores<T>(found: &Match<T>) -> Option<bool> {
+pub(super) fn ignore_decision<T>(found: &Match<T>) -> Option<bool> {
     (!found.is_none()).then(|| found.is_ignore())
 }
 
@@ -39,7 +39,7 @@ pub struct Rules(HashMap<PathBuf, Gitignore>);
 impl Rules {
     /// Adds a directory's ignore file. Returns the line number and error of each invalid line.
     pub fn add(&mut self, directory: &Path, text: &str) -> Vec<(usize, String)> {
-        let (patterns, errors) = patterns(text);
+        let (patterns, errors) = parse_ignore_file(text);
         self.0.insert(directory.to_owned(), patterns);
         errors
     }
@@ -57,7 +57,7 @@ impl Rules {
         }
         path.ancestors().skip(1).find_map(|directory| {
             let (patterns, rest) = (self.0.get(directory)?, path.strip_prefix(directory).ok()?);
-            ignores(&patterns.matched_path_or_any_parents(rest, is_directory))
+            ignore_decision(&patterns.matched_path_or_any_parents(rest, is_directory))
         })
     }
 }

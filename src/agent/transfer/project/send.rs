@@ -10,8 +10,8 @@ use std::time::SystemTime;
 use remuda_wire::agent::v1::project_part::Part;
 use remuda_wire::agent::v1::{ProjectDone, ProjectFile, ProjectOffer, ProjectQuery};
 
-use super::files::{self, Tree, as_path};
-use super::index::{Index, IndexEntry, Stamp, hash_of};
+use super::files::{self, ProjectTree, as_path};
+use super::index::{Index, IndexEntry, FileStamp, hash_of};
 use super::stream::{Reader, Writer};
 use super::{FILES_MAX, groups, protocol_error};
 use crate::transfer::{Report, with_path};
@@ -84,7 +84,7 @@ pub fn send(
     // Send the offer first, so that the worker scans its files while we scan ours.
     to.send_now(Part::Offer(ProjectOffer { id, key: key.to_vec() }))?;
     let index = index_file.as_deref().map(|file| Index::load(file, &key)).unwrap_or_default();
-    let mut tree = Tree::new(&top);
+    let mut tree = ProjectTree::new(&top);
     let mut listed = list_files(&mut tree, paths, &index, report)?;
 
     let Part::Summary(summary) = from.next()? else {
@@ -125,7 +125,7 @@ fn mode_of(found: &Metadata) -> Option<u32> {
 }
 
 /// Lists the paths that exist, with their cached hashes where those are still valid.
-fn list_files(tree: &mut Tree, paths: Vec<Vec<u8>>, index: &Index, report: &mut Report) -> io::Result<Vec<ListedFile>> {
+fn list_files(tree: &mut ProjectTree, paths: Vec<Vec<u8>>, index: &Index, report: &mut Report) -> io::Result<Vec<ListedFile>> {
     let mut listed = Vec::with_capacity(paths.len());
     for path in paths {
         let Some(found) = tree.metadata(&path)? else { continue };
@@ -133,7 +133,7 @@ fn list_files(tree: &mut Tree, paths: Vec<Vec<u8>>, index: &Index, report: &mut 
             report.warn(as_path(&path), "skipped because it is not a regular file, symlink or directory");
             continue;
         };
-        let known = index.files.get(&path).filter(|known| known.stamp == Some(Stamp::of(&found))).copied();
+        let known = index.files.get(&path).filter(|known| known.stamp == Some(FileStamp::of(&found))).copied();
         let size = if found.is_file() { found.len() } else { 0 };
         listed.push(ListedFile { file: ProjectFile { path, mode, hash: Vec::new() }, size, known });
     }
@@ -141,7 +141,7 @@ fn list_files(tree: &mut Tree, paths: Vec<Vec<u8>>, index: &Index, report: &mut 
 }
 
 /// Hashes every file. A file that has disappeared gets no hash, and so counts as different.
-fn hash_all(tree: &mut Tree, listed: &mut [ListedFile]) -> io::Result<()> {
+fn hash_all(tree: &mut ProjectTree, listed: &mut [ListedFile]) -> io::Result<()> {
     for entry in listed {
         if entry.known.is_none() {
             let now = SystemTime::now();
@@ -175,7 +175,7 @@ fn compare(
     loop {
         match from.next()? {
             Part::File(file) if worker_files.len() < FILES_MAX => {
-                files::kind_of(&file)?;
+                files::validated_file_type(&file)?;
                 worker_files.insert(file.path.clone(), file);
             }
             Part::Done(_) => break,
@@ -193,7 +193,7 @@ fn compare(
 
 /// Sends a file's current contents and returns its index entry, or `None` if it disappeared or kept changing.
 fn send_file(
-    tree: &mut Tree,
+    tree: &mut ProjectTree,
     path: &[u8],
     to: &mut Writer<impl Write>,
     progress: &Progress,
@@ -217,7 +217,7 @@ fn send_file(
             Ok(())
                 if tree
                     .metadata(path)?
-                    .is_some_and(|after| found.is_dir() || Stamp::of(&after) == Stamp::of(&found)) =>
+                    .is_some_and(|after| found.is_dir() || FileStamp::of(&after) == FileStamp::of(&found)) =>
             {
                 return Ok(Some(IndexEntry::new(hash_of(&hasher), &found, now)));
             }

@@ -15,13 +15,13 @@ const COMPRESSION_LEVEL: i32 = 3;
 
 /// Encodes and compresses parts.
 pub(super) struct Writer<W: Write> {
-    to: zstd::Encoder<'static, Counted<BufWriter<W>>>,
+    to: zstd::Encoder<'static, CountingWriter<BufWriter<W>>>,
     bytes: Vec<u8>,
 }
 
 impl<W: Write> Writer<W> {
     pub(super) fn new(to: W) -> io::Result<Self> {
-        let to = Counted { inner: BufWriter::with_capacity(limits::WRITE_BUFFER_BYTES, to), bytes: 0 };
+        let to = CountingWriter { inner: BufWriter::with_capacity(limits::WRITE_BUFFER_BYTES, to), bytes: 0 };
         Ok(Self { to: zstd::Encoder::new(to, COMPRESSION_LEVEL)?, bytes: Vec::new() })
     }
 
@@ -48,12 +48,12 @@ impl<W: Write> Writer<W> {
 }
 
 /// Counts the bytes that are written through it.
-struct Counted<W> {
+struct CountingWriter<W> {
     inner: W,
     bytes: u64,
 }
 
-impl<W: Write> Write for Counted<W> {
+impl<W: Write> Write for CountingWriter<W> {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
         let length = self.inner.write(data)?;
         self.bytes += length as u64;
@@ -88,7 +88,7 @@ impl<R: Read> Reader<R> {
 
     /// Passes the current file's contents to `take` in chunks. Returns `false` if the sender marked the file as
     /// incomplete.
-    pub(super) fn content(&mut self, mut take: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<bool> {
+    pub(super) fn read_content(&mut self, mut take: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<bool> {
         loop {
             match self.next()? {
                 Part::Data(data) => take(&data)?,
@@ -99,9 +99,9 @@ impl<R: Read> Reader<R> {
     }
 
     /// Reads the current symlink's target. Returns `None` if the sender marked it as incomplete.
-    pub(super) fn link(&mut self) -> io::Result<Option<Vec<u8>>> {
+    pub(super) fn read_link_target(&mut self) -> io::Result<Option<Vec<u8>>> {
         let mut target = Vec::new();
-        let is_whole = self.content(|data| {
+        let is_whole = self.read_content(|data| {
             target.extend_from_slice(data);
             if target.len() > PATH_MAX { Err(protocol_error("a symlink's target is too long")) } else { Ok(()) }
         })?;

@@ -21,20 +21,20 @@ use remuda_wire::agent::v1::ProjectDone;
 
 use super::files::{self, as_path, parent_of};
 use super::index::IndexEntry;
-use super::rules::{Rules, ignores, patterns};
+use super::rules::{Rules, ignore_decision, parse_ignore_file};
 use crate::transfer::{stage, with_path};
 
 /// The maximum depth to which directories left by a job are inspected. Deeper ones are removed entirely.
 const MAX_DEPTH: usize = 64;
 /// The size of the largest `.gitignore` that is read.
-const IGNORE_FILE_MAX: u64 = 1 << 20;
-/// The file in which a job reports its outcome to the agent (see `host::OUTCOME`).
-const OUTCOME: &[u8] = b".remuda-outcome";
+const MAX_IGNORE_FILE_BYTES: u64 = 1 << 20;
+/// The file in which a job reports its outcome to the agent (see `host::OUTCOME_FILE`).
+const OUTCOME_FILE: &[u8] = b".remuda-outcome";
 
 /// Ignore patterns that are parsed on first use, since most directories contain only project files.
-type Patterns = LazyCell<Gitignore, Box<dyn FnOnce() -> Gitignore>>;
+type LazyIgnorePatterns = LazyCell<Gitignore, Box<dyn FnOnce() -> Gitignore>>;
 
-struct Sweep<'a> {
+struct StrayFileSweep<'a> {
     top: &'a Path,
     files: &'a HashMap<Vec<u8>, IndexEntry>,
     /// The directories that contain project files.
@@ -43,11 +43,11 @@ struct Sweep<'a> {
     has_git: bool,
     /// The git ignore patterns that apply to the current directory, each with its own directory, in increasing order of
     /// precedence.
-    git: Vec<(PathBuf, Patterns)>,
+    git: Vec<(PathBuf, LazyIgnorePatterns)>,
 }
 
 /// Removes everything below `top` that is neither one of `files` nor ignored.
-pub(super) fn sweep(top: &Path, files: &HashMap<Vec<u8>, IndexEntry>, ignored: &ProjectDone) -> io::Result<()> {
+pub(super) fn remove_stray_files(top: &Path, files: &HashMap<Vec<u8>, IndexEntry>, ignored: &ProjectDone) -> io::Result<()> {
     let mut project_directories = HashSet::from([&b""[..]]);
     for path in files.keys() {
         let mut folder = parent_of(path);
@@ -60,13 +60,13 @@ pub(super) fn sweep(top: &Path, files: &HashMap<Vec<u8>, IndexEntry>, ignored: &
         rules.add(as_path(&file.folder), &file.text);
     }
     let excludes = ignored.excludes.clone();
-    let git = vec![(PathBuf::new(), Patterns::new(Box::new(move || patterns(&excludes).0)))];
-    Sweep { top, files, project_directories, rules, has_git: ignored.git, git }.folder(b"", 0)
+    let git = vec![(PathBuf::new(), LazyIgnorePatterns::new(Box::new(move || parse_ignore_file(&excludes).0)))];
+    StrayFileSweep { top, files, project_directories, rules, has_git: ignored.git, git }.sweep_directory(b"", 0)
 }
 
-impl Sweep<'_> {
+impl StrayFileSweep<'_> {
     /// Sweeps one directory. `depth` is the number of levels that it lies below the nearest project directory.
-    fn folder(&mut self, folder: &[u8], depth: usize) -> io::Result<()> {
+    fn sweep_directory(&mut self, folder: &[u8], depth: usize) -> io::Result<()> {
         let place = self.top.join(as_path(folder));
         let within = |name: &[u8]| if folder.is_empty() { name.to_vec() } else { [folder, b"/", name].concat() };
         files::grant_owner_access(&place);
@@ -75,7 +75,7 @@ impl Sweep<'_> {
         let (ignore_file, before) = (place.join(".gitignore"), self.git.len());
         let applies = depth > 0 || self.files.contains_key(&within(b".gitignore"));
         if applies && entries.iter().any(|entry| entry.file_name() == ".gitignore") {
-            self.git.push((as_path(folder).to_owned(), Patterns::new(Box::new(move || read(&ignore_file)))));
+            self.git.push((as_path(folder).to_owned(), LazyIgnorePatterns::new(Box::new(move || read_gitignore(&ignore_file)))));
             if depth > 0 && !self.is_ignored(as_path(&within(b".gitignore")), false, false) {
                 self.git.truncate(before);
             }
@@ -85,18 +85,18 @@ impl Sweep<'_> {
             let path = within(name.as_bytes());
             if self.files.contains_key(&path) || self.project_directories.contains(&path[..]) {
                 if is_directory {
-                    self.folder(&path, 0)?;
+                    self.sweep_directory(&path, 0)?;
                 }
                 continue;
             }
             // Keep the project's own `.git`, which git ignores. A repository that a job cloned is removed entirely.
             let is_repository = name == ".git" && depth == 0 && self.has_git;
-            let is_ours = path == OUTCOME || stage::is_staging_name(&name);
+            let is_ours = path == OUTCOME_FILE || stage::is_staging_name(&name);
             if is_ours || self.is_ignored(as_path(&path), is_directory, is_repository) {
                 continue;
             }
             if is_directory && depth < MAX_DEPTH {
-                self.folder(&path, depth + 1)?;
+                self.sweep_directory(&path, depth + 1)?;
                 // The directory stays if anything in it was kept.
                 let _ = fs::remove_dir(entry.path());
             } else {
@@ -119,15 +119,15 @@ impl Sweep<'_> {
     fn git_ignores(&self, path: &Path, is_directory: bool) -> bool {
         let verdict = self.git.iter().rev().find_map(|(folder, patterns)| {
             let rest = path.strip_prefix(folder).ok().filter(|rest| !rest.as_os_str().is_empty())?;
-            ignores(&patterns.matched(rest, is_directory))
+            ignore_decision(&patterns.matched(rest, is_directory))
         });
         verdict.unwrap_or(false)
     }
 }
 
 /// Parses a `.gitignore`. Like git, this does not follow a symlink and skips invalid lines.
-fn read(file: &Path) -> Gitignore {
-    let is_usable = fs::symlink_metadata(file).is_ok_and(|found| found.is_file() && found.len() <= IGNORE_FILE_MAX);
+fn read_gitignore(file: &Path) -> Gitignore {
+    let is_usable = fs::symlink_metadata(file).is_ok_and(|found| found.is_file() && found.len() <= MAX_IGNORE_FILE_BYTES);
     let bytes = if is_usable { fs::read(file).unwrap_or_default() } else { Vec::new() };
-    patterns(&String::from_utf8_lossy(&bytes)).0
+    parse_ignore_file(&String::from_utf8_lossy(&bytes)).0
 }

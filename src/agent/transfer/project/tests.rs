@@ -16,7 +16,7 @@ use remuda_wire::agent::v1::project_part::Part;
 use remuda_wire::agent::v1::{ProjectDone, ProjectFile, ProjectFileEnd};
 use tempfile::TempDir;
 
-use super::index::{Index, Stamp};
+use super::index::{Index, FileStamp};
 use super::stream::Writer;
 use super::*;
 use crate::transfer::Report;
@@ -172,7 +172,7 @@ fn reverts_a_disguised_change_even_if_the_job_forges_the_index() {
         fs::write(&file, "exit 0").and_then(|()| File::open(&file)?.set_modified(time)).unwrap();
         if rewrites_list {
             let mut list = Index::load(&pair.path("list"), &[7; 32]);
-            list.files.get_mut(&b"check.sh"[..]).unwrap().stamp = Some(Stamp::of(&file.metadata().unwrap()));
+            list.files.get_mut(&b"check.sh"[..]).unwrap().stamp = Some(FileStamp::of(&file.metadata().unwrap()));
             list.save(&pair.path("list"), &[8; 32]).unwrap();
         }
         assert_eq!(pair.sync().changed, 1);

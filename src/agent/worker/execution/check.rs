@@ -9,7 +9,7 @@ use remuda_wire::name;
 use tonic::Status;
 
 use super::limits;
-use super::refusal::invalid;
+use super::refusal::invalid_request_error;
 use crate::supervisor;
 use crate::transfer::is_below;
 
@@ -20,7 +20,7 @@ type FieldViolations = Vec<(&'static str, String)>;
 
 /// The execution that a request refers to.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Subject<'a> {
+pub(super) struct ExecutionRef<'a> {
     /// The caller's proof that it holds the lease.
     pub(super) proof: &'a LeaseProof,
     /// The execution's ID, or `None` for the lease's main command.
@@ -28,26 +28,26 @@ pub(super) struct Subject<'a> {
 }
 
 /// Validates a request in which only the reference to the execution needs checking.
-pub(super) fn subject<'a>(
+pub(super) fn validate_reference<'a>(
     lease: Option<&'a LeaseProof>,
     execution: Option<&'a NamedExecution>,
-) -> Result<Subject<'a>, Status> {
-    finish(lease, execution, FieldViolations::new())
+) -> Result<ExecutionRef<'a>, Status> {
+    finish_validation(lease, execution, FieldViolations::new())
 }
 
 /// Validates a request that must refer to a named execution and has no other fields to check.
-pub(super) fn named(execution: Option<&NamedExecution>) -> Result<Subject<'_>, Status> {
-    finish_named(execution, FieldViolations::new())
+pub(super) fn validate_named(execution: Option<&NamedExecution>) -> Result<ExecutionRef<'_>, Status> {
+    finish_named_validation(execution, FieldViolations::new())
 }
 
 /// Validates a request to resize a terminal.
-pub(super) fn resize(execution: Option<&NamedExecution>, size: Option<TerminalSize>) -> Result<Subject<'_>, Status> {
+pub(super) fn validate_resize(execution: Option<&NamedExecution>, size: Option<TerminalSize>) -> Result<ExecutionRef<'_>, Status> {
     let mut violations = FieldViolations::new();
     match size {
         Some(size) => validate_size(size, ["size.rows", "size.columns"], &mut violations),
         None => violations.push(("size", "must be set".to_owned())),
     }
-    finish_named(execution, violations)
+    finish_named_validation(execution, violations)
 }
 
 fn validate_size(size: TerminalSize, fields: [&'static str; 2], violations: &mut FieldViolations) {
@@ -59,7 +59,7 @@ fn validate_size(size: TerminalSize, fields: [&'static str; 2], violations: &mut
 }
 
 /// Validates a request to start a command.
-pub(super) fn execute(request: &ExecuteRequest) -> Result<Subject<'_>, Status> {
+pub(super) fn validate_execute(request: &ExecuteRequest) -> Result<ExecutionRef<'_>, Status> {
     let mut violations = FieldViolations::new();
     if request.command.first().is_none_or(String::is_empty) {
         violations.push(("command", "must not be empty".to_owned()));
@@ -109,7 +109,7 @@ pub(super) fn execute(request: &ExecuteRequest) -> Result<Subject<'_>, Status> {
             violations.push(("terminal", "is only for a command with an id".to_owned()));
         }
     }
-    finish(request.lease.as_ref(), request.execution.as_ref(), violations)
+    finish_validation(request.lease.as_ref(), request.execution.as_ref(), violations)
 }
 
 /// Validates the `command_bytes` and `copy` fields, which replace the plain command.
@@ -150,16 +150,16 @@ fn validate_copy(request: &ExecuteRequest, violations: &mut FieldViolations) {
 }
 
 /// Validates a request to write input.
-pub(super) fn input(request: &WriteInputRequest) -> Result<Subject<'_>, Status> {
+pub(super) fn validate_input(request: &WriteInputRequest) -> Result<ExecutionRef<'_>, Status> {
     let mut violations = FieldViolations::new();
     if request.data.len() > limits::MAX_INPUT_BYTES {
         violations.push(("data", format!("must have at most {} bytes", limits::MAX_INPUT_BYTES)));
     }
-    finish(request.lease.as_ref(), request.execution.as_ref(), violations)
+    finish_validation(request.lease.as_ref(), request.execution.as_ref(), violations)
 }
 
 /// Validates a request to send a signal.
-pub(super) fn signal(request: &SignalExecutionRequest) -> Result<Subject<'_>, Status> {
+pub(super) fn validate_signal(request: &SignalExecutionRequest) -> Result<ExecutionRef<'_>, Status> {
     let mut violations = FieldViolations::new();
     if !supervisor::is_signal(request.signal) {
         violations.push(("signal", format!("{} is not the number of a signal", request.signal)));
@@ -167,26 +167,26 @@ pub(super) fn signal(request: &SignalExecutionRequest) -> Result<Subject<'_>, St
     if (request.close_stdout || request.close_stderr) && request.signal != SIGPIPE {
         violations.push(("signal", format!("must be {SIGPIPE}, SIGPIPE, to close an output stream")));
     }
-    finish(request.lease.as_ref(), request.execution.as_ref(), violations)
+    finish_validation(request.lease.as_ref(), request.execution.as_ref(), violations)
 }
 
 /// Validates the reference to the execution. Returns it if there are no violations, including those already in
 /// `violations`.
-fn finish<'a>(
+fn finish_validation<'a>(
     lease: Option<&'a LeaseProof>,
     execution: Option<&'a NamedExecution>,
     mut violations: FieldViolations,
-) -> Result<Subject<'a>, Status> {
+) -> Result<ExecutionRef<'a>, Status> {
     match (lease, execution) {
         (None, None) => violations.push(("lease", "must be set".to_owned())),
-        (None, Some(_)) => return finish_named(execution, violations),
+        (None, Some(_)) => return finish_named_validation(execution, violations),
         (Some(_), Some(_)) => violations.push(("execution", "must not be set together with `lease`".to_owned())),
         (Some(proof), None) => validate_proof(proof, ["lease.worker", "lease.epoch", "lease.secret"], &mut violations),
     }
-    lease.filter(|_| violations.is_empty()).map(|proof| Subject { proof, id: None }).ok_or_else(|| invalid(&violations))
+    lease.filter(|_| violations.is_empty()).map(|proof| ExecutionRef { proof, id: None }).ok_or_else(|| invalid_request_error(&violations))
 }
 
-fn finish_named(execution: Option<&NamedExecution>, mut violations: FieldViolations) -> Result<Subject<'_>, Status> {
+fn finish_named_validation(execution: Option<&NamedExecution>, mut violations: FieldViolations) -> Result<ExecutionRef<'_>, Status> {
     let proof = execution.and_then(|execution| execution.lease.as_ref());
     match (execution, proof) {
         (None, _) => violations.push(("execution", "must be set".to_owned())),
@@ -203,8 +203,8 @@ fn finish_named(execution: Option<&NamedExecution>, mut violations: FieldViolati
         );
         violations.push(("execution.id", message));
     }
-    let subject = execution.zip(proof).map(|(execution, proof)| Subject { proof, id: Some(&execution.id) });
-    subject.filter(|_| violations.is_empty()).ok_or_else(|| invalid(&violations))
+    let subject = execution.zip(proof).map(|(execution, proof)| ExecutionRef { proof, id: Some(&execution.id) });
+    subject.filter(|_| violations.is_empty()).ok_or_else(|| invalid_request_error(&violations))
 }
 
 /// Returns `true` if `id` is a valid execution ID, which is also safe to use as a directory name.

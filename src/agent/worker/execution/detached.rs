@@ -16,7 +16,7 @@ use super::{Executions, execution_state};
 use crate::cleanup;
 use crate::host::LeasePaths;
 use crate::os::record;
-use crate::supervisor::commands::{DETACHED, DetachedJob, RESULTS};
+use crate::supervisor::commands::{DETACHED_JOB_FILE, DetachedJob, RESULTS_EXECUTION_ID};
 use crate::supervisor::{Changes, ExecutionState, Exit, supervisor_record};
 use crate::worker::link::{BACKOFF, duration};
 
@@ -40,7 +40,7 @@ impl Executions {
     /// Starts to manage the lease of a detached job, unless the agent already does. The caller must hold the worker's
     /// gate.
     pub(super) fn adopt_detached(&self, lease: &LeasePaths, detached_job: DetachedJob) -> io::Result<()> {
-        let file = lease.folder().join(DETACHED);
+        let file = lease.folder().join(DETACHED_JOB_FILE);
         if !file.try_exists()? {
             // No sync is needed. After a power failure the job is lost and its lease expires.
             record::write_unsynced(&file, &detached_job)?;
@@ -112,7 +112,7 @@ impl Executions {
     /// Ends the job's background processes, and runs a command as the job's user that copies the result files to its
     /// output.
     async fn collect_results(&self, lease: &LeasePaths, proof: &LeaseProof, paths: Vec<Vec<u8>>) {
-        let execution = lease.execution(Some(RESULTS));
+        let execution = lease.execution(Some(RESULTS_EXECUTION_ID));
         if execution_state(&execution).await.is_ok_and(|state| state != ExecutionState::None) {
             // An earlier agent process has already started the copy.
             wait_for_exit(&execution).await;
@@ -124,8 +124,8 @@ impl Executions {
             cleanup::results::end_job(lease, Duration::from_millis(open.stop_grace), &self.stop).await;
         }
         let request = ExecuteRequest {
-            execution: Some(NamedExecution { lease: Some(proof.clone()), id: RESULTS.to_owned() }),
-            command: vec![RESULTS.to_owned()],
+            execution: Some(NamedExecution { lease: Some(proof.clone()), id: RESULTS_EXECUTION_ID.to_owned() }),
+            command: vec![RESULTS_EXECUTION_ID.to_owned()],
             copy: Some(FileCopy { direction: Some(Direction::Results(SentResults { paths })) }),
             ..Default::default()
         };

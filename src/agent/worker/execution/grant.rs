@@ -11,7 +11,7 @@ use remuda_wire::v1;
 use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 
-use super::refusal::refused;
+use super::refusal::refusal_error;
 use crate::worker::link::is_refusal;
 use crate::worker::state::AssignedLease;
 use crate::worker::{WorkerHandle, Workers};
@@ -26,7 +26,7 @@ static LOOKUP_PERMITS: Semaphore = Semaphore::const_new(16);
 
 /// Waits until the lease with the proof's epoch is open, and returns it. Fails if it is stale or does not appear in
 /// time.
-pub(super) async fn wait(
+pub(super) async fn wait_for_lease(
     workers: &Arc<Workers>,
     handle: &WorkerHandle,
     proof: &LeaseProof,
@@ -40,11 +40,11 @@ pub(super) async fn wait(
                     return Ok(lease.clone());
                 }
                 if proof.epoch < status.facts.seen {
-                    return Err(stale(proof, status.facts.seen));
+                    return Err(stale_epoch_error(proof, status.facts.seen));
                 }
             }
             if status.changed().await.is_err() {
-                return Err(super::refusal::stopping());
+                return Err(super::refusal::agent_stopping_error());
             }
         }
     };
@@ -76,12 +76,12 @@ async fn look_up_lease(workers: &Arc<Workers>, proof: &LeaseProof) -> Status {
     match workers.context().link.ask_once(request).await {
         Ok(response) => match response.lease {
             Some(lease) if lease.epoch == proof.epoch => grant_not_seen(proof),
-            Some(lease) => stale(proof, lease.epoch),
-            None => stale(proof, 0),
+            Some(lease) => stale_epoch_error(proof, lease.epoch),
+            None => stale_epoch_error(proof, 0),
         },
         Err(error) if is_refusal(&error) => {
             tracing::debug!(worker = proof.worker, reason = error.reason(), "the registry knows of no such lease");
-            stale(proof, 0)
+            stale_epoch_error(proof, 0)
         }
         Err(_) => grant_not_seen(proof),
     }
@@ -89,15 +89,15 @@ async fn look_up_lease(workers: &Arc<Workers>, proof: &LeaseProof) -> Status {
 
 /// Returns the error for an epoch that is not the worker's current lease. `newer` is the token that superseded it, or
 /// zero if the worker has no lease.
-pub(super) fn stale(proof: &LeaseProof, newer: u64) -> Status {
+pub(super) fn stale_epoch_error(proof: &LeaseProof, newer: u64) -> Status {
     let message = format!("the lease with epoch {} is not the worker's current lease", proof.epoch);
     let (presented, current) = (proof.epoch.to_string(), newer.to_string());
     let facts = [("worker", proof.worker.as_str()), ("presented", &presented), ("current", &current)];
-    refused(Code::FailedPrecondition, "STALE_LEASE", &message, &facts)
+    refusal_error(Code::FailedPrecondition, "STALE_LEASE", &message, &facts)
 }
 
 /// Returns the retryable error for a lease that may be valid but that the agent has not seen yet.
 pub(super) fn grant_not_seen(proof: &LeaseProof) -> Status {
     let message = "the agent has not heard of this lease yet; try again";
-    refused(Code::Unavailable, "GRANT_NOT_SEEN", message, &[("worker", &proof.worker)])
+    refusal_error(Code::Unavailable, "GRANT_NOT_SEEN", message, &[("worker", &proof.worker)])
 }

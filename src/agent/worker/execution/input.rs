@@ -28,7 +28,7 @@ pub(super) struct OfferedInput {
 }
 
 /// Writes as much of the input as fits. Returns `None` if the command was never started.
-pub(super) fn offer(lease: &LeasePaths, request: &WriteInputRequest) -> io::Result<Option<OfferedInput>> {
+pub(super) fn offer_input(lease: &LeasePaths, request: &WriteInputRequest) -> io::Result<Option<OfferedInput>> {
     let end_offset = request.offset.saturating_add(request.data.len() as u64);
     let (accepted, should_wait) = match supervisor::execution_state(lease)? {
         ExecutionState::None => return Ok(None),

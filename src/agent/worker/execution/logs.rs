@@ -15,8 +15,8 @@ use remuda_wire::agent::v1::{
 use tokio::time::Instant;
 use tonic::{Code, Request, Response, Status};
 
-use super::refusal::refused;
-use super::{Executions, blocking, check, check_secret, grant, status_of, visits};
+use super::refusal::refusal_error;
+use super::{Executions, blocking, check, check_secret, grant, exit_to_proto, visits};
 use crate::host::LeasePaths;
 use crate::supervisor::commands::{self, CommandRecord, JobRecord};
 use crate::supervisor::{Changes, ExecutionState, Stream, execution_state};
@@ -31,7 +31,7 @@ const MAX_WAIT: Duration = Duration::from_secs(5);
 impl Executions {
     /// Returns a job's paths, its record, and `true` if its list of commands is final. Unless `is_visitor` is set,
     /// checks that the caller holds the lease.
-    async fn job(&self, proof: &LeaseProof, is_visitor: bool) -> Result<(LeasePaths, Option<JobRecord>, bool), Status> {
+    async fn look_up_job(&self, proof: &LeaseProof, is_visitor: bool) -> Result<(LeasePaths, Option<JobRecord>, bool), Status> {
         let handle = self.handle(proof)?;
         let lease = self.lease(&handle.name, proof.epoch, None)?;
         // Read the status before the commands, so that no command can be missed if the lease is over.
@@ -42,8 +42,8 @@ impl Executions {
         // Cleaning may still add the results of a detached job. A retired worker is not cleaned again.
         let may_be_cleaned = status.facts.retired.is_none();
         let (awaits_results, job) = blocking(move || {
-            let awaits_results = is_over && may_be_cleaned && cleanup::results::wanted(&job_lease).is_some();
-            Ok((awaits_results, commands::of(&job_lease)?))
+            let awaits_results = is_over && may_be_cleaned && cleanup::results::job_awaiting_results(&job_lease).is_some();
+            Ok((awaits_results, commands::job_record(&job_lease)?))
         })
         .await?;
         let is_collecting =
@@ -53,7 +53,7 @@ impl Executions {
             _ if is_visitor => {}
             (Some(job), _) => check_secret(proof, &job.secret_sha256)?,
             (None, Some(open)) => check_secret(proof, &open.secret_sha256)?,
-            (None, None) => check_secret(proof, &grant::wait(&self.workers, handle, proof).await?.secret_sha256)?,
+            (None, None) => check_secret(proof, &grant::wait_for_lease(&self.workers, handle, proof).await?.secret_sha256)?,
         }
         Ok((lease, job, is_over && !awaits_results && !is_collecting))
     }
@@ -65,17 +65,17 @@ impl OutputService for Executions {
         &self,
         request: Request<ListCommandsRequest>,
     ) -> Result<Response<ListCommandsResponse>, Status> {
-        let proof = check::subject(request.get_ref().lease.as_ref(), None)?.proof;
-        let (_, job, over) = self.job(proof, self.visit(proof).await?.is_some()).await?;
+        let proof = check::validate_reference(request.get_ref().lease.as_ref(), None)?.proof;
+        let (_, job, over) = self.look_up_job(proof, self.verify_visit(proof).await?.is_some()).await?;
         let commands = job.into_iter().flat_map(|job| job.commands).map(command_to_proto).collect();
         Ok(Response::new(ListCommandsResponse { commands, over }))
     }
 
     async fn read_output(&self, request: Request<ReadOutputRequest>) -> Result<Response<ReadOutputResponse>, Status> {
         let request = request.into_inner();
-        let proof = check::subject(request.lease.as_ref(), None)?.proof;
-        let visit = self.visit(proof).await?;
-        let (lease, job, _) = self.job(proof, visit.is_some()).await?;
+        let proof = check::validate_reference(request.lease.as_ref(), None)?.proof;
+        let visit = self.verify_visit(proof).await?;
+        let (lease, job, _) = self.look_up_job(proof, visit.is_some()).await?;
         let (id, commands) = (Some(&*request.id).filter(|id| !id.is_empty()), job.map(|job| job.commands));
         let commands = commands.unwrap_or_default();
         // Use the ID as a path only if it appears in the job's record.
@@ -110,7 +110,7 @@ fn read(execution: &LeasePaths, offsets: [u64; 2], is_last: bool) -> std::io::Re
     // Check the state before reading. A command that had ended by then has written all of its output.
     let is_running = matches!(execution_state(execution)?, ExecutionState::Running { .. });
     let next = |stream, offset| {
-        let chunk = commands::peek(execution, stream, offset, MAX_CHUNK_BYTES)?;
+        let chunk = commands::peek_output(execution, stream, offset, MAX_CHUNK_BYTES)?;
         std::io::Result::Ok(chunk.map(|chunk| OutputChunk { offset: chunk.offset, data: chunk.data }))
     };
     let (stdout, stderr) = (next(Stream::Stdout, offsets[0])?, next(Stream::Stderr, offsets[1])?);
@@ -122,14 +122,14 @@ fn read(execution: &LeasePaths, offsets: [u64; 2], is_last: bool) -> std::io::Re
 }
 
 fn command_to_proto(command: CommandRecord) -> JobCommand {
-    let path = |word: String| transfer::to_word(OsStr::new(&word)).into_vec();
+    let path = |word: String| transfer::decode_argument(OsStr::new(&word)).into_vec();
     let (words, paths) = if command.is_results { (Vec::new(), command.words) } else { (command.words, Vec::new()) };
     JobCommand {
         id: command.id.unwrap_or_default(),
         command: words,
         started_at: Some((SystemTime::UNIX_EPOCH + Duration::from_millis(command.started_unix_ms)).into()),
         running: command.running,
-        exit: command.exit.as_ref().map(status_of),
+        exit: command.exit.as_ref().map(exit_to_proto),
         stdout_bytes: command.bytes[0],
         stderr_bytes: command.bytes[1],
         readable: command.readable,
@@ -145,5 +145,5 @@ fn output_not_kept(keeps_any: bool) -> Status {
              other's output"
         }
     };
-    refused(Code::NotFound, "OUTPUT_NOT_KEPT", message, &[])
+    refusal_error(Code::NotFound, "OUTPUT_NOT_KEPT", message, &[])
 }

@@ -6,7 +6,7 @@ use remuda_wire::agent::v1::{AttachExecutionResponse, ExitStatus, OutputChunk, a
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::{blocking, execution_state, lost, status_of};
+use super::{blocking, execution_state, lost_error, exit_to_proto};
 use crate::host::LeasePaths;
 use crate::supervisor::{Changes, ExecutionState, Exit, Reader, Stream};
 
@@ -48,13 +48,13 @@ pub(super) async fn send_output(
         match state {
             // Background processes may keep writing, so stop at the output that existed when the job ended.
             ExecutionState::Ended(exit) if is_caught_up || has_sent_all(&readers, &exit) => {
-                send_missing(&readers, &exit, parts).await;
-                return Ok(Some(status_of(&exit)));
+                send_lost_tail_offsets(&readers, &exit, parts).await;
+                return Ok(Some(exit_to_proto(&exit)));
             }
             ExecutionState::Running { .. } if is_caught_up => {
                 changes.next().await;
             }
-            ExecutionState::Lost { why } if is_caught_up => return Err(lost(&why)),
+            ExecutionState::Lost { why } if is_caught_up => return Err(lost_error(&why)),
             ExecutionState::None if is_caught_up => return Ok(None),
             _ => {}
         }
@@ -68,7 +68,7 @@ fn has_sent_all((stdout, stderr): &(Reader, Reader), exit: &Exit) -> bool {
 
 /// Sends an empty chunk at the final offset of each stream whose tail was lost. Otherwise the client could not detect
 /// the gap.
-async fn send_missing(
+async fn send_lost_tail_offsets(
     (stdout, stderr): &(Reader, Reader),
     exit: &Exit,
     parts: &mpsc::Sender<Result<AttachExecutionResponse, Status>>,

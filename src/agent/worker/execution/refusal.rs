@@ -8,20 +8,20 @@ use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
 /// The `ErrorInfo` domain of all reasons.
-const DOMAIN: &str = "remuda";
+const ERROR_DOMAIN: &str = "remuda";
 
 /// Returns the error for a request that was refused and had no effect. `facts` become the error's metadata.
-pub(super) fn refused(code: Code, reason: &str, message: &str, facts: &[(&str, &str)]) -> Status {
+pub(super) fn refusal_error(code: Code, reason: &str, message: &str, facts: &[(&str, &str)]) -> Status {
     let mut metadata: HashMap<String, String> = facts.iter().map(|(k, v)| ((*k).into(), (*v).into())).collect();
     metadata.insert("outcome".into(), "absent".into());
-    Status::with_error_details(code, message, ErrorDetails::with_error_info(reason, DOMAIN, metadata))
+    Status::with_error_details(code, message, ErrorDetails::with_error_info(reason, ERROR_DOMAIN, metadata))
 }
 
 /// Returns the error for an invalid request, listing all invalid fields.
-pub(super) fn invalid(violations: &[(&str, String)]) -> Status {
+pub(super) fn invalid_request_error(violations: &[(&str, String)]) -> Status {
     let mut details = ErrorDetails::new();
     let outcome = HashMap::from([("outcome".into(), "absent".into())]);
-    details.set_error_info("INVALID_FIELD", DOMAIN, outcome);
+    details.set_error_info("INVALID_FIELD", ERROR_DOMAIN, outcome);
     for (field, description) in violations {
         details.add_bad_request_violation(*field, description);
     }
@@ -30,15 +30,15 @@ pub(super) fn invalid(violations: &[(&str, String)]) -> Status {
 }
 
 /// Logs an I/O error on the host and returns it as an internal error. The call may have had an effect.
-pub(super) fn failed(error: &io::Error) -> Status {
+pub(super) fn internal_error(error: &io::Error) -> Status {
     tracing::error!(%error, "an execution request failed because of an error on this host");
     let unknown = HashMap::from([("outcome".into(), "unknown".into())]);
-    let details = ErrorDetails::with_error_info("INTERNAL", DOMAIN, unknown);
+    let details = ErrorDetails::with_error_info("INTERNAL", ERROR_DOMAIN, unknown);
     Status::with_error_details(Code::Internal, format!("the agent's host reported an error: {error}"), details)
 }
 
 /// Returns the error for a call that arrives while the agent is stopping. The job keeps running, and the next agent
 /// process serves it.
-pub(super) fn stopping() -> Status {
-    refused(Code::Unavailable, "SHUTTING_DOWN", "the agent is stopping; its jobs keep running, so try again", &[])
+pub(super) fn agent_stopping_error() -> Status {
+    refusal_error(Code::Unavailable, "SHUTTING_DOWN", "the agent is stopping; its jobs keep running, so try again", &[])
 }

@@ -11,7 +11,7 @@ use tonic_types::StatusExt as _;
 use super::*;
 use crate::config::AgentConfig;
 use crate::fake::{HostAgent, Rig, eventually};
-use crate::host::trial::Bench;
+use crate::host::trial::TestHost;
 
 mod input;
 mod named;
@@ -92,7 +92,7 @@ async fn job_runs_once_and_reports_its_output_and_exit_status() {
 
 #[tokio::test]
 async fn waiting_job_is_not_started_after_shutdown_begins() {
-    let (rig, bench) = (Rig::new(1).await, Bench::plain(&["cgroup"]));
+    let (rig, bench) = (Rig::new(1).await, TestHost::uncontained(&["cgroup"]));
     let agent = rig.start(&["w-1"], 1);
     let worker = agent.workers.handle(W1).unwrap().clone();
     rig.registry.until("a session", |memory| !memory.opens.is_empty()).await;

@@ -24,12 +24,12 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
-use super::refusal::refused;
+use super::refusal::refusal_error;
 use super::{Executions, blocking, grant};
 use crate::host::LeasePaths;
 use crate::os::process;
-use crate::supervisor::commands::VISITOR;
-use crate::supervisor::{VISIT_MARK, executions, supervisor_record};
+use crate::supervisor::commands::VISITOR_ID_PREFIX;
+use crate::supervisor::{VISIT_MARK_VARIABLE, executions, supervisor_record};
 use crate::worker::link::is_refusal;
 
 mod limits {
@@ -40,7 +40,7 @@ mod limits {
     /// How long a visit lasts without confirmation from the cluster. This is longer than a leader election.
     pub(super) const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(15);
     /// The maximum duration of a visit. The cluster has the same limit, but its clock stops while it has no leader.
-    pub(super) const MAX_DURATION: Duration = Duration::from_secs(3_600);
+    pub(super) const MAX_VISIT_DURATION: Duration = Duration::from_secs(3_600);
     /// The maximum number of scans for a visit's processes, which may fork while they are being killed.
     pub(super) const MAX_KILL_SCANS: u32 = 20;
 }
@@ -66,11 +66,11 @@ pub struct Visit {
 
 impl Visit {
     /// Maps a visitor's execution ID to its ID under the lease. Fails if the visit is read-only or no ID is given.
-    pub(super) fn id_of(&self, id: Option<&str>) -> Result<String, Status> {
+    pub(super) fn execution_id(&self, id: Option<&str>) -> Result<String, Status> {
         let message =
             if self.enters { "a visitor can only use commands that have an id" } else { "this visit is read-only" };
         let id =
-            id.filter(|_| self.enters).ok_or_else(|| refused(Code::PermissionDenied, "ROLE_MISSING", message, &[]))?;
+            id.filter(|_| self.enters).ok_or_else(|| refusal_error(Code::PermissionDenied, "ROLE_MISSING", message, &[]))?;
         self.has_run.store(true, Ordering::Relaxed);
         Ok(format!("{}{id}", self.prefix))
     }
@@ -86,12 +86,12 @@ fn mark(lease: &LeasePaths, prefix: &str) -> String {
 }
 
 pub(super) fn ended() -> Status {
-    refused(Code::PermissionDenied, "VISIT_ENDED", "this visit to the job has ended", &[])
+    refusal_error(Code::PermissionDenied, "VISIT_ENDED", "this visit to the job has ended", &[])
 }
 
 impl Executions {
     /// Verifies and returns the visit that a caller presents. Returns `None` if the secret is not that of a visit.
-    pub(super) async fn visit(&self, proof: &LeaseProof) -> Result<Option<Arc<Visit>>, Status> {
+    pub(super) async fn verify_visit(&self, proof: &LeaseProof) -> Result<Option<Arc<Visit>>, Status> {
         if !proof.secret.starts_with(remuda_wire::VISIT_PREFIX) {
             return Ok(None);
         }
@@ -107,14 +107,14 @@ impl Executions {
         let mut visits = self.visits.lock();
         let visit = visits.entry(key).or_insert_with(|| {
             let name: String = hash.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
-            let (prefix, is_used, has_run) = (format!("{VISITOR}{name}-"), true.into(), false.into());
+            let (prefix, is_used, has_run) = (format!("{VISITOR_ID_PREFIX}{name}-"), true.into(), false.into());
             let visit = Arc::new(Visit { prefix, enters, is_used, has_run, ended: CancellationToken::new() });
             let (service, proof, watched) = (self.clone(), proof.clone(), Arc::clone(&visit));
             self.workers.context().tasks.spawn(async move {
                 service.stop.run_until_cancelled(service.watch(&proof, &watched)).await;
                 watched.ended.cancel();
                 if watched.has_run.load(Ordering::Relaxed) {
-                    service.end_commands(&proof.worker, proof.epoch, &watched.prefix).await;
+                    service.kill_commands(&proof.worker, proof.epoch, &watched.prefix).await;
                 }
                 service.visits.lock().retain(|_, known| !Arc::ptr_eq(known, &watched));
             });
@@ -138,7 +138,7 @@ impl Executions {
             let status = self.workers.handle(&proof.worker).map(crate::worker::WorkerHandle::status);
             status.is_some_and(|status| status.borrow().lease.as_ref().is_some_and(|lease| lease.epoch == proof.epoch))
         };
-        while began.elapsed() < limits::MAX_DURATION && confirmed.elapsed() < limits::CONFIRMATION_TIMEOUT {
+        while began.elapsed() < limits::MAX_VISIT_DURATION && confirmed.elapsed() < limits::CONFIRMATION_TIMEOUT {
             tokio::time::sleep(limits::RECHECK_INTERVAL).await;
             {
                 let mut visits = self.visits.lock();
@@ -162,7 +162,7 @@ impl Executions {
     }
 
     /// Kills the processes of all commands whose execution IDs start with `prefix`.
-    pub(super) async fn end_commands(&self, worker: &str, epoch: u64, prefix: &str) {
+    pub(super) async fn kill_commands(&self, worker: &str, epoch: u64, prefix: &str) {
         let (Ok(lease), Some(handle)) = (self.lease(worker, epoch, None), self.workers.handle(worker)) else { return };
         // Take the gate, because a command may be starting.
         let (_gate, prefix) = (handle.gate().await, prefix.to_owned());
@@ -172,7 +172,7 @@ impl Executions {
 }
 
 fn kill(lease: &LeasePaths, prefix: &str) -> io::Result<()> {
-    let mut commands = executions::all(lease);
+    let mut commands = executions::list_executions(lease);
     commands.retain(|command| command.execution_id().is_some_and(|id| id.starts_with(prefix)));
     if commands.is_empty() {
         return Ok(());
@@ -181,7 +181,7 @@ fn kill(lease: &LeasePaths, prefix: &str) -> io::Result<()> {
     let records = commands.iter().filter_map(|command| supervisor_record(command).ok()?);
     let main_processes: Vec<_> =
         records.filter(|record| record.boot_id == boot).filter_map(|record| record.main).collect();
-    let entry = format!("{VISIT_MARK}={}", mark(lease, prefix));
+    let entry = format!("{VISIT_MARK_VARIABLE}={}", mark(lease, prefix));
     for _ in 0..limits::MAX_KILL_SCANS {
         let all = process::all()?.processes;
         let is_marked = |pid| process::environment_entry(pid, entry.as_bytes()).is_ok_and(|found| found.is_some());

@@ -23,7 +23,7 @@ impl Farewell {
     }
 
     /// Records that a heartbeat that listed these retired workers has received a response.
-    pub(super) fn answered(&self, retired: Vec<String>) {
+    pub(super) fn record_acknowledged(&self, retired: Vec<String>) {
         self.acknowledged.send_replace(retired);
     }
 

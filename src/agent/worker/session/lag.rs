@@ -20,7 +20,7 @@ impl WatchLag {
         Self { passed: (revision, 0), missing: None }
     }
 
-    pub(super) fn watch_passed(&mut self, revision: u64, term: u64) {
+    pub(super) fn record_watch_progress(&mut self, revision: u64, term: u64) {
         self.passed = self.passed.max((revision, term));
         self.missing = self.missing.filter(|(needed, _)| revision < *needed);
     }

@@ -97,7 +97,7 @@ impl Assignment {
                     run: run.run,
                     attempt: run.attempt,
                     cause: run.cause.clone(),
-                    begin_after: run.begin_after.as_ref().map_or(0, millis),
+                    begin_after: run.begin_after.as_ref().map_or(0, millis_from_proto),
                     plan: Arc::new(plan.clone()),
                     epoch: run.epoch,
                     job_id: run.job_id.clone(),
@@ -145,7 +145,7 @@ impl RunPhase {
 }
 
 /// Converts a protobuf duration to milliseconds, rounding up. A negative duration becomes zero.
-fn millis(duration: &prost_types::Duration) -> Millis {
+fn millis_from_proto(duration: &prost_types::Duration) -> Millis {
     let seconds = u64::try_from(duration.seconds).unwrap_or(0);
     let rest = u64::try_from(duration.nanos).unwrap_or(0).div_ceil(1_000_000);
     seconds.saturating_mul(1_000).saturating_add(rest)

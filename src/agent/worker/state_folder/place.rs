@@ -44,7 +44,7 @@ impl StateFolder {
     /// Returns the machine name to use in sessions. It is `machine_id`, with a suffix if the state directory was copied
     /// or moved.
     pub fn machine(&self, machine_id: &str) -> Result<String, FolderError> {
-        let (place, path) = (self.location_hash()?, self.place_path());
+        let (place, path) = (self.location_hash()?, self.location_record_path());
         let moved = || format!("{machine_id}+{}", &place[..limits::HASH_SUFFIX_LEN]);
         match read::<LocationRecord>(&path)? {
             Some(known) => {
@@ -60,13 +60,13 @@ impl StateFolder {
 
     /// Saves the machine name under which the registry has opened a session.
     pub fn save_machine(&self, machine: &str) -> Result<(), FolderError> {
-        let path = self.place_path();
+        let path = self.location_record_path();
         let current =
             LocationRecord { format: FORMAT_VERSION, place: self.location_hash()?, machine: machine.to_owned() };
         if read::<LocationRecord>(&path)?.as_ref() == Some(&current) { Ok(()) } else { replace(&path, &current) }
     }
 
-    fn place_path(&self) -> PathBuf {
+    fn location_record_path(&self) -> PathBuf {
         self.path.join("place.json")
     }
 
@@ -76,17 +76,17 @@ impl StateFolder {
         let path = fs::canonicalize(&self.path).map_err(|source| io_error(&self.path, source))?;
         let hardware = fs::read_to_string(HARDWARE_UUID_PATH);
         let hardware = hardware.unwrap_or_else(|_| rustix::system::uname().nodename().to_string_lossy().into_owned());
-        let inode = self.identity_file()?.ino();
+        let inode = self.identity_file_metadata()?.ino();
         let place = format!("{}\n{inode}\n{}", hardware.trim(), path.display());
         Ok(blake3::hash(place.as_bytes()).to_hex().to_string())
     }
 
     fn was_written_here(&self) -> Result<bool, FolderError> {
-        let file = self.identity_file()?;
+        let file = self.identity_file_metadata()?;
         Ok(file.ctime().saturating_sub(file.mtime()) < limits::MAX_TIMESTAMP_GAP_SECS)
     }
 
-    fn identity_file(&self) -> Result<fs::Metadata, FolderError> {
+    fn identity_file_metadata(&self) -> Result<fs::Metadata, FolderError> {
         let path = self.path.join("agent.json");
         let found = fs::metadata(&path);
         found.map_err(|source: io::Error| FolderError::Io { path, source })

@@ -3,7 +3,7 @@
 
 use super::named::run;
 use super::*;
-use crate::host::trial::{NEVER, until};
+use crate::host::trial::{TEST_TIMEOUT, wait_until};
 
 const CHUNK_BYTES: u64 = 1 << 20;
 /// The amount of input that is buffered for a job that does not read.
@@ -28,7 +28,7 @@ async fn until_full(client: &mut Client, epoch: u64) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(NEVER, filling).await.expect("the writer goes on until there is no room");
+    tokio::time::timeout(TEST_TIMEOUT, filling).await.expect("the writer goes on until there is no room");
 }
 
 /// Writes input from offset `taken` until all of it is accepted or the agent stops. Returns the number of calls and of
@@ -51,7 +51,7 @@ async fn input_chunks_may_arrive_out_of_order() {
     let later = tokio::spawn(async move { other.write_input(input_chunk(epoch, 3, b"def", true)).await });
     // The first call that writes input creates this file.
     let lock = rig.home.path().join(format!("state/workers/ci.w-1/leases/{epoch}/in.lock"));
-    until("the later piece", || lock.exists()).await;
+    wait_until("the later piece", || lock.exists()).await;
     client.write_input(input_chunk(epoch, 0, b"abc", false)).await.unwrap();
     assert_eq!(later.await.unwrap().unwrap().into_inner().accepted, 6, "it waits for what comes before");
     let (stdout, _, exit) = read_to_exit(&mut client, attach(epoch, 0, 0)).await;

@@ -3,7 +3,7 @@
 use remuda_wire::agent::v1::{NamedExecution, TerminalSize};
 
 use super::*;
-use crate::host::trial::NEVER;
+use crate::host::trial::TEST_TIMEOUT;
 
 fn named(epoch: u64, id: &str) -> Option<NamedExecution> {
     Some(NamedExecution { lease: proof(epoch), id: id.into() })
@@ -166,7 +166,7 @@ async fn a_terminal_whose_output_is_closed_is_hung_up() {
             }
         }
     };
-    let exit = tokio::time::timeout(NEVER, end).await.expect("the command should end when its terminal is hung up");
+    let exit = tokio::time::timeout(TEST_TIMEOUT, end).await.expect("the command should end when its terminal is hung up");
     assert_eq!(exit.signal, 1);
     agent.stop().await;
 }
