@@ -28,29 +28,29 @@ pub fn supervisor_main() -> ExitCode {
 type Env<'a> = Option<&'a BTreeMap<String, String>>;
 
 /// Runs the helper task that the last argument describes in JSON.
-fn run_task(words: &[OsString], env: Env<'_>) -> ExitCode {
-    let command_arguments = |count| command_arguments(words, count);
-    match words.last().and_then(|last| last.to_str()).map(serde_json::from_str) {
+fn run_task(arguments: &[OsString], env: Env<'_>) -> ExitCode {
+    let command_arguments = |count| command_arguments(arguments, count);
+    match arguments.last().and_then(|last| last.to_str()).map(serde_json::from_str) {
         Some(Ok(HelperTask::Compare { sources })) => ExitCode::from(u8::from(sources != SOURCES_HASH)),
-        Some(Ok(HelperTask::Supervise { folder, lease })) => {
+        Some(Ok(HelperTask::Supervise { folder: directory, lease })) => {
             reset_priorities_and_limits();
-            supervisor::supervise(&folder, &lease)
+            supervisor::supervise(&directory, &lease)
         }
         Some(Ok(HelperTask::Init {})) => sandbox::init(),
         Some(Ok(HelperTask::Try { spec })) => trial::containment_trial_main(&spec),
         Some(Ok(HelperTask::Sweep { uid })) => sweep::kill_user_processes_main(uid),
-        Some(Ok(HelperTask::Enter { group, words })) => exec_in_cgroup(group, &command_arguments(words)),
-        Some(Ok(HelperTask::AtTerminal { words })) => {
-            with_controlling_terminal(|| exec_command(&command_arguments(words), env))
+        Some(Ok(HelperTask::Enter { group, words: arguments })) => exec_in_cgroup(group, &command_arguments(arguments)),
+        Some(Ok(HelperTask::AtTerminal { words: arguments })) => {
+            with_controlling_terminal(|| exec_command(&command_arguments(arguments), env))
         }
-        Some(Ok(HelperTask::AsJob { words, copy })) => {
-            let words: Vec<OsString> = command_arguments(words).iter().map(|word| transfer::decode_argument(word)).collect();
-            copy.map_or_else(|| exec_command(&words, env), |task| transfer::run(task, &words))
+        Some(Ok(HelperTask::AsJob { words: arguments, copy })) => {
+            let arguments: Vec<OsString> = command_arguments(arguments).iter().map(|word| transfer::decode_argument(word)).collect();
+            copy.map_or_else(|| exec_command(&arguments, env), |task| transfer::run(task, &arguments))
         }
         Some(Ok(HelperTask::InPlace {})) => match sandbox::wait_and_enter_sandbox() {
             Ok(spec) => {
-                let (words, env) = (spec.command.iter().map(OsString::from).collect::<Vec<_>>(), Some(&spec.env));
-                let work = || if spec.is_own { run_task(&words, env) } else { exec_command(&words, env) };
+                let (arguments, env) = (spec.command.iter().map(OsString::from).collect::<Vec<_>>(), Some(&spec.env));
+                let work = || if spec.is_own { run_task(&arguments, env) } else { exec_command(&arguments, env) };
                 if spec.terminal { with_controlling_terminal(work) } else { work() }
             }
             Err(error) => {
@@ -58,9 +58,9 @@ fn run_task(words: &[OsString], env: Env<'_>) -> ExitCode {
                 ExitCode::from(EXIT_NOT_EXECUTABLE)
             }
         },
-        Some(Ok(HelperTask::MakeRoot { folder, group })) => {
+        Some(Ok(HelperTask::MakeRoot { folder: directory, group })) => {
             reset_priorities_and_limits();
-            root::create_root_main(&folder, &group)
+            root::create_root_main(&directory, &group)
         }
         Some(Ok(HelperTask::HoldNamespaces { network })) => root::hold_namespaces(network),
         Some(Ok(HelperTask::FirstOfRoot {})) => root::first_process_main(),
@@ -72,9 +72,9 @@ fn run_task(words: &[OsString], env: Env<'_>) -> ExitCode {
 }
 
 /// Returns the `count` arguments that precede the final task argument.
-fn command_arguments(words: &[OsString], count: usize) -> Vec<OsString> {
-    let task = words.len().saturating_sub(1);
-    words[task.saturating_sub(count)..task].to_vec()
+fn command_arguments(arguments: &[OsString], count: usize) -> Vec<OsString> {
+    let task = arguments.len().saturating_sub(1);
+    arguments[task.saturating_sub(count)..task].to_vec()
 }
 
 /// Starts a new session with standard input as its controlling terminal, and then runs `work`. Fails if this process

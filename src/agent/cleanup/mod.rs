@@ -35,7 +35,7 @@ use crate::host::reach::HostAccess;
 use crate::processes::{StepControl, MAX_EVIDENCE_BYTES, StepError, Target, truncate, duration_or, duration_to_proto};
 use crate::residue::{SnapshotScope, baseline, reported};
 use crate::roots::TemplateManager;
-use crate::{failpoint, folders, health};
+use crate::{failpoint, directories, health};
 
 pub(crate) mod caches;
 mod files;
@@ -236,7 +236,7 @@ async fn run_steps(
 
 /// Returns the paths of the pool's extra directories for this worker.
 fn extra_directories(plan: &CleaningPlan, target: &Target) -> Vec<PathBuf> {
-    plan.folders.iter().map(|folder| target.roots.further(folder)).collect()
+    plan.folders.iter().map(|directory| target.roots.further(directory)).collect()
 }
 
 fn skipped_step(name: &str, failed: &str) -> StepResult {
@@ -261,9 +261,9 @@ fn compare_with_baseline(
     let control = StepControl::new(limits::DEFAULT_STEP_TIMEOUT, cancel);
     let find_residue = || {
         // If a path cannot be resolved, an earlier step has already reported it.
-        let folders = folders::resolve_real_paths(&configured, roots).unwrap_or_else(|_| configured.clone());
+        let directories = folders::resolve_real_paths(&configured, roots).unwrap_or_else(|_| configured.clone());
         let should_retry = sockets::wait_for_close(&control);
-        let residue = baseline::compare_and_accept(roots, target.run, &folders, (coverage, &scope), should_retry)?;
+        let residue = baseline::compare_and_accept(roots, target.run, &directories, (coverage, &scope), should_retry)?;
         if residue.count == 0 {
             reach::clear_record(roots, plan)?;
             links::clear_real_paths(roots, plan)?;

@@ -22,7 +22,7 @@ use crate::processes::{StepControl, LeaseScope, StepError, StepTally, Target};
 use crate::residue::{SnapshotScope, baseline, installed};
 use crate::roots::TemplateManager;
 use crate::supervisor::commands;
-use crate::{failpoint, folders, processes};
+use crate::{failpoint, directories, processes};
 
 /// The delay between two attempts of a step.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -177,7 +177,7 @@ async fn attempt_step(
 impl BlockingStep {
     fn new(kind: Kind, plan: &CleaningPlan, target: &Target, control: &StepControl) -> Self {
         let grace = crate::processes::duration_or(plan.stop_grace.as_ref(), limits::DEFAULT_STEP_TIMEOUT);
-        let (folders, snapshot_scope) = (plan.folders.clone(), SnapshotScope::from_plan(plan));
+        let (directories, snapshot_scope) = (plan.folders.clone(), SnapshotScope::from_plan(plan));
         let wait = match () {
             () if snapshot_scope.limits_disk_growth() => files::DeletionWait::ForAll,
             () if plan.root.is_some() => files::DeletionWait::ForNone,
@@ -188,7 +188,7 @@ impl BlockingStep {
             target: target.clone(),
             kind,
             grace,
-            folders,
+            folders: directories,
             snapshot_scope,
             wait,
             cache_bytes: plan.cache_bytes,
@@ -219,7 +219,7 @@ impl BlockingStep {
         }
         // Validate the directories before any step acts on them. A plan that lists `/` must fail before it unmounts
         // anything.
-        let folders = match self.kind {
+        let directories = match self.kind {
             Kind::Stop | Kind::Strays | Kind::Ipc | Kind::Sockets => Vec::new(),
             _ => folders::resolve_extra_directories(&self.folders, roots)?,
         };
@@ -236,8 +236,8 @@ impl BlockingStep {
             }
             Kind::Mounts => {
                 failpoint::hit("agent.clean.before_mounts");
-                let baseline_mounts = baseline::operator_mounts(roots, &folders)?;
-                unmount::unmount_leftovers(roots, &folders, &baseline_mounts, &self.control, tally)?;
+                let baseline_mounts = baseline::operator_mounts(roots, &directories)?;
+                unmount::unmount_leftovers(roots, &directories, &baseline_mounts, &self.control, tally)?;
                 failpoint::hit("agent.clean.after_mounts");
             }
             Kind::Files => {
@@ -254,9 +254,9 @@ impl BlockingStep {
             }
             Kind::Temp => {
                 failpoint::hit("agent.clean.before_temp");
-                let baseline_mounts = baseline::operator_mounts(roots, &folders)?;
-                files::remove_temporary_files(roots, run, &folders, &baseline_mounts, (&self.control, self.wait), tally)?;
-                owned::remove_owned_files(roots, &folders, &self.control, tally)?;
+                let baseline_mounts = baseline::operator_mounts(roots, &directories)?;
+                files::remove_temporary_files(roots, run, &directories, &baseline_mounts, (&self.control, self.wait), tally)?;
+                owned::remove_owned_files(roots, &directories, &self.control, tally)?;
                 failpoint::hit("agent.clean.after_temp");
             }
             Kind::Ipc => {

@@ -346,8 +346,8 @@ fn count_tagged_processes(process_tag: &str) -> usize {
 
 /// Returns the entries of the subdirectory `name` of every worker's directory.
 fn worker_entries(state: &Path, name: &str) -> Vec<PathBuf> {
-    let below = |folder: &Path| -> Vec<PathBuf> {
-        std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
+    let below = |directory: &Path| -> Vec<PathBuf> {
+        std::fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
     };
     let workers = below(&state.join("workers"));
     assert!(!workers.is_empty(), "the worker has a folder");

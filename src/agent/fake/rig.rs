@@ -68,12 +68,12 @@ impl Rig {
     }
 
     pub(crate) fn start_with(&self, workers: &[&str], slots: usize, cleaner: Arc<dyn Cleaner>) -> SessionAgent {
-        let folder = Arc::new(StateFolder::open(self.home.path()).unwrap());
-        let identity = folder.identity().unwrap();
+        let directory = Arc::new(StateFolder::open(self.home.path()).unwrap());
+        let identity = directory.identity().unwrap();
         let endpoints: Vec<_> = self.replicas.iter().map(|replica| replica.endpoint.clone()).collect();
         let stop = CancellationToken::new();
         let record = |name: &&str| {
-            let known = folder.worker(name).unwrap();
+            let known = directory.worker(name).unwrap();
             ((*name).to_owned(), known.unwrap_or_else(|| WorkerRecord::new("ci", Facts::default())))
         };
         let records = workers.iter().map(record).collect();
@@ -89,7 +89,7 @@ impl Rig {
             watched_revision: watch::Sender::new(0),
             tasks: TaskTracker::new(),
             stop: stop.clone(),
-            folder,
+            folder: directory,
         };
         let workers = Workers::start(records, Arc::new(context));
         let description = HostDescription {
@@ -124,9 +124,9 @@ impl SessionAgent {
         self.stop.cancel();
         self.session_task.await.unwrap().unwrap();
         self.workers.stop().await;
-        let folder = Arc::downgrade(&self.workers.context().folder);
+        let directory = Arc::downgrade(&self.workers.context().folder);
         drop(self.workers);
-        eventually("the state directory is released", || folder.strong_count() == 0).await;
+        eventually("the state directory is released", || directory.strong_count() == 0).await;
     }
 }
 

@@ -106,8 +106,8 @@ mod tests {
         }
         bind("disk/home", "home").unwrap();
         let system = SystemDirectories::for_root(root).with_protected(&root.join("home/agent"));
-        let folders = ["srv/tools", "srv/tools/x", "srv/ci", "disk", "disk/home/agent/uids"];
-        let found = folders.map(|directory| system.find_conflict(&root.join(directory)));
+        let directories = ["srv/tools", "srv/tools/x", "srv/ci", "disk", "disk/home/agent/uids"];
+        let found = directories.map(|directory| system.find_conflict(&root.join(directory)));
         for point in ["srv/tools", "home"] {
             rustix::mount::unmount(root.join(point), rustix::mount::UnmountFlags::DETACH).unwrap();
         }

@@ -344,9 +344,9 @@ impl Roots {
 
     /// Returns the path of one of the pool's extra directories for this worker, by replacing `{worker}` with the
     /// worker's ID.
-    pub fn further(&self, folder: &str) -> PathBuf {
+    pub fn further(&self, directory: &str) -> PathBuf {
         let id = self.worker.rsplit('/').next().unwrap_or(&self.worker);
-        PathBuf::from(folder.replace("{worker}", id))
+        PathBuf::from(directory.replace("{worker}", id))
     }
 
     /// Returns the worker's existing cgroups, each with the token in its name, which is a lease's epoch or a cleaning

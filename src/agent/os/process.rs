@@ -505,8 +505,8 @@ mod tests {
 
     #[test]
     fn handles_non_utf8_process_names() {
-        let folder = tempfile::tempdir().unwrap();
-        let program = folder.path().join(OsStr::from_bytes(b"\xff\n"));
+        let directory = tempfile::tempdir().unwrap();
+        let program = directory.path().join(OsStr::from_bytes(b"\xff\n"));
         crate::host::trial::copy_program("/bin/sleep", &program);
         let mut child = Command::new(&program).arg("60").spawn().unwrap();
         let pid = child.id().try_into().unwrap();

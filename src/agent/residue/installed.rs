@@ -101,7 +101,7 @@ mod tests {
     #[test]
     fn reports_installed_upgraded_and_removed_packages() {
         let system = tempfile::tempdir().unwrap();
-        ["etc", "var/lib/dpkg"].iter().for_each(|folder| fs::create_dir_all(system.path().join(folder)).unwrap());
+        ["etc", "var/lib/dpkg"].iter().for_each(|directory| fs::create_dir_all(system.path().join(directory)).unwrap());
         let read_system = |packages: &[(&str, &str, &str)], users: &str| {
             let one = |(name, status, version): &(_, _, _)| {
                 format!("Package: {name}\nStatus: {status}\nVersion: {version}\n\n")

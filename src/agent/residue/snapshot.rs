@@ -167,11 +167,11 @@ impl HostSnapshot {
                 snapshot.add_sockets_and_orphans(wanted, roots)?;
             }
             if wanted.everything {
-                let mut folders: Vec<PathBuf> = wanted.folders.iter().map(|folder| roots.further(folder)).collect();
-                folders.extend(folders::resolve_real_paths(&folders, roots).unwrap_or_default());
-                let shown: Vec<PathBuf> = folders.iter().map(|folder| mounts::shown(folder).into()).collect();
+                let mut directories: Vec<PathBuf> = wanted.folders.iter().map(|directory| roots.further(directory)).collect();
+                directories.extend(folders::resolve_real_paths(&directories, roots).unwrap_or_default());
+                let shown: Vec<PathBuf> = directories.iter().map(|directory| mounts::shown(directory).into()).collect();
                 let is_pool_directory =
-                    |thing: &str| shown.iter().any(|folder| folder.starts_with(shared_folders::without_owner(thing)));
+                    |thing: &str| shown.iter().any(|directory| directory.starts_with(shared_folders::without_owner(thing)));
                 for (subject, shared) in
                     [(SHARED_MEMORY_SUBJECT, &shared_folders::SHARED_MEMORY_DIRECTORIES[..]), (TEMP_FILES_SUBJECT, &shared_folders::TEMP_DIRECTORIES[..])]
                 {

@@ -67,12 +67,12 @@ impl TemplateBuilder {
         let host = Arc::clone(self.roots.host());
         let control =
             StepControl::new(processes::duration_or(settings.timeout.as_ref(), limits::TEST_TIMEOUT), &self.cancel);
-        let folder = store::build_directory(&store::templates_directory(&host)?, &store::template_key(settings));
-        store::discard(&folder, &self.roots)?;
-        store::create_template_directory(&folder)?;
-        let (base, made) = (folder.join(BASE_LAYER), SystemTime::now());
+        let directory = store::build_directory(&store::templates_directory(&host)?, &store::template_key(settings));
+        store::discard(&directory, &self.roots)?;
+        store::create_template_directory(&directory)?;
+        let (base, made) = (directory.join(BASE_LAYER), SystemTime::now());
         let mut template = Template {
-            folder,
+            folder: directory,
             made,
             fingerprint: String::new(),
             is_of_host: false,

@@ -257,11 +257,11 @@ impl TemplateManager {
             let workers = host.other_workers("")?;
             let has_root =
                 |pool: &str| without_root.as_deref() != Some(pool) && workers.iter().any(|it| it.pool() == pool);
-            for folder in fs::read_dir(host.state().join("workers"))?.flatten() {
-                let name = folder.file_name().to_string_lossy().into_owned();
+            for directory in fs::read_dir(host.state().join("workers"))?.flatten() {
+                let name = directory.file_name().to_string_lossy().into_owned();
                 let pool = name.strip_suffix(builder::BUILDER_WORKER_NAME).and_then(|pool| pool.strip_suffix('.'));
                 if let Some(pool) = pool.filter(|pool| !has_root(pool)) {
-                    log_and_continue(self.release(pool).await, "release a pool's template", &folder.path())?;
+                    log_and_continue(self.release(pool).await, "release a pool's template", &directory.path())?;
                 }
             }
             Ok::<_, StepError>(())
@@ -297,16 +297,16 @@ async fn rebuild_if_outdated(builder: &TemplateBuilder, settings: &RootSettings,
             Err(error) => failed_test = Some((stored, error)),
         }
     }
-    let (folder, key) = (store::templates_directory(&host)?, store::template_key(settings));
+    let (directory, key) = (store::templates_directory(&host)?, store::template_key(settings));
     let control = StepControl::new(Duration::MAX, &builder.cancel);
     let _lock = loop {
-        match store::try_lock(&folder, &key)? {
+        match store::try_lock(&directory, &key)? {
             Some(lock) => break lock,
             None => control.check()?,
         }
         tokio::time::sleep(limits::LOCK_RETRY_INTERVAL).await;
     };
-    let newest = store::newest_template(&folder, &key);
+    let newest = store::newest_template(&directory, &key);
     // If the source has disappeared, keep its template, unless the source can be fetched again.
     let is_fresh = match (&newest, TemplateSource::resolve(&settings.from, &host)) {
         // Breaking the links in place would change the template under running jobs, so it is rebuilt.

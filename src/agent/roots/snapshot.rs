@@ -89,8 +89,8 @@ pub(super) struct WalkResult {
 
 impl SourceTree {
     pub(super) fn host(top: &Path, excluded: &[&Path]) -> Self {
-        let excluded = excluded.iter().filter_map(|folder| fs::metadata(folder).ok());
-        let excluded = excluded.map(|folder| (folder.dev(), folder.ino())).collect();
+        let excluded = excluded.iter().filter_map(|directory| fs::metadata(directory).ok());
+        let excluded = excluded.map(|directory| (directory.dev(), directory.ino())).collect();
         Self { top: top.to_owned(), host: Some(packages::PackageFiles::read(top)), excluded }
     }
 
@@ -248,7 +248,7 @@ impl SnapshotWalk<'_> {
     /// Returns `true` if the walk should descend into this directory. `is_same_device` says whether it is on its
     /// parent's file system.
     fn should_descend(&self, path: &Path, is_same_device: bool) -> bool {
-        let is_any = |folders: &[&str]| self.system.host.is_some() && folders.iter().any(|it| path == Path::new(it));
+        let is_any = |directories: &[&str]| self.system.host.is_some() && directories.iter().any(|it| path == Path::new(it));
         let is_system = is_any(&INCLUDED_DIRECTORIES) || is_any(&["usr/local", "var/cache", "var/lib", "var/log"]);
         (is_same_device || is_system) && !is_any(&EMPTY_DIRECTORIES) && path.iter().count() < MAX_DEPTH
     }

@@ -61,7 +61,7 @@ impl TemplateSource {
         let templates = store::templates_directory(host)?;
         let top = match self {
             Self::File(file) => return Ok(Self::change_indicator(&file.to_string_lossy())),
-            Self::Folder(folder) => folder,
+            Self::Folder(directory) => directory,
             Self::Host => Path::new("/"),
         };
         loop {
@@ -90,11 +90,11 @@ impl TemplateSource {
 }
 
 /// Rejects a directory that contains the agent's state directory or is inside it, under any path. That includes `/`.
-pub(super) fn reject_state_overlap(setting: &str, folder: &Path, host: &Host) -> io::Result<()> {
+pub(super) fn reject_state_overlap(setting: &str, directory: &Path, host: &Host) -> io::Result<()> {
     let identity = |path: &Path| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
     let contains = |outer: &Path, inner: &Path| inner.ancestors().any(|above| identity(above) == identity(outer));
-    if contains(folder, host.state()) || contains(host.state(), folder) {
-        let message = format!("{setting}: {} overlaps the agent's state_dir, which contains secrets", folder.display());
+    if contains(directory, host.state()) || contains(host.state(), directory) {
+        let message = format!("{setting}: {} overlaps the agent's state_dir, which contains secrets", directory.display());
         return Err(io::Error::other(message));
     }
     Ok(())

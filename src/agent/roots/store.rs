@@ -61,9 +61,9 @@ pub(crate) struct CurrentTemplate {
 
 /// Returns the directory that holds all templates, creating it if needed.
 pub(super) fn templates_directory(host: &Host) -> io::Result<PathBuf> {
-    let folder = host.state().join(TEMPLATES_DIRECTORY);
-    DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
-    fs::canonicalize(folder)
+    let directory = host.state().join(TEMPLATES_DIRECTORY);
+    DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
+    fs::canonicalize(directory)
 }
 
 /// Returns the name prefix shared by all templates built from these settings.
@@ -73,8 +73,8 @@ pub(super) fn template_key(settings: &RootSettings) -> String {
 }
 
 /// Takes the lock for building and removing templates with this key. Returns `None` if someone else holds it.
-pub(super) fn try_lock(folder: &Path, key: &str) -> io::Result<Option<LockedFile>> {
-    let lock = File::options().append(true).create(true).open(folder.join(format!("{key}.lock")))?;
+pub(super) fn try_lock(directory: &Path, key: &str) -> io::Result<Option<LockedFile>> {
+    let lock = File::options().append(true).create(true).open(directory.join(format!("{key}.lock")))?;
     match lock.try_lock() {
         Ok(()) => Ok(Some(LockedFile(lock))),
         Err(fs::TryLockError::WouldBlock) => Ok(None),
@@ -83,20 +83,20 @@ pub(super) fn try_lock(folder: &Path, key: &str) -> io::Result<Option<LockedFile
 }
 
 /// Returns the directory in which the next template with this key is built.
-pub(super) fn build_directory(folder: &Path, key: &str) -> PathBuf {
-    folder.join(format!("{key}-new"))
+pub(super) fn build_directory(directory: &Path, key: &str) -> PathBuf {
+    directory.join(format!("{key}-new"))
 }
 
 /// Lists all complete templates.
-pub(super) fn list_templates(folder: &Path) -> Vec<Template> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    let folders = entries.map(|entry| entry.path()).filter(|folder| !folder.to_string_lossy().ends_with("-new"));
-    folders.filter_map(|folder| Template::load_from(&folder)).collect()
+pub(super) fn list_templates(directory: &Path) -> Vec<Template> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    let directories = entries.map(|entry| entry.path()).filter(|directory| !directory.to_string_lossy().ends_with("-new"));
+    directories.filter_map(|directory| Template::load_from(&directory)).collect()
 }
 
 /// Returns the most recently built template with this key.
-pub(super) fn newest_template(folder: &Path, key: &str) -> Option<Template> {
-    list_templates(folder).into_iter().filter(|template| key_of(&template.folder) == key).max_by_key(|template| template.made)
+pub(super) fn newest_template(directory: &Path, key: &str) -> Option<Template> {
+    list_templates(directory).into_iter().filter(|template| key_of(&template.folder) == key).max_by_key(|template| template.made)
 }
 
 fn key_of(template: &Path) -> String {
@@ -105,9 +105,9 @@ fn key_of(template: &Path) -> String {
 }
 
 impl Template {
-    fn load_from(folder: &Path) -> Option<Self> {
-        let template: Self = record::read(&folder.join(RECORD_FILE)).ok().flatten()?;
-        Some(Self { folder: folder.to_owned(), ..template })
+    fn load_from(directory: &Path) -> Option<Self> {
+        let template: Self = record::read(&directory.join(RECORD_FILE)).ok().flatten()?;
+        Some(Self { folder: directory.to_owned(), ..template })
     }
 
     /// Syncs a newly built template and renames it to its final name.
@@ -117,10 +117,10 @@ impl Template {
         rustix::fs::syncfs(File::open(&self.folder)?)?;
         failpoint::hit("agent.template.before_rename");
         let since = self.made.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let folder = self.folder.with_file_name(format!("{}-{}", key_of(&self.folder), since.as_millis()));
-        fs::rename(&self.folder, &folder)?;
-        File::open(folder.parent().unwrap_or(&folder))?.sync_all()?;
-        Ok(Self { folder, ..self })
+        let directory = self.folder.with_file_name(format!("{}-{}", key_of(&self.folder), since.as_millis()));
+        fs::rename(&self.folder, &directory)?;
+        File::open(directory.parent().unwrap_or(&directory))?.sync_all()?;
+        Ok(Self { folder: directory, ..self })
     }
 }
 
@@ -141,10 +141,10 @@ pub(super) fn add_reference(template: &Path, file: &Path) -> io::Result<()> {
 }
 
 /// Moves a directory aside, to be deleted in the background.
-pub(super) fn discard(folder: &Path, worker: &Roots) -> io::Result<()> {
+pub(super) fn discard(directory: &Path, worker: &Roots) -> io::Result<()> {
     let aside = worker.aside().join(uuid::Uuid::new_v4().simple().to_string());
-    let closed = fs::set_permissions(folder, std::os::unix::fs::PermissionsExt::from_mode(0o700));
-    match closed.and_then(|()| fs::rename(folder, aside)) {
+    let closed = fs::set_permissions(directory, std::os::unix::fs::PermissionsExt::from_mode(0o700));
+    match closed.and_then(|()| fs::rename(directory, aside)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
@@ -152,12 +152,12 @@ pub(super) fn discard(folder: &Path, worker: &Roots) -> io::Result<()> {
 
 /// Discards the templates that are neither referenced nor being built. Returns `true` if there were any.
 pub(crate) fn discard_unused(host: &Arc<Host>) -> io::Result<bool> {
-    let Ok(folder) = fs::canonicalize(host.state().join(TEMPLATES_DIRECTORY)) else { return Ok(false) };
+    let Ok(directory) = fs::canonicalize(host.state().join(TEMPLATES_DIRECTORY)) else { return Ok(false) };
     let mut has_discarded = false;
-    for template in fs::read_dir(&folder)?.flatten().map(|entry| entry.path()).filter(|path| path.is_dir()) {
+    for template in fs::read_dir(&directory)?.flatten().map(|entry| entry.path()).filter(|path| path.is_dir()) {
         let is_unused = || !fs::metadata(template.join(REFERENCE_FILE)).is_ok_and(|used| used.nlink() > 1);
         if is_unused()
-            && let Some(_lock) = try_lock(&folder, &key_of(&template))?
+            && let Some(_lock) = try_lock(&directory, &key_of(&template))?
             && is_unused()
             // Any worker's `aside` directory will do.
             && let Some(worker) = host.other_workers("")?.first()
@@ -175,15 +175,15 @@ pub(crate) fn discard_unused(host: &Arc<Host>) -> io::Result<bool> {
 impl CurrentTemplate {
     /// Loads the current template of the pool that has this builder.
     pub(super) fn load(builder: &Roots) -> Option<Self> {
-        let (settings, folder): (Vec<u8>, PathBuf) = record::read(&builder.kept().join(CURRENT_FILE)).ok().flatten()?;
-        Some(Self { settings: RootSettings::decode(&settings[..]).ok()?, template: Template::load_from(&folder)? })
+        let (settings, directory): (Vec<u8>, PathBuf) = record::read(&builder.kept().join(CURRENT_FILE)).ok().flatten()?;
+        Some(Self { settings: RootSettings::decode(&settings[..]).ok()?, template: Template::load_from(&directory)? })
     }
 
     pub(super) fn save(&self, builder: &Roots) -> io::Result<()> {
-        let folder = &self.template.folder;
-        let held = builder.kept().join(folder.file_name().unwrap_or_default());
-        add_reference(folder, &held)?;
-        record::write(&builder.kept().join(CURRENT_FILE), &(self.settings.encode_to_vec(), folder))?;
+        let directory = &self.template.folder;
+        let held = builder.kept().join(directory.file_name().unwrap_or_default());
+        add_reference(directory, &held)?;
+        record::write(&builder.kept().join(CURRENT_FILE), &(self.settings.encode_to_vec(), directory))?;
         release_references(&builder.kept(), Some(&held))
     }
 

@@ -122,10 +122,10 @@ pub(crate) fn receive_spec(socket: impl AsFd) -> io::Result<(ProcessSpec, JobPip
 pub(crate) fn send_message(socket: impl AsFd, message: &InitMessage) -> io::Result<()> {
     let truncated;
     let message = match message {
-        InitMessage::Uncontained { words, passes } => {
+        InitMessage::Uncontained { words: arguments, passes } => {
             // Leave room for multibyte characters and JSON escaping.
-            let words = words.chars().take(limits::MAX_MESSAGE_BYTES / 16).collect();
-            truncated = InitMessage::Uncontained { words, passes: *passes };
+            let arguments = arguments.chars().take(limits::MAX_MESSAGE_BYTES / 16).collect();
+            truncated = InitMessage::Uncontained { words: arguments, passes: *passes };
             &truncated
         }
         InitMessage::MissingInterpreter { explanation } => {

@@ -171,15 +171,15 @@ impl Launcher {
     }
 
     /// Builds a helper command that runs a built-in task as the job, with these arguments.
-    pub(crate) fn command_as_job(&self, words: &[String], copy: Option<Task>) -> io::Result<Command> {
-        self.build_command(words, &HelperTask::AsJob { words: words.len(), copy })
+    pub(crate) fn command_as_job(&self, arguments: &[String], copy: Option<Task>) -> io::Result<Command> {
+        self.build_command(arguments, &HelperTask::AsJob { words: arguments.len(), copy })
     }
 
     pub(crate) fn command(&self, task: &HelperTask) -> io::Result<Command> {
         self.build_command(&[], task)
     }
 
-    fn build_command(&self, words: &[String], task: &HelperTask) -> io::Result<Command> {
+    fn build_command(&self, arguments: &[String], task: &HelperTask) -> io::Result<Command> {
         let mut command = match &self.program {
             HelperProgram::At(path) => Command::new(path),
             // The child inherits the descriptor until it calls exec.
@@ -188,7 +188,7 @@ impl Launcher {
         for name in AGENT_ONLY_VARIABLES {
             command.env_remove(name);
         }
-        command.args(&self.arguments).args(words).arg(serde_json::to_string(task).map_err(io::Error::other)?);
+        command.args(&self.arguments).args(arguments).arg(serde_json::to_string(task).map_err(io::Error::other)?);
         Ok(command)
     }
 }

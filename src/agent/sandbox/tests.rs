@@ -111,8 +111,8 @@ async fn short_paths_stay_short_when_they_are_resolved() {
                   cd \"$folder\" && [ \"$(pwd -P)\" = \"$folder\" ] && echo x > file && echo short; done";
     assert_eq!(job_output(&bench, 7, script).await, "short\n".repeat(3));
     let lease = bench.roots.lease(7);
-    for folder in [lease.home(), lease.tmp(), lease.run()] {
-        assert_eq!(fs::read(folder.join("file")).unwrap(), b"x\n");
+    for directory in [lease.home(), lease.tmp(), lease.run()] {
+        assert_eq!(fs::read(directory.join("file")).unwrap(), b"x\n");
     }
 }
 
@@ -124,7 +124,7 @@ async fn every_job_sees_the_same_directory_paths() {
     let first = job_output(&bench, 7, places).await;
     assert_eq!(job_output(&bench, 8, places).await, first);
     let own = bench.roots.lease(9);
-    let own = [own.work(), own.home(), own.tmp(), own.run()].map(|folder| folder.display().to_string());
+    let own = [own.work(), own.home(), own.tmp(), own.run()].map(|directory| directory.display().to_string());
     // The real paths work too, for programs that learned them elsewhere.
     let same = first.lines().zip(&own).map(|(one, other)| format!("[ {one} -ef {other} ] && echo same\n"));
     assert_eq!(job_output(&bench, 9, &same.collect::<String>()).await, "same\n".repeat(4));
@@ -170,12 +170,12 @@ async fn a_job_cannot_reach_the_agents_own_files() {
     });
     for bench in [contained(), with_dedicated_user(), elsewhere].into_iter().flatten() {
         let lease = bench.roots.lease(7);
-        let (folder, state) = (lease.folder(), bench.roots.host().state().to_path_buf());
+        let (directory, state) = (lease.folder(), bench.roots.host().state().to_path_buf());
         let script = format!(
-            "cd {folder}; for f in lease.json exit.json spec.json; do (echo forged > $f); cat $f; done; mv work gone; \
+            "cd {directory}; for f in lease.json exit.json spec.json; do (echo forged > $f); cat $f; done; mv work gone; \
              (echo x > stranger); (echo x > {state}/stranger); cat {state}/host.json; ls {state}/workers {state}/..; \
              exit 0",
-            folder = folder.display(),
+            directory = directory.display(),
             state = state.display()
         );
         bench.start(7, &script).await;
@@ -186,7 +186,7 @@ async fn a_job_cannot_reach_the_agents_own_files() {
             let shown = format!("{0}/..:\nstate\n\n{0}/workers:\nci.w-1\n", state.display());
             assert_eq!(printed, shown, "only the way to its own folders");
         }
-        assert!(lease.work().is_dir() && !folder.join("stranger").exists());
+        assert!(lease.work().is_dir() && !directory.join("stranger").exists());
         assert!(!state.join("stranger").exists());
         assert_eq!(supervisor::supervisor_record(&lease).unwrap().unwrap().epoch, 7);
     }
@@ -200,18 +200,18 @@ async fn job_can_write_to_its_extra_directories() {
         let lease = bench.roots.lease(7);
         let script = "IFS=:; for f in $REMUDA_FOLDERS; do echo x > $f/file || exit 1; done";
         let command = ["sh", "-c", script].map(str::to_owned).to_vec();
-        let folders = [&there, &missing].map(|path| path.display().to_string()).to_vec();
-        let spec = JobSpec { command, folders: folders.clone(), ..JobSpec::default() };
+        let directories = [&there, &missing].map(|path| path.display().to_string()).to_vec();
+        let spec = JobSpec { command, folders: directories.clone(), ..JobSpec::default() };
         crate::worker::start_job(&lease, &spec).await.unwrap();
         assert_eq!(wait_for_exit(&lease).await.code, 0);
         for file in [there.join("file"), missing.join("file")] {
             assert_eq!(fs::metadata(file).unwrap().uid(), bench.roots.uid().unwrap());
         }
-        let receipt = cleanup::whole_with_folders_in_a_test(&bench.roots, 8, folders).await;
+        let receipt = cleanup::whole_with_folders_in_a_test(&bench.roots, 8, directories).await;
         assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
-        for folder in [there, missing] {
+        for directory in [there, missing] {
             assert_eq!(
-                fs::read_dir(folder).unwrap().count(),
+                fs::read_dir(directory).unwrap().count(),
                 0,
                 "emptied, and not taken for what the job left in /tmp"
             );

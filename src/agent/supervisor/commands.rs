@@ -140,7 +140,7 @@ fn live_job_record(lease: &LeasePaths) -> io::Result<Option<JobRecord>> {
 fn command_record(execution: &LeasePaths, spec: &ExecutionSpec) -> io::Result<Option<CommandRecord>> {
     let is_results = execution.execution_id() == Some(RESULTS_EXECUTION_ID) && spec.helper == Some(HelperWork::Copy(Task::Results));
     let lossy = |word: &String| transfer::decode_argument(OsStr::new(word)).to_string_lossy().into_owned();
-    let words = match &spec.helper {
+    let arguments = match &spec.helper {
         None => truncate_arguments(spec.command.iter().cloned()),
         Some(HelperWork::Command) => truncate_arguments(spec.command.iter().map(lossy)),
         Some(HelperWork::Copy(_)) if is_results => spec.command.clone(),
@@ -157,7 +157,7 @@ fn command_record(execution: &LeasePaths, spec: &ExecutionSpec) -> io::Result<Op
     let at_end = exit.as_ref().map_or([0; 2], |exit| [exit.stdout_bytes, exit.stderr_bytes]);
     Ok(Some(CommandRecord {
         id: spec.execution.clone(),
-        words,
+        words: arguments,
         started_unix_ms: supervisor_record(execution).ok().flatten().map_or(0, |record| record.since_unix_ms),
         running,
         exit,
@@ -167,9 +167,9 @@ fn command_record(execution: &LeasePaths, spec: &ExecutionSpec) -> io::Result<Op
     }))
 }
 
-fn truncate_arguments(words: impl Iterator<Item = String>) -> Vec<String> {
+fn truncate_arguments(arguments: impl Iterator<Item = String>) -> Vec<String> {
     let (mut kept, mut remaining) = (Vec::new(), limits::MAX_ARGUMENT_BYTES);
-    for word in words {
+    for word in arguments {
         if word.len() >= remaining {
             kept.push(format!("{}…", &word[..word.floor_char_boundary(remaining)]));
             break;
@@ -250,16 +250,16 @@ fn archive_job(lease: &LeasePaths) -> io::Result<()> {
         }
     }
     let unread = lease.folder().join(DETACHED_JOB_FILE).exists();
-    lease.roots().host().archive().add(lease.epoch(), unread, |folder| {
+    lease.roots().host().archive().add(lease.epoch(), unread, |directory| {
         // If the record exists, an earlier cleaning run wrote it while all the output was still in place.
         if !job.is_archived {
             let succeeded = |exit: &Exit| exit.code == 0 && exit.signal == 0 && exit.failure.is_empty();
             let failed = job.commands.iter().any(|command| !command.exit.as_ref().is_some_and(succeeded));
             job.weight = RetentionInfo { ended: archive::unix_time_secs(), bytes, inodes, failed };
-            record::write_unsynced(&folder.join(RECORD_FILE), &job)?;
+            record::write_unsynced(&directory.join(RECORD_FILE), &job)?;
         }
         for (from, to) in moves {
-            archive::create_private_directory(to.parent().unwrap_or(folder))?;
+            archive::create_private_directory(to.parent().unwrap_or(directory))?;
             fs::rename(from, to)?;
         }
         Ok(job.weight)

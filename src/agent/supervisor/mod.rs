@@ -241,36 +241,36 @@ pub(crate) struct SupervisorRecord {
 pub(crate) async fn start(
     lease: &LeasePaths,
     job: &JobSpec,
-    folders: Vec<PathBuf>,
+    directories: Vec<PathBuf>,
     root: Option<LeaseRoot>,
 ) -> Result<StartOutcome, StartError> {
-    let containment = spec::containment(lease, &folders, root)?;
-    start_contained(lease, job, folders, containment).await
+    let containment = spec::containment(lease, &directories, root)?;
+    start_contained(lease, job, directories, containment).await
 }
 
 /// Writes the execution's spec and starts a supervisor to claim it.
 async fn start_contained(
     lease: &LeasePaths,
     job: &JobSpec,
-    folders: Vec<PathBuf>,
+    directories: Vec<PathBuf>,
     containment: Containment,
 ) -> Result<StartOutcome, StartError> {
-    let folder = lease.records();
+    let directory = lease.records();
     if lease.execution_id().is_some() {
         // Keep the directory private, because a job without namespaces can see the lease's directory.
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
     }
-    make_fifo(&folder.join("control"))?;
-    let log_path = folder.join("supervisor.log");
+    make_fifo(&directory.join("control"))?;
+    let log_path = directory.join("supervisor.log");
     let log = record::create_private_file(&log_path)?;
-    for made in [lease.folder().join("stop.ready"), folder.join(finished::RESERVED_MARKER)] {
+    for made in [lease.folder().join("stop.ready"), directory.join(finished::RESERVED_MARKER)] {
         reserve_marker_file(&made, &log_path)?;
     }
     failpoint::hit("agent.start.after_folder");
     // No sync is needed: the worker's state, which survives a power cut, already records that a job was starting.
-    record::write_unsynced(&folder.join("spec.json"), &spec::build_spec(lease, job, folders, containment)?)?;
+    record::write_unsynced(&directory.join("spec.json"), &spec::build_spec(lease, job, directories, containment)?)?;
 
-    let task = HelperTask::Supervise { folder: folder.clone(), lease: lease.folder() };
+    let task = HelperTask::Supervise { folder: directory.clone(), lease: lease.folder() };
     let mut command = tokio::process::Command::from(lease.roots().host().launcher().command(&task)?);
     command.env(MARK, lease.mark()).current_dir("/");
     let (claim_pipe, theirs) = io::pipe()?;
@@ -341,15 +341,15 @@ fn make_fifo(path: &Path) -> io::Result<()> {
 
 /// Returns the state of one of a lease's executions.
 pub fn execution_state(lease: &LeasePaths) -> io::Result<ExecutionState> {
-    let folder = lease.records();
+    let directory = lease.records();
     let boot = process::boot_id()?;
     // The exit record is synced, so after a power cut it is at least in its slot.
-    let exit_in_slot = || record::read_slot(&folder.join("exit.json"));
+    let exit_in_slot = || record::read_slot(&directory.join("exit.json"));
     let rebooted = || {
         Ok(exit_in_slot()?
             .map_or_else(|| ExecutionState::Lost { why: "the host was restarted".to_owned() }, ExecutionState::Ended))
     };
-    if let Some(exit) = read_exit(&folder)? {
+    if let Some(exit) = read_exit(&directory)? {
         return Ok(ExecutionState::Ended(exit));
     }
     // Records are written atomically. Only a power cut can leave an unsynced one incomplete or missing.
@@ -359,7 +359,7 @@ pub fn execution_state(lease: &LeasePaths) -> io::Result<ExecutionState> {
         record => record?,
     };
     let Some(record) = record else {
-        return match record::read::<ExecutionSpec>(&folder.join("spec.json")) {
+        return match record::read::<ExecutionSpec>(&directory.join("spec.json")) {
             Ok(Some(spec)) if spec.boot_id == boot => Ok(ExecutionState::None),
             Ok(None) => Ok(exit_in_slot()?.map_or(ExecutionState::None, ExecutionState::Ended)),
             Err(error) if !is_incomplete(&error) => Err(error),
@@ -375,7 +375,7 @@ pub fn execution_state(lease: &LeasePaths) -> io::Result<ExecutionState> {
         });
     }
     // The job may have ended between the two checks, in which case its exit record now exists.
-    Ok(match read_exit(&folder)? {
+    Ok(match read_exit(&directory)? {
         Some(exit) => ExecutionState::Ended(exit),
         None => ExecutionState::Lost {
             why: "its supervisor was killed before it could record how the job ended".to_owned(),
@@ -383,8 +383,8 @@ pub fn execution_state(lease: &LeasePaths) -> io::Result<ExecutionState> {
     })
 }
 
-fn read_exit(folder: &Path) -> io::Result<Option<Exit>> {
-    record::read(&folder.join("exit.json"))
+fn read_exit(directory: &Path) -> io::Result<Option<Exit>> {
+    record::read(&directory.join("exit.json"))
 }
 
 /// Starts a lease's job with a containment chosen by the test.

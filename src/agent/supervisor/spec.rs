@@ -169,7 +169,7 @@ pub(crate) fn is_prepared(lease: &LeasePaths) -> io::Result<bool> {
 
 /// Returns an execution's containment. Reuses that of the lease's first execution, or creates the job's directories if
 /// this is the first.
-pub(super) fn containment(lease: &LeasePaths, folders: &[PathBuf], root: Option<LeaseRoot>) -> io::Result<Containment> {
+pub(super) fn containment(lease: &LeasePaths, directories: &[PathBuf], root: Option<LeaseRoot>) -> io::Result<Containment> {
     if let Some(SharedSetup { mut containment, .. }) = shared_setup(lease) {
         if let Some(view) = containment.view.as_mut().filter(|view| view.short_paths.is_empty()) {
             // The environment refers to these paths. Records written by commit 23df20b lack them, and their namespaces
@@ -181,10 +181,10 @@ pub(super) fn containment(lease: &LeasePaths, folders: &[PathBuf], root: Option<
     }
     let containment = match root {
         Some(root) => create_job_directories_for_root(lease, root)?,
-        None => create_job_directories(lease, folders)?,
+        None => create_job_directories(lease, directories)?,
     };
     if lease.execution_id().is_some() {
-        let shared_setup = SharedSetup { folders: folders.to_vec(), containment: containment.clone() };
+        let shared_setup = SharedSetup { folders: directories.to_vec(), containment: containment.clone() };
         record::write_unsynced(&lease.folder().join(SHARED_SETUP_FILE), &shared_setup)?;
     }
     Ok(containment)
@@ -194,7 +194,7 @@ pub(super) fn containment(lease: &LeasePaths, folders: &[PathBuf], root: Option<
 pub(super) fn build_spec(
     lease: &LeasePaths,
     job: &JobSpec,
-    folders: Vec<PathBuf>,
+    directories: Vec<PathBuf>,
     containment: Containment,
 ) -> io::Result<ExecutionSpec> {
     // Use the first execution's paths, since this one may join its view.
@@ -206,7 +206,7 @@ pub(super) fn build_spec(
         (None, Some(view)) => ShortPaths::from_links(view.short_paths.clone(), lease),
         (None, None) => lease.short_paths(),
     };
-    let mut env = environment(lease, job, &folders, &paths, containment.root.as_ref().map(|root| &root.spec))?;
+    let mut env = environment(lease, job, &directories, &paths, containment.root.as_ref().map(|root| &root.spec))?;
     let mut output_bytes = lease.roots().host().launcher().output_bytes();
     if lease.execution_id() == Some(commands::RESULTS_EXECUTION_ID) {
         let limit = output_bytes.saturating_mul(RESULTS_LIMIT_FACTOR);
@@ -229,7 +229,7 @@ pub(super) fn build_spec(
         terminal: job.terminal,
         output_bytes: if job.terminal.is_some() { output_bytes.min(TERMINAL_OUTPUT_BYTES) } else { output_bytes },
         work: if job.folder.is_empty() { paths.work } else { paths.work.join(&job.folder) },
-        folders,
+        folders: directories,
         group: lease.group().map(|group| group.path().to_path_buf()),
         containment,
     })
@@ -265,7 +265,7 @@ fn standard_environment(roots: &Roots, paths: &ShortPaths) -> io::Result<BTreeMa
 fn environment(
     lease: &LeasePaths,
     job: &JobSpec,
-    folders: &[PathBuf],
+    directories: &[PathBuf],
     paths: &ShortPaths,
     root: Option<&RootSpec>,
 ) -> io::Result<BTreeMap<String, String>> {
@@ -290,7 +290,7 @@ fn environment(
         env.insert("TERM".to_owned(), name.to_owned());
     }
     env.extend(roots.host().job_defaults().metadata_variables(roots.worker()));
-    let named: Result<Vec<String>, _> = folders.iter().map(|folder| path_to_string(folder)).collect();
+    let named: Result<Vec<String>, _> = directories.iter().map(|folder| path_to_string(folder)).collect();
     let has_own_disk = root.is_some_and(|root| root.size_bytes > 0);
     let ours = [
         ("TMPDIR", path_to_string(&paths.tmp)?),
@@ -325,7 +325,7 @@ fn path_to_string(path: &Path) -> io::Result<String> {
 }
 
 /// Creates the job's directories and returns its containment. Safe to retry until a job has started.
-pub(super) fn create_job_directories(lease: &LeasePaths, folders: &[PathBuf]) -> io::Result<Containment> {
+pub(super) fn create_job_directories(lease: &LeasePaths, directories: &[PathBuf]) -> io::Result<Containment> {
     let host = lease.roots().host();
     let uid = lease.roots().uid();
     fs::create_dir_all(lease.folder())?;
@@ -342,7 +342,7 @@ pub(super) fn create_job_directories(lease: &LeasePaths, folders: &[PathBuf]) ->
         fs::create_dir_all(directory)?;
         sandbox::give_to_job_user(directory, uid)?;
     }
-    let shown = [own.to_vec(), give_extra_directories(lease.roots(), folders, uid)?].concat();
+    let shown = [own.to_vec(), give_extra_directories(lease.roots(), directories, uid)?].concat();
     let paths = lease.short_paths();
     let view = host.capabilities().namespaces.then(|| FilesystemView {
         hidden: host.state().to_path_buf(),
@@ -386,9 +386,9 @@ fn create_job_directories_for_root(lease: &LeasePaths, root: LeaseRoot) -> io::R
 }
 
 /// Gives the extra directories to a job's user, and returns those that exist.
-pub(crate) fn give_extra_directories(roots: &Roots, folders: &[PathBuf], uid: Option<u32>) -> io::Result<Vec<PathBuf>> {
+pub(crate) fn give_extra_directories(roots: &Roots, directories: &[PathBuf], uid: Option<u32>) -> io::Result<Vec<PathBuf>> {
     let mut existing = Vec::new();
-    for folder in folders {
+    for folder in directories {
         if give_extra_directory(folder, uid, roots.host().capabilities().openat2)? {
             existing.push(folder.clone());
         }
@@ -422,10 +422,10 @@ pub(crate) fn extra_directories(lease: &LeasePaths) -> Vec<PathBuf> {
 
 /// Writes the spec of a job with these extra directories, without starting it.
 #[cfg(test)]
-pub(crate) fn write_spec_for_test(lease: &LeasePaths, folders: &[&str]) {
+pub(crate) fn write_spec_for_test(lease: &LeasePaths, directories: &[&str]) {
     fs::create_dir_all(lease.folder()).unwrap();
-    let folders = folders.iter().map(PathBuf::from).collect();
-    let spec = build_spec(lease, &JobSpec::default(), folders, Containment::default()).unwrap();
+    let directories = directories.iter().map(PathBuf::from).collect();
+    let spec = build_spec(lease, &JobSpec::default(), directories, Containment::default()).unwrap();
     record::write(&lease.folder().join("spec.json"), &spec).unwrap();
 }
 

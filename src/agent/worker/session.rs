@@ -226,16 +226,16 @@ impl SessionManager {
     /// If this fails, a copied state directory can still be told apart from the original. But a moved one must wait for
     /// its old session to time out at every start.
     async fn save_machine(&self, machine: &str) {
-        let (folder, machine) = (Arc::clone(&self.workers.context().folder), machine.to_owned());
-        let saved = tokio::task::spawn_blocking(move || folder.save_machine(&machine)).await;
+        let (directory, machine) = (Arc::clone(&self.workers.context().folder), machine.to_owned());
+        let saved = tokio::task::spawn_blocking(move || directory.save_machine(&machine)).await;
         if let Ok(Err(error)) = saved {
             tracing::warn!(%error, "cannot save the location of the state directory");
         }
     }
 
     async fn advance_incarnation(&self, floor: u64) -> Result<u64, FolderError> {
-        let folder = Arc::clone(&self.workers.context().folder);
-        let counted = tokio::task::spawn_blocking(move || folder.next_incarnation(floor)).await;
+        let directory = Arc::clone(&self.workers.context().folder);
+        let counted = tokio::task::spawn_blocking(move || directory.next_incarnation(floor)).await;
         counted.expect("writing a number does not panic")
     }
 

@@ -14,7 +14,7 @@ use crate::host::LeasePaths;
 use crate::residue::baseline;
 use crate::supervisor::{HelperWork, JobSpec, StartError, StartOutcome};
 use crate::transfer::Task;
-use crate::{folders, roots, supervisor};
+use crate::{directories, roots, supervisor};
 
 /// Starts an execution under a lease, and returns once its supervisor has accepted it. Safe to retry after any failure
 /// or crash.
@@ -23,12 +23,12 @@ pub(crate) async fn start_job(lease: &LeasePaths, job: &JobSpec) -> Result<Start
         return settled;
     }
     lease.roots().host().retry_inconclusive_detection()?;
-    let folders = folders::resolve_extra_directories(&job.folders, lease.roots())?;
+    let directories = folders::resolve_extra_directories(&job.folders, lease.roots())?;
     let first = !supervisor::is_prepared(lease)?;
-    let lease = &lease.with_current_uid(first, &folders)?;
+    let lease = &lease.with_current_uid(first, &directories)?;
     if first {
-        baseline::update_before_job(lease.roots(), &folders)?;
-        links::record_real_paths(lease.roots(), &job.folders, &folders)?;
+        baseline::update_before_job(lease.roots(), &directories)?;
+        links::record_real_paths(lease.roots(), &job.folders, &directories)?;
     }
     if let Err(error) = restore_caches(lease, job, first) {
         tracing::warn!(
@@ -38,8 +38,8 @@ pub(crate) async fn start_job(lease: &LeasePaths, job: &JobSpec) -> Result<Start
         );
     }
     let root = job.root.clone().filter(|_| first);
-    let root = root.map(|root| roots::lease::assign_root(lease, root, &folders, !job.cache.is_empty())).transpose()?;
-    supervisor::start(lease, job, folders, root).await
+    let root = root.map(|root| roots::lease::assign_root(lease, root, &directories, !job.cache.is_empty())).transpose()?;
+    supervisor::start(lease, job, directories, root).await
 }
 
 fn restore_caches(lease: &LeasePaths, job: &JobSpec, first: bool) -> std::io::Result<()> {

@@ -259,10 +259,10 @@ async fn extra_directory_in_a_shared_location_is_not_residue() {
     let Some(bench) = bench_with_dedicated_user() else { return };
     let directory = format!("/var/tmp/remuda-further-{}", std::process::id());
     fs::create_dir(&directory).unwrap();
-    let folders = vec![directory.clone()];
-    let spec = supervisor::JobSpec { command: vec!["true".into()], folders: folders.clone(), ..Default::default() };
+    let directories = vec![directory.clone()];
+    let spec = supervisor::JobSpec { command: vec!["true".into()], folders: directories.clone(), ..Default::default() };
     crate::worker::start_job(&bench.roots.lease(7), &spec).await.unwrap();
-    let mut plan = CleaningPlan { folders, ..default_plan("") };
+    let mut plan = CleaningPlan { folders: directories, ..default_plan("") };
     // With no allowances, only files owned by the worker's user count as leftovers.
     plan.steps.last_mut().unwrap().baseline = None;
     let receipt = clean(&bench, 8, &plan).await;

@@ -91,9 +91,9 @@ pub(crate) async fn whole_in_a_test(roots: &Roots, token: u64) -> CleaningReceip
 }
 
 /// Runs a plan with the process, mount and file steps, and these extra directories.
-pub(crate) async fn whole_with_folders_in_a_test(roots: &Roots, token: u64, folders: Vec<String>) -> CleaningReceipt {
+pub(crate) async fn whole_with_folders_in_a_test(roots: &Roots, token: u64, directories: Vec<String>) -> CleaningReceipt {
     let target = Target { roots: roots.clone(), run: token, job: "build".to_owned() };
-    let plan = CleaningPlan { folders, ..plan(&BASIC_STEPS) };
+    let plan = CleaningPlan { folders: directories, ..plan(&BASIC_STEPS) };
     let receipt = run(&plan, &target, CancellationToken::new()).await.unwrap();
     // Run the deferred deletion, as the agent would. The next run reports anything that cannot be deleted.
     let control = StepControl::new(crate::host::trial::TEST_TIMEOUT, &CancellationToken::new());

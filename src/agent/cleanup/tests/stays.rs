@@ -127,15 +127,15 @@ async fn extended_attributes_of_an_extra_directory_are_restored() {
 #[tokio::test]
 async fn modes_of_the_workers_directories_are_restored() {
     let (bench, _, plan) = bench();
-    let folders: Vec<PathBuf> =
+    let directories: Vec<PathBuf> =
         ["", "leases", "tmp", "aside", "kept"].iter().map(|part| bench.roots.folder().join(part)).collect();
     job(&bench, 1, &plan).await;
-    let before: Vec<u32> = folders.iter().map(|directory| mode(directory)).collect();
-    for directory in folders.iter().rev() {
+    let before: Vec<u32> = directories.iter().map(|directory| mode(directory)).collect();
+    for directory in directories.iter().rev() {
         fs::set_permissions(directory, fs::Permissions::from_mode(0o000)).unwrap();
     }
     assert_clean(&bench, &clean(&bench, 2, &plan).await);
-    assert_eq!(folders.iter().map(|directory| mode(directory)).collect::<Vec<_>>(), before);
+    assert_eq!(directories.iter().map(|directory| mode(directory)).collect::<Vec<_>>(), before);
 }
 
 /// Before the first job there is no recorded state to restore, so the directory is left alone.

@@ -172,9 +172,9 @@ fn stage_disk(directory: &Path, size_bytes: u64) -> io::Result<()> {
     fs::create_dir("disk")?;
     let format =
         ["-qF", "-m0", "-T", "default", "-O", "^has_journal,^resize_inode", "-E", "lazy_itable_init,nodiscard"];
-    let words = |words: &[&'static str]| words.iter().map(|word| OsStr::new(*word)).collect::<Vec<_>>();
-    run("mkfs.ext4", &[&words(&format)[..], &[image.as_os_str()]].concat())?;
-    let options = words(&["-n", "-t", "ext4", "-o", "loop,nodev,nobarrier,noinit_itable,discard"]);
+    let arguments = |arguments: &[&'static str]| arguments.iter().map(|word| OsStr::new(*word)).collect::<Vec<_>>();
+    run("mkfs.ext4", &[&arguments(&format)[..], &[image.as_os_str()]].concat())?;
+    let options = arguments(&["-n", "-t", "ext4", "-o", "loop,nodev,nobarrier,noinit_itable,discard"]);
     run("mount", &[&options[..], &[image.as_os_str(), OsStr::new("disk")]].concat())
 }
 

@@ -50,9 +50,9 @@ struct StrayFileSweep<'a> {
 pub(super) fn remove_stray_files(top: &Path, files: &HashMap<Vec<u8>, IndexEntry>, ignored: &ProjectDone) -> io::Result<()> {
     let mut project_directories = HashSet::from([&b""[..]]);
     for path in files.keys() {
-        let mut folder = parent_of(path);
-        while let Some(new) = folder.filter(|folder| project_directories.insert(folder)) {
-            folder = parent_of(new);
+        let mut directory = parent_of(path);
+        while let Some(new) = directory.filter(|directory| project_directories.insert(directory)) {
+            directory = parent_of(new);
         }
     }
     let mut rules = Rules::default();
@@ -66,16 +66,16 @@ pub(super) fn remove_stray_files(top: &Path, files: &HashMap<Vec<u8>, IndexEntry
 
 impl StrayFileSweep<'_> {
     /// Sweeps one directory. `depth` is the number of levels that it lies below the nearest project directory.
-    fn sweep_directory(&mut self, folder: &[u8], depth: usize) -> io::Result<()> {
-        let place = self.top.join(as_path(folder));
-        let within = |name: &[u8]| if folder.is_empty() { name.to_vec() } else { [folder, b"/", name].concat() };
+    fn sweep_directory(&mut self, directory: &[u8], depth: usize) -> io::Result<()> {
+        let place = self.top.join(as_path(directory));
+        let within = |name: &[u8]| if directory.is_empty() { name.to_vec() } else { [directory, b"/", name].concat() };
         files::grant_owner_access(&place);
         let entries = fs::read_dir(&place).and_then(Iterator::collect::<io::Result<Vec<_>>>);
-        let entries = entries.map_err(|error| with_path(as_path(folder), &error))?;
+        let entries = entries.map_err(|error| with_path(as_path(directory), &error))?;
         let (ignore_file, before) = (place.join(".gitignore"), self.git.len());
         let applies = depth > 0 || self.files.contains_key(&within(b".gitignore"));
         if applies && entries.iter().any(|entry| entry.file_name() == ".gitignore") {
-            self.git.push((as_path(folder).to_owned(), LazyIgnorePatterns::new(Box::new(move || read_gitignore(&ignore_file)))));
+            self.git.push((as_path(directory).to_owned(), LazyIgnorePatterns::new(Box::new(move || read_gitignore(&ignore_file)))));
             if depth > 0 && !self.is_ignored(as_path(&within(b".gitignore")), false, false) {
                 self.git.truncate(before);
             }
@@ -117,8 +117,8 @@ impl StrayFileSweep<'_> {
 
     /// Returns `true` if git's patterns ignore this exact path, without considering its parents.
     fn git_ignores(&self, path: &Path, is_directory: bool) -> bool {
-        let verdict = self.git.iter().rev().find_map(|(folder, patterns)| {
-            let rest = path.strip_prefix(folder).ok().filter(|rest| !rest.as_os_str().is_empty())?;
+        let verdict = self.git.iter().rev().find_map(|(directory, patterns)| {
+            let rest = path.strip_prefix(directory).ok().filter(|rest| !rest.as_os_str().is_empty())?;
             ignore_decision(&patterns.matched(rest, is_directory))
         });
         verdict.unwrap_or(false)

@@ -123,10 +123,10 @@ fn read(execution: &LeasePaths, offsets: [u64; 2], is_last: bool) -> std::io::Re
 
 fn command_to_proto(command: CommandRecord) -> JobCommand {
     let path = |word: String| transfer::decode_argument(OsStr::new(&word)).into_vec();
-    let (words, paths) = if command.is_results { (Vec::new(), command.words) } else { (command.words, Vec::new()) };
+    let (arguments, paths) = if command.is_results { (Vec::new(), command.words) } else { (command.words, Vec::new()) };
     JobCommand {
         id: command.id.unwrap_or_default(),
-        command: words,
+        command: arguments,
         started_at: Some((SystemTime::UNIX_EPOCH + Duration::from_millis(command.started_unix_ms)).into()),
         running: command.running,
         exit: command.exit.as_ref().map(exit_to_proto),
