@@ -39,12 +39,12 @@ fn run_task(arguments: &[OsString], env: Env<'_>) -> ExitCode {
         Some(Ok(HelperTask::Init {})) => sandbox::init(),
         Some(Ok(HelperTask::Try { spec })) => trial::containment_trial_main(&spec),
         Some(Ok(HelperTask::Sweep { uid })) => sweep::kill_user_processes_main(uid),
-        Some(Ok(HelperTask::Enter { group, words: arguments })) => exec_in_cgroup(group, &command_arguments(arguments)),
-        Some(Ok(HelperTask::AtTerminal { words: arguments })) => {
-            with_controlling_terminal(|| exec_command(&command_arguments(arguments), env))
+        Some(Ok(HelperTask::Enter { group, words: count })) => exec_in_cgroup(group, &command_arguments(count)),
+        Some(Ok(HelperTask::AtTerminal { words: count })) => {
+            with_controlling_terminal(|| exec_command(&command_arguments(count), env))
         }
-        Some(Ok(HelperTask::AsJob { words: arguments, copy })) => {
-            let arguments: Vec<OsString> = command_arguments(arguments).iter().map(|word| transfer::decode_argument(word)).collect();
+        Some(Ok(HelperTask::AsJob { words: count, copy })) => {
+            let arguments: Vec<OsString> = command_arguments(count).iter().map(|word| transfer::decode_argument(word)).collect();
             copy.map_or_else(|| exec_command(&arguments, env), |task| transfer::run(task, &arguments))
         }
         Some(Ok(HelperTask::InPlace {})) => match sandbox::wait_and_enter_sandbox() {

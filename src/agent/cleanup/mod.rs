@@ -35,7 +35,7 @@ use crate::host::reach::HostAccess;
 use crate::processes::{StepControl, MAX_EVIDENCE_BYTES, StepError, Target, truncate, duration_or, duration_to_proto};
 use crate::residue::{SnapshotScope, baseline, reported};
 use crate::roots::TemplateManager;
-use crate::{failpoint, directories, health};
+use crate::{failpoint, folders, health};
 
 pub(crate) mod caches;
 mod files;

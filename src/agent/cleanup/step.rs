@@ -22,7 +22,7 @@ use crate::processes::{StepControl, LeaseScope, StepError, StepTally, Target};
 use crate::residue::{SnapshotScope, baseline, installed};
 use crate::roots::TemplateManager;
 use crate::supervisor::commands;
-use crate::{failpoint, directories, processes};
+use crate::{failpoint, folders, processes};
 
 /// The delay between two attempts of a step.
 const RETRY_DELAY: Duration = Duration::from_millis(100);

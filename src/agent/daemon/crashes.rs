@@ -357,7 +357,7 @@ fn worker_entries(state: &Path, name: &str) -> Vec<PathBuf> {
 /// The plan with every kind of step is covered by the test of all failpoints.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn worker_is_cleaned_after_a_crash_at_any_step() {
-    run_scenarios([default, plan_with_hooks, reset].into_iter().flat_map(CrashPoint::at_each_step)).await;
+    run_scenarios([default_plan, plan_with_hooks, plan_with_reset].into_iter().flat_map(CrashPoint::at_each_step)).await;
 }
 
 async fn run_scenarios(crashes: impl Iterator<Item = CrashPoint>) {
@@ -389,13 +389,13 @@ async fn independent_steps_run_concurrently() {
     rig.registry.change(|memory| memory.plan = Some(plan(&extra_directory)));
     let places = ["files", "ipc", "sockets"].map(|step| format!("agent.clean.before_{step}=sleep(2000)*1"));
     let agent = AgentProcess::start(&rig, &places.join(";"));
-    rig.registry.poll_until("a session", |memory| !memory.heartbeats.is_empty()).await;
+    rig.registry.until("a session", |memory| !memory.heartbeats.is_empty()).await;
     // Pretend that a job had access to the host. Otherwise the steps have too little work to get their own threads.
     for worker in std::fs::read_dir(rig.home.path().join("state/workers")).unwrap().flatten() {
         std::fs::write(worker.path().join("kept/reached"), "\"Everything\"").unwrap();
     }
     let run = rig.registry.assign(WORKER_NAME);
-    rig.registry.poll_until("its report", |memory| memory.accepted.contains(&run)).await;
+    rig.registry.until("its report", |memory| memory.accepted.contains(&run)).await;
     let memory = rig.registry.memory.lock();
     let receipt =
         memory.reports.iter().find(|report| report.run == run).and_then(|report| report.receipt.clone()).unwrap();
@@ -415,7 +415,7 @@ async fn new_session_waits_for_the_stalled_run_of_the_old_session() {
     const STALL_DURATION: Duration = Duration::from_millis(2_500);
     let rig = Rig::new(1).await;
     let agent = AgentProcess::start(&rig, "agent.clean.before_files=sleep(2500)*1");
-    rig.registry.poll_until("a session", |memory| !memory.heartbeats.is_empty()).await;
+    rig.registry.until("a session", |memory| !memory.heartbeats.is_empty()).await;
     let old = rig.registry.assign(WORKER_NAME);
     let deadline = Instant::now() + TEST_TIMEOUT;
     while agent.marks().is_empty() {
@@ -424,8 +424,8 @@ async fn new_session_waits_for_the_stalled_run_of_the_old_session() {
     }
     let asleep = Instant::now();
     rig.registry.end_session();
-    rig.registry.poll_until("another session", |memory| memory.opens.len() == 2).await;
-    rig.registry.poll_until("the new session's run", |memory| memory.accepted.iter().any(|run| *run > old)).await;
+    rig.registry.until("another session", |memory| memory.opens.len() == 2).await;
+    rig.registry.until("the new session's run", |memory| memory.accepted.iter().any(|run| *run > old)).await;
     assert!(asleep.elapsed() >= STALL_DURATION, "the new run ended after {:?}, beside the walker", asleep.elapsed());
     let memory = rig.registry.memory.lock();
     assert!(memory.reports.iter().all(|report| report.run > old), "the old run was reported: {:#?}", memory.reports);

@@ -106,10 +106,10 @@ mod tests {
         let own = ["", "workers", "workers/ci.w-1/tmp", "workers/ci.w-2", "uids"].map(|part| state.join(part));
         let above = state.parent().unwrap();
         for directory in wrong.iter().map(Path::new).chain(own.iter().map(PathBuf::as_path)).chain([above]) {
-            assert!(check_no_system_overlap(directory).is_err(), "{}", directory.display());
+            assert!(check(directory).is_err(), "{}", directory.display());
         }
         for directory in ["/var/cache/ci", "/home/ci/cache", "/opt/ci", "/dev/shm/ci", "/usr/local/ci", "/tmp/ci"] {
-            assert!(check_no_system_overlap(Path::new(directory)).is_ok(), "{directory}");
+            assert!(check(Path::new(directory)).is_ok(), "{directory}");
         }
     }
 
@@ -125,17 +125,17 @@ mod tests {
         for wrong in
             [&["/var/tmp/ci-scratch"][..], &["/scratch/{worker}", "/scratch"], &["/scratch/w-10", "/scratch/{worker}"]]
         {
-            let refused = resolve_extra_directories(wrong, &bench.roots).unwrap_err().to_string();
+            let refused = allowed(wrong, &bench.roots).unwrap_err().to_string();
             assert!(refused.contains("pools/ci/workers/w-10") && refused.contains("{worker}"), "{refused}");
         }
         for right in ["/scratch/{worker}", "/scratch-{worker}", "/scratch/{worker}/x"] {
-            assert_eq!(resolve_extra_directories(&[right], &bench.roots).unwrap(), [bench.roots.further(right)]);
+            assert_eq!(allowed(&[right], &bench.roots).unwrap(), [bench.roots.further(right)]);
         }
         // A worker that is alone in its pool may use the directory, until a lease in another pool gets an overlapping
         // one.
         let shared = ["/scratch"].as_slice();
-        assert!(resolve_extra_directories(shared, &elsewhere).is_ok());
+        assert!(allowed(shared, &elsewhere).is_ok());
         supervisor::write_spec_for_test(&other.lease(7), &["/scratch/deep"]);
-        assert!(resolve_extra_directories(shared, &elsewhere).unwrap_err().to_string().contains("w-10"));
+        assert!(allowed(shared, &elsewhere).unwrap_err().to_string().contains("w-10"));
     }
 }

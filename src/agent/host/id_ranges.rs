@@ -52,7 +52,7 @@ const POD_ID_RANGE: Range<u64> = 65_536..ID_ZONES[2].start as u64;
 pub(super) struct IdRange {
     pub(super) first: u32,
     /// The number of IDs. Records from older releases omit it, which means the size of a `uids_from` range.
-    #[serde(default = "configured")]
+    #[serde(default = "configured_range_size")]
     pub(super) count: u32,
 }
 

@@ -101,7 +101,7 @@ impl LeasePaths {
         let directories = [("work", self.work()), ("home", self.home()), ("run", self.run()), ("tmp", self.tmp())];
         let ends = directories.into_iter().map(|(name, directory)| {
             let end = Path::new(FIXED_PATHS_DIR).join(name);
-            files::create_private_directory(&end).map(|()| (end, directory))
+            files::make_private_folder(&end).map(|()| (end, directory))
         });
         let ends = ends.collect::<io::Result<_>>()?;
         if fs::metadata(FIXED_PATHS_DIR)?.mode() & 0o001 == 0 {

@@ -235,7 +235,7 @@ pub(super) fn lock_claims(shared: &Path, state: &Path) -> io::Result<(PathBuf, F
 
 /// Creates a claims directory if needed, and locks it.
 fn lock_in(claims: &Path) -> io::Result<File> {
-    files::create_private_directory(claims)?;
+    files::make_private_folder(claims)?;
     let lock = record::create_private_file(&claims.join("lock"))?;
     file_lock::lock(&lock, LockKind::Exclusive, LOCK_TIMEOUT)?;
     Ok(lock)

@@ -122,10 +122,10 @@ pub(crate) fn receive_spec(socket: impl AsFd) -> io::Result<(ProcessSpec, JobPip
 pub(crate) fn send_message(socket: impl AsFd, message: &InitMessage) -> io::Result<()> {
     let truncated;
     let message = match message {
-        InitMessage::Uncontained { words: arguments, passes } => {
+        InitMessage::Uncontained { words: message_text, passes } => {
             // Leave room for multibyte characters and JSON escaping.
-            let arguments = arguments.chars().take(limits::MAX_MESSAGE_BYTES / 16).collect();
-            truncated = InitMessage::Uncontained { words: arguments, passes: *passes };
+            let message_text = message_text.chars().take(limits::MAX_MESSAGE_BYTES / 16).collect();
+            truncated = InitMessage::Uncontained { words: message_text, passes: *passes };
             &truncated
         }
         InitMessage::MissingInterpreter { explanation } => {

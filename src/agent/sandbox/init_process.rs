@@ -139,16 +139,16 @@ fn spawn_init(spec: &ProcessSpec, pipes: JobPipes) -> io::Result<(Pid, OwnedFd)>
 /// Converts init's report into the reason that the job did not start. `was_killed` means that init got SIGKILL, as from
 /// the OOM killer.
 fn to_spawn_error(message: Option<InitMessage>, was_killed: bool) -> SpawnError {
-    let (arguments, passes) = match message {
+    let (message_text, passes) = match message {
         Some(InitMessage::Refused { errno }) => return SpawnError::Command(io::Error::from_raw_os_error(errno)),
         Some(InitMessage::MissingInterpreter { explanation }) => return SpawnError::MissingInterpreter(explanation),
-        Some(InitMessage::Uncontained { words: arguments, passes }) => (arguments, passes),
+        Some(InitMessage::Uncontained { words: message_text, passes }) => (message_text, passes),
         Some(InitMessage::Started | InitMessage::Ended { .. } | InitMessage::Childless) | None => {
             ("the namespaces' first process ended".to_owned(), was_killed)
         }
     };
     let kind = if passes { io::ErrorKind::Interrupted } else { io::ErrorKind::Other };
-    SpawnError::Containment(io::Error::new(kind, arguments))
+    SpawnError::Containment(io::Error::new(kind, message_text))
 }
 
 /// Waits for a child to exit. Returns `true` if it was killed by SIGKILL.

@@ -29,7 +29,7 @@ impl<R: BufRead> PartReader<R> {
     /// Reads the next part of a copy, skipping kinds that this release does not know.
     pub(super) fn next(&mut self) -> io::Result<Part> {
         loop {
-            match self.message::<CopyPart>()?.part {
+            match self.read_message::<CopyPart>()?.part {
                 Some(Part::Done(done)) => {
                     // Read to EOF, so that the sender finishes before the copy does.
                     io::copy(&mut self.from, &mut io::sink())?;

@@ -23,7 +23,7 @@ use crate::residue::baseline;
 use crate::roots::{TemplateManager, lease};
 use crate::sandbox::RootSpec;
 use crate::worker::state::CleaningRun;
-use crate::{cleanup, directories, supervisor};
+use crate::{cleanup, folders, supervisor};
 
 /// Performs cleaning runs for workers.
 pub trait Cleaner: Send + Sync + 'static {

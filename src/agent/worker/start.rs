@@ -14,7 +14,7 @@ use crate::host::LeasePaths;
 use crate::residue::baseline;
 use crate::supervisor::{HelperWork, JobSpec, StartError, StartOutcome};
 use crate::transfer::Task;
-use crate::{directories, roots, supervisor};
+use crate::{folders, roots, supervisor};
 
 /// Starts an execution under a lease, and returns once its supervisor has accepted it. Safe to retry after any failure
 /// or crash.

@@ -262,7 +262,7 @@ fn check_format<T>(format: u32, value: T, path: &Path) -> Result<T, FolderError>
 }
 
 fn create_directory(path: &Path) -> Result<(), FolderError> {
-    files::create_private_directory(path).map_err(|source| io_error(path, source))
+    files::make_private_folder(path).map_err(|source| io_error(path, source))
 }
 
 fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, FolderError> {

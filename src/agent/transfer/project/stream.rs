@@ -76,7 +76,7 @@ impl<R: Read> Reader<R> {
     /// Reads the next part, skipping kinds that this release does not know.
     pub(super) fn next(&mut self) -> io::Result<Part> {
         loop {
-            let message = self.0.message::<ProjectPart>().map_err(|error| match error.kind() {
+            let message = self.0.read_message::<ProjectPart>().map_err(|error| match error.kind() {
                 io::ErrorKind::UnexpectedEof => io::Error::new(error.kind(), "the file transfer ended unexpectedly"),
                 _ => error,
             })?;

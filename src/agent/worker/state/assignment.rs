@@ -109,7 +109,7 @@ impl Assignment {
                 epoch: lease.epoch,
                 job_id: lease.job_id.clone(),
                 secret_sha256: lease.secret_sha256.clone(),
-                stop_grace: lease.stop_grace.as_ref().map_or(0, millis),
+                stop_grace: lease.stop_grace.as_ref().map_or(0, millis_from_proto),
                 folders: lease.folders.clone(),
                 cache: lease.cache.clone(),
                 root: lease.root.clone().map(Box::new),
