@@ -295,4 +295,4 @@ fn skipped_probes(plan: &CleaningPlan, failed: &str) -> Vec<ProbeResult> {
 mod tests;
 
 #[cfg(test)]
-pub(crate) use tests::{end_all_in_a_test, whole_in_a_test, whole_with_folders_in_a_test};
+pub(crate) use tests::{kill_and_unmount_for_test, clean_for_test, clean_with_directories_for_test};

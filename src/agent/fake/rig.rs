@@ -175,7 +175,7 @@ impl Drop for Rig {
             return;
         }
         let host = Host::open(&state, &Switches::default(), Launcher::own()).unwrap();
-        cleanup::end_all_in_a_test(&host.roots("pools/ci/workers/w-1").unwrap());
+        cleanup::kill_and_unmount_for_test(&host.roots("pools/ci/workers/w-1").unwrap());
         host.dissolve();
     }
 }

@@ -157,7 +157,7 @@ impl TestHost {
 
 impl Drop for TestHost {
     fn drop(&mut self) {
-        cleanup::end_all_in_a_test(&self.roots);
+        cleanup::kill_and_unmount_for_test(&self.roots);
         self.roots.host().dissolve();
         if let Some(groups) = &self.roots.host().record.groups {
             assert!(std::thread::panicking() || !groups.exists(), "groups are left at {}", groups.display());

@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn is_open_folder_rejects_links_mount_points_and_restricted_modes() {
+    fn accessibility_check_rejects_links_mount_points_and_restricted_modes() {
         let temp_dir = tempfile::tempdir().unwrap();
         let [directory, link] = ["folder", "link"].map(|name| temp_dir.path().join(name));
         assert!(!is_accessible_plain_directory(&directory), "there is none");

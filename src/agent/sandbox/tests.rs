@@ -98,7 +98,7 @@ async fn job_has_private_processes_and_temp_directories() {
     for place in ["/tmp", "/var/tmp", "/dev/shm"] {
         assert!(!Path::new(place).join(&name).exists(), "{place} is the host's");
     }
-    let receipt = cleanup::whole_in_a_test(&bench.roots, 8).await;
+    let receipt = cleanup::clean_for_test(&bench.roots, 8).await;
     assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
     assert!(!bench.roots.lease(7).folder().exists());
 }
@@ -155,7 +155,7 @@ async fn job_user_has_a_name_without_changing_the_hosts_passwd() {
     let lines = before[0].split(|byte| *byte == b'\n').filter(|line| !line.is_empty()).count();
     assert_eq!(printed, format!("remuda-{uid}\nremuda-{uid}\n{}\nrefused\n", lines + 1));
     assert_eq!(tables(), before);
-    let receipt = cleanup::whole_in_a_test(&bench.roots, 8).await;
+    let receipt = cleanup::clean_for_test(&bench.roots, 8).await;
     assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
 }
 
@@ -207,7 +207,7 @@ async fn job_can_write_to_its_extra_directories() {
         for file in [there.join("file"), missing.join("file")] {
             assert_eq!(fs::metadata(file).unwrap().uid(), bench.roots.uid().unwrap());
         }
-        let receipt = cleanup::whole_with_folders_in_a_test(&bench.roots, 8, directories).await;
+        let receipt = cleanup::clean_with_directories_for_test(&bench.roots, 8, directories).await;
         assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
         for directory in [there, missing] {
             assert_eq!(
@@ -311,7 +311,7 @@ async fn a_daemon_in_a_namespace_is_stopped_without_a_stray() {
         }
         let lease = bench.start(7, "env -i setsid sleep 1000 & exit 3").await;
         wait_until("the record", || matches!(supervisor::execution_state(&lease), Ok(ExecutionState::Ended(_)))).await;
-        let receipt = cleanup::whole_in_a_test(&bench.roots, 8).await;
+        let receipt = cleanup::clean_for_test(&bench.roots, 8).await;
         assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
         assert_eq!((receipt.steps[0].removed, receipt.steps[1].removed), (1, 0), "{receipt:#?}");
     }
@@ -332,7 +332,7 @@ async fn a_job_that_is_root_cannot_mount_into_the_host() {
         wait_until("its mount", || output(&lease) == "on\n").await;
         assert!(crate::os::mounts::below(&[bench.roots.folder()]).unwrap().is_empty(), "seen from the host");
         assert!(!lease.work().join("m/f").exists());
-        let receipt = cleanup::whole_in_a_test(&bench.roots, 8).await;
+        let receipt = cleanup::clean_for_test(&bench.roots, 8).await;
         assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
     } else {
         skip("no namespaces here");
@@ -361,7 +361,7 @@ async fn cleaning_removes_the_job_users_files_from_shared_directories() {
     let others = format!("/tmp/{name}-others");
     fs::write(&others, "another's").unwrap();
     let found = objects();
-    let receipt = cleanup::whole_in_a_test(&bench.roots, 8).await;
+    let receipt = cleanup::clean_for_test(&bench.roots, 8).await;
     assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
     for place in ["/tmp", "/var/tmp", "/dev/shm"] {
         assert!(!Path::new(place).join(&name).exists(), "{place}: {receipt:#?}");
@@ -384,7 +384,7 @@ async fn cleans_up_leftovers_from_before_namespaces_were_enabled() {
         return skip("no namespaces here");
     }
     assert_eq!(again.uid(), bench.roots.uid());
-    let receipt = cleanup::whole_in_a_test(&again, 8).await;
+    let receipt = cleanup::clean_for_test(&again, 8).await;
     assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
     assert!(!Path::new(&left).exists(), "{receipt:#?}");
     let marks = || fs::read_dir(again.kept()).unwrap().count();
@@ -409,7 +409,7 @@ async fn a_process_of_the_workers_user_is_a_stray_wherever_it_is() {
     let found = scope(10).scan_all().unwrap().processes;
     assert!(found.iter().any(|(process, proof)| process.id.pid == pid && *proof == "user"), "{found:?}");
     fs::remove_dir(bench.roots.lease(9).folder()).unwrap();
-    let receipt = cleanup::whole_in_a_test(&bench.roots, 8).await;
+    let receipt = cleanup::clean_for_test(&bench.roots, 8).await;
     assert!(receipt.steps[1].evidence.contains("stray-by-user=1 [sleep("), "{receipt:#?}");
     assert!(!child.wait().unwrap().success());
 }
@@ -468,7 +468,7 @@ async fn fork_chain_does_not_block_cleaning_of_other_workers() {
         let other = bench.roots.host().roots("pools/ci/workers/w-2").unwrap();
         let chains = [()].map(|()| ForkChain::of(other.uid().unwrap()));
         assert_eq!(job_output(&bench, 7, "echo x").await, "x\n");
-        let receipt = cleanup::whole_in_a_test(&bench.roots, 8).await;
+        let receipt = cleanup::clean_for_test(&bench.roots, 8).await;
         assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
         assert!(chains.iter().all(ForkChain::is_running));
     }
@@ -479,7 +479,7 @@ async fn cleaning_kills_a_fork_chain_of_the_workers_user() {
     let Some(bench) = with_dedicated_user() else { return };
     let chain = ForkChain::of(bench.roots.uid().unwrap());
     assert!(chain.is_running());
-    let receipt = cleanup::whole_in_a_test(&bench.roots, 8).await;
+    let receipt = cleanup::clean_for_test(&bench.roots, 8).await;
     assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
     // Exited processes remain visible until their parent reaps them.
     wait_until("the chain's end", || !chain.is_running()).await;
@@ -495,10 +495,10 @@ async fn kernel_keys_do_not_reach_the_next_job() {
         for ring in [-4, -3] {
             let add = perl(&format!(r#"{names} syscall({add}, $kind, $name, $value, 6, {ring})"#));
             job_output(&bench, 7, &add).await;
-            cleanup::whole_in_a_test(&bench.roots, 8).await;
+            cleanup::clean_for_test(&bench.roots, 8).await;
             let found = perl(&format!("{names} print syscall({request}, $kind, $name, 0, 0)"));
             assert_eq!(job_output(&bench, 9, &found).await, "-1", "in {ring}");
-            cleanup::whole_in_a_test(&bench.roots, 10).await;
+            cleanup::clean_for_test(&bench.roots, 10).await;
         }
     }
 }
@@ -514,7 +514,7 @@ async fn reports_missing_capabilities_and_still_runs_jobs() {
         let own = rustix::process::geteuid().as_raw();
         assert_eq!(printed.trim().parse(), Ok(bench.roots.uid().unwrap_or(own)));
         assert_eq!(bench.roots.uid().is_some(), root && without == ["namespaces"]);
-        let receipt = cleanup::whole_in_a_test(&bench.roots, 8).await;
+        let receipt = cleanup::clean_for_test(&bench.roots, 8).await;
         let shortfalls = &receipt.missing_capabilities;
         assert!(without.iter().all(|name| shortfalls.iter().any(|line| line.starts_with(name))), "{shortfalls:?}");
     }

@@ -254,8 +254,8 @@ fn standard_environment(roots: &Roots, paths: &ShortPaths) -> io::Result<BTreeMa
     ]
     .map(|(name, value)| (name.to_owned(), value))
     .into();
-    for (name, folder) in XDG_DIRECTORIES {
-        env.insert(name.to_owned(), path_to_string(&paths.home.join(folder))?);
+    for (name, directory) in XDG_DIRECTORIES {
+        env.insert(name.to_owned(), path_to_string(&paths.home.join(directory))?);
     }
     Ok(env)
 }
@@ -290,7 +290,7 @@ fn environment(
         env.insert("TERM".to_owned(), name.to_owned());
     }
     env.extend(roots.host().job_defaults().metadata_variables(roots.worker()));
-    let named: Result<Vec<String>, _> = directories.iter().map(|folder| path_to_string(folder)).collect();
+    let named: Result<Vec<String>, _> = directories.iter().map(|directory| path_to_string(directory)).collect();
     let has_own_disk = root.is_some_and(|root| root.size_bytes > 0);
     let ours = [
         ("TMPDIR", path_to_string(&paths.tmp)?),
@@ -314,7 +314,7 @@ fn environment(
 /// permission error, so a missing command would be reported as not executable.
 pub(crate) fn world_accessible_search_path(path: &str) -> String {
     let closed = |part: &Path| fs::metadata(part).is_ok_and(|found| found.is_dir() && found.mode() & 0o001 == 0);
-    let open = path.split(':').filter(|folder| !Path::new(folder).ancestors().any(closed));
+    let open = path.split(':').filter(|directory| !Path::new(directory).ancestors().any(closed));
     open.collect::<Vec<_>>().join(":")
 }
 
@@ -388,9 +388,9 @@ fn create_job_directories_for_root(lease: &LeasePaths, root: LeaseRoot) -> io::R
 /// Gives the extra directories to a job's user, and returns those that exist.
 pub(crate) fn give_extra_directories(roots: &Roots, directories: &[PathBuf], uid: Option<u32>) -> io::Result<Vec<PathBuf>> {
     let mut existing = Vec::new();
-    for folder in directories {
-        if give_extra_directory(folder, uid, roots.host().capabilities().openat2)? {
-            existing.push(folder.clone());
+    for directory in directories {
+        if give_extra_directory(directory, uid, roots.host().capabilities().openat2)? {
+            existing.push(directory.clone());
         }
     }
     Ok(existing)
@@ -398,15 +398,15 @@ pub(crate) fn give_extra_directories(roots: &Roots, directories: &[PathBuf], uid
 
 /// Makes the worker's user the owner of an extra directory, creating it if its parent exists. Returns `false` if the
 /// directory does not exist.
-fn give_extra_directory(folder: &Path, uid: Option<u32>, openat2: bool) -> io::Result<bool> {
-    let Some(uid) = uid else { return Ok(folder.is_dir()) };
-    let (parent, name) = (folder.parent().unwrap_or(Path::new("/")), folder.file_name().unwrap_or(OsStr::new(".")));
+fn give_extra_directory(directory: &Path, uid: Option<u32>, openat2: bool) -> io::Result<bool> {
+    let Some(uid) = uid else { return Ok(directory.is_dir()) };
+    let (parent, name) = (directory.parent().unwrap_or(Path::new("/")), directory.file_name().unwrap_or(OsStr::new(".")));
     let Some(parent) = open::open_directory(parent, openat2)? else { return Ok(false) };
     match rustix::fs::mkdirat(parent.as_fd(), name, Mode::RWXU) {
         Ok(()) | Err(Errno::EXIST | Errno::ROFS | Errno::ACCESS | Errno::PERM) => {}
         Err(error) => return Err(error.into()),
     }
-    let Some(opened) = open::open_directory(folder, openat2)? else { return Ok(false) };
+    let Some(opened) = open::open_directory(directory, openat2)? else { return Ok(false) };
     match rustix::fs::fchown(&opened, Some(Uid::from_raw(uid)), Some(Gid::from_raw(uid))) {
         // The filesystem is read-only or manages owners elsewhere. Its permissions are up to the operator.
         Ok(()) | Err(Errno::PERM | Errno::ROFS | Errno::INVAL) => Ok(true),

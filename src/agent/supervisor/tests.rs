@@ -324,7 +324,7 @@ async fn a_job_that_fills_the_disk_has_its_status_recorded_and_can_be_cleaned() 
         assert!((0..1000).any(|number| more(number).is_err()), "the disk is full: {fill}");
         assert!(stop_lease(&lease, Duration::from_secs(5), &Default::default()).await.unwrap(), "{fill}");
         assert!(matches!(start_job(&lease, &JobSpec::default()).await, Ok(StartOutcome::Existing)));
-        let receipt = crate::cleanup::whole_in_a_test(&bench.roots, 8).await;
+        let receipt = crate::cleanup::clean_for_test(&bench.roots, 8).await;
         assert!(receipt.steps.iter().all(|step| step.observed), "{fill}: {receipt:#?}");
         drop(bench);
         rustix::mount::unmount(temp_dir.path(), rustix::mount::UnmountFlags::DETACH).unwrap();

@@ -27,7 +27,7 @@ fn bench_with_dedicated_user() -> Option<TestHost> {
     None
 }
 
-const IPC: [(&str, Kind); 2] = [("strays", Kind::Strays), ("ipc", Kind::Ipc)];
+const IPC_STEPS: [(&str, Kind); 2] = [("strays", Kind::Strays), ("ipc", Kind::Ipc)];
 const SOCKETS: [(&str, Kind); 1] = [("sockets", Kind::Sockets)];
 
 #[tokio::test]
@@ -48,7 +48,7 @@ async fn removes_only_the_ipc_objects_of_the_workers_user() {
         queues.create_for_test(&name, owner);
         name
     });
-    let receipt = clean(&bench, 8, &plan(&IPC)).await;
+    let receipt = clean(&bench, 8, &plan(&IPC_STEPS)).await;
     let there: Vec<String> = queues.list().unwrap().into_iter().map(|q| q.name.into_string().unwrap()).collect();
     queues.list().unwrap().iter().filter(|q| q.name.to_str() == Ok(&names[1])).for_each(|q| queues.remove(q).unwrap());
     let ipc = step(&receipt, "ipc");

@@ -16,7 +16,7 @@ use crate::host::trial::{skip, wait_until};
 use crate::supervisor;
 
 /// Returns one fixture that uses `openat2` and one that uses the fallback.
-fn benches() -> [TestHost; 2] {
+fn test_hosts() -> [TestHost; 2] {
     [TestHost::without(&["cgroup"]), TestHost::without(&["cgroup", "openat2"])]
 }
 
@@ -81,7 +81,7 @@ async fn deletes_a_directory_with_100_000_entries() {
 
 #[tokio::test]
 async fn deletes_unusual_names_and_file_types() {
-    for bench in benches() {
+    for bench in test_hosts() {
         let work = create_work_dir(&bench);
         fs::write(work.join(OsStr::from_bytes(b"\xff\xfe\n not text")), "x").unwrap();
         fs::create_dir_all(work.join(OsStr::from_bytes(b"\x80/\x81/\x82"))).unwrap();
@@ -97,7 +97,7 @@ async fn deletes_unusual_names_and_file_types() {
 
 #[tokio::test]
 async fn symlinks_are_removed_and_not_followed() {
-    for bench in benches() {
+    for bench in test_hosts() {
         let (work, guarded) = (create_work_dir(&bench), guarded(&bench));
         symlink(&guarded, work.join("link")).unwrap();
         symlink("..", work.join("up")).unwrap();
@@ -116,7 +116,7 @@ async fn symlinks_are_removed_and_not_followed() {
 
 #[tokio::test]
 async fn does_not_follow_symlinks_swapped_in_during_the_walk() {
-    for bench in benches() {
+    for bench in test_hosts() {
         let (work, guarded) = (create_work_dir(&bench), guarded(&bench));
         // Keep the working directory open, so that the thread can still reach it after it has been moved aside.
         let directory = Arc::new(open(&work));
@@ -152,7 +152,7 @@ async fn does_not_follow_symlinks_swapped_in_during_the_walk() {
 
 #[tokio::test]
 async fn deletes_directories_without_permissions() {
-    for bench in benches() {
+    for bench in test_hosts() {
         let work = create_work_dir(&bench);
         for name in ["a", "a/b", "a/b/c"] {
             fs::create_dir(work.join(name)).unwrap();
@@ -168,7 +168,7 @@ async fn deletes_directories_without_permissions() {
 
 #[tokio::test]
 async fn clears_immutable_and_append_only_flags() {
-    for bench in benches() {
+    for bench in test_hosts() {
         let work = create_work_dir(&bench);
         fs::create_dir(work.join("d")).unwrap();
         fs::write(work.join("d/file"), "x").unwrap();
@@ -191,7 +191,7 @@ async fn clears_immutable_and_append_only_flags() {
 
 #[tokio::test]
 async fn mounts_are_unmounted_and_never_entered() {
-    for bench in benches() {
+    for bench in test_hosts() {
         let (work, guarded) = (create_work_dir(&bench), guarded(&bench));
         let point = work.join("a mount");
         fs::create_dir(&point).unwrap();
@@ -264,7 +264,7 @@ async fn run_job_and_mount(bench: &TestHost, epoch: u64, plan: &CleaningPlan, so
 
 #[tokio::test]
 async fn every_run_keeps_operator_mounts_in_extra_directories() {
-    for bench in benches() {
+    for bench in test_hosts() {
         let (cache, guarded) = (bench.outside.join("cache"), guarded(&bench));
         let operators = cache.join("deep/er/operators");
         fs::create_dir_all(&operators).unwrap();
@@ -423,7 +423,7 @@ async fn directory_shared_between_workers_is_not_emptied() {
 
 #[tokio::test]
 async fn extra_directories_are_emptied_but_kept() {
-    for bench in benches() {
+    for bench in test_hosts() {
         let cache = bench.outside.join("cache-w-1");
         fs::create_dir_all(cache.join("deep/er")).unwrap();
         fs::write(cache.join("deep/er/file"), "x").unwrap();

@@ -31,9 +31,9 @@ mod limits {
     /// The default duration of a long fuzzing run.
     pub(super) const DEFAULT_FUZZ_DURATION: Duration = Duration::from_secs(600);
     /// How long the opponents modify a tree. This is longer than an undisturbed walk takes.
-    pub(super) const OPPONENT_DURATION: Duration = Duration::from_millis(8);
+    pub(super) const MUTATION_DURATION: Duration = Duration::from_millis(8);
     /// The number of threads that modify a tree during a walk.
-    pub(super) const OPPONENTS: usize = 3;
+    pub(super) const MUTATOR_THREADS: usize = 3;
     /// The number of directories that each opponent holds open.
     pub(super) const OPEN_DIRECTORIES: usize = 6;
 }
@@ -144,13 +144,13 @@ fn rounds(seed: u64, mut enough: impl FnMut(u64) -> bool) -> (u64, u64) {
         let done = Arc::new(AtomicBool::new(false));
         let mut opponents = Vec::new();
         // Open all directories before any thread starts, because they are opened by path.
-        let held: Vec<_> = (0..limits::OPPONENTS).map(|_| open_random_directories(&tree.top, &mut random)).collect();
+        let held: Vec<_> = (0..limits::MUTATOR_THREADS).map(|_| open_random_directories(&tree.top, &mut random)).collect();
         for (opponent, directories) in (0..).zip(held) {
             let guarded = guarded.clone();
             let (done, changes, mut random) =
                 (done.clone(), changes.clone(), Random(round_seed << 8 | opponent << 1 | 1_u64));
             opponents.push(std::thread::spawn(move || {
-                let until = Instant::now() + limits::OPPONENT_DURATION;
+                let until = Instant::now() + limits::MUTATION_DURATION;
                 while !done.load(Ordering::Relaxed) && Instant::now() < until {
                     // One opponent only swaps symlinks, which is the modification most likely to misdirect a walk.
                     let done = match opponent {

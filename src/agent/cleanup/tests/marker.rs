@@ -8,7 +8,7 @@ use remuda_wire::v1::Declaration;
 use super::*;
 use crate::host::trial::wait_for_exit;
 
-const STOP: [(&str, Kind); 1] = [("stop", Kind::Stop)];
+const STOP_STEPS: [(&str, Kind); 1] = [("stop", Kind::Stop)];
 
 /// Runs a script as a job and waits for it to end.
 async fn job(bench: &TestHost, epoch: u64, script: &str) {
@@ -41,7 +41,7 @@ async fn job_declares_its_outcome_through_the_marker_file() {
 async fn declaration_is_reported_by_a_stop_only_plan() {
     let bench = TestHost::without(&["cgroup"]);
     job(&bench, 1, "echo broken > $REMUDA_OUTCOME").await;
-    assert_eq!(clean(&bench, 2, &plan(&STOP)).await.declared(), Declaration::Broken);
+    assert_eq!(clean(&bench, 2, &plan(&STOP_STEPS)).await.declared(), Declaration::Broken);
 }
 
 #[tokio::test]
@@ -60,7 +60,7 @@ async fn declaration_persists_until_a_later_job_or_a_resume() {
 async fn old_marker_file_is_ignored_after_a_resume() {
     let bench = TestHost::without(&["cgroup"]);
     job(&bench, 1, "echo broken > $REMUDA_OUTCOME").await;
-    assert_eq!(clean(&bench, 2, &plan(&STOP)).await.declared(), Declaration::Broken);
+    assert_eq!(clean(&bench, 2, &plan(&STOP_STEPS)).await.declared(), Declaration::Broken);
     crate::cleanup::marker::discard_declarations(&bench.roots);
     let receipt = clean(&bench, 3, &plan(&BASIC_STEPS)).await;
     assert_clean(&bench, &receipt);

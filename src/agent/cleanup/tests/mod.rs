@@ -86,12 +86,12 @@ fn step<'a>(receipt: &'a CleaningReceipt, name: &str) -> &'a StepResult {
 }
 
 /// Runs a plan with the process, mount and file steps.
-pub(crate) async fn whole_in_a_test(roots: &Roots, token: u64) -> CleaningReceipt {
-    whole_with_folders_in_a_test(roots, token, Vec::new()).await
+pub(crate) async fn clean_for_test(roots: &Roots, token: u64) -> CleaningReceipt {
+    clean_with_directories_for_test(roots, token, Vec::new()).await
 }
 
 /// Runs a plan with the process, mount and file steps, and these extra directories.
-pub(crate) async fn whole_with_folders_in_a_test(roots: &Roots, token: u64, directories: Vec<String>) -> CleaningReceipt {
+pub(crate) async fn clean_with_directories_for_test(roots: &Roots, token: u64, directories: Vec<String>) -> CleaningReceipt {
     let target = Target { roots: roots.clone(), run: token, job: "build".to_owned() };
     let plan = CleaningPlan { folders: directories, ..plan(&BASIC_STEPS) };
     let receipt = run(&plan, &target, CancellationToken::new()).await.unwrap();
@@ -102,7 +102,7 @@ pub(crate) async fn whole_with_folders_in_a_test(roots: &Roots, token: u64, dire
 }
 
 /// Kills all processes and removes all mounts of a worker, whichever lease they belong to.
-pub(crate) fn end_all_in_a_test(roots: &Roots) {
+pub(crate) fn kill_and_unmount_for_test(roots: &Roots) {
     let scope = crate::processes::LeaseScope { roots: roots.clone(), tokens: 0..=u64::MAX };
     // Allow plenty of time. While other tests keep forking, many scans may be needed to get a conclusive one.
     let control = StepControl::new(crate::host::trial::TEST_TIMEOUT, &CancellationToken::new());

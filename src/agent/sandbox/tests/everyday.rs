@@ -65,7 +65,7 @@ async fn job_has_exactly_its_configured_groups() {
         chown(&device, Some(0), Some(4242)).unwrap();
         fs::set_permissions(&device, std::os::unix::fs::PermissionsExt::from_mode(0o640)).unwrap();
         assert_eq!(job_output(&bench, 8, &format!("cat {}", device.display())).await, "device");
-        let receipt = cleanup::whole_in_a_test(&bench.roots, 9).await;
+        let receipt = cleanup::clean_for_test(&bench.roots, 9).await;
         assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
     }
 }
@@ -103,7 +103,7 @@ async fn worker_from_an_older_release_gets_a_smaller_uid_after_cleaning() {
     if with_dedicated_user().is_none() {
         return;
     }
-    const OLD: u32 = 0x7000_0000 + (77 << 16) + 1;
+    const OLD_RANGE_UID: u32 = 0x7000_0000 + (77 << 16) + 1;
     for without in [&[][..], &["namespaces"]] {
         let temp_dir = tempfile::tempdir().unwrap();
         fs::set_permissions(temp_dir.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
@@ -111,21 +111,21 @@ async fn worker_from_an_older_release_gets_a_smaller_uid_after_cleaning() {
             let instance = "0123456789abcdef0123456789abcdef";
             fs::write(state.join("host.json"), format!(r#"{{"instance":"{instance}","groups":null}}"#)).unwrap();
             let users =
-                format!(r#"{{"instance":"{instance}","first":{},"given":{{"pools/ci/workers/w-1":1}}}}"#, OLD - 1);
+                format!(r#"{{"instance":"{instance}","first":{},"given":{{"pools/ci/workers/w-1":1}}}}"#, OLD_RANGE_UID - 1);
             fs::write(state.join("users.json"), users).unwrap();
             for directory in ["leases/5/work/deep", "leases/5/home", "tmp/5/deep", "kept", "aside"] {
                 let directory = state.join("workers/ci.w-1").join(directory);
                 fs::create_dir_all(&directory).unwrap();
                 fs::write(directory.join("left"), "left").unwrap();
-                chown(&directory, Some(OLD), Some(OLD)).unwrap();
-                chown(directory.join("left"), Some(OLD), Some(OLD)).unwrap();
+                chown(&directory, Some(OLD_RANGE_UID), Some(OLD_RANGE_UID)).unwrap();
+                chown(directory.join("left"), Some(OLD_RANGE_UID), Some(OLD_RANGE_UID)).unwrap();
             }
             fs::remove_file(state.join("workers/ci.w-1/kept/left")).unwrap();
         });
-        assert_eq!(bench.roots.uid(), Some(OLD));
+        assert_eq!(bench.roots.uid(), Some(OLD_RANGE_UID));
         // The worker keeps its old uid until it is clean, because the uid identifies its leftovers.
-        assert_eq!(job_output(&bench, 6, "id -u").await, format!("{OLD}\n"));
-        let receipt = cleanup::whole_in_a_test(&bench.roots, 7).await;
+        assert_eq!(job_output(&bench, 6, "id -u").await, format!("{OLD_RANGE_UID}\n"));
+        let receipt = cleanup::clean_for_test(&bench.roots, 7).await;
         assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
         assert!(bench.roots.epochs().unwrap().is_empty());
         let printed =
@@ -136,7 +136,7 @@ async fn worker_from_an_older_release_gets_a_smaller_uid_after_cleaning() {
         assert!(uid < 1 << 21, "{uid}");
         assert_eq!(printed, format!("{uid}\n").repeat(3));
         assert_eq!(fs::metadata(roots.lease(8).work()).unwrap().uid(), uid);
-        let receipt = cleanup::whole_in_a_test(&roots, 9).await;
+        let receipt = cleanup::clean_for_test(&roots, 9).await;
         assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
     }
 }

@@ -22,9 +22,9 @@ use super::*;
 use crate::transfer::Report;
 
 /// A client directory named `here` and a worker directory named `there`.
-struct Pair(TempDir);
+struct SyncFixture(TempDir);
 
-impl Pair {
+impl SyncFixture {
     fn new() -> Self {
         let pair = Self(tempfile::tempdir().unwrap());
         for name in ["here", "there", "outside"] {
@@ -96,7 +96,7 @@ const NAMES: [&[u8]; 7] = [b"a", b"b", b"out", b"x.o", b"-n \"\n\\", b"\xff\xfe"
 const RULES: [&str; 5] = ["*.o\n", "*.o\n!keep.o\n", "/out/\n", "b/**\n!b/a\n", "# none\n"];
 
 /// Makes a random edit to one side, as a person or a job might.
-fn edit(pair: &Pair, side: &str, random: &mut impl rand::Rng) -> io::Result<()> {
+fn edit(pair: &SyncFixture, side: &str, random: &mut impl rand::Rng) -> io::Result<()> {
     let mut path = pair.path(side);
     for _ in 0..random.random_range(1..4) {
         if !path.symlink_metadata().is_ok_and(|found| found.is_dir()) {
@@ -124,7 +124,7 @@ fn edit(pair: &Pair, side: &str, random: &mut impl rand::Rng) -> io::Result<()> 
 #[test]
 fn worker_matches_the_client_after_random_edits() {
     for seed in 0..60 {
-        let (pair, mut random) = (Pair::new(), rand::rngs::StdRng::seed_from_u64(seed));
+        let (pair, mut random) = (SyncFixture::new(), rand::rngs::StdRng::seed_from_u64(seed));
         fs::write(pair.path("outside/a"), "not the project's").unwrap();
         for round in 0..4 {
             for side in ["here", "there"] {
@@ -142,7 +142,7 @@ fn worker_matches_the_client_after_random_edits() {
 
 #[test]
 fn keeps_ignored_files_and_the_mtime_of_unchanged_files() {
-    let pair = Pair::new();
+    let pair = SyncFixture::new();
     for (path, text) in [("here/.gitignore", "*.o\n/target/\n"), ("here/a.c", "a"), ("here/b.c", "b")] {
         fs::write(pair.path(path), text).unwrap();
     }
@@ -163,7 +163,7 @@ fn keeps_ignored_files_and_the_mtime_of_unchanged_files() {
 #[test]
 fn reverts_a_disguised_change_even_if_the_job_forges_the_index() {
     for rewrites_list in [false, true] {
-        let pair = Pair::new();
+        let pair = SyncFixture::new();
         let file = pair.path("there/check.sh");
         fs::write(pair.path("here/check.sh"), "exit 1").unwrap();
         pair.sync();
@@ -182,7 +182,7 @@ fn reverts_a_disguised_change_even_if_the_job_forges_the_index() {
 
 #[test]
 fn one_lease_has_one_project() {
-    let pair = Pair::new();
+    let pair = SyncFixture::new();
     fs::write(pair.path("here/a"), "a").unwrap();
     pair.sync();
     let refused = pair.sync_as("another", 1).unwrap_err();
@@ -192,7 +192,7 @@ fn one_lease_has_one_project() {
 
 /// Fetches `requested` from a fake worker that sends these files. Contents that start with `-> ` make a symlink.
 /// Returns the reported lines, or the error.
-fn fetched(pair: &Pair, requested: &str, incoming: &[(&str, &str)]) -> Result<Vec<String>, String> {
+fn fetched(pair: &SyncFixture, requested: &str, incoming: &[(&str, &str)]) -> Result<Vec<String>, String> {
     let mut stream = Vec::new();
     let mut to = Writer::new(&mut stream).unwrap();
     for (path, text) in incoming {
@@ -217,7 +217,7 @@ fn fetched(pair: &Pair, requested: &str, incoming: &[(&str, &str)]) -> Result<Ve
 
 #[test]
 fn results_are_never_written_through_symlinks_or_into_git() {
-    let pair = Pair::new();
+    let pair = SyncFixture::new();
     let outside = format!("-> {}", pair.path("outside").display());
     symlink(pair.path("outside"), pair.path("here/mine")).unwrap();
     for (incoming, expected) in [
@@ -240,7 +240,7 @@ fn results_are_never_written_through_symlinks_or_into_git() {
 
 #[test]
 fn results_that_were_not_asked_for_are_refused() {
-    let pair = Pair::new();
+    let pair = SyncFixture::new();
     for path in ["Makefile", "outer/x", "out/../Makefile", "../outside/x", "/x", "out//x"] {
         let refused = fetched(&pair, "out", &[(path, "x")]).unwrap_err();
         assert!(refused.starts_with("protocol error in the file transfer"), "{path}: {refused}");
@@ -253,7 +253,7 @@ fn results_that_were_not_asked_for_are_refused() {
 #[test]
 fn results_over_the_limit_are_counted_and_the_stream_stays_valid() {
     const LIMIT: usize = 200_000;
-    let pair = Pair::new();
+    let pair = SyncFixture::new();
     let mut random = rand::rngs::StdRng::seed_from_u64(1);
     for number in 0..300 {
         let content: Vec<u8> = (0..4000 + number).map(|_| random.random()).collect();

@@ -22,7 +22,7 @@ async fn written(client: &mut Client, epoch: u64) -> u64 {
 }
 
 /// Waits until the job's input buffer is full.
-async fn until_full(client: &mut Client, epoch: u64) {
+async fn wait_until_input_is_full(client: &mut Client, epoch: u64) {
     let filling = async {
         while written(client, epoch).await < BUFFER_BYTES {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -64,7 +64,7 @@ async fn fast_writer_blocks_instead_of_resending() {
     let (_rig, agent, mut client, epoch) = start_leased_agent().await;
     client.execute(ExecuteRequest { input: true, ..shell(epoch, LATE_READER_SCRIPT) }).await.unwrap();
     let writing = tokio::spawn(write_remaining(client.clone(), epoch, 0));
-    until_full(&mut client, epoch).await;
+    wait_until_input_is_full(&mut client, epoch).await;
     assert_eq!(written(&mut client, epoch).await, BUFFER_BYTES, "no more is kept");
     run(&mut client, epoch, "go", "touch go").await;
     let (calls, taken) = writing.await.unwrap();
@@ -80,7 +80,7 @@ async fn input_resumes_after_an_agent_restart() {
     let (rig, agent, mut client, epoch) = start_leased_agent().await;
     client.execute(ExecuteRequest { input: true, ..shell(epoch, LATE_READER_SCRIPT) }).await.unwrap();
     let writing = tokio::spawn(write_remaining(client.clone(), epoch, 0));
-    until_full(&mut client, epoch).await;
+    wait_until_input_is_full(&mut client, epoch).await;
     agent.stop().await;
     let (calls, taken) = writing.await.unwrap();
     assert!(
