@@ -15,7 +15,9 @@ use remuda_daemon::log;
 use crate::os::cgroup::Cgroup;
 use crate::os::inherited::reset_priorities_and_limits;
 use crate::os::signals::catch_ignored_signals;
-use crate::sandbox::{HIDDEN, HelperTask, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, SOURCES_HASH, interpreter, root, sweep, trial};
+use crate::sandbox::{
+    EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, HIDDEN, HelperTask, SOURCES_HASH, interpreter, root, sweep, trial,
+};
 use crate::{sandbox, supervisor, transfer};
 
 /// Runs the helper task given on the command line. Call this when the first argument is [`HIDDEN`], before starting any
@@ -44,7 +46,8 @@ fn run_task(arguments: &[OsString], env: Env<'_>) -> ExitCode {
             with_controlling_terminal(|| exec_command(&command_arguments(count), env))
         }
         Some(Ok(HelperTask::AsJob { words: count, copy })) => {
-            let arguments: Vec<OsString> = command_arguments(count).iter().map(|word| transfer::decode_argument(word)).collect();
+            let arguments: Vec<OsString> =
+                command_arguments(count).iter().map(|word| transfer::decode_argument(word)).collect();
             copy.map_or_else(|| exec_command(&arguments, env), |task| transfer::run(task, &arguments))
         }
         Some(Ok(HelperTask::InPlace {})) => match sandbox::wait_and_enter_sandbox() {

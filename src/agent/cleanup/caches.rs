@@ -34,7 +34,7 @@ use tokio_util::sync::CancellationToken;
 use super::files::entry_names;
 use super::marker;
 use super::walk::TreeDeleter;
-use crate::folders::caches::{self, SIZES_FILE, CacheSizes, EvictionUnit, SHARED_CACHE_DIRECTORY, TRASH_DIRECTORY};
+use crate::folders::caches::{self, CacheSizes, EvictionUnit, SHARED_CACHE_DIRECTORY, SIZES_FILE, TRASH_DIRECTORY};
 use crate::host::{Host, Roots};
 use crate::os::{open, record};
 use crate::processes::{StepControl, StepError, StepTally, log_and_continue};
@@ -80,7 +80,8 @@ pub(super) fn store_and_trim_caches(roots: &Roots, run: u64, max_bytes: u64, tal
 
 /// Evicts the least recently used pieces until the measured size of the store is at most `max_bytes`.
 fn trim_store(store: &Path, max_bytes: u64) -> io::Result<()> {
-    let mut kept: Vec<_> = caches::list_caches(store).into_iter().map(|cache| (caches::read_record(&cache), cache)).collect();
+    let mut kept: Vec<_> =
+        caches::list_caches(store).into_iter().map(|cache| (caches::read_record(&cache), cache)).collect();
     kept.sort_by_key(|(record, _)| std::cmp::Reverse(record.as_ref().map(|record| record.used)));
     let mut remaining_bytes = max_bytes;
     for (number, (record, cache)) in kept.into_iter().enumerate() {
@@ -280,7 +281,7 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::host::trial::{TestHost, TEST_TIMEOUT};
+    use crate::host::trial::{TEST_TIMEOUT, TestHost};
 
     /// Gives two workers a cache each. The first one's cannot be discarded, because its trash is a regular file.
     /// Returns the second worker's cache.
@@ -297,8 +298,11 @@ mod tests {
     fn trimming_continues_after_one_workers_error() {
         let bench = TestHost::uncontained(&["cgroup"]);
         let cache = cache_behind_a_broken_store(bench.roots.host());
-        let result =
-            measure_and_trim(bench.roots.host(), BTreeMap::new(), &StepControl::new(TEST_TIMEOUT, &CancellationToken::new()));
+        let result = measure_and_trim(
+            bench.roots.host(),
+            BTreeMap::new(),
+            &StepControl::new(TEST_TIMEOUT, &CancellationToken::new()),
+        );
         assert!(!cache.exists(), "{result:?}");
     }
 
@@ -306,7 +310,11 @@ mod tests {
     fn eviction_from_a_full_disk_continues_after_one_workers_error() {
         let bench = TestHost::uncontained(&["cgroup"]);
         let cache = cache_behind_a_broken_store(bench.roots.host());
-        let result = evict_while_disk_is_low(bench.roots.host(), &StepControl::new(TEST_TIMEOUT, &CancellationToken::new()), || Ok(true));
+        let result = evict_while_disk_is_low(
+            bench.roots.host(),
+            &StepControl::new(TEST_TIMEOUT, &CancellationToken::new()),
+            || Ok(true),
+        );
         assert!(!cache.exists(), "{result:?}");
     }
 }

@@ -22,7 +22,12 @@ use crate::residue::ipc_objects::MessageQueues;
 
 /// Removes the IPC objects and message queues of `uid` from the places that its jobs could reach, and counts those that
 /// remain.
-pub(super) fn remove_ipc_leftovers(uid: u32, reach: HostAccess, control: &StepControl, tally: &mut StepTally) -> Result<(), StepError> {
+pub(super) fn remove_ipc_leftovers(
+    uid: u32,
+    reach: HostAccess,
+    control: &StepControl,
+    tally: &mut StepTally,
+) -> Result<(), StepError> {
     if reach != HostAccess::Nothing {
         remove_objects(uid, control, tally)?;
     } else if !mounts::read()?

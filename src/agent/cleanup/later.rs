@@ -42,7 +42,11 @@ pub(crate) async fn delete_in_background(host: Arc<Host>, wakeup: Arc<Notify>, s
             host.archive().trim(|| Ok(DiskSpace::Enough))?;
             delete_set_aside_directories(&host, &control, TreeDeleter::throttled)?;
             // A template becomes unused only after the last root that was based on it has been deleted.
-            if roots::discard_unused(&host)? { delete_set_aside_directories(&host, &control, TreeDeleter::throttled) } else { Ok(()) }
+            if roots::discard_unused(&host)? {
+                delete_set_aside_directories(&host, &control, TreeDeleter::throttled)
+            } else {
+                Ok(())
+            }
         });
         let deleted = deleted.await;
         match deleted {

@@ -63,7 +63,8 @@ pub(super) fn save_before_removal(roots: &Roots, run: u64) -> Option<UnfitClaim>
     if let Some(claim) = find_newest_claim(roots, run) {
         return (!claim.save(roots)).then_some(claim);
     }
-    let has_later_lease = |saved: &UnfitClaim| roots.epochs().unwrap_or_default().iter().any(|epoch| saved.epoch < *epoch);
+    let has_later_lease =
+        |saved: &UnfitClaim| roots.epochs().unwrap_or_default().iter().any(|epoch| saved.epoch < *epoch);
     if saved_claim(roots).is_some_and(|saved| has_later_lease(&saved))
         && let Err(error) = fs::remove_file(claim_path(roots))
     {

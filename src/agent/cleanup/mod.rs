@@ -32,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 use crate::folders::links;
 use crate::host::reach;
 use crate::host::reach::HostAccess;
-use crate::processes::{StepControl, MAX_EVIDENCE_BYTES, StepError, Target, truncate, duration_or, duration_to_proto};
+use crate::processes::{MAX_EVIDENCE_BYTES, StepControl, StepError, Target, duration_or, duration_to_proto, truncate};
 use crate::residue::{SnapshotScope, baseline, reported};
 use crate::roots::TemplateManager;
 use crate::{failpoint, folders, health};
@@ -180,8 +180,10 @@ async fn run_blocking(
 
 /// Deletes the files of earlier jobs if disk space is low, using at most half of the time left until `deadline`.
 async fn free_disk_space(plan: &CleaningPlan, target: &Target, deadline: Instant, cancel: &CancellationToken) {
-    let (host, control) =
-        (Arc::clone(target.roots.host()), StepControl::new(deadline.saturating_duration_since(Instant::now()) / 2, cancel));
+    let (host, control) = (
+        Arc::clone(target.roots.host()),
+        StepControl::new(deadline.saturating_duration_since(Instant::now()) / 2, cancel),
+    );
     let min_free = later::MinFreeDisk::from_plan(plan);
     let made = tokio::task::spawn_blocking(move || later::free_disk_space(&host, min_free, &control)).await;
     if let Ok(Err(error)) = made {
@@ -295,4 +297,4 @@ fn skipped_probes(plan: &CleaningPlan, failed: &str) -> Vec<ProbeResult> {
 mod tests;
 
 #[cfg(test)]
-pub(crate) use tests::{kill_and_unmount_for_test, clean_for_test, clean_with_directories_for_test};
+pub(crate) use tests::{clean_for_test, clean_with_directories_for_test, kill_and_unmount_for_test};

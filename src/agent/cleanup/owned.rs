@@ -101,7 +101,13 @@ impl OwnedFileSweep<'_> {
         Ok(())
     }
 
-    fn remove(&self, directory: BorrowedFd<'_>, name: &CStr, path: &Path, tally: &mut StepTally) -> Result<(), StepError> {
+    fn remove(
+        &self,
+        directory: BorrowedFd<'_>,
+        name: &CStr,
+        path: &Path,
+        tally: &mut StepTally,
+    ) -> Result<(), StepError> {
         let mut walker = TreeDeleter::new(self.control, self.openat2);
         let walked = walker.remove_entry(directory, name);
         tally.evidence.merge(walker.evidence);

@@ -1,8 +1,8 @@
 //! Collects the results of a detached job after its processes have ended, however they ended.
 //!
-//! The results are the output of one more command under the lease, which runs as the job's user and sees the job's files. When a job
-//! ends by itself, `worker::execution::detached` starts that command. When the lease ends first, or the agent ends its jobs, [`end_job_and_collect_results`]
-//! does, just before the lease is closed to new commands:
+//! The results are the output of one more command under the lease, which runs as the job's user and sees the job's
+//! files. When a job ends by itself, `worker::execution::detached` starts that command. When the lease ends first, or
+//! the agent ends its jobs, [`end_job_and_collect_results`] does, just before the lease is closed to new commands:
 //!
 //! ```text
 //!   SIGTERM ──grace──> SIGKILL ──> results command ──> step `stop`: close the lease, end its root
@@ -94,7 +94,9 @@ async fn run_command(lease: &LeasePaths, job: DetachedJob, control: &StepControl
             secret_sha256: Sha256::digest(&job.secret).to_vec(),
             ..JobSpec::default()
         };
-        supervisor::start(&execution, &spec, supervisor::extra_directories(lease), None).await.map_err(io::Error::other)?;
+        supervisor::start(&execution, &spec, supervisor::extra_directories(lease), None)
+            .await
+            .map_err(io::Error::other)?;
     }
     while matches!(supervisor::execution_state(&execution)?, ExecutionState::Running { .. }) {
         control.check()?;

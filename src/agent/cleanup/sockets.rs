@@ -11,7 +11,7 @@
 use std::time::Instant;
 
 use crate::os::process;
-use crate::processes::{Backoff, StepControl, LeaseScope, StepError, StepTally, kill};
+use crate::processes::{Backoff, LeaseScope, StepControl, StepError, StepTally, kill};
 use crate::residue::listeners;
 
 mod limits {
@@ -22,7 +22,12 @@ mod limits {
 }
 
 /// Kills the user's processes that hold its listening sockets, and counts the sockets that remain open.
-pub(super) fn close_listening_sockets(uid: u32, scope: &LeaseScope, control: &StepControl, tally: &mut StepTally) -> Result<(), StepError> {
+pub(super) fn close_listening_sockets(
+    uid: u32,
+    scope: &LeaseScope,
+    control: &StepControl,
+    tally: &mut StepTally,
+) -> Result<(), StepError> {
     let started = Instant::now();
     let mut backoff = Backoff::new();
     let mut peak_count = 0;
@@ -61,7 +66,11 @@ pub(super) fn close_listening_sockets(uid: u32, scope: &LeaseScope, control: &St
 /// Verifies that no process in `scope` is alive, which implies that their sockets are closed.
 ///
 /// This is used when jobs run as the agent's user, so that a socket's owner does not identify the worker.
-pub(super) fn verify_no_processes(scope: &LeaseScope, control: &StepControl, tally: &mut StepTally) -> Result<(), StepError> {
+pub(super) fn verify_no_processes(
+    scope: &LeaseScope,
+    control: &StepControl,
+    tally: &mut StepTally,
+) -> Result<(), StepError> {
     let mut backoff = Backoff::new();
     loop {
         control.check()?;

@@ -67,7 +67,9 @@ mod tests {
     use super::*;
 
     fn stages_of(kinds: &[Kind]) -> Vec<Stage> {
-        split_into_stages(&kinds.iter().map(|kind| Step { kind: (*kind).into(), ..Step::default() }).collect::<Vec<_>>())
+        split_into_stages(
+            &kinds.iter().map(|kind| Step { kind: (*kind).into(), ..Step::default() }).collect::<Vec<_>>(),
+        )
     }
 
     #[test]

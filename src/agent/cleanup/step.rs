@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::{caches, files, ipc, limits, marker, owned, reset, results, sockets, unmount};
 use crate::host::reach::HostAccess;
 use crate::os::mounts::Stacks;
-use crate::processes::{StepControl, LeaseScope, StepError, StepTally, Target};
+use crate::processes::{LeaseScope, StepControl, StepError, StepTally, Target};
 use crate::residue::{SnapshotScope, baseline, installed};
 use crate::roots::TemplateManager;
 use crate::supervisor::commands;
@@ -123,11 +123,18 @@ pub(super) async fn run_step(
 }
 
 /// Collects the results of the worker's last job, if it was a detached job whose results have not been collected yet.
-async fn collect_results(plan: &CleaningPlan, target: &Target, deadline: Instant, cancel: &CancellationToken) -> StepTally {
+async fn collect_results(
+    plan: &CleaningPlan,
+    target: &Target,
+    deadline: Instant,
+    cancel: &CancellationToken,
+) -> StepTally {
     let epochs = target.roots.epochs().unwrap_or_default();
     let mut leases =
         epochs.into_iter().rev().filter(|epoch| *epoch <= target.run).map(|epoch| target.roots.lease(epoch));
-    let Some(lease) = leases.find(|lease| results::job_awaiting_results(lease).is_some()) else { return StepTally::default() };
+    let Some(lease) = leases.find(|lease| results::job_awaiting_results(lease).is_some()) else {
+        return StepTally::default();
+    };
     let grace = crate::processes::duration_or(plan.stop_grace.as_ref(), limits::DEFAULT_STEP_TIMEOUT);
     results::end_job_and_collect_results(&lease, grace, deadline, cancel).await
 }
@@ -255,7 +262,14 @@ impl BlockingStep {
             Kind::Temp => {
                 failpoint::hit("agent.clean.before_temp");
                 let baseline_mounts = baseline::operator_mounts(roots, &directories)?;
-                files::remove_temporary_files(roots, run, &directories, &baseline_mounts, (&self.control, self.wait), tally)?;
+                files::remove_temporary_files(
+                    roots,
+                    run,
+                    &directories,
+                    &baseline_mounts,
+                    (&self.control, self.wait),
+                    tally,
+                )?;
                 owned::remove_owned_files(roots, &directories, &self.control, tally)?;
                 failpoint::hit("agent.clean.after_temp");
             }
@@ -272,7 +286,9 @@ impl BlockingStep {
                 match (roots.uid(), HostAccess::since_clean(roots)?) {
                     // This also skips sockets that were passed to another user's process, which could have created them
                     // itself.
-                    (_, HostAccess::Nothing) => tally.evidence.note("nothing-to-look-for", ipc::ENDED_WITH_NAMESPACES_MESSAGE),
+                    (_, HostAccess::Nothing) => {
+                        tally.evidence.note("nothing-to-look-for", ipc::ENDED_WITH_NAMESPACES_MESSAGE)
+                    }
                     (Some(uid), _) => sockets::close_listening_sockets(uid, &scope, &self.control, tally)?,
                     (None, _) if roots.host().capabilities().subreaper => {
                         sockets::verify_no_processes(&scope, &self.control, tally)?;

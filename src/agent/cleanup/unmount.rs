@@ -54,10 +54,15 @@ pub(crate) fn unmount_leftovers(
 ///
 /// Returns an error if a mount covers the state directory or one of its ancestors, because a worker must not remove
 /// such a mount.
-pub(crate) fn unmount_covering_mounts(roots: &Roots, control: &StepControl, tally: &mut StepTally) -> Result<(), StepError> {
+pub(crate) fn unmount_covering_mounts(
+    roots: &Roots,
+    control: &StepControl,
+    tally: &mut StepTally,
+) -> Result<(), StepError> {
     roots.host().check_not_moved()?;
     // Fast path: every step calls this, and usually nothing is mounted over the directories.
-    if roots.folder().parent().is_some_and(mounts::is_accessible_plain_directory) && roots.directories_are_accessible() {
+    if roots.folder().parent().is_some_and(mounts::is_accessible_plain_directory) && roots.directories_are_accessible()
+    {
         return Ok(());
     }
     let left = tally.left;

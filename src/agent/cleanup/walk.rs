@@ -30,8 +30,8 @@ use rustix::io::Errno;
 
 use super::level::{DirectoryFrame, DirectoryPass, push};
 use crate::failpoint;
-use crate::os::open::{device_and_inode, mount_id, open_beneath, proc_path, errno_keyword, reopen, reopen_parent};
-use crate::processes::{StepControl, Evidence, StepError};
+use crate::os::open::{device_and_inode, errno_keyword, mount_id, open_beneath, proc_path, reopen, reopen_parent};
+use crate::processes::{Evidence, StepControl, StepError};
 
 mod limits {
     use std::time::Duration;
@@ -157,9 +157,13 @@ impl<'a> TreeDeleter<'a> {
                             level.kept.insert(name);
                         }
                         EntryOutcome::Stuck(reason) => level.record_stuck_entry(name, reason),
-                        EntryOutcome::Enter if self.is_kept_mount(directory.as_fd(), &name) => drop(level.kept.insert(name)),
+                        EntryOutcome::Enter if self.is_kept_mount(directory.as_fd(), &name) => {
+                            level.kept.insert(name);
+                        }
                         EntryOutcome::Enter => match self.enter_directory(directory.as_fd(), &name, mount) {
-                            Ok((directory, identity)) => push(&mut stack, DirectoryFrame::new(name, directory, identity)),
+                            Ok((directory, identity)) => {
+                                push(&mut stack, DirectoryFrame::new(name, directory, identity))
+                            }
                             Err(reason) => level.record_stuck_entry(name, reason),
                         },
                     }
@@ -302,7 +306,12 @@ impl<'a> TreeDeleter<'a> {
     }
 
     /// Opens a subdirectory to descend into. The error is the reason why it cannot be removed.
-    fn enter_directory(&mut self, parent: BorrowedFd<'_>, name: &CStr, mount: u64) -> Result<(OwnedFd, (u64, u64)), String> {
+    fn enter_directory(
+        &mut self,
+        parent: BorrowedFd<'_>,
+        name: &CStr,
+        mount: u64,
+    ) -> Result<(OwnedFd, (u64, u64)), String> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let mut opened = self.open(parent, name, flags);
         if matches!(opened, Err(Errno::ACCESS)) {

@@ -357,7 +357,8 @@ fn worker_entries(state: &Path, name: &str) -> Vec<PathBuf> {
 /// The plan with every kind of step is covered by the test of all failpoints.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn worker_is_cleaned_after_a_crash_at_any_step() {
-    run_scenarios([default_plan, plan_with_hooks, plan_with_reset].into_iter().flat_map(CrashPoint::at_each_step)).await;
+    run_scenarios([default_plan, plan_with_hooks, plan_with_reset].into_iter().flat_map(CrashPoint::at_each_step))
+        .await;
 }
 
 async fn run_scenarios(crashes: impl Iterator<Item = CrashPoint>) {

@@ -102,7 +102,9 @@ mod tests {
             "/tmp/../etc",
         ];
         let system = SystemDirectories::for_root(Path::new("/")).with_protected(state);
-        let check = |directory: &Path| check_absolute(directory).and_then(|()| check_no_system_overlap(directory, directory, &system));
+        let check = |directory: &Path| {
+            check_absolute(directory).and_then(|()| check_no_system_overlap(directory, directory, &system))
+        };
         let own = ["", "workers", "workers/ci.w-1/tmp", "workers/ci.w-2", "uids"].map(|part| state.join(part));
         let above = state.parent().unwrap();
         for directory in wrong.iter().map(Path::new).chain(own.iter().map(PathBuf::as_path)).chain([above]) {

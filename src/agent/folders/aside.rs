@@ -32,7 +32,12 @@ use crate::os::open::proc_path;
 const UNDELETED_PREFIX: &str = "stays-";
 
 /// Makes these entries of a worker's `aside` directory (at `aside_path`) inaccessible to jobs, where possible.
-pub(crate) fn make_inaccessible(host: &Host, aside_path: &Path, aside: BorrowedFd<'_>, names: &[CString]) -> io::Result<()> {
+pub(crate) fn make_inaccessible(
+    host: &Host,
+    aside_path: &Path,
+    aside: BorrowedFd<'_>,
+    names: &[CString],
+) -> io::Result<()> {
     if !host.capabilities().own_uid || !mounts::below(&[aside_path.to_owned()])?.is_empty() {
         return Ok(());
     }

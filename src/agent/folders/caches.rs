@@ -240,7 +240,8 @@ pub(crate) fn open_directory(parent: impl std::os::fd::AsFd, name: impl rustix::
 fn move_into_cache(top: &Path, path: &Path, cache: &OwnedFd, part: &str) -> io::Result<OwnedFd> {
     let mut names = path.iter();
     let name = names.next_back().ok_or(ErrorKind::InvalidInput)?;
-    let parent = names.try_fold(open_directory(rustix::fs::CWD, top)?, |parent, name| open_directory(parent.as_fd(), name))?;
+    let parent =
+        names.try_fold(open_directory(rustix::fs::CWD, top)?, |parent, name| open_directory(parent.as_fd(), name))?;
     let found = rustix::fs::statat(&parent, name, AtFlags::SYMLINK_NOFOLLOW)?;
     if FileType::from_raw_mode(found.st_mode) != FileType::Directory {
         return Err(ErrorKind::NotADirectory.into());

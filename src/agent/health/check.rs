@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use super::measure::measure;
 use super::probe::run_probe;
 use crate::host::oom;
-use crate::processes::{Target, truncate, duration_or, duration_to_proto};
+use crate::processes::{Target, duration_or, duration_to_proto, truncate};
 
 mod limits {
     use std::time::Duration;

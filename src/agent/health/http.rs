@@ -18,7 +18,7 @@ use remuda_wire::v1::HttpProbe;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 
-use super::probe::{url_authority, connect};
+use super::probe::{connect, url_authority};
 
 mod limits {
     use std::time::Duration;
@@ -65,7 +65,8 @@ pub(crate) async fn send(mut stream: TcpStream, request: &str) -> io::Result<Res
             // This is an informational response. Skip its headers and read the next one.
             Some(100 | 102..=199) => while next_line(&mut response).await?.is_some_and(|line| !line.is_empty()) {},
             Some(status) => {
-                let location = async { if is_redirect(status) { read_location_header(&mut response).await } else { None } };
+                let location =
+                    async { if is_redirect(status) { read_location_header(&mut response).await } else { None } };
                 let location = tokio::time::timeout(limits::HEADERS_TIMEOUT, location).await.unwrap_or_default();
                 return Ok(ResponseHead { status, line, location });
             }

@@ -26,9 +26,11 @@ use crate::os::kernel;
 /// format.
 pub fn measure(directory: &Path) -> io::Result<Measures> {
     let disk = rustix::fs::statvfs(directory)?;
-    let (runnable, cpus) = parse_runnable_and_cpus(&kernel::read_text("/proc/stat")?).ok_or_else(|| format_error("/proc/stat"))?;
+    let (runnable, cpus) =
+        parse_runnable_and_cpus(&kernel::read_text("/proc/stat")?).ok_or_else(|| format_error("/proc/stat"))?;
     let meminfo = kernel::read_text("/proc/meminfo")?;
-    let memory = meminfo_field_kib(&meminfo, "MemAvailable").ok_or_else(|| format_error("/proc/meminfo"))?.saturating_mul(1024);
+    let memory =
+        meminfo_field_kib(&meminfo, "MemAvailable").ok_or_else(|| format_error("/proc/meminfo"))?.saturating_mul(1024);
     let load = kernel::read_text("/proc/loadavg")?;
     let load = load
         .split(' ')
@@ -143,7 +145,8 @@ mod tests {
     fn parses_proc_files() {
         assert_eq!(parse_runnable_and_cpus("cpu  1 2\ncpu0 1\ncpu1 1\nintr 9\nprocs_running 5\n"), Some((5, 2)));
         assert_eq!(meminfo_field_kib("MemFree: 1 kB\nMemAvailable:    2048 kB\n", "MemAvailable"), Some(2048));
-        let swap = |total, free| parse_swap_usage(&format!("SwapCached: 9 kB\nSwapTotal: {total} kB\nSwapFree: {free} kB\n"));
+        let swap =
+            |total, free| parse_swap_usage(&format!("SwapCached: 9 kB\nSwapTotal: {total} kB\nSwapFree: {free} kB\n"));
         assert_eq!((swap(0, 0), swap(1_000, 1_000), swap(1_000, 250)), (Some(0), Some(0), Some(750)));
         assert_eq!(parse_swap_usage("MemFree: 1 kB\n"), None);
         assert_eq!(parse_some_avg10("some avg10=12.34 avg60=1.00\nfull avg10=0.00"), Some(1234));

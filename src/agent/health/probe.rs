@@ -26,7 +26,7 @@ use tonic_health::pb::health_client::HealthClient;
 
 use super::http::probe_http;
 use crate::processes::command::CommandResult;
-use crate::processes::{Target, command, truncate, duration_or, duration_to_proto};
+use crate::processes::{Target, command, duration_or, duration_to_proto, truncate};
 
 mod limits {
     use std::time::Duration;
@@ -216,7 +216,12 @@ async fn probe_exec(
 
 /// Interprets the result of an exec probe. It fails, regardless of its exit status, if it left processes that could not
 /// be killed.
-fn interpret_exec_result(ran: CommandResult, exec: &ExecProbe, timeout: Duration, cancelled: bool) -> Result<String, ProbeFailure> {
+fn interpret_exec_result(
+    ran: CommandResult,
+    exec: &ExecProbe,
+    timeout: Duration,
+    cancelled: bool,
+) -> Result<String, ProbeFailure> {
     let command = || exec.command.join(" ");
     if ran.left > 0 {
         let message = format!("{} processes of {} could not be ended {}", ran.left, command(), ran.output);

@@ -118,7 +118,9 @@ impl Host {
     pub(super) fn uid_for_worker(&self, worker: &str) -> io::Result<Option<u32>> {
         match self.users() {
             Some(users) => users.get_or_assign(worker).map(Some),
-            None if self.detection().users_unknown => user_ids::recorded_uid(&self.state, &self.record.instance, worker),
+            None if self.detection().users_unknown => {
+                user_ids::recorded_uid(&self.state, &self.record.instance, worker)
+            }
             None => Ok(None),
         }
     }
@@ -135,8 +137,13 @@ impl Host {
             return Ok(());
         }
         let base = self.record.groups.as_deref().and_then(Path::parent);
-        let mut detection =
-            DetectedCapabilities::detect_host(&self.state, &self.record.instance, base, &self.switches, &self.launcher)?;
+        let mut detection = DetectedCapabilities::detect_host(
+            &self.state,
+            &self.record.instance,
+            base,
+            &self.switches,
+            &self.launcher,
+        )?;
         if let Some(temporary_error) = detection.temporary_error.take() {
             return Err(temporary_error);
         }
@@ -209,7 +216,7 @@ mod tests {
 
     use crate::host::Host;
     use crate::host::capability::Switches;
-    use crate::host::trial::{TestHost, wait_for_exit, launcher, skip};
+    use crate::host::trial::{TestHost, launcher, skip, wait_for_exit};
     use crate::supervisor::JobSpec;
 
     #[tokio::test]

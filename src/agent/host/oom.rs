@@ -338,7 +338,11 @@ mod tests {
         assert_eq!(oom_record.unaccepted_kills(Some(13)), kills(3, 3));
         for again in ["accepted", "the same answer again"] {
             oom_record.accept(9, kills(2, 3));
-            assert_eq!(oom_record.unaccepted_kills(Some(13)), kills(1, 0), "{again}: what was killed after the receipt counts");
+            assert_eq!(
+                oom_record.unaccepted_kills(Some(13)),
+                kills(1, 0),
+                "{again}: what was killed after the receipt counts"
+            );
         }
         oom_record.record_cgroup_kills([(10, 1)].into_iter(), Some(13), false);
         let rebooted = oom_record.clone().for_boot("b".to_owned());
@@ -397,7 +401,10 @@ mod tests {
             "to be asked again"
         );
         oom_record.accept(21, OomKills { host: Some(6), worker: None });
-        assert!(!oom_record.log_missed && oom_record.unaccepted_kills(Some(9)) == OomKills { host: Some(0), worker: Some(0) });
+        assert!(
+            !oom_record.log_missed
+                && oom_record.unaccepted_kills(Some(9)) == OomKills { host: Some(0), worker: Some(0) }
+        );
     }
 
     #[test]

@@ -192,17 +192,20 @@ pub(crate) async fn wait_for_pid_file(file: &Path) -> Pid {
     read().unwrap().trim().parse().unwrap()
 }
 
-/// Like [`wait_for_pid_file`], but also waits until the process has executed `sleep`. Until then, it still has the environment,
-/// files and signal handlers of its shell.
+/// Like [`wait_for_pid_file`], but also waits until the process has executed `sleep`. Until then, it still has the
+/// environment, files and signal handlers of its shell.
 pub(crate) async fn wait_for_sleeping_pid(file: &Path) -> Pid {
     let pid = wait_for_pid_file(file).await;
-    wait_until("the sleep", || matches!(crate::os::process::read(pid), Ok(Some(process)) if process.name == b"sleep")).await;
+    wait_until("the sleep", || matches!(crate::os::process::read(pid), Ok(Some(process)) if process.name == b"sleep"))
+        .await;
     pid
 }
 
 pub(crate) async fn wait_for_exit(lease: &LeasePaths) -> supervisor::Exit {
-    wait_until("the job's end", || !matches!(supervisor::execution_state(lease).unwrap(), ExecutionState::Running { .. }))
-        .await;
+    wait_until("the job's end", || {
+        !matches!(supervisor::execution_state(lease).unwrap(), ExecutionState::Running { .. })
+    })
+    .await;
     match supervisor::execution_state(lease).unwrap() {
         ExecutionState::Ended(exit) => exit,
         other => panic!("{other:?}"),

@@ -68,7 +68,7 @@ struct IdRangeClaim {
     instance: String,
     state: PathBuf,
     /// The size of the range. Claims from older releases omit it.
-    #[serde(default = "id_ranges::configured")]
+    #[serde(default = "id_ranges::configured_range_size")]
     count: u32,
 }
 
@@ -403,10 +403,14 @@ mod tests {
     fn worker_ids_are_stable_and_unique() {
         let host = TestHost::new();
         let users = host.claim("one", None, &[]).unwrap();
-        let (a, b) = (users.get_or_assign("pools/ci/workers/a").unwrap(), users.get_or_assign("pools/ci/workers/b").unwrap());
+        let (a, b) =
+            (users.get_or_assign("pools/ci/workers/a").unwrap(), users.get_or_assign("pools/ci/workers/b").unwrap());
         assert!(a != b && a != users.unassigned_uid() && b != users.unassigned_uid());
         let again = host.claim("one", None, &[]).unwrap();
-        assert_eq!((again.get_or_assign("pools/ci/workers/b").unwrap(), again.get_or_assign("pools/ci/workers/a").unwrap()), (b, a));
+        assert_eq!(
+            (again.get_or_assign("pools/ci/workers/b").unwrap(), again.get_or_assign("pools/ci/workers/a").unwrap()),
+            (b, a)
+        );
     }
 
     #[test]
@@ -422,7 +426,8 @@ mod tests {
 
         for _ in 0..2 {
             let users = host.claim("one", None, &[]).unwrap();
-            let [a, b, c] = ["a", "b", "c"].map(|worker| users.get_or_assign(&format!("pools/ci/workers/{worker}")).unwrap());
+            let [a, b, c] =
+                ["a", "b", "c"].map(|worker| users.get_or_assign(&format!("pools/ci/workers/{worker}")).unwrap());
             assert_eq!([a, b], [1_894_318_081, 1_894_318_082]);
             assert!(c < 1 << 21 && users.unassigned_uid() < 1 << 21, "{c}");
         }

@@ -204,7 +204,9 @@ mod tests {
         std::fs::create_dir(&directory).unwrap();
         std::os::unix::fs::symlink(&directory, &link).unwrap();
         assert!(
-            !is_accessible_plain_directory(&link) && !is_accessible_plain_directory(Path::new("/proc")) && !is_accessible_plain_directory(Path::new("/dev/null"))
+            !is_accessible_plain_directory(&link)
+                && !is_accessible_plain_directory(Path::new("/proc"))
+                && !is_accessible_plain_directory(Path::new("/dev/null"))
         );
         let seen = is_accessible_plain_directory(&directory);
         std::fs::set_permissions(&directory, std::fs::Permissions::from_mode(0o500)).unwrap();

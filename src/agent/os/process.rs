@@ -389,7 +389,15 @@ fn parse_stat(stat: &[u8]) -> Option<Process> {
     let (group, session) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
     let flags: u32 = fields.nth(2)?.parse().ok()?;
     let start = fields.nth(12)?.parse().ok()?;
-    Some(Process { id: Id { pid, start }, parent, group, session, name, state, kernel: flags & KERNEL_THREAD_FLAG != 0 })
+    Some(Process {
+        id: Id { pid, start },
+        parent,
+        group,
+        session,
+        name,
+        state,
+        kernel: flags & KERNEL_THREAD_FLAG != 0,
+    })
 }
 
 #[cfg(test)]

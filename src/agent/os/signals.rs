@@ -50,7 +50,8 @@ const SIGNALS: [Signal; 31] = [
 
 /// The signals that the kernel or tokio does not let us handle. None of them needs a handler: a fault kills a process
 /// even if it is ignored, and the standard library resets SIGPIPE in every child.
-const UNCATCHABLE_SIGNALS: [Signal; 6] = [Signal::KILL, Signal::STOP, Signal::ILL, Signal::FPE, Signal::SEGV, Signal::PIPE];
+const UNCATCHABLE_SIGNALS: [Signal; 6] =
+    [Signal::KILL, Signal::STOP, Signal::ILL, Signal::FPE, Signal::SEGV, Signal::PIPE];
 
 /// Returns the signal with this number, or `None` if it is unknown.
 pub(crate) fn known_signal(number: u8) -> Option<Signal> {

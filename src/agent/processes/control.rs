@@ -1,7 +1,7 @@
 //! The deadline and cancellation of a cleaning step.
 //!
-//! Steps are blocking code that runs on separate threads. They call [`StepControl::check`] in every loop iteration, so that
-//! a cancelled run stops promptly and the canceller can wait for it.
+//! Steps are blocking code that runs on separate threads. They call [`StepControl::check`] in every loop iteration, so
+//! that a cancelled run stops promptly and the canceller can wait for it.
 //!
 //! # Invariants
 //!

@@ -151,7 +151,9 @@ impl LeaseScope {
     /// Records, after a conclusively empty scan, that the scanned processes need not be checked for marks again.
     pub(super) fn remember_unmarked(&self, found: &ProcessScan) {
         if let (0, true, Some(newest)) = (*self.tokens.start(), found.proves_empty(), found.newest) {
-            UNMARKED_PROCESSES.lock().insert(self.roots.mark_prefix(), UnmarkedProcesses { before: newest, unread: found.unread.clone() });
+            UNMARKED_PROCESSES
+                .lock()
+                .insert(self.roots.mark_prefix(), UnmarkedProcesses { before: newest, unread: found.unread.clone() });
         }
     }
 
@@ -161,7 +163,8 @@ impl LeaseScope {
         if self.roots.uid().is_some_and(|uid| !process::is_unused_user(uid)) {
             return process::all();
         }
-        let UnmarkedProcesses { before, unread } = UNMARKED_PROCESSES.lock().get(&self.roots.mark_prefix()).cloned().unwrap_or_default();
+        let UnmarkedProcesses { before, unread } =
+            UNMARKED_PROCESSES.lock().get(&self.roots.mark_prefix()).cloned().unwrap_or_default();
         let since = records.iter().map(|record| record.supervisor.start).fold(before, u64::min);
         let mut listing = listing::list_processes_since(since)?;
         let (to_retry, older) = listing.older.into_iter().partition(|id| unread.contains(id));
@@ -228,7 +231,12 @@ impl<'a> ProcessSearch<'a> {
     }
 
     /// Prepares a scan of `listing`. `ancestors` holds this process and its ancestors.
-    fn from_listing(scope: &'a LeaseScope, records: Vec<SupervisorRecord>, listing: Listing, ancestors: &[Process]) -> Self {
+    fn from_listing(
+        scope: &'a LeaseScope,
+        records: Vec<SupervisorRecord>,
+        listing: Listing,
+        ancestors: &[Process],
+    ) -> Self {
         let Listing { processes: all, older, settled } = listing;
         let own_ancestors = process::ancestors_in(ancestors);
         let newest = all.iter().map(|process| process.id.start).chain(older.iter().map(|id| id.start)).max();

@@ -28,12 +28,12 @@ use tokio_util::sync::CancellationToken;
 
 use super::control::{Backoff, StepControl, StepError};
 use super::evidence::{Evidence, StepTally};
-use super::search::{ProcessScan, LeaseScope};
+use super::search::{LeaseScope, ProcessScan};
 use crate::host::LeasePaths;
 use crate::os::cgroup::Cgroup;
 use crate::os::process;
 use crate::os::process::{Id, Process};
-use crate::sandbox::root::{RootCreationResult, ROOT_DIRECTORY};
+use crate::sandbox::root::{ROOT_DIRECTORY, RootCreationResult};
 use crate::supervisor::finished;
 use crate::{failpoint, supervisor};
 
@@ -52,7 +52,12 @@ pub(super) mod limits {
 }
 
 /// Stops the processes of all leases in the scope. `tally` is kept up to date, so it is valid even after an error.
-pub(crate) fn stop(scope: &LeaseScope, grace: Duration, control: &StepControl, tally: &mut StepTally) -> Result<(), StepError> {
+pub(crate) fn stop(
+    scope: &LeaseScope,
+    grace: Duration,
+    control: &StepControl,
+    tally: &mut StepTally,
+) -> Result<(), StepError> {
     let mut termination = Termination::new(scope, control, tally);
     termination.close_leases()?;
     let _mounts = termination.hold_root_mounts()?;
@@ -218,11 +223,15 @@ impl<'a> Termination<'a> {
         let mut held = HeldMounts(Vec::new());
         for lease in self.scope.epochs()?.into_iter().map(|epoch| self.scope.roots.lease(epoch)) {
             let root_group = lease.group().map(|group| group.child(ROOT_DIRECTORY)).filter(Cgroup::exists);
-            match root_group.map(|root_group| (root_group, RootCreationResult::read(&lease.folder().join(ROOT_DIRECTORY)))) {
+            match root_group
+                .map(|root_group| (root_group, RootCreationResult::read(&lease.folder().join(ROOT_DIRECTORY))))
+            {
                 Some((root_group, None)) => root_group.kill(true)?,
                 Some((_, Some(made))) => {
-                    held.0
-                        .extend(made.live_first_process().and_then(|first| File::open(format!("/proc/{}/ns/mnt", first.pid)).ok()));
+                    held.0.extend(
+                        made.live_first_process()
+                            .and_then(|first| File::open(format!("/proc/{}/ns/mnt", first.pid)).ok()),
+                    );
                 }
                 None => {}
             }
@@ -347,7 +356,12 @@ impl<'a> Termination<'a> {
 ///
 /// A lease's processes are in the lease's own sessions, which no other process can join, and so are their groups. That
 /// only holds for processes descended from the lease, not for one that merely has a file open in its directory.
-pub(crate) fn kill(scope: &LeaseScope, process: &Process, proof: &str, evidence: &mut Evidence) -> Result<(), StepError> {
+pub(crate) fn kill(
+    scope: &LeaseScope,
+    process: &Process,
+    proof: &str,
+    evidence: &mut Evidence,
+) -> Result<(), StepError> {
     let was_delivered = send_signal(scope, process.id, Signal::KILL, evidence)?;
     let by_descent = matches!(proof, "cgroup" | "tree" | "mark");
     if !was_delivered && by_descent && process.session > 1 && process.session != process::session() {
@@ -367,7 +381,12 @@ pub(super) fn record_finished(scope: &LeaseScope, supervisor: Id) {
 
 /// Sends a signal, and returns `true` if it was delivered. A permission error is only noted in the evidence, since the
 /// final check reports any survivor.
-pub(super) fn send_signal(scope: &LeaseScope, id: Id, signal: Signal, evidence: &mut Evidence) -> Result<bool, StepError> {
+pub(super) fn send_signal(
+    scope: &LeaseScope,
+    id: Id,
+    signal: Signal,
+    evidence: &mut Evidence,
+) -> Result<bool, StepError> {
     match process::signal(id, signal, scope.roots.host().capabilities().pidfd) {
         Ok(sent) => Ok(sent),
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {

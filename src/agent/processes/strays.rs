@@ -27,7 +27,11 @@ use crate::os::process;
 use crate::sandbox::sweep;
 
 /// Kills all remaining processes of the scope's leases.
-pub(crate) fn kill_stray_processes(scope: &LeaseScope, control: &StepControl, tally: &mut StepTally) -> Result<(), StepError> {
+pub(crate) fn kill_stray_processes(
+    scope: &LeaseScope,
+    control: &StepControl,
+    tally: &mut StepTally,
+) -> Result<(), StepError> {
     let mut seen = HashSet::new();
     let mut bystanders = HashSet::new();
     let mut backoff = Backoff::new();
@@ -37,7 +41,9 @@ pub(crate) fn kill_stray_processes(scope: &LeaseScope, control: &StepControl, ta
         control.check()?;
         let found = match user_to_sweep {
             _ if std::mem::take(&mut is_first_scan) => scope.scan_all_with_bystanders()?,
-            Some(uid) if sweep::kill_user_processes(scope.roots.host().launcher(), uid)? => scope.scan_all_after_user_kill()?,
+            Some(uid) if sweep::kill_user_processes(scope.roots.host().launcher(), uid)? => {
+                scope.scan_all_after_user_kill()?
+            }
             Some(_) | None => scope.scan_all()?,
         };
         // If processes churn too fast for a conclusive scan, kill all of the job user's processes before each further

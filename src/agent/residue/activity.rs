@@ -24,7 +24,7 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 
 use super::ended::ExitedCpuTime;
-use super::units::{UnitKind, Unit, UnitPaths, unit_of};
+use super::units::{Unit, UnitKind, UnitPaths, unit_of};
 use super::{daemons, unit_files};
 use crate::host::Roots;
 use crate::os::process::Pid;
@@ -295,7 +295,8 @@ mod tests {
 
     #[test]
     fn service_installed_during_the_job_is_not_a_possible_starter() {
-        let now = [("system.slice/new.service", UnitKind::Service, 5), ("system.slice/old.service", UnitKind::Service, 5)];
+        let now =
+            [("system.slice/new.service", UnitKind::Service, 5), ("system.slice/old.service", UnitKind::Service, 5)];
         let host = host(&["etc/systemd/system/new.service", "usr/lib/systemd/system/old.service"]);
         let running = activity(&now, &[("system.slice/old.service", 5)]);
         let installed =
@@ -330,7 +331,10 @@ mod tests {
         assert!(activity.before.is_some() && has_record(&bench.roots).unwrap());
         assert!(!activity.was_idle(rustix::process::getpid().as_raw_nonzero().get()), "this one is in no unit");
         fs::write(record_path(&bench.roots), "{}").unwrap();
-        assert!(HostActivity::since_job_start(&bench.roots).unwrap().before.is_none(), "a note of another kind says nothing");
+        assert!(
+            HostActivity::since_job_start(&bench.roots).unwrap().before.is_none(),
+            "a note of another kind says nothing"
+        );
         clear_record(&bench.roots).unwrap();
         assert!(!has_record(&bench.roots).unwrap());
     }

@@ -52,15 +52,19 @@ pub(crate) struct Attribution {
 type BaselineLookup = fn(&Roots) -> io::Result<Option<HostSnapshot>>;
 
 /// Separates the changes that this worker's jobs made from those that someone else may have made.
-pub(crate) fn attribute_changes(roots: &Roots, found: Vec<Difference>, baseline_of: BaselineLookup) -> io::Result<Attribution> {
+pub(crate) fn attribute_changes(
+    roots: &Roots,
+    found: Vec<Difference>,
+    baseline_of: BaselineLookup,
+) -> io::Result<Attribution> {
     // If the activity cannot be read, no service counts as idle or as having started anything.
     let activity = || HostActivity::since_job_start(roots).unwrap_or_default();
     let has_programs = |activity: &HostActivity| user_has_other_programs(roots, activity).unwrap_or(false);
     attribute_with_activity(roots, found, baseline_of, activity, has_programs)
 }
 
-/// Like [`attribute_changes`], with the host's `activity` supplied by the caller. `has_programs` says whether other programs
-/// that may leave temporary files are running. Both are only called when needed.
+/// Like [`attribute_changes`], with the host's `activity` supplied by the caller. `has_programs` says whether other
+/// programs that may leave temporary files are running. Both are only called when needed.
 fn attribute_with_activity(
     roots: &Roots,
     found: Vec<Difference>,
@@ -83,7 +87,9 @@ fn attribute_with_activity(
                 [activity.possible_starters(&difference.thing), activity.automatic_updates()].concat()
             }
             snapshot::UNITS_SUBJECT => activity.possible_starters(&difference.thing),
-            snapshot::UNIT_FILES_SUBJECT | snapshot::TIMERS_SUBJECT | snapshot::SCHEDULES_SUBJECT => activity.automatic_updates(),
+            snapshot::UNIT_FILES_SUBJECT | snapshot::TIMERS_SUBJECT | snapshot::SCHEDULES_SUBJECT => {
+                activity.automatic_updates()
+            }
             _ => Vec::new(),
         };
         let is_ambiguous = busy_workers.iter().any(|rival| rival.may_have_made(&difference))
@@ -93,8 +99,10 @@ fn attribute_with_activity(
         others.extend(suspects);
         if is_ambiguous { unattributed.push(difference) } else { residue.push(difference) }
     }
-    let left =
-        residue.iter().chain(&unattributed).any(|left| left.may_be_external() && left.subject != snapshot::USERS_SUBJECT);
+    let left = residue
+        .iter()
+        .chain(&unattributed)
+        .any(|left| left.may_be_external() && left.subject != snapshot::USERS_SUBJECT);
     let shared = left && !roots.host().other_workers(roots.worker())?.is_empty();
     Ok(Attribution { residue, unattributed, shared, others: others.into_iter().collect() })
 }
@@ -136,7 +144,8 @@ fn items_in_use(found: &[Difference]) -> io::Result<HashSet<String>> {
     if files.is_empty() {
         return Ok(in_use);
     }
-    let files: Vec<(PathBuf, String)> = files.into_iter().map(|thing| (shared_folders::real_path(&thing), thing)).collect();
+    let files: Vec<(PathBuf, String)> =
+        files.into_iter().map(|thing| (shared_folders::real_path(&thing), thing)).collect();
     let mut mark_in_use = |target: &Path| {
         let target = PathBuf::from(mounts::shown(target));
         // Sockets are listed by the path they were bound to, and open files by their real path.
@@ -229,7 +238,8 @@ mod tests {
     fn blames_job_for_new_container_unless_others_could_have_started_it() {
         let bench = TestHost::uncontained(&["cgroup"]);
         let ordered = "user.slice/user-0.slice/user@0.service/run-u1.service";
-        let attribute_one = |activity| attribute_one(&bench.roots, difference(snapshot::UNITS_SUBJECT, ordered), activity);
+        let attribute_one =
+            |activity| attribute_one(&bench.roots, difference(snapshot::UNITS_SUBJECT, ordered), activity);
         assert_eq!(attribute_one(HostActivity::for_test(false)).residue.len(), 1);
         let people = "user.slice/user-0.slice/session-1.scope";
         let found = attribute_one(HostActivity::with_session_for_test(people));
@@ -263,7 +273,8 @@ mod tests {
     #[test]
     fn temporary_files_may_be_those_of_a_service_that_has_ended() {
         let bench = TestHost::uncontained(&["cgroup"]);
-        let left = || difference(snapshot::TEMP_FILES_SUBJECT, format!("/tmp/remuda-not-there-{} of 0", std::process::id()));
+        let left =
+            || difference(snapshot::TEMP_FILES_SUBJECT, format!("/tmp/remuda-not-there-{} of 0", std::process::id()));
         assert_eq!(
             attribute_one(&bench.roots, left(), HostActivity::for_test(false)).residue,
             [left()],

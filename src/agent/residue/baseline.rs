@@ -164,8 +164,10 @@ impl Baseline {
         }
         if coverage.temporaries {
             // Only directories whose metadata was recorded earlier are compared.
-            let changed =
-                before.tops.iter().filter(|(name, was)| !self.tops.get(*name).is_some_and(|now| now.matches_recorded(was)));
+            let changed = before
+                .tops
+                .iter()
+                .filter(|(name, was)| !self.tops.get(*name).is_some_and(|now| now.matches_recorded(was)));
             let is_inspected = |name: &String| self.covered.contains(name) || OWN_DIRECTORIES.contains(&name.as_str());
             residue.add("folder itself", changed.map(|(name, _)| name).filter(|name| is_inspected(name)));
         }

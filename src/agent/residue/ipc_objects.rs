@@ -156,7 +156,8 @@ mod tests {
                              0          3   600          1  1000  1000  1000  1000          0 1700000000\n\
                              7          9   600          1     0     0  4711  4711          0 1700000000\n";
         let found = parse("sem", list);
-        let of = |uid| found.iter().filter(|object| object.belongs_to(uid)).map(|object| &object.id[..]).collect::<Vec<_>>();
+        let of =
+            |uid| found.iter().filter(|object| object.belongs_to(uid)).map(|object| &object.id[..]).collect::<Vec<_>>();
         assert_eq!(of(1000), ["3"]);
         assert_eq!(of(4711), ["9"]);
         assert!(of(9).is_empty() && parse("sem", "").is_empty());

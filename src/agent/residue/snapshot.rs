@@ -167,14 +167,17 @@ impl HostSnapshot {
                 snapshot.add_sockets_and_orphans(wanted, roots)?;
             }
             if wanted.everything {
-                let mut directories: Vec<PathBuf> = wanted.folders.iter().map(|directory| roots.further(directory)).collect();
+                let mut directories: Vec<PathBuf> =
+                    wanted.folders.iter().map(|directory| roots.further(directory)).collect();
                 directories.extend(folders::resolve_real_paths(&directories, roots).unwrap_or_default());
                 let shown: Vec<PathBuf> = directories.iter().map(|directory| mounts::shown(directory).into()).collect();
-                let is_pool_directory =
-                    |thing: &str| shown.iter().any(|directory| directory.starts_with(shared_folders::without_owner(thing)));
-                for (subject, shared) in
-                    [(SHARED_MEMORY_SUBJECT, &shared_folders::SHARED_MEMORY_DIRECTORIES[..]), (TEMP_FILES_SUBJECT, &shared_folders::TEMP_DIRECTORIES[..])]
-                {
+                let is_pool_directory = |thing: &str| {
+                    shown.iter().any(|directory| directory.starts_with(shared_folders::without_owner(thing)))
+                };
+                for (subject, shared) in [
+                    (SHARED_MEMORY_SUBJECT, &shared_folders::SHARED_MEMORY_DIRECTORIES[..]),
+                    (TEMP_FILES_SUBJECT, &shared_folders::TEMP_DIRECTORIES[..]),
+                ] {
                     let found = shared_folders::entries_owned_by(user, shared)?;
                     snapshot.add(subject, found.into_iter().filter(|thing| !is_pool_directory(thing)));
                 }
@@ -190,8 +193,11 @@ impl HostSnapshot {
         if wanted.everything && reach != HostAccess::Nothing {
             // A job running as root can write any user's files.
             let is_writable_by_job = |owner: u32| owner == user || (own.is_none() && me.is_root());
-            let listed =
-                [(TIMERS_SUBJECT, timers::list_crontabs_and_at_jobs()?), (SCHEDULES_SUBJECT, timers::list_other_schedules()?), (UNIT_FILES_SUBJECT, unit_files::list_unit_files()?)];
+            let listed = [
+                (TIMERS_SUBJECT, timers::list_crontabs_and_at_jobs()?),
+                (SCHEDULES_SUBJECT, timers::list_other_schedules()?),
+                (UNIT_FILES_SUBJECT, unit_files::list_unit_files()?),
+            ];
             for (subject, files) in listed {
                 snapshot.add(
                     subject,
@@ -218,7 +224,9 @@ impl HostSnapshot {
         let mut found = Vec::new();
         for kind in ipc_objects::SYSV_KINDS {
             let objects = ipc_objects::list_sysv_objects(kind)?;
-            found.extend(objects.iter().filter(|object| object.belongs_to(user)).map(ipc_objects::SysvObject::description));
+            found.extend(
+                objects.iter().filter(|object| object.belongs_to(user)).map(ipc_objects::SysvObject::description),
+            );
         }
         self.add(IPC_SUBJECT, found);
         if let Some(queues) = ipc_objects::MessageQueues::open()? {
@@ -279,13 +287,20 @@ impl HostSnapshot {
 
     /// Returns the differences from `before`. Set `own_user` if the worker has a dedicated user, whose items all count
     /// as new.
-    pub(crate) fn differences_from(&self, before: Option<&Self>, own_user: bool, wanted: &SnapshotScope) -> Vec<Difference> {
+    pub(crate) fn differences_from(
+        &self,
+        before: Option<&Self>,
+        own_user: bool,
+        wanted: &SnapshotScope,
+    ) -> Vec<Difference> {
         let mut found = Vec::new();
         let nothing = BTreeMap::new();
         for (subject, items) in &self.subjects {
             let known = before.and_then(|before| before.subjects.get(subject));
             // Units have no owner, so they are always compared with the earlier snapshot.
-            let Some(known) = (if own_user && subject != UNITS_SUBJECT { Some(&nothing) } else { known }) else { continue };
+            let Some(known) = (if own_user && subject != UNITS_SUBJECT { Some(&nothing) } else { known }) else {
+                continue;
+            };
             let more = items.iter().filter(|(thing, count)| **count > known.get(*thing).copied().unwrap_or(0));
             found.extend(more.map(|(thing, _)| Difference::new(subject, thing)));
             // Report removals too: an operator's deleted timer will not run, and a service without its link will not
@@ -302,7 +317,9 @@ impl HostSnapshot {
         }
         if let (Some(now), Some(then)) = (self.room, before.and_then(|before| before.room)) {
             found.extend(
-                now.exceeded_limits(then, wanted.growth).into_iter().map(|description| Difference::new(DISK_SUBJECT, description)),
+                now.exceeded_limits(then, wanted.growth)
+                    .into_iter()
+                    .map(|description| Difference::new(DISK_SUBJECT, description)),
             );
         }
         found.retain(|difference| {

@@ -25,7 +25,7 @@ use super::store::{self, CurrentTemplate, Template};
 use crate::failpoint;
 use crate::host::{Host, LeasePaths, Roots};
 use crate::os::record;
-use crate::processes::{self, StepControl, LeaseScope, StepError, StepTally, Target};
+use crate::processes::{self, LeaseScope, StepControl, StepError, StepTally, Target};
 use crate::sandbox::root::{BASE_LAYER, PREPARED_LAYER, RootSpec, UPPER_LAYER};
 use crate::supervisor::{self, ExecutionState, JobSpec, Reader, Stream};
 

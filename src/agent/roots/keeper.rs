@@ -158,7 +158,11 @@ impl TemplateManager {
 
     /// Runs the `root` cleaning step, which waits until the worker's pool has a template. The inner result describes
     /// the root, or says why there is none.
-    pub(crate) async fn wait_for_template(&self, roots: &Roots, control: &StepControl) -> Result<Result<String, String>, StepError> {
+    pub(crate) async fn wait_for_template(
+        &self,
+        roots: &Roots,
+        control: &StepControl,
+    ) -> Result<Result<String, String>, StepError> {
         let (mut status, is_changed) = {
             let pools = self.pools.lock();
             let Some((pool, keeper)) = pools.get(roots.pool()).and_then(|pool| Some((pool, pool.keeper.as_ref()?)))
@@ -166,7 +170,9 @@ impl TemplateManager {
                 return Ok(Ok("none: the pool has changed".to_owned()));
             };
             let now = pool.status.borrow().clone();
-            if !now.is_building && (now.current.is_none() || now.stamp != TemplateSource::change_indicator(&keeper.settings.from)) {
+            if !now.is_building
+                && (now.current.is_none() || now.stamp != TemplateSource::change_indicator(&keeper.settings.from))
+            {
                 pool.status.send_modify(|status| status.is_building |= status.current.is_none());
                 keeper.refresh_requested.notify_one();
             }
@@ -179,7 +185,8 @@ impl TemplateManager {
                     .await;
         }
         let settled = status.wait_for(|status| status.current.is_some() || !status.is_building);
-        let status = match control.token().run_until_cancelled(tokio::time::timeout(control.time_left(), settled)).await {
+        let status = match control.token().run_until_cancelled(tokio::time::timeout(control.time_left(), settled)).await
+        {
             None | Some(Ok(Err(_))) => return Err(StepError::Cancelled),
             Some(Err(_)) => return Err(StepError::TimedOut),
             Some(Ok(Ok(status))) => status.clone(),
@@ -197,7 +204,11 @@ impl TemplateManager {
 
     /// Returns the template for a job in this pool. `settings` come from the job's lease, and start a keeper task if
     /// the pool has none yet.
-    pub(crate) fn current_template(self: &Arc<Self>, pool: &str, settings: &RootSettings) -> io::Result<Arc<CurrentTemplate>> {
+    pub(crate) fn current_template(
+        self: &Arc<Self>,
+        pool: &str,
+        settings: &RootSettings,
+    ) -> io::Result<Arc<CurrentTemplate>> {
         self.apply_settings(pool, 0, Some(settings));
         let status = self.pools.lock().get(pool).map(|pool| pool.status.borrow().clone()).unwrap_or_default();
         let stored = || CurrentTemplate::load(&builder::builder_roots(&self.host, pool).ok()?).map(Arc::new);
@@ -281,7 +292,11 @@ impl TemplateManager {
 }
 
 /// Ensures that the current template matches these settings and the source's present contents, rebuilding it if needed.
-async fn rebuild_if_outdated(builder: &TemplateBuilder, settings: &RootSettings, status: &watch::Sender<TemplateStatus>) -> Result<(), StepError> {
+async fn rebuild_if_outdated(
+    builder: &TemplateBuilder,
+    settings: &RootSettings,
+    status: &watch::Sender<TemplateStatus>,
+) -> Result<(), StepError> {
     let host = Arc::clone(builder.roots.host());
     host.retry_inconclusive_detection()?;
     lease::check_host(&builder.roots)?;

@@ -24,7 +24,9 @@ use super::store::{self, CurrentTemplate};
 use crate::config::is_reserved_variable;
 use crate::host::{LeasePaths, MARK, Roots, outcome_file};
 use crate::os::{orphans, record};
-use crate::sandbox::root::{Device, HOME_DIRECTORY, LOCK_FILE, RootCreationResult, Network, ROOT_DIRECTORY, LeaseRoot, RootSpec, SPEC_FILE};
+use crate::sandbox::root::{
+    Device, HOME_DIRECTORY, LOCK_FILE, LeaseRoot, Network, ROOT_DIRECTORY, RootCreationResult, RootSpec, SPEC_FILE,
+};
 use crate::sandbox::{HelperTask, user_names};
 use crate::{failpoint, supervisor};
 
@@ -46,7 +48,10 @@ pub(super) fn check_host(roots: &Roots) -> io::Result<()> {
 }
 
 /// Builds the specification of a fresh root for this worker, without the pool's extra directories.
-pub(crate) fn build_root_spec(roots: &Roots, CurrentTemplate { settings, template }: &CurrentTemplate) -> io::Result<RootSpec> {
+pub(crate) fn build_root_spec(
+    roots: &Roots,
+    CurrentTemplate { settings, template }: &CurrentTemplate,
+) -> io::Result<RootSpec> {
     check_host(roots)?;
     let (host, worker) = (roots.host(), roots.worker());
     let show: Vec<PathBuf> = settings.show.iter().map(PathBuf::from).collect();
@@ -58,7 +63,10 @@ pub(crate) fn build_root_spec(roots: &Roots, CurrentTemplate { settings, templat
     // The builder's name starts with an underscore, which is not valid in a host name.
     let host_name = worker.rsplit('/').next().unwrap_or(worker).trim_start_matches('_').to_owned();
     let mut path: Vec<String> = Vec::new();
-    let own = std::env::var("PATH").ok().filter(|_| template.is_of_host).map(|own| supervisor::world_accessible_search_path(&own));
+    let own = std::env::var("PATH")
+        .ok()
+        .filter(|_| template.is_of_host)
+        .map(|own| supervisor::world_accessible_search_path(&own));
     for directory in own.iter().flat_map(|own| own.split(':')).chain(DEFAULT_PATH.split(':')) {
         if directory.starts_with('/') && !path.iter().any(|known| known == directory) {
             path.push(directory.to_owned());
@@ -77,7 +85,8 @@ pub(crate) fn build_root_spec(roots: &Roots, CurrentTemplate { settings, templat
     ]
     .map(|(name, value)| (name.to_owned(), value.to_owned()));
     let given = host.job_defaults().env(worker).into_iter().filter(|(name, _)| !is_reserved_variable(name));
-    let env: BTreeMap<_, _> = defaults.into_iter().chain(given).chain(host.job_defaults().metadata_variables(worker)).collect();
+    let env: BTreeMap<_, _> =
+        defaults.into_iter().chain(given).chain(host.job_defaults().metadata_variables(worker)).collect();
     Ok(RootSpec {
         template: template.folder.clone(),
         prepared_by: template.prepared.map(|(_, ids)| ids),
@@ -97,7 +106,12 @@ pub(crate) fn build_root_spec(roots: &Roots, CurrentTemplate { settings, templat
 }
 
 /// Starts creating the root for a free worker's next lease, after the cleaning run with the token `run`.
-pub(crate) fn create_in_advance(roots: &Roots, run: u64, current: &CurrentTemplate, directories: Vec<PathBuf>) -> io::Result<()> {
+pub(crate) fn create_in_advance(
+    roots: &Roots,
+    run: u64,
+    current: &CurrentTemplate,
+    directories: Vec<PathBuf>,
+) -> io::Result<()> {
     let further = directories.into_iter().filter(|directory| directory.is_dir()).collect();
     start_root_creation(&roots.lease(run), &RootSpec { further, ..build_root_spec(roots, current)? }).map(drop)
 }
@@ -115,7 +129,8 @@ pub(crate) fn assign_root(
     let mut reusable = None;
     for token in roots.epochs()?.into_iter().rev().filter(|token| *token <= lease.epoch()).map(|it| roots.lease(it)) {
         let directory = root_directory(&token);
-        let is_same = record::read::<RootSpec>(&directory.join(SPEC_FILE)).is_ok_and(|made| made.as_ref() == Some(&spec));
+        let is_same =
+            record::read::<RootSpec>(&directory.join(SPEC_FILE)).is_ok_and(|made| made.as_ref() == Some(&spec));
         if reusable.is_none() && is_same && (is_being_created(&directory) || check_root_alive(&directory).is_ok()) {
             reusable = Some(token);
         } else if directory.exists() {
@@ -163,7 +178,9 @@ pub(super) fn check_root_alive(directory: &Path) -> io::Result<()> {
 
 /// Returns `true` if creating a root for this worker has failed since it was last cleaned.
 pub(crate) fn has_failed(roots: &Roots) -> bool {
-    let failed = |token: &u64| matches!(RootCreationResult::read(&root_directory(&roots.lease(*token))), Some(RootCreationResult::Failed(_)));
+    let failed = |token: &u64| {
+        matches!(RootCreationResult::read(&root_directory(&roots.lease(*token))), Some(RootCreationResult::Failed(_)))
+    };
     roots.epochs().unwrap_or_default().iter().any(failed)
 }
 

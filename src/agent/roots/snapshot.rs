@@ -102,8 +102,13 @@ impl SourceTree {
     pub(super) fn walk(&self, into: Option<&Path>, control: &StepControl) -> Result<WalkResult, StepError> {
         let from = open_directory(CWD, &self.top)?;
         let to = into.map(|into| fs::create_dir(into).and_then(|()| open_directory(CWD, into))).transpose()?;
-        let mut walk =
-            SnapshotWalk { system: self, control, seen: WalkResult::default(), snapshot: to.as_ref(), copies: HashMap::new() };
+        let mut walk = SnapshotWalk {
+            system: self,
+            control,
+            seen: WalkResult::default(),
+            snapshot: to.as_ref(),
+            copies: HashMap::new(),
+        };
         walk.visit_directory((&from, to.as_ref()), Path::new(""))?;
         if let (Some(into), Some(_)) = (into, &self.host) {
             write_account_files(into)?;
@@ -148,7 +153,13 @@ impl SnapshotWalk<'_> {
         Ok(())
     }
 
-    fn visit_entry(&mut self, (from, to): DirectoryPair<'_>, name: &CStr, path: &Path, device: u64) -> Result<(), StepError> {
+    fn visit_entry(
+        &mut self,
+        (from, to): DirectoryPair<'_>,
+        name: &CStr,
+        path: &Path,
+        device: u64,
+    ) -> Result<(), StepError> {
         let found = rustix::fs::statat(from, name, AtFlags::SYMLINK_NOFOLLOW).map_err(io::Error::from)?;
         let kind = FileType::from_raw_mode(found.st_mode);
         if !self.is_included(path, kind) || self.system.excluded.contains(&(found.st_dev, found.st_ino)) {
@@ -248,7 +259,8 @@ impl SnapshotWalk<'_> {
     /// Returns `true` if the walk should descend into this directory. `is_same_device` says whether it is on its
     /// parent's file system.
     fn should_descend(&self, path: &Path, is_same_device: bool) -> bool {
-        let is_any = |directories: &[&str]| self.system.host.is_some() && directories.iter().any(|it| path == Path::new(it));
+        let is_any =
+            |directories: &[&str]| self.system.host.is_some() && directories.iter().any(|it| path == Path::new(it));
         let is_system = is_any(&INCLUDED_DIRECTORIES) || is_any(&["usr/local", "var/cache", "var/lib", "var/log"]);
         (is_same_device || is_system) && !is_any(&EMPTY_DIRECTORIES) && path.iter().count() < MAX_DEPTH
     }

@@ -57,7 +57,12 @@ impl TemplateSource {
 
     /// Returns a fingerprint of everything relevant in the source. If `into` is given and the source is not a file,
     /// also creates that directory and writes a snapshot there.
-    pub(super) fn fingerprint(&self, host: &Host, into: Option<&Path>, control: &StepControl) -> Result<String, StepError> {
+    pub(super) fn fingerprint(
+        &self,
+        host: &Host,
+        into: Option<&Path>,
+        control: &StepControl,
+    ) -> Result<String, StepError> {
         let templates = store::templates_directory(host)?;
         let top = match self {
             Self::File(file) => return Ok(Self::change_indicator(&file.to_string_lossy())),
@@ -70,8 +75,11 @@ impl TemplateSource {
                 control.pause(PACKAGE_POLL_INTERVAL)?;
             }
             let before = packages::database_fingerprint(top);
-            let system =
-                if *self == Self::Host { SourceTree::host(top, &[host.state(), &templates]) } else { SourceTree::from_directory(top) };
+            let system = if *self == Self::Host {
+                SourceTree::host(top, &[host.state(), &templates])
+            } else {
+                SourceTree::from_directory(top)
+            };
             let seen = system.walk(into, control)?;
             // An error in one template must not leave the closed files readable in the others.
             let mut removed = Ok(());
@@ -94,7 +102,8 @@ pub(super) fn reject_state_overlap(setting: &str, directory: &Path, host: &Host)
     let identity = |path: &Path| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
     let contains = |outer: &Path, inner: &Path| inner.ancestors().any(|above| identity(above) == identity(outer));
     if contains(directory, host.state()) || contains(host.state(), directory) {
-        let message = format!("{setting}: {} overlaps the agent's state_dir, which contains secrets", directory.display());
+        let message =
+            format!("{setting}: {} overlaps the agent's state_dir, which contains secrets", directory.display());
         return Err(io::Error::other(message));
     }
     Ok(())

@@ -90,13 +90,17 @@ pub(super) fn build_directory(directory: &Path, key: &str) -> PathBuf {
 /// Lists all complete templates.
 pub(super) fn list_templates(directory: &Path) -> Vec<Template> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    let directories = entries.map(|entry| entry.path()).filter(|directory| !directory.to_string_lossy().ends_with("-new"));
+    let directories =
+        entries.map(|entry| entry.path()).filter(|directory| !directory.to_string_lossy().ends_with("-new"));
     directories.filter_map(|directory| Template::load_from(&directory)).collect()
 }
 
 /// Returns the most recently built template with this key.
 pub(super) fn newest_template(directory: &Path, key: &str) -> Option<Template> {
-    list_templates(directory).into_iter().filter(|template| key_of(&template.folder) == key).max_by_key(|template| template.made)
+    list_templates(directory)
+        .into_iter()
+        .filter(|template| key_of(&template.folder) == key)
+        .max_by_key(|template| template.made)
 }
 
 fn key_of(template: &Path) -> String {
@@ -175,7 +179,8 @@ pub(crate) fn discard_unused(host: &Arc<Host>) -> io::Result<bool> {
 impl CurrentTemplate {
     /// Loads the current template of the pool that has this builder.
     pub(super) fn load(builder: &Roots) -> Option<Self> {
-        let (settings, directory): (Vec<u8>, PathBuf) = record::read(&builder.kept().join(CURRENT_FILE)).ok().flatten()?;
+        let (settings, directory): (Vec<u8>, PathBuf) =
+            record::read(&builder.kept().join(CURRENT_FILE)).ok().flatten()?;
         Some(Self { settings: RootSettings::decode(&settings[..]).ok()?, template: Template::load_from(&directory)? })
     }
 

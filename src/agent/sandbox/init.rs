@@ -89,8 +89,10 @@ fn run_init() -> io::Result<()> {
 
 /// Sets up the job's sandbox and starts the job.
 fn set_up_and_start_job(spec: &ProcessSpec, pipes: JobPipes) -> Result<Pid, InitMessage> {
-    let uncontained =
-        |error: io::Error| InitMessage::Uncontained { words: error.to_string(), passes: trial::is_transient_error(&error) };
+    let uncontained = |error: io::Error| InitMessage::Uncontained {
+        words: error.to_string(),
+        passes: trial::is_transient_error(&error),
+    };
     let containment = &spec.containment;
     let groups = spec.groups();
     containment.root.iter().try_for_each(|root| root.enter_cgroup()).map_err(uncontained)?;
@@ -100,8 +102,12 @@ fn set_up_and_start_job(spec: &ProcessSpec, pipes: JobPipes) -> Result<Pid, Init
     let helper = needs_helper.then(|| WaitingHelper::start(spec)).transpose().map_err(uncontained)?;
     match (&containment.root, &containment.view, spec.joins) {
         (Some(root), ..) => root.enter(),
-        (None, Some(_), Some(first)) => shared::enter_mount_and_ipc_namespaces(first).and_then(|()| privileges::drop_privileges(containment)),
-        (None, Some(view), None) => view::enter(view, containment.uid).and_then(|()| privileges::drop_privileges(containment)),
+        (None, Some(_), Some(first)) => {
+            shared::enter_mount_and_ipc_namespaces(first).and_then(|()| privileges::drop_privileges(containment))
+        }
+        (None, Some(view), None) => {
+            view::enter(view, containment.uid).and_then(|()| privileges::drop_privileges(containment))
+        }
         (None, None, _) => privileges::drop_privileges(containment),
     }
     .map_err(uncontained)?;

@@ -115,7 +115,12 @@ mod tests {
             fs::write(directory.path().join(name), content).unwrap();
             fs::set_permissions(directory.path().join(name), fs::Permissions::from_mode(0o755)).unwrap();
         }
-        explain_missing_interpreter(&io::ErrorKind::NotFound.into(), program.as_ref(), Some("/missing:.".as_ref()), directory.path())
+        explain_missing_interpreter(
+            &io::ErrorKind::NotFound.into(),
+            program.as_ref(),
+            Some("/missing:.".as_ref()),
+            directory.path(),
+        )
     }
 
     /// Returns a little-endian 32-bit ELF file whose only program header names the loader `/missing/ld.so`.

@@ -90,8 +90,8 @@ pub(crate) enum HelperTask {
     Enter { group: Option<PathBuf>, words: usize },
     /// Start a session on the terminal at standard input, and execute the command in the preceding `words` arguments.
     AtTerminal { words: usize },
-    /// Run `copy` on the preceding `words` arguments, each encoded by `transfer::to_text`. If `copy` is `None`, execute
-    /// them as a command.
+    /// Run `copy` on the preceding `words` arguments, each encoded by `transfer::encode_argument`. If `copy` is `None`,
+    /// execute them as a command.
     AsJob { words: usize, copy: Option<Task> },
     /// Wait for a job's sandbox, enter it, and run the task that arrives on standard input.
     InPlace {},

@@ -59,8 +59,8 @@ pub(crate) use init::init;
 pub(crate) use init_process::NamespaceInit;
 pub(crate) use job_defaults::JobDefaults;
 pub(crate) use job_process::{Containment, JobPipes, ProcessSpec, SpawnError};
+pub(crate) use launcher::{DEFAULT_OUTPUT_BYTES, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, HelperTask, SOURCES_HASH};
 pub use launcher::{HIDDEN, Launcher};
-pub(crate) use launcher::{HelperTask, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, DEFAULT_OUTPUT_BYTES, SOURCES_HASH};
 pub use root::RootSpec;
 pub(crate) use view::FilesystemView;
 
@@ -118,7 +118,9 @@ impl ProcessSpec {
     /// Names the missing interpreter or loader, if that is why [`Self::spawn`] failed with `error`.
     fn explain_missing_interpreter(&self, error: &io::Error) -> Option<String> {
         let program = OsStr::new(self.command.first()?);
-        let explain = || interpreter::explain_missing_interpreter(error, program, self.env.get("PATH").map(OsStr::new), &self.work);
+        let explain = || {
+            interpreter::explain_missing_interpreter(error, program, self.env.get("PATH").map(OsStr::new), &self.work)
+        };
         let Some(uid) = self.containment.user() else { return explain() };
         // The job chooses the path, so the file is read with the job's permissions, on a thread that has given up ours.
         let explain_as_job = || privileges::become_user(uid, &self.containment.groups).ok().and_then(|()| explain());

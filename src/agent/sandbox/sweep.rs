@@ -31,7 +31,8 @@ pub(crate) fn kill_user_processes(launcher: &Launcher, uid: u32) -> io::Result<b
 
 /// Runs the helper task that switches to `uid` and kills all of that user's processes.
 pub(crate) fn kill_user_processes_main(uid: u32) -> ExitCode {
-    match become_unprivileged_user(uid).and_then(|()| Ok(rustix::process::kill_process_group(Pid::INIT, Signal::KILL)?)) {
+    match become_unprivileged_user(uid).and_then(|()| Ok(rustix::process::kill_process_group(Pid::INIT, Signal::KILL)?))
+    {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             log::say(&format!("user {uid}: {error}"));

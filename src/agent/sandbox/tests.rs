@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use crate::config::AgentConfig;
 use crate::host::LeasePaths;
 use crate::host::capability::Capabilities;
-use crate::host::trial::{TestHost, wait_for_exit, skip, wait_until};
+use crate::host::trial::{TestHost, skip, wait_for_exit, wait_until};
 use crate::os::process;
 use crate::supervisor::{ExecutionState, JobSpec, Stream};
 use crate::{cleanup, processes, supervisor};
@@ -534,5 +534,8 @@ async fn unreachable_state_directory_disables_dedicated_users() {
     let Some(_) = contained() else { return };
     let bench = TestHost::within(place.path(), &[]);
     assert!(bench.roots.uid().is_some(), "with them there is");
-    assert_eq!(job_output(&bench, 7, "pwd").await.trim(), bench.roots.lease(7).short_paths().work.display().to_string());
+    assert_eq!(
+        job_output(&bench, 7, "pwd").await.trim(),
+        bench.roots.lease(7).short_paths().work.display().to_string()
+    );
 }

@@ -17,7 +17,7 @@ use rustix::io::Errno;
 use rustix::process::Signal;
 
 use super::job_process::{Containment, JobPipes, ProcessSpec, SpawnError};
-use super::view::{PRIVATE_DIRECTORIES, FilesystemView};
+use super::view::{FilesystemView, PRIVATE_DIRECTORIES};
 use crate::sandbox::{HelperTask, Launcher};
 
 /// A path that can never be a program, because it is below a file. It fails with ENOTDIR, which no earlier step
@@ -38,7 +38,13 @@ pub(crate) fn try_containment(launcher: &Launcher, state: &Path, uid: Option<u32
     clear()?;
     let tried = prepare(&scratch, uid).and_then(|work| {
         let (hidden, shown) = (state.to_path_buf(), vec![work.clone()]);
-        let view = FilesystemView { hidden, shown, private: scratch.join("private"), home: work.clone(), ..FilesystemView::default() };
+        let view = FilesystemView {
+            hidden,
+            shown,
+            private: scratch.join("private"),
+            home: work.clone(),
+            ..FilesystemView::default()
+        };
         let view = namespaces.then_some(view);
         let containment = Containment { uid, privileges: true, view, ..Containment::default() };
         let command = vec![IMPOSSIBLE_PROGRAM.to_owned()];
@@ -84,7 +90,9 @@ pub(crate) fn containment_trial_main(spec: &ProcessSpec) -> ExitCode {
         Err(SpawnError::Command(error)) if error.raw_os_error() == Some(Errno::NOTDIR.raw_os_error()) => {
             ExitCode::SUCCESS
         }
-        Err(SpawnError::Command(error)) => report_failure(&format!("as another user: {error}"), is_transient_error(&error)),
+        Err(SpawnError::Command(error)) => {
+            report_failure(&format!("as another user: {error}"), is_transient_error(&error))
+        }
         Err(SpawnError::Containment(error)) => report_failure(&error.to_string(), is_transient_error(&error)),
         Ok(_) | Err(SpawnError::MissingInterpreter(_)) => {
             report_failure("the trial unexpectedly executed a path that should not exist", false)

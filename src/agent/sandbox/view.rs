@@ -36,7 +36,8 @@ use super::privileges::UMASK;
 use super::{trial, user_names};
 use crate::os::open;
 
-/// The paths at which a job gets a private directory on disk, each with that directory's name in [`FilesystemView::private`].
+/// The paths at which a job gets a private directory on disk, each with that directory's name in
+/// [`FilesystemView::private`].
 pub(crate) const PRIVATE_DIRECTORIES: [(&str, &str); 2] = [("/tmp", "tmp"), ("/var/tmp", "var-tmp")];
 /// The directory that holds named shared memory.
 const SHARED_MEMORY_DIRECTORY: &str = "/dev/shm";
@@ -160,7 +161,9 @@ fn resolve_directory(name: &str) -> Option<PathBuf> {
 fn clone_tree(directory: &Path) -> io::Result<OwnedFd> {
     let missing = || io::Error::from(io::ErrorKind::NotFound);
     let opened = match open::open_directory(directory, true) {
-        Err(error) if error.raw_os_error() == Some(Errno::NOSYS.raw_os_error()) => open::open_directory(directory, false),
+        Err(error) if error.raw_os_error() == Some(Errno::NOSYS.raw_os_error()) => {
+            open::open_directory(directory, false)
+        }
         opened => opened,
     };
     let opened =

@@ -44,7 +44,7 @@ fn is_output_or_exit(name: &[u8]) -> bool {
 mod tests {
     use super::super::{ExecutionState, Stream, execution_state, output_len};
     use super::*;
-    use crate::host::trial::{TestHost, TEST_TIMEOUT};
+    use crate::host::trial::{TEST_TIMEOUT, TestHost};
 
     #[tokio::test]
     async fn inotify_reports_output_and_exit() {

@@ -117,7 +117,9 @@ fn live_job_record(lease: &LeasePaths) -> io::Result<Option<JobRecord>> {
     all[1..].sort_by_cached_key(|one| std::cmp::Reverse(started(one)));
     let mut job: Option<JobRecord> = None;
     for one in &all {
-        let Some(spec) = record::read::<ExecutionSpec>(&one.records().join("spec.json")).ok().flatten() else { continue };
+        let Some(spec) = record::read::<ExecutionSpec>(&one.records().join("spec.json")).ok().flatten() else {
+            continue;
+        };
         let Some(command) = command_record(one, &spec)? else { continue };
         let job = job.get_or_insert_with(|| JobRecord {
             worker: spec.worker,
@@ -138,7 +140,8 @@ fn live_job_record(lease: &LeasePaths) -> io::Result<Option<JobRecord>> {
 
 /// Summarizes an execution. Returns `None` if it was never started or is an ordinary file copy.
 fn command_record(execution: &LeasePaths, spec: &ExecutionSpec) -> io::Result<Option<CommandRecord>> {
-    let is_results = execution.execution_id() == Some(RESULTS_EXECUTION_ID) && spec.helper == Some(HelperWork::Copy(Task::Results));
+    let is_results =
+        execution.execution_id() == Some(RESULTS_EXECUTION_ID) && spec.helper == Some(HelperWork::Copy(Task::Results));
     let lossy = |word: &String| transfer::decode_argument(OsStr::new(word)).to_string_lossy().into_owned();
     let arguments = match &spec.helper {
         None => truncate_arguments(spec.command.iter().cloned()),
@@ -187,7 +190,12 @@ fn archive_directory(execution: &LeasePaths) -> PathBuf {
 }
 
 /// Reads up to `max` bytes of an execution's output, starting at `offset` or at the next byte that still exists.
-pub(crate) fn peek_output(execution: &LeasePaths, stream: Stream, offset: u64, max: usize) -> io::Result<Option<Chunk>> {
+pub(crate) fn peek_output(
+    execution: &LeasePaths,
+    stream: Stream,
+    offset: u64,
+    max: usize,
+) -> io::Result<Option<Chunk>> {
     let locations = [stream.path(execution), archive_directory(execution).join(stream.name())];
     let mut begins = BTreeSet::new();
     for location in &locations {

@@ -26,7 +26,9 @@ pub(super) const RESERVED_MARKER: &str = "over.ready";
 /// Writes the marker. The agent also calls this for a childless supervisor that it is about to kill.
 pub(crate) fn write_finished_marker(directory: &Path) {
     let opened = match open::open_directory(directory, true) {
-        Err(error) if error.raw_os_error() == Some(Errno::NOSYS.raw_os_error()) => open::open_directory(directory, false),
+        Err(error) if error.raw_os_error() == Some(Errno::NOSYS.raw_os_error()) => {
+            open::open_directory(directory, false)
+        }
         opened => opened,
     };
     // Without the marker, the supervisor counts as killed, which errs on the safe side.

@@ -14,7 +14,7 @@ use rustix::fs::FlockOperation;
 use rustix::io::Errno;
 
 use super::limits;
-use super::spool::{Chunk, segment_path, segment_offsets};
+use super::spool::{Chunk, segment_offsets, segment_path};
 use crate::os::file_lock;
 use crate::os::file_lock::LockKind;
 

@@ -26,7 +26,9 @@ use crate::os::mounts;
 pub(crate) fn close_lease(lease: &LeasePaths) -> io::Result<bool> {
     // If the job mounted something over the lease's directory, leave the mounted files alone. That job has a record,
     // and no new one can start behind the mount.
-    if !mounts::is_accessible_plain_directory(&lease.folder()) && mounts::read()?.iter().any(|mount| mount.point == lease.folder()) {
+    if !mounts::is_accessible_plain_directory(&lease.folder())
+        && mounts::read()?.iter().any(|mount| mount.point == lease.folder())
+    {
         return Ok(true);
     }
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;

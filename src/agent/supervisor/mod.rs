@@ -112,7 +112,8 @@ pub struct JobSpec {
     pub job: String,
     /// The command and its arguments, run without a shell.
     pub command: Vec<String>,
-    /// A built-in helper task to run instead of a command. If set, the arguments are encoded by `transfer::to_text`.
+    /// A built-in helper task to run instead of a command. If set, the arguments are encoded by
+    /// `transfer::encode_argument`.
     pub helper: Option<HelperWork>,
     /// The directory in which the command starts, relative to the job's working directory.
     pub folder: String,

@@ -31,7 +31,9 @@ use super::{Exit, SupervisorRecord, finished, terminal};
 use crate::os::process;
 use crate::os::record::ReservedRecord;
 use crate::os::signals::{Signals, catch_ignored_signals, known_signal};
-use crate::sandbox::{InitMessage, JobPipes, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, NamespaceInit, SpawnError, SpawnedJob};
+use crate::sandbox::{
+    EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, InitMessage, JobPipes, NamespaceInit, SpawnError, SpawnedJob,
+};
 use crate::{failpoint, sandbox};
 
 mod limits {
@@ -269,7 +271,9 @@ impl Supervisor {
             SpawnError::Command(error) if error.kind() == io::ErrorKind::NotFound => {
                 (EXIT_NOT_FOUND, format!("NOT_FOUND: {program}: {error}"))
             }
-            SpawnError::MissingInterpreter(explanation) => (EXIT_NOT_FOUND, format!("NOT_FOUND: {program} {explanation}")),
+            SpawnError::MissingInterpreter(explanation) => {
+                (EXIT_NOT_FOUND, format!("NOT_FOUND: {program} {explanation}"))
+            }
             SpawnError::Command(error) => (EXIT_NOT_EXECUTABLE, format!("NOT_EXECUTABLE: {program}: {error}")),
             SpawnError::Containment(error) => (EXIT_NOT_EXECUTABLE, format!("NOT_EXECUTABLE: {reason}: {error}")),
         };

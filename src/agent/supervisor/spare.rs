@@ -64,7 +64,8 @@ mod tests {
         let busy = temp_dir.path().join("out");
         reserve_spare(&silent).unwrap();
         reserve_spare(&busy).unwrap();
-        let [mut err, mut out] = [&silent, &busy].map(|stream| spool::SpoolWriter::open(stream, 1 << 18, 1 << 21).unwrap());
+        let [mut err, mut out] =
+            [&silent, &busy].map(|stream| spool::SpoolWriter::open(stream, 1 << 18, 1 << 21).unwrap());
         out.append(b"begin ");
         io::copy(&mut io::repeat(b'x'), &mut File::create(temp_dir.path().join("filler")).unwrap()).unwrap_err();
         err.append(b"no space left");

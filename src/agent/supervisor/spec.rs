@@ -28,7 +28,7 @@ use crate::os::{open, process, record};
 use crate::sandbox;
 use crate::sandbox::root::{self, LeaseRoot, RootSpec};
 use crate::sandbox::view::PRIVATE_DIRECTORIES;
-use crate::sandbox::{Containment, Launcher, ProcessSpec, FilesystemView, user_names};
+use crate::sandbox::{Containment, FilesystemView, Launcher, ProcessSpec, user_names};
 use crate::transfer::{RESULTS_LIMIT_VARIABLE, Task};
 
 /// The XDG base directories, relative to HOME. They are set regardless of the agent's own environment.
@@ -114,7 +114,9 @@ impl ExecutionSpec {
         let command = match &self.helper {
             None => self.command.clone(),
             Some(HelperWork::Command) => command_line(&Launcher::for_reexec().command_as_job(&self.command, None)?),
-            Some(HelperWork::Copy(task)) => command_line(&Launcher::for_reexec().command_as_job(&self.command, Some(*task))?),
+            Some(HelperWork::Copy(task)) => {
+                command_line(&Launcher::for_reexec().command_as_job(&self.command, Some(*task))?)
+            }
         };
         Ok(ProcessSpec {
             command,
@@ -169,7 +171,11 @@ pub(crate) fn is_prepared(lease: &LeasePaths) -> io::Result<bool> {
 
 /// Returns an execution's containment. Reuses that of the lease's first execution, or creates the job's directories if
 /// this is the first.
-pub(super) fn containment(lease: &LeasePaths, directories: &[PathBuf], root: Option<LeaseRoot>) -> io::Result<Containment> {
+pub(super) fn containment(
+    lease: &LeasePaths,
+    directories: &[PathBuf],
+    root: Option<LeaseRoot>,
+) -> io::Result<Containment> {
     if let Some(SharedSetup { mut containment, .. }) = shared_setup(lease) {
         if let Some(view) = containment.view.as_mut().filter(|view| view.short_paths.is_empty()) {
             // The environment refers to these paths. Records written by commit 23df20b lack them, and their namespaces
@@ -200,7 +206,8 @@ pub(super) fn build_spec(
     // Use the first execution's paths, since this one may join its view.
     let paths = match (&containment.root, &containment.view) {
         (Some(_), _) => {
-            let [work, home, run, tmp] = [root::WORK_DIRECTORY, root::HOME_DIRECTORY, "/run", "/tmp"].map(PathBuf::from);
+            let [work, home, run, tmp] =
+                [root::WORK_DIRECTORY, root::HOME_DIRECTORY, "/run", "/tmp"].map(PathBuf::from);
             ShortPaths { work, home, run, tmp, ends: Vec::new() }
         }
         (None, Some(view)) => ShortPaths::from_links(view.short_paths.clone(), lease),
@@ -300,7 +307,11 @@ fn environment(
         ("REMUDA_FOLDER", path_to_string(&paths.work)?),
         (
             "REMUDA_OUTCOME",
-            if has_own_disk { root::SEPARATE_OUTCOME_FILE.to_owned() } else { path_to_string(&outcome_file(&paths.work))? },
+            if has_own_disk {
+                root::SEPARATE_OUTCOME_FILE.to_owned()
+            } else {
+                path_to_string(&outcome_file(&paths.work))?
+            },
         ),
         ("REMUDA_FOLDERS", named?.join(":")),
         (MARK, lease.mark()),
@@ -386,7 +397,11 @@ fn create_job_directories_for_root(lease: &LeasePaths, root: LeaseRoot) -> io::R
 }
 
 /// Gives the extra directories to a job's user, and returns those that exist.
-pub(crate) fn give_extra_directories(roots: &Roots, directories: &[PathBuf], uid: Option<u32>) -> io::Result<Vec<PathBuf>> {
+pub(crate) fn give_extra_directories(
+    roots: &Roots,
+    directories: &[PathBuf],
+    uid: Option<u32>,
+) -> io::Result<Vec<PathBuf>> {
     let mut existing = Vec::new();
     for directory in directories {
         if give_extra_directory(directory, uid, roots.host().capabilities().openat2)? {
@@ -400,7 +415,8 @@ pub(crate) fn give_extra_directories(roots: &Roots, directories: &[PathBuf], uid
 /// directory does not exist.
 fn give_extra_directory(directory: &Path, uid: Option<u32>, openat2: bool) -> io::Result<bool> {
     let Some(uid) = uid else { return Ok(directory.is_dir()) };
-    let (parent, name) = (directory.parent().unwrap_or(Path::new("/")), directory.file_name().unwrap_or(OsStr::new(".")));
+    let (parent, name) =
+        (directory.parent().unwrap_or(Path::new("/")), directory.file_name().unwrap_or(OsStr::new(".")));
     let Some(parent) = open::open_directory(parent, openat2)? else { return Ok(false) };
     match rustix::fs::mkdirat(parent.as_fd(), name, Mode::RWXU) {
         Ok(()) | Err(Errno::EXIST | Errno::ROFS | Errno::ACCESS | Errno::PERM) => {}

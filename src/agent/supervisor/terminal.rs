@@ -18,7 +18,7 @@ use crate::host::LeasePaths;
 use crate::os::process::Id;
 use crate::os::record;
 use crate::sandbox::JobPipes;
-use crate::sandbox::root::{BASE_LAYER, PREPARED_LAYER, LeaseRoot, RootSpec};
+use crate::sandbox::root::{BASE_LAYER, LeaseRoot, PREPARED_LAYER, RootSpec};
 
 /// The file in an execution's directory that holds the requested terminal size.
 const SIZE_FILE: &str = "size.json";

@@ -1,7 +1,9 @@
 //! Tests jobs under real supervisors: output, input, signals, exit records, and which processes outlive which.
 
 use super::*;
-use crate::host::trial::{TestHost, TEST_TIMEOUT, wait_for_exit, ignored_signal_mask, wait_for_pid_file, wait_for_sleeping_pid, wait_until};
+use crate::host::trial::{
+    TEST_TIMEOUT, TestHost, ignored_signal_mask, wait_for_exit, wait_for_pid_file, wait_for_sleeping_pid, wait_until,
+};
 use crate::processes::stop_lease;
 use crate::worker::start_job;
 

@@ -38,7 +38,7 @@ mod stage;
 mod tests;
 
 pub use helper::Task;
-pub(crate) use helper::{RESULTS_LIMIT_VARIABLE, run, encode_argument, decode_argument};
+pub(crate) use helper::{RESULTS_LIMIT_VARIABLE, decode_argument, encode_argument, run};
 pub(crate) use place::copy_content;
 pub use receive::{Target, receive, receive_into};
 pub use send::{Sender, name_of};

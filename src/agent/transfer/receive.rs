@@ -20,7 +20,7 @@ use remuda_wire::agent::v1::{CopiedData, CopiedEnd, CopiedFile, FileKind};
 use rustix::fs::{AtFlags, CWD, Mode, Timespec, Timestamps};
 
 use super::parts::PartReader;
-use super::place::{Destination, StagedFileMover, StagedEntry};
+use super::place::{Destination, StagedEntry, StagedFileMover};
 use super::stage::StagingDirectory;
 use super::{Report, error_message, is_plain_name, path_error, path_from_bytes, with_path};
 

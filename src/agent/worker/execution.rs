@@ -177,7 +177,10 @@ impl Executions {
     }
 
     /// Authorizes access to an execution of the lease that is currently open.
-    async fn authorize_open_lease(&self, subject: ExecutionRef<'_>) -> Result<(&WorkerHandle, AssignedLease, AuthorizedExecution), Status> {
+    async fn authorize_open_lease(
+        &self,
+        subject: ExecutionRef<'_>,
+    ) -> Result<(&WorkerHandle, AssignedLease, AuthorizedExecution), Status> {
         let handle = self.handle(subject.proof)?;
         let assigned = grant::wait_for_lease(&self.workers, handle, subject.proof).await?;
         let reached = self.authorize(subject, &assigned).await?;
@@ -250,7 +253,8 @@ impl Executions {
             return Err(refusal::agent_stopping_error());
         }
         let subject = ExecutionRef { proof: &proof, id: id.as_deref() };
-        let (handle, assigned, AuthorizedExecution { execution: lease, visit }) = self.authorize_open_lease(subject).await?;
+        let (handle, assigned, AuthorizedExecution { execution: lease, visit }) =
+            self.authorize_open_lease(subject).await?;
         let digest = request_digest(&request);
         let _gate = handle.gate().await;
         // Check again under the gate. At shutdown, the agent waits for starts that hold the gate and would miss any

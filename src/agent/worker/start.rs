@@ -38,7 +38,8 @@ pub(crate) async fn start_job(lease: &LeasePaths, job: &JobSpec) -> Result<Start
         );
     }
     let root = job.root.clone().filter(|_| first);
-    let root = root.map(|root| roots::lease::assign_root(lease, root, &directories, !job.cache.is_empty())).transpose()?;
+    let root =
+        root.map(|root| roots::lease::assign_root(lease, root, &directories, !job.cache.is_empty())).transpose()?;
     supervisor::start(lease, job, directories, root).await
 }
 

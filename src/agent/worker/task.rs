@@ -228,7 +228,8 @@ impl WorkerTask {
     }
 
     async fn save(&self, record: &WorkerRecord) -> Result<(), FolderError> {
-        let (directory, local_name, record) = (Arc::clone(&self.context.folder), self.local_name.clone(), record.clone());
+        let (directory, local_name, record) =
+            (Arc::clone(&self.context.folder), self.local_name.clone(), record.clone());
         let saved = tokio::task::spawn_blocking(move || directory.save_worker(&local_name, &record)).await;
         failpoint::hit("agent.facts.after_sync");
         saved.expect("writing a record does not panic")

@@ -36,8 +36,10 @@ async fn removes_only_the_ipc_objects_of_the_workers_user() {
     let uid = bench.roots.uid().unwrap();
     let lease = bench.start(7, "ipcmk -M 64 && ipcmk -Q && ipcmk -S 1 && ipcmk -M 64").await;
     wait_until("the record", || matches!(supervisor::execution_state(&lease), Ok(ExecutionState::Ended(_)))).await;
-    let of_user =
-        || ipc_objects::SYSV_KINDS.map(|kind| ipc_objects::list_sysv_objects(kind).unwrap().iter().filter(|o| o.belongs_to(uid)).count());
+    let of_user = || {
+        ipc_objects::SYSV_KINDS
+            .map(|kind| ipc_objects::list_sysv_objects(kind).unwrap().iter().filter(|o| o.belongs_to(uid)).count())
+    };
     let made = of_user();
     if made == [0; 3] {
         skip("no ipcmk to make System V objects with");

@@ -144,7 +144,8 @@ fn rounds(seed: u64, mut enough: impl FnMut(u64) -> bool) -> (u64, u64) {
         let done = Arc::new(AtomicBool::new(false));
         let mut opponents = Vec::new();
         // Open all directories before any thread starts, because they are opened by path.
-        let held: Vec<_> = (0..limits::MUTATOR_THREADS).map(|_| open_random_directories(&tree.top, &mut random)).collect();
+        let held: Vec<_> =
+            (0..limits::MUTATOR_THREADS).map(|_| open_random_directories(&tree.top, &mut random)).collect();
         for (opponent, directories) in (0..).zip(held) {
             let guarded = guarded.clone();
             let (done, changes, mut random) =

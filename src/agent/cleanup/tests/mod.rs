@@ -45,7 +45,13 @@ fn plan(kinds: &[(&str, Kind)]) -> CleaningPlan {
 
 fn hook(name: &str, script: &str, timeout: Duration) -> Step {
     let command = ["sh", "-c", script].map(str::to_owned).to_vec();
-    Step { name: name.to_owned(), kind: Kind::Hook.into(), command, timeout: Some(duration_to_proto(timeout)), ..Step::default() }
+    Step {
+        name: name.to_owned(),
+        kind: Kind::Hook.into(),
+        command,
+        timeout: Some(duration_to_proto(timeout)),
+        ..Step::default()
+    }
 }
 
 async fn clean(bench: &TestHost, run_token: u64, plan: &CleaningPlan) -> CleaningReceipt {
@@ -91,7 +97,11 @@ pub(crate) async fn clean_for_test(roots: &Roots, token: u64) -> CleaningReceipt
 }
 
 /// Runs a plan with the process, mount and file steps, and these extra directories.
-pub(crate) async fn clean_with_directories_for_test(roots: &Roots, token: u64, directories: Vec<String>) -> CleaningReceipt {
+pub(crate) async fn clean_with_directories_for_test(
+    roots: &Roots,
+    token: u64,
+    directories: Vec<String>,
+) -> CleaningReceipt {
     let target = Target { roots: roots.clone(), run: token, job: "build".to_owned() };
     let plan = CleaningPlan { folders: directories, ..plan(&BASIC_STEPS) };
     let receipt = run(&plan, &target, CancellationToken::new()).await.unwrap();

@@ -1,7 +1,7 @@
 //! Tests the cleanup of processes that resist being stopped.
 
 use super::*;
-use crate::host::trial::{wait_for_exit, is_alive, wait_for_pid_file, skip, wait_for_sleeping_pid, wait_until};
+use crate::host::trial::{is_alive, skip, wait_for_exit, wait_for_pid_file, wait_for_sleeping_pid, wait_until};
 use crate::host::{LeasePaths, MARK};
 use crate::os::process;
 use crate::supervisor;
@@ -124,12 +124,15 @@ async fn wait_until_reparented(supervisor: process::Id, orphan: process::Pid) {
 /// Kills a job and its supervisor, so that the job's daemon becomes an orphan.
 async fn orphan(lease: &LeasePaths, daemon: process::Pid) {
     // The job may start before its supervisor has recorded it.
-    wait_until("the job to be on record", || supervisor::supervisor_record(lease).unwrap().unwrap().main.is_some()).await;
+    wait_until("the job to be on record", || supervisor::supervisor_record(lease).unwrap().unwrap().main.is_some())
+        .await;
     let record = supervisor::supervisor_record(lease).unwrap().unwrap();
     process::signal(record.supervisor, rustix::process::Signal::KILL, true).unwrap();
     process::signal(record.main.unwrap(), rustix::process::Signal::KILL, true).unwrap();
-    wait_until("the family's end", || !process::is_alive(record.supervisor) && !process::is_alive(record.main.unwrap()))
-        .await;
+    wait_until("the family's end", || {
+        !process::is_alive(record.supervisor) && !process::is_alive(record.main.unwrap())
+    })
+    .await;
     wait_until_reparented(record.supervisor, daemon).await;
 }
 

@@ -107,7 +107,8 @@ async fn webhook_is_retried_with_the_same_request_until_it_succeeds() {
     bench.start(7, "echo x > file").await;
     let (url, serving) = server(&["", "HTTP/1.1 503 Busy\r\n\r\n", "HTTP/1.1 204 No Content\r\n\r\n"]);
     let webhook = Some(Webhook { url });
-    let reset = Step { webhook, timeout: Some(duration_to_proto(Duration::from_millis(500))), retries: 2, ..Step::default() };
+    let reset =
+        Step { webhook, timeout: Some(duration_to_proto(Duration::from_millis(500))), retries: 2, ..Step::default() };
     let receipt = clean(&bench, 8, &plan_with_reset(reset)).await;
     let (requests, _) = serving.join().unwrap();
     assert_clean(&bench, &receipt);
@@ -138,8 +139,11 @@ async fn failed_webhook_leaves_the_worker_dirty() {
     for (index, (url, outcome, expected_evidence)) in cases.into_iter().enumerate() {
         let bench = TestHost::uncontained(&["cgroup"]);
         bench.start(7, "echo x > file").await;
-        let reset =
-            Step { webhook: Some(Webhook { url }), timeout: Some(duration_to_proto(HOOK_TIMEOUT / 10)), ..Step::default() };
+        let reset = Step {
+            webhook: Some(Webhook { url }),
+            timeout: Some(duration_to_proto(HOOK_TIMEOUT / 10)),
+            ..Step::default()
+        };
         let receipt = clean(&bench, 8, &plan_with_reset(reset)).await;
         let reset = step(&receipt, "reset");
         assert!(reset.outcome() == outcome && !reset.observed && reset.left == 1, "case {index}: {reset:#?}");
@@ -156,7 +160,11 @@ async fn cancelling_a_webhook_that_hangs_is_quick() {
     let bench = TestHost::uncontained(&["cgroup"]);
     let (url, serving) = server(&[""]);
     let webhook = Some(Webhook { url });
-    let plan = plan_with_reset(Step { webhook, timeout: Some(duration_to_proto(Duration::from_secs(600))), ..Step::default() });
+    let plan = plan_with_reset(Step {
+        webhook,
+        timeout: Some(duration_to_proto(Duration::from_secs(600))),
+        ..Step::default()
+    });
     let plan = CleaningPlan { steps: plan.steps[3..].to_vec(), ..plan };
     let (target, cancel) =
         (Target { roots: bench.roots.clone(), run: 8, job: String::new() }, CancellationToken::new());

@@ -18,14 +18,22 @@ fn lines(found: &[Difference]) -> Vec<&str> {
 fn existing_items_are_residue_only_for_a_dedicated_user() {
     let (before, now) = (snapshot_with(SOCKETS_SUBJECT, &["a", "b"]), snapshot_with(SOCKETS_SUBJECT, &["a", "a", "c"]));
     let wanted = SnapshotScope::default();
-    assert_eq!(lines(&now.differences_from(Some(&before), false, &wanted)), ["a", "c"], "the second of one counts, too");
+    assert_eq!(
+        lines(&now.differences_from(Some(&before), false, &wanted)),
+        ["a", "c"],
+        "the second of one counts, too"
+    );
     assert_eq!(lines(&now.differences_from(Some(&before), true, &wanted)), ["a", "c"]);
     assert_eq!(lines(&before.differences_from(Some(&before), true, &wanted)), ["a", "b"]);
     // A subject that was not in the earlier snapshot is not reported.
     assert!(now.differences_from(None, false, &wanted).is_empty());
     assert!(now.differences_from(Some(&snapshot_with(TIMERS_SUBJECT, &[])), false, &wanted).is_empty());
     assert_eq!(
-        lines(&snapshot_with(TIMERS_SUBJECT, &[]).differences_from(Some(&snapshot_with(TIMERS_SUBJECT, &["x"])), false, &wanted)),
+        lines(&snapshot_with(TIMERS_SUBJECT, &[]).differences_from(
+            Some(&snapshot_with(TIMERS_SUBJECT, &["x"])),
+            false,
+            &wanted
+        )),
         ["x is gone"]
     );
 }
@@ -54,9 +62,12 @@ fn allowed_items_match_by_prefix() {
         let step = Step { kind: Kind::Baseline.into(), baseline: Some(rules), ..Step::default() };
         SnapshotScope::from_plan(&CleaningPlan { steps: vec![step], ..CleaningPlan::default() })
     };
-    let (before, mut now) =
-        (snapshot_with(SOCKETS_SUBJECT, &[]), snapshot_with(SOCKETS_SUBJECT, &["tcp 1.2.3.4:80 of 0", "tcp 1.2.3.4:81 of 0"]));
-    let left = |now: &HostSnapshot, prefixes: &[&str]| now.differences_from(Some(&before), false, &allowed(prefixes)).len();
+    let (before, mut now) = (
+        snapshot_with(SOCKETS_SUBJECT, &[]),
+        snapshot_with(SOCKETS_SUBJECT, &["tcp 1.2.3.4:80 of 0", "tcp 1.2.3.4:81 of 0"]),
+    );
+    let left =
+        |now: &HostSnapshot, prefixes: &[&str]| now.differences_from(Some(&before), false, &allowed(prefixes)).len();
     assert_eq!([left(&now, &[]), left(&now, &["sockets tcp 1.2.3.4:80"]), left(&now, &["sockets"])], [2, 1, 0]);
     let mut guarded = before.clone();
     guarded.guarded.insert("/g".to_owned(), "one".to_owned());
@@ -68,7 +79,8 @@ fn allowed_items_match_by_prefix() {
 
 #[test]
 fn accepted_differences_are_no_longer_reported() {
-    let (mut before, now) = (snapshot_with(TIMERS_SUBJECT, &["x 1", "y"]), snapshot_with(TIMERS_SUBJECT, &["x 2", "y"]));
+    let (mut before, now) =
+        (snapshot_with(TIMERS_SUBJECT, &["x 1", "y"]), snapshot_with(TIMERS_SUBJECT, &["x 2", "y"]));
     let wanted = SnapshotScope::default();
     let found = now.differences_from(Some(&before), false, &wanted);
     assert_eq!(lines(&found), ["x 2", "x 1 is gone"]);
@@ -93,15 +105,24 @@ fn expired_timers_are_not_reported_as_gone() {
     assert!(differences(&dates, &left).is_empty());
     let fired = snapshot_with(SCHEDULES_SUBJECT, &["/run/systemd/transient/run-u7.timer 1", "/etc/cron.daily/x 1"]);
     assert_eq!(lines(&differences(&fired, &snapshot_with(SCHEDULES_SUBJECT, &[]))), ["/etc/cron.daily/x 1 is gone"]);
-    let enabled = snapshot_with(UNIT_FILES_SUBJECT, &["/etc/systemd/system/multi-user.target.wants/ssh.service leads to x"]);
-    assert_eq!(differences(&enabled, &snapshot_with(UNIT_FILES_SUBJECT, &[])).len(), 1, "the host would start without it");
+    let enabled =
+        snapshot_with(UNIT_FILES_SUBJECT, &["/etc/systemd/system/multi-user.target.wants/ssh.service leads to x"]);
+    assert_eq!(
+        differences(&enabled, &snapshot_with(UNIT_FILES_SUBJECT, &[])).len(),
+        1,
+        "the host would start without it"
+    );
 }
 
 #[test]
 fn reports_new_containers_regardless_of_the_job_user() {
-    let (before, now) = (snapshot_with(UNITS_SUBJECT, &["docker/1"]), snapshot_with(UNITS_SUBJECT, &["docker/1", "docker/2"]));
+    let (before, now) =
+        (snapshot_with(UNITS_SUBJECT, &["docker/1"]), snapshot_with(UNITS_SUBJECT, &["docker/1", "docker/2"]));
     for own_user in [false, true] {
         assert_eq!(lines(&now.differences_from(Some(&before), own_user, &SnapshotScope::default())), ["docker/2"]);
-        assert!(now.differences_from(None, own_user, &SnapshotScope::default()).is_empty(), "there is no earlier snapshot");
+        assert!(
+            now.differences_from(None, own_user, &SnapshotScope::default()).is_empty(),
+            "there is no earlier snapshot"
+        );
     }
 }

@@ -25,8 +25,11 @@ use rustix::process::{DumpableBehavior, Pid, PidfdFlags, Resource};
 use rustix::thread::{LinkNameSpaceType, ThreadNameSpaceType, UnshareFlags};
 use serde::{Deserialize, Serialize};
 
-use super::layers::{mount_overlay, attach_mount, clone_mount};
-use super::{ErrorContext as _, HOME_DIRECTORY, LOCK_FILE, RootCreationResult, RootSpec, SEPARATE_OUTCOME_FILE, WORK_DIRECTORY, ids};
+use super::layers::{attach_mount, clone_mount, mount_overlay};
+use super::{
+    ErrorContext as _, HOME_DIRECTORY, LOCK_FILE, RootCreationResult, RootSpec, SEPARATE_OUTCOME_FILE, WORK_DIRECTORY,
+    ids,
+};
 use crate::os::cgroup::Cgroup;
 use crate::os::process::Id;
 use crate::os::record;
@@ -104,7 +107,8 @@ impl LeaseRoot {
         if has_own_disk {
             as_job(&|| File::create(SEPARATE_OUTCOME_FILE).map(drop))?;
         }
-        attach_mount(&work, if has_own_disk { SEPARATE_OUTCOME_FILE } else { WORK_DIRECTORY }).context(WORK_DIRECTORY)?;
+        attach_mount(&work, if has_own_disk { SEPARATE_OUTCOME_FILE } else { WORK_DIRECTORY })
+            .context(WORK_DIRECTORY)?;
         let Some(lease) = lease else { return Ok(()) };
         as_job(&|| fs::create_dir(LEASE_MOUNT_POINT))?;
         attach_mount(&lease, LEASE_MOUNT_POINT)?;
@@ -118,12 +122,16 @@ impl LeaseRoot {
         let mut below: Vec<_> =
             self.spec.show.iter().chain(&self.spec.further).filter(|at| at.starts_with(HOME_DIRECTORY)).collect();
         below.sort();
-        let below = below.into_iter().map(|point| Ok((point, clone_mount(point, true)?))).collect::<io::Result<Vec<_>>>()?;
+        let below =
+            below.into_iter().map(|point| Ok((point, clone_mount(point, true)?))).collect::<io::Result<Vec<_>>>()?;
         let work = format!("{LEASE_MOUNT_POINT}/overlay-{}", std::process::id());
         fs::create_dir(&work)?;
         // Copy whole files up (no metacopy), because caches outlive the template.
         let options = "redirect_dir=on,metacopy=off,index=off,volatile";
-        mount_overlay(HOME_DIRECTORY, &format!("lowerdir={HOME_DIRECTORY},upperdir={LEASE_MOUNT_POINT}/home,workdir={work},{options}"))?;
+        mount_overlay(
+            HOME_DIRECTORY,
+            &format!("lowerdir={HOME_DIRECTORY},upperdir={LEASE_MOUNT_POINT}/home,workdir={work},{options}"),
+        )?;
         below.iter().try_for_each(|(point, mount)| attach_mount(mount, point))
     }
 

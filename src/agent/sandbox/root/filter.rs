@@ -35,17 +35,27 @@ pub(super) fn drop_flagless_tcp_segments() {
 fn encode_rule_batch() -> Vec<u8> {
     // Each value is loaded into register 1 and then compared.
     let meta = |key| expression("meta", &[u32_attribute(1, 1), u32_attribute(2, key)]);
-    let equals = |value: &[u8]| expression("cmp", &[u32_attribute(1, 1), u32_attribute(2, 0), nested_attribute(3, &[attribute(1, value)])]);
+    let equals = |value: &[u8]| {
+        expression("cmp", &[u32_attribute(1, 1), u32_attribute(2, 0), nested_attribute(3, &[attribute(1, value)])])
+    };
     let [interface, protocol] = [meta(6), meta(16)];
     // The TCP flags are in byte 13 of the transport header.
-    let flags = expression("payload", &[u32_attribute(1, 1), u32_attribute(2, 2), u32_attribute(3, 13), u32_attribute(4, 1)]);
-    let drop = expression("immediate", &[u32_attribute(1, 0), nested_attribute(2, &[nested_attribute(2, &[u32_attribute(1, 0)])])]);
+    let flags =
+        expression("payload", &[u32_attribute(1, 1), u32_attribute(2, 2), u32_attribute(3, 13), u32_attribute(4, 1)]);
+    let drop = expression(
+        "immediate",
+        &[u32_attribute(1, 0), nested_attribute(2, &[nested_attribute(2, &[u32_attribute(1, 0)])])],
+    );
     let rule = [interface, equals(b"eth0\0"), protocol, equals(&[6]), flags, equals(&[0]), drop];
-    let (table, on_input) = (string_attribute(1, "remuda"), nested_attribute(4, &[u32_attribute(1, 1), u32_attribute(2, 0)]));
+    let (table, on_input) =
+        (string_attribute(1, "remuda"), nested_attribute(4, &[u32_attribute(1, 1), u32_attribute(2, 0)]));
     let messages = [
         netlink_message(NFNL_MSG_BATCH_BEGIN, &[]),
         netlink_message(NEW_TABLE_MESSAGE, std::slice::from_ref(&table)),
-        netlink_message(NEW_CHAIN_MESSAGE, &[table.clone(), string_attribute(3, "input"), on_input, string_attribute(7, "filter")]),
+        netlink_message(
+            NEW_CHAIN_MESSAGE,
+            &[table.clone(), string_attribute(3, "input"), on_input, string_attribute(7, "filter")],
+        ),
         netlink_message(NEW_RULE_MESSAGE, &[table, string_attribute(2, "input"), nested_attribute(4, &rule)]),
         netlink_message(NFNL_MSG_BATCH_END, &[]),
     ];

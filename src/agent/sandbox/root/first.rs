@@ -20,8 +20,10 @@ use rustix::process::WaitOptions;
 use rustix::thread::{CapabilitySet, UnshareFlags};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::layers::{OVERLAY_MOUNT_NAME, attach_mount, mount_points, clone_mount};
-use super::{CGROUP_LINK, ErrorContext as _, HOME_DIRECTORY, ID_COUNT, RootSpec, SPEC_FILE, WORK_DIRECTORY, enter, ids};
+use super::layers::{OVERLAY_MOUNT_NAME, attach_mount, clone_mount, mount_points};
+use super::{
+    CGROUP_LINK, ErrorContext as _, HOME_DIRECTORY, ID_COUNT, RootSpec, SPEC_FILE, WORK_DIRECTORY, enter, ids,
+};
 use crate::os::cgroup::Cgroup;
 use crate::os::record;
 use crate::os::signals::catch_ignored_signals;
@@ -188,7 +190,8 @@ async fn run_start_command(spec: &RootSpec) -> io::Result<()> {
     let spawned = tokio::process::Command::from(command).spawn();
     let search_path = spec.env.get("PATH").map(OsStr::new);
     if let Err(error) = &spawned
-        && let Some(explanation) = interpreter::explain_missing_interpreter(error, OsStr::new(program), search_path, Path::new("."))
+        && let Some(explanation) =
+            interpreter::explain_missing_interpreter(error, OsStr::new(program), search_path, Path::new("."))
     {
         return Err(io::Error::other(format!("root.start: {program} {explanation}")));
     }

@@ -70,7 +70,11 @@ pub(super) fn mount_points(spec: &RootSpec) -> Vec<(PathBuf, MountSource)> {
 pub(super) fn stage_mounts(directory: &Path, spec: &RootSpec, user: &File) -> io::Result<()> {
     stage_mapped_layer(&spec.template.join(BASE_LAYER), BASE_LAYER, user)?;
     if let Some(owner) = spec.prepared_by {
-        stage_mapped_layer(&spec.template.join(PREPARED_LAYER), PREPARED_LAYER, &Namespaces::create(owner, spec.ids, false)?.user)?;
+        stage_mapped_layer(
+            &spec.template.join(PREPARED_LAYER),
+            PREPARED_LAYER,
+            &Namespaces::create(owner, spec.ids, false)?.user,
+        )?;
     }
     stage_disk(directory, spec.size_bytes)?;
     let create_owned = |name: &str, mode: u32| {
@@ -80,7 +84,8 @@ pub(super) fn stage_mounts(directory: &Path, spec: &RootSpec, user: &File) -> io
     };
     create_owned(super::UPPER_LAYER, 0o755)?;
     ["disk/overlay", OVERLAY_MOUNT_NAME].into_iter().try_for_each(fs::create_dir)?;
-    let lower = if spec.prepared_by.is_some() { format!("{PREPARED_LAYER}:{BASE_LAYER}") } else { BASE_LAYER.to_owned() };
+    let lower =
+        if spec.prepared_by.is_some() { format!("{PREPARED_LAYER}:{BASE_LAYER}") } else { BASE_LAYER.to_owned() };
     let options = format!("lowerdir={lower},upperdir={},workdir=disk/overlay,{OVERLAY_OPTIONS}", super::UPPER_LAYER);
     mount_overlay(OVERLAY_MOUNT_NAME, &options).map_err(|error| match Errno::from_io_error(&error) {
         Some(Errno::INVAL) => unsupported_error("does not support overlays with ID-mapped owners"),
@@ -93,7 +98,8 @@ pub(super) fn stage_mounts(directory: &Path, spec: &RootSpec, user: &File) -> io
         let staged = match source {
             MountSource::Plain(mode) => {
                 let plain = format!("disk/{}", point.to_string_lossy()[1..].replace('/', "-"));
-                create_owned(&plain, mode).and_then(|()| bind_mount(Path::new(&plain), &name, MountAttrFlags::empty(), false))
+                create_owned(&plain, mode)
+                    .and_then(|()| bind_mount(Path::new(&plain), &name, MountAttrFlags::empty(), false))
             }
             MountSource::Devices => fs::create_dir(&name).and_then(|()| {
                 rustix::mount::mount("tmpfs", &name, "tmpfs", MountFlags::NOSUID, c"mode=0755,size=64m")?;

@@ -20,7 +20,10 @@ use rustix::thread::{CapabilitySet, LinkNameSpaceType, UnshareFlags, move_into_l
 
 use super::first::READY_MESSAGE;
 use super::ids::Namespaces;
-use super::{CGROUP_LINK, ErrorContext as _, RootCreationResult, RESULT_FILE, ROOT_DIRECTORY, RootSpec, SPEC_FILE, layers, network};
+use super::{
+    CGROUP_LINK, ErrorContext as _, RESULT_FILE, ROOT_DIRECTORY, RootCreationResult, RootSpec, SPEC_FILE, layers,
+    network,
+};
 use crate::failpoint;
 use crate::os::cgroup::Cgroup;
 use crate::os::process::Id;
@@ -34,7 +37,8 @@ const DELEGATED_CONTROLLERS: [&str; 5] = ["+memory", "+pids", "+cpu", "+cpuset",
 /// Creates the fresh root described in `directory`, in the cgroup `group`.
 pub(crate) fn create_root_main(directory: &Path, group: &Path) -> ExitCode {
     let _ = rustix::process::setsid();
-    let ready = create_root(directory, group).and_then(|first| Ok(RootCreationResult::Ready { boot_id: process::boot_id()?, first }));
+    let ready = create_root(directory, group)
+        .and_then(|first| Ok(RootCreationResult::Ready { boot_id: process::boot_id()?, first }));
     let result = ready.unwrap_or_else(|error| RootCreationResult::Failed(error.to_string()));
     failpoint::hit("agent.root.before_record");
     ExitCode::from(u8::from(record::write_unsynced(&directory.join(RESULT_FILE), &result).is_err()))
@@ -66,7 +70,8 @@ fn create_root(directory: &Path, group: &Path) -> io::Result<Id> {
         .context("enter the user namespace")?;
     let (log, mut pasta) = (directory.join("pasta.log"), None);
     if let Some(namespace) = &namespaces.network {
-        pasta = spec.network.needs_pasta().then(|| spec.network.start_pasta(namespace, File::create(&log)?)).transpose()?;
+        pasta =
+            spec.network.needs_pasta().then(|| spec.network.start_pasta(namespace, File::create(&log)?)).transpose()?;
         move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network)).context("enter the network")?;
         network::bring_up_loopback()?;
         super::filter::drop_flagless_tcp_segments();

@@ -117,7 +117,9 @@ fn rewrite_resolvers(resolvers: &str) -> String {
     let server = |line: &str| line.strip_prefix("nameserver")?.split_whitespace().next()?.parse::<IpAddr>().ok();
     let first = resolvers.lines().filter_map(server).find(IpAddr::is_ipv4);
     let lines = resolvers.lines().filter_map(|line| match server(line) {
-        Some(server) if server.is_loopback() && Some(server) == first => Some(format!("nameserver {RESOLVER_ADDRESS}\n")),
+        Some(server) if server.is_loopback() && Some(server) == first => {
+            Some(format!("nameserver {RESOLVER_ADDRESS}\n"))
+        }
         Some(server) if server.is_loopback() => None,
         Some(_) | None => Some(format!("{line}\n")),
     });
@@ -141,7 +143,8 @@ pub(super) fn bring_up_loopback() -> io::Result<()> {
     const RTM_NEWLINK: u16 = 16;
     let (index, up) = (1_u32.to_ne_bytes(), libc::IFF_UP.to_ne_bytes());
     // The message is a `struct nlmsghdr` followed by a `struct ifinfomsg` (see rtnetlink(7)).
-    let header = [&32_u32.to_ne_bytes()[..], &RTM_NEWLINK.to_ne_bytes(), &NLM_F_REQUEST.to_ne_bytes(), &[0; 8]].concat();
+    let header =
+        [&32_u32.to_ne_bytes()[..], &RTM_NEWLINK.to_ne_bytes(), &NLM_F_REQUEST.to_ne_bytes(), &[0; 8]].concat();
     let message = [&header[..], &[0; 4], &index, &up, &up].concat();
     let socket = rustix::net::socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, None);
     socket.and_then(|socket| rustix::net::send(socket, &message, SendFlags::empty())).map(drop).context("loopback")

@@ -110,8 +110,10 @@ async fn worker_from_an_older_release_gets_a_smaller_uid_after_cleaning() {
         let bench = TestHost::with_existing_state(temp_dir.path(), without, |state| {
             let instance = "0123456789abcdef0123456789abcdef";
             fs::write(state.join("host.json"), format!(r#"{{"instance":"{instance}","groups":null}}"#)).unwrap();
-            let users =
-                format!(r#"{{"instance":"{instance}","first":{},"given":{{"pools/ci/workers/w-1":1}}}}"#, OLD_RANGE_UID - 1);
+            let users = format!(
+                r#"{{"instance":"{instance}","first":{},"given":{{"pools/ci/workers/w-1":1}}}}"#,
+                OLD_RANGE_UID - 1
+            );
             fs::write(state.join("users.json"), users).unwrap();
             for directory in ["leases/5/work/deep", "leases/5/home", "tmp/5/deep", "kept", "aside"] {
                 let directory = state.join("workers/ci.w-1").join(directory);

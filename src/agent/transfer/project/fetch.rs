@@ -53,7 +53,8 @@ pub fn fetch(wanted: &Wanted, from: impl Read, report: &mut Report) -> io::Resul
             _ => return Err(protocol_error("received an unexpected message")),
         };
         let (kind, path) = (files::validated_file_type(&file)?, as_path(&file.path));
-        if kind == FileType::Directory || !wanted.paths.iter().any(|asked| pattern::matches_path_or_parent(asked, path)) {
+        if kind == FileType::Directory || !wanted.paths.iter().any(|asked| pattern::matches_path_or_parent(asked, path))
+        {
             return Err(protocol_error(&format!("{} was not asked for", shown(path))));
         }
         let stage = match create_staging_directory(&mut tree, &file.path) {

@@ -96,7 +96,8 @@ impl Index {
         // A job may have put anything at this path, such as a pipe.
         let is_file = fs::symlink_metadata(path).is_ok_and(|found| found.is_file());
         let bytes = if is_file { fs::read(path).unwrap_or_default() } else { Vec::new() };
-        let Some((signature, rest)) = bytes.strip_prefix(&[FORMAT_VERSION]).and_then(<[u8]>::split_first_chunk::<32>) else {
+        let Some((signature, rest)) = bytes.strip_prefix(&[FORMAT_VERSION]).and_then(<[u8]>::split_first_chunk::<32>)
+        else {
             return Self::default();
         };
         let mut index: Self = postcard::from_bytes(rest).unwrap_or_default();

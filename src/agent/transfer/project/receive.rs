@@ -17,7 +17,7 @@ use remuda_wire::agent::v1::{ProjectDone, ProjectFile, ProjectSummary};
 use rustix::fs::{FileType, FlockOperation};
 
 use super::files::{self, NewFile, ProjectTree, as_path, parent_of};
-use super::index::{Index, IndexEntry, SigningKey, FileStamp, hash_of};
+use super::index::{FileStamp, Index, IndexEntry, SigningKey, hash_of};
 use super::stream::{Reader, Writer};
 use super::{FILES_MAX, ProjectLocation, groups, protocol_error, sweep};
 use crate::transfer::{is_below, with_path};

@@ -11,7 +11,7 @@ use remuda_wire::agent::v1::project_part::Part;
 use remuda_wire::agent::v1::{ProjectDone, ProjectFile, ProjectOffer, ProjectQuery};
 
 use super::files::{self, ProjectTree, as_path};
-use super::index::{Index, IndexEntry, FileStamp, hash_of};
+use super::index::{FileStamp, Index, IndexEntry, hash_of};
 use super::stream::{Reader, Writer};
 use super::{FILES_MAX, groups, protocol_error};
 use crate::transfer::{Report, with_path};
@@ -125,7 +125,12 @@ fn mode_of(found: &Metadata) -> Option<u32> {
 }
 
 /// Lists the paths that exist, with their cached hashes where those are still valid.
-fn list_files(tree: &mut ProjectTree, paths: Vec<Vec<u8>>, index: &Index, report: &mut Report) -> io::Result<Vec<ListedFile>> {
+fn list_files(
+    tree: &mut ProjectTree,
+    paths: Vec<Vec<u8>>,
+    index: &Index,
+    report: &mut Report,
+) -> io::Result<Vec<ListedFile>> {
     let mut listed = Vec::with_capacity(paths.len());
     for path in paths {
         let Some(found) = tree.metadata(&path)? else { continue };

@@ -47,7 +47,11 @@ struct StrayFileSweep<'a> {
 }
 
 /// Removes everything below `top` that is neither one of `files` nor ignored.
-pub(super) fn remove_stray_files(top: &Path, files: &HashMap<Vec<u8>, IndexEntry>, ignored: &ProjectDone) -> io::Result<()> {
+pub(super) fn remove_stray_files(
+    top: &Path,
+    files: &HashMap<Vec<u8>, IndexEntry>,
+    ignored: &ProjectDone,
+) -> io::Result<()> {
     let mut project_directories = HashSet::from([&b""[..]]);
     for path in files.keys() {
         let mut directory = parent_of(path);
@@ -75,7 +79,10 @@ impl StrayFileSweep<'_> {
         let (ignore_file, before) = (place.join(".gitignore"), self.git.len());
         let applies = depth > 0 || self.files.contains_key(&within(b".gitignore"));
         if applies && entries.iter().any(|entry| entry.file_name() == ".gitignore") {
-            self.git.push((as_path(directory).to_owned(), LazyIgnorePatterns::new(Box::new(move || read_gitignore(&ignore_file)))));
+            self.git.push((
+                as_path(directory).to_owned(),
+                LazyIgnorePatterns::new(Box::new(move || read_gitignore(&ignore_file))),
+            ));
             if depth > 0 && !self.is_ignored(as_path(&within(b".gitignore")), false, false) {
                 self.git.truncate(before);
             }
@@ -127,7 +134,8 @@ impl StrayFileSweep<'_> {
 
 /// Parses a `.gitignore`. Like git, this does not follow a symlink and skips invalid lines.
 fn read_gitignore(file: &Path) -> Gitignore {
-    let is_usable = fs::symlink_metadata(file).is_ok_and(|found| found.is_file() && found.len() <= MAX_IGNORE_FILE_BYTES);
+    let is_usable =
+        fs::symlink_metadata(file).is_ok_and(|found| found.is_file() && found.len() <= MAX_IGNORE_FILE_BYTES);
     let bytes = if is_usable { fs::read(file).unwrap_or_default() } else { Vec::new() };
     parse_ignore_file(&String::from_utf8_lossy(&bytes)).0
 }

@@ -16,7 +16,7 @@ use remuda_wire::agent::v1::project_part::Part;
 use remuda_wire::agent::v1::{ProjectDone, ProjectFile, ProjectFileEnd};
 use tempfile::TempDir;
 
-use super::index::{Index, FileStamp};
+use super::index::{FileStamp, Index};
 use super::stream::Writer;
 use super::*;
 use crate::transfer::Report;

@@ -41,7 +41,10 @@ pub(super) fn validate_named(execution: Option<&NamedExecution>) -> Result<Execu
 }
 
 /// Validates a request to resize a terminal.
-pub(super) fn validate_resize(execution: Option<&NamedExecution>, size: Option<TerminalSize>) -> Result<ExecutionRef<'_>, Status> {
+pub(super) fn validate_resize(
+    execution: Option<&NamedExecution>,
+    size: Option<TerminalSize>,
+) -> Result<ExecutionRef<'_>, Status> {
     let mut violations = FieldViolations::new();
     match size {
         Some(size) => validate_size(size, ["size.rows", "size.columns"], &mut violations),
@@ -183,10 +186,16 @@ fn finish_validation<'a>(
         (Some(_), Some(_)) => violations.push(("execution", "must not be set together with `lease`".to_owned())),
         (Some(proof), None) => validate_proof(proof, ["lease.worker", "lease.epoch", "lease.secret"], &mut violations),
     }
-    lease.filter(|_| violations.is_empty()).map(|proof| ExecutionRef { proof, id: None }).ok_or_else(|| invalid_request_error(&violations))
+    lease
+        .filter(|_| violations.is_empty())
+        .map(|proof| ExecutionRef { proof, id: None })
+        .ok_or_else(|| invalid_request_error(&violations))
 }
 
-fn finish_named_validation(execution: Option<&NamedExecution>, mut violations: FieldViolations) -> Result<ExecutionRef<'_>, Status> {
+fn finish_named_validation(
+    execution: Option<&NamedExecution>,
+    mut violations: FieldViolations,
+) -> Result<ExecutionRef<'_>, Status> {
     let proof = execution.and_then(|execution| execution.lease.as_ref());
     match (execution, proof) {
         (None, _) => violations.push(("execution", "must be set".to_owned())),

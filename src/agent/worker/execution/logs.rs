@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use tonic::{Code, Request, Response, Status};
 
 use super::refusal::refusal_error;
-use super::{Executions, blocking, check, check_secret, grant, exit_to_proto, visits};
+use super::{Executions, blocking, check, check_secret, exit_to_proto, grant, visits};
 use crate::host::LeasePaths;
 use crate::supervisor::commands::{self, CommandRecord, JobRecord};
 use crate::supervisor::{Changes, ExecutionState, Stream, execution_state};
@@ -31,7 +31,11 @@ const MAX_WAIT: Duration = Duration::from_secs(5);
 impl Executions {
     /// Returns a job's paths, its record, and `true` if its list of commands is final. Unless `is_visitor` is set,
     /// checks that the caller holds the lease.
-    async fn look_up_job(&self, proof: &LeaseProof, is_visitor: bool) -> Result<(LeasePaths, Option<JobRecord>, bool), Status> {
+    async fn look_up_job(
+        &self,
+        proof: &LeaseProof,
+        is_visitor: bool,
+    ) -> Result<(LeasePaths, Option<JobRecord>, bool), Status> {
         let handle = self.handle(proof)?;
         let lease = self.lease(&handle.name, proof.epoch, None)?;
         // Read the status before the commands, so that no command can be missed if the lease is over.
@@ -42,7 +46,8 @@ impl Executions {
         // Cleaning may still add the results of a detached job. A retired worker is not cleaned again.
         let may_be_cleaned = status.facts.retired.is_none();
         let (awaits_results, job) = blocking(move || {
-            let awaits_results = is_over && may_be_cleaned && cleanup::results::job_awaiting_results(&job_lease).is_some();
+            let awaits_results =
+                is_over && may_be_cleaned && cleanup::results::job_awaiting_results(&job_lease).is_some();
             Ok((awaits_results, commands::job_record(&job_lease)?))
         })
         .await?;
@@ -53,7 +58,9 @@ impl Executions {
             _ if is_visitor => {}
             (Some(job), _) => check_secret(proof, &job.secret_sha256)?,
             (None, Some(open)) => check_secret(proof, &open.secret_sha256)?,
-            (None, None) => check_secret(proof, &grant::wait_for_lease(&self.workers, handle, proof).await?.secret_sha256)?,
+            (None, None) => {
+                check_secret(proof, &grant::wait_for_lease(&self.workers, handle, proof).await?.secret_sha256)?
+            }
         }
         Ok((lease, job, is_over && !awaits_results && !is_collecting))
     }

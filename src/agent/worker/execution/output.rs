@@ -6,7 +6,7 @@ use remuda_wire::agent::v1::{AttachExecutionResponse, ExitStatus, OutputChunk, a
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::{blocking, execution_state, lost_error, exit_to_proto};
+use super::{blocking, execution_state, exit_to_proto, lost_error};
 use crate::host::LeasePaths;
 use crate::supervisor::{Changes, ExecutionState, Exit, Reader, Stream};
 

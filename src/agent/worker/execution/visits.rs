@@ -69,8 +69,9 @@ impl Visit {
     pub(super) fn execution_id(&self, id: Option<&str>) -> Result<String, Status> {
         let message =
             if self.enters { "a visitor can only use commands that have an id" } else { "this visit is read-only" };
-        let id =
-            id.filter(|_| self.enters).ok_or_else(|| refusal_error(Code::PermissionDenied, "ROLE_MISSING", message, &[]))?;
+        let id = id
+            .filter(|_| self.enters)
+            .ok_or_else(|| refusal_error(Code::PermissionDenied, "ROLE_MISSING", message, &[]))?;
         self.has_run.store(true, Ordering::Relaxed);
         Ok(format!("{}{id}", self.prefix))
     }

@@ -166,7 +166,8 @@ async fn a_terminal_whose_output_is_closed_is_hung_up() {
             }
         }
     };
-    let exit = tokio::time::timeout(TEST_TIMEOUT, end).await.expect("the command should end when its terminal is hung up");
+    let exit =
+        tokio::time::timeout(TEST_TIMEOUT, end).await.expect("the command should end when its terminal is hung up");
     assert_eq!(exit.signal, 1);
     agent.stop().await;
 }
