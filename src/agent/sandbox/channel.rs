@@ -44,14 +44,14 @@ pub(crate) enum InitMessage {
     },
     /// The job's program exists, but its interpreter or dynamic loader does not.
     MissingInterpreter {
-        /// The description from `interpreter::explain`.
+        /// The description from `interpreter::explain_missing_interpreter`.
         explanation: String,
     },
     /// The job's sandbox could not be set up.
     Uncontained {
         /// The error message, which names the failed operation and the OS error.
         words: String,
-        /// Whether the error may be transient (see `trial::may_pass`).
+        /// Whether the error may be transient (see `trial::is_transient_error`).
         #[serde(default)]
         passes: bool,
     },
@@ -122,10 +122,10 @@ pub(crate) fn receive_spec(socket: impl AsFd) -> io::Result<(ProcessSpec, JobPip
 pub(crate) fn send_message(socket: impl AsFd, message: &InitMessage) -> io::Result<()> {
     let truncated;
     let message = match message {
-        InitMessage::Uncontained { words, passes } => {
+        InitMessage::Uncontained { words: message_text, passes } => {
             // Leave room for multibyte characters and JSON escaping.
-            let words = words.chars().take(limits::MAX_MESSAGE_BYTES / 16).collect();
-            truncated = InitMessage::Uncontained { words, passes: *passes };
+            let message_text = message_text.chars().take(limits::MAX_MESSAGE_BYTES / 16).collect();
+            truncated = InitMessage::Uncontained { words: message_text, passes: *passes };
             &truncated
         }
         InitMessage::MissingInterpreter { explanation } => {

@@ -13,8 +13,8 @@ use crate::supervisor;
 type Tamper = fn(&Path, &Path);
 
 /// Returns a fixture, an extra directory with a non-default mode, and a plan that empties it.
-fn bench() -> (Bench, PathBuf, CleaningPlan) {
-    let bench = Bench::without(&["cgroup"]);
+fn bench() -> (TestHost, PathBuf, CleaningPlan) {
+    let bench = TestHost::without(&["cgroup"]);
     let cache = bench.outside.join("cache");
     fs::create_dir(&cache).unwrap();
     fs::set_permissions(&cache, fs::Permissions::from_mode(0o1770)).unwrap();
@@ -23,12 +23,12 @@ fn bench() -> (Bench, PathBuf, CleaningPlan) {
     (bench, cache, plan)
 }
 
-async fn job(bench: &Bench, epoch: u64, plan: &CleaningPlan) {
+async fn job(bench: &TestHost, epoch: u64, plan: &CleaningPlan) {
     let lease = bench.roots.lease(epoch);
     let command = vec!["true".to_owned()];
     let spec = supervisor::JobSpec { command, folders: plan.folders.clone(), ..supervisor::JobSpec::default() };
     crate::worker::start_job(&lease, &spec).await.unwrap();
-    crate::host::trial::ended(&lease).await;
+    crate::host::trial::wait_for_exit(&lease).await;
 }
 
 fn mode(path: &Path) -> u32 {
@@ -127,15 +127,15 @@ async fn extended_attributes_of_an_extra_directory_are_restored() {
 #[tokio::test]
 async fn modes_of_the_workers_directories_are_restored() {
     let (bench, _, plan) = bench();
-    let folders: Vec<PathBuf> =
+    let directories: Vec<PathBuf> =
         ["", "leases", "tmp", "aside", "kept"].iter().map(|part| bench.roots.folder().join(part)).collect();
     job(&bench, 1, &plan).await;
-    let before: Vec<u32> = folders.iter().map(|directory| mode(directory)).collect();
-    for directory in folders.iter().rev() {
+    let before: Vec<u32> = directories.iter().map(|directory| mode(directory)).collect();
+    for directory in directories.iter().rev() {
         fs::set_permissions(directory, fs::Permissions::from_mode(0o000)).unwrap();
     }
     assert_clean(&bench, &clean(&bench, 2, &plan).await);
-    assert_eq!(folders.iter().map(|directory| mode(directory)).collect::<Vec<_>>(), before);
+    assert_eq!(directories.iter().map(|directory| mode(directory)).collect::<Vec<_>>(), before);
 }
 
 /// Before the first job there is no recorded state to restore, so the directory is left alone.

@@ -7,7 +7,7 @@ use std::path::Path;
 use super::{contained, job_output, with_dedicated_user};
 use crate::cleanup;
 use crate::config::{AgentConfig, WorkerConfig};
-use crate::host::trial::{Bench, skip};
+use crate::host::trial::{TestHost, skip};
 
 #[tokio::test]
 async fn standard_streams_can_be_opened_by_name() {
@@ -19,7 +19,7 @@ async fn standard_streams_can_be_opened_by_name() {
 
 #[tokio::test]
 async fn jobs_keep_their_dedicated_user_under_a_restrictive_agent_umask() {
-    let bench = Bench::started_after("umask 077", &[]);
+    let bench = TestHost::with_shell_prelude("umask 077", &[]);
     if contained().is_none() {
         return;
     }
@@ -53,7 +53,7 @@ async fn job_has_exactly_its_configured_groups() {
     let workers = vec![worker("w-1", "4242"), worker("w-2", "4343")];
     let config = AgentConfig { groups: vec!["4141".into()], workers, ..AgentConfig::default() };
     for without in [&[][..], &["namespaces"]] {
-        let bench = Bench::giving(&config, without);
+        let bench = TestHost::with_job_defaults(&config, without);
         let Some(uid) = bench.roots.uid() else { return skip("no users for jobs here") };
         let script = "id -G; grep -E '^Cap(Inh|Prm|Eff|Bnd|Amb)' /proc/self/status | grep -vc 0000000000000000$; :";
         assert_eq!(job_output(&bench, 7, script).await, format!("{uid} 4141 4242\n0\n"));
@@ -65,7 +65,7 @@ async fn job_has_exactly_its_configured_groups() {
         chown(&device, Some(0), Some(4242)).unwrap();
         fs::set_permissions(&device, std::os::unix::fs::PermissionsExt::from_mode(0o640)).unwrap();
         assert_eq!(job_output(&bench, 8, &format!("cat {}", device.display())).await, "device");
-        let receipt = cleanup::whole_in_a_test(&bench.roots, 9).await;
+        let receipt = cleanup::clean_for_test(&bench.roots, 9).await;
         assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
     }
 }
@@ -73,7 +73,7 @@ async fn job_has_exactly_its_configured_groups() {
 #[tokio::test]
 async fn applies_the_configured_process_limit() {
     let config = AgentConfig { job_processes: Some(777), ..AgentConfig::default() };
-    let bench = Bench::giving(&config, &[]);
+    let bench = TestHost::with_job_defaults(&config, &[]);
     if bench.roots.uid().is_none() {
         return skip("no users for jobs here");
     }
@@ -103,29 +103,31 @@ async fn worker_from_an_older_release_gets_a_smaller_uid_after_cleaning() {
     if with_dedicated_user().is_none() {
         return;
     }
-    const OLD: u32 = 0x7000_0000 + (77 << 16) + 1;
+    const OLD_RANGE_UID: u32 = 0x7000_0000 + (77 << 16) + 1;
     for without in [&[][..], &["namespaces"]] {
         let temp_dir = tempfile::tempdir().unwrap();
         fs::set_permissions(temp_dir.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
-        let bench = Bench::upgraded(temp_dir.path(), without, |state| {
+        let bench = TestHost::with_existing_state(temp_dir.path(), without, |state| {
             let instance = "0123456789abcdef0123456789abcdef";
             fs::write(state.join("host.json"), format!(r#"{{"instance":"{instance}","groups":null}}"#)).unwrap();
-            let users =
-                format!(r#"{{"instance":"{instance}","first":{},"given":{{"pools/ci/workers/w-1":1}}}}"#, OLD - 1);
+            let users = format!(
+                r#"{{"instance":"{instance}","first":{},"given":{{"pools/ci/workers/w-1":1}}}}"#,
+                OLD_RANGE_UID - 1
+            );
             fs::write(state.join("users.json"), users).unwrap();
             for directory in ["leases/5/work/deep", "leases/5/home", "tmp/5/deep", "kept", "aside"] {
                 let directory = state.join("workers/ci.w-1").join(directory);
                 fs::create_dir_all(&directory).unwrap();
                 fs::write(directory.join("left"), "left").unwrap();
-                chown(&directory, Some(OLD), Some(OLD)).unwrap();
-                chown(directory.join("left"), Some(OLD), Some(OLD)).unwrap();
+                chown(&directory, Some(OLD_RANGE_UID), Some(OLD_RANGE_UID)).unwrap();
+                chown(directory.join("left"), Some(OLD_RANGE_UID), Some(OLD_RANGE_UID)).unwrap();
             }
             fs::remove_file(state.join("workers/ci.w-1/kept/left")).unwrap();
         });
-        assert_eq!(bench.roots.uid(), Some(OLD));
+        assert_eq!(bench.roots.uid(), Some(OLD_RANGE_UID));
         // The worker keeps its old uid until it is clean, because the uid identifies its leftovers.
-        assert_eq!(job_output(&bench, 6, "id -u").await, format!("{OLD}\n"));
-        let receipt = cleanup::whole_in_a_test(&bench.roots, 7).await;
+        assert_eq!(job_output(&bench, 6, "id -u").await, format!("{OLD_RANGE_UID}\n"));
+        let receipt = cleanup::clean_for_test(&bench.roots, 7).await;
         assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
         assert!(bench.roots.epochs().unwrap().is_empty());
         let printed =
@@ -136,7 +138,7 @@ async fn worker_from_an_older_release_gets_a_smaller_uid_after_cleaning() {
         assert!(uid < 1 << 21, "{uid}");
         assert_eq!(printed, format!("{uid}\n").repeat(3));
         assert_eq!(fs::metadata(roots.lease(8).work()).unwrap().uid(), uid);
-        let receipt = cleanup::whole_in_a_test(&roots, 9).await;
+        let receipt = cleanup::clean_for_test(&roots, 9).await;
         assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
     }
 }
