@@ -15,23 +15,23 @@ use serde_json::json;
 
 use crate::args::{AccountCommand, AccountCreateArgs, Context, RoleArg};
 use crate::cells::key_value_list;
-use crate::cluster::{CACHES_LEVEL, require_feature_level};
+use crate::cluster::{CACHES_FEATURE_LEVEL, require_feature_level};
 use crate::failure::Failure;
 use crate::output::{self, Format};
-use crate::streams::note;
+use crate::streams::print_note;
 use crate::whole_file;
 
-pub(crate) async fn account(context: &Context, command: AccountCommand) -> Result<(), Failure> {
+pub(crate) async fn run_account_command(context: &Context, command: AccountCommand) -> Result<(), Failure> {
     let (client, format) = (context.client()?, context.output);
     match command {
-        AccountCommand::Create(args) => create(&client, format, args).await,
+        AccountCommand::Create(args) => run_create_command(&client, format, args).await,
         AccountCommand::List => output::print(format, &client.list(ListAccountsRequest::default()).await?),
         AccountCommand::Whoami => output::print(format, &client.ask(WhoAmIRequest {}).await?),
-        AccountCommand::Remove(args) => output::print(format, &remove(&client, args.name, args.stop).await?),
+        AccountCommand::Remove(args) => output::print(format, &remove_account(&client, args.name, args.stop).await?),
     }
 }
 
-async fn remove(client: &Client, name: String, stop: bool) -> Result<RemoveAccountResponse, Failure> {
+async fn remove_account(client: &Client, name: String, stop: bool) -> Result<RemoveAccountResponse, Failure> {
     // Accept the `accounts/` prefix, because listings, events and logs show names with it.
     let name = name.strip_prefix("accounts/").unwrap_or(&name).to_owned();
     let answered =
@@ -40,14 +40,14 @@ async fn remove(client: &Client, name: String, stop: bool) -> Result<RemoveAccou
     Ok(answered.answer)
 }
 
-async fn create(client: &Client, format: Format, args: AccountCreateArgs) -> Result<(), Failure> {
+async fn run_create_command(client: &Client, format: Format, args: AccountCreateArgs) -> Result<(), Failure> {
     if args.team.is_some() {
-        require_feature_level(client, "--team", CACHES_LEVEL).await?;
+        require_feature_level(client, "--team", CACHES_FEATURE_LEVEL).await?;
     }
     let lifetime = args.expires.map(prost_types::Duration::try_from).transpose();
     let request = CreateAccountRequest {
         name: args.name,
-        role: role(args.role).into(),
+        role: role_to_proto(args.role).into(),
         // Allow a space after each comma.
         pools: args.pools.iter().map(|pool| pool.trim().to_owned()).collect(),
         lifetime: lifetime.map_err(|error| Failure::usage(format!("--expires: {error}")))?,
@@ -61,21 +61,21 @@ async fn create(client: &Client, format: Format, args: AccountCreateArgs) -> Res
         create_with_token_file(client, request, path).await?;
         let path = path.display().to_string();
         return if format == Format::Table {
-            output::line(&key_value_list(vec![("account", name), ("token", path)]))
+            output::print_line(&key_value_list(vec![("account", name), ("token", path)]))
         } else {
-            output::value(format, &json!({"name": name, "tokenFile": path}), None)
+            output::print_value(format, &json!({"name": name, "tokenFile": path}), None)
         };
     }
     let token = AccessToken::new(name.as_str().into(), rand::random());
     create_account(client, request, &token).await?;
     if format == Format::Table {
-        note("keep this access token: it cannot be shown again");
-        return output::line(&token.text());
+        print_note("keep this access token: it cannot be shown again");
+        return output::print_line(&token.text());
     }
-    output::value(format, &json!({"name": name, "token": token.text()}), None)
+    output::print_value(format, &json!({"name": name, "token": token.text()}), None)
 }
 
-fn role(word: RoleArg) -> Role {
+fn role_to_proto(word: RoleArg) -> Role {
     match word {
         RoleArg::Viewer => Role::Viewer,
         RoleArg::Client => Role::Client,

@@ -14,7 +14,7 @@ use crate::args::{ApplyArgs, Context};
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::spec::{self, DesiredPool};
-use crate::workers::actor;
+use crate::workers::user_at_host;
 
 /// The result of applying the file to one pool.
 struct PoolChange {
@@ -25,7 +25,7 @@ struct PoolChange {
     changes: Vec<String>,
 }
 
-pub(crate) async fn apply(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
+pub(crate) async fn apply_pool_file(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
     let name = files::name(&args.file);
     let text = files::read(&args.file).map_err(|e| Failure::usage(format!("{}: {e}", name.display())))?;
     let wanted = spec::parse_file(&name, &text)
@@ -38,12 +38,12 @@ pub(crate) async fn apply(context: &Context, args: ApplyArgs) -> Result<(), Fail
         match applied {
             Ok(applied) => done.push(applied),
             Err(failure) => {
-                print(context.output, &done, args.dry_run)?;
+                print_changes(context.output, &done, args.dry_run)?;
                 return Err(failure);
             }
         }
     }
-    print(context.output, &done, args.dry_run)
+    print_changes(context.output, &done, args.dry_run)
 }
 
 async fn apply_pool(
@@ -64,7 +64,7 @@ async fn apply_pool(
                 spec: Some(wanted.spec),
                 request: None,
                 validate_only: dry_run,
-                actor: actor(),
+                actor: user_at_host(),
             };
             client.write(request).await?;
             return Ok(PoolChange { pool, action: "created", changes: Vec::new() });
@@ -77,12 +77,12 @@ async fn apply_pool(
         update_mask: None,
         request: None,
         validate_only,
-        actor: actor(),
+        actor: user_at_host(),
     };
     let updated = client.write(update(true)).await?.pool.unwrap_or_default();
     let changes = match (&current.spec, &updated.spec) {
-        (Some(from), Some(to)) if output::is_interactive(format) => spec::write::changes(from, to),
-        (from, to) => changes(from.as_ref(), to.as_ref()),
+        (Some(from), Some(to)) if output::is_interactive(format) => spec::write::describe_changes(from, to),
+        (from, to) => list_changed_settings(from.as_ref(), to.as_ref()),
     };
     if changes.is_empty() {
         return Ok(PoolChange { pool, action: "unchanged", changes });
@@ -93,22 +93,22 @@ async fn apply_pool(
     Ok(PoolChange { pool, action: "updated", changes })
 }
 
-fn print(format: Format, done: &[PoolChange], dry_run: bool) -> Result<(), Failure> {
+fn print_changes(format: Format, done: &[PoolChange], dry_run: bool) -> Result<(), Failure> {
     if format == Format::Table {
         let note = if dry_run { " (dry run)" } else { "" };
         for applied in done {
-            output::line(&format!("{} {}{note}", applied.pool, applied.action))?;
-            applied.changes.iter().try_for_each(|change| output::line(&format!("  {change}")))?;
+            output::print_line(&format!("{} {}{note}", applied.pool, applied.action))?;
+            applied.changes.iter().try_for_each(|change| output::print_line(&format!("  {change}")))?;
         }
         return Ok(());
     }
     let to_json = |a: &PoolChange| json!({"pool": a.pool, "result": a.action, "changes": a.changes, "dryRun": dry_run});
-    output::value(format, &json!({"pools": done.iter().map(to_json).collect::<Vec<_>>()}), Some("pools"))
+    output::print_value(format, &json!({"pools": done.iter().map(to_json).collect::<Vec<_>>()}), Some("pools"))
 }
 
 /// Lists the settings that differ between two pool specs, identified by their JSON paths.
-fn changes(from: Option<&PoolSpec>, to: Option<&PoolSpec>) -> Vec<String> {
-    let [from, to] = [from, to].map(|spec| spec.map_or(Value::Null, output::json));
+fn list_changed_settings(from: Option<&PoolSpec>, to: Option<&PoolSpec>) -> Vec<String> {
+    let [from, to] = [from, to].map(|spec| spec.map_or(Value::Null, output::to_json));
     let mut found = Vec::new();
     collect_differences("", &from, &to, &mut found);
     found
@@ -143,7 +143,7 @@ mod tests {
         let (old, mask) = spec::parse_settings(&["lease.ttl=45s".into(), "max_uses=3".into()]).expect("good settings");
         let (new, _) = spec::parse_settings(&["lease.ttl=50s".into(), "max_uses=3".into()]).expect("good settings");
         assert_eq!(mask.len(), 2);
-        assert_eq!(changes(Some(&old), Some(&old)), Vec::<String>::new());
-        assert_eq!(changes(Some(&old), Some(&new)), ["lease.ttl: \"45s\" -> \"50s\""]);
+        assert_eq!(list_changed_settings(Some(&old), Some(&old)), Vec::<String>::new());
+        assert_eq!(list_changed_settings(Some(&old), Some(&new)), ["lease.ttl: \"45s\" -> \"50s\""]);
     }
 }

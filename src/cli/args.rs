@@ -24,10 +24,10 @@ use clap::{Args, Parser, Subcommand};
 use crate::output::Format;
 use crate::values;
 pub(crate) use accounts::{AccountCommand, AccountCreateArgs, RoleArg};
-pub(crate) use backups::{BackupCommand, RecoverArgs, RestoreArgs, SettingsArgs};
+pub(crate) use backups::{BackupCommand, RecoverArgs, ReplicaSettingsArgs, RestoreArgs};
 pub(crate) use bench::{BenchArgs, Benchmark};
 pub(crate) use certificates::{CertCommand, CertReplicaArgs, CertShowArgs};
-pub(crate) use complete::completions;
+pub(crate) use complete::print_completion_script;
 pub(crate) use context::Context;
 pub(crate) use daemons::{AgentArgs, DevArgs, ServerArgs};
 pub(crate) use holders::{
@@ -37,13 +37,13 @@ pub(crate) use holders::{
 pub(crate) use jobs::{JobArgs, JobsArgs, LogsArgs, StopArgs};
 pub(crate) use operators::{
     AddReplicaArgs, AfterDrainArg, ApplyArgs, ClusterCommand, DrainArgs, EventsArgs, ExplainArgs, MaintenanceArgs,
-    PoolCommand, PoolUpdateArgs, PoolWriteArgs, RemoveReplicaArgs, RetireArgs, ReturnGetArgs, ReturnsCommand, StateArg,
-    WorkerCommand, WorkerListArgs, WorkerOperationArgs,
+    PoolCommand, PoolUpdateArgs, PoolWriteArgs, RemoveReplicaArgs, RetireArgs, ReturnGetArgs, ReturnsCommand,
+    WorkerCommand, WorkerListArgs, WorkerOperationArgs, WorkerStateArg,
 };
 pub(crate) use parse::parse;
 pub(crate) use runners::{
-    BuildkiteArgs, CiServerArgs, CiSystemCommand, CommandArgs, GiteaArgs, GithubArgs, IdleArgs, OnStopArg, RunnersArgs,
-    RunnersCommand, SignalArg,
+    BuildkiteArgs, CiServerArgs, CiSystemCommand, CommandArgs, GiteaArgs, GithubArgs, IdleRunnerArgs, OnStopArg,
+    RunnersArgs, RunnersCommand, SignalArg,
 };
 
 /// The client endpoints on which `remuda dev` listens by default.
@@ -52,7 +52,7 @@ pub(crate) const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7400,127.0.0.1:7410,127.0.
 /// The help heading for the options that every command accepts.
 const GLOBAL_OPTIONS_HEADING: &str = "Global options";
 
-const AFTER_HELP: &str = "\
+const MAIN_HELP_FOOTER: &str = "\
 Exit status:
   0    success
   1    any other failure
@@ -75,7 +75,7 @@ To try Remuda, start a cluster with `remuda dev` and run these commands in a sec
   remuda run . -- make test
   remuda worker list";
 
-const AFTER_RUN: &str = "\
+const RUN_HELP_FOOTER: &str = "\
 The exit status is the command's, or 128 + N if signal N killed it. Status 125 means that Remuda itself failed, 126 that the
 command could not be executed, and 127 that the command was not found.
 
@@ -94,7 +94,7 @@ Examples:
   remuda run . --detach -- ./soak.sh
   remuda run --pool gpu --selector gpu=a100 -- nvidia-smi";
 
-const AFTER_EXEC: &str = "\
+const EXEC_HELP_FOOTER: &str = "\
 The command runs in the directories of the job that holds the worker, and can see that job's processes. You can use it while
 `remuda run` is running, or after `remuda acquire`. The lease is renewed while the command runs, and the command is stopped when
 the lease ends. If you hold only one worker, you can omit its name.
@@ -107,7 +107,7 @@ Examples:
   rsync -a -e 'remuda exec' src w-1:
   remuda exec w-1 -- sh -c 'tail -f *.log'";
 
-const AFTER_SHELL: &str = "\
+const SHELL_HELP_FOOTER: &str = "\
 All keystrokes are sent to the worker, including Ctrl-C. To leave an unresponsive shell, press Enter and then type ~.
 
 The lease is renewed while the shell is open, and the shell is closed when the lease ends. If the connection breaks, the shell
@@ -119,7 +119,7 @@ Examples:
   remuda shell w-1
   remuda shell w-1 -- vim notes";
 
-const AFTER_CP: &str = "\
+const CP_HELP_FOOTER: &str = "\
 Either the source or the destination must be on the worker. Paths on the worker are relative to the job's work directory. Write a
 local path that contains a colon as ./a:b.
 
@@ -131,7 +131,7 @@ Examples:
   remuda cp src w-1:
   remuda cp w-1:build/report.xml .";
 
-const AFTER_LEASE: &str = "\
+const LEASE_HELP_FOOTER: &str = "\
 If you hold only one worker, `renew` and `return` need neither its name nor a lease file.
 
 Examples:
@@ -142,7 +142,7 @@ Examples:
 In scripts, pass a command to hold the worker for as long as that command runs. `acquire` then exits with the command's status:
   remuda acquire -- ./release.sh";
 
-const AFTER_COMPLETIONS: &str = "\
+const COMPLETIONS_HELP_FOOTER: &str = "\
 Once the script is installed, Tab completes commands and flags. It also completes the names of pools, workers, hosts and jobs by
 querying the cluster.
 
@@ -151,19 +151,19 @@ Example:
 
 /// Remuda leases reusable workers to jobs, and cleans and checks each worker before leasing it again
 #[derive(Debug, Parser)]
-#[command(name = "remuda", version, after_help = AFTER_HELP, max_term_width = help::MAX_WIDTH)]
+#[command(name = "remuda", version, after_help = MAIN_HELP_FOOTER, max_term_width = help::MAX_WIDTH)]
 pub(crate) struct Cli {
     /// Client endpoints of the replicas as host:port, separated by commas or spaces. One reachable replica is enough
     #[arg(long, global = true, env = "REMUDA_ENDPOINTS", value_delimiter = ',', default_value = DEFAULT_ENDPOINTS)]
     #[arg(hide_env_values = true, help_heading = GLOBAL_OPTIONS_HEADING)]
     pub(crate) endpoints: Vec<String>,
     /// PEM file with the CAs that sign the replicas' certificates. Enables TLS for all connections
-    #[arg(long, global = true, env = "REMUDA_CACERT", value_name = "FILE", value_parser = values::path())]
+    #[arg(long, global = true, env = "REMUDA_CACERT", value_name = "FILE", value_parser = values::path_parser())]
     #[arg(hide_env_values = true, help_heading = GLOBAL_OPTIONS_HEADING)]
     pub(crate) ca: Option<PathBuf>,
     /// File with your access token, if the cluster requires accounts. Alternatively, put the token itself in
     /// REMUDA_TOKEN
-    #[arg(long, global = true, env = "REMUDA_TOKEN_FILE", value_name = "FILE", value_parser = values::path())]
+    #[arg(long, global = true, env = "REMUDA_TOKEN_FILE", value_name = "FILE", value_parser = values::path_parser())]
     #[arg(hide_env_values = true, help_heading = GLOBAL_OPTIONS_HEADING)]
     pub(crate) token_file: Option<PathBuf>,
     /// Format of the results on standard output. Errors and progress messages go to standard error
@@ -178,31 +178,31 @@ pub(crate) struct Cli {
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Lease a worker, run a command on it, and return the worker afterward
-    #[command(after_help = AFTER_RUN)]
+    #[command(after_help = RUN_HELP_FOOTER)]
     Run(RunArgs),
     /// Run another command in a running job or on a worker that you hold
-    #[command(after_help = AFTER_EXEC)]
+    #[command(after_help = EXEC_HELP_FOOTER)]
     Exec(ExecArgs),
     /// Open a shell in a running job, on a worker that you hold, or on a newly leased worker
-    #[command(after_help = AFTER_SHELL)]
+    #[command(after_help = SHELL_HELP_FOOTER)]
     Shell(ShellArgs),
     /// Copy files to or from a running job or a worker that you hold
-    #[command(after_help = AFTER_CP)]
+    #[command(after_help = CP_HELP_FOOTER)]
     Cp(CopyArgs),
     /// Lease a worker and save the lease to a file, so that you can renew and return it later
-    #[command(after_help = AFTER_LEASE)]
+    #[command(after_help = LEASE_HELP_FOOTER)]
     Acquire(AcquireArgs),
     /// Renew a lease once to postpone its expiry
-    #[command(after_help = AFTER_LEASE)]
+    #[command(after_help = LEASE_HELP_FOOTER)]
     Renew(RenewArgs),
     /// Return a leased worker to its pool, and wait until it has been cleaned and checked
-    #[command(after_help = AFTER_LEASE)]
+    #[command(after_help = LEASE_HELP_FOOTER)]
     Return(ReturnArgs),
     /// List waiting, running and finished jobs, or show the status of one job
-    #[command(alias = "ps", after_help = jobs::AFTER_JOBS)]
+    #[command(alias = "ps", after_help = jobs::JOBS_HELP_FOOTER)]
     Jobs(JobsArgs),
     /// Print the output of a running or finished job
-    #[command(after_help = jobs::AFTER_LOGS)]
+    #[command(after_help = jobs::LOGS_HELP_FOOTER)]
     Logs(LogsArgs),
     /// Stop waiting or running jobs, and return their workers to the pool
     #[command(aliases = ["cancel", "kill"])]
@@ -210,7 +210,7 @@ pub(crate) enum Command {
     /// Download the files that a finished `remuda run --detach --fetch` job collected
     Fetch(JobArgs),
     /// Run Gitea, GitHub, Buildkite or GitLab CI jobs, each on its own worker
-    #[command(subcommand, after_help = runners::AFTER_RUNNERS)]
+    #[command(subcommand, after_help = runners::RUNNERS_HELP_FOOTER)]
     Runners(Box<RunnersCommand>),
     /// Create, change and inspect pools, which are groups of workers with shared settings
     #[command(subcommand)]
@@ -237,7 +237,7 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Backup(BackupCommand),
     /// Start a new cluster from a surviving replica after a majority of replicas has lost its data
-    #[command(after_help = backups::AFTER_RECOVER)]
+    #[command(after_help = backups::RECOVER_HELP_FOOTER)]
     Recover(RecoverArgs),
     /// Create and inspect the TLS certificates of replicas
     #[command(subcommand)]
@@ -253,7 +253,7 @@ pub(crate) enum Command {
     /// Benchmark a running cluster with simulated workers, and check its guarantees under load
     Bench(BenchArgs),
     /// Print a shell completion script
-    #[command(after_help = AFTER_COMPLETIONS)]
+    #[command(after_help = COMPLETIONS_HELP_FOOTER)]
     Completions(CompletionsArgs),
     /// Generate the reference documentation or man pages. Used by the build
     #[command(subcommand, hide = true)]

@@ -28,10 +28,10 @@ use crate::args::{BackupCommand, Context, RestoreArgs};
 use crate::cells::{format_time, key_value_list};
 use crate::failure::Failure;
 use crate::output::{self, Format};
-use crate::recover::{first_replica, report_new_cluster};
+use crate::recover::{load_first_replica, report_new_cluster};
 use crate::scratch::{ScratchDir, remove_abandoned};
 use crate::signals::Signals;
-use crate::{interruptible, streams, whole_file};
+use crate::{run_until_signal, streams, whole_file};
 
 mod folder;
 
@@ -45,15 +45,15 @@ const MAX_TEMP_PREFIX_CHARS: usize = 60;
 /// How long to wait for an interrupted check to stop.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(crate) async fn backup(context: &Context, command: BackupCommand) -> Result<(), Failure> {
+pub(crate) async fn run_backup_command(context: &Context, command: BackupCommand) -> Result<(), Failure> {
     match command {
-        BackupCommand::Save(args) => interruptible(save(context, &args.file)).await,
-        BackupCommand::Check(args) => check(context, &args.file).await,
-        BackupCommand::Restore(args) => restore(context, &args).await,
+        BackupCommand::Save(args) => run_until_signal(save_backup(context, &args.file)).await,
+        BackupCommand::Check(args) => check_backup(context, &args.file).await,
+        BackupCommand::Restore(args) => restore_backup(context, &args).await,
     }
 }
 
-async fn save(context: &Context, path: &Path) -> Result<(), Failure> {
+async fn save_backup(context: &Context, path: &Path) -> Result<(), Failure> {
     if files::is_stream(path) {
         if io::stdout().is_terminal() {
             return Err(Failure::usage("cannot write a binary backup to a terminal: give a file name or use a pipe"));
@@ -63,7 +63,7 @@ async fn save(context: &Context, path: &Path) -> Result<(), Failure> {
             Failure::StdoutClosed => Failure::other("the backup is incomplete: the output pipe was closed"),
             failure => failure,
         };
-        return receive(context, |data| streams::write(data).map_err(closed_pipe_to_error)).await;
+        return download_backup(context, |data| streams::write_stdout(data).map_err(closed_pipe_to_error)).await;
     }
     let to_failure = |error: &dyn Display| Failure::other(format!("cannot write {}: {error}", path.display()));
     let destination = whole_file::resolve_target(path)?;
@@ -71,30 +71,33 @@ async fn save(context: &Context, path: &Path) -> Result<(), Failure> {
         destination.file_name().ok_or_else(|| Failure::usage(format!("{} is not a file name", path.display())))?;
     let name: String = name.to_string_lossy().chars().take(MAX_TEMP_PREFIX_CHARS).collect();
     let directory = folder_of(&destination);
-    remove_abandoned(directory, |found| is_partial(&name, found));
+    remove_abandoned(directory, |found| is_partial_backup_name(&name, found));
     // The temporary file is deleted on drop unless it is persisted.
     let partial = tempfile::Builder::new().prefix(&name).suffix(PARTIAL_SUFFIX).tempfile_in(directory);
     let mut partial = partial.map_err(|error| to_failure(&error))?;
     // The lock marks the file as in use. Ignore errors, because some file systems do not support locks.
     let _ = partial.as_file().try_lock();
-    receive(context, |data| partial.write_all(data).map_err(|error| to_failure(&error))).await?;
+    download_backup(context, |data| partial.write_all(data).map_err(|error| to_failure(&error))).await?;
     partial.as_file().sync_all().map_err(|error| to_failure(&error))?;
     // Close the file first, because on object storage mounts it only becomes readable once closed.
     let partial = partial.into_temp_path();
-    let (archive, length) = open(&partial)?;
+    let (archive, length) = open_backup(&partial)?;
     let manifest = archive.unpack(None).map_err(|error| to_failure(&error))?;
     partial.persist(&destination).map_err(|error| to_failure(&error.error))?;
     File::open(directory).and_then(|directory| directory.sync_all()).map_err(|error| to_failure(&error))?;
     let (cluster, revision, size) = (manifest.cluster, manifest.revision.to_string(), length.to_string());
     if context.output == Format::Table {
         let size = format!("{size} bytes");
-        return output::line(&key_value_list(vec![("cluster", cluster), ("revision", revision), ("size", size)]));
+        return output::print_line(&key_value_list(vec![("cluster", cluster), ("revision", revision), ("size", size)]));
     }
-    output::value(context.output, &json!({"cluster": cluster, "revision": revision, "bytes": size}), None)
+    output::print_value(context.output, &json!({"cluster": cluster, "revision": revision, "bytes": size}), None)
 }
 
 /// Asks a replica for a backup and passes each received chunk to `on_chunk`.
-async fn receive(context: &Context, mut on_chunk: impl FnMut(&[u8]) -> Result<(), Failure>) -> Result<(), Failure> {
+async fn download_backup(
+    context: &Context,
+    mut on_chunk: impl FnMut(&[u8]) -> Result<(), Failure>,
+) -> Result<(), Failure> {
     let client = context.client()?;
     let answered = client
         .call(&Patience::default(), |attempt| async move {
@@ -111,33 +114,33 @@ async fn receive(context: &Context, mut on_chunk: impl FnMut(&[u8]) -> Result<()
 }
 
 /// Returns `true` if `found` is the name of a temporary file created by `backup save` for the backup `name`.
-fn is_partial(name: &str, found: &str) -> bool {
+fn is_partial_backup_name(name: &str, found: &str) -> bool {
     let random_part = found.strip_prefix(name).and_then(|rest| rest.strip_suffix(PARTIAL_SUFFIX));
     random_part.is_some_and(|random_part| {
         random_part.len() == 6 && random_part.bytes().all(|byte| byte.is_ascii_alphanumeric())
     })
 }
 
-async fn check(context: &Context, path: &Path) -> Result<(), Failure> {
+async fn check_backup(context: &Context, path: &Path) -> Result<(), Failure> {
     if path.is_dir() {
         return check_directory(context, path).await;
     }
-    let summary = examine(path).await?;
+    let summary = verify_backup(path).await?;
     if context.output == Format::Table {
-        output::line(&table(None, &summary))
+        output::print_line(&format_summary(None, &summary))
     } else {
-        output::value(context.output, &value(&summary), None)
+        output::print_value(context.output, &summary_to_json(&summary), None)
     }
 }
 
 /// Verifies and prints the newest backup of each cluster in a directory, most recently changed first.
 async fn check_directory(context: &Context, path: &Path) -> Result<(), Failure> {
     let (mut newest, mut damaged) = (Vec::<(PathBuf, BackupSummary)>::new(), Vec::new());
-    for found in folder::find(path)? {
+    for found in folder::list_backups(path)? {
         if newest.iter().any(|(_, summary)| summary.cluster == found.cluster) {
             continue;
         }
-        match examine(&found.path).await {
+        match verify_backup(&found.path).await {
             Ok(summary) => newest.push((found.path, summary)),
             Err(Failure::File(problem)) => damaged.push(problem),
             Err(failure) => return Err(failure),
@@ -145,20 +148,20 @@ async fn check_directory(context: &Context, path: &Path) -> Result<(), Failure> 
     }
     newest.sort_by_key(|(_, summary)| std::cmp::Reverse(summary.newest_ms));
     if context.output == Format::Table {
-        let tables: Vec<_> = newest.iter().map(|(path, summary)| table(Some(path), summary)).collect();
-        output::line(&tables.join("\n\n"))?;
+        let tables: Vec<_> = newest.iter().map(|(path, summary)| format_summary(Some(path), summary)).collect();
+        output::print_line(&tables.join("\n\n"))?;
     } else {
         let newest = newest.iter().map(|(path, summary)| {
-            let mut found = value(summary);
+            let mut found = summary_to_json(summary);
             found["file"] = path.display().to_string().into();
             found
         });
-        output::value(context.output, &json!({"newest": newest.collect::<Vec<_>>()}), None)?;
+        output::print_value(context.output, &json!({"newest": newest.collect::<Vec<_>>()}), None)?;
     }
     if damaged.is_empty() { Ok(()) } else { Err(Failure::File(damaged.join("\n"))) }
 }
 
-fn table(file: Option<&Path>, summary: &BackupSummary) -> String {
+fn format_summary(file: Option<&Path>, summary: &BackupSummary) -> String {
     let BackupSummary { cluster, revision, newest_ms, pools, workers, leased } = summary;
     key_value_list(vec![
         ("file", file.map(|path| path.display().to_string()).unwrap_or_default()),
@@ -170,7 +173,7 @@ fn table(file: Option<&Path>, summary: &BackupSummary) -> String {
     ])
 }
 
-fn value(summary: &BackupSummary) -> Value {
+fn summary_to_json(summary: &BackupSummary) -> Value {
     let BackupSummary { cluster, revision, newest_ms, pools, workers, leased } = summary;
     let (revision, newest) = (revision.to_string(), timestamp(*newest_ms).map(|at| at.to_string()));
     json!({
@@ -180,7 +183,7 @@ fn value(summary: &BackupSummary) -> Value {
 
 /// Unpacks and loads a backup to verify it. The unpacked copy is removed afterward, even if a signal interrupts the
 /// check.
-async fn examine(path: &Path) -> Result<BackupSummary, Failure> {
+async fn verify_backup(path: &Path) -> Result<BackupSummary, Failure> {
     let is_stream = files::is_stream(path);
     if !is_stream {
         File::open(path).map_err(|error| read_failure(path, &error))?;
@@ -196,7 +199,7 @@ async fn examine(path: &Path) -> Result<BackupSummary, Failure> {
     let (backup, state) = (path.to_owned(), copy.path().join("state"));
     fs::create_dir(&state).map_err(to_failure)?;
     let mut examined = tokio::task::spawn_blocking(move || {
-        let (archive, _) = open(&backup)?;
+        let (archive, _) = open_backup(&backup)?;
         new_cluster::examine(archive, &state).map_err(|error| read_failure(&backup, &error))
     });
     tokio::select! {
@@ -211,19 +214,19 @@ async fn examine(path: &Path) -> Result<BackupSummary, Failure> {
     }
 }
 
-async fn restore(context: &Context, args: &RestoreArgs) -> Result<(), Failure> {
+async fn restore_backup(context: &Context, args: &RestoreArgs) -> Result<(), Failure> {
     if files::is_stream(&args.file) && args.settings.config.as_deref().is_some_and(files::is_stream) {
         return Err(Failure::usage("only one of the backup and the configuration can be standard input"));
     }
-    let first = first_replica(&args.settings)?;
-    let file = if args.file.is_dir() { folder::newest(&args.file)? } else { args.file.clone() };
-    let (archive, _) = open(&file)?;
+    let first = load_first_replica(&args.settings)?;
+    let file = if args.file.is_dir() { folder::find_newest_backup(&args.file)? } else { args.file.clone() };
+    let (archive, _) = open_backup(&file)?;
     let successor = new_cluster::restore(&first, archive).await?;
     report_new_cluster(context, &first, &successor)
 }
 
 /// Opens a backup and returns it with its length in bytes. Fails early if a regular file is truncated.
-fn open(path: &Path) -> Result<(Archive<Box<dyn Read>>, u64), Failure> {
+fn open_backup(path: &Path) -> Result<(Archive<Box<dyn Read>>, u64), Failure> {
     if files::is_stream(path) {
         let input: Box<dyn Read> = Box::new(io::stdin().lock());
         let archive = Archive::open(input).map_err(|error| read_failure(path, &error))?;
@@ -264,11 +267,11 @@ mod tests {
 
     #[test]
     fn recognizes_only_partial_files_of_the_same_backup() {
-        assert!(is_partial("remuda.tar", "remuda.tarX3fq0b.partial"));
+        assert!(is_partial_backup_name("remuda.tar", "remuda.tarX3fq0b.partial"));
         for other in
             ["remuda.tar", "remuda.tar.partial", "remuda.tar.older.partial", "remuda.tarX3fq0b", "X3fq0b.partial"]
         {
-            assert!(!is_partial("remuda.tar", other), "{other}");
+            assert!(!is_partial_backup_name("remuda.tar", other), "{other}");
         }
     }
 }

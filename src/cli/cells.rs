@@ -41,7 +41,7 @@ pub(crate) fn enum_label(name: &str, prefix: &str) -> String {
     words.fold(first, |text, w| text + &w)
 }
 
-pub(crate) fn state(state: v1::worker::State) -> String {
+pub(crate) fn format_worker_state(state: v1::worker::State) -> String {
     enum_label(state.as_str_name(), "STATE_")
 }
 
@@ -65,12 +65,12 @@ pub(crate) fn format_time(at: Option<prost_types::Timestamp>) -> String {
 }
 
 /// Formats a start time as an age on a terminal, and as a timestamp otherwise.
-pub(crate) fn since(at: Option<prost_types::Timestamp>) -> String {
-    if crate::terminal::stdout_is_terminal() { age(at) } else { format_time(at) }
+pub(crate) fn format_start_time(at: Option<prost_types::Timestamp>) -> String {
+    if crate::terminal::stdout_is_terminal() { format_age(at) } else { format_time(at) }
 }
 
 /// Formats the time elapsed since `at`, according to this machine's clock.
-pub(crate) fn age(at: Option<prost_types::Timestamp>) -> String {
+pub(crate) fn format_age(at: Option<prost_types::Timestamp>) -> String {
     at.map(|at| format_rough_seconds(jiff::Timestamp::now().as_second().saturating_sub(at.seconds))).unwrap_or_default()
 }
 
@@ -89,15 +89,15 @@ fn format_rough_seconds(seconds: i64) -> String {
     }
 }
 
-pub(crate) fn seconds(took: Duration) -> String {
+pub(crate) fn format_seconds(took: Duration) -> String {
     format!("{:.*} s", if took.as_millis() < 100 { 2 } else { 1 }, took.as_secs_f64())
 }
 
-pub(crate) fn size(bytes: u64) -> String {
+pub(crate) fn format_size(bytes: u64) -> String {
     bytesize::ByteSize(bytes).display().si().to_string()
 }
 
-pub(crate) fn count(count: usize, thing: &str) -> String {
+pub(crate) fn format_count(count: usize, thing: &str) -> String {
     format!("{count} {thing}{}", if count == 1 { "" } else { "s" })
 }
 
@@ -111,7 +111,7 @@ pub(crate) fn join_limited(names: impl IntoIterator<Item = String>, limit: usize
     }
 }
 
-pub(crate) fn labels<'a>(labels: impl IntoIterator<Item = (&'a String, &'a String)>) -> String {
+pub(crate) fn format_labels<'a>(labels: impl IntoIterator<Item = (&'a String, &'a String)>) -> String {
     let mut pairs: Vec<_> = labels.into_iter().map(|(k, v)| format!("{k}={v}")).collect();
     pairs.sort();
     pairs.join(",")

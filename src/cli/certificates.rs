@@ -22,7 +22,7 @@ use crate::args::{CertCommand, CertReplicaArgs, CertShowArgs, Context};
 use crate::cells::{format_table, format_time, key_value_list};
 use crate::failure::Failure;
 use crate::output::{self, Format};
-use crate::streams::note;
+use crate::streams::print_note;
 use crate::whole_file;
 
 /// The validity period of a CA in days (ten years).
@@ -30,15 +30,15 @@ const CA_VALIDITY_DAYS: u32 = 3_653;
 /// The validity period of a replica certificate in days (five years).
 const REPLICA_VALIDITY_DAYS: u32 = 1_826;
 
-pub(crate) fn cert(context: &Context, command: &CertCommand) -> Result<(), Failure> {
+pub(crate) fn run_cert_command(context: &Context, command: &CertCommand) -> Result<(), Failure> {
     match command {
         CertCommand::Ca(directory) => {
             let created = create_ca(&directory.dir)?;
-            note("keep the CA key off the cluster's hosts: anyone who has it can impersonate a replica");
-            print(context.output, &created)
+            print_note("keep the CA key off the cluster's hosts: anyone who has it can impersonate a replica");
+            print_cert_paths(context.output, &created)
         }
-        CertCommand::Replica(args) => print(context.output, &replica(args)?),
-        CertCommand::Show(args) => show(context.output, args),
+        CertCommand::Replica(args) => print_cert_paths(context.output, &issue_replica_cert(args)?),
+        CertCommand::Show(args) => show_certificates(context.output, args),
     }
 }
 
@@ -50,7 +50,7 @@ pub(crate) struct CertFiles {
 
 impl CertFiles {
     /// Returns the paths `NAME.pem` and `NAME.key` in a directory.
-    pub(crate) fn at(directory: &Path, name: &str) -> Self {
+    pub(crate) fn in_directory(directory: &Path, name: &str) -> Self {
         Self { cert: directory.join(format!("{name}.pem")), key: directory.join(format!("{name}.key")) }
     }
 
@@ -72,7 +72,7 @@ impl CertFiles {
 
 /// Creates a CA in a directory. Fails if the directory already has one.
 pub(crate) fn create_ca(directory: &Path) -> Result<CertFiles, Failure> {
-    let files = CertFiles::at(directory, "ca");
+    let files = CertFiles::in_directory(directory, "ca");
     if let Some(existing) = [&files.key, &files.cert].into_iter().find(|path| path.exists()) {
         return Err(Failure::usage(format!(
             "{} already exists: use a different directory to create another CA",
@@ -85,7 +85,7 @@ pub(crate) fn create_ca(directory: &Path) -> Result<CertFiles, Failure> {
     Ok(files)
 }
 
-fn replica(args: &CertReplicaArgs) -> Result<CertFiles, Failure> {
+fn issue_replica_cert(args: &CertReplicaArgs) -> Result<CertFiles, Failure> {
     // Strip the trailing dot that `dig` and zone files add. Clients would reject a certificate name that ends with one.
     let hosts: Vec<_> = args.hosts.iter().map(|host| host.strip_suffix('.').unwrap_or(host).to_owned()).collect();
     let (directory, name) = (&args.directory.dir, &hosts[0]);
@@ -95,11 +95,11 @@ fn replica(args: &CertReplicaArgs) -> Result<CertFiles, Failure> {
         ));
     }
     let files = create_replica_cert(directory, name, &hosts, &args.peer_name)?;
-    let [own, ca] = [&files.cert, &CertFiles::at(directory, "ca").cert].map(|path| make::describe(path));
+    let [own, ca] = [&files.cert, &CertFiles::in_directory(directory, "ca").cert].map(|path| make::describe(path));
     let [own, ca] = [own?, ca?].map(|found| found.first().map(|found| found.validity.until));
     if let Some(until) = own.filter(|_| own == ca) {
-        let until = format_time(timestamp(millis(until)));
-        note(format!("this certificate expires together with its CA at {until}: replace the CA before then"));
+        let until = format_time(timestamp(unix_millis(until)));
+        print_note(format!("this certificate expires together with its CA at {until}: replace the CA before then"));
     }
     Ok(files)
 }
@@ -112,22 +112,22 @@ pub(crate) fn create_replica_cert(
     peer_name: &str,
 ) -> Result<CertFiles, Failure> {
     let pair = make::replica(
-        &CertFiles::at(directory, "ca").read()?,
+        &CertFiles::in_directory(directory, "ca").read()?,
         hosts,
         peer_name,
         Validity::days(REPLICA_VALIDITY_DAYS),
     )?;
-    let files = CertFiles::at(directory, name);
+    let files = CertFiles::in_directory(directory, name);
     files.write(&pair)?;
     Ok(files)
 }
 
-fn print(format: Format, files: &CertFiles) -> Result<(), Failure> {
+fn print_cert_paths(format: Format, files: &CertFiles) -> Result<(), Failure> {
     let (cert, key) = (files.cert.display().to_string(), files.key.display().to_string());
     if format == Format::Table {
-        return output::line(&key_value_list(vec![("certificate", cert), ("key", key)]));
+        return output::print_line(&key_value_list(vec![("certificate", cert), ("key", key)]));
     }
-    output::value(format, &json!({"certificate": cert, "key": key}), None)
+    output::print_value(format, &json!({"certificate": cert, "key": key}), None)
 }
 
 /// A certificate found in a file, together with any problem that makes the file unusable.
@@ -137,8 +137,8 @@ struct CertReport {
     problem: Option<String>,
 }
 
-fn show(format: Format, args: &CertShowArgs) -> Result<(), Failure> {
-    let paths = if args.files.is_empty() { certificates(&args.directory.dir)? } else { args.files.clone() };
+fn show_certificates(format: Format, args: &CertShowArgs) -> Result<(), Failure> {
+    let paths = if args.files.is_empty() { list_pem_files(&args.directory.dir)? } else { args.files.clone() };
     let mut all = Vec::new();
     for path in &paths {
         let name = files::name(path);
@@ -147,17 +147,17 @@ fn show(format: Format, args: &CertShowArgs) -> Result<(), Failure> {
             let (found, problem) = make::describe_text(&name, &text)?;
             (found, problem.map(|problem| problem.to_string()))
         } else {
-            (make::describe(path)?, problem(path))
+            (make::describe(path)?, diagnose_certificate(path))
         };
         let file = name.display().to_string();
         all.extend(found.into_iter().map(|found| CertReport { file: file.clone(), found, problem: problem.clone() }));
     }
     if format == Format::Table {
         let header = ["FILE", "FOR", "VALID UNTIL", "CHECK"];
-        output::line(&format_table(&header, all.iter().map(CertReport::cells)))?;
+        output::print_line(&format_table(&header, all.iter().map(CertReport::to_row)))?;
     } else {
-        let all: Vec<Value> = all.iter().map(CertReport::json).collect();
-        output::value(format, &json!({ "certificates": all }), Some("certificates"))?;
+        let all: Vec<Value> = all.iter().map(CertReport::to_json).collect();
+        output::print_value(format, &json!({ "certificates": all }), Some("certificates"))?;
     }
     let mut problems: Vec<&str> = all.iter().filter_map(|shown| shown.problem.as_deref()).collect();
     problems.dedup();
@@ -165,7 +165,7 @@ fn show(format: Format, args: &CertShowArgs) -> Result<(), Failure> {
 }
 
 /// Lists the `.pem` files in a directory, sorted by name.
-fn certificates(directory: &Path) -> Result<Vec<PathBuf>, Failure> {
+fn list_pem_files(directory: &Path) -> Result<Vec<PathBuf>, Failure> {
     let to_failure = |error| Failure::File(format!("cannot read {}: {error}", directory.display()));
     let found: Result<Vec<_>, _> = fs::read_dir(directory).map_err(to_failure)?.map(|item| Ok(item?.path())).collect();
     let mut found = found.map_err(to_failure)?;
@@ -176,7 +176,7 @@ fn certificates(directory: &Path) -> Result<Vec<PathBuf>, Failure> {
 
 /// Checks a certificate, using the key and CA in its directory if present. Returns the problem, or `None` if it is
 /// usable.
-fn problem(path: &Path) -> Option<String> {
+fn diagnose_certificate(path: &Path) -> Option<String> {
     // Skip the key if this user cannot read it.
     let key = Some(path.with_extension("key")).filter(|key| File::open(key).is_ok());
     let ca = Some(path.with_file_name("ca.pem")).filter(|ca| ca.exists());
@@ -184,14 +184,14 @@ fn problem(path: &Path) -> Option<String> {
 }
 
 impl CertReport {
-    fn cells(&self) -> Vec<String> {
+    fn to_row(&self) -> Vec<String> {
         let Description { names, validity, is_ca, subject, .. } = &self.found;
         let names = if *is_ca || names.is_empty() { subject.clone() } else { names.join(" ") };
         let check = if self.problem.is_some() { "failed" } else { "ok" };
-        vec![self.file.clone(), names, format_time(timestamp(millis(validity.until))), check.to_owned()]
+        vec![self.file.clone(), names, format_time(timestamp(unix_millis(validity.until))), check.to_owned()]
     }
 
-    fn json(&self) -> Value {
+    fn to_json(&self) -> Value {
         let Description { subject, issuer, names, validity, is_ca, fingerprint } = &self.found;
         let date = |time: &SystemTime| humantime::format_rfc3339_seconds(*time).to_string();
         json!({
@@ -201,7 +201,7 @@ impl CertReport {
     }
 }
 
-fn millis(time: SystemTime) -> u64 {
+fn unix_millis(time: SystemTime) -> u64 {
     let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }

@@ -25,7 +25,7 @@ const FINISH_UPGRADE_TIMEOUT: Duration = Duration::from_secs(20);
 const IDENTIFY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The feature level that introduced caches and teams.
-pub(crate) const CACHES_LEVEL: u32 = 3;
+pub(crate) const CACHES_FEATURE_LEVEL: u32 = 3;
 
 /// Fails if the cluster's feature level is below `needed`. Without this check, an older replica would silently ignore
 /// the new field.
@@ -41,11 +41,11 @@ pub(crate) async fn require_feature_level(client: &Client, feature: &str, needed
     }
 }
 
-pub(crate) async fn cluster(context: &Context, command: ClusterCommand) -> Result<(), Failure> {
+pub(crate) async fn run_cluster_command(context: &Context, command: ClusterCommand) -> Result<(), Failure> {
     let client = context.client()?;
     match command {
-        ClusterCommand::Add(args) => members::add(context, args).await,
-        ClusterCommand::Remove(args) => members::remove(context, args).await,
+        ClusterCommand::Add(args) => members::add_replicas(context, args).await,
+        ClusterCommand::Remove(args) => members::remove_replica(context, args).await,
         ClusterCommand::Status(args) => {
             let mut status = client.ask(GetClusterStatusRequest {}).await?;
             let served_by = status.header.as_ref().map_or(0, |h| h.served_by);
@@ -62,20 +62,20 @@ pub(crate) async fn cluster(context: &Context, command: ClusterCommand) -> Resul
                 if args.check {
                     return Err(Failure::Unhealthy(problem));
                 }
-                streams::note(format_args!("remuda: {problem}"));
+                streams::print_note(format_args!("remuda: {problem}"));
             }
             check_health(&status, args.check)
         }
         ClusterCommand::Transfer(args) => {
-            let patience = Patience { total: TRANSFER_TIMEOUT, attempt: TRANSFER_TIMEOUT / 2, ..Patience::default() }
+            let timeouts = Patience { total: TRANSFER_TIMEOUT, attempt: TRANSFER_TIMEOUT / 2, ..Patience::default() }
                 .with_effect();
-            let answered = client.ask_with(patience, TransferLeaderRequest { to: args.to }).await?;
+            let answered = client.ask_with(timeouts, TransferLeaderRequest { to: args.to }).await?;
             output::print(context.output, &answered.answer)
         }
         ClusterCommand::FinishUpgrade(args) => {
             let (total, attempt) = (FINISH_UPGRADE_TIMEOUT, FINISH_UPGRADE_TIMEOUT / 2);
-            let patience = Patience { total, attempt, ..Patience::default() }.with_effect();
-            let answered = client.ask_with(patience, FinishUpgradeRequest { without: args.without }).await?;
+            let timeouts = Patience { total, attempt, ..Patience::default() }.with_effect();
+            let answered = client.ask_with(timeouts, FinishUpgradeRequest { without: args.without }).await?;
             output::print(context.output, &answered.answer)
         }
     }
@@ -107,7 +107,7 @@ async fn detect_mixed_clusters(context: &Context, client: &Client) -> Option<Str
 }
 
 /// Formats each failing or warning health check with its remedy. Returns an empty string if all checks passed.
-pub(crate) fn problems(checks: &[HealthCheck]) -> String {
+pub(crate) fn format_health_problems(checks: &[HealthCheck]) -> String {
     let found = checks.iter().filter(|check| !check.problem.is_empty()).map(|check| {
         let HealthCheck { name, problem, remedy, .. } = check;
         let result = enum_label(check.result().as_str_name(), "RESULT_").to_lowercase();
@@ -169,7 +169,7 @@ mod tests {
     #[test]
     fn lists_only_checks_with_problems() {
         let checks = [("NO_LEADER", CheckResult::Passed), ("NO_SPARE", CheckResult::Failed)];
-        assert_eq!(problems(&status(1, "LEADER", &checks).checks), "failed: NO_SPARE: why\n  `do this`");
-        assert_eq!(problems(&status(1, "LEADER", &checks[..1]).checks), "");
+        assert_eq!(format_health_problems(&status(1, "LEADER", &checks).checks), "failed: NO_SPARE: why\n  `do this`");
+        assert_eq!(format_health_problems(&status(1, "LEADER", &checks[..1]).checks), "");
     }
 }

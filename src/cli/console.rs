@@ -19,16 +19,16 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The environment variables that indicate a graphical session.
 const DISPLAY_ENV_VARS: [&str; 2] = ["WAYLAND_DISPLAY", "DISPLAY"];
 
-pub(crate) async fn console(context: &Context) -> Result<(), Failure> {
+pub(crate) async fn open_console(context: &Context) -> Result<(), Failure> {
     let status = context.client()?.ask(GetClusterStatusRequest {}).await?;
     let Some(endpoint) = find_reachable_endpoint(&status.replicas).await else {
         return Err(Failure::other(unreachable_message(&status.replicas)));
     };
     let address = format!("{endpoint}/console/");
-    output::line(&address)?;
+    output::print_line(&address)?;
     let desktop = DISPLAY_ENV_VARS.iter().any(|name| std::env::var_os(name).is_some_and(|value| !value.is_empty()));
     if desktop && !open_in_browser(&address) {
-        streams::note("could not start a browser: open this URL yourself");
+        streams::print_note("could not start a browser: open this URL yourself");
     }
     Ok(())
 }

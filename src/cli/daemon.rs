@@ -15,9 +15,9 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
-use crate::args::{AgentArgs, Command, RunnersCommand, ServerArgs, SettingsArgs};
+use crate::args::{AgentArgs, Command, ReplicaSettingsArgs, RunnersCommand, ServerArgs};
 use crate::failure::{self, Failure};
-use crate::signals::{HANG_UP, Signals};
+use crate::signals::{SIGHUP, Signals};
 
 /// The default log filter for daemons. openraft is limited to warnings because it logs every election step at `info`,
 /// and the server logs leader changes itself. Routine worker transitions are off because they are already in the
@@ -67,8 +67,8 @@ fn log_filter(requested: Option<OsString>, default: &str) -> Result<EnvFilter, F
     }
 }
 
-pub(crate) async fn server(args: ServerArgs) -> Result<(), Failure> {
-    let mut flags = flags(&args.set)?;
+pub(crate) async fn run_server(args: ServerArgs) -> Result<(), Failure> {
+    let mut flags = parse_set_flags(&args.set)?;
     if args.insecure {
         flags.push(("insecure".to_owned(), "true".to_owned()));
     }
@@ -87,31 +87,31 @@ pub(crate) async fn server(args: ServerArgs) -> Result<(), Failure> {
 }
 
 /// Loads the settings of a stopped replica for `backup restore` or `recover`.
-pub(crate) fn replica_settings(args: &SettingsArgs) -> Result<ServerConfig, Failure> {
-    let sources = Sources::of_process(args.config.as_deref(), flags(&args.set)?);
+pub(crate) fn load_replica_settings(args: &ReplicaSettingsArgs) -> Result<ServerConfig, Failure> {
+    let sources = Sources::of_process(args.config.as_deref(), parse_set_flags(&args.set)?);
     ServerConfig::load(&sources).map_err(|e| Failure::usage(e.to_string()))
 }
 
-pub(crate) async fn agent(args: AgentArgs) -> Result<(), Failure> {
-    let mut flags = flags(&args.set)?;
+pub(crate) async fn run_agent(args: AgentArgs) -> Result<(), Failure> {
+    let mut flags = parse_set_flags(&args.set)?;
     let switches = [(args.insecure, "insecure"), (args.drain, "drain"), (args.exit_with_parent, "exit_with_parent")];
     flags.extend(switches.iter().filter(|(on, _)| *on).map(|(_, key)| ((*key).to_owned(), "true".to_owned())));
     let config = remuda_agent::config::AgentConfig::load(&Sources::of_process(args.config.as_deref(), flags))
         .map_err(|e| Failure::usage(e.to_string()))?;
     let shutdown = CancellationToken::new();
     shut_down_on_signal(&shutdown)?;
-    keep_open_files()?;
+    set_close_on_exec_for_inherited_fds()?;
     remuda_agent::adopt_orphans();
     remuda_agent::run(config, shutdown).await.map_err(|e| Failure::other(format!("{e:#}")))
 }
 
 /// Keeps child processes from inheriting the file descriptors that this process inherited from its shell. Jobs could
 /// otherwise read them.
-pub(crate) fn keep_open_files() -> Result<(), Failure> {
+pub(crate) fn set_close_on_exec_for_inherited_fds() -> Result<(), Failure> {
     remuda_agent::keep_open_files().map_err(|e| Failure::other(format!("cannot list open file descriptors: {e}")))
 }
 
-fn flags(sets: &[String]) -> Result<Vec<(String, String)>, Failure> {
+fn parse_set_flags(sets: &[String]) -> Result<Vec<(String, String)>, Failure> {
     let split = |set: &String| {
         let (key, value) =
             set.split_once('=').ok_or_else(|| Failure::usage(format!("--set {set}: must be KEY=VALUE")))?;
@@ -128,7 +128,7 @@ pub(crate) fn shut_down_on_signal(shutdown: &CancellationToken) -> Result<(), Fa
         drop(signal(other).map_err(|e| Failure::other(format!("cannot listen for signals: {e}")))?);
     }
     tokio::spawn(async move {
-        while signals.next().await == HANG_UP && !has_terminal {
+        while signals.next().await == SIGHUP && !has_terminal {
             tracing::info!(
                 "SIGHUP has no effect: settings are only read at startup, and there is no log file to reopen"
             );
@@ -137,7 +137,7 @@ pub(crate) fn shut_down_on_signal(shutdown: &CancellationToken) -> Result<(), Fa
         signals.next().await;
         log::flush();
         // Exit without running C++ destructors, which would make RocksDB's threads abort the process.
-        signal_hook::low_level::exit(i32::from(failure::INTERRUPTED));
+        signal_hook::low_level::exit(i32::from(failure::EXIT_INTERRUPTED));
     });
     Ok(())
 }

@@ -21,15 +21,16 @@ const OLDEST_REVISION_KEYS: [&str; 3] = ["oldest_revision", "compact_revision", 
 /// How long to retry an unreachable cluster without `--follow`. This matches the timeout of other commands.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(crate) async fn events(context: &Context, args: EventsArgs) -> Result<(), Failure> {
+pub(crate) async fn run_events_command(context: &Context, args: EventsArgs) -> Result<(), Failure> {
     let client = context.client()?;
     let parent = match (&args.pool, &args.worker) {
-        (Some(pool), _) => names::pool(pool),
-        (None, Some(worker)) => names::worker(&client, worker).await?.to_string(),
+        (Some(pool), _) => names::full_pool_name(pool),
+        (None, Some(worker)) => names::resolve_worker(&client, worker).await?.to_string(),
         (None, None) => String::new(),
     };
     if let Some(last) = args.last {
-        let latest = latest(parent, last, async |request: ListEventsRequest| client.ask(request).await).await?;
+        let latest =
+            fetch_latest_events(parent, last, async |request: ListEventsRequest| client.ask(request).await).await?;
         return output::print(context.output, &latest);
     }
     let from = match &args.since {
@@ -53,7 +54,7 @@ pub(crate) async fn events(context: &Context, args: EventsArgs) -> Result<(), Fa
     match print_events(&client, context.output, &options).await {
         // Without `--since`, the user did not ask for compacted events, so restart at the oldest retained one.
         Err(Failure::Call(error)) if args.since.is_none() && error.is("REVISION_COMPACTED") => {
-            let oldest = oldest(&error).ok_or(Failure::Call(error))?;
+            let oldest = oldest_retained_revision(&error).ok_or(Failure::Call(error))?;
             print_events(
                 &client,
                 context.output,
@@ -67,7 +68,7 @@ pub(crate) async fn events(context: &Context, args: EventsArgs) -> Result<(), Fa
 
 /// Fetches the latest events, at least `wanted` of them if available. This may take several requests, because a page
 /// can be short when events are large or filtered out.
-async fn latest(
+async fn fetch_latest_events(
     parent: String,
     wanted: u16,
     ask: impl AsyncFn(ListEventsRequest) -> Result<ListEventsResponse, Error>,
@@ -86,12 +87,12 @@ async fn latest(
     Ok(found)
 }
 
-fn oldest(error: &Error) -> Option<u64> {
+fn oldest_retained_revision(error: &Error) -> Option<u64> {
     OLDEST_REVISION_KEYS.iter().find_map(|key| error.fact(key)?.parse().ok())
 }
 
 async fn print_events(client: &Client, format: Format, options: &WatchOptions) -> Result<(), Failure> {
-    let mut watch = Watch(client.watch(options.clone()));
+    let mut watch = ResumableWatch(client.watch(options.clone()));
     // A JSON or YAML document needs an end, so an endless stream is printed one line per event.
     let as_one_document = options.no_follow && matches!(format, Format::Json | Format::Yaml);
     let mut all = WatchEventsResponse::default();
@@ -111,10 +112,10 @@ async fn print_events(client: &Client, format: Format, options: &WatchOptions) -
             continue;
         }
         for event in &events {
-            output::line(&if format == Format::Table {
-                tables::event(event)
+            output::print_line(&if format == Format::Table {
+                tables::format_event(event)
             } else {
-                output::compact(&output::json(event))
+                output::to_compact_json(&output::to_json(event))
             })?;
         }
     }
@@ -125,12 +126,12 @@ async fn print_events(client: &Client, format: Format, options: &WatchOptions) -
 }
 
 /// A watch that prints the token to resume from when it ends, also after an interrupt or an error.
-struct Watch(Changes);
+struct ResumableWatch(Changes);
 
-impl Drop for Watch {
+impl Drop for ResumableWatch {
     fn drop(&mut self) {
         if let Some(token) = self.0.token() {
-            streams::note(format_args!("token: {token}"));
+            streams::print_note(format_args!("token: {token}"));
         }
     }
 }
@@ -150,7 +151,7 @@ mod tests {
             let events = (from..until).map(|revision| Event { revision, ..Event::default() }).collect();
             Ok::<_, Error>(ListEventsResponse { events, from_revision: from, more: from > 1, ..Default::default() })
         };
-        let found = latest(String::new(), 10, ask).await.expect("it answers");
+        let found = fetch_latest_events(String::new(), 10, ask).await.expect("it answers");
         assert!(found.events.iter().map(|event| event.revision).eq(91..101), "{:?}", found.events);
     }
 }

@@ -48,7 +48,7 @@ const PYTHON_REASONS: [(&str, &str, &str); 2] = [
 ];
 
 /// The explanation of one reason code.
-struct Entry {
+struct ReasonEntry {
     name: &'static str,
     /// The kind of thing that the reason applies to, shown as a heading.
     of: &'static str,
@@ -56,11 +56,15 @@ struct Entry {
     remedy: &'static str,
 }
 
-fn entries() -> impl Iterator<Item = Entry> {
-    type Row = (&'static str, &'static str, &'static str);
-    let entry = |of: &'static str| move |(name, meaning, remedy): Row| Entry { name, of, meaning, remedy };
-    let reasons =
-        state_reasons::all().map(|row| Entry { name: row.name, of: row.of, meaning: row.meaning, remedy: row.remedy });
+fn all_reasons() -> impl Iterator<Item = ReasonEntry> {
+    type ReasonRow = (&'static str, &'static str, &'static str);
+    let entry = |of: &'static str| move |(name, meaning, remedy): ReasonRow| ReasonEntry { name, of, meaning, remedy };
+    let reasons = state_reasons::all().map(|row| ReasonEntry {
+        name: row.name,
+        of: row.of,
+        meaning: row.meaning,
+        remedy: row.remedy,
+    });
     let own = CLIENT_REASONS.into_iter().map(entry("reported by the client"));
     let replica_reasons = [REPLICA_DUPLICATED, REPLICA_REMOVED, REPLICA_LOST].into_iter().chain(NEW_CLUSTER_REASONS);
     let replica_reasons = replica_reasons.map(entry("reported by a replica"));
@@ -70,18 +74,18 @@ fn entries() -> impl Iterator<Item = Entry> {
 }
 
 /// Prints the explanation of a reason. Some codes have several, such as `DISK_LOW` for both replicas and workers.
-pub(crate) fn explain(args: &ExplainArgs) -> Result<(), Failure> {
-    let Some(name) = &args.reason else { return list() };
-    match explanation(name) {
-        Some(text) => output::line(&text),
+pub(crate) fn explain_reason(args: &ExplainArgs) -> Result<(), Failure> {
+    let Some(name) = &args.reason else { return list_reasons() };
+    match format_explanation(name) {
+        Some(text) => output::print_line(&text),
         None => Err(Failure::NotFound(format!("unknown reason {name}; `remuda explain` lists all reasons"))),
     }
 }
 
-fn explanation(name: &str) -> Option<String> {
+fn format_explanation(name: &str) -> Option<String> {
     let name = name.trim_end_matches(':').to_uppercase();
     let call = reasons::find(&name).map(|reason| reasons::explain(reason).trim_end().to_owned());
-    let others = entries().filter(|entry| entry.name == name).map(|Entry { name, of, meaning, remedy }| {
+    let others = all_reasons().filter(|entry| entry.name == name).map(|ReasonEntry { name, of, meaning, remedy }| {
         let todo = if remedy.is_empty() { "No action is needed." } else { remedy };
         format!("{name} ({of})\n\n{meaning}\n\nWhat to do: {todo}")
     });
@@ -93,23 +97,23 @@ fn explanation(name: &str) -> Option<String> {
 fn list_by_subject() -> Result<(), Failure> {
     let calls = reasons::ALL.iter().map(|reason| ("API error", reason.name, reason.meaning));
     let mut subjects: BTreeMap<&str, BTreeMap<&str, &str>> = BTreeMap::new();
-    for (of, name, meaning) in calls.chain(entries().map(|entry| (entry.of, entry.name, entry.meaning))) {
+    for (of, name, meaning) in calls.chain(all_reasons().map(|entry| (entry.of, entry.name, entry.meaning))) {
         subjects.entry(of).or_default().insert(name, meaning);
     }
     let lines = |words: BTreeMap<&str, &str>| {
         words.iter().map(|(name, meaning)| format!("\n  {name:24} {meaning}")).collect::<String>()
     };
     let groups: Vec<String> = subjects.into_iter().map(|(of, words)| format!("{of}:{}", lines(words))).collect();
-    output::line(&terminal::fit_to_width(&groups.join("\n\n")))
+    output::print_line(&terminal::fit_to_width(&groups.join("\n\n")))
 }
 
-fn list() -> Result<(), Failure> {
+fn list_reasons() -> Result<(), Failure> {
     if terminal::stdout_is_terminal() {
         return list_by_subject();
     }
     let calls = reasons::ALL.iter().map(|reason| (reason.name, reason.meaning));
-    let others = entries().map(|entry| (entry.name, entry.meaning));
-    calls.chain(others).try_for_each(|(name, meaning)| output::line(&format!("{name:24} {meaning}")))
+    let others = all_reasons().map(|entry| (entry.name, entry.meaning));
+    calls.chain(others).try_for_each(|(name, meaning)| output::print_line(&format!("{name:24} {meaning}")))
 }
 
 #[cfg(test)]
@@ -148,18 +152,18 @@ mod tests {
             assert!(found.contains(&word), "{word} was not found in the source: {found:?}");
         }
         for name in known.chain(jobs).chain(commands).chain(python) {
-            assert!(explanation(name).is_some_and(|text| text.contains("What to do: ")), "{name}");
+            assert!(format_explanation(name).is_some_and(|text| text.contains("What to do: ")), "{name}");
         }
     }
 
     #[test]
     fn ignores_case_and_trailing_colon() {
-        assert_eq!(explanation("NO_SUCH_REASON"), None);
-        assert_eq!(explanation("flapping"), explanation("FLAPPING"));
-        assert!(explanation("REPLICA_LOST:").is_some());
+        assert_eq!(format_explanation("NO_SUCH_REASON"), None);
+        assert_eq!(format_explanation("flapping"), format_explanation("FLAPPING"));
+        assert!(format_explanation("REPLICA_LOST:").is_some());
         // `DISK_LOW` is an API error, a health check and a worker state reason.
-        assert!(explanation("DISK_LOW").is_some_and(|text| text.matches("What to do: ").count() == 3));
+        assert!(format_explanation("DISK_LOW").is_some_and(|text| text.matches("What to do: ").count() == 3));
         let unknown = ExplainArgs { reason: Some("NO_SUCH_REASON".into()) };
-        assert_eq!(explain(&unknown).err().map(|failure| failure.status()), Some(3));
+        assert_eq!(explain_reason(&unknown).err().map(|failure| failure.status()), Some(3));
     }
 }

@@ -21,30 +21,30 @@ use remuda_transport::TlsError;
 use remuda_wire::reasons;
 use tonic::Code;
 
-use crate::streams::note;
+use crate::streams::print_note;
 
 /// The exit status for any failure that has no more specific status.
-pub(crate) const OTHER: u8 = 1;
+pub(crate) const EXIT_OTHER: u8 = 1;
 /// The exit status for an invalid command line or input file.
-pub(crate) const USAGE: u8 = 2;
+pub(crate) const EXIT_USAGE: u8 = 2;
 /// The exit status when the named resource does not exist.
-pub(crate) const NOT_FOUND: u8 = 3;
+pub(crate) const EXIT_NOT_FOUND: u8 = 3;
 /// The exit status when the resource is in the wrong state or was changed concurrently.
-pub(crate) const CONFLICT: u8 = 4;
+pub(crate) const EXIT_CONFLICT: u8 = 4;
 /// The exit status when no worker is free or a limit has been reached.
-pub(crate) const NO_CAPACITY: u8 = 5;
+pub(crate) const EXIT_NO_CAPACITY: u8 = 5;
 /// The exit status when the caller is not authenticated or not authorized.
-pub(crate) const AUTH: u8 = 6;
+pub(crate) const EXIT_AUTH: u8 = 6;
 /// The exit status when there is no leader or no response, and the call had no effect.
-pub(crate) const UNREACHABLE: u8 = 7;
+pub(crate) const EXIT_UNREACHABLE: u8 = 7;
 /// The exit status when a call timed out and may have taken effect.
-pub(crate) const UNKNOWN: u8 = 8;
+pub(crate) const EXIT_OUTCOME_UNKNOWN: u8 = 8;
 /// The exit status of a replica whose data duplicates another's. It must not be restarted automatically.
-pub(crate) const DUPLICATED: u8 = 9;
+pub(crate) const EXIT_REPLICA_DUPLICATED: u8 = 9;
 /// The exit status when the cluster or a worker responds but is unhealthy.
-pub(crate) const UNHEALTHY: u8 = 10;
+pub(crate) const EXIT_UNHEALTHY: u8 = 10;
 /// The exit status when a signal interrupted the command.
-pub(crate) const INTERRUPTED: u8 = 130;
+pub(crate) const EXIT_INTERRUPTED: u8 = 130;
 
 /// The error that a CLI command fails with.
 #[derive(Debug)]
@@ -99,21 +99,21 @@ impl Failure {
         match self {
             Self::Call(error) | Self::ClientSetup { error, .. } => exit_status_for_call(error),
             Self::Return(error) => match error {
-                WorkerReturnError::NotHeld { .. } | WorkerReturnError::Stale(_) => CONFLICT,
-                WorkerReturnError::Maintenance { .. } | WorkerReturnError::Lost { .. } => UNHEALTHY,
-                WorkerReturnError::Unfinished { .. } => UNKNOWN,
+                WorkerReturnError::NotHeld { .. } | WorkerReturnError::Stale(_) => EXIT_CONFLICT,
+                WorkerReturnError::Maintenance { .. } | WorkerReturnError::Lost { .. } => EXIT_UNHEALTHY,
+                WorkerReturnError::Unfinished { .. } => EXIT_OUTCOME_UNKNOWN,
                 WorkerReturnError::Refused(error) => exit_status_for_call(error),
             },
-            Self::Usage(_) | Self::File(_) => USAGE,
+            Self::Usage(_) | Self::File(_) => EXIT_USAGE,
             Self::NewCluster(error) => exit_status_for_new_cluster(error),
-            Self::NotFound(_) => NOT_FOUND,
-            Self::JobLost { .. } => CONFLICT,
-            Self::Unhealthy(_) => UNHEALTHY,
-            Self::Replica(_, info) if **info == REPLICA_DUPLICATED => DUPLICATED,
-            Self::Replica(..) => OTHER,
-            Self::Interrupted => INTERRUPTED,
+            Self::NotFound(_) => EXIT_NOT_FOUND,
+            Self::JobLost { .. } => EXIT_CONFLICT,
+            Self::Unhealthy(_) => EXIT_UNHEALTHY,
+            Self::Replica(_, info) if **info == REPLICA_DUPLICATED => EXIT_REPLICA_DUPLICATED,
+            Self::Replica(..) => EXIT_OTHER,
+            Self::Interrupted => EXIT_INTERRUPTED,
             Self::StdoutClosed => 0,
-            Self::Other(_) => OTHER,
+            Self::Other(_) => EXIT_OTHER,
         }
     }
 
@@ -166,34 +166,34 @@ impl Failure {
         if matches!(self, Self::StdoutClosed) {
             return;
         }
-        note(format_args!("error: {}", self.message()));
+        print_note(format_args!("error: {}", self.message()));
         match self {
             Self::Call(error) | Self::Return(WorkerReturnError::Stale(error) | WorkerReturnError::Refused(error)) => {
                 print_details(error);
             }
             Self::Return(WorkerReturnError::Unfinished { return_name, committed, last }) => {
                 let state = if *committed { "it continues" } else { "it may continue" };
-                note(format_args!("hint: {state}; `remuda returns get {return_name}` shows the result"));
-                note(format_args!("reason: {}", last.reason()));
+                print_note(format_args!("hint: {state}; `remuda returns get {return_name}` shows the result"));
+                print_note(format_args!("reason: {}", last.reason()));
             }
             Self::Return(WorkerReturnError::Maintenance { reason, .. }) => {
-                note(format_args!("hint: `remuda explain {reason}` explains what to do"));
-                note(format_args!("reason: {reason}"));
+                print_note(format_args!("hint: `remuda explain {reason}` explains what to do"));
+                print_note(format_args!("reason: {reason}"));
             }
             Self::ClientSetup { error, hint } => {
-                note(format_args!("hint: {hint}"));
-                note(format_args!("reason: {}", error.reason()));
+                print_note(format_args!("hint: {hint}"));
+                print_note(format_args!("reason: {}", error.reason()));
             }
-            Self::Usage(_) => note("hint: see `remuda --help`"),
+            Self::Usage(_) => print_note("hint: see `remuda --help`"),
             Self::NewCluster(error) => {
                 if let Some((name, remedy)) = new_cluster_reason(error) {
-                    note(format_args!("hint: {remedy}"));
-                    note(format_args!("reason: {name}"));
+                    print_note(format_args!("hint: {remedy}"));
+                    print_note(format_args!("reason: {name}"));
                 }
             }
             Self::Replica(_, (name, _, remedy)) => {
-                note(format_args!("hint: {remedy}"));
-                note(format_args!("reason: {name}"));
+                print_note(format_args!("hint: {remedy}"));
+                print_note(format_args!("reason: {name}"));
             }
             _ => {}
         }
@@ -202,12 +202,12 @@ impl Failure {
 
 fn print_details(error: &Error) {
     for violation in error.violations() {
-        note(format_args!("  {}: {}", violation.field, violation.description));
+        print_note(format_args!("  {}: {}", violation.field, violation.description));
     }
-    if let Some(hint) = hint(error) {
-        note(format_args!("hint: {hint}"));
+    if let Some(hint) = hint_for_error(error) {
+        print_note(format_args!("hint: {hint}"));
     }
-    note(format_args!("reason: {}", error.reason()));
+    print_note(format_args!("reason: {}", error.reason()));
 }
 
 /// A reason code's name, meaning and remedy.
@@ -279,7 +279,7 @@ pub(crate) const CLIENT_REASONS: [(&str, &str, &str); 4] = [
     ("BAD_ANSWER", "A response lacked a required field.", "Compare the versions of this command and of the replicas."),
 ];
 
-fn hint(error: &Error) -> Option<&'static str> {
+fn hint_for_error(error: &Error) -> Option<&'static str> {
     // Do not suggest this for STALE_LEASE, because draining would stop whichever job holds the worker by then.
     if error.is("WRONG_SECRET") {
         return Some("to take the worker back without its lease file, run `remuda worker drain --now`");
@@ -298,8 +298,8 @@ fn hint(error: &Error) -> Option<&'static str> {
     let own = CLIENT_REASONS.iter().find(|(name, ..)| error.is(name)).map(|(.., remedy)| *remedy);
     // The standard remedy for a transient error is to retry, but the client has already done that.
     match exit_status_for_call(error) {
-        UNKNOWN => Some("the command may have taken effect: check the result before you repeat it"),
-        UNREACHABLE if own.is_none() => {
+        EXIT_OUTCOME_UNKNOWN => Some("the command may have taken effect: check the result before you repeat it"),
+        EXIT_UNREACHABLE if own.is_none() => {
             Some("the command had no effect: check `remuda cluster status`, then repeat it")
         }
         _ => own.or_else(|| reasons::find(error.reason()).map(|reason| reason.remedy)),
@@ -309,17 +309,17 @@ fn hint(error: &Error) -> Option<&'static str> {
 fn exit_status_for_call(error: &Error) -> u8 {
     match error.code() {
         // The status code of a transport error comes from a proxy or the connection, so ignore it.
-        _ if error.is(reason::TRANSPORT) && error.outcome() == Outcome::Unknown => UNKNOWN,
-        Code::NotFound => NOT_FOUND,
-        Code::AlreadyExists | Code::FailedPrecondition | Code::Aborted | Code::OutOfRange => CONFLICT,
-        Code::ResourceExhausted => NO_CAPACITY,
-        Code::Unauthenticated | Code::PermissionDenied => AUTH,
-        Code::InvalidArgument => USAGE,
+        _ if error.is(reason::TRANSPORT) && error.outcome() == Outcome::Unknown => EXIT_OUTCOME_UNKNOWN,
+        Code::NotFound => EXIT_NOT_FOUND,
+        Code::AlreadyExists | Code::FailedPrecondition | Code::Aborted | Code::OutOfRange => EXIT_CONFLICT,
+        Code::ResourceExhausted => EXIT_NO_CAPACITY,
+        Code::Unauthenticated | Code::PermissionDenied => EXIT_AUTH,
+        Code::InvalidArgument => EXIT_USAGE,
         Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled => match error.outcome() {
-            Outcome::Absent => UNREACHABLE,
-            Outcome::Unknown => UNKNOWN,
+            Outcome::Absent => EXIT_UNREACHABLE,
+            Outcome::Unknown => EXIT_OUTCOME_UNKNOWN,
         },
-        Code::Ok | Code::Unknown | Code::Internal | Code::DataLoss | Code::Unimplemented => OTHER,
+        Code::Ok | Code::Unknown | Code::Internal | Code::DataLoss | Code::Unimplemented => EXIT_OTHER,
     }
 }
 
@@ -330,12 +330,12 @@ fn exit_status_for_new_cluster(error: &NewClusterError) -> u8 {
         | NewClusterError::ClockBehind(_)
         | NewClusterError::Occupied(_)
         | NewClusterError::Recovered(_)
-        | NewClusterError::Folder(DataDirError::InUse(_)) => CONFLICT,
-        NewClusterError::DiskLow { .. } => NO_CAPACITY,
-        NewClusterError::Folder(DataDirError::OtherUser { .. } | DataDirError::Foreign { .. }) => AUTH,
-        NewClusterError::Backup(_) => USAGE,
-        NewClusterError::Empty(_) => NOT_FOUND,
-        NewClusterError::Folder(_) | NewClusterError::Log(_) | NewClusterError::Io(_) => OTHER,
+        | NewClusterError::Folder(DataDirError::InUse(_)) => EXIT_CONFLICT,
+        NewClusterError::DiskLow { .. } => EXIT_NO_CAPACITY,
+        NewClusterError::Folder(DataDirError::OtherUser { .. } | DataDirError::Foreign { .. }) => EXIT_AUTH,
+        NewClusterError::Backup(_) => EXIT_USAGE,
+        NewClusterError::Empty(_) => EXIT_NOT_FOUND,
+        NewClusterError::Folder(_) | NewClusterError::Log(_) | NewClusterError::Io(_) => EXIT_OTHER,
     }
 }
 
@@ -423,8 +423,9 @@ mod tests {
 
     #[test]
     fn a_hint_says_whether_a_command_can_be_repeated() {
-        let hint =
-            |reason, outcome| hint(&Error::own(reason, Code::DeadlineExceeded, outcome, "x")).unwrap_or_default();
+        let hint = |reason, outcome| {
+            hint_for_error(&Error::own(reason, Code::DeadlineExceeded, outcome, "x")).unwrap_or_default()
+        };
         assert!(hint("DEADLINE_PASSED", Outcome::Unknown).contains("may have taken effect"));
         assert!(hint("DEADLINE_PASSED", Outcome::Absent).contains("no effect"));
         assert!(hint("UNREACHABLE", Outcome::Absent).contains("--endpoints"));
@@ -432,8 +433,9 @@ mod tests {
 
     #[test]
     fn stale_lease_hint_does_not_suggest_draining() {
-        let hint =
-            |reason| hint(&Error::own(reason, Code::FailedPrecondition, Outcome::Absent, "x")).unwrap_or_default();
+        let hint = |reason| {
+            hint_for_error(&Error::own(reason, Code::FailedPrecondition, Outcome::Absent, "x")).unwrap_or_default()
+        };
         assert!(hint("STALE_LEASE").contains("Stop the job") && !hint("STALE_LEASE").contains("drain"));
         assert!(hint("WRONG_SECRET").contains("drain"));
     }

@@ -5,8 +5,8 @@
 
 use remuda_wire::v1;
 
-use crate::cells::{format_duration, format_table, format_time, short_name, since, state};
-use crate::tables::{Tabular, event};
+use crate::cells::{format_duration, format_start_time, format_table, format_time, format_worker_state, short_name};
+use crate::tables::{Tabular, format_event};
 use crate::{terminal, waiting};
 
 impl Tabular for v1::ListWaitersResponse {
@@ -42,14 +42,14 @@ impl Tabular for v1::ListWaitersResponse {
             vec![
                 w.job_id.clone(),
                 short_name(&w.pool),
-                since(w.queued_at),
+                format_start_time(w.queued_at),
                 w.holder.clone(),
                 describe_request(w),
                 waiting::explain_wait(w),
             ]
         };
         let mut waiters: Vec<_> = self.waiters.iter().collect();
-        waiters.sort_by_key(|waiter| waiting::queue_order(waiter));
+        waiters.sort_by_key(|waiter| waiting::queue_sort_key(waiter));
         terminal::fit_to_width(&format_table(
             &["JOB", "POOL", "SINCE", "BY", "WANTS", "WHY"],
             waiters.into_iter().map(row),
@@ -89,7 +89,7 @@ impl Tabular for v1::ListNeedsResponse {
                 n.kind.clone(),
                 n.subject.clone(),
                 n.count.to_string(),
-                since(n.since),
+                format_start_time(n.since),
                 n.detail.clone(),
             ]
         };
@@ -108,7 +108,7 @@ impl Tabular for v1::GetWorkerHistoryResponse {
     fn table(&self) -> String {
         let row = |p: &v1::HistoryPart| {
             let about = if p.job_id.is_empty() { &p.return_name } else { &p.job_id };
-            vec![state(p.state()), format_time(p.at), format_time(p.until), about.clone()]
+            vec![format_worker_state(p.state()), format_time(p.at), format_time(p.until), about.clone()]
         };
         format_table(&["STATE", "SINCE", "UNTIL", "ABOUT"], self.parts.iter().map(row))
     }
@@ -116,7 +116,7 @@ impl Tabular for v1::GetWorkerHistoryResponse {
 
 impl Tabular for v1::ListEventsResponse {
     fn table(&self) -> String {
-        self.events.iter().map(event).collect::<Vec<_>>().join("\n")
+        self.events.iter().map(format_event).collect::<Vec<_>>().join("\n")
     }
 }
 

@@ -40,7 +40,7 @@ pub(crate) enum LeaseUse {
 impl LeaseUse {
     /// Returns the timeout for identifying the cluster. A holder waits longer, because a failed return leaves the
     /// worker unavailable until its lease expires.
-    fn patience(self) -> Patience {
+    fn timeouts(self) -> Patience {
         match self {
             Self::Work => Patience::default(),
             Self::Holder => Patience::within(HOLDER_CHECK_TIMEOUT),
@@ -49,7 +49,7 @@ impl LeaseUse {
 }
 
 /// Finds the lease that a command refers to, and returns it with the path of its file.
-pub(crate) async fn find(
+pub(crate) async fn find_lease(
     client: &Client,
     file: Option<&Path>,
     worker: Option<&str>,
@@ -67,7 +67,7 @@ pub(crate) async fn find(
     let mut candidates = Vec::new();
     let mut elsewhere = None;
     for candidate in stored {
-        match belongs_to_cluster(client, &candidate.key, purpose.patience()).await {
+        match belongs_to_cluster(client, &candidate.key, purpose.timeouts()).await {
             Ok(true) => candidates.push(candidate),
             Ok(false) => elsewhere = Some(lease_not_in_cluster(&candidate.path, &candidate.key)),
             Err(error) => return Err(unverified_lease(&candidate, &error)),
@@ -83,15 +83,17 @@ pub(crate) async fn find(
         (_, Some(worker)) => {
             Err(Failure::usage(format!("several pools have a worker {worker}; name it as POOL/WORKER")))
         }
-        (_, None) => Err(Failure::usage(format!("you hold several workers, so name one: {}", names(&candidates)))),
+        (_, None) => {
+            Err(Failure::usage(format!("you hold several workers, so name one: {}", format_worker_names(&candidates))))
+        }
     }
 }
 
 /// Returns `true` if a lease belongs to the cluster that `client` is connected to.
-async fn belongs_to_cluster(client: &Client, key: &LeaseKey, patience: Patience) -> Result<bool, Error> {
+async fn belongs_to_cluster(client: &Client, key: &LeaseKey, timeouts: Patience) -> Result<bool, Error> {
     let read = ReadOptions { consistency: Consistency::Stale.into(), min_revision: 0 };
     let request = GetLeaseRequest { worker: key.worker.to_string(), read: Some(read) };
-    let cluster = match client.ask_with(patience.clone(), request.clone()).await {
+    let cluster = match client.ask_with(timeouts.clone(), request.clone()).await {
         Ok(answered) => answered.answer.header.map(|header| header.cluster_id).unwrap_or_default(),
         // Error responses also carry the cluster ID.
         Err(error) => match error.fact("cluster_id") {
@@ -105,7 +107,7 @@ async fn belongs_to_cluster(client: &Client, key: &LeaseKey, patience: Patience)
     // The lease may come from an earlier release or predate a restore from backup. It may also belong to another
     // cluster, and this cluster must then not learn its secret. So only send the secret if the cluster has a matching
     // lease.
-    match client.ask_with(patience, GetLeaseRequest { read: None, ..request }).await {
+    match client.ask_with(timeouts, GetLeaseRequest { read: None, ..request }).await {
         Ok(answered) if answered.answer.lease.as_ref().is_some_and(|lease| is_same_lease(key, lease)) => {}
         Ok(_) => return Ok(false),
         Err(error) => match error.code() {
@@ -133,7 +135,7 @@ async fn retain_active(client: &Client, leases: Vec<StoredLease>) -> Vec<StoredL
             Err(error) => error.is(reasons::LEASE_NOT_FOUND.name) || error.is(reasons::WORKER_NOT_FOUND.name),
         };
         if ended {
-            lease_file::forget(&candidate.path, &candidate.key);
+            lease_file::remove_or_archive(&candidate.path, &candidate.key);
         } else {
             held.push(candidate);
         }
@@ -141,7 +143,7 @@ async fn retain_active(client: &Client, leases: Vec<StoredLease>) -> Vec<StoredL
     held
 }
 
-fn names(leases: &[StoredLease]) -> String {
+fn format_worker_names(leases: &[StoredLease]) -> String {
     leases.iter().map(|candidate| cells::short_name(candidate.key.worker.as_str())).collect::<Vec<_>>().join(", ")
 }
 

@@ -16,63 +16,65 @@ use crate::cells::{self, format_table, key_value_list, short_name};
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::{names, tables, terminal, waiting};
-use find::{JobEntry, Query};
+use find::{JobEntry, JobQuery};
 
 pub(crate) mod find;
 pub(crate) mod keys;
 mod stop;
 
-pub(crate) use stop::{handle_account_jobs, stop};
+pub(crate) use stop::{handle_account_jobs, stop_jobs};
 
 /// The timeout for optional lookups that only add detail to a job's description.
 const DETAIL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of commands or other jobs listed in a job's description.
 const MAX_LISTED: usize = 5;
 
-pub(crate) async fn jobs(context: &Context, args: JobsArgs) -> Result<(), Failure> {
-    let (client, pool) = (context.client()?, args.pool.as_deref().map(names::pool).unwrap_or_default());
+pub(crate) async fn run_jobs_command(context: &Context, args: JobsArgs) -> Result<(), Failure> {
+    let (client, pool) = (context.client()?, args.pool.as_deref().map(names::full_pool_name).unwrap_or_default());
     let jobs = match &args.job {
         Some(name) => find::find_by_name(&client, name, &pool).await?,
         None => {
             // Only clients are limited to their team by default. Other roles operate the cluster and rarely have jobs
             // of their own.
-            let team = find::team(&client).await?.filter(|(_, role)| *role == Role::Client && !args.all);
+            let team =
+                find::caller_team_and_role(&client).await?.filter(|(_, role)| *role == Role::Client && !args.all);
             let team = team.map(|(team, _)| team);
-            find::list(&client, &Query { pool, name: None, team, failed: args.failed, ended: args.last }).await?
+            find::list_jobs(&client, &JobQuery { pool, name: None, team, failed: args.failed, ended: args.last })
+                .await?
         }
     };
     if context.output != Format::Table {
-        let jobs: Vec<Value> = jobs.iter().map(json).collect();
-        return output::value(context.output, &json!({ "jobs": jobs }), Some("jobs"));
+        let jobs: Vec<Value> = jobs.iter().map(job_to_json).collect();
+        return output::print_value(context.output, &json!({ "jobs": jobs }), Some("jobs"));
     }
     if args.job.is_some() {
-        return output::line(&describe_jobs(&client, &jobs).await);
+        return output::print_line(&describe_jobs(&client, &jobs).await);
     }
     if jobs.is_empty() && terminal::stdout_is_terminal() {
-        return output::line(if args.failed {
+        return output::print_line(if args.failed {
             "No job has failed."
         } else {
             "There are no waiting, running or recently finished jobs."
         });
     }
     let header = ["JOB", "STATE", "WORKER", "SINCE", "TOOK", "BY", "ABOUT"];
-    output::line(&terminal::fit_to_width(&format_table(&header, jobs.iter().map(row))))
+    output::print_line(&terminal::fit_to_width(&format_table(&header, jobs.iter().map(job_row))))
 }
 
-fn state(job: &Job) -> String {
+fn format_job_state(job: &Job) -> String {
     cells::enum_label(job.state().as_str_name(), "STATE_").to_lowercase()
 }
 
 /// Returns the text of the ABOUT column: why a job is waiting, or anything notable about its run or its end.
-fn about(job: &JobEntry) -> String {
+fn about_column(job: &JobEntry) -> String {
     match job {
         JobEntry::Waiting(waiter) => waiting::explain_wait(waiter),
-        JobEntry::Leased(job, _) if job.state() == State::Stopped => stopped(job),
+        JobEntry::Leased(job, _) if job.state() == State::Stopped => describe_stop(job),
         JobEntry::Leased(_, about) => about.clone(),
     }
 }
 
-fn stopped(job: &Job) -> String {
+fn describe_stop(job: &Job) -> String {
     if job.stopped_by == MAKE_WAY_ACTOR {
         return format!("to make way {}", job.stop_reason);
     }
@@ -89,18 +91,19 @@ fn format_elapsed(job: &Job) -> String {
     }
 }
 
-fn row(found: &JobEntry) -> Vec<String> {
+fn job_row(found: &JobEntry) -> Vec<String> {
     let (state, since, took) = match found {
         JobEntry::Waiting(waiter) => ("waiting".to_owned(), waiter.queued_at, String::new()),
         JobEntry::Leased(job, _) => {
             let status = job.exit_code.filter(|_| job.state() == State::Failed).map(|code| format!(" ({code})"));
-            (state(job) + &status.unwrap_or_default(), job.ended_at.or(job.began_at), format_elapsed(job))
+            (format_job_state(job) + &status.unwrap_or_default(), job.ended_at.or(job.began_at), format_elapsed(job))
         }
     };
     let (name, holder) = (found.name().to_owned(), found.holder().to_owned());
-    let about = [ci_origin(found.labels()).map(str::to_owned), Some(about(found)).filter(|about| !about.is_empty())];
+    let about =
+        [ci_origin(found.labels()).map(str::to_owned), Some(about_column(found)).filter(|about| !about.is_empty())];
     let about = about.into_iter().flatten().collect::<Vec<_>>().join(": ");
-    vec![name, state, found.location(), cells::since(since), took, holder, about]
+    vec![name, state, found.location(), cells::format_start_time(since), took, holder, about]
 }
 
 /// Returns the repository or pipeline of a CI job. The job's name alone says little, because most are called `build` or
@@ -114,12 +117,12 @@ pub(crate) fn describe_ending(job: &Job) -> String {
     let (name, took) = (&job.job_id, format_elapsed(job));
     match (job.state(), job.exit_code) {
         (State::Failed, Some(status)) => format!("{name} failed with status {status} after {took}"),
-        (State::Stopped, _) => format!("{name} was stopped after {took} {}", stopped(job)),
+        (State::Stopped, _) => format!("{name} was stopped after {took} {}", describe_stop(job)),
         (State::Lost, _) => format!("{name} was lost after {took}: its host restarted or stopped responding"),
         (State::Expired, _) => {
             format!("{name} expired after {took}: its lease was not renewed or reached lease.max")
         }
-        _ => format!("{name} {} after {took}", state(job)),
+        _ => format!("{name} {} after {took}", format_job_state(job)),
     }
 }
 
@@ -132,12 +135,12 @@ async fn describe_jobs(client: &Client, jobs: &[JobEntry]) -> String {
             JobEntry::Waiting(waiter) => describe_waiting(client, waiter).await,
             JobEntry::Leased(job, about) => describe_leased(client, job, about).await,
         };
-        details.extend([("  by", job.holder().to_owned()), ("  labels", cells::labels(job.labels()))]);
+        details.extend([("  by", job.holder().to_owned()), ("  labels", cells::format_labels(job.labels()))]);
         details.extend((jobs.len() > 1).then(|| ("  name", job.exact_name())));
         parts.push(format!("{}.\n{}", remuda_daemon::escape::line(&sentence), key_value_list(details)));
     }
     if !earlier.is_empty() {
-        let named = |job: &JobEntry| [job.exact_name()].into_iter().chain(row(job).drain(1..5)).collect();
+        let named = |job: &JobEntry| [job.exact_name()].into_iter().chain(job_row(job).drain(1..5)).collect();
         parts.push(format_table(
             &["EARLIER", "STATE", "WORKER", "SINCE", "TOOK"],
             earlier.iter().take(MAX_LISTED).map(named),
@@ -146,15 +149,16 @@ async fn describe_jobs(client: &Client, jobs: &[JobEntry]) -> String {
     parts.join("\n\n")
 }
 
-type Description = (String, Vec<(&'static str, String)>);
+type JobDescription = (String, Vec<(&'static str, String)>);
 
-async fn describe_waiting(client: &Client, waiter: &Waiter) -> Description {
-    let (name, pool, time) = (&waiter.job_id, short_name(&waiter.pool), cells::age(waiter.queued_at));
+async fn describe_waiting(client: &Client, waiter: &Waiter) -> JobDescription {
+    let (name, pool, time) = (&waiter.job_id, short_name(&waiter.pool), cells::format_age(waiter.queued_at));
     let why = waiting::explain_wait_with_labels(client, waiter).await;
     let mut details =
         vec![("  since", cells::format_time(waiter.queued_at)), ("  gives up", cells::format_time(waiter.expires_at))];
     if let Some(limit) = &waiter.held_back_by {
-        let others = tokio::time::timeout(DETAIL_TIMEOUT, find::running_with(client, &waiter.pool, &limit.jobs)).await;
+        let others =
+            tokio::time::timeout(DETAIL_TIMEOUT, find::running_jobs_matching(client, &waiter.pool, &limit.jobs)).await;
         let mut others = others.ok().flatten().unwrap_or_default();
         others.dedup();
         details.insert(0, ("  behind", cells::join_limited(others, MAX_LISTED)));
@@ -162,10 +166,10 @@ async fn describe_waiting(client: &Client, waiter: &Waiter) -> Description {
     (format!("{name} has waited for a worker of {pool} for {time}: {why}"), details)
 }
 
-async fn describe_leased(client: &Client, job: &Job, about: &str) -> Description {
+async fn describe_leased(client: &Client, job: &Job, about: &str) -> JobDescription {
     let sentence = match (job.state(), about) {
-        (State::Running, "") => format!("{} has run for {}", job.job_id, cells::age(job.began_at)),
-        (State::Running, about) => format!("{} has run for {}: {about}", job.job_id, cells::age(job.began_at)),
+        (State::Running, "") => format!("{} has run for {}", job.job_id, cells::format_age(job.began_at)),
+        (State::Running, about) => format!("{} has run for {}: {about}", job.job_id, cells::format_age(job.began_at)),
         _ => describe_ending(job),
     };
     let asked = client.ask(GetJobRequest { worker: job.worker.clone(), epoch: job.epoch, read: None }).await;
@@ -177,7 +181,8 @@ async fn describe_leased(client: &Client, job: &Job, about: &str) -> Description
         Some(_) => format!("no: {reason}"),
         None => String::new(),
     };
-    let commands = tokio::time::timeout(DETAIL_TIMEOUT, own_commands(job)).await.ok().flatten().unwrap_or_default();
+    let commands =
+        tokio::time::timeout(DETAIL_TIMEOUT, list_commands_if_holder(job)).await.ok().flatten().unwrap_or_default();
     let shown = commands.iter().filter(|command| command.results.is_empty());
     let shown = shown.clone().skip(shown.count().saturating_sub(MAX_LISTED));
     let mut details: Vec<_> = shown.map(|command| ("  command", format_command(&command.command))).collect();
@@ -191,7 +196,7 @@ async fn describe_leased(client: &Client, job: &Job, about: &str) -> Description
     ]);
     let output = commands.iter().filter(|command| command.readable && command.results.is_empty());
     let bytes = output.map(|command| command.stdout_bytes + command.stderr_bytes).reduce(u64::saturating_add);
-    let size = bytes.map(|bytes| format!("{}: ", cells::size(bytes))).unwrap_or_default();
+    let size = bytes.map(|bytes| format!("{}: ", cells::format_size(bytes))).unwrap_or_default();
     details.push(("  output", format!("{size}remuda logs {}", shell_quote(&job.job_id))));
     if commands.iter().any(|command| !command.results.is_empty()) {
         details.push(("  results", format!("remuda fetch {}", shell_quote(&job.job_id))));
@@ -206,7 +211,7 @@ async fn describe_leased(client: &Client, job: &Job, about: &str) -> Description
 
 /// Lists a job's commands if this user holds its lease. Visits are recorded for auditing, so none is opened just for
 /// this.
-async fn own_commands(job: &Job) -> Option<Vec<JobCommand>> {
+async fn list_commands_if_holder(job: &Job) -> Option<Vec<JobCommand>> {
     Some(Logs::new(&keys::own_lease(job)?).ok()?.commands().await.ok()?.commands)
 }
 
@@ -235,7 +240,7 @@ fn shell_quote(word: &str) -> String {
 }
 
 /// Converts a job to JSON, using the same conventions as the protocol's messages.
-fn json(found: &JobEntry) -> Value {
+fn job_to_json(found: &JobEntry) -> Value {
     let time = |at: Option<prost_types::Timestamp>| at.map(|at| at.to_string()).unwrap_or_default();
     let (mut job, more) = match found {
         JobEntry::Waiting(waiter) => (
@@ -243,13 +248,16 @@ fn json(found: &JobEntry) -> Value {
             json!({ "pool": waiter.pool, "since": time(waiter.queued_at), "expiresAt": time(waiter.expires_at) }),
         ),
         JobEntry::Leased(job, _) => (
-            output::json(&Job { execution_endpoint: String::new(), ..job.clone() }),
+            output::to_json(&Job { execution_endpoint: String::new(), ..job.clone() }),
             json!({ "pool": job.worker.split("/workers/").next(), "since": time(job.ended_at.or(job.began_at)) }),
         ),
     };
     if let (Value::Object(fields), Value::Object(more)) = (&mut job, more) {
         fields.extend(more);
-        fields.extend([("name".to_owned(), found.exact_name().into()), ("reason".to_owned(), about(found).into())]);
+        fields.extend([
+            ("name".to_owned(), found.exact_name().into()),
+            ("reason".to_owned(), about_column(found).into()),
+        ]);
         fields.retain(|_, value| *value != "" && *value != json!({}));
     }
     job

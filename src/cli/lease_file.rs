@@ -42,7 +42,7 @@ const ARCHIVE_RETENTION: Duration = Duration::from_secs(31 * 24 * 3_600);
 /// The JSON contents of a lease file.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(crate) struct Content {
+pub(crate) struct LeaseFileContent {
     worker: String,
     job: String,
     epoch: u64,
@@ -52,7 +52,7 @@ pub(crate) struct Content {
     execution_endpoint: String,
 }
 
-impl Content {
+impl LeaseFileContent {
     pub(crate) fn from_key(key: &LeaseKey) -> Self {
         Self {
             worker: key.worker.to_string(),
@@ -71,7 +71,7 @@ impl Content {
             worker: self.worker.parse()?,
             job: self.job.parse()?,
             epoch: self.epoch,
-            secret: secret(&self.secret).ok_or_else(to_failure)?,
+            secret: parse_secret(&self.secret).ok_or_else(to_failure)?,
             granted_revision: self.granted_revision,
             execution_endpoint: self.execution_endpoint,
         })
@@ -95,7 +95,7 @@ fn default_file_name(worker: &WorkerId) -> String {
 }
 
 /// Creates the directory for a lease file and checks that it is writable.
-pub(crate) fn prepare(path: Option<&Path>) -> Result<(), Failure> {
+pub(crate) fn prepare_directory(path: Option<&Path>) -> Result<(), Failure> {
     let directory = match path {
         Some(path) if files::is_stream(path) => return Ok(()),
         Some(path) => folder_of(&whole_file::resolve_target(path)?).to_owned(),
@@ -116,16 +116,16 @@ fn create_directory(directory: &Path) -> std::io::Result<()> {
 /// Writes a lease to `path`, or to the worker's default file if `path` is `None`. Returns the path that was written.
 pub(crate) fn write(path: Option<&Path>, key: &LeaseKey) -> Result<PathBuf, Failure> {
     match path {
-        Some(path) if files::is_stream(path) => streams::line(&text(key)?)?,
-        Some(path) => store(&whole_file::resolve_target(path)?, key, MODE_USER_HELD, Durability::Content)?,
+        Some(path) if files::is_stream(path) => streams::print_line(&serialize_lease(key)?)?,
+        Some(path) => write_with_mode(&whole_file::resolve_target(path)?, key, MODE_USER_HELD, Durability::Content)?,
         None => return store_in_default_file(&default_directory()?, key, MODE_USER_HELD, Durability::Content),
     }
     Ok(path.map(Path::to_owned).unwrap_or_default())
 }
 
-fn store(path: &Path, key: &LeaseKey, mode: u32, durability: Durability) -> Result<(), Failure> {
+fn write_with_mode(path: &Path, key: &LeaseKey, mode: u32, durability: Durability) -> Result<(), Failure> {
     create_directory(folder_of(path)).map_err(|e| Failure::other(format!("cannot write {}: {e}", path.display())))?;
-    whole_file::write(path, &format!("{}\n", text(key)?), mode, durability)
+    whole_file::write(path, &format!("{}\n", serialize_lease(key)?), mode, durability)
 }
 
 /// Writes a lease to the worker's default file. If that file holds a lease from another cluster, it is first moved to
@@ -145,7 +145,7 @@ fn store_in_default_file(
         // is freed when it expires.
         let _ = fs::hard_link(&path, &aside).or_else(|_| fs::rename(&path, &aside));
     }
-    store(&path, key, mode, durability)?;
+    write_with_mode(&path, key, mode, durability)?;
     Ok(path)
 }
 
@@ -173,12 +173,12 @@ impl LeaseFileGuard {
 
 impl Drop for LeaseFileGuard {
     fn drop(&mut self) {
-        forget(&self.path, &self.key);
+        remove_or_archive(&self.path, &self.key);
     }
 }
 
-fn text(key: &LeaseKey) -> Result<String, Failure> {
-    serde_json::to_string_pretty(&Content::from_key(key))
+fn serialize_lease(key: &LeaseKey) -> Result<String, Failure> {
+    serde_json::to_string_pretty(&LeaseFileContent::from_key(key))
         .map_err(|e| Failure::other(format!("cannot write the lease: {e}")))
 }
 
@@ -198,7 +198,7 @@ pub(crate) fn read_for_worker(path: &Path, worker: Option<&str>) -> Result<Lease
 
 /// Returns `true` if `name`, which may be a full name or a bare ID, refers to `worker`.
 fn refers_to(name: &str, worker: &WorkerId) -> Result<bool, Failure> {
-    Ok(name == worker.bare() || names::full_worker(name)?.as_ref() == Some(worker))
+    Ok(name == worker.bare() || names::parse_qualified_worker(name)?.as_ref() == Some(worker))
 }
 
 /// A lease found in the default lease directory.
@@ -245,7 +245,7 @@ fn file_name_suffix(worker: &str) -> String {
 
 /// Returns the error message if the default lease directory is not writable.
 pub(crate) fn unwritable_reason() -> Option<String> {
-    prepare(None).err().map(|failure| failure.message())
+    prepare_directory(None).err().map(|failure| failure.message())
 }
 
 fn mode_of(path: &Path) -> Option<u32> {
@@ -254,7 +254,7 @@ fn mode_of(path: &Path) -> Option<u32> {
 
 fn warn_if_readable_by_others(path: &Path) {
     if let Some(mode) = mode_of(path).filter(|mode| mode & 0o077 != 0) {
-        streams::note(format_args!("warning: other users can read {} (mode {:o})", path.display(), mode & 0o777));
+        streams::print_note(format_args!("warning: other users can read {} (mode {:o})", path.display(), mode & 0o777));
     }
 }
 
@@ -268,11 +268,11 @@ fn read(path: &Path) -> Result<LeaseKey, Failure> {
         std::io::ErrorKind::NotFound => Failure::NotFound(format!("no lease file {}", path.display())),
         _ => to_failure(&e),
     })?;
-    let content: Content = serde_json::from_str(&text).map_err(|e| to_failure(&e))?;
+    let content: LeaseFileContent = serde_json::from_str(&text).map_err(|e| to_failure(&e))?;
     content.key(path)
 }
 
-fn secret(hex: &str) -> Option<Secret> {
+fn parse_secret(hex: &str) -> Option<Secret> {
     let digits: Vec<u8> =
         hex.chars().map(|c| c.to_digit(16).and_then(|d| u8::try_from(d).ok())).collect::<Option<_>>()?;
     let bytes: Vec<u8> = digits.chunks(2).map(|pair| pair.iter().fold(0, |byte, d| byte << 4 | d)).collect();
@@ -280,7 +280,7 @@ fn secret(hex: &str) -> Option<Secret> {
 }
 
 /// Removes or archives the file of an ended lease, even if it has been moved aside since it was written.
-pub(crate) fn forget(path: &Path, key: &LeaseKey) {
+pub(crate) fn remove_or_archive(path: &Path, key: &LeaseKey) {
     if files::is_stream(path) {
         return;
     }
@@ -288,7 +288,7 @@ pub(crate) fn forget(path: &Path, key: &LeaseKey) {
     let Ok(path) = whole_file::resolve_target(path) else { return };
     for path in [path.clone(), path.with_extension(format!("{}.json", unique_suffix(key)))] {
         if read(&path).is_ok_and(|found| found.secret == key.secret) && archive(&path, key).is_none() {
-            remove(&path);
+            remove_file(&path);
         }
     }
 }
@@ -303,19 +303,19 @@ fn archive(path: &Path, key: &LeaseKey) -> Option<()> {
     let jobs = archive_directory().filter(|_| default_directory().is_ok_and(|own| own == folder_of(path)))?;
     fs::DirBuilder::new().recursive(true).mode(0o700).create(&jobs).ok()?;
     // Prune old files only occasionally, because a machine that starts many jobs has many of them.
-    if key.secret.bytes()[31] < 4 || fs::metadata(&jobs).is_ok_and(|found| age(&found) > ARCHIVE_RETENTION / 31) {
-        let old = |entry: &fs::DirEntry| entry.metadata().is_ok_and(|found| age(&found) > ARCHIVE_RETENTION);
+    if key.secret.bytes()[31] < 4 || fs::metadata(&jobs).is_ok_and(|found| file_age(&found) > ARCHIVE_RETENTION / 31) {
+        let old = |entry: &fs::DirEntry| entry.metadata().is_ok_and(|found| file_age(&found) > ARCHIVE_RETENTION);
         fs::read_dir(&jobs).ok()?.flatten().filter(old).for_each(|entry| drop(fs::remove_file(entry.path())));
     }
     fs::rename(path, jobs.join(format!("{}.json", key.epoch))).ok()
 }
 
-fn age(found: &fs::Metadata) -> Duration {
+fn file_age(found: &fs::Metadata) -> Duration {
     found.modified().ok().and_then(|at| at.elapsed().ok()).unwrap_or_default()
 }
 
 /// Returns the archived lease with this epoch, if it ended recently or was detached on this machine.
-pub(crate) fn archived(epoch: u64) -> Option<LeaseKey> {
+pub(crate) fn find_archived(epoch: u64) -> Option<LeaseKey> {
     read(&archive_directory()?.join(format!("{epoch}.json"))).ok()
 }
 
@@ -323,14 +323,14 @@ pub(crate) fn archived(epoch: u64) -> Option<LeaseKey> {
 pub(crate) fn all_archived() -> impl Iterator<Item = LeaseKey> {
     let entries = archive_directory().and_then(|jobs| fs::read_dir(jobs).ok()).into_iter().flatten().flatten();
     let epochs = entries.filter_map(|entry| entry.file_name().to_str()?.strip_suffix(".json")?.parse().ok());
-    BTreeSet::<u64>::from_iter(epochs).into_iter().rev().filter_map(archived)
+    BTreeSet::<u64>::from_iter(epochs).into_iter().rev().filter_map(find_archived)
 }
 
-fn remove(path: &Path) {
+fn remove_file(path: &Path) {
     if let Err(error) = fs::remove_file(path)
         && error.kind() != std::io::ErrorKind::NotFound
     {
-        streams::note(format_args!("warning: cannot remove {}: {error}", path.display()));
+        streams::print_note(format_args!("warning: cannot remove {}: {error}", path.display()));
     }
 }
 
@@ -360,7 +360,7 @@ mod tests {
             assert_eq!(read_for_worker(&path, worker).expect("found"), key);
         }
         assert_eq!(read_for_worker(&path, Some("w-2")).expect_err("another worker").status(), 2);
-        forget(&path, &key);
+        remove_or_archive(&path, &key);
         assert_eq!(read_for_worker(&path, None).expect_err("gone").status(), 3);
     }
 
@@ -375,7 +375,7 @@ mod tests {
         let path = store(&here);
         assert_eq!(path, store(&there), "the newest has the path that scripts know");
         assert_eq!((read_for_worker(&path, None).expect("there"), count()), (there.clone(), 2));
-        forget(&path, &here);
+        remove_or_archive(&path, &here);
         assert_eq!((read_for_worker(&path, None).expect("still there"), count()), (there, 1));
         assert_eq!((store(&key("b")), count()), (path, 1));
     }
@@ -386,7 +386,7 @@ mod tests {
         let path = directory.path().join("ci.w-1.json");
         let own = key("a");
         for (stored, stays) in [(own.clone(), false), (key("a"), true)] {
-            store(&path, &stored, MODE_COMMAND_HELD, Durability::Nothing).expect("written");
+            write_with_mode(&path, &stored, MODE_COMMAND_HELD, Durability::Nothing).expect("written");
             drop(LeaseFileGuard { path: path.clone(), key: own.clone() });
             assert_eq!(path.exists(), stays);
         }
@@ -395,10 +395,10 @@ mod tests {
     #[test]
     fn prepare_rejects_unwritable_location() {
         let directory = tempfile::tempdir().expect("a directory");
-        prepare(Some(&directory.path().join("deep/er/lease.json"))).expect("made");
+        prepare_directory(Some(&directory.path().join("deep/er/lease.json"))).expect("made");
         let file = directory.path().join("file");
         fs::write(&file, "").expect("written");
-        assert_eq!(prepare(Some(&file.join("lease.json"))).expect_err("not a directory").status(), 1);
+        assert_eq!(prepare_directory(Some(&file.join("lease.json"))).expect_err("not a directory").status(), 1);
     }
 
     #[test]
@@ -409,6 +409,10 @@ mod tests {
             fs::write(&path, text).expect("written");
             assert_eq!(read_for_worker(&path, None).expect_err("damaged").status(), 1);
         }
-        assert!(secret("zz").is_none() && secret(&"0".repeat(63)).is_none() && secret(&"f".repeat(64)).is_some());
+        assert!(
+            parse_secret("zz").is_none()
+                && parse_secret(&"0".repeat(63)).is_none()
+                && parse_secret(&"f".repeat(64)).is_some()
+        );
     }
 }

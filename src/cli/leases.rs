@@ -18,7 +18,7 @@ use crate::args::{
 };
 use crate::failure::Failure;
 use crate::held::{self, LeaseUse};
-use crate::workers::actor;
+use crate::workers::user_at_host;
 use crate::{cells, lease_file, names, output, streams, tables, terminal, waiting};
 
 /// How long `return` waits for cleaning to finish. For other timeouts, use `--no-wait` and `returns get --wait`.
@@ -30,18 +30,18 @@ const LEASE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// renews the lease.
 const INTERACTIVE_TTL: Duration = Duration::from_secs(15 * 60);
 /// How long a non-interactive command waits for a worker if `--wait` is not given.
-pub(crate) const DEFAULT_WAIT: Duration = Duration::from_secs(30);
+pub(crate) const DEFAULT_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Builds the acquire request from the command-line options. The job is named after `program` unless `--job` is given.
-pub(crate) async fn request(
+pub(crate) async fn build_acquire_request(
     client: &Client,
     wanted: &LeaseRequestArgs,
     program: &OsStr,
     (wait, ttl): (Duration, Option<Duration>),
 ) -> Result<Acquire, Failure> {
     let job = wanted.job.clone().unwrap_or_else(|| names::generate_job_name(program)).parse()?;
-    let job_labels = names::labels(&wanted.job_label)?;
-    let pool = names::source_or_default(client, wanted.pool.as_deref()).await?;
+    let job_labels = names::parse_labels(&wanted.job_label)?;
+    let pool = names::resolve_pool_or_worker(client, wanted.pool.as_deref()).await?;
     Ok(Acquire {
         job_labels,
         selector: wanted.selector.clone(),
@@ -52,20 +52,20 @@ pub(crate) async fn request(
     })
 }
 
-pub(crate) async fn acquire(context: &Context, args: AcquireArgs) -> Result<(), Failure> {
-    let client = context.client()?.held_by(&actor());
+pub(crate) async fn run_acquire_command(context: &Context, args: AcquireArgs) -> Result<(), Failure> {
+    let client = context.client()?.held_by(&user_at_host());
     let is_interactive = args.ttl.is_none() && terminal::is_interactive_session();
     let times = (
         waiting::wait_timeout(args.wait, Duration::ZERO),
         if is_interactive { Some(INTERACTIVE_TTL) } else { args.ttl },
     );
-    let request = request(&client, &args.wanted, "acquire".as_ref(), times).await?;
+    let request = build_acquire_request(&client, &args.wanted, "acquire".as_ref(), times).await?;
     if args.count > 1 {
         return acquire_all(context, &client, &request, &args).await;
     }
     // A lease is useless without its file, so check that the file can be written before acquiring.
-    lease_file::prepare(args.file.lease_file.as_deref())?;
-    let held = acquire_granted(&client, &request, 1).await?;
+    lease_file::prepare_directory(args.file.lease_file.as_deref())?;
+    let held = acquire_without_renewal(&client, &request, 1).await?;
     let Some((key, granted)) = held.into_iter().next() else {
         return Err(Failure::other("the cluster's response contains neither a lease nor an error"));
     };
@@ -88,11 +88,11 @@ pub(crate) async fn acquire(context: &Context, args: AcquireArgs) -> Result<(), 
         }
     };
     if output::is_interactive(context.output) {
-        return output::line(&message);
+        return output::print_line(&message);
     }
-    streams::note(format_args!("lease: {}", path.display()));
+    streams::print_note(format_args!("lease: {}", path.display()));
     if is_interactive {
-        streams::note(message);
+        streams::print_note(message);
     }
     let deadline = tokio::time::Instant::now() + LEASE_LOOKUP_TIMEOUT;
     output::print(
@@ -102,13 +102,13 @@ pub(crate) async fn acquire(context: &Context, args: AcquireArgs) -> Result<(), 
 }
 
 /// Acquires `count` workers, preferring those whose agents respond. The leases are not renewed in the background.
-pub(crate) async fn acquire_granted(
+pub(crate) async fn acquire_without_renewal(
     client: &Client,
     request: &Acquire,
     count: u32,
 ) -> Result<Vec<(LeaseKey, v1::Lease)>, Failure> {
     let report_unresponsive = |worker: &WorkerId| {
-        streams::note(format_args!(
+        streams::print_note(format_args!(
             "remuda: the agent of {worker} does not answer: returning this worker and acquiring another"
         ));
     };
@@ -136,10 +136,10 @@ async fn acquire_all(context: &Context, client: &Client, request: &Acquire, args
         let why = "one lease file cannot hold several leases: omit --lease-file and unset REMUDA_LEASE";
         return Err(Failure::usage(why));
     }
-    lease_file::prepare(None)?;
-    let held = acquire_granted(client, request, args.count).await?;
+    lease_file::prepare_directory(None)?;
+    let held = acquire_without_renewal(client, request, args.count).await?;
     // Write the files immediately, because a signal before that would leave leases that nobody can return.
-    if let Err(failure) = write_all(&held) {
+    if let Err(failure) = write_lease_files(&held) {
         for (key, _) in &held {
             // If a return fails, the worker is freed when its lease expires.
             let _ = client.return_unused(key).await;
@@ -155,38 +155,38 @@ async fn acquire_all(context: &Context, client: &Client, request: &Acquire, args
 }
 
 /// Writes the files of all leases, or none.
-fn write_all(held: &[(LeaseKey, v1::Lease)]) -> Result<(), Failure> {
+fn write_lease_files(held: &[(LeaseKey, v1::Lease)]) -> Result<(), Failure> {
     let mut written = Vec::new();
     for (key, _) in held {
         match lease_file::write(None, key) {
             Ok(path) => written.push((path, key)),
             Err(failure) => {
-                written.iter().for_each(|(path, key)| lease_file::forget(path, key));
+                written.iter().for_each(|(path, key)| lease_file::remove_or_archive(path, key));
                 return Err(failure);
             }
         }
     }
-    written.iter().for_each(|(path, _)| streams::note(format_args!("lease: {}", path.display())));
+    written.iter().for_each(|(path, _)| streams::print_note(format_args!("lease: {}", path.display())));
     Ok(())
 }
 
-async fn find(
+async fn find_own_lease(
     client: &Client,
     held: &HeldWorkerArgs,
     named: &LegacyWorkerArgs,
 ) -> Result<(PathBuf, LeaseKey), Failure> {
     let worker = held.worker.as_deref().or(named.named.as_deref());
-    held::find(client, held.file.lease_file.as_deref(), worker, LeaseUse::Holder).await
+    held::find_lease(client, held.file.lease_file.as_deref(), worker, LeaseUse::Holder).await
 }
 
-pub(crate) async fn renew(context: &Context, args: RenewArgs) -> Result<(), Failure> {
+pub(crate) async fn renew_lease(context: &Context, args: RenewArgs) -> Result<(), Failure> {
     let client = context.client()?;
-    let (path, key) = find(&client, &args.held, &args.named).await?;
+    let (path, key) = find_own_lease(&client, &args.held, &args.named).await?;
     let result = client.renew(&key, args.ttl).await?;
     if !result.refused.is_empty() {
         // An interrupted lease cannot be renewed, but keep its file so that the worker can still be returned.
         if !result.interrupted {
-            lease_file::forget(&path, &key);
+            lease_file::remove_or_archive(&path, &key);
         }
         let message = state_reasons::with(key.worker.as_str(), &result.detail);
         let code = reasons::find(&result.refused).map_or(Code::FailedPrecondition, |reason| reason.code);
@@ -197,7 +197,7 @@ pub(crate) async fn renew(context: &Context, args: RenewArgs) -> Result<(), Fail
 
 pub(crate) async fn return_worker(context: &Context, args: ReturnArgs) -> Result<(), Failure> {
     let client = context.client()?;
-    let (path, key) = find(&client, &args.held, &args.named).await?;
+    let (path, key) = find_own_lease(&client, &args.held, &args.named).await?;
     if args.job.as_ref().is_some_and(|job| job != key.job.as_str()) {
         return Err(Failure::usage(format!("{} is the lease of job {}", files::name(&path).display(), key.job)));
     }
@@ -209,7 +209,7 @@ pub(crate) async fn return_worker(context: &Context, args: ReturnArgs) -> Result
     };
     let begun = client.begin_return_of(&key, outcome, args.exit_code).await;
     if begun.is_ok() || matches!(begun, Err(WorkerReturnError::Stale(_))) {
-        lease_file::forget(&path, &key);
+        lease_file::remove_or_archive(&path, &key);
     }
     let return_name = begun?;
     if args.no_wait {
@@ -222,12 +222,12 @@ pub(crate) async fn return_worker(context: &Context, args: ReturnArgs) -> Result
         }
         // The lease alone authorizes the return, but reading the result requires an account.
         Err(WorkerReturnError::Unfinished { last, .. }) if last.is(reasons::TOKEN_NEEDED.name) => {
-            streams::note("returned; an access token is needed to see whether the worker is clean");
+            streams::print_note("returned; an access token is needed to see whether the worker is clean");
             return output::print(context.output, &ReturnWorkerResponse { header: None, return_name });
         }
         ended => ended?,
     };
-    let took = cells::seconds(ret.took.and_then(|took| took.try_into().ok()).unwrap_or_default());
+    let took = cells::format_seconds(ret.took.and_then(|took| took.try_into().ok()).unwrap_or_default());
     let sentence = format!("{} is {} ({took}).", cells::short_name(&ret.worker), tables::describe_return_result(&ret));
     output::print_confirmation(context.output, &GetReturnResponse { header: None, ret: Some(ret) }, &sentence)
 }

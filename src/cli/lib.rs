@@ -88,7 +88,7 @@ pub fn main() -> ExitCode {
     if let Err(failure) = daemon::start_logging(&cli.command) {
         let status = failure.report();
         let runs = matches!(cli.command, Command::Run(_) | Command::Exec(_) | Command::Shell(_));
-        return if runs { ExitCode::from(run::REMUDA_FAILED) } else { status };
+        return if runs { ExitCode::from(run::EXIT_REMUDA_FAILED) } else { status };
     }
     if matches!(cli.command, Command::Server(_) | Command::Agent(_)) {
         panic_hook::abort_on_panic();
@@ -96,13 +96,13 @@ pub fn main() -> ExitCode {
     let is_replica = matches!(cli.command, Command::Server(_));
     let mut threads = tokio::runtime::Builder::new_multi_thread();
     if is_replica && std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
-        threads.worker_threads(serving_threads());
+        threads.worker_threads(replica_thread_count());
     }
     let runtime = match threads.enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return Failure::other(format!("cannot start threads: {error}")).report(),
     };
-    let code = runtime.block_on(run(cli));
+    let code = runtime.block_on(run_subcommand(cli));
     if is_replica {
         // RocksDB aborts the process if it exits while a task still has a database open.
         runtime.shutdown_timeout(DATABASE_CLOSE_TIMEOUT);
@@ -117,44 +117,44 @@ pub fn main() -> ExitCode {
 
 /// Returns the number of runtime threads for a replica, leaving one CPU for Raft's dedicated thread. With one thread
 /// per CPU, the threads would keep waking each other for work that is already done.
-fn serving_threads() -> usize {
+fn replica_thread_count() -> usize {
     std::thread::available_parallelism().map_or(1, |cpus| cpus.get().saturating_sub(1).max(1))
 }
 
-async fn run(cli: Cli) -> ExitCode {
+async fn run_subcommand(cli: Cli) -> ExitCode {
     let (context, command) = args::Context::from_cli(cli);
     let done = match command {
         Command::Run(args) => return run::run(&context, args).await,
         Command::Exec(args) => return run::exec(&context, args).await,
-        Command::Shell(args) => return run::shell(&context, args).await,
+        Command::Shell(args) => return run::run_shell_command(&context, args).await,
         Command::Cp(args) => run::copy(&context, args).await,
-        Command::Dev(args) => return dev::dev(args).await,
-        Command::Server(args) => daemon::server(args).await,
-        Command::Agent(args) => daemon::agent(args).await,
+        Command::Dev(args) => return dev::run_dev_command(args).await,
+        Command::Server(args) => daemon::run_server(args).await,
+        Command::Agent(args) => daemon::run_agent(args).await,
         Command::Acquire(args) if !args.command.is_empty() => return run::acquire_and_run(&context, args).await,
-        Command::Acquire(args) => interruptible(leases::acquire(&context, args)).await,
-        Command::Renew(args) => interruptible(leases::renew(&context, args)).await,
-        Command::Return(args) => interruptible(leases::return_worker(&context, args)).await,
-        Command::Jobs(args) => interruptible(jobs::jobs(&context, args)).await,
-        Command::Logs(args) => return run::logs(&context, args).await,
-        Command::Stop(args) => interruptible(jobs::stop(&context, args)).await,
+        Command::Acquire(args) => run_until_signal(leases::run_acquire_command(&context, args)).await,
+        Command::Renew(args) => run_until_signal(leases::renew_lease(&context, args)).await,
+        Command::Return(args) => run_until_signal(leases::return_worker(&context, args)).await,
+        Command::Jobs(args) => run_until_signal(jobs::run_jobs_command(&context, args)).await,
+        Command::Logs(args) => return run::run_logs_command(&context, args).await,
+        Command::Stop(args) => run_until_signal(jobs::stop_jobs(&context, args)).await,
         Command::Fetch(args) => run::fetch_results(&context, args).await,
-        Command::Runners(command) => runners::runners(&context, *command).await,
-        Command::Pool(command) => interruptible(pools::pool(&context, command)).await,
-        Command::Worker(command) => interruptible(workers::worker(&context, command)).await,
-        Command::Events(args) => interruptible(events::events(&context, args)).await,
-        Command::Returns(command) => interruptible(returns::returns(&context, command)).await,
-        Command::Cluster(command) => interruptible(cluster::cluster(&context, command)).await,
-        Command::Account(command) => interruptible(accounts::account(&context, command)).await,
-        Command::Needs => interruptible(needs::needs(&context)).await,
-        Command::Console => interruptible(console::console(&context)).await,
-        Command::Backup(command) => backup::backup(&context, command).await,
-        Command::Recover(args) => recover::recover(&context, args).await,
-        Command::Bench(args) => interruptible(bench::bench(&context, args)).await,
-        Command::Cert(command) => certificates::cert(&context, &command),
-        Command::Explain(args) => explain::explain(&args),
-        Command::Completions(args) => args::completions(&args),
-        Command::Generate(command) => generate::generate(&command),
+        Command::Runners(command) => runners::run_runners_command(&context, *command).await,
+        Command::Pool(command) => run_until_signal(pools::run_pool_command(&context, command)).await,
+        Command::Worker(command) => run_until_signal(workers::run_worker_command(&context, command)).await,
+        Command::Events(args) => run_until_signal(events::run_events_command(&context, args)).await,
+        Command::Returns(command) => run_until_signal(returns::run_returns_command(&context, command)).await,
+        Command::Cluster(command) => run_until_signal(cluster::run_cluster_command(&context, command)).await,
+        Command::Account(command) => run_until_signal(accounts::run_account_command(&context, command)).await,
+        Command::Needs => run_until_signal(needs::list_operator_needs(&context)).await,
+        Command::Console => run_until_signal(console::open_console(&context)).await,
+        Command::Backup(command) => backup::run_backup_command(&context, command).await,
+        Command::Recover(args) => recover::recover_cluster(&context, args).await,
+        Command::Bench(args) => run_until_signal(bench::run_benchmark(&context, args)).await,
+        Command::Cert(command) => certificates::run_cert_command(&context, &command),
+        Command::Explain(args) => explain::explain_reason(&args),
+        Command::Completions(args) => args::print_completion_script(&args),
+        Command::Generate(command) => generate::generate_docs(&command),
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,
@@ -163,7 +163,7 @@ async fn run(cli: Cli) -> ExitCode {
 }
 
 /// Runs `command` until it finishes or a termination signal arrives. Dropping the command cancels its pending requests.
-async fn interruptible(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
+async fn run_until_signal(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
     let mut signals = signals::Signals::new()?;
     tokio::select! {
         done = command => done,

@@ -14,7 +14,7 @@ use remuda_wire::v1::{
 use crate::args::{AddReplicaArgs, Context, RemoveReplicaArgs};
 use crate::failure::Failure;
 use crate::output;
-use crate::streams::note;
+use crate::streams::print_note;
 
 /// The timeout of one attempt at a membership change. It allows for a replica that has just started and for two log
 /// entries.
@@ -31,7 +31,7 @@ fn change_timeouts() -> Patience {
     Patience { total: CHANGE_TIMEOUT, attempt: ATTEMPT_TIMEOUT, ..Patience::default() }.with_effect()
 }
 
-pub(crate) async fn add(context: &Context, args: AddReplicaArgs) -> Result<(), Failure> {
+pub(crate) async fn add_replicas(context: &Context, args: AddReplicaArgs) -> Result<(), Failure> {
     let client = context.client()?;
     let request = AddReplicaRequest { peer_endpoints: args.replicas };
     if args.no_wait {
@@ -49,7 +49,7 @@ async fn add_when_reachable(client: &Client, request: AddReplicaRequest) -> Resu
         match client.ask_with(change_timeouts(), request.clone()).await {
             Err(error) if error.is(reasons::REPLICA_UNREACHABLE.name) && Instant::now() < deadline => {
                 if !notified {
-                    note(format_args!(
+                    print_note(format_args!(
                         "{}; waiting up to {} seconds for it",
                         error.message(),
                         REACHABLE_TIMEOUT.as_secs()
@@ -71,12 +71,12 @@ async fn wait_until_voters(client: &Client, ids: &[u64]) -> Result<(), Failure> 
         if all_are_voters(&status, ids) {
             return Ok(());
         }
-        if let Some(id) = find_removed(&status, &members) {
+        if let Some(id) = find_removed_member(&status, &members) {
             return Err(Failure::other(format!("replica {id} was removed again before it became a voter")));
         }
         members.extend(status.replicas.iter().map(|replica| replica.id).filter(|id| ids.contains(id)));
         if !notified {
-            note(
+            print_note(
                 "added; waiting until the new replicas have caught up and become voters (this continues if you interrupt the command)",
             );
             notified = true;
@@ -87,7 +87,7 @@ async fn wait_until_voters(client: &Client, ids: &[u64]) -> Result<(), Failure> 
 
 /// Returns one of `members` that has left the cluster. Only the leader's status is trusted, because a follower may not
 /// know about a new member yet.
-fn find_removed(status: &GetClusterStatusResponse, members: &BTreeSet<u64>) -> Option<u64> {
+fn find_removed_member(status: &GetClusterStatusResponse, members: &BTreeSet<u64>) -> Option<u64> {
     let is_from_leader = status.header.as_ref().is_some_and(|header| header.served_by == status.leader_id);
     let is_gone = |id: &&u64| status.replicas.iter().all(|replica| replica.id != **id);
     members.iter().find(is_gone).copied().filter(|_| is_from_leader)
@@ -102,18 +102,18 @@ fn all_are_voters(status: &GetClusterStatusResponse, ids: &[u64]) -> bool {
     ids.iter().all(votes)
 }
 
-pub(crate) async fn remove(context: &Context, args: RemoveReplicaArgs) -> Result<(), Failure> {
+pub(crate) async fn remove_replica(context: &Context, args: RemoveReplicaArgs) -> Result<(), Failure> {
     let client = context.client()?;
     let id = match args.replica.parse() {
         Ok(id) => id,
-        Err(_) => find(&client.ask(GetClusterStatusRequest {}).await?, &args.replica)?,
+        Err(_) => find_replica_id(&client.ask(GetClusterStatusRequest {}).await?, &args.replica)?,
     };
     let answered = client.ask_with(change_timeouts(), RemoveReplicaRequest { id }).await?;
     output::print(context.output, &answered.answer)
 }
 
 /// Returns the ID of the replica with the given peer endpoint.
-fn find(status: &GetClusterStatusResponse, endpoint: &str) -> Result<u64, Failure> {
+fn find_replica_id(status: &GetClusterStatusResponse, endpoint: &str) -> Result<u64, Failure> {
     let found = status.replicas.iter().find(|replica| replica.peer_endpoint == endpoint);
     found.map(|replica| replica.id).ok_or_else(|| {
         let known: Vec<_> = status.replicas.iter().map(|replica| replica.peer_endpoint.as_str()).collect();
@@ -150,21 +150,21 @@ mod tests {
 
     #[test]
     fn trusts_only_the_leader_about_removed_replicas() {
-        let said_by = |served_by| GetClusterStatusResponse {
+        let status_from = |served_by| GetClusterStatusResponse {
             leader_id: 1,
             header: Some(ResponseHeader { served_by, ..Default::default() }),
             ..status()
         };
         let members = [1_350, 1_360].into();
-        assert_eq!(find_removed(&said_by(1), &members), Some(1_360));
-        assert_eq!(find_removed(&said_by(1_342), &members), None);
-        assert_eq!(find_removed(&said_by(1), &[1_350].into()), None);
+        assert_eq!(find_removed_member(&status_from(1), &members), Some(1_360));
+        assert_eq!(find_removed_member(&status_from(1_342), &members), None);
+        assert_eq!(find_removed_member(&status_from(1), &[1_350].into()), None);
     }
 
     #[test]
     fn a_replica_is_found_by_its_peer_endpoint() {
-        assert_eq!(find(&status(), "r-1342:7401").unwrap(), 1_342);
-        let error = find(&status(), "r-1342:7400").unwrap_err();
+        assert_eq!(find_replica_id(&status(), "r-1342:7401").unwrap(), 1_342);
+        let error = find_replica_id(&status(), "r-1342:7400").unwrap_err();
         assert_eq!(error.status(), 3, "a client endpoint does not match");
     }
 }

@@ -20,27 +20,27 @@ const MAX_POOLS_LISTED: usize = 12;
 const MAX_PROGRAM_NAME_CHARS: usize = 24;
 
 /// Expands a pool name such as `p` to `pools/p`. A full name is returned unchanged.
-pub(crate) fn pool(text: &str) -> String {
+pub(crate) fn full_pool_name(text: &str) -> String {
     if text.starts_with("pools/") { text.to_owned() } else { format!("pools/{text}") }
 }
 
 /// Expands the value of `--pool` to a resource name. `p` selects a pool, and `p/w` selects a specific worker.
-pub(crate) fn source(text: &str) -> String {
+pub(crate) fn full_pool_or_worker_name(text: &str) -> String {
     match text.strip_prefix("pools/").unwrap_or(text).split_once('/') {
-        None => pool(text),
+        None => full_pool_name(text),
         Some((pool, worker)) => format!("pools/{pool}/workers/{}", worker.strip_prefix("workers/").unwrap_or(worker)),
     }
 }
 
 /// Returns the pool or worker to lease from: the `--pool` value, else `REMUDA_POOL`, else the cluster's only pool.
-pub(crate) async fn source_or_default(client: &Client, typed: Option<&str>) -> Result<String, Failure> {
+pub(crate) async fn resolve_pool_or_worker(client: &Client, typed: Option<&str>) -> Result<String, Failure> {
     if let Some(named) = typed.map(str::to_owned).or_else(pool_from_env) {
-        return Ok(source(&named));
+        return Ok(full_pool_or_worker_name(&named));
     }
-    let mut pools = pools(client).await?;
+    let mut pools = list_pool_names(client).await?;
     match pools.len() {
         0 => Err(Failure::NotFound("there is no pool: create one with `remuda pool create NAME`".to_owned())),
-        1 => Ok(pool(&pools.pop_first().unwrap_or_default())),
+        1 => Ok(full_pool_name(&pools.pop_first().unwrap_or_default())),
         _ => Err(Failure::usage(format!(
             "name a pool with --pool or {POOL_VARIABLE}: {}",
             cells::join_limited(pools, MAX_POOLS_LISTED)
@@ -54,21 +54,21 @@ fn pool_from_env() -> Option<String> {
 
 /// Builds a hint for a pool that does not exist, saying where the name came from and which pools do exist.
 pub(crate) async fn missing_pool_hint(client: &Client, missing: &str) -> Option<String> {
-    let is_from_env = pool_from_env().is_some_and(|named| source(&named).starts_with(missing));
+    let is_from_env = pool_from_env().is_some_and(|named| full_pool_or_worker_name(&named).starts_with(missing));
     let origin = if is_from_env { format!("{POOL_VARIABLE} names it; ") } else { String::new() };
-    let pools = cells::join_limited(pools(client).await.ok()?, MAX_POOLS_LISTED);
+    let pools = cells::join_limited(list_pool_names(client).await.ok()?, MAX_POOLS_LISTED);
     Some(format!("{origin}the cluster has {}", if pools.is_empty() { "none" } else { &pools }))
 }
 
 /// Lists the pools that the caller can see, without the `pools/` prefix.
-pub(crate) async fn pools(client: &Client) -> Result<BTreeSet<String>, Error> {
+pub(crate) async fn list_pool_names(client: &Client) -> Result<BTreeSet<String>, Error> {
     let pools = client.list(v1::ListPoolsRequest { page_size: 1000, ..Default::default() }).await?.pools;
     Ok(pools.iter().map(|pool| cells::short_name(&pool.name)).collect())
 }
 
 /// Lists the hosts that have workers.
-pub(crate) async fn hosts(client: &Client) -> Result<BTreeSet<String>, Error> {
-    Ok(workers_with(client, "labels")
+pub(crate) async fn list_hosts(client: &Client) -> Result<BTreeSet<String>, Error> {
+    Ok(list_workers_with_field(client, "labels")
         .await?
         .into_iter()
         .filter_map(|mut worker| worker.labels.remove("host"))
@@ -76,13 +76,13 @@ pub(crate) async fn hosts(client: &Client) -> Result<BTreeSet<String>, Error> {
 }
 
 /// Lists all workers, fetching only the given field.
-pub(crate) async fn workers_with(client: &Client, field: &str) -> Result<Vec<v1::Worker>, Error> {
+pub(crate) async fn list_workers_with_field(client: &Client, field: &str) -> Result<Vec<v1::Worker>, Error> {
     let read_mask = Some(FieldMask { paths: vec![field.to_owned()] });
     Ok(client.list(v1::ListWorkersRequest { page_size: 1000, read_mask, ..Default::default() }).await?.workers)
 }
 
 /// Combines `--host` and `--selector` into one label selector.
-pub(crate) fn selector(host: Option<&str>, labels: &str) -> Result<String, Failure> {
+pub(crate) fn build_selector(host: Option<&str>, labels: &str) -> Result<String, Failure> {
     let is_name =
         |host: &str| !host.is_empty() && host.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b));
     match host {
@@ -111,17 +111,17 @@ pub(crate) fn generate_job_name(program: &OsStr) -> String {
 
 /// Resolves a worker name. `pools/p/workers/w` and `p/w` are parsed directly, and a bare `w` is looked up in the
 /// cluster.
-pub(crate) async fn worker(client: &Client, text: &str) -> Result<WorkerId, Failure> {
-    if let Some(id) = full_worker(text)? {
+pub(crate) async fn resolve_worker(client: &Client, text: &str) -> Result<WorkerId, Failure> {
+    if let Some(id) = parse_qualified_worker(text)? {
         return Ok(id);
     }
-    let workers = workers_with(client, "name").await?;
+    let workers = list_workers_with_field(client, "name").await?;
     let names = workers.iter().map(|w| w.name.as_str());
-    unique(text, names)
+    find_unique_worker(text, names)
 }
 
 /// Parses `--job-label KEY=VALUE` arguments into a map.
-pub(crate) fn labels(pairs: &[String]) -> Result<HashMap<String, String>, Failure> {
+pub(crate) fn parse_labels(pairs: &[String]) -> Result<HashMap<String, String>, Failure> {
     let one = |pair: &String| match pair.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
         Some(_) | None => Err(Failure::usage(format!("--job-label {pair}: must be KEY=VALUE"))),
@@ -130,7 +130,7 @@ pub(crate) fn labels(pairs: &[String]) -> Result<HashMap<String, String>, Failur
 }
 
 /// Parses a worker name that includes its pool. Returns `None` for a bare ID, which needs a lookup.
-pub(crate) fn full_worker(text: &str) -> Result<Option<WorkerId>, Failure> {
+pub(crate) fn parse_qualified_worker(text: &str) -> Result<Option<WorkerId>, Failure> {
     if text.starts_with("pools/") {
         return Ok(Some(text.parse()?));
     }
@@ -141,7 +141,7 @@ pub(crate) fn full_worker(text: &str) -> Result<Option<WorkerId>, Failure> {
 }
 
 /// Returns the worker in `names` whose ID is `bare`. Fails unless there is exactly one.
-pub(crate) fn unique<'a>(bare: &str, names: impl Iterator<Item = &'a str>) -> Result<WorkerId, Failure> {
+pub(crate) fn find_unique_worker<'a>(bare: &str, names: impl Iterator<Item = &'a str>) -> Result<WorkerId, Failure> {
     let found: Vec<&str> = names.filter(|name| name.rsplit('/').next() == Some(bare)).collect();
     match found.as_slice() {
         [] => Err(Failure::NotFound(format!("no worker has the id {bare}"))),
@@ -157,10 +157,10 @@ mod tests {
     #[test]
     fn a_bare_id_must_be_unique() {
         let names = ["pools/a/workers/w-1", "pools/b/workers/w-1", "pools/b/workers/w-2"];
-        assert_eq!(unique("w-2", names.into_iter()).map(|w| w.to_string()).ok().as_deref(), Some(names[2]));
-        assert_eq!(unique("w-1", names.into_iter()).map_err(|e| e.status()).err(), Some(2));
-        assert_eq!(unique("w-3", names.into_iter()).map_err(|e| e.status()).err(), Some(3));
-        assert_eq!(unique("1", names.into_iter()).map_err(|e| e.status()).err(), Some(3));
+        assert_eq!(find_unique_worker("w-2", names.into_iter()).map(|w| w.to_string()).ok().as_deref(), Some(names[2]));
+        assert_eq!(find_unique_worker("w-1", names.into_iter()).map_err(|e| e.status()).err(), Some(2));
+        assert_eq!(find_unique_worker("w-3", names.into_iter()).map_err(|e| e.status()).err(), Some(3));
+        assert_eq!(find_unique_worker("1", names.into_iter()).map_err(|e| e.status()).err(), Some(3));
     }
 
     #[test]
@@ -179,7 +179,7 @@ mod tests {
 
     #[test]
     fn labels_are_keys_and_values() {
-        let read = |pair: &str| labels(&[pair.to_owned()]);
+        let read = |pair: &str| parse_labels(&[pair.to_owned()]);
         assert_eq!(read("job-key=a=b").ok().and_then(|labels| labels.get("job-key").cloned()).as_deref(), Some("a=b"));
         assert_eq!(read("job-key").map_err(|e| e.status()).err(), Some(2));
         assert_eq!(read("=x").map_err(|e| e.status()).err(), Some(2));
@@ -188,14 +188,14 @@ mod tests {
     #[test]
     fn expands_short_names() {
         for (typed, full) in [("ci", "pools/ci"), ("pools/ci", "pools/ci"), ("ci/w", "pools/ci/workers/w")] {
-            assert_eq!(source(typed), full);
+            assert_eq!(full_pool_or_worker_name(typed), full);
         }
-        assert_eq!(source("pools/ci/workers/w"), "pools/ci/workers/w");
-        assert_eq!(pool("ci"), "pools/ci");
-        assert_eq!(pool("pools/ci"), "pools/ci");
-        let full = |text| full_worker(text).ok().flatten().map(|w| w.to_string());
+        assert_eq!(full_pool_or_worker_name("pools/ci/workers/w"), "pools/ci/workers/w");
+        assert_eq!(full_pool_name("ci"), "pools/ci");
+        assert_eq!(full_pool_name("pools/ci"), "pools/ci");
+        let full = |text| parse_qualified_worker(text).ok().flatten().map(|w| w.to_string());
         assert_eq!(full("ci/w"), full("pools/ci/workers/w"));
         assert_eq!(full("w"), None);
-        assert!(full_worker("pools/ci").is_err());
+        assert!(parse_qualified_worker("pools/ci").is_err());
     }
 }

@@ -17,10 +17,10 @@ use remuda_wire::v1::{self, GetWorkerRequest, ListWorkersRequest, ListWorkersRes
 use crate::args::{AfterDrainArg, Context, DrainArgs, WorkerOperationArgs};
 use crate::cells::{self, short_name};
 use crate::failure::Failure;
-use crate::output::{self, Format, Named};
+use crate::output::{self, Format, NamedMessage};
 use crate::tables::{Tabular, state_summary};
 use crate::terminal::{self, StatusLine};
-use crate::workers::actor;
+use crate::workers::user_at_host;
 use crate::{names, streams};
 
 /// The interval at which draining workers are polled.
@@ -64,7 +64,7 @@ impl WorkerAction {
     async fn send(self, client: &Client, name: &str, args: &WorkerOperationArgs) -> Result<ActionResponse, Error> {
         macro_rules! send {
             ($request:ident { $($field:ident $(: $value:expr)?),* }) => {{
-                let (name, actor, reason) = (name.to_owned(), args.actor.clone().unwrap_or_else(actor), args.reason.clone());
+                let (name, actor, reason) = (name.to_owned(), args.actor.clone().unwrap_or_else(user_at_host), args.reason.clone());
                 let answer = client.write(v1::$request { name, actor, reason, $($field $(: $value)?,)* ..Default::default() }).await?;
                 ActionResponse::new(answer.worker.clone(), answer)
             }};
@@ -89,7 +89,7 @@ struct ActionResponse {
 }
 
 impl ActionResponse {
-    fn new(worker: Option<Worker>, message: impl Named + Tabular + 'static) -> Self {
+    fn new(worker: Option<Worker>, message: impl NamedMessage + Tabular + 'static) -> Self {
         Self { worker: worker.unwrap_or_default(), print: Box::new(move |format| output::print(format, &message)) }
     }
 }
@@ -102,7 +102,7 @@ pub(crate) async fn apply_action(
 ) -> Result<(), Failure> {
     let client = context.client()?;
     let (responses, failure) = send_to_all(&client, args, action).await?;
-    print(context.output, args, responses)?;
+    print_responses(context.output, args, responses)?;
     failure.map_or(Ok(()), Err)
 }
 
@@ -124,11 +124,11 @@ pub(crate) async fn drain(context: &Context, args: DrainArgs) -> Result<(), Fail
     }
     let client = context.client()?;
     if let (responses, Some(failure)) = send_to_all(&client, &args.operation, wanted).await? {
-        print(context.output, &args.operation, responses)?;
+        print_responses(context.output, &args.operation, responses)?;
         return Err(failure);
     }
     let workers = wait_until_free(&client, &args.operation).await?;
-    print_all(context.output, workers)
+    print_workers(context.output, workers)
 }
 
 /// Applies an action to each selected worker. Returns the responses and the first failure, and prints any later
@@ -146,7 +146,7 @@ async fn send_to_all(
             // The cluster is unreachable, so stop instead of timing out again for every remaining worker.
             Err(error) if !error.said_by_cluster() => return Ok((responses, Some(error.into()))),
             Err(error) if first.is_none() => first = Some(error.into()),
-            Err(error) => streams::note(format_args!("error: {}", error.message())),
+            Err(error) => streams::print_note(format_args!("error: {}", error.message())),
         }
     }
     Ok((responses, first))
@@ -162,7 +162,7 @@ async fn target_workers(
         return Err(Failure::usage("--epoch identifies a single lease: name exactly one worker"));
     }
     if args.workers.is_empty() {
-        let workers = selected(client, args).await?;
+        let workers = list_selected_workers(client, args).await?;
         if workers.is_empty() {
             return Err(no_match_error(client, args).await);
         }
@@ -170,7 +170,7 @@ async fn target_workers(
     }
     let mut names = BTreeSet::new();
     for name in &args.workers {
-        let name = names::worker(client, name).await?.to_string();
+        let name = names::resolve_worker(client, name).await?.to_string();
         if args.workers.len() > 1 {
             client.ask(GetWorkerRequest { name: name.clone(), read: None }).await?;
         }
@@ -179,13 +179,13 @@ async fn target_workers(
     Ok(names)
 }
 
-async fn selected(client: &Client, args: &WorkerOperationArgs) -> Result<Vec<Worker>, Failure> {
-    let selector = names::selector(args.host.as_deref(), args.selector.as_deref().unwrap_or_default())?;
+async fn list_selected_workers(client: &Client, args: &WorkerOperationArgs) -> Result<Vec<Worker>, Failure> {
+    let selector = names::build_selector(args.host.as_deref(), args.selector.as_deref().unwrap_or_default())?;
     if selector.trim().is_empty() {
         // An unset shell variable must not end up selecting all workers.
         return Err(Failure::usage("--selector is empty: name workers, a host, or labels"));
     }
-    let parent = args.pool.as_deref().map(names::pool).unwrap_or_default();
+    let parent = args.pool.as_deref().map(names::full_pool_name).unwrap_or_default();
     Ok(client.list(ListWorkersRequest { parent, selector, page_size: 1000, ..Default::default() }).await?.workers)
 }
 
@@ -193,7 +193,7 @@ async fn no_match_error(client: &Client, args: &WorkerOperationArgs) -> Failure 
     let Some(host) = args.host.as_ref().filter(|_| args.selector.is_none() && args.pool.is_none()) else {
         return Failure::NotFound("no worker matches; run `remuda worker list` to see their labels".to_owned());
     };
-    let hosts = cells::join_limited(names::hosts(client).await.unwrap_or_default(), MAX_LISTED);
+    let hosts = cells::join_limited(names::list_hosts(client).await.unwrap_or_default(), MAX_LISTED);
     let others = if hosts.is_empty() {
         "agents of earlier releases do not set this label".to_owned()
     } else {
@@ -205,7 +205,7 @@ async fn no_match_error(client: &Client, args: &WorkerOperationArgs) -> Failure 
 async fn wait_until_free(client: &Client, args: &WorkerOperationArgs) -> Result<Vec<Worker>, Failure> {
     let mut line = StatusLine::default();
     loop {
-        let workers = selected(client, args).await?;
+        let workers = list_selected_workers(client, args).await?;
         let in_use = workers.iter().filter(|worker| matches!(worker.state(), State::Busy | State::Cleaning));
         let describe = |worker: &Worker| match &worker.lease {
             Some(lease) => format!("{} on {}", lease.job_id, short_name(&worker.name)),
@@ -221,18 +221,22 @@ async fn wait_until_free(client: &Client, args: &WorkerOperationArgs) -> Result<
 
 /// Prints the results. Machine-readable output is the raw response if one worker was named, and a worker list
 /// otherwise.
-fn print(format: Format, args: &WorkerOperationArgs, mut responses: Vec<ActionResponse>) -> Result<(), Failure> {
+fn print_responses(
+    format: Format,
+    args: &WorkerOperationArgs,
+    mut responses: Vec<ActionResponse>,
+) -> Result<(), Failure> {
     if args.workers.len() == 1 && !output::is_interactive(format) {
         return responses.pop().map_or(Ok(()), |answer| (answer.print)(format));
     }
-    print_all(format, responses.into_iter().map(|answer| answer.worker).collect())
+    print_workers(format, responses.into_iter().map(|answer| answer.worker).collect())
 }
 
-fn print_all(format: Format, workers: Vec<Worker>) -> Result<(), Failure> {
+fn print_workers(format: Format, workers: Vec<Worker>) -> Result<(), Failure> {
     if !output::is_interactive(format) {
         return output::print(format, &ListWorkersResponse { workers, ..Default::default() });
     }
-    output::line(&terminal::fit_to_width(&workers.iter().map(describe_status).collect::<Vec<_>>().join("\n")))
+    output::print_line(&terminal::fit_to_width(&workers.iter().map(describe_status).collect::<Vec<_>>().join("\n")))
 }
 
 /// Describes a worker's status after an operator action, in one line.
@@ -250,7 +254,7 @@ fn describe_status(worker: &Worker) -> String {
         (State::Available | State::Ready, _) => "is offered again".to_owned(),
         (State::Maintenance, Some(_)) => "is in Maintenance, and cordoned".to_owned(),
         (State::Maintenance, None) => "is in Maintenance".to_owned(),
-        (state, _) => format!("is {}", cells::state(state).to_lowercase()),
+        (state, _) => format!("is {}", cells::format_worker_state(state).to_lowercase()),
     };
     remuda_daemon::escape::line(&format!("{} {describe_status}.", short_name(&worker.name))).into_owned()
 }

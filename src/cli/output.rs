@@ -14,7 +14,7 @@ use remuda_wire::v1;
 use serde_json::Value;
 
 use crate::failure::Failure;
-pub(crate) use crate::streams::line;
+pub(crate) use crate::streams::print_line;
 use crate::tables::Tabular;
 
 /// The output format of a command's results.
@@ -31,7 +31,7 @@ pub(crate) enum Format {
 }
 
 /// A protobuf message that can be looked up in the descriptors by name.
-pub(crate) trait Named: Message {
+pub(crate) trait NamedMessage: Message {
     /// The message's fully qualified protobuf name.
     const NAME: &'static str;
     /// The JSON name of the field that holds the items, if the message is a list response.
@@ -40,7 +40,7 @@ pub(crate) trait Named: Message {
 
 macro_rules! named {
     ($($message:ident $(= $items:literal)?),+ $(,)?) => {$(
-        impl Named for v1::$message {
+        impl NamedMessage for v1::$message {
             const NAME: &'static str = concat!("remuda.v1.", stringify!($message));
             $(const ITEMS: Option<&'static str> = Some($items);)?
         }
@@ -78,7 +78,7 @@ pub(crate) static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
 });
 
 /// Converts a message to canonical protobuf JSON, including empty lists.
-pub(crate) fn json<M: Named>(message: &M) -> Value {
+pub(crate) fn to_json<M: NamedMessage>(message: &M) -> Value {
     let descriptor = DESCRIPTORS.get_message_by_name(M::NAME).expect("each named message is in the descriptors");
     let dynamic = DynamicMessage::decode(descriptor.clone(), message.encode_to_vec().as_slice())
         .expect("what was encoded by the code is decoded by its own descriptors");
@@ -107,11 +107,11 @@ fn add_empty_lists(message: &MessageDescriptor, value: &mut Value) {
 }
 
 /// Prints a response in the given format.
-pub(crate) fn print<M: Named + Tabular>(format: Format, message: &M) -> Result<(), Failure> {
+pub(crate) fn print<M: NamedMessage + Tabular>(format: Format, message: &M) -> Result<(), Failure> {
     match format {
-        _ if is_interactive(format) => line(&message.format_for_terminal()),
-        Format::Table => line(&message.table()),
-        _ => value(format, &json(message), M::ITEMS),
+        _ if is_interactive(format) => print_line(&message.format_for_terminal()),
+        Format::Table => print_line(&message.table()),
+        _ => print_value(format, &to_json(message), M::ITEMS),
     }
 }
 
@@ -122,43 +122,43 @@ pub(crate) fn is_interactive(format: Format) -> bool {
 }
 
 /// Prints `sentence` on a terminal, and the full response otherwise.
-pub(crate) fn print_confirmation<M: Named + Tabular>(
+pub(crate) fn print_confirmation<M: NamedMessage + Tabular>(
     format: Format,
     message: &M,
     sentence: &str,
 ) -> Result<(), Failure> {
-    if is_interactive(format) { line(sentence) } else { print(format, message) }
+    if is_interactive(format) { print_line(sentence) } else { print(format, message) }
 }
 
 /// Prints a JSON value in the given format. For `jsonl`, prints one line per element of the list named by `items`, if
 /// given.
-pub(crate) fn value(format: Format, value: &Value, items: Option<&str>) -> Result<(), Failure> {
+pub(crate) fn print_value(format: Format, value: &Value, items: Option<&str>) -> Result<(), Failure> {
     match format {
-        Format::Table | Format::Json => line(&pretty(value)?),
-        Format::Jsonl => lines(value, items),
-        Format::Yaml => line(&yaml(value)?),
+        Format::Table | Format::Json => print_line(&to_pretty_json(value)?),
+        Format::Jsonl => print_json_lines(value, items),
+        Format::Yaml => print_line(&to_yaml(value)?),
     }
 }
 
-fn yaml(value: &Value) -> Result<String, Failure> {
+fn to_yaml(value: &Value) -> Result<String, Failure> {
     let text = serde_saphyr::to_string(value).map_err(|e| Failure::other(e.to_string()))?;
     // The YAML serializer does not escape bidirectional control characters. Fall back to JSON, which is valid YAML and
     // escapes them.
-    if escape::lines(&text) == text { Ok(text.trim_end().to_owned()) } else { pretty(value) }
+    if escape::lines(&text) == text { Ok(text.trim_end().to_owned()) } else { to_pretty_json(value) }
 }
 
-fn lines(value: &Value, items: Option<&str>) -> Result<(), Failure> {
-    let Some(key) = items else { return line(&compact(value)) };
+fn print_json_lines(value: &Value, items: Option<&str>) -> Result<(), Failure> {
+    let Some(key) = items else { return print_line(&to_compact_json(value)) };
     let Some(Value::Array(items)) = value.get(key) else { return Ok(()) };
-    items.iter().try_for_each(|item| line(&compact(item)))
+    items.iter().try_for_each(|item| print_line(&to_compact_json(item)))
 }
 
 /// Serializes a JSON value on one line, with control characters escaped.
-pub(crate) fn compact(value: &Value) -> String {
+pub(crate) fn to_compact_json(value: &Value) -> String {
     escape::json(&value.to_string()).into_owned()
 }
 
-fn pretty(value: &Value) -> Result<String, Failure> {
+fn to_pretty_json(value: &Value) -> Result<String, Failure> {
     let text = serde_json::to_string_pretty(value).map_err(|e| Failure::other(e.to_string()))?;
     Ok(escape::json(&text).into_owned())
 }
@@ -176,7 +176,7 @@ mod tests {
 
     #[test]
     fn json_is_canonical() {
-        let value = json(&workers());
+        let value = to_json(&workers());
         assert_eq!(
             value,
             serde_json::json!({"workers": [{
@@ -189,14 +189,14 @@ mod tests {
     #[test]
     fn json_includes_empty_lists() {
         let empty = [
-            json(&v1::ListPoolsResponse::default())["pools"].take(),
-            json(&v1::ListWorkersResponse::default())["workers"].take(),
-            json(&v1::ListReturnsResponse::default())["returns"].take(),
-            json(&v1::ListJobKeysResponse::default())["jobKeys"].take(),
-            json(&v1::RenewLeasesResponse::default())["results"].take(),
-            json(&v1::WatchEventsResponse::default())["events"].take(),
-            json(&v1::GetClusterStatusResponse::default())["replicas"].take(),
-            json(&v1::ListAccountsResponse::default())["accounts"].take(),
+            to_json(&v1::ListPoolsResponse::default())["pools"].take(),
+            to_json(&v1::ListWorkersResponse::default())["workers"].take(),
+            to_json(&v1::ListReturnsResponse::default())["returns"].take(),
+            to_json(&v1::ListJobKeysResponse::default())["jobKeys"].take(),
+            to_json(&v1::RenewLeasesResponse::default())["results"].take(),
+            to_json(&v1::WatchEventsResponse::default())["events"].take(),
+            to_json(&v1::GetClusterStatusResponse::default())["replicas"].take(),
+            to_json(&v1::ListAccountsResponse::default())["accounts"].take(),
         ];
         assert!(empty.iter().all(|list| *list == serde_json::json!([])), "{empty:?}");
     }
@@ -204,10 +204,12 @@ mod tests {
     #[test]
     fn all_formats_round_trip_and_escape_control_characters() {
         let description = "a\u{9b}31m\u{202e}b\n\u{1b}c".to_owned();
-        let value = json(&v1::PoolSpec { description, ..Default::default() });
-        for text in [pretty(&value), yaml(&value), Ok(compact(&value))].map(|text| text.expect("text")) {
+        let value = to_json(&v1::PoolSpec { description, ..Default::default() });
+        for text in
+            [to_pretty_json(&value), to_yaml(&value), Ok(to_compact_json(&value))].map(|text| text.expect("text"))
+        {
             assert_eq!(escape::lines(&text), text);
-            assert_eq!(yaml::documents(&text), std::slice::from_ref(&value), "{text}");
+            assert_eq!(yaml::parse_documents(&text), std::slice::from_ref(&value), "{text}");
         }
     }
 
@@ -222,21 +224,21 @@ mod tests {
             }],
             ..Default::default()
         };
-        let value = json(&status);
+        let value = to_json(&status);
         assert_eq!(value["leaderId"], "2");
         assert_eq!(value["replicas"][0]["lastContact"], "1.500s");
     }
 
     #[test]
     fn every_named_message_has_a_descriptor() {
-        assert_eq!(json(&v1::ReturnWorkerResponse::default()), serde_json::json!({}));
-        assert_eq!(json(&v1::PoolSpec::default()), serde_json::json!({"limits": []}));
-        assert_eq!(json(&v1::WatchEventsResponse::default()), serde_json::json!({"events": [], "initial": []}));
+        assert_eq!(to_json(&v1::ReturnWorkerResponse::default()), serde_json::json!({}));
+        assert_eq!(to_json(&v1::PoolSpec::default()), serde_json::json!({"limits": []}));
+        assert_eq!(to_json(&v1::WatchEventsResponse::default()), serde_json::json!({"events": [], "initial": []}));
     }
 
     #[test]
     fn yaml_matches_json() {
-        let text = serde_saphyr::to_string(&json(&workers())).expect("yaml");
-        assert_eq!(yaml::documents(&text), [json(&workers())]);
+        let text = serde_saphyr::to_string(&to_json(&workers())).expect("yaml");
+        assert_eq!(yaml::parse_documents(&text), [to_json(&workers())]);
     }
 }

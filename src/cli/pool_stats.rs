@@ -3,7 +3,7 @@
 use remuda_wire::v1;
 
 use crate::cells::{self, format_duration, format_rough_duration, format_table, key_value_list};
-use crate::tables::{Tabular, counts};
+use crate::tables::{Tabular, format_worker_counts};
 
 /// The maximum number of idle hosts listed.
 const MAX_HOSTS_LISTED: usize = 5;
@@ -24,7 +24,7 @@ impl Tabular for v1::GetPoolStatsResponse {
         let idle = |host: &v1::IdleHost| format!("{} (no job for {})", host.host, format_rough_duration(host.idle_for));
         let summary = key_value_list(vec![
             ("pool", s.pool.clone()),
-            ("workers", counts(s.workers.as_ref())),
+            ("workers", format_worker_counts(s.workers.as_ref())),
             ("waiting", s.waiting.to_string()),
             ("return success", format_rate(s.return_success_permille, ended, "ended returns")),
             ("health pass", format_rate(s.health_pass_permille, s.health_passed + s.health_failed, "checks")),
@@ -40,11 +40,11 @@ impl Tabular for v1::GetPoolStatsResponse {
             return summary;
         }
         let header = ["TEAM", "HAS", "WAITING", "LONGEST WAIT", "LEASES", "WORKER TIME", "MADE WAY"];
-        format!("{summary}\n\n{}", format_table(&header, s.teams.iter().map(team)))
+        format!("{summary}\n\n{}", format_table(&header, s.teams.iter().map(team_row)))
     }
 }
 
-fn team(team: &v1::TeamStats) -> Vec<String> {
+fn team_row(team: &v1::TeamStats) -> Vec<String> {
     let name = if team.team.is_empty() { "-" } else { &team.team };
     let has = match team.workers_making_way {
         0 => team.workers.to_string(),
@@ -65,7 +65,7 @@ fn team(team: &v1::TeamStats) -> Vec<String> {
 /// Describes how many more workers the pool needs, such as `12 workers (9 with arch=arm, 3 of any kind), for all jobs
 /// to begin within 5 min`.
 fn describe_shortage(shortages: &[v1::Shortage]) -> String {
-    let all = cells::count(shortages.iter().map(|shortage| shortage.workers as usize).sum(), "worker");
+    let all = cells::format_count(shortages.iter().map(|shortage| shortage.workers as usize).sum(), "worker");
     let kind = |shortage: &v1::Shortage| match shortage.selector.as_str() {
         "" => format!("{} of any kind", shortage.workers),
         selector => format!("{} with {selector}", shortage.workers),

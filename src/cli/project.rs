@@ -26,7 +26,7 @@ use remuda_wire::agent::v1::{IgnoreFile, ProjectDone};
 
 use crate::failure::Failure;
 use crate::whole_file;
-pub(crate) use key::{key, label_value};
+pub(crate) use key::{build_job_key, to_label_value};
 
 /// The name of Remuda's ignore files, which use `.gitignore` syntax.
 const IGNORE_FILE: &str = ".remudaignore";
@@ -59,13 +59,14 @@ impl Project {
         if !directory.is_dir() {
             return Err(invalid(&"not a directory; give the project's directory, and put the command after `--`"));
         }
-        Self::refuse_home(&directory).map_err(|why| invalid(&why))?;
-        let tree = git::work_tree(&directory)?;
+        Self::reject_if_too_broad(&directory).map_err(|why| invalid(&why))?;
+        let tree = git::find_work_tree(&directory)?;
         // Some people keep their whole home directory in git, which should not count as the project.
-        let top = tree.clone().filter(|top| Self::refuse_home(top).is_ok()).unwrap_or_else(|| directory.clone());
+        let top =
+            tree.clone().filter(|top| Self::reject_if_too_broad(top).is_ok()).unwrap_or_else(|| directory.clone());
         let within = directory.strip_prefix(&top).ok().and_then(Path::to_str);
         let within = within.ok_or_else(|| invalid(&"the working directory's path must be valid UTF-8"))?;
-        let remote = if tree.as_ref() == Some(&top) { git::remote(&top)? } else { None };
+        let remote = if tree.as_ref() == Some(&top) { git::remote_url(&top)? } else { None };
         let key = remote
             .as_deref()
             .and_then(key::from_remote)
@@ -80,7 +81,7 @@ impl Project {
 
     /// Fails if a directory is the file system root, the home directory or one of its ancestors, which are too large to
     /// upload.
-    pub(crate) fn refuse_home(directory: &Path) -> Result<(), &'static str> {
+    pub(crate) fn reject_if_too_broad(directory: &Path) -> Result<(), &'static str> {
         let home = std::env::home_dir().and_then(|home| fs::canonicalize(home).ok());
         match directory.parent().is_none() || home.is_some_and(|home| home.starts_with(directory)) {
             true => Err("contains your home directory, so it cannot be a project: choose a subdirectory"),
@@ -89,11 +90,11 @@ impl Project {
     }
 
     /// Lists the files to upload.
-    pub(crate) fn source(&self) -> Result<Source, Failure> {
-        let mut paths = if self.has_git { git::files(&self.top)? } else { Vec::new() };
+    pub(crate) fn list_files(&self) -> Result<Source, Failure> {
+        let mut paths = if self.has_git { git::list_files(&self.top)? } else { Vec::new() };
         let mut ignored = ProjectDone { git: self.has_git, ..ProjectDone::default() };
         if self.has_git {
-            ignored.excludes = git::excludes(&self.top)?;
+            ignored.excludes = git::exclude_patterns(&self.top)?;
         }
         // Also read the ignore files between the root and the working directory, even if git ignores them.
         let mut directories: BTreeSet<PathBuf> = Path::new(&self.work_dir).ancestors().map(Path::to_owned).collect();
@@ -214,7 +215,7 @@ pub(crate) fn result_path(directory: &str, typed: &Path) -> Result<PathBuf, Fail
 /// Returns a hash that uniquely identifies a directory of this user on this machine.
 fn directory_id(top: &Path) -> blake3::Hash {
     let mut hasher = blake3::Hasher::new();
-    hasher.update(crate::workers::actor().as_bytes()).update(b"\0").update(top.as_os_str().as_bytes()).finalize()
+    hasher.update(crate::workers::user_at_host().as_bytes()).update(b"\0").update(top.as_os_str().as_bytes()).finalize()
 }
 
 fn as_path(bytes: &[u8]) -> &Path {

@@ -7,7 +7,7 @@ use remuda_wire::v1;
 use crate::cells::{enum_label, format_duration, format_table, key_value_list};
 
 /// Formats a receipt's cleaning steps, followed by its health results.
-pub(crate) fn receipt(receipt: &v1::CleaningReceipt) -> String {
+pub(crate) fn format_receipt(receipt: &v1::CleaningReceipt) -> String {
     let result = |s: &v1::StepResult| {
         let outcome = enum_label(s.outcome().as_str_name(), "OUTCOME_");
         let seen = if s.observed { "observed" } else { "not observed" };
@@ -22,11 +22,11 @@ pub(crate) fn receipt(receipt: &v1::CleaningReceipt) -> String {
     };
     let header = ["CLEANING", "OUTCOME", "AFTERWARDS", "TOOK", "REMOVED", "EVIDENCE"];
     let cleaning = format_table(&header, receipt.steps.iter().map(result));
-    [cleaning, health(receipt)].join("\n\n").trim_end().to_owned()
+    [cleaning, format_health(receipt)].join("\n\n").trim_end().to_owned()
 }
 
 /// Formats a receipt's probes and measurements. Returns an empty string if it has neither.
-fn health(receipt: &v1::CleaningReceipt) -> String {
+fn format_health(receipt: &v1::CleaningReceipt) -> String {
     let probe = |probe: &v1::ProbeResult| {
         let outcome = match probe.outcome() {
             v1::probe_result::Outcome::Unspecified if probe.passed => "Passed".to_owned(),
@@ -39,11 +39,11 @@ fn health(receipt: &v1::CleaningReceipt) -> String {
         [] => None,
         probes => Some(format_table(&["PROBE", "OUTCOME", "TOOK", "DETAIL"], probes.iter().map(probe))),
     };
-    let parts = [probes, receipt.measures.as_ref().map(measures)];
+    let parts = [probes, receipt.measures.as_ref().map(format_measurements)];
     parts.into_iter().flatten().collect::<Vec<_>>().join("\n\n")
 }
 
-fn measures(m: &v1::Measures) -> String {
+fn format_measurements(m: &v1::Measures) -> String {
     let percent = |permille: u32| format!("{}.{} %", permille / 10, permille % 10);
     let pressure = |centi: Option<u32>| centi.map(|centi| format!("{}.{:02} %", centi / 100, centi % 100));
     let mebibytes = |bytes: u64| format!("{} MiB", bytes >> 20);
@@ -97,12 +97,12 @@ mod tests {
             }],
             ..Default::default()
         };
-        let shown = health(&receipt);
+        let shown = format_health(&receipt);
         for line in ["Unknown", "who knows", "3 MiB", "4 to 7 ms", "12.05 %"] {
             assert!(shown.contains(line), "{line:?} is not in {shown}");
         }
         let absent = shown.lines().filter(|line| line.contains("not measured")).count();
         assert_eq!(absent, 6, "{shown}");
-        assert_eq!(health(&v1::CleaningReceipt::default()), "");
+        assert_eq!(format_health(&v1::CleaningReceipt::default()), "");
     }
 }

@@ -10,27 +10,27 @@ use remuda_server::raft::new_cluster::{FirstReplica, Successor, Survivor, Surviv
 use remuda_wire::convert::timestamp;
 use serde_json::json;
 
-use crate::args::{Context, RecoverArgs, SettingsArgs};
+use crate::args::{Context, RecoverArgs, ReplicaSettingsArgs};
 use crate::cells::{format_time, key_value_list};
 use crate::daemon;
 use crate::failure::Failure;
 use crate::output::{self, Format};
-use crate::streams::note;
+use crate::streams::print_note;
 
-pub(crate) async fn recover(context: &Context, args: RecoverArgs) -> Result<(), Failure> {
+pub(crate) async fn recover_cluster(context: &Context, args: RecoverArgs) -> Result<(), Failure> {
     let first = if args.inspect {
         // Inspecting contacts no peers and writes almost nothing, so it should work without certificates and on a
         // nearly full disk.
-        let mut settings = daemon::replica_settings(&args.settings)?;
+        let mut settings = daemon::load_replica_settings(&args.settings)?;
         settings.storage.disk_reserve_bytes = 0;
         (settings.tls.cert, settings.tls.key, settings.tls.ca) = (None, None, None);
         remuda_server::first_replica(&settings)?
     } else {
-        first_replica(&args.settings)?
+        load_first_replica(&args.settings)?
     };
     let survivor = Survivor::open(&first).await?;
     if args.inspect {
-        return print(context.output, survivor.summary());
+        return print_survivor_summary(context.output, survivor.summary());
     }
     let cluster = survivor.summary().cluster.clone();
     let confirmed = match args.confirm {
@@ -43,21 +43,21 @@ pub(crate) async fn recover(context: &Context, args: RecoverArgs) -> Result<(), 
         )));
     }
     let successor = survivor.recover(&first).await?;
-    note(
+    print_note(
         "the old data was moved to `replica.before-recover` in the data directory; remove it once the new cluster works",
     );
     report_new_cluster(context, &first, &successor)
 }
 
 /// Loads the configuration of the replica from which a new cluster starts.
-pub(crate) fn first_replica(args: &SettingsArgs) -> Result<FirstReplica, Failure> {
-    let first = remuda_server::first_replica(&daemon::replica_settings(args)?)?;
+pub(crate) fn load_first_replica(args: &ReplicaSettingsArgs) -> Result<FirstReplica, Failure> {
+    let first = remuda_server::first_replica(&daemon::load_replica_settings(args)?)?;
     Ok(FirstReplica { lost: args.lost, ..first })
 }
 
-fn print(format: Format, summary: &SurvivorSummary) -> Result<(), Failure> {
+fn print_survivor_summary(format: Format, summary: &SurvivorSummary) -> Result<(), Failure> {
     if format == Format::Table {
-        return output::line(&table(summary));
+        return output::print_line(&format_survivor_summary(summary));
     }
     let SurvivorSummary { cluster, replica, term, index, newest_ms, voters } = summary;
     let newest = timestamp(*newest_ms).map(|at| at.to_string());
@@ -66,10 +66,10 @@ fn print(format: Format, summary: &SurvivorSummary) -> Result<(), Failure> {
     let found = json!({
         "cluster": cluster, "replica": replica, "term": term, "index": index, "lastChange": newest, "voters": voters
     });
-    output::value(format, &found, None)
+    output::print_value(format, &found, None)
 }
 
-fn table(summary: &SurvivorSummary) -> String {
+fn format_survivor_summary(summary: &SurvivorSummary) -> String {
     let voters: Vec<_> = summary.voters.iter().map(|(id, peer)| format!("{id} at {peer}")).collect();
     key_value_list(vec![
         ("cluster", summary.cluster.clone()),
@@ -85,8 +85,8 @@ fn prompt_for_cluster_id(summary: &SurvivorSummary) -> Result<String, Failure> {
     if !io::stdin().is_terminal() {
         return Err(Failure::usage("standard input is not a terminal: pass the lost cluster's ID with --confirm"));
     }
-    note(table(summary));
-    note(
+    print_note(format_survivor_summary(summary));
+    print_note(
         "any later changes that the lost replicas acknowledged will be lost permanently. To continue, type the cluster's ID:",
     );
     let mut typed = String::new();
@@ -111,7 +111,7 @@ pub(crate) fn report_new_cluster(
             next += ". Start the others with empty data directories, then:\nremuda cluster add ";
             next += &others.join(" ");
         }
-        return output::line(&key_value_list(vec![
+        return output::print_line(&key_value_list(vec![
             ("cluster", successor.cluster.clone()),
             ("lost", lost),
             ("next", next),
@@ -120,5 +120,5 @@ pub(crate) fn report_new_cluster(
     let lost = format!("{}s", lost.as_secs());
     let newest = newest.map(|at| at.to_string());
     let successor = json!({"cluster": successor.cluster, "lastChange": newest, "lost": lost, "peerEndpoints": others});
-    output::value(context.output, &successor, None)
+    output::print_value(context.output, &successor, None)
 }

@@ -8,7 +8,7 @@ use remuda_client::Client;
 use remuda_wire::convert::root::{FAILED, MAKING};
 use remuda_wire::v1::{self, step::Kind, step_result::Outcome, worker::State};
 
-use crate::cells::{count, join_limited};
+use crate::cells::{format_count, join_limited};
 
 /// The number of receipts to fetch concurrently.
 const FETCH_CONCURRENCY: usize = 16;
@@ -22,7 +22,7 @@ fn root_step_name(pool: &v1::Pool) -> Option<&str> {
 }
 
 /// Fetches the result of `step` from a worker's latest receipt.
-async fn result(client: &Client, worker: &v1::Worker, step: &str) -> Option<v1::StepResult> {
+async fn fetch_step_result(client: &Client, worker: &v1::Worker, step: &str) -> Option<v1::StepResult> {
     let request = v1::GetReturnRequest { name: worker.last_return.clone(), ..Default::default() };
     let receipt = client.ask(request).await.ok()?.ret?.receipt?;
     receipt.steps.into_iter().find(|result| result.name == step)
@@ -34,7 +34,7 @@ pub(crate) async fn describe_worker_root(client: &Client, worker: &v1::Worker) -
     let name = worker.name.split("/workers/").next().unwrap_or_default().to_owned();
     let pool = client.ask(v1::GetPoolRequest { name, read: None }).await.ok().and_then(|answer| answer.pool);
     let Some(step) = pool.as_ref().and_then(root_step_name) else { return String::new() };
-    let result = result(client, worker, step).await.filter(|result| result.outcome() == Outcome::Done);
+    let result = fetch_step_result(client, worker, step).await.filter(|result| result.outcome() == Outcome::Done);
     result.map(|result| result.evidence).unwrap_or_default()
 }
 
@@ -50,14 +50,14 @@ pub(crate) async fn describe_host_roots(client: &Client, pool: &v1::Pool) -> Vec
         (worker.state() != State::Cleaning, run)
     });
     let hosts = BTreeMap::from_iter(workers.iter().map(|it| (it.labels.get("host").unwrap_or(&it.agent), it)));
-    let statuses =
-        stream::iter(hosts).map(async |(host, worker)| (describe_status(result(client, worker, step).await), host));
+    let statuses = stream::iter(hosts)
+        .map(async |(host, worker)| (describe_status(fetch_step_result(client, worker, step).await), host));
     let mut hosts_by_status: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (status, host) in statuses.buffered(FETCH_CONCURRENCY).collect::<Vec<_>>().await {
         hosts_by_status.entry(status).or_default().push(host.clone());
     }
     let line = |(status, hosts): (String, Vec<String>)| {
-        format!("root on {} ({}): {status}", count(hosts.len(), "host"), join_limited(hosts, MAX_HOSTS_LISTED))
+        format!("root on {} ({}): {status}", format_count(hosts.len(), "host"), join_limited(hosts, MAX_HOSTS_LISTED))
     };
     hosts_by_status.into_iter().map(line).collect()
 }

@@ -41,19 +41,19 @@ use crate::args::{Context, LeaseRequestArgs, RunArgs, TerminalArgs};
 use crate::failure::Failure;
 use crate::lease_file::LeaseFileGuard;
 use crate::signals::Signals;
-use crate::workers::actor;
+use crate::workers::user_at_host;
 use crate::{leases, names, waiting};
 use copy::{JobFiles, print_progress};
 pub(crate) use copy::{copy, fetch_results, send_project};
-pub(crate) use environment::environment;
+pub(crate) use environment::parse_env_args;
 pub(crate) use exec::exec;
 pub(crate) use guard::acquire_and_run;
-use input::Input;
-pub(crate) use logs::logs;
+use input::StdinForwarder;
+pub(crate) use logs::run_logs_command;
 use relay::RelayedSignals;
-use report::Report;
+use report::StatusReport;
 use screen::{OutputError, Stream};
-pub(crate) use shell::shell;
+pub(crate) use shell::run_shell_command;
 use terms::LeaseTerms;
 
 mod copy;
@@ -81,9 +81,9 @@ mod limits {
 }
 
 /// The exit status when Remuda itself fails. This and the next two statuses follow the conventions of shells.
-pub(crate) const REMUDA_FAILED: u8 = 125;
-const NOT_EXECUTABLE: u8 = 126;
-const COMMAND_NOT_FOUND: u8 = 127;
+pub(crate) const EXIT_REMUDA_FAILED: u8 = 125;
+const EXIT_NOT_EXECUTABLE: u8 = 126;
+const EXIT_COMMAND_NOT_FOUND: u8 = 127;
 
 /// The label that holds a job's key, unless the pool configures a different one.
 const JOB_KEY_LABEL: &str = "job-key";
@@ -94,14 +94,14 @@ const SHELL_BUILTINS: [&str; 10] = ["cd", "export", "source", ".", "set", "unset
 /// How a job ended, as observed by this process.
 enum JobEnd {
     /// The job exited.
-    Exited(Exit),
+    Exited(JobExit),
     /// We stopped waiting after receiving this signal. The job may already have exited, with only its output left to
     /// write.
     Signalled(i32, Option<ExitStatus>),
 }
 
 /// A job's exit status, and whether its output was delivered.
-struct Exit {
+struct JobExit {
     status: ExitStatus,
     /// Whether our reader closed the output early, in which case the exit status does not reflect the job's success.
     output_closed: bool,
@@ -110,47 +110,47 @@ struct Exit {
 }
 
 pub(crate) async fn run(context: &Context, args: RunArgs) -> ExitCode {
-    let mut report = match Report::begin(args.status_file.as_deref()) {
+    let mut report = match StatusReport::create(args.status_file.as_deref()) {
         Ok(report) => report,
-        Err(failure) => return exit(Err(failure)),
+        Err(failure) => return into_exit_code(Err(failure)),
     };
     let ended = run_and_return(context, args, &mut report).await;
-    match (report.end(&ended), ended) {
+    match (report.write(&ended), ended) {
         // Failing to write the status file only determines the exit status if the job succeeded.
-        (Err(write_failure), Ok(0)) => exit(Err(write_failure)),
+        (Err(write_failure), Ok(0)) => into_exit_code(Err(write_failure)),
         (written, ended) => {
             if let Err(write_failure) = written {
                 write_failure.print();
             }
-            exit(ended)
+            into_exit_code(ended)
         }
     }
 }
 
 /// Converts a result into the exit code: the command's status, or 125 after printing the failure.
-fn exit(ended: Result<u8, Failure>) -> ExitCode {
+fn into_exit_code(ended: Result<u8, Failure>) -> ExitCode {
     match ended {
         Ok(status) => ExitCode::from(status),
         Err(failure) => {
             failure.print();
-            ExitCode::from(REMUDA_FAILED)
+            ExitCode::from(EXIT_REMUDA_FAILED)
         }
     }
 }
 
-async fn run_and_return(context: &Context, args: RunArgs, report: &mut Report) -> Result<u8, Failure> {
+async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusReport) -> Result<u8, Failure> {
     let pool_args: Vec<&str> = args.wanted.pool.iter().flat_map(|pool| ["--pool", pool]).collect();
     reject_tty_flag(&args.terminal, &pool_args, &args.command)?;
-    let env = environment(&args.env)?;
+    let env = parse_env_args(&args.env)?;
     let mut files = JobFiles::new(args.directory.as_deref(), &args.fetch.paths)?;
     files.no_cache = args.no_cache;
     let mut signals = Signals::new()?;
-    let client = context.client()?.held_by(&actor());
+    let client = context.client()?.held_by(&user_at_host());
     let mut wanted = args.wanted;
-    report.job = Some(wanted.job.get_or_insert_with(|| names::generate_job_name(program(&args.command))).clone());
-    let times = (waiting::wait_timeout(args.wait, leases::DEFAULT_WAIT), args.ttl);
+    report.job = Some(wanted.job.get_or_insert_with(|| names::generate_job_name(program_name(&args.command))).clone());
+    let times = (waiting::wait_timeout(args.wait, leases::DEFAULT_WAIT_TIMEOUT), args.ttl);
     let lease = tokio::select! {
-        lease = acquire(&client, &wanted, &files, times) => lease?,
+        lease = acquire_worker(&client, &wanted, &files, times) => lease?,
         signal = signals.next() => {
             tokio::time::sleep(crate::signals::CANCEL_GRACE_PERIOD).await;
             return Ok(signal_status(signal));
@@ -162,7 +162,8 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut Report) -
     let stored = LeaseFileGuard::new(lease.key());
     let terms = LeaseTerms::new(&client, lease.worker());
     let mut start_attempted = false;
-    let running = execute(&client, lease.clone(), (job, &mut files, args.detach), &mut signals, &mut start_attempted);
+    let running =
+        upload_and_run(&client, lease.clone(), (job, &mut files, args.detach), &mut signals, &mut start_attempted);
     let end = terms.watch_job(running).await;
     let Some(end) = end.transpose() else {
         drop(stored);
@@ -174,16 +175,16 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut Report) -
     };
     drop(stored);
     let ended = match &end {
-        Ok(JobEnd::Exited(Exit { status: ended, .. }) | JobEnd::Signalled(_, Some(ended))) => Some(ended),
+        Ok(JobEnd::Exited(JobExit { status: ended, .. }) | JobEnd::Signalled(_, Some(ended))) => Some(ended),
         Ok(JobEnd::Signalled(_, None)) | Err(_) => None,
     };
     let output_closed = matches!(&end, Ok(JobEnd::Exited(exit)) if exit.output_closed);
-    let succeeded = output_closed || ended.is_some_and(|ended| status(ended) == 0);
+    let succeeded = output_closed || ended.is_some_and(|ended| shell_status(ended) == 0);
     let outcome = if succeeded { JobOutcome::Success } else { JobOutcome::Failure };
     let exit_code = ended.and_then(job_exit_code);
     report.job_status = exit_code;
     report.not_started = ended.map(|ended| ended.failure.clone()).filter(|failure| !failure.is_empty());
-    let wait = if args.wait_clean { Wait::Clean } else { Wait::after(&files) };
+    let wait = if args.wait_clean { ReturnWait::Clean } else { ReturnWait::for_files(&files) };
     let result = start_attempted.then_some((outcome, exit_code));
     let returned = return_worker(&client, &lease, result, wait, &mut signals).await;
     if matches!(&returned, Err(Failure::Return(WorkerReturnError::Stale(_))))
@@ -193,11 +194,11 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut Report) -
     }
     // Report the first failure. If the return failed too, print that as well.
     match (end, returned) {
-        (Ok(_), Err(failure)) => terms.explain(Err(failure)).await,
+        (Ok(_), Err(failure)) => terms.explain_expiry(Err(failure)).await,
         (Ok(JobEnd::Signalled(signal, _)), Ok(_)) | (Ok(JobEnd::Exited(_)), Ok(Some(signal))) => {
             Ok(signal_status(signal))
         }
-        (Ok(JobEnd::Exited(exit)), Ok(None)) => exit.status_after(fetched, "job"),
+        (Ok(JobEnd::Exited(exit)), Ok(None)) => exit.final_status(fetched, "job"),
         (Err(failure), returned) => {
             if let Err(second) = returned {
                 second.print();
@@ -207,12 +208,12 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut Report) -
     }
 }
 
-impl Exit {
+impl JobExit {
     /// Returns the exit status of a finished command. The command's own failure takes precedence over a failure to
     /// fetch results.
-    fn status_after(&self, fetched: Result<(), Failure>, what: &str) -> Result<u8, Failure> {
+    fn final_status(&self, fetched: Result<(), Failure>, what: &str) -> Result<u8, Failure> {
         explain_start_failure(&self.status);
-        match (status(&self.status), fetched) {
+        match (shell_status(&self.status), fetched) {
             (0, Err(failure)) => Err(failure),
             (0, Ok(())) if self.missing > 0 => {
                 Err(Failure::other(format!("the {what} succeeded, but {} bytes of its output were lost", self.missing)))
@@ -226,18 +227,18 @@ impl Exit {
     }
 }
 
-fn program(command: &[OsString]) -> &OsStr {
+fn program_name(command: &[OsString]) -> &OsStr {
     command.first().map_or(OsStr::new(""), OsString::as_os_str)
 }
 
 /// Leases a worker whose agent responds. `wanted` must already have a job name.
-async fn acquire(
+async fn acquire_worker(
     client: &Client,
     wanted: &LeaseRequestArgs,
     files: &JobFiles,
     times: (Duration, Option<Duration>),
 ) -> Result<Lease, Failure> {
-    let mut request = leases::request(client, wanted, OsStr::new(""), times).await?;
+    let mut request = leases::build_acquire_request(client, wanted, OsStr::new(""), times).await?;
     if let Some(project) = files.project() {
         request.job_labels.entry(JOB_KEY_LABEL.to_owned()).or_insert_with(|| project.key.clone());
     }
@@ -259,7 +260,7 @@ fn reject_tty_flag(terminal: &TerminalArgs, pool_args: &[&str], command: &[OsStr
 }
 
 fn report_unresponsive_agent(worker: &WorkerId) {
-    crate::streams::note(format_args!(
+    crate::streams::print_note(format_args!(
         "remuda: the agent of {worker} does not answer; nothing was started there, and the worker is returned"
     ));
 }
@@ -274,7 +275,7 @@ async fn return_worker(
     client: &Client,
     lease: &Lease,
     result: impl Into<Option<(JobOutcome, Option<u8>)>>,
-    wait: Wait,
+    wait: ReturnWait,
     signals: &mut Signals,
 ) -> Result<Option<i32>, Failure> {
     let worker = lease.worker();
@@ -288,7 +289,7 @@ async fn return_worker(
     let name = tokio::select! {
         name = &mut begun => name?,
         _ = signals.next() => {
-            crate::streams::note(format_args!("remuda: returning {worker}; interrupt again to exit without returning it"));
+            crate::streams::print_note(format_args!("remuda: returning {worker}; interrupt again to exit without returning it"));
             tokio::select! {
                 name = &mut begun => name?,
                 _ = signals.next() => {
@@ -299,9 +300,9 @@ async fn return_worker(
     };
     let waited = async {
         match wait {
-            Wait::No => {}
-            Wait::Caches => LeaseTerms::new(client, worker).wait_for_caches(&name).await,
-            Wait::Clean => return client.finish_return(&name, limits::WAIT_CLEAN_TIMEOUT).await.map(drop),
+            ReturnWait::No => {}
+            ReturnWait::Caches => LeaseTerms::new(client, worker).wait_for_caches(&name).await,
+            ReturnWait::Clean => return client.finish_return(&name, limits::WAIT_CLEAN_TIMEOUT).await.map(drop),
         }
         Ok(())
     };
@@ -309,7 +310,7 @@ async fn return_worker(
         biased;
         ended = waited => Ok(ended.map(|()| None)?),
         signal = signals.next() => {
-            crate::streams::note(format_args!("remuda: no longer waiting for {name}; it continues"));
+            crate::streams::print_note(format_args!("remuda: no longer waiting for {name}; it continues"));
             Ok(Some(signal))
         }
     }
@@ -317,15 +318,15 @@ async fn return_worker(
 
 /// How much of a return to wait for after it is committed.
 #[derive(Debug, Clone, Copy)]
-enum Wait {
+enum ReturnWait {
     No,
     /// Wait briefly, so that the next job can find this job's caches.
     Caches,
     Clean,
 }
 
-impl Wait {
-    fn after(files: &JobFiles) -> Self {
+impl ReturnWait {
+    fn for_files(files: &JobFiles) -> Self {
         if files.project().is_some() { Self::Caches } else { Self::No }
     }
 }
@@ -341,7 +342,7 @@ struct JobCommand {
 /// Uploads the project and runs the command. Returns `None` if the job was detached and the agent has taken it over.
 ///
 /// Sets `start_attempted` before it asks the agent to start the command.
-async fn execute(
+async fn upload_and_run(
     client: &Client,
     lease: Lease,
     (job, files, detach): (JobCommand, &mut JobFiles, bool),
@@ -366,29 +367,29 @@ async fn execute(
             return Ok(None);
         }
         let worker = lease.worker();
-        crate::streams::note(format_args!(
+        crate::streams::print_note(format_args!(
             "remuda: the agent of {worker} runs an earlier release, so the job stays attached"
         ));
     }
-    follow(&execution, (client, lease), job, signals).await.map(Some)
+    start_and_forward(&execution, (client, lease), job, signals).await.map(Some)
 }
 
 /// Prints the name of a detached job. Returns status 0 unless its command could not be started.
-async fn report_detached(lease: &Lease, report: &mut Report) -> Result<u8, Failure> {
-    crate::streams::line(lease.job().as_str())?;
+async fn report_detached(lease: &Lease, report: &mut StatusReport) -> Result<u8, Failure> {
+    crate::streams::print_line(lease.job().as_str())?;
     let commands = Logs::new(lease.key())?.commands().await.unwrap_or_default().commands;
     let exit = commands.into_iter().find(|command| command.id.is_empty()).and_then(|own| own.exit);
     let Some(exit) = exit.filter(|exit| !exit.failure.is_empty()) else { return Ok(0) };
     explain_start_failure(&exit);
     report.not_started = Some(exit.failure.clone());
-    Ok(status(&exit))
+    Ok(shell_status(&exit))
 }
 
 /// Tells the user right away what a detached job will keep, so that they do not find out after waiting for it.
 fn print_detach_notice(lease: &Lease, files: &JobFiles, keeps_output: bool) {
     let job = lease.job();
     match (keeps_output, files.results().is_empty()) {
-        (false, _) => crate::streams::note(format_args!(
+        (false, _) => crate::streams::print_note(format_args!(
             "warning: the host of {} does not keep the output or files of finished jobs; only the exit status will be available",
             lease.worker()
         )),
@@ -409,7 +410,7 @@ fn merge_output_if_shared(execution: Execution) -> Execution {
 }
 
 /// Starts a command and forwards its input, output and signals until it exits or we stop waiting.
-async fn follow(
+async fn start_and_forward(
     execution: &Arc<Execution>,
     (client, lease): (&Client, Lease),
     job: JobCommand,
@@ -432,9 +433,9 @@ async fn forward_io(
     input: bool,
     (mut signals, relayed): (Option<&mut Signals>, &mut RelayedSignals),
 ) -> Result<JobEnd, Failure> {
-    let input = input.then(|| Input::forward_to(Arc::clone(execution)));
+    let input = input.then(|| StdinForwarder::forward_to(Arc::clone(execution)));
     let mut attachment = execution.attach();
-    let (outputs, mut errors) = screen::start();
+    let (outputs, mut errors) = screen::start_output_writer();
     let mut outputs = Some(outputs);
     let (mut received, mut grace_period) = (0, None);
     let (mut waiting, mut exited) = (None, None);
@@ -473,7 +474,7 @@ async fn forward_io(
                 (Some(OutputError::Failed(error)), _) => {
                     return Err(Failure::other(format!("cannot write the job's output: {}", std::io::Error::from(error))));
                 }
-                (None, Some(status)) => return Ok(JobEnd::Exited(Exit { status, output_closed, missing })),
+                (None, Some(status)) => return Ok(JobEnd::Exited(JobExit { status, output_closed, missing })),
                 (None, None) => return Err(Failure::other("the job's output cannot be written any more")),
             },
             signal = next_signal(&mut signals) => {
@@ -481,7 +482,7 @@ async fn forward_io(
                     return Ok(JobEnd::Signalled(received, exited));
                 }
                 received = signal;
-                grace_period = Some(Box::pin(LeaseTerms::new(client, lease.worker()).grace()));
+                grace_period = Some(Box::pin(LeaseTerms::new(client, lease.worker()).sleep_for_grace_period()));
                 let execution = Arc::clone(execution);
                 tokio::spawn(async move { execution.signal(signal).await });
             }
@@ -535,15 +536,15 @@ fn explain_start_failure(exit: &ExitStatus) {
     if exit.failure.is_empty() {
         return;
     }
-    crate::streams::note(format_args!("remuda: the job could not be started: {}", exit.failure));
-    if let Some(hint) = hint(&exit.failure) {
-        crate::streams::note(format_args!("hint: {hint}"));
+    crate::streams::print_note(format_args!("remuda: the job could not be started: {}", exit.failure));
+    if let Some(hint) = not_found_hint(&exit.failure) {
+        crate::streams::print_note(format_args!("hint: {hint}"));
     }
 }
 
 /// Returns a hint for a command that was not found, based on common mistakes such as passing a shell line or a local
 /// file.
-fn hint(failure: &str) -> Option<&'static str> {
+fn not_found_hint(failure: &str) -> Option<&'static str> {
     let (program, _) = failure.strip_prefix("NOT_FOUND: ")?.rsplit_once(": ")?;
     if program.contains(|character: char| character.is_whitespace() || ";&|<>".contains(character)) {
         return Some(
@@ -562,26 +563,30 @@ fn hint(failure: &str) -> Option<&'static str> {
     )
 }
 
-pub(crate) fn status(exit: &ExitStatus) -> u8 {
+pub(crate) fn shell_status(exit: &ExitStatus) -> u8 {
     if exit.failure.starts_with("NOT_FOUND") {
-        return COMMAND_NOT_FOUND;
+        return EXIT_COMMAND_NOT_FOUND;
     }
     if exit.failure.starts_with("NOT_EXECUTABLE") {
-        return NOT_EXECUTABLE;
+        return EXIT_NOT_EXECUTABLE;
     }
     if !exit.failure.is_empty() {
-        return REMUDA_FAILED;
+        return EXIT_REMUDA_FAILED;
     }
-    if exit.signal != 0 { signal_status(exit.signal) } else { u8::try_from(exit.code & 0xff).unwrap_or(REMUDA_FAILED) }
+    if exit.signal != 0 {
+        signal_status(exit.signal)
+    } else {
+        u8::try_from(exit.code & 0xff).unwrap_or(EXIT_REMUDA_FAILED)
+    }
 }
 
 /// Returns the job's own exit code, or `None` if it never started.
 fn job_exit_code(exit: &ExitStatus) -> Option<u8> {
-    exit.failure.is_empty().then(|| status(exit))
+    exit.failure.is_empty().then(|| shell_status(exit))
 }
 
 fn signal_status(signal: i32) -> u8 {
-    u8::try_from(128 + (signal & 0x7f)).unwrap_or(REMUDA_FAILED)
+    u8::try_from(128 + (signal & 0x7f)).unwrap_or(EXIT_REMUDA_FAILED)
 }
 
 #[cfg(test)]
@@ -592,20 +597,21 @@ mod tests {
     fn exit_statuses_follow_shell_conventions() {
         let exit =
             |code, signal, failure: &str| ExitStatus { code, signal, failure: failure.into(), ..Default::default() };
-        assert_eq!(status(&exit(0, 0, "")), 0);
-        assert_eq!(status(&exit(3, 0, "")), 3);
-        assert_eq!(status(&exit(255, 0, "")), 255);
-        assert_eq!(status(&exit(0, 9, "")), 137);
-        assert_eq!(status(&exit(0, 15, "")), 143);
-        assert_eq!(status(&exit(127, 0, "NOT_FOUND: nosuch")), 127);
-        assert_eq!(status(&exit(126, 0, "NOT_EXECUTABLE: /etc/passwd")), 126);
-        assert_eq!(status(&exit(0, 0, "no space left")), 125);
+        assert_eq!(shell_status(&exit(0, 0, "")), 0);
+        assert_eq!(shell_status(&exit(3, 0, "")), 3);
+        assert_eq!(shell_status(&exit(255, 0, "")), 255);
+        assert_eq!(shell_status(&exit(0, 9, "")), 137);
+        assert_eq!(shell_status(&exit(0, 15, "")), 143);
+        assert_eq!(shell_status(&exit(127, 0, "NOT_FOUND: nosuch")), 127);
+        assert_eq!(shell_status(&exit(126, 0, "NOT_EXECUTABLE: /etc/passwd")), 126);
+        assert_eq!(shell_status(&exit(0, 0, "no space left")), 125);
         assert_eq!(signal_status(2), 130);
     }
 
     #[test]
     fn hints_at_shell_lines_and_local_files_when_not_found() {
-        let missing = |program: &str| hint(&format!("NOT_FOUND: {program}: No such file or directory (os error 2)"));
+        let missing =
+            |program: &str| not_found_hint(&format!("NOT_FOUND: {program}: No such file or directory (os error 2)"));
         for line in ["make test", "ls;pwd", "cd"] {
             assert!(missing(line).is_some_and(|hint| hint.contains("sh -c")), "{line}");
         }
@@ -614,8 +620,8 @@ mod tests {
         for other in ["nosuch", "./nosuch"] {
             assert_eq!(missing(other), None);
         }
-        assert_eq!(hint("NOT_EXECUTABLE: a b: Permission denied (os error 13)"), None);
+        assert_eq!(not_found_hint("NOT_EXECUTABLE: a b: Permission denied (os error 13)"), None);
         // Older agents do not include the program's name.
-        assert_eq!(hint("NOT_FOUND: No such file or directory (os error 2)"), None);
+        assert_eq!(not_found_hint("NOT_FOUND: No such file or directory (os error 2)"), None);
     }
 }

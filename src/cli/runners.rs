@@ -37,27 +37,27 @@ use remuda_wire::v1::root_settings::Network;
 use remuda_wire::{selector, v1};
 use tokio_util::sync::CancellationToken;
 
-use crate::args::{CiServerArgs, CiSystemCommand, Context, IdleArgs, RunnersArgs, RunnersCommand};
+use crate::args::{CiServerArgs, CiSystemCommand, Context, IdleRunnerArgs, RunnersArgs, RunnersCommand};
 use crate::failure::Failure;
-use crate::workers::actor;
+use crate::workers::user_at_host;
 use crate::{daemon, names, run};
-use software::Software;
+use software::RunnerSoftware;
 use source::Source;
 
 /// The validated command-line options of the runner engine.
-struct Settings {
+struct EngineSettings {
     args: RunnersArgs,
     /// The base acquire request for every runner. Each job adds its own name, labels and priority.
     acquire: Acquire,
     /// The pool's resource name, `pools/{pool}`.
     pool: String,
     env: HashMap<String, String>,
-    software: Software,
+    software: RunnerSoftware,
     min_idle: usize,
     max: Option<usize>,
 }
 
-pub(crate) async fn runners(context: &Context, command: RunnersCommand) -> Result<(), Failure> {
+pub(crate) async fn run_runners_command(context: &Context, command: RunnersCommand) -> Result<(), Failure> {
     let (system, only_check) = match command {
         RunnersCommand::Serve(system) => (system, false),
         RunnersCommand::Check(system) => (system, true),
@@ -65,30 +65,38 @@ pub(crate) async fn runners(context: &Context, command: RunnersCommand) -> Resul
     let mode = (context, only_check);
     match system {
         CiSystemCommand::Gitea(args) => {
-            serve(mode, gitea::Gitea::new(&args)?, args.runners, args.idle, args.server).await
+            run_with_source(mode, gitea::Gitea::new(&args)?, args.runners, args.idle, args.server).await
         }
         CiSystemCommand::Github(args) => {
-            serve(mode, github::Github::new(&args)?, args.runners, args.idle, args.server).await
+            run_with_source(mode, github::Github::new(&args)?, args.runners, args.idle, args.server).await
         }
         CiSystemCommand::Buildkite(args) => {
-            serve(mode, buildkite::Buildkite::new(&args)?, args.runners, IdleArgs::default(), args.server).await
+            run_with_source(
+                mode,
+                buildkite::Buildkite::new(&args)?,
+                args.runners,
+                IdleRunnerArgs::default(),
+                args.server,
+            )
+            .await
         }
         CiSystemCommand::Command(args) => {
             let server = CiServerArgs { max: Some(args.count), insecure: false };
-            serve(mode, command::Command::new(&args), args.runners, IdleArgs::default(), server).await
+            run_with_source(mode, command::CommandSource::new(&args), args.runners, IdleRunnerArgs::default(), server)
+                .await
         }
     }
 }
 
-async fn serve(
+async fn run_with_source(
     (context, only_check): (&Context, bool),
     source: impl Source,
     args: RunnersArgs,
-    IdleArgs { min_idle }: IdleArgs,
+    IdleRunnerArgs { min_idle }: IdleRunnerArgs,
     CiServerArgs { max, .. }: CiServerArgs,
 ) -> Result<(), Failure> {
-    let software = Software::find(args.software.as_deref(), &source.program())?;
-    let (env, job_labels) = (run::environment(&args.env)?, names::labels(&args.job_label)?);
+    let software = RunnerSoftware::find(args.software.as_deref(), &source.program())?;
+    let (env, job_labels) = (run::parse_env_args(&args.env)?, names::parse_labels(&args.job_label)?);
     // Validate the options now, because the first job may not arrive until nobody is watching.
     let mut violations = Violations::default();
     violations.take("--selector", selector::parse(&args.selector));
@@ -97,8 +105,8 @@ async fn serve(
     if let Some(violation) = violations.0.first() {
         return Err(Failure::usage(format!("{}: {}", violation.field, violation.description)));
     }
-    let client = context.client()?.held_by(&actor());
-    let from = names::source_or_default(&client, args.pool.as_deref()).await?;
+    let client = context.client()?.held_by(&user_at_host());
+    let from = names::resolve_pool_or_worker(&client, args.pool.as_deref()).await?;
     let pool = from.split("/workers/").next().unwrap_or_default().to_owned();
     let acquire = Acquire {
         job_labels,
@@ -106,10 +114,10 @@ async fn serve(
         priority: args.priority,
         ..Acquire::new(from, "runner".parse()?)
     };
-    let settings = Settings { args, acquire, pool, env, software, min_idle, max };
+    let settings = EngineSettings { args, acquire, pool, env, software, min_idle, max };
     let spec = fetch_pool_spec(&client, &settings.pool).await?;
     if only_check {
-        return crate::interruptible(check::check(&client, &source, &settings, &spec)).await;
+        return crate::run_until_signal(check::check_runner_setup(&client, &source, &settings, &spec)).await;
     }
     let has_own_network = spec.root.is_some_and(|root| !root.from.is_empty() && root.network() != Network::Host);
     if has_own_network && source.program().server.parse().is_ok_and(|url| http::is_loopback(&url)) {

@@ -17,18 +17,18 @@ use std::time::{Duration, Instant};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::failure::{Failure, INTERRUPTED};
-use crate::run::REMUDA_FAILED;
+use crate::failure::{EXIT_INTERRUPTED, Failure};
+use crate::run::EXIT_REMUDA_FAILED;
 
 /// How long an interrupted command has to send a final request. This is enough for one call to a responsive cluster.
 pub(crate) const CANCEL_GRACE_PERIOD: Duration = Duration::from_millis(300);
 /// The signal number of SIGHUP.
-pub(crate) const HANG_UP: i32 = SignalKind::hangup().as_raw_value();
+pub(crate) const SIGHUP: i32 = SignalKind::hangup().as_raw_value();
 
 /// The window within which a repeated SIGTERM counts as a duplicate of the first.
 const DUPLICATE_SIGNAL_WINDOW: Duration = Duration::from_secs(1);
 /// The signal number of SIGINT.
-pub(crate) const INTERRUPT: i32 = SignalKind::interrupt().as_raw_value();
+pub(crate) const SIGINT: i32 = SignalKind::interrupt().as_raw_value();
 
 /// Set by the signal handler when this process receives SIGINT.
 static INTERRUPT_RECEIVED: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
@@ -43,13 +43,13 @@ static STARTED_IN_FOREGROUND: OnceLock<bool> = OnceLock::new();
 pub(crate) fn reraise_interrupt(code: ExitCode) -> ExitCode {
     let is_interrupted = if INTERRUPT_HANDLED.load(Ordering::Relaxed) {
         // Any other status comes from a job that caught the signal, or from a daemon that shut down gracefully.
-        [INTERRUPTED, REMUDA_FAILED].map(ExitCode::from).contains(&code)
+        [EXIT_INTERRUPTED, EXIT_REMUDA_FAILED].map(ExitCode::from).contains(&code)
     } else {
         INTERRUPT_RECEIVED.load(Ordering::Relaxed)
     };
     if is_interrupted && (STARTED_IN_FOREGROUND.get() == Some(&true) || is_in_foreground()) {
         // This call only returns if it fails.
-        let _ = signal_hook::low_level::emulate_default_handler(INTERRUPT);
+        let _ = signal_hook::low_level::emulate_default_handler(SIGINT);
     }
     code
 }
@@ -87,19 +87,19 @@ impl Signals {
         let listen = |kind| signal(kind).map_err(cannot_listen);
         STARTED_IN_FOREGROUND.get_or_init(is_in_foreground);
         let interrupt = listen(SignalKind::interrupt())?;
-        signal_hook::flag::register(INTERRUPT, Arc::clone(&INTERRUPT_RECEIVED)).map_err(cannot_listen)?;
+        signal_hook::flag::register(SIGINT, Arc::clone(&INTERRUPT_RECEIVED)).map_err(cannot_listen)?;
         let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
         Ok(Self {
             interrupt,
             terminate: listen(SignalKind::terminate())?,
-            hang_up: if ignores(&status, HANG_UP) { None } else { Some(listen(SignalKind::hangup())?) },
+            hang_up: if is_signal_ignored(&status, SIGHUP) { None } else { Some(listen(SignalKind::hangup())?) },
             first: None,
         })
     }
 
     /// Returns the number of the first signal received, or SIGINT if there was none.
     pub(crate) fn first(&self) -> i32 {
-        self.first.map_or(INTERRUPT, |(signal, _)| signal)
+        self.first.map_or(SIGINT, |(signal, _)| signal)
     }
 
     /// Waits for the next signal and returns its number. This method is cancel safe.
@@ -110,25 +110,24 @@ impl Signals {
                 biased;
                 _ = self.interrupt.recv() => {
                     INTERRUPT_HANDLED.store(true, Ordering::Relaxed);
-                    INTERRUPT
+                    SIGINT
                 }
                 _ = self.terminate.recv() => SignalKind::terminate().as_raw_value(),
-                () = receive(&mut self.hang_up) => HANG_UP,
+                () = wait_for_signal(&mut self.hang_up) => SIGHUP,
             };
             let Some((first, received_at)) = self.first else {
                 self.first = Some((signal, Instant::now()));
                 return signal;
             };
-            let is_duplicate =
-                signal == first && signal != INTERRUPT && received_at.elapsed() < DUPLICATE_SIGNAL_WINDOW;
-            if signal != HANG_UP && !is_duplicate {
+            let is_duplicate = signal == first && signal != SIGINT && received_at.elapsed() < DUPLICATE_SIGNAL_WINDOW;
+            if signal != SIGHUP && !is_duplicate {
                 return signal;
             }
         }
     }
 }
 
-async fn receive(signal: &mut Option<Signal>) {
+async fn wait_for_signal(signal: &mut Option<Signal>) {
     match signal {
         Some(signal) => {
             signal.recv().await;
@@ -138,7 +137,7 @@ async fn receive(signal: &mut Option<Signal>) {
 }
 
 /// Returns `true` if `status`, the contents of `/proc/PID/status`, shows that the process ignores `signal`.
-pub(crate) fn ignores(status: &str, signal: i32) -> bool {
+pub(crate) fn is_signal_ignored(status: &str, signal: i32) -> bool {
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     let ignored = ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
     ignored.is_some_and(|mask| (mask >> (signal - 1)) & 1 == 1)
@@ -151,7 +150,7 @@ mod tests {
     #[test]
     fn reads_ignored_signals_from_proc_status() {
         let status = "SigCgt:\t0000000000000001\nSigIgn:\t0000000000001001\n";
-        assert!(ignores(status, HANG_UP) && ignores(status, 13));
-        assert!(!ignores(status, 2) && !ignores("", HANG_UP));
+        assert!(is_signal_ignored(status, SIGHUP) && is_signal_ignored(status, 13));
+        assert!(!is_signal_ignored(status, 2) && !is_signal_ignored("", SIGHUP));
     }
 }

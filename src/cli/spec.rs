@@ -27,11 +27,11 @@ use remuda_wire::v1::PoolSpec;
 use toml::Spanned;
 use toml::de::{DeArray, DeTable, DeValue};
 
-use crate::output::{DESCRIPTORS, Named as _};
+use crate::output::{DESCRIPTORS, NamedMessage as _};
 use crate::values;
 
 /// The name of the protobuf duration type, whose values are written as strings in a pool file.
-pub(crate) const DURATION: &str = "google.protobuf.Duration";
+pub(crate) const DURATION_TYPE_NAME: &str = "google.protobuf.Duration";
 
 /// A pool as described in a pool file.
 #[derive(Debug, Clone, PartialEq)]
@@ -56,7 +56,7 @@ pub(crate) fn parse_file(path: &Path, text: &str) -> Result<Vec<DesiredPool>, Ve
     let mut wanted = Vec::new();
     for (key, value) in root.get_ref() {
         match (key.get_ref().as_ref(), value.get_ref()) {
-            ("pool", DeValue::Array(pools)) => wanted.extend(pools.iter().filter_map(|p| parser.pool(p))),
+            ("pool", DeValue::Array(pools)) => wanted.extend(pools.iter().filter_map(|p| parser.parse_pool(p))),
             ("pool", _) => parser.add_problem(value.span().start, "pool", "must be [[pool]] tables"),
             (other, _) => {
                 parser.add_problem(key.span().start, other, "is not a setting; a pools file has [[pool]] tables")
@@ -95,7 +95,7 @@ pub(crate) fn parse_settings(sets: &[String]) -> Result<(PoolSpec, Vec<String>),
             continue;
         };
         let Some(value) = table.get_ref().get("v") else { continue };
-        parser.set(&mut message, key, key, value);
+        parser.set_path(&mut message, key, key, value);
         mask.push(key.to_owned());
     }
     if parser.problems.is_empty() { Ok((to_spec(&message), mask)) } else { Err(parser.problems) }
@@ -113,7 +113,7 @@ fn is_string_setting(message: &MessageDescriptor, path: &str) -> bool {
 }
 
 /// Returns `true` if a setting is a byte count, and therefore accepts values such as `"40GiB"`.
-fn is_size(name: &str) -> bool {
+fn is_size_setting(name: &str) -> bool {
     name.ends_with("_bytes")
 }
 
@@ -141,13 +141,13 @@ impl SpecParser<'_> {
         self.problems.push(Problem { origin: (self.origin)(at), key: key.to_owned(), problem: problem.into() });
     }
 
-    fn pool(&mut self, value: &Spanned<DeValue<'_>>) -> Option<DesiredPool> {
+    fn parse_pool(&mut self, value: &Spanned<DeValue<'_>>) -> Option<DesiredPool> {
         let DeValue::Table(table) = value.get_ref() else {
             self.add_problem(value.span().start, "pool", "must be a table");
             return None;
         };
         let name = match table.get("name").map(Spanned::get_ref) {
-            Some(DeValue::String(name)) => crate::names::pool(name),
+            Some(DeValue::String(name)) => crate::names::full_pool_name(name),
             Some(_) | None => {
                 self.add_problem(value.span().start, "pool.name", "must be set to the name of the pool");
                 return None;
@@ -155,40 +155,47 @@ impl SpecParser<'_> {
         };
         let mut message = empty_spec();
         for (key, value) in table.iter().filter(|(key, _)| key.get_ref() != "name") {
-            self.field(&mut message, key.get_ref(), &format!("pool.{}", key.get_ref()), key.span().start, value);
+            self.set_field(&mut message, key.get_ref(), &format!("pool.{}", key.get_ref()), key.span().start, value);
         }
         Some(DesiredPool { name, spec: to_spec(&message) })
     }
 
-    fn table(&mut self, descriptor: &MessageDescriptor, path: &str, table: &DeTable<'_>) -> DynamicMessage {
+    fn parse_table(&mut self, descriptor: &MessageDescriptor, path: &str, table: &DeTable<'_>) -> DynamicMessage {
         let mut message = DynamicMessage::new(descriptor.clone());
         for (key, value) in table {
-            self.field(&mut message, key.get_ref(), &format!("{path}.{}", key.get_ref()), key.span().start, value);
+            self.set_field(&mut message, key.get_ref(), &format!("{path}.{}", key.get_ref()), key.span().start, value);
         }
         message
     }
 
     /// Sets the field of `message` called `name`, or records a problem.
-    fn field(&mut self, message: &mut DynamicMessage, name: &str, path: &str, at: usize, value: &Spanned<DeValue<'_>>) {
+    fn set_field(
+        &mut self,
+        message: &mut DynamicMessage,
+        name: &str,
+        path: &str,
+        at: usize,
+        value: &Spanned<DeValue<'_>>,
+    ) {
         let descriptor = message.descriptor();
         let Some(field) = descriptor.get_field_by_name(name) else {
             let known: Vec<String> = descriptor.fields().map(|f| f.name().to_owned()).collect();
             return self.add_problem(at, path, format!("is not a setting; expected one of {}", known.join(", ")));
         };
-        if let Some(read) = self.value(&field, path, value) {
+        if let Some(read) = self.parse_field_value(&field, path, value) {
             message.set_field(&field, read);
         }
     }
 
     /// Sets the field at a dotted path, creating its parent messages as needed.
-    fn set(&mut self, message: &mut DynamicMessage, rest: &str, path: &str, value: &Spanned<DeValue<'_>>) {
+    fn set_path(&mut self, message: &mut DynamicMessage, rest: &str, path: &str, value: &Spanned<DeValue<'_>>) {
         let Some((first, rest)) = rest.split_once('.') else {
-            return self.field(message, rest, path, 0, value);
+            return self.set_field(message, rest, path, 0, value);
         };
         match message.descriptor().get_field_by_name(first) {
             Some(field) if matches!(field.kind(), Kind::Message(_)) && !field.is_list() => {
                 if let Value::Message(inner) = message.get_field_mut(&field) {
-                    self.set(inner, rest, path, value);
+                    self.set_path(inner, rest, path, value);
                 }
             }
             Some(_) => self.add_problem(0, path, format!("{first} has no nested settings")),
@@ -196,41 +203,48 @@ impl SpecParser<'_> {
         }
     }
 
-    fn value(&mut self, field: &FieldDescriptor, path: &str, value: &Spanned<DeValue<'_>>) -> Option<Value> {
+    fn parse_field_value(
+        &mut self,
+        field: &FieldDescriptor,
+        path: &str,
+        value: &Spanned<DeValue<'_>>,
+    ) -> Option<Value> {
         if !field.is_list() {
-            return self.single(&field.kind(), path, value);
+            return self.parse_single_value(&field.kind(), path, value);
         }
         let DeValue::Array(items) = value.get_ref() else {
             self.add_problem(value.span().start, path, "must be a list");
             return None;
         };
-        Some(Value::List(self.list(&field.kind(), path, items)))
+        Some(Value::List(self.parse_list(&field.kind(), path, items)))
     }
 
-    fn list(&mut self, kind: &Kind, path: &str, items: &DeArray<'_>) -> Vec<Value> {
-        let one = |(i, item)| self.single(kind, &format!("{path}[{i}]"), item);
+    fn parse_list(&mut self, kind: &Kind, path: &str, items: &DeArray<'_>) -> Vec<Value> {
+        let one = |(i, item)| self.parse_single_value(kind, &format!("{path}[{i}]"), item);
         items.iter().enumerate().filter_map(one).collect()
     }
 
-    fn single(&mut self, kind: &Kind, path: &str, value: &Spanned<DeValue<'_>>) -> Option<Value> {
+    fn parse_single_value(&mut self, kind: &Kind, path: &str, value: &Spanned<DeValue<'_>>) -> Option<Value> {
         let read = match (kind, value.get_ref()) {
             (Kind::String, DeValue::String(text)) => Ok(Value::String(text.to_string())),
             (Kind::String, _) => Err("must be a string".to_owned()),
             (Kind::Uint32, DeValue::Integer(number)) => parse_integer(number, u32::MAX.into()).map(Value::U32),
             (Kind::Uint64, DeValue::Integer(number)) => parse_integer(number, u64::MAX).map(Value::U64),
-            (Kind::Uint64, DeValue::String(text)) if is_size(path) => values::size(text).map(Value::U64),
+            (Kind::Uint64, DeValue::String(text)) if is_size_setting(path) => values::parse_size(text).map(Value::U64),
             (Kind::Uint32 | Kind::Uint64, _) => Err("must be a whole number".to_owned()),
             (Kind::Bool, DeValue::Boolean(flag)) => Ok(Value::Bool(*flag)),
             (Kind::Bool, _) => Err("must be true or false".to_owned()),
             (Kind::Enum(descriptor), DeValue::String(text)) => parse_enum(descriptor, text),
             (Kind::Enum(descriptor), _) => Err(format!("must be one of {}", enum_value_names(descriptor))),
-            (Kind::Message(message), DeValue::String(text)) if message.full_name() == DURATION => {
-                duration(message, text)
+            (Kind::Message(message), DeValue::String(text)) if message.full_name() == DURATION_TYPE_NAME => {
+                parse_duration_value(message, text)
             }
-            (Kind::Message(message), _) if message.full_name() == DURATION => {
+            (Kind::Message(message), _) if message.full_name() == DURATION_TYPE_NAME => {
                 Err("must be a duration such as \"4s\" or \"2m 30s\"".to_owned())
             }
-            (Kind::Message(message), DeValue::Table(table)) => Ok(Value::Message(self.table(message, path, table))),
+            (Kind::Message(message), DeValue::Table(table)) => {
+                Ok(Value::Message(self.parse_table(message, path, table)))
+            }
             (Kind::Message(_), _) => Err("must be a table".to_owned()),
             (_, _) => Err("cannot be set in a file".to_owned()),
         };
@@ -244,8 +258,8 @@ fn parse_integer<T: TryFrom<u64>>(number: &toml::de::DeInteger<'_>, max: u64) ->
     fitting.ok_or_else(|| format!("must be a whole number from 0 to {max}, not {}", number.as_str()))
 }
 
-fn duration(message: &MessageDescriptor, text: &str) -> Result<Value, String> {
-    let read = values::duration(text).map_err(|why| format!("{why}, not {text:?}"))?;
+fn parse_duration_value(message: &MessageDescriptor, text: &str) -> Result<Value, String> {
+    let read = values::parse_duration(text).map_err(|why| format!("{why}, not {text:?}"))?;
     let proto = prost_types::Duration::try_from(read).map_err(|e| format!("{text:?}: {e}"))?;
     let mut value = DynamicMessage::new(message.clone());
     value.set_field_by_name("seconds", Value::I64(proto.seconds));
@@ -254,14 +268,14 @@ fn duration(message: &MessageDescriptor, text: &str) -> Result<Value, String> {
 }
 
 /// Returns the prefix that all values of an enum share, such as `CHOICE_`.
-fn prefix(descriptor: &EnumDescriptor) -> String {
+fn enum_value_prefix(descriptor: &EnumDescriptor) -> String {
     let zero = descriptor.default_value();
     zero.name().strip_suffix("UNSPECIFIED").unwrap_or_default().to_owned()
 }
 
 /// Returns an enum value as it is spelled in a pool file.
 pub(crate) fn enum_value_name(descriptor: &EnumDescriptor, value: &EnumValueDescriptor) -> String {
-    value.name().trim_start_matches(&prefix(descriptor)).to_lowercase()
+    value.name().trim_start_matches(&enum_value_prefix(descriptor)).to_lowercase()
 }
 
 /// Lists all values of an enum as they are spelled in a pool file.
@@ -271,7 +285,7 @@ fn enum_value_names(descriptor: &EnumDescriptor) -> String {
 }
 
 fn parse_enum(descriptor: &EnumDescriptor, text: &str) -> Result<Value, String> {
-    let name = format!("{}{}", prefix(descriptor), text.to_uppercase().replace('-', "_"));
+    let name = format!("{}{}", enum_value_prefix(descriptor), text.to_uppercase().replace('-', "_"));
     let found = descriptor.get_value_by_name(&name).or_else(|| descriptor.get_value_by_name(text));
     found
         .map(|v| Value::EnumNumber(v.number()))

@@ -14,14 +14,14 @@ use tokio::sync::oneshot;
 use crate::failure::Failure;
 
 /// Writes raw bytes to stdout and flushes them.
-pub(crate) fn write(bytes: &[u8]) -> Result<(), Failure> {
+pub(crate) fn write_stdout(bytes: &[u8]) -> Result<(), Failure> {
     let mut stdout = std::io::stdout().lock();
     stdout.write_all(bytes).and_then(|()| stdout.flush()).map_err(|error| Failure::from_stdout_error(&error))
 }
 
 /// Writes `text` and a newline to stdout, escaping terminal control characters. Writes nothing if `text` is empty.
-pub(crate) fn line(text: &str) -> Result<(), Failure> {
-    if text.is_empty() { Ok(()) } else { write(format!("{}\n", escape::lines(text)).as_bytes()) }
+pub(crate) fn print_line(text: &str) -> Result<(), Failure> {
+    if text.is_empty() { Ok(()) } else { write_stdout(format!("{}\n", escape::lines(text)).as_bytes()) }
 }
 
 /// Waits until the reader of stdout closes it. A command that prints rarely would otherwise only notice at its next
@@ -50,9 +50,9 @@ pub(crate) async fn wait_for_stdout_close() {
 
 /// Writes a message to stderr. Continuation lines are indented, so that untrusted text cannot pose as a message of
 /// ours.
-pub(crate) fn note(text: impl Display) {
+pub(crate) fn print_note(text: impl Display) {
     let text = text.to_string();
     let lines = escape::lines(text.trim_end()).into_owned().replace('\n', "\n       ");
-    crate::terminal::erase_status();
+    crate::terminal::erase_status_line();
     remuda_daemon::log::say(&lines);
 }

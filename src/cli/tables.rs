@@ -8,7 +8,8 @@ use remuda_daemon::escape;
 use remuda_wire::v1;
 
 use crate::cells::{
-    enum_label, format_duration, format_table, format_time, key_value_list, labels, short_name, since, state,
+    enum_label, format_duration, format_labels, format_start_time, format_table, format_time, format_worker_state,
+    key_value_list, short_name,
 };
 use crate::terminal;
 
@@ -66,11 +67,11 @@ impl Tabular for v1::ListWorkersResponse {
         let row = |w: &v1::Worker| {
             vec![
                 short_name(&w.name),
-                state(w.state()) + cordon_suffix(w),
+                format_worker_state(w.state()) + cordon_suffix(w),
                 format_time(w.since),
                 w.uses.to_string(),
                 state_summary(w),
-                labels(&w.labels),
+                format_labels(&w.labels),
             ]
         };
         format_table(&["WORKER", "STATE", "SINCE", "USES", "ABOUT", "LABELS"], self.workers.iter().map(row))
@@ -84,11 +85,11 @@ impl Tabular for v1::ListWorkersResponse {
                 _ => state_summary(w),
             };
             let host = w.labels.get("host").cloned().unwrap_or_default();
-            let others = labels(w.labels.iter().filter(|(key, _)| *key != "host"));
+            let others = format_labels(w.labels.iter().filter(|(key, _)| *key != "host"));
             vec![
                 short_name(&w.name),
-                state(w.state()) + cordon_suffix(w),
-                since(w.since),
+                format_worker_state(w.state()) + cordon_suffix(w),
+                format_start_time(w.since),
                 host,
                 w.uses.to_string(),
                 about,
@@ -101,7 +102,7 @@ impl Tabular for v1::ListWorkersResponse {
 }
 
 /// Describes how many successful leases a worker on probation still needs. Returns an empty string if none.
-fn probation(leases: u32) -> String {
+fn describe_probation(leases: u32) -> String {
     if leases == 0 { String::new() } else { format!("{leases} more successful leases needed") }
 }
 
@@ -114,7 +115,7 @@ fn operator_and_reason(maintenance: &v1::Maintenance) -> String {
 }
 
 /// Formats a worker's details. `root` describes the fresh root that its next job will get.
-pub(crate) fn worker(worker: Option<&v1::Worker>, root: String) -> String {
+pub(crate) fn format_worker(worker: Option<&v1::Worker>, root: String) -> String {
     let Some(w) = worker else { return String::new() };
     let has = |names: &[String], name: &str| names.iter().any(|it| it == name);
     let is_root =
@@ -122,7 +123,7 @@ pub(crate) fn worker(worker: Option<&v1::Worker>, root: String) -> String {
     let maintenance = w.maintenance.as_ref();
     key_value_list(vec![
         ("worker", w.name.clone()),
-        ("state", state(w.state())),
+        ("state", format_worker_state(w.state())),
         ("since", format_time(w.since)),
         ("about", state_summary(w)),
         (
@@ -135,15 +136,15 @@ pub(crate) fn worker(worker: Option<&v1::Worker>, root: String) -> String {
         ("root", root),
         ("jobs", if is_root { "are root of the host: packages, users and files stay" } else { "" }.to_owned()),
         ("recovering", w.recovering.join(" ")),
-        ("probation", probation(w.probation)),
+        ("probation", describe_probation(w.probation)),
         ("falls", w.falls.join(" ")),
         ("cordon", w.cordon.as_ref().map(|c| format!("{}{}", c.actor, reason_suffix(&c.reason))).unwrap_or_default()),
         ("then", w.cordon.as_ref().map(|c| c.then.clone()).unwrap_or_default()),
         ("epoch", w.lease.as_ref().map(|l| l.epoch.to_string()).unwrap_or_default()),
         ("held by", w.lease.as_ref().map(|l| l.holder.clone()).unwrap_or_default()),
         ("uses", w.uses.to_string()),
-        ("labels", labels(&w.labels)),
-        ("annotations", labels(&w.annotations)),
+        ("labels", format_labels(&w.labels)),
+        ("annotations", format_labels(&w.annotations)),
         ("agent", w.agent.clone()),
         ("executions", w.execution_endpoint.clone()),
         ("capabilities", w.capabilities.join(" ")),
@@ -158,7 +159,7 @@ macro_rules! one_worker {
     ($($message:ident)+) => {$(
         impl Tabular for v1::$message {
             fn table(&self) -> String {
-                worker(self.worker.as_ref(), String::new())
+                format_worker(self.worker.as_ref(), String::new())
             }
         }
     )+};
@@ -169,7 +170,7 @@ one_worker! {
     ResumeWorkerResponse RetireWorkerResponse ReleaseWorkerResponse
 }
 
-pub(crate) fn counts(counts: Option<&v1::WorkerCounts>) -> String {
+pub(crate) fn format_worker_counts(counts: Option<&v1::WorkerCounts>) -> String {
     let Some(c) = counts else { return String::new() };
     let named = [
         (c.available, "available"),
@@ -190,7 +191,7 @@ impl Tabular for v1::ListPoolsResponse {
             let about = p.spec.as_ref().map(|s| s.description.clone()).unwrap_or_default();
             vec![
                 short_name(&p.name),
-                counts(p.workers.as_ref()),
+                format_worker_counts(p.workers.as_ref()),
                 p.waiting.to_string(),
                 p.generation.to_string(),
                 about,
@@ -204,16 +205,16 @@ impl Tabular for v1::ListPoolsResponse {
     }
 }
 
-fn pool(pool: Option<&v1::Pool>) -> String {
+fn format_pool(pool: Option<&v1::Pool>) -> String {
     let Some(p) = pool else { return String::new() };
     let head = key_value_list(vec![
         ("pool", p.name.clone()),
-        ("workers", counts(p.workers.as_ref())),
+        ("workers", format_worker_counts(p.workers.as_ref())),
         ("waiting", p.waiting.to_string()),
         ("suspended", p.suspended_probes.iter().map(|probe| probe.name.as_str()).collect::<Vec<_>>().join(" ")),
         ("generation", p.generation.to_string()),
     ]);
-    let spec = p.spec.as_ref().map(crate::output::json).and_then(|v| serde_saphyr::to_string(&v).ok());
+    let spec = p.spec.as_ref().map(crate::output::to_json).and_then(|v| serde_saphyr::to_string(&v).ok());
     format!("{head}\n\n{}", spec.unwrap_or_default().trim_end())
 }
 
@@ -221,7 +222,7 @@ macro_rules! one_pool {
     ($($message:ident)+) => {$(
         impl Tabular for v1::$message {
             fn table(&self) -> String {
-                pool(self.pool.as_ref())
+                format_pool(self.pool.as_ref())
             }
         }
     )+};
@@ -302,7 +303,7 @@ impl Tabular for v1::ReturnWorkerResponse {
     }
 }
 
-fn result(ret: &v1::Return) -> String {
+fn format_return_result(ret: &v1::Return) -> String {
     let result = enum_label(ret.result().as_str_name(), "RESULT_");
     let result = if result.is_empty() { "in progress".to_owned() } else { result };
     if ret.reason.is_empty() { result } else { format!("{result} {}", ret.reason) }
@@ -328,7 +329,7 @@ impl Tabular for v1::ListReturnsResponse {
                 if r.epoch == 0 { String::new() } else { r.epoch.to_string() },
                 r.job_id.clone(),
                 r.cause.clone(),
-                result(r),
+                format_return_result(r),
                 format_duration(r.took),
                 format_time(r.began_at),
                 steps.join(" "),
@@ -343,7 +344,7 @@ impl Tabular for v1::ListReturnsResponse {
             vec![
                 short_name(&r.worker),
                 r.job_id.clone(),
-                since(r.began_at),
+                format_start_time(r.began_at),
                 format_duration(r.took),
                 r.cause.to_lowercase(),
                 describe_return_result(r),
@@ -363,7 +364,10 @@ impl Tabular for v1::GetReturnResponse {
             ("return", r.name.clone()),
             ("job", r.job_id.clone()),
             ("cause", r.cause.clone()),
-            ("result", if terminal::stdout_is_terminal() { describe_return_result(r) } else { result(r) }),
+            (
+                "result",
+                if terminal::stdout_is_terminal() { describe_return_result(r) } else { format_return_result(r) },
+            ),
             ("evidence", r.evidence.clone()),
             ("began", format_time(r.began_at)),
             ("took", format_duration(r.took)),
@@ -375,16 +379,16 @@ impl Tabular for v1::GetReturnResponse {
         };
         let steps = format_table(&["STEP", "ATTEMPT", "AFTER", "REVISION", "DETAIL"], r.steps.iter().map(step));
         let Some(receipt) = &r.receipt else { return format!("{head}\n\n{steps}") };
-        format!("{head}\n\n{steps}\n\n{}", crate::receipt_table::receipt(receipt))
+        format!("{head}\n\n{steps}\n\n{}", crate::receipt_table::format_receipt(receipt))
     }
 }
 
 /// Formats an event as a single line.
-pub(crate) fn event(e: &v1::Event) -> String {
+pub(crate) fn format_event(e: &v1::Event) -> String {
     let mut parts = vec![format!("{}.{}", e.revision, e.ordinal), format_time(e.at), e.kind.clone()];
     let concerned = if e.worker.is_empty() { &e.pool } else { &e.worker };
     parts.push(short_name(concerned));
-    let (from, to) = (state(e.from()), state(e.to()));
+    let (from, to) = (format_worker_state(e.from()), format_worker_state(e.to()));
     if !to.is_empty() {
         parts.push(if from.is_empty() { to } else { format!("{from} -> {to}") });
     }
@@ -399,7 +403,7 @@ pub(crate) fn event(e: &v1::Event) -> String {
 
 impl Tabular for v1::WatchEventsResponse {
     fn table(&self) -> String {
-        self.events.iter().map(event).collect::<Vec<_>>().join("\n")
+        self.events.iter().map(format_event).collect::<Vec<_>>().join("\n")
     }
 }
 
@@ -430,7 +434,7 @@ impl Tabular for v1::GetClusterStatusResponse {
             ("version", self.version.clone()),
         ]);
         let replicas = format_table(&header, self.replicas.iter().map(row));
-        let parts = [head, replicas, crate::cluster::problems(&self.checks)];
+        let parts = [head, replicas, crate::cluster::format_health_problems(&self.checks)];
         parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("\n\n")
     }
 }
@@ -459,7 +463,7 @@ impl Tabular for v1::FinishUpgradeResponse {
     }
 }
 
-fn role(account: &v1::Account) -> String {
+fn format_role(account: &v1::Account) -> String {
     enum_label(account.role().as_str_name(), "ROLE_").to_lowercase()
 }
 
@@ -470,7 +474,7 @@ impl Tabular for v1::ListAccountsResponse {
             let (expires, created) = (format_time(a.expires_at), format_time(a.created_at));
             vec![
                 a.name.clone(),
-                role(a),
+                format_role(a),
                 a.pools.join(","),
                 expires,
                 uses,
@@ -493,7 +497,7 @@ impl Tabular for v1::WhoAmIResponse {
         };
         key_value_list(vec![
             ("account", a.name.clone()),
-            ("role", role(a)),
+            ("role", format_role(a)),
             ("team", a.team.clone()),
             ("pools", a.pools.join(",")),
             ("expires", format_time(a.expires_at)),
@@ -541,7 +545,7 @@ mod tests {
         assert_eq!(table, "evidence  red\\u{1b}[31m\\u{202e}\n          worker  pools/p/workers/x\nuses      1");
         let table = format_table(&["A", "B"], [vec![hostile_text.clone(), "1".to_owned()]]);
         assert_eq!(table.lines().count(), 2, "{table}");
-        let line = event(&v1::Event { detail: hostile_text, kind: "X".into(), ..Default::default() });
+        let line = format_event(&v1::Event { detail: hostile_text, kind: "X".into(), ..Default::default() });
         assert!(line.lines().count() == 1 && !line.contains('\u{1b}'), "{line}");
     }
 
@@ -557,6 +561,6 @@ mod tests {
             run: 3,
             ..Default::default()
         };
-        assert_eq!(event(&cleaned), "9.1  WORKER_CLEANED  p/w  Cleaning -> Ready  run=3");
+        assert_eq!(format_event(&cleaned), "9.1  WORKER_CLEANED  p/w  Cleaning -> Ready  run=3");
     }
 }

@@ -19,7 +19,7 @@ const ERASE_LINE: &str = "\r\x1b[K";
 const DEFAULT_COLUMNS: usize = 80;
 
 /// Whether a status line is currently displayed, and must be erased before the next note.
-static HAS_STATUS: AtomicBool = AtomicBool::new(false);
+static STATUS_LINE_SHOWN: AtomicBool = AtomicBool::new(false);
 
 /// Returns `true` if the command is run interactively, meaning that both stdin and stderr are terminals.
 pub(crate) fn is_interactive_session() -> bool {
@@ -36,7 +36,7 @@ pub(crate) fn stdout_is_terminal() -> bool {
     stdout().is_terminal()
 }
 
-fn columns(stream: impl AsFd) -> Option<usize> {
+fn terminal_width(stream: impl AsFd) -> Option<usize> {
     let size = rustix::termios::tcgetwinsize(stream).ok()?;
     Some(size.ws_col.into()).filter(|columns| *columns > 0)
 }
@@ -44,7 +44,7 @@ fn columns(stream: impl AsFd) -> Option<usize> {
 /// Truncates a table's lines to the terminal's width, if stdout is a terminal. The first column is never cut, because
 /// users copy names from it.
 pub(crate) fn fit_to_width(table: &str) -> String {
-    let Some(columns) = columns(stdout()) else { return table.to_owned() };
+    let Some(columns) = terminal_width(stdout()) else { return table.to_owned() };
     let name = |line: &str| line.split("  ").next().unwrap_or_default().width();
     table.lines().map(|line| truncate(line, columns.max(name(line) + 2))).collect::<Vec<_>>().join("\n")
 }
@@ -72,17 +72,17 @@ impl StatusLine {
     /// typing.
     pub(crate) fn show(&mut self, text: &str) {
         let can_erase = std::env::var_os("TERM").is_none_or(|kind| kind != "dumb");
-        let is_shown = self.shown == text && HAS_STATUS.load(Ordering::Relaxed);
+        let is_shown = self.shown == text && STATUS_LINE_SHOWN.load(Ordering::Relaxed);
         if is_shown || !stderr_is_terminal() || !is_in_foreground() {
             return;
         }
         if can_erase {
             // Leave the last column empty, because filling it makes some terminals wrap.
-            let line = truncate(&escape::line(text), columns(stderr()).unwrap_or(DEFAULT_COLUMNS) - 1);
-            HAS_STATUS.store(true, Ordering::Relaxed);
+            let line = truncate(&escape::line(text), terminal_width(stderr()).unwrap_or(DEFAULT_COLUMNS) - 1);
+            STATUS_LINE_SHOWN.store(true, Ordering::Relaxed);
             let _ = stderr().write_all(format!("{ERASE_LINE}{line}").as_bytes());
         } else if self.shown.is_empty() {
-            crate::streams::note(text);
+            crate::streams::print_note(text);
         }
         text.clone_into(&mut self.shown);
     }
@@ -90,13 +90,13 @@ impl StatusLine {
 
 impl Drop for StatusLine {
     fn drop(&mut self) {
-        erase_status();
+        erase_status_line();
     }
 }
 
 /// Erases the status line, if one is displayed, to make room for a note.
-pub(crate) fn erase_status() {
-    if HAS_STATUS.swap(false, Ordering::Relaxed) {
+pub(crate) fn erase_status_line() {
+    if STATUS_LINE_SHOWN.swap(false, Ordering::Relaxed) {
         let _ = stderr().write_all(ERASE_LINE.as_bytes());
     }
 }

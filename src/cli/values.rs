@@ -11,7 +11,7 @@ use remuda_daemon::files;
 use remuda_wire::convert::limits::DURATION_DAYS_MAX;
 
 /// Parses a duration such as `2m 30s`, up to the maximum that the protocol supports.
-pub(crate) fn duration(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     let days = DURATION_DAYS_MAX.unsigned_abs() - 1;
     let read = humantime::parse_duration(text).map_err(|error| match error {
         humantime::DurationError::NumberOverflow => format!("must be from 1ns to {days} days"),
@@ -24,14 +24,14 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
 }
 
 /// Parses a byte count with a unit. `40GiB` and `40Gi` use powers of 1024, while `40GB` and `40G` use powers of 1000.
-pub(crate) fn size(text: &str) -> Result<u64, String> {
+pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
     // `bytesize` saturates to `u64::MAX` on overflow.
     let read = text.trim().parse::<bytesize::ByteSize>().ok().map(|size| size.0).filter(|bytes| *bytes < u64::MAX);
     read.ok_or_else(|| format!("must be a size below 16 EiB, such as \"40GiB\" or \"500MB\", not {text:?}"))
 }
 
 /// Returns a parser for an integer from `min` to `max`, inclusive.
-pub(crate) fn integer<T: TryFrom<u64>>(
+pub(crate) fn integer_parser<T: TryFrom<u64>>(
     min: u64,
     max: u64,
 ) -> impl Fn(&str) -> Result<T, String> + Clone + Send + Sync + 'static {
@@ -43,18 +43,18 @@ pub(crate) fn integer<T: TryFrom<u64>>(
 }
 
 /// Parses an `ip:port` to listen on.
-pub(crate) fn socket_address(text: &str) -> Result<SocketAddr, String> {
+pub(crate) fn parse_socket_address(text: &str) -> Result<SocketAddr, String> {
     text.parse().map_err(|_| with_bracket_hint("must be an address of the form ip:port".to_owned(), text))
 }
 
 /// Rejects an endpoint whose IPv6 address lacks brackets. The cluster checks the rest.
-pub(crate) fn endpoint(text: &str) -> Result<String, String> {
+pub(crate) fn parse_endpoint(text: &str) -> Result<String, String> {
     missing_brackets(text).map_or_else(|| Ok(text.to_owned()), Err)
 }
 
 /// Returns a parser for a path that expands a leading `~`. Shells do not expand it in `--file=~/x`, and a variable may
 /// not come from a shell at all.
-pub(crate) fn path() -> impl TypedValueParser<Value = PathBuf> {
+pub(crate) fn path_parser() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new().try_map(|path| files::locate(&path))
 }
 
@@ -64,33 +64,33 @@ mod tests {
 
     #[test]
     fn rejects_malformed_and_too_long_durations() {
-        assert_eq!(duration("2m 30s"), Ok(Duration::from_secs(150)));
-        assert_eq!(duration("0s"), Ok(Duration::ZERO));
-        assert_eq!(duration("3650days"), Ok(Duration::from_secs(3650 * 86_400)));
+        assert_eq!(parse_duration("2m 30s"), Ok(Duration::from_secs(150)));
+        assert_eq!(parse_duration("0s"), Ok(Duration::ZERO));
+        assert_eq!(parse_duration("3650days"), Ok(Duration::from_secs(3650 * 86_400)));
         for (long, limit) in
             [("3651days", "3650 days"), ("9999999999999999999s", "3650 days"), ("9999999999999999999999s", "3650 days")]
         {
-            assert!(duration(long).is_err_and(|why| why.contains(limit)), "{long}");
+            assert!(parse_duration(long).is_err_and(|why| why.contains(limit)), "{long}");
         }
         for bad in ["", "30", "-3s", "s"] {
-            assert!(duration(bad).is_err_and(|why| why.contains("such as")), "{bad:?}");
+            assert!(parse_duration(bad).is_err_and(|why| why.contains("such as")), "{bad:?}");
         }
     }
 
     #[test]
     fn parses_binary_and_decimal_size_units() {
-        let sizes = ["40GiB", "40 Gi", "40GB", "1.5GiB", "40"].map(|text| size(text).ok());
+        let sizes = ["40GiB", "40 Gi", "40GB", "1.5GiB", "40"].map(|text| parse_size(text).ok());
         assert_eq!(sizes, [40 << 30, 40 << 30, 40_000_000_000, 3 << 29, 40].map(Some));
         for bad in ["-1GiB", "99999999999TiB", "GiB", "", "40 gallons", "1,5GiB"] {
-            assert!(size(bad).is_err(), "{bad}");
+            assert!(parse_size(bad).is_err(), "{bad}");
         }
     }
 
     #[test]
     fn numbers_have_limits() {
-        assert_eq!(integer::<u16>(1, 9)("9"), Ok(9));
+        assert_eq!(integer_parser::<u16>(1, 9)("9"), Ok(9));
         for bad in ["0", "10", "-1", "x", "1.5", "99999999999999999999"] {
-            assert_eq!(integer::<u16>(1, 9)(bad), Err("must be a whole number from 1 to 9".to_owned()), "{bad}");
+            assert_eq!(integer_parser::<u16>(1, 9)(bad), Err("must be a whole number from 1 to 9".to_owned()), "{bad}");
         }
     }
 }

@@ -40,11 +40,11 @@ mod limits {
 }
 
 /// The default wait in a terminal, where the user can press Ctrl-C. This is the longest that the cluster allows.
-const INTERACTIVE_WAIT: Duration = Duration::from_secs(24 * 3600 - 1);
+const INTERACTIVE_WAIT_TIMEOUT: Duration = Duration::from_secs(24 * 3600 - 1);
 
 /// Returns how long to wait for a worker: the `requested` time, else the maximum in a terminal, else `default`.
 pub(crate) fn wait_timeout(requested: Option<Duration>, default: Duration) -> Duration {
-    requested.unwrap_or(if terminal::is_interactive_session() { INTERACTIVE_WAIT } else { default })
+    requested.unwrap_or(if terminal::is_interactive_session() { INTERACTIVE_WAIT_TIMEOUT } else { default })
 }
 
 /// Runs an acquire for `count` workers. Shows the queue status on a terminal meanwhile, and adds an explanation to any
@@ -57,7 +57,7 @@ pub(crate) async fn acquire_with_status<T>(
     let is_too_long = |error: &Error| error.violations().iter().any(|violation| violation.field == "wait");
     let acquired = async {
         match acquire(request).await {
-            Err(error) if request.wait == INTERACTIVE_WAIT && is_too_long(&error) => {
+            Err(error) if request.wait == INTERACTIVE_WAIT_TIMEOUT && is_too_long(&error) => {
                 acquire(&request.clone().wait(limits::LEGACY_MAX_WAIT)).await
             }
             acquired => acquired,
@@ -88,7 +88,8 @@ async fn show_queue_status(client: &Client, request: &Acquire) -> Infallible {
         return std::future::pending().await;
     }
     let (mut line, pool) = (StatusLine::default(), pool_of(request));
-    let (begin, holder) = (format!("waiting for a worker of {}", cells::short_name(pool)), crate::workers::actor());
+    let (begin, holder) =
+        (format!("waiting for a worker of {}", cells::short_name(pool)), crate::workers::user_at_host());
     loop {
         sleep(limits::STATUS_INTERVAL).await;
         let (pool, job_id) = (pool.to_owned(), request.job.to_string());
@@ -110,15 +111,15 @@ fn pool_of(request: &Acquire) -> &str {
 /// of pool sharing.
 pub(crate) fn explain_wait(waiter: &Waiter) -> String {
     let fits = waiter.fits.unwrap_or_default();
-    let (all, count) = (total(&fits), waiter.count.max(1));
+    let (all, count) = (total_workers(&fits), waiter.count.max(1));
     match all {
         0 if !waiter.selector.is_empty() => format!("none has {}", waiter.selector),
         0 if !waiter.worker.is_empty() => "there is no worker of that name".to_owned(),
         0 => "the pool has no workers".to_owned(),
         _ if all < count => format!("only {all} would fit, and the job wants {count} at once"),
-        _ if waiter.stuck && count == 1 => format!("none that fits is in service: {}", states(&fits)),
-        _ if waiter.stuck => format!("fewer than {count} that fit are in service: {}", states(&fits)),
-        _ if waiter.place == 0 => states(&fits),
+        _ if waiter.stuck && count == 1 => format!("none that fits is in service: {}", format_state_counts(&fits)),
+        _ if waiter.stuck => format!("fewer than {count} that fit are in service: {}", format_state_counts(&fits)),
+        _ if waiter.place == 0 => format_state_counts(&fits),
         _ if waiter.held_back_by.is_some() => waiter.reason.clone(),
         _ => {
             let expected = waiter
@@ -126,7 +127,12 @@ pub(crate) fn explain_wait(waiter: &Waiter) -> String {
                 .and_then(|wait| format_expected_wait(wait.seconds))
                 .map(|wait| format!(", {wait}"));
             let reason = if waiter.reason.is_empty() { String::new() } else { format!("; {}", waiter.reason) };
-            format!("place {}{}. {}{reason}", waiter.ahead + 1, expected.unwrap_or_default(), states(&fits))
+            format!(
+                "place {}{}. {}{reason}",
+                waiter.ahead + 1,
+                expected.unwrap_or_default(),
+                format_state_counts(&fits)
+            )
         }
     }
 }
@@ -143,7 +149,7 @@ fn format_expected_wait(seconds: i64) -> Option<String> {
 
 /// Returns the key that sorts waiters into the order in which they will be served. Waiters in an unshared pool keep
 /// their listed order.
-pub(crate) fn queue_order(waiter: &Waiter) -> (String, bool, u32) {
+pub(crate) fn queue_sort_key(waiter: &Waiter) -> (String, bool, u32) {
     if waiter.reason.is_empty() {
         return (waiter.pool.clone(), false, 0);
     }
@@ -153,10 +159,10 @@ pub(crate) fn queue_order(waiter: &Waiter) -> (String, bool, u32) {
 /// Explains why a job is waiting. If no worker matches its selector, also lists the labels that the workers do have.
 pub(crate) async fn explain_wait_with_labels(client: &Client, waiter: &Waiter) -> String {
     let why = explain_wait(waiter);
-    if waiter.selector.is_empty() || total(&waiter.fits.unwrap_or_default()) > 0 {
+    if waiter.selector.is_empty() || total_workers(&waiter.fits.unwrap_or_default()) > 0 {
         return why;
     }
-    let workers = first_workers(client, &waiter.pool, "", "labels").await.map(|(workers, _)| workers);
+    let workers = first_page_of_workers(client, &waiter.pool, "", "labels").await.map(|(workers, _)| workers);
     let pairs = workers.iter().flatten().flat_map(|worker| &worker.labels);
     // List the labels that the selector mentions first. Omit `host` unless the selector uses it, because every host has
     // a different value.
@@ -169,11 +175,11 @@ pub(crate) async fn explain_wait_with_labels(client: &Client, waiter: &Waiter) -
     }
 }
 
-fn total(counts: &WorkerCounts) -> u32 {
+fn total_workers(counts: &WorkerCounts) -> u32 {
     counts.available + counts.busy + counts.cleaning + counts.ready + counts.maintenance + counts.lost
 }
 
-fn states(counts: &WorkerCounts) -> String {
+fn format_state_counts(counts: &WorkerCounts) -> String {
     let named = [
         (counts.available, "free"),
         (counts.busy, "in use"),
@@ -188,7 +194,12 @@ fn states(counts: &WorkerCounts) -> String {
 
 /// Fetches one field of the first page of workers that match a selector. Also returns whether that page is the whole
 /// list.
-async fn first_workers(client: &Client, pool: &str, selector: &str, field: &str) -> Option<(Vec<Worker>, bool)> {
+async fn first_page_of_workers(
+    client: &Client,
+    pool: &str,
+    selector: &str,
+    field: &str,
+) -> Option<(Vec<Worker>, bool)> {
     let (parent, selector, page_size) = (pool.to_owned(), selector.to_owned(), limits::PAGE_SIZE);
     let read_mask = Some(FieldMask { paths: vec![field.to_owned()] });
     let page = client.ask(ListWorkersRequest { parent, selector, page_size, read_mask, ..Default::default() }).await;
@@ -212,7 +223,7 @@ async fn explain_failed_acquire(client: &Client, (request, count): (&Acquire, u3
             Err(error) => (error.code() == Code::NotFound).then(|| "there is no worker of that name".to_owned()),
         };
     }
-    let (workers, is_complete) = first_workers(client, &request.pool, &request.selector, "state").await?;
+    let (workers, is_complete) = first_page_of_workers(client, &request.pool, &request.selector, "state").await?;
     let count_in = |state| u32::try_from(workers.iter().filter(|worker| worker.state() == state).count()).unwrap_or(0);
     let fits = WorkerCounts {
         cleaning: count_in(State::Cleaning),
@@ -236,9 +247,10 @@ async fn explain_limit(client: &Client, request: &Acquire) -> Option<String> {
     if pool.spec.as_ref()?.limits.is_empty() {
         return None;
     }
-    labels.extend(crate::jobs::find::team(client).await.ok()?.map(|(team, _)| ("team".to_owned(), team)));
+    labels
+        .extend(crate::jobs::find::caller_team_and_role(client).await.ok()?.map(|(team, _)| ("team".to_owned(), team)));
     for (jobs, workers, description) in remuda_wire::convert::sharing::limits_of(&pool.spec?, &labels) {
-        let running = crate::jobs::find::running_with(client, &pool.name, &jobs).await?;
+        let running = crate::jobs::find::running_jobs_matching(client, &pool.name, &jobs).await?;
         if running.len() >= workers as usize {
             return Some(format!("held back by a limit: {description}"));
         }
@@ -254,7 +266,7 @@ fn explain_unavailable_worker(worker: &Worker) -> Option<String> {
         (State::Ready, _) if worker.cordon.is_some() => Some("it is cordoned".to_owned()),
         // The worker has become free in the meantime.
         (State::Available | State::Ready, _) => None,
-        (state, _) => Some(format!("it is {}", cells::state(state))),
+        (state, _) => Some(format!("it is {}", cells::format_worker_state(state))),
     }
 }
 

@@ -3,17 +3,17 @@
 use remuda_client::Client;
 use remuda_wire::v1::{self, worker::State};
 
-use crate::args::{Context, MaintenanceArgs, RetireArgs, StateArg, WorkerCommand, WorkerListArgs};
+use crate::args::{Context, MaintenanceArgs, RetireArgs, WorkerCommand, WorkerListArgs, WorkerStateArg};
 use crate::failure::Failure;
 use crate::orders::{WorkerAction, apply_action, drain};
 use crate::{names, output, roots, tables};
 
-pub(crate) async fn worker(context: &Context, command: WorkerCommand) -> Result<(), Failure> {
+pub(crate) async fn run_worker_command(context: &Context, command: WorkerCommand) -> Result<(), Failure> {
     let (client, format) = (context.client()?, context.output);
     match command {
-        WorkerCommand::List(args) => output::print(format, &list(&client, args).await?),
+        WorkerCommand::List(args) => output::print(format, &list_workers(&client, args).await?),
         WorkerCommand::Get(args) => {
-            let worker = names::worker(&client, &args.worker).await?;
+            let worker = names::resolve_worker(&client, &args.worker).await?;
             let request = v1::GetWorkerRequest { name: worker.to_string(), read: None };
             let answer = client.ask(request).await?;
             let root = match &answer.worker {
@@ -23,11 +23,11 @@ pub(crate) async fn worker(context: &Context, command: WorkerCommand) -> Result<
             if root.is_empty() {
                 output::print(format, &answer)
             } else {
-                output::line(&tables::worker(answer.worker.as_ref(), root))
+                output::print_line(&tables::format_worker(answer.worker.as_ref(), root))
             }
         }
         WorkerCommand::History(args) => {
-            let worker = names::worker(&client, &args.worker).await?;
+            let worker = names::resolve_worker(&client, &args.worker).await?;
             let request = v1::GetWorkerHistoryRequest { name: worker.to_string(), read: None };
             output::print(format, &client.ask(request).await?)
         }
@@ -46,12 +46,12 @@ pub(crate) async fn worker(context: &Context, command: WorkerCommand) -> Result<
     }
 }
 
-async fn list(client: &Client, args: WorkerListArgs) -> Result<v1::ListWorkersResponse, Failure> {
+async fn list_workers(client: &Client, args: WorkerListArgs) -> Result<v1::ListWorkersResponse, Failure> {
     let consistency = if args.stale { v1::Consistency::Stale } else { v1::Consistency::Linearizable };
     let request = v1::ListWorkersRequest {
-        parent: args.pool.as_deref().map(names::pool).unwrap_or_default(),
-        selector: names::selector(args.host.as_deref(), &args.selector)?,
-        states: args.state.into_iter().map(|s| state(s).into()).collect(),
+        parent: args.pool.as_deref().map(names::full_pool_name).unwrap_or_default(),
+        selector: names::build_selector(args.host.as_deref(), &args.selector)?,
+        states: args.state.into_iter().map(|s| state_to_proto(s).into()).collect(),
         page_size: 1000,
         page_token: String::new(),
         read: Some(v1::ReadOptions { consistency: consistency.into(), min_revision: 0 }),
@@ -60,23 +60,23 @@ async fn list(client: &Client, args: WorkerListArgs) -> Result<v1::ListWorkersRe
     Ok(client.list(request).await?)
 }
 
-fn state(word: StateArg) -> State {
+fn state_to_proto(word: WorkerStateArg) -> State {
     match word {
-        StateArg::Cleaning => State::Cleaning,
-        StateArg::Ready => State::Ready,
-        StateArg::Available => State::Available,
-        StateArg::Busy => State::Busy,
-        StateArg::Maintenance => State::Maintenance,
-        StateArg::Lost => State::Lost,
-        StateArg::Retired => State::Retired,
+        WorkerStateArg::Cleaning => State::Cleaning,
+        WorkerStateArg::Ready => State::Ready,
+        WorkerStateArg::Available => State::Available,
+        WorkerStateArg::Busy => State::Busy,
+        WorkerStateArg::Maintenance => State::Maintenance,
+        WorkerStateArg::Lost => State::Lost,
+        WorkerStateArg::Retired => State::Retired,
     }
 }
 
 /// Returns `USER@HOST` for this process, truncated to the length that the API accepts.
-pub(crate) fn actor() -> String {
-    const MAX_CHARS: usize = 64;
+pub(crate) fn user_at_host() -> String {
+    const MAX_ACTOR_CHARS: usize = 64;
     let user = ["USER", "LOGNAME"].iter().find_map(|name| std::env::var(name).ok().filter(|v| !v.is_empty()));
     let user = user.unwrap_or_else(|| format!("uid-{}", rustix::process::getuid().as_raw()));
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    format!("{user}@{host}").chars().take(MAX_CHARS).collect()
+    format!("{user}@{host}").chars().take(MAX_ACTOR_CHARS).collect()
 }

@@ -7,7 +7,7 @@ use clap::{Args, Subcommand, ValueEnum};
 
 use crate::values;
 
-const AFTER_CREATE: &str = "\
+const CREATE_HELP_FOOTER: &str = "\
 Create the first account on a replica's host, as root or as the replica's user:
   remuda --endpoints unix:/var/lib/remuda/replica/admin.sock account create admin --role admin --out admin.token
 
@@ -17,7 +17,7 @@ Example:
 #[derive(Debug, Subcommand)]
 pub(crate) enum AccountCommand {
     /// Create an account and print its access token, which cannot be shown again
-    #[command(after_help = AFTER_CREATE)]
+    #[command(after_help = CREATE_HELP_FOOTER)]
     Create(AccountCreateArgs),
     /// List accounts with their roles and pools
     #[command(alias = "ls")]
@@ -52,13 +52,13 @@ pub(crate) struct AccountCreateArgs {
     #[arg(long)]
     pub(crate) team: Option<String>,
     /// Time until the access token expires. By default it never expires
-    #[arg(long, value_name = "DURATION", value_parser = values::duration)]
+    #[arg(long, value_name = "DURATION", value_parser = values::parse_duration)]
     pub(crate) expires: Option<Duration>,
     /// Number of agents that may join with the token (role `join` only). Unlimited by default
-    #[arg(long, value_name = "NUMBER", value_parser = values::integer::<u32>(1, u32::MAX.into()))]
+    #[arg(long, value_name = "NUMBER", value_parser = values::integer_parser::<u32>(1, u32::MAX.into()))]
     pub(crate) uses: Option<u32>,
     /// Write the access token to this file instead of printing it. Only you can read the file
-    #[arg(long, value_name = "FILE", value_parser = values::path())]
+    #[arg(long, value_name = "FILE", value_parser = values::path_parser())]
     pub(crate) out: Option<PathBuf>,
 }
 

@@ -7,20 +7,20 @@ use clap::{Args, Subcommand};
 
 use crate::values;
 
-const AFTER_RESTORE: &str = "\
+const RESTORE_HELP_FOOTER: &str = "\
 Stop all replicas first. Then run this command on the first replica's machine, as the user that the replica runs as.
 
 Example:
   sudo -u remuda remuda backup restore --config /etc/remuda/server.toml - < backup.tar";
 
-const AFTER_CHECK: &str = "\
+const CHECK_HELP_FOOTER: &str = "\
 File names and timestamps do not reliably show which backup has the newest state. Given a directory, this command shows the newest
 backup of each cluster.
 
 Example:
   sudo remuda backup check /srv/backups";
 
-pub(super) const AFTER_RECOVER: &str = "\
+pub(super) const RECOVER_HELP_FOOTER: &str = "\
 Stop all replicas first, and run this command as the user that the replica runs as. If several replicas survive, inspect each of
 them and recover the one with the highest term. If the terms are equal, choose the highest index.
 
@@ -30,58 +30,58 @@ Example:
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackupCommand {
     /// Save the cluster's state to a file, including every change acknowledged so far
-    Save(SaveArgs),
+    Save(BackupSaveArgs),
     /// Verify that a backup can be restored, or find the newest backup in a directory. Needs no running cluster
-    #[command(after_help = AFTER_CHECK)]
-    Check(CheckArgs),
+    #[command(after_help = CHECK_HELP_FOOTER)]
+    Check(BackupCheckArgs),
     /// Start a new single-replica cluster from a backup, after all replicas have lost their data
-    #[command(after_help = AFTER_RESTORE)]
+    #[command(after_help = RESTORE_HELP_FOOTER)]
     Restore(RestoreArgs),
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct SaveArgs {
+pub(crate) struct BackupSaveArgs {
     /// File to write, or `-` for standard output. Only its owner can read the file
-    #[arg(value_name = "FILE", value_parser = values::path())]
+    #[arg(value_name = "FILE", value_parser = values::path_parser())]
     pub(crate) file: PathBuf,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct CheckArgs {
+pub(crate) struct BackupCheckArgs {
     /// Backup file, directory of backups, or `-` for standard input. A temporary copy is unpacked next to the file, or
     /// in the temporary directory for standard input
-    #[arg(value_name = "FILE", value_parser = values::path())]
+    #[arg(value_name = "FILE", value_parser = values::path_parser())]
     pub(crate) file: PathBuf,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct RestoreArgs {
     /// Backup file, or `-` for standard input. Given a directory, restores the newest backup in it
-    #[arg(value_name = "FILE", value_parser = values::path())]
+    #[arg(value_name = "FILE", value_parser = values::path_parser())]
     pub(crate) file: PathBuf,
     #[command(flatten)]
-    pub(crate) settings: SettingsArgs,
+    pub(crate) settings: ReplicaSettingsArgs,
 }
 
 /// Options shared by `backup restore` and `recover`, which operate on a stopped replica.
 #[derive(Debug, Args)]
-pub(crate) struct SettingsArgs {
+pub(crate) struct ReplicaSettingsArgs {
     /// The replica's configuration file (TOML). Without it, settings come from the environment and --set
-    #[arg(long, value_name = "FILE", value_parser = values::path())]
+    #[arg(long, value_name = "FILE", value_parser = values::path_parser())]
     pub(crate) config: Option<PathBuf>,
     /// Set one replica setting, overriding the file and REMUDA_SERVER__* variables. Can be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     pub(crate) set: Vec<String>,
     /// Upper bound on the time since the last recorded change. Only needed if the clock that timestamped that change
     /// was wrong
-    #[arg(long, value_name = "DURATION", value_parser = values::duration)]
+    #[arg(long, value_name = "DURATION", value_parser = values::parse_duration)]
     pub(crate) lost: Option<Duration>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct RecoverArgs {
     #[command(flatten)]
-    pub(crate) settings: SettingsArgs,
+    pub(crate) settings: ReplicaSettingsArgs,
     /// Show how up to date this replica's data is, without changing anything
     #[arg(long, conflicts_with = "confirm")]
     pub(crate) inspect: bool,

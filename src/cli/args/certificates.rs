@@ -7,13 +7,13 @@ use remuda_transport::{REPLICA_NAME, is_replica_name};
 
 use crate::values;
 
-const AFTER_REPLICA: &str = "\
+const REPLICA_HELP_FOOTER: &str = "\
 To renew a certificate, run this command again and copy both files to the replica. No restart is needed.
 
 Example:
   remuda cert replica r1.example 10.0.0.1";
 
-const AFTER_SHOW: &str = "\
+const SHOW_HELP_FOOTER: &str = "\
 Exit status: 10 if any of the certificates is unusable.
 
 Example:
@@ -25,17 +25,17 @@ pub(crate) enum CertCommand {
     /// away from all of them
     Ca(CertDirArgs),
     /// Create a replica's certificate and key (HOST.pem and HOST.key), signed by the CA in the directory
-    #[command(after_help = AFTER_REPLICA)]
+    #[command(after_help = REPLICA_HELP_FOOTER)]
     Replica(CertReplicaArgs),
     /// Show the hosts and expiry of certificates, and whether they match the key and CA in the same directory
-    #[command(after_help = AFTER_SHOW)]
+    #[command(after_help = SHOW_HELP_FOOTER)]
     Show(CertShowArgs),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct CertDirArgs {
     /// Directory that holds the certificates
-    #[arg(long, value_name = "DIR", default_value = "certs", value_parser = values::path())]
+    #[arg(long, value_name = "DIR", default_value = "certs", value_parser = values::path_parser())]
     pub(crate) dir: PathBuf,
 }
 
@@ -46,7 +46,7 @@ pub(crate) struct CertReplicaArgs {
     #[arg(value_name = "HOST", required = true)]
     pub(crate) hosts: Vec<String>,
     /// Value of the replicas' `tls.peer_name` setting. Clusters that share a CA need different peer names
-    #[arg(long, value_name = "NAME", default_value = REPLICA_NAME, value_parser = peer_name)]
+    #[arg(long, value_name = "NAME", default_value = REPLICA_NAME, value_parser = parse_peer_name)]
     pub(crate) peer_name: String,
     #[command(flatten)]
     pub(crate) directory: CertDirArgs,
@@ -55,12 +55,12 @@ pub(crate) struct CertReplicaArgs {
 #[derive(Debug, Args)]
 pub(crate) struct CertShowArgs {
     /// Certificate files (PEM). Defaults to all certificates in the directory
-    #[arg(value_name = "FILE", value_parser = values::path())]
+    #[arg(value_name = "FILE", value_parser = values::path_parser())]
     pub(crate) files: Vec<PathBuf>,
     #[command(flatten)]
     pub(crate) directory: CertDirArgs,
 }
 
-fn peer_name(text: &str) -> Result<String, String> {
+fn parse_peer_name(text: &str) -> Result<String, String> {
     is_replica_name(text).then(|| text.to_owned()).ok_or_else(|| "must be a DNS name with a dot".to_owned())
 }

@@ -17,7 +17,7 @@ use remuda_client::{Client, Error};
 
 use super::{Cli, CompletionsArgs, Context};
 use crate::failure::Failure;
-use crate::jobs::find::{self, Query};
+use crate::jobs::find::{self, JobQuery};
 use crate::{cells, lease_file, names, streams};
 
 /// The environment variable that the completion script sets to request completions.
@@ -28,7 +28,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 const CONNECTION_FLAGS: [&str; 3] = ["--endpoints", "--ca", "--token-file"];
 
 /// Prints the completion script for a shell.
-pub(crate) fn completions(args: &CompletionsArgs) -> Result<(), Failure> {
+pub(crate) fn print_completion_script(args: &CompletionsArgs) -> Result<(), Failure> {
     let shells = Shells::builtins();
     let shell = shells
         .completer(&args.shell.to_string())
@@ -36,11 +36,11 @@ pub(crate) fn completions(args: &CompletionsArgs) -> Result<(), Failure> {
     let mut script = Vec::new();
     let written = shell.write_registration(COMPLETE_ENV_VAR, "remuda", "remuda", "remuda", &mut script);
     written.map_err(|error| Failure::other(error.to_string()))?;
-    streams::write(&script)
+    streams::write_stdout(&script)
 }
 
 /// Handles a completion request from a shell. Returns `None` if this process was not started for one.
-pub(super) fn handle_request() -> Option<ExitCode> {
+pub(super) fn handle_completion_request() -> Option<ExitCode> {
     std::env::var_os(COMPLETE_ENV_VAR)?;
     let asked = CompleteEnv::with_factory(|| with_name_completion(Cli::command(), "")).var(COMPLETE_ENV_VAR);
     match asked.try_complete(std::env::args_os(), std::env::current_dir().ok().as_deref()) {
@@ -57,18 +57,18 @@ fn with_name_completion(command: clap::Command, parent: &str) -> clap::Command {
     let takes_held_worker = parent == "remuda" && ["exec", "shell", "renew", "return"].contains(&name.as_str());
     let command = command.mut_args(|arg| {
         let names: fn() -> Vec<String> = match arg.get_id().as_str() {
-            "pool" if name != "create" => || query_cluster(async |client| names::pools(client).await),
+            "pool" if name != "create" => || query_cluster(async |client| names::list_pool_names(client).await),
             "worker" if takes_held_worker && ["exec", "shell"].contains(&name.as_str()) => {
-                || [held_workers(), query_cluster(async |client| jobs(client, 0).await)].concat()
+                || [leased_worker_names(), query_cluster(async |client| list_job_names(client, 0).await)].concat()
             }
-            "worker" if takes_held_worker => held_workers,
-            "worker" | "workers" => || query_cluster(workers),
-            "name" if parent == "returns" => || query_cluster(workers),
-            "host" => || query_cluster(async |client| names::hosts(client).await),
+            "worker" if takes_held_worker => leased_worker_names,
+            "worker" | "workers" => || query_cluster(list_worker_names),
+            "name" if parent == "returns" => || query_cluster(list_worker_names),
+            "host" => || query_cluster(async |client| names::list_hosts(client).await),
             "job" if ["jobs", "logs", "fetch"].contains(&name.as_str()) => {
-                || query_cluster(async |client| jobs(client, 100).await)
+                || query_cluster(async |client| list_job_names(client, 100).await)
             }
-            "jobs" => || query_cluster(async |client| jobs(client, 0).await),
+            "jobs" => || query_cluster(async |client| list_job_names(client, 0).await),
             _ => return arg,
         };
         // Job names are untrusted text, and shells insert completions without quoting them.
@@ -109,7 +109,7 @@ fn worker_aliases(name: &str) -> [String; 2] {
     [cells::short_name(name), name.rsplit('/').next().unwrap_or_default().to_owned()]
 }
 
-fn held_workers() -> Vec<String> {
+fn leased_worker_names() -> Vec<String> {
     let stored = lease_file::list_stored(None).unwrap_or_default();
     stored
         .iter()
@@ -119,13 +119,17 @@ fn held_workers() -> Vec<String> {
         .collect()
 }
 
-async fn workers(client: &Client) -> Result<BTreeSet<String>, Error> {
-    Ok(names::workers_with(client, "name").await?.iter().flat_map(|worker| worker_aliases(&worker.name)).collect())
+async fn list_worker_names(client: &Client) -> Result<BTreeSet<String>, Error> {
+    Ok(names::list_workers_with_field(client, "name")
+        .await?
+        .iter()
+        .flat_map(|worker| worker_aliases(&worker.name))
+        .collect())
 }
 
 /// Returns the names of all waiting and running jobs, and of up to `ended` finished jobs.
-async fn jobs(client: &Client, ended: usize) -> Result<BTreeSet<String>, Error> {
-    let jobs = find::list(client, &Query { ended, ..Query::default() }).await?;
+async fn list_job_names(client: &Client, ended: usize) -> Result<BTreeSet<String>, Error> {
+    let jobs = find::list_jobs(client, &JobQuery { ended, ..JobQuery::default() }).await?;
     Ok(jobs.iter().map(|job| job.name().to_owned()).collect())
 }
 

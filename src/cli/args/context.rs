@@ -129,6 +129,6 @@ async fn warn_if_unresponsive(client: Client, endpoints: String) {
         let help = if is_local { ". To start one: `remuda dev`" } else { "" };
         let place =
             if endpoints == DEFAULT_ENDPOINTS { "on this machine".to_owned() } else { format!("at {endpoints}") };
-        streams::note(format_args!("remuda: no replica is responding {place}; still trying{help}"));
+        streams::print_note(format_args!("remuda: no replica is responding {place}; still trying{help}"));
     }
 }

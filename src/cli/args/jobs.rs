@@ -4,7 +4,7 @@ use clap::Args;
 
 use crate::values;
 
-pub(super) const AFTER_JOBS: &str = "\
+pub(super) const JOBS_HELP_FOOTER: &str = "\
 Finished jobs are kept for a day, up to 100,000 of them. If several jobs have the same name, the name refers to the newest one,
 and `remuda jobs NAME` shows how to refer to the others.
 
@@ -13,7 +13,7 @@ Examples:
   remuda jobs --failed
   remuda jobs make-k3f9";
 
-pub(super) const AFTER_LOGS: &str = "\
+pub(super) const LOGS_HELP_FOOTER: &str = "\
 The job's host keeps the output for a day. On a terminal, control sequences other than colors are removed. A pipe or a file
 receives the output unchanged.
 
@@ -41,7 +41,7 @@ pub(crate) struct JobsArgs {
     pub(crate) failed: bool,
     /// Number of finished jobs to list
     #[arg(short = 'n', long, value_name = "NUMBER", default_value_t = 20, conflicts_with = "job")]
-    #[arg(value_parser = values::integer::<usize>(0, 1_000_000))]
+    #[arg(value_parser = values::integer_parser::<usize>(0, 1_000_000))]
     pub(crate) last: usize,
 }
 
@@ -61,7 +61,7 @@ pub(crate) struct LogsArgs {
     #[arg(short, long)]
     pub(crate) follow: bool,
     /// Start with only this many of the latest lines of standard output and of standard error
-    #[arg(short = 'n', long, value_name = "LINES", value_parser = values::integer::<usize>(0, 1_000_000))]
+    #[arg(short = 'n', long, value_name = "LINES", value_parser = values::integer_parser::<usize>(0, 1_000_000))]
     pub(crate) tail: Option<usize>,
 }
 

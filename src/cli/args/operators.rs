@@ -7,7 +7,7 @@ use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 
 use crate::values;
 
-const AFTER_APPLY: &str = "\
+const APPLY_HELP_FOOTER: &str = "\
 Example file:
   [[pool]]
   name = \"ci\"
@@ -15,7 +15,7 @@ Example file:
   [pool.lease]
   ttl = \"45s\"";
 
-const AFTER_UPDATE: &str = "\
+const UPDATE_HELP_FOOTER: &str = "\
 Example:
   remuda pool update ci --set lease.ttl=45s --set max_uses=100";
 
@@ -24,7 +24,7 @@ pub(crate) enum PoolCommand {
     /// Create a pool, using defaults for any settings that you omit
     Create(PoolWriteArgs),
     /// Create or update pools to match a file, leaving other pools unchanged
-    #[command(after_help = AFTER_APPLY)]
+    #[command(after_help = APPLY_HELP_FOOTER)]
     Apply(ApplyArgs),
     /// List all pools with the number of workers in each state
     #[command(alias = "ls")]
@@ -32,7 +32,7 @@ pub(crate) enum PoolCommand {
     /// Show a pool with its settings
     Get(PoolGetArgs),
     /// Change some settings of a pool, leaving the rest unchanged
-    #[command(after_help = AFTER_UPDATE)]
+    #[command(after_help = UPDATE_HELP_FOOTER)]
     Update(PoolUpdateArgs),
     /// Delete a pool. All its workers must be retired first
     #[command(alias = "rm")]
@@ -145,7 +145,7 @@ pub(crate) struct PoolDeleteArgs {
 #[derive(Debug, Args)]
 pub(crate) struct ApplyArgs {
     /// TOML file with the pools and their settings, or `-` for standard input
-    #[arg(short, long, value_name = "FILE", value_parser = values::path())]
+    #[arg(short, long, value_name = "FILE", value_parser = values::path_parser())]
     pub(crate) file: PathBuf,
     /// Validate and print what would change without changing anything
     #[arg(long)]
@@ -184,7 +184,7 @@ pub(crate) struct WorkerArgs {
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-pub(crate) enum StateArg {
+pub(crate) enum WorkerStateArg {
     /// Being cleaned and checked
     Cleaning,
     /// Clean, but not yet available for leases
@@ -214,7 +214,7 @@ pub(crate) struct WorkerListArgs {
     pub(crate) host: Option<String>,
     /// List only the workers in these states, separated by commas
     #[arg(long, value_delimiter = ',', ignore_case = true)]
-    pub(crate) state: Vec<StateArg>,
+    pub(crate) state: Vec<WorkerStateArg>,
     /// Read from any replica without consulting the leader. Works without a leader, but results may be out of date
     #[arg(long)]
     pub(crate) stale: bool,
@@ -259,7 +259,7 @@ pub(crate) struct DrainArgs {
     pub(crate) operation: WorkerOperationArgs,
     /// End the lease after this long, but not before the time already granted to its holder. Optional with --host or
     /// --selector, where jobs otherwise run to completion
-    #[arg(long, value_name = "DURATION", value_parser = values::duration)]
+    #[arg(long, value_name = "DURATION", value_parser = values::parse_duration)]
     #[arg(required_unless_present_any = ["now", "host", "selector"], conflicts_with = "now")]
     pub(crate) deadline: Option<Duration>,
     /// End the lease now and stop the job, even if its holder was granted more time
@@ -304,7 +304,7 @@ pub(crate) struct RetireArgs {
 #[derive(Debug, Args)]
 pub(crate) struct LeaseArgs {
     /// Epoch of the lease to act on, as shown by `remuda worker get`. Fails if a different job holds the worker by then
-    #[arg(long, value_parser = values::integer::<u64>(1, u64::MAX))]
+    #[arg(long, value_parser = values::integer_parser::<u64>(1, u64::MAX))]
     pub(crate) epoch: Option<u64>,
 }
 
@@ -319,7 +319,7 @@ pub(crate) struct EventsArgs {
     pub(crate) follow: bool,
     /// Print only the latest events, at least this many if available
     #[arg(long, value_name = "NUMBER", conflicts_with_all = ["since", "follow", "selector"])]
-    #[arg(value_parser = values::integer::<u16>(1, 1_000))]
+    #[arg(value_parser = values::integer_parser::<u16>(1, 1_000))]
     pub(crate) last: Option<u16>,
     /// Print only the events of this pool
     #[arg(long, conflicts_with = "worker")]
@@ -356,7 +356,7 @@ pub(crate) struct ReturnGetArgs {
     /// Return to show, as pools/POOL/workers/WORKER/returns/RETURN. Give a worker instead to show its latest return
     pub(crate) name: String,
     /// How long to wait for the return to finish
-    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = values::duration)]
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = values::parse_duration)]
     pub(crate) wait: Duration,
 }
 
@@ -365,7 +365,7 @@ pub(crate) enum ClusterCommand {
     /// Show the replicas, the current leader, and each replica's replication progress
     Status(StatusArgs),
     /// Transfer leadership to another replica, for example before rebooting the leader's machine
-    Transfer(TransferArgs),
+    Transfer(TransferLeadershipArgs),
     /// Add running replicas that have no data yet. To replace a machine, add the new replica before removing the old
     /// one
     Add(AddReplicaArgs),
@@ -384,17 +384,17 @@ pub(crate) struct StatusArgs {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct TransferArgs {
+pub(crate) struct TransferLeadershipArgs {
     /// ID of the new leader. Defaults to the most up-to-date follower
     #[arg(long, value_name = "REPLICA", default_value_t = 0, hide_default_value = true)]
-    #[arg(value_parser = values::integer::<u64>(0, u64::MAX))]
+    #[arg(value_parser = values::integer_parser::<u64>(0, u64::MAX))]
     pub(crate) to: u64,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct AddReplicaArgs {
     /// Peer endpoints of the new replicas. `remuda cluster status` lists those that are waiting to be added
-    #[arg(required = true, value_name = "HOST:PORT", value_parser = values::endpoint)]
+    #[arg(required = true, value_name = "HOST:PORT", value_parser = values::parse_endpoint)]
     pub(crate) replicas: Vec<String>,
     /// Do not wait for the new replicas to respond, catch up or become voters
     #[arg(long)]
@@ -412,7 +412,7 @@ pub(crate) struct RemoveReplicaArgs {
 pub(crate) struct FinishUpgradeArgs {
     /// IDs of replicas that are permanently gone and therefore cannot confirm their upgrade
     #[arg(long, value_name = "REPLICA", num_args = 1.., value_delimiter = ',')]
-    #[arg(value_parser = values::integer::<u64>(1, u64::MAX))]
+    #[arg(value_parser = values::integer_parser::<u64>(1, u64::MAX))]
     pub(crate) without: Vec<u64>,
 }
 

@@ -22,7 +22,7 @@ const MAX_ARGS_BEFORE_COMMAND: usize = 16;
 ///
 /// Empty environment variables count as unset, because CI systems and unit files often leave unknown values empty.
 pub(crate) fn parse() -> Result<Cli, ExitCode> {
-    if let Some(status) = complete::handle_request() {
+    if let Some(status) = complete::handle_completion_request() {
         return Err(status);
     }
     let argv: Vec<OsString> = std::env::args_os().collect();
@@ -35,7 +35,7 @@ pub(crate) fn parse() -> Result<Cli, ExitCode> {
         _ => Err(error),
     });
     let cli = matches.and_then(|matches| Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command)));
-    cli.map_err(|error| report(&error))
+    cli.map_err(|error| report_clap_error(&error))
 }
 
 /// Parses `exec WORKER CMD ARGUMENT...` without a `--` before CMD, which is how `rsync -e` invokes an ssh-like program.
@@ -57,18 +57,18 @@ fn parse_ssh_style_exec(command: &mut clap::Command, argv: &[OsString]) -> Optio
 ///
 /// Help and version text go to stdout with status 0, and errors go to stderr with status 2. `run`, `exec` and `shell`
 /// use 125 instead of 2, because other statuses belong to the command that they run.
-fn report(error: &clap::Error) -> ExitCode {
+fn report_clap_error(error: &clap::Error) -> ExitCode {
     // clap echoes arguments verbatim, including terminal control sequences, so escape the message if there are any.
     let plain = std::env::args_os().all(|word| escape::line(&word.to_string_lossy()) == word.to_string_lossy());
     let printed = if plain {
         error.print()
     } else {
-        streams::note(error.render());
+        streams::print_note(error.render());
         Ok(())
     };
     if error.use_stderr() {
-        let other = u8::try_from(error.exit_code()).unwrap_or(failure::USAGE);
-        return ExitCode::from(if forwards_exit_status(std::env::args_os()) { run::REMUDA_FAILED } else { other });
+        let other = u8::try_from(error.exit_code()).unwrap_or(failure::EXIT_USAGE);
+        return ExitCode::from(if forwards_exit_status(std::env::args_os()) { run::EXIT_REMUDA_FAILED } else { other });
     }
     printed.map_or_else(|error| Failure::from_stdout_error(&error).report(), |()| ExitCode::SUCCESS)
 }

@@ -8,7 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::failure::Failure;
-use crate::streams::note;
+use crate::streams::print_note;
 
 /// The file name suffix of an unfinished backup.
 pub(super) const PARTIAL_SUFFIX: &str = ".partial";
@@ -24,7 +24,7 @@ pub(super) struct BackupFile {
 }
 
 /// Lists the backups in a directory, highest revision first. Fails if there are none.
-pub(super) fn find(directory: &Path) -> Result<Vec<BackupFile>, Failure> {
+pub(super) fn list_backups(directory: &Path) -> Result<Vec<BackupFile>, Failure> {
     let unreadable = |error: io::Error| Failure::other(format!("cannot read {}: {error}", directory.display()));
     let mut found = Vec::new();
     for item in fs::read_dir(directory).map_err(unreadable)? {
@@ -34,13 +34,13 @@ pub(super) fn find(directory: &Path) -> Result<Vec<BackupFile>, Failure> {
         if fs::metadata(&path).is_ok_and(|file| !file.is_file()) || name.ends_with(PARTIAL_SUFFIX) {
             continue;
         }
-        match super::open(&path) {
+        match super::open_backup(&path) {
             Ok((archive, _)) => {
                 let (cluster, revision) = (archive.manifest().cluster.clone(), archive.manifest().revision);
                 found.push(BackupFile { path, cluster, revision });
             }
             Err(Failure::File(_)) if !name.contains(ARCHIVE_EXTENSION) => {}
-            Err(failure) => note(format!("skipped: {}", failure.message())),
+            Err(failure) => print_note(format!("skipped: {}", failure.message())),
         }
     }
     found.sort_by(|a, b| b.revision.cmp(&a.revision).then_with(|| a.path.cmp(&b.path)));
@@ -51,8 +51,8 @@ pub(super) fn find(directory: &Path) -> Result<Vec<BackupFile>, Failure> {
 }
 
 /// Returns the path of the newest undamaged backup. Fails if the directory holds backups of several clusters.
-pub(super) fn newest(directory: &Path) -> Result<PathBuf, Failure> {
-    let found = find(directory)?;
+pub(super) fn find_newest_backup(directory: &Path) -> Result<PathBuf, Failure> {
+    let found = list_backups(directory)?;
     let is_newest = |at: &usize| found[..*at].iter().all(|newer| newer.cluster != found[*at].cluster);
     let newest_per_cluster: Vec<_> = (0..found.len()).filter(is_newest).map(|at| &found[at]).collect();
     if newest_per_cluster.len() > 1 {
@@ -64,12 +64,12 @@ pub(super) fn newest(directory: &Path) -> Result<PathBuf, Failure> {
         )));
     }
     for BackupFile { path, .. } in found {
-        match super::open(&path)?.0.unpack(None) {
+        match super::open_backup(&path)?.0.unpack(None) {
             Ok(_) => {
-                note(format!("restoring {}", path.display()));
+                print_note(format!("restoring {}", path.display()));
                 return Ok(path);
             }
-            Err(error) => note(format!("skipped: {}", super::read_failure(&path, &error).message())),
+            Err(error) => print_note(format!("skipped: {}", super::read_failure(&path, &error).message())),
         }
     }
     Err(Failure::File(format!("{}: all backups are damaged", directory.display())))
@@ -97,21 +97,21 @@ mod tests {
     #[test]
     fn picks_undamaged_backup_with_highest_revision() {
         let directory = tempfile::tempdir().unwrap();
-        assert_eq!(newest(directory.path()).unwrap_err().status(), 3);
+        assert_eq!(find_newest_backup(directory.path()).unwrap_err().status(), 3);
         let (middle, first) = (save(directory.path(), "z.tar", "a", 8), save(directory.path(), "a", "a", 9));
         save(directory.path(), "last.tar", "a", 7);
         save(directory.path(), "next.tar.partial", "a", 10);
         fs::write(directory.path().join("notes"), "").unwrap();
-        assert_eq!(newest(directory.path()).unwrap(), first);
+        assert_eq!(find_newest_backup(directory.path()).unwrap(), first);
         // Corrupt the last byte of the only file in the archive.
         let mut bytes = fs::read(&first).unwrap();
         let at = bytes.iter().rposition(|byte| *byte != 0).unwrap();
         bytes[at] ^= 1;
         fs::write(&first, bytes).unwrap();
-        assert_eq!(newest(directory.path()).unwrap(), middle, "a damaged backup is skipped");
+        assert_eq!(find_newest_backup(directory.path()).unwrap(), middle, "a damaged backup is skipped");
         let other = save(directory.path(), "other.tar", "b", 1);
-        let failure = newest(directory.path()).unwrap_err();
-        let said = failure.message();
-        assert!(said.contains(other.to_str().unwrap()) && said.contains(first.to_str().unwrap()), "{said}");
+        let failure = find_newest_backup(directory.path()).unwrap_err();
+        let message = failure.message();
+        assert!(message.contains(other.to_str().unwrap()) && message.contains(first.to_str().unwrap()), "{message}");
     }
 }

@@ -56,7 +56,7 @@ pub(super) struct EventReader {
 
 impl EventReader {
     /// Creates a reader that starts at `revision`.
-    pub(super) fn from(client: Client, pool: String, revision: u64) -> Self {
+    pub(super) fn starting_at(client: Client, pool: String, revision: u64) -> Self {
         Self { client, pool, from: From::Revision(revision), last_revision: 0, events: Vec::new() }
     }
 
@@ -93,12 +93,12 @@ impl EventReader {
     }
 
     /// Returns all events read so far.
-    pub(super) fn all(&self) -> &[LeaseEvent] {
+    pub(super) fn events_read(&self) -> &[LeaseEvent] {
         &self.events
     }
 
     /// Returns the number of events of the given kind read so far.
-    pub(super) fn count(&self, what: EventKind) -> u64 {
+    pub(super) fn count_of_kind(&self, what: EventKind) -> u64 {
         self.events.iter().filter(|event| event.what == what).count() as u64
     }
 }

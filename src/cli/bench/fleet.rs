@@ -48,7 +48,7 @@ pub(super) mod limits {
 
 /// The set of simulated agents. Dropping it stops them.
 pub(super) struct Fleet {
-    shared: Arc<Shared>,
+    shared: Arc<FleetState>,
     _stop: DropGuard,
 }
 
@@ -76,7 +76,7 @@ pub(super) struct FleetConfig {
     pub(super) run: String,
 }
 
-struct Shared {
+struct FleetState {
     measures: v1::Measures,
     clean_time: Duration,
     streamed: bool,
@@ -91,8 +91,8 @@ struct Shared {
 
 /// A handle to one simulated agent. Clones share the same state.
 #[derive(Clone)]
-struct Agent {
-    shared: Arc<Shared>,
+struct SimulatedAgent {
+    shared: Arc<FleetState>,
     link: Arc<Link>,
     /// The request that opens a session. It lists all of the agent's workers, so it is shared instead of copied for
     /// each report.
@@ -118,7 +118,7 @@ impl Fleet {
     pub(super) async fn join(config: &FleetConfig) -> Result<Self, Failure> {
         let measured = remuda_agent::health::measure(&std::env::temp_dir());
         let measures = measured.map_err(|error| Failure::other(format!("cannot measure this host: {error}")))?;
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(FleetState {
             measures,
             clean_time: config.clean_time,
             streamed: config.streamed,
@@ -134,13 +134,13 @@ impl Fleet {
         let links: Result<Vec<_>, _> = (0..links).map(|_| config.client.clone().build().map(Link::over)).collect();
         let (links, stop) = (links?, CancellationToken::new());
         for number in 0..config.agents {
-            let agent = Agent {
+            let agent = SimulatedAgent {
                 shared: Arc::clone(&shared),
                 link: Arc::clone(&links[number % links.len()]),
                 open_request: Arc::new(config.open_request(number)),
                 state: Arc::default(),
             };
-            let opened = tokio::time::timeout(limits::JOIN_TIMEOUT, agent.open(1)).await;
+            let opened = tokio::time::timeout(limits::JOIN_TIMEOUT, agent.open_session(1)).await;
             let (session, interval, revision) = opened
                 .map_err(|_| Failure::other(format!("no session was opened within {:?}", limits::JOIN_TIMEOUT)))?
                 .map_err(|why| Failure::other(format!("a simulated agent was refused: {why}")))?;
@@ -158,43 +158,43 @@ impl Fleet {
 
     /// Returns a receiver for the time at which the cleaning report for lease `epoch` is accepted, making the worker
     /// Available. Call this before sending the return.
-    pub(super) fn expect(&self, epoch: u64) -> oneshot::Receiver<Instant> {
+    pub(super) fn subscribe_to_cleaning(&self, epoch: u64) -> oneshot::Receiver<Instant> {
         let (sender, receiver) = oneshot::channel();
         self.shared.expected.lock().insert(epoch, sender);
         receiver
     }
 
     /// Stops waiting for the cleaning report of lease `epoch`.
-    pub(super) fn forget(&self, epoch: u64) {
+    pub(super) fn unsubscribe_from_cleaning(&self, epoch: u64) {
         self.shared.expected.lock().remove(&epoch);
     }
 
     /// Returns the number of accepted reports and the highest revision among them.
-    pub(super) fn accepted(&self) -> (u64, u64) {
+    pub(super) fn accepted_reports(&self) -> (u64, u64) {
         (self.shared.accepted.load(Ordering::SeqCst), self.shared.last_revision.load(Ordering::SeqCst))
     }
 
     /// Returns the number of rejected reports, by reason.
-    pub(super) fn refused(&self) -> BTreeMap<String, u64> {
+    pub(super) fn rejected_reports(&self) -> BTreeMap<String, u64> {
         self.shared.refused.lock().clone()
     }
 
     /// Returns the number of sessions opened. This exceeds the number of agents if some sessions timed out.
-    pub(super) fn sessions(&self) -> u64 {
+    pub(super) fn session_count(&self) -> u64 {
         self.shared.sessions.load(Ordering::SeqCst)
     }
 }
 
 impl FleetConfig {
     /// Returns the resource name of the worker with the given number.
-    pub(super) fn worker(&self, number: usize) -> String {
+    pub(super) fn worker_name(&self, number: usize) -> String {
         format!("{}/workers/simulated-{number}", self.pool)
     }
 
     fn open_request(&self, agent: usize) -> v1::OpenSessionRequest {
         let id = format!("simulated-{}-{agent}", self.run);
         let workers = (agent..self.workers).step_by(self.agents).map(|number| v1::SessionWorker {
-            name: self.worker(number),
+            name: self.worker_name(number),
             labels: HashMap::from([("simulated".to_owned(), "true".to_owned())]),
             ..Default::default()
         });
@@ -212,9 +212,9 @@ impl FleetConfig {
     }
 }
 
-impl Agent {
+impl SimulatedAgent {
     /// Opens a session, retrying indefinitely. Returns the session ID, the heartbeat interval and the current revision.
-    async fn open(&self, incarnation: u64) -> Result<(u64, Duration, u64), String> {
+    async fn open_session(&self, incarnation: u64) -> Result<(u64, Duration, u64), String> {
         let message = v1::OpenSessionRequest { incarnation, ..v1::OpenSessionRequest::clone(&self.open_request) };
         let answer =
             self.link.ask(&message).await.map_err(|error| format!("{}: {}", error.reason(), error.message()))?;
@@ -239,7 +239,7 @@ impl Agent {
             self.state.lock().open.clear();
             let mut backoff = link::BACKOFF;
             loop {
-                match self.open(incarnation).await {
+                match self.open_session(incarnation).await {
                     Ok((opened, asked, revision)) => {
                         (session, interval) = (opened, asked);
                         self.state.lock().watch_position = (revision, 0);
@@ -261,7 +261,8 @@ impl Agent {
     /// Sends heartbeats until the session ends.
     async fn send_heartbeats(&self, session: u64, mut interval: Duration) {
         loop {
-            let send_heartbeats = |attempt: Attempt| self.heartbeat(session).send(attempt.channel, attempt.timeout);
+            let send_heartbeats =
+                |attempt: Attempt| self.heartbeat_request(session).send(attempt.channel, attempt.timeout);
             match self.link.call(send_heartbeats).await {
                 Ok(Answered { answer, .. }) => {
                     interval = duration(answer.heartbeat_interval.as_ref()).unwrap_or(interval);
@@ -274,7 +275,7 @@ impl Agent {
         }
     }
 
-    fn heartbeat(&self, session: u64) -> v1::HeartbeatRequest {
+    fn heartbeat_request(&self, session: u64) -> v1::HeartbeatRequest {
         let state = self.state.lock();
         let started = |(worker, run): (&String, &u64)| v1::RunProgress {
             worker: worker.clone(),
@@ -299,7 +300,7 @@ impl Agent {
             let (agent_id, min_revision) = (self.open_request.agent_id.clone(), self.state.lock().watch_position.0);
             let message = v1::WatchAssignmentsRequest { agent_id, session, min_revision };
             let (replica, error) = match self.link.watch(message).await {
-                Ok(Answered { answer: stream, url, .. }) => (url, self.follow(session, stream).await),
+                Ok(Answered { answer: stream, url, .. }) => (url, self.read_assignments(session, stream).await),
                 Err(refusal) => (String::new(), refusal),
             };
             if error.is(SESSION_ENDED.name) {
@@ -310,7 +311,7 @@ impl Agent {
         }
     }
 
-    async fn follow(&self, session: u64, mut stream: Streaming<v1::WatchAssignmentsResponse>) -> Error {
+    async fn read_assignments(&self, session: u64, mut stream: Streaming<v1::WatchAssignmentsResponse>) -> Error {
         loop {
             match tokio::time::timeout(limits::WATCH_IDLE_TIMEOUT, stream.message()).await {
                 Ok(Ok(Some(message))) => self.handle_assignments(session, message),
@@ -336,12 +337,12 @@ impl Agent {
                 continue;
             }
             state.open.insert(assignment.worker.clone(), run.run);
-            tokio::spawn(self.clone().clean(session, assignment.worker, run));
+            tokio::spawn(self.clone().simulate_cleaning(session, assignment.worker, run));
         }
     }
 
     /// Simulates a cleaning run by sleeping for the configured time and then reporting success.
-    async fn clean(self, session: u64, worker: String, run: v1::RunAssignment) {
+    async fn simulate_cleaning(self, session: u64, worker: String, run: v1::RunAssignment) {
         let (began, wait) = (Instant::now(), duration(run.begin_after.as_ref()).unwrap_or_default());
         let time = wait + self.shared.clean_time;
         if !time.is_zero() {
@@ -353,7 +354,7 @@ impl Agent {
             session,
             worker: worker.clone(),
             run: run.run,
-            receipt: Some(receipt::for_plan(&plan, self.shared.measures, began.elapsed())),
+            receipt: Some(receipt::successful_receipt(&plan, self.shared.measures, began.elapsed())),
         };
         // Do not report a run that a newer one has replaced, because nothing waits for it.
         let replaced = || self.state.lock().latest_runs.get(&worker) != Some(&run.run);
@@ -376,7 +377,7 @@ impl Agent {
     }
 }
 
-impl Shared {
+impl FleetState {
     fn record_report_result(&self, epoch: u64, answer: Result<u64, String>) {
         match answer {
             Ok(revision) => {

@@ -66,11 +66,11 @@ pub(super) struct LeaseEvent {
 /// A record of the responses that the benchmark's clients have received.
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
-    records: Mutex<Records>,
+    records: Mutex<LedgerRecords>,
 }
 
 #[derive(Debug, Default)]
-struct Records {
+struct LedgerRecords {
     held: Vec<HeldLease>,
     /// The jobs whose acquire got no response and may have been granted.
     unknown: BTreeSet<String>,
@@ -78,28 +78,28 @@ struct Records {
 
 /// The index of a lease in the ledger.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Entry(usize);
+pub(super) struct LeaseIndex(usize);
 
 impl Ledger {
     /// Records a granted lease.
-    pub(super) fn granted(&self, held: HeldLease) -> Entry {
+    pub(super) fn record_grant(&self, held: HeldLease) -> LeaseIndex {
         let mut records = self.records();
         records.held.push(held);
-        Entry(records.held.len() - 1)
+        LeaseIndex(records.held.len() - 1)
     }
 
     /// Records an acquire that got no response and may have been granted.
-    pub(super) fn unknown(&self, job: &str) {
+    pub(super) fn record_unanswered_acquire(&self, job: &str) {
         self.records().unknown.insert(job.to_owned());
     }
 
     /// Records that a lease's return is about to be sent.
-    pub(super) fn returning(&self, entry: Entry, at: Instant) {
+    pub(super) fn record_return_sent(&self, entry: LeaseIndex, at: Instant) {
         self.records().held[entry.0].sent.get_or_insert(at);
     }
 
     /// Records that a lease's return succeeded at `revision`.
-    pub(super) fn returned(&self, entry: Entry, revision: u64) {
+    pub(super) fn record_return(&self, entry: LeaseIndex, revision: u64) {
         self.records().held[entry.0].ended = Some(revision);
     }
 
@@ -118,12 +118,12 @@ impl Ledger {
     }
 
     /// Returns the number of granted leases and the number of acknowledged returns.
-    pub(super) fn counts(&self) -> (usize, usize) {
+    pub(super) fn lease_and_return_counts(&self) -> (usize, usize) {
         let records = self.records();
         (records.held.len(), records.held.iter().filter(|held| held.ended.is_some()).count())
     }
 
-    fn records(&self) -> parking_lot::MutexGuard<'_, Records> {
+    fn records(&self) -> parking_lot::MutexGuard<'_, LedgerRecords> {
         self.records.lock()
     }
 }

@@ -15,7 +15,7 @@ use remuda_measure::{Arrival, Call, Load, LoadResult, Tally};
 
 use super::pool;
 use super::processors::CpuMeter;
-use super::report::Leg;
+use super::report::LegReport;
 use super::watching::Watchers;
 use super::work::{LeaseQueue, SharedWorkload, record_outcome};
 use crate::args::Benchmark;
@@ -25,36 +25,40 @@ use crate::failure::Failure;
 const UNMEASURED_TIME_LIMIT: Duration = Duration::from_secs(600);
 
 /// Runs one leg. Returns its measurements and a description of each guarantee that was violated.
-pub(super) async fn leg(
+pub(super) async fn run_leg(
     work: &SharedWorkload,
     operation: Benchmark,
     load: Load,
     watchers: usize,
-) -> Result<(Leg, Vec<String>), Failure> {
+) -> Result<(LegReport, Vec<String>), Failure> {
     let tally = Arc::new(Tally::default());
     let (mut broken, mut cpu) = (Vec::new(), CpuMeter::new());
-    let result = match operation {
-        Benchmark::Cycle => cpu.during(work, measure_cycles(work, &tally, load)).await,
-        Benchmark::Watch => {
-            let watching = Watchers::open(work, watchers, &tally).await?;
-            let result = cpu.during(work, watching.during(work, &tally, load)).await;
-            broken = watching.close(work).await;
-            result
-        }
-        Benchmark::Acquire => measure_rounds(work, &tally, load, true, &mut cpu).await?,
-        Benchmark::Return => measure_rounds(work, &tally, load, false, &mut cpu).await?,
-        Benchmark::Renew => measure_renewals(work, &tally, load, &mut cpu).await?,
-        Benchmark::Get => {
-            let reads = reads(&tally, load, work, "get", |work, call| async move { work.get(call).await });
-            cpu.during(work, reads).await
-        }
-        Benchmark::List => {
-            let reads = reads(&tally, load, work, "list", |work, call| async move { work.list(call.caller).await });
-            cpu.during(work, reads).await
-        }
-    };
+    let result =
+        match operation {
+            Benchmark::Cycle => cpu.measure(work, measure_cycles(work, &tally, load)).await,
+            Benchmark::Watch => {
+                let watching = Watchers::open(work, watchers, &tally).await?;
+                let result = cpu.measure(work, watching.run_load(work, &tally, load)).await;
+                broken = watching.close(work).await;
+                result
+            }
+            Benchmark::Acquire => measure_rounds(work, &tally, load, true, &mut cpu).await?,
+            Benchmark::Return => measure_rounds(work, &tally, load, false, &mut cpu).await?,
+            Benchmark::Renew => measure_renewals(work, &tally, load, &mut cpu).await?,
+            Benchmark::Get => {
+                let reads =
+                    measure_reads(&tally, load, work, "get", |work, call| async move { work.get_worker(call).await });
+                cpu.measure(work, reads).await
+            }
+            Benchmark::List => {
+                let reads = measure_reads(&tally, load, work, "list", |work, call| async move {
+                    work.list_workers(call.caller).await
+                });
+                cpu.measure(work, reads).await
+            }
+        };
     let processor = cpu.per_call(result.made);
-    Ok((Leg { processor, ..Leg::of(operation.name(), load, result, &tally) }, broken))
+    Ok((LegReport { processor, ..LegReport::from_tally(operation.name(), load, result, &tally) }, broken))
 }
 
 async fn measure_cycles(work: &SharedWorkload, tally: &Arc<Tally>, load: Load) -> LoadResult {
@@ -62,14 +66,20 @@ async fn measure_cycles(work: &SharedWorkload, tally: &Arc<Tally>, load: Load) -
     load.run(move |call| {
         let (work, tally) = (Arc::clone(&work), Arc::clone(&tally));
         async move {
-            let (_, job) = work.job();
-            work.cycle(&tally, call, job).await;
+            let (_, job) = work.next_job();
+            work.run_lease_cycle(&tally, call, job).await;
         }
     })
     .await
 }
 
-async fn reads<R, F>(tally: &Arc<Tally>, load: Load, work: &SharedWorkload, name: &'static str, read: R) -> LoadResult
+async fn measure_reads<R, F>(
+    tally: &Arc<Tally>,
+    load: Load,
+    work: &SharedWorkload,
+    name: &'static str,
+    read: R,
+) -> LoadResult
 where
     R: Fn(SharedWorkload, Call) -> F + Clone + Send + 'static,
     F: Future<Output = Result<(), String>> + Send + 'static,
@@ -107,12 +117,12 @@ async fn measure_rounds(
         let whole = Load { arrival: Arrival::Closed, time: UNMEASURED_TIME_LIMIT, count: Some(left), ..load };
         let measured = Load { time, count: Some(left), ..load };
         let leases = Arc::new(LeaseQueue::default());
-        let first = take(work, acquiring, if measure_acquires { measured } else { whole }, &leases);
-        let first = if measure_acquires { cpu.during(work, first).await } else { first.await };
+        let first = acquire_workers(work, acquiring, if measure_acquires { measured } else { whole }, &leases);
+        let first = if measure_acquires { cpu.measure(work, first).await } else { first.await };
         let held = Some(leases.len());
         let then = if measure_acquires { Load { count: held, ..whole } } else { Load { count: held, ..measured } };
         let second = return_workers(work, returning, then, &leases);
-        let second = if measure_acquires { second.await } else { cpu.during(work, second).await };
+        let second = if measure_acquires { second.await } else { cpu.measure(work, second).await };
         // Return any leases that were still held when the measured time ran out.
         return_workers(work, &unmeasured, Load { count: Some(leases.len()), ..whole }, &leases).await;
         let part = if measure_acquires { first } else { second };
@@ -124,14 +134,19 @@ async fn measure_rounds(
     }
 }
 
-async fn take(work: &SharedWorkload, tally: &Arc<Tally>, load: Load, leases: &Arc<LeaseQueue>) -> LoadResult {
+async fn acquire_workers(
+    work: &SharedWorkload,
+    tally: &Arc<Tally>,
+    load: Load,
+    leases: &Arc<LeaseQueue>,
+) -> LoadResult {
     let (work, tally, leases) = (Arc::clone(work), Arc::clone(tally), Arc::clone(leases));
     load.run(move |call| {
         let (work, tally, leases) = (Arc::clone(&work), Arc::clone(&tally), Arc::clone(&leases));
         async move {
-            let (_, job) = work.job();
+            let (_, job) = work.next_job();
             if let Ok(lease) = record_outcome(&tally, "acquire", call.due, work.acquire(call.caller, job).await) {
-                leases.put(lease);
+                leases.push(lease);
             }
         }
     })
@@ -143,7 +158,7 @@ async fn return_workers(work: &SharedWorkload, tally: &Arc<Tally>, load: Load, l
     load.run(move |call| {
         let (work, tally, leases) = (Arc::clone(&work), Arc::clone(&tally), Arc::clone(&leases));
         async move {
-            if let Some(lease) = leases.take() {
+            if let Some(lease) = leases.pop() {
                 // A failed return is counted here and retried between rounds.
                 let _ = record_outcome(&tally, "return", call.due, work.return_lease(call.caller, lease).await);
             }
@@ -161,7 +176,7 @@ async fn measure_renewals(
 ) -> Result<LoadResult, Failure> {
     let mut held = Vec::new();
     for caller in 0..load.callers {
-        let lease = work.acquire(caller, work.job().1).await;
+        let lease = work.acquire(caller, work.next_job().1).await;
         held.push(lease.map_err(|why| Failure::other(format!("cannot acquire a lease to renew: {why}")))?);
     }
     let held = Arc::new(held);
@@ -175,7 +190,7 @@ async fn measure_renewals(
                 let _ = record_outcome(&tally, "renew", call.due, renewed);
             }
         });
-        cpu.during(work, load).await
+        cpu.measure(work, load).await
     };
     for (caller, lease) in Arc::into_inner(held).into_iter().flatten().enumerate() {
         // A failed return is retried after the leg.

@@ -39,37 +39,37 @@ use crate::streams;
 use events::EventReader;
 use fleet::{Fleet, FleetConfig};
 use ledger::{EventKind, Ledger};
-use report::{Leg, Report, Verdict};
+use report::{LegReport, Report, Verdict};
 use work::{SharedWorkload, Workload};
 
 /// The maximum number of violations listed in the report. A single cause can produce one line per lease.
 const MAX_VIOLATION_LINES: usize = 20;
 
-pub(crate) async fn bench(context: &Context, args: BenchArgs) -> Result<(), Failure> {
-    let config = config(&args)?;
+pub(crate) async fn run_benchmark(context: &Context, args: BenchArgs) -> Result<(), Failure> {
+    let config = build_fleet_config(&args)?;
     let connections = usize::try_from(args.connections).unwrap_or(1);
     let client = || context.client().map(|client| if args.stream { client.streamed() } else { client });
     let clients: Result<Vec<Client>, Failure> = (0..connections).map(|_| client()).collect();
     let clients = clients?;
     let pool_id = format!("bench-{}", config.run);
-    let created_revision = pool::create(&clients[0], &pool_id).await?;
+    let created_revision = pool::create_pool(&clients[0], &pool_id).await?;
     // Creating the pool has revealed the leader. The agents need the replicas' URLs.
     let replicas = clients[0].endpoints().urls();
     let (replicas, client) = (replicas.len(), context.client_builder(&replicas)?.sticky());
     let config = FleetConfig { replicas, client, pool: format!("pools/{pool_id}"), ..config };
-    streams::note(format_args!(
+    streams::print_note(format_args!(
         "pool {pool_id}: {} simulated workers on {} simulated agents",
         config.workers, config.agents
     ));
     // Read events while joining, because a million workers take longer to join than their first events are retained.
-    let mut events = EventReader::from(clients[0].clone(), config.pool.clone(), created_revision);
+    let mut events = EventReader::starting_at(clients[0].clone(), config.pool.clone(), created_revision);
     let fleet = events::run_with_periodic_read(Fleet::join(&config), events::JOIN_READ_INTERVAL, async || {
         events.read_available().await
     })
     .await??;
     let work = Arc::new(Workload {
         pool: config.pool.clone(),
-        workers: (0..config.workers).map(|number| config.worker(number)).collect(),
+        workers: (0..config.workers).map(|number| config.worker_name(number)).collect(),
         fleet,
         ledger: Ledger::default(),
         wait: args.wait,
@@ -80,19 +80,19 @@ pub(crate) async fn bench(context: &Context, args: BenchArgs) -> Result<(), Fail
         jobs: AtomicU64::new(0),
         clients,
     });
-    let run = run(&work, &args, events).await;
+    let run = run_legs(&work, &args, events).await;
     if !args.keep {
-        pool::remove(&work).await?;
+        pool::remove_pool(&work).await?;
     }
     let (legs, verdict) = run?;
     let build = if cfg!(debug_assertions) { "dev" } else { "release" };
     let (workers, agents, streamed) = (config.workers, config.agents, args.stream);
     let report = Report { build, workers, agents, connections, streamed, legs, verdict };
     if context.output == Format::Table {
-        output::line(&report.table())?;
+        output::print_line(&report.table())?;
     } else {
         let value = serde_json::to_value(&report).map_err(|error| Failure::other(error.to_string()))?;
-        output::value(context.output, &value, Some("legs").filter(|_| context.output == Format::Jsonl))?;
+        output::print_value(context.output, &value, Some("legs").filter(|_| context.output == Format::Jsonl))?;
     }
     match report.verdict.broken.as_slice() {
         [] => Ok(()),
@@ -102,7 +102,7 @@ pub(crate) async fn bench(context: &Context, args: BenchArgs) -> Result<(), Fail
 
 /// Validates the arguments and builds the fleet configuration. The caller fills in the pool and the replica
 /// connections.
-fn config(args: &BenchArgs) -> Result<FleetConfig, Failure> {
+fn build_fleet_config(args: &BenchArgs) -> Result<FleetConfig, Failure> {
     let workers = usize::try_from(args.workers).unwrap_or(1);
     let min_agents = workers.div_ceil(fleet::limits::WORKERS_PER_AGENT);
     let agents = args.agents.map_or(min_agents, |agents| usize::try_from(agents).unwrap_or(1));
@@ -129,7 +129,11 @@ fn config(args: &BenchArgs) -> Result<FleetConfig, Failure> {
 }
 
 /// Runs all legs in order, then checks the guarantees over the whole run.
-async fn run(work: &SharedWorkload, args: &BenchArgs, mut events: EventReader) -> Result<(Vec<Leg>, Verdict), Failure> {
+async fn run_legs(
+    work: &SharedWorkload,
+    args: &BenchArgs,
+    mut events: EventReader,
+) -> Result<(Vec<LegReport>, Verdict), Failure> {
     let watchers = usize::try_from(args.watchers).unwrap_or(1);
     let arrival = args.rate.map_or(Arrival::Closed, Arrival::Open);
     let (mut legs, mut broken) = (Vec::new(), Vec::new());
@@ -142,8 +146,8 @@ async fn run(work: &SharedWorkload, args: &BenchArgs, mut events: EventReader) -
         for clients in &args.clients {
             let callers = usize::try_from(*clients).unwrap_or(1);
             let load = Load { callers, arrival, time: args.duration, count: args.count };
-            streams::note(format_args!("{} with {callers} clients", operation.name()));
-            let leg = legs::leg(work, *operation, load, watchers);
+            streams::print_note(format_args!("{} with {callers} clients", operation.name()));
+            let leg = legs::run_leg(work, *operation, load, watchers);
             let ended = events::run_with_periodic_read(leg, events::READ_INTERVAL, async || {
                 events.read_to(work.last_revision()).await
             });
@@ -170,15 +174,15 @@ async fn run(work: &SharedWorkload, args: &BenchArgs, mut events: EventReader) -
             }
         }
     }
-    broken.extend(work.ledger.check(events.all()));
+    broken.extend(work.ledger.check(events.events_read()));
     broken.extend(pool::find_unavailable_workers(work).await?);
-    Ok((legs, verdict(work, &events, broken)))
+    Ok((legs, build_verdict(work, &events, broken)))
 }
 
-fn verdict(work: &SharedWorkload, events: &EventReader, mut broken: Vec<String>) -> Verdict {
-    let (leases, returns) = work.ledger.counts();
-    let (reports, _) = work.fleet.accepted();
-    let reports_told = events.count(EventKind::Cleaned);
+fn build_verdict(work: &SharedWorkload, events: &EventReader, mut broken: Vec<String>) -> Verdict {
+    let (leases, returns) = work.ledger.lease_and_return_counts();
+    let (reports, _) = work.fleet.accepted_reports();
+    let reports_told = events.count_of_kind(EventKind::Cleaned);
     if reports_told < reports {
         broken.push(format!("acked_is_durable: {reports} reports were accepted, {reports_told} are in the events"));
     }
@@ -189,13 +193,13 @@ fn verdict(work: &SharedWorkload, events: &EventReader, mut broken: Vec<String>)
     }
     Verdict {
         leases: leases as u64,
-        leases_told: events.count(EventKind::Begun),
+        leases_told: events.count_of_kind(EventKind::Begun),
         returns: returns as u64,
-        returns_told: events.count(EventKind::Ended),
+        returns_told: events.count_of_kind(EventKind::Ended),
         reports,
         reports_told,
-        reports_refused: work.fleet.refused(),
-        sessions: work.fleet.sessions(),
+        reports_refused: work.fleet.rejected_reports(),
+        sessions: work.fleet.session_count(),
         broken,
     }
 }

@@ -10,7 +10,7 @@ use remuda_wire::v1::{self, worker::State};
 
 use super::work::{SharedWorkload, Workload};
 use crate::failure::Failure;
-use crate::workers::actor;
+use crate::workers::user_at_host;
 
 /// Timeouts and settings for the benchmark's pool.
 mod limits {
@@ -32,20 +32,23 @@ mod limits {
     pub(super) const RETIRE_CONCURRENCY: usize = 64;
 }
 
-fn seconds(seconds: i64) -> Option<prost_types::Duration> {
+fn seconds_to_proto(seconds: i64) -> Option<prost_types::Duration> {
     Some(prost_types::Duration { seconds, nanos: 0 })
 }
 
 /// Creates the pool and returns the revision at which it was created.
-pub(super) async fn create(client: &Client, pool_id: &str) -> Result<u64, Failure> {
+pub(super) async fn create_pool(client: &Client, pool_id: &str) -> Result<u64, Failure> {
     let spec = v1::PoolSpec {
         description: "simulated workers of `remuda bench`; they run no jobs".to_owned(),
-        lease: Some(v1::LeaseSettings { ttl: seconds(limits::LEASE_TTL_SECS), ..Default::default() }),
-        retention: Some(v1::RetentionSettings { lost: seconds(limits::LOST_RETENTION_SECS), ..Default::default() }),
+        lease: Some(v1::LeaseSettings { ttl: seconds_to_proto(limits::LEASE_TTL_SECS), ..Default::default() }),
+        retention: Some(v1::RetentionSettings {
+            lost: seconds_to_proto(limits::LOST_RETENTION_SECS),
+            ..Default::default()
+        }),
         ..Default::default()
     };
     let pool_id = pool_id.to_owned();
-    let request = v1::CreatePoolRequest { pool_id, spec: Some(spec), actor: actor(), ..Default::default() };
+    let request = v1::CreatePoolRequest { pool_id, spec: Some(spec), actor: user_at_host(), ..Default::default() };
     let answer = client.write(request).await?;
     answer.header.map(|header| header.revision).ok_or_else(|| Failure::other("the server's response has no header"))
 }
@@ -86,7 +89,7 @@ pub(super) async fn find_unavailable_workers(work: &Workload) -> Result<Vec<Stri
 }
 
 /// Retires every worker and removes the pool.
-pub(super) async fn remove(work: &SharedWorkload) -> Result<(), Failure> {
+pub(super) async fn remove_pool(work: &SharedWorkload) -> Result<(), Failure> {
     let retire = Load {
         callers: limits::RETIRE_CONCURRENCY,
         arrival: Arrival::Closed,
@@ -101,7 +104,8 @@ pub(super) async fn remove(work: &SharedWorkload) -> Result<(), Failure> {
             async move {
                 let name = work.workers[usize::try_from(call.number).unwrap_or(0)].clone();
                 let reason = "the measurement is over".to_owned();
-                let request = v1::RetireWorkerRequest { name, actor: actor(), reason, now: true, ..Default::default() };
+                let request =
+                    v1::RetireWorkerRequest { name, actor: user_at_host(), reason, now: true, ..Default::default() };
                 match work.clients[call.caller % work.clients.len()].write(request).await {
                     Ok(_) => tally.succeeded("retire", call.due.elapsed()),
                     Err(error) => tally.failed("retire", error.reason()),
@@ -109,7 +113,7 @@ pub(super) async fn remove(work: &SharedWorkload) -> Result<(), Failure> {
             }
         })
         .await;
-    let request = v1::DeletePoolRequest { name: work.pool.clone(), actor: actor(), ..Default::default() };
+    let request = v1::DeletePoolRequest { name: work.pool.clone(), actor: user_at_host(), ..Default::default() };
     work.clients[0].write(request).await?;
     Ok(())
 }

@@ -31,7 +31,11 @@ impl CpuMeter {
     }
 
     /// Runs `part` and adds the CPU time that it used.
-    pub(super) async fn during(&mut self, work: &SharedWorkload, part: impl Future<Output = LoadResult>) -> LoadResult {
+    pub(super) async fn measure(
+        &mut self,
+        work: &SharedWorkload,
+        part: impl Future<Output = LoadResult>,
+    ) -> LoadResult {
         let before = CpuSnapshot::take(work).await;
         let result = part.await;
         let after = CpuSnapshot::take(work).await;

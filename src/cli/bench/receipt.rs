@@ -8,7 +8,11 @@ use std::time::Duration;
 use remuda_wire::v1;
 
 /// Builds a successful receipt for a cleaning run of `plan`.
-pub(super) fn for_plan(plan: &v1::CleaningPlan, measures: v1::Measures, took: Duration) -> v1::CleaningReceipt {
+pub(super) fn successful_receipt(
+    plan: &v1::CleaningPlan,
+    measures: v1::Measures,
+    took: Duration,
+) -> v1::CleaningReceipt {
     let step = |step: &v1::Step| v1::StepResult {
         name: step.name.clone(),
         outcome: v1::step_result::Outcome::Done.into(),
@@ -49,7 +53,7 @@ mod tests {
             probes: vec![v1::Probe { name: "p".into(), ..Default::default() }],
             ..Default::default()
         };
-        let receipt = for_plan(&plan, v1::Measures::default(), Duration::from_millis(3));
+        let receipt = successful_receipt(&plan, v1::Measures::default(), Duration::from_millis(3));
         let names: Vec<_> = receipt.steps.iter().map(|step| step.name.as_str()).collect();
         assert_eq!((names, receipt.generation), (vec!["stop", "files"], 7));
         assert!(receipt.steps.iter().all(|step| step.observed && step.evidence == "simulated"), "{receipt:?}");

@@ -22,7 +22,7 @@ pub(super) struct Report {
     /// Whether lease calls and cleaning reports were sent over streams.
     pub(super) streamed: bool,
     /// The results of each leg, in the order in which they ran.
-    pub(super) legs: Vec<Leg>,
+    pub(super) legs: Vec<LegReport>,
     /// The result of checking the guarantees.
     pub(super) verdict: Verdict,
 }
@@ -30,7 +30,7 @@ pub(super) struct Report {
 /// The results of measuring one operation with one number of clients.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Leg {
+pub(super) struct LegReport {
     /// The name of the measured operation.
     pub(super) operation: &'static str,
     /// The number of concurrent clients.
@@ -69,21 +69,21 @@ pub(super) struct Verdict {
     pub(super) broken: Vec<String>,
 }
 
-impl Leg {
+impl LegReport {
     /// Summarizes the calls recorded in `tally` as the results of one leg.
-    pub(super) fn of(operation: &'static str, load: Load, result: LoadResult, tally: &Arc<Tally>) -> Self {
+    pub(super) fn from_tally(operation: &'static str, load: Load, result: LoadResult, tally: &Arc<Tally>) -> Self {
         let rate = match load.arrival {
             Arrival::Closed => None,
             Arrival::Open(rate) => Some(rate),
         };
         let mut figures = tally.summaries(result.took);
         // List the requested operation first.
-        figures.sort_by_key(|figure| figure.operation != operation);
+        figures.sort_by_key(|summary| summary.operation != operation);
         Self { operation, clients: load.callers, rate, not_begun: result.not_begun, figures, processor: None }
     }
 }
 
-impl Leg {
+impl LegReport {
     /// Formats the leg's CPU time per call as one line. Returns `None` if it is unknown.
     fn cpu_summary(&self) -> Option<String> {
         let used = self.processor?;
@@ -114,12 +114,12 @@ impl Report {
             "FAILED",
         ]);
         for leg in &self.legs {
-            for figure in &leg.figures {
-                table.add_row(row(leg, figure));
+            for summary in &leg.figures {
+                table.add_row(format_row(leg, summary));
             }
         }
         let mut lines: Vec<String> = table.to_string().lines().map(|line| line.trim().to_owned()).collect();
-        lines.extend(self.legs.iter().filter_map(Leg::cpu_summary));
+        lines.extend(self.legs.iter().filter_map(LegReport::cpu_summary));
         lines.extend(self.legs.iter().filter(|leg| leg.not_begun > 0).map(|leg| {
             format!(
                 "{} with {} clients: {} scheduled calls could not be sent in time",
@@ -129,14 +129,14 @@ impl Report {
         if self.build != "release" {
             lines.push(format!("a {} build: a release build is much faster", self.build));
         }
-        lines.push(self.verdict.line());
+        lines.push(self.verdict.summary_line());
         lines.join("\n")
     }
 }
 
 impl Verdict {
     /// Formats the verdict as a one-line summary.
-    fn line(&self) -> String {
+    fn summary_line(&self) -> String {
         let counts = format!(
             "{} leases, {} returns, {} reports; {}, {}, {} in the events",
             self.leases, self.returns, self.reports, self.leases_told, self.returns_told, self.reports_told
@@ -148,22 +148,22 @@ impl Verdict {
     }
 }
 
-fn row(leg: &Leg, figure: &Summary) -> Vec<String> {
+fn format_row(leg: &LegReport, summary: &Summary) -> Vec<String> {
     let time = |micros: u64| match micros {
         0..1_000 => format!("{micros} us"),
         1_000..10_000_000 => format!("{:.2} ms", micros as f64 / 1e3),
         _ => format!("{:.1} s", micros as f64 / 1e6),
     };
-    let latency = figure.latency;
+    let latency = summary.latency;
     let at = |of: fn(&remuda_measure::Latency) -> u64| latency.as_ref().map_or(String::new(), |l| time(of(l)));
-    let failed: Vec<String> = figure.failed.iter().map(|(reason, count)| format!("{count} {reason}")).collect();
+    let failed: Vec<String> = summary.failed.iter().map(|(reason, count)| format!("{count} {reason}")).collect();
     vec![
         leg.operation.to_owned(),
         leg.clients.to_string(),
         leg.rate.map_or("closed".to_owned(), |rate| format!("{rate}/s")),
-        figure.operation.clone(),
-        figure.succeeded.to_string(),
-        format!("{:.1}", figure.per_second),
+        summary.operation.clone(),
+        summary.succeeded.to_string(),
+        format!("{:.1}", summary.per_second),
         at(|l| l.p50_us),
         at(|l| l.p90_us),
         at(|l| l.p99_us),
@@ -187,7 +187,7 @@ mod tests {
         let load = Load { callers: 8, arrival: Arrival::Open(50.0), time: Duration::from_secs(1), count: None };
         let result = LoadResult { took: Duration::from_secs(2), made: 2, not_begun: 3 };
         let processor = Some(ProcessorTime { leader_us: 207.4, followers_us: 251.0, clients_us: 87.0 });
-        let legs = vec![Leg { processor, ..Leg::of("cycle", load, result, &tally) }];
+        let legs = vec![LegReport { processor, ..LegReport::from_tally("cycle", load, result, &tally) }];
         let verdict = Verdict { leases: 1, broken, ..Default::default() };
         Report { build: "dev", workers: 4, agents: 1, connections: 2, streamed: false, legs, verdict }
     }

@@ -43,15 +43,21 @@ impl Watchers {
         let now = work.clients[0].ask(v1::ListPoolsRequest { page_size: 1, ..Default::default() }).await?;
         let from = now.header.map_or(0, |header| header.revision) + 1;
         let (sent, received) = (Arc::default(), (0..count).map(|_| Arc::default()).collect());
-        let mut watchers = Self { sent, received, leases: work.ledger.counts().0 as u64, tasks: JoinSet::new() };
+        let mut watchers =
+            Self { sent, received, leases: work.ledger.lease_and_return_counts().0 as u64, tasks: JoinSet::new() };
         for (number, received) in watchers.received.iter().enumerate() {
             let options = WatchOptions { parent: work.pool.clone(), from: From::Revision(from), ..Default::default() };
             let changes = work.clients[number % work.clients.len()].watch(options);
-            watchers.tasks.spawn(receive(changes, Arc::clone(&watchers.sent), Arc::clone(received), Arc::clone(tally)));
+            watchers.tasks.spawn(record_lease_events(
+                changes,
+                Arc::clone(&watchers.sent),
+                Arc::clone(received),
+                Arc::clone(tally),
+            ));
         }
         // Run one unmeasured cycle. A watcher that receives its event is known to be ready.
         let unmeasured = Tally::default();
-        work.cycle(&unmeasured, Call { caller: 0, number: 0, due: Instant::now() }, work.job().1).await;
+        work.run_lease_cycle(&unmeasured, Call { caller: 0, number: 0, due: Instant::now() }, work.next_job().1).await;
         let broken = watchers.wait_for_delivery(work).await;
         if let Some(first) = broken.first() {
             return Err(Failure::Unhealthy(first.clone()));
@@ -60,14 +66,14 @@ impl Watchers {
     }
 
     /// Runs lease cycles under `load`, recording when each acquire is sent.
-    pub(super) async fn during(&self, work: &SharedWorkload, tally: &Arc<Tally>, load: Load) -> LoadResult {
+    pub(super) async fn run_load(&self, work: &SharedWorkload, tally: &Arc<Tally>, load: Load) -> LoadResult {
         let (work, tally, sent) = (Arc::clone(work), Arc::clone(tally), Arc::clone(&self.sent));
         load.run(move |call| {
             let (work, tally, sent) = (Arc::clone(&work), Arc::clone(&tally), Arc::clone(&sent));
             async move {
-                let (_, job) = work.job();
+                let (_, job) = work.next_job();
                 sent.write().insert(job.clone(), Instant::now());
-                work.cycle(&tally, call, job).await;
+                work.run_lease_cycle(&tally, call, job).await;
             }
         })
         .await
@@ -82,7 +88,7 @@ impl Watchers {
     }
 
     async fn wait_for_delivery(&self, work: &SharedWorkload) -> Vec<String> {
-        let leases = work.ledger.counts().0 as u64 - self.leases;
+        let leases = work.ledger.lease_and_return_counts().0 as u64 - self.leases;
         let deadline = Instant::now() + DELIVERY_TIMEOUT.min(IN_FLIGHT_TIMEOUT);
         loop {
             // An acquire that got no response may still have been granted, so extra events are acceptable.
@@ -104,7 +110,7 @@ impl Watchers {
 }
 
 /// Counts and times lease events until the task is aborted or the watch fails.
-async fn receive(
+async fn record_lease_events(
     mut changes: Changes,
     sent: Arc<RwLock<HashMap<String, Instant>>>,
     received: Arc<AtomicU64>,

@@ -12,7 +12,7 @@ use remuda_measure::{Call, Tally};
 use remuda_wire::v1;
 
 use super::fleet::Fleet;
-use super::ledger::{Entry, HeldLease, Ledger};
+use super::ledger::{HeldLease, LeaseIndex, Ledger};
 
 /// Timeouts and sizes for the benchmark's calls.
 mod limits {
@@ -57,7 +57,7 @@ pub(super) struct Workload {
 /// A lease held by a benchmark client.
 #[derive(Debug)]
 pub(super) struct ClientLease {
-    entry: Entry,
+    entry: LeaseIndex,
     worker: String,
     job: String,
     epoch: u64,
@@ -65,7 +65,7 @@ pub(super) struct ClientLease {
 }
 
 /// The reason code of a failed call. Failures are counted per reason.
-pub(super) type Reason = String;
+pub(super) type FailureReason = String;
 
 impl Workload {
     fn client(&self, caller: usize) -> &Client {
@@ -74,22 +74,22 @@ impl Workload {
 
     /// Returns the highest revision that any client or agent has seen in a response.
     pub(super) fn last_revision(&self) -> u64 {
-        self.ledger.last_revision().max(self.fleet.accepted().1)
+        self.ledger.last_revision().max(self.fleet.accepted_reports().1)
     }
 
     /// Returns a new job number and the unique job name made from it.
-    pub(super) fn job(&self) -> (u64, String) {
+    pub(super) fn next_job(&self) -> (u64, String) {
         let number = self.jobs.fetch_add(1, Ordering::Relaxed);
         (number, format!("bench-{number}"))
     }
 
     /// Acquires any free worker.
-    pub(super) async fn acquire(&self, caller: usize, job: String) -> Result<ClientLease, Reason> {
+    pub(super) async fn acquire(&self, caller: usize, job: String) -> Result<ClientLease, FailureReason> {
         self.acquire_all(caller, job, 1).await?.pop().ok_or_else(|| "BAD_ANSWER".to_owned())
     }
 
     /// Acquires `count` workers atomically.
-    async fn acquire_all(&self, caller: usize, job: String, count: u32) -> Result<Vec<ClientLease>, Reason> {
+    async fn acquire_all(&self, caller: usize, job: String, count: u32) -> Result<Vec<ClientLease>, FailureReason> {
         let secret = Secret::random();
         let request = v1::AcquireWorkerRequest {
             pool: self.pool.clone(),
@@ -99,16 +99,16 @@ impl Workload {
             count,
             ..Default::default()
         };
-        let patience = if self.wait.is_zero() {
+        let timeouts = if self.wait.is_zero() {
             Patience::default()
         } else {
             Patience::waiting(self.wait.max(limits::MIN_WAIT_TIMEOUT))
         };
-        let answer = match self.client(caller).write_with(patience, request).await {
+        let answer = match self.client(caller).write_with(timeouts, request).await {
             Ok(answered) => answered.answer,
             Err(error) => {
                 if error.outcome() == Outcome::Unknown {
-                    self.ledger.unknown(&job);
+                    self.ledger.record_unanswered_acquire(&job);
                     self.unknown.lock().insert(job, secret);
                 }
                 return Err(error.reason().to_owned());
@@ -127,7 +127,7 @@ impl Workload {
 
     /// Records a granted lease in the ledger.
     fn record_grant(&self, job: &str, secret: &Secret, lease: v1::Lease) -> ClientLease {
-        let entry = self.ledger.granted(HeldLease {
+        let entry = self.ledger.record_grant(HeldLease {
             worker: lease.worker.clone(),
             job: job.to_owned(),
             epoch: lease.epoch,
@@ -140,11 +140,11 @@ impl Workload {
     }
 
     /// Returns a leased worker and waits for the commit. On failure, the lease is kept for [`return_unresolved_leases`](Self::return_unresolved_leases).
-    pub(super) async fn return_lease(&self, caller: usize, taken: ClientLease) -> Result<(), Reason> {
-        self.ledger.returning(taken.entry, Instant::now());
-        match self.client(caller).write(taken.request()).await {
+    pub(super) async fn return_lease(&self, caller: usize, taken: ClientLease) -> Result<(), FailureReason> {
+        self.ledger.record_return_sent(taken.entry, Instant::now());
+        match self.client(caller).write(taken.return_request()).await {
             Ok(answer) => {
-                self.ledger.returned(taken.entry, answer.header.map_or(0, |header| header.revision));
+                self.ledger.record_return(taken.entry, answer.header.map_or(0, |header| header.revision));
                 Ok(())
             }
             Err(error) => {
@@ -155,7 +155,7 @@ impl Workload {
     }
 
     /// Renews a lease once.
-    pub(super) async fn renew(&self, caller: usize, taken: &ClientLease) -> Result<(), Reason> {
+    pub(super) async fn renew(&self, caller: usize, taken: &ClientLease) -> Result<(), FailureReason> {
         let renewal = v1::Renewal {
             worker: taken.worker.clone(),
             epoch: taken.epoch,
@@ -163,7 +163,7 @@ impl Workload {
             ttl: None,
         };
         let answer = self.client(caller).ask(v1::RenewLeasesRequest { renewals: vec![renewal] }).await;
-        let answer = answer.map_err(reason)?;
+        let answer = answer.map_err(failure_reason)?;
         match answer.results.as_slice() {
             [result] if result.refused.is_empty() => Ok(()),
             [result] => Err(result.refused.clone()),
@@ -172,36 +172,36 @@ impl Workload {
     }
 
     /// Reads one worker.
-    pub(super) async fn get(&self, call: Call) -> Result<(), Reason> {
+    pub(super) async fn get_worker(&self, call: Call) -> Result<(), FailureReason> {
         let index = usize::try_from(call.number).unwrap_or(0) % self.workers.len();
-        let request = v1::GetWorkerRequest { name: self.workers[index].clone(), read: self.read() };
-        self.client(call.caller).ask(request).await.map(drop).map_err(reason)
+        let request = v1::GetWorkerRequest { name: self.workers[index].clone(), read: self.read_options() };
+        self.client(call.caller).ask(request).await.map(drop).map_err(failure_reason)
     }
 
     /// Lists one page of workers.
-    pub(super) async fn list(&self, caller: usize) -> Result<(), Reason> {
+    pub(super) async fn list_workers(&self, caller: usize) -> Result<(), FailureReason> {
         let request = v1::ListWorkersRequest {
             parent: self.pool.clone(),
             page_size: limits::LIST_PAGE_SIZE,
-            read: self.read(),
+            read: self.read_options(),
             ..Default::default()
         };
-        self.client(caller).ask(request).await.map(drop).map_err(reason)
+        self.client(caller).ask(request).await.map(drop).map_err(failure_reason)
     }
 
-    fn read(&self) -> Option<v1::ReadOptions> {
+    fn read_options(&self) -> Option<v1::ReadOptions> {
         let consistency = v1::Consistency::Stale.into();
         self.stale.then(|| v1::ReadOptions { consistency, ..Default::default() })
     }
 
     /// Runs one full lease cycle, timed from when the acquire was scheduled until all its workers are Available again.
-    pub(super) async fn cycle(&self, tally: &Tally, call: Call, job: String) {
+    pub(super) async fn run_lease_cycle(&self, tally: &Tally, call: Call, job: String) {
         if let Err(why) = self.try_cycle(tally, call, job).await {
             tally.failed("cycle", &why);
         }
     }
 
-    async fn try_cycle(&self, tally: &Tally, call: Call, job: String) -> Result<(), Reason> {
+    async fn try_cycle(&self, tally: &Tally, call: Call, job: String) -> Result<(), FailureReason> {
         let (name, count) = match self.several {
             Some(several) if call.caller.is_multiple_of(limits::MULTI_ACQUIRE_EVERY) => ("acquire-several", several),
             _ => ("acquire", 1),
@@ -210,11 +210,11 @@ impl Workload {
         let (mut returned, mut ended) = (Vec::with_capacity(taken.len()), Ok(()));
         for taken in taken {
             let (epoch, sent) = (taken.epoch, Instant::now());
-            let back = self.fleet.expect(epoch);
+            let back = self.fleet.subscribe_to_cleaning(epoch);
             match record_outcome(tally, "return", sent, self.return_lease(call.caller, taken).await) {
                 Ok(()) => returned.push((epoch, sent, back)),
                 Err(why) => {
-                    self.fleet.forget(epoch);
+                    self.fleet.unsubscribe_from_cleaning(epoch);
                     ended = Err(why);
                 }
             }
@@ -225,7 +225,7 @@ impl Workload {
                 tally.succeeded("back", at.saturating_duration_since(sent));
                 last = last.max(at);
             } else {
-                self.fleet.forget(epoch);
+                self.fleet.unsubscribe_from_cleaning(epoch);
                 ended = Err("NOT_BACK_IN_TIME".to_owned());
             }
         }
@@ -243,8 +243,8 @@ impl Workload {
     pub(super) async fn return_unresolved_leases(&self) -> Result<(), Error> {
         let unreturned = std::mem::take(&mut *self.unreturned.lock());
         for taken in unreturned {
-            if let Ok(answer) = self.client(0).write(taken.request()).await {
-                self.ledger.returned(taken.entry, answer.header.map_or(0, |header| header.revision));
+            if let Ok(answer) = self.client(0).write(taken.return_request()).await {
+                self.ledger.record_return(taken.entry, answer.header.map_or(0, |header| header.revision));
             }
         }
         let unknown = std::mem::take(&mut *self.unknown.lock());
@@ -265,7 +265,7 @@ impl Workload {
 }
 
 impl ClientLease {
-    fn request(&self) -> v1::ReturnWorkerRequest {
+    fn return_request(&self) -> v1::ReturnWorkerRequest {
         return_request(&self.worker, &self.job, self.epoch, &self.secret)
     }
 }
@@ -281,7 +281,7 @@ fn return_request(worker: &str, job: &str, epoch: u64, secret: &Secret) -> v1::R
     }
 }
 
-fn reason(error: Error) -> Reason {
+fn failure_reason(error: Error) -> FailureReason {
     error.reason().to_owned()
 }
 
@@ -290,8 +290,8 @@ pub(super) fn record_outcome<T>(
     tally: &Tally,
     name: &str,
     due: Instant,
-    ended: Result<T, Reason>,
-) -> Result<T, Reason> {
+    ended: Result<T, FailureReason>,
+) -> Result<T, FailureReason> {
     match &ended {
         Ok(_) => tally.succeeded(name, due.elapsed()),
         Err(why) => tally.failed(name, why),
@@ -305,12 +305,12 @@ pub(super) struct LeaseQueue(Mutex<std::collections::VecDeque<ClientLease>>);
 
 impl LeaseQueue {
     /// Adds a lease to the end of the queue.
-    pub(super) fn put(&self, taken: ClientLease) {
+    pub(super) fn push(&self, taken: ClientLease) {
         self.0.lock().push_back(taken);
     }
 
     /// Removes and returns the oldest lease.
-    pub(super) fn take(&self) -> Option<ClientLease> {
+    pub(super) fn pop(&self) -> Option<ClientLease> {
         self.0.lock().pop_front()
     }
 

@@ -20,7 +20,7 @@ pub(super) fn repo_path(path: &str) -> PathBuf {
 }
 
 /// Returns settings sources that consist of one file, with no environment variables or flags.
-fn file_only(path: &str) -> Sources {
+fn sources_from_file(path: &str) -> Sources {
     Sources { file: Some(repo_path(path)), environment: Vec::new(), flags: Vec::new() }
 }
 
@@ -28,7 +28,7 @@ fn file_only(path: &str) -> Sources {
 fn example_cluster_files_are_valid_and_consistent() {
     let replicas: Vec<_> = (1..=3)
         .map(|id| {
-            ServerConfig::load(&file_only(&format!("cluster/server{id}.toml")))
+            ServerConfig::load(&sources_from_file(&format!("cluster/server{id}.toml")))
                 .unwrap_or_else(|error| panic!("{error}"))
         })
         .collect();
@@ -41,7 +41,7 @@ fn example_cluster_files_are_valid_and_consistent() {
     let data_dirs: BTreeSet<_> = replicas.iter().map(|replica| &replica.data_dir).collect();
     assert_eq!(data_dirs.len(), 3, "{data_dirs:?}");
 
-    let agent = AgentConfig::load(&file_only("cluster/agent.toml")).unwrap_or_else(|error| panic!("{error}"));
+    let agent = AgentConfig::load(&sources_from_file("cluster/agent.toml")).unwrap_or_else(|error| panic!("{error}"));
     let endpoints: Vec<_> = replicas.iter().map(|replica| format!("http://{}", replica.client_endpoint())).collect();
     assert_eq!(agent.endpoints, endpoints);
 
@@ -74,8 +74,8 @@ fn keys_and_values(text: &str) -> Vec<(String, &str)> {
 
 #[test]
 fn installed_settings_name_every_key_with_its_default() {
-    type Load = fn(&Sources) -> Result<(), ConfigError>;
-    let files: [(&str, Schema, Load); 2] = [
+    type ConfigLoader = fn(&Sources) -> Result<(), ConfigError>;
+    let files: [(&str, Schema, ConfigLoader); 2] = [
         ("packaging/etc/server.toml", remuda_server::config::SCHEMA, |from| ServerConfig::load(from).map(drop)),
         ("packaging/etc/agent.toml", remuda_agent::config::SCHEMA, |from| AgentConfig::load(from).map(drop)),
     ];

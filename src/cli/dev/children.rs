@@ -24,7 +24,7 @@ use tokio_util::task::TaskTracker;
 
 use super::config::ChildSpec;
 use super::environment;
-use super::process_list::{self, Entry};
+use super::process_list::{self, ProcessEntry};
 use super::sleep_unless_cancelled;
 use crate::failure::Failure;
 
@@ -48,9 +48,9 @@ pub(super) struct Children {
     directory: PathBuf,
     executable: PathBuf,
     restart: bool,
-    running: Mutex<Vec<Entry>>,
-    agents: Group,
-    replicas: Group,
+    running: Mutex<Vec<ProcessEntry>>,
+    agents: ChildGroup,
+    replicas: ChildGroup,
     startup_exits: AtomicU32,
     ready: AtomicBool,
     startup_failed: Notify,
@@ -58,7 +58,7 @@ pub(super) struct Children {
 
 /// A set of child processes that are stopped together.
 #[derive(Debug, Default)]
-struct Group {
+struct ChildGroup {
     tasks: TaskTracker,
     stop: CancellationToken,
 }
@@ -73,13 +73,13 @@ impl Children {
             executable,
             restart,
             running: Mutex::default(),
-            agents: Group::default(),
-            replicas: Group::default(),
+            agents: ChildGroup::default(),
+            replicas: ChildGroup::default(),
             startup_exits: AtomicU32::new(0),
             ready: AtomicBool::new(false),
             startup_failed: Notify::new(),
         };
-        children.change(|_| {});
+        children.update_process_list(|_| {});
         Ok(children)
     }
 
@@ -112,7 +112,7 @@ impl Children {
         }
     }
 
-    fn group(&self, spec: &ChildSpec) -> &Group {
+    fn group(&self, spec: &ChildSpec) -> &ChildGroup {
         if spec.role == "agent" { &self.agents } else { &self.replicas }
     }
 
@@ -142,7 +142,7 @@ impl Children {
         // Take the pipe, because `Child::wait` would close it and make the child exit.
         let pipe = child.stdin.take();
         let pid = child.id().unwrap_or_default();
-        self.change(|running| running.push(entry(spec, pid)));
+        self.update_process_list(|running| running.push(process_entry(spec, pid)));
         let status = tokio::select! {
             status = child.wait() => Some(status),
             () = stop.cancelled() => None,
@@ -152,7 +152,7 @@ impl Children {
             terminate(spec, &mut child).await;
         }
         drop(pipe);
-        self.change(|running| running.retain(|entry| entry.pid != pid));
+        self.update_process_list(|running| running.retain(|entry| entry.pid != pid));
         if let Some(status) = status {
             let exit_status = status.map_or_else(|e| e.to_string(), |s: ExitStatus| s.to_string());
             let log = log_path(&self.directory, spec);
@@ -182,24 +182,24 @@ impl Children {
             .stdout(stdout)
             .stderr(stderr)
             .env_remove("REMUDA_LEASE")
-            .envs(environment::overrides(spec.id, std::env::vars_os()))
+            .envs(environment::child_env_overrides(spec.id, std::env::vars_os()))
             .process_group(0)
             .spawn()
     }
 
     /// Updates the list of running children and rewrites `dev.json`.
-    fn change(&self, change: impl FnOnce(&mut Vec<Entry>)) {
+    fn update_process_list(&self, change: impl FnOnce(&mut Vec<ProcessEntry>)) {
         let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         change(&mut running);
         running.sort_by(|a, b| (b.role, a.id.len(), &a.id).cmp(&(a.role, b.id.len(), &b.id)));
-        if let Err(failure) = process_list::write(&self.directory, &running) {
+        if let Err(failure) = process_list::write_process_list(&self.directory, &running) {
             log::say(&format!("warning: {}", failure.message()));
         }
     }
 }
 
-fn entry(spec: &ChildSpec, pid: u32) -> Entry {
-    Entry { role: spec.role, id: spec.id.to_string(), pid, endpoints: spec.endpoints.clone() }
+fn process_entry(spec: &ChildSpec, pid: u32) -> ProcessEntry {
+    ProcessEntry { role: spec.role, id: spec.id.to_string(), pid, endpoints: spec.endpoints.clone() }
 }
 
 fn log_path(directory: &Path, spec: &ChildSpec) -> PathBuf {

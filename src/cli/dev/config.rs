@@ -8,8 +8,8 @@ use toml::{Table, Value};
 
 use remuda_transport::REPLICA_NAME;
 
-use super::POOL;
-use super::ports::Ports;
+use super::POOL_NAME;
+use super::ports::PortBlock;
 use super::tokens::JOIN_TOKEN_FILE;
 use crate::certificates::{self, CertFiles};
 use crate::failure::Failure;
@@ -28,7 +28,7 @@ pub(super) struct ChildSpec {
 }
 
 /// Returns the ID of the worker that agent `id` serves.
-pub(super) fn worker(id: u16) -> String {
+pub(super) fn worker_id(id: u16) -> String {
     format!("w-{id}")
 }
 
@@ -40,9 +40,9 @@ pub(super) struct Certificates {
 }
 
 /// Creates the cluster's certificates. A restarted cluster keeps its CA, so that existing clients still trust it.
-pub(super) fn certificates(directory: &Path) -> Result<Certificates, Failure> {
+pub(super) fn create_certificates(directory: &Path) -> Result<Certificates, Failure> {
     let (directory, hosts) = (directory.join("certs"), ["localhost".to_owned()]);
-    let ca = CertFiles::at(&directory, "ca").cert;
+    let ca = CertFiles::in_directory(&directory, "ca").cert;
     if !ca.exists() {
         certificates::create_ca(&directory)?;
     }
@@ -50,25 +50,28 @@ pub(super) fn certificates(directory: &Path) -> Result<Certificates, Failure> {
 }
 
 /// Writes the configuration file for replica `id` of `replicas`, and returns how to start it.
-pub(super) fn replica(
+pub(super) fn configure_replica(
     directory: &Path,
-    ports: &Ports,
+    ports: &PortBlock,
     id: u16,
     replicas: u16,
     secure: Option<&Certificates>,
 ) -> Result<ChildSpec, Failure> {
-    let cluster = (1..=replicas).map(|i| format!("{i}={},{}", ports.peer(i), ports.client(i)));
-    let endpoints =
-        BTreeMap::from([("client", ports.client(id)), ("peer", ports.peer(id)), ("admin", ports.admin(id))]);
-    let listen = endpoints.iter().map(|(key, address)| ((*key).to_owned(), text(address))).collect::<Table>();
+    let cluster = (1..=replicas).map(|i| format!("{i}={},{}", ports.peer_address(i), ports.client_address(i)));
+    let endpoints = BTreeMap::from([
+        ("client", ports.client_address(id)),
+        ("peer", ports.peer_address(id)),
+        ("admin", ports.admin_address(id)),
+    ]);
+    let listen = endpoints.iter().map(|(key, address)| ((*key).to_owned(), toml_string(address))).collect::<Table>();
     let mut table = Table::new();
     table.insert("replica_id".to_owned(), Value::Integer(i64::from(id)));
-    table.insert("data_dir".to_owned(), text(&directory.join(format!("replica-{id}")).display()));
+    table.insert("data_dir".to_owned(), toml_string(&directory.join(format!("replica-{id}")).display()));
     table.insert("cluster".to_owned(), Value::Array(cluster.map(Value::String).collect()));
     table.insert("listen".to_owned(), Value::Table(listen));
     if let Some(Certificates { ca, replica }) = secure {
         let files = [("cert", &replica.cert), ("key", &replica.key), ("ca", ca)];
-        let files = files.map(|(key, path)| (key.to_owned(), text(&path.display())));
+        let files = files.map(|(key, path)| (key.to_owned(), toml_string(&path.display())));
         table.insert("tls".to_owned(), Value::Table(files.into_iter().collect()));
         let access = Table::from_iter([("required".to_owned(), Value::Boolean(true))]);
         table.insert("access".to_owned(), Value::Table(access));
@@ -76,49 +79,49 @@ pub(super) fn replica(
     // Allow changes from the console, because nobody else's jobs run on a development cluster.
     let console = Table::from_iter([("write".to_owned(), Value::Boolean(true))]);
     table.insert("console".to_owned(), Value::Table(console));
-    let file = write(directory, &format!("replica-{id}.toml"), &table)?;
-    Ok(ChildSpec { role: "replica", id, endpoints, arguments: arguments("server", &file) })
+    let file = write_config_file(directory, &format!("replica-{id}.toml"), &table)?;
+    Ok(ChildSpec { role: "replica", id, endpoints, arguments: daemon_args("server", &file) })
 }
 
 /// Writes the configuration file for an agent with one worker, and returns how to start it.
-pub(super) fn agent(
+pub(super) fn configure_agent(
     directory: &Path,
-    ports: &Ports,
+    ports: &PortBlock,
     id: u16,
     replicas: &[String],
     secure: Option<&Certificates>,
 ) -> Result<ChildSpec, Failure> {
-    let endpoints = BTreeMap::from([("execution", ports.executions(id))]);
+    let endpoints = BTreeMap::from([("execution", ports.execution_address(id))]);
     let mut served = Table::new();
-    served.insert("pool".to_owned(), text(&POOL));
-    served.insert("name".to_owned(), text(&worker(id)));
+    served.insert("pool".to_owned(), toml_string(&POOL_NAME));
+    served.insert("name".to_owned(), toml_string(&worker_id(id)));
     let mut table = Table::new();
-    let urls = replicas.iter().map(|endpoint| text(&format!("http://{endpoint}")));
+    let urls = replicas.iter().map(|endpoint| toml_string(&format!("http://{endpoint}")));
     table.insert("endpoints".to_owned(), Value::Array(urls.collect()));
-    table.insert("state_dir".to_owned(), text(&directory.join(format!("agent-{id}")).display()));
-    table.insert("listen".to_owned(), text(&ports.executions(id)));
+    table.insert("state_dir".to_owned(), toml_string(&directory.join(format!("agent-{id}")).display()));
+    table.insert("listen".to_owned(), toml_string(&ports.execution_address(id)));
     table.insert("workers".to_owned(), Value::Array(vec![Value::Table(served)]));
     if let Some(Certificates { ca, .. }) = secure {
-        table.insert("ca".to_owned(), text(&ca.display()));
-        table.insert("join_file".to_owned(), text(&directory.join(JOIN_TOKEN_FILE).display()));
+        table.insert("ca".to_owned(), toml_string(&ca.display()));
+        table.insert("join_file".to_owned(), toml_string(&directory.join(JOIN_TOKEN_FILE).display()));
         // On loopback, TLS is only used if the advertised URL asks for it.
-        table.insert("advertise".to_owned(), text(&format!("https://{}", ports.executions(id))));
+        table.insert("advertise".to_owned(), toml_string(&format!("https://{}", ports.execution_address(id))));
     }
-    let file = write(directory, &format!("agent-{id}.toml"), &table)?;
-    let mut arguments = arguments("agent", &file);
+    let file = write_config_file(directory, &format!("agent-{id}.toml"), &table)?;
+    let mut arguments = daemon_args("agent", &file);
     arguments.push("--drain".to_owned());
     Ok(ChildSpec { role: "agent", id, endpoints, arguments })
 }
 
-fn arguments(subcommand: &str, file: &Path) -> Vec<String> {
+fn daemon_args(subcommand: &str, file: &Path) -> Vec<String> {
     [subcommand, "--config", &file.display().to_string(), "--exit-with-parent"].map(str::to_owned).to_vec()
 }
 
-fn text(value: &dyn std::fmt::Display) -> Value {
+fn toml_string(value: &dyn std::fmt::Display) -> Value {
     Value::String(value.to_string())
 }
 
-fn write(directory: &Path, name: &str, table: &Table) -> Result<PathBuf, Failure> {
+fn write_config_file(directory: &Path, name: &str, table: &Table) -> Result<PathBuf, Failure> {
     let path = directory.join("config").join(name);
     let to_failure = |e: &dyn std::fmt::Display| Failure::other(format!("cannot write {}: {e}", path.display()));
     std::fs::create_dir_all(directory.join("config")).map_err(|e| to_failure(&e))?;
@@ -140,10 +143,10 @@ mod tests {
     #[test]
     fn generated_server_and_agent_configs_load() {
         let directory = tempfile::tempdir().expect("a directory");
-        let ports = Ports::take(7400).expect("a good base");
-        let certificates = certificates(directory.path()).expect("made");
+        let ports = PortBlock::at_or_reserve(7400).expect("a good base");
+        let certificates = create_certificates(directory.path()).expect("made");
         let secure = Some(&certificates);
-        let spec = replica(directory.path(), &ports, 2, 3, secure).expect("written");
+        let spec = configure_replica(directory.path(), &ports, 2, 3, secure).expect("written");
         let file = directory.path().join("config/replica-2.toml");
         assert_eq!(spec.arguments[..3], ["server".to_owned(), "--config".to_owned(), file.display().to_string()]);
         let config = remuda_server::config::ServerConfig::load(&sources(file)).expect("good settings");
@@ -153,13 +156,13 @@ mod tests {
         assert!(remuda_server::transport::Transport::open(&config).is_ok_and(|transport| transport.dialer.is_some()));
         assert!(config.console.write);
 
-        agent(directory.path(), &ports, 1, &["127.0.0.1:7400".to_owned()], secure).expect("written");
+        configure_agent(directory.path(), &ports, 1, &["127.0.0.1:7400".to_owned()], secure).expect("written");
         let file = directory.path().join("config/agent-1.toml");
         let config = remuda_agent::config::AgentConfig::load(&sources(file)).expect("good settings");
         assert_eq!((config.workers[0].pool.as_str(), config.workers[0].name.as_str()), ("default", "w-1"));
         assert_eq!((config.listen.port(), config.ca.as_ref()), (7501, Some(&certificates.ca)));
         assert_eq!(
-            super::certificates(directory.path()).expect("made again").ca,
+            super::create_certificates(directory.path()).expect("made again").ca,
             certificates.ca,
             "clients know the CA"
         );

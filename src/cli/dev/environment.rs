@@ -31,9 +31,12 @@ const UIDS_PER_AGENT: u64 = 1 << 16;
 
 /// Returns the variables to override for child number `id`, given this process's environment. An empty value counts as
 /// unset.
-pub(super) fn overrides(id: u16, inherited: impl Iterator<Item = (OsString, OsString)>) -> Vec<(OsString, String)> {
+pub(super) fn child_env_overrides(
+    id: u16,
+    inherited: impl Iterator<Item = (OsString, OsString)>,
+) -> Vec<(OsString, String)> {
     let override_for = |(name, value): (OsString, OsString)| {
-        let (prefix, key) = key(&name)?;
+        let (prefix, key) = parse_setting_variable(&name)?;
         if PER_CHILD_SETTINGS.iter().any(|(of, keys)| *of == prefix && keys.contains(&key.as_str())) {
             return Some((name, String::new()));
         }
@@ -47,7 +50,7 @@ pub(super) fn overrides(id: u16, inherited: impl Iterator<Item = (OsString, OsSt
 }
 
 /// Splits a variable name into its prefix and settings key, the same way as `remuda_daemon::settings`.
-fn key(name: &OsString) -> Option<(&'static str, String)> {
+fn parse_setting_variable(name: &OsString) -> Option<(&'static str, String)> {
     let name = name.to_str()?;
     let prefix = [SERVER.prefix, AGENT.prefix].into_iter().find(|prefix| name.starts_with(prefix))?;
     Some((prefix, name[prefix.len()..].to_ascii_lowercase().replace("__", ".")))
@@ -67,7 +70,8 @@ mod tests {
             ("REMUDA_SERVER__RAFT__HEARTBEAT_MS", "50"),
             ("LISTEN", "x"),
         ];
-        let of = |id| overrides(id, environment.iter().map(|(name, value)| ((*name).into(), (*value).into())));
+        let of =
+            |id| child_env_overrides(id, environment.iter().map(|(name, value)| ((*name).into(), (*value).into())));
         let is = |first: &str| {
             let overrides =
                 [("REMUDA_AGENT__UIDS_FROM", first), ("REMUDA_AGENT__LISTEN", ""), ("REMUDA_SERVER__LISTEN__PEER", "")];

@@ -37,14 +37,14 @@ use rustix::io::Errno;
 use tokio_util::sync::CancellationToken;
 
 use crate::args::{DEFAULT_ENDPOINTS, DevArgs};
-use crate::cells::count;
+use crate::cells::format_count;
 use crate::daemon;
 use crate::failure::Failure;
 use crate::signals::Signals;
 use crate::tables::state_summary;
 use crate::{output, terminal};
 use children::Children;
-use ports::Ports;
+use ports::PortBlock;
 
 /// Timeouts and sizes for a development cluster.
 mod limits {
@@ -53,16 +53,16 @@ mod limits {
     /// The time allowed for every worker to become Available after startup, sized for a heavily loaded machine.
     pub(super) const STARTUP_TIMEOUT: Duration = Duration::from_secs(180);
     /// The cache size limit per worker in bytes, which is enough for a project and its build output.
-    pub(super) const CACHE_BYTES: u64 = 10 << 30;
+    pub(super) const MAX_CACHE_BYTES: u64 = 10 << 30;
     /// The interval at which readiness is polled during startup.
     pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 }
 
 /// The name of the pool that all workers join.
-const POOL: &str = "default";
+const POOL_NAME: &str = "default";
 
 /// The fresh root settings for the pool's jobs, or the reason why they have no fresh root.
-type Root = Result<RootSettings, String>;
+type FreshRootChoice = Result<RootSettings, String>;
 
 /// The cluster's data directory: either one that the user chose, which is kept, or a temporary one.
 enum DataDir {
@@ -76,7 +76,7 @@ enum DataDir {
 }
 
 impl DataDir {
-    fn make(given: Option<PathBuf>) -> Result<Self, Failure> {
+    fn create(given: Option<PathBuf>) -> Result<Self, Failure> {
         let to_failure = |e: std::io::Error| Failure::other(format!("cannot create the data directory: {e}"));
         match given {
             Some(path) => {
@@ -109,22 +109,22 @@ impl DataDir {
     }
 }
 
-pub(crate) async fn dev(args: DevArgs) -> ExitCode {
-    match serve(args).await {
+pub(crate) async fn run_dev_command(args: DevArgs) -> ExitCode {
+    match run_cluster(args).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(),
     }
 }
 
-async fn serve(args: DevArgs) -> Result<(), Failure> {
+async fn run_cluster(args: DevArgs) -> Result<(), Failure> {
     let mut signals = Signals::new()?;
-    daemon::keep_open_files()?;
-    let ports = Ports::take(args.base_port)?;
+    daemon::set_close_on_exec_for_inherited_fds()?;
+    let ports = PortBlock::at_or_reserve(args.base_port)?;
     tokio::select! {
-        free = ports.check(args.replicas, args.workers) => free?,
+        free = ports.ensure_free(args.replicas, args.workers) => free?,
         _ = signals.next() => return Ok(()),
     }
-    let directory = DataDir::make(args.data_dir.clone())?;
+    let directory = DataDir::create(args.data_dir.clone())?;
     log::say(&format!("data and logs: {}", directory.path().display()));
     let children = Arc::new(Children::new(directory.path().to_owned(), !args.no_restart)?);
     let result = tokio::select! {
@@ -146,26 +146,26 @@ async fn serve(args: DevArgs) -> Result<(), Failure> {
 /// Starts the replicas and agents, and announces the cluster once every worker is Available.
 async fn start_cluster(
     args: &DevArgs,
-    ports: &Ports,
+    ports: &PortBlock,
     directory: &Path,
     children: &Arc<Children>,
 ) -> Result<(), Failure> {
-    let secure = args.secure.then(|| config::certificates(directory)).transpose()?;
+    let secure = args.secure.then(|| config::create_certificates(directory)).transpose()?;
     let ca = secure.as_ref().map(|certificates| certificates.ca.as_path());
     for id in 1..=args.replicas {
-        children.start(config::replica(directory, ports, id, args.replicas, secure.as_ref())?);
+        children.start(config::configure_replica(directory, ports, id, args.replicas, secure.as_ref())?);
     }
-    let endpoints: Vec<String> = (1..=args.replicas).map(|id| ports.client(id)).collect();
+    let endpoints: Vec<String> = (1..=args.replicas).map(|id| ports.client_address(id)).collect();
     // Programs read the endpoints followed by `ready`. An interactive user gets suggested commands instead.
     let is_interactive = terminal::stdout_is_terminal();
     for endpoint in endpoints.iter().filter(|_| !is_interactive) {
-        say(endpoint);
+        print_line(endpoint);
     }
     let mut variables =
         Vec::from_iter(endpoints_variable(&endpoints).filter(|_| is_interactive || terminal::stderr_is_terminal()));
     let (mut client, deadline) = (Client::builder(&endpoints), Instant::now() + limits::STARTUP_TIMEOUT);
     if let Some(ca) = ca {
-        tokens::make(directory, deadline).await?;
+        tokens::create_accounts(directory, deadline).await?;
         let token = directory.join(tokens::ADMIN_TOKEN_FILE);
         variables.push(format!("REMUDA_CACERT='{}' REMUDA_TOKEN_FILE='{}'", ca.display(), token.display()));
         client = client.ca_file(ca).token_file(token);
@@ -176,14 +176,15 @@ async fn start_cluster(
     let client = client.build()?;
     wait_for_replica(&client, args.replicas, deadline).await?;
     let mut root =
-        create_pool(&client, root::choose(args.root.as_deref(), directory), args.root.is_some(), deadline).await?;
+        create_pool(&client, root::choose_fresh_root(args.root.as_deref(), directory), args.root.is_some(), deadline)
+            .await?;
     if is_interactive && root.is_ok() {
         log::say("preparing fresh roots, which takes a while the first time; use `--root off` to skip this");
     }
     root::share_templates(directory, args.workers)
         .map_err(|error| Failure::other(format!("{}: {error}", directory.display())))?;
     for id in 1..=args.workers {
-        children.start(config::agent(directory, ports, id, &endpoints, secure.as_ref())?);
+        children.start(config::configure_agent(directory, ports, id, &endpoints, secure.as_ref())?);
     }
     if let Some(reason) = wait_for_workers(&client, args.workers, deadline).await? {
         // Only fall back to running without a fresh root if the user did not ask for or customize one.
@@ -193,24 +194,25 @@ async fn start_cluster(
             return Err(Failure::other(format!("no fresh root: {reason}\nuse `--root off` to start without one")));
         }
         root = Err(reason);
-        set_root(&client, None).await?;
+        set_fresh_root_source(&client, None).await?;
         wait_for_workers(&client, args.workers, deadline).await?;
     }
     children.mark_ready();
-    let console = format!("http://{}/console/", ports.admin(1));
+    let console = format!("http://{}/console/", ports.admin_address(1));
     if is_interactive {
-        say(&welcome_message(args, &console, &root::describe(&root), &variables));
+        print_line(&welcome_message(args, &console, &root::describe_fresh_root(&root), &variables));
     } else {
         log::say(&format!("console: {console}"));
-        log::say(&root::describe(&root));
-        say("ready");
+        log::say(&root::describe_fresh_root(&root));
+        print_line("ready");
     }
     Ok(())
 }
 
 /// Builds the welcome message, which describes the cluster and suggests commands to try.
 fn welcome_message(args: &DevArgs, console: &str, root: &str, variables: &[String]) -> String {
-    let (replicas, workers) = (count(args.replicas.into(), "replica"), count(args.workers.into(), "worker"));
+    let (replicas, workers) =
+        (format_count(args.replicas.into(), "replica"), format_count(args.workers.into(), "worker"));
     let own = std::env::current_exe().ok();
     let path = std::env::var_os("PATH").unwrap_or_default();
     let found = std::env::split_paths(&path).find_map(|directory| directory.join("remuda").canonicalize().ok());
@@ -232,8 +234,8 @@ fn endpoints_variable(endpoints: &[String]) -> Option<String> {
 }
 
 /// Prints a line to stdout. The cluster keeps running if stdout is closed or its disk is full.
-fn say(line: &str) {
-    if let Err(Failure::Other(why)) = output::line(line) {
+fn print_line(line: &str) {
+    if let Err(Failure::Other(why)) = output::print_line(line) {
         log::say(&format!("warning: {why}"));
     }
 }
@@ -251,14 +253,14 @@ async fn wait_for_replica(client: &Client, replicas: u16, deadline: Instant) -> 
 /// `--root` was given.
 async fn create_pool(
     client: &Client,
-    root: Root,
+    root: FreshRootChoice,
     root_was_requested: bool,
     deadline: Instant,
-) -> Result<Root, Failure> {
+) -> Result<FreshRootChoice, Failure> {
     loop {
-        let (description, cache_bytes) = ("made by remuda dev".to_owned(), limits::CACHE_BYTES);
+        let (description, cache_bytes) = ("made by remuda dev".to_owned(), limits::MAX_CACHE_BYTES);
         let spec = PoolSpec { description, cache_bytes, root: root.clone().ok(), ..Default::default() };
-        let request = CreatePoolRequest { pool_id: POOL.to_owned(), spec: Some(spec), ..Default::default() };
+        let request = CreatePoolRequest { pool_id: POOL_NAME.to_owned(), spec: Some(spec), ..Default::default() };
         match client.write(request).await {
             Ok(_) => return Ok(root),
             Err(error) if error.code() == tonic::Code::AlreadyExists => break,
@@ -267,17 +269,17 @@ async fn create_pool(
         }
     }
     if root_was_requested {
-        set_root(client, root.as_ref().ok().map(|root| root.from.clone())).await?;
+        set_fresh_root_source(client, root.as_ref().ok().map(|root| root.from.clone())).await?;
     }
-    let pool = client.ask(GetPoolRequest { name: format!("pools/{POOL}"), read: None }).await?.pool;
+    let pool = client.ask(GetPoolRequest { name: format!("pools/{POOL_NAME}"), read: None }).await?.pool;
     let none = || root.err().unwrap_or_else(|| "use --root host to enable it".to_owned());
     Ok(pool.and_then(|pool| pool.spec?.root).ok_or_else(none))
 }
 
 /// Sets the source of the pool's fresh roots, or disables them if `from` is `None`.
-async fn set_root(client: &Client, from: Option<String>) -> Result<(), Failure> {
+async fn set_fresh_root_source(client: &Client, from: Option<String>) -> Result<(), Failure> {
     let spec = PoolSpec { root: from.map(|from| RootSettings { from, ..Default::default() }), ..Default::default() };
-    let pool = Some(Pool { name: format!("pools/{POOL}"), spec: Some(spec), ..Default::default() });
+    let pool = Some(Pool { name: format!("pools/{POOL_NAME}"), spec: Some(spec), ..Default::default() });
     let update_mask = Some(prost_types::FieldMask { paths: vec!["root.from".to_owned()] });
     client.write(UpdatePoolRequest { pool, update_mask, ..Default::default() }).await?;
     Ok(())
@@ -285,10 +287,12 @@ async fn set_root(client: &Client, from: Option<String>) -> Result<(), Failure> 
 
 /// Waits until every worker is Available. Returns `Some(reason)` early if a worker fails to set up its fresh root.
 async fn wait_for_workers(client: &Client, workers: u16, deadline: Instant) -> Result<Option<String>, Failure> {
-    let wanted: Vec<String> = (1..=workers).map(|id| format!("pools/{POOL}/workers/{}", config::worker(id))).collect();
+    let wanted: Vec<String> =
+        (1..=workers).map(|id| format!("pools/{POOL_NAME}/workers/{}", config::worker_id(id))).collect();
     let mut reported = BTreeSet::new();
     loop {
-        let request = ListWorkersRequest { parent: format!("pools/{POOL}"), page_size: 1000, ..Default::default() };
+        let request =
+            ListWorkersRequest { parent: format!("pools/{POOL_NAME}"), page_size: 1000, ..Default::default() };
         match client.list(request).await {
             Ok(list) => {
                 let available =

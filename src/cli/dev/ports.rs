@@ -38,16 +38,16 @@ mod limits {
 
 /// The block of ports that a development cluster uses.
 #[derive(Debug)]
-pub(super) struct Ports {
+pub(super) struct PortBlock {
     base: u16,
-    _lock: Option<Lock>,
+    _lock: Option<PortBlockLock>,
 }
 
-impl Ports {
+impl PortBlock {
     /// Returns the block that starts at `base`, or reserves a free block if `base` is 0.
-    pub(super) fn take(base: u16) -> Result<Self, Failure> {
+    pub(super) fn at_or_reserve(base: u16) -> Result<Self, Failure> {
         if base == 0 {
-            return Self::free(&std::env::temp_dir());
+            return Self::reserve_free(&std::env::temp_dir());
         }
         if base.checked_add(limits::BLOCK_SIZE).is_none() {
             return Err(Failure::usage(format!("--base-port {base} leaves no room for {} ports", limits::BLOCK_SIZE)));
@@ -55,12 +55,12 @@ impl Ports {
         Ok(Self { base, _lock: None })
     }
 
-    fn free(locks: &Path) -> Result<Self, Failure> {
+    fn reserve_free(locks: &Path) -> Result<Self, Failure> {
         let blocks = (limits::EPHEMERAL_RANGE_START - limits::FIRST_PORT) / limits::BLOCK_SIZE;
         for _ in 0..limits::MAX_ATTEMPTS {
             let base = limits::FIRST_PORT + limits::BLOCK_SIZE * rand::random_range(0..blocks);
-            if let Some(lock) = Lock::take(locks, base)
-                && bindable(base)
+            if let Some(lock) = PortBlockLock::try_acquire(locks, base)
+                && is_block_free(base)
             {
                 return Ok(Self { base, _lock: Some(lock) });
             }
@@ -73,9 +73,10 @@ impl Ports {
 
     /// Fails if another program occupies a port that the replicas or agents need. They could not start, and that
     /// program would be mistaken for them.
-    pub(super) async fn check(&self, replicas: u16, agents: u16) -> Result<(), Failure> {
-        let replica_addresses = |id| [self.client(id), self.peer(id), self.admin(id)];
-        let needed = (1..=replicas).flat_map(replica_addresses).chain((1..=agents).map(|id| self.executions(id)));
+    pub(super) async fn ensure_free(&self, replicas: u16, agents: u16) -> Result<(), Failure> {
+        let replica_addresses = |id| [self.client_address(id), self.peer_address(id), self.admin_address(id)];
+        let needed =
+            (1..=replicas).flat_map(replica_addresses).chain((1..=agents).map(|id| self.execution_address(id)));
         let deadline = Instant::now() + limits::ORPHAN_EXIT_TIMEOUT;
         for address in needed {
             while let Err(error) = TcpListener::bind(&address) {
@@ -95,8 +96,8 @@ impl Ports {
         Failure::other(match holder {
             Some(PortOwner::Dev(pid)) => {
                 // If the other cluster uses the same base port, its console address is known.
-                let console =
-                    (port == self.base).then(|| format!(", whose console is http://{}/console/", self.admin(1)));
+                let console = (port == self.base)
+                    .then(|| format!(", whose console is http://{}/console/", self.admin_address(1)));
                 let console = console.unwrap_or_default();
                 format!("port {port} is taken by another `remuda dev` (pid {pid}){console}. Stop it, or {free}")
             }
@@ -106,45 +107,45 @@ impl Ports {
     }
 
     /// Returns the client address of replica `id`.
-    pub(super) fn client(&self, id: u16) -> String {
-        self.replica(id, 0)
+    pub(super) fn client_address(&self, id: u16) -> String {
+        self.replica_address(id, 0)
     }
 
     /// Returns the peer address of replica `id`.
-    pub(super) fn peer(&self, id: u16) -> String {
-        self.replica(id, 1)
+    pub(super) fn peer_address(&self, id: u16) -> String {
+        self.replica_address(id, 1)
     }
 
     /// Returns the admin address of replica `id`.
-    pub(super) fn admin(&self, id: u16) -> String {
-        self.replica(id, 2)
+    pub(super) fn admin_address(&self, id: u16) -> String {
+        self.replica_address(id, 2)
     }
 
     /// Returns the address on which agent `id` serves execution requests.
-    pub(super) fn executions(&self, id: u16) -> String {
+    pub(super) fn execution_address(&self, id: u16) -> String {
         format!("127.0.0.1:{}", self.base + limits::AGENT_OFFSET + id)
     }
 
-    fn replica(&self, id: u16, offset: u16) -> String {
+    fn replica_address(&self, id: u16, offset: u16) -> String {
         assert!(id > 0, "replicas are counted from 1");
         format!("127.0.0.1:{}", self.base + limits::REPLICA_STRIDE * (id - 1) + offset)
     }
 }
 
 /// Returns `true` if all ports in the block starting at `base` are free.
-fn bindable(base: u16) -> bool {
+fn is_block_free(base: u16) -> bool {
     (base..base + limits::BLOCK_SIZE).all(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok())
 }
 
 /// A lock file that reserves a block of ports, and is deleted on drop.
 #[derive(Debug)]
-struct Lock {
+struct PortBlockLock {
     path: PathBuf,
     _file: File,
 }
 
-impl Lock {
-    fn take(directory: &Path, base: u16) -> Option<Self> {
+impl PortBlockLock {
+    fn try_acquire(directory: &Path, base: u16) -> Option<Self> {
         let path = directory.join(format!("remuda-ports-{base}.lock"));
         let file = OpenOptions::new().create(true).truncate(false).write(true).open(&path).ok()?;
         flock(&file, FlockOperation::NonBlockingLockExclusive).ok()?;
@@ -154,7 +155,7 @@ impl Lock {
     }
 }
 
-impl Drop for Lock {
+impl Drop for PortBlockLock {
     fn drop(&mut self) {
         let _ = std::fs::remove_file(&self.path);
     }
@@ -166,11 +167,11 @@ mod tests {
 
     #[test]
     fn port_layout_matches_documentation() {
-        let ports = Ports::take(7400).expect("a good base");
-        assert_eq!((ports.client(1), ports.peer(1), ports.admin(1)), at([7400, 7401, 7402]));
-        assert_eq!((ports.client(3), ports.peer(3), ports.admin(3)), at([7420, 7421, 7422]));
-        assert_eq!(ports.executions(4), "127.0.0.1:7504");
-        assert_eq!(Ports::take(65_500).expect_err("no room").status(), 2);
+        let ports = PortBlock::at_or_reserve(7400).expect("a good base");
+        assert_eq!((ports.client_address(1), ports.peer_address(1), ports.admin_address(1)), at([7400, 7401, 7402]));
+        assert_eq!((ports.client_address(3), ports.peer_address(3), ports.admin_address(3)), at([7420, 7421, 7422]));
+        assert_eq!(ports.execution_address(4), "127.0.0.1:7504");
+        assert_eq!(PortBlock::at_or_reserve(65_500).expect_err("no room").status(), 2);
     }
 
     fn at(ports: [u16; 3]) -> (String, String, String) {
@@ -181,17 +182,17 @@ mod tests {
     #[test]
     fn block_stays_locked_until_dropped() {
         let directory = tempfile::tempdir().expect("a directory");
-        let first = Lock::take(directory.path(), 10_000).expect("free");
-        assert!(Lock::take(directory.path(), 10_000).is_none());
+        let first = PortBlockLock::try_acquire(directory.path(), 10_000).expect("free");
+        assert!(PortBlockLock::try_acquire(directory.path(), 10_000).is_none());
         drop(first);
-        assert!(Lock::take(directory.path(), 10_000).is_some());
+        assert!(PortBlockLock::try_acquire(directory.path(), 10_000).is_some());
         assert_eq!(std::fs::read_dir(directory.path()).expect("there").count(), 0, "nothing is left behind");
     }
 
     #[test]
     fn free_blocks_do_not_overlap() {
         let directory = tempfile::tempdir().expect("a directory");
-        let taken: Vec<_> = (0..3).map(|_| Ports::free(directory.path()).expect("free")).collect();
+        let taken: Vec<_> = (0..3).map(|_| PortBlock::reserve_free(directory.path()).expect("free")).collect();
         let mut bases: Vec<_> = taken.iter().map(|p| p.base).collect();
         bases.sort_unstable();
         bases.dedup();

@@ -15,7 +15,7 @@ use crate::whole_file;
 
 /// A running child process, as listed in `dev.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(super) struct Entry {
+pub(super) struct ProcessEntry {
     /// The child's role: `replica` or `agent`.
     pub(super) role: &'static str,
     /// The child's number among those with the same role.
@@ -27,14 +27,14 @@ pub(super) struct Entry {
 }
 
 #[derive(Serialize)]
-struct Content<'a> {
-    children: &'a [Entry],
+struct ProcessList<'a> {
+    children: &'a [ProcessEntry],
 }
 
 /// Atomically replaces `dev.json` with the given list of children.
-pub(super) fn write(directory: &Path, children: &[Entry]) -> Result<(), Failure> {
+pub(super) fn write_process_list(directory: &Path, children: &[ProcessEntry]) -> Result<(), Failure> {
     let path = directory.join("dev.json");
-    let text = serde_json::to_string_pretty(&Content { children });
+    let text = serde_json::to_string_pretty(&ProcessList { children });
     let text = text.map_err(|error| Failure::other(format!("cannot write {}: {error}", path.display())))?;
     whole_file::write(&path, &format!("{text}\n"), 0o600, Durability::Nothing)
 }
@@ -47,9 +47,9 @@ mod tests {
     fn the_file_has_the_documented_shape_and_no_leftovers() {
         let directory = tempfile::tempdir().expect("a directory");
         let endpoints = BTreeMap::from([("client", "127.0.0.1:7400".to_owned())]);
-        let entry = Entry { role: "replica", id: "1".into(), pid: 7, endpoints };
-        write(directory.path(), &[]).expect("written");
-        write(directory.path(), &[entry]).expect("written again");
+        let entry = ProcessEntry { role: "replica", id: "1".into(), pid: 7, endpoints };
+        write_process_list(directory.path(), &[]).expect("written");
+        write_process_list(directory.path(), &[entry]).expect("written again");
         let text = std::fs::read_to_string(directory.path().join("dev.json")).expect("there");
         let value: serde_json::Value = serde_json::from_str(&text).expect("JSON");
         let child = serde_json::json!(

@@ -10,17 +10,17 @@ use std::path::Path;
 use remuda_wire::convert::root::HOST;
 use remuda_wire::v1::{RootSettings, root_settings::Network};
 
-use super::Root;
+use super::FreshRootChoice;
 use crate::terminal;
 
 /// The value of `--root` that disables fresh roots.
-const OFF: &str = "off";
+const FRESH_ROOT_OFF: &str = "off";
 
 /// Returns the fresh root settings to try, or the reason for not using a fresh root.
-pub(super) fn choose(requested: Option<&str>, directory: &Path) -> Root {
+pub(super) fn choose_fresh_root(requested: Option<&str>, directory: &Path) -> FreshRootChoice {
     let device = |path: &Path| std::fs::metadata(path).ok().map(|found| found.dev());
     let from = match requested {
-        Some(OFF) => return Err("--root off".to_owned()),
+        Some(FRESH_ROOT_OFF) => return Err("--root off".to_owned()),
         Some(HOST) => HOST.to_owned(),
         Some(path) => std::fs::canonicalize(path).map_or_else(|_| path.to_owned(), |path| path.display().to_string()),
         None if !rustix::process::geteuid().is_root() => return Err("run `sudo remuda dev` to enable it".to_owned()),
@@ -53,7 +53,7 @@ pub(super) fn share_templates(directory: &Path, agents: u16) -> std::io::Result<
 }
 
 /// Returns a line that tells the user whether jobs get a fresh root.
-pub(super) fn describe(root: &Root) -> String {
+pub(super) fn describe_fresh_root(root: &FreshRootChoice) -> String {
     match root {
         Ok(root) => {
             let source = if root.from == HOST { "this machine's system" } else { &root.from };

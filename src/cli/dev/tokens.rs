@@ -18,7 +18,7 @@ pub(super) const JOIN_TOKEN_FILE: &str = "join.token";
 
 /// Creates both accounts through the first replica's local socket, retrying until it is up. A restarted cluster keeps
 /// its existing tokens.
-pub(super) async fn make(directory: &Path, deadline: Instant) -> Result<(), Failure> {
+pub(super) async fn create_accounts(directory: &Path, deadline: Instant) -> Result<(), Failure> {
     let client = Client::new([format!("unix:{}", directory.join("replica-1").join(SOCKET).display())])?;
     for (name, role, file) in [("admin", Role::Admin, ADMIN_TOKEN_FILE), ("hosts", Role::Join, JOIN_TOKEN_FILE)] {
         let (name, pools) = (name.to_owned(), vec!["*".to_owned()]);

@@ -4,7 +4,7 @@ use clap::{CommandFactory as _, Parser as _};
 use remuda_daemon::settings::{ConfigError, Origin, Schema, Sources};
 
 use super::assert_no_problems;
-use super::pages::{pages, root};
+use super::pages::{read_pages, repo_root};
 use crate::args::{Cli, Command, PoolCommand};
 use crate::spec;
 
@@ -18,13 +18,13 @@ const COMMAND_SEPARATORS: [&str; 7] = ["|", "||", "&&", "&", ";", "do", "then"];
 #[test]
 fn every_command_line_is_accepted() {
     let (mut found, mut seen) = (Vec::new(), 0);
-    for page in pages() {
+    for page in read_pages() {
         for (_, block) in page.blocks.iter().filter(|(language, _)| SHELL_LANGUAGES.contains(&language.as_str())) {
-            for (line, words) in lines(&block.text) {
+            for (line, words) in split_shell_lines(&block.text) {
                 for command in remuda_invocations(&words) {
                     seen += 1;
                     if let Err(why) = check_command_line(&command) {
-                        found.push(page.at(block.line + line, format!("{}: {why}", command.join(" "))));
+                        found.push(page.problem_at(block.line + line, format!("{}: {why}", command.join(" "))));
                     }
                 }
             }
@@ -40,7 +40,7 @@ fn every_example_in_the_help_is_accepted() {
     let (mut found, mut seen) = (Vec::new(), 0);
     while let Some(command) = commands.pop() {
         let notes = command.get_after_help().map(ToString::to_string).unwrap_or_default();
-        for example in lines(&notes).iter().flat_map(|(_, words)| remuda_invocations(words)) {
+        for example in split_shell_lines(&notes).iter().flat_map(|(_, words)| remuda_invocations(words)) {
             seen += 1;
             found.extend(check_command_line(&example).err().map(|why| format!("{}: {why}", example.join(" "))));
         }
@@ -53,10 +53,10 @@ fn every_example_in_the_help_is_accepted() {
 #[test]
 fn every_command_in_the_text_exists() {
     let mut found = Vec::new();
-    for page in pages() {
+    for page in read_pages() {
         for span in page.spans.iter().filter(|span| span.text.starts_with("remuda ")) {
             if let Err(why) = check_names_exist(&span.text) {
-                found.push(page.at(span.line, format!("`{}`: {why}", span.text)));
+                found.push(page.problem_at(span.line, format!("`{}`: {why}", span.text)));
             }
         }
     }
@@ -70,7 +70,7 @@ const FILES_WITH_HINTS: [&str; 2] = ["cluster/alerts.yml", "src/server/health/cl
 fn every_command_in_a_hint_exists() {
     let mut found = Vec::new();
     for path in FILES_WITH_HINTS {
-        let text = std::fs::read_to_string(root().join(path)).expect("the file is there");
+        let text = std::fs::read_to_string(repo_root().join(path)).expect("the file is there");
         let commands: Vec<&str> = text.split('`').filter(|part| part.starts_with("remuda ")).collect();
         assert!(!commands.is_empty(), "{path} names no command");
         let wrong = commands.iter().filter_map(|command| Some((command, check_names_exist(command).err()?)));
@@ -80,7 +80,7 @@ fn every_command_in_a_hint_exists() {
 }
 
 /// Splits the lines of a code block that mention `remuda` into shell words. Each comes with its zero-based line number.
-fn lines(block: &str) -> Vec<(usize, Vec<String>)> {
+fn split_shell_lines(block: &str) -> Vec<(usize, Vec<String>)> {
     // In a block with prompts, lines without a prompt are command output.
     let prompts = block.lines().any(|line| line.starts_with("$ "));
     let (mut read, mut open, mut first) = (Vec::new(), String::new(), 0);
@@ -140,10 +140,10 @@ fn check_command_line(words: &[String]) -> Result<(), String> {
         Err(error) => return Err(error.to_string().lines().next().unwrap_or_default().to_owned()),
     };
     match cli.command {
-        Command::Pool(PoolCommand::Create(write)) => pool_settings(&write.set),
-        Command::Pool(PoolCommand::Update(update)) => pool_settings(&update.write.set),
-        Command::Server(server) => flags(&remuda_server::config::SCHEMA, &server.set),
-        Command::Agent(agent) => flags(&remuda_agent::config::SCHEMA, &agent.set),
+        Command::Pool(PoolCommand::Create(write)) => check_pool_settings(&write.set),
+        Command::Pool(PoolCommand::Update(update)) => check_pool_settings(&update.write.set),
+        Command::Server(server) => check_set_flags(&remuda_server::config::SCHEMA, &server.set),
+        Command::Agent(agent) => check_set_flags(&remuda_agent::config::SCHEMA, &agent.set),
         Command::Explain(explain) => match explain.reason {
             Some(reason) if remuda_wire::reasons::find(&reason).is_none() => {
                 Err(format!("{reason} is not a known reason code"))
@@ -154,11 +154,11 @@ fn check_command_line(words: &[String]) -> Result<(), String> {
     }
 }
 
-fn pool_settings(sets: &[String]) -> Result<(), String> {
+fn check_pool_settings(sets: &[String]) -> Result<(), String> {
     spec::parse_settings(sets).map(|_| ()).map_err(|problems| problems[0].to_string())
 }
 
-fn flags(schema: &Schema, sets: &[String]) -> Result<(), String> {
+fn check_set_flags(schema: &Schema, sets: &[String]) -> Result<(), String> {
     let flags =
         sets.iter().filter_map(|set| set.split_once('=')).map(|(key, value)| (key.to_owned(), value.to_owned()));
     match schema.read(&Sources { flags: flags.collect(), ..Default::default() }) {
@@ -202,7 +202,7 @@ fn check_names_exist(line: &str) -> Result<(), String> {
 #[test]
 fn extracts_and_checks_commands_from_shell_lines() {
     let commands = |block: &str| {
-        let lines = lines(block)
+        let lines = split_shell_lines(block)
             .into_iter()
             .flat_map(|(line, words)| remuda_invocations(&words).into_iter().map(move |c| (line, c)));
         lines.map(|(line, command)| format!("{line} {}", command.join(" "))).collect::<Vec<_>>()

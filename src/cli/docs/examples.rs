@@ -9,7 +9,7 @@ use remuda_wire::v1::CreatePoolRequest;
 use toml::Table;
 
 use super::assert_no_problems;
-use super::pages::pages;
+use super::pages::read_pages;
 use crate::spec;
 
 /// The required replica settings, which are merged into examples that omit them.
@@ -23,11 +23,11 @@ const REQUIRED_AGENT_SETTINGS: &str =
 #[test]
 fn every_example_of_settings_is_accepted() {
     let (mut found, mut seen) = (Vec::new(), 0);
-    for page in pages() {
+    for page in read_pages() {
         for (_, block) in page.blocks.iter().filter(|(language, _)| language == "toml") {
             seen += 1;
             if let Err(why) = check_example(&block.text) {
-                found.push(page.at(block.line, why));
+                found.push(page.problem_at(block.line, why));
             }
         }
     }
@@ -38,7 +38,7 @@ fn every_example_of_settings_is_accepted() {
 /// Validates an example, using its keys to tell whether it configures a pool, a replica or an agent.
 fn check_example(text: &str) -> Result<(), String> {
     if text.contains("[[pool]]") {
-        return pools(text);
+        return check_pools(text);
     }
     let table: Table = text.parse().map_err(|error| format!("{error}"))?;
     if table.contains_key("dependencies") {
@@ -50,19 +50,19 @@ fn check_example(text: &str) -> Result<(), String> {
     };
     let mut read = Vec::new();
     if fits(&remuda_server::config::SCHEMA) {
-        read.push(load(&table, REQUIRED_REPLICA_SETTINGS, |sources| ServerConfig::load(sources).map(|_| ())));
+        read.push(load_example(&table, REQUIRED_REPLICA_SETTINGS, |sources| ServerConfig::load(sources).map(|_| ())));
     }
     if fits(&remuda_agent::config::SCHEMA) {
-        read.push(load(&table, REQUIRED_AGENT_SETTINGS, |sources| AgentConfig::load(sources).map(|_| ())));
+        read.push(load_example(&table, REQUIRED_AGENT_SETTINGS, |sources| AgentConfig::load(sources).map(|_| ())));
     }
     // Some keys are valid for both replicas and agents. An example that fits neither is treated as pool settings.
     let good = read.iter().position(Result::is_ok);
-    let part = || pools(&format!("{POOL_HEADER}{text}"));
+    let part = || check_pools(&format!("{POOL_HEADER}{text}"));
     good.or(read.len().checked_sub(1)).map_or_else(part, |which| read.swap_remove(which))
 }
 
 /// Parses pools as `remuda pool apply` does, and validates them as a replica does.
-fn pools(text: &str) -> Result<(), String> {
+fn check_pools(text: &str) -> Result<(), String> {
     let pools = spec::parse_file(Path::new("pools.toml"), text).map_err(|problems| problems[0].to_string())?;
     pools.into_iter().try_for_each(|pool| {
         let pool_id = pool.name.trim_start_matches("pools/").to_owned();
@@ -72,7 +72,7 @@ fn pools(text: &str) -> Result<(), String> {
 }
 
 /// Loads an example as a settings file, taking any required settings that it omits from `required_settings`.
-fn load<E: std::fmt::Display>(
+fn load_example<E: std::fmt::Display>(
     table: &Table,
     required_settings: &str,
     load: impl Fn(&Sources) -> Result<(), E>,

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 
 use super::assert_no_problems;
-use super::pages::{Fragment, Page, pages, root};
+use super::pages::{Fragment, Page, read_pages, repo_root};
 
 /// Resolves a link to a path relative to the repository root and an anchor, which may be empty. Returns `None` for
 /// external links.
-fn target(page: &str, link: &str) -> Option<(String, String)> {
+fn resolve_link(page: &str, link: &str) -> Option<(String, String)> {
     if link.contains("://") || link.starts_with("mailto:") {
         return None;
     }
@@ -29,19 +29,19 @@ fn target(page: &str, link: &str) -> Option<(String, String)> {
 
 #[test]
 fn every_link_resolves() {
-    let (root, pages) = (root(), pages());
+    let (root, pages) = (repo_root(), read_pages());
     let anchors: BTreeMap<&str, &BTreeSet<String>> =
         pages.iter().map(|page| (page.path.as_str(), &page.anchors)).collect();
     let mut found = Vec::new();
     for page in &pages {
         for link in &page.links {
-            let Some((path, anchor)) = target(&page.path, &link.text) else { continue };
+            let Some((path, anchor)) = resolve_link(&page.path, &link.text) else { continue };
             // Only check anchors in Markdown pages. In other files they are line numbers, which GitHub provides.
             let known = anchors.get(path.as_str()).is_none_or(|anchors| anchor.is_empty() || anchors.contains(&anchor));
             if !root.join(&path).exists() {
-                found.push(page.at(link.line, format!("{}: there is no {path}", link.text)));
+                found.push(page.problem_at(link.line, format!("{}: there is no {path}", link.text)));
             } else if !known {
-                found.push(page.at(link.line, format!("{}: {path} has no such heading", link.text)));
+                found.push(page.problem_at(link.line, format!("{}: {path} has no such heading", link.text)));
             }
         }
     }
@@ -50,10 +50,10 @@ fn every_link_resolves() {
 
 #[test]
 fn every_page_is_reachable_from_the_readme() {
-    let pages = pages();
+    let pages = read_pages();
     let page = |path: &str| pages.iter().find(|page| page.path == path);
     let targets = |from: &Page, links: &[Fragment]| -> Vec<String> {
-        links.iter().filter_map(|link| Some(target(&from.path, &link.text)?.0)).collect()
+        links.iter().filter_map(|link| Some(resolve_link(&from.path, &link.text)?.0)).collect()
     };
     let readme = page("README.md").expect("there is a README");
     let mut next = targets(readme, &readme.links_in_tables);
@@ -75,7 +75,7 @@ fn every_page_is_reachable_from_the_readme() {
 
 #[test]
 fn links_are_resolved() {
-    let resolve = |link| target("docs/a.md", link).map(|(path, anchor)| format!("{path} {anchor}"));
+    let resolve = |link| resolve_link("docs/a.md", link).map(|(path, anchor)| format!("{path} {anchor}"));
     assert_eq!(resolve("b.md#c").as_deref(), Some("docs/b.md c"));
     assert_eq!(resolve("../README.md").as_deref(), Some("README.md "));
     assert_eq!(resolve("#here").as_deref(), Some("docs/a.md here"));

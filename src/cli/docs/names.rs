@@ -7,9 +7,9 @@ use remuda_daemon::settings::Schema;
 use remuda_wire::v1::PoolSpec;
 
 use super::assert_no_problems;
-use super::pages::{Page, files, pages, root};
-use crate::output::{DESCRIPTORS, Named as _};
-use crate::spec::DURATION;
+use super::pages::{Page, files_with_extension, read_pages, repo_root};
+use crate::output::{DESCRIPTORS, NamedMessage as _};
+use crate::spec::DURATION_TYPE_NAME;
 
 const SCHEMAS: [Schema; 2] = [remuda_server::config::SCHEMA, remuda_agent::config::SCHEMA];
 /// The directories whose source code is searched for environment variables.
@@ -18,28 +18,28 @@ const SOURCE_DIRS: [&str; 4] = ["src", "tests", "cluster", "jepsen"];
 const FILE_EXTENSIONS: [&str; 10] = ["rs", "toml", "md", "proto", "json", "jsonl", "html", "svg", "service", "log"];
 
 /// Returns the dotted paths of all replica, agent and pool settings.
-fn settings() -> BTreeSet<String> {
+fn all_setting_paths() -> BTreeSet<String> {
     let mut paths: BTreeSet<String> =
         SCHEMAS.iter().flat_map(|schema| schema.keys).map(|key| key.path.to_owned()).collect();
     let spec = DESCRIPTORS.get_message_by_name(PoolSpec::NAME).expect("the spec is in the descriptors");
-    fields(&spec, "", &mut paths);
+    collect_field_paths(&spec, "", &mut paths);
     paths
 }
 
-fn fields(message: &MessageDescriptor, parent: &str, paths: &mut BTreeSet<String>) {
+fn collect_field_paths(message: &MessageDescriptor, parent: &str, paths: &mut BTreeSet<String>) {
     for field in message.fields() {
         let path = format!("{parent}{}", field.name());
         if let Kind::Message(inner) = field.kind()
-            && inner.full_name() != DURATION
+            && inner.full_name() != DURATION_TYPE_NAME
         {
-            fields(&inner, &format!("{path}."), paths);
+            collect_field_paths(&inner, &format!("{path}."), paths);
         }
         paths.insert(path);
     }
 }
 
 /// Returns the setting that a code span mentions, written as either `section.key` or `key = value`.
-fn setting(code: &str) -> Option<&str> {
+fn mentioned_setting(code: &str) -> Option<&str> {
     let is_path =
         |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_lowercase() || b == b'_' || b == b'.');
     if let Some((key, _)) = code.split_once(" = ") {
@@ -51,7 +51,7 @@ fn setting(code: &str) -> Option<&str> {
 
 #[test]
 fn every_setting_that_is_named_exists() {
-    let settings = settings();
+    let settings = all_setting_paths();
     let sections: BTreeSet<&str> = settings.iter().filter_map(|path| Some(path.split_once('.')?.0)).collect();
     let exists = |named: &str| {
         let named = named.trim_start_matches("pool.");
@@ -59,12 +59,12 @@ fn every_setting_that_is_named_exists() {
         !of_ours || settings.iter().any(|path| path == named || path.ends_with(&format!(".{named}")))
     };
     let (mut found, mut seen) = (Vec::new(), 0);
-    for page in pages() {
+    for page in read_pages() {
         for span in &page.spans {
-            let Some(named) = setting(&span.text) else { continue };
+            let Some(named) = mentioned_setting(&span.text) else { continue };
             seen += 1;
             if !exists(named) {
-                found.push(page.at(span.line, format!("`{named}` is not a known setting")));
+                found.push(page.problem_at(span.line, format!("`{named}` is not a known setting")));
             }
         }
     }
@@ -102,9 +102,9 @@ fn every_variable_that_is_named_exists() {
         schema.keys.iter().map(|key| format!("{}{}", schema.prefix, key.path.to_uppercase().replace('.', "__")))
     });
     let mut known: BTreeSet<String> = settings.collect();
-    let root = root();
+    let root = repo_root();
     let mut sources: Vec<_> =
-        SOURCE_DIRS.iter().flat_map(|directory| files(&root.join(directory), true, "rs")).collect();
+        SOURCE_DIRS.iter().flat_map(|directory| files_with_extension(&root.join(directory), true, "rs")).collect();
     sources.push(root.join("Makefile"));
     for source in sources.iter().filter(|path| !path.starts_with(root.join("src/cli/docs"))) {
         let text = std::fs::read_to_string(source).expect("a source can be read");
@@ -114,13 +114,13 @@ fn every_variable_that_is_named_exists() {
         );
     }
     let mut found = Vec::new();
-    for page in pages() {
+    for page in read_pages() {
         for (line, name) in find_identifiers(&page.text, "REMUDA_", is_variable_char) {
             // `REMUDA_SERVER__`, alone or followed by `SECTION__KEY`, is a pattern for all settings and not a real
             // variable.
             let pattern = name.ends_with('_') || name.ends_with("__KEY");
             if !pattern && !known.contains(name) {
-                found.push(page.at(line, format!("{name} is not a known variable")));
+                found.push(page.problem_at(line, format!("{name} is not a known variable")));
             }
         }
     }
@@ -129,38 +129,39 @@ fn every_variable_that_is_named_exists() {
 
 #[test]
 fn every_check_of_the_cluster_is_explained() {
-    let pages = pages();
+    let pages = read_pages();
     let page = pages
         .iter()
         .find(|page| page.path == "docs/operations/troubleshooting.md")
         .expect("there is a page on failures");
     let rows: Vec<&str> = page.text.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next()).collect();
     let missing = remuda_server::health::cluster::names().filter(|name| !rows.contains(name));
-    assert_no_problems(&missing.map(|name| page.at(1, format!("{name} has no row"))).collect::<Vec<_>>());
+    assert_no_problems(&missing.map(|name| page.problem_at(1, format!("{name} has no row"))).collect::<Vec<_>>());
 }
 
 #[test]
 fn every_metric_that_is_named_exists() {
     let catalogue = remuda_server::metrics::Metrics::catalogue()
         + &remuda_agent::metrics::Metrics::catalogue()
-        + &crate::runners::metrics::Metrics::default().text();
+        + &crate::runners::metrics::Metrics::default().encode();
     let series: BTreeSet<&str> = catalogue.lines().filter_map(|line| line.split(['{', ' ']).next()).collect();
     let families = catalogue.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
     let metrics: BTreeSet<&str> = families.chain(series).collect();
-    let crates =
-        std::fs::read_to_string(root().join("Cargo.toml")).expect("the workspace has a manifest").replace('-', "_");
-    let plugin = root().join("src/clients/python/pytest_remuda.py");
+    let crates = std::fs::read_to_string(repo_root().join("Cargo.toml"))
+        .expect("the workspace has a manifest")
+        .replace('-', "_");
+    let plugin = repo_root().join("src/clients/python/pytest_remuda.py");
     let plugin = std::fs::read_to_string(plugin).expect("there is a pytest plugin");
     let mut found = Vec::new();
     let alerts = "cluster/alerts.yml".to_owned();
-    let text = std::fs::read_to_string(root().join(&alerts)).expect("there are alert rules");
-    for page in pages().into_iter().chain([Page { path: alerts, text, ..Default::default() }]) {
+    let text = std::fs::read_to_string(repo_root().join(&alerts)).expect("there are alert rules");
+    for page in read_pages().into_iter().chain([Page { path: alerts, text, ..Default::default() }]) {
         for prefix in ["remuda_", "grpc_server_"] {
             for (line, name) in find_identifiers(&page.text, prefix, is_metric_char) {
                 let is_crate = crates.contains(&format!("{name} = "));
                 let is_fixture = [format!("def {name}("), format!("\"{name}\"")].iter().any(|own| plugin.contains(own));
                 if !name.ends_with('_') && !is_crate && !is_fixture && !metrics.contains(name) {
-                    found.push(page.at(line, format!("{name} is not a known metric")));
+                    found.push(page.problem_at(line, format!("{name} is not a known metric")));
                 }
             }
         }
@@ -178,9 +179,12 @@ fn distinguishes_settings_from_other_code_spans() {
         ("a.B", None),
         ("let x = 1", None),
     ] {
-        assert_eq!(setting(code), named, "{code}");
+        assert_eq!(mentioned_setting(code), named, "{code}");
     }
-    assert!(settings().contains("cleaning.hooks.pre_clean.command") && settings().contains("raft.heartbeat_ms"));
+    assert!(
+        all_setting_paths().contains("cleaning.hooks.pre_clean.command")
+            && all_setting_paths().contains("raft.heartbeat_ms")
+    );
     let found: Vec<_> = find_identifiers("a\nREMUDA_LOG=x XREMUDA_NO", "REMUDA_", is_variable_char).collect();
     assert_eq!(found, [(2, "REMUDA_LOG")]);
 }

@@ -38,36 +38,36 @@ pub(super) struct Page {
 
 impl Page {
     /// Formats a problem found at `line` of this page.
-    pub(super) fn at(&self, line: usize, what: impl std::fmt::Display) -> String {
+    pub(super) fn problem_at(&self, line: usize, what: impl std::fmt::Display) -> String {
         format!("{}:{line}: {what}", self.path)
     }
 }
 
 /// Returns the path of the repository root.
-pub(super) fn root() -> PathBuf {
+pub(super) fn repo_root() -> PathBuf {
     let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo, or .ci/test, says where the package is");
     Path::new(&package).join("../..").canonicalize().expect("the package is in the repository")
 }
 
 /// Reads and parses all documentation pages.
-pub(super) fn pages() -> Vec<Page> {
-    let root = root();
-    let mut paths = files(&root, false, "md");
+pub(super) fn read_pages() -> Vec<Page> {
+    let root = repo_root();
+    let mut paths = files_with_extension(&root, false, "md");
     for directory in PAGE_DIRS {
-        paths.extend(files(&root.join(directory), true, "md"));
+        paths.extend(files_with_extension(&root.join(directory), true, "md"));
     }
     paths.sort();
     assert!(paths.len() > 3, "only {} pages were found", paths.len());
-    paths.iter().map(|path| read(&root, path)).collect()
+    paths.iter().map(|path| read_page(&root, path)).collect()
 }
 
 /// Lists the files in a directory that have the given extension, including subdirectories if `recursive` is set.
-pub(super) fn files(directory: &Path, recursive: bool, extension: &str) -> Vec<PathBuf> {
+pub(super) fn files_with_extension(directory: &Path, recursive: bool, extension: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(directory).into_iter().flatten() {
         let path = entry.expect("a directory of the repository can be read").path();
         if path.is_dir() && recursive {
-            found.extend(files(&path, recursive, extension));
+            found.extend(files_with_extension(&path, recursive, extension));
         } else if path.extension().is_some_and(|ending| ending == extension) {
             found.push(path);
         }
@@ -75,13 +75,13 @@ pub(super) fn files(directory: &Path, recursive: bool, extension: &str) -> Vec<P
     found
 }
 
-fn read(root: &Path, path: &Path) -> Page {
+fn read_page(root: &Path, path: &Path) -> Page {
     let text = std::fs::read_to_string(path).expect("a page can be read");
     let path = path.strip_prefix(root).expect("a page is in the repository").to_string_lossy().into_owned();
-    parse(path, text)
+    parse_page(path, text)
 }
 
-fn parse(path: String, text: String) -> Page {
+fn parse_page(path: String, text: String) -> Page {
     let mut page = Page { path, ..Default::default() };
     let (mut block, mut heading, mut in_table) = (None::<(String, Fragment)>, None::<String>, false);
     let options = Options::ENABLE_TABLES | Options::ENABLE_STRIKETHROUGH | Options::ENABLE_TASKLISTS;
@@ -99,7 +99,7 @@ fn parse(path: String, text: String) -> Page {
             Event::End(TagEnd::CodeBlock) => page.blocks.extend(block.take()),
             Event::Start(Tag::Heading { .. }) => heading = Some(String::new()),
             Event::End(TagEnd::Heading(_)) => {
-                let slug = slug(&heading.take().unwrap_or_default());
+                let slug = heading_anchor(&heading.take().unwrap_or_default());
                 let repeated = (1..).map(|number| format!("{slug}-{number}"));
                 let free = std::iter::once(slug.clone()).chain(repeated).find(|anchor| !page.anchors.contains(anchor));
                 page.anchors.extend(free);
@@ -130,7 +130,7 @@ fn parse(path: String, text: String) -> Page {
 }
 
 /// Returns the anchor that GitHub generates for a heading.
-fn slug(heading: &str) -> String {
+fn heading_anchor(heading: &str) -> String {
     let kept = heading.trim().chars().filter(|character| character.is_alphanumeric() || " -_".contains(*character));
     kept.flat_map(char::to_lowercase).map(|character| if character == ' ' { '-' } else { character }).collect()
 }
@@ -139,7 +139,7 @@ fn slug(heading: &str) -> String {
 fn extracts_anchors_links_spans_and_blocks() {
     let text =
         "# A `b` (c)\n\n## A b c\n\nSee [x](y.md#z) and `code`.\n\n| a |\n|---|\n| [t](u.md) |\n\n```sh\nls\n```\n";
-    let page = parse("p.md".into(), text.into());
+    let page = parse_page("p.md".into(), text.into());
     assert_eq!(page.anchors, ["a-b-c".to_owned(), "a-b-c-1".to_owned()].into());
     let seen =
         |pieces: &[Fragment]| pieces.iter().map(|piece| format!("{} {}", piece.line, piece.text)).collect::<Vec<_>>();

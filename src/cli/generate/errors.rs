@@ -3,9 +3,9 @@
 use remuda_wire::reasons::{self, Effect, Reason};
 use tonic::Code;
 
-use super::page::{Page, code, prose};
+use super::page::{Page, inline_code, to_markdown_sentence};
 
-const ABOUT: &str = "\
+const PAGE_INTRO: &str = "\
 This page lists every reason for which a call to a cluster or an agent can fail, grouped by gRPC status code. You can find the \
 reason in the status's `google.rpc.ErrorInfo`, in the Rust client's `Error::reason()`, and on the last line of an error that \
 `remuda` prints. `remuda explain REASON` shows the entry for one reason.
@@ -15,8 +15,8 @@ have had one, or may still have one. If the outcome depends on the call, each er
 [Rust and gRPC](../guides/rust-and-grpc.md#absent-and-unknown) explains how to retry.";
 
 /// Returns the error reference page as Markdown.
-pub(super) fn page() -> String {
-    let mut page = Page::new("Errors", ABOUT);
+pub(super) fn render_page() -> String {
+    let mut page = Page::new("Errors", PAGE_INTRO);
     let mut codes: Vec<Code> = Vec::new();
     for reason in reasons::ALL {
         if !codes.contains(&reason.code) {
@@ -24,15 +24,15 @@ pub(super) fn page() -> String {
         }
     }
     for status in codes {
-        page.section(2, &upper_snake(&format!("{status:?}")));
+        page.section(2, &to_upper_snake_case(&format!("{status:?}")));
         let rows: Vec<_> =
-            reasons::ALL.iter().filter(|reason| reason.code == status).map(|reason| row(reason)).collect();
+            reasons::ALL.iter().filter(|reason| reason.code == status).map(|reason| reason_row(reason)).collect();
         page.table(["Reason", "Outcome", "Retry unchanged", "Meaning", "What to do"], &rows);
     }
     page.finish()
 }
 
-fn row(reason: &Reason) -> [String; 5] {
+fn reason_row(reason: &Reason) -> [String; 5] {
     let outcome = match reason.effect {
         Effect::Absent => "absent",
         Effect::Unknown => "unknown",
@@ -42,11 +42,17 @@ fn row(reason: &Reason) -> [String; 5] {
         0 => String::new(),
         wait => format!("after {wait} ms"),
     };
-    [code(reason.name), outcome.to_owned(), retry, prose(reason.meaning), prose(reason.remedy)]
+    [
+        inline_code(reason.name),
+        outcome.to_owned(),
+        retry,
+        to_markdown_sentence(reason.meaning),
+        to_markdown_sentence(reason.remedy),
+    ]
 }
 
 /// Converts a name such as `DeadlineExceeded` to gRPC's spelling, `DEADLINE_EXCEEDED`.
-fn upper_snake(name: &str) -> String {
+fn to_upper_snake_case(name: &str) -> String {
     let mut snake = String::new();
     for character in name.chars() {
         if character.is_uppercase() && !snake.is_empty() {

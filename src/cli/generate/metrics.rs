@@ -1,15 +1,15 @@
 //! Generates the metrics reference from the OpenMetrics output of replicas, agents and runners.
 
-use super::page::{Page, code, prose};
+use super::page::{Page, inline_code, to_markdown_sentence};
 
-const ABOUT: &str = "\
+const PAGE_INTRO: &str = "\
 This page lists every metric that replicas (`listen.admin`), agents (`admin`) and `remuda runners` (`--admin`) serve at `/metrics` \
 in the OpenMetrics text format. A histogram `NAME` is scraped as `NAME_bucket`, `NAME_sum` and `NAME_count`. The Aggregation column \
 shows how to combine values across replicas: `sum` means that each replica reports its own share, and `max` means that each reports \
 the value for the whole cluster. [Maintenance](../operations/maintenance.md) recommends which metrics to monitor.";
 
 /// The name prefix and section title of each group of replica metrics. A metric goes into the first group that matches.
-const GROUPS: [(&str, &str); 4] = [
+const METRIC_SECTIONS: [(&str, &str); 4] = [
     ("grpc_server_", "Calls"),
     ("remuda_raft_log_", "Raft log"),
     ("remuda_raft_", "Raft"),
@@ -25,27 +25,34 @@ struct Metric {
 }
 
 /// Returns the metrics reference page as Markdown.
-pub(super) fn page() -> String {
-    let mut page = Page::new("Metrics", ABOUT);
+pub(super) fn render_page() -> String {
+    let mut page = Page::new("Metrics", PAGE_INTRO);
     page.section(2, "Replica");
     let metrics = parse_metrics(&remuda_server::metrics::Metrics::catalogue());
-    let group =
-        |metric: &Metric| GROUPS.iter().find(|(prefix, _)| metric.name.starts_with(prefix)).map(|(_, title)| *title);
-    for (_, title) in GROUPS {
+    let group = |metric: &Metric| {
+        METRIC_SECTIONS.iter().find(|(prefix, _)| metric.name.starts_with(prefix)).map(|(_, title)| *title)
+    };
+    for (_, title) in METRIC_SECTIONS {
         page.section(3, title);
-        table(&mut page, metrics.iter().filter(|metric| group(metric) == Some(title)));
+        add_metric_table(&mut page, metrics.iter().filter(|metric| group(metric) == Some(title)));
     }
     page.section(2, "Agent");
-    table(&mut page, parse_metrics(&remuda_agent::metrics::Metrics::catalogue()).iter());
+    add_metric_table(&mut page, parse_metrics(&remuda_agent::metrics::Metrics::catalogue()).iter());
     page.section(2, "Runners");
-    table(&mut page, parse_metrics(&crate::runners::metrics::Metrics::default().text()).iter());
+    add_metric_table(&mut page, parse_metrics(&crate::runners::metrics::Metrics::default().encode()).iter());
     page.finish()
 }
 
-fn table<'a>(page: &mut Page, metrics: impl Iterator<Item = &'a Metric>) {
+fn add_metric_table<'a>(page: &mut Page, metrics: impl Iterator<Item = &'a Metric>) {
     let row = |metric: &Metric| {
         let (help, over_replicas) = split_help(&metric.help);
-        [code(&metric.name), metric.kind.clone(), metric.labels.clone(), prose(help), code(over_replicas)]
+        [
+            inline_code(&metric.name),
+            metric.kind.clone(),
+            metric.labels.clone(),
+            to_markdown_sentence(help),
+            inline_code(over_replicas),
+        ]
     };
     page.table(["Metric", "Type", "Labels", "Meaning", "Aggregation"], &metrics.map(row).collect::<Vec<_>>());
 }
@@ -74,7 +81,7 @@ fn parse_metrics(text: &str) -> Vec<Metric> {
         } else if let Some((labels, _)) = line.split_once('{').and_then(|(_, rest)| rest.split_once('}')) {
             let names =
                 labels.split(',').filter_map(|label| Some(label.split_once('=')?.0)).filter(|name| *name != "le");
-            metric.labels = names.map(code).collect::<Vec<_>>().join(", ");
+            metric.labels = names.map(inline_code).collect::<Vec<_>>().join(", ");
         }
     }
     metrics

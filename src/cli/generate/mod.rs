@@ -20,22 +20,22 @@ use crate::args::{Cli, GenerateCommand};
 use crate::failure::Failure;
 
 /// Returns the file name and contents of each reference page.
-pub(crate) fn reference() -> [(&'static str, String); 5] {
+pub(crate) fn reference_pages() -> [(&'static str, String); 5] {
     [
-        ("command-line.md", commands::page()),
-        ("errors.md", errors::page()),
-        ("metrics.md", metrics::page()),
-        ("pool-settings.md", pools::page()),
-        ("settings.md", settings::page()),
+        ("command-line.md", commands::render_page()),
+        ("errors.md", errors::render_page()),
+        ("metrics.md", metrics::render_page()),
+        ("pool-settings.md", pools::render_page()),
+        ("settings.md", settings::render_page()),
     ]
 }
 
 /// Writes the reference or the man pages into a directory, creating it if necessary.
-pub(crate) fn generate(command: &GenerateCommand) -> Result<(), Failure> {
+pub(crate) fn generate_docs(command: &GenerateCommand) -> Result<(), Failure> {
     let (GenerateCommand::Reference { directory } | GenerateCommand::Man { directory }) = command;
     let write = || match command {
         GenerateCommand::Reference { .. } => {
-            reference().iter().try_for_each(|(name, text)| std::fs::write(directory.join(name), text))
+            reference_pages().iter().try_for_each(|(name, text)| std::fs::write(directory.join(name), text))
         }
         GenerateCommand::Man { .. } => {
             let mut root = Cli::command().disable_help_subcommand(true);

@@ -46,20 +46,20 @@ impl Page {
 }
 
 /// Formats `text` as inline code. Returns an empty string if `text` is empty.
-pub(super) fn code(text: &str) -> String {
+pub(super) fn inline_code(text: &str) -> String {
     if text.is_empty() { String::new() } else { format!("`{text}`") }
 }
 
 /// Formats a list of choices as comma-separated inline code.
-pub(super) fn one_of<'a>(words: impl IntoIterator<Item = &'a str>) -> String {
-    words.into_iter().map(code).collect::<Vec<_>>().join(", ")
+pub(super) fn format_choices<'a>(words: impl IntoIterator<Item = &'a str>) -> String {
+    words.into_iter().map(inline_code).collect::<Vec<_>>().join(", ")
 }
 
 /// Turns a doc comment or help string into a one-line sentence, escaping Markdown characters outside code spans.
-pub(super) fn prose(text: &str) -> String {
+pub(super) fn to_markdown_sentence(text: &str) -> String {
     let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
     let parts = text.split('`').enumerate();
-    let escaped = parts.map(|(at, part)| if at % 2 == 0 { escape(part) } else { part.to_owned() });
+    let escaped = parts.map(|(at, part)| if at % 2 == 0 { escape_markdown(part) } else { part.to_owned() });
     let text = capitalize(&escaped.collect::<Vec<_>>().join("`"));
     if text.is_empty() || text.ends_with(['.', ':', '?']) { text } else { text + "." }
 }
@@ -75,7 +75,7 @@ pub(super) fn capitalize(text: &str) -> String {
     }
 }
 
-fn escape(text: &str) -> String {
+fn escape_markdown(text: &str) -> String {
     text.replace('\\', "\\\\").replace('*', "\\*").replace('<', "\\<")
 }
 
@@ -85,9 +85,12 @@ mod tests {
 
     #[test]
     fn prose_escapes_markdown_outside_code_spans() {
-        assert_eq!(prose("host:port, or\n  `a|b*` of <FILE> * 2"), "Host:port, or `a|b*` of \\<FILE> \\* 2.");
-        assert_eq!(prose("gRPC for peers."), "gRPC for peers.");
-        assert_eq!(prose(""), "");
+        assert_eq!(
+            to_markdown_sentence("host:port, or\n  `a|b*` of <FILE> * 2"),
+            "Host:port, or `a|b*` of \\<FILE> \\* 2."
+        );
+        assert_eq!(to_markdown_sentence("gRPC for peers."), "gRPC for peers.");
+        assert_eq!(to_markdown_sentence(""), "");
     }
 
     #[test]
@@ -95,7 +98,7 @@ mod tests {
         let mut page = Page::new("T", "About.");
         page.table(
             ["a", "b", "c"],
-            &[[code("x|y"), String::new(), "1".into()], ["2".into(), String::new(), "3".into()]],
+            &[[inline_code("x|y"), String::new(), "1".into()], ["2".into(), String::new(), "3".into()]],
         );
         assert!(page.finish().ends_with("\n| a | c |\n| --- | --- |\n| `x\\|y` | 1 |\n| 2 | 3 |\n"));
     }

@@ -14,11 +14,11 @@ use prost_reflect::{
 use prost_types::FileDescriptorProto;
 use remuda_wire::v1::{CreatePoolRequest, PoolSpec};
 
-use super::page::{Page, capitalize, code, prose};
-use crate::output::{DESCRIPTORS, Named as _};
-use crate::spec::{self, DURATION};
+use super::page::{Page, capitalize, inline_code, to_markdown_sentence};
+use crate::output::{DESCRIPTORS, NamedMessage as _};
+use crate::spec::{self, DURATION_TYPE_NAME};
 
-const ABOUT: &str = "\
+const PAGE_INTRO: &str = "\
 This page lists every pool setting. `remuda pool apply -f FILE` reads them from the `[[pool]]` tables of a TOML file, while \
 `remuda pool create` and `remuda pool update` take them as `--set KEY=VALUE` flags. Durations are strings such as `\"45s\"` or \
 `\"2m 30s\"`. [Pools](../operations/pools.md) explains the settings with examples.";
@@ -58,36 +58,40 @@ kind = "stop"
 "#;
 
 /// A table of settings, with every path at which it can appear in a pool.
-struct Table {
+struct SettingsTable {
     message: MessageDescriptor,
     places: Vec<String>,
 }
 
 /// Returns the reference page of pool settings as Markdown.
-pub(super) fn page() -> String {
-    let mut page = Page::new("Settings of pools", ABOUT);
-    let (tables, defaults) = (tables(), defaults());
+pub(super) fn render_page() -> String {
+    let mut page = Page::new("Settings of pools", PAGE_INTRO);
+    let (tables, defaults) = (settings_tables(), default_values());
     let words = name_map(&tables);
     for table in &tables {
         let title = table.places.join(", ");
         if !title.is_empty() {
             page.section(2 + table.places[0].matches('.').count().min(2), &title);
-            page.paragraph(&prose(&translate_names(
-                &comment(table.message.parent_file_descriptor_proto(), table.message.path()),
+            page.paragraph(&to_markdown_sentence(&translate_names(
+                &comment_at_path(table.message.parent_file_descriptor_proto(), table.message.path()),
                 &words,
             )));
         }
-        let mut rows: Vec<_> = table.message.fields().map(|field| row(table, &field, &defaults, &words)).collect();
+        let mut rows: Vec<_> =
+            table.message.fields().map(|field| setting_row(table, &field, &defaults, &words)).collect();
         if title.is_empty() {
-            rows.insert(0, name_row());
+            rows.insert(0, pool_name_row());
         }
         page.table(["Setting", "Value", "Default", "Meaning"], &rows);
         for field in table.message.fields() {
             if let Kind::Enum(choice) = field.kind() {
                 page.paragraph(&format!("Values of `{}`:", field.name()));
                 let row = |word: &EnumValueDescriptor| {
-                    let comment = comment(choice.parent_file_descriptor_proto(), word.path());
-                    [code(&spec::enum_value_name(&choice, word)), prose(&translate_names(&comment, &words))]
+                    let comment = comment_at_path(choice.parent_file_descriptor_proto(), word.path());
+                    [
+                        inline_code(&spec::enum_value_name(&choice, word)),
+                        to_markdown_sentence(&translate_names(&comment, &words)),
+                    ]
                 };
                 let values: Vec<_> = choice.values().filter(|word| word.number() != 0).map(|word| row(&word)).collect();
                 page.table(["Value", "Meaning"], &values);
@@ -98,20 +102,20 @@ pub(super) fn page() -> String {
 }
 
 /// Returns the row for the pool's name, which the protocol keeps outside the pool's settings.
-fn name_row() -> [String; 4] {
+fn pool_name_row() -> [String; 4] {
     let request = DESCRIPTORS.get_message_by_name("remuda.v1.CreatePoolRequest").expect("pools can be created");
     let field = request.get_field_by_name("pool_id").expect("a pool has an id");
-    [code("name"), "string".to_owned(), "required".to_owned(), prose(&comment_of(&field))]
+    [inline_code("name"), "string".to_owned(), "required".to_owned(), to_markdown_sentence(&field_comment(&field))]
 }
 
-fn row(table: &Table, field: &FieldDescriptor, defaults: &Defaults, words: &NameMap) -> [String; 4] {
+fn setting_row(table: &SettingsTable, field: &FieldDescriptor, defaults: &Defaults, words: &NameMap) -> [String; 4] {
     // A table that appears at several paths or inside a list has no single path for `--set`.
     let path = match table.places.as_slice() {
         [place] if !place.is_empty() && !place.contains('[') => format!("{place}.{}", field.name()),
         _ => field.name().to_owned(),
     };
     let filled = defaults.get(field.full_name()).map(format_default).unwrap_or_default();
-    let comment = comment_of(field);
+    let comment = field_comment(field);
     let (stated, meaning) = split_default(&comment);
     let default = match stated {
         _ if filled.is_empty() => filled,
@@ -119,17 +123,17 @@ fn row(table: &Table, field: &FieldDescriptor, defaults: &Defaults, words: &Name
         None => filled,
     };
     let default =
-        if default.starts_with(|character: char| character.is_ascii_digit()) { default } else { code(&default) };
+        if default.starts_with(|character: char| character.is_ascii_digit()) { default } else { inline_code(&default) };
     let meaning = if default.is_empty() { &comment } else { &meaning };
-    [code(&path), value(field), default, prose(&translate_names(meaning, words))]
+    [inline_code(&path), describe_value_type(field), default, to_markdown_sentence(&translate_names(meaning, words))]
 }
 
-fn value(field: &FieldDescriptor) -> String {
+fn describe_value_type(field: &FieldDescriptor) -> String {
     let one = match field.kind() {
         Kind::String => "string".to_owned(),
         Kind::Bool => "`true` or `false`".to_owned(),
         Kind::Enum(_) => "one of the values below".to_owned(),
-        Kind::Message(message) if message.full_name() == DURATION => "duration".to_owned(),
+        Kind::Message(message) if message.full_name() == DURATION_TYPE_NAME => "duration".to_owned(),
         Kind::Message(_) => "table".to_owned(),
         _ => "integer".to_owned(),
     };
@@ -137,17 +141,17 @@ fn value(field: &FieldDescriptor) -> String {
 }
 
 /// Returns each kind of settings table once, in protocol order.
-fn tables() -> Vec<Table> {
+fn settings_tables() -> Vec<SettingsTable> {
     let spec = DESCRIPTORS.get_message_by_name(PoolSpec::NAME).expect("the spec is in the descriptors");
-    let mut tables = vec![Table { message: spec.clone(), places: vec![String::new()] }];
+    let mut tables = vec![SettingsTable { message: spec.clone(), places: vec![String::new()] }];
     collect_nested_tables(&spec, "", &mut tables);
     tables
 }
 
-fn collect_nested_tables(message: &MessageDescriptor, place: &str, tables: &mut Vec<Table>) {
+fn collect_nested_tables(message: &MessageDescriptor, place: &str, tables: &mut Vec<SettingsTable>) {
     for field in message.fields() {
         let Kind::Message(inner) = field.kind() else { continue };
-        if inner.full_name() == DURATION {
+        if inner.full_name() == DURATION_TYPE_NAME {
             continue;
         }
         let dot = if place.is_empty() { "" } else { "." };
@@ -155,7 +159,7 @@ fn collect_nested_tables(message: &MessageDescriptor, place: &str, tables: &mut 
         match tables.iter_mut().find(|table| table.message == inner) {
             Some(known) => known.places.push(place),
             None => {
-                tables.push(Table { message: inner.clone(), places: vec![place.clone()] });
+                tables.push(SettingsTable { message: inner.clone(), places: vec![place.clone()] });
                 collect_nested_tables(&inner, &place, tables);
             }
         }
@@ -165,19 +169,19 @@ fn collect_nested_tables(message: &MessageDescriptor, place: &str, tables: &mut 
 /// The default values that replicas fill in, keyed by the field's full name.
 type Defaults = HashMap<String, Value>;
 
-fn defaults() -> Defaults {
+fn default_values() -> Defaults {
     let mut defaults = Defaults::new();
     for pool in spec::parse_file(Path::new("pools.toml"), MINIMAL_POOLS).expect("the minimal pools are well-formed") {
         let pool_id = pool.name.trim_start_matches("pools/").to_owned();
         let request = CreatePoolRequest { pool_id, spec: Some(pool.spec.clone()), ..Default::default() };
         let (_, made, _) = remuda_wire::convert::pool::create_in(&request).expect("the minimal pools are valid");
         let answered = remuda_wire::convert::pool::spec_out(&made);
-        collect_defaults(&dynamic(&pool.spec), &dynamic(&answered), &mut defaults);
+        collect_defaults(&to_dynamic_message(&pool.spec), &to_dynamic_message(&answered), &mut defaults);
     }
     defaults
 }
 
-fn dynamic(spec: &PoolSpec) -> DynamicMessage {
+fn to_dynamic_message(spec: &PoolSpec) -> DynamicMessage {
     let descriptor = DESCRIPTORS.get_message_by_name(PoolSpec::NAME).expect("the spec is in the descriptors");
     let mut message = DynamicMessage::new(descriptor);
     message.transcode_from(spec).expect("a spec is a message of its descriptor");
@@ -191,7 +195,9 @@ fn collect_defaults(given: &DynamicMessage, answered: &DynamicMessage, defaults:
             continue;
         }
         match (given.get_field(&field).as_ref(), answered.get_field(&field).as_ref()) {
-            (Value::Message(given), Value::Message(answered)) if given.descriptor().full_name() != DURATION => {
+            (Value::Message(given), Value::Message(answered))
+                if given.descriptor().full_name() != DURATION_TYPE_NAME =>
+            {
                 collect_defaults(given, answered, defaults);
             }
             (Value::List(given), Value::List(answered)) => {
@@ -219,7 +225,7 @@ fn collect_defaults(given: &DynamicMessage, answered: &DynamicMessage, defaults:
 fn format_default(value: &Value) -> String {
     match value {
         Value::Message(message) => {
-            span(message).map(|span| humantime::format_duration(span).to_string()).unwrap_or_default()
+            duration_from_message(message).map(|span| humantime::format_duration(span).to_string()).unwrap_or_default()
         }
         Value::U32(number) => number.to_string(),
         Value::U64(number) => number.to_string(),
@@ -229,7 +235,7 @@ fn format_default(value: &Value) -> String {
     }
 }
 
-fn span(message: &DynamicMessage) -> Option<Duration> {
+fn duration_from_message(message: &DynamicMessage) -> Option<Duration> {
     message.transcode_to::<prost_types::Duration>().ok()?.try_into().ok()
 }
 
@@ -253,12 +259,12 @@ fn split_default(comment: &str) -> (Option<&str>, String) {
     (Some(stated), format!("{before}{after}").trim_end().to_owned())
 }
 
-fn comment_of(field: &FieldDescriptor) -> String {
-    comment(field.parent_file().file_descriptor_proto(), field.path())
+fn field_comment(field: &FieldDescriptor) -> String {
+    comment_at_path(field.parent_file().file_descriptor_proto(), field.path())
 }
 
 /// Returns the protobuf comment above a definition, joined into one line.
-fn comment(file: &FileDescriptorProto, path: &[i32]) -> String {
+fn comment_at_path(file: &FileDescriptorProto, path: &[i32]) -> String {
     let mut places = file.source_code_info.iter().flat_map(|info| &info.location);
     let comment = places.find(|place| place.path == path).map(|place| place.leading_comments()).unwrap_or_default();
     comment.split_whitespace().collect::<Vec<_>>().join(" ")
@@ -267,7 +273,7 @@ fn comment(file: &FileDescriptorProto, path: &[i32]) -> String {
 /// A map from protobuf message and enum value names to their spelling in a pool file.
 type NameMap = HashMap<String, String>;
 
-fn name_map(tables: &[Table]) -> NameMap {
+fn name_map(tables: &[SettingsTable]) -> NameMap {
     let mut words = NameMap::new();
     for table in tables {
         // A single-word name such as `Step` could be an ordinary word, so it is not translated.
@@ -303,7 +309,7 @@ fn translate_names(comment: &str, words: &NameMap) -> String {
         let (part, after) = rest.split_at(end);
         match words.get(part) {
             Some(word) if in_code => translated.push_str(word),
-            Some(word) => translated.push_str(&code(word)),
+            Some(word) => translated.push_str(&inline_code(word)),
             None => translated.push_str(part),
         }
         in_code ^= part == "`";
@@ -323,17 +329,17 @@ mod tests {
         let stated = stated.split(" (").next().unwrap_or_default();
         match value {
             Value::String(text) if text.is_empty() => stated == "empty",
-            Value::Message(message) => humantime::parse_duration(stated).ok() == span(message),
+            Value::Message(message) => humantime::parse_duration(stated).ok() == duration_from_message(message),
             value => format_default(value) == stated,
         }
     }
 
     #[test]
     fn comments_state_the_defaults_that_replicas_fill_in() {
-        let defaults = defaults();
+        let defaults = default_values();
         let mut compared = 0;
-        for field in tables().iter().flat_map(|table| table.message.fields().collect::<Vec<_>>()) {
-            let comment = comment_of(&field);
+        for field in settings_tables().iter().flat_map(|table| table.message.fields().collect::<Vec<_>>()) {
+            let comment = field_comment(&field);
             assert!(!comment.is_empty(), "{} has no comment", field.full_name());
             if let (Some(stated), Some(value)) = (split_default(&comment).0, defaults.get(field.full_name())) {
                 assert!(
@@ -363,7 +369,7 @@ mod tests {
 
     #[test]
     fn translates_protobuf_names_to_file_names() {
-        let words = name_map(&tables());
+        let words = name_map(&settings_tables());
         assert_eq!(
             translate_names("See KIND_HOOK, `KIND_HOOK` and BreakerSettings.", &words),
             "See `hook`, `hook` and `breaker`."

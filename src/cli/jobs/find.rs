@@ -32,7 +32,7 @@ pub(crate) enum JobEntry {
 
 /// The filters for listing jobs.
 #[derive(Debug, Default)]
-pub(crate) struct Query {
+pub(crate) struct JobQuery {
     /// The pool's resource name, `pools/{pool}`, or empty for all pools that the caller can access.
     pub(crate) pool: String,
     /// The job name to match: `NAME`, or `NAME@NUMBER` to select one of several jobs with that name.
@@ -95,15 +95,16 @@ impl JobEntry {
 
 /// Splits `NAME@NUMBER` into its parts. Only a number of more than 15 digits counts, so that names such as `build@17`
 /// stay intact.
-pub(crate) fn split(name: &str) -> (&str, Option<u64>) {
+pub(crate) fn split_job_name(name: &str) -> (&str, Option<u64>) {
     let numbered = name.rsplit_once('@').filter(|(_, digits)| digits.len() > 15);
     numbered.and_then(|(name, digits)| Some((name, Some(digits.parse().ok()?)))).unwrap_or((name, None))
 }
 
 /// Lists the jobs that match `query`: waiting jobs in queue order, then running and finished jobs, newest first.
-pub(crate) async fn list(client: &Client, query: &Query) -> Result<Vec<JobEntry>, Error> {
-    let (name, number) = query.name.as_deref().map(split).map_or((None, None), |(name, number)| (Some(name), number));
-    let mut jobs = if query.failed { Vec::new() } else { live(client, &query.pool).await? };
+pub(crate) async fn list_jobs(client: &Client, query: &JobQuery) -> Result<Vec<JobEntry>, Error> {
+    let (name, number) =
+        query.name.as_deref().map(split_job_name).map_or((None, None), |(name, number)| (Some(name), number));
+    let mut jobs = if query.failed { Vec::new() } else { list_live_jobs(client, &query.pool).await? };
     jobs.retain(|job| {
         name.is_none_or(|name| name == job.name())
             && number.is_none_or(|number| number == job.number())
@@ -137,13 +138,13 @@ pub(crate) async fn list(client: &Client, query: &Query) -> Result<Vec<JobEntry>
 }
 
 /// Lists the waiting and running jobs in a pool, or in all pools if `pool` is empty.
-async fn live(client: &Client, pool: &str) -> Result<Vec<JobEntry>, Error> {
-    let (mut waiting, mut running) = match live_in(client, pool).await {
+async fn list_live_jobs(client: &Client, pool: &str) -> Result<Vec<JobEntry>, Error> {
+    let (mut waiting, mut running) = match live_jobs_in_pool(client, pool).await {
         // An account that is limited to some pools has to query each of them separately.
         Err(error) if pool.is_empty() && error.is(reasons::ROLE_MISSING.name) => {
             let mut all = (Vec::new(), Vec::new());
-            for pool in names::pools(client).await? {
-                let (waiting, running) = live_in(client, &names::pool(&pool)).await?;
+            for pool in names::list_pool_names(client).await? {
+                let (waiting, running) = live_jobs_in_pool(client, &names::full_pool_name(&pool)).await?;
                 all.0.extend(waiting);
                 all.1.extend(running);
             }
@@ -158,34 +159,35 @@ async fn live(client: &Client, pool: &str) -> Result<Vec<JobEntry>, Error> {
 
 /// Returns the names of the running jobs in a pool that match the selector `jobs`. A job appears once for each worker
 /// it holds.
-pub(crate) async fn running_with(client: &Client, pool: &str, jobs: &str) -> Option<Vec<String>> {
-    let (selector, running) = (remuda_wire::selector::parse(jobs).ok()?, running_in(client, pool).await.ok()?);
+pub(crate) async fn running_jobs_matching(client: &Client, pool: &str, jobs: &str) -> Option<Vec<String>> {
+    let (selector, running) =
+        (remuda_wire::selector::parse(jobs).ok()?, running_jobs_in_pool(client, pool).await.ok()?);
     let labels = |job: &JobEntry| job.labels().iter().map(|(key, value)| ((**key).into(), (**value).into())).collect();
     let mut names: Vec<_> = running.iter().filter(|job| selector.matches(&labels(job))).map(JobEntry::name).collect();
     names.sort_unstable();
     Some(names.into_iter().map(str::to_owned).collect())
 }
 
-async fn live_in(client: &Client, pool: &str) -> Result<(Vec<JobEntry>, Vec<JobEntry>), Error> {
+async fn live_jobs_in_pool(client: &Client, pool: &str) -> Result<(Vec<JobEntry>, Vec<JobEntry>), Error> {
     let queue = client.list(ListWaitersRequest { pool: pool.to_owned(), page_size: 1000, ..Default::default() }).await;
     let mut waiters = match queue {
         Err(error) if error.is(reasons::UNKNOWN_METHOD.name) => {
-            crate::streams::note("remuda: replicas of release 0.1.0 cannot list waiting jobs");
+            crate::streams::print_note("remuda: replicas of release 0.1.0 cannot list waiting jobs");
             Vec::new()
         }
         queue => queue?.waiters,
     };
-    waiters.sort_by_key(crate::waiting::queue_order);
-    Ok((waiters.into_iter().map(JobEntry::Waiting).collect(), running_in(client, pool).await?))
+    waiters.sort_by_key(crate::waiting::queue_sort_key);
+    Ok((waiters.into_iter().map(JobEntry::Waiting).collect(), running_jobs_in_pool(client, pool).await?))
 }
 
-async fn running_in(client: &Client, pool: &str) -> Result<Vec<JobEntry>, Error> {
+async fn running_jobs_in_pool(client: &Client, pool: &str) -> Result<Vec<JobEntry>, Error> {
     let (parent, states) = (pool.to_owned(), vec![worker::State::Busy.into()]);
     let busy = client.list(ListWorkersRequest { parent, states, page_size: 1000, ..Default::default() }).await?;
-    Ok(busy.workers.into_iter().filter_map(running).collect())
+    Ok(busy.workers.into_iter().filter_map(job_running_on).collect())
 }
 
-fn running(mut worker: Worker) -> Option<JobEntry> {
+fn job_running_on(mut worker: Worker) -> Option<JobEntry> {
     let lease = worker.lease?;
     let about = match &worker.cordon {
         _ if lease.interrupted => "its host was restarted, or the job was lost there".to_owned(),
@@ -210,7 +212,7 @@ fn running(mut worker: Worker) -> Option<JobEntry> {
 }
 
 /// Returns the caller's team and role, or `None` if the caller has no account.
-pub(crate) async fn team(client: &Client) -> Result<Option<(String, Role)>, Error> {
+pub(crate) async fn caller_team_and_role(client: &Client) -> Result<Option<(String, Role)>, Error> {
     let account = match client.ask(WhoAmIRequest {}).await {
         Err(error) if error.is(reasons::UNKNOWN_METHOD.name) => None,
         answer => answer?.account,
@@ -224,12 +226,12 @@ pub(crate) async fn team(client: &Client) -> Result<Option<(String, Role)>, Erro
 /// Returns the jobs with the given name, best match first. Other teams' jobs are only considered if the caller's team
 /// has none.
 pub(crate) async fn find_by_name(client: &Client, name: &str, pool: &str) -> Result<Vec<JobEntry>, Failure> {
-    let team = team(client).await?.map(|(team, _)| team);
+    let team = caller_team_and_role(client).await?.map(|(team, _)| team);
     let mut query =
-        Query { pool: pool.to_owned(), name: Some(name.to_owned()), team, ended: MAX_JOBS_PER_NAME, failed: false };
-    let mut jobs = list(client, &query).await?;
+        JobQuery { pool: pool.to_owned(), name: Some(name.to_owned()), team, ended: MAX_JOBS_PER_NAME, failed: false };
+    let mut jobs = list_jobs(client, &query).await?;
     if jobs.is_empty() && query.team.take().is_some() {
-        jobs = list(client, &query).await?;
+        jobs = list_jobs(client, &query).await?;
     }
     if jobs.is_empty() {
         return Err(Failure::NotFound(format!("there is no job {name}; `remuda jobs` lists the last day's jobs")));
@@ -257,9 +259,9 @@ mod tests {
 
     #[test]
     fn splits_off_only_long_numeric_suffixes() {
-        assert_eq!(split("a@b@1885601122667724807"), ("a@b", Some(1_885_601_122_667_724_807)));
+        assert_eq!(split_job_name("a@b@1885601122667724807"), ("a@b", Some(1_885_601_122_667_724_807)));
         for name in ["build", "build@17", "me@example.org", "x@99999999999999999999999"] {
-            assert_eq!(split(name), (name, None));
+            assert_eq!(split_job_name(name), (name, None));
         }
     }
 }

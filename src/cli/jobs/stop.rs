@@ -8,26 +8,26 @@ use remuda_wire::reasons;
 use remuda_wire::v1::StopJobRequest;
 use serde_json::json;
 
-use super::find::{self, JobEntry, Query};
+use super::find::{self, JobEntry, JobQuery};
 use crate::args::{Context, StopArgs};
 use crate::cells;
 use crate::failure::Failure;
 use crate::output::{self, Format};
-use crate::streams::note;
-use crate::workers::actor;
+use crate::streams::print_note;
+use crate::workers::user_at_host;
 
 /// The number of attempts to stop a job. Between the lookup and the request, a job may first get its worker and then
 /// finish.
 const MAX_ATTEMPTS: u32 = 3;
 
-pub(crate) async fn stop(context: &Context, args: StopArgs) -> Result<(), Failure> {
+pub(crate) async fn stop_jobs(context: &Context, args: StopArgs) -> Result<(), Failure> {
     let client = context.client()?;
     let (mut failed, mut stopped) = (None::<Failure>, Vec::new());
     for name in &args.jobs {
         match stop_named(&client, name, &args.reason).await {
             Ok((job, sentence)) if context.output == Format::Table => {
                 stopped.extend(job);
-                output::line(&remuda_daemon::escape::line(&sentence))?;
+                output::print_line(&remuda_daemon::escape::line(&sentence))?;
             }
             Ok((job, _)) => stopped.extend(job),
             // Continue with the remaining jobs after a failure.
@@ -35,7 +35,7 @@ pub(crate) async fn stop(context: &Context, args: StopArgs) -> Result<(), Failur
         }
     }
     if context.output != Format::Table {
-        output::value(context.output, &json!({ "stopped": stopped }), Some("stopped"))?;
+        output::print_value(context.output, &json!({ "stopped": stopped }), Some("stopped"))?;
     }
     failed.map_or(Ok(()), Err)
 }
@@ -64,7 +64,7 @@ async fn stop_named(client: &Client, name: &str, reason: &str) -> Result<(Option
 }
 
 async fn request_stop(client: &Client, job: &JobEntry, reason: &str) -> Result<(), Error> {
-    let base_request = StopJobRequest { actor: actor(), reason: reason.to_owned(), ..Default::default() };
+    let base_request = StopJobRequest { actor: user_at_host(), reason: reason.to_owned(), ..Default::default() };
     let request = match job {
         JobEntry::Waiting(waiter) => StopJobRequest { waiter: waiter.waiter, ..base_request },
         JobEntry::Leased(job, _) => StopJobRequest { worker: job.worker.clone(), epoch: job.epoch, ..base_request },
@@ -74,7 +74,7 @@ async fn request_stop(client: &Client, job: &JobEntry, reason: &str) -> Result<(
 
 /// Stops the jobs of a removed account, or only warns about them. Detached jobs keep running without an account.
 pub(crate) async fn handle_account_jobs(client: &Client, account: &str, should_stop: bool) -> Result<(), Failure> {
-    let mut jobs = match find::list(client, &Query::default()).await {
+    let mut jobs = match find::list_jobs(client, &JobQuery::default()).await {
         // The caller may have removed its own account.
         Err(_) if !should_stop => return Ok(()),
         jobs => jobs?,
@@ -91,10 +91,10 @@ pub(crate) async fn handle_account_jobs(client: &Client, account: &str, should_s
     }
     match (jobs.is_empty(), should_stop) {
         (true, _) => {}
-        (false, true) => note(format_args!("remuda: stopped {names}")),
-        (false, false) => {
-            note(format_args!("warning: the account's jobs may keep running: {names}; use `remuda stop` to stop them"))
-        }
+        (false, true) => print_note(format_args!("remuda: stopped {names}")),
+        (false, false) => print_note(format_args!(
+            "warning: the account's jobs may keep running: {names}; use `remuda stop` to stop them"
+        )),
     }
     Ok(())
 }

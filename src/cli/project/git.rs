@@ -10,13 +10,13 @@ use remuda_agent::transfer::shown;
 
 use super::as_path;
 use crate::failure::Failure;
-use crate::streams::note;
+use crate::streams::print_note;
 
 /// The variables that git sets to tell a hook its repository. They are removed because they would also apply to
 /// submodules.
 const HOOK_ENV_VARS: [&str; 5] = ["GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE", "GIT_PREFIX", "GIT_COMMON_DIR"];
 
-fn git(directory: &Path, args: &[&str]) -> Result<Output, Failure> {
+fn run_git(directory: &Path, args: &[&str]) -> Result<Output, Failure> {
     let mut command = Command::new("git");
     for name in HOOK_ENV_VARS {
         command.env_remove(name);
@@ -31,7 +31,7 @@ fn git(directory: &Path, args: &[&str]) -> Result<Output, Failure> {
 
 /// Runs a git command that must succeed, and returns its stdout.
 fn git_stdout(directory: &Path, args: &[&str]) -> Result<Vec<u8>, Failure> {
-    let output = git(directory, args)?;
+    let output = run_git(directory, args)?;
     if output.status.success() {
         return Ok(output.stdout);
     }
@@ -46,23 +46,23 @@ fn parse_path_line(mut line: Vec<u8>) -> PathBuf {
 
 /// Returns the root of the work tree that contains a directory, or `None` if there is none or git ignores the
 /// directory.
-pub(super) fn work_tree(directory: &Path) -> Result<Option<PathBuf>, Failure> {
+pub(super) fn find_work_tree(directory: &Path) -> Result<Option<PathBuf>, Failure> {
     if !directory.ancestors().any(|above| above.join(".git").exists()) {
         return Ok(None);
     }
     let top = parse_path_line(git_stdout(directory, &["rev-parse", "--show-toplevel"])?);
-    let is_ignored = top != directory && git(directory, &["check-ignore", "--quiet", "."])?.status.success();
+    let is_ignored = top != directory && run_git(directory, &["check-ignore", "--quiet", "."])?.status.success();
     Ok(Some(top).filter(|_| !is_ignored))
 }
 
 /// Lists the tracked files and the untracked, unignored files under `top`, including those of submodules and nested
 /// repositories.
-pub(super) fn files(top: &Path) -> Result<Vec<Vec<u8>>, Failure> {
+pub(super) fn list_files(top: &Path) -> Result<Vec<Vec<u8>>, Failure> {
     let (mut found, mut pending) = (Vec::new(), vec![Vec::new()]);
     while let Some(repository) = pending.pop() {
         let args = ["ls-files", "-z", "-t", "--stage", "--cached", "--others", "--exclude-standard"];
         let listed = git_stdout(&top.join(as_path(&repository)), &args)?;
-        for (name, is_repository) in listed.split(|byte| *byte == 0).filter_map(entry) {
+        for (name, is_repository) in listed.split(|byte| *byte == 0).filter_map(parse_ls_files_line) {
             let path = [&repository[..], name].concat();
             let full_path = || top.join(as_path(&path));
             if !is_repository {
@@ -71,7 +71,7 @@ pub(super) fn files(top: &Path) -> Result<Vec<Vec<u8>>, Failure> {
                 pending.push([&path[..], b"/"].concat());
             } else {
                 if full_path().is_dir() {
-                    note(format_args!(
+                    print_note(format_args!(
                         "remuda: submodule {} is not checked out, so it will be empty on the worker",
                         shown(as_path(&path))
                     ));
@@ -85,7 +85,7 @@ pub(super) fn files(top: &Path) -> Result<Vec<Vec<u8>>, Failure> {
 
 /// Parses a line of `ls-files`, either `? PATH` or `H MODE OBJECT STAGE\tPATH`. Returns the path and whether it is a
 /// repository.
-fn entry(line: &[u8]) -> Option<(&[u8], bool)> {
+fn parse_ls_files_line(line: &[u8]) -> Option<(&[u8], bool)> {
     if let Some(new) = line.strip_prefix(b"? ") {
         return Some(new.strip_suffix(b"/").map_or((new, false), |repository| (repository, true)));
     }
@@ -94,8 +94,8 @@ fn entry(line: &[u8]) -> Option<(&[u8], bool)> {
 }
 
 /// Returns the URL of the `origin` remote, or else of the first remote.
-pub(super) fn remote(top: &Path) -> Result<Option<String>, Failure> {
-    let output = git(top, &["config", "--get-regexp", r"^remote\..*\.url$"])?.stdout;
+pub(super) fn remote_url(top: &Path) -> Result<Option<String>, Failure> {
+    let output = run_git(top, &["config", "--get-regexp", r"^remote\..*\.url$"])?.stdout;
     let output = String::from_utf8_lossy(&output);
     let mut remotes = output.lines().filter_map(|line| line.split_once(' '));
     let origin = remotes.clone().find(|(name, _)| *name == "remote.origin.url");
@@ -103,8 +103,8 @@ pub(super) fn remote(top: &Path) -> Result<Option<String>, Failure> {
 }
 
 /// Returns git's ignore patterns that are stored outside the project: the user's global ones, followed by this clone's.
-pub(super) fn excludes(top: &Path) -> Result<String, Failure> {
-    let set = git(top, &["config", "--path", "core.excludesFile"])?;
+pub(super) fn exclude_patterns(top: &Path) -> Result<String, Failure> {
+    let set = run_git(top, &["config", "--path", "core.excludesFile"])?;
     let config = std::env::var_os("XDG_CONFIG_HOME").filter(|config| !config.is_empty()).map(PathBuf::from);
     let default_file =
         config.or_else(|| Some(std::env::home_dir()?.join(".config"))).map(|config| config.join("git/ignore"));
@@ -120,10 +120,10 @@ mod tests {
 
     #[test]
     fn parses_files_and_repositories_from_ls_files() {
-        assert_eq!(entry(b"H 100644 e69de29 0\ta b\tc"), Some((&b"a b\tc"[..], false)));
-        assert_eq!(entry(b"H 160000 e69de29 0\tlib"), Some((&b"lib"[..], true)));
-        assert_eq!(entry(b"? new\tone"), Some((&b"new\tone"[..], false)));
-        assert_eq!(entry(b"? clone/"), Some((&b"clone"[..], true)));
-        assert_eq!(entry(b""), None);
+        assert_eq!(parse_ls_files_line(b"H 100644 e69de29 0\ta b\tc"), Some((&b"a b\tc"[..], false)));
+        assert_eq!(parse_ls_files_line(b"H 160000 e69de29 0\tlib"), Some((&b"lib"[..], true)));
+        assert_eq!(parse_ls_files_line(b"? new\tone"), Some((&b"new\tone"[..], false)));
+        assert_eq!(parse_ls_files_line(b"? clone/"), Some((&b"clone"[..], true)));
+        assert_eq!(parse_ls_files_line(b""), None);
     }
 }

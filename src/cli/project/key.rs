@@ -21,22 +21,22 @@ pub(super) fn from_remote(address: &str) -> Option<String> {
     };
     let host = host.rsplit('@').next()?.split(':').next().filter(|host| !host.is_empty())?.to_lowercase();
     let path = path.split(['?', '#']).next()?.trim_matches('/').trim_end_matches(".git");
-    Some(key(path, &blake3::hash(format!("{host}/{path}").as_bytes())))
+    Some(build_job_key(path, &blake3::hash(format!("{host}/{path}").as_bytes())))
 }
 
 /// Derives the key of a project without a remote. The hash keeps apart projects with a common name such as `backend`.
 pub(super) fn from_directory(top: &Path, id: &blake3::Hash) -> String {
-    key(&top.file_name().unwrap_or_default().to_string_lossy(), id)
+    build_job_key(&top.file_name().unwrap_or_default().to_string_lossy(), id)
 }
 
 /// Builds a job key from a readable name and a hash that makes it unique.
-pub(crate) fn key(name: &str, hash: &blake3::Hash) -> String {
+pub(crate) fn build_job_key(name: &str, hash: &blake3::Hash) -> String {
     let name = sanitize(name, MAX_NAME_LEN);
     format!("{}-{}", if name.is_empty() { "project" } else { &name }, &hash.to_hex()[..8])
 }
 
 /// Converts arbitrary text into a valid label value.
-pub(crate) fn label_value(text: &str) -> String {
+pub(crate) fn to_label_value(text: &str) -> String {
     sanitize(text, 63)
 }
 

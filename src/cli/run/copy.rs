@@ -30,8 +30,8 @@ use remuda_wire::agent::v1::file_copy::Direction;
 use remuda_wire::agent::v1::{FileCopy, ReceivedFiles, SentFiles};
 use tokio::sync::{mpsc, oneshot};
 
-use super::exec::{find_and_hold_blocking, new_execution_id, remove_remote_output};
-use super::{status, wait_until_lost};
+use super::exec::{find_and_hold_lease_blocking, new_execution_id, remove_remote_output};
+use super::{shell_status, wait_until_lost};
 use crate::args::{Context, CopyArgs, HeldWorkerArgs};
 use crate::failure::Failure;
 use crate::signals::{CANCEL_GRACE_PERIOD, Signals};
@@ -47,7 +47,7 @@ use pieces::{ChunkReader, ChunkWriter};
 use places::{CopyDirection, CopyPaths};
 pub(crate) use project::send_project;
 pub(super) use project::{JobFiles, print_progress};
-pub(crate) use results::fetch as fetch_results;
+pub(crate) use results::fetch_results;
 use words::CopyErrors;
 
 /// The maximum number of chunks in flight. Pipelining overlaps reading with sending, and hides the latency to distant
@@ -56,18 +56,18 @@ const MAX_CHUNKS_IN_FLIGHT: usize = 3;
 /// How long an interrupted copy has to remove its partial local files.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The signal number of SIGTERM.
-const TERMINATE: i32 = rustix::process::Signal::TERM.as_raw();
+const SIGTERM: i32 = rustix::process::Signal::TERM.as_raw();
 
 pub(crate) async fn copy(context: &Context, args: CopyArgs) -> Result<(), Failure> {
     let paths = CopyPaths::new(&args.from, &args.to)?;
     let mut signals = Signals::new()?;
     let (client, mut lease) =
-        find_and_hold_blocking(context, &HeldWorkerArgs { worker: paths.worker.clone(), file: args.file })?;
+        find_and_hold_lease_blocking(context, &HeldWorkerArgs { worker: paths.worker.clone(), file: args.file })?;
     let mut copy = CopyContext { client: &client, lease: &mut lease, signals: &mut signals, no_cache: false };
     let copied = copy.run(async |execution, busy| match paths.direction {
         // An upload leaves no local files to clean up.
-        CopyDirection::ToWorker => send(execution, &paths).await,
-        CopyDirection::FromWorker => fetch(execution, &paths, busy).await,
+        CopyDirection::ToWorker => upload(execution, &paths).await,
+        CopyDirection::FromWorker => download(execution, &paths, busy).await,
     });
     if copied.await? {
         return Ok(());
@@ -75,8 +75,8 @@ pub(crate) async fn copy(context: &Context, args: CopyArgs) -> Result<(), Failur
     let (from, to) = script_paths(&lease, &paths)?;
     let mut copy = CopyContext { client: &client, lease: &mut lease, signals: &mut signals, no_cache: false };
     let copied = copy.run(async |execution, _| match paths.direction {
-        CopyDirection::ToWorker => script::send(execution, &from, &to).await,
-        CopyDirection::FromWorker => script::fetch(execution, &from, &to).await,
+        CopyDirection::ToWorker => script::upload(execution, &from, &to).await,
+        CopyDirection::FromWorker => script::download(execution, &from, &to).await,
     });
     copied.await
 }
@@ -110,7 +110,7 @@ impl CopyContext<'_> {
         };
         if copied.is_err() {
             // Stop the worker's side, and let both sides remove their partial files.
-            let _ = tokio::time::timeout(CANCEL_GRACE_PERIOD, execution.signal(TERMINATE)).await;
+            let _ = tokio::time::timeout(CANCEL_GRACE_PERIOD, execution.signal(SIGTERM)).await;
             let _ = tokio::time::timeout(CLEANUP_TIMEOUT, idle.recv()).await;
         }
         remove_remote_output(&execution).await;
@@ -149,12 +149,12 @@ async fn join_copy_thread<T>(thread: oneshot::Receiver<ThreadResult<T>>) -> Thre
     thread.await.unwrap_or_else(|_| Err(io::Error::other("the copy thread exited unexpectedly")))
 }
 
-fn failure(error: &io::Error) -> Failure {
+fn copy_failure(error: &io::Error) -> Failure {
     Failure::other(error.to_string())
 }
 
 /// Copies files to the worker. Returns `false` if the agent is too old to support copying.
-async fn send(execution: &Execution, paths: &CopyPaths) -> Result<bool, Failure> {
+async fn upload(execution: &Execution, paths: &CopyPaths) -> Result<bool, Failure> {
     let files = ReceivedFiles { path: paths.to.clone().into_vec(), into_folder: paths.from.len() > 1 };
     if !execution.copy(FileCopy { direction: Some(Direction::Receive(files)) }).await? {
         return Ok(false);
@@ -172,8 +172,10 @@ async fn send(execution: &Execution, paths: &CopyPaths) -> Result<bool, Failure>
         }
         sender.finish()
     });
-    let sent = wait_for_upload(feed(execution, read, reading), follow(execution, &errors, async |_| true)).await?;
-    errors.end(sent.is_none_or(|((), missing)| missing > 0)).map(|()| true)
+    let sent =
+        wait_for_upload(send_chunks(execution, read, reading), read_remote_output(execution, &errors, async |_| true))
+            .await?;
+    errors.finish(sent.is_none_or(|((), missing)| missing > 0)).map(|()| true)
 }
 
 /// Waits for both sides of an upload. Returns the result of `fed`, or `None` if the worker's side failed.
@@ -196,7 +198,7 @@ async fn wait_for_upload<T>(
 }
 
 /// Sends the chunks that the reading thread produces to the worker, and returns that thread's result.
-async fn feed<T>(
+async fn send_chunks<T>(
     execution: &Execution,
     read: mpsc::Receiver<Vec<u8>>,
     reading: oneshot::Receiver<ThreadResult<T>>,
@@ -209,13 +211,13 @@ async fn feed<T>(
     let sent = chunks
         .map_ok(|(offset, chunk)| async move { execution.write(offset, &chunk, false).await.map_err(Failure::from) });
     let end = sent.try_buffered(MAX_CHUNKS_IN_FLIGHT).try_fold(0, |_, end| future::ready(Ok(end))).await?;
-    let done = join_copy_thread(reading).await.map_err(|error| failure(&error))?;
+    let done = join_copy_thread(reading).await.map_err(|error| copy_failure(&error))?;
     execution.write(end, &[], true).await?;
     Ok(done)
 }
 
 /// Copies files from the worker. Returns `false` if the agent is too old to support copying.
-async fn fetch(execution: &Execution, paths: &CopyPaths, busy: mpsc::Sender<()>) -> Result<bool, Failure> {
+async fn download(execution: &Execution, paths: &CopyPaths, busy: mpsc::Sender<()>) -> Result<bool, Failure> {
     let files = SentFiles { paths: paths.from.iter().cloned().map(OsString::into_vec).collect() };
     if !execution.copy(FileCopy { direction: Some(Direction::Send(files)) }).await? {
         return Ok(false);
@@ -234,24 +236,25 @@ async fn fetch(execution: &Execution, paths: &CopyPaths, busy: mpsc::Sender<()>)
         receive(&target, from, report)
     });
     // If the thread stops accepting data, it has either failed or received the whole copy.
-    let sent = follow(execution, &errors, async |data| chunks.send(data).await.is_ok()).await;
+    let sent = read_remote_output(execution, &errors, async |data| chunks.send(data).await.is_ok()).await;
     drop(chunks);
     let written = join_copy_thread(writing).await;
     let is_sent = sent?;
     match written {
-        Ok(((), missing)) => errors.end(missing > 0 || !is_sent).map(|()| true),
+        Ok(((), missing)) => errors.finish(missing > 0 || !is_sent).map(|()| true),
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(Failure::StdoutClosed),
         // The worker has normally already reported the cause.
-        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof && !is_sent => {
-            errors.end(true).map_err(|said| if errors.is_empty() { failure(&error) } else { said }).map(|()| true)
-        }
-        Err(error) => Err(failure(&error)),
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof && !is_sent => errors
+            .finish(true)
+            .map_err(|reported| if errors.is_empty() { copy_failure(&error) } else { reported })
+            .map(|()| true),
+        Err(error) => Err(copy_failure(&error)),
     }
 }
 
 /// Passes the output of the worker's side to `on_data` until it exits or `on_data` returns `false`. Returns `false` if
 /// the worker failed to copy some file.
-async fn follow(
+async fn read_remote_output(
     execution: &Execution,
     errors: &CopyErrors,
     mut on_data: impl AsyncFnMut(Vec<u8>) -> bool,
@@ -280,7 +283,7 @@ async fn follow(
             Output::Exit(exit) if exit.signal != 0 => {
                 return Err(Failure::other(format!("on the worker: the copy was ended by signal {}", exit.signal)));
             }
-            Output::Exit(exit) => return Ok(status(&exit) == 0),
+            Output::Exit(exit) => return Ok(shell_status(&exit) == 0),
         }
     }
     Err(Failure::other("the copy ended without an exit status"))

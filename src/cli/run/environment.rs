@@ -13,7 +13,7 @@ use crate::failure::Failure;
 use crate::streams;
 
 /// Parses `--env` values. `NAME=VALUE` sets a variable, and `NAME` alone forwards its local value if it has one.
-pub(crate) fn environment(sets: &[String]) -> Result<HashMap<String, String>, Failure> {
+pub(crate) fn parse_env_args(sets: &[String]) -> Result<HashMap<String, String>, Failure> {
     let mut env = HashMap::new();
     for set in sets {
         let (name, value) = match set.split_once('=') {
@@ -22,17 +22,19 @@ pub(crate) fn environment(sets: &[String]) -> Result<HashMap<String, String>, Fa
             None => match std::env::var(set) {
                 Ok(value) => (set.as_str(), value),
                 Err(VarError::NotPresent) => {
-                    streams::note(format_args!("remuda: --env {set} has no effect: it is not set here"));
+                    streams::print_note(format_args!("remuda: --env {set} has no effect: it is not set here"));
                     continue;
                 }
                 Err(VarError::NotUnicode(_)) => {
-                    streams::note(format_args!("remuda: --env {set} has no effect: its value here is not UTF-8"));
+                    streams::print_note(format_args!("remuda: --env {set} has no effect: its value here is not UTF-8"));
                     continue;
                 }
             },
         };
         if is_reserved_variable(name) {
-            streams::note(format_args!("remuda: --env {name} has no effect: that variable is reserved for the agent"));
+            streams::print_note(format_args!(
+                "remuda: --env {name} has no effect: that variable is reserved for the agent"
+            ));
         }
         env.insert(name.to_owned(), value);
     }
@@ -46,9 +48,9 @@ mod tests {
     #[test]
     fn variables_are_given_or_passed_on() {
         let sets = ["A=1".to_owned(), "B=x=y".to_owned(), "PATH".to_owned(), "REMUDA_NO_SUCH_VARIABLE".to_owned()];
-        let env = environment(&sets).expect("good settings");
+        let env = parse_env_args(&sets).expect("good settings");
         assert_eq!((env["A"].as_str(), env["B"].as_str(), env.len()), ("1", "x=y", 3));
         assert!(env.contains_key("PATH"));
-        assert!(environment(&["=1".to_owned()]).is_err());
+        assert!(parse_env_args(&["=1".to_owned()]).is_err());
     }
 }

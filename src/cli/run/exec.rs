@@ -14,8 +14,8 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use super::{
-    JobCommand, JobEnd, JobFiles, environment, exit, follow, merge_output_if_shared, print_progress, reject_tty_flag,
-    signal_status,
+    JobCommand, JobEnd, JobFiles, into_exit_code, merge_output_if_shared, parse_env_args, print_progress,
+    reject_tty_flag, signal_status, start_and_forward,
 };
 use crate::args::{Context, ExecArgs, HeldWorkerArgs};
 use crate::failure::Failure;
@@ -27,22 +27,22 @@ use crate::signals::Signals;
 /// up anyway.
 const CLEANUP_TIMEOUT: Duration = Duration::from_millis(300);
 /// A lease that was renewed at most this long ago does not need another renewal when the command exits.
-const RECENT_RENEWAL: Duration = Duration::from_secs(10);
+const MAX_RENEWAL_AGE: Duration = Duration::from_secs(10);
 /// The signal number of SIGKILL.
-const KILL: i32 = rustix::process::Signal::KILL.as_raw();
+const SIGKILL: i32 = rustix::process::Signal::KILL.as_raw();
 
 pub(crate) async fn exec(context: &Context, args: ExecArgs) -> ExitCode {
-    exit(run_to_end(context, args).await)
+    into_exit_code(run_remote_command(context, args).await)
 }
 
-async fn run_to_end(context: &Context, args: ExecArgs) -> Result<u8, Failure> {
+async fn run_remote_command(context: &Context, args: ExecArgs) -> Result<u8, Failure> {
     let (place, directory) = args.place.split();
     reject_tty_flag(&args.terminal, &[place.worker.as_deref().unwrap_or_default()], &args.command)?;
-    let env = environment(&args.env)?;
+    let env = parse_env_args(&args.env)?;
     let mut files = JobFiles::new(directory.as_deref(), &args.fetch.paths)?;
     let mut signals = Signals::new()?;
     let (client, lease) = tokio::select! {
-        held = find_and_hold(context, &place) => held?,
+        held = find_and_hold_lease(context, &place) => held?,
         signal = signals.next() => return Ok(signal_status(signal)),
     };
     let id = args.id.clone().unwrap_or_else(|| new_execution_id("exec"));
@@ -53,7 +53,7 @@ async fn run_to_end(context: &Context, args: ExecArgs) -> Result<u8, Failure> {
         return Ok(signal_status(signal));
     }
     let job = JobCommand { command: args.command, env, input: !args.no_input };
-    let ended = follow(&execution, (&client, lease.clone()), job, &mut signals).await;
+    let ended = start_and_forward(&execution, (&client, lease.clone()), job, &mut signals).await;
     let should_kill = match &ended {
         Ok(JobEnd::Exited(_)) => false,
         // The grace period is over, so kill the command unless it has exited.
@@ -63,10 +63,10 @@ async fn run_to_end(context: &Context, args: ExecArgs) -> Result<u8, Failure> {
     };
     if should_kill {
         // Kill the command explicitly, because no return will follow to stop it.
-        let _ = tokio::time::timeout(crate::signals::CANCEL_GRACE_PERIOD, execution.signal(KILL)).await;
+        let _ = tokio::time::timeout(crate::signals::CANCEL_GRACE_PERIOD, execution.signal(SIGKILL)).await;
     }
     let ended = match ended? {
-        JobEnd::Exited(exit) => exit.status_after(files.fetch((&client, &lease), &mut signals).await, "command")?,
+        JobEnd::Exited(exit) => exit.final_status(files.fetch((&client, &lease), &mut signals).await, "command")?,
         JobEnd::Signalled(signal, _) => signal_status(signal),
     };
     let cleanup = async {
@@ -93,13 +93,13 @@ pub(super) async fn sync_project(
 
 /// Finds the lease that the arguments refer to, and renews it for as long as the client lives. A name that is not one
 /// of the caller's workers is treated as a job name.
-pub(super) async fn find_and_hold(context: &Context, held: &HeldWorkerArgs) -> Result<(Client, Lease), Failure> {
+pub(super) async fn find_and_hold_lease(context: &Context, held: &HeldWorkerArgs) -> Result<(Client, Lease), Failure> {
     let client = context.client()?;
     let (file, name) = (held.file.lease_file.as_deref(), held.worker.as_deref());
-    let key = match (held::find(&client, file, name, LeaseUse::Work).await, name) {
+    let key = match (held::find_lease(&client, file, name, LeaseUse::Work).await, name) {
         (Ok((_, key)), _) => key,
         (Err(no_lease @ (Failure::NotFound(_) | Failure::Usage(_))), Some(name)) if file.is_none() => {
-            keys::enter(&client, name).await?.ok_or(no_lease)?
+            keys::key_for_entering_job(&client, name).await?.ok_or(no_lease)?
         }
         (Err(failure), _) => return Err(failure),
     };
@@ -107,15 +107,18 @@ pub(super) async fn find_and_hold(context: &Context, held: &HeldWorkerArgs) -> R
     Ok((client, lease))
 }
 
-/// Finds and holds a lease like [`find_and_hold`], blocking the current thread.
-pub(super) fn find_and_hold_blocking(context: &Context, held: &HeldWorkerArgs) -> Result<(Client, Lease), Failure> {
-    tokio::task::block_in_place(|| Handle::current().block_on(self::find_and_hold(context, held)))
+/// Finds and holds a lease like [`find_and_hold_lease`], blocking the current thread.
+pub(super) fn find_and_hold_lease_blocking(
+    context: &Context,
+    held: &HeldWorkerArgs,
+) -> Result<(Client, Lease), Failure> {
+    tokio::task::block_in_place(|| Handle::current().block_on(self::find_and_hold_lease(context, held)))
 }
 
 /// Renews the lease unless it was renewed recently, so that an interactive user has its full TTL before the next
 /// command.
 pub(super) async fn renew_if_stale(client: &Client, lease: &Lease, began: Instant) {
-    if !lease.key().secret.is_visit() && (lease.standing().held_until.is_none() || began.elapsed() > RECENT_RENEWAL) {
+    if !lease.key().secret.is_visit() && (lease.standing().held_until.is_none() || began.elapsed() > MAX_RENEWAL_AGE) {
         let _ = tokio::time::timeout(CLEANUP_TIMEOUT, client.renew(lease.key(), None)).await;
     }
 }

@@ -26,15 +26,18 @@ use tokio::process::{Child, Command};
 
 use super::relay::RelayedSignals;
 use super::terms::LeaseTerms;
-use super::{COMMAND_NOT_FOUND, NOT_EXECUTABLE, Wait, exit, program, return_worker, signal_status, wait_until_lost};
+use super::{
+    EXIT_COMMAND_NOT_FOUND, EXIT_NOT_EXECUTABLE, ReturnWait, into_exit_code, program_name, return_worker,
+    signal_status, wait_until_lost,
+};
 use crate::args::{AcquireArgs, Context};
 use crate::failure::Failure;
 use crate::lease_file::{self, LeaseFileGuard};
-use crate::leases::{DEFAULT_WAIT, acquire_granted, request};
-use crate::signals::{HANG_UP, INTERRUPT, Signals, is_in_foreground};
-use crate::streams::note;
+use crate::leases::{DEFAULT_WAIT_TIMEOUT, acquire_without_renewal, build_acquire_request};
+use crate::signals::{SIGHUP, SIGINT, Signals, is_in_foreground};
+use crate::streams::print_note;
 use crate::waiting;
-use crate::workers::actor;
+use crate::workers::user_at_host;
 
 /// The signals that this process catches and forwards to the command.
 const FORWARDED_SIGNALS: [Signal; 6] =
@@ -47,11 +50,11 @@ const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Acquires a worker, runs a local command while holding it, and returns the worker.
 pub(crate) async fn acquire_and_run(context: &Context, args: AcquireArgs) -> ExitCode {
-    exit(run_to_end(context, args).await)
+    into_exit_code(acquire_run_and_return(context, args).await)
 }
 
-async fn run_to_end(context: &Context, args: AcquireArgs) -> Result<u8, Failure> {
-    let client = &context.client()?.held_by(&actor());
+async fn acquire_run_and_return(context: &Context, args: AcquireArgs) -> Result<u8, Failure> {
+    let client = &context.client()?.held_by(&user_at_host());
     if args.count > 1 {
         return Err(Failure::usage("a command can hold only one worker: omit either --count or the command"));
     }
@@ -62,8 +65,13 @@ async fn run_to_end(context: &Context, args: AcquireArgs) -> Result<u8, Failure>
     let file = directory.path().join("lease.json");
     let mut signals = Signals::new()?;
     let acquired = async {
-        let times = (waiting::wait_timeout(args.wait, DEFAULT_WAIT), args.ttl);
-        acquire_granted(client, &request(client, &args.wanted, program(&args.command), times).await?, 1).await
+        let times = (waiting::wait_timeout(args.wait, DEFAULT_WAIT_TIMEOUT), args.ttl);
+        acquire_without_renewal(
+            client,
+            &build_acquire_request(client, &args.wanted, program_name(&args.command), times).await?,
+            1,
+        )
+        .await
     };
     let held = tokio::select! {
         held = acquired => held?,
@@ -83,9 +91,9 @@ async fn run_to_end(context: &Context, args: AcquireArgs) -> Result<u8, Failure>
     let outcome = if status == Some(0) { JobOutcome::Success } else { JobOutcome::Failure };
     if lease.standing().ended.is_none() {
         let returned =
-            return_worker(client, &lease, spawned.then_some((outcome, status)), Wait::No, &mut signals).await;
+            return_worker(client, &lease, spawned.then_some((outcome, status)), ReturnWait::No, &mut signals).await;
         match (&ended, returned) {
-            (Ok(_), Err(failure)) => return terms.explain(Err(failure)).await,
+            (Ok(_), Err(failure)) => return terms.explain_expiry(Err(failure)).await,
             (Err(_), Err(second)) => second.print(),
             (_, Ok(_)) => {}
         }
@@ -120,8 +128,8 @@ async fn run_local_command(
     let mut child = match started {
         Ok(child) => child,
         Err(error) => {
-            note(format_args!("remuda: cannot run {}: {error}", program.display()));
-            return Ok(if error.kind() == ErrorKind::NotFound { COMMAND_NOT_FOUND } else { NOT_EXECUTABLE });
+            print_note(format_args!("remuda: cannot run {}: {error}", program.display()));
+            return Ok(if error.kind() == ErrorKind::NotFound { EXIT_COMMAND_NOT_FOUND } else { EXIT_NOT_EXECUTABLE });
         }
     };
     *spawned = true;
@@ -132,7 +140,7 @@ async fn run_local_command(
             // Handle a signal before the child exit that it may have caused.
             signal = signals.next() => {
                 is_signalled = true;
-                if !(matches!(signal, INTERRUPT | HANG_UP) && is_in_foreground()) {
+                if !(matches!(signal, SIGINT | SIGHUP) && is_in_foreground()) {
                     forward_signal(&child, signal);
                 }
             }
@@ -142,8 +150,8 @@ async fn run_local_command(
                 }
             }
             ended = child.wait() => {
-                let status = status_of(ended.map_err(|error| Failure::other(error.to_string()))?);
-                if status == signal_status(INTERRUPT) && !is_signalled && is_in_foreground() {
+                let status = local_shell_status(ended.map_err(|error| Failure::other(error.to_string()))?);
+                if status == signal_status(SIGINT) && !is_signalled && is_in_foreground() {
                     // The same Ctrl-C is about to reach this process. Consume it so that it does not interrupt the
                     // return.
                     let _ = tokio::time::timeout(crate::signals::CANCEL_GRACE_PERIOD, signals.next()).await;
@@ -151,11 +159,11 @@ async fn run_local_command(
                 return Ok(status);
             }
             failure = wait_until_lost(&mut lease), if is_held => {
-                if is_removed(file).await {
+                if wait_for_removal(file).await {
                     is_held = false;
                     continue;
                 }
-                note("remuda: terminating the command, because it no longer holds its worker");
+                print_note("remuda: terminating the command, because it no longer holds its worker");
                 terminate(&mut child).await;
                 return Err(failure);
             }
@@ -164,7 +172,7 @@ async fn run_local_command(
 }
 
 /// Returns `true` if the lease file disappears shortly, which means that the command ran `remuda return` itself.
-async fn is_removed(file: &Path) -> bool {
+async fn wait_for_removal(file: &Path) -> bool {
     for _ in 0..REMOVAL_POLL_ATTEMPTS {
         if !file.exists() {
             return true;
@@ -206,9 +214,9 @@ async fn terminate(child: &mut Child) {
     }
 }
 
-fn status_of(ended: ExitStatus) -> u8 {
+fn local_shell_status(ended: ExitStatus) -> u8 {
     ended.signal().map_or_else(
-        || ended.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(super::REMUDA_FAILED),
+        || ended.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(super::EXIT_REMUDA_FAILED),
         signal_status,
     )
 }

@@ -12,7 +12,7 @@ use anstyle_parse::{Params, Parser, Perform};
 pub(super) struct EscapeFilter(Parser);
 
 impl EscapeFilter {
-    pub(super) fn pass(&mut self, bytes: &[u8]) -> Vec<u8> {
+    pub(super) fn sanitize(&mut self, bytes: &[u8]) -> Vec<u8> {
         let mut kept = FilteredOutput(Vec::with_capacity(bytes.len()));
         for byte in bytes {
             if *byte == b'\n' {
@@ -60,7 +60,7 @@ mod tests {
         let job = "\x1b[1;31mrö\tt\x1b[0m\x1b]0;title\x07\x1b]52;c;eA==\x1b\\\x1b[6n\x1b[2J\x1bc\u{9b}\x07\r\n\x1b]8;open\nnext";
         for cut in 0..job.len() {
             let (mut filter, (first, second)) = (EscapeFilter::default(), job.as_bytes().split_at(cut));
-            let shown = String::from_utf8([filter.pass(first), filter.pass(second)].concat()).unwrap();
+            let shown = String::from_utf8([filter.sanitize(first), filter.sanitize(second)].concat()).unwrap();
             assert_eq!(shown, "\x1b[1;31mrö\tt\x1b[0m\r\n\nnext", "{cut}");
         }
     }

@@ -23,7 +23,7 @@ use rustix::pipe::{PipeFlags, SpliceFlags};
 use rustix::termios::LocalModes;
 use tokio::sync::mpsc;
 
-use super::screen::wait;
+use super::screen::wait_until_ready;
 
 /// The number of bytes read at a time, which is a pipe's default capacity.
 const CHUNK_BYTES: usize = 64 * 1024;
@@ -59,9 +59,9 @@ enum Lookahead {
 
 /// A handle to the forwarding of standard input to a running job.
 #[derive(Debug)]
-pub(super) struct Input(Arc<Mutex<Lookahead>>);
+pub(super) struct StdinForwarder(Arc<Mutex<Lookahead>>);
 
-impl Input {
+impl StdinForwarder {
     /// Starts forwarding standard input to `execution`.
     pub(super) fn forward_to(execution: Arc<Execution>) -> Self {
         let (send, messages) = mpsc::channel(MAX_QUEUED_CHUNKS);
@@ -87,7 +87,7 @@ impl Input {
 }
 
 /// Stops reading even if the job was abandoned, so that later keystrokes go to the next command.
-impl Drop for Input {
+impl Drop for StdinForwarder {
     fn drop(&mut self) {
         if let Some(mut lookahead) = self.0.try_lock() {
             *lookahead = Lookahead::Over;
@@ -191,7 +191,7 @@ impl StdinReader {
     }
 
     /// Records the input that is about to be sent to the job. Returns `false` if the job has ended.
-    fn look_ahead(&self, given: Lookahead) -> bool {
+    fn record_lookahead(&self, given: Lookahead) -> bool {
         let mut lookahead = self.lookahead.lock();
         let runs = *lookahead != Lookahead::Over;
         if runs {
@@ -218,7 +218,7 @@ impl StdinReader {
                 Ok(count) => data.truncate(count),
             }
             given += data.len() as u64;
-            if !self.look_ahead(Lookahead::File(begin, given)) || !self.queue_chunk(data) {
+            if !self.record_lookahead(Lookahead::File(begin, given)) || !self.queue_chunk(data) {
                 return Ok(());
             }
         }
@@ -226,7 +226,7 @@ impl StdinReader {
 
     fn read_pipe(&self) -> Result<(), Errno> {
         let first = loop {
-            wait(self.stdin, PollFlags::IN)?;
+            wait_until_ready(self.stdin, PollFlags::IN)?;
             match peek_pipe(self.stdin) {
                 // Another reader consumed the data first.
                 Err(Errno::AGAIN) => {}
@@ -239,7 +239,7 @@ impl StdinReader {
             return Ok(());
         }
         let given = first.len() as u64;
-        if !self.look_ahead(Lookahead::Pipe(given)) || !self.queue_chunk(first) {
+        if !self.record_lookahead(Lookahead::Pipe(given)) || !self.queue_chunk(first) {
             return Ok(());
         }
         if is_ready(self.stdin, PollFlags::HUP) && rustix::io::ioctl_fionread(self.stdin)? <= given {
@@ -264,7 +264,7 @@ impl StdinReader {
     fn read_consuming(&self) -> Result<(), Errno> {
         let is_terminal = rustix::termios::isatty(self.stdin);
         loop {
-            wait(self.stdin, PollFlags::IN)?;
+            wait_until_ready(self.stdin, PollFlags::IN)?;
             if *self.lookahead.lock() == Lookahead::Over {
                 return Ok(());
             }

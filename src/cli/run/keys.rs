@@ -18,7 +18,7 @@ use rustix::io::Errno;
 use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, Termios};
 use tokio::sync::{mpsc, oneshot};
 
-use super::screen::wait;
+use super::screen::wait_until_ready;
 
 /// The number of bytes read from the terminal at a time, which is enough for a pasted page.
 const READ_BYTES: usize = 4096;
@@ -90,7 +90,7 @@ pub(super) fn make_raw() -> Result<(), Errno> {
 }
 
 /// Returns the terminal's size as rows and columns, or 24 by 80 if it is unknown.
-pub(super) fn size() -> (u16, u16) {
+pub(super) fn terminal_size() -> (u16, u16) {
     let size = rustix::termios::tcgetwinsize(rustix::stdio::stdin()).ok();
     let size = size.filter(|size| size.ws_row > 0 && size.ws_col > 0);
     size.map_or((24, 80), |size| (size.ws_row, size.ws_col))
@@ -106,7 +106,7 @@ pub(super) async fn forward_keys(
 ) {
     let (send, mut chunks) = mpsc::channel(MAX_QUEUED_READS);
     // The thread lives until the process exits, because a blocking read cannot be cancelled.
-    std::thread::spawn(move || read(rustix::stdio::stdin(), typed_ahead, &send, leave));
+    std::thread::spawn(move || read_keystrokes(rustix::stdio::stdin(), typed_ahead, &send, leave));
     let mut offset = None;
     while let Some(mut typed) = chunks.recv().await {
         // Batch everything that was typed during the previous call.
@@ -129,11 +129,16 @@ async fn write_keys(execution: &Execution, offset: Option<u64>, typed: &[u8]) ->
     execution.write(offset, typed, false).await
 }
 
-fn read(terminal: BorrowedFd<'_>, typed_ahead: Vec<u8>, send: &mpsc::Sender<Vec<u8>>, leave: oneshot::Sender<()>) {
+fn read_keystrokes(
+    terminal: BorrowedFd<'_>,
+    typed_ahead: Vec<u8>,
+    send: &mpsc::Sender<Vec<u8>>,
+    leave: oneshot::Sender<()>,
+) {
     let mut escape = EscapeDetector::default();
     let mut buffer = [0_u8; READ_BYTES];
     let next_keys = || {
-        while wait(terminal, PollFlags::IN).is_ok() && !send.is_closed() {
+        while wait_until_ready(terminal, PollFlags::IN).is_ok() && !send.is_closed() {
             match rustix::io::read(terminal, &mut buffer) {
                 Err(Errno::INTR | Errno::AGAIN) => {}
                 Ok(0) | Err(_) => break,
@@ -143,7 +148,7 @@ fn read(terminal: BorrowedFd<'_>, typed_ahead: Vec<u8>, send: &mpsc::Sender<Vec<
         None
     };
     for typed in std::iter::once(typed_ahead).chain(std::iter::from_fn(next_keys)) {
-        let Some(keys) = escape.take(&typed) else {
+        let Some(keys) = escape.filter_keys(&typed) else {
             let _ = leave.send(());
             return;
         };
@@ -169,7 +174,7 @@ enum LinePosition {
 
 impl EscapeDetector {
     /// Returns the keystrokes to send to the command, or `None` if the user typed the disconnect escape.
-    fn take(&mut self, typed: &[u8]) -> Option<Vec<u8>> {
+    fn filter_keys(&mut self, typed: &[u8]) -> Option<Vec<u8>> {
         let mut passed = Vec::with_capacity(typed.len() + 1);
         for key in typed {
             match (self.position, key) {
@@ -202,7 +207,7 @@ mod tests {
         let (terminal, mut keys) = std::io::pipe().expect("a pipe");
         let ((send, _untaken), (leave, mut left)) = (mpsc::channel(MAX_QUEUED_READS), oneshot::channel());
         keys.write_all(b"ls\r~.").expect("it has room");
-        read(terminal.as_fd(), Vec::new(), &send, leave);
+        read_keystrokes(terminal.as_fd(), Vec::new(), &send, leave);
         assert_eq!(left.try_recv(), Ok(()));
     }
 
@@ -210,7 +215,7 @@ mod tests {
     fn tilde_dot_disconnects_only_at_line_start() {
         let typed = |chunks: &[&str]| {
             let mut escape = EscapeDetector::default();
-            let passed = chunks.iter().map(|chunk| escape.take(chunk.as_bytes()));
+            let passed = chunks.iter().map(|chunk| escape.filter_keys(chunk.as_bytes()));
             passed.collect::<Option<Vec<_>>>().map(|passed| String::from_utf8(passed.concat()).expect("text"))
         };
         for (chunks, passed) in [

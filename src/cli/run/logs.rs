@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use super::harmless::EscapeFilter;
 use super::reader::JobReader;
 use super::screen::{self, OutputError, Stream};
-use super::{REMUDA_FAILED, explain_start_failure, signal_status, status};
+use super::{EXIT_REMUDA_FAILED, explain_start_failure, shell_status, signal_status};
 use crate::args::{Context, LogsArgs};
 use crate::failure::Failure;
 use crate::signals::Signals;
@@ -26,9 +26,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The number of bytes at the end of each stream in which `--tail` looks for lines.
 const TAIL_SEARCH_BYTES: u64 = 8 << 20;
 
-pub(crate) async fn logs(context: &Context, args: LogsArgs) -> ExitCode {
+pub(crate) async fn run_logs_command(context: &Context, args: LogsArgs) -> ExitCode {
     let shown = async {
-        let (mut signals, (outputs, mut errors)) = (Signals::new()?, screen::start());
+        let (mut signals, (outputs, mut errors)) = (Signals::new()?, screen::start_output_writer());
         let shown = async move {
             let reader = JobReader::find(context.client()?, args.job.as_deref(), args.follow).await?;
             print_job_output(reader, &args, &mut Printer::new(outputs)).await
@@ -59,7 +59,7 @@ async fn print_job_output(mut reader: JobReader, args: &LogsArgs, printer: &mut 
         let mut listed = match reader.commands().await {
             Err(failure) if args.follow && reader.is_lost() => {
                 failure.print();
-                return Ok(REMUDA_FAILED);
+                return Ok(EXIT_REMUDA_FAILED);
             }
             listed => listed?,
         };
@@ -70,10 +70,10 @@ async fn print_job_output(mut reader: JobReader, args: &LogsArgs, printer: &mut 
             if !is_only_command || terminal::stderr_is_terminal() {
                 printer.note(&format!("$ {}", jobs::format_command(&command.command))).await?;
             }
-            match print(&mut reader, command, args, printer).await {
+            match print_command_output(&mut reader, command, args, printer).await {
                 Err(failure) if args.follow && reader.is_lost() => {
                     printer.note(&format!("remuda: {}", failure.message())).await?;
-                    return Ok(REMUDA_FAILED);
+                    return Ok(EXIT_REMUDA_FAILED);
                 }
                 printed => printed?,
             }
@@ -94,14 +94,14 @@ async fn print_job_output(mut reader: JobReader, args: &LogsArgs, printer: &mut 
     }
     Ok(match job.as_ref().map(|job| (job.state(), job.exit_code)) {
         _ if !args.follow => 0,
-        Some((State::Stopped | State::Lost | State::Expired, _)) => REMUDA_FAILED,
-        Some((_, Some(code))) => u8::try_from(code).unwrap_or(REMUDA_FAILED),
+        Some((State::Stopped | State::Lost | State::Expired, _)) => EXIT_REMUDA_FAILED,
+        Some((_, Some(code))) => u8::try_from(code).unwrap_or(EXIT_REMUDA_FAILED),
         Some((State::Succeeded, None)) => 0,
-        _ => own.map_or(REMUDA_FAILED, status),
+        _ => own.map_or(EXIT_REMUDA_FAILED, shell_status),
     })
 }
 
-async fn print(
+async fn print_command_output(
     reader: &mut JobReader,
     command: &JobCommand,
     args: &LogsArgs,
@@ -146,7 +146,7 @@ async fn print(
                 printer
                     .note(&format!(
                         "remuda: {} are left out here: the host keeps only the end of the output",
-                        cells::size(missed)
+                        cells::format_size(missed)
                     ))
                     .await?;
             }
@@ -182,7 +182,7 @@ impl Printer {
 
     async fn print(&mut self, stream: Stream, mut data: Vec<u8>) -> Result<(), Failure> {
         if let Some(filter) = &mut self.filters[usize::from(stream == Stream::Stderr)] {
-            data = filter.pass(&data);
+            data = filter.sanitize(&data);
             self.at_line_start = data.last().map_or(self.at_line_start, |last| *last == b'\n');
         }
         let output = if stream == Stream::Stdout { Output::Stdout(data) } else { Output::Stderr(data) };

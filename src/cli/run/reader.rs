@@ -15,7 +15,7 @@ use crate::jobs::find::{self, JobEntry};
 use crate::jobs::{self, keys};
 use crate::terminal::StatusLine;
 use crate::waiting;
-use crate::workers::actor;
+use crate::workers::user_at_host;
 
 /// The interval at which a waiting job or an unresponsive host is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -37,17 +37,19 @@ impl JobReader {
     /// Opens the named job, or the caller's latest one. With `follows`, waits for a queued job to get a worker.
     pub(super) async fn find(client: Client, name: Option<&str>, follows: bool) -> Result<Self, Failure> {
         let key = match name {
-            None => keys::last(&client, None).await?.ok_or_else(|| {
+            None => keys::latest_own_lease(&client, None).await?.ok_or_else(|| {
                 Failure::NotFound(
                     "you have not started a job on this machine recently; run `remuda jobs` to find a job's name"
                         .into(),
                 )
             })?,
             Some(name) => match find_leased_job(&client, name, follows).await {
-                Ok(job) => keys::open(&client, &job, false).await?,
+                Ok(job) => keys::obtain_job_key(&client, &job, false).await?,
                 // Fall back to our own lease files. A busy cluster forgets finished jobs early, and records none until
                 // its upgrade is finished.
-                Err(unknown @ Failure::NotFound(_)) => keys::last(&client, Some(name)).await?.ok_or(unknown)?,
+                Err(unknown @ Failure::NotFound(_)) => {
+                    keys::latest_own_lease(&client, Some(name)).await?.ok_or(unknown)?
+                }
                 Err(failure) => return Err(failure),
             },
         };
@@ -88,7 +90,7 @@ impl JobReader {
             };
             match answer {
                 Err(error) if error.is(reasons::VISIT_ENDED.name) && !is_renewed => {
-                    self.key = self.client.visit(&self.key.worker, self.key.epoch, false, &actor()).await?;
+                    self.key = self.client.visit(&self.key.worker, self.key.epoch, false, &user_at_host()).await?;
                     (self.logs, is_renewed) = (None, true);
                     continue;
                 }

@@ -15,12 +15,12 @@ use std::path::Path;
 
 use serde_json::json;
 
-use super::REMUDA_FAILED;
+use super::EXIT_REMUDA_FAILED;
 use crate::failure::{self, Failure};
 
 /// The facts about a run that are collected for the status file.
 #[derive(Debug, Default)]
-pub(super) struct Report {
+pub(super) struct StatusReport {
     file: Option<File>,
     /// The job's name.
     pub(super) job: Option<String>,
@@ -32,9 +32,9 @@ pub(super) struct Report {
     pub(super) not_started: Option<String>,
 }
 
-impl Report {
+impl StatusReport {
     /// Creates or truncates the status file, if a path is given.
-    pub(super) fn begin(path: Option<&Path>) -> Result<Self, Failure> {
+    pub(super) fn create(path: Option<&Path>) -> Result<Self, Failure> {
         let open = |path: &Path| {
             File::create(path).map_err(|error| Failure::other(format!("cannot write {}: {error}", path.display())))
         };
@@ -42,18 +42,18 @@ impl Report {
     }
 
     /// Writes the outcome of the run to the status file, if there is one.
-    pub(super) fn end(self, ended: &Result<u8, Failure>) -> Result<(), Failure> {
+    pub(super) fn write(self, ended: &Result<u8, Failure>) -> Result<(), Failure> {
         let Some(mut file) = self.file else { return Ok(()) };
         let failure = match ended {
             Err(failure) => {
                 Some(json!({ "reason": failure.reason(), "status": failure.status(), "message": failure.message() }))
             }
             Ok(_) => self.not_started.map(
-                |why| json!({ "reason": null, "status": failure::OTHER, "message": format!("not started: {why}") }),
+                |why| json!({ "reason": null, "status": failure::EXIT_OTHER, "message": format!("not started: {why}") }),
             ),
         };
         let text = json!({
-            "exitStatus": ended.as_ref().copied().unwrap_or(REMUDA_FAILED),
+            "exitStatus": ended.as_ref().copied().unwrap_or(EXIT_REMUDA_FAILED),
             "job": self.job,
             "worker": self.worker,
             "jobStatus": self.job_status,

@@ -36,7 +36,7 @@ pub(super) fn stdout_is_stderr() -> bool {
 
 /// Starts the writer thread. Returns a sender for output and a receiver for errors, which closes once everything is
 /// written. A thread that is stuck in a write ends with the process.
-pub(super) fn start() -> (mpsc::Sender<Output>, mpsc::Receiver<OutputError>) {
+pub(super) fn start_output_writer() -> (mpsc::Sender<Output>, mpsc::Receiver<OutputError>) {
     let (outputs, mut chunks) = mpsc::channel(MAX_QUEUED_CHUNKS);
     let (send, errors) = mpsc::channel(2);
     std::thread::spawn(move || {
@@ -48,7 +48,7 @@ pub(super) fn start() -> (mpsc::Sender<Output>, mpsc::Receiver<OutputError>) {
                 Output::Dropped(bytes) => (Stream::Stderr, &mut stderr, dropped_output_notice(bytes).into_bytes()),
                 Output::Exit(_) => continue,
             };
-            let Some(Err(error)) = to.map(|to| write(to, &data)) else { continue };
+            let Some(Err(error)) = to.map(|to| write_all(to, &data)) else { continue };
             let problem = match (error, stream) {
                 (Errno::PIPE, _) => OutputError::Closed(stream),
                 (_, Stream::Stdout) => OutputError::Failed(error),
@@ -69,11 +69,11 @@ fn dropped_output_notice(bytes: u64) -> String {
 }
 
 /// Writes all of `data`, even if another program has made the shared terminal or pipe non-blocking.
-fn write(to: BorrowedFd<'_>, mut data: &[u8]) -> Result<(), Errno> {
+fn write_all(to: BorrowedFd<'_>, mut data: &[u8]) -> Result<(), Errno> {
     while !data.is_empty() {
         match rustix::io::write(to, data) {
             Ok(count) => data = &data[count..],
-            Err(Errno::AGAIN) => wait(to, PollFlags::OUT)?,
+            Err(Errno::AGAIN) => wait_until_ready(to, PollFlags::OUT)?,
             Err(Errno::INTR) => {}
             Err(error) => return Err(error),
         }
@@ -82,7 +82,7 @@ fn write(to: BorrowedFd<'_>, mut data: &[u8]) -> Result<(), Errno> {
 }
 
 /// Blocks until `file` is ready for the operations in `wanted`.
-pub(super) fn wait(file: BorrowedFd<'_>, wanted: PollFlags) -> Result<(), Errno> {
+pub(super) fn wait_until_ready(file: BorrowedFd<'_>, wanted: PollFlags) -> Result<(), Errno> {
     loop {
         match rustix::event::poll(&mut [PollFd::from_borrowed_fd(file, wanted)], None) {
             Ok(_) => return Ok(()),
@@ -109,7 +109,7 @@ mod tests {
             let mut all = Vec::new();
             reader.read_to_end(&mut all).map(|_| all.len())
         });
-        write(writer.as_fd(), &data).expect("it waits for room");
+        write_all(writer.as_fd(), &data).expect("it waits for room");
         drop(writer);
         assert_eq!(read.join().expect("no panic").expect("it is read"), expected);
     }
@@ -118,8 +118,8 @@ mod tests {
     fn distinguishes_closed_pipe_from_full_disk() {
         let (reader, writer) = std::io::pipe().expect("a pipe");
         drop(reader);
-        assert_eq!(write(writer.as_fd(), b"x"), Err(Errno::PIPE));
+        assert_eq!(write_all(writer.as_fd(), b"x"), Err(Errno::PIPE));
         let full = std::fs::OpenOptions::new().write(true).open("/dev/full").expect("Linux has it");
-        assert_eq!(write(full.as_fd(), b"x"), Err(Errno::NOSPC));
+        assert_eq!(write_all(full.as_fd(), b"x"), Err(Errno::NOSPC));
     }
 }

@@ -25,25 +25,25 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::exec::{find_and_hold, new_execution_id, remove_remote_output, renew_if_stale, sync_project};
+use super::exec::{find_and_hold_lease, new_execution_id, remove_remote_output, renew_if_stale, sync_project};
 use super::keys::RawTerminal;
 use super::relay::RelayedSignals;
 use super::{
-    JobEnd, JobFiles, Wait, acquire, exit, explain_start_failure, forward_io, keys, return_worker, signal_status,
-    status,
+    JobEnd, JobFiles, ReturnWait, acquire_worker, explain_start_failure, forward_io, into_exit_code, keys,
+    return_worker, shell_status, signal_status,
 };
 use crate::args::{Context, LeaseRequestArgs, ShellArgs};
 use crate::failure::Failure;
 use crate::lease_file::LeaseFileGuard;
-use crate::signals::{CANCEL_GRACE_PERIOD, HANG_UP, INTERRUPT, Signals, interrupt_foreground_group};
-use crate::workers::actor;
+use crate::signals::{CANCEL_GRACE_PERIOD, SIGHUP, SIGINT, Signals, interrupt_foreground_group};
+use crate::workers::user_at_host;
 use crate::{leases, names, waiting};
 
 /// The default command, which starts bash if the worker has it and sh otherwise.
 const DEFAULT_SHELL: &str = "exec \"$(command -v bash || command -v sh)\"";
 
 /// The description of a shell to open.
-struct Shell<'a> {
+struct ShellOptions<'a> {
     id: Option<String>,
     command: Vec<String>,
     files: JobFiles,
@@ -51,9 +51,9 @@ struct Shell<'a> {
     killed_by_ctrl_c: &'a AtomicBool,
 }
 
-pub(crate) async fn shell(context: &Context, args: ShellArgs) -> ExitCode {
+pub(crate) async fn run_shell_command(context: &Context, args: ShellArgs) -> ExitCode {
     let killed_by_ctrl_c = AtomicBool::new(false);
-    let code = exit(run_to_end(context, args, &killed_by_ctrl_c).await);
+    let code = into_exit_code(lease_and_run_shell(context, args, &killed_by_ctrl_c).await);
     // The Ctrl-C went only to the worker, so a script that runs this command has not been interrupted yet.
     if killed_by_ctrl_c.into_inner() {
         interrupt_foreground_group();
@@ -61,7 +61,7 @@ pub(crate) async fn shell(context: &Context, args: ShellArgs) -> ExitCode {
     code
 }
 
-async fn run_to_end(context: &Context, args: ShellArgs, killed_by_ctrl_c: &AtomicBool) -> Result<u8, Failure> {
+async fn lease_and_run_shell(context: &Context, args: ShellArgs, killed_by_ctrl_c: &AtomicBool) -> Result<u8, Failure> {
     if !rustix::termios::isatty(rustix::stdio::stdin()) || !rustix::termios::isatty(rustix::stdio::stdout()) {
         return Err(Failure::usage("standard input and output must be a terminal; without one use `remuda exec`"));
     }
@@ -71,23 +71,23 @@ async fn run_to_end(context: &Context, args: ShellArgs, killed_by_ctrl_c: &Atomi
     if wants_new && place.worker.is_some() {
         return Err(Failure::usage("either name a worker that you hold or pass options for leasing one, not both"));
     }
-    let shell = Shell { id, command, files: JobFiles::new(directory.as_deref(), &[])?, killed_by_ctrl_c };
+    let shell = ShellOptions { id, command, files: JobFiles::new(directory.as_deref(), &[])?, killed_by_ctrl_c };
     let mut signals = Signals::new()?;
     if !wants_new {
         let held = tokio::select! {
-            held = find_and_hold(context, &place) => held,
+            held = find_and_hold_lease(context, &place) => held,
             signal = signals.next() => return Ok(signal_status(signal)),
         };
         // A named shell is meant to be reattached, so it needs a lease that outlives this command.
         let may_lease = place.worker.is_none() && place.file.lease_file.is_none() && shell.id.is_none();
         if !may_lease || !matches!(held, Err(Failure::NotFound(_))) {
             let ((client, lease), began) = (held?, Instant::now());
-            let ended = open(&client, lease.clone(), shell, &mut signals).await;
+            let ended = run_remote_shell(&client, lease.clone(), shell, &mut signals).await;
             renew_if_stale(&client, &lease, began).await;
             return ended;
         }
     }
-    let client = context.client()?.held_by(&actor());
+    let client = context.client()?.held_by(&user_at_host());
     let wanted = LeaseRequestArgs {
         pool,
         selector,
@@ -95,17 +95,17 @@ async fn run_to_end(context: &Context, args: ShellArgs, killed_by_ctrl_c: &Atomi
         ..LeaseRequestArgs::default()
     };
     let lease = tokio::select! {
-        lease = acquire(&client, &wanted, &shell.files, (waiting::wait_timeout(wait, leases::DEFAULT_WAIT), None)) => lease?,
+        lease = acquire_worker(&client, &wanted, &shell.files, (waiting::wait_timeout(wait, leases::DEFAULT_WAIT_TIMEOUT), None)) => lease?,
         signal = signals.next() => {
             tokio::time::sleep(CANCEL_GRACE_PERIOD).await;
             return Ok(signal_status(signal));
         }
     };
     let stored = LeaseFileGuard::new(lease.key());
-    let ended = open(&client, lease.clone(), shell, &mut signals).await;
+    let ended = run_remote_shell(&client, lease.clone(), shell, &mut signals).await;
     drop(stored);
     // The status of a shell's last command says nothing about the worker, so always report success.
-    let returned = return_worker(&client, &lease, (JobOutcome::Success, None), Wait::No, &mut signals).await;
+    let returned = return_worker(&client, &lease, (JobOutcome::Success, None), ReturnWait::No, &mut signals).await;
     match (ended, returned) {
         (Ok(_), Err(failure)) => Err(failure),
         (ended, _) => ended,
@@ -113,12 +113,17 @@ async fn run_to_end(context: &Context, args: ShellArgs, killed_by_ctrl_c: &Atomi
 }
 
 /// Runs a shell under `lease` until the shell exits, the user disconnects or the lease ends.
-async fn open(client: &Client, lease: Lease, mut args: Shell<'_>, signals: &mut Signals) -> Result<u8, Failure> {
+async fn run_remote_shell(
+    client: &Client,
+    lease: Lease,
+    mut args: ShellOptions<'_>,
+    signals: &mut Signals,
+) -> Result<u8, Failure> {
     if let Some(signal) = sync_project(&mut args.files, (client, &lease), signals).await? {
         return Ok(signal_status(signal));
     }
     let mut relayed = RelayedSignals::listen()?;
-    let (rows, columns) = keys::size();
+    let (rows, columns) = keys::terminal_size();
     let id = args.id.clone().unwrap_or_else(|| new_execution_id("shell"));
     let execution = Arc::new(
         client.execution_with_id(lease.key(), id)?.at_terminal(rows, columns).in_folder(args.files.work_dir()),
@@ -142,7 +147,7 @@ async fn open(client: &Client, lease: Lease, mut args: Shell<'_>, signals: &mut 
     let end = tokio::select! {
         end = forward_io(&execution, (client, lease), false, (None, &mut relayed)) => end,
         signal = signals.next() => Ok(JobEnd::Signalled(signal, None)),
-        Ok(()) = left => Ok(JobEnd::Signalled(HANG_UP, None)),
+        Ok(()) = left => Ok(JobEnd::Signalled(SIGHUP, None)),
     };
     typing.abort();
     sizing.abort();
@@ -152,19 +157,21 @@ async fn open(client: &Client, lease: Lease, mut args: Shell<'_>, signals: &mut 
 
     let is_reattachable = args.id.is_some();
     if !is_reattachable && !matches!(&end, Ok(JobEnd::Exited(_))) {
-        let _ = tokio::time::timeout(CANCEL_GRACE_PERIOD, execution.signal(HANG_UP)).await;
+        let _ = tokio::time::timeout(CANCEL_GRACE_PERIOD, execution.signal(SIGHUP)).await;
     }
     let ended = match end {
         Ok(JobEnd::Exited(ended)) => {
-            let is_killed = ended.status.signal == INTERRUPT && typed_ctrl_c.load(Ordering::Relaxed);
+            let is_killed = ended.status.signal == SIGINT && typed_ctrl_c.load(Ordering::Relaxed);
             args.killed_by_ctrl_c.store(is_killed, Ordering::Relaxed);
             explain_start_failure(&ended.status);
-            status(&ended.status)
+            shell_status(&ended.status)
         }
         Ok(JobEnd::Signalled(signal, _)) => return Ok(signal_status(signal)),
         Err(failure) => {
             if is_reattachable {
-                crate::streams::note("remuda: the shell may still be running; repeat the command to reattach to it");
+                crate::streams::print_note(
+                    "remuda: the shell may still be running; repeat the command to reattach to it",
+                );
             }
             return Err(failure);
         }
@@ -179,7 +186,7 @@ async fn sync_terminal_size(execution: Arc<Execution>) {
     let resumed = SignalKind::from_raw(rustix::process::Signal::CONT.as_raw());
     let (Ok(mut resized), Ok(mut resumed)) = (signal(SignalKind::window_change()), signal(resumed)) else { return };
     loop {
-        let (rows, columns) = keys::size();
+        let (rows, columns) = keys::terminal_size();
         // If this fails, the output stream will report the problem.
         let _ = execution.resize(rows, columns).await;
         tokio::select! {

@@ -14,7 +14,7 @@ use remuda_wire::v1::{GetJobRequest, GetPoolRequest, LeaseSettings, PoolSpec, jo
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::failure::Failure;
-use crate::streams::note;
+use crate::streams::print_note;
 
 mod limits {
     use std::time::Duration;
@@ -30,7 +30,7 @@ mod limits {
     pub(super) const CLOCK_TOLERANCE: Duration = Duration::from_secs(2);
     /// How long to wait for a worker with caches to be clean again. Without hooks, cleaning takes about a tenth of
     /// this.
-    pub(super) const CACHE_RETURN_WAIT: Duration = Duration::from_secs(1);
+    pub(super) const CACHE_RETURN_TIMEOUT: Duration = Duration::from_secs(1);
     /// The timeout for one request to the cluster.
     pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 }
@@ -49,35 +49,35 @@ impl LeaseTerms {
     }
 
     /// Fetches the pool's settings. Returns `None` if the cluster is unreachable or the caller may not read them.
-    async fn spec(&self) -> Option<PoolSpec> {
+    async fn fetch_pool_spec(&self) -> Option<PoolSpec> {
         let request = GetPoolRequest { name: self.pool.clone(), read: None };
         timeout(limits::REQUEST_TIMEOUT, self.client.ask(request)).await.ok()?.ok()?.pool?.spec
     }
 
-    async fn ask(&self) -> Option<LeaseSettings> {
-        self.spec().await?.lease
+    async fn fetch_lease_settings(&self) -> Option<LeaseSettings> {
+        self.fetch_pool_spec().await?.lease
     }
 
     /// Waits briefly for a return to finish if the pool keeps caches. Otherwise a script's next job would find the warm
     /// worker still cleaning and get a cold one.
     pub(super) async fn wait_for_caches(self, name: &str) {
         let wait = async {
-            if self.spec().await.is_some_and(|spec| spec.cache_bytes > 0) {
+            if self.fetch_pool_spec().await.is_some_and(|spec| spec.cache_bytes > 0) {
                 // The outcome of cleaning does not affect this job.
-                let _ = self.client.wait_return(name, limits::CACHE_RETURN_WAIT).await;
+                let _ = self.client.wait_return(name, limits::CACHE_RETURN_TIMEOUT).await;
             }
         };
-        let _ = timeout(limits::CACHE_RETURN_WAIT, wait).await;
+        let _ = timeout(limits::CACHE_RETURN_TIMEOUT, wait).await;
     }
 
     /// Sleeps for the grace period that a job gets to exit after a signal.
-    pub(super) async fn grace(self) {
+    pub(super) async fn sleep_for_grace_period(self) {
         let began = Instant::now();
-        let (lease, ()) = tokio::join!(self.ask(), sleep(limits::MIN_GRACE_PERIOD));
-        let grace = duration(lease.and_then(|lease| lease.stop_grace));
+        let (lease, ()) = tokio::join!(self.fetch_lease_settings(), sleep(limits::MIN_GRACE_PERIOD));
+        let grace = duration_from_proto(lease.and_then(|lease| lease.stop_grace));
         if grace > limits::MIN_GRACE_PERIOD {
             let grace = humantime::format_duration(grace);
-            note(format_args!(
+            print_note(format_args!(
                 "remuda: the pool's lease.stop_grace gives the job {grace} to end; a second signal ends it now"
             ));
         }
@@ -88,21 +88,21 @@ impl LeaseTerms {
     pub(super) async fn watch_job<T>(&self, job: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
         let ended = tokio::select! {
             ended = job => ended,
-            never = self.warn_of_end() => match never {},
+            never = self.warn_before_expiry() => match never {},
         };
-        self.explain(ended).await
+        self.explain_expiry(ended).await
     }
 
     /// Adds an explanation to a failure if the lease ended because it reached `lease.max`. The return may be the first
     /// call to notice that.
-    pub(super) async fn explain<T>(&self, ended: Result<T, Failure>) -> Result<T, Failure> {
+    pub(super) async fn explain_expiry<T>(&self, ended: Result<T, Failure>) -> Result<T, Failure> {
         let explained = async |error: Error| {
-            let message = self.explain_end(error.message().to_owned()).await;
+            let message = self.append_expiry_note(error.message().to_owned()).await;
             Error::own(error.reason(), error.code(), error.outcome(), message)
         };
         match ended {
             Err(Failure::JobLost { message, reason }) => {
-                Err(Failure::JobLost { message: self.explain_end(message).await, reason })
+                Err(Failure::JobLost { message: self.append_expiry_note(message).await, reason })
             }
             // The agent may report the end of the lease before a renewal does.
             Err(Failure::Call(error)) if error.is(reasons::LEASE_ENDED.name) || error.is(reasons::STALE_LEASE.name) => {
@@ -116,21 +116,21 @@ impl LeaseTerms {
     }
 
     /// Prints a warning shortly before the lease reaches `lease.max`. Never returns.
-    async fn warn_of_end(&self) -> Infallible {
+    async fn warn_before_expiry(&self) -> Infallible {
         sleep(limits::SHORT_JOB_DURATION).await;
-        if let Some(max) = self.max().await {
+        if let Some(max) = self.max_lease_duration().await {
             let notice = (max / 10).min(limits::EXPIRY_WARNING_LEAD);
             sleep_until(self.began + max.saturating_sub(notice)).await;
             let (left, max) =
                 (humantime::format_duration(truncate_to_seconds(notice)), humantime::format_duration(max));
-            note(format_args!("remuda: the job will be ended in {left}: {} has lease.max = {max}", self.pool));
+            print_note(format_args!("remuda: the job will be ended in {left}: {} has lease.max = {max}", self.pool));
         }
         std::future::pending().await
     }
 
     /// Appends a note about `lease.max` to the message `why` if the lease has lasted that long.
-    async fn explain_end(&self, why: String) -> String {
-        match self.max().await {
+    async fn append_expiry_note(&self, why: String) -> String {
+        match self.max_lease_duration().await {
             Some(max) if self.began.elapsed() + limits::CLOCK_TOLERANCE >= max => {
                 let max = humantime::format_duration(max);
                 format!(
@@ -142,12 +142,12 @@ impl LeaseTerms {
         }
     }
 
-    async fn max(&self) -> Option<Duration> {
-        self.ask().await.map(|lease| duration(lease.max)).filter(|max| !max.is_zero())
+    async fn max_lease_duration(&self) -> Option<Duration> {
+        self.fetch_lease_settings().await.map(|lease| duration_from_proto(lease.max)).filter(|max| !max.is_zero())
     }
 }
 
-fn duration(value: Option<prost_types::Duration>) -> Duration {
+fn duration_from_proto(value: Option<prost_types::Duration>) -> Duration {
     value.and_then(|value| value.try_into().ok()).unwrap_or_default()
 }
 

@@ -19,11 +19,12 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::http::{Http, ServerError, Token};
+use super::http::{HttpClient, ServerError, Token};
 use super::source::{
-    Demand, Dismissal, Job, JobResult, JobStatus, Launch, PollRequest, Program, Registration, Source, variables,
+    Dismissal, Job, JobDemand, JobResult, JobStatus, LaunchSpec, PollRequest, RunnerProgram, RunnerRegistration,
+    Source, env_map,
 };
-use super::store::Store;
+use super::store::StateStore;
 use crate::args::BuildkiteArgs;
 use crate::failure::Failure;
 use crate::names;
@@ -42,11 +43,11 @@ const MAX_FAILED_STARTS: u32 = 3;
 /// waiting for other jobs.
 const NOT_ACQUIRED_STATUSES: [u8; 2] = [27, 28];
 
-const SCRIPT: &str =
+const LAUNCH_SCRIPT: &str =
     r#"exec "$program" start --reflect-exit-status --build-path "$PWD/builds" --plugins-path "$PWD/plugins""#;
 
 pub(super) struct Buildkite {
-    http: Http,
+    http: HttpClient,
     /// The URL of the agent API, without a trailing slash.
     url: String,
     token: Token,
@@ -58,11 +59,11 @@ pub(super) struct Buildkite {
     is_registered: Cell<bool>,
     next_poll: Cell<Instant>,
     /// The jobs that this stack has recently reserved, by ID.
-    attempts: RefCell<HashMap<String, Attempts>>,
+    attempts: RefCell<HashMap<String, StartAttempts>>,
 }
 
 /// The attempts to start an agent for one job.
-struct Attempts {
+struct StartAttempts {
     job: Job,
     failed_starts: u32,
     reserved_until: Instant,
@@ -71,7 +72,7 @@ struct Attempts {
 }
 
 #[derive(Deserialize)]
-struct Page {
+struct JobPage {
     jobs: Option<Vec<Value>>,
     #[serde(default)]
     cluster_queue: Value,
@@ -81,14 +82,19 @@ struct Page {
 
 impl Buildkite {
     pub(super) fn new(args: &BuildkiteArgs) -> Result<Self, Failure> {
-        let (http, url) = Http::for_url(&args.url, args.server.insecure)?;
+        let (http, url) = HttpClient::for_url(&args.url, args.server.insecure)?;
         let token =
             Token::load(args.buildkite_token_file.as_deref(), "--buildkite-token-file", "BUILDKITE_AGENT_TOKEN")?;
-        let mut tags = names::labels(&args.tags.iter().map(|tag| tag.trim().to_owned()).collect::<Vec<_>>())?;
+        let mut tags = names::parse_labels(&args.tags.iter().map(|tag| tag.trim().to_owned()).collect::<Vec<_>>())?;
         tags.insert("queue".to_owned(), args.queue.clone());
         // Each engine is a separate stack, with a key that stays the same across restarts.
-        let own =
-            format!("{} {} {:?} {}", crate::workers::actor(), args.queue, args.runners.pool, args.runners.selector);
+        let own = format!(
+            "{} {} {:?} {}",
+            crate::workers::user_at_host(),
+            args.queue,
+            args.runners.pool,
+            args.runners.selector
+        );
         let stack = format!("remuda-{}", &blake3::hash(own.as_bytes()).to_hex()[..12]);
         let (url, queue) = (url.as_str().trim_end_matches('/').to_owned(), args.queue.clone());
         Ok(Self {
@@ -116,11 +122,11 @@ impl Buildkite {
         self.http.send(request, ("Token", &self.token.read()?)).await
     }
 
-    async fn scheduled(&self) -> Result<Vec<Value>, ServerError> {
+    async fn list_scheduled_jobs(&self) -> Result<Vec<Value>, ServerError> {
         let (mut jobs, mut after) = (Vec::new(), None);
         for _ in 0..MAX_PAGES {
             let request = self.stack_request(Method::GET, "scheduled-jobs").query(&[("queue_key", &self.queue)]);
-            let page: Page = self.send(request.query(&[("after", &after)])).await?;
+            let page: JobPage = self.send(request.query(&[("after", &after)])).await?;
             if page.cluster_queue["paused"] == true {
                 return Ok(Vec::new());
             }
@@ -144,15 +150,15 @@ impl Buildkite {
         listed["agent_query_rules"].as_array().into_iter().flatten().filter_map(Value::as_str).all(has)
     }
 
-    fn job(&self, listed: &Value) -> Job {
+    fn job_from_listing(&self, listed: &Value) -> Job {
         let text = |field: &str| listed.pointer(field).and_then(Value::as_str).unwrap_or_default();
         let (id, pipeline, step) = (text("/id").to_owned(), text("/pipeline/slug"), text("/step/key"));
         let name = if step.is_empty() { pipeline } else { step }.to_owned();
         let priority = listed["priority"].as_u64().and_then(|points| points.try_into().ok()).unwrap_or_default();
         let job = Job { group: id.clone(), id, name, priority, ..Job::default() }.with_caches_of(&self.url, pipeline);
-        job.label("pipeline", pipeline)
-            .label("run", &listed["build"]["number"].to_string())
-            .label("branch", text("/build/branch"))
+        job.with_label("pipeline", pipeline)
+            .with_label("run", &listed["build"]["number"].to_string())
+            .with_label("branch", text("/build/branch"))
     }
 
     /// Reserves a job, or confirms that this stack's reservation still holds. Returns `false` if the job is no longer available.
@@ -160,7 +166,7 @@ impl Buildkite {
         let now = Instant::now();
         let held_until = self.attempts.borrow().get(&job.id).map(|attempts| attempts.reserved_until);
         let reserved_until = match held_until {
-            Some(until) if now < until && self.state_of(job).await? == "reserved" => until,
+            Some(until) if now < until && self.fetch_job_state(job).await? == "reserved" => until,
             _ if self.request_reservation(job).await? => now + RESERVATION_TTL,
             _ => {
                 self.attempts.borrow_mut().remove(&job.id);
@@ -169,7 +175,10 @@ impl Buildkite {
         };
         let mut all = self.attempts.borrow_mut();
         let failed_starts = all.get(&job.id).map_or(0, |attempts| attempts.failed_starts);
-        all.insert(job.id.clone(), Attempts { job: job.clone(), failed_starts, reserved_until, needs_retry: false });
+        all.insert(
+            job.id.clone(),
+            StartAttempts { job: job.clone(), failed_starts, reserved_until, needs_retry: false },
+        );
         Ok(true)
     }
 
@@ -190,7 +199,7 @@ impl Buildkite {
     }
 
     /// Fails a job that no agent has acquired. Buildkite shows `detail` on the build page.
-    async fn fail(&self, job: &Job, detail: &str) -> Result<(), ServerError> {
+    async fn fail_job(&self, job: &Job, detail: &str) -> Result<(), ServerError> {
         if !self.reserve(job).await? {
             return Ok(());
         }
@@ -209,7 +218,7 @@ impl Buildkite {
     }
 
     /// Returns a job's state, or an empty string if Buildkite does not report one.
-    async fn state_of(&self, job: &Job) -> Result<String, ServerError> {
+    async fn fetch_job_state(&self, job: &Job) -> Result<String, ServerError> {
         let request = self.stack_request(Method::POST, "jobs/get-states").json(&json!({ "job_uuids": [job.id] }));
         let response: Value = self.send(request).await?;
         Ok(response["states"][&job.id].as_str().unwrap_or_default().to_owned())
@@ -221,9 +230,9 @@ impl Source for Buildkite {
         format!("buildkite {} {}", self.url, self.queue)
     }
 
-    fn program(&self) -> Program {
+    fn program(&self) -> RunnerProgram {
         let relative_paths = &["buildkite-agent"];
-        Program {
+        RunnerProgram {
             relative_paths,
             installed: relative_paths.map(str::to_owned).into(),
             server: self.url.clone(),
@@ -243,42 +252,43 @@ impl Source for Buildkite {
         Ok(format!("jobs of Buildkite's queue {}", self.queue))
     }
 
-    async fn poll(&self, _: PollRequest<'_>) -> Result<Demand, ServerError> {
+    async fn poll(&self, _: PollRequest<'_>) -> Result<JobDemand, ServerError> {
         tokio::time::sleep_until(self.next_poll.get()).await;
         self.next_poll.set(Instant::now() + POLL_INTERVAL);
         if !self.is_registered.get() {
             self.connect().await?;
         }
         // If the request is refused, register again, because Buildkite may have forgotten an inactive stack.
-        let mut listed = self.scheduled().await.inspect_err(|error| self.is_registered.set(!error.is_refusal))?;
+        let mut listed =
+            self.list_scheduled_jobs().await.inspect_err(|error| self.is_registered.set(!error.is_refusal))?;
         listed.retain(|job| self.matches_tags(job));
         listed.sort_by_key(|job| std::cmp::Reverse(job["priority"].as_i64()));
-        let waiting = self.with_retries(listed.iter().map(|job| self.job(job)).collect());
-        Ok(Demand { waiting, ..Demand::default() })
+        let waiting = self.with_retries(listed.iter().map(|job| self.job_from_listing(job)).collect());
+        Ok(JobDemand { waiting, ..JobDemand::default() })
     }
 
-    async fn register(&self, runner: &Registration) -> Result<Option<Launch>, ServerError> {
+    async fn register(&self, runner: &RunnerRegistration) -> Result<Option<LaunchSpec>, ServerError> {
         if !self.reserve(&runner.wanted).await? {
             return Ok(None);
         }
         let mut tags: Vec<String> = self.tags.iter().map(|(key, value)| format!("{key}={value}")).collect();
         tags.sort();
-        let env = variables([
+        let env = env_map([
             ("BUILDKITE_AGENT_TOKEN", &self.token.read()?),
             ("BUILDKITE_AGENT_ENDPOINT", &self.url),
             ("BUILDKITE_AGENT_ACQUIRE_JOB", &runner.wanted.id),
             ("BUILDKITE_AGENT_NAME", &runner.name),
             ("BUILDKITE_AGENT_TAGS", &tags.join(",")),
         ]);
-        Ok(Some(Launch { script: SCRIPT, env, job: Some(runner.wanted.clone()), ..Launch::default() }))
+        Ok(Some(LaunchSpec { script: LAUNCH_SCRIPT, env, job: Some(runner.wanted.clone()), ..LaunchSpec::default() }))
     }
 
-    async fn dismiss(&self, _: &Registration) -> Result<Dismissal, ServerError> {
+    async fn dismiss(&self, _: &RunnerRegistration) -> Result<Dismissal, ServerError> {
         Ok(Dismissal::Busy)
     }
 
-    async fn job_status(&self, runner: &Registration) -> Result<JobStatus, ServerError> {
-        Ok(match self.state_of(&runner.wanted).await?.as_str() {
+    async fn job_status(&self, runner: &RunnerRegistration) -> Result<JobStatus, ServerError> {
+        Ok(match self.fetch_job_state(&runner.wanted).await?.as_str() {
             "scheduled" => JobStatus::Requeued,
             "running" | "canceling" | "timing_out" => JobStatus::Running,
             "finished" | "canceled" | "timed_out" | "expired" | "skipped" | "broken" => JobStatus::Ended,
@@ -288,10 +298,10 @@ impl Source for Buildkite {
 
     /// Derives the job's result from its state at Buildkite and the agent's exit status, which equals the job's if the
     /// job ran.
-    async fn outcome(&self, runner: &Registration, status: Option<u8>) -> Result<Option<Job>, ServerError> {
+    async fn outcome(&self, runner: &RunnerRegistration, status: Option<u8>) -> Result<Option<Job>, ServerError> {
         let job = runner.wanted.clone();
         let ended = |result| Ok(Some(Job { result: Some(result), ..job.clone() }));
-        let state = match self.state_of(&job).await {
+        let state = match self.fetch_job_state(&job).await {
             Err(_) if status == Some(0) => return ended(JobResult::Succeeded),
             state => state?,
         };
@@ -307,7 +317,7 @@ impl Source for Buildkite {
     }
 
     async fn refuse(&self, job: &Job, why: &str) -> Result<(), ServerError> {
-        self.fail(job, &format!("Remuda cannot give this pipeline a worker: {why}")).await
+        self.fail_job(job, &format!("Remuda cannot give this pipeline a worker: {why}")).await
     }
 
     async fn start_failed(&self, job: &Job, why: &str, others_work: bool) -> Result<(), ServerError> {
@@ -325,10 +335,10 @@ impl Source for Buildkite {
         tracing::warn!("failing Buildkite job {}: its agent did not start in {failed_starts} attempts", job.id);
         let detail =
             format!("Remuda could not start buildkite-agent in {failed_starts} attempts. The last time, {why}");
-        self.fail(job, &detail).await
+        self.fail_job(job, &detail).await
     }
 
-    async fn close(&self, _: &Store) -> Result<(), ServerError> {
+    async fn close(&self, _: &StateStore) -> Result<(), ServerError> {
         self.send::<IgnoredAny>(self.stack_request(Method::POST, "deregister").json(&json!({}))).await.map(drop)
     }
 }

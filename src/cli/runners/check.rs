@@ -8,12 +8,12 @@ use remuda_client::{Acquire, Client, Lease};
 use remuda_wire::v1::PoolSpec;
 use reqwest::Url;
 
-use super::Settings;
-use super::source::{Launch, Program, Source, variables};
+use super::EngineSettings;
+use super::source::{LaunchSpec, RunnerProgram, Source, env_map};
 use crate::failure::Failure;
 use crate::{cells, leases, output, run, waiting};
 
-const SCRIPT: &str = include_str!("check.sh");
+const CHECK_SCRIPT: &str = include_str!("check.sh");
 /// The maximum number of bytes of the check script's output to read.
 const MAX_OUTPUT_BYTES: usize = 64 << 10;
 
@@ -21,13 +21,13 @@ pub(super) const LOOPBACK_ADVICE: &str = "jobs with their own network cannot rea
     address that other machines can reach, or set the pool's root.network=host";
 
 /// The result of one check.
-struct Finding {
+struct CheckResult {
     name: String,
     passed: bool,
     detail: String,
 }
 
-impl Finding {
+impl CheckResult {
     fn new(name: &str, found: Result<String, String>) -> Self {
         Self { name: name.to_owned(), passed: found.is_ok(), detail: found.unwrap_or_else(|why| why).trim().to_owned() }
     }
@@ -64,22 +64,22 @@ impl Finding {
     }
 }
 
-pub(super) async fn check(
+pub(super) async fn check_runner_setup(
     client: &Client,
     source: &impl Source,
-    settings: &Settings,
+    settings: &EngineSettings,
     spec: &PoolSpec,
 ) -> Result<(), Failure> {
     let (program, pool) = (source.program(), cells::short_name(&settings.pool));
     let mut findings = Vec::new();
     if !program.server.is_empty() {
-        findings.push(Finding::new("server", source.connect().await.map_err(|error| error.message)));
+        findings.push(CheckResult::new("server", source.connect().await.map_err(|error| error.message)));
     }
     let root = spec.root.as_ref().map(|root| format!("from {}", root.from)).filter(|from| from != "from ");
-    findings.push(Finding::new("fresh root", root.ok_or_else(|| "jobs cannot install anything".to_owned())));
-    let caches = (spec.cache_bytes > 0).then(|| format!("{} for each worker", cells::size(spec.cache_bytes)));
-    findings.push(Finding::new("caches", caches.ok_or_else(|| "each job starts without caches".to_owned())));
-    let wait = waiting::wait_timeout(None, leases::DEFAULT_WAIT);
+    findings.push(CheckResult::new("fresh root", root.ok_or_else(|| "jobs cannot install anything".to_owned())));
+    let caches = (spec.cache_bytes > 0).then(|| format!("{} for each worker", cells::format_size(spec.cache_bytes)));
+    findings.push(CheckResult::new("caches", caches.ok_or_else(|| "each job starts without caches".to_owned())));
+    let wait = waiting::wait_timeout(None, leases::DEFAULT_WAIT_TIMEOUT);
     let acquire = Acquire { job: "runners-check".parse()?, wait, ..settings.acquire.clone() };
     let lease =
         waiting::acquire_with_status(client, (&acquire, 1), async |asked| client.acquire_in_reach(asked, |_| ()).await)
@@ -100,7 +100,7 @@ pub(super) async fn check(
             Some(finding.remedy(spec, &pool, is_loopback)).filter(|remedy| !finding.passed && !remedy.is_empty());
         lines.extend(remedy.map(|remedy| format!("{:20} -> {remedy}", "")));
     }
-    lines.iter().try_for_each(|line| output::line(&remuda_daemon::escape::line(line.trim_end())))?;
+    lines.iter().try_for_each(|line| output::print_line(&remuda_daemon::escape::line(line.trim_end())))?;
     match findings.iter().any(|finding| finding.is_required() && !finding.passed) {
         true => Err(Failure::Unhealthy("runners cannot work until the failed checks are fixed".to_owned())),
         false => Ok(()),
@@ -110,20 +110,21 @@ pub(super) async fn check(
 async fn inspect_worker(
     client: &Client,
     lease: &Lease,
-    settings: &Settings,
-    program: &Program,
-) -> Result<Vec<Finding>, Failure> {
+    settings: &EngineSettings,
+    program: &RunnerProgram,
+) -> Result<Vec<CheckResult>, Failure> {
     settings.software.send(client, lease).await?;
     let url = Url::parse(&program.server).ok();
     let host = url.as_ref().and_then(Url::host_str).unwrap_or_default().trim_matches(['[', ']']);
     let port = url.as_ref().and_then(Url::port_or_known_default).unwrap_or_default().to_string();
-    let env = variables([
+    let env = env_map([
         ("RUNNER_SERVER", &program.server),
         ("RUNNER_HOST", host),
         ("RUNNER_PORT", &port),
         ("RUNNER_NEEDS", &program.needs.join(" ")),
     ]);
-    let (command, env) = settings.software.command(Launch { script: SCRIPT, env, ..Launch::default() }, &settings.env);
+    let (command, env) =
+        settings.software.command(LaunchSpec { script: CHECK_SCRIPT, env, ..LaunchSpec::default() }, &settings.env);
     let execution = client.execution(lease.key())?.merging_output();
     execution.start(command, env, false).await?;
     let (mut attachment, mut script_output, mut failure) = (execution.attach(), Vec::new(), None);
@@ -132,18 +133,18 @@ async fn inspect_worker(
             Output::Stdout(data) | Output::Stderr(data) if script_output.len() < MAX_OUTPUT_BYTES => {
                 script_output.extend(data)
             }
-            Output::Exit(exit) if run::status(&exit) != 0 => failure = Some(exit.failure),
+            Output::Exit(exit) if run::shell_status(&exit) != 0 => failure = Some(exit.failure),
             _ => {}
         }
     }
     let script_output = String::from_utf8_lossy(&script_output);
     if let Some(failure) = failure {
-        return Ok(vec![Finding::new("runner", Err(format!("{script_output}{failure}")))]);
+        return Ok(vec![CheckResult::new("runner", Err(format!("{script_output}{failure}")))]);
     }
     let finding = |line: &str| match line.splitn(3, '\t').collect::<Vec<_>>()[..] {
-        ["runner", "ok", detail] => Some(Finding::new("runner", check_version(detail, program.min_version))),
-        [name, "ok", detail] => Some(Finding::new(name, Ok(detail.to_owned()))),
-        [name, _, detail] => Some(Finding::new(name, Err(detail.to_owned()))),
+        ["runner", "ok", detail] => Some(CheckResult::new("runner", check_version(detail, program.min_version))),
+        [name, "ok", detail] => Some(CheckResult::new(name, Ok(detail.to_owned()))),
+        [name, _, detail] => Some(CheckResult::new(name, Err(detail.to_owned()))),
         _ => None,
     };
     Ok(script_output.lines().filter_map(finding).collect())

@@ -8,17 +8,19 @@ use std::cell::Cell;
 use rustix::process::Signal;
 
 use super::http::ServerError;
-use super::source::{Demand, Dismissal, Job, Launch, PollRequest, Program, Registration, Source, variables};
+use super::source::{
+    Dismissal, Job, JobDemand, LaunchSpec, PollRequest, RunnerProgram, RunnerRegistration, Source, env_map,
+};
 use crate::args::{CommandArgs, SignalArg};
 
-pub(super) struct Command {
+pub(super) struct CommandSource {
     argv: Vec<String>,
     count: usize,
     stop_signal: Option<Signal>,
     was_polled: Cell<bool>,
 }
 
-impl Command {
+impl CommandSource {
     pub(super) fn new(args: &CommandArgs) -> Self {
         let stop_signal = args.stop_signal.map(|signal| match signal {
             SignalArg::Hup => Signal::HUP,
@@ -31,36 +33,36 @@ impl Command {
     }
 }
 
-impl Source for Command {
+impl Source for CommandSource {
     fn identity(&self) -> String {
         format!("command {}", self.argv.join("\0"))
     }
 
-    fn program(&self) -> Program {
-        Program { installed: self.argv[..1].to_vec(), ..Program::default() }
+    fn program(&self) -> RunnerProgram {
+        RunnerProgram { installed: self.argv[..1].to_vec(), ..RunnerProgram::default() }
     }
 
     async fn connect(&self) -> Result<String, ServerError> {
         Ok(format!("runners of {}, {} at a time,", self.argv[0], self.count))
     }
 
-    async fn poll(&self, _: PollRequest<'_>) -> Result<Demand, ServerError> {
+    async fn poll(&self, _: PollRequest<'_>) -> Result<JobDemand, ServerError> {
         if self.was_polled.replace(true) {
             std::future::pending::<()>().await;
         }
-        Ok(Demand { counted: self.count, ..Demand::default() })
+        Ok(JobDemand { counted: self.count, ..JobDemand::default() })
     }
 
-    async fn register(&self, runner: &Registration) -> Result<Option<Launch>, ServerError> {
-        let env = variables([("RUNNER_NAME", &runner.name)]);
-        Ok(Some(Launch { command: self.argv.clone(), env, ..Launch::default() }))
+    async fn register(&self, runner: &RunnerRegistration) -> Result<Option<LaunchSpec>, ServerError> {
+        let env = env_map([("RUNNER_NAME", &runner.name)]);
+        Ok(Some(LaunchSpec { command: self.argv.clone(), env, ..LaunchSpec::default() }))
     }
 
-    async fn dismiss(&self, _: &Registration) -> Result<Dismissal, ServerError> {
+    async fn dismiss(&self, _: &RunnerRegistration) -> Result<Dismissal, ServerError> {
         Ok(self.stop_signal.map_or(Dismissal::Busy, Dismissal::Signal))
     }
 
-    async fn outcome(&self, _: &Registration, _: Option<u8>) -> Result<Option<Job>, ServerError> {
+    async fn outcome(&self, _: &RunnerRegistration, _: Option<u8>) -> Result<Option<Job>, ServerError> {
         Ok(None)
     }
 }

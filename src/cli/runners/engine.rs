@@ -24,13 +24,13 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::Settings;
+use super::EngineSettings;
 use super::http::ServerError;
 use super::metrics::Metrics;
-use super::plan::{RunnerView, State, plan};
-use super::runner::{Runner, Stage};
-use super::source::{Demand, Job, PollRequest, Source};
-use super::store::Store;
+use super::plan::{RunnerState, RunnerView, plan_scaling};
+use super::runner::{Runner, RunnerStage};
+use super::source::{Job, JobDemand, PollRequest, Source};
+use super::store::StateStore;
 use crate::args::OnStopArg;
 use crate::cells;
 use crate::failure::Failure;
@@ -46,19 +46,19 @@ const MAX_IDLE_TIME: Duration = Duration::from_secs(10 * 60);
 /// the loser may not be offered another until a new job is queued. GitHub's runners are also known to miss jobs.
 const JOB_PICKUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a runner that worked counts as evidence that the software is fine. Running jobs are confirmed more often than this.
-const RECENT_SUCCESS: Duration = Duration::from_secs(60);
+const RECENT_SUCCESS_WINDOW: Duration = Duration::from_secs(60);
 /// How long shutdown waits for idle runners to exit, and then again for the server to be notified.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct Engine<S> {
     pub(super) client: Client,
     pub(super) source: S,
-    pub(super) settings: Settings,
-    pub(super) store: Store,
+    pub(super) settings: EngineSettings,
+    pub(super) store: StateStore,
     pub(super) metrics: Metrics,
     runners: RefCell<Vec<Rc<Runner>>>,
     /// The jobs that the server reported in the last poll, or `None` while it is unreachable.
-    demand: RefCell<Option<Demand>>,
+    demand: RefCell<Option<JobDemand>>,
     /// The backoff state of each group: its number of consecutive failures, and the time until which no runner is
     /// started.
     paused: RefCell<HashMap<String, (u32, Instant)>>,
@@ -75,9 +75,9 @@ pub(super) fn backoff_delay(failures: u32) -> Duration {
 }
 
 impl<S: Source> Engine<S> {
-    pub(super) async fn new(client: Client, source: S, settings: Settings) -> Result<Self, Failure> {
+    pub(super) async fn new(client: Client, source: S, settings: EngineSettings) -> Result<Self, Failure> {
         let identity = format!("{}\n{}\n{}", source.identity(), settings.acquire.pool, settings.acquire.selector);
-        let store = Store::open(settings.args.state_dir.as_deref(), &identity)?;
+        let store = StateStore::open(settings.args.state_dir.as_deref(), &identity)?;
         let metrics = Metrics::default();
         if let Some(address) = settings.args.admin {
             metrics.serve(address).await?;
@@ -91,11 +91,12 @@ impl<S: Source> Engine<S> {
         let mut lifecycles = FuturesUnordered::new();
         for (key, registration) in self.store.load() {
             let runner = Runner::adopted(registration, self.client.hold(key));
-            lifecycles.push(self.run_runner(self.add(runner)));
+            lifecycles.push(self.run_runner(self.add_runner(runner)));
         }
         let mut polling = pin!(self.poll());
         while !self.is_done() {
-            lifecycles.extend(self.reconcile().into_iter().map(|job| self.run_runner(self.add(Runner::new(job)))));
+            lifecycles
+                .extend(self.reconcile().into_iter().map(|job| self.run_runner(self.add_runner(Runner::new(job)))));
             tokio::select! {
                 refusal = &mut polling => return Err(refusal.into()),
                 Some(()) = lifecycles.next() => {}
@@ -112,33 +113,33 @@ impl<S: Source> Engine<S> {
         if let Ok(Err(error)) = closed {
             self.log_server_error(&error);
         }
-        if let left @ 1.. = self.count(|runner| runner.stage() != Stage::Returned) {
+        if let left @ 1.. = self.count_runners(|runner| runner.stage() != RunnerStage::Returned) {
             tracing::info!(
                 "left running: {}; restart this command within 5 minutes to take them over",
-                cells::count(left, "runner")
+                cells::format_count(left, "runner")
             );
         }
         Ok(())
     }
 
-    fn add(&self, runner: Runner) -> Rc<Runner> {
+    fn add_runner(&self, runner: Runner) -> Rc<Runner> {
         let runner = Rc::new(runner);
         self.runners.borrow_mut().push(Rc::clone(&runner));
         runner
     }
 
-    pub(super) fn remove(&self, runner: &Rc<Runner>) {
+    pub(super) fn remove_runner(&self, runner: &Rc<Runner>) {
         self.runners.borrow_mut().retain(|other| !Rc::ptr_eq(other, runner));
     }
 
-    fn count(&self, counts: impl Fn(&Runner) -> bool) -> usize {
+    fn count_runners(&self, counts: impl Fn(&Runner) -> bool) -> usize {
         self.runners.borrow().iter().filter(|runner| counts(runner)).count()
     }
 
     fn begin_shutdown(&self) {
         self.stopping.set(Some(Instant::now()));
-        match (self.settings.args.on_stop, self.count(Runner::is_working)) {
-            (OnStopArg::Finish, jobs @ 1..) => tracing::info!("stopping after {}", cells::count(jobs, "job")),
+        match (self.settings.args.on_stop, self.count_runners(Runner::is_working)) {
+            (OnStopArg::Finish, jobs @ 1..) => tracing::info!("stopping after {}", cells::format_count(jobs, "job")),
             _ => tracing::info!("stopping"),
         }
     }
@@ -147,20 +148,25 @@ impl<S: Source> Engine<S> {
         let Some(since) = self.stopping.get() else { return false };
         match (self.settings.args.on_stop, since.elapsed() > SHUTDOWN_TIMEOUT) {
             (OnStopArg::Leave, true) => true,
-            (OnStopArg::Leave, false) => self.count(|runner| !runner.is_working()) == 0,
+            (OnStopArg::Leave, false) => self.count_runners(|runner| !runner.is_working()) == 0,
             // After the timeout, stop waiting for runners to be unregistered. The next start will unregister them.
-            (OnStopArg::Finish, is_late) => self.count(|runner| !is_late || runner.stage() != Stage::Returned) == 0,
+            (OnStopArg::Finish, is_late) => {
+                self.count_runners(|runner| !is_late || runner.stage() != RunnerStage::Returned) == 0
+            }
         }
     }
 
     /// Dismisses the runners that are not needed, and returns the jobs that need a new runner.
     fn reconcile(&self) -> Vec<Job> {
         let (all, demand) = (self.runners.borrow(), self.demand.borrow());
-        let runners: Vec<_> = all.iter().filter(|runner| runner.stage() != Stage::Returned).collect();
+        let runners: Vec<_> = all.iter().filter(|runner| runner.stage() != RunnerStage::Returned).collect();
         let registrations: Vec<_> = runners.iter().map(|runner| runner.registration.borrow()).collect();
         let seen = runners.iter().zip(&registrations).map(|(runner, registration)| RunnerView {
             wanted: &registration.wanted,
-            state: registration.job.as_ref().map_or_else(|| runner.state_without_job(), |job| State::Busy(&job.id)),
+            state: registration
+                .job
+                .as_ref()
+                .map_or_else(|| runner.state_without_job(), |job| RunnerState::Busy(&job.id)),
         });
         let seen: Vec<RunnerView> = seen.collect();
         let is_stopping = self.stopping.get().is_some();
@@ -172,13 +178,13 @@ impl<S: Source> Engine<S> {
         // Without a server, the count is the desired number of runners, whether or not they have a job.
         let running = runners.iter().filter(|one| one.has_running_job() || (!self.has_server() && one.may_have_job()));
         let unknown = demand.counted.saturating_sub(running.count());
-        self.metrics.waiting(demand.waiting.len() + unknown);
+        self.metrics.set_waiting_jobs(demand.waiting.len() + unknown);
         let any = std::iter::repeat_n(&demand.any, unknown + self.settings.min_idle);
         let waiting: Vec<&Job> = demand.waiting.iter().chain(any).collect();
         let (now, mut paused) = (Instant::now(), self.paused.borrow_mut());
         paused.retain(|_, (_, until)| now < *until + 5 * MAX_BACKOFF);
         let is_paused = |group: &str| paused.get(group).is_some_and(|(_, until)| now < *until);
-        let plan = plan(&waiting, &seen, self.settings.max.unwrap_or(usize::MAX), is_paused);
+        let plan = plan_scaling(&waiting, &seen, self.settings.max.unwrap_or(usize::MAX), is_paused);
         let surplus: HashSet<usize> = plan.surplus.into_iter().collect();
         // Without a server, there is no evidence that any job is waiting.
         let is_known = unknown > 0 && self.has_server();
@@ -191,17 +197,17 @@ impl<S: Source> Engine<S> {
         plan.missing.into_iter().cloned().collect()
     }
 
-    fn dismiss_if_unneeded(&self, runner: &Runner, state: State, (is_surplus, has_work): (bool, bool)) {
-        let is_idle = state == State::Idle;
+    fn dismiss_if_unneeded(&self, runner: &Runner, state: RunnerState, (is_surplus, has_work): (bool, bool)) {
+        let is_idle = state == RunnerState::Idle;
         let surplus_for = runner.surplus.held_for(is_surplus);
         let is_over =
-            surplus_for.is_some_and(|time| state == State::Leasing || time >= self.settings.args.idle_timeout);
+            surplus_for.is_some_and(|time| state == RunnerState::Leasing || time >= self.settings.args.idle_timeout);
         if is_over || runner.idle.held_for(is_idle).is_some_and(|time| time > MAX_IDLE_TIME) {
             runner.dismiss();
         }
         if runner
             .needed
-            .held_for(is_idle && has_work && runner.stage() == Stage::Started)
+            .held_for(is_idle && has_work && runner.stage() == RunnerStage::Started)
             .is_some_and(|time| time > JOB_PICKUP_TIMEOUT)
         {
             let (name, output) = (&runner.registration.borrow().name, runner.output_tail());
@@ -223,7 +229,7 @@ impl<S: Source> Engine<S> {
     }
 
     /// Records that a runner of the group has really taken a job. Merely starting a process does not count.
-    pub(super) fn succeeded(&self, group: &str) {
+    pub(super) fn reset_backoff(&self, group: &str) {
         self.paused.borrow_mut().remove(group);
         self.note_working_runner();
     }
@@ -234,18 +240,18 @@ impl<S: Source> Engine<S> {
 
     /// Returns `true` if any runner has recently been seen running a job.
     pub(super) fn has_working_runners(&self) -> bool {
-        self.last_success.get().is_some_and(|time| time.elapsed() < RECENT_SUCCESS)
+        self.last_success.get().is_some_and(|time| time.elapsed() < RECENT_SUCCESS_WINDOW)
     }
 
     /// Removes a job from the waiting list, in case the last poll still included it.
-    pub(super) fn forget(&self, job: &Job) {
+    pub(super) fn remove_waiting_job(&self, job: &Job) {
         if let Some(demand) = self.demand.borrow_mut().as_mut().filter(|_| !job.id.is_empty()) {
             demand.waiting.retain(|other| other.id != job.id);
         }
     }
 
     pub(super) fn record_job(&self, runner: &Runner, job: Job) {
-        self.forget(&job);
+        self.remove_waiting_job(&job);
         runner.set_job(job);
         self.changed.notify_one();
     }
@@ -261,7 +267,7 @@ impl<S: Source> Engine<S> {
     }
 
     pub(super) fn log_server_error(&self, error: &ServerError) {
-        self.metrics.server_failed(error);
+        self.metrics.record_server_error(error);
         tracing::warn!("{}", line(&error.message));
     }
 
@@ -277,7 +283,7 @@ impl<S: Source> Engine<S> {
                 }
                 workers = self.count_workers().await.unwrap_or(workers);
                 let capacity = if self.stopping.get().is_some() { 0 } else { self.settings.max.unwrap_or(workers) };
-                self.source.poll(PollRequest { capacity, runners: self.registered(), store: &self.store }).await
+                self.source.poll(PollRequest { capacity, runners: self.registrations(), store: &self.store }).await
             };
             match polled.await {
                 Ok(demand) => {
@@ -303,13 +309,13 @@ impl<S: Source> Engine<S> {
         }
     }
 
-    fn registered(&self) -> Vec<super::source::Registration> {
+    fn registrations(&self) -> Vec<super::source::RunnerRegistration> {
         let runners = self.runners.borrow();
-        let started = runners.iter().filter(|runner| runner.stage() == Stage::Started);
+        let started = runners.iter().filter(|runner| runner.stage() == RunnerStage::Started);
         started.map(|runner| runner.registration.borrow().clone()).collect()
     }
 
-    fn apply_demand(&self, mut demand: Demand) {
+    fn apply_demand(&self, mut demand: JobDemand) {
         let taken = std::mem::take(&mut demand.taken);
         self.demand.replace(Some(demand));
         let by_name = |runner: &Rc<Runner>| (runner.registration.borrow().name.clone(), Rc::clone(runner));
@@ -317,7 +323,7 @@ impl<S: Source> Engine<S> {
         for (name, job) in taken.into_iter().filter(|(name, _)| !name.is_empty()) {
             let Some(runner) = runners.get(&name) else { continue };
             if runner.registration.borrow().job.is_none() {
-                self.succeeded(&runner.registration.borrow().wanted.group);
+                self.reset_backoff(&runner.registration.borrow().wanted.group);
             }
             self.record_job(runner, job);
         }

@@ -21,8 +21,10 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::http::{Http, ServerError, Token, none_if_not_found};
-use super::source::{Demand, Dismissal, Job, JobResult, Launch, PollRequest, Program, Registration, Source, variables};
+use super::http::{HttpClient, ServerError, Token, none_if_not_found};
+use super::source::{
+    Dismissal, Job, JobDemand, JobResult, LaunchSpec, PollRequest, RunnerProgram, RunnerRegistration, Source, env_map,
+};
 use crate::args::GiteaArgs;
 use crate::failure::Failure;
 
@@ -37,7 +39,7 @@ const MAX_LOGGED_MISMATCHES: usize = 20;
 
 /// The script that starts the runner. On SIGTERM the runner still finishes a job that it has just received. Job files
 /// are placed outside any cached directory.
-const SCRIPT: &str = r#"(umask 077; printf %s "$RUNNER_REGISTRATION" >.runner) || exit
+const LAUNCH_SCRIPT: &str = r#"(umask 077; printf %s "$RUNNER_REGISTRATION" >.runner) || exit
 unset RUNNER_REGISTRATION
 printf '%s\n' 'runner: {timeout: 720h, shutdown_timeout: 720h}' "host: {workdir_parent: '$PWD/work'}" >config.yaml
 exec "$program" daemon --once --config config.yaml"#;
@@ -46,7 +48,7 @@ const PERMISSIONS_ADVICE: &str = "The token must belong to an owner and have wri
     organization, `user` for a user, or `admin` for the whole server. Gitea must be 1.25 or later, with Actions enabled";
 
 pub(super) struct Gitea {
-    http: Http,
+    http: HttpClient,
     url: Url,
     token: Token,
     /// The labels in the runner's format, each with a suffix that says where its jobs run.
@@ -101,10 +103,10 @@ fn label_name(label: &str) -> &str {
 
 impl Gitea {
     pub(super) fn new(args: &GiteaArgs) -> Result<Self, Failure> {
-        let (http, url) = Http::for_url(&args.url, args.server.insecure)?;
+        let (http, url) = HttpClient::for_url(&args.url, args.server.insecure)?;
         let token = Token::load(args.gitea_token_file.as_deref(), "--gitea-token-file", "GITEA_TOKEN")?;
         let on_host = |label: &String| if label.contains(':') { label.clone() } else { format!("{label}:host") };
-        let labels = super::source::labels(&args.labels)?.iter().map(on_host).collect();
+        let labels = super::source::parse_runner_labels(&args.labels)?.iter().map(on_host).collect();
         let (has_idle_runners, next_poll) = (args.idle.min_idle > 0, Cell::new(Instant::now()));
         Ok(Self {
             http,
@@ -118,7 +120,7 @@ impl Gitea {
         })
     }
 
-    fn names(&self) -> Vec<&str> {
+    fn label_names(&self) -> Vec<&str> {
         self.labels.iter().map(|label| label_name(label)).collect()
     }
 
@@ -140,14 +142,14 @@ impl Gitea {
                 parts[..own].iter().fold(self.url.origin().ascii_serialization(), |url, part| url + "/" + part);
             match self.call::<Value>(Method::GET, &server, "version").await {
                 Ok(answer) if answer["version"].is_string() => {}
-                Err(error) if !error.is_refusal || error.is(reqwest::StatusCode::UNAUTHORIZED) || own == 0 => {
+                Err(error) if !error.is_refusal || error.has_status(reqwest::StatusCode::UNAUTHORIZED) || own == 0 => {
                     return Err(error);
                 }
                 Ok(_) | Err(_) => continue,
             }
             let scope = match parts[own..] {
                 [] => "admin".to_owned(),
-                [owner] => self.scope_of(&server, owner).await?,
+                [owner] => self.scope_of_owner(&server, owner).await?,
                 _ => format!("repos/{}", parts[own..].join("/")),
             };
             return Ok(self.place.get_or_init(|| GiteaScope { server, scope }));
@@ -155,7 +157,7 @@ impl Gitea {
         Err(ServerError::refusal(format!("{} is not a Gitea server, organization or repository", self.url)))
     }
 
-    async fn scope_of(&self, server: &str, owner: &str) -> Result<String, ServerError> {
+    async fn scope_of_owner(&self, server: &str, owner: &str) -> Result<String, ServerError> {
         let user = self.call::<Value>(Method::GET, server, "user").await;
         match user {
             Ok(user) if user["login"].as_str().is_some_and(|own| own.eq_ignore_ascii_case(owner)) => {
@@ -181,13 +183,13 @@ impl Gitea {
         Ok(all)
     }
 
-    async fn jobs(&self, status: &str) -> Result<Vec<ListedJob>, ServerError> {
+    async fn list_jobs(&self, status: &str) -> Result<Vec<ListedJob>, ServerError> {
         self.list(&format!("{}/actions/jobs?status={status}&", self.resolve_scope().await?.scope)).await
     }
 
     /// Converts a job from Gitea's API. Its ID is its API path, and its group is the scope in which its runner is
     /// registered.
-    fn job(&self, place: &GiteaScope, listed: &ListedJob) -> Job {
+    fn job_from_listing(&self, place: &GiteaScope, listed: &ListedJob) -> Job {
         let id = listed.url.rsplit_once("/api/v1/").map(|(_, path)| path.to_owned()).unwrap_or_default();
         let repository =
             id.strip_prefix("repos/").and_then(|path| path.rsplit_once("/actions/jobs/")).unwrap_or_default().0;
@@ -200,17 +202,18 @@ impl Gitea {
         };
         // Label the job with its repository even if its runner serves all of them, so that repositories share the pool
         // fairly.
-        let job = job_for_scope(place, scope).label("repository", repository).label("branch", &listed.head_branch);
-        let job = job.label("owner", repository.split('/').next().unwrap_or_default());
-        Job { name: listed.name.clone(), result, id: id.clone(), ..job.label("run", &listed.run_id.to_string()) }
+        let job =
+            job_for_scope(place, scope).with_label("repository", repository).with_label("branch", &listed.head_branch);
+        let job = job.with_label("owner", repository.split('/').next().unwrap_or_default());
+        Job { name: listed.name.clone(), result, id: id.clone(), ..job.with_label("run", &listed.run_id.to_string()) }
     }
 
     /// Fetches the current state of the job that a runner is known to have.
-    async fn refresh_job(&self, runner: &Registration, known: &Job) -> Result<Job, ServerError> {
+    async fn refresh_job(&self, runner: &RunnerRegistration, known: &Job) -> Result<Job, ServerError> {
         let place = self.resolve_scope().await?;
         let listed: Option<ListedJob> = none_if_not_found(self.call(Method::GET, &place.server, &known.id).await)?;
         Ok(match listed.filter(|listed| listed.runner_name == runner.name) {
-            Some(listed) => self.job(place, &listed),
+            Some(listed) => self.job_from_listing(place, &listed),
             // The job was deleted or is being rerun.
             None => Job { result: Some(JobResult::Cancelled), ..known.clone() },
         })
@@ -219,7 +222,7 @@ impl Gitea {
     /// Returns `true` if our runners have all the labels that a job needs. Logs mismatches, because a wrong `runs-on`
     /// is the usual reason for a stuck job.
     fn matches_labels(&self, listed: &ListedJob) -> bool {
-        let (wanted, names) = (listed.labels.clone().unwrap_or_default(), self.names());
+        let (wanted, names) = (listed.labels.clone().unwrap_or_default(), self.label_names());
         let matches_labels = wanted.iter().all(|label| names.contains(&&**label));
         let mut logged_mismatches = self.logged_mismatches.borrow_mut();
         if !matches_labels
@@ -252,10 +255,10 @@ impl Source for Gitea {
         format!("gitea {}", self.url)
     }
 
-    fn program(&self) -> Program {
+    fn program(&self) -> RunnerProgram {
         let relative_paths = &["gitea-runner", "act_runner"];
         // Actions such as `checkout` need Node.js, which this runner does not include.
-        Program {
+        RunnerProgram {
             relative_paths,
             installed: relative_paths.map(str::to_owned).into(),
             server: self.url.to_string(),
@@ -270,25 +273,26 @@ impl Source for Gitea {
         // Requesting the registration token tests the permission to register. Gitea reuses an existing token.
         let token =
             self.call::<IgnoredAny>(Method::POST, server, &format!("{scope}/actions/runners/registration-token")).await;
-        token.and(self.jobs("queued").await).map_err(|error| error.with_advice(PERMISSIONS_ADVICE))?;
+        token.and(self.list_jobs("queued").await).map_err(|error| error.with_advice(PERMISSIONS_ADVICE))?;
         Ok(format!(
             "jobs of {} with `runs-on: {}`",
             self.url.as_str().trim_end_matches('/'),
-            self.names().join("` or `")
+            self.label_names().join("` or `")
         ))
     }
 
-    async fn poll(&self, asked: PollRequest<'_>) -> Result<Demand, ServerError> {
+    async fn poll(&self, asked: PollRequest<'_>) -> Result<JobDemand, ServerError> {
         tokio::time::sleep_until(self.next_poll.get()).await;
         let (place, began) = (self.resolve_scope().await?, Instant::now());
         // List queued jobs before running ones, so that a job that starts in between is not missed.
-        let mut queued = self.jobs("queued").await?;
-        let running = if asked.runners.is_empty() { Vec::new() } else { self.jobs("in_progress").await? };
+        let mut queued = self.list_jobs("queued").await?;
+        let running = if asked.runners.is_empty() { Vec::new() } else { self.list_jobs("in_progress").await? };
         let begun: HashSet<u64> = running.iter().map(|job| job.id).collect();
         queued.retain(|job| !begun.contains(&job.id) && self.matches_labels(job));
         queued.sort_by_key(|job| job.id);
         queued.dedup_by_key(|job| job.id);
-        let mut taken: Vec<_> = running.iter().map(|job| (job.runner_name.clone(), self.job(place, job))).collect();
+        let mut taken: Vec<_> =
+            running.iter().map(|job| (job.runner_name.clone(), self.job_from_listing(place, job))).collect();
         for runner in asked.runners.iter().filter(|runner| running.iter().all(|job| job.runner_name != runner.name)) {
             if let Some(known) = runner.job.as_ref().filter(|job| job.result.is_none()) {
                 taken.push((runner.name.clone(), self.refresh_job(runner, known).await?));
@@ -296,12 +300,12 @@ impl Source for Gitea {
         }
         // Poll a slow server less often, to leave it time for other work.
         self.next_poll.set(began + POLL_INTERVAL.max(4 * began.elapsed()));
-        let waiting = queued.iter().map(|job| self.job(place, job)).collect();
+        let waiting = queued.iter().map(|job| self.job_from_listing(place, job)).collect();
         let any = job_for_scope(place, place.scope.clone());
-        Ok(Demand { waiting, counted: 0, any, taken })
+        Ok(JobDemand { waiting, counted: 0, any, taken })
     }
 
-    async fn register(&self, runner: &Registration) -> Result<Option<Launch>, ServerError> {
+    async fn register(&self, runner: &RunnerRegistration) -> Result<Option<LaunchSpec>, ServerError> {
         let (server, path) = (
             &self.resolve_scope().await?.server,
             format!("{}/actions/runners/registration-token", runner.wanted.group),
@@ -309,7 +313,7 @@ impl Source for Gitea {
         let token: Value =
             self.call(Method::POST, server, &path).await.map_err(|error| error.with_advice(PERMISSIONS_ADVICE))?;
         let token = token["token"].as_str().unwrap_or_default();
-        let asked = json!({ "name": runner.name, "token": token, "labels": self.names(), "ephemeral": true });
+        let asked = json!({ "name": runner.name, "token": token, "labels": self.label_names(), "ephemeral": true });
         let request =
             self.http.request(Method::POST, &format!("{server}/api/actions/runner.v1.RunnerService/Register"));
         let answer: Value = self.http.send(request.json(&asked), ("", token)).await?;
@@ -319,15 +323,15 @@ impl Source for Gitea {
             "id": id, "uuid": registered["uuid"], "token": registered["token"], "name": runner.name, "address": server,
             "labels": self.labels, "ephemeral": true,
         });
-        let env = variables([("RUNNER_REGISTRATION", &file.to_string())]);
-        Ok(Some(Launch { script: SCRIPT, env, ..Launch::default() }))
+        let env = env_map([("RUNNER_REGISTRATION", &file.to_string())]);
+        Ok(Some(LaunchSpec { script: LAUNCH_SCRIPT, env, ..LaunchSpec::default() }))
     }
 
-    async fn dismiss(&self, _: &Registration) -> Result<Dismissal, ServerError> {
+    async fn dismiss(&self, _: &RunnerRegistration) -> Result<Dismissal, ServerError> {
         Ok(Dismissal::Signal(rustix::process::Signal::TERM))
     }
 
-    async fn outcome(&self, runner: &Registration, _: Option<u8>) -> Result<Option<Job>, ServerError> {
+    async fn outcome(&self, runner: &RunnerRegistration, _: Option<u8>) -> Result<Option<Job>, ServerError> {
         if let Some(known) = &runner.job {
             return self.refresh_job(runner, known).await.map(Some);
         }
@@ -355,12 +359,12 @@ impl Source for Gitea {
                 }
             }
         }
-        Ok(listed.iter().find(|job| job.runner_name == runner.name).map(|job| self.job(place, job)))
+        Ok(listed.iter().find(|job| job.runner_name == runner.name).map(|job| self.job_from_listing(place, job)))
     }
 
     /// Removes the runner from Gitea. It is looked up by name, because the response that contained its ID may have been
     /// lost.
-    async fn unregister(&self, runner: &Registration) -> Result<(), ServerError> {
+    async fn unregister(&self, runner: &RunnerRegistration) -> Result<(), ServerError> {
         let (server, path) = (&self.resolve_scope().await?.server, format!("{}/actions/runners", runner.wanted.group));
         let listed = none_if_not_found(self.list::<ListedRunner>(&format!("{path}?")).await)?.unwrap_or_default();
         for own in listed.iter().filter(|listed| listed.name == runner.name) {

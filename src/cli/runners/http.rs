@@ -47,7 +47,7 @@ impl ServerError {
         Self { message: message.into(), is_refusal: true, ..Self::default() }
     }
 
-    pub(super) fn is(&self, status: StatusCode) -> bool {
+    pub(super) fn has_status(&self, status: StatusCode) -> bool {
         self.status == Some(status)
     }
 
@@ -69,7 +69,7 @@ impl From<ServerError> for Failure {
 /// Converts a 404 error into `Ok(None)`.
 pub(super) fn none_if_not_found<T>(answer: Result<T, ServerError>) -> Result<Option<T>, ServerError> {
     match answer {
-        Err(error) if error.is(StatusCode::NOT_FOUND) => Ok(None),
+        Err(error) if error.has_status(StatusCode::NOT_FOUND) => Ok(None),
         answer => answer.map(Some),
     }
 }
@@ -118,12 +118,12 @@ impl Token {
 }
 
 /// An HTTP client for one CI server.
-pub(super) struct Http {
+pub(super) struct HttpClient {
     client: reqwest::Client,
     insecure: bool,
 }
 
-impl Http {
+impl HttpClient {
     /// Creates a client for the URL that the user gave, and returns that URL without its query, fragment or `.git`
     /// suffix.
     pub(super) fn for_url(typed: &str, insecure: bool) -> Result<(Self, Url), Failure> {

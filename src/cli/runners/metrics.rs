@@ -14,12 +14,12 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
 use super::http::ServerError;
-use super::plan::{RunnerView, State};
+use super::plan::{RunnerState, RunnerView};
 use crate::failure::Failure;
 
 type Label = [(&'static str, &'static str); 1];
 
-const STATES: [&str; 4] = ["leasing", "idle", "busy", "leaving"];
+const RUNNER_STATES: [&str; 4] = ["leasing", "idle", "busy", "leaving"];
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Metrics {
@@ -32,8 +32,8 @@ pub(crate) struct Metrics {
 
 impl Metrics {
     /// Encodes all metrics in the OpenMetrics text format, including series that are still zero.
-    pub(crate) fn text(&self) -> String {
-        STATES.into_iter().for_each(|state| drop(self.runners.get_or_create(&[("state", state)])));
+    pub(crate) fn encode(&self) -> String {
+        RUNNER_STATES.into_iter().for_each(|state| drop(self.runners.get_or_create(&[("state", state)])));
         ["job", "no_job", "not_started"].into_iter().for_each(|how| drop(self.ended.get_or_create(&[("result", how)])));
         ["refused", "unavailable"].into_iter().for_each(|why| drop(self.errors.get_or_create(&[("reason", why)])));
         let mut registry = Registry::with_prefix("remuda_runners");
@@ -57,25 +57,25 @@ impl Metrics {
 
     pub(super) fn update(&self, runners: &[RunnerView], is_ready: bool) {
         self.is_ready.store(is_ready, Ordering::Relaxed);
-        let mut counts = [0; STATES.len()];
+        let mut counts = [0; RUNNER_STATES.len()];
         for runner in runners {
             counts[match runner.state {
-                State::Leasing => 0,
-                State::Idle => 1,
-                State::Busy(_) => 2,
-                State::Leaving => 3,
+                RunnerState::Leasing => 0,
+                RunnerState::Idle => 1,
+                RunnerState::Busy(_) => 2,
+                RunnerState::Leaving => 3,
             }] += 1;
         }
-        for (state, count) in STATES.into_iter().zip(counts) {
+        for (state, count) in RUNNER_STATES.into_iter().zip(counts) {
             self.runners.get_or_create(&[("state", state)]).set(count);
         }
     }
 
-    pub(super) fn waiting(&self, jobs: usize) {
+    pub(super) fn set_waiting_jobs(&self, jobs: usize) {
         self.waiting.set(jobs.try_into().unwrap_or(i64::MAX));
     }
 
-    pub(super) fn ended(&self, has_failed: bool, had_job: bool) {
+    pub(super) fn record_runner_end(&self, has_failed: bool, had_job: bool) {
         let result = match (has_failed, had_job) {
             (true, _) => "not_started",
             (false, true) => "job",
@@ -84,7 +84,7 @@ impl Metrics {
         self.ended.get_or_create(&[("result", result)]).inc();
     }
 
-    pub(super) fn server_failed(&self, error: &ServerError) {
+    pub(super) fn record_server_error(&self, error: &ServerError) {
         self.errors.get_or_create(&[("reason", if error.is_refusal { "refused" } else { "unavailable" })]).inc();
     }
 
@@ -100,7 +100,7 @@ impl Metrics {
             false => (StatusCode::SERVICE_UNAVAILABLE, "[-]ci-server none\n"),
         };
         let routes = axum::Router::new()
-            .route("/metrics", get(async move || metrics.text()))
+            .route("/metrics", get(async move || metrics.encode()))
             .route("/livez", get(async || "[+]runners ok\n"))
             .route("/readyz", get(ready));
         tokio::spawn(async move { axum::serve(listener, routes).await });

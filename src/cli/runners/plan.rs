@@ -16,11 +16,11 @@ const MAX_PENDING_ACQUIRES: usize = 128;
 pub(super) struct RunnerView<'a> {
     /// The job that the runner was started for.
     pub(super) wanted: &'a Job,
-    pub(super) state: State<'a>,
+    pub(super) state: RunnerState<'a>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum State<'a> {
+pub(super) enum RunnerState<'a> {
     /// The runner is waiting for a worker.
     Leasing,
     /// The runner has a worker and is ready to take a job.
@@ -32,7 +32,7 @@ pub(super) enum State<'a> {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Plan<'a> {
+pub(super) struct ScalingPlan<'a> {
     /// The jobs that need a new runner, in the order in which to start them.
     pub(super) missing: Vec<&'a Job>,
     /// The indices of the runners that no job needs.
@@ -40,7 +40,7 @@ pub(super) struct Plan<'a> {
 }
 
 #[derive(Default)]
-struct Group<'a> {
+struct RunnerGroup<'a> {
     /// The group's waiting jobs, each with its position in the server's queue.
     jobs: Vec<(usize, &'a Job)>,
     /// The indices of the group's runners that are leasing or idle.
@@ -52,22 +52,22 @@ struct Group<'a> {
 ///
 /// No runner is started for a group for which `is_paused` returns `true`. If `max` does not leave room for all missing
 /// runners, groups with the fewest runners go first.
-pub(super) fn plan<'a>(
+pub(super) fn plan_scaling<'a>(
     waiting: &[&'a Job],
     runners: &[RunnerView<'a>],
     max: usize,
     is_paused: impl Fn(&str) -> bool,
-) -> Plan<'a> {
-    let (mut groups, mut taken) = (BTreeMap::<&str, Group>::new(), HashSet::new());
+) -> ScalingPlan<'a> {
+    let (mut groups, mut taken) = (BTreeMap::<&str, RunnerGroup>::new(), HashSet::new());
     for (position, runner) in runners.iter().enumerate() {
         let group = groups.entry(&runner.wanted.group).or_default();
         match runner.state {
-            State::Leasing | State::Idle => group.free.push(position),
-            State::Busy(id) => {
+            RunnerState::Leasing | RunnerState::Idle => group.free.push(position),
+            RunnerState::Busy(id) => {
                 group.busy += 1;
                 taken.insert(id);
             }
-            State::Leaving => {}
+            RunnerState::Leaving => {}
         }
     }
     // Skip jobs that a runner has already taken, because the server's list may be slightly stale.
@@ -76,9 +76,9 @@ pub(super) fn plan<'a>(
         groups.entry(&job.group).or_default().jobs.push((position, job));
     }
     let (mut missing, mut surplus) = (Vec::new(), Vec::new());
-    for (name, Group { jobs, mut free, busy }) in groups {
+    for (name, RunnerGroup { jobs, mut free, busy }) in groups {
         let waits: HashSet<&str> = jobs.iter().map(|(_, job)| &*job.id).collect();
-        free.sort_by_key(|at| (runners[*at].state == State::Leasing, !waits.contains(&*runners[*at].wanted.id)));
+        free.sort_by_key(|at| (runners[*at].state == RunnerState::Leasing, !waits.contains(&*runners[*at].wanted.id)));
         surplus.extend(free.iter().skip(jobs.len()));
         let named: HashSet<&str> = free.iter().map(|at| &*runners[*at].wanted.id).filter(|id| !id.is_empty()).collect();
         let unnamed: Vec<_> = jobs.iter().filter(|(_, job)| !named.contains(&*job.id)).collect();
@@ -90,11 +90,11 @@ pub(super) fn plan<'a>(
         }
     }
     missing.sort_by_key(|(runner_count, position, _)| (*runner_count, *position));
-    let leasing = runners.iter().filter(|runner| runner.state == State::Leasing).count();
+    let leasing = runners.iter().filter(|runner| runner.state == RunnerState::Leasing).count();
     missing.truncate(max.saturating_sub(runners.len()).min(MAX_PENDING_ACQUIRES.saturating_sub(leasing)));
     // Start runners in the server's order, so that they queue for workers in that order too.
     missing.sort_by_key(|(_, position, _)| *position);
-    Plan { missing: missing.into_iter().map(|(.., job)| job).collect(), surplus }
+    ScalingPlan { missing: missing.into_iter().map(|(.., job)| job).collect(), surplus }
 }
 
 #[cfg(test)]
@@ -107,7 +107,7 @@ mod tests {
         Job { group: group.to_owned(), id: id.to_string(), ..Job::default() }
     }
 
-    fn ids<'a>(plan: &Plan<'a>) -> Vec<&'a str> {
+    fn ids<'a>(plan: &ScalingPlan<'a>) -> Vec<&'a str> {
         plan.missing.iter().map(|job| &*job.id).collect()
     }
 
@@ -115,18 +115,18 @@ mod tests {
     fn shares_capacity_between_groups_and_skips_paused_ones() {
         let jobs: Vec<Job> = (0..500).map(|id| job(if id < 499 { "flood" } else { "small" }, id)).collect();
         let waiting: Vec<&Job> = jobs.iter().collect();
-        assert_eq!(ids(&plan(&waiting, &[], 3, |_| false)), ["0", "1", "499"]);
-        assert_eq!(ids(&plan(&waiting, &[], 3, |group| group == "flood")), ["499"]);
-        assert_eq!(plan(&waiting, &[], usize::MAX, |_| false).missing.len(), MAX_PENDING_ACQUIRES);
+        assert_eq!(ids(&plan_scaling(&waiting, &[], 3, |_| false)), ["0", "1", "499"]);
+        assert_eq!(ids(&plan_scaling(&waiting, &[], 3, |group| group == "flood")), ["499"]);
+        assert_eq!(plan_scaling(&waiting, &[], usize::MAX, |_| false).missing.len(), MAX_PENDING_ACQUIRES);
     }
 
     #[test]
     fn drops_pending_acquires_before_started_runners() {
         let jobs = [job("a", 0), job("a", 1), job("a", 2)];
         let seen = |at: usize, state| RunnerView { wanted: &jobs[at], state };
-        let runners = [seen(1, State::Leasing), seen(2, State::Leasing), seen(0, State::Idle)];
-        assert_eq!(plan(&[&jobs[0], &jobs[2]], &runners, 9, |_| false).surplus, [0]);
-        assert_eq!(plan(&[&jobs[2]], &runners, 9, |_| false).surplus, [1, 0]);
+        let runners = [seen(1, RunnerState::Leasing), seen(2, RunnerState::Leasing), seen(0, RunnerState::Idle)];
+        assert_eq!(plan_scaling(&[&jobs[0], &jobs[2]], &runners, 9, |_| false).surplus, [0]);
+        assert_eq!(plan_scaling(&[&jobs[2]], &runners, 9, |_| false).surplus, [1, 0]);
     }
 
     #[test]
@@ -138,17 +138,19 @@ mod tests {
             let waiting: Vec<&Job> = jobs.iter().filter(|_| rng.random()).collect();
             let mut runners = Vec::new();
             for wanted in &jobs {
-                let states = [State::Leasing, State::Idle, State::Busy(&wanted.id), State::Leaving];
+                let states =
+                    [RunnerState::Leasing, RunnerState::Idle, RunnerState::Busy(&wanted.id), RunnerState::Leaving];
                 runners.extend(states.get(rng.random_range(0..9)).map(|state| RunnerView { wanted, state: *state }));
             }
-            let Plan { missing, surplus } = plan(&waiting, &runners, usize::MAX, |_| false);
-            assert!(surplus.iter().all(|at| matches!(runners[*at].state, State::Leasing | State::Idle)));
-            surplus.iter().for_each(|at| runners[*at].state = State::Leaving);
-            runners.extend(missing.iter().map(|wanted| RunnerView { wanted, state: State::Leasing }));
+            let ScalingPlan { missing, surplus } = plan_scaling(&waiting, &runners, usize::MAX, |_| false);
+            assert!(surplus.iter().all(|at| matches!(runners[*at].state, RunnerState::Leasing | RunnerState::Idle)));
+            surplus.iter().for_each(|at| runners[*at].state = RunnerState::Leaving);
+            runners.extend(missing.iter().map(|wanted| RunnerView { wanted, state: RunnerState::Leasing }));
             for group in ["a", "b", "c", ""] {
                 let runs =
-                    |job: &Job| !job.id.is_empty() && runners.iter().any(|one| one.state == State::Busy(&job.id));
-                let free = runners.iter().filter(|runner| matches!(runner.state, State::Leasing | State::Idle));
+                    |job: &Job| !job.id.is_empty() && runners.iter().any(|one| one.state == RunnerState::Busy(&job.id));
+                let free =
+                    runners.iter().filter(|runner| matches!(runner.state, RunnerState::Leasing | RunnerState::Idle));
                 let jobs = waiting.iter().filter(|job| job.group == group && !runs(job));
                 assert_eq!(free.filter(|runner| runner.wanted.group == group).count(), jobs.count());
             }

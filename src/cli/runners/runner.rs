@@ -16,12 +16,12 @@ use remuda_daemon::escape::line;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::plan::State;
-use super::source::{Job, Registration};
+use super::plan::RunnerState;
+use super::source::{Job, RunnerRegistration};
 
 /// A runner's position in its lifecycle.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Stage {
+pub(super) enum RunnerStage {
     #[default]
     Leasing,
     Starting,
@@ -45,10 +45,10 @@ impl Stopwatch {
 /// The state of one runner, shared between its lifecycle future and the control loop.
 #[derive(Debug, Default)]
 pub(super) struct Runner {
-    pub(super) registration: RefCell<Registration>,
+    pub(super) registration: RefCell<RunnerRegistration>,
     /// The lease of a runner that was taken over from an earlier run of the engine.
     adopted: Option<Lease>,
-    stage: Cell<Stage>,
+    stage: Cell<RunnerStage>,
     is_dismissed: Cell<bool>,
     /// Whether the source refused to dismiss the runner because it may be busy.
     is_removal_refused: Cell<bool>,
@@ -67,10 +67,13 @@ pub(super) struct Runner {
 
 impl Runner {
     pub(super) fn new(wanted: Job) -> Self {
-        Self { registration: RefCell::new(Registration { wanted, ..Registration::default() }), ..Self::default() }
+        Self {
+            registration: RefCell::new(RunnerRegistration { wanted, ..RunnerRegistration::default() }),
+            ..Self::default()
+        }
     }
 
-    pub(super) fn adopted(mut registration: Registration, lease: Lease) -> Self {
+    pub(super) fn adopted(mut registration: RunnerRegistration, lease: Lease) -> Self {
         // Earlier releases recorded a refused removal as an empty job.
         let is_removal_refused = registration.job.take_if(|job| *job == Job::default()).is_some();
         Self {
@@ -78,18 +81,18 @@ impl Runner {
             is_removal_refused: Cell::new(is_removal_refused),
             registration: RefCell::new(registration),
             adopted: Some(lease),
-            stage: Cell::new(Stage::Started),
+            stage: Cell::new(RunnerStage::Started),
             ..Self::default()
         }
     }
 
-    pub(super) fn stage(&self) -> Stage {
+    pub(super) fn stage(&self) -> RunnerStage {
         self.stage.get()
     }
 
     /// Returns `true` if the runner is running a job, or may be.
     pub(super) fn is_working(&self) -> bool {
-        self.stage() == Stage::Started && (self.has_running_job() || self.may_have_job())
+        self.stage() == RunnerStage::Started && (self.has_running_job() || self.may_have_job())
     }
 
     /// Returns `true` if the runner has a known job that is not over.
@@ -102,14 +105,14 @@ impl Runner {
         self.is_removal_refused.get() && self.registration.borrow().job.is_none()
     }
 
-    pub(super) fn state_without_job(&self) -> State<'static> {
+    pub(super) fn state_without_job(&self) -> RunnerState<'static> {
         match self.stage() {
-            Stage::Started if self.may_have_job() => State::Busy(""),
-            _ if self.is_dismissed.get() || self.is_agent_silent.get() => State::Leaving,
-            Stage::Leasing => State::Leasing,
+            RunnerStage::Started if self.may_have_job() => RunnerState::Busy(""),
+            _ if self.is_dismissed.get() || self.is_agent_silent.get() => RunnerState::Leaving,
+            RunnerStage::Leasing => RunnerState::Leasing,
             // A runner that has just exited may have run a job that is still listed as waiting, so it counts as idle.
-            Stage::Starting | Stage::Started | Stage::Ending => State::Idle,
-            Stage::Returned => State::Leaving,
+            RunnerStage::Starting | RunnerStage::Started | RunnerStage::Ending => RunnerState::Idle,
+            RunnerStage::Returned => RunnerState::Leaving,
         }
     }
 
@@ -137,11 +140,11 @@ impl Runner {
         self.registration.borrow().job.clone()
     }
 
-    fn snapshot(&self) -> Registration {
+    fn snapshot(&self) -> RunnerRegistration {
         self.registration.borrow().clone()
     }
 
-    async fn dismissed(&self) {
+    async fn wait_until_dismissed(&self) {
         while !self.is_dismissed.get() {
             self.wakeup.notified().await;
         }

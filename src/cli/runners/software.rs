@@ -13,14 +13,14 @@ use std::path::{Path, PathBuf};
 use remuda_client::{Client, Lease};
 use remuda_daemon::files;
 
-use super::source::{Launch, Program};
+use super::source::{LaunchSpec, RunnerProgram};
 use crate::failure::Failure;
 use crate::project::Project;
 use crate::run;
 
 /// The start of every launch script. It sets `$program` to the first argument that exists on the worker, and changes to
 /// the runner's directory.
-const PRELUDE: &str = r#"unset RUNNER_SCRIPT
+const SCRIPT_PRELUDE: &str = r#"unset RUNNER_SCRIPT
 for program; do program=$(command -v "$program") && break; done
 [ -n "$program" ] || { echo "the worker has no $1: install it there, or upload it with --software"; exit 127; }
 case $program in /*) ;; *) program=$PWD/${program#./} ;; esac
@@ -28,16 +28,16 @@ mkdir -p "$HOME/runner" && cd "$HOME/runner" || exit
 "#;
 
 #[derive(Debug)]
-pub(super) struct Software {
+pub(super) struct RunnerSoftware {
     /// The local file or directory to upload, or `None` if the runner is installed on the workers.
     path: Option<PathBuf>,
     relative_paths: &'static [&'static str],
     installed: Vec<String>,
 }
 
-impl Software {
+impl RunnerSoftware {
     /// Resolves the `--software` path and checks that it contains a usable runner.
-    pub(super) fn find(named: Option<&Path>, program: &Program) -> Result<Self, Failure> {
+    pub(super) fn find(named: Option<&Path>, program: &RunnerProgram) -> Result<Self, Failure> {
         let path = named.map(files::locate).transpose().map_err(Failure::usage)?;
         let software = Self { path, relative_paths: program.relative_paths, installed: program.installed.clone() };
         software.resolve().map(|_| software)
@@ -52,8 +52,8 @@ impl Software {
         let (top, entries, program) = match (path.is_dir(), path.parent(), path.file_name()) {
             (false, Some(top), Some(name)) => (top.to_owned(), vec![name.to_owned()], Some(PathBuf::from(name))),
             _ => {
-                Project::refuse_home(&path).map_err(|why| invalid(&why))?;
-                let mut entries = names_in(&path).map_err(|error| invalid(&error))?;
+                Project::reject_if_too_broad(&path).map_err(|why| invalid(&why))?;
+                let mut entries = list_file_names(&path).map_err(|error| invalid(&error))?;
                 // Skip the credentials and job files that a runner leaves behind if it has been used in this directory.
                 entries.retain(|name| !name.to_string_lossy().starts_with(['.', '_']));
                 let program = self.relative_paths.iter().find_map(|wanted| find_program(&path, Path::new(wanted)));
@@ -85,14 +85,14 @@ impl Software {
 
     pub(super) async fn send(&self, client: &Client, lease: &Lease) -> Result<(), Failure> {
         let Some((project, _)) = self.resolve()? else { return Ok(()) };
-        let listed = tokio::task::spawn_blocking(move || project.source()).await;
+        let listed = tokio::task::spawn_blocking(move || project.list_files()).await;
         run::send_project(client, lease, listed.map_err(|error| Failure::other(error.to_string()))??).await
     }
 
     /// Builds the command line and environment for a launch, merging in the user's `--env` variables.
     pub(super) fn command(
         &self,
-        launch: Launch,
+        launch: LaunchSpec,
         user_env: &HashMap<String, String>,
     ) -> (Vec<String>, HashMap<String, String>) {
         let mut env = user_env.clone();
@@ -101,7 +101,7 @@ impl Software {
             return (launch.command, env);
         }
         // Pass the script in a variable, to keep the command short in job and process listings.
-        env.insert("RUNNER_SCRIPT".to_owned(), format!("{PRELUDE}{}", launch.script));
+        env.insert("RUNNER_SCRIPT".to_owned(), format!("{SCRIPT_PRELUDE}{}", launch.script));
         let sent =
             self.resolve().ok().flatten().and_then(|(_, program)| program).filter(|_| !self.relative_paths.is_empty());
         let programs = sent.map_or_else(|| self.installed.clone(), |program| vec![format!("./{}", program.display())]);
@@ -112,7 +112,7 @@ impl Software {
     }
 }
 
-fn names_in(directory: &Path) -> std::io::Result<Vec<OsString>> {
+fn list_file_names(directory: &Path) -> std::io::Result<Vec<OsString>> {
     fs::read_dir(directory)?.map(|entry| Ok(entry?.file_name())).collect()
 }
 
@@ -127,7 +127,7 @@ fn find_program(directory: &Path, wanted: &Path) -> Option<PathBuf> {
         return Some(wanted.to_owned());
     }
     let begins = |name: &OsString| name.to_string_lossy().starts_with(&*wanted.to_string_lossy());
-    let names = names_in(directory).ok()?.into_iter().filter(begins).map(PathBuf::from);
+    let names = list_file_names(directory).ok()?.into_iter().filter(begins).map(PathBuf::from);
     names.max_by_key(|name| {
         (
             is_executable(&directory.join(name)),

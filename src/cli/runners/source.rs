@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, HashMap};
 use serde::{Deserialize, Serialize};
 
 use super::http::ServerError;
-use super::store::Store;
+use super::store::StateStore;
 use crate::failure::Failure;
 use crate::project;
 
@@ -17,31 +17,31 @@ pub(super) trait Source {
     fn identity(&self) -> String;
 
     /// Describes the CI system's runner program.
-    fn program(&self) -> Program;
+    fn program(&self) -> RunnerProgram;
 
     /// Verifies the URL and token, and returns a description of the jobs that will be run.
     async fn connect(&self) -> Result<String, ServerError>;
 
     /// Waits for the poll interval or for an update, and returns the server's current demand. Calls never overlap.
-    async fn poll(&self, asked: PollRequest<'_>) -> Result<Demand, ServerError>;
+    async fn poll(&self, asked: PollRequest<'_>) -> Result<JobDemand, ServerError>;
 
     /// Registers a runner with the server and returns how to launch it, or `None` if its job is no longer available.
-    async fn register(&self, runner: &Registration) -> Result<Option<Launch>, ServerError>;
+    async fn register(&self, runner: &RunnerRegistration) -> Result<Option<LaunchSpec>, ServerError>;
 
     /// Prevents an apparently idle runner from taking any further job.
-    async fn dismiss(&self, runner: &Registration) -> Result<Dismissal, ServerError>;
+    async fn dismiss(&self, runner: &RunnerRegistration) -> Result<Dismissal, ServerError>;
 
     /// Asks the server about the job that a runner is believed to have. The default suits sources whose polls report every job.
-    async fn job_status(&self, _runner: &Registration) -> Result<JobStatus, ServerError> {
+    async fn job_status(&self, _runner: &RunnerRegistration) -> Result<JobStatus, ServerError> {
         Ok(JobStatus::Unknown)
     }
 
     /// Returns the job of a runner that exited with `status` or was lost, or `None` if it had no job. A missing result
     /// may be filled in by a later call or poll.
-    async fn outcome(&self, runner: &Registration, status: Option<u8>) -> Result<Option<Job>, ServerError>;
+    async fn outcome(&self, runner: &RunnerRegistration, status: Option<u8>) -> Result<Option<Job>, ServerError>;
 
     /// Removes a runner's registration from the server, if it still exists.
-    async fn unregister(&self, _runner: &Registration) -> Result<(), ServerError> {
+    async fn unregister(&self, _runner: &RunnerRegistration) -> Result<(), ServerError> {
         Ok(())
     }
 
@@ -57,14 +57,14 @@ pub(super) trait Source {
     }
 
     /// Releases any server-side resources when the engine shuts down.
-    async fn close(&self, _store: &Store) -> Result<(), ServerError> {
+    async fn close(&self, _store: &StateStore) -> Result<(), ServerError> {
         Ok(())
     }
 }
 
 /// The description of a CI system's runner program.
 #[derive(Debug, Default)]
-pub(super) struct Program {
+pub(super) struct RunnerProgram {
     /// The program's possible paths within the `--software` directory, which may be followed by a version. Empty if the
     /// user supplies the command.
     pub(super) relative_paths: &'static [&'static str],
@@ -98,8 +98,8 @@ pub(super) struct Job {
 
 impl Job {
     /// Adds a label, converting `text` into a valid label value. An empty value is skipped.
-    pub(super) fn label(mut self, key: &str, text: &str) -> Self {
-        let value = project::label_value(text);
+    pub(super) fn with_label(mut self, key: &str, text: &str) -> Self {
+        let value = project::to_label_value(text);
         self.labels.extend((!value.is_empty()).then(|| (key.to_owned(), value)));
         self
     }
@@ -107,7 +107,10 @@ impl Job {
     /// Gives the job the caches of a repository or pipeline. Use this only if the runner cannot take jobs from
     /// elsewhere, because jobs can leave anything in caches.
     pub(super) fn with_caches_of(self, server: &str, name: &str) -> Self {
-        self.label("job-key", &project::key(name, &blake3::hash(format!("runners {server} {name}").as_bytes())))
+        self.with_label(
+            "job-key",
+            &project::build_job_key(name, &blake3::hash(format!("runners {server} {name}").as_bytes())),
+        )
     }
 }
 
@@ -132,7 +135,7 @@ impl JobResult {
 /// The identity and job of a runner. It is passed to the source, and persisted so that a restarted engine can take the
 /// runner over.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Registration {
+pub(super) struct RunnerRegistration {
     /// The runner's name at the server: its worker's ID plus eight random hex digits. Empty until it has a worker.
     pub(super) name: String,
     /// The job that the runner was started for.
@@ -146,13 +149,13 @@ pub(super) struct PollRequest<'a> {
     /// The maximum number of jobs that the server may assign at a time.
     pub(super) capacity: usize,
     /// The runners that have been started on workers.
-    pub(super) runners: Vec<Registration>,
-    pub(super) store: &'a Store,
+    pub(super) runners: Vec<RunnerRegistration>,
+    pub(super) store: &'a StateStore,
 }
 
 /// The jobs that a CI server currently wants to run.
 #[derive(Debug, Default)]
-pub(super) struct Demand {
+pub(super) struct JobDemand {
     /// The known jobs that are waiting for one of our runners, in queue order.
     pub(super) waiting: Vec<Job>,
     /// The number of further jobs that are known only as a count. It includes running jobs.
@@ -165,7 +168,7 @@ pub(super) struct Demand {
 
 /// The instructions for starting a runner on a worker.
 #[derive(Debug, Default)]
-pub(super) struct Launch {
+pub(super) struct LaunchSpec {
     /// A shell script that starts the runner, whose path is in `$program`.
     pub(super) script: &'static str,
     /// A command to run instead of the script, if not empty.
@@ -200,12 +203,12 @@ pub(super) enum JobStatus {
 }
 
 /// Builds the environment map for a launch from name and value pairs.
-pub(super) fn variables<const N: usize>(pairs: [(&str, &str); N]) -> HashMap<String, String> {
+pub(super) fn env_map<const N: usize>(pairs: [(&str, &str); N]) -> HashMap<String, String> {
     pairs.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
 
 /// Trims the values of `--labels` and drops empty ones. Fails if none are left.
-pub(super) fn labels(typed: &[String]) -> Result<Vec<String>, Failure> {
+pub(super) fn parse_runner_labels(typed: &[String]) -> Result<Vec<String>, Failure> {
     let labels: Vec<String> =
         typed.iter().map(|label| label.trim().to_owned()).filter(|label| !label.is_empty()).collect();
     if labels.is_empty() {

@@ -15,24 +15,24 @@ use remuda_daemon::files;
 use remuda_daemon::locked_file::LockedFile;
 use serde::{Deserialize, Serialize};
 
-use super::source::Registration;
+use super::source::RunnerRegistration;
 use crate::failure::Failure;
-use crate::lease_file::{self, Content};
+use crate::lease_file::{self, LeaseFileContent};
 use crate::whole_file;
 
 #[derive(Debug)]
-pub(super) struct Store {
+pub(super) struct StateStore {
     directory: PathBuf,
     _lock: LockedFile,
 }
 
 #[derive(Serialize, Deserialize)]
 struct RunnerFile {
-    lease: Content,
-    runner: Registration,
+    lease: LeaseFileContent,
+    runner: RunnerRegistration,
 }
 
-impl Store {
+impl StateStore {
     /// Opens and locks the given state directory, or the default one for engines with this identity.
     pub(super) fn open(named: Option<&Path>, identity: &str) -> Result<Self, Failure> {
         let directory = match named {
@@ -56,7 +56,7 @@ impl Store {
     }
 
     /// Loads the runners of the previous run, oldest first, so that a worker's newer lease replaces its older one.
-    pub(super) fn load(&self) -> Vec<(LeaseKey, Registration)> {
+    pub(super) fn load(&self) -> Vec<(LeaseKey, RunnerRegistration)> {
         let read = |path: &Path| {
             let kept: RunnerFile = serde_json::from_str(&files::read(path).ok()?).ok()?;
             Some((kept.lease.key(path).ok()?, kept.runner))
@@ -73,8 +73,11 @@ impl Store {
         found
     }
 
-    pub(super) fn save(&self, key: &LeaseKey, runner: &Registration) -> Result<(), Failure> {
-        let text = serde_json::to_string_pretty(&RunnerFile { lease: Content::from_key(key), runner: runner.clone() });
+    pub(super) fn save(&self, key: &LeaseKey, runner: &RunnerRegistration) -> Result<(), Failure> {
+        let text = serde_json::to_string_pretty(&RunnerFile {
+            lease: LeaseFileContent::from_key(key),
+            runner: runner.clone(),
+        });
         whole_file::write(&self.runner_path(key), &text.unwrap_or_default(), 0o600, Durability::Content)
     }
 

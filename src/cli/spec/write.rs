@@ -11,7 +11,7 @@ use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, ReflectMessage as _, 
 use remuda_wire::convert::pool::{create_in, spec_out};
 use remuda_wire::v1::{CreatePoolRequest, PoolSpec};
 
-use super::{DURATION, empty_spec, enum_value_name, is_size, to_spec};
+use super::{DURATION_TYPE_NAME, empty_spec, enum_value_name, is_size_setting, to_spec};
 use crate::output;
 
 /// The path to a setting: a sequence of fields, each with an index if the field is a list.
@@ -25,7 +25,7 @@ pub(crate) fn format_file(name: &str, spec: &PoolSpec, all: bool) -> String {
         breaker.suspend_probes.get_or_insert(true);
     }
     let spec = &spec;
-    let mut message = dynamic(spec);
+    let mut message = to_dynamic_message(spec);
     if all {
         // Omit the steps that are derived from hooks, because a file must not specify both.
         drop_defaults(&mut message, spec, |field_path| {
@@ -37,8 +37,9 @@ pub(crate) fn format_file(name: &str, spec: &PoolSpec, all: bool) -> String {
             field_path.last().is_none_or(|(field, _)| field.name() != "suspend_probes")
         });
     }
-    let mut tables: Vec<(String, Vec<String>)> = vec![(String::new(), vec![format!("name = {}", quote(name))])];
-    for (path, value) in settings(&message, "") {
+    let mut tables: Vec<(String, Vec<String>)> =
+        vec![(String::new(), vec![format!("name = {}", quote_toml_string(name))])];
+    for (path, value) in flatten_settings(&message, "") {
         let (table, key) = path.split_once('.').unwrap_or(("", &path));
         let line = format!("{key} = {value}");
         match tables.iter_mut().find(|(known, _)| known == table) {
@@ -55,8 +56,8 @@ pub(crate) fn format_file(name: &str, spec: &PoolSpec, all: bool) -> String {
 }
 
 /// Describes the settings that differ between two specs, one line each.
-pub(crate) fn changes(from: &PoolSpec, to: &PoolSpec) -> Vec<String> {
-    let [from, to] = [from, to].map(|spec| BTreeMap::from_iter(settings(&dynamic(spec), "")));
+pub(crate) fn describe_changes(from: &PoolSpec, to: &PoolSpec) -> Vec<String> {
+    let [from, to] = [from, to].map(|spec| BTreeMap::from_iter(flatten_settings(&to_dynamic_message(spec), "")));
     let shown = |value: Option<&String>| value.map_or_else(|| "unset".to_owned(), |value| value.replace('\n', "\n  "));
     let paths: BTreeSet<_> = from.keys().chain(to.keys()).filter(|path| from.get(*path) != to.get(*path)).collect();
     paths.into_iter().map(|path| format!("{path}: {} -> {}", shown(from.get(path)), shown(to.get(path)))).collect()
@@ -66,7 +67,7 @@ fn has_hooks(spec: &PoolSpec) -> bool {
     spec.cleaning.as_ref().is_some_and(|it| it.hooks.is_some() || it.reset.is_some() || it.baseline.is_some())
 }
 
-fn dynamic(spec: &PoolSpec) -> DynamicMessage {
+fn to_dynamic_message(spec: &PoolSpec) -> DynamicMessage {
     let mut message = empty_spec();
     message.transcode_from(spec).expect("a spec is a message of its descriptor");
     message
@@ -83,7 +84,7 @@ fn drop_defaults(message: &mut DynamicMessage, whole: &PoolSpec, may_remove: imp
         let before = message.clone();
         for field_path in field_paths(&before, &FieldPath::new()).into_iter().filter(&may_remove) {
             let mut without = message.clone();
-            clear(&mut without, &field_path);
+            clear_field(&mut without, &field_path);
             if yields_same_spec(&without) {
                 *message = without;
             }
@@ -105,13 +106,13 @@ fn field_paths(message: &DynamicMessage, parent: &FieldPath) -> Vec<FieldPath> {
             value => vec![(None, value)],
         };
         for (item, value) in tables {
-            found.extend(table_of(value).into_iter().flat_map(|table| field_paths(table, &field_path(item))));
+            found.extend(as_table(value).into_iter().flat_map(|table| field_paths(table, &field_path(item))));
         }
     }
     found
 }
 
-fn clear(message: &mut DynamicMessage, field_path: &[(FieldDescriptor, Option<usize>)]) {
+fn clear_field(message: &mut DynamicMessage, field_path: &[(FieldDescriptor, Option<usize>)]) {
     let Some(((field, item), rest)) = field_path.split_first().filter(|((field, _), _)| message.has_field(field))
     else {
         return;
@@ -125,61 +126,65 @@ fn clear(message: &mut DynamicMessage, field_path: &[(FieldDescriptor, Option<us
         None => Some(value),
     };
     if let Some(Value::Message(table)) = value {
-        clear(table, rest);
+        clear_field(table, rest);
     }
 }
 
-fn table_of(value: &Value) -> Option<&DynamicMessage> {
-    value.as_message().filter(|message| message.descriptor().full_name() != DURATION)
+fn as_table(value: &Value) -> Option<&DynamicMessage> {
+    value.as_message().filter(|message| message.descriptor().full_name() != DURATION_TYPE_NAME)
 }
 
 /// Lists each setting's dotted path together with its value in TOML.
-fn settings(message: &DynamicMessage, parent: &str) -> Vec<(String, String)> {
+fn flatten_settings(message: &DynamicMessage, parent: &str) -> Vec<(String, String)> {
     let one = |(field, value): (FieldDescriptor, &Value)| {
         let path = format!("{parent}{}", field.name());
-        match table_of(value).filter(|table| table.fields().next().is_some()) {
-            Some(table) => settings(table, &format!("{path}.")),
-            None => vec![(path, toml(&field, value, true))],
+        match as_table(value).filter(|table| table.fields().next().is_some()) {
+            Some(table) => flatten_settings(table, &format!("{path}.")),
+            None => vec![(path, format_toml_value(&field, value, true))],
         }
     };
     message.fields().flat_map(one).collect()
 }
 
 /// Formats a value as TOML. If `multiline` is set, a list of tables gets one line per item.
-fn toml(field: &FieldDescriptor, value: &Value, multiline: bool) -> String {
+fn format_toml_value(field: &FieldDescriptor, value: &Value, multiline: bool) -> String {
     match value {
         Value::List(items) => {
-            let has_lines = multiline && items.iter().any(|item| table_of(item).is_some());
-            let items: Vec<String> = items.iter().map(|item| toml(field, item, false)).collect();
+            let has_lines = multiline && items.iter().any(|item| as_table(item).is_some());
+            let items: Vec<String> = items.iter().map(|item| format_toml_value(field, item, false)).collect();
             if has_lines { format!("[\n  {},\n]", items.join(",\n  ")) } else { format!("[{}]", items.join(", ")) }
         }
-        Value::Message(message) if table_of(value).is_none() => {
+        Value::Message(message) if as_table(value).is_none() => {
             let duration = message.transcode_to::<prost_types::Duration>().ok();
             let duration = duration.and_then(|duration| Duration::try_from(duration).ok()).unwrap_or_default();
-            quote(&duration_text(duration))
+            quote_toml_string(&format_duration(duration))
         }
         Value::Message(table) => {
-            let pairs =
-                table.fields().map(|(field, value)| format!(" {} = {}", field.name(), toml(&field, value, false)));
+            let pairs = table
+                .fields()
+                .map(|(field, value)| format!(" {} = {}", field.name(), format_toml_value(&field, value, false)));
             let pairs = pairs.collect::<Vec<_>>().join(",");
             if pairs.is_empty() { "{}".to_owned() } else { format!("{{{pairs} }}") }
         }
         Value::EnumNumber(number) => match field.kind() {
-            Kind::Enum(words) => {
-                words.get_value(*number).map_or(number.to_string(), |it| quote(&enum_value_name(&words, &it)))
-            }
+            Kind::Enum(words) => words
+                .get_value(*number)
+                .map_or(number.to_string(), |it| quote_toml_string(&enum_value_name(&words, &it))),
             _ => number.to_string(),
         },
-        Value::U64(bytes) if is_size(field.name()) => size(*bytes),
-        Value::String(string) => quote(string),
+        Value::U64(bytes) if is_size_setting(field.name()) => format_size(*bytes),
+        Value::String(string) => quote_toml_string(string),
         other => other.to_string(),
     }
 }
 
 /// Formats a duration with days as the largest unit, because humantime's months and years have irregular lengths.
-fn duration_text(duration: Duration) -> String {
-    const DAY: u64 = 86_400;
-    let (days, rest) = (duration.as_secs() / DAY, duration - Duration::from_secs(duration.as_secs() / DAY * DAY));
+fn format_duration(duration: Duration) -> String {
+    const SECONDS_PER_DAY: u64 = 86_400;
+    let (days, rest) = (
+        duration.as_secs() / SECONDS_PER_DAY,
+        duration - Duration::from_secs(duration.as_secs() / SECONDS_PER_DAY * SECONDS_PER_DAY),
+    );
     match (days, rest.is_zero()) {
         (0, _) => humantime::format_duration(rest).to_string(),
         (_, true) => format!("{days}d"),
@@ -188,7 +193,7 @@ fn duration_text(duration: Duration) -> String {
 }
 
 /// Formats a byte count with the largest unit that divides it exactly.
-fn size(bytes: u64) -> String {
+fn format_size(bytes: u64) -> String {
     let units = [
         (1 << 40, "TiB"),
         (1_000_000_000_000, "TB"),
@@ -198,12 +203,12 @@ fn size(bytes: u64) -> String {
         (1_000_000, "MB"),
     ];
     let unit = units.into_iter().find(|(unit, _): &(u64, _)| bytes > 0 && bytes.is_multiple_of(*unit));
-    unit.map_or(bytes.to_string(), |(unit, name)| quote(&format!("{}{name}", bytes / unit)))
+    unit.map_or(bytes.to_string(), |(unit, name)| quote_toml_string(&format!("{}{name}", bytes / unit)))
 }
 
 /// Quotes a string for TOML. JSON string syntax is valid TOML, and also escapes terminal control characters.
-fn quote(text: &str) -> String {
-    output::compact(&text.into())
+fn quote_toml_string(text: &str) -> String {
+    output::to_compact_json(&text.into())
 }
 
 #[cfg(test)]
@@ -263,7 +268,7 @@ probes = [
     #[test]
     fn changes_use_pool_file_key_names() {
         let new = with_defaults("[[pool]]\nname = \"ci\"\nmax_uses = 1000\nlease.stop_grace = \"1m\"");
-        let lines = changes(&with_defaults("[[pool]]\nname = \"ci\""), &new);
+        let lines = describe_changes(&with_defaults("[[pool]]\nname = \"ci\""), &new);
         assert_eq!(lines, ["lease.stop_grace: \"5s\" -> \"1m\"", "max_uses: unset -> 1000"]);
     }
 }

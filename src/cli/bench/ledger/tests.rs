@@ -50,9 +50,9 @@ impl History {
     fn violations(&self) -> Vec<String> {
         let ledger = Ledger::default();
         for lease in &self.held {
-            ledger.granted(lease.clone());
+            ledger.record_grant(lease.clone());
         }
-        self.unknown.iter().for_each(|job| ledger.unknown(job));
+        self.unknown.iter().for_each(|job| ledger.record_unanswered_acquire(job));
         ledger.check(&self.events)
     }
 

@@ -23,14 +23,14 @@ use tokio::sync::mpsc;
 use super::pieces::{ChunkReader, ChunkWriter};
 use super::words::CopyErrors;
 use super::{
-    CopyContext, MAX_CHUNKS_IN_FLIGHT, failure, feed, follow, join_copy_thread, new_execution_id, spawn_copy_thread,
-    wait_for_upload,
+    CopyContext, MAX_CHUNKS_IN_FLIGHT, copy_failure, join_copy_thread, new_execution_id, read_remote_output,
+    send_chunks, spawn_copy_thread, wait_for_upload,
 };
-use crate::cells::{self, size};
+use crate::cells::{self, format_size};
 use crate::failure::Failure;
 use crate::project::{Project, result_path};
 use crate::signals::Signals;
-use crate::streams::note;
+use crate::streams::print_note;
 use crate::terminal::{self, StatusLine};
 
 mod limits {
@@ -67,7 +67,7 @@ impl JobFiles {
         let project = directory.map(Project::find).transpose()?;
         let within = project.as_ref().map_or("", |project| &project.work_dir);
         let results = fetch.iter().map(|typed| result_path(within, typed)).collect::<Result<_, _>>()?;
-        let listed = project.as_ref().map(Project::source).transpose()?.map(|source| (source, Instant::now()));
+        let listed = project.as_ref().map(Project::list_files).transpose()?.map(|source| (source, Instant::now()));
         Ok(Self { project, listed, results, began, no_cache: false })
     }
 
@@ -94,20 +94,20 @@ impl JobFiles {
         let (Some(project), Some((mut source, listed))) = (&self.project, self.listed.take()) else { return Ok(None) };
         if listed.elapsed() > limits::MAX_LISTING_AGE {
             self.began = SystemTime::now();
-            source = tokio::task::block_in_place(|| project.source())?;
+            source = tokio::task::block_in_place(|| project.list_files())?;
         }
         let (began, progress) = (Instant::now(), Arc::new(Progress::default()));
         let mut copy = CopyContext { client, lease: &mut lease.clone(), signals, no_cache: self.no_cache };
         let sent = tokio::select! {
-            sent = copy.run(async |execution, _| send(execution, source, (Arc::clone(&progress), warn_if_large)).await) => sent?,
+            sent = copy.run(async |execution, _| upload_project(execution, source, (Arc::clone(&progress), warn_if_large)).await) => sent?,
             never = show_progress(lease, &progress) => match never {},
         };
         let (sent, took) = (sent.ok_or_else(|| agent_too_old(lease))?, began.elapsed());
         let is_slow = sent.changed == sent.files && took > limits::MAX_LISTING_AGE && terminal::stderr_is_terminal();
         if is_slow && caching_is_disabled(client, lease).await {
-            note("remuda: all files are uploaded for every lease, because the pool's cache_bytes is not set");
+            print_note("remuda: all files are uploaded for every lease, because the pool's cache_bytes is not set");
         }
-        Ok(Some(summary(sent, took)))
+        Ok(Some(format_upload_summary(sent, took)))
     }
 
     /// Downloads the results. A result that must not overwrite a local file is saved with the job's name as a suffix.
@@ -123,7 +123,7 @@ impl JobFiles {
         let wanted =
             Wanted { top, paths: self.results.clone(), since: self.began, suffix: conflict_suffix(lease.key()) };
         let mut copy = CopyContext { client, lease: &mut lease.clone(), signals, no_cache: false };
-        let fetched = copy.run(async |execution, busy| fetch(execution, wanted, busy).await).await?;
+        let fetched = copy.run(async |execution, busy| download_results(execution, wanted, busy).await).await?;
         let fetched = fetched.ok_or_else(|| agent_too_old(lease))?;
         let names = fetched.iter().map(|path| shown(path.strip_prefix(self.work_dir()).unwrap_or(path)));
         if !fetched.is_empty() {
@@ -142,7 +142,7 @@ pub(super) fn conflict_suffix(key: &LeaseKey) -> String {
 /// Prints a progress message prefixed with the worker's name, if stderr is a terminal.
 pub(in crate::run) fn print_progress(lease: &Lease, what: &str) {
     if terminal::stderr_is_terminal() {
-        note(format_args!("{}: {what}", cells::short_name(lease.worker().as_str())));
+        print_note(format_args!("{}: {what}", cells::short_name(lease.worker().as_str())));
     }
 }
 
@@ -152,7 +152,7 @@ async fn caching_is_disabled(client: &Client, lease: &Lease) -> bool {
         .ask_with(Patience::once(limits::PROGRESS_INTERVAL), request)
         .await
         .ok()
-        .and_then(|said| said.answer.pool);
+        .and_then(|response| response.answer.pool);
     pool.and_then(|pool| pool.spec).is_some_and(|spec| spec.cache_bytes == 0)
 }
 
@@ -162,12 +162,17 @@ fn agent_too_old(lease: &Lease) -> Failure {
     Error::own(reason::AGENT_TOO_OLD, tonic::Code::Unimplemented, Outcome::Absent, message).into()
 }
 
-fn summary(Sent { files, changed, removed, bytes }: Sent, took: Duration) -> String {
+fn format_upload_summary(Sent { files, changed, removed, bytes }: Sent, took: Duration) -> String {
     let removed = if removed == 0 { String::new() } else { format!(", {removed} removed") };
     if changed == files {
-        format!("{} sent ({}, {}){removed}", cells::count(files, "file"), size(bytes), cells::seconds(took))
+        format!(
+            "{} sent ({}, {}){removed}",
+            cells::format_count(files, "file"),
+            format_size(bytes),
+            cells::format_seconds(took)
+        )
     } else {
-        format!("{changed} of {} changed{removed}", cells::count(files, "file"))
+        format!("{changed} of {} changed{removed}", cells::format_count(files, "file"))
     }
 }
 
@@ -177,7 +182,7 @@ async fn show_progress(lease: &Lease, progress: &Progress) -> Infallible {
         tokio::time::sleep(limits::PROGRESS_INTERVAL).await;
         match [&progress.sent, &progress.total].map(|bytes| bytes.load(Ordering::Relaxed)) {
             [_, 0] => line.show(&format!("{worker}: comparing files")),
-            [sent, total] => line.show(&format!("{worker}: sending {} of {}", size(sent), size(total))),
+            [sent, total] => line.show(&format!("{worker}: sending {} of {}", format_size(sent), format_size(total))),
         }
     }
 }
@@ -192,27 +197,31 @@ fn warn_if_large(files: &mut dyn Iterator<Item = (&[u8], u64)>) {
     if total >= limits::LARGE_UPLOAD_BYTES {
         let mut sizes = Vec::from_iter(sizes);
         sizes.sort_by_key(|(name, size)| (std::cmp::Reverse(*size), *name));
-        let named = |(name, bytes): &(&[u8], u64)| format!("{} ({})", String::from_utf8_lossy(name), size(*bytes));
+        let named =
+            |(name, bytes): &(&[u8], u64)| format!("{} ({})", String::from_utf8_lossy(name), format_size(*bytes));
         let largest = sizes.iter().take(limits::MAX_LISTED).map(named).collect::<Vec<_>>().join(", ");
         let largest = remuda_daemon::escape::line(&largest);
-        note(format_args!("remuda: sending {}, most of it {largest}; use .remudaignore to exclude files", size(total)));
+        print_note(format_args!(
+            "remuda: sending {}, most of it {largest}; use .remudaignore to exclude files",
+            format_size(total)
+        ));
     }
 }
 
 /// Uploads files as a project without showing progress. The caller must handle signals and the end of the lease.
 pub(crate) async fn send_project(client: &Client, lease: &Lease, source: Source) -> Result<(), Failure> {
     let execution = client.execution_with_id(lease.key(), new_execution_id("cp"))?;
-    send(&execution, source, (Arc::default(), |_| ())).await?.map(drop).ok_or_else(|| agent_too_old(lease))
+    upload_project(&execution, source, (Arc::default(), |_| ())).await?.map(drop).ok_or_else(|| agent_too_old(lease))
 }
 
 /// A callback that receives the path and size of each file about to be uploaded.
-type OnPlanned = fn(&mut dyn Iterator<Item = (&[u8], u64)>);
+type UploadPlanCallback = fn(&mut dyn Iterator<Item = (&[u8], u64)>);
 
 /// Uploads a project. Returns `None` if the agent is too old to support projects.
-async fn send(
+async fn upload_project(
     execution: &Execution,
     source: Source,
-    (progress, planned): (Arc<Progress>, OnPlanned),
+    (progress, planned): (Arc<Progress>, UploadPlanCallback),
 ) -> Result<Option<Sent>, Failure> {
     if !execution.copy(FileCopy { direction: Some(Direction::Project(ReceivedProject {})) }).await? {
         return Ok(None);
@@ -222,17 +231,21 @@ async fn send(
     let sending = spawn_copy_thread(None, &errors, move |report| {
         project::send(source, (ChunkReader::new(answered), ChunkWriter(chunks)), (&progress, planned), report)
     });
-    let received = follow(execution, &errors, async move |data| {
+    let received = read_remote_output(execution, &errors, async move |data| {
         // If the thread stops accepting data, it has either finished or failed.
         let _ = answers.send(data).await;
         true
     });
-    let sent = wait_for_upload(feed(execution, read, sending), received).await?.map(|(sent, _)| sent);
-    errors.end(sent.is_none()).map(|()| sent)
+    let sent = wait_for_upload(send_chunks(execution, read, sending), received).await?.map(|(sent, _)| sent);
+    errors.finish(sent.is_none()).map(|()| sent)
 }
 
 /// Downloads the results and returns the paths written. Returns `None` if the agent is too old to support this.
-async fn fetch(execution: &Execution, wanted: Wanted, busy: mpsc::Sender<()>) -> Result<Option<Vec<PathBuf>>, Failure> {
+async fn download_results(
+    execution: &Execution,
+    wanted: Wanted,
+    busy: mpsc::Sender<()>,
+) -> Result<Option<Vec<PathBuf>>, Failure> {
     let paths = wanted.paths.iter().map(|path| path.as_os_str().as_bytes().to_vec()).collect();
     if !execution.copy(FileCopy { direction: Some(Direction::Results(SentResults { paths })) }).await? {
         return Ok(None);
@@ -241,12 +254,12 @@ async fn fetch(execution: &Execution, wanted: Wanted, busy: mpsc::Sender<()>) ->
     let writing = spawn_copy_thread(Some(busy), &errors, move |report| {
         project::fetch(&wanted, ChunkReader::new(arrived), report)
     });
-    let is_sent = follow(execution, &errors, async move |data| chunks.send(data).await.is_ok()).await;
+    let is_sent = read_remote_output(execution, &errors, async move |data| chunks.send(data).await.is_ok()).await;
     let (written, is_sent) = (join_copy_thread(writing).await, is_sent?);
     match written {
-        Ok((fetched, missing)) => errors.end(missing > 0 || !is_sent).map(|()| Some(fetched)),
+        Ok((fetched, missing)) => errors.finish(missing > 0 || !is_sent).map(|()| Some(fetched)),
         // The worker has already reported the cause.
-        Err(_) if !is_sent && !errors.is_empty() => errors.end(true).map(|()| None),
-        Err(error) => Err(failure(&error)),
+        Err(_) if !is_sent && !errors.is_empty() => errors.finish(true).map(|()| None),
+        Err(error) => Err(copy_failure(&error)),
     }
 }

@@ -17,24 +17,24 @@ use tokio::sync::mpsc;
 use super::pieces::ChunkReader;
 use super::project::conflict_suffix;
 use super::words::CopyErrors;
-use super::{CLEANUP_TIMEOUT, MAX_CHUNKS_IN_FLIGHT, failure, join_copy_thread, spawn_copy_thread};
+use super::{CLEANUP_TIMEOUT, MAX_CHUNKS_IN_FLIGHT, copy_failure, join_copy_thread, spawn_copy_thread};
 use crate::args::{Context, JobArgs};
 use crate::cells;
 use crate::failure::Failure;
 use crate::output;
 use crate::project::{Project, result_path};
 use crate::run::reader::JobReader;
-use crate::run::status;
+use crate::run::shell_status;
 use crate::signals::Signals;
 use crate::terminal::StatusLine;
 
 /// The interval at which an unfinished job is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-pub(crate) async fn fetch(context: &Context, args: JobArgs) -> Result<(), Failure> {
+pub(crate) async fn fetch_results(context: &Context, args: JobArgs) -> Result<(), Failure> {
     let (mut signals, (busy, mut idle)) = (Signals::new()?, mpsc::channel(1));
     let fetched = tokio::select! {
-        fetched = fetch_all(context, args, busy) => fetched,
+        fetched = download_results(context, args, busy) => fetched,
         _ = signals.next() => Err(Failure::Interrupted),
     };
     // Wait for the copy thread to remove any partial files.
@@ -42,7 +42,7 @@ pub(crate) async fn fetch(context: &Context, args: JobArgs) -> Result<(), Failur
     fetched
 }
 
-async fn fetch_all(context: &Context, args: JobArgs, busy: mpsc::Sender<()>) -> Result<(), Failure> {
+async fn download_results(context: &Context, args: JobArgs, busy: mpsc::Sender<()>) -> Result<(), Failure> {
     let mut reader = JobReader::find(context.client()?, args.job.as_deref(), true).await?;
     let (results, since) = wait_for_results(&mut reader).await?;
     if let Some(exit) = results.exit.as_ref().filter(|exit| !exit.failure.is_empty()) {
@@ -63,7 +63,7 @@ async fn fetch_all(context: &Context, args: JobArgs, busy: mpsc::Sender<()>) -> 
         let answer = reader.read(&results.id, offsets, false).await?;
         if let Some(chunk) = answer.stdout {
             if chunk.offset > offsets[0] {
-                let size = cells::size(results.stdout_bytes);
+                let size = cells::format_size(results.stdout_bytes);
                 return Err(Failure::other(format!(
                     "the results are {size}, which exceeds the host's limit of 8 times job_output_bytes"
                 )));
@@ -90,10 +90,10 @@ async fn fetch_all(context: &Context, args: JobArgs, busy: mpsc::Sender<()>) -> 
             "the host was interrupted while it collected the results; the files that it had finished were fetched, \
              and larger ones are missing",
         ),
-        _ => failure(&error),
+        _ => copy_failure(&error),
     })?;
-    errors.end(missing > 0 || results.exit.as_ref().is_none_or(|exit| status(exit) != 0))?;
-    fetched.iter().try_for_each(|path| output::line(&shown(path)))
+    errors.finish(missing > 0 || results.exit.as_ref().is_none_or(|exit| shell_status(exit) != 0))?;
+    fetched.iter().try_for_each(|path| output::print_line(&shown(path)))
 }
 
 /// Waits for the job to finish. Returns the command that collected its results, and the job's start time.

@@ -18,10 +18,10 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{Child, ChildStdout, Command};
 
 use crate::failure::Failure;
-use crate::run::status;
+use crate::run::shell_status;
 
 /// The shell script that runs on both sides of a copy. It is shared with the Python client.
-const SCRIPT: &str = include_str!("../../../clients/python/remuda/copy.sh");
+const COPY_SCRIPT: &str = include_str!("../../../clients/python/remuda/copy.sh");
 
 mod limits {
     /// The maximum number of bytes sent to a worker in one call.
@@ -59,26 +59,26 @@ impl ScriptPath {
 }
 
 /// Copies a file or directory to the worker.
-pub(super) async fn send(execution: &Execution, from: &ScriptPath, to: &ScriptPath) -> Result<(), Failure> {
+pub(super) async fn upload(execution: &Execution, from: &ScriptPath, to: &ScriptPath) -> Result<(), Failure> {
     let id = uuid::Uuid::new_v4().simple().to_string();
-    start(execution, &["receive", &to.path, from.name(), &id], true).await?;
-    let mut received = pin!(follow(execution, async |_| Ok(())));
+    start_remote_script(execution, &["receive", &to.path, from.name(), &id], true).await?;
+    let mut received = pin!(read_script_output(execution, async |_| Ok(())));
     tokio::select! {
         // If the receiver exits before its input has ended, it has failed.
         received = &mut received => return received,
-        sent = feed(execution, &from.path) => sent?,
+        sent = send_archive(execution, &from.path) => sent?,
     }
     received.await
 }
 
-async fn feed(execution: &Execution, from: &str) -> Result<(), Failure> {
+async fn send_archive(execution: &Execution, from: &str) -> Result<(), Failure> {
     let mut sender = Command::new("sh");
-    sender.args(["-c", SCRIPT, "sh", "send", from]).stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);
+    sender.args(["-c", COPY_SCRIPT, "sh", "send", from]).stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);
     let mut sender = sender.spawn().map_err(|error| Failure::other(format!("cannot run sh: {error}")))?;
     let Some(archive) = sender.stdout.take() else { return Err(Failure::other("cannot read the output of sh")) };
     enlarge_pipe(&archive);
     let chunks = stream::try_unfold((archive, 0), |(mut archive, offset)| async move {
-        let chunk = next(&mut archive).await?;
+        let chunk = read_chunk(&mut archive).await?;
         let after = offset + chunk.len() as u64;
         Ok::<_, Failure>((!chunk.is_empty()).then_some(((offset, chunk), (archive, after))))
     });
@@ -92,7 +92,7 @@ async fn feed(execution: &Execution, from: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn next(archive: &mut ChildStdout) -> Result<Vec<u8>, Failure> {
+async fn read_chunk(archive: &mut ChildStdout) -> Result<Vec<u8>, Failure> {
     let mut chunk = Vec::with_capacity(limits::CHUNK_BYTES);
     let read = archive.take(limits::CHUNK_BYTES as u64).read_to_end(&mut chunk).await;
     read.map_err(|error| Failure::other(format!("cannot read the source of the copy: {error}")))?;
@@ -105,21 +105,21 @@ fn enlarge_pipe(pipe: impl AsFd) {
 }
 
 /// Copies a file or directory from the worker.
-pub(super) async fn fetch(execution: &Execution, from: &ScriptPath, to: &ScriptPath) -> Result<(), Failure> {
+pub(super) async fn download(execution: &Execution, from: &ScriptPath, to: &ScriptPath) -> Result<(), Failure> {
     let mut download = Download::new(&to.path, from.name())?;
-    start(execution, &["send", &from.path], false).await?;
-    follow(execution, async |data| download.take(&data).await).await?;
-    download.place().await
+    start_remote_script(execution, &["send", &from.path], false).await?;
+    read_script_output(execution, async |data| download.write_chunk(&data).await).await?;
+    download.finish().await
 }
 
-async fn start(execution: &Execution, args: &[&str], input: bool) -> Result<(), Failure> {
-    let command = [&["sh", "-c", SCRIPT, "sh"][..], args].concat().into_iter().map(str::to_owned).collect();
+async fn start_remote_script(execution: &Execution, args: &[&str], input: bool) -> Result<(), Failure> {
+    let command = [&["sh", "-c", COPY_SCRIPT, "sh"][..], args].concat().into_iter().map(str::to_owned).collect();
     execution.start(command, HashMap::new(), input).await?;
     Ok(())
 }
 
 /// Passes a remote script's output to `on_data` until the script exits. Fails unless it exits successfully.
-async fn follow(
+async fn read_script_output(
     execution: &Execution,
     mut on_data: impl AsyncFnMut(Vec<u8>) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
@@ -133,12 +133,12 @@ async fn follow(
             Output::Dropped(bytes) => {
                 return Err(Failure::other(format!("{bytes} bytes were lost in transit, so nothing was copied")));
             }
-            Output::Exit(exit) if status(&exit) == 0 => return Ok(()),
+            Output::Exit(exit) if shell_status(&exit) == 0 => return Ok(()),
             Output::Exit(exit) if !exit.failure.is_empty() => {
                 return Err(Failure::other(format!("on the worker: {}", exit.failure)));
             }
             Output::Exit(exit) if stderr.is_empty() => {
-                return Err(Failure::other(format!("on the worker: tar ended with status {}", status(&exit))));
+                return Err(Failure::other(format!("on the worker: tar ended with status {}", shell_status(&exit))));
             }
             Output::Exit(_) => {
                 return Err(Failure::other(format!("on the worker: {}", String::from_utf8_lossy(&stderr).trim_end())));
@@ -176,7 +176,7 @@ impl Download {
         Ok(Self { tar: None, part, to, into_directory, name: name.to_owned(), kind: Vec::new() })
     }
 
-    async fn take(&mut self, data: &[u8]) -> Result<(), Failure> {
+    async fn write_chunk(&mut self, data: &[u8]) -> Result<(), Failure> {
         if self.tar.is_some() {
             return self.unpack(data).await;
         }
@@ -185,7 +185,10 @@ impl Download {
         let archive = self.kind.split_off(end + 1);
         self.kind.truncate(end);
         let mut tar = Command::new("sh");
-        tar.args(["-c", SCRIPT, "sh", "unpack"]).env("part", &self.part.0).stdin(Stdio::piped()).kill_on_drop(true);
+        tar.args(["-c", COPY_SCRIPT, "sh", "unpack"])
+            .env("part", &self.part.0)
+            .stdin(Stdio::piped())
+            .kill_on_drop(true);
         let tar = tar.spawn().map_err(|error| Failure::other(format!("cannot run sh: {error}")))?;
         if let Some(input) = &tar.stdin {
             enlarge_pipe(input);
@@ -201,14 +204,18 @@ impl Download {
     }
 
     /// Waits for unpacking to finish and moves the result to its destination.
-    async fn place(mut self) -> Result<(), Failure> {
+    async fn finish(mut self) -> Result<(), Failure> {
         let Some(tar) = &mut self.tar else { return Err(Failure::other("nothing arrived from the worker")) };
         if !exits_successfully(tar).await {
             return Err(self.write_failure());
         }
         let kind = String::from_utf8_lossy(&self.kind).into_owned();
         let mut place = Command::new("sh");
-        place.args(["-c", SCRIPT, "sh", "place"]).env("part", &self.part.0).env("to", &self.to).env("name", &self.name);
+        place
+            .args(["-c", COPY_SCRIPT, "sh", "place"])
+            .env("part", &self.part.0)
+            .env("to", &self.to)
+            .env("name", &self.name);
         place.env("into", if self.into_directory { "yes" } else { "" });
         place.env("kind", kind).stdin(Stdio::null()).kill_on_drop(true);
         let mut place = place.spawn().map_err(|error| Failure::other(format!("cannot run sh: {error}")))?;
@@ -232,7 +239,7 @@ struct StagingDir(PathBuf);
 impl Drop for StagingDir {
     fn drop(&mut self) {
         let mut remove = std::process::Command::new("sh");
-        let _ = remove.args(["-c", SCRIPT, "sh", "remove"]).env("part", &self.0).stdin(Stdio::null()).status();
+        let _ = remove.args(["-c", COPY_SCRIPT, "sh", "remove"]).env("part", &self.0).stdin(Stdio::null()).status();
     }
 }
 
@@ -250,11 +257,11 @@ mod tests {
         std::fs::write(path("source/notes"), "theirs").unwrap();
         std::fs::write(path("notes"), "mine").unwrap();
         std::os::unix::fs::symlink("../notes", path("out/notes")).unwrap();
-        let sent = Command::new("sh").args(["-c", SCRIPT, "sh", "send"]).arg(path("source/notes")).output().await;
+        let sent = Command::new("sh").args(["-c", COPY_SCRIPT, "sh", "send"]).arg(path("source/notes")).output().await;
 
         let mut download = Download::new(path("out").to_str().unwrap(), "notes").unwrap();
-        download.take(&sent.unwrap().stdout).await.unwrap();
-        assert!(download.place().await.is_err());
+        download.write_chunk(&sent.unwrap().stdout).await.unwrap();
+        assert!(download.finish().await.is_err());
         assert_eq!(std::fs::read_to_string(path("notes")).unwrap(), "mine");
     }
 

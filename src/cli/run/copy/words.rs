@@ -8,14 +8,14 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::failure::Failure;
-use crate::streams::note;
+use crate::streams::print_note;
 
 /// Collects the per-file problems of a copy. Clones share the same state.
 #[derive(Debug, Clone, Default)]
-pub(super) struct CopyErrors(Arc<Mutex<Messages>>);
+pub(super) struct CopyErrors(Arc<Mutex<CopyErrorState>>);
 
 #[derive(Debug, Default)]
-struct Messages {
+struct CopyErrorState {
     first: Option<String>,
     lines: u64,
 }
@@ -29,9 +29,9 @@ impl CopyErrors {
             return;
         }
         if let Some(first) = messages.first.take() {
-            note(first);
+            print_note(first);
         }
-        note(line);
+        print_note(line);
     }
 
     /// Returns `true` if no problems have been reported.
@@ -41,11 +41,11 @@ impl CopyErrors {
 
     /// Prints any held-back message when the copy finishes. Returns an error if `has_failed`, which means that some
     /// file was not copied.
-    pub(super) fn end(&self, has_failed: bool) -> Result<(), Failure> {
+    pub(super) fn finish(&self, has_failed: bool) -> Result<(), Failure> {
         let first = self.0.lock().first.take();
         match first {
             Some(line) if has_failed => return Err(Failure::other(line)),
-            Some(line) => note(format_args!("warning: {line}")),
+            Some(line) => print_note(format_args!("warning: {line}")),
             None => {}
         }
         if has_failed { Err(Failure::other("not everything was copied: see above")) } else { Ok(()) }

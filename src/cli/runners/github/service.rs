@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 
 use crate::args::GithubArgs;
 use crate::failure::Failure;
-use crate::runners::http::{Http, ServerError, Token};
+use crate::runners::http::{HttpClient, ServerError, Token};
 
 /// The tolerated difference between our clock and GitHub's, in seconds.
 const CLOCK_SKEW_SECS: i64 = 60;
@@ -28,8 +28,8 @@ const CLOCK_SKEW_SECS: i64 = 60;
 const PERMISSIONS_ADVICE: &str = "For a repository, the token needs `repo` or write access to Administration. For an organization, it needs \
     `admin:org` or write access to Self-hosted runners. For an enterprise, it must be a classic token with `manage_runners:enterprise`";
 
-pub(super) struct Service {
-    pub(super) http: Http,
+pub(super) struct ActionsService {
+    pub(super) http: HttpClient,
     pub(super) url: Url,
     api: String,
     /// The API path of the scope that owns the runners: `repos/OWNER/NAME`, `orgs/NAME` or `enterprises/NAME`.
@@ -37,23 +37,23 @@ pub(super) struct Service {
     secret: Token,
     /// The GitHub App's ID and installation ID. If set, `secret` is the app's private key.
     app: Option<(String, u64)>,
-    admin: RefCell<Option<Admin>>,
+    admin: RefCell<Option<AdminCredentials>>,
 }
 
 #[derive(Clone, Deserialize)]
-struct Admin {
+struct AdminCredentials {
     url: String,
     token: String,
 }
 
 #[derive(Deserialize)]
-struct Issued {
+struct IssuedToken {
     token: String,
 }
 
-impl Service {
+impl ActionsService {
     pub(super) fn new(args: &GithubArgs) -> Result<Self, Failure> {
-        let (http, mut url) = Http::for_url(&args.url, args.server.insecure)?;
+        let (http, mut url) = HttpClient::for_url(&args.url, args.server.insecure)?;
         let (api, scope, path) = parse_github_url(&url).ok_or_else(|| {
             Failure::usage(format!(
                 "{url} is not the URL of a repository, organization or enterprise, such as https://github.com/my-org"
@@ -68,7 +68,7 @@ impl Service {
         Ok(Self { http, url, api, scope, secret, app, admin: RefCell::default() })
     }
 
-    async fn admin(&self) -> Result<Admin, ServerError> {
+    async fn admin_credentials(&self) -> Result<AdminCredentials, ServerError> {
         if let Some(admin) = self.admin.borrow().clone().filter(|admin| !expires_soon(&admin.token)) {
             return Ok(admin);
         }
@@ -77,25 +77,26 @@ impl Service {
         let mut token = self.secret.read()?;
         if let Some((id, installation)) = &self.app {
             let request = post(&format!("app/installations/{installation}/access_tokens"));
-            token = self.http.send::<Issued>(request, ("Bearer", &sign_app_jwt(id, &token)?)).await?.token;
+            token = self.http.send::<IssuedToken>(request, ("Bearer", &sign_app_jwt(id, &token)?)).await?.token;
         }
         let request = post(&format!("{}/actions/runners/registration-token", self.scope));
-        let issued: Issued =
+        let issued: IssuedToken =
             self.http.send(request, ("Bearer", &token)).await.map_err(|error| error.with_advice(PERMISSIONS_ADVICE))?;
         let request = self.http.request(Method::POST, &format!("{}/actions/runner-registration", self.api));
         let request = request.json(&json!({ "url": self.url.as_str(), "runner_event": "register" }));
-        let admin = self.http.send::<Admin>(request, ("RemoteAuth", &issued.token)).await.map_err(|error| {
-            // A new registration token takes a moment to propagate, so an authentication error is retryable.
-            let is_early = error.is(StatusCode::UNAUTHORIZED) || error.is(StatusCode::FORBIDDEN);
-            ServerError { is_refusal: error.is_refusal && !is_early, ..error }
-        })?;
+        let admin =
+            self.http.send::<AdminCredentials>(request, ("RemoteAuth", &issued.token)).await.map_err(|error| {
+                // A new registration token takes a moment to propagate, so an authentication error is retryable.
+                let is_early = error.has_status(StatusCode::UNAUTHORIZED) || error.has_status(StatusCode::FORBIDDEN);
+                ServerError { is_refusal: error.is_refusal && !is_early, ..error }
+            })?;
         self.admin.replace(Some(admin.clone()));
         Ok(admin)
     }
 
     /// Builds a request to a path of the Actions service.
     pub(super) async fn request(&self, method: Method, path: &str) -> Result<RequestBuilder, ServerError> {
-        let url = format!("{}/_apis/{path}", self.admin().await?.url.trim_end_matches('/'));
+        let url = format!("{}/_apis/{path}", self.admin_credentials().await?.url.trim_end_matches('/'));
         Ok(self.http.request(method, &url).query(&[("api-version", "6.0-preview")]))
     }
 
@@ -108,10 +109,10 @@ impl Service {
     ) -> Result<T, ServerError> {
         let once = async || {
             let request = fill(self.request(method.clone(), path).await?);
-            self.http.send(request, ("Bearer", &self.admin().await?.token)).await
+            self.http.send(request, ("Bearer", &self.admin_credentials().await?.token)).await
         };
         match once().await {
-            Err(error) if error.is(StatusCode::UNAUTHORIZED) && self.admin.take().is_some() => once().await,
+            Err(error) if error.has_status(StatusCode::UNAUTHORIZED) && self.admin.take().is_some() => once().await,
             answer => answer,
         }
     }
@@ -169,7 +170,7 @@ mod tests {
             ("https://firm.ghe.com/my-org", "https://api.firm.ghe.com", "orgs/my-org"),
             ("https://git.example:8443/enterprises/firm", "https://git.example:8443/api/v3", "enterprises/firm"),
         ] {
-            let (_, url) = Http::for_url(typed, false).unwrap_or_else(|failure| panic!("{}", failure.message()));
+            let (_, url) = HttpClient::for_url(typed, false).unwrap_or_else(|failure| panic!("{}", failure.message()));
             let found = parse_github_url(&url).expect(typed);
             assert_eq!((&*found.0, &*found.1), (api, scope));
         }

@@ -7,23 +7,28 @@ use remuda_daemon::escape::line;
 
 use super::lifecycle::is_transient;
 use crate::runners::engine::Engine;
-use crate::runners::source::{Job, Registration, Source};
+use crate::runners::source::{Job, RunnerRegistration, Source};
 
 impl<S: Source> Engine<S> {
     /// Returns the cluster labels for a job. Labels from `--job-label` override those from the CI system.
-    pub(super) fn labels_of(&self, job: &Job) -> HashMap<String, String> {
+    pub(super) fn cluster_labels(&self, job: &Job) -> HashMap<String, String> {
         job.labels.clone().into_iter().chain(self.settings.acquire.job_labels.clone()).collect()
     }
 
     /// Updates the lease's job name and labels in the cluster. Returns `false` if this should be retried.
-    pub(super) async fn describe(&self, lease: &Lease, runner: &Registration, expected: Option<&Job>) -> bool {
+    pub(super) async fn update_lease_job(
+        &self,
+        lease: &Lease,
+        runner: &RunnerRegistration,
+        expected: Option<&Job>,
+    ) -> bool {
         let name = runner
             .job
             .as_ref()
             .or(expected)
             .and_then(cluster_job_id)
             .map_or_else(|| runner.name.clone(), |name| name.to_string());
-        let mut labels = runner.job.as_ref().map(|job| self.labels_of(job)).unwrap_or_default();
+        let mut labels = runner.job.as_ref().map(|job| self.cluster_labels(job)).unwrap_or_default();
         labels.insert("runner".to_owned(), runner.name.clone());
         let result = runner.job.as_ref().and_then(|job| job.result);
         labels.extend(result.map(|result| ("job-result".to_owned(), result.as_str().to_owned())));

@@ -9,22 +9,23 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::describe::job_title;
 use super::lifecycle::{RETRY_DELAY, RunnerEnd};
-use super::{Runner, Stage};
+use super::{Runner, RunnerStage};
 use crate::cells;
 use crate::runners::engine::{Engine, backoff_delay};
-use crate::runners::source::{Job, JobResult, Registration, Source};
+use crate::runners::source::{Job, JobResult, RunnerRegistration, Source};
 
 /// If no server reports jobs, a runner that fails sooner than this counts as a failed start.
 const FAILED_START_WINDOW: Duration = Duration::from_secs(10);
 /// How long to wait for the server to report a job's result after its runner has exited successfully.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to hold a worker after a failed start, so that the retry gets a different worker.
-const FAILED_START_HOLD: Duration = Duration::from_secs(3);
+const FAILED_START_RETURN_DELAY: Duration = Duration::from_secs(3);
 
 impl<S: Source> Engine<S> {
     /// Determines what the runner did, logs it, and returns its worker.
     pub(super) async fn finish(&self, runner: &Runner, lease: &Lease, end: RunnerEnd) {
-        let has_run = runner.stage.replace(Stage::Ending) == Stage::Started && !matches!(end, RunnerEnd::Dismissed);
+        let has_run =
+            runner.stage.replace(RunnerStage::Ending) == RunnerStage::Started && !matches!(end, RunnerEnd::Dismissed);
         let status = if let RunnerEnd::Exited(status, _) = &end { Some(*status) } else { None };
         let had_assigned_job = runner.job().is_some();
         if has_run {
@@ -50,7 +51,7 @@ impl<S: Source> Engine<S> {
         // The pool's `faults.exit_codes` treats a status as a verdict on the worker, which only a user-supplied command
         // can intend.
         let status = status.filter(|_| !self.has_server() && !matches!(end, RunnerEnd::Dismissed));
-        self.report(runner, lease, &end);
+        self.record_runner_end(runner, lease, &end);
         let has_left_job_waiting = has_run && known.job.is_none();
         // Without a server, a runner that was started may have run a job that nobody has reported.
         let is_unused = known.job.is_none()
@@ -66,7 +67,7 @@ impl<S: Source> Engine<S> {
         match end {
             RunnerEnd::NotStarted(why) => {
                 runner.is_dismissed.set(true);
-                keep = FAILED_START_HOLD;
+                keep = FAILED_START_RETURN_DELAY;
                 if has_left_job_waiting
                     && let Err(error) = self.source.start_failed(&known.wanted, &why, self.has_working_runners()).await
                 {
@@ -79,7 +80,7 @@ impl<S: Source> Engine<S> {
             }
             _ => {}
         }
-        tokio::join!(self.describe(lease, &known, None), sleep(keep));
+        tokio::join!(self.update_lease_job(lease, &known, None), sleep(keep));
         let return_worker = async || match is_unused {
             true => self.client.return_unused(lease.key()).await,
             false => self.client.begin_return_of(lease.key(), JobOutcome::Success, status).await,
@@ -88,15 +89,15 @@ impl<S: Source> Engine<S> {
             sleep(RETRY_DELAY).await;
         }
         self.client.let_go(lease);
-        runner.stage.set(Stage::Returned);
+        runner.stage.set(RunnerStage::Returned);
         self.changed.notify_one();
     }
 
     /// Logs and counts how a runner ended, and backs off its group after a failure.
-    fn report(&self, runner: &Runner, lease: &Lease, end: &RunnerEnd) {
-        let (Registration { name, wanted, job }, worker) =
+    fn record_runner_end(&self, runner: &Runner, lease: &Lease, end: &RunnerEnd) {
+        let (RunnerRegistration { name, wanted, job }, worker) =
             (runner.snapshot(), cells::short_name(lease.worker().as_str()));
-        self.metrics.ended(matches!(end, RunnerEnd::NotStarted(_)), job.is_some());
+        self.metrics.record_runner_end(matches!(end, RunnerEnd::NotStarted(_)), job.is_some());
         match (end, job) {
             (RunnerEnd::NotStarted(why), _) => {
                 let pause = self.back_off(&wanted.group, None).as_secs_f32().ceil();
@@ -115,13 +116,13 @@ impl<S: Source> Engine<S> {
                 tracing::warn!("{name} on {worker} was abandoned{job}: {}", line(why));
             }
             (RunnerEnd::Exited(..), Some(job)) => {
-                self.succeeded(&wanted.group);
+                self.reset_backoff(&wanted.group);
                 let result = job.result.map_or("its result is not known", JobResult::as_str);
                 tracing::info!("{} on {worker}: {result}", job_title(&job));
             }
             (RunnerEnd::Exited(status, _), None) if *status != 0 || !runner.is_dismissed.get() => {
                 if !self.has_server() {
-                    self.succeeded(&wanted.group);
+                    self.reset_backoff(&wanted.group);
                 }
                 tracing::info!(
                     "{name} on {worker} has ended with status {status}. Its last output: {}",

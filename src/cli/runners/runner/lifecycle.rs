@@ -66,7 +66,7 @@ impl<S: Source> Engine<S> {
             self.unregister(&runner).await;
             self.store.remove(lease.key());
         }
-        self.remove(&runner);
+        self.remove_runner(&runner);
     }
 }
 

@@ -26,11 +26,11 @@ const OUTPUT_TAIL_BYTES: usize = 600;
 
 /// Schedules a repeated query to the server: once after a short delay, and then at the regular interval.
 #[derive(Debug, Default)]
-struct Recheck {
+struct RecheckTimer {
     next: Option<Instant>,
 }
 
-impl Recheck {
+impl RecheckTimer {
     /// Returns `true` if it is time to query again. The first call only starts the timer.
     fn is_due(&mut self) -> bool {
         let now = Instant::now();
@@ -68,11 +68,11 @@ impl<S: Source> Engine<S> {
         let [since_lease_check, silent, over] = <[Stopwatch; 3]>::default();
         // Keep the job name that the runner queued under, unless it may stay on as an idle runner for any job.
         let expected = Some(runner.snapshot().wanted).filter(|_| self.settings.min_idle == 0);
-        let mut removal_retry = Recheck::default();
-        let mut job_check = Recheck::default();
+        let mut removal_retry = RecheckTimer::default();
+        let mut job_check = RecheckTimer::default();
         loop {
             let known = runner.snapshot();
-            if described.as_ref() != Some(&known) && self.describe(lease, &known, expected.as_ref()).await {
+            if described.as_ref() != Some(&known) && self.update_lease_job(lease, &known, expected.as_ref()).await {
                 if let Some(job) = known.job.as_ref().filter(|job| !job.name.is_empty() && job.result.is_none()) {
                     tracing::info!("{} runs on {}", job_title(job), cells::short_name(lease.worker().as_str()));
                 }
@@ -169,7 +169,7 @@ async fn read_output(runner: &Runner, execution: &Execution) -> RunnerEnd {
             Ok(Output::Exit(exit)) if !exit.failure.is_empty() => return RunnerEnd::NotStarted(exit.failure),
             Ok(Output::Exit(exit)) => {
                 let took = exit.took.and_then(|took| took.try_into().ok()).unwrap_or_default();
-                return RunnerEnd::Exited(run::status(&exit), took);
+                return RunnerEnd::Exited(run::shell_status(&exit), took);
             }
             Ok(Output::Dropped(_)) => {}
             // The job keeps running while its agent is unreachable, so retry.

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use super::describe::{cluster_job_id, job_title};
 use super::lifecycle::{LEASE_CHECK_INTERVAL, LEASE_TTL, RunnerEnd};
-use super::{Runner, Stage};
+use super::{Runner, RunnerStage};
 use crate::failure::Failure;
 use crate::runners::engine::Engine;
 use crate::runners::source::Source;
@@ -24,17 +24,17 @@ impl<S: Source> Engine<S> {
         let wanted = runner.snapshot().wanted;
         let mut acquire = Acquire { ttl: Some(LEASE_TTL), wait: ACQUIRE_TIMEOUT, ..self.settings.acquire.clone() };
         acquire.job = cluster_job_id(&wanted).unwrap_or(acquire.job);
-        acquire.job_labels = self.labels_of(&wanted);
+        acquire.job_labels = self.cluster_labels(&wanted);
         acquire.priority = acquire.priority.saturating_add(wanted.priority);
         let error = tokio::select! {
             biased;
-            () = runner.dismissed() => return None,
+            () = runner.wait_until_dismissed() => return None,
             lease = self.client.acquire(&acquire) => match lease {
                 Ok(lease) => {
-                    let worker = project::label_value(lease.worker().bare());
+                    let worker = project::to_label_value(lease.worker().bare());
                     let name = format!("{}-{:08x}", &worker[..worker.len().min(50)], rand::random::<u32>());
                     runner.registration.borrow_mut().name = name;
-                    runner.stage.set(Stage::Starting);
+                    runner.stage.set(RunnerStage::Starting);
                     return Some(lease);
                 }
                 Err(error) => error,
@@ -57,13 +57,13 @@ impl<S: Source> Engine<S> {
         let mut watched = lease.clone();
         tokio::select! {
             biased;
-            () = runner.dismissed() => return Err(RunnerEnd::Dismissed),
+            () = runner.wait_until_dismissed() => return Err(RunnerEnd::Dismissed),
             failure = run::wait_until_lost(&mut watched) => return Err(lost(failure)),
-            sent = self.prepare(lease) => sent.map_err(not_started)?,
+            sent = self.prepare_worker(lease) => sent.map_err(not_started)?,
         }
         let launch = self.source.register(&runner.snapshot()).await.map_err(RunnerEnd::NotRegistered)?;
         let Some(mut launch) = launch else {
-            self.forget(&runner.snapshot().wanted);
+            self.remove_waiting_job(&runner.snapshot().wanted);
             return Err(RunnerEnd::Dismissed);
         };
         let job = launch.job.take();
@@ -71,13 +71,13 @@ impl<S: Source> Engine<S> {
         let started = async { self.client.execution(lease.key())?.merging_output().start(command, env, false).await };
         started.await.map_err(|error| not_started(error.into()))?;
         job.into_iter().for_each(|job| self.record_job(runner, job));
-        runner.stage.set(Stage::Started);
+        runner.stage.set(RunnerStage::Started);
         Ok(())
     }
 
     /// Checks that the worker's agent responds, then uploads the runner software. Without the check, later calls would
     /// take a minute to time out.
-    async fn prepare(&self, lease: &Lease) -> Result<(), Failure> {
+    async fn prepare_worker(&self, lease: &Lease) -> Result<(), Failure> {
         let execution = self.client.execution(lease.key())?;
         if timeout(LEASE_CHECK_INTERVAL, execution.standing()).await.is_err() {
             return Err(Failure::other("its agent is not reachable from this machine"));
