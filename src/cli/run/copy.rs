@@ -31,7 +31,8 @@ use remuda_wire::agent::v1::{FileCopy, ReceivedFiles, SentFiles};
 use tokio::sync::{mpsc, oneshot};
 
 use super::exec::{find_and_hold_lease_blocking, new_execution_id, remove_remote_output};
-use super::{shell_status, wait_until_lost};
+use super::exit_status::shell_status;
+use super::forward::wait_until_lost;
 use crate::args::{Context, CopyArgs, HeldWorkerArgs};
 use crate::failure::Failure;
 use crate::signals::{CANCEL_GRACE_PERIOD, Signals};

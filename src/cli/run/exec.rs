@@ -13,10 +13,9 @@ use remuda_client::{Client, Lease};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-use super::{
-    JobCommand, JobEnd, JobFiles, into_exit_code, merge_output_if_shared, parse_env_args, print_progress,
-    reject_tty_flag, signal_status, start_and_forward,
-};
+use super::exit_status::{into_exit_code, signal_status};
+use super::forward::{JobCommand, JobEnd, merge_output_if_shared, start_and_forward};
+use super::{JobFiles, parse_env_args, print_progress, reject_tty_flag};
 use crate::args::{Context, ExecArgs, HeldWorkerArgs};
 use crate::failure::Failure;
 use crate::held::{self, LeaseUse};

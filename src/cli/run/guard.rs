@@ -24,12 +24,14 @@ use remuda_wire::v1::JobOutcome;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 
+use super::exit_status::{
+    EXIT_COMMAND_NOT_FOUND, EXIT_NOT_EXECUTABLE, EXIT_REMUDA_FAILED, into_exit_code, signal_status,
+};
+use super::forward::wait_until_lost;
+use super::program_name;
 use super::relay::RelayedSignals;
 use super::terms::LeaseTerms;
-use super::{
-    EXIT_COMMAND_NOT_FOUND, EXIT_NOT_EXECUTABLE, ReturnWait, into_exit_code, program_name, return_worker,
-    signal_status, wait_until_lost,
-};
+use super::worker_return::{ReturnWait, return_worker};
 use crate::args::{AcquireArgs, Context};
 use crate::failure::Failure;
 use crate::lease_file::{self, LeaseFileGuard};
@@ -216,7 +218,7 @@ async fn terminate(child: &mut Child) {
 
 fn local_shell_status(ended: ExitStatus) -> u8 {
     ended.signal().map_or_else(
-        || ended.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(super::EXIT_REMUDA_FAILED),
+        || ended.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(EXIT_REMUDA_FAILED),
         signal_status,
     )
 }

@@ -12,10 +12,10 @@ use remuda_wire::agent::v1::JobCommand;
 use remuda_wire::v1::job::State;
 use tokio::sync::mpsc;
 
+use super::exit_status::{EXIT_REMUDA_FAILED, explain_start_failure, shell_status, signal_status};
 use super::harmless::EscapeFilter;
 use super::reader::JobReader;
 use super::screen::{self, OutputError, Stream};
-use super::{EXIT_REMUDA_FAILED, explain_start_failure, shell_status, signal_status};
 use crate::args::{Context, LogsArgs};
 use crate::failure::Failure;
 use crate::signals::Signals;

@@ -15,7 +15,7 @@ use std::path::Path;
 
 use serde_json::json;
 
-use super::EXIT_REMUDA_FAILED;
+use super::exit_status::EXIT_REMUDA_FAILED;
 use crate::failure::{self, Failure};
 
 /// The facts about a run that are collected for the status file.

@@ -26,12 +26,12 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::exec::{find_and_hold_lease, new_execution_id, remove_remote_output, renew_if_stale, sync_project};
+use super::exit_status::{explain_start_failure, into_exit_code, shell_status, signal_status};
+use super::forward::{JobEnd, forward_io};
 use super::keys::RawTerminal;
 use super::relay::RelayedSignals;
-use super::{
-    JobEnd, JobFiles, ReturnWait, acquire_worker, explain_start_failure, forward_io, into_exit_code, keys,
-    return_worker, shell_status, signal_status,
-};
+use super::worker_return::{ReturnWait, return_worker};
+use super::{JobFiles, acquire_worker, keys};
 use crate::args::{Context, LeaseRequestArgs, ShellArgs};
 use crate::failure::Failure;
 use crate::lease_file::LeaseFileGuard;
