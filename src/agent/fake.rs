@@ -4,7 +4,7 @@ use std::time::Duration;
 
 #[cfg(debug_assertions)]
 mod agent_process;
-mod idler;
+mod cleaner;
 mod registry;
 mod rig;
 mod workers;

@@ -16,7 +16,7 @@ use crate::os::cgroup::Cgroup;
 use crate::os::inherited::reset_priorities_and_limits;
 use crate::os::signals::catch_ignored_signals;
 use crate::sandbox::{
-    EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, HIDDEN, HelperTask, SOURCES_HASH, interpreter, root, sweep, trial,
+    EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, HIDDEN, HelperTask, SOURCES_HASH, interpreter, kill_user, root, trial,
 };
 use crate::{sandbox, supervisor, transfer};
 
@@ -40,7 +40,7 @@ fn run_task(arguments: &[OsString], env: Env<'_>) -> ExitCode {
         }
         Some(Ok(HelperTask::Init {})) => sandbox::init(),
         Some(Ok(HelperTask::Try { spec })) => trial::containment_trial_main(&spec),
-        Some(Ok(HelperTask::Sweep { uid })) => sweep::kill_user_processes_main(uid),
+        Some(Ok(HelperTask::Sweep { uid })) => kill_user::kill_user_processes_main(uid),
         Some(Ok(HelperTask::Enter { group, words: count })) => exec_in_cgroup(group, &command_arguments(count)),
         Some(Ok(HelperTask::AtTerminal { words: count })) => {
             with_controlling_terminal(|| exec_command(&command_arguments(count), env))

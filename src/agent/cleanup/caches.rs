@@ -281,7 +281,7 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::host::trial::{TEST_TIMEOUT, TestHost};
+    use crate::host::fixtures::{TEST_TIMEOUT, TestHost};
 
     /// Gives two workers a cache each. The first one's cannot be discarded, because its trash is a regular file.
     /// Returns the second worker's cache.

@@ -14,7 +14,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use crate::host::capability;
-use crate::host::reach::HostAccess;
+use crate::host::job_access::HostAccess;
 use crate::os::{mounts, orphans};
 use crate::processes::{StepControl, StepError, StepTally};
 use crate::residue::ipc_objects;

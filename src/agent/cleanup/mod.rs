@@ -30,20 +30,20 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 use crate::folders::links;
-use crate::host::reach;
-use crate::host::reach::HostAccess;
+use crate::host::job_access;
+use crate::host::job_access::HostAccess;
 use crate::processes::{MAX_EVIDENCE_BYTES, StepControl, StepError, Target, duration_or, duration_to_proto, truncate};
 use crate::residue::{SnapshotScope, baseline, reported};
 use crate::roots::TemplateManager;
 use crate::{failpoint, folders, health};
 
+pub(crate) mod background_deletion;
 pub(crate) mod caches;
+mod directory_stack;
 mod files;
 mod ipc;
-pub(crate) mod later;
-mod level;
 mod marker;
-mod owned;
+mod owned_files;
 mod reset;
 pub(crate) mod results;
 mod sockets;
@@ -184,8 +184,9 @@ async fn free_disk_space(plan: &CleaningPlan, target: &Target, deadline: Instant
         Arc::clone(target.roots.host()),
         StepControl::new(deadline.saturating_duration_since(Instant::now()) / 2, cancel),
     );
-    let min_free = later::MinFreeDisk::from_plan(plan);
-    let made = tokio::task::spawn_blocking(move || later::free_disk_space(&host, min_free, &control)).await;
+    let min_free = background_deletion::MinFreeDisk::from_plan(plan);
+    let made =
+        tokio::task::spawn_blocking(move || background_deletion::free_disk_space(&host, min_free, &control)).await;
     if let Ok(Err(error)) = made {
         tracing::warn!(worker = target.roots.worker(), %error, "cannot delete the files of earlier jobs");
     }
@@ -267,7 +268,7 @@ fn compare_with_baseline(
         let should_retry = sockets::wait_for_close(&control);
         let residue = baseline::compare_and_accept(roots, target.run, &directories, (coverage, &scope), should_retry)?;
         if residue.count == 0 {
-            reach::clear_record(roots, plan)?;
+            job_access::clear_record(roots, plan)?;
             links::clear_real_paths(roots, plan)?;
             reported::clear_record(roots)?;
         }

@@ -15,8 +15,8 @@ use remuda_wire::v1::step_result::Outcome;
 use remuda_wire::v1::{CleaningPlan, Step, StepResult};
 use tokio_util::sync::CancellationToken;
 
-use super::{caches, files, ipc, limits, marker, owned, reset, results, sockets, unmount};
-use crate::host::reach::HostAccess;
+use super::{caches, files, ipc, limits, marker, owned_files, reset, results, sockets, unmount};
+use crate::host::job_access::HostAccess;
 use crate::os::mounts::Stacks;
 use crate::processes::{LeaseScope, StepControl, StepError, StepTally, Target};
 use crate::residue::{SnapshotScope, baseline, installed};
@@ -270,7 +270,7 @@ impl BlockingStep {
                     (&self.control, self.wait),
                     tally,
                 )?;
-                owned::remove_owned_files(roots, &directories, &self.control, tally)?;
+                owned_files::remove_owned_files(roots, &directories, &self.control, tally)?;
                 failpoint::hit("agent.clean.after_temp");
             }
             Kind::Ipc => {

@@ -28,7 +28,7 @@ use std::time::Instant;
 use rustix::fs::{AtFlags, FileType, IFlags, Mode, OFlags, RawDir, SeekFrom, openat};
 use rustix::io::Errno;
 
-use super::level::{DirectoryFrame, DirectoryPass, push};
+use super::directory_stack::{DirectoryFrame, DirectoryPass, push};
 use crate::failpoint;
 use crate::os::open::{device_and_inode, errno_keyword, mount_id, open_beneath, proc_path, reopen, reopen_parent};
 use crate::processes::{Evidence, StepControl, StepError};

@@ -28,7 +28,7 @@ use tonic_types::StatusExt as _;
 
 use crate::failpoint;
 use crate::fake::{AgentProcess, Rig};
-use crate::host::trial::{TEST_TIMEOUT, skip};
+use crate::host::fixtures::{TEST_TIMEOUT, skip};
 use crate::os::process::Id;
 
 const WORKER_NAME: &str = "pools/ci/workers/w-1";

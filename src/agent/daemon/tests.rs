@@ -12,7 +12,7 @@ use tonic_health::pb::health_client::HealthClient;
 
 use super::*;
 use crate::fake::{HostAgent, Rig, eventually};
-use crate::host::trial::launcher;
+use crate::host::fixtures::launcher;
 
 #[path = "../../server/serve/cancelled_calls.rs"]
 mod cancelled_calls;

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use super::rig::Rig;
 use crate::config::{AgentConfig, WorkerConfig};
 use crate::daemon::Agent;
-use crate::host::trial::{TEST_TIMEOUT, launcher};
+use crate::host::fixtures::{TEST_TIMEOUT, launcher};
 
 /// The environment variable that holds the state directory. If it is set, [`helper`] runs an agent.
 const STATE_DIR_VAR: &str = "REMUDA_TEST_AGENT_STATE";

@@ -12,15 +12,15 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::transport::Channel;
 
+use super::cleaner::FakeCleaner;
 use super::eventually;
-use super::idler::FakeCleaner;
 use super::registry::{Registry, Replica};
 use crate::cleanup;
 use crate::config::{AgentConfig, WorkerConfig};
 use crate::daemon::Agent;
 use crate::host::Host;
 use crate::host::capability::Switches;
-use crate::host::trial::launcher;
+use crate::host::fixtures::launcher;
 use crate::metrics::Metrics;
 use crate::sandbox::Launcher;
 use crate::worker::link::Link;

@@ -75,7 +75,7 @@ fn rejection_error(name: &Path, why: &str) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::trial::TestHost;
+    use crate::host::fixtures::TestHost;
 
     // This test calls only the check. These paths must never reach a real cleaning step.
     #[test]

@@ -25,7 +25,7 @@ use remuda_wire::v1::CleaningPlan;
 use remuda_wire::v1::step::Kind;
 use serde::Deserialize;
 
-use crate::host::{Roots, reach};
+use crate::host::{Roots, job_access};
 use crate::os::{mounts, record};
 
 /// The maximum number of symlinks to follow in one path, which matches the kernel's limit.
@@ -54,7 +54,7 @@ pub(crate) fn resolve_real_paths(named: &[PathBuf], roots: &Roots) -> io::Result
         let previous = match &recorded {
             Some(recorded) => recorded.get(directory).cloned(),
             // Release 0.1.0 does not record real paths, and never gives a job a directory behind a link.
-            None => (reach::has_record(roots)? && was_given_to_job(roots, directory)?).then(|| directory.clone()),
+            None => (job_access::has_record(roots)? && was_given_to_job(roots, directory)?).then(|| directory.clone()),
         };
         match previous {
             Some(previous) if previous == *directory => Ok(previous),
@@ -200,7 +200,7 @@ mod tests {
         let link = fs::canonicalize(temp_dir.path()).unwrap().join("link");
         symlink("/", &link).unwrap();
         if std::os::unix::fs::lchown(&link, Some(4711), None).is_err() {
-            return crate::host::trial::skip("no right to give a link away");
+            return crate::host::fixtures::skip("no right to give a link away");
         }
         assert!(resolve_links(&link.join("x"), |_| Ok(false)).unwrap_err().to_string().contains("user 4711"));
         assert_eq!(resolve_links(&link, |user| Ok(user == 4711)).unwrap(), link, "a job's");

@@ -102,7 +102,7 @@ mod tests {
         }
         let bind = |from: &str, to: &str| rustix::mount::mount_bind(root.join(from), root.join(to));
         if let Err(error) = bind("usr/bin", "srv/tools") {
-            return crate::host::trial::skip(&format!("no right to mount: {error}"));
+            return crate::host::fixtures::skip(&format!("no right to mount: {error}"));
         }
         bind("disk/home", "home").unwrap();
         let system = SystemDirectories::for_root(root).with_protected(&root.join("home/agent"));

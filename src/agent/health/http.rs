@@ -173,7 +173,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::host::trial::TEST_TIMEOUT;
+    use crate::host::fixtures::TEST_TIMEOUT;
 
     #[tokio::test]
     async fn accepts_an_early_response_with_malformed_headers() {

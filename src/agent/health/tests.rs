@@ -10,7 +10,7 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use super::check::Check;
-use crate::host::trial::{TEST_TIMEOUT, TestHost, ignored_signal_mask, is_alive, wait_for_pid_file};
+use crate::host::fixtures::{TEST_TIMEOUT, TestHost, ignored_signal_mask, is_alive, wait_for_pid_file};
 use crate::processes::{Target, duration_to_proto};
 
 fn sh(script: String, plugin: bool) -> Action {

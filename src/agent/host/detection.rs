@@ -17,7 +17,7 @@ use std::{fs, io};
 
 use super::{Host, LeasePaths, user_ids};
 use crate::host::capability::{Capabilities, Switches};
-use crate::host::reach;
+use crate::host::job_access;
 use crate::host::user_ids::UserIds;
 use crate::os::record;
 use crate::sandbox;
@@ -132,7 +132,7 @@ impl Host {
             return Ok(());
         }
         // Run one detection at a time, because the containment test uses a fixed directory.
-        let _guard = super::covers::lock_ignoring_poison(&self.served_workers);
+        let _guard = super::covering_mounts::lock_ignoring_poison(&self.served_workers);
         if self.detection().temporary_error.is_none() {
             return Ok(());
         }
@@ -190,7 +190,7 @@ impl LeasePaths {
                 }
             }
         }
-        Ok(reach::recorded_access(roots)? != reach::HostAccess::Nothing)
+        Ok(job_access::recorded_access(roots)? != job_access::HostAccess::Nothing)
     }
 }
 
@@ -216,7 +216,7 @@ mod tests {
 
     use crate::host::Host;
     use crate::host::capability::Switches;
-    use crate::host::trial::{TestHost, launcher, skip, wait_for_exit};
+    use crate::host::fixtures::{TestHost, launcher, skip, wait_for_exit};
     use crate::supervisor::JobSpec;
 
     #[tokio::test]

@@ -40,20 +40,20 @@ use crate::sandbox::{JobDefaults, Launcher};
 
 pub(crate) mod archive;
 pub mod capability;
-mod covers;
+mod covering_mounts;
 mod detection;
 mod distance;
 mod id_ranges;
+pub(crate) mod job_access;
 pub mod oom;
 mod oom_log;
-pub(crate) mod reach;
 mod root_ids;
 mod short_paths;
 mod user_ids;
 
 use archive::Archive;
 use capability::{Capabilities, Switches};
-use covers::lock_ignoring_poison;
+use covering_mounts::lock_ignoring_poison;
 use detection::DetectedCapabilities;
 
 pub use distance::Distance;
@@ -137,7 +137,7 @@ impl Host {
         if before.as_ref() != Some(&record) {
             record::write(&file, &record)?;
         }
-        let state_fd = covers::open_directory(&state)?;
+        let state_fd = covering_mounts::open_directory(&state)?;
         let operator_mounts = Mutex::new(record::read(&state.join("mounted.json"))?.unwrap_or_default());
         let served_workers = Mutex::default();
         let host = Self {
@@ -482,7 +482,7 @@ fn directory_name(worker: &str) -> String {
 }
 
 #[cfg(test)]
-pub(crate) mod trial;
+pub(crate) mod fixtures;
 
 #[cfg(test)]
 mod tests;

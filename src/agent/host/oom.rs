@@ -311,7 +311,7 @@ fn parse_counter(text: &str, key: &str) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::trial::TestHost;
+    use crate::host::fixtures::TestHost;
     use crate::os::cgroup;
 
     #[test]

@@ -150,7 +150,7 @@ impl Roots {
 
 #[cfg(test)]
 mod tests {
-    use crate::host::trial::TestHost;
+    use crate::host::fixtures::TestHost;
 
     #[test]
     fn paths_are_short_regardless_of_pool_and_worker_names() {

@@ -360,7 +360,7 @@ mod tests {
         let (state, shared) = (host.state("one"), host.directory.path().join("shared"));
         assert_eq!(lock_claims(&shared, &state).unwrap().0, shared);
         if rustix::mount::mount("tmpfs", &shared, "tmpfs", rustix::mount::MountFlags::RDONLY, c"").is_err() {
-            return crate::host::trial::skip("no right to mount");
+            return crate::host::fixtures::skip("no right to mount");
         }
         let found = lock_claims(&shared.join("uids"), &state);
         rustix::mount::unmount(&shared, rustix::mount::UnmountFlags::DETACH).unwrap();

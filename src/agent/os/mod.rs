@@ -3,18 +3,18 @@
 //! This layer knows nothing about workers or leases, which belong in `host`.
 
 pub mod cgroup;
-pub(crate) mod endings;
 pub(crate) mod file_lock;
 pub(crate) mod inherited;
+pub(crate) mod inotify;
 pub(crate) mod kernel;
 pub mod listing;
 pub(crate) mod memory_limit;
 pub mod mounts;
-pub(crate) mod notices;
 pub(crate) mod open;
 pub mod orphans;
 pub(crate) mod packages;
 pub mod process;
+pub(crate) mod process_exit;
 pub(crate) mod record;
 pub(crate) mod signals;
 pub(crate) mod syscalls;

@@ -449,7 +449,7 @@ mod tests {
             let ran = again.env(EXPECTED, expected).output().unwrap();
             let output = String::from_utf8_lossy(&[ran.stdout, ran.stderr].concat()).into_owned();
             if output.contains("Operation not permitted") {
-                return crate::host::trial::skip("no right to make a pid namespace");
+                return crate::host::fixtures::skip("no right to make a pid namespace");
             }
             assert!(ran.status.success() && output.contains("1 passed"), "{expected}: {output}");
         }
@@ -499,7 +499,7 @@ mod tests {
         let uid = 4_294_000_000 + std::process::id() % 900_000;
         assert!(is_unused_user(uid));
         let Ok(mut child) = Command::new("sleep").arg("60").uid(uid).spawn() else {
-            return crate::host::trial::skip("no right to become another user");
+            return crate::host::fixtures::skip("no right to become another user");
         };
         let lives = !is_unused_user(uid);
         child.kill().unwrap();
@@ -515,7 +515,7 @@ mod tests {
     fn handles_non_utf8_process_names() {
         let directory = tempfile::tempdir().unwrap();
         let program = directory.path().join(OsStr::from_bytes(b"\xff\n"));
-        crate::host::trial::copy_program("/bin/sleep", &program);
+        crate::host::fixtures::copy_program("/bin/sleep", &program);
         let mut child = Command::new(&program).arg("60").spawn().unwrap();
         let pid = child.id().try_into().unwrap();
         let user = has_user(pid, rustix::process::geteuid().as_raw());

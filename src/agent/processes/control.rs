@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 
 use tokio_util::sync::CancellationToken;
 
-use crate::os::endings;
 use crate::os::process::Id;
+use crate::os::process_exit;
 
 mod limits {
     use std::time::Duration;
@@ -97,7 +97,7 @@ impl StepControl {
         loop {
             self.check()?;
             let left = until.saturating_duration_since(Instant::now());
-            if endings::wait_for_exits(ids, left.min(limits::CANCEL_CHECK_INTERVAL))? {
+            if process_exit::wait_for_exits(ids, left.min(limits::CANCEL_CHECK_INTERVAL))? {
                 return Ok(true);
             }
             if left.is_zero() {

@@ -489,7 +489,7 @@ impl<'a> ProcessSearch<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::trial::TestHost;
+    use crate::host::fixtures::TestHost;
 
     #[test]
     fn rereads_only_old_processes_that_were_unreadable() {

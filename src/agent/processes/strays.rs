@@ -24,7 +24,7 @@ use super::evidence::StepTally;
 use super::search::LeaseScope;
 use super::stop::{kill, limits, record_finished, send_signal};
 use crate::os::process;
-use crate::sandbox::sweep;
+use crate::sandbox::kill_user;
 
 /// Kills all remaining processes of the scope's leases.
 pub(crate) fn kill_stray_processes(
@@ -41,7 +41,7 @@ pub(crate) fn kill_stray_processes(
         control.check()?;
         let found = match user_to_sweep {
             _ if std::mem::take(&mut is_first_scan) => scope.scan_all_with_bystanders()?,
-            Some(uid) if sweep::kill_user_processes(scope.roots.host().launcher(), uid)? => {
+            Some(uid) if kill_user::kill_user_processes(scope.roots.host().launcher(), uid)? => {
                 scope.scan_all_after_user_kill()?
             }
             Some(_) | None => scope.scan_all()?,

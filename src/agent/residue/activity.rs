@@ -23,7 +23,7 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
-use super::ended::ExitedCpuTime;
+use super::exited_units::ExitedCpuTime;
 use super::units::{Unit, UnitKind, UnitPaths, unit_of};
 use super::{daemons, unit_files};
 use crate::host::Roots;
@@ -281,7 +281,7 @@ mod tests {
         let docker = "usr/lib/systemd/system/docker.service";
         let host = host(&[docker, &format!("var/lib/docker/containers/{id}/config.v2.json")]);
         if fs::metadata(host.path()).unwrap().created().is_err() {
-            return crate::host::trial::skip("the filesystem does not say when a folder was made");
+            return crate::host::fixtures::skip("the filesystem does not say when a folder was made");
         }
         assert_eq!(begun.possible_starters_in(host.path(), &container), [""; 0]);
         // Docker restarts existing containers on its own.
@@ -324,7 +324,7 @@ mod tests {
 
     #[test]
     fn records_and_forgets_activity() {
-        let bench = crate::host::trial::TestHost::uncontained(&["cgroup"]);
+        let bench = crate::host::fixtures::TestHost::uncontained(&["cgroup"]);
         assert!(!has_record(&bench.roots).unwrap());
         record_cpu_times(&bench.roots).unwrap();
         let activity = HostActivity::since_job_start(&bench.roots).unwrap();

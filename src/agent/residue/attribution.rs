@@ -31,7 +31,7 @@ use std::{fs, io};
 
 use super::activity::HostActivity;
 use super::snapshot::{Difference, HostSnapshot};
-use super::{daemons, ipc_objects, listeners, shared_folders, snapshot};
+use super::{daemons, ipc_objects, listeners, shared_directories, snapshot};
 use crate::host::Roots;
 use crate::os::{mounts, process};
 
@@ -145,12 +145,12 @@ fn items_in_use(found: &[Difference]) -> io::Result<HashSet<String>> {
         return Ok(in_use);
     }
     let files: Vec<(PathBuf, String)> =
-        files.into_iter().map(|thing| (shared_folders::real_path(&thing), thing)).collect();
+        files.into_iter().map(|thing| (shared_directories::real_path(&thing), thing)).collect();
     let mut mark_in_use = |target: &Path| {
         let target = PathBuf::from(mounts::shown(target));
         // Sockets are listed by the path they were bound to, and open files by their real path.
         let covers = |path: &Path, thing: &str| {
-            target.starts_with(path) || target.starts_with(shared_folders::without_owner(thing))
+            target.starts_with(path) || target.starts_with(shared_directories::without_owner(thing))
         };
         let inside = files.iter().filter(|(path, thing)| covers(path, thing));
         in_use.extend(inside.map(|(_, thing)| thing.clone()));
@@ -192,7 +192,7 @@ fn user_has_other_programs(roots: &Roots, activity: &HostActivity) -> io::Result
 /// Returns `true` if a process shares one of the host's temporary directories. Services may have private ones.
 fn shares_temp_directory(pid: process::Pid) -> bool {
     let file_id = |path: &Path| fs::metadata(path).map(|found| (found.dev(), found.ino())).ok();
-    shared_folders::TEMP_DIRECTORIES.iter().any(|shared| {
+    shared_directories::TEMP_DIRECTORIES.iter().any(|shared| {
         let (own, theirs) = (file_id(Path::new(shared)), file_id(Path::new(&format!("/proc/{pid}/root{shared}"))));
         // If we cannot see the process's directories, assume that they are the host's.
         own.is_some() && theirs.is_none_or(|theirs| own == Some(theirs))
@@ -204,7 +204,7 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     use super::*;
-    use crate::host::trial::TestHost;
+    use crate::host::fixtures::TestHost;
     use crate::residue::baseline;
 
     #[test]
@@ -215,7 +215,8 @@ mod tests {
         symlink(&disk, temp_dir.path().join("tmp")).unwrap();
         let _open = fs::File::create(disk.join("open")).unwrap();
         fs::write(disk.join("left"), "").unwrap();
-        let thing = |name: &str| shared_folders::with_owner(&mounts::shown(&temp_dir.path().join("tmp").join(name)), 0);
+        let thing =
+            |name: &str| shared_directories::with_owner(&mounts::shown(&temp_dir.path().join("tmp").join(name)), 0);
         let found = ["open", "left"].map(|name| difference(snapshot::TEMP_FILES_SUBJECT, thing(name)));
         assert_eq!(items_in_use(&found).unwrap(), HashSet::from([thing("open")]));
     }

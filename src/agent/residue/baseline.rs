@@ -28,7 +28,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::folders::attributes::AttributesByDirectory;
 use crate::folders::{aside, attributes, links};
-use crate::host::reach::HostAccess;
+use crate::host::job_access::HostAccess;
 use crate::host::{Roots, oom};
 use crate::os::mounts::Stacks;
 use crate::os::{mounts, record};

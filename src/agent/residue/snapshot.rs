@@ -26,11 +26,11 @@ use serde::{Deserialize, Serialize};
 
 use super::activity::HostActivity;
 use super::disk::{DiskGrowthLimits, DiskUsage};
-use super::{daemons, guarded, ipc_objects, listeners, shared_folders, timers, unit_files};
+use super::{daemons, guarded, ipc_objects, listeners, shared_directories, timers, unit_files};
 use crate::folders;
 use crate::folders::aside;
 use crate::host::Roots;
-use crate::host::reach::HostAccess;
+use crate::host::job_access::HostAccess;
 use crate::os::process::Id;
 use crate::os::{mounts, process};
 use crate::processes::LeaseScope;
@@ -172,16 +172,16 @@ impl HostSnapshot {
                 directories.extend(folders::resolve_real_paths(&directories, roots).unwrap_or_default());
                 let shown: Vec<PathBuf> = directories.iter().map(|directory| mounts::shown(directory).into()).collect();
                 let is_pool_directory = |thing: &str| {
-                    shown.iter().any(|directory| directory.starts_with(shared_folders::without_owner(thing)))
+                    shown.iter().any(|directory| directory.starts_with(shared_directories::without_owner(thing)))
                 };
                 for (subject, shared) in [
-                    (SHARED_MEMORY_SUBJECT, &shared_folders::SHARED_MEMORY_DIRECTORIES[..]),
-                    (TEMP_FILES_SUBJECT, &shared_folders::TEMP_DIRECTORIES[..]),
+                    (SHARED_MEMORY_SUBJECT, &shared_directories::SHARED_MEMORY_DIRECTORIES[..]),
+                    (TEMP_FILES_SUBJECT, &shared_directories::TEMP_DIRECTORIES[..]),
                 ] {
-                    let found = shared_folders::entries_owned_by(user, shared)?;
+                    let found = shared_directories::entries_owned_by(user, shared)?;
                     snapshot.add(subject, found.into_iter().filter(|thing| !is_pool_directory(thing)));
                 }
-                snapshot.add(USERS_SUBJECT, shared_folders::active_user_entries(own)?);
+                snapshot.add(USERS_SUBJECT, shared_directories::active_user_entries(own)?);
             }
         }
         if wanted.everything && daemons::can_use_daemon(roots) {

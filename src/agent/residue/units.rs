@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use super::ended::ExitedCpuTime;
+use super::exited_units::ExitedCpuTime;
 use crate::os::cgroup::Cgroup;
 use crate::os::{cgroup, kernel, mounts};
 
@@ -227,7 +227,7 @@ mod tests {
 
     #[test]
     fn does_not_list_the_agents_own_unit() {
-        let Some(paths) = UnitPaths::of_host().unwrap() else { return crate::host::trial::skip("no cgroup v2") };
+        let Some(paths) = UnitPaths::of_host().unwrap() else { return crate::host::fixtures::skip("no cgroup v2") };
         let units = paths.units().unwrap();
         assert_eq!(unit_of(rustix::process::getpid().as_raw_nonzero().get(), &units), None, "{units:?}");
     }

@@ -28,8 +28,8 @@ use tokio::io::Interest;
 use tokio::net::UnixStream;
 use tokio::signal::unix::{SignalKind, signal};
 
+use super::builtin_tasks::WaitingHelper;
 use super::channel::InitMessage;
-use super::in_place::WaitingHelper;
 use super::job_process::{JobPipes, ProcessSpec};
 use super::shared::SharedNamespaces;
 use super::{channel, privileges, shared, trial, view};

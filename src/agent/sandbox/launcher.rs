@@ -196,11 +196,11 @@ impl Launcher {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::trial::copy_program;
+    use crate::host::fixtures::copy_program;
 
     #[test]
     fn helper_recognizes_its_own_build() {
-        let launcher = crate::host::trial::launcher();
+        let launcher = crate::host::fixtures::launcher();
         assert!(launcher.is_built_from(SOURCES_HASH));
         assert!(!launcher.is_built_from("others"));
     }

@@ -34,27 +34,27 @@ use rustix::thread::UnshareFlags;
 
 use crate::os::cgroup::Cgroup;
 
+mod builtin_tasks;
 mod channel;
-mod in_place;
 mod init;
 mod init_process;
 pub(crate) mod interpreter;
 mod job_defaults;
 mod job_process;
 pub(crate) mod keyrings;
+pub(crate) mod kill_user;
 mod launcher;
 mod privileges;
 pub(crate) mod root;
 mod shared;
-pub(crate) mod sweep;
 #[cfg(test)]
 mod tests;
 pub(crate) mod trial;
 pub(crate) mod user_names;
 pub(crate) mod view;
 
+pub(crate) use builtin_tasks::wait_and_enter_sandbox;
 pub(crate) use channel::InitMessage;
-pub(crate) use in_place::wait_and_enter_sandbox;
 pub(crate) use init::init;
 pub(crate) use init_process::NamespaceInit;
 pub(crate) use job_defaults::JobDefaults;

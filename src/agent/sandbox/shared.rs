@@ -196,7 +196,7 @@ mod tests {
     use std::sync::{Barrier, mpsc};
 
     use super::*;
-    use crate::host::trial::skip;
+    use crate::host::fixtures::skip;
 
     #[test]
     fn exiting_first_process_clears_only_its_own_record() {

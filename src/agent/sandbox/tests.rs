@@ -10,12 +10,12 @@ use rustix::process::Signal;
 use crate::config::AgentConfig;
 use crate::host::LeasePaths;
 use crate::host::capability::Capabilities;
-use crate::host::trial::{TestHost, skip, wait_for_exit, wait_until};
+use crate::host::fixtures::{TestHost, skip, wait_for_exit, wait_until};
 use crate::os::process;
 use crate::supervisor::{ExecutionState, JobSpec, Stream};
 use crate::{cleanup, processes, supervisor};
 
-mod everyday;
+mod job_environment;
 mod shared;
 
 fn capabilities(bench: &TestHost) -> &Capabilities {

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use super::limits;
 use crate::host::LeasePaths;
-use crate::os::notices;
-use crate::os::notices::Watch;
+use crate::os::inotify;
+use crate::os::inotify::Watch;
 
 /// The interval for checking that the supervisor is alive, when inotify reports everything else.
 const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -23,7 +23,7 @@ pub struct Changes {
 impl Changes {
     /// Starts watching an execution.
     pub fn of(lease: &LeasePaths) -> Self {
-        Self { watch: notices::watch(&lease.records(), is_output_or_exit).ok() }
+        Self { watch: inotify::watch(&lease.records(), is_output_or_exit).ok() }
     }
 
     /// Waits until the execution's files should be checked again. This method is cancel-safe.
@@ -44,7 +44,7 @@ fn is_output_or_exit(name: &[u8]) -> bool {
 mod tests {
     use super::super::{ExecutionState, Stream, execution_state, output_len};
     use super::*;
-    use crate::host::trial::{TEST_TIMEOUT, TestHost};
+    use crate::host::fixtures::{TEST_TIMEOUT, TestHost};
 
     #[tokio::test]
     async fn inotify_reports_output_and_exit() {

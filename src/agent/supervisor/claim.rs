@@ -44,7 +44,7 @@ pub(super) struct ReservedRecords {
 /// it, or its lease was stopped.
 pub(super) fn claim(directory: &Path, lease: &Path) -> io::Result<Option<ClaimedJob>> {
     let _ = rustix::process::setsid();
-    let _lock = super::forbid::lock(lease)?;
+    let _lock = super::close_lease::lock(lease)?;
     let mut records = ["lease.json", "exit.json"].into_iter();
     let settled = lease.join("stop").exists() || records.any(|name| directory.join(name).exists());
     let Some(spec) = record::read::<ExecutionSpec>(&directory.join("spec.json"))? else { return Ok(None) };

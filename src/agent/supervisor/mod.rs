@@ -55,12 +55,12 @@ use crate::sandbox::{Containment, HelperTask, RootSpec};
 
 mod changes;
 mod claim;
+mod close_lease;
 pub(crate) mod commands;
 mod consumer;
 pub(crate) mod executions;
 pub(crate) mod finished;
 mod follower;
-mod forbid;
 mod input;
 mod pumps;
 mod serve;
@@ -73,8 +73,8 @@ mod terminal;
 use spec::ExecutionSpec;
 
 pub use changes::Changes;
+pub(crate) use close_lease::{close_lease, is_lease_closed};
 pub use executions::remove_output;
-pub(crate) use forbid::{close_lease, is_lease_closed};
 pub(crate) use serve::supervise;
 pub use spec::HelperWork;
 #[cfg(test)]

@@ -51,7 +51,7 @@ mod tests {
     use rustix::mount::{MountFlags, UnmountFlags};
 
     use super::*;
-    use crate::host::trial::skip;
+    use crate::host::fixtures::skip;
     use crate::supervisor::spool;
 
     #[test]

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{JobSpec, TerminalSize, VISIT_MARK_VARIABLE, commands, terminal};
 use crate::config::is_reserved_variable;
-use crate::host::{LeasePaths, MARK, Roots, ShortPaths, outcome_file, reach};
+use crate::host::{LeasePaths, MARK, Roots, ShortPaths, job_access, outcome_file};
 use crate::os::process::Id;
 use crate::os::{open, process, record};
 use crate::sandbox;
@@ -347,7 +347,7 @@ pub(super) fn create_job_directories(lease: &LeasePaths, directories: &[PathBuf]
             sandbox::make_traversable(&folder)?;
         }
     }
-    reach::record_job_access(lease.roots())?;
+    job_access::record_job_access(lease.roots())?;
     let own = [lease.work(), lease.home(), lease.run(), lease.tmp()];
     for directory in &own {
         fs::create_dir_all(directory)?;

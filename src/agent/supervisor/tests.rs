@@ -1,7 +1,7 @@
 //! Tests jobs under real supervisors: output, input, signals, exit records, and which processes outlive which.
 
 use super::*;
-use crate::host::trial::{
+use crate::host::fixtures::{
     TEST_TIMEOUT, TestHost, ignored_signal_mask, wait_for_exit, wait_for_pid_file, wait_for_sleeping_pid, wait_until,
 };
 use crate::processes::stop_lease;
@@ -200,7 +200,7 @@ async fn signals_reach_the_whole_group() {
     let child = wait_for_sleeping_pid(&lease.work().join("child")).await;
     assert!(signal(&lease, 1).unwrap());
     wait_until("the trap", || output(&lease, Stream::Stdout) == "hup\n").await;
-    wait_until("the child's end", || !crate::host::trial::is_alive(child)).await;
+    wait_until("the child's end", || !crate::host::fixtures::is_alive(child)).await;
     assert!(signal(&lease, 9).unwrap());
     assert_eq!(wait_for_exit(&lease).await.signal, 9);
     wait_until("the supervisor's end", || !signal(&lease, 15).unwrap()).await;
@@ -293,7 +293,7 @@ async fn keeps_the_final_output_of_a_daemon() {
         let supervisor = supervisor_record(&lease).unwrap().unwrap().supervisor;
         process::signal(supervisor, rustix::process::Signal::STOP, true).unwrap();
         fs::write(lease.work().join("go"), "").unwrap();
-        wait_until("the daemon's end", || !crate::host::trial::is_alive(daemon)).await;
+        wait_until("the daemon's end", || !crate::host::fixtures::is_alive(daemon)).await;
         process::signal(supervisor, rustix::process::Signal::CONT, true).unwrap();
         wait_until("the supervisor's end", || lease.folder().join("over").exists()).await;
         assert_eq!(output(&lease, Stream::Stdout), "last\n");
@@ -306,7 +306,7 @@ fn on_a_small_disk() -> Option<(tempfile::TempDir, TestHost)> {
     let options = c"size=1m,nr_inodes=200";
     let flags = rustix::mount::MountFlags::empty();
     if rustix::mount::mount("tmpfs", temp_dir.path(), "tmpfs", flags, options).is_err() {
-        crate::host::trial::skip("no right to mount");
+        crate::host::fixtures::skip("no right to mount");
         return None;
     }
     let bench = TestHost::within(temp_dir.path(), &["cgroup"]);

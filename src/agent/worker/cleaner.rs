@@ -15,8 +15,8 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::cleanup::background_deletion;
 use crate::cleanup::caches::CacheTrimmer;
-use crate::cleanup::later;
 use crate::host::{Host, oom};
 use crate::processes::Target;
 use crate::residue::baseline;
@@ -77,7 +77,11 @@ impl HostCleaner {
     /// and templates until `stop` is cancelled.
     pub(crate) fn start(host: &Arc<Host>, tasks: &TaskTracker, stop: &CancellationToken) -> Arc<Self> {
         let deletion_wakeup = Arc::new(Notify::new());
-        tasks.spawn(later::delete_in_background(Arc::clone(host), Arc::clone(&deletion_wakeup), stop.clone()));
+        tasks.spawn(background_deletion::delete_in_background(
+            Arc::clone(host),
+            Arc::clone(&deletion_wakeup),
+            stop.clone(),
+        ));
         let caches = Arc::new(CacheTrimmer::default());
         tasks.spawn(Arc::clone(&caches).run(Arc::clone(host), stop.clone()));
         let templates = TemplateManager::new(host, &deletion_wakeup, tasks, stop);

@@ -35,11 +35,11 @@ use crate::worker::Workers;
 use crate::worker::link::{self, duration, stood_at};
 use crate::worker::state::{Assignment, Input};
 use crate::worker::state_folder::{FolderError, Identity};
-pub use farewell::Farewell;
+pub use final_heartbeat::Farewell;
 pub use joining::Joining;
 use lag::WatchLag;
 
-mod farewell;
+mod final_heartbeat;
 mod joining;
 mod lag;
 #[cfg(test)]

@@ -37,7 +37,7 @@ use crate::os::file_lock;
 use crate::os::file_lock::LockKind;
 use crate::worker::state::Facts;
 
-mod place;
+mod location;
 #[cfg(test)]
 mod tests;
 

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use rustix::fs::{IFlags, Mode, OFlags};
 
 use super::*;
-use crate::host::trial::{skip, wait_until};
+use crate::host::fixtures::{skip, wait_until};
 use crate::supervisor;
 
 /// Returns one fixture that uses `openat2` and one that uses the fallback.
@@ -258,7 +258,7 @@ async fn run_job_and_mount(bench: &TestHost, epoch: u64, plan: &CleaningPlan, so
     let command = vec!["true".to_owned()];
     let spec = supervisor::JobSpec { command, folders: plan.folders.clone(), ..supervisor::JobSpec::default() };
     crate::worker::start_job(&lease, &spec).await.unwrap();
-    crate::host::trial::wait_for_exit(&lease).await;
+    crate::host::fixtures::wait_for_exit(&lease).await;
     rustix::mount::mount_bind(source, point).unwrap();
 }
 
@@ -329,7 +329,7 @@ async fn mount_over_the_worker_directory_does_not_hide_leftovers() {
         let bench = TestHost::uncontained(&["cgroup"]);
         let guarded = guarded(&bench);
         let lease = bench.start(7, "setsid sleep 1000 & echo $! > pid; sleep 1000").await;
-        let daemon = crate::host::trial::wait_for_sleeping_pid(&lease.work().join("pid")).await;
+        let daemon = crate::host::fixtures::wait_for_sleeping_pid(&lease.work().join("pid")).await;
         let point = fs::canonicalize(bench.roots.folder().join(target)).unwrap();
         if rustix::mount::mount_bind(&guarded, &point).is_err() {
             return skip("no right to mount");
@@ -343,7 +343,10 @@ async fn mount_over_the_worker_directory_does_not_hide_leftovers() {
             stopped.outcome() == Outcome::Done && stopped.evidence.contains("uncovered=1"),
             "{target}: {stopped:?}"
         );
-        assert!(!crate::host::trial::is_alive(daemon), "{target}: a stop that saw only the cover would have missed it");
+        assert!(
+            !crate::host::fixtures::is_alive(daemon),
+            "{target}: a stop that saw only the cover would have missed it"
+        );
         let receipt = clean(&bench, 9, &plan(&BASIC_STEPS)).await;
         assert_clean(&bench, &receipt);
         assert!(!lease.folder().exists());

@@ -6,7 +6,7 @@ use std::fs;
 use remuda_wire::v1::Declaration;
 
 use super::*;
-use crate::host::trial::wait_for_exit;
+use crate::host::fixtures::wait_for_exit;
 
 const STOP_STEPS: [(&str, Kind); 1] = [("stop", Kind::Stop)];
 

@@ -1,16 +1,16 @@
 //! Tests that run cleaning plans on real leftovers and inspect the result, and their shared helpers.
 
-mod around;
+mod background_deletion;
 mod files;
 mod fuzz;
-mod later;
+mod host_leftovers;
 mod marker;
 mod model;
 mod plans;
 mod processes;
 mod resets;
+mod restored_directories;
 mod speed;
-mod stays;
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use remuda_wire::v1::{BaselineRules, CleaningPlan, CleaningReceipt, Step, StepRe
 
 use super::*;
 use crate::host::Roots;
-use crate::host::trial::TestHost;
+use crate::host::fixtures::TestHost;
 
 const BASIC_STEPS: [(&str, Kind); 5] = [
     ("stop", Kind::Stop),
@@ -69,8 +69,8 @@ async fn clean_without_deferring(bench: &TestHost, run_token: u64, plan: &Cleani
 
 /// Deletes the files that cleaning has deferred.
 fn delete_deferred_files(bench: &TestHost) {
-    let control = StepControl::new(crate::host::trial::TEST_TIMEOUT, &CancellationToken::new());
-    super::later::delete_set_aside_directories(bench.roots.host(), &control, |walker| walker).unwrap();
+    let control = StepControl::new(crate::host::fixtures::TEST_TIMEOUT, &CancellationToken::new());
+    super::background_deletion::delete_set_aside_directories(bench.roots.host(), &control, |walker| walker).unwrap();
 }
 
 /// Asserts that every step succeeded and that the worker's directories and cgroups are empty.
@@ -106,8 +106,8 @@ pub(crate) async fn clean_with_directories_for_test(
     let plan = CleaningPlan { folders: directories, ..plan(&BASIC_STEPS) };
     let receipt = run(&plan, &target, CancellationToken::new()).await.unwrap();
     // Run the deferred deletion, as the agent would. The next run reports anything that cannot be deleted.
-    let control = StepControl::new(crate::host::trial::TEST_TIMEOUT, &CancellationToken::new());
-    let _ = super::later::delete_set_aside_directories(roots.host(), &control, |walker| walker);
+    let control = StepControl::new(crate::host::fixtures::TEST_TIMEOUT, &CancellationToken::new());
+    let _ = super::background_deletion::delete_set_aside_directories(roots.host(), &control, |walker| walker);
     receipt
 }
 
@@ -115,7 +115,7 @@ pub(crate) async fn clean_with_directories_for_test(
 pub(crate) fn kill_and_unmount_for_test(roots: &Roots) {
     let scope = crate::processes::LeaseScope { roots: roots.clone(), tokens: 0..=u64::MAX };
     // Allow plenty of time. While other tests keep forking, many scans may be needed to get a conclusive one.
-    let control = StepControl::new(crate::host::trial::TEST_TIMEOUT, &CancellationToken::new());
+    let control = StepControl::new(crate::host::fixtures::TEST_TIMEOUT, &CancellationToken::new());
     let mut tally = crate::processes::StepTally::default();
     let ended = crate::processes::stop(&scope, Duration::ZERO, &control, &mut tally)
         .and_then(|()| crate::processes::kill_stray_processes(&scope, &control, &mut tally))

@@ -16,7 +16,7 @@ use rustix::fs::{CWD, FileType, IFlags, Mode, OFlags};
 use rustix::mount::UnmountFlags;
 
 use super::*;
-use crate::host::trial::skip;
+use crate::host::fixtures::skip;
 
 mod limits {
     /// The number of trees tested, each with and without `openat2`.

@@ -7,7 +7,7 @@ use remuda_wire::v1::probe::Action;
 use remuda_wire::v1::{ExecProbe, Probe, probe_result};
 
 use super::*;
-use crate::host::trial::{TEST_TIMEOUT, is_alive, wait_for_pid_file};
+use crate::host::fixtures::{TEST_TIMEOUT, is_alive, wait_for_pid_file};
 
 const HOOK_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -143,7 +143,7 @@ async fn cancelled_deletion_stops_and_the_next_run_finishes_it() {
         let cancel = cancel.clone();
         async move { run(&plan(&BASIC_STEPS), &target, cancel).await }
     });
-    crate::host::trial::wait_until("the walk", || !lease.folder().exists()).await;
+    crate::host::fixtures::wait_until("the walk", || !lease.folder().exists()).await;
     cancel.cancel();
     if let Err(interrupted) = running.await.unwrap() {
         assert_eq!(interrupted, CleaningError::Cancelled);

@@ -1,7 +1,7 @@
 //! Tests the cleanup of processes that resist being stopped.
 
 use super::*;
-use crate::host::trial::{is_alive, skip, wait_for_exit, wait_for_pid_file, wait_for_sleeping_pid, wait_until};
+use crate::host::fixtures::{is_alive, skip, wait_for_exit, wait_for_pid_file, wait_for_sleeping_pid, wait_until};
 use crate::host::{LeasePaths, MARK};
 use crate::os::process;
 use crate::supervisor;

@@ -7,7 +7,7 @@ use std::net::{TcpListener, TcpStream};
 use remuda_wire::v1::Webhook;
 
 use super::*;
-use crate::host::trial::wait_for_pid_file;
+use crate::host::fixtures::wait_for_pid_file;
 
 const HOOK_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -38,7 +38,7 @@ async fn reset_command_replaces_file_deletion() {
     for bench in TestHost::with_and_without_cgroups() {
         let vm = bench.outside.join("vm");
         bench.start(7, &format!("echo x > file; mkdir {}", vm.display())).await;
-        crate::host::trial::wait_until("the dirt", || vm.exists()).await;
+        crate::host::fixtures::wait_until("the dirt", || vm.exists()).await;
         let script = format!("rmdir {} && echo reverted after $REMUDA_LEASE", vm.display());
         let reset = hook("", &script, HOOK_TIMEOUT);
         let receipt = clean(&bench, 8, &plan_with_reset(reset.clone())).await;
@@ -172,8 +172,8 @@ async fn cancelling_a_webhook_that_hangs_is_quick() {
         let cancel = cancel.clone();
         async move { run(&plan, &target, cancel).await }
     });
-    crate::host::trial::wait_until("the request", || serving.is_finished()).await;
+    crate::host::fixtures::wait_until("the request", || serving.is_finished()).await;
     cancel.cancel();
-    let ended = tokio::time::timeout(crate::host::trial::TEST_TIMEOUT, running).await.expect("it ends").unwrap();
+    let ended = tokio::time::timeout(crate::host::fixtures::TEST_TIMEOUT, running).await.expect("it ends").unwrap();
     assert_eq!(ended.unwrap_err(), CleaningError::Cancelled);
 }

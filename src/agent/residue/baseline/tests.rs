@@ -3,7 +3,7 @@
 use remuda_wire::v1::Step;
 
 use super::*;
-use crate::host::trial::TestHost;
+use crate::host::fixtures::TestHost;
 
 fn plan(kinds: &[Kind]) -> CleaningPlan {
     let step = |kind: &Kind| Step { kind: (*kind).into(), ..Step::default() };

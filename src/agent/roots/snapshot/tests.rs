@@ -66,7 +66,7 @@ impl FakeHost {
 fn fake_host() -> Option<FakeHost> {
     let is_root = rustix::process::geteuid().is_root();
     if !is_root {
-        crate::host::trial::skip("snapshots are made by root");
+        crate::host::fixtures::skip("snapshots are made by root");
     }
     is_root.then(FakeHost::new)
 }

@@ -99,7 +99,7 @@ mod tests {
         for (name, mode, group) in nodes {
             let path = host.path().join(name);
             if create_device_node(&path, FileType::CharacterDevice, rustix::fs::makedev(1, 3), mode).is_err() {
-                return crate::host::trial::skip("no right to make devices");
+                return crate::host::fixtures::skip("no right to make devices");
             }
             lchown(&path, None, Some(group)).unwrap();
         }

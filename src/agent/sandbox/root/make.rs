@@ -18,7 +18,7 @@ use std::process::{ExitCode, Stdio};
 use rustix::mount::{MountFlags, MountPropagationFlags};
 use rustix::thread::{CapabilitySet, LinkNameSpaceType, UnshareFlags, move_into_link_name_space};
 
-use super::first::READY_MESSAGE;
+use super::first_process::READY_MESSAGE;
 use super::ids::Namespaces;
 use super::{
     CGROUP_LINK, ErrorContext as _, RESULT_FILE, ROOT_DIRECTORY, RootCreationResult, RootSpec, SPEC_FILE, layers,

@@ -39,7 +39,7 @@ use crate::os::{process, record};
 mod devices;
 mod enter;
 mod filter;
-mod first;
+mod first_process;
 mod ids;
 mod layers;
 mod make;
@@ -47,7 +47,7 @@ mod network;
 
 pub(crate) use devices::Device;
 pub(crate) use enter::LeaseRoot;
-pub(crate) use first::first_process_main;
+pub(crate) use first_process::first_process_main;
 pub(crate) use ids::{ID_COUNT, hold_namespaces};
 pub(crate) use make::create_root_main;
 pub(crate) use network::Network;

@@ -7,7 +7,7 @@ use rustix::process::Signal;
 
 use super::{contained, marked, output};
 use crate::host::LeasePaths;
-use crate::host::trial::{wait_for_exit, wait_until};
+use crate::host::fixtures::{wait_for_exit, wait_until};
 use crate::os::process;
 use crate::supervisor;
 use crate::supervisor::{ExecutionState, JobSpec};

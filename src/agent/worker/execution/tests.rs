@@ -11,7 +11,7 @@ use tonic_types::StatusExt as _;
 use super::*;
 use crate::config::AgentConfig;
 use crate::fake::{HostAgent, Rig, eventually};
-use crate::host::trial::TestHost;
+use crate::host::fixtures::TestHost;
 
 mod input;
 mod named;

@@ -9,7 +9,7 @@ use rustix::mount::{MountFlags, UnmountFlags};
 use super::Joining;
 use crate::config::AgentConfig;
 use crate::fake::{Registry, Rig, eventually};
-use crate::host::trial::skip;
+use crate::host::fixtures::skip;
 
 const W1: &str = "pools/ci/workers/w-1";
 const W2: &str = "pools/ci/workers/w-2";

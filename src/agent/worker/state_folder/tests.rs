@@ -110,7 +110,7 @@ fn existing_files_can_be_rewritten_on_a_full_disk() {
     let place = tempfile::tempdir().unwrap();
     let flags = rustix::mount::MountFlags::empty();
     if rustix::mount::mount("tmpfs", place.path(), "tmpfs", flags, c"size=1m,nr_inodes=100").is_err() {
-        return crate::host::trial::skip("no right to mount");
+        return crate::host::fixtures::skip("no right to mount");
     }
     let state_dir = StateFolder::open(&place.path().join("state")).unwrap();
     state_dir.identity().unwrap();

@@ -3,7 +3,7 @@
 
 use super::named::run;
 use super::*;
-use crate::host::trial::{TEST_TIMEOUT, wait_until};
+use crate::host::fixtures::{TEST_TIMEOUT, wait_until};
 
 const CHUNK_BYTES: u64 = 1 << 20;
 /// The amount of input that is buffered for a job that does not read.

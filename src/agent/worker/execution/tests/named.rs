@@ -3,7 +3,7 @@
 use remuda_wire::agent::v1::{NamedExecution, TerminalSize};
 
 use super::*;
-use crate::host::trial::TEST_TIMEOUT;
+use crate::host::fixtures::TEST_TIMEOUT;
 
 fn named(epoch: u64, id: &str) -> Option<NamedExecution> {
     Some(NamedExecution { lease: proof(epoch), id: id.into() })

@@ -7,7 +7,7 @@ use std::path::Path;
 use super::{contained, job_output, with_dedicated_user};
 use crate::cleanup;
 use crate::config::{AgentConfig, WorkerConfig};
-use crate::host::trial::{TestHost, skip};
+use crate::host::fixtures::{TestHost, skip};
 
 #[tokio::test]
 async fn standard_streams_can_be_opened_by_name() {

@@ -10,8 +10,8 @@ use remuda_wire::v1::BaselineRules;
 use rustix::fs::{Gid, Uid};
 
 use super::*;
-use crate::host::reach::HostAccess;
-use crate::host::trial::{skip, wait_until};
+use crate::host::fixtures::{skip, wait_until};
+use crate::host::job_access::HostAccess;
 use crate::residue::ipc_objects::MessageQueues;
 use crate::residue::{baseline, ipc_objects};
 use crate::supervisor;

@@ -7,7 +7,7 @@ use std::path::Path;
 use rustix::mount::UnmountFlags;
 
 use super::*;
-use crate::host::trial::skip;
+use crate::host::fixtures::skip;
 use crate::supervisor::JobSpec;
 
 /// A number of files that is too large to delete during a return.
@@ -30,7 +30,7 @@ async fn job(bench: &TestHost, script: &str) -> i32 {
     let lease = bench.roots.lease(9);
     let command = ["sh", "-c", script].map(str::to_owned).to_vec();
     crate::worker::start_job(&lease, &JobSpec { command, ..JobSpec::default() }).await.unwrap();
-    crate::host::trial::wait_for_exit(&lease).await.code
+    crate::host::fixtures::wait_for_exit(&lease).await.code
 }
 
 #[tokio::test]

@@ -98,7 +98,9 @@ mod tests {
 
     #[test]
     fn removed_cgroup_leaves_its_cpu_time_in_its_parent() {
-        let Some(base) = crate::os::cgroup::usable_base(None) else { return crate::host::trial::skip("no cgroup v2") };
+        let Some(base) = crate::os::cgroup::usable_base(None) else {
+            return crate::host::fixtures::skip("no cgroup v2");
+        };
         let slice = base.join(format!("remuda-ended-{}.slice", std::process::id()));
         let service = slice.join("service");
         fs::create_dir_all(&service).unwrap();
@@ -107,7 +109,7 @@ mod tests {
         let ran = std::process::Command::new("sh").args(["-c", script]).arg(&service).status();
         let during = ExitedCpuTime::in_slice(&slice);
         // A process may still be in its cgroup briefly after its parent has reaped it.
-        let deadline = std::time::Instant::now() + crate::host::trial::TEST_TIMEOUT;
+        let deadline = std::time::Instant::now() + crate::host::fixtures::TEST_TIMEOUT;
         while fs::remove_dir(&service).is_err() {
             assert!(std::time::Instant::now() < deadline, "the group stays busy");
             std::thread::yield_now();

@@ -22,7 +22,7 @@ use rustix::io::Errno;
 use super::ipc;
 use super::walk::TreeDeleter;
 use crate::host::Roots;
-use crate::host::reach::HostAccess;
+use crate::host::job_access::HostAccess;
 use crate::os::{mounts, open};
 use crate::processes::{StepControl, StepError, StepTally};
 

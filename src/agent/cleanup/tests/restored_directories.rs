@@ -28,7 +28,7 @@ async fn job(bench: &TestHost, epoch: u64, plan: &CleaningPlan) {
     let command = vec!["true".to_owned()];
     let spec = supervisor::JobSpec { command, folders: plan.folders.clone(), ..supervisor::JobSpec::default() };
     crate::worker::start_job(&lease, &spec).await.unwrap();
-    crate::host::trial::wait_for_exit(&lease).await;
+    crate::host::fixtures::wait_for_exit(&lease).await;
 }
 
 fn mode(path: &Path) -> u32 {
@@ -74,7 +74,7 @@ async fn immutable_flag_on_an_extra_directory_is_cleared() {
     };
     let file = rustix::fs::open(&cache, OFlags::RDONLY, Mode::empty()).unwrap();
     if flags().and_then(|now| rustix::fs::ioctl_setflags(&file, now | IFlags::IMMUTABLE)).is_err() {
-        return crate::host::trial::skip("no right, or no filesystem, to set the immutable flag");
+        return crate::host::fixtures::skip("no right, or no filesystem, to set the immutable flag");
     }
     assert_clean(&bench, &clean(&bench, 2, &plan).await);
     assert!(!flags().unwrap().contains(IFlags::IMMUTABLE));
@@ -99,7 +99,7 @@ async fn extended_attributes_of_an_extra_directory_are_restored() {
     };
     let names = ["user.secret", "system.posix_acl_default", "system.posix_acl_access"];
     if set("user.owner", b"operator").and_then(|()| set(names[1], &access_list())).is_err() {
-        return crate::host::trial::skip("a filesystem without attributes or access lists");
+        return crate::host::fixtures::skip("a filesystem without attributes or access lists");
     }
     rustix::fs::removexattr(&cache, names[1]).unwrap();
     let flags = |set: Option<IFlags>| {

@@ -31,7 +31,7 @@ fn helper() {
 }
 
 /// The arguments that make the test executable run only [`helper`].
-const HELPER_ARGS: [&str; 5] = ["--exact", "host::trial::helper", "--nocapture", "--test-threads=1", "--"];
+const HELPER_ARGS: [&str; 5] = ["--exact", "host::fixtures::helper", "--nocapture", "--test-threads=1", "--"];
 
 /// Returns a launcher that starts supervisors by running [`helper`].
 pub(crate) fn launcher() -> Launcher {
