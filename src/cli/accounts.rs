@@ -14,12 +14,12 @@ use remuda_wire::v1::{
 use serde_json::json;
 
 use crate::args::{AccountCommand, AccountCreateArgs, Context, RoleArg};
-use crate::cells::key_value_list;
+use crate::atomic_file;
 use crate::cluster::{CACHES_FEATURE_LEVEL, require_feature_level};
 use crate::failure::Failure;
+use crate::formatting::key_value_list;
 use crate::output::{self, Format};
 use crate::streams::print_note;
-use crate::whole_file;
 
 pub(crate) async fn run_account_command(context: &Context, command: AccountCommand) -> Result<(), Failure> {
     let (client, format) = (context.client()?, context.output);
@@ -102,7 +102,7 @@ pub(crate) async fn create_with_token_file(
     request: CreateAccountRequest,
     path: &Path,
 ) -> Result<(), Failure> {
-    let path = &whole_file::resolve_target(path)?;
+    let path = &atomic_file::resolve_target(path)?;
     let is_new = !path.exists();
     let token = if is_new {
         let token = AccessToken::new(request.name.as_str().into(), rand::random());
@@ -122,7 +122,7 @@ pub(crate) async fn create_with_token_file(
 }
 
 fn write_token(path: &Path, token: &AccessToken) -> Result<(), Failure> {
-    whole_file::write(path, &format!("{}\n", token.text()), 0o600, Durability::Content)
+    atomic_file::write(path, &format!("{}\n", token.text()), 0o600, Durability::Content)
 }
 
 #[cfg(test)]

@@ -9,20 +9,20 @@ mod certificates;
 mod complete;
 mod context;
 mod daemons;
+mod empty_env;
 mod help;
-mod holders;
 mod jobs;
+mod leases;
 mod operators;
 mod parse;
 mod runners;
-mod unset;
 
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
 
 use crate::output::Format;
-use crate::values;
+use crate::value_parsers;
 pub(crate) use accounts::{AccountCommand, AccountCreateArgs, RoleArg};
 pub(crate) use backups::{BackupCommand, RecoverArgs, ReplicaSettingsArgs, RestoreArgs};
 pub(crate) use bench::{BenchArgs, Benchmark};
@@ -30,11 +30,11 @@ pub(crate) use certificates::{CertCommand, CertReplicaArgs, CertShowArgs};
 pub(crate) use complete::print_completion_script;
 pub(crate) use context::Context;
 pub(crate) use daemons::{AgentArgs, DevArgs, ServerArgs};
-pub(crate) use holders::{
+pub(crate) use jobs::{JobArgs, JobsArgs, LogsArgs, StopArgs};
+pub(crate) use leases::{
     AcquireArgs, CopyArgs, ExecArgs, HeldWorkerArgs, LeaseRequestArgs, LegacyWorkerArgs, OutcomeArg, RenewArgs,
     ReturnArgs, RunArgs, ShellArgs, TerminalArgs,
 };
-pub(crate) use jobs::{JobArgs, JobsArgs, LogsArgs, StopArgs};
 pub(crate) use operators::{
     AddReplicaArgs, AfterDrainArg, ApplyArgs, ClusterCommand, DrainArgs, EventsArgs, ExplainArgs, MaintenanceArgs,
     PoolCommand, PoolUpdateArgs, PoolWriteArgs, RemoveReplicaArgs, RetireArgs, ReturnGetArgs, ReturnsCommand,
@@ -158,12 +158,12 @@ pub(crate) struct Cli {
     #[arg(hide_env_values = true, help_heading = GLOBAL_OPTIONS_HEADING)]
     pub(crate) endpoints: Vec<String>,
     /// PEM file with the CAs that sign the replicas' certificates. Enables TLS for all connections
-    #[arg(long, global = true, env = "REMUDA_CACERT", value_name = "FILE", value_parser = values::path_parser())]
+    #[arg(long, global = true, env = "REMUDA_CACERT", value_name = "FILE", value_parser = value_parsers::path_parser())]
     #[arg(hide_env_values = true, help_heading = GLOBAL_OPTIONS_HEADING)]
     pub(crate) ca: Option<PathBuf>,
     /// File with your access token, if the cluster requires accounts. Alternatively, put the token itself in
     /// REMUDA_TOKEN
-    #[arg(long, global = true, env = "REMUDA_TOKEN_FILE", value_name = "FILE", value_parser = values::path_parser())]
+    #[arg(long, global = true, env = "REMUDA_TOKEN_FILE", value_name = "FILE", value_parser = value_parsers::path_parser())]
     #[arg(hide_env_values = true, help_heading = GLOBAL_OPTIONS_HEADING)]
     pub(crate) token_file: Option<PathBuf>,
     /// Format of the results on standard output. Errors and progress messages go to standard error

@@ -25,17 +25,17 @@ use remuda_wire::v1::cluster_service_client::ClusterServiceClient;
 use serde_json::{Value, json};
 
 use crate::args::{BackupCommand, Context, RestoreArgs};
-use crate::cells::{format_time, key_value_list};
 use crate::failure::Failure;
+use crate::formatting::{format_time, key_value_list};
 use crate::output::{self, Format};
 use crate::recover::{load_first_replica, report_new_cluster};
 use crate::scratch::{ScratchDir, remove_abandoned};
 use crate::signals::Signals;
-use crate::{run_until_signal, streams, whole_file};
+use crate::{atomic_file, run_until_signal, streams};
 
-mod folder;
+mod directory;
 
-use folder::PARTIAL_SUFFIX;
+use directory::PARTIAL_SUFFIX;
 
 /// The name prefix of the scratch directory into which a backup is unpacked for checking.
 const CHECK_DIR_PREFIX: &str = ".remuda-check-";
@@ -66,7 +66,7 @@ async fn save_backup(context: &Context, path: &Path) -> Result<(), Failure> {
         return download_backup(context, |data| streams::write_stdout(data).map_err(closed_pipe_to_error)).await;
     }
     let to_failure = |error: &dyn Display| Failure::other(format!("cannot write {}: {error}", path.display()));
-    let destination = whole_file::resolve_target(path)?;
+    let destination = atomic_file::resolve_target(path)?;
     let name =
         destination.file_name().ok_or_else(|| Failure::usage(format!("{} is not a file name", path.display())))?;
     let name: String = name.to_string_lossy().chars().take(MAX_TEMP_PREFIX_CHARS).collect();
@@ -136,7 +136,7 @@ async fn check_backup(context: &Context, path: &Path) -> Result<(), Failure> {
 /// Verifies and prints the newest backup of each cluster in a directory, most recently changed first.
 async fn check_directory(context: &Context, path: &Path) -> Result<(), Failure> {
     let (mut newest, mut damaged) = (Vec::<(PathBuf, BackupSummary)>::new(), Vec::new());
-    for found in folder::list_backups(path)? {
+    for found in directory::list_backups(path)? {
         if newest.iter().any(|(_, summary)| summary.cluster == found.cluster) {
             continue;
         }
@@ -219,7 +219,7 @@ async fn restore_backup(context: &Context, args: &RestoreArgs) -> Result<(), Fai
         return Err(Failure::usage("only one of the backup and the configuration can be standard input"));
     }
     let first = load_first_replica(&args.settings)?;
-    let file = if args.file.is_dir() { folder::find_newest_backup(&args.file)? } else { args.file.clone() };
+    let file = if args.file.is_dir() { directory::find_newest_backup(&args.file)? } else { args.file.clone() };
     let (archive, _) = open_backup(&file)?;
     let successor = new_cluster::restore(&first, archive).await?;
     report_new_cluster(context, &first, &successor)

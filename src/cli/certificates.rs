@@ -19,11 +19,11 @@ use remuda_wire::convert::timestamp;
 use serde_json::{Value, json};
 
 use crate::args::{CertCommand, CertReplicaArgs, CertShowArgs, Context};
-use crate::cells::{format_table, format_time, key_value_list};
+use crate::atomic_file;
 use crate::failure::Failure;
+use crate::formatting::{format_table, format_time, key_value_list};
 use crate::output::{self, Format};
 use crate::streams::print_note;
-use crate::whole_file;
 
 /// The validity period of a CA in days (ten years).
 const CA_VALIDITY_DAYS: u32 = 3_653;
@@ -65,8 +65,8 @@ impl CertFiles {
     }
 
     fn write(&self, pair: &Pair) -> Result<(), Failure> {
-        whole_file::write(&self.key, &pair.key, 0o600, Durability::Content)?;
-        whole_file::write(&self.cert, &pair.cert, 0o644, Durability::Content)
+        atomic_file::write(&self.key, &pair.key, 0o600, Durability::Content)?;
+        atomic_file::write(&self.cert, &pair.cert, 0o644, Durability::Content)
     }
 }
 

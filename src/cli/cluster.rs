@@ -12,8 +12,8 @@ use remuda_wire::v1::{
 };
 
 use crate::args::{ClusterCommand, Context};
-use crate::cells::enum_label;
 use crate::failure::Failure;
+use crate::formatting::enum_label;
 use crate::{members, output, streams};
 
 /// The timeout for a leadership transfer, which is twice the longest that a replica spends on one.

@@ -145,6 +145,6 @@ pub(crate) fn shut_down_on_signal(shutdown: &CancellationToken) -> Result<(), Fa
 #[cfg(test)]
 mod deployments;
 #[cfg(test)]
-mod shipped;
+mod shipped_settings;
 #[cfg(test)]
 mod tests;

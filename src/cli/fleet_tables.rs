@@ -5,7 +5,9 @@
 
 use remuda_wire::v1;
 
-use crate::cells::{format_duration, format_start_time, format_table, format_time, format_worker_state, short_name};
+use crate::formatting::{
+    format_duration, format_start_time, format_table, format_time, format_worker_state, short_name,
+};
 use crate::tables::{Tabular, format_event};
 use crate::{terminal, waiting};
 

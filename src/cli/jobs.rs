@@ -12,8 +12,8 @@ use remuda_wire::v1::{GetJobRequest, GetJobResponse, Job, Role, Visit, Waiter, j
 use serde_json::{Value, json};
 
 use crate::args::{Context, JobsArgs};
-use crate::cells::{self, format_table, key_value_list, short_name};
 use crate::failure::Failure;
+use crate::formatting::{self, format_table, key_value_list, short_name};
 use crate::output::{self, Format};
 use crate::{names, tables, terminal, waiting};
 use find::{JobEntry, JobQuery};
@@ -62,7 +62,7 @@ pub(crate) async fn run_jobs_command(context: &Context, args: JobsArgs) -> Resul
 }
 
 fn format_job_state(job: &Job) -> String {
-    cells::enum_label(job.state().as_str_name(), "STATE_").to_lowercase()
+    formatting::enum_label(job.state().as_str_name(), "STATE_").to_lowercase()
 }
 
 /// Returns the text of the ABOUT column: why a job is waiting, or anything notable about its run or its end.
@@ -103,7 +103,7 @@ fn job_row(found: &JobEntry) -> Vec<String> {
     let about =
         [ci_origin(found.labels()).map(str::to_owned), Some(about_column(found)).filter(|about| !about.is_empty())];
     let about = about.into_iter().flatten().collect::<Vec<_>>().join(": ");
-    vec![name, state, found.location(), cells::format_start_time(since), took, holder, about]
+    vec![name, state, found.location(), formatting::format_start_time(since), took, holder, about]
 }
 
 /// Returns the repository or pipeline of a CI job. The job's name alone says little, because most are called `build` or
@@ -135,7 +135,7 @@ async fn describe_jobs(client: &Client, jobs: &[JobEntry]) -> String {
             JobEntry::Waiting(waiter) => describe_waiting(client, waiter).await,
             JobEntry::Leased(job, about) => describe_leased(client, job, about).await,
         };
-        details.extend([("  by", job.holder().to_owned()), ("  labels", cells::format_labels(job.labels()))]);
+        details.extend([("  by", job.holder().to_owned()), ("  labels", formatting::format_labels(job.labels()))]);
         details.extend((jobs.len() > 1).then(|| ("  name", job.exact_name())));
         parts.push(format!("{}.\n{}", remuda_daemon::escape::line(&sentence), key_value_list(details)));
     }
@@ -152,31 +152,35 @@ async fn describe_jobs(client: &Client, jobs: &[JobEntry]) -> String {
 type JobDescription = (String, Vec<(&'static str, String)>);
 
 async fn describe_waiting(client: &Client, waiter: &Waiter) -> JobDescription {
-    let (name, pool, time) = (&waiter.job_id, short_name(&waiter.pool), cells::format_age(waiter.queued_at));
+    let (name, pool, time) = (&waiter.job_id, short_name(&waiter.pool), formatting::format_age(waiter.queued_at));
     let why = waiting::explain_wait_with_labels(client, waiter).await;
-    let mut details =
-        vec![("  since", cells::format_time(waiter.queued_at)), ("  gives up", cells::format_time(waiter.expires_at))];
+    let mut details = vec![
+        ("  since", formatting::format_time(waiter.queued_at)),
+        ("  gives up", formatting::format_time(waiter.expires_at)),
+    ];
     if let Some(limit) = &waiter.held_back_by {
         let others =
             tokio::time::timeout(DETAIL_TIMEOUT, find::running_jobs_matching(client, &waiter.pool, &limit.jobs)).await;
         let mut others = others.ok().flatten().unwrap_or_default();
         others.dedup();
-        details.insert(0, ("  behind", cells::join_limited(others, MAX_LISTED)));
+        details.insert(0, ("  behind", formatting::join_limited(others, MAX_LISTED)));
     }
     (format!("{name} has waited for a worker of {pool} for {time}: {why}"), details)
 }
 
 async fn describe_leased(client: &Client, job: &Job, about: &str) -> JobDescription {
     let sentence = match (job.state(), about) {
-        (State::Running, "") => format!("{} has run for {}", job.job_id, cells::format_age(job.began_at)),
-        (State::Running, about) => format!("{} has run for {}: {about}", job.job_id, cells::format_age(job.began_at)),
+        (State::Running, "") => format!("{} has run for {}", job.job_id, formatting::format_age(job.began_at)),
+        (State::Running, about) => {
+            format!("{} has run for {}: {about}", job.job_id, formatting::format_age(job.began_at))
+        }
         _ => describe_ending(job),
     };
     let asked = client.ask(GetJobRequest { worker: job.worker.clone(), epoch: job.epoch, read: None }).await;
     let GetJobResponse { mut visits, waited, reason, .. } = asked.unwrap_or_default();
     let waited = match waited {
         Some(waited) if waited != Default::default() => {
-            format!("{}: {reason}", cells::format_rough_duration(Some(waited)))
+            format!("{}: {reason}", formatting::format_rough_duration(Some(waited)))
         }
         Some(_) => format!("no: {reason}"),
         None => String::new(),
@@ -190,13 +194,13 @@ async fn describe_leased(client: &Client, job: &Job, about: &str) -> JobDescript
     details.extend([
         ("  worker", short_name(&job.worker) + &host),
         ("  waited", waited),
-        ("  since", cells::format_time(job.began_at)),
-        ("  until", cells::format_time(job.ended_at)),
+        ("  since", formatting::format_time(job.began_at)),
+        ("  until", formatting::format_time(job.ended_at)),
         ("  return", describe_return(client, job).await),
     ]);
     let output = commands.iter().filter(|command| command.readable && command.results.is_empty());
     let bytes = output.map(|command| command.stdout_bytes + command.stderr_bytes).reduce(u64::saturating_add);
-    let size = bytes.map(|bytes| format!("{}: ", cells::format_size(bytes))).unwrap_or_default();
+    let size = bytes.map(|bytes| format!("{}: ", formatting::format_size(bytes))).unwrap_or_default();
     details.push(("  output", format!("{size}remuda logs {}", shell_quote(&job.job_id))));
     if commands.iter().any(|command| !command.results.is_empty()) {
         details.push(("  results", format!("remuda fetch {}", shell_quote(&job.job_id))));
@@ -225,7 +229,7 @@ async fn describe_return(client: &Client, job: &Job) -> String {
 
 fn describe_visit(visit: &Visit) -> String {
     let what = if visit.enters { "ran commands" } else { "read the output" };
-    format!("{} {what}, {}", visit.actor, cells::format_time(visit.began_at))
+    format!("{} {what}, {}", visit.actor, formatting::format_time(visit.began_at))
 }
 
 /// Formats a command and its arguments with shell quoting.

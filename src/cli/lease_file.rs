@@ -8,7 +8,7 @@
 //!
 //! Only its owner can read a lease file. It is replaced atomically, so a crash leaves either the old lease or the new
 //! one. A script can store the lease itself by using the file name `-`, which writes to stdout and reads from stdin.
-//! `held.rs` decides which lease a command refers to.
+//! `lease_lookup.rs` decides which lease a command refers to.
 //!
 //! # Invariants
 //!
@@ -29,7 +29,7 @@ use remuda_daemon::files;
 use serde::{Deserialize, Serialize};
 
 use crate::failure::Failure;
-use crate::{names, streams, whole_file};
+use crate::{atomic_file, names, streams};
 
 /// The file mode of a lease that the user will return with a later command.
 const MODE_USER_HELD: u32 = 0o600;
@@ -98,7 +98,7 @@ fn default_file_name(worker: &WorkerId) -> String {
 pub(crate) fn prepare_directory(path: Option<&Path>) -> Result<(), Failure> {
     let directory = match path {
         Some(path) if files::is_stream(path) => return Ok(()),
-        Some(path) => folder_of(&whole_file::resolve_target(path)?).to_owned(),
+        Some(path) => folder_of(&atomic_file::resolve_target(path)?).to_owned(),
         None => default_directory()?,
     };
     let tried = create_directory(&directory).and_then(|()| tempfile::NamedTempFile::new_in(&directory).map(drop));
@@ -117,7 +117,7 @@ fn create_directory(directory: &Path) -> std::io::Result<()> {
 pub(crate) fn write(path: Option<&Path>, key: &LeaseKey) -> Result<PathBuf, Failure> {
     match path {
         Some(path) if files::is_stream(path) => streams::print_line(&serialize_lease(key)?)?,
-        Some(path) => write_with_mode(&whole_file::resolve_target(path)?, key, MODE_USER_HELD, Durability::Content)?,
+        Some(path) => write_with_mode(&atomic_file::resolve_target(path)?, key, MODE_USER_HELD, Durability::Content)?,
         None => return store_in_default_file(&default_directory()?, key, MODE_USER_HELD, Durability::Content),
     }
     Ok(path.map(Path::to_owned).unwrap_or_default())
@@ -125,7 +125,7 @@ pub(crate) fn write(path: Option<&Path>, key: &LeaseKey) -> Result<PathBuf, Fail
 
 fn write_with_mode(path: &Path, key: &LeaseKey, mode: u32, durability: Durability) -> Result<(), Failure> {
     create_directory(folder_of(path)).map_err(|e| Failure::other(format!("cannot write {}: {e}", path.display())))?;
-    whole_file::write(path, &format!("{}\n", serialize_lease(key)?), mode, durability)
+    atomic_file::write(path, &format!("{}\n", serialize_lease(key)?), mode, durability)
 }
 
 /// Writes a lease to the worker's default file. If that file holds a lease from another cluster, it is first moved to
@@ -285,7 +285,7 @@ pub(crate) fn remove_or_archive(path: &Path, key: &LeaseKey) {
         return;
     }
     // Never remove a pipe or `/dev/stdin`.
-    let Ok(path) = whole_file::resolve_target(path) else { return };
+    let Ok(path) = atomic_file::resolve_target(path) else { return };
     for path in [path.clone(), path.with_extension(format!("{}.json", unique_suffix(key)))] {
         if read(&path).is_ok_and(|found| found.secret == key.secret) && archive(&path, key).is_none() {
             remove_file(&path);

@@ -17,9 +17,9 @@ use crate::args::{
     AcquireArgs, Context, HeldWorkerArgs, LeaseRequestArgs, LegacyWorkerArgs, OutcomeArg, RenewArgs, ReturnArgs,
 };
 use crate::failure::Failure;
-use crate::held::{self, LeaseUse};
+use crate::lease_lookup::{self, LeaseUse};
 use crate::workers::user_at_host;
-use crate::{cells, lease_file, names, output, streams, tables, terminal, waiting};
+use crate::{formatting, lease_file, names, output, streams, tables, terminal, waiting};
 
 /// How long `return` waits for cleaning to finish. For other timeouts, use `--no-wait` and `returns get --wait`.
 const CLEANING_TIMEOUT: Duration = Duration::from_secs(5 * 60);
@@ -80,11 +80,14 @@ pub(crate) async fn run_acquire_command(context: &Context, args: AcquireArgs) ->
         // The lease has already been printed to stdout, and is the only output.
         return Ok(());
     }
-    let (worker, minutes) = (cells::short_name(key.worker.as_str()), INTERACTIVE_TTL.as_secs() / 60);
+    let (worker, minutes) = (formatting::short_name(key.worker.as_str()), INTERACTIVE_TTL.as_secs() / 60);
     let message = match is_interactive {
         true => format!("{worker} is yours for {minutes} minutes after each command, or until `remuda return`."),
         false => {
-            format!("{worker} is yours for {}, or until `remuda return`.", cells::format_duration(granted.remaining))
+            format!(
+                "{worker} is yours for {}, or until `remuda return`.",
+                formatting::format_duration(granted.remaining)
+            )
         }
     };
     if output::is_interactive(context.output) {
@@ -176,7 +179,7 @@ async fn find_own_lease(
     named: &LegacyWorkerArgs,
 ) -> Result<(PathBuf, LeaseKey), Failure> {
     let worker = held.worker.as_deref().or(named.named.as_deref());
-    held::find_lease(client, held.file.lease_file.as_deref(), worker, LeaseUse::Holder).await
+    lease_lookup::find_lease(client, held.file.lease_file.as_deref(), worker, LeaseUse::Holder).await
 }
 
 pub(crate) async fn renew_lease(context: &Context, args: RenewArgs) -> Result<(), Failure> {
@@ -227,7 +230,8 @@ pub(crate) async fn return_worker(context: &Context, args: ReturnArgs) -> Result
         }
         ended => ended?,
     };
-    let took = cells::format_seconds(ret.took.and_then(|took| took.try_into().ok()).unwrap_or_default());
-    let sentence = format!("{} is {} ({took}).", cells::short_name(&ret.worker), tables::describe_return_result(&ret));
+    let took = formatting::format_seconds(ret.took.and_then(|took| took.try_into().ok()).unwrap_or_default());
+    let sentence =
+        format!("{} is {} ({took}).", formatting::short_name(&ret.worker), tables::describe_return_result(&ret));
     output::print_confirmation(context.output, &GetReturnResponse { header: None, ret: Some(ret) }, &sentence)
 }

@@ -9,8 +9,8 @@ use rand::seq::IndexedRandom as _;
 use remuda_client::{Client, Error, WorkerId};
 use remuda_wire::v1;
 
-use crate::cells;
 use crate::failure::Failure;
+use crate::formatting;
 
 /// The environment variable that selects the pool if `--pool` is not given.
 pub(crate) const POOL_VARIABLE: &str = "REMUDA_POOL";
@@ -43,7 +43,7 @@ pub(crate) async fn resolve_pool_or_worker(client: &Client, typed: Option<&str>)
         1 => Ok(full_pool_name(&pools.pop_first().unwrap_or_default())),
         _ => Err(Failure::usage(format!(
             "name a pool with --pool or {POOL_VARIABLE}: {}",
-            cells::join_limited(pools, MAX_POOLS_LISTED)
+            formatting::join_limited(pools, MAX_POOLS_LISTED)
         ))),
     }
 }
@@ -56,14 +56,14 @@ fn pool_from_env() -> Option<String> {
 pub(crate) async fn missing_pool_hint(client: &Client, missing: &str) -> Option<String> {
     let is_from_env = pool_from_env().is_some_and(|named| full_pool_or_worker_name(&named).starts_with(missing));
     let origin = if is_from_env { format!("{POOL_VARIABLE} names it; ") } else { String::new() };
-    let pools = cells::join_limited(list_pool_names(client).await.ok()?, MAX_POOLS_LISTED);
+    let pools = formatting::join_limited(list_pool_names(client).await.ok()?, MAX_POOLS_LISTED);
     Some(format!("{origin}the cluster has {}", if pools.is_empty() { "none" } else { &pools }))
 }
 
 /// Lists the pools that the caller can see, without the `pools/` prefix.
 pub(crate) async fn list_pool_names(client: &Client) -> Result<BTreeSet<String>, Error> {
     let pools = client.list(v1::ListPoolsRequest { page_size: 1000, ..Default::default() }).await?.pools;
-    Ok(pools.iter().map(|pool| cells::short_name(&pool.name)).collect())
+    Ok(pools.iter().map(|pool| formatting::short_name(&pool.name)).collect())
 }
 
 /// Lists the hosts that have workers.

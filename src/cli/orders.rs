@@ -15,8 +15,8 @@ use remuda_wire::v1::worker::State;
 use remuda_wire::v1::{self, GetWorkerRequest, ListWorkersRequest, ListWorkersResponse, Then, Worker};
 
 use crate::args::{AfterDrainArg, Context, DrainArgs, WorkerOperationArgs};
-use crate::cells::{self, short_name};
 use crate::failure::Failure;
+use crate::formatting::{self, short_name};
 use crate::output::{self, Format, NamedMessage};
 use crate::tables::{Tabular, state_summary};
 use crate::terminal::{self, StatusLine};
@@ -193,7 +193,7 @@ async fn no_match_error(client: &Client, args: &WorkerOperationArgs) -> Failure 
     let Some(host) = args.host.as_ref().filter(|_| args.selector.is_none() && args.pool.is_none()) else {
         return Failure::NotFound("no worker matches; run `remuda worker list` to see their labels".to_owned());
     };
-    let hosts = cells::join_limited(names::list_hosts(client).await.unwrap_or_default(), MAX_LISTED);
+    let hosts = formatting::join_limited(names::list_hosts(client).await.unwrap_or_default(), MAX_LISTED);
     let others = if hosts.is_empty() {
         "agents of earlier releases do not set this label".to_owned()
     } else {
@@ -211,7 +211,7 @@ async fn wait_until_free(client: &Client, args: &WorkerOperationArgs) -> Result<
             Some(lease) => format!("{} on {}", lease.job_id, short_name(&worker.name)),
             None => format!("the cleaning of {}", short_name(&worker.name)),
         };
-        match cells::join_limited(in_use.map(describe), MAX_LISTED) {
+        match formatting::join_limited(in_use.map(describe), MAX_LISTED) {
             in_use if in_use.is_empty() => return Ok(workers),
             in_use => line.show(&format!("waiting for {in_use}")),
         }
@@ -254,7 +254,7 @@ fn describe_status(worker: &Worker) -> String {
         (State::Available | State::Ready, _) => "is offered again".to_owned(),
         (State::Maintenance, Some(_)) => "is in Maintenance, and cordoned".to_owned(),
         (State::Maintenance, None) => "is in Maintenance".to_owned(),
-        (state, _) => format!("is {}", cells::format_worker_state(state).to_lowercase()),
+        (state, _) => format!("is {}", formatting::format_worker_state(state).to_lowercase()),
     };
     remuda_daemon::escape::line(&format!("{} {describe_status}.", short_name(&worker.name))).into_owned()
 }

@@ -2,7 +2,7 @@
 
 use remuda_wire::v1;
 
-use crate::cells::{self, format_duration, format_rough_duration, format_table, key_value_list};
+use crate::formatting::{self, format_duration, format_rough_duration, format_table, key_value_list};
 use crate::tables::{Tabular, format_worker_counts};
 
 /// The maximum number of idle hosts listed.
@@ -34,7 +34,7 @@ impl Tabular for v1::GetPoolStatsResponse {
             ("returns failed", failed.join(", ")),
             ("made way", if made_way == 0 { String::new() } else { format!("{made_way} of {} leases", s.leases) }),
             ("short", describe_shortage(&s.shortages)),
-            ("to spare", cells::join_limited(s.idle_hosts.iter().map(idle), MAX_HOSTS_LISTED)),
+            ("to spare", formatting::join_limited(s.idle_hosts.iter().map(idle), MAX_HOSTS_LISTED)),
         ]);
         if s.teams.iter().all(|team| team.team.is_empty()) {
             return summary;
@@ -65,7 +65,7 @@ fn team_row(team: &v1::TeamStats) -> Vec<String> {
 /// Describes how many more workers the pool needs, such as `12 workers (9 with arch=arm, 3 of any kind), for all jobs
 /// to begin within 5 min`.
 fn describe_shortage(shortages: &[v1::Shortage]) -> String {
-    let all = cells::format_count(shortages.iter().map(|shortage| shortage.workers as usize).sum(), "worker");
+    let all = formatting::format_count(shortages.iter().map(|shortage| shortage.workers as usize).sum(), "worker");
     let kind = |shortage: &v1::Shortage| match shortage.selector.as_str() {
         "" => format!("{} of any kind", shortage.workers),
         selector => format!("{} with {selector}", shortage.workers),

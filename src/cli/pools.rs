@@ -6,9 +6,9 @@ use remuda_daemon::escape;
 use remuda_wire::v1;
 
 use crate::args::{Context, PoolCommand, PoolUpdateArgs, PoolWriteArgs};
-use crate::cells::short_name;
 use crate::cluster::{self, CACHES_FEATURE_LEVEL};
 use crate::failure::Failure;
+use crate::formatting::short_name;
 use crate::workers::user_at_host;
 use crate::{apply, names, output, spec, tables};
 

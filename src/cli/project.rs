@@ -24,8 +24,8 @@ use remuda_daemon::atomic_file::Durability;
 use remuda_daemon::files;
 use remuda_wire::agent::v1::{IgnoreFile, ProjectDone};
 
+use crate::atomic_file;
 use crate::failure::Failure;
-use crate::whole_file;
 pub(crate) use key::{build_job_key, to_label_value};
 
 /// The name of Remuda's ignore files, which use `.gitignore` syntax.
@@ -235,7 +235,7 @@ fn signing_key(cache: &Path) -> Option<[u8; 32]> {
     let file = cache.join("key");
     let text = fs::read_to_string(&file).ok().filter(|text| !text.is_empty()).or_else(|| {
         let text = uuid::Uuid::new_v4().simple().to_string();
-        whole_file::write(&file, &text, 0o600, Durability::Nothing).ok().map(|()| text)
+        atomic_file::write(&file, &text, 0o600, Durability::Nothing).ok().map(|()| text)
     });
     Some(blake3::hash(text?.as_bytes()).into())
 }

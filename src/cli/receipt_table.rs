@@ -4,7 +4,7 @@
 
 use remuda_wire::v1;
 
-use crate::cells::{enum_label, format_duration, format_table, key_value_list};
+use crate::formatting::{enum_label, format_duration, format_table, key_value_list};
 
 /// Formats a receipt's cleaning steps, followed by its health results.
 pub(crate) fn format_receipt(receipt: &v1::CleaningReceipt) -> String {

@@ -11,9 +11,9 @@ use remuda_wire::convert::timestamp;
 use serde_json::json;
 
 use crate::args::{Context, RecoverArgs, ReplicaSettingsArgs};
-use crate::cells::{format_time, key_value_list};
 use crate::daemon;
 use crate::failure::Failure;
+use crate::formatting::{format_time, key_value_list};
 use crate::output::{self, Format};
 use crate::streams::print_note;
 

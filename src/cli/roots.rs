@@ -8,7 +8,7 @@ use remuda_client::Client;
 use remuda_wire::convert::root::{FAILED, MAKING};
 use remuda_wire::v1::{self, step::Kind, step_result::Outcome, worker::State};
 
-use crate::cells::{format_count, join_limited};
+use crate::formatting::{format_count, join_limited};
 
 /// The number of receipts to fetch concurrently.
 const FETCH_CONCURRENCY: usize = 16;

@@ -46,29 +46,29 @@ pub(crate) use exit_status::{EXIT_REMUDA_FAILED, shell_status};
 use exit_status::{JobExit, explain_start_failure, into_exit_code, job_exit_code, signal_status};
 pub(crate) use forward::wait_until_lost;
 use forward::{JobCommand, JobEnd, merge_output_if_shared, start_and_forward};
-pub(crate) use guard::acquire_and_run;
+use lease_terms::LeaseTerms;
+pub(crate) use local_command::acquire_and_run;
 pub(crate) use logs::run_logs_command;
-use report::StatusReport;
 pub(crate) use shell::run_shell_command;
-use terms::LeaseTerms;
+use status_file::StatusReport;
 use worker_return::{ReturnWait, return_worker};
 
 mod copy;
 mod environment;
+mod escape_filter;
 mod exec;
 mod exit_status;
 mod forward;
-mod guard;
-mod harmless;
 mod input;
-mod keys;
+mod lease_terms;
+mod local_command;
 mod logs;
+mod output_writer;
+mod raw_terminal;
 mod reader;
-mod relay;
-mod report;
-mod screen;
+mod relayed_signals;
 mod shell;
-mod terms;
+mod status_file;
 mod worker_return;
 
 /// The label that holds a job's key, unless the pool configures a different one.
@@ -142,7 +142,7 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
     let result = start_attempted.then_some((outcome, exit_code));
     let returned = return_worker(&client, &lease, result, wait, &mut signals).await;
     if matches!(&returned, Err(Failure::Return(WorkerReturnError::Stale(_))))
-        && let Some(stopped) = terms::stopped_failure(&client, lease.key()).await
+        && let Some(stopped) = lease_terms::stopped_failure(&client, lease.key()).await
     {
         return Err(stopped);
     }

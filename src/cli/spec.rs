@@ -28,7 +28,7 @@ use toml::Spanned;
 use toml::de::{DeArray, DeTable, DeValue};
 
 use crate::output::{DESCRIPTORS, NamedMessage as _};
-use crate::values;
+use crate::value_parsers;
 
 /// The name of the protobuf duration type, whose values are written as strings in a pool file.
 pub(crate) const DURATION_TYPE_NAME: &str = "google.protobuf.Duration";
@@ -230,7 +230,9 @@ impl SpecParser<'_> {
             (Kind::String, _) => Err("must be a string".to_owned()),
             (Kind::Uint32, DeValue::Integer(number)) => parse_integer(number, u32::MAX.into()).map(Value::U32),
             (Kind::Uint64, DeValue::Integer(number)) => parse_integer(number, u64::MAX).map(Value::U64),
-            (Kind::Uint64, DeValue::String(text)) if is_size_setting(path) => values::parse_size(text).map(Value::U64),
+            (Kind::Uint64, DeValue::String(text)) if is_size_setting(path) => {
+                value_parsers::parse_size(text).map(Value::U64)
+            }
             (Kind::Uint32 | Kind::Uint64, _) => Err("must be a whole number".to_owned()),
             (Kind::Bool, DeValue::Boolean(flag)) => Ok(Value::Bool(*flag)),
             (Kind::Bool, _) => Err("must be true or false".to_owned()),
@@ -259,7 +261,7 @@ fn parse_integer<T: TryFrom<u64>>(number: &toml::de::DeInteger<'_>, max: u64) ->
 }
 
 fn parse_duration_value(message: &MessageDescriptor, text: &str) -> Result<Value, String> {
-    let read = values::parse_duration(text).map_err(|why| format!("{why}, not {text:?}"))?;
+    let read = value_parsers::parse_duration(text).map_err(|why| format!("{why}, not {text:?}"))?;
     let proto = prost_types::Duration::try_from(read).map_err(|e| format!("{text:?}: {e}"))?;
     let mut value = DynamicMessage::new(message.clone());
     value.set_field_by_name("seconds", Value::I64(proto.seconds));

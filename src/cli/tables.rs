@@ -7,7 +7,7 @@
 use remuda_daemon::escape;
 use remuda_wire::v1;
 
-use crate::cells::{
+use crate::formatting::{
     enum_label, format_duration, format_labels, format_start_time, format_table, format_time, format_worker_state,
     key_value_list, short_name,
 };

@@ -22,7 +22,7 @@ use tonic::Code;
 
 use crate::failure::Failure;
 use crate::terminal::{self, StatusLine};
-use crate::{cells, names};
+use crate::{formatting, names};
 
 mod limits {
     use std::time::Duration;
@@ -89,7 +89,7 @@ async fn show_queue_status(client: &Client, request: &Acquire) -> Infallible {
     }
     let (mut line, pool) = (StatusLine::default(), pool_of(request));
     let (begin, holder) =
-        (format!("waiting for a worker of {}", cells::short_name(pool)), crate::workers::user_at_host());
+        (format!("waiting for a worker of {}", formatting::short_name(pool)), crate::workers::user_at_host());
     loop {
         sleep(limits::STATUS_INTERVAL).await;
         let (pool, job_id) = (pool.to_owned(), request.job.to_string());
@@ -169,7 +169,7 @@ pub(crate) async fn explain_wait_with_labels(client: &Client, waiter: &Waiter) -
     let pairs = pairs.map(|(key, value)| (!waiter.selector.contains(key.as_str()), key, value));
     let pairs: BTreeSet<_> = pairs.filter(|(is_other, key, _)| !is_other || *key != "host").collect();
     let named = pairs.into_iter().map(|(_, key, value)| format!("{key}={value}"));
-    match cells::join_limited(named, limits::MAX_LABELS_LISTED) {
+    match formatting::join_limited(named, limits::MAX_LABELS_LISTED) {
         named if named.is_empty() => why,
         named => format!("{why}. Labels there: {named}"),
     }
@@ -266,7 +266,7 @@ fn explain_unavailable_worker(worker: &Worker) -> Option<String> {
         (State::Ready, _) if worker.cordon.is_some() => Some("it is cordoned".to_owned()),
         // The worker has become free in the meantime.
         (State::Available | State::Ready, _) => None,
-        (state, _) => Some(format!("it is {}", cells::format_worker_state(state))),
+        (state, _) => Some(format!("it is {}", formatting::format_worker_state(state))),
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use crate::values;
+use crate::value_parsers;
 
 const CREATE_HELP_FOOTER: &str = "\
 Create the first account on a replica's host, as root or as the replica's user:
@@ -52,13 +52,13 @@ pub(crate) struct AccountCreateArgs {
     #[arg(long)]
     pub(crate) team: Option<String>,
     /// Time until the access token expires. By default it never expires
-    #[arg(long, value_name = "DURATION", value_parser = values::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = value_parsers::parse_duration)]
     pub(crate) expires: Option<Duration>,
     /// Number of agents that may join with the token (role `join` only). Unlimited by default
-    #[arg(long, value_name = "NUMBER", value_parser = values::integer_parser::<u32>(1, u32::MAX.into()))]
+    #[arg(long, value_name = "NUMBER", value_parser = value_parsers::integer_parser::<u32>(1, u32::MAX.into()))]
     pub(crate) uses: Option<u32>,
     /// Write the access token to this file instead of printing it. Only you can read the file
-    #[arg(long, value_name = "FILE", value_parser = values::path_parser())]
+    #[arg(long, value_name = "FILE", value_parser = value_parsers::path_parser())]
     pub(crate) out: Option<PathBuf>,
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
-use crate::values;
+use crate::value_parsers;
 
 const RESTORE_HELP_FOOTER: &str = "\
 Stop all replicas first. Then run this command on the first replica's machine, as the user that the replica runs as.
@@ -42,7 +42,7 @@ pub(crate) enum BackupCommand {
 #[derive(Debug, Args)]
 pub(crate) struct BackupSaveArgs {
     /// File to write, or `-` for standard output. Only its owner can read the file
-    #[arg(value_name = "FILE", value_parser = values::path_parser())]
+    #[arg(value_name = "FILE", value_parser = value_parsers::path_parser())]
     pub(crate) file: PathBuf,
 }
 
@@ -50,14 +50,14 @@ pub(crate) struct BackupSaveArgs {
 pub(crate) struct BackupCheckArgs {
     /// Backup file, directory of backups, or `-` for standard input. A temporary copy is unpacked next to the file, or
     /// in the temporary directory for standard input
-    #[arg(value_name = "FILE", value_parser = values::path_parser())]
+    #[arg(value_name = "FILE", value_parser = value_parsers::path_parser())]
     pub(crate) file: PathBuf,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct RestoreArgs {
     /// Backup file, or `-` for standard input. Given a directory, restores the newest backup in it
-    #[arg(value_name = "FILE", value_parser = values::path_parser())]
+    #[arg(value_name = "FILE", value_parser = value_parsers::path_parser())]
     pub(crate) file: PathBuf,
     #[command(flatten)]
     pub(crate) settings: ReplicaSettingsArgs,
@@ -67,14 +67,14 @@ pub(crate) struct RestoreArgs {
 #[derive(Debug, Args)]
 pub(crate) struct ReplicaSettingsArgs {
     /// The replica's configuration file (TOML). Without it, settings come from the environment and --set
-    #[arg(long, value_name = "FILE", value_parser = values::path_parser())]
+    #[arg(long, value_name = "FILE", value_parser = value_parsers::path_parser())]
     pub(crate) config: Option<PathBuf>,
     /// Set one replica setting, overriding the file and REMUDA_SERVER__* variables. Can be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     pub(crate) set: Vec<String>,
     /// Upper bound on the time since the last recorded change. Only needed if the clock that timestamped that change
     /// was wrong
-    #[arg(long, value_name = "DURATION", value_parser = values::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = value_parsers::parse_duration)]
     pub(crate) lost: Option<Duration>,
 }
 

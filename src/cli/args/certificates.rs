@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use remuda_transport::{REPLICA_NAME, is_replica_name};
 
-use crate::values;
+use crate::value_parsers;
 
 const REPLICA_HELP_FOOTER: &str = "\
 To renew a certificate, run this command again and copy both files to the replica. No restart is needed.
@@ -35,7 +35,7 @@ pub(crate) enum CertCommand {
 #[derive(Debug, Args)]
 pub(crate) struct CertDirArgs {
     /// Directory that holds the certificates
-    #[arg(long, value_name = "DIR", default_value = "certs", value_parser = values::path_parser())]
+    #[arg(long, value_name = "DIR", default_value = "certs", value_parser = value_parsers::path_parser())]
     pub(crate) dir: PathBuf,
 }
 
@@ -55,7 +55,7 @@ pub(crate) struct CertReplicaArgs {
 #[derive(Debug, Args)]
 pub(crate) struct CertShowArgs {
     /// Certificate files (PEM). Defaults to all certificates in the directory
-    #[arg(value_name = "FILE", value_parser = values::path_parser())]
+    #[arg(value_name = "FILE", value_parser = value_parsers::path_parser())]
     pub(crate) files: Vec<PathBuf>,
     #[command(flatten)]
     pub(crate) directory: CertDirArgs,

@@ -18,7 +18,7 @@ use remuda_client::{Client, Error};
 use super::{Cli, CompletionsArgs, Context};
 use crate::failure::Failure;
 use crate::jobs::find::{self, JobQuery};
-use crate::{cells, lease_file, names, streams};
+use crate::{formatting, lease_file, names, streams};
 
 /// The environment variable that the completion script sets to request completions.
 const COMPLETE_ENV_VAR: &str = "_REMUDA_COMPLETE";
@@ -106,7 +106,7 @@ fn connection_args(words: impl Iterator<Item = String>) -> Vec<OsString> {
 
 /// Returns the two ways to name a worker: `POOL/WORKER` and its ID alone.
 fn worker_aliases(name: &str) -> [String; 2] {
-    [cells::short_name(name), name.rsplit('/').next().unwrap_or_default().to_owned()]
+    [formatting::short_name(name), name.rsplit('/').next().unwrap_or_default().to_owned()]
 }
 
 fn leased_worker_names() -> Vec<String> {

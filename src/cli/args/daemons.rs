@@ -4,23 +4,23 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use crate::values;
+use crate::value_parsers;
 
 #[derive(Debug, Args)]
 pub(crate) struct DevArgs {
     /// Number of replicas. A cluster of 3 tolerates the failure of one
-    #[arg(long, value_name = "NUMBER", default_value_t = 3, value_parser = values::integer_parser::<u16>(1, 9))]
+    #[arg(long, value_name = "NUMBER", default_value_t = 3, value_parser = value_parsers::integer_parser::<u16>(1, 9))]
     pub(crate) replicas: u16,
     /// Number of workers in the `default` pool. Each gets its own agent
-    #[arg(long, value_name = "NUMBER", default_value_t = 4, value_parser = values::integer_parser::<u16>(0, 64))]
+    #[arg(long, value_name = "NUMBER", default_value_t = 4, value_parser = value_parsers::integer_parser::<u16>(0, 64))]
     pub(crate) workers: u16,
     /// Directory for data and logs, which is kept when the cluster stops. By default a temporary directory is used and
     /// then deleted
-    #[arg(long, value_name = "DIR", value_parser = values::path_parser())]
+    #[arg(long, value_name = "DIR", value_parser = value_parsers::path_parser())]
     pub(crate) data_dir: Option<PathBuf>,
     /// First port to use, or 0 to pick free ports. Replica I serves clients on PORT + 10 * (I - 1), peers on the next
     /// port and admin requests on the one after that. Agent J listens on PORT + 100 + J
-    #[arg(long, value_name = "PORT", default_value_t = 7400, value_parser = values::integer_parser::<u16>(0, 65_535))]
+    #[arg(long, value_name = "PORT", default_value_t = 7400, value_parser = value_parsers::integer_parser::<u16>(0, 65_535))]
     pub(crate) base_port: u16,
     /// Use TLS everywhere and require accounts. Certificates and access tokens are created in the data directory
     #[arg(long)]
@@ -37,7 +37,7 @@ pub(crate) struct DevArgs {
 #[derive(Debug, Args)]
 pub(crate) struct ServerArgs {
     /// Configuration file (TOML), or `-` for standard input. Without it, settings come from the environment and --set
-    #[arg(long, value_name = "FILE", value_parser = values::path_parser())]
+    #[arg(long, value_name = "FILE", value_parser = value_parsers::path_parser())]
     pub(crate) config: Option<PathBuf>,
     /// Set one setting, such as raft.heartbeat_ms=50, overriding the file and REMUDA_SERVER__* variables. Can be
     /// repeated
@@ -54,7 +54,7 @@ pub(crate) struct ServerArgs {
 #[derive(Debug, Args)]
 pub(crate) struct AgentArgs {
     /// Configuration file (TOML), or `-` for standard input. Without it, settings come from the environment and --set
-    #[arg(long, value_name = "FILE", value_parser = values::path_parser())]
+    #[arg(long, value_name = "FILE", value_parser = value_parsers::path_parser())]
     pub(crate) config: Option<PathBuf>,
     /// Set one setting, such as listen=127.0.0.1:7501, overriding the file and REMUDA_AGENT__* variables. Can be
     /// repeated

@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use crate::values;
+use crate::value_parsers;
 
 pub(super) const JOBS_HELP_FOOTER: &str = "\
 Finished jobs are kept for a day, up to 100,000 of them. If several jobs have the same name, the name refers to the newest one,
@@ -41,7 +41,7 @@ pub(crate) struct JobsArgs {
     pub(crate) failed: bool,
     /// Number of finished jobs to list
     #[arg(short = 'n', long, value_name = "NUMBER", default_value_t = 20, conflicts_with = "job")]
-    #[arg(value_parser = values::integer_parser::<usize>(0, 1_000_000))]
+    #[arg(value_parser = value_parsers::integer_parser::<usize>(0, 1_000_000))]
     pub(crate) last: usize,
 }
 
@@ -61,7 +61,7 @@ pub(crate) struct LogsArgs {
     #[arg(short, long)]
     pub(crate) follow: bool,
     /// Start with only this many of the latest lines of standard output and of standard error
-    #[arg(short = 'n', long, value_name = "LINES", value_parser = values::integer_parser::<usize>(0, 1_000_000))]
+    #[arg(short = 'n', long, value_name = "LINES", value_parser = value_parsers::integer_parser::<usize>(0, 1_000_000))]
     pub(crate) tail: Option<usize>,
 }
 

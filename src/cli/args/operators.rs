@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 
-use crate::values;
+use crate::value_parsers;
 
 const APPLY_HELP_FOOTER: &str = "\
 Example file:
@@ -145,7 +145,7 @@ pub(crate) struct PoolDeleteArgs {
 #[derive(Debug, Args)]
 pub(crate) struct ApplyArgs {
     /// TOML file with the pools and their settings, or `-` for standard input
-    #[arg(short, long, value_name = "FILE", value_parser = values::path_parser())]
+    #[arg(short, long, value_name = "FILE", value_parser = value_parsers::path_parser())]
     pub(crate) file: PathBuf,
     /// Validate and print what would change without changing anything
     #[arg(long)]
@@ -259,7 +259,7 @@ pub(crate) struct DrainArgs {
     pub(crate) operation: WorkerOperationArgs,
     /// End the lease after this long, but not before the time already granted to its holder. Optional with --host or
     /// --selector, where jobs otherwise run to completion
-    #[arg(long, value_name = "DURATION", value_parser = values::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = value_parsers::parse_duration)]
     #[arg(required_unless_present_any = ["now", "host", "selector"], conflicts_with = "now")]
     pub(crate) deadline: Option<Duration>,
     /// End the lease now and stop the job, even if its holder was granted more time
@@ -304,7 +304,7 @@ pub(crate) struct RetireArgs {
 #[derive(Debug, Args)]
 pub(crate) struct LeaseArgs {
     /// Epoch of the lease to act on, as shown by `remuda worker get`. Fails if a different job holds the worker by then
-    #[arg(long, value_parser = values::integer_parser::<u64>(1, u64::MAX))]
+    #[arg(long, value_parser = value_parsers::integer_parser::<u64>(1, u64::MAX))]
     pub(crate) epoch: Option<u64>,
 }
 
@@ -319,7 +319,7 @@ pub(crate) struct EventsArgs {
     pub(crate) follow: bool,
     /// Print only the latest events, at least this many if available
     #[arg(long, value_name = "NUMBER", conflicts_with_all = ["since", "follow", "selector"])]
-    #[arg(value_parser = values::integer_parser::<u16>(1, 1_000))]
+    #[arg(value_parser = value_parsers::integer_parser::<u16>(1, 1_000))]
     pub(crate) last: Option<u16>,
     /// Print only the events of this pool
     #[arg(long, conflicts_with = "worker")]
@@ -356,7 +356,7 @@ pub(crate) struct ReturnGetArgs {
     /// Return to show, as pools/POOL/workers/WORKER/returns/RETURN. Give a worker instead to show its latest return
     pub(crate) name: String,
     /// How long to wait for the return to finish
-    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = values::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = value_parsers::parse_duration)]
     pub(crate) wait: Duration,
 }
 
@@ -387,14 +387,14 @@ pub(crate) struct StatusArgs {
 pub(crate) struct TransferLeadershipArgs {
     /// ID of the new leader. Defaults to the most up-to-date follower
     #[arg(long, value_name = "REPLICA", default_value_t = 0, hide_default_value = true)]
-    #[arg(value_parser = values::integer_parser::<u64>(0, u64::MAX))]
+    #[arg(value_parser = value_parsers::integer_parser::<u64>(0, u64::MAX))]
     pub(crate) to: u64,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct AddReplicaArgs {
     /// Peer endpoints of the new replicas. `remuda cluster status` lists those that are waiting to be added
-    #[arg(required = true, value_name = "HOST:PORT", value_parser = values::parse_endpoint)]
+    #[arg(required = true, value_name = "HOST:PORT", value_parser = value_parsers::parse_endpoint)]
     pub(crate) replicas: Vec<String>,
     /// Do not wait for the new replicas to respond, catch up or become voters
     #[arg(long)]
@@ -412,7 +412,7 @@ pub(crate) struct RemoveReplicaArgs {
 pub(crate) struct FinishUpgradeArgs {
     /// IDs of replicas that are permanently gone and therefore cannot confirm their upgrade
     #[arg(long, value_name = "REPLICA", num_args = 1.., value_delimiter = ',')]
-    #[arg(value_parser = values::integer_parser::<u64>(1, u64::MAX))]
+    #[arg(value_parser = value_parsers::integer_parser::<u64>(1, u64::MAX))]
     pub(crate) without: Vec<u64>,
 }
 

@@ -7,7 +7,7 @@ use clap::error::ErrorKind;
 use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _};
 use remuda_daemon::escape;
 
-use super::unset::ignore_empty_env;
+use super::empty_env::ignore_empty_env;
 use super::{Cli, complete, help};
 use crate::failure::{self, Failure};
 use crate::{run, streams};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum, ValueHint};
 
-use crate::values;
+use crate::value_parsers;
 
 pub(super) const RUNNERS_HELP_FOOTER: &str = "\
 This command leases a worker for each job queued in the CI system, starts that system's own runner on it for a single job, and
@@ -54,7 +54,7 @@ pub(crate) struct GiteaArgs {
     /// URL of a repository, an organization, a user or the whole Gitea server
     pub(crate) url: String,
     /// File with an access token of the URL's owner. Alternatively, put the token itself in GITEA_TOKEN
-    #[arg(long, value_name = "FILE", value_parser = values::path_parser())]
+    #[arg(long, value_name = "FILE", value_parser = value_parsers::path_parser())]
     pub(crate) gitea_token_file: Option<PathBuf>,
     /// Runner labels that workflows can use in `runs-on`, separated by commas. NAME:docker://IMAGE runs those jobs in a
     /// container on the worker
@@ -73,10 +73,10 @@ pub(crate) struct GithubArgs {
     /// URL of a repository, an organization or an enterprise
     pub(crate) url: String,
     /// File with a personal access token. Alternatively, put the token itself in GITHUB_TOKEN
-    #[arg(long, value_name = "FILE", value_parser = values::path_parser(), conflicts_with = "app_key_file")]
+    #[arg(long, value_name = "FILE", value_parser = value_parsers::path_parser(), conflicts_with = "app_key_file")]
     pub(crate) github_token_file: Option<PathBuf>,
     /// File with the private key of a GitHub App, to use instead of a token
-    #[arg(long, value_name = "FILE", value_parser = values::path_parser(), requires_all = ["app_id", "app_installation"])]
+    #[arg(long, value_name = "FILE", value_parser = value_parsers::path_parser(), requires_all = ["app_id", "app_installation"])]
     pub(crate) app_key_file: Option<PathBuf>,
     /// Client ID or App ID of the GitHub App
     #[arg(long, value_name = "ID", requires = "app_key_file")]
@@ -105,7 +105,7 @@ pub(crate) struct BuildkiteArgs {
     pub(crate) queue: String,
     /// File with an agent token for the queue's Buildkite cluster. Alternatively, put the token itself in
     /// BUILDKITE_AGENT_TOKEN
-    #[arg(long, value_name = "FILE", value_parser = values::path_parser())]
+    #[arg(long, value_name = "FILE", value_parser = value_parsers::path_parser())]
     pub(crate) buildkite_token_file: Option<PathBuf>,
     /// Agent tags in addition to the queue, separated by commas. Jobs that require other tags are left for other agents
     #[arg(long, value_delimiter = ',', value_name = "KEY=VALUE")]
@@ -122,7 +122,7 @@ pub(crate) struct BuildkiteArgs {
 #[derive(Debug, Args)]
 pub(crate) struct CommandArgs {
     /// Number of runners to keep running, whether busy or idle
-    #[arg(long, value_name = "NUMBER", default_value_t = 1, value_parser = values::integer_parser::<usize>(1, MAX_RUNNERS))]
+    #[arg(long, value_name = "NUMBER", default_value_t = 1, value_parser = value_parsers::integer_parser::<usize>(1, MAX_RUNNERS))]
     pub(crate) count: usize,
     /// Signal that makes the runner exit gracefully, immediately if idle or else after its job. If omitted, the runner
     /// is never asked to exit
@@ -154,7 +154,7 @@ pub(crate) enum SignalArg {
 #[derive(Debug, Default, Args)]
 pub(crate) struct IdleRunnerArgs {
     /// Number of idle runners to keep ready so that jobs start immediately. Each occupies a worker
-    #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = values::integer_parser::<usize>(0, MAX_RUNNERS))]
+    #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = value_parsers::integer_parser::<usize>(0, MAX_RUNNERS))]
     pub(crate) min_idle: usize,
 }
 
@@ -162,7 +162,7 @@ pub(crate) struct IdleRunnerArgs {
 #[derive(Debug, Default, Args)]
 pub(crate) struct CiServerArgs {
     /// Maximum number of concurrent runners. By default there is one per job, limited only by the pool's workers
-    #[arg(long, value_name = "NUMBER", value_parser = values::integer_parser::<usize>(1, MAX_RUNNERS))]
+    #[arg(long, value_name = "NUMBER", value_parser = value_parsers::integer_parser::<usize>(1, MAX_RUNNERS))]
     pub(crate) max: Option<usize>,
     /// Allow http:// URLs for remote machines, even though this exposes tokens to anyone on the network path
     #[arg(long)]
@@ -174,7 +174,7 @@ pub(crate) struct CiServerArgs {
 pub(crate) struct RunnersArgs {
     /// Runner executable, or a directory that contains it, to upload to each worker. By default the runner must already
     /// be installed there
-    #[arg(long, value_name = "PATH", value_parser = values::path_parser(), value_hint = ValueHint::AnyPath)]
+    #[arg(long, value_name = "PATH", value_parser = value_parsers::path_parser(), value_hint = ValueHint::AnyPath)]
     pub(crate) software: Option<PathBuf>,
     /// Pool to lease workers from. Defaults to REMUDA_POOL, or to the only pool
     #[arg(long)]
@@ -183,7 +183,7 @@ pub(crate) struct RunnersArgs {
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) selector: String,
     /// Priority while waiting for a worker. Higher values are served first, up to the pool's priority_max
-    #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = values::integer_parser::<u32>(0, u32::MAX.into()), allow_negative_numbers = true)]
+    #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = value_parsers::integer_parser::<u32>(0, u32::MAX.into()), allow_negative_numbers = true)]
     pub(crate) priority: u32,
     /// Label to attach to every job. Can be repeated. Setting `job-key` makes all the jobs share their caches
     #[arg(long, value_name = "KEY=VALUE")]
@@ -193,17 +193,17 @@ pub(crate) struct RunnersArgs {
     #[arg(short, long, value_name = "NAME[=VALUE]")]
     pub(crate) env: Vec<String>,
     /// How long an idle runner keeps its worker after the job it was started for has gone to another runner
-    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = values::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = value_parsers::parse_duration)]
     pub(crate) idle_timeout: Duration,
     /// What to do with running jobs on SIGTERM or Ctrl-C
     #[arg(long, value_name = "ACTION", default_value = "leave")]
     pub(crate) on_stop: OnStopArg,
     /// Directory that stores the leases of running jobs across restarts. Defaults to a directory in
     /// $XDG_STATE_HOME/remuda/runners or ~/.local/state/remuda/runners
-    #[arg(long, value_name = "DIR", value_parser = values::path_parser())]
+    #[arg(long, value_name = "DIR", value_parser = value_parsers::path_parser())]
     pub(crate) state_dir: Option<PathBuf>,
     /// Address on which to serve /metrics, /livez and /readyz, without TLS
-    #[arg(long, value_name = "IP:PORT", value_parser = values::parse_socket_address)]
+    #[arg(long, value_name = "IP:PORT", value_parser = value_parsers::parse_socket_address)]
     pub(crate) admin: Option<SocketAddr>,
 }
 

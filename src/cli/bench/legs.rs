@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use remuda_measure::{Arrival, Call, Load, LoadResult, Tally};
 
+use super::cpu::CpuMeter;
 use super::pool;
-use super::processors::CpuMeter;
 use super::report::LegReport;
 use super::watching::Watchers;
-use super::work::{LeaseQueue, SharedWorkload, record_outcome};
+use super::workload::{LeaseQueue, SharedWorkload, record_outcome};
 use crate::args::Benchmark;
 use crate::failure::Failure;
 

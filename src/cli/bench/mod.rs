@@ -9,22 +9,22 @@
 //! ```text
 //!   pool.rs      created ──────────────────────────────────────────────────────────> workers retired, pool removed
 //!   fleet.rs       simulated agents: sessions, watches, heartbeats, reports (receipt.rs) ^
-//!   legs.rs          each operation x clients ──> work.rs, watching.rs ──> tally         │
-//!   processors.rs      CPU time used                                                     │
+//!   legs.rs          each operation x clients ──> workload.rs, watching.rs ──> tally         │
+//!   cpu.rs      CPU time used                                                     │
 //!   events.rs          the pool's events, read during each leg                           │
 //!   ledger.rs            responses to clients, compared with the events ─> report.rs ────┘
 //! ```
 
+mod cpu;
 mod events;
 mod fleet;
 mod ledger;
 mod legs;
 mod pool;
-mod processors;
 mod receipt;
 mod report;
 mod watching;
-mod work;
+mod workload;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -40,7 +40,7 @@ use events::EventReader;
 use fleet::{Fleet, FleetConfig};
 use ledger::{EventKind, Ledger};
 use report::{LegReport, Report, Verdict};
-use work::{SharedWorkload, Workload};
+use workload::{SharedWorkload, Workload};
 
 /// The maximum number of violations listed in the report. A single cause can produce one line per lease.
 const MAX_VIOLATION_LINES: usize = 20;

@@ -8,7 +8,7 @@ use remuda_client::Client;
 use remuda_measure::{Arrival, Load, Tally};
 use remuda_wire::v1::{self, worker::State};
 
-use super::work::{SharedWorkload, Workload};
+use super::workload::{SharedWorkload, Workload};
 use crate::failure::Failure;
 use crate::workers::user_at_host;
 

@@ -18,7 +18,7 @@ use remuda_measure::{Call, Load, LoadResult, Tally};
 use remuda_wire::v1;
 use tokio::task::JoinSet;
 
-use super::work::{IN_FLIGHT_TIMEOUT, SharedWorkload};
+use super::workload::{IN_FLIGHT_TIMEOUT, SharedWorkload};
 use crate::failure::Failure;
 
 /// How long the watchers have to receive the remaining lease events after the load ends.

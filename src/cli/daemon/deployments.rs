@@ -9,7 +9,7 @@ use remuda_daemon::settings::Sources;
 use remuda_server::config::ServerConfig;
 use serde_json::{Value, json};
 
-use super::shipped::repo_path;
+use super::shipped_settings::repo_path;
 use crate::failure::{EXIT_REPLICA_DUPLICATED, EXIT_USAGE};
 use crate::yaml;
 

@@ -13,7 +13,7 @@
 mod children;
 mod config;
 mod environment;
-mod holder;
+mod port_owner;
 mod ports;
 mod process_list;
 mod root;
@@ -37,9 +37,9 @@ use rustix::io::Errno;
 use tokio_util::sync::CancellationToken;
 
 use crate::args::{DEFAULT_ENDPOINTS, DevArgs};
-use crate::cells::format_count;
 use crate::daemon;
 use crate::failure::Failure;
+use crate::formatting::format_count;
 use crate::signals::Signals;
 use crate::tables::state_summary;
 use crate::{output, terminal};

@@ -13,7 +13,7 @@ use std::time::Instant;
 
 use rustix::fs::{FlockOperation, flock};
 
-use super::holder::PortOwner;
+use super::port_owner::PortOwner;
 use crate::failure::Failure;
 
 /// The layout of a port block, and limits for allocating one.

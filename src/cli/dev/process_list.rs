@@ -10,8 +10,8 @@ use std::path::Path;
 use remuda_daemon::atomic_file::Durability;
 use serde::Serialize;
 
+use crate::atomic_file;
 use crate::failure::Failure;
-use crate::whole_file;
 
 /// A running child process, as listed in `dev.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -36,7 +36,7 @@ pub(super) fn write_process_list(directory: &Path, children: &[ProcessEntry]) ->
     let path = directory.join("dev.json");
     let text = serde_json::to_string_pretty(&ProcessList { children });
     let text = text.map_err(|error| Failure::other(format!("cannot write {}: {error}", path.display())))?;
-    whole_file::write(&path, &format!("{text}\n"), 0o600, Durability::Nothing)
+    atomic_file::write(&path, &format!("{text}\n"), 0o600, Durability::Nothing)
 }
 
 #[cfg(test)]

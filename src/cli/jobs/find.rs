@@ -13,8 +13,8 @@ use remuda_wire::v1::{
     Job, ListEndedJobsRequest, ListWaitersRequest, ListWorkersRequest, Role, Waiter, WhoAmIRequest, Worker, job, worker,
 };
 
-use crate::cells::short_name;
 use crate::failure::Failure;
+use crate::formatting::short_name;
 use crate::names;
 
 /// The key of the label that holds a job's team.
@@ -247,7 +247,7 @@ pub(crate) async fn resolve_one(client: &Client, name: &str) -> Result<JobEntry,
     if live.len() > 1 {
         return Err(Failure::usage(format!(
             "several jobs are called {name}, so name one: {}",
-            crate::cells::join_limited(live, 8)
+            crate::formatting::join_limited(live, 8)
         )));
     }
     Ok(jobs.swap_remove(0))

@@ -10,8 +10,8 @@ use serde_json::json;
 
 use super::find::{self, JobEntry, JobQuery};
 use crate::args::{Context, StopArgs};
-use crate::cells;
 use crate::failure::Failure;
+use crate::formatting;
 use crate::output::{self, Format};
 use crate::streams::print_note;
 use crate::workers::user_at_host;
@@ -81,7 +81,7 @@ pub(crate) async fn handle_account_jobs(client: &Client, account: &str, should_s
     };
     let holder = format!("accounts/{account}");
     jobs.retain(|job| job.holder().split(' ').next() == Some(&holder));
-    let names = cells::join_limited(jobs.iter().map(|job| job.name().to_owned()), 8);
+    let names = formatting::join_limited(jobs.iter().map(|job| job.name().to_owned()), 8);
     let names = remuda_daemon::escape::line(&names);
     for job in jobs.iter().filter(|_| should_stop) {
         match request_stop(client, job, "its account was removed").await {

@@ -37,19 +37,19 @@ use crate::args::{Context, CopyArgs, HeldWorkerArgs};
 use crate::failure::Failure;
 use crate::signals::{CANCEL_GRACE_PERIOD, Signals};
 
-mod pieces;
-mod places;
+mod chunks;
+mod errors;
+mod paths;
 mod project;
 mod results;
 mod script;
-mod words;
 
-use pieces::{ChunkReader, ChunkWriter};
-use places::{CopyDirection, CopyPaths};
+use chunks::{ChunkReader, ChunkWriter};
+use errors::CopyErrors;
+use paths::{CopyDirection, CopyPaths};
 pub(crate) use project::send_project;
 pub(super) use project::{JobFiles, print_progress};
 pub(crate) use results::fetch_results;
-use words::CopyErrors;
 
 /// The maximum number of chunks in flight. Pipelining overlaps reading with sending, and hides the latency to distant
 /// workers.

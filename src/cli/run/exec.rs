@@ -18,8 +18,8 @@ use super::forward::{JobCommand, JobEnd, merge_output_if_shared, start_and_forwa
 use super::{JobFiles, parse_env_args, print_progress, reject_tty_flag};
 use crate::args::{Context, ExecArgs, HeldWorkerArgs};
 use crate::failure::Failure;
-use crate::held::{self, LeaseUse};
 use crate::jobs::keys;
+use crate::lease_lookup::{self, LeaseUse};
 use crate::signals::Signals;
 
 /// The timeout for best-effort calls after the command exits, such as deleting its output. The end of the lease cleans
@@ -95,7 +95,7 @@ pub(super) async fn sync_project(
 pub(super) async fn find_and_hold_lease(context: &Context, held: &HeldWorkerArgs) -> Result<(Client, Lease), Failure> {
     let client = context.client()?;
     let (file, name) = (held.file.lease_file.as_deref(), held.worker.as_deref());
-    let key = match (held::find_lease(&client, file, name, LeaseUse::Work).await, name) {
+    let key = match (lease_lookup::find_lease(&client, file, name, LeaseUse::Work).await, name) {
         (Ok((_, key)), _) => key,
         (Err(no_lease @ (Failure::NotFound(_) | Failure::Usage(_))), Some(name)) if file.is_none() => {
             keys::key_for_entering_job(&client, name).await?.ok_or(no_lease)?

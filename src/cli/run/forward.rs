@@ -13,9 +13,9 @@ use tokio::sync::mpsc;
 
 use super::exit_status::JobExit;
 use super::input::StdinForwarder;
-use super::relay::RelayedSignals;
-use super::screen::{self, OutputError, Stream};
-use super::terms::LeaseTerms;
+use super::lease_terms::LeaseTerms;
+use super::output_writer::{self, OutputError, Stream};
+use super::relayed_signals::RelayedSignals;
 use crate::failure::Failure;
 use crate::signals::Signals;
 
@@ -38,7 +38,7 @@ pub(super) struct JobCommand {
 
 /// Merges the command's stdout and stderr if ours go to the same destination.
 pub(super) fn merge_output_if_shared(execution: Execution) -> Execution {
-    if screen::stdout_is_stderr() { execution.merging_output() } else { execution }
+    if output_writer::stdout_is_stderr() { execution.merging_output() } else { execution }
 }
 
 /// Starts a command and forwards its input, output and signals until it exits or we stop waiting.
@@ -67,7 +67,7 @@ pub(super) async fn forward_io(
 ) -> Result<JobEnd, Failure> {
     let input = input.then(|| StdinForwarder::forward_to(Arc::clone(execution)));
     let mut attachment = execution.attach();
-    let (outputs, mut errors) = screen::start_output_writer();
+    let (outputs, mut errors) = output_writer::start_output_writer();
     let mut outputs = Some(outputs);
     let (mut received, mut grace_period) = (0, None);
     let (mut waiting, mut exited) = (None, None);

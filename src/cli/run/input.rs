@@ -23,7 +23,7 @@ use rustix::pipe::{PipeFlags, SpliceFlags};
 use rustix::termios::LocalModes;
 use tokio::sync::mpsc;
 
-use super::screen::wait_until_ready;
+use super::output_writer::wait_until_ready;
 
 /// The number of bytes read at a time, which is a pipe's default capacity.
 const CHUNK_BYTES: usize = 64 * 1024;

@@ -12,14 +12,14 @@ use remuda_wire::agent::v1::JobCommand;
 use remuda_wire::v1::job::State;
 use tokio::sync::mpsc;
 
+use super::escape_filter::EscapeFilter;
 use super::exit_status::{EXIT_REMUDA_FAILED, explain_start_failure, shell_status, signal_status};
-use super::harmless::EscapeFilter;
+use super::output_writer::{self, OutputError, Stream};
 use super::reader::JobReader;
-use super::screen::{self, OutputError, Stream};
 use crate::args::{Context, LogsArgs};
 use crate::failure::Failure;
 use crate::signals::Signals;
-use crate::{cells, jobs, terminal};
+use crate::{formatting, jobs, terminal};
 
 /// The interval at which a followed job is polled for new commands.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -28,7 +28,7 @@ const TAIL_SEARCH_BYTES: u64 = 8 << 20;
 
 pub(crate) async fn run_logs_command(context: &Context, args: LogsArgs) -> ExitCode {
     let shown = async {
-        let (mut signals, (outputs, mut errors)) = (Signals::new()?, screen::start_output_writer());
+        let (mut signals, (outputs, mut errors)) = (Signals::new()?, output_writer::start_output_writer());
         let shown = async move {
             let reader = JobReader::find(context.client()?, args.job.as_deref(), args.follow).await?;
             print_job_output(reader, &args, &mut Printer::new(outputs)).await
@@ -146,7 +146,7 @@ async fn print_command_output(
                 printer
                     .note(&format!(
                         "remuda: {} are left out here: the host keeps only the end of the output",
-                        cells::format_size(missed)
+                        formatting::format_size(missed)
                     ))
                     .await?;
             }

@@ -9,8 +9,8 @@ use remuda_wire::reasons;
 use remuda_wire::v1::{GetJobRequest, Job, job::State};
 use tokio::time::Instant;
 
-use crate::cells::short_name;
 use crate::failure::Failure;
+use crate::formatting::short_name;
 use crate::jobs::find::{self, JobEntry};
 use crate::jobs::{self, keys};
 use crate::terminal::StatusLine;

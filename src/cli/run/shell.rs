@@ -28,10 +28,10 @@ use tokio::time::Instant;
 use super::exec::{find_and_hold_lease, new_execution_id, remove_remote_output, renew_if_stale, sync_project};
 use super::exit_status::{explain_start_failure, into_exit_code, shell_status, signal_status};
 use super::forward::{JobEnd, forward_io};
-use super::keys::RawTerminal;
-use super::relay::RelayedSignals;
+use super::raw_terminal::RawTerminal;
+use super::relayed_signals::RelayedSignals;
 use super::worker_return::{ReturnWait, return_worker};
-use super::{JobFiles, acquire_worker, keys};
+use super::{JobFiles, acquire_worker, raw_terminal};
 use crate::args::{Context, LeaseRequestArgs, ShellArgs};
 use crate::failure::Failure;
 use crate::lease_file::LeaseFileGuard;
@@ -123,7 +123,7 @@ async fn run_remote_shell(
         return Ok(signal_status(signal));
     }
     let mut relayed = RelayedSignals::listen()?;
-    let (rows, columns) = keys::terminal_size();
+    let (rows, columns) = raw_terminal::terminal_size();
     let id = args.id.clone().unwrap_or_else(|| new_execution_id("shell"));
     let execution = Arc::new(
         client.execution_with_id(lease.key(), id)?.at_terminal(rows, columns).in_folder(args.files.work_dir()),
@@ -142,7 +142,7 @@ async fn run_remote_shell(
     let (leave, left) = oneshot::channel();
     let typed_ctrl_c = Arc::new(AtomicBool::new(false));
     let typing =
-        tokio::spawn(keys::forward_keys(Arc::clone(&execution), typed_ahead, leave, Arc::clone(&typed_ctrl_c)));
+        tokio::spawn(raw_terminal::forward_keys(Arc::clone(&execution), typed_ahead, leave, Arc::clone(&typed_ctrl_c)));
     let sizing = tokio::spawn(sync_terminal_size(Arc::clone(&execution)));
     let end = tokio::select! {
         end = forward_io(&execution, (client, lease), false, (None, &mut relayed)) => end,
@@ -186,13 +186,13 @@ async fn sync_terminal_size(execution: Arc<Execution>) {
     let resumed = SignalKind::from_raw(rustix::process::Signal::CONT.as_raw());
     let (Ok(mut resized), Ok(mut resumed)) = (signal(SignalKind::window_change()), signal(resumed)) else { return };
     loop {
-        let (rows, columns) = keys::terminal_size();
+        let (rows, columns) = raw_terminal::terminal_size();
         // If this fails, the output stream will report the problem.
         let _ = execution.resize(rows, columns).await;
         tokio::select! {
             _ = resized.recv() => {}
             _ = resumed.recv() => {
-                let _ = keys::make_raw();
+                let _ = raw_terminal::make_raw();
             }
         }
     }

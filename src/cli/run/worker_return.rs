@@ -7,7 +7,7 @@ use remuda_client::{Client, Lease};
 use remuda_wire::v1::JobOutcome;
 
 use super::copy::JobFiles;
-use super::terms::LeaseTerms;
+use super::lease_terms::LeaseTerms;
 use crate::failure::Failure;
 use crate::signals::Signals;
 

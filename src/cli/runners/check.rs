@@ -11,7 +11,7 @@ use reqwest::Url;
 use super::EngineSettings;
 use super::source::{LaunchSpec, RunnerProgram, Source, env_map};
 use crate::failure::Failure;
-use crate::{cells, leases, output, run, waiting};
+use crate::{formatting, leases, output, run, waiting};
 
 const CHECK_SCRIPT: &str = include_str!("check.sh");
 /// The maximum number of bytes of the check script's output to read.
@@ -70,14 +70,15 @@ pub(super) async fn check_runner_setup(
     settings: &EngineSettings,
     spec: &PoolSpec,
 ) -> Result<(), Failure> {
-    let (program, pool) = (source.program(), cells::short_name(&settings.pool));
+    let (program, pool) = (source.program(), formatting::short_name(&settings.pool));
     let mut findings = Vec::new();
     if !program.server.is_empty() {
         findings.push(CheckResult::new("server", source.connect().await.map_err(|error| error.message)));
     }
     let root = spec.root.as_ref().map(|root| format!("from {}", root.from)).filter(|from| from != "from ");
     findings.push(CheckResult::new("fresh root", root.ok_or_else(|| "jobs cannot install anything".to_owned())));
-    let caches = (spec.cache_bytes > 0).then(|| format!("{} for each worker", cells::format_size(spec.cache_bytes)));
+    let caches =
+        (spec.cache_bytes > 0).then(|| format!("{} for each worker", formatting::format_size(spec.cache_bytes)));
     findings.push(CheckResult::new("caches", caches.ok_or_else(|| "each job starts without caches".to_owned())));
     let wait = waiting::wait_timeout(None, leases::DEFAULT_WAIT_TIMEOUT);
     let acquire = Acquire { job: "runners-check".parse()?, wait, ..settings.acquire.clone() };
@@ -88,7 +89,7 @@ pub(super) async fn check_runner_setup(
     client.return_unused(lease.key()).await?;
     findings.extend(on_worker?);
     let is_loopback = program.server.parse().is_ok_and(|url| super::http::is_loopback(&url));
-    let mut lines = vec![format!("As a job on {}:", cells::short_name(lease.worker().as_str()))];
+    let mut lines = vec![format!("As a job on {}:", formatting::short_name(lease.worker().as_str()))];
     for finding in &findings {
         let word = match (finding.passed, finding.is_required()) {
             (true, _) => "ok",

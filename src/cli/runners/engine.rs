@@ -32,8 +32,8 @@ use super::runner::{Runner, RunnerStage};
 use super::source::{Job, JobDemand, PollRequest, Source};
 use super::store::StateStore;
 use crate::args::OnStopArg;
-use crate::cells;
 use crate::failure::Failure;
+use crate::formatting;
 
 /// The interval at which the engine reconciles when nothing has changed.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
@@ -116,7 +116,7 @@ impl<S: Source> Engine<S> {
         if let left @ 1.. = self.count_runners(|runner| runner.stage() != RunnerStage::Returned) {
             tracing::info!(
                 "left running: {}; restart this command within 5 minutes to take them over",
-                cells::format_count(left, "runner")
+                formatting::format_count(left, "runner")
             );
         }
         Ok(())
@@ -139,7 +139,9 @@ impl<S: Source> Engine<S> {
     fn begin_shutdown(&self) {
         self.stopping.set(Some(Instant::now()));
         match (self.settings.args.on_stop, self.count_runners(Runner::is_working)) {
-            (OnStopArg::Finish, jobs @ 1..) => tracing::info!("stopping after {}", cells::format_count(jobs, "job")),
+            (OnStopArg::Finish, jobs @ 1..) => {
+                tracing::info!("stopping after {}", formatting::format_count(jobs, "job"))
+            }
             _ => tracing::info!("stopping"),
         }
     }
@@ -289,7 +291,7 @@ impl<S: Source> Engine<S> {
                 Ok(demand) => {
                     if !std::mem::replace(&mut has_answered, true) || failures > 0 {
                         let (jobs, pool) =
-                            (connected.as_deref().unwrap_or_default(), cells::short_name(&self.settings.pool));
+                            (connected.as_deref().unwrap_or_default(), formatting::short_name(&self.settings.pool));
                         tracing::info!("ready: {} run in pool {pool}", line(jobs));
                     }
                     failures = 0;

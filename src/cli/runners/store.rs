@@ -16,9 +16,9 @@ use remuda_daemon::locked_file::LockedFile;
 use serde::{Deserialize, Serialize};
 
 use super::source::RunnerRegistration;
+use crate::atomic_file;
 use crate::failure::Failure;
 use crate::lease_file::{self, LeaseFileContent};
-use crate::whole_file;
 
 #[derive(Debug)]
 pub(super) struct StateStore {
@@ -78,7 +78,7 @@ impl StateStore {
             lease: LeaseFileContent::from_key(key),
             runner: runner.clone(),
         });
-        whole_file::write(&self.runner_path(key), &text.unwrap_or_default(), 0o600, Durability::Content)
+        atomic_file::write(&self.runner_path(key), &text.unwrap_or_default(), 0o600, Durability::Content)
     }
 
     /// Deletes a runner's file. If that fails, the next start loads it and finds that its lease has ended.
@@ -97,6 +97,6 @@ impl StateStore {
 
     /// Stores a note under `name`. Write errors are ignored, because notes are only an optimization.
     pub(super) fn write_note(&self, name: &str, text: &str) {
-        let _ = whole_file::write(&self.directory.join(name).with_extension("note"), text, 0o600, Durability::Nothing);
+        let _ = atomic_file::write(&self.directory.join(name).with_extension("note"), text, 0o600, Durability::Nothing);
     }
 }

@@ -20,14 +20,14 @@ use remuda_wire::agent::v1::{FileCopy, ReceivedProject, SentResults};
 use remuda_wire::v1::GetPoolRequest;
 use tokio::sync::mpsc;
 
-use super::pieces::{ChunkReader, ChunkWriter};
-use super::words::CopyErrors;
+use super::chunks::{ChunkReader, ChunkWriter};
+use super::errors::CopyErrors;
 use super::{
     CopyContext, MAX_CHUNKS_IN_FLIGHT, copy_failure, join_copy_thread, new_execution_id, read_remote_output,
     send_chunks, spawn_copy_thread, wait_for_upload,
 };
-use crate::cells::{self, format_size};
 use crate::failure::Failure;
+use crate::formatting::{self, format_size};
 use crate::project::{Project, result_path};
 use crate::signals::Signals;
 use crate::streams::print_note;
@@ -127,7 +127,7 @@ impl JobFiles {
         let fetched = fetched.ok_or_else(|| agent_too_old(lease))?;
         let names = fetched.iter().map(|path| shown(path.strip_prefix(self.work_dir()).unwrap_or(path)));
         if !fetched.is_empty() {
-            print_progress(lease, &format!("{} fetched", cells::join_limited(names, limits::MAX_LISTED)));
+            print_progress(lease, &format!("{} fetched", formatting::join_limited(names, limits::MAX_LISTED)));
         }
         Ok(())
     }
@@ -142,7 +142,7 @@ pub(super) fn conflict_suffix(key: &LeaseKey) -> String {
 /// Prints a progress message prefixed with the worker's name, if stderr is a terminal.
 pub(in crate::run) fn print_progress(lease: &Lease, what: &str) {
     if terminal::stderr_is_terminal() {
-        print_note(format_args!("{}: {what}", cells::short_name(lease.worker().as_str())));
+        print_note(format_args!("{}: {what}", formatting::short_name(lease.worker().as_str())));
     }
 }
 
@@ -167,17 +167,17 @@ fn format_upload_summary(Sent { files, changed, removed, bytes }: Sent, took: Du
     if changed == files {
         format!(
             "{} sent ({}, {}){removed}",
-            cells::format_count(files, "file"),
+            formatting::format_count(files, "file"),
             format_size(bytes),
-            cells::format_seconds(took)
+            formatting::format_seconds(took)
         )
     } else {
-        format!("{changed} of {} changed{removed}", cells::format_count(files, "file"))
+        format!("{changed} of {} changed{removed}", formatting::format_count(files, "file"))
     }
 }
 
 async fn show_progress(lease: &Lease, progress: &Progress) -> Infallible {
-    let (mut line, worker) = (StatusLine::default(), cells::short_name(lease.worker().as_str()));
+    let (mut line, worker) = (StatusLine::default(), formatting::short_name(lease.worker().as_str()));
     loop {
         tokio::time::sleep(limits::PROGRESS_INTERVAL).await;
         match [&progress.sent, &progress.total].map(|bytes| bytes.load(Ordering::Relaxed)) {

@@ -14,13 +14,13 @@ use remuda_agent::transfer::shown;
 use remuda_wire::agent::v1::JobCommand;
 use tokio::sync::mpsc;
 
-use super::pieces::ChunkReader;
+use super::chunks::ChunkReader;
+use super::errors::CopyErrors;
 use super::project::conflict_suffix;
-use super::words::CopyErrors;
 use super::{CLEANUP_TIMEOUT, MAX_CHUNKS_IN_FLIGHT, copy_failure, join_copy_thread, spawn_copy_thread};
 use crate::args::{Context, JobArgs};
-use crate::cells;
 use crate::failure::Failure;
+use crate::formatting;
 use crate::output;
 use crate::project::{Project, result_path};
 use crate::run::reader::JobReader;
@@ -63,7 +63,7 @@ async fn download_results(context: &Context, args: JobArgs, busy: mpsc::Sender<(
         let answer = reader.read(&results.id, offsets, false).await?;
         if let Some(chunk) = answer.stdout {
             if chunk.offset > offsets[0] {
-                let size = cells::format_size(results.stdout_bytes);
+                let size = formatting::format_size(results.stdout_bytes);
                 return Err(Failure::other(format!(
                     "the results are {size}, which exceeds the host's limit of 8 times job_output_bytes"
                 )));

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::describe::job_title;
 use super::lifecycle::{RETRY_DELAY, RunnerEnd};
 use super::{Runner, RunnerStage};
-use crate::cells;
+use crate::formatting;
 use crate::runners::engine::{Engine, backoff_delay};
 use crate::runners::source::{Job, JobResult, RunnerRegistration, Source};
 
@@ -96,7 +96,7 @@ impl<S: Source> Engine<S> {
     /// Logs and counts how a runner ended, and backs off its group after a failure.
     fn record_runner_end(&self, runner: &Runner, lease: &Lease, end: &RunnerEnd) {
         let (RunnerRegistration { name, wanted, job }, worker) =
-            (runner.snapshot(), cells::short_name(lease.worker().as_str()));
+            (runner.snapshot(), formatting::short_name(lease.worker().as_str()));
         self.metrics.record_runner_end(matches!(end, RunnerEnd::NotStarted(_)), job.is_some());
         match (end, job) {
             (RunnerEnd::NotStarted(why), _) => {

@@ -12,7 +12,7 @@ use super::lifecycle::{LEASE_CHECK_INTERVAL, LEASE_TTL, RETRY_DELAY, RunnerEnd, 
 use super::{Runner, Stopwatch};
 use crate::runners::engine::Engine;
 use crate::runners::source::{Dismissal, JobStatus, Source};
-use crate::{cells, run};
+use crate::{formatting, run};
 
 /// How long a runner has to exit once its job is over or it is dismissed. An idle runner's agent may also be
 /// unresponsive this long.
@@ -74,7 +74,7 @@ impl<S: Source> Engine<S> {
             let known = runner.snapshot();
             if described.as_ref() != Some(&known) && self.update_lease_job(lease, &known, expected.as_ref()).await {
                 if let Some(job) = known.job.as_ref().filter(|job| !job.name.is_empty() && job.result.is_none()) {
-                    tracing::info!("{} runs on {}", job_title(job), cells::short_name(lease.worker().as_str()));
+                    tracing::info!("{} runs on {}", job_title(job), formatting::short_name(lease.worker().as_str()));
                 }
                 if let Err(failure) = self.store.save(lease.key(), &known) {
                     tracing::warn!("{}", failure.message());

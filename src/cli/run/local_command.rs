@@ -28,9 +28,9 @@ use super::exit_status::{
     EXIT_COMMAND_NOT_FOUND, EXIT_NOT_EXECUTABLE, EXIT_REMUDA_FAILED, into_exit_code, signal_status,
 };
 use super::forward::wait_until_lost;
+use super::lease_terms::LeaseTerms;
 use super::program_name;
-use super::relay::RelayedSignals;
-use super::terms::LeaseTerms;
+use super::relayed_signals::RelayedSignals;
 use super::worker_return::{ReturnWait, return_worker};
 use crate::args::{AcquireArgs, Context};
 use crate::failure::Failure;

@@ -11,7 +11,7 @@ use remuda_measure::{LoadResult, ProcessorTime};
 use remuda_wire::v1;
 use rustix::time::{ClockId, clock_gettime};
 
-use super::work::SharedWorkload;
+use super::workload::SharedWorkload;
 
 /// Accumulates the CPU time used in the measured phases of a leg. Holds `None` once any sample is unusable.
 pub(super) struct CpuMeter(Option<ProcessorTime>);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum, ValueHint};
 
-use crate::values;
+use crate::value_parsers;
 
 /// The highest value that `--priority` accepts.
 const MAX_PRIORITY: u64 = u32::MAX as u64;
@@ -36,7 +36,7 @@ pub(crate) struct LeaseRequestArgs {
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) selector: String,
     /// Priority while waiting for a worker. Higher values are served first, up to the pool's priority_max
-    #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = values::integer_parser::<u32>(0, MAX_PRIORITY), allow_negative_numbers = true)]
+    #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = value_parsers::integer_parser::<u32>(0, MAX_PRIORITY), allow_negative_numbers = true)]
     pub(crate) priority: u32,
     /// Label to attach to the job. Can be repeated. Jobs with the same `job-key` label (or the label named by the
     /// pool's faults.job_key) share caches, and are blocked together if they leave workers dirty. A job that uploads a
@@ -89,11 +89,11 @@ pub(crate) struct RunArgs {
     pub(crate) wanted: LeaseRequestArgs,
     /// How long to wait for a free worker, up to 24h. By default, waits until Ctrl-C in a terminal and for 30s
     /// otherwise
-    #[arg(long, value_name = "DURATION", value_parser = values::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = value_parsers::parse_duration)]
     pub(crate) wait: Option<Duration>,
     /// Time to live of the lease, from 1s to 24h. The lease is renewed in the background. Defaults to the pool's
     /// lease.ttl
-    #[arg(long, value_name = "DURATION", value_parser = values::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = value_parsers::parse_duration)]
     pub(crate) ttl: Option<Duration>,
     /// Start without the caches that earlier jobs with this job key left on the worker, and replace them
     #[arg(long)]
@@ -112,7 +112,7 @@ pub(crate) struct RunArgs {
     #[arg(long)]
     pub(crate) wait_clean: bool,
     /// Write the outcome of the run to this file as JSON, so that a program can tell why it failed
-    #[arg(long, value_name = "FILE", value_parser = values::path_parser())]
+    #[arg(long, value_name = "FILE", value_parser = value_parsers::path_parser())]
     pub(crate) status_file: Option<PathBuf>,
     /// Command to run, with its arguments. To use pipes or variables, run a shell: -- sh -c '...'
     #[arg(last = true, required = true, value_name = "CMD")]
@@ -123,7 +123,7 @@ pub(crate) struct RunArgs {
 pub(crate) struct LeaseFileArgs {
     /// File that stores the lease between commands. Defaults to one file per worker in $XDG_STATE_HOME/remuda/leases or
     /// ~/.local/state/remuda/leases. With `-`, acquire prints the lease and other commands read it from standard input
-    #[arg(long, env = "REMUDA_LEASE", hide_env_values = true, value_name = "FILE", value_parser = values::path_parser())]
+    #[arg(long, env = "REMUDA_LEASE", hide_env_values = true, value_name = "FILE", value_parser = value_parsers::path_parser())]
     pub(crate) lease_file: Option<PathBuf>,
 }
 
@@ -172,7 +172,7 @@ pub(crate) struct ShellArgs {
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) selector: String,
     /// How long to wait for a free worker, up to 24h. By default, waits until Ctrl-C
-    #[arg(long, value_name = "DURATION", value_parser = values::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = value_parsers::parse_duration)]
     pub(crate) wait: Option<Duration>,
     /// Name for this shell within the lease. A named shell keeps running when you disconnect, and the same command line
     /// reattaches to it
@@ -205,13 +205,13 @@ pub(crate) struct AcquireArgs {
     pub(crate) wanted: LeaseRequestArgs,
     /// How long to wait for a free worker, up to 24h. By default, waits until Ctrl-C in a terminal. Outside a terminal
     /// the default is 30s with a command, and no wait without one
-    #[arg(long, value_name = "DURATION", value_parser = values::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = value_parsers::parse_duration)]
     pub(crate) wait: Option<Duration>,
     /// Time to live of the lease, from 1s to 24h. Defaults to 15m in a terminal and to the pool's lease.ttl otherwise
-    #[arg(long, value_name = "DURATION", value_parser = values::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = value_parsers::parse_duration)]
     pub(crate) ttl: Option<Duration>,
     /// Number of workers to lease, up to 64. Either all are leased or none. Each lease gets its own file
-    #[arg(long, value_name = "NUMBER", default_value_t = 1, value_parser = values::integer_parser::<u32>(1, 64))]
+    #[arg(long, value_name = "NUMBER", default_value_t = 1, value_parser = value_parsers::integer_parser::<u32>(1, 64))]
     pub(crate) count: u32,
     #[command(flatten)]
     pub(crate) file: LeaseFileArgs,
@@ -227,7 +227,7 @@ pub(crate) struct RenewArgs {
     #[command(flatten)]
     pub(crate) named: LegacyWorkerArgs,
     /// New time to live of the lease, from 1s to 24h. Unchanged by default
-    #[arg(long, value_name = "DURATION", value_parser = values::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = value_parsers::parse_duration)]
     pub(crate) ttl: Option<Duration>,
 }
 
@@ -265,7 +265,7 @@ pub(crate) struct ReturnArgs {
     #[arg(long, default_value = "success", ignore_case = true)]
     pub(crate) outcome: OutcomeArg,
     /// Exit status of the job, or 128 + N for signal N. The pool's faults.exit_codes can map it to an outcome
-    #[arg(long, value_name = "STATUS", value_parser = values::integer_parser::<u8>(0, 255))]
+    #[arg(long, value_name = "STATUS", value_parser = value_parsers::integer_parser::<u8>(0, 255))]
     pub(crate) exit_code: Option<u8>,
     /// Exit as soon as the lease has ended, without waiting until the worker is clean
     #[arg(long)]

@@ -18,7 +18,7 @@ use rustix::io::Errno;
 use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, Termios};
 use tokio::sync::{mpsc, oneshot};
 
-use super::screen::wait_until_ready;
+use super::output_writer::wait_until_ready;
 
 /// The number of bytes read from the terminal at a time, which is enough for a pasted page.
 const READ_BYTES: usize = 4096;

@@ -18,8 +18,8 @@ use remuda_wire::reasons;
 use remuda_wire::v1::{Consistency, GetLeaseRequest, ReadOptions};
 use tonic::Code;
 
-use crate::cells;
 use crate::failure::Failure;
+use crate::formatting;
 use crate::lease_file::{self, StoredLease};
 
 /// The timeout for checking that an explicitly given lease file belongs to the target cluster. If the check times out,
@@ -144,7 +144,7 @@ async fn retain_active(client: &Client, leases: Vec<StoredLease>) -> Vec<StoredL
 }
 
 fn format_worker_names(leases: &[StoredLease]) -> String {
-    leases.iter().map(|candidate| cells::short_name(candidate.key.worker.as_str())).collect::<Vec<_>>().join(", ")
+    leases.iter().map(|candidate| formatting::short_name(candidate.key.worker.as_str())).collect::<Vec<_>>().join(", ")
 }
 
 /// Returns the error for a lease that the target cluster does not have.
