@@ -18,10 +18,10 @@ use remuda_transport::Dialer;
 use remuda_wire::execution_endpoint::ExecutionEndpoint;
 use tonic::transport::Channel;
 
+use crate::confidentiality::transport_is_private;
 use crate::connections::{Connections, InFlightGuard, Purpose};
 use crate::error::Error;
 use crate::identity::{CheckLock, ClusterIdentity, Sender};
-use crate::private::transport_is_private;
 use crate::route::{Route, UNIX_SOCKET_PREFIX, normalize_url};
 use crate::token::{Credentials, TokenHeader};
 

@@ -26,10 +26,10 @@ use tonic::{Code, Request, Status, Streaming};
 use crate::backoff::Backoff;
 use crate::client::Client;
 use crate::clock::deadline_after;
+use crate::confidentiality::is_loopback;
 use crate::endpoints;
 use crate::error::{Error, Outcome, reason};
 use crate::lease::LeaseKey;
-use crate::private::is_loopback;
 use crate::retry::{Patience, is_transient};
 
 /// Timeouts and size limits for executions.

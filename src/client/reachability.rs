@@ -23,10 +23,10 @@ use tonic::Code;
 use crate::acquire::Acquire;
 use crate::client::Client;
 use crate::clock::deadline_after;
+use crate::confidentiality::is_loopback;
 use crate::error::{Error, Outcome};
 use crate::lease::{Lease, LeaseKey};
 use crate::name::WorkerId;
-use crate::private::is_loopback;
 use crate::route::UNIX_SOCKET_PREFIX;
 
 /// Timeouts and limits for replacing a worker whose agent is unreachable.
