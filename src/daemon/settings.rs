@@ -30,7 +30,7 @@ mod problem;
 mod quotes;
 #[cfg(test)]
 mod tests;
-mod walk;
+mod validate;
 
 pub use form::{Check, Form, ListCheck};
 pub use problem::{ConfigError, Origin, Problem, line};
@@ -201,7 +201,7 @@ impl Schema {
         }
         // Skip validation after a syntax error, because the partially parsed file would cause misleading errors.
         if errors.is_empty() {
-            let mut walk = walk::FileValidator { schema: self, place: &place, settings, problems };
+            let mut walk = validate::FileValidator { schema: self, place: &place, settings, problems };
             walk.validate_section("", table.get_ref());
         }
     }
