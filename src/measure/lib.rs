@@ -6,13 +6,13 @@
 //! ```text
 //!   load.rs        issues calls, back to back (closed loop) or at a fixed rate (open loop) ──┐
 //!   tally.rs       records the result and latency of each operation, by name ──> Summary    <┘
-//!   processor.rs   CPU time per operation
+//!   cpu_time.rs   CPU time per operation
 //! ```
 
+mod cpu_time;
 mod load;
-mod processor;
 mod tally;
 
+pub use cpu_time::ProcessorTime;
 pub use load::{Arrival, Call, Load, LoadResult, limits};
-pub use processor::ProcessorTime;
 pub use tally::{Latency, Summary, Tally};
