@@ -5,7 +5,7 @@
 //! * Each transition emits exactly one [`Fact::Worker`], in the log entry that made it.
 //! * Events contain no secrets and no hashes of secrets.
 
-mod words;
+mod display;
 
 use std::sync::Arc;
 

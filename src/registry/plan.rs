@@ -2,7 +2,7 @@
 //!
 //! A plan's steps run in order. A step counts as done when its post-condition was observed, not when its action
 //! returned. Values unknown to this version are kept as strings, so that a newer agent's steps are preserved. The agent
-//! executes plans, and `apply/judge.rs` evaluates receipts.
+//! executes plans, and `apply/evaluate_receipt.rs` evaluates receipts.
 //!
 //! # Invariants
 //!

@@ -3,8 +3,8 @@
 //!
 //! All three settings use job labels. A free worker goes to the waiter with the lowest `Turn` among those that no limit
 //! holds back, which favors the team that currently holds the fewest workers. Past usage does not count, so a team is
-//! not penalized for having used idle workers. Grants are made in `apply/turns.rs` and preemptions in
-//! `apply/make_way.rs`.
+//! not penalized for having used idle workers. Grants are made in `apply/shared_pools.rs` and preemptions in
+//! `apply/preemption.rs`.
 //!
 //! # Invariants
 //!

@@ -13,12 +13,12 @@
 //! * Every change of state goes through [`next`], so a transition that it does not list never happens.
 //! * Available is reached only by `Admit` from Ready, and Cleaning leads to Ready only by `Pass`.
 
+mod display;
 mod operation;
 mod rare;
 mod reason;
 mod row;
 mod run;
-mod show;
 
 use serde::{Deserialize, Serialize};
 

@@ -22,26 +22,26 @@ mod cleaning;
 mod deadlines;
 mod digests;
 mod entry;
+mod evaluate_receipt;
 mod failures;
 mod grants;
 mod jobs;
-mod judge;
 mod leases;
-mod make_way;
 mod new_cluster;
 mod operators;
 mod outages;
 mod pools;
-mod presence;
+mod preemption;
 mod quarantine;
+mod registration;
 mod requests;
 mod roots;
 mod runs;
 mod sessions;
+mod shared_pools;
 #[cfg(test)]
 mod tests;
 mod trim;
-mod turns;
 
 use std::collections::BTreeMap;
 

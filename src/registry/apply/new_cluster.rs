@@ -8,7 +8,7 @@
 //! | tokens, revisions, terms, etags | raised above any value that the old cluster can have used |
 //! | log time | advanced past the window of any earlier request |
 //! | deadlines | shifted to keep their remaining time |
-//! | leases | kept until the worker's agent reports whether they are still current (`presence.rs`) |
+//! | leases | kept until the worker's agent reports whether they are still current (`registration.rs`) |
 //! | other workers | Lost, and therefore cleaned before they are offered |
 //! | sessions, waiters, recorded outcomes, events, digest marks | deleted |
 //!

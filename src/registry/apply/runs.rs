@@ -1,4 +1,4 @@
-//! Applies progress reports, receipts and timeouts of cleaning runs. Receipts are evaluated in `judge.rs`.
+//! Applies progress reports, receipts and timeouts of cleaning runs. Receipts are evaluated in `evaluate_receipt.rs`.
 //!
 //! # Invariants
 //!
@@ -19,7 +19,7 @@ use crate::worker::{
 
 use super::cleaning::{ReturnStart, RunReport, RunResult};
 use super::entry::Entry;
-use super::judge::{ReceiptCriteria, ReceiptEvaluation, evaluate_receipt, truncate_evidence};
+use super::evaluate_receipt::{ReceiptCriteria, ReceiptEvaluation, evaluate_receipt, truncate_evidence};
 
 impl Entry<'_> {
     pub(super) fn report_progress(&mut self, runs: &[RunProgress]) -> Outcome {

@@ -5,18 +5,18 @@
 
 mod accounts;
 mod bounds;
-mod corners;
+mod edge_cases;
 mod failures;
 mod jobs;
+mod multi_acquire;
 mod needs;
 mod new_cluster;
 mod outages;
 mod quarantine;
 mod recovery;
 mod retries;
-mod several;
+mod retry_windows;
 mod trims;
-mod windows;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
