@@ -18,8 +18,8 @@
 
 mod audit;
 mod caller;
-mod newcomers;
 mod table;
+mod unauthenticated;
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -41,8 +41,8 @@ use crate::raft::propose::Proposer;
 use audit::{AuditRecord, RecentDenials};
 use caller::Identity;
 pub use caller::{About, Caller, caller, check, check_agent, check_holder, check_team, pool_of, serving, serving_now};
-pub use newcomers::{Newcomer, Newcomers};
 use table::Rule;
+pub use unauthenticated::{Newcomer, Newcomers};
 
 /// Per-replica resource limits for accounts and unauthenticated callers.
 mod limits {

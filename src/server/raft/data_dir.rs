@@ -28,7 +28,7 @@ use remuda_daemon::locked_file::LockedFile;
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
 
-use super::unfinished::{Origin, REPLICA_DIR, UnfinishedDir, finish_interrupted_recovery, remove_unfinished};
+use super::unfinished_dir::{Origin, REPLICA_DIR, UnfinishedDir, finish_interrupted_recovery, remove_unfinished};
 use crate::raft::log::{LogOptions, LogStore};
 use crate::raft::state::database::Database;
 use crate::raft::types::{ASSIGNED_FROM, Identity, ReplicaId, StoreId};
@@ -338,7 +338,7 @@ pub(super) fn io_error(what: &'static str) -> impl FnOnce(io::Error) -> DataDirE
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::state::folder::Folder;
+    use crate::raft::state::directory::Folder;
     use crate::raft::types::Vote;
     use openraft::storage::RaftLogStorage as _;
 

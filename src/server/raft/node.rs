@@ -29,7 +29,7 @@ use super::members::reconciler::Reconciler;
 use super::metrics::RaftMetrics;
 use super::net::caller::Parties;
 use super::net::channel::Channels;
-use super::net::proposals::Proposals;
+use super::net::proposal_client::Proposals;
 use super::propose::LeaderHint;
 use super::purge::PurgePolicy;
 use super::quorum::Answers;

@@ -19,8 +19,8 @@ use remuda_transport::calls::Unanswered;
 use remuda_wire::raft::v1 as peer;
 use tonic::{Code, Status};
 
-use super::net::answer;
 use super::net::channel::MESSAGE_BYTES_MAX;
+use super::net::proposal_response;
 use super::node::{Election, Node};
 use super::view::Leadership;
 
@@ -267,7 +267,7 @@ impl Node {
         let sent = tokio::time::timeout_at(deadline.into(), self.send_to_leader(leader, proposal)).await;
         match sent.unwrap_or_else(|_| Err(outcome_unknown("the deadline passed before the leader answered"))) {
             Ok(results) => {
-                let mut results: Vec<_> = results.iter().map(|bytes| answer::decode(bytes)).collect();
+                let mut results: Vec<_> = results.iter().map(|bytes| proposal_response::decode(bytes)).collect();
                 results.resize(count, Err(outcome_unknown("the leader did not return a result for every command")));
                 results
             }

@@ -31,7 +31,7 @@ use super::net::channel::Channels;
 use super::settings::NodeSettings;
 use super::start::{Hooks, StartError};
 use super::state::Shared;
-use super::state::folder::Folder;
+use super::state::directory::Folder;
 use super::state::shared::{Mark, cluster_of};
 use super::types::{Entry, EntryPayload, Member, Membership, ReplicaId};
 

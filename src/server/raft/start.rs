@@ -33,7 +33,7 @@ use super::net::addresses::{self, PeerAddresses};
 use super::net::caller::Parties;
 use super::net::channel::{Channels, MESSAGE_BYTES_MAX};
 use super::net::client::Network;
-use super::net::proposals::Proposals;
+use super::net::proposal_client::Proposals;
 use super::net::service::Service;
 use super::net::stream::StallTimeout;
 use super::node::{Inner, Node, NodeSlot};

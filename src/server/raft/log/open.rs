@@ -42,7 +42,7 @@ use super::row::{Head, RowError};
 use super::seal::{Seal, SealError};
 use super::tail::Tail;
 use super::{seal, spare};
-use crate::raft::framing::{HangingRecord, find_hanging};
+use crate::raft::rocksdb_log_scan::{HangingRecord, find_hanging};
 use crate::raft::types::{Entry, Identity, LogId, StoreId, Vote};
 use crate::steady::with_incremental_sync;
 

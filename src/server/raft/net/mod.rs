@@ -10,14 +10,17 @@
 //! entries cannot delay a heartbeat. Every call identifies its caller and its callee, as described in [`caller`].
 
 pub mod addresses;
-pub mod answer;
 pub mod caller;
 pub mod channel;
 pub mod client;
 pub mod frame;
 pub mod heartbeat;
-pub mod proposals;
-mod proposed;
+pub mod proposal_client;
+mod proposal_handler;
+pub mod proposal_response;
 pub mod service;
 pub mod snapshot;
 pub mod stream;
+
+// These are the released paths of the modules.
+pub use {proposal_client as proposals, proposal_response as answer};

@@ -25,7 +25,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use tonic::{Response, Status, Streaming};
 
 use super::caller::Parties;
-use super::proposed::{self, deadline};
+use super::proposal_handler::{self, deadline};
 use super::{frame, snapshot};
 use crate::failpoint;
 use crate::method::method;
@@ -185,12 +185,12 @@ impl PeerService for Service {
         let peer::ProposeRequest { caller, frame, timeout_ms, account, account_secret_sha256 } = request.into_inner();
         let (node, _) = service.admit(caller.as_ref())?;
         let proposal = peer::Proposal { tag: 0, frame, timeout_ms, account, account_secret_sha256 };
-        let answers = proposed::propose(&node, &proposal).await?;
+        let answers = proposal_handler::propose(&node, &proposal).await?;
         Ok(Response::new(peer::ProposeResponse { answers }))
     });
 
     method!(Service, propose_all, ProposalStream, ProposalResponseStream, |service, request| {
-        Ok(Response::new(proposed::answers(service.node()?, request.into_inner()).boxed()))
+        Ok(Response::new(proposal_handler::answers(service.node()?, request.into_inner()).boxed()))
     });
 
     method!(Service, read_index, peer::ReadIndexRequest, peer::ReadIndexResponse, |service, request| {

@@ -16,9 +16,9 @@
 //!   treats the leftover directories: it never mistakes a partial directory for a complete one, or an interrupted
 //!   restore for an empty replica.
 
-mod alive;
 mod recover;
 mod restore;
+mod running_check;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -36,7 +36,7 @@ use super::log::{LogOptions, LogStore, OpenError};
 use super::state::database::Database;
 use super::state::record::AppliedRecord;
 use super::types::{Identity, LogId, Member, Membership, ReplicaId, StoreId, StoredMembership, Vote, log_id};
-use super::unfinished::{Origin, REPLICA_DIR, UnfinishedDir};
+use super::unfinished_dir::{Origin, REPLICA_DIR, UnfinishedDir};
 
 pub use recover::{Survivor, SurvivorSummary};
 pub use restore::{BackupSummary, examine, restore};

@@ -10,16 +10,16 @@ use openraft::RaftLogReader;
 use openraft::storage::RaftLogStorage;
 use remuda_registry::{Frame, ReplicaId, Revision, State};
 
-use super::{FirstReplica, NewClusterError, PreviousCluster, Successor, alive, invalid, write_rows};
+use super::{FirstReplica, NewClusterError, PreviousCluster, Successor, invalid, running_check, write_rows};
 use crate::raft::log::{LogOptions, LogStore};
 use crate::raft::state::database::Database;
-use crate::raft::state::folder::{Folder, sync_files};
+use crate::raft::state::directory::{Folder, sync_files};
 use crate::raft::state::install;
 use crate::raft::state::manifest::read_meta;
 use crate::raft::state::record::AppliedRecord;
 use crate::raft::state::shared::cluster_of;
 use crate::raft::types::{Entry, EntryPayload, LogId, StoredMembership, term_of};
-use crate::raft::unfinished::{Origin, PRE_RECOVERY_DIR};
+use crate::raft::unfinished_dir::{Origin, PRE_RECOVERY_DIR};
 
 /// A summary of a surviving replica's data.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -95,7 +95,7 @@ impl Survivor {
     /// # Errors
     /// See [`NewClusterError`]. Nothing is changed on failure, unless the file system fails in the last step.
     pub async fn recover(self, replica: &FirstReplica) -> Result<Successor, NewClusterError> {
-        alive::ensure_none_running(
+        running_check::ensure_none_running(
             replica,
             replica.listed.iter().chain(self.summary.voters.iter().map(|(_, peer)| peer)),
         )

@@ -8,15 +8,15 @@ use remuda_registry::State;
 use remuda_registry::limits::FEATURE_LEVEL;
 use remuda_registry::worker::Worker;
 
-use super::{FirstReplica, NewClusterError, PreviousCluster, Successor, alive, invalid};
+use super::{FirstReplica, NewClusterError, PreviousCluster, Successor, invalid, running_check};
 use crate::raft::state::archive::Archive;
 use crate::raft::state::database::Database;
-use crate::raft::state::folder::sync_files;
+use crate::raft::state::directory::sync_files;
 use crate::raft::state::manifest::Manifest;
 use crate::raft::state::record::AppliedRecord;
 use crate::raft::state::shared::cluster_of;
 use crate::raft::types::term_of;
-use crate::raft::unfinished::Origin;
+use crate::raft::unfinished_dir::Origin;
 
 /// A summary of a backup's contents.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,7 +64,7 @@ pub async fn restore(replica: &FirstReplica, backup: Archive<impl Read>) -> Resu
     // From here until the restore finishes, starting the replica reports an interrupted restore instead of starting
     // empty.
     let directory = replica.begin_directory(Origin::Backup)?;
-    alive::ensure_none_running(replica, &replica.listed).await?;
+    running_check::ensure_none_running(replica, &replica.listed).await?;
     let path = directory.database();
     fs::create_dir(&path)?;
     let (database, state, record) = unpack(backup, &path).map_err(|error| match error.kind() {
@@ -74,7 +74,7 @@ pub async fn restore(replica: &FirstReplica, backup: Archive<impl Read>) -> Resu
     // Skip this check if the settings list only this replica. That is a practice restore, which may run alongside the
     // original cluster.
     if replica.listed.len() > 1 {
-        alive::ensure_none_running(replica, record.membership.nodes().map(|(_, member)| &member.peer)).await?;
+        running_check::ensure_none_running(replica, record.membership.nodes().map(|(_, member)| &member.peer)).await?;
     }
     let (last, term) = (record.last_applied, record.last_applied.as_ref().map_or(0, term_of));
     let predecessor = PreviousCluster { directory, database, state, record, last, term, lock };

@@ -23,7 +23,7 @@ use openraft::storage::RaftSnapshotBuilder;
 use rocksdb::checkpoint::Checkpoint;
 
 use super::database::storage;
-use super::folder::{sync_files, sync_folder};
+use super::directory::{sync_files, sync_folder};
 use super::manifest::{Manifest, SnapshotDir, read_meta};
 use super::shared::Shared;
 use crate::failpoint;

@@ -13,7 +13,7 @@ use remuda_registry::{Changes, LoadError, State, StateLoader};
 use rocksdb::{DB, DBCompressionType, Options, ReadOptions, WriteBatch, WriteOptions};
 
 use super::record::{APPLIED_KEY, AppliedRecord, IDENTITY_KEY, SERVER_TAG, decode_identity, encode_identity};
-use crate::raft::framing::find_hanging;
+use crate::raft::rocksdb_log_scan::find_hanging;
 use crate::raft::types::Identity;
 use crate::steady::with_incremental_sync;
 

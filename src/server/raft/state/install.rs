@@ -25,7 +25,7 @@ use remuda_registry::{Revision, State};
 
 use super::checkpoint::replace_newest;
 use super::database::Database;
-use super::folder::{sync_files, sync_folder};
+use super::directory::{sync_files, sync_folder};
 use super::manifest::{MANIFEST, SnapshotDir, read_meta};
 use super::record::AppliedRecord;
 use super::shared::{Applied, CurrentDatabase, Shared, cluster_of};

@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use serde::{Deserialize, Serialize};
 
 use super::database;
-use super::folder::{Folder, write_atomically};
+use super::directory::{Folder, write_atomically};
 use crate::raft::types::SnapshotMeta;
 
 /// The file name of the manifest within a snapshot directory.

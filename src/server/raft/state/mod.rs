@@ -22,13 +22,16 @@
 pub mod archive;
 pub mod checkpoint;
 pub mod database;
-pub mod folder;
+pub mod directory;
 pub mod install;
 pub mod machine;
 pub mod manifest;
 pub mod record;
 pub mod rows;
 pub mod shared;
+
+// These are the released paths of the modules.
+pub use directory as folder;
 
 pub use machine::StateMachine;
 pub use manifest::SnapshotDir;

@@ -17,7 +17,7 @@ use remuda_registry::{Changes, Digest, Revision, State};
 use tokio::sync::{Notify, mpsc, watch};
 
 use super::database::Database;
-use super::folder::Folder;
+use super::directory::Folder;
 use super::manifest::{self, SnapshotDir};
 use super::record::AppliedRecord;
 use super::rows::{RowReader, Rows};

@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use super::cluster::Recorder;
 use crate::raft::data_dir::DataDir;
 use crate::raft::log::{LogOptions, LogStore};
-use crate::raft::state::folder::Folder;
+use crate::raft::state::directory::Folder;
 use crate::raft::state::{Shared, StateMachine};
 use crate::raft::types::{Entry, TypeConfig, log_id};
 

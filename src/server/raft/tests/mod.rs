@@ -1,11 +1,11 @@
 //! Tests of the state machine, and of clusters of replicas that communicate over real TCP.
 
+mod cancelled_calls;
 mod cluster;
 #[cfg(debug_assertions)]
 mod crash;
 mod failover;
 mod founders;
-mod given_up;
 mod heartbeat;
 mod joined;
 pub(super) mod machine;

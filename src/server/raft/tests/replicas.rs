@@ -10,7 +10,7 @@ use remuda_wire::raft::v1 as peer;
 use super::cluster::{Cluster, TEST_TIMEOUT, commit, eventually, propose};
 use crate::raft::propose::ProposeError;
 use crate::raft::state::database::{open_checkpoint, read_applied};
-use crate::raft::state::folder::Folder;
+use crate::raft::state::directory::Folder;
 use crate::raft::types::Membership;
 use crate::raft::{ReadError, TransferError};
 

@@ -15,7 +15,7 @@ use remuda_transport::calls::server::{CallAnswers, Counted, Handler, serve};
 use remuda_wire::raft::v1 as peer;
 use tonic::{Status, Streaming};
 
-use super::answer;
+use super::proposal_response;
 use crate::raft::node::Node;
 use crate::raft::propose::Proposer;
 
@@ -37,7 +37,7 @@ pub(super) async fn propose(node: &Node, proposal: &peer::Proposal) -> Result<Ve
     node.await_first_entry(deadline).await;
     let term = node.check_proposer(proposer_of(proposal)?.as_ref()).map_err(|error| refused(&error))?;
     let answers = node.propose_frame(term, &proposal.frame, deadline).await;
-    Ok(answers.map_err(|error| refused(&error))?.into_iter().map(answer::encode).collect())
+    Ok(answers.map_err(|error| refused(&error))?.into_iter().map(proposal_response::encode).collect())
 }
 
 /// Returns the account on whose behalf `proposal` is made, if any.

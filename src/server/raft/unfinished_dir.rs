@@ -26,7 +26,7 @@ use std::path::{Path, PathBuf};
 use super::data_dir::{DataDirError, io_error};
 use super::log::LogStore;
 use super::state::database::Database;
-use super::state::folder::{Folder, sync_folder, write_atomically};
+use super::state::directory::{Folder, sync_folder, write_atomically};
 use super::types::Identity;
 use crate::failpoint;
 
