@@ -30,11 +30,11 @@ use tonic::transport::{Channel, Endpoint};
 use tower::{ServiceExt as _, service_fn};
 
 use crate::coalesced::CoalescedWrites;
-use crate::content::PemFile;
 use crate::files::{ReloadingFiles, trusted_cas};
 use crate::joint_tasks::JointTasks;
 use crate::listen::{Connection, TrustedCas};
-use crate::{AGENT_NAME, Fingerprint, ReplicaFiles, TLS_ONLY_MESSAGE, TlsError, provider, words};
+use crate::pem_file::PemFile;
+use crate::{AGENT_NAME, Fingerprint, ReplicaFiles, TLS_ONLY_MESSAGE, TlsError, error_messages, provider};
 
 /// The timeout for the TLS handshake, after the TCP connection is established. A server can be slow when many clients
 /// connect at once, as after a failover.
@@ -296,7 +296,7 @@ impl From<io::Error> for DialError {
             Some(_) => DialErrorKind::CertificateRejected,
             None => DialErrorKind::Unreachable,
         };
-        Self { kind, message: words::explain_io_error(error).to_string() }
+        Self { kind, message: error_messages::explain_io_error(error).to_string() }
     }
 }
 

@@ -17,8 +17,8 @@ use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, Error, RootCertStore};
 use sha2::{Digest as _, Sha256};
 
-use crate::content::PemFile;
-use crate::{ReplicaFiles, TlsError, provider, words};
+use crate::pem_file::PemFile;
+use crate::{ReplicaFiles, TlsError, error_messages, provider};
 
 /// The minimum time between two checks of the files for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
@@ -163,9 +163,9 @@ impl ReplicaFiles {
         let accepted = verify_chain(&identity.cert, &roots, UnixTime::now())
             .and_then(|()| verify_server_name(&ParsedCertificate::try_from(&identity.cert[0])?, name));
         if let Err(error) = accepted
-            && words::describe_date_error(&error).is_none()
+            && error_messages::describe_date_error(&error).is_none()
         {
-            let why = words::describe_handshake_error(&error);
+            let why = error_messages::describe_handshake_error(&error);
             return Err(match error {
                 Error::InvalidCertificate(CertificateError::UnknownIssuer) => cert
                     .error_with_path(format!("{why}. If it has intermediate certificates, add them to the same file")),
@@ -176,8 +176,8 @@ impl ReplicaFiles {
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots.clone()), provider()).build();
         let verifier = verifier.map_err(|error| ca.error_with_path(error))?;
         match verifier.verify_client_cert(&identity.cert[0], &identity.cert[1..], UnixTime::now()) {
-            Err(error) if words::describe_date_error(&error).is_none() => {
-                Err(cert.error_with_path(words::describe_handshake_error(&error)))
+            Err(error) if error_messages::describe_date_error(&error).is_none() => {
+                Err(cert.error_with_path(error_messages::describe_handshake_error(&error)))
             }
             Ok(_) | Err(_) => Ok((identity, roots)),
         }
@@ -229,8 +229,9 @@ pub(crate) fn check_replacement(
     cert: &PemFile,
 ) -> Result<(), TlsError> {
     // Dates are checked before the issuer, so an empty root store is enough.
-    let date_problem =
-        |chain: &[_]| words::describe_date_error(&verify_chain(chain, &RootCertStore::empty(), UnixTime::now()).err()?);
+    let date_problem = |chain: &[_]| {
+        error_messages::describe_date_error(&verify_chain(chain, &RootCertStore::empty(), UnixTime::now()).err()?)
+    };
     match date_problem(new) {
         Some(why) if previous.is_some_and(|previous| date_problem(previous).is_none()) => {
             Err(cert.error_with_path(why))

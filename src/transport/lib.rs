@@ -3,7 +3,7 @@
 //! ```text
 //!   files.rs ─ loads and reloads certificates ─┬─> listen.rs  accepts connections: TLS, plaintext, or both
 //!                                              └─> dial.rs    opens connections: trusting a CA, or one pinned certificate
-//!   content.rs       parses certificates and keys: pem.rs splits the file, forms.rs diagnoses other formats
+//!   pem_file.rs       parses certificates and keys: pem.rs splits the file, format_hints.rs diagnoses other formats
 //!   calls.rs         many calls over one stream: the client side, with the server side in calls/server.rs
 //!   coalesced.rs     wraps a connection to make fewer and larger writes
 //!   joint_tasks.rs   runs a connection and its calls as one task
@@ -24,18 +24,18 @@
 
 pub mod calls;
 mod coalesced;
-mod content;
 mod dial;
+mod error_messages;
 mod files;
-mod forms;
+mod format_hints;
 mod joint_tasks;
 mod listen;
 #[cfg(feature = "make")]
 pub mod make;
 mod pem;
+mod pem_file;
 #[cfg(all(test, feature = "make"))]
 mod tests;
-mod words;
 
 use std::path::PathBuf;
 use std::sync::{Arc, LazyLock};

@@ -29,9 +29,9 @@ use tokio_rustls::{TlsAcceptor, TlsStream};
 use tokio_util::either::Either;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-use crate::content::PemFile;
 use crate::files::{ReloadingFiles, check_replacement};
-use crate::{ReplicaFiles, TLS_ONLY_MESSAGE, TlsError, provider, words};
+use crate::pem_file::PemFile;
+use crate::{ReplicaFiles, TLS_ONLY_MESSAGE, TlsError, error_messages, provider};
 
 /// Limits for accepting connections.
 mod limits {
@@ -254,13 +254,15 @@ impl Door {
             return Err(io::Error::other("it speaks plain text, not TLS"));
         }
         let side = tls.current().await;
-        let stream =
-            TlsAcceptor::from(Arc::clone(&side.config)).accept(stream).await.map_err(words::explain_io_error)?;
+        let stream = TlsAcceptor::from(Arc::clone(&side.config))
+            .accept(stream)
+            .await
+            .map_err(error_messages::explain_io_error)?;
         if let Some(name) = &side.name {
             let shown = stream.get_ref().1.peer_certificates().and_then(|shown| shown.first());
             let shown = shown.ok_or(rustls::Error::NoCertificatesPresented);
             let verified = shown.and_then(|shown| verify_server_name(&ParsedCertificate::try_from(shown)?, name));
-            verified.map_err(|error| io::Error::other(words::describe_handshake_error(&error)))?;
+            verified.map_err(|error| io::Error::other(error_messages::describe_handshake_error(&error)))?;
         }
         Ok(Connection::secure(TlsStream::Server(stream), side.trust.as_ref()))
     }

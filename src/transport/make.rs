@@ -20,9 +20,9 @@ use rustls::{CertificateError, RootCertStore};
 use sha2::{Digest as _, Sha256};
 use x509_parser::extensions::GeneralName;
 
-use crate::content::PemFile;
 use crate::files::verify_chain;
-use crate::{AGENT_NAME, Fingerprint, TlsError, words};
+use crate::pem_file::PemFile;
+use crate::{AGENT_NAME, Fingerprint, TlsError, error_messages};
 
 /// The names by which clients on the same host reach a replica.
 const LOOPBACK_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
@@ -119,7 +119,7 @@ pub fn replica(ca: &Pair, hosts: &[String], name: &str, validity: Validity) -> R
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     let cert = params.signed_by(&key, &issuer).map_err(generation_error)?;
     match verify_chain(std::slice::from_ref(cert.der()), &authority.root_store()?, UnixTime::now()) {
-        Err(error) if words::describe_date_error(&error).is_none() => {
+        Err(error) if error_messages::describe_date_error(&error).is_none() => {
             Err(TlsError("the CA's key does not match its certificate".to_owned()))
         }
         Ok(()) | Err(_) => Ok(Pair { cert: cert.pem(), key: key.serialize_pem() }),
@@ -232,7 +232,7 @@ pub fn describe_text(name: &Path, text: &str) -> Result<(Vec<Description>, Optio
     let date_error = check_dates(&content.certificates()?, &[]).err();
     Ok((
         describe_all(&content)?,
-        date_error.map(|error| content.error_with_path(words::describe_handshake_error(&error))),
+        date_error.map(|error| content.error_with_path(error_messages::describe_handshake_error(&error))),
     ))
 }
 
@@ -263,7 +263,7 @@ pub fn check(cert: &Path, key: Option<&Path>, ca: Option<&Path>) -> Result<(), T
         }
         None => check_dates(&chain, &[]),
     };
-    checked.map_err(|error| content.error_with_path(words::describe_handshake_error(&error)))
+    checked.map_err(|error| content.error_with_path(error_messages::describe_handshake_error(&error)))
 }
 
 /// Checks that `chain` is currently within its validity period. For a file of CAs, the one that expires last counts,

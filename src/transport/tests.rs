@@ -19,8 +19,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsConnector;
 
-use crate::content::PemFile;
 use crate::make::{self, Pair, Validity};
+use crate::pem_file::PemFile;
 use crate::{Connection, Dialer, Door, Protocol, REPLICA_NAME, ReplicaFiles, incoming, provider};
 
 /// The timeout for anything that a test waits for. It is long enough for a busy machine.

@@ -15,7 +15,7 @@ use rustls::sign::{CertifiedKey, SigningKey};
 use rustls::{CertificateError, Error, RootCertStore};
 
 use crate::pem::{self, Section};
-use crate::{TlsError, forms, provider};
+use crate::{TlsError, format_hints, provider};
 
 /// The size limit for a certificate or key file. A system's bundle of trusted CAs takes about a quarter of it.
 const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -33,7 +33,7 @@ impl PemFile {
     /// It cannot be read, or is too large.
     pub(crate) fn read(path: &Path) -> Result<Self, TlsError> {
         // If the path is itself PEM data, keep it out of the error message, which may be logged.
-        if forms::is_pem(path.as_os_str().as_encoded_bytes()) {
+        if format_hints::is_pem(path.as_os_str().as_encoded_bytes()) {
             return Err(TlsError("expected a file name, but got the content of a certificate or key".to_owned()));
         }
         let error_with_path = |why: &dyn std::fmt::Display| TlsError(format!("cannot read {}: {why}", path.display()));
@@ -161,7 +161,7 @@ impl PemFile {
 
     fn missing_error(&self, sections: &[Section<'_>], wanted: &str) -> TlsError {
         let labels: Vec<&str> = sections.iter().map(|section| section.label).collect();
-        self.error_with_path(forms::explain_missing_pem(&self.path, &self.bytes, &labels, wanted))
+        self.error_with_path(format_hints::explain_missing_pem(&self.path, &self.bytes, &labels, wanted))
     }
 
     /// Returns an error about this file, prefixed with its path.
