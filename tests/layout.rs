@@ -194,7 +194,7 @@ fn registry_uses_no_io_clocks_or_hash_order() {
             assert!(found.is_none(), "{source} uses {found:?}: {line}");
             // Tables look up rows by hash but list them in key order. No other code may use a hash table, whose order
             // is unspecified.
-            let hashes = line.contains("hashbrown") && source != "src/registry/table.rs";
+            let hashes = line.contains("hashbrown") && source != "src/registry/store/table.rs";
             assert!(!hashes, "{source} hashes: {line}");
         }
     }

@@ -11,20 +11,20 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::account::{Role, Scope};
-use crate::digest::Digest;
 use crate::id::{
     AccountId, AgentId, ClusterId, JobId, PoolId, ReplicaId, RequestId, Revision, SecretHash, SessionId, Token,
     WaiterId, WorkerId,
 };
-use crate::job::{LiveJob, Visitor};
-use crate::lease::{JobOutcome, Renewal};
 use crate::limits;
-use crate::plan::EncodedReceipt;
-use crate::pool::PoolSpec;
-use crate::selector::{Labels, Selector};
+use crate::model::account::{Role, Scope};
+use crate::model::job::{LiveJob, Visitor};
+use crate::model::lease::{JobOutcome, Renewal};
+use crate::model::plan::EncodedReceipt;
+use crate::model::pool::PoolSpec;
+use crate::model::worker::{RunStage, Then};
+use crate::scheduling::selector::{Labels, Selector};
+use crate::store::digest::Digest;
 use crate::time::Millis;
-use crate::worker::{RunStage, Then};
 
 /// A write to the registry, replicated through the Raft log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]

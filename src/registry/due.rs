@@ -19,11 +19,11 @@
 
 use crate::command::{Command, TrimTable};
 use crate::id::{PoolId, WorkerId};
-use crate::index::Timer;
 use crate::limits;
-use crate::state::State;
+use crate::model::worker::WorkerState;
+use crate::store::index::Timer;
+use crate::store::state::State;
 use crate::time::LogTime;
-use crate::worker::WorkerState;
 
 /// The most rows that the commands of one call can trim. Any further rows are listed by a later call.
 const MAX_TRIMMED_ROWS: usize = limits::TRIM_ROWS_PER_ENTRY_MAX;

@@ -11,16 +11,16 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::digest::Digest;
 use crate::id::{
     AgentId, ClusterId, JobId, PoolId, ReplicaId, RequestId, Revision, SessionId, Token, WaiterId, WorkerId,
 };
-use crate::lease::Declaration;
-use crate::plan::Evidence;
-use crate::selector::{Labels, Selector};
-use crate::sharing::Grounds;
+use crate::model::lease::Declaration;
+use crate::model::plan::Evidence;
+use crate::model::worker::{Cause, MaintenanceReason, RetiredReason, RunStage, StateKind, Step, Then, Verdict};
+use crate::scheduling::selector::{Labels, Selector};
+use crate::scheduling::sharing::Grounds;
+use crate::store::digest::Digest;
 use crate::time::{LogTime, Millis};
-use crate::worker::{Cause, MaintenanceReason, RetiredReason, RunStage, StateKind, Step, Then, Verdict};
 
 /// A fact and the time at which it happened. Its revision is that of the log entry, and its ordinal is its position
 /// among the entry's events.
@@ -267,7 +267,7 @@ pub struct WorkerMoved {
     pub elapsed: Millis,
     /// The operator who caused the transition, if any.
     pub actor: Option<Arc<str>>,
-    /// The operator's reason. For a grant, this is [`WARM`](crate::warm::WARM) if the worker has the job's cache.
+    /// The operator's reason. For a grant, this is [`WARM`](crate::scheduling::affinity::WARM) if the worker has the job's cache.
     pub because: Option<Arc<str>>,
     /// The evidence from the receipt that caused the transition, if any.
     pub evidence: Option<Evidence>,
@@ -404,7 +404,7 @@ pub enum Note {
         /// The job's new ID.
         job: JobId,
         /// The job's complete labels after the change.
-        labels: Arc<crate::selector::Labels>,
+        labels: Arc<crate::scheduling::selector::Labels>,
     },
 }
 

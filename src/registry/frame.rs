@@ -15,11 +15,11 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::codec::{append, read};
 use crate::command::{AcquireWorker, Command};
 use crate::id::{ClientId, Identity, PoolId, RequestId, WorkerId};
 use crate::limits;
-use crate::plan::EncodedReceipt;
+use crate::model::plan::EncodedReceipt;
+use crate::store::codec::{append, read};
 use crate::time::LogTime;
 
 /// The version of the frame encoding.

@@ -194,7 +194,7 @@ hash_id! {
 impl ReceiptDigest {
     /// Computes the digest of an encoded receipt, prefixed with the format version.
     pub(crate) fn of(bytes: &[u8]) -> Self {
-        let hash = blake3::Hasher::new().update(&[crate::row::FORMAT]).update(bytes).finalize();
+        let hash = blake3::Hasher::new().update(&[crate::store::row::FORMAT]).update(bytes).finalize();
         Self(*hash.as_bytes().first_chunk().expect("a hash has 32 bytes"))
     }
 

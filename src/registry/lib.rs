@@ -20,57 +20,31 @@
 //! * The same frames at the same revisions produce the same state, digest, results and events on every machine.
 //! * A refused command leaves every table unchanged.
 
-pub mod account;
-pub mod agent;
 mod apply;
-pub mod capacity;
-mod changes;
-mod check;
-mod chunks;
-mod codec;
-mod cold;
 pub mod command;
-pub mod digest;
 mod due;
-mod ends;
 pub mod event;
-pub mod failure_policy;
 pub mod frame;
-pub mod group;
-pub mod health;
 pub mod id;
-mod index;
-pub mod job;
-pub mod lease;
 pub mod limits;
-pub mod lineage;
-mod load;
+mod model;
 pub mod needs;
 pub mod outcome;
-mod outcomes;
-pub mod plan;
-pub mod pool;
-pub mod queue;
 pub mod refusal;
-pub mod request;
-pub mod row;
-pub mod selector;
-pub mod sharing;
-mod slots;
-pub mod state;
-pub mod statistics;
-mod table;
+mod scheduling;
+mod store;
 pub mod time;
-pub mod view;
 pub mod violation;
-pub mod waiter;
-pub mod warm;
-pub mod worker;
+
+// These are the released paths of the modules.
+pub use model::{
+    account, agent, failure_policy, group, health, job, lease, lineage, plan, pool, request, statistics, worker,
+};
+pub use scheduling::{affinity as warm, capacity, queue, selector, sharing, waiter};
+pub use store::{digest, row, state, view};
 
 pub use apply::{Applied, ClockBehind, NewCluster, apply, apply_membership, renew};
-pub use changes::Changes;
 pub use command::Command;
-pub use digest::Digest;
 pub use due::{due, has_deadline};
 pub use event::{Event, Fact};
 pub use frame::{EncodedRequests, Frame, Request, RequestMark};
@@ -78,8 +52,10 @@ pub use id::{
     AccountId, AgentId, ClientId, ClusterId, Identity, JobId, PoolId, ReceiptDigest, ReplicaId, RequestId, Revision,
     SecretHash, SessionId, Token, WaiterId, WorkerId,
 };
-pub use load::StateLoader;
 pub use outcome::Outcome;
 pub use refusal::{Refusal, RefusalCode};
-pub use state::{LoadError, State};
+pub use store::changes::Changes;
+pub use store::digest::Digest;
+pub use store::load::StateLoader;
+pub use store::state::{LoadError, State};
 pub use time::{LogTime, Millis};

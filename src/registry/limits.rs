@@ -1,6 +1,6 @@
 //! The cluster-wide limits and feature levels of the registry, with the reason for each.
 //!
-//! The ranges for per-pool settings are in [`crate::pool`].
+//! The ranges for per-pool settings are in [`crate::model::pool`].
 
 use crate::time::Millis;
 
@@ -130,7 +130,7 @@ pub const JOBS_LEVEL: u32 = 3;
 pub const SHARING_LEVEL: u32 = 3;
 /// The feature level that introduces the current failure policy: only outliers are quarantined, quarantine ends by itself, job keys
 /// belong to a team, pool outages spend no retries, a lease can end as not started, and pools have
-/// [`FailureOptions`](crate::failure_policy::FailureOptions).
+/// [`FailureOptions`](crate::model::failure_policy::FailureOptions).
 pub const AVAILABILITY_LEVEL: u32 = 4;
 /// The longest wait between retries of a worker whose failure is not held against it. This bounds how long a pool stays empty
 /// after the cause of an outage is gone.

@@ -12,11 +12,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::id::{AgentId, PoolId, WorkerId};
-use crate::queue::count_in_service;
-use crate::state::State;
+use crate::model::worker::{AuditInfo, MaintenanceReason, Worker, WorkerState};
+use crate::scheduling::queue::count_in_service;
+use crate::scheduling::waiter::WaitKey;
+use crate::store::state::State;
 use crate::time::{LogTime, Millis};
-use crate::waiter::WaitKey;
-use crate::worker::{AuditInfo, MaintenanceReason, Worker, WorkerState};
 
 /// How long a worker may stay out of service by operator action before it is reported as possibly forgotten.
 const FORGOTTEN_WORKER_DELAY: Millis = Millis::hours(24);

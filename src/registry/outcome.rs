@@ -6,9 +6,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{AccountId, AgentId, JobId, PoolId, Revision, SessionId, Token, WaiterId, WorkerId};
+use crate::model::worker::{Cause, RunStage, StateKind, Verdict, Worker};
 use crate::refusal::Refusal;
 use crate::time::{LogTime, Millis};
-use crate::worker::{Cause, RunStage, StateKind, Verdict, Worker};
 
 /// The result of a successful command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{AccountId, AgentId, JobId, PoolId, RequestId, Revision, SessionId, Token, WaiterId, WorkerId};
+use crate::model::worker::{Cause, StateKind};
 use crate::time::LogTime;
 use crate::violation::Violation;
-use crate::worker::{Cause, StateKind};
 
 pub use code::RefusalCode;
 

@@ -11,10 +11,10 @@
 
 use std::sync::Arc;
 
-use crate::account::{Account, Role};
 use crate::command::NewAccount;
 use crate::id::{AccountId, AgentId, SecretHash};
 use crate::limits;
+use crate::model::account::{Account, Role};
 use crate::outcome::Outcome;
 use crate::refusal::Refusal;
 use crate::violation::Violations;

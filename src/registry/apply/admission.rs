@@ -6,11 +6,11 @@
 //! * A newly offered worker is granted to the first matching waiter in the same log entry.
 
 use crate::id::{Token, WorkerId};
+use crate::model::pool::Policy;
+use crate::model::worker::{Cause, Offer, StateKind, Step, WorkerState};
 use crate::outcome::Outcome;
-use crate::pool::Policy;
 use crate::refusal::Refusal;
 use crate::time::LogTime;
-use crate::worker::{Cause, Offer, StateKind, Step, WorkerState};
 
 use super::cleaning::ReturnStart;
 use super::entry::{Entry, TransitionDetail};

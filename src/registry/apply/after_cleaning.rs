@@ -12,11 +12,11 @@
 //!   declaration.
 
 use crate::event::{Note, ReturnResult};
-use crate::failure_policy::NoRetryReason;
 use crate::id::WorkerId;
 use crate::limits;
-use crate::plan::Evidence;
-use crate::worker::{
+use crate::model::failure_policy::NoRetryReason;
+use crate::model::plan::Evidence;
+use crate::model::worker::{
     AuditInfo, Maintenance, MaintenanceReason, ReasonClass, RetiredReason, Step, StopOnly, Then, Verdict, WorkerState,
 };
 

@@ -14,16 +14,18 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use crate::cold::Run;
 use crate::event::{Fact, ReturnEnded, ReturnResult};
-use crate::failure_policy::backoff;
 use crate::id::{JobId, ReceiptDigest, Token, WorkerId};
-use crate::job::EndedJob;
-use crate::lease::JobOutcome;
-use crate::plan::{Evidence, ReceiptView};
-use crate::pool::PoolSpec;
-use crate::row::{ReturnEnd, ReturnRow, RunRow};
-use crate::worker::{AuditInfo, Cause, Cleaning, MaintenanceReason, RunStage, Step, Verdict, Worker, WorkerState};
+use crate::model::failure_policy::backoff;
+use crate::model::job::EndedJob;
+use crate::model::lease::JobOutcome;
+use crate::model::plan::{Evidence, ReceiptView};
+use crate::model::pool::PoolSpec;
+use crate::model::worker::{
+    AuditInfo, Cause, Cleaning, MaintenanceReason, RunStage, Step, Verdict, Worker, WorkerState,
+};
+use crate::store::history::Run;
+use crate::store::row::{ReturnEnd, ReturnRow, RunRow};
 
 use super::entry::{Entry, TransitionDetail};
 

@@ -13,11 +13,11 @@
 
 use crate::event::Note;
 use crate::id::{SessionId, Token, WorkerId};
-use crate::index::deadline;
 use crate::limits;
+use crate::model::worker::{Cause, MaintenanceReason, RetiredReason, StateKind, Step, WorkerState};
 use crate::outcome::Outcome;
 use crate::refusal::Refusal;
-use crate::worker::{Cause, MaintenanceReason, RetiredReason, StateKind, Step, WorkerState};
+use crate::store::index::deadline;
 
 use super::cleaning::ReturnStart;
 use super::entry::{Entry, TransitionDetail};

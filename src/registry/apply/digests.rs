@@ -14,14 +14,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::digest::Digest;
 use crate::event::Fact;
-use crate::group::Mark;
 use crate::id::{ReplicaId, Revision};
 use crate::limits;
+use crate::model::group::Mark;
 use crate::outcome::Outcome;
 use crate::refusal::Refusal;
-use crate::state::State;
+use crate::store::digest::Digest;
+use crate::store::state::State;
 use crate::time::LogTime;
 
 use super::entry::Entry;

@@ -11,16 +11,16 @@ use std::sync::Arc;
 use crate::event::{Event, Fact, Note, WorkerMoved};
 use crate::id::{JobId, PoolId, Revision, SessionId, Token, WorkerId};
 use crate::limits;
-use crate::plan::Evidence;
-use crate::pool::{Pool, PoolSpec};
-use crate::queue::IN_SERVICE_STATES;
-use crate::refusal::Refusal;
-use crate::state::State;
-use crate::time::{LogTime, Moment};
-use crate::violation::Violations;
-use crate::worker::{
+use crate::model::plan::Evidence;
+use crate::model::pool::{Pool, PoolSpec};
+use crate::model::worker::{
     AuditInfo, Cause, MaintenanceReason, RetiredReason, StateKind, Step, Verdict, Worker, WorkerState, next,
 };
+use crate::refusal::Refusal;
+use crate::scheduling::queue::IN_SERVICE_STATES;
+use crate::store::state::State;
+use crate::time::{LogTime, Moment};
+use crate::violation::Violations;
 
 /// The number of events to preallocate per request. A return emits one event and a report three, and many entries
 /// contain only reports.

@@ -2,7 +2,7 @@
 //!
 //! A receipt is clean if it reports an observed post-condition for every step that the run's frozen plan required. It
 //! is healthy if every probe that is not suspended passed and every measurement meets the frozen thresholds. See
-//! [`crate::health`] for thresholds that the worker missed earlier. A stop-only run needs only its stop steps.
+//! [`crate::model::health`] for thresholds that the worker missed earlier. A stop-only run needs only its stop steps.
 //!
 //! # Invariants
 //!
@@ -11,13 +11,13 @@
 
 use std::borrow::Cow;
 
-use crate::failure_policy::{Breakers, Culprit, MissedThresholds, is_suspended};
-use crate::health::{Assessment, MissedMeasurement};
 use crate::limits;
-use crate::plan::{CheckOutcome, EncodedReceipt, Evidence, PlanStep, ReceiptView, StepKind, StepView};
-use crate::pool::PoolSpec;
-use crate::row::encode;
-use crate::worker::{Cause, MaintenanceReason, StopOnly, Verdict};
+use crate::model::failure_policy::{Breakers, Culprit, MissedThresholds, is_suspended};
+use crate::model::health::{Assessment, MissedMeasurement};
+use crate::model::plan::{CheckOutcome, EncodedReceipt, Evidence, PlanStep, ReceiptView, StepKind, StepView};
+use crate::model::pool::PoolSpec;
+use crate::model::worker::{Cause, MaintenanceReason, StopOnly, Verdict};
+use crate::store::row::encode;
 
 /// The result of evaluating a receipt.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -175,7 +175,7 @@ pub(super) fn truncate_evidence(receipt: &EncodedReceipt) -> Cow<'_, [u8]> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plan::{CheckReceipt, Measures, Receipt, StepOutcome, StepReceipt};
+    use crate::model::plan::{CheckReceipt, Measures, Receipt, StepOutcome, StepReceipt};
     use crate::time::Millis;
 
     fn passing_receipt(spec: &PoolSpec) -> Receipt {
@@ -253,8 +253,8 @@ mod tests {
     #[test]
     fn probe_must_pass_unless_suspended() {
         let mut spec = PoolSpec::default();
-        let exec = crate::plan::ProbeAction::Exec { command: vec!["fit".into()], plugin: true };
-        spec.plan.probes.push(crate::plan::Probe {
+        let exec = crate::model::plan::ProbeAction::Exec { command: vec!["fit".into()], plugin: true };
+        spec.plan.probes.push(crate::model::plan::Probe {
             name: "fit".into(),
             action: exec,
             initial_delay: Millis(0),
@@ -282,7 +282,7 @@ mod tests {
             assert_eq!(evaluation.evidence, (outcome != CheckOutcome::Passed).then_some(evidence));
             assert_eq!(evaluation.culprit.is_some(), outcome != CheckOutcome::Passed);
             let open_since = Some(crate::time::LogTime(1));
-            let breaker = crate::failure_policy::Breaker { open_since, counts_from: crate::time::LogTime(0) };
+            let breaker = crate::model::failure_policy::Breaker { open_since, counts_from: crate::time::LogTime(0) };
             let breakers = &Breakers::from([(Culprit::Probe("fit".into()), breaker)]);
             assert_eq!(
                 evaluate_receipt(

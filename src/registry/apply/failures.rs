@@ -1,5 +1,5 @@
 //! Applies the failure policy: counts failures against job keys, probes and cleaning steps, and handles the operator
-//! commands that reset them. The thresholds are defined in [`crate::failure_policy`].
+//! commands that reset them. The thresholds are defined in [`crate::model::failure_policy`].
 //!
 //! # Invariants
 //!
@@ -13,21 +13,21 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::event::{Fact, Note, ReturnResult};
-use crate::failure_policy::{
+use crate::id::{JobId, PoolId, WorkerId};
+use crate::limits;
+use crate::model::failure_policy::{
     Breaker, Culprit, JobKey, JobKeyId, is_residue, is_suspended, next_time_slot_start, split_job_key,
 };
-use crate::id::{JobId, PoolId, WorkerId};
-use crate::lease::{Declaration, JobOutcome};
-use crate::limits;
+use crate::model::lease::{Declaration, JobOutcome};
+use crate::model::plan::ReceiptView;
+use crate::model::pool::PoolSpec;
+use crate::model::worker::Cleaning;
 use crate::outcome::Outcome;
-use crate::plan::ReceiptView;
-use crate::pool::PoolSpec;
 use crate::refusal::Refusal;
-use crate::selector::Labels;
-use crate::state::State;
+use crate::scheduling::affinity::{TEAM_LABEL, cache_name};
+use crate::scheduling::selector::Labels;
+use crate::store::state::State;
 use crate::violation::Violations;
-use crate::warm::{TEAM_LABEL, cache_name};
-use crate::worker::Cleaning;
 
 use super::entry::{Entry, validate_actor_and_reason};
 

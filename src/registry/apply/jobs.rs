@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use crate::event::Note;
 use crate::id::{JobId, SecretHash, Token, WorkerId};
-use crate::job::{ACQUIRED_AS_LABEL, EndedJob, HOST_LABEL, JobEnd, LiveJob, Visit, Visitor};
-use crate::lease::JobOutcome;
 use crate::limits;
+use crate::model::job::{ACQUIRED_AS_LABEL, EndedJob, HOST_LABEL, JobEnd, LiveJob, Visit, Visitor};
+use crate::model::lease::JobOutcome;
+use crate::model::worker::{AuditInfo, Cause, WorkerState};
 use crate::outcome::Outcome;
 use crate::refusal::Refusal;
-use crate::selector::Labels;
+use crate::scheduling::affinity::TEAM_LABEL;
+use crate::scheduling::selector::Labels;
 use crate::violation::Violations;
-use crate::warm::TEAM_LABEL;
-use crate::worker::{AuditInfo, Cause, WorkerState};
 
 use super::entry::{Entry, validate_actor_and_reason};
 use super::leases::{LeaseEnding, stale_lease_refusal};

@@ -11,13 +11,13 @@
 
 use crate::event::Note;
 use crate::id::{JobId, SecretHash, Token, WorkerId};
-use crate::lease::{JobOutcome, Lease, Renewal};
 use crate::limits;
+use crate::model::lease::{JobOutcome, Lease, Renewal};
+use crate::model::pool::bounds;
+use crate::model::request::Record;
+use crate::model::worker::{AuditInfo, Cause, EndedLease, Step, Worker, WorkerState};
 use crate::outcome::{GrantedRenewal, Outcome};
-use crate::pool::bounds;
 use crate::refusal::{LeaseEnd, Refusal};
-use crate::request::Record;
-use crate::worker::{AuditInfo, Cause, EndedLease, Step, Worker, WorkerState};
 
 use super::cleaning::ReturnStart;
 use super::entry::Entry;

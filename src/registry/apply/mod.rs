@@ -52,7 +52,7 @@ use crate::id::Revision;
 use crate::limits;
 use crate::outcome::Outcome;
 use crate::refusal::Refusal;
-use crate::state::State;
+use crate::store::state::State;
 
 pub use digests::apply_membership;
 use entry::Entry;

@@ -17,15 +17,15 @@
 //! * No token, revision, term or etag is used twice, even if the same state is restored twice.
 //! * No worker is Available or Ready until the new cluster has cleaned it.
 
-use crate::account::Account;
 use crate::id::{
     AccountId, ClientId, ClusterId, PoolId, ReplicaId, RequestId, Revision, SessionId, Token, WaiterId, WorkerId,
 };
 use crate::limits;
-use crate::lineage::Lineage;
-use crate::state::State;
+use crate::model::account::Account;
+use crate::model::lineage::Lineage;
+use crate::model::worker::{Worker, WorkerState};
+use crate::store::state::State;
 use crate::time::{LogTime, Millis};
-use crate::worker::{Worker, WorkerState};
 
 use super::entry::Entry;
 

@@ -16,13 +16,13 @@ use std::sync::Arc;
 use crate::command::Operation;
 use crate::event::Note;
 use crate::id::WorkerId;
-use crate::outcome::Outcome;
-use crate::refusal::Refusal;
-use crate::time::{LogTime, Millis};
-use crate::worker::{
+use crate::model::worker::{
     AuditInfo, Cause, Drain, MaintenanceReason, MoveOrigin, PendingMove, RetiredReason, StateKind, Step, Then, Worker,
     WorkerState,
 };
+use crate::outcome::Outcome;
+use crate::refusal::Refusal;
+use crate::time::{LogTime, Millis};
 
 use super::cleaning::ReturnStart;
 use super::entry::{Entry, TransitionDetail, validate_actor_and_reason};

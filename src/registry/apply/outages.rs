@@ -1,12 +1,12 @@
 //! Records which workers fail their checks, and announces when a pool outage begins and ends.
 //!
-//! The rules are in [`crate::failure_policy`].
+//! The rules are in [`crate::model::failure_policy`].
 
 use crate::event::Fact;
-use crate::failure_policy::{FailedCheck, PoolChecks, PoolOutage, outage_cause};
 use crate::id::{PoolId, WorkerId};
 use crate::limits;
-use crate::worker::{MaintenanceReason, Worker, WorkerState};
+use crate::model::failure_policy::{FailedCheck, PoolChecks, PoolOutage, outage_cause};
+use crate::model::worker::{MaintenanceReason, Worker, WorkerState};
 
 use super::entry::Entry;
 

@@ -15,11 +15,11 @@ use crate::command::Bootstrap;
 use crate::event::Fact;
 use crate::id::{PoolId, WorkerId};
 use crate::limits;
+use crate::model::pool::{Pool, PoolSpec};
+use crate::model::worker::StateKind;
 use crate::outcome::Outcome;
-use crate::pool::{Pool, PoolSpec};
 use crate::refusal::Refusal;
 use crate::violation::Violations;
-use crate::worker::StateKind;
 
 use super::acquire::WaiterEnding;
 use super::entry::{Entry, TransitionDetail, validate_actor_and_reason};

@@ -12,12 +12,12 @@
 use crate::event::Note;
 use crate::id::{PoolId, Token, WaiterId, WorkerId};
 use crate::limits;
+use crate::model::worker::{AuditInfo, Drain, StateKind, Then};
 use crate::outcome::Outcome;
 use crate::refusal::Refusal;
-use crate::sharing::MAKE_WAY_ACTOR;
-use crate::state::State;
-use crate::waiter::QueueKey;
-use crate::worker::{AuditInfo, Drain, StateKind, Then};
+use crate::scheduling::sharing::MAKE_WAY_ACTOR;
+use crate::scheduling::waiter::QueueKey;
+use crate::store::state::State;
 
 use super::entry::Entry;
 

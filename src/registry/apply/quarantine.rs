@@ -1,12 +1,12 @@
 //! Counts the result of a job for or against its worker, and quarantines outliers.
 //!
-//! The rules are in [`crate::failure_policy`].
+//! The rules are in [`crate::model::failure_policy`].
 
-use crate::failure_policy::{FailureStreak, JobResults};
 use crate::id::WorkerId;
-use crate::lease::JobOutcome;
 use crate::limits;
-use crate::worker::Worker;
+use crate::model::failure_policy::{FailureStreak, JobResults};
+use crate::model::lease::JobOutcome;
+use crate::model::worker::Worker;
 
 use super::entry::Entry;
 

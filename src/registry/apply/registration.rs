@@ -14,12 +14,12 @@
 
 use crate::command::{JobPresence, OpenSession, WorkerPresence};
 use crate::event::Note;
-use crate::failure_policy::MissedThresholds;
 use crate::id::{SessionId, Token, WorkerId};
 use crate::limits;
+use crate::model::failure_policy::MissedThresholds;
+use crate::model::worker::{Cause, RetiredReason, StateKind, Step, Worker, WorkerState};
 use crate::refusal::Refusal;
-use crate::selector::{Labels, labels_to_arc};
-use crate::worker::{Cause, RetiredReason, StateKind, Step, Worker, WorkerState};
+use crate::scheduling::selector::{Labels, labels_to_arc};
 
 use super::cleaning::{ReturnStart, run_detail};
 use super::entry::Entry;

@@ -24,13 +24,13 @@ use crate::command::Command;
 use crate::frame::{Request, RequestMark};
 use crate::id::{RequestId, Token, WorkerId};
 use crate::limits;
+use crate::model::request::{OutcomeRow, Record};
+use crate::model::worker::Worker;
 use crate::outcome::{Grant, Outcome};
 use crate::refusal::{LeaseEnd, Refusal};
-use crate::request::{OutcomeRow, Record};
-use crate::state::State;
+use crate::store::state::State;
 use crate::time::LogTime;
 use crate::violation::Violations;
-use crate::worker::Worker;
 
 use super::entry::Entry;
 

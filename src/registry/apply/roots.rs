@@ -10,11 +10,11 @@ use std::sync::Arc;
 
 use crate::id::{PoolId, Token, WorkerId};
 use crate::limits;
+use crate::model::plan::StepKind;
+use crate::model::pool::PoolSpec;
+use crate::model::worker::{Cause, MaintenanceReason, Step, Worker, WorkerState};
 use crate::outcome::Outcome;
-use crate::plan::StepKind;
-use crate::pool::PoolSpec;
 use crate::refusal::Refusal;
-use crate::worker::{Cause, MaintenanceReason, Step, Worker, WorkerState};
 
 use super::cleaning::ReturnStart;
 use super::entry::Entry;

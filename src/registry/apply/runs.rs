@@ -9,13 +9,13 @@ use crate::command::RunProgress;
 use crate::event::Note;
 use crate::id::{SessionId, Token, WorkerId};
 use crate::limits;
-use crate::outcome::{Outcome, RunStatus};
-use crate::plan::{EncodedReceipt, ReceiptView};
-use crate::refusal::Refusal;
-use crate::violation::Violations;
-use crate::worker::{
+use crate::model::plan::{EncodedReceipt, ReceiptView};
+use crate::model::worker::{
     Cause, Cleaning, ClosedRun, MaintenanceReason, RunStage, StateKind, Step, Verdict, Worker, WorkerState,
 };
+use crate::outcome::{Outcome, RunStatus};
+use crate::refusal::Refusal;
+use crate::violation::Violations;
 
 use super::cleaning::{ReturnStart, RunReport, RunResult};
 use super::entry::Entry;
@@ -94,7 +94,7 @@ impl Entry<'_> {
         if verdict == Verdict::Clean && self.state.workers.get(id).is_some_and(Worker::suspected) {
             self.state.change_worker(id, |worker| worker.edit_rare(|rare| rare.suspected = false));
         }
-        let evidence = evidence.map(|evidence| crate::plan::Evidence::new(evidence.0));
+        let evidence = evidence.map(|evidence| crate::model::plan::Evidence::new(evidence.0));
         let report = Some(RunReport { receipt, kept: truncate_evidence(encoded), digest });
         if let Some(declared) = declared {
             self.record_declaration(id, &open, declared);

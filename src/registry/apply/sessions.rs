@@ -10,16 +10,16 @@
 
 use std::collections::BTreeSet;
 
-use crate::agent::Agent;
 use crate::command::OpenSession;
 use crate::event::{Fact, Note};
 use crate::id::{AccountId, SessionId, WorkerId};
 use crate::limits;
+use crate::model::agent::Agent;
+use crate::model::worker::{RetiredReason, StateKind, WorkerState};
 use crate::outcome::{Outcome, Registration, SessionOpened};
 use crate::refusal::Refusal;
-use crate::row::encode;
+use crate::store::row::encode;
 use crate::violation::Violations;
-use crate::worker::{RetiredReason, StateKind, WorkerState};
 
 use super::entry::Entry;
 

@@ -28,15 +28,15 @@ use crate::id::{
     AgentId, ClientId, ClusterId, Identity, PoolId, ReplicaId, RequestId, Revision, SecretHash, SessionId, Token,
     WorkerId,
 };
-use crate::lease::JobOutcome;
+use crate::model::lease::JobOutcome;
+use crate::model::plan::{CheckOutcome, CheckReceipt, Evidence, Measures, Probe, Receipt, StepOutcome, StepReceipt};
+use crate::model::pool::PoolSpec;
+use crate::model::worker::{StateKind, Worker};
 use crate::outcome::Outcome;
-use crate::plan::{CheckOutcome, CheckReceipt, Evidence, Measures, Probe, Receipt, StepOutcome, StepReceipt};
-use crate::pool::PoolSpec;
 use crate::refusal::Refusal;
-use crate::selector::{Labels, Selector};
-use crate::state::State;
+use crate::scheduling::selector::{Labels, Selector};
+use crate::store::state::State;
 use crate::time::{LogTime, Millis};
-use crate::worker::{StateKind, Worker};
 
 /// A test cluster: a state, a simulated clock and the results of the last entry.
 pub(super) struct Group {

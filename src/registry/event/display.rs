@@ -4,7 +4,7 @@ use std::fmt;
 
 use super::{Event, Fact, Note, ReturnResult, WaiterEnd, WorkerMoved};
 use crate::id::WorkerId;
-use crate::worker::{RunStage, StateKind, Step};
+use crate::model::worker::{RunStage, StateKind, Step};
 
 impl Fact {
     /// Returns the fact's name, for logs and filters.

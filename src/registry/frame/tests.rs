@@ -2,9 +2,9 @@
 
 use super::*;
 use crate::id::{SecretHash, SessionId, Token};
-use crate::lease::JobOutcome;
-use crate::plan::{CheckOutcome, CheckReceipt, Evidence, Measures, Receipt};
-use crate::selector::{Labels, Selector};
+use crate::model::lease::JobOutcome;
+use crate::model::plan::{CheckOutcome, CheckReceipt, Evidence, Measures, Receipt};
+use crate::scheduling::selector::{Labels, Selector};
 use crate::time::Millis;
 
 #[test]

@@ -1,12 +1,12 @@
 //! Tests the limits on accounts, and which join accounts can admit a removed agent.
 
 use super::Group;
-use crate::account::{Role, Scope};
 use crate::command::{Command, NewAccount};
 use crate::frame::Request;
 use crate::id::{AccountId, SecretHash};
 use crate::limits;
-use crate::pool::PoolSpec;
+use crate::model::account::{Role, Scope};
+use crate::model::pool::PoolSpec;
 use crate::refusal::{Refusal, RefusalCode};
 use crate::time::LogTime;
 

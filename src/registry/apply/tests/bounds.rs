@@ -5,14 +5,14 @@ use crate::command::{Bootstrap, Command, Operation, TrimTable};
 use crate::event::{Fact, Note};
 use crate::frame::Request;
 use crate::id::{ClusterId, PoolId, ReplicaId, SecretHash, WorkerId};
-use crate::lease::JobOutcome;
 use crate::limits;
+use crate::model::lease::JobOutcome;
+use crate::model::pool::{PoolSpec, bounds};
+use crate::model::worker::{StateKind, Worker, WorkerState};
 use crate::outcome::{Outcome, PriorState};
-use crate::pool::{PoolSpec, bounds};
 use crate::refusal::{Refusal, RefusalCode};
-use crate::selector::{Condition, Labels, Requirement, Selector};
+use crate::scheduling::selector::{Condition, Labels, Requirement, Selector};
 use crate::time::Millis;
-use crate::worker::{StateKind, Worker, WorkerState};
 
 fn code(result: Result<Outcome, Refusal>) -> RefusalCode {
     result.expect_err("this is refused").code()
@@ -207,13 +207,13 @@ fn all_trims_of_an_entry_together_remove_a_bounded_number_of_rows() {
 fn a_worker_takes_little_memory() {
     // Count the row, its key (stored twice), its history and its entries in two indexes and the deadlines. Shared
     // strings and the overhead of the trees are not counted.
-    let row = crate::table::Table::<WorkerId, Worker>::ROW_BYTES;
+    let row = crate::store::table::Table::<WorkerId, Worker>::ROW_BYTES;
     assert!(row <= 360, "a row takes {row} bytes");
     let state = size_of::<WorkerState>();
     assert!(state <= 48, "a state takes {state} bytes: large data is boxed");
-    let idle = size_of::<crate::worker::ClosedRun>() + size_of::<crate::worker::EndedLease>();
-    let free = size_of::<(crate::worker::Offer, std::sync::Arc<str>)>() + size_of::<u32>();
-    let indexes = size_of::<WorkerId>() + free + crate::ends::DeadlineIndex::<WorkerId>::SLOT_BYTES;
+    let idle = size_of::<crate::model::worker::ClosedRun>() + size_of::<crate::model::worker::EndedLease>();
+    let free = size_of::<(crate::model::worker::Offer, std::sync::Arc<str>)>() + size_of::<u32>();
+    let indexes = size_of::<WorkerId>() + free + crate::store::deadlines::DeadlineIndex::<WorkerId>::SLOT_BYTES;
     let all = row + idle + indexes;
     assert!(all <= 573, "a free worker takes {all} bytes");
 }

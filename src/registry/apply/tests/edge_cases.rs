@@ -5,20 +5,20 @@ use std::sync::Arc;
 
 use super::{Group, acquire, named, worker};
 use crate::command::{Command, Operation};
-use crate::digest::Digest;
 use crate::event::{Fact, ReturnResult};
 use crate::id::{ReplicaId, Revision, SecretHash};
-use crate::lease::{Declaration, JobOutcome, Renewal};
 use crate::limits;
+use crate::model::lease::{Declaration, JobOutcome, Renewal};
+use crate::model::plan::Receipt;
+use crate::model::pool::PoolSpec;
+use crate::model::worker::{Cause, MaintenanceReason, StateKind, StopOnly, Then, WorkerState};
 use crate::outcome::{Outcome, PriorState};
-use crate::plan::Receipt;
-use crate::pool::PoolSpec;
 use crate::refusal::{Refusal, RefusalCode};
-use crate::row;
-use crate::selector::{Condition, Labels, Requirement, Selector};
-use crate::state::{LoadError, State};
+use crate::scheduling::selector::{Condition, Labels, Requirement, Selector};
+use crate::store::digest::Digest;
+use crate::store::row;
+use crate::store::state::{LoadError, State};
 use crate::time::{LogTime, Millis};
-use crate::worker::{Cause, MaintenanceReason, StateKind, StopOnly, Then, WorkerState};
 
 fn reason(group: &Group) -> Option<&MaintenanceReason> {
     if let WorkerState::Maintenance(maintenance) = &group.row("w1").state { Some(&maintenance.reason) } else { None }

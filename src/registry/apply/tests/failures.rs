@@ -3,8 +3,8 @@
 use super::*;
 use crate::command::TrimTable;
 use crate::event::Fact;
-use crate::failure_policy::{FaultRules, bounds};
 use crate::limits;
+use crate::model::failure_policy::{FaultRules, bounds};
 use crate::refusal::RefusalCode;
 
 fn acquire_with_key(job: &str, key: &str, wait: Millis) -> Command {
@@ -129,7 +129,7 @@ fn all_invalid_fault_rules_are_reported() {
         job_key_workers: bounds::STRIKES_MAX + 1,
         worker_jobs: bounds::STRIKES_MAX + 1,
         window: Millis(1),
-        exit_codes: [(0, crate::lease::Declaration::Broken)].into(),
+        exit_codes: [(0, crate::model::lease::Declaration::Broken)].into(),
     };
     let spec = PoolSpec { faults: rules, ..PoolSpec::default() };
     let named: Vec<_> = spec.violations().into_iter().map(|violation| violation.field).collect();

@@ -2,18 +2,18 @@
 
 use super::accounts::create;
 use super::{Group, worker};
-use crate::account::Role;
 use crate::command::Command;
 use crate::id::{SecretHash, Token};
-use crate::job::{EndedJob, JobEnd, LiveJob, Visitor};
-use crate::lease::JobOutcome;
 use crate::limits;
-use crate::pool::PoolSpec;
+use crate::model::account::Role;
+use crate::model::job::{EndedJob, JobEnd, LiveJob, Visitor};
+use crate::model::lease::JobOutcome;
+use crate::model::pool::PoolSpec;
+use crate::model::worker::StateKind;
 use crate::refusal::Refusal;
-use crate::row::{Table, decode_ended_job};
-use crate::selector::Labels;
+use crate::scheduling::selector::Labels;
+use crate::store::row::{Table, decode_ended_job};
 use crate::time::Millis;
-use crate::worker::StateKind;
 
 /// Creates a cluster with one free worker, `w`, and quarantine disabled.
 fn group(level: u32) -> Group {

@@ -3,13 +3,13 @@
 use super::{Group, acquire, worker};
 use crate::command::{Command, Operation};
 use crate::id::{PoolId, WaiterId};
-use crate::lease::JobOutcome;
+use crate::model::lease::JobOutcome;
+use crate::model::plan::Receipt;
+use crate::model::worker::StateKind;
 use crate::outcome::Outcome;
-use crate::plan::Receipt;
 use crate::refusal::RefusalCode;
-use crate::selector::{Condition, Labels, Requirement, Selector};
+use crate::scheduling::selector::{Condition, Labels, Requirement, Selector};
 use crate::time::Millis;
-use crate::worker::StateKind;
 
 const LONG_WAIT: Millis = Millis::mins(30);
 

@@ -3,9 +3,9 @@
 use super::{Group, acquire, worker};
 use crate::command::{Command, Operation};
 use crate::id::PoolId;
-use crate::lease::JobOutcome;
+use crate::model::lease::JobOutcome;
 use crate::needs::{Detail, Need, NeedKind};
-use crate::selector::{Condition, Requirement, Selector};
+use crate::scheduling::selector::{Condition, Requirement, Selector};
 use crate::time::{LogTime, Millis};
 
 fn needs(group: &Group) -> Vec<Need> {

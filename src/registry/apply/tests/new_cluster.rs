@@ -2,12 +2,12 @@
 
 use super::accounts::create;
 use super::*;
-use crate::account::Role;
 use crate::apply::{ClockBehind, NewCluster, renew};
 use crate::command::NewAccount;
 use crate::limits;
+use crate::model::account::Role;
+use crate::model::worker::{Cause, Then, WorkerState};
 use crate::refusal::RefusalCode;
-use crate::worker::{Cause, Then, WorkerState};
 
 /// The time between the backup and its restore.
 const BACKUP_AGE: Millis = Millis::hours(2);
@@ -52,7 +52,8 @@ impl Group {
     }
 
     fn renew_lease(&mut self, worker: &WorkerId, epoch: Token) -> Result<Millis, RefusalCode> {
-        let renewal = crate::lease::Renewal { worker: worker.clone(), epoch, secret: SecretHash([1; 32]), ttl: None };
+        let renewal =
+            crate::model::lease::Renewal { worker: worker.clone(), epoch, secret: SecretHash([1; 32]), ttl: None };
         let Outcome::Renewed { mut results } = self.ok(Command::RenewLeases { renewals: vec![renewal] }) else {
             panic!("renewals are answered one by one")
         };
@@ -242,7 +243,7 @@ fn an_etag_from_before_the_restore_overwrites_nothing() {
 fn restore_clears_a_digest_dispute() {
     let mut group = group(&["w1"]);
     group.state.edit_group().diverged = Some(Revision(1));
-    group.state.marks.put(Revision(1), crate::group::Mark::default());
+    group.state.marks.put(Revision(1), crate::model::group::Mark::default());
     group.restore();
     assert_eq!(group.state.newest_mark(), None);
     group.reconnect_agent(&[("w1", None)]);

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 
 use super::{Group, worker};
 use crate::command::Operation;
-use crate::failure_policy::NoRetryReason;
-use crate::lease::JobOutcome;
+use crate::model::failure_policy::NoRetryReason;
+use crate::model::lease::JobOutcome;
+use crate::model::plan::{CheckOutcome, Probe, ProbeAction, Receipt};
+use crate::model::pool::PoolSpec;
+use crate::model::worker::{StateKind, WorkerState};
 use crate::needs::NeedKind;
-use crate::plan::{CheckOutcome, Probe, ProbeAction, Receipt};
-use crate::pool::PoolSpec;
 use crate::time::Millis;
-use crate::worker::{StateKind, WorkerState};
 
 /// The time by which the simulation advances in each step.
 const STEP: Millis = Millis::secs(10);

@@ -2,15 +2,15 @@
 
 use super::{Group, worker};
 use crate::command::{Command, Operation};
-use crate::failure_policy::{FailureOptions, NoRetryReason};
-use crate::lease::{Declaration, JobOutcome};
 use crate::limits;
+use crate::model::failure_policy::{FailureOptions, NoRetryReason};
+use crate::model::lease::{Declaration, JobOutcome};
+use crate::model::plan::Receipt;
+use crate::model::pool::PoolSpec;
+use crate::model::worker::{MaintenanceReason, StateKind, WorkerState};
 use crate::needs::NeedKind;
-use crate::plan::Receipt;
-use crate::pool::PoolSpec;
 use crate::refusal::Refusal;
 use crate::time::Millis;
-use crate::worker::{MaintenanceReason, StateKind, WorkerState};
 
 impl Group {
     /// Runs one job on the named worker and cleans the worker afterwards. Each job takes a second.

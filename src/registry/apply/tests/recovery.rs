@@ -2,10 +2,10 @@
 
 use super::*;
 use crate::event::Fact;
-use crate::failure_policy::NoRetryReason;
 use crate::limits;
-use crate::plan::{CheckOutcome, CheckReceipt, Probe, ProbeAction};
-use crate::worker::WorkerState;
+use crate::model::failure_policy::NoRetryReason;
+use crate::model::plan::{CheckOutcome, CheckReceipt, Probe, ProbeAction};
+use crate::model::worker::WorkerState;
 
 /// Creates a pool with one worker and a single cleaning attempt.
 fn group() -> Group {

@@ -3,17 +3,17 @@
 
 use super::{Group, acquire, named, numbered, worker};
 use crate::command::{Command, Operation};
-use crate::digest::Digest;
 use crate::frame::{Request, RequestMark};
 use crate::id::{Identity, ReplicaId, RequestId, Revision, SecretHash};
-use crate::lease::{JobOutcome, Renewal};
 use crate::limits;
+use crate::model::lease::{JobOutcome, Renewal};
+use crate::model::pool::PoolSpec;
+use crate::model::worker::StateKind;
 use crate::outcome::{Grant, Outcome};
-use crate::pool::PoolSpec;
 use crate::refusal::{Refusal, RefusalCode};
-use crate::selector::Labels;
+use crate::scheduling::selector::Labels;
+use crate::store::digest::Digest;
 use crate::time::{LogTime, Millis};
-use crate::worker::StateKind;
 
 fn retry(mark: &RequestMark) -> RequestMark {
     RequestMark { retry: true, ..mark.clone() }

@@ -2,14 +2,14 @@
 
 use super::{Group, acquire, numbered};
 use crate::command::{Command, TrimTable};
-use crate::failure_policy::{JobKey, JobKeyId};
 use crate::id::{ClientId, PoolId, RequestId, Revision};
 use crate::limits;
+use crate::model::failure_policy::{JobKey, JobKeyId};
+use crate::model::pool::PoolSpec;
+use crate::model::request::{OutcomeRow, Record};
 use crate::outcome::Outcome;
-use crate::pool::PoolSpec;
 use crate::refusal::Refusal;
-use crate::request::{OutcomeRow, Record};
-use crate::state::State;
+use crate::store::state::State;
 use crate::time::{LogTime, Millis};
 
 fn add_outcome(state: &mut State, number: usize, ends: LogTime) {

@@ -1,0 +1,141 @@
+//! Leases, which record who holds a worker, until when and under which fencing token.
+//!
+//! # Invariants
+//!
+//! * `deadline` is the deadline promised to the holder. It never exceeds `ends_by`, and is never extended past a
+//!   drain's deadline.
+//! * A drain ends a lease before `deadline` only if the operator asks to end it immediately. Even then `deadline` is
+//!   unchanged, and [`Worker::lease_ends_at`](crate::model::worker::Worker::lease_ends_at) gives the actual end. A cancelled
+//!   or extended drain therefore leaves no trace on the lease.
+//! * Only the SHA-256 hash of the lease secret is stored.
+
+use std::fmt;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::{JobId, RequestId, SecretHash, Token};
+use crate::scheduling::selector::Labels;
+use crate::time::{LogTime, Millis, Moment};
+
+/// The lease of a Busy worker.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lease {
+    /// The lease's fencing token.
+    pub epoch: Token,
+    /// The job that uses the worker.
+    pub job: JobId,
+    /// The job's labels.
+    pub job_labels: Arc<Labels>,
+    /// The name of the client that holds the lease.
+    pub holder: Arc<str>,
+    /// The SHA-256 hash of the lease secret.
+    pub secret: SecretHash,
+    /// The ID of the acquire that was granted this lease, if it had one.
+    pub request: Option<RequestId>,
+    /// The moment at which the lease was granted.
+    pub granted: Moment,
+    /// The time at which the lease expires unless it is renewed. An immediate drain may end it earlier.
+    pub deadline: LogTime,
+    /// The time to live that each renewal grants.
+    pub ttl: Millis,
+    /// The time past which the lease cannot be renewed, set by `lease.max`.
+    pub ends_by: LogTime,
+    /// Whether the holder has claimed the lease. A lease granted to a waiter is unclaimed until its first renewal.
+    pub claimed: bool,
+    /// The time of the last renewal, if any.
+    pub renewed_at: Option<LogTime>,
+    /// Whether the lease's job was lost. An interrupted lease can be returned but not renewed.
+    pub interrupted: bool,
+    /// Whether the worker is on probation after a retry. A holder that has a choice should give it a job that can
+    /// tolerate a failure.
+    pub probation: bool,
+}
+
+/// The outcome that a holder reports when it returns a worker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum JobOutcome {
+    /// The job succeeded.
+    Success,
+    /// The job failed through no fault of the worker.
+    Failure,
+    /// The worker itself is broken.
+    Broken,
+    /// The worker must not be used again, regardless of the job's result.
+    DoNotReuse,
+    /// The holder started nothing, so the lease counts neither for nor against the worker. Requires
+    /// [`AVAILABILITY_LEVEL`](crate::limits::AVAILABILITY_LEVEL).
+    NotStarted,
+}
+
+/// A statement by a job or its holder that the worker is unfit for further use. Later variants take precedence over
+/// earlier ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum Declaration {
+    /// The worker must not be used again. It is cleaned and then retired with the reason `DoNotReuse`.
+    DoNotReuse,
+    /// The worker is broken. It goes to Maintenance with the reason `DeclaredBroken` and waits for an operator.
+    Broken,
+}
+
+impl JobOutcome {
+    /// Returns the declaration about the worker that this outcome implies, if any.
+    pub const fn declares(self) -> Option<Declaration> {
+        match self {
+            Self::Success | Self::Failure | Self::NotStarted => None,
+            Self::Broken => Some(Declaration::Broken),
+            Self::DoNotReuse => Some(Declaration::DoNotReuse),
+        }
+    }
+
+    /// Combines this outcome with another declaration, keeping the stronger of the two.
+    #[must_use]
+    pub fn and(self, declared: Option<Declaration>) -> Self {
+        match self.declares().max(declared) {
+            None => self,
+            Some(Declaration::DoNotReuse) => Self::DoNotReuse,
+            Some(Declaration::Broken) => Self::Broken,
+        }
+    }
+}
+
+impl fmt::Display for Declaration {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(self, f)
+    }
+}
+
+/// A request to renew one lease, as part of a batch.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Renewal {
+    /// The leased worker.
+    pub worker: crate::id::WorkerId,
+    /// The epoch of the lease.
+    pub epoch: Token,
+    /// The SHA-256 hash of the lease secret that the caller presented.
+    pub secret: SecretHash,
+    /// A new time to live for this and later renewals, limited by the pool's bounds.
+    pub ttl: Option<Millis>,
+}
+
+impl fmt::Display for Lease {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Busy epoch={} job={} deadline={}", self.epoch, self.job, self.deadline)?;
+        if !self.claimed {
+            f.write_str(" unclaimed")?;
+        }
+        if self.interrupted {
+            f.write_str(" interrupted")?;
+        }
+        if self.probation {
+            f.write_str(" probation")?;
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Display for JobOutcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(self, f)
+    }
+}

@@ -1,0 +1,15 @@
+//! The records that the registry keeps, such as workers, pools and leases, and the rules that belong to each of them.
+
+pub mod account;
+pub mod agent;
+pub mod failure_policy;
+pub mod group;
+pub mod health;
+pub mod job;
+pub mod lease;
+pub mod lineage;
+pub mod plan;
+pub mod pool;
+pub mod request;
+pub mod statistics;
+pub mod worker;

@@ -1,0 +1,40 @@
+//! Worker fields that are rarely set. They share one optional box, so that a typical worker uses little memory.
+//!
+//! # Invariants
+//!
+//! * The box exists only while some field differs from its default.
+
+use serde::{Deserialize, Serialize};
+
+use super::{AuditInfo, Worker};
+use crate::model::failure_policy::FailureRecord;
+
+/// The fields of a worker that are rarely set.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct RareFields {
+    /// The operator action that released the worker to another agent, if any.
+    pub released: Option<AuditInfo>,
+    /// The failures recorded against the worker.
+    pub failures: FailureRecord,
+    /// Whether another worker found residue that this worker's job may have left. A clean receipt clears it.
+    pub suspected: bool,
+}
+
+impl Worker {
+    /// Returns the operator action that allows another agent to register this worker, if any.
+    pub fn released(&self) -> Option<&AuditInfo> {
+        self.rare.as_ref()?.released.as_ref()
+    }
+
+    /// Returns `true` if another worker of the same agent found residue that this worker's job may have left.
+    pub fn suspected(&self) -> bool {
+        self.rare.as_ref().is_some_and(|rare| rare.suspected)
+    }
+
+    /// Applies `change` to the rarely set fields, allocating or freeing their box as needed.
+    pub(crate) fn edit_rare(&mut self, change: impl FnOnce(&mut RareFields)) {
+        let mut rare = self.rare.take().unwrap_or_default();
+        change(&mut rare);
+        self.rare = Some(rare).filter(|rare| **rare != RareFields::default());
+    }
+}

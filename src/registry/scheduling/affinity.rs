@@ -1,0 +1,93 @@
+//! Cache affinity: determines which cache a job uses, and tracks the workers that recently had it.
+//!
+//! A cache belongs to a team and a job key. In a pool with `choice = "warm"`, the registry tracks the last few caches
+//! that each worker served, and an acquire prefers a free worker that had its cache. The agents store the caches, so
+//! this is only a guess at what they still have. A wrong guess costs one cold build.
+//!
+//! # Invariants
+//!
+//! * A worker's list of caches changes only while it is leased, so the index lists each free worker under all its
+//!   caches.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::{PoolId, WorkerId};
+use crate::limits;
+use crate::model::pool::PoolSpec;
+use crate::model::worker::Offer;
+use crate::scheduling::selector::Labels;
+use crate::store::state::State;
+
+/// The job label that names the job's team. The replica sets it if the caller has an account.
+pub const TEAM_LABEL: &str = "team";
+
+/// The reason given in a grant's event if the worker recently had the job's cache.
+pub const WARM: &str = "warm";
+
+/// Returns the name of a job's cache, `KEY` or `TEAM/KEY`, or `None` if the job has no key. Neither part contains a
+/// `/`.
+pub fn cache_name(spec: &PoolSpec, job_labels: &Labels) -> Option<String> {
+    let key = spec.faults.key_of(job_labels)?;
+    let team = job_labels.get(TEAM_LABEL).filter(|team| !team.is_empty());
+    Some(team.map_or_else(|| key.to_string(), |team| format!("{team}/{key}")))
+}
+
+/// The hash of a cache name, which keeps the rows of a million workers small.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct CacheId(u64);
+
+impl CacheId {
+    /// Returns the ID of a job's cache, or `None` if it has none or the pool does not choose workers by cache.
+    pub(crate) fn for_job(spec: &PoolSpec, job_labels: &Labels) -> Option<Self> {
+        if spec.placement.policy != crate::model::pool::Policy::Warm {
+            return None;
+        }
+        cache_name(spec, job_labels).map(|name| Self(xxhash_rust::xxh3::xxh3_64(name.as_bytes())))
+    }
+}
+
+/// The free workers of a pool by the caches that they recently had, in the order in which they are chosen.
+pub(crate) type WarmIndex = BTreeSet<(CacheId, Offer, Arc<str>)>;
+
+impl State {
+    /// Returns `true` if the worker recently had this cache.
+    pub(crate) fn has_cache(&self, id: &WorkerId, cache: CacheId) -> bool {
+        self.warm.get(id).is_some_and(|caches| caches.contains(&cache))
+    }
+
+    /// Records that a newly leased worker has its job's cache.
+    pub(crate) fn remember_cache(&mut self, id: &WorkerId, cache: CacheId) {
+        let known = self.warm.get(id).map_or(&[][..], Vec::as_slice);
+        if known.first() != Some(&cache) {
+            let others = known.iter().copied().filter(|other| *other != cache);
+            let newest_first = std::iter::once(cache).chain(others).take(limits::WARM_CACHES_MAX).collect();
+            self.warm.put(id.clone(), newest_first);
+        }
+    }
+
+    /// Updates the cache index when a worker becomes free or stops being free.
+    pub(crate) fn update_warm_index(&mut self, id: &WorkerId, before: Option<Offer>, after: Option<Offer>) {
+        // Most clusters have no pool that chooses workers by cache.
+        if before == after || self.warm.len() == 0 {
+            return;
+        }
+        let index = &mut self.index.pools.get_mut(&id.pool).expect("every worker has a pool").warm;
+        for cache in self.warm.get(id).into_iter().flatten() {
+            if let Some(offer) = before {
+                index.remove(&(*cache, offer, id.name.clone()));
+            }
+            index.extend(after.map(|offer| (*cache, offer, id.name.clone())));
+        }
+    }
+
+    /// Returns the first few free workers that recently had this cache.
+    pub(crate) fn workers_with_cache(&self, pool: &PoolId, cache: CacheId) -> impl Iterator<Item = WorkerId> {
+        let first = (cache, Offer { policy_changes: 0, rank: 0 }, Arc::from(""));
+        let index = self.index.pools.get(pool).into_iter().flat_map(move |index| index.warm.range(first.clone()..));
+        let names = index.take_while(move |(had, ..)| *had == cache).take(limits::WARM_WORKERS_MAX);
+        names.map(|(_, _, name)| WorkerId { pool: pool.clone(), name: name.clone() })
+    }
+}

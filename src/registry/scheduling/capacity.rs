@@ -1,0 +1,142 @@
+//! Computes capacity statistics for `pool stats`: each team's usage, the number of missing workers and the idle hosts.
+//!
+//! These are signals for operators and autoscalers. The registry never starts or stops hosts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use crate::id::{PoolId, WorkerId};
+use crate::model::job::HOST_LABEL;
+use crate::model::worker::StateKind;
+use crate::scheduling::queue::{Demand, Outlook, Wanting, count_in_service};
+use crate::scheduling::selector::Selector;
+use crate::scheduling::sharing::Team;
+use crate::scheduling::sharing::usage::Usage;
+use crate::store::state::State;
+use crate::time::{LogTime, Millis};
+
+/// The target wait time. A pool is large enough if all waiting jobs would start within this time.
+pub const WAIT_ACCEPTED: Millis = Millis::mins(5);
+/// The number of free workers to sample from each end of a class's order when looking for a host's last job.
+const IDLE_SAMPLE_SIZE: usize = 64;
+
+/// A team's current leases, waiting jobs and past usage in a pool.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct TeamFigures {
+    /// The number of workers that the team holds.
+    pub has: u64,
+    /// The number of the team's workers that run preemptible jobs.
+    pub yielding: u64,
+    /// The number of the team's waiting jobs.
+    pub waiting: u64,
+    /// The time at which the team's oldest waiting job was queued.
+    pub waits_since: Option<LogTime>,
+    /// The totals of the team's ended leases.
+    pub had: Usage,
+}
+
+/// A host on which no job of the pool is running.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct IdleHost {
+    /// The time at which the host's last job ended, or at which it joined.
+    pub since: LogTime,
+    /// The host's name.
+    pub host: Arc<str>,
+    /// The number of the host's free workers in this pool.
+    pub workers: u64,
+}
+
+impl State {
+    /// Returns the current and past usage of each team in a pool. Without `share_by`, there is a single team with an
+    /// empty name.
+    pub fn teams_of(&self, pool: &PoolId) -> BTreeMap<Team, TeamFigures> {
+        let is_by_team = self.pools.get(pool).is_some_and(|pool| pool.spec.placement.sharing.share_by.is_some());
+        let mut teams: BTreeMap<_, TeamFigures> = BTreeMap::new();
+        for (team, had) in self.usage(pool) {
+            teams.entry(if is_by_team { team.clone() } else { Team::default() }).or_default().had.add(had);
+        }
+        let Some(share) = self.index.shares.get(pool) else {
+            let busy = self.index.pools.get(pool).map_or(0, |index| index.counts[StateKind::Busy as usize]);
+            if busy > 0 {
+                teams.entry(Team::default()).or_default().has = busy;
+            }
+            return teams;
+        };
+        for (party, leases) in &share.has {
+            let (team, leases) = (teams.entry(party.team.clone()).or_default(), leases.values().sum::<u64>());
+            team.has += leases;
+            team.yielding += if party.makes_way { leases } else { 0 };
+        }
+        teams
+    }
+
+    /// Returns the hosts whose in-service workers are all free and match no waiter, with the longest idle first.
+    pub fn idle_hosts(&self, pool: &PoolId) -> Vec<IdleHost> {
+        let Some(index) = self.index.pools.get(pool) else { return Vec::new() };
+        let (mut idle, mut needed) = (BTreeMap::<_, IdleHost>::new(), BTreeSet::new());
+        for class in index.classes.values() {
+            let Some(host) = class.labels.get(HOST_LABEL) else { continue };
+            let workers = class.free.len() as u64;
+            if count_in_service(&class.counts) > workers || !class.wait_keys.is_empty() {
+                needed.insert(host);
+            } else if workers > 0 {
+                let sampled =
+                    class.free.iter().take(IDLE_SAMPLE_SIZE).chain(class.free.iter().rev().take(IDLE_SAMPLE_SIZE));
+                let rows =
+                    sampled.filter_map(|(_, name)| self.worker(&WorkerId { pool: pool.clone(), name: name.clone() }));
+                let since = rows.map(|worker| worker.last_used_at.max(worker.registered.at)).max().unwrap_or_default();
+                let known = idle.entry(host).or_insert_with(|| IdleHost { since, host: host.clone(), workers: 0 });
+                (known.since, known.workers) = (known.since.max(since), known.workers + workers);
+            }
+        }
+        let mut hosts: Vec<_> = idle.into_values().filter(|idle| !needed.contains(&idle.host)).collect();
+        hosts.sort();
+        hosts
+    }
+}
+
+impl Outlook {
+    /// Adds the waiting jobs in `queue` to the statistics of their teams.
+    pub fn count_waiting(&self, queue: &[Wanting], teams: &mut BTreeMap<Team, TeamFigures>) {
+        for (waiter, _) in queue {
+            let team = teams.entry(self.sharing.team(&waiter.job_labels)).or_default();
+            team.waiting += 1;
+            team.waits_since = team.waits_since.into_iter().chain([waiter.queued_at]).min();
+        }
+    }
+
+    /// Estimates, for each selector, how many more workers would let all waiting jobs start within [`WAIT_ACCEPTED`].
+    /// The most specific selector comes first. Jobs that are preemptible, held back by a limit or waiting for a named
+    /// worker are not counted.
+    pub fn short(&self, queue: &[Wanting]) -> Vec<(Arc<Selector>, u64)> {
+        let mut demand: BTreeMap<_, Demand> = BTreeMap::new();
+        for ((party, key), line) in self.group_into_lines(queue).0 {
+            if let Some((_, all)) = line.last().filter(|_| !party.makes_way && key.0.is_none())
+                && self.fitting.contains_key(key)
+            {
+                demand.entry(key).and_modify(|known| *known = known.plus(*all)).or_insert(*all);
+            }
+        }
+        let mut demand: Vec<_> = demand.into_iter().map(|(key, wanted)| (&self.fitting[key], key, wanted)).collect();
+        demand.sort_by_key(|(fitting, key, _)| (fitting.classes.len(), std::cmp::Reverse(key.1.requirements.len())));
+        let mut short: Vec<u64> = Vec::new();
+        for (fitting, _, own) in &demand {
+            // Jobs with narrower selectors take some of these workers, and the workers added for them serve this
+            // selector too.
+            let (mut wanted, mut added) = (*own, 0);
+            for ((narrower, _, theirs), for_them) in demand.iter().zip(&short) {
+                if !narrower.classes.is_empty() && narrower.classes.is_subset(&fitting.classes) {
+                    (wanted, added) = (wanted.plus(*theirs), added + for_them);
+                }
+            }
+            // Until job durations are known, assume that each job needs its own worker.
+            let usual = if wanted.work == 0 { Millis::hours(24 * 365).0 } else { wanted.work / wanted.workers };
+            let at_once = self.preemptible_workers(fitting) + fitting.workers[StateKind::Available as usize] + added;
+            let (waiting, workers) =
+                (wanted.workers.saturating_sub(at_once), count_in_service(&fitting.workers) + added);
+            short.push((waiting * usual).saturating_sub(workers * WAIT_ACCEPTED.0).div_ceil(usual + WAIT_ACCEPTED.0));
+        }
+        let short = demand.iter().zip(short).filter(|(_, short)| *short > 0);
+        short.map(|((_, key, _), short)| (key.1.clone(), short)).collect()
+    }
+}

@@ -1,0 +1,8 @@
+//! Decides which waiting job is served next and which workers suit it. `apply` makes the resulting grants.
+
+pub mod affinity;
+pub mod capacity;
+pub mod queue;
+pub mod selector;
+pub mod sharing;
+pub mod waiter;

@@ -1,0 +1,446 @@
+//! Describes a pool's queue to its waiters: each waiter's position, the workers that could serve it, who is ahead and
+//! the expected wait.
+//!
+//! A queue may hold many thousands of waiters, so they are read from durable storage. Only an [`Outlook`], with counts
+//! by class, team and limit, is taken from memory. All results are forecasts that assume no further arrivals. The
+//! actual grants are made in `apply/grants.rs`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use crate::id::{PoolId, WorkerId};
+use crate::limits;
+use crate::model::worker::{StateKind, Worker};
+use crate::scheduling::sharing::index::LeasesByClass;
+use crate::scheduling::sharing::{AppliedLimit, Counter, Party, Sharing, Team};
+use crate::scheduling::waiter::{WaitKey, Waiter};
+use crate::store::index::{PoolIndex, WaitQueue};
+use crate::store::state::State;
+use crate::time::{LogTime, Millis};
+
+/// The number of other teams that are listed as being ahead of a waiter.
+const MAX_LISTED_RIVALS: usize = 3;
+/// The minimum number of measured leases needed to estimate a wait.
+const MIN_LEASES_FOR_ESTIMATE: u64 = 3;
+
+/// The workers that match the selector and name of a wait queue.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Fitting {
+    /// The classes of the matching workers.
+    pub classes: BTreeSet<u32>,
+    /// The number of matching workers in each state, in the order of [`StateKind::ALL`].
+    pub workers: [u64; 7],
+}
+
+impl Fitting {
+    /// Returns `true` if fewer than `count` matching workers are free, leased or being cleaned, so that an acquire for
+    /// that many cannot be served until something changes.
+    pub fn is_stuck(&self, count: u32) -> bool {
+        count_in_service(&self.workers) < u64::from(count)
+    }
+}
+
+/// The states of workers that are available or will become so without intervention.
+pub(crate) const IN_SERVICE_STATES: [StateKind; 3] = [StateKind::Cleaning, StateKind::Available, StateKind::Busy];
+
+/// Returns the number of workers that are free, leased or being cleaned, given the counts by state.
+pub(crate) fn count_in_service(workers: &[u64; 7]) -> u64 {
+    IN_SERVICE_STATES.into_iter().map(|kind| workers[kind as usize]).sum()
+}
+
+/// A waiter and the number of workers that it wants.
+pub type Wanting = (Waiter, u32);
+
+/// A waiter's position in the queue and its expected wait.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Standing {
+    /// The waiter's position in its pool by arrival and priority, starting at 1.
+    pub place: u64,
+    /// The number of waiters ahead of this one that could take a worker that matches it.
+    pub ahead: u64,
+    /// The position of the waiter's team, if the pool has `share_by`.
+    pub team: Option<TeamStanding>,
+    /// Whether the job is preemptible, and therefore gets only workers that no other job wants.
+    pub makes_way: bool,
+    /// The limit that holds the waiter back, if any.
+    pub held_back_by: Option<AppliedLimit>,
+    /// Whether another job is being, or will be, preempted for this waiter.
+    pub gets_way: bool,
+    /// The estimated remaining wait, if it can be estimated.
+    pub expected: Option<Millis>,
+}
+
+/// The position of a waiter's team relative to other teams.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct TeamStanding {
+    /// The waiter's own team. Its `jobs` are the team's jobs that arrived earlier.
+    pub own: Rival,
+    /// The other teams with the most jobs ahead of the waiter.
+    pub others: Vec<Rival>,
+}
+
+/// A team with jobs ahead of a waiter.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Rival {
+    /// The team's name.
+    pub team: Team,
+    /// The number of matching workers that the team holds.
+    pub has: u64,
+    /// The number of the team's jobs that are ahead of the waiter.
+    pub jobs: u64,
+}
+
+/// A snapshot of a pool's in-memory counts, from which the positions of its waiters are computed.
+#[derive(Debug, Clone, Default)]
+pub struct Outlook {
+    /// The matching workers for each selector and name that has waiters.
+    pub fitting: BTreeMap<WaitKey, Fitting>,
+    pub(crate) sharing: Sharing,
+    pub(crate) has: BTreeMap<Party, LeasesByClass>,
+    used: BTreeMap<Counter, u64>,
+    /// The recent average lease duration of each team.
+    usual: BTreeMap<Team, Millis>,
+    /// The recent average lease duration over all teams, used for teams without data.
+    pool_average_lease: Option<Millis>,
+    now: LogTime,
+    /// The maximum time from preempting a job until it is gone.
+    preemption_notice: Millis,
+}
+
+/// The eligible waiters of each party and wait key. Each entry has a waiter's queue position and the cumulative demand
+/// up to and including it.
+pub(crate) type Lines<'a> = BTreeMap<(Party, &'a WaitKey), Vec<(usize, Demand)>>;
+
+/// The total demand of a group of waiters.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Demand {
+    jobs: u64,
+    pub(crate) workers: u64,
+    /// The expected worker time in milliseconds, based on average lease durations, or 0 if those are unknown.
+    pub(crate) work: u64,
+}
+
+/// A party that holds or wants workers that match a wait key.
+struct Competitor<'a> {
+    party: &'a Party,
+    has: u64,
+    /// The party's average lease duration in milliseconds.
+    usual: u64,
+    lines: Vec<&'a [(usize, Demand)]>,
+}
+
+impl State {
+    /// Returns a snapshot of the counts needed to compute the positions of a pool's waiters.
+    pub fn outlook(&self, pool: &PoolId) -> Outlook {
+        let Some((index, row)) = self.index.pools.get(pool).zip(self.pools.get(pool)) else {
+            return Outlook::default();
+        };
+        let fitting = index.wait_queues.iter().map(|((key, _), queue)| {
+            let classes = match &key.0 {
+                None => queue.classes.clone(),
+                Some(name) => self.requested_worker(pool, name, queue).map(|worker| worker.class).into_iter().collect(),
+            };
+            (key.clone(), Fitting { classes, workers: self.matching_worker_counts(pool, index, (key, queue)) })
+        });
+        let measured: Vec<_> = self.usage(pool).filter_map(|(team, usage)| Some((team, usage.usual()?))).collect();
+        let leases: u64 = measured.iter().map(|(_, (_, leases))| leases).sum();
+        let time: u64 = measured.iter().map(|(_, (usual, leases))| usual.0 * leases).sum();
+        let share = self.index.shares.get(pool);
+        let used = share.into_iter().flat_map(|share| {
+            share.wanted_counters().filter_map(|counter| Some((counter.clone(), *share.used.get(counter)?)))
+        });
+        Outlook {
+            fitting: fitting.collect(),
+            sharing: row.spec.placement.sharing.clone(),
+            has: share.map(|share| share.has.clone()).unwrap_or_default(),
+            used: used.collect(),
+            usual: measured.iter().map(|(team, (usual, _))| (Team::clone(team), *usual)).collect(),
+            pool_average_lease: (leases >= MIN_LEASES_FOR_ESTIMATE).then(|| Millis(time / leases)),
+            now: self.log_time(),
+            preemption_notice: row.spec.lease.ttl,
+        }
+    }
+
+    /// Returns the number of workers in each state that match a queue.
+    pub(crate) fn matching_worker_counts(
+        &self,
+        pool: &PoolId,
+        index: &PoolIndex,
+        (key, queue): (&WaitKey, &WaitQueue),
+    ) -> [u64; 7] {
+        let Some(name) = &key.0 else { return index.matching_workers_by_state(queue) };
+        let mut one = [0; 7];
+        if let Some(worker) = self.requested_worker(pool, name, queue) {
+            one[worker.state.kind() as usize] = 1;
+        }
+        one
+    }
+
+    /// Returns the worker that a queue asks for by name, if it exists and matches the queue's selector.
+    pub(crate) fn requested_worker(&self, pool: &PoolId, name: &Arc<str>, queue: &WaitQueue) -> Option<&Worker> {
+        let worker = self.workers.get(&WorkerId { pool: pool.clone(), name: name.clone() })?;
+        queue.classes.contains(&worker.class).then_some(worker)
+    }
+}
+
+/// Returns `true` if waiters with these two keys compete for at least one worker.
+fn compete_for_workers(one: (&WaitKey, &Fitting), other: (&WaitKey, &Fitting)) -> bool {
+    match (&one.0.0, &other.0.0) {
+        // Two waiters for named workers compete only if they name the same one.
+        (Some(name), Some(another)) => name == another,
+        _ => one.0 == other.0 || !one.1.classes.is_disjoint(&other.1.classes),
+    }
+}
+
+impl Outlook {
+    /// Returns the status of the waiters at `positions`. `queue` must be the pool's whole queue, sorted by rank.
+    pub fn standings(&self, queue: &[Wanting], positions: impl Iterator<Item = usize>) -> Vec<Standing> {
+        let (lines, mut held) = self.group_into_lines(queue);
+        let mut known = BTreeMap::new();
+        let standing = |position: usize| {
+            let waiter = &queue[position].0;
+            let party = self.sharing.party(&waiter.job_labels);
+            let competitors = known.entry(&waiter.key).or_insert_with(|| self.competitors(&lines, &waiter.key));
+            let mut standing = self.waiter_status(competitors, (position, &queue[position]), &party);
+            if let Some(counter) = held.remove(&position) {
+                standing.held_back_by = Some(self.sharing.applied_limit(&counter));
+                (standing.expected, standing.gets_way) = (None, false);
+            }
+            standing
+        };
+        positions.map(standing).collect()
+    }
+
+    /// Groups the waiters into lines. Also returns, by position, the waiters that a limit would hold back once all
+    /// earlier waiters are running.
+    pub(crate) fn group_into_lines<'a>(&self, queue: &'a [Wanting]) -> (Lines<'a>, BTreeMap<usize, Counter>) {
+        let (mut lines, mut held, mut used) = (Lines::new(), BTreeMap::new(), self.used.clone());
+        // Preemptible jobs get only the capacity that the others leave.
+        for makes_way in [false, true] {
+            let is_due = |(_, (waiter, _)): &(_, &Wanting)| self.sharing.makes_way(&waiter.job_labels) == makes_way;
+            for (position, (waiter, count)) in queue.iter().enumerate().filter(is_due) {
+                let (counters, wanted) = (self.sharing.counters(&waiter.job_labels), u64::from(*count));
+                let is_full =
+                    |counter: &&Counter| used.get(counter).unwrap_or(&0) + wanted > self.sharing.worker_limit(counter);
+                if let Some(full) = counters.iter().find(is_full) {
+                    held.insert(position, full.clone());
+                    continue;
+                }
+                if self.fitting.get(&waiter.key).is_some_and(|fitting| !fitting.is_stuck(*count)) {
+                    counters.iter().for_each(|counter| *used.entry(counter.clone()).or_default() += wanted);
+                }
+                let own = self.demand(waiter, *count);
+                let line = lines.entry((self.sharing.party(&waiter.job_labels), &waiter.key)).or_default();
+                line.push((position, line.last().map_or(own, |(_, before)| before.plus(own))));
+            }
+        }
+        (lines, held)
+    }
+
+    /// Returns the number of the matching workers that a party holds.
+    pub(crate) fn workers_held(&self, party: &Party, fitting: &Fitting) -> u64 {
+        let leases = self.has.get(party).into_iter().flatten();
+        leases.filter(|(class, _)| fitting.classes.contains(class)).map(|(_, leases)| leases).sum()
+    }
+
+    /// Returns the number of the matching workers that run preemptible jobs.
+    pub(crate) fn preemptible_workers(&self, fitting: &Fitting) -> u64 {
+        let parties = self.has.range(Party { makes_way: true, team: Team::default() }..);
+        parties.map(|(party, _)| self.workers_held(party, fitting)).sum()
+    }
+
+    /// Returns a team's average lease duration in milliseconds, or 0 if it is unknown.
+    fn average_lease_ms(&self, team: &Team) -> u64 {
+        self.pool_average_lease.map_or(0, |of_all| self.usual.get(team).unwrap_or(&of_all).0.max(1))
+    }
+
+    fn demand(&self, waiter: &Waiter, count: u32) -> Demand {
+        let workers = u64::from(count);
+        Demand { jobs: 1, workers, work: workers * self.average_lease_ms(&self.sharing.usage_team(&waiter.job_labels)) }
+    }
+
+    fn competitors<'a>(&'a self, lines: &'a Lines<'_>, key: &WaitKey) -> Vec<Competitor<'a>> {
+        let none = Fitting::default();
+        let own = (key, self.fitting.get(key).unwrap_or(&none));
+        let rivals = self.fitting.iter().filter(|other| compete_for_workers(own, *other)).map(|(other, _)| other);
+        let rivals: BTreeSet<_> = rivals.chain([key]).collect();
+        let mut parties: BTreeMap<_, Vec<_>> = self.has.keys().map(|party| (party, Vec::new())).collect();
+        for ((party, _), line) in lines.iter().filter(|((_, key), _)| rivals.contains(key)) {
+            parties.entry(party).or_default().push(line.as_slice());
+        }
+        let competitor = |(party, lines): (&'a Party, _)| Competitor {
+            party,
+            has: self.workers_held(party, own.1),
+            usual: self.average_lease_ms(&party.team),
+            lines,
+        };
+        parties.into_iter().map(competitor).collect()
+    }
+
+    fn waiter_status(
+        &self,
+        competitors: &[Competitor<'_>],
+        (position, wanting): (usize, &Wanting),
+        party: &Party,
+    ) -> Standing {
+        let ((waiter, count), none) = (wanting, Fitting::default());
+        let fitting = self.fitting.get(&waiter.key).unwrap_or(&none);
+        let earlier = competitors
+            .iter()
+            .find(|it| it.party == party)
+            .map(|own| own.demand_ahead_of(position))
+            .unwrap_or_default();
+        let own = Rival { team: party.team.clone(), has: self.workers_held(party, fitting), jobs: earlier.jobs };
+        let others = || competitors.iter().filter(|other| other.party != party);
+        let mut first: Vec<_> =
+            others().filter_map(|other| other.jobs_served_before(party, own.has + earlier.workers, position)).collect();
+        let ahead = earlier.jobs + first.iter().map(|(rival, _)| rival.jobs).sum::<u64>();
+        let wanted = earlier.plus(self.demand(waiter, *count));
+        let is_served = !party.makes_way && !fitting.is_stuck(*count);
+        let all_wanted = wanted.workers + first.iter().map(|(_, workers)| workers).sum::<u64>();
+        let gets_way = is_served && waiter.key.0.is_none() && all_wanted <= self.preemptible_workers(fitting);
+        let wait_with_preemption =
+            (waiter.queued_at + limits::MAKE_WAY_AFTER).since(self.now).plus(self.preemption_notice);
+        let rivals = others().filter(|other| !other.party.makes_way);
+        let in_turn = (is_served && wanted.work > 0)
+            .then(|| estimate_wait((own.has, wanted), rivals, count_in_service(&fitting.workers)));
+        let expected = in_turn.into_iter().chain(gets_way.then_some(wait_with_preemption)).min();
+        first.sort_by_key(|(rival, _)| std::cmp::Reverse(rival.jobs));
+        let others = first.into_iter().take(MAX_LISTED_RIVALS).map(|(rival, _)| rival).collect();
+        let team = self.sharing.share_by.as_ref().map(|_| TeamStanding { own, others });
+        let place = position as u64 + 1;
+        Standing { place, ahead, team, makes_way: party.makes_way, held_back_by: None, gets_way, expected }
+    }
+}
+
+/// Estimates how long a team that holds `has` workers must wait to get those `wanted`. This is the work to be done
+/// until then, divided among the matching `workers`.
+fn estimate_wait<'a>(
+    (has, wanted): (u64, Demand),
+    rivals: impl Iterator<Item = &'a Competitor<'a>> + Clone,
+    workers: u64,
+) -> Millis {
+    let usual = wanted.work / wanted.workers;
+    // Each other team gets as much worker time as this one, minus its current lead, for as long as it has jobs.
+    let share = |rival: &Competitor<'_>| (has + wanted.workers).saturating_sub(rival.has) * usual;
+    let work =
+        wanted.work + rivals.clone().map(|rival| rival.demand_ahead_of(usize::MAX).work.min(share(rival))).sum::<u64>();
+    // Running jobs of teams with longer leases hold their workers beyond that.
+    let held = |rival: &Competitor<'_>| {
+        let longer = u128::from(rival.usual.saturating_sub(usual)) * u128::from(rival.usual.min(work / workers));
+        rival.has * u64::try_from(longer / u128::from(rival.usual.max(1))).unwrap_or(0)
+    };
+    Millis((work + rivals.map(held).sum::<u64>()) / workers)
+}
+
+impl Demand {
+    pub(crate) const fn plus(self, more: Self) -> Self {
+        Self { jobs: self.jobs + more.jobs, workers: self.workers + more.workers, work: self.work + more.work }
+    }
+}
+
+impl Competitor<'_> {
+    /// Returns the demand of the party's waiters that are ahead of `position`.
+    fn demand_ahead_of(&self, position: usize) -> Demand {
+        let before = self.lines.iter().filter_map(|line| line[..line.partition_point(|(at, _)| *at < position)].last());
+        before.fold(Demand::default(), |all, (_, demand)| all.plus(*demand))
+    }
+
+    /// Returns this party's jobs that are served before the waiter at `position`, and their worker count. The party is
+    /// served until it holds `level` workers, which is what the waiter's party will hold by then.
+    fn jobs_served_before(&self, party: &Party, level: u64, position: usize) -> Option<(Rival, u64)> {
+        let (all, wins_ties) = (self.demand_ahead_of(usize::MAX), self.demand_ahead_of(position).jobs > 0);
+        let got = match (self.party.makes_way, party.makes_way) {
+            (true, false) => 0,
+            (false, true) => all.workers,
+            _ => all.workers.min((level + u64::from(wins_ties)).saturating_sub(self.has)),
+        };
+        let rival =
+            || Rival { team: self.party.team.clone(), has: self.has, jobs: (all.jobs * got).div_ceil(all.workers) };
+        (got > 0).then(|| (rival(), got))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::id::{SecretHash, WaiterId};
+    use crate::scheduling::selector::{Condition, Requirement, Selector};
+    use crate::scheduling::waiter::rank;
+
+    fn standings(queue: &[Waiter], fitting: &BTreeMap<WaitKey, Fitting>, skip: usize, take: usize) -> Vec<Standing> {
+        let queue: Vec<_> = queue.iter().map(|waiter| (waiter.clone(), 1)).collect();
+        Outlook { fitting: fitting.clone(), ..Outlook::default() }.standings(&queue, (skip..queue.len()).take(take))
+    }
+
+    fn key(label: &str) -> WaitKey {
+        let requirement = Requirement { key: label.into(), condition: Condition::Exists };
+        (None, Arc::new(Selector::new(if label.is_empty() { Vec::new() } else { vec![requirement] })))
+    }
+
+    fn waiter(number: u64, label: &str, priority: u32) -> Waiter {
+        Waiter {
+            id: WaiterId(number),
+            pool: PoolId::from("ci"),
+            key: key(label),
+            job: format!("j{number}").into(),
+            job_labels: Arc::default(),
+            holder: "bob".into(),
+            secret: SecretHash::default(),
+            ttl: Millis::secs(30),
+            rank: rank(LogTime(number), priority),
+            queued_at: LogTime(number),
+            expires_at: LogTime(60_000),
+            request: None,
+        }
+    }
+
+    #[test]
+    fn only_competing_waiters_count_as_ahead() {
+        let fits = |classes: &[u32], busy| {
+            let mut workers = [0; 7];
+            workers[StateKind::Busy as usize] = busy;
+            Fitting { classes: classes.iter().copied().collect(), workers }
+        };
+        let fitting: BTreeMap<_, _> =
+            [(key("arm"), fits(&[1], 1)), (key("gpu"), fits(&[2], 1)), (key(""), fits(&[1, 2], 2))].into();
+        let queue: Vec<_> = [(1, "arm"), (2, "gpu"), (3, "arm"), (4, ""), (5, "gpu"), (6, "moon"), (7, "moon")]
+            .map(|(number, label)| waiter(number, label, 0))
+            .into();
+        let ahead = |skip, take| standings(&queue, &fitting, skip, take).iter().map(|at| at.ahead).collect::<Vec<_>>();
+        assert_eq!(ahead(0, 10), [0, 0, 1, 3, 2, 0, 1], "what nobody has keeps back only its like");
+        assert_eq!(ahead(3, 2), [3, 2], "a page begins where the one before ended");
+        assert_eq!(standings(&queue, &fitting, 3, 1)[0].place, 4);
+    }
+
+    #[test]
+    fn waiter_for_named_worker_is_behind_all_that_match_it() {
+        let named = |name: &str| (Some(Arc::from(name)), Arc::new(Selector::default()));
+        let fits = || Fitting { classes: [1].into(), ..Fitting::default() };
+        let keys = [named("w1"), named("w2"), key(""), named("w1")];
+        let fitting: BTreeMap<_, _> = keys.iter().map(|key| (key.clone(), fits())).collect();
+        let queue: Vec<_> = (1..).zip(keys).map(|(number, key)| Waiter { key, ..waiter(number, "", 0) }).collect();
+        let ahead: Vec<_> = standings(&queue, &fitting, 0, 4).iter().map(|at| at.ahead).collect();
+        assert_eq!(ahead, [0, 0, 2, 2]);
+    }
+
+    #[test]
+    fn waiter_is_stuck_if_too_few_workers_are_in_service() {
+        let of = |kind: StateKind| {
+            let mut fitting = Fitting::default();
+            fitting.workers[kind as usize] = 2;
+            fitting
+        };
+        assert!(Fitting::default().is_stuck(1));
+        let stuck: Vec<_> = StateKind::ALL.into_iter().filter(|kind| of(*kind).is_stuck(2)).collect();
+        assert_eq!(stuck, [StateKind::Ready, StateKind::Maintenance, StateKind::Lost, StateKind::Retired]);
+        assert!(of(StateKind::Busy).is_stuck(3));
+    }
+
+    #[test]
+    fn priority_is_recoverable_from_rank() {
+        for priority in [0, 1, 5, 1_000] {
+            assert_eq!(waiter(70_000, "", priority).priority(), priority);
+        }
+    }
+}

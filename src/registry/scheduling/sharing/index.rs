@@ -1,0 +1,323 @@
+//! The index of a shared pool: the workers that each team holds, the usage of each limit, the lines of waiters and the
+//! preemptible leases.
+//!
+//! Pools without sharing settings have no such index and pay nothing for it. `rows.rs` keeps the index in sync with the
+//! tables.
+//!
+//! # Invariants
+//!
+//! * The index always equals one rebuilt from the tables, which `State::check` verifies.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, LazyLock};
+
+use super::lane::{Lane, TurnSearch, WorkerScope};
+use super::{Counter, Counters, Party, Sharing, Team, Turn};
+use crate::id::{Token, WaiterId};
+use crate::scheduling::selector::Labels;
+use crate::scheduling::waiter::{Place, QueueKey, Waiter};
+use crate::store::index::{PoolIndex, WaitQueue};
+use crate::time::LogTime;
+
+/// A queue key that sorts before all others, for use as a range bound.
+static MIN_QUEUE_KEY: LazyLock<QueueKey> = LazyLock::new(QueueKey::default);
+
+/// The number of leases on workers of each class.
+pub(crate) type LeasesByClass = BTreeMap<u32, u64>;
+
+/// The order in which leases are preempted, greatest first: whether the lease is already draining, and then its epoch.
+pub(crate) type PreemptionOrder = (bool, Token);
+
+/// The sharing index of one pool.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct ShareIndex {
+    pub(crate) sharing: Sharing,
+    pub(crate) has: BTreeMap<Party, LeasesByClass>,
+    pub(crate) used: BTreeMap<Counter, u64>,
+    /// The workers whose jobs could be preempted for a waiter, by class.
+    pub(crate) yielding: BTreeMap<u32, BTreeMap<PreemptionOrder, Arc<str>>>,
+    /// The two lanes of each queue. The second holds the preemptible jobs.
+    lanes: BTreeMap<QueueKey, [Lane; 2]>,
+    /// The queues in which each party has a line.
+    lines: BTreeSet<(Party, QueueKey)>,
+    /// The multi-worker waiters, by the limits in which they reserve capacity.
+    reservers: BTreeMap<Counter, BTreeMap<QueueKey, BTreeSet<(bool, Place)>>>,
+    /// The number of waiters that want several workers.
+    pub(crate) several: u64,
+    /// The workers that are being freed by preemption, each with the waiter that it is meant for.
+    pub(crate) asked: BTreeSet<(WaiterId, Arc<str>)>,
+    /// The capacity in each limit that the waiters in `asked` will use.
+    promised: BTreeMap<Counter, u64>,
+}
+
+/// The first waiter of a line before and after a change.
+pub(crate) type FirstWaiters = (Option<WaiterId>, Option<WaiterId>);
+
+impl ShareIndex {
+    pub(crate) fn new(sharing: &Sharing) -> Self {
+        Self { sharing: sharing.clone(), ..Self::default() }
+    }
+
+    /// Returns a job's party, reusing the index's allocation of the team name. Each job has its own copy, and cache
+    /// misses on those copies would dominate a search.
+    fn party(&self, job_labels: &Labels) -> Party {
+        let party = self.sharing.party(job_labels);
+        let waiting = || self.lines.range((party.clone(), MIN_QUEUE_KEY.clone())..).next().map(|(known, _)| known);
+        let known = self.has.get_key_value(&party).map(|(known, _)| known).or_else(waiting);
+        known.filter(|known| **known == party).cloned().unwrap_or(party)
+    }
+
+    /// Adds (`by` = 1) or removes (`by` = -1) a lease from the counts. Returns `true` if any limit applies to it.
+    pub(crate) fn adjust_lease_count(&mut self, (class, worker): (u32, &Labels), job_labels: &Labels, by: i64) -> bool {
+        let (party, counters) = (self.party(job_labels), self.sharing.counters(job_labels));
+        for counter in counters.iter() {
+            add(&mut self.used, counter, by);
+        }
+        let classes = self.has.entry(party.clone()).or_default();
+        add(classes, &class, by);
+        if classes.is_empty() {
+            self.has.remove(&party);
+        }
+        for key in queues_of(&self.lines, &party) {
+            let lanes = self.lanes.get_mut(key).expect("every line has a lane");
+            lanes[usize::from(party.makes_way)].adjust_lease_count(&party.team, worker, by);
+        }
+        !counters.is_empty()
+    }
+
+    /// Adds a waiter to the index, or removes it if `insert` is false.
+    pub(crate) fn update_waiter(
+        &mut self,
+        pool: &PoolIndex,
+        (waiter, count): (&Waiter, u32),
+        insert: bool,
+    ) -> FirstWaiters {
+        let (party, counters) = (self.party(&waiter.job_labels), self.sharing.counters(&waiter.job_labels));
+        let key = (waiter.key.clone(), count);
+        self.lanes.entry(key.clone()).or_default();
+        self.update_preemptor((waiter, count), insert);
+        let lanes = self.lanes.get_mut(&key).expect("it was there a moment ago");
+        let has = |_: &Team, scope: &WorkerScope| workers_held(self.has.get(&party), pool, scope);
+        let (before, after) =
+            lanes[usize::from(party.makes_way)].update_waiter((&party.team, &counters), waiter, insert, &has);
+        if lanes.iter().all(|lane| lane.lines.is_empty()) {
+            self.lanes.remove(&key);
+        }
+        if count > 1 {
+            self.several = self.several.strict_add_signed(if insert { 1 } else { -1 });
+            for counter in counters.iter() {
+                self.update_reserver(counter, &key, (party.makes_way, (waiter.rank, waiter.id)), insert);
+            }
+        }
+        match (before, after) {
+            (None, _) => drop(self.lines.insert((party, key))),
+            (_, None) => drop(self.lines.remove(&(party, key))),
+            (Some(_), Some(_)) => {}
+        }
+        (before.map(|line| line.first.1), after.map(|line| line.first.1))
+    }
+
+    fn update_reserver(&mut self, counter: &Counter, key: &QueueKey, keeper: (bool, Place), insert: bool) {
+        let queues = self.reservers.entry(counter.clone()).or_default();
+        let reservers = queues.entry(key.clone()).or_default();
+        if insert {
+            reservers.insert(keeper);
+            return;
+        }
+        reservers.remove(&keeper);
+        if reservers.is_empty() {
+            queues.remove(key);
+        }
+        if queues.is_empty() {
+            self.reservers.remove(counter);
+        }
+    }
+
+    /// Adds or removes a waiter as a candidate for preemption or, if jobs are already being preempted for it, in the
+    /// promised capacity.
+    fn update_preemptor(&mut self, (waiter, count): (&Waiter, u32), insert: bool) {
+        if self.sharing.make_way.is_none() || self.sharing.makes_way(&waiter.job_labels) {
+            return;
+        }
+        let counters = self.sharing.counters(&waiter.job_labels);
+        if self.workers_being_freed_for(waiter.id).next().is_some() {
+            let by = if insert { i64::from(count) } else { -i64::from(count) };
+            counters.iter().for_each(|counter| add(&mut self.promised, counter, by));
+            return;
+        }
+        let preemptors =
+            &mut self.lanes.get_mut(&(waiter.key.clone(), count)).expect("every waiter has a lane")[0].preemptors;
+        if insert {
+            preemptors.insert(&(), &counters, (waiter.queued_at, waiter.id));
+        } else {
+            preemptors.remove(&(), &counters, (waiter.queued_at, waiter.id));
+        }
+    }
+
+    /// Records that a worker is being freed for a waiter, or removes that record if `insert` is false.
+    pub(crate) fn update_promised_worker(&mut self, waiter: (&Waiter, u32), worker: &Arc<str>, insert: bool) {
+        self.update_preemptor(waiter, false);
+        let pair = (waiter.0.id, worker.clone());
+        if insert {
+            self.asked.insert(pair);
+        } else {
+            self.asked.remove(&pair);
+        }
+        self.update_preemptor(waiter, true);
+    }
+
+    /// Returns the workers that are being freed for a waiter by preemption.
+    pub(crate) fn workers_being_freed_for(&self, waiter: WaiterId) -> impl Iterator<Item = &Arc<str>> {
+        self.asked.range((waiter, Arc::default())..).take_while(move |(of, _)| *of == waiter).map(|(_, name)| name)
+    }
+
+    /// Lists a worker's lease as preemptible, with `leaving` saying whether it is already draining. `None` removes the
+    /// lease from the list.
+    pub(crate) fn update_preemptible_lease(
+        &mut self,
+        (class, epoch): (u32, Token),
+        name: &Arc<str>,
+        leaving: Option<bool>,
+    ) {
+        let leases = self.yielding.entry(class).or_default();
+        leases.remove(&(false, epoch));
+        leases.remove(&(true, epoch));
+        leases.extend(leaving.map(|leaving| ((leaving, epoch), name.clone())));
+        if leases.is_empty() {
+            self.yielding.remove(&class);
+        }
+    }
+
+    /// Sets the `since` time of a party's line and returns its first waiter, or `None` if there is no such line.
+    pub(crate) fn set_waiting_since(&mut self, party: &Party, key: &QueueKey, since: LogTime) -> Option<WaiterId> {
+        self.lanes.get_mut(key)?[usize::from(party.makes_way)].set_waiting_since(&party.team, since)
+    }
+
+    /// Returns the queues in which a party has a line, each with the line's `since` time.
+    pub(crate) fn lines_of<'a>(&'a self, party: &'a Party) -> impl Iterator<Item = (&'a QueueKey, Option<LogTime>)> {
+        let since = |key| self.lanes[key][usize::from(party.makes_way)].lines[&party.team].since;
+        queues_of(&self.lines, party).map(move |key| (key, since(key)))
+    }
+
+    /// Returns the party and first waiter of every line.
+    pub(crate) fn first_waiters(&self) -> impl Iterator<Item = (&Party, WaiterId)> {
+        let first = |party: &Party, key| self.lanes[key][usize::from(party.makes_way)].lines[&party.team].first.1;
+        self.lines.iter().map(move |(party, key)| (party, first(party, key)))
+    }
+
+    /// Returns the counters that apply to any waiter. The result may contain duplicates.
+    pub(crate) fn wanted_counters(&self) -> impl Iterator<Item = &Counter> {
+        self.lanes
+            .values()
+            .flatten()
+            .flat_map(|lane| lane.waiters.first_members())
+            .flat_map(|(_, counters)| counters.iter())
+    }
+
+    /// Returns the limit that holds back a request for `count` workers at position `at`, if any. The limit either has
+    /// too little capacity or reserves it for an earlier multi-worker waiter.
+    pub(crate) fn blocking_limit<'a>(
+        &self,
+        pool: &PoolIndex,
+        counters: &'a Counters,
+        count: u32,
+        at: (bool, Place),
+    ) -> Option<&'a Counter> {
+        counters.iter().find(|counter| self.remaining_capacity(pool, counter, at) < u64::from(count))
+    }
+
+    fn remaining_capacity(&self, pool: &PoolIndex, counter: &Counter, at: (bool, Place)) -> u64 {
+        let bound = self.sharing.worker_limit(counter);
+        let room = bound.saturating_sub(self.used.get(counter).copied().unwrap_or(0));
+        let Some(queues) = self.reservers.get(counter).filter(|_| room > 0) else { return room };
+        let satisfiable =
+            queues.iter().filter(|(key, _)| u64::from(key.1) <= bound && pool.first_in_turn(key).is_some());
+        let first = satisfiable.filter_map(|(key, reservers)| Some((*reservers.first()?, key.1))).min();
+        room.saturating_sub(first.filter(|(keeper, _)| *keeper < at).map_or(0, |(_, count)| u64::from(count)))
+    }
+
+    /// Returns `true` if a lane has an eligible waiter: no limit holds it back, and the pool has enough workers for it.
+    pub(crate) fn has_eligible_waiter(&self, pool: &PoolIndex, key: &QueueKey, makes_way: bool) -> bool {
+        let is_held = |place, counters| self.blocking_limit(pool, counters, key.1, (makes_way, place)).is_some();
+        let lane = &self.lanes[key][usize::from(makes_way)];
+        pool.first_in_turn(key).is_some() && lane.waiters.first_members().any(|((place, _), of)| !is_held(place, of))
+    }
+
+    /// Returns the number of a queue's waiters that are neither preemptible nor held back, and the first of them.
+    pub(crate) fn eligible_waiters(&self, pool: &PoolIndex, key: &QueueKey) -> (u64, Option<WaiterId>) {
+        let all = self.lanes[key][0].waiters.members();
+        let open =
+            all.filter(|((place, _), counters)| self.blocking_limit(pool, counters, key.1, (false, *place)).is_none());
+        let (count, first) = open.fold((0, None), |(count, first): (u64, Option<Place>), ((place, _), _)| {
+            (count + 1, first.into_iter().chain([place]).min())
+        });
+        (count, first.map(|(_, id)| id))
+    }
+
+    /// Returns the first waiter in turn among these queues, all of which must match the same worker.
+    pub(crate) fn first_in_turn(&mut self, pool: &PoolIndex, keys: &[&QueueKey], late_before: LogTime) -> Option<Turn> {
+        let (makes_way, open) = [false, true].into_iter().find_map(|makes_way| {
+            let open: Vec<_> =
+                keys.iter().copied().filter(|key| self.has_eligible_waiter(pool, key, makes_way)).collect();
+            (!open.is_empty()).then_some((makes_way, open))
+        })?;
+        let is_fair = self.sharing.share_by.is_some();
+        let unnamed = open.iter().filter(|key| is_fair && key.0.0.is_none());
+        let scope = unnamed.max_by_key(|key| (pool.wait_queues[**key].classes.len(), **key)).map(|key| key.0.1.clone());
+        let has = |team: &Team, scope: &WorkerScope| {
+            workers_held(self.has.get(&Party { makes_way, team: team.clone() }), pool, scope)
+        };
+        for key in &open {
+            self.lanes.get_mut(*key).expect("every queue has lanes")[usize::from(makes_way)].sort(&scope, &has);
+        }
+        let late_before = if is_fair && !makes_way { late_before } else { LogTime(0) };
+        let first = |key: &&QueueKey| {
+            let is_held =
+                |counters: &Counters, place| self.blocking_limit(pool, counters, key.1, (makes_way, place)).is_some();
+            let search = TurnSearch { makes_way, scope: &scope, late_before, is_held: &is_held };
+            self.lanes[*key][usize::from(makes_way)].first(&search)
+        };
+        open.iter().filter_map(first).min()
+    }
+
+    /// Returns the longest-waiting waiter of a queue for which a job may be preempted, provided that it was queued no
+    /// later than `by`.
+    pub(crate) fn first_preemptor(&self, pool: &PoolIndex, key: &QueueKey, by: LogTime) -> Option<(LogTime, WaiterId)> {
+        // Assume a position behind all reservations, so that no job is preempted for a waiter that a limit would then
+        // hold back.
+        let last = (false, (u64::MAX, WaiterId(u64::MAX)));
+        let has_room = |counter: &Counter| {
+            let is_keeper = key.1 > 1;
+            let room = self.remaining_capacity(pool, counter, if is_keeper { Default::default() } else { last });
+            room >= self.promised.get(counter).copied().unwrap_or(0) + u64::from(key.1)
+        };
+        let mut overdue = self.lanes[key][0].preemptors.first_members().take_while(|((came, _), _)| *came <= by);
+        overdue.find(|(_, counters)| counters.iter().all(has_room)).map(|(asker, _)| asker)
+    }
+
+    /// Returns the workers of the first `count` leases to preempt for a queue's waiters.
+    pub(crate) fn preemption_victims(&self, queue: &WaitQueue, count: usize) -> Vec<&Arc<str>> {
+        let fitting = self.yielding.iter().filter(|(class, _)| queue.classes.contains(class));
+        let mut leases: Vec<_> = fitting.flat_map(|(_, leases)| leases.iter().rev().take(count)).collect();
+        leases.sort_unstable_by(|one, other| other.cmp(one));
+        leases.into_iter().take(count).map(|(_, name)| name).collect()
+    }
+}
+
+fn queues_of<'a>(lines: &'a BTreeSet<(Party, QueueKey)>, party: &'a Party) -> impl Iterator<Item = &'a QueueKey> {
+    lines.range((party.clone(), MIN_QUEUE_KEY.clone())..).take_while(move |(of, _)| of == party).map(|(_, key)| key)
+}
+
+fn workers_held(leases: Option<&LeasesByClass>, pool: &PoolIndex, scope: &WorkerScope) -> u64 {
+    let Some((leases, selector)) = leases.zip(scope.as_ref()) else { return 0 };
+    leases.iter().filter(|(class, _)| selector.matches(&pool.classes[*class].labels)).map(|(_, count)| count).sum()
+}
+
+/// Adds `by` to a count, and removes the entry if it reaches zero.
+fn add<K: Ord + Clone>(counts: &mut BTreeMap<K, u64>, key: &K, by: i64) {
+    let count = counts.entry(key.clone()).or_default();
+    *count = count.strict_add_signed(by);
+    if *count == 0 {
+        counts.remove(key);
+    }
+}

@@ -1,0 +1,226 @@
+//! The waiters of one queue in a shared pool, arranged in one line per team, and the search for the first in turn.
+//!
+//! The order of the lines depends on which workers are counted, which in turn depends on who else is waiting. A lane
+//! therefore caches the order for the last few selectors that it was queried with. The cache affects no decision and
+//! may differ between replicas.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::groups::GroupsByLimit;
+use super::{Counters, Team, Turn};
+use crate::id::WaiterId;
+use crate::scheduling::selector::{Labels, Selector};
+use crate::scheduling::waiter::{Place, Waiter, rank};
+use crate::time::LogTime;
+
+/// The number of line orders that a lane caches. Each grant must update all of them.
+const MAX_CACHED_LINE_ORDERS: usize = 4;
+
+/// The selector for the workers that are counted when teams are compared, or `None` to count none.
+pub(super) type WorkerScope = Option<Arc<Selector>>;
+
+/// The preemptible or the non-preemptible waiters of one queue, which all want the same number of the same workers.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Lane {
+    /// The waiters of each team, with their positions and arrival times.
+    pub(super) waiters: GroupsByLimit<Team, (Place, LogTime)>,
+    pub(super) lines: BTreeMap<Team, Line>,
+    /// The lines, ordered by how long they have gone unserved.
+    by_age: BTreeSet<(LogTime, Place, Team)>,
+    /// The waiters for which a job may be preempted, ordered by arrival time.
+    pub(super) preemptors: GroupsByLimit<(), (LogTime, WaiterId)>,
+    orders: LineOrderCache,
+}
+
+/// The waiters of one team in a lane.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Line {
+    pub(super) first: Place,
+    /// The arrival time of the line's first waiter.
+    queued_at: LogTime,
+    /// The time that counts as the line's arrival when it is compared with equal lines. `None` until the line is served
+    /// or delayed.
+    pub(super) since: Option<LogTime>,
+}
+
+#[derive(Debug, Clone, Default)]
+struct LineOrderCache(Vec<SortedLines>);
+
+#[derive(Debug, Clone)]
+struct SortedLines {
+    scope: WorkerScope,
+    has: BTreeMap<Team, u64>,
+    /// The lines, ordered by the team's worker count, the line's effective rank and its first waiter.
+    turns: BTreeSet<(u64, u64, Place, Team)>,
+}
+
+/// The parameters of a search for the first waiter in turn.
+pub(super) struct TurnSearch<'a> {
+    pub(super) makes_way: bool,
+    pub(super) scope: &'a WorkerScope,
+    /// Lines that have gone unserved since before this time are overdue.
+    pub(super) late_before: LogTime,
+    /// Returns `true` if a limit holds back the waiter at a position.
+    pub(super) is_held: &'a dyn Fn(&Counters, Place) -> bool,
+}
+
+impl PartialEq for LineOrderCache {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for LineOrderCache {}
+
+impl Line {
+    fn waiting_since(self) -> LogTime {
+        self.since.map_or(self.queued_at, |since| since.max(self.queued_at))
+    }
+
+    fn effective_rank(self, (own, _): Place) -> u64 {
+        self.since.map_or(own, |since| own.max(rank(since, 0)))
+    }
+}
+
+impl SortedLines {
+    fn key(has: u64, team: &Team, line: Line) -> (u64, u64, Place, Team) {
+        (has, line.effective_rank(line.first), line.first, team.clone())
+    }
+
+    fn add(&mut self, team: &Team, line: Line, has: u64) {
+        self.has.insert(team.clone(), has);
+        self.turns.insert(Self::key(has, team, line));
+    }
+
+    fn remove(&mut self, team: &Team, line: Line) -> u64 {
+        let has = self.has.remove(team).expect("an order has every line");
+        self.turns.remove(&Self::key(has, team, line));
+        has
+    }
+}
+
+impl Lane {
+    /// Adds a waiter, or removes it if `insert` is false. Returns its team's line before and after the change.
+    pub(super) fn update_waiter(
+        &mut self,
+        (team, counters): (&Team, &Counters),
+        waiter: &Waiter,
+        insert: bool,
+        has: &dyn Fn(&Team, &WorkerScope) -> u64,
+    ) -> (Option<Line>, Option<Line>) {
+        let member = ((waiter.rank, waiter.id), waiter.queued_at);
+        if insert {
+            self.waiters.insert(team, counters, member);
+        } else {
+            self.waiters.remove(team, counters, member);
+        }
+        let before = self.lines.get(team).copied();
+        let since = before.and_then(|line| line.since);
+        let after =
+            self.waiters.first_members_of(team).next().map(|((first, queued_at), _)| Line { first, queued_at, since });
+        self.replace(team, before, after, has);
+        (before, after)
+    }
+
+    /// Sets the `since` time of a team's line and returns its first waiter, or `None` if there is no such line.
+    pub(super) fn set_waiting_since(&mut self, team: &Team, since: LogTime) -> Option<WaiterId> {
+        let line = *self.lines.get(team)?;
+        let has = |_: &Team, _: &WorkerScope| unreachable!("the line is in every order");
+        self.replace(team, Some(line), Some(Line { since: Some(since), ..line }), &has);
+        Some(line.first.1)
+    }
+
+    fn replace(
+        &mut self,
+        team: &Team,
+        before: Option<Line>,
+        after: Option<Line>,
+        has: &dyn Fn(&Team, &WorkerScope) -> u64,
+    ) {
+        if before == after {
+            return;
+        }
+        if let Some(line) = before {
+            self.lines.remove(team);
+            self.by_age.remove(&(line.waiting_since(), line.first, team.clone()));
+        }
+        if let Some(line) = after {
+            self.lines.insert(team.clone(), line);
+            self.by_age.insert((line.waiting_since(), line.first, team.clone()));
+        }
+        for order in &mut self.orders.0 {
+            let known = before.map(|line| order.remove(team, line));
+            if let Some(line) = after {
+                order.add(team, line, known.unwrap_or_else(|| has(team, &order.scope)));
+            }
+        }
+    }
+
+    /// Updates the cached orders after a waiting team has gained or lost a worker with these labels.
+    pub(super) fn adjust_lease_count(&mut self, team: &Team, worker: &Labels, by: i64) {
+        let line = *self.lines.get(team).expect("the caller has found the line");
+        for order in &mut self.orders.0 {
+            if order.scope.as_ref().is_some_and(|selector| selector.matches(worker)) {
+                let has = order.remove(team, line);
+                order.add(team, line, has.strict_add_signed(by));
+            }
+        }
+    }
+
+    /// Ensures that the order of the lines for `scope` is cached.
+    pub(super) fn sort(&mut self, scope: &WorkerScope, has: &dyn Fn(&Team, &WorkerScope) -> u64) {
+        let orders = &mut self.orders.0;
+        let order = match orders.iter().position(|order| order.scope == *scope) {
+            Some(at) => orders.remove(at),
+            None => {
+                let has: BTreeMap<_, _> = self.lines.keys().map(|team| (team.clone(), has(team, scope))).collect();
+                let lines = self.lines.iter().zip(has.values());
+                let turns = lines.map(|((team, line), has)| SortedLines::key(*has, team, *line)).collect();
+                SortedLines { scope: scope.clone(), has, turns }
+            }
+        };
+        orders.truncate(MAX_CACHED_LINE_ORDERS - 1);
+        orders.insert(0, order);
+    }
+
+    /// Returns the first waiter in turn. `sort` must have been called for the search's scope.
+    pub(super) fn first(&self, search: &TurnSearch<'_>) -> Option<Turn> {
+        let TurnSearch { makes_way, late_before, .. } = *search;
+        let open = |team: &Team| {
+            let mut fronts = self.waiters.first_members_of(team);
+            fronts.find(|((place, _), counters)| !(search.is_held)(counters, *place)).map(|((place, _), _)| place)
+        };
+        let late = self.by_age.iter().take_while(|(waiting_since, ..)| *waiting_since < late_before);
+        let late = late.map(|(waiting_since, place, team)| {
+            (Turn { makes_way, in_time: false, has: 0, standing: waiting_since.0, place: *place }, team)
+        });
+        if let Some(turn) = lowest_turn(late, |turn, team| Some(Turn { place: open(team)?, ..turn })) {
+            return Some(turn);
+        }
+        let order = self.orders.0.iter().find(|order| order.scope == *search.scope).expect("the caller has sorted");
+        let in_time = order.turns.iter().map(|(has, standing, place, team)| {
+            (Turn { makes_way, in_time: true, has: *has, standing: *standing, place: *place }, team)
+        });
+        lowest_turn(in_time, |turn, team| {
+            let place = open(team)?;
+            Some(Turn { standing: self.lines[team].effective_rank(place), place, ..turn })
+        })
+    }
+}
+
+/// Returns the lowest turn among lines that are sorted by the turn of their first waiter. If that waiter is held back,
+/// `actual` gives the line's later turn, or `None`.
+fn lowest_turn<'a>(
+    sorted: impl Iterator<Item = (Turn, &'a Team)>,
+    actual: impl Fn(Turn, &Team) -> Option<Turn>,
+) -> Option<Turn> {
+    let mut best = None;
+    for (at_best, team) in sorted {
+        if best.is_some_and(|best| best <= at_best) {
+            break;
+        }
+        best = best.into_iter().chain(actual(at_best, team)).min();
+    }
+    best
+}

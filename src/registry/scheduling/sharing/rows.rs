@@ -1,0 +1,178 @@
+//! Keeps a shared pool's index in sync with its leases and waiters, and maintains two tables:
+//!
+//! * `Since` holds each line's `since` time under the ID of its first waiter, and moves it when the first waiter
+//!   changes.
+//! * `Asked` holds the waiter for which a worker is being freed, from the preemption until the worker is clean or the
+//!   waiter is gone.
+
+use std::sync::Arc;
+
+use super::index::ShareIndex;
+use super::{MAKE_WAY_ACTOR, Party, Sharing};
+use crate::id::{PoolId, Token, WaiterId, WorkerId};
+use crate::model::worker::{StateKind, Worker};
+use crate::scheduling::selector::Labels;
+use crate::scheduling::waiter::{QueueKey, Waiter};
+use crate::store::index::PoolIndex;
+use crate::store::state::State;
+use crate::time::LogTime;
+
+/// The fields of a lease that the sharing index depends on.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct CountedLease {
+    class: u32,
+    epoch: Token,
+    job_labels: Arc<Labels>,
+}
+
+impl CountedLease {
+    pub(crate) fn from_worker(worker: &Worker) -> Option<Self> {
+        let lease = worker.lease()?;
+        Some(Self { class: worker.class, epoch: lease.epoch, job_labels: lease.job_labels.clone() })
+    }
+}
+
+impl Worker {
+    /// Returns `true` if the worker's job is being preempted.
+    pub fn is_making_way(&self) -> bool {
+        self.drain.as_ref().is_some_and(|drain| &*drain.audit.actor == MAKE_WAY_ACTOR)
+    }
+
+    /// Returns `true` if the worker is expected to become available again after its lease.
+    fn will_return_to_service(&self) -> bool {
+        self.cordon.is_none() && self.pending_move.is_none() && self.session.is_some()
+    }
+
+    /// Returns `true` if a waiter for which this worker was preempted can still expect to get it.
+    pub(crate) fn is_being_freed(&self) -> bool {
+        self.will_return_to_service() && (self.drain.is_some() || self.state.kind() == StateKind::Cleaning)
+    }
+}
+
+impl State {
+    /// Updates the sharing index after a worker has changed. This must run before the other indexes are updated, since
+    /// they may remove the worker's class.
+    pub(crate) fn update_share_for_worker(&mut self, id: &WorkerId, before: Option<CountedLease>) {
+        let Some(share) = self.index.shares.get_mut(&id.pool) else { return };
+        let worker = self.workers.get(id).expect("only workers that exist are changed");
+        let (after, classes) = (CountedLease::from_worker(worker), &self.index.pools[&id.pool].classes);
+        // The reservations of a multi-worker acquire can depend on any worker.
+        let mut may_serve = share.several > 0;
+        if before != after {
+            if let Some(CountedLease { class, epoch, job_labels }) = &before {
+                may_serve |= share.adjust_lease_count((*class, &classes[class].labels), job_labels, -1);
+                share.update_preemptible_lease((*class, *epoch), &id.name, None);
+            }
+            if let Some(CountedLease { class, job_labels, .. }) = &after {
+                share.adjust_lease_count((*class, &classes[class].labels), job_labels, 1);
+            }
+        }
+        if may_serve {
+            self.pools_to_serve.insert(id.pool.clone());
+        }
+        if share.sharing.make_way.is_some() {
+            let asked_for = self.asked.get(id).copied().filter(|_| worker.is_being_freed());
+            self.set_preempted_for(id, asked_for);
+        }
+    }
+
+    /// Sets or clears the waiter for which a worker is being freed.
+    pub(crate) fn set_preempted_for(&mut self, id: &WorkerId, to: Option<WaiterId>) {
+        let share = self.index.shares.get_mut(&id.pool).expect("the caller has found the pool shared");
+        if self.asked.get(id).copied() != to {
+            let before = self.asked.remove(id);
+            for (waiter, insert) in [(before, false), (to, true)] {
+                let Some(waiter) = waiter else { continue };
+                let count = self.counts.get(&waiter).copied().unwrap_or(1);
+                let row = self.waiters.get(&waiter).expect("workers are on their way only to those who wait");
+                share.update_promised_worker((row, count), &id.name, insert);
+            }
+            to.into_iter().for_each(|waiter| self.asked.put(id.clone(), waiter));
+        }
+        update_preemptible_lease(share, self.workers.get(id).expect("the caller has found the worker"), to.is_some());
+    }
+
+    /// Adds a waiter to the sharing index after the other indexes have it, or removes it before its row is deleted.
+    pub(crate) fn update_share_for_waiter(&mut self, pool: &PoolId, id: WaiterId, insert: bool) {
+        let Some(share) = self.index.shares.get(pool) else { return };
+        for name in share.workers_being_freed_for(id).cloned().collect::<Vec<_>>() {
+            // The preempted job still ends, since it has been told to. Its worker can be promised to the next waiter.
+            self.set_preempted_for(&WorkerId { pool: pool.clone(), name }, None);
+        }
+        let count = self.requested_count(id);
+        let waiter = self.waiters.get(&id).expect("the caller has found the waiter");
+        let share = self.index.shares.get_mut(pool).expect("it was there a moment ago");
+        let (before, after) = share.update_waiter(&self.index.pools[pool], (waiter, count), insert);
+        if share.several > 0 || count > 1 {
+            self.pools_to_serve.insert(pool.clone());
+        }
+        if before != after
+            && let Some((since, first)) = before.and_then(|first| self.since.remove(&first)).zip(after)
+        {
+            self.since.put(first, since);
+        }
+    }
+
+    /// Sets the `since` time of a party's line, if the line exists.
+    pub(crate) fn set_waiting_since(&mut self, pool: &PoolId, (party, key): (&Party, &QueueKey), since: LogTime) {
+        if let Some(first) =
+            self.index.shares.get_mut(pool).and_then(|share| share.set_waiting_since(party, key, since))
+        {
+            self.since.put(first, since);
+        }
+    }
+
+    /// Rebuilds a pool's sharing index under its current settings.
+    pub(crate) fn rebuild_share_index(&mut self, pool: &PoolId) {
+        if let Some(old) = self.index.shares.remove(pool) {
+            for (_, first) in old.first_waiters() {
+                self.since.remove(&first);
+            }
+            for (_, name) in old.asked {
+                self.asked.remove(&WorkerId { pool: pool.clone(), name });
+            }
+        }
+        let sharing = self.pools.get(pool).map(|pool| &pool.spec.placement.sharing).filter(|sharing| sharing.is_set());
+        if let Some(sharing) = sharing {
+            let share = self.build_share_index(pool, &self.index.pools[pool], sharing);
+            self.index.shares.insert(pool.clone(), share);
+        }
+    }
+
+    /// Builds the sharing index of a pool from its rows.
+    pub(crate) fn build_share_index(&self, pool: &PoolId, index: &PoolIndex, sharing: &Sharing) -> ShareIndex {
+        let mut share = ShareIndex::new(sharing);
+        let first = WorkerId { pool: pool.clone(), name: Arc::default() };
+        for (id, worker) in self.workers.range(first..).take_while(|(id, _)| id.pool == *pool) {
+            let asked_for = self.asked.get(id);
+            share.asked.extend(asked_for.map(|waiter| (*waiter, id.name.clone())));
+            if let Some(lease) = worker.lease() {
+                share.adjust_lease_count((worker.class, &index.classes[&worker.class].labels), &lease.job_labels, 1);
+                update_preemptible_lease(&mut share, worker, asked_for.is_some());
+            }
+        }
+        let waiters = || {
+            let places =
+                index.wait_queues.iter().flat_map(|(key, queue)| queue.waiters.iter().map(move |at| (key, at)));
+            places.filter_map(|(key, (_, id))| -> Option<(_, &Waiter)> { Some((key, self.waiters.get(id)?)) })
+        };
+        for (key, waiter) in waiters() {
+            share.update_waiter(index, (waiter, key.1), true);
+        }
+        for (key, waiter) in waiters() {
+            if let Some(since) = self.since.get(&waiter.id) {
+                share.set_waiting_since(&sharing.party(&waiter.job_labels), key, *since);
+            }
+        }
+        share
+    }
+}
+
+/// Adds a worker to the list of preemptible leases or removes it, depending on its current state.
+fn update_preemptible_lease(share: &mut ShareIndex, worker: &Worker, is_taken: bool) {
+    let Some(lease) = worker.lease().filter(|_| share.sharing.make_way.is_some()) else { return };
+    let leaving = worker.drain.is_some();
+    let is_preemptible =
+        worker.will_return_to_service() && !is_taken && (leaving || share.sharing.makes_way(&lease.job_labels));
+    share.update_preemptible_lease((worker.class, lease.epoch), &worker.id.name, is_preemptible.then_some(leaving));
+}

@@ -1,0 +1,478 @@
+//! Tracks cold rows: events, returns, runs, ended jobs and evidence. Their contents live only in durable storage. This
+//! module keeps their keys and hashes in memory for the digest and for retention.
+//!
+//! # Invariants
+//!
+//! * An open return is never trimmed.
+//! * Events are trimmed by whole revisions, oldest first, so a watcher either sees all events of a revision or gets an
+//!   error.
+
+use std::collections::BTreeMap;
+
+use crate::event::{Event, ReturnResult};
+use crate::id::{ReceiptDigest, Revision, Token, WorkerId};
+use crate::limits;
+use crate::model::job::{EndedJob, JobEnd};
+use crate::model::plan::Evidence;
+use crate::model::worker::{Cleaning, Worker};
+use crate::store::changes::{Changes, hash_of};
+use crate::store::row::{self, ReturnRow, RowError, RunRow, Table as Tag};
+use crate::store::table::{KeyParts, RowHash, Table, row_hash};
+use crate::time::{LogTime, Millis};
+
+/// The metadata of one revision's events. They share one row, since they are written, read and trimmed together.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct EventBatch {
+    at: LogTime,
+    count: u32,
+    hash: RowHash,
+}
+
+type Workers = Table<WorkerId, Worker>;
+
+/// A row hash stored as bytes, because a `u128` would force 16-byte alignment on the containing struct. Zero means that
+/// there is no row.
+pub(crate) type HashBytes = [u8; 16];
+
+/// The token of a closed run and the hash of its row.
+pub(crate) type Run = (Token, HashBytes);
+
+/// The closed runs of a return. Most returns have one, which is stored inline.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct ClosedRuns {
+    first: Option<Run>,
+    more: Vec<Run>,
+}
+
+/// The in-memory metadata of a return.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Return {
+    worker: WorkerId,
+    /// The hash of the return's row as it was last encoded.
+    hash: HashBytes,
+    runs: ClosedRuns,
+    /// The hash of the row of the job that preceded the return.
+    job: HashBytes,
+    job_failed: bool,
+}
+
+/// How useful a return is for troubleshooting. When there are too many returns, the lower priorities are trimmed first,
+/// subject to [`limits::FAILED_JOBS_KEPT`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum RetentionPriority {
+    Fine,
+    JobFailed,
+    Failed,
+}
+
+const RETENTION_PRIORITIES: [RetentionPriority; 3] =
+    [RetentionPriority::Fine, RetentionPriority::JobFailed, RetentionPriority::Failed];
+
+/// The key that orders ended returns for trimming: retention priority, end time and return ID.
+type TrimKey = (RetentionPriority, LogTime, Token);
+
+/// The returns collected while loading a state. A run's key starts with its return's key, so runs and returns arrive in
+/// the same order.
+#[derive(Debug, Clone, Default)]
+struct LoadedReturns {
+    returns: Vec<(Token, Option<TrimKey>, Return)>,
+    /// The index in `returns` of the return that the last loaded run belongs to.
+    at: usize,
+    /// The row hash of each ended job and whether the job failed, by return ID.
+    jobs: BTreeMap<Token, (HashBytes, bool)>,
+}
+
+/// The in-memory keys and hashes of all cold rows.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ColdRows {
+    events: BTreeMap<Revision, EventBatch>,
+    events_count: u64,
+    /// The open returns that have a row, a job or closed runs.
+    open: BTreeMap<Token, Return>,
+    ended: BTreeMap<TrimKey, Return>,
+    /// The number of ended returns with the priority [`RetentionPriority::JobFailed`].
+    failed_jobs: usize,
+    evidence: BTreeMap<WorkerId, RowHash>,
+    /// The returns that began since the digest was last settled. Those still open at that point are hashed from their
+    /// workers' rows.
+    begun: Vec<(WorkerId, Token)>,
+    /// The open returns that are in the digest but not yet written. They are written only if they are still open at the
+    /// next write.
+    unwritten: Vec<(WorkerId, Token)>,
+    /// The change in the digest since it was last settled.
+    digest_delta: u128,
+    loading: LoadedReturns,
+}
+
+impl ClosedRuns {
+    fn push(&mut self, run: Run) {
+        if self.first.is_none() { self.first = Some(run) } else { self.more.push(run) }
+    }
+
+    fn iter(&self) -> impl Iterator<Item = (Token, RowHash)> {
+        self.first.iter().chain(&self.more).map(|(run, hash)| (*run, u128::from_le_bytes(*hash)))
+    }
+}
+
+impl Return {
+    /// Creates the metadata of a return that has no row yet.
+    fn new(worker: &WorkerId) -> Self {
+        Self { worker: worker.clone(), hash: [0; 16], runs: ClosedRuns::default(), job: [0; 16], job_failed: false }
+    }
+
+    /// Returns the trim key, with its priority raised if the preceding job failed.
+    fn adjusted_trim_key(&self, (priority, at, id): TrimKey) -> TrimKey {
+        (if self.job_failed { priority.max(RetentionPriority::JobFailed) } else { priority }, at, id)
+    }
+}
+
+impl LoadedReturns {
+    /// Returns the runs of return `id`, searching forward from the return of the previous run. Returns `None` if there
+    /// is no such return.
+    fn runs_of(&mut self, id: Token) -> Option<&mut ClosedRuns> {
+        let ahead = self.returns[self.at..].iter().position(|(other, ..)| *other == id);
+        self.at = ahead.map_or(self.returns.len(), |ahead| self.at + ahead);
+        self.returns.get_mut(self.at).map(|(.., metadata)| &mut metadata.runs)
+    }
+}
+
+impl ColdRows {
+    /// Writes the events of one log entry.
+    pub(crate) fn put_events(&mut self, to: &mut Changes, revision: Revision, events: &[Event]) {
+        let Some(Event { at, .. }) = events.first() else { return };
+        let hash = to.put(Tag::Event, |key| key.number(revision.0), |bytes| row::append_events(events, bytes), 0);
+        self.digest_delta = self.digest_delta.wrapping_add(hash);
+        self.record_event_batch(revision, EventBatch { at: *at, count: events.len() as u32, hash });
+    }
+
+    fn record_event_batch(&mut self, revision: Revision, batch: EventBatch) {
+        self.events_count += u64::from(batch.count);
+        self.events.insert(revision, batch);
+    }
+
+    /// Records that a return has begun.
+    pub(crate) fn begin_return(&mut self, worker: &WorkerId, return_id: Token) {
+        self.begun.push((worker.clone(), return_id));
+    }
+
+    /// Writes the row of the job that precedes a return which has just begun.
+    pub(crate) fn put_job(&mut self, to: &mut Changes, return_id: Token, job: &EndedJob) {
+        let hash = to.put_row(Tag::Job, |key| key.number(!return_id.0), job, 0);
+        self.digest_delta = self.digest_delta.wrapping_add(hash);
+        let (hash, job_failed) = (hash.to_le_bytes(), job.end != JobEnd::Succeeded);
+        self.open.insert(return_id, Return { job: hash, job_failed, ..Return::new(&job.worker) });
+    }
+
+    /// Writes the row of an ended return, whose final run is `last`.
+    pub(crate) fn end_return(&mut self, to: &mut Changes, row: &ReturnRow, last: Run) {
+        let mut metadata = self.open.remove(&row.return_id).unwrap_or_else(|| Return::new(&row.worker));
+        let before = u128::from_le_bytes(metadata.hash);
+        let hash = to.put_row(Tag::Return, |key| key.worker(&row.worker).number(row.return_id.0), row, before);
+        self.digest_delta = self.digest_delta.wrapping_sub(before).wrapping_add(hash);
+        metadata.hash = hash.to_le_bytes();
+        metadata.runs.push(last);
+        let place = metadata.adjusted_trim_key(trim_key(row).expect("it has ended"));
+        self.failed_jobs += usize::from(place.0 == RetentionPriority::JobFailed);
+        self.ended.insert(place, metadata);
+    }
+
+    /// Writes a closed run and its report, in the form that [`row::append_run`] takes. The caller must pass the result
+    /// to [`ColdRows::end_return`] or [`ColdRows::add_closed_run`].
+    pub(crate) fn put_run(
+        &mut self,
+        to: &mut Changes,
+        (worker, return_id): (&WorkerId, Token),
+        row: &RunRow,
+        report: Option<(&[u8], ReceiptDigest)>,
+    ) -> Run {
+        let hash = to.put(
+            Tag::Run,
+            |key| key.worker(worker).number(return_id.0).number(row.run.0),
+            |bytes| row::append_run(row, report, bytes),
+            0,
+        );
+        self.digest_delta = self.digest_delta.wrapping_add(hash);
+        (row.run, hash.to_le_bytes())
+    }
+
+    /// Adds a closed run to a return that is still open.
+    pub(crate) fn add_closed_run(&mut self, worker: &WorkerId, return_id: Token, run: Run) {
+        self.open.entry(return_id).or_insert_with(|| Return::new(worker)).runs.push(run);
+    }
+
+    /// Writes the evidence for a worker's Maintenance, or deletes it if `evidence` is `None`.
+    pub(crate) fn put_evidence(&mut self, to: &mut Changes, worker: &WorkerId, evidence: Option<&Evidence>) {
+        let before = self.evidence.remove(worker).unwrap_or(0);
+        if let Some(evidence) = evidence {
+            let hash = to.put_row(Tag::Evidence, |key| key.worker(worker), evidence, before);
+            self.digest_delta = self.digest_delta.wrapping_sub(before).wrapping_add(hash);
+            self.evidence.insert(worker.clone(), hash);
+        } else if before != 0 {
+            to.remove(Tag::Evidence, |key| key.worker(worker));
+            self.digest_delta = self.digest_delta.wrapping_sub(before);
+        }
+    }
+
+    /// Loads a row from durable storage, sharing worker names with `workers`. Returns `None` if the key does not belong
+    /// to a cold table.
+    pub(crate) fn load(&mut self, key: &[u8], value: &[u8], workers: &Workers) -> Option<Result<(), RowError>> {
+        let tables = [Tag::Event, Tag::Return, Tag::Run, Tag::Evidence, Tag::Job];
+        let table = tables.into_iter().find(|table| key.first() == Some(&(*table as u8)))?;
+        Some(self.load_row(table, key, value, workers))
+    }
+
+    fn load_row(&mut self, table: Tag, key: &[u8], value: &[u8], workers: &Workers) -> Result<(), RowError> {
+        let hash = row_hash(key, value);
+        let mut parts = KeyParts(&key[1..]);
+        let malformed = || RowError("key is malformed".into());
+        if table == Tag::Event {
+            let revision = row::events_revision(key).ok_or_else(malformed)?;
+            let (count, at) = row::count_events(value)?;
+            self.record_event_batch(revision, EventBatch { at, count, hash });
+        } else if table == Tag::Return {
+            let row = row::decode_return(value)?;
+            let worker = workers.get(&row.worker).map_or(&row.worker, |worker| &worker.id);
+            let metadata = Return { hash: hash.to_le_bytes(), ..Return::new(worker) };
+            self.loading.returns.push((row.return_id, trim_key(&row), metadata));
+        } else if table == Tag::Run {
+            let ((_, id), run) = parts.worker().zip(parts.number()).zip(parts.number()).ok_or_else(malformed)?;
+            let runs = self.loading.runs_of(Token(id));
+            let runs = runs.ok_or_else(|| RowError(format!("run {run} does not follow return {id}")))?;
+            runs.push((Token(run), hash.to_le_bytes()));
+        } else if table == Tag::Job {
+            let (id, job) = row::decode_ended_job(key, value)?;
+            self.loading.jobs.insert(id, (hash.to_le_bytes(), job.end != JobEnd::Succeeded));
+        } else {
+            self.evidence.insert(parts.worker().ok_or_else(malformed)?, hash);
+        }
+        Ok(())
+    }
+
+    /// Finishes loading by sorting the loaded returns into open and ended ones.
+    pub(crate) fn finish_loading(&mut self) {
+        let LoadedReturns { returns, jobs, .. } = std::mem::take(&mut self.loading);
+        let (mut open, mut ended) = (Vec::new(), Vec::with_capacity(returns.len()));
+        for (id, end, mut metadata) in returns {
+            (metadata.job, metadata.job_failed) = jobs.get(&id).copied().unwrap_or_default();
+            match end {
+                Some(end) => ended.push((metadata.adjusted_trim_key(end), metadata)),
+                None => open.push((id, metadata)),
+            }
+        }
+        self.failed_jobs = ended.iter().filter(|(place, _)| place.0 == RetentionPriority::JobFailed).count();
+        (self.open, self.ended) = (open.into_iter().collect(), ended.into_iter().collect());
+    }
+
+    /// Returns the number of stored events.
+    pub(crate) fn events_count(&self) -> u64 {
+        self.events_count
+    }
+
+    /// Returns the number of events that may be trimmed. Counting stops at about `limit`.
+    pub(crate) fn events_to_trim(&self, now: LogTime, limit: usize) -> usize {
+        let over = self.events_count.saturating_sub(limits::EVENTS_MAX as u64);
+        let mut old: usize = 0;
+        for batch in self.events.values() {
+            if now.since(batch.at) <= limits::EVENTS_AGE_MAX || old >= limit {
+                break;
+            }
+            old += batch.count as usize;
+        }
+        old.max(over as usize)
+    }
+
+    /// Returns `true` if the events exceed their maximum age or count by more than the slack, so that a trim is worth a
+    /// log entry.
+    pub(crate) fn events_trim_due(&self, now: LogTime) -> bool {
+        let oldest = self.events.values().next();
+        let old = oldest.is_some_and(|batch| now.since(batch.at) > limits::EVENTS_AGE_MAX.plus(limits::TRIM_SLACK));
+        old || self.events_count > (limits::EVENTS_MAX + limits::EVENTS_SLACK) as u64
+    }
+
+    /// Trims the events that exceed their retention. Returns their number and the last trimmed revision, or `None` if
+    /// there were none.
+    pub(crate) fn trim_events(&mut self, to: &mut Changes, now: LogTime) -> Option<(u32, Revision)> {
+        let (mut events, mut last) = (0, None);
+        while events < limits::TRIM_ROWS_MAX as u32
+            && let Some((&revision, batch)) = self.events.first_key_value()
+            && (now.since(batch.at) > limits::EVENTS_AGE_MAX || self.events_count > limits::EVENTS_MAX as u64)
+        {
+            let EventBatch { count, hash, .. } = *batch;
+            to.remove(Tag::Event, |key| key.number(revision.0));
+            self.digest_delta = self.digest_delta.wrapping_sub(hash);
+            self.events_count -= u64::from(count);
+            self.events.remove(&revision);
+            events += count;
+            last = Some(revision);
+        }
+        last.map(|last| (events, last))
+    }
+
+    /// Returns the ended returns of one retention priority, oldest first.
+    fn ended_returns(&self, priority: RetentionPriority) -> impl Iterator<Item = TrimKey> {
+        let from = self.ended.range((priority, LogTime(0), Token(0))..);
+        from.map(|(entry, _)| *entry).take_while(move |entry| entry.0 == priority)
+    }
+
+    /// Returns the oldest ended return of each retention priority.
+    fn oldest_ended_returns(&self) -> [Option<TrimKey>; 3] {
+        RETENTION_PRIORITIES.map(|priority| self.ended_returns(priority).next())
+    }
+
+    /// Picks the next return to trim from `oldest`, if any is older than `age` or there are more than `limit` returns.
+    fn next_return_to_trim(
+        &self,
+        oldest: [Option<TrimKey>; 3],
+        now: LogTime,
+        age: Millis,
+        limit: usize,
+    ) -> Option<TrimKey> {
+        let [fine, job_failed, failed] = oldest;
+        let old = oldest.into_iter().flatten().find(|entry| now.since(entry.1) > age);
+        let surplus = job_failed.filter(|_| self.failed_jobs > limits::FAILED_JOBS_KEPT);
+        old.or(surplus.or(fine).or(job_failed).or(failed).filter(|_| self.ended.len() > limit))
+    }
+
+    /// Returns `true` if the returns exceed their maximum age or count by more than the slack, so that a trim is worth
+    /// a log entry.
+    pub(crate) fn returns_trim_due(&self, now: LogTime) -> bool {
+        let limit = limits::RETURNS_MAX + limits::RETURNS_SLACK;
+        self.next_return_to_trim(
+            self.oldest_ended_returns(),
+            now,
+            limits::RETURNS_AGE_MAX.plus(limits::TRIM_SLACK),
+            limit,
+        )
+        .is_some()
+    }
+
+    /// Estimates the number of rows of ended returns that may be trimmed. Counting stops at about `limit`.
+    pub(crate) fn returns_to_trim(&self, now: LogTime, limit: usize) -> usize {
+        let old =
+            |priority| self.ended_returns(priority).take_while(|entry| now.since(entry.1) > limits::RETURNS_AGE_MAX);
+        let over = self.ended.len().saturating_sub(limits::RETURNS_MAX);
+        let least = RETENTION_PRIORITIES.into_iter().flat_map(old).take(limit).count().max(over);
+        // Count one row for the return and one for its run, since few have more. The job's row is not counted here or
+        // in `trim_returns`.
+        least * 2
+    }
+
+    /// Trims the ended returns that exceed their retention, along with their runs and jobs. Returns the number of
+    /// return and run rows removed.
+    pub(crate) fn trim_returns(&mut self, to: &mut Changes, now: LogTime) -> u32 {
+        let (mut rows, mut oldest) = (0, self.oldest_ended_returns());
+        while rows < limits::TRIM_ROWS_MAX as u32
+            && let Some(entry) = self.next_return_to_trim(oldest, now, limits::RETURNS_AGE_MAX, limits::RETURNS_MAX)
+        {
+            let Return { worker, hash, runs, job, .. } = self.ended.remove(&entry).expect("it was there a moment ago");
+            oldest[entry.0 as usize] = self.ended_returns(entry.0).next();
+            self.failed_jobs -= usize::from(entry.0 == RetentionPriority::JobFailed);
+            if job != [0; 16] {
+                to.remove(Tag::Job, |key| key.number(!entry.2.0));
+                self.digest_delta = self.digest_delta.wrapping_sub(u128::from_le_bytes(job));
+            }
+            to.remove(Tag::Return, |key| key.worker(&worker).number(entry.2.0));
+            self.digest_delta = self.digest_delta.wrapping_sub(u128::from_le_bytes(hash));
+            for (run, hash) in runs.iter() {
+                to.remove(Tag::Run, |key| key.worker(&worker).number(entry.2.0).number(run.0));
+                self.digest_delta = self.digest_delta.wrapping_sub(hash);
+                rows += 1;
+            }
+            rows += 1;
+        }
+        rows
+    }
+
+    /// Returns `true` if evidence is stored for the worker.
+    pub(crate) fn has_evidence(&self, worker: &WorkerId) -> bool {
+        self.evidence.contains_key(worker)
+    }
+
+    /// Returns `true` if the return has begun and not ended. This is linear in the returns begun since the digest was
+    /// settled, and is meant for `check`.
+    pub(crate) fn is_open_return(&self, return_id: Token) -> bool {
+        self.open.contains_key(&return_id) || self.begun.iter().any(|(_, id)| *id == return_id)
+    }
+
+    /// Returns the number of open returns.
+    pub(crate) fn open_returns(&self, workers: &Workers) -> usize {
+        let begun = self.begun.iter().filter(|(worker, id)| open_cleaning(workers, worker, *id).is_some());
+        self.open.len() + begun.filter(|(_, id)| !self.open.contains_key(id)).count()
+    }
+
+    /// Returns an upper bound on the number of rows that [`ColdRows::write`] would write.
+    pub(crate) fn changes_count(&self) -> usize {
+        self.begun.len() + self.unwritten.len()
+    }
+
+    /// Returns the amount by which [`ColdRows::hash_changed_rows`] would change the digest.
+    pub(crate) fn pending_digest_delta(&self, workers: &Workers) -> u128 {
+        let mut buffer = Vec::new();
+        let rows = self.begun.iter().filter_map(|(worker, id)| open_return_row(worker, *id, workers));
+        rows.map(|row| hash_open_return(&row, &mut buffer)).fold(self.digest_delta, u128::wrapping_add)
+    }
+
+    /// Hashes the newly opened returns, and returns the change in the digest since the last call. `buffer` is scratch
+    /// space for the encoding.
+    pub(crate) fn hash_changed_rows(&mut self, workers: &Workers, buffer: &mut Vec<u8>) -> u128 {
+        for (worker, id) in self.begun.drain(..) {
+            let Some(row) = open_return_row(&worker, id, workers) else { continue };
+            let hash = hash_open_return(&row, buffer);
+            self.open.entry(id).or_insert_with(|| Return::new(&worker)).hash = hash.to_le_bytes();
+            self.digest_delta = self.digest_delta.wrapping_add(hash);
+            self.unwritten.push((worker, id));
+        }
+        std::mem::take(&mut self.digest_delta)
+    }
+
+    /// Writes the returns that began since the last call and are still open. The digest must have been settled first.
+    pub(crate) fn write(&mut self, to: &mut Changes, workers: &Workers) {
+        for (worker, id) in self.unwritten.drain(..) {
+            if let Some(row) = open_return_row(&worker, id, workers) {
+                to.write_row(Tag::Return, |key| key.worker(&worker).number(id.0), &row);
+            }
+        }
+    }
+
+    /// Returns the sum of the hashes of all cold rows, including those not yet added to the digest.
+    pub(crate) fn sum_row_hashes(&self, workers: &Workers) -> u128 {
+        let events = self.events.values().map(|batch| batch.hash).chain(self.evidence.values().copied());
+        let hashes = |metadata: &Return| {
+            let runs = metadata.runs.iter().map(|(_, hash)| hash);
+            runs.chain([metadata.hash, metadata.job].map(u128::from_le_bytes)).fold(0, u128::wrapping_add)
+        };
+        let returns = self.ended.values().chain(self.open.values()).map(hashes);
+        let to_come = self.pending_digest_delta(workers).wrapping_sub(self.digest_delta);
+        events.chain(returns).fold(to_come, u128::wrapping_add)
+    }
+}
+
+/// Returns the open run of a return, or `None` if the return has ended.
+fn open_cleaning<'a>(workers: &'a Workers, worker: &WorkerId, id: Token) -> Option<&'a Cleaning> {
+    workers.get(worker)?.cleaning().filter(|cleaning| cleaning.return_id == id)
+}
+
+/// Builds the row of an open return, or returns `None` if it has ended. The row does not change while the return is
+/// open.
+fn open_return_row(worker: &WorkerId, id: Token, workers: &Workers) -> Option<ReturnRow> {
+    Some(ReturnRow::from_cleaning(worker, open_cleaning(workers, worker, id)?, None))
+}
+
+/// Returns the hash of an open return's row. `buffer` is scratch space for the encoding.
+fn hash_open_return(row: &ReturnRow, buffer: &mut Vec<u8>) -> RowHash {
+    hash_of(buffer, Tag::Return, |key| key.worker(&row.worker).number(row.return_id.0), row)
+}
+
+/// Returns the trim key of a return, or `None` if it is still open.
+fn trim_key(row: &ReturnRow) -> Option<TrimKey> {
+    row.end.as_ref().map(|end| (retention_priority(&end.result), end.ended.at, row.return_id))
+}
+
+fn retention_priority(result: &ReturnResult) -> RetentionPriority {
+    match result {
+        ReturnResult::Clean | ReturnResult::Spent | ReturnResult::NotReused | ReturnResult::Diverted(_) => {
+            RetentionPriority::Fine
+        }
+        ReturnResult::Failed(_) | ReturnResult::Lost => RetentionPriority::Failed,
+    }
+}

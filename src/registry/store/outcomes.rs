@@ -1,0 +1,242 @@
+//! The table of recorded request outcomes, looked up by client and sequence number or by request name.
+//!
+//! ```text
+//!   client ──> numbers ──┐
+//!   name ──────> named ──┴──> rows <── ends
+//! ```
+//!
+//! Most commands add an outcome, which is deleted soon afterward when the client acknowledges it. Clients number their
+//! requests consecutively, so a sequence number usually gives the row's position in the client's list directly.
+//!
+//! # Invariants
+//!
+//! * Every outcome can be found by its request ID.
+//! * Slot numbers differ between replicas, so no decision may depend on them.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use crate::id::RequestId;
+use crate::model::request::OutcomeRow;
+use crate::store::changes::Changes;
+use crate::store::deadlines::DeadlineIndex;
+use crate::store::row::Table as Tag;
+use crate::store::slots::Slots;
+use crate::store::table::RowHash;
+use crate::time::LogTime;
+
+/// The sequence numbers of one client's recorded requests in ascending order, each with the slot of its outcome.
+type SequenceSlots = VecDeque<(u64, u32)>;
+
+/// The recorded outcomes of requests. A client is identified by the slot of its row, which is stable while it has
+/// outcomes.
+#[derive(Debug, Clone)]
+pub(crate) struct Outcomes {
+    rows: Slots<RequestId, OutcomeRow>,
+    numbers: Vec<SequenceSlots>,
+    named: BTreeMap<Arc<str>, u32>,
+    /// The expiry times of the outcomes that have one.
+    ends: DeadlineIndex<RequestId>,
+}
+
+/// Searches a client's list for `seq`, returning its position or where it would be inserted, like `binary_search`.
+fn position(numbers: &SequenceSlots, seq: u64) -> Result<usize, usize> {
+    let Some((newest, _)) = numbers.back() else { return Err(0) };
+    let Some(behind) = newest.checked_sub(seq) else { return Err(numbers.len()) };
+    let without_gaps = (numbers.len() as u64 - 1).checked_sub(behind).map(|position| position as usize);
+    match without_gaps.filter(|position| numbers[*position].0 == seq) {
+        Some(position) => Ok(position),
+        None => numbers.binary_search_by_key(&seq, |(seq, _)| *seq),
+    }
+}
+
+impl Outcomes {
+    pub(crate) fn new() -> Self {
+        Self { rows: Slots::new(Tag::Outcome), numbers: Vec::new(), named: BTreeMap::new(), ends: DeadlineIndex::new() }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.rows.len()
+    }
+
+    /// Returns all outcomes. Their order differs between replicas, so no decision may depend on it.
+    pub(crate) fn iter_unordered(&self) -> impl Iterator<Item = (&RequestId, &OutcomeRow)> {
+        self.rows.iter().map(|(_, slot)| (&slot.key, &slot.value))
+    }
+
+    fn find(&self, client: Option<u32>, id: &RequestId) -> Option<u32> {
+        match id {
+            RequestId::Numbered { seq, .. } => {
+                let numbers = self.numbers.get(client? as usize)?;
+                position(numbers, *seq).ok().map(|position| numbers[position].1)
+            }
+            RequestId::Named(name) => self.named.get(name).copied(),
+        }
+    }
+
+    pub(crate) fn get(&self, client: Option<u32>, id: &RequestId) -> Option<&OutcomeRow> {
+        self.rows.get(self.find(client, id)?).map(|slot| &slot.value)
+    }
+
+    /// Returns the sequence numbers of a client's recorded requests in ascending order.
+    pub(crate) fn sequence_numbers_of(&self, client: Option<u32>) -> impl Iterator<Item = u64> {
+        let numbers = client.and_then(|client| self.numbers.get(client as usize));
+        numbers.into_iter().flatten().map(|(seq, _)| *seq)
+    }
+
+    /// Adds the outcome of a request that has no record yet.
+    pub(crate) fn add(&mut self, client: Option<u32>, id: RequestId, row: OutcomeRow, now: LogTime) {
+        let end = row.lives_until;
+        let at = self.rows.add(id.clone(), row);
+        self.ends.set(at, || id.clone(), end, now);
+        self.index_outcome(client, &id, at);
+    }
+
+    /// Indexes the outcome in slot `at` under its request ID.
+    fn index_outcome(&mut self, client: Option<u32>, id: &RequestId, at: u32) {
+        match id {
+            RequestId::Numbered { seq, .. } => {
+                let client = client.expect("a client with outcomes has a row") as usize;
+                if self.numbers.len() <= client {
+                    self.numbers.resize_with(client + 1, VecDeque::new);
+                }
+                let numbers = &mut self.numbers[client];
+                let position = position(numbers, *seq).expect_err("the request has no recorded outcome yet");
+                numbers.insert(position, (*seq, at));
+            }
+            RequestId::Named(name) => drop(self.named.insert(name.clone(), at)),
+        }
+    }
+
+    /// Applies `change` to a request's outcome. Returns its old and new expiry times, or `None` if it has no record.
+    pub(crate) fn change(
+        &mut self,
+        client: Option<u32>,
+        id: &RequestId,
+        now: LogTime,
+        change: impl FnOnce(&mut OutcomeRow),
+    ) -> Option<(LogTime, LogTime)> {
+        let at = self.find(client, id)?;
+        let row = self.rows.edit(at)?;
+        let before = row.lives_until;
+        change(row);
+        let after = row.lives_until;
+        self.ends.set(at, || id.clone(), after, now);
+        Some((before, after))
+    }
+
+    /// Removes a request's outcome. Returns `false` if it had none.
+    pub(crate) fn remove(&mut self, client: Option<u32>, id: &RequestId) -> bool {
+        let numbers = client.and_then(|client| self.numbers.get_mut(client as usize));
+        let at = match id {
+            RequestId::Numbered { seq, .. } => numbers.and_then(|numbers| {
+                let position = position(numbers, *seq).ok()?;
+                numbers.remove(position).map(|(_, at)| at)
+            }),
+            RequestId::Named(name) => self.named.remove(name),
+        };
+        at.inspect(|at| self.remove_slot(*at)).is_some()
+    }
+
+    /// Removes the outcomes of a client's requests below `seq`, and returns their number.
+    pub(crate) fn remove_below(&mut self, client: u32, seq: u64) -> u64 {
+        let mut removed = 0;
+        while let Some(numbers) = self.numbers.get_mut(client as usize)
+            && let Some((_, at)) = numbers.pop_front_if(|(first, _)| *first < seq)
+        {
+            self.remove_slot(at);
+            removed += 1;
+        }
+        removed
+    }
+
+    fn remove_slot(&mut self, at: u32) {
+        if let Some(slot) = self.rows.get(at) {
+            self.ends.set(at, || slot.key.clone(), LogTime::MAX, LogTime(0));
+        }
+        self.rows.remove(at);
+    }
+
+    /// Frees a removed client's list, so that its slot can be reused.
+    pub(crate) fn forget_client(&mut self, client: u32) {
+        if let Some(numbers) = self.numbers.get_mut(client as usize) {
+            assert!(numbers.is_empty(), "a client is forgotten after its requests");
+            *numbers = SequenceSlots::new();
+        }
+    }
+
+    /// Indexes the deferred expiry times. See [`DeadlineIndex::index_deferred`].
+    pub(crate) fn index_deferred(&mut self, now: LogTime) {
+        self.ends.index_deferred(now, |at| self.rows.get(at).map(|slot| slot.key.clone()));
+    }
+
+    /// Returns the indexed expiry times in order. See [`DeadlineIndex::sorted_deadlines`].
+    pub(crate) const fn expiry_times(&self) -> &BTreeSet<(LogTime, RequestId)> {
+        self.ends.sorted_deadlines()
+    }
+
+    /// Loads a stored outcome with the given hash, and returns its contribution to the digest. It can be looked up only
+    /// after [`Outcomes::finish_loading`].
+    pub(crate) fn load(&mut self, id: RequestId, row: OutcomeRow, hash: RowHash) -> u128 {
+        self.rows.load(None, id, row, hash).1
+    }
+
+    /// Indexes the loaded outcomes. `client` returns the slot of a request's client.
+    pub(crate) fn finish_loading(&mut self, client: impl Fn(&RequestId) -> Option<u32>) -> Result<(), String> {
+        let mut all: Vec<_> = self.rows.iter().map(|(at, slot)| (slot.key.clone(), at)).collect();
+        // Sort first, so that each outcome is appended to the end of its client's list.
+        all.sort_unstable();
+        for (id, at) in all {
+            let client = client(&id);
+            if matches!(id, RequestId::Numbered { .. }) && client.is_none() {
+                return Err(format!("the outcome of {id} has no client"));
+            }
+            self.index_outcome(client, &id, at);
+        }
+        self.ends = DeadlineIndex::from_deadlines(
+            self.rows.iter().map(|(at, slot)| (at, slot.key.clone(), slot.value.lives_until)),
+        );
+        Ok(())
+    }
+
+    /// Checks that every outcome can be looked up and has its expiry indexed. Takes time linear in the number of
+    /// outcomes.
+    pub(crate) fn check(&self, client: impl Fn(&RequestId) -> Option<u32>, now: LogTime) -> Result<(), String> {
+        for (at, slot) in self.rows.iter() {
+            let id = &slot.key;
+            if self.find(client(id), id) != Some(at) || self.ends.get(at) != slot.value.lives_until {
+                return Err(format!("the outcome of {id} cannot be looked up or has the wrong expiry time"));
+            }
+        }
+        let found = self.numbers.iter().map(VecDeque::len).sum::<usize>() + self.named.len();
+        if found != self.len() {
+            return Err("the index refers to deleted outcomes".into());
+        }
+        self.ends.check(now, |at| self.rows.get(at).map(|slot| slot.key.clone()))
+    }
+
+    /// Hashes the changed rows and returns the change in the digest. See [`Slots::hash_changed_rows`].
+    pub(crate) fn hash_changed_rows(&mut self, buffer: &mut Vec<u8>) -> u128 {
+        self.rows.hash_changed_rows(buffer)
+    }
+
+    /// Writes the changed rows. See [`Slots::write`].
+    pub(crate) fn write(&mut self, to: &mut Changes) -> u128 {
+        self.rows.write(to)
+    }
+
+    /// Returns an upper bound on the unwritten changes. See [`Slots::changes_count`].
+    pub(crate) fn changes_count(&self) -> usize {
+        self.rows.changes_count()
+    }
+
+    /// Returns the pending change in the digest. See [`Slots::pending_digest_delta`].
+    pub(crate) fn pending_digest_delta(&self) -> u128 {
+        self.rows.pending_digest_delta()
+    }
+
+    /// Returns the sum of all row hashes. See [`Slots::sum_row_hashes`].
+    pub(crate) fn sum_row_hashes(&self) -> u128 {
+        self.rows.sum_row_hashes()
+    }
+}

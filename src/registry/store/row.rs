@@ -1,0 +1,497 @@
+//! The storage format: table tags, row keys, and the types of rows that exist only on disk.
+//!
+//! A key is the table's tag followed by the parts of the row's name. Strings end with a zero byte and numbers are
+//! big-endian, so rows sort naturally and the rows of one worker or pool form a contiguous range. A value is a format
+//! version byte followed by a postcard encoding. Hot rows are also held in memory. Cold rows (events, returns, runs,
+//! jobs and evidence) exist only on disk, and memory holds just their keys and hashes.
+//!
+//! # Invariants
+//!
+//! * Different rows have different keys, because string parts contain no zero byte. This is checked when a name enters
+//!   the state.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::event::{Event, ReturnResult};
+use crate::id::{AccountId, AgentId, JobId, PoolId, ReceiptDigest, Revision, SessionId, Token, WaiterId, WorkerId};
+use crate::model::account::Account;
+use crate::model::failure_policy::{JobKey, JobKeyId};
+use crate::model::job::EndedJob;
+use crate::model::lease::JobOutcome;
+use crate::model::plan::{Evidence, Receipt};
+use crate::model::pool::Pool;
+use crate::model::worker::{Cause, Cleaning, Verdict, Worker};
+use crate::scheduling::selector::Labels;
+use crate::scheduling::waiter::Waiter;
+use crate::store::codec::append;
+use crate::time::{LogTime, Moment};
+
+/// The version of the encoding of row values.
+pub const FORMAT: u8 = 1;
+
+/// The tables in durable storage. The discriminant is the first byte of each row's key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[repr(u8)]
+pub enum Table {
+    /// The last applied revision. This is the only table that the digest does not cover.
+    Applied = 1,
+    /// The cluster-wide row with log time, term, counters and feature level.
+    Group = 2,
+    /// Pools, by name.
+    Pool = 3,
+    /// Earlier pool settings that open runs still use, by pool and generation.
+    Plan = 4,
+    /// The labels of each class, by pool and class number.
+    Class = 5,
+    /// Agents and their sessions, by agent ID.
+    Agent = 6,
+    /// Workers, by pool and name.
+    Worker = 7,
+    /// Waiting acquires, by waiter ID.
+    Waiter = 8,
+    /// The recorded outcomes of requests, by request ID.
+    Outcome = 9,
+    /// The deduplication state of clients, by client ID.
+    Client = 10,
+    /// Digest marks and their reports, by revision.
+    Mark = 11,
+    /// Statistics, by pool.
+    Statistics = 12,
+    /// Job keys with strikes, by pool and key.
+    JobKey = 13,
+    /// The token and revision at which a restored cluster begins.
+    Lineage = 14,
+    /// Accounts, by name.
+    Account = 15,
+    /// The number of workers that a waiter wants, stored only if it is more than one.
+    Count = 16,
+    /// The caches that each worker recently had, in pools that choose workers by cache.
+    Warm = 17,
+    /// The team of each account that has one.
+    Team = 18,
+    /// The most recent visits to each worker's jobs.
+    Visit = 19,
+    /// The effective arrival time of a team's line in a shared pool, by the line's first waiter.
+    Since = 20,
+    /// The waiter for which each worker's job is being preempted.
+    Asked = 21,
+    /// The accumulated usage of each team, by pool and team.
+    Usage = 22,
+    /// The check that a worker last failed, until it passes again.
+    FailedCheck = 23,
+    /// The outage and the last passed check of a pool that has failing workers.
+    PoolChecks = 24,
+    /// The recent successes and failures of a pool's jobs.
+    JobResults = 25,
+    /// The events of each log entry, by revision. This table is cold.
+    Event = 32,
+    /// Returns, by worker and return ID. This table is cold.
+    Return = 33,
+    /// Cleaning runs and their receipts, by worker, return ID and run. This table is cold.
+    Run = 34,
+    /// The evidence for each worker's Maintenance. This table is cold.
+    Evidence = 35,
+    /// Ended jobs by return ID, newest first. This table is cold.
+    Job = 36,
+}
+
+/// The stored record of a return. It is written when the return ends, and also earlier if changes are persisted while
+/// it is open.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReturnRow {
+    /// The worker being cleaned.
+    pub worker: WorkerId,
+    /// The ID of the return, which is the token of its first run.
+    pub return_id: Token,
+    /// The reason why the worker is cleaned.
+    pub cause: Cause,
+    /// The epoch of the lease that preceded the return, if any.
+    pub epoch: Option<Token>,
+    /// The job of the preceding lease, if any.
+    pub job: Option<JobId>,
+    /// The outcome that the holder of the preceding lease reported, if any.
+    pub outcome: Option<JobOutcome>,
+    /// The moment at which the return began.
+    pub began: Moment,
+    /// The end of the return, or `None` while it is open.
+    pub end: Option<ReturnEnd>,
+}
+
+impl ReturnRow {
+    /// Builds the row of the return that `cleaning` belongs to.
+    pub(crate) fn from_cleaning(worker: &WorkerId, cleaning: &Cleaning, end: Option<ReturnEnd>) -> Self {
+        Self {
+            worker: worker.clone(),
+            return_id: cleaning.return_id,
+            cause: cleaning.cause,
+            epoch: cleaning.epoch,
+            job: cleaning.job.clone(),
+            outcome: cleaning.outcome,
+            began: cleaning.began,
+            end,
+        }
+    }
+}
+
+/// The result and end time of a return.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReturnEnd {
+    /// The result of the return.
+    pub result: ReturnResult,
+    /// The number of cleaning attempts used.
+    pub attempts: u32,
+    /// The moment at which the return ended.
+    pub ended: Moment,
+}
+
+/// The stored record of a cleaning run, written when the run is closed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunRow {
+    /// The token of the run.
+    pub run: Token,
+    /// The run's attempt number, starting at 1.
+    pub attempt: u32,
+    /// The agent that the run was assigned to.
+    pub agent: AgentId,
+    /// The agent's live session when the run was closed, if any.
+    pub session: Option<SessionId>,
+    /// The generation of the plan that the run used.
+    pub generation: u64,
+    /// The moment at which the run was assigned.
+    pub assigned: Moment,
+    /// The moment at which the agent reported the run as queued.
+    pub queued: Option<Moment>,
+    /// The moment at which the agent reported the run as started.
+    pub started: Option<Moment>,
+    /// The moment at which the run was closed.
+    pub closed: Moment,
+    /// The verdict on the run.
+    pub verdict: Verdict,
+    /// The agent's report, if it sent one.
+    pub report: Option<Report>,
+}
+
+/// The stored form of an agent's cleaning report.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Report {
+    /// The receipt, with its evidence truncated to the size limit.
+    pub receipt: Receipt,
+    /// The digest of the untruncated receipt as it appears in the log.
+    pub digest: ReceiptDigest,
+}
+
+/// An error from decoding a stored row.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("row does not decode: {0}")]
+pub struct RowError(pub String);
+
+/// Returns the key of the row that holds a revision's events.
+pub fn events_key(revision: Revision) -> Vec<u8> {
+    key(Table::Event, |key| key.number(revision.0))
+}
+
+/// Returns the revision in the key of an events row, or `None` if the key belongs to another table.
+pub fn events_revision(key: &[u8]) -> Option<Revision> {
+    let revision = key.strip_prefix(&[Table::Event as u8])?.try_into().ok()?;
+    Some(Revision(u64::from_be_bytes(revision)))
+}
+
+/// Returns the key of a pool's row.
+pub fn pool_key(pool: &PoolId) -> Vec<u8> {
+    key(Table::Pool, |key| key.text(pool.as_str()))
+}
+
+/// Returns the key of a worker's row.
+pub fn worker_key(worker: &WorkerId) -> Vec<u8> {
+    key(Table::Worker, |key| key.worker(worker))
+}
+
+/// Returns the key prefix of all workers of a pool.
+pub fn worker_prefix(pool: &PoolId) -> Vec<u8> {
+    key(Table::Worker, |key| key.text(pool.as_str()))
+}
+
+/// Returns the key of a return's row.
+pub fn return_key(worker: &WorkerId, return_id: Token) -> Vec<u8> {
+    key(Table::Return, |key| key.worker(worker).number(return_id.0))
+}
+
+/// Returns the key prefix of all returns of a pool.
+pub fn return_prefix(pool: &PoolId) -> Vec<u8> {
+    key(Table::Return, |key| key.text(pool.as_str()))
+}
+
+/// Returns the key of a run's row.
+pub fn run_key(worker: &WorkerId, return_id: Token, run: Token) -> Vec<u8> {
+    key(Table::Run, |key| key.worker(worker).number(return_id.0).number(run.0))
+}
+
+/// Returns the key prefix of all runs of a return.
+pub fn run_prefix(worker: &WorkerId, return_id: Token) -> Vec<u8> {
+    key(Table::Run, |key| key.worker(worker).number(return_id.0))
+}
+
+/// Returns the key of the evidence for a worker's Maintenance.
+pub fn evidence_key(worker: &WorkerId) -> Vec<u8> {
+    key(Table::Evidence, |key| key.worker(worker))
+}
+
+/// Returns the key of the ended job that preceded a return. The token is inverted so that the newest job sorts first.
+pub fn ended_job_key(return_id: Token) -> Vec<u8> {
+    key(Table::Job, |key| key.number(!return_id.0))
+}
+
+/// Decodes the row of an ended job into its return ID and the job.
+pub fn decode_ended_job(key: &[u8], value: &[u8]) -> Result<(Token, EndedJob), RowError> {
+    let inverted = key.last_chunk::<8>().ok_or_else(|| RowError("key is malformed".into()))?;
+    Ok((Token(!u64::from_be_bytes(*inverted)), decode(value)?))
+}
+
+/// Decodes the value of a worker's row.
+pub fn decode_worker(value: &[u8]) -> Result<Worker, RowError> {
+    decode(value)
+}
+
+/// Decodes the value of a pool's row.
+pub fn decode_pool(value: &[u8]) -> Result<Pool, RowError> {
+    decode(value)
+}
+
+/// Decodes the events of one revision, in ordinal order.
+pub fn decode_events(value: &[u8]) -> Result<Vec<Event>, RowError> {
+    decode(value)
+}
+
+/// Appends the encoding of one entry's events, producing the same bytes as [`append`]. The events share their time and
+/// often their labels, so those are encoded once and copied.
+pub(crate) fn append_events(events: &[Event], bytes: &mut Vec<u8>) {
+    append(&events.len(), bytes);
+    let mut time = 0..0;
+    let mut labels: Option<(&Arc<Labels>, Range<usize>)> = None;
+    for event in events {
+        if time.is_empty() {
+            time.start = bytes.len();
+            append(&(event.at, event.wall_ms, event.term), bytes);
+            time.end = bytes.len();
+        } else {
+            bytes.extend_from_within(time.clone());
+        }
+        match (&event.labels, &labels) {
+            (Some(own), Some((last, place))) if Arc::ptr_eq(own, last) => bytes.extend_from_within(place.clone()),
+            (own, _) => {
+                let begin = bytes.len();
+                append(own, bytes);
+                labels = own.as_ref().map(|own| (own, begin..bytes.len()));
+            }
+        }
+        append(&event.fact, bytes);
+    }
+}
+
+/// Returns the number of events in a row and their time, without decoding the rest of the value.
+pub(crate) fn count_events(value: &[u8]) -> Result<(u32, LogTime), RowError> {
+    let body = value.strip_prefix(&[FORMAT]).ok_or_else(|| RowError("format is unknown".into()))?;
+    // A list is encoded as its length followed by its items, and the time is the first field of an event.
+    postcard::take_from_bytes(body).map(|(head, _)| head).map_err(|error| RowError(error.to_string()))
+}
+
+/// Decodes the value of a return's row.
+pub fn decode_return(value: &[u8]) -> Result<ReturnRow, RowError> {
+    decode(value)
+}
+
+/// Appends the encoding of a run's row. The report is passed separately from `row`, as the encoded receipt without its
+/// version byte and the receipt's digest.
+pub(crate) fn append_run(row: &RunRow, report: Option<(&[u8], ReceiptDigest)>, bytes: &mut Vec<u8>) {
+    append(row, bytes);
+    if let Some((receipt, digest)) = report {
+        // The report is the last field, so replace its `None` byte with `Some` and append its fields.
+        bytes.pop();
+        bytes.push(1);
+        bytes.extend_from_slice(receipt);
+        append(&digest, bytes);
+    }
+}
+
+/// Decodes the value of a run's row.
+pub fn decode_run(value: &[u8]) -> Result<RunRow, RowError> {
+    decode(value)
+}
+
+/// Decodes the value of an evidence row.
+pub fn decode_evidence(value: &[u8]) -> Result<Evidence, RowError> {
+    decode(value)
+}
+
+/// Decodes the value of a job key's row.
+pub fn decode_job_key(value: &[u8]) -> Result<JobKey, RowError> {
+    decode(value)
+}
+
+/// Decodes the value of an account's row.
+pub fn decode_account(value: &[u8]) -> Result<Account, RowError> {
+    decode(value)
+}
+
+/// Extracts the account name from a row key, or returns `None` if it is not an account's key.
+pub fn account_name(key: &[u8]) -> Option<AccountId> {
+    crate::store::table::KeyParts(key.strip_prefix(&[Table::Account as u8])?).text().map(AccountId)
+}
+
+/// Extracts the pool and job key from a row key, or returns `None` if it belongs to another table.
+pub fn job_key_name(key: &[u8]) -> Option<JobKeyId> {
+    let mut parts = crate::store::table::KeyParts(key.strip_prefix(&[Table::JobKey as u8])?);
+    Some((PoolId(parts.text()?), parts.text()?))
+}
+
+/// Returns the key prefix of all job keys of a pool.
+pub fn job_key_prefix(pool: &PoolId) -> Vec<u8> {
+    key(Table::JobKey, |key| key.text(pool.as_str()))
+}
+
+/// Decodes the value of a waiter's row.
+pub fn decode_waiter(value: &[u8]) -> Result<Waiter, RowError> {
+    decode(value)
+}
+
+/// Decodes a row of the `Count` table into the waiter and the number of workers that it wants.
+pub fn decode_count(key: &[u8], value: &[u8]) -> Result<(WaiterId, u32), RowError> {
+    let waiter = key.strip_prefix(&[Table::Count as u8]).and_then(|number| number.try_into().ok());
+    let waiter = waiter.ok_or_else(|| RowError("key has no waiter".into()))?;
+    Ok((WaiterId(u64::from_be_bytes(waiter)), decode(value)?))
+}
+
+/// Decodes the labels from the value of a class's row.
+pub fn decode_class(value: &[u8]) -> Result<Arc<crate::scheduling::selector::Labels>, RowError> {
+    decode(value)
+}
+
+/// Returns the key of a class's row.
+pub fn class_key(pool: &PoolId, class: u32) -> Vec<u8> {
+    key(Table::Class, |key| key.text(pool.as_str()).ordinal(class))
+}
+
+/// The bytes to preallocate for a row's value. Most rows are shorter, and growing from empty takes several allocations
+/// and two to four times as long.
+const INITIAL_ROW_CAPACITY: usize = 256;
+
+/// Encodes a row's value, prefixed with the format version.
+pub(crate) fn encode<T: Serialize>(row: &T) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(INITIAL_ROW_CAPACITY);
+    bytes.push(FORMAT);
+    append(row, &mut bytes);
+    bytes
+}
+
+/// Decodes a row's value, rejecting an unknown format version and trailing bytes.
+pub(crate) fn decode<T: DeserializeOwned>(value: &[u8]) -> Result<T, RowError> {
+    match value.split_first() {
+        Some((&FORMAT, body)) => match postcard::take_from_bytes(body) {
+            Ok((row, [])) => Ok(row),
+            Ok((_, rest)) => Err(RowError(format!("{} bytes left over", rest.len()))),
+            Err(error) => Err(RowError(error.to_string())),
+        },
+        other => Err(RowError(format!("format {:?} is unknown", other.map(|(format, _)| *format)))),
+    }
+}
+
+/// Builds a row key for `table`, with `write` appending its parts.
+fn key(table: Table, write: impl for<'a> FnOnce(Key<'a>) -> Key<'a>) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(48);
+    write(Key::new(table, &mut bytes));
+    bytes
+}
+
+/// A builder that appends a row key to a buffer.
+pub(crate) struct Key<'a>(&'a mut Vec<u8>);
+
+impl<'a> Key<'a> {
+    pub(crate) fn new(table: Table, to: &'a mut Vec<u8>) -> Self {
+        to.push(table as u8);
+        Self(to)
+    }
+
+    pub(crate) fn text(self, text: &str) -> Self {
+        self.0.extend_from_slice(text.as_bytes());
+        self.0.push(0);
+        self
+    }
+
+    pub(crate) fn number(self, number: u64) -> Self {
+        self.0.extend_from_slice(&number.to_be_bytes());
+        self
+    }
+
+    pub(crate) fn ordinal(self, number: u32) -> Self {
+        self.0.extend_from_slice(&number.to_be_bytes());
+        self
+    }
+
+    pub(crate) fn worker(self, worker: &WorkerId) -> Self {
+        self.text(worker.pool.as_str()).text(&worker.name)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::event::Fact;
+    use crate::model::plan::Measures;
+    use crate::time::Millis;
+
+    #[test]
+    fn append_events_matches_serde_encoding() {
+        let labels = |key: &str| Some(Arc::new(Labels::from([(key.into(), "yes".into())])));
+        let (arm, gpu) = (labels("arm"), labels("gpu"));
+        let event = |labels: &Option<Arc<Labels>>| {
+            let fact = Fact::DigestDiverged { mark: Revision(300) };
+            Event { at: LogTime(1 << 20), wall_ms: 1 << 40, term: 200, labels: labels.clone(), fact }
+        };
+        let events = [&None, &arm, &arm, &None, &arm, &gpu, &gpu].map(event);
+        for length in 0..=events.len() {
+            let mut bytes = vec![FORMAT];
+            append_events(&events[..length], &mut bytes);
+            assert_eq!(bytes, encode(&events[..length].to_vec()));
+        }
+    }
+
+    #[test]
+    fn append_run_matches_serde_encoding() {
+        let receipt = Receipt {
+            generation: 300,
+            steps: Vec::new(),
+            measures: Measures::default(),
+            checks: Vec::new(),
+            shared_residue: false,
+            missing_capabilities: vec!["mounts".into()],
+            declared: None,
+            took: Millis(9),
+        };
+        let (digest, at) = (ReceiptDigest([200; 16]), Moment::default());
+        let row = RunRow {
+            run: Token(1 << 60),
+            attempt: 1,
+            agent: AgentId::from("a"),
+            session: Some(SessionId(3)),
+            generation: 300,
+            assigned: at,
+            queued: None,
+            started: Some(at),
+            closed: at,
+            verdict: Verdict::Clean,
+            report: None,
+        };
+        let encode_run = |report| {
+            let mut bytes = vec![FORMAT];
+            append_run(&row, report, &mut bytes);
+            bytes
+        };
+        assert_eq!(encode_run(None), encode(&row));
+        let with_report = encode_run(Some((&encode(&receipt)[1..], digest)));
+        assert_eq!(with_report, encode(&RunRow { report: Some(Report { receipt, digest }), ..row }));
+    }
+}

@@ -1,0 +1,270 @@
+//! Read-only queries on the state, whose cost is proportional to the size of their result.
+//!
+//! Services must not scan all workers here. They list workers from durable storage instead.
+
+use std::collections::BTreeSet;
+use std::ops::Bound;
+use std::sync::Arc;
+
+use crate::id::{
+    AccountId, AgentId, ClientId, ClusterId, PoolId, RequestId, Revision, SecretHash, SessionId, Token, WaiterId,
+    WorkerId,
+};
+use crate::model::account::{Account, Role};
+use crate::model::agent::Agent;
+use crate::model::failure_policy::{JobKey, JobKeyId, is_suspended};
+use crate::model::pool::{Pool, PoolSpec};
+use crate::model::request::{ClientRow, OutcomeRow, Record};
+use crate::model::statistics::Statistics;
+use crate::model::worker::Worker;
+use crate::outcome::Grant;
+use crate::scheduling::selector::Labels;
+use crate::scheduling::waiter::Waiter;
+use crate::store::digest::Digest;
+use crate::store::state::State;
+use crate::time::LogTime;
+
+/// The number of workers, waiters and label classes in a pool.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct PoolCounts {
+    /// The number of workers in each state, in the order of [`StateKind::ALL`](crate::model::worker::StateKind::ALL).
+    pub by_state: [u64; 7],
+    /// The number of waiting acquires.
+    pub waiting: u64,
+    /// The number of distinct label sets.
+    pub classes: u64,
+}
+
+impl State {
+    /// Returns the cluster's ID, or `None` before bootstrap.
+    pub fn cluster(&self) -> Option<&ClusterId> {
+        self.group().cluster.as_ref()
+    }
+
+    /// Returns the cluster's feature level, or 0 before bootstrap.
+    pub fn feature_level(&self) -> u32 {
+        self.group().feature_level
+    }
+
+    /// Converts a log time to the leader's wall-clock time in Unix milliseconds, for display. It assumes that log time
+    /// does not pause between `at` and now.
+    pub fn wall_ms(&self, at: LogTime) -> u64 {
+        let group = self.group();
+        (group.wall_ms + at.since(group.log_time).0).saturating_sub(group.log_time.since(at).0)
+    }
+
+    /// Returns the digest that a majority of voters reported for a mark, if the mark is still stored.
+    pub fn reported(&self, mark: Revision) -> Option<Digest> {
+        self.marks.get(&mark)?.agreed
+    }
+
+    /// Returns the revision of the newest stored digest mark.
+    pub fn newest_mark(&self) -> Option<Revision> {
+        self.marks.iter().next_back().map(|(revision, _)| *revision)
+    }
+
+    /// Returns the revision up to and including which events have been trimmed.
+    pub fn events_trimmed(&self) -> Revision {
+        self.group().events_trimmed
+    }
+
+    /// Returns the number of stored events.
+    pub fn events_count(&self) -> u64 {
+        self.cold.events_count()
+    }
+
+    /// Returns a pool, or `None` if it does not exist or is being deleted.
+    pub fn pool(&self, id: &PoolId) -> Option<&Pool> {
+        self.pools.get(id).filter(|pool| pool.closed.is_none())
+    }
+
+    /// Returns all pools, including those that are being deleted.
+    pub fn pools(&self) -> impl Iterator<Item = &Pool> {
+        self.pools.iter().map(|(_, pool)| pool)
+    }
+
+    /// Returns the number of workers, waiters and classes in a pool.
+    pub fn pool_counts(&self, id: &PoolId) -> Option<PoolCounts> {
+        let index = self.index.pools.get(id)?;
+        Some(PoolCounts { by_state: index.counts, waiting: index.waiting, classes: index.classes.len() as u64 })
+    }
+
+    /// Returns the cumulative counters of a pool.
+    pub fn statistics(&self, id: &PoolId) -> Option<&Statistics> {
+        self.statistics.get(id)
+    }
+
+    /// Returns a pool's settings at `generation`, which must be the current one or one that an open run uses.
+    pub fn settings(&self, pool: &PoolId, generation: u64) -> Option<&Arc<PoolSpec>> {
+        let present = self.pools.get(pool).filter(|pool| pool.generation == generation);
+        present.map(|pool| &pool.spec).or_else(|| self.frozen.get(&(pool.clone(), generation)))
+    }
+
+    /// Returns the worker with this ID.
+    pub fn worker(&self, id: &WorkerId) -> Option<&Worker> {
+        self.workers.get(id)
+    }
+
+    /// Returns `true` if the worker is in Maintenance only because of a suspended probe, in which case it is retried
+    /// immediately.
+    pub(crate) fn waits_for_suspended_probe(&self, worker: &Worker) -> bool {
+        let breakers = self.pools.get(&worker.id.pool).map(|pool| &pool.breakers);
+        worker.failed_probe().zip(breakers).is_some_and(|(probe, breakers)| is_suspended(breakers, probe))
+    }
+
+    /// Returns the initial generation, and thus the etag, of a new pool or worker. In a restored cluster it exceeds any
+    /// that the old cluster can have issued, since the backup may lack a pool that a client has seen.
+    pub(crate) fn first_generation(&self) -> u64 {
+        self.lineage.get(&()).map_or(1, |lineage| lineage.begins_after.0)
+    }
+
+    /// Returns `true` if the epoch was issued by the cluster that this one was restored from.
+    pub(crate) fn is_inherited(&self, epoch: Token) -> bool {
+        self.lineage.get(&()).is_some_and(|lineage| epoch < lineage.first_token)
+    }
+
+    /// Returns `true` if the worker has a lease from before a restore and its agent has not opened a session since.
+    /// Only the agent knows whether that lease is still current.
+    pub fn awaits_agent(&self, worker: &Worker) -> bool {
+        let Some(lineage) = self.lineage.get(&()) else { return false };
+        let opened = self.agents.get(&worker.agent).map(|agent| agent.opened.revision);
+        let away = opened.is_some_and(|opened| opened <= lineage.begins_after);
+        away && worker.lease().is_some_and(|lease| lease.epoch < lineage.first_token)
+    }
+
+    /// Returns the record of a job key, or `None` if it has no strikes.
+    pub fn job_key(&self, id: &JobKeyId) -> Option<&JobKey> {
+        self.job_keys.get(id)
+    }
+
+    /// Returns the records of all job keys. This scans the whole table and is meant for tests.
+    pub fn job_keys(&self) -> impl Iterator<Item = (&JobKeyId, &JobKey)> {
+        self.job_keys.iter()
+    }
+
+    /// Returns the number of a pool's job keys that have strikes.
+    pub fn job_keys_of(&self, pool: &PoolId) -> u64 {
+        self.index.pools.get(pool).map_or(0, |index| index.job_keys)
+    }
+
+    /// Returns all workers. This is for tests and dumps only, and services must not call it.
+    pub fn workers(&self) -> impl Iterator<Item = &Worker> {
+        self.workers.iter().map(|(_, worker)| worker)
+    }
+
+    /// Returns the labels of a worker.
+    pub fn labels(&self, worker: &Worker) -> &Arc<Labels> {
+        let pool = self.index.pools.get(&worker.id.pool).expect("every worker has a pool");
+        &pool.classes.get(&worker.class).expect("every worker has a class").labels
+    }
+
+    /// Returns the agent with this ID.
+    pub fn agent(&self, id: &AgentId) -> Option<&Agent> {
+        self.agents.get(id)
+    }
+
+    /// Returns the account with this ID.
+    pub fn account(&self, id: &AccountId) -> Option<&Account> {
+        self.accounts.get(id)
+    }
+
+    /// Returns the team of an account, which defaults to the account's own name.
+    pub fn team<'a>(&'a self, id: &'a AccountId) -> &'a str {
+        self.teams.get(id).map_or(id.as_str(), |team| team)
+    }
+
+    /// Returns `true` if any account exists that has not been removed.
+    pub fn has_accounts(&self) -> bool {
+        self.accounts.iter().any(|(_, account)| !account.is_removed())
+    }
+
+    /// Authenticates an account, returning its role and whether it has expired at `now`. Returns `None` if the secret
+    /// is wrong. A known agent is authenticated by its key even without an account, since it may have joined before
+    /// accounts existed.
+    pub fn role_of(&self, id: &AccountId, secret: &SecretHash, now: LogTime) -> Option<(Role, bool)> {
+        if let Some(account) = self.accounts.get(id) {
+            return (account.secret == *secret).then(|| (account.role, account.has_expired(now)));
+        }
+        let agent = self.agents.get(&id.agent()?)?;
+        (agent.key == *secret).then_some((Role::Agent, false))
+    }
+
+    /// Returns `true` if the account's scope includes `pool`. An agent without an account has access to the pools of
+    /// its workers.
+    pub fn covers(&self, id: &AccountId, pool: &PoolId) -> bool {
+        match self.accounts.get(id) {
+            Some(account) => account.pools.covers(pool),
+            None => id.agent().is_some_and(|agent| self.workers_of(&agent).any(|worker| worker.id.pool == *pool)),
+        }
+    }
+
+    /// Returns the accounts whose names sort after `name`, in order.
+    pub fn accounts_after(&self, name: &AccountId) -> impl Iterator<Item = (&AccountId, &Account)> {
+        self.accounts.range((Bound::Excluded(name.clone()), Bound::Unbounded))
+    }
+
+    /// Returns the workers that belong to an agent.
+    pub fn workers_of(&self, agent: &AgentId) -> impl Iterator<Item = &Worker> {
+        let ids = self.index.agent_workers.get(agent).into_iter().flatten();
+        ids.map(|id| self.workers.get(id).expect("the index lists only workers that exist"))
+    }
+
+    /// Returns the number of workers that ending this session would affect, without scanning them.
+    pub fn workers_in(&self, session: SessionId) -> usize {
+        let agent = self.agent_of(session);
+        agent.and_then(|agent| self.index.agent_workers.get(agent)).map_or(0, BTreeSet::len)
+    }
+
+    /// Returns the agent of a live session.
+    pub fn session(&self, session: SessionId) -> Option<&AgentId> {
+        self.agent_of(session)
+    }
+
+    /// Returns all live sessions with their agents.
+    pub fn sessions(&self) -> impl Iterator<Item = (SessionId, &AgentId)> {
+        self.index.sessions.iter().map(|(session, agent)| (*session, agent))
+    }
+
+    /// Returns the waiter with this ID.
+    pub fn waiter(&self, id: WaiterId) -> Option<&Waiter> {
+        self.waiters.get(&id)
+    }
+
+    /// Returns the waiters of all pools.
+    pub fn waiters(&self) -> impl Iterator<Item = &Waiter> {
+        self.waiters.iter().map(|(_, waiter)| waiter)
+    }
+
+    /// Returns the waiter of a request, if the request is still waiting.
+    pub fn waiter_of(&self, request: &RequestId) -> Option<WaiterId> {
+        if let Record::Waiting { waiter } = self.outcome(request)?.record { Some(waiter) } else { None }
+    }
+
+    /// Returns the recorded outcome of a request, if any.
+    pub fn outcome(&self, request: &RequestId) -> Option<&OutcomeRow> {
+        self.outcomes.get(self.client_of(request), request)
+    }
+
+    /// Returns the number of recorded outcomes.
+    pub fn outcomes_count(&self) -> usize {
+        self.outcomes.len()
+    }
+
+    /// Returns the deduplication state of a client library instance.
+    pub fn client(&self, id: &ClientId) -> Option<&ClientRow> {
+        self.clients.get(id)
+    }
+
+    /// Returns the sequence numbers of a client's recorded requests in ascending order.
+    pub(crate) fn outcomes_of(&self, client: &ClientId) -> impl Iterator<Item = u64> {
+        self.outcomes.sequence_numbers_of(self.clients.find(client))
+    }
+
+    /// Returns the grant for a worker's current lease, or `None` if `epoch` is not that lease's epoch.
+    pub fn grant(&self, id: &WorkerId, epoch: Token) -> Option<Grant> {
+        let worker = self.workers.get(id)?;
+        let agent = worker.session.and_then(|_| self.agents.get(&worker.agent));
+        let endpoint = agent.map_or_else(|| Arc::from(""), |agent| agent.endpoint.clone());
+        Grant::of(worker, endpoint).filter(|grant| grant.epoch == epoch)
+    }
+}
