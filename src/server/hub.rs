@@ -22,7 +22,7 @@ use remuda_registry::{Event, Fact, Revision, SessionId, WaiterId, WorkerId};
 use tokio::sync::{Notify, watch};
 
 use crate::raft::{AppliedEntry, Sink};
-use crate::ring::Ring;
+use crate::util::ring::Ring;
 
 /// A subject that an inbox can subscribe to.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -20,35 +20,28 @@
 
 pub mod access;
 pub mod admin;
-pub mod backups;
 pub mod config;
 pub mod console;
-pub mod coordinator;
-mod descriptors;
-mod digest;
 pub mod failure;
-mod guard;
 pub mod health;
 pub mod hub;
-pub mod liveness;
-mod method;
 pub mod metrics;
 pub mod minutes;
 pub mod open_acquires;
 pub mod pages;
-mod portion;
 pub mod raft;
 mod raft_runtime;
-pub mod renewals;
 pub mod replica;
-mod ring;
 pub mod serve;
 pub mod service;
-mod steady;
-mod ticks;
+mod tasks;
 pub mod transport;
+mod util;
 pub mod watch;
 pub mod worker_list;
+
+// These are the released paths of the modules.
+pub use tasks::{backups, coordinator, liveness, renewals};
 
 pub use remuda_daemon::failpoint;
 
@@ -67,11 +60,9 @@ use tonic_health::server::HealthReporter;
 use crate::config::ServerConfig;
 use access::Access;
 use admin::Admin;
-use backups::Backups;
 use console::Console;
 use health::monitor::HealthMonitor;
 use hub::Hub;
-use liveness::Liveness;
 use metrics::Metrics;
 use minutes::Minutes;
 use open_acquires::OpenAcquires;
@@ -79,8 +70,10 @@ use pages::Pages;
 use raft::new_cluster::FirstReplica;
 use raft::{Hooks, Node, NodeSettings, StartError, StopReason, Timing};
 use raft_runtime::RaftRuntime;
-use renewals::Renewals;
 use replica::Replica;
+use tasks::backups::Backups;
+use tasks::liveness::Liveness;
+use tasks::renewals::Renewals;
 use transport::Transport;
 use watch::publisher::Publisher;
 
@@ -134,7 +127,7 @@ async fn run_with_raft_runtime(
     mut config: ServerConfig,
     shutdown: CancellationToken,
 ) -> Result<(), ServeError> {
-    descriptors::raise_open_file_limit();
+    util::descriptors::raise_open_file_limit();
     let clients = reserve_port("client", config.listen.client)?;
     // The configured port may be 0, in which case the operating system has chosen one.
     config.listen.client = clients.local_addr().unwrap_or(config.listen.client);
@@ -191,8 +184,8 @@ async fn start_node(settings: NodeSettings, hooks: Hooks) -> Result<Node, StartE
     let (marks, reached) = mpsc::unbounded_channel();
     let (data_dir, disk_reserve) = (settings.data_dir.clone(), settings.disk_reserve_bytes);
     let start_guards = move |node: &Node| -> std::io::Result<()> {
-        guard::start(node, data_dir, disk_reserve)?;
-        tokio::spawn(digest::run(node.clone(), reached));
+        tasks::watchdog::start(node, data_dir, disk_reserve)?;
+        tokio::spawn(tasks::digest::run(node.clone(), reached));
         Ok(())
     };
     Node::start(settings, hooks, marks, start_guards).await
@@ -210,7 +203,7 @@ fn start_serving(
     console.open(replica.clone(), routes.clone());
     tokio::spawn(liveness.clone().run(node.clone(), closing.clone()));
     tokio::spawn(renewals.clone().run());
-    tokio::spawn(coordinator::run(node.clone(), renewals.clone(), closing.clone()));
+    tokio::spawn(tasks::coordinator::run(node.clone(), renewals.clone(), closing.clone()));
     tokio::spawn(pages.clone().sweep(closing.clone()));
     if let Some(backups) = &replica.backups {
         tokio::spawn(backups.clone().run(closing.clone()));

@@ -25,9 +25,9 @@ use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
 use crate::failure::Failure;
-use crate::portion::MessageBudget;
 use crate::raft::Rows;
-use crate::ticks;
+use crate::util::message_budget::MessageBudget;
+use crate::util::ticks;
 
 /// Limits on pages and on the snapshots that they read from.
 mod limits {
@@ -284,7 +284,7 @@ pub fn key_after(from: Vec<u8>, after: Vec<u8>) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::portion::MAX_RESPONSE_BYTES;
+    use crate::util::message_budget::MAX_RESPONSE_BYTES;
 
     /// Paginates rows of the given lengths and returns the lengths on each page. A length of zero stands for a skipped
     /// row.

@@ -10,19 +10,19 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Response, Status};
 
 use crate::access::{self, About, Access};
-use crate::backups::Backups;
 use crate::config::ServerConfig;
 use crate::failure::Failure;
 use crate::health::monitor::HealthMonitor;
 use crate::hub::Hub;
-use crate::liveness::Liveness;
 use crate::metrics::Metrics;
 use crate::minutes::Minutes;
 use crate::open_acquires::OpenAcquires;
 use crate::pages::{Page, PageToken, Pages};
 use crate::raft::Node;
 use crate::raft::propose::{Committed, ProposeError, Proposed};
-use crate::renewals::Renewals;
+use crate::tasks::backups::Backups;
+use crate::tasks::liveness::Liveness;
+use crate::tasks::renewals::Renewals;
 
 /// The components of a running replica that its services share.
 pub struct Replica {

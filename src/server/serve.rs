@@ -45,7 +45,7 @@ use crate::service::lease::LeaseService;
 use crate::service::middleware::{CallMiddleware, Party};
 use crate::service::pool::PoolService;
 use crate::service::worker::WorkerService;
-use crate::{descriptors, ticks};
+use crate::util::{descriptors, ticks};
 
 /// Limits and timeouts of the client port.
 mod limits {

@@ -20,7 +20,7 @@ use remuda_transport::{Dialer, Door, Protocol, TlsError};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::ServerConfig;
-use crate::ticks;
+use crate::util::ticks;
 
 /// The interval at which certificate files are checked for changes. New connections also trigger a check.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);

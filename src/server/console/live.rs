@@ -37,9 +37,10 @@ use crate::access::{About, Caller};
 use crate::hub::{Batch, RecentEvents};
 use crate::metrics::OpenWatch;
 use crate::replica::Replica;
+use crate::util::ticks;
 use crate::watch::resume;
 use crate::watch::routine::is_routine;
-use crate::{ticks, worker_list};
+use crate::worker_list;
 
 /// Timing and size limits of the stream.
 mod limits {

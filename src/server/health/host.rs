@@ -6,9 +6,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use remuda_wire::raft::v1::{HostStatus, ScheduledBackups};
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::backups::Backups;
 use crate::config::ServerConfig;
 use crate::raft::HostProbe;
+use crate::tasks::backups::Backups;
 
 /// Returns a function that reports the current host status. The function does not keep the replica alive.
 pub fn probe(settings: &ServerConfig, backups: Option<&Arc<Backups>>) -> HostProbe {

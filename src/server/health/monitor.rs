@@ -23,7 +23,7 @@ use crate::metrics::Metrics;
 use crate::raft::Node;
 use crate::raft::members::{IN_STEP_ENTRIES, LogEnds, behind};
 use crate::raft::types::Member;
-use crate::ticks;
+use crate::util::ticks;
 
 /// Timing limits of the health monitor.
 mod limits {

@@ -42,7 +42,8 @@ use super::clock::{Clock, Stamp, TICK};
 use super::metrics::RaftMetrics;
 use super::propose::{Committed, ProposeError, Proposed, outcome_unknown};
 use super::types::{Answer, CommittedLeaderId, Payload, TypeConfig};
-use crate::{failpoint, ticks};
+use crate::failpoint;
+use crate::util::ticks;
 
 /// The maximum number of commands in the queue. Beyond it, callers are rejected immediately instead of timing out.
 pub const QUEUE_COMMANDS_MAX: usize = 65_536;

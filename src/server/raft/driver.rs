@@ -24,8 +24,9 @@ use super::node::Node;
 use super::state::SnapshotDir;
 use super::types::StoredMembership;
 use super::view::{Leadership, StopReason};
+use crate::failpoint;
 use crate::raft::propose::LeaderHint;
-use crate::{failpoint, ticks};
+use crate::util::ticks;
 
 /// While a deadline is pending, the leader writes a tick entry if it has stamped no entry for this long.
 const TICK_ENTRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -14,7 +14,7 @@
 //! to.
 //!
 //! # Invariants
-//! * Entries retained for a follower are released after `FOLLOWER_RETENTION`, or when disk space runs low (`guard.rs`),
+//! * Entries retained for a follower are released after `FOLLOWER_RETENTION`, or when disk space runs low (`watchdog.rs`),
 //!   because some followers never catch up.
 
 use std::collections::BTreeMap;

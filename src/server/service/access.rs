@@ -17,10 +17,10 @@ use super::middleware::Deadline;
 use super::validate_read_options;
 use crate::access::{self, About};
 use crate::failure::Failure;
-use crate::method::method;
 use crate::pages::query_hash;
 use crate::raft::wall_ms;
 use crate::replica::Replica;
+use crate::util::method::method;
 
 /// The number of rows read from storage at a time.
 const ROWS_PER_SCAN: usize = 500;

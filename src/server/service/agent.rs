@@ -23,8 +23,8 @@ use super::middleware::Deadline;
 use crate::access;
 use crate::failpoint;
 use crate::failure::Failure;
-use crate::method::method;
 use crate::replica::Replica;
+use crate::util::method::method;
 use crate::watch::assignments::{AssignmentStream, check_session};
 use reports::ReportCalls;
 

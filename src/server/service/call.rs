@@ -4,7 +4,7 @@
 /// where the future resolves to the response or a `Failure`.
 macro_rules! call {
     ($service:ty, $method:ident, $request:ty, $response:ty, |$this:ident, $message:ident, $deadline:ident| $answer:expr) => {
-        $crate::method::method!($service, $method, $request, $response, |$this, request| {
+        $crate::util::method::method!($service, $method, $request, $response, |$this, request| {
             let $deadline = $crate::service::middleware::Deadline::of(&request, std::time::Duration::ZERO);
             let $message = request.into_inner();
             $this.replica.respond($answer.await)

@@ -18,9 +18,9 @@ use crate::failure::Failure;
 use crate::health::CheckResult;
 use crate::health::cluster::{Check, checks};
 use crate::health::leaders::LeaderTerm;
-use crate::method::method;
 use crate::raft::TransferError;
 use crate::replica::Replica;
+use crate::util::method::method;
 
 /// The gRPC service for inspecting and administering the cluster's replicas.
 pub struct ClusterService {

@@ -26,8 +26,8 @@ use super::middleware::Deadline;
 use super::{returns, stream, validate_read_options};
 use crate::access::{self, About};
 use crate::failure::Failure;
-use crate::method::method;
 use crate::replica::Replica;
+use crate::util::method::method;
 use acquire::{AcquireCall, LeaseTimes};
 use calls::LeaseCalls;
 

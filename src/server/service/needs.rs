@@ -12,8 +12,8 @@ use remuda_wire::v1;
 use super::validate_read_options;
 use crate::access::{self, About};
 use crate::failure::Failure;
-use crate::portion::MessageBudget;
 use crate::replica::Replica;
+use crate::util::message_budget::MessageBudget;
 
 /// The maximum number of needs in one response, which is more than anyone can handle at once. Fewer are returned if the
 /// message would be too large.
@@ -58,7 +58,7 @@ fn most_harmful(mut needs: Vec<v1::Need>) -> Vec<v1::Need> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::portion::MAX_RESPONSE_BYTES;
+    use crate::util::message_budget::MAX_RESPONSE_BYTES;
 
     #[test]
     fn lists_the_most_harmful_needs_that_fit_in_a_message() {

@@ -22,9 +22,9 @@ use super::middleware::Deadline;
 use super::{job_keys, probes, queue, validate_read_options};
 use crate::access::{self, About};
 use crate::failure::Failure;
-use crate::method::method;
 use crate::pages::query_hash;
 use crate::replica::{Replica, WriteResult};
+use crate::util::method::method;
 
 /// The maximum number of attempts to merge an update that has no etag into a pool that keeps changing.
 const MAX_MERGE_ATTEMPTS: u32 = 5;

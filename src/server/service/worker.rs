@@ -18,9 +18,9 @@ use super::middleware::Deadline;
 use super::{history, validate_read_options};
 use crate::access::About;
 use crate::failure::Failure;
-use crate::method::method;
 use crate::pages::query_hash;
 use crate::replica::Replica;
+use crate::util::method::method;
 use crate::worker_list::{self, WorkerList};
 
 /// The name of the protobuf message to which read masks apply.

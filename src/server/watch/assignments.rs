@@ -25,8 +25,8 @@ use remuda_wire::v1;
 use crate::access::{self, About};
 use crate::failure::Failure;
 use crate::hub::{Inbox, Key};
-use crate::portion::MessageBudget;
 use crate::replica::Replica;
+use crate::util::message_budget::MessageBudget;
 
 /// The interval between progress messages on an idle stream. An agent drops a watch that is two seconds behind.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);

@@ -29,9 +29,9 @@ use super::resume;
 use crate::access::{self, About};
 use crate::failure::Failure;
 use crate::hub::{Batch, RecentEvents};
-use crate::portion::{MAX_RESPONSE_BYTES, MessageBudget};
 use crate::raft::Rows;
 use crate::replica::Replica;
+use crate::util::message_budget::{MAX_RESPONSE_BYTES, MessageBudget};
 use crate::worker_list::WorkerList;
 
 /// Limits for event streams.

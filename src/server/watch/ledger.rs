@@ -32,7 +32,7 @@ use crate::access::{self, About};
 use crate::failure::Failure;
 use crate::raft::AppliedEntry;
 use crate::replica::Replica;
-use crate::ring::Ring;
+use crate::util::ring::Ring;
 
 /// Limits on the ledger's size and on reads from it.
 mod limits {

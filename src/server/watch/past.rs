@@ -16,8 +16,8 @@ use remuda_wire::v1;
 use super::events::is_below;
 use super::routine::is_routine;
 use crate::failure::Failure;
-use crate::portion::MessageBudget;
 use crate::raft::{Node, Rows};
+use crate::util::message_budget::MessageBudget;
 
 /// The number of revisions read from storage at a time. Each may have thousands of events.
 const REVISIONS_PER_SCAN: u64 = 256;
@@ -115,7 +115,7 @@ mod tests {
     use remuda_registry::{Fact, LogTime, PoolId};
 
     use super::*;
-    use crate::portion::MAX_RESPONSE_BYTES;
+    use crate::util::message_budget::MAX_RESPONSE_BYTES;
 
     /// Returns one large `PoolDeleted` event for each of `pools` pools.
     fn events(pools: usize) -> Vec<Event> {

@@ -25,7 +25,7 @@ use crate::hub::Hub;
 use crate::metrics::Metrics;
 use crate::minutes::Minutes;
 use crate::raft::{AppliedEntry, Sink};
-use crate::ring::Ring;
+use crate::util::ring::Ring;
 
 /// The number of recent revisions whose digests are kept.
 const MAX_DIGESTS: usize = 10_000;

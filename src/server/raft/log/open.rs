@@ -44,7 +44,7 @@ use super::tail::Tail;
 use super::{seal, spare};
 use crate::raft::rocksdb_log_scan::{HangingRecord, find_hanging};
 use crate::raft::types::{Entry, Identity, LogId, StoreId, Vote};
-use crate::steady::with_incremental_sync;
+use crate::util::incremental_sync::with_incremental_sync;
 
 mod limits {
     /// The maximum size of one of RocksDB's diagnostic log files. It is enough for several days of output.

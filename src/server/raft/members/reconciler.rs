@@ -18,7 +18,7 @@ use super::{Change, LogEnds, Progress, behind, plan};
 use crate::raft::introduction::ask;
 use crate::raft::node::Node;
 use crate::raft::types::{ASSIGNED_FROM, Member, ReplicaId, StoredMembership, TypeConfig};
-use crate::ticks;
+use crate::util::ticks;
 
 /// The interval between two checks of the members.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);

@@ -28,12 +28,12 @@ use super::caller::Parties;
 use super::proposal_handler::{self, deadline};
 use super::{frame, snapshot};
 use crate::failpoint;
-use crate::method::method;
 use crate::raft::failover::{LeaderLink, OpenStream};
 use crate::raft::introduction::Introduction;
 use crate::raft::node::{Node, NodeSlot};
 use crate::raft::types::{TypeConfig, term_of};
 use crate::raft::view::StopReason;
+use crate::util::method::method;
 
 /// How long a vote request waits for a starting replica. This is at most the minimum election timeout, which is also
 /// the request's own timeout.

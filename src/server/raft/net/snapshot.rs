@@ -37,7 +37,7 @@ use crate::raft::state::manifest::{CHUNK_BYTES, Manifest};
 use crate::raft::state::record::{decode_meta, encode_meta};
 use crate::raft::state::{Shared, SnapshotDir};
 use crate::raft::types::{TypeConfig, Vote};
-use crate::steady::IncrementalSyncFile;
+use crate::util::incremental_sync::IncrementalSyncFile;
 
 /// The longest that either side waits for the next chunk to be sent or accepted.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);

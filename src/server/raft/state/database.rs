@@ -15,7 +15,7 @@ use rocksdb::{DB, DBCompressionType, Options, ReadOptions, WriteBatch, WriteOpti
 use super::record::{APPLIED_KEY, AppliedRecord, IDENTITY_KEY, SERVER_TAG, decode_identity, encode_identity};
 use crate::raft::rocksdb_log_scan::find_hanging;
 use crate::raft::types::Identity;
-use crate::steady::with_incremental_sync;
+use crate::util::incremental_sync::with_incremental_sync;
 
 /// The readahead size for full scans. It fetches hundreds of rows per read instead of a few.
 const READAHEAD_BYTES: usize = 1 << 20;

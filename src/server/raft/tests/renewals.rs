@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::cluster::{Cluster, TEST_TIMEOUT};
 use crate::metrics::Metrics;
-use crate::renewals::Renewals;
+use crate::tasks::renewals::Renewals;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn waiting_renewals_share_a_command_and_each_caller_gets_its_own_answer() {

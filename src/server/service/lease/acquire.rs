@@ -20,8 +20,8 @@ use remuda_wire::{reasons, v1};
 use crate::access::{self, About, Share};
 use crate::failure::Failure;
 use crate::hub::Key;
-use crate::renewals;
 use crate::replica::{Replica, WriteResult};
+use crate::tasks::renewals;
 
 /// The interval at which a waiting acquire checks that this replica is in contact with the leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);

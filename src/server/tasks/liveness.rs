@@ -25,7 +25,7 @@ use crate::failure::Failure;
 use crate::metrics::Metrics;
 use crate::open_acquires::OpenAcquires;
 use crate::raft::{Node, RelaySink};
-use crate::ticks;
+use crate::util::ticks;
 
 pub mod failure_detector;
 mod leader_record;

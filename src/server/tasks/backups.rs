@@ -32,7 +32,7 @@ use crate::raft::Node;
 use crate::raft::state::SnapshotDir;
 use crate::raft::state::archive::{self, Archive};
 use crate::raft::state::manifest::CHUNK_BYTES;
-use crate::steady::IncrementalSyncFile;
+use crate::util::incremental_sync::IncrementalSyncFile;
 
 /// The delay before retrying a failed backup, for example after a missing mount.
 const RETRY_DELAY: Duration = Duration::from_secs(60);

@@ -15,8 +15,8 @@ use remuda_registry::Request;
 use tokio_util::sync::CancellationToken;
 
 use crate::raft::Node;
-use crate::renewals::Renewals;
-use crate::ticks;
+use crate::tasks::renewals::Renewals;
+use crate::util::ticks;
 
 /// Timing limits of the loop.
 mod limits {

@@ -1,0 +1,8 @@
+//! Small utilities that depend on no other part of the server.
+
+pub(crate) mod descriptors;
+pub(crate) mod incremental_sync;
+pub(crate) mod message_budget;
+pub(crate) mod method;
+pub(crate) mod ring;
+pub(crate) mod ticks;
