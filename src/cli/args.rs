@@ -16,13 +16,14 @@ mod leases;
 mod operators;
 mod parse;
 mod runners;
+pub(crate) mod value_parsers;
 
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
 
+use crate::args::value_parsers;
 use crate::output::Format;
-use crate::value_parsers;
 pub(crate) use accounts::{AccountCommand, AccountCreateArgs, RoleArg};
 pub(crate) use backups::{BackupCommand, RecoverArgs, ReplicaSettingsArgs, RestoreArgs};
 pub(crate) use bench::{BenchArgs, Benchmark};

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
 use crate::args::{AgentArgs, Command, ReplicaSettingsArgs, RunnersCommand, ServerArgs};
-use crate::failure::{self, Failure};
+use crate::error::{self, Failure};
 use crate::signals::{SIGHUP, Signals};
 
 /// The default log filter for daemons. openraft is limited to warnings because it logs every election step at `info`,
@@ -137,7 +137,7 @@ pub(crate) fn shut_down_on_signal(shutdown: &CancellationToken) -> Result<(), Fa
         signals.next().await;
         log::flush();
         // Exit without running C++ destructors, which would make RocksDB's threads abort the process.
-        signal_hook::low_level::exit(i32::from(failure::EXIT_INTERRUPTED));
+        signal_hook::low_level::exit(i32::from(error::EXIT_INTERRUPTED));
     });
     Ok(())
 }

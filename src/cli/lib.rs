@@ -2,59 +2,25 @@
 //! client commands.
 //!
 //! It is a library so that the production binary and the failpoint-enabled test binary share the same code. Results go
-//! to stdout and everything else goes to stderr. `failure.rs` maps errors to exit statuses. The protocol itself is
+//! to stdout and everything else goes to stderr. `error.rs` maps errors to exit statuses. The protocol itself is
 //! implemented by the client crate.
 
 // `println!` and `eprintln!` panic if the pipe is closed. Use `streams.rs` instead.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
-mod accounts;
-mod apply;
 mod args;
-mod atomic_file;
-mod backup;
-mod bench;
-mod certificates;
-mod cluster;
-mod console;
+mod commands;
 mod daemon;
-mod dev;
 #[cfg(test)]
 mod docs;
-mod events;
-mod explain;
-mod failure;
-mod fleet_tables;
-mod formatting;
-mod generate;
-mod jobs;
-mod lease_file;
-mod lease_lookup;
-mod leases;
-mod members;
+mod error;
 mod names;
-mod needs;
-mod orders;
 mod output;
 mod panic_hook;
-mod pool_stats;
-mod pools;
+mod pool_spec;
 mod project;
-mod receipt_table;
-mod recover;
-mod returns;
-mod roots;
-mod run;
-mod runners;
-mod scratch;
 mod signals;
-mod spec;
-mod streams;
-mod tables;
-mod terminal;
-mod value_parsers;
-mod waiting;
-mod workers;
+mod state;
 #[cfg(test)]
 mod yaml;
 
@@ -62,7 +28,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use args::{Cli, Command};
-use failure::Failure;
+use error::Failure;
 
 /// The global allocator. jemalloc suits a loaded replica, which allocates on all threads and often frees memory on a
 /// different thread. RocksDB keeps the system allocator, because replacing it for C++ would affect every library in the
@@ -88,7 +54,7 @@ pub fn main() -> ExitCode {
     if let Err(failure) = daemon::start_logging(&cli.command) {
         let status = failure.report();
         let runs = matches!(cli.command, Command::Run(_) | Command::Exec(_) | Command::Shell(_));
-        return if runs { ExitCode::from(run::EXIT_REMUDA_FAILED) } else { status };
+        return if runs { ExitCode::from(commands::run::EXIT_REMUDA_FAILED) } else { status };
     }
     if matches!(cli.command, Command::Server(_) | Command::Agent(_)) {
         panic_hook::abort_on_panic();
@@ -124,37 +90,39 @@ fn replica_thread_count() -> usize {
 async fn run_subcommand(cli: Cli) -> ExitCode {
     let (context, command) = args::Context::from_cli(cli);
     let done = match command {
-        Command::Run(args) => return run::run(&context, args).await,
-        Command::Exec(args) => return run::exec(&context, args).await,
-        Command::Shell(args) => return run::run_shell_command(&context, args).await,
-        Command::Cp(args) => run::copy(&context, args).await,
-        Command::Dev(args) => return dev::run_dev_command(args).await,
+        Command::Run(args) => return commands::run::run(&context, args).await,
+        Command::Exec(args) => return commands::run::exec(&context, args).await,
+        Command::Shell(args) => return commands::run::run_shell_command(&context, args).await,
+        Command::Cp(args) => commands::run::copy(&context, args).await,
+        Command::Dev(args) => return commands::dev::run_dev_command(args).await,
         Command::Server(args) => daemon::run_server(args).await,
         Command::Agent(args) => daemon::run_agent(args).await,
-        Command::Acquire(args) if !args.command.is_empty() => return run::acquire_and_run(&context, args).await,
-        Command::Acquire(args) => run_until_signal(leases::run_acquire_command(&context, args)).await,
-        Command::Renew(args) => run_until_signal(leases::renew_lease(&context, args)).await,
-        Command::Return(args) => run_until_signal(leases::return_worker(&context, args)).await,
-        Command::Jobs(args) => run_until_signal(jobs::run_jobs_command(&context, args)).await,
-        Command::Logs(args) => return run::run_logs_command(&context, args).await,
-        Command::Stop(args) => run_until_signal(jobs::stop_jobs(&context, args)).await,
-        Command::Fetch(args) => run::fetch_results(&context, args).await,
-        Command::Runners(command) => runners::run_runners_command(&context, *command).await,
-        Command::Pool(command) => run_until_signal(pools::run_pool_command(&context, command)).await,
-        Command::Worker(command) => run_until_signal(workers::run_worker_command(&context, command)).await,
-        Command::Events(args) => run_until_signal(events::run_events_command(&context, args)).await,
-        Command::Returns(command) => run_until_signal(returns::run_returns_command(&context, command)).await,
-        Command::Cluster(command) => run_until_signal(cluster::run_cluster_command(&context, command)).await,
-        Command::Account(command) => run_until_signal(accounts::run_account_command(&context, command)).await,
-        Command::Needs => run_until_signal(needs::list_operator_needs(&context)).await,
-        Command::Console => run_until_signal(console::open_console(&context)).await,
-        Command::Backup(command) => backup::run_backup_command(&context, command).await,
-        Command::Recover(args) => recover::recover_cluster(&context, args).await,
-        Command::Bench(args) => run_until_signal(bench::run_benchmark(&context, args)).await,
-        Command::Cert(command) => certificates::run_cert_command(&context, &command),
-        Command::Explain(args) => explain::explain_reason(&args),
+        Command::Acquire(args) if !args.command.is_empty() => {
+            return commands::run::acquire_and_run(&context, args).await;
+        }
+        Command::Acquire(args) => run_until_signal(commands::leases::run_acquire_command(&context, args)).await,
+        Command::Renew(args) => run_until_signal(commands::leases::renew_lease(&context, args)).await,
+        Command::Return(args) => run_until_signal(commands::leases::return_worker(&context, args)).await,
+        Command::Jobs(args) => run_until_signal(commands::jobs::run_jobs_command(&context, args)).await,
+        Command::Logs(args) => return commands::run::run_logs_command(&context, args).await,
+        Command::Stop(args) => run_until_signal(commands::jobs::stop_jobs(&context, args)).await,
+        Command::Fetch(args) => commands::run::fetch_results(&context, args).await,
+        Command::Runners(command) => commands::runners::run_runners_command(&context, *command).await,
+        Command::Pool(command) => run_until_signal(commands::pool::run_pool_command(&context, command)).await,
+        Command::Worker(command) => run_until_signal(commands::worker::run_worker_command(&context, command)).await,
+        Command::Events(args) => run_until_signal(commands::events::run_events_command(&context, args)).await,
+        Command::Returns(command) => run_until_signal(commands::returns::run_returns_command(&context, command)).await,
+        Command::Cluster(command) => run_until_signal(commands::cluster::run_cluster_command(&context, command)).await,
+        Command::Account(command) => run_until_signal(commands::account::run_account_command(&context, command)).await,
+        Command::Needs => run_until_signal(commands::needs::list_operator_needs(&context)).await,
+        Command::Console => run_until_signal(commands::console::open_console(&context)).await,
+        Command::Backup(command) => commands::backup::run_backup_command(&context, command).await,
+        Command::Recover(args) => commands::recover::recover_cluster(&context, args).await,
+        Command::Bench(args) => run_until_signal(commands::bench::run_benchmark(&context, args)).await,
+        Command::Cert(command) => commands::cert::run_cert_command(&context, &command),
+        Command::Explain(args) => commands::explain::explain_reason(&args),
         Command::Completions(args) => args::print_completion_script(&args),
-        Command::Generate(command) => generate::generate_docs(&command),
+        Command::Generate(command) => commands::generate::generate_docs(&command),
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,

@@ -9,8 +9,8 @@ use rand::seq::IndexedRandom as _;
 use remuda_client::{Client, Error, WorkerId};
 use remuda_wire::v1;
 
-use crate::failure::Failure;
-use crate::formatting;
+use crate::error::Failure;
+use crate::output::formatting;
 
 /// The environment variable that selects the pool if `--pool` is not given.
 pub(crate) const POOL_VARIABLE: &str = "REMUDA_POOL";

@@ -4,6 +4,16 @@
 //! of the protocol would print: camel case names, enums by name, 64-bit numbers as strings, and defaults omitted. The
 //! one exception is that empty lists are included, so that programs can iterate over them without checking first.
 
+pub(crate) mod fleet_tables;
+pub(crate) mod formatting;
+pub(crate) mod pool_stats;
+pub(crate) mod receipt_table;
+pub(crate) mod roots;
+pub(crate) mod streams;
+pub(crate) mod tables;
+pub(crate) mod terminal;
+pub(crate) mod waiting;
+
 use std::sync::LazyLock;
 
 use clap::ValueEnum;
@@ -13,9 +23,9 @@ use remuda_daemon::escape;
 use remuda_wire::v1;
 use serde_json::Value;
 
-use crate::failure::Failure;
-pub(crate) use crate::streams::print_line;
-use crate::tables::Tabular;
+use crate::error::Failure;
+pub(crate) use crate::output::streams::print_line;
+use crate::output::tables::Tabular;
 
 /// The output format of a command's results.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -118,7 +128,7 @@ pub(crate) fn print<M: NamedMessage + Tabular>(format: Format, message: &M) -> R
 /// Returns `true` if results go to a terminal in table format, where a brief summary is preferred. Pipes and files get
 /// the full result.
 pub(crate) fn is_interactive(format: Format) -> bool {
-    format == Format::Table && crate::terminal::stdout_is_terminal()
+    format == Format::Table && crate::output::terminal::stdout_is_terminal()
 }
 
 /// Prints `sentence` on a terminal, and the full response otherwise.

@@ -2,7 +2,7 @@
 //!
 //! These are the tracked and untracked files that git sees in the whole work tree, in their current state on disk.
 //! `.remudaignore` can exclude more files or include ignored ones. Outside a git repository, all files are uploaded.
-//! The upload itself is in `run/copy/project.rs`.
+//! The upload itself is in `commands/run/copy/project.rs`.
 //!
 //! # Invariants
 //!
@@ -24,8 +24,8 @@ use remuda_daemon::atomic_file::Durability;
 use remuda_daemon::files;
 use remuda_wire::agent::v1::{IgnoreFile, ProjectDone};
 
-use crate::atomic_file;
-use crate::failure::Failure;
+use crate::error::Failure;
+use crate::state::atomic_file;
 pub(crate) use key::{build_job_key, to_label_value};
 
 /// The name of Remuda's ignore files, which use `.gitignore` syntax.
@@ -215,7 +215,11 @@ pub(crate) fn result_path(directory: &str, typed: &Path) -> Result<PathBuf, Fail
 /// Returns a hash that uniquely identifies a directory of this user on this machine.
 fn directory_id(top: &Path) -> blake3::Hash {
     let mut hasher = blake3::Hasher::new();
-    hasher.update(crate::workers::user_at_host().as_bytes()).update(b"\0").update(top.as_os_str().as_bytes()).finalize()
+    hasher
+        .update(crate::commands::worker::user_at_host().as_bytes())
+        .update(b"\0")
+        .update(top.as_os_str().as_bytes())
+        .finalize()
 }
 
 fn as_path(bytes: &[u8]) -> &Path {

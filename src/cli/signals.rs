@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::failure::{EXIT_INTERRUPTED, Failure};
-use crate::run::EXIT_REMUDA_FAILED;
+use crate::commands::run::EXIT_REMUDA_FAILED;
+use crate::error::{EXIT_INTERRUPTED, Failure};
 
 /// How long an interrupted command has to send a final request. This is enough for one call to a responsive cluster.
 pub(crate) const CANCEL_GRACE_PERIOD: Duration = Duration::from_millis(300);

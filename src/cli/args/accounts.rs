@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use crate::value_parsers;
+use crate::args::value_parsers;
 
 const CREATE_HELP_FOOTER: &str = "\
 Create the first account on a replica's host, as root or as the replica's user:

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
-use crate::value_parsers;
+use crate::args::value_parsers;
 
 const RESTORE_HELP_FOOTER: &str = "\
 Stop all replicas first. Then run this command on the first replica's machine, as the user that the replica runs as.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 
-use crate::value_parsers;
+use crate::args::value_parsers;
 
 /// The operations that can be benchmarked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use remuda_transport::{REPLICA_NAME, is_replica_name};
 
-use crate::value_parsers;
+use crate::args::value_parsers;
 
 const REPLICA_HELP_FOOTER: &str = "\
 To renew a certificate, run this command again and copy both files to the replica. No restart is needed.

@@ -16,9 +16,11 @@ use clap_complete::{ArgValueCandidates, CompleteEnv, CompletionCandidate};
 use remuda_client::{Client, Error};
 
 use super::{Cli, CompletionsArgs, Context};
-use crate::failure::Failure;
-use crate::jobs::find::{self, JobQuery};
-use crate::{formatting, lease_file, names, streams};
+use crate::commands::jobs::find::{self, JobQuery};
+use crate::error::Failure;
+use crate::names;
+use crate::output::{formatting, streams};
+use crate::state::lease_file;
 
 /// The environment variable that the completion script sets to request completions.
 const COMPLETE_ENV_VAR: &str = "_REMUDA_COMPLETE";

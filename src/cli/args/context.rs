@@ -11,9 +11,9 @@ use remuda_daemon::files;
 use remuda_wire::v1::GetTimeRequest;
 
 use super::{Cli, DEFAULT_ENDPOINTS};
-use crate::failure::Failure;
+use crate::error::Failure;
 use crate::output::Format;
-use crate::{streams, terminal};
+use crate::output::{streams, terminal};
 
 /// How long to wait for a response before telling the user that the cluster is not responding.
 const UNRESPONSIVE_WARNING_DELAY: Duration = Duration::from_secs(1);

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use crate::value_parsers;
+use crate::args::value_parsers;
 
 #[derive(Debug, Args)]
 pub(crate) struct DevArgs {

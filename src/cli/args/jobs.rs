@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use crate::value_parsers;
+use crate::args::value_parsers;
 
 pub(super) const JOBS_HELP_FOOTER: &str = "\
 Finished jobs are kept for a day, up to 100,000 of them. If several jobs have the same name, the name refers to the newest one,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum, ValueHint};
 
-use crate::value_parsers;
+use crate::args::value_parsers;
 
 /// The highest value that `--priority` accepts.
 const MAX_PRIORITY: u64 = u32::MAX as u64;

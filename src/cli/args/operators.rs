@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 
-use crate::value_parsers;
+use crate::args::value_parsers;
 
 const APPLY_HELP_FOOTER: &str = "\
 Example file:

@@ -9,8 +9,9 @@ use remuda_daemon::escape;
 
 use super::empty_env::ignore_empty_env;
 use super::{Cli, complete, help};
-use crate::failure::{self, Failure};
-use crate::{run, streams};
+use crate::commands::run;
+use crate::error::{self, Failure};
+use crate::output::streams;
 
 /// The subcommands that exit with the status of the command they run.
 const STATUS_FORWARDING_COMMANDS: [&str; 3] = ["run", "exec", "shell"];
@@ -67,7 +68,7 @@ fn report_clap_error(error: &clap::Error) -> ExitCode {
         Ok(())
     };
     if error.use_stderr() {
-        let other = u8::try_from(error.exit_code()).unwrap_or(failure::EXIT_USAGE);
+        let other = u8::try_from(error.exit_code()).unwrap_or(error::EXIT_USAGE);
         return ExitCode::from(if forwards_exit_status(std::env::args_os()) { run::EXIT_REMUDA_FAILED } else { other });
     }
     printed.map_or_else(|error| Failure::from_stdout_error(&error).report(), |()| ExitCode::SUCCESS)

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum, ValueHint};
 
-use crate::value_parsers;
+use crate::args::value_parsers;
 
 pub(super) const RUNNERS_HELP_FOOTER: &str = "\
 This command leases a worker for each job queued in the CI system, starts that system's own runner on it for a single job, and

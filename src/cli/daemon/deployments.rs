@@ -10,7 +10,7 @@ use remuda_server::config::ServerConfig;
 use serde_json::{Value, json};
 
 use super::shipped_settings::repo_path;
-use crate::failure::{EXIT_REPLICA_DUPLICATED, EXIT_USAGE};
+use crate::error::{EXIT_REPLICA_DUPLICATED, EXIT_USAGE};
 use crate::yaml;
 
 /// The path of the server settings file that packages and container images install.

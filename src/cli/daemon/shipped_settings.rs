@@ -11,7 +11,7 @@ use remuda_daemon::settings::{ConfigError, Form, Schema, Sources, Unset};
 use remuda_server::config::ServerConfig;
 use remuda_wire::v1;
 
-use crate::spec;
+use crate::pool_spec;
 
 /// Resolves a path relative to the repository root.
 pub(super) fn repo_path(path: &str) -> PathBuf {
@@ -46,7 +46,7 @@ fn example_cluster_files_are_valid_and_consistent() {
     assert_eq!(agent.endpoints, endpoints);
 
     let file = repo_path("cluster/pools.toml");
-    let pools = spec::parse_file(&file, &std::fs::read_to_string(&file).unwrap())
+    let pools = pool_spec::parse_file(&file, &std::fs::read_to_string(&file).unwrap())
         .unwrap_or_else(|problems| panic!("{problems:?}"));
     for pool in &pools {
         // Apply the validation that a replica performs before submitting the request to the registry.

@@ -371,6 +371,6 @@ fn rejects_invalid_log_filter_and_defaults_empty_one() {
     assert_eq!(asked("warn").ok().as_deref(), Some("warn"));
     for wrong in ["remuda=loud", "a=b=c"] {
         let refused = asked(wrong).expect_err("it is refused");
-        assert_eq!(refused.status(), crate::failure::EXIT_USAGE, "{wrong}");
+        assert_eq!(refused.status(), crate::error::EXIT_USAGE, "{wrong}");
     }
 }

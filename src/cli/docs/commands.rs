@@ -6,7 +6,7 @@ use remuda_daemon::settings::{ConfigError, Origin, Schema, Sources};
 use super::assert_no_problems;
 use super::pages::{read_pages, repo_root};
 use crate::args::{Cli, Command, PoolCommand};
-use crate::spec;
+use crate::pool_spec;
 
 /// The code block languages that contain shell commands.
 const SHELL_LANGUAGES: [&str; 5] = ["", "sh", "bash", "shell", "console"];
@@ -155,7 +155,7 @@ fn check_command_line(words: &[String]) -> Result<(), String> {
 }
 
 fn check_pool_settings(sets: &[String]) -> Result<(), String> {
-    spec::parse_settings(sets).map(|_| ()).map_err(|problems| problems[0].to_string())
+    pool_spec::parse_settings(sets).map(|_| ()).map_err(|problems| problems[0].to_string())
 }
 
 fn check_set_flags(schema: &Schema, sets: &[String]) -> Result<(), String> {

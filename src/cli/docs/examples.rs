@@ -10,7 +10,7 @@ use toml::Table;
 
 use super::assert_no_problems;
 use super::pages::read_pages;
-use crate::spec;
+use crate::pool_spec;
 
 /// The required replica settings, which are merged into examples that omit them.
 const REQUIRED_REPLICA_SETTINGS: &str = "replica_id = 1\ndata_dir = \"/x\"\ncluster = [\"1=127.0.0.1:7401\"]\n";
@@ -63,7 +63,7 @@ fn check_example(text: &str) -> Result<(), String> {
 
 /// Parses pools as `remuda pool apply` does, and validates them as a replica does.
 fn check_pools(text: &str) -> Result<(), String> {
-    let pools = spec::parse_file(Path::new("pools.toml"), text).map_err(|problems| problems[0].to_string())?;
+    let pools = pool_spec::parse_file(Path::new("pools.toml"), text).map_err(|problems| problems[0].to_string())?;
     pools.into_iter().try_for_each(|pool| {
         let pool_id = pool.name.trim_start_matches("pools/").to_owned();
         let request = CreatePoolRequest { pool_id, spec: Some(pool.spec), ..Default::default() };

@@ -9,7 +9,7 @@ use remuda_wire::v1::PoolSpec;
 use super::assert_no_problems;
 use super::pages::{Page, files_with_extension, read_pages, repo_root};
 use crate::output::{DESCRIPTORS, NamedMessage as _};
-use crate::spec::DURATION_TYPE_NAME;
+use crate::pool_spec::DURATION_TYPE_NAME;
 
 const SCHEMAS: [Schema; 2] = [remuda_server::config::SCHEMA, remuda_agent::config::SCHEMA];
 /// The directories whose source code is searched for environment variables.
@@ -143,7 +143,7 @@ fn every_check_of_the_cluster_is_explained() {
 fn every_metric_that_is_named_exists() {
     let catalogue = remuda_server::metrics::Metrics::catalogue()
         + &remuda_agent::metrics::Metrics::catalogue()
-        + &crate::runners::metrics::Metrics::default().encode();
+        + &crate::commands::runners::metrics::Metrics::default().encode();
     let series: BTreeSet<&str> = catalogue.lines().filter_map(|line| line.split(['{', ' ']).next()).collect();
     let families = catalogue.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
     let metrics: BTreeSet<&str> = families.chain(series).collect();

@@ -1,7 +1,7 @@
 //! Tests that the committed reference pages match what the code generates.
 
 use super::{assert_no_problems, pages};
-use crate::generate;
+use crate::commands::generate;
 
 #[test]
 fn the_reference_is_up_to_date() {

@@ -9,8 +9,8 @@ use std::process::{Command, Output, Stdio};
 use remuda_agent::transfer::shown;
 
 use super::as_path;
-use crate::failure::Failure;
-use crate::streams::print_note;
+use crate::error::Failure;
+use crate::output::streams::print_note;
 
 /// The variables that git sets to tell a hook its repository. They are removed because they would also apply to
 /// submodules.

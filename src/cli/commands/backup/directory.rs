@@ -1,0 +1,117 @@
+//! Finds the backup with the newest state in a directory.
+//!
+//! File names and timestamps are unreliable for this: a partitioned replica may have written the latest file, and a
+//! copy is newer than its original. Backups are compared by the revision stored at the start of each file instead.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use crate::error::Failure;
+use crate::output::streams::print_note;
+
+/// The file name suffix of an unfinished backup.
+pub(super) const PARTIAL_SUFFIX: &str = ".partial";
+/// A file whose name contains this is reported if it cannot be read, because it may be a compressed backup.
+const ARCHIVE_EXTENSION: &str = ".tar";
+
+/// A backup file found in a directory.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct BackupFile {
+    pub(super) path: PathBuf,
+    pub(super) cluster: String,
+    pub(super) revision: u64,
+}
+
+/// Lists the backups in a directory, highest revision first. Fails if there are none.
+pub(super) fn list_backups(directory: &Path) -> Result<Vec<BackupFile>, Failure> {
+    let unreadable = |error: io::Error| Failure::other(format!("cannot read {}: {error}", directory.display()));
+    let mut found = Vec::new();
+    for item in fs::read_dir(directory).map_err(unreadable)? {
+        let path = item.map_err(unreadable)?.path();
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        // Do not open special files, because opening a FIFO would block until it has a writer.
+        if fs::metadata(&path).is_ok_and(|file| !file.is_file()) || name.ends_with(PARTIAL_SUFFIX) {
+            continue;
+        }
+        match super::open_backup(&path) {
+            Ok((archive, _)) => {
+                let (cluster, revision) = (archive.manifest().cluster.clone(), archive.manifest().revision);
+                found.push(BackupFile { path, cluster, revision });
+            }
+            Err(Failure::File(_)) if !name.contains(ARCHIVE_EXTENSION) => {}
+            Err(failure) => print_note(format!("skipped: {}", failure.message())),
+        }
+    }
+    found.sort_by(|a, b| b.revision.cmp(&a.revision).then_with(|| a.path.cmp(&b.path)));
+    if found.is_empty() {
+        return Err(Failure::NotFound(format!("{} contains no backups", directory.display())));
+    }
+    Ok(found)
+}
+
+/// Returns the path of the newest undamaged backup. Fails if the directory holds backups of several clusters.
+pub(super) fn find_newest_backup(directory: &Path) -> Result<PathBuf, Failure> {
+    let found = list_backups(directory)?;
+    let is_newest = |at: &usize| found[..*at].iter().all(|newer| newer.cluster != found[*at].cluster);
+    let newest_per_cluster: Vec<_> = (0..found.len()).filter(is_newest).map(|at| &found[at]).collect();
+    if newest_per_cluster.len() > 1 {
+        let files =
+            newest_per_cluster.iter().map(|found| format!("\n{}  of cluster {}", found.path.display(), found.cluster));
+        let (directory, files) = (directory.display(), files.collect::<String>());
+        return Err(Failure::usage(format!(
+            "{directory} contains backups of several clusters. Specify the file to restore:{files}"
+        )));
+    }
+    for BackupFile { path, .. } in found {
+        match super::open_backup(&path)?.0.unpack(None) {
+            Ok(_) => {
+                print_note(format!("restoring {}", path.display()));
+                return Ok(path);
+            }
+            Err(error) => print_note(format!("skipped: {}", super::read_failure(&path, &error).message())),
+        }
+    }
+    Err(Failure::File(format!("{}: all backups are damaged", directory.display())))
+}
+
+#[cfg(test)]
+mod tests {
+    use remuda_server::raft::state::archive;
+    use remuda_server::raft::state::manifest::{Manifest, SnapshotDir};
+    use remuda_server::raft::state::record::AppliedRecord;
+
+    use super::*;
+
+    fn save(directory: &Path, name: &str, cluster: &str, revision: u64) -> PathBuf {
+        let state = tempfile::tempdir().unwrap();
+        fs::write(state.path().join("CURRENT"), name).unwrap();
+        let manifest = Manifest::describe(state.path(), cluster.into(), revision, 1).unwrap();
+        let snapshot = SnapshotDir::new(state.path().to_owned(), manifest, AppliedRecord::default().meta(), false);
+        let mut bytes = Vec::new();
+        archive::write(&snapshot, &mut bytes).unwrap();
+        fs::write(directory.join(name), bytes).unwrap();
+        directory.join(name)
+    }
+
+    #[test]
+    fn picks_undamaged_backup_with_highest_revision() {
+        let directory = tempfile::tempdir().unwrap();
+        assert_eq!(find_newest_backup(directory.path()).unwrap_err().status(), 3);
+        let (middle, first) = (save(directory.path(), "z.tar", "a", 8), save(directory.path(), "a", "a", 9));
+        save(directory.path(), "last.tar", "a", 7);
+        save(directory.path(), "next.tar.partial", "a", 10);
+        fs::write(directory.path().join("notes"), "").unwrap();
+        assert_eq!(find_newest_backup(directory.path()).unwrap(), first);
+        // Corrupt the last byte of the only file in the archive.
+        let mut bytes = fs::read(&first).unwrap();
+        let at = bytes.iter().rposition(|byte| *byte != 0).unwrap();
+        bytes[at] ^= 1;
+        fs::write(&first, bytes).unwrap();
+        assert_eq!(find_newest_backup(directory.path()).unwrap(), middle, "a damaged backup is skipped");
+        let other = save(directory.path(), "other.tar", "b", 1);
+        let failure = find_newest_backup(directory.path()).unwrap_err();
+        let message = failure.message();
+        assert!(message.contains(other.to_str().unwrap()) && message.contains(first.to_str().unwrap()), "{message}");
+    }
+}

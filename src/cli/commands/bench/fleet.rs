@@ -1,0 +1,394 @@
+//! Simulated agents, which speak the agent protocol on behalf of workers that do not exist.
+//!
+//! Each agent opens a session for up to a thousand workers, watches its assignments and sends heartbeats. It reports
+//! each cleaning run as done after a fixed time, with a receipt that covers every step and probe in the run's plan and
+//! carries this host's real measurements. The agents share a few connections. They are easy to recognize, because
+//! `simulated` appears in their agent ID, machine ID, boot ID, version, execution endpoint and worker labels.
+//!
+//! ```text
+//!   open ──session──> watch ──Cleaning{run}──> clean time ──> report ──accepted──> the client that waits for it
+//!     ^                └ heartbeats, listing the open runs            │
+//!     └────────────────────── SESSION_ENDED ──────────────────────────┘
+//! ```
+//!
+//! Like the real agent, they call the replicas through `remuda_agent::worker::link`.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use remuda_agent::worker::link::{self, Link, duration, stood_at};
+use remuda_client::{Answered, Attempt, Call as _, ClientBuilder, Error};
+use remuda_wire::reasons::SESSION_ENDED;
+use remuda_wire::v1;
+use tokio::sync::oneshot;
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tonic::Streaming;
+
+use super::receipt;
+use crate::error::Failure;
+
+/// Limits and timeouts of the simulated agents.
+pub(super) mod limits {
+    use std::time::Duration;
+
+    /// The number of workers per agent session, which is bounded by the API.
+    pub(crate) const WORKERS_PER_AGENT: usize = 1_000;
+    /// How long a watch may stay idle before it is reopened. Replicas send a bookmark every second.
+    pub(super) const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+    /// The timeout for opening an agent's first session. It allows for elections and for cleaning the workers of
+    /// earlier agents.
+    pub(super) const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
+    /// The minimum and maximum heartbeat interval, regardless of what the server requests.
+    pub(super) const HEARTBEAT_INTERVAL_RANGE: (Duration, Duration) =
+        (Duration::from_millis(100), Duration::from_secs(10));
+}
+
+/// The set of simulated agents. Dropping it stops them.
+pub(super) struct Fleet {
+    shared: Arc<FleetState>,
+    _stop: DropGuard,
+}
+
+/// The size and behaviour of a fleet.
+#[derive(Debug, Clone)]
+pub(super) struct FleetConfig {
+    /// The number of replicas in the cluster.
+    pub(super) replicas: usize,
+    /// The builder for the agents' clients. They use the account of the user running the benchmark, which may act for
+    /// any agent.
+    pub(super) client: ClientBuilder,
+    /// The pool's resource name, `pools/{pool}`.
+    pub(super) pool: String,
+    /// The total number of simulated workers.
+    pub(super) workers: usize,
+    /// The number of simulated agents.
+    pub(super) agents: usize,
+    /// The number of connections to each replica, shared by all agents.
+    pub(super) connections: usize,
+    /// How long each simulated cleaning run takes.
+    pub(super) clean_time: Duration,
+    /// Whether cleaning reports are sent over streams instead of unary calls.
+    pub(super) streamed: bool,
+    /// A unique ID for this benchmark run, which is included in agent IDs.
+    pub(super) run: String,
+}
+
+struct FleetState {
+    measures: v1::Measures,
+    clean_time: Duration,
+    streamed: bool,
+    /// The clients waiting for a return to finish, keyed by lease epoch.
+    expected: Mutex<HashMap<u64, oneshot::Sender<Instant>>>,
+    accepted: AtomicU64,
+    last_revision: AtomicU64,
+    /// The number of reports that were refused or found unclean, by reason.
+    refused: Mutex<BTreeMap<String, u64>>,
+    sessions: AtomicU64,
+}
+
+/// A handle to one simulated agent. Clones share the same state.
+#[derive(Clone)]
+struct SimulatedAgent {
+    shared: Arc<FleetState>,
+    link: Arc<Link>,
+    /// The request that opens a session. It lists all of the agent's workers, so it is shared instead of copied for
+    /// each report.
+    open_request: Arc<v1::OpenSessionRequest>,
+    state: Arc<Mutex<AgentState>>,
+}
+
+/// A simulated agent's view of its workers.
+#[derive(Default)]
+struct AgentState {
+    /// The latest cleaning run accepted for each worker.
+    latest_runs: HashMap<String, u64>,
+    /// The cleaning runs that have not been reported yet, by worker.
+    open: BTreeMap<String, u64>,
+    /// The retired workers to acknowledge in heartbeats.
+    retired: BTreeSet<String>,
+    /// The latest revision and term seen on the assignment watch.
+    watch_position: (u64, u64),
+}
+
+impl Fleet {
+    /// Connects all agents to the cluster and keeps their sessions alive until the fleet is dropped.
+    pub(super) async fn join(config: &FleetConfig) -> Result<Self, Failure> {
+        let measured = remuda_agent::health::measure(&std::env::temp_dir());
+        let measures = measured.map_err(|error| Failure::other(format!("cannot measure this host: {error}")))?;
+        let shared = Arc::new(FleetState {
+            measures,
+            clean_time: config.clean_time,
+            streamed: config.streamed,
+            expected: Mutex::default(),
+            accepted: AtomicU64::new(0),
+            last_revision: AtomicU64::new(0),
+            refused: Mutex::default(),
+            sessions: AtomicU64::new(0),
+        });
+        // A link sticks to one replica. Creating one per replica spreads the watches over all replicas, and keeps each
+        // connection within the replica's stream limit.
+        let links = config.connections * config.replicas;
+        let links: Result<Vec<_>, _> = (0..links).map(|_| config.client.clone().build().map(Link::over)).collect();
+        let (links, stop) = (links?, CancellationToken::new());
+        for number in 0..config.agents {
+            let agent = SimulatedAgent {
+                shared: Arc::clone(&shared),
+                link: Arc::clone(&links[number % links.len()]),
+                open_request: Arc::new(config.open_request(number)),
+                state: Arc::default(),
+            };
+            let opened = tokio::time::timeout(limits::JOIN_TIMEOUT, agent.open_session(1)).await;
+            let (session, interval, revision) = opened
+                .map_err(|_| Failure::other(format!("no session was opened within {:?}", limits::JOIN_TIMEOUT)))?
+                .map_err(|why| Failure::other(format!("a simulated agent was refused: {why}")))?;
+            agent.state.lock().watch_position = (revision, 0);
+            let stopped = stop.clone();
+            tokio::spawn(async move {
+                tokio::select! {
+                    () = agent.run_sessions(session, interval) => {}
+                    () = stopped.cancelled() => {}
+                }
+            });
+        }
+        Ok(Self { shared, _stop: stop.drop_guard() })
+    }
+
+    /// Returns a receiver for the time at which the cleaning report for lease `epoch` is accepted, making the worker
+    /// Available. Call this before sending the return.
+    pub(super) fn subscribe_to_cleaning(&self, epoch: u64) -> oneshot::Receiver<Instant> {
+        let (sender, receiver) = oneshot::channel();
+        self.shared.expected.lock().insert(epoch, sender);
+        receiver
+    }
+
+    /// Stops waiting for the cleaning report of lease `epoch`.
+    pub(super) fn unsubscribe_from_cleaning(&self, epoch: u64) {
+        self.shared.expected.lock().remove(&epoch);
+    }
+
+    /// Returns the number of accepted reports and the highest revision among them.
+    pub(super) fn accepted_reports(&self) -> (u64, u64) {
+        (self.shared.accepted.load(Ordering::SeqCst), self.shared.last_revision.load(Ordering::SeqCst))
+    }
+
+    /// Returns the number of rejected reports, by reason.
+    pub(super) fn rejected_reports(&self) -> BTreeMap<String, u64> {
+        self.shared.refused.lock().clone()
+    }
+
+    /// Returns the number of sessions opened. This exceeds the number of agents if some sessions timed out.
+    pub(super) fn session_count(&self) -> u64 {
+        self.shared.sessions.load(Ordering::SeqCst)
+    }
+}
+
+impl FleetConfig {
+    /// Returns the resource name of the worker with the given number.
+    pub(super) fn worker_name(&self, number: usize) -> String {
+        format!("{}/workers/simulated-{number}", self.pool)
+    }
+
+    fn open_request(&self, agent: usize) -> v1::OpenSessionRequest {
+        let id = format!("simulated-{}-{agent}", self.run);
+        let workers = (agent..self.workers).step_by(self.agents).map(|number| v1::SessionWorker {
+            name: self.worker_name(number),
+            labels: HashMap::from([("simulated".to_owned(), "true".to_owned())]),
+            ..Default::default()
+        });
+        v1::OpenSessionRequest {
+            agent_key: rand::random::<[u8; 32]>().to_vec(),
+            machine_id: id.clone(),
+            boot_id: id.clone(),
+            // Names below `.invalid` are never resolved (RFC 6761).
+            execution_endpoint: "http://simulated.invalid:1".to_owned(),
+            version: concat!(env!("CARGO_PKG_VERSION"), " simulated").to_owned(),
+            workers: workers.collect(),
+            agent_id: id,
+            ..Default::default()
+        }
+    }
+}
+
+impl SimulatedAgent {
+    /// Opens a session, retrying indefinitely. Returns the session ID, the heartbeat interval and the current revision.
+    async fn open_session(&self, incarnation: u64) -> Result<(u64, Duration, u64), String> {
+        let message = v1::OpenSessionRequest { incarnation, ..v1::OpenSessionRequest::clone(&self.open_request) };
+        let answer =
+            self.link.ask(&message).await.map_err(|error| format!("{}: {}", error.reason(), error.message()))?;
+        if let Some(worker) = answer.workers.iter().find(|worker| !worker.refused.is_empty()) {
+            return Err(format!("{}: {} ({})", worker.name, worker.refused, worker.detail));
+        }
+        self.shared.sessions.fetch_add(1, Ordering::SeqCst);
+        let interval = duration(answer.heartbeat_interval.as_ref()).unwrap_or(limits::HEARTBEAT_INTERVAL_RANGE.1);
+        Ok((answer.session, interval, stood_at(answer.header.as_ref()).0))
+    }
+
+    /// Runs the agent forever, opening a new session whenever the current one ends.
+    async fn run_sessions(self, mut session: u64, mut interval: Duration) {
+        let mut incarnation = 1;
+        loop {
+            tokio::select! {
+                () = self.send_heartbeats(session, interval) => {}
+                () = self.watch(session) => {}
+            }
+            incarnation += 1;
+            // The registry replaces the ended session's runs with new ones.
+            self.state.lock().open.clear();
+            let mut backoff = link::BACKOFF;
+            loop {
+                match self.open_session(incarnation).await {
+                    Ok((opened, asked, revision)) => {
+                        (session, interval) = (opened, asked);
+                        self.state.lock().watch_position = (revision, 0);
+                        break;
+                    }
+                    Err(why) => {
+                        tracing::error!(
+                            why,
+                            agent = self.open_request.agent_id,
+                            "a simulated agent failed to reopen its session"
+                        );
+                        tokio::time::sleep(backoff.pause()).await;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Sends heartbeats until the session ends.
+    async fn send_heartbeats(&self, session: u64, mut interval: Duration) {
+        loop {
+            let send_heartbeats =
+                |attempt: Attempt| self.heartbeat_request(session).send(attempt.channel, attempt.timeout);
+            match self.link.call(send_heartbeats).await {
+                Ok(Answered { answer, .. }) => {
+                    interval = duration(answer.heartbeat_interval.as_ref()).unwrap_or(interval);
+                }
+                Err(refusal) if refusal.is(SESSION_ENDED.name) => return,
+                Err(refusal) => tracing::error!(%refusal, "a heartbeat was refused"),
+            }
+            tokio::time::sleep(interval.clamp(limits::HEARTBEAT_INTERVAL_RANGE.0, limits::HEARTBEAT_INTERVAL_RANGE.1))
+                .await;
+        }
+    }
+
+    fn heartbeat_request(&self, session: u64) -> v1::HeartbeatRequest {
+        let state = self.state.lock();
+        let started = |(worker, run): (&String, &u64)| v1::RunProgress {
+            worker: worker.clone(),
+            run: *run,
+            phase: v1::run_progress::Phase::Started.into(),
+        };
+        v1::HeartbeatRequest {
+            recheck: Vec::new(),
+            agent_id: self.open_request.agent_id.clone(),
+            session,
+            progress: state.open.iter().map(started).collect(),
+            watch_revision: state.watch_position.0,
+            watch_term: state.watch_position.1,
+            retired: state.retired.iter().cloned().collect(),
+        }
+    }
+
+    /// Watches the agent's assignments until the session ends, switching replicas on failure.
+    async fn watch(&self, session: u64) {
+        let mut backoff = link::BACKOFF;
+        loop {
+            let (agent_id, min_revision) = (self.open_request.agent_id.clone(), self.state.lock().watch_position.0);
+            let message = v1::WatchAssignmentsRequest { agent_id, session, min_revision };
+            let (replica, error) = match self.link.watch(message).await {
+                Ok(Answered { answer: stream, url, .. }) => (url, self.read_assignments(session, stream).await),
+                Err(refusal) => (String::new(), refusal),
+            };
+            if error.is(SESSION_ENDED.name) {
+                return;
+            }
+            self.link.failed(&replica);
+            tokio::time::sleep(backoff.pause()).await;
+        }
+    }
+
+    async fn read_assignments(&self, session: u64, mut stream: Streaming<v1::WatchAssignmentsResponse>) -> Error {
+        loop {
+            match tokio::time::timeout(limits::WATCH_IDLE_TIMEOUT, stream.message()).await {
+                Ok(Ok(Some(message))) => self.handle_assignments(session, message),
+                Ok(Ok(None)) => return link::broken("the replica closed the stream"),
+                Ok(Err(status)) => return Error::from_status(&status),
+                Err(_) => return link::broken("the stream timed out"),
+            }
+        }
+    }
+
+    fn handle_assignments(&self, session: u64, message: v1::WatchAssignmentsResponse) {
+        let mut state = self.state.lock();
+        let watch_position = stood_at(message.header.as_ref());
+        state.watch_position = state.watch_position.max(watch_position);
+        for assignment in message.assignments {
+            if assignment.state() == v1::worker::State::Retired {
+                state.retired.insert(assignment.worker);
+                continue;
+            }
+            let Some(run) = assignment.run else { continue };
+            let known = state.latest_runs.insert(assignment.worker.clone(), run.run);
+            if known.is_some_and(|known| known >= run.run) {
+                continue;
+            }
+            state.open.insert(assignment.worker.clone(), run.run);
+            tokio::spawn(self.clone().simulate_cleaning(session, assignment.worker, run));
+        }
+    }
+
+    /// Simulates a cleaning run by sleeping for the configured time and then reporting success.
+    async fn simulate_cleaning(self, session: u64, worker: String, run: v1::RunAssignment) {
+        let (began, wait) = (Instant::now(), duration(run.begin_after.as_ref()).unwrap_or_default());
+        let time = wait + self.shared.clean_time;
+        if !time.is_zero() {
+            tokio::time::sleep(time).await;
+        }
+        let plan = run.plan.unwrap_or_default();
+        let report = v1::ReportCleaningRequest {
+            agent_id: self.open_request.agent_id.clone(),
+            session,
+            worker: worker.clone(),
+            run: run.run,
+            receipt: Some(receipt::successful_receipt(&plan, self.shared.measures, began.elapsed())),
+        };
+        // Do not report a run that a newer one has replaced, because nothing waits for it.
+        let replaced = || self.state.lock().latest_runs.get(&worker) != Some(&run.run);
+        if replaced() {
+            return;
+        }
+        let answer = if self.shared.streamed { self.link.report(&report).await } else { self.link.ask(&report).await };
+        let answer = match answer {
+            Ok(answer) if answer.accepted => Ok(stood_at(answer.header.as_ref()).0),
+            Ok(answer) => Err(answer.reason),
+            Err(_) if replaced() => return,
+            Err(refusal) => Err(refusal.reason().to_owned()),
+        };
+        let mut state = self.state.lock();
+        if state.open.get(&worker) == Some(&run.run) {
+            state.open.remove(&worker);
+        }
+        drop(state);
+        self.shared.record_report_result(run.epoch, answer);
+    }
+}
+
+impl FleetState {
+    fn record_report_result(&self, epoch: u64, answer: Result<u64, String>) {
+        match answer {
+            Ok(revision) => {
+                self.last_revision.fetch_max(revision, Ordering::SeqCst);
+                self.accepted.fetch_add(1, Ordering::SeqCst);
+                if let Some(expecting) = self.expected.lock().remove(&epoch) {
+                    // The client may have given up.
+                    let _ = expecting.send(Instant::now());
+                }
+            }
+            Err(reason) => *self.refused.lock().entry(reason).or_default() += 1,
+        }
+    }
+}

@@ -1,0 +1,205 @@
+//! The `remuda bench` command, which puts load on a running cluster, measures it, and checks that no guarantee was
+//! violated.
+//!
+//! The benchmark creates its own pool, joins simulated agents that clean instantly by default, and applies closed-loop
+//! or open-loop load (see `remuda_measure`). It never touches other pools. The final check covers everything that was
+//! measured. The command exits with 0 only if no worker had two holders, responses and events match one to one, and
+//! every worker is available again.
+//!
+//! ```text
+//!   pool.rs      created ──────────────────────────────────────────────────────────> workers retired, pool removed
+//!   fleet.rs       simulated agents: sessions, watches, heartbeats, reports (receipt.rs) ^
+//!   legs.rs          each operation x clients ──> workload.rs, watching.rs ──> tally         │
+//!   cpu.rs      CPU time used                                                     │
+//!   events.rs          the pool's events, read during each leg                           │
+//!   ledger.rs            responses to clients, compared with the events ─> report.rs ────┘
+//! ```
+
+mod cpu;
+mod events;
+mod fleet;
+mod ledger;
+mod legs;
+mod pool;
+mod receipt;
+mod report;
+mod watching;
+mod workload;
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use remuda_client::Client;
+use remuda_measure::{Arrival, Load};
+
+use crate::args::{BenchArgs, Context};
+use crate::error::Failure;
+use crate::output::streams;
+use crate::output::{self, Format};
+use events::EventReader;
+use fleet::{Fleet, FleetConfig};
+use ledger::{EventKind, Ledger};
+use report::{LegReport, Report, Verdict};
+use workload::{SharedWorkload, Workload};
+
+/// The maximum number of violations listed in the report. A single cause can produce one line per lease.
+const MAX_VIOLATION_LINES: usize = 20;
+
+pub(crate) async fn run_benchmark(context: &Context, args: BenchArgs) -> Result<(), Failure> {
+    let config = build_fleet_config(&args)?;
+    let connections = usize::try_from(args.connections).unwrap_or(1);
+    let client = || context.client().map(|client| if args.stream { client.streamed() } else { client });
+    let clients: Result<Vec<Client>, Failure> = (0..connections).map(|_| client()).collect();
+    let clients = clients?;
+    let pool_id = format!("bench-{}", config.run);
+    let created_revision = pool::create_pool(&clients[0], &pool_id).await?;
+    // Creating the pool has revealed the leader. The agents need the replicas' URLs.
+    let replicas = clients[0].endpoints().urls();
+    let (replicas, client) = (replicas.len(), context.client_builder(&replicas)?.sticky());
+    let config = FleetConfig { replicas, client, pool: format!("pools/{pool_id}"), ..config };
+    streams::print_note(format_args!(
+        "pool {pool_id}: {} simulated workers on {} simulated agents",
+        config.workers, config.agents
+    ));
+    // Read events while joining, because a million workers take longer to join than their first events are retained.
+    let mut events = EventReader::starting_at(clients[0].clone(), config.pool.clone(), created_revision);
+    let fleet = events::run_with_periodic_read(Fleet::join(&config), events::JOIN_READ_INTERVAL, async || {
+        events.read_available().await
+    })
+    .await??;
+    let work = Arc::new(Workload {
+        pool: config.pool.clone(),
+        workers: (0..config.workers).map(|number| config.worker_name(number)).collect(),
+        fleet,
+        ledger: Ledger::default(),
+        wait: args.wait,
+        several: args.several,
+        stale: args.stale,
+        unreturned: Default::default(),
+        unknown: Default::default(),
+        jobs: AtomicU64::new(0),
+        clients,
+    });
+    let run = run_legs(&work, &args, events).await;
+    if !args.keep {
+        pool::remove_pool(&work).await?;
+    }
+    let (legs, verdict) = run?;
+    let build = if cfg!(debug_assertions) { "dev" } else { "release" };
+    let (workers, agents, streamed) = (config.workers, config.agents, args.stream);
+    let report = Report { build, workers, agents, connections, streamed, legs, verdict };
+    if context.output == Format::Table {
+        output::print_line(&report.table())?;
+    } else {
+        let value = serde_json::to_value(&report).map_err(|error| Failure::other(error.to_string()))?;
+        output::print_value(context.output, &value, Some("legs").filter(|_| context.output == Format::Jsonl))?;
+    }
+    match report.verdict.broken.as_slice() {
+        [] => Ok(()),
+        broken => Err(Failure::Unhealthy(format!("guarantees were violated:\n{}", broken.join("\n")))),
+    }
+}
+
+/// Validates the arguments and builds the fleet configuration. The caller fills in the pool and the replica
+/// connections.
+fn build_fleet_config(args: &BenchArgs) -> Result<FleetConfig, Failure> {
+    let workers = usize::try_from(args.workers).unwrap_or(1);
+    let min_agents = workers.div_ceil(fleet::limits::WORKERS_PER_AGENT);
+    let agents = args.agents.map_or(min_agents, |agents| usize::try_from(agents).unwrap_or(1));
+    if agents < min_agents || agents > workers {
+        return Err(Failure::usage(format!("{workers} workers need {min_agents} to {workers} agents, not {agents}")));
+    }
+    if let Some(rate) = args.rate
+        && !(rate > 0.0 && rate <= remuda_measure::limits::PER_SECOND)
+    {
+        let max_rate = remuda_measure::limits::PER_SECOND;
+        return Err(Failure::usage(format!("--rate {rate} must be above 0 and at most {max_rate}")));
+    }
+    if args.several.is_some_and(|several| several > args.workers) {
+        return Err(Failure::usage(format!("--several must be at most --workers {}", args.workers)));
+    }
+    if args.duration.is_zero() || args.count == Some(0) {
+        return Err(Failure::usage("--duration and --count must not be zero"));
+    }
+    let run = format!("{:08x}", rand::random::<u32>());
+    let connections = usize::try_from(args.connections).unwrap_or(1);
+    let (replicas, client, pool) = (0, Client::builder([""; 0]), String::new());
+    let (clean_time, streamed) = (args.clean_time, args.stream);
+    Ok(FleetConfig { replicas, client, pool, workers, agents, connections, clean_time, streamed, run })
+}
+
+/// Runs all legs in order, then checks the guarantees over the whole run.
+async fn run_legs(
+    work: &SharedWorkload,
+    args: &BenchArgs,
+    mut events: EventReader,
+) -> Result<(Vec<LegReport>, Verdict), Failure> {
+    let watchers = usize::try_from(args.watchers).unwrap_or(1);
+    let arrival = args.rate.map_or(Arrival::Closed, Arrival::Open);
+    let (mut legs, mut broken) = (Vec::new(), Vec::new());
+    let joined = pool::wait_until_available(work, work.workers.len());
+    events::run_with_periodic_read(joined, events::JOIN_READ_INTERVAL, async || {
+        events.read_to(work.last_revision()).await
+    })
+    .await??;
+    'legs: for operation in &args.operations {
+        for clients in &args.clients {
+            let callers = usize::try_from(*clients).unwrap_or(1);
+            let load = Load { callers, arrival, time: args.duration, count: args.count };
+            streams::print_note(format_args!("{} with {callers} clients", operation.name()));
+            let leg = legs::run_leg(work, *operation, load, watchers);
+            let ended = events::run_with_periodic_read(leg, events::READ_INTERVAL, async || {
+                events.read_to(work.last_revision()).await
+            });
+            let ended = ended.await?;
+            work.return_unresolved_leases().await?;
+            let back = pool::wait_until_available(work, work.workers.len()).await;
+            events.read_to(work.last_revision()).await?;
+            match ended {
+                Ok((leg, found)) => {
+                    legs.push(leg);
+                    broken.extend(found);
+                }
+                // Stop measuring, but still check and report the results so far.
+                Err(Failure::Unhealthy(why)) => broken.push(why),
+                Err(other) => return Err(other),
+            }
+            match back {
+                Ok(()) => {}
+                Err(Failure::Unhealthy(why)) => broken.push(why),
+                Err(other) => return Err(other),
+            }
+            if !broken.is_empty() {
+                break 'legs;
+            }
+        }
+    }
+    broken.extend(work.ledger.check(events.events_read()));
+    broken.extend(pool::find_unavailable_workers(work).await?);
+    Ok((legs, build_verdict(work, &events, broken)))
+}
+
+fn build_verdict(work: &SharedWorkload, events: &EventReader, mut broken: Vec<String>) -> Verdict {
+    let (leases, returns) = work.ledger.lease_and_return_counts();
+    let (reports, _) = work.fleet.accepted_reports();
+    let reports_told = events.count_of_kind(EventKind::Cleaned);
+    if reports_told < reports {
+        broken.push(format!("acked_is_durable: {reports} reports were accepted, {reports_told} are in the events"));
+    }
+    let all = broken.len();
+    broken.truncate(MAX_VIOLATION_LINES);
+    if all > MAX_VIOLATION_LINES {
+        broken.push(format!("and {} more", all - MAX_VIOLATION_LINES));
+    }
+    Verdict {
+        leases: leases as u64,
+        leases_told: events.count_of_kind(EventKind::Begun),
+        returns: returns as u64,
+        returns_told: events.count_of_kind(EventKind::Ended),
+        reports,
+        reports_told,
+        reports_refused: work.fleet.rejected_reports(),
+        sessions: work.fleet.session_count(),
+        broken,
+    }
+}

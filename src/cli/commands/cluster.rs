@@ -1,0 +1,178 @@
+//! The `remuda cluster` commands for status, leadership transfer and upgrades. Membership changes are in `members`.
+
+pub(crate) mod members;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use remuda_client::{Client, Error, Outcome, Patience};
+use remuda_wire::reasons;
+use remuda_wire::v1::health_check::Result::Failed;
+use remuda_wire::v1::{
+    FinishUpgradeRequest, GetClusterStatusRequest, GetClusterStatusResponse, HealthCheck, TransferLeaderRequest,
+    WhoAmIRequest,
+};
+
+use crate::args::{ClusterCommand, Context};
+use crate::commands::cluster::members;
+use crate::error::Failure;
+use crate::output::formatting::enum_label;
+use crate::output::{self, streams};
+
+/// The timeout for a leadership transfer, which is twice the longest that a replica spends on one.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(15);
+/// The timeout for finishing an upgrade, which is three times the longest that a replica spends polling its peers.
+const FINISH_UPGRADE_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long `cluster status` waits for each endpoint to report its cluster ID. A host that is down delays the command
+/// by this much.
+const IDENTIFY_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The feature level that introduced caches and teams.
+pub(crate) const CACHES_FEATURE_LEVEL: u32 = 3;
+
+/// Fails if the cluster's feature level is below `needed`. Without this check, an older replica would silently ignore
+/// the new field.
+pub(crate) async fn require_feature_level(client: &Client, feature: &str, needed: u32) -> Result<(), Failure> {
+    match client.ask(GetClusterStatusRequest {}).await {
+        Ok(status) if status.feature_level < needed => {
+            let why = format!("{feature} needs feature level {needed}, and the cluster has {}", status.feature_level);
+            Err(Error::own(reasons::UPGRADE_UNFINISHED.name, tonic::Code::FailedPrecondition, Outcome::Absent, why)
+                .into())
+        }
+        // If the status request failed, the write that follows will report the same problem.
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
+pub(crate) async fn run_cluster_command(context: &Context, command: ClusterCommand) -> Result<(), Failure> {
+    let client = context.client()?;
+    match command {
+        ClusterCommand::Add(args) => members::add_replicas(context, args).await,
+        ClusterCommand::Remove(args) => members::remove_replica(context, args).await,
+        ClusterCommand::Status(args) => {
+            let mut status = client.ask(GetClusterStatusRequest {}).await?;
+            let served_by = status.header.as_ref().map_or(0, |h| h.served_by);
+            // The leader has the most complete status. The first response told the client who leads, so a second call
+            // goes there.
+            if status.leader_id != 0
+                && status.leader_id != served_by
+                && let Ok(leader_status) = client.ask(GetClusterStatusRequest {}).await
+            {
+                status = leader_status;
+            }
+            output::print(context.output, &status)?;
+            if let Some(problem) = detect_mixed_clusters(context, &client).await {
+                if args.check {
+                    return Err(Failure::Unhealthy(problem));
+                }
+                streams::print_note(format_args!("remuda: {problem}"));
+            }
+            check_health(&status, args.check)
+        }
+        ClusterCommand::Transfer(args) => {
+            let timeouts = Patience { total: TRANSFER_TIMEOUT, attempt: TRANSFER_TIMEOUT / 2, ..Patience::default() }
+                .with_effect();
+            let answered = client.ask_with(timeouts, TransferLeaderRequest { to: args.to }).await?;
+            output::print(context.output, &answered.answer)
+        }
+        ClusterCommand::FinishUpgrade(args) => {
+            let (total, attempt) = (FINISH_UPGRADE_TIMEOUT, FINISH_UPGRADE_TIMEOUT / 2);
+            let timeouts = Patience { total, attempt, ..Patience::default() }.with_effect();
+            let answered = client.ask_with(timeouts, FinishUpgradeRequest { without: args.without }).await?;
+            output::print(context.output, &answered.answer)
+        }
+    }
+}
+
+/// Asks each endpoint for its cluster ID, and describes the problem if the IDs differ.
+async fn detect_mixed_clusters(context: &Context, client: &Client) -> Option<String> {
+    let urls = client.endpoints().urls();
+    let mut requests = tokio::task::JoinSet::new();
+    for url in urls.iter().filter(|_| urls.len() > 1).cloned() {
+        let client = context.client_builder(std::slice::from_ref(&url)).ok()?.fixed().build().ok()?;
+        requests.spawn(async move {
+            let cluster = match client.ask_with(Patience::once(IDENTIFY_TIMEOUT), WhoAmIRequest {}).await {
+                Ok(response) => response.answer.header?.cluster_id,
+                Err(error) => error.fact("cluster_id")?.to_owned(),
+            };
+            (!cluster.is_empty()).then_some((cluster, url))
+        });
+    }
+    let mut clusters: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for (cluster, url) in requests.join_all().await.into_iter().flatten() {
+        clusters.entry(cluster).or_default().push(url);
+    }
+    let places: Vec<_> = clusters.iter().map(|(cluster, urls)| format!("{cluster} at {}", urls.join(", "))).collect();
+    (places.len() > 1).then(|| {
+        let places = places.join("; ");
+        format!("the endpoints belong to different clusters ({places}), so a command may act on any of them; correct --endpoints")
+    })
+}
+
+/// Formats each failing or warning health check with its remedy. Returns an empty string if all checks passed.
+pub(crate) fn format_health_problems(checks: &[HealthCheck]) -> String {
+    let found = checks.iter().filter(|check| !check.problem.is_empty()).map(|check| {
+        let HealthCheck { name, problem, remedy, .. } = check;
+        let result = enum_label(check.result().as_str_name(), "RESULT_").to_lowercase();
+        format!("{result}: {name}: {problem}\n  {remedy}")
+    });
+    found.collect::<Vec<_>>().join("\n")
+}
+
+/// Fails if the cluster has no leader. With `--check`, also fails if a replica is unreachable or a health check failed.
+fn check_health(status: &GetClusterStatusResponse, check: bool) -> Result<(), Failure> {
+    let failed: Vec<&HealthCheck> = status.checks.iter().filter(|check| check.result() == Failed).collect();
+    // A replica keeps reporting the last leader it knew, so also consult the `NO_LEADER` check.
+    if status.leader_id == 0 || failed.iter().any(|check| check.name == reasons::NO_LEADER.name) {
+        return Err(Failure::Unhealthy("the cluster has no leader".to_owned()));
+    }
+    let unreachable: Vec<_> =
+        status.replicas.iter().filter(|r| r.role == "UNREACHABLE").map(|r| r.id.to_string()).collect();
+    let unreachable = (!unreachable.is_empty()).then(|| format!("not reachable: replica {}", unreachable.join(", ")));
+    let failed = failed.iter().map(|check| format!("{}: {}", check.name, check.problem));
+    let problems: Vec<String> = unreachable.into_iter().chain(failed).collect();
+    if check && !problems.is_empty() { Err(Failure::Unhealthy(problems.join("\n"))) } else { Ok(()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use remuda_wire::v1::Replica;
+    use remuda_wire::v1::health_check::Result as CheckResult;
+
+    use super::*;
+
+    fn status(leader_id: u64, role: &str, checks: &[(&str, CheckResult)]) -> GetClusterStatusResponse {
+        let check = |(name, result): &(&str, CheckResult)| HealthCheck {
+            name: (*name).to_owned(),
+            result: (*result).into(),
+            problem: if *result == CheckResult::Passed { String::new() } else { "why".to_owned() },
+            remedy: "`do this`".to_owned(),
+        };
+        GetClusterStatusResponse {
+            leader_id,
+            replicas: vec![Replica { id: 2, role: role.into(), ..Default::default() }],
+            checks: checks.iter().map(check).collect(),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn unhealthy_cluster_sets_exit_status() {
+        let code = |status, check| check_health(&status, check).err().map(|f| f.status());
+        assert_eq!(code(status(0, "FOLLOWER", &[]), false), Some(10));
+        assert_eq!(code(status(1, "UNREACHABLE", &[]), false), None);
+        assert_eq!(code(status(1, "UNREACHABLE", &[]), true), Some(10));
+        assert_eq!(code(status(1, "FOLLOWER", &[]), true), None);
+        assert_eq!(code(status(1, "FOLLOWER", &[("NO_LEADER", CheckResult::Failed)]), false), Some(10));
+        assert_eq!(code(status(1, "FOLLOWER", &[("NO_SPARE", CheckResult::Failed)]), false), None);
+        assert_eq!(code(status(1, "FOLLOWER", &[("NO_SPARE", CheckResult::Failed)]), true), Some(10));
+        assert_eq!(code(status(1, "FOLLOWER", &[("VOTER_COUNT", CheckResult::Warning)]), true), None);
+    }
+
+    #[test]
+    fn lists_only_checks_with_problems() {
+        let checks = [("NO_LEADER", CheckResult::Passed), ("NO_SPARE", CheckResult::Failed)];
+        assert_eq!(format_health_problems(&status(1, "LEADER", &checks).checks), "failed: NO_SPARE: why\n  `do this`");
+        assert_eq!(format_health_problems(&status(1, "LEADER", &checks[..1]).checks), "");
+    }
+}

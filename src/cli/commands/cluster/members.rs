@@ -1,0 +1,170 @@
+//! The `remuda cluster add` and `remuda cluster remove` commands, which change the cluster's membership.
+//!
+//! The leader decides whether a change is safe.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use remuda_client::{Client, Error, Patience};
+use remuda_wire::reasons;
+use remuda_wire::v1::{
+    AddReplicaRequest, AddReplicaResponse, GetClusterStatusRequest, GetClusterStatusResponse, RemoveReplicaRequest,
+};
+
+use crate::args::{AddReplicaArgs, Context, RemoveReplicaArgs};
+use crate::error::Failure;
+use crate::output;
+use crate::output::streams::print_note;
+
+/// The timeout of one attempt at a membership change. It allows for a replica that has just started and for two log
+/// entries.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
+/// The total timeout of a membership change. Removing the leader takes a leadership transfer and a retry at its
+/// successor.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(45);
+/// How long to wait for a new replica to become reachable. It may still be starting, or its name may not be in DNS yet.
+const REACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The interval at which new replicas are polled while they start or catch up.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+fn change_timeouts() -> Patience {
+    Patience { total: CHANGE_TIMEOUT, attempt: ATTEMPT_TIMEOUT, ..Patience::default() }.with_effect()
+}
+
+pub(crate) async fn add_replicas(context: &Context, args: AddReplicaArgs) -> Result<(), Failure> {
+    let client = context.client()?;
+    let request = AddReplicaRequest { peer_endpoints: args.replicas };
+    if args.no_wait {
+        return output::print(context.output, &client.ask_with(change_timeouts(), request).await?.answer);
+    }
+    let added = add_when_reachable(&client, request).await?;
+    wait_until_voters(&client, &added.replica_ids).await?;
+    output::print(context.output, &added)
+}
+
+/// Asks the leader to add the replicas, retrying while any of them is unreachable.
+async fn add_when_reachable(client: &Client, request: AddReplicaRequest) -> Result<AddReplicaResponse, Error> {
+    let (deadline, mut notified) = (Instant::now() + REACHABLE_TIMEOUT, false);
+    loop {
+        match client.ask_with(change_timeouts(), request.clone()).await {
+            Err(error) if error.is(reasons::REPLICA_UNREACHABLE.name) && Instant::now() < deadline => {
+                if !notified {
+                    print_note(format_args!(
+                        "{}; waiting up to {} seconds for it",
+                        error.message(),
+                        REACHABLE_TIMEOUT.as_secs()
+                    ));
+                    notified = true;
+                }
+            }
+            answered => return answered.map(|answered| answered.answer),
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Waits until the given replicas are voters. The leader promotes them automatically.
+async fn wait_until_voters(client: &Client, ids: &[u64]) -> Result<(), Failure> {
+    let (mut notified, mut members) = (false, BTreeSet::new());
+    loop {
+        let status = client.ask(GetClusterStatusRequest {}).await?;
+        if all_are_voters(&status, ids) {
+            return Ok(());
+        }
+        if let Some(id) = find_removed_member(&status, &members) {
+            return Err(Failure::other(format!("replica {id} was removed again before it became a voter")));
+        }
+        members.extend(status.replicas.iter().map(|replica| replica.id).filter(|id| ids.contains(id)));
+        if !notified {
+            print_note(
+                "added; waiting until the new replicas have caught up and become voters (this continues if you interrupt the command)",
+            );
+            notified = true;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns one of `members` that has left the cluster. Only the leader's status is trusted, because a follower may not
+/// know about a new member yet.
+fn find_removed_member(status: &GetClusterStatusResponse, members: &BTreeSet<u64>) -> Option<u64> {
+    let is_from_leader = status.header.as_ref().is_some_and(|header| header.served_by == status.leader_id);
+    let is_gone = |id: &&u64| status.replicas.iter().all(|replica| replica.id != **id);
+    members.iter().find(is_gone).copied().filter(|_| is_from_leader)
+}
+
+fn all_are_voters(status: &GetClusterStatusResponse, ids: &[u64]) -> bool {
+    let votes = |id: &u64| {
+        let mut replicas = status.replicas.iter();
+        replicas
+            .any(|replica| replica.id == *id && ["LEADER", "FOLLOWER", "CANDIDATE"].contains(&replica.role.as_str()))
+    };
+    ids.iter().all(votes)
+}
+
+pub(crate) async fn remove_replica(context: &Context, args: RemoveReplicaArgs) -> Result<(), Failure> {
+    let client = context.client()?;
+    let id = match args.replica.parse() {
+        Ok(id) => id,
+        Err(_) => find_replica_id(&client.ask(GetClusterStatusRequest {}).await?, &args.replica)?,
+    };
+    let answered = client.ask_with(change_timeouts(), RemoveReplicaRequest { id }).await?;
+    output::print(context.output, &answered.answer)
+}
+
+/// Returns the ID of the replica with the given peer endpoint.
+fn find_replica_id(status: &GetClusterStatusResponse, endpoint: &str) -> Result<u64, Failure> {
+    let found = status.replicas.iter().find(|replica| replica.peer_endpoint == endpoint);
+    found.map(|replica| replica.id).ok_or_else(|| {
+        let known: Vec<_> = status.replicas.iter().map(|replica| replica.peer_endpoint.as_str()).collect();
+        Failure::NotFound(format!(
+            "no replica has the peer endpoint {endpoint}; the cluster's peer endpoints are {}",
+            known.join(", ")
+        ))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use remuda_wire::v1::{Replica, ResponseHeader};
+
+    use super::*;
+
+    fn status() -> GetClusterStatusResponse {
+        let replica = |id, role: &str| Replica {
+            id,
+            role: role.into(),
+            peer_endpoint: format!("r-{id}:7401"),
+            client_endpoint: format!("r-{id}:7400"),
+            ..Default::default()
+        };
+        let replicas = vec![replica(1, "LEADER"), replica(1_342, "FOLLOWER"), replica(1_350, "LEARNER")];
+        GetClusterStatusResponse { replicas, ..Default::default() }
+    }
+
+    #[test]
+    fn a_learner_has_no_vote_yet() {
+        assert!(all_are_voters(&status(), &[1, 1_342]));
+        assert!(!all_are_voters(&status(), &[1_342, 1_350]) && !all_are_voters(&status(), &[7]));
+    }
+
+    #[test]
+    fn trusts_only_the_leader_about_removed_replicas() {
+        let status_from = |served_by| GetClusterStatusResponse {
+            leader_id: 1,
+            header: Some(ResponseHeader { served_by, ..Default::default() }),
+            ..status()
+        };
+        let members = [1_350, 1_360].into();
+        assert_eq!(find_removed_member(&status_from(1), &members), Some(1_360));
+        assert_eq!(find_removed_member(&status_from(1_342), &members), None);
+        assert_eq!(find_removed_member(&status_from(1), &[1_350].into()), None);
+    }
+
+    #[test]
+    fn a_replica_is_found_by_its_peer_endpoint() {
+        assert_eq!(find_replica_id(&status(), "r-1342:7401").unwrap(), 1_342);
+        let error = find_replica_id(&status(), "r-1342:7400").unwrap_err();
+        assert_eq!(error.status(), 3, "a client endpoint does not match");
+    }
+}

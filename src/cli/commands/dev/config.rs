@@ -1,0 +1,170 @@
+//! Generates the configuration file and arguments for each replica and agent of `remuda dev`. The files are ordinary
+//! ones, as an operator would write them.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use toml::{Table, Value};
+
+use remuda_transport::REPLICA_NAME;
+
+use super::POOL_NAME;
+use super::ports::PortBlock;
+use super::tokens::JOIN_TOKEN_FILE;
+use crate::commands::cert::{self, CertFiles};
+use crate::error::Failure;
+
+/// The description of a child process to start.
+#[derive(Debug, Clone)]
+pub(super) struct ChildSpec {
+    /// The child's role: `replica` or `agent`.
+    pub(super) role: &'static str,
+    /// The child's number among those with the same role.
+    pub(super) id: u16,
+    /// The addresses that the child listens on, by purpose.
+    pub(super) endpoints: BTreeMap<&'static str, String>,
+    /// The child's command-line arguments.
+    pub(super) arguments: Vec<String>,
+}
+
+/// Returns the ID of the worker that agent `id` serves.
+pub(super) fn worker_id(id: u16) -> String {
+    format!("w-{id}")
+}
+
+/// The certificates shared by all processes of a cluster that uses TLS.
+pub(super) struct Certificates {
+    /// The path of the CA certificate, which clients and agents need.
+    pub(super) ca: PathBuf,
+    replica: CertFiles,
+}
+
+/// Creates the cluster's certificates. A restarted cluster keeps its CA, so that existing clients still trust it.
+pub(super) fn create_certificates(directory: &Path) -> Result<Certificates, Failure> {
+    let (directory, hosts) = (directory.join("certs"), ["localhost".to_owned()]);
+    let ca = CertFiles::in_directory(&directory, "ca").cert;
+    if !ca.exists() {
+        cert::create_ca(&directory)?;
+    }
+    Ok(Certificates { ca, replica: cert::create_replica_cert(&directory, "replica", &hosts, REPLICA_NAME)? })
+}
+
+/// Writes the configuration file for replica `id` of `replicas`, and returns how to start it.
+pub(super) fn configure_replica(
+    directory: &Path,
+    ports: &PortBlock,
+    id: u16,
+    replicas: u16,
+    secure: Option<&Certificates>,
+) -> Result<ChildSpec, Failure> {
+    let cluster = (1..=replicas).map(|i| format!("{i}={},{}", ports.peer_address(i), ports.client_address(i)));
+    let endpoints = BTreeMap::from([
+        ("client", ports.client_address(id)),
+        ("peer", ports.peer_address(id)),
+        ("admin", ports.admin_address(id)),
+    ]);
+    let listen = endpoints.iter().map(|(key, address)| ((*key).to_owned(), toml_string(address))).collect::<Table>();
+    let mut table = Table::new();
+    table.insert("replica_id".to_owned(), Value::Integer(i64::from(id)));
+    table.insert("data_dir".to_owned(), toml_string(&directory.join(format!("replica-{id}")).display()));
+    table.insert("cluster".to_owned(), Value::Array(cluster.map(Value::String).collect()));
+    table.insert("listen".to_owned(), Value::Table(listen));
+    if let Some(Certificates { ca, replica }) = secure {
+        let files = [("cert", &replica.cert), ("key", &replica.key), ("ca", ca)];
+        let files = files.map(|(key, path)| (key.to_owned(), toml_string(&path.display())));
+        table.insert("tls".to_owned(), Value::Table(files.into_iter().collect()));
+        let access = Table::from_iter([("required".to_owned(), Value::Boolean(true))]);
+        table.insert("access".to_owned(), Value::Table(access));
+    }
+    // Allow changes from the console, because nobody else's jobs run on a development cluster.
+    let console = Table::from_iter([("write".to_owned(), Value::Boolean(true))]);
+    table.insert("console".to_owned(), Value::Table(console));
+    let file = write_config_file(directory, &format!("replica-{id}.toml"), &table)?;
+    Ok(ChildSpec { role: "replica", id, endpoints, arguments: daemon_args("server", &file) })
+}
+
+/// Writes the configuration file for an agent with one worker, and returns how to start it.
+pub(super) fn configure_agent(
+    directory: &Path,
+    ports: &PortBlock,
+    id: u16,
+    replicas: &[String],
+    secure: Option<&Certificates>,
+) -> Result<ChildSpec, Failure> {
+    let endpoints = BTreeMap::from([("execution", ports.execution_address(id))]);
+    let mut served = Table::new();
+    served.insert("pool".to_owned(), toml_string(&POOL_NAME));
+    served.insert("name".to_owned(), toml_string(&worker_id(id)));
+    let mut table = Table::new();
+    let urls = replicas.iter().map(|endpoint| toml_string(&format!("http://{endpoint}")));
+    table.insert("endpoints".to_owned(), Value::Array(urls.collect()));
+    table.insert("state_dir".to_owned(), toml_string(&directory.join(format!("agent-{id}")).display()));
+    table.insert("listen".to_owned(), toml_string(&ports.execution_address(id)));
+    table.insert("workers".to_owned(), Value::Array(vec![Value::Table(served)]));
+    if let Some(Certificates { ca, .. }) = secure {
+        table.insert("ca".to_owned(), toml_string(&ca.display()));
+        table.insert("join_file".to_owned(), toml_string(&directory.join(JOIN_TOKEN_FILE).display()));
+        // On loopback, TLS is only used if the advertised URL asks for it.
+        table.insert("advertise".to_owned(), toml_string(&format!("https://{}", ports.execution_address(id))));
+    }
+    let file = write_config_file(directory, &format!("agent-{id}.toml"), &table)?;
+    let mut arguments = daemon_args("agent", &file);
+    arguments.push("--drain".to_owned());
+    Ok(ChildSpec { role: "agent", id, endpoints, arguments })
+}
+
+fn daemon_args(subcommand: &str, file: &Path) -> Vec<String> {
+    [subcommand, "--config", &file.display().to_string(), "--exit-with-parent"].map(str::to_owned).to_vec()
+}
+
+fn toml_string(value: &dyn std::fmt::Display) -> Value {
+    Value::String(value.to_string())
+}
+
+fn write_config_file(directory: &Path, name: &str, table: &Table) -> Result<PathBuf, Failure> {
+    let path = directory.join("config").join(name);
+    let to_failure = |e: &dyn std::fmt::Display| Failure::other(format!("cannot write {}: {e}", path.display()));
+    std::fs::create_dir_all(directory.join("config")).map_err(|e| to_failure(&e))?;
+    let text = toml::to_string(table).map_err(|e| to_failure(&e))?;
+    std::fs::write(&path, text).map_err(|e| to_failure(&e))?;
+    Ok(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use remuda_daemon::settings::Sources;
+
+    use super::*;
+
+    fn sources(file: PathBuf) -> Sources {
+        Sources { file: Some(file), ..Sources::default() }
+    }
+
+    #[test]
+    fn generated_server_and_agent_configs_load() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let ports = PortBlock::at_or_reserve(7400).expect("a good base");
+        let certificates = create_certificates(directory.path()).expect("made");
+        let secure = Some(&certificates);
+        let spec = configure_replica(directory.path(), &ports, 2, 3, secure).expect("written");
+        let file = directory.path().join("config/replica-2.toml");
+        assert_eq!(spec.arguments[..3], ["server".to_owned(), "--config".to_owned(), file.display().to_string()]);
+        let config = remuda_server::config::ServerConfig::load(&sources(file)).expect("good settings");
+        assert_eq!((config.replica_id, config.cluster.len()), (Some(2), 3));
+        assert_eq!(config.client_endpoint(), "127.0.0.1:7410");
+        assert!(config.requires_accounts());
+        assert!(remuda_server::transport::Transport::open(&config).is_ok_and(|transport| transport.dialer.is_some()));
+        assert!(config.console.write);
+
+        configure_agent(directory.path(), &ports, 1, &["127.0.0.1:7400".to_owned()], secure).expect("written");
+        let file = directory.path().join("config/agent-1.toml");
+        let config = remuda_agent::config::AgentConfig::load(&sources(file)).expect("good settings");
+        assert_eq!((config.workers[0].pool.as_str(), config.workers[0].name.as_str()), ("default", "w-1"));
+        assert_eq!((config.listen.port(), config.ca.as_ref()), (7501, Some(&certificates.ca)));
+        assert_eq!(
+            super::create_certificates(directory.path()).expect("made again").ca,
+            certificates.ca,
+            "clients know the CA"
+        );
+    }
+}

@@ -1,0 +1,206 @@
+//! Allocates a block of ports for a development cluster, starting at a given or automatically chosen base port.
+//!
+//! An automatically chosen block lies below the system's ephemeral port range and is reserved with a lock file while
+//! this process runs. A child that restarts therefore finds its ports still free, no matter how many clusters run on
+//! the machine.
+
+use std::fs::{File, OpenOptions};
+use std::io::ErrorKind;
+use std::net::{Ipv4Addr, TcpListener};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use rustix::fs::{FlockOperation, flock};
+
+use super::port_owner::PortOwner;
+use crate::error::Failure;
+
+/// The layout of a port block, and limits for allocating one.
+mod limits {
+    use std::time::Duration;
+
+    /// The maximum time that the children of a killed `remuda dev` take to exit and free their ports.
+    pub(super) const ORPHAN_EXIT_TIMEOUT: Duration = Duration::from_secs(20);
+    /// The distance between the first ports of consecutive replicas.
+    pub(super) const REPLICA_STRIDE: u16 = 10;
+    /// The offset within the block after which agent ports begin.
+    pub(super) const AGENT_OFFSET: u16 = 100;
+    /// The number of ports in a block: the first hundred for up to nine replicas, and the rest for up to 64 agents.
+    pub(super) const BLOCK_SIZE: u16 = 200;
+    /// The lowest port of an automatically chosen block.
+    pub(super) const FIRST_PORT: u16 = 10_000;
+    /// The start of the system's ephemeral port range.
+    pub(super) const EPHEMERAL_RANGE_START: u16 = 32_768;
+    /// The number of blocks to try before giving up.
+    pub(super) const MAX_ATTEMPTS: usize = 200;
+}
+
+/// The block of ports that a development cluster uses.
+#[derive(Debug)]
+pub(super) struct PortBlock {
+    base: u16,
+    _lock: Option<PortBlockLock>,
+}
+
+impl PortBlock {
+    /// Returns the block that starts at `base`, or reserves a free block if `base` is 0.
+    pub(super) fn at_or_reserve(base: u16) -> Result<Self, Failure> {
+        if base == 0 {
+            return Self::reserve_free(&std::env::temp_dir());
+        }
+        if base.checked_add(limits::BLOCK_SIZE).is_none() {
+            return Err(Failure::usage(format!("--base-port {base} leaves no room for {} ports", limits::BLOCK_SIZE)));
+        }
+        Ok(Self { base, _lock: None })
+    }
+
+    fn reserve_free(locks: &Path) -> Result<Self, Failure> {
+        let blocks = (limits::EPHEMERAL_RANGE_START - limits::FIRST_PORT) / limits::BLOCK_SIZE;
+        for _ in 0..limits::MAX_ATTEMPTS {
+            let base = limits::FIRST_PORT + limits::BLOCK_SIZE * rand::random_range(0..blocks);
+            if let Some(lock) = PortBlockLock::try_acquire(locks, base)
+                && is_block_free(base)
+            {
+                return Ok(Self { base, _lock: Some(lock) });
+            }
+        }
+        Err(Failure::other(format!(
+            "could not find {} consecutive free ports; choose a range with --base-port",
+            limits::BLOCK_SIZE
+        )))
+    }
+
+    /// Fails if another program occupies a port that the replicas or agents need. They could not start, and that
+    /// program would be mistaken for them.
+    pub(super) async fn ensure_free(&self, replicas: u16, agents: u16) -> Result<(), Failure> {
+        let replica_addresses = |id| [self.client_address(id), self.peer_address(id), self.admin_address(id)];
+        let needed =
+            (1..=replicas).flat_map(replica_addresses).chain((1..=agents).map(|id| self.execution_address(id)));
+        let deadline = Instant::now() + limits::ORPHAN_EXIT_TIMEOUT;
+        for address in needed {
+            while let Err(error) = TcpListener::bind(&address) {
+                let port = address.rsplit(':').next().and_then(|port| port.parse().ok()).unwrap_or_default();
+                let holder = PortOwner::find_for_port(port).filter(|_| error.kind() == ErrorKind::AddrInUse);
+                if holder != Some(PortOwner::Orphan) || Instant::now() > deadline {
+                    return Err(self.port_in_use_error(port, &error, holder));
+                }
+                tokio::time::sleep(super::limits::POLL_INTERVAL).await;
+            }
+        }
+        Ok(())
+    }
+
+    fn port_in_use_error(&self, port: u16, error: &std::io::Error, holder: Option<PortOwner>) -> Failure {
+        let free = "use --base-port 0 to pick free ports";
+        Failure::other(match holder {
+            Some(PortOwner::Dev(pid)) => {
+                // If the other cluster uses the same base port, its console address is known.
+                let console = (port == self.base)
+                    .then(|| format!(", whose console is http://{}/console/", self.admin_address(1)));
+                let console = console.unwrap_or_default();
+                format!("port {port} is taken by another `remuda dev` (pid {pid}){console}. Stop it, or {free}")
+            }
+            Some(PortOwner::Other { name, pid }) => format!("port {port} is taken by {name} (pid {pid}); {free}"),
+            Some(PortOwner::Orphan) | None => format!("cannot listen on port {port}: {error}; {free}"),
+        })
+    }
+
+    /// Returns the client address of replica `id`.
+    pub(super) fn client_address(&self, id: u16) -> String {
+        self.replica_address(id, 0)
+    }
+
+    /// Returns the peer address of replica `id`.
+    pub(super) fn peer_address(&self, id: u16) -> String {
+        self.replica_address(id, 1)
+    }
+
+    /// Returns the admin address of replica `id`.
+    pub(super) fn admin_address(&self, id: u16) -> String {
+        self.replica_address(id, 2)
+    }
+
+    /// Returns the address on which agent `id` serves execution requests.
+    pub(super) fn execution_address(&self, id: u16) -> String {
+        format!("127.0.0.1:{}", self.base + limits::AGENT_OFFSET + id)
+    }
+
+    fn replica_address(&self, id: u16, offset: u16) -> String {
+        assert!(id > 0, "replicas are counted from 1");
+        format!("127.0.0.1:{}", self.base + limits::REPLICA_STRIDE * (id - 1) + offset)
+    }
+}
+
+/// Returns `true` if all ports in the block starting at `base` are free.
+fn is_block_free(base: u16) -> bool {
+    (base..base + limits::BLOCK_SIZE).all(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok())
+}
+
+/// A lock file that reserves a block of ports, and is deleted on drop.
+#[derive(Debug)]
+struct PortBlockLock {
+    path: PathBuf,
+    _file: File,
+}
+
+impl PortBlockLock {
+    fn try_acquire(directory: &Path, base: u16) -> Option<Self> {
+        let path = directory.join(format!("remuda-ports-{base}.lock"));
+        let file = OpenOptions::new().create(true).truncate(false).write(true).open(&path).ok()?;
+        flock(&file, FlockOperation::NonBlockingLockExclusive).ok()?;
+        // The previous holder may have deleted the file after we opened it but before we locked it.
+        let same = std::fs::metadata(&path).ok()?.ino() == file.metadata().ok()?.ino();
+        same.then_some(Self { path, _file: file })
+    }
+}
+
+impl Drop for PortBlockLock {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_file(&self.path);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn port_layout_matches_documentation() {
+        let ports = PortBlock::at_or_reserve(7400).expect("a good base");
+        assert_eq!((ports.client_address(1), ports.peer_address(1), ports.admin_address(1)), at([7400, 7401, 7402]));
+        assert_eq!((ports.client_address(3), ports.peer_address(3), ports.admin_address(3)), at([7420, 7421, 7422]));
+        assert_eq!(ports.execution_address(4), "127.0.0.1:7504");
+        assert_eq!(PortBlock::at_or_reserve(65_500).expect_err("no room").status(), 2);
+    }
+
+    fn at(ports: [u16; 3]) -> (String, String, String) {
+        let [a, b, c] = ports.map(|p| format!("127.0.0.1:{p}"));
+        (a, b, c)
+    }
+
+    #[test]
+    fn block_stays_locked_until_dropped() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let first = PortBlockLock::try_acquire(directory.path(), 10_000).expect("free");
+        assert!(PortBlockLock::try_acquire(directory.path(), 10_000).is_none());
+        drop(first);
+        assert!(PortBlockLock::try_acquire(directory.path(), 10_000).is_some());
+        assert_eq!(std::fs::read_dir(directory.path()).expect("there").count(), 0, "nothing is left behind");
+    }
+
+    #[test]
+    fn free_blocks_do_not_overlap() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let taken: Vec<_> = (0..3).map(|_| PortBlock::reserve_free(directory.path()).expect("free")).collect();
+        let mut bases: Vec<_> = taken.iter().map(|p| p.base).collect();
+        bases.sort_unstable();
+        bases.dedup();
+        assert_eq!(bases.len(), 3);
+        assert!(
+            bases
+                .iter()
+                .all(|b| b % limits::BLOCK_SIZE == 0 && b + limits::BLOCK_SIZE <= limits::EPHEMERAL_RANGE_START)
+        );
+    }
+}

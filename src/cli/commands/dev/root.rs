@@ -1,0 +1,66 @@
+//! Decides whether the jobs of `remuda dev` get a fresh root, and describes that choice to the user.
+//!
+//! By default they only get one when the command runs in a terminal. Programs that start a cluster may rely on jobs
+//! seeing this machine's files and loopback interface. The agents attempt the actual setup and report anything that the
+//! machine lacks.
+
+use std::os::unix::fs::{MetadataExt as _, symlink};
+use std::path::Path;
+
+use remuda_wire::convert::root::HOST;
+use remuda_wire::v1::{RootSettings, root_settings::Network};
+
+use super::FreshRootChoice;
+use crate::output::terminal;
+
+/// The value of `--root` that disables fresh roots.
+const FRESH_ROOT_OFF: &str = "off";
+
+/// Returns the fresh root settings to try, or the reason for not using a fresh root.
+pub(super) fn choose_fresh_root(requested: Option<&str>, directory: &Path) -> FreshRootChoice {
+    let device = |path: &Path| std::fs::metadata(path).ok().map(|found| found.dev());
+    let from = match requested {
+        Some(FRESH_ROOT_OFF) => return Err("--root off".to_owned()),
+        Some(HOST) => HOST.to_owned(),
+        Some(path) => std::fs::canonicalize(path).map_or_else(|_| path.to_owned(), |path| path.display().to_string()),
+        None if !rustix::process::geteuid().is_root() => return Err("run `sudo remuda dev` to enable it".to_owned()),
+        None if !terminal::stdout_is_terminal() => return Err("use --root host to enable it".to_owned()),
+        // Across file systems, the whole system would have to be copied, possibly into memory.
+        None if device(directory) != device(Path::new("/usr")) => {
+            return Err("use a --data-dir on the same file system as /usr to enable it".to_owned());
+        }
+        None => HOST.to_owned(),
+    };
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let has_pasta = std::env::split_paths(&path).any(|directory| directory.join("pasta").is_file());
+    Ok(RootSettings {
+        from,
+        network: if has_pasta { Network::Own } else { Network::Host }.into(),
+        ..Default::default()
+    })
+}
+
+/// Makes the agents share one template directory, so that each template is built only once.
+pub(super) fn share_templates(directory: &Path, agents: u16) -> std::io::Result<()> {
+    remuda_daemon::files::make_private_folder(&directory.join("templates"))?;
+    for state in (1..=agents).map(|id| directory.join(format!("agent-{id}"))) {
+        remuda_daemon::files::make_private_folder(&state)?;
+        if !state.join("templates").exists() {
+            symlink("../templates", state.join("templates"))?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns a line that tells the user whether jobs get a fresh root.
+pub(super) fn describe_fresh_root(root: &FreshRootChoice) -> String {
+    match root {
+        Ok(root) => {
+            let source = if root.from == HOST { "this machine's system" } else { &root.from };
+            let docker_hint =
+                if root.network() == Network::Host { " To use Docker in jobs, install the passt package." } else { "" };
+            format!("Each job is root in a throw-away copy of {source}.{docker_hint}")
+        }
+        Err(why) => format!("Jobs have no fresh root: {why}."),
+    }
+}

@@ -1,0 +1,100 @@
+//! The `remuda stop` command, which stops waiting or running jobs. Also handles the jobs of an account that is being
+//! removed.
+//!
+//! The cluster decides whose jobs the caller may stop.
+
+use remuda_client::{Client, Error, Patience};
+use remuda_wire::reasons;
+use remuda_wire::v1::StopJobRequest;
+use serde_json::json;
+
+use super::find::{self, JobEntry, JobQuery};
+use crate::args::{Context, StopArgs};
+use crate::commands::worker::user_at_host;
+use crate::error::Failure;
+use crate::output::formatting;
+use crate::output::streams::print_note;
+use crate::output::{self, Format};
+
+/// The number of attempts to stop a job. Between the lookup and the request, a job may first get its worker and then
+/// finish.
+const MAX_ATTEMPTS: u32 = 3;
+
+pub(crate) async fn stop_jobs(context: &Context, args: StopArgs) -> Result<(), Failure> {
+    let client = context.client()?;
+    let (mut failed, mut stopped) = (None::<Failure>, Vec::new());
+    for name in &args.jobs {
+        match stop_named(&client, name, &args.reason).await {
+            Ok((job, sentence)) if context.output == Format::Table => {
+                stopped.extend(job);
+                output::print_line(&remuda_daemon::escape::line(&sentence))?;
+            }
+            Ok((job, _)) => stopped.extend(job),
+            // Continue with the remaining jobs after a failure.
+            Err(failure) => failed.replace(failure).iter().for_each(Failure::print),
+        }
+    }
+    if context.output != Format::Table {
+        output::print_value(context.output, &json!({ "stopped": stopped }), Some("stopped"))?;
+    }
+    failed.map_or(Ok(()), Err)
+}
+
+/// Stops the named job. Returns its exact name, or `None` if it had already finished, along with a message for the
+/// user.
+async fn stop_named(client: &Client, name: &str, reason: &str) -> Result<(Option<String>, String), Failure> {
+    let mut tries = 0;
+    loop {
+        let job = find::resolve_one(client, name).await?;
+        let sentence = match &job {
+            JobEntry::Leased(ended, _) if !job.is_live() => {
+                return Ok((None, format!("{}.", super::describe_ending(ended))));
+            }
+            JobEntry::Leased(..) => {
+                format!("{} is stopped; {} is cleaned and offered again.", job.name(), job.location())
+            }
+            JobEntry::Waiting(_) => format!("{} is no longer waiting.", job.name()),
+        };
+        tries += 1;
+        match request_stop(client, &job, reason).await {
+            Err(error) if error.is(reasons::JOB_NOT_FOUND.name) && tries < MAX_ATTEMPTS => {}
+            result => return Ok(result.map(|()| (Some(job.exact_name()), sentence))?),
+        }
+    }
+}
+
+async fn request_stop(client: &Client, job: &JobEntry, reason: &str) -> Result<(), Error> {
+    let base_request = StopJobRequest { actor: user_at_host(), reason: reason.to_owned(), ..Default::default() };
+    let request = match job {
+        JobEntry::Waiting(waiter) => StopJobRequest { waiter: waiter.waiter, ..base_request },
+        JobEntry::Leased(job, _) => StopJobRequest { worker: job.worker.clone(), epoch: job.epoch, ..base_request },
+    };
+    client.ask_with(Patience::default().with_effect(), request).await.map(drop)
+}
+
+/// Stops the jobs of a removed account, or only warns about them. Detached jobs keep running without an account.
+pub(crate) async fn handle_account_jobs(client: &Client, account: &str, should_stop: bool) -> Result<(), Failure> {
+    let mut jobs = match find::list_jobs(client, &JobQuery::default()).await {
+        // The caller may have removed its own account.
+        Err(_) if !should_stop => return Ok(()),
+        jobs => jobs?,
+    };
+    let holder = format!("accounts/{account}");
+    jobs.retain(|job| job.holder().split(' ').next() == Some(&holder));
+    let names = formatting::join_limited(jobs.iter().map(|job| job.name().to_owned()), 8);
+    let names = remuda_daemon::escape::line(&names);
+    for job in jobs.iter().filter(|_| should_stop) {
+        match request_stop(client, job, "its account was removed").await {
+            Err(error) if !error.is(reasons::JOB_NOT_FOUND.name) => return Err(error.into()),
+            _ => {}
+        }
+    }
+    match (jobs.is_empty(), should_stop) {
+        (true, _) => {}
+        (false, true) => print_note(format_args!("remuda: stopped {names}")),
+        (false, false) => print_note(format_args!(
+            "warning: the account's jobs may keep running: {names}; use `remuda stop` to stop them"
+        )),
+    }
+    Ok(())
+}

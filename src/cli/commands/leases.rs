@@ -1,0 +1,239 @@
+//! The `remuda acquire`, `renew` and `return` commands, which manage a lease that is stored in a file between commands.
+
+use std::ffi::OsStr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use remuda_client::{Acquire, Client, Error, LeaseKey, Outcome, WorkerId, WorkerReturnError};
+use remuda_daemon::files;
+use remuda_wire::v1::{
+    self, AcquireWorkerResponse, GetLeaseResponse, GetReturnResponse, JobOutcome, RenewLeasesResponse,
+    ReturnWorkerResponse,
+};
+use remuda_wire::{reasons, state_reasons};
+use tonic::Code;
+
+use crate::args::{
+    AcquireArgs, Context, HeldWorkerArgs, LeaseRequestArgs, LegacyWorkerArgs, OutcomeArg, RenewArgs, ReturnArgs,
+};
+use crate::commands::worker::user_at_host;
+use crate::error::Failure;
+use crate::names;
+use crate::output::{self, formatting, streams, tables, terminal, waiting};
+use crate::state::lease_file;
+use crate::state::lease_lookup::{self, LeaseUse};
+
+/// How long `return` waits for cleaning to finish. For other timeouts, use `--no-wait` and `returns get --wait`.
+const CLEANING_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+/// How long `acquire` waits for the current state of its leases before printing them.
+const LEASE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The default TTL of a lease acquired in a terminal. It leaves the user time to think between commands, each of which
+/// renews the lease.
+const INTERACTIVE_TTL: Duration = Duration::from_secs(15 * 60);
+/// How long a non-interactive command waits for a worker if `--wait` is not given.
+pub(crate) const DEFAULT_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Builds the acquire request from the command-line options. The job is named after `program` unless `--job` is given.
+pub(crate) async fn build_acquire_request(
+    client: &Client,
+    wanted: &LeaseRequestArgs,
+    program: &OsStr,
+    (wait, ttl): (Duration, Option<Duration>),
+) -> Result<Acquire, Failure> {
+    let job = wanted.job.clone().unwrap_or_else(|| names::generate_job_name(program)).parse()?;
+    let job_labels = names::parse_labels(&wanted.job_label)?;
+    let pool = names::resolve_pool_or_worker(client, wanted.pool.as_deref()).await?;
+    Ok(Acquire {
+        job_labels,
+        selector: wanted.selector.clone(),
+        ttl,
+        wait,
+        priority: wanted.priority,
+        ..Acquire::new(pool, job)
+    })
+}
+
+pub(crate) async fn run_acquire_command(context: &Context, args: AcquireArgs) -> Result<(), Failure> {
+    let client = context.client()?.held_by(&user_at_host());
+    let is_interactive = args.ttl.is_none() && terminal::is_interactive_session();
+    let times = (
+        waiting::wait_timeout(args.wait, Duration::ZERO),
+        if is_interactive { Some(INTERACTIVE_TTL) } else { args.ttl },
+    );
+    let request = build_acquire_request(&client, &args.wanted, "acquire".as_ref(), times).await?;
+    if args.count > 1 {
+        return acquire_all(context, &client, &request, &args).await;
+    }
+    // A lease is useless without its file, so check that the file can be written before acquiring.
+    lease_file::prepare_directory(args.file.lease_file.as_deref())?;
+    let held = acquire_without_renewal(&client, &request, 1).await?;
+    let Some((key, granted)) = held.into_iter().next() else {
+        return Err(Failure::other("the cluster's response contains neither a lease nor an error"));
+    };
+    let path = match lease_file::write(args.file.lease_file.as_deref(), &key) {
+        Ok(path) => path,
+        Err(failure) => {
+            client.return_unused(&key).await?;
+            return Err(failure);
+        }
+    };
+    if files::is_stream(&path) {
+        // The lease has already been printed to stdout, and is the only output.
+        return Ok(());
+    }
+    let (worker, minutes) = (formatting::short_name(key.worker.as_str()), INTERACTIVE_TTL.as_secs() / 60);
+    let message = match is_interactive {
+        true => format!("{worker} is yours for {minutes} minutes after each command, or until `remuda return`."),
+        false => {
+            format!(
+                "{worker} is yours for {}, or until `remuda return`.",
+                formatting::format_duration(granted.remaining)
+            )
+        }
+    };
+    if output::is_interactive(context.output) {
+        return output::print_line(&message);
+    }
+    streams::print_note(format_args!("lease: {}", path.display()));
+    if is_interactive {
+        streams::print_note(message);
+    }
+    let deadline = tokio::time::Instant::now() + LEASE_LOOKUP_TIMEOUT;
+    output::print(
+        context.output,
+        &GetLeaseResponse { header: None, lease: Some(current_lease(&client, &key, granted, deadline).await) },
+    )
+}
+
+/// Acquires `count` workers, preferring those whose agents respond. The leases are not renewed in the background.
+pub(crate) async fn acquire_without_renewal(
+    client: &Client,
+    request: &Acquire,
+    count: u32,
+) -> Result<Vec<(LeaseKey, v1::Lease)>, Failure> {
+    let report_unresponsive = |worker: &WorkerId| {
+        streams::print_note(format_args!(
+            "remuda: the agent of {worker} does not answer: returning this worker and acquiring another"
+        ));
+    };
+    waiting::acquire_with_status(client, (request, count), async |asked| {
+        client.acquire_answering(asked, count, report_unresponsive).await
+    })
+    .await
+}
+
+/// Fetches the current state of a lease for display. Falls back to the state at the grant if that fails or the deadline
+/// passes.
+async fn current_lease(
+    client: &Client,
+    key: &LeaseKey,
+    granted: v1::Lease,
+    deadline: tokio::time::Instant,
+) -> v1::Lease {
+    let lease = tokio::time::timeout_at(deadline, client.lease(&key.worker)).await.ok().and_then(Result::ok);
+    lease.filter(|lease| lease.epoch == key.epoch).unwrap_or(granted)
+}
+
+/// Acquires several workers at once and writes each lease to its worker's default file.
+async fn acquire_all(context: &Context, client: &Client, request: &Acquire, args: &AcquireArgs) -> Result<(), Failure> {
+    if args.file.lease_file.is_some() {
+        let why = "one lease file cannot hold several leases: omit --lease-file and unset REMUDA_LEASE";
+        return Err(Failure::usage(why));
+    }
+    lease_file::prepare_directory(None)?;
+    let held = acquire_without_renewal(client, request, args.count).await?;
+    // Write the files immediately, because a signal before that would leave leases that nobody can return.
+    if let Err(failure) = write_lease_files(&held) {
+        for (key, _) in &held {
+            // If a return fails, the worker is freed when its lease expires.
+            let _ = client.return_unused(key).await;
+        }
+        return Err(failure);
+    }
+    let mut answer = AcquireWorkerResponse::default();
+    let deadline = tokio::time::Instant::now() + LEASE_LOOKUP_TIMEOUT;
+    for (key, granted) in held {
+        answer.leases.push(current_lease(client, &key, granted, deadline).await);
+    }
+    output::print(context.output, &answer)
+}
+
+/// Writes the files of all leases, or none.
+fn write_lease_files(held: &[(LeaseKey, v1::Lease)]) -> Result<(), Failure> {
+    let mut written = Vec::new();
+    for (key, _) in held {
+        match lease_file::write(None, key) {
+            Ok(path) => written.push((path, key)),
+            Err(failure) => {
+                written.iter().for_each(|(path, key)| lease_file::remove_or_archive(path, key));
+                return Err(failure);
+            }
+        }
+    }
+    written.iter().for_each(|(path, _)| streams::print_note(format_args!("lease: {}", path.display())));
+    Ok(())
+}
+
+async fn find_own_lease(
+    client: &Client,
+    held: &HeldWorkerArgs,
+    named: &LegacyWorkerArgs,
+) -> Result<(PathBuf, LeaseKey), Failure> {
+    let worker = held.worker.as_deref().or(named.named.as_deref());
+    lease_lookup::find_lease(client, held.file.lease_file.as_deref(), worker, LeaseUse::Holder).await
+}
+
+pub(crate) async fn renew_lease(context: &Context, args: RenewArgs) -> Result<(), Failure> {
+    let client = context.client()?;
+    let (path, key) = find_own_lease(&client, &args.held, &args.named).await?;
+    let result = client.renew(&key, args.ttl).await?;
+    if !result.refused.is_empty() {
+        // An interrupted lease cannot be renewed, but keep its file so that the worker can still be returned.
+        if !result.interrupted {
+            lease_file::remove_or_archive(&path, &key);
+        }
+        let message = state_reasons::with(key.worker.as_str(), &result.detail);
+        let code = reasons::find(&result.refused).map_or(Code::FailedPrecondition, |reason| reason.code);
+        return Err(Error::own(&result.refused, code, Outcome::Absent, message).into());
+    }
+    output::print(context.output, &RenewLeasesResponse { header: None, results: vec![result] })
+}
+
+pub(crate) async fn return_worker(context: &Context, args: ReturnArgs) -> Result<(), Failure> {
+    let client = context.client()?;
+    let (path, key) = find_own_lease(&client, &args.held, &args.named).await?;
+    if args.job.as_ref().is_some_and(|job| job != key.job.as_str()) {
+        return Err(Failure::usage(format!("{} is the lease of job {}", files::name(&path).display(), key.job)));
+    }
+    let outcome = match args.outcome {
+        OutcomeArg::Success => JobOutcome::Success,
+        OutcomeArg::Failure => JobOutcome::Failure,
+        OutcomeArg::Broken => JobOutcome::Broken,
+        OutcomeArg::DoNotReuse => JobOutcome::DoNotReuse,
+    };
+    let begun = client.begin_return_of(&key, outcome, args.exit_code).await;
+    if begun.is_ok() || matches!(begun, Err(WorkerReturnError::Stale(_))) {
+        lease_file::remove_or_archive(&path, &key);
+    }
+    let return_name = begun?;
+    if args.no_wait {
+        return output::print(context.output, &ReturnWorkerResponse { header: None, return_name });
+    }
+    let ret = match client.finish_return(&return_name, CLEANING_TIMEOUT).await {
+        // Maintenance is the expected result for a worker that was declared broken.
+        Err(WorkerReturnError::Maintenance { reason, .. }) if reason == "DECLARED_BROKEN" => {
+            client.wait_return(&return_name, CLEANING_TIMEOUT).await?
+        }
+        // The lease alone authorizes the return, but reading the result requires an account.
+        Err(WorkerReturnError::Unfinished { last, .. }) if last.is(reasons::TOKEN_NEEDED.name) => {
+            streams::print_note("returned; an access token is needed to see whether the worker is clean");
+            return output::print(context.output, &ReturnWorkerResponse { header: None, return_name });
+        }
+        ended => ended?,
+    };
+    let took = formatting::format_seconds(ret.took.and_then(|took| took.try_into().ok()).unwrap_or_default());
+    let sentence =
+        format!("{} is {} ({took}).", formatting::short_name(&ret.worker), tables::describe_return_result(&ret));
+    output::print_confirmation(context.output, &GetReturnResponse { header: None, ret: Some(ret) }, &sentence)
+}

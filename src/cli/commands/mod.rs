@@ -1,0 +1,22 @@
+//! The subcommands, each in a module that is named after it. `acquire`, `renew` and `return` are in `leases`, and the
+//! commands that run something on a worker are in `run`.
+
+pub(crate) mod account;
+pub(crate) mod backup;
+pub(crate) mod bench;
+pub(crate) mod cert;
+pub(crate) mod cluster;
+pub(crate) mod console;
+pub(crate) mod dev;
+pub(crate) mod events;
+pub(crate) mod explain;
+pub(crate) mod generate;
+pub(crate) mod jobs;
+pub(crate) mod leases;
+pub(crate) mod needs;
+pub(crate) mod pool;
+pub(crate) mod recover;
+pub(crate) mod returns;
+pub(crate) mod run;
+pub(crate) mod runners;
+pub(crate) mod worker;

@@ -1,0 +1,179 @@
+//! The `remuda pool` commands, which create, change and inspect pools. `pool apply` is in `apply.rs`.
+
+pub(crate) mod apply;
+
+use prost_types::FieldMask;
+use remuda_client::Client;
+use remuda_daemon::escape;
+use remuda_wire::v1;
+
+use crate::args::{Context, PoolCommand, PoolUpdateArgs, PoolWriteArgs};
+use crate::commands::cluster::{self, CACHES_FEATURE_LEVEL};
+use crate::commands::pool::apply;
+use crate::commands::worker::user_at_host;
+use crate::error::Failure;
+use crate::output::formatting::short_name;
+use crate::output::{self, tables};
+use crate::{names, pool_spec};
+
+pub(crate) async fn run_pool_command(context: &Context, command: PoolCommand) -> Result<(), Failure> {
+    let format = context.output;
+    match command {
+        PoolCommand::Apply(args) => apply::apply_pool_file(context, args).await,
+        PoolCommand::Create(args) => {
+            let ((spec, _), client) = (parse_pool_settings(&args)?, context.client()?);
+            check_supported(&client, &spec).await?;
+            let pool_id = names::full_pool_name(&args.pool).trim_start_matches("pools/").to_owned();
+            let request = v1::CreatePoolRequest {
+                pool_id,
+                spec: Some(spec),
+                request: None,
+                validate_only: args.dry_run,
+                actor: user_at_host(),
+            };
+            let created = client.write(request).await?;
+            let sentence = match args.dry_run {
+                true => format_pool_file(created.pool.as_ref(), false, Vec::new()),
+                false => format!(
+                    "Created pool {}. To add workers, start an agent: see remuda agent --help",
+                    short_name(&args.pool)
+                ),
+            };
+            output::print_confirmation(format, &created, &sentence)
+        }
+        PoolCommand::Update(args) => update_pool(context, args).await,
+        PoolCommand::List => {
+            let request = v1::ListPoolsRequest { page_size: 1000, ..Default::default() };
+            output::print(format, &context.client()?.list(request).await?)
+        }
+        PoolCommand::Get(args) => {
+            let request = v1::GetPoolRequest { name: names::full_pool_name(&args.pool), read: None };
+            let client = context.client()?;
+            let answer = client.ask(request).await?;
+            if args.toml || output::is_interactive(format) {
+                let hosts =
+                    crate::output::roots::describe_host_roots(&client, &answer.pool.clone().unwrap_or_default()).await;
+                return output::print_line(&format_pool_file(answer.pool.as_ref(), args.all, hosts));
+            }
+            output::print(format, &answer)
+        }
+        PoolCommand::Delete(args) => {
+            let (name, actor) = (names::full_pool_name(&args.pool), user_at_host());
+            let request = v1::DeletePoolRequest { name, etag: args.etag, actor, request: None };
+            output::print(format, &context.client()?.write(request).await?)
+        }
+        PoolCommand::Waiting(args) => {
+            let pool = args.pool.as_deref().map(names::full_pool_name).unwrap_or_default();
+            let request = v1::ListWaitersRequest { pool, page_size: 1000, ..Default::default() };
+            output::print(format, &context.client()?.list(request).await?)
+        }
+        PoolCommand::Minutes(args) => {
+            let request = v1::ListPoolMinutesRequest { name: names::full_pool_name(&args.pool), read: None };
+            output::print(format, &context.client()?.ask(request).await?)
+        }
+        PoolCommand::JobKeys(args) => {
+            let (pool, fenced) = (names::full_pool_name(&args.pool), args.fenced);
+            let request = v1::ListJobKeysRequest { pool, fenced, page_size: 1000, ..Default::default() };
+            output::print(format, &context.client()?.list(request).await?)
+        }
+        PoolCommand::Unfence(args) => {
+            let (pool, actor) = (names::full_pool_name(&args.pool), args.actor.unwrap_or_else(user_at_host));
+            let request = v1::UnfenceJobKeyRequest { pool, key: args.key, actor, reason: args.reason, request: None };
+            output::print(format, &context.client()?.write(request).await?)
+        }
+        PoolCommand::ResumeProbe(args) => {
+            let (pool, actor) = (names::full_pool_name(&args.pool), args.actor.unwrap_or_else(user_at_host));
+            let request = v1::ResumeProbeRequest { pool, probe: args.probe, actor, reason: args.reason, request: None };
+            output::print(format, &context.client()?.write(request).await?)
+        }
+        PoolCommand::Stats(args) => {
+            let request =
+                v1::GetPoolStatsRequest { name: names::full_pool_name(&args.pool), read: None, capacity: true };
+            output::print(format, &context.client()?.ask(request).await?)
+        }
+    }
+}
+
+async fn update_pool(context: &Context, args: PoolUpdateArgs) -> Result<(), Failure> {
+    let (spec, paths) = parse_pool_settings(&args.write)?;
+    if paths.is_empty() {
+        return Err(Failure::usage("nothing to update; give --set KEY=VALUE"));
+    }
+    let (client, name, validate_only) =
+        (context.client()?, names::full_pool_name(&args.write.pool), args.write.dry_run);
+    check_supported(&client, &spec).await?;
+    let mut before = None;
+    if output::is_interactive(context.output) {
+        before =
+            client.ask(v1::GetPoolRequest { name: name.clone(), read: None }).await?.pool.and_then(|pool| pool.spec);
+    }
+    let pool = Some(v1::Pool { name, etag: args.etag, spec: Some(spec), ..Default::default() });
+    let update_mask = Some(FieldMask { paths });
+    let answer = client
+        .write(v1::UpdatePoolRequest { pool, update_mask, request: None, validate_only, actor: user_at_host() })
+        .await?;
+    let after = answer.pool.as_ref().and_then(|pool| pool.spec.as_ref());
+    let changes = before
+        .as_ref()
+        .zip(after)
+        .map(|(before, after)| pool_spec::write::describe_changes(before, after))
+        .unwrap_or_default();
+    let (pool, dry) = (short_name(&args.write.pool), if validate_only { " (dry run)" } else { "" });
+    // Hide the cleaning changes that follow automatically from a change to the root.
+    let root_changed = changes.iter().any(|change| change.starts_with("root."));
+    let is_implied = |change: &&String| {
+        root_changed && ["cleaning.steps:", "cleaning.timeout:"].iter().any(|it| change.starts_with(it))
+    };
+    let explicit_changes = changes.iter().filter(|change| !is_implied(change));
+    let mut lines: Vec<String> = explicit_changes.map(|change| format!("{pool}: {change}{dry}")).collect();
+    if root_changed && !validate_only && after.is_some_and(|after| after.root.is_some()) {
+        lines
+            .push(format!("Hosts are building the new root. Run `remuda pool get {pool}` to see which have finished."));
+    }
+    let sentence = if lines.is_empty() { format!("{pool} already has these settings.") } else { lines.join("\n") };
+    output::print_confirmation(context.output, &answer, &sentence)
+}
+
+/// The feature level that introduced `faults.advisory_declarations` and `breaker.suspend_probes`.
+const AVAILABILITY_FEATURE_LEVEL: u32 = 4;
+
+/// Fails if `spec` uses a setting that the cluster's feature level does not support.
+pub(crate) async fn check_supported(client: &Client, spec: &v1::PoolSpec) -> Result<(), Failure> {
+    if spec.root.as_ref().is_some_and(|root| !root.from.is_empty()) {
+        cluster::require_feature_level(client, "root", CACHES_FEATURE_LEVEL).await?;
+    }
+    let sharing = [("share_by", spec.share_by.len()), ("make_way", spec.make_way.len()), ("limits", spec.limits.len())];
+    if let Some((setting, _)) = sharing.iter().find(|(_, length)| *length > 0) {
+        cluster::require_feature_level(client, setting, CACHES_FEATURE_LEVEL).await?;
+    }
+    if spec.faults.as_ref().is_some_and(|faults| faults.advisory_declarations) {
+        cluster::require_feature_level(client, "faults.advisory_declarations", AVAILABILITY_FEATURE_LEVEL).await?;
+    }
+    if spec.breaker.is_some_and(|breaker| breaker.suspend_probes == Some(false)) {
+        cluster::require_feature_level(client, "breaker.suspend_probes = false", AVAILABILITY_FEATURE_LEVEL).await?;
+    }
+    if spec.cache_bytes == 0 {
+        Ok(())
+    } else {
+        cluster::require_feature_level(client, "cache_bytes", CACHES_FEATURE_LEVEL).await
+    }
+}
+
+/// Formats a pool as a file for `pool apply`, with the status of the pool and its `hosts` in comments.
+fn format_pool_file(pool: Option<&v1::Pool>, all: bool, hosts: Vec<String>) -> String {
+    let Some(pool) = pool else { return String::new() };
+    let mut notes =
+        vec![format!("workers: {}; {} waiting", tables::format_worker_counts(pool.workers.as_ref()), pool.waiting)];
+    notes.extend(hosts);
+    notes.extend(pool.suspended_probes.iter().map(|probe| format!("suspended: probe {}", probe.name)));
+    notes.extend((!all).then(|| "All other settings have their defaults: --all shows them.".to_owned()));
+    let notes: String = notes.iter().map(|note| format!("# {}\n", escape::line(note))).collect();
+    notes + &pool_spec::write::format_file(&short_name(&pool.name), &pool.spec.clone().unwrap_or_default(), all)
+}
+
+fn parse_pool_settings(args: &PoolWriteArgs) -> Result<(v1::PoolSpec, Vec<String>), Failure> {
+    pool_spec::parse_settings(&args.set).map_err(|problems| {
+        let lines: Vec<_> = problems.iter().map(|p| format!("--set {}: {}", p.key, p.problem)).collect();
+        Failure::usage(lines.join("\n"))
+    })
+}

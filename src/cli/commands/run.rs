@@ -1,0 +1,268 @@
+//! The `remuda run` command, which leases a worker, runs a command on it as if it were local, and always returns the
+//! worker.
+//!
+//! ```text
+//!   acquire ──> execute ──> attach ──exit──> return ──commit──> the job's status
+//!                  ▲           │  ▲ stdout, stderr               └─ --wait-clean: when the receipt is accepted
+//!      stdin ──────┘           └──┴─ reattached by offset if the agent or the connection fails
+//! ```
+//!
+//! A project is uploaded between the acquire and the command, and results are fetched before the return (see
+//! `copy/project.rs`). `forward.rs` connects the running command to this process, `worker_return.rs` returns the
+//! worker, and `exit_status.rs` determines the exit status.
+//!
+//! The first SIGINT, SIGTERM or SIGHUP is forwarded to the job. If the job has not exited after the pool's grace
+//! period, or a second signal arrives, the worker is returned with the job still running, and cleaning stops it. A
+//! signal during the return ends the wait for it. If Remuda itself fails, the exit status is 125.
+//!
+//! Signals that do not normally terminate a program are only forwarded. When a reader closes our output, the job's
+//! output is closed too.
+//!
+//! With `--detach`, the agent takes over the lease once the command is running, and this process exits. `logs.rs` shows
+//! the output later. `exec.rs`, `shell.rs` and `copy.rs` use the same machinery for further commands under an existing
+//! lease.
+
+use std::borrow::Cow;
+use std::ffi::{OsStr, OsString};
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+
+use remuda_client::jobs::Logs;
+use remuda_client::{Client, Lease, WorkerId, WorkerReturnError};
+use remuda_wire::v1::JobOutcome;
+
+use crate::args::{Context, LeaseRequestArgs, RunArgs, TerminalArgs};
+use crate::commands::leases;
+use crate::commands::worker::user_at_host;
+use crate::error::Failure;
+use crate::names;
+use crate::output::waiting;
+use crate::signals::Signals;
+use crate::state::lease_file::LeaseFileGuard;
+use copy::{JobFiles, print_progress};
+pub(crate) use copy::{copy, fetch_results, send_project};
+pub(crate) use environment::parse_env_args;
+pub(crate) use exec::exec;
+pub(crate) use exit_status::{EXIT_REMUDA_FAILED, shell_status};
+use exit_status::{JobExit, explain_start_failure, into_exit_code, job_exit_code, signal_status};
+pub(crate) use forward::wait_until_lost;
+use forward::{JobCommand, JobEnd, merge_output_if_shared, start_and_forward};
+use lease_terms::LeaseTerms;
+pub(crate) use local_command::acquire_and_run;
+pub(crate) use logs::run_logs_command;
+pub(crate) use shell::run_shell_command;
+use status_file::StatusReport;
+use worker_return::{ReturnWait, return_worker};
+
+mod copy;
+mod environment;
+mod escape_filter;
+mod exec;
+mod exit_status;
+mod forward;
+mod input;
+mod lease_terms;
+mod local_command;
+mod logs;
+mod output_writer;
+mod raw_terminal;
+mod reader;
+mod relayed_signals;
+mod shell;
+mod status_file;
+mod worker_return;
+
+/// The label that holds a job's key, unless the pool configures a different one.
+const JOB_KEY_LABEL: &str = "job-key";
+
+pub(crate) async fn run(context: &Context, args: RunArgs) -> ExitCode {
+    let mut report = match StatusReport::create(args.status_file.as_deref()) {
+        Ok(report) => report,
+        Err(failure) => return into_exit_code(Err(failure)),
+    };
+    let ended = run_and_return(context, args, &mut report).await;
+    match (report.write(&ended), ended) {
+        // Failing to write the status file only determines the exit status if the job succeeded.
+        (Err(write_failure), Ok(0)) => into_exit_code(Err(write_failure)),
+        (written, ended) => {
+            if let Err(write_failure) = written {
+                write_failure.print();
+            }
+            into_exit_code(ended)
+        }
+    }
+}
+
+async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusReport) -> Result<u8, Failure> {
+    let pool_args: Vec<&str> = args.wanted.pool.iter().flat_map(|pool| ["--pool", pool]).collect();
+    reject_tty_flag(&args.terminal, &pool_args, &args.command)?;
+    let env = parse_env_args(&args.env)?;
+    let mut files = JobFiles::new(args.directory.as_deref(), &args.fetch.paths)?;
+    files.no_cache = args.no_cache;
+    let mut signals = Signals::new()?;
+    let client = context.client()?.held_by(&user_at_host());
+    let mut wanted = args.wanted;
+    report.job = Some(wanted.job.get_or_insert_with(|| names::generate_job_name(program_name(&args.command))).clone());
+    let times = (waiting::wait_timeout(args.wait, leases::DEFAULT_WAIT_TIMEOUT), args.ttl);
+    let lease = tokio::select! {
+        lease = acquire_worker(&client, &wanted, &files, times) => lease?,
+        signal = signals.next() => {
+            tokio::time::sleep(crate::signals::CANCEL_GRACE_PERIOD).await;
+            return Ok(signal_status(signal));
+        }
+    };
+    report.worker = Some(lease.worker().to_string());
+    let job = JobCommand { command: args.command, env, input: !args.no_input && !args.detach };
+    // Store the lease so that `remuda exec` and `remuda shell` can find it while the job runs.
+    let stored = LeaseFileGuard::new(lease.key());
+    let terms = LeaseTerms::new(&client, lease.worker());
+    let mut start_attempted = false;
+    let running =
+        upload_and_run(&client, lease.clone(), (job, &mut files, args.detach), &mut signals, &mut start_attempted);
+    let end = terms.watch_job(running).await;
+    let Some(end) = end.transpose() else {
+        drop(stored);
+        return report_detached(&lease, report).await;
+    };
+    let fetched = match &end {
+        Ok(JobEnd::Exited(_)) => files.fetch((&client, &lease), &mut signals).await,
+        Ok(JobEnd::Signalled(..)) | Err(_) => Ok(()),
+    };
+    drop(stored);
+    let ended = match &end {
+        Ok(JobEnd::Exited(JobExit { status: ended, .. }) | JobEnd::Signalled(_, Some(ended))) => Some(ended),
+        Ok(JobEnd::Signalled(_, None)) | Err(_) => None,
+    };
+    let output_closed = matches!(&end, Ok(JobEnd::Exited(exit)) if exit.output_closed);
+    let succeeded = output_closed || ended.is_some_and(|ended| shell_status(ended) == 0);
+    let outcome = if succeeded { JobOutcome::Success } else { JobOutcome::Failure };
+    let exit_code = ended.and_then(job_exit_code);
+    report.job_status = exit_code;
+    report.not_started = ended.map(|ended| ended.failure.clone()).filter(|failure| !failure.is_empty());
+    let wait = if args.wait_clean { ReturnWait::Clean } else { ReturnWait::for_files(&files) };
+    let result = start_attempted.then_some((outcome, exit_code));
+    let returned = return_worker(&client, &lease, result, wait, &mut signals).await;
+    if matches!(&returned, Err(Failure::Return(WorkerReturnError::Stale(_))))
+        && let Some(stopped) = lease_terms::stopped_failure(&client, lease.key()).await
+    {
+        return Err(stopped);
+    }
+    // Report the first failure. If the return failed too, print that as well.
+    match (end, returned) {
+        (Ok(_), Err(failure)) => terms.explain_expiry(Err(failure)).await,
+        (Ok(JobEnd::Signalled(signal, _)), Ok(_)) | (Ok(JobEnd::Exited(_)), Ok(Some(signal))) => {
+            Ok(signal_status(signal))
+        }
+        (Ok(JobEnd::Exited(exit)), Ok(None)) => exit.final_status(fetched, "job"),
+        (Err(failure), returned) => {
+            if let Err(second) = returned {
+                second.print();
+            }
+            Err(failure)
+        }
+    }
+}
+
+fn program_name(command: &[OsString]) -> &OsStr {
+    command.first().map_or(OsStr::new(""), OsString::as_os_str)
+}
+
+/// Leases a worker whose agent responds. `wanted` must already have a job name.
+async fn acquire_worker(
+    client: &Client,
+    wanted: &LeaseRequestArgs,
+    files: &JobFiles,
+    times: (Duration, Option<Duration>),
+) -> Result<Lease, Failure> {
+    let mut request = leases::build_acquire_request(client, wanted, OsStr::new(""), times).await?;
+    if let Some(project) = files.project() {
+        request.job_labels.entry(JOB_KEY_LABEL.to_owned()).or_insert_with(|| project.key.clone());
+    }
+    waiting::acquire_with_status(client, (&request, 1), async |asked| {
+        client.acquire_in_reach(asked, report_unresponsive_agent).await
+    })
+    .await
+}
+
+/// Rejects the `-t` flag known from `docker run`, and suggests the equivalent `remuda shell` command.
+fn reject_tty_flag(terminal: &TerminalArgs, pool_args: &[&str], command: &[OsString]) -> Result<(), Failure> {
+    if !terminal.is_wanted {
+        return Ok(());
+    }
+    let command = command.iter().map(|word| word.to_string_lossy());
+    let words = pool_args.iter().copied().chain(["--"]).map(Cow::Borrowed).chain(command);
+    let words: Vec<_> = words.filter(|word| !word.is_empty()).collect();
+    Err(Failure::usage(format!("only `remuda shell` allocates a terminal: remuda shell {}", words.join(" "))))
+}
+
+fn report_unresponsive_agent(worker: &WorkerId) {
+    crate::output::streams::print_note(format_args!(
+        "remuda: the agent of {worker} does not answer; nothing was started there, and the worker is returned"
+    ));
+}
+
+/// Uploads the project and runs the command. Returns `None` if the job was detached and the agent has taken it over.
+///
+/// Sets `start_attempted` before it asks the agent to start the command.
+async fn upload_and_run(
+    client: &Client,
+    lease: Lease,
+    (job, files, detach): (JobCommand, &mut JobFiles, bool),
+    signals: &mut Signals,
+    start_attempted: &mut bool,
+) -> Result<Option<JobEnd>, Failure> {
+    let sent = match files.send((client, &lease), signals).await {
+        Err(Failure::Interrupted) => return Ok(Some(JobEnd::Signalled(signals.first(), None))),
+        sent => sent?.map(|sent| format!(", {sent}")),
+    };
+    print_progress(&lease, &format!("{}{}", lease.key().job, sent.unwrap_or_default()));
+    let execution = client.execution(lease.key())?.in_folder(files.work_dir()).without_cache(files.no_cache);
+    let execution = Arc::new(merge_output_if_shared(execution));
+    *start_attempted = true;
+    if detach {
+        let started = tokio::select! {
+            started = execution.detach(job.command.clone(), job.env.clone(), files.results()) => started?,
+            signal = signals.next() => return Ok(Some(JobEnd::Signalled(signal, None))),
+        };
+        if started.detached {
+            print_detach_notice(&lease, files, started.keeps_output);
+            return Ok(None);
+        }
+        let worker = lease.worker();
+        crate::output::streams::print_note(format_args!(
+            "remuda: the agent of {worker} runs an earlier release, so the job stays attached"
+        ));
+    }
+    start_and_forward(&execution, (client, lease), job, signals).await.map(Some)
+}
+
+/// Prints the name of a detached job. Returns status 0 unless its command could not be started.
+async fn report_detached(lease: &Lease, report: &mut StatusReport) -> Result<u8, Failure> {
+    crate::output::streams::print_line(lease.job().as_str())?;
+    let commands = Logs::new(lease.key())?.commands().await.unwrap_or_default().commands;
+    let exit = commands.into_iter().find(|command| command.id.is_empty()).and_then(|own| own.exit);
+    let Some(exit) = exit.filter(|exit| !exit.failure.is_empty()) else { return Ok(0) };
+    explain_start_failure(&exit);
+    report.not_started = Some(exit.failure.clone());
+    Ok(shell_status(&exit))
+}
+
+/// Tells the user right away what a detached job will keep, so that they do not find out after waiting for it.
+fn print_detach_notice(lease: &Lease, files: &JobFiles, keeps_output: bool) {
+    let job = lease.job();
+    match (keeps_output, files.results().is_empty()) {
+        (false, _) => crate::output::streams::print_note(format_args!(
+            "warning: the host of {} does not keep the output or files of finished jobs; only the exit status will be available",
+            lease.worker()
+        )),
+        (true, true) => print_progress(
+            lease,
+            &format!("follow it with `remuda logs -f {job}`. No files are kept unless you use --fetch"),
+        ),
+        (true, false) => print_progress(
+            lease,
+            &format!("follow it with `remuda logs -f {job}`, and get its files with `remuda fetch`"),
+        ),
+    }
+}

@@ -1,0 +1,309 @@
+//! The `remuda cp` command, which copies files and directories to and from a worker that is already leased.
+//!
+//! Both sides run `remuda_agent::transfer`: locally in a dedicated thread, and on the worker as the job's user. With an
+//! older agent, a shell script does the worker's part.
+//!
+//! ```text
+//!   to a worker:    files ──thread──> chunks ──calls with offsets──> agent
+//!   from a worker:  agent ──attachment──> chunks ──thread──> files
+//! ```
+//!
+//! # Invariants
+//!
+//! * Memory use is bounded, regardless of the size of the copy.
+//! * An interrupted copy removes its partial local files before the command exits.
+
+use std::ffi::{OsStr, OsString};
+use std::fs::File;
+use std::io::{self, BufReader};
+use std::os::fd::AsFd;
+use std::os::unix::ffi::OsStringExt as _;
+use std::path::Path;
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::{TryStreamExt as _, future, stream};
+use remuda_agent::transfer::{Report, Sender, Target, receive, receive_into};
+use remuda_client::execution::{Execution, Output};
+use remuda_client::{Client, Lease};
+use remuda_wire::agent::v1::file_copy::Direction;
+use remuda_wire::agent::v1::{FileCopy, ReceivedFiles, SentFiles};
+use tokio::sync::{mpsc, oneshot};
+
+use super::exec::{find_and_hold_lease_blocking, new_execution_id, remove_remote_output};
+use super::exit_status::shell_status;
+use super::forward::wait_until_lost;
+use crate::args::{Context, CopyArgs, HeldWorkerArgs};
+use crate::error::Failure;
+use crate::signals::{CANCEL_GRACE_PERIOD, Signals};
+
+mod chunks;
+mod errors;
+mod paths;
+mod project;
+mod results;
+mod script;
+
+use chunks::{ChunkReader, ChunkWriter};
+use errors::CopyErrors;
+use paths::{CopyDirection, CopyPaths};
+pub(crate) use project::send_project;
+pub(super) use project::{JobFiles, print_progress};
+pub(crate) use results::fetch_results;
+
+/// The maximum number of chunks in flight. Pipelining overlaps reading with sending, and hides the latency to distant
+/// workers.
+const MAX_CHUNKS_IN_FLIGHT: usize = 3;
+/// How long an interrupted copy has to remove its partial local files.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The signal number of SIGTERM.
+const SIGTERM: i32 = rustix::process::Signal::TERM.as_raw();
+
+pub(crate) async fn copy(context: &Context, args: CopyArgs) -> Result<(), Failure> {
+    let paths = CopyPaths::new(&args.from, &args.to)?;
+    let mut signals = Signals::new()?;
+    let (client, mut lease) =
+        find_and_hold_lease_blocking(context, &HeldWorkerArgs { worker: paths.worker.clone(), file: args.file })?;
+    let mut copy = CopyContext { client: &client, lease: &mut lease, signals: &mut signals, no_cache: false };
+    let copied = copy.run(async |execution, busy| match paths.direction {
+        // An upload leaves no local files to clean up.
+        CopyDirection::ToWorker => upload(execution, &paths).await,
+        CopyDirection::FromWorker => download(execution, &paths, busy).await,
+    });
+    if copied.await? {
+        return Ok(());
+    }
+    let (from, to) = script_paths(&lease, &paths)?;
+    let mut copy = CopyContext { client: &client, lease: &mut lease, signals: &mut signals, no_cache: false };
+    let copied = copy.run(async |execution, _| match paths.direction {
+        CopyDirection::ToWorker => script::upload(execution, &from, &to).await,
+        CopyDirection::FromWorker => script::download(execution, &from, &to).await,
+    });
+    copied.await
+}
+
+/// The context of one copy: the client and lease that it uses, and the signals that can interrupt it.
+struct CopyContext<'a> {
+    client: &'a Client,
+    lease: &'a mut Lease,
+    signals: &'a mut Signals,
+    /// Whether the job starts without caches. This matters because the copy may be the job's first command.
+    no_cache: bool,
+}
+
+impl CopyContext<'_> {
+    /// Runs a copy as its own execution under the lease. `work` receives a sender that its thread must hold while it
+    /// has local files to clean up.
+    async fn run<T>(
+        &mut self,
+        work: impl AsyncFnOnce(&Execution, mpsc::Sender<()>) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let execution =
+            self.client.execution_with_id(self.lease.key(), new_execution_id("cp"))?.without_cache(self.no_cache);
+        let (busy, mut idle) = mpsc::channel(1);
+        let copied = tokio::select! {
+            biased;
+            // Check signals first, because Ctrl-C also kills the copy's local subprocesses, which would look like a
+            // failure.
+            _ = self.signals.next() => Err(Failure::Interrupted),
+            copied = work(&execution, busy) => copied,
+            failure = wait_until_lost(self.lease) => Err(failure),
+        };
+        if copied.is_err() {
+            // Stop the worker's side, and let both sides remove their partial files.
+            let _ = tokio::time::timeout(CANCEL_GRACE_PERIOD, execution.signal(SIGTERM)).await;
+            let _ = tokio::time::timeout(CLEANUP_TIMEOUT, idle.recv()).await;
+        }
+        remove_remote_output(&execution).await;
+        copied
+    }
+}
+
+/// Converts the paths for the script-based copy that older agents need.
+fn script_paths(lease: &Lease, paths: &CopyPaths) -> Result<(script::ScriptPath, script::ScriptPath), Failure> {
+    let old = |what: &str| Failure::other(format!("the agent of {} runs an earlier release: {what}", lease.worker()));
+    let place = |path: &OsStr| script::ScriptPath::new(path).ok_or_else(|| old("file names must be valid UTF-8"));
+    let [from] = &paths.from[..] else { return Err(old("copy one file or directory at a time")) };
+    Ok((place(from)?, place(&paths.to)?))
+}
+
+/// The result of a copy thread, with the number of files that it could not copy.
+type ThreadResult<T> = io::Result<(T, u64)>;
+
+/// Runs the local side of a copy in its own thread, because file I/O may be slow and a pipe may block indefinitely.
+fn spawn_copy_thread<T: Send + 'static>(
+    busy: Option<mpsc::Sender<()>>,
+    errors: &CopyErrors,
+    work: impl FnOnce(&mut Report) -> io::Result<T> + Send + 'static,
+) -> oneshot::Receiver<ThreadResult<T>> {
+    let ((result_sender, result_receiver), errors) = (oneshot::channel(), errors.clone());
+    std::thread::spawn(move || {
+        let mut report = Report::new(move |line| errors.report(line));
+        let done = work(&mut report);
+        let _ = result_sender.send(done.map(|done| (done, report.failures())));
+        drop(busy);
+    });
+    result_receiver
+}
+
+async fn join_copy_thread<T>(thread: oneshot::Receiver<ThreadResult<T>>) -> ThreadResult<T> {
+    thread.await.unwrap_or_else(|_| Err(io::Error::other("the copy thread exited unexpectedly")))
+}
+
+fn copy_failure(error: &io::Error) -> Failure {
+    Failure::other(error.to_string())
+}
+
+/// Copies files to the worker. Returns `false` if the agent is too old to support copying.
+async fn upload(execution: &Execution, paths: &CopyPaths) -> Result<bool, Failure> {
+    let files = ReceivedFiles { path: paths.to.clone().into_vec(), into_folder: paths.from.len() > 1 };
+    if !execution.copy(FileCopy { direction: Some(Direction::Receive(files)) }).await? {
+        return Ok(false);
+    }
+    let (errors, (chunks, read)) = (CopyErrors::default(), mpsc::channel(1));
+    let from = paths.from.clone();
+    let reading = spawn_copy_thread(None, &errors, move |report| {
+        let mut sender = Sender::new(ChunkWriter(chunks), report);
+        for path in &from {
+            if path == "-" {
+                sender.stream(Path::new("standard input"), OsString::new(), io::stdin().lock())?;
+            } else {
+                sender.send(Path::new(path))?;
+            }
+        }
+        sender.finish()
+    });
+    let sent =
+        wait_for_upload(send_chunks(execution, read, reading), read_remote_output(execution, &errors, async |_| true))
+            .await?;
+    errors.finish(sent.is_none_or(|((), missing)| missing > 0)).map(|()| true)
+}
+
+/// Waits for both sides of an upload. Returns the result of `fed`, or `None` if the worker's side failed.
+///
+/// Either side may finish first. The worker exits on receiving the last chunk, and its exit status can arrive before
+/// the response to the call that carried that chunk.
+async fn wait_for_upload<T>(
+    fed: impl Future<Output = Result<T, Failure>>,
+    is_received: impl Future<Output = Result<bool, Failure>>,
+) -> Result<Option<T>, Failure> {
+    let (mut fed, mut is_received) = (pin!(fed), pin!(is_received));
+    tokio::select! {
+        biased;
+        is_received = &mut is_received => if is_received? { fed.await.map(Some) } else { Ok(None) },
+        fed = &mut fed => {
+            let fed = fed?;
+            Ok(is_received.await?.then_some(fed))
+        }
+    }
+}
+
+/// Sends the chunks that the reading thread produces to the worker, and returns that thread's result.
+async fn send_chunks<T>(
+    execution: &Execution,
+    read: mpsc::Receiver<Vec<u8>>,
+    reading: oneshot::Receiver<ThreadResult<T>>,
+) -> Result<(T, u64), Failure> {
+    let chunks = stream::unfold((read, 0), |(mut read, offset)| async move {
+        let chunk = read.recv().await?;
+        let after = offset + chunk.len() as u64;
+        Some((Ok::<_, Failure>((offset, chunk)), (read, after)))
+    });
+    let sent = chunks
+        .map_ok(|(offset, chunk)| async move { execution.write(offset, &chunk, false).await.map_err(Failure::from) });
+    let end = sent.try_buffered(MAX_CHUNKS_IN_FLIGHT).try_fold(0, |_, end| future::ready(Ok(end))).await?;
+    let done = join_copy_thread(reading).await.map_err(|error| copy_failure(&error))?;
+    execution.write(end, &[], true).await?;
+    Ok(done)
+}
+
+/// Copies files from the worker. Returns `false` if the agent is too old to support copying.
+async fn download(execution: &Execution, paths: &CopyPaths, busy: mpsc::Sender<()>) -> Result<bool, Failure> {
+    let files = SentFiles { paths: paths.from.iter().cloned().map(OsString::into_vec).collect() };
+    if !execution.copy(FileCopy { direction: Some(Direction::Send(files)) }).await? {
+        return Ok(false);
+    }
+    let (errors, (chunks, arrived)) = (CopyErrors::default(), mpsc::channel(MAX_CHUNKS_IN_FLIGHT));
+    let (to, several) = (paths.to.clone(), paths.from.len() > 1);
+    // Do not wait for the thread if the destination is a pipe. It could block forever, and has nothing to clean up.
+    let is_stream = to == "-" || std::fs::metadata(&to).is_ok_and(|found| !found.is_dir() && !found.is_file());
+    let writing = spawn_copy_thread(Some(busy).filter(|_| !is_stream), &errors, move |report| {
+        let from = BufReader::new(ChunkReader::new(arrived));
+        if to == "-" || to == "/dev/stdout" {
+            let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+            return receive_into(stdout, from, report);
+        }
+        let target = Target { path: to.into(), into_folder: several, confined: true };
+        receive(&target, from, report)
+    });
+    // If the thread stops accepting data, it has either failed or received the whole copy.
+    let sent = read_remote_output(execution, &errors, async |data| chunks.send(data).await.is_ok()).await;
+    drop(chunks);
+    let written = join_copy_thread(writing).await;
+    let is_sent = sent?;
+    match written {
+        Ok(((), missing)) => errors.finish(missing > 0 || !is_sent).map(|()| true),
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(Failure::StdoutClosed),
+        // The worker has normally already reported the cause.
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof && !is_sent => errors
+            .finish(true)
+            .map_err(|reported| if errors.is_empty() { copy_failure(&error) } else { reported })
+            .map(|()| true),
+        Err(error) => Err(copy_failure(&error)),
+    }
+}
+
+/// Passes the output of the worker's side to `on_data` until it exits or `on_data` returns `false`. Returns `false` if
+/// the worker failed to copy some file.
+async fn read_remote_output(
+    execution: &Execution,
+    errors: &CopyErrors,
+    mut on_data: impl AsyncFnMut(Vec<u8>) -> bool,
+) -> Result<bool, Failure> {
+    let (mut attachment, mut stderr) = (execution.attach(), Vec::new());
+    while let Some(output) = attachment.next().await {
+        match output? {
+            Output::Stdout(data) => {
+                if !on_data(data).await {
+                    return Ok(true);
+                }
+            }
+            Output::Stderr(data) => {
+                stderr.extend(data);
+                while let Some(end) = stderr.iter().position(|byte| *byte == b'\n') {
+                    let line: Vec<u8> = stderr.drain(..=end).collect();
+                    errors.report(format!("on the worker: {}", String::from_utf8_lossy(&line[..end])));
+                }
+            }
+            Output::Dropped(bytes) => {
+                return Err(Failure::other(format!("{bytes} bytes were lost in transit, so nothing was copied")));
+            }
+            Output::Exit(exit) if !exit.failure.is_empty() => {
+                return Err(Failure::other(format!("on the worker: {}", exit.failure)));
+            }
+            Output::Exit(exit) if exit.signal != 0 => {
+                return Err(Failure::other(format!("on the worker: the copy was ended by signal {}", exit.signal)));
+            }
+            Output::Exit(exit) => return Ok(shell_status(&exit) == 0),
+        }
+    }
+    Err(Failure::other("the copy ended without an exit status"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn upload_succeeds_whichever_side_finishes_first() {
+        async fn later<T>(value: T) -> Result<T, Failure> {
+            tokio::task::yield_now().await;
+            Ok(value)
+        }
+        assert_eq!(wait_for_upload(later(7), future::ok(true)).await.unwrap(), Some(7));
+        assert_eq!(wait_for_upload(future::ok(7), later(true)).await.unwrap(), Some(7));
+        assert_eq!(wait_for_upload(future::ok(7), later(false)).await.unwrap(), None);
+        // A failure is reported even if the input never ends.
+        assert_eq!(wait_for_upload::<u8>(future::pending(), later(false)).await.unwrap(), None);
+    }
+}

@@ -1,0 +1,53 @@
+//! Reports the files that a copy skipped or altered, one line per file.
+//!
+//! If a failed copy has only one such line, that line becomes its error message. The first line is therefore held back
+//! until a second one arrives.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use crate::error::Failure;
+use crate::output::streams::print_note;
+
+/// Collects the per-file problems of a copy. Clones share the same state.
+#[derive(Debug, Clone, Default)]
+pub(super) struct CopyErrors(Arc<Mutex<CopyErrorState>>);
+
+#[derive(Debug, Default)]
+struct CopyErrorState {
+    first: Option<String>,
+    lines: u64,
+}
+
+impl CopyErrors {
+    pub(super) fn report(&self, line: String) {
+        let mut messages = self.0.lock();
+        messages.lines += 1;
+        if messages.lines == 1 {
+            messages.first = Some(line);
+            return;
+        }
+        if let Some(first) = messages.first.take() {
+            print_note(first);
+        }
+        print_note(line);
+    }
+
+    /// Returns `true` if no problems have been reported.
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.lock().lines == 0
+    }
+
+    /// Prints any held-back message when the copy finishes. Returns an error if `has_failed`, which means that some
+    /// file was not copied.
+    pub(super) fn finish(&self, has_failed: bool) -> Result<(), Failure> {
+        let first = self.0.lock().first.take();
+        match first {
+            Some(line) if has_failed => return Err(Failure::other(line)),
+            Some(line) => print_note(format_args!("warning: {line}")),
+            None => {}
+        }
+        if has_failed { Err(Failure::other("not everything was copied: see above")) } else { Ok(()) }
+    }
+}

@@ -1,0 +1,265 @@
+//! Uploads a project to a worker before a command, and downloads the results afterward.
+//!
+//! Both transfers run under the lease and use the protocol in `remuda_agent::transfer::project`. The top-level
+//! `project.rs` decides which files belong to a project.
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant, SystemTime};
+
+use remuda_agent::transfer::project::{self, Progress, Sent, Source, Wanted};
+use remuda_agent::transfer::shown;
+use remuda_client::execution::Execution;
+use remuda_client::{Client, Error, Lease, LeaseKey, Outcome, Patience, reason};
+use remuda_wire::agent::v1::file_copy::Direction;
+use remuda_wire::agent::v1::{FileCopy, ReceivedProject, SentResults};
+use remuda_wire::v1::GetPoolRequest;
+use tokio::sync::mpsc;
+
+use super::chunks::{ChunkReader, ChunkWriter};
+use super::errors::CopyErrors;
+use super::{
+    CopyContext, MAX_CHUNKS_IN_FLIGHT, copy_failure, join_copy_thread, new_execution_id, read_remote_output,
+    send_chunks, spawn_copy_thread, wait_for_upload,
+};
+use crate::error::Failure;
+use crate::output::formatting::{self, format_size};
+use crate::output::streams::print_note;
+use crate::output::terminal::{self, StatusLine};
+use crate::project::{Project, result_path};
+use crate::signals::Signals;
+
+mod limits {
+    use std::time::Duration;
+
+    /// The upload size in bytes at which the user is shown the largest directories, since such uploads are usually
+    /// unintended.
+    pub(super) const LARGE_UPLOAD_BYTES: u64 = 500_000_000;
+    /// The maximum number of files or directories listed in one message.
+    pub(super) const MAX_LISTED: usize = 4;
+    /// The age at which the file list is rebuilt, because the user may keep editing while the job waits for a worker.
+    pub(super) const MAX_LISTING_AGE: Duration = Duration::from_secs(1);
+    /// The interval at which upload progress is refreshed.
+    pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+}
+
+/// The file transfers of a command: the project to upload before it, and the results to download after it.
+#[derive(Debug)]
+pub(in crate::commands::run) struct JobFiles {
+    project: Option<Project>,
+    /// The project's files, and the time at which they were listed.
+    listed: Option<(Source, Instant)>,
+    results: Vec<PathBuf>,
+    began: SystemTime,
+    /// Whether the job starts without caches.
+    pub(in crate::commands::run) no_cache: bool,
+}
+
+impl JobFiles {
+    /// Finds and lists the project and validates the `--fetch` paths, so that local errors surface before a worker is
+    /// leased.
+    pub(in crate::commands::run) fn new(directory: Option<&Path>, fetch: &[PathBuf]) -> Result<Self, Failure> {
+        let began = SystemTime::now();
+        let project = directory.map(Project::find).transpose()?;
+        let within = project.as_ref().map_or("", |project| &project.work_dir);
+        let results = fetch.iter().map(|typed| result_path(within, typed)).collect::<Result<_, _>>()?;
+        let listed = project.as_ref().map(Project::list_files).transpose()?.map(|source| (source, Instant::now()));
+        Ok(Self { project, listed, results, began, no_cache: false })
+    }
+
+    pub(in crate::commands::run) fn project(&self) -> Option<&Project> {
+        self.project.as_ref()
+    }
+
+    /// Returns the directory in which the command starts, relative to the job's working directory.
+    pub(in crate::commands::run) fn work_dir(&self) -> &str {
+        self.project.as_ref().map_or("", |project| &project.work_dir)
+    }
+
+    /// Returns the paths to download after the command.
+    pub(in crate::commands::run) fn results(&self) -> Vec<Vec<u8>> {
+        self.results.iter().map(|path| path.as_os_str().as_bytes().to_vec()).collect()
+    }
+
+    /// Uploads the project and returns a short summary of the transfer, or `None` if there is no project.
+    pub(in crate::commands::run) async fn send(
+        &mut self,
+        (client, lease): (&Client, &Lease),
+        signals: &mut Signals,
+    ) -> Result<Option<String>, Failure> {
+        let (Some(project), Some((mut source, listed))) = (&self.project, self.listed.take()) else { return Ok(None) };
+        if listed.elapsed() > limits::MAX_LISTING_AGE {
+            self.began = SystemTime::now();
+            source = tokio::task::block_in_place(|| project.list_files())?;
+        }
+        let (began, progress) = (Instant::now(), Arc::new(Progress::default()));
+        let mut copy = CopyContext { client, lease: &mut lease.clone(), signals, no_cache: self.no_cache };
+        let sent = tokio::select! {
+            sent = copy.run(async |execution, _| upload_project(execution, source, (Arc::clone(&progress), warn_if_large)).await) => sent?,
+            never = show_progress(lease, &progress) => match never {},
+        };
+        let (sent, took) = (sent.ok_or_else(|| agent_too_old(lease))?, began.elapsed());
+        let is_slow = sent.changed == sent.files && took > limits::MAX_LISTING_AGE && terminal::stderr_is_terminal();
+        if is_slow && caching_is_disabled(client, lease).await {
+            print_note("remuda: all files are uploaded for every lease, because the pool's cache_bytes is not set");
+        }
+        Ok(Some(format_upload_summary(sent, took)))
+    }
+
+    /// Downloads the results. A result that must not overwrite a local file is saved with the job's name as a suffix.
+    pub(in crate::commands::run) async fn fetch(
+        &self,
+        (client, lease): (&Client, &Lease),
+        signals: &mut Signals,
+    ) -> Result<(), Failure> {
+        if self.results.is_empty() {
+            return Ok(());
+        }
+        let top = self.project.as_ref().map_or_else(|| PathBuf::from("."), |project| project.top.clone());
+        let wanted =
+            Wanted { top, paths: self.results.clone(), since: self.began, suffix: conflict_suffix(lease.key()) };
+        let mut copy = CopyContext { client, lease: &mut lease.clone(), signals, no_cache: false };
+        let fetched = copy.run(async |execution, busy| download_results(execution, wanted, busy).await).await?;
+        let fetched = fetched.ok_or_else(|| agent_too_old(lease))?;
+        let names = fetched.iter().map(|path| shown(path.strip_prefix(self.work_dir()).unwrap_or(path)));
+        if !fetched.is_empty() {
+            print_progress(lease, &format!("{} fetched", formatting::join_limited(names, limits::MAX_LISTED)));
+        }
+        Ok(())
+    }
+}
+
+/// Returns the file name suffix for a result that must not overwrite a local file.
+pub(super) fn conflict_suffix(key: &LeaseKey) -> String {
+    let is_unsafe = |character: char| !character.is_alphanumeric() && !"-_.".contains(character);
+    format!(".{}", key.job.as_str().replace(is_unsafe, "-"))
+}
+
+/// Prints a progress message prefixed with the worker's name, if stderr is a terminal.
+pub(in crate::commands::run) fn print_progress(lease: &Lease, what: &str) {
+    if terminal::stderr_is_terminal() {
+        print_note(format_args!("{}: {what}", formatting::short_name(lease.worker().as_str())));
+    }
+}
+
+async fn caching_is_disabled(client: &Client, lease: &Lease) -> bool {
+    let request = GetPoolRequest { name: lease.worker().pool().to_owned(), read: None };
+    let pool = client
+        .ask_with(Patience::once(limits::PROGRESS_INTERVAL), request)
+        .await
+        .ok()
+        .and_then(|response| response.answer.pool);
+    pool.and_then(|pool| pool.spec).is_some_and(|spec| spec.cache_bytes == 0)
+}
+
+fn agent_too_old(lease: &Lease) -> Failure {
+    let message =
+        format!("the agent of {} runs an earlier release, which supports neither projects nor --fetch", lease.worker());
+    Error::own(reason::AGENT_TOO_OLD, tonic::Code::Unimplemented, Outcome::Absent, message).into()
+}
+
+fn format_upload_summary(Sent { files, changed, removed, bytes }: Sent, took: Duration) -> String {
+    let removed = if removed == 0 { String::new() } else { format!(", {removed} removed") };
+    if changed == files {
+        format!(
+            "{} sent ({}, {}){removed}",
+            formatting::format_count(files, "file"),
+            format_size(bytes),
+            formatting::format_seconds(took)
+        )
+    } else {
+        format!("{changed} of {} changed{removed}", formatting::format_count(files, "file"))
+    }
+}
+
+async fn show_progress(lease: &Lease, progress: &Progress) -> Infallible {
+    let (mut line, worker) = (StatusLine::default(), formatting::short_name(lease.worker().as_str()));
+    loop {
+        tokio::time::sleep(limits::PROGRESS_INTERVAL).await;
+        match [&progress.sent, &progress.total].map(|bytes| bytes.load(Ordering::Relaxed)) {
+            [_, 0] => line.show(&format!("{worker}: comparing files")),
+            [sent, total] => line.show(&format!("{worker}: sending {} of {}", format_size(sent), format_size(total))),
+        }
+    }
+}
+
+/// Warns about a large upload, listing its largest top-level files and directories.
+fn warn_if_large(files: &mut dyn Iterator<Item = (&[u8], u64)>) {
+    let mut sizes: HashMap<&[u8], u64> = HashMap::new();
+    for (path, size) in files {
+        *sizes.entry(path.split_inclusive(|byte| *byte == b'/').next().unwrap_or(path)).or_default() += size;
+    }
+    let total = sizes.values().sum();
+    if total >= limits::LARGE_UPLOAD_BYTES {
+        let mut sizes = Vec::from_iter(sizes);
+        sizes.sort_by_key(|(name, size)| (std::cmp::Reverse(*size), *name));
+        let named =
+            |(name, bytes): &(&[u8], u64)| format!("{} ({})", String::from_utf8_lossy(name), format_size(*bytes));
+        let largest = sizes.iter().take(limits::MAX_LISTED).map(named).collect::<Vec<_>>().join(", ");
+        let largest = remuda_daemon::escape::line(&largest);
+        print_note(format_args!(
+            "remuda: sending {}, most of it {largest}; use .remudaignore to exclude files",
+            format_size(total)
+        ));
+    }
+}
+
+/// Uploads files as a project without showing progress. The caller must handle signals and the end of the lease.
+pub(crate) async fn send_project(client: &Client, lease: &Lease, source: Source) -> Result<(), Failure> {
+    let execution = client.execution_with_id(lease.key(), new_execution_id("cp"))?;
+    upload_project(&execution, source, (Arc::default(), |_| ())).await?.map(drop).ok_or_else(|| agent_too_old(lease))
+}
+
+/// A callback that receives the path and size of each file about to be uploaded.
+type UploadPlanCallback = fn(&mut dyn Iterator<Item = (&[u8], u64)>);
+
+/// Uploads a project. Returns `None` if the agent is too old to support projects.
+async fn upload_project(
+    execution: &Execution,
+    source: Source,
+    (progress, planned): (Arc<Progress>, UploadPlanCallback),
+) -> Result<Option<Sent>, Failure> {
+    if !execution.copy(FileCopy { direction: Some(Direction::Project(ReceivedProject {})) }).await? {
+        return Ok(None);
+    }
+    let (errors, (chunks, read), (answers, answered)) =
+        (CopyErrors::default(), mpsc::channel(1), mpsc::channel(MAX_CHUNKS_IN_FLIGHT));
+    let sending = spawn_copy_thread(None, &errors, move |report| {
+        project::send(source, (ChunkReader::new(answered), ChunkWriter(chunks)), (&progress, planned), report)
+    });
+    let received = read_remote_output(execution, &errors, async move |data| {
+        // If the thread stops accepting data, it has either finished or failed.
+        let _ = answers.send(data).await;
+        true
+    });
+    let sent = wait_for_upload(send_chunks(execution, read, sending), received).await?.map(|(sent, _)| sent);
+    errors.finish(sent.is_none()).map(|()| sent)
+}
+
+/// Downloads the results and returns the paths written. Returns `None` if the agent is too old to support this.
+async fn download_results(
+    execution: &Execution,
+    wanted: Wanted,
+    busy: mpsc::Sender<()>,
+) -> Result<Option<Vec<PathBuf>>, Failure> {
+    let paths = wanted.paths.iter().map(|path| path.as_os_str().as_bytes().to_vec()).collect();
+    if !execution.copy(FileCopy { direction: Some(Direction::Results(SentResults { paths })) }).await? {
+        return Ok(None);
+    }
+    let (errors, (chunks, arrived)) = (CopyErrors::default(), mpsc::channel(MAX_CHUNKS_IN_FLIGHT));
+    let writing = spawn_copy_thread(Some(busy), &errors, move |report| {
+        project::fetch(&wanted, ChunkReader::new(arrived), report)
+    });
+    let is_sent = read_remote_output(execution, &errors, async move |data| chunks.send(data).await.is_ok()).await;
+    let (written, is_sent) = (join_copy_thread(writing).await, is_sent?);
+    match written {
+        Ok((fetched, missing)) => errors.finish(missing > 0 || !is_sent).map(|()| Some(fetched)),
+        // The worker has already reported the cause.
+        Err(_) if !is_sent && !errors.is_empty() => errors.finish(true).map(|()| None),
+        Err(error) => Err(copy_failure(&error)),
+    }
+}

@@ -1,0 +1,116 @@
+//! The `remuda fetch` command, which downloads the files that `run --detach --fetch` collected, to the same paths that
+//! `--fetch` would use.
+//!
+//! `remuda_agent::transfer::project` decides which files may be written where.
+
+use std::ffi::OsString;
+use std::io::ErrorKind;
+use std::os::unix::ffi::OsStringExt as _;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use remuda_agent::transfer::project::{self, Wanted};
+use remuda_agent::transfer::shown;
+use remuda_wire::agent::v1::JobCommand;
+use tokio::sync::mpsc;
+
+use super::chunks::ChunkReader;
+use super::errors::CopyErrors;
+use super::project::conflict_suffix;
+use super::{CLEANUP_TIMEOUT, MAX_CHUNKS_IN_FLIGHT, copy_failure, join_copy_thread, spawn_copy_thread};
+use crate::args::{Context, JobArgs};
+use crate::commands::run::reader::JobReader;
+use crate::commands::run::shell_status;
+use crate::error::Failure;
+use crate::output;
+use crate::output::formatting;
+use crate::output::terminal::StatusLine;
+use crate::project::{Project, result_path};
+use crate::signals::Signals;
+
+/// The interval at which an unfinished job is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+pub(crate) async fn fetch_results(context: &Context, args: JobArgs) -> Result<(), Failure> {
+    let (mut signals, (busy, mut idle)) = (Signals::new()?, mpsc::channel(1));
+    let fetched = tokio::select! {
+        fetched = download_results(context, args, busy) => fetched,
+        _ = signals.next() => Err(Failure::Interrupted),
+    };
+    // Wait for the copy thread to remove any partial files.
+    let _ = tokio::time::timeout(CLEANUP_TIMEOUT, idle.recv()).await;
+    fetched
+}
+
+async fn download_results(context: &Context, args: JobArgs, busy: mpsc::Sender<()>) -> Result<(), Failure> {
+    let mut reader = JobReader::find(context.client()?, args.job.as_deref(), true).await?;
+    let (results, since) = wait_for_results(&mut reader).await?;
+    if let Some(exit) = results.exit.as_ref().filter(|exit| !exit.failure.is_empty()) {
+        let why = remuda_daemon::escape::line(exit.failure.trim_start_matches("NOT_EXECUTABLE: "));
+        return Err(Failure::other(format!("the host could not collect the results of {}: {why}", reader.key.job)));
+    }
+    // The host reports which paths were requested. Validate them like `--fetch` arguments, because the host is not
+    // trusted.
+    let paths = results.results.iter().map(|path| result_path("", Path::new(&OsString::from_vec(path.clone()))));
+    let top = Project::find(Path::new(".")).map_or_else(|_| PathBuf::from("."), |project| project.top);
+    let wanted = Wanted { top, paths: paths.collect::<Result<_, _>>()?, since, suffix: conflict_suffix(&reader.key) };
+    let (errors, (chunks, arrived)) = (CopyErrors::default(), mpsc::channel(MAX_CHUNKS_IN_FLIGHT));
+    let writing = spawn_copy_thread(Some(busy), &errors, move |report| {
+        project::fetch(&wanted, ChunkReader::new(arrived), report)
+    });
+    let (mut offsets, mut stderr) = ([0; 2], Vec::new());
+    loop {
+        let answer = reader.read(&results.id, offsets, false).await?;
+        if let Some(chunk) = answer.stdout {
+            if chunk.offset > offsets[0] {
+                let size = formatting::format_size(results.stdout_bytes);
+                return Err(Failure::other(format!(
+                    "the results are {size}, which exceeds the host's limit of 8 times job_output_bytes"
+                )));
+            }
+            offsets[0] += chunk.data.len() as u64;
+            // If the thread stops accepting data, it has either finished or will report an error.
+            let _ = chunks.send(chunk.data).await;
+        }
+        if let Some(chunk) = answer.stderr {
+            offsets[1] = chunk.offset + chunk.data.len() as u64;
+            stderr.extend(chunk.data);
+        }
+        if answer.ended {
+            break;
+        }
+    }
+    drop(chunks);
+    String::from_utf8_lossy(&stderr)
+        .lines()
+        .for_each(|line| errors.report(remuda_daemon::escape::line(line).into_owned()));
+    let was_interrupted = results.exit.as_ref().is_none_or(|exit| exit.signal != 0);
+    let (fetched, missing) = join_copy_thread(writing).await.map_err(|error| match error.kind() {
+        ErrorKind::UnexpectedEof if was_interrupted => Failure::other(
+            "the host was interrupted while it collected the results; the files that it had finished were fetched, \
+             and larger ones are missing",
+        ),
+        _ => copy_failure(&error),
+    })?;
+    errors.finish(missing > 0 || results.exit.as_ref().is_none_or(|exit| shell_status(exit) != 0))?;
+    fetched.iter().try_for_each(|path| output::print_line(&shown(path)))
+}
+
+/// Waits for the job to finish. Returns the command that collected its results, and the job's start time.
+async fn wait_for_results(reader: &mut JobReader) -> Result<(JobCommand, SystemTime), Failure> {
+    let mut line = StatusLine::default();
+    loop {
+        let listed = reader.commands().await?;
+        let began = listed.commands.first().and_then(|first| first.started_at?.try_into().ok());
+        match listed.commands.into_iter().find(|command| !command.results.is_empty() && !command.running) {
+            Some(results) => return Ok((results, began.unwrap_or(SystemTime::UNIX_EPOCH))),
+            None if listed.over => {
+                let job = &reader.key.job;
+                let why = "files are only kept by `run --detach --fetch`, and older agents discard them if the job is stopped";
+                return Err(Failure::NotFound(format!("{job} has left no results: {why}")));
+            }
+            None => line.show(&format!("waiting for {} to finish", reader.key.job)),
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}

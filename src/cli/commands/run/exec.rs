@@ -1,0 +1,133 @@
+//! The `remuda exec` command, which runs another command under an existing lease, held by `remuda run` or stored in a
+//! lease file.
+//!
+//! It forwards input, output and signals as `run` does, but never returns the worker. A command that ignores a signal,
+//! or whose output cannot be written, is killed instead.
+
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+
+use remuda_client::execution::Execution;
+use remuda_client::{Client, Lease};
+use tokio::runtime::Handle;
+use tokio::time::Instant;
+
+use super::exit_status::{into_exit_code, signal_status};
+use super::forward::{JobCommand, JobEnd, merge_output_if_shared, start_and_forward};
+use super::{JobFiles, parse_env_args, print_progress, reject_tty_flag};
+use crate::args::{Context, ExecArgs, HeldWorkerArgs};
+use crate::commands::jobs::keys;
+use crate::error::Failure;
+use crate::signals::Signals;
+use crate::state::lease_lookup::{self, LeaseUse};
+
+/// The timeout for best-effort calls after the command exits, such as deleting its output. The end of the lease cleans
+/// up anyway.
+const CLEANUP_TIMEOUT: Duration = Duration::from_millis(300);
+/// A lease that was renewed at most this long ago does not need another renewal when the command exits.
+const MAX_RENEWAL_AGE: Duration = Duration::from_secs(10);
+/// The signal number of SIGKILL.
+const SIGKILL: i32 = rustix::process::Signal::KILL.as_raw();
+
+pub(crate) async fn exec(context: &Context, args: ExecArgs) -> ExitCode {
+    into_exit_code(run_remote_command(context, args).await)
+}
+
+async fn run_remote_command(context: &Context, args: ExecArgs) -> Result<u8, Failure> {
+    let (place, directory) = args.place.split();
+    reject_tty_flag(&args.terminal, &[place.worker.as_deref().unwrap_or_default()], &args.command)?;
+    let env = parse_env_args(&args.env)?;
+    let mut files = JobFiles::new(directory.as_deref(), &args.fetch.paths)?;
+    let mut signals = Signals::new()?;
+    let (client, lease) = tokio::select! {
+        held = find_and_hold_lease(context, &place) => held?,
+        signal = signals.next() => return Ok(signal_status(signal)),
+    };
+    let id = args.id.clone().unwrap_or_else(|| new_execution_id("exec"));
+    let execution =
+        Arc::new(merge_output_if_shared(client.execution_with_id(lease.key(), id)?).in_folder(files.work_dir()));
+    let began = Instant::now();
+    if let Some(signal) = sync_project(&mut files, (&client, &lease), &mut signals).await? {
+        return Ok(signal_status(signal));
+    }
+    let job = JobCommand { command: args.command, env, input: !args.no_input };
+    let ended = start_and_forward(&execution, (&client, lease.clone()), job, &mut signals).await;
+    let should_kill = match &ended {
+        Ok(JobEnd::Exited(_)) => false,
+        // The grace period is over, so kill the command unless it has exited.
+        Ok(JobEnd::Signalled(_, exited)) => exited.is_none(),
+        // An unnamed command cannot be reattached, so kill it.
+        Err(_) => args.id.is_none(),
+    };
+    if should_kill {
+        // Kill the command explicitly, because no return will follow to stop it.
+        let _ = tokio::time::timeout(crate::signals::CANCEL_GRACE_PERIOD, execution.signal(SIGKILL)).await;
+    }
+    let ended = match ended? {
+        JobEnd::Exited(exit) => exit.final_status(files.fetch((&client, &lease), &mut signals).await, "command")?,
+        JobEnd::Signalled(signal, _) => signal_status(signal),
+    };
+    let cleanup = async {
+        if args.id.is_none() {
+            remove_remote_output(&execution).await;
+        }
+    };
+    tokio::join!(cleanup, renew_if_stale(&client, &lease, began));
+    Ok(ended)
+}
+
+/// Uploads the project's changes, if there is a project. Returns the signal that interrupted the upload, if any.
+pub(super) async fn sync_project(
+    files: &mut JobFiles,
+    (client, lease): (&Client, &Lease),
+    signals: &mut Signals,
+) -> Result<Option<i32>, Failure> {
+    match files.send((client, lease), signals).await {
+        Err(Failure::Interrupted) => return Ok(Some(signals.first())),
+        sent => sent?.into_iter().for_each(|sent| print_progress(lease, &sent)),
+    }
+    Ok(None)
+}
+
+/// Finds the lease that the arguments refer to, and renews it for as long as the client lives. A name that is not one
+/// of the caller's workers is treated as a job name.
+pub(super) async fn find_and_hold_lease(context: &Context, held: &HeldWorkerArgs) -> Result<(Client, Lease), Failure> {
+    let client = context.client()?;
+    let (file, name) = (held.file.lease_file.as_deref(), held.worker.as_deref());
+    let key = match (lease_lookup::find_lease(&client, file, name, LeaseUse::Work).await, name) {
+        (Ok((_, key)), _) => key,
+        (Err(no_lease @ (Failure::NotFound(_) | Failure::Usage(_))), Some(name)) if file.is_none() => {
+            keys::key_for_entering_job(&client, name).await?.ok_or(no_lease)?
+        }
+        (Err(failure), _) => return Err(failure),
+    };
+    let lease = if key.secret.is_visit() { Lease::visited(key) } else { client.hold(key) };
+    Ok((client, lease))
+}
+
+/// Finds and holds a lease like [`find_and_hold_lease`], blocking the current thread.
+pub(super) fn find_and_hold_lease_blocking(
+    context: &Context,
+    held: &HeldWorkerArgs,
+) -> Result<(Client, Lease), Failure> {
+    tokio::task::block_in_place(|| Handle::current().block_on(self::find_and_hold_lease(context, held)))
+}
+
+/// Renews the lease unless it was renewed recently, so that an interactive user has its full TTL before the next
+/// command.
+pub(super) async fn renew_if_stale(client: &Client, lease: &Lease, began: Instant) {
+    if !lease.key().secret.is_visit() && (lease.standing().held_until.is_none() || began.elapsed() > MAX_RENEWAL_AGE) {
+        let _ = tokio::time::timeout(CLEANUP_TIMEOUT, client.renew(lease.key(), None)).await;
+    }
+}
+
+/// Generates a unique execution ID that starts with `kind`.
+pub(super) fn new_execution_id(kind: &str) -> String {
+    format!("{kind}-{}", uuid::Uuid::new_v4().simple())
+}
+
+/// Deletes a finished command's output on the worker to free the space.
+pub(super) async fn remove_remote_output(execution: &Execution) {
+    let _ = tokio::time::timeout(CLEANUP_TIMEOUT, execution.remove_output()).await;
+}

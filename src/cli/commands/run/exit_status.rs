@@ -1,0 +1,150 @@
+//! Converts the result of a remote command into this process's exit status, following the conventions of shells, and
+//! explains why a command could not be started.
+
+use std::path::Path;
+use std::process::ExitCode;
+
+use remuda_wire::agent::v1::ExitStatus;
+
+use crate::error::Failure;
+
+/// The exit status when Remuda itself fails. This and the next two statuses follow the conventions of shells.
+pub(crate) const EXIT_REMUDA_FAILED: u8 = 125;
+pub(super) const EXIT_NOT_EXECUTABLE: u8 = 126;
+pub(super) const EXIT_COMMAND_NOT_FOUND: u8 = 127;
+
+/// Shell builtins that users may mistakenly pass as the program.
+const SHELL_BUILTINS: [&str; 10] = ["cd", "export", "source", ".", "set", "unset", "ulimit", "umask", "alias", "eval"];
+
+/// A job's exit status, and whether its output was delivered.
+pub(super) struct JobExit {
+    pub(super) status: ExitStatus,
+    /// Whether our reader closed the output early, in which case the exit status does not reflect the job's success.
+    pub(super) output_closed: bool,
+    /// The number of output bytes that were lost.
+    pub(super) missing: u64,
+}
+
+impl JobExit {
+    /// Returns the exit status of a finished command. The command's own failure takes precedence over a failure to
+    /// fetch results.
+    pub(super) fn final_status(&self, fetched: Result<(), Failure>, what: &str) -> Result<u8, Failure> {
+        explain_start_failure(&self.status);
+        match (shell_status(&self.status), fetched) {
+            (0, Err(failure)) => Err(failure),
+            (0, Ok(())) if self.missing > 0 => {
+                Err(Failure::other(format!("the {what} succeeded, but {} bytes of its output were lost", self.missing)))
+            }
+            (status, Ok(())) => Ok(status),
+            (status, Err(failure)) => {
+                failure.print();
+                Ok(status)
+            }
+        }
+    }
+}
+
+/// Converts a result into the exit code: the command's status, or 125 after printing the failure.
+pub(super) fn into_exit_code(ended: Result<u8, Failure>) -> ExitCode {
+    match ended {
+        Ok(status) => ExitCode::from(status),
+        Err(failure) => {
+            failure.print();
+            ExitCode::from(EXIT_REMUDA_FAILED)
+        }
+    }
+}
+
+pub(super) fn explain_start_failure(exit: &ExitStatus) {
+    if exit.failure.is_empty() {
+        return;
+    }
+    crate::output::streams::print_note(format_args!("remuda: the job could not be started: {}", exit.failure));
+    if let Some(hint) = not_found_hint(&exit.failure) {
+        crate::output::streams::print_note(format_args!("hint: {hint}"));
+    }
+}
+
+/// Returns a hint for a command that was not found, based on common mistakes such as passing a shell line or a local
+/// file.
+fn not_found_hint(failure: &str) -> Option<&'static str> {
+    let (program, _) = failure.strip_prefix("NOT_FOUND: ")?.rsplit_once(": ")?;
+    if program.contains(|character: char| character.is_whitespace() || ";&|<>".contains(character)) {
+        return Some(
+            "the whole argument was taken as a program name; to run a command line, use a shell: -- sh -c '..'",
+        );
+    }
+    if SHELL_BUILTINS.contains(&program) {
+        return Some("that is a shell builtin, not a program; use a shell: -- sh -c 'cd build && make'");
+    }
+    if program.split_once('=').is_some_and(|(name, _)| !name.is_empty() && !name.contains('/')) {
+        return Some("set the command's environment variables before the `--`: --env NAME=VALUE");
+    }
+    let exists_locally = program.contains('/') && Path::new(program).exists();
+    exists_locally.then_some(
+        "that file exists only on this machine: upload its directory with `remuda run . -- ..`, or copy it with `remuda cp`",
+    )
+}
+
+pub(crate) fn shell_status(exit: &ExitStatus) -> u8 {
+    if exit.failure.starts_with("NOT_FOUND") {
+        return EXIT_COMMAND_NOT_FOUND;
+    }
+    if exit.failure.starts_with("NOT_EXECUTABLE") {
+        return EXIT_NOT_EXECUTABLE;
+    }
+    if !exit.failure.is_empty() {
+        return EXIT_REMUDA_FAILED;
+    }
+    if exit.signal != 0 {
+        signal_status(exit.signal)
+    } else {
+        u8::try_from(exit.code & 0xff).unwrap_or(EXIT_REMUDA_FAILED)
+    }
+}
+
+/// Returns the job's own exit code, or `None` if it never started.
+pub(super) fn job_exit_code(exit: &ExitStatus) -> Option<u8> {
+    exit.failure.is_empty().then(|| shell_status(exit))
+}
+
+pub(super) fn signal_status(signal: i32) -> u8 {
+    u8::try_from(128 + (signal & 0x7f)).unwrap_or(EXIT_REMUDA_FAILED)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn exit_statuses_follow_shell_conventions() {
+        let exit =
+            |code, signal, failure: &str| ExitStatus { code, signal, failure: failure.into(), ..Default::default() };
+        assert_eq!(shell_status(&exit(0, 0, "")), 0);
+        assert_eq!(shell_status(&exit(3, 0, "")), 3);
+        assert_eq!(shell_status(&exit(255, 0, "")), 255);
+        assert_eq!(shell_status(&exit(0, 9, "")), 137);
+        assert_eq!(shell_status(&exit(0, 15, "")), 143);
+        assert_eq!(shell_status(&exit(127, 0, "NOT_FOUND: nosuch")), 127);
+        assert_eq!(shell_status(&exit(126, 0, "NOT_EXECUTABLE: /etc/passwd")), 126);
+        assert_eq!(shell_status(&exit(0, 0, "no space left")), 125);
+        assert_eq!(signal_status(2), 130);
+    }
+
+    #[test]
+    fn hints_at_shell_lines_and_local_files_when_not_found() {
+        let missing =
+            |program: &str| not_found_hint(&format!("NOT_FOUND: {program}: No such file or directory (os error 2)"));
+        for line in ["make test", "ls;pwd", "cd"] {
+            assert!(missing(line).is_some_and(|hint| hint.contains("sh -c")), "{line}");
+        }
+        assert!(missing("CC=gcc").is_some_and(|hint| hint.contains("--env")));
+        assert!(missing("/dev/null").is_some_and(|hint| hint.contains("remuda cp")));
+        for other in ["nosuch", "./nosuch"] {
+            assert_eq!(missing(other), None);
+        }
+        assert_eq!(not_found_hint("NOT_EXECUTABLE: a b: Permission denied (os error 13)"), None);
+        // Older agents do not include the program's name.
+        assert_eq!(not_found_hint("NOT_FOUND: No such file or directory (os error 2)"), None);
+    }
+}

@@ -1,0 +1,165 @@
+//! Forwards input, output and signals between this process and a command on a worker, until the command exits, a signal
+//! ends the wait, or the lease is lost.
+
+use std::collections::HashMap;
+use std::ffi::OsString;
+use std::pin::Pin;
+use std::sync::Arc;
+
+use remuda_client::execution::{Execution, Output};
+use remuda_client::{Client, Lease};
+use remuda_wire::agent::v1::ExitStatus;
+use tokio::sync::mpsc;
+
+use super::exit_status::JobExit;
+use super::input::StdinForwarder;
+use super::lease_terms::LeaseTerms;
+use super::output_writer::{self, OutputError, Stream};
+use super::relayed_signals::RelayedSignals;
+use crate::error::Failure;
+use crate::signals::Signals;
+
+/// How a job ended, as observed by this process.
+pub(super) enum JobEnd {
+    /// The job exited.
+    Exited(JobExit),
+    /// We stopped waiting after receiving this signal. The job may already have exited, with only its output left to
+    /// write.
+    Signalled(i32, Option<ExitStatus>),
+}
+
+/// The command to run.
+pub(super) struct JobCommand {
+    pub(super) command: Vec<OsString>,
+    pub(super) env: HashMap<String, String>,
+    /// Whether our standard input is forwarded to the command.
+    pub(super) input: bool,
+}
+
+/// Merges the command's stdout and stderr if ours go to the same destination.
+pub(super) fn merge_output_if_shared(execution: Execution) -> Execution {
+    if output_writer::stdout_is_stderr() { execution.merging_output() } else { execution }
+}
+
+/// Starts a command and forwards its input, output and signals until it exits or we stop waiting.
+pub(super) async fn start_and_forward(
+    execution: &Arc<Execution>,
+    (client, lease): (&Client, Lease),
+    job: JobCommand,
+    signals: &mut Signals,
+) -> Result<JobEnd, Failure> {
+    let mut relayed = RelayedSignals::listen()?;
+    tokio::select! {
+        started = execution.start_os(job.command, job.env, job.input) => started?,
+        signal = signals.next() => return Ok(JobEnd::Signalled(signal, None)),
+    };
+    forward_io(execution, (client, lease), job.input, (Some(signals), &mut relayed)).await
+}
+
+/// Forwards the input, output and signals of a command that is already running.
+///
+/// Standard input is only forwarded if `input` is set. If `signals` is `None`, the caller handles termination signals.
+pub(super) async fn forward_io(
+    execution: &Arc<Execution>,
+    (client, mut lease): (&Client, Lease),
+    input: bool,
+    (mut signals, relayed): (Option<&mut Signals>, &mut RelayedSignals),
+) -> Result<JobEnd, Failure> {
+    let input = input.then(|| StdinForwarder::forward_to(Arc::clone(execution)));
+    let mut attachment = execution.attach();
+    let (outputs, mut errors) = output_writer::start_output_writer();
+    let mut outputs = Some(outputs);
+    let (mut received, mut grace_period) = (0, None);
+    let (mut waiting, mut exited) = (None, None);
+    let (mut output_closed, mut missing) = (false, 0);
+    loop {
+        tokio::select! {
+            output = attachment.next(), if waiting.is_none() && exited.is_none() => match output {
+                Some(Ok(Output::Exit(status))) => {
+                    if let Some(input) = &input {
+                        input.finish(status.stdin_bytes).await;
+                    }
+                    (exited, outputs) = (Some(status), None);
+                }
+                Some(Ok(output)) => {
+                    if let Output::Dropped(bytes) = &output && !output_closed {
+                        missing += bytes;
+                    }
+                    waiting = Some(output);
+                }
+                Some(Err(error)) => return Err(error.into()),
+                None => return Err(Failure::other("the job's output ended without an exit status")),
+            },
+            reserve_output = reserve_output(outputs.clone()), if waiting.is_some() => {
+                if let (Some(reserve_output), Some(output)) = (reserve_output, waiting.take()) {
+                    // `send` returns its sender, which is only a clone and can be dropped.
+                    drop(reserve_output.send(output));
+                }
+            }
+            error = errors.recv() => match (error, exited.take()) {
+                (Some(OutputError::Closed(stream)), exit) => {
+                    (output_closed, exited) = (true, exit);
+                    let execution = Arc::clone(execution);
+                    let stdout = stream == Stream::Stdout;
+                    tokio::spawn(async move { execution.close_output(stdout, !stdout).await });
+                }
+                (Some(OutputError::Failed(error)), _) => {
+                    return Err(Failure::other(format!("cannot write the job's output: {}", std::io::Error::from(error))));
+                }
+                (None, Some(status)) => return Ok(JobEnd::Exited(JobExit { status, output_closed, missing })),
+                (None, None) => return Err(Failure::other("the job's output cannot be written any more")),
+            },
+            signal = next_signal(&mut signals) => {
+                if received != 0 {
+                    return Ok(JobEnd::Signalled(received, exited));
+                }
+                received = signal;
+                grace_period = Some(Box::pin(LeaseTerms::new(client, lease.worker()).sleep_for_grace_period()));
+                let execution = Arc::clone(execution);
+                tokio::spawn(async move { execution.signal(signal).await });
+            }
+            signal = relayed.next() => {
+                let execution = Arc::clone(execution);
+                tokio::spawn(async move { execution.signal(signal).await });
+            }
+            () = grace_period_end(&mut grace_period) => return Ok(JobEnd::Signalled(received, exited)),
+            failure = wait_until_lost(&mut lease), if exited.is_none() => return Err(failure),
+        }
+    }
+}
+
+async fn next_signal(signals: &mut Option<&mut Signals>) -> i32 {
+    match signals {
+        Some(signals) => signals.next().await,
+        None => std::future::pending().await,
+    }
+}
+
+async fn grace_period_end(grace_period: &mut Option<Pin<Box<impl Future<Output = ()>>>>) {
+    match grace_period {
+        Some(grace_period) => grace_period.await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Waits until the lease ends or the job is known to be gone, and returns the failure to report.
+pub(crate) async fn wait_until_lost(lease: &mut Lease) -> Failure {
+    loop {
+        let standing = lease.standing();
+        if let Some(ended) = standing.ended {
+            let why = remuda_wire::state_reasons::with(&ended.reason, &ended.detail);
+            let message = format!("the lease of {} ended before the job: {why}", lease.worker());
+            return Failure::JobLost { message, reason: ended.reason };
+        }
+        if standing.interrupted {
+            let message = format!("the job on {} was interrupted: INTERRUPTED", lease.worker());
+            return Failure::JobLost { message, reason: "INTERRUPTED".to_owned() };
+        }
+        lease.changed().await;
+    }
+}
+
+/// Reserves space for one chunk in the output channel. Returns `None` if the channel is closed.
+async fn reserve_output(outputs: Option<mpsc::Sender<Output>>) -> Option<mpsc::OwnedPermit<Output>> {
+    outputs?.reserve_owned().await.ok()
+}

@@ -1,0 +1,165 @@
+//! Applies the pool settings that matter to a job's caller: the maximum lease duration, the grace period for stopping,
+//! and whether caches are kept.
+//!
+//! # Invariants
+//!
+//! * The settings are only fetched when needed. A one-second job without a project causes no extra call.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use remuda_client::{Client, Error, LeaseKey, WorkerId, WorkerReturnError};
+use remuda_wire::reasons;
+use remuda_wire::v1::{GetJobRequest, GetPoolRequest, LeaseSettings, PoolSpec, job::State};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use crate::error::Failure;
+use crate::output::streams::print_note;
+
+mod limits {
+    use std::time::Duration;
+
+    /// The minimum time that a job gets to exit after a signal. The pool's `lease.stop_grace` applies if it is longer.
+    pub(super) const MIN_GRACE_PERIOD: Duration = Duration::from_secs(5);
+    /// The delay before the pool's `lease.max` is fetched, so that short jobs never cause that call.
+    pub(super) const SHORT_JOB_DURATION: Duration = Duration::from_secs(2);
+    /// How long before `lease.max` the user is warned. Short leases are warned at the start of their last tenth
+    /// instead.
+    pub(super) const EXPIRY_WARNING_LEAD: Duration = Duration::from_secs(15 * 60);
+    /// The tolerance for a lease ending earlier by the cluster's clock than by ours.
+    pub(super) const CLOCK_TOLERANCE: Duration = Duration::from_secs(2);
+    /// How long to wait for a worker with caches to be clean again. Without hooks, cleaning takes about a tenth of
+    /// this.
+    pub(super) const CACHE_RETURN_TIMEOUT: Duration = Duration::from_secs(1);
+    /// The timeout for one request to the cluster.
+    pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+}
+
+/// The pool settings that govern a newly granted lease, fetched on demand.
+#[derive(Debug)]
+pub(super) struct LeaseTerms {
+    client: Client,
+    pool: String,
+    began: Instant,
+}
+
+impl LeaseTerms {
+    pub(super) fn new(client: &Client, worker: &WorkerId) -> Self {
+        Self { client: client.clone(), pool: worker.pool().to_owned(), began: Instant::now() }
+    }
+
+    /// Fetches the pool's settings. Returns `None` if the cluster is unreachable or the caller may not read them.
+    async fn fetch_pool_spec(&self) -> Option<PoolSpec> {
+        let request = GetPoolRequest { name: self.pool.clone(), read: None };
+        timeout(limits::REQUEST_TIMEOUT, self.client.ask(request)).await.ok()?.ok()?.pool?.spec
+    }
+
+    async fn fetch_lease_settings(&self) -> Option<LeaseSettings> {
+        self.fetch_pool_spec().await?.lease
+    }
+
+    /// Waits briefly for a return to finish if the pool keeps caches. Otherwise a script's next job would find the warm
+    /// worker still cleaning and get a cold one.
+    pub(super) async fn wait_for_caches(self, name: &str) {
+        let wait = async {
+            if self.fetch_pool_spec().await.is_some_and(|spec| spec.cache_bytes > 0) {
+                // The outcome of cleaning does not affect this job.
+                let _ = self.client.wait_return(name, limits::CACHE_RETURN_TIMEOUT).await;
+            }
+        };
+        let _ = timeout(limits::CACHE_RETURN_TIMEOUT, wait).await;
+    }
+
+    /// Sleeps for the grace period that a job gets to exit after a signal.
+    pub(super) async fn sleep_for_grace_period(self) {
+        let began = Instant::now();
+        let (lease, ()) = tokio::join!(self.fetch_lease_settings(), sleep(limits::MIN_GRACE_PERIOD));
+        let grace = duration_from_proto(lease.and_then(|lease| lease.stop_grace));
+        if grace > limits::MIN_GRACE_PERIOD {
+            let grace = humantime::format_duration(grace);
+            print_note(format_args!(
+                "remuda: the pool's lease.stop_grace gives the job {grace} to end; a second signal ends it now"
+            ));
+        }
+        sleep_until(began + grace).await;
+    }
+
+    /// Runs `job`, warning shortly before `lease.max` is reached and explaining the failure if that limit ends the job.
+    pub(super) async fn watch_job<T>(&self, job: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+        let ended = tokio::select! {
+            ended = job => ended,
+            never = self.warn_before_expiry() => match never {},
+        };
+        self.explain_expiry(ended).await
+    }
+
+    /// Adds an explanation to a failure if the lease ended because it reached `lease.max`. The return may be the first
+    /// call to notice that.
+    pub(super) async fn explain_expiry<T>(&self, ended: Result<T, Failure>) -> Result<T, Failure> {
+        let explained = async |error: Error| {
+            let message = self.append_expiry_note(error.message().to_owned()).await;
+            Error::own(error.reason(), error.code(), error.outcome(), message)
+        };
+        match ended {
+            Err(Failure::JobLost { message, reason }) => {
+                Err(Failure::JobLost { message: self.append_expiry_note(message).await, reason })
+            }
+            // The agent may report the end of the lease before a renewal does.
+            Err(Failure::Call(error)) if error.is(reasons::LEASE_ENDED.name) || error.is(reasons::STALE_LEASE.name) => {
+                Err(explained(error).await.into())
+            }
+            Err(Failure::Return(WorkerReturnError::Stale(error))) => {
+                Err(WorkerReturnError::Stale(explained(error).await).into())
+            }
+            ended => ended,
+        }
+    }
+
+    /// Prints a warning shortly before the lease reaches `lease.max`. Never returns.
+    async fn warn_before_expiry(&self) -> Infallible {
+        sleep(limits::SHORT_JOB_DURATION).await;
+        if let Some(max) = self.max_lease_duration().await {
+            let notice = (max / 10).min(limits::EXPIRY_WARNING_LEAD);
+            sleep_until(self.began + max.saturating_sub(notice)).await;
+            let (left, max) =
+                (humantime::format_duration(truncate_to_seconds(notice)), humantime::format_duration(max));
+            print_note(format_args!("remuda: the job will be ended in {left}: {} has lease.max = {max}", self.pool));
+        }
+        std::future::pending().await
+    }
+
+    /// Appends a note about `lease.max` to the message `why` if the lease has lasted that long.
+    async fn append_expiry_note(&self, why: String) -> String {
+        match self.max_lease_duration().await {
+            Some(max) if self.began.elapsed() + limits::CLOCK_TOLERANCE >= max => {
+                let max = humantime::format_duration(max);
+                format!(
+                    "{why}. A lease of {} lasts {max} at most, however often it is renewed: see the pool's lease.max",
+                    self.pool
+                )
+            }
+            _ => why,
+        }
+    }
+
+    async fn max_lease_duration(&self) -> Option<Duration> {
+        self.fetch_lease_settings().await.map(|lease| duration_from_proto(lease.max)).filter(|max| !max.is_zero())
+    }
+}
+
+fn duration_from_proto(value: Option<prost_types::Duration>) -> Duration {
+    value.and_then(|value| value.try_into().ok()).unwrap_or_default()
+}
+
+/// Truncates a duration to whole seconds for display, unless it is shorter than a second.
+fn truncate_to_seconds(time: Duration) -> Duration {
+    if time < Duration::from_secs(1) { time } else { Duration::from_secs(time.as_secs()) }
+}
+
+/// Returns the failure to report if the cluster says that someone stopped the job.
+pub(super) async fn stopped_failure(client: &Client, key: &LeaseKey) -> Option<Failure> {
+    let request = GetJobRequest { worker: key.worker.to_string(), epoch: key.epoch, read: None };
+    let job = timeout(limits::REQUEST_TIMEOUT, client.ask(request)).await.ok()?.ok()?.job?;
+    let message = remuda_daemon::escape::line(&crate::commands::jobs::describe_ending(&job)).into_owned();
+    (job.state() == State::Stopped).then(|| Failure::JobLost { message, reason: reasons::LEASE_ENDED.name.to_owned() })
+}

@@ -1,0 +1,151 @@
+//! Reads a job's commands and output by job name, recovering from expired visits and agent restarts.
+
+use std::time::Duration;
+
+use remuda_client::jobs::Logs;
+use remuda_client::{Client, Error, LeaseKey, reason};
+use remuda_wire::agent::v1::{ListCommandsResponse, ReadOutputResponse};
+use remuda_wire::reasons;
+use remuda_wire::v1::{GetJobRequest, Job, job::State};
+use tokio::time::Instant;
+
+use crate::commands::jobs::find::{self, JobEntry};
+use crate::commands::jobs::{self, keys};
+use crate::commands::worker::user_at_host;
+use crate::error::Failure;
+use crate::output::formatting::short_name;
+use crate::output::terminal::StatusLine;
+use crate::output::waiting;
+
+/// The interval at which a waiting job or an unresponsive host is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long to retry an unresponsive host, which is longer than an agent restart takes. There is no limit while
+/// following a running job.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A reader of one job's commands and output, holding the key that grants access to them.
+pub(super) struct JobReader {
+    client: Client,
+    pub(super) key: LeaseKey,
+    logs: Option<Logs>,
+    /// Whether to keep waiting for as long as the job runs.
+    follows: bool,
+    is_lost: bool,
+}
+
+impl JobReader {
+    /// Opens the named job, or the caller's latest one. With `follows`, waits for a queued job to get a worker.
+    pub(super) async fn find(client: Client, name: Option<&str>, follows: bool) -> Result<Self, Failure> {
+        let key = match name {
+            None => keys::latest_own_lease(&client, None).await?.ok_or_else(|| {
+                Failure::NotFound(
+                    "you have not started a job on this machine recently; run `remuda jobs` to find a job's name"
+                        .into(),
+                )
+            })?,
+            Some(name) => match find_leased_job(&client, name, follows).await {
+                Ok(job) => keys::obtain_job_key(&client, &job, false).await?,
+                // Fall back to our own lease files. A busy cluster forgets finished jobs early, and records none until
+                // its upgrade is finished.
+                Err(unknown @ Failure::NotFound(_)) => {
+                    keys::latest_own_lease(&client, Some(name)).await?.ok_or(unknown)?
+                }
+                Err(failure) => return Err(failure),
+            },
+        };
+        Ok(Self { client, key, logs: None, follows, is_lost: false })
+    }
+
+    /// Fetches the job's current record, or returns `None` if the cluster cannot provide it.
+    pub(super) async fn job(&self) -> Option<Job> {
+        let request = GetJobRequest { worker: self.key.worker.to_string(), epoch: self.key.epoch, read: None };
+        self.client.ask(request).await.ok()?.job
+    }
+
+    /// Returns `true` if a call failed because the job was lost together with its host.
+    pub(super) fn is_lost(&self) -> bool {
+        self.is_lost
+    }
+
+    pub(super) async fn commands(&mut self) -> Result<ListCommandsResponse, Failure> {
+        self.call(async |logs| logs.commands().await).await
+    }
+
+    pub(super) async fn read(
+        &mut self,
+        id: &str,
+        offsets: [u64; 2],
+        wait: bool,
+    ) -> Result<ReadOutputResponse, Failure> {
+        self.call(async |logs| logs.read(id, offsets, wait).await).await
+    }
+
+    async fn call<T>(&mut self, call: impl AsyncFn(&Logs) -> Result<T, Error>) -> Result<T, Failure> {
+        let (mut line, mut since, mut is_renewed) = (StatusLine::default(), None, false);
+        loop {
+            let logs = self.logs.take().map_or_else(|| Logs::new(&self.key), Ok);
+            let answer = match logs {
+                Ok(logs) => call(self.logs.insert(logs)).await,
+                Err(error) => Err(error),
+            };
+            match answer {
+                Err(error) if error.is(reasons::VISIT_ENDED.name) && !is_renewed => {
+                    self.key = self.client.visit(&self.key.worker, self.key.epoch, false, &user_at_host()).await?;
+                    (self.logs, is_renewed) = (None, true);
+                    continue;
+                }
+                Err(error) if error.is(reason::UNREACHABLE) => self.logs = None,
+                answer => return Ok(answer?),
+            }
+            let (job, since) = (self.job().await, *since.get_or_insert_with(Instant::now));
+            let host = job.as_ref().map(|job| job.host.clone()).filter(|host| !host.is_empty());
+            let host = host.unwrap_or_else(|| format!("the host of {}", short_name(self.key.worker.as_str())));
+            let ended = job.as_ref().filter(|job| job.state() != State::Running);
+            if since.elapsed() > UNREACHABLE_TIMEOUT && (!self.follows || ended.is_some()) {
+                self.is_lost = ended.is_some_and(|job| job.state() == State::Lost);
+                let how = ended.map(|job| format!("; {}", jobs::describe_ending(job))).unwrap_or_default();
+                let message = format!("{host} has the output but does not answer{how}");
+                return Err(Error::own(
+                    reason::UNREACHABLE,
+                    tonic::Code::Unavailable,
+                    remuda_client::Outcome::Absent,
+                    message,
+                )
+                .into());
+            }
+            line.show(&format!("{host} has not answered for {}s", since.elapsed().as_secs()));
+            if let Some(job) = job {
+                self.key.execution_endpoint = job.execution_endpoint;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// Resolves a name to a job that has or had a worker. If the job is still queued, waits if `waits` is set and fails
+/// otherwise.
+async fn find_leased_job(client: &Client, name: &str, waits: bool) -> Result<Job, Failure> {
+    let (mut line, mut waited_since) = (StatusLine::default(), 0);
+    loop {
+        match find::find_by_name(client, name, "").await?.swap_remove(0) {
+            // Tokens only increase, so this is an earlier job with the same name.
+            JobEntry::Leased(job, _) if job.epoch < waited_since => {
+                return Err(Failure::other(format!("{name} stopped waiting without getting a worker")));
+            }
+            JobEntry::Leased(job, _) => return Ok(job),
+            JobEntry::Waiting(waiter) => {
+                let message = format!(
+                    "{name} waits for a worker of {}: {}",
+                    short_name(&waiter.pool),
+                    waiting::explain_wait(&waiter)
+                );
+                if !waits {
+                    return Err(Failure::other(message));
+                }
+                line.show(&message);
+                waited_since = waiter.waiter;
+            }
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}

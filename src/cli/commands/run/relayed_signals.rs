@@ -1,0 +1,38 @@
+//! Catches the signals that are only forwarded to the job: SIGQUIT, SIGUSR1 and SIGUSR2. Programs use them to print
+//! progress, dump threads or write a checkpoint.
+//!
+//! A signal that was ignored when this process started stays ignored and is not forwarded. `signals.rs` handles the
+//! signals that terminate this command.
+
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use crate::error::Failure;
+use crate::signals::is_signal_ignored;
+
+/// A stream of the signals to forward to the job. Their default actions stay disabled for the life of the process.
+pub(super) struct RelayedSignals(Vec<(i32, Signal)>);
+
+impl RelayedSignals {
+    pub(super) fn listen() -> Result<Self, Failure> {
+        Self::new().map_err(|error| Failure::other(format!("cannot listen for signals: {error}")))
+    }
+
+    fn new() -> std::io::Result<Self> {
+        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+        let kinds = [SignalKind::quit(), SignalKind::user_defined1(), SignalKind::user_defined2()];
+        let streams = kinds.into_iter().filter(|kind| !is_signal_ignored(&status, kind.as_raw_value()));
+        streams.map(|kind| Ok((kind.as_raw_value(), signal(kind)?))).collect::<std::io::Result<_>>().map(Self)
+    }
+
+    /// Waits for the next signal and returns its number. This method is cancel safe.
+    pub(super) async fn next(&mut self) -> i32 {
+        std::future::poll_fn(|context| {
+            let mut ready = self
+                .0
+                .iter_mut()
+                .filter_map(|(number, stream)| stream.poll_recv(context).is_ready().then_some(*number));
+            ready.next().map_or(std::task::Poll::Pending, std::task::Poll::Ready)
+        })
+        .await
+    }
+}

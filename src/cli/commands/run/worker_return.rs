@@ -1,0 +1,81 @@
+//! Returns a worker to its pool after a job, and optionally waits for it to be cleaned.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use remuda_client::{Client, Lease};
+use remuda_wire::v1::JobOutcome;
+
+use super::copy::JobFiles;
+use super::lease_terms::LeaseTerms;
+use crate::error::Failure;
+use crate::signals::Signals;
+
+/// How long `--wait-clean` waits. This covers a pool's default number of cleaning attempts and the pauses between them.
+const WAIT_CLEAN_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+
+/// How much of a return to wait for after it is committed.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum ReturnWait {
+    No,
+    /// Wait briefly, so that the next job can find this job's caches.
+    Caches,
+    Clean,
+}
+
+impl ReturnWait {
+    pub(super) fn for_files(files: &JobFiles) -> Self {
+        if files.project().is_some() { Self::Caches } else { Self::No }
+    }
+}
+
+/// Returns the worker to its pool. Yields the signal number if a signal ended the wait for cleaning.
+///
+/// Before the return is committed, it takes two signals to abort, because otherwise the worker stays leased until its
+/// lease expires.
+///
+/// `result` is the job's outcome and exit code, or `None` if we failed before anything was started.
+pub(super) async fn return_worker(
+    client: &Client,
+    lease: &Lease,
+    result: impl Into<Option<(JobOutcome, Option<u8>)>>,
+    wait: ReturnWait,
+    signals: &mut Signals,
+) -> Result<Option<i32>, Failure> {
+    let worker = lease.worker();
+    let result = result.into();
+    let mut begun = pin!(async {
+        match result {
+            Some((outcome, exit_code)) => client.begin_return_of(lease.key(), outcome, exit_code).await,
+            None => client.return_unused_or(lease.key(), JobOutcome::Failure).await,
+        }
+    });
+    let name = tokio::select! {
+        name = &mut begun => name?,
+        _ = signals.next() => {
+            crate::output::streams::print_note(format_args!("remuda: returning {worker}; interrupt again to exit without returning it"));
+            tokio::select! {
+                name = &mut begun => name?,
+                _ = signals.next() => {
+                    return Err(Failure::other(format!("{worker} was not returned; it becomes free when its lease expires")));
+                }
+            }
+        }
+    };
+    let waited = async {
+        match wait {
+            ReturnWait::No => {}
+            ReturnWait::Caches => LeaseTerms::new(client, worker).wait_for_caches(&name).await,
+            ReturnWait::Clean => return client.finish_return(&name, WAIT_CLEAN_TIMEOUT).await.map(drop),
+        }
+        Ok(())
+    };
+    tokio::select! {
+        biased;
+        ended = waited => Ok(ended.map(|()| None)?),
+        signal = signals.next() => {
+            crate::output::streams::print_note(format_args!("remuda: no longer waiting for {name}; it continues"));
+            Ok(Some(signal))
+        }
+    }
+}

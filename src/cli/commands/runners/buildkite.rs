@@ -1,0 +1,344 @@
+//! The Buildkite integration, which acts as a Buildkite stack: it lists the jobs in a queue and starts an agent that
+//! acquires one job by ID.
+//!
+//! Each job is known before its worker is leased, so every pipeline gets its own caches. A job is only reserved once
+//! its worker is ready. Until then other agents of the queue may take it, and cancelling it costs nothing.
+//!
+//! If an agent does not start, its job is retried under the same reservation. After a few attempts the job is failed
+//! with the agent's output, so that the build page shows the cause.
+//!
+//! The Buildkite agent needs the Buildkite cluster's token, so that token is passed to the workers.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{HashMap, HashSet};
+use std::time::Duration;
+
+use reqwest::{Method, RequestBuilder};
+use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::http::{HttpClient, ServerError, Token};
+use super::source::{
+    Dismissal, Job, JobDemand, JobResult, JobStatus, LaunchSpec, PollRequest, RunnerProgram, RunnerRegistration,
+    Source, env_map,
+};
+use super::store::StateStore;
+use crate::args::BuildkiteArgs;
+use crate::error::Failure;
+use crate::names;
+
+/// The interval between polls of the queue.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The maximum number of pages of jobs to read in one poll.
+const MAX_PAGES: usize = 20;
+/// How long a reservation lasts. If no agent acquires the job in that time, Buildkite lists it again.
+const RESERVATION_TTL: Duration = Duration::from_secs(60);
+/// How long a job's failed starts are remembered once it is neither reserved nor listed.
+const ATTEMPTS_RETENTION: Duration = Duration::from_secs(10 * 60);
+/// The number of failed starts after which a job is failed.
+const MAX_FAILED_STARTS: u32 = 3;
+/// The exit statuses of an agent that could not acquire its job, because the job is taken, cancelled or finished, or is
+/// waiting for other jobs.
+const NOT_ACQUIRED_STATUSES: [u8; 2] = [27, 28];
+
+const LAUNCH_SCRIPT: &str =
+    r#"exec "$program" start --reflect-exit-status --build-path "$PWD/builds" --plugins-path "$PWD/plugins""#;
+
+pub(super) struct Buildkite {
+    http: HttpClient,
+    /// The URL of the agent API, without a trailing slash.
+    url: String,
+    token: Token,
+    queue: String,
+    /// The agent tags, including `queue`.
+    tags: HashMap<String, String>,
+    /// The key under which this engine is registered as a Buildkite stack.
+    stack: String,
+    is_registered: Cell<bool>,
+    next_poll: Cell<Instant>,
+    /// The jobs that this stack has recently reserved, by ID.
+    attempts: RefCell<HashMap<String, StartAttempts>>,
+}
+
+/// The attempts to start an agent for one job.
+struct StartAttempts {
+    job: Job,
+    failed_starts: u32,
+    reserved_until: Instant,
+    /// Whether the last agent failed to start and no replacement has been launched yet.
+    needs_retry: bool,
+}
+
+#[derive(Deserialize)]
+struct JobPage {
+    jobs: Option<Vec<Value>>,
+    #[serde(default)]
+    cluster_queue: Value,
+    #[serde(default)]
+    page_info: Value,
+}
+
+impl Buildkite {
+    pub(super) fn new(args: &BuildkiteArgs) -> Result<Self, Failure> {
+        let (http, url) = HttpClient::for_url(&args.url, args.server.insecure)?;
+        let token =
+            Token::load(args.buildkite_token_file.as_deref(), "--buildkite-token-file", "BUILDKITE_AGENT_TOKEN")?;
+        let mut tags = names::parse_labels(&args.tags.iter().map(|tag| tag.trim().to_owned()).collect::<Vec<_>>())?;
+        tags.insert("queue".to_owned(), args.queue.clone());
+        // Each engine is a separate stack, with a key that stays the same across restarts.
+        let own = format!(
+            "{} {} {:?} {}",
+            crate::commands::worker::user_at_host(),
+            args.queue,
+            args.runners.pool,
+            args.runners.selector
+        );
+        let stack = format!("remuda-{}", &blake3::hash(own.as_bytes()).to_hex()[..12]);
+        let (url, queue) = (url.as_str().trim_end_matches('/').to_owned(), args.queue.clone());
+        Ok(Self {
+            http,
+            url,
+            token,
+            queue,
+            tags,
+            stack,
+            is_registered: Cell::new(false),
+            next_poll: Cell::new(Instant::now()),
+            attempts: RefCell::default(),
+        })
+    }
+
+    fn request(&self, method: Method, path: &str) -> RequestBuilder {
+        self.http.request(method, &format!("{}/stacks/{path}", self.url)).header("accept", "application/json")
+    }
+
+    fn stack_request(&self, method: Method, path: &str) -> RequestBuilder {
+        self.request(method, &format!("{}/{path}", self.stack))
+    }
+
+    async fn send<T: DeserializeOwned>(&self, request: RequestBuilder) -> Result<T, ServerError> {
+        self.http.send(request, ("Token", &self.token.read()?)).await
+    }
+
+    async fn list_scheduled_jobs(&self) -> Result<Vec<Value>, ServerError> {
+        let (mut jobs, mut after) = (Vec::new(), None);
+        for _ in 0..MAX_PAGES {
+            let request = self.stack_request(Method::GET, "scheduled-jobs").query(&[("queue_key", &self.queue)]);
+            let page: JobPage = self.send(request.query(&[("after", &after)])).await?;
+            if page.cluster_queue["paused"] == true {
+                return Ok(Vec::new());
+            }
+            jobs.extend(page.jobs.unwrap_or_default());
+            after = page.page_info["end_cursor"].as_str().map(str::to_owned);
+            if page.page_info["has_next_page"] != true {
+                break;
+            }
+        }
+        Ok(jobs)
+    }
+
+    /// Returns `true` if our tags satisfy a job's agent rules. Buildkite does not check them when an agent acquires a
+    /// job by ID.
+    fn matches_tags(&self, listed: &Value) -> bool {
+        let has = |rule: &str| match rule.split_once('=') {
+            Some(("queue", _)) => true,
+            Some((key, wanted)) => self.tags.get(key).is_some_and(|value| wanted == "*" || value == wanted),
+            None => self.tags.contains_key(rule),
+        };
+        listed["agent_query_rules"].as_array().into_iter().flatten().filter_map(Value::as_str).all(has)
+    }
+
+    fn job_from_listing(&self, listed: &Value) -> Job {
+        let text = |field: &str| listed.pointer(field).and_then(Value::as_str).unwrap_or_default();
+        let (id, pipeline, step) = (text("/id").to_owned(), text("/pipeline/slug"), text("/step/key"));
+        let name = if step.is_empty() { pipeline } else { step }.to_owned();
+        let priority = listed["priority"].as_u64().and_then(|points| points.try_into().ok()).unwrap_or_default();
+        let job = Job { group: id.clone(), id, name, priority, ..Job::default() }.with_caches_of(&self.url, pipeline);
+        job.with_label("pipeline", pipeline)
+            .with_label("run", &listed["build"]["number"].to_string())
+            .with_label("branch", text("/build/branch"))
+    }
+
+    /// Reserves a job, or confirms that this stack's reservation still holds. Returns `false` if the job is no longer available.
+    async fn reserve(&self, job: &Job) -> Result<bool, ServerError> {
+        let now = Instant::now();
+        let held_until = self.attempts.borrow().get(&job.id).map(|attempts| attempts.reserved_until);
+        let reserved_until = match held_until {
+            Some(until) if now < until && self.fetch_job_state(job).await? == "reserved" => until,
+            _ if self.request_reservation(job).await? => now + RESERVATION_TTL,
+            _ => {
+                self.attempts.borrow_mut().remove(&job.id);
+                return Ok(false);
+            }
+        };
+        let mut all = self.attempts.borrow_mut();
+        let failed_starts = all.get(&job.id).map_or(0, |attempts| attempts.failed_starts);
+        all.insert(
+            job.id.clone(),
+            StartAttempts { job: job.clone(), failed_starts, reserved_until, needs_retry: false },
+        );
+        Ok(true)
+    }
+
+    /// Adds the jobs that need another agent to the listed ones. Buildkite does not list a job while it is reserved.
+    fn with_retries(&self, listed: Vec<Job>) -> Vec<Job> {
+        let now = Instant::now();
+        let listed_ids: HashSet<&str> = listed.iter().map(|job| job.id.as_str()).collect();
+        let mut all = self.attempts.borrow_mut();
+        all.retain(|id, attempts| {
+            listed_ids.contains(id.as_str()) || now < attempts.reserved_until + ATTEMPTS_RETENTION
+        });
+        let retries = all.values().filter(|attempts| {
+            attempts.needs_retry && now < attempts.reserved_until && !listed_ids.contains(attempts.job.id.as_str())
+        });
+        let mut waiting: Vec<Job> = retries.map(|attempts| attempts.job.clone()).collect();
+        waiting.extend(listed);
+        waiting
+    }
+
+    /// Fails a job that no agent has acquired. Buildkite shows `detail` on the build page.
+    async fn fail_job(&self, job: &Job, detail: &str) -> Result<(), ServerError> {
+        if !self.reserve(job).await? {
+            return Ok(());
+        }
+        // Redact the token, because the detail may quote an agent's output.
+        let detail = detail.replace(&self.token.read()?, "..");
+        let body = json!({ "exit_status": -1, "detail": detail[..detail.floor_char_boundary(2_000)] });
+        let request = self.stack_request(Method::POST, &format!("jobs/{}/finish", job.id));
+        self.send::<IgnoredAny>(request.json(&body)).await.map(drop)
+    }
+
+    async fn request_reservation(&self, job: &Job) -> Result<bool, ServerError> {
+        let body = json!({ "job_uuids": [job.id], "reservation_expiry_seconds": RESERVATION_TTL.as_secs() });
+        let answer: Value =
+            self.send(self.stack_request(Method::PUT, "scheduled-jobs/batch-reserve").json(&body)).await?;
+        Ok(answer["reserved"][0] == *job.id)
+    }
+
+    /// Returns a job's state, or an empty string if Buildkite does not report one.
+    async fn fetch_job_state(&self, job: &Job) -> Result<String, ServerError> {
+        let request = self.stack_request(Method::POST, "jobs/get-states").json(&json!({ "job_uuids": [job.id] }));
+        let response: Value = self.send(request).await?;
+        Ok(response["states"][&job.id].as_str().unwrap_or_default().to_owned())
+    }
+}
+
+impl Source for Buildkite {
+    fn identity(&self) -> String {
+        format!("buildkite {} {}", self.url, self.queue)
+    }
+
+    fn program(&self) -> RunnerProgram {
+        let relative_paths = &["buildkite-agent"];
+        RunnerProgram {
+            relative_paths,
+            installed: relative_paths.map(str::to_owned).into(),
+            server: self.url.clone(),
+            needs: &["git", "bash"],
+            // This is the first version with `--reflect-exit-status`.
+            min_version: [3, 103, 0],
+        }
+    }
+
+    async fn connect(&self) -> Result<String, ServerError> {
+        let stack = json!({ "key": self.stack, "type": "custom", "queue_key": self.queue, "metadata": {} });
+        let registered = self.send::<IgnoredAny>(self.request(Method::POST, "register").json(&stack)).await;
+        registered.map_err(|error| {
+            error.with_advice("The token must be an agent token of the Buildkite cluster that has the queue")
+        })?;
+        self.is_registered.set(true);
+        Ok(format!("jobs of Buildkite's queue {}", self.queue))
+    }
+
+    async fn poll(&self, _: PollRequest<'_>) -> Result<JobDemand, ServerError> {
+        tokio::time::sleep_until(self.next_poll.get()).await;
+        self.next_poll.set(Instant::now() + POLL_INTERVAL);
+        if !self.is_registered.get() {
+            self.connect().await?;
+        }
+        // If the request is refused, register again, because Buildkite may have forgotten an inactive stack.
+        let mut listed =
+            self.list_scheduled_jobs().await.inspect_err(|error| self.is_registered.set(!error.is_refusal))?;
+        listed.retain(|job| self.matches_tags(job));
+        listed.sort_by_key(|job| std::cmp::Reverse(job["priority"].as_i64()));
+        let waiting = self.with_retries(listed.iter().map(|job| self.job_from_listing(job)).collect());
+        Ok(JobDemand { waiting, ..JobDemand::default() })
+    }
+
+    async fn register(&self, runner: &RunnerRegistration) -> Result<Option<LaunchSpec>, ServerError> {
+        if !self.reserve(&runner.wanted).await? {
+            return Ok(None);
+        }
+        let mut tags: Vec<String> = self.tags.iter().map(|(key, value)| format!("{key}={value}")).collect();
+        tags.sort();
+        let env = env_map([
+            ("BUILDKITE_AGENT_TOKEN", &self.token.read()?),
+            ("BUILDKITE_AGENT_ENDPOINT", &self.url),
+            ("BUILDKITE_AGENT_ACQUIRE_JOB", &runner.wanted.id),
+            ("BUILDKITE_AGENT_NAME", &runner.name),
+            ("BUILDKITE_AGENT_TAGS", &tags.join(",")),
+        ]);
+        Ok(Some(LaunchSpec { script: LAUNCH_SCRIPT, env, job: Some(runner.wanted.clone()), ..LaunchSpec::default() }))
+    }
+
+    async fn dismiss(&self, _: &RunnerRegistration) -> Result<Dismissal, ServerError> {
+        Ok(Dismissal::Busy)
+    }
+
+    async fn job_status(&self, runner: &RunnerRegistration) -> Result<JobStatus, ServerError> {
+        Ok(match self.fetch_job_state(&runner.wanted).await?.as_str() {
+            "scheduled" => JobStatus::Requeued,
+            "running" | "canceling" | "timing_out" => JobStatus::Running,
+            "finished" | "canceled" | "timed_out" | "expired" | "skipped" | "broken" => JobStatus::Ended,
+            _ => JobStatus::Unknown,
+        })
+    }
+
+    /// Derives the job's result from its state at Buildkite and the agent's exit status, which equals the job's if the
+    /// job ran.
+    async fn outcome(&self, runner: &RunnerRegistration, status: Option<u8>) -> Result<Option<Job>, ServerError> {
+        let job = runner.wanted.clone();
+        let ended = |result| Ok(Some(Job { result: Some(result), ..job.clone() }));
+        let state = match self.fetch_job_state(&job).await {
+            Err(_) if status == Some(0) => return ended(JobResult::Succeeded),
+            state => state?,
+        };
+        match (state.as_str(), status) {
+            ("canceled" | "canceling", _) => ended(JobResult::Cancelled),
+            ("scheduled" | "reserved", _) => Ok(None),
+            (_, Some(0)) => ended(JobResult::Succeeded),
+            (state, Some(status)) if NOT_ACQUIRED_STATUSES.contains(&status) && state != "finished" => {
+                ended(JobResult::Cancelled)
+            }
+            _ => ended(JobResult::Failed),
+        }
+    }
+
+    async fn refuse(&self, job: &Job, why: &str) -> Result<(), ServerError> {
+        self.fail_job(job, &format!("Remuda cannot give this pipeline a worker: {why}")).await
+    }
+
+    async fn start_failed(&self, job: &Job, why: &str, others_work: bool) -> Result<(), ServerError> {
+        let failed_starts = {
+            let mut all = self.attempts.borrow_mut();
+            // A job reserved before a restart is unknown here. Buildkite lists it again when its reservation expires.
+            let Some(attempts) = all.get_mut(&job.id) else { return Ok(()) };
+            attempts.failed_starts += 1;
+            if attempts.failed_starts < MAX_FAILED_STARTS || others_work {
+                attempts.needs_retry = true;
+                return Ok(());
+            }
+            attempts.failed_starts
+        };
+        tracing::warn!("failing Buildkite job {}: its agent did not start in {failed_starts} attempts", job.id);
+        let detail =
+            format!("Remuda could not start buildkite-agent in {failed_starts} attempts. The last time, {why}");
+        self.fail_job(job, &detail).await
+    }
+
+    async fn close(&self, _: &StateStore) -> Result<(), ServerError> {
+        self.send::<IgnoredAny>(self.stack_request(Method::POST, "deregister").json(&json!({}))).await.map(drop)
+    }
+}

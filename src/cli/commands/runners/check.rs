@@ -1,0 +1,187 @@
+//! The `remuda runners check` command, which tests the CI server's token, leases one worker, inspects it as a runner
+//! would, and reports what is missing.
+//!
+//! It never registers a runner, because that runner could take a real job.
+
+use remuda_client::execution::Output;
+use remuda_client::{Acquire, Client, Lease};
+use remuda_wire::v1::PoolSpec;
+use reqwest::Url;
+
+use super::EngineSettings;
+use super::source::{LaunchSpec, RunnerProgram, Source, env_map};
+use crate::commands::{leases, run};
+use crate::error::Failure;
+use crate::output::{self, formatting, waiting};
+
+const CHECK_SCRIPT: &str = include_str!("check.sh");
+/// The maximum number of bytes of the check script's output to read.
+const MAX_OUTPUT_BYTES: usize = 64 << 10;
+
+pub(super) const LOOPBACK_ADVICE: &str = "jobs with their own network cannot reach the host's loopback interface: use a server \
+    address that other machines can reach, or set the pool's root.network=host";
+
+/// The result of one check.
+struct CheckResult {
+    name: String,
+    passed: bool,
+    detail: String,
+}
+
+impl CheckResult {
+    fn new(name: &str, found: Result<String, String>) -> Self {
+        Self { name: name.to_owned(), passed: found.is_ok(), detail: found.unwrap_or_else(|why| why).trim().to_owned() }
+    }
+
+    /// Returns `true` if no job can run when this check fails. Other failures only affect some jobs.
+    fn is_required(&self) -> bool {
+        ["server", "runner", "network"].contains(&&*self.name)
+    }
+
+    /// Returns advice for fixing a failed check. `is_loopback` says whether the CI server has a loopback address.
+    fn remedy(&self, spec: &PoolSpec, pool: &str, is_loopback: bool) -> String {
+        let has_root = spec.root.as_ref().is_some_and(|root| !root.from.is_empty());
+        let install = if has_root {
+            "install it on the hosts, or with the pool's root.prepare"
+        } else {
+            "install it on the hosts"
+        };
+        match &*self.name {
+            "server" | "runner" => String::new(),
+            "fresh root" => format!("remuda pool update {pool} --set root.from=host"),
+            "caches" => format!("remuda pool update {pool} --set cache_bytes=20GiB"),
+            "network" if has_root && is_loopback => LOOPBACK_ADVICE.to_owned(),
+            "network" => {
+                "workers must be able to reach the server and trust its CA; pass any proxy settings with --env"
+                    .to_owned()
+            }
+            "docker" | "sudo" if !has_root => "needs a fresh root".to_owned(),
+            "docker" => {
+                "for `container:`, `services:` and `docker build`: start dockerd in the pool's root.start".to_owned()
+            }
+            "node" => format!("actions such as checkout need it: {install}"),
+            _ => install.to_owned(),
+        }
+    }
+}
+
+pub(super) async fn check_runner_setup(
+    client: &Client,
+    source: &impl Source,
+    settings: &EngineSettings,
+    spec: &PoolSpec,
+) -> Result<(), Failure> {
+    let (program, pool) = (source.program(), formatting::short_name(&settings.pool));
+    let mut findings = Vec::new();
+    if !program.server.is_empty() {
+        findings.push(CheckResult::new("server", source.connect().await.map_err(|error| error.message)));
+    }
+    let root = spec.root.as_ref().map(|root| format!("from {}", root.from)).filter(|from| from != "from ");
+    findings.push(CheckResult::new("fresh root", root.ok_or_else(|| "jobs cannot install anything".to_owned())));
+    let caches =
+        (spec.cache_bytes > 0).then(|| format!("{} for each worker", formatting::format_size(spec.cache_bytes)));
+    findings.push(CheckResult::new("caches", caches.ok_or_else(|| "each job starts without caches".to_owned())));
+    let wait = waiting::wait_timeout(None, leases::DEFAULT_WAIT_TIMEOUT);
+    let acquire = Acquire { job: "runners-check".parse()?, wait, ..settings.acquire.clone() };
+    let lease =
+        waiting::acquire_with_status(client, (&acquire, 1), async |asked| client.acquire_in_reach(asked, |_| ()).await)
+            .await?;
+    let on_worker = inspect_worker(client, &lease, settings, &program).await;
+    client.return_unused(lease.key()).await?;
+    findings.extend(on_worker?);
+    let is_loopback = program.server.parse().is_ok_and(|url| super::http::is_loopback(&url));
+    let mut lines = vec![format!("As a job on {}:", formatting::short_name(lease.worker().as_str()))];
+    for finding in &findings {
+        let word = match (finding.passed, finding.is_required()) {
+            (true, _) => "ok",
+            (false, true) => "FAILED",
+            (false, false) => "missing",
+        };
+        lines.push(format!("{word:<8} {:<11} {}", finding.name, finding.detail));
+        let remedy =
+            Some(finding.remedy(spec, &pool, is_loopback)).filter(|remedy| !finding.passed && !remedy.is_empty());
+        lines.extend(remedy.map(|remedy| format!("{:20} -> {remedy}", "")));
+    }
+    lines.iter().try_for_each(|line| output::print_line(&remuda_daemon::escape::line(line.trim_end())))?;
+    match findings.iter().any(|finding| finding.is_required() && !finding.passed) {
+        true => Err(Failure::Unhealthy("runners cannot work until the failed checks are fixed".to_owned())),
+        false => Ok(()),
+    }
+}
+
+async fn inspect_worker(
+    client: &Client,
+    lease: &Lease,
+    settings: &EngineSettings,
+    program: &RunnerProgram,
+) -> Result<Vec<CheckResult>, Failure> {
+    settings.software.send(client, lease).await?;
+    let url = Url::parse(&program.server).ok();
+    let host = url.as_ref().and_then(Url::host_str).unwrap_or_default().trim_matches(['[', ']']);
+    let port = url.as_ref().and_then(Url::port_or_known_default).unwrap_or_default().to_string();
+    let env = env_map([
+        ("RUNNER_SERVER", &program.server),
+        ("RUNNER_HOST", host),
+        ("RUNNER_PORT", &port),
+        ("RUNNER_NEEDS", &program.needs.join(" ")),
+    ]);
+    let (command, env) =
+        settings.software.command(LaunchSpec { script: CHECK_SCRIPT, env, ..LaunchSpec::default() }, &settings.env);
+    let execution = client.execution(lease.key())?.merging_output();
+    execution.start(command, env, false).await?;
+    let (mut attachment, mut script_output, mut failure) = (execution.attach(), Vec::new(), None);
+    while let Some(output) = attachment.next().await {
+        match output? {
+            Output::Stdout(data) | Output::Stderr(data) if script_output.len() < MAX_OUTPUT_BYTES => {
+                script_output.extend(data)
+            }
+            Output::Exit(exit) if run::shell_status(&exit) != 0 => failure = Some(exit.failure),
+            _ => {}
+        }
+    }
+    let script_output = String::from_utf8_lossy(&script_output);
+    if let Some(failure) = failure {
+        return Ok(vec![CheckResult::new("runner", Err(format!("{script_output}{failure}")))]);
+    }
+    let finding = |line: &str| match line.splitn(3, '\t').collect::<Vec<_>>()[..] {
+        ["runner", "ok", detail] => Some(CheckResult::new("runner", check_version(detail, program.min_version))),
+        [name, "ok", detail] => Some(CheckResult::new(name, Ok(detail.to_owned()))),
+        [name, _, detail] => Some(CheckResult::new(name, Err(detail.to_owned()))),
+        _ => None,
+    };
+    Ok(script_output.lines().filter_map(finding).collect())
+}
+
+/// Passes the output of `--version` through, or fails if it names a version older than `minimum`.
+fn check_version(output: &str, minimum: [u32; 3]) -> Result<String, String> {
+    let parse = |word: &str| {
+        let numbers: Option<Vec<u32>> = word.split('.').take(3).map(|number| number.parse().ok()).collect();
+        <[u32; 3]>::try_from(numbers?).ok()
+    };
+    let version = output.split(|c: char| !c.is_ascii_digit() && c != '.').find_map(parse);
+    let [major, minor, patch] = minimum;
+    match version {
+        Some(version) if version < minimum => {
+            Err(format!("{} is too old: upgrade to {major}.{minor}.{patch} or later", output.trim()))
+        }
+        _ => Ok(output.to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_version_that_is_known_to_be_too_old_fails() {
+        for (output, minimum, passes) in [
+            ("buildkite-agent version 3.99.0+9876.abc", [3, 103, 0], false),
+            ("buildkite-agent version 3.103.0, build 10001", [3, 103, 0], true),
+            ("act_runner version v0.2.11", [0, 2, 12], false),
+            ("gitea-runner version v1.0.0", [0, 2, 12], true),
+            ("act_runner version dev", [0, 2, 12], true),
+        ] {
+            assert_eq!(check_version(output, minimum).is_ok(), passes, "{output}");
+        }
+    }
+}

@@ -1,0 +1,343 @@
+//! The control loop, which polls the CI server, starts missing runners and dismisses surplus ones. `runner/` handles
+//! the lifecycle of each runner.
+//!
+//! # Invariants
+//!
+//! * While the server is unreachable, no runner is started and none is considered surplus.
+//! * A runner that has a job is never stopped for the engine's convenience.
+//! * Only unfinished jobs that the server has identified reduce its count of waiting jobs. A stuck runner therefore
+//!   cannot keep a later job from getting a runner.
+//! * A failure in one group, such as a repository whose job key is blocked, pauses only that group.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{HashMap, HashSet};
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use remuda_client::{Client, Patience};
+use remuda_daemon::escape::line;
+use remuda_wire::v1::GetPoolStatsRequest;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::EngineSettings;
+use super::http::ServerError;
+use super::metrics::Metrics;
+use super::plan::{RunnerState, RunnerView, plan_scaling};
+use super::runner::{Runner, RunnerStage};
+use super::source::{Job, JobDemand, PollRequest, Source};
+use super::store::StateStore;
+use crate::args::OnStopArg;
+use crate::error::Failure;
+use crate::output::formatting;
+
+/// The interval at which the engine reconciles when nothing has changed.
+const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
+/// The maximum backoff after repeated failures.
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
+/// How long a runner may stay idle before it is replaced. An older runner would leave its job less of `lease.max`, and
+/// may have outdated software.
+const MAX_IDLE_TIME: Duration = Duration::from_secs(10 * 60);
+/// How long a runner has to take a waiting job before it is replaced. When two runners ask Gitea 1.25 for the same job,
+/// the loser may not be offered another until a new job is queued. GitHub's runners are also known to miss jobs.
+const JOB_PICKUP_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a runner that worked counts as evidence that the software is fine. Running jobs are confirmed more often than this.
+const RECENT_SUCCESS_WINDOW: Duration = Duration::from_secs(60);
+/// How long shutdown waits for idle runners to exit, and then again for the server to be notified.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) struct Engine<S> {
+    pub(super) client: Client,
+    pub(super) source: S,
+    pub(super) settings: EngineSettings,
+    pub(super) store: StateStore,
+    pub(super) metrics: Metrics,
+    runners: RefCell<Vec<Rc<Runner>>>,
+    /// The jobs that the server reported in the last poll, or `None` while it is unreachable.
+    demand: RefCell<Option<JobDemand>>,
+    /// The backoff state of each group: its number of consecutive failures, and the time until which no runner is
+    /// started.
+    paused: RefCell<HashMap<String, (u32, Instant)>>,
+    /// The time at which a runner was last known to be running a job.
+    last_success: Cell<Option<Instant>>,
+    stopping: Cell<Option<Instant>>,
+    /// Wakes the control loop so that it reconciles immediately.
+    pub(super) changed: Notify,
+}
+
+/// Returns the backoff after `failures` consecutive failures. It starts at one second and doubles up to a limit.
+pub(super) fn backoff_delay(failures: u32) -> Duration {
+    Duration::from_secs(1 << failures.saturating_sub(1).min(8)).min(MAX_BACKOFF)
+}
+
+impl<S: Source> Engine<S> {
+    pub(super) async fn new(client: Client, source: S, settings: EngineSettings) -> Result<Self, Failure> {
+        let identity = format!("{}\n{}\n{}", source.identity(), settings.acquire.pool, settings.acquire.selector);
+        let store = StateStore::open(settings.args.state_dir.as_deref(), &identity)?;
+        let metrics = Metrics::default();
+        if let Some(address) = settings.args.admin {
+            metrics.serve(address).await?;
+        }
+        let (runners, demand, paused, last_success, stopping, changed) = Default::default();
+        Ok(Self { client, source, settings, store, metrics, runners, demand, paused, last_success, stopping, changed })
+    }
+
+    /// Runs the control loop until `stop` is cancelled. Fails if the server rejects the engine at startup.
+    pub(super) async fn run(&self, stop: &CancellationToken) -> Result<(), Failure> {
+        let mut lifecycles = FuturesUnordered::new();
+        for (key, registration) in self.store.load() {
+            let runner = Runner::adopted(registration, self.client.hold(key));
+            lifecycles.push(self.run_runner(self.add_runner(runner)));
+        }
+        let mut polling = pin!(self.poll());
+        while !self.is_done() {
+            lifecycles
+                .extend(self.reconcile().into_iter().map(|job| self.run_runner(self.add_runner(Runner::new(job)))));
+            tokio::select! {
+                refusal = &mut polling => return Err(refusal.into()),
+                Some(()) = lifecycles.next() => {}
+                () = self.changed.notified() => {}
+                () = sleep(RECONCILE_INTERVAL) => {}
+                () = stop.cancelled(), if self.stopping.get().is_none() => self.begin_shutdown(),
+            }
+        }
+        // Allow time for abandoned acquires to be cancelled in the background.
+        let (closed, ()) = tokio::join!(
+            timeout(SHUTDOWN_TIMEOUT, self.source.close(&self.store)),
+            sleep(crate::signals::CANCEL_GRACE_PERIOD)
+        );
+        if let Ok(Err(error)) = closed {
+            self.log_server_error(&error);
+        }
+        if let left @ 1.. = self.count_runners(|runner| runner.stage() != RunnerStage::Returned) {
+            tracing::info!(
+                "left running: {}; restart this command within 5 minutes to take them over",
+                formatting::format_count(left, "runner")
+            );
+        }
+        Ok(())
+    }
+
+    fn add_runner(&self, runner: Runner) -> Rc<Runner> {
+        let runner = Rc::new(runner);
+        self.runners.borrow_mut().push(Rc::clone(&runner));
+        runner
+    }
+
+    pub(super) fn remove_runner(&self, runner: &Rc<Runner>) {
+        self.runners.borrow_mut().retain(|other| !Rc::ptr_eq(other, runner));
+    }
+
+    fn count_runners(&self, counts: impl Fn(&Runner) -> bool) -> usize {
+        self.runners.borrow().iter().filter(|runner| counts(runner)).count()
+    }
+
+    fn begin_shutdown(&self) {
+        self.stopping.set(Some(Instant::now()));
+        match (self.settings.args.on_stop, self.count_runners(Runner::is_working)) {
+            (OnStopArg::Finish, jobs @ 1..) => {
+                tracing::info!("stopping after {}", formatting::format_count(jobs, "job"))
+            }
+            _ => tracing::info!("stopping"),
+        }
+    }
+
+    fn is_done(&self) -> bool {
+        let Some(since) = self.stopping.get() else { return false };
+        match (self.settings.args.on_stop, since.elapsed() > SHUTDOWN_TIMEOUT) {
+            (OnStopArg::Leave, true) => true,
+            (OnStopArg::Leave, false) => self.count_runners(|runner| !runner.is_working()) == 0,
+            // After the timeout, stop waiting for runners to be unregistered. The next start will unregister them.
+            (OnStopArg::Finish, is_late) => {
+                self.count_runners(|runner| !is_late || runner.stage() != RunnerStage::Returned) == 0
+            }
+        }
+    }
+
+    /// Dismisses the runners that are not needed, and returns the jobs that need a new runner.
+    fn reconcile(&self) -> Vec<Job> {
+        let (all, demand) = (self.runners.borrow(), self.demand.borrow());
+        let runners: Vec<_> = all.iter().filter(|runner| runner.stage() != RunnerStage::Returned).collect();
+        let registrations: Vec<_> = runners.iter().map(|runner| runner.registration.borrow()).collect();
+        let seen = runners.iter().zip(&registrations).map(|(runner, registration)| RunnerView {
+            wanted: &registration.wanted,
+            state: registration
+                .job
+                .as_ref()
+                .map_or_else(|| runner.state_without_job(), |job| RunnerState::Busy(&job.id)),
+        });
+        let seen: Vec<RunnerView> = seen.collect();
+        let is_stopping = self.stopping.get().is_some();
+        self.metrics.update(&seen, demand.is_some() && !is_stopping);
+        if is_stopping {
+            runners.iter().for_each(|runner| runner.dismiss());
+        }
+        let Some(demand) = demand.as_ref().filter(|_| !is_stopping) else { return Vec::new() };
+        // Without a server, the count is the desired number of runners, whether or not they have a job.
+        let running = runners.iter().filter(|one| one.has_running_job() || (!self.has_server() && one.may_have_job()));
+        let unknown = demand.counted.saturating_sub(running.count());
+        self.metrics.set_waiting_jobs(demand.waiting.len() + unknown);
+        let any = std::iter::repeat_n(&demand.any, unknown + self.settings.min_idle);
+        let waiting: Vec<&Job> = demand.waiting.iter().chain(any).collect();
+        let (now, mut paused) = (Instant::now(), self.paused.borrow_mut());
+        paused.retain(|_, (_, until)| now < *until + 5 * MAX_BACKOFF);
+        let is_paused = |group: &str| paused.get(group).is_some_and(|(_, until)| now < *until);
+        let plan = plan_scaling(&waiting, &seen, self.settings.max.unwrap_or(usize::MAX), is_paused);
+        let surplus: HashSet<usize> = plan.surplus.into_iter().collect();
+        // Without a server, there is no evidence that any job is waiting.
+        let is_known = unknown > 0 && self.has_server();
+        let needed: HashSet<&str> = demand.waiting.iter().map(|job| &*job.group).collect();
+        for (index, (runner, seen)) in runners.iter().zip(&seen).enumerate() {
+            let is_surplus = surplus.contains(&index);
+            let has_work = !is_surplus && (is_known || needed.contains(&*seen.wanted.group));
+            self.dismiss_if_unneeded(runner, seen.state, (is_surplus, has_work));
+        }
+        plan.missing.into_iter().cloned().collect()
+    }
+
+    fn dismiss_if_unneeded(&self, runner: &Runner, state: RunnerState, (is_surplus, has_work): (bool, bool)) {
+        let is_idle = state == RunnerState::Idle;
+        let surplus_for = runner.surplus.held_for(is_surplus);
+        let is_over =
+            surplus_for.is_some_and(|time| state == RunnerState::Leasing || time >= self.settings.args.idle_timeout);
+        if is_over || runner.idle.held_for(is_idle).is_some_and(|time| time > MAX_IDLE_TIME) {
+            runner.dismiss();
+        }
+        if runner
+            .needed
+            .held_for(is_idle && has_work && runner.stage() == RunnerStage::Started)
+            .is_some_and(|time| time > JOB_PICKUP_TIMEOUT)
+        {
+            let (name, output) = (&runner.registration.borrow().name, runner.output_tail());
+            tracing::warn!("{name} has not taken the waiting job and is being replaced. Its last output: {output}");
+            runner.dismiss();
+        }
+    }
+
+    /// Pauses the starting of runners for a group, and returns the remaining delay. Failures during a pause do not
+    /// extend it.
+    pub(super) fn back_off(&self, group: &str, at_least: Option<Duration>) -> Duration {
+        let (now, mut paused) = (Instant::now(), self.paused.borrow_mut());
+        let (failures, until) = paused.entry(group.to_owned()).or_insert((0, now));
+        if now >= *until {
+            *failures += 1;
+            *until = now + backoff_delay(*failures).max(at_least.unwrap_or_default());
+        }
+        *until - now
+    }
+
+    /// Records that a runner of the group has really taken a job. Merely starting a process does not count.
+    pub(super) fn reset_backoff(&self, group: &str) {
+        self.paused.borrow_mut().remove(group);
+        self.note_working_runner();
+    }
+
+    pub(super) fn note_working_runner(&self) {
+        self.last_success.set(Some(Instant::now()));
+    }
+
+    /// Returns `true` if any runner has recently been seen running a job.
+    pub(super) fn has_working_runners(&self) -> bool {
+        self.last_success.get().is_some_and(|time| time.elapsed() < RECENT_SUCCESS_WINDOW)
+    }
+
+    /// Removes a job from the waiting list, in case the last poll still included it.
+    pub(super) fn remove_waiting_job(&self, job: &Job) {
+        if let Some(demand) = self.demand.borrow_mut().as_mut().filter(|_| !job.id.is_empty()) {
+            demand.waiting.retain(|other| other.id != job.id);
+        }
+    }
+
+    pub(super) fn record_job(&self, runner: &Runner, job: Job) {
+        self.remove_waiting_job(&job);
+        runner.set_job(job);
+        self.changed.notify_one();
+    }
+
+    /// Returns `true` if the source has a server that reports jobs. Otherwise nothing is known about a runner's job.
+    pub(super) fn has_server(&self) -> bool {
+        !self.source.program().server.is_empty()
+    }
+
+    /// Returns `true` if the last poll of the server succeeded.
+    pub(super) fn is_server_reachable(&self) -> bool {
+        self.demand.borrow().is_some()
+    }
+
+    pub(super) fn log_server_error(&self, error: &ServerError) {
+        self.metrics.record_server_error(error);
+        tracing::warn!("{}", line(&error.message));
+    }
+
+    /// Polls the server forever. Returns only if the server rejects the engine before any poll has succeeded, when the
+    /// user is still there to fix the options.
+    async fn poll(&self) -> ServerError {
+        let (mut failures, mut has_answered, mut workers) = (0, false, 1);
+        let mut connected = None;
+        loop {
+            let polled = async {
+                if connected.is_none() {
+                    connected = Some(self.source.connect().await?);
+                }
+                workers = self.count_workers().await.unwrap_or(workers);
+                let capacity = if self.stopping.get().is_some() { 0 } else { self.settings.max.unwrap_or(workers) };
+                self.source.poll(PollRequest { capacity, runners: self.registrations(), store: &self.store }).await
+            };
+            match polled.await {
+                Ok(demand) => {
+                    if !std::mem::replace(&mut has_answered, true) || failures > 0 {
+                        let (jobs, pool) =
+                            (connected.as_deref().unwrap_or_default(), formatting::short_name(&self.settings.pool));
+                        tracing::info!("ready: {} run in pool {pool}", line(jobs));
+                    }
+                    failures = 0;
+                    self.apply_demand(demand);
+                }
+                Err(error) if error.is_refusal && !has_answered => return error,
+                Err(error) => {
+                    failures += 1;
+                    self.log_server_error(&error);
+                    self.demand.replace(None);
+                    // Keep the backoff short for an unavailable server, because its jobs will be waiting when it is
+                    // back.
+                    let pause = backoff_delay(if error.is_refusal { failures } else { failures.min(4) });
+                    sleep(pause.max(error.retry_after.unwrap_or_default())).await;
+                }
+            }
+        }
+    }
+
+    fn registrations(&self) -> Vec<super::source::RunnerRegistration> {
+        let runners = self.runners.borrow();
+        let started = runners.iter().filter(|runner| runner.stage() == RunnerStage::Started);
+        started.map(|runner| runner.registration.borrow().clone()).collect()
+    }
+
+    fn apply_demand(&self, mut demand: JobDemand) {
+        let taken = std::mem::take(&mut demand.taken);
+        self.demand.replace(Some(demand));
+        let by_name = |runner: &Rc<Runner>| (runner.registration.borrow().name.clone(), Rc::clone(runner));
+        let runners: HashMap<_, _> = self.runners.borrow().iter().map(by_name).collect();
+        for (name, job) in taken.into_iter().filter(|(name, _)| !name.is_empty()) {
+            let Some(runner) = runners.get(&name) else { continue };
+            if runner.registration.borrow().job.is_none() {
+                self.reset_backoff(&runner.registration.borrow().wanted.group);
+            }
+            self.record_job(runner, job);
+        }
+        self.changed.notify_one();
+    }
+
+    /// Returns the number of the pool's workers that are in service. The result is at least one, so that jobs queue
+    /// visibly in the pool.
+    async fn count_workers(&self) -> Option<usize> {
+        let request = GetPoolStatsRequest { name: self.settings.pool.clone(), ..Default::default() };
+        let counts =
+            self.client.ask_with(Patience::once(RECONCILE_INTERVAL), request).await.ok()?.answer.stats?.workers?;
+        usize::try_from((counts.available + counts.ready + counts.busy + counts.cleaning).max(1)).ok()
+    }
+}

@@ -1,0 +1,386 @@
+//! The Gitea Actions integration, for Gitea 1.25 and later. Jobs are listed through Gitea's API, and each runs on an
+//! ephemeral runner.
+//!
+//! A runner is registered with the repository of the job that it is started for, and cannot take jobs of other
+//! repositories. Its lease therefore gets that repository's caches and is accounted to it. Idle runners (`--min-idle`)
+//! serve all repositories and get no caches.
+//!
+//! # Invariants
+//!
+//! * A worker only receives its runner's own credential, which is valid for one job.
+//! * A runner is only unregistered after it has exited. Gitea would also remove a busy runner, leaving its job hanging.
+
+use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::HashSet;
+use std::time::Duration;
+
+use remuda_daemon::escape::line;
+use reqwest::{Method, Url};
+use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::http::{HttpClient, ServerError, Token, none_if_not_found};
+use super::source::{
+    Dismissal, Job, JobDemand, JobResult, LaunchSpec, PollRequest, RunnerProgram, RunnerRegistration, Source, env_map,
+};
+use crate::args::GiteaArgs;
+use crate::error::Failure;
+
+/// The interval between polls, which is the same as in Gitea's own runner.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The number of items requested per page. The server may return fewer.
+const PAGE_SIZE: usize = 50;
+/// The maximum number of pages to read from one list.
+const MAX_PAGES: usize = 100;
+/// The maximum number of distinct unmatched label sets that are logged.
+const MAX_LOGGED_MISMATCHES: usize = 20;
+
+/// The script that starts the runner. On SIGTERM the runner still finishes a job that it has just received. Job files
+/// are placed outside any cached directory.
+const LAUNCH_SCRIPT: &str = r#"(umask 077; printf %s "$RUNNER_REGISTRATION" >.runner) || exit
+unset RUNNER_REGISTRATION
+printf '%s\n' 'runner: {timeout: 720h, shutdown_timeout: 720h}' "host: {workdir_parent: '$PWD/work'}" >config.yaml
+exec "$program" daemon --once --config config.yaml"#;
+
+const PERMISSIONS_ADVICE: &str = "The token must belong to an owner and have write access to `repository`, plus `organization` for an \
+    organization, `user` for a user, or `admin` for the whole server. Gitea must be 1.25 or later, with Actions enabled";
+
+pub(super) struct Gitea {
+    http: HttpClient,
+    url: Url,
+    token: Token,
+    /// The labels in the runner's format, each with a suffix that says where its jobs run.
+    labels: Vec<String>,
+    has_idle_runners: bool,
+    place: OnceCell<GiteaScope>,
+    next_poll: Cell<Instant>,
+    logged_mismatches: RefCell<HashSet<Vec<String>>>,
+}
+
+/// The Gitea server and API scope that the user's URL refers to.
+struct GiteaScope {
+    /// The server's base URL, without a trailing slash.
+    server: String,
+    /// The API path of the scope whose jobs are run: `admin`, `user`, `orgs/NAME` or `repos/OWNER/NAME`.
+    scope: String,
+}
+
+#[derive(Deserialize)]
+struct ListedJob {
+    id: u64,
+    url: String,
+    run_id: u64,
+    name: String,
+    labels: Option<Vec<String>>,
+    #[serde(default)]
+    head_branch: String,
+    #[serde(default)]
+    conclusion: String,
+    #[serde(default)]
+    runner_name: String,
+}
+
+#[derive(Deserialize)]
+struct ListedRunner {
+    id: u64,
+    name: String,
+}
+
+#[derive(Deserialize)]
+struct Page<T> {
+    #[serde(alias = "runners")]
+    jobs: Option<Vec<T>>,
+    total_count: usize,
+}
+
+/// Returns a label's name, without the suffix in `NAME:host` or `NAME:docker://IMAGE`.
+fn label_name(label: &str) -> &str {
+    let has_place = |(_, place): &(&str, &str)| matches!(place.split(':').next(), Some("host" | "docker"));
+    label.split_once(':').filter(has_place).map_or(label, |(name, _)| name)
+}
+
+impl Gitea {
+    pub(super) fn new(args: &GiteaArgs) -> Result<Self, Failure> {
+        let (http, url) = HttpClient::for_url(&args.url, args.server.insecure)?;
+        let token = Token::load(args.gitea_token_file.as_deref(), "--gitea-token-file", "GITEA_TOKEN")?;
+        let on_host = |label: &String| if label.contains(':') { label.clone() } else { format!("{label}:host") };
+        let labels = super::source::parse_runner_labels(&args.labels)?.iter().map(on_host).collect();
+        let (has_idle_runners, next_poll) = (args.idle.min_idle > 0, Cell::new(Instant::now()));
+        Ok(Self {
+            http,
+            url,
+            token,
+            labels,
+            has_idle_runners,
+            place: OnceCell::new(),
+            next_poll,
+            logged_mismatches: RefCell::default(),
+        })
+    }
+
+    fn label_names(&self) -> Vec<&str> {
+        self.labels.iter().map(|label| label_name(label)).collect()
+    }
+
+    async fn call<T: DeserializeOwned>(&self, method: Method, server: &str, path: &str) -> Result<T, ServerError> {
+        self.http
+            .send(self.http.request(method, &format!("{server}/api/v1/{path}")), ("token", &self.token.read()?))
+            .await
+    }
+
+    /// Resolves the URL into a server and a scope. Gitea may be served under a path, so this probes to find where its
+    /// base URL ends.
+    async fn resolve_scope(&self) -> Result<&GiteaScope, ServerError> {
+        if let Some(place) = self.place.get() {
+            return Ok(place);
+        }
+        let parts: Vec<&str> = self.url.path().split('/').filter(|part| !part.is_empty()).collect();
+        for own in (parts.len().saturating_sub(2)..=parts.len()).rev() {
+            let server =
+                parts[..own].iter().fold(self.url.origin().ascii_serialization(), |url, part| url + "/" + part);
+            match self.call::<Value>(Method::GET, &server, "version").await {
+                Ok(answer) if answer["version"].is_string() => {}
+                Err(error) if !error.is_refusal || error.has_status(reqwest::StatusCode::UNAUTHORIZED) || own == 0 => {
+                    return Err(error);
+                }
+                Ok(_) | Err(_) => continue,
+            }
+            let scope = match parts[own..] {
+                [] => "admin".to_owned(),
+                [owner] => self.scope_of_owner(&server, owner).await?,
+                _ => format!("repos/{}", parts[own..].join("/")),
+            };
+            return Ok(self.place.get_or_init(|| GiteaScope { server, scope }));
+        }
+        Err(ServerError::refusal(format!("{} is not a Gitea server, organization or repository", self.url)))
+    }
+
+    async fn scope_of_owner(&self, server: &str, owner: &str) -> Result<String, ServerError> {
+        let user = self.call::<Value>(Method::GET, server, "user").await;
+        match user {
+            Ok(user) if user["login"].as_str().is_some_and(|own| own.eq_ignore_ascii_case(owner)) => {
+                Ok("user".to_owned())
+            }
+            Err(error) if !error.is_refusal => Err(error),
+            // A token for an organization may lack permission to read users.
+            Ok(_) | Err(_) => Ok(format!("orgs/{owner}")),
+        }
+    }
+
+    async fn list<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>, ServerError> {
+        let (server, mut all) = (&self.resolve_scope().await?.server, Vec::new());
+        for number in 1..=MAX_PAGES {
+            let page: Page<T> =
+                self.call(Method::GET, server, &format!("{path}limit={PAGE_SIZE}&page={number}")).await?;
+            let before = all.len();
+            all.extend(page.jobs.unwrap_or_default());
+            if all.len() == before || all.len() >= page.total_count {
+                break;
+            }
+        }
+        Ok(all)
+    }
+
+    async fn list_jobs(&self, status: &str) -> Result<Vec<ListedJob>, ServerError> {
+        self.list(&format!("{}/actions/jobs?status={status}&", self.resolve_scope().await?.scope)).await
+    }
+
+    /// Converts a job from Gitea's API. Its ID is its API path, and its group is the scope in which its runner is
+    /// registered.
+    fn job_from_listing(&self, place: &GiteaScope, listed: &ListedJob) -> Job {
+        let id = listed.url.rsplit_once("/api/v1/").map(|(_, path)| path.to_owned()).unwrap_or_default();
+        let repository =
+            id.strip_prefix("repos/").and_then(|path| path.rsplit_once("/actions/jobs/")).unwrap_or_default().0;
+        let scope = if self.has_idle_runners { place.scope.clone() } else { format!("repos/{repository}") };
+        let result = match &*listed.conclusion {
+            "" => None,
+            "success" | "skipped" => Some(JobResult::Succeeded),
+            "cancelled" => Some(JobResult::Cancelled),
+            _ => Some(JobResult::Failed),
+        };
+        // Label the job with its repository even if its runner serves all of them, so that repositories share the pool
+        // fairly.
+        let job =
+            job_for_scope(place, scope).with_label("repository", repository).with_label("branch", &listed.head_branch);
+        let job = job.with_label("owner", repository.split('/').next().unwrap_or_default());
+        Job { name: listed.name.clone(), result, id: id.clone(), ..job.with_label("run", &listed.run_id.to_string()) }
+    }
+
+    /// Fetches the current state of the job that a runner is known to have.
+    async fn refresh_job(&self, runner: &RunnerRegistration, known: &Job) -> Result<Job, ServerError> {
+        let place = self.resolve_scope().await?;
+        let listed: Option<ListedJob> = none_if_not_found(self.call(Method::GET, &place.server, &known.id).await)?;
+        Ok(match listed.filter(|listed| listed.runner_name == runner.name) {
+            Some(listed) => self.job_from_listing(place, &listed),
+            // The job was deleted or is being rerun.
+            None => Job { result: Some(JobResult::Cancelled), ..known.clone() },
+        })
+    }
+
+    /// Returns `true` if our runners have all the labels that a job needs. Logs mismatches, because a wrong `runs-on`
+    /// is the usual reason for a stuck job.
+    fn matches_labels(&self, listed: &ListedJob) -> bool {
+        let (wanted, names) = (listed.labels.clone().unwrap_or_default(), self.label_names());
+        let matches_labels = wanted.iter().all(|label| names.contains(&&**label));
+        let mut logged_mismatches = self.logged_mismatches.borrow_mut();
+        if !matches_labels
+            && logged_mismatches.len() < MAX_LOGGED_MISMATCHES
+            && logged_mismatches.insert(wanted.clone())
+        {
+            let [name, wanted, names] = [listed.name.clone(), wanted.join(", "), names.join(", ")];
+            tracing::info!(
+                "{}",
+                line(&format!("{name} is left to other runners: it runs on {wanted}, and --labels has {names}"))
+            );
+        }
+        matches_labels
+    }
+}
+
+/// Returns the placeholder job for a runner in the scope `group`, with the repository's caches if the scope is one
+/// repository.
+fn job_for_scope(place: &GiteaScope, group: String) -> Job {
+    let job = match group.strip_prefix("repos/") {
+        // Gitea's names are case-insensitive.
+        Some(repository) => Job::default().with_caches_of(&place.server, &repository.to_lowercase()),
+        None => Job::default(),
+    };
+    Job { group, ..job }
+}
+
+impl Source for Gitea {
+    fn identity(&self) -> String {
+        format!("gitea {}", self.url)
+    }
+
+    fn program(&self) -> RunnerProgram {
+        let relative_paths = &["gitea-runner", "act_runner"];
+        // Actions such as `checkout` need Node.js, which this runner does not include.
+        RunnerProgram {
+            relative_paths,
+            installed: relative_paths.map(str::to_owned).into(),
+            server: self.url.to_string(),
+            needs: &["git", "node"],
+            // This is the first version with `--once`.
+            min_version: [0, 2, 12],
+        }
+    }
+
+    async fn connect(&self) -> Result<String, ServerError> {
+        let GiteaScope { server, scope } = self.resolve_scope().await?;
+        // Requesting the registration token tests the permission to register. Gitea reuses an existing token.
+        let token =
+            self.call::<IgnoredAny>(Method::POST, server, &format!("{scope}/actions/runners/registration-token")).await;
+        token.and(self.list_jobs("queued").await).map_err(|error| error.with_advice(PERMISSIONS_ADVICE))?;
+        Ok(format!(
+            "jobs of {} with `runs-on: {}`",
+            self.url.as_str().trim_end_matches('/'),
+            self.label_names().join("` or `")
+        ))
+    }
+
+    async fn poll(&self, asked: PollRequest<'_>) -> Result<JobDemand, ServerError> {
+        tokio::time::sleep_until(self.next_poll.get()).await;
+        let (place, began) = (self.resolve_scope().await?, Instant::now());
+        // List queued jobs before running ones, so that a job that starts in between is not missed.
+        let mut queued = self.list_jobs("queued").await?;
+        let running = if asked.runners.is_empty() { Vec::new() } else { self.list_jobs("in_progress").await? };
+        let begun: HashSet<u64> = running.iter().map(|job| job.id).collect();
+        queued.retain(|job| !begun.contains(&job.id) && self.matches_labels(job));
+        queued.sort_by_key(|job| job.id);
+        queued.dedup_by_key(|job| job.id);
+        let mut taken: Vec<_> =
+            running.iter().map(|job| (job.runner_name.clone(), self.job_from_listing(place, job))).collect();
+        for runner in asked.runners.iter().filter(|runner| running.iter().all(|job| job.runner_name != runner.name)) {
+            if let Some(known) = runner.job.as_ref().filter(|job| job.result.is_none()) {
+                taken.push((runner.name.clone(), self.refresh_job(runner, known).await?));
+            }
+        }
+        // Poll a slow server less often, to leave it time for other work.
+        self.next_poll.set(began + POLL_INTERVAL.max(4 * began.elapsed()));
+        let waiting = queued.iter().map(|job| self.job_from_listing(place, job)).collect();
+        let any = job_for_scope(place, place.scope.clone());
+        Ok(JobDemand { waiting, counted: 0, any, taken })
+    }
+
+    async fn register(&self, runner: &RunnerRegistration) -> Result<Option<LaunchSpec>, ServerError> {
+        let (server, path) = (
+            &self.resolve_scope().await?.server,
+            format!("{}/actions/runners/registration-token", runner.wanted.group),
+        );
+        let token: Value =
+            self.call(Method::POST, server, &path).await.map_err(|error| error.with_advice(PERMISSIONS_ADVICE))?;
+        let token = token["token"].as_str().unwrap_or_default();
+        let asked = json!({ "name": runner.name, "token": token, "labels": self.label_names(), "ephemeral": true });
+        let request =
+            self.http.request(Method::POST, &format!("{server}/api/actions/runner.v1.RunnerService/Register"));
+        let answer: Value = self.http.send(request.json(&asked), ("", token)).await?;
+        let registered = &answer["runner"];
+        let id = registered["id"].as_str().and_then(|id| id.parse::<u64>().ok());
+        let file = json!({
+            "id": id, "uuid": registered["uuid"], "token": registered["token"], "name": runner.name, "address": server,
+            "labels": self.labels, "ephemeral": true,
+        });
+        let env = env_map([("RUNNER_REGISTRATION", &file.to_string())]);
+        Ok(Some(LaunchSpec { script: LAUNCH_SCRIPT, env, ..LaunchSpec::default() }))
+    }
+
+    async fn dismiss(&self, _: &RunnerRegistration) -> Result<Dismissal, ServerError> {
+        Ok(Dismissal::Signal(rustix::process::Signal::TERM))
+    }
+
+    async fn outcome(&self, runner: &RunnerRegistration, _: Option<u8>) -> Result<Option<Job>, ServerError> {
+        if let Some(known) = &runner.job {
+            return self.refresh_job(runner, known).await.map(Some);
+        }
+        // The job finished between two polls. It is most likely the one that the runner was started for, or else one of
+        // the latest.
+        let (place, scope) = (self.resolve_scope().await?, &runner.wanted.group);
+        let mut listed = Vec::new();
+        if !runner.wanted.id.is_empty() {
+            listed.extend(none_if_not_found(
+                self.call::<ListedJob>(Method::GET, &place.server, &runner.wanted.id).await,
+            )?);
+        }
+        for status in ["in_progress", "completed"] {
+            let path = |page: usize| format!("{scope}/actions/jobs?status={status}&limit={PAGE_SIZE}&page={page}");
+            if listed.iter().all(|job| job.runner_name != runner.name)
+                && let Some(first) =
+                    none_if_not_found(self.call::<Page<ListedJob>>(Method::GET, &place.server, &path(1)).await)?
+            {
+                let jobs = first.jobs.unwrap_or_default();
+                let last = first.total_count.div_ceil(jobs.len().max(1));
+                listed.extend(jobs);
+                for page in last.saturating_sub(1).max(2)..=last {
+                    let page: Page<ListedJob> = self.call(Method::GET, &place.server, &path(page)).await?;
+                    listed.extend(page.jobs.unwrap_or_default());
+                }
+            }
+        }
+        Ok(listed.iter().find(|job| job.runner_name == runner.name).map(|job| self.job_from_listing(place, job)))
+    }
+
+    /// Removes the runner from Gitea. It is looked up by name, because the response that contained its ID may have been
+    /// lost.
+    async fn unregister(&self, runner: &RunnerRegistration) -> Result<(), ServerError> {
+        let (server, path) = (&self.resolve_scope().await?.server, format!("{}/actions/runners", runner.wanted.group));
+        let listed = none_if_not_found(self.list::<ListedRunner>(&format!("{path}?")).await)?.unwrap_or_default();
+        for own in listed.iter().filter(|listed| listed.name == runner.name) {
+            none_if_not_found(self.call::<IgnoredAny>(Method::DELETE, server, &format!("{path}/{}", own.id)).await)?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn label_name_strips_only_host_and_docker_suffixes() {
+        let labels = ["a", "a:host", "a:docker://node:22", "pool:7"];
+        assert_eq!(labels.map(label_name), ["a", "a", "a", "pool:7"]);
+    }
+}

@@ -1,0 +1,334 @@
+//! The GitHub Actions integration, based on a runner scale set. GitHub assigns jobs to the set and reports them through
+//! a long poll. Each runner gets a just-in-time configuration that is valid for one job.
+//!
+//! GitHub chooses which job a runner gets, so runners only have caches if the scale set belongs to a single repository.
+//!
+//! # Invariants
+//!
+//! * The number of jobs comes from GitHub's statistics, never from counting messages, which may be lost or repeated.
+//! * A message is only acknowledged after its jobs have been acquired.
+
+mod service;
+
+use std::cell::{Cell, RefCell};
+use std::time::Duration;
+
+use reqwest::{Method, RequestBuilder, StatusCode, Url};
+use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::{Value, json};
+
+use super::http::{ServerError, none_if_not_found};
+use super::source::{
+    Dismissal, Job, JobDemand, JobResult, JobStatus, LaunchSpec, PollRequest, RunnerProgram, RunnerRegistration,
+    Source, env_map,
+};
+use super::store::StateStore;
+use crate::args::GithubArgs;
+use crate::error::Failure;
+use service::ActionsService;
+
+/// The timeout for a long poll, which GitHub holds open for 50 seconds.
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(120);
+/// The name of the stored note that holds the API path of the open session.
+const SESSION_NOTE_NAME: &str = "github-session";
+const SCALE_SETS_PATH: &str = "runtime/runnerscalesets";
+const RUNNERS_PATH: &str = "distributedtask/pools/0/agents";
+
+/// The script that starts the runner. It copies `bin`, because the runner writes next to that directory, and bypasses
+/// `run.sh`, which hides the exit status.
+const LAUNCH_SCRIPT: &str = r#"software=${program%/bin/*}
+cp -RH "$software/bin" bin && ln -s "$software/externals" externals || exit
+bin/Runner.Listener run
+status=$?
+[ $status != 7 ] || echo "GitHub no longer accepts this version of its runner: upgrade it"
+exit $status"#;
+
+pub(super) struct Github {
+    service: ActionsService,
+    /// The runner labels. The first is also the scale set's name.
+    labels: Vec<String>,
+    group: Option<String>,
+    /// The ID of the scale set, or 0 until it is known.
+    set: Cell<u64>,
+    session: RefCell<Option<Session>>,
+    last_message: Cell<u64>,
+    assigned: Cell<usize>,
+}
+
+#[derive(Clone, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Session {
+    session_id: String,
+    message_queue_url: String,
+    message_queue_access_token: String,
+    statistics: Option<ScaleSetStatistics>,
+}
+
+#[derive(Clone, Copy, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct ScaleSetStatistics {
+    total_assigned_jobs: usize,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct SessionMessage {
+    message_id: u64,
+    /// A JSON-encoded list of job events.
+    body: Option<String>,
+    statistics: Option<ScaleSetStatistics>,
+}
+
+#[derive(Deserialize)]
+struct ListResponse {
+    value: Option<Vec<Value>>,
+}
+
+impl Github {
+    pub(super) fn new(args: &GithubArgs) -> Result<Self, Failure> {
+        let (service, labels) = (ActionsService::new(args)?, super::source::parse_runner_labels(&args.labels)?);
+        let (set, session, last_message, assigned) = Default::default();
+        Ok(Self { service, labels, group: args.group.clone(), set, session, last_message, assigned })
+    }
+
+    async fn fetch_first_item(&self, path: &str, query: &[(&str, &str)]) -> Result<Option<Value>, ServerError> {
+        let listed: ListResponse = self.service.call(Method::GET, path, |request| request.query(query)).await?;
+        Ok(listed.value.unwrap_or_default().into_iter().next())
+    }
+
+    async fn group_id(&self) -> Result<u64, ServerError> {
+        let Some(name) = &self.group else { return Ok(1) };
+        let group = self.fetch_first_item("runtime/runnergroups/", &[("groupName", name)]).await?;
+        group
+            .and_then(|group| group["id"].as_u64())
+            .ok_or_else(|| ServerError::refusal(format!("there is no runner group {name}")))
+    }
+
+    /// Creates or updates the scale set with the configured labels, and returns its ID. Runner self-updates are
+    /// disabled, because every new runner would repeat them.
+    async fn ensure_scale_set(&self) -> Result<u64, ServerError> {
+        let (name, group) = (&self.labels[0], self.group_id().await?);
+        let labels: Vec<Value> = self.labels.iter().map(|name| json!({ "name": name, "type": "System" })).collect();
+        let wanted = json!({ "name": name, "runnerGroupId": group, "labels": labels, "RunnerSetting": { "disableUpdate": true } });
+        let known =
+            self.fetch_first_item(SCALE_SETS_PATH, &[("runnerGroupId", &group.to_string()), ("name", name)]).await?;
+        let (method, path) = match known.and_then(|set| set["id"].as_u64()) {
+            Some(id) => (Method::PATCH, format!("{SCALE_SETS_PATH}/{id}")),
+            None => (Method::POST, SCALE_SETS_PATH.to_owned()),
+        };
+        let set: Value = self.service.call(method, &path, |request| request.json(&wanted)).await?;
+        set["id"].as_u64().ok_or_else(|| ServerError::refusal("GitHub's response contains no scale set ID"))
+    }
+
+    /// Opens the scale set's message session. Only one can exist, so a session left by a killed engine is closed first
+    /// instead of blocking for minutes.
+    async fn open_session(&self, store: &StateStore) -> Result<(), ServerError> {
+        self.close(store).await?;
+        self.set.set(self.ensure_scale_set().await?);
+        let (path, owner) = (
+            format!("{SCALE_SETS_PATH}/{}/sessions", self.set.get()),
+            json!({ "ownerName": crate::commands::worker::user_at_host() }),
+        );
+        let session: Session =
+            self.service.call(Method::POST, &path, |request| request.json(&owner)).await.map_err(|error| {
+                let waits = if error.has_status(StatusCode::CONFLICT) {
+                    "; waiting until the other engine's session ends"
+                } else {
+                    ""
+                };
+                ServerError { message: error.message.clone() + waits, ..error }
+            })?;
+        store.write_note(SESSION_NOTE_NAME, &format!("{path}/{}", session.session_id));
+        self.last_message.set(0);
+        self.assigned.set(session.statistics.unwrap_or_default().total_assigned_jobs);
+        self.session.replace(Some(session));
+        Ok(())
+    }
+
+    /// Sends a request with the session's token. If the token has expired, refreshes it and retries once.
+    async fn call_in_session<T: DeserializeOwned>(
+        &self,
+        request: impl AsyncFn(&Session) -> Result<RequestBuilder, ServerError>,
+    ) -> Result<T, ServerError> {
+        let once = async |session: &Session| {
+            self.service.http.send(request(session).await?, ("Bearer", &session.message_queue_access_token)).await
+        };
+        let session = self.session.borrow().clone().ok_or_else(|| ServerError::refusal("the session is closed"))?;
+        match once(&session).await {
+            Err(error) if error.has_status(StatusCode::UNAUTHORIZED) => {
+                let path = format!("{SCALE_SETS_PATH}/{}/sessions/{}", self.set.get(), session.session_id);
+                let session: Session =
+                    self.service.call(Method::PATCH, &path, |request| request.json(&json!({}))).await?;
+                self.session.replace(Some(session.clone()));
+                once(&session).await
+            }
+            answer => answer,
+        }
+    }
+
+    /// Waits for the next message, acquires the jobs that it offers, and returns its job events.
+    async fn next_job_events(&self, capacity: usize) -> Result<Vec<Value>, ServerError> {
+        let poll = async |session: &Session| {
+            let request = self.service.http.request(Method::GET, &session.message_queue_url).timeout(LONG_POLL_TIMEOUT);
+            let last = Some(self.last_message.get()).filter(|last| *last > 0);
+            let request = request.query(&[("lastMessageId", last)]).header("X-ScaleSetMaxCapacity", capacity);
+            Ok(request.header("accept", "application/json; api-version=6.0-preview"))
+        };
+        let Some(message) = self.call_in_session::<Option<SessionMessage>>(poll).await? else { return Ok(Vec::new()) };
+        let events: Vec<Value> = serde_json::from_str(message.body.as_deref().unwrap_or_default()).unwrap_or_default();
+        let available = events.iter().filter(|one| one["messageType"] == "JobAvailable" && capacity > 0);
+        let ids: Vec<&Value> = available.map(|one| &one["runnerRequestId"]).collect();
+        if !ids.is_empty() {
+            let path = format!("{SCALE_SETS_PATH}/{}/acquirejobs", self.set.get());
+            self.call_in_session::<IgnoredAny>(async |_| {
+                Ok(self.service.request(Method::POST, &path).await?.json(&ids))
+            })
+            .await?;
+        }
+        self.last_message.set(message.message_id);
+        self.assigned.set(message.statistics.map_or(self.assigned.get(), |counts| counts.total_assigned_jobs));
+        let confirm = async |session: &Session| {
+            let mut url =
+                Url::parse(&session.message_queue_url).map_err(|error| ServerError::refusal(error.to_string()))?;
+            url.set_path(&format!("{}/{}", url.path(), message.message_id));
+            Ok(self.service.http.request(Method::DELETE, url.as_str()))
+        };
+        // Do not lose the events if the acknowledgement fails. The message is redelivered, which is harmless.
+        if let Err(error) = self.call_in_session::<IgnoredAny>(confirm).await {
+            tracing::warn!("{}", remuda_daemon::escape::line(&error.message));
+        }
+        Ok(events)
+    }
+
+    /// Removes a runner and returns `true` if it existed. It is looked up by name, because the response that contained
+    /// its ID may have been lost. GitHub refuses to remove a busy runner.
+    async fn remove_runner(&self, name: &str) -> Result<bool, ServerError> {
+        let Some(runner) = self.fetch_first_item(RUNNERS_PATH, &[("agentName", name)]).await? else { return Ok(false) };
+        let removed = self
+            .service
+            .call::<IgnoredAny>(Method::DELETE, &format!("{RUNNERS_PATH}/{}", runner["id"]), |as_is| as_is)
+            .await;
+        Ok(none_if_not_found(removed)?.is_some())
+    }
+}
+
+/// Extracts the runner's name and its job from a `JobStarted` or `JobCompleted` event.
+fn parse_job_event(event: &Value) -> Option<(String, Job)> {
+    let text = |field: &str| event[field].as_str().unwrap_or_default();
+    let result = match (text("messageType"), text("result").to_lowercase().as_str()) {
+        ("JobStarted", _) => None,
+        ("JobCompleted", "succeeded" | "succeededwithissues" | "skipped") => Some(JobResult::Succeeded),
+        ("JobCompleted", "canceled" | "cancelled") => Some(JobResult::Cancelled),
+        ("JobCompleted", _) => Some(JobResult::Failed),
+        _ => return None,
+    };
+    let job = Job {
+        id: event["runnerRequestId"].to_string(),
+        name: text("jobDisplayName").to_owned(),
+        result,
+        ..Job::default()
+    };
+    let job = job.with_label("repository", &format!("{}/{}", text("ownerName"), text("repositoryName")));
+    let job = job.with_label("owner", text("ownerName")).with_label("run", &event["workflowRunId"].to_string());
+    Some((text("runnerName").to_owned(), job))
+}
+
+impl Source for Github {
+    fn identity(&self) -> String {
+        format!("github {} {}", self.service.url, self.labels[0])
+    }
+
+    fn program(&self) -> RunnerProgram {
+        let installed =
+            ["/opt/actions-runner/bin/Runner.Listener", "/home/runner/bin/Runner.Listener"].map(str::to_owned).into();
+        RunnerProgram {
+            relative_paths: &["bin/Runner.Listener"],
+            installed,
+            server: self.service.url.to_string(),
+            needs: &["git"],
+            ..RunnerProgram::default()
+        }
+    }
+
+    async fn connect(&self) -> Result<String, ServerError> {
+        self.fetch_first_item(
+            SCALE_SETS_PATH,
+            &[("runnerGroupId", &self.group_id().await?.to_string()), ("name", &self.labels[0])],
+        )
+        .await?;
+        Ok(format!("jobs of {} with `runs-on: {}`", self.service.url, self.labels.join("` or `")))
+    }
+
+    async fn poll(&self, asked: PollRequest<'_>) -> Result<JobDemand, ServerError> {
+        let mut events = Vec::new();
+        if self.session.borrow().is_none() {
+            self.open_session(asked.store).await?;
+        } else {
+            events = self.next_job_events(asked.capacity).await.inspect_err(|error| {
+                // The session has timed out, or the scale set was deleted.
+                if error.is_refusal {
+                    self.session.take();
+                }
+            })?;
+        }
+        let any = match self.service.scope.strip_prefix("repos/") {
+            Some(name) => Job::default().with_label("repository", name).with_caches_of(self.service.url.as_str(), name),
+            None => Job::default(),
+        };
+        Ok(JobDemand {
+            waiting: Vec::new(),
+            counted: self.assigned.get(),
+            any,
+            taken: events.iter().filter_map(parse_job_event).collect(),
+        })
+    }
+
+    async fn register(&self, runner: &RunnerRegistration) -> Result<Option<LaunchSpec>, ServerError> {
+        let (path, asked) = (
+            format!("{SCALE_SETS_PATH}/{}/generatejitconfig", self.set.get()),
+            json!({ "name": runner.name, "workFolder": "_work" }),
+        );
+        let response: Value = self.service.call(Method::POST, &path, |request| request.json(&asked)).await?;
+        let env = env_map([
+            ("ACTIONS_RUNNER_INPUT_JITCONFIG", response["encodedJITConfig"].as_str().unwrap_or_default()),
+            ("ACTIONS_RUNNER_RETURN_VERSION_DEPRECATED_EXIT_CODE", "1"),
+            ("RUNNER_ALLOW_RUNASROOT", "1"),
+        ]);
+        Ok(Some(LaunchSpec { script: LAUNCH_SCRIPT, env, ..LaunchSpec::default() }))
+    }
+
+    async fn dismiss(&self, runner: &RunnerRegistration) -> Result<Dismissal, ServerError> {
+        match self.remove_runner(&runner.name).await {
+            Err(error) if error.kind.contains("JobStillRunningException") => Ok(Dismissal::Busy),
+            removed => removed.map(|_| Dismissal::Removed),
+        }
+    }
+
+    /// Infers the job's status from whether the runner is still registered. GitHub deletes an ephemeral runner when its
+    /// job ends, so this works even if the message was lost.
+    async fn job_status(&self, runner: &RunnerRegistration) -> Result<JobStatus, ServerError> {
+        let is_registered = self.fetch_first_item(RUNNERS_PATH, &[("agentName", &runner.name)]).await?.is_some();
+        Ok(if is_registered { JobStatus::Running } else { JobStatus::Ended })
+    }
+
+    /// Returns the job that polling has reported, if any. A runner that exited with 0 is known to have run a job.
+    async fn outcome(&self, runner: &RunnerRegistration, status: Option<u8>) -> Result<Option<Job>, ServerError> {
+        Ok(runner.job.clone().or_else(|| (status == Some(0)).then(Job::default)))
+    }
+
+    async fn unregister(&self, runner: &RunnerRegistration) -> Result<(), ServerError> {
+        self.remove_runner(&runner.name).await.map(drop)
+    }
+
+    async fn close(&self, store: &StateStore) -> Result<(), ServerError> {
+        let path = store.read_note(SESSION_NOTE_NAME);
+        if !path.is_empty() {
+            match self.service.call::<IgnoredAny>(Method::DELETE, &path, |as_is| as_is).await {
+                Err(error) if !error.is_refusal => return Err(error),
+                Ok(_) | Err(_) => store.write_note(SESSION_NOTE_NAME, ""),
+            }
+        }
+        Ok(())
+    }
+}

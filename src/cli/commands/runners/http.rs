@@ -1,0 +1,260 @@
+//! The HTTP client for CI servers: URL parsing, token handling and readable errors.
+//!
+//! Each request is sent once. The engine does the retrying, because it knows which requests are safe to repeat.
+//!
+//! # Invariants
+//!
+//! * A token is only sent to another machine over TLS, unless `--insecure` is given. It never follows a redirect or
+//!   appears in a message.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use remuda_daemon::address::with_bracket_hint;
+use remuda_daemon::files;
+use remuda_daemon::settings::unquote;
+use reqwest::header::{AUTHORIZATION, HeaderValue, LOCATION, RETRY_AFTER};
+use reqwest::{Method, RequestBuilder, Response, StatusCode, Url};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use crate::error::Failure;
+
+/// The timeout for establishing a connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The default timeout for a response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The maximum size of a response body in bytes.
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
+/// The default and maximum delay in seconds after a rate limit. The default applies if the server gives no
+/// `Retry-After`.
+const RATE_LIMIT_DELAY_SECS: [u64; 2] = [60, 3_600];
+
+/// A failed request to the CI server.
+#[derive(Debug, Default)]
+pub(super) struct ServerError {
+    pub(super) message: String,
+    pub(super) status: Option<StatusCode>,
+    /// The server's name for the error type, or an empty string.
+    pub(super) kind: String,
+    /// Whether the server rejected the request, for example over a wrong URL or token, so that retrying will not help.
+    pub(super) is_refusal: bool,
+    pub(super) retry_after: Option<Duration>,
+}
+
+impl ServerError {
+    pub(super) fn refusal(message: impl Into<String>) -> Self {
+        Self { message: message.into(), is_refusal: true, ..Self::default() }
+    }
+
+    pub(super) fn has_status(&self, status: StatusCode) -> bool {
+        self.status == Some(status)
+    }
+
+    /// Appends `advice` to the message if the server rejected the request.
+    pub(super) fn with_advice(mut self, advice: &str) -> Self {
+        if self.is_refusal {
+            self.message = format!("{}. {advice}", self.message.trim_end_matches('.'));
+        }
+        self
+    }
+}
+
+impl From<ServerError> for Failure {
+    fn from(error: ServerError) -> Self {
+        if error.is_refusal { Self::usage(error.message) } else { Self::other(error.message) }
+    }
+}
+
+/// Converts a 404 error into `Ok(None)`.
+pub(super) fn none_if_not_found<T>(answer: Result<T, ServerError>) -> Result<Option<T>, ServerError> {
+    match answer {
+        Err(error) if error.has_status(StatusCode::NOT_FOUND) => Ok(None),
+        answer => answer.map(Some),
+    }
+}
+
+/// A secret for the CI server. A file is reread on every use, so that the secret can be rotated.
+pub(super) enum Token {
+    File(PathBuf),
+    Text(String),
+}
+
+impl Token {
+    /// Loads the token from the file given by `flag`, or else from the environment variable.
+    pub(super) fn load(file: Option<&Path>, flag: &str, variable: &str) -> Result<Self, Failure> {
+        let token = match (file, std::env::var(variable).ok().filter(|text| !text.is_empty())) {
+            (Some(file), _) => Self::from_file(file, flag)?,
+            (None, Some(text)) => Self::Text(unquote(&text).to_owned()),
+            (None, None) => {
+                return Err(Failure::usage(format!(
+                    "give the CI server's token with {flag} or {variable}; --token-file is for Remuda's own access token"
+                )));
+            }
+        };
+        let is_one_word = token.read()?.bytes().all(|byte| byte.is_ascii_graphic());
+        let name = if file.is_some() { flag } else { variable };
+        if is_one_word { Ok(token) } else { Err(Failure::usage(format!("{name}: must contain only the token"))) }
+    }
+
+    /// Loads a token from a file. A source that cannot be read twice, such as a pipe, is read once and kept in memory.
+    pub(super) fn from_file(file: &Path, flag: &str) -> Result<Self, Failure> {
+        let file = files::locate(file).map_err(Failure::usage)?;
+        // Leave the path out of the message, because the user may have passed the token itself.
+        let text = files::read(&file).map_err(|error| Failure::usage(format!("{flag}: {error}")))?;
+        Ok(if file.is_file() && !files::is_stream(&file) { Self::File(file) } else { Self::Text(text) })
+    }
+
+    pub(super) fn read(&self) -> Result<String, ServerError> {
+        let text = match self {
+            Self::File(file) => {
+                files::read(file).map_err(|error| ServerError::refusal(format!("{}: {error}", file.display())))?
+            }
+            Self::Text(text) => text.clone(),
+        };
+        let text = text.trim_matches(|character: char| character.is_whitespace() || character == '\u{feff}');
+        if text.is_empty() { Err(ServerError::refusal("the CI server's token is empty")) } else { Ok(text.to_owned()) }
+    }
+}
+
+/// An HTTP client for one CI server.
+pub(super) struct HttpClient {
+    client: reqwest::Client,
+    insecure: bool,
+}
+
+impl HttpClient {
+    /// Creates a client for the URL that the user gave, and returns that URL without its query, fragment or `.git`
+    /// suffix.
+    pub(super) fn for_url(typed: &str, insecure: bool) -> Result<(Self, Url), Failure> {
+        let typed = typed.trim();
+        let url = Url::parse(&if typed.contains("://") { typed.to_owned() } else { format!("https://{typed}") });
+        let mut url = url.ok().filter(|url| ["http", "https"].contains(&url.scheme())).ok_or_else(|| {
+            let message =
+                "the CI server's address must be the URL of its web interface, such as https://git.example/web";
+            Failure::usage(with_bracket_hint(message.to_owned(), typed))
+        })?;
+        if !url.username().is_empty() || url.password().is_some() {
+            return Err(Failure::usage("the CI server's address must not contain a user name or password"));
+        }
+        let path = url.path().trim_end_matches('/').trim_end_matches(".git").to_owned();
+        url.set_path(&path);
+        url.set_query(None);
+        url.set_fragment(None);
+        // This fails harmlessly if a provider is already installed.
+        let _ = rustls::crypto::CryptoProvider::clone(&remuda_transport::provider()).install_default();
+        let mut builder = reqwest::Client::builder()
+            .user_agent(concat!("remuda/", env!("CARGO_PKG_VERSION")))
+            .redirect(reqwest::redirect::Policy::none())
+            .connect_timeout(CONNECT_TIMEOUT)
+            .timeout(RESPONSE_TIMEOUT);
+        if is_loopback(&url) {
+            builder = builder.no_proxy();
+        }
+        if url.scheme() == "http" {
+            // Do not load the system's CAs, so that plain HTTP works on a machine that has none.
+            builder = builder.tls_certs_only([]);
+        }
+        let client =
+            builder.build().map_err(|error| Failure::other(format!("cannot use TLS: {}", root_cause(&error))))?;
+        let http = Self { client, insecure };
+        http.check_transport(&url)?;
+        Ok((http, url))
+    }
+
+    fn check_transport(&self, url: &Url) -> Result<(), ServerError> {
+        if url.scheme() == "https" || is_loopback(url) || self.insecure {
+            return Ok(());
+        }
+        let server = url.origin().ascii_serialization();
+        Err(ServerError::refusal(format!(
+            "the token would be sent to {server} unencrypted: use https://, or pass --insecure"
+        )))
+    }
+
+    pub(super) fn request(&self, method: Method, url: &str) -> RequestBuilder {
+        self.client.request(method, url)
+    }
+
+    /// Sends a request and parses the JSON response, treating an empty body as `null`. Adds `Authorization: SCHEME
+    /// SECRET` unless `scheme` is empty.
+    pub(super) async fn send<T: DeserializeOwned>(
+        &self,
+        request: RequestBuilder,
+        (scheme, secret): (&str, &str),
+    ) -> Result<T, ServerError> {
+        let mut request = request.build().map_err(|error| ServerError::refusal(root_cause(&error.without_url())))?;
+        self.check_transport(request.url())?;
+        if !scheme.is_empty() {
+            let value = HeaderValue::try_from(format!("{scheme} {secret}"));
+            let mut value =
+                value.map_err(|_| ServerError::refusal("the CI server's token contains invalid characters"))?;
+            value.set_sensitive(true);
+            request.headers_mut().insert(AUTHORIZATION, value);
+        }
+        let url = request.url();
+        let call = format!("{} {}{}", request.method(), url.origin().ascii_serialization(), url.path());
+        let unavailable = |why: String| ServerError { message: format!("{call}: {why}"), ..ServerError::default() };
+        let mut response =
+            self.client.execute(request).await.map_err(|error| unavailable(root_cause(&error.without_url())))?;
+        let mut body = Vec::new();
+        while let Some(chunk) = response.chunk().await.map_err(|error| unavailable(root_cause(&error.without_url())))? {
+            body.extend(chunk);
+            if body.len() > MAX_RESPONSE_BYTES {
+                return Err(unavailable(format!("the response is larger than {} MiB", MAX_RESPONSE_BYTES >> 20)));
+            }
+        }
+        let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&body);
+        if !response.status().is_success() {
+            return Err(error_from_response(&call, &response, body, secret));
+        }
+        // Discard the parser's error, because it may quote a response that contains a token.
+        let unexpected = |_| ServerError::refusal(format!("{call}: the response does not match this CI system's API"));
+        serde_json::from_slice(if body.is_empty() { b"null" } else { body }).map_err(unexpected)
+    }
+}
+
+fn error_from_response(call: &str, response: &Response, body: &[u8], secret: &str) -> ServerError {
+    let (status, json) = (response.status(), serde_json::from_slice::<Value>(body).unwrap_or_default());
+    let header = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok());
+    let mut detail = json["message"].as_str().unwrap_or_default().to_owned();
+    if let Some(location) = header(LOCATION.as_str()).filter(|_| status.is_redirection()) {
+        detail = format!("redirected to {}", location.split('?').next().unwrap_or_default());
+    }
+    // Redact the token, because some servers echo one that they reject.
+    let detail: String = detail.replace(secret, "..").chars().take(300).collect();
+    let is_limited = status == StatusCode::TOO_MANY_REQUESTS
+        || header("x-ratelimit-remaining") == Some("0")
+        || (status == StatusCode::FORBIDDEN && detail.contains("rate limit"));
+    let seconds = header(RETRY_AFTER.as_str()).and_then(|seconds| seconds.parse().ok());
+    let retry_after = seconds
+        .or(is_limited.then_some(RATE_LIMIT_DELAY_SECS[0]))
+        .map(|seconds| Duration::from_secs(seconds.min(RATE_LIMIT_DELAY_SECS[1])));
+    let is_transient =
+        status.is_server_error() || [StatusCode::CONFLICT, StatusCode::REQUEST_TIMEOUT].contains(&status);
+    ServerError {
+        message: if detail.is_empty() { format!("{call}: {status}") } else { format!("{call}: {status}: {detail}") },
+        status: Some(status),
+        kind: json["typeName"].as_str().unwrap_or_default().to_owned(),
+        is_refusal: !is_transient && retry_after.is_none(),
+        retry_after,
+    }
+}
+
+/// Returns `true` if a URL refers to the local machine.
+pub(super) fn is_loopback(url: &Url) -> bool {
+    let (host, port) = (url.host_str().unwrap_or_default(), url.port_or_known_default().unwrap_or_default());
+    remuda_client::transport_is_private(&format!("http://{host}:{port}"))
+}
+
+/// Returns the message of an error's innermost cause, which is the most informative one.
+fn root_cause(error: &reqwest::Error) -> String {
+    let causes = std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source());
+    let cause = causes.last().map(ToString::to_string).unwrap_or_default();
+    let advice = if cause.contains("UnknownIssuer") {
+        "; add the server's CA to the system trust store, here and on the workers"
+    } else {
+        ""
+    };
+    format!("{cause}{advice}")
+}

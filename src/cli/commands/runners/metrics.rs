@@ -1,0 +1,109 @@
+//! The runner engine's metrics and the HTTP server that exposes them.
+//!
+//! Labels never contain repository or job names, so the number of series stays bounded.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use axum::http::StatusCode;
+use axum::routing::get;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+
+use super::http::ServerError;
+use super::plan::{RunnerState, RunnerView};
+use crate::error::Failure;
+
+type Label = [(&'static str, &'static str); 1];
+
+const RUNNER_STATES: [&str; 4] = ["leasing", "idle", "busy", "leaving"];
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Metrics {
+    runners: Family<Label, Gauge>,
+    waiting: Gauge,
+    ended: Family<Label, Counter>,
+    errors: Family<Label, Counter>,
+    is_ready: Arc<AtomicBool>,
+}
+
+impl Metrics {
+    /// Encodes all metrics in the OpenMetrics text format, including series that are still zero.
+    pub(crate) fn encode(&self) -> String {
+        RUNNER_STATES.into_iter().for_each(|state| drop(self.runners.get_or_create(&[("state", state)])));
+        ["job", "no_job", "not_started"].into_iter().for_each(|how| drop(self.ended.get_or_create(&[("result", how)])));
+        ["refused", "unavailable"].into_iter().for_each(|why| drop(self.errors.get_or_create(&[("reason", why)])));
+        let mut registry = Registry::with_prefix("remuda_runners");
+        let states = "Number of runners that are waiting for a worker (`leasing`), waiting for a job (`idle`), running one (`busy`) or \
+             shutting down (`leaving`)";
+        registry.register("current", states, self.runners.clone());
+        registry.register(
+            "jobs_waiting",
+            "Number of jobs at the CI server that are waiting for one of these runners",
+            self.waiting.clone(),
+        );
+        let ended = "Runners that ended after running a job (`job`), without one (`no_job`), or by failing to start (`not_started`)";
+        registry.register("ended", ended, self.ended.clone());
+        let errors = "Requests to the CI server that were rejected (`refused`) or failed because it was `unavailable`";
+        registry.register("server_errors", errors, self.errors.clone());
+        let mut text = String::new();
+        // Writing to a string cannot fail.
+        let _ = prometheus_client::encoding::text::encode(&mut text, &registry);
+        text
+    }
+
+    pub(super) fn update(&self, runners: &[RunnerView], is_ready: bool) {
+        self.is_ready.store(is_ready, Ordering::Relaxed);
+        let mut counts = [0; RUNNER_STATES.len()];
+        for runner in runners {
+            counts[match runner.state {
+                RunnerState::Leasing => 0,
+                RunnerState::Idle => 1,
+                RunnerState::Busy(_) => 2,
+                RunnerState::Leaving => 3,
+            }] += 1;
+        }
+        for (state, count) in RUNNER_STATES.into_iter().zip(counts) {
+            self.runners.get_or_create(&[("state", state)]).set(count);
+        }
+    }
+
+    pub(super) fn set_waiting_jobs(&self, jobs: usize) {
+        self.waiting.set(jobs.try_into().unwrap_or(i64::MAX));
+    }
+
+    pub(super) fn record_runner_end(&self, has_failed: bool, had_job: bool) {
+        let result = match (has_failed, had_job) {
+            (true, _) => "not_started",
+            (false, true) => "job",
+            (false, false) => "no_job",
+        };
+        self.ended.get_or_create(&[("result", result)]).inc();
+    }
+
+    pub(super) fn record_server_error(&self, error: &ServerError) {
+        self.errors.get_or_create(&[("reason", if error.is_refusal { "refused" } else { "unavailable" })]).inc();
+    }
+
+    /// Serves the metrics and health endpoints for the life of the process. `/readyz` succeeds while the CI server is
+    /// reachable.
+    pub(super) async fn serve(&self, address: SocketAddr) -> Result<(), Failure> {
+        let listener = tokio::net::TcpListener::bind(address).await;
+        let listener =
+            listener.map_err(|error| Failure::other(format!("cannot listen on {address} (--admin): {error}")))?;
+        let (metrics, is_ready) = (self.clone(), Arc::clone(&self.is_ready));
+        let ready = async move || match is_ready.load(Ordering::Relaxed) {
+            true => (StatusCode::OK, "[+]ci-server ok\n"),
+            false => (StatusCode::SERVICE_UNAVAILABLE, "[-]ci-server none\n"),
+        };
+        let routes = axum::Router::new()
+            .route("/metrics", get(async move || metrics.encode()))
+            .route("/livez", get(async || "[+]runners ok\n"))
+            .route("/readyz", get(ready));
+        tokio::spawn(async move { axum::serve(listener, routes).await });
+        Ok(())
+    }
+}

@@ -1,0 +1,171 @@
+//! Cleans up after a runner has ended: determines its outcome, returns its worker and unregisters it.
+
+use std::time::Duration;
+
+use remuda_client::{Lease, WorkerReturnError};
+use remuda_daemon::escape::line;
+use remuda_wire::v1::JobOutcome;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::describe::job_title;
+use super::lifecycle::{RETRY_DELAY, RunnerEnd};
+use super::{Runner, RunnerStage};
+use crate::commands::runners::engine::{Engine, backoff_delay};
+use crate::commands::runners::source::{Job, JobResult, RunnerRegistration, Source};
+use crate::output::formatting;
+
+/// If no server reports jobs, a runner that fails sooner than this counts as a failed start.
+const FAILED_START_WINDOW: Duration = Duration::from_secs(10);
+/// How long to wait for the server to report a job's result after its runner has exited successfully.
+const RESULT_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long to hold a worker after a failed start, so that the retry gets a different worker.
+const FAILED_START_RETURN_DELAY: Duration = Duration::from_secs(3);
+
+impl<S: Source> Engine<S> {
+    /// Determines what the runner did, logs it, and returns its worker.
+    pub(super) async fn finish(&self, runner: &Runner, lease: &Lease, end: RunnerEnd) {
+        let has_run =
+            runner.stage.replace(RunnerStage::Ending) == RunnerStage::Started && !matches!(end, RunnerEnd::Dismissed);
+        let status = if let RunnerEnd::Exited(status, _) = &end { Some(*status) } else { None };
+        let had_assigned_job = runner.job().is_some();
+        if has_run {
+            self.fetch_outcome(runner, status).await;
+        }
+        let (mut known, is_dismissed) = (runner.snapshot(), runner.is_dismissed.get());
+        // Even a successful exit is a failed start if the job that the runner was launched for is still waiting.
+        let is_failed_start =
+            |status, took| had_assigned_job || (status != 0 && (took < FAILED_START_WINDOW || self.has_server()));
+        let end = match end {
+            RunnerEnd::Exited(status, took)
+                if known.job.is_none() && !is_dismissed && is_failed_start(status, took) =>
+            {
+                RunnerEnd::NotStarted(format!(
+                    "it ended with status {status}. Its last output: {}",
+                    runner.output_tail()
+                ))
+            }
+            // The runner was killed by the signal that we sent to dismiss it.
+            RunnerEnd::Exited(129.., _) if known.job.is_none() && is_dismissed => RunnerEnd::Dismissed,
+            end => end,
+        };
+        // The pool's `faults.exit_codes` treats a status as a verdict on the worker, which only a user-supplied command
+        // can intend.
+        let status = status.filter(|_| !self.has_server() && !matches!(end, RunnerEnd::Dismissed));
+        self.record_runner_end(runner, lease, &end);
+        let has_left_job_waiting = has_run && known.job.is_none();
+        // Without a server, a runner that was started may have run a job that nobody has reported.
+        let is_unused = known.job.is_none()
+            && match end {
+                RunnerEnd::Dismissed | RunnerEnd::NotRegistered(_) => true,
+                RunnerEnd::NotStarted(_) => status.is_none(),
+                RunnerEnd::Exited(..) | RunnerEnd::Lost(_) => !has_run || (self.has_server() && !runner.may_have_job()),
+            };
+        if !matches!(end, RunnerEnd::Exited(..) | RunnerEnd::Dismissed) {
+            known.job.get_or_insert(Job { result: Some(JobResult::Failed), ..Job::default() });
+        }
+        let mut keep = Duration::ZERO;
+        match end {
+            RunnerEnd::NotStarted(why) => {
+                runner.is_dismissed.set(true);
+                keep = FAILED_START_RETURN_DELAY;
+                if has_left_job_waiting
+                    && let Err(error) = self.source.start_failed(&known.wanted, &why, self.has_working_runners()).await
+                {
+                    self.log_server_error(&error);
+                }
+            }
+            // Throttle a runner that keeps exiting immediately, so that it cannot keep the pool busy.
+            RunnerEnd::Exited(_, took) if known.job.is_none() && !is_dismissed => {
+                keep = RETRY_DELAY.saturating_sub(took)
+            }
+            _ => {}
+        }
+        tokio::join!(self.update_lease_job(lease, &known, None), sleep(keep));
+        let return_worker = async || match is_unused {
+            true => self.client.return_unused(lease.key()).await,
+            false => self.client.begin_return_of(lease.key(), JobOutcome::Success, status).await,
+        };
+        while let Err(WorkerReturnError::Unfinished { .. }) = return_worker().await {
+            sleep(RETRY_DELAY).await;
+        }
+        self.client.let_go(lease);
+        runner.stage.set(RunnerStage::Returned);
+        self.changed.notify_one();
+    }
+
+    /// Logs and counts how a runner ended, and backs off its group after a failure.
+    fn record_runner_end(&self, runner: &Runner, lease: &Lease, end: &RunnerEnd) {
+        let (RunnerRegistration { name, wanted, job }, worker) =
+            (runner.snapshot(), formatting::short_name(lease.worker().as_str()));
+        self.metrics.record_runner_end(matches!(end, RunnerEnd::NotStarted(_)), job.is_some());
+        match (end, job) {
+            (RunnerEnd::NotStarted(why), _) => {
+                let pause = self.back_off(&wanted.group, None).as_secs_f32().ceil();
+                tracing::warn!(
+                    "{name} did not start on {worker}: {}. Next try in {pause} s",
+                    line(why).trim_end_matches('.')
+                );
+            }
+            (RunnerEnd::NotRegistered(error), _) => {
+                self.back_off(&wanted.group, error.retry_after);
+                self.log_server_error(error);
+            }
+            (RunnerEnd::Lost(why), job) => {
+                self.back_off(&wanted.group, None);
+                let job = job.map(|job| format!(" with {}", job_title(&job))).unwrap_or_default();
+                tracing::warn!("{name} on {worker} was abandoned{job}: {}", line(why));
+            }
+            (RunnerEnd::Exited(..), Some(job)) => {
+                self.reset_backoff(&wanted.group);
+                let result = job.result.map_or("its result is not known", JobResult::as_str);
+                tracing::info!("{} on {worker}: {result}", job_title(&job));
+            }
+            (RunnerEnd::Exited(status, _), None) if *status != 0 || !runner.is_dismissed.get() => {
+                if !self.has_server() {
+                    self.reset_backoff(&wanted.group);
+                }
+                tracing::info!(
+                    "{name} on {worker} has ended with status {status}. Its last output: {}",
+                    runner.output_tail()
+                );
+            }
+            (RunnerEnd::Exited(..) | RunnerEnd::Dismissed, _) => tracing::info!("{name} on {worker} has shut down"),
+        }
+    }
+
+    async fn fetch_outcome(&self, runner: &Runner, status: Option<u8>) {
+        // Only wait for a result after a clean exit, because the server takes minutes to notice a crashed runner.
+        let deadline = Instant::now() + if status == Some(0) { RESULT_TIMEOUT } else { Duration::ZERO };
+        while runner.job().is_none_or(|job| job.result.is_none()) {
+            match self.source.outcome(&runner.snapshot(), status).await {
+                Ok(Some(job)) => self.record_job(runner, job),
+                Ok(None) => {
+                    runner.registration.borrow_mut().job = None;
+                    return;
+                }
+                Err(error) => self.log_server_error(&error),
+            }
+            if Instant::now() >= deadline {
+                break;
+            }
+            if runner.job().is_none_or(|job| job.result.is_none()) {
+                let _ = timeout(RETRY_DELAY, runner.wakeup.notified()).await;
+            }
+        }
+        if let Some(job) = runner.registration.borrow_mut().job.as_mut().filter(|_| status != Some(0)) {
+            job.result.get_or_insert(JobResult::Failed);
+        }
+    }
+
+    /// Unregisters the runner, retrying indefinitely. The server may be unreachable, or may still consider a dead
+    /// runner busy.
+    pub(super) async fn unregister(&self, runner: &Runner) {
+        for failures in 1.. {
+            let Err(error) = self.source.unregister(&runner.snapshot()).await else { return };
+            if failures == 1 {
+                self.log_server_error(&error);
+            }
+            sleep(backoff_delay(failures).max(error.retry_after.unwrap_or_default())).await;
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! The lifecycle of one runner, from acquiring its worker to unregistering it from the CI server.
+//!
+//! ```text
+//!   Leasing ──grant──> Starting ──command runs──> Started ──exit, or abandoned──> Ending ──return──> Returned ──unregistered──> gone
+//! ```
+//!
+//! The worker is leased before the runner is registered. An unused lease is simply returned, whereas a registration
+//! without a machine would have to be removed from the server. A restarted engine finds the runner through its state
+//! file and resumes at `Started`.
+//!
+//! # Invariants
+//!
+//! * A runner's state file is written before it is registered, and removed after it is unregistered.
+//! * No worker is returned with `FAILURE`. A failed CI job is not the worker's fault, and software that cannot start
+//!   fails on every worker, so counting either against workers would empty the pool.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use super::Runner;
+use crate::commands::runners::engine::Engine;
+use crate::commands::runners::http::ServerError;
+use crate::commands::runners::source::Source;
+use crate::state::lease_file::LeaseFileGuard;
+
+/// The TTL of a runner's lease, which bounds how long the engine may be down. A job may also run this long without its
+/// agent.
+pub(super) const LEASE_TTL: Duration = Duration::from_secs(5 * 60);
+/// The interval between checks of a runner's lease. Also the timeout for the first response from its agent.
+pub(super) const LEASE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The delay between retries, and between checks of a runner's state.
+pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// How a runner ended.
+#[derive(Debug)]
+pub(super) enum RunnerEnd {
+    /// The runner exited with this status after running for this long.
+    Exited(u8, Duration),
+    /// The runner was dismissed because it was not needed.
+    Dismissed,
+    /// The runner could not be started on its worker.
+    NotStarted(String),
+    /// The CI server did not register the runner.
+    NotRegistered(ServerError),
+    /// The runner's lease ended, or the engine abandoned the runner.
+    Lost(String),
+}
+
+impl<S: Source> Engine<S> {
+    /// Takes a runner through its whole lifecycle, and then removes it from the engine.
+    pub(in crate::commands::runners) async fn run_runner(&self, runner: Rc<Runner>) {
+        let adopted = &runner.adopted;
+        let lease = match adopted {
+            Some(lease) => Some(lease.clone()),
+            None => self.acquire_worker(&runner).await,
+        };
+        if let Some(lease) = lease {
+            // Store the lease so that `remuda logs` and `remuda shell` can find it while the runner lives.
+            let stored = LeaseFileGuard::new(lease.key());
+            let end = match if adopted.is_some() { Ok(()) } else { self.start(&runner, &lease).await } {
+                Ok(()) => self.supervise(&runner, &lease).await,
+                Err(end) => end,
+            };
+            self.finish(&runner, &lease, end).await;
+            drop(stored);
+            self.unregister(&runner).await;
+            self.store.remove(lease.key());
+        }
+        self.remove_runner(&runner);
+    }
+}
+
+/// Returns `true` if a call to the cluster or an agent may succeed when it is retried.
+pub(super) fn is_transient(error: &remuda_client::Error) -> bool {
+    !error.said_by_cluster() || matches!(error.code(), tonic::Code::Unavailable | tonic::Code::DeadlineExceeded)
+}

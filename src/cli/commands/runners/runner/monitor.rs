@@ -1,0 +1,182 @@
+//! Supervises a started runner: reads its output, checks its lease and its job, and dismisses it when asked to.
+
+use std::time::Duration;
+
+use remuda_client::Lease;
+use remuda_client::execution::{Execution, Output};
+use remuda_wire::v1::RenewalResult;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::describe::job_title;
+use super::lifecycle::{LEASE_CHECK_INTERVAL, LEASE_TTL, RETRY_DELAY, RunnerEnd, is_transient};
+use super::{Runner, Stopwatch};
+use crate::commands::run;
+use crate::commands::runners::engine::Engine;
+use crate::commands::runners::source::{Dismissal, JobStatus, Source};
+use crate::output::formatting;
+
+/// How long a runner has to exit once its job is over or it is dismissed. An idle runner's agent may also be
+/// unresponsive this long.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The delay before a refused removal is retried, and before a new job is first checked against the server.
+const RECHECK_DELAY: Duration = Duration::from_secs(5);
+/// The maximum interval between queries to the server about a busy runner.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// The number of bytes at the end of a runner's output that are kept for log messages.
+const OUTPUT_TAIL_BYTES: usize = 600;
+
+/// Schedules a repeated query to the server: once after a short delay, and then at the regular interval.
+#[derive(Debug, Default)]
+struct RecheckTimer {
+    next: Option<Instant>,
+}
+
+impl RecheckTimer {
+    /// Returns `true` if it is time to query again. The first call only starts the timer.
+    fn is_due(&mut self) -> bool {
+        let now = Instant::now();
+        let is_due = now >= *self.next.get_or_insert(now + RECHECK_DELAY);
+        if is_due {
+            self.next = Some(now + RECHECK_INTERVAL);
+        }
+        is_due
+    }
+}
+
+impl<S: Source> Engine<S> {
+    /// Supervises a started runner until it ends. Its output is read continuously, because the runner would block
+    /// otherwise.
+    pub(super) async fn supervise(&self, runner: &Runner, lease: &Lease) -> RunnerEnd {
+        let execution = match self.client.execution(lease.key()) {
+            Ok(execution) => execution,
+            Err(error) => return RunnerEnd::Lost(error.message().to_owned()),
+        };
+        let end = tokio::select! {
+            end = read_output(runner, &execution) => end,
+            end = self.monitor(runner, lease, &execution) => end,
+        };
+        match end {
+            // A runner also exits with an error when someone stops its job, so check whether the lease has ended.
+            RunnerEnd::Exited(1.., _) => self.check_lease(lease).await.and_then(Result::err).unwrap_or(end),
+            end => end,
+        }
+    }
+
+    /// Keeps the cluster and the state file up to date, and carries out dismissals. Returns once the runner is removed
+    /// or has to be abandoned.
+    async fn monitor(&self, runner: &Runner, lease: &Lease, execution: &Execution) -> RunnerEnd {
+        let (mut described, mut is_signalled) = (None, false);
+        let [since_lease_check, silent, over] = <[Stopwatch; 3]>::default();
+        // Keep the job name that the runner queued under, unless it may stay on as an idle runner for any job.
+        let expected = Some(runner.snapshot().wanted).filter(|_| self.settings.min_idle == 0);
+        let mut removal_retry = RecheckTimer::default();
+        let mut job_check = RecheckTimer::default();
+        loop {
+            let known = runner.snapshot();
+            if described.as_ref() != Some(&known) && self.update_lease_job(lease, &known, expected.as_ref()).await {
+                if let Some(job) = known.job.as_ref().filter(|job| !job.name.is_empty() && job.result.is_none()) {
+                    tracing::info!("{} runs on {}", job_title(job), formatting::short_name(lease.worker().as_str()));
+                }
+                if let Err(failure) = self.store.save(lease.key(), &known) {
+                    tracing::warn!("{}", failure.message());
+                }
+                described = Some(known.clone());
+            }
+            if since_lease_check.held_for(true).is_some_and(|time| time > LEASE_CHECK_INTERVAL) {
+                since_lease_check.held_for(false);
+                match self.check_lease(lease).await {
+                    Some(Ok(standing)) => {
+                        runner.is_agent_silent.set(standing.agent_silent);
+                        standing.draining.iter().for_each(|_| runner.dismiss());
+                    }
+                    Some(Err(end)) => return end,
+                    None => {}
+                }
+            }
+            let should_dismiss = runner.is_dismissed.get() && known.job.is_none() && !is_signalled;
+            if should_dismiss && (!runner.may_have_job() || removal_retry.is_due()) {
+                match self.source.dismiss(&known).await {
+                    Ok(Dismissal::Removed) => return RunnerEnd::Dismissed,
+                    Ok(Dismissal::Signal(signal)) => {
+                        is_signalled =
+                            matches!(timeout(5 * RETRY_DELAY, execution.signal(signal.as_raw())).await, Ok(Ok(())));
+                    }
+                    Ok(Dismissal::Busy) => self.note_refused_removal(runner),
+                    Err(error) => self.log_server_error(&error),
+                }
+            }
+            if known.job.as_ref().is_some_and(|job| job.result.is_none())
+                && job_check.is_due()
+                && let Some(end) = self.check_job(runner).await
+            {
+                return end;
+            }
+            let is_over = known.job.is_some() && !runner.has_running_job();
+            let is_known_idle =
+                known.job.is_none() && !runner.may_have_job() && self.has_server() && self.is_server_reachable();
+            let silence_timeout = if is_known_idle { EXIT_TIMEOUT } else { LEASE_TTL };
+            if silent.held_for(runner.is_agent_silent.get()).is_some_and(|time| is_over || time > silence_timeout) {
+                return RunnerEnd::Lost("its host does not answer".to_owned());
+            }
+            if over.held_for(is_over || (is_signalled && is_known_idle)).is_some_and(|time| time > EXIT_TIMEOUT) {
+                return RunnerEnd::Lost("it has no work left but did not exit".to_owned());
+            }
+            let _ = timeout(RETRY_DELAY, runner.wakeup.notified()).await;
+        }
+    }
+
+    /// Renews the lease to learn its current status, because background renewals happen only every few minutes. Returns
+    /// `None` if the cluster is unreachable.
+    async fn check_lease(&self, lease: &Lease) -> Option<Result<RenewalResult, RunnerEnd>> {
+        let renewed = self.client.renew(lease.key(), None).await.ok()?;
+        Some(match &*renewed.refused {
+            _ if renewed.interrupted => Err(RunnerEnd::Lost("its host was restarted".to_owned())),
+            "" => Ok(renewed),
+            _ => Err(RunnerEnd::Lost(renewed.detail)),
+        })
+    }
+
+    fn note_refused_removal(&self, runner: &Runner) {
+        if !runner.is_removal_refused.replace(true) && runner.may_have_job() && self.has_server() {
+            let name = runner.snapshot().name;
+            tracing::info!("the server reports {name} as busy without naming a job; its removal will be tried again");
+        }
+    }
+
+    /// Checks a runner's job against the server. Returns the runner's end if it has to be abandoned immediately.
+    async fn check_job(&self, runner: &Runner) -> Option<RunnerEnd> {
+        let status =
+            self.source.job_status(&runner.snapshot()).await.inspect_err(|error| self.log_server_error(error)).ok()?;
+        runner.has_job_ended.set(status == JobStatus::Ended);
+        if status == JobStatus::Running {
+            self.note_working_runner();
+        }
+        (status == JobStatus::Requeued).then(|| {
+            RunnerEnd::NotStarted(format!("it did not take its job in time. Its last output: {}", runner.output_tail()))
+        })
+    }
+}
+
+async fn read_output(runner: &Runner, execution: &Execution) -> RunnerEnd {
+    let mut attachment = execution.attach();
+    while let Some(output) = attachment.next().await {
+        match output {
+            Ok(Output::Stdout(data) | Output::Stderr(data)) => {
+                let mut tail = runner.tail.borrow_mut();
+                tail.extend(data);
+                let cut = tail.len().saturating_sub(OUTPUT_TAIL_BYTES);
+                tail.drain(..cut);
+            }
+            Ok(Output::Exit(exit)) if !exit.failure.is_empty() => return RunnerEnd::NotStarted(exit.failure),
+            Ok(Output::Exit(exit)) => {
+                let took = exit.took.and_then(|took| took.try_into().ok()).unwrap_or_default();
+                return RunnerEnd::Exited(run::shell_status(&exit), took);
+            }
+            Ok(Output::Dropped(_)) => {}
+            // The job keeps running while its agent is unreachable, so retry.
+            Err(error) if is_transient(&error) => sleep(RETRY_DELAY).await,
+            Err(error) => return RunnerEnd::Lost(error.message().to_owned()),
+        }
+    }
+    RunnerEnd::Lost("its output has ended without an exit status".to_owned())
+}

@@ -1,0 +1,88 @@
+//! Starts a runner: acquires its worker, uploads the software, registers it with the CI server and launches it.
+
+use std::time::Duration;
+
+use remuda_client::{Acquire, Lease};
+use remuda_daemon::escape::line;
+use remuda_wire::reasons;
+use tokio::time::timeout;
+
+use super::describe::{cluster_job_id, job_title};
+use super::lifecycle::{LEASE_CHECK_INTERVAL, LEASE_TTL, RunnerEnd};
+use super::{Runner, RunnerStage};
+use crate::commands::run;
+use crate::commands::runners::engine::Engine;
+use crate::commands::runners::source::Source;
+use crate::error::Failure;
+use crate::project;
+
+/// How long an acquire waits for a worker. This is the maximum, because a new acquire would start at the back of the
+/// queue.
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
+
+impl<S: Source> Engine<S> {
+    pub(super) async fn acquire_worker(&self, runner: &Runner) -> Option<Lease> {
+        let wanted = runner.snapshot().wanted;
+        let mut acquire = Acquire { ttl: Some(LEASE_TTL), wait: ACQUIRE_TIMEOUT, ..self.settings.acquire.clone() };
+        acquire.job = cluster_job_id(&wanted).unwrap_or(acquire.job);
+        acquire.job_labels = self.cluster_labels(&wanted);
+        acquire.priority = acquire.priority.saturating_add(wanted.priority);
+        let error = tokio::select! {
+            biased;
+            () = runner.wait_until_dismissed() => return None,
+            lease = self.client.acquire(&acquire) => match lease {
+                Ok(lease) => {
+                    let worker = project::to_label_value(lease.worker().bare());
+                    let name = format!("{}-{:08x}", &worker[..worker.len().min(50)], rand::random::<u32>());
+                    runner.registration.borrow_mut().name = name;
+                    runner.stage.set(RunnerStage::Starting);
+                    return Some(lease);
+                }
+                Err(error) => error,
+            },
+        };
+        self.back_off(&wanted.group, None);
+        tracing::warn!("no worker for {}: {}", job_title(&wanted), line(error.message()));
+        if error.is(reasons::JOB_KEY_FENCED.name)
+            && let Err(error) = self.source.refuse(&wanted, error.message()).await
+        {
+            self.log_server_error(&error);
+        }
+        None
+    }
+
+    pub(super) async fn start(&self, runner: &Runner, lease: &Lease) -> Result<(), RunnerEnd> {
+        let lost = |failure: Failure| RunnerEnd::Lost(failure.message());
+        let not_started = |failure: Failure| RunnerEnd::NotStarted(failure.message());
+        self.store.save(lease.key(), &runner.snapshot()).map_err(lost)?;
+        let mut watched = lease.clone();
+        tokio::select! {
+            biased;
+            () = runner.wait_until_dismissed() => return Err(RunnerEnd::Dismissed),
+            failure = run::wait_until_lost(&mut watched) => return Err(lost(failure)),
+            sent = self.prepare_worker(lease) => sent.map_err(not_started)?,
+        }
+        let launch = self.source.register(&runner.snapshot()).await.map_err(RunnerEnd::NotRegistered)?;
+        let Some(mut launch) = launch else {
+            self.remove_waiting_job(&runner.snapshot().wanted);
+            return Err(RunnerEnd::Dismissed);
+        };
+        let job = launch.job.take();
+        let (command, env) = self.settings.software.command(launch, &self.settings.env);
+        let started = async { self.client.execution(lease.key())?.merging_output().start(command, env, false).await };
+        started.await.map_err(|error| not_started(error.into()))?;
+        job.into_iter().for_each(|job| self.record_job(runner, job));
+        runner.stage.set(RunnerStage::Started);
+        Ok(())
+    }
+
+    /// Checks that the worker's agent responds, then uploads the runner software. Without the check, later calls would
+    /// take a minute to time out.
+    async fn prepare_worker(&self, lease: &Lease) -> Result<(), Failure> {
+        let execution = self.client.execution(lease.key())?;
+        if timeout(LEASE_CHECK_INTERVAL, execution.standing()).await.is_err() {
+            return Err(Failure::other("its agent is not reachable from this machine"));
+        }
+        self.settings.software.send(&self.client, lease).await
+    }
+}

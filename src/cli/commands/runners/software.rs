@@ -1,0 +1,137 @@
+//! Locates a runner's software, uploads it to a worker, and builds the command that starts it there.
+//!
+//! The software is uploaded like a project, into the job's working directory. A worker with caches therefore only
+//! receives the files that changed or that an earlier job modified. Runners work in `$HOME/runner`, which is never
+//! cached, because they write credentials into their working directory.
+
+use std::collections::HashMap;
+use std::ffi::OsString;
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+
+use remuda_client::{Client, Lease};
+use remuda_daemon::files;
+
+use super::source::{LaunchSpec, RunnerProgram};
+use crate::commands::run;
+use crate::error::Failure;
+use crate::project::Project;
+
+/// The start of every launch script. It sets `$program` to the first argument that exists on the worker, and changes to
+/// the runner's directory.
+const SCRIPT_PRELUDE: &str = r#"unset RUNNER_SCRIPT
+for program; do program=$(command -v "$program") && break; done
+[ -n "$program" ] || { echo "the worker has no $1: install it there, or upload it with --software"; exit 127; }
+case $program in /*) ;; *) program=$PWD/${program#./} ;; esac
+mkdir -p "$HOME/runner" && cd "$HOME/runner" || exit
+"#;
+
+#[derive(Debug)]
+pub(super) struct RunnerSoftware {
+    /// The local file or directory to upload, or `None` if the runner is installed on the workers.
+    path: Option<PathBuf>,
+    relative_paths: &'static [&'static str],
+    installed: Vec<String>,
+}
+
+impl RunnerSoftware {
+    /// Resolves the `--software` path and checks that it contains a usable runner.
+    pub(super) fn find(named: Option<&Path>, program: &RunnerProgram) -> Result<Self, Failure> {
+        let path = named.map(files::locate).transpose().map_err(Failure::usage)?;
+        let software = Self { path, relative_paths: program.relative_paths, installed: program.installed.clone() };
+        software.resolve().map(|_| software)
+    }
+
+    /// Returns the files to upload and the program's path among them. This is resolved on every use, so that upgrading
+    /// needs no restart.
+    fn resolve(&self) -> Result<Option<(Project, Option<PathBuf>)>, Failure> {
+        let Some(named) = &self.path else { return Ok(None) };
+        let invalid = |why: &dyn std::fmt::Display| Failure::usage(format!("--software {}: {why}", named.display()));
+        let path = fs::canonicalize(named).map_err(|error| invalid(&error))?;
+        let (top, entries, program) = match (path.is_dir(), path.parent(), path.file_name()) {
+            (false, Some(top), Some(name)) => (top.to_owned(), vec![name.to_owned()], Some(PathBuf::from(name))),
+            _ => {
+                Project::reject_if_too_broad(&path).map_err(|why| invalid(&why))?;
+                let mut entries = list_file_names(&path).map_err(|error| invalid(&error))?;
+                // Skip the credentials and job files that a runner leaves behind if it has been used in this directory.
+                entries.retain(|name| !name.to_string_lossy().starts_with(['.', '_']));
+                let program = self.relative_paths.iter().find_map(|wanted| find_program(&path, Path::new(wanted)));
+                (path, entries, program)
+            }
+        };
+        if let Some(wanted) = self.relative_paths.first() {
+            let file = top.join(
+                program.as_ref().ok_or_else(|| invalid(&format_args!("the directory does not contain {wanted}")))?,
+            );
+            if wanted.contains('/') && !named.is_dir() {
+                return Err(invalid(&format_args!("unpack it, and give the directory that contains {wanted}")));
+            }
+            if !is_executable(&file) {
+                return Err(invalid(&format_args!(
+                    "{} is not executable: unpack it, or `chmod +x` it",
+                    file.display()
+                )));
+            }
+            if !fs::canonicalize(&file).is_ok_and(|file| file.starts_with(&top)) {
+                return Err(invalid(&format_args!(
+                    "{} is a symlink that points outside the directory: give its target instead",
+                    file.display()
+                )));
+            }
+        }
+        Ok(Some((Project::from_entries(top, entries), program)))
+    }
+
+    pub(super) async fn send(&self, client: &Client, lease: &Lease) -> Result<(), Failure> {
+        let Some((project, _)) = self.resolve()? else { return Ok(()) };
+        let listed = tokio::task::spawn_blocking(move || project.list_files()).await;
+        run::send_project(client, lease, listed.map_err(|error| Failure::other(error.to_string()))??).await
+    }
+
+    /// Builds the command line and environment for a launch, merging in the user's `--env` variables.
+    pub(super) fn command(
+        &self,
+        launch: LaunchSpec,
+        user_env: &HashMap<String, String>,
+    ) -> (Vec<String>, HashMap<String, String>) {
+        let mut env = user_env.clone();
+        env.extend(launch.env);
+        if !launch.command.is_empty() {
+            return (launch.command, env);
+        }
+        // Pass the script in a variable, to keep the command short in job and process listings.
+        env.insert("RUNNER_SCRIPT".to_owned(), format!("{SCRIPT_PRELUDE}{}", launch.script));
+        let sent =
+            self.resolve().ok().flatten().and_then(|(_, program)| program).filter(|_| !self.relative_paths.is_empty());
+        let programs = sent.map_or_else(|| self.installed.clone(), |program| vec![format!("./{}", program.display())]);
+        (
+            ["sh", "-c", r#"eval "$RUNNER_SCRIPT""#, "runner"].map(str::to_owned).into_iter().chain(programs).collect(),
+            env,
+        )
+    }
+}
+
+fn list_file_names(directory: &Path) -> std::io::Result<Vec<OsString>> {
+    fs::read_dir(directory)?.map(|entry| Ok(entry?.file_name())).collect()
+}
+
+fn is_executable(file: &Path) -> bool {
+    fs::metadata(file).is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o100 != 0)
+}
+
+/// Finds the file named `wanted`, or else the newest one whose name starts with it, as versioned downloads do.
+/// Executables are preferred over files such as checksums.
+fn find_program(directory: &Path, wanted: &Path) -> Option<PathBuf> {
+    if directory.join(wanted).is_file() {
+        return Some(wanted.to_owned());
+    }
+    let begins = |name: &OsString| name.to_string_lossy().starts_with(&*wanted.to_string_lossy());
+    let names = list_file_names(directory).ok()?.into_iter().filter(begins).map(PathBuf::from);
+    names.max_by_key(|name| {
+        (
+            is_executable(&directory.join(name)),
+            fs::metadata(directory.join(name)).and_then(|found| found.modified()).ok(),
+        )
+    })
+}

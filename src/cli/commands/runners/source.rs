@@ -1,0 +1,219 @@
+//! The interface between the runner engine and a CI system, and the types that they exchange. Nothing here is specific
+//! to one CI system.
+
+use std::collections::{BTreeMap, HashMap};
+
+use serde::{Deserialize, Serialize};
+
+use super::http::ServerError;
+use super::store::StateStore;
+use crate::error::Failure;
+use crate::project;
+
+/// A CI system that supplies jobs to single-use runners.
+pub(super) trait Source {
+    /// Returns a string that distinguishes this source from others on the machine, such as its URL. It must not contain
+    /// secrets.
+    fn identity(&self) -> String;
+
+    /// Describes the CI system's runner program.
+    fn program(&self) -> RunnerProgram;
+
+    /// Verifies the URL and token, and returns a description of the jobs that will be run.
+    async fn connect(&self) -> Result<String, ServerError>;
+
+    /// Waits for the poll interval or for an update, and returns the server's current demand. Calls never overlap.
+    async fn poll(&self, asked: PollRequest<'_>) -> Result<JobDemand, ServerError>;
+
+    /// Registers a runner with the server and returns how to launch it, or `None` if its job is no longer available.
+    async fn register(&self, runner: &RunnerRegistration) -> Result<Option<LaunchSpec>, ServerError>;
+
+    /// Prevents an apparently idle runner from taking any further job.
+    async fn dismiss(&self, runner: &RunnerRegistration) -> Result<Dismissal, ServerError>;
+
+    /// Asks the server about the job that a runner is believed to have. The default suits sources whose polls report every job.
+    async fn job_status(&self, _runner: &RunnerRegistration) -> Result<JobStatus, ServerError> {
+        Ok(JobStatus::Unknown)
+    }
+
+    /// Returns the job of a runner that exited with `status` or was lost, or `None` if it had no job. A missing result
+    /// may be filled in by a later call or poll.
+    async fn outcome(&self, runner: &RunnerRegistration, status: Option<u8>) -> Result<Option<Job>, ServerError>;
+
+    /// Removes a runner's registration from the server, if it still exists.
+    async fn unregister(&self, _runner: &RunnerRegistration) -> Result<(), ServerError> {
+        Ok(())
+    }
+
+    /// Tells the server that a job will not get a worker, if the server supports that.
+    async fn refuse(&self, _job: &Job, _why: &str) -> Result<(), ServerError> {
+        Ok(())
+    }
+
+    /// Handles a runner that was launched but never took its job. A source that can fail a job does so after a few attempts,
+    /// unless other runners are working: then the worker is at fault, and the job should wait for another one.
+    async fn start_failed(&self, _job: &Job, _why: &str, _others_work: bool) -> Result<(), ServerError> {
+        Ok(())
+    }
+
+    /// Releases any server-side resources when the engine shuts down.
+    async fn close(&self, _store: &StateStore) -> Result<(), ServerError> {
+        Ok(())
+    }
+}
+
+/// The description of a CI system's runner program.
+#[derive(Debug, Default)]
+pub(super) struct RunnerProgram {
+    /// The program's possible paths within the `--software` directory, which may be followed by a version. Empty if the
+    /// user supplies the command.
+    pub(super) relative_paths: &'static [&'static str],
+    /// The names or paths under which the program may be installed on a worker.
+    pub(super) installed: Vec<String>,
+    /// The URL of the server that the runner connects to, or empty if there is none.
+    pub(super) server: String,
+    /// The programs that most jobs need on the worker.
+    pub(super) needs: &'static [&'static str],
+    /// The oldest version that supports the flags that the engine passes.
+    pub(super) min_version: [u32; 3],
+}
+
+/// A job in the CI system.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Job {
+    /// The job's ID at the server, or empty if the job is not known yet.
+    pub(super) id: String,
+    /// The job's name at the server.
+    pub(super) name: String,
+    /// The job's group. A runner started for one job can take any job in the same group, but no others.
+    pub(super) group: String,
+    /// The labels that the job gets in the Remuda cluster.
+    pub(super) labels: BTreeMap<String, String>,
+    /// The amount added to the engine's base priority for this job.
+    pub(super) priority: u32,
+    /// The job's result, once it has finished.
+    pub(super) result: Option<JobResult>,
+}
+
+impl Job {
+    /// Adds a label, converting `text` into a valid label value. An empty value is skipped.
+    pub(super) fn with_label(mut self, key: &str, text: &str) -> Self {
+        let value = project::to_label_value(text);
+        self.labels.extend((!value.is_empty()).then(|| (key.to_owned(), value)));
+        self
+    }
+
+    /// Gives the job the caches of a repository or pipeline. Use this only if the runner cannot take jobs from
+    /// elsewhere, because jobs can leave anything in caches.
+    pub(super) fn with_caches_of(self, server: &str, name: &str) -> Self {
+        self.with_label(
+            "job-key",
+            &project::build_job_key(name, &blake3::hash(format!("runners {server} {name}").as_bytes())),
+        )
+    }
+}
+
+/// The result of a CI job, as shown in the `job-result` label.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum JobResult {
+    Succeeded,
+    Failed,
+    Cancelled,
+}
+
+impl JobResult {
+    pub(super) fn as_str(self) -> &'static str {
+        match self {
+            Self::Succeeded => "succeeded",
+            Self::Failed => "failed",
+            Self::Cancelled => "cancelled",
+        }
+    }
+}
+
+/// The identity and job of a runner. It is passed to the source, and persisted so that a restarted engine can take the
+/// runner over.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct RunnerRegistration {
+    /// The runner's name at the server: its worker's ID plus eight random hex digits. Empty until it has a worker.
+    pub(super) name: String,
+    /// The job that the runner was started for.
+    pub(super) wanted: Job,
+    /// The job that the runner actually took, if any.
+    pub(super) job: Option<Job>,
+}
+
+/// The engine's state that a source may need for a poll.
+pub(super) struct PollRequest<'a> {
+    /// The maximum number of jobs that the server may assign at a time.
+    pub(super) capacity: usize,
+    /// The runners that have been started on workers.
+    pub(super) runners: Vec<RunnerRegistration>,
+    pub(super) store: &'a StateStore,
+}
+
+/// The jobs that a CI server currently wants to run.
+#[derive(Debug, Default)]
+pub(super) struct JobDemand {
+    /// The known jobs that are waiting for one of our runners, in queue order.
+    pub(super) waiting: Vec<Job>,
+    /// The number of further jobs that are known only as a count. It includes running jobs.
+    pub(super) counted: usize,
+    /// The placeholder job for a runner that is not started for a specific job.
+    pub(super) any: Job,
+    /// The jobs that have started or finished, each with the name of its runner.
+    pub(super) taken: Vec<(String, Job)>,
+}
+
+/// The instructions for starting a runner on a worker.
+#[derive(Debug, Default)]
+pub(super) struct LaunchSpec {
+    /// A shell script that starts the runner, whose path is in `$program`.
+    pub(super) script: &'static str,
+    /// A command to run instead of the script, if not empty.
+    pub(super) command: Vec<String>,
+    /// The runner's environment variables. Secrets must be passed here.
+    pub(super) env: HashMap<String, String>,
+    /// The runner's job, if it can only take that one.
+    pub(super) job: Option<Job>,
+}
+
+/// The result of asking a source to dismiss a runner.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Dismissal {
+    /// The server removed the runner and will not give it a job.
+    Removed,
+    /// The runner exits on this signal, after finishing any job that it has received in the meantime.
+    Signal(rustix::process::Signal),
+    /// The runner has a job, or may have one.
+    Busy,
+}
+
+/// The status of a runner's job according to the CI server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum JobStatus {
+    /// The server does not say, or the runner still has time to take the job.
+    Unknown,
+    Running,
+    /// The job is over, so the runner should exit by itself.
+    Ended,
+    /// The runner never took the job, which is back in the server's queue.
+    Requeued,
+}
+
+/// Builds the environment map for a launch from name and value pairs.
+pub(super) fn env_map<const N: usize>(pairs: [(&str, &str); N]) -> HashMap<String, String> {
+    pairs.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
+}
+
+/// Trims the values of `--labels` and drops empty ones. Fails if none are left.
+pub(super) fn parse_runner_labels(typed: &[String]) -> Result<Vec<String>, Failure> {
+    let labels: Vec<String> =
+        typed.iter().map(|label| label.trim().to_owned()).filter(|label| !label.is_empty()).collect();
+    if labels.is_empty() {
+        Err(Failure::usage("--labels must contain at least one label for workflows to use in `runs-on`"))
+    } else {
+        Ok(labels)
+    }
+}

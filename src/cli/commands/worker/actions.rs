@@ -1,0 +1,261 @@
+//! Applies operator actions such as `cordon`, `drain` and `maintenance` to one worker, several workers or a whole host.
+//!
+//! # Invariants
+//!
+//! * Nothing is changed unless all the named workers exist.
+//! * If the action is refused for one worker, it is still applied to the others.
+//! * All workers of a host are cordoned before waiting for any of them, so that no job moves to a worker that is about
+//!   to be drained too.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use remuda_client::{Client, Error};
+use remuda_wire::v1::worker::State;
+use remuda_wire::v1::{self, GetWorkerRequest, ListWorkersRequest, ListWorkersResponse, Then, Worker};
+
+use crate::args::{AfterDrainArg, Context, DrainArgs, WorkerOperationArgs};
+use crate::commands::worker::user_at_host;
+use crate::error::Failure;
+use crate::names;
+use crate::output::formatting::{self, short_name};
+use crate::output::streams;
+use crate::output::tables::{Tabular, state_summary};
+use crate::output::terminal::{self, StatusLine};
+use crate::output::{self, Format, NamedMessage};
+
+/// The interval at which draining workers are polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The maximum number of jobs or hosts listed in one message.
+const MAX_LISTED: usize = 8;
+
+/// An operator action on a worker. `epoch` restricts the action to that lease, or is zero for any lease.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum WorkerAction {
+    Cordon,
+    Uncordon,
+    Resume,
+    Release,
+    Retire { now: bool, epoch: u64 },
+    Maintenance { now: bool, hold: bool, epoch: u64 },
+    Drain { deadline: Option<prost_types::Duration>, then: Then, epoch: u64 },
+}
+
+impl WorkerAction {
+    /// Returns `true` if this action is applicable to a worker that was selected by host or labels instead of by name.
+    fn applies_to(self, worker: &Worker) -> bool {
+        let is_pending = worker.cordon.as_ref().is_some_and(|cordon| !cordon.then.is_empty() && cordon.then != "READY");
+        match (self, worker.state()) {
+            (Self::Release, state) => state == State::Lost || worker.retired_reason == "LOST",
+            (_, State::Retired) => false,
+            (Self::Uncordon, _) => worker.cordon.is_some(),
+            (Self::Resume, state) => state == State::Maintenance || is_pending,
+            _ => true,
+        }
+    }
+
+    fn epoch(self) -> u64 {
+        match self {
+            Self::Retire { epoch, .. } | Self::Maintenance { epoch, .. } | Self::Drain { epoch, .. } => epoch,
+            Self::Cordon | Self::Uncordon | Self::Resume | Self::Release => 0,
+        }
+    }
+
+    /// Sends this action to the cluster for one worker.
+    async fn send(self, client: &Client, name: &str, args: &WorkerOperationArgs) -> Result<ActionResponse, Error> {
+        macro_rules! send {
+            ($request:ident { $($field:ident $(: $value:expr)?),* }) => {{
+                let (name, actor, reason) = (name.to_owned(), args.actor.clone().unwrap_or_else(user_at_host), args.reason.clone());
+                let answer = client.write(v1::$request { name, actor, reason, $($field $(: $value)?,)* ..Default::default() }).await?;
+                ActionResponse::new(answer.worker.clone(), answer)
+            }};
+        }
+        Ok(match self {
+            Self::Cordon => send!(CordonWorkerRequest {}),
+            Self::Uncordon => send!(UncordonWorkerRequest {}),
+            Self::Resume => send!(ResumeWorkerRequest {}),
+            Self::Release => send!(ReleaseWorkerRequest {}),
+            Self::Retire { now, epoch } => send!(RetireWorkerRequest { now, epoch }),
+            Self::Maintenance { now, hold, epoch } => send!(SetMaintenanceRequest { now, hold, epoch }),
+            Self::Drain { deadline, then, epoch } => send!(DrainWorkerRequest { deadline, then: then.into(), epoch }),
+        })
+    }
+}
+
+/// The cluster's response to an operator action.
+struct ActionResponse {
+    worker: Worker,
+    /// Prints the original response message in the given format.
+    print: Box<dyn FnOnce(Format) -> Result<(), Failure>>,
+}
+
+impl ActionResponse {
+    fn new(worker: Option<Worker>, message: impl NamedMessage + Tabular + 'static) -> Self {
+        Self { worker: worker.unwrap_or_default(), print: Box::new(move |format| output::print(format, &message)) }
+    }
+}
+
+/// Applies an action to the selected workers and prints the result.
+pub(crate) async fn apply_action(
+    context: &Context,
+    args: &WorkerOperationArgs,
+    action: WorkerAction,
+) -> Result<(), Failure> {
+    let client = context.client()?;
+    let (responses, failure) = send_to_all(&client, args, action).await?;
+    print_responses(context.output, args, responses)?;
+    failure.map_or(Ok(()), Err)
+}
+
+/// Runs `remuda worker drain`. With `--host` or `--selector`, waits until all selected workers are free.
+pub(crate) async fn drain(context: &Context, args: DrainArgs) -> Result<(), Failure> {
+    let deadline = args.deadline.map(prost_types::Duration::try_from).transpose();
+    let deadline = deadline.map_err(|error| Failure::usage(format!("--deadline: {error}")))?;
+    let (epoch, may_finish) = (args.lease.epoch.unwrap_or(0), deadline.is_none() && !args.now);
+    let wanted = match args.then {
+        AfterDrainArg::Ready if may_finish => WorkerAction::Cordon,
+        AfterDrainArg::Maintenance if may_finish => WorkerAction::Maintenance { now: false, hold: false, epoch },
+        AfterDrainArg::Retired if may_finish => WorkerAction::Retire { now: false, epoch },
+        AfterDrainArg::Ready => WorkerAction::Drain { deadline, then: Then::Ready, epoch },
+        AfterDrainArg::Maintenance => WorkerAction::Drain { deadline, then: Then::Maintenance, epoch },
+        AfterDrainArg::Retired => WorkerAction::Drain { deadline, then: Then::Retired, epoch },
+    };
+    if args.no_wait || !args.operation.workers.is_empty() {
+        return apply_action(context, &args.operation, wanted).await;
+    }
+    let client = context.client()?;
+    if let (responses, Some(failure)) = send_to_all(&client, &args.operation, wanted).await? {
+        print_responses(context.output, &args.operation, responses)?;
+        return Err(failure);
+    }
+    let workers = wait_until_free(&client, &args.operation).await?;
+    print_workers(context.output, workers)
+}
+
+/// Applies an action to each selected worker. Returns the responses and the first failure, and prints any later
+/// failures.
+async fn send_to_all(
+    client: &Client,
+    args: &WorkerOperationArgs,
+    action: WorkerAction,
+) -> Result<(Vec<ActionResponse>, Option<Failure>), Failure> {
+    let names = target_workers(client, args, action).await?;
+    let (mut responses, mut first) = (Vec::new(), None);
+    for name in names {
+        match action.send(client, &name, args).await {
+            Ok(answer) => responses.push(answer),
+            // The cluster is unreachable, so stop instead of timing out again for every remaining worker.
+            Err(error) if !error.said_by_cluster() => return Ok((responses, Some(error.into()))),
+            Err(error) if first.is_none() => first = Some(error.into()),
+            Err(error) => streams::print_note(format_args!("error: {}", error.message())),
+        }
+    }
+    Ok((responses, first))
+}
+
+/// Returns the full names of the workers that the action should be applied to.
+async fn target_workers(
+    client: &Client,
+    args: &WorkerOperationArgs,
+    action: WorkerAction,
+) -> Result<BTreeSet<String>, Failure> {
+    if action.epoch() != 0 && args.workers.len() != 1 {
+        return Err(Failure::usage("--epoch identifies a single lease: name exactly one worker"));
+    }
+    if args.workers.is_empty() {
+        let workers = list_selected_workers(client, args).await?;
+        if workers.is_empty() {
+            return Err(no_match_error(client, args).await);
+        }
+        return Ok(workers.into_iter().filter(|worker| action.applies_to(worker)).map(|worker| worker.name).collect());
+    }
+    let mut names = BTreeSet::new();
+    for name in &args.workers {
+        let name = names::resolve_worker(client, name).await?.to_string();
+        if args.workers.len() > 1 {
+            client.ask(GetWorkerRequest { name: name.clone(), read: None }).await?;
+        }
+        names.insert(name);
+    }
+    Ok(names)
+}
+
+async fn list_selected_workers(client: &Client, args: &WorkerOperationArgs) -> Result<Vec<Worker>, Failure> {
+    let selector = names::build_selector(args.host.as_deref(), args.selector.as_deref().unwrap_or_default())?;
+    if selector.trim().is_empty() {
+        // An unset shell variable must not end up selecting all workers.
+        return Err(Failure::usage("--selector is empty: name workers, a host, or labels"));
+    }
+    let parent = args.pool.as_deref().map(names::full_pool_name).unwrap_or_default();
+    Ok(client.list(ListWorkersRequest { parent, selector, page_size: 1000, ..Default::default() }).await?.workers)
+}
+
+async fn no_match_error(client: &Client, args: &WorkerOperationArgs) -> Failure {
+    let Some(host) = args.host.as_ref().filter(|_| args.selector.is_none() && args.pool.is_none()) else {
+        return Failure::NotFound("no worker matches; run `remuda worker list` to see their labels".to_owned());
+    };
+    let hosts = formatting::join_limited(names::list_hosts(client).await.unwrap_or_default(), MAX_LISTED);
+    let others = if hosts.is_empty() {
+        "agents of earlier releases do not set this label".to_owned()
+    } else {
+        format!("known hosts: {hosts}")
+    };
+    Failure::NotFound(format!("no worker has the label host={host}; {others}"))
+}
+
+async fn wait_until_free(client: &Client, args: &WorkerOperationArgs) -> Result<Vec<Worker>, Failure> {
+    let mut line = StatusLine::default();
+    loop {
+        let workers = list_selected_workers(client, args).await?;
+        let in_use = workers.iter().filter(|worker| matches!(worker.state(), State::Busy | State::Cleaning));
+        let describe = |worker: &Worker| match &worker.lease {
+            Some(lease) => format!("{} on {}", lease.job_id, short_name(&worker.name)),
+            None => format!("the cleaning of {}", short_name(&worker.name)),
+        };
+        match formatting::join_limited(in_use.map(describe), MAX_LISTED) {
+            in_use if in_use.is_empty() => return Ok(workers),
+            in_use => line.show(&format!("waiting for {in_use}")),
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Prints the results. Machine-readable output is the raw response if one worker was named, and a worker list
+/// otherwise.
+fn print_responses(
+    format: Format,
+    args: &WorkerOperationArgs,
+    mut responses: Vec<ActionResponse>,
+) -> Result<(), Failure> {
+    if args.workers.len() == 1 && !output::is_interactive(format) {
+        return responses.pop().map_or(Ok(()), |answer| (answer.print)(format));
+    }
+    print_workers(format, responses.into_iter().map(|answer| answer.worker).collect())
+}
+
+fn print_workers(format: Format, workers: Vec<Worker>) -> Result<(), Failure> {
+    if !output::is_interactive(format) {
+        return output::print(format, &ListWorkersResponse { workers, ..Default::default() });
+    }
+    output::print_line(&terminal::fit_to_width(&workers.iter().map(describe_status).collect::<Vec<_>>().join("\n")))
+}
+
+/// Describes a worker's status after an operator action, in one line.
+fn describe_status(worker: &Worker) -> String {
+    let then = worker.cordon.as_ref().map(|cordon| match cordon.then.as_str() {
+        "MAINTENANCE" | "HELD" => "goes to Maintenance",
+        "RETIRED" => "is retired",
+        _ => "is cordoned",
+    });
+    let describe_status = match (worker.state(), then) {
+        (State::Busy, Some(then)) => format!("{then} after {}", state_summary(worker)),
+        (State::Busy, None) => format!("is in service, and has {}", state_summary(worker)),
+        (State::Cleaning, then) => format!("is being cleaned, and then {}", then.unwrap_or("offered again")),
+        (State::Ready, Some(_)) => "is free, and cordoned".to_owned(),
+        (State::Available | State::Ready, _) => "is offered again".to_owned(),
+        (State::Maintenance, Some(_)) => "is in Maintenance, and cordoned".to_owned(),
+        (State::Maintenance, None) => "is in Maintenance".to_owned(),
+        (state, _) => format!("is {}", formatting::format_worker_state(state).to_lowercase()),
+    };
+    remuda_daemon::escape::line(&format!("{} {describe_status}.", short_name(&worker.name))).into_owned()
+}

@@ -1,0 +1,149 @@
+//! Formats names, times, durations and sizes for display, and lays them out as tables and key-value lists.
+
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use comfy_table::{ContentArrangement, Table, presets};
+use jiff::tz::{Offset, TimeZone};
+use remuda_daemon::escape;
+use remuda_wire::v1;
+
+pub(crate) fn format_table(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
+    let mut table = Table::new();
+    table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
+    table.set_header(header.iter().copied());
+    for row in rows {
+        table.add_row(row.iter().map(|cell| escape::line(cell)));
+    }
+    table.to_string().lines().map(|l| l.trim().to_owned()).collect::<Vec<_>>().join("\n")
+}
+
+pub(crate) fn key_value_list(rows: Vec<(&str, String)>) -> String {
+    let width = rows.iter().map(|(k, _)| k.len()).max().unwrap_or(0);
+    // Align the continuation lines of a multi-line value with its first line.
+    let continuation = format!("\n{:width$}  ", "");
+    let value = |text: &str| escape::lines(text.trim_end()).replace('\n', &continuation);
+    let set = rows.iter().filter(|(_, v)| !v.is_empty());
+    set.map(|(k, v)| format!("{k:width$}  {}", value(v))).collect::<Vec<_>>().join("\n")
+}
+
+/// Converts a protobuf enum name for display: `STATE_AVAILABLE` with the prefix `STATE_` becomes `Available`.
+pub(crate) fn enum_label(name: &str, prefix: &str) -> String {
+    let rest = name.strip_prefix(prefix).unwrap_or(name);
+    if rest == "UNSPECIFIED" {
+        return String::new();
+    }
+    let mut words = rest.split('_').map(|w| {
+        let (first, rest) = w.split_at(w.len().min(1));
+        format!("{first}{}", rest.to_lowercase())
+    });
+    let first = words.next().unwrap_or_default();
+    words.fold(first, |text, w| text + &w)
+}
+
+pub(crate) fn format_worker_state(state: v1::worker::State) -> String {
+    enum_label(state.as_str_name(), "STATE_")
+}
+
+/// Shortens a resource name such as `pools/p/workers/w` to `p/w`.
+pub(crate) fn short_name(name: &str) -> String {
+    name.replacen("pools/", "", 1).replacen("/workers/", "/", 1)
+}
+
+pub(crate) fn format_duration(duration: Option<prost_types::Duration>) -> String {
+    let Some(duration) = duration.and_then(|d| Duration::try_from(d).ok()) else { return String::new() };
+    let millis = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+    humantime::format_duration(Duration::from_millis(millis)).to_string()
+}
+
+/// Formats a timestamp in the local time zone. The UTC offset is included, because the output may be read in another
+/// zone.
+pub(crate) fn format_time(at: Option<prost_types::Timestamp>) -> String {
+    static LOCAL_ZONE: LazyLock<TimeZone> = LazyLock::new(TimeZone::system);
+    let at = at.and_then(|t| jiff::Timestamp::new(t.seconds, t.nanos).ok());
+    at.map(|at| format_time_in_zone(at, &LOCAL_ZONE)).unwrap_or_default()
+}
+
+/// Formats a start time as an age on a terminal, and as a timestamp otherwise.
+pub(crate) fn format_start_time(at: Option<prost_types::Timestamp>) -> String {
+    if crate::output::terminal::stdout_is_terminal() { format_age(at) } else { format_time(at) }
+}
+
+/// Formats the time elapsed since `at`, according to this machine's clock.
+pub(crate) fn format_age(at: Option<prost_types::Timestamp>) -> String {
+    at.map(|at| format_rough_seconds(jiff::Timestamp::now().as_second().saturating_sub(at.seconds))).unwrap_or_default()
+}
+
+/// Formats a duration approximately, using a single unit.
+pub(crate) fn format_rough_duration(duration: Option<prost_types::Duration>) -> String {
+    duration.map(|duration| format_rough_seconds(duration.seconds)).unwrap_or_default()
+}
+
+/// Formats seconds using a single unit. Negative values, which clock skew can cause, are shown as zero.
+fn format_rough_seconds(seconds: i64) -> String {
+    match seconds.max(0) {
+        seconds @ ..120 => format!("{seconds}s"),
+        seconds @ ..7200 => format!("{}m", seconds / 60),
+        seconds @ ..172_800 => format!("{}h", seconds / 3600),
+        seconds => format!("{}d", seconds / 86_400),
+    }
+}
+
+pub(crate) fn format_seconds(took: Duration) -> String {
+    format!("{:.*} s", if took.as_millis() < 100 { 2 } else { 1 }, took.as_secs_f64())
+}
+
+pub(crate) fn format_size(bytes: u64) -> String {
+    bytesize::ByteSize(bytes).display().si().to_string()
+}
+
+pub(crate) fn format_count(count: usize, thing: &str) -> String {
+    format!("{count} {thing}{}", if count == 1 { "" } else { "s" })
+}
+
+/// Joins up to `limit` names with commas, followed by the number of names left out.
+pub(crate) fn join_limited(names: impl IntoIterator<Item = String>, limit: usize) -> String {
+    let mut names = names.into_iter();
+    let first = names.by_ref().take(limit).collect::<Vec<_>>().join(", ");
+    match names.count() {
+        0 => first,
+        more => format!("{first} and {more} more"),
+    }
+}
+
+pub(crate) fn format_labels<'a>(labels: impl IntoIterator<Item = (&'a String, &'a String)>) -> String {
+    let mut pairs: Vec<_> = labels.into_iter().map(|(k, v)| format!("{k}={v}")).collect();
+    pairs.sort();
+    pairs.join(",")
+}
+
+fn format_time_in_zone(at: jiff::Timestamp, zone: &TimeZone) -> String {
+    let at = at.to_zoned(zone.clone());
+    let form = if at.offset() == Offset::UTC { "%Y-%m-%d %H:%M:%SZ" } else { "%Y-%m-%d %H:%M:%S%:z" };
+    at.strftime(form).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn strips_prefixes_from_enum_and_resource_names() {
+        assert_eq!(enum_label("STATE_AVAILABLE", "STATE_"), "Available");
+        assert_eq!(enum_label("OUTCOME_TIMED_OUT", "OUTCOME_"), "TimedOut");
+        assert_eq!(enum_label("STATE_UNSPECIFIED", "STATE_"), "");
+        assert_eq!(short_name("pools/ci/workers/w-1"), "ci/w-1");
+    }
+
+    #[test]
+    fn ages_use_one_unit_and_are_never_negative() {
+        assert_eq!([-9, 119, 120, 7200, 200_000].map(format_rough_seconds), ["0s", "119s", "2m", "2h", "2d"]);
+    }
+
+    #[test]
+    fn timestamps_include_utc_offset() {
+        let at = jiff::Timestamp::new(1_797_800_399, 0).expect("a time");
+        assert_eq!(format_time_in_zone(at, &TimeZone::UTC), "2026-12-20 20:59:59Z");
+        assert_eq!(format_time_in_zone(at, &TimeZone::fixed(Offset::constant(-5))), "2026-12-20 15:59:59-05:00");
+    }
+}

@@ -1,0 +1,75 @@
+//! Reports the status of fresh roots for `worker get` and `pool get`, based on the `root` step of each worker's latest
+//! receipt.
+
+use std::collections::BTreeMap;
+
+use futures_util::{StreamExt as _, stream};
+use remuda_client::Client;
+use remuda_wire::convert::root::{FAILED, MAKING};
+use remuda_wire::v1::{self, step::Kind, step_result::Outcome, worker::State};
+
+use crate::output::formatting::{format_count, join_limited};
+
+/// The number of receipts to fetch concurrently.
+const FETCH_CONCURRENCY: usize = 16;
+/// The maximum number of hosts listed in one line.
+const MAX_HOSTS_LISTED: usize = 5;
+
+/// Returns the name of the cleaning step that prepares a pool's fresh root, if it has one.
+fn root_step_name(pool: &v1::Pool) -> Option<&str> {
+    let steps = &pool.spec.as_ref()?.cleaning.as_ref()?.steps;
+    steps.iter().find(|step| step.kind() == Kind::Root).map(|step| step.name.as_str())
+}
+
+/// Fetches the result of `step` from a worker's latest receipt.
+async fn fetch_step_result(client: &Client, worker: &v1::Worker, step: &str) -> Option<v1::StepResult> {
+    let request = v1::GetReturnRequest { name: worker.last_return.clone(), ..Default::default() };
+    let receipt = client.ask(request).await.ok()?.ret?.receipt?;
+    receipt.steps.into_iter().find(|result| result.name == step)
+}
+
+/// Describes the fresh root that a worker's next job will get. Returns an empty string if there is none or it is
+/// unknown.
+pub(crate) async fn describe_worker_root(client: &Client, worker: &v1::Worker) -> String {
+    let name = worker.name.split("/workers/").next().unwrap_or_default().to_owned();
+    let pool = client.ask(v1::GetPoolRequest { name, read: None }).await.ok().and_then(|answer| answer.pool);
+    let Some(step) = pool.as_ref().and_then(root_step_name) else { return String::new() };
+    let result = fetch_step_result(client, worker, step).await.filter(|result| result.outcome() == Outcome::Done);
+    result.map(|result| result.evidence).unwrap_or_default()
+}
+
+/// Describes whether each host's fresh root matches the pool's settings, with one line per distinct status.
+pub(crate) async fn describe_host_roots(client: &Client, pool: &v1::Pool) -> Vec<String> {
+    let Some(step) = root_step_name(pool) else { return Vec::new() };
+    let request = v1::ListWorkersRequest { parent: pool.name.clone(), page_size: 1000, ..Default::default() };
+    let mut workers = client.list(request).await.map(|list| list.workers).unwrap_or_default();
+    workers.retain(|worker| !matches!(worker.state(), State::Retired | State::Lost));
+    // Use each host's most recently cleaned worker. A worker that is still being cleaned has no receipt yet.
+    workers.sort_by_key(|worker| {
+        let run = worker.last_return.rsplit('/').next().and_then(|run| run.parse::<u64>().ok());
+        (worker.state() != State::Cleaning, run)
+    });
+    let hosts = BTreeMap::from_iter(workers.iter().map(|it| (it.labels.get("host").unwrap_or(&it.agent), it)));
+    let statuses = stream::iter(hosts)
+        .map(async |(host, worker)| (describe_status(fetch_step_result(client, worker, step).await), host));
+    let mut hosts_by_status: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for (status, host) in statuses.buffered(FETCH_CONCURRENCY).collect::<Vec<_>>().await {
+        hosts_by_status.entry(status).or_default().push(host.clone());
+    }
+    let line = |(status, hosts): (String, Vec<String>)| {
+        format!("root on {} ({}): {status}", format_count(hosts.len(), "host"), join_limited(hosts, MAX_HOSTS_LISTED))
+    };
+    hosts_by_status.into_iter().map(line).collect()
+}
+
+fn describe_status(result: Option<v1::StepResult>) -> String {
+    let Some(result) = result else { return "not reported yet".to_owned() };
+    match (result.outcome(), result.evidence.split_once(FAILED)) {
+        (Outcome::Done, Some((_, why))) => format!("outdated; building the new root failed: {why}"),
+        (Outcome::Done, None) if result.evidence.ends_with(MAKING) => {
+            "outdated; the new root is being built".to_owned()
+        }
+        (Outcome::Done, None) => "up to date".to_owned(),
+        _ => format!("none: {}", result.evidence),
+    }
+}

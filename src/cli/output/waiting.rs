@@ -1,0 +1,300 @@
+//! Explains why a job has no worker yet. The text appears in the status line and error of a waiting `run`, in `remuda
+//! jobs` and in `remuda pool waiting`.
+//!
+//! # Invariants
+//!
+//! * The cluster is only queried if someone will read the explanation: in a terminal, or once after an acquire has
+//!   failed.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use prost_types::FieldMask;
+use remuda_client::{Acquire, Client, Error, reason};
+use remuda_wire::reasons::POOL_NOT_FOUND;
+use remuda_wire::v1::worker::State;
+use remuda_wire::v1::{
+    GetPoolRequest, GetWorkerRequest, ListWaitersRequest, ListWorkersRequest, Waiter, Worker, WorkerCounts,
+};
+use tokio::time::{sleep, timeout};
+use tonic::Code;
+
+use crate::error::Failure;
+use crate::names;
+use crate::output::formatting;
+use crate::output::terminal::{self, StatusLine};
+
+mod limits {
+    use std::time::Duration;
+
+    /// The timeout for fetching the explanation of a failed acquire.
+    pub(super) const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(2);
+    /// The delay before the status line first appears, and the interval between its updates.
+    pub(super) const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+    /// The number of waiters or workers fetched for an explanation, which is one page.
+    pub(super) const PAGE_SIZE: i32 = 1000;
+    /// The maximum number of labels listed in an explanation.
+    pub(super) const MAX_LABELS_LISTED: usize = 12;
+    /// The longest wait that replicas of release 0.1.0 accept.
+    pub(super) const LEGACY_MAX_WAIT: Duration = Duration::from_secs(3600);
+}
+
+/// The default wait in a terminal, where the user can press Ctrl-C. This is the longest that the cluster allows.
+const INTERACTIVE_WAIT_TIMEOUT: Duration = Duration::from_secs(24 * 3600 - 1);
+
+/// Returns how long to wait for a worker: the `requested` time, else the maximum in a terminal, else `default`.
+pub(crate) fn wait_timeout(requested: Option<Duration>, default: Duration) -> Duration {
+    requested.unwrap_or(if terminal::is_interactive_session() { INTERACTIVE_WAIT_TIMEOUT } else { default })
+}
+
+/// Runs an acquire for `count` workers. Shows the queue status on a terminal meanwhile, and adds an explanation to any
+/// error.
+pub(crate) async fn acquire_with_status<T>(
+    client: &Client,
+    (request, count): (&Acquire, u32),
+    acquire: impl AsyncFn(&Acquire) -> Result<T, Error>,
+) -> Result<T, Failure> {
+    let is_too_long = |error: &Error| error.violations().iter().any(|violation| violation.field == "wait");
+    let acquired = async {
+        match acquire(request).await {
+            Err(error) if request.wait == INTERACTIVE_WAIT_TIMEOUT && is_too_long(&error) => {
+                acquire(&request.clone().wait(limits::LEGACY_MAX_WAIT)).await
+            }
+            acquired => acquired,
+        }
+    };
+    let error = tokio::select! {
+        acquired = acquired => match acquired {
+            Ok(acquired) => return Ok(acquired),
+            Err(error) => error,
+        },
+        never = show_queue_status(client, request) => match never {},
+    };
+    if error.is(remuda_wire::reasons::REQUEST_CANCELLED.name) {
+        let message = format!("{} was stopped while it waited for a worker", request.job);
+        return Err(Error::own(error.reason(), error.code(), error.outcome(), message).into());
+    }
+    let Ok(Some(why)) =
+        timeout(limits::EXPLAIN_TIMEOUT, explain_failed_acquire(client, (request, count), &error)).await
+    else {
+        return Err(error.into());
+    };
+    Err(Error::own(error.reason(), error.code(), error.outcome(), format!("{}: {why}", error.message())).into())
+}
+
+/// Keeps a status line updated with the job's position in the queue. Never returns.
+async fn show_queue_status(client: &Client, request: &Acquire) -> Infallible {
+    if !terminal::stderr_is_terminal() {
+        return std::future::pending().await;
+    }
+    let (mut line, pool) = (StatusLine::default(), pool_of(request));
+    let (begin, holder) =
+        (format!("waiting for a worker of {}", formatting::short_name(pool)), crate::commands::worker::user_at_host());
+    loop {
+        sleep(limits::STATUS_INTERVAL).await;
+        let (pool, job_id) = (pool.to_owned(), request.job.to_string());
+        let asked = ListWaitersRequest { pool, job_id, page_size: limits::PAGE_SIZE, ..Default::default() };
+        let Ok(queue) = client.ask(asked).await else { continue };
+        match queue.waiters.iter().find(|waiter| waiter.job_id == request.job.as_str() && waiter.holder == holder) {
+            Some(waiter) => line.show(&format!("{begin}: {}", explain_wait_with_labels(client, waiter).await)),
+            None if queue.next_page_token.is_empty() => {}
+            None => line.show(&format!("{begin}: behind more than {} jobs", queue.waiters.len())),
+        }
+    }
+}
+
+fn pool_of(request: &Acquire) -> &str {
+    request.pool.split_once("/workers/").map_or(&request.pool, |(pool, _)| pool)
+}
+
+/// Explains why a job is waiting, such as `place 3, about 2 min. 44 in use, 2 in Maintenance`, followed by any effect
+/// of pool sharing.
+pub(crate) fn explain_wait(waiter: &Waiter) -> String {
+    let fits = waiter.fits.unwrap_or_default();
+    let (all, count) = (total_workers(&fits), waiter.count.max(1));
+    match all {
+        0 if !waiter.selector.is_empty() => format!("none has {}", waiter.selector),
+        0 if !waiter.worker.is_empty() => "there is no worker of that name".to_owned(),
+        0 => "the pool has no workers".to_owned(),
+        _ if all < count => format!("only {all} would fit, and the job wants {count} at once"),
+        _ if waiter.stuck && count == 1 => format!("none that fits is in service: {}", format_state_counts(&fits)),
+        _ if waiter.stuck => format!("fewer than {count} that fit are in service: {}", format_state_counts(&fits)),
+        _ if waiter.place == 0 => format_state_counts(&fits),
+        _ if waiter.held_back_by.is_some() => waiter.reason.clone(),
+        _ => {
+            let expected = waiter
+                .expected_wait
+                .and_then(|wait| format_expected_wait(wait.seconds))
+                .map(|wait| format!(", {wait}"));
+            let reason = if waiter.reason.is_empty() { String::new() } else { format!("; {}", waiter.reason) };
+            format!(
+                "place {}{}. {}{reason}",
+                waiter.ahead + 1,
+                expected.unwrap_or_default(),
+                format_state_counts(&fits)
+            )
+        }
+    }
+}
+
+/// Formats an expected wait, rounded to reflect its uncertainty. Returns `None` for less than five seconds.
+fn format_expected_wait(seconds: i64) -> Option<String> {
+    match seconds {
+        ..5 => None,
+        5..55 => Some(format!("about {} s", (seconds + 5) / 10 * 10)),
+        55..5400 => Some(format!("about {} min", (seconds + 30) / 60)),
+        _ => Some(format!("about {} h", (seconds + 1800) / 3600)),
+    }
+}
+
+/// Returns the key that sorts waiters into the order in which they will be served. Waiters in an unshared pool keep
+/// their listed order.
+pub(crate) fn queue_sort_key(waiter: &Waiter) -> (String, bool, u32) {
+    if waiter.reason.is_empty() {
+        return (waiter.pool.clone(), false, 0);
+    }
+    (waiter.pool.clone(), waiter.stuck || waiter.held_back_by.is_some(), waiter.ahead)
+}
+
+/// Explains why a job is waiting. If no worker matches its selector, also lists the labels that the workers do have.
+pub(crate) async fn explain_wait_with_labels(client: &Client, waiter: &Waiter) -> String {
+    let why = explain_wait(waiter);
+    if waiter.selector.is_empty() || total_workers(&waiter.fits.unwrap_or_default()) > 0 {
+        return why;
+    }
+    let workers = first_page_of_workers(client, &waiter.pool, "", "labels").await.map(|(workers, _)| workers);
+    let pairs = workers.iter().flatten().flat_map(|worker| &worker.labels);
+    // List the labels that the selector mentions first. Omit `host` unless the selector uses it, because every host has
+    // a different value.
+    let pairs = pairs.map(|(key, value)| (!waiter.selector.contains(key.as_str()), key, value));
+    let pairs: BTreeSet<_> = pairs.filter(|(is_other, key, _)| !is_other || *key != "host").collect();
+    let named = pairs.into_iter().map(|(_, key, value)| format!("{key}={value}"));
+    match formatting::join_limited(named, limits::MAX_LABELS_LISTED) {
+        named if named.is_empty() => why,
+        named => format!("{why}. Labels there: {named}"),
+    }
+}
+
+fn total_workers(counts: &WorkerCounts) -> u32 {
+    counts.available + counts.busy + counts.cleaning + counts.ready + counts.maintenance + counts.lost
+}
+
+fn format_state_counts(counts: &WorkerCounts) -> String {
+    let named = [
+        (counts.available, "free"),
+        (counts.busy, "in use"),
+        (counts.cleaning, "being cleaned"),
+        (counts.ready, "cordoned"),
+        (counts.maintenance, "in Maintenance"),
+        (counts.lost, "lost"),
+    ];
+    let some = named.iter().filter(|(count, _)| *count > 0).map(|(count, state)| format!("{count} {state}"));
+    some.collect::<Vec<_>>().join(", ")
+}
+
+/// Fetches one field of the first page of workers that match a selector. Also returns whether that page is the whole
+/// list.
+async fn first_page_of_workers(
+    client: &Client,
+    pool: &str,
+    selector: &str,
+    field: &str,
+) -> Option<(Vec<Worker>, bool)> {
+    let (parent, selector, page_size) = (pool.to_owned(), selector.to_owned(), limits::PAGE_SIZE);
+    let read_mask = Some(FieldMask { paths: vec![field.to_owned()] });
+    let page = client.ask(ListWorkersRequest { parent, selector, page_size, read_mask, ..Default::default() }).await;
+    page.ok().map(|page| (page.workers, page.next_page_token.is_empty()))
+}
+
+/// Returns an explanation for a failed acquire, if one can be found.
+async fn explain_failed_acquire(client: &Client, (request, count): (&Acquire, u32), error: &Error) -> Option<String> {
+    if error.is(POOL_NOT_FOUND.name) {
+        return names::missing_pool_hint(client, pool_of(request)).await;
+    }
+    if !error.is(reason::NO_AVAILABLE_WORKER) || error.fact("limit").is_some() {
+        return None;
+    }
+    if let Some(why) = explain_limit(client, request).await {
+        return Some(why);
+    }
+    if request.pool.contains("/workers/") {
+        return match client.ask(GetWorkerRequest { name: request.pool.clone(), ..Default::default() }).await {
+            Ok(answer) => answer.worker.as_ref().and_then(explain_unavailable_worker),
+            Err(error) => (error.code() == Code::NotFound).then(|| "there is no worker of that name".to_owned()),
+        };
+    }
+    let (workers, is_complete) = first_page_of_workers(client, &request.pool, &request.selector, "state").await?;
+    let count_in = |state| u32::try_from(workers.iter().filter(|worker| worker.state() == state).count()).unwrap_or(0);
+    let fits = WorkerCounts {
+        cleaning: count_in(State::Cleaning),
+        ready: count_in(State::Ready),
+        available: count_in(State::Available),
+        busy: count_in(State::Busy),
+        maintenance: count_in(State::Maintenance),
+        lost: count_in(State::Lost),
+        retired: 0,
+    };
+    let (pool, selector) = (request.pool.clone(), request.selector.clone());
+    let stuck = fits.available + fits.busy + fits.cleaning < count;
+    let waiter = Waiter { pool, selector, count, fits: Some(fits), stuck, ..Default::default() };
+    if is_complete { Some(explain_wait_with_labels(client, &waiter).await) } else { None }
+}
+
+/// Describes the pool limit that blocks a job, if there is one. Such a job waits even when workers are free.
+async fn explain_limit(client: &Client, request: &Acquire) -> Option<String> {
+    let pool = client.ask(GetPoolRequest { name: pool_of(request).to_owned(), read: None }).await.ok()?.pool?;
+    let mut labels = request.job_labels.clone();
+    if pool.spec.as_ref()?.limits.is_empty() {
+        return None;
+    }
+    labels.extend(
+        crate::commands::jobs::find::caller_team_and_role(client)
+            .await
+            .ok()?
+            .map(|(team, _)| ("team".to_owned(), team)),
+    );
+    for (jobs, workers, description) in remuda_wire::convert::sharing::limits_of(&pool.spec?, &labels) {
+        let running = crate::commands::jobs::find::running_jobs_matching(client, &pool.name, &jobs).await?;
+        if running.len() >= workers as usize {
+            return Some(format!("held back by a limit: {description}"));
+        }
+    }
+    None
+}
+
+/// Explains why a worker that was requested by name could not be leased.
+fn explain_unavailable_worker(worker: &Worker) -> Option<String> {
+    match (worker.state(), &worker.lease) {
+        (State::Busy, Some(lease)) if lease.holder.is_empty() => Some(format!("job {} has it", lease.job_id)),
+        (State::Busy, Some(lease)) => Some(format!("job {} of {} has it", lease.job_id, lease.holder)),
+        (State::Ready, _) if worker.cordon.is_some() => Some("it is cordoned".to_owned()),
+        // The worker has become free in the meantime.
+        (State::Available | State::Ready, _) => None,
+        (state, _) => Some(format!("it is {}", formatting::format_worker_state(state))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn explains_each_cause_of_waiting() {
+        let fits = |busy, maintenance| Some(WorkerCounts { busy, maintenance, retired: 9, ..Default::default() });
+        let waiter = |fits| Waiter { place: 7, ahead: 2, fits, ..Default::default() };
+        let expected = |seconds| prost_types::Duration { seconds, nanos: 0 };
+        for (waiter, sentence) in [
+            (waiter(fits(44, 2)), "place 3. 44 in use, 2 in Maintenance"),
+            (Waiter { expected_wait: Some(expected(149)), ..waiter(fits(4, 0)) }, "place 3, about 2 min. 4 in use"),
+            (Waiter { expected_wait: Some(expected(4)), ..waiter(fits(4, 0)) }, "place 3. 4 in use"),
+            (waiter(fits(0, 0)), "the pool has no workers"),
+            (Waiter { selector: "gpu=h100".into(), ..waiter(fits(0, 0)) }, "none has gpu=h100"),
+            (Waiter { worker: "pools/p/workers/w".into(), ..waiter(None) }, "there is no worker of that name"),
+            (Waiter { stuck: true, ..waiter(fits(0, 2)) }, "none that fits is in service: 2 in Maintenance"),
+            (Waiter { count: 3, stuck: true, ..waiter(fits(1, 1)) }, "only 2 would fit, and the job wants 3 at once"),
+        ] {
+            assert_eq!(explain_wait(&waiter), sentence);
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! Atomically writes the files that commands leave for later ones, such as tokens, leases and keys. A crash leaves
+//! either the old contents or the new ones.
+//!
+//! # Invariants
+//!
+//! * A file gets the requested mode, regardless of the permissions of the file that it replaces.
+//! * No other file is modified.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use remuda_daemon::atomic_file::{AtomicFile, Durability};
+use remuda_daemon::files;
+
+use crate::error::Failure;
+
+/// Resolves a path that is to be written to the file behind any symlinks.
+///
+/// # Errors
+///
+/// Fails if the path is something that a regular file must not replace, such as `/dev/null`, `/dev/stdout` or a pipe.
+pub(crate) fn resolve_target(path: &Path) -> Result<PathBuf, Failure> {
+    let name = path.display();
+    let target = files::behind_links(path).map_err(|error| Failure::other(format!("cannot write {name}: {error}")))?;
+    match (target, fs::metadata(path)) {
+        (_, Ok(found)) if found.is_dir() => {
+            Err(Failure::usage(format!("{name} is not a regular file but a directory: give the path of a file in it")))
+        }
+        (Some(target), Ok(found)) if found.is_file() => Ok(target),
+        (Some(target), Err(_)) => Ok(target),
+        _ => Err(Failure::usage(format!("{name} is not a regular file; use `-` for standard output"))),
+    }
+}
+
+/// Atomically writes a file with the given mode, minus the umask.
+pub(crate) fn write(path: &Path, text: &str, mode: u32, synced: Durability) -> Result<(), Failure> {
+    // Use a unique temporary name. Reusing an existing file would destroy it and inherit its permissions.
+    let temporary = path.with_file_name(format!(".{}", uuid::Uuid::new_v4().simple()));
+    let written = AtomicFile { path, temporary: &temporary, mode, synced }.write(text.as_bytes());
+    written.map_err(|error| Failure::other(format!("cannot write {}: {error}", path.display())))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::Permissions;
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+
+    #[test]
+    fn replaces_world_readable_file_with_private_one() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("key");
+        fs::write(&path, "a longer text that everybody may read").unwrap();
+        fs::set_permissions(&path, Permissions::from_mode(0o644)).unwrap();
+        write(&path, "secret", 0o600, Durability::Nothing).unwrap();
+        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(fs::read_to_string(&path).unwrap(), "secret");
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1, "nothing else is left");
+        let failure = write(&directory.path().join("none/key"), "secret", 0o600, Durability::Nothing).unwrap_err();
+        assert!(failure.message().contains("none/key"), "{}", failure.message());
+    }
+}

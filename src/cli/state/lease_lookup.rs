@@ -1,0 +1,184 @@
+//! Decides which lease a command refers to: the one in the given file, the one for the given worker, or else the only
+//! one held.
+//!
+//! ```text
+//!   lease files ──match the name──> belong to the target cluster ──one───> use it
+//!                                                                └─more──> still active ──one──> use it
+//! ```
+//!
+//! Workers in two clusters may have the same name, and `exec` connects directly to the agent recorded in the file. Only
+//! leases of the target cluster are therefore considered. Any replica can report its cluster's ID, even without a
+//! leader. The files themselves are handled by `lease_file.rs`.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use remuda_client::{Client, Error, LeaseKey, Outcome, Patience};
+use remuda_wire::reasons;
+use remuda_wire::v1::{Consistency, GetLeaseRequest, ReadOptions};
+use tonic::Code;
+
+use crate::error::Failure;
+use crate::output::formatting;
+use crate::state::lease_file::{self, StoredLease};
+
+/// The timeout for checking that an explicitly given lease file belongs to the target cluster. If the check times out,
+/// the file is used anyway.
+const EXPLICIT_FILE_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+/// The timeout for identifying the cluster before a renewal or return. It matches the timeout of the return itself.
+const HOLDER_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The purpose for which a lease is looked up, which determines the leases that are considered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LeaseUse {
+    /// Running a command or copying files alongside the job, without ending the lease.
+    Work,
+    /// Renewing or returning the lease. A lease owned by a running command is skipped, because that command returns it.
+    Holder,
+}
+
+impl LeaseUse {
+    /// Returns the timeout for identifying the cluster. A holder waits longer, because a failed return leaves the
+    /// worker unavailable until its lease expires.
+    fn timeouts(self) -> Patience {
+        match self {
+            Self::Work => Patience::default(),
+            Self::Holder => Patience::within(HOLDER_CHECK_TIMEOUT),
+        }
+    }
+}
+
+/// Finds the lease that a command refers to, and returns it with the path of its file.
+pub(crate) async fn find_lease(
+    client: &Client,
+    file: Option<&Path>,
+    worker: Option<&str>,
+    purpose: LeaseUse,
+) -> Result<(PathBuf, LeaseKey), Failure> {
+    if let Some(path) = file {
+        let key = lease_file::read_for_worker(path, worker)?;
+        return match belongs_to_cluster(client, &key, Patience::within(EXPLICIT_FILE_CHECK_TIMEOUT)).await {
+            Ok(false) => Err(lease_not_in_cluster(path, &key)),
+            Ok(true) | Err(_) => Ok((path.to_owned(), key)),
+        };
+    }
+    let mut stored = lease_file::list_stored(worker)?;
+    stored.retain(|candidate| worker.is_some() || purpose == LeaseUse::Work || !candidate.is_running);
+    let mut candidates = Vec::new();
+    let mut elsewhere = None;
+    for candidate in stored {
+        match belongs_to_cluster(client, &candidate.key, purpose.timeouts()).await {
+            Ok(true) => candidates.push(candidate),
+            Ok(false) => elsewhere = Some(lease_not_in_cluster(&candidate.path, &candidate.key)),
+            Err(error) => return Err(unverified_lease(&candidate, &error)),
+        }
+    }
+    if candidates.len() > 1 {
+        candidates = retain_active(client, candidates).await;
+    }
+    match (candidates.len(), worker) {
+        (1, _) => Ok(candidates.pop().map(|candidate| (candidate.path, candidate.key)).expect("it has one")),
+        (0, Some(worker)) => Err(elsewhere.unwrap_or_else(|| no_lease_for_worker(worker))),
+        (0, None) => Err(no_lease_held()),
+        (_, Some(worker)) => {
+            Err(Failure::usage(format!("several pools have a worker {worker}; name it as POOL/WORKER")))
+        }
+        (_, None) => {
+            Err(Failure::usage(format!("you hold several workers, so name one: {}", format_worker_names(&candidates))))
+        }
+    }
+}
+
+/// Returns `true` if a lease belongs to the cluster that `client` is connected to.
+async fn belongs_to_cluster(client: &Client, key: &LeaseKey, timeouts: Patience) -> Result<bool, Error> {
+    let read = ReadOptions { consistency: Consistency::Stale.into(), min_revision: 0 };
+    let request = GetLeaseRequest { worker: key.worker.to_string(), read: Some(read) };
+    let cluster = match client.ask_with(timeouts.clone(), request.clone()).await {
+        Ok(answered) => answered.answer.header.map(|header| header.cluster_id).unwrap_or_default(),
+        // Error responses also carry the cluster ID.
+        Err(error) => match error.fact("cluster_id") {
+            Some(cluster) => cluster.to_owned(),
+            None => return Err(error),
+        },
+    };
+    if key.secret.is_of(&cluster) {
+        return Ok(true);
+    }
+    // The lease may come from an earlier release or predate a restore from backup. It may also belong to another
+    // cluster, and this cluster must then not learn its secret. So only send the secret if the cluster has a matching
+    // lease.
+    match client.ask_with(timeouts, GetLeaseRequest { read: None, ..request }).await {
+        Ok(answered) if answered.answer.lease.as_ref().is_some_and(|lease| is_same_lease(key, lease)) => {}
+        Ok(_) => return Ok(false),
+        Err(error) => match error.code() {
+            Code::NotFound => return Ok(false),
+            // A caller who has the lease but no account may not read it, so fall through to the renewal.
+            Code::Unauthenticated | Code::PermissionDenied => {}
+            _ => return Err(error),
+        },
+    }
+    let renewed = client.renew(key, None).await?;
+    Ok(renewed.refused.is_empty() || renewed.interrupted)
+}
+
+fn is_same_lease(key: &LeaseKey, lease: &remuda_wire::v1::Lease) -> bool {
+    lease.epoch == key.epoch && lease.job_id == key.job.as_str()
+}
+
+/// Filters out the leases that the cluster reports as ended, and removes their files. Killed commands leave such files
+/// behind.
+async fn retain_active(client: &Client, leases: Vec<StoredLease>) -> Vec<StoredLease> {
+    let mut held = Vec::new();
+    for candidate in leases {
+        let ended = match client.lease(&candidate.key.worker).await {
+            Ok(lease) => !is_same_lease(&candidate.key, &lease),
+            Err(error) => error.is(reasons::LEASE_NOT_FOUND.name) || error.is(reasons::WORKER_NOT_FOUND.name),
+        };
+        if ended {
+            lease_file::remove_or_archive(&candidate.path, &candidate.key);
+        } else {
+            held.push(candidate);
+        }
+    }
+    held
+}
+
+fn format_worker_names(leases: &[StoredLease]) -> String {
+    leases.iter().map(|candidate| formatting::short_name(candidate.key.worker.as_str())).collect::<Vec<_>>().join(", ")
+}
+
+/// Returns the error for a lease that the target cluster does not have.
+fn lease_not_in_cluster(path: &Path, key: &LeaseKey) -> Failure {
+    let path = remuda_daemon::files::name(path).into_owned();
+    let message = format!(
+        "the cluster has no lease on {} that matches {}: it has ended or belongs to another cluster",
+        key.worker,
+        path.display()
+    );
+    Error::own(reasons::STALE_LEASE.name, reasons::STALE_LEASE.code, Outcome::Absent, message).into()
+}
+
+/// Returns the error for a lease whose cluster could not be verified.
+fn unverified_lease(lease: &StoredLease, error: &Error) -> Failure {
+    let message = format!(
+        "cannot verify that the lease in {} belongs to this cluster ({}); pass the file with --lease-file to use it anyway",
+        lease.path.display(),
+        error.message()
+    );
+    Error::own(error.reason(), error.code(), Outcome::Absent, message).into()
+}
+
+fn no_lease_for_worker(worker: &str) -> Failure {
+    let why = missing_file_hint("only the user who leased the worker with `remuda run` or `remuda acquire` has one");
+    Failure::NotFound(format!("no lease file for {worker}: {why}"))
+}
+
+fn no_lease_held() -> Failure {
+    let why = missing_file_hint("run `remuda acquire` to lease one");
+    Failure::NotFound(format!("you hold no worker in this cluster: {why}"))
+}
+
+/// Explains why there is no lease file: the reason that none can be written, or else the `usual` advice.
+fn missing_file_hint(usual: &str) -> String {
+    lease_file::unwritable_reason().unwrap_or_else(|| usual.to_owned())
+}
