@@ -202,7 +202,7 @@ impl Agent {
         };
         self.stop_tasks().await;
         for roots in self.host.other_workers("").unwrap_or_default() {
-            if let Err(error) = crate::roots::lease::discard_unused_roots(&roots) {
+            if let Err(error) = crate::rootfs::lease::discard_unused_roots(&roots) {
                 tracing::warn!(
                     worker = roots.worker(),
                     %error,

@@ -6,9 +6,9 @@
 pub mod cleanup;
 pub mod config;
 mod daemon;
+mod directories;
 #[cfg(test)]
 mod fake;
-mod folders;
 pub mod health;
 mod helper;
 pub mod host;
@@ -16,7 +16,7 @@ pub mod metrics;
 pub mod os;
 pub mod processes;
 pub mod residue;
-mod roots;
+mod rootfs;
 pub mod sandbox;
 pub mod supervisor;
 pub mod transfer;

@@ -20,12 +20,12 @@ use tokio_util::sync::CancellationToken;
 use super::caches;
 use super::files::entry_names;
 use super::walk::{TreeDeleter, is_disk_space_low};
-use crate::folders::aside;
+use crate::directories::aside;
 use crate::host::Host;
 use crate::host::archive::DiskSpace;
 use crate::os::open;
 use crate::processes::{StepControl, StepError, log_and_continue};
-use crate::roots;
+use crate::rootfs;
 
 /// How long to wait for btrfs to report deleted files as free space.
 const BTRFS_FREE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -42,7 +42,7 @@ pub(crate) async fn delete_in_background(host: Arc<Host>, wakeup: Arc<Notify>, s
             host.archive().trim(|| Ok(DiskSpace::Enough))?;
             delete_set_aside_directories(&host, &control, TreeDeleter::throttled)?;
             // A template becomes unused only after the last root that was based on it has been deleted.
-            if roots::discard_unused(&host)? {
+            if rootfs::discard_unused(&host)? {
                 delete_set_aside_directories(&host, &control, TreeDeleter::throttled)
             } else {
                 Ok(())

@@ -34,7 +34,7 @@ use tokio_util::sync::CancellationToken;
 use super::files::entry_names;
 use super::marker;
 use super::walk::TreeDeleter;
-use crate::folders::caches::{self, CacheSizes, EvictionUnit, SHARED_CACHE_DIRECTORY, SIZES_FILE, TRASH_DIRECTORY};
+use crate::directories::caches::{self, CacheSizes, EvictionUnit, SHARED_CACHE_DIRECTORY, SIZES_FILE, TRASH_DIRECTORY};
 use crate::host::{Host, Roots};
 use crate::os::{open, record};
 use crate::processes::{StepControl, StepError, StepTally, log_and_continue};

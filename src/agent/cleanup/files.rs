@@ -29,9 +29,9 @@ use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags};
 use rustix::io::Errno;
 
 use super::walk::{TreeDeleter, is_disk_space_low};
+use crate::directories::attributes::DirectoryAttributes;
+use crate::directories::{aside, attributes};
 use crate::failpoint;
-use crate::folders::attributes::DirectoryAttributes;
-use crate::folders::{aside, attributes};
 use crate::host::Roots;
 use crate::os::mounts::Stacks;
 use crate::os::{mounts, open};

@@ -29,13 +29,13 @@ use remuda_wire::v1::{CleaningPlan, CleaningReceipt, ProbeResult, StepResult};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
-use crate::folders::links;
+use crate::directories::links;
 use crate::host::job_access;
 use crate::host::job_access::HostAccess;
 use crate::processes::{MAX_EVIDENCE_BYTES, StepControl, StepError, Target, duration_or, duration_to_proto, truncate};
 use crate::residue::{SnapshotScope, baseline, reported};
-use crate::roots::TemplateManager;
-use crate::{failpoint, folders, health};
+use crate::rootfs::TemplateManager;
+use crate::{directories, failpoint, health};
 
 pub(crate) mod background_deletion;
 pub(crate) mod caches;
@@ -264,7 +264,7 @@ fn compare_with_baseline(
     let control = StepControl::new(limits::DEFAULT_STEP_TIMEOUT, cancel);
     let find_residue = || {
         // If a path cannot be resolved, an earlier step has already reported it.
-        let directories = folders::resolve_real_paths(&configured, roots).unwrap_or_else(|_| configured.clone());
+        let directories = directories::resolve_real_paths(&configured, roots).unwrap_or_else(|_| configured.clone());
         let should_retry = sockets::wait_for_close(&control);
         let residue = baseline::compare_and_accept(roots, target.run, &directories, (coverage, &scope), should_retry)?;
         if residue.count == 0 {

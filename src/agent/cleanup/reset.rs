@@ -17,7 +17,7 @@ use remuda_wire::v1::{CleaningPlan, Step};
 use serde::Serialize;
 use tokio::net::TcpStream;
 
-use crate::folders;
+use crate::directories;
 use crate::health::http::{format_request, send};
 use crate::processes::{StepControl, StepError, StepTally, Target, command};
 
@@ -64,7 +64,7 @@ pub(super) async fn run_step_command(
     control: &StepControl,
 ) -> (Result<(), StepError>, StepTally) {
     let mut tally = StepTally { left: 1, ..StepTally::default() };
-    let directories: Vec<String> = match folders::resolve_extra_directories(&plan.folders, &target.roots) {
+    let directories: Vec<String> = match directories::resolve_extra_directories(&plan.folders, &target.roots) {
         Ok(directories) => directories.iter().map(|path| path.display().to_string()).collect(),
         Err(error) => return (Err(error.into()), tally),
     };

@@ -20,9 +20,9 @@ use crate::host::job_access::HostAccess;
 use crate::os::mounts::Stacks;
 use crate::processes::{LeaseScope, StepControl, StepError, StepTally, Target};
 use crate::residue::{SnapshotScope, baseline, installed};
-use crate::roots::TemplateManager;
+use crate::rootfs::TemplateManager;
 use crate::supervisor::commands;
-use crate::{failpoint, folders, processes};
+use crate::{directories, failpoint, processes};
 
 /// The delay between two attempts of a step.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -228,7 +228,7 @@ impl BlockingStep {
         // anything.
         let directories = match self.kind {
             Kind::Stop | Kind::Strays | Kind::Ipc | Kind::Sockets => Vec::new(),
-            _ => folders::resolve_extra_directories(&self.folders, roots)?,
+            _ => directories::resolve_extra_directories(&self.folders, roots)?,
         };
         match self.kind {
             Kind::Stop => {

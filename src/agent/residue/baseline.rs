@@ -26,8 +26,8 @@ use remuda_wire::v1::CleaningPlan;
 use remuda_wire::v1::step::Kind;
 use serde::{Deserialize, Serialize};
 
-use crate::folders::attributes::AttributesByDirectory;
-use crate::folders::{aside, attributes, links};
+use crate::directories::attributes::AttributesByDirectory;
+use crate::directories::{aside, attributes, links};
 use crate::host::job_access::HostAccess;
 use crate::host::{Roots, oom};
 use crate::os::mounts::Stacks;

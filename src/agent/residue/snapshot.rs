@@ -27,8 +27,8 @@ use serde::{Deserialize, Serialize};
 use super::activity::HostActivity;
 use super::disk::{DiskGrowthLimits, DiskUsage};
 use super::{daemons, guarded, ipc_objects, listeners, shared_directories, timers, unit_files};
-use crate::folders;
-use crate::folders::aside;
+use crate::directories;
+use crate::directories::aside;
 use crate::host::Roots;
 use crate::host::job_access::HostAccess;
 use crate::os::process::Id;
@@ -169,7 +169,7 @@ impl HostSnapshot {
             if wanted.everything {
                 let mut directories: Vec<PathBuf> =
                     wanted.folders.iter().map(|directory| roots.further(directory)).collect();
-                directories.extend(folders::resolve_real_paths(&directories, roots).unwrap_or_default());
+                directories.extend(directories::resolve_real_paths(&directories, roots).unwrap_or_default());
                 let shown: Vec<PathBuf> = directories.iter().map(|directory| mounts::shown(directory).into()).collect();
                 let is_pool_directory = |thing: &str| {
                     shown.iter().any(|directory| directory.starts_with(shared_directories::without_owner(thing)))

@@ -20,10 +20,10 @@ use crate::cleanup::caches::CacheTrimmer;
 use crate::host::{Host, oom};
 use crate::processes::Target;
 use crate::residue::baseline;
-use crate::roots::{TemplateManager, lease};
+use crate::rootfs::{TemplateManager, lease};
 use crate::sandbox::RootSpec;
 use crate::worker::state::CleaningRun;
-use crate::{cleanup, folders, supervisor};
+use crate::{cleanup, directories, supervisor};
 
 /// Performs cleaning runs for workers.
 pub trait Cleaner: Send + Sync + 'static {
@@ -129,7 +129,7 @@ impl Cleaner for HostCleaner {
                 // be trusted.
                 let had_job = |epoch: &u64| supervisor::is_prepared(&worker_roots.lease(*epoch)).unwrap_or(true);
                 let kept_job_files = resumed && worker_roots.epochs().is_ok_and(|epochs| epochs.iter().any(had_job));
-                if kept_job_files && let Err(error) = folders::caches::discard_all(&worker_roots) {
+                if kept_job_files && let Err(error) = directories::caches::discard_all(&worker_roots) {
                     tracing::warn!(worker = worker_roots.worker(), %error, "cannot drop the worker's caches");
                 }
                 oom::begin(&worker_roots, resumed, passed)
@@ -216,6 +216,6 @@ fn prepare_next_root(
         roots,
         *run,
         &*templates.current_template(roots.pool(), settings)?,
-        folders::resolve_extra_directories(&plan.folders, roots)?,
+        directories::resolve_extra_directories(&plan.folders, roots)?,
     )
 }

@@ -9,12 +9,12 @@
 //!
 //! * Nothing is recorded on a retry, because the job may already have started and changed the worker.
 
-use crate::folders::{caches, links};
+use crate::directories::{caches, links};
 use crate::host::LeasePaths;
 use crate::residue::baseline;
 use crate::supervisor::{HelperWork, JobSpec, StartError, StartOutcome};
 use crate::transfer::Task;
-use crate::{folders, roots, supervisor};
+use crate::{directories, rootfs, supervisor};
 
 /// Starts an execution under a lease, and returns once its supervisor has accepted it. Safe to retry after any failure
 /// or crash.
@@ -23,7 +23,7 @@ pub(crate) async fn start_job(lease: &LeasePaths, job: &JobSpec) -> Result<Start
         return settled;
     }
     lease.roots().host().retry_inconclusive_detection()?;
-    let directories = folders::resolve_extra_directories(&job.folders, lease.roots())?;
+    let directories = directories::resolve_extra_directories(&job.folders, lease.roots())?;
     let first = !supervisor::is_prepared(lease)?;
     let lease = &lease.with_current_uid(first, &directories)?;
     if first {
@@ -39,7 +39,7 @@ pub(crate) async fn start_job(lease: &LeasePaths, job: &JobSpec) -> Result<Start
     }
     let root = job.root.clone().filter(|_| first);
     let root =
-        root.map(|root| roots::lease::assign_root(lease, root, &directories, !job.cache.is_empty())).transpose()?;
+        root.map(|root| rootfs::lease::assign_root(lease, root, &directories, !job.cache.is_empty())).transpose()?;
     supervisor::start(lease, job, directories, root).await
 }
 

@@ -283,7 +283,7 @@ impl SnapshotWalk<'_> {
 }
 
 fn open_directory(parent: impl std::os::fd::AsFd, name: impl rustix::path::Arg) -> io::Result<OwnedFd> {
-    crate::folders::caches::open_directory(parent, name)
+    crate::directories::caches::open_directory(parent, name)
 }
 
 /// Copies a file into `directory` with its holes, owner, mode, modification time and capabilities.
