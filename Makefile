@@ -71,8 +71,8 @@ demo-operations: deps
 ## Run every cluster test, including the slow ones
 test-clusters:
 	.ci/deps integration
-	cargo build --profile test --workspace --test cluster --test everyday --bin remuda --bin remuda-supervisor
-	REMUDA_TEST_TARGET="$$(realpath "$(TARGET)")/debug" cargo test --workspace --test cluster --test everyday -- --include-ignored \
+	cargo build --profile test --workspace --test cluster --test cli --bin remuda --bin remuda-supervisor
+	REMUDA_TEST_TARGET="$$(realpath "$(TARGET)")/debug" cargo test --workspace --test cluster --test cli -- --include-ignored \
 	  --skip given_to_two
 
 ## Test upgrades from every release (REMUDA_RELEASES names their executables)
@@ -85,8 +85,8 @@ test-upgrades:
 ## Run every kind of dirty job on every kind of agent; as root (KIND=, AGENT=fresh)
 test-cleanup:
 	.ci/deps test
-	cargo build --profile test --workspace --test dirt --bin remuda --bin remuda-supervisor
-	cargo test --workspace --test dirt -- --ignored --nocapture
+	cargo build --profile test --workspace --test cleanup --bin remuda --bin remuda-supervisor
+	cargo test --workspace --test cleanup -- --ignored --nocapture
 
 ## Test the console in Chromium, with failures and 10,000 workers (SECONDS=600, SHOTS=DIR)
 test-console: SECONDS ?= 600
@@ -108,8 +108,8 @@ test-runners:
 test-roots:
 	.ci/deps integration
 	.ci/deps roots
-	cargo build --profile test --workspace --test everyday --bin remuda --bin remuda-supervisor
-	REMUDA_TEST_TARGET="$$(realpath "$(TARGET)")/debug" cargo test --workspace --test everyday roots:: -- --ignored
+	cargo build --profile test --workspace --test cli --bin remuda --bin remuda-supervisor
+	REMUDA_TEST_TARGET="$$(realpath "$(TARGET)")/debug" cargo test --workspace --test cli roots:: -- --ignored
 	cargo build --release --bin remuda --bin remuda-supervisor
 	cluster/bench/roots "$(TARGET)/release"
 

@@ -2,7 +2,7 @@
 //! and resume.
 //!
 //! ```text
-//!   a test ── cluster.rs ──┬─ shape.rs    cluster options and configuration files
+//!   a test ── cluster.rs ──┬─ options.rs    cluster options and configuration files
 //!                          ├─ permit.rs   limits the number of concurrent clusters across all test processes
 //!                          ├─ program.rs  locates the executable built with failpoints
 //!                          ├─ links.rs    proxies between the replicas, for network partitions
@@ -20,49 +20,13 @@
 //! Replicas always run as separate processes, and the tests do not use their internals.
 
 mod access;
-mod bad;
-mod bench;
-mod busy_again;
-mod caches;
-mod checks;
-mod cluster;
-mod commands;
-mod committed;
-mod console;
-mod contained;
-mod dev;
-mod dying;
-mod faults;
-mod figures;
-mod full_disk;
-mod guards;
-mod health;
-mod history;
-mod identity;
-mod links;
-mod listed;
-mod lists;
-mod load;
-mod members;
-mod metrics;
-mod operators;
-mod outside;
+mod api;
+mod failover;
+mod fixture;
+mod invalid_input;
+mod leases;
+mod membership;
 mod permit;
-mod process;
 mod program;
-mod puppet;
-mod restarts;
-mod restored;
-mod scenarios;
-mod secure;
-mod shape;
-mod shown;
-mod stopped;
-mod streams;
-mod successors;
-mod suspected;
-mod terminal;
-mod time;
-mod transition_log;
-mod trimmed;
+mod storage;
 mod upgrade;

@@ -370,11 +370,11 @@ async fn run_scenarios(crashes: impl Iterator<Item = CrashPoint>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn worker_is_cleaned_after_a_crash_at_any_failpoint() {
-    // The four cache failpoints need several leases, and are tested in `tests/cluster/caches.rs`.
+    // The four cache failpoints need several leases, and are tested in `tests/cluster/leases/caches.rs`.
     let (cache_failpoints, places): (Vec<_>, Vec<&'static str>) =
         failpoint::places::AGENT.iter().copied().partition(|place| place.starts_with("agent.cache."));
     assert_eq!(cache_failpoints.len(), 4);
-    // The ten fresh root failpoints need the real executables, and are tested in `tests/everyday/root_faults.rs`.
+    // The ten fresh root failpoints need the real executables, and are tested in `tests/cli/roots/faults.rs`.
     let (root_failpoints, places): (Vec<_>, Vec<_>) =
         places.into_iter().partition(|place| place.starts_with("agent.root.") || place.starts_with("agent.template."));
     assert_eq!(root_failpoints.len(), 10);

@@ -11,8 +11,8 @@ use remuda_wire::v1;
 use serde_json::json;
 
 use super::{account, require_accounts};
-use crate::cluster::{Cluster, ClusterOptions, limits, until, with_cluster};
-use crate::console::{HttpResponse, ask, connect, read_event};
+use crate::api::console::{HttpResponse, ask, connect, read_event};
+use crate::fixture::cluster::{Cluster, ClusterOptions, limits, until, with_cluster};
 
 /// Signs in at the first replica, retrying until it accepts the token, and returns the session cookie.
 async fn sign_in(cluster: &Cluster, token: &AccessToken) -> Result<String> {

@@ -15,8 +15,8 @@ use tonic::transport::Channel;
 use tonic_types::StatusExt as _;
 
 use super::{account, require_accounts};
-use crate::bad::{call, calls, embedded_error, encode};
-use crate::cluster::{Cluster, ClusterOptions, limits, until, with_cluster};
+use crate::fixture::cluster::{Cluster, ClusterOptions, limits, until, with_cluster};
+use crate::invalid_input::{call, calls, embedded_error, encode};
 
 /// The number of caller columns in `calls.txt`.
 const CALLERS: usize = 9;

@@ -3,6 +3,7 @@
 mod browser;
 mod callers;
 mod silent;
+pub(crate) mod tls;
 
 use std::fs;
 use std::path::Path;
@@ -14,14 +15,14 @@ use remuda_wire::v1;
 use remuda_wire::v1::cluster_service_client::ClusterServiceClient;
 use rustix::process::Signal;
 
-use crate::cluster::{Cluster, ClusterOptions, REPLICAS, limits, until, with_cluster, with_unchecked_cluster};
-use crate::committed::get;
-use crate::metrics::counter;
-use crate::outside;
-use crate::puppet::{FakeAgent, pool_spec, wait_for_state, worker};
-use crate::secure::{restart_with_settings, rolling_restart};
-use crate::shape;
-use crate::terminal::Terminal;
+use crate::access::tls::{restart_with_settings, rolling_restart};
+use crate::api::third_party_clients;
+use crate::failover::retried_writes::get;
+use crate::fixture::cli::Terminal;
+use crate::fixture::cluster::{Cluster, ClusterOptions, REPLICAS, limits, until, with_cluster, with_unchecked_cluster};
+use crate::fixture::fake_agent::{FakeAgent, pool_spec, wait_for_state, worker};
+use crate::fixture::metrics::counter;
+use crate::fixture::options;
 
 /// The setting that makes a replica reject callers without an account.
 const REQUIRE_ACCOUNTS: &str = "access.required=true";
@@ -83,7 +84,7 @@ fn enabling_accounts_on_a_running_cluster_fails_no_calls() {
         rolling_restart(cluster, |_| vec![REQUIRE_ACCOUNTS.to_owned()]).await?;
 
         terminal.fails(6, "TOKEN_NEEDED", &["worker", "list"]).await?;
-        let log = outside::log(cluster).await?;
+        let log = third_party_clients::log(cluster).await?;
         ensure!(log.as_ref().is_none_or(|log| log.contains(r#""revision""#)), "{log:?}");
         terminal.ok(&with_token_file(&file, &["run", "--pool", "default", "--wait", "20s", "--", "true"])).await?;
         let listed = terminal.ok(&with_token_file(&file, &["account", "list"])).await?;
@@ -263,7 +264,7 @@ fn bootstraps_accounts_and_enrolls_an_agent_without_leaking_tokens() {
         let args = ["account", "create", "hosts", "--role", "join", "--uses", "1", "--out", &join];
         terminal.ok(&with_token_file(&admin, &args)).await?;
 
-        let mut agent = shape::agent(cluster.directory(), &cluster.ports, 1, 1..=1)?;
+        let mut agent = options::agent(cluster.directory(), &cluster.ports, 1, 1..=1)?;
         agent.set([("REMUDA_TOKEN_FILE", admin.clone().into())]);
         agent.start("")?;
         until("the agent to be refused", limits::WAIT, async || {

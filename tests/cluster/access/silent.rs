@@ -1,6 +1,6 @@
 //! Tests authenticated calls while the leader is unresponsive.
 //!
-//! Unauthenticated calls are covered by `stopped.rs` and `time.rs`.
+//! Unauthenticated calls are covered by `stopped_leader.rs` and `clocks.rs`.
 
 use anyhow::{Context as _, bail, ensure};
 use remuda_client::{Client, Patience};
@@ -8,7 +8,7 @@ use remuda_wire::v1;
 use rustix::process::Signal;
 
 use super::{account, renewal_of_unknown_lease, require_accounts};
-use crate::cluster::{ClusterOptions, limits, with_cluster};
+use crate::fixture::cluster::{ClusterOptions, limits, with_cluster};
 
 /// The number of attempts. An attempt can fail because an unrelated election had already begun, or because a busy
 /// machine does not elect a new leader in time.

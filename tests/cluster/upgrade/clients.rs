@@ -8,11 +8,11 @@ use remuda_testbed::{Ports, settings};
 use remuda_wire::v1;
 
 use super::releases;
-use crate::cluster::limits;
+use crate::fixture::cli::Terminal;
+use crate::fixture::cluster::limits;
+use crate::fixture::process::Process;
 use crate::permit::Permit;
-use crate::process::Process;
 use crate::program;
-use crate::terminal::Terminal;
 
 /// Runs `test` with each of these executables, in a new directory and with a new block of ports.
 fn with_each(programs: impl Iterator<Item = &'static Path>, test: impl AsyncFn(&Path, &Path, &Ports) -> Result<()>) {

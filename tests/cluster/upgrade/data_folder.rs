@@ -22,12 +22,12 @@ use remuda_wire::v1;
 use serde_json::Value;
 
 use super::releases::{self, Release};
-use crate::cluster::{REPLICAS, limits, until};
-use crate::history::all_events;
+use crate::fixture::cli::Terminal;
+use crate::fixture::cluster::{REPLICAS, limits, until};
+use crate::fixture::history::all_events;
+use crate::fixture::options;
 use crate::permit::Permit;
 use crate::program;
-use crate::shape;
-use crate::terminal::Terminal;
 
 /// Fields that are not compared, because they depend on the current time or on the responding replica.
 const VOLATILE_FIELDS: [&str; 3] = ["header", "remaining", "renewAfter"];
@@ -55,7 +55,7 @@ async fn check_release_data(release: &Release) -> Result<()> {
     let first = first.context("where replica 1 served clients")?.parse()?;
     let ports = until("the replicas' ports to be free", limits::WAIT, async || Ok(Ports::block(first))).await?;
     let replicas: Result<Vec<_>> = (1..=REPLICAS)
-        .map(|id| shape::replica(directory.path(), &ports, id, shape::ClusterOptions::fast_elections()))
+        .map(|id| options::replica(directory.path(), &ports, id, options::ClusterOptions::fast_elections()))
         .collect();
     let mut replicas = replicas?;
     replicas[0].start("")?;

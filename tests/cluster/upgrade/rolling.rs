@@ -11,12 +11,12 @@ use remuda_wire::v1;
 use rustix::process::Signal;
 
 use super::releases::{self, Release};
-use crate::cluster::{Cluster, ClusterOptions, limits, until, with_cluster};
-use crate::committed::get;
-use crate::process::Process;
+use crate::failover::retried_writes::get;
+use crate::failover::stopped_leader::load;
+use crate::fixture::cli::Terminal;
+use crate::fixture::cluster::{Cluster, ClusterOptions, limits, until, with_cluster};
+use crate::fixture::process::Process;
 use crate::program;
-use crate::stopped::load;
-use crate::terminal::Terminal;
 
 /// Runs a test on a cluster of `release`. Skips it if the release's executable is not on this machine.
 fn on_release(release: &Release, test: impl AsyncFnOnce(&mut Cluster, &'static Path) -> Result<()>) {

@@ -1,7 +1,7 @@
 //! Tests the cleanup of leftovers outside a job's directories: IPC objects, sockets and changes to guarded paths.
 //!
 //! These tests share the host with other tests. Cases in which jobs run as the agent's user need a private host and are
-//! in `tests/dirt`.
+//! in `tests/cleanup`.
 
 use std::fs;
 use std::net::TcpListener;
@@ -163,7 +163,7 @@ fn default_plan(tag: &str) -> CleaningPlan {
 }
 
 /// Two files in `/dev/shm`, named after a test's tag and deleted on drop. Leftovers in `/tmp` could belong to other
-/// tests, so `tests/dirt` covers those.
+/// tests, so `tests/cleanup` covers those.
 struct SharedMemoryFiles([PathBuf; 2]);
 
 impl SharedMemoryFiles {

@@ -1,0 +1,121 @@
+//! Tests a new user's first steps with `remuda dev`: running a job, inspecting its return and creating a pool. Also
+//! covers the ways in which scripts write endpoints, empty environment variables, and restarting the cluster on other
+//! ports.
+
+use std::net::TcpListener;
+
+use anyhow::{Context as _, Result, ensure};
+
+use crate::fixture::machine::{Machine, until};
+
+#[test]
+fn first_steps_with_a_dev_cluster_succeed() -> Result<()> {
+    let mut machine = Machine::with_dev(&["--replicas", "3"])?;
+    return_reports_stopping_a_leftover_process(&machine).context("a first job")?;
+    log_records_joining_workers_but_not_every_job(&machine).context("the log")?;
+    minimal_pool_file_creates_a_pool(&machine).context("a pool of one's own")?;
+    endpoints_are_accepted_in_common_formats(&machine).context("endpoints")?;
+    cluster_keeps_its_state_when_restarted_on_other_ports(&mut machine).context("another start")
+}
+
+fn return_reports_stopping_a_leftover_process(machine: &Machine) -> Result<()> {
+    let out = machine.ok(r#"remuda run --pool default -- sh -c 'echo "hello from $REMUDA_WORKER"; sleep 100 &'"#)?;
+    ensure!(out.starts_with("hello from pools/default/workers/w-"), "{out}");
+    let worker = out.trim().rsplit('/').next().unwrap_or_default().to_owned();
+    until("its worker to be available again", || {
+        let listed = machine.ok("remuda worker list")?;
+        Ok(listed.lines().any(|line| line.contains(&worker) && line.contains("Available")))
+    })?;
+    let output = machine.ok(&format!("remuda returns get {worker}"))?;
+    let stopped = output.lines().any(|line| line.split_whitespace().collect::<Vec<_>>().starts_with(&["stop", "Done"]));
+    ensure!(stopped, "{output}");
+    Ok(())
+}
+
+fn log_records_joining_workers_but_not_every_job(machine: &Machine) -> Result<()> {
+    let log = |id| std::fs::read_to_string(machine.path(&format!("dev/logs/replica-{id}.log")));
+    let logs = (1..=3).map(log).collect::<Result<String, _>>()?;
+    ensure!(logs.contains(r#"cause="JOINED""#), "{logs}");
+    ensure!(!logs.contains(r#"to="BUSY""#) && !logs.contains(r#"to="AVAILABLE""#), "{logs}");
+    Ok(())
+}
+
+fn minimal_pool_file_creates_a_pool(machine: &Machine) -> Result<()> {
+    machine.ok("printf '[[pool]]\\nname = \"mine\"\\n' > pools.toml && remuda pool apply -f pools.toml")?;
+    let listed = machine.ok("remuda pool list")?;
+    ensure!(listed.contains("mine") && listed.contains("default"), "{listed}");
+    Ok(())
+}
+
+fn endpoints_are_accepted_in_common_formats(machine: &Machine) -> Result<()> {
+    let all: Vec<_> = machine.endpoints().split(',').collect();
+    let [one, two, ..] = all.as_slice() else { anyhow::bail!("there are three replicas: {all:?}") };
+    let port = one.rsplit(':').next().unwrap_or_default();
+    for written in [
+        format!("{one},"),
+        format!("{one} {two}"),
+        format!("{one}, {two}"),
+        format!("{one}\n{two}\n"),
+        format!("http://{one}/"),
+        // On most machines, this name resolves to both an IPv6 and an IPv4 address.
+        format!("localhost:{port}"),
+        // `docker run --env-file` keeps the quotes around a value.
+        format!("\"{one},{two}\""),
+    ] {
+        let mut listing = machine.command("remuda");
+        let output = listing.env("REMUDA_ENDPOINTS", &written).args(["worker", "list"]).output()?;
+        ensure!(output.status.success(), "{written:?}: {}", String::from_utf8_lossy(&output.stderr));
+        let flag = machine.command("remuda").args(["--endpoints", &written, "worker", "list"]).output()?;
+        ensure!(flag.status.success(), "--endpoints {written:?}: {}", String::from_utf8_lossy(&flag.stderr));
+    }
+    Ok(())
+}
+
+fn cluster_keeps_its_state_when_restarted_on_other_ports(machine: &mut Machine) -> Result<()> {
+    machine.ok("remuda pool create kept")?;
+    let before = machine.endpoints().to_owned();
+    machine.stop_dev()?;
+    let old = before.split(',').next().context("an endpoint")?;
+    let _taken = TcpListener::bind(old)?;
+    machine.start_dev(&["--replicas", "3"])?;
+    ensure!(machine.endpoints() != before, "it did not move: {before}");
+    let listed = machine.ok("remuda pool list")?;
+    ensure!(listed.contains("kept"), "{listed}");
+    machine.ok("remuda run --pool default --wait 30s -- true")?;
+    until("all endpoints to be shown as they are", || {
+        let status = machine.types("remuda cluster status")?.out;
+        Ok(machine.endpoints().split(',').all(|endpoint| status.contains(endpoint)))
+    })
+}
+
+#[test]
+fn empty_environment_variable_counts_as_unset() -> Result<()> {
+    let machine = Machine::bare()?;
+    let command = "REMUDA_ENDPOINTS= REMUDA_CACERT= REMUDA_OUTPUT= REMUDA_LEASE= REMUDA_LOG= REMUDA_LOG_FORMAT= remuda";
+    let output = machine.ok(&format!("{command} explain STALE_LEASE"))?;
+    ensure!(output.contains("STALE_LEASE"), "{output}");
+    // An empty `REMUDA_LEASE` must lead to the normal search for a lease file, not be used as a file name.
+    let said = machine.types(&format!("{command} renew --worker w-1"))?;
+    ensure!(said.err.contains("no lease file for w-1"), "{said:?}");
+    // The agent ignores the empty `listen` setting and complains only about the missing `state_dir`.
+    let said = machine.types("REMUDA_AGENT__LISTEN= REMUDA_AGENT__ENDPOINTS=127.0.0.1:1 remuda agent")?;
+    ensure!(said.err.contains("state_dir: must be set") && !said.err.contains("listen"), "{said:?}");
+    Ok(())
+}
+
+#[test]
+fn a_quoted_directory_loses_its_quotes_unless_data_is_stored_there() -> Result<()> {
+    // Each process runs until it has locked its directory. Port 0 selects a free port.
+    let start = r#"export REMUDA_SERVER__DATA_DIR="\"$PWD/replica\"" REMUDA_AGENT__STATE_DIR="\"$PWD/agent\""
+        printf '[[workers]]\npool = "p"\nname = "w"\n' > agent.toml
+        server() { exec remuda server --set cluster=1=127.0.0.1:0 --set=listen.{client,peer,admin}=127.0.0.1:0; }
+        agent() { exec remuda agent --config agent.toml --set endpoints=127.0.0.1:0 --set containment=off --set cgroup=off; }
+        start() { $1 > log 2>&1 & when "find . -iname '*lock' -path '*/$2*' -not -path './.git/*' | grep . || ! kill -0 $!"; kill $!; wait; }
+        "#;
+    let fresh = format!("{start} start server replica; start agent agent; ls -d */");
+    let stored = format!(
+        r#"{start} mkdir -p "\"$PWD/"{{replica,agent}}'"/lost+found'
+        start server replica; grep -c 'with its quotes' log; start agent agent; grep -c 'with its quotes' log; ls -d */"#
+    );
+    Machine::bare()?.shows(&[("a first start", &fresh, "agent/\nreplica/\n"), ("stored data", &stored, "1\n1\n\"/\n")])
+}

@@ -1,0 +1,45 @@
+//! End-to-end tests of everyday use, which run shell commands against the real executables.
+//!
+//! Each file covers one topic and uses the fixture in `machine.rs`. Starting a cluster takes seconds, so the cases of a
+//! file share one where they can. A failure names its case.
+
+mod availability;
+mod backups;
+mod caches;
+mod certificates;
+mod cp;
+mod dev_conflicts;
+mod environment;
+mod exec_and_shell;
+mod exit_statuses;
+mod fetch;
+mod file_arguments;
+mod first_build;
+mod first_steps;
+mod fixture;
+mod hosts;
+mod job_host_failures;
+mod job_permissions;
+mod jobs;
+mod large_responses;
+mod leases;
+mod log_readers;
+mod many_clients;
+mod multi_acquire;
+mod nohup;
+mod operator_actions;
+mod output;
+#[path = "../cluster/permit.rs"]
+mod permit;
+mod pipes;
+#[path = "../cluster/program.rs"]
+mod program;
+mod projects;
+mod replicas;
+mod roots;
+mod run_from_programs;
+mod run_in_shell;
+mod sessions;
+mod sharing;
+mod systemd;
+mod values;

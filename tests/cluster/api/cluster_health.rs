@@ -1,0 +1,49 @@
+//! Tests how the CLI, the metrics and the readiness endpoint report cluster health while a replica is down.
+
+use anyhow::{Result, ensure};
+
+use crate::failover::retried_writes::get;
+use crate::fixture::cli::Terminal;
+use crate::fixture::cluster::{Cluster, ClusterOptions, limits, until, with_cluster};
+use crate::fixture::metrics::counter;
+
+const CHECK: [&str; 3] = ["cluster", "status", "--check"];
+
+/// Waits until `cluster status --check` passes. It may fail at first, because a new leader knows little about its
+/// followers.
+pub(crate) async fn wait_until_healthy(terminal: &Terminal) -> Result<()> {
+    until("every check to pass", limits::WAIT, async || terminal.ok(&CHECK).await.map(|_| Some(()))).await
+}
+
+/// Returns the severity that the leader's metrics report for a health check.
+fn severity(cluster: &Cluster, leader: usize, check: &str) -> Result<f64> {
+    counter(cluster, leader, &format!("remuda_health{{check=\"{check}\"}}"))
+}
+
+#[test]
+fn health_check_fails_until_a_stopped_replica_has_caught_up() {
+    with_cluster(ClusterOptions::default(), async |cluster| {
+        let terminal = Terminal::of(cluster)?;
+        wait_until_healthy(&terminal).await?;
+        let leader = cluster.leader(None).await?;
+        let away = (leader + 1) % cluster.replicas.len();
+        cluster.replicas[away].kill()?;
+        let output = terminal.run(&CHECK).await?;
+        ensure!(output.status == 10 && output.err.contains("NO_SPARE"), "{output:?}");
+        ensure!(output.out.contains("systemctl start remuda-server"), "it does not say what helps: {output:?}");
+        until("the leader's metrics to say so", limits::WAIT, async || {
+            Ok((severity(cluster, leader, "NO_SPARE")? > 1.0).then_some(()))
+        })
+        .await?;
+        ensure!(severity(cluster, leader, "DIVERGED")? == 0.0, "nothing else is wrong");
+
+        cluster.replicas[away].start("")?;
+        until("the replica to be ready", limits::WAIT, async || {
+            let (status, text) = get(cluster, away, "/readyz?verbose")?;
+            ensure!(status == 200 && text.contains("[+]log ok"), "{status}: {text}");
+            Ok(Some(()))
+        })
+        .await?;
+        wait_until_healthy(&terminal).await
+    });
+}

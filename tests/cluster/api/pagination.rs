@@ -1,0 +1,147 @@
+//! Tests the guarantees of page tokens and event history, by sending requests to specific replicas.
+//!
+//! Malformed tokens are tested in the `bad` module.
+
+use anyhow::{Context as _, Result, ensure};
+use remuda_client::Client;
+use remuda_wire::v1::event_service_client::EventServiceClient;
+use remuda_wire::v1::worker_service_client::WorkerServiceClient;
+use remuda_wire::v1::{self, worker::State};
+use tonic::transport::{Channel, Endpoint};
+use tonic_types::StatusExt as _;
+
+use crate::fixture::cluster::{Cluster, ClusterOptions, POOL, limits, until, with_cluster};
+use crate::fixture::fake_agent::{FakeAgent, pool_spec};
+
+/// The number of unfinished paginated listings that a replica keeps.
+const MAX_OPEN_LISTINGS: usize = 256;
+/// The number of returns with large receipts that the test creates.
+const LARGE_RETURN_COUNT: usize = 80;
+
+async fn connect(cluster: &Cluster, replica: usize) -> Result<WorkerServiceClient<Channel>> {
+    let endpoint = Endpoint::from_shared(format!("http://{}", cluster.endpoint(replica)))?;
+    Ok(WorkerServiceClient::new(endpoint.connect_timeout(limits::WAIT).connect().await?))
+}
+
+/// Fetches the page of workers for `token`. On failure, returns the error reason.
+async fn page(client: &mut WorkerServiceClient<Channel>, token: &str) -> Result<v1::ListWorkersResponse, String> {
+    let request =
+        v1::ListWorkersRequest { parent: POOL.into(), page_size: 1, page_token: token.into(), ..Default::default() };
+    match client.list_workers(request).await {
+        Ok(answer) => Ok(answer.into_inner()),
+        Err(status) => Err(status.get_details_error_info().map(|info| info.reason).unwrap_or_default()),
+    }
+}
+
+fn revision(page: &v1::ListWorkersResponse) -> u64 {
+    page.header.as_ref().map_or(0, |header| header.revision)
+}
+
+#[test]
+fn paginated_list_shows_one_revision_or_expires() {
+    with_cluster(ClusterOptions { agents: &[3], ..ClusterOptions::default() }, async |cluster| {
+        let leader = cluster.leader(None).await?;
+        let (here, elsewhere) = ((leader + 1) % 3, (leader + 2) % 3);
+        let mut replica = connect(cluster, here).await?;
+        let first = page(&mut replica, "").await.map_err(anyhow::Error::msg)?;
+        let token = first.next_page_token.clone();
+
+        // A change made between two pages must not appear on the second.
+        let name = "pools/default/workers/w-2";
+        cluster.client.write(v1::CordonWorkerRequest { name: name.into(), ..Default::default() }).await?;
+        let second = page(&mut replica, &token).await.map_err(anyhow::Error::msg)?;
+        ensure!(revision(&second) == revision(&first), "{} {}", revision(&second), revision(&first));
+        ensure!(second.workers.len() == 1 && second.workers[0].name == name, "{second:?}");
+        ensure!(second.workers[0].state() == State::Available && second.workers[0].cordon.is_none(), "{second:?}");
+        let third = page(&mut replica, &second.next_page_token).await.map_err(anyhow::Error::msg)?;
+        ensure!(third.workers[0].name.ends_with("/w-3"), "{third:?}");
+        let fresh = page(&mut replica, "").await.map_err(anyhow::Error::msg)?;
+        ensure!(revision(&fresh) > revision(&first), "the list begins in the past");
+        cluster.client.write(v1::UncordonWorkerRequest { name: name.into(), ..Default::default() }).await?;
+
+        // A token can be reused on the same replica, but not on another one, and not after newer listings have evicted
+        // it.
+        page(&mut replica, &token).await.map_err(anyhow::Error::msg)?;
+        let away = page(&mut connect(cluster, elsewhere).await?, &token).await;
+        ensure!(away.as_ref().err().is_some_and(|reason| reason == "PAGE_EXPIRED"), "{away:?}");
+        for _ in 0..MAX_OPEN_LISTINGS {
+            page(&mut replica, "").await.map_err(anyhow::Error::msg)?;
+        }
+        let late = page(&mut replica, &token).await;
+        ensure!(late.as_ref().err().is_some_and(|reason| reason == "PAGE_EXPIRED"), "{late:?}");
+        // The client library handles pagination itself, and restarts an expired listing.
+        let request = v1::ListWorkersRequest { parent: POOL.into(), page_size: 2, ..Default::default() };
+        ensure!(cluster.client.list(request).await?.workers.len() == 3);
+
+        check_large_page(cluster).await?;
+        check_after_restart(cluster, here, &fresh.next_page_token).await
+    });
+}
+
+/// Checks that returns can be listed even if the requested page would exceed gRPC's default message size limit.
+async fn check_large_page(cluster: &Cluster) -> Result<()> {
+    let (pool, spec) = ("pools/wordy", Some(pool_spec()));
+    cluster.client.write(v1::CreatePoolRequest { pool_id: "wordy".into(), spec, ..Default::default() }).await?;
+    let workers: Vec<_> = (0..LARGE_RETURN_COUNT).map(|number| format!("{pool}/workers/w-{number}")).collect();
+    let fake_agent = FakeAgent::join(&cluster.client, "wordy-agent-1", &workers).await?;
+    for worker in &workers {
+        let mut report = fake_agent.report(worker).await?;
+        let probe = |number| v1::ProbeResult {
+            name: format!("probe-{number}"),
+            passed: true,
+            outcome: v1::probe_result::Outcome::Passed.into(),
+            detail: "word ".repeat(200),
+            ..Default::default()
+        };
+        report.receipt.as_mut().context("a receipt")?.probes = (0..64).map(probe).collect();
+        let answer = cluster.client.ask(report).await?;
+        ensure!(answer.accepted, "{answer:?}");
+    }
+    let request = v1::ListReturnsRequest { parent: pool.into(), page_size: 1_000, ..Default::default() };
+    let listed = cluster.client.list(request).await?.returns;
+    let receipts = listed.iter().filter_map(|ret| ret.receipt.as_ref());
+    let bytes: usize = receipts.flat_map(|receipt| &receipt.probes).map(|probe| probe.detail.len()).sum();
+    ensure!(bytes > 4 << 20, "{bytes} bytes prove nothing");
+    let mut names: Vec<_> = listed.iter().map(|ret| ret.worker.clone()).collect();
+    names.sort_unstable();
+    names.dedup();
+    ensure!(
+        (names.len(), listed.len()) == (LARGE_RETURN_COUNT, LARGE_RETURN_COUNT),
+        "{} returns of {} workers",
+        listed.len(),
+        names.len()
+    );
+    Ok(())
+}
+
+/// Checks that a restarted replica rejects old page tokens, and serves the same past events as before.
+async fn check_after_restart(cluster: &mut Cluster, replica: usize, token: &str) -> Result<()> {
+    let known = cluster.events().await?;
+    cluster.replicas[replica].kill()?;
+    cluster.replicas[replica].start("")?;
+    let again = Client::new([cluster.endpoint(replica)])?;
+    until("the replica to serve", limits::WAIT, async || {
+        again.ask(v1::ListPoolsRequest::default()).await?;
+        Ok(Some(()))
+    })
+    .await?;
+    let late = page(&mut connect(cluster, replica).await?, token).await;
+    ensure!(late.as_ref().err().is_some_and(|reason| reason == "PAGE_EXPIRED"), "{late:?}");
+
+    let last = known.last().context("something happened")?.revision;
+    let endpoint = Endpoint::from_shared(format!("http://{}", cluster.endpoint(replica)))?;
+    // On a busy machine, a restarted replica may lose its leader again and end the stream, so retry.
+    let found = until("the events of the restarted replica", limits::WAIT, async || {
+        let mut events = EventServiceClient::new(endpoint.connect().await?);
+        let request = v1::WatchEventsRequest { start_revision: 1, no_follow: true, ..Default::default() };
+        let mut stream = events.watch_events(request).await?.into_inner();
+        let mut found = Vec::new();
+        while let Some(part) = stream.message().await? {
+            found.extend(part.events.into_iter().filter(|event| event.revision <= last));
+        }
+        Ok(Some(found))
+    })
+    .await?;
+    ensure!(found == known, "{} events were sent before, {} by the restarted replica", known.len(), found.len());
+    Ok(())
+}

@@ -1,0 +1,113 @@
+//! Tests killing all replicas at once, a follower that stays down, and watches across leader failures.
+//!
+//! All replicas are killed with SIGKILL right after a response, and every acknowledged write must survive. The kernel's
+//! page cache survives too, so these tests cannot detect a missing sync. The chaos harness can: its `power-all` fault
+//! stops all file systems at once, leaving only synced data.
+
+mod failover;
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use remuda_client::LeaseKey;
+use remuda_wire::v1;
+use remuda_wire::v1::event_service_client::EventServiceClient;
+
+use crate::failover::stopped_leader::direct_channel;
+use crate::fixture::cluster::{Cluster, ClusterOptions, limits, with_cluster};
+
+/// How many leaders the watch test kills in a row.
+const LEADER_KILLS: usize = 2;
+
+#[test]
+fn acknowledged_writes_survive_killing_all_replicas() {
+    with_cluster(ClusterOptions { agents: &[3], ..ClusterOptions::fast_elections() }, async |cluster| {
+        let (kept, returned) = (cluster.acquire().await?, cluster.acquire().await?);
+        keep_busy(cluster, Duration::from_secs(1)).await?;
+        // Kill the replicas immediately after this response.
+        let answer = cluster.begin_return(&returned).await?;
+        for replica in &mut cluster.replicas {
+            replica.signal(rustix::process::Signal::KILL)?;
+        }
+        for replica in &mut cluster.replicas {
+            replica.ended(limits::STOP).await?;
+            replica.start("")?;
+        }
+        cluster.wait_for_return(&answer.return_name).await?;
+        let request = remuda_wire::v1::GetLeaseRequest { worker: kept.worker.to_string(), read: None };
+        let lease = cluster.client.ask(request).await?.lease.context("the lease is there")?;
+        ensure!((lease.epoch, lease.job_id.as_str()) == (kept.epoch, kept.job.as_str()), "{lease:?}");
+        let renewed = cluster.client.renew(&kept, None).await?;
+        ensure!(renewed.refused.is_empty(), "{renewed:?}");
+        let answer = cluster.begin_return(&kept).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
+        Ok(())
+    });
+}
+
+/// Repeatedly acquires and returns the free worker for the given time.
+async fn keep_busy(cluster: &Cluster, time: Duration) -> Result<()> {
+    let began = std::time::Instant::now();
+    while began.elapsed() < time {
+        let key: LeaseKey = cluster.acquire().await?;
+        let answer = cluster.begin_return(&key).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
+    }
+    Ok(())
+}
+
+#[test]
+fn leader_does_not_spin_on_a_dead_follower() {
+    const MEASUREMENT_INTERVAL: Duration = Duration::from_secs(2);
+    with_cluster(ClusterOptions::default(), async |cluster| {
+        let leader = cluster.leader(None).await?;
+        let follower = (leader + 1) % cluster.replicas.len();
+        cluster.replicas[follower].kill()?;
+        let key = cluster.acquire().await?;
+        let before = cluster.replicas[leader].cpu_time()?;
+        // Measure the leader's CPU time over this interval.
+        tokio::time::sleep(MEASUREMENT_INTERVAL).await;
+        let cpu_time = cluster.replicas[leader].cpu_time()? - before;
+        ensure!(
+            cpu_time < MEASUREMENT_INTERVAL / 3,
+            "the leader was busy for {cpu_time:?} of {MEASUREMENT_INTERVAL:?}"
+        );
+        cluster.replicas[follower].start("")?;
+        let answer = cluster.begin_return(&key).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
+        Ok(())
+    });
+}
+
+/// If a watch ended with its leader, each election would make all agents and waiting clients reconnect at once.
+#[test]
+fn watch_on_a_follower_survives_leader_failures() {
+    with_cluster(ClusterOptions { agents: &[1], ..ClusterOptions::fast_elections() }, async |cluster| {
+        let mut dead = None;
+        for _ in 0..LEADER_KILLS {
+            let leader = cluster.leader(None).await?;
+            // Avoid the replica that was just restarted, which may not be serving yet.
+            let alive = (0..3).find(|replica| *replica != leader && Some(*replica) != dead);
+            let watched = alive.context("a follower that was not killed")?;
+            let request = v1::WatchEventsRequest { send_initial: true, ..Default::default() };
+            let mut watch =
+                EventServiceClient::new(direct_channel(cluster, watched)?).watch_events(request).await?.into_inner();
+            ensure!(watch.message().await?.is_some(), "the watch is open");
+            cluster.replicas[leader].kill()?;
+            cluster.leader(Some(leader)).await?;
+            let lease = cluster.acquire().await?;
+            loop {
+                let message = watch.message().await.context("the watch ended with its leader")?;
+                let events = message.context("the watch is over")?.events;
+                if events.iter().any(|event| event.revision == lease.granted_revision) {
+                    break;
+                }
+            }
+            let returned = cluster.begin_return(&lease).await?;
+            cluster.wait_for_return(&returned.return_name).await?;
+            cluster.replicas[leader].start("")?;
+            dead = Some(leader);
+        }
+        Ok(())
+    });
+}

@@ -1,0 +1,374 @@
+//! Tests replacing, adding, removing, moving and copying replicas while workers are leased and returned.
+
+use std::fs;
+use std::path::PathBuf;
+
+use anyhow::{Context as _, Result, ensure};
+use remuda_client::Client;
+use remuda_wire::v1;
+
+use crate::fixture::cli::Terminal;
+use crate::fixture::cluster::{Cluster, ClusterOptions, limits, until, with_cluster};
+use crate::fixture::process::Process;
+
+/// The boundary above which the cluster assigns replica IDs automatically.
+const AUTO_ID_BASE: u64 = 1_000;
+
+async fn acquire_and_return(cluster: &Cluster) -> Result<()> {
+    let key = cluster.acquire().await?;
+    let answer = cluster.begin_return(&key).await?;
+    cluster.wait_for_return(&answer.return_name).await?;
+    Ok(())
+}
+
+fn data_dir(cluster: &Cluster, replica: usize) -> PathBuf {
+    cluster.directory().join(format!("replica-{}", replica + 1))
+}
+
+/// Returns the peer endpoint of the replica with the given zero-based index.
+fn peer(cluster: &Cluster, replica: usize) -> String {
+    cluster.ports.peer(u16::try_from(replica).expect("few replicas") + 1)
+}
+
+/// Returns the `cluster=` setting that lists the three founding replicas at the given port slots.
+fn founders(cluster: &Cluster, port_slots: [u16; 3]) -> String {
+    let lines = (1..)
+        .zip(port_slots)
+        .map(|(id, index)| format!("{id}={},{}", cluster.ports.peer(index), cluster.ports.client(index)));
+    format!("cluster={}", lines.collect::<Vec<_>>().join(" "))
+}
+
+/// Starts an additional replica that is not among the founders, and returns its index. `lines` is prepended to its
+/// configuration file.
+fn start_another(cluster: &mut Cluster, lines: &str) -> Result<usize> {
+    let index = cluster.replicas.len();
+    let id = u16::try_from(index)? + 1;
+    let founders = if lines.is_empty() { cluster.ports.founders(3) } else { Vec::new() };
+    let text = remuda_testbed::settings::replica(None, &data_dir(cluster, index), &founders, cluster.ports.listen(id));
+    let text = format!("{lines}\n{text}{}", remuda_testbed::settings::PATIENT);
+    let mut process = Process::new("server", &format!("replica-{id}"), cluster.directory(), &text)?;
+    process.start("")?;
+    cluster.replicas.push(process);
+    Ok(index)
+}
+
+async fn members(client: &Client) -> Result<Vec<v1::Replica>> {
+    // Call twice. The first response tells the client who the leader is, so the second call goes to the leader.
+    client.ask(v1::GetClusterStatusRequest {}).await?;
+    Ok(client.ask(v1::GetClusterStatusRequest {}).await?.replicas)
+}
+
+fn is_voter(member: &v1::Replica) -> bool {
+    ["LEADER", "FOLLOWER"].contains(&member.role.as_str())
+}
+
+/// Waits until the cluster has exactly `count` members and all of them are voters.
+async fn wait_for_voters(client: &Client, count: usize) -> Result<Vec<v1::Replica>> {
+    until("all members to vote", limits::WAIT, async || {
+        let members = members(client).await?;
+        ensure!(members.len() == count && members.iter().all(is_voter), "{members:?}");
+        Ok(Some(members))
+    })
+    .await
+}
+
+/// Returns the member ID of the replica with the given index.
+async fn id_of(cluster: &Cluster, replica: usize) -> Result<u64> {
+    let members = members(&cluster.client).await?;
+    let found = members.iter().find(|member| member.peer_endpoint == peer(cluster, replica));
+    found.map(|member| member.id).with_context(|| format!("{} is no member: {members:?}", peer(cluster, replica)))
+}
+
+/// Waits for a leader and returns its index.
+async fn leader(cluster: &Cluster) -> Result<usize> {
+    until("a leader", limits::WAIT, async || {
+        let members = members(&cluster.client).await?;
+        let leader = members.iter().find(|member| member.role == "LEADER").context("no leader")?;
+        Ok((0..cluster.replicas.len()).find(|index| peer(cluster, *index) == leader.peer_endpoint))
+    })
+    .await
+}
+
+/// Waits until the process's log contains `text` after the byte offset `from`.
+async fn wait_for_log(process: &Process, from: usize, text: &str) -> Result<()> {
+    until(text, limits::WAIT, async || Ok(process.log()[from..].contains(text).then_some(()))).await
+}
+
+#[test]
+fn replica_that_lost_its_disk_is_replaced_automatically() {
+    with_cluster(ClusterOptions::default(), async |cluster| {
+        let lost = (leader(cluster).await? + 1) % 3;
+        cluster.replicas[lost].kill()?;
+        fs::remove_dir_all(data_dir(cluster, lost))?;
+        cluster.replicas[lost].start("")?;
+        let began = std::time::Instant::now();
+        loop {
+            acquire_and_return(cluster).await?;
+            let members = members(&cluster.client).await?;
+            let replaced = members.iter().any(|member| member.id > AUTO_ID_BASE && is_voter(member));
+            if members.len() == 3 && members.iter().all(is_voter) && replaced {
+                break;
+            }
+            ensure!(began.elapsed() < limits::WAIT, "not replaced: {members:?}");
+        }
+        println!("replaced after {:?}", began.elapsed());
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "waits for replicas that catch up; `make clusters` runs it"]
+fn a_cluster_shrinks_to_one_and_grows_to_five_and_shrinks_again() {
+    with_cluster(ClusterOptions::default(), async |cluster| {
+        let terminal = Terminal::of(cluster)?;
+        // Always remove the leader, which has to transfer leadership first.
+        for count in [2, 1] {
+            let leaving = leader(cluster).await?;
+            let before = cluster.replicas[leaving].log().len();
+            terminal.ok(&["cluster", "remove", &peer(cluster, leaving)]).await?;
+            wait_for_voters(&cluster.client, count).await?;
+            wait_for_log(&cluster.replicas[leaving], before, "REPLICA_REMOVED").await?;
+            cluster.replicas[leaving].ended(limits::STOP).await?;
+            // Restart the removed replica, as a service manager would.
+            cluster.replicas[leaving].start("")?;
+            acquire_and_return(cluster).await?;
+        }
+        let alone = leader(cluster).await?;
+        let back: Vec<String> = (0..3).filter(|index| *index != alone).map(|index| peer(cluster, index)).collect();
+        until("both to wait", limits::WAIT, async || {
+            let status = cluster.client.ask(v1::GetClusterStatusRequest {}).await?;
+            let waiting: Vec<_> = status.waiting.into_iter().map(|waiting| waiting.peer_endpoint).collect();
+            ensure!(waiting == back, "{waiting:?}");
+            Ok(Some(()))
+        })
+        .await?;
+        terminal.ok(&["cluster", "add", &back[0], &back[1]]).await?;
+        ensure!(
+            wait_for_voters(&cluster.client, 3).await?.iter().filter(|member| member.id > AUTO_ID_BASE).count() == 2
+        );
+        acquire_and_return(cluster).await?;
+        let more = [peer(cluster, 3), peer(cluster, 4)];
+        // Start the new replicas only after the command that adds them.
+        let adding = terminal.begin(&["cluster", "add", &more[0], &more[1]])?;
+        ensure!([start_another(cluster, "")?, start_another(cluster, "")?] == [3, 4]);
+        let output = terminal.end(adding).await?;
+        ensure!(output.status == 0, "{output:?}");
+        let added = output.out;
+        wait_for_voters(&cluster.client, 5).await?;
+        ensure!(terminal.ok(&["cluster", "add", &more[0], &more[1]]).await? == added, "repeated, it changes nothing");
+        for index in [3, 4] {
+            let id = id_of(cluster, index).await?.to_string();
+            terminal.ok(&["cluster", "remove", &id]).await?;
+            terminal.ok(&["cluster", "remove", &id]).await?;
+            cluster.replicas[index].ended(limits::WAIT).await?;
+            acquire_and_return(cluster).await?;
+        }
+        wait_for_voters(&cluster.client, 3).await?;
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "waits for replicas that do not answer; `make clusters` runs it"]
+fn unsafe_membership_changes_are_rejected_with_a_hint() {
+    with_cluster(ClusterOptions::default(), async |cluster| {
+        let terminal = Terminal::of(cluster)?;
+        let alone = format!("cluster = [\"1={}\"]", peer(cluster, 3));
+        let alone = start_another(cluster, &alone)?;
+        let endpoint = peer(cluster, alone);
+        let error = until("a cluster beside this one", limits::WAIT, async || {
+            terminal.fails(4, "REPLICA_NOT_EMPTY", &["cluster", "add", &endpoint]).await.map(Some)
+        });
+        let error = error.await?;
+        ensure!(error.contains("mv replica replica.old") && error.contains("replica 1 of cluster"), "{error}");
+        let absent = peer(cluster, 5);
+        let error = terminal.fails(4, "REPLICA_UNREACHABLE", &["cluster", "add", "--no-wait", &absent]).await?;
+        ensure!(error.contains(&absent), "{error}");
+        terminal.fails(2, "peer_endpoints[0]", &["cluster", "add", "nowhere"]).await?;
+        terminal.fails(3, "no replica has the peer endpoint", &["cluster", "remove", &absent]).await?;
+
+        let lonely = Client::fixed([cluster.ports.client(u16::try_from(alone)? + 1)])?;
+        let add = v1::AddReplicaRequest { peer_endpoints: vec![absent.clone()] };
+        let error = lonely.ask(add).await.err().context("a founder that knows no other")?;
+        let line = format!("2={absent}");
+        ensure!(error.is("FOUNDS_ALONE") && error.fact("line") == Some(line.as_str()), "{error:?}");
+        let error = lonely.ask(v1::RemoveReplicaRequest { id: 1 }).await.err().context("the only voter")?;
+        ensure!(error.is("QUORUM_AT_RISK") && error.message().contains("only one that votes"), "{error:?}");
+
+        let leads = leader(cluster).await?;
+        let (dead, other) = ((leads + 1) % 3, (leads + 2) % 3);
+        let ids = (id_of(cluster, dead).await?.to_string(), id_of(cluster, other).await?.to_string());
+        cluster.replicas[dead].kill()?;
+        // Do this immediately, while the leader still has a recent response from the dead replica.
+        let error = terminal.fails(4, "QUORUM_AT_RISK", &["cluster", "remove", &ids.1]).await?;
+        ensure!(error.contains(&format!("remove replica {} first", ids.0)), "{error}");
+        check_only_one_is_down(cluster, dead).await?;
+        cluster.replicas[dead].start("")?;
+        cluster.replicas[alone].kill()?;
+        acquire_and_return(cluster).await
+    });
+}
+
+/// Checks that the cluster still has three members, and that only `dead` is not voting.
+async fn check_only_one_is_down(cluster: &Cluster, dead: usize) -> Result<()> {
+    let members = members(&cluster.client).await?;
+    let silent: Vec<_> =
+        members.iter().filter(|member| !is_voter(member)).map(|member| &member.peer_endpoint).collect();
+    ensure!(members.len() == 3 && silent == [&peer(cluster, dead)], "{members:?}");
+    Ok(())
+}
+
+#[test]
+#[ignore = "waits for replicas that catch up; `make clusters` runs it"]
+fn removed_member_discards_its_old_data_when_it_rejoins() {
+    with_cluster(ClusterOptions::default(), async |cluster| {
+        let terminal = Terminal::of(cluster)?;
+        let away = (leader(cluster).await? + 1) % 3;
+        let id = id_of(cluster, away).await?;
+        cluster.replicas[away].kill()?;
+        let aside = data_dir(cluster, away).join(format!("replica.removed-{id}"));
+        // A dead replica can be removed just like a running one.
+        terminal.ok(&["cluster", "remove", &id.to_string()]).await?;
+        acquire_and_return(cluster).await?;
+        cluster.replicas[away].start("")?;
+        until("its data to be set aside", limits::WAIT, async || Ok(aside.exists().then_some(()))).await?;
+        ensure!(members(&cluster.client).await?.len() == 2, "it came back by itself");
+        terminal.ok(&["cluster", "add", &peer(cluster, away)]).await?;
+        ensure!(id_of(cluster, away).await? > AUTO_ID_BASE);
+        until("its old data to be deleted", limits::WAIT, async || Ok((!aside.exists()).then_some(()))).await
+    });
+}
+
+#[test]
+#[ignore = "waits until a member counts as lost; `make clusters` runs it"]
+fn replica_with_a_rolled_back_disk_is_replaced() {
+    with_cluster(ClusterOptions::default(), async |cluster| {
+        let rolled_back = (leader(cluster).await? + 1) % 3;
+        let (directory, image) = (data_dir(cluster, rolled_back), cluster.directory().join("image"));
+        let copy = |from: &PathBuf, to: &PathBuf| -> Result<()> {
+            let status = std::process::Command::new("cp").arg("-r").args([from, to]).status()?;
+            ensure!(status.success(), "cp ended with {status}");
+            Ok(())
+        };
+        cluster.replicas[rolled_back].kill()?;
+        copy(&directory, &image)?;
+        cluster.replicas[rolled_back].start("")?;
+        wait_for_voters(&cluster.client, 3).await?;
+        for _ in 0..3 {
+            acquire_and_return(cluster).await?;
+        }
+        cluster.tick().await?;
+        cluster.replicas[rolled_back].kill()?;
+        fs::remove_dir_all(&directory)?;
+        copy(&image, &directory)?;
+        let before = cluster.replicas[rolled_back].log().len();
+        cluster.replicas[rolled_back].start("")?;
+        wait_for_log(&cluster.replicas[rolled_back], before, "rolled back to an earlier state").await?;
+        until("another number to vote", limits::WAIT, async || {
+            let members = wait_for_voters(&cluster.client, 3).await?;
+            Ok(members.iter().any(|member| member.id > AUTO_ID_BASE).then_some(()))
+        })
+        .await?;
+        acquire_and_return(cluster).await
+    });
+}
+
+#[test]
+#[ignore = "waits for elections; `make clusters` runs it"]
+fn duplicate_of_a_running_replica_refuses_to_run() {
+    with_cluster(ClusterOptions::default(), async |cluster| {
+        let original = (leader(cluster).await? + 1) % 3;
+        cluster.replicas[original].kill()?;
+        let copy = cluster.directory().join("copy");
+        let status = std::process::Command::new("cp").arg("-r").args([&data_dir(cluster, original), &copy]).status()?;
+        ensure!(status.success(), "cp ended with {status}");
+        cluster.replicas[original].start("")?;
+        wait_for_voters(&cluster.client, 3).await?;
+        let second = start_another(cluster, "")?;
+        cluster.replicas[second].kill()?;
+        let directory = format!("data_dir={}", copy.display());
+        cluster.replicas[second].settings(&[&directory]);
+        // Whichever copy starts second must exit. The first one may take over the membership at its own address.
+        for (first, second) in [(original, second), (second, original)] {
+            cluster.replicas[original].kill()?;
+            cluster.replicas[first].start("")?;
+            wait_for_voters(&cluster.client, 3).await?;
+            cluster.replicas[second].start("")?;
+            let status = cluster.replicas[second].ended(limits::WAIT).await?;
+            ensure!(status.code() == Some(9), "it ended with {status}");
+            ensure!(cluster.replicas[second].tail().contains("REPLICA_DUPLICATED"));
+        }
+        acquire_and_return(cluster).await
+    });
+}
+
+#[test]
+#[ignore = "waits until a member counts as lost; `make clusters` runs it"]
+fn all_replicas_can_change_address_at_once() {
+    with_cluster(ClusterOptions::default(), async |cluster| {
+        let replaced = (leader(cluster).await? + 1) % 3;
+        cluster.replicas[replaced].kill()?;
+        fs::remove_dir_all(data_dir(cluster, replaced))?;
+        cluster.replicas[replaced].start("")?;
+        until("its number to vote", limits::WAIT, async || {
+            let members = members(&cluster.client).await?;
+            Ok((members.len() == 3 && members.iter().all(is_voter)).then_some(()))
+        })
+        .await?;
+        let id = id_of(cluster, replaced).await?;
+        ensure!(id > AUTO_ID_BASE);
+        // Move all replicas to other ports and back. Then move a single replica, changing only its own settings.
+        let mut alone = [1, 2, 3];
+        alone[replaced] = 4;
+        for (moving, port_slots) in [(vec![0, 1, 2], [4, 5, 6]), (vec![0, 1, 2], [1, 2, 3]), (vec![replaced], alone)] {
+            let listed = founders(cluster, port_slots);
+            for index in &moving {
+                cluster.replicas[*index].kill()?;
+            }
+            for index in &moving {
+                let at = port_slots[*index];
+                let here = [
+                    listed.clone(),
+                    format!("listen.peer={}", cluster.ports.peer(at)),
+                    format!("listen.client={}", cluster.ports.client(at)),
+                    format!("listen.admin={}", cluster.ports.admin(at)),
+                ];
+                let flags: Vec<&str> = here.iter().map(String::as_str).collect();
+                cluster.replicas[*index].settings(&flags);
+                cluster.replicas[*index].start("")?;
+            }
+            let there = Client::new((1..=6).map(|index| cluster.ports.client(index)))?;
+            let members = wait_for_voters(&there, 3).await?;
+            ensure!(members.iter().any(|member| member.id == id), "{members:?}");
+        }
+        cluster.replicas[replaced].kill()?;
+        cluster.replicas[replaced].settings(&[]);
+        cluster.replicas[replaced].start("")?;
+        acquire_and_return(cluster).await
+    });
+}
+
+#[test]
+#[ignore = "waits for a successor; `make clusters` runs it"]
+fn new_leader_completes_an_interrupted_membership_change() {
+    let options = ClusterOptions { replica_failpoints: "members.joint=abort*1", ..ClusterOptions::fast_elections() };
+    with_cluster(options, async |cluster| {
+        let terminal = Terminal::of(cluster)?;
+        let leads = leader(cluster).await?;
+        let leaving = (leads + 1) % 3;
+        let id = id_of(cluster, leaving).await?.to_string();
+        cluster.replicas[leads].open_gate()?;
+        let removal = terminal.begin(&["cluster", "remove", &id])?;
+        cluster.replicas[leads].wait_for_abort(limits::WAIT).await?;
+        cluster.replicas[leads].start("")?;
+        // The running command continues with the new leader.
+        let output = terminal.end(removal).await?;
+        ensure!(output.status == 0, "{output:?}");
+        wait_for_voters(&cluster.client, 2).await?;
+        cluster.replicas[leaving].ended(limits::WAIT).await?;
+        cluster.replicas[leaving].start("")?;
+        terminal.ok(&["cluster", "add", &peer(cluster, leaving)]).await?;
+        wait_for_voters(&cluster.client, 3).await?;
+        acquire_and_return(cluster).await
+    });
+}

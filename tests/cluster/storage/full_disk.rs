@@ -1,0 +1,274 @@
+//! Tests clusters on disks that are really full. Either each replica's data is on a small tmpfs, or the whole cluster
+//! is on one loop device that a job fills completely.
+//!
+//! These tests mount file systems, so they must run as root in a private mount namespace, as `.ci/test` arranges.
+//! Otherwise they are skipped, or fail if `CI` is set. On a machine without loop devices, only the tmpfs test runs.
+
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use remuda_client::Acquire;
+use remuda_client::execution::Output;
+use remuda_wire::v1;
+use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
+use tempfile::TempDir;
+
+use crate::fixture::cluster::{Cluster, ClusterOptions, POOL, limits, until, with_cluster};
+use crate::program;
+use crate::upgrade::releases::program_of;
+
+/// The tmpfs mount option that leaves just enough space for a newly started replica.
+const TMPFS_OPTIONS: &str = "size=48m";
+
+/// A mounted file system, which is unmounted on drop.
+struct Mounted(PathBuf);
+
+impl Mounted {
+    fn over(directory: &Path) -> Result<Self> {
+        mount(
+            "tmpfs",
+            directory,
+            "tmpfs",
+            MountFlags::NOSUID,
+            Some(std::ffi::CString::new(TMPFS_OPTIONS)?.as_c_str()),
+        )?;
+        Ok(Self(directory.to_owned()))
+    }
+
+    /// Fills all remaining space with one file, and returns its path.
+    fn fill(&self) -> Result<PathBuf> {
+        let path = self.0.join("filler");
+        let mut file = File::create(&path)?;
+        for size in [1 << 20, 1 << 12] {
+            let block = vec![7_u8; size];
+            while file.write_all(&block).is_ok() {}
+        }
+        Ok(path)
+    }
+}
+
+impl Drop for Mounted {
+    fn drop(&mut self) {
+        // Unmount lazily. The mount point is freed immediately, even if a process still uses the file system.
+        let _ = unmount(&self.0, UnmountFlags::DETACH);
+    }
+}
+
+/// Returns `true` if this process is root in a private mount namespace.
+fn has_private_mount_namespace() -> bool {
+    let namespace = |of: &str| fs::read_link(format!("/proc/{of}/ns/mnt")).ok();
+    rustix::process::geteuid().is_root() && namespace("self").is_some() && namespace("self") != namespace("1")
+}
+
+/// Moves each replica's data to its own tmpfs, restarting the replicas one at a time.
+async fn move_data_to_tmpfs(cluster: &mut Cluster) -> Result<Vec<Mounted>> {
+    let mut mounted = Vec::new();
+    for replica in 0..cluster.replicas.len() {
+        let directory = cluster.directory().join(format!("replica-{}", replica + 1));
+        let aside = cluster.directory().join("aside");
+        cluster.replicas[replica].kill()?;
+        fs::rename(&directory, &aside)?;
+        fs::create_dir(&directory)?;
+        mounted.push(Mounted::over(&directory)?);
+        let copied = Command::new("cp").arg("-a").arg(aside.join(".")).arg(&directory).status()?;
+        ensure!(copied.success(), "cp: {copied}");
+        fs::remove_dir_all(&aside)?;
+        cluster.replicas[replica].settings(&["storage.disk_reserve_bytes=0"]);
+        cluster.replicas[replica].start("")?;
+        cluster.all_available().await?;
+    }
+    Ok(mounted)
+}
+
+/// Returns `true` if the test may mount file systems. Panics if it may not and `CI` is set.
+fn may_mount() -> bool {
+    let may = has_private_mount_namespace();
+    assert!(may || std::env::var_os("CI").is_none(), "CI runs this as root in a mount namespace of its own");
+    if !may {
+        eprintln!("skipped: not root in a mount namespace of its own");
+    }
+    may
+}
+
+/// Skips a test that this machine cannot run. In CI that is an error.
+fn skip<T>(reason: &str) -> Result<Option<T>> {
+    ensure!(std::env::var_os("CI").is_none(), "this test may not be skipped in CI: {reason}");
+    eprintln!("skipped: {reason}");
+    Ok(None)
+}
+
+/// Creates and mounts a loop device with a file system of the given kind. Returns `None` if this machine does not
+/// support that.
+fn mount_loop_disk(kind: &str) -> Result<Option<(TempDir, Mounted)>> {
+    /// The size of the disk, which leaves space for a cluster above the reserve at which replicas stop granting leases.
+    const DISK_SIZE: u64 = 900 << 20;
+    if !Path::new("/dev/loop-control").exists() {
+        return skip("this machine has no loop devices");
+    }
+    let directory = tempfile::tempdir()?;
+    let (file, point) = (directory.path().join("disk"), directory.path().join("point"));
+    File::create(&file)?.set_len(DISK_SIZE)?;
+    fs::create_dir(&point)?;
+    let run = |program: &str, args: &[&str]| -> Result<()> {
+        let output = Command::new(program).args(args).args([&file]).output().with_context(|| program.to_owned())?;
+        ensure!(output.status.success(), "{program}: {}", String::from_utf8_lossy(&output.stderr));
+        Ok(())
+    };
+    if let Err(error) = run(&format!("mkfs.{kind}"), &["-q"]) {
+        return skip(&format!("{error:#}"));
+    }
+    let mounted = Command::new("mount").args(["-o", "loop", "-t", kind]).args([&file, &point]).output()?;
+    if !mounted.status.success() {
+        return skip(&format!("cannot mount {kind}: {}", String::from_utf8_lossy(&mounted.stderr)));
+    }
+    Ok(Some((directory, Mounted(point))))
+}
+
+#[test]
+fn cluster_survives_a_job_that_fills_btrfs() {
+    check_cluster_survives_full_disk("btrfs", None);
+}
+
+#[test]
+fn cluster_survives_a_job_that_fills_xfs() {
+    check_cluster_survives_full_disk("xfs", None);
+}
+
+/// Files created by earlier releases stay copy-on-write until a replica of this release has started with free space.
+#[test]
+fn upgraded_cluster_survives_a_job_that_fills_btrfs() {
+    if let Some(program) = program_of("00c7b759") {
+        check_cluster_survives_full_disk("btrfs", Some(program));
+    }
+}
+
+/// Runs a whole cluster on one disk, lets a job fill it, and checks that the cluster keeps working. If
+/// `initial_program` is set, the cluster is created with that executable and then upgraded.
+fn check_cluster_survives_full_disk(kind: &str, initial_program: Option<&'static Path>) {
+    if !may_mount() {
+        return;
+    }
+    let Some((_folder, mounted)) = mount_loop_disk(kind).expect("a disk") else { return };
+    let place: &'static Path = Box::leak(mounted.0.clone().into_boxed_path());
+    let options =
+        ClusterOptions { agents: &[1], program: initial_program, place: Some(place), ..ClusterOptions::default() };
+    with_cluster(options, async |cluster| {
+        if initial_program.is_some() {
+            restart_all(cluster).await?;
+            cluster.all_available().await?;
+        }
+        let kept = cluster.acquire().await?;
+        let fill = "dd if=/dev/zero of=fill bs=1M; dd if=/dev/zero of=rest bs=4k";
+        cluster.run_job(&kept, &format!("{fill}; echo full")).await.context("a job that fills the disk")?;
+        for number in 0..6 {
+            let pool = format!("full-{number}");
+            let request =
+                v1::CreatePoolRequest { pool_id: pool, spec: Some(v1::PoolSpec::default()), ..Default::default() };
+            cluster.client.write(request).await.context("a write on a full disk")?;
+        }
+        restart_all(cluster).await.context("on a full disk")?;
+        let answer = cluster.begin_return(&kept).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
+        // This job keeps taking any space that is freed. The acquire may need retries, because replicas check their
+        // free space only periodically.
+        let greedy = until("a replica with room", limits::WAIT, async || cluster.acquire().await.map(Some)).await?;
+        let job = cluster.start_job(&greedy, &format!("while :; do {fill}; echo full; done")).await?;
+        let mut output = job.attach();
+        while !matches!(output.next().await.context("it goes on")??, Output::Stdout(_)) {}
+        let answer = cluster.begin_return(&greedy).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
+        cluster.all_available().await.map(drop)
+    });
+}
+
+/// Restarts all replicas and agents with the current build's executable.
+async fn restart_all(cluster: &mut Cluster) -> Result<()> {
+    for process in cluster.replicas.iter_mut().chain(&mut cluster.agents) {
+        ensure!(process.is_alive(), "{} has ended", process.name);
+        process.kill()?;
+        process.upgrade(program::path().to_owned());
+        process.start("")?;
+    }
+    cluster.leader(None).await?;
+    Ok(())
+}
+
+#[test]
+fn replicas_stop_on_a_full_disk_and_recover_without_data_loss() {
+    if !may_mount() {
+        return;
+    }
+    with_cluster(ClusterOptions { agents: &[2], ..ClusterOptions::default() }, async |cluster| {
+        let mounted = move_data_to_tmpfs(cluster).await?;
+        let kept = cluster.acquire().await?;
+        let fillers: Vec<PathBuf> = mounted.iter().map(Mounted::fill).collect::<Result<_>>()?;
+        work_until_refused(cluster).await?;
+        let ended = until("a majority to have ended", limits::WAIT, async || {
+            let ended: Vec<usize> = (0..3).filter(|replica| !cluster.replicas[*replica].is_alive()).collect();
+            Ok((ended.len() >= 2).then_some(ended))
+        })
+        .await?;
+        for replica in &ended {
+            let output = cluster.replicas[*replica].log();
+            ensure!(output.contains("No space left on device"), "{replica} does not say why it ended");
+            cluster.replicas[*replica].ended(limits::STOP).await?;
+        }
+        for filler in fillers {
+            fs::remove_file(filler)?;
+        }
+        for replica in ended {
+            cluster.replicas[replica].start("")?;
+        }
+        let request = remuda_wire::v1::GetLeaseRequest { worker: kept.worker.to_string(), read: None };
+        let lease = cluster.client.ask(request).await?.lease.context("what was granted is there")?;
+        ensure!(lease.epoch == kept.epoch, "{kept:?}: {lease:?}");
+        let answer = cluster.begin_return(&kept).await?;
+        cluster.wait_for_return(&answer.return_name).await?;
+        move_data_back(cluster, mounted).await
+    });
+}
+
+/// Acquires and returns workers until a call fails or times out. Successful calls are recorded for the final checks.
+async fn work_until_refused(cluster: &Cluster) -> Result<()> {
+    /// The timeout for each call, and also the lease TTL, so that a lease whose response was lost expires soon.
+    const CALL_TIMEOUT: Duration = Duration::from_secs(4);
+    let begun = Instant::now();
+    for number in 0_u32.. {
+        ensure!(begun.elapsed() < limits::WAIT, "a full disk takes no end of writes");
+        let asked = cluster.call_start();
+        let mut acquire = Acquire::new(POOL, format!("filling-{number}").parse()?);
+        acquire.ttl = Some(CALL_TIMEOUT);
+        let acquired = tokio::time::timeout(CALL_TIMEOUT, cluster.client.acquire_unheld(&acquire)).await;
+        let Ok(Ok((key, _))) = acquired else { return Ok(()) };
+        cluster.record_acquire(asked, &key, Duration::ZERO);
+        let returned = tokio::time::timeout(CALL_TIMEOUT, cluster.begin_return(&key)).await;
+        let Ok(Ok(answer)) = returned else { return Ok(()) };
+        let accepted = tokio::time::timeout(CALL_TIMEOUT, cluster.wait_for_return(&answer.return_name)).await;
+        if !matches!(accepted, Ok(Ok(_))) {
+            return Ok(());
+        }
+    }
+    Ok(())
+}
+
+/// Moves each replica's data from its tmpfs back to the cluster's directory, and unmounts the tmpfs.
+async fn move_data_back(cluster: &mut Cluster, mounted: Vec<Mounted>) -> Result<()> {
+    for (replica, mounted) in mounted.into_iter().enumerate() {
+        let directory = mounted.0.clone();
+        let aside = cluster.directory().join("aside");
+        cluster.replicas[replica].kill()?;
+        let copied = Command::new("cp").arg("-a").arg(&directory).arg(&aside).status()?;
+        ensure!(copied.success(), "cp: {copied}");
+        drop(mounted);
+        fs::remove_dir(&directory)?;
+        fs::rename(&aside, &directory)?;
+        cluster.replicas[replica].settings(&[]);
+        cluster.replicas[replica].start("")?;
+        cluster.all_available().await?;
+    }
+    Ok(())
+}
