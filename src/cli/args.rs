@@ -22,7 +22,6 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
 
-use crate::args::value_parsers;
 use crate::output::Format;
 pub(crate) use accounts::{AccountCommand, AccountCreateArgs, RoleArg};
 pub(crate) use backups::{BackupCommand, RecoverArgs, ReplicaSettingsArgs, RestoreArgs};

@@ -14,7 +14,6 @@ use remuda_wire::v1::{
 };
 
 use crate::args::{ClusterCommand, Context};
-use crate::commands::cluster::members;
 use crate::error::Failure;
 use crate::output::formatting::enum_label;
 use crate::output::{self, streams};

@@ -9,7 +9,6 @@ use remuda_wire::v1;
 
 use crate::args::{Context, PoolCommand, PoolUpdateArgs, PoolWriteArgs};
 use crate::commands::cluster::{self, CACHES_FEATURE_LEVEL};
-use crate::commands::pool::apply;
 use crate::commands::worker::user_at_host;
 use crate::error::Failure;
 use crate::output::formatting::short_name;
