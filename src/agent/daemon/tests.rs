@@ -120,7 +120,7 @@ async fn cancelled_calls_do_not_close_the_connection() {
     let rig = Rig::new(1).await;
     let agent = rig.start_host_agent(&rig.config(&["w-1"])).await;
     let port = agent.endpoint.strip_prefix("http://").unwrap();
-    assert!(cancelled_calls::next_is_answered(port).await, "the connection has ended");
+    assert!(cancelled_calls::responds_after_cancelled_calls(port).await, "the connection has ended");
     agent.stop().await;
 }
 
