@@ -74,7 +74,8 @@ impl Random {
     }
 
     fn duration(&mut self) -> Option<prost_types::Duration> {
-        let (seconds, nanos) = (self.number() as i64, self.number() as i32);
+        let seconds = self.number() as i64;
+        let nanos = self.number() as i32;
         (self.below(4) > 0).then_some(prost_types::Duration { seconds, nanos })
     }
 }
@@ -123,7 +124,8 @@ impl Fixture {
         fixture.apply_ok(Command::CreatePool { pool, spec: Box::new(spec), actor });
         fixture.apply_ok(Command::OpenSession(Box::new(open_session_command(worker))));
         let row = fixture.row();
-        let (run, session) = (row.token.0, row.session.unwrap_or(SessionId(0)).0);
+        let run = row.token.0;
+        let session = row.session.unwrap_or(SessionId(0)).0;
         fixture.steps = kinds.iter().map(name).collect();
         let receipt = Some(receipt(&fixture.steps, 1));
         fixture.valid_report = v1::ReportCleaningRequest {
@@ -191,7 +193,8 @@ impl Fixture {
 }
 
 fn apply_command(state: &mut State, command: Command) -> remuda_registry::Applied {
-    let (stamp, requests) = (LogTime(state.log_time().0 + 10), vec![Request::unmarked(command)]);
+    let stamp = LogTime(state.log_time().0 + 10);
+    let requests = vec![Request::unmarked(command)];
     let frame = Frame { term: 1, stamp, wall_ms: 1_700_000_000_000, gap: false, requests };
     let decoded = Frame::decode(&frame.encode()).expect("a frame survives its encoding");
     assert_eq!(decoded, frame);
@@ -201,7 +204,8 @@ fn apply_command(state: &mut State, command: Command) -> remuda_registry::Applie
 
 fn open_session_command(worker: WorkerId) -> OpenSession {
     let job = remuda_registry::command::JobPresence::Alive;
-    let (labels, annotations) = (Default::default(), Default::default());
+    let labels = Default::default();
+    let annotations = Default::default();
     let text = |text: &str| Arc::<str>::from(text);
     OpenSession {
         agent: AGENT.into(),
@@ -295,7 +299,8 @@ fn mutate_field(request: &mut v1::ReportCleaningRequest, random: &mut Random) {
 }
 
 fn steps(steps: &mut Vec<v1::StepResult>, random: &mut Random) {
-    let (one, other) = (random.below(steps.len()), random.below(steps.len()));
+    let one = random.below(steps.len());
+    let other = random.below(steps.len());
     if steps.is_empty() {
         return;
     }
@@ -318,7 +323,8 @@ fn steps(steps: &mut Vec<v1::StepResult>, random: &mut Random) {
 /// Mutates the encoded bytes, as a broken or hostile peer might.
 fn mutate_bytes(bytes: &mut Vec<u8>, random: &mut Random) {
     let length = bytes.len();
-    let (from, to) = (random.below(length), random.below(length));
+    let from = random.below(length);
+    let to = random.below(length);
     let range = from.min(to)..from.max(to).min(from.min(to) + 64);
     match random.below(6) {
         _ if bytes.is_empty() => bytes.push(random.next() as u8),
@@ -344,7 +350,8 @@ fn rounds(seed: u64, mut should_stop: impl FnMut(u64) -> bool) -> (u64, u64) {
         "the seed is good"
     );
     let mut corpus = vec![fixture.valid_report.clone()];
-    let (mut round, mut decoded) = (0, 0);
+    let mut round = 0;
+    let mut decoded = 0;
     while !should_stop(round) {
         let mut random = Random(seed.wrapping_add(round));
         let mut request = corpus[if random.below(2) == 0 { 0 } else { random.below(corpus.len()) }].clone();
@@ -394,7 +401,8 @@ fn mutated_receipts_are_refused_or_validated() {
 #[ignore = "takes ten minutes; `make fuzz`"]
 fn spoilt_receipts_for_long() {
     let seconds = std::env::var("REMUDA_FUZZ_SECONDS").ok().and_then(|text| text.parse().ok());
-    let (begun, long) = (Instant::now(), seconds.map_or(limits::DEFAULT_DURATION, Duration::from_secs));
+    let begun = Instant::now();
+    let long = seconds.map_or(limits::DEFAULT_DURATION, Duration::from_secs);
     let (rounds, decoded) = rounds(seed(), |_| begun.elapsed() >= long);
     println!("{rounds} receipts in {:?}, {decoded} of them decoded; from seed {}", begun.elapsed(), seed());
 }
@@ -406,7 +414,8 @@ fn spoilt_receipts_for_long() {
 fn spoilt_receipts_by_what_they_reach() {
     let fixture = Fixture::new();
     bolero::check!().for_each(|input: &[u8]| {
-        let (mut request, words) = (fixture.valid_report.clone(), input.as_chunks::<4>().0);
+        let mut request = fixture.valid_report.clone();
+        let words = input.as_chunks::<4>().0;
         let word = |word: &[u8; 4]| Random(u64::from(u32::from_le_bytes(*word)));
         let (bytes, fields): (Vec<_>, Vec<_>) = words.iter().partition(|word| word[0] % 4 == 0);
         fields.into_iter().for_each(|choice| mutate_field(&mut request, &mut word(choice)));

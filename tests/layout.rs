@@ -281,7 +281,8 @@ fn architecture_diagrams_match_the_layers() {
 
 #[test]
 fn developer_docs_name_existing_files_and_functions() {
-    let (mut named, mut functions) = (0, 0);
+    let mut named = 0;
+    let mut functions = 0;
     for page in ["docs/development/architecture.md", "CONTRIBUTING.md"] {
         let mut directory = String::new();
         for line in read(page).lines() {

@@ -67,7 +67,8 @@ fn draw_group(body: &mut String, mut y: u32, title: &str, bars: &[(&str, f64)]) 
     let _ = writeln!(body, "<text x=\"8\" y=\"{y}\" class=\"t\">{title}</text>");
     y += 10;
     for (system, rate) in bars {
-        let (length, text) = (MAX_BAR_LENGTH * rate / most, y + BAR_HEIGHT - 3);
+        let length = MAX_BAR_LENGTH * rate / most;
+        let text = y + BAR_HEIGHT - 3;
         let class = if REMUDA_SYSTEMS.contains(system) { "remuda" } else { "other" };
         let after = f64::from(LABEL_WIDTH) + length + 6.0;
         let _ = writeln!(

@@ -35,12 +35,15 @@ impl System for Disk {
     fn measure(&mut self, figure: Benchmark, _clients: u32, time: Duration) -> Result<Measurement> {
         ensure!(figure == Benchmark::Sync, "the disk does not support the {figure:?} benchmark");
         let path = self.directory.join("sync");
-        let (mut file, bytes, tally) = (File::create(&path)?, vec![7; WRITE_BYTES], Tally::default());
+        let mut file = File::create(&path)?;
+        let bytes = vec![7; WRITE_BYTES];
+        let tally = Tally::default();
         for _ in 0..WRITES_PER_FILE {
             file.write_all(&bytes)?;
         }
         file.sync_all()?;
-        let (began, mut made) = (Instant::now(), 0);
+        let began = Instant::now();
+        let mut made = 0;
         while began.elapsed() < time {
             if made % WRITES_PER_FILE == 0 {
                 file.rewind()?;

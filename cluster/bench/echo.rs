@@ -84,13 +84,15 @@ impl System for Echo {
             bail!("the echo server does not support the {figure:?} benchmark");
         }
         let drive = Load { callers: usize::try_from(clients)?, arrival: Arrival::Closed, time, count: None };
-        let (channels, tally) = (Arc::clone(&self.channels), Arc::new(Tally::default()));
+        let channels = Arc::clone(&self.channels);
+        let tally = Arc::new(Tally::default());
         let counted = Arc::clone(&tally);
         let parties =
             MeasuredProcesses { leader: self.server.id(), followers: Vec::new(), clients: std::process::id() };
         let meter = CpuMeter::begin(parties, time);
         let driven = self.runtime.block_on(drive.run(move |call| {
-            let (channel, tally) = (channels[call.caller % channels.len()].clone(), Arc::clone(&counted));
+            let channel = channels[call.caller % channels.len()].clone();
+            let tally = Arc::clone(&counted);
             async move {
                 let payload = vec![0; ROW_BYTES];
                 match EchoServiceClient::new(channel).echo(EchoRequest { payload }).await {

@@ -62,7 +62,8 @@ impl Etcd {
         let all: Vec<String> = ports.iter().enumerate().map(|(i, (_, peer))| format!("m{i}={}", url(*peer))).collect();
         let mut members = Vec::new();
         for (i, (client, peer)) in ports.iter().enumerate() {
-            let (client, peer) = (url(*client), url(*peer));
+            let client = url(*client);
+            let peer = url(*peer);
             let mut command = Command::new(program);
             command.arg("--data-dir").arg(directory.join(format!("etcd-{i}")));
             command.args([
@@ -117,21 +118,27 @@ impl System for Etcd {
         let drive = Load { callers, arrival: Arrival::Closed, time, count: None };
         let begin = || CpuMeter::begin(self.parties(), time);
         self.runtime.block_on(async {
-            let (pool, tally) = (Arc::clone(&self.pool), Arc::new(Tally::default()));
+            let pool = Arc::clone(&self.pool);
+            let tally = Arc::new(Tally::default());
             let (driven, meter) = match figure {
                 Benchmark::Change => {
                     let keys: Arc<[AtomicI64]> = pool.revisions(clients).await?.into();
-                    let (tally, meter) = (Arc::clone(&tally), begin());
+                    let tally = Arc::clone(&tally);
+                    let meter = begin();
                     let load = drive.run(move |call| {
-                        let (pool, keys, tally) = (Arc::clone(&pool), Arc::clone(&keys), Arc::clone(&tally));
+                        let pool = Arc::clone(&pool);
+                        let keys = Arc::clone(&keys);
+                        let tally = Arc::clone(&tally);
                         async move { record_result(&tally, call, pool.change(call, &keys[call.caller]).await) }
                     });
                     (load.await, meter)
                 }
                 Benchmark::Cycle => {
-                    let (tally, meter) = (Arc::clone(&tally), begin());
+                    let tally = Arc::clone(&tally);
+                    let meter = begin();
                     let load = drive.run(move |call| {
-                        let (pool, tally) = (Arc::clone(&pool), Arc::clone(&tally));
+                        let pool = Arc::clone(&pool);
+                        let tally = Arc::clone(&tally);
                         async move { record_result(&tally, call, pool.cycle(call).await) }
                     });
                     (load.await, meter)
@@ -188,7 +195,8 @@ impl Pool {
     /// Creates all workers and marks them as available.
     async fn fill(&self) -> Result<()> {
         for number in 0..u64::from(self.workers) {
-            let (free, worker) = (free_key(number), format!("worker/{number:08}"));
+            let free = free_key(number);
+            let worker = format!("worker/{number:08}");
             let done =
                 self.swap(0, vec![unchanged(&free, 0)], vec![put(&free, Vec::new()), put(&worker, row("available"))]);
             ensure!(done.await?.is_some(), "the key {free} already exists");
@@ -230,7 +238,8 @@ impl Pool {
 
     async fn cycle(&self, call: Call) -> Result<()> {
         let (number, mut revision) = self.acquire(call.caller).await?;
-        let (free, worker) = (free_key(number), format!("worker/{number:08}"));
+        let free = free_key(number);
+        let worker = format!("worker/{number:08}");
         for state in ["cleaning", "ready", "available"] {
             let mut success = vec![put(&worker, row(state))];
             if state == "available" {

@@ -113,7 +113,8 @@ pub(crate) fn slots(
                 let systems: Vec<&str> = systems.collect();
                 let shift = usize::try_from(round).unwrap_or(0) % systems.len().max(1);
                 for system in systems.iter().cycle().skip(shift).take(systems.len()) {
-                    let (figure, system) = (line.figure.name().to_owned(), (*system).to_owned());
+                    let figure = line.figure.name().to_owned();
+                    let system = (*system).to_owned();
                     slots.push((line.figure, Slot { figure, system, clients: *clients, round }));
                 }
             }
@@ -127,7 +128,8 @@ pub(crate) fn measured(tally: &Tally, driven: LoadResult, meter: Option<CpuMeter
     let summaries = tally.summaries(driven.took);
     let summary = summaries.first().context("the benchmark made no calls")?;
     let latency = summary.latency.with_context(|| format!("no call succeeded: {:?}", summary.failed))?;
-    let (per_second, failed) = (summary.per_second, summary.failures());
+    let per_second = summary.per_second;
+    let failed = summary.failures();
     let processor = meter.map(|meter| meter.end(per_second)).transpose()?;
     let costs = Costs { processor, ..Costs::default() };
     Ok(Measurement { per_second, p50_us: latency.p50_us, p99_us: latency.p99_us, failed, costs })

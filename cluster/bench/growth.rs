@@ -134,7 +134,8 @@ struct Restart {
 
 /// Measures every size that has no stored result yet, and prints the table.
 pub(crate) fn measure(wanted: &GrowthArgs, program: &Path, data: &Path, out: &Path, seconds: u64) -> Result<()> {
-    let (path, run) = (out.join("growth.jsonl"), machine::run(seconds, 1_000));
+    let path = out.join("growth.jsonl");
+    let run = machine::run(seconds, 1_000);
     let mut done: Vec<Row> = rows::of(&path, |row: &Row| row.run == run)?;
     let all = tempfile::Builder::new().prefix("remuda-growth-").tempdir_in(data)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
@@ -180,7 +181,8 @@ fn steady_state_medians(mut legs: Vec<Measurement>) -> Measurement {
 
 fn measure_size(kind: Dimension, size: u32, run: &Run, program: &Path, directory: &Path) -> Result<Row> {
     let mut replicas = Replicas::start(program, directory, false)?;
-    let (size_arg, time) = (size.to_string(), format!("{}s", run.seconds));
+    let size_arg = size.to_string();
+    let time = format!("{}s", run.seconds);
     let report = replicas.run_cli(&[&["bench"], &kind.bench_args(&size_arg)[..], &["--duration", &time]].concat())?;
     let measured = steady_state_medians(read_all(&report, kind.figure())?);
     let changes = ["leases", "returns", "reports"].map(|what| report["verdict"][what].as_u64().unwrap_or(0));
@@ -295,7 +297,12 @@ mod tests {
 
     fn row(kind: Dimension, size: u32, memory: u64) -> Row {
         let again = (kind == Dimension::Workers).then_some(Restart { served_ms: 1_500, memory, installed_ms: 20 });
-        let (per_second, p50_us, p99_us, peak, disk, elections) = (9.0, 1_000, 2_000, memory + 77, 5, Some(0));
+        let per_second = 9.0;
+        let p50_us = 1_000;
+        let p99_us = 2_000;
+        let peak = memory + 77;
+        let disk = 5;
+        let elections = Some(0);
         Row { at: 1, run: run("abc"), kind, size, per_second, p50_us, p99_us, peak, disk, elections, again }
     }
 

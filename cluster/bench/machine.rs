@@ -10,7 +10,8 @@ use crate::rows::Run;
 /// Describes a run with the given settings on this machine.
 pub(crate) fn run(seconds: u64, workers: u32) -> Run {
     let build = if cfg!(debug_assertions) { "dev" } else { "release" };
-    let (build, choice) = (build.to_owned(), String::new());
+    let build = build.to_owned();
+    let choice = String::new();
     Run { commit: commit(), build, machine: machine(), seconds, workers, choice }
 }
 

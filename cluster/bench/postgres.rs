@@ -122,7 +122,8 @@ fn owner(directory: &Path) -> Result<Option<(u32, u32)>> {
     let passwd = std::fs::read_to_string("/etc/passwd")?;
     let line = passwd.lines().find(|line| line.split(':').next() == Some(USER));
     let fields: Vec<&str> = line.with_context(|| format!("there is no user {USER}"))?.split(':').collect();
-    let (user, group) = (fields[2].parse()?, fields[3].parse()?);
+    let user = fields[2].parse()?;
+    let group = fields[3].parse()?;
     std::os::unix::fs::chown(directory, Some(user), Some(group))?;
     Ok(Some((user, group)))
 }
@@ -143,7 +144,8 @@ impl System for Postgres {
         let logs = tempfile::tempdir()?;
         let file = logs.path().join("script.sql");
         std::fs::write(&file, script)?;
-        let (threads, seconds) = (clients.min(2).to_string(), time.as_secs().max(1).to_string());
+        let threads = clients.min(2).to_string();
+        let seconds = time.as_secs().max(1).to_string();
         let mut command = self.program("pgbench");
         command.current_dir(logs.path()).args(["--no-vacuum", "-M", "prepared", "-l", "--log-prefix", "times"]);
         command.args(["-c", &clients.to_string(), "-j", &threads, "-T", &seconds, "-f"]).arg(&file).arg(USER);

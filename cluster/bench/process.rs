@@ -41,7 +41,8 @@ fn unregister(pid: Pid) {
 /// both signals have no effect.
 pub(crate) fn install_signal_handlers(runtime: &Runtime, directory: &Path) -> Result<()> {
     let _entered = runtime.enter();
-    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     let directory = directory.to_owned();
     runtime.spawn(async move {
         tokio::select! {
@@ -96,7 +97,9 @@ pub(crate) fn run_checked(command: &mut Command) -> Result<String> {
 pub(crate) fn run_with_stderr_callback(command: &mut Command, mut on_stderr: impl FnMut(u32, &str)) -> Result<String> {
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = spawn(command).with_context(|| format!("{command:?}"))?;
-    let (pid, id, stderr) = (Pid::from_child(&child), child.id(), child.stderr.take());
+    let pid = Pid::from_child(&child);
+    let id = child.id();
+    let stderr = child.stderr.take();
     // Read both streams concurrently, because the child blocks when either pipe is full.
     let ending = std::thread::spawn(move || child.wait_with_output());
     on_stderr(id, "");
@@ -224,7 +227,8 @@ mod tests {
 
     #[test]
     fn stderr_is_streamed_to_the_callback() {
-        let (mut lines, program) = (Vec::new(), "echo one >&2; echo out; echo two >&2; exit $0");
+        let mut lines = Vec::new();
+        let program = "echo one >&2; echo out; echo two >&2; exit $0";
         let mut run = |status| {
             run_with_stderr_callback(Command::new("sh").args(["-c", program, status]), |_, line| {
                 lines.push(line.to_owned())

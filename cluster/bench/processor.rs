@@ -71,9 +71,11 @@ impl CpuMeter {
         let began = Instant::now();
         Self(spawn(move || {
             sleep(time / WARM_UP_DIVISOR);
-            let (first, before) = (Instant::now(), parties.used()?);
+            let first = Instant::now();
+            let before = parties.used()?;
             sleep((time - time / COOL_DOWN_DIVISOR).saturating_sub(began.elapsed()));
-            let (interval, after) = (first.elapsed(), parties.used()?);
+            let interval = first.elapsed();
+            let after = parties.used()?;
             Ok((difference(&before, &after), interval))
         }))
     }

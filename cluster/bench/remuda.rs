@@ -71,8 +71,10 @@ impl System for Remuda {
         let leader = replicas.wait_for_leader()?;
         let mut followers = replicas.processes();
         let leading = followers.remove(leader);
-        let (clients, duration) = (clients.to_string(), format!("{}ms", time.as_millis()));
-        let (workers, connections) = (self.workers.to_string(), CONNECTIONS.to_string());
+        let clients = clients.to_string();
+        let duration = format!("{}ms", time.as_millis());
+        let workers = self.workers.to_string();
+        let connections = CONNECTIONS.to_string();
         let mut args = vec![operation, "--clients", &clients, "--duration", &duration, "--workers", &workers];
         args.extend(["--connections", &connections]);
         args.extend(self.streamed.then_some("--stream"));
@@ -92,7 +94,9 @@ impl System for Remuda {
 /// Runs `remuda bench` with `args`, which start with the operation. Calls `begin` with its process id when the load
 /// starts.
 fn run_load<T>(replicas: &Replicas, args: &[&str], begin: impl FnOnce(u32) -> T) -> Result<(Value, T)> {
-    let (first, mut begin, mut begun) = (format!("{} with ", args[0]), Some(begin), None);
+    let first = format!("{} with ", args[0]);
+    let mut begin = Some(begin);
+    let mut begun = None;
     let report = replicas.run_cli_with_stderr(&[&["bench"], args].concat(), |process, line| {
         if line.starts_with(&first)
             && let Some(begin) = begin.take()
@@ -128,7 +132,8 @@ fn failover(replicas: &mut Replicas) -> Result<Measurement> {
 fn connection(template: &Replicas, clients: u32, time: Duration) -> Result<Measurement> {
     let directory = tempfile::tempdir_in(template.directory())?;
     let mut replicas = template.start_another(directory.path())?;
-    let (clients, duration) = (clients.to_string(), format!("{}ms", time.as_millis()));
+    let clients = clients.to_string();
+    let duration = format!("{}ms", time.as_millis());
     let under_load = |connections: &str| {
         let args = [
             "get",
@@ -151,7 +156,8 @@ fn connection(template: &Replicas, clients: u32, time: Duration) -> Result<Measu
         })?;
         anyhow::Ok((read(&report, "get")?, sampler.join().expect("the sampling thread does not panic")?))
     };
-    let ((_, few), (measured, many)) = (under_load("1")?, under_load(&clients)?);
+    let (_, few) = under_load("1")?;
+    let (measured, many) = under_load(&clients)?;
     // Their data is disposable, so skip the graceful shutdown.
     (0..replicas.processes().len()).for_each(|replica| replicas.kill(replica));
     let costs = Costs { connection_bytes: Some(bytes_per_connection(few, many)?), ..Costs::default() };
@@ -160,7 +166,8 @@ fn connection(template: &Replicas, clients: u32, time: Duration) -> Result<Measu
 
 /// Returns the total resident memory in bytes and the number of open files of `processes`.
 fn memory_and_open_files(processes: &[u32]) -> Result<(u64, u64)> {
-    let (mut bytes, mut files) = (0, 0);
+    let mut bytes = 0;
+    let mut files = 0;
     for id in processes {
         let process = Process::new(i32::try_from(*id)?)?;
         bytes += process.status()?.vmrss.context("the process has exited")? << 10;

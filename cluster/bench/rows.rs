@@ -232,7 +232,9 @@ pub(crate) mod tests {
     use super::*;
 
     pub(crate) fn run(commit: &str) -> Run {
-        let (build, machine, choice) = ("release".into(), "a machine".into(), String::new());
+        let build = "release".into();
+        let machine = "a machine".into();
+        let choice = String::new();
         Run { commit: commit.into(), build, machine, seconds: 3, workers: 10, choice }
     }
 

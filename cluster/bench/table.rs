@@ -69,8 +69,9 @@ fn costs(rows: &Rows, lines: &[BenchmarkCase]) -> String {
                 let times = cost(ours)
                     .filter(|ours| system != REMUDA_SYSTEMS[0] && system != REMUDA_SYSTEMS[1] && ours.median > 0.0);
                 let times = times.map_or(String::new(), |ours| format!("{:.2}", found.median / ours.median));
-                let (median, least, most) =
-                    (format_cost(found.median), format_cost(found.spread.0), format_cost(found.spread.1));
+                let median = format_cost(found.median);
+                let least = format_cost(found.spread.0);
+                let most = format_cost(found.spread.1);
                 let figure = line.figure.name();
                 let _ = writeln!(
                     text,
@@ -109,7 +110,8 @@ fn compared(ours: &[(&str, Option<RoundsSummary>)], system: &str, theirs: &Round
         // The previous row already compares streaming with unary calls.
         let same = *variant == system || system == REMUDA_SYSTEMS[1];
         if let Some(ours) = ours.as_ref().filter(|_| !same && theirs.per_second > 0.0 && theirs.p50_us > 0) {
-            let (rate, time) = (ours.per_second / theirs.per_second, ours.p50_us as f64 / theirs.p50_us as f64);
+            let rate = ours.per_second / theirs.per_second;
+            let time = ours.p50_us as f64 / theirs.p50_us as f64;
             let how = if *variant == REMUDA_SYSTEMS[0] { "" } else { "streamed " };
             text.push(format!("{how}{rate:.2} x the rate, {time:.2} x the p50"));
         }
@@ -121,7 +123,8 @@ fn compared(ours: &[(&str, Option<RoundsSummary>)], system: &str, theirs: &Round
 fn ceiling(rows: &Rows) -> String {
     let mut text = String::new();
     for clients in [1, 64, 256] {
-        let (ours, echo) = (rows.sum("change", "remuda", clients), rows.sum("echo", "echo", clients));
+        let ours = rows.sum("change", "remuda", clients);
+        let echo = rows.sum("echo", "echo", clients);
         if let (Some(ours), Some(echo)) = (ours, echo) {
             let share = 100.0 * ours.per_second / echo.per_second;
             let _ = writeln!(text, "\nClients: {clients}; acquires reach {share:.0} % of the echo's rate.");

@@ -37,10 +37,12 @@ pub(crate) fn measure() -> Result<bool> {
 /// Runs jobs back to back from `callers` concurrent clients, and measures their latency and CPU usage.
 async fn run_phase(cluster: &Cluster, client: &Client, (name, callers): (&str, u32)) -> Result<Usage> {
     let children = cluster.children()?;
-    let (before, began) = (CpuTime::now(&children)?, Instant::now());
+    let before = CpuTime::now(&children)?;
+    let began = Instant::now();
     let mut tasks = JoinSet::new();
     for caller in 0..callers {
-        let (client, name) = (client.clone(), format!("{name}-{caller}"));
+        let client = client.clone();
+        let name = format!("{name}-{caller}");
         tasks.spawn(async move {
             let mut latencies = Vec::new();
             while began.elapsed() < PHASE_DURATION {

@@ -147,7 +147,9 @@ pub(crate) fn measure_returns() -> Result<bool> {
 
 /// Runs empty jobs one at a time and records the latency of each return.
 async fn returns(client: &Client) -> Result<Returns> {
-    let (mut blocks, mut latencies, mut before) = (Vec::new(), Vec::with_capacity(BLOCK_SIZE), steal_time()?);
+    let mut blocks = Vec::new();
+    let mut latencies = Vec::with_capacity(BLOCK_SIZE);
+    let mut before = steal_time()?;
     for n in 0..RETURN_COUNT {
         latencies.push(load::run_empty_job(client, format!("figure-{n}")).await?);
         if latencies.len() == BLOCK_SIZE {
@@ -191,7 +193,8 @@ impl Returns {
 
 impl std::fmt::Display for Returns {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (mut all, mut idle) = (self.with_steal_at_most(1_000), self.with_steal_at_most(limits::MAX_STEAL_PERMILLE));
+        let mut all = self.with_steal_at_most(1_000);
+        let mut idle = self.with_steal_at_most(limits::MAX_STEAL_PERMILLE);
         let steal_time: Vec<String> = self.0.iter().map(|(_, steal_time)| format!("{}", steal_time / 10)).collect();
         write!(f, "{}", format_latencies(&mut all))?;
         if idle.len() < all.len() {
@@ -213,7 +216,10 @@ pub(crate) fn percentile(times: &[Duration], permille: usize) -> Option<&Duratio
 pub(crate) fn format_latencies(times: &mut [Duration]) -> String {
     times.sort_unstable();
     let ms = |permille| percentile(times, permille).map_or(0.0, |time| time.as_secs_f64() * 1e3);
-    let (p50, p99, least, most) = (ms(500), ms(990), ms(0), ms(1000));
+    let p50 = ms(500);
+    let p99 = ms(990);
+    let least = ms(0);
+    let most = ms(1000);
     format!("p50 {p50:.1} ms, p99 {p99:.1} ms, least {least:.1} ms, most {most:.1} ms ({} times)", times.len())
 }
 

@@ -46,7 +46,9 @@ pub(crate) async fn run_empty_job(client: &Client, job: String) -> Result<Durati
 
 /// Starts 200 jobs per second. Returns the latency of each worker return, and the achieved rate per second.
 pub(crate) async fn returns(client: &Client) -> Result<(Vec<Duration>, f64)> {
-    let (mut ticks, mut jobs, began) = (tokio::time::interval(JOB_INTERVAL), JoinSet::new(), Instant::now());
+    let mut ticks = tokio::time::interval(JOB_INTERVAL);
+    let mut jobs = JoinSet::new();
+    let began = Instant::now();
     for number in 0..JOB_COUNT {
         ticks.tick().await;
         let client = client.clone();
@@ -69,7 +71,8 @@ pub(crate) async fn leadership_transfers(cluster: &Cluster, client: &Client) -> 
         reason: "to write something".to_owned(),
         ..Default::default()
     };
-    let (mut gaps, mut failed) = (Vec::new(), 0);
+    let mut gaps = Vec::new();
+    let mut failed = 0;
     for _ in 0..TRANSFER_COUNT {
         let mut transfer = tokio::process::Command::from(cluster.cli.command(&["cluster", "transfer"]));
         let transfer = async {
@@ -80,7 +83,8 @@ pub(crate) async fn leadership_transfers(cluster: &Cluster, client: &Client) -> 
             Ok(())
         };
         tokio::pin!(transfer);
-        let (mut last, mut gap) = (Instant::now(), Duration::ZERO);
+        let mut last = Instant::now();
+        let mut gap = Duration::ZERO;
         loop {
             tokio::select! {
                 biased;

@@ -121,7 +121,8 @@ impl std::fmt::Display for Comparison {
         let ms = |time: Duration| time.as_secs_f64() * 1e3;
         let undisturbed = self.0.first().map(Row::median).unwrap_or_default();
         for row in &self.0 {
-            let (median, ratio) = (ms(row.median()), row.median().as_secs_f64() / undisturbed.as_secs_f64());
+            let median = ms(row.median());
+            let ratio = row.median().as_secs_f64() / undisturbed.as_secs_f64();
             let [least, most] = [0, 1_000].map(|permille| percentile(&row.p99, permille).copied().map_or(0.0, ms));
             write!(
                 f,

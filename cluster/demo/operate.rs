@@ -80,7 +80,8 @@ pub(crate) fn run(earlier: &str) -> Result<bool> {
     };
     let job = start_job(&cli, &earlier)?;
     let backup = temp.path().join("backup");
-    let (events, steps) = (Vec::new(), Vec::new());
+    let events = Vec::new();
+    let steps = Vec::new();
     let mut operator = Operator { cli, deployment, current, clients, backup, events, steps };
     operator.operate()?;
     operator.check_results(&runtime, job)
@@ -259,7 +260,8 @@ impl Operator {
         self.events = self.fetch_events()?;
         (1..=FOUNDERS).try_for_each(|number| self.deployment.destroy(number))?;
         println!("  no replica is left, and no disk");
-        let (file, settings) = (self.backup.display().to_string(), self.deployment.settings(1).display().to_string());
+        let file = self.backup.display().to_string();
+        let settings = self.deployment.settings(1).display().to_string();
         self.run_command(&["backup", "restore", &file, "--config", &settings])?;
         (1..=FOUNDERS).try_for_each(|number| self.deployment.start(number, &self.current))?;
         self.wait_until_settled(1)?;
@@ -278,7 +280,8 @@ impl Operator {
         std::thread::sleep(WAIT_AFTER_RESTORE);
         drop(job.stdin.take());
         let ended = job.wait_with_output()?;
-        let (stdout, stderr) = (String::from_utf8_lossy(&ended.stdout), String::from_utf8_lossy(&ended.stderr));
+        let stdout = String::from_utf8_lossy(&ended.stdout);
+        let stderr = String::from_utf8_lossy(&ended.stderr);
         verdict.says(
             ended.status.code() == Some(JOB_STATUS) && stdout.trim() == "ended",
             format!("one job ran through all of it, and its exit status came through {}", stderr.trim()),
@@ -295,10 +298,8 @@ impl Operator {
             twice.is_empty(),
             format!("{} of {leases} leases began beside another {}", twice.len(), twice.join("; ")),
         );
-        let (jobs, leftovers) = (
-            self.steps.iter().map(|step| step.impact.jobs).sum::<u64>(),
-            self.steps.iter().flat_map(|step| step.impact.leftovers.clone()).collect::<Vec<_>>(),
-        );
+        let jobs = self.steps.iter().map(|step| step.impact.jobs).sum::<u64>();
+        let leftovers = self.steps.iter().flat_map(|step| step.impact.leftovers.clone()).collect::<Vec<_>>();
         verdict.says(
             leftovers.is_empty(),
             format!("{} of {jobs} jobs got a dirty worker {}", leftovers.len(), leftovers.join("; ")),
@@ -316,7 +317,8 @@ impl Operator {
 
 /// Describes each lease that began before the previous lease of the same worker had ended.
 fn leased_twice(events: &[Event]) -> Vec<String> {
-    let (mut held, mut twice): (BTreeMap<&str, &str>, _) = (BTreeMap::new(), Vec::new());
+    let mut held: BTreeMap<&str, &str> = BTreeMap::new();
+    let mut twice = Vec::new();
     for event in events.iter().filter(|event| event.from != event.to) {
         if event.to == "STATE_BUSY" {
             if let Some(other) = held.insert(&event.worker, &event.job_id) {
@@ -334,7 +336,8 @@ fn print_client_impact(steps: &[Step]) {
     heading("What clients noticed");
     println!("  {:<34} {:>7} {:>22} {:>13}", "step", "took", "longest without write", "failed calls");
     for Step { name, took, impact, planned } in steps {
-        let (took, gap) = (took.as_secs_f64(), impact.gap.as_secs_f64());
+        let took = took.as_secs_f64();
+        let gap = impact.gap.as_secs_f64();
         let failed = format!("{}{}", impact.failed, if *planned { "" } else { " *" });
         println!("  {name:<34} {took:>5.1} s {gap:>20.2} s {failed:>13}");
     }

@@ -62,7 +62,9 @@ impl Usage {
 
 impl std::fmt::Display for Usage {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (resident, private, cpu_ppm) = (megabytes(self.resident), megabytes(self.private), percent(self.cpu_ppm()));
+        let resident = megabytes(self.resident);
+        let private = megabytes(self.private);
+        let cpu_ppm = percent(self.cpu_ppm());
         write!(f, "{resident} in memory ({private} without files), {cpu_ppm} of a core")
     }
 }
@@ -144,7 +146,9 @@ fn start_measurement(pid: u32) -> Result<(Process, Duration)> {
 
 /// Returns a process's current memory usage and the CPU time that it used since `start_measurement`.
 fn finish_measurement((process, before): &(Process, Duration)) -> Result<Usage> {
-    let (ran, pages, page) = (ran(process)? - *before, process.statm()?, procfs::page_size());
+    let ran = ran(process)? - *before;
+    let pages = process.statm()?;
+    let page = procfs::page_size();
     Ok(Usage { resident: pages.resident * page, private: (pages.resident - pages.shared) * page, ran })
 }
 

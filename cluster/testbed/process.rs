@@ -36,7 +36,9 @@ impl Process {
     /// Writes the settings file for a process that will run `{program} {subcommand}` with its files in `directory`.
     /// Does not start it.
     pub fn new(program: &Path, subcommand: &'static str, name: &str, directory: &Path, settings: &str) -> Result<Self> {
-        let (name, program, directory) = (name.to_owned(), program.to_owned(), directory.to_owned());
+        let name = name.to_owned();
+        let program = program.to_owned();
+        let directory = directory.to_owned();
         let process = Self { name, program, subcommand, directory, environment: Vec::new(), running: None };
         std::fs::write(process.file("toml"), settings)?;
         Ok(process)

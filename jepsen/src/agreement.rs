@@ -35,7 +35,8 @@ pub(crate) struct Agreement {
 
 /// Compares the checkers on `count` histories with consecutive seeds starting at `from`, using all CPUs.
 pub(crate) fn compare(from: u64, count: u64) -> Agreement {
-    let (seeds, parts) = (from..from + count, available_parallelism().map_or(1, NonZero::get));
+    let seeds = from..from + count;
+    let parts = available_parallelism().map_or(1, NonZero::get);
     let found: Vec<Agreement> = thread::scope(|scope| {
         let begin = |first| scope.spawn(move || compare_all((first..from + count).step_by(parts)));
         let begun: Vec<_> = seeds.take(parts).map(begin).collect();

@@ -32,7 +32,8 @@ fn fields() -> BTreeSet<Field> {
     let mut todo: Vec<_> = services
         .flat_map(|service| service.methods().flat_map(|call| [call.input(), call.output()]).collect::<Vec<_>>())
         .collect();
-    let (mut known, mut found) = (BTreeSet::new(), BTreeSet::new());
+    let mut known = BTreeSet::new();
+    let mut found = BTreeSet::new();
     while let Some(message) = todo.pop() {
         if !known.insert(message.full_name().to_owned()) {
             continue;
@@ -64,7 +65,9 @@ fn rows(page: &str) -> Vec<Row> {
     let row = |line: &str| {
         let cells: Vec<&str> = line.trim_matches('|').split('|').map(str::trim).collect();
         let [messages, fields, checkers, last] = cells[..] else { panic!("expected four cells: {line}") };
-        let (messages, fields, checkers) = (code(messages), code(fields), code(checkers));
+        let messages = code(messages);
+        let fields = code(fields);
+        let checkers = code(checkers);
         Row { messages, fields, checkers, seen: code(last), last_cell: last.to_owned() }
     };
     page.lines().filter(|line| line.starts_with("| `")).map(row).collect()
@@ -114,7 +117,8 @@ fn row_problems(row: &Row) -> Vec<String> {
 #[test]
 fn every_protocol_field_has_a_checker() {
     let page = std::fs::read_to_string(root().join("jepsen/answers.md")).unwrap();
-    let (fields, rows) = (fields(), rows(&page));
+    let fields = fields();
+    let rows = rows(&page);
     assert!(fields.len() > 500 && rows.len() > 100, "{} fields, {} rows: the scan is broken", fields.len(), rows.len());
     let mut left = fields.clone();
     for row in &rows {

@@ -118,11 +118,14 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
         findings.push(members::run_checker(&samples, &ids_kept_after_wipe(&lines), last_fault(&lines), voters));
     }
     let events = logs.events.len() as u64;
-    let (calls, mut placed) = (ops.len() as u64, 0);
-    let (successions, recorded_details) = (store.successions()?, store.details()?);
+    let calls = ops.len() as u64;
+    let mut placed = 0;
+    let successions = store.successions()?;
+    let recorded_details = store.details()?;
     let mut criteria = CriterionCounts::new();
     if !successions.is_empty() {
-        let (work, details) = (store.work()?, recorded_details.unwrap_or_default());
+        let work = store.work()?;
+        let details = recorded_details.unwrap_or_default();
         let run = Run { logs, ops, watches, endings, work, details };
         findings.extend(clusters::run_checker(store, &successions, run)?);
     } else if !dumps.is_empty() {

@@ -191,9 +191,12 @@ pub(crate) async fn work(
         _ => 1,
     };
     let max_pause_us = u64::try_from(load.pause.as_micros()).context("a pause is short")? * pause_factor;
-    let (repeats, puppet) =
-        (repeater::RepeaterState::new(process, single_replica_clients), puppet::FakeAgent::default());
-    let (held, ended, seen, account) = (None, Vec::new(), 0, None);
+    let repeats = repeater::RepeaterState::new(process, single_replica_clients);
+    let puppet = puppet::FakeAgent::default();
+    let held = None;
+    let ended = Vec::new();
+    let seen = 0;
+    let account = None;
     let mut worker = Worker { load, client, role, stream, process, held, ended, seen, repeats, puppet, account };
     while !worker.load.over.load(Ordering::Relaxed) {
         let action = next_action(&mut worker.stream, role, worker.held.is_some(), !worker.ended.is_empty());
@@ -324,8 +327,10 @@ impl Worker {
     }
 
     fn record_grant(&self, lease: &v1::Lease, ttl: u64) -> Result<()> {
-        let (worker, epoch) = (short_name(&lease.worker), lease.epoch);
-        let (revision, until) = (lease.granted_revision, lease.deadline_ms);
+        let worker = short_name(&lease.worker);
+        let epoch = lease.epoch;
+        let revision = lease.granted_revision;
+        let until = lease.deadline_ms;
         self.load.details.put(&Detail::Granted { worker, epoch, revision, until, ttl })
     }
 
@@ -333,7 +338,9 @@ impl Worker {
         let (Some(header), Some(result)) = (&answer.header, answer.results.first()) else { return Ok(()) };
         let Some(granted) = result.granted.filter(|_| result.refused.is_empty()) else { return Ok(()) };
         let lasts = u64::try_from(Duration::try_from(granted)?.as_millis())?;
-        let (worker, epoch, revision) = (short_name(&result.worker), result.epoch, header.revision);
+        let worker = short_name(&result.worker);
+        let epoch = result.epoch;
+        let revision = header.revision;
         self.load.details.put(&Detail::Renewed { worker, epoch, revision, lasts })
     }
 

@@ -172,7 +172,9 @@ impl Cluster {
         let client = shape.client((1..=shape.replicas).flat_map(|id| shape.endpoints(id))).build()?;
         let replica_clients =
             all.map(|id| shape.client(shape.endpoints(id)).fixed().build()).collect::<Result<_, _>>()?;
-        let (places, restored, inherited) = (Mutex::default(), false, BTreeSet::new());
+        let places = Mutex::default();
+        let restored = false;
+        let inherited = BTreeSet::new();
         let mut cluster = Self {
             replicas,
             spares,
@@ -202,7 +204,8 @@ impl Cluster {
         let moved: Vec<u64> =
             self.replicas.iter().filter(|replica| replica.settings.moved).map(|replica| replica.id).collect();
         let replica = self.replica(id);
-        let (data, earlier) = (replica.data(), replica.settings.earlier);
+        let data = replica.data();
+        let earlier = replica.settings.earlier;
         let text = self.shape.replica_config(id, &data, &moved, earlier);
         self.shape.write(&format!("replica-{id}"), &text)?;
         self.replica(id).process.start()
@@ -230,7 +233,8 @@ impl Cluster {
 
     /// Returns a terminal for running operator commands on a replica's machine.
     pub(crate) fn terminal(&self, id: u64) -> Terminal {
-        let (remuda, log) = (self.shape.remuda.clone(), self.shape.logs.join("operator.log"));
+        let remuda = self.shape.remuda.clone();
+        let log = self.shape.logs.join("operator.log");
         Terminal { remuda, namespace: format!("r{id}"), endpoints: self.endpoints(), log }
     }
 
@@ -336,7 +340,8 @@ impl Cluster {
     pub(crate) async fn wait_until_settled(&self) -> Result<Vec<v1::Worker>> {
         let began = Instant::now();
         let wanted = usize::try_from(self.shape.agents * self.shape.workers)?;
-        let (mut until, mut last) = (began + limits::SETTLE_TIMEOUT, String::new());
+        let mut until = began + limits::SETTLE_TIMEOUT;
+        let mut last = String::new();
         while Instant::now() < until {
             let request = v1::ListWorkersRequest { page_size: 1000, ..Default::default() };
             match tokio::time::timeout(limits::REQUEST_TIMEOUT, self.client.list(request)).await {

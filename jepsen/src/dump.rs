@@ -78,7 +78,8 @@ impl Logs {
     /// one cluster of a restore run.
     pub(crate) fn with_events(&self, events: Vec<Event>) -> Self {
         let Self { requests, requests_from, last, statements, .. } = self;
-        let (requests, statements) = (requests.clone(), statements.clone());
+        let requests = requests.clone();
+        let statements = statements.clone();
         Self { events, requests, requests_from: *requests_from, accepted: Vec::new(), last: *last, statements }
     }
 }
@@ -149,7 +150,8 @@ fn committed(command: &Value, revision: u64, log_time: u64) -> Option<Committed>
 
 /// Extracts the cleaning run from a command, if the command's verdict is clean.
 fn accepted(command: &Value, revision: u64) -> Option<AcceptedRun> {
-    let (receipt, result) = (command["receipt"].as_object()?, &command["result"]);
+    let receipt = command["receipt"].as_object()?;
+    let result = &command["result"];
     if result["verdict"] != "CLEAN" {
         return None;
     }
@@ -194,7 +196,8 @@ pub(crate) fn merge(dumps: &[Dump]) -> Logs {
         }
         for (of, digests) in [("state", &dump.digests), ("frame", &dump.frames)] {
             for (revision, value) in digests {
-                let (replica, value) = (dump.replica, value.clone());
+                let replica = dump.replica;
+                let value = value.clone();
                 logs.statements.push(Statement { replica, revision: *revision, value, of: of.into() });
             }
         }
@@ -204,7 +207,8 @@ pub(crate) fn merge(dumps: &[Dump]) -> Logs {
         let from = dump.entries.keys().next().copied().unwrap_or(u64::MAX);
         for revision in entries.range(from.min(dump.last)..=dump.last).map(|(revision, _)| *revision) {
             if !dump.entries.contains_key(&revision) {
-                let (replica, value) = (dump.replica, "nothing".to_owned());
+                let replica = dump.replica;
+                let value = "nothing".to_owned();
                 logs.statements.push(Statement { replica, revision, value, of: "entry".into() });
             }
         }
@@ -394,7 +398,9 @@ mod tests {
             r#"{"kind":"COMPLETE_CLEANING","result":{"verdict":"UNCLEAN"},"receipt":{"steps":[{"name":"files"}]}}]}"#,
             "\n"
         );
-        let (worker, unobserved_steps, failed) = ("p/w".to_owned(), vec!["files".to_owned()], vec!["check".to_owned()]);
+        let worker = "p/w".to_owned();
+        let unobserved_steps = vec!["files".to_owned()];
+        let failed = vec!["check".to_owned()];
         assert_eq!(
             merge(&[dumped(1, text)]).accepted,
             [AcceptedRun { revision: 5, ordinal: 0, worker, unobserved_steps, failed }]

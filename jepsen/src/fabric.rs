@@ -81,7 +81,8 @@ impl Fabric {
 
     /// Starts routing packets on a thread that runs until the process exits.
     pub(crate) fn start(&mut self) {
-        let (devices, links) = (std::mem::take(&mut self.devices), Arc::clone(&self.links));
+        let devices = std::mem::take(&mut self.devices);
+        let links = Arc::clone(&self.links);
         let router = move || router::run(&devices, &links);
         std::thread::Builder::new().name("fabric".into()).spawn(router).expect("failed to spawn the router thread");
     }

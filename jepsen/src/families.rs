@@ -34,7 +34,8 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
     let remuda = executable(options.remuda.clone())?;
     let store = std::path::absolute(&options.store)?;
     std::fs::create_dir_all(&store)?;
-    let (file, version) = (store.join("rows.jsonl"), rows::version(&remuda)?);
+    let file = store.join("rows.jsonl");
+    let version = rows::version(&remuda)?;
     let mut rows: Vec<Row> = rows::read(&file)?;
     for family in options.families.iter().map(|family| value_name(*family)) {
         let same = |row: &&Row| {

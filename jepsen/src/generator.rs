@@ -126,7 +126,10 @@ struct ScheduleBuilder {
 impl ScheduleBuilder {
     /// Schedules faults to fill `for_ms`, but always at least one fault, or one full round if `every_fault` is set.
     fn fill(&mut self, kinds: &[Fault], for_ms: u64) -> Vec<PlannedFault> {
-        let (mut planned, mut filled, mut rounds, mut rested) = (Vec::new(), 0, 0, 0);
+        let mut planned = Vec::new();
+        let mut filled = 0;
+        let mut rounds = 0;
+        let mut rested = 0;
         while !kinds.is_empty() && (filled < for_ms || rounds == 0) {
             let mut round = kinds.to_vec();
             for index in (1..round.len()).rev() {

@@ -168,7 +168,8 @@ fn lock(plan: &Mutex<Plan>) -> MutexGuard<'_, Plan> {
 
 impl Plan {
     fn new(options: &Options, rows: Vec<Row>) -> Self {
-        let (goals, seed) = (options.goals.clone(), options.seed);
+        let goals = options.goals.clone();
+        let seed = options.seed;
         Self { goals, seed, rows, in_progress: Vec::new(), failures: BTreeMap::new() }
     }
 
@@ -231,8 +232,8 @@ impl Plan {
         for goal in &self.goals {
             let runs = self.rows.iter().filter(|row| row.family == goal.family);
             let broken = runs.filter(|row| row.validity == Some(Validity::Invalid)).count();
-            let (judged, wanted) =
-                (self.completed_seconds(&goal.family) as f64 / 3_600.0, goal.seconds as f64 / 3_600.0);
+            let judged = self.completed_seconds(&goal.family) as f64 / 3_600.0;
+            let wanted = goal.seconds as f64 / 3_600.0;
             text.push_str(&format!(
                 "\n{}: {judged:.2} of {wanted:.2} hours were judged, {broken} run(s) broken\n",
                 goal.family
@@ -292,7 +293,8 @@ mod tests {
     #[test]
     fn runs_in_parallel_until_goals_are_reached_and_keeps_failed_runs() {
         let store = tempfile::tempdir().unwrap();
-        let (now, most) = (AtomicUsize::new(0), AtomicUsize::new(0));
+        let now = AtomicUsize::new(0);
+        let most = AtomicUsize::new(0);
         let run = |part: &PlannedRun, directory: &Path| {
             most.fetch_max(now.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
             // Wait for the other runs to start, with a timeout.

@@ -370,8 +370,10 @@ fn unsupported_faults(
     earlier: bool,
     replicas: u64,
 ) -> Result<impl Fn(Fault) -> Option<&'static str> + use<>> {
-    let (failpoints, throttle) = (cluster::has_failpoints(remuda)?, cluster::throttle().is_some());
-    let (clocks, curl) = (remuda_tests::wall::library().is_some(), cluster::has_curl());
+    let failpoints = cluster::has_failpoints(remuda)?;
+    let throttle = cluster::throttle().is_some();
+    let clocks = remuda_tests::wall::library().is_some();
+    let curl = cluster::has_curl();
     Ok(move |fault: Fault| match fault {
         _ if fault.needs_failpoints() && !failpoints => Some("it needs a debug build of remuda"),
         _ if fault.min_replicas() > replicas => Some("it needs five replicas"),

@@ -136,7 +136,8 @@ fn run_with_bug(bug: &Bug, seed: u64, remuda: &Path, options: &Options, version:
     let store = options.store.join(format!("{}-{seed}", bug.name));
     let mutant = if bug.name == NO_BUG { "" } else { &bug.name };
     let remuda = remuda.to_str().with_context(|| format!("the path {} is not valid UTF-8", remuda.display()))?;
-    let (seed_arg, mut args) = (seed.to_string(), vec!["test"]);
+    let seed_arg = seed.to_string();
+    let mut args = vec!["test"];
     args.extend(match (options.full, bug.faults.as_str()) {
         (false, "") => vec!["--quick"],
         (true, "") => vec![FULL_RUN_FLAG],
@@ -148,7 +149,8 @@ fn run_with_bug(bug: &Bug, seed: u64, remuda: &Path, options: &Options, version:
         if options.full || !bug.faults.is_empty() { child::QUICK_RUN_TIMEOUT * 4 } else { child::QUICK_RUN_TIMEOUT };
     let outcome = child::run(&args, &store, mutant, limit)?;
     let triggered = outcome.directory.as_deref().map_or(Ok(false), |run| has_triggered(run, &bug.name))?;
-    let (results, seconds) = (outcome.results, outcome.seconds);
+    let results = outcome.results;
+    let seconds = outcome.seconds;
     let found_by = found_by(results.as_ref());
     let detection = detection(bug, triggered, results.map(|results| results.validity));
     let bug = bug.name.clone();
@@ -196,8 +198,9 @@ fn matrix(rows: &[Row]) -> String {
                 serde_json::to_value(row.detection).ok().and_then(|detection| detection.as_str().map(str::to_owned));
             let found =
                 if row.found_by.is_empty() { bug.missed.as_deref().unwrap_or("") } else { &row.found_by.join(", ") };
-            let (detection, seconds, kind) =
-                (detection.unwrap_or_default(), row.seconds, if row.full { "full" } else { "quick" });
+            let detection = detection.unwrap_or_default();
+            let seconds = row.seconds;
+            let kind = if row.full { "full" } else { "quick" };
             text.push_str(&format!(
                 "| `{}` | {} | {kind} {} | {detection} | {found} | {seconds:.0} |\n",
                 bug.name, bug.breaks, row.seed

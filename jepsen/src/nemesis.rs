@@ -84,7 +84,8 @@ impl Nemesis<'_> {
     }
 
     async fn inject(&mut self, planned: &PlannedFault, leader: u64) -> Result<Value> {
-        let (fault, duration) = (planned.fault, Duration::from_millis(planned.lasts));
+        let fault = planned.fault;
+        let duration = Duration::from_millis(planned.lasts);
         let follower = self.follower(leader);
         match fault {
             Fault::KillLeader => self.kill(leader, Some(leader), duration, fault).await,

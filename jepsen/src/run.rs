@@ -139,7 +139,9 @@ pub(crate) struct StoredOptions {
 impl StoredOptions {
     fn from(options: &Options, remuda: &Path) -> Self {
         let Options { seed, full, clients, replicas, workload, .. } = *options;
-        let (remuda, earlier, schedule) = (remuda.to_owned(), options.earlier.clone(), options.schedule.clone());
+        let remuda = remuda.to_owned();
+        let earlier = options.earlier.clone();
+        let schedule = options.schedule.clone();
         Self { seed, remuda, earlier, full, clients, replicas, workload, schedule, mutant: planted() }
     }
 
@@ -152,7 +154,8 @@ impl StoredOptions {
     pub(crate) fn again(self, store: PathBuf) -> Result<Options> {
         ensure!(self.mutant == planted(), "this run had a bug planted: set REMUDA_MUTANT={}", self.mutant);
         let Self { seed, remuda, earlier, full, clients, replicas, workload, schedule, .. } = self;
-        let (name, remuda) = ("replay".to_owned(), Some(remuda));
+        let name = "replay".to_owned();
+        let remuda = Some(remuda);
         Ok(Options { name, full, seed, remuda, earlier, store, schedule, clients, replicas, workload })
     }
 }
@@ -258,7 +261,9 @@ async fn run(options: &Options, shape: ClusterConfig, store: &Store) -> Result<(
         );
     }
     tokio::time::sleep(limits::WARM_UP).await;
-    let (cuts, gaps, successions) = (Vec::new(), Vec::new(), Vec::new());
+    let cuts = Vec::new();
+    let gaps = Vec::new();
+    let successions = Vec::new();
     let recorded = Arc::clone(&recorder);
     let mut nemesis =
         Nemesis { cluster: &mut cluster, fabric: &fabric, recorder: recorded, cuts, gaps, store, successions };
@@ -279,7 +284,8 @@ async fn run(options: &Options, shape: ClusterConfig, store: &Store) -> Result<(
     }
     nemesis.end()?;
     traffic.scenarios().set_active(false);
-    let (cuts, gaps) = (std::mem::take(&mut nemesis.cuts), std::mem::take(&mut nemesis.gaps));
+    let cuts = std::mem::take(&mut nemesis.cuts);
+    let gaps = std::mem::take(&mut nemesis.gaps);
     log_progress("healed");
     tokio::time::sleep(limits::COOL_DOWN).await;
     traffic.end_clients().await?;
@@ -301,7 +307,8 @@ async fn run(options: &Options, shape: ClusterConfig, store: &Store) -> Result<(
     traffic.end().await;
     sampler_tasks.shutdown().await;
     recorder.flush()?;
-    let (revision, places) = (Some(revision), cluster.places().into_iter().collect());
+    let revision = Some(revision);
+    let places = cluster.places().into_iter().collect();
     store.write("endings.json", &Endings { wiped, revision, places, ..endings(&workers, cuts) })?;
     let links: Vec<_> =
         fabric.all().into_iter().map(|(from, to, did)| json!({ "from": from, "to": to, "did": did })).collect();

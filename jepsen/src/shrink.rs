@@ -72,7 +72,8 @@ fn judges(store: &Store) -> Result<Vec<String>> {
 fn broken(options: &Options, stored: &StoredOptions, schedule: &[PlannedFault], judges: &[String]) -> Result<bool> {
     let file = options.store.join("schedule.json");
     std::fs::write(&file, serde_json::to_vec(schedule)?)?;
-    let (run, file) = (text(&options.run)?, text(&file)?);
+    let run = text(&options.run)?;
+    let file = text(&file)?;
     let planned: u64 = schedule.iter().map(|planned| planned.lasts + planned.quiet).sum();
     let limit = child::QUICK_RUN_TIMEOUT + Duration::from_millis(planned * 2);
     let ran = child::run(&["replay", run, "--schedule", file], &options.store.join("run"), &stored.mutant, limit)?;
@@ -89,7 +90,8 @@ fn text(path: &Path) -> Result<&str> {
 fn shorten<T: Clone>(mut list: Vec<T>, mut fails: impl FnMut(&[T]) -> Result<bool>) -> Result<Vec<T>> {
     let mut size = list.len().div_ceil(2);
     while size > 0 {
-        let (mut from, before) = (0, list.len());
+        let mut from = 0;
+        let before = list.len();
         while from < list.len() {
             let to = (from + size).min(list.len());
             let shorter = [&list[..from], &list[to..]].concat();

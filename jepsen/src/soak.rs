@@ -41,7 +41,9 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
     let remuda = executable(options.remuda.clone())?;
     let store = std::path::absolute(&options.store)?;
     std::fs::create_dir_all(&store)?;
-    let (file, version, began) = (store.join("rows.jsonl"), rows::version(&remuda)?, Instant::now());
+    let file = store.join("rows.jsonl");
+    let version = rows::version(&remuda)?;
+    let began = Instant::now();
     let mut worst = Validity::Valid;
     let mut failures = 0;
     while began.elapsed() < Duration::from_secs(options.lasts) {
@@ -133,7 +135,8 @@ mod tests {
     #[test]
     fn a_table_grows_by_a_line_per_epoch_below_one_head() {
         let directory = tempfile::tempdir().unwrap();
-        let (table, file) = (directory.path().join("SOAK.md"), directory.path().join("rows.jsonl"));
+        let table = directory.path().join("SOAK.md");
+        let file = directory.path().join("rows.jsonl");
         let row = Row {
             family: String::new(),
             seed: 3,

@@ -149,7 +149,9 @@ impl Generator {
         let presented = if stale { leases.first() } else { leases.last() };
         match presented {
             Some((worker, job, epoch)) if *holds || stale => {
-                let (worker, job, epoch) = (worker.clone(), job.clone(), *epoch);
+                let worker = worker.clone();
+                let job = job.clone();
+                let epoch = *epoch;
                 match self.stream.below(10) {
                     0..=3 => Call::Return { worker, job, epoch, declared: false },
                     4..=7 => Call::Renew { worker, epoch },

@@ -223,7 +223,8 @@ impl Trial {
             .collect();
         let zones =
             (0..workers.len()).map(|index| zone_of(workers.name(u32::try_from(index).expect("a number of Names"))));
-        let (zones, fake_agent_pool) = (zones.collect(), pools.id(FAKE_AGENT_POOL));
+        let zones = zones.collect();
+        let fake_agent_pool = pools.id(FAKE_AGENT_POOL);
         let mut trial = Self { workers, pools, jobs, agents, pool_of, zones, fake_agent_pool, ..Self::default() };
         trial.wanted_in = ops
             .iter()

@@ -108,7 +108,8 @@ impl EventList {
     }
 
     fn unlink(&mut self, node: usize) {
-        let (before, next) = (self.before[node], self.next[node]);
+        let before = self.before[node];
+        let next = self.next[node];
         if before == END {
             self.first = next
         } else {
@@ -120,7 +121,8 @@ impl EventList {
     }
 
     fn link(&mut self, node: usize) {
-        let (before, next) = (self.before[node], self.next[node]);
+        let before = self.before[node];
+        let next = self.next[node];
         if before == END {
             self.first = node
         } else {
@@ -157,7 +159,10 @@ pub(crate) fn search<S: Spec>(spec: &S, calls: &[TimedCall<S::Call>], budget: u6
     let mut visited: HashSet<(Box<[u64]>, S::State)> = HashSet::new();
     // The calls chosen so far, each with the previous state and whether backtracking may skip its alternatives.
     let mut path: Vec<(usize, S::State, bool)> = Vec::new();
-    let (mut at, mut steps, mut farthest, mut stuck) = (walk.first, 0, 0, 0);
+    let mut at = walk.first;
+    let mut steps = 0;
+    let mut farthest = 0;
+    let mut stuck = 0;
     let unanswered = |call: usize| calls[call].returned == u64::MAX;
     // Whether the search is currently trying the calls without a response.
     let mut trying_pending = false;

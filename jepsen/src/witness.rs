@@ -41,7 +41,8 @@ fn real_time(trial: &Trial, violations: &mut Vec<String>) -> Vec<u64> {
     let mut responses: Vec<(u64, u64)> =
         trial.calls.iter().filter_map(|call| Some((call.returned, call.revision?))).collect();
     responses.sort_unstable();
-    let (mut floor, mut next) = (0, 0);
+    let mut floor = 0;
+    let mut next = 0;
     let mut floors = Vec::with_capacity(trial.calls.len());
     for call in &trial.calls {
         while next < responses.len() && responses[next].0 < call.asked {
@@ -68,7 +69,8 @@ fn replay<'a>(trial: &'a Trial, violations: &mut Vec<String>) -> Model<'a> {
         (0..).zip(&trial.calls).filter_map(|(index, call)| Some((call.revision?, index))).collect();
     order.sort_unstable();
     let mut model = Model::new(trial);
-    let (mut next, mut at) = (0, 0);
+    let mut next = 0;
+    let mut at = 0;
     let mut open: Vec<&CheckedCall> = Vec::new();
     for entry in trial.facts.chunk_by(|a, b| a.revision == b.revision) {
         let revision = entry[0].revision;

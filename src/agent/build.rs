@@ -5,7 +5,8 @@ use std::path::PathBuf;
 
 fn main() -> std::io::Result<()> {
     println!("cargo::rerun-if-changed=.");
-    let (mut directories, mut sources) = (vec![PathBuf::from(".")], Vec::new());
+    let mut directories = vec![PathBuf::from(".")];
+    let mut sources = Vec::new();
     while let Some(directory) = directories.pop() {
         for entry in std::fs::read_dir(directory)? {
             let path = entry?.path();

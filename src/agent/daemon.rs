@@ -113,7 +113,9 @@ impl Agent {
         let machine = state_dir.machine(&machine_id())?;
         let host = open_host(config, launcher)?;
         let boot_id = crate::os::process::boot_id().context("cannot read this host's boot id")?;
-        let (stop, closing, tasks) = (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
+        let stop = CancellationToken::new();
+        let closing = CancellationToken::new();
+        let tasks = TaskTracker::new();
         let records =
             config.workers.iter().map(|worker| Ok((worker.name.clone(), load_worker_record(&state_dir, worker)?)));
         let records = records.collect::<anyhow::Result<Vec<_>>>()?;
@@ -164,7 +166,8 @@ impl Agent {
             capabilities: capabilities.present(),
             missing_capabilities: capabilities.missing(),
         };
-        let (agent, endpoint) = (&identity.id, &description.execution_endpoint);
+        let agent = &identity.id;
+        let endpoint = &description.execution_endpoint;
         tracing::info!(agent, endpoint, missing = ?description.missing_capabilities, "agent started");
         let describe_workers = describe_workers(Arc::clone(&workers), Arc::clone(&host), labels, boot_id);
         let sessions = SessionManager {
@@ -257,7 +260,8 @@ impl Agent {
             // Skip roots that were prepared in advance and have no lease yet. They are discarded when the agent exits.
             let is_lease = |lease: &LeasePaths| crate::supervisor::is_prepared(lease).unwrap_or(true);
             for lease in epochs.into_iter().map(|epoch| roots.lease(epoch)).filter(is_lease) {
-                let (worker, grace) = (handle.name.clone(), grace.unwrap_or(limits::STOP_GRACE_PERIOD));
+                let worker = handle.name.clone();
+                let grace = grace.unwrap_or(limits::STOP_GRACE_PERIOD);
                 ending.spawn(async move {
                     let cancel = CancellationToken::new();
                     let deadline = std::time::Instant::now() + grace + limits::RESULTS_TIMEOUT;
@@ -306,7 +310,9 @@ fn load_worker_record(state_dir: &StateFolder, worker: &WorkerConfig) -> anyhow:
     let record = match state_dir.worker(&worker.name)? {
         Some(known) if known.pool == worker.pool => return Ok(known),
         Some(known) if known.facts.retired.is_none() => {
-            let (name, pool, wanted) = (&worker.name, &known.pool, &worker.pool);
+            let name = &worker.name;
+            let pool = &known.pool;
+            let wanted = &worker.pool;
             tracing::error!(
                 name,
                 pool,
@@ -383,7 +389,8 @@ fn acceptor(state_dir: &StateFolder, secure: bool, protocol: Protocol) -> anyhow
     if !secure {
         return Ok((Door::default(), None));
     }
-    let (text, name) = (state_dir.certificate()?, Path::new("the agent's certificate"));
+    let text = state_dir.certificate()?;
+    let name = Path::new("the agent's certificate");
     Ok((Door::with_certificate(name, &text, protocol)?, Some(make::fingerprint(name, &text)?)))
 }
 

@@ -52,7 +52,8 @@ fn run_task(arguments: &[OsString], env: Env<'_>) -> ExitCode {
         }
         Some(Ok(HelperTask::InPlace {})) => match sandbox::wait_and_enter_sandbox() {
             Ok(spec) => {
-                let (arguments, env) = (spec.command.iter().map(OsString::from).collect::<Vec<_>>(), Some(&spec.env));
+                let arguments = spec.command.iter().map(OsString::from).collect::<Vec<_>>();
+                let env = Some(&spec.env);
                 let work = || if spec.is_own { run_task(&arguments, env) } else { exec_command(&arguments, env) };
                 if spec.terminal { with_controlling_terminal(work) } else { work() }
             }

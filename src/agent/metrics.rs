@@ -154,7 +154,8 @@ impl Metrics {
     /// Renders all metrics in the OpenMetrics text format.
     pub fn text(&self) -> String {
         self.heartbeat_age.set(self.heartbeat_age().map_or(0.0, |age| age.as_secs_f64()));
-        let (mut text, registry) = (String::new(), self.registry.lock());
+        let mut text = String::new();
+        let registry = self.registry.lock();
         self.log_lines_lost.inc_by(remuda_daemon::log::lines_lost().saturating_sub(self.log_lines_lost.get()));
         prometheus_client::encoding::text::encode(&mut text, &registry).expect("writing to a string does not fail");
         text
@@ -219,7 +220,10 @@ pub async fn serve(
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             };
-            let (door, metrics, ready, stop) = (door.clone(), Arc::clone(&metrics), ready.clone(), stop.clone());
+            let door = door.clone();
+            let metrics = Arc::clone(&metrics);
+            let ready = ready.clone();
+            let stop = stop.clone();
             let serving = async move {
                 // The acceptor logs why it rejected the connection.
                 let Ok(connection) = door.take(stream).await else { return };

@@ -121,7 +121,8 @@ fn parse_set_flags(sets: &[String]) -> Result<Vec<(String, String)>, Failure> {
 }
 
 pub(crate) fn shut_down_on_signal(shutdown: &CancellationToken) -> Result<(), Failure> {
-    let (mut signals, shutdown) = (Signals::new()?, shutdown.clone());
+    let mut signals = Signals::new()?;
+    let shutdown = shutdown.clone();
     let has_terminal = File::open("/dev/tty").is_ok();
     for other in [SignalKind::user_defined1(), SignalKind::user_defined2()] {
         // The handler stays installed after its listener is dropped.

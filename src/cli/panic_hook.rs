@@ -22,7 +22,8 @@ const LOG_TIMEOUT: Duration = Duration::from_secs(1);
 /// Installs a panic hook that aborts the process on any panic outside a request handler.
 pub(crate) fn abort_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
-        let (text, trace) = (panic.to_string(), Backtrace::capture());
+        let text = panic.to_string();
+        let trace = Backtrace::capture();
         if is_caught() {
             let trace = (trace.status() == BacktraceStatus::Captured).then(|| trace.to_string());
             return tracing::error!(trace, "a bug in remuda caused a panic in a request handler: {text}");

@@ -65,7 +65,8 @@ pub(crate) fn parse_file(path: &Path, text: &str) -> Result<Vec<DesiredPool>, Ve
     }
     for (i, pool) in wanted.iter().enumerate() {
         if wanted.iter().take(i).any(|earlier: &DesiredPool| earlier.name == pool.name) {
-            let (origin, problem) = (Origin::Whole(path.to_owned()), "is defined twice".to_owned());
+            let origin = Origin::Whole(path.to_owned());
+            let problem = "is defined twice".to_owned();
             parser.problems.push(Problem { origin, key: pool.name.clone(), problem });
         }
     }
@@ -75,7 +76,8 @@ pub(crate) fn parse_file(path: &Path, text: &str) -> Result<Vec<DesiredPool>, Ve
 /// Parses `--set KEY=VALUE` arguments. Returns the spec and the list of keys, which serves as an update mask.
 pub(crate) fn parse_settings(sets: &[String]) -> Result<(PoolSpec, Vec<String>), Vec<Problem>> {
     let mut message = empty_spec();
-    let (mut mask, mut parser) = (Vec::new(), SpecParser { origin: &|_| Origin::Flag, problems: Vec::new() });
+    let mut mask = Vec::new();
+    let mut parser = SpecParser { origin: &|_| Origin::Flag, problems: Vec::new() };
     for set in sets {
         let Some((key, value)) = set.split_once('=') else {
             parser.add_problem(0, set, "must be KEY=VALUE");

@@ -139,7 +139,8 @@ impl Project {
     /// Reads a directory's `.remudaignore`, unless it was already read. An invalid file is an error, because it may be
     /// meant to exclude secrets.
     fn read_rules(&self, directory: &Path, rules: &mut Rules, ignored: &mut ProjectDone) -> Result<(), Failure> {
-        let (name, bytes) = (directory.join(IGNORE_FILE), directory.as_os_str().as_bytes());
+        let name = directory.join(IGNORE_FILE);
+        let bytes = directory.as_os_str().as_bytes();
         let file = self.top.join(&name);
         if !file.is_file() || ignored.ignore_files.iter().any(|known| known.folder == bytes) {
             return Ok(());
@@ -160,7 +161,8 @@ impl Project {
     fn walk(&self, rules: &mut Rules, ignored: &mut ProjectDone) -> Result<Vec<Vec<u8>>, Failure> {
         let is_included =
             |rules: &Rules, path: &Path, is_dir| rules.ignore(path, is_dir).map_or(!self.has_git, |ignored| !ignored);
-        let (mut found, mut pending) = (Vec::new(), vec![PathBuf::new()]);
+        let mut found = Vec::new();
+        let mut pending = vec![PathBuf::new()];
         while let Some(directory) = pending.pop() {
             let is_wanted = directory.as_os_str().is_empty() || is_included(rules, &directory, true);
             let entries =
@@ -177,8 +179,8 @@ impl Project {
             }
             let only = self.entries.as_ref().filter(|_| directory.as_os_str().is_empty());
             for entry in entries.iter().filter(|entry| only.is_none_or(|only| only.contains(&entry.file_name()))) {
-                let (path, is_dir) =
-                    (directory.join(entry.file_name()), entry.file_type().is_ok_and(|kind| kind.is_dir()));
+                let path = directory.join(entry.file_name());
+                let is_dir = entry.file_type().is_ok_and(|kind| kind.is_dir());
                 if is_dir && (rules.bring_any() || is_included(rules, &path, true)) {
                     pending.push(path);
                 } else if !is_dir && is_included(rules, &path, false) {

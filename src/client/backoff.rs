@@ -104,8 +104,10 @@ mod tests {
 
     #[test]
     fn delays_are_jittered_and_double_up_to_the_maximum() {
-        let (min, max) = (Duration::from_millis(50), Duration::from_secs(1));
-        let (mut backoff, mut bound) = (Backoff::new(min, max), min);
+        let min = Duration::from_millis(50);
+        let max = Duration::from_secs(1);
+        let mut backoff = Backoff::new(min, max);
+        let mut bound = min;
         for _ in 0..20 {
             assert!(backoff.pause() <= bound);
             bound = (bound * 2).min(max);

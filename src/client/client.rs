@@ -186,7 +186,8 @@ impl Client {
     pub async fn write_with<R: Write>(&self, patience: Patience, request: R) -> Result<Answered<R::Answer>, Error> {
         let deadline = deadline_after(patience.total);
         let window = requests::limits::REQUEST_LIFETIME.max(patience.total);
-        let (mut attempts, mut outcome_unknown) = (0, false);
+        let mut attempts = 0;
+        let mut outcome_unknown = false;
         loop {
             attempts += 1;
             let ticket = if request.waits() {
@@ -256,7 +257,8 @@ impl Client {
 
     async fn list_once<R: Paged>(&self, mut request: R) -> Result<R::Answer, Error> {
         let first = self.ask_with(Patience::default(), request.clone()).await?;
-        let (mut merged, url) = (first.answer, first.url);
+        let mut merged = first.answer;
+        let url = first.url;
         while !R::next_page(&merged).is_empty() {
             request.at_page(R::next_page(&merged).to_owned());
             // A page token is only valid at the replica that issued it.

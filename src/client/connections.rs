@@ -149,10 +149,8 @@ mod tests {
                 .map(|_| connections.least_loaded(Purpose::Wait)),
         );
         assert_eq!(connections.waits.len(), limits::MAX_CONNECTIONS);
-        let (most, least) = (
-            connections.waits.iter().map(Connection::in_use).max(),
-            connections.waits.iter().map(Connection::in_use).min(),
-        );
+        let most = connections.waits.iter().map(Connection::in_use).max();
+        let least = connections.waits.iter().map(Connection::in_use).min();
         assert!(most.zip(least).is_some_and(|(most, least)| most - least <= 1), "{most:?} {least:?}");
         assert_eq!((connections.leases.len(), connections.others.len()), (0, 0));
         drop(calls);

@@ -251,7 +251,8 @@ impl Execution {
 
     fn request(&self) -> ExecuteRequest {
         let (lease, execution) = self.command_reference();
-        let (merge_output, terminal) = (self.merge_output, self.terminal);
+        let merge_output = self.merge_output;
+        let terminal = self.terminal;
         ExecuteRequest {
             lease,
             execution,
@@ -294,7 +295,8 @@ impl Execution {
     /// # Errors
     /// Fails if the agent refuses the request or cannot be reached.
     pub async fn close_output(&self, stdout: bool, stderr: bool) -> Result<(), Error> {
-        let ((lease, execution), signal) = (self.command_reference(), limits::SIGPIPE);
+        let (lease, execution) = self.command_reference();
+        let signal = limits::SIGPIPE;
         let request = SignalExecutionRequest { lease, execution, signal, close_stdout: stdout, close_stderr: stderr };
         self.call(&request, async |mut agent, r| agent.signal_execution(r).await).await?;
         Ok(())
@@ -307,7 +309,8 @@ impl Execution {
     /// Fails if the agent refuses the request or cannot be reached.
     pub async fn write(&self, mut offset: u64, data: &[u8], end: bool) -> Result<u64, Error> {
         let until = offset + data.len() as u64;
-        let (mut remaining, mut backoff) = (data, UNREAD_INPUT_BACKOFF);
+        let mut remaining = data;
+        let mut backoff = UNREAD_INPUT_BACKOFF;
         loop {
             let chunk = &remaining[..remaining.len().min(limits::MAX_INPUT_BYTES)];
             let last = chunk.len() == remaining.len();
@@ -507,7 +510,8 @@ impl Execution {
 }
 
 pub(crate) fn lease_proof(key: &LeaseKey) -> LeaseProof {
-    let (worker, secret) = (key.worker.to_string(), key.secret.bytes().to_vec());
+    let worker = key.worker.to_string();
+    let secret = key.secret.bytes().to_vec();
     LeaseProof { worker, epoch: key.epoch, secret, granted_revision: key.granted_revision }
 }
 
@@ -619,7 +623,8 @@ impl Attachment<'_> {
         if end <= *seen {
             return None;
         }
-        let (gap, overlap) = (chunk.offset.saturating_sub(*seen), seen.saturating_sub(chunk.offset));
+        let gap = chunk.offset.saturating_sub(*seen);
+        let overlap = seen.saturating_sub(chunk.offset);
         *seen = end;
         let mut data = chunk.data;
         data.drain(..usize::try_from(overlap).unwrap_or(0));

@@ -152,7 +152,8 @@ impl ClusterIdentity {
         if sender.cluster != self.cluster {
             if !self.may_take_over(url, now) {
                 if has_changed && self.is_configured(url) {
-                    let (expected, found) = (&self.cluster, sender.cluster);
+                    let expected = &self.cluster;
+                    let found = sender.cluster;
                     tracing::warn!(url, expected, found, "a configured endpoint belongs to a different cluster");
                 }
                 return false;

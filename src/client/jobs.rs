@@ -33,7 +33,9 @@ impl Client {
     /// Returns `LEASE_ENDED` or `STALE_LEASE` if the lease is no longer valid, and `UPGRADE_UNFINISHED` if the cluster
     /// does not support this call yet. Also fails if no replica responds.
     pub async fn describe_job(&self, key: &LeaseKey, name: &str, labels: HashMap<String, String>) -> Result<(), Error> {
-        let (worker, secret, job_id) = (key.worker.to_string(), key.secret.bytes().to_vec(), name.to_owned());
+        let worker = key.worker.to_string();
+        let secret = key.secret.bytes().to_vec();
+        let job_id = name.to_owned();
         self.ask(v1::DescribeJobRequest { worker, epoch: key.epoch, secret, job_id, job_labels: labels })
             .await
             .map(drop)
@@ -101,8 +103,10 @@ impl Logs {
     /// # Errors
     /// Returns the same errors as [`Logs::commands`].
     pub async fn read(&self, id: &str, offsets: [u64; 2], wait: bool) -> Result<ReadOutputResponse, Error> {
-        let ([stdout_offset, stderr_offset], lease) = (offsets, Some(lease_proof(&self.key)));
-        let (id, wait) = (id.to_owned(), wait.then_some(OUTPUT_POLL_TIMEOUT));
+        let [stdout_offset, stderr_offset] = offsets;
+        let lease = Some(lease_proof(&self.key));
+        let id = id.to_owned();
+        let wait = wait.then_some(OUTPUT_POLL_TIMEOUT);
         self.await_response(self.agent.clone().read_output(ReadOutputRequest {
             lease,
             id,

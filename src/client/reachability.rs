@@ -291,7 +291,9 @@ impl Drop for UnusedLease {
         self.client.let_go(&self.lease);
         // Nothing can be sent without a runtime, so in that case the lease is left to expire.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            let (client, key, outcome) = (self.client.clone(), self.lease.key().clone(), self.outcome);
+            let client = self.client.clone();
+            let key = self.lease.key().clone();
+            let outcome = self.outcome;
             runtime.spawn(async move { client.return_unused_or(&key, outcome).await });
         }
     }

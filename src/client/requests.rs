@@ -189,10 +189,8 @@ mod tests {
     #[tokio::test]
     async fn ids_are_short_enough_and_grow_by_one() {
         let requests = RequestIdAllocator::new();
-        let (a, b) = (
-            requests.allocate_ticket(5, limits::REQUEST_LIFETIME).await,
-            requests.allocate_ticket(5, limits::REQUEST_LIFETIME).await,
-        );
+        let a = requests.allocate_ticket(5, limits::REQUEST_LIFETIME).await;
+        let b = requests.allocate_ticket(5, limits::REQUEST_LIFETIME).await;
         let sequence = |t: &Ticket| t.request_id().split_once('/').map(|(_, s)| s.to_owned());
         assert_eq!((sequence(&a).as_deref(), sequence(&b).as_deref()), (Some("1"), Some("2")));
         assert_eq!(a.not_after_ms(), 60_005);
@@ -211,7 +209,8 @@ mod tests {
             requests.allocate_ticket(7, limits::REQUEST_LIFETIME).await,
             requests.allocate_unsequenced_ticket(7, limits::REQUEST_LIFETIME),
         ] {
-            let (first, second) = (ticket.options(1), ticket.options(2));
+            let first = ticket.options(1);
+            let second = ticket.options(2);
             assert_eq!((&first.request_id, first.not_after_ms), (&second.request_id, second.not_after_ms));
             assert_eq!((first.attempt, second.attempt), (1, 2));
         }
@@ -221,10 +220,8 @@ mod tests {
     async fn answered_below_tracks_the_oldest_sequenced_request_only() {
         let requests = RequestIdAllocator::new();
         let separate = requests.allocate_unsequenced_ticket(0, limits::REQUEST_LIFETIME);
-        let (a, b) = (
-            requests.allocate_ticket(0, limits::REQUEST_LIFETIME).await,
-            requests.allocate_ticket(0, limits::REQUEST_LIFETIME).await,
-        );
+        let a = requests.allocate_ticket(0, limits::REQUEST_LIFETIME).await;
+        let b = requests.allocate_ticket(0, limits::REQUEST_LIFETIME).await;
         assert_eq!((separate.options(1).answered_below, b.options(1).answered_below), (0, 1));
         drop(a);
         assert_eq!(b.options(2).answered_below, 2);

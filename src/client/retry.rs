@@ -197,7 +197,9 @@ where
             }
         }
         let attempt = retry.begin_attempt(&url, channel)?;
-        let (number, timeout, sent) = (attempt.number, attempt.timeout, BootInstant::now());
+        let number = attempt.number;
+        let timeout = attempt.timeout;
+        let sent = BootInstant::now();
         let token = endpoints.token();
         let sending = with_task_token(token.clone(), async { send(attempt).await });
         match tokio::time::timeout(timeout, sending).await {

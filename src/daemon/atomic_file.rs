@@ -140,7 +140,8 @@ mod tests {
     #[test]
     fn write_replaces_file_and_removes_temporary() {
         let directory = tempfile::tempdir().unwrap();
-        let (path, temporary) = (directory.path().join("record"), directory.path().join("record.new"));
+        let path = directory.path().join("record");
+        let temporary = directory.path().join("record.new");
         for synced in [Durability::Nothing, Durability::Content, Durability::ContentAndName] {
             let file = AtomicFile { path: &path, temporary: &temporary, mode: 0o600, synced };
             // Simulate a longer temporary file that a crash left behind.
@@ -160,7 +161,8 @@ mod tests {
     #[test]
     fn exchange_keeps_old_file_for_reuse() {
         let directory = tempfile::tempdir().unwrap();
-        let (path, temporary) = (directory.path().join("record"), directory.path().join("record.new"));
+        let path = directory.path().join("record");
+        let temporary = directory.path().join("record.new");
         let file = AtomicFile { path: &path, temporary: &temporary, mode: 0o640, synced: Durability::ContentAndName };
         for content in ["first", "2nd", "the third"] {
             file.exchange(content.as_bytes()).unwrap();

@@ -52,8 +52,10 @@ struct Mount<'a> {
 impl Mount<'_> {
     fn parse(line: &str) -> Option<Mount<'_>> {
         let fields: Vec<&str> = line.split(' ').collect();
-        let (root, mount_point, options, superblock_options) =
-            (fields.get(3)?, fields.get(4)?, fields.get(5)?, fields.last()?);
+        let root = fields.get(3)?;
+        let mount_point = fields.get(4)?;
+        let options = fields.get(5)?;
+        let superblock_options = fields.last()?;
         let has = |options: &str, wanted| options.split(',').any(|option| option == wanted);
         Some(Mount { root, mount_point, is_read_only_bind: has(options, "ro") && has(superblock_options, "rw") })
     }

@@ -103,11 +103,14 @@ impl Load {
         W: Fn(Call) -> F + Clone + Send + 'static,
         F: Future<Output = ()> + Send + 'static,
     {
-        let (began, count) = (Instant::now(), self.count.unwrap_or(u64::MAX));
-        let (until, next) = (began + self.time, Arc::new(AtomicU64::new(0)));
+        let began = Instant::now();
+        let count = self.count.unwrap_or(u64::MAX);
+        let until = began + self.time;
+        let next = Arc::new(AtomicU64::new(0));
         let mut callers = JoinSet::new();
         for caller in 0..self.callers {
-            let (work, next) = (work.clone(), Arc::clone(&next));
+            let work = work.clone();
+            let next = Arc::clone(&next);
             callers.spawn(async move {
                 let mut made = 0;
                 while Instant::now() < until {
@@ -133,11 +136,14 @@ impl Load {
         let schedule = Schedule { began: Instant::now(), per_second };
         let total = schedule.calls_due_within(self.time).min(self.count.unwrap_or(u64::MAX));
         let start_deadline = schedule.began + self.time * limits::LATE;
-        let (gate, next) = (Arc::new(Semaphore::new(0)), Arc::new(AtomicU64::new(0)));
+        let gate = Arc::new(Semaphore::new(0));
+        let next = Arc::new(AtomicU64::new(0));
         let pacer = Pacer::start(schedule, total, self.callers, Arc::clone(&gate));
         let mut callers = JoinSet::new();
         for caller in 0..self.callers {
-            let (work, gate, next) = (work.clone(), Arc::clone(&gate), Arc::clone(&next));
+            let work = work.clone();
+            let gate = Arc::clone(&gate);
+            let next = Arc::clone(&next);
             callers.spawn(async move {
                 let mut made = 0;
                 loop {

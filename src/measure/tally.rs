@@ -118,7 +118,8 @@ pub struct Latency {
 
 impl Summary {
     fn new(name: &str, series: &OperationStats, time: Duration) -> Self {
-        let (succeeded, seconds) = (series.took.len(), time.as_secs_f64());
+        let succeeded = series.took.len();
+        let seconds = time.as_secs_f64();
         Self {
             operation: name.to_owned(),
             succeeded,

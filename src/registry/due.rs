@@ -78,7 +78,8 @@ pub fn has_deadline(state: &State) -> bool {
 /// Returns the command for a worker whose deadline has passed.
 fn deadline_command(state: &State, id: &WorkerId) -> Command {
     let row = state.worker(id).expect("the index lists only workers that exist");
-    let (worker, token) = (id.clone(), row.token);
+    let worker = id.clone();
+    let token = row.token;
     match &row.state {
         WorkerState::Cleaning(cleaning) => Command::EndRun { worker, run: cleaning.run },
         WorkerState::Busy(lease) => Command::EndLease { worker, epoch: lease.epoch },
@@ -143,7 +144,8 @@ fn push_trims(state: &State, commands: &mut Vec<Command>) {
             state.index.job_key_ends.iter().take_while(|(at, _)| *at < now).take(MAX_TRIMMED_ROWS).count(),
         );
     }
-    let (outcomes, clients) = (state.outcomes.expiry_times(), &state.index.client_ends);
+    let outcomes = state.outcomes.expiry_times();
+    let clients = &state.index.client_ends;
     let late = |at: LogTime| at + limits::TRIM_SLACK < now;
     if outcomes.first().is_some_and(|(at, _)| late(*at)) || clients.first().is_some_and(|(at, _)| late(*at)) {
         let outcomes = outcomes.iter().take_while(|(at, _)| *at < now).take(MAX_TRIMMED_ROWS).count();

@@ -166,10 +166,13 @@ impl State {
     /// queue represents the whole queue.
     fn waiting_job_problems(&self, pool: &PoolId) -> Vec<Need> {
         let Some(index) = self.index.pools.get(pool) else { return Vec::new() };
-        let (mut found, mut served, mut first) = (Vec::new(), 0, None::<LogTime>);
+        let mut found = Vec::new();
+        let mut served = 0;
+        let mut first = None::<LogTime>;
         for ((key, several), queue) in &index.wait_queues {
             let Some(waiter) = queue.waiters.first().and_then(|(_, id)| self.waiters.get(id)) else { continue };
-            let (count, wanted) = (queue.waiters.len() as u64, u64::from(*several));
+            let count = queue.waiters.len() as u64;
+            let wanted = u64::from(*several);
             if count_in_service(&self.matching_worker_counts(pool, index, (key, queue))) >= wanted {
                 // More workers would not help jobs that wait for a named worker, are preemptible or are held back by a
                 // limit.

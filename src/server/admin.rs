@@ -77,7 +77,8 @@ pub async fn serve(listener: TcpListener, door: Door, admin: Arc<Admin>, more: R
 /// data to protect yet.
 async fn authorize(State(admin): State<Arc<Admin>>, request: Request, next: Next) -> Response {
     if let Some(replica) = admin.replica.get() {
-        let (page, token) = (request.uri().path().to_owned(), request.headers().get(header::AUTHORIZATION).cloned());
+        let page = request.uri().path().to_owned();
+        let token = request.headers().get(header::AUTHORIZATION).cloned();
         let deadline = Instant::now() + AUTH_TIMEOUT;
         let caller = replica.access.identify(&replica.node, (&page, token), Origin::Pages, deadline).await;
         let Refused { failure, caller } = match caller {

@@ -241,7 +241,9 @@ pub struct MemberAddress {
 impl TlsSettings {
     /// Returns the files for mutual TLS between replicas, or `None` if TLS is off.
     pub fn replica(&self) -> Option<ReplicaFiles> {
-        let (cert, key, ca) = (self.cert.clone()?, self.key.clone()?, self.ca.clone()?);
+        let cert = self.cert.clone()?;
+        let key = self.key.clone()?;
+        let ca = self.ca.clone()?;
         Some(ReplicaFiles { cert, key, ca, name: self.peer_name.clone() })
     }
 
@@ -315,7 +317,8 @@ impl ServerConfig {
     /// address.
     pub fn admin_endpoint(&self) -> String {
         // Use the peer host, because the client endpoint may be a load balancer.
-        let (listens, peer) = (self.listen.admin, self.peer_endpoint());
+        let listens = self.listen.admin;
+        let peer = self.peer_endpoint();
         let host = endpoint(&peer).map(|(host, _)| host).filter(|_| listens.ip().is_unspecified());
         host.map_or_else(|| listens.to_string(), |host| format!("{host}:{}", listens.port()))
     }

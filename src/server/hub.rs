@@ -114,7 +114,9 @@ impl Hub {
 
     /// Creates an inbox that is subscribed to `keys`.
     pub fn inbox(self: &Arc<Self>, keys: Vec<Key>) -> Arc<Inbox> {
-        let (hub, dirty, woken) = (Arc::downgrade(self), Mutex::default(), Notify::new());
+        let hub = Arc::downgrade(self);
+        let dirty = Mutex::default();
+        let woken = Notify::new();
         let inbox = Arc::new(Inbox { hub, keys, dirty, woken });
         let mut inboxes = self.inboxes.lock();
         for key in &inbox.keys {

@@ -137,7 +137,8 @@ async fn run_with_raft_runtime(
     let parts = Components::new(&config);
     // This guard also stops all tasks on an early return.
     let _closed = parts.closing.clone().drop_guard();
-    let (acceptor, console) = (transport.operators.clone(), console::router(parts.console.clone()));
+    let acceptor = transport.operators.clone();
+    let console = console::router(parts.console.clone());
     let admin = tokio::spawn(admin::serve(operators, acceptor, parts.admin.clone(), console));
     tokio::spawn(transport.clone().keep(parts.closing.clone()));
     let starting = raft.run(start_node(node_settings(&config, transport), parts.hooks()));
@@ -182,7 +183,8 @@ async fn run_with_raft_runtime(
 /// Starts the node and its guards. All tasks run on the caller's runtime, which is Raft's own.
 async fn start_node(settings: NodeSettings, hooks: Hooks) -> Result<Node, StartError> {
     let (marks, reached) = mpsc::unbounded_channel();
-    let (data_dir, disk_reserve) = (settings.data_dir.clone(), settings.disk_reserve_bytes);
+    let data_dir = settings.data_dir.clone();
+    let disk_reserve = settings.disk_reserve_bytes;
     let start_guards = move |node: &Node| -> std::io::Result<()> {
         tasks::watchdog::start(node, data_dir, disk_reserve)?;
         tokio::spawn(tasks::digest::run(node.clone(), reached));
@@ -255,7 +257,8 @@ impl Components {
         let minutes = Minutes::new();
         let publisher = Publisher::new(hub.clone(), metrics.clone(), minutes.clone());
         let acquires = OpenAcquires::new();
-        let (min, max) = (Millis(config.agents.heartbeat_min_ms), Millis(config.agents.heartbeat_max_ms));
+        let min = Millis(config.agents.heartbeat_min_ms);
+        let max = Millis(config.agents.heartbeat_max_ms);
         let liveness = Liveness::new(min, max, acquires.clone(), metrics.clone());
         let (progress, waits_for) = signal::channel("starting".to_owned());
         let closing = CancellationToken::new();

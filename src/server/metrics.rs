@@ -71,9 +71,11 @@ impl Default for Metrics {
 impl Metrics {
     /// Creates and registers the metrics, with all values at zero.
     pub fn new() -> Self {
-        let (calls, pools, replication) =
-            (CallMetrics::default(), PoolMetrics::default(), ReplicationMetrics::default());
-        let (mut registry, log_lines_lost) = (Registry::default(), Counter::default());
+        let calls = CallMetrics::default();
+        let pools = PoolMetrics::default();
+        let replication = ReplicationMetrics::default();
+        let mut registry = Registry::default();
+        let log_lines_lost = Counter::default();
         calls.register(&mut registry);
         let ours = registry.sub_registry_with_prefix("remuda");
         pools.register(ours);
@@ -118,7 +120,8 @@ impl Metrics {
 
     /// Encodes all metrics in the OpenMetrics text format.
     pub fn text(&self) -> String {
-        let (mut text, registry) = (String::new(), self.registry.lock());
+        let mut text = String::new();
+        let registry = self.registry.lock();
         self.log_lines_lost.inc_by(remuda_daemon::log::lines_lost().saturating_sub(self.log_lines_lost.get()));
         // Writing to a string does not fail.
         let _ = prometheus_client::encoding::text::encode(&mut text, &registry);

@@ -145,7 +145,8 @@ impl PoolActivity {
 /// Returns the wait time of each lease in `events` that was granted to a waiter, keyed by epoch. The wait time is in a
 /// `WaiterEnded` event, which follows the waiter's leases and names the first of them.
 fn wait_times_by_epoch(events: &[Event]) -> BTreeMap<Token, Millis> {
-    let (mut found, mut ended) = (BTreeMap::new(), None);
+    let mut found = BTreeMap::new();
+    let mut ended = None;
     for event in events.iter().rev() {
         match &event.fact {
             Fact::WaiterEnded { end, waited, .. } => {
@@ -232,7 +233,8 @@ impl Minutes {
         loop {
             let backfilled = self.history.lock().backfilled;
             if !backfilled {
-                let (minutes, same) = (Arc::clone(self), node.clone());
+                let minutes = Arc::clone(self);
+                let same = node.clone();
                 run_to_completion(&self.backfill_lock, async move { minutes.backfill(&same).await }).await?;
             }
             let (present, revision) = node.read(|state| (CurrentCounts::of(state, pool), state.revision()));
@@ -266,9 +268,12 @@ impl Minutes {
             *history = History { through, since: Some(through), ..History::default() };
             through
         };
-        let (mut earlier, mut read, mut first) = (PoolActivity::default(), 0, None);
+        let mut earlier = PoolActivity::default();
+        let mut read = 0;
+        let mut first = None;
         let rows = node.rows().await?;
-        let (mut next, until) = (row::events_key(Revision(0)), row::events_key(Revision(since.0 + 1)));
+        let mut next = row::events_key(Revision(0));
+        let until = row::events_key(Revision(since.0 + 1));
         loop {
             let found = rows.scan(next, until.clone(), REVISIONS_PER_SCAN).await.map_err(Failure::unreadable)?;
             for (_, value) in &found {
@@ -312,7 +317,8 @@ fn minute_series(hour: &ActivityByMinute, (first, now): (u64, u64), free: u64, w
     let signed = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
     // The counted events may be a few entries ahead of the state, so a count can come out negative.
     let clamp_to_u32 = |count: i64| u32::try_from(count.max(0)).unwrap_or(u32::MAX);
-    let (mut free, mut waiting) = (signed(free), signed(waiting));
+    let mut free = signed(free);
+    let mut waiting = signed(waiting);
     let empty = MinuteActivity::default();
     let mut series = Vec::new();
     // The leader's clock may be ahead.
@@ -434,7 +440,9 @@ mod tests {
             event
         };
         let end = WaiterEnd::Granted { worker: WorkerId::new("ci", "w-1"), epoch: Token(5) };
-        let (pool, waiter, waited) = (PoolId::from("ci"), WaiterId(1), Millis(1_500));
+        let pool = PoolId::from("ci");
+        let waiter = WaiterId(1);
+        let waited = Millis(1_500);
         let served = event(1, Fact::WaiterEnded { pool, waiter, request: None, end, waited });
         let found = wait_times_by_epoch(&[leased(4), leased(5), leased(6), served, leased(7)]);
         assert_eq!(found, BTreeMap::from([(Token(5), waited), (Token(6), waited)]));
@@ -447,7 +455,8 @@ mod tests {
         let mut backfilled = PoolActivity::default();
         backfilled.add(&all);
         for cut in 0..=all.len() {
-            let (mut earlier, mut later) = (PoolActivity::default(), PoolActivity::default());
+            let mut earlier = PoolActivity::default();
+            let mut later = PoolActivity::default();
             earlier.add(&all[..cut]);
             later.add(&all[cut..]);
             later.add_earlier(earlier);
@@ -457,7 +466,8 @@ mod tests {
 
     #[test]
     fn reports_nothing_before_the_backfill() {
-        let (minutes, pool) = (Minutes::new(), PoolId::from("ci"));
+        let minutes = Minutes::new();
+        let pool = PoolId::from("ci");
         let has_report = || minutes.report(&pool, CurrentCounts { free: 3, waiting: 0, created: 0 }, 100).is_some();
         assert!(!has_report(), "three workers would have been free for an hour");
         minutes.history.lock().backfilled = true;
@@ -469,8 +479,9 @@ mod tests {
     #[tokio::test]
     async fn backfill_finishes_after_the_caller_is_cancelled() {
         let lock = Arc::default();
-        let ((begun, is_begun), (end, may_end), (ended, is_ended)) =
-            (oneshot::channel(), oneshot::channel::<()>(), oneshot::channel());
+        let (begun, is_begun) = oneshot::channel();
+        let (end, may_end) = oneshot::channel::<()>();
+        let (ended, is_ended) = oneshot::channel();
         let work = async move {
             let _ = begun.send(());
             let _ = may_end.await;

@@ -289,7 +289,8 @@ mod tests {
     /// Paginates rows of the given lengths and returns the lengths on each page. A length of zero stands for a skipped
     /// row.
     fn pages(size: usize, lengths: &[usize]) -> Vec<Vec<usize>> {
-        let (mut pages, mut after) = (Vec::new(), Vec::new());
+        let mut pages = Vec::new();
+        let mut after = Vec::new();
         loop {
             let mut page = PageBuilder::new(size, after);
             let first = page.last_key().first().map_or(0, |last| usize::from(*last) + 1);

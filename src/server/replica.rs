@@ -112,7 +112,8 @@ impl Replica {
     /// Converts a failure to the error message for one call on a multiplexed stream.
     pub fn call_failure(&self, failure: Failure) -> v1::CallFailure {
         let status = self.status(failure);
-        let (code, message) = (status.code() as i32, status.message().to_owned());
+        let code = status.code() as i32;
+        let message = status.message().to_owned();
         v1::CallFailure { code, message, details: status.details().to_vec() }
     }
 

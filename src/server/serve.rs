@@ -97,7 +97,8 @@ const SERVICES: [&str; 10] = [
 /// Keeps the gRPC health status in sync with the replica's readiness until the replica closes.
 pub async fn report_health(reporter: HealthReporter, replica: Arc<Replica>) {
     reporter.set_service_status("remuda-liveness", ServingStatus::Serving).await;
-    let (mut reported, mut ticks) = (None, ticks::every(limits::HEALTH_UPDATE_INTERVAL));
+    let mut reported = None;
+    let mut ticks = ticks::every(limits::HEALTH_UPDATE_INTERVAL);
     while !replica.closing.is_cancelled() {
         let serving = is_ready(&replica.health.readiness());
         if reported != Some(serving) {
@@ -183,7 +184,9 @@ pub async fn serve(listener: TcpListener, routes: Routes, replica: Arc<Replica>)
         let party = Party::new(Origin::Port(address), newcomer);
         let service = CallMiddleware::new(routes.clone(), replica.clone(), party.clone());
         let service = TowerToHyperService::new(service);
-        let (tasks, watcher, replica) = (JointTasks::default(), graceful.watcher(), replica.clone());
+        let tasks = JointTasks::default();
+        let watcher = graceful.watcher();
+        let replica = replica.clone();
         let builder = http2_builder(&tasks);
         tasks.execute(async move {
             let _permit = permit;

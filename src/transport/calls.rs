@@ -172,7 +172,8 @@ impl<C, A> Shared<C, A> {
     /// Takes as many queued calls as fit into one message. Calls whose callers have given up are dropped, because they
     /// would add to the load of a slow server along with their retries.
     fn next_batch(&mut self) -> Vec<C> {
-        let (mut calls, mut bytes) = (Vec::new(), 0);
+        let mut calls = Vec::new();
+        let mut bytes = 0;
         while calls.len() < self.rules.calls
             && let Some((tag, call, size)) = self.queue.pop_front()
         {

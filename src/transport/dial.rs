@@ -246,7 +246,8 @@ async fn connect_tcp(uri: &Uri, limit: Duration) -> Result<TcpStream, DialError>
     connector.set_nodelay(true);
     connector.set_connect_timeout(Some(limit));
     connector.oneshot(uri.clone()).await.map(TokioIo::into_inner).map_err(|error| {
-        let (mut message, mut cause) = (error.to_string(), std::error::Error::source(&error));
+        let mut message = error.to_string();
+        let mut cause = std::error::Error::source(&error);
         while let Some(error) = cause {
             message = format!("{message}: {error}");
             cause = error.source();

@@ -64,7 +64,8 @@ impl<T: Send + Sync + 'static> ReloadingFiles<T> {
     pub(crate) fn fixed(value: T) -> Arc<Self> {
         let reload_state = Mutex::new(ReloadState { at: Instant::now(), hash: [0; 32], problem: None });
         let make: BuildFn<T> = Box::new(|_, _| Err(TlsError("there are no files".to_owned())));
-        let (value, reload_lock) = (ArcSwap::from_pointee(value), Mutex::default());
+        let value = ArcSwap::from_pointee(value);
+        let reload_lock = Mutex::default();
         Arc::new(Self { paths: Vec::new(), make, value, reload_state, reload_lock })
     }
 
@@ -158,7 +159,8 @@ impl ReplicaFiles {
         previous: Option<&[CertificateDer<'static>]>,
     ) -> Result<(CertifiedKey, RootCertStore), TlsError> {
         let [cert, key, ca] = contents else { return Err(TlsError("a replica has three files".to_owned())) };
-        let (identity, roots) = (cert.with_key(key)?, trusted_cas(ca)?);
+        let identity = cert.with_key(key)?;
+        let roots = trusted_cas(ca)?;
         check_replacement(previous, &identity.cert, cert)?;
         let accepted = verify_chain(&identity.cert, &roots, UnixTime::now())
             .and_then(|()| verify_server_name(&ParsedCertificate::try_from(&identity.cert[0])?, name));
@@ -265,8 +267,10 @@ mod tests {
         let path = tempfile::NamedTempFile::new().unwrap().into_temp_path();
         let write = |text: &str| std::fs::write(&path, text).unwrap();
         write("1");
-        let ((began, begins), (go, waits)) = (mpsc::channel(), mpsc::channel());
-        let (waits, log) = (Mutex::new(waits), Arc::new(Mutex::new(Vec::new())));
+        let (began, begins) = mpsc::channel();
+        let (go, waits) = mpsc::channel();
+        let waits = Mutex::new(waits);
+        let log = Arc::new(Mutex::new(Vec::new()));
         let value = Arc::clone(&log);
         let files = ReloadingFiles::open(vec![path.to_path_buf()], move |contents, previous: Option<&String>| {
             let text = String::from_utf8(contents[0].bytes.clone()).unwrap();

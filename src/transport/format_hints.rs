@@ -13,7 +13,8 @@ pub(crate) fn is_pem(bytes: &[u8]) -> bool {
 /// Returns a message that explains why a file lacks the `wanted` certificate or private key. `labels` are the labels of
 /// its PEM sections.
 pub(crate) fn explain_missing_pem(path: &Path, bytes: &[u8], labels: &[&str], wanted: &str) -> String {
-    let (file, is_key) = (path.display(), wanted.ends_with("key"));
+    let file = path.display();
+    let is_key = wanted.ends_with("key");
     let has = |end: &str| labels.iter().any(|label| label.ends_with(end));
     let found = match labels {
         _ if has("CERTIFICATE REQUEST") => "a certificate signing request, which a CA must sign first",

@@ -236,7 +236,9 @@ mod tests {
             let tasks = JointTasks::default();
             // Each round may begin while the previous round's task is exiting.
             for round in 0..2_000 {
-                let (outer, inner, sender) = (tasks.clone(), sender.clone(), sender.clone());
+                let outer = tasks.clone();
+                let inner = sender.clone();
+                let sender = sender.clone();
                 let (wake, woken) = oneshot::channel();
                 tasks.execute(async move {
                     let last = inner.clone();
@@ -307,7 +309,9 @@ mod tests {
             let tasks = JointTasks::default();
             let (wake, woken) = watch::channel(false);
             for _ in 0..FUTURES {
-                let (sender, polls, mut woken) = (sender.clone(), Arc::clone(&polls), woken.clone());
+                let sender = sender.clone();
+                let polls = Arc::clone(&polls);
+                let mut woken = woken.clone();
                 tasks.execute(async move {
                     let mut wait = pin!(woken.wait_for(|woken| *woken));
                     poll_fn(|cx| {

@@ -56,7 +56,8 @@ impl Validity {
 
     /// Returns a human-readable message if the period has not started yet.
     pub fn begins_later(self) -> Option<String> {
-        let (from, now) = (humantime::format_rfc3339_seconds(self.from), SystemTime::now());
+        let from = humantime::format_rfc3339_seconds(self.from);
+        let now = SystemTime::now();
         let clock = humantime::format_rfc3339_seconds(now);
         (self.from > now).then(|| format!("its certificate is not valid before {from}, and its clock says {clock}"))
     }
@@ -91,8 +92,8 @@ pub fn replica(ca: &Pair, hosts: &[String], name: &str, validity: Validity) -> R
     if let Some(wrong) = hosts.iter().find(|host| !is_host(host)) {
         return Err(TlsError(format!("{wrong:?} is not a valid host name or IP address")));
     }
-    let (authority, key) =
-        (PemFile::from_text(Path::new("ca.pem"), &ca.cert), PemFile::from_text(Path::new("ca.key"), &ca.key));
+    let authority = PemFile::from_text(Path::new("ca.pem"), &ca.cert);
+    let key = PemFile::from_text(Path::new("ca.key"), &ca.key);
     let signing_key = KeyPair::try_from(&key.private_key()?).map_err(|_| {
         let command = "openssl pkcs8 -topk8 -nocrypt -in ca.key -out NEW";
         key.error_with_path(format!(
@@ -203,7 +204,8 @@ pub fn describe(path: &Path) -> Result<Vec<Description>, TlsError> {
 /// trust directly.
 pub fn accepted(chain: &[CertificateDer<'static>], cas: &[CertificateDer<'static>]) -> Option<Validity> {
     let describe = |all: &[CertificateDer<'static>]| all.iter().map(|der| describe_one(der).ok()).collect::<Vec<_>>();
-    let (shown, trusted) = (describe(chain), describe(cas));
+    let shown = describe(chain);
+    let trusted = describe(cas);
     let own = shown.first()?.as_ref()?;
     let mut ends: Vec<Validity> = shown.iter().chain(&trusted).flatten().map(|found| found.validity).collect();
     ends.retain(|end| end.until <= own.validity.until);
@@ -276,7 +278,9 @@ fn check_dates(chain: &[CertificateDer<'static>], cas: &[CertificateDer<'static>
         accepted(chain, cas)
     };
     let Some(Validity { from, until }) = found else { return Ok(()) };
-    let (time, not_before, not_after) = (UnixTime::now(), to_unix_time(from), to_unix_time(until));
+    let time = UnixTime::now();
+    let not_before = to_unix_time(from);
+    let not_after = to_unix_time(until);
     if time > not_after {
         return Err(CertificateError::ExpiredContext { time, not_after }.into());
     }

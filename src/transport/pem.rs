@@ -27,9 +27,12 @@ pub(crate) struct Section<'a> {
 /// # Errors
 /// Fails if a section lacks its `BEGIN_MARKER` or `END_MARKER` line.
 pub(crate) fn sections(text: &str) -> Result<Vec<Section<'_>>, String> {
-    let (mut found, mut rest, mut line) = (Vec::new(), text, 1);
+    let mut found = Vec::new();
+    let mut rest = text;
+    let mut line = 1;
     loop {
-        let (begin, end) = (rest.find(BEGIN_MARKER), rest.find(END_MARKER));
+        let begin = rest.find(BEGIN_MARKER);
+        let end = rest.find(END_MARKER);
         let Some(offset) = begin.into_iter().chain(end).min() else { return Ok(found) };
         line += count_newlines(&rest[..offset]);
         if begin != Some(offset) {
@@ -66,8 +69,8 @@ impl Section<'_> {
     pub(crate) fn decode<T: PemObject>(&self, label: &str) -> Result<T, String> {
         let is_invalid = |one: char| !one.is_whitespace() && !one.is_ascii_alphanumeric() && !"+/=".contains(one);
         if let Some(offset) = self.body.find(is_invalid) {
-            let (line, invalid) =
-                (self.line + count_newlines(&self.body[..offset]), self.body[offset..].chars().next());
+            let line = self.line + count_newlines(&self.body[..offset]);
+            let invalid = self.body[offset..].chars().next();
             return Err(format!("line {line}: unexpected character {:?}", invalid.unwrap_or_default()));
         }
         let body: String = self.body.split_whitespace().collect();

@@ -65,7 +65,8 @@ impl PemFile {
     /// # Errors
     /// Fails if one of them cannot be used as a CA.
     pub(crate) fn root_store(&self) -> Result<RootCertStore, TlsError> {
-        let (mut roots, text) = (RootCertStore::empty(), self.text());
+        let mut roots = RootCertStore::empty();
+        let text = self.text();
         for (line, der) in self.certificates_of(&self.sections(&text)?)? {
             roots
                 .add(der)
@@ -151,7 +152,9 @@ impl PemFile {
                 "PKCS7" => "openssl pkcs7 -print_certs",
                 _ => continue,
             };
-            let (line, label, file) = (section.line, section.label, self.path.display());
+            let line = section.line;
+            let label = section.label;
+            let file = self.path.display();
             return Err(self.error_with_path(format!(
                 "line {line}: `{command} -in {file} -out NEW` converts this {label} section to plain PEM certificates"
             )));

@@ -58,7 +58,8 @@ impl Authority {
     }
 
     fn door(&self, name: &str) -> Door {
-        let (cert, key) = (self.path(&format!("{name}.pem")), self.path(&format!("{name}.key")));
+        let cert = self.path(&format!("{name}.pem"));
+        let key = self.path(&format!("{name}.key"));
         Door::with_files(&cert, &key, Protocol::Grpc).unwrap()
     }
 
@@ -134,7 +135,8 @@ async fn retry_until_some<T>(mut ask: impl AsyncFnMut() -> Option<T>) -> T {
 
 #[tokio::test]
 async fn client_accepts_trusted_servers_and_explains_rejections() {
-    let (ours, other) = (Authority::new(), Authority::new());
+    let ours = Authority::new();
+    let other = Authority::new();
     let now = SystemTime::now();
     ours.good("good");
     ours.replica("old", &[], REPLICA_NAME, Validity { from: now - THREE_DAYS * 2, until: now - THREE_DAYS });
@@ -163,7 +165,8 @@ async fn client_accepts_trusted_servers_and_explains_rejections() {
 /// Writes `NAME.pem` and `NAME.key` with the given names and purpose, as a third-party tool might create them.
 fn write_third_party_certificate(ours: &Authority, name: &str, names: &[&str], purpose: ExtendedKeyUsagePurpose) {
     let signing_key = KeyPair::from_pem(&ours.ca.key).unwrap();
-    let (key, issuer) = (KeyPair::generate().unwrap(), Issuer::from_ca_cert_pem(&ours.ca.cert, signing_key).unwrap());
+    let key = KeyPair::generate().unwrap();
+    let issuer = Issuer::from_ca_cert_pem(&ours.ca.cert, signing_key).unwrap();
     let mut params = CertificateParams::new(names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>()).unwrap();
     params.extended_key_usages = vec![purpose];
     fs::write(ours.path(&format!("{name}.pem")), params.signed_by(&key, &issuer).unwrap().pem()).unwrap();
@@ -273,7 +276,8 @@ async fn send_plaintext(uri: &Uri, request: &[u8]) -> Vec<u8> {
 
 #[tokio::test]
 async fn peer_port_accepts_only_replicas_of_its_cluster() {
-    let (ours, other) = (Authority::new(), Authority::new());
+    let ours = Authority::new();
+    let other = Authority::new();
     ours.good("a");
     ours.good("b");
     ours.replica("foreign", &[], "replica.other.internal", Validity::days(1));
@@ -320,7 +324,8 @@ async fn peer_port_accepts_only_replicas_of_its_cluster() {
 
 #[tokio::test]
 async fn falls_back_to_plaintext_only_for_peers_without_tls() {
-    let (ours, other) = (Authority::new(), Authority::new());
+    let ours = Authority::new();
+    let other = Authority::new();
     ours.good("a");
     other.good("c");
     let dialer = Dialer::to_replicas(&ours.files("a"), true).unwrap();
@@ -336,7 +341,8 @@ async fn falls_back_to_plaintext_only_for_peers_without_tls() {
 async fn an_agent_is_known_by_its_fingerprint() {
     let name = Path::new("execution.pem");
     let text = |pair: Pair| format!("{}{}", pair.cert, pair.key);
-    let (own, other) = (text(make::agent().unwrap()), text(make::agent().unwrap()));
+    let own = text(make::agent().unwrap());
+    let other = text(make::agent().unwrap());
     let uri = serve(Door::with_certificate(name, &own, Protocol::Grpc).unwrap()).await;
     let dialer = |text: &str| Dialer::to_certificate(make::fingerprint(name, text).unwrap());
     assert!(connect_and_read_greeting(&dialer(&own), &uri).await.unwrap().is_secure());
@@ -359,7 +365,8 @@ async fn renewed_certificates_serve_new_connections_and_damaged_ones_change_noth
     let ours = Authority::new();
     let now = SystemTime::now();
     ours.replica("r", &[], REPLICA_NAME, Validity { from: now - THREE_DAYS * 2, until: now - THREE_DAYS });
-    let (client, uri) = (ours.trusted(), serve(ours.door("r")).await);
+    let client = ours.trusted();
+    let uri = serve(ours.door("r")).await;
     assert_fails_with(connect_and_read_greeting(&client, &uri).await, "expired");
     ours.good("r");
     let mut before = retry_until_some(async || connect_and_read_greeting(&client, &uri).await.ok()).await;
@@ -378,9 +385,11 @@ async fn renewed_certificates_serve_new_connections_and_damaged_ones_change_noth
 
 #[tokio::test]
 async fn connection_error_mentions_failed_ca_reload() {
-    let (ours, other) = (Authority::new(), Authority::new());
+    let ours = Authority::new();
+    let other = Authority::new();
     other.good("r");
-    let (client, uri) = (ours.trusted(), serve(other.door("r")).await);
+    let client = ours.trusted();
+    let uri = serve(other.door("r")).await;
     fs::write(ours.path("ca.pem"), &other.ca.cert[..99]).unwrap();
     let why = retry_until_some(async || {
         connect_and_read_greeting(&client, &uri).await.err().filter(|why| why.contains("not in use"))
@@ -392,7 +401,8 @@ async fn connection_error_mentions_failed_ca_reload() {
 
 #[tokio::test]
 async fn removing_a_ca_closes_connections_but_adding_one_does_not() {
-    let (old, new) = (Authority::new(), Authority::new());
+    let old = Authority::new();
+    let new = Authority::new();
     old.good("a");
     old.good("b");
     new.good("b");

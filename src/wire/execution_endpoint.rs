@@ -70,7 +70,9 @@ mod tests {
         for endpoint in [plain, secure] {
             assert_eq!(ExecutionEndpoint::parse(&endpoint.to_string()), Some(endpoint));
         }
-        let (short, long, capital) = (&text[..text.len() - 1], format!("{text}00"), text.replace('a', "A"));
+        let short = &text[..text.len() - 1];
+        let long = format!("{text}00");
+        let capital = text.replace('a', "A");
         for bad in ["", "h:1", "https://h:1", "https://h:1#sha256:", "http://h", "http://h:0", short, &long, &capital] {
             assert_eq!(ExecutionEndpoint::parse(bad), None, "{bad:?}");
         }

@@ -33,7 +33,8 @@ where
         DynamicMessage::decode(descriptor.clone(), message.encode_to_vec().as_slice())
             .expect("a message decodes by its own descriptor")
     };
-    let (from, mut made) = (dynamic(from), dynamic(onto));
+    let from = dynamic(from);
+    let mut made = dynamic(onto);
     for fields in paths.filter_map(|path| resolve_path(&descriptor, path)) {
         copy(&from, &mut made, &fields);
     }
@@ -42,7 +43,8 @@ where
 
 /// Resolves each segment of a dotted path to its field descriptor. Returns `None` if the path is invalid.
 fn resolve_path(message: &MessageDescriptor, path: &str) -> Option<Vec<FieldDescriptor>> {
-    let (mut message, mut found) = (Some(message.clone()), Vec::new());
+    let mut message = Some(message.clone());
+    let mut found = Vec::new();
     for name in path.split('.') {
         let field = message.take()?.get_field_by_name(name)?;
         // A path cannot descend into a repeated field, or into a message from another package such as a duration.

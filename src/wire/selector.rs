@@ -73,7 +73,8 @@ type ParseResult<T> = Result<T, ErrMode<ContextError>>;
 /// Fails if `text` is malformed or exceeds a size limit. A syntax error includes its byte offset.
 pub fn parse(text: &str) -> Result<Selector, SelectorError> {
     if text.len() > limits::TEXT_BYTES_MAX {
-        let (found, max) = (text.len(), limits::TEXT_BYTES_MAX);
+        let found = text.len();
+        let max = limits::TEXT_BYTES_MAX;
         return Err(SelectorError::TooBig { what: "bytes", found, max });
     }
     let requirements = selector.parse(text).map_err(|refused| SelectorError::Malformed {
@@ -81,7 +82,8 @@ pub fn parse(text: &str) -> Result<Selector, SelectorError> {
         problem: describe_parse_error(refused.inner(), &text[refused.offset()..]),
     })?;
     if requirements.len() > SELECTOR_REQUIREMENTS_MAX {
-        let (found, max) = (requirements.len(), SELECTOR_REQUIREMENTS_MAX);
+        let found = requirements.len();
+        let max = SELECTOR_REQUIREMENTS_MAX;
         return Err(SelectorError::TooBig { what: "requirements", found, max });
     }
     let value_count = |r: &Requirement| match &r.condition {

@@ -124,7 +124,8 @@ impl TestCluster {
     /// Returns the default settings of a setup's pool. A kind of job may override them.
     pub(crate) fn spec(setup: AgentSetup) -> v1::PoolSpec {
         let millis = |millis: u64| Duration::from_millis(millis).try_into().ok();
-        let (is_fresh, shown) = (setup == AgentSetup::Fresh, |directory: PathBuf| directory.display().to_string());
+        let is_fresh = setup == AgentSetup::Fresh;
+        let shown = |directory: PathBuf| directory.display().to_string();
         let root = v1::RootSettings {
             from: format!("{TEST_ROOT}/system"),
             show: vec!["/usr".to_owned(), "/etc/alternatives".to_owned(), shown(outside(setup))],
@@ -179,7 +180,8 @@ impl TestCluster {
     /// Creates a setup's file system, starts its agent and waits until its worker is Available.
     async fn create_setup(&mut self, setup: AgentSetup) -> Result<()> {
         self.setups_created += 1;
-        let (directory, name) = (setup_dir(setup), format!("w-{}", self.setups_created));
+        let directory = setup_dir(setup);
+        let name = format!("w-{}", self.setups_created);
         std::fs::create_dir_all(&directory)?;
         isolation::run_shell(&match setup {
             // Older kernels do not support id-mapped mounts on tmpfs, so use ext4.
@@ -348,7 +350,8 @@ fn address(replica: u16, port: u16) -> String {
 /// Writes a replica's configuration and returns its process, which is not started yet.
 fn replica(id: u16) -> Result<Process> {
     let founder = |id| settings::founder(id, &address(id, PEER_PORT_OFFSET), &address(id, CLIENT_PORT_OFFSET));
-    let (founders, name): (Vec<_>, _) = ((1..=REPLICAS).map(founder).collect(), format!("replica-{id}"));
+    let founders: Vec<_> = (1..=REPLICAS).map(founder).collect();
+    let name = format!("replica-{id}");
     let listen = [CLIENT_PORT_OFFSET, PEER_PORT_OFFSET, ADMIN_PORT_OFFSET].map(|port| address(id, port));
     let text = settings::replica(Some(id.into()), &Path::new(TEST_ROOT).join(&name), &founders, listen);
     let text = text + "[storage]\ndisk_reserve_bytes = 0\n";

@@ -62,7 +62,8 @@ fn sample_of_dirty_jobs_has_the_expected_results() {
 fn every_dirty_job_has_the_expected_result_on_every_agent() {
     isolation::run_isolated("every_dirty_job_has_the_expected_result_on_every_agent", || {
         let wanted = std::env::var("KIND").unwrap_or_default();
-        let (only, mut trials) = (std::env::var("AGENT").unwrap_or_default(), Vec::new());
+        let only = std::env::var("AGENT").unwrap_or_default();
+        let mut trials = Vec::new();
         for setup in AgentSetup::ALL {
             let kinds = catalog::all().into_iter().filter(|_| only.is_empty() || only == setup.name());
             let kinds = kinds.filter(|kind| kind.runs_on(setup) && kind.name.contains(&wanted));

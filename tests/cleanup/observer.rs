@@ -119,7 +119,8 @@ fn processes(snapshot: &mut Snapshot) -> io::Result<()> {
         let stat = String::from_utf8_lossy(&stat).into_owned();
         let (Some(open), Some(close)) = (stat.find('('), stat.rfind(')')) else { continue };
         let fields: Vec<&str> = stat[close + 1..].split_whitespace().collect();
-        let (state, start) = (fields.first().unwrap_or(&"?"), fields.get(19).unwrap_or(&"?"));
+        let state = fields.first().unwrap_or(&"?");
+        let start = fields.get(19).unwrap_or(&"?");
         let what = if *state == "Z" { "zombie" } else { "process" };
         snapshot.insert(format!("{what} {} ({pid}, started {start})", stat[open + 1..close].escape_debug()));
     }

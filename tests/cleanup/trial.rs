@@ -76,7 +76,8 @@ pub(crate) async fn trial(cluster: &mut TestCluster, setup: AgentSetup, kind: &K
     let mut spec = TestCluster::spec(setup);
     (kind.configure_pool)(&mut spec);
     if let Some(cleaning) = spec.cleaning.as_mut().filter(|cleaning| is_fresh && !cleaning.steps.is_empty()) {
-        let (name, timeout) = ("root".to_owned(), Duration::from_secs(1).try_into().ok());
+        let name = "root".to_owned();
+        let timeout = Duration::from_secs(1).try_into().ok();
         cleaning.steps.insert(1, v1::Step { name, kind: v1::step::Kind::Root.into(), timeout, ..Default::default() });
     }
     let kind = &Kind {
@@ -331,7 +332,8 @@ impl SymlinkSwapper {
         let work = workers.find_map(|worker| Some(worker.path().join(work.trim())).filter(|work| work.is_dir()));
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let directory: OwnedFd = rustix::fs::open(work.context("the job's work directory")?, flags, Mode::empty())?;
-        let (done, guarded) = (Arc::new(AtomicBool::new(false)), cluster::outside(setup).join("guarded"));
+        let done = Arc::new(AtomicBool::new(false));
+        let guarded = cluster::outside(setup).join("guarded");
         let until = Arc::clone(&done);
         let swapping = std::thread::spawn(move || {
             let mut swaps = 0;

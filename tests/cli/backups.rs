@@ -44,7 +44,8 @@ fn save_closes_the_file_before_verifying_it(cluster: &Cluster) -> Result<()> {
     let watch = inotify::init(CreateFlags::NONBLOCK)?;
     inotify::add_watch(&watch, &bucket, WatchFlags::OPEN | WatchFlags::CLOSE_WRITE)?;
     cluster.types("remuda backup save bucket/saved.tar")?;
-    let (mut buffer, mut seen) = ([MaybeUninit::uninit(); 4_096], Vec::new());
+    let mut buffer = [MaybeUninit::uninit(); 4_096];
+    let mut seen = Vec::new();
     let mut events = inotify::Reader::new(&watch, &mut buffer);
     while let Ok(event) = events.next() {
         if event.file_name().is_some() {

@@ -265,7 +265,8 @@ fn time_plain_tar(machine: &Machine) -> Result<Duration> {
 
 /// Waits for a program to exit successfully and returns its peak memory usage in KiB.
 fn peak_memory_kib(mut program: Child) -> Result<u64> {
-    let (status, mut peak) = (format!("/proc/{}/status", program.id()), 0);
+    let status = format!("/proc/{}/status", program.id());
+    let mut peak = 0;
     until("the copy's end", || {
         let said = std::fs::read_to_string(&status).unwrap_or_default();
         let most = said.lines().find_map(|line| line.strip_prefix("VmHWM:")?.trim().strip_suffix(" kB")?.parse().ok());

@@ -35,7 +35,8 @@ struct Host {
 impl Host {
     fn new() -> Result<Self> {
         let machine = Machine::with_dev(&["--workers", "1"])?;
-        let (hook, found) = (machine.path("hook"), machine.path("hook.found"));
+        let hook = machine.path("hook");
+        let found = machine.path("hook.found");
         // The hook replaces its output file atomically, because it runs again after each job.
         let script =
             format!("{{ {PRINT_INHERITED_STATE}; }} > {0}.new 2> /dev/null; mv {0}.new {0}\n", found.display());

@@ -30,7 +30,8 @@ impl Agent {
 
     /// Starts an agent like [`Self::start`], with additional lines in its settings file.
     fn start_with_settings(machine: &Machine, name: &str, pool: &str, worker: &str, more: &str) -> Result<Self> {
-        let (settings, log) = (machine.path(&format!("{name}.toml")), machine.path(&format!("{name}.log")));
+        let settings = machine.path(&format!("{name}.toml"));
+        let log = machine.path(&format!("{name}.log"));
         let endpoints: Vec<&str> = machine.endpoints().split(',').collect();
         let state = machine.path(name);
         let text = format!(
@@ -91,8 +92,8 @@ fn cluster_handles_dead_cloned_and_reinstalled_hosts() -> Result<()> {
 /// workers as lost.
 fn start_and_stop_two_hosts(machine: &Machine) -> Result<()> {
     machine.ok("remuda pool create rack")?;
-    let (mut moved, mut reborn) =
-        (Agent::start(machine, "moved", "rack", "moved")?, Agent::start(machine, "reborn", "rack", "reborn")?);
+    let mut moved = Agent::start(machine, "moved", "rack", "moved")?;
+    let mut reborn = Agent::start(machine, "reborn", "rack", "reborn")?;
     until_available(machine, "moved")?;
     until_available(machine, "reborn")?;
     moved.stop()?;

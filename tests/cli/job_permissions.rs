@@ -111,7 +111,8 @@ async fn read_only_visit_cannot_run_commands() -> Result<()> {
         let builder = Client::builder(machine.endpoints().split(',')).ca_file(machine.path("dev/certs/ca.pem"));
         builder.token_file(machine.path(token)).build()
     };
-    let (operator, other) = (client("operator.token")?, client("bot.token")?);
+    let operator = client("operator.token")?;
+    let other = client("bot.token")?;
     let mut leases = operator
         .list(ListWorkersRequest::default())
         .await?
@@ -120,15 +121,16 @@ async fn read_only_visit_cannot_run_commands() -> Result<()> {
         .filter_map(|w| w.lease)
         .collect::<Vec<_>>();
     leases.sort_by(|one, other| one.job_id.cmp(&other.job_id));
-    let (worker, epoch) = (leases[1].worker.parse()?, leases[1].epoch);
+    let worker = leases[1].worker.parse()?;
+    let epoch = leases[1].epoch;
     let reason = |error: Option<Error>| error.map(|error| error.reason().to_owned()).unwrap_or_default();
     let start = async |key: &LeaseKey| {
         reason(operator.execution_with_id(key, "a").ok()?.start(vec!["true".into()], HashMap::new(), false).await.err())
             .into()
     };
 
-    let (read_key, exec_key) =
-        (operator.visit(&worker, epoch, false, "").await?, operator.visit(&worker, epoch, true, "").await?);
+    let read_key = operator.visit(&worker, epoch, false, "").await?;
+    let exec_key = operator.visit(&worker, epoch, true, "").await?;
     let elsewhere = LeaseKey {
         worker: leases[0].worker.parse()?,
         epoch: leases[0].epoch,

@@ -81,7 +81,8 @@ fn replicas_and_agents_serve_while_the_disk_of_their_logs_is_full() -> Result<()
     let (reader, writer) = std::io::pipe()?;
     drop(reader);
     for (id, log) in [(1, full()?), (2, Stdio::from(writer))] {
-        let (executions, admin) = (cluster.ports.executions(id), cluster.ports.executions(id + 10));
+        let executions = cluster.ports.executions(id);
+        let admin = cluster.ports.executions(id + 10);
         let settings = format!(
             "endpoints = [{:?}]\nstate_dir = {:?}\nlisten = {executions:?}\nadmin = {admin:?}\n\
              [[workers]]\npool = \"default\"\nname = \"w-{id}\"\n",

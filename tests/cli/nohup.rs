@@ -23,7 +23,8 @@ fn with_nohup(machine: &Machine, endpoints: &str, args: &[&str], out: &str) -> R
 
 #[test]
 fn commands_started_with_nohup_survive_sighup() -> Result<()> {
-    let (_permit, machine) = (Permit::take(), Machine::bare()?);
+    let _permit = Permit::take();
+    let machine = Machine::bare()?;
     let read_file = |out: &str| Ok::<_, anyhow::Error>(std::fs::read_to_string(machine.path(out))?);
     let args = ["dev", "--base-port", "0", "--replicas", "1", "--workers", "1", "--data-dir", "dev"];
     let mut dev = with_nohup(&machine, "", &args, "dev.out")?;

@@ -18,7 +18,8 @@ fn operators_can_select_workers_by_name_host_or_completion() -> Result<()> {
         let worker =
             |name| format!("[[workers]]\npool = \"farm\"\nname = \"{name}\"\nlabels = {{ host = \"{host}\" }}\n");
         let workers: String = workers.iter().map(worker).collect();
-        let (endpoints, state) = (machine.endpoints(), machine.path(host));
+        let endpoints = machine.endpoints();
+        let state = machine.path(host);
         let settings = format!("endpoints = [{endpoints:?}]\nstate_dir = {state:?}\n{workers}");
         std::fs::write(machine.path(&format!("{host}.toml")), settings)?;
         agents.push(machine.agent(&format!("{host}.toml"))?);

@@ -23,8 +23,10 @@ fn check_slow_reader(bytes: u64, pause_every: u64) -> Result<()> {
     command.args(["run", "--pool", "default", "--", "sh", "-c", &script]).stdin(Stdio::null());
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     let mut out = child.stdout.take().context("it is piped")?;
-    let (mut buffer, expected) = (vec![0; 1 << 20], vec![b'y'; 1 << 20]);
-    let (mut received, mut peak_mb) = (0, 0);
+    let mut buffer = vec![0; 1 << 20];
+    let expected = vec![b'y'; 1 << 20];
+    let mut received = 0;
+    let mut peak_mb = 0;
     loop {
         let count = out.read(&mut buffer)?;
         if count == 0 {
@@ -114,7 +116,8 @@ fn run_reports_lost_output_and_fails() -> Result<()> {
     let _agent = machine.agent("agent.toml")?;
     // If the job itself failed, its exit status takes precedence over the lost output.
     for ((mut child, out, errors), expected) in runs.into_iter().zip([125, 3]) {
-        let (status, said) = (end(&mut child, "remuda run")?, read(&errors)?);
+        let status = end(&mut child, "remuda run")?;
+        let said = read(&errors)?;
         ensure!(status.code() == Some(expected) && said.contains("bytes of output were lost here"), "{status}: {said}");
         ensure!(said.contains("the job succeeded, but") == (expected == 125), "{said}");
         ensure!(read(&out)?.len() < 500_000, "all of it was kept");
@@ -208,7 +211,8 @@ fn progress_on_standard_error_does_not_wait_for_standard_output(machine: &Machin
     let errors = machine.path("errors");
     let mut child = command.stdout(Stdio::piped()).stderr(File::create(&errors)?).spawn()?;
     let mut out = child.stdout.take().context("it is piped")?;
-    let (mut buffer, began) = (vec![0; 64 << 10], Instant::now());
+    let mut buffer = vec![0; 64 << 10];
+    let began = Instant::now();
     while !std::fs::read_to_string(&errors)?.contains("half") {
         ensure!(began.elapsed() < Duration::from_secs(20), "it waits for the end of standard output");
         ensure!(out.read(&mut buffer)? > 0, "it ended");

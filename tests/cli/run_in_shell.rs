@@ -24,7 +24,8 @@ fn run_behaves_like_a_local_command_in_a_shell() -> Result<()> {
 }
 
 fn arguments_reach_the_job_unchanged(machine: &Machine) -> Result<()> {
-    let (run, endpoints) = ("remuda run --pool default", format!("{}\n", machine.endpoints()));
+    let run = "remuda run --pool default";
+    let endpoints = format!("{}\n", machine.endpoints());
     let job = "Test (é, 3.12) & more\n";
     for (lines, expected) in [
         (format!(r#"{RUN} printf '%s|' a '' 'b c' "$(printf 'x\ny')" '*' '$HOME' é"#), "a||b c|x\ny|*|$HOME|é|"),

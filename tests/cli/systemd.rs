@@ -46,8 +46,11 @@ fn start(machine: &Machine, role: &str, settings: &str, is_up: impl Fn() -> Resu
 
 #[test]
 fn reload_right_after_a_restart_is_harmless() -> Result<()> {
-    let (_permit, machine, ports) = (Permit::take(), Machine::bare()?, Ports::take()?);
-    let (client, settings) = (ports.client(1), ports.settings(1, 1, &machine.path("replica")));
+    let _permit = Permit::take();
+    let machine = Machine::bare()?;
+    let ports = Ports::take()?;
+    let client = ports.client(1);
+    let settings = ports.settings(1, 1, &machine.path("replica"));
     let status = format!("remuda --endpoints {client} cluster status --check");
     let replica = start(&machine, "server", &settings, || Ok(machine.types(&status)?.status.success()))?;
     let settings = agent(&[client], &machine.path("agent"), "127.0.0.1:0") + &worker("ci", 1);

@@ -18,7 +18,9 @@ pub fn judge(history: &History) -> Verdict {
     let removals: BTreeMap<&str, &Removal> =
         history.removals.iter().map(|removal| (removal.account.as_str(), removal)).collect();
     for op in &history.ops {
-        let (id, replica, account) = (op.id, op.served_by, &op.process);
+        let id = op.id;
+        let replica = op.served_by;
+        let account = &op.process;
         let removal = removals.get(account.as_str());
         if is_access_denied(&op.answer) {
             let asked = removal.is_some_and(|removal| op.returned_at.is_none_or(|at| at >= removal.asked_at));

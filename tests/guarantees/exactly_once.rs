@@ -190,8 +190,8 @@ mod tests {
     fn a_grant_after_its_cancellation_is_rejected() {
         let mut bad = valid_history();
         let granted = bad.ops.iter().find(|op| op.request_id.as_deref() == Some("c#3")).unwrap().clone();
-        let (call, answer) =
-            (Call::Cancel { acquire: "c#3".into() }, Answer::Ok { revision: 12, effect: Effect::Done });
+        let call = Call::Cancel { acquire: "c#3".into() };
+        let answer = Answer::Ok { revision: 12, effect: Effect::Done };
         bad.ops.push(super::super::history::Op { id: 99, request_id: Some("c#9".into()), call, answer, ..granted });
         assert_rejected(judge, &bad, "had been cancelled");
     }

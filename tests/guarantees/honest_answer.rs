@@ -147,7 +147,9 @@ mod tests {
     #[test]
     fn unaccepted_request_in_the_log_is_rejected() {
         let mut bad = valid_history();
-        let (request_id, revision, log_time) = ("refused".to_owned(), bad.to_revision, 0);
+        let request_id = "refused".to_owned();
+        let revision = bad.to_revision;
+        let log_time = 0;
         bad.requests.push(Committed { revision, log_time, request_id: request_id.clone(), effect: false });
         let absent = |reason: &str| Op {
             id: 99,
@@ -155,7 +157,8 @@ mod tests {
             answer: Answer::Absent { reason: reason.into() },
             ..bad.ops[0].clone()
         };
-        let (found, other) = (absent("NO_LEADER"), absent("UNREACHABLE"));
+        let found = absent("NO_LEADER");
+        let other = absent("UNREACHABLE");
         bad.ops.push(found);
         assert_rejected(judge, &bad, "not accepted, but is in the log");
         *bad.ops.last_mut().unwrap() = other;
@@ -172,7 +175,8 @@ mod tests {
         let mut history = valid_history();
         let granted = history.ops.iter().find(|op| matches!(op.call, Call::Acquire { .. })).unwrap().clone();
         let Answer::Ok { revision, .. } = granted.answer else { panic!("the sample's first acquire is granted") };
-        let (reason, superseded_by) = (reason.into(), None);
+        let reason = reason.into();
+        let superseded_by = None;
         let answer = Answer::Refused { revision: Some(revision - 1), reason, superseded_by };
         history.ops.push(Op { id: 99, attempt, answer, ..granted });
         history

@@ -42,7 +42,8 @@ struct Pool<'a> {
 
 /// Checks that the grants and preemptions in `events` are fair. Events that end a wait must name their job.
 pub fn judge(events: &[Event]) -> Verdict {
-    let (mut verdict, mut pool) = (Verdict::new("in_turn"), Pool::default());
+    let mut verdict = Verdict::new("in_turn");
+    let mut pool = Pool::default();
     for event in events {
         match (event.kind.as_str(), team_of(&event.job)) {
             ("WaiterQueued", Some(_)) => drop(pool.waiting.insert(&event.job, event.log_time)),
@@ -75,14 +76,16 @@ impl Pool<'_> {
     }
 
     fn check_grant(&self, event: &Event, team: &str, verdict: &mut Verdict) {
-        let (at, job) = (event.position(), &event.job);
+        let at = event.position();
+        let job = &event.job;
         if team == LIMITED {
             verdict.require(!self.is_at_limit(team), || format!("{at:?} {job} exceeds its limit"));
         }
         for (other, theirs, _) in
             self.entitled().filter(|(other, theirs, _)| other.contains("-any-") && *theirs != team)
         {
-            let (has, they_have) = (self.workers_held(team), self.workers_held(theirs));
+            let has = self.workers_held(team);
+            let they_have = self.workers_held(theirs);
             verdict.require(team != NIGHTLY && has <= they_have, || {
                 format!("{at:?} {job}, whose team has {has}, goes before {other}, whose team has {they_have}")
             });
@@ -90,7 +93,9 @@ impl Pool<'_> {
     }
 
     fn check_preemption(&self, event: &Event, verdict: &mut Verdict) {
-        let (at, worker, team) = (event.position(), &event.worker, self.held.get(event.worker.as_str()));
+        let at = event.position();
+        let worker = &event.worker;
+        let team = self.held.get(event.worker.as_str());
         verdict.require(team == Some(&NIGHTLY), || format!("{at:?} {worker}: a job of {team:?} is asked to make way"));
         let is_due = self.entitled().any(|(_, _, since)| since + PREEMPT_AFTER_MS <= event.log_time);
         verdict.require(is_due, || format!("{at:?} {worker} is to make way, though nobody has waited for that"));
@@ -110,7 +115,9 @@ mod tests {
     }
 
     fn preempted(worker: &str, log_time: u64) -> Event {
-        let (kind, actor, worker) = ("WorkerDraining".into(), "make_way".into(), worker.into());
+        let kind = "WorkerDraining".into();
+        let actor = "make_way".into();
+        let worker = worker.into();
         Event { kind, actor, worker, log_time, ..Event::default() }
     }
 

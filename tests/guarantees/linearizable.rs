@@ -49,7 +49,8 @@ fn check_real_time_order(history: &History, verdict: &mut Verdict) {
     sent.sort_by_cached_key(|op| sent_at(op));
     let mut responses: Vec<_> = history.ops.iter().filter_map(|op| Some((op.returned_at?, revision(op)?))).collect();
     responses.sort_unstable();
-    let (mut floor, mut next) = (0, 0);
+    let mut floor = 0;
+    let mut next = 0;
     for op in sent {
         while next < responses.len() && responses[next].0 < sent_at(op) {
             floor = floor.max(responses[next].1);

@@ -110,7 +110,8 @@ fn check_reports(history: &History, verdict: &mut Verdict) {
 }
 
 fn check_transitions(worker: &str, transitions: &[&Event], verdict: &mut Verdict) {
-    let (mut run, mut retired) = (None, "");
+    let mut run = None;
+    let mut retired = "";
     for event in transitions {
         let at = event.position();
         match (event.from, event.to) {
@@ -196,11 +197,15 @@ mod tests {
         let back = |kind: &str| {
             let mut history = valid_history();
             let last = history.events.last().unwrap().clone();
-            let (from, to) = (last.to, Some(Retired));
+            let from = last.to;
+            let to = Some(Retired);
             let retired =
                 Event { revision: last.revision + 1, ordinal: 0, kind: kind.into(), from, to, ..last.clone() };
-            let (revision, kind, run) = (last.revision + 2, "WorkerRegistered".into(), last.run + 100);
-            let (from, to) = (Some(Retired), Some(Cleaning));
+            let revision = last.revision + 2;
+            let kind = "WorkerRegistered".into();
+            let run = last.run + 100;
+            let from = Some(Retired);
+            let to = Some(Cleaning);
             let again = Event { revision, ordinal: 0, kind, from, to, run, ..last };
             history.events.extend([retired, again]);
             history

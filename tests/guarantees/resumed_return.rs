@@ -39,7 +39,9 @@ pub fn judge(history: &History) -> Verdict {
                     if !history.hosts.is_empty() && event.attempt > run.attempt {
                         let needs_no_report = ["TimedOut", "Replaced"].contains(&event.verdict.as_str());
                         verdict.require(needs_no_report || reported.contains(&(worker, run.run)), || {
-                            let (at, run, why) = (event.position(), run.run, &event.verdict);
+                            let at = event.position();
+                            let run = run.run;
+                            let why = &event.verdict;
                             format!("{at:?} {worker}: run {run} was given up as {why:?}, which was never reported")
                         });
                     }

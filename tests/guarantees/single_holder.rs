@@ -22,7 +22,8 @@ pub fn judge(history: &History) -> Verdict {
 
 /// Checks that a worker has one lease at a time, and that each of its tokens is higher than the previous one.
 fn check_transitions(worker: &str, transitions: &[&Event], verdict: &mut Verdict) {
-    let (mut token, mut open) = (0, None);
+    let mut token = 0;
+    let mut open = None;
     for event in transitions {
         let at = event.position();
         match event.to {

@@ -221,7 +221,8 @@ impl World {
     fn send_open_session(&mut self, number: usize, incarnation: u64) {
         let agent = &self.agents[number];
         let Some(open) = agent.opening.clone().filter(|open| open.incarnation == incarnation) else { return };
-        let (process, instance) = (agent.id().to_string(), agent.instance);
+        let process = agent.id().to_string();
+        let instance = agent.instance;
         let call = Call::Open { agent: process.clone(), incarnation };
         let op = self.record.sent(self.now, Sent { process, call, request: None, attempt: 1 });
         self.agents[number].opens.push(op);

@@ -270,7 +270,8 @@ impl World {
         let unacknowledged = if self.rng.chance(500) { self.rng.below(5) } else { 0 };
         let state = &mut self.clients[client];
         state.seq += 1;
-        let (seq, answered_below) = (state.seq, state.seq.saturating_sub(unacknowledged).max(1));
+        let seq = state.seq;
+        let answered_below = state.seq.saturating_sub(unacknowledged).max(1);
         state.pending =
             Some(PendingRequest { seq, not_after, answered_below, attempts: 0, command, call, ops: Vec::new() });
         self.send_attempt(client);
@@ -278,8 +279,10 @@ impl World {
 
     /// Sends the next attempt of the client's pending request.
     fn send_attempt(&mut self, client: usize) {
-        let (now, state) = (self.now, &mut self.clients[client]);
-        let (id, instance) = (state.id(), state.instance);
+        let now = self.now;
+        let state = &mut self.clients[client];
+        let id = state.id();
+        let instance = state.instance;
         let Some(pending) = &mut state.pending else { return };
         pending.attempts += 1;
         if pending.attempts > limits::MAX_ATTEMPTS {
@@ -289,8 +292,10 @@ impl World {
             return;
         }
         let request = RequestId::Numbered { client: id.clone(), seq: pending.seq };
-        let (attempt, not_after, seq, answered_below) =
-            (pending.attempts, pending.not_after, pending.seq, pending.answered_below);
+        let attempt = pending.attempts;
+        let not_after = pending.not_after;
+        let seq = pending.seq;
+        let answered_below = pending.answered_below;
         let mut identity = [0; 16];
         identity[..8].copy_from_slice(&seq.to_be_bytes());
         let mark = RequestMark {
@@ -338,7 +343,8 @@ impl World {
             (Answer::Unknown { reason }, ..) if reason == TOO_OLD => self.become_idle(client),
             (Answer::Unknown { .. } | Answer::Absent { .. }, ..) => state.pending = Some(pending),
             (Answer::Ok { .. }, Call::Acquire { job, .. }, Some(grant)) => {
-                let (worker, epoch) = (grant.worker, grant.epoch);
+                let worker = grant.worker;
+                let epoch = grant.epoch;
                 state.held = Some(Held { worker, epoch, job: job.clone() });
                 let least = if job.ends_with(in_turn::NIGHTLY) { self.long_duration().0 } else { 0 };
                 self.timer(client, 1, ClientTimer::Renew { epoch });
@@ -358,7 +364,8 @@ impl World {
             return false;
         };
         let request = RequestId::Numbered { client: state.id(), seq: pending.seq };
-        let (not_after, below) = (LogTime(pending.not_after), pending.seq);
+        let not_after = LogTime(pending.not_after);
+        let below = pending.seq;
         // Cancel less often in a shared pool, where some acquires must wait for a long time.
         if !self.rng.chance(if self.shared { 10 } else { 60 }) {
             return false;
@@ -383,7 +390,8 @@ impl World {
     fn renew(&mut self, client: usize, epoch: Token) {
         let state = &self.clients[client];
         let Some(held) = state.held.clone().filter(|held| held.epoch == epoch) else { return };
-        let (process, instance) = (state.id().to_string(), state.instance);
+        let process = state.id().to_string();
+        let instance = state.instance;
         let call = Call::Renew { worker: held.worker.to_string(), epoch: epoch.0 };
         let op = self.record.sent(self.now, Sent { process, call, request: None, attempt: 1 });
         let renewal = Renewal { worker: held.worker, epoch, secret: secret(&held.job), ttl: None };
@@ -431,9 +439,11 @@ impl World {
         let exit_code = self.rng.chance(30).then_some(BROKEN_EXIT_CODE);
         let declared = exit_code.is_some() || outcome.declares().is_some();
         self.faults.declared += u64::from(declared);
-        let (worker, job) = (held.worker.to_string(), held.job.clone());
+        let worker = held.worker.to_string();
+        let job = held.job.clone();
         let call = Call::Return { worker, job, epoch: epoch.0, declared };
-        let (job, secret) = (JobId::from(held.job.as_str()), secret(&held.job));
+        let job = JobId::from(held.job.as_str());
+        let secret = secret(&held.job);
         self.start_request(
             client,
             Command::BeginReturn { worker: held.worker, job, epoch, secret, outcome, exit_code },
@@ -444,7 +454,8 @@ impl World {
     fn send_execute(&mut self, client: usize, epoch: Token) {
         let state = &self.clients[client];
         let Some(held) = state.held.clone().filter(|held| held.epoch == epoch) else { return };
-        let (instance, agent) = (state.instance, World::host_of(&held.worker));
+        let instance = state.instance;
+        let agent = World::host_of(&held.worker);
         self.send_duplicable(Message::Execute {
             client,
             instance,

@@ -270,7 +270,8 @@ impl World {
         let log_time = self.cluster.replicas[replica].state.log_time().0;
         self.record.requests(revision, log_time, &entry.frame.requests, &applied.events);
         for (at, requester) in (0..).zip(&entry.requesters) {
-            let (request, result) = (&entry.frame.requests[at as usize], &applied.results[at as usize]);
+            let request = &entry.frame.requests[at as usize];
+            let result = &applied.results[at as usize];
             let first = applied.repeated.get(&at).map(|first| first.0);
             match requester {
                 Requester::Op { from, op } => self.answer((*from, *op), request, result, (revision, first)),
@@ -303,7 +304,8 @@ impl World {
 
     /// Proposes a replica's state digest for the revision `mark`. The report is lost if there is no leader.
     pub(crate) fn report_digest(&mut self, mark: u64, replica: usize, digest: Digest) {
-        let (mark, replica) = (Revision(mark), ReplicaId(replica as u64 + 1));
+        let mark = Revision(mark);
+        let replica = ReplicaId(replica as u64 + 1);
         self.propose(Request::unmarked(Command::ReportDigest { mark, replica, digest }), Requester::None);
     }
 
@@ -315,7 +317,8 @@ impl World {
         replica.applied += 1;
         let revision = replica.applied;
         let Some(frame) = frame else { return Applied::default() };
-        let (term, mut frame) = (*term, Frame::decode(&frame.encode()).expect("a frame survives its encoding"));
+        let term = *term;
+        let mut frame = Frame::decode(&frame.encode()).expect("a frame survives its encoding");
         self.skew_replica_clock(number, &mut frame);
         let replica = &mut self.cluster.replicas[number];
         let applied = apply(&mut replica.state, Revision(revision), term, &frame);
@@ -341,7 +344,8 @@ impl World {
     fn record_digest(&mut self, number: usize) {
         let replica = &self.cluster.replicas[number];
         let value = replica.state.digest().to_string();
-        let (of, revision) = ("state".into(), replica.applied);
+        let of = "state".into();
+        let revision = replica.applied;
         self.record.history.statements.push(Statement { replica: number as u64 + 1, revision, value, of });
     }
 

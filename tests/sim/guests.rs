@@ -49,7 +49,8 @@ impl World {
         if self.phase == Phase::Quiet {
             return;
         }
-        let (process, worker) = (account(guest).to_string(), worker(self.rng.index(AGENTS * WORKERS_PER_AGENT)));
+        let process = account(guest).to_string();
+        let worker = worker(self.rng.index(AGENTS * WORKERS_PER_AGENT));
         let is_read = self.rng.chance(500);
         let call = match is_read {
             true => Call::Read { worker: worker.to_string(), stale: false },
@@ -61,7 +62,8 @@ impl World {
             let replica = self.rng.index(REPLICAS);
             self.send(Message::ClusterCall(ClusterCall::Read { from, op, worker, replica }));
         } else {
-            let (actor, reason) = ("guest".into(), "because".into());
+            let actor = "guest".into();
+            let reason = "because".into();
             let command = Command::Operate { worker, operation: Operation::Uncordon, actor, reason, etag: None };
             self.send(Message::ClusterCall(ClusterCall::Write { from, op, request: Request::unmarked(command) }));
         }
@@ -69,7 +71,8 @@ impl World {
 
     /// Sends an operator's request to remove a guest's account.
     pub(crate) fn remove_guest(&mut self, guest: usize) {
-        let (name, now) = (account(guest).to_string(), self.now);
+        let name = account(guest).to_string();
+        let now = self.now;
         let removals = &mut self.record.history.removals;
         if removals.iter().all(|removal| removal.account != name) {
             removals.push(Removal { account: name, asked_at: now, answered_at: u64::MAX, revision: u64::MAX });
@@ -83,7 +86,8 @@ impl World {
     /// Records that the removal of a guest's account has been acknowledged.
     pub(crate) fn on_guest_removed(&mut self, guest: usize, answer: &Answer) {
         let Answer::Ok { revision, .. } = answer else { return };
-        let (name, now) = (account(guest).to_string(), self.now);
+        let name = account(guest).to_string();
+        let now = self.now;
         let asked = self.record.history.removals.iter_mut().find(|removal| removal.account == name);
         let removal = asked.expect("it was asked for");
         (removal.answered_at, removal.revision) = (now, *revision);

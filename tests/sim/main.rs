@@ -109,7 +109,8 @@ fn run_world(mut world: World) -> Run {
         world.run(later);
     }
     world.phase = Phase::Liveness;
-    let (safe, grants) = (world.now, world.faults.grants);
+    let safe = world.now;
+    let grants = world.faults.grants;
     world.run(safe + LIVENESS_MS);
     let grants_after_faults = world.faults.grants - grants;
     world.phase = Phase::Quiet;
@@ -224,7 +225,8 @@ fn failures(seed: u64, totals: &Mutex<Totals>) -> Vec<String> {
 #[test]
 fn every_promise_holds_under_every_seed() {
     let seeds = seeds();
-    let (next, totals) = (AtomicU64::new(0), Mutex::default());
+    let next = AtomicU64::new(0);
+    let totals = Mutex::default();
     let found = Mutex::new(Vec::new());
     let threads = std::thread::available_parallelism().map_or(1, std::num::NonZero::get).min(8);
     std::thread::scope(|scope| {

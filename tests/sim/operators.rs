@@ -42,7 +42,8 @@ impl World {
                     self.remove_guest(guest);
                 }
                 if self.rng.chance(400) {
-                    let (pool, key) = (self.rng.index(POOLS.len()), self.rng.index(JOB_KEYS.len()));
+                    let pool = self.rng.index(POOLS.len());
+                    let key = self.rng.index(JOB_KEYS.len());
                     self.unblock_job_key(POOLS[pool], JOB_KEYS[key]);
                 }
                 if self.rng.chance(300) {
@@ -122,7 +123,8 @@ impl World {
     /// Unblocks a job key, regardless of what its jobs did.
     fn unblock_job_key(&mut self, pool: &str, key: &str) {
         let call = Call::Operate { worker: String::new(), verb: "UnfenceJobKey".into() };
-        let (pool, key) = (PoolId::from(pool), key.into());
+        let pool = PoolId::from(pool);
+        let key = key.into();
         self.send_command(
             call,
             Command::UnfenceJobKey { pool, key, actor: "operator".into(), reason: "because".into() },
@@ -132,14 +134,18 @@ impl World {
     /// Resumes a pool's probe, regardless of why it was suspended.
     fn resume_probe(&mut self, pool: &str) {
         let call = Call::Operate { worker: String::new(), verb: "ResumeProbe".into() };
-        let (pool, probe, actor, reason) = (PoolId::from(pool), PROBE.into(), "operator".into(), "because".into());
+        let pool = PoolId::from(pool);
+        let probe = PROBE.into();
+        let actor = "operator".into();
+        let reason = "because".into();
         self.send_command(call, Command::ResumeProbe { pool, probe, actor, reason });
     }
 
     fn send_operation(&mut self, worker: WorkerId, operation: Operation) {
         let verb = format!("{operation:?}");
         let call = Call::Operate { worker: worker.to_string(), verb };
-        let (actor, reason) = ("operator".into(), "because".into());
+        let actor = "operator".into();
+        let reason = "because".into();
         self.send_command(call, Command::Operate { worker, operation, actor, reason, etag: None });
     }
 

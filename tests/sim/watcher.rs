@@ -57,7 +57,8 @@ impl World {
             watcher.delivered_revision = trimmed;
             self.faults.compactions += 1;
         }
-        let (from, to) = (watcher.delivered_revision + 1, replica.applied);
+        let from = watcher.delivered_revision + 1;
+        let to = replica.applied;
         if to < from {
             return;
         }

@@ -166,7 +166,8 @@ async fn acquire(client: &Client, job: &str) -> Result<Lease> {
 async fn run(client: &Client, lease: &Lease) -> Result<String> {
     let execution = client.execution(lease.key())?;
     execution.start(["sh", "-c", JOB].map(str::to_owned).into(), HashMap::new(), false).await?;
-    let (mut attached, mut printed) = (execution.attach(), Vec::new());
+    let mut attached = execution.attach();
+    let mut printed = Vec::new();
     while let Some(part) = attached.next().await {
         match part? {
             Output::Stdout(bytes) => printed.extend(bytes),

@@ -106,7 +106,9 @@ impl<'a> DetailsChecker<'a> {
             highest = highest.max(*revision);
             *revision = highest;
         }
-        let (model, leases, drains) = (Model::new(trial), BTreeMap::new(), BTreeMap::new());
+        let model = Model::new(trial);
+        let leases = BTreeMap::new();
+        let drains = BTreeMap::new();
         let (waiting, cancelled, returns) = Default::default();
         Self {
             trial,
@@ -242,7 +244,10 @@ impl<'a> DetailsChecker<'a> {
         };
         let trial = self.trial;
         self.require(fact.log_time >= until, || {
-            let (name, epoch, at, ended) = (trial.workers.name(fact.worker), fact.epoch, fact.revision, fact.log_time);
+            let name = trial.workers.name(fact.worker);
+            let epoch = fact.epoch;
+            let at = fact.revision;
+            let ended = fact.log_time;
             format!(
                 "{name} epoch {epoch}: ended at {at} by the {by:?} in log time {ended}, though granted until {until}"
             )
@@ -251,7 +256,8 @@ impl<'a> DetailsChecker<'a> {
 
     /// Checks the workers that a read returned against the model.
     fn check_read(&mut self, shown: &Shown) {
-        let (trial, at) = (self.trial, shown.revisions[0]);
+        let trial = self.trial;
+        let at = shown.revisions[0];
         let floor = self.response_times.partition_point(|(returned, _)| *returned < shown.asked).checked_sub(1);
         let floor = floor.map_or(0, |index| self.response_times[index].1);
         self.require(at >= floor, || format!("a read at {at}, though {floor} had been answered before it was sent"));
@@ -297,7 +303,8 @@ mod tests {
 
     /// Adds a two-second lease to the log, and a three-second renewal in the next entry.
     fn held(log: &mut SampleLog) -> (u64, Vec<Detail>) {
-        let (epoch, worker) = (log.lease(WORKER, "j"), WORKER.to_owned());
+        let epoch = log.lease(WORKER, "j");
+        let worker = WORKER.to_owned();
         let at = log.events.last().unwrap().revision;
         let granted =
             Detail::Granted { worker: worker.clone(), epoch, revision: at, until: at * 1_000 + 2_000, ttl: 2_000 };
@@ -344,7 +351,8 @@ mod tests {
         let drained = |known: bool, after: u64, renewed: Option<(u64, u64)>| {
             let mut log = SampleLog::new(&[WORKER]);
             let (epoch, mut details) = held(&mut log);
-            let (revision, worker) = (log.note(WORKER, "WorkerDraining", "Ready"), WORKER.to_owned());
+            let revision = log.note(WORKER, "WorkerDraining", "Ready");
+            let worker = WORKER.to_owned();
             if known {
                 let until = (revision + 4) * 1_000;
                 details.push(Detail::Drained { worker: worker.clone(), revision, until });

@@ -50,7 +50,8 @@ pub(super) fn run_checker((revision, listed): &(u64, Vec<ListedJob>), events: &[
                 && states.contains(&&*job.state)
         });
         if !is_right {
-            let (Event { job, revision, cause, .. }, listed) = (event, by_epoch.get(&event.epoch));
+            let Event { job, revision, cause, .. } = event;
+            let listed = by_epoch.get(&event.epoch);
             violations.push(format!("{job} ended at {revision} by {cause}, and is listed as {listed:?}"));
         }
     }
@@ -107,9 +108,11 @@ mod tests {
             call: Call::Return { worker: "p/w".into(), job: "j2".into(), epoch: 2, declared: true },
             answer: Answer::Ok { revision: 2, effect: Effect::Returned { return_id: 3 } },
         };
-        let (events, ops) = ([end(2, "Returned"), end(4, "LeaseExpired")], [returned]);
+        let events = [end(2, "Returned"), end(4, "LeaseExpired")];
+        let ops = [returned];
         let judged = |listed: &[ListedJob]| run_checker(&(4, listed.to_vec()), &events, &ops).validity;
-        let (second, first) = (job(4, "Expired"), job(2, "Failed"));
+        let second = job(4, "Expired");
+        let first = job(2, "Failed");
         assert_eq!(judged(&[second.clone(), first.clone()]), Validity::Valid);
         for bad_list in [
             vec![second.clone()],

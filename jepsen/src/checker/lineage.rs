@@ -69,13 +69,17 @@ fn replay_workers(events: &[Event]) -> BTreeMap<&str, WorkerRow<'_>> {
 /// Converts a cluster's inherited workers into synthetic events just before its first revision, because the guarantee
 /// checkers read only events.
 fn inherited_events(workers: &[InheritedWorker], first: &Event) -> Vec<Event> {
-    let (revision, term, log_time) = (first.revision.saturating_sub(1), first.term, first.log_time);
+    let revision = first.revision.saturating_sub(1);
+    let term = first.term;
+    let log_time = first.log_time;
     let mut events = Vec::new();
     for InheritedWorker { worker, state, token, lease } in workers {
         let mut moved = |from, to, more: Event| {
             let ordinal = u32::try_from(events.len()).expect("a run has few workers");
-            let (worker, kind) = (worker.clone(), "Inherited".to_owned());
-            let (from, to) = (Some(from), Some(to));
+            let worker = worker.clone();
+            let kind = "Inherited".to_owned();
+            let from = Some(from);
+            let to = Some(to);
             events.push(Event { revision, ordinal, term, log_time, kind, worker, from, to, ..more });
         };
         if let Some((epoch, job)) = lease {
@@ -107,7 +111,8 @@ impl Lineage<'_> {
             let granted = events.filter(|event| event.to == Some(Condition::Busy) && event.from != event.to);
             granted.map(|event| event.epoch)
         };
-        let (mut known, mut descendant) = (BTreeSet::new(), cluster);
+        let mut known = BTreeSet::new();
+        let mut descendant = cluster;
         while let Some(before) = descendant.checked_sub(1) {
             let Succession { parent, revision, .. } = &self.successions[before];
             known.extend(granted(*parent, *revision));
@@ -132,7 +137,8 @@ impl Lineage<'_> {
 
     /// Checks that each cluster preserves what it must from its predecessors.
     pub(super) fn run_checker(&self) -> Finding {
-        let (mut violations, mut checked) = (Vec::new(), 0);
+        let mut violations = Vec::new();
+        let mut checked = 0;
         for (index, succession) in self.successions.iter().enumerate() {
             let next = index + 1;
             checked += succession.workers.len() as u64;
@@ -163,7 +169,8 @@ impl Lineage<'_> {
             ));
         }
         if let Some(event) = own.iter().find(|event| issued_token(event) > 0 && issued_token(event) <= newest) {
-            let (at, token) = (event.position(), issued_token(event));
+            let at = event.position();
+            let token = issued_token(event);
             violations.push(format!("{at:?} {}: token {token} is drawn, though {newest} was before", event.worker));
         }
     }

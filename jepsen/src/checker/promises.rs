@@ -55,7 +55,8 @@ pub(super) fn run_checker(
     isolated: bool,
     removals: Option<Vec<Removal>>,
 ) -> Vec<Finding> {
-    let (ended, guests) = (endings.is_some(), removals.is_some());
+    let ended = endings.is_some();
+    let guests = removals.is_some();
     let endings = endings.unwrap_or_default();
     let first = logs.events.first().map_or(0, |event| event.revision);
     let last = logs.last;

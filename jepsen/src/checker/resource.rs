@@ -25,7 +25,8 @@ pub(super) fn run_checker(work: &[Work], events: &[Event]) -> Finding {
     let returned_leases: BTreeSet<(&str, u64)> =
         returned_leases.map(|event| (event.worker.as_str(), event.epoch)).collect();
     let mut newest: BTreeMap<&str, u64> = BTreeMap::new();
-    let (mut violations, mut rejected) = (Vec::new(), 0);
+    let mut violations = Vec::new();
+    let mut rejected = 0;
     for Work { worker, token, job, taken, found, examined } in work {
         if *examined {
             if !found.contains(token) {
@@ -66,7 +67,8 @@ mod tests {
     use crate::verdict::Validity;
 
     fn lease(revision: u64, epoch: u64, job: &str) -> Event {
-        let (worker, job) = ("p/w".to_owned(), job.to_owned());
+        let worker = "p/w".to_owned();
+        let job = job.to_owned();
         Event { revision, worker, job, epoch, to: Some(Condition::Busy), ..Event::default() }
     }
 

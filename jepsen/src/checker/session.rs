@@ -12,8 +12,9 @@ use crate::verdict::Finding;
 /// Checks all stale reads. Returns `None` if the run has none.
 pub(super) fn run_checker(ops: &[Op]) -> Option<Finding> {
     let stale = ops.iter().filter(|op| matches!(op.call, Call::Read { stale: true, .. }));
-    let (mut newest, mut checked, mut violations): (BTreeMap<&str, (u64, u64)>, _, _) =
-        (BTreeMap::new(), 0, Vec::new());
+    let mut newest: BTreeMap<&str, (u64, u64)> = BTreeMap::new();
+    let mut checked = 0;
+    let mut violations = Vec::new();
     for op in stale {
         let Some((revision, _)) = op.success() else { continue };
         checked += 1;

@@ -63,7 +63,8 @@ fn stored(directory: &Path, history: &SyntheticHistory, reads: u64) -> Store {
         recorder.invoke(process, &op.call, &RequestInfo::default()).unwrap();
         recorder.complete(process, &op.call, op.served_by, &op.answer, 1).unwrap();
     }
-    let (process, asked) = (history.ops.len() as u64, Call::Read { worker: "p/w-1".into(), stale: false });
+    let process = history.ops.len() as u64;
+    let asked = Call::Read { worker: "p/w-1".into(), stale: false };
     recorder.invoke(process, &asked, &RequestInfo::default()).unwrap();
     let answer = Answer::Absent { reason: "NO_LEADER".into() };
     recorder.complete(process, &asked, CUT_OFF.replica, &answer, 1).unwrap();
@@ -213,7 +214,8 @@ fn checker_without_input_makes_run_unknown() {
 
 #[test]
 fn a_call_that_is_accepted_after_its_account_was_removed_is_found() {
-    let (directory, history) = (tempfile::tempdir().unwrap(), sequential_history());
+    let directory = tempfile::tempdir().unwrap();
+    let history = sequential_history();
     let store = stored(directory.path(), &history, 10);
     require(&store, |test| test.required_faults = [("pause-follower".to_owned(), 1)].into());
     let process = history.ops.iter().position(|op| op.writes() && op.success().is_some()).unwrap() as u64;

@@ -76,7 +76,8 @@ pub(super) fn reported(answer: &v1::ReportCleaningResponse) -> Result<(Answer, u
 /// Classifies a failed call as refused, without effect or of unknown outcome.
 pub(super) fn failed(error: &Error) -> (Answer, u64) {
     let number = |fact: &str| error.fact(fact).and_then(|text| text.parse().ok());
-    let (reason, node) = (error.reason().to_owned(), number("served_by").unwrap_or(0));
+    let reason = error.reason().to_owned();
+    let node = number("served_by").unwrap_or(0);
     if error.outcome() == Outcome::Unknown {
         return (Answer::Unknown { reason }, node);
     }

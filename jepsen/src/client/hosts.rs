@@ -119,7 +119,9 @@ impl Hosts {
         if host.newest != token {
             return Ok(None);
         }
-        let (found, worker, job) = (host.marker_tokens()?, worker.to_owned(), String::new());
+        let found = host.marker_tokens()?;
+        let worker = worker.to_owned();
+        let job = String::new();
         Ok(Some(Work { worker, token, job, taken: true, found, examined: true }))
     }
 
@@ -140,7 +142,8 @@ mod tests {
 
     #[test]
     fn host_rejects_tokens_older_than_its_newest() {
-        let (file, directory) = (tempfile::NamedTempFile::new().unwrap(), tempfile::tempdir().unwrap());
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let directories = ["p/a", "p/b"].map(|worker| (worker.to_owned(), directory.path().join(&worker[2..])));
         directories.iter().for_each(|(_, directory)| std::fs::create_dir(directory).unwrap());
         let hosts = Hosts::create(file.path(), directories).unwrap();

@@ -37,7 +37,8 @@ impl Worker {
             }
         };
         let key = lease.key().clone();
-        let (worker, epoch) = (key.worker.to_string(), key.epoch);
+        let worker = key.worker.to_string();
+        let epoch = key.epoch;
         let held = HeldLease { worker, job, epoch, secret: *key.secret.bytes() };
         self.use_host(&held)?;
         let effect = Effect::Granted { worker: short_name(&held.worker), epoch };

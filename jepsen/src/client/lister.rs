@@ -23,8 +23,10 @@ impl Worker {
             page_size: PAGE_SIZE,
             ..Default::default()
         };
-        let (asked, mut patience) = (self.load.recorder.now(), self.patience());
-        let (mut revisions, mut workers) = (Vec::new(), Vec::new());
+        let asked = self.load.recorder.now();
+        let mut patience = self.patience();
+        let mut revisions = Vec::new();
+        let mut workers = Vec::new();
         loop {
             let Ok(answered) = self.client.ask_with(patience, request.clone()).await else { return Ok(()) };
             revisions.push(answered.answer.header.context("the response has no header")?.revision);

@@ -89,7 +89,8 @@ impl Worker {
     fn record_drain(&self, revision: u64, worker: &v1::Worker) -> Result<()> {
         let ours = worker.cordon.as_ref().filter(|cordon| cordon.actor == ACTOR && cordon.drain_deadline_ms > 0);
         let Some(cordon) = ours else { return Ok(()) };
-        let (worker, until) = (short_name(&worker.name), cordon.drain_deadline_ms);
+        let worker = short_name(&worker.name);
+        let until = cordon.drain_deadline_ms;
         self.load.details.put(&match cordon.reason.as_str() {
             IMMEDIATE_DRAIN_REASON => Detail::DrainedNow { worker, revision, until },
             _ => Detail::Drained { worker, revision, until },
@@ -144,7 +145,8 @@ impl Worker {
             OperatorAction::Resume => "resume",
         };
         let call = Call::Operate { worker: short_name(worker), verb: name.to_owned() };
-        let (name, actor) = (worker.to_owned(), ACTOR.to_owned());
+        let name = worker.to_owned();
+        let actor = ACTOR.to_owned();
         self.invoke(&call)?;
         let patience = self.patience();
         let answered = match verb {

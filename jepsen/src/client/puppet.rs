@@ -138,7 +138,8 @@ impl Worker {
         attempt: u32,
     ) -> Result<()> {
         let call = Call::Report { worker: short_name(worker), run, session, clean, declared: false };
-        let (agent_id, receipt) = (agent.into(), Some(receipt(clean)));
+        let agent_id = agent.into();
+        let receipt = Some(receipt(clean));
         let request = v1::ReportCleaningRequest { agent_id, session, worker: worker.into(), run, receipt };
         self.load.recorder.invoke(self.process, &call, &RequestInfo { attempt, ..RequestInfo::default() })?;
         let (answer, node) = match self.client.ask_with(self.patience().with_effect(), request).await {

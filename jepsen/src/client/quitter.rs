@@ -35,7 +35,8 @@ impl Worker {
             wait: Some(ACQUIRE_WAIT.try_into()?),
             ..Default::default()
         };
-        let (once, pause) = (Patience::once(ACQUIRE_WAIT).with_effect(), self.stream.below(MAX_CANCEL_DELAY_MS));
+        let once = Patience::once(ACQUIRE_WAIT).with_effect();
+        let pause = self.stream.below(MAX_CANCEL_DELAY_MS);
         let waits = self.client.call(&once, |attempt| {
             let mut acquire = acquire.clone();
             acquire.stamp(v1::RequestOptions { attempt: attempt.number, ..options.clone() });

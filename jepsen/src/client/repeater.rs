@@ -97,7 +97,8 @@ impl Worker {
         read: impl Fn(&R::Answer) -> Result<(Answer, u64)>,
     ) -> Result<Option<(R::Answer, Effect)>> {
         let Some(options) = self.next_request().await else { return Ok(None) };
-        let (mut sent, mut first) = (0, None);
+        let mut sent = 0;
+        let mut first = None;
         let hasty = matches!(self.role, Role::SendOnce(_));
         let max_attempts = if hasty { 1 } else { MAX_ATTEMPTS };
         let mut index = self.stream.index(self.repeats.replica_clients.len());
@@ -110,7 +111,8 @@ impl Worker {
             };
             let patience = Patience { total, attempt: total, ..Patience::default() };
             let patience = if hasty { self.patience() } else { patience }.with_effect();
-            let (request_id, not_after) = (Some(options.request_id.clone()), Some(options.not_after_ms));
+            let request_id = Some(options.request_id.clone());
+            let not_after = Some(options.not_after_ms);
             self.load.recorder.invoke(self.process, call, &RequestInfo { request_id, not_after, attempt: sent + 1 })?;
             let client = if hasty { self.client.clone() } else { self.repeats.replica_clients[index].clone() };
             let before = sent;

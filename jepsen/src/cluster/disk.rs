@@ -150,7 +150,8 @@ impl Disk {
         let device = std::fs::metadata(&self.mount)?.dev();
         let device = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
         // Check the device number first, because by the end it may belong to the disk of another harness.
-        let (mount, limits_file) = (self.mount.display(), limits.display());
+        let mount = self.mount.display();
+        let limits_file = limits.display();
         undo_at_the_end(&format!("[ \"$(mountpoint -d {mount})\" != {device} ] || echo {device} 0 >{limits_file}"))?;
         std::fs::write(&limits, format!("{device} {rate}"))?;
         Ok(Some(SlowDisk { limits, device }))

@@ -157,7 +157,8 @@ impl Cluster {
     /// Restarts replicas that exit in the meantime, as a supervisor would. A replica exits when it learns that it was
     /// removed.
     pub(crate) async fn await_voters(&mut self, places: &[u64]) -> Result<Duration> {
-        let (began, mut last) = (Instant::now(), None);
+        let began = Instant::now();
+        let mut last = None;
         while began.elapsed() < limits::SETTLE_TIMEOUT {
             last = self.voters().await.or(last);
             if last.as_deref() == Some(places) {
@@ -270,7 +271,8 @@ mod tests {
     #[test]
     fn promotions_are_read_from_a_log_that_grows() {
         let directory = tempfile::tempdir().unwrap();
-        let (log, mut read) = (directory.path().join("replica-1.log"), 0);
+        let log = directory.path().join("replica-1.log");
+        let mut read = 0;
         assert!(read_new_lines(&log, &mut read).is_empty());
         let line = "INFO changing the membership change=Promote({1042, 1077})\n";
         std::fs::write(&log, format!("{line}INFO changing the mem")).unwrap();

@@ -29,7 +29,9 @@ impl Cluster {
 
     /// Resumes the pool's health probe, which the pool suspends when many workers fail it.
     pub(crate) async fn resume_probe(&self) -> Result<()> {
-        let (pool, probe, actor) = (format!("pools/{POOL}"), PROBE_NAME.to_owned(), ACTOR.to_owned());
+        let pool = format!("pools/{POOL}");
+        let probe = PROBE_NAME.to_owned();
+        let actor = ACTOR.to_owned();
         let request = v1::ResumeProbeRequest { pool, probe, actor, ..Default::default() };
         match self.client.write_with(Patience::within(limits::REQUEST_TIMEOUT), request).await {
             Err(error) if !error.is("PROBE_NOT_SUSPENDED") => Err(error.into()),
@@ -43,7 +45,8 @@ impl Cluster {
         loop {
             let mut remaining = 0;
             for worker in self.workers().await.unwrap_or_default() {
-                let (name, actor) = (worker.name.clone(), ACTOR.to_owned());
+                let name = worker.name.clone();
+                let actor = ACTOR.to_owned();
                 let should_undo = |should_undo: &str| should_undo == ACTOR || (all && !should_undo.is_empty());
                 // A pending maintenance request is not visible on a Busy or Cleaning worker, so try resuming it and
                 // tolerate a refusal.

@@ -37,7 +37,8 @@ impl Process {
     /// it.
     pub(crate) fn new(name: String, namespace: &str, program: &Path, arguments: Vec<String>, logs: &Path) -> Self {
         let log = logs.join(format!("{name}.log"));
-        let (namespace, program) = (namespace.to_owned(), program.to_owned());
+        let namespace = namespace.to_owned();
+        let program = program.to_owned();
         Self { name, namespace, program, arguments, log, environment: Vec::new(), running: None, starts: 0 }
     }
 

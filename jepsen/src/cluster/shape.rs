@@ -233,7 +233,8 @@ impl ClusterConfig {
         let founders: Vec<String> = (1..=self.replicas).map(founder).collect();
         // A spare is not a founding member, and has no id until it is added.
         let number = (id <= self.replicas).then_some(id);
-        let (own, (peer, client)) = (address(node(id)), ports(id));
+        let own = address(node(id));
+        let (peer, client) = ports(id);
         let listen = [format!("{own}:{client}"), format!("{own}:{peer}"), admin(id)];
         // Take a snapshot every few seconds and keep a short log, so that a stopped replica soon needs a snapshot.
         // Release 0.1.0 needs a longer log: its leader purges entries even while sending a snapshot, and would keep
@@ -283,7 +284,8 @@ impl ClusterConfig {
             return v1::PoolSpec { lease, maintenance: Some(unattended), priority_max, ..Default::default() };
         }
         let cleaning = v1::CleaningSettings { backoff: millis(200), backoff_max: millis(500), ..Default::default() };
-        let (retry_after, retry_after_max) = (seconds(1), seconds(2));
+        let retry_after = seconds(1);
+        let retry_after_max = seconds(2);
         let maintenance = v1::MaintenanceSettings { retry_after, retry_after_max, retries: Some(100), ..unattended };
         let command = vec!["sh".to_owned(), scratch_directory().join(PROBE_SCRIPT).display().to_string()];
         let probe = v1::Probe {
@@ -347,9 +349,12 @@ mod tests {
     use super::*;
 
     fn shape(spares: u64) -> ClusterConfig {
-        let (remuda, logs) = (PathBuf::from("/new/remuda"), PathBuf::new());
+        let remuda = PathBuf::from("/new/remuda");
+        let logs = PathBuf::new();
         let earlier = Some(PathBuf::from("/old/remuda"));
-        let (full, failpoints, security) = (false, false, None);
+        let full = false;
+        let failpoints = false;
+        let security = None;
         ClusterConfig {
             replicas: 3,
             spares,

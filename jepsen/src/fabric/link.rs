@@ -172,7 +172,8 @@ mod tests {
 
     #[test]
     fn lossy_link_follows_policy_deterministically() {
-        let (delay, jitter) = (Duration::from_millis(20), Duration::from_millis(10));
+        let delay = Duration::from_millis(20);
+        let jitter = Duration::from_millis(10);
         let policy = Policy { loss: 200, double: 100, delay, jitter, ..Policy::default() };
         let now = Instant::now();
         let run = || {

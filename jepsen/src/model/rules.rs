@@ -41,7 +41,8 @@ impl Model<'_> {
         let follows = if fact.revision == revision { fact.ordinal == ordinal + 1 } else { fact.ordinal == 0 };
         let first = self.at == (0, 0);
         self.require((follows && fact.revision >= revision) || first, fact, || format!("follows {revision}.{ordinal}"));
-        let (term, log_time) = (self.term, self.log_time);
+        let term = self.term;
+        let log_time = self.log_time;
         self.require(fact.term >= term, fact, || format!("has term {} after {term}", fact.term));
         self.require(fact.log_time >= log_time, fact, || format!("has log time {} after {log_time}", fact.log_time));
         (self.at, self.term, self.log_time) = ((fact.revision, fact.ordinal), fact.term, fact.log_time);
@@ -101,7 +102,9 @@ impl Model<'_> {
             Busy => self.lease(fact, &mut worker),
             Cleaning => self.clean(fact, &mut worker),
             Ready if worker.state == Cleaning => {
-                let (open, run, uses) = (worker.run, fact.run, worker.uses);
+                let open = worker.run;
+                let run = fact.run;
+                let uses = worker.uses;
                 self.require(open == run, fact, || format!("by run {run}, though {open} is open"));
                 self.require(worker.next.is_none(), fact, || "though it was ordered out of use".to_owned());
                 let is_worn_out = fact.pool == self.trial.fake_agent_pool && uses >= FAKE_AGENT_MAX_USES;
@@ -137,7 +140,8 @@ impl Model<'_> {
     fn lease(&mut self, fact: &Fact, worker: &mut Worker) {
         self.check_new_token(fact, fact.epoch);
         let trial = self.trial;
-        let (name, wants) = (|id| trial.workers.name(id), trial.wants(fact.job));
+        let name = |id| trial.workers.name(id);
+        let wants = trial.wants(fact.job);
         if let Some(wants) = wants {
             let fits = trial.fits(fact.worker, wants.zone);
             self.require(fits, fact, || format!("for {}, which wants another zone", trial.jobs.name(fact.job)));
@@ -171,7 +175,8 @@ impl Model<'_> {
         self.check_new_token(fact, fact.run);
         let rerun = worker.state == Cleaning && fact.from == Some(Cleaning);
         if rerun {
-            let (before, attempt) = (worker.attempt, fact.attempt);
+            let before = worker.attempt;
+            let attempt = fact.attempt;
             let session = fact.agent == NONE || self.opened.contains(&fact.agent);
             let replaced = matches!(fact.kind, Kind::Replaced { ordered } if ordered || session);
             // A replaced run keeps its attempt number, except that every tenth replacement counts as a failed attempt.
@@ -182,7 +187,8 @@ impl Model<'_> {
             worker.last_return = fact.run;
         }
         if fact.from == Some(Busy) {
-            let (epoch, job) = (worker.epoch, worker.job);
+            let epoch = worker.epoch;
+            let job = worker.job;
             self.require(fact.epoch == epoch, fact, || format!("ends epoch {}, though {epoch} is held", fact.epoch));
             self.require(fact.job == job || fact.job == NONE, fact, || "ends another job's lease".to_owned());
             let by_holder = fact.kind == Kind::Returning { by: Ending::Holder };

@@ -40,7 +40,9 @@ impl SampleLog {
         more: Event,
     ) -> u64 {
         let revision = self.events.last().map_or(1, |last| last.revision + 1);
-        let (log_time, kind, worker) = (revision * 1_000, kind.to_owned(), worker.to_owned());
+        let log_time = revision * 1_000;
+        let kind = kind.to_owned();
+        let worker = worker.to_owned();
         self.events.push(Event { revision, term: 1, log_time, kind, worker, from, to, ..more });
         revision
     }

@@ -20,7 +20,8 @@ const IN_FLIGHT_DELAY: Duration = Duration::from_millis(50);
 impl Nemesis<'_> {
     pub(super) async fn kill_agent(&mut self, duration: Duration) -> Result<Value> {
         let agent = self.cluster.agents.first_mut().context("there is no agent")?;
-        let (name, alive) = (agent.name.clone(), agent.kill()?);
+        let name = agent.name.clone();
+        let alive = agent.kill()?;
         tokio::time::sleep(duration).await;
         let agent = self.cluster.agents.first_mut().context("there is no agent")?;
         agent.start()?;
@@ -32,7 +33,8 @@ impl Nemesis<'_> {
     /// A cleaning takes only tens of milliseconds, so this suspends the agent first and resumes it if none is in
     /// progress.
     pub(super) async fn kill_agent_while_cleaning(&mut self, duration: Duration) -> Result<Value> {
-        let (began, mut tries) = (Instant::now(), 0);
+        let began = Instant::now();
+        let mut tries = 0;
         while began.elapsed() < CLEANING_WAIT {
             tries += 1;
             let index = tries % self.cluster.agents.len();
@@ -69,14 +71,17 @@ impl Nemesis<'_> {
         }
         ProbeBehavior::Passing.install()?;
         self.cluster.resume_probe().await?;
-        let (passed, failed) = (after.0 - before.0, after.1 - before.1);
+        let passed = after.0 - before.0;
+        let failed = after.1 - before.1;
         Ok(json!({ "effective": failed > 0, "checksPassed": passed, "checksFailed": failed }))
     }
 
     /// Suspends an agent until the cluster ends its session, then resumes it with its stale session, runs and epochs.
     pub(super) async fn zombie_agent(&mut self) -> Result<Value> {
         let agent = self.cluster.agents.first().context("there is no agent")?;
-        let (name, began, mut missed) = (agent.name.clone(), Instant::now(), 0);
+        let name = agent.name.clone();
+        let began = Instant::now();
+        let mut missed = 0;
         agent.pause()?;
         while missed == 0 && began.elapsed() < SILENCE_TIMEOUT {
             tokio::time::sleep(Duration::from_millis(100)).await;

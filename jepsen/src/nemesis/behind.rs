@@ -25,7 +25,8 @@ impl Nemesis<'_> {
     pub(super) async fn fall_behind(&mut self, id: u64) -> Result<Value> {
         let last = self.cluster.metric(id, "raft_last_log_index").await.unwrap_or(0.0);
         let alive = self.replica(id).process.kill()?;
-        let (began, mut purged) = (Instant::now(), false);
+        let began = Instant::now();
+        let mut purged = false;
         while !purged && began.elapsed() < PURGE_TIMEOUT {
             tokio::time::sleep(Duration::from_millis(200)).await;
             let Some(leader) = self.cluster.leader().await else { continue };
@@ -35,7 +36,8 @@ impl Nemesis<'_> {
         let away = u64::try_from(began.elapsed().as_millis())?;
         let log_offset = self.replica(id).process.log_size();
         self.replica(id).process.start()?;
-        let (began, mut installed) = (Instant::now(), false);
+        let began = Instant::now();
+        let mut installed = false;
         while purged && !installed && began.elapsed() < INSTALL_TIMEOUT {
             tokio::time::sleep(Duration::from_millis(50)).await;
             installed = self.replica(id).process.log_since(log_offset)?.contains(INSTALLED_MESSAGE);

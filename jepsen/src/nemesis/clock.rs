@@ -33,7 +33,8 @@ struct Skew {
 impl Nemesis<'_> {
     pub(super) async fn jump_clock(&mut self, leader: u64, duration: Duration) -> Result<Value> {
         let Some(clock) = self.replica(leader).clock.clone() else { return Ok(skipped(leader, UNSUPPORTED_REASON)) };
-        let (began, mut seen) = (Instant::now(), Skew::default());
+        let began = Instant::now();
+        let mut seen = Skew::default();
         clock.jump(JUMP_SECS)?;
         while began.elapsed() < duration {
             self.sample_skew(&mut seen).await;
@@ -45,7 +46,9 @@ impl Nemesis<'_> {
 
     pub(super) async fn flicker_clock(&mut self, leader: u64, duration: Duration) -> Result<Value> {
         let Some(clock) = self.replica(leader).clock.clone() else { return Ok(skipped(leader, UNSUPPORTED_REASON)) };
-        let (began, mut seen, mut jumps) = (Instant::now(), Skew::default(), 0);
+        let began = Instant::now();
+        let mut seen = Skew::default();
+        let mut jumps = 0;
         while began.elapsed() < duration {
             clock.jump(if jumps % 2 == 0 { JUMP_SECS } else { -JUMP_SECS })?;
             jumps += 1;
@@ -54,14 +57,17 @@ impl Nemesis<'_> {
         }
         clock.jump(0)?;
         let effective = seen.max > MIN_VISIBLE_SKEW_SECS && seen.min < -MIN_VISIBLE_SKEW_SECS;
-        let (ahead, behind) = (seen.max, -seen.min);
+        let ahead = seen.max;
+        let behind = -seen.min;
         let shown = json!({ "jumps": jumps, "secondsAhead": ahead, "secondsBehind": behind });
         Ok(json!({ "target": leader, "effective": effective, "shown": shown }))
     }
 
     pub(super) async fn drift_clock(&mut self, leader: u64, duration: Duration) -> Result<Value> {
         let Some(clock) = self.replica(leader).clock.clone() else { return Ok(skipped(leader, UNSUPPORTED_REASON)) };
-        let (began, mut ahead, mut seen) = (Instant::now(), 0, Vec::new());
+        let began = Instant::now();
+        let mut ahead = 0;
+        let mut seen = Vec::new();
         while began.elapsed() < duration {
             ahead = i64::try_from(began.elapsed().as_millis())? * DRIFT_FACTOR / 1_000;
             clock.jump(ahead)?;
@@ -71,7 +77,8 @@ impl Nemesis<'_> {
             seen.push(shown.into_iter().filter(|ahead| *ahead < MIN_VISIBLE_SKEW_SECS).max().unwrap_or(0));
         }
         clock.jump(0)?;
-        let (early, late) = (seen.get(seen.len() / 3).copied().unwrap_or(0), seen.last().copied().unwrap_or(0));
+        let early = seen.get(seen.len() / 3).copied().unwrap_or(0);
+        let late = seen.last().copied().unwrap_or(0);
         let shown = json!({ "secondsAhead": ahead, "seenEarly": early, "seenLate": late });
         Ok(json!({ "target": leader, "effective": late > early && late > ahead / 2, "shown": shown }))
     }

@@ -76,8 +76,8 @@ impl Nemesis<'_> {
             return Ok(skipped(leader, "one more damaged replica would be one too many"));
         };
         let mut stream = planned.stream();
-        let (data, backup) =
-            (self.replica(id).disk.mount().join("data/replica"), self.replica(id).disk.mount().join("sound"));
+        let data = self.replica(id).disk.mount().join("data/replica");
+        let backup = self.replica(id).disk.mount().join("sound");
         let began = Instant::now();
         // Ignore errors, because a running replica keeps creating and deleting files.
         while files(&data, target).unwrap_or_default().is_empty() && began.elapsed() < FILE_WAIT_TIMEOUT {
@@ -289,7 +289,8 @@ mod tests {
     fn corrupts_only_written_data() {
         for seed in 0..20 {
             let directory = directory();
-            let (data, file) = (directory.path(), directory.path().join("log/000001.log"));
+            let data = directory.path();
+            let file = directory.path().join("log/000001.log");
             let mut stream = Seed(seed).stream("damage");
             assert!(corrupt_file(data, Corruption::Flip, DamageTarget::Log, &mut stream).unwrap().is_some());
             let bytes = std::fs::read(&file).unwrap();

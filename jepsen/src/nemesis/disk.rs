@@ -71,7 +71,8 @@ impl Nemesis<'_> {
         let replica = self.replica(id);
         let reported_full = replica.process.log_since(filled)?.contains(DISK_FULL_MESSAGE);
         replica.disk.free_space()?;
-        let (freed, process) = (Instant::now(), &mut replica.process);
+        let freed = Instant::now();
+        let process = &mut replica.process;
         let ended = loop {
             let ended = process.ended();
             let timeout = if process.log_since(killed)?.contains(RAFT_FAILED_MESSAGE) {
@@ -137,7 +138,8 @@ impl Nemesis<'_> {
         };
         let file = disk.mount().join("while-slow");
         let test_write = tokio::task::spawn_blocking(move || -> std::io::Result<Duration> {
-            let (began, file) = (Instant::now(), std::fs::File::create(file)?);
+            let began = Instant::now();
+            let file = std::fs::File::create(file)?;
             std::io::Write::write_all(&mut &file, &[7; TEST_WRITE_BYTES])?;
             file.sync_data()?;
             Ok(began.elapsed())
@@ -146,7 +148,8 @@ impl Nemesis<'_> {
         let leader = self.cluster.leader().await;
         drop(slow);
         let took = test_write.await??;
-        let (millis, ended) = (u64::try_from(took.as_millis())?, self.restart_exited(id)?);
+        let millis = u64::try_from(took.as_millis())?;
+        let ended = self.restart_exited(id)?;
         Ok(json!({
             "target": id, "effective": took >= MIN_TEST_WRITE_TIME, "syncMs": millis, "leaderThen": leader, "endedByItself": ended,
         }))
@@ -159,7 +162,8 @@ impl Nemesis<'_> {
         failpoints.open(Failpoints::SYNC)?;
         tokio::time::sleep(duration).await;
         failpoints.close(Failpoints::SYNC)?;
-        let (slow, ended) = (failpoints.times_fired(Failpoints::SYNC) - before, self.restart_exited(id)?);
+        let slow = failpoints.times_fired(Failpoints::SYNC) - before;
+        let ended = self.restart_exited(id)?;
         let leader = self.cluster.leader().await;
         Ok(json!({
             "target": id, "effective": slow > 0, "slowSyncs": slow, "leaderThen": leader, "endedByItself": ended,

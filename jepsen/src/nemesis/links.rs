@@ -64,7 +64,8 @@ impl Nemesis<'_> {
         deposed: Option<u64>,
         mut effect: Value,
     ) -> Result<Value> {
-        let (before, began) = (self.replica_link_counters(), Instant::now());
+        let before = self.replica_link_counters();
+        let began = Instant::now();
         self.partition_pairs(pairs);
         let mut next = None;
         if deposed.is_some() {
@@ -127,7 +128,8 @@ impl Nemesis<'_> {
     /// Isolates the leader and then its successor, so that two replicas claim to lead. In a cluster of three, no
     /// majority remains.
     pub(super) async fn cut_primaries(&mut self, leader: u64, duration: Duration) -> Result<Value> {
-        let (before, began) = (self.replica_link_counters(), Instant::now());
+        let before = self.replica_link_counters();
+        let began = Instant::now();
         let cut_off = |nemesis: &Self, id| {
             nemesis.partition_pairs(&nemesis.others(id).map(|other| (id, other)).collect::<Vec<_>>())
         };
@@ -174,11 +176,13 @@ impl Nemesis<'_> {
     pub(super) async fn cut(&mut self, id: u64, duration: Duration, fault: Fault) -> Result<Value> {
         let others: Vec<Node> = self.others(id).map(node).collect();
         let me = node(id);
-        let (hears, speaks) = (fault == Fault::MuteLeader, fault == Fault::DeafLeader);
+        let hears = fault == Fault::MuteLeader;
+        let speaks = fault == Fault::DeafLeader;
         let is_affected =
             |from: Node, to: Node| (from == me && others.contains(&to)) || (to == me && others.contains(&from));
         let before = self.fabric.sum_counters(is_affected);
-        let (began, from) = (Instant::now(), self.recorder.now());
+        let began = Instant::now();
+        let from = self.recorder.now();
         for other in &others {
             self.fabric.set(me, *other, Policy { cut: !speaks, ..Policy::default() });
             self.fabric.set(*other, me, Policy { cut: !hears, ..Policy::default() });

@@ -34,7 +34,8 @@ const IN_FLIGHT_DELAY: Duration = Duration::from_millis(20);
 
 /// Runs a command until it succeeds, and returns the number of failed attempts.
 pub(super) async fn run_with_retries(terminal: &Terminal, args: &[&str]) -> Result<u64> {
-    let (began, mut refused) = (Instant::now(), 0);
+    let began = Instant::now();
+    let mut refused = 0;
     loop {
         match terminal.run(args).await {
             Ok(_) => return Ok(refused),
@@ -92,7 +93,8 @@ impl Nemesis<'_> {
 
     /// Restarts a replica with an empty disk. It must rejoin under a new id without any operator command.
     pub(super) async fn wipe(&mut self, id: u64) -> Result<Value> {
-        let (before, alive) = (self.replica(id).identity(), self.replica(id).process.kill()?);
+        let before = self.replica(id).identity();
+        let alive = self.replica(id).process.kill()?;
         self.replica(id).disk.wipe()?;
         self.replica(id).process.start()?;
         self.await_new_identity(id, before, alive).await
@@ -101,13 +103,15 @@ impl Nemesis<'_> {
     /// Rolls a replica's disk back to an image that lacks acknowledged writes. The replica must not vote with that
     /// state.
     pub(super) async fn roll_back_disk(&mut self, id: u64, duration: Duration) -> Result<Value> {
-        let (data, image) = (self.replica(id).data(), self.replica(id).disk.mount().join("image"));
+        let data = self.replica(id).data();
+        let image = self.replica(id).disk.mount().join("image");
         self.replica(id).process.kill()?;
         run_tool(&format!("cp -a {} {}", data.display(), image.display()))?;
         self.replica(id).process.start()?;
         self.cluster.await_voters(&self.founders()).await?;
         tokio::time::sleep(duration).await;
-        let (before, alive) = (self.replica(id).identity(), self.replica(id).process.kill()?);
+        let before = self.replica(id).identity();
+        let alive = self.replica(id).process.kill()?;
         std::fs::remove_dir_all(&data)?;
         std::fs::rename(&image, &data)?;
         self.replica(id).process.start()?;
@@ -138,7 +142,8 @@ impl Nemesis<'_> {
 
     /// Replaces a healthy replica with a spare, then swaps them back.
     pub(super) async fn replace(&mut self, id: u64) -> Result<Value> {
-        let (spare, at) = (self.spare(0)?, self.follower(id));
+        let spare = self.spare(0)?;
+        let at = self.follower(id);
         let before = self.replica(id).identity();
         self.cluster.start_replica(spare)?;
         let mut refused = self.add(at, &[spare]).await? + self.remove(at, id).await?;
@@ -175,7 +180,8 @@ impl Nemesis<'_> {
 
     /// Has two operators on different machines change the membership concurrently.
     pub(super) async fn change_members_concurrently(&mut self, leader: u64) -> Result<Value> {
-        let (spares, other) = ([self.spare(0)?, self.spare(1)?], self.follower(leader));
+        let spares = [self.spare(0)?, self.spare(1)?];
+        let other = self.follower(leader);
         for spare in spares {
             self.cluster.start_replica(spare)?;
         }
@@ -193,7 +199,8 @@ impl Nemesis<'_> {
 
     /// Moves the replicas in `slots` to their alternate addresses and back.
     pub(super) async fn relocate(&mut self, slots: Vec<u64>, duration: Duration) -> Result<Value> {
-        let (founders, mut took) = (self.founders(), Vec::new());
+        let founders = self.founders();
+        let mut took = Vec::new();
         for moved in [true, false] {
             for slot in &slots {
                 self.replica(*slot).process.stop().await?;
@@ -210,11 +217,13 @@ impl Nemesis<'_> {
 
     /// Removes a stopped replica from the cluster, then restarts it with its old data.
     pub(super) async fn restart_removed_replica(&mut self, id: u64, duration: Duration) -> Result<Value> {
-        let (spare, at) = (self.spare(0)?, self.founders().into_iter().find(|founder| *founder != id));
+        let spare = self.spare(0)?;
+        let at = self.founders().into_iter().find(|founder| *founder != id);
         let at = at.context("the cluster has no other replica")?;
         self.cluster.start_replica(spare)?;
         let mut refused = self.add(at, &[spare]).await?;
-        let (before, alive) = (self.replica(id).identity(), self.replica(id).process.kill()?);
+        let before = self.replica(id).identity();
+        let alive = self.replica(id).process.kill()?;
         refused += self.remove(at, id).await?;
         self.replica(id).process.start()?;
         let began = Instant::now();
@@ -233,7 +242,8 @@ impl Nemesis<'_> {
 
     /// Crashes the leader while a replica is being added: before, between or after the two log entries of the change.
     pub(super) async fn crash_during_member_change(&mut self, planned: &PlannedFault, leader: u64) -> Result<Value> {
-        let (spare, at) = (self.spare(0)?, self.follower(leader));
+        let spare = self.spare(0)?;
+        let at = self.follower(leader);
         let failpoints = self.replica(leader).gates.clone();
         let moments: &[&str] =
             if failpoints.is_some() { &["before", "between", "after"] } else { &["before", "after"] };
@@ -241,7 +251,8 @@ impl Nemesis<'_> {
         self.cluster.start_replica(spare)?;
         let failpoints = failpoints.filter(|_| moment == "between");
         failpoints.as_ref().map_or(Ok(()), |failpoints| failpoints.open(Failpoints::JOINT))?;
-        let (terminal, peer) = (self.cluster.terminal(at), self.cluster.peer(spare));
+        let terminal = self.cluster.terminal(at);
+        let peer = self.cluster.peer(spare);
         let mut added = tokio::spawn(async move { run_with_retries(&terminal, &["cluster", "add", &peer]).await });
         let mut refused = None;
         match moment {

@@ -30,8 +30,10 @@ impl Nemesis<'_> {
     /// Drains random workers or puts them into maintenance in quick succession, then undoes all of it.
     pub(super) async fn storm(&mut self, planned: &PlannedFault) -> Result<Value> {
         let workers: Vec<String> = self.cluster.workers().await?.into_iter().map(|worker| worker.name).collect();
-        let (began, mut stream) = (Instant::now(), planned.stream());
-        let (mut done, mut refused) = (0, 0);
+        let began = Instant::now();
+        let mut stream = planned.stream();
+        let mut done = 0;
+        let mut refused = 0;
         while began.elapsed() < Duration::from_millis(planned.lasts) {
             let worker = stream.pick(&workers).clone();
             // Choose between acting immediately, even on a leased worker, and waiting for its lease to end.

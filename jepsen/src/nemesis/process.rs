@@ -36,7 +36,8 @@ impl Nemesis<'_> {
 
     /// Kills a majority of the replicas, so that there is no leader until they are restarted.
     pub(super) async fn kill_majority(&mut self, leader: u64, duration: Duration) -> Result<Value> {
-        let (began, targets) = (Instant::now(), self.majority(leader));
+        let began = Instant::now();
+        let targets = self.majority(leader);
         let mut alive = 0;
         for id in &targets {
             alive += usize::from(self.replica(*id).process.kill()?);
@@ -103,7 +104,8 @@ impl Nemesis<'_> {
 
     /// Suspends all replicas while the clients keep running. Their leases must survive, which the checkers verify.
     pub(super) async fn pause_all(&mut self, duration: Duration) -> Result<Value> {
-        let (began, targets) = (Instant::now(), self.live_replicas());
+        let began = Instant::now();
+        let targets = self.live_replicas();
         for id in &targets {
             self.replica(*id).process.pause()?;
         }

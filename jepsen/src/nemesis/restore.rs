@@ -68,17 +68,22 @@ impl Nemesis<'_> {
             }
             let request = self.send_marker_acquire().await;
             let ended = self.cut_off().await?;
-            let (began, last) = (Instant::now(), self.workers_at(1).await?);
+            let began = Instant::now();
+            let last = self.workers_at(1).await?;
             self.save_logs(&self.founders()).await?;
             for id in self.founders() {
                 let replica = self.replica(id);
                 replica.process.kill()?;
                 replica.disk.wipe()?;
             }
-            let (file, settings) = (backup.file.display(), self.cluster.settings_file(1));
-            let (file, settings) = (file.to_string(), settings.display().to_string());
+            let file = backup.file.display();
+            let settings = self.cluster.settings_file(1);
+            let file = file.to_string();
+            let settings = settings.display().to_string();
             self.cluster.terminal(1).run(&["backup", "restore", &file, "--config", &settings]).await?;
-            let (parent, revision, acknowledged) = (backup.cluster, backup.revision, backup.acknowledged);
+            let parent = backup.cluster;
+            let revision = backup.revision;
+            let acknowledged = backup.acknowledged;
             let succession = Succession { ended, began: 0, parent, revision, acknowledged, workers: Vec::new() };
             took.push(self.start_successor(1, succession, &last, began).await?);
             self.resend_marker_acquire(request).await;
@@ -96,7 +101,8 @@ impl Nemesis<'_> {
             status["header"]["clusterId"].as_str().context("the cluster status has no cluster id")?.to_owned();
         let request = self.send_marker_acquire().await;
         let ended = self.cut_off().await?;
-        let (began, last) = (Instant::now(), self.workers_at(survivor).await?);
+        let began = Instant::now();
+        let last = self.workers_at(survivor).await?;
         let others: Vec<u64> = self.founders().into_iter().filter(|id| *id != survivor).collect();
         self.save_logs(&others).await?;
         // Save the survivor's log while it still has a leader. Without one, it would serve only its newest entries.
@@ -111,7 +117,8 @@ impl Nemesis<'_> {
         let terminal = self.cluster.terminal(survivor);
         terminal.run(&["recover", "--config", &settings, "--inspect"]).await?;
         terminal.run(&["recover", "--config", &settings, "--confirm", &cluster]).await?;
-        let (parent, workers) = (self.successions.len(), Vec::new());
+        let parent = self.successions.len();
+        let workers = Vec::new();
         let succession = Succession { ended, began: 0, parent, revision, acknowledged: 0, workers };
         let took = self.start_successor(survivor, succession, &last, began).await?;
         // Remove the saved copy as the manual instructs. Otherwise this replica could not be recovered a second time.
@@ -148,7 +155,8 @@ impl Nemesis<'_> {
     /// Saves the logs of the given replicas before their cluster is destroyed. Returns the last revision in the last
     /// log saved.
     async fn save_logs(&self, slots: &[u64]) -> Result<u64> {
-        let (directory, mut last) = (self.store.cluster_directory(self.successions.len())?, 0);
+        let directory = self.store.cluster_directory(self.successions.len())?;
+        let mut last = 0;
         for slot in slots {
             last = self.cluster.dump(*slot, 0, &directory.join(format!("log-{slot}.jsonl"))).await?;
         }

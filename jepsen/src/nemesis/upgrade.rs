@@ -14,7 +14,8 @@ use crate::generator::PlannedFault;
 impl Nemesis<'_> {
     /// Switches a random replica to the other release and leaves it there.
     pub(super) async fn swap_replica(&mut self, planned: &PlannedFault, duration: Duration) -> Result<Value> {
-        let (founders, id) = (self.founders(), *planned.stream().pick(&self.live_replicas()));
+        let founders = self.founders();
+        let id = *planned.stream().pick(&self.live_replicas());
         let earlier = !self.cluster.is_earlier(id);
         self.cluster.switch_replica_release(id, earlier).await?;
         let took = u64::try_from(self.cluster.await_voters(&founders).await?.as_millis())?;

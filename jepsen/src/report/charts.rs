@@ -125,7 +125,8 @@ impl Drawing<'_> {
         let mut frame = ChartBuilder::on(&paper);
         frame.margin_top(32).margin_right(20).x_label_area_size(28).y_label_area_size(LABELS);
         let mut plot = frame.build_cartesian_2d(times, heights)?;
-        let (time, label) = (|at: &i64| format!("{} s", at / 1_000_000_000), |at: &i64| scale.labels[at].clone());
+        let time = |at: &i64| format!("{} s", at / 1_000_000_000);
+        let label = |at: &i64| scale.labels[at].clone();
         let mut mesh = plot.configure_mesh();
         mesh.disable_mesh()
             .axis_style(GREY)
@@ -147,7 +148,8 @@ impl Drawing<'_> {
     fn bars(&self, title: &str, colour: RGBColor, rows: Vec<(String, Vec<(u64, u64)>)>) -> Result<String> {
         self.chart(title, &[], Scale::rows(rows.iter().map(|(name, _)| name.clone())), |plot| {
             for (row, (_, spans)) in rows.iter().enumerate() {
-                let (low, high) = (ground(row) + UNIT / 5, ground(row) + UNIT * 4 / 5);
+                let low = ground(row) + UNIT / 5;
+                let high = ground(row) + UNIT * 4 / 5;
                 let bar = |(from, until): &(u64, u64)| [(*from as i64, low), (*until as i64, high)];
                 plot.draw_series(spans.iter().map(|span| Rectangle::new(bar(span), colour.filled())))?;
             }
@@ -162,7 +164,8 @@ impl Drawing<'_> {
         // Draw the top layer first, so that each lower layer paints over its share.
         for (layer, (_, colour)) in layers.iter().enumerate().rev() {
             let tops: Vec<i64> = (0..self.series.steps.len()).map(|step| top(step, layer)).collect();
-            let (mut outline, mut x) = (vec![(0, ground)], 0);
+            let mut outline = vec![(0, ground)];
+            let mut x = 0;
             for equal in tops.chunk_by(|one, other| one == other) {
                 outline.push((x, ground + equal[0]));
                 x += length * equal.len() as i64;

@@ -86,7 +86,8 @@ fn contradictions(ops: &[Op]) -> Vec<(&Op, &Op)> {
 fn contradiction<'a>(calls: &[(&'a Op, Sighting<'a>)]) -> Option<(&'a Op, &'a Op)> {
     let mut heard: Vec<&(&Op, Sighting<'_>)> = calls.iter().collect();
     heard.sort_by_key(|(op, _)| op.returned_at);
-    let (mut next, mut farthest): (usize, Option<&(&Op, Sighting<'_>)>) = (0, None);
+    let mut next: usize = 0;
+    let mut farthest: Option<&(&Op, Sighting<'_>)> = None;
     // `calls` is sorted by invocation time.
     for (op, saw) in calls {
         while let Some(earlier) = heard.get(next).filter(|(earlier, _)| earlier.returned_at < Some(op.invoked_at)) {
@@ -171,7 +172,8 @@ fn cite<'a>(stored: &'a StoredRun, judge: &str, says: &str) -> Evidence<'a> {
 
 /// Returns the acquire of the job that, according to the log, held the call's worker at the call's revision.
 fn holder<'a>(stored: &'a StoredRun, op: &Op) -> Option<&'a Op> {
-    let (worker, revision) = (about(op)?, revision(op)?);
+    let worker = about(op)?;
+    let revision = revision(op)?;
     let before = &stored.events[..stored.events.partition_point(|event| event.revision <= revision)];
     let last = before.iter().rev().filter(|event| event.moves()).find(|event| event.worker == worker)?;
     let asked = |other: &&Op| matches!(&other.call, Call::Acquire { job, .. } if *job == last.job);

@@ -60,7 +60,8 @@ fn steps<'a>(ops: &'a [Op], events: &'a [Event], clock: &Clock) -> BTreeMap<&'a 
     for event in leases {
         let acquires = event.to == Some(Condition::Busy);
         if (acquires || event.from == Some(Condition::Busy)) && heard.insert((&event.worker, event.epoch, acquires)) {
-            let (invoked, returned) = (clock.after(event.revision), clock.by(event.revision));
+            let invoked = clock.after(event.revision);
+            let returned = clock.by(event.revision);
             let step = Step { invoked, returned, process: None, acquires, epoch: event.epoch };
             workers.entry(&event.worker).or_default().push(step);
         }
@@ -80,7 +81,8 @@ fn written(steps: &[Step], own: u64) -> String {
     lines.sort_by_key(|(time, ends, process, _)| (*time, *ends, *process));
     let mut text = String::new();
     for (time, ends, process, step) in lines {
-        let (kind, f) = (if ends { "ok" } else { "invoke" }, if step.acquires { "acquire" } else { "release" });
+        let kind = if ends { "ok" } else { "invoke" };
+        let f = if step.acquires { "acquire" } else { "release" };
         let _ = writeln!(
             text,
             "{{:process {process}, :type :{kind}, :f :{f}, :value nil, :time {time}, :epoch {}}}",

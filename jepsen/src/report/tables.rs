@@ -52,7 +52,8 @@ pub(super) fn calls(stored: &StoredRun, evidence: &Evidence<'_>) -> String {
     let percent = |time: u64| 100.0 * (time - from) as f64 / (until - from) as f64;
     let mut rows = String::new();
     for op in &evidence.ops {
-        let (left, right) = (percent(op.invoked_at), percent(ended(op)));
+        let left = percent(op.invoked_at);
+        let right = percent(ended(op));
         let class = match call_end(op) {
             CallEnd::Changed | CallEnd::Read => "change",
             CallEnd::Refused => "refused",

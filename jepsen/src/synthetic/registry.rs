@@ -49,7 +49,8 @@ impl Registry {
             events: Vec::new(),
         };
         for index in 0..workers {
-            let (name, token) = (format!("p/w-{index:05}"), index as u64 + 1);
+            let name = format!("p/w-{index:05}");
+            let token = index as u64 + 1;
             registry.workers.push(Worker { name, phase: Phase::Free, token, job: String::new(), used: 0 });
             registry.free.insert((0, index));
             registry.revision += 1;

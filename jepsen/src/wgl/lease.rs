@@ -129,7 +129,9 @@ pub(crate) fn run_checker(trial: &Trial) -> Finding {
             by_worker.entry(worker).or_default().push((call.op, timed));
         }
     }
-    let (mut judged, mut violations, mut missing) = (0, Vec::new(), Vec::new());
+    let mut judged = 0;
+    let mut violations = Vec::new();
+    let mut missing = Vec::new();
     for (worker, calls) in by_worker {
         let (ops, calls): (Vec<u64>, Vec<TimedCall<Reply>>) = calls.into_iter().unzip();
         let name = trial.workers.name(worker);

@@ -37,7 +37,8 @@ const RETENTION_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// until `stop` is cancelled.
 pub(crate) async fn delete_in_background(host: Arc<Host>, wakeup: Arc<Notify>, stop: CancellationToken) {
     while !stop.is_cancelled() {
-        let (host, control) = (Arc::clone(&host), StepControl::new(Duration::MAX, &stop));
+        let host = Arc::clone(&host);
+        let control = StepControl::new(Duration::MAX, &stop);
         let deleted = tokio::task::spawn_blocking(move || {
             host.archive().trim(|| Ok(DiskSpace::Enough))?;
             delete_set_aside_directories(&host, &control, TreeDeleter::throttled)?;
@@ -144,7 +145,8 @@ pub(super) fn free_disk_space(host: &Host, min_free: MinFreeDisk, control: &Step
 /// Waits for btrfs to release deleted space. If a file is deleted while it is being written, btrfs frees it
 /// asynchronously, several syncs later.
 fn wait_for_btrfs(directory: &impl AsFd, min_free: MinFreeDisk, control: &StepControl) -> Result<(), StepError> {
-    let (is_btrfs, began) = (remuda_daemon::in_place::is_on_btrfs(directory)?, Instant::now());
+    let is_btrfs = remuda_daemon::in_place::is_on_btrfs(directory)?;
+    let began = Instant::now();
     while is_btrfs && min_free.is_unmet(1, directory) && began.elapsed() < BTRFS_FREE_TIMEOUT {
         control.check()?;
         rustix::fs::syncfs(directory).map_err(std::io::Error::from)?;

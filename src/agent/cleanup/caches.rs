@@ -126,7 +126,8 @@ fn measure_cache(cache: &Path, control: &StepControl) -> Result<(), StepError> {
         .filter_map(|name| Some((caches::open_directory(&directory, &*name).ok()?, name)));
     let mut pieces = Vec::new();
     for (part, name) in parts.collect::<Vec<_>>() {
-        let (path, entries) = (PathBuf::from(OsStr::from_bytes(name.to_bytes())), entry_names(part.as_fd())?);
+        let path = PathBuf::from(OsStr::from_bytes(name.to_bytes()));
+        let entries = entry_names(part.as_fd())?;
         let evict_individually =
             entries.len() <= limits::MAX_EVICTION_UNITS && entries.iter().all(|name| name.to_str().is_ok());
         let groups: Vec<_> = match path == Path::new(SHARED_CACHE_DIRECTORY) && evict_individually {
@@ -193,7 +194,8 @@ pub(super) fn evict_while_disk_is_low(
     control: &StepControl,
     is_disk_low: impl Fn() -> io::Result<bool>,
 ) -> Result<(), StepError> {
-    let (stores, walker) = (cache_stores(host), || TreeDeleter::new(control, host.capabilities().openat2));
+    let stores = cache_stores(host);
+    let walker = || TreeDeleter::new(control, host.capabilities().openat2);
     for store in &stores {
         log_and_continue(empty_trash(store, walker()), "delete discarded caches", store)?;
     }
@@ -230,7 +232,8 @@ impl CacheTrimmer {
     /// Processes trim requests until `stop` is cancelled.
     pub(crate) async fn run(self: Arc<Self>, host: Arc<Host>, stop: CancellationToken) {
         while stop.run_until_cancelled(self.wakeup.notified()).await.is_some() {
-            let (host, control) = (Arc::clone(&host), StepControl::new(Duration::MAX, &stop));
+            let host = Arc::clone(&host);
+            let control = StepControl::new(Duration::MAX, &stop);
             let pending_limits = std::mem::take(&mut *self.pending_limits.lock());
             match tokio::task::spawn_blocking(move || measure_and_trim(&host, pending_limits, &control)).await {
                 Ok(Ok(()) | Err(StepError::Cancelled)) => {}

@@ -101,9 +101,12 @@ pub(crate) async fn run_with_templates(
     templates: Option<&Arc<TemplateManager>>,
     cancel: CancellationToken,
 ) -> Result<CleaningReceipt, CleaningError> {
-    let (cancel, templates) = (cancel.child_token(), templates.cloned());
+    let cancel = cancel.child_token();
+    let templates = templates.cloned();
     let _cancel_if_dropped = cancel.clone().drop_guard();
-    let (plan, target, runtime) = (plan.clone(), target.clone(), Handle::current());
+    let plan = plan.clone();
+    let target = target.clone();
+    let runtime = Handle::current();
     // Most steps take less than a millisecond, about as long as a handoff to another thread and back. So the whole run
     // uses one blocking thread.
     let running = tokio::task::spawn_blocking(move || {
@@ -180,10 +183,8 @@ async fn run_blocking(
 
 /// Deletes the files of earlier jobs if disk space is low, using at most half of the time left until `deadline`.
 async fn free_disk_space(plan: &CleaningPlan, target: &Target, deadline: Instant, cancel: &CancellationToken) {
-    let (host, control) = (
-        Arc::clone(target.roots.host()),
-        StepControl::new(deadline.saturating_duration_since(Instant::now()) / 2, cancel),
-    );
+    let host = Arc::clone(target.roots.host());
+    let control = StepControl::new(deadline.saturating_duration_since(Instant::now()) / 2, cancel);
     let min_free = background_deletion::MinFreeDisk::from_plan(plan);
     let made =
         tokio::task::spawn_blocking(move || background_deletion::free_disk_space(&host, min_free, &control)).await;
@@ -201,14 +202,16 @@ async fn run_steps(
     cancel: &CancellationToken,
 ) -> Result<(Vec<StepResult>, bool), CleaningError> {
     let mut results: Vec<Option<StepResult>> = vec![None; plan.steps.len()];
-    let (mut failed, mut shared): (Option<&str>, bool) = (None, false);
+    let mut failed: Option<&str> = None;
+    let mut shared: bool = false;
     // After a job that ran in its own namespaces, the `ipc` and `sockets` steps have too little work to justify extra
     // threads.
     let has_little_work = HostAccess::since_clean(&target.roots).is_ok_and(|reach| reach == HostAccess::Nothing);
     for stage in stages::split_into_stages(&plan.steps) {
         let concurrent = stage.len() > 1 && !has_little_work;
         let lanes = stage.into_iter().map(async |lane| {
-            let (mut failed, mut ended) = (failed, Vec::with_capacity(lane.len()));
+            let mut failed = failed;
+            let mut ended = Vec::with_capacity(lane.len());
             for index in lane {
                 let planned = &plan.steps[index];
                 let step = match failed {
@@ -259,8 +262,10 @@ fn compare_with_baseline(
     cancel: &CancellationToken,
 ) -> bool {
     let Some(last) = steps.last_mut() else { return false };
-    let (roots, configured) = (&target.roots, extra_directories(plan, target));
-    let (coverage, scope) = (baseline::PlanCoverage::by(plan), SnapshotScope::from_plan(plan));
+    let roots = &target.roots;
+    let configured = extra_directories(plan, target);
+    let coverage = baseline::PlanCoverage::by(plan);
+    let scope = SnapshotScope::from_plan(plan);
     let control = StepControl::new(limits::DEFAULT_STEP_TIMEOUT, cancel);
     let find_residue = || {
         // If a path cannot be resolved, an earlier step has already reported it.

@@ -89,7 +89,8 @@ pub(super) fn verify_no_processes(
 /// Returns a retry callback for waiting until closing sockets and similar transient leftovers disappear. Each call
 /// sleeps briefly and returns `true`, or returns `false` once the timeout has passed.
 pub(super) fn wait_for_close(control: &StepControl) -> impl FnMut() -> Result<bool, StepError> {
-    let (until, mut backoff) = (Instant::now() + limits::CLOSE_TIMEOUT, Backoff::new());
+    let until = Instant::now() + limits::CLOSE_TIMEOUT;
+    let mut backoff = Backoff::new();
     move || {
         let should_retry = Instant::now() < until;
         if should_retry {

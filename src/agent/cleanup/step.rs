@@ -184,7 +184,8 @@ async fn attempt_step(
 impl BlockingStep {
     fn new(kind: Kind, plan: &CleaningPlan, target: &Target, control: &StepControl) -> Self {
         let grace = crate::processes::duration_or(plan.stop_grace.as_ref(), limits::DEFAULT_STEP_TIMEOUT);
-        let (directories, snapshot_scope) = (plan.folders.clone(), SnapshotScope::from_plan(plan));
+        let directories = plan.folders.clone();
+        let snapshot_scope = SnapshotScope::from_plan(plan);
         let wait = match () {
             () if snapshot_scope.limits_disk_growth() => files::DeletionWait::ForAll,
             () if plan.root.is_some() => files::DeletionWait::ForNone,
@@ -216,7 +217,8 @@ impl BlockingStep {
     }
 
     fn perform(&self, tally: &mut StepTally) -> Result<(), StepError> {
-        let (roots, run) = (&self.target.roots, self.target.run);
+        let roots = &self.target.roots;
+        let run = self.target.run;
         let scope = LeaseScope { roots: roots.clone(), tokens: 0..=run };
         self.control.check()?;
         // The `ipc` and `sockets` steps do not use the worker's directories, and may run concurrently with a step that

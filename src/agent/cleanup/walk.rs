@@ -387,7 +387,8 @@ impl<'a> TreeDeleter<'a> {
             }
         }
         let name = std::mem::take(&mut done.name);
-        let (left_inside, keeps) = (done.remaining_entries(), !done.kept.is_empty());
+        let left_inside = done.remaining_entries();
+        let keeps = !done.kept.is_empty();
         self.report_stuck_entries(done);
         let parent = stack.last_mut().expect("the top is never left");
         if keeps {

@@ -131,7 +131,8 @@ fn non_loopback_ports_require_tls_unless_insecure() {
         let config = load(VALID_CONFIG, &[], flags).unwrap();
         (config.execution_requires_tls(), config.execution_address(config.listen))
     };
-    let (near, far) = (("listen", "127.0.0.1:7500"), ("listen", "10.0.0.1:7500"));
+    let near = ("listen", "127.0.0.1:7500");
+    let far = ("listen", "10.0.0.1:7500");
     assert_eq!(ports(&[near]), (false, "127.0.0.1:7500".to_owned()));
     assert_eq!(ports(&[far, ("ca", "ca.pem")]), (true, "10.0.0.1:7500".to_owned()));
     assert_eq!(ports(&[far, ("insecure", "true"), ("advertise", "http://h:1/")]), (false, "h:1".to_owned()));

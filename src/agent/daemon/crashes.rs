@@ -135,7 +135,8 @@ impl CrashCase {
         let request = self.job_request(epoch);
         let begun = self.poll_until("the job to start", async |case| case.execute(request.clone()).await).await;
         if begun {
-            let (daemon_file, process_tag) = (self.extra_directory().join("daemon"), self.process_tag.clone());
+            let daemon_file = self.extra_directory().join("daemon");
+            let process_tag = self.process_tag.clone();
             // If the supervisor crashes before it starts the job, no job process ever appears.
             let may_have_ended = place.starts_with("agent.supervisor.");
             self.poll_until("the job's leftovers", async |_| {

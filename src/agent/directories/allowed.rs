@@ -44,7 +44,8 @@ pub(crate) fn resolve_extra_directories(named: &[String], roots: &Roots) -> io::
                 theirs.iter().find(|theirs| theirs.starts_with(directory) || directory.starts_with(theirs))
             {
                 // Put the path last, because long evidence is truncated at the end.
-                let (other, directory) = (other.worker(), directory.display());
+                let other = other.worker();
+                let directory = directory.display();
                 let message =
                     format!("shared with {other}, use {{worker}} in its path: {directory} ({})", shared.display());
                 return Err(io::Error::new(io::ErrorKind::InvalidInput, message));

@@ -127,7 +127,9 @@ pub(crate) fn move_to_lease(
     uid: Option<u32>,
     (is_wanted, has_project): (bool, bool),
 ) -> io::Result<()> {
-    let (roots, leased_cache, boot_id) = (lease.roots(), leased_cache_path(lease), process::boot_id()?);
+    let roots = lease.roots();
+    let leased_cache = leased_cache_path(lease);
+    let boot_id = process::boot_id()?;
     let kept = stored_cache_path(roots, name);
     fs::create_dir_all(lease.home())?;
     if !leased_cache.try_exists()? {
@@ -170,7 +172,9 @@ pub(crate) fn record_project_sent(lease: &LeasePaths) -> io::Result<()> {
 ///
 /// Returns `None` if the lease has no cache, or if the host rebooted during the job.
 pub(crate) fn return_to_store(lease: &LeasePaths) -> io::Result<Option<String>> {
-    let (roots, leased_cache, boot_id) = (lease.roots(), leased_cache_path(lease), process::boot_id()?);
+    let roots = lease.roots();
+    let leased_cache = leased_cache_path(lease);
+    let boot_id = process::boot_id()?;
     let record = read_record(&leased_cache).filter(|record| record.boot_id == boot_id && record.epoch == lease.epoch());
     let Some(record) = record.filter(|_| supports_caches(roots)) else { return Ok(None) };
     let cache = open_directory(rustix::fs::CWD, &leased_cache)?;
@@ -189,7 +193,8 @@ pub(crate) fn return_to_store(lease: &LeasePaths) -> io::Result<Option<String>> 
     ignore_not_found(fs::remove_file(leased_cache.join(PROJECT_MARKER)))?;
     let record = CacheRecord { used: SystemTime::now(), ..record };
     record::write(&leased_cache.join(RECORD_FILE), &record)?;
-    let (store, kept) = (store_path(&roots.folder()), stored_cache_path(roots, &record.name));
+    let store = store_path(&roots.folder());
+    let kept = stored_cache_path(roots, &record.name);
     DirBuilder::new().recursive(true).mode(0o700).create(&store)?;
     discard(&store, &kept)?;
     failpoint::hit("agent.cache.before_kept");

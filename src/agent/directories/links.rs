@@ -114,7 +114,8 @@ fn record_path(roots: &Roots) -> PathBuf {
 /// Builds the error for a link whose target changed, which could make cleaning empty an arbitrary directory. The paths
 /// come last, because long evidence is truncated at the end.
 fn link_changed_error(directory: &Path, previous: &Path) -> io::Error {
-    let (directory, previous) = (directory.display(), previous.display());
+    let directory = directory.display();
+    let previous = previous.display();
     let message =
         format!("link changed during the job, put it back or resume the worker: {directory} led to {previous}");
     io::Error::new(io::ErrorKind::InvalidInput, message)
@@ -125,7 +126,9 @@ fn link_changed_error(directory: &Path, previous: &Path) -> io::Error {
 fn resolve_links(named: &Path, is_job_user: impl Fn(u32) -> io::Result<bool>) -> io::Result<PathBuf> {
     let me = rustix::process::geteuid().as_raw();
     let is_ours = |user: u32| user == 0 || user == me;
-    let (mut remaining, mut real, mut links) = (reversed_components(named), PathBuf::from("/"), 0);
+    let mut remaining = reversed_components(named);
+    let mut real = PathBuf::from("/");
+    let mut links = 0;
     while let Some(part) = remaining.pop() {
         if part == ".." {
             real.pop();
@@ -140,7 +143,8 @@ fn resolve_links(named: &Path, is_job_user: impl Fn(u32) -> io::Result<bool>) ->
                     return Err(refused(format!("too many symlinks in the path {}", named.display())));
                 }
                 if !is_ours(found.uid()) {
-                    let (link, owner) = (next.display(), found.uid());
+                    let link = next.display();
+                    let owner = found.uid();
                     return Err(refused(format!("{link} is a symlink owned by user {owner}; not followed")));
                 }
                 let target = fs::read_link(&next)?;

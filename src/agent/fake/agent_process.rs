@@ -36,7 +36,8 @@ fn helper() {
     };
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(async {
-        let (never, orphaned) = (CancellationToken::new(), CancellationToken::new());
+        let never = CancellationToken::new();
+        let orphaned = CancellationToken::new();
         let gone = orphaned.clone();
         remuda_daemon::parent::at_end(move || gone.cancel());
         let agent = Agent::start(&config, launcher()).await.unwrap();

@@ -61,8 +61,10 @@ impl Cleaner for FakeCleaner {
         assigned: &CleaningRun,
         cancel: CancellationToken,
     ) -> BoxFuture<'static, Option<v1::CleaningReceipt>> {
-        let (mut hold, log) = (self.hold.subscribe(), Arc::clone(&self.log));
-        let (entry, plan) = ((worker.to_owned(), assigned.run), Arc::clone(&assigned.plan));
+        let mut hold = self.hold.subscribe();
+        let log = Arc::clone(&self.log);
+        let entry = (worker.to_owned(), assigned.run);
+        let plan = Arc::clone(&assigned.plan);
         Box::pin(async move {
             {
                 let mut log = log.lock();

@@ -90,7 +90,8 @@ impl Registry {
     pub(crate) async fn replica(self: &Arc<Self>) -> Replica {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = format!("http://{}", listener.local_addr().unwrap());
-        let (faults, stop) = (Arc::new(Faults::default()), CancellationToken::new());
+        let faults = Arc::new(Faults::default());
+        let stop = CancellationToken::new();
         let service = Service { registry: Arc::clone(self), faults: Arc::clone(&faults) };
         let serving = tonic::transport::Server::builder()
             .add_service(AccessServiceServer::new(service.clone()))
@@ -174,7 +175,8 @@ impl ClusterState {
     }
 
     pub(crate) fn retire(&mut self, worker: &str) {
-        let (state, retired_reason) = (v1::worker::State::Retired.into(), "OPERATOR".into());
+        let state = v1::worker::State::Retired.into();
+        let retired_reason = "OPERATOR".into();
         self.set_assignment(worker, v1::Assignment { state, retired_reason, ..Default::default() });
     }
 
@@ -239,7 +241,8 @@ impl Service {
     /// Streams changed assignments. Sends a progress message every 50 ms, where a real replica does so every second.
     async fn watch(self, session: u64, min: u64, stream: mpsc::Sender<Result<v1::WatchAssignmentsResponse, Status>>) {
         let mut known = BTreeMap::new();
-        let (mut whole, mut at) = (true, 0);
+        let mut whole = true;
+        let mut at = 0;
         loop {
             let message = {
                 let memory = self.registry.memory.lock();
@@ -375,7 +378,8 @@ impl AgentService for Service {
         if self.faults.lacks_report_streams.load(Ordering::SeqCst) {
             return Err(Status::unimplemented("no streams"));
         }
-        let (service, mut reports) = (self.clone(), request.into_inner());
+        let service = self.clone();
+        let mut reports = request.into_inner();
         let (sender, stream) = mpsc::channel(1);
         tokio::spawn(async move {
             while let Ok(Some(message)) = reports.message().await {

@@ -53,7 +53,8 @@ impl Rig {
         for _ in 0..replicas {
             served.push(registry.replica().await);
         }
-        let (cleaner, home) = (Arc::new(FakeCleaner::default()), tempfile::tempdir().unwrap());
+        let cleaner = Arc::new(FakeCleaner::default());
+        let home = tempfile::tempdir().unwrap();
         Rig { registry, replicas: served, cleaner, home, joining: None }
     }
 
@@ -109,8 +110,10 @@ impl Rig {
             served.handles().map(described).collect()
         });
         let live = watch::Sender::new(false);
-        let (served, joining) = (Arc::clone(&workers), self.joining.clone());
-        let (host, farewell) = (description, Farewell::default());
+        let served = Arc::clone(&workers);
+        let joining = self.joining.clone();
+        let host = description;
+        let farewell = Farewell::default();
         let sessions = SessionManager { identity, host, workers: served, describe_workers, joining, live, farewell };
         let until = stop.clone();
         let session_task = tokio::spawn(async move { sessions.keep(&until).await });
@@ -157,9 +160,12 @@ impl Rig {
 
     pub(crate) async fn start_host_agent(&self, config: &AgentConfig) -> HostAgent {
         let agent = Agent::start(config, launcher()).await.unwrap();
-        let (shutdown, orphaned) = (CancellationToken::new(), CancellationToken::new());
-        let (endpoint, drain) = (agent.sessions.host.execution_endpoint.clone(), config.drain);
-        let (until, orphaned_token) = (shutdown.clone(), orphaned.clone());
+        let shutdown = CancellationToken::new();
+        let orphaned = CancellationToken::new();
+        let endpoint = agent.sessions.host.execution_endpoint.clone();
+        let drain = config.drain;
+        let until = shutdown.clone();
+        let orphaned_token = orphaned.clone();
         let opens = self.registry.memory.lock().opens.len();
         let task = tokio::spawn(async move { agent.run_until_shutdown(&until, &orphaned_token, drain).await });
         self.registry.until("a session", |memory| memory.opens.len() > opens).await;

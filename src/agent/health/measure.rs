@@ -87,7 +87,8 @@ fn meminfo_field_kib(meminfo: &str, name: &str) -> Option<u64> {
 
 /// Returns the share of swap space in use, in thousandths. It is zero if the host has no swap.
 fn parse_swap_usage(meminfo: &str) -> Option<u32> {
-    let (whole, free) = (meminfo_field_kib(meminfo, "SwapTotal")?, meminfo_field_kib(meminfo, "SwapFree")?);
+    let whole = meminfo_field_kib(meminfo, "SwapTotal")?;
+    let free = meminfo_field_kib(meminfo, "SwapFree")?;
     Some(if whole == 0 { 0 } else { permille(whole.saturating_sub(free), whole) })
 }
 

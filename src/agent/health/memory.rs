@@ -45,7 +45,8 @@ mod tests {
     #[test]
     fn tightest_ancestor_limit_determines_available_memory() {
         let root = tempfile::tempdir().unwrap();
-        let (pod, own) = (root.path().join("pod"), root.path().join("pod/agent"));
+        let pod = root.path().join("pod");
+        let own = root.path().join("pod/agent");
         fs::create_dir_all(&own).unwrap();
         let limit = |group: &Path, max: &str, current: &str| {
             fs::write(group.join("memory.max"), format!("{max}\n")).unwrap();

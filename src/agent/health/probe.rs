@@ -81,7 +81,8 @@ impl From<String> for ProbeFailure {
 pub(super) async fn run_probe(probe: &Probe, target: &Target, cancel: &CancellationToken) -> ProbeResult {
     let started = Instant::now();
     let (outcome, detail) = run_attempts(probe, target, cancel).await;
-    let (passed, detail) = (outcome == Outcome::Passed, truncate(&detail, limits::MAX_DETAIL_BYTES).to_owned());
+    let passed = outcome == Outcome::Passed;
+    let detail = truncate(&detail, limits::MAX_DETAIL_BYTES).to_owned();
     let took = Some(duration_to_proto(started.elapsed()));
     ProbeResult { name: probe.name.clone(), passed, took, detail, outcome: outcome.into() }
 }
@@ -104,7 +105,9 @@ async fn run_attempts(probe: &Probe, target: &Target, cancel: &CancellationToken
     let timeout = duration_or(probe.timeout.as_ref(), limits::DEFAULT_TIMEOUT);
     let retry_delay = duration_or(probe.period.as_ref(), limits::DEFAULT_PERIOD).min(limits::MAX_RETRY_DELAY);
     let mut wait = duration_or(probe.initial_delay.as_ref(), Duration::ZERO);
-    let (mut successes, mut failures, mut last) = (0, 0, String::new());
+    let mut successes = 0;
+    let mut failures = 0;
+    let mut last = String::new();
     let mut outcome = Outcome::Unknown;
     for _ in 0..limits::MAX_ATTEMPTS {
         tokio::select! {
@@ -262,7 +265,8 @@ mod tests {
 
     fn ran(status: Option<i32>, left: u64) -> CommandResult {
         let status = status.map(ExitStatus::from_raw);
-        let (head, output) = ("all is said\nand more\n".to_owned(), "and the rest".to_owned());
+        let head = "all is said\nand more\n".to_owned();
+        let output = "and the rest".to_owned();
         CommandResult { status, output, head, removed: 0, left }
     }
 

@@ -262,7 +262,8 @@ async fn check_is_cancelled_with_its_run() {
     let plan = plan(TEST_TIMEOUT, vec![("hangs", "sleep 1000".to_owned())]);
     let target = Target { roots: bench.roots.clone(), run: 3, job: String::new() };
     let cancel = CancellationToken::new();
-    let (begun, cancelled) = (Instant::now(), cancel.clone());
+    let begun = Instant::now();
+    let cancelled = cancel.clone();
     tokio::spawn(async move {
         tokio::time::sleep(Duration::from_millis(100)).await;
         cancelled.cancel();

@@ -93,7 +93,8 @@ impl Archive {
         unread: bool,
         fill: impl FnOnce(&Path) -> io::Result<RetentionInfo>,
     ) -> io::Result<()> {
-        let (mut index, directory) = (self.index(), self.job_directory(epoch));
+        let mut index = self.index();
+        let directory = self.job_directory(epoch);
         let filled = create_private_directory(&directory).and_then(|()| {
             if unread {
                 record::create_private_file(&directory.join(UNREAD_MARKER))?;

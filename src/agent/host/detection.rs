@@ -162,7 +162,8 @@ impl LeasePaths {
     /// If the worker still has an ID from an earlier range, it gets a new one, provided that this is the `first`
     /// attempt to start the job and no leftovers of the old user remain.
     pub(crate) fn with_current_uid(&self, first: bool, directories: &[PathBuf]) -> io::Result<Self> {
-        let (host, worker) = (&self.roots.host, &self.roots.worker);
+        let host = &self.roots.host;
+        let worker = &self.roots.worker;
         if let Some(users) = host.users()
             && let Some(held) = users.uid_from_earlier_range(worker).filter(|_| first)
             && !self.may_have_leftovers(held, directories)?
@@ -174,7 +175,8 @@ impl LeasePaths {
 
     /// Returns `true` if earlier leases may have left something that belongs to `uid`.
     fn may_have_leftovers(&self, uid: u32, directories: &[PathBuf]) -> io::Result<bool> {
-        let (roots, own) = (&self.roots, self.epoch.to_string());
+        let roots = &self.roots;
+        let own = self.epoch.to_string();
         for part in [roots.leases(), roots.temporaries(), roots.aside()] {
             for entry in fs::read_dir(part)? {
                 if entry?.file_name() != *own {

@@ -136,9 +136,10 @@ impl HeartbeatSample {
         // Allow for rounding: both clocks and both ages are truncated to milliseconds.
         let latest = leader + millis(now.duration_since(self.sent)) + 2;
         let wall = i128::from(wall_ms) + 1;
-        let (low, high) = (wall - 1 - latest, wall - earliest);
-        let (least, most) =
-            (if low <= 0 && high >= 0 { 0 } else { low.abs().min(high.abs()) }, low.abs().max(high.abs()));
+        let low = wall - 1 - latest;
+        let high = wall - earliest;
+        let least = if low <= 0 && high >= 0 { 0 } else { low.abs().min(high.abs()) };
+        let most = low.abs().max(high.abs());
         Some(ClockSkew { least: u64::try_from(least).ok()?, most: u64::try_from(most).ok()? })
     }
 }
@@ -183,7 +184,8 @@ mod tests {
 
     #[test]
     fn host_clock_jump_is_detected_immediately() {
-        let (begin, distance) = (Instant::now(), Distance::default());
+        let begin = Instant::now();
+        let distance = Distance::default();
         distance.add_sample(beat(begin, 1, 0, 2, 0, 1_000_001));
         assert_eq!(measured(&distance, at(begin, 1_000), 1_001_000).0, Some(0));
         let (least, width, _) = measured(&distance, at(begin, 1_000), 1_001_000 + 30_000);
@@ -192,7 +194,8 @@ mod tests {
 
     #[test]
     fn round_trip_is_the_recent_minimum_excluding_holding_time() {
-        let (begin, distance) = (Instant::now(), Distance::default());
+        let begin = Instant::now();
+        let distance = Distance::default();
         assert_eq!(measured(&distance, begin, 0), (None, None, None));
         distance.add_sample(beat(begin, 1, 0, 130, 100, 1));
         distance.add_sample(beat(begin, 1, 1_000, 20, 0, 1));
@@ -207,7 +210,8 @@ mod tests {
 
     #[test]
     fn samples_from_an_earlier_leader_are_discarded() {
-        let (begin, distance) = (Instant::now(), Distance::default());
+        let begin = Instant::now();
+        let distance = Distance::default();
         distance.add_sample(beat(begin, 1, 0, 1, 0, 77_000_000));
         distance.add_sample(beat(begin, 2, 100, 300, 0, 1_000_200));
         let (least, _, _) = measured(&distance, at(begin, 1_000), 1_001_000);

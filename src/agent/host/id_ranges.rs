@@ -96,7 +96,8 @@ impl IdSpace {
     pub(super) fn read_from_host() -> io::Result<Self> {
         let [users, groups] =
             ["uid_map", "gid_map"].map(|map| read(format!("/proc/self/{map}")).map(|text| parse_id_map(&text)));
-        let (mut taken, mut reserved) = (assigned_ids()?, Vec::new());
+        let mut taken = assigned_ids()?;
+        let mut reserved = Vec::new();
         if let Some(pod_ranges) = ids_assigned_to_pods(Path::new(KUBELET_PODS_DIR))? {
             taken.extend(pod_ranges);
             reserved.extend(

@@ -170,7 +170,8 @@ impl OomRecord {
 /// which the worker is known to have been available or leased.
 pub fn begin(roots: &Roots, resumed: bool, passed: u64) -> io::Result<()> {
     let _guard = RECORD_LOCK.lock();
-    let (before, groups) = (read_record(roots)?, roots.groups()?);
+    let before = read_record(roots)?;
+    let groups = roots.groups()?;
     let mut oom_record = before.clone();
     oom_record.accept_if_passed(passed);
     let found = groups.iter().filter_map(|(epoch, group)| Some((*epoch, cgroup_kill_count(group.path())?)));
@@ -198,7 +199,9 @@ pub(crate) fn skip_earlier_kills(roots: &Roots) -> io::Result<()> {
 /// Returns a predicate that tells whether a killed process belonged to the worker's jobs. Jobs that run as the agent's
 /// user are recognized by being in its cgroup.
 fn belongs_to_worker(roots: &Roots) -> impl Fn(&OomKill) -> Option<bool> {
-    let (own, me, group) = (roots.uid(), rustix::process::geteuid().as_raw(), oom_log::own_cgroup());
+    let own = roots.uid();
+    let me = rustix::process::geteuid().as_raw();
+    let group = oom_log::own_cgroup();
     let group = group.unwrap_or_default();
     let in_roots = roots.recorded_root_ids().map_or(0..0, |first| first..first + crate::sandbox::root::ID_COUNT);
     move |killed| match (own, killed.uid?) {
@@ -211,7 +214,8 @@ fn belongs_to_worker(roots: &Roots) -> impl Fn(&OomKill) -> Option<bool> {
 /// Returns the host's kill count together with a matching snapshot of the kernel log.
 fn read_kill_count_and_log() -> io::Result<(u64, Vec<OomKill>)> {
     for _ in 0..MAX_READ_ATTEMPTS {
-        let (host, log) = (host_kill_count()?, oom_log::read_oom_kills(Path::new(oom_log::KERNEL_LOG_PATH))?);
+        let host = host_kill_count()?;
+        let log = oom_log::read_oom_kills(Path::new(oom_log::KERNEL_LOG_PATH))?;
         if let Some(count) = host.filter(|_| host_kill_count().is_ok_and(|now| now == host)) {
             return Ok((count, log));
         }
@@ -355,7 +359,8 @@ mod tests {
 
     #[test]
     fn receipt_counts_as_accepted_once_the_worker_is_available() {
-        let (jobs, reported) = (BTreeMap::from([(8, 1)]), Some((9, 2)));
+        let jobs = BTreeMap::from([(8, 1)]);
+        let reported = Some((9, 2));
         let sent = OomRecord { boot_id: "a".to_owned(), host: 10, jobs, reported, ..OomRecord::default() };
         let after = |mut oom_record: OomRecord, passed: &[u64], host| {
             for passed in passed {

@@ -54,7 +54,8 @@ enum OomRecordLine {
 /// Returns all kills that are still in the kernel log, oldest first.
 pub(super) fn read_oom_kills(log: &Path) -> io::Result<Vec<OomKill>> {
     let mut log = File::options().read(true).custom_flags(OFlags::NONBLOCK.bits().cast_signed()).open(log)?;
-    let (mut lines, mut record) = (Vec::new(), vec![0; limits::MAX_RECORD_BYTES]);
+    let mut lines = Vec::new();
+    let mut record = vec![0; limits::MAX_RECORD_BYTES];
     for _ in 0..limits::MAX_RECORDS {
         match log.read(&mut record) {
             Ok(0) => break,
@@ -71,7 +72,8 @@ pub(super) fn read_oom_kills(log: &Path) -> io::Result<Vec<OomKill>> {
 
 /// Combines each `Killed` record with the preceding `Chosen` record for the same process.
 fn combine_kill_records(lines: Vec<OomRecordLine>) -> Vec<OomKill> {
-    let (mut found, mut chosen) = (Vec::new(), None);
+    let mut found = Vec::new();
+    let mut chosen = None;
     for line in lines {
         match line {
             OomRecordLine::Chosen { pid, uid, group } => chosen = Some((pid, uid, group)),
@@ -89,7 +91,8 @@ fn combine_kill_records(lines: Vec<OomRecordLine>) -> Vec<OomKill> {
 fn parse(record: &str) -> Option<OomRecordLine> {
     let (head, text) = record.split_once(';')?;
     let mut head = head.split(',');
-    let (priority, number) = (head.next()?.parse::<u32>().ok()?, head.next()?.parse().ok()?);
+    let priority = head.next()?.parse::<u32>().ok()?;
+    let number = head.next()?.parse().ok()?;
     // Ignore messages written by user space, whose facility makes the priority 8 or higher.
     let text = text.lines().next().filter(|_| priority < 8)?;
     // The process name can contain anything, so parse the fields after it from the end.
@@ -97,7 +100,8 @@ fn parse(record: &str) -> Option<OomRecordLine> {
         let (group, _) = chosen.split_once(",task_memcg=")?.1.split_once(",task=")?;
         let (rest, uid) = chosen.rsplit_once(",uid=")?;
         let (_, pid) = rest.rsplit_once(",pid=")?;
-        let (pid, uid) = (pid.parse().ok()?, uid.trim().parse().ok()?);
+        let pid = pid.parse().ok()?;
+        let uid = uid.trim().parse().ok()?;
         return Some(OomRecordLine::Chosen { pid, uid, group: group.to_owned() });
     }
     let (_, killed) = text.split_once("Killed process ")?;

@@ -11,7 +11,8 @@ fn worker_directory_names_are_escaped_and_distinct() {
 
 #[test]
 fn instance_id_survives_restarts_and_differs_between_agents() {
-    let (one, two) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let one = tempfile::tempdir().unwrap();
+    let two = tempfile::tempdir().unwrap();
     let open = |directory: &Path| Host::open(directory, &Switches::default(), Launcher::own()).unwrap();
     let worker = "pools/ci/workers/w-1";
     let marks = [one.path(), one.path(), two.path()].map(|directory| {

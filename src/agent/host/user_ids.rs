@@ -203,7 +203,8 @@ impl UserIdRecord {
         let held: BTreeSet<u32> = self.held.values().copied().collect();
         // The first ID is reserved for containment tests. Start at a pseudo-random offset, because agents in containers
         // may unknowingly share a range.
-        let (offsets, begin) = (self.span.count - 1, id_ranges::hash(&self.instance) >> 8);
+        let offsets = self.span.count - 1;
+        let begin = id_ranges::hash(&self.instance) >> 8;
         let mut offsets = (0..offsets).map(|next| 1 + (begin % offsets + next) % offsets);
         let offset = offsets.find(|offset| !taken.contains(offset) && !held.contains(&(self.span.first + offset)));
         let offset = offset.ok_or_else(|| io::Error::other("all user ids for jobs are taken by other workers"))?;
@@ -357,7 +358,8 @@ mod tests {
     #[test]
     fn falls_back_to_a_private_claims_directory() {
         let host = TestHost::new();
-        let (state, shared) = (host.state("one"), host.directory.path().join("shared"));
+        let state = host.state("one");
+        let shared = host.directory.path().join("shared");
         assert_eq!(lock_claims(&shared, &state).unwrap().0, shared);
         if rustix::mount::mount("tmpfs", &shared, "tmpfs", rustix::mount::MountFlags::RDONLY, c"").is_err() {
             return crate::host::fixtures::skip("no right to mount");
@@ -403,8 +405,8 @@ mod tests {
     fn worker_ids_are_stable_and_unique() {
         let host = TestHost::new();
         let users = host.claim("one", None, &[]).unwrap();
-        let (a, b) =
-            (users.get_or_assign("pools/ci/workers/a").unwrap(), users.get_or_assign("pools/ci/workers/b").unwrap());
+        let a = users.get_or_assign("pools/ci/workers/a").unwrap();
+        let b = users.get_or_assign("pools/ci/workers/b").unwrap();
         assert!(a != b && a != users.unassigned_uid() && b != users.unassigned_uid());
         let again = host.claim("one", None, &[]).unwrap();
         assert_eq!(

@@ -46,7 +46,9 @@ mod tests {
     fn waits_for_a_contended_lock_until_the_timeout() {
         let path = tempfile::NamedTempFile::new().unwrap();
         let open = || File::open(path.path()).unwrap();
-        let (first, second, third) = (open(), open(), open());
+        let first = open();
+        let second = open();
+        let third = open();
         lock(&first, LockKind::Shared, Duration::ZERO).unwrap();
         lock(&second, LockKind::Shared, Duration::ZERO).unwrap();
         let refused = lock(&third, LockKind::Exclusive, Duration::from_millis(5)).unwrap_err();

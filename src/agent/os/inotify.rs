@@ -116,7 +116,8 @@ impl InotifyQueue {
                     self.watches.lock().values().flatten().for_each(|subscriber| subscriber.notify.notify_one());
                 }
                 Ok(event) => {
-                    let (watches, name) = (self.watches.lock(), event.file_name());
+                    let watches = self.watches.lock();
+                    let name = event.file_name();
                     let subscriber = watches.get(&event.wd()).into_iter().flatten();
                     let interested = subscriber
                         .filter(|subscriber| name.is_none_or(|name| (subscriber.name_filter)(name.to_bytes())));
@@ -145,7 +146,8 @@ mod tests {
         let [elsewhere, filtered] =
             [other.path(), directory.path()].map(|path| watch(path, |name| name == b"mine").unwrap());
         let is_woken = async |watch: &Watch, within| tokio::time::timeout(within, watch.changed()).await.is_ok();
-        let (moment, long) = (Duration::from_millis(20), Duration::from_secs(30));
+        let moment = Duration::from_millis(20);
+        let long = Duration::from_secs(30);
         std::fs::write(directory.path().join("file"), "x").unwrap();
         assert!(is_woken(&first, long).await && is_woken(&second, long).await);
         assert!(!is_woken(&elsewhere, moment).await && !is_woken(&filtered, moment).await);

@@ -70,7 +70,8 @@ pub(crate) fn list_processes_since(time: u64) -> io::Result<Listing> {
                 continue;
             }
             let Some(process) = process::read(pid)? else { continue };
-            let (id, kernel) = (process.id, process.kernel);
+            let id = process.id;
+            let kernel = process.kernel;
             KNOWN_PROCESSES.lock().insert(pid, KnownProcess { inode: entry.ino(), id, kernel });
             if kernel {
                 continue;

@@ -131,7 +131,9 @@ pub fn elsewhere(path: &Path) -> io::Result<Vec<PathBuf>> {
 /// `-`, type, source, super options.
 fn parse(line: &[u8]) -> Option<Mount> {
     let mut fields = line.split(|byte| *byte == b' ').skip(2);
-    let (device, root, point) = (fields.next()?, fields.next()?, fields.next()?);
+    let device = fields.next()?;
+    let root = fields.next()?;
+    let point = fields.next()?;
     let kind = fields.skip_while(|field| *field != b"-").nth(1)?;
     let path = |field| PathBuf::from(OsString::from_vec(unescape(field)));
     Some(Mount { point: path(point), kind: kind.to_vec(), device: device.to_vec(), root: path(root) })

@@ -386,7 +386,8 @@ fn parse_stat(stat: &[u8]) -> Option<Process> {
     let mut fields = std::str::from_utf8(stat.get(close + 1..)?).ok()?.split_ascii_whitespace();
     let state = *fields.next()?.as_bytes().first()?;
     let parent = fields.next()?.parse().ok()?;
-    let (group, session) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
+    let group = fields.next()?.parse().ok()?;
+    let session = fields.next()?.parse().ok()?;
     let flags: u32 = fields.nth(2)?.parse().ok()?;
     let start = fields.nth(12)?.parse().ok()?;
     Some(Process {

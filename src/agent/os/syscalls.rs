@@ -26,7 +26,8 @@ pub(crate) fn mount_setattr(
     let flags = if owners.is_some() { flags | MountAttrFlags::MOUNT_ATTR_IDMAP } else { flags };
     let user_namespace = owners.map_or(0, |owners| owners.as_raw_fd().unsigned_abs().into());
     let attributes = MountAttributes { set: flags.bits().into(), clear: 0, propagation: 0, user_namespace };
-    let (at, size) = (libc::AT_EMPTY_PATH | libc::AT_RECURSIVE, size_of::<MountAttributes>());
+    let at = libc::AT_EMPTY_PATH | libc::AT_RECURSIVE;
+    let size = size_of::<MountAttributes>();
     // SAFETY: The kernel only reads the empty path and `size` bytes of `attributes`, which both outlive the call.
     check_syscall(unsafe {
         libc::syscall(libc::SYS_mount_setattr, mount.as_raw_fd(), c"".as_ptr(), at, &raw const attributes, size)

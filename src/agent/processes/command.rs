@@ -94,7 +94,8 @@ pub(crate) async fn run(
         child.wait().await?;
     }
     let killed_main_process = u64::from(status.is_none());
-    let (out, err) = (finish_reading(out).await, finish_reading(err).await);
+    let out = finish_reading(out).await;
+    let err = finish_reading(err).await;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let output = format!("{}{}", text(&out.tail), text(&err.tail)).trim().to_owned();
     Ok(CommandResult {

@@ -240,7 +240,8 @@ impl<'a> ProcessSearch<'a> {
         let Listing { processes: all, older, settled } = listing;
         let own_ancestors = process::ancestors_in(ancestors);
         let newest = all.iter().map(|process| process.id.start).chain(older.iter().map(|id| id.start)).max();
-        let (user, newest) = (scope.user(&records), newest.filter(|_| settled));
+        let user = scope.user(&records);
+        let newest = newest.filter(|_| settled);
         let found = ProcessScan { sure: settled, user, newest, ..ProcessScan::default() };
         Self { scope, all, own_ancestors, records, found, seen: HashSet::new(), older, other_workers: HashSet::new() }
     }
@@ -322,7 +323,8 @@ impl<'a> ProcessSearch<'a> {
     fn add_adopted_orphans(&mut self) {
         let roots = &self.scope.roots;
         let me = process::own().ok();
-        let (mut ours, mut unknown_orphans) = (false, Vec::new());
+        let mut ours = false;
+        let mut unknown_orphans = Vec::new();
         // A cgroup or a dedicated user already identifies all of a job's processes, and in namespaces none outlives the
         // supervisor.
         let by_descent = |record: &&SupervisorRecord| !record.grouped && record.init.is_none() && roots.uid().is_none();
@@ -336,7 +338,8 @@ impl<'a> ProcessSearch<'a> {
             }
         }
         self.found.unknown_orphans = unknown_orphans;
-        let (mark, own_mark) = (format!("{MARK}=").into_bytes(), roots.mark_prefix());
+        let mark = format!("{MARK}=").into_bytes();
+        let own_mark = roots.mark_prefix();
         for orphan in orphans::adopted_orphans(&self.all).filter(|_| ours).unwrap_or_default() {
             // Leave an orphan alone if its mark says that it belongs to another worker.
             let is_other_workers = matches!(process::environment_entry(orphan.id.pid, &mark), Ok(Some(_)))
@@ -377,7 +380,8 @@ impl<'a> ProcessSearch<'a> {
 
     fn add_by_mark(&mut self) {
         let roots = &self.scope.roots;
-        let (prefix, any_mark) = (roots.mark_prefix(), format!("{MARK}=").into_bytes());
+        let prefix = roots.mark_prefix();
+        let any_mark = format!("{MARK}=").into_bytes();
         // Trust marks only on processes of the worker's user or the agent's, which runs supervisors and hooks.
         let trusted_users = roots.uid().map(|uid| [uid, rustix::process::geteuid().as_raw()]);
         for process in self.all.clone() {

@@ -200,7 +200,8 @@ impl<'a> Termination<'a> {
     fn close_leases(&mut self) -> Result<(), StepError> {
         for epoch in self.scope.epochs()? {
             let lease = self.scope.roots.lease(epoch);
-            let (deadline, mut backoff) = (Instant::now() + limits::CLAIM_TIMEOUT, Backoff::new());
+            let deadline = Instant::now() + limits::CLAIM_TIMEOUT;
+            let mut backoff = Backoff::new();
             let mut is_noted = false;
             while !supervisor::close_lease(&lease)? {
                 if Instant::now() >= deadline {

@@ -36,7 +36,9 @@ pub(crate) fn kill_stray_processes(
     let mut bystanders = HashSet::new();
     let mut backoff = Backoff::new();
     let mut unreadable = 0;
-    let (mut empty_scans, mut is_first_scan, mut user_to_sweep) = (0, true, None);
+    let mut empty_scans = 0;
+    let mut is_first_scan = true;
+    let mut user_to_sweep = None;
     loop {
         control.check()?;
         let found = match user_to_sweep {

@@ -80,7 +80,8 @@ fn attribute_with_activity(
     let busy_workers = busy_workers(roots, baseline_of)?;
     let activity = LazyCell::new(activity);
     let others_were_active = LazyCell::new(|| activity.has_any_exited() || has_programs(&activity));
-    let (mut unattributed, mut others) = (Vec::new(), BTreeSet::new());
+    let mut unattributed = Vec::new();
+    let mut others = BTreeSet::new();
     for difference in doubtful.into_iter().filter(|difference| !in_use.contains(&difference.thing)) {
         let suspects = match difference.subject.as_str() {
             snapshot::UNITS_SUBJECT if activity.is_service(&difference.thing) => {
@@ -193,7 +194,8 @@ fn user_has_other_programs(roots: &Roots, activity: &HostActivity) -> io::Result
 fn shares_temp_directory(pid: process::Pid) -> bool {
     let file_id = |path: &Path| fs::metadata(path).map(|found| (found.dev(), found.ino())).ok();
     shared_directories::TEMP_DIRECTORIES.iter().any(|shared| {
-        let (own, theirs) = (file_id(Path::new(shared)), file_id(Path::new(&format!("/proc/{pid}/root{shared}"))));
+        let own = file_id(Path::new(shared));
+        let theirs = file_id(Path::new(&format!("/proc/{pid}/root{shared}")));
         // If we cannot see the process's directories, assume that they are the host's.
         own.is_some() && theirs.is_none_or(|theirs| own == Some(theirs))
     })
@@ -254,7 +256,8 @@ mod tests {
     #[test]
     fn host_update_explains_new_services_but_not_containers() {
         let bench = TestHost::uncontained(&["cgroup"]);
-        let (service, container) = ("system.slice/new.service", "docker/1");
+        let service = "system.slice/new.service";
+        let container = "docker/1";
         let attribute_one = |subject: &str, thing: &str| {
             attribute_one(
                 &bench.roots,

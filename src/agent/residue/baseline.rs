@@ -280,7 +280,8 @@ pub(crate) fn stored_host_snapshot(roots: &Roots) -> io::Result<Option<HostSnaps
 
 /// Compares the `wanted` parts of the host with the baseline. Returns the attributed differences and the new snapshot.
 pub(crate) fn host_differences(roots: &Roots, wanted: &SnapshotScope) -> io::Result<(Attribution, HostSnapshot)> {
-    let (before, own_user) = (stored_host_snapshot(roots)?, roots.uid().is_some());
+    let before = stored_host_snapshot(roots)?;
+    let own_user = roots.uid().is_some();
     let now = HostSnapshot::capture(roots, wanted, HostAccess::since_clean(roots)?)?;
     let mut differences = now.differences_from(before.as_ref(), own_user, wanted);
     if !activity::has_record(roots)? {
@@ -314,7 +315,8 @@ pub(crate) fn persistent_differences<E: From<io::Error>>(
 /// Adds the residue that was reported to the operator to the baseline, if it still exists. Called once the operator has
 /// resumed the worker.
 pub(crate) fn accept_reported_residue(roots: &Roots) -> io::Result<()> {
-    let (file, named) = (roots.folder().join("baseline.json"), reported::read(roots)?);
+    let file = roots.folder().join("baseline.json");
+    let named = reported::read(roots)?;
     if let (false, Some(mut stored)) = (named.is_empty(), record::read::<Baseline>(&file)?) {
         let now = HostSnapshot::capture(roots, &SnapshotScope::all_subjects(), HostAccess::since_clean(roots)?)?;
         stored.around.get_or_insert_default().accept(named, &now);

@@ -76,7 +76,8 @@ pub(super) fn can_use_daemon(roots: &Roots) -> bool {
 /// Returns `true` if a worker's jobs could have started this unit. Root can start any unit. Other users can start units
 /// in their own service manager, or through a daemon that they have access to.
 pub(super) fn could_have_started(roots: &Roots, unit: &str) -> bool {
-    let (host, daemon) = (Path::new("/"), daemon_of(unit));
+    let host = Path::new("/");
+    let daemon = daemon_of(unit);
     match job_user(roots) {
         Some(user) => daemon.is_some_and(|daemon| user.can_use_daemon(daemon, host)),
         None => {

@@ -48,7 +48,8 @@ impl DiskUsage {
         let kinds =
             [("bytes", self.bytes, before.bytes, growth.bytes), ("inodes", self.inodes, before.inodes, growth.inodes)];
         let over = kinds.into_iter().filter_map(|(what, now, then, limit)| {
-            let (grown, limit) = (now.saturating_sub(then), limit?);
+            let grown = now.saturating_sub(then);
+            let limit = limit?;
             (grown > limit).then(|| format!("{grown} {what} more in use, {limit} allowed"))
         });
         over.collect()
@@ -61,7 +62,8 @@ mod tests {
 
     #[test]
     fn reports_growth_only_beyond_a_configured_limit() {
-        let (before, now) = (DiskUsage { bytes: 10, inodes: 5 }, DiskUsage { bytes: 30, inodes: 4 });
+        let before = DiskUsage { bytes: 10, inodes: 5 };
+        let now = DiskUsage { bytes: 30, inodes: 4 };
         let grown = |bytes, inodes| now.exceeded_limits(before, DiskGrowthLimits { bytes, inodes });
         assert!(grown(None, None).is_empty() && grown(Some(20), Some(0)).is_empty());
         assert_eq!(grown(Some(19), Some(0)), ["20 bytes more in use, 19 allowed"]);

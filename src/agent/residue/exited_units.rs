@@ -35,7 +35,9 @@ impl ExitedCpuTime {
     }
 
     fn measure_to_depth(slice: &Path, depth: u32) -> Self {
-        let (before, mut live_time, mut inner) = (cpu_time_micros(slice), 0, Self::default());
+        let before = cpu_time_micros(slice);
+        let mut live_time = 0;
+        let mut inner = Self::default();
         for entry in fs::read_dir(slice).into_iter().flatten().flatten() {
             if !entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                 continue;

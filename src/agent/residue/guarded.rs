@@ -58,7 +58,8 @@ fn summarize_file(path: &Path, size: u64) -> io::Result<String> {
 }
 
 fn summarize_directory(directory: &Path) -> io::Result<String> {
-    let (mut entries, mut bytes) = (0_u64, 0_u64);
+    let mut entries = 0_u64;
+    let mut bytes = 0_u64;
     let mut pending: Vec<PathBuf> = vec![directory.to_path_buf()];
     while let Some(directory) = pending.pop() {
         for entry in fs::read_dir(&directory)? {
@@ -95,7 +96,8 @@ mod tests {
     #[test]
     fn every_change_is_seen() {
         let temp_dir = tempfile::tempdir().unwrap();
-        let (file, directory) = (temp_dir.path().join("file"), temp_dir.path().join("folder"));
+        let file = temp_dir.path().join("file");
+        let directory = temp_dir.path().join("folder");
         fs::create_dir(&directory).unwrap();
         let mut seen = vec![summarize(&file).unwrap(), summarize(&directory).unwrap()];
         fs::write(&file, "precious").unwrap();

@@ -110,7 +110,8 @@ mod tests {
             fs::write(system.path().join("etc/passwd"), users).unwrap();
             PackagesAndUsers::read_system(system.path(), None)
         };
-        let (there, gone) = ("install ok installed", "deinstall ok config-files");
+        let there = "install ok installed";
+        let gone = "deinstall ok config-files";
         let before = read_system(&[("curl", there, "7"), ("make", there, "4"), ("vim", there, "9")], "root:x\n");
         let now = read_system(
             &[("curl", there, "8"), ("jq", there, "1"), ("make", there, "4"), ("vim", gone, "9")],

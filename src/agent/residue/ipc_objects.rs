@@ -65,11 +65,14 @@ fn parse(kind: &'static str, list: &str) -> Vec<SysvObject> {
     let mut lines = list.lines();
     let titles: Vec<&str> = lines.next().unwrap_or_default().split_whitespace().collect();
     let column = |title: &str| titles.iter().position(|found| *found == title);
-    let (owner, creator, attached) = (column("uid"), column("cuid"), column("nattch"));
+    let owner = column("uid");
+    let creator = column("cuid");
+    let attached = column("nattch");
     let object = |line: &str| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let number = |column: Option<usize>| fields.get(column?)?.parse::<u32>().ok();
-        let (id, attached) = ((*fields.get(1)?).to_owned(), number(attached).is_some_and(|count| count > 0));
+        let id = (*fields.get(1)?).to_owned();
+        let attached = number(attached).is_some_and(|count| count > 0);
         Some(SysvObject { kind, id, owner: number(owner)?, creator: number(creator)?, attached })
     };
     lines.filter_map(object).collect()

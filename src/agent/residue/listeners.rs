@@ -73,7 +73,8 @@ fn parse_inet_line(kind: &str, waiting_state: &str, line: &str) -> Option<Listen
 fn parse_unix_line(line: &str) -> Option<Listener> {
     let mut fields = line.split_whitespace();
     let flags = u32::from_str_radix(fields.nth(3)?, 16).ok()?;
-    let (kind, inode) = (fields.next()?, fields.nth(1)?.parse().ok()?);
+    let kind = fields.next()?;
+    let inode = fields.nth(1)?.parse().ok()?;
     let name = fields.collect::<Vec<_>>().join(" ");
     let is_waiting = flags & LISTENING_FLAG != 0 || kind == DATAGRAM_TYPE;
     (is_waiting && !name.is_empty()).then(|| Listener {
@@ -129,7 +130,8 @@ mod tests {
     fn lists_listeners_with_their_creators_and_holders() {
         let name = format!("remuda test {}", std::process::id());
         let _unix = UnixListener::bind_addr(&UnixAddress::from_abstract_name(&name).unwrap()).unwrap();
-        let (tcp, udp) = (TcpListener::bind("127.0.0.1:0").unwrap(), UdpSocket::bind("127.0.0.1:0").unwrap());
+        let tcp = TcpListener::bind("127.0.0.1:0").unwrap();
+        let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
         let mut wanted = vec![
             format!("tcp {}", tcp.local_addr().unwrap()),
             format!("udp {}", udp.local_addr().unwrap()),

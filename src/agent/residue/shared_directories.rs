@@ -109,7 +109,8 @@ mod tests {
     #[test]
     fn entries_are_listed_by_their_owner() {
         let directory = tempfile::tempdir().unwrap();
-        let (me, path) = (rustix::process::geteuid().as_raw(), directory.path().to_str().unwrap().to_owned());
+        let me = rustix::process::geteuid().as_raw();
+        let path = directory.path().to_str().unwrap().to_owned();
         for name in ["mine", "systemd-private-1-x.service-2"] {
             fs::create_dir(directory.path().join(name)).unwrap();
         }

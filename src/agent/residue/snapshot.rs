@@ -157,7 +157,8 @@ impl HostSnapshot {
     pub(crate) fn capture(roots: &Roots, wanted: &SnapshotScope, reach: HostAccess) -> io::Result<Self> {
         let mut snapshot = Self::default();
         let me = rustix::process::geteuid();
-        let (own, user) = (roots.uid(), roots.uid().unwrap_or(me.as_raw()));
+        let own = roots.uid();
+        let user = roots.uid().unwrap_or(me.as_raw());
         if reach == HostAccess::Everything {
             snapshot.add_ipc_objects(wanted, user)?;
             // Sockets and processes of the agent's user belong to other programs, because none of the worker's job

@@ -103,7 +103,8 @@ pub(super) fn is_installed_since(root: &Path, service: &str, since: SystemTime) 
 /// Returns the ctime of a file or link, which, unlike the mtime, cannot be set by whoever changes it.
 fn changed_at(file: &Path) -> Option<SystemTime> {
     let status = std::fs::symlink_metadata(file).ok()?;
-    let (seconds, nanos) = (u64::try_from(status.ctime()).ok()?, u32::try_from(status.ctime_nsec()).ok()?);
+    let seconds = u64::try_from(status.ctime()).ok()?;
+    let nanos = u32::try_from(status.ctime_nsec()).ok()?;
     Some(UNIX_EPOCH + Duration::new(seconds, nanos))
 }
 
@@ -129,7 +130,8 @@ mod tests {
         }
         file(root, "run/systemd/generator.late/old.service");
         file(root, "run/systemd/transient/dbus-:1.3-org.x@0.service");
-        let (before, after) = (UNIX_EPOCH, SystemTime::now() + Duration::from_secs(60));
+        let before = UNIX_EPOCH;
+        let after = SystemTime::now() + Duration::from_secs(60);
         let installed = |since| {
             let is_installed = |service: &&str| is_installed_since(root, service, since);
             ["ssh.service", "getty@tty1.service", "old.service", "dbus-:1.3-org.x@0.service", "gone.service"]
@@ -140,7 +142,8 @@ mod tests {
         let none: Vec<&str> = installed(before);
         assert_eq!(none, [""; 0], "this host has no systemd");
         fs::create_dir_all(root.join("run/systemd/system")).unwrap();
-        let (all, some): (Vec<&str>, Vec<&str>) = (installed(before), installed(after));
+        let all: Vec<&str> = installed(before);
+        let some: Vec<&str> = installed(after);
         assert_eq!(all, ["ssh.service", "getty@tty1.service", "gone.service"]);
         assert_eq!(some, ["gone.service"]);
     }

@@ -96,7 +96,9 @@ impl UnitPaths {
 
     /// Lists all running units, keyed by cgroup path.
     pub(crate) fn units(&self) -> io::Result<BTreeMap<String, Unit>> {
-        let (mut found, mut pending, mut seen) = (BTreeMap::new(), vec![(PathBuf::new(), 0)], 0);
+        let mut found = BTreeMap::new();
+        let mut pending = vec![(PathBuf::new(), 0)];
+        let mut seen = 0;
         while let Some((group, depth)) = pending.pop() {
             let entries = match fs::read_dir(self.groups.join(&group)) {
                 Ok(entries) => entries,
@@ -185,7 +187,8 @@ mod tests {
     #[test]
     fn distinguishes_requested_units_from_services_and_sessions() {
         let path = tempfile::tempdir().unwrap();
-        let (groups, run) = (path.path().join("groups"), path.path().join("run"));
+        let groups = path.path().join("groups");
+        let run = path.path().join("run");
         let id = "0123456789abcdef".repeat(4);
         let populated = [
             "system.slice/cron.service",

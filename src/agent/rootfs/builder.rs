@@ -70,7 +70,8 @@ impl TemplateBuilder {
         let directory = store::build_directory(&store::templates_directory(&host)?, &store::template_key(settings));
         store::discard(&directory, &self.roots)?;
         store::create_template_directory(&directory)?;
-        let (base, made) = (directory.join(BASE_LAYER), SystemTime::now());
+        let base = directory.join(BASE_LAYER);
+        let made = SystemTime::now();
         let mut template = Template {
             folder: directory,
             made,
@@ -93,7 +94,9 @@ impl TemplateBuilder {
         }
         let source = TemplateSource::resolve(&settings.from, &host)?;
         template.is_of_host = source == TemplateSource::Host;
-        let (walked, into, bounds) = (source.clone(), base.clone(), control.clone());
+        let walked = source.clone();
+        let into = base.clone();
+        let bounds = control.clone();
         template.fingerprint = blocking(move || walked.fingerprint(&host, Some(&into), &bounds)).await?;
         if let TemplateSource::File(file) = &source {
             fs::create_dir(&base)?;
@@ -102,8 +105,8 @@ impl TemplateBuilder {
         source::check_base_layer(&base, &settings.from)?;
         failpoint::hit("agent.template.after_base");
         if !settings.prepare.is_empty() {
-            let (started_at, current) =
-                (Instant::now(), CurrentTemplate { settings: without_start, template: template.clone() });
+            let started_at = Instant::now();
+            let current = CurrentTemplate { settings: without_start, template: template.clone() };
             let prepared = self.prepare(&current, &control).await;
             self.clear().await?;
             prepared?;
@@ -138,8 +141,9 @@ impl TemplateBuilder {
         supervisor::start(&lease, &job, Vec::new(), Some(place)).await.map_err(io::Error::other)?;
         failpoint::hit("agent.template.in_prepare");
         let log = self.roots.kept().join("prepare.log");
-        let (mut output, mut logged, mut output_tail) =
-            (Reader::new(&lease, Stream::Stdout, 0), record::create_private_file(&log)?, Vec::new());
+        let mut output = Reader::new(&lease, Stream::Stdout, 0);
+        let mut logged = record::create_private_file(&log)?;
+        let mut output_tail = Vec::new();
         let failure = loop {
             let state = supervisor::execution_state(&lease)?;
             while let Some(chunk) = output.next(1 << 16)? {

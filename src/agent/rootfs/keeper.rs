@@ -96,8 +96,10 @@ impl TemplateManager {
         tasks: &TaskTracker,
         stop: &CancellationToken,
     ) -> Arc<Self> {
-        let (host, deletion_trigger, tasks, stop) =
-            (Arc::clone(host), Arc::clone(deletion_trigger), tasks.clone(), stop.clone());
+        let host = Arc::clone(host);
+        let deletion_trigger = Arc::clone(deletion_trigger);
+        let tasks = tasks.clone();
+        let stop = stop.clone();
         Arc::new(Self { host, pools: Mutex::default(), deletion_trigger, tasks, stop })
     }
 
@@ -121,14 +123,18 @@ impl TemplateManager {
             status.current.take_if(|_| settings.is_none());
             (status.is_building, status.failure) = (true, None);
         });
-        let (refresh_requested, cancel) = (Arc::new(Notify::new()), self.stop.child_token());
+        let refresh_requested = Arc::new(Notify::new());
+        let cancel = self.stop.child_token();
         known.keeper = settings.map(|it| KeeperTask {
             settings: it.clone(),
             refresh_requested: Arc::clone(&refresh_requested),
             cancel: cancel.clone(),
         });
-        let (this, pool, settings) = (Arc::clone(self), pool.to_owned(), settings.cloned());
-        let (task_lock, status) = (Arc::clone(&known.task_lock), known.status.clone());
+        let this = Arc::clone(self);
+        let pool = pool.to_owned();
+        let settings = settings.cloned();
+        let task_lock = Arc::clone(&known.task_lock);
+        let status = known.status.clone();
         self.tasks.spawn(async move {
             let _task_guard = task_lock.lock().await;
             if let Some(settings) = settings {
@@ -263,7 +269,8 @@ impl TemplateManager {
     /// Releases the templates of the pool `without_root` and of pools with no worker on this host, then triggers
     /// deletion of unused templates.
     async fn release_unused(&self, without_root: Option<&str>) {
-        let (host, without_root) = (Arc::clone(&self.host), without_root.map(str::to_owned));
+        let host = Arc::clone(&self.host);
+        let without_root = without_root.map(str::to_owned);
         let released = async {
             let workers = host.other_workers("")?;
             let has_root =
@@ -312,7 +319,8 @@ async fn rebuild_if_outdated(
             Err(error) => failed_test = Some((stored, error)),
         }
     }
-    let (directory, key) = (store::templates_directory(&host)?, store::template_key(settings));
+    let directory = store::templates_directory(&host)?;
+    let key = store::template_key(settings);
     let control = StepControl::new(Duration::MAX, &builder.cancel);
     let _lock = loop {
         match store::try_lock(&directory, &key)? {

@@ -53,7 +53,8 @@ pub(crate) fn build_root_spec(
     CurrentTemplate { settings, template }: &CurrentTemplate,
 ) -> io::Result<RootSpec> {
     check_host(roots)?;
-    let (host, worker) = (roots.host(), roots.worker());
+    let host = roots.host();
+    let worker = roots.worker();
     let show: Vec<PathBuf> = settings.show.iter().map(PathBuf::from).collect();
     for directory in &show {
         let with_context =
@@ -139,13 +140,15 @@ pub(crate) fn assign_root(
     }
     let token = reusable.map_or_else(|| start_root_creation(lease, &spec).map(|_| lease.clone()), Ok)?;
     let group = token.group().map(|group| group.path().to_owned()).unwrap_or_default();
-    let (directory, outcome) = (root_directory(&token), outcome_file(&lease.work()));
+    let directory = root_directory(&token);
+    let outcome = outcome_file(&lease.work());
     Ok(LeaseRoot { folder: directory, group, spec, lease: lease.folder(), outcome, has_caches })
 }
 
 /// Starts the helper process that creates a root, and returns the root's directory.
 pub(super) fn start_root_creation(token: &LeasePaths, spec: &RootSpec) -> io::Result<PathBuf> {
-    let (directory, group) = (root_directory(token), token.group().ok_or_else(|| io::Error::other("no cgroup"))?);
+    let directory = root_directory(token);
+    let group = token.group().ok_or_else(|| io::Error::other("no cgroup"))?;
     DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
     store::add_reference(&spec.template, &directory.join("template"))?;
     record::write_unsynced(&directory.join(SPEC_FILE), spec)?;

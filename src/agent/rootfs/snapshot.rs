@@ -136,7 +136,8 @@ impl SnapshotWalk<'_> {
         let device = rustix::fs::fstat(from).map_err(io::Error::from)?.st_dev;
         for entry in rustix::fs::Dir::read_from(from).map_err(io::Error::from)? {
             let entry = entry.map_err(io::Error::from)?;
-            let (name, path) = (entry.file_name(), path.join(OsStr::from_bytes(entry.file_name().to_bytes())));
+            let name = entry.file_name();
+            let path = path.join(OsStr::from_bytes(entry.file_name().to_bytes()));
             if matches!(name.to_bytes(), b"." | b"..") {
                 continue;
             }
@@ -186,7 +187,8 @@ impl SnapshotWalk<'_> {
             FileType::Symlink => {
                 self.add_to_fingerprint(path, &found);
                 let Some(to) = to else { return Ok(()) };
-                let (user, group) = (Uid::from_raw(found.st_uid), Gid::from_raw(found.st_gid));
+                let user = Uid::from_raw(found.st_uid);
+                let group = Gid::from_raw(found.st_gid);
                 let linked = rustix::fs::readlinkat(from, name, Vec::new())
                     .and_then(|target| rustix::fs::symlinkat(target, to, name))
                     .and_then(|()| rustix::fs::chownat(to, name, Some(user), Some(group), AtFlags::SYMLINK_NOFOLLOW));

@@ -111,7 +111,8 @@ pub(crate) fn receive_spec(socket: impl AsFd) -> io::Result<(ProcessSpec, JobPip
     }
     let stdin = (received.len() == limits::MAX_DESCRIPTORS).then(|| received.pop()).flatten();
     let mut next = || received.pop().ok_or_else(|| io::Error::other("a descriptor is missing"));
-    let (stderr, stdout) = (next()?, next()?);
+    let stderr = next()?;
+    let stdout = next()?;
     let mut bytes = Vec::new();
     File::from(next()?).read_to_end(&mut bytes)?;
     let spec = serde_json::from_slice(&bytes).map_err(io::Error::other)?;

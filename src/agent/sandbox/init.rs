@@ -186,7 +186,8 @@ impl Init {
             match rustix::process::wait(WaitOptions::NOHANG) {
                 Ok(Some((pid, status))) if Some(pid) == self.job => {
                     self.job = None;
-                    let (code, signal) = (status.exit_status().unwrap_or(0), status.terminating_signal().unwrap_or(0));
+                    let code = status.exit_status().unwrap_or(0);
+                    let signal = status.terminating_signal().unwrap_or(0);
                     self.notify_supervisor(&InitMessage::Ended { code, signal });
                 }
                 Ok(Some(_)) => {}

@@ -173,12 +173,14 @@ const VIEW_CAPABILITIES: &[CapabilitySet] =
 
 /// Puts this process's future children in a new pid namespace.
 fn create_pid_namespace() -> io::Result<()> {
-    let (user, group) = (rustix::process::geteuid(), rustix::process::getegid());
+    let user = rustix::process::geteuid();
+    let group = rustix::process::getegid();
     if user.is_root() {
         return super::unshare(UnshareFlags::NEWPID);
     }
     super::unshare(UnshareFlags::NEWUSER | UnshareFlags::NEWPID)?;
-    let (user, group) = (user.as_raw(), group.as_raw());
+    let user = user.as_raw();
+    let group = group.as_raw();
     fs::write("/proc/self/setgroups", "deny")?;
     fs::write("/proc/self/uid_map", format!("{user} {user} 1"))?;
     fs::write("/proc/self/gid_map", format!("{group} {group} 1"))?;

@@ -43,7 +43,8 @@ pub(crate) fn kill_user_processes_main(uid: u32) -> ExitCode {
 
 /// Switches this thread to this user and drops all its capabilities.
 fn become_unprivileged_user(uid: u32) -> io::Result<()> {
-    let (user, group) = (Uid::from_raw(uid), Gid::from_raw(uid));
+    let user = Uid::from_raw(uid);
+    let group = Gid::from_raw(uid);
     rustix::thread::set_thread_groups(&[])?;
     rustix::thread::set_thread_res_gid(group, group, group)?;
     rustix::thread::set_thread_res_uid(user, user, user)?;

@@ -55,7 +55,8 @@ pub(super) fn disable_core_dumps() -> io::Result<()> {
 /// privileges.
 pub(super) fn become_user(uid: u32, groups: &[u32]) -> io::Result<()> {
     let supplementary: Vec<Gid> = groups.iter().map(|group| Gid::from_raw(*group)).collect();
-    let (user, group) = (Uid::from_raw(uid), Gid::from_raw(uid));
+    let user = Uid::from_raw(uid);
+    let group = Gid::from_raw(uid);
     let result = rustix::thread::set_thread_groups(&supplementary)
         .and_then(|()| rustix::thread::set_thread_res_gid(group, group, group))
         .and_then(|()| rustix::thread::set_thread_res_uid(user, user, user));

@@ -106,7 +106,8 @@ impl SharedNamespaces {
 
     /// Reads the recorded process. Returns `None` if the file is empty or incomplete.
     fn read(&self) -> io::Result<Option<Id>> {
-        let (mut file, mut text) = (&self.0, String::new());
+        let mut file = &self.0;
+        let mut text = String::new();
         file.rewind()?;
         file.read_to_string(&mut text)?;
         Ok(serde_json::from_str(&text).ok())
@@ -158,7 +159,8 @@ pub(super) fn enter_pid_namespace(init: Id) -> io::Result<()> {
 
 /// Joins the mount and IPC namespaces of `init`, which is identified by its pid on the host.
 pub(super) fn enter_mount_and_ipc_namespaces(init: Id) -> io::Result<()> {
-    let (mounts, ipc) = (open_namespace(init, "mnt")?, open_namespace(init, "ipc")?);
+    let mounts = open_namespace(init, "mnt")?;
+    let ipc = open_namespace(init, "ipc")?;
     // A thread that shares its working directory with others cannot change its mount namespace.
     super::unshare(UnshareFlags::FS)?;
     enter(&ipc, LinkNameSpaceType::InterProcessCommunication)?;
@@ -218,7 +220,8 @@ mod tests {
     #[test]
     fn opens_the_namespace_of_the_thread_that_created_it() {
         let own = process::own().unwrap();
-        let ((sender, receiver), end) = (mpsc::channel(), Barrier::new(3));
+        let (sender, receiver) = mpsc::channel();
+        let end = Barrier::new(3);
         let (made, found) = std::thread::scope(|scope| {
             scope.spawn(|| {
                 let made = super::super::unshare(UnshareFlags::NEWNS);

@@ -170,7 +170,8 @@ async fn a_job_cannot_reach_the_agents_own_files() {
     });
     for bench in [contained(), with_dedicated_user(), elsewhere].into_iter().flatten() {
         let lease = bench.roots.lease(7);
-        let (directory, state) = (lease.folder(), bench.roots.host().state().to_path_buf());
+        let directory = lease.folder();
+        let state = bench.roots.host().state().to_path_buf();
         let script = format!(
             "cd {directory}; for f in lease.json exit.json spec.json; do (echo forged > $f); cat $f; done; mv work gone; \
              (echo x > stranger); (echo x > {state}/stranger); cat {state}/host.json; ls {state}/workers {state}/..; \
@@ -195,7 +196,8 @@ async fn a_job_cannot_reach_the_agents_own_files() {
 #[tokio::test]
 async fn job_can_write_to_its_extra_directories() {
     for bench in [contained(), with_dedicated_user()].into_iter().flatten() {
-        let (there, missing) = (bench.outside.join("there"), bench.outside.join("missing"));
+        let there = bench.outside.join("there");
+        let missing = bench.outside.join("missing");
         fs::create_dir(&there).unwrap();
         let lease = bench.roots.lease(7);
         let script = "IFS=:; for f in $REMUDA_FOLDERS; do echo x > $f/file || exit 1; done";

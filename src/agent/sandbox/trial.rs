@@ -37,7 +37,8 @@ pub(crate) fn try_containment(launcher: &Launcher, state: &Path, uid: Option<u32
     };
     clear()?;
     let tried = prepare(&scratch, uid).and_then(|work| {
-        let (hidden, shown) = (state.to_path_buf(), vec![work.clone()]);
+        let hidden = state.to_path_buf();
+        let shown = vec![work.clone()];
         let view = FilesystemView {
             hidden,
             shown,

@@ -171,7 +171,8 @@ fn command_record(execution: &LeasePaths, spec: &ExecutionSpec) -> io::Result<Op
 }
 
 fn truncate_arguments(arguments: impl Iterator<Item = String>) -> Vec<String> {
-    let (mut kept, mut remaining) = (Vec::new(), limits::MAX_ARGUMENT_BYTES);
+    let mut kept = Vec::new();
+    let mut remaining = limits::MAX_ARGUMENT_BYTES;
     for word in arguments {
         if word.len() >= remaining {
             kept.push(format!("{}…", &word[..word.floor_char_boundary(remaining)]));
@@ -206,7 +207,8 @@ pub(crate) fn peek_output(
         let Some(file) = locations.iter().find_map(|location| open(&spool::segment_path(location, *begin))) else {
             continue;
         };
-        let (offset, length) = (offset.max(*begin), file.metadata()?.len());
+        let offset = offset.max(*begin);
+        let length = file.metadata()?.len();
         let mut data =
             vec![0; usize::try_from((begin + length).saturating_sub(offset)).map_or(max, |left| left.min(max))];
         if !data.is_empty() {
@@ -238,13 +240,16 @@ pub(crate) fn archive_jobs(roots: &Roots, run: u64) {
 
 fn archive_job(lease: &LeasePaths) -> io::Result<()> {
     let Some(mut job) = job_record(lease)? else { return Ok(()) };
-    let (mut moves, mut inodes, mut bytes) = (Vec::new(), 2, 2 * limits::BLOCK_BYTES);
+    let mut moves = Vec::new();
+    let mut inodes = 2;
+    let mut bytes = 2 * limits::BLOCK_BYTES;
     for command in &mut job.commands {
         command.running = false;
         let execution = lease.execution(command.id.as_deref());
         let before = moves.len();
         for stream in STREAMS.into_iter().filter(|_| command.readable) {
-            let (from, to) = (stream.path(&execution), archive_directory(&execution).join(stream.name()));
+            let from = stream.path(&execution);
+            let to = archive_directory(&execution).join(stream.name());
             for begin in spool::segment_offsets(&from)? {
                 let found = fs::symlink_metadata(spool::segment_path(&from, begin))?;
                 if found.is_file() {

@@ -148,7 +148,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let stream = directory.path().join("out");
         let mut writer = SpoolWriter::open(&stream, 10, 30).unwrap();
-        let (mut slow, mut fast) = (StreamFollower::new(stream.clone(), 0), StreamFollower::new(stream.clone(), 0));
+        let mut slow = StreamFollower::new(stream.clone(), 0);
+        let mut fast = StreamFollower::new(stream.clone(), 0);
         assert_eq!(slow.next(7).unwrap(), None, "nothing yet");
         writer.append(&[0]);
         let mut next = 1;

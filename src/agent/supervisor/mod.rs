@@ -281,7 +281,8 @@ async fn start_contained(
     // Drop the command to close our copy of the pipe's write end.
     drop(command);
 
-    let (mut claim_pipe, mut is_pipe_closed) = (pipe::Receiver::from_owned_fd(claim_pipe.into())?, false);
+    let mut claim_pipe = pipe::Receiver::from_owned_fd(claim_pipe.into())?;
+    let mut is_pipe_closed = false;
     let deadline = Instant::now() + limits::START_TIMEOUT;
     loop {
         let ended = supervisor.try_wait()?;

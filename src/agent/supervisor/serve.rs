@@ -187,7 +187,8 @@ impl Supervisor {
                 self.err.drain();
                 return Ok(());
             }
-            let (out, err) = (self.out.available_capacity(), self.err.available_capacity());
+            let out = self.out.available_capacity();
+            let err = self.err.available_capacity();
             let is_output_blocked = (self.out.pipe.is_some() && out == 0) || (self.err.pipe.is_some() && err == 0);
             tokio::select! {
                 _ = children.recv() => {}
@@ -265,8 +266,8 @@ impl Supervisor {
     }
 
     fn handle_spawn_error(&mut self, spec: &ExecutionSpec, refused: &SpawnError) {
-        let (program, reason) =
-            (spec.program(), if spec.containment.root.is_some() { "no root" } else { "not contained" });
+        let program = spec.program();
+        let reason = if spec.containment.root.is_some() { "no root" } else { "not contained" };
         let (code, failure) = match refused {
             SpawnError::Command(error) if error.kind() == io::ErrorKind::NotFound => {
                 (EXIT_NOT_FOUND, format!("NOT_FOUND: {program}: {error}"))
@@ -285,7 +286,8 @@ impl Supervisor {
         self.exited = true;
         failpoint::hit("agent.supervisor.before_exit_record");
         let took = self.begun.elapsed();
-        let (stdout_bytes, stderr_bytes) = (self.out.spool.end(), self.err.spool.end());
+        let stdout_bytes = self.out.spool.end();
+        let stderr_bytes = self.err.spool.end();
         let stdin_bytes = Some(self.input.bytes_read());
         self.pending_exit = Some(Exit { code, signal, failure, took, stdout_bytes, stderr_bytes, stdin_bytes });
     }
@@ -332,7 +334,8 @@ impl Supervisor {
 /// Creates the job's pipes. Returns the job's ends and the supervisor's.
 fn open_pipes(input: bool, merge_output: bool) -> io::Result<(JobPipes, JobPipes)> {
     let (their_input, our_input) = if input { Some(io::pipe()?) } else { None }.unzip();
-    let ((our_output, their_output), (our_errors, mut their_errors)) = (io::pipe()?, io::pipe()?);
+    let (our_output, their_output) = io::pipe()?;
+    let (our_errors, mut their_errors) = io::pipe()?;
     if merge_output {
         their_errors = their_output.try_clone()?;
     }

@@ -73,7 +73,8 @@ mod tests {
         out.append(&[b'o'; 8192]);
         out.append(b"end");
         let text = |stream: &Path| {
-            let (mut offset, mut found) = (0, Vec::new());
+            let mut offset = 0;
+            let mut found = Vec::new();
             while let Some(chunk) = spool::read(stream, offset, 1 << 16).unwrap() {
                 assert_eq!(chunk.offset, offset, "nothing is missing");
                 offset += chunk.data.len() as u64;
@@ -81,7 +82,8 @@ mod tests {
             }
             found
         };
-        let (silent, busy) = (text(&silent), text(&busy));
+        let silent = text(&silent);
+        let busy = text(&busy);
         rustix::mount::unmount(temp_dir.path(), UnmountFlags::DETACH).unwrap();
         assert_eq!(silent, b"no space left");
         assert!(busy.starts_with(b"begin oo") && busy.ends_with(b"oend") && busy.len() == 6 + 8192 + 3);

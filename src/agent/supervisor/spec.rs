@@ -245,7 +245,8 @@ pub(super) fn build_spec(
 /// Returns the standard environment variables of a user session.
 fn standard_environment(roots: &Roots, paths: &ShortPaths) -> io::Result<BTreeMap<String, String>> {
     let path = std::env::var("PATH").unwrap_or_else(|_| "/usr/local/bin:/usr/bin:/bin".to_owned());
-    let (home, user) = (path_to_string(&paths.home)?, user_names::user_name(roots.uid()));
+    let home = path_to_string(&paths.home)?;
+    let user = user_names::user_name(roots.uid());
     let mut env: BTreeMap<String, String> = [
         ("PATH", if roots.uid().is_some() { world_accessible_search_path(&path) } else { path }),
         // Keep Kerberos tickets in the job's own file, because daemons cache them by uid, where the next job would find
@@ -392,7 +393,8 @@ fn create_job_directories_for_root(lease: &LeasePaths, root: LeaseRoot) -> io::R
     // the lease's directory.
     rustix::fs::chmod(lease.folder(), Mode::RWXU)?;
     rustix::fs::chmod(lease.work(), Mode::from_raw_mode(0o755))?;
-    let (uid, memory) = (lease.roots().uid(), root.spec.memory.clone());
+    let uid = lease.roots().uid();
+    let memory = root.spec.memory.clone();
     Ok(Containment { uid, memory, root: Some(Box::new(root)), ..Containment::default() })
 }
 
@@ -415,8 +417,8 @@ pub(crate) fn give_extra_directories(
 /// directory does not exist.
 fn give_extra_directory(directory: &Path, uid: Option<u32>, openat2: bool) -> io::Result<bool> {
     let Some(uid) = uid else { return Ok(directory.is_dir()) };
-    let (parent, name) =
-        (directory.parent().unwrap_or(Path::new("/")), directory.file_name().unwrap_or(OsStr::new(".")));
+    let parent = directory.parent().unwrap_or(Path::new("/"));
+    let name = directory.file_name().unwrap_or(OsStr::new("."));
     let Some(parent) = open::open_directory(parent, openat2)? else { return Ok(false) };
     match rustix::fs::mkdirat(parent.as_fd(), name, Mode::RWXU) {
         Ok(()) | Err(Errno::EXIST | Errno::ROFS | Errno::ACCESS | Errno::PERM) => {}

@@ -54,7 +54,8 @@ impl SpoolWriter {
     /// Opens a stream for appending. No file is created until there is data to write.
     pub(crate) fn open(stream: &Path, segment: u64, limit: u64) -> io::Result<Self> {
         let end = end_offset(stream)?;
-        let (stream, reader_timeout) = (stream.to_path_buf(), Duration::ZERO);
+        let stream = stream.to_path_buf();
+        let reader_timeout = Duration::ZERO;
         Ok(Self {
             stream,
             current: None,

@@ -50,7 +50,9 @@ pub(crate) fn encode_argument(word: &[u8]) -> String {
 
 /// Decodes an argument that was encoded by [`encode_argument`].
 pub(crate) fn decode_argument(text: &OsStr) -> OsString {
-    let (text, mut word, mut at) = (text.as_bytes(), Vec::new(), 0);
+    let text = text.as_bytes();
+    let mut word = Vec::new();
+    let mut at = 0;
     while let Some(byte) = text.get(at) {
         let number = text.get(at + 1..at + 3).and_then(|digits| std::str::from_utf8(digits).ok());
         let number = number.and_then(|digits| u8::from_str_radix(digits, 16).ok()).filter(|_| *byte == b'%');

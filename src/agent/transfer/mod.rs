@@ -100,12 +100,14 @@ impl Report {
 /// Formats a path for a one-line message. The path is escaped and shortened, since a job may have chosen it.
 pub fn shown(path: &Path) -> String {
     let path = path.strip_prefix("./").ok().filter(|rest| !rest.as_os_str().is_empty()).unwrap_or(path);
-    let (text, end) = (path.to_string_lossy(), limits::MAX_SHOWN_CHARS / 2);
+    let text = path.to_string_lossy();
+    let end = limits::MAX_SHOWN_CHARS / 2;
     let length = text.chars().count();
     if length <= limits::MAX_SHOWN_CHARS {
         return escape::line(&text).into_owned();
     }
-    let (first, last): (String, String) = (text.chars().take(end).collect(), text.chars().skip(length - end).collect());
+    let first: String = text.chars().take(end).collect();
+    let last: String = text.chars().skip(length - end).collect();
     escape::line(&format!("{first}..{last}")).into_owned()
 }
 

@@ -79,7 +79,9 @@ fn matching_entries(directory: &Path, pattern: &OsStr) -> Vec<PathBuf> {
 /// not UTF-8.
 fn matches(pattern: &[u8], name: &[u8]) -> bool {
     // Only the most recent `*` ever needs backtracking.
-    let (mut at, mut from, mut backtrack) = (0, 0, None);
+    let mut at = 0;
+    let mut from = 0;
+    let mut backtrack = None;
     while from < name.len() {
         let taken = match pattern.get(at) {
             Some(b'*') => {
@@ -121,7 +123,8 @@ fn match_element(pattern: &[u8], name: &[u8]) -> Option<(usize, usize)> {
 fn match_class(pattern: &[u8], character: u32) -> Option<(usize, bool)> {
     let is_negated = matches!(pattern.get(1), Some(b'!' | b'^'));
     let begin = 1 + usize::from(is_negated);
-    let (mut at, mut is_match) = (begin, false);
+    let mut at = begin;
+    let mut is_match = false;
     loop {
         let rest = pattern.get(at..).filter(|rest| !rest.is_empty())?;
         if rest[0] == b']' && at > begin {

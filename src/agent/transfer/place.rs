@@ -280,7 +280,8 @@ pub(super) fn overwrite_file(from: &Path, to: &Path, new: &Metadata) -> io::Resu
 
 /// Copies a file's contents, preserving holes.
 pub(crate) fn copy_content(from: &File, to: &File, size: u64) -> io::Result<()> {
-    let (mut at, mut bytes) = (0, vec![0; limits::MAX_DATA_BYTES]);
+    let mut at = 0;
+    let mut bytes = vec![0; limits::MAX_DATA_BYTES];
     while at < size {
         // If the file system cannot report holes, treat everything as data.
         let Some((begin, end)) = next_data_region(from, at).unwrap_or(Some((at, size))) else { break };

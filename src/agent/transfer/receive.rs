@@ -76,7 +76,9 @@ fn receive_stream(
     path: &Path,
     report: &mut Report,
 ) -> io::Result<()> {
-    let (mut written, zeros, mut has_begun) = (0, [0; 64 << 10], false);
+    let mut written = 0;
+    let zeros = [0; 64 << 10];
+    let mut has_begun = false;
     let fill = |to: &mut dyn Write, written: &mut u64, until: u64| -> io::Result<()> {
         while *written < until {
             let length = usize::try_from(until - *written).unwrap_or(usize::MAX).min(zeros.len());

@@ -158,7 +158,8 @@ impl<'a, W: Write> Sender<'a, W> {
                     continue;
                 }
             };
-            let (path, name) = (entry.path(), entry.file_name());
+            let path = entry.path();
+            let name = entry.file_name();
             if stage::is_staging_name(&name) {
                 // Skip the staging directory of another copy that is in progress.
                 continue;
@@ -292,7 +293,8 @@ impl<'a, W: Write> Sender<'a, W> {
     /// Sends a file's contents, skipping holes, and returns its size. The inner error is from reading the file, and the
     /// outer one from the stream.
     fn send_content(&mut self, file: &File, found: &Metadata) -> io::Result<io::Result<u64>> {
-        let (size, mut at) = (found.len(), 0);
+        let size = found.len();
+        let mut at = 0;
         // Only look for holes if there must be some, since each lookup costs a system call.
         let mut has_holes = found.blocks() * 512 < size;
         while at < size {

@@ -20,7 +20,8 @@ fn report() -> (Report, Arc<Mutex<Vec<String>>>) {
 }
 
 fn sent(sources: &[&Path]) -> (Vec<u8>, Vec<String>) {
-    let ((mut report, lines), mut stream) = (report(), Vec::new());
+    let (mut report, lines) = report();
+    let mut stream = Vec::new();
     let mut sender = Sender::new(&mut stream, &mut report);
     for source in sources {
         sender.send(source).unwrap();
@@ -42,7 +43,8 @@ fn copied(sources: &[&Path], to: &Path, confined: bool) -> Result<Vec<String>, S
 
 /// Returns the mode, modification time and contents of everything in a directory.
 fn listed(directory: &Path) -> BTreeMap<PathBuf, (u32, i64, i64, String)> {
-    let (mut found, mut pending) = (BTreeMap::new(), vec![directory.to_owned()]);
+    let mut found = BTreeMap::new();
+    let mut pending = vec![directory.to_owned()];
     while let Some(inner) = pending.pop() {
         for entry in fs::read_dir(inner).unwrap() {
             let path = entry.unwrap().path();
@@ -56,8 +58,8 @@ fn listed(directory: &Path) -> BTreeMap<PathBuf, (u32, i64, i64, String)> {
                 }
                 _ => Vec::new(),
             };
-            let (name, content) =
-                (path.strip_prefix(directory).unwrap().to_owned(), String::from_utf8_lossy(&content).into_owned());
+            let name = path.strip_prefix(directory).unwrap().to_owned();
+            let content = String::from_utf8_lossy(&content).into_owned();
             found.insert(name, (status.mode(), status.mtime(), status.mtime_nsec(), content));
         }
     }
@@ -83,7 +85,8 @@ fn source(temp_dir: &Path) -> PathBuf {
 #[test]
 fn copies_a_directory_exactly() {
     let temp_dir = tempfile::tempdir().unwrap();
-    let (source, there) = (source(temp_dir.path()), temp_dir.path().join("there"));
+    let source = source(temp_dir.path());
+    let there = temp_dir.path().join("there");
     let expected = listed(&source);
     assert_eq!(copied(&[&source], &temp_dir.path().join("new"), true), Ok(vec![]));
     assert_eq!(listed(&temp_dir.path().join("new")), expected);
@@ -300,10 +303,12 @@ fn truncated_or_invalid_stream_changes_nothing() {
         assert!(fails(&whole[..length]).contains("cut short"));
     }
     let begin = |name: &str, kind: FileKind, target: &str| {
-        let (name, target) = (name.into(), target.into());
+        let name = name.into();
+        let target = target.into();
         Part::Begin(CopiedFile { name, kind: kind.into(), mode: 0o755, modified: None, target })
     };
-    let (end, done) = (|| Part::End(CopiedEnd::default()), || Part::Done(CopyDone {}));
+    let end = || Part::End(CopiedEnd::default());
+    let done = || Part::Done(CopyDone {});
     let out = path("out").display().to_string();
     for stream in [
         vec![begin("../out", FileKind::File, ""), end(), done()],
@@ -343,7 +348,8 @@ fn a_path_that_is_too_long_keeps_nothing_else_from_being_copied() {
     let begin = |name: &str, kind: FileKind| {
         Part::Begin(CopiedFile { name: name.into(), kind: kind.into(), mode: 0o755, ..Default::default() })
     };
-    let (end, depth) = (|| Part::End(CopiedEnd::default()), 30);
+    let end = || Part::End(CopiedEnd::default());
+    let depth = 30;
     let mut stream = vec![begin("d", FileKind::Folder)];
     stream.extend((0..depth).map(|_| begin(&"n".repeat(200), FileKind::Folder)));
     stream.extend([begin("f", FileKind::File), Part::Data(CopiedData { offset: 0, data: vec![1] }), end()]);
@@ -366,7 +372,8 @@ fn a_stream_gets_zeros_for_holes() {
         Part::End(CopiedEnd { size: 8, cut: false }),
         Part::Done(CopyDone {}),
     ];
-    let (mut bytes, mut to) = (Vec::new(), Vec::new());
+    let mut bytes = Vec::new();
+    let mut to = Vec::new();
     parts.into_iter().for_each(|part| parts::encode_part(part, &mut bytes));
     receive_into(&mut to, &bytes[..], &mut report().0).unwrap();
     assert_eq!(to, b"\0\0\0abc\0\0");

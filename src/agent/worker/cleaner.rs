@@ -96,10 +96,14 @@ impl Cleaner for HostCleaner {
         assigned: &CleaningRun,
         cancel: CancellationToken,
     ) -> BoxFuture<'static, Option<v1::CleaningReceipt>> {
-        let (roots, worker) = (self.host.roots(worker), worker.to_owned());
-        let (plan, run, resumed) = (Arc::clone(&assigned.plan), assigned.run, assigned.cause == RESUMED_CAUSE);
-        let (job, deletion_wakeup, caches) =
-            (assigned.job_id.clone(), Arc::clone(&self.deletion_wakeup), Arc::clone(&self.caches));
+        let roots = self.host.roots(worker);
+        let worker = worker.to_owned();
+        let plan = Arc::clone(&assigned.plan);
+        let run = assigned.run;
+        let resumed = assigned.cause == RESUMED_CAUSE;
+        let job = assigned.job_id.clone();
+        let deletion_wakeup = Arc::clone(&self.deletion_wakeup);
+        let caches = Arc::clone(&self.caches);
         let templates = Arc::clone(&self.templates);
         let passed = self.passed.lock().get(&worker).copied().unwrap_or(0);
         Box::pin(async move {

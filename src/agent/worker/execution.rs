@@ -212,7 +212,8 @@ impl Executions {
 
     /// Asks the worker's state machine whether a command may start. The caller must hold the worker's gate.
     async fn admit(&self, handle: &WorkerHandle, lease: &LeasePaths, digest: &str) -> Result<JobVerdict, Status> {
-        let (epoch, boot_id) = (lease.epoch(), self.boot_id.clone());
+        let epoch = lease.epoch();
+        let boot_id = self.boot_id.clone();
         let facts = handle.status().borrow().facts.clone();
         if lease.execution_id().is_none() {
             if job_lost(&facts, lease, &boot_id).map_err(|error| internal_error(&error))? {
@@ -248,7 +249,8 @@ impl Executions {
     /// Starts a command if the worker's state machine admits it, unless it has already been started.
     async fn start(&self, request: ExecuteRequest) -> Result<StartOutcome, Status> {
         let ExecutionRef { proof, id } = check::validate_execute(&request)?;
-        let (proof, id) = (proof.clone(), id.map(str::to_owned));
+        let proof = proof.clone();
+        let id = id.map(str::to_owned);
         if self.closing.is_cancelled() {
             return Err(refusal::agent_stopping_error());
         }
@@ -321,7 +323,8 @@ impl ExecutionService for Executions {
         let lease = request.lease.as_ref().or_else(|| named.and_then(|named| named.lease.as_ref()));
         let (worker, epoch) = lease.map(|l| (l.worker.clone(), l.epoch)).unwrap_or_default();
         let id = named.map(|named| named.id.clone()).unwrap_or_default();
-        let (detached, keeps_output) = (request.detach.is_some(), self.host.keeps_output());
+        let detached = request.detach.is_some();
+        let keeps_output = self.host.keeps_output();
         let attached = self.start_in_task(request).await? == StartOutcome::Existing;
         if !attached {
             self.workers.context().metrics.job_started();
@@ -343,7 +346,8 @@ impl ExecutionService for Executions {
             return Err(not_found_error(subject.proof));
         }
         let (parts, stream) = mpsc::channel(limits::OUTPUT_BUFFER_MESSAGES);
-        let (stop, proof) = (self.stop.clone(), subject.proof.clone());
+        let stop = self.stop.clone();
+        let proof = subject.proof.clone();
         tokio::spawn(async move {
             let visit_ended = visit.as_ref().map_or_else(CancellationToken::new, |visit| visit.ended.clone());
             let sent = tokio::select! {
@@ -366,11 +370,13 @@ impl ExecutionService for Executions {
 
     async fn write_input(&self, request: Request<WriteInputRequest>) -> Result<Response<WriteInputResponse>, Status> {
         let request = Arc::new(request.into_inner());
-        let (deadline, mut poll_interval) = (Instant::now() + input::WRITE_TIMEOUT, input::MIN_POLL_INTERVAL);
+        let deadline = Instant::now() + input::WRITE_TIMEOUT;
+        let mut poll_interval = input::MIN_POLL_INTERVAL;
         loop {
             // Authorize on every iteration, because the lease may end while the call waits for the job to read.
             let subject = check::validate_input(&request)?;
-            let (proof, lease) = (subject.proof, self.authorize_open_lease(subject).await?.2.execution);
+            let proof = subject.proof;
+            let lease = self.authorize_open_lease(subject).await?.2.execution;
             let offered = Arc::clone(&request);
             let offered = blocking(move || input::offer_input(&lease, &offered)).await?;
             let OfferedInput { response, should_wait } = offered.ok_or_else(|| not_found_error(proof))?;
@@ -511,7 +517,9 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send
 
 fn exit_to_proto(exit: &Exit) -> ExitStatus {
     let took = prost_types::Duration::try_from(exit.took.min(Duration::from_secs(1 << 40)));
-    let (code, signal, failure) = (exit.code, exit.signal, exit.failure.clone());
+    let code = exit.code;
+    let signal = exit.signal;
+    let failure = exit.failure.clone();
     ExitStatus { code, signal, failure, took: took.ok(), stdin_bytes: exit.stdin_bytes }
 }
 

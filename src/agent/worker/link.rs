@@ -68,8 +68,9 @@ impl Link {
         F: FnMut(Attempt) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        let (retry_policy, mut backoff, mut last_logged) =
-            (Patience::once(limits::ATTEMPT_TIMEOUT), BACKOFF, Instant::now());
+        let retry_policy = Patience::once(limits::ATTEMPT_TIMEOUT);
+        let mut backoff = BACKOFF;
+        let mut last_logged = Instant::now();
         let mut replica = String::new();
         loop {
             let answered = self.client.call(&retry_policy, |attempt| {

@@ -13,7 +13,8 @@ use crate::failpoint;
 
 /// Sends a report until any replica responds.
 pub(super) async fn send_report(context: &AgentContext, message: v1::ReportCleaningRequest) {
-    let (worker, run) = (message.worker.as_str(), message.run);
+    let worker = message.worker.as_str();
+    let run = message.run;
     let report = context.link.call(|attempt| {
         failpoint::hit("agent.report.before_send");
         message.clone().send(attempt.channel, attempt.timeout)
@@ -21,7 +22,8 @@ pub(super) async fn send_report(context: &AgentContext, message: v1::ReportClean
     match report.await {
         Ok(Answered { answer, .. }) => {
             failpoint::hit("agent.report.after_answer");
-            let (accepted, reason) = (answer.accepted, answer.reason);
+            let accepted = answer.accepted;
+            let reason = answer.reason;
             tracing::info!(worker, run, accepted, reason, "cleaning receipt answered");
             if let Some(receipt) = message.receipt.as_ref().filter(|_| accepted) {
                 context.cleaner.accepted(worker, run, receipt);
@@ -35,7 +37,8 @@ pub(super) async fn send_report(context: &AgentContext, message: v1::ReportClean
                     newer
                 });
             }
-            let (reason, detail) = (refusal.reason(), refusal.message());
+            let reason = refusal.reason();
+            let detail = refusal.message();
             tracing::warn!(worker, run, reason, detail, "cleaning receipt refused");
         }
     }

@@ -124,7 +124,8 @@ enum SessionEnd {
 impl SessionManager {
     /// Keeps a session open until `stop` is cancelled. Fails only if the state directory cannot be used.
     pub async fn keep(&self, stop: &CancellationToken) -> Result<(), FolderError> {
-        let (mut refusal_backoff, mut reopen_backoff) = (link::REFUSED, link::BACKOFF);
+        let mut refusal_backoff = link::REFUSED;
+        let mut reopen_backoff = link::BACKOFF;
         loop {
             let opened = tokio::select! {
                 opened = self.open() => opened?,
@@ -165,7 +166,8 @@ impl SessionManager {
     /// Opens a session, retrying until it succeeds.
     async fn open(&self) -> Result<OpenSession, FolderError> {
         let mut refusal_backoff = link::REFUSED;
-        let (mut floor, mut joined) = (0, false);
+        let mut floor = 0;
+        let mut joined = false;
         loop {
             let message = self.open_request(self.advance_incarnation(floor).await?);
             failpoint::hit("agent.session.after_incarnation");
@@ -226,7 +228,8 @@ impl SessionManager {
     /// If this fails, a copied state directory can still be told apart from the original. But a moved one must wait for
     /// its old session to time out at every start.
     async fn save_machine(&self, machine: &str) {
-        let (directory, machine) = (Arc::clone(&self.workers.context().folder), machine.to_owned());
+        let directory = Arc::clone(&self.workers.context().folder);
+        let machine = machine.to_owned();
         let saved = tokio::task::spawn_blocking(move || directory.save_machine(&machine)).await;
         if let Ok(Err(error)) = saved {
             tracing::warn!(%error, "cannot save the location of the state directory");
@@ -261,7 +264,9 @@ impl SessionManager {
         let session = response.session;
         let mut refused = 0;
         for result in &response.workers {
-            let (worker, reason, detail) = (&result.name, &result.refused, &result.detail);
+            let worker = &result.name;
+            let reason = &result.refused;
+            let detail = &result.detail;
             // The worker was permanently retired while the agent was away. The watch delivers the reason, and retrying
             // would not help.
             let retired = reason == "WORKER_RETIRED";
@@ -325,7 +330,8 @@ impl SessionManager {
         let mut interval = opened.interval;
         context.distance.begin();
         loop {
-            let (mut sent, mut retired) = (Instant::now(), Vec::new());
+            let mut sent = Instant::now();
+            let mut retired = Vec::new();
             let call = context.link.call(|attempt| {
                 sent = Instant::now();
                 let heartbeat = self.heartbeat_request(opened, lag);
@@ -364,7 +370,8 @@ impl SessionManager {
 
     /// Watches the session's assignments until the session ends, switching replicas as needed.
     async fn watch(&self, opened: &OpenSession, lag: &Mutex<WatchLag>) -> SessionEnd {
-        let (link, mut backoff) = (&self.workers.context().link, link::BACKOFF);
+        let link = &self.workers.context().link;
+        let mut backoff = link::BACKOFF;
         loop {
             let before = lag.lock().passed;
             let message = v1::WatchAssignmentsRequest {

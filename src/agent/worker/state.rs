@@ -205,7 +205,8 @@ impl WorkerStateMachine {
 
     fn on_lease_assigned(&mut self, lease: AssignedLease, actions: &mut Vec<Action>) {
         if lease.epoch > self.facts.seen {
-            let (seen, epoch) = (lease.epoch, lease.epoch);
+            let seen = lease.epoch;
+            let epoch = lease.epoch;
             self.facts = Facts { seen, epoch, job: None, executions: None, ..self.facts.clone() };
             actions.push(Action::Persist(self.facts.clone()));
         } else if lease.epoch < self.facts.seen || lease.epoch != self.facts.epoch {
@@ -373,7 +374,8 @@ impl WorkerStateMachine {
         match &self.desired {
             DesiredState::Idle => {}
             DesiredState::Run { cleaning_run, arrived, .. } => {
-                let (run, until) = (cleaning_run.run, arrived + cleaning_run.begin_after);
+                let run = cleaning_run.run;
+                let until = arrived + cleaning_run.begin_after;
                 if now < until {
                     self.run_state = RunState::Delayed { run, until };
                     actions.push(Action::SetTimer(until));

@@ -228,8 +228,9 @@ impl WorkerTask {
     }
 
     async fn save(&self, record: &WorkerRecord) -> Result<(), FolderError> {
-        let (directory, local_name, record) =
-            (Arc::clone(&self.context.folder), self.local_name.clone(), record.clone());
+        let directory = Arc::clone(&self.context.folder);
+        let local_name = self.local_name.clone();
+        let record = record.clone();
         let saved = tokio::task::spawn_blocking(move || directory.save_worker(&local_name, &record)).await;
         failpoint::hit("agent.facts.after_sync");
         saved.expect("writing a record does not panic")
@@ -238,7 +239,8 @@ impl WorkerTask {
     fn queue_run(&mut self, run: u64) {
         let cancel = self.context.stop.child_token();
         self.slot_wait = Some(cancel.clone());
-        let (slots, inputs) = (Arc::clone(&self.context.slots), self.inputs.clone());
+        let slots = Arc::clone(&self.context.slots);
+        let inputs = self.inputs.clone();
         let idle_check_slot = self.machine.is_idle_check(run).then(|| Arc::clone(&self.context.idle_check_slot));
         self.context.tasks.spawn(async move {
             let idle_check_slot = async {
@@ -262,9 +264,12 @@ impl WorkerTask {
         self.slot_wait = None;
         let slot = self.slot.take().expect("a run is started only when it was granted a slot");
         let cancel = self.context.stop.child_token();
-        let (run, name, inputs) = (assigned.run, self.name.clone(), self.inputs.clone());
+        let run = assigned.run;
+        let name = self.name.clone();
+        let inputs = self.inputs.clone();
         self.run = Some((run, cancel.clone()));
-        let (cleaner, metrics) = (Arc::clone(&self.context.cleaner), Arc::clone(&self.context.metrics));
+        let cleaner = Arc::clone(&self.context.cleaner);
+        let metrics = Arc::clone(&self.context.metrics);
         let gate = Arc::clone(&self.gate);
         self.context.tasks.spawn(async move {
             tracing::info!(
@@ -302,7 +307,8 @@ impl WorkerTask {
             run,
             receipt: Some(receipt.as_ref().clone()),
         };
-        let (context, inputs) = (Arc::clone(&self.context), self.inputs.clone());
+        let context = Arc::clone(&self.context);
+        let inputs = self.inputs.clone();
         self.context.tasks.spawn(async move {
             tokio::select! {
                 () = report::send_report(&context, message) => {}

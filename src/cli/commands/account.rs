@@ -22,7 +22,8 @@ use crate::output::{self, Format};
 use crate::state::atomic_file;
 
 pub(crate) async fn run_account_command(context: &Context, command: AccountCommand) -> Result<(), Failure> {
-    let (client, format) = (context.client()?, context.output);
+    let client = context.client()?;
+    let format = context.output;
     match command {
         AccountCommand::Create(args) => run_create_command(&client, format, args).await,
         AccountCommand::List => output::print(format, &client.list(ListAccountsRequest::default()).await?),
@@ -135,7 +136,8 @@ mod tests {
     #[test]
     fn token_file_is_private_and_leaves_other_files_alone() {
         let directory = tempfile::tempdir().expect("a directory");
-        let (path, notes) = (directory.path().join("ci.token"), directory.path().join("ci.new"));
+        let path = directory.path().join("ci.token");
+        let notes = directory.path().join("ci.new");
         fs::write(&notes, "notes").expect("written");
         write_token(&path, &AccessToken::new("ci".into(), [7; 32])).expect("written");
         assert_eq!(fs::metadata(&path).expect("there").permissions().mode() & 0o777, 0o600);

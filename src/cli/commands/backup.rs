@@ -87,7 +87,9 @@ async fn save_backup(context: &Context, path: &Path) -> Result<(), Failure> {
     let manifest = archive.unpack(None).map_err(|error| to_failure(&error))?;
     partial.persist(&destination).map_err(|error| to_failure(&error.error))?;
     File::open(directory).and_then(|directory| directory.sync_all()).map_err(|error| to_failure(&error))?;
-    let (cluster, revision, size) = (manifest.cluster, manifest.revision.to_string(), length.to_string());
+    let cluster = manifest.cluster;
+    let revision = manifest.revision.to_string();
+    let size = length.to_string();
     if context.output == Format::Table {
         let size = format!("{size} bytes");
         return output::print_line(&key_value_list(vec![("cluster", cluster), ("revision", revision), ("size", size)]));
@@ -137,7 +139,8 @@ async fn check_backup(context: &Context, path: &Path) -> Result<(), Failure> {
 
 /// Verifies and prints the newest backup of each cluster in a directory, most recently changed first.
 async fn check_directory(context: &Context, path: &Path) -> Result<(), Failure> {
-    let (mut newest, mut damaged) = (Vec::<(PathBuf, BackupSummary)>::new(), Vec::new());
+    let mut newest = Vec::<(PathBuf, BackupSummary)>::new();
+    let mut damaged = Vec::new();
     for found in directory::list_backups(path)? {
         if newest.iter().any(|(_, summary)| summary.cluster == found.cluster) {
             continue;
@@ -177,7 +180,8 @@ fn format_summary(file: Option<&Path>, summary: &BackupSummary) -> String {
 
 fn summary_to_json(summary: &BackupSummary) -> Value {
     let BackupSummary { cluster, revision, newest_ms, pools, workers, leased } = summary;
-    let (revision, newest) = (revision.to_string(), timestamp(*newest_ms).map(|at| at.to_string()));
+    let revision = revision.to_string();
+    let newest = timestamp(*newest_ms).map(|at| at.to_string());
     json!({
         "cluster": cluster, "revision": revision, "lastChange": newest, "pools": pools, "workers": workers, "leased": leased
     })
@@ -198,7 +202,8 @@ async fn verify_backup(path: &Path) -> Result<BackupSummary, Failure> {
     let copy = ScratchDir::create(&parent, CHECK_DIR_PREFIX)
         .or_else(|_| ScratchDir::create(&std::env::temp_dir(), CHECK_DIR_PREFIX));
     let copy = copy.map_err(to_failure)?;
-    let (backup, state) = (path.to_owned(), copy.path().join("state"));
+    let backup = path.to_owned();
+    let state = copy.path().join("state");
     fs::create_dir(&state).map_err(to_failure)?;
     let mut examined = tokio::task::spawn_blocking(move || {
         let (archive, _) = open_backup(&backup)?;

@@ -88,7 +88,8 @@ pub(crate) fn create_ca(directory: &Path) -> Result<CertFiles, Failure> {
 fn issue_replica_cert(args: &CertReplicaArgs) -> Result<CertFiles, Failure> {
     // Strip the trailing dot that `dig` and zone files add. Clients would reject a certificate name that ends with one.
     let hosts: Vec<_> = args.hosts.iter().map(|host| host.strip_suffix('.').unwrap_or(host).to_owned()).collect();
-    let (directory, name) = (&args.directory.dir, &hosts[0]);
+    let directory = &args.directory.dir;
+    let name = &hosts[0];
     if name == "ca" {
         return Err(Failure::usage(
             "the files for host `ca` would overwrite the CA's files: list a different host first",
@@ -123,7 +124,8 @@ pub(crate) fn create_replica_cert(
 }
 
 fn print_cert_paths(format: Format, files: &CertFiles) -> Result<(), Failure> {
-    let (cert, key) = (files.cert.display().to_string(), files.key.display().to_string());
+    let cert = files.cert.display().to_string();
+    let key = files.key.display().to_string();
     if format == Format::Table {
         return output::print_line(&key_value_list(vec![("certificate", cert), ("key", key)]));
     }

@@ -75,7 +75,8 @@ pub(crate) async fn run_cluster_command(context: &Context, command: ClusterComma
             output::print(context.output, &answered.answer)
         }
         ClusterCommand::FinishUpgrade(args) => {
-            let (total, attempt) = (FINISH_UPGRADE_TIMEOUT, FINISH_UPGRADE_TIMEOUT / 2);
+            let total = FINISH_UPGRADE_TIMEOUT;
+            let attempt = FINISH_UPGRADE_TIMEOUT / 2;
             let timeouts = Patience { total, attempt, ..Patience::default() }.with_effect();
             let answered = client.ask_with(timeouts, FinishUpgradeRequest { without: args.without }).await?;
             output::print(context.output, &answered.answer)

@@ -74,7 +74,8 @@ mod tests {
         let listen = || std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
         let at = |listener: &std::net::TcpListener| format!("http://{}", listener.local_addr().expect("its address"));
         let listener = listen();
-        let (address, closed) = (at(&listener), at(&listen()));
+        let address = at(&listener);
+        let closed = at(&listen());
         let replica = |endpoint: &str| Replica { admin_endpoint: endpoint.to_owned(), ..Default::default() };
         let replicas = [replica(""), replica(&closed), replica(&address)];
         assert_eq!(find_reachable_endpoint(&replicas).await, Some(address.as_str()));

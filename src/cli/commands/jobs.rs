@@ -31,7 +31,8 @@ const DETAIL_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_LISTED: usize = 5;
 
 pub(crate) async fn run_jobs_command(context: &Context, args: JobsArgs) -> Result<(), Failure> {
-    let (client, pool) = (context.client()?, args.pool.as_deref().map(names::full_pool_name).unwrap_or_default());
+    let client = context.client()?;
+    let pool = args.pool.as_deref().map(names::full_pool_name).unwrap_or_default();
     let jobs = match &args.job {
         Some(name) => find::find_by_name(&client, name, &pool).await?,
         None => {
@@ -100,7 +101,8 @@ fn job_row(found: &JobEntry) -> Vec<String> {
             (format_job_state(job) + &status.unwrap_or_default(), job.ended_at.or(job.began_at), format_elapsed(job))
         }
     };
-    let (name, holder) = (found.name().to_owned(), found.holder().to_owned());
+    let name = found.name().to_owned();
+    let holder = found.holder().to_owned();
     let about =
         [ci_origin(found.labels()).map(str::to_owned), Some(about_column(found)).filter(|about| !about.is_empty())];
     let about = about.into_iter().flatten().collect::<Vec<_>>().join(": ");
@@ -115,7 +117,8 @@ pub(crate) fn ci_origin(labels: &HashMap<String, String>) -> Option<&str> {
 
 /// Describes how a job ended, as a sentence without a final period.
 pub(crate) fn describe_ending(job: &Job) -> String {
-    let (name, took) = (&job.job_id, format_elapsed(job));
+    let name = &job.job_id;
+    let took = format_elapsed(job);
     match (job.state(), job.exit_code) {
         (State::Failed, Some(status)) => format!("{name} failed with status {status} after {took}"),
         (State::Stopped, _) => format!("{name} was stopped after {took} {}", describe_stop(job)),
@@ -153,7 +156,9 @@ async fn describe_jobs(client: &Client, jobs: &[JobEntry]) -> String {
 type JobDescription = (String, Vec<(&'static str, String)>);
 
 async fn describe_waiting(client: &Client, waiter: &Waiter) -> JobDescription {
-    let (name, pool, time) = (&waiter.job_id, short_name(&waiter.pool), formatting::format_age(waiter.queued_at));
+    let name = &waiter.job_id;
+    let pool = short_name(&waiter.pool);
+    let time = formatting::format_age(waiter.queued_at);
     let why = waiting::explain_wait_with_labels(client, waiter).await;
     let mut details = vec![
         ("  since", formatting::format_time(waiter.queued_at)),

@@ -82,7 +82,8 @@ pub(crate) async fn run_acquire_command(context: &Context, args: AcquireArgs) ->
         // The lease has already been printed to stdout, and is the only output.
         return Ok(());
     }
-    let (worker, minutes) = (formatting::short_name(key.worker.as_str()), INTERACTIVE_TTL.as_secs() / 60);
+    let worker = formatting::short_name(key.worker.as_str());
+    let minutes = INTERACTIVE_TTL.as_secs() / 60;
     let message = match is_interactive {
         true => format!("{worker} is yours for {minutes} minutes after each command, or until `remuda return`."),
         false => {

@@ -20,7 +20,8 @@ pub(crate) async fn run_pool_command(context: &Context, command: PoolCommand) ->
     match command {
         PoolCommand::Apply(args) => apply::apply_pool_file(context, args).await,
         PoolCommand::Create(args) => {
-            let ((spec, _), client) = (parse_pool_settings(&args)?, context.client()?);
+            let (spec, _) = parse_pool_settings(&args)?;
+            let client = context.client()?;
             check_supported(&client, &spec).await?;
             let pool_id = names::full_pool_name(&args.pool).trim_start_matches("pools/").to_owned();
             let request = v1::CreatePoolRequest {
@@ -57,7 +58,8 @@ pub(crate) async fn run_pool_command(context: &Context, command: PoolCommand) ->
             output::print(format, &answer)
         }
         PoolCommand::Delete(args) => {
-            let (name, actor) = (names::full_pool_name(&args.pool), user_at_host());
+            let name = names::full_pool_name(&args.pool);
+            let actor = user_at_host();
             let request = v1::DeletePoolRequest { name, etag: args.etag, actor, request: None };
             output::print(format, &context.client()?.write(request).await?)
         }
@@ -71,17 +73,20 @@ pub(crate) async fn run_pool_command(context: &Context, command: PoolCommand) ->
             output::print(format, &context.client()?.ask(request).await?)
         }
         PoolCommand::JobKeys(args) => {
-            let (pool, fenced) = (names::full_pool_name(&args.pool), args.fenced);
+            let pool = names::full_pool_name(&args.pool);
+            let fenced = args.fenced;
             let request = v1::ListJobKeysRequest { pool, fenced, page_size: 1000, ..Default::default() };
             output::print(format, &context.client()?.list(request).await?)
         }
         PoolCommand::Unfence(args) => {
-            let (pool, actor) = (names::full_pool_name(&args.pool), args.actor.unwrap_or_else(user_at_host));
+            let pool = names::full_pool_name(&args.pool);
+            let actor = args.actor.unwrap_or_else(user_at_host);
             let request = v1::UnfenceJobKeyRequest { pool, key: args.key, actor, reason: args.reason, request: None };
             output::print(format, &context.client()?.write(request).await?)
         }
         PoolCommand::ResumeProbe(args) => {
-            let (pool, actor) = (names::full_pool_name(&args.pool), args.actor.unwrap_or_else(user_at_host));
+            let pool = names::full_pool_name(&args.pool);
+            let actor = args.actor.unwrap_or_else(user_at_host);
             let request = v1::ResumeProbeRequest { pool, probe: args.probe, actor, reason: args.reason, request: None };
             output::print(format, &context.client()?.write(request).await?)
         }
@@ -98,8 +103,9 @@ async fn update_pool(context: &Context, args: PoolUpdateArgs) -> Result<(), Fail
     if paths.is_empty() {
         return Err(Failure::usage("nothing to update; give --set KEY=VALUE"));
     }
-    let (client, name, validate_only) =
-        (context.client()?, names::full_pool_name(&args.write.pool), args.write.dry_run);
+    let client = context.client()?;
+    let name = names::full_pool_name(&args.write.pool);
+    let validate_only = args.write.dry_run;
     check_supported(&client, &spec).await?;
     let mut before = None;
     if output::is_interactive(context.output) {
@@ -117,7 +123,8 @@ async fn update_pool(context: &Context, args: PoolUpdateArgs) -> Result<(), Fail
         .zip(after)
         .map(|(before, after)| pool_spec::write::describe_changes(before, after))
         .unwrap_or_default();
-    let (pool, dry) = (short_name(&args.write.pool), if validate_only { " (dry run)" } else { "" });
+    let pool = short_name(&args.write.pool);
+    let dry = if validate_only { " (dry run)" } else { "" };
     // Hide the cleaning changes that follow automatically from a change to the root.
     let root_changed = changes.iter().any(|change| change.starts_with("root."));
     let is_implied = |change: &&String| {

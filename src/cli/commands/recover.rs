@@ -62,7 +62,9 @@ fn print_survivor_summary(format: Format, summary: &SurvivorSummary) -> Result<(
     let SurvivorSummary { cluster, replica, term, index, newest_ms, voters } = summary;
     let newest = timestamp(*newest_ms).map(|at| at.to_string());
     let voters: Vec<_> = voters.iter().map(|(id, peer)| json!({"id": id.to_string(), "peerEndpoint": peer})).collect();
-    let (replica, term, index) = (replica.to_string(), term.to_string(), index.to_string());
+    let replica = replica.to_string();
+    let term = term.to_string();
+    let index = index.to_string();
     let found = json!({
         "cluster": cluster, "replica": replica, "term": term, "index": index, "lastChange": newest, "voters": voters
     });

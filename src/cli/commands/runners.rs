@@ -97,7 +97,8 @@ async fn run_with_source(
     CiServerArgs { max, .. }: CiServerArgs,
 ) -> Result<(), Failure> {
     let software = RunnerSoftware::find(args.software.as_deref(), &source.program())?;
-    let (env, job_labels) = (run::parse_env_args(&args.env)?, names::parse_labels(&args.job_label)?);
+    let env = run::parse_env_args(&args.env)?;
+    let job_labels = names::parse_labels(&args.job_label)?;
     // Validate the options now, because the first job may not arrive until nobody is watching.
     let mut violations = Violations::default();
     violations.take("--selector", selector::parse(&args.selector));

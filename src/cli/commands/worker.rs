@@ -12,7 +12,8 @@ use crate::names;
 use crate::output::{self, roots, tables};
 
 pub(crate) async fn run_worker_command(context: &Context, command: WorkerCommand) -> Result<(), Failure> {
-    let (client, format) = (context.client()?, context.output);
+    let client = context.client()?;
+    let format = context.output;
     match command {
         WorkerCommand::List(args) => output::print(format, &list_workers(&client, args).await?),
         WorkerCommand::Get(args) => {

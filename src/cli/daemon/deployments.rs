@@ -80,9 +80,11 @@ fn compose_starts_three_replicas_that_find_each_other() {
 fn kubernetes_starts_three_replicas_that_find_each_other() {
     let manifests = read_yaml_documents("cluster/k8s/remuda.yml");
     let of_kind = |kind: &str| manifests.iter().find(|manifest| manifest["kind"] == kind).unwrap();
-    let (set, service) = (of_kind("StatefulSet"), of_kind("Service"));
+    let set = of_kind("StatefulSet");
+    let service = of_kind("Service");
     let pod = &set["spec"]["template"]["spec"];
-    let (labels, container) = (&set["spec"]["template"]["metadata"]["labels"], &pod["containers"][0]);
+    let labels = &set["spec"]["template"]["metadata"]["labels"];
+    let container = &pod["containers"][0];
     let spread = &pod["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"][0];
     for (found, wanted) in [
         // Replicas must be able to find each other before they are ready.
@@ -130,7 +132,8 @@ fn kubernetes_starts_three_replicas_that_find_each_other() {
 fn a_backup_is_restored_into_the_first_replicas_volume() {
     let pod = read_yaml_documents("cluster/k8s/restore.yml").remove(0);
     let set = read_yaml_documents("cluster/k8s/remuda.yml").pop().unwrap();
-    let (container, replica) = (&pod["spec"]["containers"][0], &set["spec"]["template"]["spec"]["containers"][0]);
+    let container = &pod["spec"]["containers"][0];
+    let replica = &set["spec"]["template"]["spec"]["containers"][0];
     assert_eq!(container["volumeMounts"], replica["volumeMounts"]);
     assert_eq!(container["env"][0]["value"], "remuda-0.remuda:7401");
     assert_eq!(pod["spec"]["volumes"][1]["persistentVolumeClaim"]["claimName"], "data-remuda-0");

@@ -61,7 +61,8 @@ fn example_cluster_files_are_valid_and_consistent() {
 
 /// Returns every key and value in a settings file, including those that are commented out.
 fn keys_and_values(text: &str) -> Vec<(String, &str)> {
-    let (mut section, mut found) = (String::new(), Vec::new());
+    let mut section = String::new();
+    let mut found = Vec::new();
     for line in text.lines().map(|line| line.strip_prefix('#').unwrap_or(line)) {
         if line.starts_with('[') {
             section = format!("{}.", line.trim_matches(['[', ']']));
@@ -83,8 +84,8 @@ fn installed_settings_name_every_key_with_its_default() {
         let text = std::fs::read_to_string(repo_path(path)).unwrap();
         let named = keys_and_values(&text);
         let keys: Vec<_> = schema.keys.iter().filter(|key| !matches!(key.form, Form::Tables)).collect();
-        let (found, wanted): (Vec<_>, Vec<_>) =
-            (named.iter().map(|(key, _)| key.as_str()).collect(), keys.iter().map(|key| key.path).collect());
+        let found: Vec<_> = named.iter().map(|(key, _)| key.as_str()).collect();
+        let wanted: Vec<_> = keys.iter().map(|key| key.path).collect();
         assert_eq!(found, wanted, "{path}");
         for (key, (_, value)) in keys.iter().zip(&named) {
             if let Unset::Default(default) = key.unset {

@@ -17,7 +17,8 @@ const COMMAND_SEPARATORS: [&str; 7] = ["|", "||", "&&", "&", ";", "do", "then"];
 
 #[test]
 fn every_command_line_is_accepted() {
-    let (mut found, mut seen) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut seen = 0;
     for page in read_pages() {
         for (_, block) in page.blocks.iter().filter(|(language, _)| SHELL_LANGUAGES.contains(&language.as_str())) {
             for (line, words) in split_shell_lines(&block.text) {
@@ -37,7 +38,8 @@ fn every_command_line_is_accepted() {
 #[test]
 fn every_example_in_the_help_is_accepted() {
     let mut commands = vec![Cli::command()];
-    let (mut found, mut seen) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut seen = 0;
     while let Some(command) = commands.pop() {
         let notes = command.get_after_help().map(ToString::to_string).unwrap_or_default();
         for example in split_shell_lines(&notes).iter().flat_map(|(_, words)| remuda_invocations(words)) {
@@ -83,7 +85,9 @@ fn every_command_in_a_hint_exists() {
 fn split_shell_lines(block: &str) -> Vec<(usize, Vec<String>)> {
     // In a block with prompts, lines without a prompt are command output.
     let prompts = block.lines().any(|line| line.starts_with("$ "));
-    let (mut read, mut open, mut first) = (Vec::new(), String::new(), 0);
+    let mut read = Vec::new();
+    let mut open = String::new();
+    let mut first = 0;
     for (number, line) in block.lines().enumerate() {
         if open.is_empty() {
             if !line.contains("remuda") || (prompts && !line.starts_with("$ ")) {

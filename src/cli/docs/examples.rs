@@ -22,7 +22,8 @@ const REQUIRED_AGENT_SETTINGS: &str =
 
 #[test]
 fn every_example_of_settings_is_accepted() {
-    let (mut found, mut seen) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut seen = 0;
     for page in read_pages() {
         for (_, block) in page.blocks.iter().filter(|(language, _)| language == "toml") {
             seen += 1;

@@ -29,7 +29,8 @@ fn resolve_link(page: &str, link: &str) -> Option<(String, String)> {
 
 #[test]
 fn every_link_resolves() {
-    let (root, pages) = (repo_root(), read_pages());
+    let root = repo_root();
+    let pages = read_pages();
     let anchors: BTreeMap<&str, &BTreeSet<String>> =
         pages.iter().map(|page| (page.path.as_str(), &page.anchors)).collect();
     let mut found = Vec::new();

@@ -58,7 +58,8 @@ fn every_setting_that_is_named_exists() {
         let of_ours = named.split_once('.').is_none_or(|(section, _)| sections.contains(section));
         !of_ours || settings.iter().any(|path| path == named || path.ends_with(&format!(".{named}")))
     };
-    let (mut found, mut seen) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut seen = 0;
     for page in read_pages() {
         for span in &page.spans {
             let Some(named) = mentioned_setting(&span.text) else { continue };

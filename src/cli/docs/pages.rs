@@ -83,7 +83,9 @@ fn read_page(root: &Path, path: &Path) -> Page {
 
 fn parse_page(path: String, text: String) -> Page {
     let mut page = Page { path, ..Default::default() };
-    let (mut block, mut heading, mut in_table) = (None::<(String, Fragment)>, None::<String>, false);
+    let mut block = None::<(String, Fragment)>;
+    let mut heading = None::<String>;
+    let mut in_table = false;
     let options = Options::ENABLE_TABLES | Options::ENABLE_STRIKETHROUGH | Options::ENABLE_TASKLISTS;
     for (event, range) in Parser::new_ext(&text, options).into_offset_iter() {
         let line = text[..range.start].matches('\n').count() + 1;

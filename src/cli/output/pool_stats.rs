@@ -50,7 +50,9 @@ fn team_row(team: &v1::TeamStats) -> Vec<String> {
         0 => team.workers.to_string(),
         yielding => format!("{} ({yielding} make way)", team.workers),
     };
-    let (waiting, leases, made_way) = (team.waiting.to_string(), team.leases.to_string(), team.made_way.to_string());
+    let waiting = team.waiting.to_string();
+    let leases = team.leases.to_string();
+    let made_way = team.made_way.to_string();
     vec![
         name.to_owned(),
         has,

@@ -388,7 +388,8 @@ pub(crate) fn format_event(e: &v1::Event) -> String {
     let mut parts = vec![format!("{}.{}", e.revision, e.ordinal), format_time(e.at), e.kind.clone()];
     let concerned = if e.worker.is_empty() { &e.pool } else { &e.worker };
     parts.push(short_name(concerned));
-    let (from, to) = (format_worker_state(e.from()), format_worker_state(e.to()));
+    let from = format_worker_state(e.from());
+    let to = format_worker_state(e.to());
     if !to.is_empty() {
         parts.push(if from.is_empty() { to } else { format!("{from} -> {to}") });
     }
@@ -471,7 +472,8 @@ impl Tabular for v1::ListAccountsResponse {
     fn table(&self) -> String {
         let row = |a: &v1::Account| {
             let uses = a.uses.map(|uses| uses.to_string()).unwrap_or_default();
-            let (expires, created) = (format_time(a.expires_at), format_time(a.created_at));
+            let expires = format_time(a.expires_at);
+            let created = format_time(a.created_at);
             vec![
                 a.name.clone(),
                 format_role(a),
@@ -517,7 +519,9 @@ mod tests {
 
     #[test]
     fn shows_why_a_worker_is_no_longer_retried() {
-        let (reason, subject, given_up) = ("PROBE_FAILED".into(), "db".into(), "FLAPPING".into());
+        let reason = "PROBE_FAILED".into();
+        let subject = "db".into();
+        let given_up = "FLAPPING".into();
         let in_maintenance = v1::Maintenance { reason, subject, given_up, ..Default::default() };
         let falls = vec!["ProbeFailed(db)@7".to_owned()];
         let worker = v1::Worker { maintenance: Some(in_maintenance), probation: 2, falls, ..Default::default() };
@@ -529,7 +533,9 @@ mod tests {
     #[test]
     fn a_worker_says_which_operator_took_it_out_of_service_and_why() {
         let table = |actor: &str, actor_reason: &str| {
-            let (reason, actor, actor_reason) = ("OPERATOR".into(), actor.into(), actor_reason.into());
+            let reason = "OPERATOR".into();
+            let actor = actor.into();
+            let actor_reason = actor_reason.into();
             let in_maintenance = v1::Maintenance { reason, actor, actor_reason, ..Default::default() };
             let worker = v1::Worker { maintenance: Some(in_maintenance), ..Default::default() };
             v1::GetWorkerResponse { worker: Some(worker), ..Default::default() }.table()

@@ -88,12 +88,14 @@ async fn show_queue_status(client: &Client, request: &Acquire) -> Infallible {
     if !terminal::stderr_is_terminal() {
         return std::future::pending().await;
     }
-    let (mut line, pool) = (StatusLine::default(), pool_of(request));
-    let (begin, holder) =
-        (format!("waiting for a worker of {}", formatting::short_name(pool)), crate::commands::worker::user_at_host());
+    let mut line = StatusLine::default();
+    let pool = pool_of(request);
+    let begin = format!("waiting for a worker of {}", formatting::short_name(pool));
+    let holder = crate::commands::worker::user_at_host();
     loop {
         sleep(limits::STATUS_INTERVAL).await;
-        let (pool, job_id) = (pool.to_owned(), request.job.to_string());
+        let pool = pool.to_owned();
+        let job_id = request.job.to_string();
         let asked = ListWaitersRequest { pool, job_id, page_size: limits::PAGE_SIZE, ..Default::default() };
         let Ok(queue) = client.ask(asked).await else { continue };
         match queue.waiters.iter().find(|waiter| waiter.job_id == request.job.as_str() && waiter.holder == holder) {
@@ -112,7 +114,8 @@ fn pool_of(request: &Acquire) -> &str {
 /// of pool sharing.
 pub(crate) fn explain_wait(waiter: &Waiter) -> String {
     let fits = waiter.fits.unwrap_or_default();
-    let (all, count) = (total_workers(&fits), waiter.count.max(1));
+    let all = total_workers(&fits);
+    let count = waiter.count.max(1);
     match all {
         0 if !waiter.selector.is_empty() => format!("none has {}", waiter.selector),
         0 if !waiter.worker.is_empty() => "there is no worker of that name".to_owned(),
@@ -201,7 +204,9 @@ async fn first_page_of_workers(
     selector: &str,
     field: &str,
 ) -> Option<(Vec<Worker>, bool)> {
-    let (parent, selector, page_size) = (pool.to_owned(), selector.to_owned(), limits::PAGE_SIZE);
+    let parent = pool.to_owned();
+    let selector = selector.to_owned();
+    let page_size = limits::PAGE_SIZE;
     let read_mask = Some(FieldMask { paths: vec![field.to_owned()] });
     let page = client.ask(ListWorkersRequest { parent, selector, page_size, read_mask, ..Default::default() }).await;
     page.ok().map(|page| (page.workers, page.next_page_token.is_empty()))
@@ -235,7 +240,8 @@ async fn explain_failed_acquire(client: &Client, (request, count): (&Acquire, u3
         lost: count_in(State::Lost),
         retired: 0,
     };
-    let (pool, selector) = (request.pool.clone(), request.selector.clone());
+    let pool = request.pool.clone();
+    let selector = request.selector.clone();
     let stuck = fits.available + fits.busy + fits.cleaning < count;
     let waiter = Waiter { pool, selector, count, fits: Some(fits), stuck, ..Default::default() };
     if is_complete { Some(explain_wait_with_labels(client, &waiter).await) } else { None }

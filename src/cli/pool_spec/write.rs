@@ -181,10 +181,8 @@ fn format_toml_value(field: &FieldDescriptor, value: &Value, multiline: bool) ->
 /// Formats a duration with days as the largest unit, because humantime's months and years have irregular lengths.
 fn format_duration(duration: Duration) -> String {
     const SECONDS_PER_DAY: u64 = 86_400;
-    let (days, rest) = (
-        duration.as_secs() / SECONDS_PER_DAY,
-        duration - Duration::from_secs(duration.as_secs() / SECONDS_PER_DAY * SECONDS_PER_DAY),
-    );
+    let days = duration.as_secs() / SECONDS_PER_DAY;
+    let rest = duration - Duration::from_secs(duration.as_secs() / SECONDS_PER_DAY * SECONDS_PER_DAY);
     match (days, rest.is_zero()) {
         (0, _) => humantime::format_duration(rest).to_string(),
         (_, true) => format!("{days}d"),

@@ -58,7 +58,8 @@ pub(super) fn find_work_tree(directory: &Path) -> Result<Option<PathBuf>, Failur
 /// Lists the tracked files and the untracked, unignored files under `top`, including those of submodules and nested
 /// repositories.
 pub(super) fn list_files(top: &Path) -> Result<Vec<Vec<u8>>, Failure> {
-    let (mut found, mut pending) = (Vec::new(), vec![Vec::new()]);
+    let mut found = Vec::new();
+    let mut pending = vec![Vec::new()];
     while let Some(repository) = pending.pop() {
         let args = ["ls-files", "-z", "-t", "--stage", "--cached", "--others", "--exclude-standard"];
         let listed = git_stdout(&top.join(as_path(&repository)), &args)?;

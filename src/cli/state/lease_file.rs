@@ -369,7 +369,8 @@ mod tests {
     #[test]
     fn overwrites_only_leases_of_the_same_cluster() {
         let directory = tempfile::tempdir().expect("a directory");
-        let (here, there) = (key("a"), key("b"));
+        let here = key("a");
+        let there = key("b");
         let store = |key: &LeaseKey| {
             store_in_default_file(directory.path(), key, MODE_USER_HELD, Durability::Nothing).expect("written")
         };

@@ -55,7 +55,8 @@ impl Drop for ScratchDir {
 /// Removes the files and directories in `parent` whose names satisfy `is_ours` and that no process has locked.
 pub(crate) fn remove_abandoned(parent: &Path, is_ours: impl Fn(&str) -> bool) {
     for item in fs::read_dir(parent).into_iter().flatten().flatten() {
-        let (name, path) = (item.file_name(), item.path());
+        let name = item.file_name();
+        let path = item.path();
         let Some(kind) = item.file_type().ok().filter(|_| is_ours(&name.to_string_lossy())) else { continue };
         // Skip special files, which another user could have placed here and which may block when opened.
         if !kind.is_dir() && !kind.is_file() {

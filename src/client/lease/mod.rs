@@ -409,7 +409,8 @@ mod tests {
 
     #[test]
     fn secret_identifies_its_cluster_and_is_otherwise_random() {
-        let (one, another) = (Secret::random_of("a"), Secret::random_of("a"));
+        let one = Secret::random_of("a");
+        let another = Secret::random_of("a");
         assert!(one.is_of("a") && !one.is_of("b") && one.is_beside(&another) && one != another);
         let elsewhere = Secret::random_of("b");
         assert!(!one.is_beside(&elsewhere));

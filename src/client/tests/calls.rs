@@ -72,7 +72,8 @@ fn return_request() -> v1::ReturnWorkerRequest {
 
 #[tokio::test]
 async fn retry_tries_other_replicas_with_the_same_request_id() {
-    let (a, b) = (Replica::start().await, Replica::start().await);
+    let a = Replica::start().await;
+    let b = Replica::start().await;
     for replica in [&a, &b] {
         replica.scripts.return_worker.set(|_, _| Err(error(Code::Unavailable, "NO_LEADER", "absent")));
     }
@@ -80,7 +81,8 @@ async fn retry_tries_other_replicas_with_the_same_request_id() {
     let tried = client.write_with(Patience::within(Duration::from_millis(400)), return_request()).await;
     let failed = tried.unwrap_err();
     assert_eq!((failed.reason(), failed.outcome()), ("NO_LEADER", Outcome::Absent));
-    let (at_a, at_b) = (a.scripts.return_worker.seen(), b.scripts.return_worker.seen());
+    let at_a = a.scripts.return_worker.seen();
+    let at_b = b.scripts.return_worker.seen();
     assert!(!at_a.is_empty() && !at_b.is_empty(), "both were tried");
     let mut options: Vec<_> = at_a.into_iter().chain(at_b).map(|r| r.request.unwrap()).collect();
     options.sort_by_key(|o| o.attempt);
@@ -107,7 +109,8 @@ async fn next_request_acknowledges_earlier_responses() {
 
 #[tokio::test]
 async fn single_attempt_reports_the_replicas_outcome() {
-    let (a, b) = (Replica::start().await, Replica::start().await);
+    let a = Replica::start().await;
+    let b = Replica::start().await;
     for (said, outcome) in [("absent", Outcome::Absent), ("unknown", Outcome::Unknown)] {
         for replica in [&a, &b] {
             replica.scripts.return_worker.set(move |_, _| Err(error(Code::Unavailable, "NO_LEADER", said)));
@@ -121,7 +124,8 @@ async fn single_attempt_reports_the_replicas_outcome() {
 
 #[tokio::test]
 async fn unknown_method_is_retried_at_a_newer_replica() {
-    let (old, new) = (Replica::start().await, Replica::start().await);
+    let old = Replica::start().await;
+    let new = Replica::start().await;
     old.scripts.return_worker.set(|_, _| Err(error(Code::Unimplemented, "UNKNOWN_METHOD", "absent")));
     let client = Client::new([old.url(), new.url()]).unwrap();
     let first = Patience { first: Some(old.url()), ..Patience::default() };
@@ -134,7 +138,8 @@ async fn unknown_method_is_retried_at_a_newer_replica() {
 
 #[tokio::test]
 async fn refusal_is_not_retried() {
-    let (a, b) = (Replica::start().await, Replica::start().await);
+    let a = Replica::start().await;
+    let b = Replica::start().await;
     for replica in [&a, &b] {
         replica.scripts.return_worker.set(|_, _| Err(error(Code::FailedPrecondition, "STALE_LEASE", "absent")));
     }
@@ -199,7 +204,8 @@ async fn resent_return_that_fails_may_have_been_committed() {
 
 #[tokio::test]
 async fn disk_low_is_retried_at_another_replica() {
-    let (a, b) = (Replica::start().await, Replica::start().await);
+    let a = Replica::start().await;
+    let b = Replica::start().await;
     a.scripts.acquire.set(|_, _| Err(error(Code::ResourceExhausted, "DISK_LOW", "absent")));
     b.scripts.acquire.set(|_, _| Ok(lease(9)));
     grant_all_renewals(&b, 30);
@@ -213,7 +219,8 @@ async fn disk_low_is_retried_at_another_replica() {
 
 #[tokio::test]
 async fn short_lease_is_renewed_elsewhere_when_a_replica_hangs() {
-    let (a, b) = (Replica::start().await, Replica::start().await);
+    let a = Replica::start().await;
+    let b = Replica::start().await;
     grant_all_renewals(&a, 2);
     grant_all_renewals(&b, 2);
     let client = Client::new([a.url(), b.url()]).unwrap();
@@ -255,7 +262,8 @@ async fn skips_a_dead_replica() {
 
 #[tokio::test]
 async fn follows_the_leader_hint_in_a_response() {
-    let (a, leader) = (Replica::start().await, Replica::start().await);
+    let a = Replica::start().await;
+    let leader = Replica::start().await;
     let header =
         v1::ResponseHeader { leader_endpoint: leader.address.to_string(), leader_term: 3, ..header(1).unwrap() };
     a.scripts.time.set(move |_, _| Ok(v1::GetTimeResponse { header: Some(header.clone()) }));

@@ -63,7 +63,8 @@ impl ExecutionService for FakeAgent {
         if agent.answers.is_empty() {
             return Err(Status::internal("no more answers are scripted"));
         }
-        let (silence, parts) = (agent.silence, agent.answers.remove(0));
+        let silence = agent.silence;
+        let parts = agent.answers.remove(0);
         let (send, stream) = mpsc::channel(1);
         tokio::spawn(async move {
             tokio::time::sleep(silence).await;
@@ -77,7 +78,8 @@ impl ExecutionService for FakeAgent {
     }
 
     async fn write_input(&self, request: Request<WriteInputRequest>) -> Result<Response<WriteInputResponse>, Status> {
-        let (request, mut agent) = (request.into_inner(), self.0.lock().unwrap());
+        let request = request.into_inner();
+        let mut agent = self.0.lock().unwrap();
         let known = agent.input.len() - usize::try_from(request.offset).unwrap();
         let max_write_bytes = agent.max_write_bytes;
         agent.input.extend(request.data.iter().skip(known).take(max_write_bytes));

@@ -203,7 +203,8 @@ async fn acquire_answering_prefers_a_worker_with_a_reachable_agent() {
 
 #[tokio::test]
 async fn keeps_the_first_worker_if_no_agent_responds() {
-    let ((_one, first), (_other, second)) = (reserve_closed_port(), reserve_closed_port());
+    let (_one, first) = reserve_closed_port();
+    let (_other, second) = reserve_closed_port();
     let (a, client) = cluster([url(first), url(second)]).await;
     let (kept, given_up, returns) = acquire_any(&a, &client, "pools/ci").await;
     assert_eq!((kept, given_up.len()), (vec!["w-0".to_owned()], 0));

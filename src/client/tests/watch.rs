@@ -45,7 +45,8 @@ fn revision(part: Option<Result<Part, remuda_client::Error>>) -> u64 {
 
 #[tokio::test]
 async fn broken_stream_resumes_at_another_replica_with_the_last_token() {
-    let (a, b) = (Replica::start().await, Replica::start().await);
+    let a = Replica::start().await;
+    let b = Replica::start().await;
     for replica in [&a, &b] {
         replica.scripts.watch.set(|request, _| match request.resume_token.as_str() {
             "" => Ok(vec![events(5), events(6), Err(error(Code::Unavailable, "SHUTTING_DOWN", "absent"))]),
@@ -61,7 +62,8 @@ async fn broken_stream_resumes_at_another_replica_with_the_last_token() {
     }
     assert!(matches!(next(&mut changes).await, Some(Ok(Part::Bookmark { revision: 9, .. }))));
     assert_eq!(changes.token(), Some("t9"));
-    let (at_a, at_b) = (a.scripts.watch.seen(), b.scripts.watch.seen());
+    let at_a = a.scripts.watch.seen();
+    let at_b = b.scripts.watch.seen();
     assert_eq!((at_a.len(), at_b.len()), (1, 1), "the one that broke off was left");
     let (first, second) = if at_a[0].resume_token.is_empty() { (&at_a[0], &at_b[0]) } else { (&at_b[0], &at_a[0]) };
     assert_eq!((first.start_revision, second.start_revision, second.min_revision), (5, 0, 6));

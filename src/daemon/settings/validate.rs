@@ -50,7 +50,8 @@ impl FileValidator<'_> {
 
     /// Validates and converts one entry in a list of tables.
     fn convert_list_entry(&mut self, list: &str, index: usize, item: &Spanned<DeValue<'_>>) -> Value {
-        let (offset, path) = (item.span().start, format!("{list}[{index}]"));
+        let offset = item.span().start;
+        let path = format!("{list}[{index}]");
         self.record_origin(&path, offset);
         let mut row = Table::new();
         let DeValue::Table(table) = item.get_ref() else {
@@ -58,7 +59,8 @@ impl FileValidator<'_> {
             return Value::Table(row);
         };
         for (name, value) in table {
-            let (offset, path) = (name.span().start, format!("{path}.{}", name.get_ref()));
+            let offset = name.span().start;
+            let path = format!("{path}.{}", name.get_ref());
             self.record_origin(&path, offset);
             match self.schema.find(&format!("{list}.{}", name.get_ref())) {
                 Some(key) => {

@@ -25,7 +25,8 @@ impl Entry<'_> {
     pub(super) fn create_account(&mut self, new: &NewAccount, team: Option<&Arc<str>>) -> Result<Outcome, Refusal> {
         self.require_level(if team.is_some() { limits::CACHES_LEVEL } else { limits::ACCOUNTS_LEVEL })?;
         validate_account(new, team)?;
-        let (id, now) = (&new.account, self.now());
+        let id = &new.account;
+        let now = self.now();
         let known = self.state.accounts.get(id).filter(|known| !known.is_removed());
         if known.is_some_and(|known| known.secret != new.secret) {
             return Err(Refusal::AccountExists { account: id.clone() });
@@ -48,7 +49,10 @@ impl Entry<'_> {
         if let Some(uses) = join.and_then(|join| join.uses.as_mut()) {
             *uses -= 1;
         }
-        let (secret, role, pools, uses) = (new.secret, new.role, new.pools.clone(), new.uses);
+        let secret = new.secret;
+        let role = new.role;
+        let pools = new.pools.clone();
+        let uses = new.uses;
         let account = Account { secret, role, pools, expires_at, uses, actor: new.actor.clone(), made: self.moment };
         self.state.put_account(id, account);
         if let Some(team) = team {
@@ -59,7 +63,8 @@ impl Entry<'_> {
 
     pub(super) fn remove_account(&mut self, id: &AccountId) -> Result<Outcome, Refusal> {
         self.require_level(limits::ACCOUNTS_LEVEL)?;
-        let (known, agent) = (self.state.accounts.get(id).is_some_and(|known| !known.is_removed()), id.agent());
+        let known = self.state.accounts.get(id).is_some_and(|known| !known.is_removed());
+        let agent = id.agent();
         // An agent that joined before accounts existed has no account, but its key is still trusted.
         let has_trusted_key =
             |agent: &AgentId| self.state.agents.get(agent).is_some_and(|row| row.key != SecretHash::default());

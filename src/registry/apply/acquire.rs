@@ -53,7 +53,9 @@ impl Entry<'_> {
         let pool = self.pool(&acquire.pool)?;
         validate_acquire(acquire, self.state.feature_level())?;
         several.map_or(Ok(()), |count| validate_count(acquire, count))?;
-        let (count, pending, spec) = (several.unwrap_or(1), pool.grants_pending, pool.spec.clone());
+        let count = several.unwrap_or(1);
+        let pending = pool.grants_pending;
+        let spec = pool.spec.clone();
         self.check_job_key(&acquire.pool, &acquire.job_labels)?;
         let place = self.queue_position(acquire, &spec);
         let held_back = self.check_sharing_limits(acquire, count, place)?;
@@ -88,7 +90,8 @@ impl Entry<'_> {
         let pool = acquire.pool.clone();
         let index = self.state.index.pools.get(&pool).expect("every pool has an index");
         if acquire.wait == Millis(0) {
-            let (selector, waiting) = (acquire.selector.to_string(), index.waiting);
+            let selector = acquire.selector.to_string();
+            let waiting = index.waiting;
             return Err(Refusal::NoAvailableWorker { pool, selector, waiting });
         }
         let selectors = limits::WAITING_SELECTORS_PER_POOL_MAX;
@@ -126,7 +129,8 @@ impl Entry<'_> {
             request: holder.request,
         };
         self.state.add_waiter(row, count);
-        let (pool, job) = (acquire.pool.clone(), acquire.job.clone());
+        let pool = acquire.pool.clone();
+        let job = acquire.job.clone();
         self.emit_fact(Fact::WaiterQueued { pool, waiter, job, request });
         Outcome::Queued { waiter, expires_at }
     }
@@ -185,7 +189,8 @@ impl Entry<'_> {
             None => {
                 self.check_outcome_capacity(request, 0)?;
                 let lives_until = not_after.max(self.now() + limits::REQUEST_LINGER);
-                let (record, revision) = (Record::Cancelled, self.moment.revision);
+                let record = Record::Cancelled;
+                let revision = self.moment.revision;
                 let row = OutcomeRow { identity: None, not_after, lives_until, record, revision };
                 self.state.put_outcome(request, row);
                 PriorState::Unseen
@@ -214,7 +219,8 @@ impl Entry<'_> {
 
     /// Cancels a granted multi-worker acquire by ending those of its leases that were never renewed.
     fn cancel_all(&mut self, request: &RequestId, leases: Vec<(WorkerId, Token)>) -> PriorState {
-        let (mut held, mut unclaimed) = (None, None);
+        let mut held = None;
+        let mut unclaimed = None;
         for (worker, epoch) in leases {
             let lease = self.state.workers.get(&worker).and_then(|worker| worker.lease());
             match lease.filter(|lease| lease.epoch == epoch).map(|lease| lease.renewed_at) {

@@ -27,7 +27,8 @@ impl Entry<'_> {
     /// Ends the cleaning of a worker whose receipt was accepted.
     pub(super) fn finish_successful_cleaning(&mut self, id: &WorkerId, mut run_result: RunResult<'_>) {
         self.record_passed_check(id);
-        let (now, spec) = (self.now(), self.spec(id).clone());
+        let now = self.now();
+        let spec = self.spec(id).clone();
         let next = self.state.change_worker(id, |worker| {
             worker.record_recovery(&spec.maintenance, &spec.breaker, now);
             worker.pending_move.take()
@@ -112,7 +113,8 @@ impl Entry<'_> {
                 (Step::Fail, WorkerState::Maintenance(Box::new(state)), None)
             }
             None | Some((Then::Ready, _)) => {
-                let (now, spec) = (self.now(), self.spec(id).clone());
+                let now = self.now();
+                let spec = self.spec(id).clone();
                 self.state.change_worker(id, |worker| worker.record_outage(&reason, &spec.maintenance, now));
                 (Step::Fail, self.maintenance_state_for(id, reason, None).1, None)
             }

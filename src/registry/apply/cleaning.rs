@@ -207,7 +207,8 @@ impl Entry<'_> {
         }
         let rules = &spec.cleaning;
         let not_before = self.now() + backoff(rules.backoff, cleaning.attempt - 1, rules.backoff_max);
-        let (attempt, replaced) = (cleaning.attempt + 1, 0);
+        let attempt = cleaning.attempt + 1;
+        let replaced = 0;
         self.new_run(id, &spec, Step::Rerun, run_result, |cleaning| {
             cleaning.attempt = attempt;
             cleaning.replaced = replaced;

@@ -213,7 +213,9 @@ mod tests {
 
     /// Returns the criteria for the first cleaning run after a return.
     fn criteria(spec: &PoolSpec) -> ReceiptCriteria<'_> {
-        let (stop_only, cause, missed) = (None, Cause::Returned, MissedThresholds::default());
+        let stop_only = None;
+        let cause = Cause::Returned;
+        let missed = MissedThresholds::default();
         ReceiptCriteria { spec, generation: 1, stop_only, attempt: 1, cause, breakers: NO_BREAKERS, missed }
     }
 
@@ -275,7 +277,8 @@ mod tests {
             (CheckOutcome::TimedOut, failed.clone()),
             (CheckOutcome::Skipped, failed),
         ] {
-            let (name, evidence) = (std::sync::Arc::clone(&name), Evidence::new("said so"));
+            let name = std::sync::Arc::clone(&name);
+            let evidence = Evidence::new("said so");
             receipt.checks = vec![CheckReceipt { name, outcome, took: Millis(1), evidence: evidence.clone() }];
             let evaluation = evaluate_receipt(EncodedReceipt::from(receipt.clone()).view(), criteria(&spec));
             assert_eq!(evaluation.verdict, expected, "{outcome:?}");

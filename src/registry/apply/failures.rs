@@ -101,7 +101,8 @@ impl Entry<'_> {
 
     /// Counts a dirty worker against a job key.
     pub(super) fn count_dirty_worker(&mut self, worker: &WorkerId, key: Option<&Arc<str>>) {
-        let (now, spec) = (self.now(), self.spec(worker));
+        let now = self.now();
+        let spec = self.spec(worker);
         let Some(key) = key.filter(|_| spec.faults.job_key_workers > 0) else { return };
         let id: JobKeyId = (worker.pool.clone(), key.clone());
         let known = self.state.job_key(&id).cloned();
@@ -182,7 +183,8 @@ impl Entry<'_> {
     /// it trips. Runs with an older settings `generation` are ignored, because they say nothing about the current plan.
     pub(super) fn count_breaker_failure(&mut self, id: &WorkerId, generation: u64, culprit: Culprit) {
         let pool = self.state.pools.get(&id.pool).expect("every worker has a pool");
-        let (rules, breaker) = (pool.spec.breaker, pool.breakers.get(&culprit).copied());
+        let rules = pool.spec.breaker;
+        let breaker = pool.breakers.get(&culprit).copied();
         let is_exempt = matches!(culprit, Culprit::Probe(_)) && pool.spec.failure_options.never_suspend_probes;
         if is_exempt || rules.share_permille == 0 || generation != pool.generation {
             return;
@@ -199,7 +201,8 @@ impl Entry<'_> {
         let index = self.state.index.pools.get(&id.pool).expect("every pool has an index");
         let oldest = now - rules.window;
         let counts_from = breaker.map_or(oldest, |breaker| breaker.counts_from.max(oldest));
-        let (workers, of) = (index.strikes_since(&culprit, counts_from), index.non_retired_count());
+        let workers = index.strikes_since(&culprit, counts_from);
+        let of = index.non_retired_count();
         if open || !rules.should_trip(workers, of) {
             return;
         }
@@ -252,7 +255,9 @@ impl Entry<'_> {
         let breaker = Breaker { open_since: None, counts_from: next_time_slot_start(self.now()) };
         self.state.set_breaker(pool, culprit.clone(), breaker);
         if let (Culprit::Probe(probe), Some(_)) = (culprit, since) {
-            let (pool, actor, because) = (pool.clone(), actor.clone(), because.clone());
+            let pool = pool.clone();
+            let actor = actor.clone();
+            let because = because.clone();
             self.emit_fact(Fact::ProbeResumed { pool, probe, actor, because });
         }
     }

@@ -83,12 +83,14 @@ impl Entry<'_> {
     pub(super) fn grant(&mut self, id: &WorkerId, holder: LeaseHolder) -> Token {
         self.state.workers.stored_key_cached(id);
         let spec = self.spec(id);
-        let (ends_by, cache) = (self.now() + spec.lease.max, CacheId::for_job(spec, &holder.job_labels));
+        let ends_by = self.now() + spec.lease.max;
+        let cache = CacheId::for_job(spec, &holder.job_labels);
         let epoch = self.state.issue_token();
         let ttl = self.state.ttl_for(&id.pool, &holder.job_labels, holder.ttl);
         let first_ttl = if holder.immediate { ttl } else { bounds::CLAIM };
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
-        let (is_reused, probation) = (worker.uses > 0, worker.failures().probation > 0);
+        let is_reused = worker.uses > 0;
+        let probation = worker.failures().probation > 0;
         let lease = Lease {
             epoch,
             job: holder.job.clone(),
@@ -342,7 +344,8 @@ impl State {
 
     /// Returns the free workers for the first waiter of a queue in an unshared pool, or `None` if there are too few.
     pub(crate) fn free_workers_for_waiter(&self, pool: &PoolId, key: &QueueKey, place: Place) -> Option<Vec<WorkerId>> {
-        let (((name, selector), count), place) = (key, (false, place));
+        let ((name, selector), count) = key;
+        let place = (false, place);
         if let Some(name) = name {
             let id = WorkerId { pool: pool.clone(), name: name.clone() };
             return self.is_free_for(&id, selector, place).then(|| vec![id]);

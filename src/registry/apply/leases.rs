@@ -53,7 +53,8 @@ impl Entry<'_> {
         let wanted = (self.now() + ttl).min(lease.ends_by);
         // Never move the deadline back, because an earlier response promised it to the holder.
         let granted = drain_at.map_or(wanted, |at| wanted.min(at)).max(lease.deadline);
-        let (claims, agent_silent) = (!lease.claimed, worker.session.is_none());
+        let claims = !lease.claimed;
+        let agent_silent = worker.session.is_none();
         let request = lease.request.clone().filter(|_| lease.renewed_at.is_none());
         let now = self.now();
         self.state.change_worker(id, |worker| {
@@ -116,12 +117,16 @@ impl Entry<'_> {
     /// Ends a worker's lease and moves it to Cleaning, and on to Lost if it has no session. Returns the ID of the new
     /// return.
     pub(super) fn end_lease(&mut self, id: &WorkerId, cause: Cause, end: LeaseEnding) -> Token {
-        let (now, ended_job) = (self.now(), self.ended_job(id, cause, &end));
+        let now = self.now();
+        let ended_job = self.ended_job(id, cause, &end);
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let lease = worker.lease().expect("only a lease is ended");
-        let (epoch, job, secret) = (lease.epoch, lease.job.clone(), lease.secret);
+        let epoch = lease.epoch;
+        let job = lease.job.clone();
+        let secret = lease.secret;
         let acquired_as = self.state.acquired_as(lease);
-        let (labels, request) = (lease.job_labels.clone(), lease.request.as_ref());
+        let labels = lease.job_labels.clone();
+        let request = lease.request.as_ref();
         let unclaimed = request.filter(|_| lease.renewed_at.is_none()).cloned();
         // The failure of a preempted job does not count against the worker.
         let counted = end.outcome.filter(|outcome| *outcome != JobOutcome::Failure || !worker.is_making_way());
@@ -135,7 +140,8 @@ impl Entry<'_> {
         if let Some(outcome) = counted {
             self.record_job_outcome(id, outcome);
         }
-        let (audit, outcome) = (end.audit, end.outcome);
+        let audit = end.audit;
+        let outcome = end.outcome;
         let job_key = self.job_key_of(&id.pool, &labels);
         let begin = ReturnStart { epoch: Some(epoch), job: Some(job.clone()), outcome, audit, job_key, ended_job };
         let return_id = self.begin_cleaning(id, Step::EndLease, cause, begin);
@@ -165,7 +171,9 @@ impl Entry<'_> {
 
 /// Builds the refusal for an outdated lease, which tells the caller what superseded it.
 pub(super) fn stale_lease_refusal(worker: &Worker, epoch: Token, secret: &SecretHash) -> Refusal {
-    let (id, current, state) = (worker.id.clone(), worker.token, worker.state.kind());
+    let id = worker.id.clone();
+    let current = worker.token;
+    let state = worker.state.kind();
     if let Some(last) = worker.last_lease.as_ref().filter(|last| last.epoch == epoch && last.secret == *secret) {
         let end = LeaseEnd { job: last.job.clone(), cause: last.cause, return_id: last.return_id };
         return Refusal::LeaseEnded { worker: id, epoch, end: Some(end) };

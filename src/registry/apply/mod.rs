@@ -87,7 +87,8 @@ pub fn apply(state: &mut State, revision: Revision, term: u64, frame: &Frame) ->
     state.revision = revision;
     state.index_deferred();
     let mut entry = Entry::new(state, revision, term, frame.wall_ms, frame.requests.len());
-    let (mut results, mut repeated) = (Vec::with_capacity(frame.requests.len()), BTreeMap::new());
+    let mut results = Vec::with_capacity(frame.requests.len());
+    let mut repeated = BTreeMap::new();
     let mut ends = Vec::with_capacity(frame.requests.len());
     for (position, request) in (0..).zip(&frame.requests) {
         results.push(entry.handle_request(request));

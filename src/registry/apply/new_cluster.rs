@@ -68,7 +68,8 @@ pub fn renew(state: &mut State, new: &NewCluster) -> Result<(), ClockBehind> {
     advance_counters(state, new, elapsed_ms, shift);
     state.index_deferred();
     forget_requests(state);
-    let (revision, term) = (state.revision, state.group().term);
+    let revision = state.revision;
+    let term = state.group().term;
     let mut entry = Entry::new(state, revision, term, new.wall_ms, 0);
     // Ignore the refusal if the old cluster already had this feature level.
     drop(entry.raise_feature_level(limits::FEATURE_LEVEL));

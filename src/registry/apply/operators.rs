@@ -50,7 +50,8 @@ impl Entry<'_> {
         self.state.change_worker(id, |worker| worker.generation += 1);
         self.execute_operation(id, operation, audit);
         let worker = self.state.workers.get(id).expect("no operation removes a row");
-        let (generation, state) = (worker.generation, worker.state.kind());
+        let generation = worker.generation;
+        let state = worker.state.kind();
         Ok(Outcome::Operated { worker: id.clone(), generation, state })
     }
 
@@ -72,7 +73,8 @@ impl Entry<'_> {
     }
 
     fn cordon(&mut self, id: &WorkerId, audit: AuditInfo) {
-        let (actor, because) = (audit.actor.clone(), audit.reason.clone());
+        let actor = audit.actor.clone();
+        let because = audit.reason.clone();
         self.emit_worker_note(id, Note::Cordoned { actor, because });
         self.withdraw_from_available(id);
         self.state.change_worker(id, |worker| worker.cordon = Some(Box::new(audit)));
@@ -97,7 +99,8 @@ impl Entry<'_> {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let granted = worker.lease().filter(|_| within > Millis(0)).map_or(LogTime(0), |lease| lease.deadline);
         let deadline = granted.max(self.now() + within);
-        let (actor, because) = (audit.actor.clone(), audit.reason.clone());
+        let actor = audit.actor.clone();
+        let because = audit.reason.clone();
         self.emit_worker_note(id, Note::Draining { deadline, then, actor, because });
         self.withdraw_from_available(id);
         self.state.change_worker(id, |worker| {
@@ -118,7 +121,8 @@ impl Entry<'_> {
     /// Moves a worker to Maintenance, Retired or a hold. If it is leased or being cleaned, the move is deferred until
     /// cleaning ends. `now` ends the lease immediately.
     fn request_move(&mut self, id: &WorkerId, then: Then, now: bool, audit: AuditInfo) {
-        let (actor, because) = (audit.actor.clone(), audit.reason.clone());
+        let actor = audit.actor.clone();
+        let because = audit.reason.clone();
         let busy = self.state.workers.get(id).is_some_and(|worker| worker.lease().is_some());
         let working = busy || self.state.workers.get(id).is_some_and(|worker| worker.cleaning().is_some());
         if working {
@@ -203,7 +207,9 @@ fn check_lease_condition(worker: &Worker, operation: &Operation) -> Result<(), R
     if worker.lease().is_some_and(|lease| lease.epoch == *epoch) {
         return check_lease_condition(worker, operation);
     }
-    let (id, current, state) = (worker.id.clone(), worker.token, worker.state.kind());
+    let id = worker.id.clone();
+    let current = worker.token;
+    let state = worker.state.kind();
     let job = worker.lease().map(|lease| lease.job.clone());
     Err(Refusal::StaleLease { worker: id, presented: *epoch, current, state, job })
 }

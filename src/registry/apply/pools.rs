@@ -100,7 +100,8 @@ impl Entry<'_> {
         validate_actor_and_reason(actor, "")?;
         self.require_level(spec.feature_level())?;
         validate_spec(spec)?;
-        let (old, before) = (pool.generation, pool.spec.clone());
+        let old = pool.generation;
+        let before = pool.spec.clone();
         if *before == *spec {
             return Ok(Outcome::PoolSaved { pool: id.clone(), generation: old });
         }
@@ -114,7 +115,8 @@ impl Entry<'_> {
         let generation = pool.generation;
         self.emit_fact(Fact::PoolUpdated { pool: id.clone(), generation, actor: actor.clone() });
         self.reset_changed_breakers(id, &before, actor);
-        let (old_sharing, new_sharing) = (&before.placement.sharing, &spec.placement.sharing);
+        let old_sharing = &before.placement.sharing;
+        let new_sharing = &spec.placement.sharing;
         if old_sharing.usage_team_label() != new_sharing.usage_team_label() {
             self.state.forget_usage(id);
         }

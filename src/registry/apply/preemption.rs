@@ -45,7 +45,9 @@ impl Entry<'_> {
         let Some(lease) = worker.lease().filter(|_| worker.drain.is_none()) else { return };
         let job = &self.state.waiters.get(&waiter).expect("the index lists only waiters that exist").job;
         let audit = AuditInfo { actor: MAKE_WAY_ACTOR.into(), reason: format!("for {job}").into(), at: self.now() };
-        let (deadline, actor, because) = (lease.deadline, audit.actor.clone(), audit.reason.clone());
+        let deadline = lease.deadline;
+        let actor = audit.actor.clone();
+        let because = audit.reason.clone();
         self.emit_worker_note(id, Note::Draining { deadline, then: Then::Ready, actor, because });
         self.state.change_worker(id, |worker| worker.drain = Some(Box::new(Drain { deadline, audit })));
     }
@@ -71,7 +73,8 @@ impl State {
     }
 
     fn preemption_victims(&self, pool: &PoolId, key: &QueueKey) -> Vec<WorkerId> {
-        let (share, index) = (&self.index.shares[pool], &self.index.pools[pool]);
+        let share = &self.index.shares[pool];
+        let index = &self.index.pools[pool];
         let queue = &index.wait_queues[key];
         if let Some(name) = &key.0.0 {
             let worker = self.requested_worker(pool, name, queue).filter(|worker| {
@@ -94,7 +97,8 @@ impl State {
     fn workers_of_same_acquire(&self, id: &WorkerId) -> Vec<WorkerId> {
         let grant =
             |id: &WorkerId| self.workers.get(id)?.lease().map(|lease| (lease.granted, lease.secret, &lease.job));
-        let (epoch, near) = (self.workers.get(id).map_or(0, |worker| worker.token.0), u64::from(limits::COUNT_MAX));
+        let epoch = self.workers.get(id).map_or(0, |worker| worker.token.0);
+        let near = u64::from(limits::COUNT_MAX);
         let epochs = (false, Token(epoch.saturating_sub(near)))..(false, Token(epoch + near));
         let near = self.index.shares[&id.pool].yielding.values().flat_map(|leases| leases.range(epochs.clone()));
         let near = near.map(|(_, name)| WorkerId { pool: id.pool.clone(), name: name.clone() });

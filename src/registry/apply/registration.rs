@@ -176,7 +176,8 @@ impl Entry<'_> {
     /// Updates a worker's labels and annotations to those that its agent reported.
     fn relabel(&mut self, id: &WorkerId, presence: &WorkerPresence) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
-        let (old, before) = (worker.class, self.state.labels(worker).clone());
+        let old = worker.class;
+        let before = self.state.labels(worker).clone();
         let same = *before == presence.labels;
         let annotated = *worker.annotations != presence.annotations;
         if annotated {
@@ -237,7 +238,8 @@ impl Entry<'_> {
     fn reattach_lease(&mut self, id: &WorkerId, presence: &WorkerPresence, session: SessionId, was_silent: bool) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let lease = worker.lease().expect("the caller has seen that it is Busy");
-        let (epoch, interrupted): (Token, bool) = (lease.epoch, lease.interrupted);
+        let epoch: Token = lease.epoch;
+        let interrupted: bool = lease.interrupted;
         let deadline = lease.deadline.min(self.now() + limits::INTERRUPTED_DEADLINE_MAX);
         if was_silent {
             self.emit_worker_note(id, Note::AgentBack { epoch, session });

@@ -90,7 +90,8 @@ impl Entry<'_> {
             if row.identity.is_some_and(|identity| identity != mark.identity) {
                 return Err(self.refuse_reused_id(mark));
             }
-            let (answer, first) = (self.state.first_answer(&mark.id, row), row.revision);
+            let answer = self.state.first_answer(&mark.id, row);
+            let first = row.revision;
             self.first = Some(first);
             return Ok(RequestLookup::Answered(answer));
         }

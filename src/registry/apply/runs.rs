@@ -32,9 +32,11 @@ impl Entry<'_> {
         let worker = self.worker(id)?;
         self.check_session(worker, *session)?;
         let cleaning = require_open_run(worker, *run)?;
-        let (now, not_before) = (self.now(), cleaning.not_before);
+        let now = self.now();
+        let not_before = cleaning.not_before;
         if *stage <= cleaning.stage {
-            let (stage, deadline) = (cleaning.stage, cleaning.deadline);
+            let stage = cleaning.stage;
+            let deadline = cleaning.deadline;
             return Ok(RunStatus { worker: id.clone(), run: *run, stage, deadline });
         }
         if *stage == RunStage::Started && now < not_before {
@@ -77,14 +79,19 @@ impl Entry<'_> {
             if closed.receipt != digest.first_half() {
                 return Err(Refusal::ReceiptConflict { worker: id.clone(), run });
             }
-            let (verdict, to, first) = (closed.verdict.clone(), closed.to, closed.revision);
+            let verdict = closed.verdict.clone();
+            let to = closed.to;
+            let first = closed.revision;
             self.first = Some(first);
             return Ok(Outcome::CleaningCompleted { worker: id.clone(), run, verdict, to });
         }
         let cleaning = require_open_run(worker, run)?;
-        let (encoded, receipt) = (receipt, receipt.view());
+        let encoded = receipt;
+        let receipt = receipt.view();
         validate_receipt_size(receipt)?;
-        let (agent, cause, declared) = (worker.agent.clone(), cleaning.cause, receipt.declared);
+        let agent = worker.agent.clone();
+        let cause = cleaning.cause;
+        let declared = receipt.declared;
         let open = cleaning.clone();
         let ReceiptEvaluation { verdict, evidence, culprit, missed } =
             evaluate_receipt(receipt, self.receipt_criteria(worker, cleaning));
@@ -100,9 +107,11 @@ impl Entry<'_> {
             self.record_declaration(id, &open, declared);
         }
         self.close_reported_run(id, RunResult { verdict: verdict.clone(), report, evidence });
-        let (revision, worker) = (self.moment.revision, self.state.edit_worker(id));
+        let revision = self.moment.revision;
+        let worker = self.state.edit_worker(id);
         let to = worker.state.kind();
-        let (receipt, answer) = (digest.first_half(), verdict.clone());
+        let receipt = digest.first_half();
+        let answer = verdict.clone();
         let closed = ClosedRun { run, receipt, verdict: answer, revision, to, missed };
         // Reuse the allocation, which most workers already have.
         match &mut worker.closed {
@@ -168,7 +177,8 @@ impl Entry<'_> {
             let ran_since = worker.last_lease.as_ref().is_some_and(|last| last.return_id > began);
             ran_since && worker.closed.as_ref().is_none_or(|closed| closed.run < ended)
         };
-        let (mut free, mut busy) = (Vec::new(), Vec::new());
+        let mut free = Vec::new();
+        let mut busy = Vec::new();
         for sibling in self.state.workers_of(agent).filter(|sibling| sibling.id != *id) {
             match sibling.state.kind() {
                 StateKind::Ready | StateKind::Available if had_overlapping_lease(sibling) => {
@@ -225,6 +235,7 @@ fn validate_receipt_size(receipt: &ReceiptView<'_>) -> Result<(), Refusal> {
 /// Returns the worker's open run, or a `StaleRun` refusal if its token is not `run`.
 fn require_open_run(worker: &Worker, run: Token) -> Result<&Cleaning, Refusal> {
     let open = worker.cleaning().filter(|cleaning| cleaning.run == run);
-    let (current, state) = (worker.token, worker.state.kind());
+    let current = worker.token;
+    let state = worker.state.kind();
     open.ok_or_else(|| Refusal::StaleRun { worker: worker.id.clone(), presented: run, current, state })
 }

@@ -177,7 +177,8 @@ fn check_agent_identity(agent: &Agent, open: &OpenSession) -> Result<(), Refusal
         return Err(Refusal::AgentDuplicated { agent: id() });
     }
     if open.incarnation <= agent.incarnation {
-        let (presented, last) = (open.incarnation, agent.incarnation);
+        let presented = open.incarnation;
+        let last = agent.incarnation;
         return Err(Refusal::StaleIncarnation { agent: id(), presented, last });
     }
     Ok(())

@@ -33,7 +33,8 @@ impl Entry<'_> {
         at: Place,
     ) -> Result<Option<Refusal>, Refusal> {
         let Some(share) = self.state.index.shares.get(&acquire.pool) else { return Ok(None) };
-        let (sharing, index) = (&share.sharing, &self.state.index.pools[&acquire.pool]);
+        let sharing = &share.sharing;
+        let index = &self.state.index.pools[&acquire.pool];
         let counters = sharing.counters(&acquire.job_labels);
         let mut violations = Violations::default();
         if let Some(counter) = counters.iter().find(|counter| sharing.worker_limit(counter) < u64::from(count)) {
@@ -91,7 +92,8 @@ impl Entry<'_> {
     /// Moves a served waiter's line behind the lines of equal rank, and returns the grounds on which it was served.
     pub(super) fn record_turn(&mut self, waiter: &Waiter, count: u32, turn: Turn) -> Grounds {
         let share = &self.state.index.shares[&waiter.pool];
-        let (sharing, party) = (&share.sharing, share.sharing.party(&waiter.job_labels));
+        let sharing = &share.sharing;
+        let party = share.sharing.party(&waiter.job_labels);
         let counters = sharing.counters(&waiter.job_labels);
         let filled = counters.iter().find(|counter| share.used[*counter] >= sharing.worker_limit(counter));
         let grounds = Grounds {
@@ -114,12 +116,14 @@ impl Entry<'_> {
             return;
         }
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
-        let (lease, sharing) = (worker.lease().expect("only a lease is ended"), &self.spec(id).placement.sharing);
+        let lease = worker.lease().expect("only a lease is ended");
+        let sharing = &self.spec(id).placement.sharing;
         let is_usual = job_finished && !sharing.makes_way(&lease.job_labels);
         let ended = LeaseUsage { took: self.moment.since(lease.granted), made_way: worker.is_making_way(), is_usual };
         let account = sharing.usage_team(&lease.job_labels);
         if sharing.share_by.is_some() {
-            let (party, until) = (sharing.party(&lease.job_labels), self.now() + self.now().since(lease.granted.at));
+            let party = sharing.party(&lease.job_labels);
+            let until = self.now() + self.now().since(lease.granted.at);
             self.delay_party(&party, (id, worker.class), until);
         }
         self.state.record_usage(&id.pool, account, &ended);
@@ -129,7 +133,8 @@ impl Entry<'_> {
     /// delay equals the length of the lease, so teams share a scarce worker by time rather than by number of jobs.
     /// Either all matching lines are moved or none, since otherwise one line could starve another.
     fn delay_party(&mut self, party: &Party, (id, class): (&WorkerId, u32), until: LogTime) {
-        let (share, queues) = (&self.state.index.shares[&id.pool], &self.state.index.pools[&id.pool].wait_queues);
+        let share = &self.state.index.shares[&id.pool];
+        let queues = &self.state.index.pools[&id.pool].wait_queues;
         let fits = |key: &QueueKey| {
             key.0.0.as_ref().is_none_or(|name| *name == id.name) && queues[key].classes.contains(&class)
         };
@@ -173,8 +178,10 @@ impl State {
 
     /// Returns the first waiter in turn that free workers can satisfy, with those workers.
     pub(crate) fn next_grant(&mut self, pool: &PoolId) -> Option<(Turn, Vec<WorkerId>)> {
-        let (index, share) = (&self.index.pools[pool], &self.index.shares[pool]);
-        let (mut classes, mut named) = (BTreeSet::new(), Vec::new());
+        let index = &self.index.pools[pool];
+        let share = &self.index.shares[pool];
+        let mut classes = BTreeSet::new();
+        let mut named = Vec::new();
         for (key, queue) in &index.wait_queues {
             let is_open =
                 || share.has_eligible_waiter(index, key, false) || share.has_eligible_waiter(index, key, true);

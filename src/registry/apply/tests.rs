@@ -231,7 +231,8 @@ impl Group {
 
     pub(super) fn report_with(&mut self, name: &str, receipt: Receipt) -> Result<Outcome, Refusal> {
         let row = self.row(name);
-        let (run, session) = (row.token, row.session.unwrap_or_default());
+        let run = row.token;
+        let session = row.session.unwrap_or_default();
         self.run(Command::CompleteCleaning { worker: worker(name), run, session, receipt: receipt.into() })
     }
 
@@ -282,7 +283,8 @@ impl Group {
     }
 
     pub(super) fn operate(&mut self, name: &str, operation: Operation) -> Outcome {
-        let (actor, reason) = ("operator".into(), "because".into());
+        let actor = "operator".into();
+        let reason = "because".into();
         self.ok(Command::Operate { worker: worker(name), operation, actor, reason, etag: None })
     }
 }

@@ -55,7 +55,8 @@ fn pop_leaves_earlier_requests_intact() {
 fn decoded_requests_share_repeated_names() {
     let acquire = |client: &str| {
         let id = RequestId::Numbered { client: client.into(), seq: 1 << 20 };
-        let (identity, not_after) = (Identity([200; 16]), LogTime(300));
+        let identity = Identity([200; 16]);
+        let not_after = LogTime(300);
         let mark = Some(RequestMark { id, identity, not_after, retry: true, answered_below: 9 });
         let command = Command::AcquireWorker(Box::new(AcquireWorker {
             pool: "ci".into(),
@@ -71,8 +72,12 @@ fn decoded_requests_share_repeated_names() {
         }));
         Request { mark, command }
     };
-    let (worker, job, epoch) = (WorkerId::new("ci", "w1"), "j".into(), Token(1 << 50));
-    let (secret, outcome, exit_code) = (SecretHash([1; 32]), JobOutcome::Broken, Some(200));
+    let worker = WorkerId::new("ci", "w1");
+    let job = "j".into();
+    let epoch = Token(1 << 50);
+    let secret = SecretHash([1; 32]);
+    let outcome = JobOutcome::Broken;
+    let exit_code = Some(200);
     let back = Command::BeginReturn { worker, job, epoch, secret, outcome, exit_code };
     // Names that map to the same cache slot evict each other.
     let requests = vec![acquire("one"), acquire("one"), acquire("ond!"), acquire("one"), Request::unmarked(back)];
@@ -89,7 +94,9 @@ fn decoded_requests_share_repeated_names() {
 
 #[test]
 fn a_report_is_written_as_serde_encodes_it() {
-    let (outcome, took, evidence) = (CheckOutcome::Failed, Millis(300), Evidence::new("503"));
+    let outcome = CheckOutcome::Failed;
+    let took = Millis(300);
+    let evidence = Evidence::new("503");
     let receipt = Receipt {
         generation: 1 << 40,
         steps: Vec::new(),
@@ -100,15 +107,19 @@ fn a_report_is_written_as_serde_encodes_it() {
         declared: None,
         took,
     };
-    let (worker, run, session) = (WorkerId::new("ci", "w1"), Token(1 << 50), SessionId(200));
+    let worker = WorkerId::new("ci", "w1");
+    let run = Token(1 << 50);
+    let session = SessionId(200);
     let report = Command::CompleteCleaning { worker, run, session, receipt: receipt.into() };
-    let (id, identity) = (RequestId::Named("r1".into()), Identity([200; 16]));
+    let id = RequestId::Named("r1".into());
+    let identity = Identity([200; 16]);
     let mark = RequestMark { id, identity, not_after: LogTime(300), retry: false, answered_below: 0 };
     let requests = vec![Request::unmarked(report.clone()), Request { mark: Some(mark), command: report }];
     let made = Frame { term: 1, stamp: LogTime(0), wall_ms: 0, gap: false, requests };
     let read = Frame::decode(&made.encode()).unwrap();
     for request in made.requests.iter().chain(&read.requests) {
-        let (mut written, mut encoded) = (Vec::new(), Vec::new());
+        let mut written = Vec::new();
+        let mut encoded = Vec::new();
         request.write(&mut written);
         append(request, &mut encoded);
         assert_eq!(written, encoded, "{request:?}");

@@ -55,7 +55,9 @@ impl Account {
     /// Creates the tombstone of a removed agent account, which stops the agent from rejoining on its own. No token
     /// matches the tombstone's hash.
     pub fn removed(made: Moment, expires_at: Option<LogTime>) -> Self {
-        let (secret, pools, actor) = (SecretHash::default(), Scope::default(), Arc::default());
+        let secret = SecretHash::default();
+        let pools = Scope::default();
+        let actor = Arc::default();
         Self { secret, role: Role::Agent, pools, expires_at, uses: None, actor, made }
     }
 

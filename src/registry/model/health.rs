@@ -156,10 +156,12 @@ impl Thresholds {
     /// Compares measurements with these thresholds. The recovery margin applies to those in `before`, which the worker
     /// missed earlier.
     pub(crate) fn assess(&self, measures: &Measures, before: MissedThresholds) -> Assessment {
-        let (mut first, mut missed) = (None, MissedThresholds::default());
+        let mut first = None;
+        let mut missed = MissedThresholds::default();
         for measure in Measure::ALL {
             let Some(bound) = self.effective_threshold(measure, before) else { continue };
-            let (name, side) = (measure.name(), measure.side());
+            let name = measure.name();
+            let side = measure.side();
             let miss = match measures.of(measure) {
                 None => {
                     missed.set(measure, before.has(measure));

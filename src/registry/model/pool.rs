@@ -235,7 +235,8 @@ impl PoolSpec {
 
     fn validate_cleaning(&self, violations: &mut Violations) {
         let rules = &self.cleaning;
-        let (min, max) = (bounds::CLEANING_DEADLINE_MIN, bounds::CLEANING_DEADLINE_MAX);
+        let min = bounds::CLEANING_DEADLINE_MIN;
+        let max = bounds::CLEANING_DEADLINE_MAX;
         violations.check_within("cleaning.stop_grace", rules.stop_grace, Millis(0), bounds::STOP_GRACE_MAX);
         violations.check_within("cleaning.start_within", rules.start_within, min, max);
         violations.check_within("cleaning.queue_max", rules.queue_max, min, max);
@@ -275,7 +276,8 @@ impl PoolSpec {
             }
         }
         if plan.budget() >= self.cleaning.timeout {
-            let (sum, max) = (plan.budget(), self.cleaning.timeout);
+            let sum = plan.budget();
+            let max = self.cleaning.timeout;
             let why = format!("must take less than cleaning.timeout, {max}, but timeouts and retries add up to {sum}");
             violations.add("plan.steps", why);
         }
@@ -283,7 +285,8 @@ impl PoolSpec {
     }
 
     fn validate_checks(&self, violations: &mut Violations) {
-        let (plan, check) = (&self.plan, self.plan.check_timeout);
+        let plan = &self.plan;
+        let check = self.plan.check_timeout;
         let fits = Millis(plan.budget().0.saturating_add(check.0)) < self.cleaning.timeout;
         // Steps that exceed the timeout on their own have already been reported.
         if check == Millis(0) || (!fits && plan.budget() < self.cleaning.timeout) {

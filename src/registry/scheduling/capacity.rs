@@ -63,7 +63,8 @@ impl State {
             return teams;
         };
         for (party, leases) in &share.has {
-            let (team, leases) = (teams.entry(party.team.clone()).or_default(), leases.values().sum::<u64>());
+            let team = teams.entry(party.team.clone()).or_default();
+            let leases = leases.values().sum::<u64>();
             team.has += leases;
             team.yielding += if party.makes_way { leases } else { 0 };
         }
@@ -73,7 +74,8 @@ impl State {
     /// Returns the hosts whose in-service workers are all free and match no waiter, with the longest idle first.
     pub fn idle_hosts(&self, pool: &PoolId) -> Vec<IdleHost> {
         let Some(index) = self.index.pools.get(pool) else { return Vec::new() };
-        let (mut idle, mut needed) = (BTreeMap::<_, IdleHost>::new(), BTreeSet::new());
+        let mut idle = BTreeMap::<_, IdleHost>::new();
+        let mut needed = BTreeSet::new();
         for class in index.classes.values() {
             let Some(host) = class.labels.get(HOST_LABEL) else { continue };
             let workers = class.free.len() as u64;
@@ -123,7 +125,8 @@ impl Outlook {
         for (fitting, _, own) in &demand {
             // Jobs with narrower selectors take some of these workers, and the workers added for them serve this
             // selector too.
-            let (mut wanted, mut added) = (*own, 0);
+            let mut wanted = *own;
+            let mut added = 0;
             for ((narrower, _, theirs), for_them) in demand.iter().zip(&short) {
                 if !narrower.classes.is_empty() && narrower.classes.is_subset(&fitting.classes) {
                     (wanted, added) = (wanted.plus(*theirs), added + for_them);
@@ -132,8 +135,8 @@ impl Outlook {
             // Until job durations are known, assume that each job needs its own worker.
             let usual = if wanted.work == 0 { Millis::hours(24 * 365).0 } else { wanted.work / wanted.workers };
             let at_once = self.preemptible_workers(fitting) + fitting.workers[StateKind::Available as usize] + added;
-            let (waiting, workers) =
-                (wanted.workers.saturating_sub(at_once), count_in_service(&fitting.workers) + added);
+            let waiting = wanted.workers.saturating_sub(at_once);
+            let workers = count_in_service(&fitting.workers) + added;
             short.push((waiting * usual).saturating_sub(workers * WAIT_ACCEPTED.0).div_ceil(usual + WAIT_ACCEPTED.0));
         }
         let short = demand.iter().zip(short).filter(|(_, short)| *short > 0);

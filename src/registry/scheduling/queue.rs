@@ -214,12 +214,15 @@ impl Outlook {
     /// Groups the waiters into lines. Also returns, by position, the waiters that a limit would hold back once all
     /// earlier waiters are running.
     pub(crate) fn group_into_lines<'a>(&self, queue: &'a [Wanting]) -> (Lines<'a>, BTreeMap<usize, Counter>) {
-        let (mut lines, mut held, mut used) = (Lines::new(), BTreeMap::new(), self.used.clone());
+        let mut lines = Lines::new();
+        let mut held = BTreeMap::new();
+        let mut used = self.used.clone();
         // Preemptible jobs get only the capacity that the others leave.
         for makes_way in [false, true] {
             let is_due = |(_, (waiter, _)): &(_, &Wanting)| self.sharing.makes_way(&waiter.job_labels) == makes_way;
             for (position, (waiter, count)) in queue.iter().enumerate().filter(is_due) {
-                let (counters, wanted) = (self.sharing.counters(&waiter.job_labels), u64::from(*count));
+                let counters = self.sharing.counters(&waiter.job_labels);
+                let wanted = u64::from(*count);
                 let is_full =
                     |counter: &&Counter| used.get(counter).unwrap_or(&0) + wanted > self.sharing.worker_limit(counter);
                 if let Some(full) = counters.iter().find(is_full) {
@@ -283,7 +286,8 @@ impl Outlook {
         (position, wanting): (usize, &Wanting),
         party: &Party,
     ) -> Standing {
-        let ((waiter, count), none) = (wanting, Fitting::default());
+        let (waiter, count) = wanting;
+        let none = Fitting::default();
         let fitting = self.fitting.get(&waiter.key).unwrap_or(&none);
         let earlier = competitors
             .iter()
@@ -349,7 +353,8 @@ impl Competitor<'_> {
     /// Returns this party's jobs that are served before the waiter at `position`, and their worker count. The party is
     /// served until it holds `level` workers, which is what the waiter's party will hold by then.
     fn jobs_served_before(&self, party: &Party, level: u64, position: usize) -> Option<(Rival, u64)> {
-        let (all, wins_ties) = (self.demand_ahead_of(usize::MAX), self.demand_ahead_of(position).jobs > 0);
+        let all = self.demand_ahead_of(usize::MAX);
+        let wins_ties = self.demand_ahead_of(position).jobs > 0;
         let got = match (self.party.makes_way, party.makes_way) {
             (true, false) => 0,
             (false, true) => all.workers,

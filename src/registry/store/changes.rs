@@ -101,7 +101,8 @@ impl Changes {
         let middle = self.bytes.len();
         self.bytes.push(FORMAT);
         value(&mut self.bytes);
-        let (end, hash) = (self.bytes.len(), row_hash(&self.bytes[begin..middle], &self.bytes[middle..]));
+        let end = self.bytes.len();
+        let hash = row_hash(&self.bytes[begin..middle], &self.bytes[middle..]);
         if hash == before {
             self.bytes.truncate(begin);
         } else {
@@ -197,7 +198,8 @@ mod tests {
         };
         let empty = write(Changes::default(), 10_000).emptied();
         assert_eq!(empty, Changes::default());
-        let (room, many) = (empty.bytes.capacity(), write(empty, 10_000));
+        let room = empty.bytes.capacity();
+        let many = write(empty, 10_000);
         assert_eq!(many.bytes.capacity(), room);
         assert_eq!(write(many.emptied(), 1).emptied().bytes.capacity(), 0, "for one row");
     }
@@ -217,7 +219,9 @@ mod tests {
         put(&mut changes, "d", "went", 7);
         changes.remove(Tag::Pool, |to| to.text("d"));
         put(&mut changes, "d", "and came", 0);
-        let (a, b, d) = (b"\x03a\0".to_vec(), b"\x03b\0".to_vec(), b"\x03d\0".to_vec());
+        let a = b"\x03a\0".to_vec();
+        let b = b"\x03b\0".to_vec();
+        let d = b"\x03d\0".to_vec();
         let rows = [(a, None), (b, Some(b"\x01\x06second".to_vec())), (d, Some(b"\x01\x08and came".to_vec()))];
         assert_eq!(changes.into_rows(), rows);
     }

@@ -164,7 +164,8 @@ mod tests {
         let name = |slot: u32| move || format!("thing-{slot}");
         let named = |slot: u32| Some(name(slot)());
         let mut ends = DeadlineIndex::new();
-        let (start, far) = (LogTime(1_000), LogTime(100_000));
+        let start = LogTime(1_000);
+        let far = LogTime(100_000);
         for slot in 0..4 {
             ends.set(slot, name(slot), far, start);
         }
@@ -190,7 +191,8 @@ mod tests {
 
     #[test]
     fn entry_defers_a_bounded_number_of_deadlines() {
-        let (most, far) = (MAX_DEFERRED_PER_ENTRY as u32, LogTime(100_000));
+        let most = MAX_DEFERRED_PER_ENTRY as u32;
+        let far = LogTime(100_000);
         let mut ends = DeadlineIndex::new();
         let enter = |ends: &mut DeadlineIndex<u32>, slots: std::ops::Range<u32>, now: LogTime| {
             ends.index_deferred(now, Some);

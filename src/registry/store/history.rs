@@ -159,7 +159,8 @@ impl ColdRows {
     pub(crate) fn put_job(&mut self, to: &mut Changes, return_id: Token, job: &EndedJob) {
         let hash = to.put_row(Tag::Job, |key| key.number(!return_id.0), job, 0);
         self.digest_delta = self.digest_delta.wrapping_add(hash);
-        let (hash, job_failed) = (hash.to_le_bytes(), job.end != JobEnd::Succeeded);
+        let hash = hash.to_le_bytes();
+        let job_failed = job.end != JobEnd::Succeeded;
         self.open.insert(return_id, Return { job: hash, job_failed, ..Return::new(&job.worker) });
     }
 
@@ -251,7 +252,8 @@ impl ColdRows {
     /// Finishes loading by sorting the loaded returns into open and ended ones.
     pub(crate) fn finish_loading(&mut self) {
         let LoadedReturns { returns, jobs, .. } = std::mem::take(&mut self.loading);
-        let (mut open, mut ended) = (Vec::new(), Vec::with_capacity(returns.len()));
+        let mut open = Vec::new();
+        let mut ended = Vec::with_capacity(returns.len());
         for (id, end, mut metadata) in returns {
             (metadata.job, metadata.job_failed) = jobs.get(&id).copied().unwrap_or_default();
             match end {
@@ -292,7 +294,8 @@ impl ColdRows {
     /// Trims the events that exceed their retention. Returns their number and the last trimmed revision, or `None` if
     /// there were none.
     pub(crate) fn trim_events(&mut self, to: &mut Changes, now: LogTime) -> Option<(u32, Revision)> {
-        let (mut events, mut last) = (0, None);
+        let mut events = 0;
+        let mut last = None;
         while events < limits::TRIM_ROWS_MAX as u32
             && let Some((&revision, batch)) = self.events.first_key_value()
             && (now.since(batch.at) > limits::EVENTS_AGE_MAX || self.events_count > limits::EVENTS_MAX as u64)
@@ -360,7 +363,8 @@ impl ColdRows {
     /// Trims the ended returns that exceed their retention, along with their runs and jobs. Returns the number of
     /// return and run rows removed.
     pub(crate) fn trim_returns(&mut self, to: &mut Changes, now: LogTime) -> u32 {
-        let (mut rows, mut oldest) = (0, self.oldest_ended_returns());
+        let mut rows = 0;
+        let mut oldest = self.oldest_ended_returns();
         while rows < limits::TRIM_ROWS_MAX as u32
             && let Some(entry) = self.next_return_to_trim(oldest, now, limits::RETURNS_AGE_MAX, limits::RETURNS_MAX)
         {

@@ -260,7 +260,8 @@ impl Index {
         while let Some(pool_id) = all.peek().map(|(id, _)| id.pool.clone()) {
             let pool =
                 self.pools.get_mut(&pool_id).ok_or_else(|| format!("workers belong to unknown pool {pool_id}"))?;
-            let (mut free, mut idle): (BTreeMap<u32, Vec<_>>, _) = (BTreeMap::new(), Vec::new());
+            let mut free: BTreeMap<u32, Vec<_>> = BTreeMap::new();
+            let mut idle = Vec::new();
             while let Some((id, worker)) = all.next_if(|(id, _)| id.pool == pool_id) {
                 let keys = IndexKeys::from_worker(worker);
                 let class = pool.classes.get_mut(&keys.class);
@@ -518,7 +519,8 @@ impl PoolIndex {
 
     /// Returns `true` if the queue's waiters want exactly one more worker than are free, leased or being cleaned.
     pub(crate) fn is_one_worker_short(&self, key: &QueueKey) -> bool {
-        let (queue, count) = (self.wait_queues.get(key), u64::from(key.1));
+        let queue = self.wait_queues.get(key);
+        let count = u64::from(key.1);
         queue.is_some_and(|queue| {
             count > 1 && !self.has_in_service(queue, count) && self.has_in_service(queue, count - 1)
         })

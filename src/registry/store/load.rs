@@ -69,7 +69,8 @@ impl StateLoader {
     /// unknown.
     fn load_hot_row(&mut self, tag: u8, key: &[u8], value: &[u8]) -> Option<Result<u128, RowError>> {
         let state = &mut self.state;
-        let (row, mut parts) = ((key, value), KeyParts(&key[1..]));
+        let row = (key, value);
+        let mut parts = KeyParts(&key[1..]);
         let is = |table: Tag| tag == table as u8;
         Some(if is(Tag::Applied) {
             decode(value).map(|revision| state.revision = revision).map(|()| 0)
@@ -257,7 +258,8 @@ fn load_table_row<K: RowKey, V: Serialize + DeserializeOwned>(
 
 fn request_id(parts: &mut KeyParts<'_>) -> Option<RequestId> {
     if parts.number()? == 0 {
-        let (client, seq) = (parts.text().map(ClientId)?, parts.number()?);
+        let client = parts.text().map(ClientId)?;
+        let seq = parts.number()?;
         Some(RequestId::Numbered { client, seq })
     } else {
         parts.text().map(RequestId::Named)

@@ -446,7 +446,8 @@ mod tests {
     #[test]
     fn append_events_matches_serde_encoding() {
         let labels = |key: &str| Some(Arc::new(Labels::from([(key.into(), "yes".into())])));
-        let (arm, gpu) = (labels("arm"), labels("gpu"));
+        let arm = labels("arm");
+        let gpu = labels("gpu");
         let event = |labels: &Option<Arc<Labels>>| {
             let fact = Fact::DigestDiverged { mark: Revision(300) };
             Event { at: LogTime(1 << 20), wall_ms: 1 << 40, term: 200, labels: labels.clone(), fact }
@@ -471,7 +472,8 @@ mod tests {
             declared: None,
             took: Millis(9),
         };
-        let (digest, at) = (ReceiptDigest([200; 16]), Moment::default());
+        let digest = ReceiptDigest([200; 16]);
+        let at = Moment::default();
         let row = RunRow {
             run: Token(1 << 60),
             attempt: 1,

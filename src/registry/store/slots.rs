@@ -134,7 +134,8 @@ impl<K: RowKey, V: Serialize> Slots<K, V> {
 
     /// Hashes the changed rows and returns the change in the digest. `buffer` is scratch space for the encoding.
     pub(crate) fn hash_changed_rows(&mut self, buffer: &mut Vec<u8>) -> u128 {
-        let (tag, mut digest_delta) = (self.tag, std::mem::take(&mut self.digest_delta));
+        let tag = self.tag;
+        let mut digest_delta = std::mem::take(&mut self.digest_delta);
         for at in self.changed.drain(..) {
             let Some(slot) = self.slots[at as usize].as_mut().filter(|slot| slot.changed) else { continue };
             let hash = hash_of(buffer, tag, |to| slot.key.write(to), &slot.value);
@@ -147,7 +148,8 @@ impl<K: RowKey, V: Serialize> Slots<K, V> {
     /// Writes the rows that changed since the last call. It also hashes them, which is cheap once they are encoded, and
     /// returns the change in the digest.
     pub(crate) fn write(&mut self, to: &mut Changes) -> u128 {
-        let (tag, mut digest_delta) = (self.tag, std::mem::take(&mut self.digest_delta));
+        let tag = self.tag;
+        let mut digest_delta = std::mem::take(&mut self.digest_delta);
         // Write deletions first, since a row with the same key may have been added afterward.
         for key in self.removed.drain(..) {
             to.remove(tag, |to| key.write(to));

@@ -276,7 +276,8 @@ impl State {
     }
 
     pub(crate) fn add_worker(&mut self, worker: Worker) {
-        let (id, after) = (worker.id.clone(), IndexKeys::from_worker(&worker));
+        let id = worker.id.clone();
+        let after = IndexKeys::from_worker(&worker);
         self.index.add_worker_to_agent(&worker.agent, &id);
         let end = deadline(&worker).unwrap_or(LogTime::MAX);
         self.workers.put(id.clone(), worker);
@@ -423,7 +424,8 @@ impl State {
         if count > 1 {
             self.counts.put(waiter.id, count);
         }
-        let (id, pool) = (waiter.id, waiter.pool.clone());
+        let id = waiter.id;
+        let pool = waiter.pool.clone();
         self.waiters.put(id, waiter);
         self.update_share_for_waiter(&pool, id, true);
     }
@@ -464,7 +466,8 @@ impl State {
 
     /// Applies `change` to a request's recorded outcome, if it has one.
     pub(crate) fn change_outcome(&mut self, id: &RequestId, change: impl FnOnce(&mut OutcomeRow)) {
-        let (client, now) = (self.client_of(id), self.log_time());
+        let client = self.client_of(id);
+        let now = self.log_time();
         let Some((before, after)) = self.outcomes.change(client, id, now, change) else { return };
         if let RequestId::Numbered { client, .. } = id
             && before != after

@@ -213,7 +213,8 @@ impl<K: RowKey, V: Serialize> Rows<K, V> {
     /// Loads a stored row with its known hash, and returns the change in the digest. The row can be looked up
     /// immediately, but is iterated only after [`Table::finish_loading`].
     pub(crate) fn load(&mut self, key: K, value: V, hash: RowHash) -> u128 {
-        let (place, before) = (self.hash(&key), self.find(&key));
+        let place = self.hash(&key);
+        let before = self.find(&key);
         let (at, digest_delta) = self.slots.load(before, key, value, hash);
         if before.is_none() {
             self.index_slot(place, at);

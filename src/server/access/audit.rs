@@ -71,7 +71,8 @@ mod tests {
 
     #[test]
     fn a_repeated_refusal_is_counted_and_logged_once_a_minute() {
-        let (refusals, start) = (RecentDenials::default(), Instant::now());
+        let refusals = RecentDenials::default();
+        let start = Instant::now();
         let count_denial =
             |actor, after| refusals.count_denial(actor, Code::Unauthenticated, start + Duration::from_secs(after));
         assert_eq!(

@@ -174,7 +174,8 @@ impl Access {
         let token = presented.map(|value| AccessToken::from_header(value.as_bytes())).transpose();
         let token = token.map_err(|malformed| Failure::new(reasons::TOKEN_UNKNOWN, malformed.to_string()))?;
         let Some(token) = token.flatten() else { return Ok(anonymous) };
-        let (account, secret) = (token.account().clone(), token.hash());
+        let account = token.account().clone();
+        let secret = token.hash();
         let is_known = || node.read(|state| state.role_of(&account, &secret, state.log_time()).is_some());
         if account.agent().is_some() && !self.required {
             // Agents always send their keys, but enroll only if accounts are required.
@@ -231,7 +232,8 @@ impl Access {
                 || matches!(caller.rule.required_role(), Role::Operator | Role::Admin | Role::Join)
         };
         if is_refused || caller.is_some_and(|caller| caller.has_name() && notable(caller)) {
-            let (actor, from) = (caller.map_or_else(|| "nobody".to_owned(), Caller::name), origin.to_string());
+            let actor = caller.map_or_else(|| "nobody".to_owned(), Caller::name);
+            let from = origin.to_string();
             let about = caller.and_then(|caller| caller.about.get()).map_or("", String::as_str);
             self.refusals.record(&AuditRecord { actor: &actor, from: &from, method, about, code });
         }
@@ -304,7 +306,8 @@ mod tests {
     #[test]
     fn quotas_are_per_account() {
         let shares = Quota::new(3);
-        let (one, other) = (AccountId::from("one"), AccountId::from("other"));
+        let one = AccountId::from("one");
+        let other = AccountId::from("other");
         let first = shares.take(&one, 2);
         assert!(first.is_some() && shares.take(&one, 2).is_none());
         let second = shares.take(&one, 1);

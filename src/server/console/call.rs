@@ -116,7 +116,8 @@ async fn send(open: &Backend, path: &str, token: Option<HeaderValue>, message: &
     let Ok(()) = poll_fn(|cx| tower::Service::<Request>::poll_ready(&mut services, cx)).await;
     let Ok(answer) = services.call(request).await;
     let (head, mut body) = answer.into_parts();
-    let (mut bytes, mut trailers) = (Vec::new(), None::<HeaderMap>);
+    let mut bytes = Vec::new();
+    let mut trailers = None::<HeaderMap>;
     while let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
         match frame?.into_data() {
             Ok(data) => bytes.extend_from_slice(&data),

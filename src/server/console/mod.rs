@@ -59,7 +59,8 @@ impl Console {
         let endpoints = [config.client_endpoint(), config.peer_endpoint(), config.admin_endpoint()];
         let own = endpoints.iter().map(|endpoint| origin::host(endpoint).to_owned());
         let names = own.chain(config.console.hosts.iter().cloned()).map(|name| name.to_ascii_lowercase());
-        let (write, encrypted) = (config.console.write, config.tls.replica().is_some());
+        let write = config.console.write;
+        let encrypted = config.tls.replica().is_some();
         Arc::new(Self { admin, write, encrypted, names: names.collect(), open: OnceLock::new() })
     }
 

@@ -89,7 +89,8 @@ pub(super) async fn usable_token(open: &Backend, token: Option<HeaderValue>) -> 
 
 /// Returns `true` if the token belongs to an account of this cluster that may view the console.
 async fn is_known(open: &Backend, token: HeaderValue) -> bool {
-    let (access, deadline) = (&open.replica.access, Instant::now() + AUTH_TIMEOUT);
+    let access = &open.replica.access;
+    let deadline = Instant::now() + AUTH_TIMEOUT;
     access.identify(&open.replica.node, (VIEW_METHOD, Some(token)), Origin::Pages, deadline).await.is_ok()
 }
 
@@ -108,7 +109,8 @@ fn cookie_name(prefix: &str, cluster: &str) -> String {
 /// counterpart. If `earlier` is true, it also clears the cookies of earlier releases.
 fn set_cookie_response((cluster, secure): (&str, bool), (text, time): (&str, Duration), earlier: bool) -> Response {
     let cookie = |prefix: &str, cluster: &str, text: &str, time: Duration| {
-        let (name, time) = (cookie_name(prefix, cluster), time.as_secs());
+        let name = cookie_name(prefix, cluster);
+        let time = time.as_secs();
         let over_tls = if prefix == SECURE_COOKIE_PREFIX { "; Secure" } else { "" };
         let cookie = format!("{name}={text}; Path=/; Max-Age={time}; HttpOnly; SameSite=Strict{over_tls}");
         (header::SET_COOKIE, cookie)
@@ -151,7 +153,8 @@ fn token_from_cookie(headers: &HeaderMap, cluster: &str) -> Option<HeaderValue> 
 /// # Errors
 /// Fails with TOKEN_NEEDED or another access error.
 pub(super) async fn identify(open: &Backend, token: Option<HeaderValue>) -> Result<Arc<Caller>, Failure> {
-    let (access, deadline) = (&open.replica.access, Instant::now() + AUTH_TIMEOUT);
+    let access = &open.replica.access;
+    let deadline = Instant::now() + AUTH_TIMEOUT;
     let caller = access.identify(&open.replica.node, (VIEW_METHOD, token), Origin::Pages, deadline).await;
     caller.map_err(|Refused { failure, caller }| {
         access.record(caller.as_deref(), VIEW_METHOD, Origin::Pages, failure.reason.code);
@@ -178,7 +181,8 @@ mod tests {
     fn a_cookie_without_tls_counts_on_loopback_only() {
         let token = |account: &str| AccessToken::new(account.into(), [7; 32]);
         let [alice, bob, agent] = ["alice", "bob", "agents/agent-01"].map(|account| token(account).text());
-        let (secure, plain) = (format!("a=b; __Host-remuda-a70a={alice}"), format!("remuda-a70a={bob}; c=d"));
+        let secure = format!("a=b; __Host-remuda-a70a={alice}");
+        let plain = format!("remuda-a70a={bob}; c=d");
         let [alice, bob] = ["alice", "bob"].map(|account| Some(token(account).header()));
         assert_eq!(token_sent("r1.example", &[&secure]), alice);
         assert_eq!(token_sent("r1.example", &[&plain]), None);
@@ -194,7 +198,8 @@ mod tests {
     fn ignores_other_clusters_cookies_and_accepts_legacy_ones() {
         let token = |account: &str| AccessToken::new(account.into(), [7; 32]);
         let [alice, bob, carol] = ["alice", "bob", "carol"].map(|account| token(account).text());
-        let (ours, other) = (format!("remuda-a70a={alice}"), format!("remuda-b81b={bob}"));
+        let ours = format!("remuda-a70a={alice}");
+        let other = format!("remuda-b81b={bob}");
         let earlier = format!("remuda={carol}");
         assert_eq!(token_sent("127.0.0.1:7402", &[&other, &earlier, &ours]), Some(token("alice").header()));
         assert_eq!(token_sent("127.0.0.1:7402", &[&other, &earlier]), Some(token("carol").header()));

@@ -42,7 +42,8 @@ pub(super) fn names<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String
 
 /// Keeps as many violations as fit, and appends the number of omitted ones to the last.
 pub(super) fn violations(all: Vec<FieldViolation>) -> Vec<FieldViolation> {
-    let (count, mut left) = (all.len(), MAX_TOTAL_VIOLATION_BYTES);
+    let count = all.len();
+    let mut left = MAX_TOTAL_VIOLATION_BYTES;
     let mut kept = Vec::new();
     for violation in all.into_iter().take(MAX_FIELDS) {
         let field = text(&violation.field, MAX_VIOLATION_TEXT_BYTES);

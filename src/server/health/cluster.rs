@@ -190,7 +190,8 @@ fn check_leader(facts: &ClusterFacts) -> Finding {
     }
     let voters = facts.members_where(|member| member.votes).len();
     let silent = facts.members_where(|member| member.votes && member.status.is_none());
-    let (responding, needed) = (voters - silent.len(), majority(voters));
+    let responding = voters - silent.len();
+    let needed = majority(voters);
     if responding < needed && !silent.is_empty() {
         let remedy = format!(
             "Start {}: `sudo systemctl start remuda-server`. Only if their disks are permanently lost, run `remuda recover`",
@@ -209,7 +210,8 @@ fn check_spare_voter(facts: &ClusterFacts) -> Finding {
     let voters = facts.members_where(|member| member.votes).len();
     let is_missing = |id: ReplicaId| progress.get(&id).is_none_or(|progress| !progress.in_step);
     let missing = facts.members_where(|member| member.votes && is_missing(member.id));
-    let (in_step, needed) = (voters - missing.len(), majority(voters));
+    let in_step = voters - missing.len();
+    let needed = majority(voters);
     if voters < 3 || in_step > needed {
         return passed();
     }
@@ -359,7 +361,8 @@ fn check_certificates(facts: &ClusterFacts) -> Finding {
 fn check_clocks(facts: &ClusterFacts) -> Finding {
     let Some((replicas, by)) = &facts.odd_clocks else { return passed() };
     let odd = facts.members_where(|member| replicas.contains(&member.id));
-    let (who, by) = (format_members(&odd), by.as_secs());
+    let who = format_members(&odd);
+    let by = by.as_secs();
     let problem = match odd.len() {
         1 => format!("{who}: its clock differs from the others by {by} s"),
         _ => format!("{who}: their clocks are up to {by} s apart"),

@@ -15,7 +15,8 @@ pub fn probe(settings: &ServerConfig, backups: Option<&Arc<Backups>>) -> HostPro
     let scheme = if settings.protects_admin() { "https" } else { "http" };
     let admin_endpoint = format!("{scheme}://{}", settings.admin_endpoint());
     let data_dir = settings.data_dir.clone();
-    let (backups, started_unix_ms) = (backups.map(Arc::downgrade), unix_ms(SystemTime::now()));
+    let backups = backups.map(Arc::downgrade);
+    let started_unix_ms = unix_ms(SystemTime::now());
     Box::new(move || {
         let (disk_free_bytes, disk_total_bytes) = rustix::fs::statvfs(&data_dir).map_or((0, 0), |disk| {
             (disk.f_bavail.saturating_mul(disk.f_frsize), disk.f_blocks.saturating_mul(disk.f_frsize))

@@ -256,7 +256,8 @@ mod tests {
     #[test]
     fn new_leader_trusts_member_reports_until_it_hears_from_them() {
         let status = |contact_age_ms, last_log| peer::StatusResponse { contact_age_ms, last_log, ..Default::default() };
-        let (recent, old) = (Duration::from_millis(20), Duration::from_secs(9));
+        let recent = Duration::from_millis(20);
+        let old = Duration::from_secs(9);
         // The member has responded to this leader, but its own contact age still refers to the previous leader.
         assert_eq!(contact_age(Some(recent), &status(Some(9_000), 50_000)), Some(recent));
         assert_eq!(contact_age(None, &status(Some(20), 50_000)), Some(recent));

@@ -108,10 +108,8 @@ impl CallMetrics {
             per_replica_help("Finished gRPC calls, by service, method and status code"),
             self.handled.clone(),
         );
-        let (help, seconds) = (
-            per_replica_help("Duration of gRPC calls. For a stream, this is the time that it was open"),
-            self.handling.clone(),
-        );
+        let help = per_replica_help("Duration of gRPC calls. For a stream, this is the time that it was open");
+        let seconds = self.handling.clone();
         registry.register_with_unit("grpc_server_handling", help, Unit::Seconds, seconds);
         let prefixed = registry.sub_registry_with_prefix("remuda");
         prefixed.register(

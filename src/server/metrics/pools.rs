@@ -159,13 +159,11 @@ impl PoolMetrics {
         let transitions = cluster_wide_help("State transitions of workers, by transition and new state");
         registry.register("transitions", transitions, self.transitions.clone());
         registry.register("returns", cluster_wide_help("Finished returns, by result and reason"), self.returns.clone());
-        let (help, seconds) = (
-            cluster_wide_help("Time from the end of a lease to the end of the return that follows it"),
-            self.return_seconds.clone(),
-        );
+        let help = cluster_wide_help("Time from the end of a lease to the end of the return that follows it");
+        let seconds = self.return_seconds.clone();
         registry.register_with_unit("return", help, Unit::Seconds, seconds);
-        let (help, seconds) =
-            (cluster_wide_help("Duration of cleaning steps, as measured by the agents"), self.step_seconds.clone());
+        let help = cluster_wide_help("Duration of cleaning steps, as measured by the agents");
+        let seconds = self.step_seconds.clone();
         registry.register_with_unit("return_step", help, Unit::Seconds, seconds);
         registry.register(
             "health_checks",
@@ -177,10 +175,8 @@ impl PoolMetrics {
             per_replica_help("Completed acquire calls, by result: GRANTED or the error's reason code"),
             self.acquires.clone(),
         );
-        let (help, seconds) = (
-            per_replica_help("Duration of acquire calls, including the time spent waiting for a worker"),
-            self.acquire_seconds.clone(),
-        );
+        let help = per_replica_help("Duration of acquire calls, including the time spent waiting for a worker");
+        let seconds = self.acquire_seconds.clone();
         registry.register_with_unit("acquire_wait", help, Unit::Seconds, seconds);
         registry.register("leases", cluster_wide_help("Leases granted"), self.leases.clone());
         let reused = cluster_wide_help("Leases granted on a worker that had been leased before");

@@ -389,7 +389,9 @@ fn reject_as_not_leader(caller: Caller) {
 /// Removes and returns as many items as fit into one frame, but at least one. `size` returns an item's number of
 /// commands and bytes.
 fn next_frame<T>(gathered: &mut VecDeque<T>, size: impl Fn(&T) -> (usize, usize)) -> Vec<T> {
-    let (mut count, mut commands, mut bytes) = (0, 0, 0);
+    let mut count = 0;
+    let mut commands = 0;
+    let mut bytes = 0;
     for item in gathered.iter() {
         let (item_commands, item_bytes) = size(item);
         (commands, bytes) = (commands + item_commands, bytes + item_bytes);
@@ -406,7 +408,8 @@ async fn send(writer: &FrameWriter, items: Vec<QueueItem>, slot: FrameSlot) {
     let FrameWriter { raft, clock, metrics } = writer;
     let term = clock.leads_in().filter(|_| !clock.has_lost_quorum());
     let now = Instant::now();
-    let (mut requests, mut answers) = (Vec::with_capacity(items.len()), Vec::with_capacity(items.len()));
+    let mut requests = Vec::with_capacity(items.len());
+    let mut answers = Vec::with_capacity(items.len());
     for item in items {
         // Skip commands whose deadline has passed. They never enter the log.
         if item.deadline <= now {
@@ -435,7 +438,8 @@ async fn send(writer: &FrameWriter, items: Vec<QueueItem>, slot: FrameSlot) {
     if let Err(fatal) = write.await {
         return fail_all(answers, &outcome_unknown(&format!("the replica has stopped: {fatal}")));
     }
-    let (clock, commit_seconds) = (Arc::clone(clock), metrics.commit_seconds.clone());
+    let clock = Arc::clone(clock);
+    let commit_seconds = metrics.commit_seconds.clone();
     tokio::spawn(async move {
         let mut response = std::pin::pin!(tokio::time::timeout(FRAME_RESULT_TIMEOUT, response));
         let (response, answers) = tokio::select! {
@@ -503,7 +507,9 @@ fn fail_all(callers: Vec<Caller>, error: &ProposeError) {
 fn deliver(answer: Answer, callers: Vec<Caller>) {
     let commands: usize = callers.iter().map(|caller| caller.count).sum();
     assert_eq!(answer.results.len(), commands, "applying a frame returns one result per command");
-    let (revision, term, repeated) = (Revision(answer.revision), answer.term, answer.repeated);
+    let revision = Revision(answer.revision);
+    let term = answer.term;
+    let repeated = answer.repeated;
     let mut committed = (0..).zip(answer.results).map(|(ordinal, result)| {
         let first = repeated.get(&ordinal).copied();
         Ok(Committed { revision, term, ordinal, result, first })

@@ -142,7 +142,8 @@ pub fn find_objection(me: &Introduction, memory: &Memory, answers: &Answers) -> 
         // earlier one saw acknowledged.
         let has_lost_entries = standing.term >= memory.term && standing.acknowledged > memory.last_log;
         has_lost_entries.then(|| {
-            let (acknowledged, last) = (standing.acknowledged, memory.last_log);
+            let acknowledged = standing.acknowledged;
+let last = memory.last_log;
             format!(
                 "replica {replica} has acknowledged entry {acknowledged} of the log, but its log ends at {last}: its disk \
                  was rolled back to an earlier state"
@@ -219,7 +220,8 @@ fn decide_founding(me: &Introduction, founders: &Founders, answers: &Answers) ->
         let Ok(store_id) = answer.store_id.parse() else {
             return Decision::wait(format!("peer {id} has an invalid store id, `{}`", answer.store_id));
         };
-        let (peer, client) = (answer.peer_endpoint.clone(), answer.client_endpoint.clone());
+        let peer = answer.peer_endpoint.clone();
+        let client = answer.client_endpoint.clone();
         members.insert(*id, Member { peer, client, store_id });
     }
     let Some(own) = own else {

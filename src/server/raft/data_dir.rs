@@ -275,7 +275,8 @@ pub(super) fn find_inaccessible_file(root: &Path) -> Option<DataDirError> {
     let mut pending = vec![(root.join(REPLICA_DIR), DIRECTORY_ACCESS), (root.join("LOCK"), Access::WRITE_OK)];
     while let Some((path, needed)) = pending.pop() {
         if access(&path, needed) == Err(Errno::ACCESS) {
-            let (owner, me) = (fs::symlink_metadata(&path).ok()?.uid(), rustix::process::geteuid().as_raw());
+            let owner = fs::symlink_metadata(&path).ok()?.uid();
+            let me = rustix::process::geteuid().as_raw();
             return Some(DataDirError::Foreign { path, owner, me, root: root.to_owned() });
         }
         for item in fs::read_dir(&path).into_iter().flatten().flatten() {
@@ -398,7 +399,8 @@ mod tests {
         for name in ["", "LOCK", "replica"] {
             std::os::unix::fs::chown(temporary.path().join(name), Some(65_534), None).unwrap();
         }
-        let (log, lost_and_found) = (temporary.path().join("replica/log"), temporary.path().join("lost+found"));
+        let log = temporary.path().join("replica/log");
+        let lost_and_found = temporary.path().join("lost+found");
         fs::create_dir(&lost_and_found).unwrap();
         for data_dir in [&log, &lost_and_found] {
             fs::set_permissions(data_dir, fs::Permissions::from_mode(0o700)).unwrap();
@@ -477,7 +479,8 @@ mod tests {
     #[test]
     fn unfinished_directory_is_not_mistaken_for_a_recovery() {
         let temporary = tempfile::tempdir().unwrap();
-        let (replica_dir, making) = (temporary.path().join("replica"), temporary.path().join("replica.making"));
+        let replica_dir = temporary.path().join("replica");
+        let making = temporary.path().join("replica.making");
         // Simulate a directory left by an earlier recovery.
         fs::create_dir(temporary.path().join("replica.before-recover")).unwrap();
         let store = DataDir::open(temporary.path(), Some(1)).unwrap().identity.store;

@@ -267,7 +267,8 @@ impl Driver {
         }
         failpoint::hit("bootstrap.before_command");
         self.proposed_at = Some(Instant::now());
-        let (node, voters) = (self.node.clone(), self.membership.voter_ids().map(ReplicaId).collect());
+        let node = self.node.clone();
+        let voters = self.membership.voter_ids().map(ReplicaId).collect();
         self.bootstrap = Some(tokio::spawn(async move { node.bootstrap(term, voters, OWN_ENTRY_TIMEOUT).await }));
     }
 }

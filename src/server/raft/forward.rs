@@ -131,7 +131,8 @@ impl Node {
     /// Asks another member for its status.
     pub(super) async fn status_of(&self, id: u64) -> Result<peer::StatusResponse, String> {
         let (mut client, caller) = self.peer_client(id)?;
-        let (sent_at, call) = (Instant::now(), client.status(peer::StatusRequest { caller: Some(caller) }));
+        let sent_at = Instant::now();
+        let call = client.status(peer::StatusRequest { caller: Some(caller) });
         let result = tokio::time::timeout(STATUS_TIMEOUT, call).await.map_err(|_| "no answer in time".to_owned())?;
         let status = result.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())?;
         self.inner.wall_clocks.record_sample(id, status.wall_unix_ms, sent_at, Instant::now());

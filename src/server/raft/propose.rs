@@ -262,7 +262,8 @@ impl Node {
         let remaining = deadline.saturating_duration_since(Instant::now());
         let timeout_ms = u64::try_from(remaining.saturating_sub(FORWARDING_MARGIN).as_millis()).unwrap_or(u64::MAX);
         let (account, secret) = proposer.map(|by| (by.account.to_string(), by.secret.0.to_vec())).unwrap_or_default();
-        let (frame, account_secret_sha256) = (frame.into(), secret.into());
+        let frame = frame.into();
+        let account_secret_sha256 = secret.into();
         let proposal = peer::Proposal { tag: 0, frame, timeout_ms, account, account_secret_sha256 };
         let sent = tokio::time::timeout_at(deadline.into(), self.send_to_leader(leader, proposal)).await;
         match sent.unwrap_or_else(|_| Err(outcome_unknown("the deadline passed before the leader answered"))) {
@@ -279,7 +280,8 @@ impl Node {
     /// if the leader runs an earlier release.
     async fn send_to_leader(&self, leader: LeaderHint, proposal: peer::Proposal) -> Result<Vec<Bytes>, ProposeError> {
         let not_reached = |reason| ProposeError::NotAccepted { reason };
-        let (id, term) = (leader.id.0, leader.term);
+        let id = leader.id.0;
+        let term = leader.term;
         let answer =
             self.inner.proposals.send((id, term), proposal.clone(), || self.peer_client(id)).map_err(not_reached)?;
         let answered = match answer {

@@ -59,7 +59,8 @@ impl Answers {
     /// Returns the latest time at which a quorum is known to have followed `leader` in `term`, or `None` if no quorum
     /// has yet.
     pub fn followed_at(&self, leader: ReplicaId, term: u64, membership: &StoredMembership) -> Option<Instant> {
-        let (newest, now) = (self.newest.lock(), Instant::now());
+        let newest = self.newest.lock();
+        let now = Instant::now();
         let answered = |id: &ReplicaId| match newest.get(id) {
             _ if *id == leader => Some(now),
             known => known.filter(|sent| sent.term == term).map(|sent| sent.at),
@@ -94,7 +95,8 @@ mod tests {
     #[test]
     fn quorum_time_is_the_oldest_acknowledgement_in_the_majority() {
         // Use times in the past, because the leader's own time is always the present.
-        let (answers, start) = (Answers::default(), Instant::now() - Duration::from_secs(1_000));
+        let answers = Answers::default();
+        let start = Instant::now() - Duration::from_secs(1_000);
         let at = |seconds| start + Duration::from_secs(seconds);
         let answer = |follower, term, seconds| answers.record(follower, Sent { term, at: at(seconds) }, &Ok(None));
         let followed = |term, configs: &[&[ReplicaId]]| answers.followed_at(1, term, &members(configs));

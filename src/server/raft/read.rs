@@ -79,7 +79,8 @@ async fn run(
 /// # Errors
 /// Returns [`ReadError::NoLeader`] if this replica is not the leader.
 pub async fn ask_quorum(raft: &Raft, answers: &Answers) -> ReadConfirmation {
-    let (asked, no_leader) = (Instant::now(), ReadError::NoLeader { hint: None });
+    let asked = Instant::now();
+    let no_leader = ReadError::NoLeader { hint: None };
     let (revision, term) = match raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
         Ok(linearizer) => {
             // This id belongs to the current leader's term, because it is the leader's first entry or a later one.

@@ -92,7 +92,8 @@ fn find_bootstrap(entry: &Entry) -> Option<String> {
 
 /// Returns the latest membership. The log may hold a later one than the state on disk.
 async fn find_members(log: &LogStore, shared: &Shared) -> Membership {
-    let (mut members, mut next) = (shared.membership(), shared.standing().0.0);
+    let mut members = shared.membership();
+    let mut next = shared.standing().0.0;
     let mut reader = log.clone().get_log_reader().await;
     while let Ok(entries) = reader.limited_get_log_entries(next, u64::MAX).await
         && let Some(last) = entries.last()
@@ -145,7 +146,8 @@ impl RoleResolver<'_> {
             self.introduce(Introduction { cluster, empty: stored_summary.is_none(), removed, ..me });
             let may_found = self.founders.may_found && !removed;
             let founders = Founders { may_found, ..self.founders.clone() };
-            let (mut logged, mut pause) = (String::new(), MIN_RETRY_DELAY);
+            let mut logged = String::new();
+            let mut pause = MIN_RETRY_DELAY;
             data_dir = loop {
                 match decide(&self.introduction(), stored_summary.as_ref(), &founders, &answers) {
                     Decision::Continue => return Ok((opened, None)),
@@ -206,7 +208,9 @@ impl RoleResolver<'_> {
     }
 
     async fn open(&self, data_dir: DataDir) -> Result<OpenedDataDir, StartError> {
-        let (sink, marks, root) = (Arc::clone(&self.hooks.sink), self.marks.clone(), data_dir.root().to_owned());
+        let sink = Arc::clone(&self.hooks.sink);
+        let marks = self.marks.clone();
+        let root = data_dir.root().to_owned();
         let entry_digests = self.settings.entry_digests;
         let work = move || {
             let log = LogStore::open(&data_dir.log(), &LogOptions::default())?;

@@ -237,7 +237,8 @@ impl Drop for PeerServerGuard {
 }
 
 async fn open_data_dir(settings: &NodeSettings) -> Result<DataDir, StartError> {
-    let (data_dir, configured) = (settings.data_dir.clone(), settings.replica_id.map(|id| id.0));
+    let data_dir = settings.data_dir.clone();
+    let configured = settings.replica_id.map(|id| id.0);
     blocking(move || DataDir::open(&data_dir, configured).map_err(StartError::from)).await
 }
 

@@ -117,7 +117,9 @@ impl UnfinishedDir {
         put_into_place(&self.root, &self.path).map_err(io_error("move the data directory into place"))?;
         // Log an absolute path, because the settings may give one that is relative to the working directory.
         let folder = self.root.canonicalize().unwrap_or_else(|_| self.root.clone());
-        let (folder, replica, store) = (folder.display(), self.identity.replica, self.identity.store);
+        let folder = folder.display();
+        let replica = self.identity.replica;
+        let store = self.identity.store;
         tracing::info!(%folder, replica, %store, "created a data directory");
         Ok(())
     }
@@ -128,7 +130,8 @@ impl UnfinishedDir {
     /// Returns any file system error. Either the old directory has been moved back, or the next start moves this one
     /// into place.
     pub(super) fn replace_existing(self) -> Result<(), DataDirError> {
-        let (replica_dir, aside) = (self.root.join(REPLICA_DIR), self.root.join(PRE_RECOVERY_DIR));
+        let replica_dir = self.root.join(REPLICA_DIR);
+        let aside = self.root.join(PRE_RECOVERY_DIR);
         fs::rename(&replica_dir, &aside).map_err(io_error("set the data directory aside"))?;
         let moved = self.move_into_place();
         if moved.is_err() && self.path.exists() && fs::rename(&aside, &replica_dir).is_err() {
@@ -170,8 +173,8 @@ pub(super) fn remove_unfinished(root: &Path) -> io::Result<()> {
 
 /// Completes a recovery that was killed after moving the old directory aside but before moving the new one into place.
 pub(super) fn finish_interrupted_recovery(root: &Path) -> io::Result<()> {
-    let (is_interrupted, new_dir) =
-        (!root.join(REPLICA_DIR).exists() && root.join(PRE_RECOVERY_DIR).exists(), Origin::Survivor.path(root));
+    let is_interrupted = !root.join(REPLICA_DIR).exists() && root.join(PRE_RECOVERY_DIR).exists();
+    let new_dir = Origin::Survivor.path(root);
     if is_interrupted && new_dir.join("store").exists() { put_into_place(root, &new_dir) } else { Ok(()) }
 }
 

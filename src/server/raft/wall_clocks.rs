@@ -253,7 +253,8 @@ mod tests {
     fn clock_samples_expire_after_an_hour() {
         let (clocks, now) = clocks(&[Some(-300_000), Some(-300_000)]);
         let corrected = |after: u64| {
-            let (own, now) = (DAY_MS + 104 + after * 1_000, now + Duration::from_secs(after));
+            let own = DAY_MS + 104 + after * 1_000;
+            let now = now + Duration::from_secs(after);
             clocks.update_median(&[1, 2, 3].into(), own, now);
             clocks.now(own, now) < own
         };

@@ -37,7 +37,8 @@ impl AccessService {
     }
 
     fn describe_caller(&self) -> v1::WhoAmIResponse {
-        let (caller, node) = (access::caller(), &self.replica.node);
+        let caller = access::caller();
+        let node = &self.replica.node;
         let (account, revision) = node.read(|state| {
             let shown = |id: &AccountId, account: &Account| {
                 account_out(id, (account, state.team(id)), node.log_time(state), wall_ms())
@@ -87,7 +88,8 @@ impl AccessService {
         request: &v1::EnrolAgentRequest,
         deadline: Instant,
     ) -> Result<v1::EnrolAgentResponse, Failure> {
-        let (mut new, caller) = (enrol_in(request)?, access::caller());
+        let mut new = enrol_in(request)?;
+        let caller = access::caller();
         let join = caller.account().map(|proposer| &proposer.account);
         let pools = join.and_then(|join| self.replica.node.read(|state| Some(state.account(join)?.pools.clone())));
         let needed = || {

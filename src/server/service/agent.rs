@@ -73,7 +73,8 @@ impl AgentService {
     /// Removes workers from `open` whose pools the agent's account does not cover, and returns a refusal for each. This
     /// keeps one misconfigured worker from blocking the rest.
     fn remove_unauthorized_workers(&self, open: &mut OpenSession) -> Vec<v1::SessionWorkerResult> {
-        let (caller, workers) = (access::caller(), std::mem::take(&mut open.workers).into_iter());
+        let caller = access::caller();
+        let workers = std::mem::take(&mut open.workers).into_iter();
         let (own, others): (Vec<_>, Vec<_>) = self
             .replica
             .node

@@ -41,7 +41,8 @@ pub(super) async fn get(
     let rows = replica.node.rows().await?;
     let found = replica.node.read(|state| {
         let worker = state.worker(&id)?;
-        let (since_ms, job) = (worker.entered.wall_ms, worker.lease().map(|lease| lease.job.clone()));
+        let since_ms = worker.entered.wall_ms;
+        let job = worker.lease().map(|lease| lease.job.clone());
         Some((PresentState { state: worker.state.kind(), since_ms, job }, state.revision()))
     });
     let (present, shown) = found.ok_or_else(|| Refusal::WorkerNotFound { worker: id.clone() })?;

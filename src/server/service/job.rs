@@ -98,7 +98,8 @@ async fn get(replica: &Replica, request: v1::GetJobRequest, deadline: Instant) -
         (own.map(visit_out).collect(), state.revision())
     });
     let header = Some(replica.read_header(point, shown)?);
-    let (waited, reason) = (waited.map(duration), reason.unwrap_or_default());
+    let waited = waited.map(duration);
+    let reason = reason.unwrap_or_default();
     Ok(v1::GetJobResponse { header, job: Some(job), visits, waited, reason })
 }
 
@@ -122,7 +123,8 @@ async fn find_job(replica: &Replica, worker: &WorkerId, epoch: Token) -> Result<
 /// Returns the ended job with the lease `epoch`, and the id of its return. That return is the worker's first one with a
 /// token above `epoch`.
 async fn find_ended(rows: &Rows, worker: &WorkerId, epoch: Token) -> Result<Option<(Token, EndedJob)>, Failure> {
-    let (from, until) = (row::return_key(worker, epoch), row::return_key(worker, Token(u64::MAX)));
+    let from = row::return_key(worker, epoch);
+    let until = row::return_key(worker, Token(u64::MAX));
     let Some((_, value)) = rows.scan(from, until, 1).await.map_err(Failure::unreadable)?.pop() else { return Ok(None) };
     let key = row::ended_job_key(row::decode_return(&value).map_err(Failure::unreadable)?.return_id);
     let value = rows.get(key.clone()).await.map_err(Failure::unreadable)?;
@@ -213,7 +215,8 @@ async fn visit(
     secret[..VISIT_PREFIX.len()].copy_from_slice(VISIT_PREFIX);
     let mut found = Violations::default();
     let lease = lease_in(&mut found, &request.worker, request.epoch);
-    let (actor, hash) = (found.text("actor", &request.actor, limits::ACTOR_MAX), found.secret("secret", &secret));
+    let actor = found.text("actor", &request.actor, limits::ACTOR_MAX);
+    let hash = found.secret("secret", &secret);
     let (worker, epoch) = found.finish(lease)?;
     replica.prepare_read(About::Worker(&worker), None, deadline).await?;
     let caller = access::caller();
@@ -252,7 +255,8 @@ async fn find_active_visit(
     deadline: Instant,
 ) -> Result<(WorkerId, remuda_registry::job::Visit, Revision), Failure> {
     let mut found = Violations::default();
-    let (lease, secret) = (lease_in(&mut found, worker, epoch), found.secret("secret", secret));
+    let lease = lease_in(&mut found, worker, epoch);
+    let secret = found.secret("secret", secret);
     let (worker, epoch) = found.finish(lease)?;
     replica.prepare_read(About::Worker(&worker), None, deadline).await?;
     let node = &replica.node;

@@ -134,7 +134,8 @@ where
         });
         request.extensions_mut().insert(Deadline { at: started_at + left, named: named.is_some() });
         self.replica.metrics.count_call(request.uri().path());
-        let (replica, party) = (self.replica.clone(), self.party.clone());
+        let replica = self.replica.clone();
+        let party = self.party.clone();
         let method = request.uri().path().to_owned();
         let open = OpenCall::begin(&party);
         let mut timer =

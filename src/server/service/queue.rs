@@ -52,8 +52,10 @@ pub(super) async fn list(
         return Err(Refusal::PoolNotFound { pool: pool.clone() }.into());
     }
     let first = page.after.as_slice().try_into().map_or(0, u64::from_be_bytes);
-    let (first, mut begin) = (usize::try_from(first).unwrap_or(usize::MAX), 0);
-    let (mut builder, mut whole) = (PageBuilder::new(size, page.after.clone()), true);
+    let first = usize::try_from(first).unwrap_or(usize::MAX);
+    let mut begin = 0;
+    let mut builder = PageBuilder::new(size, page.after.clone());
+    let mut whole = true;
     let waiting = read_waiters(&page.rows, &parent).await?;
     'pools: for queue in waiting.chunk_by(|(one, _), (next, _)| one.pool == next.pool) {
         let skip = first.saturating_sub(begin).min(queue.len());

@@ -79,7 +79,8 @@ impl<C: StreamCalls> Handler for StreamHandler<C> {
     fn start(&mut self, request: Self::Request) -> Result<Counted<Self::Answer>, Option<Failure>> {
         // Any error other than a rejected message means that the client has disconnected.
         let request = request.map_err(|status| transport_failure(&status))?;
-        let (count, mut found) = (C::count(&request), Violations::default());
+        let count = C::count(&request);
+        let mut found = Violations::default();
         found.require(
             (1..=limits::MAX_CALLS_PER_MESSAGE).contains(&count),
             C::CALLS_FIELD,

@@ -90,7 +90,8 @@ impl Backups {
     /// Creates the backup task from the settings. Returns `None` if `backup.dir` is not set.
     pub fn new(node: &Node, settings: &ServerConfig) -> Option<Arc<Self>> {
         let path = settings.backup.dir.clone()?;
-        let (keep, reserve) = (settings.backup.keep, settings.storage.disk_reserve_bytes);
+        let keep = settings.backup.keep;
+        let reserve = settings.storage.disk_reserve_bytes;
         let writer = settings.peer_endpoint().replace(':', "-");
         let directory = BackupDirectory { path, writer, keep, reserve, data_dir: settings.data_dir.clone() };
         let standing = Standing { exists: false, problem: String::new(), age: Duration::ZERO, at: Instant::now() };
@@ -170,7 +171,8 @@ impl Backups {
     }
 
     async fn newest(&self) -> io::Result<Option<BackupFile>> {
-        let (directory, cluster) = (self.directory.clone(), self.node.cluster_id());
+        let directory = self.directory.clone();
+        let cluster = self.node.cluster_id();
         let found = tokio::task::spawn_blocking(move || {
             // This records the mount at startup, although the next backup may not be due for a long time.
             mount::check(&directory.path, &directory.data_dir)?;
@@ -189,7 +191,8 @@ impl Backups {
             return Err(io::Error::other("this replica has too little free disk space"));
         }
         let changed = UNIX_EPOCH + Duration::from_millis(self.node.read(|state| state.group().wall_ms));
-        let (snapshot, directory) = (self.node.take_snapshot().await?, self.directory.clone());
+        let snapshot = self.node.take_snapshot().await?;
+        let directory = self.directory.clone();
         let written = tokio::task::spawn_blocking(move || directory.write(&snapshot, changed));
         written.await.map_err(io::Error::other)?.map(Some)
     }
@@ -264,14 +267,15 @@ impl BackupDirectory {
     /// Writes a backup, then deletes the oldest ones beyond `keep`. `changed` is the time of the snapshot's last state
     /// change.
     fn write(&self, snapshot: &SnapshotDir, changed: SystemTime) -> io::Result<PathBuf> {
-        let (cluster, revision) = (&snapshot.manifest().cluster, snapshot.manifest().revision);
+        let cluster = &snapshot.manifest().cluster;
+        let revision = snapshot.manifest().revision;
         // Remove partial files left by a crash.
         self.list_files(cluster, PARTIAL_SUFFIX)?.iter().try_for_each(|left| fs::remove_file(&left.path))?;
         mount::check(&self.path, &self.data_dir)?;
         self.check_free_space(snapshot)?;
         let name = format!("{NAME_PREFIX}{}-{revision:012}-{}", short_cluster_id(cluster), self.writer);
-        let (path, partial) =
-            (self.path.join(format!("{name}{FINISHED_SUFFIX}")), self.path.join(format!("{name}{PARTIAL_SUFFIX}")));
+        let path = self.path.join(format!("{name}{FINISHED_SUFFIX}"));
+        let partial = self.path.join(format!("{name}{PARTIAL_SUFFIX}"));
         if let Err(error) = write_synced(snapshot, &partial) {
             // The partial file may have filled the disk. If removing it fails, the next attempt tries again.
             let _ = fs::remove_file(&partial);
@@ -340,7 +344,8 @@ mod tests {
 
     #[test]
     fn retention_deletes_only_this_replicas_oldest_backups() {
-        let (state, target) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let state = tempfile::tempdir().unwrap();
+        let target = tempfile::tempdir().unwrap();
         let directory = directory(target.path());
         assert_eq!(directory.list_files(CLUSTER, FINISHED_SUFFIX).unwrap(), []);
         let others = [
@@ -375,7 +380,8 @@ mod tests {
 
     #[test]
     fn legacy_backups_are_identified_by_their_manifest() {
-        let (state, target) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let state = tempfile::tempdir().unwrap();
+        let target = tempfile::tempdir().unwrap();
         let directory = directory(target.path());
         let old = |cluster, revision, name: &str| {
             let path = target.path().join(name);
@@ -409,8 +415,10 @@ mod tests {
 
     #[test]
     fn missing_mount_is_detected_after_a_restart() {
-        let (state, elsewhere) = (tempfile::tempdir().unwrap(), tempfile::tempdir_in("/dev/shm").unwrap());
-        let (mount, left) = (state.path().join("mount"), state.path().join("left"));
+        let state = tempfile::tempdir().unwrap();
+        let elsewhere = tempfile::tempdir_in("/dev/shm").unwrap();
+        let mount = state.path().join("mount");
+        let left = state.path().join("left");
         fs::create_dir(&left).unwrap();
         std::os::unix::fs::symlink(elsewhere.path(), &mount).unwrap();
         let data = tempfile::tempdir().unwrap();

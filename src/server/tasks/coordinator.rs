@@ -30,8 +30,10 @@ mod limits {
 
 /// Proposes due commands until the replica closes.
 pub async fn run(node: Node, renewals: Arc<Renewals>, closing: CancellationToken) {
-    let (mut applied, mut leadership) = (node.applied(), node.leadership());
-    let (mut ticks, mut last) = (ticks::every(limits::RECONCILE_INTERVAL), BatchResult::Failed);
+    let mut applied = node.applied();
+    let mut leadership = node.leadership();
+    let mut ticks = ticks::every(limits::RECONCILE_INTERVAL);
+    let mut last = BatchResult::Failed;
     loop {
         // A failed batch is tried again without waiting for a change.
         if last != BatchResult::Failed {

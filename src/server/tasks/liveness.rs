@@ -162,7 +162,8 @@ impl Liveness {
     /// heartbeats and reports its open acquires.
     pub async fn run(self: Arc<Self>, node: Node, closing: CancellationToken) {
         let mut ticks = ticks::every(limits::TICK_INTERVAL);
-        let (mut reported, mut leadership) = (Instant::now(), node.leadership());
+        let mut reported = Instant::now();
+        let mut leadership = node.leadership();
         loop {
             if node.clock().leads_in().is_none() {
                 // A follower has nothing to relay until a heartbeat arrives.
@@ -207,7 +208,8 @@ impl Liveness {
     fn respond_to_pending(self: &Arc<Self>, node: &Node) {
         let pending = std::mem::take(&mut *self.pending.lock());
         for PendingHeartbeat { agent, session, reply, .. } in pending {
-            let (liveness, node) = (self.clone(), node.clone());
+            let liveness = self.clone();
+            let node = node.clone();
             tokio::spawn(async move {
                 let response = liveness.heartbeat(&node, agent, session, Instant::now() + limits::RELAY_TIMEOUT).await;
                 // The caller may have disconnected.
@@ -260,7 +262,8 @@ impl Liveness {
         });
         let heartbeats: Vec<_> = heartbeats.collect();
         let waiting = if report { self.acquires.requests() } else { Vec::new() };
-        let (liveness, node) = (self.clone(), node.clone());
+        let liveness = self.clone();
+        let node = node.clone();
         tokio::spawn(async move {
             let response = node.relay(heartbeats, waiting, Instant::now() + limits::RELAY_TIMEOUT).await;
             if response.is_ok() && report {
@@ -326,7 +329,8 @@ fn millis(duration: Duration) -> u64 {
 /// Builds the commands that end `sessions`, split into batches so that no log entry affects many more workers than one
 /// agent may have.
 fn end_session_batches(sessions: &[SessionId], workers: impl Fn(SessionId) -> usize) -> Vec<Vec<Command>> {
-    let (mut batches, mut touched) = (Vec::<Vec<Command>>::new(), 0);
+    let mut batches = Vec::<Vec<Command>>::new();
+    let mut touched = 0;
     for &session in sessions {
         let worker_count = workers(session);
         let command = Command::EndSession { session };

@@ -69,7 +69,9 @@ pub struct Renewals {
 impl Renewals {
     /// Creates an empty renewal queue.
     pub fn new(node: Node, metrics: Arc<Metrics>, closing: CancellationToken) -> Arc<Self> {
-        let (queue, arrived, drain_lock) = (Mutex::default(), Notify::new(), tokio::sync::Mutex::default());
+        let queue = Mutex::default();
+        let arrived = Notify::new();
+        let drain_lock = tokio::sync::Mutex::default();
         Arc::new(Self { node, metrics, closing, queue, arrived, drain_lock })
     }
 
@@ -264,7 +266,8 @@ mod tests {
     #[test]
     fn each_request_gets_its_own_results() {
         let refused = |mark| remuda_registry::Refusal::Diverged { mark: Revision(mark) };
-        let (mut group, mut waits) = (Vec::new(), Vec::new());
+        let mut group = Vec::new();
+        let mut waits = Vec::new();
         for count in [2, 1, 3] {
             let (sender, wait) = oneshot::channel();
             group.push(RenewalRequest { reply: sender, ..request(count) });

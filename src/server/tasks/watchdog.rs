@@ -52,7 +52,8 @@ const FOLLOWER_LOG_RESERVE_FACTOR: u64 = 2;
 /// # Errors
 /// Fails if the thread cannot be spawned.
 pub(crate) fn start(node: &Node, data_dir: PathBuf, reserve: u64) -> io::Result<()> {
-    let (node, runtime) = (node.downgrade(), Handle::current());
+    let node = node.downgrade();
+    let runtime = Handle::current();
     let body = move || run(&node, &runtime, &data_dir, reserve);
     thread::Builder::new().name("guard".to_owned()).spawn(body).map(drop)
 }
@@ -109,7 +110,8 @@ struct StallDetector {
 impl StallDetector {
     /// Returns how long a component has been stalled, and the name of that component.
     fn stalled_for(&mut self, node: &Node, now: Instant) -> (Duration, &'static str) {
-        let (written, rows) = (node.log().progress(), node.row_writes());
+        let written = node.log().progress();
+        let rows = node.row_writes();
         let log = self.log.stalled_for(written.done, written.submitted, now);
         let rows = self.rows.stalled_for(rows.done, rows.submitted, now);
         let applied = node.applied().borrow().revision.0;

@@ -93,7 +93,8 @@ mod tests {
 
     #[test]
     fn a_file_on_another_disk_is_not_synced_incrementally() {
-        let (data, elsewhere) = (tempfile::tempdir().unwrap(), tempfile::tempdir_in("/dev/shm").unwrap());
+        let data = tempfile::tempdir().unwrap();
+        let elsewhere = tempfile::tempdir_in("/dev/shm").unwrap();
         let file = File::create(elsewhere.path().join("file")).unwrap();
         let mut file = IncrementalSyncFile::new(file, data.path()).unwrap();
         file.write_all(&vec![7; 2 * SYNC_CHUNK_BYTES]).unwrap();

@@ -29,7 +29,8 @@ mod tests {
 
     #[test]
     fn loops_that_begin_at_different_times_tick_together() {
-        let (start, period) = (Instant::now(), Duration::from_millis(100));
+        let start = Instant::now();
+        let period = Duration::from_millis(100);
         let at = |millis| next_tick(start, start + Duration::from_millis(millis), period);
         assert_eq!([at(0), at(1), at(99)], [start + period; 3]);
         assert_eq!([at(100), at(130)], [start + period * 2; 2]);

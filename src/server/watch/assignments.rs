@@ -71,7 +71,9 @@ impl AssignmentStream {
         let keys = workers.iter().cloned().map(Key::Worker).chain([Key::Session(session)]).collect();
         let inbox = replica.hub.inbox(keys);
         let unsent = UnsentChanges { workers: workers.into(), through: replica.hub.head() };
-        let (first, last_message, finished) = (true, Instant::now(), false);
+        let first = true;
+        let last_message = Instant::now();
+        let finished = false;
         Ok(Self { replica, agent, session, inbox, unsent, sent, first, last_message, finished })
     }
 
@@ -125,7 +127,8 @@ impl AssignmentStream {
 
     /// Builds a message with as many unsent assignments as fit.
     fn build_message(&mut self) -> Result<v1::WatchAssignmentsResponse, Failure> {
-        let (mut assignments, mut portion) = (Vec::new(), MessageBudget::default());
+        let mut assignments = Vec::new();
+        let mut portion = MessageBudget::default();
         loop {
             let next: Vec<_> = self.unsent.workers.iter().take(WORKERS_PER_LOCK).cloned().collect();
             let fit = self.replica.node.read(|state| {

@@ -94,8 +94,11 @@ impl EventStream {
             initial = Some((rows, Vec::new()));
         }
         let last_read = Revision(options.next.0.saturating_sub(1));
-        let (rows, ready) = (None, VecDeque::new());
-        let (last_message, live, finished) = (Instant::now(), false, false);
+        let rows = None;
+        let ready = VecDeque::new();
+        let last_message = Instant::now();
+        let live = false;
+        let finished = false;
         Ok(Self { replica, options, initial, rows, ready, last_read, sent: last_read, last_message, live, finished })
     }
 
@@ -237,7 +240,8 @@ impl EventStream {
         let events = fits.map(|(ordinal, event)| event_out(batch.revision, ordinal, event));
         let mut parts = split_by_size(events, MAX_RESPONSE_BYTES).into_iter().peekable();
         while let Some(events) = parts.next() {
-            let (more, message) = (parts.peek().is_some(), self.message(batch.revision));
+            let more = parts.peek().is_some();
+            let message = self.message(batch.revision);
             let resume_token = if more { String::new() } else { message.resume_token.clone() };
             self.ready.push_back(v1::WatchEventsResponse { events, more, resume_token, ..message });
         }

@@ -200,7 +200,8 @@ fn entry_to_proto(published: &AppliedEntry) -> v1::LogEntry {
         let command = |(position, (request, result)): (u32, (&remuda_registry::Request, &_))| {
             let first = executed.repeated.get(&position).copied();
             let end = executed.ends.get(position as usize).copied().unwrap_or(begun);
-            let (first_event, event_count) = (begun, end - begun);
+            let first_event = begun;
+            let event_count = end - begun;
             begun = end;
             let command = command_out(request.mark.as_ref(), &request.command, result, first);
             v1::LogCommand { first_event, event_count, ..command }

@@ -92,7 +92,8 @@ impl PastEvents {
     /// Prepends the matching events of a revision that precedes all those added so far. Returns `false`, and adds
     /// nothing, if they do not fit.
     fn try_prepend(&mut self, query: &PastQuery, revision: Revision, events: &[Event]) -> bool {
-        let (mut taken, mut left_out) = (Vec::new(), 0);
+        let mut taken = Vec::new();
+        let mut left_out = 0;
         for (ordinal, event) in (0_u32..).zip(events).filter(|(_, event)| is_below(&query.parent, event)) {
             if query.routine || !is_routine(&event.fact) {
                 taken.push(event_out(revision, ordinal, event));

@@ -153,7 +153,8 @@ impl<H: Handler> OpenStream<H> {
 
     /// Takes as many ready responses as fit into one message, but at least one.
     fn take_ready_responses(&mut self) -> Vec<H::Answer> {
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         loop {
             if let Some(answer) = self.ready.get(count) {
                 bytes += H::size(answer) + RESPONSE_OVERHEAD_BYTES;
@@ -224,7 +225,8 @@ mod tests {
 
     #[test]
     fn batches_responses_up_to_the_message_size() {
-        let (half, large) = (MESSAGE_BYTES / 2, 2 * MESSAGE_BYTES);
+        let half = MESSAGE_BYTES / 2;
+        let large = 2 * MESSAGE_BYTES;
         let calls = [1, half, half, large, 2, 3].map(answered).into();
         let mut stream = serve(Sizes, stream::iter([calls]), pending());
         assert_eq!(ready_messages(&mut stream), [Ok(vec![1, half]), Ok(vec![half]), Ok(vec![large]), Ok(vec![2, 3])]);
@@ -232,7 +234,8 @@ mod tests {
 
     #[test]
     fn stops_reading_while_too_many_calls_are_in_flight() {
-        let ((first, one), (_second, two)) = (oneshot::channel(), oneshot::channel());
+        let (first, one) = oneshot::channel();
+        let (_second, two) = oneshot::channel();
         let mut stream = serve(Sizes, stream::iter([vec![one, two], vec![answered(3)]]), pending());
         assert_eq!(ready_messages(&mut stream), []);
         first.send(1).unwrap();

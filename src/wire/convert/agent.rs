@@ -163,7 +163,8 @@ pub fn report_in(request: &v1::ReportCleaningRequest) -> Result<Command, Violati
     found.require(request.receipt.is_some(), "receipt", "must be set");
     let receipt =
         receipt_from_proto(&mut found, "receipt", request.receipt.as_ref().unwrap_or(&Default::default())).into();
-    let (run, session) = (Token(request.run), SessionId(request.session));
+    let run = Token(request.run);
+    let session = SessionId(request.session);
     found.finish(worker.map(|worker| Command::CompleteCleaning { worker, run, session, receipt }))
 }
 

@@ -68,7 +68,8 @@ pub(super) fn build_steps(
     ];
     for (field, hook, before) in hooks {
         let Some(hook) = hook else { continue };
-        let (name, kind) = (field.replace('_', "-"), Kind::Hook.into());
+        let name = field.replace('_', "-");
+        let kind = Kind::Hook.into();
         let v1::CleaningHook { command, timeout, retries } = hook;
         let step = v1::Step { name, kind, timeout, retries, command, ..Default::default() };
         let at = before.and_then(|kind| position_of(&steps, &kind)).unwrap_or(steps.len());

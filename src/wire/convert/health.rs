@@ -193,7 +193,8 @@ mod tests {
             recovery_margin_permille: Some(14),
             check_timeout: Some(duration(remuda_registry::Millis(15))),
         };
-        let (mut found, mut made) = (Violations::default(), PoolSpec::default());
+        let mut found = Violations::default();
+        let mut made = PoolSpec::default();
         health_from_proto(&mut found, &health, &mut made);
         assert!(found.0.is_empty() && made.violations().is_empty());
         assert_eq!(health_to_proto(&made), health);

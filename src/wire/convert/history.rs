@@ -69,7 +69,8 @@ pub fn history_out(present: &PresentState, returns: &[PastReturn]) -> Vec<v1::Hi
         let until = ended.and_then(timestamp);
         parts.push(v1::HistoryPart { return_name, until, ..part(StateKind::Cleaning, began, 0) });
     }
-    let (state, since) = (present.state, present.since_ms);
+    let state = present.state;
+    let since = present.since_ms;
     if state == StateKind::Cleaning && parts.last().is_some_and(|last| last.until.is_none()) {
         return parts;
     }

@@ -155,7 +155,8 @@ impl Violations {
             self.add(field.to_string(), format!("must be a duration from 0 to {days} days"));
             return None;
         }
-        let (seconds, nanos) = (duration.seconds.unsigned_abs(), u64::from(duration.nanos.unsigned_abs()));
+        let seconds = duration.seconds.unsigned_abs();
+        let nanos = u64::from(duration.nanos.unsigned_abs());
         Some(Millis(seconds * 1_000 + nanos.div_ceil(1_000_000)))
     }
 

@@ -66,7 +66,8 @@ pub(super) fn step_from_proto(found: &mut Violations, field: &str, step: &v1::St
     let (post_condition, parameters) =
         step_parameters::parameters_from_proto(found, field, step, &kind, post_condition);
     let name = Arc::from(step.name.as_str());
-    let (retries, from_attempt) = (step.retries, step.from_attempt);
+    let retries = step.retries;
+    let from_attempt = step.from_attempt;
     Some(PlanStep { name, kind, timeout, retries, from_attempt, post_condition, parameters })
 }
 
@@ -82,9 +83,11 @@ fn is_valid_name(name: &str) -> bool {
 pub(super) fn steps_to_proto(steps: &[PlanStep]) -> Vec<v1::Step> {
     let out = |step: &PlanStep| {
         let (command, webhook, baseline) = step_parameters::parameters_to_proto(step);
-        let (name, kind, timeout) =
-            (step.name.to_string(), step_kind_to_proto(&step.kind).into(), Some(duration(step.timeout)));
-        let (retries, from_attempt) = (step.retries, step.from_attempt);
+        let name = step.name.to_string();
+        let kind = step_kind_to_proto(&step.kind).into();
+        let timeout = Some(duration(step.timeout));
+        let retries = step.retries;
+        let from_attempt = step.from_attempt;
         v1::Step { name, kind, timeout, retries, command, webhook, baseline, from_attempt }
     };
     steps.iter().map(out).collect()
@@ -225,7 +228,8 @@ fn probe_action_to_proto(action: &ProbeAction) -> v1::probe::Action {
 /// Builds the cleaning plan that is sent to the agent for `run`. It contains the steps for the run's attempt, or only
 /// the steps that stop the job if the run is stop-only.
 pub fn plan_out(frozen: FrozenPlan<'_>, run: &Cleaning) -> v1::CleaningPlan {
-    let (spec, thresholds) = (frozen.spec, &frozen.spec.thresholds);
+    let spec = frozen.spec;
+    let thresholds = &frozen.spec.thresholds;
     let plan = spec.plan.for_attempt(run.attempt, run.cause);
     let plan = if run.stop_only.is_some() { plan.stop_only() } else { plan };
     v1::CleaningPlan {
@@ -283,7 +287,8 @@ pub(super) fn receipt_from_proto(found: &mut Violations, field: &str, receipt: &
             "must have the form [a-z][a-z0-9-]{0,30}",
         );
         let took = found.duration(format_args!("{field}.probes[{at}].took"), probe.took.as_ref()).unwrap_or_default();
-        let (outcome, evidence) = (health::outcome_from_proto(probe), evidence_from_proto(&probe.detail));
+        let outcome = health::outcome_from_proto(probe);
+        let evidence = evidence_from_proto(&probe.detail);
         checks.push(CheckReceipt { name: Arc::from(probe.name.as_str()), outcome, took, evidence });
     }
     Receipt {

@@ -41,8 +41,9 @@ pub(super) fn parameters_from_proto(
     by_kind: PostCondition,
 ) -> (PostCondition, BTreeMap<String, String>) {
     let is = |wanted: &[StepKind]| wanted.contains(kind);
-    let (takes_command, is_reset, is_baseline) =
-        (is(&[StepKind::Hook, StepKind::Reset]), is(&[StepKind::Reset]), is(&[StepKind::Baseline]));
+    let takes_command = is(&[StepKind::Hook, StepKind::Reset]);
+    let is_reset = is(&[StepKind::Reset]);
+    let is_baseline = is(&[StepKind::Baseline]);
     let mut parameters = BTreeMap::new();
     let mut post_condition = by_kind;
     found.require(
@@ -165,7 +166,8 @@ mod tests {
 
     #[test]
     fn step_parameters_round_trip() {
-        let (guarded, allowed) = (vec!["/etc/hosts".into()], vec!["sockets".into()]);
+        let guarded = vec!["/etc/hosts".into()];
+        let allowed = vec!["sockets".into()];
         let rules = v1::BaselineRules { guarded, allowed, growth_bytes: Some(0), growth_inodes: None };
         let given = [
             v1::Step { command: vec!["revert".into(), "a b".into()], ..step(v1::step::Kind::Reset) },
@@ -184,8 +186,9 @@ mod tests {
             assert_eq!(shown, &v1::Step { timeout, ..given.clone() });
         }
         let observed: Vec<&PostCondition> = made.iter().map(|step| &step.post_condition).collect();
-        let (exit, accepted, matches) =
-            (&PostCondition::ExitZero, &PostCondition::Accepted, &PostCondition::MatchesBaseline);
+        let exit = &PostCondition::ExitZero;
+        let accepted = &PostCondition::Accepted;
+        let matches = &PostCondition::MatchesBaseline;
         assert_eq!(
             observed,
             [exit, accepted, matches, matches, &PostCondition::NoObjects, &PostCondition::NoListeners]
@@ -206,7 +209,8 @@ mod tests {
         assert_eq!(invalid_fields(&v1::Step { webhook, ..step(Kind::Files) }), ["webhook"]);
         assert_eq!(invalid_fields(&v1::Step { baseline: Some(Default::default()), ..step(Kind::Ipc) }), ["baseline"]);
         assert_eq!(invalid_fields(&v1::Step { command: vec!["x".into()], ..step(Kind::Sockets) }), ["command"]);
-        let (guarded, allowed) = (vec!["etc".into()], vec![" ".into()]);
+        let guarded = vec!["etc".into()];
+        let allowed = vec![" ".into()];
         let rules = v1::BaselineRules { guarded, allowed, ..Default::default() };
         let compared = v1::Step { baseline: Some(rules), ..step(Kind::Baseline) };
         assert_eq!(invalid_fields(&compared), ["baseline.guarded", "baseline.allowed"]);

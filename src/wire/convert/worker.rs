@@ -81,7 +81,10 @@ pub fn retired_out(reason: RetiredReason) -> String {
 
 /// Converts a worker to its protobuf form.
 pub fn worker_out(worker: &Worker, context: WorkerContext) -> v1::Worker {
-    let (mut run, mut lease, mut maintenance, mut retired_reason) = (None, None, None, String::new());
+    let mut run = None;
+    let mut lease = None;
+    let mut maintenance = None;
+    let mut retired_reason = String::new();
     match &worker.state {
         WorkerState::Cleaning(cleaning) => {
             run = Some(v1::Run {
@@ -98,7 +101,8 @@ pub fn worker_out(worker: &Worker, context: WorkerContext) -> v1::Worker {
         WorkerState::Retired { reason, .. } => retired_reason = retired_out(*reason),
         WorkerState::Ready { .. } | WorkerState::Available { .. } | WorkerState::Lost { .. } => {}
     }
-    let (last_return, failures) = (worker.last_return, worker.failures());
+    let last_return = worker.last_return;
+    let failures = worker.failures();
     v1::Worker {
         name: name::worker_name(&worker.id),
         state: state_out(worker.state.kind()).into(),
@@ -151,7 +155,8 @@ pub fn cordon_out(worker: &Worker) -> Option<v1::Cordon> {
     };
     let drained = worker.drain.is_some().then(|| "READY".to_owned());
     let then = worker.pending_move.as_ref().map(|next| word(&next.then.to_string())).or(drained).unwrap_or_default();
-    let (actor, reason) = (audit.actor.to_string(), audit.reason.to_string());
+    let actor = audit.actor.to_string();
+    let reason = audit.reason.to_string();
     Some(v1::Cordon { actor, reason, drain_deadline_ms: deadline, then })
 }
 

@@ -130,7 +130,8 @@ fn each_caller_has_exactly_the_permissions_in_the_table() {
         require_accounts(cluster, callers[4].clone().context("an admin")?).await?;
         let follower = (cluster.leader(None).await? + 1) % 3;
         let channel = endpoints::channel(&cluster.endpoint(follower))?;
-        let (rows, mut failures) = (rows()?, Vec::new());
+        let rows = rows()?;
+        let mut failures = Vec::new();
         // A replica that has just started does not know the log time until it applies the next entry.
         let any = rows.first().context("a row")?;
         until("the replica to know the time", limits::WAIT, async || {

@@ -117,7 +117,8 @@ async fn check_account_is_listed(client: &Client) -> Result<()> {
     let own = Client::builder(client.endpoints().urls()).token(token).build()?;
     let told = own.ask(v1::WhoAmIRequest {}).await?.account.context("its owner has no account")?;
     for shown in [listed, told] {
-        let (made, ends) = (shown.created_at.context("when it was made")?, shown.expires_at.context("its end")?);
+        let made = shown.created_at.context("when it was made")?;
+        let ends = shown.expires_at.context("its end")?;
         let now = i64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs())?;
         ensure!(made.seconds.abs_diff(now) < 60 && ends.seconds.abs_diff(now + DAY) < 60, "{now}: {shown:?}");
         let expected = v1::Account {

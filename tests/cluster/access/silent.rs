@@ -28,7 +28,8 @@ fn authenticated_renewal_survives_an_unresponsive_leader() {
                 let endpoint = cluster.endpoint((leader + after) % cluster.replicas.len());
                 Client::builder([endpoint]).fixed().token(admin.clone()).build()
             };
-            let (one, other) = (follower(1)?, follower(2)?);
+            let one = follower(1)?;
+            let other = follower(2)?;
             for client in [&one, &other] {
                 client.ask(renewal_of_unknown_lease()).await?;
             }

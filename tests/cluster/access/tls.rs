@@ -85,7 +85,8 @@ pub(crate) async fn rolling_restart(cluster: &mut Cluster, settings: impl Fn(usi
     for replica in 0..usize::from(REPLICAS) {
         let mut process = cluster.replicas.remove(replica);
         let done = Cell::new(false);
-        let (there, done_there) = (&*cluster, &done);
+        let there = &*cluster;
+        let done_there = &done;
         let starting = async {
             let started = async {
                 restart_with_settings(&mut process, &settings(replica)).await?;
@@ -176,7 +177,9 @@ async fn rotate_certificates(cluster: &Cluster, terminal: &Terminal, old: &Certi
 
     let new = Certificates::make(terminal, cluster.directory().join("new")).await?;
     let [old_ca, new_ca] = [old, &new].map(|certificates| fs::read_to_string(certificates.file("ca.pem")));
-    let (old_ca, new_ca, before) = (old_ca?, new_ca?, lengths());
+    let old_ca = old_ca?;
+    let new_ca = new_ca?;
+    let before = lengths();
     fs::write(old.file("ca.pem"), old_ca + &new_ca)?;
     wait_for_reload(cluster, &before).await?;
 

@@ -34,7 +34,8 @@ fn count_bench_events(events: &[v1::Event], holds: impl Fn(&v1::Event) -> bool) 
 fn reported_counts_match_the_event_log() {
     with_cluster(ClusterOptions { agents: &[1], ..ClusterOptions::default() }, async |cluster| {
         let terminal = Terminal::of(cluster)?;
-        let (calls, watchers) = (CALLS.to_string(), WATCHERS.to_string());
+        let calls = CALLS.to_string();
+        let watchers = WATCHERS.to_string();
         let mut args = vec!["bench"];
         args.extend(PHASES);
         args.extend(["--clients", "4", "--count", &calls, "--duration", "20s", "--watchers", &watchers]);
@@ -90,7 +91,8 @@ async fn check_multi_worker_acquires(terminal: &Terminal) -> Result<()> {
     let mut args = vec!["bench", "cycle", "--several", "3", "--wait", "30s", "--clients", "24", "--workers", "8"];
     args.extend(["--count", "200", "--duration", "20s"]);
     let report = terminal.json(&args).await?;
-    let (ones, threes) = (succeeded(&report, 0, "acquire")?, succeeded(&report, 0, "acquire-several")?);
+    let ones = succeeded(&report, 0, "acquire")?;
+    let threes = succeeded(&report, 0, "acquire-several")?;
     ensure!(threes > 0 && ones + threes == 200, "{report}");
     ensure!(report["verdict"]["leases"] == ones + 3 * threes, "{report}");
     terminal.fails(2, "--several", &["bench", "--workers", "2", "--several", "3"]).await?;

@@ -163,7 +163,8 @@ async fn check_pool_apply(cluster: &Cluster, terminal: &Terminal) -> Result<()> 
 
     let etag = before["pool"]["etag"].as_str().context("an etag")?.to_owned();
     let name = || POOL.to_owned();
-    let (pool, read) = (v1::Pool { name: name(), etag: etag.clone(), ..Default::default() }, None);
+    let pool = v1::Pool { name: name(), etag: etag.clone(), ..Default::default() };
+    let read = None;
     let stale = cluster.client.write(v1::UpdatePoolRequest { pool: Some(pool), ..Default::default() }).await;
     let error = stale.err().context("an update with a stale etag was taken")?;
     ensure!(error.is("ETAG_MISMATCH") && error.fact("presented_etag") == Some(etag.as_str()), "{error:?}");

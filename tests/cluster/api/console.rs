@@ -84,7 +84,8 @@ pub(crate) fn read_event(
     kind: &str,
     predicate: impl Fn(&Value) -> bool,
 ) -> Result<(Value, String)> {
-    let (mut event, mut id) = (String::new(), String::new());
+    let mut event = String::new();
+    let mut id = String::new();
     for line in stream.lines() {
         let line = line.with_context(|| format!("no {kind} that was wanted"))?;
         match line.split_once(": ") {
@@ -226,7 +227,8 @@ fn console_reports_stuck_jobs_checks_epochs_and_shows_history() {
         cluster.replicas[0].kill()?;
         cluster.replicas[0].start("")?;
         until("the replica", limits::WAIT, async || Ok((get(cluster, 0, "/readyz")?.0 == 200).then_some(()))).await?;
-        let (first, second) = (cluster.acquire().await?, cluster.acquire().await?);
+        let first = cluster.acquire().await?;
+        let second = cluster.acquire().await?;
         check_stuck_waiter(cluster).await?;
         check_action_epoch(cluster, &first).await?;
         check_history(cluster, &second).await

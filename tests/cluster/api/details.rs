@@ -26,11 +26,14 @@ const TTL_MS: u64 = 60_000;
 #[test]
 fn api_reports_accurate_worker_and_pool_details() {
     with_cluster(ClusterOptions { agents: &[1], ..ClusterOptions::default() }, async |cluster| {
-        let (client, mut spec) = (cluster.client.clone(), pool_spec());
+        let client = cluster.client.clone();
+        let mut spec = pool_spec();
         spec.cleaning.as_mut().context("its steps")?.folders.push("/srv/shown".into());
         spec.priority_max = 9;
         spec.cache_bytes = 5 << 20;
-        let (disk_free_bytes, disk_free_permille, inodes_free_permille) = (Some(7), Some(8), Some(9));
+        let disk_free_bytes = Some(7);
+        let disk_free_permille = Some(8);
+        let inodes_free_permille = Some(9);
         spec.health = Some(v1::HealthSettings {
             disk_free_bytes,
             disk_free_permille,
@@ -86,8 +89,9 @@ async fn check_session_responses(fake_agent: &FakeAgent) -> Result<()> {
     let opened = fake_agent.client().ask(fake_agent.session_request().clone()).await?;
     ensure!(opened.session == fake_agent.session && opened.workers.len() == 1, "{opened:?}");
     ensure!(opened.workers[0].name == WORKER && opened.workers[0].refused.is_empty(), "{opened:?}");
-    let (agent_id, session, began) =
-        (fake_agent.session_request().agent_id.clone(), fake_agent.session, Instant::now());
+    let agent_id = fake_agent.session_request().agent_id.clone();
+    let session = fake_agent.session;
+    let began = Instant::now();
     let beat = fake_agent.client().ask(v1::HeartbeatRequest { agent_id, session, ..Default::default() }).await?;
     ensure!(time(beat.held)? <= began.elapsed(), "{beat:?}");
     let wall = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis();
@@ -101,7 +105,8 @@ async fn check_session_responses(fake_agent: &FakeAgent) -> Result<()> {
 
 /// Returns the fake agent's only assignment, from the first message of a watch at `min_revision` or later.
 pub(crate) async fn assignment(cluster: &Cluster, fake_agent: &FakeAgent, min_revision: u64) -> Result<v1::Assignment> {
-    let (agent_id, session) = (fake_agent.session_request().agent_id.clone(), fake_agent.session);
+    let agent_id = fake_agent.session_request().agent_id.clone();
+    let session = fake_agent.session;
     let request = v1::WatchAssignmentsRequest { agent_id, session, min_revision };
     until("the assignments", limits::WAIT, async || {
         let channel = direct_channel(cluster, 0)?;
@@ -130,10 +135,12 @@ async fn check_first_cleaning_run(cluster: &Cluster, fake_agent: &FakeAgent) -> 
     let told = (mine.run, mine.attempt, &mine.cause, &mine.phase, mine.epoch);
     ensure!(told == (run.run, 1, &run.cause, &run.phase, 0), "{mine:?}");
     ensure!(time(mine.begin_after)?.is_zero(), "{mine:?}");
-    let (plan, pool) = (mine.plan.context("a plan")?, pool(client).await?);
+    let plan = mine.plan.context("a plan")?;
+    let pool = pool(client).await?;
     ensure!(pool.workers == Some(v1::WorkerCounts { cleaning: 1, ..Default::default() }), "{pool:?}");
     let spec = pool.spec.context("settings")?;
-    let (cleaning, health) = (spec.cleaning.context("of cleaning")?, spec.health.context("of health")?);
+    let cleaning = spec.cleaning.context("of cleaning")?;
+    let health = spec.health.context("of health")?;
     let expected = v1::CleaningPlan {
         version: 1,
         generation: pool.generation,
@@ -153,7 +160,8 @@ async fn check_first_cleaning_run(cluster: &Cluster, fake_agent: &FakeAgent) -> 
 
     let phase = v1::run_progress::Phase::Started.into();
     let progress = vec![v1::RunProgress { worker: WORKER.into(), run: run.run, phase }];
-    let (agent_id, session) = (fake_agent.session_request().agent_id.clone(), fake_agent.session);
+    let agent_id = fake_agent.session_request().agent_id.clone();
+    let session = fake_agent.session;
     client.ask(v1::HeartbeatRequest { agent_id, session, progress, ..Default::default() }).await?;
     until("the run to have started", limits::WAIT, async || {
         let run = worker(client, WORKER).await?.run.context("an open run")?;
@@ -202,7 +210,8 @@ fn acquire(job: &str, secret: &Secret) -> v1::AcquireWorkerRequest {
 
 /// Acquires the worker, and checks the lease as its holder, other clients and the agent see it.
 async fn check_lease_details(cluster: &Cluster, fake_agent: &FakeAgent) -> Result<HeldLease> {
-    let (client, secret) = (fake_agent.client(), Secret::random());
+    let client = fake_agent.client();
+    let secret = Secret::random();
     let answer = client.write(acquire("first", &secret)).await?;
     let told = answer.lease.context("a lease")?;
     ensure!(!answer.waited && !told.unclaimed && answer.leases.is_empty(), "{told:?}");
@@ -247,7 +256,8 @@ async fn check_lease_details(cluster: &Cluster, fake_agent: &FakeAgent) -> Resul
 /// Queues an acquire behind the lease `first`. Checks that it is counted as waiting, and that its lease is unclaimed
 /// until renewed.
 async fn check_queued_acquire(cluster: &Cluster, fake_agent: &FakeAgent, first: HeldLease) -> Result<HeldLease> {
-    let (client, secret) = (fake_agent.client(), Secret::random());
+    let client = fake_agent.client();
+    let secret = Secret::random();
     let now = client.ask(v1::GetTimeRequest {}).await?.header.context("a header")?.log_time_ms;
     // Use an explicit request ID, so that the outcome can be looked up. Attempt zero counts as a retry, so the request
     // can be resent unchanged.
@@ -267,12 +277,14 @@ async fn check_queued_acquire(cluster: &Cluster, fake_agent: &FakeAgent, first: 
     })
     .await?;
     listings::check_waiter_list(cluster, (POOL, WORKER), Duration::from_secs(30)).await?;
-    let (epoch, name) = (first.epoch, first.end(client).await?);
+    let epoch = first.epoch;
+    let name = first.end(client).await?;
     let cleaned =
         assignment(cluster, fake_agent, worker(client, WORKER).await?.revision).await?.run.context("a run")?;
     ensure!((cleaned.epoch, cleaned.job_id.as_str()) == (epoch, "first"), "{cleaned:?}");
     let returned = tokio::spawn({
-        let (client, timeout) = (client.clone(), Patience::waiting(limits::WAIT));
+        let client = client.clone();
+        let timeout = Patience::waiting(limits::WAIT);
         async move { client.ask_with(timeout, v1::GetReturnRequest { name, wait, read: None }).await }
     });
     fake_agent.clean(WORKER).await?;
@@ -287,17 +299,20 @@ async fn check_queued_acquire(cluster: &Cluster, fake_agent: &FakeAgent, first: 
     ensure!(recorded.revision == told.granted_revision, "{recorded:?}");
 
     let held = HeldLease { epoch: told.epoch, job: "second", secret };
-    let (worker, secret) = (WORKER.to_owned(), held.secret.bytes().to_vec());
+    let worker = WORKER.to_owned();
+    let secret = held.secret.bytes().to_vec();
     let longer = Duration::from_millis(TTL_MS) * 2;
     let renewals = vec![v1::Renewal { worker, epoch: held.epoch, secret, ttl: Some(longer.try_into()?) }];
     let renewed = client.ask(v1::RenewLeasesRequest { renewals }).await?.results.pop().context("a result")?;
     ensure!((renewed.worker.as_str(), renewed.epoch) == (WORKER, held.epoch), "{renewed:?}");
     ensure!(renewed.refused.is_empty() && !renewed.agent_silent && !renewed.interrupted, "{renewed:?}");
-    let (granted, again) = (time(renewed.granted)?, time(renewed.renew_after)?);
+    let granted = time(renewed.granted)?;
+    let again = time(renewed.renew_after)?;
     ensure!(granted > longer / 2 && granted <= longer, "{renewed:?}");
     ensure!(!again.is_zero() && again <= granted / 2, "{renewed:?}");
     ensure!(!lease(client).await?.unclaimed, "it was claimed");
-    let (acquire_request_id, acquire_not_after_ms) = (id.into(), now + TTL_MS);
+    let acquire_request_id = id.into();
+    let acquire_not_after_ms = now + TTL_MS;
     let cancel = v1::CancelAcquireRequest { acquire_request_id, acquire_not_after_ms, request: None };
     ensure!(client.write(cancel).await?.met == "HELD", "a lease that was claimed was cancelled");
     Ok(held)
@@ -353,7 +368,8 @@ async fn check_failed_return(cluster: &Cluster, fake_agent: &FakeAgent, held: He
 
 /// Checks that a watch on a pool or worker gets only the matching events, and starts with the workers if requested.
 async fn check_watch_filters(cluster: &Cluster) -> Result<()> {
-    let (client, known) = (&cluster.client, cluster.events().await?);
+    let client = &cluster.client;
+    let known = cluster.events().await?;
     for parent in [POOL, WORKER] {
         let ours = |event: &v1::Event| {
             // `WAITER_ENDED` names the worker that was granted, but is an event of the pool.

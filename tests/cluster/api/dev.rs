@@ -93,7 +93,8 @@ async fn run_with(endpoints: &[String], variables: &[(&str, PathBuf)]) -> Result
 
 /// Checks that `remuda worker list` can read either the CA or the token from standard input, but not both.
 async fn check_credentials_from_stdin(endpoints: &[String], ca: &Path, token: &Path) -> Result<()> {
-    let (ca_shown, token_shown) = (ca.display().to_string(), token.display().to_string());
+    let ca_shown = ca.display().to_string();
+    let token_shown = token.display().to_string();
     for (ca_given, token_given, piped, status) in
         [("-", token_shown.as_str(), ca, 0), (ca_shown.as_str(), "-", token, 0), ("-", "-", ca, 2)]
     {
@@ -166,7 +167,8 @@ async fn restarts_a_dead_child_process() -> Result<()> {
 async fn secure_mode_requires_the_ca_and_a_token() -> Result<()> {
     with_temp_directory(async |directory| {
         let (child, _lines, output) = start(directory, &["--secure", "--replicas", "1"]).await?;
-        let (ca, token) = (("REMUDA_CACERT", directory.join("certs/ca.pem")), directory.join("admin.token"));
+        let ca = ("REMUDA_CACERT", directory.join("certs/ca.pem"));
+        let token = directory.join("admin.token");
         check_credentials_from_stdin(&output, &ca.1, &token).await?;
         run_with(&output, &[ca.clone(), ("REMUDA_TOKEN_FILE", token)]).await?;
         let refused = run_with(&output, &[ca]).await.err().context("a command without a token got through")?;

@@ -41,7 +41,8 @@ fn revision(page: &v1::ListWorkersResponse) -> u64 {
 fn paginated_list_shows_one_revision_or_expires() {
     with_cluster(ClusterOptions { agents: &[3], ..ClusterOptions::default() }, async |cluster| {
         let leader = cluster.leader(None).await?;
-        let (here, elsewhere) = ((leader + 1) % 3, (leader + 2) % 3);
+        let here = (leader + 1) % 3;
+        let elsewhere = (leader + 2) % 3;
         let mut replica = connect(cluster, here).await?;
         let first = page(&mut replica, "").await.map_err(anyhow::Error::msg)?;
         let token = first.next_page_token.clone();
@@ -80,7 +81,8 @@ fn paginated_list_shows_one_revision_or_expires() {
 
 /// Checks that returns can be listed even if the requested page would exceed gRPC's default message size limit.
 async fn check_large_page(cluster: &Cluster) -> Result<()> {
-    let (pool, spec) = ("pools/wordy", Some(pool_spec()));
+    let pool = "pools/wordy";
+    let spec = Some(pool_spec());
     cluster.client.write(v1::CreatePoolRequest { pool_id: "wordy".into(), spec, ..Default::default() }).await?;
     let workers: Vec<_> = (0..LARGE_RETURN_COUNT).map(|number| format!("{pool}/workers/w-{number}")).collect();
     let fake_agent = FakeAgent::join(&cluster.client, "wordy-agent-1", &workers).await?;

@@ -33,8 +33,10 @@ impl Metrics {
     }
 
     fn parse(text: &str) -> Result<Self> {
-        let (mut samples, mut kinds) = (BTreeMap::new(), BTreeMap::new());
-        let (mut documented, mut ended) = (BTreeSet::new(), false);
+        let mut samples = BTreeMap::new();
+        let mut kinds = BTreeMap::new();
+        let mut documented = BTreeSet::new();
+        let mut ended = false;
         for line in text.lines() {
             ensure!(!ended, "a line after the end: {line}");
             if let Some(rest) = line.strip_prefix("# TYPE ") {
@@ -145,7 +147,8 @@ fn metrics_track_leases_and_returns() {
 /// changed meanwhile.
 async fn check_metrics_increase(cluster: &Cluster) -> Result<bool> {
     let leader = cluster.leader(None).await?;
-    let (mut before, mut terms) = (Vec::new(), BTreeSet::new());
+    let mut before = Vec::new();
+    let mut terms = BTreeSet::new();
     for replica in 0..3 {
         let metrics = Metrics::of(cluster, replica).await?;
         terms.insert(metrics.value("remuda_raft_term")?.to_bits());
@@ -169,7 +172,8 @@ async fn check_metrics_increase(cluster: &Cluster) -> Result<bool> {
             answered += after.value(HANDLED_CALLS_METRIC).unwrap_or(0.0) - was(HANDLED_CALLS_METRIC);
             if replica == leader {
                 for name in INCREASING_METRICS {
-                    let (from, to) = (was(name), after.value(name)?);
+                    let from = was(name);
+                    let to = after.value(name)?;
                     ensure!(to > from, "{name} stood still at {to}");
                 }
                 continue;

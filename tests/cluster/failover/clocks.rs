@@ -84,7 +84,8 @@ fn renewed_lease_survives_repeated_leader_changes() {
     /// The minimum number of leader changes that the test causes.
     const MIN_LEADER_CHANGES: u32 = 6;
     check_renewed_lease_survives(ClusterOptions::fast_elections(), async |cluster| {
-        let (began, mut changes) = (Instant::now(), 0);
+        let began = Instant::now();
+        let mut changes = 0;
         while began.elapsed() < FAULT_DURATION || changes < MIN_LEADER_CHANGES {
             ensure!(began.elapsed() < limits::WAIT, "only {changes} changes of leadership");
             let term = term_of_leader(cluster, 0).await?;
@@ -156,7 +157,8 @@ fn renewed_lease_and_leader_survive_a_total_partition() {
         ClusterOptions { proxied: true, ..ClusterOptions::fast_elections() },
         async |cluster| {
             let unrenewed = cluster.acquire_for(TTL).await?;
-            let (leader, before) = (cluster.leader(None).await?, terms(cluster)?);
+            let leader = cluster.leader(None).await?;
+            let before = terms(cluster)?;
             let began = Instant::now();
             links(cluster)?.cut(|_| true);
             tokio::time::sleep(FAULT_DURATION).await;
@@ -178,7 +180,8 @@ fn renewed_lease_and_leader_survive_a_total_partition() {
             .await?;
             links(cluster)?.heal(|_| true);
 
-            let (granted, expired) = (granted(cluster, &unrenewed).await?, expired(cluster, &unrenewed).await?);
+            let granted = granted(cluster, &unrenewed).await?;
+            let expired = expired(cluster, &unrenewed).await?;
             let log = Duration::from_millis(expired.log_time_ms - granted.log_time_ms);
             let wall = Duration::from_millis(u64::try_from(wall_ms(&expired)? - wall_ms(&granted)?)?);
             ensure!(log >= TTL, "expired after {log:?} of log time");
@@ -232,12 +235,16 @@ async fn call_partitioned_replica(
     }
     let log_time_ms = cluster.client.ask(v1::GetTimeRequest {}).await?.header.context("a header")?.log_time_ms;
     let options = |id: String| {
-        let (request_id, not_after_ms) = (format!("alone/{id}"), log_time_ms + 60_000);
+        let request_id = format!("alone/{id}");
+        let not_after_ms = log_time_ms + 60_000;
         Some(v1::RequestOptions { request_id, not_after_ms, attempt: 1, answered_below: 0 })
     };
-    let (worker, epoch, secret) = (held.worker.to_string(), held.epoch, held.secret.bytes().to_vec());
+    let worker = held.worker.to_string();
+    let epoch = held.epoch;
+    let secret = held.secret.bytes().to_vec();
     let mut leases = LeaseServiceClient::new(direct_channel(cluster, replica)?);
-    let (mut replies, began) = (Replies::default(), Instant::now());
+    let mut replies = Replies::default();
+    let began = Instant::now();
     for round in 0.. {
         let early = began.elapsed() < LOG_TIME_OVERRUN;
         if began.elapsed() > time {
@@ -275,7 +282,8 @@ async fn call_partitioned_replica(
 fn partitioned_leader_fails_all_calls_while_the_majority_renews_leases() {
     let options = ClusterOptions { proxied: true, agents: &[3], ..ClusterOptions::fast_elections() };
     check_renewed_lease_survives(options, async |cluster| {
-        let (kept, old) = (cluster.acquire().await?, cluster.leader(None).await?);
+        let kept = cluster.acquire().await?;
+        let old = cluster.leader(None).await?;
         let cluster = &*cluster;
         links(cluster)?.cut(|flow| flow.touches(old));
         let others = async {
@@ -313,7 +321,8 @@ fn renewed_lease_survives_a_leader_that_can_only_send() {
     check_renewed_lease_survives(
         ClusterOptions { proxied: true, ..ClusterOptions::fast_elections() },
         async |cluster| {
-            let (old, before) = (cluster.leader(None).await?, terms(cluster)?);
+            let old = cluster.leader(None).await?;
+            let before = terms(cluster)?;
             let began = Instant::now();
             links(cluster)?.cut(|flow| flow.to == old);
             // The old leader must stop sending heartbeats on its own, or the others would never start an election.
@@ -358,7 +367,8 @@ async fn jump(cluster: &Cluster, seconds: i64) -> Result<bool> {
         "moved by {seconds} s, and it shows {shown} ms more than the time"
     );
     let expired = expired(cluster, &unrenewed).await?;
-    let (log, real) = (Duration::from_millis(expired.log_time_ms - granted.log_time_ms), began.elapsed());
+    let log = Duration::from_millis(expired.log_time_ms - granted.log_time_ms);
+    let real = began.elapsed();
     ensure!(log >= TTL, "expired after {log:?} of log time");
     ensure!(log <= real + LOG_TIME_OVERRUN, "{log:?} of log time in {real:?}");
     ensure!(real + TICK >= TTL, "it was gone after {real:?}");

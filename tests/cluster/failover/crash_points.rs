@@ -48,10 +48,8 @@ fn new_leader_accepts_a_report_for_a_return_begun_by_the_old_one() {
         ensure!(ret.result() == v1::r#return::Result::Accepted, "{ret:?}");
         cluster.replicas[leader].start("")?;
 
-        let (began, ended) = (
-            single_event(cluster, "WORKER_RETURNING", &key).await?,
-            single_event(cluster, "WORKER_CLEANED", &key).await?,
-        );
+        let began = single_event(cluster, "WORKER_RETURNING", &key).await?;
+        let ended = single_event(cluster, "WORKER_CLEANED", &key).await?;
         ensure!(ended.term > began.term, "returned in term {}, clean in term {}", began.term, ended.term);
         ensure!((ended.run, ended.attempt) == (began.run, 1), "{began:?} {ended:?}");
         ensure!(cluster.agents[0].marks() == ["agent.clean.before_files sleep"]);
@@ -73,8 +71,8 @@ fn return_is_retried_if_the_leader_dies_before_committing_it() {
         cluster.replicas[leader].start("")?;
         cluster.wait_for_return(&answer.return_name).await?;
 
-        let (granted, began) =
-            (grant_event(cluster, &key).await?, single_event(cluster, "WORKER_RETURNING", &key).await?);
+        let granted = grant_event(cluster, &key).await?;
+        let began = single_event(cluster, "WORKER_RETURNING", &key).await?;
         ensure!(began.term > granted.term, "the return is in the dead leader's term: {began:?}");
         ensure!(marks(cluster) == ["propose.before_write abort"]);
         Ok(())
@@ -95,8 +93,8 @@ fn return_keeps_its_response_if_the_leader_dies_after_committing_it() {
         cluster.replicas[leader].start("")?;
         cluster.wait_for_return(&answer.return_name).await?;
 
-        let (granted, began) =
-            (grant_event(cluster, &key).await?, single_event(cluster, "WORKER_RETURNING", &key).await?);
+        let granted = grant_event(cluster, &key).await?;
+        let began = single_event(cluster, "WORKER_RETURNING", &key).await?;
         ensure!(began.term == granted.term, "the return was not committed by the dead leader: {began:?}");
         ensure!(answer.return_name == began.return_name, "{} {began:?}", answer.return_name);
         ensure!(marks(cluster) == ["propose.after_commit abort"]);
@@ -138,10 +136,8 @@ fn agent_crash_during_cleaning_restarts_the_same_attempt() {
                 cluster.agents[0].start(&next)?;
                 cluster.wait_for_return(&answer.return_name).await.with_context(|| (*failpoint).to_owned())?;
 
-                let (began, ended) = (
-                    single_event(cluster, "WORKER_RETURNING", &key).await?,
-                    single_event(cluster, "WORKER_CLEANED", &key).await?,
-                );
+                let began = single_event(cluster, "WORKER_RETURNING", &key).await?;
+                let ended = single_event(cluster, "WORKER_CLEANED", &key).await?;
                 let replaced = single_event(cluster, "RUN_REPLACED", &key).await?;
                 ensure!(replaced.run > began.run && ended.run == replaced.run, "{began:?} {replaced:?} {ended:?}");
                 ensure!(replaced.attempt == 1, "a new session is no failed attempt: {replaced:?}");
@@ -203,10 +199,8 @@ fn crash_leader_during_report(failpoint: &'static str, failpoints: &'static str,
         cluster.replicas[leader].open_gate()?;
         cluster.replicas[leader].wait_for_abort(limits::WAIT).await?;
         cluster.wait_for_return(&answer.return_name).await?;
-        let (began, ended) = (
-            single_event(cluster, "WORKER_RETURNING", &key).await?,
-            single_event(cluster, "WORKER_CLEANED", &key).await?,
-        );
+        let began = single_event(cluster, "WORKER_RETURNING", &key).await?;
+        let ended = single_event(cluster, "WORKER_CLEANED", &key).await?;
         ensure!((ended.run, ended.attempt) == (began.run, 1), "{began:?} {ended:?}");
         let fits = if committed { ended.term == began.term } else { ended.term > began.term };
         ensure!(fits, "the report is of term {}, the return of {}", ended.term, began.term);

@@ -22,7 +22,8 @@ const LEADER_KILLS: usize = 2;
 #[test]
 fn acknowledged_writes_survive_killing_all_replicas() {
     with_cluster(ClusterOptions { agents: &[3], ..ClusterOptions::fast_elections() }, async |cluster| {
-        let (kept, returned) = (cluster.acquire().await?, cluster.acquire().await?);
+        let kept = cluster.acquire().await?;
+        let returned = cluster.acquire().await?;
         keep_busy(cluster, Duration::from_secs(1)).await?;
         // Kill the replicas immediately after this response.
         let answer = cluster.begin_return(&returned).await?;

@@ -206,7 +206,8 @@ async fn run(client: &Client, lease: &Lease, wanted: &Run, number: usize) -> Res
     if let Some(input) = &wanted.input {
         execution.write(0, input.as_bytes(), true).await?;
     }
-    let (mut output, mut attachment) = (Vec::new(), execution.attach());
+    let mut output = Vec::new();
+    let mut attachment = execution.attach();
     let status = loop {
         match attachment.next().await.context("the output ended without a status")?? {
             Output::Stdout(bytes) => output.extend(bytes),

@@ -117,7 +117,8 @@ fn reads_are_never_stale_even_when_the_leader_is_paused() {
 /// with an unknown outcome.
 async fn check_response_before_deadline(cluster: &Cluster, replica: usize) -> Result<()> {
     let log_time_ms = cluster.client.ask(v1::GetTimeRequest {}).await?.header.context("a header")?.log_time_ms;
-    let (request_id, not_after_ms) = (format!("in-vain/{replica}"), log_time_ms + 60_000);
+    let request_id = format!("in-vain/{replica}");
+    let not_after_ms = log_time_ms + 60_000;
     let mut attempt = 0;
     until("an answer", limits::WAIT, async || {
         attempt += 1;
@@ -140,7 +141,8 @@ async fn check_response_before_deadline(cluster: &Cluster, replica: usize) -> Re
         Ok(Some(()))
     })
     .await?;
-    let (acquire_request_id, acquire_not_after_ms) = (request_id, not_after_ms);
+    let acquire_request_id = request_id;
+    let acquire_not_after_ms = not_after_ms;
     let cancel = v1::CancelAcquireRequest { acquire_request_id, acquire_not_after_ms, request: None };
     cluster.client.write(cancel).await?;
     Ok(())

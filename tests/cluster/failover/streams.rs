@@ -73,7 +73,8 @@ async fn acquire_all(client: &Client) -> Result<Vec<Granted>> {
             })
         });
     }
-    let (mut granted, mut refused) = (Vec::new(), 0);
+    let mut granted = Vec::new();
+    let mut refused = 0;
     for answer in calls.join_all().await {
         match answer {
             Ok(lease) => granted.push(lease),
@@ -133,7 +134,8 @@ async fn clean_all(cluster: &Cluster, fake_agent: &FakeAgent) -> Result<()> {
     let mut reports = JoinSet::new();
     for worker in cluster.client.list(all.clone()).await?.workers {
         let run = worker.run.with_context(|| format!("{} has no open run", worker.name))?.run;
-        let (link, report) = (Arc::clone(&link), fake_agent.clean_report(&worker.name, run));
+        let link = Arc::clone(&link);
+        let report = fake_agent.clean_report(&worker.name, run);
         reports.spawn(async move { link.report(&report).await.is_ok_and(|answer| answer.accepted) });
     }
     ensure!(reports.join_all().await == [true; WORKERS], "not every report was accepted");

@@ -16,7 +16,8 @@ pub(super) async fn methods(world: &Fixture) -> Result<Vec<Method>> {
     let here = world.channel(Target::Follower).clone();
     let mut access = v1::access_service_client::AccessServiceClient::new(here.clone());
     for name in ACCOUNTS {
-        let (pools, secret_sha256) = (vec!["*".to_owned()], vec![1; 32]);
+        let pools = vec!["*".to_owned()];
+        let secret_sha256 = vec![1; 32];
         let role = v1::Role::Viewer.into();
         let request = v1::CreateAccountRequest { name: name.into(), role, pools, secret_sha256, ..Default::default() };
         access.create_account(request).await?;

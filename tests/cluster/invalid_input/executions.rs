@@ -82,7 +82,9 @@ impl Method {
     /// Adds the cases for the file copy modes of `Execute`. The base request lacks the execution ID that a copy
     /// requires.
     fn copy_cases(self) -> Self {
-        let (none, zero, above) = (bytes(b""), bytes(b"a\0"), bytes(b"a/../.."));
+        let none = bytes(b"");
+        let zero = bytes(b"a\0");
+        let above = bytes(b"a/../..");
         self.bad("command_bytes", [json!([none]), json!([zero])])
             .invalid_alone("copy.send.paths", &["copy.send.paths", "copy"], [json!([zero])])
             .invalid_alone("copy.receive.path", &["copy.receive.path", "copy"], [zero.clone()])
@@ -93,7 +95,8 @@ impl Method {
 
     /// Adds the cases for the `LeaseProof` in `field`.
     fn proof(self, field: &str, world: &Fixture) -> Self {
-        let (held, ended) = (&world.held, &world.ended);
+        let held = &world.held;
+        let ended = &world.ended;
         let [worker, secret, epoch, revision] =
             ["worker", "secret", "epoch", "granted_revision"].map(|name| format!("{field}.{name}"));
         self.invalid_alone(field, &[field], [Value::Null])

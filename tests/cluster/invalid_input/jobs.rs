@@ -15,14 +15,16 @@ pub(super) async fn methods(world: &Fixture) -> Result<Vec<Method>> {
     let own = jobs.list_ended_jobs(v1::ListEndedJobsRequest { page_size: 1, ..Default::default() }).await?.into_inner();
     let mut pools = v1::pool_service_client::PoolServiceClient::new(here);
     let other = pools.list_pools(v1::ListPoolsRequest { page_size: 1, ..Default::default() }).await?.into_inner();
-    let (held, ended) = (&world.held, &world.ended);
+    let held = &world.held;
+    let ended = &world.ended;
     let lease = json!({"worker": held.worker.as_str(), "epoch": held.epoch});
     let job_method = |name: &str| {
         let call = method(&format!("remuda.v1.JobService/{name}"), lease.clone());
         call.bad("worker", invalid_worker_names()).bad("epoch", [0.into()])
     };
     let proof = json!({"worker": held.worker.as_str(), "epoch": held.epoch, "secret": bytes(held.secret.bytes())});
-    let (secrets, visit) = (|| [Value::Null, bytes(&[1; 257])], bytes(b"visit:guessed"));
+    let secrets = || [Value::Null, bytes(&[1; 257])];
+    let visit = bytes(b"visit:guessed");
     let output_method = |name: &str| {
         method(&format!("remuda.agent.v1.OutputService/{name}"), json!({"lease": proof}))
             .to(Target::Agent)

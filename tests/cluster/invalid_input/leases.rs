@@ -84,10 +84,13 @@ pub(super) fn cancel(world: &Fixture) -> Method {
 }
 
 pub(super) fn renew(world: &Fixture) -> Method {
-    let (held, ended) = (&world.held, &world.ended);
+    let held = &world.held;
+    let ended = &world.ended;
     let one = json!({"worker": held.worker.as_str(), "epoch": held.epoch, "secret": bytes(held.secret.bytes())});
     let many = Value::Array((0..1_001).map(|_| one.clone()).collect());
-    let (worker, epoch, secret) = ("renewals[0].worker", "renewals[0].epoch", "renewals[0].secret");
+    let worker = "renewals[0].worker";
+    let epoch = "renewals[0].epoch";
+    let secret = "renewals[0].secret";
     let refused = "/results/0/refused";
     method("remuda.v1.LeaseService/RenewLeases", json!({"renewals": [one]}))
         .invalid_alone("renewals", &["renewals"], [Value::Null, many])
@@ -106,7 +109,8 @@ pub(super) fn renew(world: &Fixture) -> Method {
 }
 
 pub(super) fn return_worker(world: &Fixture) -> Method {
-    let (held, ended) = (&world.held, &world.ended);
+    let held = &world.held;
+    let ended = &world.ended;
     let base = json!({
         "worker": held.worker.as_str(),
         "job_id": held.job.as_str(),
@@ -155,7 +159,8 @@ async fn list_returns(world: &Fixture) -> Result<Method> {
         let request = v1::ListReturnsRequest { parent: parent.into(), page_size: 1, ..Default::default() };
         Ok::<_, anyhow::Error>(leases.list_returns(request).await?.into_inner().next_page_token)
     };
-    let (own, other) = (token("").await?, token("pools/default").await?);
+    let own = token("").await?;
+    let other = token("pools/default").await?;
     Ok(method("remuda.v1.LeaseService/ListReturns", json!({}))
         .bad("parent", ["default", "pools/", "pools/A", "pools/default/workers/W", "*"].map(Value::from))
         .pages(&own, &other)

@@ -65,7 +65,8 @@ fn invalid_input_is_rejected_without_side_effects() {
     with_cluster(ClusterOptions::default(), async |cluster| {
         let mut world = Fixture::set_up(cluster).await?;
         let mut untested = calls()?;
-        let (mut failures, mut rows) = (Vec::new(), 0);
+        let mut failures = Vec::new();
+        let mut rows = 0;
         for part in 0.. {
             let Some(methods) = cases_for_service(part, &world).await? else { break };
             for method in methods {

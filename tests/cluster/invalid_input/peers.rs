@@ -57,7 +57,8 @@ pub(super) fn methods(world: &Fixture) -> Vec<Method> {
 fn proposals(world: &Fixture) -> Method {
     let base = json!({"caller": world.caller, "proposals": [{"tag": 7}]});
     let garbled = ("proposals[0].frame", bytes(b"x"));
-    let (account, secret) = (("proposals[0].account", "nobody".into()), "proposals[0].account_secret_sha256");
+    let account = ("proposals[0].account", "nobody".into());
+    let secret = "proposals[0].account_secret_sha256";
     let refused = |method: Method, why: &str, set: &[(&str, Value)]| {
         method.answers("/answers/0/refused", why.into(), set).answers("/answers/0/answers", Value::Null, set)
     };

@@ -128,7 +128,8 @@ impl Method {
     /// Adds the cases for the pool settings in the field `at`.
     fn spec(self, at: &str) -> Self {
         let path = |field: &str| format!("{at}.{field}");
-        let (ttl, max) = (path("lease.ttl"), path("lease.max"));
+        let ttl = path("lease.ttl");
+        let max = path("lease.max");
         self.bad(&path("description"), [long_string(257), "a\u{1b}b".into()])
             .bad(&path("choice"), [99.into(), (-1).into()])
             .bad(&path("cache_bytes"), [1.into(), 1_048_575.into()])
@@ -222,7 +223,8 @@ impl Method {
 
     fn maintenance(self, at: &str) -> Self {
         let path = |field: &str| format!("{at}.maintenance.{field}");
-        let (first, longest) = (path("retry_after"), path("retry_after_max"));
+        let first = path("retry_after");
+        let longest = path("retry_after_max");
         self.invalid_duration(&first)
             .invalid_alone(&first, &[&first], ["0s".into()])
             .invalid_duration(&longest)
@@ -253,14 +255,16 @@ impl Method {
 
     fn cleaning(mut self, at: &str) -> Self {
         let path = |field: &str| format!("{at}.cleaning.{field}");
-        let (steps, step) = (path("steps"), |field: &str| format!("{at}.cleaning.steps[0].{field}"));
+        let steps = path("steps");
+        let step = |field: &str| format!("{at}.cleaning.steps[0].{field}");
         for field in ["start_within", "queue_max", "timeout", "backoff", "backoff_max"] {
             self = self.invalid_duration(&path(field));
         }
         let stop = json!({"name": "stop", "kind": "KIND_STOP"});
         let named = |name: &str| json!([{"name": name, "kind": "KIND_STOP"}]);
         let hook = |command: Value| json!([stop, {"name": "h", "kind": "KIND_HOOK", "command": command}]);
-        let (hooked, long_word) = (format!("{at}.cleaning.steps[1].command"), long_string(4_097));
+        let hooked = format!("{at}.cleaning.steps[1].command");
+        let long_word = long_string(4_097);
         self.bad(&path("start_within"), ["0.05s".into(), "86401s".into()])
             .bad(&path("queue_max"), ["0.05s".into(), "86401s".into()])
             .invalid_alone(&path("timeout"), &[&path("timeout")], ["86401s".into()])
@@ -417,7 +421,8 @@ impl Method {
             self = self.invalid_alone(&parent, &[&field(duration)], values);
         }
         // A delay that exceeds the health check's timeout is reported against the probe list as a whole.
-        let (wait, waits) = (field("initial_delay"), |value: &str| with("initial_delay", value.into()));
+        let wait = field("initial_delay");
+        let waits = |value: &str| with("initial_delay", value.into());
         self = self.invalid_alone(&parent, &[&wait], [waits("-1s")]);
         self = self.invalid_alone(&parent, &[&wait, &parent], [waits("601s")]);
         self = self.invalid_alone(&parent, &[&parent], [waits("10s")]);

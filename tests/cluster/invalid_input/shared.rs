@@ -63,8 +63,11 @@ pub(super) fn invalid_labels() -> Vec<Value> {
 impl Method {
     /// Adds the cases for `RequestOptions`, which the valid base request leaves unset.
     pub(super) fn options(self, world: &Fixture) -> Self {
-        let (id, until, below) = ("request.request_id", "request.not_after_ms", "request.answered_below");
-        let (later, far) = (world.later(), json!(world.now + 60 * 60_000));
+        let id = "request.request_id";
+        let until = "request.not_after_ms";
+        let below = "request.answered_below";
+        let later = world.later();
+        let far = json!(world.now + 60 * 60_000);
         // Mark the request as a first attempt. For a possible retry, the server cannot say that the request had no
         // effect.
         let first = ("request.attempt", json!(1));

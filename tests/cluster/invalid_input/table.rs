@@ -218,7 +218,8 @@ impl Method {
     /// Builds a case that combines one invalid value for every combinable field. Returns `None` if there are fewer than
     /// two such fields.
     pub(super) fn all_at_once(&self) -> Option<Case> {
-        let (mut set, mut named) = (Vec::new(), BTreeSet::new());
+        let mut set = Vec::new();
+        let mut named = BTreeSet::new();
         let mut seen = BTreeSet::new();
         for row in self.rows.iter().filter(|row| row.combinable) {
             let (Expect::Refused(_, fields), [(path, value)]) = (&row.expect, row.set.as_slice()) else { continue };

@@ -59,7 +59,8 @@ async fn list(world: &Fixture) -> Result<Method> {
         let request = v1::ListWorkersRequest { parent: parent.into(), page_size: 1, ..Default::default() };
         Ok::<_, anyhow::Error>(workers.list_workers(request).await?.into_inner().next_page_token)
     };
-    let (own, other) = (token("").await?, token("pools/default").await?);
+    let own = token("").await?;
+    let other = token("pools/default").await?;
     let changed = [("page_token", Value::from(own.clone())), ("states", json!([4]))];
     Ok(method("remuda.v1.WorkerService/ListWorkers", json!({}))
         .bad("parent", ["default", "pools/", "pools/A", "pools/default/workers/w-1", "*"].map(Value::from))

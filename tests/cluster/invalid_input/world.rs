@@ -72,7 +72,8 @@ impl Fixture {
     /// Creates the pools, workers and leases, and connects to each target.
     pub(super) async fn set_up(cluster: &Cluster) -> Result<Self> {
         let leader = cluster.leader(None).await?;
-        let (follower, other) = ((leader + 1) % 3, (leader + 2) % 3);
+        let follower = (leader + 1) % 3;
+        let other = (leader + 2) % 3;
         let channel = connect(&cluster.endpoint(follower)).await?;
         let time = cluster.client.ask(v1::GetTimeRequest {}).await?;
         let now = time.header.context("every answer has a header")?.log_time_ms;
@@ -80,9 +81,11 @@ impl Fixture {
         make_pool(&channel, now).await?;
         let mut fake_agent =
             FakeAgent::join(&cluster.client, AGENT, &[CLEANING.to_owned(), RETIRED.to_owned()]).await?;
-        let (session, run) = (fake_agent.session, open_run(&cluster.client, CLEANING).await?);
+        let session = fake_agent.session;
+        let run = open_run(&cluster.client, CLEANING).await?;
         fake_agent.open().await?;
-        let (sessions, runs) = ((fake_agent.session, session), (open_run(&cluster.client, CLEANING).await?, run));
+        let sessions = (fake_agent.session, session);
+        let runs = (open_run(&cluster.client, CLEANING).await?, run);
         ensure!(sessions.0 != sessions.1 && runs.0 > runs.1, "sessions {sessions:?}, runs {runs:?}");
         retire(&cluster.client, &fake_agent).await?;
 
@@ -95,7 +98,8 @@ impl Fixture {
         let answer = cluster.begin_return(&ended).await?;
         cluster.wait_for_return(&answer.return_name).await?;
         cluster.all_available().await?;
-        let (mut held, mut idle) = (cluster.acquire_for(TTL).await?, cluster.acquire_for(TTL).await?);
+        let mut held = cluster.acquire_for(TTL).await?;
+        let mut idle = cluster.acquire_for(TTL).await?;
         if held.worker != ended.worker {
             std::mem::swap(&mut held, &mut idle);
         }
@@ -220,7 +224,8 @@ fn options(id: &str, now: u64, answered_below: u64) -> Option<v1::RequestOptions
 /// Creates the fixture's pool, whose only cleaning step is `stop`, and uses up the request IDs that the cases reuse.
 async fn make_pool(channel: &Channel, now: u64) -> Result<()> {
     let mut pools = v1::pool_service_client::PoolServiceClient::new(channel.clone());
-    let (pool_id, request) = ("table".to_owned(), options("used", now, 0));
+    let pool_id = "table".to_owned();
+    let request = options("used", now, 0);
     let create = v1::CreatePoolRequest { pool_id, spec: Some(pool_spec()), request, ..Default::default() };
     pools.create_pool(create).await?;
     // With this request, the client `tbl` acknowledges the responses to all its requests numbered below 3.

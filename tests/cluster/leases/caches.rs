@@ -165,7 +165,8 @@ fn caches_stay_isolated_when_the_agent_crashes_at_any_rename() {
 #[test]
 fn account_determines_which_teams_cache_a_job_gets() {
     with_cluster(shape(), async |cluster| {
-        let (jobs, directory) = (Jobs::of(cluster)?, cluster.directory().to_owned());
+        let jobs = Jobs::of(cluster)?;
+        let directory = cluster.directory().to_owned();
         let [admin, ann, bob, eve] =
             ["admin", "ann", "bob", "eve"].map(|name| directory.join(name).display().to_string());
         let socket = format!("unix:{}", directory.join("replica-1/admin.sock").display());

@@ -49,7 +49,8 @@ async fn job_uid_and_process_count(endpoint: &str) -> Result<(u32, u32)> {
 async fn probe_containment(command: Command, directory: &Path) -> Result<(u32, u32, Vec<String>)> {
     let (child, _lines, output) = dev::start_with_command(command, directory, &["--replicas", "1"]).await?;
     let endpoint = output.first().context("an endpoint")?;
-    let ((user, count), missing) = (job_uid_and_process_count(endpoint).await?, missing(endpoint).await?);
+    let (user, count) = job_uid_and_process_count(endpoint).await?;
+    let missing = missing(endpoint).await?;
     dev::stop(child, directory).await?;
     Ok((user, count, missing))
 }

@@ -38,7 +38,8 @@ fn job_failures_count_against_the_job_key_and_the_worker() {
         async |cluster| {
             let terminal = Terminal::of(cluster)?;
             let codes = "faults.exit_codes=[{code = 75, declares = \"broken\"}]";
-            let (keys, jobs) = ("faults.job_key_workers=2", "faults.worker_jobs=2");
+            let keys = "faults.job_key_workers=2";
+            let jobs = "faults.worker_jobs=2";
             terminal.ok(&["pool", "update", "default", "--set", codes, "--set", keys, "--set", jobs]).await?;
             check_declared_broken(cluster, &terminal).await?;
             check_blocked_job_key(cluster, &terminal).await?;
@@ -114,7 +115,8 @@ async fn check_quarantine(cluster: &Cluster, terminal: &Terminal) -> Result<()> 
 
 /// Checks that a worker returned with `do_not_reuse` is cleaned and then retired.
 async fn check_do_not_reuse(cluster: &mut Cluster, terminal: &Terminal) -> Result<()> {
-    let (client, name) = (cluster.client.clone(), "pools/once/workers/v-1".to_owned());
+    let client = cluster.client.clone();
+    let name = "pools/once/workers/v-1".to_owned();
     client
         .write(v1::CreatePoolRequest { pool_id: "once".into(), spec: Some(pool_spec()), ..Default::default() })
         .await?;
@@ -132,8 +134,9 @@ async fn check_do_not_reuse(cluster: &mut Cluster, terminal: &Terminal) -> Resul
     // The agent acknowledges the retirement only once, and the leader hangs before it can commit that.
     let leader = cluster.leader(None).await?;
     cluster.replicas[leader].open_gate()?;
-    let (agent_id, session, gone) =
-        (fake_agent.session_request().agent_id.clone(), fake_agent.session, vec![name.clone()]);
+    let agent_id = fake_agent.session_request().agent_id.clone();
+    let session = fake_agent.session;
+    let gone = vec![name.clone()];
     client.ask(v1::HeartbeatRequest { agent_id, session, retired: gone, ..Default::default() }).await?;
     cluster.replicas[leader].kill()?;
     cluster.replicas[leader].start("")?;

@@ -28,7 +28,9 @@ fn health_file(directory: &Path) -> PathBuf {
 
 /// Returns a pool spec that checks workers after one idle second, and retries one second after a failed check.
 fn pool_with_idle_checks(health: v1::HealthSettings) -> v1::PoolSpec {
-    let (retry_after, retry_after_max, retries) = (seconds(1), seconds(1), Some(100));
+    let retry_after = seconds(1);
+    let retry_after_max = seconds(1);
+    let retries = Some(100);
     let maintenance = v1::MaintenanceSettings { retry_after, retry_after_max, retries, ..Default::default() };
     v1::PoolSpec { idle_check: seconds(1), maintenance: Some(maintenance), health: Some(health), ..Default::default() }
 }
@@ -104,10 +106,8 @@ fn worker_is_unavailable_only_while_its_idle_check_runs() {
         async |cluster| {
             let began = next(cluster, "WORKER_RECHECKED", 0).await?;
             ensure!(began.cause == "IDLE_CHECK", "{began:?}");
-            let (cleaned, admitted) = (
-                next(cluster, "WORKER_CLEANED", began.revision).await?,
-                next(cluster, "WORKER_ADMITTED", began.revision).await?,
-            );
+            let cleaned = next(cluster, "WORKER_CLEANED", began.revision).await?;
+            let admitted = next(cluster, "WORKER_ADMITTED", began.revision).await?;
             ensure!(
                 cleaned.revision == admitted.revision,
                 "on offer in the entry of its report: {cleaned:?} {admitted:?}"

@@ -136,7 +136,8 @@ async fn check_error_statuses(terminal: &Terminal) -> Result<()> {
 fn mass_silence_raises_an_alarm_but_one_silent_agent_is_lost() {
     const AGENT_COUNT: usize = 8;
     with_cluster(ClusterOptions { agents: &[1], ..ClusterOptions::default() }, async |cluster| {
-        let (terminal, client) = (Terminal::of(cluster)?, cluster.client.clone());
+        let terminal = Terminal::of(cluster)?;
+        let client = cluster.client.clone();
         let spec = Some(pool_spec());
         client.write(v1::CreatePoolRequest { pool_id: "choir".into(), spec, ..Default::default() }).await?;
         let name = |at: usize| format!("pools/choir/workers/v-{at}");

@@ -30,7 +30,8 @@ fn ambiguous_leftovers_are_attributed_to_the_last_worker_returned() {
         cluster.all_available().await?;
         let left = tempfile::Builder::new().prefix("remuda-left-").tempfile_in("/dev/shm")?.into_temp_path();
         std::fs::remove_file(&left)?;
-        let (first, last) = (cluster.acquire().await?, cluster.acquire().await?);
+        let first = cluster.acquire().await?;
+        let last = cluster.acquire().await?;
         cluster.run_job(&last, "true").await?;
         cluster.run_job(&first, &format!("echo x > {}", left.display())).await?;
 

@@ -67,7 +67,8 @@ fn pool_with_extra_directory_and_short_timeout(directory: &Path) -> v1::PoolSpec
 async fn start_job_with_file(cluster: &Cluster, key: &LeaseKey) -> Result<(PathBuf, String)> {
     let endpoint = cluster.endpoint(0);
     let (_, port) = endpoint.rsplit_once(':').context("a port")?;
-    let (file, marker) = (extra_directory(cluster.directory()).join("kept"), format!("43.{port}{}", key.epoch));
+    let file = extra_directory(cluster.directory()).join("kept");
+    let marker = format!("43.{port}{}", key.epoch);
     cluster.start_job(key, &format!("echo kept > {}; exec sleep {marker}", file.display())).await?;
     until("the job's file", limits::WAIT, async || Ok(file.exists().then_some(()))).await?;
     Ok((file, marker))

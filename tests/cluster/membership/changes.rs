@@ -196,7 +196,8 @@ fn unsafe_membership_changes_are_rejected_with_a_hint() {
         ensure!(error.is("QUORUM_AT_RISK") && error.message().contains("only one that votes"), "{error:?}");
 
         let leads = leader(cluster).await?;
-        let (dead, other) = ((leads + 1) % 3, (leads + 2) % 3);
+        let dead = (leads + 1) % 3;
+        let other = (leads + 2) % 3;
         let ids = (id_of(cluster, dead).await?.to_string(), id_of(cluster, other).await?.to_string());
         cluster.replicas[dead].kill()?;
         // Do this immediately, while the leader still has a recent response from the dead replica.
@@ -244,7 +245,8 @@ fn removed_member_discards_its_old_data_when_it_rejoins() {
 fn replica_with_a_rolled_back_disk_is_replaced() {
     with_cluster(ClusterOptions::default(), async |cluster| {
         let rolled_back = (leader(cluster).await? + 1) % 3;
-        let (directory, image) = (data_dir(cluster, rolled_back), cluster.directory().join("image"));
+        let directory = data_dir(cluster, rolled_back);
+        let image = cluster.directory().join("image");
         let copy = |from: &PathBuf, to: &PathBuf| -> Result<()> {
             let status = std::process::Command::new("cp").arg("-r").args([from, to]).status()?;
             ensure!(status.success(), "cp ended with {status}");

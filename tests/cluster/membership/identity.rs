@@ -47,7 +47,8 @@ fn replica_refuses_to_start_with_a_missing_database() {
 fn replica_cannot_take_another_replicas_id() {
     with_cluster(ClusterOptions::default(), async |cluster| {
         let leader = cluster.leader(None).await?;
-        let (other, third) = ((leader + 1) % 3, (leader + 2) % 3);
+        let other = (leader + 1) % 3;
+        let third = (leader + 2) % 3;
         // The data directory determines the replica's ID, so a conflicting setting is an error.
         cluster.replicas[other].kill()?;
         cluster.replicas[other].settings(&[&format!("replica_id={}", third + 1)]);
@@ -57,7 +58,8 @@ fn replica_cannot_take_another_replicas_id() {
         // With an empty data directory and an ID that is taken, the replica must wait, because the membership lists a
         // different store for that ID.
         let elsewhere = cluster.directory().join("elsewhere");
-        let (id, directory) = (format!("replica_id={}", third + 1), format!("data_dir={}", elsewhere.display()));
+        let id = format!("replica_id={}", third + 1);
+        let directory = format!("data_dir={}", elsewhere.display());
         cluster.replicas[other].settings(&[&id, &directory]);
         cluster.replicas[other].start("")?;
         crate::fixture::cluster::until("it to wait", limits::WAIT, async || {

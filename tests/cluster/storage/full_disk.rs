@@ -110,7 +110,8 @@ fn mount_loop_disk(kind: &str) -> Result<Option<(TempDir, Mounted)>> {
         return skip("this machine has no loop devices");
     }
     let directory = tempfile::tempdir()?;
-    let (file, point) = (directory.path().join("disk"), directory.path().join("point"));
+    let file = directory.path().join("disk");
+    let point = directory.path().join("point");
     File::create(&file)?.set_len(DISK_SIZE)?;
     fs::create_dir(&point)?;
     let run = |program: &str, args: &[&str]| -> Result<()> {

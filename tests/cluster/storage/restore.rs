@@ -19,7 +19,8 @@ use crate::program;
 fn restores_a_cluster_from_backup_after_losing_all_disks() {
     with_unchecked_cluster(ClusterOptions { agents: &[3], ..ClusterOptions::default() }, async |cluster| {
         let terminal = Terminal::of(cluster)?;
-        let (kept, returned) = (cluster.acquire().await?, cluster.acquire().await?);
+        let kept = cluster.acquire().await?;
+        let returned = cluster.acquire().await?;
         let job = cluster.client.execution(&kept)?;
         job.start(vec!["cat".to_owned()], Default::default(), true).await?;
         let backup = path(cluster, "backup.tar");
@@ -88,8 +89,10 @@ async fn check_invalid_backup_commands(cluster: &Cluster, terminal: &Terminal, b
     drop(unread.stdout.take());
     let output = terminal.end(unread).await?;
     ensure!(output.status == 1 && output.err.contains("is incomplete"), "it passes for a backup: {output:?}");
-    let (good, bad) = (fs::read(backup)?, path(cluster, "bad.tar"));
-    let (mut damaged, middle) = (good.clone(), good.len() / 2);
+    let good = fs::read(backup)?;
+    let bad = path(cluster, "bad.tar");
+    let mut damaged = good.clone();
+    let middle = good.len() / 2;
     damaged[middle] ^= 1;
     let foreign = fs::read(&config)?;
     for (bytes, message) in [
@@ -105,7 +108,8 @@ async fn check_invalid_backup_commands(cluster: &Cluster, terminal: &Terminal, b
 
 /// Restores the first replica from the backup. The first attempt is crashed just before it finishes.
 async fn restore(cluster: &Cluster, terminal: &Terminal, backup: &str) -> Result<()> {
-    let (config, directory) = (path(cluster, "replica-1.toml"), cluster.directory().join("replica-1"));
+    let config = path(cluster, "replica-1.toml");
+    let directory = cluster.directory().join("replica-1");
     let args = ["backup", "restore", backup, "--config", &config];
     let mut dies = Command::new(program::path());
     let died = dies.args(args).env("REMUDA_FAILPOINTS", "identity.before_rename=abort").output().await?;
@@ -126,7 +130,8 @@ async fn restore(cluster: &Cluster, terminal: &Terminal, backup: &str) -> Result
 
 /// Reads a job's standard output until it exits.
 async fn output(job: &Execution) -> Result<Vec<u8>> {
-    let (mut attachment, mut written) = (job.attach(), Vec::new());
+    let mut attachment = job.attach();
+    let mut written = Vec::new();
     while let Some(part) = attachment.next().await {
         match part? {
             Output::Stdout(bytes) => written.extend(bytes),

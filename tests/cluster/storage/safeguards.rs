@@ -204,7 +204,8 @@ fn low_disk_rejects_new_leases_but_allows_renewals_and_returns() {
     /// A disk reserve larger than any real disk.
     const HUGE_RESERVE: &str = "storage.disk_reserve_bytes=1125899906842624";
     with_cluster(ClusterOptions::default(), async |cluster| {
-        let (key, other) = (cluster.acquire().await?, cluster.acquire().await?);
+        let key = cluster.acquire().await?;
+        let other = cluster.acquire().await?;
         restart_with(cluster, &[HUGE_RESERVE]).await?;
         for replica in 0..3 {
             until("the disk to count as low", limits::WAIT, async || {

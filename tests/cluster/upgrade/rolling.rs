@@ -68,7 +68,8 @@ async fn replace(cluster: &mut Cluster, replica: usize, program: &Path, earlier:
     let terminal = Terminal::with(earlier, cluster.endpoints(), cluster.directory())?;
     let mut process = cluster.replicas.remove(replica);
     let done = Cell::new(false);
-    let (there, done_there) = (&*cluster, &done);
+    let there = &*cluster;
+    let done_there = &done;
     let replacing = async {
         let replaced = restart(there, (replica, &mut process), program).await;
         done_there.set(true);
@@ -157,7 +158,8 @@ fn replicas_of_releases_between_the_first_and_the_last_are_upgraded_one_by_one()
 #[test]
 fn leases_and_waiters_from_before_an_upgrade_count_once_a_pool_is_shared() {
     on_every_release(async |cluster, earlier| {
-        let (old, new) = (Terminal::with(earlier, cluster.endpoints(), cluster.directory())?, Terminal::of(cluster)?);
+        let old = Terminal::with(earlier, cluster.endpoints(), cluster.directory())?;
+        let new = Terminal::of(cluster)?;
         let args = |verb, job, team| [verb, "--pool", "default", "--wait", "5m", "--job", job, "--job-label", team];
         for job in ["web-1", "web-2"] {
             old.ok(&[&args("acquire", job, "team=web")[..], &["--ttl", "5m"]].concat()).await?;
@@ -294,7 +296,8 @@ fn job_survives_an_agent_upgrade_with_old_replicas() {
 fn features_missing_from_old_releases_give_explicit_errors() {
     on_releases(&releases::before("382ab7a2"), async |cluster, _| {
         let terminal = Terminal::of(cluster)?;
-        let (project, file) = (cluster.directory().join("shop"), cluster.directory().join("pools.toml"));
+        let project = cluster.directory().join("shop");
+        let file = cluster.directory().join("pools.toml");
         std::fs::create_dir(&project)?;
         std::fs::write(&file, "[[pool]]\nname = \"ci\"\ncache_bytes = \"1GiB\"\n")?;
         terminal.fails(125, "AGENT_TOO_OLD", &["run", &project.display().to_string(), "--", "true"]).await?;

@@ -134,7 +134,8 @@ impl World {
     /// Sends a cleaning report, and schedules a retry in case there is no response.
     pub(super) fn report(&mut self, number: usize, id: &WorkerId, run: u64) {
         let agent = &mut self.agents[number];
-        let (process, instance) = (agent.id().to_string(), agent.instance);
+        let process = agent.id().to_string();
+        let instance = agent.instance;
         let Some(report) = agent.reports.get_mut(id).filter(|report| report.run == run) else { return };
         let request = v1::ReportCleaningRequest {
             agent_id: process.clone(),
@@ -166,7 +167,8 @@ impl World {
         }
         let about = self.agents[number].reports.iter().find(|(_, report)| report.ops.contains(&op));
         if let Some((id, report)) = about {
-            let (id, run) = (id.clone(), report.run);
+            let id = id.clone();
+            let run = report.run;
             self.agents[number].reports.remove(&id);
             self.step(number, &id, Input::ReportAnswered { run });
             if let Answer::Refused { reason, .. } = answer

@@ -96,7 +96,8 @@ impl World {
             if self.agents[number].instance != instance {
                 return;
             }
-            let (session, revision) = (sent.session, sent.revision);
+            let session = sent.session;
+            let revision = sent.revision;
             let assignment = Assignment::from_wire(message);
             self.step(number, id, Input::Assigned { session, revision, assignment });
         }

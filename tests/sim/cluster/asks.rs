@@ -134,7 +134,8 @@ impl World {
             // Include workers that were retired while the agent was away, so that it learns of that through its watch.
             let shown = |result: &Result<_, _>| matches!(result, Ok(_) | Err(Refusal::WorkerRetired { .. }));
             let served = opened.workers.iter().filter(|row| shown(&row.result)).map(|row| row.worker.clone()).collect();
-            let (session, revision) = (opened.session.0, opened.revision.0);
+            let session = opened.session.0;
+            let revision = opened.revision.0;
             self.send_duplicable(Message::Opened {
                 agent,
                 instance,

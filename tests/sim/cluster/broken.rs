@@ -20,7 +20,8 @@ impl World {
             return;
         }
         let Command::BeginReturn { epoch, .. } = &request.command else { return };
-        let (revision, effect) = (self.cluster.log.len() as u64 + 1, Effect::Returned { return_id: epoch.0 });
+        let revision = self.cluster.log.len() as u64 + 1;
+        let effect = Effect::Returned { return_id: epoch.0 };
         let leader = self.cluster.leader.as_ref().expect("only leaders are asked").replica;
         self.reply(leader, (from, op), Answer::Ok { revision, effect }, None);
     }

@@ -82,7 +82,8 @@ impl World {
 
     /// Partitions a deposed leader, which keeps acting as the leader until it learns of the new term.
     fn keep_deposed_leader(&mut self, mut old: Leader) {
-        let (now, term) = (self.now, old.term);
+        let now = self.now;
+        let term = old.term;
         if !old.cut {
             self.cut_off(&mut old);
         }

@@ -71,7 +71,8 @@ async fn next_run_reports_what_background_deletion_could_not_remove() {
     if !bench.roots.host().capabilities().own_uid {
         return skip("jobs have the agent's user");
     }
-    let (point, precious) = (bench.roots.aside().join("8-1/deep/point"), bench.outside.join("precious"));
+    let point = bench.roots.aside().join("8-1/deep/point");
+    let precious = bench.outside.join("precious");
     fs::create_dir_all(&point).unwrap();
     fs::write(&precious, "x").unwrap();
     fs::set_permissions(bench.roots.aside().join("8-1"), fs::Permissions::from_mode(0o700)).unwrap();

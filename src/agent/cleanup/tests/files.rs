@@ -98,7 +98,8 @@ async fn deletes_unusual_names_and_file_types() {
 #[tokio::test]
 async fn symlinks_are_removed_and_not_followed() {
     for bench in test_hosts() {
-        let (work, guarded) = (create_work_dir(&bench), guarded(&bench));
+        let work = create_work_dir(&bench);
+        let guarded = guarded(&bench);
         symlink(&guarded, work.join("link")).unwrap();
         symlink("..", work.join("up")).unwrap();
         symlink("/proc/self/cwd", work.join("magic")).unwrap();
@@ -117,12 +118,15 @@ async fn symlinks_are_removed_and_not_followed() {
 #[tokio::test]
 async fn does_not_follow_symlinks_swapped_in_during_the_walk() {
     for bench in test_hosts() {
-        let (work, guarded) = (create_work_dir(&bench), guarded(&bench));
+        let work = create_work_dir(&bench);
+        let guarded = guarded(&bench);
         // Keep the working directory open, so that the thread can still reach it after it has been moved aside.
         let directory = Arc::new(open(&work));
         let done = Arc::new(AtomicBool::new(false));
         let swapper = std::thread::spawn({
-            let (directory, done, guarded) = (directory.clone(), done.clone(), guarded.clone());
+            let directory = directory.clone();
+            let done = done.clone();
+            let guarded = guarded.clone();
             move || {
                 let mut swaps = 0_u64;
                 while !done.load(Ordering::Relaxed) {
@@ -192,7 +196,8 @@ async fn clears_immutable_and_append_only_flags() {
 #[tokio::test]
 async fn mounts_are_unmounted_and_never_entered() {
     for bench in test_hosts() {
-        let (work, guarded) = (create_work_dir(&bench), guarded(&bench));
+        let work = create_work_dir(&bench);
+        let guarded = guarded(&bench);
         let point = work.join("a mount");
         fs::create_dir(&point).unwrap();
         if rustix::mount::mount_bind(&guarded, &point).is_err() {
@@ -213,7 +218,8 @@ async fn mounts_are_unmounted_and_never_entered() {
 #[tokio::test]
 async fn unmounts_a_busy_mount_and_one_over_the_lease_directory() {
     let bench = TestHost::without(&["cgroup"]);
-    let (work, guarded) = (create_work_dir(&bench), guarded(&bench));
+    let work = create_work_dir(&bench);
+    let guarded = guarded(&bench);
     let directory = bench.roots.lease(7).folder();
     fs::create_dir(work.join("busy")).unwrap();
     if rustix::mount::mount_bind(&guarded, work.join("busy")).is_err() {
@@ -229,7 +235,8 @@ async fn unmounts_a_busy_mount_and_one_over_the_lease_directory() {
 #[tokio::test]
 async fn keeps_operator_mounts_and_removes_job_mounts() {
     let bench = TestHost::without(&["cgroup"]);
-    let (cache, guarded) = (bench.outside.join("cache"), guarded(&bench));
+    let cache = bench.outside.join("cache");
+    let guarded = guarded(&bench);
     let [operators, jobs] = ["operators", "jobs"].map(|name| cache.join(name));
     fs::create_dir_all(&operators).unwrap();
     fs::create_dir_all(&jobs).unwrap();
@@ -265,7 +272,8 @@ async fn run_job_and_mount(bench: &TestHost, epoch: u64, plan: &CleaningPlan, so
 #[tokio::test]
 async fn every_run_keeps_operator_mounts_in_extra_directories() {
     for bench in test_hosts() {
-        let (cache, guarded) = (bench.outside.join("cache"), guarded(&bench));
+        let cache = bench.outside.join("cache");
+        let guarded = guarded(&bench);
         let operators = cache.join("deep/er/operators");
         fs::create_dir_all(&operators).unwrap();
         fs::write(cache.join("deep/er/file"), "x").unwrap();
@@ -301,7 +309,8 @@ async fn every_run_keeps_operator_mounts_in_extra_directories() {
 #[tokio::test]
 async fn does_not_empty_a_job_mount_over_an_extra_directory() {
     let bench = TestHost::without(&["cgroup"]);
-    let (cache, guarded) = (bench.outside.join("cache"), guarded(&bench));
+    let cache = bench.outside.join("cache");
+    let guarded = guarded(&bench);
     fs::create_dir(&cache).unwrap();
     fs::write(cache.join("below"), "of the job").unwrap();
     let mut plan = plan(&BASIC_STEPS);
@@ -378,7 +387,8 @@ async fn keeps_an_operator_mount_on_the_worker_directory() {
 #[tokio::test]
 async fn mount_over_the_state_directory_fails_every_step() {
     let bench = TestHost::without(&["cgroup"]);
-    let (state, guarded) = (bench.outside.parent().unwrap().join("state"), guarded(&bench));
+    let state = bench.outside.parent().unwrap().join("state");
+    let guarded = guarded(&bench);
     if rustix::mount::mount_bind(&guarded, &state).is_err() {
         return skip("no right to mount");
     }
@@ -392,7 +402,8 @@ async fn mount_over_the_state_directory_fails_every_step() {
 #[tokio::test]
 async fn leftovers_of_a_stop_only_plan_do_not_become_the_baseline() {
     let bench = TestHost::without(&["cgroup"]);
-    let (work, guarded) = (create_work_dir(&bench), guarded(&bench));
+    let work = create_work_dir(&bench);
+    let guarded = guarded(&bench);
     fs::create_dir(work.join("m")).unwrap();
     if rustix::mount::mount_bind(&guarded, work.join("m")).is_err() {
         return skip("no right to mount");
@@ -446,7 +457,9 @@ async fn extra_directories_are_emptied_but_kept() {
 #[tokio::test]
 async fn symlinked_extra_directory_is_rejected_after_a_job_retargets_it() {
     let bench = TestHost::uncontained(&["cgroup"]);
-    let (guarded, disk, cache) = (guarded(&bench), bench.outside.join("disk"), bench.outside.join("cache"));
+    let guarded = guarded(&bench);
+    let disk = bench.outside.join("disk");
+    let cache = bench.outside.join("cache");
     fs::create_dir(&disk).unwrap();
     symlink(&disk, &cache).unwrap();
     let mut plan = plan(&BASIC_STEPS);
@@ -478,7 +491,8 @@ async fn symlinked_extra_directory_is_rejected_after_a_job_retargets_it() {
 async fn handles_files_created_during_cleaning() {
     let bench = TestHost::without(&["cgroup"]);
     let work = create_work_dir(&bench);
-    let (directory, done) = (open(&work), Arc::new(AtomicBool::new(false)));
+    let directory = open(&work);
+    let done = Arc::new(AtomicBool::new(false));
     let grower = std::thread::spawn({
         let done = done.clone();
         move || {

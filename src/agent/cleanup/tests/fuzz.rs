@@ -58,8 +58,10 @@ fn open_random_directories(top: &Path, random: &mut Random) -> Vec<OwnedFd> {
 fn change(directories: &[OwnedFd], guarded: &Path, random: &mut Random) -> bool {
     const NAMES: [&str; 6] = ["a", "b", "c", "inner", "-", "\u{1f40e}"];
     let mut name = || NAMES[random.below(NAMES.len())];
-    let (one, other) = (name(), name());
-    let (here, there) = (&directories[random.below(directories.len())], &directories[random.below(directories.len())]);
+    let one = name();
+    let other = name();
+    let here = &directories[random.below(directories.len())];
+    let there = &directories[random.below(directories.len())];
     let done = match random.below(12) {
         0 | 1 => rustix::fs::mkdirat(here, one, Mode::RWXU),
         2 => rustix::fs::symlinkat(guarded, here, one),
@@ -135,7 +137,8 @@ fn rounds(seed: u64, mut enough: impl FnMut(u64) -> bool) -> (u64, u64) {
     let directory = fs::canonicalize(place.path()).unwrap();
     let guarded = create_guarded_directory(&directory);
     let before = snapshot(&guarded);
-    let (mut round, changes) = (0, Arc::new(AtomicU64::new(0)));
+    let mut round = 0;
+    let changes = Arc::new(AtomicU64::new(0));
     while !enough(round) {
         let round_seed = seed.wrapping_add(round);
         // The generator's state must not be zero, or it would stay zero.
@@ -148,8 +151,9 @@ fn rounds(seed: u64, mut enough: impl FnMut(u64) -> bool) -> (u64, u64) {
             (0..limits::MUTATOR_THREADS).map(|_| open_random_directories(&tree.top, &mut random)).collect();
         for (opponent, directories) in (0..).zip(held) {
             let guarded = guarded.clone();
-            let (done, changes, mut random) =
-                (done.clone(), changes.clone(), Random(round_seed << 8 | opponent << 1 | 1_u64));
+            let done = done.clone();
+            let changes = changes.clone();
+            let mut random = Random(round_seed << 8 | opponent << 1 | 1_u64);
             opponents.push(std::thread::spawn(move || {
                 let until = Instant::now() + limits::MUTATION_DURATION;
                 while !done.load(Ordering::Relaxed) && Instant::now() < until {
@@ -198,7 +202,8 @@ fn walks_survive_concurrent_modification() {
 #[ignore = "takes ten minutes; `make fuzz`"]
 fn walks_that_somebody_works_against_for_long() {
     let seconds = std::env::var("REMUDA_FUZZ_SECONDS").ok().and_then(|text| text.parse().ok());
-    let (begun, long) = (Instant::now(), seconds.map_or(limits::DEFAULT_FUZZ_DURATION, Duration::from_secs));
+    let begun = Instant::now();
+    let long = seconds.map_or(limits::DEFAULT_FUZZ_DURATION, Duration::from_secs);
     let (rounds, changes) = rounds(seed(), |_| begun.elapsed() >= long);
     println!("{rounds} walks with {changes} changes under them in {:?}, from seed {}", begun.elapsed(), seed());
 }
@@ -209,7 +214,8 @@ fn walks_that_somebody_works_against_for_long() {
 fn walks_by_what_they_reach() {
     let place = tempfile::tempdir().unwrap();
     let directory = fs::canonicalize(place.path()).unwrap();
-    let (guarded, top) = (create_guarded_directory(&directory), directory.join("tree"));
+    let guarded = create_guarded_directory(&directory);
+    let top = directory.join("tree");
     let before = snapshot(&guarded);
     bolero::check!().for_each(|orders: &[u8]| {
         fs::create_dir(&top).unwrap();

@@ -189,7 +189,8 @@ async fn run_job_leaving(bench: &TestHost, epoch: u64, left: &SharedMemoryFiles)
 
 #[tokio::test]
 async fn uncontained_leftovers_fail_cleaning_until_an_operator_accepts_them() {
-    let (bench, left) = (TestHost::uncontained(&[]), SharedMemoryFiles::of("left"));
+    let bench = TestHost::uncontained(&[]);
+    let left = SharedMemoryFiles::of("left");
     assert!(clean(&bench, 6, &default_plan("left")).await.steps.iter().all(|step| step.observed));
     run_job_leaving(&bench, 7, &left).await;
     for run in [8, 9] {
@@ -217,7 +218,8 @@ async fn uncontained_leftovers_fail_cleaning_until_an_operator_accepts_them() {
 
 #[tokio::test]
 async fn files_open_in_another_process_are_not_residue() {
-    let (bench, left) = (TestHost::uncontained(&[]), SharedMemoryFiles::of("used"));
+    let bench = TestHost::uncontained(&[]);
+    let left = SharedMemoryFiles::of("used");
     run_job_leaving(&bench, 7, &left).await;
     let used = left.0.each_ref().map(|path| fs::File::options().append(true).open(path).unwrap());
     assert_clean(&bench, &clean(&bench, 8, &default_plan("used")).await);
@@ -226,7 +228,8 @@ async fn files_open_in_another_process_are_not_residue() {
 
 #[tokio::test]
 async fn shared_leftovers_are_blamed_on_the_last_worker_cleaned() {
-    let (bench, left) = (TestHost::uncontained(&[]), SharedMemoryFiles::of("shared"));
+    let bench = TestHost::uncontained(&[]);
+    let left = SharedMemoryFiles::of("shared");
     let other = bench.roots.host().roots("pools/ci/workers/w-2").unwrap();
     let spec = supervisor::JobSpec { command: vec!["sleep".into(), "1000".into()], ..Default::default() };
     crate::worker::start_job(&other.lease(3), &spec).await.unwrap();

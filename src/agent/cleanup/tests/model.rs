@@ -206,7 +206,8 @@ fn walker_matches_the_reference_implementation() {
     } else {
         skip("no right to mount: trees without mounts only");
     }
-    let (mut kept, mut entries) = (0, 0);
+    let mut kept = 0;
+    let mut entries = 0;
     for seed in 1..=limits::TREES {
         for openat2 in [true, false] {
             let [ours, theirs] =
@@ -245,8 +246,10 @@ fn walker_outlasts_a_process_that_refills_a_directory() {
     /// The minimum number of rounds, and the minimum total number of refills during walks.
     const MIN_ROUNDS_AND_REFILLS: (usize, u64) = (60, 20);
     // The number of rounds needed depends on scheduling, so allow plenty of time.
-    let (begun, timeout) = (std::time::Instant::now(), Duration::from_secs(60));
-    let (mut round, mut filled) = (0, 0);
+    let begun = std::time::Instant::now();
+    let timeout = Duration::from_secs(60);
+    let mut round = 0;
+    let mut filled = 0;
     while (round < MIN_ROUNDS_AND_REFILLS.0 || filled < MIN_ROUNDS_AND_REFILLS.1) && begun.elapsed() < timeout {
         let place = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
         let inner = place.path().join("above/inner");

@@ -24,7 +24,8 @@ async fn hook_runs_at_its_position_in_the_plan() {
     let pid = bench.outside.join("pid");
     let lease = bench.start(7, &format!("echo $$ > {}; touch file; exec sleep 1000", pid.display())).await;
     wait_for_pid_file(&pid).await;
-    let (lives, file) = (format!("kill -0 $(cat {})", pid.display()), lease.work().join("file"));
+    let lives = format!("kill -0 $(cat {})", pid.display());
+    let file = lease.work().join("file");
     let mut plan = plan(&BASIC_STEPS);
     plan.steps.insert(0, hook("pre-clean", &format!("{lives} && test -e {}", file.display()), HOOK_TIMEOUT));
     plan.steps.insert(3, hook("clean", &format!("! {lives} && test -e {}", file.display()), HOOK_TIMEOUT));
@@ -81,7 +82,8 @@ fn server(responses: &'static [&'static str]) -> (String, WebhookServer) {
         for response in responses {
             let (stream, _) = listener.accept().unwrap();
             let mut reader = BufReader::new(stream);
-            let (mut head, mut length) = (String::new(), 0);
+            let mut head = String::new();
+            let mut length = 0;
             while !head.ends_with("\r\n\r\n") {
                 let before = head.len();
                 reader.read_line(&mut head).unwrap();
@@ -166,8 +168,8 @@ async fn cancelling_a_webhook_that_hangs_is_quick() {
         ..Step::default()
     });
     let plan = CleaningPlan { steps: plan.steps[3..].to_vec(), ..plan };
-    let (target, cancel) =
-        (Target { roots: bench.roots.clone(), run: 8, job: String::new() }, CancellationToken::new());
+    let target = Target { roots: bench.roots.clone(), run: 8, job: String::new() };
+    let cancel = CancellationToken::new();
     let running = tokio::spawn({
         let cancel = cancel.clone();
         async move { run(&plan, &target, cancel).await }

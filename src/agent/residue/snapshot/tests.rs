@@ -16,7 +16,8 @@ fn lines(found: &[Difference]) -> Vec<&str> {
 
 #[test]
 fn existing_items_are_residue_only_for_a_dedicated_user() {
-    let (before, now) = (snapshot_with(SOCKETS_SUBJECT, &["a", "b"]), snapshot_with(SOCKETS_SUBJECT, &["a", "a", "c"]));
+    let before = snapshot_with(SOCKETS_SUBJECT, &["a", "b"]);
+    let now = snapshot_with(SOCKETS_SUBJECT, &["a", "a", "c"]);
     let wanted = SnapshotScope::default();
     assert_eq!(
         lines(&now.differences_from(Some(&before), false, &wanted)),
@@ -62,10 +63,8 @@ fn allowed_items_match_by_prefix() {
         let step = Step { kind: Kind::Baseline.into(), baseline: Some(rules), ..Step::default() };
         SnapshotScope::from_plan(&CleaningPlan { steps: vec![step], ..CleaningPlan::default() })
     };
-    let (before, mut now) = (
-        snapshot_with(SOCKETS_SUBJECT, &[]),
-        snapshot_with(SOCKETS_SUBJECT, &["tcp 1.2.3.4:80 of 0", "tcp 1.2.3.4:81 of 0"]),
-    );
+    let before = snapshot_with(SOCKETS_SUBJECT, &[]);
+    let mut now = snapshot_with(SOCKETS_SUBJECT, &["tcp 1.2.3.4:80 of 0", "tcp 1.2.3.4:81 of 0"]);
     let left =
         |now: &HostSnapshot, prefixes: &[&str]| now.differences_from(Some(&before), false, &allowed(prefixes)).len();
     assert_eq!([left(&now, &[]), left(&now, &["sockets tcp 1.2.3.4:80"]), left(&now, &["sockets"])], [2, 1, 0]);
@@ -79,8 +78,8 @@ fn allowed_items_match_by_prefix() {
 
 #[test]
 fn accepted_differences_are_no_longer_reported() {
-    let (mut before, now) =
-        (snapshot_with(TIMERS_SUBJECT, &["x 1", "y"]), snapshot_with(TIMERS_SUBJECT, &["x 2", "y"]));
+    let mut before = snapshot_with(TIMERS_SUBJECT, &["x 1", "y"]);
+    let now = snapshot_with(TIMERS_SUBJECT, &["x 2", "y"]);
     let wanted = SnapshotScope::default();
     let found = now.differences_from(Some(&before), false, &wanted);
     assert_eq!(lines(&found), ["x 2", "x 1 is gone"]);
@@ -116,8 +115,8 @@ fn expired_timers_are_not_reported_as_gone() {
 
 #[test]
 fn reports_new_containers_regardless_of_the_job_user() {
-    let (before, now) =
-        (snapshot_with(UNITS_SUBJECT, &["docker/1"]), snapshot_with(UNITS_SUBJECT, &["docker/1", "docker/2"]));
+    let before = snapshot_with(UNITS_SUBJECT, &["docker/1"]);
+    let now = snapshot_with(UNITS_SUBJECT, &["docker/1", "docker/2"]);
     for own_user in [false, true] {
         assert_eq!(lines(&now.differences_from(Some(&before), own_user, &SnapshotScope::default())), ["docker/2"]);
         assert!(

@@ -37,7 +37,8 @@ pub(crate) struct Device {
 impl Device {
     /// Returns a sorted list of the devices in a host's /dev that everyone, or one of these groups, can open.
     pub(crate) fn list_accessible(dev: &Path, groups: &[u32]) -> Vec<Self> {
-        let (mut found, mut pending) = (Vec::new(), vec![(PathBuf::new(), MAX_DEPTH)]);
+        let mut found = Vec::new();
+        let mut pending = vec![(PathBuf::new(), MAX_DEPTH)];
         while let Some((directory, depth)) = pending.pop() {
             for entry in fs::read_dir(dev.join(&directory)).into_iter().flatten().flatten() {
                 let path = directory.join(entry.file_name());
@@ -92,7 +93,8 @@ mod tests {
 
     #[test]
     fn root_gets_the_same_device_access_as_an_ordinary_job() {
-        let (host, root) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let host = tempfile::tempdir().unwrap();
+        let root = tempfile::tempdir().unwrap();
         fs::create_dir(host.path().join("dri")).unwrap();
         let nodes =
             [("null", 0o666, 0), ("kmsg", 0o644, 0), ("kvm", 0o660, 7), ("vda", 0o660, 6), ("dri/card", 0o640, 7)];

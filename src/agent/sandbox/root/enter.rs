@@ -96,7 +96,8 @@ impl LeaseRoot {
         rustix::thread::move_into_link_name_space(mounts.as_fd(), Some(LinkNameSpaceType::Mount))?;
         // Create files as the job's user, because the root's file systems cannot store files owned by the host's root.
         let as_job = |make: &dyn Fn() -> io::Result<()>| {
-            let (user, group) = (rustix::fs::Uid::from_raw(self.spec.ids), rustix::fs::Gid::from_raw(self.spec.ids));
+            let user = rustix::fs::Uid::from_raw(self.spec.ids);
+            let group = rustix::fs::Gid::from_raw(self.spec.ids);
             rustix::thread::set_thread_res_gid(None, group, None)?;
             rustix::thread::set_thread_res_uid(None, user, None)?;
             let made = make();
@@ -140,7 +141,8 @@ impl LeaseRoot {
     pub(crate) fn open_terminal(first: Id) -> io::Result<OwnedFd> {
         let root =
             rustix::fs::open(format!("/proc/{}/root", first.pid), OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
-        let (flags, resolve) = (OFlags::PATH | OFlags::CLOEXEC, ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS);
+        let flags = OFlags::PATH | OFlags::CLOEXEC;
+        let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS;
         let handle = rustix::fs::openat2(root, "dev/pts/ptmx", flags, Mode::empty(), resolve).context("/dev/pts")?;
         // Check the file system, because the job may have mounted something else there.
         if rustix::fs::fstatfs(&handle)?.f_type != DEVPTS_MAGIC {

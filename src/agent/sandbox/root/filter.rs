@@ -47,8 +47,8 @@ fn encode_rule_batch() -> Vec<u8> {
         &[u32_attribute(1, 0), nested_attribute(2, &[nested_attribute(2, &[u32_attribute(1, 0)])])],
     );
     let rule = [interface, equals(b"eth0\0"), protocol, equals(&[6]), flags, equals(&[0]), drop];
-    let (table, on_input) =
-        (string_attribute(1, "remuda"), nested_attribute(4, &[u32_attribute(1, 1), u32_attribute(2, 0)]));
+    let table = string_attribute(1, "remuda");
+    let on_input = nested_attribute(4, &[u32_attribute(1, 1), u32_attribute(2, 0)]);
     let messages = [
         netlink_message(NFNL_MSG_BATCH_BEGIN, &[]),
         netlink_message(NEW_TABLE_MESSAGE, std::slice::from_ref(&table)),

@@ -158,7 +158,8 @@ fn unsupported_error(what: &str) -> io::Error {
 
 fn unsupported_on_kernel(release: &str, what: &str) -> io::Error {
     let mut numbers = release.split(['.', '-']).map(|number| number.parse::<u32>().unwrap_or(0));
-    let (major, minor) = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
+    let major = numbers.next().unwrap_or(0);
+    let minor = numbers.next().unwrap_or(0);
     io::Error::other(if (major, minor) < (5, 19) {
         format!("Linux {major}.{minor} {what}: a fresh root needs 5.19")
     } else {

@@ -68,7 +68,8 @@ fn create_root(directory: &Path, group: &Path) -> io::Result<Id> {
     rustix::thread::set_thread_groups(&[])?;
     move_into_link_name_space(namespaces.user.as_fd(), Some(LinkNameSpaceType::User))
         .context("enter the user namespace")?;
-    let (log, mut pasta) = (directory.join("pasta.log"), None);
+    let log = directory.join("pasta.log");
+    let mut pasta = None;
     if let Some(namespace) = &namespaces.network {
         pasta =
             spec.network.needs_pasta().then(|| spec.network.start_pasta(namespace, File::create(&log)?)).transpose()?;

@@ -141,7 +141,8 @@ pub(super) fn allow_tun_access(staging: &Path) -> io::Result<()> {
 pub(super) fn bring_up_loopback() -> io::Result<()> {
     const NLM_F_REQUEST: u16 = 1;
     const RTM_NEWLINK: u16 = 16;
-    let (index, up) = (1_u32.to_ne_bytes(), libc::IFF_UP.to_ne_bytes());
+    let index = 1_u32.to_ne_bytes();
+    let up = libc::IFF_UP.to_ne_bytes();
     // The message is a `struct nlmsghdr` followed by a `struct ifinfomsg` (see rtnetlink(7)).
     let header =
         [&32_u32.to_ne_bytes()[..], &RTM_NEWLINK.to_ne_bytes(), &NLM_F_REQUEST.to_ne_bytes(), &[0; 8]].concat();
@@ -167,7 +168,9 @@ mod tests {
 
     #[test]
     fn a_host_without_a_default_route_has_an_interface() {
-        let (head, near, far) = ("Iface\tDestination\n", "docker0\t000011AC\t0\n", "eth0\t00000000\t1\n");
+        let head = "Iface\tDestination\n";
+        let near = "docker0\t000011AC\t0\n";
+        let far = "eth0\t00000000\t1\n";
         assert_eq!(default_interface(&[head, near, far].concat()).as_deref(), Some("eth0"));
         assert_eq!(default_interface(&[head, near].concat()).as_deref(), Some("docker0"));
         assert_eq!(default_interface(head), None);

@@ -45,14 +45,17 @@ pub struct Wanted {
 ///
 /// Fails if the stream is truncated or contains a file that was not requested, or if the disk is full.
 pub fn fetch(wanted: &Wanted, from: impl Read, report: &mut Report) -> io::Result<Vec<PathBuf>> {
-    let (mut from, mut tree, mut fetched) = (Reader::new(from)?, ProjectTree::new(&wanted.top), Vec::new());
+    let mut from = Reader::new(from)?;
+    let mut tree = ProjectTree::new(&wanted.top);
+    let mut fetched = Vec::new();
     loop {
         let file = match from.next()? {
             Part::File(file) => file,
             Part::Done(_) => return Ok(fetched),
             _ => return Err(protocol_error("received an unexpected message")),
         };
-        let (kind, path) = (files::validated_file_type(&file)?, as_path(&file.path));
+        let kind = files::validated_file_type(&file)?;
+        let path = as_path(&file.path);
         if kind == FileType::Directory || !wanted.paths.iter().any(|asked| pattern::matches_path_or_parent(asked, path))
         {
             return Err(protocol_error(&format!("{} was not asked for", shown(path))));
@@ -96,7 +99,8 @@ fn receive_result(
     from: &mut Reader<impl Read>,
     report: &mut Report,
 ) -> io::Result<Option<Hash>> {
-    let (path, mut hasher) = (as_path(&file.path), blake3::Hasher::new());
+    let path = as_path(&file.path);
+    let mut hasher = blake3::Hasher::new();
     let with_context = |error: io::Error| with_path(path, &error);
     let is_whole = if FileType::from_raw_mode(file.mode) == FileType::Symlink {
         let Some(target) = from.read_link_target()? else { return Ok(None) };
@@ -137,7 +141,8 @@ fn place_result(
     new: &Path,
     report: &mut Report,
 ) -> io::Result<Option<PathBuf>> {
-    let (mut path, place) = (file.path.clone(), tree.path(&file.path));
+    let mut path = file.path.clone();
+    let place = tree.path(&file.path);
     // Compare only the file type and the owner's executable bit.
     let has_same_mode = |old: &Metadata| files::mode_of(old).is_some_and(|mode| (mode ^ file.mode) & !0o677 == 0);
     match tree.metadata(&path)? {

@@ -52,7 +52,8 @@ pub(super) struct FileStamp {
 
 impl FileStamp {
     pub(super) fn of(found: &Metadata) -> Self {
-        let (written, changed) = ((found.mtime(), found.mtime_nsec()), (found.ctime(), found.ctime_nsec()));
+        let written = (found.mtime(), found.mtime_nsec());
+        let changed = (found.ctime(), found.ctime_nsec());
         Self { size: found.len(), inode: found.ino(), written, changed }
     }
 

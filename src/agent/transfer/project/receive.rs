@@ -24,7 +24,8 @@ use crate::transfer::{is_below, with_path};
 
 /// Receives a project and makes the working directory match it.
 pub(in crate::transfer) fn receive(place: &ProjectLocation, from: impl Read, to: impl Write) -> io::Result<()> {
-    let (mut from, mut to) = (Reader::new(from)?, Writer::new(to)?);
+    let mut from = Reader::new(from)?;
+    let mut to = Writer::new(to)?;
     let Part::Offer(offer) = from.next()? else { return Err(protocol_error("expected a project offer")) };
     let key = SigningKey::try_from(offer.key).map_err(|_| protocol_error("the offer has no valid key"))?;
     // Allow one sync at a time, if the file system supports locks.
@@ -141,7 +142,9 @@ impl IncomingProject {
     }
 
     fn write(&mut self, file: ProjectFile, from: &mut Reader<impl Read>) -> io::Result<()> {
-        let (kind, path, mut hasher) = (files::validated_file_type(&file)?, &file.path, blake3::Hasher::new());
+        let kind = files::validated_file_type(&file)?;
+        let path = &file.path;
+        let mut hasher = blake3::Hasher::new();
         let written = if kind == FileType::RegularFile {
             self.write_content(&file, from, &mut hasher)?
         } else {

@@ -139,7 +139,8 @@ struct ResultLister<'a> {
 impl ResultLister<'_> {
     /// Lists a file or a directory tree, and returns the latest change time of its files.
     fn list(&mut self, named: &Path) -> Option<SystemTime> {
-        let (mut pending, mut newest) = (vec![(named.to_owned(), fs::metadata(named))], None);
+        let mut pending = vec![(named.to_owned(), fs::metadata(named))];
+        let mut newest = None;
         while let Some((place, found)) = pending.pop() {
             let path = place.strip_prefix(self.top).unwrap_or(&place).to_owned();
             if path.file_name().is_some_and(|name| name == ".git" || stage::is_staging_name(name)) {

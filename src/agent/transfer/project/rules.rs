@@ -8,7 +8,8 @@ use ignore::gitignore::{Gitignore, GitignoreBuilder};
 
 /// Parses an ignore file. Returns its patterns, and the line number and error of each invalid line.
 pub(super) fn parse_ignore_file(text: &str) -> (Gitignore, Vec<(usize, String)>) {
-    let (mut builder, mut errors) = (GitignoreBuilder::new("."), Vec::new());
+    let mut builder = GitignoreBuilder::new(".");
+    let mut errors = Vec::new();
     for (number, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {
         // Escape braces, which git treats literally but the library would treat as alternatives.
         let line = line.replace("\\{", "{").replace("\\}", "}").replace('{', "\\{").replace('}', "\\}");
@@ -56,7 +57,8 @@ impl Rules {
             return None;
         }
         path.ancestors().skip(1).find_map(|directory| {
-            let (patterns, rest) = (self.0.get(directory)?, path.strip_prefix(directory).ok()?);
+            let patterns = self.0.get(directory)?;
+            let rest = path.strip_prefix(directory).ok()?;
             ignore_decision(&patterns.matched_path_or_any_parents(rest, is_directory))
         })
     }

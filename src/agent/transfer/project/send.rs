@@ -80,7 +80,8 @@ pub fn send(
     report: &mut Report,
 ) -> io::Result<Sent> {
     let Source { top, paths, id, key, index: index_file, ignored } = source;
-    let (mut from, mut to) = (Reader::new(from)?, Writer::new(to)?);
+    let mut from = Reader::new(from)?;
+    let mut to = Writer::new(to)?;
     // Send the offer first, so that the worker scans its files while we scan ours.
     to.send_now(Part::Offer(ProjectOffer { id, key: key.to_vec() }))?;
     let index = index_file.as_deref().map(|file| Index::load(file, &key)).unwrap_or_default();

@@ -76,7 +76,8 @@ impl StrayFileSweep<'_> {
         files::grant_owner_access(&place);
         let entries = fs::read_dir(&place).and_then(Iterator::collect::<io::Result<Vec<_>>>);
         let entries = entries.map_err(|error| with_path(as_path(directory), &error))?;
-        let (ignore_file, before) = (place.join(".gitignore"), self.git.len());
+        let ignore_file = place.join(".gitignore");
+        let before = self.git.len();
         let applies = depth > 0 || self.files.contains_key(&within(b".gitignore"));
         if applies && entries.iter().any(|entry| entry.file_name() == ".gitignore") {
             self.git.push((
@@ -88,7 +89,8 @@ impl StrayFileSweep<'_> {
             }
         }
         for entry in entries {
-            let (name, is_directory) = (entry.file_name(), entry.file_type().is_ok_and(|kind| kind.is_dir()));
+            let name = entry.file_name();
+            let is_directory = entry.file_type().is_ok_and(|kind| kind.is_dir());
             let path = within(name.as_bytes());
             if self.files.contains_key(&path) || self.project_directories.contains(&path[..]) {
                 if is_directory {

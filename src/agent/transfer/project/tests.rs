@@ -74,7 +74,8 @@ impl SyncFixture {
             ignored: ProjectDone { git: true, ..ProjectDone::default() },
         };
         let place = ProjectLocation { folder: self.path("there"), list: self.path("list"), lease };
-        let ((asked, ask), (answered, answer)) = (io::pipe()?, io::pipe()?);
+        let (asked, ask) = io::pipe()?;
+        let (answered, answer) = io::pipe()?;
         let worker = std::thread::spawn(move || receive(&place, asked, answer));
         let sent = send(source, (answered, ask), (&Progress::default(), |_| {}), &mut Report::new(drop));
         worker.join().unwrap().and(sent)
@@ -124,7 +125,8 @@ fn edit(pair: &SyncFixture, side: &str, random: &mut impl rand::Rng) -> io::Resu
 #[test]
 fn worker_matches_the_client_after_random_edits() {
     for seed in 0..60 {
-        let (pair, mut random) = (SyncFixture::new(), rand::rngs::StdRng::seed_from_u64(seed));
+        let pair = SyncFixture::new();
+        let mut random = rand::rngs::StdRng::seed_from_u64(seed);
         fs::write(pair.path("outside/a"), "not the project's").unwrap();
         for round in 0..4 {
             for side in ["here", "there"] {

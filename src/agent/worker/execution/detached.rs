@@ -64,7 +64,8 @@ impl Executions {
     }
 
     async fn hold_lease(&self, lease: &LeasePaths, DetachedJob { job, secret, results }: DetachedJob) {
-        let (worker, epoch) = (lease.roots().worker().to_owned(), lease.epoch());
+        let worker = lease.roots().worker().to_owned();
+        let epoch = lease.epoch();
         let proof = LeaseProof { worker: worker.clone(), epoch, secret: secret.clone(), granted_revision: 0 };
         let finished = async {
             let exit = wait_for_exit(lease).await?;
@@ -160,7 +161,8 @@ pub(super) async fn wait_until_spawned(execution: &LeasePaths) {
 
 /// Waits for a command to end and returns its exit status, or `None` if it was lost or never started.
 async fn wait_for_exit(execution: &LeasePaths) -> Option<Exit> {
-    let (changes, began) = (Changes::of(execution), Instant::now());
+    let changes = Changes::of(execution);
+    let began = Instant::now();
     loop {
         match execution_state(execution).await {
             Ok(ExecutionState::Ended(exit)) => return Some(exit),

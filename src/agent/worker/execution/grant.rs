@@ -91,7 +91,8 @@ async fn look_up_lease(workers: &Arc<Workers>, proof: &LeaseProof) -> Status {
 /// zero if the worker has no lease.
 pub(super) fn stale_epoch_error(proof: &LeaseProof, newer: u64) -> Status {
     let message = format!("the lease with epoch {} is not the worker's current lease", proof.epoch);
-    let (presented, current) = (proof.epoch.to_string(), newer.to_string());
+    let presented = proof.epoch.to_string();
+    let current = newer.to_string();
     let facts = [("worker", proof.worker.as_str()), ("presented", &presented), ("current", &current)];
     refusal_error(Code::FailedPrecondition, "STALE_LEASE", &message, &facts)
 }

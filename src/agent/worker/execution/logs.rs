@@ -83,16 +83,18 @@ impl OutputService for Executions {
         let proof = check::validate_reference(request.lease.as_ref(), None)?.proof;
         let visit = self.verify_visit(proof).await?;
         let (lease, job, _) = self.look_up_job(proof, visit.is_some()).await?;
-        let (id, commands) = (Some(&*request.id).filter(|id| !id.is_empty()), job.map(|job| job.commands));
+        let id = Some(&*request.id).filter(|id| !id.is_empty());
+        let commands = job.map(|job| job.commands);
         let commands = commands.unwrap_or_default();
         // Use the ID as a path only if it appears in the job's record.
         let command = commands.iter().find(|command| command.id.as_deref() == id && command.readable);
         let command = command.ok_or_else(|| output_not_kept(true))?;
         let is_last = command.is_results || !commands.iter().any(|command| command.is_results);
-        let (execution, offsets) = (lease.execution(id), [request.stdout_offset, request.stderr_offset]);
+        let execution = lease.execution(id);
+        let offsets = [request.stdout_offset, request.stderr_offset];
         let wait = request.wait.and_then(|wait| Duration::try_from(wait).ok()).unwrap_or_default();
-        let (changes, deadline) =
-            (command.running.then(|| Changes::of(&execution)), Instant::now() + wait.min(MAX_WAIT));
+        let changes = command.running.then(|| Changes::of(&execution));
+        let deadline = Instant::now() + wait.min(MAX_WAIT);
         let response = loop {
             let execution = execution.clone();
             let response = blocking(move || read(&execution, offsets, is_last)).await?;
@@ -120,7 +122,8 @@ fn read(execution: &LeasePaths, offsets: [u64; 2], is_last: bool) -> std::io::Re
         let chunk = commands::peek_output(execution, stream, offset, MAX_CHUNK_BYTES)?;
         std::io::Result::Ok(chunk.map(|chunk| OutputChunk { offset: chunk.offset, data: chunk.data }))
     };
-    let (stdout, stderr) = (next(Stream::Stdout, offsets[0])?, next(Stream::Stderr, offsets[1])?);
+    let stdout = next(Stream::Stdout, offsets[0])?;
+    let stderr = next(Stream::Stderr, offsets[1])?;
     let ended = !is_running && stdout.is_none() && stderr.is_none();
     if ended && is_last {
         execution.roots().host().archive().mark_read(execution.epoch());

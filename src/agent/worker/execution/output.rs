@@ -95,7 +95,8 @@ async fn read(
         io::Result::Ok(chunk.map(|chunk| OutputChunk { offset: chunk.offset, data: chunk.data }))
     };
     blocking(move || {
-        let (out, err) = (chunk(&mut stdout)?, chunk(&mut stderr)?);
+        let out = chunk(&mut stdout)?;
+        let err = chunk(&mut stderr)?;
         Ok(((stdout, stderr), out, err))
     })
     .await

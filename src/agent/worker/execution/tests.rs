@@ -45,7 +45,8 @@ fn reason(status: &Status) -> String {
 /// Attaches to a command and returns its standard output, standard error and exit status.
 async fn read_to_exit(client: &mut Client, request: AttachExecutionRequest) -> (String, String, ExitStatus) {
     let mut stream = client.attach_execution(request).await.unwrap().into_inner();
-    let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+    let mut stdout = Vec::new();
+    let mut stderr = Vec::new();
     while let Some(message) = stream.message().await.unwrap() {
         match message.part.unwrap() {
             Part::Stdout(chunk) => stdout.extend(chunk.data),
@@ -92,15 +93,18 @@ async fn job_runs_once_and_reports_its_output_and_exit_status() {
 
 #[tokio::test]
 async fn waiting_job_is_not_started_after_shutdown_begins() {
-    let (rig, bench) = (Rig::new(1).await, TestHost::uncontained(&["cgroup"]));
+    let rig = Rig::new(1).await;
+    let bench = TestHost::uncontained(&["cgroup"]);
     let agent = rig.start(&["w-1"], 1);
     let worker = agent.workers.handle(W1).unwrap().clone();
     rig.registry.until("a session", |memory| !memory.opens.is_empty()).await;
     let epoch = rig.registry.lease(W1, SECRET);
     eventually("the lease", || worker.status().borrow().lease.is_some()).await;
     {
-        let (closing, stop) = (CancellationToken::new(), CancellationToken::new());
-        let (workers, host) = (Arc::clone(&agent.workers), Arc::clone(bench.roots.host()));
+        let closing = CancellationToken::new();
+        let stop = CancellationToken::new();
+        let workers = Arc::clone(&agent.workers);
+        let host = Arc::clone(bench.roots.host());
         let service = Executions {
             workers,
             host,
@@ -149,7 +153,9 @@ async fn job_waits_for_a_slow_reader_and_loses_no_output() {
     let mut client = agent.executions().await;
     client.execute(shell(epoch, "echo begin >&2; head -c 8000000 /dev/zero; echo end >&2")).await.unwrap();
     let mut stream = client.attach_execution(attach(epoch, 0, 0)).await.unwrap().into_inner();
-    let (mut out, mut errors, mut pieces) = (0, Vec::new(), 0);
+    let mut out = 0;
+    let mut errors = Vec::new();
+    let mut pieces = 0;
     let exit = loop {
         match stream.message().await.unwrap().unwrap().part.unwrap() {
             Part::Stdout(chunk) => {

@@ -108,9 +108,13 @@ impl Executions {
         let mut visits = self.visits.lock();
         let visit = visits.entry(key).or_insert_with(|| {
             let name: String = hash.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
-            let (prefix, is_used, has_run) = (format!("{VISITOR_ID_PREFIX}{name}-"), true.into(), false.into());
+            let prefix = format!("{VISITOR_ID_PREFIX}{name}-");
+            let is_used = true.into();
+            let has_run = false.into();
             let visit = Arc::new(Visit { prefix, enters, is_used, has_run, ended: CancellationToken::new() });
-            let (service, proof, watched) = (self.clone(), proof.clone(), Arc::clone(&visit));
+            let service = self.clone();
+            let proof = proof.clone();
+            let watched = Arc::clone(&visit);
             self.workers.context().tasks.spawn(async move {
                 service.stop.run_until_cancelled(service.watch(&proof, &watched)).await;
                 watched.ended.cancel();
@@ -134,7 +138,8 @@ impl Executions {
 
     /// Keeps verifying a visit. Returns when it has ended or is no longer in use.
     async fn watch(&self, proof: &LeaseProof, visit: &Visit) {
-        let (began, mut confirmed) = (Instant::now(), Instant::now());
+        let began = Instant::now();
+        let mut confirmed = Instant::now();
         let is_open = || {
             let status = self.workers.handle(&proof.worker).map(crate::worker::WorkerHandle::status);
             status.is_some_and(|status| status.borrow().lease.as_ref().is_some_and(|lease| lease.epoch == proof.epoch))
@@ -166,7 +171,8 @@ impl Executions {
     pub(super) async fn kill_commands(&self, worker: &str, epoch: u64, prefix: &str) {
         let (Ok(lease), Some(handle)) = (self.lease(worker, epoch, None), self.workers.handle(worker)) else { return };
         // Take the gate, because a command may be starting.
-        let (_gate, prefix) = (handle.gate().await, prefix.to_owned());
+        let _gate = handle.gate().await;
+        let prefix = prefix.to_owned();
         // `blocking` logs any failure. Surviving processes are killed when the lease ends.
         let _ = blocking(move || kill(&lease, &prefix)).await;
     }

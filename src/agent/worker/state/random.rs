@@ -112,7 +112,9 @@ fn next_assignment(random: &mut Random, token: &mut u64) -> Assignment {
 
 fn run_history(seed: u64, checker: &mut Checker) {
     let mut random = Random(seed * 2 + 1);
-    let (mut token, mut session, mut now) = (0, 1, 0);
+    let mut token = 0;
+    let mut session = 1;
+    let mut now = 0;
     let mut log: Vec<(u64, Assignment)> = Vec::new();
     let mut disk = Facts::default();
     let mut machine = WorkerStateMachine::new(disk.clone());

@@ -44,7 +44,8 @@ impl StateFolder {
     /// Returns the machine name to use in sessions. It is `machine_id`, with a suffix if the state directory was copied
     /// or moved.
     pub fn machine(&self, machine_id: &str) -> Result<String, FolderError> {
-        let (place, path) = (self.location_hash()?, self.location_record_path());
+        let place = self.location_hash()?;
+        let path = self.location_record_path();
         let moved = || format!("{machine_id}+{}", &place[..limits::HASH_SUFFIX_LEN]);
         match read::<LocationRecord>(&path)? {
             Some(known) => {

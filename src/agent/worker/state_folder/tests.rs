@@ -141,13 +141,15 @@ fn existing_files_can_be_rewritten_on_a_full_disk() {
 #[test]
 fn copied_state_directory_gets_a_different_machine_name() {
     let home = tempfile::tempdir().unwrap();
-    let (old, new) = (home.path().join("old"), home.path().join("new"));
+    let old = home.path().join("old");
+    let new = home.path().join("new");
     let state_dir = StateFolder::open(&old).unwrap();
     state_dir.identity().unwrap();
     let copy = |name: &str| {
         // Preserve an old modification time, as `cp -a` would.
         fs::create_dir_all(&new).unwrap();
-        let (from, to) = (File::open(old.join(name)).unwrap(), File::create(new.join(name)).unwrap());
+        let from = File::open(old.join(name)).unwrap();
+        let to = File::create(new.join(name)).unwrap();
         fs::copy(old.join(name), new.join(name)).unwrap();
         to.set_modified(from.metadata().unwrap().modified().unwrap() - Duration::from_secs(60)).unwrap();
     };

@@ -36,7 +36,8 @@ pub(super) fn list_backups(directory: &Path) -> Result<Vec<BackupFile>, Failure>
         }
         match super::open_backup(&path) {
             Ok((archive, _)) => {
-                let (cluster, revision) = (archive.manifest().cluster.clone(), archive.manifest().revision);
+                let cluster = archive.manifest().cluster.clone();
+                let revision = archive.manifest().revision;
                 found.push(BackupFile { path, cluster, revision });
             }
             Err(Failure::File(_)) if !name.contains(ARCHIVE_EXTENSION) => {}
@@ -58,7 +59,8 @@ pub(super) fn find_newest_backup(directory: &Path) -> Result<PathBuf, Failure> {
     if newest_per_cluster.len() > 1 {
         let files =
             newest_per_cluster.iter().map(|found| format!("\n{}  of cluster {}", found.path.display(), found.cluster));
-        let (directory, files) = (directory.display(), files.collect::<String>());
+        let directory = directory.display();
+        let files = files.collect::<String>();
         return Err(Failure::usage(format!(
             "{directory} contains backups of several clusters. Specify the file to restore:{files}"
         )));
@@ -98,7 +100,8 @@ mod tests {
     fn picks_undamaged_backup_with_highest_revision() {
         let directory = tempfile::tempdir().unwrap();
         assert_eq!(find_newest_backup(directory.path()).unwrap_err().status(), 3);
-        let (middle, first) = (save(directory.path(), "z.tar", "a", 8), save(directory.path(), "a", "a", 9));
+        let middle = save(directory.path(), "z.tar", "a", 8);
+        let first = save(directory.path(), "a", "a", 9);
         save(directory.path(), "last.tar", "a", 7);
         save(directory.path(), "next.tar.partial", "a", 10);
         fs::write(directory.path().join("notes"), "").unwrap();

@@ -71,7 +71,8 @@ impl EventReader {
 
     /// Reads all events that are currently available.
     pub(super) async fn read_available(&mut self) -> Result<(), Failure> {
-        let (parent, from) = (self.pool.clone(), self.from.clone());
+        let parent = self.pool.clone();
+        let from = self.from.clone();
         let options = WatchOptions { parent, from, no_follow: true, ..Default::default() };
         let mut changes = self.client.watch(options);
         while let Some(part) = changes.next().await {
@@ -112,7 +113,8 @@ fn lease_event(event: &v1::Event) -> Option<LeaseEvent> {
         (State::Cleaning, State::Ready) => EventKind::Cleaned,
         _ => return None,
     };
-    let (worker, job) = (event.worker.clone(), event.job_id.clone());
+    let worker = event.worker.clone();
+    let job = event.job_id.clone();
     Some(LeaseEvent { revision: event.revision, what, worker, epoch: event.epoch, job })
 }
 
@@ -122,7 +124,8 @@ mod tests {
 
     #[tokio::test]
     async fn reads_events_concurrently_with_a_leg() {
-        let (moment, mut read) = (Duration::from_millis(2), 0);
+        let moment = Duration::from_millis(2);
+        let mut read = 0;
         let (ended, leg) = tokio::sync::oneshot::channel();
         let mut ended = Some(ended);
         let reading = async || {

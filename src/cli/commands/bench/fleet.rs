@@ -132,7 +132,8 @@ impl Fleet {
         // connection within the replica's stream limit.
         let links = config.connections * config.replicas;
         let links: Result<Vec<_>, _> = (0..links).map(|_| config.client.clone().build().map(Link::over)).collect();
-        let (links, stop) = (links?, CancellationToken::new());
+        let links = links?;
+        let stop = CancellationToken::new();
         for number in 0..config.agents {
             let agent = SimulatedAgent {
                 shared: Arc::clone(&shared),
@@ -297,7 +298,8 @@ impl SimulatedAgent {
     async fn watch(&self, session: u64) {
         let mut backoff = link::BACKOFF;
         loop {
-            let (agent_id, min_revision) = (self.open_request.agent_id.clone(), self.state.lock().watch_position.0);
+            let agent_id = self.open_request.agent_id.clone();
+            let min_revision = self.state.lock().watch_position.0;
             let message = v1::WatchAssignmentsRequest { agent_id, session, min_revision };
             let (replica, error) = match self.link.watch(message).await {
                 Ok(Answered { answer: stream, url, .. }) => (url, self.read_assignments(session, stream).await),
@@ -343,7 +345,8 @@ impl SimulatedAgent {
 
     /// Simulates a cleaning run by sleeping for the configured time and then reporting success.
     async fn simulate_cleaning(self, session: u64, worker: String, run: v1::RunAssignment) {
-        let (began, wait) = (Instant::now(), duration(run.begin_after.as_ref()).unwrap_or_default());
+        let began = Instant::now();
+        let wait = duration(run.begin_after.as_ref()).unwrap_or_default();
         let time = wait + self.shared.clean_time;
         if !time.is_zero() {
             tokio::time::sleep(time).await;

@@ -139,9 +139,11 @@ fn check_responses(held: &[HeldLease]) -> Vec<String> {
     for (worker, mut leases) in by_worker {
         leases.sort_by_key(|lease| (lease.epoch, lease.granted));
         for pair in leases.windows(2) {
-            let (a, b) = (pair[0], pair[1]);
+            let a = pair[0];
+            let b = pair[1];
             let describe = |what: &str| {
-                let (one, other) = ((&a.job, a.epoch, a.granted), (&b.job, b.epoch, b.granted));
+                let one = (&a.job, a.epoch, a.granted);
+                let other = (&b.job, b.epoch, b.granted);
                 format!(
                     "single_holder: {worker} {what}: {} epoch {} at revision {}, {} epoch {} at revision {}",
                     one.0, one.1, one.2, other.0, other.1, other.2
@@ -167,7 +169,9 @@ fn check_events(events: &[LeaseEvent]) -> Vec<String> {
     let mut last: BTreeMap<&str, u64> = BTreeMap::new();
     let mut violations = Vec::new();
     for event in events {
-        let (worker, epoch, revision) = (event.worker.as_str(), event.epoch, event.revision);
+        let worker = event.worker.as_str();
+        let epoch = event.epoch;
+        let revision = event.revision;
         match event.what {
             EventKind::Begun => {
                 if let Some(other) = open.insert(worker, epoch) {

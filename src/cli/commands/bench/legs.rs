@@ -32,7 +32,8 @@ pub(super) async fn run_leg(
     watchers: usize,
 ) -> Result<(LegReport, Vec<String>), Failure> {
     let tally = Arc::new(Tally::default());
-    let (mut broken, mut cpu) = (Vec::new(), CpuMeter::new());
+    let mut broken = Vec::new();
+    let mut cpu = CpuMeter::new();
     let result =
         match operation {
             Benchmark::Cycle => cpu.measure(work, measure_cycles(work, &tally, load)).await,
@@ -62,9 +63,11 @@ pub(super) async fn run_leg(
 }
 
 async fn measure_cycles(work: &SharedWorkload, tally: &Arc<Tally>, load: Load) -> LoadResult {
-    let (work, tally) = (Arc::clone(work), Arc::clone(tally));
+    let work = Arc::clone(work);
+    let tally = Arc::clone(tally);
     load.run(move |call| {
-        let (work, tally) = (Arc::clone(&work), Arc::clone(&tally));
+        let work = Arc::clone(&work);
+        let tally = Arc::clone(&tally);
         async move {
             let (_, job) = work.next_job();
             work.run_lease_cycle(&tally, call, job).await;
@@ -84,9 +87,11 @@ where
     R: Fn(SharedWorkload, Call) -> F + Clone + Send + 'static,
     F: Future<Output = Result<(), String>> + Send + 'static,
 {
-    let (work, tally) = (Arc::clone(work), Arc::clone(tally));
+    let work = Arc::clone(work);
+    let tally = Arc::clone(tally);
     load.run(move |call| {
-        let (read, tally) = (read(Arc::clone(&work), call), Arc::clone(&tally));
+        let read = read(Arc::clone(&work), call);
+        let tally = Arc::clone(&tally);
         async move {
             // The tally has already counted any failure by its reason.
             let _ = record_outcome(&tally, name, call.due, read.await);
@@ -140,9 +145,13 @@ async fn acquire_workers(
     load: Load,
     leases: &Arc<LeaseQueue>,
 ) -> LoadResult {
-    let (work, tally, leases) = (Arc::clone(work), Arc::clone(tally), Arc::clone(leases));
+    let work = Arc::clone(work);
+    let tally = Arc::clone(tally);
+    let leases = Arc::clone(leases);
     load.run(move |call| {
-        let (work, tally, leases) = (Arc::clone(&work), Arc::clone(&tally), Arc::clone(&leases));
+        let work = Arc::clone(&work);
+        let tally = Arc::clone(&tally);
+        let leases = Arc::clone(&leases);
         async move {
             let (_, job) = work.next_job();
             if let Ok(lease) = record_outcome(&tally, "acquire", call.due, work.acquire(call.caller, job).await) {
@@ -154,9 +163,13 @@ async fn acquire_workers(
 }
 
 async fn return_workers(work: &SharedWorkload, tally: &Arc<Tally>, load: Load, leases: &Arc<LeaseQueue>) -> LoadResult {
-    let (work, tally, leases) = (Arc::clone(work), Arc::clone(tally), Arc::clone(leases));
+    let work = Arc::clone(work);
+    let tally = Arc::clone(tally);
+    let leases = Arc::clone(leases);
     load.run(move |call| {
-        let (work, tally, leases) = (Arc::clone(&work), Arc::clone(&tally), Arc::clone(&leases));
+        let work = Arc::clone(&work);
+        let tally = Arc::clone(&tally);
+        let leases = Arc::clone(&leases);
         async move {
             if let Some(lease) = leases.pop() {
                 // A failed return is counted here and retried between rounds.
@@ -181,9 +194,13 @@ async fn measure_renewals(
     }
     let held = Arc::new(held);
     let result = {
-        let (renewing, tally, held) = (Arc::clone(work), Arc::clone(tally), Arc::clone(&held));
+        let renewing = Arc::clone(work);
+        let tally = Arc::clone(tally);
+        let held = Arc::clone(&held);
         let load = load.run(move |call| {
-            let (work, tally, held) = (Arc::clone(&renewing), Arc::clone(&tally), Arc::clone(&held));
+            let work = Arc::clone(&renewing);
+            let tally = Arc::clone(&tally);
+            let held = Arc::clone(&held);
             async move {
                 let renewed = work.renew(call.caller, &held[call.caller]).await;
                 // The tally has already counted any failure by its reason.

@@ -86,7 +86,9 @@ pub(crate) async fn run_benchmark(context: &Context, args: BenchArgs) -> Result<
     }
     let (legs, verdict) = run?;
     let build = if cfg!(debug_assertions) { "dev" } else { "release" };
-    let (workers, agents, streamed) = (config.workers, config.agents, args.stream);
+    let workers = config.workers;
+    let agents = config.agents;
+    let streamed = args.stream;
     let report = Report { build, workers, agents, connections, streamed, legs, verdict };
     if context.output == Format::Table {
         output::print_line(&report.table())?;
@@ -123,8 +125,11 @@ fn build_fleet_config(args: &BenchArgs) -> Result<FleetConfig, Failure> {
     }
     let run = format!("{:08x}", rand::random::<u32>());
     let connections = usize::try_from(args.connections).unwrap_or(1);
-    let (replicas, client, pool) = (0, Client::builder([""; 0]), String::new());
-    let (clean_time, streamed) = (args.clean_time, args.stream);
+    let replicas = 0;
+    let client = Client::builder([""; 0]);
+    let pool = String::new();
+    let clean_time = args.clean_time;
+    let streamed = args.stream;
     Ok(FleetConfig { replicas, client, pool, workers, agents, connections, clean_time, streamed, run })
 }
 
@@ -136,7 +141,8 @@ async fn run_legs(
 ) -> Result<(Vec<LegReport>, Verdict), Failure> {
     let watchers = usize::try_from(args.watchers).unwrap_or(1);
     let arrival = args.rate.map_or(Arrival::Closed, Arrival::Open);
-    let (mut legs, mut broken) = (Vec::new(), Vec::new());
+    let mut legs = Vec::new();
+    let mut broken = Vec::new();
     let joined = pool::wait_until_available(work, work.workers.len());
     events::run_with_periodic_read(joined, events::JOIN_READ_INTERVAL, async || {
         events.read_to(work.last_revision()).await

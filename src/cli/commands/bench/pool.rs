@@ -96,11 +96,13 @@ pub(super) async fn remove_pool(work: &SharedWorkload) -> Result<(), Failure> {
         time: Duration::from_secs(3_600),
         count: Some(work.workers.len() as u64),
     };
-    let (shared, tally) = (Arc::clone(work), Arc::new(Tally::default()));
+    let shared = Arc::clone(work);
+    let tally = Arc::new(Tally::default());
     let counted = Arc::clone(&tally);
     retire
         .run(move |call| {
-            let (work, tally) = (Arc::clone(&shared), Arc::clone(&counted));
+            let work = Arc::clone(&shared);
+            let tally = Arc::clone(&counted);
             async move {
                 let name = work.workers[usize::try_from(call.number).unwrap_or(0)].clone();
                 let reason = "the measurement is over".to_owned();

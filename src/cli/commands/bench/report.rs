@@ -87,9 +87,13 @@ impl LegReport {
     /// Formats the leg's CPU time per call as one line. Returns `None` if it is unknown.
     fn cpu_summary(&self) -> Option<String> {
         let used = self.processor?;
-        let (leader, followers, clients) = (used.leader_us, used.followers_us, used.clients_us);
+        let leader = used.leader_us;
+        let followers = used.followers_us;
+        let clients = used.clients_us;
         let parts = format!("leader {leader:.0}, other replicas {followers:.0}, clients and agents {clients:.0}");
-        let (operation, callers, all) = (self.operation, self.clients, used.all_us());
+        let operation = self.operation;
+        let callers = self.clients;
+        let all = used.all_us();
         Some(format!("{operation} with {callers} clients: {all:.0} us of CPU time per call: {parts}"))
     }
 }

@@ -42,7 +42,8 @@ impl Watchers {
     pub(super) async fn open(work: &SharedWorkload, count: usize, tally: &Arc<Tally>) -> Result<Self, Failure> {
         let now = work.clients[0].ask(v1::ListPoolsRequest { page_size: 1, ..Default::default() }).await?;
         let from = now.header.map_or(0, |header| header.revision) + 1;
-        let (sent, received) = (Arc::default(), (0..count).map(|_| Arc::default()).collect());
+        let sent = Arc::default();
+        let received = (0..count).map(|_| Arc::default()).collect();
         let mut watchers =
             Self { sent, received, leases: work.ledger.lease_and_return_counts().0 as u64, tasks: JoinSet::new() };
         for (number, received) in watchers.received.iter().enumerate() {
@@ -67,9 +68,13 @@ impl Watchers {
 
     /// Runs lease cycles under `load`, recording when each acquire is sent.
     pub(super) async fn run_load(&self, work: &SharedWorkload, tally: &Arc<Tally>, load: Load) -> LoadResult {
-        let (work, tally, sent) = (Arc::clone(work), Arc::clone(tally), Arc::clone(&self.sent));
+        let work = Arc::clone(work);
+        let tally = Arc::clone(tally);
+        let sent = Arc::clone(&self.sent);
         load.run(move |call| {
-            let (work, tally, sent) = (Arc::clone(&work), Arc::clone(&tally), Arc::clone(&sent));
+            let work = Arc::clone(&work);
+            let tally = Arc::clone(&tally);
+            let sent = Arc::clone(&sent);
             async move {
                 let (_, job) = work.next_job();
                 sent.write().insert(job.clone(), Instant::now());

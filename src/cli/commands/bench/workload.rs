@@ -207,9 +207,11 @@ impl Workload {
             _ => ("acquire", 1),
         };
         let taken = record_outcome(tally, name, call.due, self.acquire_all(call.caller, job, count).await)?;
-        let (mut returned, mut ended) = (Vec::with_capacity(taken.len()), Ok(()));
+        let mut returned = Vec::with_capacity(taken.len());
+        let mut ended = Ok(());
         for taken in taken {
-            let (epoch, sent) = (taken.epoch, Instant::now());
+            let epoch = taken.epoch;
+            let sent = Instant::now();
             let back = self.fleet.subscribe_to_cleaning(epoch);
             match record_outcome(tally, "return", sent, self.return_lease(call.caller, taken).await) {
                 Ok(()) => returned.push((epoch, sent, back)),
@@ -251,7 +253,8 @@ impl Workload {
         if unknown.is_empty() {
             return Ok(());
         }
-        let (parent, states) = (self.pool.clone(), vec![v1::worker::State::Busy.into()]);
+        let parent = self.pool.clone();
+        let states = vec![v1::worker::State::Busy.into()];
         let busy = v1::ListWorkersRequest { parent, states, page_size: 1_000, ..Default::default() };
         let leases = self.client(0).list(busy).await?.workers.into_iter().filter_map(|worker| worker.lease);
         for lease in leases {

@@ -44,7 +44,8 @@ pub(crate) async fn add_replicas(context: &Context, args: AddReplicaArgs) -> Res
 
 /// Asks the leader to add the replicas, retrying while any of them is unreachable.
 async fn add_when_reachable(client: &Client, request: AddReplicaRequest) -> Result<AddReplicaResponse, Error> {
-    let (deadline, mut notified) = (Instant::now() + REACHABLE_TIMEOUT, false);
+    let deadline = Instant::now() + REACHABLE_TIMEOUT;
+    let mut notified = false;
     loop {
         match client.ask_with(change_timeouts(), request.clone()).await {
             Err(error) if error.is(reasons::REPLICA_UNREACHABLE.name) && Instant::now() < deadline => {
@@ -65,7 +66,8 @@ async fn add_when_reachable(client: &Client, request: AddReplicaRequest) -> Resu
 
 /// Waits until the given replicas are voters. The leader promotes them automatically.
 async fn wait_until_voters(client: &Client, ids: &[u64]) -> Result<(), Failure> {
-    let (mut notified, mut members) = (false, BTreeSet::new());
+    let mut notified = false;
+    let mut members = BTreeSet::new();
     loop {
         let status = client.ask(GetClusterStatusRequest {}).await?;
         if all_are_voters(&status, ids) {

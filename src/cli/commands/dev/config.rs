@@ -41,7 +41,8 @@ pub(super) struct Certificates {
 
 /// Creates the cluster's certificates. A restarted cluster keeps its CA, so that existing clients still trust it.
 pub(super) fn create_certificates(directory: &Path) -> Result<Certificates, Failure> {
-    let (directory, hosts) = (directory.join("certs"), ["localhost".to_owned()]);
+    let directory = directory.join("certs");
+    let hosts = ["localhost".to_owned()];
     let ca = CertFiles::in_directory(&directory, "ca").cert;
     if !ca.exists() {
         cert::create_ca(&directory)?;

@@ -163,7 +163,8 @@ async fn start_cluster(
     }
     let mut variables =
         Vec::from_iter(endpoints_variable(&endpoints).filter(|_| is_interactive || terminal::stderr_is_terminal()));
-    let (mut client, deadline) = (Client::builder(&endpoints), Instant::now() + limits::STARTUP_TIMEOUT);
+    let mut client = Client::builder(&endpoints);
+    let deadline = Instant::now() + limits::STARTUP_TIMEOUT;
     if let Some(ca) = ca {
         tokens::create_accounts(directory, deadline).await?;
         let token = directory.join(tokens::ADMIN_TOKEN_FILE);
@@ -211,8 +212,8 @@ async fn start_cluster(
 
 /// Builds the welcome message, which describes the cluster and suggests commands to try.
 fn welcome_message(args: &DevArgs, console: &str, root: &str, variables: &[String]) -> String {
-    let (replicas, workers) =
-        (format_count(args.replicas.into(), "replica"), format_count(args.workers.into(), "worker"));
+    let replicas = format_count(args.replicas.into(), "replica");
+    let workers = format_count(args.workers.into(), "worker");
     let own = std::env::current_exe().ok();
     let path = std::env::var_os("PATH").unwrap_or_default();
     let found = std::env::split_paths(&path).find_map(|directory| directory.join("remuda").canonicalize().ok());
@@ -258,7 +259,8 @@ async fn create_pool(
     deadline: Instant,
 ) -> Result<FreshRootChoice, Failure> {
     loop {
-        let (description, cache_bytes) = ("made by remuda dev".to_owned(), limits::MAX_CACHE_BYTES);
+        let description = "made by remuda dev".to_owned();
+        let cache_bytes = limits::MAX_CACHE_BYTES;
         let spec = PoolSpec { description, cache_bytes, root: root.clone().ok(), ..Default::default() };
         let request = CreatePoolRequest { pool_id: POOL_NAME.to_owned(), spec: Some(spec), ..Default::default() };
         match client.write(request).await {

@@ -21,7 +21,8 @@ pub(super) const JOIN_TOKEN_FILE: &str = "join.token";
 pub(super) async fn create_accounts(directory: &Path, deadline: Instant) -> Result<(), Failure> {
     let client = Client::new([format!("unix:{}", directory.join("replica-1").join(SOCKET).display())])?;
     for (name, role, file) in [("admin", Role::Admin, ADMIN_TOKEN_FILE), ("hosts", Role::Join, JOIN_TOKEN_FILE)] {
-        let (name, pools) = (name.to_owned(), vec!["*".to_owned()]);
+        let name = name.to_owned();
+        let pools = vec!["*".to_owned()];
         let request = CreateAccountRequest { name, role: role.into(), pools, ..Default::default() };
         while let Err(failure) = create_with_token_file(&client, request.clone(), &directory.join(file)).await {
             pause_before_retry(failure, deadline).await?;

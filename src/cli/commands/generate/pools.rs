@@ -66,7 +66,8 @@ struct SettingsTable {
 /// Returns the reference page of pool settings as Markdown.
 pub(super) fn render_page() -> String {
     let mut page = Page::new("Settings of pools", PAGE_INTRO);
-    let (tables, defaults) = (settings_tables(), default_values());
+    let tables = settings_tables();
+    let defaults = default_values();
     let words = name_map(&tables);
     for table in &tables {
         let title = table.places.join(", ");

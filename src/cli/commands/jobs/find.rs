@@ -160,8 +160,8 @@ async fn list_live_jobs(client: &Client, pool: &str) -> Result<Vec<JobEntry>, Er
 /// Returns the names of the running jobs in a pool that match the selector `jobs`. A job appears once for each worker
 /// it holds.
 pub(crate) async fn running_jobs_matching(client: &Client, pool: &str, jobs: &str) -> Option<Vec<String>> {
-    let (selector, running) =
-        (remuda_wire::selector::parse(jobs).ok()?, running_jobs_in_pool(client, pool).await.ok()?);
+    let selector = remuda_wire::selector::parse(jobs).ok()?;
+    let running = running_jobs_in_pool(client, pool).await.ok()?;
     let labels = |job: &JobEntry| job.labels().iter().map(|(key, value)| ((**key).into(), (**value).into())).collect();
     let mut names: Vec<_> = running.iter().filter(|job| selector.matches(&labels(job))).map(JobEntry::name).collect();
     names.sort_unstable();
@@ -182,7 +182,8 @@ async fn live_jobs_in_pool(client: &Client, pool: &str) -> Result<(Vec<JobEntry>
 }
 
 async fn running_jobs_in_pool(client: &Client, pool: &str) -> Result<Vec<JobEntry>, Error> {
-    let (parent, states) = (pool.to_owned(), vec![worker::State::Busy.into()]);
+    let parent = pool.to_owned();
+    let states = vec![worker::State::Busy.into()];
     let busy = client.list(ListWorkersRequest { parent, states, page_size: 1000, ..Default::default() }).await?;
     Ok(busy.workers.into_iter().filter_map(job_running_on).collect())
 }

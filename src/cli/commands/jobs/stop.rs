@@ -22,7 +22,8 @@ const MAX_ATTEMPTS: u32 = 3;
 
 pub(crate) async fn stop_jobs(context: &Context, args: StopArgs) -> Result<(), Failure> {
     let client = context.client()?;
-    let (mut failed, mut stopped) = (None::<Failure>, Vec::new());
+    let mut failed = None::<Failure>;
+    let mut stopped = Vec::new();
     for name in &args.jobs {
         match stop_named(&client, name, &args.reason).await {
             Ok((job, sentence)) if context.output == Format::Table => {

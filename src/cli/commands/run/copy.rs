@@ -136,7 +136,8 @@ fn spawn_copy_thread<T: Send + 'static>(
     errors: &CopyErrors,
     work: impl FnOnce(&mut Report) -> io::Result<T> + Send + 'static,
 ) -> oneshot::Receiver<ThreadResult<T>> {
-    let ((result_sender, result_receiver), errors) = (oneshot::channel(), errors.clone());
+    let (result_sender, result_receiver) = oneshot::channel();
+    let errors = errors.clone();
     std::thread::spawn(move || {
         let mut report = Report::new(move |line| errors.report(line));
         let done = work(&mut report);
@@ -160,7 +161,8 @@ async fn upload(execution: &Execution, paths: &CopyPaths) -> Result<bool, Failur
     if !execution.copy(FileCopy { direction: Some(Direction::Receive(files)) }).await? {
         return Ok(false);
     }
-    let (errors, (chunks, read)) = (CopyErrors::default(), mpsc::channel(1));
+    let errors = CopyErrors::default();
+    let (chunks, read) = mpsc::channel(1);
     let from = paths.from.clone();
     let reading = spawn_copy_thread(None, &errors, move |report| {
         let mut sender = Sender::new(ChunkWriter(chunks), report);
@@ -187,7 +189,8 @@ async fn wait_for_upload<T>(
     fed: impl Future<Output = Result<T, Failure>>,
     is_received: impl Future<Output = Result<bool, Failure>>,
 ) -> Result<Option<T>, Failure> {
-    let (mut fed, mut is_received) = (pin!(fed), pin!(is_received));
+    let mut fed = pin!(fed);
+    let mut is_received = pin!(is_received);
     tokio::select! {
         biased;
         is_received = &mut is_received => if is_received? { fed.await.map(Some) } else { Ok(None) },
@@ -223,8 +226,10 @@ async fn download(execution: &Execution, paths: &CopyPaths, busy: mpsc::Sender<(
     if !execution.copy(FileCopy { direction: Some(Direction::Send(files)) }).await? {
         return Ok(false);
     }
-    let (errors, (chunks, arrived)) = (CopyErrors::default(), mpsc::channel(MAX_CHUNKS_IN_FLIGHT));
-    let (to, several) = (paths.to.clone(), paths.from.len() > 1);
+    let errors = CopyErrors::default();
+    let (chunks, arrived) = mpsc::channel(MAX_CHUNKS_IN_FLIGHT);
+    let to = paths.to.clone();
+    let several = paths.from.len() > 1;
     // Do not wait for the thread if the destination is a pipe. It could block forever, and has nothing to clean up.
     let is_stream = to == "-" || std::fs::metadata(&to).is_ok_and(|found| !found.is_dir() && !found.is_file());
     let writing = spawn_copy_thread(Some(busy).filter(|_| !is_stream), &errors, move |report| {
@@ -260,7 +265,8 @@ async fn read_remote_output(
     errors: &CopyErrors,
     mut on_data: impl AsyncFnMut(Vec<u8>) -> bool,
 ) -> Result<bool, Failure> {
-    let (mut attachment, mut stderr) = (execution.attach(), Vec::new());
+    let mut attachment = execution.attach();
+    let mut stderr = Vec::new();
     while let Some(output) = attachment.next().await {
         match output? {
             Output::Stdout(data) => {

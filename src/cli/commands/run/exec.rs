@@ -94,7 +94,8 @@ pub(super) async fn sync_project(
 /// of the caller's workers is treated as a job name.
 pub(super) async fn find_and_hold_lease(context: &Context, held: &HeldWorkerArgs) -> Result<(Client, Lease), Failure> {
     let client = context.client()?;
-    let (file, name) = (held.file.lease_file.as_deref(), held.worker.as_deref());
+    let file = held.file.lease_file.as_deref();
+    let name = held.worker.as_deref();
     let key = match (lease_lookup::find_lease(&client, file, name, LeaseUse::Work).await, name) {
         (Ok((_, key)), _) => key,
         (Err(no_lease @ (Failure::NotFound(_) | Failure::Usage(_))), Some(name)) if file.is_none() => {

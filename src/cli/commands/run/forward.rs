@@ -69,9 +69,12 @@ pub(super) async fn forward_io(
     let mut attachment = execution.attach();
     let (outputs, mut errors) = output_writer::start_output_writer();
     let mut outputs = Some(outputs);
-    let (mut received, mut grace_period) = (0, None);
-    let (mut waiting, mut exited) = (None, None);
-    let (mut output_closed, mut missing) = (false, 0);
+    let mut received = 0;
+    let mut grace_period = None;
+    let mut waiting = None;
+    let mut exited = None;
+    let mut output_closed = false;
+    let mut missing = 0;
     loop {
         tokio::select! {
             output = attachment.next(), if waiting.is_none() && exited.is_none() => match output {

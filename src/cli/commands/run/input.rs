@@ -97,7 +97,8 @@ impl Drop for StdinForwarder {
 
 /// Sends input chunks to the job until the input or the job ends.
 async fn forward_input(execution: Arc<Execution>, mut messages: mpsc::Receiver<InputMessage>) {
-    let (mut offset, mut following) = (0, None);
+    let mut offset = 0;
+    let mut following = None;
     loop {
         let next = match following.take() {
             None => messages.recv().await,

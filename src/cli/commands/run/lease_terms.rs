@@ -121,8 +121,8 @@ impl LeaseTerms {
         if let Some(max) = self.max_lease_duration().await {
             let notice = (max / 10).min(limits::EXPIRY_WARNING_LEAD);
             sleep_until(self.began + max.saturating_sub(notice)).await;
-            let (left, max) =
-                (humantime::format_duration(truncate_to_seconds(notice)), humantime::format_duration(max));
+            let left = humantime::format_duration(truncate_to_seconds(notice));
+            let max = humantime::format_duration(max);
             print_note(format_args!("remuda: the job will be ended in {left}: {} has lease.max = {max}", self.pool));
         }
         std::future::pending().await

@@ -135,7 +135,8 @@ async fn run_local_command(
         }
     };
     *spawned = true;
-    let (mut is_held, mut is_signalled) = (true, false);
+    let mut is_held = true;
+    let mut is_signalled = false;
     loop {
         tokio::select! {
             biased;

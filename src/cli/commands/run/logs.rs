@@ -29,12 +29,14 @@ const TAIL_SEARCH_BYTES: u64 = 8 << 20;
 
 pub(crate) async fn run_logs_command(context: &Context, args: LogsArgs) -> ExitCode {
     let shown = async {
-        let (mut signals, (outputs, mut errors)) = (Signals::new()?, output_writer::start_output_writer());
+        let mut signals = Signals::new()?;
+        let (outputs, mut errors) = output_writer::start_output_writer();
         let shown = async move {
             let reader = JobReader::find(context.client()?, args.job.as_deref(), args.follow).await?;
             print_job_output(reader, &args, &mut Printer::new(outputs)).await
         };
-        let (mut shown, mut ended) = (std::pin::pin!(shown), None);
+        let mut shown = std::pin::pin!(shown);
+        let mut ended = None;
         loop {
             tokio::select! {
                 status = &mut shown, if ended.is_none() => ended = Some(status),

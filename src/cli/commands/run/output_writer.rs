@@ -40,7 +40,8 @@ pub(super) fn start_output_writer() -> (mpsc::Sender<Output>, mpsc::Receiver<Out
     let (outputs, mut chunks) = mpsc::channel(MAX_QUEUED_CHUNKS);
     let (send, errors) = mpsc::channel(2);
     std::thread::spawn(move || {
-        let (mut stdout, mut stderr) = (Some(rustix::stdio::stdout()), Some(rustix::stdio::stderr()));
+        let mut stdout = Some(rustix::stdio::stdout());
+        let mut stderr = Some(rustix::stdio::stderr());
         while let Some(output) = chunks.blocking_recv() {
             let (stream, to, data) = match output {
                 Output::Stdout(data) => (Stream::Stdout, &mut stdout, data),

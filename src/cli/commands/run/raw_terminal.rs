@@ -205,7 +205,8 @@ mod tests {
     #[test]
     fn escape_disconnects_from_an_unresponsive_shell() {
         let (terminal, mut keys) = std::io::pipe().expect("a pipe");
-        let ((send, _untaken), (leave, mut left)) = (mpsc::channel(MAX_QUEUED_READS), oneshot::channel());
+        let (send, _untaken) = mpsc::channel(MAX_QUEUED_READS);
+        let (leave, mut left) = oneshot::channel();
         keys.write_all(b"ls\r~.").expect("it has room");
         read_keystrokes(terminal.as_fd(), Vec::new(), &send, leave);
         assert_eq!(left.try_recv(), Ok(()));

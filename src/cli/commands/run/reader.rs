@@ -81,7 +81,9 @@ impl JobReader {
     }
 
     async fn call<T>(&mut self, call: impl AsyncFn(&Logs) -> Result<T, Error>) -> Result<T, Failure> {
-        let (mut line, mut since, mut is_renewed) = (StatusLine::default(), None, false);
+        let mut line = StatusLine::default();
+        let mut since = None;
+        let mut is_renewed = false;
         loop {
             let logs = self.logs.take().map_or_else(|| Logs::new(&self.key), Ok);
             let answer = match logs {
@@ -97,7 +99,8 @@ impl JobReader {
                 Err(error) if error.is(reason::UNREACHABLE) => self.logs = None,
                 answer => return Ok(answer?),
             }
-            let (job, since) = (self.job().await, *since.get_or_insert_with(Instant::now));
+            let job = self.job().await;
+            let since = *since.get_or_insert_with(Instant::now);
             let host = job.as_ref().map(|job| job.host.clone()).filter(|host| !host.is_empty());
             let host = host.unwrap_or_else(|| format!("the host of {}", short_name(self.key.worker.as_str())));
             let ended = job.as_ref().filter(|job| job.state() != State::Running);
@@ -125,7 +128,8 @@ impl JobReader {
 /// Resolves a name to a job that has or had a worker. If the job is still queued, waits if `waits` is set and fails
 /// otherwise.
 async fn find_leased_job(client: &Client, name: &str, waits: bool) -> Result<Job, Failure> {
-    let (mut line, mut waited_since) = (StatusLine::default(), 0);
+    let mut line = StatusLine::default();
+    let mut waited_since = 0;
     loop {
         match find::find_by_name(client, name, "").await?.swap_remove(0) {
             // Tokens only increase, so this is an earlier job with the same name.

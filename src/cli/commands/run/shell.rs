@@ -83,7 +83,8 @@ async fn lease_and_run_shell(context: &Context, args: ShellArgs, killed_by_ctrl_
         // A named shell is meant to be reattached, so it needs a lease that outlives this command.
         let may_lease = place.worker.is_none() && place.file.lease_file.is_none() && shell.id.is_none();
         if !may_lease || !matches!(held, Err(Failure::NotFound(_))) {
-            let ((client, lease), began) = (held?, Instant::now());
+            let (client, lease) = held?;
+            let began = Instant::now();
             let ended = run_remote_shell(&client, lease.clone(), shell, &mut signals).await;
             renew_if_stale(&client, &lease, began).await;
             return ended;

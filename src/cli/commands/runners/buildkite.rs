@@ -96,7 +96,8 @@ impl Buildkite {
             args.runners.selector
         );
         let stack = format!("remuda-{}", &blake3::hash(own.as_bytes()).to_hex()[..12]);
-        let (url, queue) = (url.as_str().trim_end_matches('/').to_owned(), args.queue.clone());
+        let url = url.as_str().trim_end_matches('/').to_owned();
+        let queue = args.queue.clone();
         Ok(Self {
             http,
             url,
@@ -123,7 +124,8 @@ impl Buildkite {
     }
 
     async fn list_scheduled_jobs(&self) -> Result<Vec<Value>, ServerError> {
-        let (mut jobs, mut after) = (Vec::new(), None);
+        let mut jobs = Vec::new();
+        let mut after = None;
         for _ in 0..MAX_PAGES {
             let request = self.stack_request(Method::GET, "scheduled-jobs").query(&[("queue_key", &self.queue)]);
             let page: JobPage = self.send(request.query(&[("after", &after)])).await?;
@@ -152,7 +154,9 @@ impl Buildkite {
 
     fn job_from_listing(&self, listed: &Value) -> Job {
         let text = |field: &str| listed.pointer(field).and_then(Value::as_str).unwrap_or_default();
-        let (id, pipeline, step) = (text("/id").to_owned(), text("/pipeline/slug"), text("/step/key"));
+        let id = text("/id").to_owned();
+        let pipeline = text("/pipeline/slug");
+        let step = text("/step/key");
         let name = if step.is_empty() { pipeline } else { step }.to_owned();
         let priority = listed["priority"].as_u64().and_then(|points| points.try_into().ok()).unwrap_or_default();
         let job = Job { group: id.clone(), id, name, priority, ..Job::default() }.with_caches_of(&self.url, pipeline);

@@ -71,7 +71,8 @@ pub(super) async fn check_runner_setup(
     settings: &EngineSettings,
     spec: &PoolSpec,
 ) -> Result<(), Failure> {
-    let (program, pool) = (source.program(), formatting::short_name(&settings.pool));
+    let program = source.program();
+    let pool = formatting::short_name(&settings.pool);
     let mut findings = Vec::new();
     if !program.server.is_empty() {
         findings.push(CheckResult::new("server", source.connect().await.map_err(|error| error.message)));
@@ -129,7 +130,9 @@ async fn inspect_worker(
         settings.software.command(LaunchSpec { script: CHECK_SCRIPT, env, ..LaunchSpec::default() }, &settings.env);
     let execution = client.execution(lease.key())?.merging_output();
     execution.start(command, env, false).await?;
-    let (mut attachment, mut script_output, mut failure) = (execution.attach(), Vec::new(), None);
+    let mut attachment = execution.attach();
+    let mut script_output = Vec::new();
+    let mut failure = None;
     while let Some(output) = attachment.next().await {
         match output? {
             Output::Stdout(data) | Output::Stderr(data) if script_output.len() < MAX_OUTPUT_BYTES => {

@@ -160,7 +160,8 @@ impl<S: Source> Engine<S> {
 
     /// Dismisses the runners that are not needed, and returns the jobs that need a new runner.
     fn reconcile(&self) -> Vec<Job> {
-        let (all, demand) = (self.runners.borrow(), self.demand.borrow());
+        let all = self.runners.borrow();
+        let demand = self.demand.borrow();
         let runners: Vec<_> = all.iter().filter(|runner| runner.stage() != RunnerStage::Returned).collect();
         let registrations: Vec<_> = runners.iter().map(|runner| runner.registration.borrow()).collect();
         let seen = runners.iter().zip(&registrations).map(|(runner, registration)| RunnerView {
@@ -183,7 +184,8 @@ impl<S: Source> Engine<S> {
         self.metrics.set_waiting_jobs(demand.waiting.len() + unknown);
         let any = std::iter::repeat_n(&demand.any, unknown + self.settings.min_idle);
         let waiting: Vec<&Job> = demand.waiting.iter().chain(any).collect();
-        let (now, mut paused) = (Instant::now(), self.paused.borrow_mut());
+        let now = Instant::now();
+        let mut paused = self.paused.borrow_mut();
         paused.retain(|_, (_, until)| now < *until + 5 * MAX_BACKOFF);
         let is_paused = |group: &str| paused.get(group).is_some_and(|(_, until)| now < *until);
         let plan = plan_scaling(&waiting, &seen, self.settings.max.unwrap_or(usize::MAX), is_paused);
@@ -221,7 +223,8 @@ impl<S: Source> Engine<S> {
     /// Pauses the starting of runners for a group, and returns the remaining delay. Failures during a pause do not
     /// extend it.
     pub(super) fn back_off(&self, group: &str, at_least: Option<Duration>) -> Duration {
-        let (now, mut paused) = (Instant::now(), self.paused.borrow_mut());
+        let now = Instant::now();
+        let mut paused = self.paused.borrow_mut();
         let (failures, until) = paused.entry(group.to_owned()).or_insert((0, now));
         if now >= *until {
             *failures += 1;
@@ -276,7 +279,9 @@ impl<S: Source> Engine<S> {
     /// Polls the server forever. Returns only if the server rejects the engine before any poll has succeeded, when the
     /// user is still there to fix the options.
     async fn poll(&self) -> ServerError {
-        let (mut failures, mut has_answered, mut workers) = (0, false, 1);
+        let mut failures = 0;
+        let mut has_answered = false;
+        let mut workers = 1;
         let mut connected = None;
         loop {
             let polled = async {
@@ -290,8 +295,8 @@ impl<S: Source> Engine<S> {
             match polled.await {
                 Ok(demand) => {
                     if !std::mem::replace(&mut has_answered, true) || failures > 0 {
-                        let (jobs, pool) =
-                            (connected.as_deref().unwrap_or_default(), formatting::short_name(&self.settings.pool));
+                        let jobs = connected.as_deref().unwrap_or_default();
+                        let pool = formatting::short_name(&self.settings.pool);
                         tracing::info!("ready: {} run in pool {pool}", line(jobs));
                     }
                     failures = 0;

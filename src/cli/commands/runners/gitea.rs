@@ -107,7 +107,8 @@ impl Gitea {
         let token = Token::load(args.gitea_token_file.as_deref(), "--gitea-token-file", "GITEA_TOKEN")?;
         let on_host = |label: &String| if label.contains(':') { label.clone() } else { format!("{label}:host") };
         let labels = super::source::parse_runner_labels(&args.labels)?.iter().map(on_host).collect();
-        let (has_idle_runners, next_poll) = (args.idle.min_idle > 0, Cell::new(Instant::now()));
+        let has_idle_runners = args.idle.min_idle > 0;
+        let next_poll = Cell::new(Instant::now());
         Ok(Self {
             http,
             url,
@@ -170,7 +171,8 @@ impl Gitea {
     }
 
     async fn list<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>, ServerError> {
-        let (server, mut all) = (&self.resolve_scope().await?.server, Vec::new());
+        let server = &self.resolve_scope().await?.server;
+        let mut all = Vec::new();
         for number in 1..=MAX_PAGES {
             let page: Page<T> =
                 self.call(Method::GET, server, &format!("{path}limit={PAGE_SIZE}&page={number}")).await?;
@@ -222,7 +224,8 @@ impl Gitea {
     /// Returns `true` if our runners have all the labels that a job needs. Logs mismatches, because a wrong `runs-on`
     /// is the usual reason for a stuck job.
     fn matches_labels(&self, listed: &ListedJob) -> bool {
-        let (wanted, names) = (listed.labels.clone().unwrap_or_default(), self.label_names());
+        let wanted = listed.labels.clone().unwrap_or_default();
+        let names = self.label_names();
         let matches_labels = wanted.iter().all(|label| names.contains(&&**label));
         let mut logged_mismatches = self.logged_mismatches.borrow_mut();
         if !matches_labels
@@ -283,7 +286,8 @@ impl Source for Gitea {
 
     async fn poll(&self, asked: PollRequest<'_>) -> Result<JobDemand, ServerError> {
         tokio::time::sleep_until(self.next_poll.get()).await;
-        let (place, began) = (self.resolve_scope().await?, Instant::now());
+        let place = self.resolve_scope().await?;
+        let began = Instant::now();
         // List queued jobs before running ones, so that a job that starts in between is not missed.
         let mut queued = self.list_jobs("queued").await?;
         let running = if asked.runners.is_empty() { Vec::new() } else { self.list_jobs("in_progress").await? };
@@ -306,10 +310,8 @@ impl Source for Gitea {
     }
 
     async fn register(&self, runner: &RunnerRegistration) -> Result<Option<LaunchSpec>, ServerError> {
-        let (server, path) = (
-            &self.resolve_scope().await?.server,
-            format!("{}/actions/runners/registration-token", runner.wanted.group),
-        );
+        let server = &self.resolve_scope().await?.server;
+        let path = format!("{}/actions/runners/registration-token", runner.wanted.group);
         let token: Value =
             self.call(Method::POST, server, &path).await.map_err(|error| error.with_advice(PERMISSIONS_ADVICE))?;
         let token = token["token"].as_str().unwrap_or_default();
@@ -337,7 +339,8 @@ impl Source for Gitea {
         }
         // The job finished between two polls. It is most likely the one that the runner was started for, or else one of
         // the latest.
-        let (place, scope) = (self.resolve_scope().await?, &runner.wanted.group);
+        let place = self.resolve_scope().await?;
+        let scope = &runner.wanted.group;
         let mut listed = Vec::new();
         if !runner.wanted.id.is_empty() {
             listed.extend(none_if_not_found(
@@ -365,7 +368,8 @@ impl Source for Gitea {
     /// Removes the runner from Gitea. It is looked up by name, because the response that contained its ID may have been
     /// lost.
     async fn unregister(&self, runner: &RunnerRegistration) -> Result<(), ServerError> {
-        let (server, path) = (&self.resolve_scope().await?.server, format!("{}/actions/runners", runner.wanted.group));
+        let server = &self.resolve_scope().await?.server;
+        let path = format!("{}/actions/runners", runner.wanted.group);
         let listed = none_if_not_found(self.list::<ListedRunner>(&format!("{path}?")).await)?.unwrap_or_default();
         for own in listed.iter().filter(|listed| listed.name == runner.name) {
             none_if_not_found(self.call::<IgnoredAny>(Method::DELETE, server, &format!("{path}/{}", own.id)).await)?;

@@ -87,7 +87,8 @@ struct ListResponse {
 
 impl Github {
     pub(super) fn new(args: &GithubArgs) -> Result<Self, Failure> {
-        let (service, labels) = (ActionsService::new(args)?, super::source::parse_runner_labels(&args.labels)?);
+        let service = ActionsService::new(args)?;
+        let labels = super::source::parse_runner_labels(&args.labels)?;
         let (set, session, last_message, assigned) = Default::default();
         Ok(Self { service, labels, group: args.group.clone(), set, session, last_message, assigned })
     }
@@ -108,7 +109,8 @@ impl Github {
     /// Creates or updates the scale set with the configured labels, and returns its ID. Runner self-updates are
     /// disabled, because every new runner would repeat them.
     async fn ensure_scale_set(&self) -> Result<u64, ServerError> {
-        let (name, group) = (&self.labels[0], self.group_id().await?);
+        let name = &self.labels[0];
+        let group = self.group_id().await?;
         let labels: Vec<Value> = self.labels.iter().map(|name| json!({ "name": name, "type": "System" })).collect();
         let wanted = json!({ "name": name, "runnerGroupId": group, "labels": labels, "RunnerSetting": { "disableUpdate": true } });
         let known =
@@ -126,10 +128,8 @@ impl Github {
     async fn open_session(&self, store: &StateStore) -> Result<(), ServerError> {
         self.close(store).await?;
         self.set.set(self.ensure_scale_set().await?);
-        let (path, owner) = (
-            format!("{SCALE_SETS_PATH}/{}/sessions", self.set.get()),
-            json!({ "ownerName": crate::commands::worker::user_at_host() }),
-        );
+        let path = format!("{SCALE_SETS_PATH}/{}/sessions", self.set.get());
+        let owner = json!({ "ownerName": crate::commands::worker::user_at_host() });
         let session: Session =
             self.service.call(Method::POST, &path, |request| request.json(&owner)).await.map_err(|error| {
                 let waits = if error.has_status(StatusCode::CONFLICT) {
@@ -285,10 +285,8 @@ impl Source for Github {
     }
 
     async fn register(&self, runner: &RunnerRegistration) -> Result<Option<LaunchSpec>, ServerError> {
-        let (path, asked) = (
-            format!("{SCALE_SETS_PATH}/{}/generatejitconfig", self.set.get()),
-            json!({ "name": runner.name, "workFolder": "_work" }),
-        );
+        let path = format!("{SCALE_SETS_PATH}/{}/generatejitconfig", self.set.get());
+        let asked = json!({ "name": runner.name, "workFolder": "_work" });
         let response: Value = self.service.call(Method::POST, &path, |request| request.json(&asked)).await?;
         let env = env_map([
             ("ACTIONS_RUNNER_INPUT_JITCONFIG", response["encodedJITConfig"].as_str().unwrap_or_default()),

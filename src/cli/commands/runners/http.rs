@@ -215,7 +215,8 @@ impl HttpClient {
 }
 
 fn error_from_response(call: &str, response: &Response, body: &[u8], secret: &str) -> ServerError {
-    let (status, json) = (response.status(), serde_json::from_slice::<Value>(body).unwrap_or_default());
+    let status = response.status();
+    let json = serde_json::from_slice::<Value>(body).unwrap_or_default();
     let header = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok());
     let mut detail = json["message"].as_str().unwrap_or_default().to_owned();
     if let Some(location) = header(LOCATION.as_str()).filter(|_| status.is_redirection()) {
@@ -243,7 +244,8 @@ fn error_from_response(call: &str, response: &Response, body: &[u8], secret: &st
 
 /// Returns `true` if a URL refers to the local machine.
 pub(super) fn is_loopback(url: &Url) -> bool {
-    let (host, port) = (url.host_str().unwrap_or_default(), url.port_or_known_default().unwrap_or_default());
+    let host = url.host_str().unwrap_or_default();
+    let port = url.port_or_known_default().unwrap_or_default();
     remuda_client::transport_is_private(&format!("http://{host}:{port}"))
 }
 

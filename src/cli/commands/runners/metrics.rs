@@ -94,7 +94,8 @@ impl Metrics {
         let listener = tokio::net::TcpListener::bind(address).await;
         let listener =
             listener.map_err(|error| Failure::other(format!("cannot listen on {address} (--admin): {error}")))?;
-        let (metrics, is_ready) = (self.clone(), Arc::clone(&self.is_ready));
+        let metrics = self.clone();
+        let is_ready = Arc::clone(&self.is_ready);
         let ready = async move || match is_ready.load(Ordering::Relaxed) {
             true => (StatusCode::OK, "[+]ci-server ok\n"),
             false => (StatusCode::SERVICE_UNAVAILABLE, "[-]ci-server none\n"),

@@ -58,7 +58,8 @@ pub(super) fn plan_scaling<'a>(
     max: usize,
     is_paused: impl Fn(&str) -> bool,
 ) -> ScalingPlan<'a> {
-    let (mut groups, mut taken) = (BTreeMap::<&str, RunnerGroup>::new(), HashSet::new());
+    let mut groups = BTreeMap::<&str, RunnerGroup>::new();
+    let mut taken = HashSet::new();
     for (position, runner) in runners.iter().enumerate() {
         let group = groups.entry(&runner.wanted.group).or_default();
         match runner.state {
@@ -75,7 +76,8 @@ pub(super) fn plan_scaling<'a>(
     {
         groups.entry(&job.group).or_default().jobs.push((position, job));
     }
-    let (mut missing, mut surplus) = (Vec::new(), Vec::new());
+    let mut missing = Vec::new();
+    let mut surplus = Vec::new();
     for (name, RunnerGroup { jobs, mut free, busy }) in groups {
         let waits: HashSet<&str> = jobs.iter().map(|(_, job)| &*job.id).collect();
         free.sort_by_key(|at| (runners[*at].state == RunnerState::Leasing, !waits.contains(&*runners[*at].wanted.id)));

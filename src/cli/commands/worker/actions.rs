@@ -65,7 +65,9 @@ impl WorkerAction {
     async fn send(self, client: &Client, name: &str, args: &WorkerOperationArgs) -> Result<ActionResponse, Error> {
         macro_rules! send {
             ($request:ident { $($field:ident $(: $value:expr)?),* }) => {{
-                let (name, actor, reason) = (name.to_owned(), args.actor.clone().unwrap_or_else(user_at_host), args.reason.clone());
+                let name = name.to_owned();
+let actor = args.actor.clone().unwrap_or_else(user_at_host);
+let reason = args.reason.clone();
                 let answer = client.write(v1::$request { name, actor, reason, $($field $(: $value)?,)* ..Default::default() }).await?;
                 ActionResponse::new(answer.worker.clone(), answer)
             }};
@@ -111,7 +113,8 @@ pub(crate) async fn apply_action(
 pub(crate) async fn drain(context: &Context, args: DrainArgs) -> Result<(), Failure> {
     let deadline = args.deadline.map(prost_types::Duration::try_from).transpose();
     let deadline = deadline.map_err(|error| Failure::usage(format!("--deadline: {error}")))?;
-    let (epoch, may_finish) = (args.lease.epoch.unwrap_or(0), deadline.is_none() && !args.now);
+    let epoch = args.lease.epoch.unwrap_or(0);
+    let may_finish = deadline.is_none() && !args.now;
     let wanted = match args.then {
         AfterDrainArg::Ready if may_finish => WorkerAction::Cordon,
         AfterDrainArg::Maintenance if may_finish => WorkerAction::Maintenance { now: false, hold: false, epoch },
@@ -140,7 +143,8 @@ async fn send_to_all(
     action: WorkerAction,
 ) -> Result<(Vec<ActionResponse>, Option<Failure>), Failure> {
     let names = target_workers(client, args, action).await?;
-    let (mut responses, mut first) = (Vec::new(), None);
+    let mut responses = Vec::new();
+    let mut first = None;
     for name in names {
         match action.send(client, &name, args).await {
             Ok(answer) => responses.push(answer),

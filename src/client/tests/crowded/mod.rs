@@ -38,7 +38,8 @@ async fn waiting_acquires_do_not_block_renewals_returns_or_cancels() {
     let returned =
         tokio::time::timeout(Duration::from_secs(5), client.begin_return(held.key(), v1::JobOutcome::Success));
     assert_eq!(returned.await.expect("returned in time").expect("returned"), "r");
-    let (streamed, key) = (client.streamed(), key(WORKER));
+    let streamed = client.streamed();
+    let key = key(WORKER);
     let renewed = tokio::time::timeout(Duration::from_secs(5), streamed.renew(&key, None));
     assert_eq!(renewed.await.expect("in time").expect("renewed").epoch, 7, "a stream is opened past them as well");
     assert!(a.scripts.cancel.seen().is_empty());
@@ -61,7 +62,8 @@ async fn unread_watches_do_not_block_other_calls() {
     grant_all_renewals(&a, 30);
     let client = Client::new([a.url()]).unwrap();
     let options = || WatchOptions { from: From::Revision(1), no_follow: true, ..Default::default() };
-    let (mut unread, short) = (Vec::new(), Duration::from_secs(5));
+    let mut unread = Vec::new();
+    let short = Duration::from_secs(5);
     for _ in 0..5 {
         let mut changes = client.watch(options());
         let first = tokio::time::timeout(short, changes.next()).await.expect("no watch holds up the next one");

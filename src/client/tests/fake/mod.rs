@@ -104,7 +104,8 @@ impl Scripts {
             Call::CancelAcquire(asked) => self.cancel.answer(Request::new(asked)).map(Answer::CancelAcquire),
         };
         let failure = |status: Status| {
-            let (code, message) = (status.code() as i32, status.message().to_owned());
+            let code = status.code() as i32;
+            let message = status.message().to_owned();
             Answer::Failure(v1::CallFailure { code, message, details: status.details().to_vec() })
         };
         v1::LeaseAnswer { tag: call.tag, answer: Some(answer.unwrap_or_else(failure)) }
@@ -235,7 +236,8 @@ impl lease::LeaseService for FakeService {
             return Err(Status::unimplemented(""));
         }
         let (answers, stream) = mpsc::channel(1);
-        let (scripts, mut calls) = (Arc::clone(&self.0), request.into_inner());
+        let scripts = Arc::clone(&self.0);
+        let mut calls = request.into_inner();
         tokio::spawn(async move {
             while let Ok(Some(message)) = calls.message().await {
                 scripts.messages.lock().unwrap().push(message.calls.len());

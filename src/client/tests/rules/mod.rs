@@ -42,7 +42,8 @@ async fn client_follows_the_shared_retry_rules() {
         let answers = rule["answers"].as_array().expect("answers").clone();
         replica.scripts.return_worker.set(move |_, before| answer(&answers[before.min(answers.len() - 1)]));
         let client = Client::new([replica.url()]).unwrap();
-        let (name, ends) = (&rule["rule"], &rule["ends"]);
+        let name = &rule["rule"];
+        let ends = &rule["ends"];
         // A call without a final response would run until its deadline, which could interrupt the last attempt. Limit
         // the attempts instead.
         let attempts = if ends["attempts"].is_null() { 4 } else { u32::MAX };

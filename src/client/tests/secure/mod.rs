@@ -41,7 +41,8 @@ async fn assert_tls_fails(client: Client, expected_message: &str) {
 #[tokio::test]
 async fn client_with_a_ca_uses_tls_for_a_discovered_leader() {
     let (_directory, ca, door) = create_ca();
-    let (a, leader) = (Replica::start_behind(door.clone()).await, Replica::start_behind(door).await);
+    let a = Replica::start_behind(door.clone()).await;
+    let leader = Replica::start_behind(door).await;
     let hint = leader.url();
     a.scripts.time.set(move |_, _| {
         let header = header(1).map(|header| v1::ResponseHeader { leader_endpoint: hint.clone(), ..header });
@@ -61,7 +62,8 @@ async fn client_with_a_ca_uses_tls_for_a_discovered_leader() {
 async fn tls_mismatch_fails_immediately() {
     let (_directory, ca, door) = create_ca();
     let (_other, other_ca, _) = create_ca();
-    let (secure, plain) = (Replica::start_behind(door).await, Replica::start().await);
+    let secure = Replica::start_behind(door).await;
+    let plain = Replica::start().await;
     let client = |replica: &Replica, ca: &PathBuf| Client::builder([replica.url()]).ca_file(ca).build().unwrap();
     assert_tls_fails(client(&plain, &ca), "it speaks plain text, not TLS").await;
     assert_tls_fails(client(&secure, &other_ca), "not signed by a CA that is trusted here").await;
@@ -84,7 +86,8 @@ async fn tls_mismatch_fails_immediately() {
 #[tokio::test]
 async fn agent_is_verified_by_the_fingerprint_in_its_endpoint() {
     let agent = || make::agent().map(|pair| format!("{}{}", pair.cert, pair.key)).unwrap();
-    let (own, other) = (agent(), agent());
+    let own = agent();
+    let other = agent();
     let name = std::path::Path::new("execution.pem");
     let replica = Replica::start_behind(Door::with_certificate(name, &own, Protocol::Grpc).unwrap()).await;
     let ask = async |certificate: &str| {

@@ -91,7 +91,8 @@ async fn callers_woken_together_batch_their_next_calls() {
 
 #[tokio::test]
 async fn calls_on_a_broken_stream_are_retried_with_the_same_ids() {
-    let (a, b) = (Replica::start().await, Replica::start().await);
+    let a = Replica::start().await;
+    let b = Replica::start().await;
     script_returns_by_worker(&a);
     script_returns_by_worker(&b);
     *a.scripts.streams.lock().unwrap() = StreamBehavior::Broken;

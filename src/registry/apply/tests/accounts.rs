@@ -44,7 +44,9 @@ fn agent_accounts_leave_room_for_other_accounts() {
 fn removed_agent_cannot_rejoin_with_older_join_account() {
     let mut group = Group::new(PoolSpec::default());
     group.ok(Command::RaiseFeatureLevel { level: limits::FEATURE_LEVEL });
-    let (agent, old, new) = (AccountId::from("agents/a1"), AccountId::from("old"), AccountId::from("new"));
+    let agent = AccountId::from("agents/a1");
+    let old = AccountId::from("old");
+    let new = AccountId::from("new");
     let join = |by: &AccountId| {
         let Command::CreateAccount(account) = create("agents/a1", Role::Agent) else { unreachable!("it makes one") };
         Command::CreateAccount(Box::new(NewAccount { join: Some(by.clone()), ..*account }))

@@ -35,7 +35,8 @@ fn full_outcome_table_allows_only_returns_and_cancellations() {
     group.checked = true;
     let refused = named(&group, "one more", 0);
     assert_eq!(code(group.marked(refused, acquire("j3", Millis::secs(1)))), RefusalCode::TooManyOutcomes);
-    let (actor, reason): (std::sync::Arc<str>, std::sync::Arc<str>) = ("op".into(), "because".into());
+    let actor: std::sync::Arc<str> = "op".into();
+    let reason: std::sync::Arc<str> = "because".into();
     let cordon = Command::Operate { worker: worker("w1"), operation: Operation::Cordon, actor, reason, etag: None };
     let refused = named(&group, "operation", 0);
     assert_eq!(code(group.marked(refused, cordon)), RefusalCode::TooManyOutcomes);
@@ -43,7 +44,8 @@ fn full_outcome_table_allows_only_returns_and_cancellations() {
     let cancel = named(&group, "cancel", 0);
     let cancelled = group.marked(cancel, Command::CancelAcquire { request: mark.id, not_after: mark.not_after });
     assert_eq!(cancelled, Ok(Outcome::AcquireCancelled { was: PriorState::Over }), "it was cancelled above");
-    let (secret, outcome) = (SecretHash([1; 32]), JobOutcome::Success);
+    let secret = SecretHash([1; 32]);
+    let outcome = JobOutcome::Success;
     let back = Command::BeginReturn {
         worker: grant.worker,
         job: grant.job,
@@ -194,7 +196,8 @@ fn all_trims_of_an_entry_together_remove_a_bounded_number_of_rows() {
     let trim = Request::unmarked(Command::Trim { table: TrimTable::Events });
     let results = group.apply(vec![trim; limits::FRAME_COMMANDS_MAX]);
     let trimmed = events - group.state.events_count();
-    let (min, max) = (limits::TRIM_ROWS_PER_ENTRY_MAX, limits::TRIM_ROWS_PER_ENTRY_MAX + limits::TRIM_ROWS_MAX);
+    let min = limits::TRIM_ROWS_PER_ENTRY_MAX;
+    let max = limits::TRIM_ROWS_PER_ENTRY_MAX + limits::TRIM_ROWS_MAX;
     assert!((min as u64..=max as u64).contains(&trimmed), "one entry trimmed {trimmed} rows");
     assert_eq!(results.iter().filter(|result| result.is_ok()).count(), min / limits::TRIM_ROWS_MAX);
     let pending = crate::due(&group.state);
@@ -263,7 +266,8 @@ fn ttl_is_accepted_at_its_bounds_and_refused_beyond() {
         acquire.ttl = Some(Millis(ttl));
         group.run(Command::AcquireWorker(acquire))
     };
-    let (min, max) = (bounds::LEASE_TTL_MIN.0, bounds::LEASE_TTL_MAX.0);
+    let min = bounds::LEASE_TTL_MIN.0;
+    let max = bounds::LEASE_TTL_MAX.0;
     for ttl in [min, max] {
         ask(ttl).expect("it is within its bounds");
     }
@@ -277,7 +281,8 @@ fn actor_and_reason_lengths_are_limited() {
     let mut group = Group::new(PoolSpec::default());
     group.open(&[("w1", Labels::new())]);
     let mut cordon = |actor: usize, reason: usize| {
-        let (actor, reason) = ("a".repeat(actor).into(), "r".repeat(reason).into());
+        let actor = "a".repeat(actor).into();
+        let reason = "r".repeat(reason).into();
         group.run(Command::Operate { worker: worker("w1"), operation: Operation::Cordon, actor, reason, etag: None })
     };
     cordon(limits::ID_BYTES_MAX, limits::REASON_BYTES_MAX).expect("they are within their bounds");

@@ -261,7 +261,8 @@ fn late_cancellation_ends_lease_that_was_never_renewed() {
     group.open(&[("w1", Labels::new())]);
     group.report("w1");
     let mark = named(&group, "lost answer", 0);
-    let (request, not_after) = (mark.id.clone(), mark.not_after);
+    let request = mark.id.clone();
+    let not_after = mark.not_after;
     group.marked(mark, acquire("j1", Millis(0))).expect("w1 is free");
     group.wait(Millis::mins(5));
     let cancel = || Command::CancelAcquire { request: request.clone(), not_after };
@@ -276,10 +277,13 @@ fn cancellation_result_does_not_depend_on_trimming() {
     for trimmed in [false, true] {
         let mut group = with_worker();
         let mark = named(&group, "claimed", 0);
-        let (request, not_after) = (mark.id.clone(), mark.not_after);
+        let request = mark.id.clone();
+        let not_after = mark.not_after;
         let Ok(Outcome::Granted(grant)) = group.marked(mark, acquire("j1", Millis(0))) else { panic!("w1 is free") };
         for _ in 0..9 {
-            let (worker, epoch, secret) = (grant.worker.clone(), grant.epoch, SecretHash([1; 32]));
+            let worker = grant.worker.clone();
+            let epoch = grant.epoch;
+            let secret = SecretHash([1; 32]);
             group.ok(Command::RenewLeases { renewals: vec![Renewal { worker, epoch, secret, ttl: None }] });
             group.now += Millis::secs(15).0;
             group.ok(Command::Tick);
@@ -388,7 +392,8 @@ fn refusal_for_detached_worker_names_agents_live_session() {
     let (id, epoch) = group.acquire("j1");
     group.return_worker(&id, epoch, JobOutcome::Success).expect("its holder returns it");
     let row = group.row("w1");
-    let (session, run) = (row.session.expect("it is served"), row.token);
+    let session = row.session.expect("it is served");
+    let run = row.token;
     let receipt = group.receipt("w1").into();
     let command = Command::Operate {
         worker: id.clone(),

@@ -83,7 +83,8 @@ fn described_job_keeps_name_and_result_without_blaming_worker() {
         group.ok(describe(secret, "first"));
         group.ok(describe(secret, "build (1)"));
         group.reload();
-        let (worker, outcome) = (id.clone(), JobOutcome::Success);
+        let worker = id.clone();
+        let outcome = JobOutcome::Success;
         let return_worker = |job: &str| Command::BeginReturn {
             worker: worker.clone(),
             job: job.into(),
@@ -126,12 +127,15 @@ fn failed_jobs_are_trimmed_last_up_to_their_share() {
 fn visits_expire_and_read_only_visits_are_evicted_first() {
     let mut group = group(limits::JOBS_LEVEL);
     let visit = |group: &mut Group, number: u8, enters| {
-        let (secret, account, actor) = (SecretHash([number; 32]), "bob".into(), "bob".into());
+        let secret = SecretHash([number; 32]);
+        let account = "bob".into();
+        let actor = "bob".into();
         let visitor = Box::new(Visitor { epoch: Token(7), secret, account, actor, enters });
         group.ok(Command::VisitJob { worker: worker("w"), job: "j".into(), visitor });
     };
     let valid_visits = |group: &Group, epoch| {
-        let (state, worker) = (&group.state, worker("w"));
+        let state = &group.state;
+        let worker = worker("w");
         let lasts = |number: &u8| state.visit((&worker, Token(epoch)), &SecretHash([*number; 32]), state.log_time());
         (0..9).filter(|number| lasts(number).is_some()).collect::<Vec<_>>()
     };

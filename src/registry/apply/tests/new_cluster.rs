@@ -13,7 +13,8 @@ use crate::refusal::RefusalCode;
 const BACKUP_AGE: Millis = Millis::hours(2);
 
 fn new_cluster(state: &State, wall_ms: u64) -> NewCluster {
-    let (revision, term) = (state.revision(), state.group().term);
+    let revision = state.revision();
+    let term = state.group().term;
     NewCluster { id: ClusterId::from("new"), replica: ReplicaId(9), revision, term, wall_ms }
 }
 
@@ -149,7 +150,8 @@ fn no_worker_is_offered_before_the_new_cluster_has_cleaned_it() {
 #[test]
 fn restore_drops_outcomes_and_refuses_earlier_requests() {
     let mut group = group(&["w1"]);
-    let (done, waits) = (numbered(&group, 1, 0), numbered(&group, 2, 0));
+    let done = numbered(&group, 1, 0);
+    let waits = numbered(&group, 2, 0);
     group.marked(done.clone(), acquire("j", Millis(0))).expect("a worker is free");
     group.marked(waits, acquire("k", Millis::mins(30))).expect("it waits");
     // The latest `not_after` that any request to the old cluster can have.
@@ -168,7 +170,8 @@ fn two_restores_of_one_backup_share_no_token_revision_term_or_etag() {
     let backup = first.state.clone();
     first.restore();
     first.reconnect_agent(&[("w1", None)]);
-    let (revision, term) = (first.state.revision(), first.term);
+    let revision = first.state.revision();
+    let term = first.term;
     let mut second = backup;
     let new = new_cluster(&second, first.now + 1);
     renew(&mut second, &new).expect("the clock goes forward");
@@ -203,7 +206,8 @@ fn an_etag_from_before_the_restore_overwrites_nothing() {
     };
     let create = || Command::CreatePool { pool: "late".into(), spec: Box::default(), actor: "test".into() };
     let cordon = |name: &str, etag| {
-        let (actor, reason) = ("test".into(), "".into());
+        let actor = "test".into();
+        let reason = "".into();
         Command::Operate { worker: worker(name), operation: Operation::Cordon, actor, reason, etag }
     };
     let backup = group.state.clone();
@@ -253,7 +257,8 @@ fn restore_clears_a_digest_dispute() {
 fn a_clock_that_is_behind_is_refused() {
     let mut group = group(&["w1"]);
     group.wait(Millis::secs(60));
-    let (before, new) = (group.state.digest(), new_cluster(&group.state, group.now - 5_000));
+    let before = group.state.digest();
+    let new = new_cluster(&group.state, group.now - 5_000);
     assert_eq!(renew(&mut group.state, &new), Err(ClockBehind { by: Millis::secs(5) }));
     assert_eq!(group.state.digest(), before);
 }

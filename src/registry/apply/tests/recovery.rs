@@ -83,7 +83,8 @@ fn only_runs_with_current_settings_count_against_a_probe() {
         group.open(&[("w1", Labels::new())]);
         if changed {
             spec.description = "changed".into();
-            let (pool, actor) = (PoolId::from("ci"), "test".into());
+            let pool = PoolId::from("ci");
+            let actor = "test".into();
             group.ok(Command::UpdatePool { pool, spec: Box::new(spec), etag: None, actor });
         }
         group.report("w1");

@@ -29,13 +29,15 @@ fn retry_reports_revision_of_original_response() {
     let mut group = Group::new(PoolSpec::default());
     group.open(&[("w1", Labels::new()), ("w2", Labels::new())]);
     let receipt = group.receipt("w1");
-    let (run, session) = (group.row("w1").token, group.row("w1").session.unwrap_or_default());
+    let run = group.row("w1").token;
+    let session = group.row("w1").session.unwrap_or_default();
     let report = Command::CompleteCleaning { worker: worker("w1"), run, session, receipt: receipt.into() };
     group.report("w2");
     let spec = Box::new(PoolSpec::default());
     let mut other = PoolSpec::default();
     other.lease.ttl = Millis::secs(9);
-    let (actor, reason): (std::sync::Arc<str>, std::sync::Arc<str>) = ("op".into(), "because".into());
+    let actor: std::sync::Arc<str> = "op".into();
+    let reason: std::sync::Arc<str> = "because".into();
     let cancelled = named(&group, "never", 0);
     let commands = [
         report,
@@ -83,7 +85,8 @@ fn retries_after_lease_end_report_original_revision() {
         panic!("it is free")
     };
     let granted = group.state.revision();
-    let (secret, outcome) = (SecretHash([1; 32]), JobOutcome::Success);
+    let secret = SecretHash([1; 32]);
+    let outcome = JobOutcome::Success;
     let back = Command::BeginReturn {
         worker: grant.worker,
         job: grant.job,
@@ -177,7 +180,8 @@ fn request_refused_for_full_table_executes_once_on_retry() {
     let seqs = limits::OUTCOMES_PER_CLIENT_MAX as u64;
     for seq in 0..seqs {
         let mark = numbered(&group, seq, 0);
-        let (actor, reason): (std::sync::Arc<str>, std::sync::Arc<str>) = ("op".into(), "because".into());
+        let actor: std::sync::Arc<str> = "op".into();
+        let reason: std::sync::Arc<str> = "because".into();
         let cordon = Command::Operate { worker: worker("w2"), operation: Operation::Cordon, actor, reason, etag: None };
         group.marked(mark, cordon).expect("there is room");
     }
@@ -253,7 +257,8 @@ fn retried_refusal_of_return_keeps_its_details() {
     let mut group = ready();
     let (id, epoch) = group.acquire("j1");
     group.return_worker(&id, epoch, JobOutcome::Success).expect("its holder returns it");
-    let (secret, outcome) = (SecretHash([1; 32]), JobOutcome::Success);
+    let secret = SecretHash([1; 32]);
+    let outcome = JobOutcome::Success;
     let back = Command::BeginReturn { worker: id.clone(), job: "j1".into(), epoch, secret, outcome, exit_code: None };
     let stale = Command::BeginReturn {
         worker: id,

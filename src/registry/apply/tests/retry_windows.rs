@@ -70,7 +70,8 @@ fn cancelling_a_renewed_grant_keeps_its_recorded_outcome() {
     let mut group = after_a_second();
     let mark = named(&group, "r", 0);
     let Ok(Outcome::GrantedAll(grants)) = group.marked(mark.clone(), pair(Millis(0))) else { panic!("both are free") };
-    let (worker, epoch) = (grants[0].worker.clone(), grants[0].epoch);
+    let worker = grants[0].worker.clone();
+    let epoch = grants[0].epoch;
     let renewal = Renewal { worker: worker.clone(), epoch, secret: SecretHash([1; 32]), ttl: None };
     group.ok(Command::RenewLeases { renewals: vec![renewal] });
     let was = PriorState::Held { worker, epoch };

@@ -13,7 +13,8 @@ use crate::store::state::State;
 use crate::time::{LogTime, Millis};
 
 fn add_outcome(state: &mut State, number: usize, ends: LogTime) {
-    let (record, revision) = (Record::Cancelled, Revision(1));
+    let record = Record::Cancelled;
+    let revision = Revision(1);
     let row = OutcomeRow { identity: None, not_after: ends, lives_until: ends, record, revision };
     state.put_outcome(&RequestId::Named(number.to_string().into()), row);
 }
@@ -38,7 +39,8 @@ fn only_expired_rows_are_trimmed_and_in_batches() {
         let mut group = Group::new(PoolSpec::default());
         // Disable the checks, because the test adds more job keys than a pool may have.
         group.checked = false;
-        let (batch, old) = (limits::TRIM_ROWS_MAX, LogTime(100_000));
+        let batch = limits::TRIM_ROWS_MAX;
+        let old = LogTime(100_000);
         let slack_over = old + limits::TRIM_SLACK;
         (0..batch).for_each(|number| add(&mut group.state, number, old));
         add(&mut group.state, batch, slack_over + Millis(1));

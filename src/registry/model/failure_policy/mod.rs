@@ -139,7 +139,8 @@ mod tests {
 
     #[test]
     fn a_worker_counts_once_for_each_probe_and_step() {
-        let (db, files) = (Culprit::Probe("db".into()), Culprit::Step("files".into()));
+        let db = Culprit::Probe("db".into());
+        let files = Culprit::Step("files".into());
         let mut strikes = Strikes::new();
         for (culprit, at) in [(&db, 0), (&files, 10), (&db, 20)] {
             strikes.add_strike(culprit.clone(), LogTime(at), Millis(100));

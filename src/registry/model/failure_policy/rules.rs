@@ -136,7 +136,8 @@ impl Default for BreakerRules {
 impl MaintenanceRules {
     /// Adds a violation to `violations` for each setting that is out of range.
     pub(crate) fn validate(&self, violations: &mut Violations) {
-        let (min, max) = (Millis(1), bounds::WINDOW_MAX);
+        let min = Millis(1);
+        let max = bounds::WINDOW_MAX;
         violations.check_within("maintenance.retry_after", self.retry_after, min, max);
         violations.check_within("maintenance.retry_after_max", self.retry_after_max, self.retry_after, max);
         violations.check_at_most("maintenance.retries", self.retries, bounds::RETRIES_MAX);

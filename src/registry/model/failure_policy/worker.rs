@@ -115,7 +115,8 @@ impl Worker {
 
     /// Returns the delay before the worker's next retry, or the reason why it is not retried.
     pub(crate) fn retry_after(&self, rules: &MaintenanceRules) -> Result<Millis, NoRetryReason> {
-        let (failures, retries) = (self.failures(), u32::from(self.retries));
+        let failures = self.failures();
+        let retries = u32::from(self.retries);
         if failures.outages.has_reached(rules.flaps) {
             Err(NoRetryReason::Flapping)
         } else if failures.probation > 0 {

@@ -143,7 +143,8 @@ impl ThresholdKind {
     /// Tightens `bound` by the recovery margin. It rounds in the strict direction, so that the margin affects small
     /// thresholds too.
     pub(crate) fn tighten_bound(self, bound: u64, margin_permille: u32) -> u64 {
-        let (bound, margin) = (u128::from(bound), u128::from(margin_permille));
+        let bound = u128::from(bound);
+        let margin = u128::from(margin_permille);
         let strict = match self {
             Self::AtLeast { .. } => (bound * (1_000 + margin)).div_ceil(1_000),
             Self::AtMost => bound * 1_000_u128.saturating_sub(margin) / 1_000,

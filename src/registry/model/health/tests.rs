@@ -136,7 +136,8 @@ fn a_stricter_bound_can_be_met() {
 
 /// An independent model of the margin rule for one measurement. Returns `true` if `value` fails.
 fn model(at_least: bool, bound: u64, margin: u64, value: u64, was_failing: bool) -> bool {
-    let (value, bound) = (i128::from(value), i128::from(bound));
+    let value = i128::from(value);
+    let bound = i128::from(bound);
     // The distance by which the value is on the passing side of the bound, in thousandths.
     let ahead = if at_least { (value - bound) * 1_000 } else { (bound - value) * 1_000 };
     ahead < if was_failing { bound * i128::from(margin) } else { 0 }
@@ -151,13 +152,18 @@ fn a_worker_at_the_edge_does_not_flap() {
         seed ^= seed << 17;
         seed % below
     };
-    let (mut flips, mut flips_without_margin) = (0, 0);
+    let mut flips = 0;
+    let mut flips_without_margin = 0;
     for _ in 0..2_000 {
         let measure = Measure::ALL[usize::try_from(random(14)).unwrap()];
         let at_least = measure.side() != ThresholdKind::AtMost;
-        let (bound, margin) = (10 + random(500), u32::try_from(random(501)).unwrap());
-        let (thresholds, plain) = (only(measure, bound, margin), only(measure, bound, 0));
-        let (mut missed, mut was_failing, mut was_failing_without_margin) = (MissedThresholds::default(), false, false);
+        let bound = 10 + random(500);
+        let margin = u32::try_from(random(501)).unwrap();
+        let thresholds = only(measure, bound, margin);
+        let plain = only(measure, bound, 0);
+        let mut missed = MissedThresholds::default();
+        let mut was_failing = false;
+        let mut was_failing_without_margin = false;
         for _ in 0..40 {
             let value = (bound + random(1 + bound / 5)).saturating_sub(bound / 10);
             let assessment = thresholds.assess(&measured(measure, Some(value)), missed);

@@ -157,10 +157,13 @@ mod tests {
     use crate::model::plan::{CheckReceipt, Evidence, StepReceipt};
 
     fn receipt() -> Receipt {
-        let (name, evidence) = (std::sync::Arc::from("files"), Evidence::new("é".repeat(100)));
-        let (outcome, took) = (StepOutcome::Other("melted".into()), Millis(300));
+        let name = std::sync::Arc::from("files");
+        let evidence = Evidence::new("é".repeat(100));
+        let outcome = StepOutcome::Other("melted".into());
+        let took = Millis(300);
         let step = StepReceipt { name, outcome, observed: true, tries: 200, took, removed: 400, left: 5, evidence };
-        let (name, evidence) = ("web".into(), Evidence::new("503"));
+        let name = "web".into();
+        let evidence = Evidence::new("503");
         let check = CheckReceipt { name, outcome: CheckOutcome::TimedOut, took, evidence };
         Receipt {
             generation: 1 << 40,
@@ -192,7 +195,8 @@ mod tests {
 
     #[test]
     fn encoded_receipt_round_trips() {
-        let (made, read) = (EncodedReceipt::from(receipt()), read(encode(&receipt())).unwrap());
+        let made = EncodedReceipt::from(receipt());
+        let read = read(encode(&receipt())).unwrap();
         for one in [&made, &read] {
             assert_eq!((one.bytes(), one.decode()), (&encode(&receipt())[1..], receipt()));
             assert_eq!(encode(one), encode(&receipt()));

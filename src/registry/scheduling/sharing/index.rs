@@ -69,7 +69,8 @@ impl ShareIndex {
 
     /// Adds (`by` = 1) or removes (`by` = -1) a lease from the counts. Returns `true` if any limit applies to it.
     pub(crate) fn adjust_lease_count(&mut self, (class, worker): (u32, &Labels), job_labels: &Labels, by: i64) -> bool {
-        let (party, counters) = (self.party(job_labels), self.sharing.counters(job_labels));
+        let party = self.party(job_labels);
+        let counters = self.sharing.counters(job_labels);
         for counter in counters.iter() {
             add(&mut self.used, counter, by);
         }
@@ -92,7 +93,8 @@ impl ShareIndex {
         (waiter, count): (&Waiter, u32),
         insert: bool,
     ) -> FirstWaiters {
-        let (party, counters) = (self.party(&waiter.job_labels), self.sharing.counters(&waiter.job_labels));
+        let party = self.party(&waiter.job_labels);
+        let counters = self.sharing.counters(&waiter.job_labels);
         let key = (waiter.key.clone(), count);
         self.lanes.entry(key.clone()).or_default();
         self.update_preemptor((waiter, count), insert);

@@ -55,7 +55,8 @@ impl State {
     pub(crate) fn update_share_for_worker(&mut self, id: &WorkerId, before: Option<CountedLease>) {
         let Some(share) = self.index.shares.get_mut(&id.pool) else { return };
         let worker = self.workers.get(id).expect("only workers that exist are changed");
-        let (after, classes) = (CountedLease::from_worker(worker), &self.index.pools[&id.pool].classes);
+        let after = CountedLease::from_worker(worker);
+        let classes = &self.index.pools[&id.pool].classes;
         // The reservations of a multi-worker acquire can depend on any worker.
         let mut may_serve = share.several > 0;
         if before != after {

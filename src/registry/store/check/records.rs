@@ -105,7 +105,8 @@ impl State {
     }
 
     fn check_client(&self, id: &ClientId, client: &crate::model::request::ClientRow) -> CheckResult {
-        let (mut rows, mut last) = (0, LogTime(0));
+        let mut rows = 0;
+        let mut last = LogTime(0);
         for seq in self.outcomes_of(id) {
             ensure(seq >= client.answered_below, || {
                 format!("the answer to {seq} is stored although the client acknowledged it")

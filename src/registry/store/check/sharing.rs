@@ -34,7 +34,8 @@ impl State {
             })?;
         }
         for (id, waiter) in self.asked.iter() {
-            let (worker, share) = (self.workers.get(id), self.index.shares.get(&id.pool));
+            let worker = self.workers.get(id);
+            let share = self.index.shares.get(&id.pool);
             let waiter = self.waiters.get(waiter).filter(|waiter| waiter.pool == id.pool);
             let (waiter, share) =
                 waiter.zip(share).ok_or_else(|| format!("{id} is being preempted for an unknown waiter"))?;
@@ -58,7 +59,8 @@ impl State {
     }
 
     fn check_turns(&self, pool: &PoolId) -> CheckResult {
-        let (index, row) = (&self.index.pools[pool], self.pools.get(pool).ok_or("it has no row")?);
+        let index = &self.index.pools[pool];
+        let row = self.pools.get(pool).ok_or("it has no row")?;
         if index.waiting == 0 {
             return Ok(());
         }
@@ -116,8 +118,8 @@ impl PoolRows<'_> {
         let has_room = |counter| {
             let counts = |labels: &Labels| self.sharing.counters(labels).contains(counter);
             let leases = self.workers.iter().filter_map(|worker| worker.lease());
-            let (used, bound) =
-                (leases.filter(|lease| counts(&lease.job_labels)).count(), self.sharing.worker_limit(counter));
+            let used = leases.filter(|lease| counts(&lease.job_labels)).count();
+            let bound = self.sharing.worker_limit(counter);
             let keepers = self.waiters.iter().filter(|other| {
                 (2..=bound).contains(&self.requested_count(other))
                     && counts(&other.job_labels)
@@ -151,7 +153,8 @@ impl PoolRows<'_> {
             };
             let first = self.waiters.iter().find(is_in_line).expect("it is in its own line");
             let since = self.state.since.get(&first.id).copied();
-            let (place, stood) = ((waiter.rank, waiter.id), since.unwrap_or_default().max(first.queued_at));
+            let place = (waiter.rank, waiter.id);
+            let stood = since.unwrap_or_default().max(first.queued_at);
             if is_fair && !makes_way && stood < late_before {
                 return Turn { makes_way, in_time: false, has: 0, standing: stood.0, place };
             }

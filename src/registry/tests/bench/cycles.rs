@@ -98,7 +98,8 @@ fn main() {
 }
 
 fn day() {
-    let (mut cluster, mut kept) = (Cluster::new(DAY_FRAME_MS), 0);
+    let mut cluster = Cluster::new(DAY_FRAME_MS);
+    let mut kept = 0;
     for hours in (4..=24).step_by(4) {
         while cluster.now() < LogTime(0) + Millis::hours(hours) {
             cluster.cycles();
@@ -113,8 +114,11 @@ fn day() {
 impl Cluster {
     /// Creates a cluster in which all workers are clean and free.
     fn new(frame_ms: u64) -> Self {
-        let (held, returned) = (VecDeque::new(), VecDeque::new());
-        let (spare, spent, clock) = (Changes::default(), PhaseTimes::default(), clock_overhead());
+        let held = VecDeque::new();
+        let returned = VecDeque::new();
+        let spare = Changes::default();
+        let spent = PhaseTimes::default();
+        let clock = clock_overhead();
         let mut cluster =
             Self { state: State::new(), revision: 0, frame_ms, requests: 0, held, returned, spare, spent, clock };
         let bootstrap = Bootstrap { cluster: ClusterId::from("bench"), unix_ms: 1, voters: [ReplicaId(1)].into() };
@@ -150,7 +154,8 @@ impl Cluster {
             requests.push(self.marked(command));
             if self.held.len() >= IN_FLIGHT {
                 let Grant { worker, epoch, job, .. } = self.held.pop_front().expect("there are many");
-                let (secret, outcome) = (SecretHash([7; 32]), JobOutcome::Success);
+                let secret = SecretHash([7; 32]);
+                let outcome = JobOutcome::Success;
                 let command = Command::BeginReturn { worker, job, epoch, secret, outcome, exit_code: Some(0) };
                 requests.push(self.marked(command));
             }
@@ -173,7 +178,8 @@ impl Cluster {
 
     /// Wraps a command in a request with a mark, as the client library does.
     fn marked(&mut self, command: Command) -> Request {
-        let (client, seq) = (self.requests % CLIENTS, self.requests / CLIENTS + 1);
+        let client = self.requests % CLIENTS;
+        let seq = self.requests / CLIENTS + 1;
         self.requests += 1;
         let mark = RequestMark {
             id: RequestId::Numbered { client: ClientId::from(format!("client-{client:09}")), seq },
@@ -204,7 +210,8 @@ impl Cluster {
         for request in &requests {
             encoded.push(request);
         }
-        let (now, wall_ms) = (self.now(), 1_700_000_000_000 + self.revision * self.frame_ms);
+        let now = self.now();
+        let wall_ms = 1_700_000_000_000 + self.revision * self.frame_ms;
         let bytes = Frame::join(1, now, wall_ms, false, &[encoded]);
         times.push(cpu_time());
         let frame = Frame::decode(&bytes).expect("it was encoded here");

@@ -46,7 +46,8 @@ fn pipeline_arrival(rng: &mut Rng, peaks: [u64; 2]) -> u64 {
 }
 
 pub(crate) fn jobs(seed: u64) -> Vec<Job> {
-    let (rng, mut jobs) = (&mut Rng::new(seed), Vec::new());
+    let rng = &mut Rng::new(seed);
+    let mut jobs = Vec::new();
     let mut add =
         |team, (at, takes), kinds, priority| jobs.push(Job { priority, ..Job::of(team, at, takes).on(kinds) });
     for _ in 0..330 {

@@ -213,8 +213,11 @@ impl Farm {
     /// Builds the acquire command for a job.
     pub(crate) fn acquire(&self, number: usize, wait: Millis) -> Command {
         let Job { labels, selector, name, priority, count, .. } = self.jobs[number].clone();
-        let (job, holder) = (number.to_string().into(), "farm".into());
-        let (pool, job_labels, secret) = (pool(), labels, SECRET);
+        let job = number.to_string().into();
+        let holder = "farm".into();
+        let pool = pool();
+        let job_labels = labels;
+        let secret = SECRET;
         let acquire =
             AcquireWorker { pool, selector, name, job, job_labels, holder, secret, ttl: None, wait, priority };
         match count {
@@ -258,10 +261,12 @@ impl Farm {
             Action::Acquire(job) => return Some(self.acquire(*job, WAIT_MAX)),
             Action::Renew(id, token) | Action::Return(id, token) | Action::Report(id, token) => (id, *token),
         };
-        let (row, worker) = (self.state.worker(id).filter(|row| row.token == token)?, id.clone());
+        let row = self.state.worker(id).filter(|row| row.token == token)?;
+        let worker = id.clone();
         Some(match next {
             Action::Return(..) => {
-                let (job, outcome) = (row.lease()?.job.clone(), JobOutcome::Success);
+                let job = row.lease()?.job.clone();
+                let outcome = JobOutcome::Success;
                 Command::BeginReturn { worker, job, epoch: token, secret: SECRET, outcome, exit_code: Some(0) }
             }
             Action::Report(..) => {
@@ -277,7 +282,8 @@ impl Farm {
     }
 
     fn entry(&mut self, commands: Vec<Command>) -> Vec<Result<Outcome, Refusal>> {
-        let (stamp, requests) = (self.now * 1_000, commands.into_iter().map(Request::unmarked).collect());
+        let stamp = self.now * 1_000;
+        let requests = commands.into_iter().map(Request::unmarked).collect();
         let frame = Frame { term: 1, stamp: LogTime(stamp), wall_ms: stamp, gap: false, requests };
         let revision = Revision(self.state.revision().0 + 1);
         let applied = apply(&mut self.state, revision, 1, &frame);
@@ -296,7 +302,8 @@ impl Farm {
             Fact::Worker(moved) => moved,
             _ => return,
         };
-        let (worker, now) = (moved.worker.clone(), self.now);
+        let worker = moved.worker.clone();
+        let now = self.now;
         if let Some(run) = moved.run.filter(|_| moved.to == Some(StateKind::Cleaning)) {
             self.plan.insert((now + CLEANING_SECS, Action::Report(worker.clone(), run)));
         }

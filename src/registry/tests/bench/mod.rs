@@ -170,7 +170,10 @@ impl Bench {
         let others: Vec<_> = changed.iter().filter(|table| !expected(table)).collect();
         assert!(others.is_empty(), "{refusals:?}, but tables {others:?} changed: {frame:?}");
         let now = self.state.group();
-        let (log_time, wall_ms, term, held_until) = (now.log_time, now.wall_ms, now.term, now.held_until);
+        let log_time = now.log_time;
+        let wall_ms = now.wall_ms;
+        let term = now.term;
+        let held_until = now.held_until;
         let ticked = Group { log_time, wall_ms, term, held_until, ..before.clone() };
         assert_eq!(*now, ticked, "{refusals:?}, but the group's row changed: {frame:?}");
         assert_eq!(applied.events, [], "{refusals:?}, but something happened: {frame:?}");
@@ -203,7 +206,8 @@ impl Bench {
     /// Replays the whole log into a new state and returns it. Asserts that writing rows only every few entries gives
     /// the same storage.
     pub(crate) fn replayed(&self) -> State {
-        let (mut state, mut rows) = (State::new(), BTreeMap::new());
+        let mut state = State::new();
+        let mut rows = BTreeMap::new();
         for (revision, term, content) in &self.log {
             content.apply(&mut state, *revision, *term).expect("it was encoded here");
             // Settle the digest between writes too, which must not hide unwritten changes.

@@ -66,7 +66,8 @@ fn days(days: &[Vec<Job>]) {
         let mean = |of: &dyn Fn(&Farm) -> u64| farms.iter().map(of).sum::<u64>() as f64 / farms.len() as f64;
         let minutes = |seconds: f64| format!("{:.*}", usize::from(seconds < 595.0), seconds / 60.0);
         let waits = TEAMS.map(|team| {
-            let (median, longest) = (mean(&|it| day::waits(it, team).0), mean(&|it| day::waits(it, team).1));
+            let median = mean(&|it| day::waits(it, team).0);
+            let longest = mean(&|it| day::waits(it, team).1);
             format!("{} / {}", minutes(median), minutes(longest))
         });
         let had = |team| mean(&|it| it.shares(10 * HOUR + 15 * MIN, 11 * HOUR + 15 * MIN)[team]);
@@ -81,7 +82,8 @@ fn days(days: &[Vec<Job>]) {
             };
             100.0 * mean(&|it| counts(it).1 as u64) / mean(&|it| counts(it).0 as u64)
         });
-        let (waits, had) = (waits.join(" | "), format!("{:.0}, {:.0} %", had("web"), had("bots")));
+        let waits = waits.join(" | ");
+        let had = format!("{:.0}, {:.0} %", had("web"), had("bots"));
         println!(
             "| {name} | {waits} | {had} | {free:.0} h | {again:.0} h | {night:.1} h | {:.0}, {:.0} % |",
             told[0], told[1]
@@ -205,9 +207,10 @@ mod cost {
             if state.changes_count() > 100_000 {
                 drop(state.take_changes());
             }
-            let (stamp, requests) = (state.log_time(), vec![Request::unmarked(command)]);
-            let (frame, revision) =
-                (Frame { term: 1, stamp, wall_ms: stamp.0, gap: false, requests }, state.revision());
+            let stamp = state.log_time();
+            let requests = vec![Request::unmarked(command)];
+            let frame = Frame { term: 1, stamp, wall_ms: stamp.0, gap: false, requests };
+            let revision = state.revision();
             let began = cpu_time();
             let mut applied = apply(state, Revision(revision.0 + 1), 1, &frame);
             let took = cpu_time() - began;
@@ -238,9 +241,12 @@ mod cost {
             // Skip the first five workers, whose jobs fill the limit.
             let worker = self.workers[5 + self.rng.index(self.workers.len() - 5)].clone();
             let row = self.farm.state.worker(&worker).expect("it was listed");
-            let (lease, session) = (row.lease().expect("all are busy"), row.session.expect("all are served"));
-            let (job, epoch, secret, outcome) =
-                (lease.job.clone(), lease.epoch, SecretHash([7; 32]), JobOutcome::Success);
+            let lease = row.lease().expect("all are busy");
+            let session = row.session.expect("all are served");
+            let job = lease.job.clone();
+            let epoch = lease.epoch;
+            let secret = SecretHash([7; 32]);
+            let outcome = JobOutcome::Success;
             let command = Command::BeginReturn { worker: worker.clone(), job, epoch, secret, outcome, exit_code: None };
             let (Outcome::ReturnBegun { return_id: run, .. }, returned) = self.apply(command) else { unreachable!() };
             let pool = self.farm.state.pool(&worker.pool).expect("every worker has a pool");

@@ -72,7 +72,8 @@ impl Chaos {
         let bootstrap = Bootstrap { cluster: ClusterId::from("test"), unix_ms: 1, voters };
         chaos.entry(vec![Request::unmarked(Command::Bootstrap(bootstrap))]);
         for number in 0..POOLS {
-            let (pool, spec) = (pool(number), Box::new(spec(number)));
+            let pool = pool(number);
+            let spec = Box::new(spec(number));
             let made = chaos.bench.one(Command::CreatePool { pool, spec, actor: "test".into() }).0;
             made.expect("the pools of the test are valid");
         }
@@ -149,7 +150,9 @@ impl Chaos {
         let name = self.bench.state.workers().find(is_free).map(|worker| worker.id.name.clone());
         let (Command::AcquireWorker(any), true) = (self.acquire(), is_shared && name.is_some()) else { return };
         for (job, job_labels) in [("night", [("job-key".into(), "night".into())].into()), ("day", Labels::new())] {
-            let (job, name, selector) = (format!("{job}-{}", self.seq).into(), name.clone(), Selector::default());
+            let job = format!("{job}-{}", self.seq).into();
+            let name = name.clone();
+            let selector = Selector::default();
             let wait = Millis::mins(1);
             let acquire = AcquireWorker { pool: pool(0), job, name, selector, job_labels, wait, ..(*any).clone() };
             self.entry(vec![Request::unmarked(Command::AcquireWorker(Box::new(acquire)))]);
@@ -292,7 +295,9 @@ impl Chaos {
     pub(crate) fn crowded_pools(&mut self) {
         let pools: Vec<_> = (0..60).map(|number| PoolId::from(format!("crowded-{number}"))).collect();
         let create = |pool: &PoolId| {
-            let (pool, spec, actor) = (pool.clone(), Box::new(PoolSpec::default()), "test".into());
+            let pool = pool.clone();
+            let spec = Box::new(PoolSpec::default());
+            let actor = "test".into();
             Request::unmarked(Command::CreatePool { pool, spec, actor })
         };
         self.entry(pools.iter().map(create).collect());
@@ -324,7 +329,9 @@ impl Chaos {
     pub(crate) fn crowd_in_many_pools(&mut self) {
         let pools: Vec<_> = (0..=100).map(|number| PoolId::from(format!("many-{number}"))).collect();
         let create = |pool: &PoolId| {
-            let (pool, spec, actor) = (pool.clone(), Box::new(PoolSpec::default()), "test".into());
+            let pool = pool.clone();
+            let spec = Box::new(PoolSpec::default());
+            let actor = "test".into();
             Request::unmarked(Command::CreatePool { pool, spec, actor })
         };
         self.entry(pools.iter().map(create).collect());
@@ -335,7 +342,9 @@ impl Chaos {
         let reports = workers.iter().map(|worker| {
             let row = self.bench.worker(worker).expect("it was registered");
             let receipt = receipt::clean(&CleaningPlan::default(), 1).into();
-            let (worker, run, session) = (worker.clone(), row.token, session_of(Some(&row)));
+            let worker = worker.clone();
+            let run = row.token;
+            let session = session_of(Some(&row));
             Request::unmarked(Command::CompleteCleaning { worker, run, session, receipt })
         });
         let reports: Vec<_> = reports.collect();

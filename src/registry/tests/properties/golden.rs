@@ -70,7 +70,8 @@ fn content(field: &str) -> Option<Content> {
 
 /// Replays a log and returns it in the file format, with the resulting digests.
 fn replay(log: &[(u64, u64, Content)]) -> Result<String, String> {
-    let (mut state, mut text) = (State::new(), String::new());
+    let mut state = State::new();
+    let mut text = String::new();
     for (revision, term, content) in log {
         content.apply(&mut state, *revision, *term).map_err(|error| format!("revision {revision}: {error}"))?;
         writeln!(text, "{revision} {term} {} {}", state.digest(), format_content(content))
@@ -84,7 +85,8 @@ fn replay(log: &[(u64, u64, Content)]) -> Result<String, String> {
 fn parse_log(text: &str) -> Option<Vec<(u64, u64, Content)>> {
     let entry = |line: &str| {
         let mut fields = line.split(' ');
-        let (revision, term) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
+        let revision = fields.next()?.parse().ok()?;
+        let term = fields.next()?.parse().ok()?;
         Some((revision, term, content(fields.nth(1)?)?))
     };
     text.lines().map(entry).collect()

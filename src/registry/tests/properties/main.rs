@@ -35,7 +35,8 @@ fn seeds() -> Vec<u64> {
 
 /// Applies due commands until none remain, and asserts that this takes a bounded number of rounds.
 fn settle(chaos: &mut Chaos) {
-    let (mut rounds, mut pending) = (0, 0);
+    let mut rounds = 0;
+    let mut pending = 0;
     loop {
         let commands = due(&chaos.bench.state);
         if commands.is_empty() {

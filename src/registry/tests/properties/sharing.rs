@@ -50,7 +50,9 @@ fn stopped(farm: &Farm) -> Vec<usize> {
 }
 
 fn operate(farm: &mut Farm, worker: &str, operation: Operation) {
-    let (worker, actor, reason) = (WorkerId::new(pool(), worker), "operator".into(), "because".into());
+    let worker = WorkerId::new(pool(), worker);
+    let actor = "operator".into();
+    let reason = "because".into();
     farm.ok(Command::Operate { worker, operation, actor, reason, etag: None });
 }
 
@@ -71,7 +73,8 @@ fn simulated_day_has_short_waits_and_accurate_estimates() {
     farm.run_until(10 * HOUR + MIN);
     farm.record_estimates = true;
     farm.run_until(13 * HOUR);
-    let ((web, _), (_, solo)) = (day::waits(&farm, "web"), day::waits(&farm, "solo"));
+    let (web, _) = day::waits(&farm, "web");
+    let (_, solo) = day::waits(&farm, "solo");
     assert!(web < 15 * MIN && solo < 2 * MIN, "web's median is {web} s, the longest of one person {solo} s");
     let (all, well) =
         day::estimate_accuracy(&farm, |job| job.at > 8 * HOUR && !["bots", "nightly"].contains(&job.team()));
@@ -98,7 +101,8 @@ fn team_with_fewer_workers_goes_first_until_equal() {
 #[test]
 fn one_team_is_served_as_without_share_by() {
     let starts = |sharing| {
-        let (mut farm, mut rng) = (farm(sharing, &[("std", 3)]), crate::bench::rng::Rng::new(1));
+        let mut farm = farm(sharing, &[("std", 3)]);
+        let mut rng = crate::bench::rng::Rng::new(1);
         for _ in 0..60 {
             let priority = u32::try_from(rng.below(4)).expect("a small number");
             farm.add(Job { priority, ..Job::of("web", rng.below(200), 10 + rng.below(30)) });
@@ -349,7 +353,8 @@ fn stats_report_missing_workers_and_idle_hosts() {
     add(&mut farm, 12, &Job::of("web", 0, 10 * MIN).on(&["std"]));
     add(&mut farm, 6, &Job::of("web", 0, 10 * MIN).on(&["arm"]));
     farm.run_until(12 * MIN);
-    let (outlook, queue) = (farm.state.outlook(&pool()), farm.queue());
+    let outlook = farm.state.outlook(&pool());
+    let queue = farm.queue();
     let short: Vec<_> = outlook.short(&queue).iter().map(|(selector, workers)| (selector.typed(), *workers)).collect();
     assert_eq!(short, [("kind=arm".to_owned(), 3), ("kind=std".to_owned(), 6)]);
     let idle: Vec<_> = farm.state.idle_hosts(&pool()).iter().map(|it| (it.host.to_string(), it.workers)).collect();

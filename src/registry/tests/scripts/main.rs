@@ -64,7 +64,8 @@ fn scripts_match_their_golden_output() {
 
 #[test]
 fn every_pair_of_state_and_step_has_a_script() {
-    let (mut taken, mut denied) = (BTreeSet::new(), BTreeSet::new());
+    let mut taken = BTreeSet::new();
+    let mut denied = BTreeSet::new();
     for script in scripts().iter().filter_map(|path| run(path, false).ok()) {
         taken.extend(script.bench.taken);
         denied.extend(script.bench.denied);

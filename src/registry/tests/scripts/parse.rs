@@ -266,7 +266,9 @@ fn cancel(script: &Script, args: &mut Args<'_>) -> Parsed<Command> {
 
 /// Parses `renew w1 w2 [epoch=3] [secret=j1] [ttl=10s]`.
 fn renew(script: &Script, args: &mut Args<'_>) -> Parsed<Command> {
-    let (epoch, ttl, given) = (args.token("epoch")?, args.millis("ttl")?, args.key("secret"));
+    let epoch = args.token("epoch")?;
+    let ttl = args.millis("ttl")?;
+    let given = args.key("secret");
     let mut renewals = Vec::new();
     while let Some(name) = args.positional() {
         let worker = worker_id(name);

@@ -216,7 +216,8 @@ impl Runner for Script {
 
     fn end_script(&mut self) -> Result<(), Box<dyn Error>> {
         let digest = self.bench.state.digest();
-        let (reloaded, replayed) = (self.bench.reloaded(), self.bench.replayed());
+        let reloaded = self.bench.reloaded();
+        let replayed = self.bench.replayed();
         reloaded.check()?;
         if reloaded.digest() != digest {
             return Err("the state that its rows make has another digest".into());

@@ -55,7 +55,8 @@ fn rejects_forwarded_frame_with_unknown_command() {
 #[test]
 fn grouping_keeps_order_and_isolates_large_commands() {
     let request = |bytes: usize| {
-        let (pool, actor) = ("p".into(), "a".repeat(bytes).as_str().into());
+        let pool = "p".into();
+        let actor = "a".repeat(bytes).as_str().into();
         Request::unmarked(Command::DeletePool { pool, etag: None, actor })
     };
     let encoded = |sizes: &[usize]| {

@@ -10,8 +10,10 @@ const CLUSTER: &str = "build-farm";
 /// + 100`.
 fn introduction(number: ReplicaId) -> Introduction {
     let identity = Identity { replica: number, store: StoreId(u128::from(number) * 11) };
-    let (peer, client) = (format!("p{number}:1"), format!("c{number}:1"));
-    let (cluster, process) = (String::new(), number + 100);
+    let peer = format!("p{number}:1");
+    let client = format!("c{number}:1");
+    let cluster = String::new();
+    let process = number + 100;
     Introduction { identity, cluster, empty: true, removed: false, peer, client, process, founds_alone: false }
 }
 

@@ -190,7 +190,8 @@ pub fn put_vote(out: &mut Vec<u8>, vote: &Vote) {
 /// # Errors
 /// Returns [`DecodeError`] if the bytes are malformed.
 pub fn take_vote(input: &mut Bytes) -> Result<Vote, DecodeError> {
-    let (term, node) = (take_u64(input, "a vote's term")?, take_u64(input, "a vote's node")?);
+    let term = take_u64(input, "a vote's term")?;
+    let node = take_u64(input, "a vote's node")?;
     match take_u8(input, "a vote's committed mark")? {
         0 => Ok(Vote::new(term, node)),
         1 => Ok(Vote::new_committed(term, node)),

@@ -75,7 +75,8 @@ impl Journal {
 
     fn read(&self, file: &File, begin: u64) -> io::Result<Batches> {
         let mut found = Batches::new();
-        let (mut offset, end) = (begin, begin + self.half);
+        let mut offset = begin;
+        let end = begin + self.half;
         let mut first = None;
         while offset + HEADER_BYTES as u64 <= end {
             let mut header = [0; HEADER_BYTES];

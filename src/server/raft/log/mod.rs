@@ -136,9 +136,11 @@ impl LogStore {
     pub fn open(directory: &Path, options: &LogOptions) -> Result<LogStore, OpenError> {
         let mut opened = open::open(directory, options)?;
         opened.seal.mark_open().map_err(|error| OpenError { folder: directory.to_owned(), problem: error.into() })?;
-        let (db, tail) = (Arc::new(opened.db), Arc::new(RwLock::new(opened.tail)));
-        let (queue, sealer, metrics) =
-            (Arc::<Queue>::default(), Arc::new(SealWriter::new(opened.seal)), LogMetrics::default());
+        let db = Arc::new(opened.db);
+        let tail = Arc::new(RwLock::new(opened.tail));
+        let queue = Arc::<Queue>::default();
+        let sealer = Arc::new(SealWriter::new(opened.seal));
+        let metrics = LogMetrics::default();
         let writer = Writer {
             db: Arc::clone(&db),
             disk: Disk::new(Arc::clone(&db), opened.journal, options.gathers_for),
@@ -207,7 +209,8 @@ impl LogStore {
 
     /// Returns a handle for monitoring the log's writer.
     pub fn handle(&self) -> LogHandle {
-        let (queue, metrics) = (Arc::clone(&self.inner.queue), self.inner.metrics.clone());
+        let queue = Arc::clone(&self.inner.queue);
+        let metrics = self.inner.metrics.clone();
         LogHandle { queue, metrics, committed_at_open: self.inner.committed_at_open }
     }
 }

@@ -49,7 +49,8 @@ impl LogReader {
             if found.cold.is_empty() {
                 return Ok(found.entries);
             }
-            let (db, cold) = (Arc::clone(&self.inner.db), found.cold.clone());
+            let db = Arc::clone(&self.inner.db);
+            let cold = found.cold.clone();
             let read = tokio::task::spawn_blocking(move || read_groups(&db, cold, max_bytes));
             let read = read.await.map_err(io::Error::other)?;
             let unchanged = {

@@ -87,7 +87,8 @@ impl Seal {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
         // A killed process may have left unsynced writes, so sync both slots first.
         file.sync_data()?;
-        let (a, b) = (read_slot(&file, 0)?, read_slot(&file, 1)?);
+        let a = read_slot(&file, 0)?;
+        let b = read_slot(&file, 1)?;
         let [a, b] = [a, b].map(|slot| slot.map(|(store, number)| (store, number & !OPEN_FLAG)));
         let ((store, number), writable_slot) = match (a, b) {
             (Some(a), Some(b)) if a.0 != b.0 => return Err(SealError::TwoStores(a.0, b.0)),
@@ -142,7 +143,8 @@ impl Seal {
 /// Recreates the seal file in `directory` if it is still copy-on-write, so that it inherits the directory's setting. On
 /// failure, the old file is kept.
 pub(super) fn recreate_if_copy_on_write(directory: &Path) {
-    let (path, unfinished) = (directory.join("seal"), directory.join("seal.new"));
+    let path = directory.join("seal");
+    let unfinished = directory.join("seal.new");
     let renewed = || -> io::Result<()> {
         let mut old = File::open(&path)?;
         if !in_place::copies_on_write(&old)? {

@@ -216,7 +216,8 @@ mod tests {
     #[test]
     fn rejects_non_contiguous_entries() {
         let whole = || tail_of(3..8, usize::MAX);
-        let (mut purged, mut cut) = (whole(), whole());
+        let mut purged = whole();
+        let mut cut = whole();
         purged.purge(log_id(1, 20));
         cut.truncate(Some(log_id(1, 5)));
         // The tail must check this itself, because openraft does so only in debug builds.

@@ -141,7 +141,9 @@ impl Writer {
             self.sync(&written, &load);
             hit_failpoints_after_sync(&load);
         }
-        let (synced, appended, has_unsynced) = (needs_sync, load.appended, !load.needs_sync());
+        let synced = needs_sync;
+        let appended = load.appended;
+        let has_unsynced = !load.needs_sync();
         complete_callbacks(load);
         if synced && let Err(error) = self.sealer.publish(number) {
             abort("cannot write the Raft log's seal file", &error);

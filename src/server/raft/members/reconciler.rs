@@ -75,7 +75,8 @@ impl MembersView {
 /// Reconciles the membership periodically until the node stops.
 pub(in crate::raft) async fn run(node: Node) {
     let reconciling = async {
-        let (mut ticks, mut is_voter) = (ticks::every(RECONCILE_INTERVAL), false);
+        let mut ticks = ticks::every(RECONCILE_INTERVAL);
+        let mut is_voter = false;
         loop {
             ticks.tick().await;
             if !is_voter && node.votes() {
@@ -184,8 +185,10 @@ impl Node {
             self.raft().with_raft_state(|state| StoredMembership::clone(state.membership_state.effective()));
         let membership = effective.await.ok()?;
         let metrics = self.raft().metrics().borrow_watched().clone();
-        let (me, log) = (self.replica_id().0, LogEnds::new(&metrics));
-        let (heartbeats, matched) = (metrics.heartbeat.unwrap_or_default(), metrics.replication.unwrap_or_default());
+        let me = self.replica_id().0;
+        let log = LogEnds::new(&metrics);
+        let heartbeats = metrics.heartbeat.unwrap_or_default();
+        let matched = metrics.replication.unwrap_or_default();
         let reachable_window = REACHABLE_WINDOW.max(self.clock().lease());
         last.first_seen_at.retain(|id, _| membership.get_node(id).is_some());
         let progress = membership.nodes().map(|(id, member)| {
@@ -211,7 +214,8 @@ impl Node {
     /// Returns the non-members that have called recently and are empty, waiting for this cluster, and able to run its
     /// feature level.
     async fn find_waiting_replicas(&self, view: &MembersView, level: u32) -> Vec<Member> {
-        let (me, cluster) = (&self.inner.introduction, self.cluster_id());
+        let me = &self.inner.introduction;
+        let cluster = self.cluster_id();
         let callers = self.parties().addresses().strangers();
         let responses = join_all(callers.iter().map(|endpoint| ask(me, endpoint, self.channels()))).await;
         let waiting = callers.iter().zip(responses).filter_map(|(endpoint, response)| {

@@ -99,7 +99,8 @@ impl Node {
         let mut view = self.inspect_stable_members(&mut last).await?;
         self.check_founders(&view, endpoints).await?;
         self.probe_members(&mut view).await;
-        let (until, mut found) = (Instant::now() + STARTUP_TIMEOUT, Vec::new());
+        let until = Instant::now() + STARTUP_TIMEOUT;
+        let mut found = Vec::new();
         for endpoint in endpoints {
             found.push(self.check_candidate(&view, endpoint, until).await?);
         }
@@ -192,8 +193,10 @@ impl Node {
         if let Some(id) = view.replica_id_of(&response.store_id) {
             return Ok(Candidate::Member(id));
         }
-        let (level, known) = (self.read_blocking(|state| state.feature_level()), response.feature_level_max.max(1));
-        let (endpoint, cluster) = (endpoint.to_owned(), response.cluster_id.clone());
+        let level = self.read_blocking(|state| state.feature_level());
+        let known = response.feature_level_max.max(1);
+        let endpoint = endpoint.to_owned();
+        let cluster = response.cluster_id.clone();
         if !response.empty && cluster.is_empty() {
             // An empty replica also responds this way until it has opened its data directory.
             return Err(unreachable("it is still starting and has not reported yet whether it has data".to_owned()));

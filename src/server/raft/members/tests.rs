@@ -128,7 +128,8 @@ fn clusters() -> Vec<Model> {
 #[test]
 fn every_cluster_converges_without_changing_size_or_losing_quorum() {
     for initial in clusters() {
-        let (mut cluster, mut steps) = (initial.clone(), 0);
+        let mut cluster = initial.clone();
+        let mut steps = 0;
         while let Some(change) = cluster.plan() {
             let before = spare(cluster.voters(), &cluster.progress);
             let promotes = matches!(change, Change::Promote(_));

@@ -181,7 +181,9 @@ fn find_address(id: ReplicaId, member: &Member, answers: &Answers) -> Option<Add
 /// the cluster.
 pub(in crate::raft) async fn run_discovery(node: Node) {
     let searching = async {
-        let (mut silent, mut pause, mut objected) = (BTreeMap::new(), MIN_DISCOVERY_INTERVAL, false);
+        let mut silent = BTreeMap::new();
+        let mut pause = MIN_DISCOVERY_INTERVAL;
+        let mut objected = false;
         loop {
             let answers = identify_members(&node, &mut silent).await;
             let objection = removal_reason(&node, &answers);
@@ -216,7 +218,8 @@ pub(in crate::raft) fn has_leader(answers: &Answers) -> bool {
 fn removal_reason(node: &Node, answers: &Answers) -> Option<String> {
     let metrics = node.raft().metrics().borrow_watched().clone();
     let last_log = metrics.last_log_index.unwrap_or(0).max(node.applied().borrow().revision.0);
-    let (mut cluster, me) = (node.cluster_id(), &node.inner.introduction);
+    let mut cluster = node.cluster_id();
+    let me = &node.inner.introduction;
     if cluster.is_empty() {
         // The command that sets the cluster id has not been reapplied since the restart.
         cluster.clone_from(&me.cluster);
@@ -228,7 +231,8 @@ fn removal_reason(node: &Node, answers: &Answers) -> Option<String> {
 /// Calls `Identify` on the other members, and tries fallback addresses for those that do not respond at their current
 /// one.
 async fn identify_members(node: &Node, silent: &mut BTreeMap<ReplicaId, u32>) -> Answers {
-    let (me, addresses) = (&node.inner.introduction, node.parties().addresses());
+    let me = &node.inner.introduction;
+    let addresses = node.parties().addresses();
     let members = node.parties().admitted();
     let others = || members.iter().filter(|(id, _)| *id != me.identity.replica);
     let mut answers = ask_around(me, addresses.endpoints(&members), node.channels()).await;

@@ -193,11 +193,13 @@ pub fn take_handed(body: Bytes) -> Result<TransferLeaderResponse<TypeConfig>, De
     let response = match take_kind(&mut input)? {
         0 => Ok(()),
         1 => {
-            let (expected, actual) = (take_vote(&mut input)?, take_vote(&mut input)?);
+            let expected = take_vote(&mut input)?;
+            let actual = take_vote(&mut input)?;
             Err(TransferLeaderError::VoteChanged { expected, actual })
         }
         2 => {
-            let (expected, actual) = (take_log_id(&mut input)?, take_log_id(&mut input)?);
+            let expected = take_log_id(&mut input)?;
+            let actual = take_log_id(&mut input)?;
             Err(TransferLeaderError::LogNotFlushed { expected, actual })
         }
         value => return Err(DecodeError::Unknown { what: "transfer answer", value: value.into() }),
@@ -280,7 +282,8 @@ mod tests {
             (append().vote, append().prev_log_id, append().leader_commit)
         );
         assert_eq!(back.entries, append().entries);
-        let (id, vote) = (log_id(4, 9), Vote::new(5, 1));
+        let id = log_id(4, 9);
+        let vote = Vote::new(5, 1);
         for result in
             [Ok(None), Ok(Some(id)), Err(StreamAppendError::Conflict(id)), Err(StreamAppendError::HigherVote(vote))]
         {

@@ -99,20 +99,23 @@ impl PeerService for Service {
 
     method!(Service, identify, peer::IdentifyRequest, peer::IdentifyResponse, |service, request| {
         let request = request.into_inner();
-        let (introduction, node) = (service.introduction.load_full(), service.node().ok());
+        let introduction = service.introduction.load_full();
+        let node = service.node().ok();
         let Some(node) = node else { return Ok(Response::new(introduction.answer(String::new(), &[], None))) };
         let standing = request.caller.as_ref().and_then(|caller| {
             node.parties().record_address(caller, &request.peer_endpoint);
             node.membership_status_of(caller)
         });
-        let (cluster, members) = (node.parties().cluster(), node.parties().members());
+        let cluster = node.parties().cluster();
+        let members = node.parties().members();
         Ok(Response::new(introduction.answer(cluster, &members, standing)))
     });
 
     method!(Service, append, AppendRequestStream, AppendResponseStream, |service, request| {
         let node = service.node()?;
         let incoming = AppendRequests::new(&node, request.into_inner());
-        let (accepted, failed) = (Arc::clone(&incoming.received), Arc::clone(&incoming.failed));
+        let accepted = Arc::clone(&incoming.received);
+        let failed = Arc::clone(&incoming.failed);
         let clock = Arc::clone(node.clock_handle());
         let call = track_call(&node)?;
         let answers = node.raft().stream_append(incoming.into_stream()).map(move |result| match result {
@@ -261,7 +264,8 @@ struct AppendRequests {
 
 impl AppendRequests {
     fn new(node: &Node, messages: Streaming<peer::AppendRequest>) -> AppendRequests {
-        let (parties, stopped) = (node.parties_handle(), node.stopped().boxed());
+        let parties = node.parties_handle();
+        let stopped = node.stopped().boxed();
         AppendRequests {
             parties,
             stopped,

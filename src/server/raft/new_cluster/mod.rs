@@ -192,7 +192,8 @@ impl PreviousCluster {
         };
         remuda_registry::renew(&mut self.state, &new)?;
         let last = log_id(self.state.group().term, self.state.revision().0);
-        let (peer, client) = (replica.peer.clone(), replica.client.clone());
+        let peer = replica.peer.clone();
+        let client = replica.client.clone();
         let member = Member { peer, client, store_id: self.directory.identity().store };
         let membership = Membership::new(vec![[replica.id].into()], BTreeMap::from([(replica.id, member)]));
         let membership = membership.expect("its only voter is a member");

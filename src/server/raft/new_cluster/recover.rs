@@ -51,7 +51,8 @@ impl Survivor {
     /// # Errors
     /// See [`NewClusterError`].
     pub async fn open(replica: &FirstReplica) -> Result<Survivor, NewClusterError> {
-        let (lock, replica_dir) = (replica.lock()?, replica.replica_dir());
+        let lock = replica.lock()?;
+        let replica_dir = replica.replica_dir();
         if !replica_dir.exists() {
             return Err(NewClusterError::Empty(replica.data_dir.clone()));
         }

@@ -76,7 +76,8 @@ pub async fn restore(replica: &FirstReplica, backup: Archive<impl Read>) -> Resu
     if replica.listed.len() > 1 {
         running_check::ensure_none_running(replica, record.membership.nodes().map(|(_, member)| &member.peer)).await?;
     }
-    let (last, term) = (record.last_applied, record.last_applied.as_ref().map_or(0, term_of));
+    let last = record.last_applied;
+    let term = record.last_applied.as_ref().map_or(0, term_of);
     let predecessor = PreviousCluster { directory, database, state, record, last, term, lock };
     let (directory, _lock, successor) = predecessor.into_new_cluster(replica).await?;
     directory.move_into_place()?;
@@ -102,7 +103,8 @@ fn unpack(backup: Archive<impl Read>, directory: &Path) -> io::Result<(Database,
 }
 
 fn check_content(manifest: &Manifest, state: &State, record: &AppliedRecord) -> io::Result<()> {
-    let (term, cluster) = (record.last_applied.as_ref().map_or(0, term_of), cluster_of(state));
+    let term = record.last_applied.as_ref().map_or(0, term_of);
+    let cluster = cluster_of(state);
     if cluster.is_empty() {
         return Err(invalid("the backup was taken from a replica that had not joined a cluster yet"));
     }

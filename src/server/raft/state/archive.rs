@@ -230,7 +230,8 @@ mod tests {
     fn with_manifest(change: impl FnOnce(&mut Manifest)) -> Vec<u8> {
         let mut manifest = Archive::open(sample_backup().1.as_slice()).unwrap().manifest;
         change(&mut manifest);
-        let (mut bytes, manifest) = (Vec::new(), manifest.encode());
+        let mut bytes = Vec::new();
+        let manifest = manifest.encode();
         write_file(&mut bytes, MANIFEST, manifest.len() as u64, manifest.as_slice()).unwrap();
         bytes
     }

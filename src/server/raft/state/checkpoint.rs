@@ -110,7 +110,8 @@ fn build(shared: &Shared, building: &Path) -> io::Result<SnapshotDir> {
     let started = std::time::Instant::now();
     let (meta, cluster) = write_checkpoint(shared, building)?;
     let manifest = build_manifest(building, &meta, cluster)?;
-    let (revision, term) = (manifest.revision, manifest.term);
+    let revision = manifest.revision;
+    let term = manifest.term;
     manifest.write(building)?;
     sync_files(building)?;
     failpoint::hit("state.snapshot.before_rename");

@@ -39,7 +39,8 @@ use crate::raft::types::{SnapshotMeta, term_of};
 pub(super) async fn install(shared: &Arc<Shared>, meta: &SnapshotMeta, snapshot: SnapshotDir) -> io::Result<()> {
     let _installing = InstallGuard::begin(shared);
     let _exclusive = shared.snapshots.lock().await;
-    let (worker, meta) = (Arc::clone(shared), meta.clone());
+    let worker = Arc::clone(shared);
+    let meta = meta.clone();
     let result = tokio::task::spawn_blocking(move || install_blocking(&worker, &meta, snapshot)).await;
     result.map_err(io::Error::other)?
 }
@@ -71,7 +72,8 @@ pub(crate) fn verify_received_snapshot(shared: &Shared, snapshot: &SnapshotDir) 
 }
 
 fn check_cluster(shared: &Shared, snapshot: &SnapshotDir) -> io::Result<()> {
-    let (ours, theirs) = (shared.read(cluster_of), &snapshot.manifest().cluster);
+    let ours = shared.read(cluster_of);
+    let theirs = &snapshot.manifest().cluster;
     if !ours.is_empty() && *theirs != ours {
         return Err(invalid(format!(
             "the snapshot belongs to cluster `{theirs}`, but this replica is in cluster `{ours}`"

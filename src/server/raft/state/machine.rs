@@ -66,10 +66,14 @@ impl StateMachine {
     /// Applies one entry in memory. The results of its commands are returned only if `awaited` is `true`.
     fn apply_entry(&mut self, entry: Entry, awaited: bool) -> io::Result<Answer> {
         let id = entry.log_id;
-        let (revision, term) = (Revision(id.index), term_of(&id));
+        let revision = Revision(id.index);
+        let term = term_of(&id);
         let mut answer = Answer { revision: id.index, term, ..Answer::default() };
-        let (mut events, mut decoded_frame, mut executed, mut is_mark, mut is_small) =
-            (Vec::new(), None, None, false, true);
+        let mut events = Vec::new();
+        let mut decoded_frame = None;
+        let mut executed = None;
+        let mut is_mark = false;
+        let mut is_small = true;
         let frame = match &entry.payload {
             EntryPayload::Normal(payload) => {
                 Some(Frame::decode(payload.bytes()).map_err(|error| undecodable_entry_error(&id, payload, &error))?)
@@ -103,7 +107,9 @@ impl StateMachine {
                     answer.repeated.clone_from(&applied.repeated);
                 }
                 events = applied.events;
-                let (results, repeated, ends) = (applied.results, applied.repeated, applied.ends);
+                let results = applied.results;
+                let repeated = applied.repeated;
+                let ends = applied.ends;
                 let bytes = payload.bytes().clone();
                 (decoded_frame, executed) =
                     (Some(frame), Some(Arc::new(EntryCommands { frame: bytes, results, repeated, ends })));
@@ -126,7 +132,8 @@ impl StateMachine {
         }
         let log_time = registry.log_time();
         drop((record, registry));
-        let (events, again) = (events.into(), id.index <= self.log.committed_at_open());
+        let events = events.into();
+        let again = id.index <= self.log.committed_at_open();
         let frame = decoded_frame;
         self.unpublished.push(AppliedEntry { revision, term, log_time, digest, events, frame, executed, again });
         Ok(answer)
@@ -137,7 +144,8 @@ impl StateMachine {
         let Some(last) = self.unpublished.last() else { return };
         let applied = Applied { revision: last.revision, term: last.term };
         let events: usize = self.unpublished.iter().map(|published| published.events.len()).sum();
-        let (unpublished, sink) = (self.unpublished.drain(..), &self.shared.sink);
+        let unpublished = self.unpublished.drain(..);
+        let sink = &self.shared.sink;
         let publish = || unpublished.for_each(|published| sink.published(published));
         if events < BLOCKING_PUBLISH_EVENTS {
             publish()
@@ -161,7 +169,8 @@ impl StateMachine {
             writing.await.map_err(io::Error::other)??;
         }
         if is_due {
-            let (shared, (taken, are_taken)) = (Arc::clone(&self.shared), oneshot::channel());
+            let shared = Arc::clone(&self.shared);
+            let (taken, are_taken) = oneshot::channel();
             let write = move || shared.write_rows_with_callback(|| drop(taken));
             self.writing = Some(tokio::task::spawn_blocking(write));
             // Wait until the changes have been taken, or another write would be due after the next entry.

@@ -164,7 +164,8 @@ impl SnapshotDir {
     /// Creates a handle to the snapshot in `path`. A `temporary` snapshot, such as one that was just received, is
     /// deleted with its last handle.
     pub fn new(path: PathBuf, manifest: Manifest, meta: SnapshotMeta, temporary: bool) -> SnapshotDir {
-        let (superseded, damaged) = (AtomicBool::new(temporary), AtomicBool::new(false));
+        let superseded = AtomicBool::new(temporary);
+        let damaged = AtomicBool::new(false);
         SnapshotDir { inner: Arc::new(Inner { path, manifest, meta, superseded, damaged }) }
     }
 

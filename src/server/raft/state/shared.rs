@@ -258,7 +258,8 @@ impl Shared {
             if record.last_applied == written.last {
                 return Ok(());
             }
-            let (count, started) = (registry.changes_count(), Instant::now());
+            let count = registry.changes_count();
+            let started = Instant::now();
             let changes = registry.swap_changes(std::mem::take(&mut written.spare));
             *self.taken_at.lock() = Instant::now();
             self.buffer_limit.store(next_buffer_limit(count, started.elapsed()), Ordering::Relaxed);

@@ -20,7 +20,9 @@ async fn cancelled_calls_do_not_close_the_connection() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap();
     let identity = Identity { replica: 1, store: StoreId(11) };
-    let (peer, client, cluster) = (port.to_string(), String::new(), String::new());
+    let peer = port.to_string();
+    let client = String::new();
+    let cluster = String::new();
     let me =
         Introduction { identity, cluster, empty: true, removed: false, peer, client, process: 1, founds_alone: false };
     let service = Service::new(Arc::new(ArcSwap::from_pointee(me)), NodeSlot::default());

@@ -87,15 +87,19 @@ pub(super) struct Cluster {
 impl Cluster {
     /// Creates a cluster of three replicas without starting any.
     pub(super) fn new(snapshot_threshold: u64) -> Cluster {
-        let (directory, ports) = (TempDir::new().unwrap(), Ports::take());
+        let directory = TempDir::new().unwrap();
+        let ports = Ports::take();
         let cluster = Cluster::at(directory.path(), ports.first(), snapshot_threshold);
         Cluster { _own: Some((directory, ports)), ..cluster }
     }
 
     /// Creates a cluster that uses a directory and ports owned by the caller.
     pub(super) fn at(root: &Path, first_port: u16, snapshot_threshold: u64) -> Cluster {
-        let (nodes, recorders) = (BTreeMap::new(), BTreeMap::new());
-        let (root, moved_by, moved_replica) = (root.to_owned(), 0, None);
+        let nodes = BTreeMap::new();
+        let recorders = BTreeMap::new();
+        let root = root.to_owned();
+        let moved_by = 0;
+        let moved_replica = None;
         Cluster {
             root,
             size: 3,
@@ -232,7 +236,8 @@ impl Cluster {
     pub(super) async fn kill(&mut self, id: u64) {
         let node = self.nodes.remove(&id).expect("it runs");
         node.shutdown().await;
-        let (inner, state) = (Arc::downgrade(&node.inner), Arc::downgrade(&node.inner.shared));
+        let inner = Arc::downgrade(&node.inner);
+        let state = Arc::downgrade(&node.inner.shared);
         drop(node);
         eventually("the replica's last task ends", || inner.strong_count() == 0).await;
         eventually("its last rows are written", || state.strong_count() == 0).await;

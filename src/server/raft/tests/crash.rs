@@ -59,7 +59,8 @@ fn acknowledged(file: &Path) -> Revision {
 #[ignore = "run by the tests of this file, in a process of its own"]
 fn child() {
     let Some(directory) = std::env::var_os(DIRECTORY_VAR) else { return };
-    let (directory, port) = (Path::new(&directory), std::env::var(PORT_VAR).unwrap().parse().unwrap());
+    let directory = Path::new(&directory);
+    let port = std::env::var(PORT_VAR).unwrap().parse().unwrap();
     let file = directory.join("acknowledged");
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(async {
@@ -103,7 +104,8 @@ fn assert_finished(directory: &Path, status: ExitStatus, what: &str) {
 }
 
 fn die_at(name: &str, hit: u64) {
-    let (directory, ports) = (TempDir::new().unwrap(), Ports::take());
+    let directory = TempDir::new().unwrap();
+    let ports = Ports::take();
     let what = format!("{name}=abort*{hit}");
     let status = run(directory.path(), ports.first(), &what);
     assert_eq!(status.signal(), Some(SIGABRT), "{what}: the process dies there, not {status:?}");
@@ -175,7 +177,8 @@ fn crash_while_installing_a_snapshot_loses_nothing() {
 
 #[test]
 fn slow_snapshot_installation_is_not_treated_as_a_stall() {
-    let (directory, ports) = (TempDir::new().unwrap(), Ports::take());
+    let directory = TempDir::new().unwrap();
+    let ports = Ports::take();
     let status = run(directory.path(), ports.first(), "state.install.before_keep=sleep(8000)*1");
     let marks = fs::read_to_string(directory.path().join("marks")).unwrap();
     assert_eq!(marks.lines().count(), 1, "one installation was long: {marks}");

@@ -22,13 +22,15 @@ async fn heartbeats_share_a_stream_until_one_is_cancelled() {
     let target = cluster.follower().await;
     let metrics = leader.raft().server_metrics().borrow_watched().clone();
     let member = metrics.membership_config.get_node(&target).unwrap().clone();
-    let (channels, opened) = (Channels::default(), Cell::new(0));
+    let channels = Channels::default();
+    let opened = Cell::new(0);
     let client = || {
         opened.set(opened.get() + 1);
         let client = channels.client(&member.peer, Purpose::Heartbeat).unwrap();
         Ok((client, leader.parties().caller(target, Some(&member))))
     };
-    let (clock, answers) = (leader.clock(), Arc::new(Answers::default()));
+    let clock = leader.clock();
+    let answers = Arc::new(Answers::default());
     let follower = Follower { id: target, answers: Arc::clone(&answers) };
     let heartbeat =
         || AppendEntriesRequest { vote: metrics.vote, prev_log_id: None, leader_commit: None, entries: vec![] };
@@ -50,7 +52,8 @@ async fn heartbeats_share_a_stream_until_one_is_cancelled() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_entry_that_was_overwritten_is_never_applied() {
     let mut cluster = Cluster::started(10_000).await;
-    let (leads, target) = (cluster.leader().await, cluster.follower().await);
+    let leads = cluster.leader().await;
+    let target = cluster.follower().await;
     let leader = cluster.nodes[&leads].clone();
     let member = leader.raft().server_metrics().borrow_watched().membership_config.get_node(&target).unwrap().clone();
     let caller = leader.parties().caller(target, Some(&member));

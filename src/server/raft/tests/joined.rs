@@ -49,9 +49,14 @@ async fn starting_replica_is_not_reported_as_having_data() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = listener.local_addr().unwrap().to_string();
     // A replica introduces itself like this until its data directory is open.
-    let (identity, cluster_id) = (Identity { replica: 0, store: StoreId(44) }, String::new());
-    let (peer, client) = (endpoint.clone(), String::new());
-    let (empty, removed, process, founds_alone) = (false, false, 4, false);
+    let identity = Identity { replica: 0, store: StoreId(44) };
+    let cluster_id = String::new();
+    let peer = endpoint.clone();
+    let client = String::new();
+    let empty = false;
+    let removed = false;
+    let process = 4;
+    let founds_alone = false;
     let me = Introduction { identity, cluster: cluster_id, empty, removed, peer, client, process, founds_alone };
     let service = Service::new(Arc::new(ArcSwap::from_pointee(me)), NodeSlot::default());
     let (_stop, stopping) = mpsc::channel(1);

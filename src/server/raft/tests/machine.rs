@@ -82,7 +82,8 @@ fn apply_yields_to_other_tasks() {
         }
     });
     let applied = raft.spawn(async move {
-        let (begun, last) = (turns.load(Ordering::Relaxed), Arc::new(AtomicUsize::new(0)));
+        let begun = turns.load(Ordering::Relaxed);
+        let last = Arc::new(AtomicUsize::new(0));
         let seen = Arc::clone(&last);
         let entries = (1..=ENTRIES).map(move |index| {
             seen.store(turns.load(Ordering::Relaxed), Ordering::Relaxed);

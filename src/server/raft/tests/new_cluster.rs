@@ -38,7 +38,8 @@ fn pools(node: &Node) -> Vec<String> {
 }
 
 async fn backup(node: &Node) -> Vec<u8> {
-    let (mut bytes, snapshot) = (Vec::new(), node.take_snapshot().await.unwrap());
+    let mut bytes = Vec::new();
+    let snapshot = node.take_snapshot().await.unwrap();
     archive::write(&snapshot, &mut bytes).unwrap();
     assert!(snapshot.path().exists());
     let path = snapshot.path().to_owned();
@@ -61,7 +62,8 @@ async fn restores_a_backup_as_a_new_cluster() {
     let saved = create_pool(&cluster.nodes[&1], "saved").await;
     let bytes = backup(&cluster.nodes[&1]).await;
     let later = create_pool(&cluster.nodes[&1], "later").await;
-    let (old, term) = (cluster.nodes[&1].cluster_id(), cluster.nodes[&1].applied().borrow().term);
+    let old = cluster.nodes[&1].cluster_id();
+    let term = cluster.nodes[&1].applied().borrow().term;
     cluster.kill(1).await;
     fs::remove_dir_all(cluster.data_dir(1)).unwrap();
     let directory = tempfile::tempdir().unwrap();
@@ -137,7 +139,8 @@ async fn recovery_killed_before_the_renames_changes_nothing() {
     let old = cluster.nodes[&1].cluster_id();
     cluster.kill(1).await;
     let first = first(cluster.settings(1));
-    let (replica_dir, unfinished_dir) = (first.data_dir.join("replica"), first.data_dir.join("replica.recovering"));
+    let replica_dir = first.data_dir.join("replica");
+    let unfinished_dir = first.data_dir.join("replica.recovering");
     Survivor::open(&first).await.unwrap().recover(&first).await.unwrap();
     // Simulate a recovery that was killed before it moved the old directory aside.
     fs::rename(&replica_dir, &unfinished_dir).unwrap();
@@ -153,7 +156,8 @@ async fn interrupted_restore_blocks_startup_until_repeated() {
     let bytes = backup(&cluster.nodes[&1]).await;
     cluster.kill(1).await;
     let first = first(cluster.settings(1));
-    let (replica_dir, unfinished_dir) = (first.data_dir.join("replica"), first.data_dir.join("replica.restoring"));
+    let replica_dir = first.data_dir.join("replica");
+    let unfinished_dir = first.data_dir.join("replica.restoring");
     // Simulate a directory left by an earlier recovery.
     fs::rename(&replica_dir, first.data_dir.join("replica.before-recover")).unwrap();
     for complete in [true, false] {

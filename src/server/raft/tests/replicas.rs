@@ -181,7 +181,8 @@ async fn log_time_runs_on_the_leader_and_followers_have_it() {
     let cluster = Cluster::started(10_000).await;
     let leader = cluster.nodes[&cluster.leader().await].clone();
     let follower = cluster.nodes[&cluster.follower().await].clone();
-    let (real, log) = (Instant::now(), leader.clock().now());
+    let real = Instant::now();
+    let log = leader.clock().now();
     eventually("log time passes", || leader.clock().now().since(log).0 >= 1_000).await;
     assert!(leader.clock().now().since(log).0 <= u64::try_from(real.elapsed().as_millis()).unwrap() + 100);
     let then = leader.clock().now();
@@ -194,7 +195,8 @@ async fn log_time_runs_on_the_leader_and_followers_have_it() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn relayed_heartbeats_reach_the_leaders_sink() {
     let cluster = Cluster::started(10_000).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     let beat = peer::RelayedBeat { agent_id: "a".into(), session: 100, age_ms: 1 };
     for id in [leader, follower] {
         let response = cluster.nodes[&id].relay(vec![beat.clone()], Vec::new(), soon()).await.unwrap();
@@ -276,7 +278,8 @@ async fn leader_without_quorum_fails_pending_and_new_writes() {
     for other in [1, 2, 3].into_iter().filter(|other| *other != id) {
         cluster.kill(other).await;
     }
-    let (began, deadline) = (Instant::now(), Instant::now() + Duration::from_secs(60));
+    let began = Instant::now();
+    let deadline = Instant::now() + Duration::from_secs(60);
     let taken = leader.propose_locally(None, vec![Request::unmarked(Command::Tick)], deadline);
     let mut taken = std::pin::pin!(taken);
     assert!(
@@ -329,7 +332,8 @@ async fn an_idle_clusters_state_keeps_up_with_log_time() {
     let node = cluster.nodes[&leader].clone();
     assert!(!node.read(remuda_registry::has_deadline), "nothing waits for the time");
     let state_time = || node.read(|state| state.log_time());
-    let (begun, now) = (state_time(), node.clock().now());
+    let begun = state_time();
+    let now = node.clock().now();
     eventually("log time is written without other commands", || state_time().since(begun).0 >= 5_000).await;
     assert!(state_time() > now);
     // The next leader's log time must be close to this leader's.

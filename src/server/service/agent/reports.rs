@@ -39,7 +39,8 @@ impl StreamCalls for ReportCalls {
     }
 
     fn start(&self, request: v1::StreamReportsRequest, deadline: Instant) -> Started<v1::ReportAnswer> {
-        let (mut started, mut invalid) = (Vec::new(), Vec::new());
+        let mut started = Vec::new();
+        let mut invalid = Vec::new();
         let mut reports = Vec::with_capacity(request.reports.len());
         for v1::TaggedReport { tag, report } in request.reports {
             let report = report.ok_or_else(|| {

@@ -51,7 +51,8 @@ impl LeaseCalls {
                 let (proposal, call) = AcquireCall::validate(&self.replica, &request)?;
                 let permit = call.may_wait().then(|| Arc::clone(&self.waiting).try_acquire_owned()).transpose();
                 let many = |_| Failure::new(reasons::NOT_ACCEPTED, "too many acquires are waiting on this stream");
-                let (permit, wait) = (permit.map_err(many)?, requested_wait(request.wait.as_ref()));
+                let permit = permit.map_err(many)?;
+                let wait = requested_wait(request.wait.as_ref());
                 Ok((proposal, ProposedCall::Acquire { call, wait, permit }))
             }
             Some(Call::ReturnWorker(request)) => Ok((return_proposal(&self.replica, &request)?, ProposedCall::Return)),
@@ -77,8 +78,10 @@ impl StreamCalls for LeaseCalls {
 
     fn start(&self, request: v1::StreamCallsRequest, deadline: Instant) -> Started<v1::LeaseAnswer> {
         let count = request.calls.len();
-        let (mut started, mut invalid) = (Vec::new(), Vec::new());
-        let (mut proposals, mut calls) = (Vec::with_capacity(count), Vec::with_capacity(count));
+        let mut started = Vec::new();
+        let mut invalid = Vec::new();
+        let mut proposals = Vec::with_capacity(count);
+        let mut calls = Vec::with_capacity(count);
         for v1::LeaseCall { tag, call } in request.calls {
             if let Some(Call::RenewLeases(request)) = call {
                 started.push(renew(Arc::clone(&self.replica), tag, request, deadline).boxed());
@@ -123,7 +126,8 @@ impl CallBatch {
         for ((tag, call), result) in calls.into_iter().zip(results) {
             let answer = match call {
                 ProposedCall::Acquire { mut call, wait, permit } if is_queued(&result) => {
-                    let (replica, deadline) = (Arc::clone(&replica), deadline + wait);
+                    let replica = Arc::clone(&replica);
+                    let deadline = deadline + wait;
                     let waiting = async move {
                         let _permit = permit;
                         let result = call.wait(&replica, result, deadline).await;

@@ -34,7 +34,8 @@ async fn wait_until_input_is_full(client: &mut Client, epoch: u64) {
 /// Writes input from offset `taken` until all of it is accepted or the agent stops. Returns the number of calls and of
 /// accepted bytes.
 async fn write_remaining(mut client: Client, epoch: u64, mut taken: u64) -> (u64, u64) {
-    let (data, mut calls) = (vec![b'x'; usize::try_from(CHUNK_BYTES).unwrap()], 0);
+    let data = vec![b'x'; usize::try_from(CHUNK_BYTES).unwrap()];
+    let mut calls = 0;
     while taken < TOTAL_BYTES {
         let end = taken + CHUNK_BYTES == TOTAL_BYTES;
         let Ok(response) = client.write_input(input_chunk(epoch, taken, &data, end)).await else { break };

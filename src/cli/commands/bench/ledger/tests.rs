@@ -75,7 +75,8 @@ fn valid_history_has_no_violations() {
 #[test]
 fn detects_two_leases_with_one_epoch() {
     let mut history = History::valid();
-    let (epoch, granted) = (history.held[0].epoch, history.held[0].granted);
+    let epoch = history.held[0].epoch;
+    let granted = history.held[0].granted;
     history.held[1].epoch = epoch;
     history.held[1].granted = granted;
     history.assert_violates("single_holder", "twice under one epoch");

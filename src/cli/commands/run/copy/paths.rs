@@ -61,8 +61,8 @@ impl<'a> PathArg<'a> {
 
 impl CopyPaths {
     pub(super) fn new(from: &[OsString], to: &OsStr) -> Result<Self, Failure> {
-        let (sources, target): (Vec<PathArg<'_>>, _) =
-            (from.iter().map(|word| PathArg::new(word)).collect(), PathArg::new(to));
+        let sources: Vec<PathArg<'_>> = from.iter().map(|word| PathArg::new(word)).collect();
+        let target = PathArg::new(to);
         // If one side is clearly local or remote, an ambiguous argument on the other side must be the opposite.
         let is_upload = if target.is_local() || sources.iter().any(|word| word.is_remote()) {
             false

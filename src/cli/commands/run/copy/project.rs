@@ -96,13 +96,15 @@ impl JobFiles {
             self.began = SystemTime::now();
             source = tokio::task::block_in_place(|| project.list_files())?;
         }
-        let (began, progress) = (Instant::now(), Arc::new(Progress::default()));
+        let began = Instant::now();
+        let progress = Arc::new(Progress::default());
         let mut copy = CopyContext { client, lease: &mut lease.clone(), signals, no_cache: self.no_cache };
         let sent = tokio::select! {
             sent = copy.run(async |execution, _| upload_project(execution, source, (Arc::clone(&progress), warn_if_large)).await) => sent?,
             never = show_progress(lease, &progress) => match never {},
         };
-        let (sent, took) = (sent.ok_or_else(|| agent_too_old(lease))?, began.elapsed());
+        let sent = sent.ok_or_else(|| agent_too_old(lease))?;
+        let took = began.elapsed();
         let is_slow = sent.changed == sent.files && took > limits::MAX_LISTING_AGE && terminal::stderr_is_terminal();
         if is_slow && caching_is_disabled(client, lease).await {
             print_note("remuda: all files are uploaded for every lease, because the pool's cache_bytes is not set");
@@ -177,7 +179,8 @@ fn format_upload_summary(Sent { files, changed, removed, bytes }: Sent, took: Du
 }
 
 async fn show_progress(lease: &Lease, progress: &Progress) -> Infallible {
-    let (mut line, worker) = (StatusLine::default(), formatting::short_name(lease.worker().as_str()));
+    let mut line = StatusLine::default();
+    let worker = formatting::short_name(lease.worker().as_str());
     loop {
         tokio::time::sleep(limits::PROGRESS_INTERVAL).await;
         match [&progress.sent, &progress.total].map(|bytes| bytes.load(Ordering::Relaxed)) {
@@ -226,8 +229,9 @@ async fn upload_project(
     if !execution.copy(FileCopy { direction: Some(Direction::Project(ReceivedProject {})) }).await? {
         return Ok(None);
     }
-    let (errors, (chunks, read), (answers, answered)) =
-        (CopyErrors::default(), mpsc::channel(1), mpsc::channel(MAX_CHUNKS_IN_FLIGHT));
+    let errors = CopyErrors::default();
+    let (chunks, read) = mpsc::channel(1);
+    let (answers, answered) = mpsc::channel(MAX_CHUNKS_IN_FLIGHT);
     let sending = spawn_copy_thread(None, &errors, move |report| {
         project::send(source, (ChunkReader::new(answered), ChunkWriter(chunks)), (&progress, planned), report)
     });
@@ -250,12 +254,14 @@ async fn download_results(
     if !execution.copy(FileCopy { direction: Some(Direction::Results(SentResults { paths })) }).await? {
         return Ok(None);
     }
-    let (errors, (chunks, arrived)) = (CopyErrors::default(), mpsc::channel(MAX_CHUNKS_IN_FLIGHT));
+    let errors = CopyErrors::default();
+    let (chunks, arrived) = mpsc::channel(MAX_CHUNKS_IN_FLIGHT);
     let writing = spawn_copy_thread(Some(busy), &errors, move |report| {
         project::fetch(&wanted, ChunkReader::new(arrived), report)
     });
     let is_sent = read_remote_output(execution, &errors, async move |data| chunks.send(data).await.is_ok()).await;
-    let (written, is_sent) = (join_copy_thread(writing).await, is_sent?);
+    let written = join_copy_thread(writing).await;
+    let is_sent = is_sent?;
     match written {
         Ok((fetched, missing)) => errors.finish(missing > 0 || !is_sent).map(|()| Some(fetched)),
         // The worker has already reported the cause.

@@ -32,7 +32,8 @@ use crate::signals::Signals;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(crate) async fn fetch_results(context: &Context, args: JobArgs) -> Result<(), Failure> {
-    let (mut signals, (busy, mut idle)) = (Signals::new()?, mpsc::channel(1));
+    let mut signals = Signals::new()?;
+    let (busy, mut idle) = mpsc::channel(1);
     let fetched = tokio::select! {
         fetched = download_results(context, args, busy) => fetched,
         _ = signals.next() => Err(Failure::Interrupted),
@@ -54,11 +55,13 @@ async fn download_results(context: &Context, args: JobArgs, busy: mpsc::Sender<(
     let paths = results.results.iter().map(|path| result_path("", Path::new(&OsString::from_vec(path.clone()))));
     let top = Project::find(Path::new(".")).map_or_else(|_| PathBuf::from("."), |project| project.top);
     let wanted = Wanted { top, paths: paths.collect::<Result<_, _>>()?, since, suffix: conflict_suffix(&reader.key) };
-    let (errors, (chunks, arrived)) = (CopyErrors::default(), mpsc::channel(MAX_CHUNKS_IN_FLIGHT));
+    let errors = CopyErrors::default();
+    let (chunks, arrived) = mpsc::channel(MAX_CHUNKS_IN_FLIGHT);
     let writing = spawn_copy_thread(Some(busy), &errors, move |report| {
         project::fetch(&wanted, ChunkReader::new(arrived), report)
     });
-    let (mut offsets, mut stderr) = ([0; 2], Vec::new());
+    let mut offsets = [0; 2];
+    let mut stderr = Vec::new();
     loop {
         let answer = reader.read(&results.id, offsets, false).await?;
         if let Some(chunk) = answer.stdout {

@@ -123,7 +123,8 @@ async fn read_script_output(
     execution: &Execution,
     mut on_data: impl AsyncFnMut(Vec<u8>) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let (mut attachment, mut stderr) = (execution.attach(), Vec::new());
+    let mut attachment = execution.attach();
+    let mut stderr = Vec::new();
     while let Some(output) = attachment.next().await {
         match output? {
             Output::Stdout(data) => on_data(data).await?,

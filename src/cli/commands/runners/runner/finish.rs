@@ -31,7 +31,8 @@ impl<S: Source> Engine<S> {
         if has_run {
             self.fetch_outcome(runner, status).await;
         }
-        let (mut known, is_dismissed) = (runner.snapshot(), runner.is_dismissed.get());
+        let mut known = runner.snapshot();
+        let is_dismissed = runner.is_dismissed.get();
         // Even a successful exit is a failed start if the job that the runner was launched for is still waiting.
         let is_failed_start =
             |status, took| had_assigned_job || (status != 0 && (took < FAILED_START_WINDOW || self.has_server()));
@@ -95,8 +96,8 @@ impl<S: Source> Engine<S> {
 
     /// Logs and counts how a runner ended, and backs off its group after a failure.
     fn record_runner_end(&self, runner: &Runner, lease: &Lease, end: &RunnerEnd) {
-        let (RunnerRegistration { name, wanted, job }, worker) =
-            (runner.snapshot(), formatting::short_name(lease.worker().as_str()));
+        let RunnerRegistration { name, wanted, job } = runner.snapshot();
+        let worker = formatting::short_name(lease.worker().as_str());
         self.metrics.record_runner_end(matches!(end, RunnerEnd::NotStarted(_)), job.is_some());
         match (end, job) {
             (RunnerEnd::NotStarted(why), _) => {

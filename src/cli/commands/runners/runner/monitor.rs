@@ -65,7 +65,8 @@ impl<S: Source> Engine<S> {
     /// Keeps the cluster and the state file up to date, and carries out dismissals. Returns once the runner is removed
     /// or has to be abandoned.
     async fn monitor(&self, runner: &Runner, lease: &Lease, execution: &Execution) -> RunnerEnd {
-        let (mut described, mut is_signalled) = (None, false);
+        let mut described = None;
+        let mut is_signalled = false;
         let [since_lease_check, silent, over] = <[Stopwatch; 3]>::default();
         // Keep the job name that the runner queued under, unless it may stay on as an idle runner for any job.
         let expected = Some(runner.snapshot().wanted).filter(|_| self.settings.min_idle == 0);

@@ -224,7 +224,8 @@ impl Chaos {
         };
         let worker = self.worker(&states)?;
         let etag = self.rng.chance(300).then_some(worker.generation);
-        let (actor, reason) = ("operator".into(), "because".into());
+        let actor = "operator".into();
+        let reason = "because".into();
         let named = worker.lease().map(|lease| lease.epoch).filter(|_| self.rng.chance(900));
         let operation = match named {
             // Occasionally name a lease that has ended.
@@ -238,7 +239,8 @@ impl Chaos {
     }
 
     pub(super) fn create_or_delete(&mut self) -> Command {
-        let (pool, actor) = (PoolId::from("spare"), "test".into());
+        let pool = PoolId::from("spare");
+        let actor = "test".into();
         let exists = self.bench.state.pool(&pool).is_some();
         if exists != self.rng.chance(100) {
             return Command::DeletePool { pool, etag: None, actor };
@@ -268,7 +270,9 @@ impl Chaos {
         }
         if self.seq.is_multiple_of(9) {
             let parameters = [("from".to_owned(), format!("/{}", self.seq % 2))].into();
-            let (name, kind, timeout) = ("root".into(), remuda_registry::plan::StepKind::Root, Millis(1));
+            let name = "root".into();
+            let kind = remuda_registry::plan::StepKind::Root;
+            let timeout = Millis(1);
             let stop = spec.plan.steps[0].clone();
             spec.plan.steps.push(remuda_registry::plan::PlanStep { name, kind, timeout, parameters, ..stop });
         }
@@ -286,21 +290,27 @@ impl Chaos {
 
     pub(super) fn describe(&mut self) -> Option<Command> {
         let worker = self.worker(&[StateKind::Busy])?;
-        let (lease, team) = (worker.lease()?, format!("team-{}", self.rng.below(3)));
+        let lease = worker.lease()?;
+        let team = format!("team-{}", self.rng.below(3));
         let labels = [("team", &*team), ("repository", &*team), ("job-result", "failed")];
         let labels = Box::new(labels.into_iter().map(|(key, value)| (key.into(), value.into())).collect());
-        let (epoch, secret, job) = (lease.epoch, lease.secret, self.rng.chance(500).then(|| "named".into()));
+        let epoch = lease.epoch;
+        let secret = lease.secret;
+        let job = self.rng.chance(500).then(|| "named".into());
         Some(Command::DescribeJob { worker: worker.id, epoch, secret, job, labels })
     }
 
     pub(super) fn stop_or_visit(&mut self) -> Option<Command> {
         use remuda_registry::job::{LiveJob, Visitor};
-        let (worker, actor) = (self.worker(&[StateKind::Busy])?, "test".into());
+        let worker = self.worker(&[StateKind::Busy])?;
+        let actor = "test".into();
         let job = match self.rng.below(4) {
             0 => LiveJob::Waiting(*self.rng.pick(&self.waiters)?),
             1 | 2 => LiveJob::Running(worker.id, worker.token),
             _ => {
-                let (epoch, account, enters) = (worker.token, "account-1".into(), self.rng.chance(500));
+                let epoch = worker.token;
+                let account = "account-1".into();
+                let enters = self.rng.chance(500);
                 let visitor = Box::new(Visitor { epoch, secret: secret(1), account, actor, enters });
                 return Some(Command::VisitJob { worker: worker.id, job: "job".into(), visitor });
             }

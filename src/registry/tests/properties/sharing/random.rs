@@ -101,7 +101,8 @@ fn inject_fault(farm: &mut Farm, rng: &mut Rng) {
 }
 
 fn run(seed: u64, seen: &Seen) {
-    let (mut rng, seen) = (Rng::new(seed), seen.clone());
+    let mut rng = Rng::new(seed);
+    let seen = seen.clone();
     let mut farm = Farm::new(settings(&mut rng), &KINDS);
     farm.watch = Box::new(move |state, events| {
         if !events.is_empty() {

@@ -239,6 +239,7 @@ fn with_leader_restore_replicas_diverge() {
     let (restarted, follower) = run(true);
     println!("restarted leader: {restarted:?}\nfollower: {follower:?}");
     let index = |log: &[String], text: &str| log.iter().find_map(|entry| entry.strip_suffix(text).map(str::to_owned));
-    let (left, right) = (index(&restarted, ": another"), index(&follower, ": committed"));
+    let left = index(&restarted, ": another");
+    let right = index(&follower, ": committed");
     assert!(left.is_some() && left == right, "the same index, two entries: {restarted:?} and {follower:?}");
 }

@@ -76,7 +76,8 @@ fn journal_fills_a_gap_between_wal_files() {
     let mut store = LogStore::open(directory.path(), &small).unwrap();
     let ops: Vec<Op> = (0..40).map(|index| Op::Append(vec![entry(1, index, 4_000)])).collect();
     let copy = tempfile::tempdir().unwrap();
-    let (mut first, mut ends) = (None, Vec::new());
+    let mut first = None;
+    let mut ends = Vec::new();
     for op in &ops {
         runtime().block_on(run(&mut store, std::slice::from_ref(op), |_| {}));
         wait_written(&store);
@@ -89,7 +90,8 @@ fn journal_fills_a_gap_between_wal_files() {
         copy_files(directory.path(), copy.path());
         ends.push(fs::metadata(&present).unwrap().len());
     }
-    let (first, second) = (first.unwrap(), wal(directory.path()));
+    let first = first.unwrap();
+    let second = wal(directory.path());
     assert!(second != first && ends.len() > 5, "{ends:?}");
     for name in [second.as_path(), &directory.path().join("journal"), &directory.path().join("seal")] {
         fs::copy(name, copy.path().join(name.strip_prefix(directory.path()).unwrap())).unwrap();

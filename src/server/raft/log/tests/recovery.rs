@@ -192,7 +192,8 @@ fn detects_rows_modified_outside_the_log() {
     broken("the last group is gone", 12, &|db| db.delete(key(12)).unwrap());
     broken("a group too many", 13, &|db| db.put(key(13), group(db, 12)).unwrap());
     broken("two groups changed places", 6, &|db| {
-        let (left, right) = (group(db, 6), group(db, 8));
+        let left = group(db, 6);
+        let right = group(db, 8);
         db.put(key(6), right).unwrap();
         db.put(key(8), left).unwrap();
     });

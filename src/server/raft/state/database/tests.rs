@@ -20,7 +20,8 @@ const HEADER_BYTES: usize = 7;
 fn create_sample_database(path: &Path) -> AppliedRecord {
     let database = Database::open(path, true).unwrap();
     database.set_identity(&Identity { replica: 1, store: StoreId(7) }).unwrap();
-    let (mut state, mut record) = (State::default(), AppliedRecord::default());
+    let mut state = State::default();
+    let mut record = AppliedRecord::default();
     for index in 1..6 {
         let command = match index {
             1 => {
@@ -89,7 +90,8 @@ fn bit_flip_in_the_manifest_is_detected_or_harmless() {
     assert!(types.len() > 5, "the manifest has a record per flush");
     let every_bit = types.iter().flat_map(|at| (0..8).map(move |bit| (*at, bit)));
     let flips: Vec<_> = (0..bytes.len()).map(|at| (at, at % 8)).chain(every_bit).collect();
-    let (mut refused, mut framed) = (0, 0);
+    let mut refused = 0;
+    let mut framed = 0;
     for (at, bit) in &flips {
         let what = format!("offset {at} bit {bit}");
         let copy = flipped(directory.path(), *at, 1 << bit);
