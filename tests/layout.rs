@@ -15,14 +15,15 @@ mod imports;
 use imports::Imports;
 
 /// The workspace crates that each workspace crate may depend on.
-const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 14] = [
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 15] = [
     ("remuda-registry", &[]),
     ("remuda-wire", &["remuda-registry"]),
     ("remuda-transport", &[]),
     ("remuda-client", &["remuda-transport", "remuda-wire"]),
     ("remuda-daemon", &[]),
     ("remuda-measure", &[]),
-    ("remuda-agent", &["remuda-client", "remuda-daemon", "remuda-transport", "remuda-wire"]),
+    ("remuda-transfer", &["remuda-daemon", "remuda-wire"]),
+    ("remuda-agent", &["remuda-client", "remuda-daemon", "remuda-transfer", "remuda-transport", "remuda-wire"]),
     ("remuda-server", &["remuda-daemon", "remuda-registry", "remuda-transport", "remuda-wire"]),
     (
         "remuda",
@@ -32,6 +33,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 14] = [
             "remuda-daemon",
             "remuda-measure",
             "remuda-server",
+            "remuda-transfer",
             "remuda-transport",
             "remuda-wire",
         ],
@@ -43,11 +45,10 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 14] = [
     ("remuda-jepsen", &["remuda-client", "remuda-testbed", "remuda-tests", "remuda-wire"]),
 ];
 /// The agent's top-level modules, from the lowest layer up. Each may import only from those before it.
-const AGENT_LAYERS: [&str; 16] = [
+const AGENT_LAYERS: [&str; 15] = [
     "config",
     "metrics",
     "os",
-    "transfer",
     "sandbox",
     "host",
     "supervisor",

@@ -4,8 +4,11 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::PathBuf;
 
 fn main() -> std::io::Result<()> {
-    println!("cargo::rerun-if-changed=.");
-    let mut directories = vec![PathBuf::from(".")];
+    // The supervisor also contains the worker's side of file transfers.
+    let mut directories = vec![PathBuf::from("."), PathBuf::from("../transfer")];
+    for directory in &directories {
+        println!("cargo::rerun-if-changed={}", directory.display());
+    }
     let mut sources = Vec::new();
     while let Some(directory) = directories.pop() {
         for entry in std::fs::read_dir(directory)? {

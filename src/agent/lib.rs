@@ -19,7 +19,6 @@ pub mod residue;
 mod rootfs;
 pub mod sandbox;
 pub mod supervisor;
-pub mod transfer;
 pub mod worker;
 
 pub use daemon::run;
@@ -27,4 +26,5 @@ pub use helper::supervisor_main;
 pub use os::inherited::keep_open_files;
 pub use os::orphans::adopt as adopt_orphans;
 pub use remuda_daemon::failpoint;
+pub use remuda_transfer as transfer;
 pub use sandbox::HIDDEN;

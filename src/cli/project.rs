@@ -18,10 +18,10 @@ use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::{Component, Path, PathBuf};
 use std::{fs, io};
 
-use remuda_agent::transfer::project::{FILES_MAX, Rules, Source};
-use remuda_agent::transfer::shown;
 use remuda_daemon::atomic_file::Durability;
 use remuda_daemon::files;
+use remuda_transfer::project::{FILES_MAX, Rules, Source};
+use remuda_transfer::shown;
 use remuda_wire::agent::v1::{IgnoreFile, ProjectDone};
 
 use crate::error::Failure;

@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-use remuda_agent::transfer::shown;
+use remuda_transfer::shown;
 
 use super::as_path;
 use crate::error::Failure;

@@ -1,6 +1,6 @@
 //! The `remuda cp` command, which copies files and directories to and from a worker that is already leased.
 //!
-//! Both sides run `remuda_agent::transfer`: locally in a dedicated thread, and on the worker as the job's user. With an
+//! Both sides run `remuda_transfer`: locally in a dedicated thread, and on the worker as the job's user. With an
 //! older agent, a shell script does the worker's part.
 //!
 //! ```text
@@ -23,9 +23,9 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::{TryStreamExt as _, future, stream};
-use remuda_agent::transfer::{Report, Sender, Target, receive, receive_into};
 use remuda_client::execution::{Execution, Output};
 use remuda_client::{Client, Lease};
+use remuda_transfer::{Report, Sender, Target, receive, receive_into};
 use remuda_wire::agent::v1::file_copy::Direction;
 use remuda_wire::agent::v1::{FileCopy, ReceivedFiles, SentFiles};
 use tokio::sync::{mpsc, oneshot};

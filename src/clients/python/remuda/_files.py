@@ -1,6 +1,6 @@
 """Files of a copy: one side reads them, the other puts them in their place.
 
-`src/agent/transfer` does the same on workers and for the command line, and says why it is done so. What goes between the two is
+`src/transfer` does the same on workers and for the command line, and says why it is done so. What goes between the two is
 described in `copy.proto`.
 """
 

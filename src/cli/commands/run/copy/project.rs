@@ -1,6 +1,6 @@
 //! Uploads a project to a worker before a command, and downloads the results afterward.
 //!
-//! Both transfers run under the lease and use the protocol in `remuda_agent::transfer::project`. The top-level
+//! Both transfers run under the lease and use the protocol in `remuda_transfer::project`. The top-level
 //! `project.rs` decides which files belong to a project.
 
 use std::collections::HashMap;
@@ -11,10 +11,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
-use remuda_agent::transfer::project::{self, Progress, Sent, Source, Wanted};
-use remuda_agent::transfer::shown;
 use remuda_client::execution::Execution;
 use remuda_client::{Client, Error, Lease, LeaseKey, Outcome, Patience, reason};
+use remuda_transfer::project::{self, Progress, Sent, Source, Wanted};
+use remuda_transfer::shown;
 use remuda_wire::agent::v1::file_copy::Direction;
 use remuda_wire::agent::v1::{FileCopy, ReceivedProject, SentResults};
 use remuda_wire::v1::GetPoolRequest;

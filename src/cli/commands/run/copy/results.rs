@@ -1,7 +1,7 @@
 //! The `remuda fetch` command, which downloads the files that `run --detach --fetch` collected, to the same paths that
 //! `--fetch` would use.
 //!
-//! `remuda_agent::transfer::project` decides which files may be written where.
+//! `remuda_transfer::project` decides which files may be written where.
 
 use std::ffi::OsString;
 use std::io::ErrorKind;
@@ -9,8 +9,8 @@ use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use remuda_agent::transfer::project::{self, Wanted};
-use remuda_agent::transfer::shown;
+use remuda_transfer::project::{self, Wanted};
+use remuda_transfer::shown;
 use remuda_wire::agent::v1::JobCommand;
 use tokio::sync::mpsc;
 

@@ -16,7 +16,7 @@ use rustix::fs::{FileType, OFlags};
 use super::index::{Hash, hash_of};
 use super::stream::Writer;
 use super::{PATH_MAX, protocol_error};
-use crate::transfer::{is_below, limits, stage, with_path};
+use crate::{is_below, limits, stage, with_path};
 
 /// Converts a path from its protocol form, which is raw bytes.
 pub(super) fn as_path(bytes: &[u8]) -> &Path {

@@ -139,7 +139,7 @@ fn links_pipes_and_open_files_are_written_through() {
     }
     // Simulate the shell's `> shown`, where `/dev/stdout` links to the open file.
     let mut shown = OpenOptions::new().read(true).write(true).create_new(true).open(path("shown")).unwrap();
-    symlink(crate::os::open::proc_path(std::os::fd::AsFd::as_fd(&shown)), path("stdout")).unwrap();
+    symlink(format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&shown)), path("stdout")).unwrap();
     assert_eq!(copied(&[&path("new")], &path("stdout"), true), Ok(vec![]));
     let mut text = String::new();
     shown.read_to_string(&mut text).unwrap();

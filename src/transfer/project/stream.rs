@@ -7,8 +7,8 @@ use remuda_wire::agent::v1::ProjectPart;
 use remuda_wire::agent::v1::project_part::Part;
 
 use super::{PATH_MAX, protocol_error};
-use crate::transfer::limits;
-use crate::transfer::parts::PartReader;
+use crate::limits;
+use crate::parts::PartReader;
 
 /// The zstd compression level. This is zstd's default, which is faster than most disks and networks.
 const COMPRESSION_LEVEL: i32 = 3;

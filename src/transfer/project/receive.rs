@@ -20,10 +20,10 @@ use super::files::{self, NewFile, ProjectTree, as_path, parent_of};
 use super::index::{FileStamp, Index, IndexEntry, SigningKey, hash_of};
 use super::stream::{Reader, Writer};
 use super::{FILES_MAX, ProjectLocation, groups, protocol_error, sweep};
-use crate::transfer::{is_below, with_path};
+use crate::{is_below, with_path};
 
 /// Receives a project and makes the working directory match it.
-pub(in crate::transfer) fn receive(place: &ProjectLocation, from: impl Read, to: impl Write) -> io::Result<()> {
+pub(crate) fn receive(place: &ProjectLocation, from: impl Read, to: impl Write) -> io::Result<()> {
     let mut from = Reader::new(from)?;
     let mut to = Writer::new(to)?;
     let Part::Offer(offer) = from.next()? else { return Err(protocol_error("expected a project offer")) };

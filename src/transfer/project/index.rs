@@ -105,7 +105,7 @@ impl Index {
         if blake3::keyed_hash(key, rest) != *signature {
             index.files.retain(|path, known| {
                 known.stamp = None;
-                crate::transfer::is_below(path)
+                crate::is_below(path)
             });
         }
         index

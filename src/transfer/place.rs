@@ -279,7 +279,7 @@ pub(super) fn overwrite_file(from: &Path, to: &Path, new: &Metadata) -> io::Resu
 }
 
 /// Copies a file's contents, preserving holes.
-pub(crate) fn copy_content(from: &File, to: &File, size: u64) -> io::Result<()> {
+pub fn copy_content(from: &File, to: &File, size: u64) -> io::Result<()> {
     let mut at = 0;
     let mut bytes = vec![0; limits::MAX_DATA_BYTES];
     while at < size {

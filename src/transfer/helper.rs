@@ -17,7 +17,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::{Report, Sender, Target, limits, pattern, project, receive};
 
 /// The environment variable that limits the compressed size of a detached job's results, in bytes.
-pub(crate) const RESULTS_LIMIT_VARIABLE: &str = "REMUDA_RESULTS_BYTES";
+pub const RESULTS_LIMIT_VARIABLE: &str = "REMUDA_RESULTS_BYTES";
 
 /// The kind and direction of a copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,7 +37,7 @@ pub enum Task {
 }
 
 /// Percent-encodes arbitrary bytes, so that they can be stored as a command argument in JSON.
-pub(crate) fn encode_argument(word: &[u8]) -> String {
+pub fn encode_argument(word: &[u8]) -> String {
     let mut text = String::with_capacity(word.len());
     for byte in word {
         match byte {
@@ -49,7 +49,7 @@ pub(crate) fn encode_argument(word: &[u8]) -> String {
 }
 
 /// Decodes an argument that was encoded by [`encode_argument`].
-pub(crate) fn decode_argument(text: &OsStr) -> OsString {
+pub fn decode_argument(text: &OsStr) -> OsString {
     let text = text.as_bytes();
     let mut word = Vec::new();
     let mut at = 0;
@@ -64,7 +64,7 @@ pub(crate) fn decode_argument(text: &OsStr) -> OsString {
 
 /// Runs a copy task. `paths` are the sources when sending, or the single destination when receiving. Exits with status
 /// 1 if any file was not copied.
-pub(crate) fn run(task: Task, paths: &[OsString]) -> ExitCode {
+pub fn run(task: Task, paths: &[OsString]) -> ExitCode {
     let mut report = Report::new(|line| log::say(&line));
     let result = match task {
         Task::Send => send(paths, &mut report),

@@ -14,7 +14,7 @@ use super::files::{self, ProjectTree, as_path};
 use super::index::{FileStamp, Index, IndexEntry, hash_of};
 use super::stream::{Reader, Writer};
 use super::{FILES_MAX, groups, protocol_error};
-use crate::transfer::{Report, with_path};
+use crate::{Report, with_path};
 
 /// The number of attempts to send a file that keeps changing while it is read.
 const MAX_SEND_ATTEMPTS: u32 = 3;

@@ -19,7 +19,7 @@ use tempfile::TempDir;
 use super::index::{FileStamp, Index};
 use super::stream::Writer;
 use super::*;
-use crate::transfer::Report;
+use crate::Report;
 
 /// A client directory named `here` and a worker directory named `there`.
 struct SyncFixture(TempDir);

@@ -22,8 +22,8 @@ use super::files::{self, NewFile, ProjectTree, as_path, parent_of};
 use super::index::{Hash, changed_at, hash_of};
 use super::protocol_error;
 use super::stream::Reader;
-use crate::transfer::stage::StagingDirectory;
-use crate::transfer::{Report, error_message, pattern, shown, with_path};
+use crate::stage::StagingDirectory;
+use crate::{Report, error_message, pattern, shown, with_path};
 
 /// The results to fetch, and where to put them.
 #[derive(Debug, Clone)]

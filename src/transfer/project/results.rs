@@ -20,7 +20,7 @@ use remuda_wire::agent::v1::{ProjectDone, ProjectFile};
 use super::index::changed_at;
 use super::stream::Writer;
 use super::{ProjectLocation, files};
-use crate::transfer::{Report, error_message, limits, pattern, stage};
+use crate::{Report, error_message, limits, pattern, stage};
 
 /// How many files that do not fit are named one by one. The rest are only counted.
 const MAX_NAMED_OMISSIONS: usize = 100;
@@ -32,7 +32,7 @@ const OVER_LIMIT_MESSAGE: &str = "left out, because a detached job's results are
 /// failure.
 ///
 /// `limit` bounds the compressed size of the stream, which can exceed it by less than 1 MiB.
-pub(in crate::transfer) fn send_results(
+pub(crate) fn send_results(
     place: &ProjectLocation,
     paths: &[OsString],
     limit: Option<u64>,

@@ -8,7 +8,7 @@
 //!   send: walk ──parts──> receive: into a staging directory next to the target ──complete──> place: rename file by file
 //! ```
 //!
-//! This module only reads and writes byte streams, and knows nothing about connections, leases or command-line syntax.
+//! This crate only reads and writes byte streams, and knows nothing about connections, leases or command-line syntax.
 //!
 //! # Invariants
 //!
@@ -38,8 +38,8 @@ mod stage;
 mod tests;
 
 pub use helper::Task;
-pub(crate) use helper::{RESULTS_LIMIT_VARIABLE, decode_argument, encode_argument, run};
-pub(crate) use place::copy_content;
+pub use helper::{RESULTS_LIMIT_VARIABLE, decode_argument, encode_argument, run};
+pub use place::copy_content;
 pub use receive::{Target, receive, receive_into};
 pub use send::{Sender, name_of};
 

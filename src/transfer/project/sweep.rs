@@ -22,7 +22,7 @@ use remuda_wire::agent::v1::ProjectDone;
 use super::files::{self, as_path, parent_of};
 use super::index::IndexEntry;
 use super::rules::{Rules, ignore_decision, parse_ignore_file};
-use crate::transfer::{stage, with_path};
+use crate::{stage, with_path};
 
 /// The maximum depth to which directories left by a job are inspected. Deeper ones are removed entirely.
 const MAX_DEPTH: usize = 64;
