@@ -51,7 +51,7 @@ pub(crate) fn run_isolated(test: &str, body: impl FnOnce() -> Result<()>) {
         return;
     }
     // Build the executable now, while the machine's own directories are still visible.
-    let program = crate::program::path();
+    let program = remuda_tests::support::program::path();
     let me = std::env::current_exe().expect("a test knows its executable");
     let mut unshare = Command::new("unshare");
     unshare.args(["--pid", "--mount", "--ipc", "--net", "--fork", "--kill-child", "--mount-proc"]);

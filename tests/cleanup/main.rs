@@ -3,8 +3,8 @@
 //!
 //! ```text
 //!   kind.rs       describes a kind of job: its script, its leftovers and the expected result
-//!   zoo/          the catalog of kinds
-//!   cluster.rs       three replicas, and agents as root and as a user, with and without containment, and with fresh roots
+//!   catalog/      the catalog of kinds
+//!   cluster.rs    three replicas, and agents as root and as a user, with and without containment, and with fresh roots
 //!   isolation.rs  the namespaces in which the tests run
 //!   trial.rs      snapshot ─> job ─> leftovers are observed ─> return ─> snapshot
 //!   observer.rs   takes the snapshots of the host, without using the agent's code
@@ -26,8 +26,6 @@ mod cluster;
 mod isolation;
 mod kind;
 mod observer;
-#[path = "../cluster/program.rs"]
-mod program;
 mod trial;
 
 use anyhow::{Context as _, Result};

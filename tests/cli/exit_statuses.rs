@@ -1,9 +1,9 @@
 //! Tests the exit status of a duplicated replica, and settings in the environment that reach several processes at once.
 
 use anyhow::{Result, ensure};
+use remuda_tests::support::permit::Permit;
 
 use crate::fixture::machine::Machine;
-use crate::permit::Permit;
 
 /// The C source of a preload library that delays the `rows` thread in closing its database, and the process exit even
 /// longer. This reproduces the timing of a busy machine.

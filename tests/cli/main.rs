@@ -29,11 +29,7 @@ mod multi_acquire;
 mod nohup;
 mod operator_actions;
 mod output;
-#[path = "../cluster/permit.rs"]
-mod permit;
 mod pipes;
-#[path = "../cluster/program.rs"]
-mod program;
 mod projects;
 mod replicas;
 mod roots;

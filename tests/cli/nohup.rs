@@ -4,11 +4,11 @@ use std::fs::File;
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
+use remuda_tests::support::permit::Permit;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::fixture::machine::{Machine, end, signal, until};
 use crate::fixture::manual_cluster::Running;
-use crate::permit::Permit;
 
 /// Starts `remuda` under `nohup`, with its stdout redirected to the file `out`.
 fn with_nohup(machine: &Machine, endpoints: &str, args: &[&str], out: &str) -> Result<Running> {

@@ -7,11 +7,11 @@ use std::process::Stdio;
 use anyhow::{Context as _, Result, ensure};
 use remuda_testbed::Ports;
 use remuda_testbed::settings::{agent, worker};
+use remuda_tests::support::permit::Permit;
 use rustix::process::Signal;
 
 use crate::fixture::machine::{Machine, end, signal, until};
 use crate::fixture::manual_cluster::Running;
-use crate::permit::Permit;
 
 /// Runs the `ExecStart` command of a role's systemd unit with the given settings. Sends it SIGHUP repeatedly until
 /// `is_up` returns `true`, and then other common reload signals.

@@ -2,11 +2,9 @@
 //! and resume.
 //!
 //! ```text
-//!   a test ── cluster.rs ──┬─ options.rs    cluster options and configuration files
-//!                          ├─ permit.rs   limits the number of concurrent clusters across all test processes
-//!                          ├─ program.rs  locates the executable built with failpoints
-//!                          ├─ links.rs    proxies between the replicas, for network partitions
-//!                          └─ process.rs  one process: its configuration, log, failpoints and signals
+//!   a test ── fixture/cluster.rs ──┬─ options.rs  cluster options and configuration files
+//!                                  ├─ links.rs    proxies between the replicas, for network partitions
+//!                                  └─ process.rs  one process: its configuration, log, failpoints and signals
 //! ```
 //!
 //! After each test, every worker must be Available, all replicas must have the same state, and every transition must
@@ -26,7 +24,5 @@ mod fixture;
 mod invalid_input;
 mod leases;
 mod membership;
-mod permit;
-mod program;
 mod storage;
 mod upgrade;

@@ -12,8 +12,8 @@ use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 
 use crate::fixture::cluster::{leftovers, limits, processes_with, until};
-use crate::permit::Permit;
-use crate::program;
+use remuda_tests::support::permit::Permit;
+use remuda_tests::support::program;
 
 /// A delay longer than the one after which `remuda dev` restarts a dead child.
 const BEYOND_RESTART_DELAY: Duration = Duration::from_millis(1_500);

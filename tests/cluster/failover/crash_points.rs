@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use remuda_client::LeaseKey;
+use remuda_tests::support::program;
 use remuda_wire::v1;
 use rustix::process::Signal;
 
@@ -18,7 +19,6 @@ use crate::api::prometheus::Metrics;
 use crate::failover::streams;
 use crate::fixture::cluster::{Cluster, ClusterOptions, POOL, limits, processes_with, until, with_cluster};
 use crate::fixture::metrics::counter;
-use crate::program;
 
 /// Returns the event of the given kind for the lease's worker since the lease was granted. Fails unless there is
 /// exactly one.

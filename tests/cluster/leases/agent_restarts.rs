@@ -9,12 +9,12 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result, bail, ensure};
 use remuda_client::LeaseKey;
 use remuda_client::execution::{Attachment, Execution, Output};
+use remuda_tests::support::program;
 use remuda_wire::v1;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::fixture::cluster::{Cluster, ClusterOptions, leftovers, limits, processes_with, until, with_cluster};
 use crate::fixture::process::copy_program;
-use crate::program;
 
 #[test]
 fn job_survives_an_agent_upgrade_and_is_interrupted_by_a_reboot() {

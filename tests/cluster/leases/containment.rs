@@ -8,13 +8,13 @@ use std::os::unix::fs::chown;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
+use remuda_tests::support::program;
 use serde_json::Value;
 use tokio::process::Command;
 
 use crate::api::dev;
 use crate::fixture::cluster::limits;
 use crate::fixture::process::copy_program;
-use crate::program;
 
 /// The ID of an unprivileged user that owns no files on the host.
 const UNPRIVILEGED_UID: u32 = 61_234;

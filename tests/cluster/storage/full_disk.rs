@@ -13,12 +13,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use remuda_client::Acquire;
 use remuda_client::execution::Output;
+use remuda_tests::support::program;
 use remuda_wire::v1;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use tempfile::TempDir;
 
 use crate::fixture::cluster::{Cluster, ClusterOptions, POOL, limits, until, with_cluster};
-use crate::program;
 use crate::upgrade::releases::program_of;
 
 /// The tmpfs mount option that leaves just enough space for a newly started replica.

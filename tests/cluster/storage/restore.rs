@@ -6,6 +6,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result, ensure};
 use remuda_client::LeaseKey;
 use remuda_client::execution::{Execution, Output};
+use remuda_tests::support::program;
 use remuda_wire::v1::JobOutcome;
 use serde_json::Value;
 use tokio::process::Command;
@@ -13,7 +14,6 @@ use tokio::process::Command;
 use crate::failover::retried_writes::get;
 use crate::fixture::cli::Terminal;
 use crate::fixture::cluster::{Cluster, ClusterOptions, limits, until, with_unchecked_cluster};
-use crate::program;
 
 #[test]
 fn restores_a_cluster_from_backup_after_losing_all_disks() {

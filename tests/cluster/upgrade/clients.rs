@@ -11,8 +11,8 @@ use super::releases;
 use crate::fixture::cli::Terminal;
 use crate::fixture::cluster::limits;
 use crate::fixture::process::Process;
-use crate::permit::Permit;
-use crate::program;
+use remuda_tests::support::permit::Permit;
+use remuda_tests::support::program;
 
 /// Runs `test` with each of these executables, in a new directory and with a new block of ports.
 fn with_each(programs: impl Iterator<Item = &'static Path>, test: impl AsyncFn(&Path, &Path, &Ports) -> Result<()>) {

@@ -4,6 +4,6 @@
 //! is set.
 
 mod clients;
-mod data_folder;
 pub(crate) mod releases;
 mod rolling;
+mod stored_data;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use remuda_registry::limits::FEATURE_LEVEL;
+use remuda_tests::support::program;
 use remuda_wire::v1;
 use rustix::process::Signal;
 
@@ -16,7 +17,6 @@ use crate::failover::stopped_leader::load;
 use crate::fixture::cli::Terminal;
 use crate::fixture::cluster::{Cluster, ClusterOptions, limits, until, with_cluster};
 use crate::fixture::process::Process;
-use crate::program;
 
 /// Runs a test on a cluster of `release`. Skips it if the release's executable is not on this machine.
 fn on_release(release: &Release, test: impl AsyncFnOnce(&mut Cluster, &'static Path) -> Result<()>) {

@@ -1,10 +1,10 @@
 //! Tests that a leader that is killed with SIGKILL is replaced without an election timeout, also during an upgrade.
 
 use anyhow::{Context as _, Result, ensure};
+use remuda_tests::support::program;
 use remuda_wire::v1;
 
 use crate::fixture::cluster::{Cluster, ClusterOptions, with_cluster};
-use crate::program;
 use crate::upgrade::releases::program_of;
 
 /// Election timeouts longer than any test waits, so that they cannot be what triggers an election.

@@ -14,7 +14,7 @@ const NAME: &str = "remuda";
 const SUPERVISOR: &str = "remuda-supervisor";
 
 /// Returns the path of the `remuda` executable, building it first if necessary.
-pub(crate) fn path() -> &'static Path {
+pub fn path() -> &'static Path {
     static PATH: OnceLock<PathBuf> = OnceLock::new();
     PATH.get_or_init(|| match std::env::var_os("REMUDA_TEST_TARGET") {
         Some(directory) => Path::new(&directory).join(NAME),

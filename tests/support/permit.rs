@@ -17,14 +17,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A permit to run one cluster, which is released on drop.
 #[derive(Debug)]
-pub(crate) struct Permit {
+pub struct Permit {
     _lock: File,
     since: Instant,
 }
 
 impl Permit {
     /// Blocks until a permit is free. Only the test runner's timeout limits the wait.
-    pub(crate) fn take() -> Self {
+    pub fn take() -> Self {
         let cores = available_parallelism().map_or(1, NonZero::get);
         let permits = cores + cores / 2;
         loop {

@@ -26,8 +26,8 @@ use crate::fixture::cli::Terminal;
 use crate::fixture::cluster::{REPLICAS, limits, until};
 use crate::fixture::history::all_events;
 use crate::fixture::options;
-use crate::permit::Permit;
-use crate::program;
+use remuda_tests::support::permit::Permit;
+use remuda_tests::support::program;
 
 /// Fields that are not compared, because they depend on the current time or on the responding replica.
 const VOLATILE_FIELDS: [&str; 3] = ["header", "remaining", "renewAfter"];

@@ -1,0 +1,5 @@
+//! Fixtures that several test targets share.
+
+pub mod permit;
+pub mod program;
+pub mod wall;
