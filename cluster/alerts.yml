@@ -1,5 +1,5 @@
 # Alert rules for Prometheus. It must scrape every replica (`listen.admin`) and the agents that have `admin`, each cluster
-# under a `job` or a `namespace` of its own. `make deployments` tries the rules by alerts_test.yml.
+# under a `job` or a `namespace` of its own. `make test-deployments` tries the rules by alerts_test.yml.
 groups:
   - name: remuda
     rules:

@@ -11,7 +11,7 @@
 //!
 //! A short sample runs with the normal tests. `make fuzz` runs for `REMUDA_FUZZ_SECONDS`, starting from
 //! `REMUDA_FUZZ_SEED`. A failure prints its round and the offending bytes, which can be turned into a regression test.
-//! `make guided` lets a coverage-guided engine choose the same mutations.
+//! `make fuzz-guided` lets a coverage-guided engine choose the same mutations.
 
 #![allow(clippy::needless_update, reason = "messages gain fields, and these are to go on compiling")]
 #![allow(unexpected_cfgs, reason = "`fuzzing` is what fuzzers' builds are known by everywhere")]

@@ -1,5 +1,5 @@
 # Tests a tag, builds its packages, image and wheel, and attaches them to its release. It uses no actions, so that it runs alike on
-# GitHub and on Gitea; `make release-test` runs it there. The machine needs Rust, Docker, sudo, jq and Python.
+# GitHub and on Gitea; `make test-release` runs it there. The machine needs Rust, Docker, sudo, jq and Python.
 #
 # Variables of the repository: RELEASE_TESTS replaces the command that tests, and RELEASE_BASE the image's Debian.
 name: release

@@ -250,7 +250,7 @@ fn restart_all(replicas: &mut Replicas, settings: &[(&str, &str)]) -> Result<(us
 /// Formats the results as a Markdown table.
 fn table(run: &Run, rows: &[Row]) -> String {
     let mut text = format!(
-        "`make growth GROWTH=\"--seconds {}\"`, {} build, {}.\n\n\
+        "`make bench-growth GROWTH=\"--seconds {}\"`, {} build, {}.\n\n\
          Rows with workers are the medians of three measurements.\n\n",
         run.seconds, run.build, run.machine
     );

@@ -92,7 +92,7 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
     let remuda = executable(options.remuda.clone())?;
     ensure!(
         binary_contains(&remuda, "REMUDA_MUTANT")?,
-        "{} has no planted bugs; `make bugs` builds them",
+        "{} has no planted bugs; `make chaos-bugs` builds them",
         remuda.display()
     );
     for name in &options.only {

@@ -104,7 +104,7 @@ pub(crate) struct Kind {
     pub(crate) symlink_race: bool,
     /// Whether the agent needs a fake clock that the job can set.
     pub(crate) fake_clock: bool,
-    /// Whether this kind is part of the sample that `make test` runs.
+    /// Whether this kind is part of the sample that `make test-integration` runs.
     pub(crate) in_sample: bool,
 }
 

@@ -15,10 +15,10 @@
 //! leftovers remain.
 //!
 //! ```text
-//!   make test                 a sample of the kinds, as root
-//!   make dirt                 every kind, on every agent
-//!   make dirt KIND=symlink    only the kinds whose name contains "symlink"
-//!   make dirt AGENT=fresh     only on that agent
+//!   make test-integration             a sample of the kinds, as root
+//!   make test-cleanup                 every kind, on every agent
+//!   make test-cleanup KIND=symlink    only the kinds whose name contains "symlink"
+//!   make test-cleanup AGENT=fresh     only on that agent
 //! ```
 
 mod catalog;
@@ -56,7 +56,7 @@ fn sample_of_dirty_jobs_has_the_expected_results() {
 }
 
 #[test]
-#[ignore = "takes minutes; `make dirt`"]
+#[ignore = "takes minutes; `make test-cleanup`"]
 fn every_dirty_job_has_the_expected_result_on_every_agent() {
     isolation::run_isolated("every_dirty_job_has_the_expected_result_on_every_agent", || {
         let wanted = std::env::var("KIND").unwrap_or_default();

@@ -145,7 +145,7 @@ impl Drop for Screen<'_> {
 
 /// Run this test with `cargo test -p remuda-tests --test cli -- --ignored editor_survives`.
 #[test]
-#[ignore = "long: it mostly waits; make clusters has it"]
+#[ignore = "slow; `make test-clusters` runs it"]
 fn editor_survives_a_resize_and_a_ten_second_agent_stall() -> Result<()> {
     let machine = Machine::with_dev(&["--workers", "1"])?;
     if !machine.types("command -v tmux && command -v vi")?.status.success() {

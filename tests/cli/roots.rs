@@ -258,7 +258,7 @@ fn a_job_installs_packages_into_a_copy_of_the_hosts_system() -> Result<()> {
 }
 
 #[test]
-#[ignore = "installs 600 MB of Debian's packages; `make roots`"]
+#[ignore = "installs 600 MB of Debian's packages; `make test-roots`"]
 fn docker_postgresql_sudo_and_gdb_work_as_on_any_machine() -> Result<()> {
     let Some(host) = RootHost::with_dev(Some("host"))? else { return Ok(()) };
     let install = "apt-get update && apt-get install -y --no-install-recommends \

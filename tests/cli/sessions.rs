@@ -129,7 +129,7 @@ fn waiting_job_shows_why_it_waits() -> Result<()> {
 }
 
 #[test]
-#[ignore = "it waits for a minute; make clusters has it"]
+#[ignore = "slow; `make test-clusters` runs it"]
 fn waiting_job_shows_an_estimated_wait() -> Result<()> {
     let machine = Machine::with_dev(&["--workers", "1"])?;
     for _ in 0..3 {

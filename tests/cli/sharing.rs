@@ -83,7 +83,7 @@ fn job_held_back_by_a_limit_names_the_blocking_job() -> Result<()> {
 }
 
 #[test]
-#[ignore = "it waits for 40 s; make clusters has it"]
+#[ignore = "slow; `make test-clusters` runs it"]
 fn preemption_is_reported_to_both_jobs() -> Result<()> {
     let machine = Machine::with_dev(&["--workers", "1"])?;
     machine.ok("remuda pool update default --set make_way=nightly --set lease.ttl=6s")?;

@@ -1,6 +1,6 @@
 //! Tests that the systemd units, Docker Compose file and Kubernetes manifests configure replicas correctly.
 //!
-//! The tests load the settings with the real configuration code, without starting anything. `make deployments` checks
+//! The tests load the settings with the real configuration code, without starting anything. `make test-deployments` checks
 //! the files' syntax.
 
 use std::ffi::OsString;

@@ -195,7 +195,7 @@ async fn rotate_certificates(cluster: &Cluster, terminal: &Terminal, old: &Certi
 }
 
 #[test]
-#[ignore = "long: it mostly waits; make clusters has it"]
+#[ignore = "slow; `make test-clusters` runs it"]
 fn rotating_certificates_and_the_ca_fails_no_calls() {
     with_cluster(ClusterOptions::default(), async |cluster| {
         let terminal = Terminal::of(cluster)?;

@@ -119,7 +119,7 @@ async fn check_fixed_rate_mode(cluster: &Cluster, terminal: &Terminal) -> Result
 
 /// When the leader dies, calls may fail or be slow and agents reconnect, but no guarantee may be violated.
 #[test]
-#[ignore = "long: it mostly waits; make clusters has it"]
+#[ignore = "slow; `make test-clusters` runs it"]
 fn guarantees_hold_when_the_leader_dies() {
     with_cluster(ClusterOptions { agents: &[1], ..ClusterOptions::fast_elections() }, async |cluster| {
         let terminal = Terminal::of(cluster)?;
@@ -144,7 +144,7 @@ fn guarantees_hold_when_the_leader_dies() {
 }
 
 #[test]
-#[ignore = "it needs the executables of make bugs"]
+#[ignore = "needs the executables that `make chaos-bugs` builds"]
 fn detects_a_worker_given_to_two_jobs() {
     with_unchecked_cluster(ClusterOptions { agents: &[1], ..ClusterOptions::default() }, async |cluster| {
         for replica in &mut cluster.replicas {

@@ -64,7 +64,7 @@ fn renewed_lease_survives_a_paused_leader() {
 }
 
 #[test]
-#[ignore = "long: it mostly waits; make clusters has it"]
+#[ignore = "slow; `make test-clusters` runs it"]
 fn renewed_lease_survives_a_paused_cluster() {
     check_renewed_lease_survives(ClusterOptions::fast_elections(), async |cluster| {
         for replica in &cluster.replicas {
@@ -79,7 +79,7 @@ fn renewed_lease_survives_a_paused_cluster() {
 }
 
 #[test]
-#[ignore = "long: it mostly waits; make clusters has it"]
+#[ignore = "slow; `make test-clusters` runs it"]
 fn renewed_lease_survives_repeated_leader_changes() {
     /// The minimum number of leader changes that the test causes.
     const MIN_LEADER_CHANGES: u32 = 6;
@@ -151,7 +151,7 @@ fn wall_ms(event: &v1::Event) -> Result<i64> {
 }
 
 #[test]
-#[ignore = "long: it mostly waits; make clusters has it"]
+#[ignore = "slow; `make test-clusters` runs it"]
 fn renewed_lease_and_leader_survive_a_total_partition() {
     check_renewed_lease_survives(
         ClusterOptions { proxied: true, ..ClusterOptions::fast_elections() },
@@ -316,7 +316,7 @@ fn partitioned_leader_fails_all_calls_while_the_majority_renews_leases() {
 }
 
 #[test]
-#[ignore = "long: it mostly waits; make clusters has it"]
+#[ignore = "slow; `make test-clusters` runs it"]
 fn renewed_lease_survives_a_leader_that_can_only_send() {
     check_renewed_lease_survives(
         ClusterOptions { proxied: true, ..ClusterOptions::fast_elections() },

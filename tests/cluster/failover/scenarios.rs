@@ -90,7 +90,7 @@ fn rust_client_scenarios_pass_while_leaders_are_killed() {
     });
 }
 
-/// Run by `make clusters`. In other test runs, the Python client runs the scenarios on its own cluster.
+/// Run by `make test-clusters`. In other test runs, the Python client runs the scenarios on its own cluster.
 #[test]
 #[ignore = "installs the Python client"]
 fn rust_and_python_scenarios_pass_while_leaders_are_killed() {

@@ -139,7 +139,7 @@ fn worker_is_unavailable_only_while_its_idle_check_runs() {
 }
 
 #[test]
-#[ignore = "long: it mostly waits; make clusters has it"]
+#[ignore = "slow; `make test-clusters` runs it"]
 fn clock_skew_is_measured_against_the_majority_of_replicas() {
     let options = ClusterOptions {
         agents: &[1],

@@ -132,7 +132,7 @@ async fn check_error_statuses(terminal: &Terminal) -> Result<()> {
 }
 
 #[test]
-#[ignore = "long: it mostly waits; make clusters has it"]
+#[ignore = "slow; `make test-clusters` runs it"]
 fn mass_silence_raises_an_alarm_but_one_silent_agent_is_lost() {
     const AGENT_COUNT: usize = 8;
     with_cluster(ClusterOptions { agents: &[1], ..ClusterOptions::default() }, async |cluster| {

@@ -161,7 +161,7 @@ fn agent_on_a_lagging_follower_does_not_clean_a_leased_worker() {
 }
 
 #[test]
-#[ignore = "long: it mostly waits; make clusters has it"]
+#[ignore = "slow; `make test-clusters` runs it"]
 fn stale_cleaning_run_does_not_delete_the_next_jobs_files() {
     /// How long the deletion task sleeps between checking for cancellation and removing the file. It allows for runs
     /// not timing out during the first five seconds of log time after an election.

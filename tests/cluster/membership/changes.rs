@@ -117,7 +117,7 @@ fn replica_that_lost_its_disk_is_replaced_automatically() {
 }
 
 #[test]
-#[ignore = "waits for replicas that catch up; `make clusters` runs it"]
+#[ignore = "waits for replicas that catch up; `make test-clusters` runs it"]
 fn a_cluster_shrinks_to_one_and_grows_to_five_and_shrinks_again() {
     with_cluster(ClusterOptions::default(), async |cluster| {
         let terminal = Terminal::of(cluster)?;
@@ -169,7 +169,7 @@ fn a_cluster_shrinks_to_one_and_grows_to_five_and_shrinks_again() {
 }
 
 #[test]
-#[ignore = "waits for replicas that do not answer; `make clusters` runs it"]
+#[ignore = "waits for replicas that do not answer; `make test-clusters` runs it"]
 fn unsafe_membership_changes_are_rejected_with_a_hint() {
     with_cluster(ClusterOptions::default(), async |cluster| {
         let terminal = Terminal::of(cluster)?;
@@ -220,7 +220,7 @@ async fn check_only_one_is_down(cluster: &Cluster, dead: usize) -> Result<()> {
 }
 
 #[test]
-#[ignore = "waits for replicas that catch up; `make clusters` runs it"]
+#[ignore = "waits for replicas that catch up; `make test-clusters` runs it"]
 fn removed_member_discards_its_old_data_when_it_rejoins() {
     with_cluster(ClusterOptions::default(), async |cluster| {
         let terminal = Terminal::of(cluster)?;
@@ -241,7 +241,7 @@ fn removed_member_discards_its_old_data_when_it_rejoins() {
 }
 
 #[test]
-#[ignore = "waits until a member counts as lost; `make clusters` runs it"]
+#[ignore = "waits until a member counts as lost; `make test-clusters` runs it"]
 fn replica_with_a_rolled_back_disk_is_replaced() {
     with_cluster(ClusterOptions::default(), async |cluster| {
         let rolled_back = (leader(cluster).await? + 1) % 3;
@@ -276,7 +276,7 @@ fn replica_with_a_rolled_back_disk_is_replaced() {
 }
 
 #[test]
-#[ignore = "waits for elections; `make clusters` runs it"]
+#[ignore = "waits for elections; `make test-clusters` runs it"]
 fn duplicate_of_a_running_replica_refuses_to_run() {
     with_cluster(ClusterOptions::default(), async |cluster| {
         let original = (leader(cluster).await? + 1) % 3;
@@ -305,7 +305,7 @@ fn duplicate_of_a_running_replica_refuses_to_run() {
 }
 
 #[test]
-#[ignore = "waits until a member counts as lost; `make clusters` runs it"]
+#[ignore = "waits until a member counts as lost; `make test-clusters` runs it"]
 fn all_replicas_can_change_address_at_once() {
     with_cluster(ClusterOptions::default(), async |cluster| {
         let replaced = (leader(cluster).await? + 1) % 3;
@@ -351,7 +351,7 @@ fn all_replicas_can_change_address_at_once() {
 }
 
 #[test]
-#[ignore = "waits for a successor; `make clusters` runs it"]
+#[ignore = "waits for a successor; `make test-clusters` runs it"]
 fn new_leader_completes_an_interrupted_membership_change() {
     let options = ClusterOptions { replica_failpoints: "members.joint=abort*1", ..ClusterOptions::fast_elections() };
     with_cluster(options, async |cluster| {

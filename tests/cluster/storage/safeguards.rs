@@ -102,7 +102,7 @@ fn replicas_survive_when_all_disks_stall_together() {
 }
 
 #[test]
-#[ignore = "long: it mostly waits; make clusters has it"]
+#[ignore = "slow; `make test-clusters` runs it"]
 fn leader_aborts_if_only_its_disk_stays_stalled() {
     let failpoints = "log.append.before_write=sleep(8000)*1;log.append.after_write=pause*1";
     with_cluster(
@@ -123,7 +123,7 @@ fn leader_aborts_if_only_its_disk_stays_stalled() {
 }
 
 #[test]
-#[ignore = "long: it mostly waits; make clusters has it"]
+#[ignore = "slow; `make test-clusters` runs it"]
 fn paused_replica_is_not_mistaken_for_stalled() {
     with_cluster(ClusterOptions::fast_elections(), async |cluster| {
         let leader = cluster.leader(None).await?;
@@ -243,7 +243,7 @@ fn low_disk_rejects_new_leases_but_allows_renewals_and_returns() {
 }
 
 #[test]
-#[ignore = "long: it mostly waits; make clusters has it"]
+#[ignore = "slow; `make test-clusters` runs it"]
 fn leader_reconnects_to_a_follower_that_never_acknowledges() {
     let failpoints = "net.append.swallow=error";
     with_cluster(

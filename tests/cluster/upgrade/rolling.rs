@@ -149,7 +149,7 @@ fn replicas_of_the_last_release_are_upgraded_one_by_one() {
 }
 
 #[test]
-#[ignore = "long; make upgrades has it"]
+#[ignore = "slow; `make test-upgrades` runs it"]
 fn replicas_of_releases_between_the_first_and_the_last_are_upgraded_one_by_one() {
     let releases = releases::all();
     on_releases(&releases[1..releases.len() - 1], upgrade_all);
@@ -195,7 +195,7 @@ fn leases_and_waiters_from_before_an_upgrade_count_once_a_pool_is_shared() {
 }
 
 #[test]
-#[ignore = "long; make upgrades has it"]
+#[ignore = "slow; `make test-upgrades` runs it"]
 fn replica_can_be_downgraded_until_the_upgrade_is_finished() {
     on_every_release(async |cluster, earlier| {
         let [first, _, leader] = upgrade_order(cluster).await?;
@@ -209,7 +209,7 @@ fn replica_can_be_downgraded_until_the_upgrade_is_finished() {
 }
 
 #[test]
-#[ignore = "long; make upgrades has it"]
+#[ignore = "slow; `make test-upgrades` runs it"]
 fn upgrade_can_finish_without_a_dead_replica() {
     on_first_release(async |cluster, earlier| {
         let [gone, second, leader] = upgrade_order(cluster).await?;
@@ -235,7 +235,7 @@ fn upgrade_can_finish_without_a_dead_replica() {
 }
 
 #[test]
-#[ignore = "long; make upgrades has it"]
+#[ignore = "slow; `make test-upgrades` runs it"]
 fn old_follower_installs_a_snapshot_from_an_upgraded_leader() {
     on_every_release(async |cluster, earlier| {
         let [behind, leader, _] = upgrade_order(cluster).await?;
@@ -262,7 +262,7 @@ fn old_follower_installs_a_snapshot_from_an_upgraded_leader() {
 }
 
 #[test]
-#[ignore = "long; make upgrades has it"]
+#[ignore = "slow; `make test-upgrades` runs it"]
 fn job_survives_an_agent_upgrade_with_old_replicas() {
     on_every_release(async |cluster, _| {
         let key = cluster.acquire().await?;

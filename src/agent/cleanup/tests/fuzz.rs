@@ -5,7 +5,7 @@
 //! they do, the walk must end, nothing outside the tree may change, and a final walk must leave nothing.
 //!
 //! The normal test suite runs a small sample. `make fuzz` runs for `REMUDA_FUZZ_SECONDS`, starting at
-//! `REMUDA_FUZZ_SEED`. Races cannot be replayed, so the coverage-guided `make guided` applies all modifications before
+//! `REMUDA_FUZZ_SEED`. Races cannot be replayed, so the coverage-guided `make fuzz-guided` applies all modifications before
 //! the walk starts.
 
 #![allow(unexpected_cfgs, reason = "`fuzzing` is the conventional cfg of fuzzer builds")]

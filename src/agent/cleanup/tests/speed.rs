@@ -83,14 +83,14 @@ fn compare(place: &Path) {
 }
 
 #[test]
-#[ignore = "a measurement, for a release build on an idle machine; `make speed`"]
+#[ignore = "a measurement, for a release build on an idle machine; `make bench-delete`"]
 fn a_hundred_thousand_files_in_memory_against_rm() {
     compare(Path::new("/dev/shm"));
 }
 
 /// Set `REMUDA_SPEED_FOLDER` to a directory on the disk to measure.
 #[test]
-#[ignore = "a measurement, for a release build on an idle machine; `make speed`"]
+#[ignore = "a measurement, for a release build on an idle machine; `make bench-delete`"]
 fn a_hundred_thousand_files_on_disk_against_rm() {
     let disk = std::env::var_os("REMUDA_SPEED_FOLDER").filter(|directory| !directory.is_empty()).map(PathBuf::from);
     compare(&disk.unwrap_or_else(std::env::temp_dir));
