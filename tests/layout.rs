@@ -53,8 +53,8 @@ const AGENT_LAYERS: [&str; 15] = [
     "host",
     "supervisor",
     "processes",
-    "folders",
-    "roots",
+    "directories",
+    "rootfs",
     "residue",
     "health",
     "cleanup",
@@ -309,21 +309,17 @@ fn developer_docs_name_existing_files_and_functions() {
 }
 
 /// The modules of `src/server`, from the lowest layer up. Each may import only those before it, so neither the
-/// background loops that propose commands nor the streams depend on a service.
-const SERVER_LAYERS: [&str; 31] = [
-    "method",
+/// background loops that propose commands nor the streams depend on a service. Each module in `tasks/` is a layer of its
+/// own.
+const SERVER_LAYERS: [&str; 26] = [
+    "util",
     "config",
-    "descriptors",
-    "portion",
-    "steady",
-    "ticks",
     "raft_runtime",
-    "ring",
     "transport",
     "raft",
     "backups",
     "digest",
-    "guard",
+    "watchdog",
     "hub",
     "metrics",
     "health",
@@ -351,8 +347,9 @@ fn the_servers_modules_import_only_those_before_them() {
         |text: &str| text.trim().split(|c: char| !c.is_alphanumeric() && c != '_').next().map(str::to_owned);
     let mut imports = 0;
     for source in sources().iter().filter(|source| source.starts_with("src/server/") && !source.contains("/tests")) {
-        let module = source["src/server/".len()..].split(['/', '.']).next().unwrap_or_default();
-        if module == "lib" {
+        let module =
+            source["src/server/".len()..].trim_start_matches("tasks/").split(['/', '.']).next().unwrap_or_default();
+        if module == "lib" || module == "mod" {
             continue;
         }
         let own = layer_index(module).unwrap_or_else(|| panic!("{source} has no place in SERVER_LAYERS"));
@@ -360,6 +357,7 @@ fn the_servers_modules_import_only_those_before_them() {
         let code = text.split("#[cfg(test)]").next().unwrap_or_default();
         let code = code.lines().filter(|line| !line.trim_start().starts_with("//"));
         for path in code.flat_map(|line| line.split("crate::").skip(1)) {
+            let path = path.trim_start_matches("tasks::");
             // The import is either one path or several in braces.
             let paths = path.strip_prefix('{').map_or_else(|| vec![path], |paths| paths.split(',').collect());
             for used in paths.into_iter().filter_map(first_word).filter_map(|name| layer_index(&name)) {
