@@ -63,7 +63,9 @@ fn log_filter(requested: Option<OsString>, default: &str) -> Result<EnvFilter, F
     let requested = requested.unwrap_or_default();
     match unquote(requested.to_str().ok_or_else(|| invalid("must be UTF-8".to_owned()))?) {
         "" => Ok(EnvFilter::new(default)),
-        requested => EnvFilter::builder().parse(requested).map_err(|error| invalid(error.to_string())),
+        requested => EnvFilter::builder()
+            .parse(log_targets::with_moved_targets(requested))
+            .map_err(|error| invalid(error.to_string())),
     }
 }
 
@@ -145,6 +147,7 @@ pub(crate) fn shut_down_on_signal(shutdown: &CancellationToken) -> Result<(), Fa
 
 #[cfg(test)]
 mod deployments;
+mod log_targets;
 #[cfg(test)]
 mod shipped_settings;
 #[cfg(test)]

@@ -1,0 +1,48 @@
+//! Keeps log filters working that name a module which has since moved.
+//!
+//! A module's path is its log target, so operators may have written the paths of earlier releases into `REMUDA_LOG`.
+
+/// The released and current paths of the moved modules that write to the log.
+const MOVED_TARGETS: [(&str, &str); 13] = [
+    ("remuda::bench", "remuda::commands::bench"),
+    ("remuda::runners", "remuda::commands::runners"),
+    ("remuda::runners", "remuda_runners"),
+    ("remuda::runners", "remuda_runners::providers"),
+    ("remuda_agent::cleanup::later", "remuda_agent::cleanup::background_deletion"),
+    ("remuda_agent::os::notices", "remuda_agent::os::inotify"),
+    ("remuda_agent::roots", "remuda_agent::rootfs"),
+    ("remuda_server::backups", "remuda_server::tasks::backups"),
+    ("remuda_server::coordinator", "remuda_server::tasks::coordinator"),
+    ("remuda_server::descriptors", "remuda_server::util::descriptors"),
+    ("remuda_server::digest", "remuda_server::tasks::digest"),
+    ("remuda_server::guard", "remuda_server::tasks::watchdog"),
+    ("remuda_server::liveness", "remuda_server::tasks::liveness"),
+];
+
+/// Returns `filter` with an extra directive for each one that names a released path, so that it selects the same code.
+pub(super) fn with_moved_targets(filter: &str) -> String {
+    let mut extended = filter.to_owned();
+    for directive in filter.split(',') {
+        for (released, current) in MOVED_TARGETS {
+            if let Some(rest) = directive.strip_prefix(released) {
+                extended.push_str(&format!(",{current}{rest}"));
+            }
+        }
+    }
+    extended
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn released_targets_also_select_their_current_modules() {
+        assert_eq!(with_moved_targets("info,openraft=warn"), "info,openraft=warn");
+        assert_eq!(
+            with_moved_targets("remuda_server::guard=off,warn,remuda_agent::roots::keeper=info"),
+            "remuda_server::guard=off,warn,remuda_agent::roots::keeper=info,\
+             remuda_server::tasks::watchdog=off,remuda_agent::rootfs::keeper=info"
+        );
+    }
+}
