@@ -103,8 +103,10 @@ pub(crate) async fn trial(cluster: &mut TestCluster, setup: AgentSetup, kind: &K
     let is_over = |snapshot: &Snapshot| {
         !is_fresh || !snapshot.iter().any(|it| it.starts_with("zombie") || it.starts_with("keys"))
     };
-    let before =
+    let mut before =
         until("a quiet host", async || Ok(Some(observer::take_snapshot(&observed_paths)?).filter(is_over))).await?;
+    // A process of the previous trial may not have been reaped yet. It must be gone by the end of this one.
+    before.retain(|line| !line.starts_with("zombie"));
     let (key, status) = run_job(cluster, setup, kind.script).await?;
     let symlink_race = if kind.symlink_race { Some(SymlinkSwapper::begin(setup)?) } else { None };
     // Only the processes and the directory of a fresh root are visible from the host.
