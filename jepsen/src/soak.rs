@@ -122,13 +122,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sixteen_epochs_have_every_workload_with_three_and_with_five_replicas() {
+    fn epochs_cover_every_workload_with_three_and_with_five_replicas() {
         let options =
             Options { remuda: None, store: PathBuf::new(), table: PathBuf::new(), seed: 10, lasts: 1, epoch: 60 };
-        let asked: Vec<_> = (0..16).map(|number| asked(&options, Path::new("remuda"), number)).collect();
+        let epochs = 2 * Workload::value_variants().len();
+        let asked: Vec<_> = (0..epochs as u64).map(|number| asked(&options, Path::new("remuda"), number)).collect();
         let kinds: BTreeSet<(u64, String)> =
             asked.iter().map(|asked| (asked.replicas, value_name(asked.workload))).collect();
-        assert_eq!(kinds.len(), 16);
+        assert_eq!(kinds.len(), epochs);
         assert_eq!((asked[0].seed, asked[15].seed), (10, 25));
     }
 
