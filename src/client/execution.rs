@@ -13,15 +13,14 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use remuda_wire::agent::v1::execution_service_client::ExecutionServiceClient;
 use remuda_wire::agent::v1::{
-    AttachExecutionRequest, AttachExecutionResponse, Detach, ExecuteRequest, ExecuteResponse, ExitStatus, FileCopy,
-    GetExecutionRequest, GetExecutionResponse, LeaseProof, NamedExecution, RemoveOutputRequest, ResizeTerminalRequest,
-    SignalExecutionRequest, TerminalSize, WriteInputRequest, WriteInputResponse, attach_execution_response::Part,
-    file_copy::Direction,
+    Detach, ExecuteRequest, ExecuteResponse, ExitStatus, FileCopy, GetExecutionRequest, GetExecutionResponse,
+    LeaseProof, NamedExecution, RemoveOutputRequest, ResizeTerminalRequest, SignalExecutionRequest, TerminalSize,
+    WriteInputRequest, WriteInputResponse, file_copy::Direction,
 };
 use remuda_wire::execution_endpoint::ExecutionEndpoint;
 use remuda_wire::v1::GetLeaseRequest;
 use tonic::transport::Channel;
-use tonic::{Code, Request, Status, Streaming};
+use tonic::{Code, Request, Status};
 
 use crate::backoff::Backoff;
 use crate::client::Client;
@@ -31,6 +30,10 @@ use crate::endpoints;
 use crate::error::{Error, Outcome, reason};
 use crate::lease::LeaseKey;
 use crate::retry::{Patience, is_transient};
+
+mod attachment;
+
+pub use attachment::Attachment;
 
 /// Timeouts and size limits for executions.
 mod limits {
@@ -386,16 +389,7 @@ impl Execution {
     ///
     /// The command blocks when it gets far ahead of the reader. Drop the attachment to let it continue.
     pub fn attach(&self) -> Attachment<'_> {
-        Attachment {
-            execution: self,
-            stream: None,
-            stdout: 0,
-            stderr: 0,
-            pending: None,
-            backoff: RECONNECT_BACKOFF,
-            unreachable_since: None,
-            ended: false,
-        }
+        Attachment::new(self)
     }
 
     /// Returns the two request fields that can identify this command. The first is set for the main command, and the
@@ -527,111 +521,4 @@ fn terminal_size(rows: u16, columns: u16) -> TerminalSize {
 fn agent_timeout_error(endpoint: &str) -> Error {
     let message = format!("the agent at {endpoint} did not answer within {:?}", limits::CALL_TIMEOUT);
     Error::own(reason::DEADLINE_PASSED, Code::DeadlineExceeded, Outcome::Unknown, message)
-}
-
-/// A stream of a command's output that reconnects automatically. Created by [`Execution::attach`].
-#[derive(Debug)]
-pub struct Attachment<'a> {
-    execution: &'a Execution,
-    stream: Option<Streaming<AttachExecutionResponse>>,
-    stdout: u64,
-    stderr: u64,
-    /// Output that follows a gap. It is held back until the gap has been reported.
-    pending: Option<Output>,
-    backoff: Backoff,
-    /// The time at which the agent became unreachable. An open stream counts as reachable, even if the command prints
-    /// nothing.
-    unreachable_since: Option<Instant>,
-    ended: bool,
-}
-
-impl Attachment<'_> {
-    /// Returns the next piece of output, or `None` after [`Output::Exit`]. This method is cancel safe: dropping its
-    /// future loses no output.
-    ///
-    /// # Errors
-    /// Fails if the agent refuses the request or stays unreachable for too long, which is one minute by default. The
-    /// next call then tries again.
-    pub async fn next(&mut self) -> Option<Result<Output, Error>> {
-        loop {
-            if let Some(pending) = self.pending.take() {
-                return Some(Ok(pending));
-            }
-            if self.ended {
-                return None;
-            }
-            let step = match &mut self.stream {
-                None => self.open().await,
-                Some(stream) => stream.message().await.map_err(|status| Error::from_status(&status)),
-            };
-            match step {
-                Ok(Some(message)) => {
-                    self.backoff.reset();
-                    if let Some(output) = self.handle_message(message) {
-                        return Some(Ok(output));
-                    }
-                }
-                // The stream ended without an exit status, so open it again.
-                Ok(None) => self.reopen().await,
-                Err(error) => {
-                    self.stream = None;
-                    let unreachable_since = *self.unreachable_since.get_or_insert_with(Instant::now);
-                    if !is_transient(&error) || unreachable_since.elapsed() > self.execution.unreachable_timeout {
-                        self.unreachable_since = None;
-                        return Some(Err(error));
-                    }
-                    self.execution.back_off_and_refresh_endpoint(&mut self.backoff, &error).await;
-                }
-            }
-        }
-    }
-
-    /// Opens the output stream at the offsets received so far, and waits for its first message.
-    async fn open(&mut self) -> Result<Option<AttachExecutionResponse>, Error> {
-        let (lease, execution) = self.execution.command_reference();
-        let request =
-            AttachExecutionRequest { lease, execution, stdout_offset: self.stdout, stderr_offset: self.stderr };
-        let mut agent = self.execution.agent_client()?;
-        let opened = tokio::time::timeout(limits::ATTACH_TIMEOUT, agent.attach_execution(Request::new(request))).await;
-        let stream = match opened {
-            Ok(Ok(response)) => response.into_inner(),
-            Ok(Err(status)) => return Err(self.execution.error_from_status(&status)),
-            Err(_) => return Err(agent_timeout_error(&self.execution.connection.lock().endpoint)),
-        };
-        self.unreachable_since = None;
-        let stream = self.stream.insert(stream);
-        stream.message().await.map_err(|status| Error::from_status(&status))
-    }
-
-    /// Discards the stream and backs off before it is reopened. A stream that ends without an exit status means that
-    /// the agent is shutting down.
-    async fn reopen(&mut self) {
-        self.stream = None;
-        tokio::time::sleep(self.backoff.pause()).await;
-    }
-
-    fn handle_message(&mut self, message: AttachExecutionResponse) -> Option<Output> {
-        let (seen, chunk, make): (&mut u64, _, fn(Vec<u8>) -> Output) = match message.part? {
-            Part::Stdout(chunk) => (&mut self.stdout, chunk, Output::Stdout),
-            Part::Stderr(chunk) => (&mut self.stderr, chunk, Output::Stderr),
-            Part::Exit(exit) => {
-                self.ended = true;
-                return Some(Output::Exit(exit));
-            }
-        };
-        let end = chunk.offset + chunk.data.len() as u64;
-        if end <= *seen {
-            return None;
-        }
-        let gap = chunk.offset.saturating_sub(*seen);
-        let overlap = seen.saturating_sub(chunk.offset);
-        *seen = end;
-        let mut data = chunk.data;
-        data.drain(..usize::try_from(overlap).unwrap_or(0));
-        if gap > 0 {
-            self.pending = (!data.is_empty()).then(|| make(data));
-            return Some(Output::Dropped(gap));
-        }
-        Some(make(data))
-    }
 }
