@@ -10,7 +10,7 @@
 use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use remuda_wire::v1::CleaningPlan;
 use rustix::fs::AtFlags;
@@ -27,8 +27,10 @@ use crate::os::open;
 use crate::processes::{StepControl, StepError, log_and_continue};
 use crate::rootfs;
 
-/// How long to wait for btrfs to report deleted files as free space.
-const BTRFS_FREE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The number of times that a full disk is synced and checked again while deleted files may still occupy it.
+const MAX_FREE_SPACE_POLLS: u32 = 40;
+/// The delay between those checks.
+const FREE_SPACE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How often archived job output is checked for expiry while no job ends.
 const RETENTION_CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -128,7 +130,7 @@ pub(super) fn free_disk_space(host: &Host, min_free: MinFreeDisk, control: &Step
         Ok(if archive_is_the_cause { DiskSpace::Critical } else { DiskSpace::Low })
     };
     let deleted = delete_set_aside_directories(host, control, |walker| walker).and_then(|()| {
-        wait_for_btrfs(&state, min_free, control)?;
+        wait_for_freed_space(&state, min_free, control)?;
         if is_short_after_sync()? {
             caches::evict_while_disk_is_low(host, control, is_short_after_sync)?;
             host.archive().trim(disk_space)?;
@@ -142,15 +144,18 @@ pub(super) fn free_disk_space(host: &Host, min_free: MinFreeDisk, control: &Step
     }
 }
 
-/// Waits for btrfs to release deleted space. If a file is deleted while it is being written, btrfs frees it
-/// asynchronously, several syncs later.
-fn wait_for_btrfs(directory: &impl AsFd, min_free: MinFreeDisk, control: &StepControl) -> Result<(), StepError> {
-    let is_btrfs = remuda_daemon::in_place::is_on_btrfs(directory)?;
-    let began = Instant::now();
-    while is_btrfs && min_free.is_unmet(1, directory) && began.elapsed() < BTRFS_FREE_TIMEOUT {
+/// Waits a few seconds for the space of deleted files to become free, if the disk would otherwise fail its check.
+///
+/// A deleted file keeps its space while the kernel still refers to it, for example through the mount of a fresh root
+/// that is being torn down. btrfs also needs several syncs to free a file that was deleted while it was being written.
+fn wait_for_freed_space(directory: &impl AsFd, min_free: MinFreeDisk, control: &StepControl) -> Result<(), StepError> {
+    for _ in 0..MAX_FREE_SPACE_POLLS {
+        if !min_free.is_unmet(1, directory) {
+            break;
+        }
         control.check()?;
         rustix::fs::syncfs(directory).map_err(std::io::Error::from)?;
-        std::thread::sleep(BTRFS_FREE_TIMEOUT / 40);
+        std::thread::sleep(FREE_SPACE_POLL_INTERVAL);
     }
     Ok(())
 }

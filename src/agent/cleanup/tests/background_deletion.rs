@@ -4,10 +4,11 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
-use rustix::mount::UnmountFlags;
+use rustix::mount::{MountFlags, UnmountFlags};
 
 use super::*;
-use crate::host::fixtures::skip;
+use crate::cleanup::background_deletion::{MinFreeDisk, free_disk_space};
+use crate::host::fixtures::{TEST_TIMEOUT, skip};
 use crate::supervisor::JobSpec;
 
 /// A number of files that is too large to delete during a return.
@@ -101,4 +102,30 @@ fn deferred_deletion_continues_after_one_workers_error() {
     fs::set_permissions(&leftover, fs::Permissions::from_mode(0o700)).unwrap();
     delete_deferred_files(&bench);
     assert!(!leftover.exists());
+}
+
+/// The kernel frees a deleted file only when its last user is gone, such as the mount of a fresh root that is still
+/// being torn down.
+#[test]
+fn health_check_waits_for_deleted_files_to_be_freed() {
+    let disk = tempfile::tempdir().unwrap();
+    if rustix::mount::mount("tmpfs", disk.path(), "tmpfs", MountFlags::empty(), c"size=8m,mode=755").is_err() {
+        return skip("no right to mount");
+    }
+    let bench = TestHost::with_existing_state(disk.path(), &["cgroup"], |_| {});
+    let mut deleted_file = tempfile::tempfile_in(disk.path()).unwrap();
+    std::io::copy(&mut std::io::repeat(0), &mut deleted_file).unwrap_err();
+    let plan = CleaningPlan { disk_free_bytes: 1 << 20, ..CleaningPlan::default() };
+    let control = StepControl::new(TEST_TIMEOUT, &CancellationToken::new());
+    let free_blocks = std::thread::scope(|scope| {
+        scope.spawn(move || {
+            std::thread::sleep(Duration::from_millis(200));
+            drop(deleted_file);
+        });
+        free_disk_space(bench.roots.host(), MinFreeDisk::from_plan(&plan), &control).unwrap();
+        rustix::fs::statvfs(disk.path()).unwrap().f_bavail
+    });
+    drop(bench);
+    rustix::mount::unmount(disk.path(), UnmountFlags::DETACH).unwrap();
+    assert_ne!(free_blocks, 0);
 }
