@@ -162,17 +162,24 @@ fn open_child(parent: &OwnedFd, name: &OsStr) -> Result<OwnedFd, Errno> {
 fn read_metadata(handle: &OwnedFd) -> io::Result<DirectoryAttributes> {
     let status = rustix::fs::fstat(handle)?;
     let flags = open::reopen(handle.as_fd(), OFlags::DIRECTORY).and_then(|file| rustix::fs::ioctl_getflags(&file));
+    let xattrs = read_xattrs(&CString::new(open::proc_path(handle.as_fd()))?)?;
     Ok(DirectoryAttributes {
         mode: status.st_mode & 0o7777,
         owner: status.st_uid,
         group: status.st_gid,
         flags: flags.ok().map(|flags| flags.intersection(USER_FLAGS).bits()),
-        attributes: read_xattrs(&CString::new(open::proc_path(handle.as_fd()))?)?,
+        attributes: xattrs
+            .map(|xattrs| xattrs.into_iter().map(|(name, value)| (recorded_name(&name), value)).collect()),
     })
 }
 
+/// Returns the name under which an extended attribute is recorded. Records are text, so the conversion is lossy.
+fn recorded_name(name: &[u8]) -> String {
+    String::from_utf8_lossy(name).into_owned()
+}
+
 /// Reads the extended attributes at a path. Returns `None` if they are unsupported or cannot be listed.
-fn read_xattrs(path: &CStr) -> io::Result<Option<BTreeMap<String, Vec<u8>>>> {
+fn read_xattrs(path: &CStr) -> io::Result<Option<BTreeMap<Vec<u8>, Vec<u8>>>> {
     let mut names = Vec::new();
     match rustix::fs::listxattr_query(path) {
         Ok(0) => return Ok(Some(BTreeMap::new())),
@@ -184,13 +191,11 @@ fn read_xattrs(path: &CStr) -> io::Result<Option<BTreeMap<String, Vec<u8>>>> {
     let mut found = BTreeMap::new();
     let mut value = vec![0; MAX_ATTRIBUTE_BYTES];
     for name in names[..length].split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
-        // Names are stored as text, so a name that is not valid UTF-8 is converted lossily.
-        let shown = String::from_utf8_lossy(name).into_owned();
-        if KERNEL_MANAGED_ATTRIBUTES.contains(&&*shown) {
+        if KERNEL_MANAGED_ATTRIBUTES.iter().any(|managed| managed.as_bytes() == name) {
             continue;
         }
         match rustix::fs::getxattr(path, name, &mut value[..]) {
-            Ok(length) => drop(found.insert(shown, value[..length].to_vec())),
+            Ok(length) => drop(found.insert(name.to_vec(), value[..length].to_vec())),
             // This user cannot read the attribute, and so cannot set it either.
             Err(Errno::NODATA | Errno::ACCESS | Errno::PERM | Errno::OPNOTSUPP) => {}
             Err(error) => return Err(error.into()),
@@ -202,9 +207,10 @@ fn read_xattrs(path: &CStr) -> io::Result<Option<BTreeMap<String, Vec<u8>>>> {
 /// Removes extended attributes that were not recorded, and resets those whose values changed.
 fn restore_xattrs(path: &CStr, recorded: &BTreeMap<String, Vec<u8>>) -> io::Result<()> {
     let current = read_xattrs(path)?.unwrap_or_default();
-    for name in current.keys().filter(|name| !recorded.contains_key(*name)) {
-        rustix::fs::removexattr(path, name.as_str())?;
+    for name in current.keys().filter(|name| !recorded.contains_key(&recorded_name(name))) {
+        rustix::fs::removexattr(path, name.as_slice())?;
     }
+    let current: BTreeMap<_, _> = current.into_iter().map(|(name, value)| (recorded_name(&name), value)).collect();
     for (name, value) in recorded.iter().filter(|(name, value)| current.get(*name) != Some(*value)) {
         rustix::fs::setxattr(path, name.as_str(), value, XattrFlags::empty())?;
     }

@@ -147,3 +147,14 @@ async fn nothing_is_restored_before_the_first_job() {
     assert_clean(&bench, &clean(&bench, 1, &plan).await);
     assert!(!cache.exists());
 }
+
+#[tokio::test]
+async fn extended_attribute_whose_name_is_not_utf8_is_removed() {
+    let (bench, cache, plan) = bench();
+    job(&bench, 1, &plan).await;
+    if rustix::fs::setxattr(&cache, c"user.\xff", b"left by the job", rustix::fs::XattrFlags::empty()).is_err() {
+        return crate::host::fixtures::skip("a filesystem without attributes");
+    }
+    assert_clean(&bench, &clean(&bench, 2, &plan).await);
+    assert_eq!(rustix::fs::getxattr(&cache, c"user.\xff", &mut [0; 64][..]), Err(rustix::io::Errno::NODATA));
+}
