@@ -6,7 +6,7 @@
 //! | Host files | In the snapshot |
 //! |---|---|
 //! | owned by packages outside /etc, /opt, /var and /usr/local | hard-linked, since updates replace them |
-//! | large programs and archives | hard-linked, since copying them can take minutes |
+//! | large binaries and archives outside `bin` and `sbin` directories | hard-linked, since copying them can take minutes |
 //! | everything else in /etc, /opt and /usr | copied, since people edit them in place and may later restrict one and add a password |
 //! | /var | only directories and the package managers' files |
 //! | /home, /root, /srv, other mounts | empty |
@@ -222,8 +222,10 @@ impl SnapshotWalk<'_> {
         }
         self.add_to_fingerprint(path, &found);
         let Some(to) = to else { return Ok(()) };
-        let is_host = self.system.host.is_some();
-        if (is_packaged && !is_edited) || (is_host && found.st_size >= LARGE_FILE_BYTES && is_binary()) {
+        // People update single programs by copying over them, which would change a hard link under running jobs.
+        let is_command = path.parent().is_some_and(|parent| parent.ends_with("bin") || parent.ends_with("sbin"));
+        let is_too_large_to_copy = self.system.host.is_some() && !is_command && found.st_size >= LARGE_FILE_BYTES;
+        if (is_packaged && !is_edited) || (is_too_large_to_copy && is_binary()) {
             match rustix::fs::linkat(&file, c"", to, name, AtFlags::EMPTY_PATH) {
                 // The file is immutable or on another file system, so copy it instead.
                 Err(Errno::XDEV | Errno::MLINK | Errno::PERM | Errno::ROFS) => {}

@@ -127,6 +127,17 @@ fn fingerprint_ignores_files_that_change_on_their_own() {
 }
 
 #[test]
+fn overwriting_an_unpackaged_program_leaves_the_snapshot_unchanged() {
+    let Some(fake) = fake_host() else { return };
+    let programs = ["usr/local/bin/tool", "usr/local/sbin/tool", "opt/app/bin/tool", "usr/bin/unpackaged"];
+    let large_program = format!("\x7fELF{}", " ".repeat(1 << 20));
+    programs.iter().for_each(|program| fake.write(program, &large_program, 0o755));
+    fake.walk(Some(&fake.snapshot()));
+    programs.iter().for_each(|program| fake.write(program, "overwritten", 0o755));
+    assert_eq!(fake.files_containing("overwritten"), "");
+}
+
+#[test]
 fn a_snapshot_of_a_directory_is_a_copy_that_keeps_hard_links_and_holes() {
     let Some(fake) = fake_host() else { return };
     fs::hard_link(fake.host("usr/bin/tool"), fake.host("opt/app/alias")).unwrap();
