@@ -122,11 +122,7 @@ pub(crate) async fn resolve_worker(client: &Client, text: &str) -> Result<Worker
 
 /// Parses `--job-label KEY=VALUE` arguments into a map.
 pub(crate) fn parse_labels(pairs: &[String]) -> Result<HashMap<String, String>, Failure> {
-    let one = |pair: &String| match pair.split_once('=') {
-        Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
-        Some(_) | None => Err(Failure::usage(format!("--job-label {pair}: must be KEY=VALUE"))),
-    };
-    pairs.iter().map(one).collect()
+    remuda_daemon::labels::parse_labels(pairs).map_err(Failure::usage)
 }
 
 /// Parses a worker name that includes its pool. Returns `None` for a bare ID, which needs a lookup.

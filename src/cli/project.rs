@@ -20,13 +20,12 @@ use std::{fs, io};
 
 use remuda_daemon::atomic_file::Durability;
 use remuda_daemon::files;
-use remuda_transfer::project::{FILES_MAX, Rules, Source};
+use remuda_transfer::project::{FILES_MAX, Rules, Source, reject_if_too_broad};
 use remuda_transfer::shown;
 use remuda_wire::agent::v1::{IgnoreFile, ProjectDone};
 
 use crate::error::Failure;
 use crate::state::atomic_file;
-pub(crate) use key::{build_job_key, to_label_value};
 
 /// The name of Remuda's ignore files, which use `.gitignore` syntax.
 const IGNORE_FILE: &str = ".remudaignore";
@@ -59,11 +58,10 @@ impl Project {
         if !directory.is_dir() {
             return Err(invalid(&"not a directory; give the project's directory, and put the command after `--`"));
         }
-        Self::reject_if_too_broad(&directory).map_err(|why| invalid(&why))?;
+        reject_if_too_broad(&directory).map_err(|why| invalid(&why))?;
         let tree = git::find_work_tree(&directory)?;
         // Some people keep their whole home directory in git, which should not count as the project.
-        let top =
-            tree.clone().filter(|top| Self::reject_if_too_broad(top).is_ok()).unwrap_or_else(|| directory.clone());
+        let top = tree.clone().filter(|top| reject_if_too_broad(top).is_ok()).unwrap_or_else(|| directory.clone());
         let within = directory.strip_prefix(&top).ok().and_then(Path::to_str);
         let within = within.ok_or_else(|| invalid(&"the working directory's path must be valid UTF-8"))?;
         let remote = if tree.as_ref() == Some(&top) { git::remote_url(&top)? } else { None };
@@ -77,16 +75,6 @@ impl Project {
     /// Creates a project from selected entries of a directory, without consulting git.
     pub(crate) fn from_entries(top: PathBuf, entries: Vec<OsString>) -> Self {
         Self { top, work_dir: String::new(), key: String::new(), has_git: false, entries: Some(entries) }
-    }
-
-    /// Fails if a directory is the file system root, the home directory or one of its ancestors, which are too large to
-    /// upload.
-    pub(crate) fn reject_if_too_broad(directory: &Path) -> Result<(), &'static str> {
-        let home = std::env::home_dir().and_then(|home| fs::canonicalize(home).ok());
-        match directory.parent().is_none() || home.is_some_and(|home| home.starts_with(directory)) {
-            true => Err("contains your home directory, so it cannot be a project: choose a subdirectory"),
-            false => Ok(()),
-        }
     }
 
     /// Lists the files to upload.

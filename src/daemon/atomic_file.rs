@@ -131,6 +131,16 @@ pub fn folder_of(path: &Path) -> &Path {
     path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
+/// Atomically replaces a file by way of a temporary file with a unique name. The new file gets `mode`, minus the umask.
+///
+/// # Errors
+/// Returns any file system error. The old content is kept.
+pub fn replace(path: &Path, content: &[u8], mode: u32, synced: Durability) -> io::Result<()> {
+    // Reusing an existing file would destroy it and inherit its permissions.
+    let temporary = path.with_file_name(format!(".{}", uuid::Uuid::new_v4().simple()));
+    AtomicFile { path, temporary: &temporary, mode, synced }.write(content)
+}
+
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::PermissionsExt as _;

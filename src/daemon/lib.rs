@@ -7,11 +7,13 @@
 pub mod address;
 pub mod atomic_file;
 pub mod catch_panic;
+pub mod display;
 pub mod escape;
 pub mod failpoint;
 pub mod files;
 pub mod hidden;
 pub mod in_place;
+pub mod labels;
 pub mod locked_file;
 pub mod log;
 pub mod parent;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use comfy_table::{ContentArrangement, Table, presets};
 use jiff::tz::{Offset, TimeZone};
+pub(crate) use remuda_daemon::display::{format_count, short_name};
 use remuda_daemon::escape;
 use remuda_wire::v1;
 
@@ -43,11 +44,6 @@ pub(crate) fn enum_label(name: &str, prefix: &str) -> String {
 
 pub(crate) fn format_worker_state(state: v1::worker::State) -> String {
     enum_label(state.as_str_name(), "STATE_")
-}
-
-/// Shortens a resource name such as `pools/p/workers/w` to `p/w`.
-pub(crate) fn short_name(name: &str) -> String {
-    name.replacen("pools/", "", 1).replacen("/workers/", "/", 1)
 }
 
 pub(crate) fn format_duration(duration: Option<prost_types::Duration>) -> String {
@@ -95,10 +91,6 @@ pub(crate) fn format_seconds(took: Duration) -> String {
 
 pub(crate) fn format_size(bytes: u64) -> String {
     bytesize::ByteSize(bytes).display().si().to_string()
-}
-
-pub(crate) fn format_count(count: usize, thing: &str) -> String {
-    format!("{count} {thing}{}", if count == 1 { "" } else { "s" })
 }
 
 /// Joins up to `limit` names with commas, followed by the number of names left out.

@@ -8,8 +8,7 @@
 
 use std::path::Path;
 
-/// The maximum length of the name part of a key, so that the name and hash together fit in a label value.
-const MAX_NAME_LEN: usize = 50;
+use remuda_daemon::labels::build_job_key;
 
 /// Derives the key from a git remote URL, regardless of protocol or credentials. Returns `None` if the remote is a
 /// local path.
@@ -21,35 +20,12 @@ pub(super) fn from_remote(address: &str) -> Option<String> {
     };
     let host = host.rsplit('@').next()?.split(':').next().filter(|host| !host.is_empty())?.to_lowercase();
     let path = path.split(['?', '#']).next()?.trim_matches('/').trim_end_matches(".git");
-    Some(build_job_key(path, &blake3::hash(format!("{host}/{path}").as_bytes())))
+    Some(build_job_key(path, &blake3::hash(format!("{host}/{path}").as_bytes()).to_hex()))
 }
 
 /// Derives the key of a project without a remote. The hash keeps apart projects with a common name such as `backend`.
 pub(super) fn from_directory(top: &Path, id: &blake3::Hash) -> String {
-    build_job_key(&top.file_name().unwrap_or_default().to_string_lossy(), id)
-}
-
-/// Builds a job key from a readable name and a hash that makes it unique.
-pub(crate) fn build_job_key(name: &str, hash: &blake3::Hash) -> String {
-    let name = sanitize(name, MAX_NAME_LEN);
-    format!("{}-{}", if name.is_empty() { "project" } else { &name }, &hash.to_hex()[..8])
-}
-
-/// Converts arbitrary text into a valid label value.
-pub(crate) fn to_label_value(text: &str) -> String {
-    sanitize(text, 63)
-}
-
-/// Keeps the last `max_len` characters of `text`, replacing `/` with `.` and any other character that a label forbids
-/// with `-`.
-fn sanitize(text: &str, max_len: usize) -> String {
-    let sanitize = |character: char| match character {
-        '/' => '.',
-        _ if character.is_ascii_alphanumeric() || "-_.".contains(character) => character,
-        _ => '-',
-    };
-    let text: String = text.chars().map(sanitize).collect();
-    text[text.len().saturating_sub(max_len)..].trim_matches(['-', '_', '.']).to_owned()
+    build_job_key(&top.file_name().unwrap_or_default().to_string_lossy(), &id.to_hex())
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use remuda_daemon::atomic_file::{AtomicFile, Durability};
+use remuda_daemon::atomic_file::{self, Durability};
 use remuda_daemon::files;
 
 use crate::error::Failure;
@@ -34,9 +34,7 @@ pub(crate) fn resolve_target(path: &Path) -> Result<PathBuf, Failure> {
 
 /// Atomically writes a file with the given mode, minus the umask.
 pub(crate) fn write(path: &Path, text: &str, mode: u32, synced: Durability) -> Result<(), Failure> {
-    // Use a unique temporary name. Reusing an existing file would destroy it and inherit its permissions.
-    let temporary = path.with_file_name(format!(".{}", uuid::Uuid::new_v4().simple()));
-    let written = AtomicFile { path, temporary: &temporary, mode, synced }.write(text.as_bytes());
+    let written = atomic_file::replace(path, text.as_bytes(), mode, synced);
     written.map_err(|error| Failure::other(format!("cannot write {}: {error}", path.display())))
 }
 

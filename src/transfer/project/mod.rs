@@ -26,6 +26,7 @@ mod groups;
 mod index;
 mod receive;
 mod results;
+mod root;
 mod rules;
 mod send;
 mod stream;
@@ -36,6 +37,7 @@ mod tests;
 pub use fetch::{Wanted, fetch};
 pub(super) use receive::receive;
 pub(super) use results::send_results;
+pub use root::reject_if_too_broad;
 pub use rules::Rules;
 pub use send::{Progress, Sent, Source, send};
 

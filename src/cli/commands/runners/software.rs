@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use remuda_client::{Client, Lease};
 use remuda_daemon::files;
+use remuda_transfer::project::reject_if_too_broad;
 
 use super::source::{LaunchSpec, RunnerProgram};
 use crate::commands::run;
@@ -52,7 +53,7 @@ impl RunnerSoftware {
         let (top, entries, program) = match (path.is_dir(), path.parent(), path.file_name()) {
             (false, Some(top), Some(name)) => (top.to_owned(), vec![name.to_owned()], Some(PathBuf::from(name))),
             _ => {
-                Project::reject_if_too_broad(&path).map_err(|why| invalid(&why))?;
+                reject_if_too_broad(&path).map_err(|why| invalid(&why))?;
                 let mut entries = list_file_names(&path).map_err(|error| invalid(&error))?;
                 // Skip the credentials and job files that a runner leaves behind if it has been used in this directory.
                 entries.retain(|name| !name.to_string_lossy().starts_with(['.', '_']));

@@ -3,12 +3,12 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use remuda_daemon::labels::{build_job_key, to_label_value};
 use serde::{Deserialize, Serialize};
 
 use super::http::ServerError;
 use super::store::StateStore;
 use crate::error::Failure;
-use crate::project;
 
 /// A CI system that supplies jobs to single-use runners.
 pub(super) trait Source {
@@ -99,7 +99,7 @@ pub(super) struct Job {
 impl Job {
     /// Adds a label, converting `text` into a valid label value. An empty value is skipped.
     pub(super) fn with_label(mut self, key: &str, text: &str) -> Self {
-        let value = project::to_label_value(text);
+        let value = to_label_value(text);
         self.labels.extend((!value.is_empty()).then(|| (key.to_owned(), value)));
         self
     }
@@ -109,7 +109,7 @@ impl Job {
     pub(super) fn with_caches_of(self, server: &str, name: &str) -> Self {
         self.with_label(
             "job-key",
-            &project::build_job_key(name, &blake3::hash(format!("runners {server} {name}").as_bytes())),
+            &build_job_key(name, &blake3::hash(format!("runners {server} {name}").as_bytes()).to_hex()),
         )
     }
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use remuda_client::{Acquire, Lease};
 use remuda_daemon::escape::line;
+use remuda_daemon::labels::to_label_value;
 use remuda_wire::reasons;
 use tokio::time::timeout;
 
@@ -14,7 +15,6 @@ use crate::commands::run;
 use crate::commands::runners::engine::Engine;
 use crate::commands::runners::source::Source;
 use crate::error::Failure;
-use crate::project;
 
 /// How long an acquire waits for a worker. This is the maximum, because a new acquire would start at the back of the
 /// queue.
@@ -32,7 +32,7 @@ impl<S: Source> Engine<S> {
             () = runner.wait_until_dismissed() => return None,
             lease = self.client.acquire(&acquire) => match lease {
                 Ok(lease) => {
-                    let worker = project::to_label_value(lease.worker().bare());
+                    let worker = to_label_value(lease.worker().bare());
                     let name = format!("{}-{:08x}", &worker[..worker.len().min(50)], rand::random::<u32>());
                     runner.registration.borrow_mut().name = name;
                     runner.stage.set(RunnerStage::Starting);

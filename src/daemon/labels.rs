@@ -1,0 +1,41 @@
+//! Builds job labels and job keys from user-supplied text.
+
+use std::collections::HashMap;
+
+/// The maximum length of the name part of a key, so that the name and hash together fit in a label value.
+const MAX_NAME_LEN: usize = 50;
+
+/// Parses `--job-label KEY=VALUE` arguments into a map.
+///
+/// # Errors
+/// Returns a message for the user if an argument has no `=` or an empty key.
+pub fn parse_labels(pairs: &[String]) -> Result<HashMap<String, String>, String> {
+    let one = |pair: &String| match pair.split_once('=') {
+        Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
+        Some(_) | None => Err(format!("--job-label {pair}: must be KEY=VALUE")),
+    };
+    pairs.iter().map(one).collect()
+}
+
+/// Builds a job key from a readable name and a hash that makes it unique. The hash must have at least eight hex digits.
+pub fn build_job_key(name: &str, hex_hash: &str) -> String {
+    let name = sanitize(name, MAX_NAME_LEN);
+    format!("{}-{}", if name.is_empty() { "project" } else { &name }, &hex_hash[..8])
+}
+
+/// Converts arbitrary text into a valid label value.
+pub fn to_label_value(text: &str) -> String {
+    sanitize(text, 63)
+}
+
+/// Keeps the last `max_len` characters of `text`, replacing `/` with `.` and any other character that a label forbids
+/// with `-`.
+fn sanitize(text: &str, max_len: usize) -> String {
+    let sanitize = |character: char| match character {
+        '/' => '.',
+        _ if character.is_ascii_alphanumeric() || "-_.".contains(character) => character,
+        _ => '-',
+    };
+    let text: String = text.chars().map(sanitize).collect();
+    text[text.len().saturating_sub(max_len)..].trim_matches(['-', '_', '.']).to_owned()
+}
