@@ -41,10 +41,7 @@ pub(crate) use operators::{
     WorkerCommand, WorkerListArgs, WorkerOperationArgs, WorkerStateArg,
 };
 pub(crate) use parse::parse;
-pub(crate) use runners::{
-    BuildkiteArgs, CiServerArgs, CiSystemCommand, CommandArgs, GiteaArgs, GithubArgs, IdleRunnerArgs, OnStopArg,
-    RunnersArgs, RunnersCommand, SignalArg,
-};
+pub(crate) use runners::{CiSystemCommand, OnStopArg, RunnersArgs, RunnersCommand, SignalArg};
 
 /// The client endpoints on which `remuda dev` listens by default.
 pub(crate) const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7400,127.0.0.1:7410,127.0.0.1:7420";

@@ -383,6 +383,15 @@ impl From<ServeError> for Failure {
     }
 }
 
+impl From<remuda_runners::Error> for Failure {
+    fn from(error: remuda_runners::Error) -> Self {
+        match error {
+            remuda_runners::Error::Usage(message) => Self::Usage(message),
+            remuda_runners::Error::Other(message) => Self::Other(message),
+        }
+    }
+}
+
 impl From<WorkerReturnError> for Failure {
     fn from(error: WorkerReturnError) -> Self {
         Self::Return(error)

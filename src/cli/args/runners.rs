@@ -151,7 +151,7 @@ pub(crate) enum SignalArg {
 }
 
 // Options for idle runners, on CI systems where any runner can take any job.
-#[derive(Debug, Default, Args)]
+#[derive(Debug, Args)]
 pub(crate) struct IdleRunnerArgs {
     /// Number of idle runners to keep ready so that jobs start immediately. Each occupies a worker
     #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = value_parsers::integer_parser::<usize>(0, MAX_RUNNERS))]
@@ -159,7 +159,7 @@ pub(crate) struct IdleRunnerArgs {
 }
 
 // Options shared by the CI systems whose server is polled for jobs.
-#[derive(Debug, Default, Args)]
+#[derive(Debug, Args)]
 pub(crate) struct CiServerArgs {
     /// Maximum number of concurrent runners. By default there is one per job, limited only by the pool's workers
     #[arg(long, value_name = "NUMBER", value_parser = value_parsers::integer_parser::<usize>(1, MAX_RUNNERS))]

@@ -1,11 +1,12 @@
 //! The `remuda jobs` command, which lists waiting, running and finished jobs, or shows one job in detail.
 
 use std::cmp::Reverse;
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::time::Duration;
 
 use remuda_client::Client;
 use remuda_client::jobs::Logs;
+use remuda_runners::ci_origin;
 use remuda_wire::MAKE_WAY_ACTOR;
 use remuda_wire::agent::v1::JobCommand;
 use remuda_wire::v1::{GetJobRequest, GetJobResponse, Job, Role, Visit, Waiter, job::State};
@@ -107,12 +108,6 @@ fn job_row(found: &JobEntry) -> Vec<String> {
         [ci_origin(found.labels()).map(str::to_owned), Some(about_column(found)).filter(|about| !about.is_empty())];
     let about = about.into_iter().flatten().collect::<Vec<_>>().join(": ");
     vec![name, state, found.location(), formatting::format_start_time(since), took, holder, about]
-}
-
-/// Returns the repository or pipeline of a CI job. The job's name alone says little, because most are called `build` or
-/// `test`.
-pub(crate) fn ci_origin(labels: &HashMap<String, String>) -> Option<&str> {
-    labels.get("repository").or_else(|| labels.get("pipeline")).map(String::as_str)
 }
 
 /// Describes how a job ended, as a sentence without a final period.

@@ -1,59 +1,31 @@
 //! The `remuda runners` command, which runs the jobs of a CI system on leased workers, one job per lease.
 //!
-//! ```text
-//!   CI server <──poll── engine ──plan──> one runner for each waiting job:
-//!                                        lease ─> upload software ─> register ─> run ─> describe ─> return ─> unregister
-//! ```
-//!
-//! The command is an ordinary client of the cluster. `engine.rs` keeps as many runners as `plan.rs` asks for,
-//! `runner/` handles the lifecycle of one runner, and each CI system implements `Source`. Workflows are interpreted
-//! by the CI system's own runner program. All runners are futures in a single task, so their shared state needs no
-//! locks.
-//!
-//! # Invariants
-//!
-//! * The CI server's token only reaches a worker if that system's runner cannot work without it.
-//! * Secrets never appear on a command line.
+//! This module validates the arguments and converts them into the settings of `remuda_runners`, which does the work.
 
-mod buildkite;
 mod check;
-mod command;
-mod engine;
-mod gitea;
-mod github;
-mod http;
-pub(crate) mod metrics;
-mod plan;
-mod runner;
-mod software;
-mod source;
-mod store;
-
-use std::collections::HashMap;
+mod frontend;
 
 use remuda_client::{Acquire, Client};
+use remuda_runners::{
+    BuildkiteSettings, CommandSettings, EngineSettings, GiteaSettings, GithubSettings, OnStop, Provider, RunnerSoftware,
+};
 use remuda_wire::convert::Violations;
 use remuda_wire::v1::root_settings::Network;
 use remuda_wire::{selector, v1};
+use rustix::process::Signal;
 use tokio_util::sync::CancellationToken;
 
-use crate::args::{CiServerArgs, CiSystemCommand, Context, IdleRunnerArgs, RunnersArgs, RunnersCommand};
+use crate::args::{CiSystemCommand, Context, OnStopArg, RunnersArgs, RunnersCommand, SignalArg};
 use crate::commands::run;
 use crate::commands::worker::user_at_host;
 use crate::error::Failure;
 use crate::{daemon, names};
-use software::RunnerSoftware;
-use source::Source;
+use frontend::CliFrontend;
 
-/// The validated command-line options of the runner engine.
-struct EngineSettings {
+/// A configured CI system, with the arguments that apply to the engine.
+struct RunnerSetup {
+    provider: Provider,
     args: RunnersArgs,
-    /// The base acquire request for every runner. Each job adds its own name, labels and priority.
-    acquire: Acquire,
-    /// The pool's resource name, `pools/{pool}`.
-    pool: String,
-    env: HashMap<String, String>,
-    software: RunnerSoftware,
     min_idle: usize,
     max: Option<usize>,
 }
@@ -63,40 +35,8 @@ pub(crate) async fn run_runners_command(context: &Context, command: RunnersComma
         RunnersCommand::Serve(system) => (system, false),
         RunnersCommand::Check(system) => (system, true),
     };
-    let mode = (context, only_check);
-    match system {
-        CiSystemCommand::Gitea(args) => {
-            run_with_source(mode, gitea::Gitea::new(&args)?, args.runners, args.idle, args.server).await
-        }
-        CiSystemCommand::Github(args) => {
-            run_with_source(mode, github::Github::new(&args)?, args.runners, args.idle, args.server).await
-        }
-        CiSystemCommand::Buildkite(args) => {
-            run_with_source(
-                mode,
-                buildkite::Buildkite::new(&args)?,
-                args.runners,
-                IdleRunnerArgs::default(),
-                args.server,
-            )
-            .await
-        }
-        CiSystemCommand::Command(args) => {
-            let server = CiServerArgs { max: Some(args.count), insecure: false };
-            run_with_source(mode, command::CommandSource::new(&args), args.runners, IdleRunnerArgs::default(), server)
-                .await
-        }
-    }
-}
-
-async fn run_with_source(
-    (context, only_check): (&Context, bool),
-    source: impl Source,
-    args: RunnersArgs,
-    IdleRunnerArgs { min_idle }: IdleRunnerArgs,
-    CiServerArgs { max, .. }: CiServerArgs,
-) -> Result<(), Failure> {
-    let software = RunnerSoftware::find(args.software.as_deref(), &source.program())?;
+    let RunnerSetup { provider, args, min_idle, max } = configure_provider(system)?;
+    let software = RunnerSoftware::find(args.software.as_deref(), &provider.program())?;
     let env = run::parse_env_args(&args.env)?;
     let job_labels = names::parse_labels(&args.job_label)?;
     // Validate the options now, because the first job may not arrive until nobody is watching.
@@ -116,18 +56,78 @@ async fn run_with_source(
         priority: args.priority,
         ..Acquire::new(from, "runner".parse()?)
     };
-    let settings = EngineSettings { args, acquire, pool, env, software, min_idle, max };
+    let on_stop = match args.on_stop {
+        OnStopArg::Leave => OnStop::Leave,
+        OnStopArg::Finish => OnStop::Finish,
+    };
+    let RunnersArgs { idle_timeout, state_dir, admin, .. } = args;
+    let settings =
+        EngineSettings { acquire, pool, env, software, min_idle, max, idle_timeout, on_stop, state_dir, admin };
     let spec = fetch_pool_spec(&client, &settings.pool).await?;
     if only_check {
-        return crate::run_until_signal(check::check_runner_setup(&client, &source, &settings, &spec)).await;
+        return crate::run_until_signal(check::check_runner_setup(&client, &provider, &settings, &spec)).await;
     }
     let has_own_network = spec.root.is_some_and(|root| !root.from.is_empty() && root.network() != Network::Host);
-    if has_own_network && source.program().server.parse().is_ok_and(|url| http::is_loopback(&url)) {
+    if has_own_network && provider.program().has_loopback_server() {
         tracing::warn!("runners will not reach the CI server: {}", check::LOOPBACK_ADVICE);
     }
     let stop = CancellationToken::new();
     daemon::shut_down_on_signal(&stop)?;
-    engine::Engine::new(client, source, settings).await?.run(&stop).await
+    Ok(provider.run::<CliFrontend>(client, settings, &stop).await?)
+}
+
+fn configure_provider(system: CiSystemCommand) -> Result<RunnerSetup, Failure> {
+    Ok(match system {
+        CiSystemCommand::Gitea(args) => {
+            let provider = Provider::gitea(&GiteaSettings {
+                url: args.url,
+                insecure: args.server.insecure,
+                token_file: args.gitea_token_file,
+                labels: args.labels,
+                has_idle_runners: args.idle.min_idle > 0,
+            })?;
+            RunnerSetup { provider, args: args.runners, min_idle: args.idle.min_idle, max: args.server.max }
+        }
+        CiSystemCommand::Github(args) => {
+            let provider = Provider::github(&GithubSettings {
+                url: args.url,
+                insecure: args.server.insecure,
+                token_file: args.github_token_file,
+                app_key_file: args.app_key_file,
+                app_id: args.app_id,
+                app_installation: args.app_installation,
+                labels: args.labels,
+                group: args.group,
+                owner: user_at_host(),
+            })?;
+            RunnerSetup { provider, args: args.runners, min_idle: args.idle.min_idle, max: args.server.max }
+        }
+        CiSystemCommand::Buildkite(args) => {
+            let provider = Provider::buildkite(&BuildkiteSettings {
+                url: args.url,
+                insecure: args.server.insecure,
+                token_file: args.buildkite_token_file,
+                queue: args.queue,
+                tags: args.tags,
+                owner: user_at_host(),
+                pool: args.runners.pool.clone(),
+                selector: args.runners.selector.clone(),
+            })?;
+            RunnerSetup { provider, args: args.runners, min_idle: 0, max: args.server.max }
+        }
+        CiSystemCommand::Command(args) => {
+            let stop_signal = args.stop_signal.map(|signal| match signal {
+                SignalArg::Hup => Signal::HUP,
+                SignalArg::Int => Signal::INT,
+                SignalArg::Quit => Signal::QUIT,
+                SignalArg::Term => Signal::TERM,
+                SignalArg::Usr1 => Signal::USR1,
+            });
+            let provider =
+                Provider::command(&CommandSettings { command: args.command, count: args.count, stop_signal });
+            RunnerSetup { provider, args: args.runners, min_idle: 0, max: Some(args.count) }
+        }
+    })
 }
 
 async fn fetch_pool_spec(client: &Client, pool: &str) -> Result<v1::PoolSpec, Failure> {

@@ -144,7 +144,7 @@ fn every_check_of_the_cluster_is_explained() {
 fn every_metric_that_is_named_exists() {
     let catalogue = remuda_server::metrics::Metrics::catalogue()
         + &remuda_agent::metrics::Metrics::catalogue()
-        + &crate::commands::runners::metrics::Metrics::default().encode();
+        + &remuda_runners::metrics_catalogue();
     let series: BTreeSet<&str> = catalogue.lines().filter_map(|line| line.split(['{', ' ']).next()).collect();
     let families = catalogue.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
     let metrics: BTreeSet<&str> = families.chain(series).collect();

@@ -39,7 +39,7 @@ pub(super) fn render_page() -> String {
     page.section(2, "Agent");
     add_metric_table(&mut page, parse_metrics(&remuda_agent::metrics::Metrics::catalogue()).iter());
     page.section(2, "Runners");
-    add_metric_table(&mut page, parse_metrics(&crate::commands::runners::metrics::Metrics::default().encode()).iter());
+    add_metric_table(&mut page, parse_metrics(&remuda_runners::metrics_catalogue()).iter());
     page.finish()
 }
 

@@ -5,11 +5,10 @@
 
 use remuda_client::execution::Output;
 use remuda_client::{Acquire, Client, Lease};
+use remuda_runners::{EngineSettings, Provider, RunnerProgram};
 use remuda_wire::v1::PoolSpec;
-use reqwest::Url;
 
-use super::EngineSettings;
-use super::source::{LaunchSpec, RunnerProgram, Source, env_map};
+use super::frontend::upload_software;
 use crate::commands::{leases, run};
 use crate::error::Failure;
 use crate::output::{self, formatting, waiting};
@@ -67,15 +66,15 @@ impl CheckResult {
 
 pub(super) async fn check_runner_setup(
     client: &Client,
-    source: &impl Source,
+    provider: &Provider,
     settings: &EngineSettings,
     spec: &PoolSpec,
 ) -> Result<(), Failure> {
-    let program = source.program();
+    let program = provider.program();
     let pool = formatting::short_name(&settings.pool);
     let mut findings = Vec::new();
     if !program.server.is_empty() {
-        findings.push(CheckResult::new("server", source.connect().await.map_err(|error| error.message)));
+        findings.push(CheckResult::new("server", provider.connect().await.map_err(|error| error.to_string())));
     }
     let root = spec.root.as_ref().map(|root| format!("from {}", root.from)).filter(|from| from != "from ");
     findings.push(CheckResult::new("fresh root", root.ok_or_else(|| "jobs cannot install anything".to_owned())));
@@ -90,7 +89,7 @@ pub(super) async fn check_runner_setup(
     let on_worker = inspect_worker(client, &lease, settings, &program).await;
     client.return_unused(lease.key()).await?;
     findings.extend(on_worker?);
-    let is_loopback = program.server.parse().is_ok_and(|url| super::http::is_loopback(&url));
+    let is_loopback = program.has_loopback_server();
     let mut lines = vec![format!("As a job on {}:", formatting::short_name(lease.worker().as_str()))];
     for finding in &findings {
         let word = match (finding.passed, finding.is_required()) {
@@ -116,18 +115,18 @@ async fn inspect_worker(
     settings: &EngineSettings,
     program: &RunnerProgram,
 ) -> Result<Vec<CheckResult>, Failure> {
-    settings.software.send(client, lease).await?;
-    let url = Url::parse(&program.server).ok();
-    let host = url.as_ref().and_then(Url::host_str).unwrap_or_default().trim_matches(['[', ']']);
-    let port = url.as_ref().and_then(Url::port_or_known_default).unwrap_or_default().to_string();
-    let env = env_map([
-        ("RUNNER_SERVER", &program.server),
+    if let Some(files) = settings.software.files()? {
+        upload_software(client, lease, files).await?;
+    }
+    let (host, port) = program.server_address();
+    let env = [
+        ("RUNNER_SERVER", program.server.clone()),
         ("RUNNER_HOST", host),
-        ("RUNNER_PORT", &port),
-        ("RUNNER_NEEDS", &program.needs.join(" ")),
-    ]);
-    let (command, env) =
-        settings.software.command(LaunchSpec { script: CHECK_SCRIPT, env, ..LaunchSpec::default() }, &settings.env);
+        ("RUNNER_PORT", port.to_string()),
+        ("RUNNER_NEEDS", program.needs.join(" ")),
+    ];
+    let env = env.map(|(name, value)| (name.to_owned(), value)).into();
+    let (command, env) = settings.software.script_command(CHECK_SCRIPT, env, &settings.env);
     let execution = client.execution(lease.key())?.merging_output();
     execution.start(command, env, false).await?;
     let mut attachment = execution.attach();

@@ -18,9 +18,9 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::args::GithubArgs;
-use crate::commands::runners::http::{HttpClient, ServerError, Token};
-use crate::error::Failure;
+use crate::error::Error;
+use crate::http::{HttpClient, ServerError, Token};
+use crate::settings::GithubSettings;
 
 /// The tolerated difference between our clock and GitHub's, in seconds.
 const CLOCK_SKEW_SECS: i64 = 60;
@@ -52,19 +52,19 @@ struct IssuedToken {
 }
 
 impl ActionsService {
-    pub(super) fn new(args: &GithubArgs) -> Result<Self, Failure> {
-        let (http, mut url) = HttpClient::for_url(&args.url, args.server.insecure)?;
+    pub(super) fn new(settings: &GithubSettings) -> Result<Self, Error> {
+        let (http, mut url) = HttpClient::for_url(&settings.url, settings.insecure)?;
         let (api, scope, path) = parse_github_url(&url).ok_or_else(|| {
-            Failure::usage(format!(
+            Error::usage(format!(
                 "{url} is not the URL of a repository, organization or enterprise, such as https://github.com/my-org"
             ))
         })?;
         url.set_path(&path);
-        let secret = match &args.app_key_file {
+        let secret = match &settings.app_key_file {
             Some(file) => Token::from_file(file, "--app-key-file")?,
-            None => Token::load(args.github_token_file.as_deref(), "--github-token-file", "GITHUB_TOKEN")?,
+            None => Token::load(settings.token_file.as_deref(), "--github-token-file", "GITHUB_TOKEN")?,
         };
-        let app = args.app_id.clone().zip(args.app_installation);
+        let app = settings.app_id.clone().zip(settings.app_installation);
         Ok(Self { http, url, api, scope, secret, app, admin: RefCell::default() })
     }
 
@@ -170,7 +170,7 @@ mod tests {
             ("https://firm.ghe.com/my-org", "https://api.firm.ghe.com", "orgs/my-org"),
             ("https://git.example:8443/enterprises/firm", "https://git.example:8443/api/v3", "enterprises/firm"),
         ] {
-            let (_, url) = HttpClient::for_url(typed, false).unwrap_or_else(|failure| panic!("{}", failure.message()));
+            let (_, url) = HttpClient::for_url(typed, false).unwrap_or_else(|error| panic!("{error}"));
             let found = parse_github_url(&url).expect(typed);
             assert_eq!((&*found.0, &*found.1), (api, scope));
         }

@@ -7,11 +7,11 @@ use std::cell::Cell;
 
 use rustix::process::Signal;
 
-use super::http::ServerError;
-use super::source::{
+use crate::http::ServerError;
+use crate::settings::CommandSettings;
+use crate::source::{
     Dismissal, Job, JobDemand, LaunchSpec, PollRequest, RunnerProgram, RunnerRegistration, Source, env_map,
 };
-use crate::args::{CommandArgs, SignalArg};
 
 pub(super) struct CommandSource {
     argv: Vec<String>,
@@ -21,15 +21,13 @@ pub(super) struct CommandSource {
 }
 
 impl CommandSource {
-    pub(super) fn new(args: &CommandArgs) -> Self {
-        let stop_signal = args.stop_signal.map(|signal| match signal {
-            SignalArg::Hup => Signal::HUP,
-            SignalArg::Int => Signal::INT,
-            SignalArg::Quit => Signal::QUIT,
-            SignalArg::Term => Signal::TERM,
-            SignalArg::Usr1 => Signal::USR1,
-        });
-        Self { argv: args.command.clone(), count: args.count, stop_signal, was_polled: Cell::new(false) }
+    pub(super) fn new(settings: &CommandSettings) -> Self {
+        Self {
+            argv: settings.command.clone(),
+            count: settings.count,
+            stop_signal: settings.stop_signal,
+            was_polled: Cell::new(false),
+        }
     }
 }
 

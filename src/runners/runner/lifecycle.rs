@@ -18,10 +18,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::Runner;
-use crate::commands::runners::engine::Engine;
-use crate::commands::runners::http::ServerError;
-use crate::commands::runners::source::Source;
-use crate::state::lease_file::LeaseFileGuard;
+use crate::engine::Engine;
+use crate::frontend::Frontend;
+use crate::http::ServerError;
+use crate::source::Source;
 
 /// The TTL of a runner's lease, which bounds how long the engine may be down. A job may also run this long without its
 /// agent.
@@ -46,9 +46,9 @@ pub(super) enum RunnerEnd {
     Lost(String),
 }
 
-impl<S: Source> Engine<S> {
+impl<S: Source, F: Frontend> Engine<S, F> {
     /// Takes a runner through its whole lifecycle, and then removes it from the engine.
-    pub(in crate::commands::runners) async fn run_runner(&self, runner: Rc<Runner>) {
+    pub(crate) async fn run_runner(&self, runner: Rc<Runner>) {
         let adopted = &runner.adopted;
         let lease = match adopted {
             Some(lease) => Some(lease.clone()),
@@ -56,7 +56,7 @@ impl<S: Source> Engine<S> {
         };
         if let Some(lease) = lease {
             // Store the lease so that `remuda logs` and `remuda shell` can find it while the runner lives.
-            let stored = LeaseFileGuard::new(lease.key());
+            let stored = F::publish_lease(lease.key());
             let end = match if adopted.is_some() { Ok(()) } else { self.start(&runner, &lease).await } {
                 Ok(()) => self.supervise(&runner, &lease).await,
                 Err(end) => end,

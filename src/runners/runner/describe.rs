@@ -6,10 +6,11 @@ use remuda_client::{JobId, Lease};
 use remuda_daemon::escape::line;
 
 use super::lifecycle::is_transient;
-use crate::commands::runners::engine::Engine;
-use crate::commands::runners::source::{Job, RunnerRegistration, Source};
+use crate::engine::Engine;
+use crate::frontend::Frontend;
+use crate::source::{Job, RunnerRegistration, Source, ci_origin};
 
-impl<S: Source> Engine<S> {
+impl<S: Source, F: Frontend> Engine<S, F> {
     /// Returns the cluster labels for a job. Labels from `--job-label` override those from the CI system.
     pub(super) fn cluster_labels(&self, job: &Job) -> HashMap<String, String> {
         job.labels.clone().into_iter().chain(self.settings.acquire.job_labels.clone()).collect()
@@ -45,8 +46,7 @@ pub(super) fn cluster_job_id(job: &Job) -> Option<JobId> {
 
 /// Formats a job's name and origin for a log message.
 pub(super) fn job_title(job: &Job) -> String {
-    let of = crate::commands::jobs::ci_origin(&job.labels.clone().into_iter().collect())
-        .map(|origin| format!(" of {origin}"));
+    let of = ci_origin(&job.labels.clone().into_iter().collect()).map(|origin| format!(" of {origin}"));
     let name = if job.name.is_empty() { "a job" } else { &job.name };
     line(&format!("{name}{}", of.unwrap_or_default())).into_owned()
 }

@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use remuda_client::Lease;
 use remuda_client::execution::{Execution, Output};
+use remuda_daemon::display::short_name;
 use remuda_wire::v1::RenewalResult;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::describe::job_title;
 use super::lifecycle::{LEASE_CHECK_INTERVAL, LEASE_TTL, RETRY_DELAY, RunnerEnd, is_transient};
 use super::{Runner, Stopwatch};
-use crate::commands::run;
-use crate::commands::runners::engine::Engine;
-use crate::commands::runners::source::{Dismissal, JobStatus, Source};
-use crate::output::formatting;
+use crate::engine::Engine;
+use crate::frontend::Frontend;
+use crate::source::{Dismissal, JobStatus, Source};
 
 /// How long a runner has to exit once its job is over or it is dismissed. An idle runner's agent may also be
 /// unresponsive this long.
@@ -43,7 +43,7 @@ impl RecheckTimer {
     }
 }
 
-impl<S: Source> Engine<S> {
+impl<S: Source, F: Frontend> Engine<S, F> {
     /// Supervises a started runner until it ends. Its output is read continuously, because the runner would block
     /// otherwise.
     pub(super) async fn supervise(&self, runner: &Runner, lease: &Lease) -> RunnerEnd {
@@ -52,7 +52,7 @@ impl<S: Source> Engine<S> {
             Err(error) => return RunnerEnd::Lost(error.message().to_owned()),
         };
         let end = tokio::select! {
-            end = read_output(runner, &execution) => end,
+            end = read_output::<F>(runner, &execution) => end,
             end = self.monitor(runner, lease, &execution) => end,
         };
         match end {
@@ -76,10 +76,10 @@ impl<S: Source> Engine<S> {
             let known = runner.snapshot();
             if described.as_ref() != Some(&known) && self.update_lease_job(lease, &known, expected.as_ref()).await {
                 if let Some(job) = known.job.as_ref().filter(|job| !job.name.is_empty() && job.result.is_none()) {
-                    tracing::info!("{} runs on {}", job_title(job), formatting::short_name(lease.worker().as_str()));
+                    tracing::info!("{} runs on {}", job_title(job), short_name(lease.worker().as_str()));
                 }
-                if let Err(failure) = self.store.save(lease.key(), &known) {
-                    tracing::warn!("{}", failure.message());
+                if let Err(error) = self.store.save::<F>(lease.key(), &known) {
+                    tracing::warn!("{error}");
                 }
                 described = Some(known.clone());
             }
@@ -158,7 +158,7 @@ impl<S: Source> Engine<S> {
     }
 }
 
-async fn read_output(runner: &Runner, execution: &Execution) -> RunnerEnd {
+async fn read_output<F: Frontend>(runner: &Runner, execution: &Execution) -> RunnerEnd {
     let mut attachment = execution.attach();
     while let Some(output) = attachment.next().await {
         match output {
@@ -171,7 +171,7 @@ async fn read_output(runner: &Runner, execution: &Execution) -> RunnerEnd {
             Ok(Output::Exit(exit)) if !exit.failure.is_empty() => return RunnerEnd::NotStarted(exit.failure),
             Ok(Output::Exit(exit)) => {
                 let took = exit.took.and_then(|took| took.try_into().ok()).unwrap_or_default();
-                return RunnerEnd::Exited(run::shell_status(&exit), took);
+                return RunnerEnd::Exited(F::shell_status(&exit), took);
             }
             Ok(Output::Dropped(_)) => {}
             // The job keeps running while its agent is unreachable, so retry.

@@ -1,4 +1,4 @@
-//! Locates a runner's software, uploads it to a worker, and builds the command that starts it there.
+//! Locates a runner's software, selects the files to upload to a worker, and builds the command that starts it there.
 //!
 //! The software is uploaded like a project, into the job's working directory. A worker with caches therefore only
 //! receives the files that changed or that an earlier job modified. Runners work in `$HOME/runner`, which is never
@@ -10,14 +10,11 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use remuda_client::{Client, Lease};
 use remuda_daemon::files;
 use remuda_transfer::project::reject_if_too_broad;
 
-use super::source::{LaunchSpec, RunnerProgram};
-use crate::commands::run;
-use crate::error::Failure;
-use crate::project::Project;
+use crate::error::Error;
+use crate::source::{LaunchSpec, RunnerProgram};
 
 /// The start of every launch script. It sets `$program` to the first argument that exists on the worker, and changes to
 /// the runner's directory.
@@ -28,8 +25,18 @@ case $program in /*) ;; *) program=$PWD/${program#./} ;; esac
 mkdir -p "$HOME/runner" && cd "$HOME/runner" || exit
 "#;
 
+/// The local files that make up a runner's software.
 #[derive(Debug)]
-pub(super) struct RunnerSoftware {
+pub struct SoftwareFiles {
+    /// The directory that contains the files.
+    pub top: PathBuf,
+    /// The names of the files and subdirectories in `top` that belong to the software.
+    pub entries: Vec<OsString>,
+}
+
+/// The location of a runner's software, which is either on this machine or installed on the workers.
+#[derive(Debug)]
+pub struct RunnerSoftware {
     /// The local file or directory to upload, or `None` if the runner is installed on the workers.
     path: Option<PathBuf>,
     relative_paths: &'static [&'static str],
@@ -38,17 +45,17 @@ pub(super) struct RunnerSoftware {
 
 impl RunnerSoftware {
     /// Resolves the `--software` path and checks that it contains a usable runner.
-    pub(super) fn find(named: Option<&Path>, program: &RunnerProgram) -> Result<Self, Failure> {
-        let path = named.map(files::locate).transpose().map_err(Failure::usage)?;
+    pub fn find(named: Option<&Path>, program: &RunnerProgram) -> Result<Self, Error> {
+        let path = named.map(files::locate).transpose().map_err(Error::usage)?;
         let software = Self { path, relative_paths: program.relative_paths, installed: program.installed.clone() };
         software.resolve().map(|_| software)
     }
 
     /// Returns the files to upload and the program's path among them. This is resolved on every use, so that upgrading
     /// needs no restart.
-    fn resolve(&self) -> Result<Option<(Project, Option<PathBuf>)>, Failure> {
+    fn resolve(&self) -> Result<Option<(SoftwareFiles, Option<PathBuf>)>, Error> {
         let Some(named) = &self.path else { return Ok(None) };
-        let invalid = |why: &dyn std::fmt::Display| Failure::usage(format!("--software {}: {why}", named.display()));
+        let invalid = |why: &dyn std::fmt::Display| Error::usage(format!("--software {}: {why}", named.display()));
         let path = fs::canonicalize(named).map_err(|error| invalid(&error))?;
         let (top, entries, program) = match (path.is_dir(), path.parent(), path.file_name()) {
             (false, Some(top), Some(name)) => (top.to_owned(), vec![name.to_owned()], Some(PathBuf::from(name))),
@@ -81,17 +88,27 @@ impl RunnerSoftware {
                 )));
             }
         }
-        Ok(Some((Project::from_entries(top, entries), program)))
+        Ok(Some((SoftwareFiles { top, entries }, program)))
     }
 
-    pub(super) async fn send(&self, client: &Client, lease: &Lease) -> Result<(), Failure> {
-        let Some((project, _)) = self.resolve()? else { return Ok(()) };
-        let listed = tokio::task::spawn_blocking(move || project.list_files()).await;
-        run::send_project(client, lease, listed.map_err(|error| Failure::other(error.to_string()))??).await
+    /// Returns the files to upload to a worker, or `None` if the runner is installed there.
+    pub fn files(&self) -> Result<Option<SoftwareFiles>, Error> {
+        Ok(self.resolve()?.map(|(files, _)| files))
+    }
+
+    /// Builds the command line and environment that run a shell script in place of the runner. The script finds the
+    /// runner's path in `$program`, and the variables in `env` override those in `user_env`.
+    pub fn script_command(
+        &self,
+        script: &'static str,
+        env: HashMap<String, String>,
+        user_env: &HashMap<String, String>,
+    ) -> (Vec<String>, HashMap<String, String>) {
+        self.command(LaunchSpec { script, env, ..LaunchSpec::default() }, user_env)
     }
 
     /// Builds the command line and environment for a launch, merging in the user's `--env` variables.
-    pub(super) fn command(
+    pub(crate) fn command(
         &self,
         launch: LaunchSpec,
         user_env: &HashMap<String, String>,

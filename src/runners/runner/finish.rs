@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use remuda_client::{Lease, WorkerReturnError};
+use remuda_daemon::display::short_name;
 use remuda_daemon::escape::line;
 use remuda_wire::v1::JobOutcome;
 use tokio::time::{Instant, sleep, timeout};
@@ -10,9 +11,9 @@ use tokio::time::{Instant, sleep, timeout};
 use super::describe::job_title;
 use super::lifecycle::{RETRY_DELAY, RunnerEnd};
 use super::{Runner, RunnerStage};
-use crate::commands::runners::engine::{Engine, backoff_delay};
-use crate::commands::runners::source::{Job, JobResult, RunnerRegistration, Source};
-use crate::output::formatting;
+use crate::engine::{Engine, backoff_delay};
+use crate::frontend::Frontend;
+use crate::source::{Job, JobResult, RunnerRegistration, Source};
 
 /// If no server reports jobs, a runner that fails sooner than this counts as a failed start.
 const FAILED_START_WINDOW: Duration = Duration::from_secs(10);
@@ -21,7 +22,7 @@ const RESULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to hold a worker after a failed start, so that the retry gets a different worker.
 const FAILED_START_RETURN_DELAY: Duration = Duration::from_secs(3);
 
-impl<S: Source> Engine<S> {
+impl<S: Source, F: Frontend> Engine<S, F> {
     /// Determines what the runner did, logs it, and returns its worker.
     pub(super) async fn finish(&self, runner: &Runner, lease: &Lease, end: RunnerEnd) {
         let has_run =
@@ -97,7 +98,7 @@ impl<S: Source> Engine<S> {
     /// Logs and counts how a runner ended, and backs off its group after a failure.
     fn record_runner_end(&self, runner: &Runner, lease: &Lease, end: &RunnerEnd) {
         let RunnerRegistration { name, wanted, job } = runner.snapshot();
-        let worker = formatting::short_name(lease.worker().as_str());
+        let worker = short_name(lease.worker().as_str());
         self.metrics.record_runner_end(matches!(end, RunnerEnd::NotStarted(_)), job.is_some());
         match (end, job) {
             (RunnerEnd::NotStarted(why), _) => {

@@ -11,6 +11,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, HashSet};
+use std::marker::PhantomData;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
@@ -18,22 +19,22 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use remuda_client::{Client, Patience};
+use remuda_daemon::display::{format_count, short_name};
 use remuda_daemon::escape::line;
 use remuda_wire::v1::GetPoolStatsRequest;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::EngineSettings;
-use super::http::ServerError;
-use super::metrics::Metrics;
-use super::plan::{RunnerState, RunnerView, plan_scaling};
-use super::runner::{Runner, RunnerStage};
-use super::source::{Job, JobDemand, PollRequest, Source};
-use super::store::StateStore;
-use crate::args::OnStopArg;
-use crate::error::Failure;
-use crate::output::formatting;
+use crate::error::Error;
+use crate::frontend::Frontend;
+use crate::http::ServerError;
+use crate::metrics::Metrics;
+use crate::plan::{RunnerState, RunnerView, plan_scaling};
+use crate::runner::{Runner, RunnerStage};
+use crate::settings::{EngineSettings, OnStop};
+use crate::source::{Job, JobDemand, PollRequest, Source};
+use crate::store::StateStore;
 
 /// The interval at which the engine reconciles when nothing has changed.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
@@ -50,12 +51,12 @@ const RECENT_SUCCESS_WINDOW: Duration = Duration::from_secs(60);
 /// How long shutdown waits for idle runners to exit, and then again for the server to be notified.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) struct Engine<S> {
-    pub(super) client: Client,
-    pub(super) source: S,
-    pub(super) settings: EngineSettings,
-    pub(super) store: StateStore,
-    pub(super) metrics: Metrics,
+pub(crate) struct Engine<S, F> {
+    pub(crate) client: Client,
+    pub(crate) source: S,
+    pub(crate) settings: EngineSettings,
+    pub(crate) store: StateStore,
+    pub(crate) metrics: Metrics,
     runners: RefCell<Vec<Rc<Runner>>>,
     /// The jobs that the server reported in the last poll, or `None` while it is unreachable.
     demand: RefCell<Option<JobDemand>>,
@@ -66,30 +67,44 @@ pub(super) struct Engine<S> {
     last_success: Cell<Option<Instant>>,
     stopping: Cell<Option<Instant>>,
     /// Wakes the control loop so that it reconciles immediately.
-    pub(super) changed: Notify,
+    pub(crate) changed: Notify,
+    frontend: PhantomData<F>,
 }
 
 /// Returns the backoff after `failures` consecutive failures. It starts at one second and doubles up to a limit.
-pub(super) fn backoff_delay(failures: u32) -> Duration {
+pub(crate) fn backoff_delay(failures: u32) -> Duration {
     Duration::from_secs(1 << failures.saturating_sub(1).min(8)).min(MAX_BACKOFF)
 }
 
-impl<S: Source> Engine<S> {
-    pub(super) async fn new(client: Client, source: S, settings: EngineSettings) -> Result<Self, Failure> {
+impl<S: Source, F: Frontend> Engine<S, F> {
+    pub(crate) async fn new(client: Client, source: S, settings: EngineSettings) -> Result<Self, Error> {
         let identity = format!("{}\n{}\n{}", source.identity(), settings.acquire.pool, settings.acquire.selector);
-        let store = StateStore::open(settings.args.state_dir.as_deref(), &identity)?;
+        let store = StateStore::open::<F>(settings.state_dir.as_deref(), &identity)?;
         let metrics = Metrics::default();
-        if let Some(address) = settings.args.admin {
+        if let Some(address) = settings.admin {
             metrics.serve(address).await?;
         }
         let (runners, demand, paused, last_success, stopping, changed) = Default::default();
-        Ok(Self { client, source, settings, store, metrics, runners, demand, paused, last_success, stopping, changed })
+        Ok(Self {
+            client,
+            source,
+            settings,
+            store,
+            metrics,
+            runners,
+            demand,
+            paused,
+            last_success,
+            stopping,
+            changed,
+            frontend: PhantomData,
+        })
     }
 
     /// Runs the control loop until `stop` is cancelled. Fails if the server rejects the engine at startup.
-    pub(super) async fn run(&self, stop: &CancellationToken) -> Result<(), Failure> {
+    pub(crate) async fn run(&self, stop: &CancellationToken) -> Result<(), Error> {
         let mut lifecycles = FuturesUnordered::new();
-        for (key, registration) in self.store.load() {
+        for (key, registration) in self.store.load::<F>() {
             let runner = Runner::adopted(registration, self.client.hold(key));
             lifecycles.push(self.run_runner(self.add_runner(runner)));
         }
@@ -106,17 +121,15 @@ impl<S: Source> Engine<S> {
             }
         }
         // Allow time for abandoned acquires to be cancelled in the background.
-        let (closed, ()) = tokio::join!(
-            timeout(SHUTDOWN_TIMEOUT, self.source.close(&self.store)),
-            sleep(crate::signals::CANCEL_GRACE_PERIOD)
-        );
+        let (closed, ()) =
+            tokio::join!(timeout(SHUTDOWN_TIMEOUT, self.source.close(&self.store)), sleep(F::CANCEL_GRACE_PERIOD));
         if let Ok(Err(error)) = closed {
             self.log_server_error(&error);
         }
         if let left @ 1.. = self.count_runners(|runner| runner.stage() != RunnerStage::Returned) {
             tracing::info!(
                 "left running: {}; restart this command within 5 minutes to take them over",
-                formatting::format_count(left, "runner")
+                format_count(left, "runner")
             );
         }
         Ok(())
@@ -128,7 +141,7 @@ impl<S: Source> Engine<S> {
         runner
     }
 
-    pub(super) fn remove_runner(&self, runner: &Rc<Runner>) {
+    pub(crate) fn remove_runner(&self, runner: &Rc<Runner>) {
         self.runners.borrow_mut().retain(|other| !Rc::ptr_eq(other, runner));
     }
 
@@ -138,9 +151,9 @@ impl<S: Source> Engine<S> {
 
     fn begin_shutdown(&self) {
         self.stopping.set(Some(Instant::now()));
-        match (self.settings.args.on_stop, self.count_runners(Runner::is_working)) {
-            (OnStopArg::Finish, jobs @ 1..) => {
-                tracing::info!("stopping after {}", formatting::format_count(jobs, "job"))
+        match (self.settings.on_stop, self.count_runners(Runner::is_working)) {
+            (OnStop::Finish, jobs @ 1..) => {
+                tracing::info!("stopping after {}", format_count(jobs, "job"))
             }
             _ => tracing::info!("stopping"),
         }
@@ -148,11 +161,11 @@ impl<S: Source> Engine<S> {
 
     fn is_done(&self) -> bool {
         let Some(since) = self.stopping.get() else { return false };
-        match (self.settings.args.on_stop, since.elapsed() > SHUTDOWN_TIMEOUT) {
-            (OnStopArg::Leave, true) => true,
-            (OnStopArg::Leave, false) => self.count_runners(|runner| !runner.is_working()) == 0,
+        match (self.settings.on_stop, since.elapsed() > SHUTDOWN_TIMEOUT) {
+            (OnStop::Leave, true) => true,
+            (OnStop::Leave, false) => self.count_runners(|runner| !runner.is_working()) == 0,
             // After the timeout, stop waiting for runners to be unregistered. The next start will unregister them.
-            (OnStopArg::Finish, is_late) => {
+            (OnStop::Finish, is_late) => {
                 self.count_runners(|runner| !is_late || runner.stage() != RunnerStage::Returned) == 0
             }
         }
@@ -205,7 +218,7 @@ impl<S: Source> Engine<S> {
         let is_idle = state == RunnerState::Idle;
         let surplus_for = runner.surplus.held_for(is_surplus);
         let is_over =
-            surplus_for.is_some_and(|time| state == RunnerState::Leasing || time >= self.settings.args.idle_timeout);
+            surplus_for.is_some_and(|time| state == RunnerState::Leasing || time >= self.settings.idle_timeout);
         if is_over || runner.idle.held_for(is_idle).is_some_and(|time| time > MAX_IDLE_TIME) {
             runner.dismiss();
         }
@@ -222,7 +235,7 @@ impl<S: Source> Engine<S> {
 
     /// Pauses the starting of runners for a group, and returns the remaining delay. Failures during a pause do not
     /// extend it.
-    pub(super) fn back_off(&self, group: &str, at_least: Option<Duration>) -> Duration {
+    pub(crate) fn back_off(&self, group: &str, at_least: Option<Duration>) -> Duration {
         let now = Instant::now();
         let mut paused = self.paused.borrow_mut();
         let (failures, until) = paused.entry(group.to_owned()).or_insert((0, now));
@@ -234,44 +247,44 @@ impl<S: Source> Engine<S> {
     }
 
     /// Records that a runner of the group has really taken a job. Merely starting a process does not count.
-    pub(super) fn reset_backoff(&self, group: &str) {
+    pub(crate) fn reset_backoff(&self, group: &str) {
         self.paused.borrow_mut().remove(group);
         self.note_working_runner();
     }
 
-    pub(super) fn note_working_runner(&self) {
+    pub(crate) fn note_working_runner(&self) {
         self.last_success.set(Some(Instant::now()));
     }
 
     /// Returns `true` if any runner has recently been seen running a job.
-    pub(super) fn has_working_runners(&self) -> bool {
+    pub(crate) fn has_working_runners(&self) -> bool {
         self.last_success.get().is_some_and(|time| time.elapsed() < RECENT_SUCCESS_WINDOW)
     }
 
     /// Removes a job from the waiting list, in case the last poll still included it.
-    pub(super) fn remove_waiting_job(&self, job: &Job) {
+    pub(crate) fn remove_waiting_job(&self, job: &Job) {
         if let Some(demand) = self.demand.borrow_mut().as_mut().filter(|_| !job.id.is_empty()) {
             demand.waiting.retain(|other| other.id != job.id);
         }
     }
 
-    pub(super) fn record_job(&self, runner: &Runner, job: Job) {
+    pub(crate) fn record_job(&self, runner: &Runner, job: Job) {
         self.remove_waiting_job(&job);
         runner.set_job(job);
         self.changed.notify_one();
     }
 
     /// Returns `true` if the source has a server that reports jobs. Otherwise nothing is known about a runner's job.
-    pub(super) fn has_server(&self) -> bool {
+    pub(crate) fn has_server(&self) -> bool {
         !self.source.program().server.is_empty()
     }
 
     /// Returns `true` if the last poll of the server succeeded.
-    pub(super) fn is_server_reachable(&self) -> bool {
+    pub(crate) fn is_server_reachable(&self) -> bool {
         self.demand.borrow().is_some()
     }
 
-    pub(super) fn log_server_error(&self, error: &ServerError) {
+    pub(crate) fn log_server_error(&self, error: &ServerError) {
         self.metrics.record_server_error(error);
         tracing::warn!("{}", line(&error.message));
     }
@@ -296,7 +309,7 @@ impl<S: Source> Engine<S> {
                 Ok(demand) => {
                     if !std::mem::replace(&mut has_answered, true) || failures > 0 {
                         let jobs = connected.as_deref().unwrap_or_default();
-                        let pool = formatting::short_name(&self.settings.pool);
+                        let pool = short_name(&self.settings.pool);
                         tracing::info!("ready: {} run in pool {pool}", line(jobs));
                     }
                     failures = 0;
@@ -316,7 +329,7 @@ impl<S: Source> Engine<S> {
         }
     }
 
-    fn registrations(&self) -> Vec<super::source::RunnerRegistration> {
+    fn registrations(&self) -> Vec<crate::source::RunnerRegistration> {
         let runners = self.runners.borrow();
         let started = runners.iter().filter(|runner| runner.stage() == RunnerStage::Started);
         started.map(|runner| runner.registration.borrow().clone()).collect()

@@ -10,44 +10,41 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use remuda_client::LeaseKey;
-use remuda_daemon::atomic_file::Durability;
+use remuda_daemon::atomic_file::{self, Durability};
 use remuda_daemon::files;
 use remuda_daemon::locked_file::LockedFile;
 use serde::{Deserialize, Serialize};
 
-use super::source::RunnerRegistration;
-use crate::error::Failure;
-use crate::state::atomic_file;
-use crate::state::lease_file::{self, LeaseFileContent};
+use crate::error::Error;
+use crate::frontend::Frontend;
+use crate::source::RunnerRegistration;
 
 #[derive(Debug)]
-pub(super) struct StateStore {
+pub(crate) struct StateStore {
     directory: PathBuf,
     _lock: LockedFile,
 }
 
 #[derive(Serialize, Deserialize)]
-struct RunnerFile {
-    lease: LeaseFileContent,
+struct RunnerFile<L> {
+    lease: L,
     runner: RunnerRegistration,
 }
 
 impl StateStore {
     /// Opens and locks the given state directory, or the default one for engines with this identity.
-    pub(super) fn open(named: Option<&Path>, identity: &str) -> Result<Self, Failure> {
+    pub(crate) fn open<F: Frontend>(named: Option<&Path>, identity: &str) -> Result<Self, Error> {
         let directory = match named {
             Some(named) => named.to_owned(),
-            None => lease_file::default_directory()?
-                .with_file_name("runners")
-                .join(&blake3::hash(identity.as_bytes()).to_hex()[..16]),
+            None => F::default_state_directory()?.join(&blake3::hash(identity.as_bytes()).to_hex()[..16]),
         };
         let unusable =
-            |error: &dyn std::fmt::Display| Failure::other(format!("cannot use {}: {error}", directory.display()));
+            |error: &dyn std::fmt::Display| Error::other(format!("cannot use {}: {error}", directory.display()));
         let lock = files::make_private_folder(&directory).and_then(|()| File::create(directory.join("lock")));
         let lock = lock.map_err(|error| unusable(&error))?;
         match lock.try_lock() {
             Ok(()) => Ok(Self { directory, _lock: LockedFile(lock) }),
-            Err(fs::TryLockError::WouldBlock) => Err(Failure::other(format!(
+            Err(fs::TryLockError::WouldBlock) => Err(Error::other(format!(
                 "another `remuda runners` is using {}: stop it, or give this one its own --state-dir",
                 directory.display()
             ))),
@@ -56,10 +53,10 @@ impl StateStore {
     }
 
     /// Loads the runners of the previous run, oldest first, so that a worker's newer lease replaces its older one.
-    pub(super) fn load(&self) -> Vec<(LeaseKey, RunnerRegistration)> {
+    pub(crate) fn load<F: Frontend>(&self) -> Vec<(LeaseKey, RunnerRegistration)> {
         let read = |path: &Path| {
-            let kept: RunnerFile = serde_json::from_str(&files::read(path).ok()?).ok()?;
-            Some((kept.lease.key(path).ok()?, kept.runner))
+            let kept: RunnerFile<F::StoredLease> = serde_json::from_str(&files::read(path).ok()?).ok()?;
+            Some((F::decode_lease(kept.lease, path)?, kept.runner))
         };
         let paths = fs::read_dir(&self.directory).into_iter().flatten().flatten().map(|entry| entry.path());
         let mut found = Vec::new();
@@ -73,16 +70,15 @@ impl StateStore {
         found
     }
 
-    pub(super) fn save(&self, key: &LeaseKey, runner: &RunnerRegistration) -> Result<(), Failure> {
-        let text = serde_json::to_string_pretty(&RunnerFile {
-            lease: LeaseFileContent::from_key(key),
-            runner: runner.clone(),
-        });
-        atomic_file::write(&self.runner_path(key), &text.unwrap_or_default(), 0o600, Durability::Content)
+    pub(crate) fn save<F: Frontend>(&self, key: &LeaseKey, runner: &RunnerRegistration) -> Result<(), Error> {
+        let text = serde_json::to_string_pretty(&RunnerFile { lease: F::encode_lease(key), runner: runner.clone() });
+        let path = self.runner_path(key);
+        atomic_file::replace(&path, text.unwrap_or_default().as_bytes(), 0o600, Durability::Content)
+            .map_err(|error| Error::other(format!("cannot write {}: {error}", path.display())))
     }
 
     /// Deletes a runner's file. If that fails, the next start loads it and finds that its lease has ended.
-    pub(super) fn remove(&self, key: &LeaseKey) {
+    pub(crate) fn remove(&self, key: &LeaseKey) {
         let _ = fs::remove_file(self.runner_path(key));
     }
 
@@ -91,12 +87,13 @@ impl StateStore {
     }
 
     /// Returns the note stored under `name`, or an empty string if there is none.
-    pub(super) fn read_note(&self, name: &str) -> String {
+    pub(crate) fn read_note(&self, name: &str) -> String {
         fs::read_to_string(self.directory.join(name).with_extension("note")).unwrap_or_default()
     }
 
     /// Stores a note under `name`. Write errors are ignored, because notes are only an optimization.
-    pub(super) fn write_note(&self, name: &str, text: &str) {
-        let _ = atomic_file::write(&self.directory.join(name).with_extension("note"), text, 0o600, Durability::Nothing);
+    pub(crate) fn write_note(&self, name: &str, text: &str) {
+        let path = self.directory.join(name).with_extension("note");
+        let _ = atomic_file::replace(&path, text.as_bytes(), 0o600, Durability::Nothing);
     }
 }

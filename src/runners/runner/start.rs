@@ -11,16 +11,15 @@ use tokio::time::timeout;
 use super::describe::{cluster_job_id, job_title};
 use super::lifecycle::{LEASE_CHECK_INTERVAL, LEASE_TTL, RunnerEnd};
 use super::{Runner, RunnerStage};
-use crate::commands::run;
-use crate::commands::runners::engine::Engine;
-use crate::commands::runners::source::Source;
-use crate::error::Failure;
+use crate::engine::Engine;
+use crate::frontend::Frontend;
+use crate::source::Source;
 
 /// How long an acquire waits for a worker. This is the maximum, because a new acquire would start at the back of the
 /// queue.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 
-impl<S: Source> Engine<S> {
+impl<S: Source, F: Frontend> Engine<S, F> {
     pub(super) async fn acquire_worker(&self, runner: &Runner) -> Option<Lease> {
         let wanted = runner.snapshot().wanted;
         let mut acquire = Acquire { ttl: Some(LEASE_TTL), wait: ACQUIRE_TIMEOUT, ..self.settings.acquire.clone() };
@@ -52,15 +51,13 @@ impl<S: Source> Engine<S> {
     }
 
     pub(super) async fn start(&self, runner: &Runner, lease: &Lease) -> Result<(), RunnerEnd> {
-        let lost = |failure: Failure| RunnerEnd::Lost(failure.message());
-        let not_started = |failure: Failure| RunnerEnd::NotStarted(failure.message());
-        self.store.save(lease.key(), &runner.snapshot()).map_err(lost)?;
+        self.store.save::<F>(lease.key(), &runner.snapshot()).map_err(|error| RunnerEnd::Lost(error.to_string()))?;
         let mut watched = lease.clone();
         tokio::select! {
             biased;
             () = runner.wait_until_dismissed() => return Err(RunnerEnd::Dismissed),
-            failure = run::wait_until_lost(&mut watched) => return Err(lost(failure)),
-            sent = self.prepare_worker(lease) => sent.map_err(not_started)?,
+            why = F::wait_until_lost(&mut watched) => return Err(RunnerEnd::Lost(why)),
+            sent = self.prepare_worker(lease) => sent.map_err(RunnerEnd::NotStarted)?,
         }
         let launch = self.source.register(&runner.snapshot()).await.map_err(RunnerEnd::NotRegistered)?;
         let Some(mut launch) = launch else {
@@ -70,7 +67,7 @@ impl<S: Source> Engine<S> {
         let job = launch.job.take();
         let (command, env) = self.settings.software.command(launch, &self.settings.env);
         let started = async { self.client.execution(lease.key())?.merging_output().start(command, env, false).await };
-        started.await.map_err(|error| not_started(error.into()))?;
+        started.await.map_err(|error| RunnerEnd::NotStarted(error.message().to_owned()))?;
         job.into_iter().for_each(|job| self.record_job(runner, job));
         runner.stage.set(RunnerStage::Started);
         Ok(())
@@ -78,11 +75,14 @@ impl<S: Source> Engine<S> {
 
     /// Checks that the worker's agent responds, then uploads the runner software. Without the check, later calls would
     /// take a minute to time out.
-    async fn prepare_worker(&self, lease: &Lease) -> Result<(), Failure> {
-        let execution = self.client.execution(lease.key())?;
+    async fn prepare_worker(&self, lease: &Lease) -> Result<(), String> {
+        let execution = self.client.execution(lease.key()).map_err(|error| error.message().to_owned())?;
         if timeout(LEASE_CHECK_INTERVAL, execution.standing()).await.is_err() {
-            return Err(Failure::other("its agent is not reachable from this machine"));
+            return Err("its agent is not reachable from this machine".to_owned());
         }
-        self.settings.software.send(&self.client, lease).await
+        match self.settings.software.files().map_err(|error| error.to_string())? {
+            Some(files) => F::upload(&self.client, lease, files).await,
+            None => Ok(()),
+        }
     }
 }

@@ -6,21 +6,21 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use super::source::Job;
+use crate::source::Job;
 
 /// The maximum number of concurrent pending acquires. Each one keeps a call open.
 const MAX_PENDING_ACQUIRES: usize = 128;
 
 /// The part of a runner's state that planning needs.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct RunnerView<'a> {
+pub(crate) struct RunnerView<'a> {
     /// The job that the runner was started for.
-    pub(super) wanted: &'a Job,
-    pub(super) state: RunnerState<'a>,
+    pub(crate) wanted: &'a Job,
+    pub(crate) state: RunnerState<'a>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum RunnerState<'a> {
+pub(crate) enum RunnerState<'a> {
     /// The runner is waiting for a worker.
     Leasing,
     /// The runner has a worker and is ready to take a job.
@@ -32,11 +32,11 @@ pub(super) enum RunnerState<'a> {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct ScalingPlan<'a> {
+pub(crate) struct ScalingPlan<'a> {
     /// The jobs that need a new runner, in the order in which to start them.
-    pub(super) missing: Vec<&'a Job>,
+    pub(crate) missing: Vec<&'a Job>,
     /// The indices of the runners that no job needs.
-    pub(super) surplus: Vec<usize>,
+    pub(crate) surplus: Vec<usize>,
 }
 
 #[derive(Default)]
@@ -52,7 +52,7 @@ struct RunnerGroup<'a> {
 ///
 /// No runner is started for a group for which `is_paused` returns `true`. If `max` does not leave room for all missing
 /// runners, groups with the fewest runners go first.
-pub(super) fn plan_scaling<'a>(
+pub(crate) fn plan_scaling<'a>(
     waiting: &[&'a Job],
     runners: &[RunnerView<'a>],
     max: usize,

@@ -21,12 +21,12 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::http::{HttpClient, ServerError, Token, none_if_not_found};
-use super::source::{
+use crate::error::Error;
+use crate::http::{HttpClient, ServerError, Token, none_if_not_found};
+use crate::settings::GiteaSettings;
+use crate::source::{
     Dismissal, Job, JobDemand, JobResult, LaunchSpec, PollRequest, RunnerProgram, RunnerRegistration, Source, env_map,
 };
-use crate::args::GiteaArgs;
-use crate::error::Failure;
 
 /// The interval between polls, which is the same as in Gitea's own runner.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -102,12 +102,12 @@ fn label_name(label: &str) -> &str {
 }
 
 impl Gitea {
-    pub(super) fn new(args: &GiteaArgs) -> Result<Self, Failure> {
-        let (http, url) = HttpClient::for_url(&args.url, args.server.insecure)?;
-        let token = Token::load(args.gitea_token_file.as_deref(), "--gitea-token-file", "GITEA_TOKEN")?;
+    pub(super) fn new(settings: &GiteaSettings) -> Result<Self, Error> {
+        let (http, url) = HttpClient::for_url(&settings.url, settings.insecure)?;
+        let token = Token::load(settings.token_file.as_deref(), "--gitea-token-file", "GITEA_TOKEN")?;
         let on_host = |label: &String| if label.contains(':') { label.clone() } else { format!("{label}:host") };
-        let labels = super::source::parse_runner_labels(&args.labels)?.iter().map(on_host).collect();
-        let has_idle_runners = args.idle.min_idle > 0;
+        let labels = crate::source::parse_runner_labels(&settings.labels)?.iter().map(on_host).collect();
+        let has_idle_runners = settings.has_idle_runners;
         let next_poll = Cell::new(Instant::now());
         Ok(Self {
             http,

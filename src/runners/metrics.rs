@@ -13,13 +13,18 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-use super::http::ServerError;
-use super::plan::{RunnerState, RunnerView};
-use crate::error::Failure;
+use crate::error::Error;
+use crate::http::ServerError;
+use crate::plan::{RunnerState, RunnerView};
 
 type Label = [(&'static str, &'static str); 1];
 
 const RUNNER_STATES: [&str; 4] = ["leasing", "idle", "busy", "leaving"];
+
+/// Returns every metric with its help text in the OpenMetrics text format, for generating and checking documentation.
+pub fn metrics_catalogue() -> String {
+    Metrics::default().encode()
+}
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Metrics {
@@ -32,7 +37,7 @@ pub(crate) struct Metrics {
 
 impl Metrics {
     /// Encodes all metrics in the OpenMetrics text format, including series that are still zero.
-    pub(crate) fn encode(&self) -> String {
+    fn encode(&self) -> String {
         RUNNER_STATES.into_iter().for_each(|state| drop(self.runners.get_or_create(&[("state", state)])));
         ["job", "no_job", "not_started"].into_iter().for_each(|how| drop(self.ended.get_or_create(&[("result", how)])));
         ["refused", "unavailable"].into_iter().for_each(|why| drop(self.errors.get_or_create(&[("reason", why)])));
@@ -55,7 +60,7 @@ impl Metrics {
         text
     }
 
-    pub(super) fn update(&self, runners: &[RunnerView], is_ready: bool) {
+    pub(crate) fn update(&self, runners: &[RunnerView], is_ready: bool) {
         self.is_ready.store(is_ready, Ordering::Relaxed);
         let mut counts = [0; RUNNER_STATES.len()];
         for runner in runners {
@@ -71,11 +76,11 @@ impl Metrics {
         }
     }
 
-    pub(super) fn set_waiting_jobs(&self, jobs: usize) {
+    pub(crate) fn set_waiting_jobs(&self, jobs: usize) {
         self.waiting.set(jobs.try_into().unwrap_or(i64::MAX));
     }
 
-    pub(super) fn record_runner_end(&self, has_failed: bool, had_job: bool) {
+    pub(crate) fn record_runner_end(&self, has_failed: bool, had_job: bool) {
         let result = match (has_failed, had_job) {
             (true, _) => "not_started",
             (false, true) => "job",
@@ -84,16 +89,16 @@ impl Metrics {
         self.ended.get_or_create(&[("result", result)]).inc();
     }
 
-    pub(super) fn record_server_error(&self, error: &ServerError) {
+    pub(crate) fn record_server_error(&self, error: &ServerError) {
         self.errors.get_or_create(&[("reason", if error.is_refusal { "refused" } else { "unavailable" })]).inc();
     }
 
     /// Serves the metrics and health endpoints for the life of the process. `/readyz` succeeds while the CI server is
     /// reachable.
-    pub(super) async fn serve(&self, address: SocketAddr) -> Result<(), Failure> {
+    pub(crate) async fn serve(&self, address: SocketAddr) -> Result<(), Error> {
         let listener = tokio::net::TcpListener::bind(address).await;
         let listener =
-            listener.map_err(|error| Failure::other(format!("cannot listen on {address} (--admin): {error}")))?;
+            listener.map_err(|error| Error::other(format!("cannot listen on {address} (--admin): {error}")))?;
         let metrics = self.clone();
         let is_ready = Arc::clone(&self.is_ready);
         let ready = async move || match is_ready.load(Ordering::Relaxed) {

@@ -18,14 +18,14 @@ use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 
-use super::http::{ServerError, none_if_not_found};
-use super::source::{
+use crate::error::Error;
+use crate::http::{ServerError, none_if_not_found};
+use crate::settings::GithubSettings;
+use crate::source::{
     Dismissal, Job, JobDemand, JobResult, JobStatus, LaunchSpec, PollRequest, RunnerProgram, RunnerRegistration,
     Source, env_map,
 };
-use super::store::StateStore;
-use crate::args::GithubArgs;
-use crate::error::Failure;
+use crate::store::StateStore;
 use service::ActionsService;
 
 /// The timeout for a long poll, which GitHub holds open for 50 seconds.
@@ -49,6 +49,8 @@ pub(super) struct Github {
     /// The runner labels. The first is also the scale set's name.
     labels: Vec<String>,
     group: Option<String>,
+    /// The name under which the message session is opened.
+    owner: String,
     /// The ID of the scale set, or 0 until it is known.
     set: Cell<u64>,
     session: RefCell<Option<Session>>,
@@ -86,11 +88,20 @@ struct ListResponse {
 }
 
 impl Github {
-    pub(super) fn new(args: &GithubArgs) -> Result<Self, Failure> {
-        let service = ActionsService::new(args)?;
-        let labels = super::source::parse_runner_labels(&args.labels)?;
+    pub(super) fn new(settings: &GithubSettings) -> Result<Self, Error> {
+        let service = ActionsService::new(settings)?;
+        let labels = crate::source::parse_runner_labels(&settings.labels)?;
         let (set, session, last_message, assigned) = Default::default();
-        Ok(Self { service, labels, group: args.group.clone(), set, session, last_message, assigned })
+        Ok(Self {
+            service,
+            labels,
+            group: settings.group.clone(),
+            owner: settings.owner.clone(),
+            set,
+            session,
+            last_message,
+            assigned,
+        })
     }
 
     async fn fetch_first_item(&self, path: &str, query: &[(&str, &str)]) -> Result<Option<Value>, ServerError> {
@@ -129,7 +140,7 @@ impl Github {
         self.close(store).await?;
         self.set.set(self.ensure_scale_set().await?);
         let path = format!("{SCALE_SETS_PATH}/{}/sessions", self.set.get());
-        let owner = json!({ "ownerName": crate::commands::worker::user_at_host() });
+        let owner = json!({ "ownerName": self.owner });
         let session: Session =
             self.service.call(Method::POST, &path, |request| request.json(&owner)).await.map_err(|error| {
                 let waits = if error.has_status(StatusCode::CONFLICT) {

@@ -13,21 +13,21 @@ use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
+use remuda_daemon::labels::parse_labels;
 use reqwest::{Method, RequestBuilder};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::http::{HttpClient, ServerError, Token};
-use super::source::{
+use crate::error::Error;
+use crate::http::{HttpClient, ServerError, Token};
+use crate::settings::BuildkiteSettings;
+use crate::source::{
     Dismissal, Job, JobDemand, JobResult, JobStatus, LaunchSpec, PollRequest, RunnerProgram, RunnerRegistration,
     Source, env_map,
 };
-use super::store::StateStore;
-use crate::args::BuildkiteArgs;
-use crate::error::Failure;
-use crate::names;
+use crate::store::StateStore;
 
 /// The interval between polls of the queue.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -81,23 +81,17 @@ struct JobPage {
 }
 
 impl Buildkite {
-    pub(super) fn new(args: &BuildkiteArgs) -> Result<Self, Failure> {
-        let (http, url) = HttpClient::for_url(&args.url, args.server.insecure)?;
-        let token =
-            Token::load(args.buildkite_token_file.as_deref(), "--buildkite-token-file", "BUILDKITE_AGENT_TOKEN")?;
-        let mut tags = names::parse_labels(&args.tags.iter().map(|tag| tag.trim().to_owned()).collect::<Vec<_>>())?;
-        tags.insert("queue".to_owned(), args.queue.clone());
+    pub(super) fn new(settings: &BuildkiteSettings) -> Result<Self, Error> {
+        let (http, url) = HttpClient::for_url(&settings.url, settings.insecure)?;
+        let token = Token::load(settings.token_file.as_deref(), "--buildkite-token-file", "BUILDKITE_AGENT_TOKEN")?;
+        let tags: Vec<_> = settings.tags.iter().map(|tag| tag.trim().to_owned()).collect();
+        let mut tags = parse_labels(&tags).map_err(Error::usage)?;
+        tags.insert("queue".to_owned(), settings.queue.clone());
         // Each engine is a separate stack, with a key that stays the same across restarts.
-        let own = format!(
-            "{} {} {:?} {}",
-            crate::commands::worker::user_at_host(),
-            args.queue,
-            args.runners.pool,
-            args.runners.selector
-        );
+        let own = format!("{} {} {:?} {}", settings.owner, settings.queue, settings.pool, settings.selector);
         let stack = format!("remuda-{}", &blake3::hash(own.as_bytes()).to_hex()[..12]);
         let url = url.as_str().trim_end_matches('/').to_owned();
-        let queue = args.queue.clone();
+        let queue = settings.queue.clone();
         Ok(Self {
             http,
             url,

@@ -18,7 +18,7 @@ use reqwest::{Method, RequestBuilder, Response, StatusCode, Url};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::error::Failure;
+use crate::error::Error;
 
 /// The timeout for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -32,27 +32,27 @@ const RATE_LIMIT_DELAY_SECS: [u64; 2] = [60, 3_600];
 
 /// A failed request to the CI server.
 #[derive(Debug, Default)]
-pub(super) struct ServerError {
-    pub(super) message: String,
-    pub(super) status: Option<StatusCode>,
+pub(crate) struct ServerError {
+    pub(crate) message: String,
+    pub(crate) status: Option<StatusCode>,
     /// The server's name for the error type, or an empty string.
-    pub(super) kind: String,
+    pub(crate) kind: String,
     /// Whether the server rejected the request, for example over a wrong URL or token, so that retrying will not help.
-    pub(super) is_refusal: bool,
-    pub(super) retry_after: Option<Duration>,
+    pub(crate) is_refusal: bool,
+    pub(crate) retry_after: Option<Duration>,
 }
 
 impl ServerError {
-    pub(super) fn refusal(message: impl Into<String>) -> Self {
+    pub(crate) fn refusal(message: impl Into<String>) -> Self {
         Self { message: message.into(), is_refusal: true, ..Self::default() }
     }
 
-    pub(super) fn has_status(&self, status: StatusCode) -> bool {
+    pub(crate) fn has_status(&self, status: StatusCode) -> bool {
         self.status == Some(status)
     }
 
     /// Appends `advice` to the message if the server rejected the request.
-    pub(super) fn with_advice(mut self, advice: &str) -> Self {
+    pub(crate) fn with_advice(mut self, advice: &str) -> Self {
         if self.is_refusal {
             self.message = format!("{}. {advice}", self.message.trim_end_matches('.'));
         }
@@ -60,14 +60,14 @@ impl ServerError {
     }
 }
 
-impl From<ServerError> for Failure {
+impl From<ServerError> for Error {
     fn from(error: ServerError) -> Self {
         if error.is_refusal { Self::usage(error.message) } else { Self::other(error.message) }
     }
 }
 
 /// Converts a 404 error into `Ok(None)`.
-pub(super) fn none_if_not_found<T>(answer: Result<T, ServerError>) -> Result<Option<T>, ServerError> {
+pub(crate) fn none_if_not_found<T>(answer: Result<T, ServerError>) -> Result<Option<T>, ServerError> {
     match answer {
         Err(error) if error.has_status(StatusCode::NOT_FOUND) => Ok(None),
         answer => answer.map(Some),
@@ -75,37 +75,37 @@ pub(super) fn none_if_not_found<T>(answer: Result<T, ServerError>) -> Result<Opt
 }
 
 /// A secret for the CI server. A file is reread on every use, so that the secret can be rotated.
-pub(super) enum Token {
+pub(crate) enum Token {
     File(PathBuf),
     Text(String),
 }
 
 impl Token {
     /// Loads the token from the file given by `flag`, or else from the environment variable.
-    pub(super) fn load(file: Option<&Path>, flag: &str, variable: &str) -> Result<Self, Failure> {
+    pub(crate) fn load(file: Option<&Path>, flag: &str, variable: &str) -> Result<Self, Error> {
         let token = match (file, std::env::var(variable).ok().filter(|text| !text.is_empty())) {
             (Some(file), _) => Self::from_file(file, flag)?,
             (None, Some(text)) => Self::Text(unquote(&text).to_owned()),
             (None, None) => {
-                return Err(Failure::usage(format!(
+                return Err(Error::usage(format!(
                     "give the CI server's token with {flag} or {variable}; --token-file is for Remuda's own access token"
                 )));
             }
         };
         let is_one_word = token.read()?.bytes().all(|byte| byte.is_ascii_graphic());
         let name = if file.is_some() { flag } else { variable };
-        if is_one_word { Ok(token) } else { Err(Failure::usage(format!("{name}: must contain only the token"))) }
+        if is_one_word { Ok(token) } else { Err(Error::usage(format!("{name}: must contain only the token"))) }
     }
 
     /// Loads a token from a file. A source that cannot be read twice, such as a pipe, is read once and kept in memory.
-    pub(super) fn from_file(file: &Path, flag: &str) -> Result<Self, Failure> {
-        let file = files::locate(file).map_err(Failure::usage)?;
+    pub(crate) fn from_file(file: &Path, flag: &str) -> Result<Self, Error> {
+        let file = files::locate(file).map_err(Error::usage)?;
         // Leave the path out of the message, because the user may have passed the token itself.
-        let text = files::read(&file).map_err(|error| Failure::usage(format!("{flag}: {error}")))?;
+        let text = files::read(&file).map_err(|error| Error::usage(format!("{flag}: {error}")))?;
         Ok(if file.is_file() && !files::is_stream(&file) { Self::File(file) } else { Self::Text(text) })
     }
 
-    pub(super) fn read(&self) -> Result<String, ServerError> {
+    pub(crate) fn read(&self) -> Result<String, ServerError> {
         let text = match self {
             Self::File(file) => {
                 files::read(file).map_err(|error| ServerError::refusal(format!("{}: {error}", file.display())))?
@@ -118,7 +118,7 @@ impl Token {
 }
 
 /// An HTTP client for one CI server.
-pub(super) struct HttpClient {
+pub(crate) struct HttpClient {
     client: reqwest::Client,
     insecure: bool,
 }
@@ -126,16 +126,16 @@ pub(super) struct HttpClient {
 impl HttpClient {
     /// Creates a client for the URL that the user gave, and returns that URL without its query, fragment or `.git`
     /// suffix.
-    pub(super) fn for_url(typed: &str, insecure: bool) -> Result<(Self, Url), Failure> {
+    pub(crate) fn for_url(typed: &str, insecure: bool) -> Result<(Self, Url), Error> {
         let typed = typed.trim();
         let url = Url::parse(&if typed.contains("://") { typed.to_owned() } else { format!("https://{typed}") });
         let mut url = url.ok().filter(|url| ["http", "https"].contains(&url.scheme())).ok_or_else(|| {
             let message =
                 "the CI server's address must be the URL of its web interface, such as https://git.example/web";
-            Failure::usage(with_bracket_hint(message.to_owned(), typed))
+            Error::usage(with_bracket_hint(message.to_owned(), typed))
         })?;
         if !url.username().is_empty() || url.password().is_some() {
-            return Err(Failure::usage("the CI server's address must not contain a user name or password"));
+            return Err(Error::usage("the CI server's address must not contain a user name or password"));
         }
         let path = url.path().trim_end_matches('/').trim_end_matches(".git").to_owned();
         url.set_path(&path);
@@ -156,7 +156,7 @@ impl HttpClient {
             builder = builder.tls_certs_only([]);
         }
         let client =
-            builder.build().map_err(|error| Failure::other(format!("cannot use TLS: {}", root_cause(&error))))?;
+            builder.build().map_err(|error| Error::other(format!("cannot use TLS: {}", root_cause(&error))))?;
         let http = Self { client, insecure };
         http.check_transport(&url)?;
         Ok((http, url))
@@ -172,13 +172,13 @@ impl HttpClient {
         )))
     }
 
-    pub(super) fn request(&self, method: Method, url: &str) -> RequestBuilder {
+    pub(crate) fn request(&self, method: Method, url: &str) -> RequestBuilder {
         self.client.request(method, url)
     }
 
     /// Sends a request and parses the JSON response, treating an empty body as `null`. Adds `Authorization: SCHEME
     /// SECRET` unless `scheme` is empty.
-    pub(super) async fn send<T: DeserializeOwned>(
+    pub(crate) async fn send<T: DeserializeOwned>(
         &self,
         request: RequestBuilder,
         (scheme, secret): (&str, &str),
@@ -243,7 +243,7 @@ fn error_from_response(call: &str, response: &Response, body: &[u8], secret: &st
 }
 
 /// Returns `true` if a URL refers to the local machine.
-pub(super) fn is_loopback(url: &Url) -> bool {
+pub(crate) fn is_loopback(url: &Url) -> bool {
     let host = url.host_str().unwrap_or_default();
     let port = url.port_or_known_default().unwrap_or_default();
     remuda_client::transport_is_private(&format!("http://{host}:{port}"))

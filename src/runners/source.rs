@@ -4,14 +4,15 @@
 use std::collections::{BTreeMap, HashMap};
 
 use remuda_daemon::labels::{build_job_key, to_label_value};
+use reqwest::Url;
 use serde::{Deserialize, Serialize};
 
-use super::http::ServerError;
-use super::store::StateStore;
-use crate::error::Failure;
+use crate::error::Error;
+use crate::http::{ServerError, is_loopback};
+use crate::store::StateStore;
 
 /// A CI system that supplies jobs to single-use runners.
-pub(super) trait Source {
+pub(crate) trait Source {
     /// Returns a string that distinguishes this source from others on the machine, such as its URL. It must not contain
     /// secrets.
     fn identity(&self) -> String;
@@ -64,41 +65,55 @@ pub(super) trait Source {
 
 /// The description of a CI system's runner program.
 #[derive(Debug, Default)]
-pub(super) struct RunnerProgram {
+pub struct RunnerProgram {
     /// The program's possible paths within the `--software` directory, which may be followed by a version. Empty if the
     /// user supplies the command.
-    pub(super) relative_paths: &'static [&'static str],
+    pub(crate) relative_paths: &'static [&'static str],
     /// The names or paths under which the program may be installed on a worker.
-    pub(super) installed: Vec<String>,
+    pub(crate) installed: Vec<String>,
     /// The URL of the server that the runner connects to, or empty if there is none.
-    pub(super) server: String,
+    pub server: String,
     /// The programs that most jobs need on the worker.
-    pub(super) needs: &'static [&'static str],
+    pub needs: &'static [&'static str],
     /// The oldest version that supports the flags that the engine passes.
-    pub(super) min_version: [u32; 3],
+    pub min_version: [u32; 3],
+}
+
+impl RunnerProgram {
+    /// Returns `true` if the server's URL refers to the local machine.
+    pub fn has_loopback_server(&self) -> bool {
+        self.server.parse().is_ok_and(|url| is_loopback(&url))
+    }
+
+    /// Returns the server's host, without brackets, and its port. They are empty and zero if there is no server.
+    pub fn server_address(&self) -> (String, u16) {
+        let url = Url::parse(&self.server).ok();
+        let host = url.as_ref().and_then(Url::host_str).unwrap_or_default().trim_matches(['[', ']']);
+        (host.to_owned(), url.as_ref().and_then(Url::port_or_known_default).unwrap_or_default())
+    }
 }
 
 /// A job in the CI system.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Job {
+pub(crate) struct Job {
     /// The job's ID at the server, or empty if the job is not known yet.
-    pub(super) id: String,
+    pub(crate) id: String,
     /// The job's name at the server.
-    pub(super) name: String,
+    pub(crate) name: String,
     /// The job's group. A runner started for one job can take any job in the same group, but no others.
-    pub(super) group: String,
+    pub(crate) group: String,
     /// The labels that the job gets in the Remuda cluster.
-    pub(super) labels: BTreeMap<String, String>,
+    pub(crate) labels: BTreeMap<String, String>,
     /// The amount added to the engine's base priority for this job.
-    pub(super) priority: u32,
+    pub(crate) priority: u32,
     /// The job's result, once it has finished.
-    pub(super) result: Option<JobResult>,
+    pub(crate) result: Option<JobResult>,
 }
 
 impl Job {
     /// Adds a label, converting `text` into a valid label value. An empty value is skipped.
-    pub(super) fn with_label(mut self, key: &str, text: &str) -> Self {
+    pub(crate) fn with_label(mut self, key: &str, text: &str) -> Self {
         let value = to_label_value(text);
         self.labels.extend((!value.is_empty()).then(|| (key.to_owned(), value)));
         self
@@ -106,7 +121,7 @@ impl Job {
 
     /// Gives the job the caches of a repository or pipeline. Use this only if the runner cannot take jobs from
     /// elsewhere, because jobs can leave anything in caches.
-    pub(super) fn with_caches_of(self, server: &str, name: &str) -> Self {
+    pub(crate) fn with_caches_of(self, server: &str, name: &str) -> Self {
         self.with_label(
             "job-key",
             &build_job_key(name, &blake3::hash(format!("runners {server} {name}").as_bytes()).to_hex()),
@@ -114,16 +129,22 @@ impl Job {
     }
 }
 
+/// Returns the repository or pipeline of a CI job. The job's name alone says little, because most are called `build` or
+/// `test`.
+pub fn ci_origin(labels: &HashMap<String, String>) -> Option<&str> {
+    labels.get("repository").or_else(|| labels.get("pipeline")).map(String::as_str)
+}
+
 /// The result of a CI job, as shown in the `job-result` label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum JobResult {
+pub(crate) enum JobResult {
     Succeeded,
     Failed,
     Cancelled,
 }
 
 impl JobResult {
-    pub(super) fn as_str(self) -> &'static str {
+    pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Succeeded => "succeeded",
             Self::Failed => "failed",
@@ -135,53 +156,53 @@ impl JobResult {
 /// The identity and job of a runner. It is passed to the source, and persisted so that a restarted engine can take the
 /// runner over.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct RunnerRegistration {
+pub(crate) struct RunnerRegistration {
     /// The runner's name at the server: its worker's ID plus eight random hex digits. Empty until it has a worker.
-    pub(super) name: String,
+    pub(crate) name: String,
     /// The job that the runner was started for.
-    pub(super) wanted: Job,
+    pub(crate) wanted: Job,
     /// The job that the runner actually took, if any.
-    pub(super) job: Option<Job>,
+    pub(crate) job: Option<Job>,
 }
 
 /// The engine's state that a source may need for a poll.
-pub(super) struct PollRequest<'a> {
+pub(crate) struct PollRequest<'a> {
     /// The maximum number of jobs that the server may assign at a time.
-    pub(super) capacity: usize,
+    pub(crate) capacity: usize,
     /// The runners that have been started on workers.
-    pub(super) runners: Vec<RunnerRegistration>,
-    pub(super) store: &'a StateStore,
+    pub(crate) runners: Vec<RunnerRegistration>,
+    pub(crate) store: &'a StateStore,
 }
 
 /// The jobs that a CI server currently wants to run.
 #[derive(Debug, Default)]
-pub(super) struct JobDemand {
+pub(crate) struct JobDemand {
     /// The known jobs that are waiting for one of our runners, in queue order.
-    pub(super) waiting: Vec<Job>,
+    pub(crate) waiting: Vec<Job>,
     /// The number of further jobs that are known only as a count. It includes running jobs.
-    pub(super) counted: usize,
+    pub(crate) counted: usize,
     /// The placeholder job for a runner that is not started for a specific job.
-    pub(super) any: Job,
+    pub(crate) any: Job,
     /// The jobs that have started or finished, each with the name of its runner.
-    pub(super) taken: Vec<(String, Job)>,
+    pub(crate) taken: Vec<(String, Job)>,
 }
 
 /// The instructions for starting a runner on a worker.
 #[derive(Debug, Default)]
-pub(super) struct LaunchSpec {
+pub(crate) struct LaunchSpec {
     /// A shell script that starts the runner, whose path is in `$program`.
-    pub(super) script: &'static str,
+    pub(crate) script: &'static str,
     /// A command to run instead of the script, if not empty.
-    pub(super) command: Vec<String>,
+    pub(crate) command: Vec<String>,
     /// The runner's environment variables. Secrets must be passed here.
-    pub(super) env: HashMap<String, String>,
+    pub(crate) env: HashMap<String, String>,
     /// The runner's job, if it can only take that one.
-    pub(super) job: Option<Job>,
+    pub(crate) job: Option<Job>,
 }
 
 /// The result of asking a source to dismiss a runner.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Dismissal {
+pub(crate) enum Dismissal {
     /// The server removed the runner and will not give it a job.
     Removed,
     /// The runner exits on this signal, after finishing any job that it has received in the meantime.
@@ -192,7 +213,7 @@ pub(super) enum Dismissal {
 
 /// The status of a runner's job according to the CI server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum JobStatus {
+pub(crate) enum JobStatus {
     /// The server does not say, or the runner still has time to take the job.
     Unknown,
     Running,
@@ -203,16 +224,16 @@ pub(super) enum JobStatus {
 }
 
 /// Builds the environment map for a launch from name and value pairs.
-pub(super) fn env_map<const N: usize>(pairs: [(&str, &str); N]) -> HashMap<String, String> {
+pub(crate) fn env_map<const N: usize>(pairs: [(&str, &str); N]) -> HashMap<String, String> {
     pairs.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
 
 /// Trims the values of `--labels` and drops empty ones. Fails if none are left.
-pub(super) fn parse_runner_labels(typed: &[String]) -> Result<Vec<String>, Failure> {
+pub(crate) fn parse_runner_labels(typed: &[String]) -> Result<Vec<String>, Error> {
     let labels: Vec<String> =
         typed.iter().map(|label| label.trim().to_owned()).filter(|label| !label.is_empty()).collect();
     if labels.is_empty() {
-        Err(Failure::usage("--labels must contain at least one label for workflows to use in `runs-on`"))
+        Err(Error::usage("--labels must contain at least one label for workflows to use in `runs-on`"))
     } else {
         Ok(labels)
     }

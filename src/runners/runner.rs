@@ -16,12 +16,12 @@ use remuda_daemon::escape::line;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::plan::RunnerState;
-use super::source::{Job, RunnerRegistration};
+use crate::plan::RunnerState;
+use crate::source::{Job, RunnerRegistration};
 
 /// A runner's position in its lifecycle.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum RunnerStage {
+pub(crate) enum RunnerStage {
     #[default]
     Leasing,
     Starting,
@@ -32,11 +32,11 @@ pub(super) enum RunnerStage {
 
 /// Measures how long a condition has held continuously across repeated checks.
 #[derive(Debug, Default)]
-pub(super) struct Stopwatch(Cell<Option<Instant>>);
+pub(crate) struct Stopwatch(Cell<Option<Instant>>);
 
 impl Stopwatch {
     /// Records whether the condition holds now. Returns how long it has held, or `None` if it does not.
-    pub(super) fn held_for(&self, holds: bool) -> Option<Duration> {
+    pub(crate) fn held_for(&self, holds: bool) -> Option<Duration> {
         self.0.set(holds.then(|| self.0.get().unwrap_or_else(Instant::now)));
         self.0.get().map(|since| since.elapsed())
     }
@@ -44,8 +44,8 @@ impl Stopwatch {
 
 /// The state of one runner, shared between its lifecycle future and the control loop.
 #[derive(Debug, Default)]
-pub(super) struct Runner {
-    pub(super) registration: RefCell<RunnerRegistration>,
+pub(crate) struct Runner {
+    pub(crate) registration: RefCell<RunnerRegistration>,
     /// The lease of a runner that was taken over from an earlier run of the engine.
     adopted: Option<Lease>,
     stage: Cell<RunnerStage>,
@@ -60,20 +60,20 @@ pub(super) struct Runner {
     tail: RefCell<Vec<u8>>,
     /// Wakes the lifecycle future when the runner gets a job or a result, or is dismissed.
     wakeup: Notify,
-    pub(super) surplus: Stopwatch,
-    pub(super) idle: Stopwatch,
-    pub(super) needed: Stopwatch,
+    pub(crate) surplus: Stopwatch,
+    pub(crate) idle: Stopwatch,
+    pub(crate) needed: Stopwatch,
 }
 
 impl Runner {
-    pub(super) fn new(wanted: Job) -> Self {
+    pub(crate) fn new(wanted: Job) -> Self {
         Self {
             registration: RefCell::new(RunnerRegistration { wanted, ..RunnerRegistration::default() }),
             ..Self::default()
         }
     }
 
-    pub(super) fn adopted(mut registration: RunnerRegistration, lease: Lease) -> Self {
+    pub(crate) fn adopted(mut registration: RunnerRegistration, lease: Lease) -> Self {
         // Earlier releases recorded a refused removal as an empty job.
         let is_removal_refused = registration.job.take_if(|job| *job == Job::default()).is_some();
         Self {
@@ -86,26 +86,26 @@ impl Runner {
         }
     }
 
-    pub(super) fn stage(&self) -> RunnerStage {
+    pub(crate) fn stage(&self) -> RunnerStage {
         self.stage.get()
     }
 
     /// Returns `true` if the runner is running a job, or may be.
-    pub(super) fn is_working(&self) -> bool {
+    pub(crate) fn is_working(&self) -> bool {
         self.stage() == RunnerStage::Started && (self.has_running_job() || self.may_have_job())
     }
 
     /// Returns `true` if the runner has a known job that is not over.
-    pub(super) fn has_running_job(&self) -> bool {
+    pub(crate) fn has_running_job(&self) -> bool {
         !self.has_job_ended.get() && self.registration.borrow().job.as_ref().is_some_and(|job| job.result.is_none())
     }
 
     /// Returns `true` if the source considers the runner busy without having named a job.
-    pub(super) fn may_have_job(&self) -> bool {
+    pub(crate) fn may_have_job(&self) -> bool {
         self.is_removal_refused.get() && self.registration.borrow().job.is_none()
     }
 
-    pub(super) fn state_without_job(&self) -> RunnerState<'static> {
+    pub(crate) fn state_without_job(&self) -> RunnerState<'static> {
         match self.stage() {
             RunnerStage::Started if self.may_have_job() => RunnerState::Busy(""),
             _ if self.is_dismissed.get() || self.is_agent_silent.get() => RunnerState::Leaving,
@@ -117,21 +117,21 @@ impl Runner {
     }
 
     /// Asks the runner to shut down. Does nothing if it has a job.
-    pub(super) fn dismiss(&self) {
+    pub(crate) fn dismiss(&self) {
         if self.job().is_none() && !self.is_dismissed.replace(true) {
             self.wakeup.notify_one();
         }
     }
 
     /// Records the runner's job. A known result is never overwritten, because a poll may return older data.
-    pub(super) fn set_job(&self, job: Job) {
+    pub(crate) fn set_job(&self, job: Job) {
         if self.job().is_none_or(|known| known != job && known.result.is_none()) {
             self.registration.borrow_mut().job = Some(job);
             self.wakeup.notify_one();
         }
     }
 
-    pub(super) fn output_tail(&self) -> String {
+    pub(crate) fn output_tail(&self) -> String {
         let tail = String::from_utf8_lossy(&self.tail.borrow()).split_whitespace().collect::<Vec<_>>().join(" ");
         if tail.is_empty() { "nothing".to_owned() } else { line(&tail).into_owned() }
     }

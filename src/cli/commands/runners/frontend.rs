@@ -1,0 +1,60 @@
+//! Gives the runner engine the same uploads, lease files and exit statuses that `remuda run` uses.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use remuda_client::{Client, Lease, LeaseKey};
+use remuda_runners::{Error, Frontend, SoftwareFiles};
+use remuda_wire::agent::v1::ExitStatus;
+
+use crate::commands::run;
+use crate::error::Failure;
+use crate::project::Project;
+use crate::signals;
+use crate::state::lease_file::{self, LeaseFileContent, LeaseFileGuard};
+
+pub(super) struct CliFrontend;
+
+impl Frontend for CliFrontend {
+    const CANCEL_GRACE_PERIOD: Duration = signals::CANCEL_GRACE_PERIOD;
+
+    type StoredLease = LeaseFileContent;
+    type LeaseGuard = LeaseFileGuard;
+
+    fn default_state_directory() -> Result<PathBuf, Error> {
+        // This only fails if there is no home directory, which is a usage error.
+        let leases = lease_file::default_directory().map_err(|failure| Error::Usage(failure.message()))?;
+        Ok(leases.with_file_name("runners"))
+    }
+
+    fn encode_lease(key: &LeaseKey) -> LeaseFileContent {
+        LeaseFileContent::from_key(key)
+    }
+
+    fn decode_lease(stored: LeaseFileContent, path: &Path) -> Option<LeaseKey> {
+        stored.key(path).ok()
+    }
+
+    fn publish_lease(key: &LeaseKey) -> Option<LeaseFileGuard> {
+        LeaseFileGuard::new(key)
+    }
+
+    async fn upload(client: &Client, lease: &Lease, files: SoftwareFiles) -> Result<(), String> {
+        upload_software(client, lease, files).await.map_err(|failure| failure.message())
+    }
+
+    async fn wait_until_lost(lease: &mut Lease) -> String {
+        run::wait_until_lost(lease).await.message()
+    }
+
+    fn shell_status(exit: &ExitStatus) -> u8 {
+        run::shell_status(exit)
+    }
+}
+
+/// Uploads a runner's software to a worker as a project.
+pub(super) async fn upload_software(client: &Client, lease: &Lease, files: SoftwareFiles) -> Result<(), Failure> {
+    let project = Project::from_entries(files.top, files.entries);
+    let listed = tokio::task::spawn_blocking(move || project.list_files()).await;
+    run::send_project(client, lease, listed.map_err(|error| Failure::other(error.to_string()))??).await
+}

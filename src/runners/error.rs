@@ -1,0 +1,22 @@
+//! The error with which the engine or a provider fails to start.
+
+/// A problem that prevents runners from being started. It displays as a message for the user.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// A setting is invalid, or the CI server rejected it.
+    #[error("{0}")]
+    Usage(String),
+    /// Any other failure.
+    #[error("{0}")]
+    Other(String),
+}
+
+impl Error {
+    pub(crate) fn usage(message: impl Into<String>) -> Self {
+        Self::Usage(message.into())
+    }
+
+    pub(crate) fn other(message: impl Into<String>) -> Self {
+        Self::Other(message.into())
+    }
+}

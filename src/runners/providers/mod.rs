@@ -1,0 +1,88 @@
+//! The supported CI systems. Each module implements `Source`, and [`Provider`] hides which one is in use, so that the
+//! trait and its types stay private to this crate.
+
+mod buildkite;
+mod command;
+mod gitea;
+mod github;
+
+use remuda_client::Client;
+use tokio_util::sync::CancellationToken;
+
+use crate::engine::Engine;
+use crate::error::Error;
+use crate::frontend::Frontend;
+use crate::settings::{BuildkiteSettings, CommandSettings, EngineSettings, GiteaSettings, GithubSettings};
+use crate::source::{RunnerProgram, Source};
+
+/// A configured CI system. Creating one validates its settings and loads its token, but does not contact its server.
+pub struct Provider(AnySource);
+
+enum AnySource {
+    Gitea(Box<gitea::Gitea>),
+    Github(Box<github::Github>),
+    Buildkite(Box<buildkite::Buildkite>),
+    Command(Box<command::CommandSource>),
+}
+
+impl Provider {
+    /// Creates a provider for Gitea Actions.
+    pub fn gitea(settings: &GiteaSettings) -> Result<Self, Error> {
+        Ok(Self(AnySource::Gitea(Box::new(gitea::Gitea::new(settings)?))))
+    }
+
+    /// Creates a provider for GitHub Actions.
+    pub fn github(settings: &GithubSettings) -> Result<Self, Error> {
+        Ok(Self(AnySource::Github(Box::new(github::Github::new(settings)?))))
+    }
+
+    /// Creates a provider for a Buildkite queue.
+    pub fn buildkite(settings: &BuildkiteSettings) -> Result<Self, Error> {
+        Ok(Self(AnySource::Buildkite(Box::new(buildkite::Buildkite::new(settings)?))))
+    }
+
+    /// Creates a provider that keeps a fixed number of runners alive, without a CI server.
+    pub fn command(settings: &CommandSettings) -> Self {
+        Self(AnySource::Command(Box::new(command::CommandSource::new(settings))))
+    }
+
+    /// Describes the CI system's runner program.
+    pub fn program(&self) -> RunnerProgram {
+        match &self.0 {
+            AnySource::Gitea(source) => source.program(),
+            AnySource::Github(source) => source.program(),
+            AnySource::Buildkite(source) => source.program(),
+            AnySource::Command(source) => source.program(),
+        }
+    }
+
+    /// Verifies the server's URL and token, and returns a description of the jobs that would be run.
+    pub async fn connect(&self) -> Result<String, Error> {
+        let connected = match &self.0 {
+            AnySource::Gitea(source) => source.connect().await,
+            AnySource::Github(source) => source.connect().await,
+            AnySource::Buildkite(source) => source.connect().await,
+            AnySource::Command(source) => source.connect().await,
+        };
+        Ok(connected?)
+    }
+
+    /// Runs the CI system's jobs on leased workers until `stop` is cancelled.
+    ///
+    /// # Errors
+    /// Fails if the state directory or the admin address is unusable, or if the server rejects the engine at startup.
+    /// Later failures are logged and retried.
+    pub async fn run<F: Frontend>(
+        self,
+        client: Client,
+        settings: EngineSettings,
+        stop: &CancellationToken,
+    ) -> Result<(), Error> {
+        match self.0 {
+            AnySource::Gitea(source) => Engine::<_, F>::new(client, *source, settings).await?.run(stop).await,
+            AnySource::Github(source) => Engine::<_, F>::new(client, *source, settings).await?.run(stop).await,
+            AnySource::Buildkite(source) => Engine::<_, F>::new(client, *source, settings).await?.run(stop).await,
+            AnySource::Command(source) => Engine::<_, F>::new(client, *source, settings).await?.run(stop).await,
+        }
+    }
+}
