@@ -122,7 +122,7 @@ pub(crate) async fn resolve_worker(client: &Client, text: &str) -> Result<Worker
 
 /// Parses `--job-label KEY=VALUE` arguments into a map.
 pub(crate) fn parse_labels(pairs: &[String]) -> Result<HashMap<String, String>, Failure> {
-    remuda_daemon::labels::parse_labels(pairs).map_err(Failure::usage)
+    remuda_daemon::labels::parse_labels("--job-label", pairs).map_err(Failure::usage)
 }
 
 /// Parses a worker name that includes its pool. Returns `None` for a bare ID, which needs a lookup.

@@ -5,14 +5,14 @@ use std::collections::HashMap;
 /// The maximum length of the name part of a key, so that the name and hash together fit in a label value.
 const MAX_NAME_LEN: usize = 50;
 
-/// Parses `--job-label KEY=VALUE` arguments into a map.
+/// Parses the `KEY=VALUE` arguments of `flag` into a map.
 ///
 /// # Errors
 /// Returns a message for the user if an argument has no `=` or an empty key.
-pub fn parse_labels(pairs: &[String]) -> Result<HashMap<String, String>, String> {
+pub fn parse_labels(flag: &str, pairs: &[String]) -> Result<HashMap<String, String>, String> {
     let one = |pair: &String| match pair.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
-        Some(_) | None => Err(format!("--job-label {pair}: must be KEY=VALUE")),
+        Some(_) | None => Err(format!("{flag} {pair}: must be KEY=VALUE")),
     };
     pairs.iter().map(one).collect()
 }
@@ -38,4 +38,14 @@ fn sanitize(text: &str, max_len: usize) -> String {
     };
     let text: String = text.chars().map(sanitize).collect();
     text[text.len().saturating_sub(max_len)..].trim_matches(['-', '_', '.']).to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_names_the_flag() {
+        assert_eq!(parse_labels("--tags", &["linux".to_owned()]), Err("--tags linux: must be KEY=VALUE".to_owned()));
+    }
 }

@@ -85,7 +85,7 @@ impl Buildkite {
         let (http, url) = HttpClient::for_url(&settings.url, settings.insecure)?;
         let token = Token::load(settings.token_file.as_deref(), "--buildkite-token-file", "BUILDKITE_AGENT_TOKEN")?;
         let tags: Vec<_> = settings.tags.iter().map(|tag| tag.trim().to_owned()).collect();
-        let mut tags = parse_labels(&tags).map_err(Error::usage)?;
+        let mut tags = parse_labels("--tags", &tags).map_err(Error::usage)?;
         tags.insert("queue".to_owned(), settings.queue.clone());
         // Each engine is a separate stack, with a key that stays the same across restarts.
         let own = format!("{} {} {:?} {}", settings.owner, settings.queue, settings.pool, settings.selector);
