@@ -33,13 +33,15 @@ use crate::retry::{Patience, is_transient};
 mod limits {
     use std::time::Duration;
 
-    /// The minimum time allowed for a waiting acquire, however short its wait. It covers a round trip and one election.
+    /// The minimum timeout for an acquire request that waits in the pool's queue, however short its wait. It covers a
+    /// round trip and one leader election.
     pub(super) const MIN_WAITING_ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
     /// The timeout for cancelling an abandoned acquire.
     pub(super) const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
     /// The delay before retrying when the queue is full, unless the cluster suggests a different delay.
     pub(super) const QUEUE_FULL_RETRY_DELAY: Duration = Duration::from_millis(500);
-    /// The maximum number of request ids that a non-waiting acquire uses if the cluster rejects them as too old.
+    /// The maximum number of times that a non-waiting acquire is sent, each time with a new request id, if the cluster
+    /// rejects it as expired (`REQUEST_TOO_OLD`).
     pub(super) const MAX_TOO_OLD_ATTEMPTS: u32 = 2;
 }
 
@@ -51,7 +53,7 @@ pub struct Acquire {
     pub pool: String,
     /// The id of the job that will hold the worker. The caller chooses this id.
     pub job: JobId,
-    /// The labels of the job. The pool's `faults.job_key` setting names the label that groups related jobs.
+    /// The key-value labels of the job. The label named by the pool's `faults.job_key` setting groups related jobs.
     pub job_labels: HashMap<String, String>,
     /// The labels that the worker must have, in Kubernetes selector syntax. An empty selector matches any worker.
     pub selector: String,
@@ -94,15 +96,16 @@ impl Acquire {
         self
     }
 
-    /// Adds a label to the job. The label named by the pool's `faults.job_key` setting is the job key, which groups
-    /// related jobs.
+    /// Adds a key-value label to the job. The label named by the pool's `faults.job_key` setting groups related jobs,
+    /// such as the runs of one CI workflow.
     #[must_use]
     pub fn label(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {
         self.job_labels.insert(key.into(), value.into());
         self
     }
 
-    /// Builds the protobuf request. The caller still has to fill in the holder, the secret hash and the request id.
+    /// Builds the protobuf `AcquireWorkerRequest`. The caller still has to fill in the holder's name, the hash of the
+    /// lease secret and the request id.
     fn request(&self, wait: Duration, count: u32) -> Result<v1::AcquireWorkerRequest, Error> {
         let wait = (!wait.is_zero()).then(|| duration_to_proto("wait", wait)).transpose()?;
         Ok(v1::AcquireWorkerRequest {
@@ -315,8 +318,8 @@ impl Client {
         }
     }
 
-    /// Cancels an acquire so that it can no longer take effect, unless its lease is already held. Returns the state
-    /// that the acquire was in before the cancellation.
+    /// Cancels an acquire request so that it can no longer take effect, unless its lease is already held. Returns the
+    /// state that the request was in before the cancellation.
     async fn cancel_acquire(&self, acquire: &Ticket) -> Result<String, Error> {
         let request = v1::CancelAcquireRequest {
             acquire_request_id: acquire.request_id(),
@@ -350,8 +353,9 @@ fn check_count(granted: &[v1::Lease], count: u32) -> Result<(), Error> {
     Err(Error::own("UPGRADE_UNFINISHED", Code::FailedPrecondition, Outcome::Absent, message))
 }
 
-/// Returns `true` if the acquire waited in the queue until its time ran out. If its replica died just before that,
-/// `error` reports the replica failure or an election, but the cancellation shows that the waiter existed.
+/// Returns `true` if an acquire request waited in the pool's queue until its time ran out. `error` alone may not show
+/// this, because the replica may have died just before the deadline, so this also checks `prior_state`, the state in
+/// which the cancellation found the request.
 fn timed_out_in_queue(error: &Error, prior_state: &str) -> bool {
     prior_state == "WAITER" && is_transient(error)
 }

@@ -52,11 +52,12 @@ impl RoundBackoff {
     /// The longest delay between rounds. A leader whose host has vanished is replaced within about a second, so longer
     /// delays would only prolong the outage.
     const MAX_DELAY: Duration = Duration::from_millis(500);
-    /// The error reasons that replicas return during a leader change.
+    /// The error reasons that replicas return while the cluster is electing a new leader.
     const ELECTION_REASONS: [&str; 7] =
         ["LOG_BEHIND", "NOT_ACCEPTED", "NO_LEADER", "NO_QUORUM", "OUTCOME_UNKNOWN", "SHUTTING_DOWN", "UNATTENDED"];
 
-    /// Returns the delay after a failed round. `error` is the most informative failure of that round.
+    /// Returns how long to wait after a call has failed at every replica, before trying them all again. `error` is the
+    /// most informative of those failures.
     ///
     /// During an election, the delay that a replica suggests is only an upper limit. Any other suggestion means that
     /// the replica is overloaded, so it applies from the first round.

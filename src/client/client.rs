@@ -22,7 +22,8 @@ use crate::streams::Streams;
 
 /// The maximum number of times that a listing is started when its page tokens keep expiring.
 const MAX_LIST_ATTEMPTS: u32 = 3;
-/// The maximum number of request ids that a write uses if the cluster rejects them as too old.
+/// The maximum number of times that a write is sent, each time with a new request id, if the cluster rejects it as
+/// expired (`REQUEST_TOO_OLD`).
 const MAX_WRITE_ATTEMPTS: u32 = 2;
 
 /// A client for a Remuda cluster.
@@ -33,7 +34,8 @@ const MAX_WRITE_ATTEMPTS: u32 = 2;
 #[derive(Clone)]
 pub struct Client {
     pub(crate) inner: Arc<Inner>,
-    /// The shared streams that carry lease calls, or `None` if this client uses unary calls.
+    /// The long-lived gRPC streams over which acquires, renewals and returns are multiplexed, or `None` if this client
+    /// sends them as unary calls.
     streams: Option<Arc<Streams>>,
     /// A human-readable name for the lease holder, sent with each acquire.
     pub(crate) holder: Arc<str>,
@@ -44,7 +46,8 @@ pub(crate) struct Inner {
     pub(crate) clock: LogClock,
     pub(crate) requests: Arc<RequestIdAllocator>,
     pub(crate) leases: LeaseTable,
-    /// Cancelled when the last clone of the client is dropped, which stops background renewal.
+    /// A token that is cancelled when the last clone of the client is dropped, which stops the background renewal of
+    /// leases.
     pub(crate) closed: CancellationToken,
 }
 
@@ -159,7 +162,7 @@ impl Client {
         Ok(self.ask_with(Patience::default(), request).await?.answer)
     }
 
-    /// Sends a read request like [`Client::ask`], using the timeouts in `patience`.
+    /// Sends a read request like [`Client::ask`], but with the given timeouts and retry limits.
     ///
     /// # Errors
     /// Returns the same errors as [`Client::ask`].
@@ -179,7 +182,7 @@ impl Client {
         Ok(self.write_with(Patience::default(), request).await?.answer)
     }
 
-    /// Sends a write request like [`Client::write`], using the timeouts in `patience`.
+    /// Sends a write request like [`Client::write`], but with the given timeouts and retry limits.
     ///
     /// # Errors
     /// Returns the same errors as [`Client::write`].
@@ -215,8 +218,8 @@ impl Client {
         }
     }
 
-    /// Sends a write under the request id of `ticket`. The caller keeps the ticket, so it can refer to the request
-    /// later.
+    /// Sends a write under a request id that the caller has already allocated (`ticket`), so that the caller can refer
+    /// to the request later, for example to cancel it.
     pub(crate) async fn write_with_ticket<R: Write>(
         &self,
         ticket: &Ticket,
@@ -299,21 +302,23 @@ impl Client {
         retry::call(&self.inner.endpoints, &self.inner.clock, purpose, patience, send).await
     }
 
-    /// Allocates a new request id that stays valid for `window` of log time.
+    /// Allocates a request id for a write. The cluster rejects the request once `window` has elapsed on its replicated
+    /// clock (log time).
     pub(crate) async fn allocate_ticket(&self, window: Duration) -> Result<Ticket, Error> {
         let now = self.log_time().await?;
         Ok(self.inner.requests.allocate_ticket(now, window).await)
     }
 
-    /// Allocates a request id for a call that may wait for a long time. The id is outside the client's sequence, so the
-    /// cluster can discard the stored responses of later requests in the meantime.
+    /// Allocates a request id for a call that may wait for a long time. Ordinary ids are numbered and acknowledged in
+    /// order. This one is not, so it does not keep the cluster from discarding the responses that it stores for retries
+    /// of later requests.
     pub(crate) async fn allocate_unsequenced_ticket(&self, window: Duration) -> Result<Ticket, Error> {
         let now = self.log_time().await?;
         Ok(self.inner.requests.allocate_unsequenced_ticket(now, window))
     }
 
-    /// Returns the cluster's log time in milliseconds. Estimates it from a recent response if possible, and otherwise
-    /// asks a replica.
+    /// Returns the time on the cluster's replicated clock (log time), in milliseconds. Estimates it from a recent
+    /// response if possible, and otherwise asks a replica.
     async fn log_time(&self) -> Result<u64, Error> {
         match self.inner.clock.now(BootInstant::now()) {
             Some(now) => Ok(now),
@@ -321,7 +326,7 @@ impl Client {
         }
     }
 
-    /// Asks the cluster for its log time, skipping replicas that do not know it.
+    /// Asks the replicas for the time on the cluster's replicated clock (log time), skipping those that do not know it.
     async fn fetch_log_time(&self) -> Result<u64, Error> {
         let has_log_time =
             |r: &tonic::Response<GetTimeResponse>| r.get_ref().header.as_ref().is_some_and(|h| h.log_time_ms > 0);

@@ -1,5 +1,5 @@
-//! The client's two clocks: the cluster's log time, which is estimated from responses, and the boot clock, which times
-//! leases.
+//! The client's two clocks: an estimate of log time, which is the clock that the leader records in the Raft log, and
+//! the local `CLOCK_BOOTTIME`, which times leases.
 //!
 //! Log time never runs faster than real time. The estimate is the log time in the last response plus the time elapsed
 //! since, so it lags by at most the latency of that response. After an election it can be ahead by as long as log time
@@ -18,34 +18,38 @@ use rustix::time::{ClockId, clock_gettime};
 mod limits {
     use std::time::Duration;
 
-    /// The maximum age of a response that is used to estimate log time. This keeps the clock drift between two machines
-    /// negligible.
+    /// The maximum age of a response whose timestamp is used to estimate the cluster's clock. This keeps the drift
+    /// between the two machines' clocks negligible.
     pub(super) const MAX_RESPONSE_AGE: Duration = Duration::from_secs(30);
     /// The longest timeout, 30 years. Longer timeouts are clamped to it so that deadlines do not overflow.
     pub(super) const MAX_TIMEOUT: Duration = Duration::from_secs(30 * 365 * 86_400);
 }
 
-/// Estimates the cluster's log time from the timestamps in its responses.
+/// Estimates log time, the clock that the leader records in the Raft log, from the timestamps in the cluster's
+/// responses.
 #[derive(Debug, Default)]
 pub(crate) struct LogClock {
-    /// The log time in the most recent response, and the instant at which that response arrived.
+    /// The cluster's timestamp in the most recent response, in milliseconds, and the local instant at which that
+    /// response arrived.
     last: Mutex<Option<(u64, BootInstant)>>,
 }
 
 impl LogClock {
-    /// Records the log time of a response. Ignores zero, which means that the replica does not know the log time.
+    /// Records the cluster's timestamp from a response that arrived at `at`. Ignores zero, which means that the replica
+    /// does not know the cluster's time.
     pub(crate) fn observe(&self, log_time_ms: u64, at: BootInstant) {
         if log_time_ms > 0 {
             *self.last.lock() = Some((log_time_ms, at));
         }
     }
 
-    /// Discards the recorded log time after it has turned out to be wrong.
+    /// Discards the estimate of the cluster's clock, after it has turned out to be wrong.
     pub(crate) fn forget(&self) {
         *self.last.lock() = None;
     }
 
-    /// Returns the estimated log time at `at` in milliseconds, or `None` if there has been no recent response.
+    /// Returns the estimated time on the cluster's clock at the local instant `at`, in milliseconds, or `None` if there
+    /// has been no recent response.
     pub(crate) fn now(&self, at: BootInstant) -> Option<u64> {
         let (last, when) = (*self.last.lock())?;
         let since = at.left(when);

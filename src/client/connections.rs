@@ -25,8 +25,8 @@ use crate::route::Route;
 mod limits {
     /// The maximum number of connections to one replica for each kind of call. Further calls share these connections.
     pub(super) const MAX_CONNECTIONS: usize = 8;
-    /// The number of calls on a connection at which another connection is opened. It is slightly below the replica's
-    /// limit.
+    /// The number of concurrent calls on a connection at which the client opens another connection. It is slightly
+    /// below the replica's limit per connection.
     pub(super) const MAX_CALLS_PER_CONNECTION: usize = 1_000;
     /// The HTTP/2 flow-control window of one watch: the number of bytes that it may leave unread.
     pub(super) const WATCH_STREAM_WINDOW: u32 = 256 << 10;
@@ -39,11 +39,11 @@ mod limits {
 pub enum Purpose {
     /// A short call that a lease depends on, such as a renewal, a return or a cancellation.
     Lease,
-    /// An acquire that stays open until a worker is free.
+    /// An acquire request that waits in the pool's queue, so that the call stays open until a worker is free.
     Wait,
     /// A watch, which stays open and streams events.
     Watch,
-    /// Any other call.
+    /// Any call that is not a lease operation, a waiting acquire or a watch.
     #[default]
     Other,
 }

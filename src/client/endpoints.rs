@@ -57,11 +57,13 @@ struct EndpointSet {
     /// The TLS dialer for all connections, including those to discovered replicas. If it is `None`, connections use
     /// plain text.
     dialer: Option<Dialer>,
-    /// Whether leader hints are prevented from adding endpoints.
+    /// Whether the client uses only its configured endpoints, and does not add the leader addresses that replicas
+    /// report.
     fixed: bool,
     /// Whether to keep using one endpoint until it fails, even if it is not the leader.
     sticky: bool,
-    /// The leader's index in `members`. When this is cleared, `leader_term` still keeps the term of the newest hint.
+    /// The index in `members` of the replica believed to be the leader. When this is cleared, `leader_term` still holds
+    /// the newest Raft term for which a leader was reported.
     leader: Option<usize>,
     leader_term: u64,
     /// The index at which the next round-robin choice starts when the leader cannot be used.
@@ -95,7 +97,8 @@ impl EndpointSet {
         member.failed.is_none_or(has_recovered) && !self.is_foreign(member)
     }
 
-    /// Forgets the leader and the learned endpoints, after the client has moved to another cluster.
+    /// Forgets the leader and the endpoints that were discovered from responses, after the client has switched to
+    /// another cluster.
     fn forget_learned(&mut self, except: &str) {
         self.members.retain(|member| member.url == except || self.identity.is_configured(&member.url));
         self.next = self.members.iter().position(|member| member.url == except).unwrap_or(0);
@@ -196,7 +199,8 @@ impl Endpoints {
             .is_some_and(|(credentials, refused)| credentials.reload_if_refused(refused))
     }
 
-    /// Stops leader hints from adding endpoints to this set.
+    /// Restricts this set to the configured endpoints, so that leader addresses reported by replicas are not added to
+    /// it.
     #[must_use]
     pub fn fixed(mut self) -> Self {
         self.set.get_mut().fixed = true;
@@ -216,7 +220,8 @@ impl Endpoints {
         set.members.iter().map(|m| &m.url).filter(|url| set.identity.is_accepted(url)).cloned().collect()
     }
 
-    /// Returns the leader's URL according to the newest hint, or `None` if the leader is unknown or has failed since.
+    /// Returns the URL of the leader that replicas most recently reported, or `None` if the leader is unknown or has
+    /// failed since.
     pub fn leader(&self) -> Option<String> {
         let set = self.set.lock();
         set.leader.and_then(|i| set.members.get(i)).map(|m| m.url.clone()).filter(|url| set.identity.is_accepted(url))
@@ -302,15 +307,16 @@ impl Endpoints {
         self.set.lock().identity.cluster_id().to_owned()
     }
 
-    /// Returns the lock for checking the cluster id of `url`, or `None` if no check is needed.
+    /// Returns the lock that concurrent calls share while they verify that `url` belongs to the client's cluster, or
+    /// `None` if no verification is needed.
     pub(crate) fn pending_check(&self, url: &str) -> Option<Arc<CheckLock>> {
         let set = self.set.lock();
         let Some(member) = set.members.iter().find(|m| m.url == url) else { return Some(Arc::default()) };
         (!set.identity.is_verified(url, member.connections.closed_count())).then(|| Arc::clone(&member.check))
     }
 
-    /// Records a message that `url` has just sent, and applies its leader hint. Returns `false` if the message came
-    /// from another cluster.
+    /// Records the cluster id and the leader's address from a message that `url` has just sent. Returns `false` if the
+    /// message came from another cluster.
     pub(crate) fn observe(&self, url: &str, sender: Sender<'_>) -> bool {
         let mut set = self.set.lock();
         let Some(member) = set.members.iter().find(|m| m.url == url) else {
@@ -335,9 +341,9 @@ impl Endpoints {
         self.set.lock().identity.record_served(Instant::now());
     }
 
-    /// Applies the leader hint of a message, and returns `true` if the message came from the client's cluster. Unlike
-    /// [`Endpoints::observe`], this concludes nothing about the sender, so it suits stream messages, which may have
-    /// been buffered for a long time.
+    /// Updates the known leader from a message, and returns `true` if the message came from the client's cluster.
+    /// Unlike [`Endpoints::observe`], this records nothing about the endpoint that sent it, so it suits stream
+    /// messages, which may have been buffered for a long time.
     pub(crate) fn follow_leader_hint(&self, sender: Sender<'_>) -> bool {
         let is_ours = !sender.cluster.is_empty() && sender.cluster == self.set.lock().identity.cluster_id();
         if is_ours {
@@ -346,8 +352,8 @@ impl Endpoints {
         is_ours
     }
 
-    /// Records that `endpoint` is the leader in `term`. The hint is ignored if a hint from a later term has already
-    /// been recorded.
+    /// Records a replica's report that `endpoint` is the leader in the Raft term `term`. The report is ignored if a
+    /// leader of a later term is already known.
     pub fn hint(&self, endpoint: &str, term: u64) {
         let mut set = self.set.lock();
         if endpoint.is_empty() || set.sticky || term < set.leader_term {

@@ -38,7 +38,7 @@ pub mod reason {
         TLS_FAILED
         /// No response arrived before the call's deadline.
         DEADLINE_PASSED
-        /// The response came from a proxy or another program instead of a replica.
+        /// The response came from a proxy or another program instead of a Remuda replica.
         TRANSPORT
         /// An endpoint, a name or an id is malformed, so nothing was sent.
         INVALID_FIELD
@@ -185,8 +185,8 @@ impl Error {
         self.0.outcome
     }
 
-    /// Returns `true` if the cluster rejected the request as expired and never executed it. This happens if the
-    /// client's estimate of log time was wrong or the request was sent late, so a new request can succeed.
+    /// Returns `true` if the cluster rejected the request as expired and never executed it. This happens if the client
+    /// misjudged the cluster's clock or sent the request late, so a new request can succeed.
     pub(crate) fn was_too_old(&self) -> bool {
         self.is(reason::REQUEST_TOO_OLD) && self.outcome() == Outcome::Absent
     }
@@ -240,7 +240,8 @@ impl Error {
         self
     }
 
-    /// Replaces the outcome, so that it describes the whole call rather than its last attempt.
+    /// Sets whether the call may have taken effect. The retry loop uses this to account for all attempts of a call, not
+    /// only the last one.
     #[must_use]
     pub(crate) fn with_outcome(mut self, outcome: Outcome) -> Self {
         self.0.outcome = outcome;
@@ -264,12 +265,14 @@ fn caused_by<E: std::error::Error + 'static>(status: &Status) -> bool {
     false
 }
 
-/// Marks a status that this library created before the call was sent. It is attached as the status's source.
+/// A marker for gRPC errors that this library created before the call was sent, so that the call cannot have taken
+/// effect. It is attached as the source of the `Status`.
 #[derive(Debug, thiserror::Error)]
 #[error("nothing was sent")]
 pub(crate) struct UnsentMarker;
 
-/// Returns `true` if a status without an `ErrorInfo` proves that no replica has seen the call.
+/// Returns `true` if a gRPC error that did not come from a replica (it has no `ErrorInfo` details) proves that no
+/// replica has seen the call.
 ///
 /// Other codes do not prove this. HTTP/2 and proxies abort calls in flight with `RESOURCE_EXHAUSTED`,
 /// `PERMISSION_DENIED` and others, and a response that is too large for this client becomes `OUT_OF_RANGE`.

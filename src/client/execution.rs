@@ -39,8 +39,8 @@ pub use attachment::Attachment;
 mod limits {
     use std::time::Duration;
 
-    /// The timeout for one call to an agent. The agent itself waits up to 5 seconds for the revision that granted the
-    /// lease, and up to 10 seconds for the job to start.
+    /// The timeout for one call to a worker's agent. It allows for the agent waiting up to 5 seconds to learn of the
+    /// lease from the cluster, and up to 10 seconds for the job to start.
     pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(20);
     /// The timeout for looking up the agent's current endpoint. It is short so that the lookup does not delay output.
     pub(super) const LEASE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -60,8 +60,8 @@ const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Durat
 /// milliseconds.
 const UNREAD_INPUT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(4), Duration::from_secs(1));
 
-/// How long a call or an attachment waits by default for an unreachable agent, such as one that is restarting. The job
-/// keeps running in the meantime.
+/// The default for how long commands and output streams keep retrying while the worker's agent is unreachable, for
+/// example because it is restarting. The job keeps running in the meantime.
 pub const OUT_OF_REACH: Duration = Duration::from_secs(60);
 
 /// A piece of a command's output, or its exit status. Returned by [`Attachment::next`].
@@ -86,7 +86,7 @@ pub enum Output {
 pub struct Execution {
     client: Client,
     key: LeaseKey,
-    /// The command's id, or `None` for the lease's main command.
+    /// The id that distinguishes this command from others under the same lease, or `None` for the lease's main command.
     id: Option<String>,
     connection: Mutex<AgentConnection>,
     unreachable_timeout: Duration,
@@ -153,7 +153,8 @@ impl Execution {
     }
 
     /// Runs the command in a pseudoterminal of the given size. Input is delivered as if it were typed into the
-    /// terminal, and all output arrives as [`Output::Stdout`]. This is only supported for commands with an id.
+    /// terminal, and all output arrives as [`Output::Stdout`]. This requires a handle from
+    /// [`Client::execution_with_id`].
     #[must_use]
     pub fn at_terminal(self, rows: u16, columns: u16) -> Self {
         Self { terminal: Some(terminal_size(rows, columns)), ..self }
@@ -204,7 +205,8 @@ impl Execution {
         Ok(self.execute_os(command, ExecuteRequest { env, input, ..self.request() }).await?.attached)
     }
 
-    /// Starts the lease's main command and hands the lease over to the agent.
+    /// Starts the lease's main command in the background, and hands the lease over to the worker's agent so that the
+    /// client can exit.
     ///
     /// The agent renews the lease, keeps the files named in `results` together with the output, and returns the worker.
     /// If `detached` is not set in the response, the agent is too old to do this and has only started the command.
@@ -238,7 +240,8 @@ impl Execution {
         Err(Error::own(reason::AGENT_TOO_OLD, Code::Unimplemented, Outcome::Absent, message))
     }
 
-    /// Asks the agent to copy files instead of running a command. This is only supported for commands with an id.
+    /// Asks the worker's agent to copy files instead of running a command. This requires a handle from
+    /// [`Client::execution_with_id`].
     ///
     /// The files are transferred as a stream of `CopyPart` or `ProjectPart` messages, either written to standard input
     /// or read from standard output. Returns `false` if the agent is too old to copy files, in which case it does
@@ -373,8 +376,8 @@ impl Execution {
         Ok(())
     }
 
-    /// Deletes the stored output of a finished command that has an id. The output otherwise takes up disk space on the
-    /// worker until the lease ends.
+    /// Deletes the output that the agent has stored for a finished command, which otherwise takes up disk space on the
+    /// worker until the lease ends. This requires a handle from [`Client::execution_with_id`].
     ///
     /// Returns `false` if a process that the command started is still running.
     ///
@@ -467,9 +470,9 @@ impl Execution {
         }
     }
 
-    /// Adds a hint to the error if an agent at a loopback address denies a lease that the cluster still has. The lease
-    /// contains the address as the worker's host sees it, so on another machine it can lead to an agent of a different
-    /// cluster.
+    /// Adds a hint to the error if an agent at a loopback address rejects a lease that the cluster considers valid. The
+    /// likely cause is that the client runs on a different machine from the worker, so that the address leads to some
+    /// other agent.
     async fn explain_wrong_agent(&self, error: Error) -> Error {
         let is_denied = error.is("STALE_LEASE") || error.is("WORKER_NOT_FOUND");
         let agent = ExecutionEndpoint::parse(&self.connection.lock().endpoint);

@@ -25,8 +25,8 @@ use crate::retry::{is_transient, timeout_error};
 use crate::rpc::Call as _;
 use crate::token::with_task_token;
 
-/// How long the current cluster must go without serving a call before another configured cluster replaces it. This is
-/// longer than an election.
+/// How long the client's cluster must go without serving a call before the client switches to a different cluster at
+/// one of its configured endpoints, as it must after a restore from backup. This is longer than a leader election.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(3);
 /// The timeout for checking an endpoint's cluster id. A replica responds without consulting its leader, so only a hung
 /// process hits this.
@@ -40,7 +40,7 @@ pub(crate) struct Sender<'a> {
     /// The address of the replica's leader, or empty if it knows no leader.
     pub(crate) leader: &'a str,
     pub(crate) leader_term: u64,
-    /// Whether the message shows that the replica's cluster is working.
+    /// Whether the message shows that the replica's cluster is able to serve requests.
     pub(crate) is_serving: bool,
 }
 
@@ -85,7 +85,8 @@ struct ReportedCluster {
     /// cluster.
     cluster: String,
     since: Instant,
-    /// The number of connections to the endpoint that had closed when it last reported the id.
+    /// The endpoint's count of closed connections when it last reported its cluster id. If the count has changed since,
+    /// another process may be listening there, so the id must be checked again.
     closed: u64,
 }
 
@@ -122,7 +123,8 @@ impl ClusterIdentity {
             .is_some_and(|reported| reported.cluster == self.cluster || (is_configured && reported.cluster.is_empty()))
     }
 
-    /// Returns `true` if `url` is known to lead to another cluster, which cannot be a successor of the client's.
+    /// Returns `true` if `url` is known to lead to an unrelated cluster, as opposed to one that may have been restored
+    /// from a backup of the client's cluster. `closed` is the endpoint's current count of closed connections.
     pub(crate) fn is_foreign(&self, url: &str, closed: u64) -> bool {
         self.other_cluster_at(url).is_some_and(|reported| {
             reported.closed == closed && (!self.is_configured(url) || self.served_at > Some(reported.since))
@@ -133,7 +135,8 @@ impl ClusterIdentity {
         self.reported.get(url).filter(|reported| !reported.cluster.is_empty() && reported.cluster != self.cluster)
     }
 
-    /// Records a message from `url`. Returns `false` if it came from another cluster and must be ignored.
+    /// Records the cluster id in a message from `url`. Returns `false` if the message came from another cluster and
+    /// must be ignored.
     pub(crate) fn record(&mut self, url: &str, closed: u64, sender: Sender<'_>, now: Instant) -> bool {
         let has_changed = match self.reported.get_mut(url) {
             Some(reported) if reported.cluster == sender.cluster => {
@@ -187,8 +190,8 @@ impl ClusterIdentity {
     }
 }
 
-/// A lock that lets concurrent calls share one check of an endpoint. It holds the time at which the last check ended,
-/// and its result.
+/// A lock that lets concurrent calls share one check of an endpoint's cluster id. It holds the time at which the last
+/// check ended, and its result.
 pub(crate) type CheckLock = tokio::sync::Mutex<Option<(Instant, Result<bool, Error>)>>;
 
 /// Returns `true` if the chosen endpoint belongs to the client's cluster. Queries the endpoint if that is not yet

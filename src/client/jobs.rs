@@ -18,7 +18,7 @@ use crate::execution::lease_proof;
 use crate::lease::{LeaseKey, Secret};
 use crate::name::WorkerId;
 
-/// How long the agent waits for new output before it responds.
+/// How long the worker's agent holds a read request open while it waits for the command to produce new output.
 const OUTPUT_POLL_TIMEOUT: prost_types::Duration = prost_types::Duration { seconds: 2, nanos: 0 };
 /// The timeout for one call to the agent.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);

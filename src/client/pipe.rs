@@ -37,18 +37,18 @@ pub mod limits {
     /// The maximum size of a response message in bytes. A replica fills a message to a quarter of gRPC's default limit,
     /// but one large response can exceed that.
     pub const ANSWER_BYTES: usize = 16 << 20;
-    /// The number of pending calls at which more are likely to follow immediately. With fewer, delaying a call to batch
-    /// it gains nothing.
+    /// The number of calls in flight on a stream at which the client briefly delays new calls in order to batch them.
+    /// With fewer, more calls are unlikely to follow immediately, so the delay would gain nothing.
     pub(super) const BATCHING_THRESHOLD: usize = 8;
     /// How long to wait before trying again to open a stream to a replica that did not support streams. It may have
     /// been upgraded by then.
     pub(super) const UNSUPPORTED_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 }
 
-/// A batch of responses, each paired with the tag of its call.
+/// A batch of responses from a multiplexed stream, each paired with the numeric tag that identifies its call.
 pub type Tagged<A> = Vec<(u64, Result<A, Status>)>;
 
-/// Describes one kind of call stream: its message types and how to open it.
+/// Describes one kind of gRPC stream that multiplexes calls: its message types and how to open it.
 pub trait Calls: Send + Sync + 'static {
     /// A single call, including the tag that matches it to its response.
     type Call: Message + 'static;

@@ -33,7 +33,7 @@ use crate::route::UNIX_SOCKET_PREFIX;
 mod limits {
     use std::time::Duration;
 
-    /// How long to wait for an agent before also requesting another worker.
+    /// How long to wait for the agent of a newly leased worker to respond before also requesting a replacement worker.
     pub(super) const AGENT_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
     /// The maximum number of workers that are replaced in one acquire. If this many agents in a row are unreachable,
     /// the network is at fault. Without a limit the search would cycle through the pool forever, since returned workers
@@ -41,7 +41,8 @@ mod limits {
     pub(super) const MAX_REPLACEMENTS: u32 = 5;
     /// The timeout for returning an unused worker. After it, the lease is left to expire.
     pub(super) const RETURN_TIMEOUT: Duration = Duration::from_secs(5);
-    /// The delay before background renewal starts. It must be well below the shortest lease, which lasts one second.
+    /// How long after a grant the client starts renewing the lease in the background. It must be well below the
+    /// shortest lease, which lasts one second.
     pub(super) const RENEWAL_DELAY: Duration = Duration::from_millis(200);
     /// The time within which the cluster notices that an agent has stopped responding.
     pub(super) const SILENCE_DETECTION_DELAY: Duration = Duration::from_secs(10);
@@ -237,7 +238,7 @@ enum AgentCheck {
     Reachable,
     /// A replacement worker was granted, and its agent responded.
     Replaced(Box<(UnusedLease, v1::Lease)>),
-    /// No agent responded.
+    /// Neither the worker's agent nor that of a replacement worker responded.
     Unreachable,
 }
 
@@ -251,7 +252,8 @@ struct UnusedLease {
     client: Client,
     lease: Lease,
     settled: bool,
-    /// The outcome that a cluster below feature level 4 records when the worker is returned.
+    /// The job outcome to report when the unused worker is returned to a cluster that is too old to record it as unused
+    /// (below feature level 4).
     outcome: JobOutcome,
 }
 

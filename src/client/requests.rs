@@ -31,10 +31,11 @@ pub(crate) mod limits {
     /// How long after its creation a request may still be executed. This is much longer than a call is retried, and
     /// much shorter than the ten minutes that the cluster allows.
     pub(crate) const REQUEST_LIFETIME: Duration = Duration::from_secs(60);
-    /// The maximum distance from the lowest open sequence number to a new one. The cluster stores 4,096 responses per
-    /// client.
+    /// The maximum difference between the sequence numbers of the oldest unfinished request and a new one. It is below
+    /// the 4,096 responses per client that the cluster stores for retries.
     pub(crate) const MAX_SEQUENCE_SPAN: u64 = 4_000;
-    /// The length of a client id. With a `/` and 19 digits, it fits the 36 characters that a request id may have.
+    /// The length of the random client id that begins each request id. With a `/` and 19 digits, it fits the 36
+    /// characters that a request id may have.
     pub(crate) const CLIENT_ID_CHARS: usize = 16;
 }
 
@@ -43,8 +44,8 @@ pub(crate) mod limits {
 pub(crate) struct RequestIdAllocator {
     client_id: String,
     open: Mutex<SequenceState>,
-    /// Wakes requests that are waiting for room in the sequence. It is notified once for each number that becomes
-    /// available.
+    /// Wakes requests that are waiting for a sequence number because older requests are still unfinished. It is
+    /// notified once for each number that becomes available.
     closed: Notify,
 }
 
@@ -52,9 +53,9 @@ pub(crate) struct RequestIdAllocator {
 struct SequenceState {
     next: u64,
     open: BTreeSet<u64>,
-    /// Whether any request has had to wait for the lowest sequence number to close.
+    /// Whether any request has had to wait for the oldest unfinished request to end before getting a sequence number.
     has_waiters: bool,
-    /// The number of ids that have been allocated outside the sequence.
+    /// The number of request ids that have been allocated to long-waiting requests, which do not use sequence numbers.
     separate: u64,
 }
 
@@ -63,7 +64,8 @@ impl SequenceState {
         self.open.first().copied().unwrap_or(self.next)
     }
 
-    /// Opens the next sequence number, or returns `None` if it is too far above the lowest open one.
+    /// Allocates the next sequence number and marks it as unfinished. Returns `None` if it would be too far ahead of
+    /// the oldest unfinished request.
     fn open_next_sequence(&mut self) -> Option<u64> {
         let sequence = self.next;
         if sequence - self.lowest_open() >= limits::MAX_SEQUENCE_SPAN {
@@ -85,8 +87,8 @@ impl RequestIdAllocator {
         Arc::new(Self { client_id, open: Mutex::new(open), closed: Notify::new() })
     }
 
-    /// Allocates the next sequence number for a request created at log time `now_ms`. Waits if older requests leave no
-    /// room for it.
+    /// Allocates a request id with the next sequence number. `now_ms` is the time on the cluster's clock, and the
+    /// request expires `window` later. Waits if the oldest unfinished request is too far behind.
     pub(crate) async fn allocate_ticket(self: &Arc<Self>, now_ms: u64, window: Duration) -> Ticket {
         let sequence = loop {
             let begun = self.open.lock().open_next_sequence();
@@ -99,7 +101,8 @@ impl RequestIdAllocator {
         self.new_ticket(RequestNumber::Sequenced(sequence), now_ms, window)
     }
 
-    /// Allocates an id outside the sequence, for a request created at log time `now_ms` that may wait for a long time.
+    /// Allocates a request id without a sequence number, for a request that may wait for a long time and would hold up
+    /// later ones. `now_ms` is the time on the cluster's clock, and the request expires `window` later.
     pub(crate) fn allocate_unsequenced_ticket(self: &Arc<Self>, now_ms: u64, window: Duration) -> Ticket {
         let number = {
             let mut open = self.open.lock();
@@ -138,9 +141,11 @@ pub(crate) struct Ticket {
 /// The numeric part of a request id.
 #[derive(Debug, Clone, Copy)]
 enum RequestNumber {
-    /// A number in the client's sequence.
+    /// A sequence number. The client acknowledges the responses to these requests in order, so that the cluster can
+    /// discard them.
     Sequenced(u64),
-    /// A number outside the sequence, for a request that may wait for a long time.
+    /// A number from a separate counter, for a request that may wait for so long that it would hold up the
+    /// acknowledgement of later requests.
     Separate(u64),
 }
 
@@ -154,7 +159,7 @@ impl Ticket {
         }
     }
 
-    /// Returns the log time after which the cluster rejects the request.
+    /// Returns the time after which the cluster rejects the request, in milliseconds on the cluster's clock.
     pub(crate) fn not_after_ms(&self) -> u64 {
         self.not_after_ms
     }

@@ -40,7 +40,8 @@ mod limits {
     pub(super) const DEFAULT_CALL_TIMEOUT: Duration = Duration::from_secs(10);
     /// The default timeout for one attempt. A replica that takes longer is assumed to be stopped or partitioned.
     pub(super) const DEFAULT_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(2_500);
-    /// The time that a waiting call gets in addition to its wait. It covers a round trip and one election.
+    /// The extra time allowed for a call that the replica holds open, such as a waiting acquire, on top of the
+    /// requested wait. It covers a round trip and one leader election.
     pub(super) const WAIT_MARGIN: Duration = Duration::from_secs(5);
 }
 
@@ -50,8 +51,9 @@ const DISK_LOW: &str = "DISK_LOW";
 /// The reason with which an older replica refuses a call that it does not support. During an upgrade, other replicas
 /// may support it.
 const UNKNOWN_METHOD: &str = "UNKNOWN_METHOD";
-/// The refusals that a replica gives without consulting the stored response to the request, or after discarding it. An
-/// earlier attempt may therefore have taken effect, or may still do so.
+/// The error reasons that do not prove that a write had no effect. A replica returns them without checking whether it
+/// has already executed the request, or after discarding that record, so an earlier attempt may have taken effect or
+/// may still do so.
 const INCONCLUSIVE_REFUSALS: [&str; 11] = [
     reason::REQUEST_TOO_OLD,
     DISK_LOW,
@@ -124,7 +126,8 @@ impl Patience {
     }
 }
 
-/// A response with a header, which identifies the replica that sent it and the revision that it reflects.
+/// A response message with a `ResponseHeader`, which identifies the replica that sent it and the Raft log position that
+/// it reflects.
 pub trait Headed {
     /// Returns the response's header, or `None` if it has none.
     fn header(&self) -> Option<&ResponseHeader>;
@@ -235,8 +238,8 @@ where
     }
 }
 
-/// Records a response from an endpoint that has passed its cluster check. Returns `false` if the response came from
-/// another cluster anyway.
+/// Records the cluster id and leader that an already verified endpoint reported in a response. Returns `false` if the
+/// response came from another cluster after all.
 fn record_sender(endpoints: &Endpoints, url: &str, sender: Sender<'_>) -> bool {
     if sender.cluster.is_empty() {
         // Responses on a call stream do not repeat the cluster id.
@@ -269,7 +272,7 @@ struct Round {
     tls_failures: usize,
     /// The refusal from a replica that does not support the call or is low on disk space.
     unable: Option<Error>,
-    /// The error of a replica that responded but cannot serve the call yet.
+    /// The error from a replica that responded in this round but is temporarily unable to serve the call.
     busy: Option<Error>,
 }
 
@@ -337,7 +340,7 @@ impl<'a> Retry<'a> {
         if self.attempts >= self.patience.attempts { Err(self.give_up()) } else { Ok(()) }
     }
 
-    /// Waits before another round, or returns the call's error if another round cannot help.
+    /// Backs off after every endpoint has been tried, or returns the call's error if trying them again cannot help.
     async fn wait_for_next_round(&mut self) -> Result<(), Error> {
         let remaining = self.deadline.saturating_duration_since(Instant::now());
         // Every replica that responded lacks the method or disk space. Endpoints that are down may stay down, so do not
@@ -355,8 +358,8 @@ impl<'a> Retry<'a> {
         Ok(())
     }
 
-    /// Adjusts the outcome of a final error to account for earlier attempts. A refusal that ignores the request's
-    /// stored response says nothing about earlier attempts, and an error from a proxy says nothing about this attempt
+    /// Marks a call's final error as "may have taken effect" where it does not rule that out. Some refusals say nothing
+    /// about earlier attempts that got no response, and an error from a proxy says nothing about the last attempt
     /// either.
     fn with_final_outcome(&mut self, error: Error) -> Error {
         if !error.said_by_cluster() {

@@ -19,8 +19,8 @@ use crate::retry::Patience;
 mod limits {
     use std::time::Duration;
 
-    /// The timeout for committing a return. It is longer than for other calls, because a worker that is not returned
-    /// stays unavailable until its lease expires.
+    /// The timeout for the write that ends a lease and starts returning its worker. It is longer than for other calls,
+    /// because a worker that is not returned stays unavailable until its lease expires.
     pub(super) const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
     /// How long [`Client::return_worker_to_pool`](super::Client::return_worker_to_pool) waits for the cleaning. This
     /// covers a pool's default number of cleaning attempts and the delays between them.
@@ -47,7 +47,7 @@ pub enum WorkerReturnError {
     /// The worker did not pass its cleaning or health checks, and is now in the Maintenance state.
     #[error("{return_name} ended in Maintenance: {}", state_reasons::with(.reason, .evidence))]
     Maintenance {
-        /// The resource name of the return.
+        /// The resource name of the return operation, `pools/{pool}/workers/{worker}/returns/{return}`.
         return_name: String,
         /// The machine-readable reason for which the worker is in Maintenance.
         reason: String,
@@ -57,10 +57,11 @@ pub enum WorkerReturnError {
     /// The worker's agent stopped responding. When it reconnects, the worker is cleaned before it is leased again.
     #[error("{return_name} ended because the worker's agent was lost")]
     Lost {
-        /// The resource name of the return.
+        /// The resource name of the return operation, `pools/{pool}/workers/{worker}/returns/{return}`.
         return_name: String,
     },
-    /// The return did not finish in time. If it was committed, it continues without this client.
+    /// The worker was not returned and cleaned before the timeout. If the cluster has committed the request, it
+    /// finishes the return without this client.
     #[error("{return_name} did not end in time: {last}")]
     Unfinished {
         /// The resource name of the return. If `committed` is `false`, this is the worker's name instead; check that
@@ -71,7 +72,7 @@ pub enum WorkerReturnError {
         /// The last error that occurred before the client gave up.
         last: Error,
     },
-    /// The cluster refused the return.
+    /// The cluster refused the request to return the worker.
     #[error(transparent)]
     Refused(Error),
 }
@@ -133,8 +134,9 @@ impl Client {
         self.return_unused_or(key, JobOutcome::Success).await
     }
 
-    /// Starts a return like [`Client::return_unused`], but a cluster below feature level 4 records the outcome
-    /// `fallback`, which must be `Success` or `Failure`.
+    /// Starts returning a worker on which nothing was started, like [`Client::return_unused`]. A cluster that is too
+    /// old to record the lease as unused (below feature level 4) records the job outcome `fallback` instead, which must
+    /// be `Success` or `Failure`.
     ///
     /// # Errors
     /// See [`WorkerReturnError`]. This method does not report cleaning failures.
@@ -166,7 +168,8 @@ impl Client {
         }
     }
 
-    /// Waits up to `timeout` for the return `name` to finish, and fails unless the worker was found clean.
+    /// Waits up to `timeout` for a returned worker to be cleaned and checked, and fails unless it was found clean.
+    /// `name` is the resource name from [`Client::begin_return`].
     ///
     /// # Errors
     /// See [`WorkerReturnError`] for the ways in which a return can fail.
@@ -188,8 +191,8 @@ impl Client {
         }
     }
 
-    /// Waits up to `timeout` for the return `name` to finish, and returns its record. The record shows an unfinished
-    /// return if the time ran out.
+    /// Waits up to `timeout` for a returned worker to be cleaned and checked, and returns the record of that operation,
+    /// which is still unfinished if the time ran out. `name` is the resource name from [`Client::begin_return`].
     ///
     /// # Errors
     /// Returns `RETURN_NOT_FOUND` if there is no such return. Also fails if no replica responds.

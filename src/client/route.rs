@@ -15,8 +15,8 @@ mod limits {
 
     /// The timeout for connecting. On a local network this takes milliseconds, so a slower host is assumed to be down.
     pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-    /// The interval between keep-alive pings while calls are open. A waiting acquire must move to another replica
-    /// within 10 seconds, or the cluster drops its waiter.
+    /// The interval between keep-alive pings while calls are open. It is short because a waiting acquire loses its
+    /// place in the queue unless it moves from a dead replica to another one within 10 seconds.
     pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
     /// How long a peer has to respond to a ping before it is considered dead.
     pub(super) const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -90,8 +90,8 @@ impl Route {
     }
 }
 
-/// Converts an endpoint as a user writes it to a URL. If `secure` is `true`, `http` becomes `https`, so that neither a
-/// hint nor an old setting can make a client with a CA use plain text.
+/// Converts an endpoint as a user writes it to a URL. If `secure` is `true`, `http` becomes `https`, so that neither an
+/// address reported by a replica nor an old setting can make a TLS client use plain text.
 pub(crate) fn normalize_url(endpoint: &str, secure: bool) -> String {
     let endpoint = endpoint.trim();
     if endpoint.starts_with(UNIX_SOCKET_PREFIX) {

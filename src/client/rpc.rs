@@ -20,7 +20,8 @@ pub trait Call: Clone + Send + Sync + 'static {
     /// The response message of the call.
     type Answer: Headed + Send + 'static;
 
-    /// Whether the call can be sent over a shared stream.
+    /// Whether the call can be multiplexed with others over a long-lived gRPC stream, instead of being sent as a unary
+    /// call.
     const STREAMED: bool = false;
 
     /// Returns the kind of connection that the call needs.

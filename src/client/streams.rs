@@ -1,5 +1,5 @@
-//! Sends lease calls over shared streams. There is one stream per replica in use, which outside of elections is just
-//! the leader.
+//! Multiplexes acquires, renewals, returns and cancellations over long-lived gRPC streams. There is one stream per
+//! replica in use, which outside of elections is just the leader.
 //!
 //! A streamed call is an ordinary attempt. `retry.rs` chooses the replica, and resends the call under the same request
 //! id if the stream breaks or the error is transient. A call that was in flight when the leader died therefore gets its
@@ -22,7 +22,7 @@ use crate::retry::Attempt;
 use crate::rpc::Call;
 use crate::token::signed;
 
-/// The lease call streams of one client.
+/// The gRPC streams over which one client multiplexes its acquires, renewals, returns and cancellations.
 pub(crate) struct Streams {
     client: Weak<Inner>,
     pipes: Pipes<LeaseCalls>,
@@ -47,7 +47,8 @@ impl Streams {
             .ok_or_else(|| Status::internal("the response belongs to a different kind of call"))
     }
 
-    /// Returns the stream to the attempt's replica. It uses the lease connection, where waiting calls cannot block it.
+    /// Returns the multiplexed stream to the replica chosen for `attempt`. The stream uses the connection that is
+    /// reserved for short lease calls, so waiting acquires cannot block it.
     fn stream_for(&self, attempt: &Attempt) -> Option<Arc<Pipe<LeaseCalls>>> {
         self.pipes.get_or_open(&attempt.url, || {
             let client = self.client.upgrade()?;
@@ -56,8 +57,8 @@ impl Streams {
         })
     }
 
-    /// Returns a callback that updates the client's leader hint and log time from response headers. It does nothing
-    /// once the client has been dropped.
+    /// Returns a callback that updates the client's known leader and its estimate of the cluster's clock from response
+    /// headers. The callback does nothing once the client has been dropped.
     fn header_observer(&self) -> Box<dyn Fn(&ResponseHeader) + Send> {
         let client = Weak::clone(&self.client);
         Box::new(move |header| {

@@ -28,7 +28,8 @@ use crate::token::{TokenHeader, signed, with_task_token};
 mod limits {
     use std::time::Duration;
 
-    /// The interval at which the replica is asked to send bookmarks, which keep the resume token fresh.
+    /// The interval at which the replica is asked to send bookmarks, which are progress markers that keep the watch's
+    /// resume token up to date while there are no events.
     pub(super) const BOOKMARK_INTERVAL: Duration = Duration::from_secs(2);
     /// How long a stream may send neither events nor bookmarks before it is considered dead, even if its connection is
     /// open.
@@ -45,7 +46,7 @@ pub enum From {
     /// Start with the next event that occurs.
     #[default]
     Now,
-    /// Start with the events of this revision.
+    /// Start with the events at this revision (position in the Raft log).
     Revision(u64),
     /// Resume after the [`Part`] that carried this token.
     Token(String),
@@ -72,14 +73,15 @@ pub struct WatchOptions {
 /// An item that a watch delivers. Returned by [`Changes::next`].
 #[derive(Debug, Clone, PartialEq)]
 pub enum Part {
-    /// All the events of one revision that match the watch's filters.
+    /// All the events of one revision (Raft log entry) that match the watch's filters.
     Events {
         /// The events, in the order in which they occurred.
         events: Vec<Event>,
         /// The token that resumes the watch after these events.
         token: String,
     },
-    /// A batch of the initial worker listing, which reflects a single revision. Only sent with [`From::Workers`].
+    /// A batch from the initial listing of all workers, which is a consistent snapshot. Only sent with
+    /// [`From::Workers`].
     Workers {
         /// The workers in this batch.
         workers: Vec<Worker>,
@@ -89,7 +91,7 @@ pub enum Part {
     },
     /// A progress marker: all events up to `revision` have been delivered.
     Bookmark {
-        /// The revision that the watch has reached.
+        /// The revision (position in the Raft log) that the watch has reached.
         revision: u64,
         /// The token that resumes the watch after this revision.
         token: String,
@@ -109,9 +111,9 @@ pub struct Changes {
     stream: Option<(String, Streaming<WatchEventsResponse>, InFlightGuard)>,
     /// The access token with which the current stream was opened.
     access_token: Option<TokenHeader>,
-    /// The token that resumes the watch after the last part that was delivered.
+    /// The token that resumes the watch after the last item that was delivered to the caller.
     token: Option<String>,
-    /// The highest revision that has been delivered or covered by a bookmark.
+    /// The highest revision (position in the Raft log) up to which all events have been delivered to the caller.
     delivered_revision: u64,
     /// Buffers the events of a revision that spans several messages, until its last message arrives.
     partial_events: Vec<Event>,
@@ -151,8 +153,9 @@ impl Client {
 }
 
 impl Changes {
-    /// Returns the next part, or `None` when a watch with [`WatchOptions::no_follow`] has reached its end. This method
-    /// is cancel safe: dropping its future loses no events.
+    /// Returns the next batch of events, batch of workers or progress marker, or `None` when a watch with
+    /// [`WatchOptions::no_follow`] has reached its end. This method is cancel safe: dropping its future loses no
+    /// events.
     ///
     /// # Errors
     /// Returns `REVISION_COMPACTED` if the cluster no longer has the requested events, which ends the watch. Returns a
@@ -209,7 +212,7 @@ impl Changes {
         None
     }
 
-    /// Returns the token that resumes the watch after the last part delivered, or `None` if there is no token yet.
+    /// Returns the token that resumes the watch after the last item delivered, or `None` if there is no token yet.
     pub fn token(&self) -> Option<&str> {
         self.token.as_deref()
     }

@@ -18,7 +18,8 @@ pub struct Attachment<'a> {
     stream: Option<Streaming<AttachExecutionResponse>>,
     stdout: u64,
     stderr: u64,
-    /// Output that follows a gap. It is held back until the gap has been reported.
+    /// Output that arrived after some bytes were lost. It is held back until the loss has been reported as
+    /// [`Output::Dropped`].
     pending: Option<Output>,
     backoff: Backoff,
     /// The time at which the agent became unreachable. An open stream counts as reachable, even if the command prints

@@ -30,15 +30,17 @@ use crate::name::{JobId, WorkerId};
 mod limits {
     use std::time::Duration;
 
-    /// The safety margin subtracted from each granted duration. It is one tick of the leader's log time, by which a
-    /// timestamp may lag.
+    /// The interval at which the leader advances the cluster's clock. A timestamp may lag by this much, so the client
+    /// subtracts it from each lease's duration as a safety margin.
     pub(super) const LOG_TIME_TICK: Duration = Duration::from_millis(100);
-    /// The granted duration is divided by this to get a further safety margin, which allows for clock drift.
+    /// The divisor that gives the safety margin for clock drift: the client treats a lease as 1/100 shorter than was
+    /// granted.
     pub(super) const CLOCK_DRIFT_DIVISOR: u32 = 100;
-    /// The renewal interval for a lease whose job was interrupted. These renewals only serve to find out when the lease
-    /// ends.
+    /// The renewal interval for a lease whose job is gone, for example because its host restarted. These renewals only
+    /// serve to find out when the lease ends.
     pub(super) const INTERRUPTED_RENEW_INTERVAL: Duration = Duration::from_secs(5);
-    /// The number of leading bytes of a secret that identify its cluster. The remaining 192 bits are random.
+    /// The number of leading bytes of a lease secret that identify the cluster that it is for. The remaining 192 bits
+    /// are random.
     pub(super) const CLUSTER_PREFIX_BYTES: usize = 8;
 }
 
@@ -97,7 +99,7 @@ impl Secret {
         &self.0
     }
 
-    /// Returns the SHA-256 hash of the secret, which is what the cluster stores.
+    /// Returns the SHA-256 hash of the lease secret. The cluster stores this hash instead of the secret.
     pub fn sha256(&self) -> Vec<u8> {
         Sha256::digest(self.0).to_vec()
     }
@@ -116,7 +118,7 @@ pub struct LeaseKey {
     pub worker: WorkerId,
     /// The job that holds the lease.
     pub job: JobId,
-    /// The lease's fencing token.
+    /// The lease's fencing token: a number that is higher for each later lease.
     pub epoch: u64,
     /// The secret that proves ownership of the lease.
     pub secret: Secret,
@@ -140,7 +142,8 @@ pub struct Standing {
     /// Whether the job has been lost while the lease still exists, for example because its host restarted. If so,
     /// return the worker.
     pub interrupted: bool,
-    /// The operator and reason, if an operator is draining the worker. The drain will end the lease.
+    /// The operator who is draining the worker (taking it out of service) and their reason, or `None` if it is not
+    /// being drained. The drain will end the lease.
     pub draining: Option<v1::Cordon>,
     /// The reason why the lease ended, or `None` if it has not ended.
     pub ended: Option<Ended>,
@@ -167,8 +170,8 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// Creates a handle for a lease that this client does not hold, such as the lease of a job that it visits. The
-    /// lease is not renewed, and its status never changes.
+    /// Creates a handle for a lease that this client does not hold, such as that of a job that it accesses through
+    /// [`Client::visit`](crate::Client::visit). The lease is not renewed, and its status never changes.
     pub fn visited(key: LeaseKey) -> Self {
         let held = HeldLease::new(key);
         Self { status_receiver: held.standing.subscribe(), held }
@@ -337,7 +340,7 @@ impl LeaseTable {
         }
     }
 
-    /// Returns the time until the earliest `held_until` of `leases`, or `None` if none of them has one.
+    /// Returns the time until the first of `leases` may expire, or `None` if no expiry time is known for any of them.
     fn shortest_remaining(leases: &[Arc<HeldLease>]) -> Option<Duration> {
         let now = BootInstant::now();
         leases.iter().filter_map(|held| held.standing.borrow().held_until).map(|until| until.left(now)).min()

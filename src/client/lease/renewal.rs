@@ -29,14 +29,15 @@ mod limits {
     /// The timeout for all attempts of one renewal. It is short so that the next renewal can include leases that became
     /// due in the meantime.
     pub(super) const RENEWAL_TIMEOUT: Duration = Duration::from_secs(5);
-    /// The remaining time of the most urgent lease is divided by this to get the timeout of one attempt. An
-    /// unresponsive replica then leaves time to try the others.
+    /// The divisor that gives the timeout of one renewal attempt: a quarter of the time left on the lease that expires
+    /// first. If a replica does not respond, there is then still time to try the others.
     pub(super) const ATTEMPT_TIMEOUT_DIVISOR: u32 = 4;
-    /// The minimum timeout of one attempt, which has to allow for a Raft commit.
+    /// The minimum timeout of one attempt to renew leases, which has to allow for a Raft commit.
     pub(super) const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(300);
     /// The delay before retrying a renewal that got no response.
     pub(super) const RETRY_DELAY: Duration = Duration::from_millis(200);
-    /// The longest time to sleep before reading the boot clock again.
+    /// The longest time that the renewal task sleeps before reading `CLOCK_BOOTTIME` again, so that it soon notices
+    /// time that passed while the machine was suspended.
     pub(super) const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(2);
 }
 
