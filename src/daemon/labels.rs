@@ -1,8 +1,9 @@
-//! Builds job labels and job keys from user-supplied text.
+//! Builds job labels from user-supplied text, including the job key, which is the label that groups related jobs.
 
 use std::collections::HashMap;
 
-/// The maximum length of the name part of a key, so that the name and hash together fit in a label value.
+/// The maximum length of the readable part of a job key (the label that groups related jobs), chosen so that it fits in
+/// a label value together with its hash suffix.
 const MAX_NAME_LEN: usize = 50;
 
 /// Parses the `KEY=VALUE` arguments of `flag` into a map.
@@ -17,7 +18,8 @@ pub fn parse_labels(flag: &str, pairs: &[String]) -> Result<HashMap<String, Stri
     pairs.iter().map(one).collect()
 }
 
-/// Builds a job key from a readable name and a hash that makes it unique. The hash must have at least eight hex digits.
+/// Builds a job key, the label value that groups related jobs, from a readable name and a hash that makes it unique.
+/// The hash must have at least eight hex digits.
 pub fn build_job_key(name: &str, hex_hash: &str) -> String {
     let name = sanitize(name, MAX_NAME_LEN);
     format!("{}-{}", if name.is_empty() { "project" } else { &name }, &hex_hash[..8])

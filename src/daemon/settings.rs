@@ -44,13 +44,13 @@ pub struct Key {
     pub path: &'static str,
     /// The type of the value and the constraints on it.
     pub form: Form,
-    /// The behavior when no layer sets this key.
+    /// The behavior when this setting is not given in the file, an environment variable or a flag.
     pub unset: Unset,
     /// The description shown to users.
     pub meaning: &'static str,
 }
 
-/// The behavior of a setting that no layer sets.
+/// The behavior of a setting that is not given in the file, an environment variable or a flag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unset {
     /// The setting is required, and the process does not start without it.
@@ -227,7 +227,7 @@ impl Schema {
         self.keys.iter().find(|key| key.path == path)
     }
 
-    /// Returns `true` if the key `path` belongs to the entries of a list of tables.
+    /// Returns `true` if the setting `path` is a field inside a TOML array of tables.
     fn is_nested(&self, path: &str) -> bool {
         let lists = self.keys.iter().filter(|key| matches!(key.form, Form::Tables));
         lists.map(|list| list.path).any(|list| path.strip_prefix(list).is_some_and(|rest| rest.starts_with('.')))
@@ -280,8 +280,8 @@ impl Settings {
         self.origins.insert(key.to_owned(), origin);
     }
 
-    /// Creates a problem for `key`, located where the key was set or else where its closest enclosing table or list
-    /// was.
+    /// Creates a validation error for the setting `key`. The error points to where the key was set or, failing that, to
+    /// its closest enclosing table or list.
     fn problem(&self, key: &str, problem: String) -> Problem {
         let mut enclosing = key;
         let origin = loop {

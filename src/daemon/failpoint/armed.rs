@@ -33,7 +33,8 @@ impl Action {
 #[derive(Debug)]
 pub(super) struct Failpoint {
     pub(super) action: Action,
-    /// The number of the only hit that triggers the action, counted from 1. If `None`, every hit does.
+    /// If set, the action triggers only the Nth time that the failpoint is reached, counting from 1. If `None`, it
+    /// triggers every time.
     pub(super) only: Option<u64>,
     hits: AtomicU64,
 }
@@ -69,8 +70,8 @@ fn triggered_action(name: &'static str) -> Option<Action> {
     failpoint.only.is_none_or(|only| only == hits).then_some(failpoint.action)
 }
 
-/// Returns `true` if the gate is open for the failpoint `name`. A gate file opens all failpoints, while a gate
-/// directory needs one file per failpoint.
+/// Returns `true` if the path in `REMUDA_FAILPOINT_GATE` currently allows the failpoint `name` to trigger. An existing
+/// file allows all failpoints, while a directory must contain a file named after the failpoint.
 pub(super) fn is_gate_open(gate: &Path, name: &str) -> bool {
     if gate.is_dir() { gate.join(name).exists() } else { gate.exists() }
 }

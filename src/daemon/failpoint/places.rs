@@ -52,7 +52,7 @@ pub const SERVER: &[&str] = &[
     "state.snapshot.before_rename",
 ];
 
-/// The failpoints of an agent and its supervisors. All of their names begin with `agent.`.
+/// The names of the failpoints in an agent and in its job supervisor processes. They all begin with `agent.`.
 pub const AGENT: &[&str] = &[
     "agent.cache.after_part_kept",
     "agent.cache.after_part_taken",

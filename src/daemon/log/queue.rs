@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use crate::escape;
 
 thread_local! {
-    /// Whether this thread is reporting lost lines. The report may exceed the queue's capacity, because there is only
-    /// one at a time.
+    /// Whether this thread is logging the warning that lines were lost. That warning may exceed the queue's capacity,
+    /// because there is only one at a time.
     static IS_REPORTING_LOSS: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -33,7 +33,7 @@ struct State {
     counts: LineCounts,
     /// The number of lines dropped because the queue was full, since the writer last took a batch.
     dropped: u64,
-    /// Whether the writer is waiting on `filled`.
+    /// Whether the writer thread is blocked waiting for more lines.
     idle: bool,
 }
 

@@ -20,7 +20,8 @@ pub(super) struct Writer<'q, W> {
     has_partial_line: bool,
     /// The number of lost lines that have not been reported in the log yet.
     unreported: u64,
-    /// The number of unreported lines covered by a report that is queued but not yet written.
+    /// The number of lost lines that are mentioned in a "log lines were lost" warning that is queued but not yet
+    /// written.
     reporting: u64,
 }
 

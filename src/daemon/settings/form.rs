@@ -48,7 +48,8 @@ pub enum Form {
     },
     /// A table of strings. It can only be set in the file.
     Table,
-    /// A list of tables, whose keys the schema lists under this setting's path. It can only be set in the file.
+    /// A TOML array of tables. The schema lists the tables' keys under this setting's path. It can only be set in the
+    /// file.
     Tables,
 }
 

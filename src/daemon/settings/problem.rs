@@ -25,7 +25,7 @@ pub enum ConfigError {
 /// A problem with one setting.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
-    /// The location at which the setting was set.
+    /// The file and line, environment variable or flag that set the invalid value.
     pub origin: Origin,
     /// The key of the setting, or `TOML` for a syntax error in the file.
     pub key: String,

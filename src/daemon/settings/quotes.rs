@@ -1,4 +1,4 @@
-//! Quotes around the values of variables and flags.
+//! Removes the quotes around setting values that come from environment variables and flags.
 //!
 //! A shell removes them, but `docker run --env-file` and argument lists in manifests pass them on as part of the value.
 
@@ -36,7 +36,7 @@ pub(super) fn unquote_path<'a>(key: &str, text: &'a str) -> Result<&'a str, Stri
     }
 }
 
-/// Returns `false` only if the path is certainly missing or an empty directory.
+/// Returns `true` if there may be data at `path`, and `false` only if it is certainly missing or an empty directory.
 fn has_content(path: &str) -> bool {
     match fs::read_dir(path) {
         Ok(mut entries) => entries.next().is_some(),
