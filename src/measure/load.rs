@@ -26,15 +26,15 @@ use tokio::task::JoinSet;
 pub mod limits {
     /// The maximum number of concurrent callers. More would exceed the ports and memory of one machine.
     pub const CALLERS: usize = 65_536;
-    /// The maximum rate of an open loop, in calls per second. The pacing thread cannot wake up once per call even at
-    /// much lower rates.
+    /// The maximum rate of an open-loop (fixed-rate) load, in calls per second. Even at much lower rates, the thread
+    /// that schedules the calls cannot wake up once for each of them.
     pub const PER_SECOND: f64 = 1e6;
-    /// The multiple of the configured duration after which an open loop stops starting overdue calls. Running longer
-    /// would measure the length of the backlog rather than the system's speed.
+    /// The multiple of the configured duration after which an open-loop (fixed-rate) run stops starting overdue calls.
+    /// Running longer would measure the length of the backlog rather than the system's speed.
     pub const LATE: u32 = 2;
 }
 
-/// Determines when calls are issued.
+/// Determines when the load generator issues calls: back to back, or at a fixed rate.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Arrival {
     /// A closed loop: each caller makes its next call as soon as the previous one completes.
