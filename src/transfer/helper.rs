@@ -1,4 +1,4 @@
-//! The worker's side of a copy, which the agent's helper runs in place of a job's command.
+//! The worker's side of a file copy. The agent runs it in a helper process, in place of a job's command.
 //!
 //! The copy stream is on standard input or output. Standard error gets one line for each file that was not copied.
 
@@ -16,7 +16,8 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::{Report, Sender, Target, limits, pattern, project, receive};
 
-/// The environment variable that limits the compressed size of a detached job's results, in bytes.
+/// The environment variable that limits the compressed size, in bytes, of the result files that are kept for a detached
+/// (background) job.
 pub const RESULTS_LIMIT_VARIABLE: &str = "REMUDA_RESULTS_BYTES";
 
 /// The kind and direction of a copy.
@@ -30,9 +31,9 @@ pub enum Task {
         /// Whether the destination must be a directory.
         into_folder: bool,
     },
-    /// Receives a project on the worker.
+    /// Receives the client's project directory into the job's working directory on the worker.
     Project,
-    /// Sends a job's results from the worker.
+    /// Sends the files that the client requested with `--fetch` from the worker.
     Results,
 }
 
@@ -109,7 +110,7 @@ fn receive_project() -> io::Result<()> {
     project::receive(&project_location(), input, raw_stdout()?)
 }
 
-/// Returns the location of the current job's project.
+/// Returns the working directory, file index path and lease epoch that a project sync uses for the current job.
 fn project_location() -> project::ProjectLocation {
     let lease = std::env::var("REMUDA_EPOCH").ok().and_then(|epoch| epoch.parse().ok()).unwrap_or_default();
     project::ProjectLocation { folder: ".".into(), list: expand_home(OsStr::new("~/.cache/remuda/project")), lease }

@@ -44,17 +44,21 @@ pub use receive::{Target, receive, receive_into};
 pub use send::{Sender, name_of};
 
 mod limits {
-    /// The size of the write buffer, which matches what one call carries to a worker.
+    /// The size of the buffer for writing the copy stream. It matches the amount of input that one gRPC call carries to
+    /// a worker.
     pub(super) const WRITE_BUFFER_BYTES: usize = 512 << 10;
-    /// The maximum file content in one part. Two such parts fit in the write buffer.
+    /// The maximum number of bytes of file content in one message of the copy stream. Two such messages fit in the
+    /// write buffer.
     pub(super) const MAX_DATA_BYTES: usize = 250 << 10;
-    /// The largest part that is accepted: the most content that the protocol allows, plus some overhead.
+    /// The size in bytes of the largest message that is accepted in a copy stream: the most file content that the
+    /// protocol allows, plus some overhead.
     pub(super) const MAX_PART_BYTES: usize = (1 << 20) + (64 << 10);
     /// The largest memory page size, which is the size that files in `/sys` report.
     pub(super) const MAX_PAGE_BYTES: u64 = 64 << 10;
     /// The maximum number of characters of a path to show in a message. Longer paths are shortened in the middle.
     pub(super) const MAX_SHOWN_CHARS: usize = 200;
-    /// The buffer size of pipes to and from the helper, large enough that the two sides rarely wait for each other.
+    /// The buffer size of the pipes to and from the process that copies files on the worker. It is large enough that
+    /// the two sides rarely wait for each other.
     pub(super) const PIPE_BYTES: usize = 1 << 20;
 }
 

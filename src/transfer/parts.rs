@@ -8,13 +8,13 @@ use remuda_wire::agent::v1::copy_part::Part;
 
 use super::limits;
 
-/// Appends an encoded part to a buffer.
+/// Appends one length-delimited message of the copy stream to a buffer.
 pub(super) fn encode_part(part: Part, to: &mut Vec<u8>) {
     // Encoding only fails if the buffer is full, and a vector grows as needed.
     let _ = CopyPart { part: Some(part) }.encode_length_delimited(to);
 }
 
-/// Decodes parts from a byte stream.
+/// Decodes the length-delimited protobuf messages of a copy stream.
 #[derive(Debug)]
 pub(super) struct PartReader<R> {
     from: R,
@@ -26,7 +26,7 @@ impl<R: BufRead> PartReader<R> {
         Self { from, bytes: Vec::new() }
     }
 
-    /// Reads the next part of a copy, skipping kinds that this release does not know.
+    /// Reads the next message of the copy stream, skipping kinds of message that this release does not know.
     pub(super) fn next(&mut self) -> io::Result<Part> {
         loop {
             match self.read_message::<CopyPart>()?.part {

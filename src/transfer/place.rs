@@ -45,7 +45,8 @@ pub(super) enum Destination {
 pub(super) struct StagedEntry {
     /// The entry's path in the staging directory.
     pub(super) path: PathBuf,
-    /// The entry's original name, which is empty if only its contents should be copied.
+    /// The entry's original file name. It is empty for a directory of which only the contents should be copied, as for
+    /// `dir/.`.
     pub(super) name: OsString,
 }
 
@@ -194,7 +195,7 @@ impl<'a> StagedFileMover<'a> {
         }
     }
 
-    /// Returns `true` if a symlink may be followed to `path`, which must have been resolved.
+    /// Returns `true` if the copy may follow a symlink whose fully resolved target is `path`.
     fn may_follow_link_to(&self, path: &Path) -> bool {
         !self.confined || self.bounds.as_ref().is_some_and(|bounds| path.starts_with(bounds))
     }

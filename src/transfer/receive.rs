@@ -32,7 +32,8 @@ pub struct Target {
     pub path: PathBuf,
     /// Whether `path` must be a directory, because several files are being copied.
     pub into_folder: bool,
-    /// Whether to refuse symlinks below `path` that lead out of it. An earlier copy may have planted them.
+    /// Whether to refuse to write through symlinks below `path` that lead out of it. An earlier copy from an untrusted
+    /// worker may have created such links.
     pub confined: bool,
 }
 
@@ -128,7 +129,7 @@ struct OpenEntry {
 }
 
 impl IncomingCopy<'_> {
-    /// Handles one part of the stream. Returns `false` at the end of the copy.
+    /// Handles one message of the copy stream. Returns `false` at the end of the copy.
     fn handle_part(&mut self, part: Part) -> io::Result<bool> {
         match part {
             Part::Begin(file) => self.begin_entry(file)?,
@@ -182,7 +183,8 @@ impl IncomingCopy<'_> {
         Ok(())
     }
 
-    /// Creates the entry that has just begun, accessible only to its owner until it is complete.
+    /// Creates the file, directory or link that the stream has just announced. It is accessible only to its owner until
+    /// it is complete.
     fn create_entry(&self, file: &CopiedFile) -> io::Result<Option<File>> {
         let path = &self.current_path;
         match file.kind() {

@@ -43,7 +43,7 @@ pub struct Sender<'a, W> {
 struct OpenDirectory {
     path: PathBuf,
     entries: ReadDir,
-    /// The length of the parent's path in the copy.
+    /// The length in bytes of the parent directory's path relative to the root of the copy.
     parent_length: usize,
 }
 

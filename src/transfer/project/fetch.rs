@@ -25,7 +25,7 @@ use super::stream::Reader;
 use crate::stage::StagingDirectory;
 use crate::{Report, error_message, pattern, shown, with_path};
 
-/// The results to fetch, and where to put them.
+/// The files to fetch from a worker after a job, and the local directory to put them in.
 #[derive(Debug, Clone)]
 pub struct Wanted {
     /// The local directory that corresponds to the job's working directory.
@@ -34,12 +34,13 @@ pub struct Wanted {
     pub paths: Vec<PathBuf>,
     /// The time at which the job started. Local files modified since then are not replaced.
     pub since: SystemTime,
-    /// The suffix to append to a result's name if the local file was modified during the job.
+    /// The suffix to append to a fetched file's name, so that it does not overwrite a local file that was modified
+    /// during the job.
     pub suffix: String,
 }
 
-/// Receives results and writes them into the project. Returns the paths of the files that were created or changed. A
-/// file that cannot be written is reported and skipped.
+/// Receives a job's result files from the worker and writes them into the local project directory. Returns the paths of
+/// the files that were created or changed. A file that cannot be written is reported and skipped.
 ///
 /// # Errors
 ///
@@ -77,7 +78,7 @@ pub fn fetch(wanted: &Wanted, from: impl Read, report: &mut Report) -> io::Resul
     }
 }
 
-/// Creates a result's parent directory, and a staging directory inside it.
+/// Creates the parent directory of a file that is being fetched, and a temporary staging directory inside it.
 fn create_staging_directory(tree: &mut ProjectTree, path: &[u8]) -> io::Result<StagingDirectory> {
     // Git runs commands named in its configuration, so protect `.git`. Some file systems ignore case.
     if as_path(path).iter().any(|name| name.eq_ignore_ascii_case(".git")) {
@@ -92,7 +93,7 @@ fn create_staging_directory(tree: &mut ProjectTree, path: &[u8]) -> io::Result<S
     StagingDirectory::create(&tree.path(directory), false)
 }
 
-/// Receives a result into the file `new` and returns its hash, or `None` if it is skipped.
+/// Receives one of a job's result files into the file `new` and returns its hash, or `None` if it is skipped.
 fn receive_result(
     file: &ProjectFile,
     new: &Path,
@@ -133,7 +134,7 @@ fn stays_inside_project(link: &Path, target: &Path) -> bool {
     up < link.iter().count() && parts[up..].iter().all(is_name)
 }
 
-/// Moves a result to its destination and returns its path, or `None` if an identical file is already there.
+/// Moves a fetched file to its destination and returns its path, or `None` if an identical file is already there.
 fn place_result(
     wanted: &Wanted,
     tree: &mut ProjectTree,

@@ -28,7 +28,7 @@ pub(super) fn parent_of(path: &[u8]) -> Option<&[u8]> {
     path.iter().rposition(|byte| *byte == b'/').map(|end| &path[..end])
 }
 
-/// Validates a file entry from the other side and returns its type.
+/// Validates the path and type of a file entry that was received during a project sync, and returns its type.
 pub(super) fn validated_file_type(file: &ProjectFile) -> io::Result<FileType> {
     let kind = FileType::from_raw_mode(file.mode);
     let is_known = matches!(kind, FileType::RegularFile | FileType::Symlink | FileType::Directory);
@@ -170,7 +170,8 @@ pub(super) fn send(
     Ok(read)
 }
 
-/// Like [`send`], but marks the file as cut once the stream is longer than `limit`. The inner error is then `FileTooLarge`.
+/// Sends a file like [`send`], but stops and marks it as incomplete once the stream is longer than `limit` bytes. The
+/// inner error is then `FileTooLarge`.
 pub(super) fn send_with_limit(
     to: &mut Writer<impl Write>,
     file: ProjectFile,

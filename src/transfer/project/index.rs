@@ -22,17 +22,17 @@ use serde::{Deserialize, Serialize};
 
 use super::files;
 
-/// The format version, stored in the index's first byte and followed by a signature of the rest. An index in another
-/// format is ignored.
+/// The format version of the file that caches a project's hashes. It is the file's first byte, and is followed by a
+/// signature of the rest. A file in another format is ignored.
 const FORMAT_VERSION: u8 = 1;
 /// The resolution of the kernel's file timestamps at 100 Hz.
 const TIMESTAMP_RESOLUTION: Duration = Duration::from_millis(10);
 /// The timestamp resolution of coarse file systems such as FAT.
 const COARSE_TIMESTAMP_RESOLUTION: Duration = Duration::from_secs(2);
 
-/// The first half of a BLAKE3 hash.
+/// The hash of a file's contents: the first 16 bytes of its BLAKE3 hash.
 pub(super) type Hash = [u8; 16];
-/// The secret key that an index is signed with.
+/// The secret key that signs the cache of file hashes, so that a job cannot forge its entries.
 pub(super) type SigningKey = [u8; 32];
 
 pub(super) fn hash_of(hasher: &blake3::Hasher) -> Hash {
@@ -41,7 +41,7 @@ pub(super) fn hash_of(hasher: &blake3::Hasher) -> Hash {
     hash
 }
 
-/// The file metadata that changes whenever the file does.
+/// A file's size, inode number, mtime and ctime, which together change whenever the file does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FileStamp {
     size: u64,
@@ -57,7 +57,8 @@ impl FileStamp {
         Self { size: found.len(), inode: found.ino(), written, changed }
     }
 
-    /// Returns `true` if any change after the time `at` is certain to produce a different stamp.
+    /// Returns `true` if any change to the file after the time `at` is certain to alter this metadata. That is not so
+    /// if the file last changed within one timestamp tick of `at`.
     fn detects_changes_after(&self, at: SystemTime) -> bool {
         let is_coarse = self.changed.1 % 10_000_000 == 0;
         to_system_time(self.changed) + if is_coarse { COARSE_TIMESTAMP_RESOLUTION } else { TIMESTAMP_RESOLUTION } < at
@@ -73,7 +74,7 @@ fn to_system_time((seconds, nanos): (i64, i64)) -> SystemTime {
     UNIX_EPOCH + Duration::new(u32::try_from(seconds).unwrap_or(0).into(), nanos.try_into().unwrap_or(0))
 }
 
-/// A file's hash, and the stamp for which that hash is valid.
+/// A file's cached hash, and the `stat` data that the file must still have for that hash to be valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct IndexEntry {
     pub(super) hash: Hash,
@@ -83,16 +84,16 @@ pub(super) struct IndexEntry {
 /// The known hashes of a project's files.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Index {
-    /// The project's ID.
+    /// The identifier that the client chose to distinguish this project from others.
     pub(super) id: Vec<u8>,
-    /// The epoch of the lease under which the project was sent. Only used on a worker.
+    /// The epoch (fencing token) of the lease under which the project was sent to the worker. Unused on the client.
     pub(super) lease: u64,
     pub(super) files: HashMap<Vec<u8>, IndexEntry>,
 }
 
 impl Index {
-    /// Reads an index, or returns an empty one if there is none. If it was not signed with this key, only its paths are
-    /// trusted.
+    /// Reads the cache of file hashes at `path`, or returns an empty one if there is none. If it was not signed with
+    /// `key`, its file paths are kept but its hashes are not trusted.
     pub(super) fn load(path: &Path, key: &SigningKey) -> Self {
         // A job may have put anything at this path, such as a pipe.
         let is_file = fs::symlink_metadata(path).is_ok_and(|found| found.is_file());
@@ -111,7 +112,8 @@ impl Index {
         index
     }
 
-    /// Removes the stamps of files that could change after the time `at` without getting a new stamp.
+    /// Invalidates the cached hashes of files that changed so shortly before the time `at` that another change might
+    /// not alter their timestamps.
     pub(super) fn drop_unreliable_stamps(&mut self, at: SystemTime) {
         for known in self.files.values_mut() {
             known.stamp.take_if(|stamp| !stamp.detects_changes_after(at));

@@ -52,9 +52,9 @@ const PATH_MAX: usize = 4096;
 pub(super) struct ProjectLocation {
     /// The job's working directory.
     pub(super) folder: PathBuf,
-    /// The index file that lists what was last sent.
+    /// The path of the file that lists the project files last sent to this worker, with their hashes.
     pub(super) list: PathBuf,
-    /// The epoch of the job's lease.
+    /// The epoch (fencing token) of the job's lease.
     pub(super) lease: u64,
 }
 

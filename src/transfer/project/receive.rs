@@ -22,7 +22,7 @@ use super::stream::{Reader, Writer};
 use super::{FILES_MAX, ProjectLocation, groups, protocol_error, sweep};
 use crate::{is_below, with_path};
 
-/// Receives a project and makes the working directory match it.
+/// Receives a project's files from the client, and makes the job's working directory match them.
 pub(crate) fn receive(place: &ProjectLocation, from: impl Read, to: impl Write) -> io::Result<()> {
     let mut from = Reader::new(from)?;
     let mut to = Writer::new(to)?;
@@ -73,7 +73,8 @@ struct IncomingProject {
 }
 
 impl IncomingProject {
-    /// Returns the current state of the indexed files that still exist. An unreadable file counts as missing.
+    /// Returns the current state of the files from the previous sync (`index`) that still exist. An unreadable file
+    /// counts as missing.
     fn existing_files(&mut self, index: Index) -> Vec<ProjectFile> {
         let mut existing = Vec::with_capacity(index.files.len());
         self.files.reserve(index.files.len());
@@ -120,7 +121,8 @@ impl IncomingProject {
         })
     }
 
-    /// Creates something at a path, replacing whatever is at that path or blocks one of its parents.
+    /// Calls `make` to create a file, symlink or directory at `path`, replacing whatever is at that path or blocks one
+    /// of its parents.
     fn create_replacing<T>(&mut self, path: &[u8], make: impl Fn(&Path) -> io::Result<T>) -> io::Result<T> {
         self.with_access(path, |tree| {
             if let Some(directory) = parent_of(path) {

@@ -22,9 +22,11 @@ use super::stream::Writer;
 use super::{ProjectLocation, files};
 use crate::{Report, error_message, limits, pattern, stage};
 
-/// How many files that do not fit are named one by one. The rest are only counted.
+/// The maximum number of result files that are reported by name when they exceed the size limit. The rest are only
+/// counted.
 const MAX_NAMED_OMISSIONS: usize = 100;
-/// The number of files that may be trial-compressed in vain. After that, only a file's uncompressed size is considered.
+/// The maximum number of result files that are compressed as a test and still turn out to exceed the size limit. After
+/// that, files are judged by their uncompressed size alone.
 const MAX_FAILED_COMPRESSION_TRIALS: usize = 8;
 const OVER_LIMIT_MESSAGE: &str = "left out, because a detached job's results are limited to 8 times job_output_bytes";
 
@@ -118,7 +120,8 @@ impl ResultFile {
         files::send_with_limit(to, file, (&self.source, &self.metadata), limit)
     }
 
-    /// Returns `true` if the compressed file takes at most `room` bytes. A read error is left for the real attempt to report.
+    /// Returns `true` if this file takes at most `room` bytes when compressed. A read error is ignored here, and is
+    /// reported when the file is sent.
     fn fits_when_compressed(&self, room: u64) -> io::Result<bool> {
         let mut trial = Writer::new(io::sink())?;
         let _ = self.send(&mut trial, room)?;

@@ -45,7 +45,8 @@ impl Rules {
         errors
     }
 
-    /// Returns `true` if any `!` pattern includes files.
+    /// Returns `true` if any of the ignore files has a `!` pattern, which includes files that would otherwise be
+    /// ignored.
     pub fn bring_any(&self) -> bool {
         self.0.values().any(|patterns| patterns.num_whitelists() > 0)
     }

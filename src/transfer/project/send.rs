@@ -29,11 +29,11 @@ pub struct Source {
     pub paths: Vec<Vec<u8>>,
     /// An identifier that distinguishes this project from others.
     pub id: Vec<u8>,
-    /// The client's secret key for signing indexes, which must be the same every time.
+    /// The client's secret key for signing the caches of file hashes. It must be the same for every sync.
     pub key: [u8; 32],
     /// The file that caches hashes between syncs, or `None` if there is nowhere to store it.
     pub index: Option<PathBuf>,
-    /// The ignore rules that decide which other files are kept on the worker.
+    /// The ignore rules that decide which files on the worker are kept even though they are not part of the project.
     pub ignored: ProjectDone,
 }
 
@@ -63,7 +63,7 @@ pub struct Sent {
 struct ListedFile {
     file: ProjectFile,
     size: u64,
-    /// The file's index entry, or `None` until it has been hashed.
+    /// The file's hash and the `stat` data for which it is valid, or `None` until the file has been hashed.
     known: Option<IndexEntry>,
 }
 
@@ -197,7 +197,7 @@ fn compare(
     Ok((changed, worker_files.into_keys().collect()))
 }
 
-/// Sends a file's current contents and returns its index entry, or `None` if it disappeared or kept changing.
+/// Sends a file's current contents and returns its hash and `stat` data, or `None` if it disappeared or kept changing.
 fn send_file(
     tree: &mut ProjectTree,
     path: &[u8],

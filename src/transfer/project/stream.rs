@@ -1,4 +1,5 @@
-//! Reads and writes the zstd-compressed streams of parts that a project sync exchanges.
+//! Reads and writes the zstd-compressed streams of protobuf messages that the client and the worker exchange during a
+//! project sync.
 
 use std::io::{self, BufReader, BufWriter, Read, Write};
 
@@ -13,7 +14,7 @@ use crate::parts::PartReader;
 /// The zstd compression level. This is zstd's default, which is faster than most disks and networks.
 const COMPRESSION_LEVEL: i32 = 3;
 
-/// Encodes and compresses parts.
+/// Encodes and compresses the messages of a project sync.
 pub(super) struct Writer<W: Write> {
     to: zstd::Encoder<'static, CountingWriter<BufWriter<W>>>,
     bytes: Vec<u8>,
@@ -40,7 +41,7 @@ impl<W: Write> Writer<W> {
         self.to.write_all(&self.bytes)
     }
 
-    /// Writes a part and flushes it, because the other side is waiting for it.
+    /// Writes a message and flushes the stream, because the other side is waiting for it.
     pub(super) fn send_now(&mut self, part: Part) -> io::Result<()> {
         self.add(part)?;
         self.flush()
@@ -65,7 +66,7 @@ impl<W: Write> Write for CountingWriter<W> {
     }
 }
 
-/// Decompresses and decodes parts.
+/// Decompresses and decodes the messages of a project sync.
 pub(super) struct Reader<R: Read>(PartReader<BufReader<zstd::Decoder<'static, BufReader<R>>>>);
 
 impl<R: Read> Reader<R> {
@@ -73,7 +74,7 @@ impl<R: Read> Reader<R> {
         Ok(Self(PartReader::new(BufReader::with_capacity(limits::MAX_DATA_BYTES, zstd::Decoder::new(from)?))))
     }
 
-    /// Reads the next part, skipping kinds that this release does not know.
+    /// Reads the next message of the sync, skipping kinds of message that this release does not know.
     pub(super) fn next(&mut self) -> io::Result<Part> {
         loop {
             let message = self.0.read_message::<ProjectPart>().map_err(|error| match error.kind() {

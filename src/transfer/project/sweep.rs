@@ -69,7 +69,8 @@ pub(super) fn remove_stray_files(
 }
 
 impl StrayFileSweep<'_> {
-    /// Sweeps one directory. `depth` is the number of levels that it lies below the nearest project directory.
+    /// Removes the entries of one directory that are neither project files nor ignored. `depth` is the number of levels
+    /// that it lies below the nearest directory with project files.
     fn sweep_directory(&mut self, directory: &[u8], depth: usize) -> io::Result<()> {
         let place = self.top.join(as_path(directory));
         let within = |name: &[u8]| if directory.is_empty() { name.to_vec() } else { [directory, b"/", name].concat() };
