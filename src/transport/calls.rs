@@ -38,9 +38,9 @@ pub const MESSAGE_BYTES: usize = 1 << 20;
 pub struct Rules {
     /// The maximum number of calls in one message.
     pub calls: usize,
-    /// The number of calls in flight from which the sender yields once before building a message, so that callers woken
-    /// by the last responses can add their calls. Otherwise tokio runs the sender right after the first caller, and
-    /// each call gets its own message.
+    /// The number of calls in flight at which batching starts. From then on, the sending task yields once before
+    /// building a message, so that other callers can add their calls. Otherwise tokio would run it right after the
+    /// first caller, and each call would get its own message.
     pub crowd: usize,
     /// The time without calls after which the stream is closed, or `None` to keep it open.
     pub idle: Option<Duration>,
@@ -75,19 +75,19 @@ pub enum Standing {
 /// after its last response.
 pub struct CallStream<C, A>(Arc<Mutex<Shared<C, A>>>);
 
-/// The messages to be sent, each a batch of calls.
+/// A stream of the outgoing messages of a [`CallStream`], each of which is a batch of calls.
 pub struct Batches<C, A>(Arc<Mutex<Shared<C, A>>>);
 
 struct Shared<C, A> {
     rules: Rules,
-    /// The callers that are waiting for a response, by tag.
+    /// The callers that are waiting for a response, keyed by the numeric tag that identifies each call.
     callers: HashMap<u64, oneshot::Sender<Result<A, Unanswered>>>,
     /// Calls that are not sent yet, with their tags and sizes.
     queue: VecDeque<(u64, C, usize)>,
     last_tag: u64,
     /// The waker of the sending task, used when there is something to send.
     sender: Option<Waker>,
-    /// Whether the sender has yielded since the queue was last empty.
+    /// Whether the sending task has already yielded to let more calls join the batch, since the queue was last empty.
     yielded: bool,
     /// Whether the handle has been dropped, so that no more calls can be made.
     closed: bool,

@@ -31,7 +31,8 @@ pub struct CoalescedWrites<T, F> {
     buffered: Vec<u8>,
     /// The number of buffered bytes that have already been written.
     written: usize,
-    /// The yield that the current flush waits for. It is set until the flush completes.
+    /// The signal that tells the current flush that other tasks have had a chance to add their writes. It is set until
+    /// the flush completes.
     pending_yield: Option<Arc<YieldSignal>>,
 }
 

@@ -117,8 +117,8 @@ impl Dialer {
         }
     }
 
-    /// Returns a channel to `endpoint` that connects on first use. `limit` is the TCP connect timeout. Do not set one
-    /// on the endpoint itself, because its error would not show that nothing was sent.
+    /// Returns a channel to `endpoint` that connects on first use. `limit` is the TCP connect timeout. Do not set a
+    /// connect timeout on the endpoint itself, because callers could not tell from its error that no request was sent.
     pub fn connect(&self, endpoint: &Endpoint, limit: Duration) -> Channel {
         let dialer = self.clone();
         endpoint.connect_with_connector_lazy(service_fn(move |uri: Uri| {
@@ -133,8 +133,8 @@ impl Dialer {
         self.tls.reload_error()
     }
 
-    /// Reloads the certificate files if they have changed. If a CA is no longer trusted, the connections opened under
-    /// the old trust are closed.
+    /// Reloads the certificate files if they have changed. If a CA was removed from them, closes the connections that
+    /// were opened while it was trusted.
     pub async fn look(&self) {
         self.tls.current().await;
     }

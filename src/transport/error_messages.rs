@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use rustls::pki_types::UnixTime;
 use rustls::{CertificateError, Error, InvalidMessage};
 
-/// Describes a failed handshake as a statement about the peer.
+/// Returns a human-readable description of a failed TLS handshake, in which "it" refers to the peer.
 pub(crate) fn describe_handshake_error(error: &Error) -> String {
     match error {
         Error::InvalidCertificate(problem) => describe_certificate_error(problem),

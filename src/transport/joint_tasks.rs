@@ -86,7 +86,7 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for JointTasks {
     }
 }
 
-/// One of the joint futures. It is `None` once the future has moved to its own task.
+/// One of the futures that share a single runtime task. It is `None` once the future has moved to its own task.
 struct JointFuture(Option<BoxFuture<'static, ()>>);
 
 thread_local! {
@@ -129,10 +129,10 @@ impl Future for JointFuture {
     }
 }
 
-/// The runtime task that polls the joint futures.
+/// The single runtime task that polls all the futures spawned on a [`JointTasks`] executor.
 struct Driver {
     shared: Arc<Shared>,
-    /// The waker that is passed to the futures. It wakes `shared`.
+    /// The waker that is passed to the futures, which schedules this task to poll them again.
     waker: Waker,
     futures: FuturesUnordered<JointFuture>,
     /// Whether this task has finished all its futures. A new task may have been spawned since.

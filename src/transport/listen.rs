@@ -84,13 +84,14 @@ struct ServerTls {
 #[derive(Debug, Clone)]
 pub(crate) struct TrustedCas {
     roots: Vec<CertificateDer<'static>>,
-    /// Cancelled once any of these CAs is no longer trusted.
+    /// A token that is cancelled once any of these CAs is no longer trusted, which closes the connections that were
+    /// verified with them.
     withdrawn: CancellationToken,
 }
 
 impl TrustedCas {
-    /// Creates the trust for `roots`, replacing `previous`. If a previously trusted CA has been removed, the
-    /// connections opened under the old trust are closed.
+    /// Creates the set of trusted CAs `roots`, replacing `previous`. If a CA has been removed, closes the connections
+    /// that were verified with the previous set.
     pub(crate) fn replacing(previous: Option<&Self>, roots: Vec<CertificateDer<'static>>) -> Self {
         let withdrawn = match previous {
             Some(previous) if previous.roots.iter().all(|root| roots.contains(root)) => previous.withdrawn.clone(),
@@ -134,7 +135,8 @@ impl Door {
     }
 
     /// Creates a TLS acceptor that presents a replica's own certificate to all clients. Changed files are used only if
-    /// the peer port would use them too, so clients never see a certificate that the replica's CA has not signed.
+    /// they also pass the checks for replica-to-replica connections, so clients never see a certificate that the
+    /// replica's CA has not signed.
     ///
     /// # Errors
     /// Fails if the files cannot be read or do not match each other.
@@ -211,8 +213,8 @@ impl Door {
         self.tls.as_ref().and_then(|tls| tls.reload_error())
     }
 
-    /// Reloads the certificate files if they have changed. If a CA is no longer trusted, the connections accepted under
-    /// the old trust are closed.
+    /// Reloads the certificate files if they have changed. If a CA was removed from them, closes the connections that
+    /// were accepted while it was trusted.
     pub async fn look(&self) {
         if let Some(tls) = &self.tls {
             tls.current().await;
@@ -349,7 +351,8 @@ fn http1_bad_request(why: &str) -> Vec<u8> {
     format!("{head}Content-Length: {}\r\n\r\n{text}", text.len()).into_bytes()
 }
 
-/// Returns the connections of `listener` as a stream, after `door` has performed their handshakes.
+/// Returns a stream of the connections that `listener` accepts, each after the given acceptor has completed its TLS
+/// handshake, if any.
 pub fn incoming(listener: TcpListener, door: Door) -> impl Stream<Item = io::Result<Connection>> + Send {
     let accepted = stream::unfold(listener, |listener| async move {
         loop {
@@ -373,7 +376,8 @@ pub fn incoming(listener: TcpListener, door: Door) -> impl Stream<Item = io::Res
 #[derive(Debug)]
 pub struct Connection {
     io: Either<TcpStream, Box<TlsStream<TcpStream>>>,
-    /// Completes once the trust under which the peer was verified has been withdrawn.
+    /// A future that completes when one of the CAs that were trusted at the time of the handshake is removed. The
+    /// connection is then closed.
     distrusted: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
     _counted: Option<ConnectionCountGuard>,
 }

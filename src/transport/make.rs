@@ -54,7 +54,7 @@ impl Validity {
         Self { from: now - DAY, until: now + DAY * days }
     }
 
-    /// Returns a human-readable message if the period has not started yet.
+    /// Returns a warning message if the certificate's validity period has not started yet, and `None` otherwise.
     pub fn begins_later(self) -> Option<String> {
         let from = humantime::format_rfc3339_seconds(self.from);
         let now = SystemTime::now();
@@ -197,7 +197,8 @@ pub fn describe(path: &Path) -> Result<Vec<Description>, TlsError> {
     describe_all(&PemFile::read(path)?)
 }
 
-/// Returns the validity of the certificate whose expiry will make peers stop accepting `chain`.
+/// Returns the validity period of the certificate, in `chain` or `cas`, whose expiry will make peers stop accepting
+/// `chain`.
 ///
 /// Peers look for a path from the chain's first certificate to a CA that they trust, which may be one of `cas` or one
 /// that is unknown here. Certificates off that path are ignored, such as an old cross-signature for a CA that peers now

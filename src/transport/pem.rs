@@ -12,7 +12,7 @@ const BEGIN_MARKER: &str = "-----BEGIN ";
 const END_MARKER: &str = "-----END ";
 const DASHES: &str = "-----";
 
-/// One `BEGIN_MARKER`/`END_MARKER` section of a PEM file.
+/// One section of a PEM file, from its `-----BEGIN` line to its `-----END` line.
 #[derive(Debug)]
 pub(crate) struct Section<'a> {
     /// The line on which the section begins, counted from 1.

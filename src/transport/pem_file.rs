@@ -27,7 +27,7 @@ pub(crate) struct PemFile {
 }
 
 impl PemFile {
-    /// Reads a file.
+    /// Reads a certificate or key file, without parsing it.
     ///
     /// # Errors
     /// It cannot be read, or is too large.

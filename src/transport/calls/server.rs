@@ -64,8 +64,8 @@ pub type Counted<A> = (usize, Started<A>);
 pub struct CallAnswers<A> {
     /// The responses of the calls that have completed.
     pub answers: Vec<A>,
-    /// The futures of the calls that are waiting for something. They do not count as in flight, because the calls that
-    /// they wait for must still be read.
+    /// The futures of long-waiting calls, such as queued acquires. They do not count toward the limit on calls in
+    /// flight, because the stream must keep reading the calls that will unblock them.
     pub waiting: Vec<BoxFuture<'static, A>>,
 }
 
@@ -100,7 +100,7 @@ struct OpenStream<H: Handler> {
     /// The incoming messages, or `None` once the stream has stopped reading.
     requests: Option<BoxStream<'static, H::Request>>,
     closing: BoxFuture<'static, H::Failure>,
-    /// The number of calls in `in_flight`.
+    /// The number of calls that are being handled by the futures in `in_flight`.
     calls: usize,
     in_flight: FuturesUnordered<BoxFuture<'static, CallAnswers<H::Answer>>>,
     waiting: FuturesUnordered<BoxFuture<'static, H::Answer>>,
