@@ -25,7 +25,7 @@ pub(crate) struct Section<'a> {
 /// Splits `text` into its PEM sections.
 ///
 /// # Errors
-/// Fails if a section lacks its `BEGIN_MARKER` or `END_MARKER` line.
+/// Fails if a section lacks its `-----BEGIN` or `-----END` line.
 pub(crate) fn sections(text: &str) -> Result<Vec<Section<'_>>, String> {
     let mut found = Vec::new();
     let mut rest = text;

@@ -30,7 +30,7 @@ impl PemFile {
     /// Reads a certificate or key file, without parsing it.
     ///
     /// # Errors
-    /// It cannot be read, or is too large.
+    /// Fails if the file cannot be read or is too large.
     pub(crate) fn read(path: &Path) -> Result<Self, TlsError> {
         // If the path is itself PEM data, keep it out of the error message, which may be logged.
         if format_hints::is_pem(path.as_os_str().as_encoded_bytes()) {
