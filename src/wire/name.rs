@@ -126,7 +126,8 @@ pub fn pool_or_worker(text: &str) -> Result<(PoolId, Option<Arc<str>>), NameErro
     pool(text).map(|pool| (pool, None)).or_else(worker).map_err(|_| invalid_name_error(text, POOL_OR_WORKER_FORMAT))
 }
 
-/// Parses `pools/{pool}/workers/{worker}/returns/{return}`, and returns the worker ID and the return ID.
+/// Parses the resource name of a worker's return to its pool, `pools/{pool}/workers/{worker}/returns/{return}`, into
+/// the worker ID and the return ID.
 ///
 /// # Errors
 /// Fails if `text` does not have that form, or if the number has a sign or a leading zero.

@@ -29,7 +29,8 @@ use winnow::token::take_while;
 pub mod limits {
     /// The maximum length of a selector in bytes. It is limited because each waiting acquire stores its selector.
     pub const TEXT_BYTES_MAX: usize = 4_096;
-    /// The maximum number of values in one `in (...)` list. Each value is compared once with each class of workers.
+    /// The maximum number of values in one `in (...)` list of a selector. It is limited because each value is compared
+    /// with every distinct set of worker labels.
     pub const VALUES_MAX: usize = 64;
     /// The maximum length of a label value, or of the name part of a label key, as in Kubernetes.
     pub const WORD_BYTES_MAX: usize = 63;

@@ -10,7 +10,8 @@ use remuda_registry::lease::Declaration;
 use remuda_registry::needs::NeedKind;
 use remuda_registry::worker::{Cause, MaintenanceReason, RetiredReason, Then, Verdict};
 
-/// A reason code for the state of a worker, return or event, with its explanation.
+/// A reason code that explains a worker's state, the result of its cleaning or an event, with a description and advice
+/// for users.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StateReason {
     /// The reason code, such as `DISK_LOW`.

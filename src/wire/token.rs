@@ -40,7 +40,7 @@ impl AccessToken {
         Self { account, secret }
     }
 
-    /// Creates the token for an agent from its key.
+    /// Creates the access token for an agent's own account, using the agent's key as the secret.
     pub fn of_agent(agent: &str, key: [u8; 32]) -> Self {
         Self::new(AccountId::of_agent(&AgentId::from(agent)), key)
     }

@@ -115,8 +115,8 @@ fn role_to_proto(role: Role) -> v1::Role {
     }
 }
 
-/// Converts an account and its team to protobuf. `wall_ms` is the wall-clock time that corresponds to log time `now`,
-/// and is used to convert the expiry time.
+/// Converts an account and its team to protobuf. `now` and `wall_ms` are the current time on the cluster's replicated
+/// clock and on the wall clock, and are used to convert the account's expiry to wall-clock time.
 pub fn account_out(id: &AccountId, (account, team): (&Account, &str), now: LogTime, wall_ms: u64) -> v1::Account {
     // Expired accounts are listed too, so `at` may be earlier than `now`.
     let wall = |at: LogTime| (wall_ms + at.since(now).0).saturating_sub(now.since(at).0);

@@ -109,7 +109,7 @@ pub struct Heartbeat {
     pub session: SessionId,
     /// The cleaning runs that the agent has queued or started.
     pub progress: Vec<RunProgress>,
-    /// The workers whose retirement the agent acknowledges.
+    /// The retired workers for which the agent confirms that it has seen the retirement.
     pub retired: Vec<WorkerId>,
     /// The workers that the agent asks to have checked again.
     pub recheck: Vec<WorkerId>,
@@ -168,8 +168,9 @@ pub fn report_in(request: &v1::ReportCleaningRequest) -> Result<Command, Violati
     found.finish(worker.map(|worker| Command::CompleteCleaning { worker, run, session, receipt }))
 }
 
-/// Builds the assignment that tells an agent what to do with worker `id`. A Cleaning worker uses the pool settings that
-/// were frozen for its cleaning run, and a Busy worker uses the pool's current settings.
+/// Builds the assignment that tells an agent what to do with worker `id`. A worker that is being cleaned uses the pool
+/// settings as they were when they were captured for its cleaning run, and a leased worker uses the pool's current
+/// settings.
 pub fn assignment_of(state: &State, id: &WorkerId, now: LogTime) -> v1::Assignment {
     let Some(worker) = state.worker(id) else { return removed_worker_assignment(id) };
     let generation = match &worker.state {

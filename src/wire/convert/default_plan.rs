@@ -1,4 +1,5 @@
-//! Builds the default cleaning plan from a pool's hook, reset and baseline settings.
+//! Builds the default list of cleaning steps for a pool that does not define its own, from the pool's `hooks`, `reset`
+//! and `baseline` settings.
 //!
 //! These settings let a pool's owner add a hook without listing every step. Each one has a fixed position in the
 //! default plan, shown below. The registry stores only the resulting steps. To display the settings, this module
@@ -19,8 +20,8 @@ use super::{Violations, duration, plan, root, step_parameters};
 use crate::v1;
 use crate::v1::step::Kind;
 
-/// Builds the steps of the default plan, with the hooks, reset and baseline rules from `given`. If `timeout` is under a
-/// minute, the timeouts of the built-in steps shrink in proportion.
+/// Builds the default list of cleaning steps, adding the steps for the `hooks`, `reset` and `baseline` settings in
+/// `given`. If `timeout` is under a minute, the timeouts of the built-in steps shrink in proportion.
 pub(super) fn build_steps(
     found: &mut Violations,
     given: &v1::CleaningSettings,
@@ -84,8 +85,8 @@ pub(super) fn default_run_timeout(plan: &CleaningPlan) -> Millis {
     Millis(plan.budget().0.saturating_add(Millis::secs(15).0)).max(Millis::mins(1))
 }
 
-/// Recovers the hook, reset and baseline settings that produce this pool's steps from the default plan. Returns `None`
-/// if the pool has a custom list of steps.
+/// Reconstructs the `hooks`, `reset` and `baseline` settings from which this pool's cleaning steps were generated.
+/// Returns `None` if the pool has a custom list of steps.
 pub(super) fn settings_to_proto(spec: &PoolSpec) -> Option<v1::CleaningSettings> {
     let steps = plan::steps_to_proto(&spec.plan.steps);
     let find_step =

@@ -8,7 +8,7 @@ use super::worker::{reason_out, retired_out, state_out};
 use super::{duration, timestamp, word};
 use crate::{name, state_reasons, v1};
 
-/// Returns the pool that `fact` concerns, or `None` if it is not specific to a pool.
+/// Returns the pool that an event (`fact`) concerns, or `None` if the event is not specific to a pool.
 pub fn pool_of(fact: &Fact) -> Option<&PoolId> {
     match fact {
         Fact::PoolCreated { pool, .. } | Fact::PoolUpdated { pool, .. } | Fact::PoolDeleted { pool, .. } => Some(pool),
@@ -28,7 +28,8 @@ pub fn pool_of(fact: &Fact) -> Option<&PoolId> {
     }
 }
 
-/// Converts an event to its protobuf form. `ordinal` is the event's position within its revision.
+/// Converts an event to its protobuf form. `revision` is the Raft log entry that produced the event, and `ordinal` is
+/// its position among that entry's events.
 pub fn event_out(revision: Revision, ordinal: u32, event: &Event) -> v1::Event {
     let fact = &event.fact;
     let mut made = v1::Event {

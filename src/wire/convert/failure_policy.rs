@@ -1,5 +1,5 @@
-//! Converts failure policy types to and from protobuf: fault rules, jobs' declarations about workers, job keys and
-//! suspended probes.
+//! Converts the types of a pool's failure policy to and from protobuf: the rules for handling failures, jobs' reports
+//! that a worker is unfit, failure records of job keys (groups of related jobs), and suspended health probes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,10 +14,11 @@ use crate::{name, selector, v1};
 
 /// The maximum number of exit code rules in a pool, one for each nonzero exit code.
 const MAX_EXIT_CODE_RULES: usize = 255;
-/// The maximum length in bytes of a job key (which is a label value) or a probe name.
+/// The maximum length in bytes of a health probe's name, or of a job key (the label value that groups related jobs).
 const MAX_KEY_BYTES: usize = 63;
 
-/// Converts a protobuf declaration about a worker. Returns `None` if it is unspecified or invalid.
+/// Converts a job's report that its worker is broken or must not be reused from protobuf. Returns `None` if the value
+/// is unspecified or invalid.
 pub(super) fn declaration_from_proto(found: &mut Violations, field: &str, declared: i32) -> Option<Declaration> {
     match v1::Declaration::try_from(declared) {
         Ok(v1::Declaration::Unspecified) => None,
@@ -30,7 +31,7 @@ pub(super) fn declaration_from_proto(found: &mut Violations, field: &str, declar
     }
 }
 
-/// Converts a declaration about a worker to its protobuf form.
+/// Converts a job's report that its worker is broken or must not be reused to its protobuf form.
 pub const fn declared_out(declared: Option<Declaration>) -> v1::Declaration {
     match declared {
         None => v1::Declaration::Unspecified,
@@ -44,7 +45,8 @@ pub(super) fn strikes_to_proto(strikes: &Strikes) -> Vec<String> {
     strikes.iter().map(|strike| strike.cause.to_string()).collect()
 }
 
-/// Validates a pool's fault settings and converts them to rules, using defaults for unset fields.
+/// Validates and converts a pool's `faults` settings, which decide when jobs are blocked and workers quarantined after
+/// failures. Unset fields get their defaults.
 pub(super) fn fault_rules_from_proto(found: &mut Violations, given: Option<&v1::FaultSettings>) -> FaultRules {
     let mut rules = FaultRules::default();
     let Some(given) = given else { return rules };
@@ -73,8 +75,8 @@ pub(super) fn fault_rules_from_proto(found: &mut Violations, given: Option<&v1::
     rules
 }
 
-/// Reads a pool's failure options. Setting `breaker` opts in to suspending probes, unless its `suspend_probes` field is
-/// `false`.
+/// Extracts the options of a pool's failure policy from its protobuf settings. If `breaker` is set, health probes that
+/// fail on many workers may be suspended, unless its `suspend_probes` field is `false`.
 pub(super) fn failure_options_from_proto(spec: &v1::PoolSpec) -> FailureOptions {
     FailureOptions {
         never_suspend_probes: !spec.breaker.is_some_and(|breaker| breaker.suspend_probes.unwrap_or(true)),
@@ -82,7 +84,8 @@ pub(super) fn failure_options_from_proto(spec: &v1::PoolSpec) -> FailureOptions 
     }
 }
 
-/// Converts a pool's fault rules to protobuf, with all defaults filled in.
+/// Converts a pool's rules for blocking jobs and quarantining workers to the protobuf `faults` settings, with all
+/// defaults filled in.
 pub(super) fn fault_rules_to_proto(rules: &FaultRules, options: FailureOptions) -> v1::FaultSettings {
     let exit_code = |(code, declared): (&u8, &Declaration)| v1::ExitCode {
         code: u32::from(*code),
@@ -98,7 +101,8 @@ pub(super) fn fault_rules_to_proto(rules: &FaultRules, options: FailureOptions) 
     }
 }
 
-/// Converts a job key and its failure record to protobuf.
+/// Converts a job key (the label value that groups related jobs) to protobuf, with the record of the workers that its
+/// jobs left dirty.
 pub fn job_key_out((pool, key): &JobKeyId, row: &JobKey) -> v1::JobKey {
     let (team, key) = split_job_key(key);
     v1::JobKey {
@@ -112,7 +116,8 @@ pub fn job_key_out((pool, key): &JobKeyId, row: &JobKey) -> v1::JobKey {
     }
 }
 
-/// Returns a pool's suspended probes in protobuf form.
+/// Returns the health probes of a pool whose results are currently ignored because they failed on too many workers, in
+/// protobuf form.
 pub(super) fn suspended_probes_to_proto(pool: &Pool) -> Vec<v1::SuspendedProbe> {
     let out = |(name, since): (&Arc<str>, LogTime)| v1::SuspendedProbe { name: name.to_string(), since_ms: since.0 };
     pool.suspended_probes().map(out).collect()
@@ -131,7 +136,8 @@ pub fn resume_probe_in(request: &v1::ResumeProbeRequest) -> Result<Command, Viol
     found.finish(pool.map(|pool| Command::ResumeProbe { pool, probe, actor, reason }))
 }
 
-/// Validates an `UnfenceJobKey` request and converts it to a registry command.
+/// Validates an `UnfenceJobKey` request, which unblocks a group of jobs that left too many workers dirty, and converts
+/// it to a registry command.
 ///
 /// # Errors
 /// Returns a violation for every invalid field.

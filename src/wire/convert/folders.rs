@@ -1,4 +1,5 @@
-//! Validates a pool's extra directories (`cleaning.folders`) against a list of protected system directories.
+//! Validates the extra directories that a pool empties between jobs (`cleaning.folders`) against a list of protected
+//! system directories.
 //!
 //! Jobs may write to an extra directory, and cleaning empties it. It must therefore never be a directory that holds the
 //! system's programs, its configuration, data shared by all users, or the data of Remuda's replicas and agents. A
@@ -10,7 +11,8 @@ use std::path::Path;
 
 use super::{Violations, limits};
 
-/// How much of a system directory is off limits to pools.
+/// How much of a system directory is protected from being listed in a pool's `cleaning.folders`, whose contents are
+/// deleted between jobs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Protection {
     /// The directory and everything in it are protected.
@@ -104,8 +106,8 @@ pub fn conflict<'a>(directory: &Path, system: impl IntoIterator<Item = (&'a Path
     enclosing.filter(|(_, protection)| *protection == Protection::Whole).map(|(listed, _)| listed)
 }
 
-/// Validates a pool's extra directories. Each must be a unique, normalized absolute path that does not conflict with a
-/// system directory.
+/// Validates the extra directories that a pool empties between jobs. Each must be a unique, normalized absolute path
+/// that does not conflict with a system directory.
 pub(super) fn directories_from_proto(found: &mut Violations, field: &str, directories: &[String]) -> Vec<String> {
     found.require(directories.len() <= limits::FOLDERS_MAX, field, "must have at most 64 entries");
     let mut seen = BTreeSet::new();

@@ -7,7 +7,7 @@ use super::{Violations, duration, plan};
 use crate::v1;
 
 /// Validates a pool's health settings and stores them in `made`. Call this after setting the cleaning steps, because
-/// the default check timeout is the time that the steps leave over.
+/// the health check's default timeout is the cleaning timeout minus the time for those steps.
 pub(super) fn health_from_proto(found: &mut Violations, health: &v1::HealthSettings, made: &mut PoolSpec) {
     for (field, value) in [
         ("health.disk_free_permille", health.disk_free_permille),
@@ -75,7 +75,8 @@ pub(super) fn health_to_proto(spec: &PoolSpec) -> v1::HealthSettings {
     }
 }
 
-/// Converts the host measurements in a cleaning receipt from protobuf.
+/// Converts the host measurements that an agent reports after cleaning a worker, such as free disk space and memory,
+/// from protobuf.
 pub(super) fn measures_from_proto(measures: &v1::Measures) -> Measures {
     Measures {
         disk_free_bytes: Some(measures.disk_free_bytes),

@@ -1,4 +1,5 @@
-//! Reconstructs a worker's state history from its returns.
+//! Reconstructs a worker's state history from the records of its returns. A return is the process of cleaning a worker
+//! and making it available again.
 //!
 //! Each cleaning starts with an event that records the worker's previous state and how long it was in that state. Any
 //! gap between that state and the previous return is filled in from the result of that return.
@@ -12,10 +13,11 @@ use super::timestamp;
 use super::worker::state_out;
 use crate::{name, v1};
 
-/// A past return, with details from its first event if that event is still retained.
+/// The record of an earlier return of a worker to its pool, with details from the event that started it if that event
+/// is still retained.
 #[derive(Debug, Clone)]
 pub struct PastReturn {
-    /// The stored record of the return.
+    /// The stored record of the worker's return to its pool.
     pub row: ReturnRow,
     /// The worker's state before the return, and how long it was in that state. `None` if the event is no longer
     /// retained.
@@ -86,7 +88,7 @@ pub fn history_out(present: &PresentState, returns: &[PastReturn]) -> Vec<v1::Hi
     parts
 }
 
-/// Returns the state that a worker is left in by a return with this result.
+/// Returns the state that a worker is in after its return to the pool has ended with `result`.
 fn state_after(result: &ReturnResult) -> StateKind {
     match result {
         ReturnResult::Clean => StateKind::Available,

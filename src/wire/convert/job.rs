@@ -1,4 +1,5 @@
-//! Converts job requests, running and ended jobs, and visits to jobs to and from protobuf.
+//! Converts job requests, running and ended jobs, and visits (an account's temporary access to a job) to and from
+//! protobuf.
 
 use remuda_registry::job::{EndedJob, HOST_LABEL, JobEnd, LiveJob, Visit};
 use remuda_registry::{AgentId, LogTime, State, Token, WaiterId, WorkerId};
@@ -55,7 +56,8 @@ pub fn stop_in(request: &v1::StopJobRequest) -> Result<(LiveJob, remuda_registry
     found.finish(job.map(|job| (job.clone(), remuda_registry::Command::StopJob { job, actor, reason })))
 }
 
-/// Returns the job that holds worker `id` under `epoch`, in protobuf form. Returns `None` if that lease is not current.
+/// Returns the job that currently leases worker `id`, in protobuf form. Returns `None` unless the worker's lease has
+/// the fencing token `epoch`.
 pub fn running_out(state: &State, (id, epoch): (&WorkerId, Token), now: LogTime) -> Option<v1::Job> {
     let worker = state.worker(id)?;
     let lease = worker.lease().filter(|lease| lease.epoch == epoch)?;
@@ -74,7 +76,7 @@ pub fn running_out(state: &State, (id, epoch): (&WorkerId, Token), now: LogTime)
     })
 }
 
-/// Converts an ended job to its protobuf form. `return_id` identifies the return that followed the job.
+/// Converts an ended job to its protobuf form. `return_id` identifies the worker's return to its pool after the job.
 pub fn ended_out(state: &State, return_id: Token, ended: &EndedJob) -> v1::Job {
     let (how, stopped_by, stop_reason) = match &ended.end {
         JobEnd::Succeeded => (job::State::Succeeded, "", ""),

@@ -174,8 +174,9 @@ pub fn lease_out(worker: &Worker, endpoint: &str, now: LogTime) -> Option<v1::Le
     })
 }
 
-/// Converts a grant to a protobuf lease. `renew_in` maps the remaining time to the delay before the next renewal. An
-/// unclaimed lease must be renewed immediately, so its delay is zero.
+/// Converts a newly granted lease to protobuf. `renew_in` maps the lease's remaining time to the delay before the next
+/// renewal. That delay is zero for a lease that was granted from the queue, which the client must claim by renewing it
+/// immediately.
 pub fn grant_out(
     grant: &Grant,
     job_labels: &Labels,
@@ -207,13 +208,14 @@ pub fn with_worker(lease: v1::Lease, labels: &Labels, worker: &Worker) -> v1::Le
     v1::Lease { worker_labels: map_of(labels), worker_annotations: map_of(&worker.annotations), ..lease }
 }
 
-/// Returns how long a client should wait before renewing a lease that was granted for this long, ignoring the cluster's
-/// total renewal rate.
+/// Returns how long a client should wait before renewing a lease that lasts for `granted`. This is the base interval,
+/// before any adjustment for the cluster's renewal load.
 pub fn renew_after(granted: Millis) -> Millis {
     Millis(granted.0 / RENEWAL_TTL_DIVISOR)
 }
 
-/// Converts a granted renewal to its protobuf form. `draining` is included only if a drain will end the lease.
+/// Converts a granted lease renewal to its protobuf form. `draining` is included only if an operator is draining the
+/// worker and that will end the lease.
 pub fn renewed_out(renewed: &GrantedRenewal, renew_after: Millis, draining: Option<v1::Cordon>) -> v1::RenewalResult {
     v1::RenewalResult {
         worker: name::worker_name(&renewed.worker),

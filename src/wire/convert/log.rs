@@ -15,8 +15,8 @@ use super::request::id_out;
 use super::{duration, map_of, plan, pool, word};
 use crate::{name, reasons, v1};
 
-/// Converts a command, its retry metadata and its result to protobuf. If the command was a retry that got a recorded
-/// result, `first` is the revision of the original attempt.
+/// Converts a Raft log command, its retry metadata and its result to protobuf. If the command was a retry that was
+/// answered with a stored result, `first` is the log index of the original attempt.
 pub fn command_out(
     mark: Option<&RequestMark>,
     command: &Command,
@@ -282,8 +282,8 @@ fn refusal_to_proto(refusal: &Refusal) -> v1::LogResult {
     v1::LogResult { refused, detail: refusal.to_string(), superseded_by, ..Default::default() }
 }
 
-/// Returns the token, session or other value that superseded the one in a stale command. Returns `None` if the refusal
-/// does not name one.
+/// Returns the newer value that caused a command to be refused as outdated, such as the current fencing token, session
+/// ID or etag, or the ID of the return that ended a lease. Returns `None` if the refusal has no such value.
 fn superseded_by(refusal: &Refusal) -> Option<u64> {
     match refusal {
         Refusal::StaleLease { current, .. } | Refusal::StaleRun { current, .. } => Some(current.0),

@@ -63,13 +63,14 @@ pub mod limits {
     pub const SECRET_BYTES_MAX: usize = 256;
     /// The maximum length of a machine ID, boot ID, version, endpoint or capability name, in bytes.
     pub const TEXT_BYTES_MAX: usize = 256;
-    /// The maximum number of capabilities that a host may report.
+    /// The maximum number of entries in the list of supported features (capabilities) that an agent reports for its
+    /// host.
     pub const CAPABILITIES_MAX: usize = 64;
     /// The maximum number of renewals in one call. The client library batches the renewals of its leases.
     pub const RENEWALS_MAX: usize = 1_000;
     /// The maximum number of workers in one agent session.
     pub const SESSION_WORKERS_MAX: usize = 1_000;
-    /// The maximum number of extra directories in a pool's settings.
+    /// The maximum number of extra directories that a pool may empty between jobs (`cleaning.folders`).
     pub const FOLDERS_MAX: usize = 64;
     /// The maximum number of arguments in a command.
     pub const ARGUMENTS_MAX: usize = 64;

@@ -16,8 +16,8 @@ fn describe_wanted_workers((name, selector): &WaitKey, count: u64) -> String {
     parts.into_iter().flatten().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(", ")
 }
 
-/// Converts a problem that needs an operator's attention to protobuf. `state` is used to convert log time to wall-clock
-/// time.
+/// Converts a problem that needs an operator's attention to protobuf. `state` is used to convert timestamps from the
+/// cluster's replicated clock to wall-clock time.
 pub fn need_out(state: &State, need: &Need) -> v1::Need {
     let harm = u32::try_from(need.harm()).unwrap_or(u32::MAX);
     let detail = match &need.detail {

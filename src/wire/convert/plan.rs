@@ -1,4 +1,4 @@
-//! Converts cleaning plans, health probes and cleaning receipts to and from protobuf.
+//! Converts cleaning plans, health probes and cleaning receipts (agents' reports of the results) to and from protobuf.
 
 use std::sync::Arc;
 
@@ -17,9 +17,9 @@ use crate::v1;
 const DEFAULT_STEP_TIMEOUT: Millis = Millis::secs(10);
 /// The default timeout of a probe, which matches the Kubernetes default.
 const DEFAULT_PROBE_TIMEOUT: Millis = Millis::secs(1);
-/// The default timeout of a plugin probe, which matches the default in node-problem-detector.
+/// The default timeout of a health probe that runs a node-problem-detector plugin, which matches that tool's default.
 const DEFAULT_PLUGIN_TIMEOUT: Millis = Millis::secs(5);
-/// The maximum number of bytes of evidence kept for each step or probe in a receipt.
+/// The maximum number of bytes of diagnostic text kept for each cleaning step or health probe in an agent's report.
 const MAX_STEP_EVIDENCE_BYTES: usize = 1_024;
 
 /// The version of a pool's settings that applies to a cleaning run or a lease.
@@ -225,8 +225,8 @@ fn probe_action_to_proto(action: &ProbeAction) -> v1::probe::Action {
     }
 }
 
-/// Builds the cleaning plan that is sent to the agent for `run`. It contains the steps for the run's attempt, or only
-/// the steps that stop the job if the run is stop-only.
+/// Builds the list of cleaning steps that is sent to the agent for `run`. It contains the steps for the run's attempt
+/// number or, if the run only stops the job and keeps its files, just the steps that do that.
 pub fn plan_out(frozen: FrozenPlan<'_>, run: &Cleaning) -> v1::CleaningPlan {
     let spec = frozen.spec;
     let thresholds = &frozen.spec.thresholds;
@@ -249,7 +249,7 @@ pub fn plan_out(frozen: FrozenPlan<'_>, run: &Cleaning) -> v1::CleaningPlan {
     }
 }
 
-/// Validates and converts a cleaning receipt reported by an agent.
+/// Validates and converts a cleaning receipt, an agent's report of what it observed while cleaning a worker.
 pub(super) fn receipt_from_proto(found: &mut Violations, field: &str, receipt: &v1::CleaningReceipt) -> Receipt {
     found.require(receipt.version == 1, format_args!("{field}.version"), "must be 1");
     let most = remuda_registry::limits::PLAN_STEPS_MAX;
@@ -325,7 +325,7 @@ fn outcome_to_proto(outcome: &StepOutcome) -> v1::step_result::Outcome {
     }
 }
 
-/// Converts a cleaning receipt to its protobuf form.
+/// Converts a cleaning receipt, an agent's report of what it observed while cleaning a worker, to its protobuf form.
 pub fn receipt_out(receipt: &Receipt) -> v1::CleaningReceipt {
     let step = |step: &StepReceipt| v1::StepResult {
         name: step.name.to_string(),

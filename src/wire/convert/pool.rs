@@ -54,7 +54,8 @@ pub struct Update {
     pub actor: Arc<str>,
     /// The paths of the fields to update. An empty set means all fields.
     pub mask: BTreeSet<String>,
-    /// An encoded `PoolSpec` that holds the masked fields, with all other fields at their defaults.
+    /// A protobuf-encoded `PoolSpec` that holds the new values of the fields to update, with all other fields at their
+    /// defaults.
     fields: Vec<u8>,
 }
 

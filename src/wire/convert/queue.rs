@@ -9,8 +9,8 @@ use super::sharing::{explain_wait, limit_to_proto, saturating_u32};
 use super::{duration, map_of, timestamp};
 use crate::{name, v1};
 
-/// Converts an acquire that is waiting for `count` workers to protobuf. `state` is used to convert log time to
-/// wall-clock time.
+/// Converts an acquire request that is waiting for `count` workers to protobuf. `state` is used to convert timestamps
+/// from the cluster's replicated clock to wall-clock time.
 pub fn waiter_out(
     state: &State,
     (waiter, count): (&Waiter, u32),

@@ -49,8 +49,8 @@ pub fn marked(
     Ok(Request { mark, command })
 }
 
-/// Returns the validated `effect` of a request together with its mark, the metadata that identifies retries of the
-/// request.
+/// Returns the validated contents of a write request (`effect`), together with the metadata that lets the registry
+/// recognize retries of it.
 ///
 /// # Errors
 /// Returns all violations in `effect` and in the request options.
@@ -67,8 +67,8 @@ pub fn mark_of<T: Serialize>(
     found.finish(effect.map(|effect| (effect, mark)))
 }
 
-/// Validates the request options and builds the mark that identifies retries. Returns `None` if the request has no
-/// valid ID, and so cannot be retried safely.
+/// Validates the request options and builds the metadata that lets the registry recognize retries. Returns `None` if
+/// the request has no valid ID, and so cannot be retried safely.
 ///
 /// `effect` must contain everything that determines the request's effect, as the client sent it. If it is `None`, this
 /// only validates the options.

@@ -1,4 +1,5 @@
-//! Combines the stored record of a return and its cleaning runs into one protobuf message.
+//! Builds the protobuf message for a worker's return to its pool, from the stored records of the return and of its
+//! cleaning runs.
 
 use remuda_registry::event::ReturnResult;
 use remuda_registry::row::{ReturnRow, RunRow};
@@ -11,26 +12,26 @@ use super::worker::reason_out;
 use super::{duration, plan, timestamp, word};
 use crate::{name, state_reasons, v1};
 
-/// The data needed to build the protobuf message for a return.
+/// The data needed to build the protobuf message that describes a worker's return to its pool.
 #[derive(Debug, Clone, Copy)]
 pub struct ReturnParts<'a> {
-    /// The stored record of the return.
+    /// The stored record of the worker's return to its pool.
     pub row: &'a ReturnRow,
-    /// The return's finished cleaning runs, oldest first.
+    /// The finished attempts to clean the worker during this return, oldest first.
     pub runs: &'a [RunRow],
     /// The cleaning run that is in progress, if any.
     pub open: Option<&'a Cleaning>,
-    /// The revision and term at which the worker became Available, if that happened in the log entry that ended the
-    /// return.
+    /// The Raft log index and term at which the worker became Available, if that happened in the same log entry that
+    /// finished its return.
     pub admitted: Option<(Revision, u64)>,
-    /// The current log time.
+    /// The current time on the cluster's replicated clock.
     pub now: LogTime,
 }
 
 /// An alias for [`ReturnParts`], kept for compatibility with release 0.1.0.
 pub type Parts<'a> = ReturnParts<'a>;
 
-/// Converts a return to its protobuf form.
+/// Converts the record of a worker's return to its pool, including its cleaning runs, to protobuf.
 pub fn return_out(parts: ReturnParts<'_>) -> v1::Return {
     let ReturnParts { row, runs, .. } = parts;
     let end = row.end.as_ref();
@@ -73,7 +74,8 @@ fn return_result_to_proto(result: &ReturnResult) -> (v1::r#return::Result, Strin
     }
 }
 
-/// Collects the evidence for the failed steps and probes of the last cleaning run that was reported.
+/// Collects the diagnostic text of the steps and probes that failed in the last cleaning run for which the agent sent a
+/// report.
 fn failure_evidence(runs: &[RunRow]) -> String {
     let receipt = runs.iter().rev().find_map(|run| run.report.as_ref()).map(|report| &report.receipt);
     let failed_steps = receipt.iter().flat_map(|receipt| receipt.steps.iter().filter(|step| !step.observed));
@@ -126,7 +128,7 @@ fn timeline_steps(parts: ReturnParts<'_>) -> Vec<v1::ReturnStep> {
     steps
 }
 
-/// Returns the name and detail of the timeline step that ends a cleaning run with this verdict.
+/// Returns the name and detail text of the entry that shows a cleaning run's result in the timeline of a return.
 fn verdict_step_text(verdict: &Verdict) -> (&'static str, String) {
     match verdict {
         Verdict::Clean => ("REPORTED", "CLEAN".to_owned()),

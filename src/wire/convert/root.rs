@@ -1,6 +1,6 @@
-//! Converts a pool's fresh root settings to and from protobuf. The registry stores them as the parameters of the
-//! cleaning step `root`. This module also defines the markers that a host uses in that step's evidence to report which
-//! root it has.
+//! Converts a pool's `root` settings, which give each job a fresh root file system, to and from protobuf. The registry
+//! stores them as the parameters of the cleaning step `root`. This module also defines the markers with which an agent
+//! reports, in that step's result, which root file system it has.
 //!
 //! # Invariants
 //! * Settings survive a round trip unchanged, except that defaults are filled in.
@@ -15,36 +15,39 @@ use super::{Violations, duration, limits};
 use crate::v1;
 use crate::v1::root_settings::Network;
 
-/// The value of `root.from` that builds the root from the host's own system.
+/// The value of the pool setting `root.from` that builds jobs' root file system from the host's own system files.
 pub const HOST: &str = "host";
-/// The marker that follows the current root in a step's evidence when that root is outdated and the requested one is
-/// still being built.
+/// The text that an agent appends to its report of the root file system in use, when that one is outdated and its
+/// replacement is still being built.
 pub const MAKING: &str = "; a new one is being made";
-/// The marker that follows the current root in a step's evidence when building the requested root has failed. The error
-/// comes after it.
+/// The text that an agent appends to its report of the root file system in use, when building its replacement has
+/// failed. The error message follows it.
 pub const FAILED: &str = "; a new one has failed: ";
 
-/// The default timeout for building a template. It allows for a download and for installing the packages of a large
-/// build.
+/// The default timeout for building the template of jobs' root file systems. It allows for a download and for
+/// installing the packages of a large build.
 const DEFAULT_BUILD_TIMEOUT: Millis = Millis::mins(30);
-/// The maximum timeout for building a template. It is half of the longest cleaning run, because a run waits for the
-/// first template.
+/// The maximum timeout for building the template of jobs' root file systems. It is half of the longest allowed cleaning
+/// run, because a worker's cleaning waits for the first template.
 const MAX_BUILD_TIMEOUT: Millis = Millis::hours(12);
-/// The minimum size of a root's disk in bytes. A smaller value cannot hold a file system, and probably lacks a unit.
+/// The minimum size in bytes of the disk that holds a job's root file system. A smaller value cannot hold a file
+/// system, and probably lacks a unit.
 const MIN_DISK_BYTES: u64 = 16 << 20;
-/// The maximum size of a root's disk in bytes, limited by the largest file that ext4 supports.
+/// The maximum size in bytes of the disk that holds a job's root file system, limited by the largest file that ext4
+/// supports.
 const MAX_DISK_BYTES: u64 = 15 << 40;
-/// The directories that a root provides itself, so host directories cannot be mounted in them.
+/// The directories that a job's root file system provides itself, so host directories cannot be mounted in them.
 const RESERVED_DIRECTORIES: [&str; 4] = ["/dev", "/proc", "/sys", "/work"];
 
-/// Returns the timeout for building a template, or the default if it is unset or out of range.
+/// Returns the timeout for building the template of jobs' root file systems, or the default if it is unset or out of
+/// range.
 pub(super) fn template_build_timeout(given: &v1::RootSettings) -> Millis {
     let requested = Violations::default().duration("", given.timeout.as_ref());
     requested.filter(|time| (Millis::secs(1)..=MAX_BUILD_TIMEOUT).contains(time)).unwrap_or(DEFAULT_BUILD_TIMEOUT)
 }
 
-/// Validates the root settings and converts them to the parameters of the `root` step. Returns `None` if they do not
-/// ask for a fresh root.
+/// Validates a pool's `root` settings and converts them to the parameters of the cleaning step `root`. Returns `None`
+/// if they do not ask for a fresh root file system for each job.
 pub(super) fn parameters_from_proto(
     found: &mut Violations,
     given: &v1::RootSettings,
@@ -95,8 +98,8 @@ pub(super) fn parameters_from_proto(
     Some(parameters)
 }
 
-/// Stores `parameters` in the plan's `root` step. If there are parameters, the plan must have exactly one `root` step,
-/// which runs in every attempt. Otherwise it must have none.
+/// Stores `parameters` in the cleaning step that resets the job's root file system. If there are parameters, the plan
+/// must have exactly one such step, which runs in every cleaning attempt. Otherwise it must have none.
 pub(super) fn set_step_parameters(
     found: &mut Violations,
     steps: &mut [PlanStep],
@@ -113,7 +116,8 @@ pub(super) fn set_step_parameters(
     }
 }
 
-/// Returns a plan's fresh root settings in protobuf form, or `None` if it does not use a fresh root.
+/// Returns the `root` settings stored in a cleaning plan, in protobuf form, or `None` if the pool does not give jobs a
+/// fresh root file system.
 pub(super) fn settings_to_proto(plan: &CleaningPlan) -> Option<v1::RootSettings> {
     let parameters = plan.root()?;
     let text = |name: &str| parameters.get(name).map_or("", String::as_str);

@@ -1,4 +1,5 @@
-//! Converts the parameters that are specific to one kind of cleaning step: commands, webhooks and baseline rules.
+//! Converts the parameters that are specific to one kind of cleaning step: commands, webhooks, and the rules for
+//! comparing a host with its clean baseline.
 //!
 //! The registry stores them as a map of strings and does not interpret them. Only agents do.
 //!
@@ -14,25 +15,26 @@ use tonic::codegen::http::Uri;
 use super::{Violations, limits};
 use crate::v1;
 
-/// The parameter that holds a command, as a JSON list.
+/// The name of the cleaning step parameter that holds the command to run, as a JSON list.
 const COMMAND_PARAMETER: &str = "command";
-/// The parameter that holds a webhook's URL.
+/// The name of the cleaning step parameter that holds the URL of the webhook to call.
 const WEBHOOK_PARAMETER: &str = "webhook";
-/// The parameters that hold the baseline step's guarded paths and allowed differences, as JSON lists.
+/// The name of the cleaning step parameter that lists, in JSON, the paths to compare with the host's clean baseline.
 const GUARDED_PATHS_PARAMETER: &str = "guarded";
 const ALLOWED_DIFFERENCES_PARAMETER: &str = "allowed";
-/// The parameters that hold the maximum allowed growth in disk usage, as decimal numbers.
+/// The name of the cleaning step parameter that holds the maximum allowed growth in disk usage, as a decimal number of
+/// bytes.
 const GROWTH_BYTES_PARAMETER: &str = "growth_bytes";
 const GROWTH_INODES_PARAMETER: &str = "growth_inodes";
 
 /// The maximum length of a webhook URL in bytes. Proxies and servers accept this length by default.
 const MAX_URL_BYTES: usize = 2_048;
-/// The maximum length in bytes of one entry in a baseline's list of allowed differences. No reported difference is this
-/// long.
+/// The maximum length in bytes of one entry in the list of ways in which a host may differ from its clean baseline. No
+/// reported difference is this long.
 const MAX_ALLOWED_DIFFERENCE_BYTES: usize = 256;
 
-/// Validates a step's kind-specific fields, and returns its post-condition and parameters. The post-condition is
-/// `by_kind` unless the step calls a webhook.
+/// Validates the fields that are specific to a kind of cleaning step. Returns the condition that must hold after the
+/// step, which is `by_kind` unless the step calls a webhook, and the step's parameters.
 pub(super) fn parameters_from_proto(
     found: &mut Violations,
     field: &str,

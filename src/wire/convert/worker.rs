@@ -14,7 +14,8 @@ use crate::{name, state_reasons, v1};
 /// The data needed to build a worker's protobuf message, in addition to the worker's own record.
 #[derive(Debug, Clone, Default)]
 pub struct WorkerContext {
-    /// The worker's labels, which are stored with its class.
+    /// The worker's labels. The registry stores them once for all workers that share them, not in the worker's own
+    /// record.
     pub labels: Arc<Labels>,
     /// The capabilities that the worker's host has.
     pub capabilities: Vec<String>,
@@ -22,9 +23,9 @@ pub struct WorkerContext {
     pub missing_capabilities: Vec<String>,
     /// The endpoint at which the worker's agent accepts commands to run.
     pub endpoint: String,
-    /// The evidence that was recorded when the worker went to Maintenance.
+    /// The diagnostic text that was recorded when the worker was taken out of service (moved to Maintenance).
     pub evidence: String,
-    /// The current log time, used to compute the time remaining on a lease.
+    /// The current time on the cluster's replicated clock, used to compute the time remaining on a lease.
     pub now: LogTime,
 }
 
@@ -202,7 +203,8 @@ pub fn operate_in(request: OperatorRequest<'_>, operation: Operation) -> Result<
     found.finish(worker.map(|worker| Command::Operate { worker, operation, actor, reason, etag }))
 }
 
-/// Restricts `operation` to the lease with this epoch. An epoch of zero leaves it unrestricted.
+/// Restricts an operator's action on a worker to the lease whose fencing token is `epoch`, so that it cannot affect a
+/// later job. Zero leaves it unrestricted.
 pub fn of_lease(epoch: u64, operation: Operation) -> Operation {
     if epoch == 0 { operation } else { Operation::OfLease { epoch: Token(epoch), operation: Box::new(operation) } }
 }
