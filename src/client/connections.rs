@@ -112,7 +112,7 @@ impl Connections {
             open.push(Connection::open(&route));
         }
         let least =
-            open.iter().min_by_key(|connection| connection.in_use()).expect("one was just opened, or all are full");
+            open.iter().min_by_key(|connection| connection.in_use()).expect("there is at least one connection, because one is opened when there is none");
         (least.channel.clone(), InFlightGuard { _call: Arc::clone(&least.calls) })
     }
 }

@@ -54,13 +54,13 @@ impl Route {
         let mut endpoint = Endpoint::from_shared(url.to_owned()).map_err(|e| bad(&e))?;
         let uri = endpoint.uri().clone();
         match uri.scheme_str() {
-            Some("https") if dialer.is_none() => return Err(bad(&"https needs the cluster's CA")),
+            Some("https") if dialer.is_none() => return Err(bad(&"an https endpoint requires the cluster's CA certificate, and none was given")),
             Some("http" | "https") if uri.host().is_some_and(|host| !host.is_empty()) => {}
             _ => return Err(bad(&"it must be host:port or http://host:port")),
         }
         if dialer.is_some() {
             let address = uri.authority().filter(|address| address.port().is_some());
-            let address = address.ok_or_else(|| bad(&"it must name a port"))?;
+            let address = address.ok_or_else(|| bad(&"it must include a port number"))?;
             // Hide the `https` scheme from tonic. Another part of the program may have enabled tonic's own TLS, which
             // would take over.
             let plain = Endpoint::from_shared(format!("http://{address}")).map_err(|e| bad(&e))?;

@@ -190,7 +190,7 @@ impl Changes {
                     }
                 }
                 Err(_) => {
-                    match self.handle_stream_error(&broken_stream_error("the stream sent nothing for too long")).await {
+                    match self.handle_stream_error(&broken_stream_error("the watch stream timed out: the replica sent no events or progress markers")).await {
                         Ok(()) => continue,
                         Err(error) => return Some(Err(error)),
                     }
