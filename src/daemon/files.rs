@@ -101,7 +101,7 @@ pub fn read(path: &Path) -> io::Result<String> {
         return read_all(std::fs::File::open(path)?);
     }
     if STDIN_CONSUMED.swap(true, Ordering::Relaxed) {
-        return Err(io::Error::other("only one of the files can be `-`"));
+        return Err(io::Error::other("standard input can be read only once, so only one of the files can be `-`"));
     }
     read_all(io::stdin().lock())
 }

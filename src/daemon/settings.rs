@@ -218,7 +218,7 @@ impl Schema {
     fn parse(&self, path: &str, text: &str) -> Result<Value, String> {
         let key = self.find(path).ok_or_else(|| self.unknown_key_message(path))?;
         if self.is_nested(path) {
-            return Err("can only be given in the file".to_owned());
+            return Err("can only be set in the settings file".to_owned());
         }
         key.form.parse(text)
     }

@@ -75,7 +75,7 @@ impl Form {
                 let items = text.split(is_separator).filter(|text| !text.is_empty());
                 list_value(items.map(str::to_owned).collect(), *check)
             }
-            Form::Table | Form::Tables => Err("can only be given in the file".to_owned()),
+            Form::Table | Form::Tables => Err("can only be set in the settings file".to_owned()),
         }
     }
 
@@ -135,7 +135,7 @@ impl Form {
         match item.get_ref() {
             DeValue::String(text) => Ok(text.to_string()),
             other => {
-                let problem = format!("must be {}, but holds {}", self.expected_description(), describe_value(other));
+                let problem = format!("must be {}, but contains {}", self.expected_description(), describe_value(other));
                 Err(ValueError { at: item.span().start, problem })
             }
         }

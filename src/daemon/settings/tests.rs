@@ -69,8 +69,8 @@ fn reports_every_file_error_with_its_line() {
     let mut expected = [
         "trial.toml:1: id: must be a whole number from 1 to 99, not \"x\"",
         "trial.toml:2: mod: is not a setting; did you mean `mode`?",
-        "trial.toml:4: list: must be a list of strings, but holds 1",
-        "trial.toml:6: labels: must be a table of strings, but holds 2",
+        "trial.toml:4: list: must be a list of strings, but contains 1",
+        "trial.toml:6: labels: must be a table of strings, but contains 2",
         "trial.toml:7: net.open: is not a setting; did you mean `net.open`?",
         "trial.toml:9: net.open: must be true or false, not \"no\"",
         "trial.toml:10: net.host: is not a setting",
@@ -93,8 +93,8 @@ fn errors_name_their_variable_or_flag() {
     let expected = [
         "TRIAL__MODE: mode: must be one of fast, safe, not \"slow\"",
         "TRIAL__NONE: none: is not a setting",
-        "TRIAL__ROWS__NAME: rows.name: can only be given in the file",
-        "TRIAL__LABELS: labels: can only be given in the file",
+        "TRIAL__ROWS__NAME: rows.name: can only be set in the settings file",
+        "TRIAL__LABELS: labels: can only be set in the settings file",
         "flag: list: long",
         "flag: net: is not a setting",
     ];
