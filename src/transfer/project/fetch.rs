@@ -59,7 +59,7 @@ pub fn fetch(wanted: &Wanted, from: impl Read, report: &mut Report) -> io::Resul
         let path = as_path(&file.path);
         if kind == FileType::Directory || !wanted.paths.iter().any(|asked| pattern::matches_path_or_parent(asked, path))
         {
-            return Err(protocol_error(&format!("{} was not asked for", shown(path))));
+            return Err(protocol_error(&format!("the worker sent {}, which was not requested", shown(path))));
         }
         let stage = match create_staging_directory(&mut tree, &file.path) {
             Ok(stage) => stage,
@@ -82,7 +82,7 @@ pub fn fetch(wanted: &Wanted, from: impl Read, report: &mut Report) -> io::Resul
 fn create_staging_directory(tree: &mut ProjectTree, path: &[u8]) -> io::Result<StagingDirectory> {
     // Git runs commands named in its configuration, so protect `.git`. Some file systems ignore case.
     if as_path(path).iter().any(|name| name.eq_ignore_ascii_case(".git")) {
-        return Err(io::Error::other("nothing is fetched into .git"));
+        return Err(io::Error::other("refusing to write a fetched file into .git"));
     }
     let directory = parent_of(path).unwrap_or_default();
     if !directory.is_empty() {

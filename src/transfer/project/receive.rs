@@ -26,14 +26,14 @@ use crate::{is_below, with_path};
 pub(crate) fn receive(place: &ProjectLocation, from: impl Read, to: impl Write) -> io::Result<()> {
     let mut from = Reader::new(from)?;
     let mut to = Writer::new(to)?;
-    let Part::Offer(offer) = from.next()? else { return Err(protocol_error("expected a project offer")) };
-    let key = SigningKey::try_from(offer.key).map_err(|_| protocol_error("the offer has no valid key"))?;
+    let Part::Offer(offer) = from.next()? else { return Err(protocol_error("expected the client's opening message of a project sync")) };
+    let key = SigningKey::try_from(offer.key).map_err(|_| protocol_error("the client's opening message has no valid signing key"))?;
     // Allow one sync at a time, if the file system supports locks.
     let directory = File::open(&place.folder)?;
     let _ = rustix::fs::flock(&directory, FlockOperation::LockExclusive);
     let index = Index::load(&place.list, &key);
     if index.lease == place.lease && !index.id.is_empty() && index.id != offer.id {
-        return Err(io::Error::other("this lease has another project: return the worker, or lease a second one"));
+        return Err(io::Error::other("a different project was already uploaded under this lease: return the worker, or lease a second one"));
     }
     let mut incoming =
         IncomingProject { tree: ProjectTree::new(&place.folder), files: HashMap::new(), time: SystemTime::now() };

@@ -188,7 +188,7 @@ fn one_lease_has_one_project() {
     fs::write(pair.path("here/a"), "a").unwrap();
     pair.sync();
     let refused = pair.sync_as("another", 1).unwrap_err();
-    assert!(refused.to_string().contains("this lease has another project"), "{refused}");
+    assert!(refused.to_string().contains("a different project was already uploaded"), "{refused}");
     assert_eq!(pair.sync_as("another", 2).unwrap().changed, 0);
 }
 
@@ -229,8 +229,8 @@ fn results_are_never_written_through_symlinks_or_into_git() {
         (&[("out/g", "-> ../.git/hooks")], "out/g: is a link to ../.git/hooks, outside the project"),
         (&[("out/up", "-> .."), ("out/up/file", "x")], "out/up/file: out/up: is a file or symlink locally"),
         (&[("mine/authorized_keys", "x")], "mine/authorized_keys: mine: is a file or symlink locally"),
-        (&[(".git/config", "x")], ".git/config: nothing is fetched into .git"),
-        (&[("lib/.GIT", "gitdir: x")], "lib/.GIT: nothing is fetched into .git"),
+        (&[(".git/config", "x")], ".git/config: refusing to write a fetched file into .git"),
+        (&[("lib/.GIT", "gitdir: x")], "lib/.GIT: refusing to write a fetched file into .git"),
     ] {
         let lines = fetched(&pair, "", incoming).unwrap();
         assert!(lines.len() == 1 && lines[0].starts_with(expected), "{incoming:?}: {lines:?}");
