@@ -214,7 +214,7 @@ impl ClientTls {
             Err(_) => {
                 return Err(DialError {
                     kind: DialErrorKind::Unreachable,
-                    message: "no TLS handshake in time".to_owned(),
+                    message: "the TLS handshake timed out".to_owned(),
                 });
             }
         };
@@ -235,7 +235,7 @@ fn server_name_from_uri(uri: &Uri) -> Result<ServerName<'static>, DialError> {
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
     ServerName::try_from(host.clone()).map_err(|error| DialError {
         kind: DialErrorKind::CertificateRejected,
-        message: format!("{host:?} cannot be in a certificate: {error}"),
+        message: format!("{host:?} is not a valid host name for TLS: {error}"),
     })
 }
 
@@ -284,7 +284,7 @@ impl DialError {
     /// Appends the error from reloading the certificate files, if any, because it may be the cause of this one.
     fn with_reload_error(mut self, refused: Option<TlsError>) -> Self {
         if let Some(why) = refused {
-            self.message = format!("{}; changed files are not in use: {why}", self.message);
+            self.message = format!("{}; the updated certificate files could not be loaded: {why}", self.message);
         }
         self
     }

@@ -13,9 +13,9 @@ pub(crate) fn describe_handshake_error(error: &Error) -> String {
         Error::InvalidCertificate(problem) => describe_certificate_error(problem),
         Error::InvalidMessage(InvalidMessage::InvalidContentType) => "it speaks plain text, not TLS".to_owned(),
         Error::AlertReceived(alert) => {
-            format!("it does not accept the certificate or TLS version of this side: {alert:?}")
+            format!("it rejected this host's certificate or TLS version: {alert:?}")
         }
-        Error::NoCertificatesPresented => "it shows no certificate".to_owned(),
+        Error::NoCertificatesPresented => "it did not present a certificate".to_owned(),
         other => format!("the TLS handshake failed: {other}"),
     }
 }
@@ -55,7 +55,7 @@ fn describe_certificate_error(problem: &CertificateError) -> String {
         }
         CertificateError::NotValidYetContext { time, not_before } => {
             format!(
-                "its certificate begins at {}, and this host's clock says {}",
+                "its certificate is not valid until {}, and this host's clock says {}",
                 format_date(*not_before),
                 format_date(*time)
             )
@@ -67,7 +67,7 @@ fn describe_certificate_error(problem: &CertificateError) -> String {
         CertificateError::NotValidForNameContext { expected, presented } => {
             let names: Vec<String> = presented.iter().map(|name| name_from_debug_form(name)).collect();
             if names.is_empty() {
-                let why = "it has no Subject Alternative Name, and its Common Name does not count";
+                let why = "it has no Subject Alternative Name, and its Common Name is not used for verification";
                 return format!("its certificate is not for {}: {why}", expected.to_str());
             }
             format!("its certificate is for {}, not for {}", names.join(", "), expected.to_str())
@@ -76,10 +76,10 @@ fn describe_certificate_error(problem: &CertificateError) -> String {
             "its certificate does not have the fingerprint that it announced".to_owned()
         }
         CertificateError::InvalidPurposeContext { required, .. } => {
-            format!("its certificate is not for {required}, as its Extended Key Usage says")
+            format!("its certificate's Extended Key Usage does not allow {required}")
         }
         CertificateError::Other(error) if format!("{error:?}").contains("CaUsedAsEndEntity") => {
-            "its certificate is that of a CA, which may only sign others: have it sign one for this host".to_owned()
+            "its certificate is a CA certificate, which may only sign others: use that CA to issue a certificate for the host".to_owned()
         }
         other => format!("its certificate cannot be used: {other}"),
     }

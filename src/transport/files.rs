@@ -142,7 +142,7 @@ impl ReplicaFiles {
 
     pub(crate) fn server_name(&self) -> Result<ServerName<'static>, TlsError> {
         let name = ServerName::try_from(self.name.clone());
-        name.map_err(|error| TlsError(format!("{:?} cannot be the name of replicas: {error}", self.name)))
+        name.map_err(|error| TlsError(format!("{:?} is not a valid DNS name for the replicas' certificates: {error}", self.name)))
     }
 
     /// Parses and validates a replica's certificate, key and trusted CAs. `previous` is the certificate chain currently

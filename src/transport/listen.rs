@@ -234,7 +234,7 @@ impl Door {
         let from = stream.peer_addr();
         let connection = tokio::time::timeout(limits::HANDSHAKE_TIMEOUT, self.handshake(tls, stream)).await;
         let connection =
-            connection.unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, "no TLS handshake in time")));
+            connection.unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, "the TLS handshake timed out")));
         if let (Err(why), Ok(from)) = (&connection, from) {
             self.log_rejection(from, why);
         }

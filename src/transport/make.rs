@@ -298,7 +298,7 @@ fn describe_all(content: &PemFile) -> Result<Vec<Description>, TlsError> {
 fn describe_one(der: &CertificateDer<'_>) -> Result<Description, String> {
     let (_, found) =
         x509_parser::parse_x509_certificate(der).map_err(|error| format!("cannot parse a certificate: {error}"))?;
-    let names = found.subject_alternative_name().map_err(|error| format!("a certificate's names: {error}"))?;
+    let names = found.subject_alternative_name().map_err(|error| format!("cannot parse a certificate's Subject Alternative Names: {error}"))?;
     let names = names
         .map(|names| names.value.general_names.iter().filter_map(host_from_general_name).collect())
         .unwrap_or_default();
