@@ -149,9 +149,9 @@ reasons! {
         "No action is needed."
     OUTCOME_NOT_FOUND NotFound Absent 0
         "No result is recorded for this request id."
-        "The request was never decided, or its `not_after_ms` has passed: check the state to see whether it took effect."
+        "The cluster never executed or refused the request, or its `not_after_ms` has passed: check the state to see whether it took effect."
     REVISION_UNKNOWN NotFound Absent 0
-        "The state digest of this revision is not kept: the revision is in the future, or more than 10,000 revisions old."
+        "No checksum of the cluster's state is stored for this revision (Raft log position): the revision is in the future, or more than 10,000 revisions old."
         "Ask for a recent revision."
     TRANSFER_FAILED FailedPrecondition Unknown 0
         "Leadership could not be transferred in time."
@@ -227,7 +227,7 @@ reasons! {
         "Retry. If it persists, make fewer calls at once, or give each program its own account."
     GRANT_NOT_SEEN Unavailable Absent 200
         "The agent has not been notified of the lease yet."
-        "Retry: the notification is on its way."
+        "Retry: the cluster will notify the agent shortly."
     INTERNAL Internal Unknown 0
         "The replica or agent hit a bug, or its data is damaged."
         "Look for the cause in its log, and report it."
@@ -265,7 +265,7 @@ reasons! {
         "The worker has changed since the caller read it."
         "Read the worker again."
     NOT_DUE(NotDue) FailedPrecondition Absent 0
-        "A timed step was proposed before its time."
+        "The leader proposed a scheduled action, such as expiring a lease, before it was due."
         "No action is needed: it is proposed again when it is due."
     ALREADY_REGISTERED(AlreadyRegistered) AlreadyExists Absent 0
         "The worker's name belongs to another agent."
@@ -284,7 +284,7 @@ reasons! {
         "Stop this process."
     SESSION_ENDED(SessionEnded) FailedPrecondition Absent 0
         "The agent's session has ended."
-        "Open a new session and follow its assignments; Remuda's agent does this by itself."
+        "Open a new session and follow the instructions that the cluster sends in it; Remuda's agent does this automatically."
     TOO_MANY_CLASSES(TooManyClasses) ResourceExhausted Absent 0
         "The workers of the pool have too many distinct sets of labels."
         "Move values that are unique to one worker from its labels to its annotations."
@@ -292,10 +292,10 @@ reasons! {
         "No matching worker is free, or a limit of the pool holds the job back."
         "Retry later, wait for longer, or add workers."
     JOB_KEY_FENCED(JobKeyFenced) FailedPrecondition Absent 0
-        "The job key is blocked because its jobs left too many workers dirty; the error names the workers."
+        "Jobs with this job key (the label that groups related jobs) are blocked because they left too many workers dirty; the error names the workers."
         "Find out what the jobs leave behind with `remuda returns list`, then unblock the key with `remuda pool unfence`."
     JOB_KEY_NOT_FENCED(JobKeyNotFenced) NotFound Absent 0
-        "The job key is not blocked."
+        "Jobs with this job key (the label that groups related jobs) are not blocked."
         "Check the key; `remuda pool job-keys` lists the keys whose jobs left workers dirty."
     PROBE_NOT_SUSPENDED(ProbeNotSuspended) NotFound Absent 0
         "The probe is not suspended."
@@ -307,20 +307,20 @@ reasons! {
         "The lease has ended; the error says why and names the return that followed."
         "Stop the job: it no longer holds the worker. Acquire another one."
     STALE_LEASE(StaleLease) FailedPrecondition Absent 0
-        "Epoch, job or secret do not match the worker's current lease; the error says what holds the worker now."
+        "The request's epoch (fencing token), job id or secret does not match the worker's current lease; the error says what holds the worker now."
         "Stop the job: it does not hold the worker."
     INTERRUPTED(Interrupted) FailedPrecondition Absent 0
         "The job is gone, for example because its host restarted, so the lease can only be returned."
         "Return the worker and run the job again."
     STALE_RUN(StaleRun) FailedPrecondition Absent 0
         "The cleaning run is not the worker's current one."
-        "Drop the run and follow the current assignments; Remuda's agent does this by itself."
+        "Abandon the cleaning run and follow the cluster's current instructions for the worker; Remuda's agent does this automatically."
     RECEIPT_CONFLICT(ReceiptConflict) FailedPrecondition Absent 0
-        "The cleaning run was completed with a different receipt."
-        "Drop the receipt and follow the current assignments; Remuda's agent does this by itself."
+        "A different result has already been reported for this cleaning run."
+        "Discard the cleaning report and follow the cluster's current instructions for the worker; Remuda's agent does this automatically."
     RUN_BACKS_OFF(RunBacksOff) FailedPrecondition Absent 0
         "The cleaning run must not start yet, because an earlier attempt failed."
-        "Wait as long as the assignment says; Remuda's agent does this by itself."
+        "Wait for the delay given in the worker's assignment; Remuda's agent does this automatically."
     WAITER_NOT_FOUND(WaiterNotFound) NotFound Absent 0
         "There is no such waiting acquire."
         "No action is needed: it has ended."
@@ -340,19 +340,19 @@ reasons! {
         "The request id was already used for a different request."
         "Use a new request id for each request."
     WINDOW_TOO_LONG(WindowTooLong) InvalidArgument PerCall 0
-        "The request's `not_after_ms` is more than ten minutes ahead of log time."
+        "The request's `not_after_ms` is more than ten minutes ahead of the cluster's clock (log time)."
         "Compute it as the log time of a recent response plus one minute."
     TOO_MANY_OUTCOMES(TooManyOutcomes) ResourceExhausted PerCall 1000
-        "Too many results are kept for retries, for this client or in total."
+        "The cluster is storing too many responses for possible retries, for this client or in total."
         "Acknowledge received responses with `answered_below`, or retry later."
     DIGEST_NOT_WANTED(DigestNotWanted) FailedPrecondition Absent 0
-        "The reported state digest is unknown, too old, or was reported before."
+        "A replica reported a checksum of its state for a comparison that is unknown or too old, or that it has already reported for."
         "No action is needed."
     FEATURE_LEVEL(FeatureLevel) FailedPrecondition Absent 0
-        "The feature level is not above the current one, or this version does not support it."
+        "The requested feature level, which enables a release's new features, is not above the cluster's current level, or this version does not support it."
         "No action is needed, or upgrade the replica."
     NOTHING_OWED(NothingOwed) FailedPrecondition Absent 0
-        "The internal step has nothing to do."
+        "The leader proposed an internal follow-up command, but no work was pending for it."
         "No action is needed."
     ACCOUNT_EXISTS(AccountExists) AlreadyExists Absent 0
         "An account with this name already exists."

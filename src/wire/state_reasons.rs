@@ -121,13 +121,13 @@ state_reasons! {
     }
     GIVEN_UP given_up NoRetryReason "of a worker in Maintenance that is no longer retried" {
         RetriesSpent RETRIES_SPENT
-            "The worker was cleaned and checked again maintenance.retries times, and failed each time."
+            "The worker failed every automatic retry that the pool's maintenance.retries setting allows."
             "Find the cause with `remuda worker get`, fix it, then run `remuda worker resume`."
         FellInProbation FELL_IN_PROBATION
-            "The worker recovered automatically but failed again before it had served maintenance.probation leases successfully."
+            "The worker recovered automatically but failed again before it had served the number of successful leases set in the pool's maintenance.probation."
             "The fault is intermittent: examine the host, then run `remuda worker resume`."
         Flapping FLAPPING
-            "The worker went to Maintenance maintenance.flaps times within maintenance.flap_window, and recovered in between."
+            "The worker kept failing and recovering, and reached the pool's limit of maintenance.flaps failures within maintenance.flap_window."
             "`remuda worker get` lists each failure with its return; find their common cause, then run `remuda worker resume`."
     }
     RETIRED retired RetiredReason "of a retired worker" {
@@ -157,7 +157,7 @@ state_reasons! {
         StaleReceipt STALE_RECEIPT "The worker's last health check was too old for it to be leased." ""
         IdleCheck IDLE_CHECK "The worker had been idle for the pool's idle_check interval." ""
         SharedResidue SHARED_RESIDUE
-            "Another worker of the same host left something behind that both may share."
+            "A job on another worker of the same host left something behind that may also affect this worker."
             "`remuda returns get` of the other worker shows what it was."
         Retry RETRY "A worker in Maintenance is being retried automatically." ""
         Resumed RESUMED "An operator resumed the worker." ""
@@ -174,7 +174,7 @@ state_reasons! {
         Unhealthy UNHEALTHY
             "The worker was clean, but a measurement or a probe failed the pool's health requirements."
             "`remuda returns get` shows what was measured and probed."
-        Stopped STOPPED "Only the job was stopped: the worker goes to Maintenance as it is." ""
+        Stopped STOPPED "The job was stopped, and the worker goes to Maintenance without being cleaned." ""
         TimedOut TIMED_OUT
             "The agent did not report in time. The worker is cleaned again."
             "If that happens often, check what slows its host down, or raise the pool's cleaning.timeout."
@@ -213,7 +213,7 @@ state_reasons! {
             "Wait for longer, or add workers."
         PoolDeleted POOL_DELETED "The pool was deleted." "Use another pool."
         JobKeyFenced JOB_KEY_FENCED
-            "The job key is blocked because its jobs left too many workers dirty."
+            "Jobs with this job key (the label that groups related jobs) are blocked because they left too many workers dirty."
             "Find out what the jobs leave behind with `remuda returns list`, then unblock the key with `remuda pool unfence`."
     }
     NEEDS need NeedKind "of a problem that needs attention" {
@@ -230,7 +230,7 @@ state_reasons! {
             "A health probe failed on so many workers that the probe itself may be faulty. Its results are ignored until it is resumed."
             "Correct the probe, then run `remuda pool resume-probe`."
         JobKeyFenced JOB_KEY_FENCED
-            "The job key is blocked: its jobs left too many workers dirty, so they get no more workers."
+            "Jobs with this job key (the label that groups related jobs) left too many workers dirty, so they get no more workers."
             "Find out what they leave behind with `remuda returns list`, then run `remuda pool unfence`."
         WorkersOutOfService WORKERS_OUT_OF_SERVICE
             "Workers are in Maintenance and will not be retried automatically."

@@ -257,7 +257,7 @@ pub(super) fn receipt_from_proto(found: &mut Violations, field: &str, receipt: &
     found.require(receipt.probes.len() <= most, format_args!("{field}.probes"), "must have at most 64 entries");
     let missing = &receipt.missing_capabilities;
     let fits = missing.len() <= limits::CAPABILITIES_MAX && missing.iter().all(|name| name.len() <= 256);
-    found.require(fits, format_args!("{field}.missing_capabilities"), "must have at most 64 entries of 256 bytes");
+    found.require(fits, format_args!("{field}.missing_capabilities"), "must have at most 64 entries of at most 256 bytes each");
     let took = found.duration(format_args!("{field}.took"), receipt.took.as_ref()).unwrap_or_default();
     let declared = failure_policy::declaration_from_proto(found, &format!("{field}.declared"), receipt.declared);
     let mut steps = Vec::with_capacity(receipt.steps.len());

@@ -54,7 +54,7 @@ pub fn states_in(found: &mut Violations, field: &str, states: &[i32]) -> Vec<Sta
     for state in states {
         match v1::worker::State::try_from(*state).ok().and_then(state_kind_from_proto) {
             Some(kind) => wanted.push(kind),
-            None => found.add(field, format!("{state} is not a state")),
+            None => found.add(field, format!("{state} is not a valid worker state")),
         }
     }
     wanted
