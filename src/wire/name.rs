@@ -58,8 +58,8 @@ const PARENT_FORMAT: &str = "empty, `pools/-`, `pools/{pool}` or `pools/{pool}/w
 const ID_FORMAT: &str = "an id of the form [a-z]([a-z0-9-]{0,61}[a-z0-9])?";
 
 fn invalid_name_error(text: &str, expected: &'static str) -> NameError {
-    const MAX_SHOWN_BYTES: usize = 80;
-    NameError { found: text[..text.floor_char_boundary(MAX_SHOWN_BYTES)].to_owned(), expected }
+    const MAX_QUOTED_INPUT_BYTES: usize = 80;
+    NameError { found: text[..text.floor_char_boundary(MAX_QUOTED_INPUT_BYTES)].to_owned(), expected }
 }
 
 /// Returns `true` if `text` is a valid pool or worker ID: `[a-z]([a-z0-9-]{0,61}[a-z0-9])?`.

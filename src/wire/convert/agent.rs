@@ -53,7 +53,7 @@ pub fn open_session_in(request: &v1::OpenSessionRequest) -> Result<OpenSession, 
     found.require(count <= limits::SESSION_WORKERS_MAX, "workers", "must have at most 1000 entries");
     let mut workers: Vec<WorkerPresence> = Vec::new();
     for (at, worker) in request.workers.iter().take(limits::SESSION_WORKERS_MAX).enumerate() {
-        let presence = presence_from_proto(&mut found, &format!("workers[{at}]"), worker);
+        let presence = session_worker_from_proto(&mut found, &format!("workers[{at}]"), worker);
         workers.extend(presence);
     }
     let mut names: Vec<&WorkerId> = workers.iter().map(|presence| &presence.worker).collect();
@@ -74,15 +74,19 @@ pub fn open_session_in(request: &v1::OpenSessionRequest) -> Result<OpenSession, 
     found.finish(made)
 }
 
-fn presence_from_proto(found: &mut Violations, field: &str, worker: &v1::SessionWorker) -> Option<WorkerPresence> {
-    let id = found.take(format_args!("{field}.name"), name::worker(&worker.name));
-    let labels = found.labels(&format!("{field}.labels"), &worker.labels);
-    let annotations = found.annotations(&format!("{field}.annotations"), &worker.annotations);
+fn session_worker_from_proto(
+    violations: &mut Violations,
+    field: &str,
+    worker: &v1::SessionWorker,
+) -> Option<WorkerPresence> {
+    let id = violations.take(format_args!("{field}.name"), name::worker(&worker.name));
+    let labels = violations.labels(&format!("{field}.labels"), &worker.labels);
+    let annotations = violations.annotations(&format!("{field}.annotations"), &worker.annotations);
     let job = match v1::session_worker::Job::try_from(worker.job) {
         Ok(v1::session_worker::Job::Unspecified | v1::session_worker::Job::Alive) => JobPresence::Alive,
         Ok(v1::session_worker::Job::Lost) => JobPresence::Lost,
         Err(_) => {
-            found.add(format!("{field}.job"), "must be ALIVE or LOST");
+            violations.add(format!("{field}.job"), "must be ALIVE or LOST");
             JobPresence::Alive
         }
     };
@@ -217,7 +221,7 @@ fn assignment_to_proto(worker: &Worker, frozen: Option<FrozenPlan<'_>>, now: Log
                 stop_grace: Some(duration(frozen.map_or(Millis(0), |frozen| frozen.spec.cleaning.stop_grace))),
                 folders: frozen.map(|frozen| frozen.spec.plan.folders.clone()).unwrap_or_default(),
                 interrupted: lease.interrupted,
-                root: frozen.and_then(|frozen| super::root::settings_to_proto(&frozen.spec.plan)),
+                root: frozen.and_then(|frozen| super::root::root_settings_to_proto(&frozen.spec.plan)),
                 cache: settings_with_cache
                     .and_then(|frozen| cache_name(frozen.spec, &lease.job_labels))
                     .unwrap_or_default(),

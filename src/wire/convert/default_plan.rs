@@ -21,10 +21,10 @@ use crate::v1;
 use crate::v1::step::Kind;
 
 /// Builds the default list of cleaning steps, adding the steps for the `hooks`, `reset` and `baseline` settings in
-/// `given`. If `timeout` is under a minute, the timeouts of the built-in steps shrink in proportion.
-pub(super) fn build_steps(
-    found: &mut Violations,
-    given: &v1::CleaningSettings,
+/// `settings`. If `timeout` is under a minute, the timeouts of the built-in steps shrink in proportion.
+pub(super) fn build_default_cleaning_steps(
+    violations: &mut Violations,
+    settings: &v1::CleaningSettings,
     root: Option<&v1::RootSettings>,
     timeout: Millis,
 ) -> Vec<PlanStep> {
@@ -34,7 +34,7 @@ pub(super) fn build_steps(
         step.timeout = Millis((step.timeout.0 * timeout.0.min(minute) / minute).max(1));
     }
     let position_of = |steps: &[PlanStep], kind: &StepKind| steps.iter().position(|step| step.kind == *kind);
-    if let Some(reset) = &given.reset {
+    if let Some(reset) = &settings.reset {
         let step = v1::Step {
             name: "reset".into(),
             kind: Kind::Reset.into(),
@@ -46,22 +46,22 @@ pub(super) fn build_steps(
         };
         let at = position_of(&steps, &StepKind::Files).unwrap_or(steps.len());
         steps.retain(|step| !matches!(step.kind, StepKind::Files | StepKind::Temp));
-        steps.splice(at..at, plan::step_from_proto(found, "cleaning.reset", &step));
+        steps.splice(at..at, plan::step_from_proto(violations, "cleaning.reset", &step));
     }
-    if let (Some(rules), Some(at)) = (&given.baseline, position_of(&steps, &StepKind::Baseline)) {
+    if let (Some(rules), Some(at)) = (&settings.baseline, position_of(&steps, &StepKind::Baseline)) {
         let step = v1::Step { baseline: Some(rules.clone()), ..Default::default() };
         let condition = steps[at].post_condition.clone();
         let (_, parameters) =
-            step_parameters::parameters_from_proto(found, "cleaning", &step, &StepKind::Baseline, condition);
+            step_parameters::parameters_from_proto(violations, "cleaning", &step, &StepKind::Baseline, condition);
         steps[at].parameters = parameters;
     }
     if let Some(root) = root {
         let timeout = Some(duration(Millis(root::template_build_timeout(root).0 + Millis::secs(5).0)));
         let step = v1::Step { name: "root".into(), kind: Kind::Root.into(), timeout, ..Default::default() };
         let at = position_of(&steps, &StepKind::Baseline).unwrap_or(steps.len());
-        steps.splice(at..at, plan::step_from_proto(found, "root", &step));
+        steps.splice(at..at, plan::step_from_proto(violations, "root", &step));
     }
-    let hooks = given.hooks.clone().unwrap_or_default();
+    let hooks = settings.hooks.clone().unwrap_or_default();
     let hooks = [
         ("pre_clean", hooks.pre_clean, Some(StepKind::Mounts)),
         ("clean", hooks.clean, Some(StepKind::Baseline)),
@@ -74,7 +74,7 @@ pub(super) fn build_steps(
         let v1::CleaningHook { command, timeout, retries } = hook;
         let step = v1::Step { name, kind, timeout, retries, command, ..Default::default() };
         let at = before.and_then(|kind| position_of(&steps, &kind)).unwrap_or(steps.len());
-        steps.splice(at..at, plan::step_from_proto(found, &format!("cleaning.hooks.{field}"), &step));
+        steps.splice(at..at, plan::step_from_proto(violations, &format!("cleaning.hooks.{field}"), &step));
     }
     steps
 }
@@ -87,7 +87,7 @@ pub(super) fn default_run_timeout(plan: &CleaningPlan) -> Millis {
 
 /// Reconstructs the `hooks`, `reset` and `baseline` settings from which this pool's cleaning steps were generated.
 /// Returns `None` if the pool has a custom list of steps.
-pub(super) fn settings_to_proto(spec: &PoolSpec) -> Option<v1::CleaningSettings> {
+pub(super) fn default_plan_settings_to_proto(spec: &PoolSpec) -> Option<v1::CleaningSettings> {
     let steps = plan::steps_to_proto(&spec.plan.steps);
     let find_step =
         |name: &str, kind: Kind| steps.iter().find(|step| step.name == name && step.kind() == kind).cloned();
@@ -109,21 +109,22 @@ pub(super) fn settings_to_proto(spec: &PoolSpec) -> Option<v1::CleaningSettings>
         baseline: find_step("baseline", Kind::Baseline).and_then(|step| step.baseline),
         ..Default::default()
     };
-    let root = root::settings_to_proto(&spec.plan);
-    let mut made = build_steps(&mut Violations::default(), &settings, root.as_ref(), spec.cleaning.timeout);
-    root::set_step_parameters(&mut Violations::default(), &mut made, spec.plan.root().cloned());
+    let root = root::root_settings_to_proto(&spec.plan);
+    let mut made =
+        build_default_cleaning_steps(&mut Violations::default(), &settings, root.as_ref(), spec.cleaning.timeout);
+    root::set_root_step_parameters(&mut Violations::default(), &mut made, spec.plan.root().cloned());
     (made == spec.plan.steps).then_some(settings)
 }
 
-/// Clears the settings in `shown` that were derived from other settings, so that they are derived again after an
-/// update. `steps` is `true` if the update replaces the list of steps.
-pub(super) fn clear_derived_settings(spec: &PoolSpec, shown: &mut v1::PoolSpec, steps: bool) {
-    let (Some(cleaning), Some(health)) = (&mut shown.cleaning, &mut shown.health) else { return };
-    let uses_default_plan = settings_to_proto(spec).is_some();
+/// Clears the values in `settings` that were derived from other settings, so that they are derived again after an
+/// update. `replaces_steps` is `true` if the update replaces the list of steps.
+pub(super) fn clear_derived_settings(spec: &PoolSpec, settings: &mut v1::PoolSpec, replaces_steps: bool) {
+    let (Some(cleaning), Some(health)) = (&mut settings.cleaning, &mut settings.health) else { return };
+    let uses_default_plan = default_plan_settings_to_proto(spec).is_some();
     if uses_default_plan && spec.cleaning.timeout == default_run_timeout(&spec.plan) {
         cleaning.timeout = None;
     }
-    if steps {
+    if replaces_steps {
         (cleaning.hooks, cleaning.reset, cleaning.baseline) = (None, None, None);
     } else if uses_default_plan {
         cleaning.steps.clear();

@@ -48,7 +48,7 @@ pub fn event_out(revision: Revision, ordinal: u32, event: &Event) -> v1::Event {
         Fact::WorkerNoted { worker, state, note } => {
             made.from = state_out(*state).into();
             made.to = made.from;
-            fill_worker_note(&mut made, worker, note);
+            fill_worker_event_details(&mut made, worker, note);
         }
         Fact::ReturnEnded(ended) => {
             made.cause = state_reasons::cause(&ended.cause).to_owned();
@@ -115,23 +115,23 @@ fn state_kind_to_proto(kind: Option<StateKind>) -> i32 {
     kind.map_or(v1::worker::State::Unspecified, state_out).into()
 }
 
-fn fill_worker_transition(made: &mut v1::Event, moved: &remuda_registry::event::WorkerMoved) {
-    made.from = state_kind_to_proto(moved.from);
-    made.to = state_kind_to_proto(moved.to);
+fn fill_worker_transition(message: &mut v1::Event, moved: &remuda_registry::event::WorkerMoved) {
+    message.from = state_kind_to_proto(moved.from);
+    message.to = state_kind_to_proto(moved.to);
     let reason = moved.reason.as_ref().map(|reason| reason_out(reason).0);
     let cause = || moved.cause.map(|cause| state_reasons::cause(&cause).to_owned());
-    made.cause = reason.or_else(|| moved.retired.map(retired_out)).or_else(cause).unwrap_or_default();
-    made.epoch = moved.epoch.map_or(0, |epoch| epoch.0);
-    made.run = moved.run.map_or(0, |run| run.0);
-    made.attempt = moved.attempt.unwrap_or(0);
-    made.job_id = moved.job.as_ref().map(ToString::to_string).unwrap_or_default();
-    made.actor = moved.actor.as_ref().map(ToString::to_string).unwrap_or_default();
+    message.cause = reason.or_else(|| moved.retired.map(retired_out)).or_else(cause).unwrap_or_default();
+    message.epoch = moved.epoch.map_or(0, |epoch| epoch.0);
+    message.run = moved.run.map_or(0, |run| run.0);
+    message.attempt = moved.attempt.unwrap_or(0);
+    message.job_id = moved.job.as_ref().map(ToString::to_string).unwrap_or_default();
+    message.actor = moved.actor.as_ref().map(ToString::to_string).unwrap_or_default();
     let verdict = moved.verdict.as_ref().map(verdict_out);
     let details = [verdict, moved.because.as_ref().map(ToString::to_string)];
-    made.detail = details.into_iter().flatten().collect::<Vec<_>>().join("; ");
-    made.elapsed = Some(duration(moved.elapsed));
+    message.detail = details.into_iter().flatten().collect::<Vec<_>>().join("; ");
+    message.elapsed = Some(duration(moved.elapsed));
     let named = moved.return_id.filter(|token| *token != Token(0));
-    made.return_name = named.map(|token| name::return_name(&moved.worker, token)).unwrap_or_default();
+    message.return_name = named.map(|token| name::return_name(&moved.worker, token)).unwrap_or_default();
 }
 
 /// Formats the verdict of a cleaning run as a reason code, followed by the name of the failed step or probe if there is
@@ -151,46 +151,46 @@ pub fn verdict_out(verdict: &Verdict) -> String {
     }
 }
 
-fn fill_worker_note(made: &mut v1::Event, worker: &WorkerId, note: &Note) {
+fn fill_worker_event_details(message: &mut v1::Event, worker: &WorkerId, note: &Note) {
     let mut set_actor_and_reason = |actor: &str, because: &str| {
-        made.actor = actor.to_owned();
-        made.detail = because.to_owned();
+        message.actor = actor.to_owned();
+        message.detail = because.to_owned();
     };
     match note {
-        Note::RunProgressed { run, .. } => made.run = run.0,
-        Note::LeaseClaimed { epoch } | Note::AgentSilent { epoch } => made.epoch = epoch.0,
+        Note::RunProgressed { run, .. } => message.run = run.0,
+        Note::LeaseClaimed { epoch } | Note::AgentSilent { epoch } => message.epoch = epoch.0,
         Note::AgentBack { epoch, session } => {
-            made.epoch = epoch.0;
-            made.detail = format!("session {session}");
+            message.epoch = epoch.0;
+            message.detail = format!("session {session}");
         }
-        Note::JobInterrupted { epoch, .. } => made.epoch = epoch.0,
+        Note::JobInterrupted { epoch, .. } => message.epoch = epoch.0,
         Note::Cordoned { actor, because } | Note::Uncordoned { actor, because } | Note::Released { actor, because } => {
             set_actor_and_reason(actor, because)
         }
         Note::Draining { then, actor, because, .. } | Note::NextOrdered { then, actor, because } => {
             set_actor_and_reason(actor, because);
-            made.cause = state_reasons::then(then).to_owned();
+            message.cause = state_reasons::then(then).to_owned();
         }
         Note::Declared { declared, job } => {
-            made.cause = state_reasons::declaration(declared).to_owned();
-            made.job_id = job.as_ref().map(ToString::to_string).unwrap_or_default();
+            message.cause = state_reasons::declaration(declared).to_owned();
+            message.job_id = job.as_ref().map(ToString::to_string).unwrap_or_default();
         }
-        Note::Flapping { outages } => made.detail = format!("fell {}", outages.join(" ")),
+        Note::Flapping { outages } => message.detail = format!("fell {}", outages.join(" ")),
         Note::Suspected { epoch, by } => {
-            made.epoch = epoch.0;
-            made.detail = format!("{} may share what was found", name::worker_name(by));
+            message.epoch = epoch.0;
+            message.detail = format!("{} may share what was found", name::worker_name(by));
         }
         Note::JobVisited { epoch, job, actor, enters } => {
             set_actor_and_reason(actor, if *enters { "to run commands" } else { "to read" });
-            (made.epoch, made.job_id) = (epoch.0, job.to_string());
+            (message.epoch, message.job_id) = (epoch.0, job.to_string());
         }
         Note::JobDescribed { epoch, job, labels } => {
-            (made.epoch, made.job_id) = (epoch.0, job.to_string());
-            made.detail = labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",");
+            (message.epoch, message.job_id) = (epoch.0, job.to_string());
+            message.detail = labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",");
         }
-        Note::Fenced { jobs } => made.detail = format!("failed in a row: {}", jobs.join(" ")),
+        Note::Fenced { jobs } => message.detail = format!("failed in a row: {}", jobs.join(" ")),
         Note::LabelsChanged { .. } | Note::LabelsKept | Note::RetiredAcknowledged => {
-            made.detail = worker.name.to_string();
+            message.detail = worker.name.to_string();
         }
     }
 }

@@ -15,17 +15,21 @@ use crate::{name, selector, v1};
 /// The maximum number of exit code rules in a pool, one for each nonzero exit code.
 const MAX_EXIT_CODE_RULES: usize = 255;
 /// The maximum length in bytes of a health probe's name, or of a job key (the label value that groups related jobs).
-const MAX_KEY_BYTES: usize = 63;
+const MAX_JOB_KEY_OR_PROBE_NAME_BYTES: usize = 63;
 
 /// Converts a job's report that its worker is broken or must not be reused from protobuf. Returns `None` if the value
 /// is unspecified or invalid.
-pub(super) fn declaration_from_proto(found: &mut Violations, field: &str, declared: i32) -> Option<Declaration> {
+pub(super) fn unfit_worker_report_from_proto(
+    violations: &mut Violations,
+    field: &str,
+    declared: i32,
+) -> Option<Declaration> {
     match v1::Declaration::try_from(declared) {
         Ok(v1::Declaration::Unspecified) => None,
         Ok(v1::Declaration::DoNotReuse) => Some(Declaration::DoNotReuse),
         Ok(v1::Declaration::Broken) => Some(Declaration::Broken),
         Err(_) => {
-            found.add(field, "must be DO_NOT_REUSE or BROKEN");
+            violations.add(field, "must be DO_NOT_REUSE or BROKEN");
             None
         }
     }
@@ -41,34 +45,42 @@ pub const fn declared_out(declared: Option<Declaration>) -> v1::Declaration {
 }
 
 /// Returns the cause of each recorded failure, oldest first.
-pub(super) fn strikes_to_proto(strikes: &Strikes) -> Vec<String> {
+pub(super) fn failure_causes_to_proto(strikes: &Strikes) -> Vec<String> {
     strikes.iter().map(|strike| strike.cause.to_string()).collect()
 }
 
 /// Validates and converts a pool's `faults` settings, which decide when jobs are blocked and workers quarantined after
 /// failures. Unset fields get their defaults.
-pub(super) fn fault_rules_from_proto(found: &mut Violations, given: Option<&v1::FaultSettings>) -> FaultRules {
+pub(super) fn fault_rules_from_proto(violations: &mut Violations, given: Option<&v1::FaultSettings>) -> FaultRules {
     let mut rules = FaultRules::default();
     let Some(given) = given else { return rules };
     if !given.job_key.is_empty() {
-        found.require(selector::is_key(&given.job_key), "faults.job_key", "must have the form [prefix/]name");
+        violations.require(selector::is_key(&given.job_key), "faults.job_key", "must have the form [prefix/]name");
         rules.job_key = given.job_key.as_str().into();
     }
     rules.job_key_workers = given.job_key_workers.unwrap_or(rules.job_key_workers);
     rules.worker_jobs = given.worker_jobs.unwrap_or(rules.worker_jobs);
-    rules.window = found.duration("faults.window", given.window.as_ref()).unwrap_or(rules.window);
-    found.require(given.exit_codes.len() <= MAX_EXIT_CODE_RULES, "faults.exit_codes", "must have at most 255 entries");
+    rules.window = violations.duration("faults.window", given.window.as_ref()).unwrap_or(rules.window);
+    violations.require(
+        given.exit_codes.len() <= MAX_EXIT_CODE_RULES,
+        "faults.exit_codes",
+        "must have at most 255 entries",
+    );
     let mut codes = BTreeMap::new();
     for (at, rule) in given.exit_codes.iter().take(MAX_EXIT_CODE_RULES).enumerate() {
         let field = format!("faults.exit_codes[{at}]");
         let code = u8::try_from(rule.code).ok().filter(|code| *code > 0);
-        found.require(code.is_some(), format_args!("{field}.code"), "must be from 1 to 255");
-        let declared = declaration_from_proto(found, &format!("{field}.declares"), rule.declares);
+        violations.require(code.is_some(), format_args!("{field}.code"), "must be from 1 to 255");
+        let declared = unfit_worker_report_from_proto(violations, &format!("{field}.declares"), rule.declares);
         let known = v1::Declaration::try_from(rule.declares).is_ok();
-        found.require(declared.is_some() || !known, format_args!("{field}.declares"), "must be DO_NOT_REUSE or BROKEN");
+        violations.require(
+            declared.is_some() || !known,
+            format_args!("{field}.declares"),
+            "must be DO_NOT_REUSE or BROKEN",
+        );
         if let Some((code, declared)) = code.zip(declared) {
             let other = codes.insert(code, declared);
-            found.require(other.is_none(), format_args!("{field}.code"), "is given twice");
+            violations.require(other.is_none(), format_args!("{field}.code"), "is given twice");
         }
     }
     rules.exit_codes = codes;
@@ -109,7 +121,7 @@ pub fn job_key_out((pool, key): &JobKeyId, row: &JobKey) -> v1::JobKey {
         pool: name::pool_name(pool),
         team: team.unwrap_or_default().to_owned(),
         key: key.to_owned(),
-        workers: strikes_to_proto(&row.workers),
+        workers: failure_causes_to_proto(&row.workers),
         fenced: row.blocked.is_some(),
         fenced_at_ms: row.blocked.map_or(0, |at| at.0),
         forgotten_at_ms: if row.blocked.is_some() { 0 } else { row.lives_until.0 },
@@ -130,7 +142,7 @@ pub(super) fn suspended_probes_to_proto(pool: &Pool) -> Vec<v1::SuspendedProbe> 
 pub fn resume_probe_in(request: &v1::ResumeProbeRequest) -> Result<Command, Violations> {
     let mut found = Violations::default();
     let pool = found.take("pool", name::pool(&request.pool));
-    let probe: Arc<str> = found.needed_text("probe", &request.probe, MAX_KEY_BYTES);
+    let probe: Arc<str> = found.needed_text("probe", &request.probe, MAX_JOB_KEY_OR_PROBE_NAME_BYTES);
     let actor = found.text("actor", &request.actor, limits::ACTOR_MAX);
     let reason = found.text("reason", &request.reason, limits::REASON_MAX);
     found.finish(pool.map(|pool| Command::ResumeProbe { pool, probe, actor, reason }))
@@ -144,8 +156,9 @@ pub fn resume_probe_in(request: &v1::ResumeProbeRequest) -> Result<Command, Viol
 pub fn unfence_in(request: &v1::UnfenceJobKeyRequest) -> Result<Command, Violations> {
     let mut found = Violations::default();
     let pool = found.take("pool", name::pool(&request.pool));
-    let team_bytes = split_job_key(&request.key).0.map_or(0, |team| team.len().min(MAX_KEY_BYTES) + "/".len());
-    let key: Arc<str> = found.needed_text("key", &request.key, team_bytes + MAX_KEY_BYTES);
+    let team_bytes =
+        split_job_key(&request.key).0.map_or(0, |team| team.len().min(MAX_JOB_KEY_OR_PROBE_NAME_BYTES) + "/".len());
+    let key: Arc<str> = found.needed_text("key", &request.key, team_bytes + MAX_JOB_KEY_OR_PROBE_NAME_BYTES);
     let actor = found.text("actor", &request.actor, limits::ACTOR_MAX);
     let reason = found.text("reason", &request.reason, limits::REASON_MAX);
     found.finish(pool.map(|pool| Command::UnfenceJobKey { pool, key, actor, reason }))

@@ -108,8 +108,8 @@ pub fn conflict<'a>(directory: &Path, system: impl IntoIterator<Item = (&'a Path
 
 /// Validates the extra directories that a pool empties between jobs. Each must be a unique, normalized absolute path
 /// that does not conflict with a system directory.
-pub(super) fn directories_from_proto(found: &mut Violations, field: &str, directories: &[String]) -> Vec<String> {
-    found.require(directories.len() <= limits::FOLDERS_MAX, field, "must have at most 64 entries");
+pub(super) fn directories_from_proto(violations: &mut Violations, field: &str, directories: &[String]) -> Vec<String> {
+    violations.require(directories.len() <= limits::FOLDERS_MAX, field, "must have at most 64 entries");
     let mut seen = BTreeSet::new();
     for directory in directories {
         let is_normalized = directory.starts_with('/')
@@ -118,16 +118,17 @@ pub(super) fn directories_from_proto(found: &mut Violations, field: &str, direct
             && directory.split('/').skip(1).all(|part| !matches!(part, "" | "." | ".."));
         let system = SYSTEM.iter().map(|(listed, protection)| (Path::new(listed), *protection));
         if !is_normalized && directory != "/" {
-            found.add(field, format!("{directory:?} must be an absolute path without empty, `.` or `..` components"));
+            violations
+                .add(field, format!("{directory:?} must be an absolute path without empty, `.` or `..` components"));
         } else if let Some(listed) = conflict(Path::new(directory), system) {
             let why = match listed.starts_with(directory) {
                 true if listed == Path::new(directory) => "is a system folder, which cannot be emptied".to_owned(),
                 true => format!("contains the system folder {}, which cannot be emptied", listed.display()),
                 false => format!("is inside the system folder {}, which cannot be emptied", listed.display()),
             };
-            found.add(field, format!("{directory:?} {why}"));
+            violations.add(field, format!("{directory:?} {why}"));
         }
-        found.require(seen.insert(directory), field, format_args!("{directory:?} is listed twice"));
+        violations.require(seen.insert(directory), field, format_args!("{directory:?} is listed twice"));
     }
     directories.to_vec()
 }

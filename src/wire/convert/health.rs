@@ -6,27 +6,27 @@ use remuda_registry::pool::PoolSpec;
 use super::{Violations, duration, plan};
 use crate::v1;
 
-/// Validates a pool's health settings and stores them in `made`. Call this after setting the cleaning steps, because
+/// Validates a pool's health settings and stores them in `spec`. Call this after setting the cleaning steps, because
 /// the health check's default timeout is the cleaning timeout minus the time for those steps.
-pub(super) fn health_from_proto(found: &mut Violations, health: &v1::HealthSettings, made: &mut PoolSpec) {
+pub(super) fn health_from_proto(violations: &mut Violations, health: &v1::HealthSettings, spec: &mut PoolSpec) {
     for (field, value) in [
         ("health.disk_free_permille", health.disk_free_permille),
         ("health.inodes_free_permille", health.inodes_free_permille),
         ("health.swap_used_permille", health.swap_used_permille),
     ] {
-        found.require(value.is_none_or(|value| value <= 1_000), field, "must be at most 1000");
+        violations.require(value.is_none_or(|value| value <= 1_000), field, "must be at most 1000");
     }
     for (field, value) in [
         ("health.cpu_pressure_centipercent", health.cpu_pressure_centipercent),
         ("health.memory_pressure_centipercent", health.memory_pressure_centipercent),
         ("health.io_pressure_centipercent", health.io_pressure_centipercent),
     ] {
-        found.require(value.is_none_or(|value| value <= 10_000), field, "must be at most 10000");
+        violations.require(value.is_none_or(|value| value <= 10_000), field, "must be at most 10000");
     }
-    made.thresholds = thresholds_from_proto(health);
-    made.plan.probes = plan::probes_from_proto(found, "health.probes", &health.probes);
-    let given = found.duration("health.check_timeout", health.check_timeout.as_ref());
-    made.plan.check_timeout = given.unwrap_or_else(|| made.plan.default_check_timeout(made.cleaning.timeout));
+    spec.thresholds = thresholds_from_proto(health);
+    spec.plan.probes = plan::probes_from_proto(violations, "health.probes", &health.probes);
+    let given = violations.duration("health.check_timeout", health.check_timeout.as_ref());
+    spec.plan.check_timeout = given.unwrap_or_else(|| spec.plan.default_check_timeout(spec.cleaning.timeout));
 }
 
 fn thresholds_from_proto(health: &v1::HealthSettings) -> Thresholds {
@@ -77,7 +77,7 @@ pub(super) fn health_to_proto(spec: &PoolSpec) -> v1::HealthSettings {
 
 /// Converts the host measurements that an agent reports after cleaning a worker, such as free disk space and memory,
 /// from protobuf.
-pub(super) fn measures_from_proto(measures: &v1::Measures) -> Measures {
+pub(super) fn host_measurements_from_proto(measures: &v1::Measures) -> Measures {
     Measures {
         disk_free_bytes: Some(measures.disk_free_bytes),
         disk_free_permille: Some(u64::from(measures.disk_free_permille)),
@@ -99,7 +99,7 @@ pub(super) fn measures_from_proto(measures: &v1::Measures) -> Measures {
 }
 
 /// Converts host measurements to their protobuf form.
-pub(super) fn measures_to_proto(measures: &Measures) -> v1::Measures {
+pub(super) fn host_measurements_to_proto(measures: &Measures) -> v1::Measures {
     v1::Measures {
         disk_free_bytes: measures.disk_free_bytes.unwrap_or(0),
         disk_free_permille: saturating_u32(measures.disk_free_permille).unwrap_or(0),
@@ -125,7 +125,7 @@ fn saturating_u32(value: Option<u64>) -> Option<u32> {
 }
 
 /// Reads the outcome of a probe. If the `outcome` and `passed` fields disagree, the worse result wins.
-pub(super) fn outcome_from_proto(probe: &v1::ProbeResult) -> CheckOutcome {
+pub(super) fn probe_outcome_from_proto(probe: &v1::ProbeResult) -> CheckOutcome {
     use v1::probe_result::Outcome;
     match (Outcome::try_from(probe.outcome), probe.passed) {
         (Ok(Outcome::Passed | Outcome::Unspecified), true) => CheckOutcome::Passed,
@@ -137,7 +137,7 @@ pub(super) fn outcome_from_proto(probe: &v1::ProbeResult) -> CheckOutcome {
 }
 
 /// Converts a probe outcome to its protobuf form.
-pub(super) fn outcome_to_proto(outcome: CheckOutcome) -> v1::probe_result::Outcome {
+pub(super) fn probe_outcome_to_proto(outcome: CheckOutcome) -> v1::probe_result::Outcome {
     match outcome {
         CheckOutcome::Passed => v1::probe_result::Outcome::Passed,
         CheckOutcome::Failed => v1::probe_result::Outcome::Failed,
@@ -155,7 +155,7 @@ mod tests {
     fn probe_passes_only_if_both_result_fields_agree() {
         use v1::probe_result::Outcome;
         let outcome_of =
-            |passed, outcome: i32| outcome_from_proto(&v1::ProbeResult { passed, outcome, ..Default::default() });
+            |passed, outcome: i32| probe_outcome_from_proto(&v1::ProbeResult { passed, outcome, ..Default::default() });
         assert_eq!(outcome_of(true, Outcome::Unspecified.into()), CheckOutcome::Passed);
         assert_eq!(outcome_of(true, Outcome::Passed.into()), CheckOutcome::Passed);
         assert_eq!(outcome_of(false, Outcome::Unspecified.into()), CheckOutcome::Failed);
@@ -168,7 +168,7 @@ mod tests {
         for outcome in [Outcome::Failed, Outcome::Unknown, Outcome::TimedOut, Outcome::Skipped] {
             for passed in [true, false] {
                 let made = outcome_of(passed, outcome.into());
-                assert!(made != CheckOutcome::Passed && outcome_to_proto(made) == outcome);
+                assert!(made != CheckOutcome::Passed && probe_outcome_to_proto(made) == outcome);
             }
         }
     }
@@ -217,8 +217,8 @@ mod tests {
             clock_skew_uncertainty_ms: Some(14),
             round_trip_ms: Some(15),
         };
-        assert_eq!(measures_to_proto(&measures_from_proto(&measures)), measures);
-        let silent = measures_from_proto(&v1::Measures::default());
+        assert_eq!(host_measurements_to_proto(&host_measurements_from_proto(&measures)), measures);
+        let silent = host_measurements_from_proto(&v1::Measures::default());
         assert_eq!((silent.read_only, silent.oom_kills_host, silent.clock_skew_ms), (None, None, None));
     }
 }

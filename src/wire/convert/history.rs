@@ -66,7 +66,7 @@ pub fn history_out(present: &PresentState, returns: &[PastReturn]) -> Vec<v1::Hi
         }
         let return_name = name::return_name(&row.worker, row.return_id);
         let ended = row.end.as_ref().map(|end| end.ended.wall_ms.max(began));
-        previous_end = row.end.as_ref().zip(ended).map(|(end, ended)| (state_after(&end.result), ended));
+        previous_end = row.end.as_ref().zip(ended).map(|(end, ended)| (worker_state_after_return(&end.result), ended));
         // A return that is still in progress has no end time.
         let until = ended.and_then(timestamp);
         parts.push(v1::HistoryPart { return_name, until, ..part(StateKind::Cleaning, began, 0) });
@@ -89,7 +89,7 @@ pub fn history_out(present: &PresentState, returns: &[PastReturn]) -> Vec<v1::Hi
 }
 
 /// Returns the state that a worker is in after its return to the pool has ended with `result`.
-fn state_after(result: &ReturnResult) -> StateKind {
+fn worker_state_after_return(result: &ReturnResult) -> StateKind {
     match result {
         ReturnResult::Clean => StateKind::Available,
         ReturnResult::Diverted(Then::Ready) => StateKind::Ready,

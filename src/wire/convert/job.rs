@@ -10,9 +10,9 @@ use crate::v1::{self, job};
 
 /// Validates the worker name and epoch that identify a lease in a request. Returns `None` if the worker name is
 /// invalid.
-pub fn lease_in(found: &mut Violations, worker: &str, epoch: u64) -> Option<(WorkerId, Token)> {
-    found.require(epoch > 0, "epoch", "must be set");
-    Some((found.take("worker", name::worker(worker))?, Token(epoch)))
+pub fn lease_in(violations: &mut Violations, worker: &str, epoch: u64) -> Option<(WorkerId, Token)> {
+    violations.require(epoch > 0, "epoch", "must be set");
+    Some((violations.take("worker", name::worker(worker))?, Token(epoch)))
 }
 
 /// Validates a `DescribeJob` request and converts it to a registry command.

@@ -60,18 +60,18 @@ pub fn acquire_in(request: &v1::AcquireWorkerRequest) -> Result<AcquireWorker, V
     found.finish(made)
 }
 
-pub(super) fn job_id_from_proto(found: &mut Violations, field: &str, job: &str) -> JobId {
-    found.require(job.len() <= JOB_BYTES_MAX, field, "must have at most 128 bytes");
-    JobId(found.needed_text(field, job, JOB_BYTES_MAX))
+pub(super) fn job_id_from_proto(violations: &mut Violations, field: &str, job: &str) -> JobId {
+    violations.require(job.len() <= JOB_BYTES_MAX, field, "must have at most 128 bytes");
+    JobId(violations.needed_text(field, job, JOB_BYTES_MAX))
 }
 
 fn ttl_from_proto(
-    found: &mut Violations,
+    violations: &mut Violations,
     field: impl Display + Copy,
     ttl: Option<&prost_types::Duration>,
 ) -> Option<Millis> {
-    let ttl = found.duration(field, ttl)?;
-    found.require((Millis::secs(1)..=MAX_TTL).contains(&ttl), field, "must be from 1 s to 24 h");
+    let ttl = violations.duration(field, ttl)?;
+    violations.require((Millis::secs(1)..=MAX_TTL).contains(&ttl), field, "must be from 1 s to 24 h");
     Some(ttl)
 }
 
@@ -95,8 +95,8 @@ pub fn renewals_in(request: &v1::RenewLeasesRequest) -> Result<Vec<Renewal>, Vio
     found.finish(Some(renewals))
 }
 
-fn epoch_from_proto(found: &mut Violations, field: impl Display, epoch: u64) -> Token {
-    found.require(epoch > 0, field, "must be set");
+fn epoch_from_proto(violations: &mut Violations, field: impl Display, epoch: u64) -> Token {
+    violations.require(epoch > 0, field, "must be set");
     Token(epoch)
 }
 
@@ -153,8 +153,8 @@ pub const fn outcome_out(outcome: JobOutcome) -> v1::JobOutcome {
 }
 
 /// Returns the API code for the state that an acquire was in when it was cancelled.
-pub const fn met_out(was: &PriorState) -> &'static str {
-    match was {
+pub const fn met_out(prior_state: &PriorState) -> &'static str {
+    match prior_state {
         PriorState::Unseen => "ABSENT",
         PriorState::Waiting => "WAITER",
         PriorState::Unclaimed { .. } => "GRANT",
@@ -174,15 +174,15 @@ pub fn lease_out(worker: &Worker, endpoint: &str, now: LogTime) -> Option<v1::Le
     })
 }
 
-/// Converts a newly granted lease to protobuf. `renew_in` maps the lease's remaining time to the delay before the next
-/// renewal. That delay is zero for a lease that was granted from the queue, which the client must claim by renewing it
-/// immediately.
+/// Converts a newly granted lease to protobuf. `renewal_delay` maps the lease's remaining time to the delay before the
+/// next renewal. That delay is zero for a lease that was granted from the queue, which the client must claim by
+/// renewing it immediately.
 pub fn grant_out(
     grant: &Grant,
     job_labels: &Labels,
     holder: &str,
     now: LogTime,
-    renew_in: impl FnOnce(Millis) -> Millis,
+    renewal_delay: impl FnOnce(Millis) -> Millis,
 ) -> v1::Lease {
     let remaining = grant.deadline.since(now);
     v1::Lease {
@@ -192,7 +192,7 @@ pub fn grant_out(
         job_labels: map_of(job_labels),
         deadline_ms: grant.deadline.0,
         remaining: Some(duration(remaining)),
-        renew_after: Some(duration(if grant.unclaimed { Millis(0) } else { renew_in(remaining) })),
+        renew_after: Some(duration(if grant.unclaimed { Millis(0) } else { renewal_delay(remaining) })),
         granted_revision: grant.revision.0,
         execution_endpoint: grant.endpoint.to_string(),
         agent_silent: grant.endpoint.is_empty(),

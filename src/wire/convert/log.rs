@@ -27,13 +27,13 @@ pub fn command_out(
     result.first_revision = first.map_or(0, |first| first.0);
     v1::LogCommand {
         kind: word(command.name()),
-        request: mark.map(request_mark_to_proto),
+        request: mark.map(retry_metadata_to_proto),
         result: Some(result),
         ..arguments_to_proto(command)
     }
 }
 
-fn request_mark_to_proto(mark: &RequestMark) -> v1::LogRequest {
+fn retry_metadata_to_proto(mark: &RequestMark) -> v1::LogRequest {
     v1::LogRequest {
         request_id: id_out(&mark.id),
         not_after_ms: mark.not_after.0,
@@ -53,14 +53,18 @@ fn arguments_to_proto(command: &Command) -> v1::LogCommand {
             unix_ms: group.unix_ms,
             ..none()
         },
-        Command::CreatePool { pool: id, spec, actor } => {
-            v1::LogCommand { spec: Some(pool::spec_out(spec)), actor: actor.to_string(), ..pool_command(id, None) }
-        }
-        Command::UpdatePool { pool: id, spec, etag, actor } => {
-            v1::LogCommand { spec: Some(pool::spec_out(spec)), actor: actor.to_string(), ..pool_command(id, *etag) }
-        }
+        Command::CreatePool { pool: id, spec, actor } => v1::LogCommand {
+            spec: Some(pool::spec_out(spec)),
+            actor: actor.to_string(),
+            ..log_command_for_pool(id, None)
+        },
+        Command::UpdatePool { pool: id, spec, etag, actor } => v1::LogCommand {
+            spec: Some(pool::spec_out(spec)),
+            actor: actor.to_string(),
+            ..log_command_for_pool(id, *etag)
+        },
         Command::DeletePool { pool, etag, actor } => {
-            v1::LogCommand { actor: actor.to_string(), ..pool_command(pool, *etag) }
+            v1::LogCommand { actor: actor.to_string(), ..log_command_for_pool(pool, *etag) }
         }
         Command::OpenSession(open) => open_session_to_proto(open),
         Command::EndSession { session } => v1::LogCommand { session: session.0, ..none() },
@@ -80,9 +84,9 @@ fn arguments_to_proto(command: &Command) -> v1::LogCommand {
             secret_sha256: secret.0.to_vec(),
             outcome: outcome_out(*outcome).into(),
             exit_code: exit_code.map_or(0, u32::from),
-            ..worker_command(worker)
+            ..log_command_for_worker(worker)
         },
-        Command::EndLease { worker, epoch } => v1::LogCommand { epoch: epoch.0, ..worker_command(worker) },
+        Command::EndLease { worker, epoch } => v1::LogCommand { epoch: epoch.0, ..log_command_for_worker(worker) },
         Command::ReportProgress { runs } => {
             v1::LogCommand { parts: runs.iter().map(run_progress_to_proto).collect(), ..none() }
         }
@@ -91,17 +95,19 @@ fn arguments_to_proto(command: &Command) -> v1::LogCommand {
             session: session.0,
             receipt: Some(plan::receipt_out(&receipt.decode())),
             receipt_digest: receipt.digest().0.to_vec(),
-            ..worker_command(worker)
+            ..log_command_for_worker(worker)
         },
-        Command::EndRun { worker, run } => v1::LogCommand { run: run.0, ..worker_command(worker) },
+        Command::EndRun { worker, run } => v1::LogCommand { run: run.0, ..log_command_for_worker(worker) },
         Command::Admit { worker, token }
         | Command::BeginIdleCheck { worker, token }
         | Command::RecheckWorker { worker, token }
         | Command::RetryWorker { worker, token }
         | Command::GiveUpWorker { worker, token }
-        | Command::RemoveWorker { worker, token } => v1::LogCommand { token: token.0, ..worker_command(worker) },
+        | Command::RemoveWorker { worker, token } => {
+            v1::LogCommand { token: token.0, ..log_command_for_worker(worker) }
+        }
         Command::AcknowledgeRetired { worker, session } => {
-            v1::LogCommand { session: session.0, ..worker_command(worker) }
+            v1::LogCommand { session: session.0, ..log_command_for_worker(worker) }
         }
         Command::Operate { worker, operation, actor, reason, etag } => v1::LogCommand {
             actor: actor.to_string(),
@@ -114,19 +120,19 @@ fn arguments_to_proto(command: &Command) -> v1::LogCommand {
             job_key: key.to_string(),
             actor: actor.to_string(),
             reason: reason.to_string(),
-            ..pool_command(pool, None)
+            ..log_command_for_pool(pool, None)
         },
         Command::ResumeProbe { pool, probe, actor, reason } => v1::LogCommand {
             probe: probe.to_string(),
             actor: actor.to_string(),
             reason: reason.to_string(),
-            ..pool_command(pool, None)
+            ..log_command_for_pool(pool, None)
         },
         Command::DropWaiter { waiter } | Command::ExpireWaiter { waiter } => {
             v1::LogCommand { waiter: waiter.0, ..none() }
         }
         Command::GrantOwed { pool } | Command::EmptyPool { pool } | Command::AskToMakeWay { pool } => {
-            pool_command(pool, None)
+            log_command_for_pool(pool, None)
         }
         Command::Trim { table } => v1::LogCommand { verb: word(&format!("{table:?}")), ..none() },
         Command::ReportDigest { mark, replica, digest } => {
@@ -146,7 +152,7 @@ fn arguments_to_proto(command: &Command) -> v1::LogCommand {
         Command::StopJob { job, actor, reason } => {
             let job = match job {
                 LiveJob::Waiting(waiter) => v1::LogCommand { waiter: waiter.0, ..none() },
-                LiveJob::Running(worker, epoch) => v1::LogCommand { epoch: epoch.0, ..worker_command(worker) },
+                LiveJob::Running(worker, epoch) => v1::LogCommand { epoch: epoch.0, ..log_command_for_worker(worker) },
             };
             v1::LogCommand { actor: actor.to_string(), reason: reason.to_string(), ..job }
         }
@@ -154,7 +160,7 @@ fn arguments_to_proto(command: &Command) -> v1::LogCommand {
             job_id: job.as_ref().map(ToString::to_string).unwrap_or_default(),
             epoch: epoch.0,
             secret_sha256: secret.0.to_vec(),
-            ..worker_command(worker)
+            ..log_command_for_worker(worker)
         },
         Command::VisitJob { worker, job, visitor } => v1::LogCommand {
             job_id: job.to_string(),
@@ -163,17 +169,17 @@ fn arguments_to_proto(command: &Command) -> v1::LogCommand {
             actor: visitor.actor.to_string(),
             verb: if visitor.enters { "ENTER" } else { "READ" }.to_owned(),
             account: Some(v1::Account { name: visitor.account.to_string(), ..Default::default() }),
-            ..worker_command(worker)
+            ..log_command_for_worker(worker)
         },
     }
 }
 
-fn pool_command(pool: &PoolId, etag: Option<u64>) -> v1::LogCommand {
+fn log_command_for_pool(pool: &PoolId, etag: Option<u64>) -> v1::LogCommand {
     let etag = etag.map(|etag| etag.to_string()).unwrap_or_default();
     v1::LogCommand { pool: name::pool_name(pool), etag, ..Default::default() }
 }
 
-fn worker_command(worker: &WorkerId) -> v1::LogCommand {
+fn log_command_for_worker(worker: &WorkerId) -> v1::LogCommand {
     v1::LogCommand { worker: name::worker_name(worker), ..Default::default() }
 }
 
@@ -278,13 +284,13 @@ pub fn result_out(result: &Result<Outcome, Refusal>) -> v1::LogResult {
 
 fn refusal_to_proto(refusal: &Refusal) -> v1::LogResult {
     let refused = reasons::of_refusal(refusal.code()).name.to_owned();
-    let superseded_by = superseded_by(refusal).unwrap_or(0);
+    let superseded_by = current_value_in_refusal(refusal).unwrap_or(0);
     v1::LogResult { refused, detail: refusal.to_string(), superseded_by, ..Default::default() }
 }
 
 /// Returns the newer value that caused a command to be refused as outdated, such as the current fencing token, session
 /// ID or etag, or the ID of the return that ended a lease. Returns `None` if the refusal has no such value.
-fn superseded_by(refusal: &Refusal) -> Option<u64> {
+fn current_value_in_refusal(refusal: &Refusal) -> Option<u64> {
     match refusal {
         Refusal::StaleLease { current, .. } | Refusal::StaleRun { current, .. } => Some(current.0),
         Refusal::StaleToken { current, .. } => Some(current.0),
@@ -296,12 +302,12 @@ fn superseded_by(refusal: &Refusal) -> Option<u64> {
     }
 }
 
-fn result_of_kind(kind: &str) -> v1::LogResult {
+fn empty_log_result(kind: &str) -> v1::LogResult {
     v1::LogResult { kind: kind.to_owned(), ..Default::default() }
 }
 
-fn worker_result(kind: &str, worker: &WorkerId, token: Token) -> v1::LogResult {
-    v1::LogResult { worker: name::worker_name(worker), token: token.0, ..result_of_kind(kind) }
+fn log_result_for_worker(kind: &str, worker: &WorkerId, token: Token) -> v1::LogResult {
+    v1::LogResult { worker: name::worker_name(worker), token: token.0, ..empty_log_result(kind) }
 }
 
 fn state_name(state: StateKind) -> String {
@@ -311,80 +317,83 @@ fn state_name(state: StateKind) -> String {
 fn success_to_proto(outcome: &Outcome) -> v1::LogResult {
     let none = Token(0);
     match outcome {
-        Outcome::Bootstrapped => result_of_kind("BOOTSTRAPPED"),
+        Outcome::Bootstrapped => empty_log_result("BOOTSTRAPPED"),
         Outcome::PoolSaved { generation, .. } => {
-            v1::LogResult { generation: *generation, ..result_of_kind("POOL_SAVED") }
+            v1::LogResult { generation: *generation, ..empty_log_result("POOL_SAVED") }
         }
-        Outcome::PoolDeleted { .. } => result_of_kind("POOL_DELETED"),
+        Outcome::PoolDeleted { .. } => empty_log_result("POOL_DELETED"),
         Outcome::SessionOpened(opened) => v1::LogResult {
             token: opened.session.0,
             parts: opened.workers.iter().map(registration_to_proto).collect(),
-            ..result_of_kind("SESSION_OPENED")
+            ..empty_log_result("SESSION_OPENED")
         },
-        Outcome::SessionEnded { session } => v1::LogResult { token: session.0, ..result_of_kind("SESSION_ENDED") },
+        Outcome::SessionEnded { session } => v1::LogResult { token: session.0, ..empty_log_result("SESSION_ENDED") },
         Outcome::Granted(grant) => grant_to_proto(grant),
         Outcome::Queued { waiter, expires_at } => {
-            v1::LogResult { token: waiter.0, deadline_ms: expires_at.0, ..result_of_kind("QUEUED") }
+            v1::LogResult { token: waiter.0, deadline_ms: expires_at.0, ..empty_log_result("QUEUED") }
         }
         Outcome::AcquireCancelled { was } => cancellation_to_proto(was),
         Outcome::Renewed { results } => {
             let part = |result: &Result<remuda_registry::outcome::GrantedRenewal, Refusal>| match result {
                 Ok(lease) => v1::LogResult {
                     deadline_ms: lease.deadline.0,
-                    ..worker_result("RENEWED", &lease.worker, lease.epoch)
+                    ..log_result_for_worker("RENEWED", &lease.worker, lease.epoch)
                 },
                 Err(refusal) => refusal_to_proto(refusal),
             };
-            v1::LogResult { parts: results.iter().map(part).collect(), ..result_of_kind("RENEWED") }
+            v1::LogResult { parts: results.iter().map(part).collect(), ..empty_log_result("RENEWED") }
         }
-        Outcome::ReturnBegun { worker, return_id } => worker_result("RETURN_BEGUN", worker, *return_id),
+        Outcome::ReturnBegun { worker, return_id } => log_result_for_worker("RETURN_BEGUN", worker, *return_id),
         Outcome::LeaseEnded { worker, epoch, cause } => {
-            v1::LogResult { cause: word(&cause.to_string()), ..worker_result("LEASE_ENDED", worker, *epoch) }
+            v1::LogResult { cause: word(&cause.to_string()), ..log_result_for_worker("LEASE_ENDED", worker, *epoch) }
         }
         Outcome::ProgressNoted { results } => {
             let part = |result: &Result<remuda_registry::outcome::RunStatus, Refusal>| match result {
-                Ok(run) => {
-                    v1::LogResult { deadline_ms: run.deadline.0, ..worker_result("NOTED", &run.worker, run.run) }
-                }
+                Ok(run) => v1::LogResult {
+                    deadline_ms: run.deadline.0,
+                    ..log_result_for_worker("NOTED", &run.worker, run.run)
+                },
                 Err(refusal) => refusal_to_proto(refusal),
             };
-            v1::LogResult { parts: results.iter().map(part).collect(), ..result_of_kind("PROGRESS_NOTED") }
+            v1::LogResult { parts: results.iter().map(part).collect(), ..empty_log_result("PROGRESS_NOTED") }
         }
         Outcome::CleaningCompleted { worker, run, verdict, to } => v1::LogResult {
             verdict: verdict_out(verdict),
             state: state_name(*to),
-            ..worker_result("CLEANING_COMPLETED", worker, *run)
+            ..log_result_for_worker("CLEANING_COMPLETED", worker, *run)
         },
         Outcome::Moved { worker, to } => {
-            v1::LogResult { state: state_name(*to), ..worker_result("MOVED", worker, none) }
+            v1::LogResult { state: state_name(*to), ..log_result_for_worker("MOVED", worker, none) }
         }
         Outcome::Operated { worker, generation, state } => v1::LogResult {
             generation: *generation,
             state: state_name(*state),
-            ..worker_result("OPERATED", worker, none)
+            ..log_result_for_worker("OPERATED", worker, none)
         },
-        Outcome::JobKeyUnfenced { .. } => result_of_kind("JOB_KEY_UNFENCED"),
-        Outcome::ProbeResumed { .. } => result_of_kind("PROBE_RESUMED"),
-        Outcome::WorkerRemoved { worker } => worker_result("WORKER_REMOVED", worker, none),
-        Outcome::RetiredAcknowledged { worker } => worker_result("RETIRED_ACKNOWLEDGED", worker, none),
-        Outcome::WaiterEnded { waiter } => v1::LogResult { token: waiter.0, ..result_of_kind("WAITER_ENDED") },
-        Outcome::AskedToMakeWay { waiters } => v1::LogResult { count: *waiters, ..result_of_kind("ASKED_TO_MAKE_WAY") },
-        Outcome::GrantsMade { granted, more } => {
-            v1::LogResult { count: *granted, more: *more, ..result_of_kind("GRANTS_MADE") }
+        Outcome::JobKeyUnfenced { .. } => empty_log_result("JOB_KEY_UNFENCED"),
+        Outcome::ProbeResumed { .. } => empty_log_result("PROBE_RESUMED"),
+        Outcome::WorkerRemoved { worker } => log_result_for_worker("WORKER_REMOVED", worker, none),
+        Outcome::RetiredAcknowledged { worker } => log_result_for_worker("RETIRED_ACKNOWLEDGED", worker, none),
+        Outcome::WaiterEnded { waiter } => v1::LogResult { token: waiter.0, ..empty_log_result("WAITER_ENDED") },
+        Outcome::AskedToMakeWay { waiters } => {
+            v1::LogResult { count: *waiters, ..empty_log_result("ASKED_TO_MAKE_WAY") }
         }
-        Outcome::Trimmed { rows } => v1::LogResult { count: *rows, ..result_of_kind("TRIMMED") },
-        Outcome::DigestNoted => result_of_kind("DIGEST_NOTED"),
-        Outcome::Ticked => result_of_kind("TICKED"),
+        Outcome::GrantsMade { granted, more } => {
+            v1::LogResult { count: *granted, more: *more, ..empty_log_result("GRANTS_MADE") }
+        }
+        Outcome::Trimmed { rows } => v1::LogResult { count: *rows, ..empty_log_result("TRIMMED") },
+        Outcome::DigestNoted => empty_log_result("DIGEST_NOTED"),
+        Outcome::Ticked => empty_log_result("TICKED"),
         Outcome::FeatureLevelRaised { level } => {
-            v1::LogResult { count: *level, ..result_of_kind("FEATURE_LEVEL_RAISED") }
+            v1::LogResult { count: *level, ..empty_log_result("FEATURE_LEVEL_RAISED") }
         }
         Outcome::GrantedAll(grants) => {
-            v1::LogResult { parts: grants.iter().map(grant_to_proto).collect(), ..result_of_kind("GRANTED_ALL") }
+            v1::LogResult { parts: grants.iter().map(grant_to_proto).collect(), ..empty_log_result("GRANTED_ALL") }
         }
-        Outcome::AccountMade { .. } => result_of_kind("ACCOUNT_MADE"),
-        Outcome::AccountRemoved { .. } => result_of_kind("ACCOUNT_REMOVED"),
-        Outcome::JobVisited { worker, epoch } => worker_result("JOB_VISITED", worker, *epoch),
-        Outcome::JobDescribed { worker, epoch } => worker_result("JOB_DESCRIBED", worker, *epoch),
+        Outcome::AccountMade { .. } => empty_log_result("ACCOUNT_MADE"),
+        Outcome::AccountRemoved { .. } => empty_log_result("ACCOUNT_REMOVED"),
+        Outcome::JobVisited { worker, epoch } => log_result_for_worker("JOB_VISITED", worker, *epoch),
+        Outcome::JobDescribed { worker, epoch } => log_result_for_worker("JOB_DESCRIBED", worker, *epoch),
     }
 }
 
@@ -392,24 +401,24 @@ fn grant_to_proto(grant: &Grant) -> v1::LogResult {
     v1::LogResult {
         deadline_ms: grant.deadline.0,
         unclaimed: grant.unclaimed,
-        ..worker_result("GRANTED", &grant.worker, grant.epoch)
+        ..log_result_for_worker("GRANTED", &grant.worker, grant.epoch)
     }
 }
 
-fn cancellation_to_proto(was: &PriorState) -> v1::LogResult {
+fn cancellation_to_proto(prior_state: &PriorState) -> v1::LogResult {
     let kind = "ACQUIRE_CANCELLED";
-    let result = match was {
-        PriorState::Unseen | PriorState::Waiting | PriorState::Over => result_of_kind(kind),
-        PriorState::Unclaimed { worker } => worker_result(kind, worker, Token(0)),
-        PriorState::Held { worker, epoch } => worker_result(kind, worker, *epoch),
+    let result = match prior_state {
+        PriorState::Unseen | PriorState::Waiting | PriorState::Over => empty_log_result(kind),
+        PriorState::Unclaimed { worker } => log_result_for_worker(kind, worker, Token(0)),
+        PriorState::Held { worker, epoch } => log_result_for_worker(kind, worker, *epoch),
     };
-    v1::LogResult { cause: met_out(was).to_owned(), ..result }
+    v1::LogResult { cause: met_out(prior_state).to_owned(), ..result }
 }
 
 fn registration_to_proto(registration: &Registration) -> v1::LogResult {
     let worker = name::worker_name(&registration.worker);
     match &registration.result {
-        Ok(state) => v1::LogResult { worker, state: state_name(*state), ..result_of_kind("REGISTERED") },
+        Ok(state) => v1::LogResult { worker, state: state_name(*state), ..empty_log_result("REGISTERED") },
         Err(refusal) => v1::LogResult { worker, ..refusal_to_proto(refusal) },
     }
 }

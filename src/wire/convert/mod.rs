@@ -102,10 +102,10 @@ impl Violations {
         self.0.push(FieldViolation { field: field.into(), description: description.into() });
     }
 
-    /// Records a violation if `holds` is `false`. The field and description are formatted only in that case, so pass
-    /// `format_args!` instead of building a string.
-    pub fn require(&mut self, holds: bool, field: impl Display, description: impl Display) {
-        if !holds {
+    /// Records a violation if `condition` is `false`. The field and description are formatted only in that case, so
+    /// pass `format_args!` instead of building a string.
+    pub fn require(&mut self, condition: bool, field: impl Display, description: impl Display) {
+        if !condition {
             self.add(field.to_string(), description.to_string());
         }
     }

@@ -18,7 +18,7 @@ const DEFAULT_STEP_TIMEOUT: Millis = Millis::secs(10);
 /// The default timeout of a probe, which matches the Kubernetes default.
 const DEFAULT_PROBE_TIMEOUT: Millis = Millis::secs(1);
 /// The default timeout of a health probe that runs a node-problem-detector plugin, which matches that tool's default.
-const DEFAULT_PLUGIN_TIMEOUT: Millis = Millis::secs(5);
+const DEFAULT_PLUGIN_PROBE_TIMEOUT: Millis = Millis::secs(5);
 /// The maximum number of bytes of diagnostic text kept for each cleaning step or health probe in an agent's report.
 const MAX_STEP_EVIDENCE_BYTES: usize = 1_024;
 
@@ -32,20 +32,28 @@ pub struct FrozenPlan<'a> {
 }
 
 /// Validates and converts the cleaning steps in a pool's settings.
-pub(super) fn steps_from_proto(found: &mut Violations, field: &str, steps: &[v1::Step]) -> Vec<PlanStep> {
-    steps.iter().enumerate().filter_map(|(at, step)| step_from_proto(found, &format!("{field}[{at}]"), step)).collect()
+pub(super) fn steps_from_proto(violations: &mut Violations, field: &str, steps: &[v1::Step]) -> Vec<PlanStep> {
+    steps
+        .iter()
+        .enumerate()
+        .filter_map(|(at, step)| step_from_proto(violations, &format!("{field}[{at}]"), step))
+        .collect()
 }
 
 /// Validates and converts one cleaning step, reporting violations under `field`. Returns `None` if the kind of step is
 /// unknown.
-pub(super) fn step_from_proto(found: &mut Violations, field: &str, step: &v1::Step) -> Option<PlanStep> {
-    found.require(is_valid_name(&step.name), format_args!("{field}.name"), "must have the form [a-z][a-z0-9-]{0,30}");
-    found.require(step.retries <= 10, format_args!("{field}.retries"), "must be at most 10");
+pub(super) fn step_from_proto(violations: &mut Violations, field: &str, step: &v1::Step) -> Option<PlanStep> {
+    violations.require(
+        is_valid_name(&step.name),
+        format_args!("{field}.name"),
+        "must have the form [a-z][a-z0-9-]{0,30}",
+    );
+    violations.require(step.retries <= 10, format_args!("{field}.retries"), "must be at most 10");
     let max_attempt = remuda_registry::pool::bounds::CLEANING_ATTEMPTS_MAX;
-    found.require(step.from_attempt <= max_attempt, format_args!("{field}.from_attempt"), "must be at most 100");
+    violations.require(step.from_attempt <= max_attempt, format_args!("{field}.from_attempt"), "must be at most 100");
     let timeout =
-        found.duration(format_args!("{field}.timeout"), step.timeout.as_ref()).unwrap_or(DEFAULT_STEP_TIMEOUT);
-    found.require(timeout > Millis(0), format_args!("{field}.timeout"), "must be above zero");
+        violations.duration(format_args!("{field}.timeout"), step.timeout.as_ref()).unwrap_or(DEFAULT_STEP_TIMEOUT);
+    violations.require(timeout > Millis(0), format_args!("{field}.timeout"), "must be above zero");
     let (kind, post_condition) = match step.kind() {
         v1::step::Kind::Stop => (StepKind::Stop, PostCondition::NoProcesses),
         v1::step::Kind::Strays => (StepKind::Strays, PostCondition::NoProcesses),
@@ -59,12 +67,12 @@ pub(super) fn step_from_proto(found: &mut Violations, field: &str, step: &v1::St
         v1::step::Kind::Baseline => (StepKind::Baseline, PostCondition::MatchesBaseline),
         v1::step::Kind::Root => (StepKind::Root, PostCondition::RootMade),
         v1::step::Kind::Unspecified => {
-            found.add(format!("{field}.kind"), "must be a step kind that this version supports");
+            violations.add(format!("{field}.kind"), "must be a step kind that this version supports");
             return None;
         }
     };
     let (post_condition, parameters) =
-        step_parameters::parameters_from_proto(found, field, step, &kind, post_condition);
+        step_parameters::parameters_from_proto(violations, field, step, &kind, post_condition);
     let name = Arc::from(step.name.as_str());
     let retries = step.retries;
     let from_attempt = step.from_attempt;
@@ -112,40 +120,44 @@ fn step_kind_to_proto(kind: &StepKind) -> v1::step::Kind {
 }
 
 /// Validates and converts the health probes in a pool's settings.
-pub(super) fn probes_from_proto(found: &mut Violations, field: &str, probes: &[v1::Probe]) -> Vec<Probe> {
+pub(super) fn probes_from_proto(violations: &mut Violations, field: &str, probes: &[v1::Probe]) -> Vec<Probe> {
     probes
         .iter()
         .enumerate()
-        .filter_map(|(at, probe)| probe_from_proto(found, &format!("{field}[{at}]"), probe))
+        .filter_map(|(at, probe)| probe_from_proto(violations, &format!("{field}[{at}]"), probe))
         .collect()
 }
 
-fn probe_from_proto(found: &mut Violations, field: &str, probe: &v1::Probe) -> Option<Probe> {
-    found.require(is_valid_name(&probe.name), format_args!("{field}.name"), "must have the form [a-z][a-z0-9-]{0,30}");
+fn probe_from_proto(violations: &mut Violations, field: &str, probe: &v1::Probe) -> Option<Probe> {
+    violations.require(
+        is_valid_name(&probe.name),
+        format_args!("{field}.name"),
+        "must have the form [a-z][a-z0-9-]{0,30}",
+    );
     let mut time = |name: &str, value: &Option<prost_types::Duration>, default: Millis| {
-        let found_or_default = found.duration(format_args!("{field}.{name}"), value.as_ref()).unwrap_or(default);
+        let found_or_default = violations.duration(format_args!("{field}.{name}"), value.as_ref()).unwrap_or(default);
         let fits = found_or_default <= Millis::mins(10);
-        found.require(fits, format_args!("{field}.{name}"), "must be at most ten minutes");
+        violations.require(fits, format_args!("{field}.{name}"), "must be at most ten minutes");
         found_or_default
     };
     let initial_delay = time("initial_delay", &probe.initial_delay, Millis(0));
     let period = time("period", &probe.period, Millis::secs(10));
     let is_plugin = matches!(&probe.action, Some(v1::probe::Action::Exec(exec)) if exec.plugin);
     let timeout =
-        time("timeout", &probe.timeout, if is_plugin { DEFAULT_PLUGIN_TIMEOUT } else { DEFAULT_PROBE_TIMEOUT });
-    found.require(timeout > Millis(0), format_args!("{field}.timeout"), "must be above zero");
+        time("timeout", &probe.timeout, if is_plugin { DEFAULT_PLUGIN_PROBE_TIMEOUT } else { DEFAULT_PROBE_TIMEOUT });
+    violations.require(timeout > Millis(0), format_args!("{field}.timeout"), "must be above zero");
     for (name, threshold) in
         [("success_threshold", probe.success_threshold), ("failure_threshold", probe.failure_threshold)]
     {
-        found.require(threshold <= 100, format_args!("{field}.{name}"), "must be at most 100");
+        violations.require(threshold <= 100, format_args!("{field}.{name}"), "must be at most 100");
     }
     let Some(action) = &probe.action else {
-        found.add(format!("{field}.action"), "must be one of tcp, http, exec and grpc");
+        violations.add(format!("{field}.action"), "must be one of tcp, http, exec and grpc");
         return None;
     };
     Some(Probe {
         name: Arc::from(probe.name.as_str()),
-        action: probe_action_from_proto(found, field, action),
+        action: probe_action_from_proto(violations, field, action),
         initial_delay,
         period,
         timeout,
@@ -154,11 +166,15 @@ fn probe_from_proto(found: &mut Violations, field: &str, probe: &v1::Probe) -> O
     })
 }
 
-fn probe_action_from_proto(found: &mut Violations, field: &str, action: &v1::probe::Action) -> ProbeAction {
+fn probe_action_from_proto(violations: &mut Violations, field: &str, action: &v1::probe::Action) -> ProbeAction {
     let mut address = |kind: &str, host: &str, port: u32| {
-        found.require((1..=65_535).contains(&port), format_args!("{field}.{kind}.port"), "must be from 1 to 65535");
+        violations.require(
+            (1..=65_535).contains(&port),
+            format_args!("{field}.{kind}.port"),
+            "must be from 1 to 65535",
+        );
         let well_formed = host.len() <= 253 && !host.contains(|c: char| c.is_whitespace() || "/@?#".contains(c));
-        found.require(well_formed, format_args!("{field}.{kind}.host"), "must be a host name or an address");
+        violations.require(well_formed, format_args!("{field}.{kind}.host"), "must be a host name or an address");
         let host = if host.is_empty() { "127.0.0.1" } else { host };
         if host.contains(':') && !host.starts_with('[') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
     };
@@ -168,18 +184,26 @@ fn probe_action_from_proto(found: &mut Violations, field: &str, action: &v1::pro
             let address = address("http", &probe.host, probe.port);
             let path = if probe.path.is_empty() { "/" } else { &probe.path };
             let well_formed = path.starts_with('/') && path.len() <= 2_048 && !path.contains(char::is_whitespace);
-            found.require(well_formed, format_args!("{field}.http.path"), "must start with / and contain no spaces");
+            violations.require(
+                well_formed,
+                format_args!("{field}.http.path"),
+                "must start with / and contain no spaces",
+            );
             ProbeAction::Http { url: format!("http://{address}{path}") }
         }
         v1::probe::Action::Exec(probe) => {
-            validate_command(found, &format!("{field}.exec.command"), &probe.command);
+            validate_command(violations, &format!("{field}.exec.command"), &probe.command);
             ProbeAction::Exec { command: probe.command.clone(), plugin: probe.plugin }
         }
         v1::probe::Action::Grpc(probe) => {
             let address = address("grpc", &probe.host, probe.port);
             let fits =
                 probe.service.len() <= 253 && !probe.service.contains(|c: char| c.is_whitespace() || c.is_control());
-            found.require(fits, format_args!("{field}.grpc.service"), "must be a service's name of at most 253 bytes");
+            violations.require(
+                fits,
+                format_args!("{field}.grpc.service"),
+                "must be a service's name of at most 253 bytes",
+            );
             ProbeAction::Grpc { address, service: probe.service.clone() }
         }
     }
@@ -227,21 +251,21 @@ fn probe_action_to_proto(action: &ProbeAction) -> v1::probe::Action {
 
 /// Builds the list of cleaning steps that is sent to the agent for `run`. It contains the steps for the run's attempt
 /// number or, if the run only stops the job and keeps its files, just the steps that do that.
-pub fn plan_out(frozen: FrozenPlan<'_>, run: &Cleaning) -> v1::CleaningPlan {
-    let spec = frozen.spec;
-    let thresholds = &frozen.spec.thresholds;
+pub fn plan_out(pool_settings: FrozenPlan<'_>, run: &Cleaning) -> v1::CleaningPlan {
+    let spec = pool_settings.spec;
+    let thresholds = &pool_settings.spec.thresholds;
     let plan = spec.plan.for_attempt(run.attempt, run.cause);
     let plan = if run.stop_only.is_some() { plan.stop_only() } else { plan };
     v1::CleaningPlan {
         version: 1,
-        generation: frozen.generation,
+        generation: pool_settings.generation,
         steps: steps_to_proto(&plan.steps),
         stop_grace: Some(duration(spec.cleaning.stop_grace)),
         folders: plan.folders.clone(),
         probes: probes_to_proto(&plan.probes),
         timeout: Some(duration(spec.cleaning.timeout)),
         check_timeout: Some(duration(plan.check_timeout)),
-        root: root::settings_to_proto(&plan),
+        root: root::root_settings_to_proto(&plan),
         cache_bytes: spec.placement.cache_bytes.unwrap_or(0),
         disk_free_bytes: thresholds.disk_free_bytes_min.unwrap_or(0),
         disk_free_permille: thresholds.disk_free_permille_min.unwrap_or(0),
@@ -250,27 +274,33 @@ pub fn plan_out(frozen: FrozenPlan<'_>, run: &Cleaning) -> v1::CleaningPlan {
 }
 
 /// Validates and converts a cleaning receipt, an agent's report of what it observed while cleaning a worker.
-pub(super) fn receipt_from_proto(found: &mut Violations, field: &str, receipt: &v1::CleaningReceipt) -> Receipt {
-    found.require(receipt.version == 1, format_args!("{field}.version"), "must be 1");
+pub(super) fn receipt_from_proto(violations: &mut Violations, field: &str, receipt: &v1::CleaningReceipt) -> Receipt {
+    violations.require(receipt.version == 1, format_args!("{field}.version"), "must be 1");
     let most = remuda_registry::limits::PLAN_STEPS_MAX;
-    found.require(receipt.steps.len() <= most, format_args!("{field}.steps"), "must have at most 64 entries");
-    found.require(receipt.probes.len() <= most, format_args!("{field}.probes"), "must have at most 64 entries");
+    violations.require(receipt.steps.len() <= most, format_args!("{field}.steps"), "must have at most 64 entries");
+    violations.require(receipt.probes.len() <= most, format_args!("{field}.probes"), "must have at most 64 entries");
     let missing = &receipt.missing_capabilities;
     let fits = missing.len() <= limits::CAPABILITIES_MAX && missing.iter().all(|name| name.len() <= 256);
-    found.require(fits, format_args!("{field}.missing_capabilities"), "must have at most 64 entries of at most 256 bytes each");
-    let took = found.duration(format_args!("{field}.took"), receipt.took.as_ref()).unwrap_or_default();
-    let declared = failure_policy::declaration_from_proto(found, &format!("{field}.declared"), receipt.declared);
+    violations.require(
+        fits,
+        format_args!("{field}.missing_capabilities"),
+        "must have at most 64 entries of at most 256 bytes each",
+    );
+    let took = violations.duration(format_args!("{field}.took"), receipt.took.as_ref()).unwrap_or_default();
+    let declared =
+        failure_policy::unfit_worker_report_from_proto(violations, &format!("{field}.declared"), receipt.declared);
     let mut steps = Vec::with_capacity(receipt.steps.len());
     for (at, step) in receipt.steps.iter().enumerate() {
-        found.require(
+        violations.require(
             is_valid_name(&step.name),
             format_args!("{field}.steps[{at}].name"),
             "must have the form [a-z][a-z0-9-]{0,30}",
         );
-        let took = found.duration(format_args!("{field}.steps[{at}].took"), step.took.as_ref()).unwrap_or_default();
+        let took =
+            violations.duration(format_args!("{field}.steps[{at}].took"), step.took.as_ref()).unwrap_or_default();
         steps.push(StepReceipt {
             name: Arc::from(step.name.as_str()),
-            outcome: outcome_from_proto(step.outcome()),
+            outcome: step_outcome_from_proto(step.outcome()),
             observed: step.observed,
             tries: step.tries,
             took,
@@ -281,20 +311,21 @@ pub(super) fn receipt_from_proto(found: &mut Violations, field: &str, receipt: &
     }
     let mut checks = Vec::with_capacity(receipt.probes.len());
     for (at, probe) in receipt.probes.iter().enumerate() {
-        found.require(
+        violations.require(
             is_valid_name(&probe.name),
             format_args!("{field}.probes[{at}].name"),
             "must have the form [a-z][a-z0-9-]{0,30}",
         );
-        let took = found.duration(format_args!("{field}.probes[{at}].took"), probe.took.as_ref()).unwrap_or_default();
-        let outcome = health::outcome_from_proto(probe);
+        let took =
+            violations.duration(format_args!("{field}.probes[{at}].took"), probe.took.as_ref()).unwrap_or_default();
+        let outcome = health::probe_outcome_from_proto(probe);
         let evidence = evidence_from_proto(&probe.detail);
         checks.push(CheckReceipt { name: Arc::from(probe.name.as_str()), outcome, took, evidence });
     }
     Receipt {
         generation: receipt.generation,
         steps,
-        measures: receipt.measures.as_ref().map(health::measures_from_proto).unwrap_or_default(),
+        measures: receipt.measures.as_ref().map(health::host_measurements_from_proto).unwrap_or_default(),
         checks,
         took,
         shared_residue: receipt.shared_residue,
@@ -307,7 +338,7 @@ fn evidence_from_proto(text: &str) -> Evidence {
     Evidence::new(&text[..text.floor_char_boundary(MAX_STEP_EVIDENCE_BYTES)])
 }
 
-fn outcome_from_proto(outcome: v1::step_result::Outcome) -> StepOutcome {
+fn step_outcome_from_proto(outcome: v1::step_result::Outcome) -> StepOutcome {
     match outcome {
         v1::step_result::Outcome::Done => StepOutcome::Done,
         v1::step_result::Outcome::Failed | v1::step_result::Outcome::Unspecified => StepOutcome::Failed,
@@ -316,7 +347,7 @@ fn outcome_from_proto(outcome: v1::step_result::Outcome) -> StepOutcome {
     }
 }
 
-fn outcome_to_proto(outcome: &StepOutcome) -> v1::step_result::Outcome {
+fn step_outcome_to_proto(outcome: &StepOutcome) -> v1::step_result::Outcome {
     match outcome {
         StepOutcome::Done => v1::step_result::Outcome::Done,
         StepOutcome::Failed | StepOutcome::Unsupported | StepOutcome::Other(_) => v1::step_result::Outcome::Failed,
@@ -329,7 +360,7 @@ fn outcome_to_proto(outcome: &StepOutcome) -> v1::step_result::Outcome {
 pub fn receipt_out(receipt: &Receipt) -> v1::CleaningReceipt {
     let step = |step: &StepReceipt| v1::StepResult {
         name: step.name.to_string(),
-        outcome: outcome_to_proto(&step.outcome).into(),
+        outcome: step_outcome_to_proto(&step.outcome).into(),
         observed: step.observed,
         took: Some(duration(step.took)),
         tries: step.tries,
@@ -340,7 +371,7 @@ pub fn receipt_out(receipt: &Receipt) -> v1::CleaningReceipt {
     let probe = |check: &CheckReceipt| v1::ProbeResult {
         name: check.name.to_string(),
         passed: check.passed(),
-        outcome: health::outcome_to_proto(check.outcome).into(),
+        outcome: health::probe_outcome_to_proto(check.outcome).into(),
         took: Some(duration(check.took)),
         detail: check.evidence.0.clone(),
     };
@@ -349,7 +380,8 @@ pub fn receipt_out(receipt: &Receipt) -> v1::CleaningReceipt {
         generation: receipt.generation,
         steps: receipt.steps.iter().map(step).collect(),
         // Omit the measurements if none were taken, because zeros would look like real values.
-        measures: (receipt.measures != Measures::default()).then(|| health::measures_to_proto(&receipt.measures)),
+        measures: (receipt.measures != Measures::default())
+            .then(|| health::host_measurements_to_proto(&receipt.measures)),
         probes: receipt.checks.iter().map(probe).collect(),
         took: Some(duration(receipt.took)),
         missing_capabilities: receipt.missing_capabilities.clone(),

@@ -89,20 +89,20 @@ pub fn update_in(request: &v1::UpdatePoolRequest) -> Result<Update, Violations> 
     found.finish(pool.map(|pool| Update { pool, etag, actor, mask, fields }))
 }
 
-/// Applies the masked fields of an `UpdatePool` request to the current settings `now`, and returns the result.
+/// Applies the masked fields of an `UpdatePool` request to the current settings `current`, and returns the result.
 ///
 /// # Errors
 /// Returns a violation for every invalid field of the merged settings.
-pub fn merged(request: &v1::UpdatePoolRequest, now: &PoolSpec) -> Result<PoolSpec, Violations> {
+pub fn merged(request: &v1::UpdatePoolRequest, current: &PoolSpec) -> Result<PoolSpec, Violations> {
     let given = request.pool.clone().unwrap_or_default().spec.unwrap_or_default();
     let mask = update_mask_paths(request);
     let merged = if mask.is_empty() {
         given
     } else {
-        let mut shown = spec_out(now);
-        default_plan::clear_derived_settings(now, &mut shown, mask.contains("cleaning.steps"));
-        let default_policy = if now.placement.cache_bytes.is_some() { Policy::Warm } else { Policy::default() };
-        if now.placement.policy == default_policy {
+        let mut shown = spec_out(current);
+        default_plan::clear_derived_settings(current, &mut shown, mask.contains("cleaning.steps"));
+        let default_policy = if current.placement.cache_bytes.is_some() { Policy::Warm } else { Policy::default() };
+        if current.placement.policy == default_policy {
             // Leave `choice` unset, so that its default is derived from the updated `cache_bytes`.
             shown.choice = v1::Choice::Unspecified.into();
         }
@@ -110,7 +110,7 @@ pub fn merged(request: &v1::UpdatePoolRequest, now: &PoolSpec) -> Result<PoolSpe
             // Clearing `root.from` also clears the other root settings.
             shown.root = None;
         }
-        if now.failure_options.never_suspend_probes && now.breaker == BreakerRules::default() {
+        if current.failure_options.never_suspend_probes && current.breaker == BreakerRules::default() {
             // The pool was configured without `breaker`. Setting one of its fields opts in to suspending probes, as in
             // `CreatePool`.
             let opts_in = |path: &String| path.starts_with("breaker.") && given.breaker.is_some();
@@ -131,7 +131,7 @@ fn update_mask_paths(request: &v1::UpdatePoolRequest) -> BTreeSet<String> {
     if paths.contains("*") { BTreeSet::new() } else { paths }
 }
 
-fn pool_spec_from_proto(found: &mut Violations, field: &str, spec: &v1::PoolSpec) -> PoolSpec {
+fn pool_spec_from_proto(violations: &mut Violations, field: &str, spec: &v1::PoolSpec) -> PoolSpec {
     let mut made = PoolSpec::default();
     let mut part = Violations::default();
     made.description = part.text("description", &spec.description, limits::DESCRIPTION_MAX).to_string();
@@ -146,7 +146,7 @@ fn pool_spec_from_proto(found: &mut Violations, field: &str, spec: &v1::PoolSpec
         Ok(v1::Choice::Warm) => made.placement.policy = Policy::Warm,
         Err(_) => part.add("choice", "must be a worker selection policy that this version supports"),
     }
-    made.placement.sharing = sharing::settings_from_proto(&mut part, spec);
+    made.placement.sharing = sharing::sharing_settings_from_proto(&mut part, spec);
     made.priority_max = spec.priority_max;
     set_duration(&mut part, "ready_max_age", spec.ready_max_age.as_ref(), &mut made.ready_max_age);
     made.idle_check = part.duration("idle_check", spec.idle_check.as_ref());
@@ -157,7 +157,7 @@ fn pool_spec_from_proto(found: &mut Violations, field: &str, spec: &v1::PoolSpec
         set_duration(&mut part, "lease.max", lease.max.as_ref(), &mut made.lease.max);
         set_duration(&mut part, "lease.stop_grace", lease.stop_grace.as_ref(), &mut made.cleaning.stop_grace);
     }
-    let parameters = spec.root.as_ref().and_then(|given| root::parameters_from_proto(&mut part, given));
+    let parameters = spec.root.as_ref().and_then(|given| root::root_parameters_from_proto(&mut part, given));
     let fresh = spec.root.as_ref().filter(|_| parameters.is_some());
     cleaning_from_proto(
         &mut part,
@@ -165,7 +165,7 @@ fn pool_spec_from_proto(found: &mut Violations, field: &str, spec: &v1::PoolSpec
         fresh,
         &mut made,
     );
-    root::set_step_parameters(&mut part, &mut made.plan.steps, parameters);
+    root::set_root_step_parameters(&mut part, &mut made.plan.steps, parameters);
     if spec.cache_bytes > 0 && fresh.is_some_and(|root| root.size_bytes > 0) {
         part.add(
             "root.size_bytes",
@@ -201,7 +201,7 @@ fn pool_spec_from_proto(found: &mut Violations, field: &str, spec: &v1::PoolSpec
             part.add(path, violation.why);
         }
     }
-    found.below(field, part);
+    violations.below(field, part);
     made
 }
 
@@ -220,60 +220,69 @@ fn proto_field_path(field: &str) -> &str {
     }
 }
 
-fn set_duration(found: &mut Violations, field: &str, given: Option<&prost_types::Duration>, target: &mut Millis) {
-    if let Some(millis) = found.duration(field, given) {
+fn set_duration(violations: &mut Violations, field: &str, given: Option<&prost_types::Duration>, target: &mut Millis) {
+    if let Some(millis) = violations.duration(field, given) {
         *target = millis;
     }
 }
 
 fn cleaning_from_proto(
-    found: &mut Violations,
+    violations: &mut Violations,
     cleaning: &v1::CleaningSettings,
     root: Option<&v1::RootSettings>,
-    made: &mut PoolSpec,
+    spec: &mut PoolSpec,
 ) {
-    let rules = &mut made.cleaning;
-    set_duration(found, "cleaning.start_within", cleaning.start_within.as_ref(), &mut rules.start_within);
-    set_duration(found, "cleaning.queue_max", cleaning.queue_max.as_ref(), &mut rules.queue_max);
-    set_duration(found, "cleaning.timeout", cleaning.timeout.as_ref(), &mut rules.timeout);
-    set_duration(found, "cleaning.backoff", cleaning.backoff.as_ref(), &mut rules.backoff);
-    set_duration(found, "cleaning.backoff_max", cleaning.backoff_max.as_ref(), &mut rules.backoff_max);
+    let rules = &mut spec.cleaning;
+    set_duration(violations, "cleaning.start_within", cleaning.start_within.as_ref(), &mut rules.start_within);
+    set_duration(violations, "cleaning.queue_max", cleaning.queue_max.as_ref(), &mut rules.queue_max);
+    set_duration(violations, "cleaning.timeout", cleaning.timeout.as_ref(), &mut rules.timeout);
+    set_duration(violations, "cleaning.backoff", cleaning.backoff.as_ref(), &mut rules.backoff);
+    set_duration(violations, "cleaning.backoff_max", cleaning.backoff_max.as_ref(), &mut rules.backoff_max);
     if cleaning.backoff_max.is_none() {
         rules.backoff_max = rules.backoff_max.max(rules.backoff);
     }
     if cleaning.attempts > 0 {
         rules.attempts = cleaning.attempts;
     }
-    let default_steps = default_plan::build_steps(found, cleaning, root, rules.timeout);
+    let default_steps = default_plan::build_default_cleaning_steps(violations, cleaning, root, rules.timeout);
     if cleaning.steps.is_empty() {
-        made.plan.steps = default_steps;
+        spec.plan.steps = default_steps;
         if cleaning.timeout.is_none() {
-            rules.timeout = default_plan::default_run_timeout(&made.plan);
+            rules.timeout = default_plan::default_run_timeout(&spec.plan);
         }
     } else {
-        made.plan.steps = plan::steps_from_proto(found, "cleaning.steps", &cleaning.steps);
+        spec.plan.steps = plan::steps_from_proto(violations, "cleaning.steps", &cleaning.steps);
         let fields = [
             ("cleaning.hooks", cleaning.hooks.is_some()),
             ("cleaning.reset", cleaning.reset.is_some()),
             ("cleaning.baseline", cleaning.baseline.is_some()),
         ];
-        for (field, _) in fields.iter().filter(|(_, given)| *given && made.plan.steps != default_steps) {
-            found.add(*field, "changes the default plan, so it cannot be combined with `steps`");
+        for (field, _) in fields.iter().filter(|(_, given)| *given && spec.plan.steps != default_steps) {
+            violations.add(*field, "changes the default plan, so it cannot be combined with `steps`");
         }
     }
-    made.plan.folders = folders::directories_from_proto(found, "cleaning.folders", &cleaning.folders);
+    spec.plan.folders = folders::directories_from_proto(violations, "cleaning.folders", &cleaning.folders);
 }
 
-fn maintenance_from_proto(found: &mut Violations, given: &v1::MaintenanceSettings, rules: &mut MaintenanceRules) {
-    set_duration(found, "maintenance.retry_after", given.retry_after.as_ref(), &mut rules.retry_after);
-    set_duration(found, "maintenance.retry_after_max", given.retry_after_max.as_ref(), &mut rules.retry_after_max);
-    if given.retry_after_max.is_none() {
+fn maintenance_from_proto(
+    violations: &mut Violations,
+    settings: &v1::MaintenanceSettings,
+    rules: &mut MaintenanceRules,
+) {
+    set_duration(violations, "maintenance.retry_after", settings.retry_after.as_ref(), &mut rules.retry_after);
+    set_duration(
+        violations,
+        "maintenance.retry_after_max",
+        settings.retry_after_max.as_ref(),
+        &mut rules.retry_after_max,
+    );
+    if settings.retry_after_max.is_none() {
         rules.retry_after_max = rules.retry_after_max.max(rules.retry_after);
     }
-    rules.retries = given.retries.unwrap_or(rules.retries);
-    rules.probation = given.probation.unwrap_or(rules.probation);
-    rules.flaps = given.flaps.unwrap_or(rules.flaps);
-    set_duration(found, "maintenance.flap_window", given.flap_window.as_ref(), &mut rules.flap_window);
+    rules.retries = settings.retries.unwrap_or(rules.retries);
+    rules.probation = settings.probation.unwrap_or(rules.probation);
+    rules.flaps = settings.flaps.unwrap_or(rules.flaps);
+    set_duration(violations, "maintenance.flap_window", settings.flap_window.as_ref(), &mut rules.flap_window);
 }
 
 /// Converts a pool's settings to protobuf, with all defaults filled in.
@@ -285,7 +294,7 @@ pub fn spec_out(spec: &PoolSpec) -> v1::PoolSpec {
         Policy::Warm => v1::Choice::Warm,
     };
     let rules = &spec.cleaning;
-    let plan_settings = default_plan::settings_to_proto(spec).unwrap_or_default();
+    let plan_settings = default_plan::default_plan_settings_to_proto(spec).unwrap_or_default();
     v1::PoolSpec {
         description: spec.description.clone(),
         choice: choice.into(),
@@ -314,7 +323,7 @@ pub fn spec_out(spec: &PoolSpec) -> v1::PoolSpec {
         max_age: spec.reuse.max_age.map(duration),
         priority_max: spec.priority_max,
         cache_bytes: spec.placement.cache_bytes.unwrap_or(0),
-        root: root::settings_to_proto(&spec.plan),
+        root: root::root_settings_to_proto(&spec.plan),
         share_by: spec.placement.sharing.share_by.as_deref().unwrap_or_default().to_owned(),
         make_way: spec.placement.sharing.make_way.as_ref().map(Selector::typed).unwrap_or_default(),
         limits: spec.placement.sharing.limits.iter().map(sharing::limit_to_proto).collect(),

@@ -73,7 +73,7 @@ pub fn mark_of<T: Serialize>(
 /// `effect` must contain everything that determines the request's effect, as the client sent it. If it is `None`, this
 /// only validates the options.
 pub fn mark_in(
-    found: &mut Violations,
+    violations: &mut Violations,
     field: &str,
     options: Option<&v1::RequestOptions>,
     method: &str,
@@ -82,26 +82,26 @@ pub fn mark_in(
     let options = options?;
     if options.request_id.is_empty() {
         let has_no_retry_options = options.not_after_ms == 0 && options.answered_below == 0;
-        found.require(
+        violations.require(
             has_no_retry_options,
             format_args!("{field}.request_id"),
             "must be set if not_after_ms or answered_below is set",
         );
         return None;
     }
-    let id = found.take(format_args!("{field}.request_id"), id_in(&options.request_id));
+    let id = violations.take(format_args!("{field}.request_id"), id_in(&options.request_id));
     let needed = "must be set if request_id is set";
-    found.require(options.not_after_ms > 0, format_args!("{field}.not_after_ms"), needed);
+    violations.require(options.not_after_ms > 0, format_args!("{field}.not_after_ms"), needed);
     let id = id?;
     let numbered = matches!(id, RequestId::Numbered { .. }) || options.answered_below == 0;
-    found.require(
+    violations.require(
         numbered,
         format_args!("{field}.answered_below"),
         "is allowed only with a request_id of the form client/sequence",
     );
     if let RequestId::Numbered { seq, .. } = &id {
         let is_not_yet_confirmed = options.answered_below <= *seq;
-        found.require(
+        violations.require(
             is_not_yet_confirmed,
             format_args!("{field}.answered_below"),
             "must not exceed the sequence number of this request",

@@ -50,7 +50,7 @@ pub fn return_out(parts: ReturnParts<'_>) -> v1::Return {
         result: result.into(),
         reason,
         evidence,
-        steps: timeline_steps(parts),
+        steps: build_return_timeline(parts),
         receipt: reported.map(|report| plan::receipt_out(&report.receipt)),
         receipt_digest: reported.map(|report| report.digest.0.to_vec()).unwrap_or_default(),
         began_at: timestamp(row.began.wall_ms),
@@ -85,7 +85,7 @@ fn failure_evidence(runs: &[RunRow]) -> String {
     remuda_registry::plan::Evidence::new(lines.collect::<Vec<_>>().join("\n")).0
 }
 
-fn timeline_steps(parts: ReturnParts<'_>) -> Vec<v1::ReturnStep> {
+fn build_return_timeline(parts: ReturnParts<'_>) -> Vec<v1::ReturnStep> {
     let row = parts.row;
     let step = |name: &str, run: u64, attempt: u32, at: &Moment, detail: String| v1::ReturnStep {
         name: name.to_owned(),
@@ -102,7 +102,7 @@ fn timeline_steps(parts: ReturnParts<'_>) -> Vec<v1::ReturnStep> {
         let number = run.run.0;
         steps.extend(run.queued.iter().map(|at| step("QUEUED", number, run.attempt, at, none())));
         steps.extend(run.started.iter().map(|at| step("STARTED", number, run.attempt, at, none())));
-        let (name, detail) = verdict_step_text(&run.verdict);
+        let (name, detail) = describe_cleaning_verdict(&run.verdict);
         steps.push(step(name, number, run.attempt, &run.closed, detail));
     }
     if let Some(open) = parts.open.filter(|open| open.return_id == row.return_id && row.end.is_none()) {
@@ -129,7 +129,7 @@ fn timeline_steps(parts: ReturnParts<'_>) -> Vec<v1::ReturnStep> {
 }
 
 /// Returns the name and detail text of the entry that shows a cleaning run's result in the timeline of a return.
-fn verdict_step_text(verdict: &Verdict) -> (&'static str, String) {
+fn describe_cleaning_verdict(verdict: &Verdict) -> (&'static str, String) {
     match verdict {
         Verdict::Clean => ("REPORTED", "CLEAN".to_owned()),
         Verdict::Stopped => ("REPORTED", "STOPPED".to_owned()),

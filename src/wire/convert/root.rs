@@ -26,82 +26,85 @@ pub const FAILED: &str = "; a new one has failed: ";
 
 /// The default timeout for building the template of jobs' root file systems. It allows for a download and for
 /// installing the packages of a large build.
-const DEFAULT_BUILD_TIMEOUT: Millis = Millis::mins(30);
+const DEFAULT_TEMPLATE_BUILD_TIMEOUT: Millis = Millis::mins(30);
 /// The maximum timeout for building the template of jobs' root file systems. It is half of the longest allowed cleaning
 /// run, because a worker's cleaning waits for the first template.
-const MAX_BUILD_TIMEOUT: Millis = Millis::hours(12);
+const MAX_TEMPLATE_BUILD_TIMEOUT: Millis = Millis::hours(12);
 /// The minimum size in bytes of the disk that holds a job's root file system. A smaller value cannot hold a file
 /// system, and probably lacks a unit.
-const MIN_DISK_BYTES: u64 = 16 << 20;
+const MIN_ROOTFS_DISK_BYTES: u64 = 16 << 20;
 /// The maximum size in bytes of the disk that holds a job's root file system, limited by the largest file that ext4
 /// supports.
-const MAX_DISK_BYTES: u64 = 15 << 40;
+const MAX_ROOTFS_DISK_BYTES: u64 = 15 << 40;
 /// The directories that a job's root file system provides itself, so host directories cannot be mounted in them.
 const RESERVED_DIRECTORIES: [&str; 4] = ["/dev", "/proc", "/sys", "/work"];
 
 /// Returns the timeout for building the template of jobs' root file systems, or the default if it is unset or out of
 /// range.
-pub(super) fn template_build_timeout(given: &v1::RootSettings) -> Millis {
-    let requested = Violations::default().duration("", given.timeout.as_ref());
-    requested.filter(|time| (Millis::secs(1)..=MAX_BUILD_TIMEOUT).contains(time)).unwrap_or(DEFAULT_BUILD_TIMEOUT)
+pub(super) fn template_build_timeout(settings: &v1::RootSettings) -> Millis {
+    let requested = Violations::default().duration("", settings.timeout.as_ref());
+    requested
+        .filter(|time| (Millis::secs(1)..=MAX_TEMPLATE_BUILD_TIMEOUT).contains(time))
+        .unwrap_or(DEFAULT_TEMPLATE_BUILD_TIMEOUT)
 }
 
 /// Validates a pool's `root` settings and converts them to the parameters of the cleaning step `root`. Returns `None`
 /// if they do not ask for a fresh root file system for each job.
-pub(super) fn parameters_from_proto(
-    found: &mut Violations,
-    given: &v1::RootSettings,
+pub(super) fn root_parameters_from_proto(
+    violations: &mut Violations,
+    settings: &v1::RootSettings,
 ) -> Option<BTreeMap<String, String>> {
-    if given.from.is_empty() {
-        found.require(*given == v1::RootSettings::default(), "root.from", "must be `host` or an absolute path");
+    if settings.from.is_empty() {
+        violations.require(*settings == v1::RootSettings::default(), "root.from", "must be `host` or an absolute path");
         return None;
     }
-    let is_host = given.from == HOST;
-    let message = match given.from.as_str() {
+    let is_host = settings.from == HOST;
+    let message = match settings.from.as_str() {
         "/" => "must not be /, which would expose the host's secrets; use `host` for its world-readable files",
         _ => "must be `host`, or an absolute path without empty, `.` or `..` components; use `fetch` to pull an image",
     };
-    found.require(is_host || is_normalized_absolute_path(&given.from), "root.from", message);
-    found.require(!is_host || given.fetch.is_empty(), "root.fetch", "requires `from` to be a path, not `host`");
-    let mut parameters = BTreeMap::from([("from".to_owned(), given.from.clone())]);
-    for (name, command) in [("fetch", &given.fetch), ("prepare", &given.prepare), ("start", &given.start)] {
+    violations.require(is_host || is_normalized_absolute_path(&settings.from), "root.from", message);
+    violations.require(!is_host || settings.fetch.is_empty(), "root.fetch", "requires `from` to be a path, not `host`");
+    let mut parameters = BTreeMap::from([("from".to_owned(), settings.from.clone())]);
+    for (name, command) in [("fetch", &settings.fetch), ("prepare", &settings.prepare), ("start", &settings.start)] {
         if !command.is_empty() {
-            validate_command(found, &format!("root.{name}"), command);
+            validate_command(violations, &format!("root.{name}"), command);
             parameters.insert(name.to_owned(), to_json_list(command));
         }
     }
-    found.require(given.show.len() <= limits::FOLDERS_MAX, "root.show", "must have at most 64 entries");
+    violations.require(settings.show.len() <= limits::FOLDERS_MAX, "root.show", "must have at most 64 entries");
     let message = "must have absolute paths without empty, `.` or `..` components";
-    found.require(given.show.iter().all(|path| is_normalized_absolute_path(path)), "root.show", message);
+    violations.require(settings.show.iter().all(|path| is_normalized_absolute_path(path)), "root.show", message);
     let is_reserved =
         |path: &String| RESERVED_DIRECTORIES.iter().any(|reserved| std::path::Path::new(path).starts_with(reserved));
-    found.require(
-        !given.show.iter().any(is_reserved),
+    violations.require(
+        !settings.show.iter().any(is_reserved),
         "root.show",
         "must not include paths in /dev, /proc, /sys or /work",
     );
-    parameters.insert("show".to_owned(), to_json_list(&given.show));
-    let network = Network::try_from(given.network);
-    found.require(network.is_ok(), "root.network", "must be a network mode that this version supports");
+    parameters.insert("show".to_owned(), to_json_list(&settings.show));
+    let network = Network::try_from(settings.network);
+    violations.require(network.is_ok(), "root.network", "must be a network mode that this version supports");
     parameters.insert("network".to_owned(), if network == Ok(Network::Host) { "host" } else { "own" }.to_owned());
-    let fits = given.size_bytes == 0 || (MIN_DISK_BYTES..=MAX_DISK_BYTES).contains(&given.size_bytes);
-    found.require(fits, "root.size_bytes", "must be from 16 MiB to 15 TiB");
-    parameters.insert("size_bytes".to_owned(), given.size_bytes.to_string());
-    let requested = found.duration("root.timeout", given.timeout.as_ref());
-    found.require(
-        requested.is_none_or(|time| time == template_build_timeout(given)),
+    let fits =
+        settings.size_bytes == 0 || (MIN_ROOTFS_DISK_BYTES..=MAX_ROOTFS_DISK_BYTES).contains(&settings.size_bytes);
+    violations.require(fits, "root.size_bytes", "must be from 16 MiB to 15 TiB");
+    parameters.insert("size_bytes".to_owned(), settings.size_bytes.to_string());
+    let requested = violations.duration("root.timeout", settings.timeout.as_ref());
+    violations.require(
+        requested.is_none_or(|time| time == template_build_timeout(settings)),
         "root.timeout",
         "must be from 1 s to 12 h",
     );
-    parameters.insert("timeout_ms".to_owned(), template_build_timeout(given).0.to_string());
-    parameters.insert("on_demand".to_owned(), given.on_demand.to_string());
+    parameters.insert("timeout_ms".to_owned(), template_build_timeout(settings).0.to_string());
+    parameters.insert("on_demand".to_owned(), settings.on_demand.to_string());
     Some(parameters)
 }
 
 /// Stores `parameters` in the cleaning step that resets the job's root file system. If there are parameters, the plan
 /// must have exactly one such step, which runs in every cleaning attempt. Otherwise it must have none.
-pub(super) fn set_step_parameters(
-    found: &mut Violations,
+pub(super) fn set_root_step_parameters(
+    violations: &mut Violations,
     steps: &mut [PlanStep],
     parameters: Option<BTreeMap<String, String>>,
 ) {
@@ -109,16 +112,16 @@ pub(super) fn set_step_parameters(
     match (&mut roots[..], parameters) {
         ([], None) => {}
         ([step], Some(parameters)) if step.from_attempt <= 1 => step.parameters = parameters,
-        (_, None) => found.add("cleaning.steps", "may have a step of kind `root` only if `root.from` is set"),
+        (_, None) => violations.add("cleaning.steps", "may have a step of kind `root` only if `root.from` is set"),
         (_, Some(_)) => {
-            found.add("cleaning.steps", "must have one step of kind `root` in every attempt if `root.from` is set")
+            violations.add("cleaning.steps", "must have one step of kind `root` in every attempt if `root.from` is set")
         }
     }
 }
 
 /// Returns the `root` settings stored in a cleaning plan, in protobuf form, or `None` if the pool does not give jobs a
 /// fresh root file system.
-pub(super) fn settings_to_proto(plan: &CleaningPlan) -> Option<v1::RootSettings> {
+pub(super) fn root_settings_to_proto(plan: &CleaningPlan) -> Option<v1::RootSettings> {
     let parameters = plan.root()?;
     let text = |name: &str| parameters.get(name).map_or("", String::as_str);
     let list = |name: &str| serde_json::from_str(text(name)).unwrap_or_default();
@@ -130,7 +133,7 @@ pub(super) fn settings_to_proto(plan: &CleaningPlan) -> Option<v1::RootSettings>
         show: list("show"),
         network: if text("network") == "host" { Network::Host } else { Network::Own }.into(),
         size_bytes: text("size_bytes").parse().unwrap_or(0),
-        timeout: Some(duration(text("timeout_ms").parse().map_or(DEFAULT_BUILD_TIMEOUT, Millis))),
+        timeout: Some(duration(text("timeout_ms").parse().map_or(DEFAULT_TEMPLATE_BUILD_TIMEOUT, Millis))),
         on_demand: text("on_demand") == "true",
     })
 }

@@ -17,23 +17,28 @@ use super::{Violations, duration};
 use crate::{selector, v1};
 
 /// The maximum number of teams or hosts listed in one response.
-const MAX_LISTED_ENTRIES: usize = 1_000;
+const MAX_LISTED_TEAMS_OR_HOSTS: usize = 1_000;
 
-pub(super) fn settings_from_proto(found: &mut Violations, spec: &v1::PoolSpec) -> Sharing {
+pub(super) fn sharing_settings_from_proto(violations: &mut Violations, spec: &v1::PoolSpec) -> Sharing {
     let limit = |(at, limit): (usize, &v1::Limit)| Limit {
-        jobs: found.take(format_args!("limits[{at}].jobs"), selector::parse(&limit.jobs)).unwrap_or_default(),
-        each: label_key_from_proto(found, &format!("limits[{at}].each"), &limit.each),
+        jobs: violations.take(format_args!("limits[{at}].jobs"), selector::parse(&limit.jobs)).unwrap_or_default(),
+        each: label_key_from_proto(violations, &format!("limits[{at}].each"), &limit.each),
         workers: limit.workers,
     };
     // Keep one more limit than is allowed, so that the registry's validation rejects the list.
     let limits =
         spec.limits.iter().take(remuda_registry::limits::LIMITS_PER_POOL_MAX + 1).enumerate().map(limit).collect();
-    let make_way = found.take("make_way", selector::parse(&spec.make_way)).filter(|jobs| !jobs.requirements.is_empty());
-    Sharing { share_by: label_key_from_proto(found, "share_by", &spec.share_by), make_way, limits }
+    let make_way =
+        violations.take("make_way", selector::parse(&spec.make_way)).filter(|jobs| !jobs.requirements.is_empty());
+    Sharing { share_by: label_key_from_proto(violations, "share_by", &spec.share_by), make_way, limits }
 }
 
-fn label_key_from_proto(found: &mut Violations, field: &str, key: &str) -> Option<Arc<str>> {
-    found.require(key.is_empty() || selector::is_key(key), field, "must be the name of one job label, such as `team`");
+fn label_key_from_proto(violations: &mut Violations, field: &str, key: &str) -> Option<Arc<str>> {
+    violations.require(
+        key.is_empty() || selector::is_key(key),
+        field,
+        "must be the name of one job label, such as `team`",
+    );
     selector::is_key(key).then(|| key.into())
 }
 
@@ -49,7 +54,7 @@ pub fn limits_of<'a>(
     job_labels: impl IntoIterator<Item = (&'a String, &'a String)>,
 ) -> Vec<(String, u32, String)> {
     let labels = job_labels.into_iter().map(|(key, value)| (key.as_str().into(), value.as_str().into())).collect();
-    let limits = settings_from_proto(&mut Violations::default(), spec).limits_of(&labels);
+    let limits = sharing_settings_from_proto(&mut Violations::default(), spec).limits_of(&labels);
     limits.iter().map(|it| (it.jobs().typed(), it.limit.workers, it.to_string())).collect()
 }
 
@@ -71,7 +76,7 @@ pub fn teams_out(teams: BTreeMap<Team, TeamFigures>, now: LogTime) -> Vec<v1::Te
         worker_time: Some(duration(team.had.worker_time)),
         made_way: team.had.made_way,
     };
-    teams.into_iter().take(MAX_LISTED_ENTRIES).map(message).collect()
+    teams.into_iter().take(MAX_LISTED_TEAMS_OR_HOSTS).map(message).collect()
 }
 
 /// Converts a shortage of workers that match a selector to its protobuf form.
@@ -86,7 +91,7 @@ pub fn idle_hosts_out(hosts: Vec<IdleHost>, now: LogTime) -> Vec<v1::IdleHost> {
         workers: saturating_u32(workers),
         idle_for: Some(duration(now.since(since))),
     };
-    hosts.into_iter().take(MAX_LISTED_ENTRIES).map(message).collect()
+    hosts.into_iter().take(MAX_LISTED_TEAMS_OR_HOSTS).map(message).collect()
 }
 
 /// Explains how the pool's limits, preemption and team sharing affect a waiting job.

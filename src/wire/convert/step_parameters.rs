@@ -28,50 +28,54 @@ const GROWTH_BYTES_PARAMETER: &str = "growth_bytes";
 const GROWTH_INODES_PARAMETER: &str = "growth_inodes";
 
 /// The maximum length of a webhook URL in bytes. Proxies and servers accept this length by default.
-const MAX_URL_BYTES: usize = 2_048;
+const MAX_WEBHOOK_URL_BYTES: usize = 2_048;
 /// The maximum length in bytes of one entry in the list of ways in which a host may differ from its clean baseline. No
 /// reported difference is this long.
-const MAX_ALLOWED_DIFFERENCE_BYTES: usize = 256;
+const MAX_BASELINE_EXCEPTION_BYTES: usize = 256;
 
 /// Validates the fields that are specific to a kind of cleaning step. Returns the condition that must hold after the
-/// step, which is `by_kind` unless the step calls a webhook, and the step's parameters.
+/// step, which is `default_condition` unless the step calls a webhook, and the step's parameters.
 pub(super) fn parameters_from_proto(
-    found: &mut Violations,
+    violations: &mut Violations,
     field: &str,
     step: &v1::Step,
     kind: &StepKind,
-    by_kind: PostCondition,
+    default_condition: PostCondition,
 ) -> (PostCondition, BTreeMap<String, String>) {
     let is = |wanted: &[StepKind]| wanted.contains(kind);
     let takes_command = is(&[StepKind::Hook, StepKind::Reset]);
     let is_reset = is(&[StepKind::Reset]);
     let is_baseline = is(&[StepKind::Baseline]);
     let mut parameters = BTreeMap::new();
-    let mut post_condition = by_kind;
-    found.require(
+    let mut post_condition = default_condition;
+    violations.require(
         is_reset || step.webhook.is_none(),
         format_args!("{field}.webhook"),
         "is allowed only with KIND_RESET",
     );
-    found.require(
+    violations.require(
         is_baseline || step.baseline.is_none(),
         format_args!("{field}.baseline"),
         "is allowed only with KIND_BASELINE",
     );
     if let (true, Some(webhook)) = (is_reset, &step.webhook) {
-        validate_webhook_url(found, &format!("{field}.webhook.url"), &webhook.url);
-        found.require(step.command.is_empty(), format_args!("{field}.command"), "must be empty if a webhook is set");
+        validate_webhook_url(violations, &format!("{field}.webhook.url"), &webhook.url);
+        violations.require(
+            step.command.is_empty(),
+            format_args!("{field}.command"),
+            "must be empty if a webhook is set",
+        );
         parameters.insert(WEBHOOK_PARAMETER.to_owned(), webhook.url.clone());
         post_condition = PostCondition::Accepted;
     } else if takes_command {
-        validate_command(found, &format!("{field}.command"), &step.command);
+        validate_command(violations, &format!("{field}.command"), &step.command);
         parameters.insert(COMMAND_PARAMETER.to_owned(), to_json_list(&step.command));
     } else {
         let message = "is allowed only with KIND_HOOK and KIND_RESET";
-        found.require(step.command.is_empty(), format_args!("{field}.command"), message);
+        violations.require(step.command.is_empty(), format_args!("{field}.command"), message);
     }
     if let (true, Some(rules)) = (is_baseline, &step.baseline) {
-        validate_baseline_rules(found, &format!("{field}.baseline"), rules);
+        validate_baseline_rules(violations, &format!("{field}.baseline"), rules);
         parameters.insert(GUARDED_PATHS_PARAMETER.to_owned(), to_json_list(&rules.guarded));
         parameters.insert(ALLOWED_DIFFERENCES_PARAMETER.to_owned(), to_json_list(&rules.allowed));
         for (name, growth) in
@@ -99,26 +103,26 @@ pub(super) fn parameters_to_proto(step: &PlanStep) -> (Vec<String>, Option<v1::W
 
 /// Checks that a command names a program and that its arguments are within limits. Only the agent can tell whether the
 /// program exists.
-pub(super) fn validate_command(found: &mut Violations, field: &str, command: &[String]) {
-    found.require(command.first().is_some_and(|program| !program.is_empty()), field, "must name a program");
-    found.require(command.len() <= limits::ARGUMENTS_MAX, field, "must have at most 64 arguments");
+pub(super) fn validate_command(violations: &mut Violations, field: &str, command: &[String]) {
+    violations.require(command.first().is_some_and(|program| !program.is_empty()), field, "must name a program");
+    violations.require(command.len() <= limits::ARGUMENTS_MAX, field, "must have at most 64 arguments");
     let fits = |argument: &String| argument.len() <= 4_096 && !argument.contains('\0');
-    found.require(command.iter().all(fits), field, "must have arguments of at most 4096 bytes without NUL");
+    violations.require(command.iter().all(fits), field, "must have arguments of at most 4096 bytes without NUL");
 }
 
 pub(super) fn to_json_list(list: &[String]) -> String {
     serde_json::Value::from(list.to_vec()).to_string()
 }
 
-fn validate_webhook_url(found: &mut Violations, field: &str, url: &str) {
-    found.require(url.len() <= MAX_URL_BYTES, field, "must have at most 2048 bytes");
+fn validate_webhook_url(violations: &mut Violations, field: &str, url: &str) {
+    violations.require(url.len() <= MAX_WEBHOOK_URL_BYTES, field, "must have at most 2048 bytes");
     let parsed = url.parse::<Uri>().ok();
     let well_formed = parsed.is_some_and(|uri| {
         let host = uri.host().is_some_and(|host| !host.is_empty());
         let plain = uri.authority().is_some_and(|authority| !authority.as_str().contains('@'));
         uri.scheme_str() == Some("http") && host && plain
     });
-    found.require(well_formed, field, "must have the form http://host[:port][/path][?query]");
+    violations.require(well_formed, field, "must have the form http://host[:port][/path][?query]");
 }
 
 /// Returns `true` if `path` is absolute and has no empty, `.` or `..` components.
@@ -128,16 +132,16 @@ pub(super) fn is_normalized_absolute_path(path: &str) -> bool {
         && path.strip_prefix('/').is_some_and(|rest| rest.split('/').all(|part| !matches!(part, "" | "." | "..")))
 }
 
-fn validate_baseline_rules(found: &mut Violations, field: &str, rules: &v1::BaselineRules) {
+fn validate_baseline_rules(violations: &mut Violations, field: &str, rules: &v1::BaselineRules) {
     let guarded = format!("{field}.guarded");
-    found.require(rules.guarded.len() <= limits::FOLDERS_MAX, &guarded, "must have at most 64 entries");
+    violations.require(rules.guarded.len() <= limits::FOLDERS_MAX, &guarded, "must have at most 64 entries");
     let words = "must have absolute paths without empty, `.` or `..` components";
-    found.require(rules.guarded.iter().all(|path| is_normalized_absolute_path(path)), &guarded, words);
+    violations.require(rules.guarded.iter().all(|path| is_normalized_absolute_path(path)), &guarded, words);
     let allowed = format!("{field}.allowed");
-    found.require(rules.allowed.len() <= limits::FOLDERS_MAX, &allowed, "must have at most 64 entries");
+    violations.require(rules.allowed.len() <= limits::FOLDERS_MAX, &allowed, "must have at most 64 entries");
     // An empty entry would allow every difference.
-    let fits = |words: &String| !words.trim().is_empty() && words.len() <= MAX_ALLOWED_DIFFERENCE_BYTES;
-    found.require(rules.allowed.iter().all(fits), &allowed, "must have entries of 1 to 256 bytes");
+    let fits = |words: &String| !words.trim().is_empty() && words.len() <= MAX_BASELINE_EXCEPTION_BYTES;
+    violations.require(rules.allowed.iter().all(fits), &allowed, "must have entries of 1 to 256 bytes");
 }
 
 /// Returns `true` if the step limits how much disk usage may grow.

@@ -49,12 +49,12 @@ pub const fn state_out(state: StateKind) -> v1::worker::State {
 }
 
 /// Validates and converts the state filter of a list request. An empty filter matches all states.
-pub fn states_in(found: &mut Violations, field: &str, states: &[i32]) -> Vec<StateKind> {
+pub fn states_in(violations: &mut Violations, field: &str, states: &[i32]) -> Vec<StateKind> {
     let mut wanted = Vec::new();
     for state in states {
         match v1::worker::State::try_from(*state).ok().and_then(state_kind_from_proto) {
             Some(kind) => wanted.push(kind),
-            None => found.add(field, format!("{state} is not a valid worker state")),
+            None => violations.add(field, format!("{state} is not a valid worker state")),
         }
     }
     wanted
@@ -127,10 +127,10 @@ pub fn worker_out(worker: &Worker, context: WorkerContext) -> v1::Worker {
         since_log_ms: worker.entered.at.0,
         token: worker.token.0,
         declared: failure_policy::declared_out(worker.declared()).into(),
-        failed_jobs: failure_policy::strikes_to_proto(&failures.failed_jobs),
+        failed_jobs: failure_policy::failure_causes_to_proto(&failures.failed_jobs),
         fenced: failures.quarantined,
         probation: failures.probation,
-        falls: failure_policy::strikes_to_proto(&failures.outages),
+        falls: failure_policy::failure_causes_to_proto(&failures.outages),
         suspected: worker.suspected(),
         recovering: worker.missed_thresholds().measures().map(|measure| measure.name().replace(' ', "_")).collect(),
     }
@@ -161,17 +161,17 @@ pub fn cordon_out(worker: &Worker) -> Option<v1::Cordon> {
     Some(v1::Cordon { actor, reason, drain_deadline_ms: deadline, then })
 }
 
-fn maintenance_to_proto(held: &Maintenance, evidence: String) -> v1::Maintenance {
-    let (reason, subject) = reason_out(&held.reason);
-    let audit = held.audit.as_ref();
+fn maintenance_to_proto(maintenance: &Maintenance, evidence: String) -> v1::Maintenance {
+    let (reason, subject) = reason_out(&maintenance.reason);
+    let audit = maintenance.audit.as_ref();
     let given_up =
-        held.given_up.as_ref().map(|given_up| state_reasons::given_up(given_up).to_owned()).unwrap_or_default();
+        maintenance.given_up.as_ref().map(|given_up| state_reasons::given_up(given_up).to_owned()).unwrap_or_default();
     v1::Maintenance {
         reason,
         subject,
         evidence,
         actor: audit.map(|audit| audit.actor.to_string()).unwrap_or_default(),
-        retry_at_ms: held.retry_at.map_or(0, |at| at.0),
+        retry_at_ms: maintenance.retry_at.map_or(0, |at| at.0),
         given_up,
         actor_reason: audit.map(|audit| audit.reason.to_string()).unwrap_or_default(),
     }
@@ -238,8 +238,8 @@ pub fn drain_in(request: &v1::DrainWorkerRequest) -> Result<Command, Violations>
 }
 
 /// Validates a host's capability names, and returns them sorted and deduplicated.
-pub(super) fn capabilities_from_proto(found: &mut Violations, field: &str, names: &[String]) -> Vec<Arc<str>> {
-    found.require(names.len() <= limits::CAPABILITIES_MAX, field, "must have at most 64 entries");
-    let texts = names.iter().map(|name| (found.text(field, name, limits::TEXT_BYTES_MAX), ()));
+pub(super) fn capabilities_from_proto(violations: &mut Violations, field: &str, names: &[String]) -> Vec<Arc<str>> {
+    violations.require(names.len() <= limits::CAPABILITIES_MAX, field, "must have at most 64 entries");
+    let texts = names.iter().map(|name| (violations.text(field, name, limits::TEXT_BYTES_MAX), ()));
     texts.collect::<BTreeMap<_, ()>>().into_keys().collect()
 }
