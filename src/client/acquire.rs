@@ -26,7 +26,7 @@ use crate::clock::deadline_after;
 use crate::error::{Error, Outcome, reason};
 use crate::lease::{Lease, LeaseKey, Secret, duration_to_proto};
 use crate::name::{JobId, WorkerId};
-use crate::requests::{self, Ticket};
+use crate::requests::{self, RequestTicket};
 use crate::retry::{Patience, is_transient};
 
 /// Timeouts and retry limits for acquires.
@@ -42,7 +42,7 @@ mod limits {
     pub(super) const QUEUE_FULL_RETRY_DELAY: Duration = Duration::from_millis(500);
     /// The maximum number of times that a non-waiting acquire is sent, each time with a new request id, if the cluster
     /// rejects it as expired (`REQUEST_TOO_OLD`).
-    pub(super) const MAX_TOO_OLD_ATTEMPTS: u32 = 2;
+    pub(super) const MAX_EXPIRED_REQUEST_ATTEMPTS: u32 = 2;
 }
 
 /// The parameters of a request to lease a worker. Pass it to [`Client::acquire`].
@@ -106,7 +106,7 @@ impl Acquire {
 
     /// Builds the protobuf `AcquireWorkerRequest`. The caller still has to fill in the holder's name, the hash of the
     /// lease secret and the request id.
-    fn request(&self, wait: Duration, count: u32) -> Result<v1::AcquireWorkerRequest, Error> {
+    fn to_proto_request(&self, wait: Duration, count: u32) -> Result<v1::AcquireWorkerRequest, Error> {
         let wait = (!wait.is_zero()).then(|| duration_to_proto("wait", wait)).transpose()?;
         Ok(v1::AcquireWorkerRequest {
             pool: self.pool.clone(),
@@ -123,7 +123,7 @@ impl Acquire {
 }
 
 /// The next step after an acquire request that did not produce a lease.
-enum NextStep {
+enum AfterFailedAcquire {
     /// Send a request with a new id after this delay.
     RetryAfter(Duration),
     /// Fail the acquire with this error.
@@ -156,7 +156,7 @@ impl Client {
             // The server would treat a count of zero as one.
             return Ok(Vec::new());
         }
-        let granted = self.acquire_granted(acquire, count).await?;
+        let granted = self.acquire_without_renewal(acquire, count).await?;
         self.renew_in_background();
         Ok(granted.into_iter().map(|(lease, _)| lease).collect())
     }
@@ -164,13 +164,13 @@ impl Client {
     /// Acquires one lease without starting background renewal. Returns the lease handle and the cluster's description
     /// of the lease.
     pub(crate) async fn acquire_one(&self, acquire: &Acquire) -> Result<(Lease, v1::Lease), Error> {
-        let granted = self.acquire_granted(acquire, 1).await?;
+        let granted = self.acquire_without_renewal(acquire, 1).await?;
         granted.into_iter().next().ok_or_else(|| Error::incomplete_response("lease"))
     }
 
     /// Acquires `count` leases without starting background renewal. Returns each lease handle with the cluster's
     /// description of it.
-    pub(crate) async fn acquire_granted(
+    pub(crate) async fn acquire_without_renewal(
         &self,
         acquire: &Acquire,
         count: u32,
@@ -182,11 +182,12 @@ impl Client {
         loop {
             attempts += 1;
             let remaining = wait_deadline.saturating_duration_since(Instant::now());
-            match self.acquire_once(acquire, count, remaining).await {
+            match self.acquire_with_one_request_id(acquire, count, remaining).await {
                 Ok(granted) => return Ok(granted),
-                Err(NextStep::Failed(error)) if error.was_too_old() && attempts < limits::MAX_TOO_OLD_ATTEMPTS => {}
-                Err(NextStep::Failed(error)) => return Err(error),
-                Err(NextStep::RetryAfter(pause)) => {
+                Err(AfterFailedAcquire::Failed(error))
+                    if error.is_request_expired() && attempts < limits::MAX_EXPIRED_REQUEST_ATTEMPTS => {}
+                Err(AfterFailedAcquire::Failed(error)) => return Err(error),
+                Err(AfterFailedAcquire::RetryAfter(pause)) => {
                     let remaining = wait_deadline.saturating_duration_since(Instant::now());
                     if remaining.is_zero() {
                         return Err(no_worker_error(acquire));
@@ -221,24 +222,24 @@ impl Client {
     }
 
     /// Sends an acquire under a single request id, and retries it until it is granted, refused or abandoned.
-    async fn acquire_once(
+    async fn acquire_with_one_request_id(
         &self,
         acquire: &Acquire,
         count: u32,
         wait: Duration,
-    ) -> Result<Vec<(Lease, v1::Lease)>, NextStep> {
-        let mut request = acquire.request(wait, count).map_err(NextStep::Failed)?;
+    ) -> Result<Vec<(Lease, v1::Lease)>, AfterFailedAcquire> {
+        let mut request = acquire.to_proto_request(wait, count).map_err(AfterFailedAcquire::Failed)?;
         request.holder = self.holder.to_string();
         let window = requests::limits::REQUEST_LIFETIME;
         let ticket = if wait.is_zero() {
-            self.allocate_ticket(window).await
+            self.allocate_request_ticket(window).await
         } else {
             self.allocate_unsequenced_ticket(window).await
         };
-        let ticket = ticket.map_err(NextStep::Failed)?;
+        let ticket = ticket.map_err(AfterFailedAcquire::Failed)?;
         let secret = Secret::random_of(&self.inner.endpoints.cluster_id());
         request.secret_sha256 = secret.sha256();
-        let mut cancel = CancelOnDrop { client: self.clone(), ticket: Some(ticket), leases: Vec::new() };
+        let mut cancel = CancelAcquireOnDrop { client: self.clone(), ticket: Some(ticket), leases: Vec::new() };
         let ticket = cancel.ticket.as_ref().expect("the ticket is only removed once the acquire has ended");
         let patience = if wait.is_zero() {
             Patience::default()
@@ -251,10 +252,11 @@ impl Client {
         };
         let granted = if answered.leases.is_empty() { answered.lease.into_iter().collect() } else { answered.leases };
         let keys = granted.iter().map(|lease| lease_key(acquire, secret.clone(), lease)).collect::<Result<Vec<_>, _>>();
-        cancel.leases = keys.map_err(NextStep::Failed)?.into_iter().map(|key| self.inner.leases.add(key)).collect();
-        check_count(&granted, count).map_err(NextStep::Failed)?;
+        cancel.leases =
+            keys.map_err(AfterFailedAcquire::Failed)?.into_iter().map(|key| self.inner.leases.add(key)).collect();
+        check_granted_count(&granted, count).map_err(AfterFailedAcquire::Failed)?;
         if answered.waited || granted.iter().any(|lease| lease.unclaimed) {
-            self.renew_held(&cancel.leases).await.map_err(NextStep::Failed)?;
+            self.renew_leases_now(&cancel.leases).await.map_err(AfterFailedAcquire::Failed)?;
         }
         cancel.ticket = None;
         let leases = std::mem::take(&mut cancel.leases);
@@ -270,57 +272,64 @@ impl Client {
         }
         // The claim arrived too late and the cluster took the worker back. A waiting acquire continues to wait.
         Err(if wait.is_zero() {
-            NextStep::Failed(Error::own(&ended.reason, Code::FailedPrecondition, Outcome::Absent, ended.detail))
+            AfterFailedAcquire::Failed(Error::own(
+                &ended.reason,
+                Code::FailedPrecondition,
+                Outcome::Absent,
+                ended.detail,
+            ))
         } else {
-            NextStep::RetryAfter(Duration::ZERO)
+            AfterFailedAcquire::RetryAfter(Duration::ZERO)
         })
     }
 
     /// Decides what to do after an acquire request has failed. If the request may still take effect, cancels it first.
     async fn handle_failed_acquire(
         &self,
-        cancel: &mut CancelOnDrop,
+        cancel: &mut CancelAcquireOnDrop,
         acquire: &Acquire,
         error: Error,
         wait: Duration,
-    ) -> NextStep {
+    ) -> AfterFailedAcquire {
         if error.outcome() == Outcome::Absent {
             cancel.ticket = None;
             return match error.reason() {
-                "WAITER_DROPPED" => NextStep::RetryAfter(Duration::ZERO),
-                "WAITER_EXPIRED" => NextStep::Failed(no_worker_error(acquire)),
+                "WAITER_DROPPED" => AfterFailedAcquire::RetryAfter(Duration::ZERO),
+                "WAITER_EXPIRED" => AfterFailedAcquire::Failed(no_worker_error(acquire)),
                 // The cluster executed none of the attempts, so it is safe to start over.
-                "REQUEST_TOO_OLD" if !wait.is_zero() => NextStep::RetryAfter(Duration::ZERO),
+                "REQUEST_TOO_OLD" if !wait.is_zero() => AfterFailedAcquire::RetryAfter(Duration::ZERO),
                 "QUEUE_FULL" if !wait.is_zero() => {
-                    NextStep::RetryAfter(error.retry_after().unwrap_or(limits::QUEUE_FULL_RETRY_DELAY))
+                    AfterFailedAcquire::RetryAfter(error.retry_after().unwrap_or(limits::QUEUE_FULL_RETRY_DELAY))
                 }
-                _ => NextStep::Failed(error),
+                _ => AfterFailedAcquire::Failed(error),
             };
         }
-        let Some(ticket) = &cancel.ticket else { return NextStep::Failed(error) };
+        let Some(ticket) = &cancel.ticket else { return AfterFailedAcquire::Failed(error) };
         let prior_state = match self.cancel_acquire(ticket).await {
             Ok(prior_state) => prior_state,
-            Err(_) => return NextStep::Failed(error),
+            Err(_) => return AfterFailedAcquire::Failed(error),
         };
         cancel.ticket = None;
         if prior_state == "HELD" {
             // The lease was granted immediately, but the response was lost. Nothing renews the lease, so it will
             // expire.
-            return NextStep::Failed(error);
+            return AfterFailedAcquire::Failed(error);
         }
         match error.code() {
-            Code::DeadlineExceeded | Code::Cancelled if !wait.is_zero() => NextStep::Failed(no_worker_error(acquire)),
-            _ if timed_out_in_queue(&error, &prior_state) => NextStep::Failed(no_worker_error(acquire)),
+            Code::DeadlineExceeded | Code::Cancelled if !wait.is_zero() => {
+                AfterFailedAcquire::Failed(no_worker_error(acquire))
+            }
+            _ if timed_out_in_queue(&error, &prior_state) => AfterFailedAcquire::Failed(no_worker_error(acquire)),
             // The request expired during an outage, but there is still time to wait. It has been cancelled, so send a
             // new one.
-            _ if !wait.is_zero() && error.is("REQUEST_TOO_OLD") => NextStep::RetryAfter(Duration::ZERO),
-            _ => NextStep::Failed(error.with_outcome(Outcome::Absent)),
+            _ if !wait.is_zero() && error.is("REQUEST_TOO_OLD") => AfterFailedAcquire::RetryAfter(Duration::ZERO),
+            _ => AfterFailedAcquire::Failed(error.with_outcome(Outcome::Absent)),
         }
     }
 
     /// Cancels an acquire request so that it can no longer take effect, unless its lease is already held. Returns the
     /// state that the request was in before the cancellation.
-    async fn cancel_acquire(&self, acquire: &Ticket) -> Result<String, Error> {
+    async fn cancel_acquire(&self, acquire: &RequestTicket) -> Result<String, Error> {
         let request = v1::CancelAcquireRequest {
             acquire_request_id: acquire.request_id(),
             acquire_not_after_ms: acquire.not_after_ms(),
@@ -341,8 +350,9 @@ fn lease_key(acquire: &Acquire, secret: Secret, granted: &v1::Lease) -> Result<L
     })
 }
 
-/// Fails if the cluster granted fewer leases than requested. Dropping the [`CancelOnDrop`] guard then gives them back.
-fn check_count(granted: &[v1::Lease], count: u32) -> Result<(), Error> {
+/// Fails if the cluster granted fewer leases than requested. Dropping the [`CancelAcquireOnDrop`] guard then gives them
+/// back.
+fn check_granted_count(granted: &[v1::Lease], count: u32) -> Result<(), Error> {
     if granted.is_empty() {
         return Err(Error::incomplete_response("lease"));
     }
@@ -370,14 +380,14 @@ fn no_worker_error(acquire: &Acquire) -> Error {
 }
 
 /// A guard that cancels an acquire if its future is dropped, or fails, before the acquire completes.
-struct CancelOnDrop {
+struct CancelAcquireOnDrop {
     client: Client,
-    ticket: Option<Ticket>,
+    ticket: Option<RequestTicket>,
     /// The leases granted so far. The caller has not received them, so they must not be renewed in the background.
     leases: Vec<Lease>,
 }
 
-impl Drop for CancelOnDrop {
+impl Drop for CancelAcquireOnDrop {
     fn drop(&mut self) {
         let Some(ticket) = self.ticket.take() else { return };
         let client = self.client.clone();

@@ -37,17 +37,17 @@ impl Backoff {
 /// A crashed leader is replaced within tens of milliseconds, so the first delays are very short. They grow by half each
 /// round, which limits a call to about a dozen rounds in the first second of an outage and a few per second after that.
 #[derive(Debug, Clone)]
-pub(crate) struct RoundBackoff {
+pub(crate) struct RetryRoundBackoff {
     bound: Duration,
 }
 
-impl Default for RoundBackoff {
+impl Default for RetryRoundBackoff {
     fn default() -> Self {
         Self { bound: Self::INITIAL_DELAY }
     }
 }
 
-impl RoundBackoff {
+impl RetryRoundBackoff {
     const INITIAL_DELAY: Duration = Duration::from_millis(5);
     /// The longest delay between rounds. A leader whose host has vanished is replaced within about a second, so longer
     /// delays would only prolong the outage.
@@ -91,7 +91,7 @@ mod tests {
     #[test]
     fn rounds_start_quickly_and_slow_down_in_a_long_outage() {
         for error in [None, Some(unavailable("NO_LEADER"))] {
-            let mut backoff = RoundBackoff::default();
+            let mut backoff = RetryRoundBackoff::default();
             let pauses: Vec<_> = (0..30).map(|_| backoff.next_delay(error.as_ref())).collect();
             assert!(pauses[..4].iter().sum::<Duration>() < Duration::from_millis(41), "{pauses:?}");
             assert!(pauses[10..].iter().all(|pause| (100..=500).contains(&pause.as_millis())), "{pauses:?}");
@@ -100,7 +100,9 @@ mod tests {
 
     #[test]
     fn an_overloaded_replica_gets_the_delay_that_it_suggests() {
-        assert!(RoundBackoff::default().next_delay(Some(&unavailable("TOO_MANY_CALLS"))) >= Duration::from_millis(100));
+        assert!(
+            RetryRoundBackoff::default().next_delay(Some(&unavailable("TOO_MANY_CALLS"))) >= Duration::from_millis(100)
+        );
     }
 
     #[test]

@@ -15,10 +15,10 @@ use crate::connections::Purpose;
 use crate::endpoints::Endpoints;
 use crate::error::{Error, Outcome, reason};
 use crate::lease::LeaseTable;
-use crate::requests::{self, RequestIdAllocator, Ticket};
+use crate::requests::{self, RequestIdAllocator, RequestTicket};
 use crate::retry::{self, Answered, Attempt, Headed, Patience};
 use crate::rpc::{Call, Paged, Write};
-use crate::streams::Streams;
+use crate::streams::LeaseCallStreams;
 
 /// The maximum number of times that a listing is started when its page tokens keep expiring.
 const MAX_LIST_ATTEMPTS: u32 = 3;
@@ -33,15 +33,15 @@ const MAX_WRITE_ATTEMPTS: u32 = 2;
 /// leases expire.
 #[derive(Clone)]
 pub struct Client {
-    pub(crate) inner: Arc<Inner>,
+    pub(crate) inner: Arc<ClientInner>,
     /// The long-lived gRPC streams over which acquires, renewals and returns are multiplexed, or `None` if this client
     /// sends them as unary calls.
-    streams: Option<Arc<Streams>>,
+    streams: Option<Arc<LeaseCallStreams>>,
     /// A human-readable name for the lease holder, sent with each acquire.
     pub(crate) holder: Arc<str>,
 }
 
-pub(crate) struct Inner {
+pub(crate) struct ClientInner {
     pub(crate) endpoints: Endpoints,
     pub(crate) clock: LogClock,
     pub(crate) requests: Arc<RequestIdAllocator>,
@@ -51,7 +51,7 @@ pub(crate) struct Inner {
     pub(crate) closed: CancellationToken,
 }
 
-impl Drop for Inner {
+impl Drop for ClientInner {
     fn drop(&mut self) {
         self.closed.cancel();
     }
@@ -91,7 +91,7 @@ impl Client {
     }
 
     pub(crate) fn from_endpoints(endpoints: Endpoints) -> Self {
-        let inner = Inner {
+        let inner = ClientInner {
             endpoints,
             clock: LogClock::default(),
             requests: RequestIdAllocator::new(),
@@ -101,7 +101,7 @@ impl Client {
         Self::from_inner(Arc::new(inner))
     }
 
-    pub(crate) fn from_inner(inner: Arc<Inner>) -> Self {
+    pub(crate) fn from_inner(inner: Arc<ClientInner>) -> Self {
         Self { inner, streams: None, holder: Arc::default() }
     }
 
@@ -146,7 +146,7 @@ impl Client {
     /// ```
     #[must_use]
     pub fn streamed(&self) -> Self {
-        Self { streams: Some(Streams::new(&self.inner)), ..self.clone() }
+        Self { streams: Some(LeaseCallStreams::new(&self.inner)), ..self.clone() }
     }
 
     /// Returns the replica endpoints that this client knows, both configured and discovered.
@@ -166,8 +166,8 @@ impl Client {
     ///
     /// # Errors
     /// Returns the same errors as [`Client::ask`].
-    pub async fn ask_with<R: Call>(&self, patience: Patience, request: R) -> Result<Answered<R::Answer>, Error> {
-        self.call_with_purpose(request.purpose(), &patience, |attempt| self.send(request.clone(), attempt)).await
+    pub async fn ask_with<R: Call>(&self, timeouts: Patience, request: R) -> Result<Answered<R::Answer>, Error> {
+        self.call_with_purpose(request.purpose(), &timeouts, |attempt| self.send(request.clone(), attempt)).await
     }
 
     /// Sends a write request of the gRPC API, such as `CordonWorkerRequest`, and retries it for up to 10 seconds.
@@ -186,9 +186,9 @@ impl Client {
     ///
     /// # Errors
     /// Returns the same errors as [`Client::write`].
-    pub async fn write_with<R: Write>(&self, patience: Patience, request: R) -> Result<Answered<R::Answer>, Error> {
-        let deadline = deadline_after(patience.total);
-        let window = requests::limits::REQUEST_LIFETIME.max(patience.total);
+    pub async fn write_with<R: Write>(&self, timeouts: Patience, request: R) -> Result<Answered<R::Answer>, Error> {
+        let deadline = deadline_after(timeouts.total);
+        let window = requests::limits::REQUEST_LIFETIME.max(timeouts.total);
         let mut attempts = 0;
         let mut outcome_unknown = false;
         loop {
@@ -196,14 +196,14 @@ impl Client {
             let ticket = if request.waits() {
                 self.allocate_unsequenced_ticket(window).await
             } else {
-                self.allocate_ticket(window).await
+                self.allocate_request_ticket(window).await
             };
             // Failing to get a ticket sends no write, but the previous request may have taken effect.
             let ticket =
                 ticket.map_err(|error| if outcome_unknown { error.with_outcome(Outcome::Unknown) } else { error })?;
             let total = deadline.saturating_duration_since(Instant::now());
-            match self.write_with_ticket(&ticket, Patience { total, ..patience.clone() }, &request).await {
-                Err(error) if error.was_too_old() && attempts < MAX_WRITE_ATTEMPTS => {}
+            match self.write_with_ticket(&ticket, Patience { total, ..timeouts.clone() }, &request).await {
+                Err(error) if error.is_request_expired() && attempts < MAX_WRITE_ATTEMPTS => {}
                 // This happens if the cluster is restored from a backup during the call, because it then forgets all
                 // earlier requests.
                 Err(error)
@@ -222,11 +222,11 @@ impl Client {
     /// to the request later, for example to cancel it.
     pub(crate) async fn write_with_ticket<R: Write>(
         &self,
-        ticket: &Ticket,
-        patience: Patience,
+        ticket: &RequestTicket,
+        timeouts: Patience,
         request: &R,
     ) -> Result<Answered<R::Answer>, Error> {
-        self.call_with_purpose(request.purpose(), &patience.with_effect(), |attempt| {
+        self.call_with_purpose(request.purpose(), &timeouts.with_effect(), |attempt| {
             let mut request = request.clone();
             request.stamp(ticket.options(attempt.number));
             self.send(request, attempt)
@@ -250,7 +250,7 @@ impl Client {
         let mut attempts = 0;
         loop {
             attempts += 1;
-            match self.list_once(request.clone()).await {
+            match self.fetch_all_pages(request.clone()).await {
                 // The replica that held the pages has failed or discarded them, so restart the listing.
                 Err(e) if e.is("PAGE_EXPIRED") && attempts < MAX_LIST_ATTEMPTS => {}
                 done => return done,
@@ -258,7 +258,7 @@ impl Client {
         }
     }
 
-    async fn list_once<R: Paged>(&self, mut request: R) -> Result<R::Answer, Error> {
+    async fn fetch_all_pages<R: Paged>(&self, mut request: R) -> Result<R::Answer, Error> {
         let first = self.ask_with(Patience::default(), request.clone()).await?;
         let mut merged = first.answer;
         let url = first.url;
@@ -279,19 +279,19 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the cluster refuses the request or no replica responds in time.
-    pub async fn call<T, F, Fut>(&self, patience: &Patience, send: F) -> Result<Answered<T>, Error>
+    pub async fn call<T, F, Fut>(&self, timeouts: &Patience, send: F) -> Result<Answered<T>, Error>
     where
         T: Headed,
         F: FnMut(Attempt) -> Fut,
         Fut: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
-        self.call_with_purpose(Purpose::Other, patience, send).await
+        self.call_with_purpose(Purpose::Other, timeouts, send).await
     }
 
     async fn call_with_purpose<T, F, Fut>(
         &self,
         purpose: Purpose,
-        patience: &Patience,
+        timeouts: &Patience,
         send: F,
     ) -> Result<Answered<T>, Error>
     where
@@ -299,22 +299,22 @@ impl Client {
         F: FnMut(Attempt) -> Fut,
         Fut: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
-        retry::call(&self.inner.endpoints, &self.inner.clock, purpose, patience, send).await
+        retry::call(&self.inner.endpoints, &self.inner.clock, purpose, timeouts, send).await
     }
 
-    /// Allocates a request id for a write. The cluster rejects the request once `window` has elapsed on its replicated
-    /// clock (log time).
-    pub(crate) async fn allocate_ticket(&self, window: Duration) -> Result<Ticket, Error> {
+    /// Allocates a request id for a write. The cluster rejects the request once `lifetime` has elapsed on its
+    /// replicated clock (log time).
+    pub(crate) async fn allocate_request_ticket(&self, lifetime: Duration) -> Result<RequestTicket, Error> {
         let now = self.log_time().await?;
-        Ok(self.inner.requests.allocate_ticket(now, window).await)
+        Ok(self.inner.requests.allocate_request_ticket(now, lifetime).await)
     }
 
     /// Allocates a request id for a call that may wait for a long time. Ordinary ids are numbered and acknowledged in
     /// order. This one is not, so it does not keep the cluster from discarding the responses that it stores for retries
     /// of later requests.
-    pub(crate) async fn allocate_unsequenced_ticket(&self, window: Duration) -> Result<Ticket, Error> {
+    pub(crate) async fn allocate_unsequenced_ticket(&self, lifetime: Duration) -> Result<RequestTicket, Error> {
         let now = self.log_time().await?;
-        Ok(self.inner.requests.allocate_unsequenced_ticket(now, window))
+        Ok(self.inner.requests.allocate_unsequenced_ticket(now, lifetime))
     }
 
     /// Returns the time on the cluster's replicated clock (log time), in milliseconds. Estimates it from a recent

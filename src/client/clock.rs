@@ -20,7 +20,7 @@ mod limits {
 
     /// The maximum age of a response whose timestamp is used to estimate the cluster's clock. This keeps the drift
     /// between the two machines' clocks negligible.
-    pub(super) const MAX_RESPONSE_AGE: Duration = Duration::from_secs(30);
+    pub(super) const MAX_CLOCK_SAMPLE_AGE: Duration = Duration::from_secs(30);
     /// The longest timeout, 30 years. Longer timeouts are clamped to it so that deadlines do not overflow.
     pub(super) const MAX_TIMEOUT: Duration = Duration::from_secs(30 * 365 * 86_400);
 }
@@ -37,14 +37,14 @@ pub(crate) struct LogClock {
 impl LogClock {
     /// Records the cluster's timestamp from a response that arrived at `at`. Ignores zero, which means that the replica
     /// does not know the cluster's time.
-    pub(crate) fn observe(&self, log_time_ms: u64, at: BootInstant) {
+    pub(crate) fn record_log_time(&self, log_time_ms: u64, at: BootInstant) {
         if log_time_ms > 0 {
             *self.last.lock() = Some((log_time_ms, at));
         }
     }
 
     /// Discards the estimate of the cluster's clock, after it has turned out to be wrong.
-    pub(crate) fn forget(&self) {
+    pub(crate) fn discard_estimate(&self) {
         *self.last.lock() = None;
     }
 
@@ -53,16 +53,16 @@ impl LogClock {
     pub(crate) fn now(&self, at: BootInstant) -> Option<u64> {
         let (last, when) = (*self.last.lock())?;
         let since = at.left(when);
-        (since <= limits::MAX_RESPONSE_AGE).then(|| last.saturating_add(millis(since)))
+        (since <= limits::MAX_CLOCK_SAMPLE_AGE).then(|| last.saturating_add(saturating_millis(since)))
     }
 }
 
 /// Returns the deadline of a timeout that starts now. A timeout that would overflow the clock is clamped to 30 years.
-pub(crate) fn deadline_after(limit: Duration) -> Instant {
-    Instant::now() + limit.min(limits::MAX_TIMEOUT)
+pub(crate) fn deadline_after(timeout: Duration) -> Instant {
+    Instant::now() + timeout.min(limits::MAX_TIMEOUT)
 }
 
-pub(crate) fn millis(duration: Duration) -> u64 {
+pub(crate) fn saturating_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
@@ -101,7 +101,7 @@ mod tests {
         let clock = LogClock::default();
         let start = BootInstant::now();
         assert_eq!(clock.now(start), None);
-        clock.observe(1_000, start);
+        clock.record_log_time(1_000, start);
         assert_eq!(clock.now(start.after(Duration::from_secs(2))), Some(3_000));
         assert_eq!(clock.now(start.after(Duration::from_secs(30))), Some(31_000));
         assert_eq!(clock.now(start.after(Duration::from_millis(30_001))), None);
@@ -110,7 +110,7 @@ mod tests {
     #[test]
     fn ignores_a_response_without_log_time() {
         let clock = LogClock::default();
-        clock.observe(0, BootInstant::now());
+        clock.record_log_time(0, BootInstant::now());
         assert_eq!(clock.now(BootInstant::now()), None);
     }
 

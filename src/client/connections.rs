@@ -19,7 +19,7 @@ use std::sync::Arc;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::Channel;
 
-use crate::route::Route;
+use crate::route::EndpointConnector;
 
 /// Limits for the connections to one replica.
 mod limits {
@@ -65,17 +65,17 @@ struct Connection {
 
 /// All connections to one replica.
 #[derive(Debug)]
-pub(crate) struct Connections {
-    route: Route,
+pub(crate) struct ReplicaConnections {
+    route: EndpointConnector,
     leases: Vec<Connection>,
     waits: Vec<Connection>,
     watches: Vec<Connection>,
     others: Vec<Connection>,
 }
 
-impl Connections {
+impl ReplicaConnections {
     /// Creates an empty set of connections. They are opened on first use.
-    pub(crate) fn new(route: Route) -> Self {
+    pub(crate) fn new(route: EndpointConnector) -> Self {
         let no_connections = Vec::new;
         Self {
             route,
@@ -87,7 +87,7 @@ impl Connections {
     }
 
     /// Returns how many TCP connections to this replica have closed or failed.
-    pub(crate) fn closed_count(&self) -> u64 {
+    pub(crate) fn closed_connection_count(&self) -> u64 {
         self.route.closed_connections()
     }
 
@@ -102,7 +102,7 @@ impl Connections {
         // A client can outlive the runtime in which it was first used, so discard connections whose runtime has shut
         // down.
         open.retain(|connection| !connection.runtime_sentinel.is_finished());
-        let full = |connection: &Connection| connection.in_use() >= limits::MAX_CALLS_PER_CONNECTION;
+        let full = |connection: &Connection| connection.calls_in_flight() >= limits::MAX_CALLS_PER_CONNECTION;
         if open.iter().all(full) && open.len() < limits::MAX_CONNECTIONS {
             let mut route = self.route.clone();
             if purpose == Purpose::Watch {
@@ -111,19 +111,21 @@ impl Connections {
             }
             open.push(Connection::open(&route));
         }
-        let least =
-            open.iter().min_by_key(|connection| connection.in_use()).expect("there is at least one connection, because one is opened when there is none");
+        let least = open
+            .iter()
+            .min_by_key(|connection| connection.calls_in_flight())
+            .expect("there is at least one connection, because one is opened when there is none");
         (least.channel.clone(), InFlightGuard { _call: Arc::clone(&least.calls) })
     }
 }
 
 impl Connection {
-    fn open(route: &Route) -> Self {
+    fn open(route: &EndpointConnector) -> Self {
         let runtime_sentinel = AbortOnDropHandle::new(tokio::spawn(std::future::pending()));
         Self { channel: route.connect(), calls: Arc::default(), runtime_sentinel }
     }
 
-    fn in_use(&self) -> usize {
+    fn calls_in_flight(&self) -> usize {
         Arc::strong_count(&self.calls) - 1
     }
 }
@@ -132,8 +134,8 @@ impl Connection {
 mod tests {
     use super::*;
 
-    fn no_connections() -> Connections {
-        Connections::new(Route::new("http://127.0.0.1:1", None).expect("a URL"))
+    fn no_connections() -> ReplicaConnections {
+        ReplicaConnections::new(EndpointConnector::new("http://127.0.0.1:1", None).expect("a URL"))
     }
 
     #[tokio::test]
@@ -149,12 +151,12 @@ mod tests {
                 .map(|_| connections.least_loaded(Purpose::Wait)),
         );
         assert_eq!(connections.waits.len(), limits::MAX_CONNECTIONS);
-        let most = connections.waits.iter().map(Connection::in_use).max();
-        let least = connections.waits.iter().map(Connection::in_use).min();
+        let most = connections.waits.iter().map(Connection::calls_in_flight).max();
+        let least = connections.waits.iter().map(Connection::calls_in_flight).min();
         assert!(most.zip(least).is_some_and(|(most, least)| most - least <= 1), "{most:?} {least:?}");
         assert_eq!((connections.leases.len(), connections.others.len()), (0, 0));
         drop(calls);
-        assert!(connections.waits.iter().all(|connection| connection.in_use() == 0));
+        assert!(connections.waits.iter().all(|connection| connection.calls_in_flight() == 0));
     }
 
     #[test]

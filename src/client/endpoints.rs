@@ -19,10 +19,10 @@ use remuda_wire::execution_endpoint::ExecutionEndpoint;
 use tonic::transport::Channel;
 
 use crate::confidentiality::transport_is_private;
-use crate::connections::{Connections, InFlightGuard, Purpose};
+use crate::connections::{InFlightGuard, Purpose, ReplicaConnections};
 use crate::error::Error;
-use crate::identity::{CheckLock, ClusterIdentity, Sender};
-use crate::route::{Route, UNIX_SOCKET_PREFIX, normalize_url};
+use crate::identity::{ClusterCheckLock, ClusterIdentity, SenderInfo};
+use crate::route::{EndpointConnector, UNIX_SOCKET_PREFIX, normalize_url};
 use crate::token::{Credentials, TokenHeader};
 
 /// Limits for the endpoint set.
@@ -52,7 +52,7 @@ pub struct Endpoints {
 
 #[derive(Debug)]
 struct EndpointSet {
-    members: Vec<Member>,
+    members: Vec<ReplicaEndpoint>,
     identity: ClusterIdentity,
     /// The TLS dialer for all connections, including those to discovered replicas. If it is `None`, connections use
     /// plain text.
@@ -71,21 +71,21 @@ struct EndpointSet {
 }
 
 #[derive(Debug)]
-struct Member {
+struct ReplicaEndpoint {
     url: String,
-    connections: Connections,
+    connections: ReplicaConnections,
     failed: Option<Instant>,
-    check: Arc<CheckLock>,
+    check: Arc<ClusterCheckLock>,
 }
 
 impl EndpointSet {
     /// Returns `true` if `member` is known to belong to another cluster.
-    fn is_foreign(&self, member: &Member) -> bool {
-        self.identity.is_foreign(&member.url, member.connections.closed_count())
+    fn is_other_cluster(&self, member: &ReplicaEndpoint) -> bool {
+        self.identity.is_other_cluster(&member.url, member.connections.closed_connection_count())
     }
 
     /// Returns `true` if `member` has not failed recently and is not known to belong to another cluster.
-    fn is_preferred(&self, member: &Member, now: Instant) -> bool {
+    fn is_preferred(&self, member: &ReplicaEndpoint, now: Instant) -> bool {
         let has_recovered = |failed| {
             let wait = if self.identity.is_accepted(&member.url) {
                 limits::FAILED_ENDPOINT_COOLDOWN
@@ -94,12 +94,12 @@ impl EndpointSet {
             };
             now.saturating_duration_since(failed) > wait
         };
-        member.failed.is_none_or(has_recovered) && !self.is_foreign(member)
+        member.failed.is_none_or(has_recovered) && !self.is_other_cluster(member)
     }
 
     /// Forgets the leader and the endpoints that were discovered from responses, after the client has switched to
     /// another cluster.
-    fn forget_learned(&mut self, except: &str) {
+    fn forget_discovered_endpoints(&mut self, except: &str) {
         self.members.retain(|member| member.url == except || self.identity.is_configured(&member.url));
         self.next = self.members.iter().position(|member| member.url == except).unwrap_or(0);
         self.leader = None;
@@ -107,12 +107,17 @@ impl EndpointSet {
     }
 }
 
-impl Member {
+impl ReplicaEndpoint {
     fn new(url: String, dialer: Option<&Dialer>) -> Result<Self, Error> {
-        Ok(Self { connections: Connections::new(Route::new(&url, dialer)?), url, failed: None, check: Arc::default() })
+        Ok(Self {
+            connections: ReplicaConnections::new(EndpointConnector::new(&url, dialer)?),
+            url,
+            failed: None,
+            check: Arc::default(),
+        })
     }
 
-    fn take(&mut self, purpose: Purpose) -> (Chosen, InFlightGuard) {
+    fn start_call(&mut self, purpose: Purpose) -> (Chosen, InFlightGuard) {
         let (channel, in_use) = self.connections.least_loaded(purpose);
         (Chosen { url: self.url.clone(), channel }, in_use)
     }
@@ -151,8 +156,8 @@ impl Endpoints {
             let endpoints = endpoints.as_ref().split(|c: char| is_separator(c) && !is_socket);
             for endpoint in endpoints.filter(|endpoint| !endpoint.is_empty()) {
                 let url = normalize_url(endpoint, dialer.is_some());
-                if members.iter().all(|m: &Member| m.url != url) {
-                    members.push(Member::new(url, dialer.as_ref())?);
+                if members.iter().all(|m: &ReplicaEndpoint| m.url != url) {
+                    members.push(ReplicaEndpoint::new(url, dialer.as_ref())?);
                 }
             }
         }
@@ -235,23 +240,23 @@ impl Endpoints {
         // The caller cannot verify an endpoint's cluster id, so exclude the endpoints that are not verified.
         let mut excluded = tried.to_vec();
         let set = self.set.lock();
-        let unusable = set.members.iter().filter(|m| !set.identity.is_accepted(&m.url) || set.is_foreign(m));
+        let unusable = set.members.iter().filter(|m| !set.identity.is_accepted(&m.url) || set.is_other_cluster(m));
         excluded.extend(unusable.map(|m| m.url.clone()));
         drop(set);
-        Some(self.choose_for(Purpose::Other, &excluded)?.0)
+        Some(self.choose_for_purpose(Purpose::Other, &excluded)?.0)
     }
 
     /// Chooses an endpoint like [`Endpoints::choose`], with a connection suited to `purpose`. The connection counts the
     /// call until the returned guard is dropped. The endpoint must pass
     /// [`verify_cluster`](crate::identity::verify_cluster) before it is used.
-    pub(crate) fn choose_for(&self, purpose: Purpose, tried: &[String]) -> Option<(Chosen, InFlightGuard)> {
+    pub(crate) fn choose_for_purpose(&self, purpose: Purpose, tried: &[String]) -> Option<(Chosen, InFlightGuard)> {
         self.choose_at(purpose, tried, Instant::now())
     }
 
     fn choose_at(&self, purpose: Purpose, tried: &[String], now: Instant) -> Option<(Chosen, InFlightGuard)> {
         let mut set = self.set.lock();
-        let untried = |m: &Member| !tried.contains(&m.url);
-        let is_preferred = |m: &Member| set.is_preferred(m, now);
+        let untried = |m: &ReplicaEndpoint| !tried.contains(&m.url);
+        let is_preferred = |m: &ReplicaEndpoint| set.is_preferred(m, now);
         let count = set.members.len();
         let in_turn = |i: usize| (set.next + i) % count;
         let index = set
@@ -260,13 +265,14 @@ impl Endpoints {
             .or_else(|| (0..count).map(in_turn).find(|&i| untried(&set.members[i]) && is_preferred(&set.members[i])))
             .or_else(|| {
                 let untried = (0..count).map(in_turn).filter(|&i| untried(&set.members[i]));
-                untried
-                    .min_by_key(|&i| (set.is_foreign(&set.members[i]), !set.identity.is_accepted(&set.members[i].url)))
+                untried.min_by_key(|&i| {
+                    (set.is_other_cluster(&set.members[i]), !set.identity.is_accepted(&set.members[i].url))
+                })
             })?;
         if set.leader != Some(index) {
             set.next = if set.sticky { index } else { (index + 1) % count };
         }
-        Some(set.members[index].take(purpose))
+        Some(set.members[index].start_call(purpose))
     }
 
     /// Returns the endpoint with this URL, or `None` if it is not in the set. Must be called within a Tokio runtime.
@@ -275,10 +281,10 @@ impl Endpoints {
         self.connection_to(Purpose::Other, url).filter(|_| is_accepted).map(|(chosen, _)| chosen)
     }
 
-    /// Returns the endpoint with this URL and a connection suited to `purpose`. See [`Endpoints::choose_for`] for the
-    /// guard.
+    /// Returns the endpoint with this URL and a connection suited to `purpose`. See [`Endpoints::choose_for_purpose`]
+    /// for the guard.
     pub(crate) fn connection_to(&self, purpose: Purpose, url: &str) -> Option<(Chosen, InFlightGuard)> {
-        self.set.lock().members.iter_mut().find(|m| m.url == url).map(|member| member.take(purpose))
+        self.set.lock().members.iter_mut().find(|m| m.url == url).map(|member| member.start_call(purpose))
     }
 
     /// Records that the endpoint at `url` responded, which clears any earlier failure.
@@ -309,27 +315,28 @@ impl Endpoints {
 
     /// Returns the lock that concurrent calls share while they verify that `url` belongs to the client's cluster, or
     /// `None` if no verification is needed.
-    pub(crate) fn pending_check(&self, url: &str) -> Option<Arc<CheckLock>> {
+    pub(crate) fn pending_cluster_check(&self, url: &str) -> Option<Arc<ClusterCheckLock>> {
         let set = self.set.lock();
         let Some(member) = set.members.iter().find(|m| m.url == url) else { return Some(Arc::default()) };
-        (!set.identity.is_verified(url, member.connections.closed_count())).then(|| Arc::clone(&member.check))
+        (!set.identity.is_verified(url, member.connections.closed_connection_count()))
+            .then(|| Arc::clone(&member.check))
     }
 
     /// Records the cluster id and the leader's address from a message that `url` has just sent. Returns `false` if the
     /// message came from another cluster.
-    pub(crate) fn observe(&self, url: &str, sender: Sender<'_>) -> bool {
+    pub(crate) fn record_sender(&self, url: &str, sender: SenderInfo<'_>) -> bool {
         let mut set = self.set.lock();
         let Some(member) = set.members.iter().find(|m| m.url == url) else {
             return sender.cluster == set.identity.cluster_id();
         };
-        let closed = member.connections.closed_count();
+        let closed = member.connections.closed_connection_count();
         let current = set.identity.cluster_id();
         let is_different = !current.is_empty() && !sender.cluster.is_empty() && sender.cluster != current;
-        if !set.identity.record(url, closed, sender, Instant::now()) {
+        if !set.identity.record_reported_cluster(url, closed, sender, Instant::now()) {
             return false;
         }
         if is_different {
-            set.forget_learned(url);
+            set.forget_discovered_endpoints(url);
         }
         drop(set);
         self.follow_leader_hint(sender);
@@ -337,14 +344,14 @@ impl Endpoints {
     }
 
     /// Records that the client's cluster has served a call whose response carries no cluster id.
-    pub(crate) fn record_served(&self) {
-        self.set.lock().identity.record_served(Instant::now());
+    pub(crate) fn record_call_served(&self) {
+        self.set.lock().identity.record_call_served(Instant::now());
     }
 
     /// Updates the known leader from a message, and returns `true` if the message came from the client's cluster.
-    /// Unlike [`Endpoints::observe`], this records nothing about the endpoint that sent it, so it suits stream
+    /// Unlike [`Endpoints::record_sender`], this records nothing about the endpoint that sent it, so it suits stream
     /// messages, which may have been buffered for a long time.
-    pub(crate) fn follow_leader_hint(&self, sender: Sender<'_>) -> bool {
+    pub(crate) fn follow_leader_hint(&self, sender: SenderInfo<'_>) -> bool {
         let is_ours = !sender.cluster.is_empty() && sender.cluster == self.set.lock().identity.cluster_id();
         if is_ours {
             self.hint(sender.leader, sender.leader_term);
@@ -366,7 +373,7 @@ impl Endpoints {
             if would_leak_token || set.fixed || set.members.len() >= limits::MAX_ENDPOINTS {
                 return None;
             }
-            let member = Member::new(url, set.dialer.as_ref()).ok()?;
+            let member = ReplicaEndpoint::new(url, set.dialer.as_ref()).ok()?;
             set.members.push(member);
             Some(set.members.len() - 1)
         });
@@ -399,9 +406,9 @@ pub fn names_none(text: &str) -> bool {
 pub fn channel(url: &str) -> Result<Channel, Error> {
     let route = match ExecutionEndpoint::parse(url) {
         Some(ExecutionEndpoint { address, certificate: Some(certificate) }) => {
-            Route::new(&normalize_url(&address, true), Some(&Dialer::to_certificate(certificate)))
+            EndpointConnector::new(&normalize_url(&address, true), Some(&Dialer::to_certificate(certificate)))
         }
-        _ => Route::new(&normalize_url(url, false), None),
+        _ => EndpointConnector::new(&normalize_url(url, false), None),
     };
     let mut route = route?;
     route.endpoint = route.endpoint.max_frame_size(limits::MAX_FRAME_SIZE);

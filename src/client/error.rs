@@ -124,9 +124,9 @@ impl Error {
         Self::own(reason::INVALID_FIELD, Code::InvalidArgument, Outcome::Absent, message)
     }
 
-    /// Creates a `BAD_ANSWER` error for a response that lacks the required field `what`.
-    pub(crate) fn incomplete_response(what: &str) -> Self {
-        Self::own(reason::BAD_ANSWER, Code::Internal, Outcome::Unknown, format!("the response has no {what}"))
+    /// Creates a `BAD_ANSWER` error for a response that lacks a required `field`.
+    pub(crate) fn incomplete_response(field: &str) -> Self {
+        Self::own(reason::BAD_ANSWER, Code::Internal, Outcome::Unknown, format!("the response has no {field}"))
     }
 
     /// Converts a gRPC status to an error, extracting its reason, outcome and details.
@@ -144,7 +144,8 @@ impl Error {
             None => Outcome::Unknown,
         };
         let violations = details.bad_request().map(|b| b.field_violations.as_slice()).unwrap_or_default();
-        let own_reason = || if connect_failed(status) { reason::UNREACHABLE } else { reason_by_code(status.code()) };
+        let own_reason =
+            || if connect_failed(status) { reason::UNREACHABLE } else { reason_for_grpc_code(status.code()) };
         Self(Box::new(ErrorInner {
             reason: info.map_or_else(|| own_reason().to_owned(), |i| i.reason.clone()),
             message: message_with_causes(status),
@@ -187,7 +188,7 @@ impl Error {
 
     /// Returns `true` if the cluster rejected the request as expired and never executed it. This happens if the client
     /// misjudged the cluster's clock or sent the request late, so a new request can succeed.
-    pub(crate) fn was_too_old(&self) -> bool {
+    pub(crate) fn is_request_expired(&self) -> bool {
         self.is(reason::REQUEST_TOO_OLD) && self.outcome() == Outcome::Absent
     }
 
@@ -300,7 +301,7 @@ fn message_with_causes(status: &Status) -> String {
     if text.is_empty() { status.code().description().to_owned() } else { text }
 }
 
-fn reason_by_code(code: Code) -> &'static str {
+fn reason_for_grpc_code(code: Code) -> &'static str {
     match code {
         Code::DeadlineExceeded | Code::Cancelled => reason::DEADLINE_PASSED,
         Code::Unavailable => reason::UNREACHABLE,

@@ -41,12 +41,12 @@ mod limits {
 
     /// The timeout for one call to a worker's agent. It allows for the agent waiting up to 5 seconds to learn of the
     /// lease from the cluster, and up to 10 seconds for the job to start.
-    pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(20);
+    pub(super) const AGENT_CALL_TIMEOUT: Duration = Duration::from_secs(20);
     /// The timeout for looking up the agent's current endpoint. It is short so that the lookup does not delay output.
     pub(super) const LEASE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
     /// The maximum number of input bytes per call. This is half of what an agent accepts, so a file copy needs few
     /// calls.
-    pub(super) const MAX_INPUT_BYTES: usize = 512 * 1024;
+    pub(super) const MAX_STDIN_BYTES_PER_CALL: usize = 512 * 1024;
     /// The signal that a process receives when it writes to a closed pipe.
     pub(super) const SIGPIPE: i32 = 13;
     /// The timeout for opening an output stream. It is longer than the interval at which the agent polls an idle job.
@@ -163,8 +163,8 @@ impl Execution {
     /// Sets the directory in which the command starts, relative to the job's working directory. Older agents that
     /// cannot copy files ignore this option.
     #[must_use]
-    pub fn in_folder(self, folder: impl Into<String>) -> Self {
-        Self { directory: folder.into(), ..self }
+    pub fn in_folder(self, directory: impl Into<String>) -> Self {
+        Self { directory: directory.into(), ..self }
     }
 
     /// If `no_cache` is `true`, starts the job without the caches of earlier jobs, and replaces those caches with its
@@ -176,8 +176,8 @@ impl Execution {
 
     /// Sets how long to wait for an unreachable agent. The default is [`OUT_OF_REACH`].
     #[must_use]
-    pub fn giving_up_after(self, time: Duration) -> Self {
-        Self { unreachable_timeout: time, ..self }
+    pub fn giving_up_after(self, timeout: Duration) -> Self {
+        Self { unreachable_timeout: timeout, ..self }
     }
 
     /// Starts the command directly, without a shell. Set `input` to `true` if you will write to its standard input.
@@ -187,7 +187,7 @@ impl Execution {
     /// # Errors
     /// Fails if the agent refuses the request or cannot be reached.
     pub async fn start(&self, command: Vec<String>, env: HashMap<String, String>, input: bool) -> Result<bool, Error> {
-        let request = ExecuteRequest { command, env, input, ..self.request() };
+        let request = ExecuteRequest { command, env, input, ..self.base_execute_request() };
         Ok(self.execute(request).await?.attached)
     }
 
@@ -202,7 +202,10 @@ impl Execution {
         env: HashMap<String, String>,
         input: bool,
     ) -> Result<bool, Error> {
-        Ok(self.execute_os(command, ExecuteRequest { env, input, ..self.request() }).await?.attached)
+        Ok(self
+            .execute_with_os_args(command, ExecuteRequest { env, input, ..self.base_execute_request() })
+            .await?
+            .attached)
     }
 
     /// Starts the lease's main command in the background, and hands the lease over to the worker's agent so that the
@@ -219,10 +222,18 @@ impl Execution {
         env: HashMap<String, String>,
         results: Vec<Vec<u8>>,
     ) -> Result<ExecuteResponse, Error> {
-        self.execute_os(command, ExecuteRequest { env, detach: Some(Detach { results }), ..self.request() }).await
+        self.execute_with_os_args(
+            command,
+            ExecuteRequest { env, detach: Some(Detach { results }), ..self.base_execute_request() },
+        )
+        .await
     }
 
-    async fn execute_os(&self, command: Vec<OsString>, request: ExecuteRequest) -> Result<ExecuteResponse, Error> {
+    async fn execute_with_os_args(
+        &self,
+        command: Vec<OsString>,
+        request: ExecuteRequest,
+    ) -> Result<ExecuteResponse, Error> {
         let texts: Option<Vec<String>> = command.iter().map(|argument| argument.to_str().map(str::to_owned)).collect();
         if let Some(command) = texts {
             return self.execute(ExecuteRequest { command, ..request }).await;
@@ -251,11 +262,12 @@ impl Execution {
     /// Fails if the agent refuses the request or cannot be reached.
     pub async fn copy(&self, copy: FileCopy) -> Result<bool, Error> {
         let input = matches!(copy.direction, Some(Direction::Receive(_) | Direction::Project(_)));
-        let request = ExecuteRequest { command: nonexistent_command(), copy: Some(copy), input, ..self.request() };
+        let request =
+            ExecuteRequest { command: nonexistent_command(), copy: Some(copy), input, ..self.base_execute_request() };
         Ok(self.execute(request).await?.copies)
     }
 
-    fn request(&self) -> ExecuteRequest {
+    fn base_execute_request(&self) -> ExecuteRequest {
         let (lease, execution) = self.command_reference();
         let merge_output = self.merge_output;
         let terminal = self.terminal;
@@ -318,14 +330,16 @@ impl Execution {
         let mut remaining = data;
         let mut backoff = UNREAD_INPUT_BACKOFF;
         loop {
-            let chunk = &remaining[..remaining.len().min(limits::MAX_INPUT_BYTES)];
+            let chunk = &remaining[..remaining.len().min(limits::MAX_STDIN_BYTES_PER_CALL)];
             let last = chunk.len() == remaining.len();
             let request = || {
                 let (lease, execution) = self.command_reference();
                 WriteInputRequest { lease, execution, offset, data: chunk.to_vec(), end: end && last }
             };
-            let accepted =
-                self.call_with_builder(request, async |mut agent, r| agent.write_input(r).await).await?.accepted;
+            let accepted = self
+                .call_with_request_builder(request, async |mut agent, r| agent.write_input(r).await)
+                .await?
+                .accepted;
             if accepted >= until && last {
                 return Ok(until);
             }
@@ -441,12 +455,12 @@ impl Execution {
         Q: Clone,
         F: AsyncFn(ExecutionServiceClient<Channel>, Request<Q>) -> Result<tonic::Response<A>, Status>,
     {
-        self.call_with_builder(|| request.clone(), send).await
+        self.call_with_request_builder(|| request.clone(), send).await
     }
 
     /// Retries a call like [`Execution::call`], but builds the request for each attempt, which avoids cloning a large
     /// request.
-    async fn call_with_builder<Q, A, F>(&self, request: impl Fn() -> Q, send: F) -> Result<A, Error>
+    async fn call_with_request_builder<Q, A, F>(&self, request: impl Fn() -> Q, send: F) -> Result<A, Error>
     where
         F: AsyncFn(ExecutionServiceClient<Channel>, Request<Q>) -> Result<tonic::Response<A>, Status>,
     {
@@ -454,10 +468,10 @@ impl Execution {
         let mut backoff = RECONNECT_BACKOFF;
         loop {
             let mut sent = Request::new(request());
-            sent.set_timeout(limits::CALL_TIMEOUT);
+            sent.set_timeout(limits::AGENT_CALL_TIMEOUT);
             let error = match self.agent_client() {
                 Err(error) => error,
-                Ok(agent) => match tokio::time::timeout(limits::CALL_TIMEOUT, send(agent, sent)).await {
+                Ok(agent) => match tokio::time::timeout(limits::AGENT_CALL_TIMEOUT, send(agent, sent)).await {
                     Ok(Ok(response)) => return Ok(response.into_inner()),
                     Ok(Err(status)) => self.error_from_status(&status),
                     Err(_) => agent_timeout_error(&self.connection.lock().endpoint),
@@ -522,6 +536,6 @@ fn terminal_size(rows: u16, columns: u16) -> TerminalSize {
 }
 
 fn agent_timeout_error(endpoint: &str) -> Error {
-    let message = format!("the agent at {endpoint} did not answer within {:?}", limits::CALL_TIMEOUT);
+    let message = format!("the agent at {endpoint} did not answer within {:?}", limits::AGENT_CALL_TIMEOUT);
     Error::own(reason::DEADLINE_PASSED, Code::DeadlineExceeded, Outcome::Unknown, message)
 }

@@ -10,8 +10,8 @@
 //!
 //! * Every configured endpoint reports a different id.
 //! * One configured endpoint reports a different id, and the current cluster then serves nothing for
-//!   [`TAKEOVER_DELAY`]. This does not apply to a cluster that was seen while the current one was serving, since that
-//!   cannot be its successor.
+//!   [`CLUSTER_SWITCH_DELAY`]. This does not apply to a cluster that was seen while the current one was serving, since
+//!   that cannot be its successor.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -27,14 +27,14 @@ use crate::token::with_task_token;
 
 /// How long the client's cluster must go without serving a call before the client switches to a different cluster at
 /// one of its configured endpoints, as it must after a restore from backup. This is longer than a leader election.
-const TAKEOVER_DELAY: Duration = Duration::from_secs(3);
+const CLUSTER_SWITCH_DELAY: Duration = Duration::from_secs(3);
 /// The timeout for checking an endpoint's cluster id. A replica responds without consulting its leader, so only a hung
 /// process hits this.
-const CHECK_TIMEOUT: Duration = Duration::from_millis(2_500);
+const CLUSTER_CHECK_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 /// Information about the replica that sent a response or an error.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Sender<'a> {
+pub(crate) struct SenderInfo<'a> {
     /// The id of the replica's cluster, or empty if the message has none.
     pub(crate) cluster: &'a str,
     /// The address of the replica's leader, or empty if it knows no leader.
@@ -44,7 +44,7 @@ pub(crate) struct Sender<'a> {
     pub(crate) is_serving: bool,
 }
 
-impl<'a> Sender<'a> {
+impl<'a> SenderInfo<'a> {
     pub(crate) fn from_header(header: &'a ResponseHeader) -> Self {
         Self {
             cluster: &header.cluster_id,
@@ -110,24 +110,25 @@ impl ClusterIdentity {
             || self.reported.get(url).is_some_and(|reported| reported.cluster == self.cluster)
     }
 
-    /// Returns `true` if a call may go to `url` without checking its cluster id. `closed` is the endpoint's current
-    /// count of closed connections.
-    pub(crate) fn is_verified(&self, url: &str, closed: u64) -> bool {
+    /// Returns `true` if a call may go to `url` without checking its cluster id. `closed_connections` is the endpoint's
+    /// current count of closed connections.
+    pub(crate) fn is_verified(&self, url: &str, closed_connections: u64) -> bool {
         let is_configured = self.is_configured(url);
         // In these cases the client adopts whichever id the endpoint reports, so there is nothing to check.
         if self.cluster.is_empty() || (is_configured && (self.served_at.is_none() || self.configured.len() == 1)) {
             return true;
         }
-        let reported = self.reported.get(url).filter(|reported| reported.closed == closed);
+        let reported = self.reported.get(url).filter(|reported| reported.closed == closed_connections);
         reported
             .is_some_and(|reported| reported.cluster == self.cluster || (is_configured && reported.cluster.is_empty()))
     }
 
     /// Returns `true` if `url` is known to lead to an unrelated cluster, as opposed to one that may have been restored
-    /// from a backup of the client's cluster. `closed` is the endpoint's current count of closed connections.
-    pub(crate) fn is_foreign(&self, url: &str, closed: u64) -> bool {
+    /// from a backup of the client's cluster. `closed_connections` is the endpoint's current count of closed
+    /// connections.
+    pub(crate) fn is_other_cluster(&self, url: &str, closed_connections: u64) -> bool {
         self.other_cluster_at(url).is_some_and(|reported| {
-            reported.closed == closed && (!self.is_configured(url) || self.served_at > Some(reported.since))
+            reported.closed == closed_connections && (!self.is_configured(url) || self.served_at > Some(reported.since))
         })
     }
 
@@ -137,15 +138,23 @@ impl ClusterIdentity {
 
     /// Records the cluster id in a message from `url`. Returns `false` if the message came from another cluster and
     /// must be ignored.
-    pub(crate) fn record(&mut self, url: &str, closed: u64, sender: Sender<'_>, now: Instant) -> bool {
+    pub(crate) fn record_reported_cluster(
+        &mut self,
+        url: &str,
+        closed_connections: u64,
+        sender: SenderInfo<'_>,
+        now: Instant,
+    ) -> bool {
         let has_changed = match self.reported.get_mut(url) {
             Some(reported) if reported.cluster == sender.cluster => {
-                reported.closed = closed;
+                reported.closed = closed_connections;
                 false
             }
             _ => {
-                self.reported
-                    .insert(url.to_owned(), ReportedCluster { cluster: sender.cluster.to_owned(), since: now, closed });
+                self.reported.insert(
+                    url.to_owned(),
+                    ReportedCluster { cluster: sender.cluster.to_owned(), since: now, closed: closed_connections },
+                );
                 true
             }
         };
@@ -153,7 +162,7 @@ impl ClusterIdentity {
             return self.cluster.is_empty() || self.is_configured(url);
         }
         if sender.cluster != self.cluster {
-            if !self.may_take_over(url, now) {
+            if !self.should_switch_cluster(url, now) {
                 if has_changed && self.is_configured(url) {
                     let expected = &self.cluster;
                     let found = sender.cluster;
@@ -166,25 +175,25 @@ impl ClusterIdentity {
             self.reported.retain(|other, _| other == url);
         }
         if sender.is_serving {
-            self.record_served(now);
+            self.record_call_served(now);
         }
         true
     }
 
-    pub(crate) fn record_served(&mut self, now: Instant) {
+    pub(crate) fn record_call_served(&mut self, now: Instant) {
         if !self.cluster.is_empty() {
             self.served_at = Some(now);
         }
     }
 
     /// Returns `true` if the client should switch to the other cluster that `url` has just reported.
-    fn may_take_over(&self, url: &str, now: Instant) -> bool {
+    fn should_switch_cluster(&self, url: &str, now: Instant) -> bool {
         if !self.is_configured(url) {
             return self.cluster.is_empty();
         }
         let Some(served_at) = self.served_at else { return true };
         let has_waited =
-            |reported: &ReportedCluster| served_at < reported.since && now >= reported.since + TAKEOVER_DELAY;
+            |reported: &ReportedCluster| served_at < reported.since && now >= reported.since + CLUSTER_SWITCH_DELAY;
         self.configured.iter().all(|url| self.other_cluster_at(url).is_some())
             || self.reported.get(url).is_some_and(has_waited)
     }
@@ -192,7 +201,7 @@ impl ClusterIdentity {
 
 /// A lock that lets concurrent calls share one check of an endpoint's cluster id. It holds the time at which the last
 /// check ended, and its result.
-pub(crate) type CheckLock = tokio::sync::Mutex<Option<(Instant, Result<bool, Error>)>>;
+pub(crate) type ClusterCheckLock = tokio::sync::Mutex<Option<(Instant, Result<bool, Error>)>>;
 
 /// Returns `true` if the chosen endpoint belongs to the client's cluster. Queries the endpoint if that is not yet
 /// known.
@@ -201,8 +210,8 @@ pub(crate) type CheckLock = tokio::sync::Mutex<Option<(Instant, Result<bool, Err
 /// Fails if the endpoint does not respond within `timeout`. The caller's own call has not been sent, so the outcome is
 /// always [`Outcome::Absent`].
 pub(crate) async fn verify_cluster(endpoints: &Endpoints, chosen: &Chosen, timeout: Duration) -> Result<bool, Error> {
-    let Some(lock) = endpoints.pending_check(&chosen.url) else { return Ok(true) };
-    let timeout = timeout.min(CHECK_TIMEOUT);
+    let Some(lock) = endpoints.pending_cluster_check(&chosen.url) else { return Ok(true) };
+    let timeout = timeout.min(CLUSTER_CHECK_TIMEOUT);
     let began = Instant::now();
     let shared = async {
         let mut last = lock.lock().await;
@@ -224,13 +233,13 @@ async fn query_cluster_id(endpoints: &Endpoints, chosen: &Chosen, timeout: Durat
     let result = with_task_token(None, WhoAmIRequest {}.send(chosen.channel.clone(), timeout)).await;
     let result = result.map_err(|status| Error::from_status(&status).with_endpoint(&chosen.url));
     let sender = match &result {
-        Ok(response) => response.get_ref().header.as_ref().map(Sender::from_header),
+        Ok(response) => response.get_ref().header.as_ref().map(SenderInfo::from_header),
         Err(error) if is_transient(error) && !error.said_by_cluster() => return Err(error.clone()),
         // The first release does not support `WhoAmI`, but its error also contains the cluster id.
-        Err(error) => Sender::from_error(error),
+        Err(error) => SenderInfo::from_error(error),
     };
     // A replica that is cut off from its cluster also responds, so this does not show that the cluster is serving.
-    Ok(endpoints.observe(&chosen.url, Sender { is_serving: false, ..sender.unwrap_or_default() }))
+    Ok(endpoints.record_sender(&chosen.url, SenderInfo { is_serving: false, ..sender.unwrap_or_default() }))
 }
 
 /// Returns the error for an endpoint that does not belong to the client's cluster.
@@ -243,8 +252,8 @@ pub(crate) fn wrong_cluster_error(endpoints: &Endpoints, url: &str, outcome: Out
 mod tests {
     use super::*;
 
-    fn serving(cluster: &str) -> Sender<'_> {
-        Sender { cluster, is_serving: true, ..Sender::default() }
+    fn serving(cluster: &str) -> SenderInfo<'_> {
+        SenderInfo { cluster, is_serving: true, ..SenderInfo::default() }
     }
 
     /// Returns the identity of a client that is configured with `a` and `b` and has been served by `a`. Also returns a
@@ -252,35 +261,35 @@ mod tests {
     fn served_by_a() -> (ClusterIdentity, impl Fn(u64) -> Instant) {
         let start = Instant::now();
         let mut identity = ClusterIdentity::new(vec!["a".into(), "b".into()]);
-        assert!(identity.record("a", 0, serving("old"), start));
+        assert!(identity.record_reported_cluster("a", 0, serving("old"), start));
         (identity, move |seconds| start + Duration::from_secs(seconds))
     }
 
     #[test]
     fn a_restored_cluster_takes_over_when_the_old_one_stays_down() {
         let (mut identity, at) = served_by_a();
-        assert!(!identity.record("b", 0, serving("new"), at(100)));
-        assert!(!identity.record("b", 0, serving("new"), at(101)), "this could be an election");
-        assert!(!identity.is_foreign("b", 0));
-        assert!(identity.record("b", 0, serving("new"), at(104)));
+        assert!(!identity.record_reported_cluster("b", 0, serving("new"), at(100)));
+        assert!(!identity.record_reported_cluster("b", 0, serving("new"), at(101)), "this could be an election");
+        assert!(!identity.is_other_cluster("b", 0));
+        assert!(identity.record_reported_cluster("b", 0, serving("new"), at(104)));
         assert_eq!(identity.cluster_id(), "new");
-        assert!(!identity.is_verified("a", 0) && !identity.is_foreign("a", 0));
+        assert!(!identity.is_verified("a", 0) && !identity.is_other_cluster("a", 0));
     }
 
     #[test]
     fn a_cluster_that_was_seen_while_ours_was_serving_does_not_take_over() {
         let (mut identity, at) = served_by_a();
-        assert!(!identity.record("b", 0, serving("other"), at(1)));
-        assert!(identity.record("a", 0, serving("old"), at(2)));
-        assert!(identity.is_foreign("b", 0));
-        assert!(!identity.record("b", 1, serving("other"), at(1_000)));
+        assert!(!identity.record_reported_cluster("b", 0, serving("other"), at(1)));
+        assert!(identity.record_reported_cluster("a", 0, serving("old"), at(2)));
+        assert!(identity.is_other_cluster("b", 0));
+        assert!(!identity.record_reported_cluster("b", 1, serving("other"), at(1_000)));
     }
 
     #[test]
     fn a_learned_address_never_takes_over_and_needs_an_id() {
         let (mut identity, at) = served_by_a();
         for (cluster, seconds) in [("other", 1), ("other", 1_000), ("", 1_001)] {
-            assert!(!identity.record("c", 0, serving(cluster), at(seconds)));
+            assert!(!identity.record_reported_cluster("c", 0, serving(cluster), at(seconds)));
             assert!(!identity.is_verified("c", 0) && !identity.is_accepted("c"));
         }
     }

@@ -21,7 +21,7 @@ use crate::name::WorkerId;
 /// How long the worker's agent holds a read request open while it waits for the command to produce new output.
 const OUTPUT_POLL_TIMEOUT: prost_types::Duration = prost_types::Duration { seconds: 2, nanos: 0 };
 /// The timeout for one call to the agent.
-const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+const AGENT_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Client {
     /// Renames the job that holds a lease and adds labels to it. An empty `name` leaves the name unchanged.
@@ -42,7 +42,7 @@ impl Client {
     }
 
     /// Requests access to a job for this client's account, without holding the job's lease. The access is read-only
-    /// unless `enter` is `true`, which also allows running commands.
+    /// unless `allow_commands` is `true`, which also allows running commands.
     ///
     /// For one hour, the returned key works with [`Logs`] and [`Client::execution_with_id`] just like the lease's own
     /// key. `actor` is a human-readable name for the requester.
@@ -50,8 +50,15 @@ impl Client {
     /// # Errors
     /// Returns `ROLE_MISSING` if the job belongs to another team, `ACCOUNTS_NOT_REQUIRED` if the cluster does not
     /// require accounts, and `JOB_NOT_FOUND` if there is no such job. Also fails if no replica responds.
-    pub async fn visit(&self, worker: &WorkerId, epoch: u64, enter: bool, actor: &str) -> Result<LeaseKey, Error> {
-        let request = v1::VisitJobRequest { worker: worker.to_string(), epoch, enter, actor: actor.to_owned() };
+    pub async fn visit(
+        &self,
+        worker: &WorkerId,
+        epoch: u64,
+        allow_commands: bool,
+        actor: &str,
+    ) -> Result<LeaseKey, Error> {
+        let request =
+            v1::VisitJobRequest { worker: worker.to_string(), epoch, enter: allow_commands, actor: actor.to_owned() };
         let response = self.ask(request).await?;
         let job = response.job.ok_or_else(|| Error::incomplete_response("job"))?;
         Ok(LeaseKey {
@@ -118,7 +125,7 @@ impl Logs {
     }
 
     async fn await_response<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Error> {
-        match tokio::time::timeout(CALL_TIMEOUT, call).await.map_err(|_| agent_unreachable_error(&self.key))? {
+        match tokio::time::timeout(AGENT_CALL_TIMEOUT, call).await.map_err(|_| agent_unreachable_error(&self.key))? {
             Ok(response) => Ok(response.into_inner()),
             Err(status) if status.code() == Code::Unimplemented => {
                 let message = format!(

@@ -42,7 +42,7 @@ pub mod limits {
     pub(super) const BATCHING_THRESHOLD: usize = 8;
     /// How long to wait before trying again to open a stream to a replica that did not support streams. It may have
     /// been upgraded by then.
-    pub(super) const UNSUPPORTED_RETRY_INTERVAL: Duration = Duration::from_secs(60);
+    pub(super) const STREAM_SUPPORT_RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 }
 
 /// A batch of responses from a multiplexed stream, each paired with the numeric tag that identifies its call.
@@ -110,7 +110,7 @@ impl<C: Calls> Pipes<C> {
         if let Some((since, opened_with, pipe)) = pipes.get(url) {
             match pipe.standing() {
                 Standing::Open if *opened_with == token => return Some(Arc::clone(pipe)),
-                Standing::Unserved if since.elapsed() < limits::UNSUPPORTED_RETRY_INTERVAL => return None,
+                Standing::Unserved if since.elapsed() < limits::STREAM_SUPPORT_RECHECK_INTERVAL => return None,
                 Standing::Open | Standing::Unserved | Standing::Ended => {}
             }
         }
@@ -128,16 +128,16 @@ pub struct Pipe<C: Calls>(CallStream<C::Call, Result<C::Answer, Status>>);
 pub struct Outgoing<C: Calls>(Batches<C::Call, Result<C::Answer, Status>>);
 
 impl<C: Calls> Pipe<C> {
-    /// Opens a stream on `channel`, using the current task's access token. `hear` is called with the header of each
-    /// response message. Must be called within a Tokio runtime.
-    pub fn open(channel: Channel, hear: Box<dyn Fn(&ResponseHeader) + Send>) -> Self {
+    /// Opens a stream on `channel`, using the current task's access token. `on_header` is called with the header of
+    /// each response message. Must be called within a Tokio runtime.
+    pub fn open(channel: Channel, on_header: Box<dyn Fn(&ResponseHeader) + Send>) -> Self {
         let rules = Rules { calls: limits::CALLS, crowd: limits::BATCHING_THRESHOLD, idle: None };
         Self(CallStream::open(rules, |batches| {
             with_task_token(task_token(), async move {
                 let messages = C::open(channel, Outgoing(batches)).await?.into_inner();
                 Ok(messages.map(move |message| {
                     let (header, answers) = C::told(message?);
-                    hear(&header);
+                    on_header(&header);
                     Ok(answers)
                 }))
             })
@@ -149,7 +149,7 @@ impl<C: Calls> Pipe<C> {
     /// # Errors
     /// Returns the call's error status, or the status with which the stream ended.
     pub async fn call(&self, call: impl FnOnce(u64) -> C::Call) -> Result<C::Answer, Status> {
-        let answer = self.0.send(|tag| with_size(call(tag)))?;
+        let answer = self.0.send(|tag| with_checked_size(call(tag)))?;
         match answer.await.map_err(|_| Status::unavailable("the stream ended"))? {
             Ok(answer) => answer,
             // `UNAVAILABLE` makes the caller retry, and the retry will use a unary call.
@@ -166,7 +166,7 @@ impl<C: Calls> Pipe<C> {
 
 /// Returns the call with its encoded size. Rejects an oversized call, which would otherwise end the stream for all
 /// callers.
-fn with_size<M: Message>(call: M) -> Result<(M, usize), Status> {
+fn with_checked_size<M: Message>(call: M) -> Result<(M, usize), Status> {
     let size = call.encoded_len();
     if size > limits::CALL_BYTES {
         let message = format!("the call has {size} bytes; at most {} are allowed", limits::CALL_BYTES);

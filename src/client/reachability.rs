@@ -38,16 +38,16 @@ mod limits {
     /// The maximum number of workers that are replaced in one acquire. If this many agents in a row are unreachable,
     /// the network is at fault. Without a limit the search would cycle through the pool forever, since returned workers
     /// soon become free again.
-    pub(super) const MAX_REPLACEMENTS: u32 = 5;
+    pub(super) const MAX_WORKER_REPLACEMENTS: u32 = 5;
     /// The timeout for returning an unused worker. After it, the lease is left to expire.
     pub(super) const RETURN_TIMEOUT: Duration = Duration::from_secs(5);
     /// How long after a grant the client starts renewing the lease in the background. It must be well below the
     /// shortest lease, which lasts one second.
-    pub(super) const RENEWAL_DELAY: Duration = Duration::from_millis(200);
+    pub(super) const BACKGROUND_RENEWAL_START_DELAY: Duration = Duration::from_millis(200);
     /// The time within which the cluster notices that an agent has stopped responding.
-    pub(super) const SILENCE_DETECTION_DELAY: Duration = Duration::from_secs(10);
+    pub(super) const AGENT_FAILURE_DETECTION_DELAY: Duration = Duration::from_secs(10);
     /// The interval at which to ask the cluster whether it still considers the agent unresponsive.
-    pub(super) const SILENCE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+    pub(super) const AGENT_STATUS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 }
 
 impl Client {
@@ -75,7 +75,7 @@ impl Client {
             let execution = self.execution(unused.lease.key())?;
             let mut answer = pin!(execution.standing());
             let mut other = pin!(self.acquire_replacement(acquire, until));
-            let mut none_free = replacements >= limits::MAX_REPLACEMENTS;
+            let mut none_free = replacements >= limits::MAX_WORKER_REPLACEMENTS;
             let next = loop {
                 tokio::select! {
                     biased;
@@ -132,34 +132,34 @@ impl Client {
         mut given_up: impl FnMut(&WorkerId),
     ) -> Result<Vec<(LeaseKey, v1::Lease)>, Error> {
         let until = deadline_after(acquire.wait);
-        let granted = if count == 0 { Vec::new() } else { self.acquire_granted(acquire, count).await? };
+        let granted = if count == 0 { Vec::new() } else { self.acquire_without_renewal(acquire, count).await? };
         let granted_at = Instant::now();
         // Do not record a failure against a worker unless its agent turns out to be unreachable.
         let unused = |(lease, granted)| (UnusedLease::new(self, lease, JobOutcome::Success), granted);
         let mut held: Vec<_> = granted.into_iter().map(unused).collect();
         for entry in &mut held {
             // Checking many agents takes a while even if each responds quickly, so keep the leases alive.
-            if granted_at.elapsed() >= limits::RENEWAL_DELAY {
+            if granted_at.elapsed() >= limits::BACKGROUND_RENEWAL_START_DELAY {
                 self.renew_in_background();
             }
             if !self.should_check_agent(acquire, entry.0.lease.key()) {
                 continue;
             }
             match self.wait_for_agent_or_replacement(acquire, until, &entry.0.lease).await {
-                AgentCheck::Reachable => {}
-                AgentCheck::Replaced(other) => {
+                AgentReachability::Reachable => {}
+                AgentReachability::Replaced(other) => {
                     let (mut silent, _) = std::mem::replace(entry, *other);
                     given_up(silent.lease.worker());
                     silent.outcome = JobOutcome::Failure;
                     silent.return_worker().await;
                 }
-                AgentCheck::Unreachable => break,
+                AgentReachability::Unreachable => break,
             }
         }
         let leases: Vec<_> = held.iter().map(|(unused, _)| unused.lease.clone()).collect();
-        if granted_at.elapsed() >= limits::RENEWAL_DELAY {
+        if granted_at.elapsed() >= limits::BACKGROUND_RENEWAL_START_DELAY {
             // Give the caller the full lease duration. If this renewal fails, at least half of it remains.
-            let _ = self.renew_held(&leases).await;
+            let _ = self.renew_leases_now(&leases).await;
         }
         let ended = leases.iter().find_map(|lease| Some((lease.worker(), lease.standing().ended?)));
         if let Some((worker, ended)) = ended {
@@ -188,27 +188,32 @@ impl Client {
     }
 
     /// Waits for the agent of a leased worker to respond. After a short delay, also tries to acquire a replacement.
-    async fn wait_for_agent_or_replacement(&self, acquire: &Acquire, until: Instant, lease: &Lease) -> AgentCheck {
-        let Ok(execution) = self.execution(lease.key()) else { return AgentCheck::Unreachable };
+    async fn wait_for_agent_or_replacement(
+        &self,
+        acquire: &Acquire,
+        until: Instant,
+        lease: &Lease,
+    ) -> AgentReachability {
+        let Ok(execution) = self.execution(lease.key()) else { return AgentReachability::Unreachable };
         tokio::select! {
             biased;
             answer = execution.standing() => match answer {
-                Err(error) if is_unreachable(&error) => AgentCheck::Unreachable,
+                Err(error) if is_unreachable(&error) => AgentReachability::Unreachable,
                 // Any response, even an error, shows that the agent is reachable.
-                Ok(_) | Err(_) => AgentCheck::Reachable,
+                Ok(_) | Err(_) => AgentReachability::Reachable,
             },
             other = self.acquire_reachable_replacement(acquire, until) => other,
-            () = self.until_cluster_reports_agent_alive(lease.worker()) => AgentCheck::Unreachable,
+            () = self.until_cluster_reports_agent_alive(lease.worker()) => AgentReachability::Unreachable,
         }
     }
 
-    async fn acquire_reachable_replacement(&self, acquire: &Acquire, until: Instant) -> AgentCheck {
-        tokio::time::sleep(limits::RENEWAL_DELAY).await;
+    async fn acquire_reachable_replacement(&self, acquire: &Acquire, until: Instant) -> AgentReachability {
+        tokio::time::sleep(limits::BACKGROUND_RENEWAL_START_DELAY).await;
         self.renew_in_background();
-        tokio::time::sleep(limits::AGENT_RESPONSE_TIMEOUT - limits::RENEWAL_DELAY).await;
+        tokio::time::sleep(limits::AGENT_RESPONSE_TIMEOUT - limits::BACKGROUND_RENEWAL_START_DELAY).await;
         let wait = until.saturating_duration_since(Instant::now());
         let Ok((lease, granted)) = self.acquire_one(&acquire.clone().wait(wait)).await else {
-            return AgentCheck::Unreachable;
+            return AgentReachability::Unreachable;
         };
         self.renew_in_background();
         let mut unused = UnusedLease::new(self, lease, JobOutcome::Success);
@@ -216,24 +221,24 @@ impl Client {
             && let Ok(answer) = tokio::time::timeout(limits::AGENT_RESPONSE_TIMEOUT, execution.standing()).await
             && !answer.is_err_and(|error| is_unreachable(&error))
         {
-            return AgentCheck::Replaced(Box::new((unused, granted)));
+            return AgentReachability::Replaced(Box::new((unused, granted)));
         }
         unused.return_worker().await;
-        AgentCheck::Unreachable
+        AgentReachability::Unreachable
     }
 
     /// Completes when the cluster still considers the worker's agent alive after it has had time to notice a failure.
     /// The network between this client and the agent is then at fault.
     async fn until_cluster_reports_agent_alive(&self, worker: &WorkerId) {
-        tokio::time::sleep(limits::SILENCE_DETECTION_DELAY).await;
+        tokio::time::sleep(limits::AGENT_FAILURE_DETECTION_DELAY).await;
         while self.lease(worker).await.is_ok_and(|lease| lease.agent_silent) {
-            tokio::time::sleep(limits::SILENCE_POLL_INTERVAL).await;
+            tokio::time::sleep(limits::AGENT_STATUS_POLL_INTERVAL).await;
         }
     }
 }
 
 /// The result of waiting for a worker's agent or for a replacement worker.
-enum AgentCheck {
+enum AgentReachability {
     /// The worker's own agent responded.
     Reachable,
     /// A replacement worker was granted, and its agent responded.

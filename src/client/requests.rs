@@ -1,8 +1,8 @@
 //! Request ids, which make every write safe to retry.
 //!
 //! An id has the form `<client id>/<sequence number>`. The cluster stores the response for each id until the client
-//! acknowledges it through `answered_below`, which is the lowest sequence number still open. A [`Ticket`] keeps its
-//! number open until it is dropped.
+//! acknowledges it through `answered_below`, which is the lowest sequence number still open. A [`RequestTicket`] keeps
+//! its number open until it is dropped.
 //!
 //! The cluster stores a limited number of responses per client, so the client does not open a number that is too far
 //! above the lowest open one. A request that may wait for a long time gets an id outside the sequence instead, and its
@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use remuda_wire::v1::RequestOptions;
 use tokio::sync::Notify;
 
-use crate::clock::millis;
+use crate::clock::saturating_millis;
 
 /// Limits for request ids.
 pub(crate) mod limits {
@@ -60,15 +60,15 @@ struct SequenceState {
 }
 
 impl SequenceState {
-    fn lowest_open(&self) -> u64 {
+    fn lowest_unfinished_sequence(&self) -> u64 {
         self.open.first().copied().unwrap_or(self.next)
     }
 
     /// Allocates the next sequence number and marks it as unfinished. Returns `None` if it would be too far ahead of
     /// the oldest unfinished request.
-    fn open_next_sequence(&mut self) -> Option<u64> {
+    fn allocate_sequence_number(&mut self) -> Option<u64> {
         let sequence = self.next;
-        if sequence - self.lowest_open() >= limits::MAX_SEQUENCE_SPAN {
+        if sequence - self.lowest_unfinished_sequence() >= limits::MAX_SEQUENCE_SPAN {
             self.has_waiters = true;
             return None;
         }
@@ -88,40 +88,44 @@ impl RequestIdAllocator {
     }
 
     /// Allocates a request id with the next sequence number. `now_ms` is the time on the cluster's clock, and the
-    /// request expires `window` later. Waits if the oldest unfinished request is too far behind.
-    pub(crate) async fn allocate_ticket(self: &Arc<Self>, now_ms: u64, window: Duration) -> Ticket {
+    /// request expires `lifetime` later. Waits if the oldest unfinished request is too far behind.
+    pub(crate) async fn allocate_request_ticket(self: &Arc<Self>, now_ms: u64, lifetime: Duration) -> RequestTicket {
         let sequence = loop {
-            let begun = self.open.lock().open_next_sequence();
+            let begun = self.open.lock().allocate_sequence_number();
             match begun {
                 Some(sequence) => break sequence,
                 // `Notify` stores a permit, so a number that closes after the check above is not missed.
                 None => self.closed.notified().await,
             }
         };
-        self.new_ticket(RequestNumber::Sequenced(sequence), now_ms, window)
+        self.new_ticket(RequestNumber::Sequenced(sequence), now_ms, lifetime)
     }
 
     /// Allocates a request id without a sequence number, for a request that may wait for a long time and would hold up
-    /// later ones. `now_ms` is the time on the cluster's clock, and the request expires `window` later.
-    pub(crate) fn allocate_unsequenced_ticket(self: &Arc<Self>, now_ms: u64, window: Duration) -> Ticket {
+    /// later ones. `now_ms` is the time on the cluster's clock, and the request expires `lifetime` later.
+    pub(crate) fn allocate_unsequenced_ticket(self: &Arc<Self>, now_ms: u64, lifetime: Duration) -> RequestTicket {
         let number = {
             let mut open = self.open.lock();
             open.separate += 1;
             open.separate
         };
-        self.new_ticket(RequestNumber::Separate(number), now_ms, window)
+        self.new_ticket(RequestNumber::Separate(number), now_ms, lifetime)
     }
 
-    fn new_ticket(self: &Arc<Self>, id_number: RequestNumber, now_ms: u64, window: Duration) -> Ticket {
-        Ticket { requests: Arc::clone(self), id_number, not_after_ms: now_ms.saturating_add(millis(window)) }
+    fn new_ticket(self: &Arc<Self>, id_number: RequestNumber, now_ms: u64, lifetime: Duration) -> RequestTicket {
+        RequestTicket {
+            requests: Arc::clone(self),
+            id_number,
+            not_after_ms: now_ms.saturating_add(saturating_millis(lifetime)),
+        }
     }
 
-    fn close(&self, sequence: u64) {
+    fn finish_sequence_number(&self, sequence: u64) {
         let (room, has_waiters) = {
             let mut open = self.open.lock();
-            let before = open.lowest_open();
+            let before = open.lowest_unfinished_sequence();
             open.open.remove(&sequence);
-            (open.lowest_open() - before, open.has_waiters)
+            (open.lowest_unfinished_sequence() - before, open.has_waiters)
         };
         if has_waiters {
             // Wake only as many waiters as there is room for. The others would just have to wait again.
@@ -132,7 +136,7 @@ impl RequestIdAllocator {
 
 /// The request id of one write. It lives from before the first attempt until the write is answered or abandoned.
 #[derive(Debug)]
-pub(crate) struct Ticket {
+pub(crate) struct RequestTicket {
     requests: Arc<RequestIdAllocator>,
     id_number: RequestNumber,
     not_after_ms: u64,
@@ -149,7 +153,7 @@ enum RequestNumber {
     Separate(u64),
 }
 
-impl Ticket {
+impl RequestTicket {
     /// Returns the request id as it is sent to the cluster.
     pub(crate) fn request_id(&self) -> String {
         match self.id_number {
@@ -172,17 +176,17 @@ impl Ticket {
             not_after_ms: self.not_after_ms,
             attempt,
             answered_below: match self.id_number {
-                RequestNumber::Sequenced(_) => self.requests.open.lock().lowest_open(),
+                RequestNumber::Sequenced(_) => self.requests.open.lock().lowest_unfinished_sequence(),
                 RequestNumber::Separate(_) => 0,
             },
         }
     }
 }
 
-impl Drop for Ticket {
+impl Drop for RequestTicket {
     fn drop(&mut self) {
         if let RequestNumber::Sequenced(sequence) = self.id_number {
-            self.requests.close(sequence);
+            self.requests.finish_sequence_number(sequence);
         }
     }
 }
@@ -194,15 +198,15 @@ mod tests {
     #[tokio::test]
     async fn ids_are_short_enough_and_grow_by_one() {
         let requests = RequestIdAllocator::new();
-        let a = requests.allocate_ticket(5, limits::REQUEST_LIFETIME).await;
-        let b = requests.allocate_ticket(5, limits::REQUEST_LIFETIME).await;
-        let sequence = |t: &Ticket| t.request_id().split_once('/').map(|(_, s)| s.to_owned());
+        let a = requests.allocate_request_ticket(5, limits::REQUEST_LIFETIME).await;
+        let b = requests.allocate_request_ticket(5, limits::REQUEST_LIFETIME).await;
+        let sequence = |t: &RequestTicket| t.request_id().split_once('/').map(|(_, s)| s.to_owned());
         assert_eq!((sequence(&a).as_deref(), sequence(&b).as_deref()), (Some("1"), Some("2")));
         assert_eq!(a.not_after_ms(), 60_005);
         for id_number in
             [RequestNumber::Sequenced(9_999_999_999_999_999_999), RequestNumber::Separate(9_999_999_999_999_999_999)]
         {
-            let longest = Ticket { requests: RequestIdAllocator::new(), id_number, not_after_ms: 0 };
+            let longest = RequestTicket { requests: RequestIdAllocator::new(), id_number, not_after_ms: 0 };
             assert!(longest.request_id().len() <= 36, "{}", longest.request_id());
         }
     }
@@ -211,7 +215,7 @@ mod tests {
     async fn a_retry_repeats_id_and_not_after() {
         let requests = RequestIdAllocator::new();
         for ticket in [
-            requests.allocate_ticket(7, limits::REQUEST_LIFETIME).await,
+            requests.allocate_request_ticket(7, limits::REQUEST_LIFETIME).await,
             requests.allocate_unsequenced_ticket(7, limits::REQUEST_LIFETIME),
         ] {
             let first = ticket.options(1);
@@ -225,26 +229,28 @@ mod tests {
     async fn answered_below_tracks_the_oldest_sequenced_request_only() {
         let requests = RequestIdAllocator::new();
         let separate = requests.allocate_unsequenced_ticket(0, limits::REQUEST_LIFETIME);
-        let a = requests.allocate_ticket(0, limits::REQUEST_LIFETIME).await;
-        let b = requests.allocate_ticket(0, limits::REQUEST_LIFETIME).await;
+        let a = requests.allocate_request_ticket(0, limits::REQUEST_LIFETIME).await;
+        let b = requests.allocate_request_ticket(0, limits::REQUEST_LIFETIME).await;
         assert_eq!((separate.options(1).answered_below, b.options(1).answered_below), (0, 1));
         drop(a);
         assert_eq!(b.options(2).answered_below, 2);
         drop(b);
-        let c = requests.allocate_ticket(0, limits::REQUEST_LIFETIME).await;
+        let c = requests.allocate_request_ticket(0, limits::REQUEST_LIFETIME).await;
         assert_eq!(c.options(1).answered_below, 3);
     }
 
     #[tokio::test]
     async fn request_waits_when_the_sequence_span_is_full() {
         let requests = RequestIdAllocator::new();
-        let oldest = requests.allocate_ticket(0, limits::REQUEST_LIFETIME).await;
+        let oldest = requests.allocate_request_ticket(0, limits::REQUEST_LIFETIME).await;
         for _ in 1..limits::MAX_SEQUENCE_SPAN {
-            requests.allocate_ticket(0, limits::REQUEST_LIFETIME).await;
+            requests.allocate_request_ticket(0, limits::REQUEST_LIFETIME).await;
         }
         let next = {
             let requests = Arc::clone(&requests);
-            tokio::spawn(async move { requests.allocate_ticket(0, limits::REQUEST_LIFETIME).await.request_id() })
+            tokio::spawn(
+                async move { requests.allocate_request_ticket(0, limits::REQUEST_LIFETIME).await.request_id() },
+            )
         };
         // Both tasks run on this thread, so the other task is already waiting once the flag is set.
         while !requests.open.lock().has_waiters {

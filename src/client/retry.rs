@@ -2,8 +2,8 @@
 //!
 //! Every call is safe to send twice: reads have no effect, writes carry a request id, and renewals and reports are
 //! fenced by the token that they carry. Any transport failure is therefore retried, first at each of the other
-//! endpoints and then again after a delay (see `RoundBackoff`). A replica's decision, such as a refusal or an invalid
-//! field, is final.
+//! endpoints and then again after a delay (see `RetryRoundBackoff`). A replica's decision, such as a refusal or an
+//! invalid field, is final.
 //!
 //! ```text
 //!   send ──response────────────────────────────> done
@@ -24,12 +24,12 @@ use remuda_wire::v1::ResponseHeader;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status, Streaming};
 
-use crate::backoff::RoundBackoff;
+use crate::backoff::RetryRoundBackoff;
 use crate::clock::{BootInstant, LogClock, deadline_after};
 use crate::connections::{InFlightGuard, Purpose};
 use crate::endpoints::{Chosen, Endpoints};
 use crate::error::{Error, Outcome, reason};
-use crate::identity::{self, Sender, wrong_cluster_error};
+use crate::identity::{self, SenderInfo, wrong_cluster_error};
 use crate::token::with_task_token;
 
 /// Default timeouts for calls.
@@ -42,7 +42,7 @@ mod limits {
     pub(super) const DEFAULT_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(2_500);
     /// The extra time allowed for a call that the replica holds open, such as a waiting acquire, on top of the
     /// requested wait. It covers a round trip and one leader election.
-    pub(super) const WAIT_MARGIN: Duration = Duration::from_secs(5);
+    pub(super) const LONG_POLL_TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
 }
 
 /// The reason with which a replica that is low on disk space refuses writes that grow the state. Other replicas may
@@ -54,7 +54,7 @@ const UNKNOWN_METHOD: &str = "UNKNOWN_METHOD";
 /// The error reasons that do not prove that a write had no effect. A replica returns them without checking whether it
 /// has already executed the request, or after discarding that record, so an earlier attempt may have taken effect or
 /// may still do so.
-const INCONCLUSIVE_REFUSALS: [&str; 11] = [
+const UNKNOWN_OUTCOME_REASONS: [&str; 11] = [
     reason::REQUEST_TOO_OLD,
     DISK_LOW,
     UNKNOWN_METHOD,
@@ -99,7 +99,7 @@ impl Default for Patience {
 impl Patience {
     /// Returns timeouts for a call that the replica may hold open for up to `wait` before responding.
     pub fn waiting(wait: Duration) -> Self {
-        let total = wait.saturating_add(limits::WAIT_MARGIN);
+        let total = wait.saturating_add(limits::LONG_POLL_TIMEOUT_MARGIN);
         Self { total, attempt: total, ..Self::default() }
     }
 
@@ -171,7 +171,7 @@ pub(crate) async fn call<T, F, Fut>(
     endpoints: &Endpoints,
     clock: &LogClock,
     purpose: Purpose,
-    patience: &Patience,
+    timeouts: &Patience,
     mut send: F,
 ) -> Result<Answered<T>, Error>
 where
@@ -179,7 +179,7 @@ where
     F: FnMut(Attempt) -> Fut,
     Fut: Future<Output = Result<Response<T>, Status>>,
 {
-    let mut retry = Retry::new(purpose, patience);
+    let mut retry = RetryState::new(purpose, timeouts);
     loop {
         let Some((chosen, _in_use)) = retry.choose(endpoints) else {
             retry.wait_for_next_round().await?;
@@ -190,7 +190,7 @@ where
         match checked {
             Ok(true) => {}
             Ok(false) => {
-                retry.skip_foreign_endpoint(endpoints, &url, Outcome::Absent);
+                retry.skip_other_cluster_endpoint(endpoints, &url, Outcome::Absent);
                 continue;
             }
             Err(error) => {
@@ -209,23 +209,23 @@ where
             Ok(Ok(response)) => {
                 let answer = response.into_inner();
                 if let Some(header) = answer.header() {
-                    if !record_sender(endpoints, &url, Sender::from_header(header)) {
-                        retry.skip_foreign_endpoint(endpoints, &url, Outcome::Unknown);
+                    if !record_sender(endpoints, &url, SenderInfo::from_header(header)) {
+                        retry.skip_other_cluster_endpoint(endpoints, &url, Outcome::Unknown);
                         continue;
                     }
-                    clock.observe(header.log_time_ms, BootInstant::now());
+                    clock.record_log_time(header.log_time_ms, BootInstant::now());
                 }
                 endpoints.succeeded(&url);
                 return Ok(Answered { answer, url, sent, attempt: number });
             }
             Ok(Err(status)) => {
                 let error = Error::from_status(&status).with_endpoint(&url);
-                if Sender::from_error(&error).is_some_and(|sender| !record_sender(endpoints, &url, sender)) {
-                    retry.skip_foreign_endpoint(endpoints, &url, error.outcome());
+                if SenderInfo::from_error(&error).is_some_and(|sender| !record_sender(endpoints, &url, sender)) {
+                    retry.skip_other_cluster_endpoint(endpoints, &url, error.outcome());
                     continue;
                 }
                 if error.is(reason::REQUEST_TOO_OLD) {
-                    clock.forget();
+                    clock.discard_estimate();
                 }
                 // If the rejected token has been replaced, retry without counting a failure. The rejected attempt had
                 // no effect.
@@ -240,25 +240,25 @@ where
 
 /// Records the cluster id and leader that an already verified endpoint reported in a response. Returns `false` if the
 /// response came from another cluster after all.
-fn record_sender(endpoints: &Endpoints, url: &str, sender: Sender<'_>) -> bool {
+fn record_sender(endpoints: &Endpoints, url: &str, sender: SenderInfo<'_>) -> bool {
     if sender.cluster.is_empty() {
         // Responses on a call stream do not repeat the cluster id.
         if sender.is_serving {
-            endpoints.record_served();
+            endpoints.record_call_served();
         }
         return true;
     }
-    endpoints.observe(url, sender)
+    endpoints.record_sender(url, sender)
 }
 
 /// The state of one call between its attempts.
-struct Retry<'a> {
+struct RetryState<'a> {
     purpose: Purpose,
     patience: &'a Patience,
     deadline: Instant,
     attempts: u32,
-    round: Round,
-    backoff: RoundBackoff,
+    round: RetryRound,
+    backoff: RetryRoundBackoff,
     /// Whether an unanswered attempt may have taken effect.
     outcome_unknown: bool,
     last_error: Option<Error>,
@@ -266,7 +266,7 @@ struct Retry<'a> {
 
 /// The failures in the current retry round. Each endpoint is tried once per round.
 #[derive(Default)]
-struct Round {
+struct RetryRound {
     tried: Vec<String>,
     /// The number of endpoints at which TLS failed. Such failures do not resolve by themselves.
     tls_failures: usize,
@@ -276,15 +276,15 @@ struct Round {
     busy: Option<Error>,
 }
 
-impl<'a> Retry<'a> {
-    fn new(purpose: Purpose, patience: &'a Patience) -> Self {
+impl<'a> RetryState<'a> {
+    fn new(purpose: Purpose, timeouts: &'a Patience) -> Self {
         Self {
             purpose,
-            patience,
-            deadline: deadline_after(patience.total),
+            patience: timeouts,
+            deadline: deadline_after(timeouts.total),
             attempts: 0,
-            round: Round::default(),
-            backoff: RoundBackoff::default(),
+            round: RetryRound::default(),
+            backoff: RetryRoundBackoff::default(),
             outcome_unknown: false,
             last_error: None,
         }
@@ -293,7 +293,7 @@ impl<'a> Retry<'a> {
     fn choose(&self, endpoints: &Endpoints) -> Option<(Chosen, InFlightGuard)> {
         let first = self.patience.first.as_ref().filter(|url| !self.round.tried.contains(url));
         let first = first.and_then(|url| endpoints.connection_to(self.purpose, url));
-        first.or_else(|| endpoints.choose_for(self.purpose, &self.round.tried))
+        first.or_else(|| endpoints.choose_for_purpose(self.purpose, &self.round.tried))
     }
 
     /// Returns the timeout of the next attempt, or the call's error if no time is left.
@@ -310,7 +310,7 @@ impl<'a> Retry<'a> {
 
     /// Skips an endpoint that belongs to another cluster. Errors from the client's own cluster are more informative, so
     /// this does not replace them.
-    fn skip_foreign_endpoint(&mut self, endpoints: &Endpoints, url: &str, outcome: Outcome) {
+    fn skip_other_cluster_endpoint(&mut self, endpoints: &Endpoints, url: &str, outcome: Outcome) {
         tracing::debug!(url, "skipping an endpoint of another cluster");
         endpoints.failed(url);
         self.round.tried.push(url.to_owned());
@@ -366,7 +366,7 @@ impl<'a> Retry<'a> {
             self.outcome_unknown |= error.outcome() == Outcome::Unknown;
             return error.with_outcome(self.outcome());
         }
-        let is_inconclusive = INCONCLUSIVE_REFUSALS.iter().any(|reason| error.is(reason));
+        let is_inconclusive = UNKNOWN_OUTCOME_REASONS.iter().any(|reason| error.is(reason));
         if is_inconclusive && self.outcome_unknown && self.patience.effect {
             error.with_outcome(Outcome::Unknown)
         } else {

@@ -21,13 +21,13 @@ mod limits {
 
     /// The timeout for the write that ends a lease and starts returning its worker. It is longer than for other calls,
     /// because a worker that is not returned stays unavailable until its lease expires.
-    pub(super) const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
+    pub(super) const RETURN_COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
     /// How long [`Client::return_worker_to_pool`](super::Client::return_worker_to_pool) waits for the cleaning. This
     /// covers a pool's default number of cleaning attempts and the delays between them.
     pub(super) const CLEANING_TIMEOUT: Duration = Duration::from_secs(5 * 60);
     /// The longest wait of one `GetReturn` call. It is short so that the client soon moves on from a replica that has
     /// lost its leader.
-    pub(super) const MAX_POLL_WAIT: Duration = Duration::from_secs(20);
+    pub(super) const MAX_RETURN_POLL_WAIT: Duration = Duration::from_secs(20);
 }
 
 /// The error returned when a worker could not be returned to its pool.
@@ -145,7 +145,7 @@ impl Client {
     }
 
     async fn send_return(&self, key: &LeaseKey, request: v1::ReturnWorkerRequest) -> Result<String, WorkerReturnError> {
-        match self.write_with(Patience::within(limits::COMMIT_TIMEOUT), request).await {
+        match self.write_with(Patience::within(limits::RETURN_COMMIT_TIMEOUT), request).await {
             Ok(answered) => {
                 self.inner.leases.remove(&key.worker, key.epoch, "RETURNED", "the worker was returned");
                 Ok(answered.answer.return_name)
@@ -201,7 +201,7 @@ impl Client {
         let mut min_revision = 0;
         loop {
             let remaining = until.saturating_duration_since(Instant::now());
-            let wait = remaining.min(limits::MAX_POLL_WAIT);
+            let wait = remaining.min(limits::MAX_RETURN_POLL_WAIT);
             let request = v1::GetReturnRequest {
                 name: name.to_owned(),
                 read: Some(v1::ReadOptions { min_revision, ..Default::default() }),

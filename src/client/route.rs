@@ -27,7 +27,7 @@ pub(crate) const UNIX_SOCKET_PREFIX: &str = "unix:";
 
 /// The settings for connecting to one endpoint.
 #[derive(Debug, Clone)]
-pub(crate) struct Route {
+pub(crate) struct EndpointConnector {
     pub(crate) endpoint: Endpoint,
     dialer: Option<Dialer>,
     is_socket: bool,
@@ -36,15 +36,15 @@ pub(crate) struct Route {
 }
 
 /// A guard that counts a connection as closed when the guard is dropped.
-struct CloseGuard(Arc<AtomicU64>);
+struct ConnectionCloseGuard(Arc<AtomicU64>);
 
-impl Drop for CloseGuard {
+impl Drop for ConnectionCloseGuard {
     fn drop(&mut self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-impl Route {
+impl EndpointConnector {
     /// Creates the route to `url`, which must have been normalized with [`normalize_url`].
     pub(crate) fn new(url: &str, dialer: Option<&Dialer>) -> Result<Self, Error> {
         let bad = |why: &dyn Display| Error::invalid(format!("{url:?} is not an endpoint: {why}"));
@@ -54,7 +54,9 @@ impl Route {
         let mut endpoint = Endpoint::from_shared(url.to_owned()).map_err(|e| bad(&e))?;
         let uri = endpoint.uri().clone();
         match uri.scheme_str() {
-            Some("https") if dialer.is_none() => return Err(bad(&"an https endpoint requires the cluster's CA certificate, and none was given")),
+            Some("https") if dialer.is_none() => {
+                return Err(bad(&"an https endpoint requires the cluster's CA certificate, and none was given"));
+            }
             Some("http" | "https") if uri.host().is_some_and(|host| !host.is_empty()) => {}
             _ => return Err(bad(&"it must be host:port or http://host:port")),
         }
@@ -80,7 +82,7 @@ impl Route {
             return self.endpoint.connect_lazy();
         }
         let closed = Arc::clone(&self.closed);
-        let guard = move || CloseGuard(Arc::clone(&closed));
+        let guard = move || ConnectionCloseGuard(Arc::clone(&closed));
         remuda_transport::connect_with_guard(&self.endpoint, self.dialer.as_ref(), limits::CONNECT_TIMEOUT, guard)
     }
 

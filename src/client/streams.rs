@@ -13,27 +13,27 @@ use remuda_wire::v1::{LeaseAnswer, LeaseCall, ResponseHeader, StreamCallsRequest
 use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
 
-use crate::client::Inner;
+use crate::client::ClientInner;
 use crate::clock::BootInstant;
 use crate::connections::Purpose;
-use crate::identity::Sender;
+use crate::identity::SenderInfo;
 use crate::pipe::{self, Calls, Outgoing, Pipe, Pipes, status_of};
 use crate::retry::Attempt;
 use crate::rpc::Call;
 use crate::token::signed;
 
 /// The gRPC streams over which one client multiplexes its acquires, renewals, returns and cancellations.
-pub(crate) struct Streams {
-    client: Weak<Inner>,
+pub(crate) struct LeaseCallStreams {
+    client: Weak<ClientInner>,
     pipes: Pipes<LeaseCalls>,
 }
 
 /// The kind of stream that carries acquires, renewals, returns and cancellations.
 struct LeaseCalls;
 
-impl Streams {
+impl LeaseCallStreams {
     /// Creates an empty set of streams for `client`. They are opened on first use.
-    pub(crate) fn new(client: &Arc<Inner>) -> Arc<Self> {
+    pub(crate) fn new(client: &Arc<ClientInner>) -> Arc<Self> {
         Arc::new(Self { client: Arc::downgrade(client), pipes: Pipes::default() })
     }
 
@@ -63,9 +63,9 @@ impl Streams {
         let client = Weak::clone(&self.client);
         Box::new(move |header| {
             if let Some(client) = client.upgrade()
-                && client.endpoints.follow_leader_hint(Sender::from_header(header))
+                && client.endpoints.follow_leader_hint(SenderInfo::from_header(header))
             {
-                client.clock.observe(header.log_time_ms, BootInstant::now());
+                client.clock.record_log_time(header.log_time_ms, BootInstant::now());
             }
         })
     }

@@ -17,7 +17,7 @@ use crate::error::Error;
 
 tokio::task_local! {
     /// The access token for the calls that the current task makes.
-    static TASK_TOKEN: Option<TokenHeader>;
+    static TASK_ACCESS_TOKEN: Option<TokenHeader>;
 }
 
 /// An access token in the form of a gRPC header value. It is marked as sensitive, so `Debug` does not print it.
@@ -42,7 +42,7 @@ impl Credentials {
         if AccessToken::parse(&path.to_string_lossy()).is_ok() && !path.exists() {
             return Err(Error::invalid("expected the path of a token file, but got an access token"));
         }
-        let current = read(&path).map_err(|why| Error::invalid(format!("{}: {why}", path.display())))?;
+        let current = read_token_file(&path).map_err(|why| Error::invalid(format!("{}: {why}", path.display())))?;
         Ok(Self { file: Some(path), current: Mutex::new(current) })
     }
 
@@ -59,7 +59,7 @@ impl Credentials {
         if *current == *refused
             && let Some(file) = &self.file
         {
-            match read(file) {
+            match read_token_file(file) {
                 Ok(newer) => *current = newer,
                 Err(why) => {
                     tracing::warn!(file = %file.display(), %why, "the access token was rejected, and no valid token could be read from its file")
@@ -70,7 +70,7 @@ impl Credentials {
     }
 }
 
-fn read(path: &Path) -> Result<TokenHeader, Box<dyn std::error::Error>> {
+fn read_token_file(path: &Path) -> Result<TokenHeader, Box<dyn std::error::Error>> {
     let bytes = std::fs::read(path)?;
     // PowerShell writes UTF-16, in which each character of a token is followed by a zero byte.
     let wide: Option<Vec<u8>> =
@@ -86,12 +86,12 @@ fn header(token: &AccessToken) -> TokenHeader {
 
 /// Runs `work` with `token` as the access token for all calls that it makes.
 pub(crate) fn with_task_token<F: Future>(token: Option<TokenHeader>, work: F) -> impl Future<Output = F::Output> {
-    TASK_TOKEN.scope(token, work)
+    TASK_ACCESS_TOKEN.scope(token, work)
 }
 
 /// Returns the current task's access token, if any.
 pub(crate) fn task_token() -> Option<TokenHeader> {
-    TASK_TOKEN.try_with(Clone::clone).ok().flatten()
+    TASK_ACCESS_TOKEN.try_with(Clone::clone).ok().flatten()
 }
 
 /// Wraps `message` in a request that carries the client's access token.

@@ -14,12 +14,12 @@ use remuda_wire::v1::event_service_client::EventServiceClient;
 use remuda_wire::v1::{Event, ListPoolsRequest, WatchEventsRequest, WatchEventsResponse, Worker};
 use tonic::{Code, Streaming};
 
-use crate::backoff::RoundBackoff;
+use crate::backoff::RetryRoundBackoff;
 use crate::client::Client;
 use crate::clock::BootInstant;
 use crate::connections::{InFlightGuard, Purpose};
 use crate::error::{Error, Outcome, reason};
-use crate::identity::{self, Sender, wrong_cluster_error};
+use crate::identity::{self, SenderInfo, wrong_cluster_error};
 use crate::pipe;
 use crate::retry::is_transient;
 use crate::token::{TokenHeader, signed, with_task_token};
@@ -37,7 +37,7 @@ mod limits {
     /// How long a watch keeps retrying by default while no replica serves it.
     pub(super) const DEFAULT_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
     /// The timeout for opening a stream.
-    pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+    pub(super) const STREAM_OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 }
 
 /// The position at which a watch starts.
@@ -121,7 +121,7 @@ pub struct Changes {
     /// Whether the open stream has not sent a message yet.
     is_new_stream: bool,
     tried: Vec<String>,
-    backoff: RoundBackoff,
+    backoff: RetryRoundBackoff,
     /// The time of the first failure since the watch last received a message. Time that the caller spends not reading
     /// does not count.
     failing_since: Option<Instant>,
@@ -145,7 +145,7 @@ impl Client {
             first_workers: true,
             is_new_stream: true,
             tried: Vec::new(),
-            backoff: RoundBackoff::default(),
+            backoff: RetryRoundBackoff::default(),
             failing_since: None,
             finished: false,
         }
@@ -190,13 +190,18 @@ impl Changes {
                     }
                 }
                 Err(_) => {
-                    match self.handle_stream_error(&broken_stream_error("the watch stream timed out: the replica sent no events or progress markers")).await {
+                    match self
+                        .handle_stream_error(&broken_stream_error(
+                            "the watch stream timed out: the replica sent no events or progress markers",
+                        ))
+                        .await
+                    {
                         Ok(()) => continue,
                         Err(error) => return Some(Err(error)),
                     }
                 }
             };
-            if let Err(error) = self.observe(&message) {
+            if let Err(error) = self.record_header(&message) {
                 match self.handle_stream_error(&error).await {
                     Ok(()) => continue,
                     Err(error) => return Some(Err(error)),
@@ -204,7 +209,7 @@ impl Changes {
             }
             self.failing_since = None;
             self.tried.clear();
-            self.backoff = RoundBackoff::default();
+            self.backoff = RetryRoundBackoff::default();
             if let Some(part) = self.handle_message(message) {
                 return Some(Ok(part));
             }
@@ -218,15 +223,15 @@ impl Changes {
     }
 
     /// Records the header of a message. Fails if the first message of a stream comes from another cluster.
-    fn observe(&mut self, message: &WatchEventsResponse) -> Result<(), Error> {
+    fn record_header(&mut self, message: &WatchEventsResponse) -> Result<(), Error> {
         let (Some(header), Some((url, ..))) = (&message.header, &self.stream) else { return Ok(()) };
         let endpoints = &self.client.inner.endpoints;
-        let sender = Sender::from_header(header);
-        if std::mem::take(&mut self.is_new_stream) && !endpoints.observe(url, sender) {
+        let sender = SenderInfo::from_header(header);
+        if std::mem::take(&mut self.is_new_stream) && !endpoints.record_sender(url, sender) {
             return Err(wrong_cluster_error(endpoints, url, Outcome::Absent));
         }
         if endpoints.follow_leader_hint(sender) {
-            self.client.inner.clock.observe(header.log_time_ms, BootInstant::now());
+            self.client.inner.clock.record_log_time(header.log_time_ms, BootInstant::now());
         }
         Ok(())
     }
@@ -268,23 +273,23 @@ impl Changes {
             let revision = now.header.map(|h| h.revision).ok_or_else(|| Error::incomplete_response("header"))?;
             self.options.from = From::Revision(revision + 1);
         }
-        let Some((chosen, in_use)) = self.client.inner.endpoints.choose_for(Purpose::Watch, &self.tried) else {
+        let Some((chosen, in_use)) = self.client.inner.endpoints.choose_for_purpose(Purpose::Watch, &self.tried) else {
             tokio::time::sleep(self.backoff.next_delay(None)).await;
             self.tried.clear();
             return Ok(());
         };
         self.tried.push(chosen.url.clone());
         let endpoints = &self.client.inner.endpoints;
-        let checked = identity::verify_cluster(endpoints, &chosen, limits::OPEN_TIMEOUT).await;
+        let checked = identity::verify_cluster(endpoints, &chosen, limits::STREAM_OPEN_TIMEOUT).await;
         if !matches!(checked, Ok(true)) {
             endpoints.failed(&chosen.url);
             return Err(checked.err().unwrap_or_else(|| wrong_cluster_error(endpoints, &chosen.url, Outcome::Absent)));
         }
         let mut service = EventServiceClient::new(chosen.channel).max_decoding_message_size(pipe::limits::ANSWER_BYTES);
-        let request = self.request();
+        let request = self.build_watch_request();
         self.access_token = self.client.inner.endpoints.token();
         let opening = with_task_token(self.access_token.clone(), async { service.watch_events(signed(request)).await });
-        let opened = tokio::time::timeout(limits::OPEN_TIMEOUT, opening).await;
+        let opened = tokio::time::timeout(limits::STREAM_OPEN_TIMEOUT, opening).await;
         let failed = match opened {
             Ok(Ok(response)) => {
                 self.stream = Some((chosen.url, response.into_inner(), in_use));
@@ -293,7 +298,7 @@ impl Changes {
             }
             Ok(Err(status)) => Error::from_status(&status),
             Err(_) => {
-                let message = format!("{} did not answer within {:?}", chosen.url, limits::OPEN_TIMEOUT);
+                let message = format!("{} did not answer within {:?}", chosen.url, limits::STREAM_OPEN_TIMEOUT);
                 Error::own(reason::DEADLINE_PASSED, Code::DeadlineExceeded, Outcome::Absent, message)
             }
         };
@@ -301,7 +306,7 @@ impl Changes {
         Err(failed)
     }
 
-    fn request(&self) -> WatchEventsRequest {
+    fn build_watch_request(&self) -> WatchEventsRequest {
         let mut request = WatchEventsRequest {
             parent: self.options.parent.clone(),
             selector: self.options.selector.clone(),

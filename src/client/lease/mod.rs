@@ -38,10 +38,10 @@ mod limits {
     pub(super) const CLOCK_DRIFT_DIVISOR: u32 = 100;
     /// The renewal interval for a lease whose job is gone, for example because its host restarted. These renewals only
     /// serve to find out when the lease ends.
-    pub(super) const INTERRUPTED_RENEW_INTERVAL: Duration = Duration::from_secs(5);
+    pub(super) const INTERRUPTED_JOB_RENEW_INTERVAL: Duration = Duration::from_secs(5);
     /// The number of leading bytes of a lease secret that identify the cluster that it is for. The remaining 192 bits
     /// are random.
-    pub(super) const CLUSTER_PREFIX_BYTES: usize = 8;
+    pub(super) const SECRET_CLUSTER_PREFIX_BYTES: usize = 8;
 }
 
 /// The secret that proves ownership of a lease. Its `Debug` output is redacted, so it does not end up in logs.
@@ -62,8 +62,8 @@ impl Secret {
     pub fn random_of(cluster: &str) -> Self {
         let mut secret = Self::random();
         if !cluster.is_empty() {
-            secret.0[..limits::CLUSTER_PREFIX_BYTES]
-                .copy_from_slice(&Sha256::digest(cluster)[..limits::CLUSTER_PREFIX_BYTES]);
+            secret.0[..limits::SECRET_CLUSTER_PREFIX_BYTES]
+                .copy_from_slice(&Sha256::digest(cluster)[..limits::SECRET_CLUSTER_PREFIX_BYTES]);
         }
         secret
     }
@@ -74,13 +74,14 @@ impl Secret {
     /// cluster, and a cluster that was restored from a backup has a new id.
     pub fn is_of(&self, cluster: &str) -> bool {
         !cluster.is_empty()
-            && self.0[..limits::CLUSTER_PREFIX_BYTES] == Sha256::digest(cluster)[..limits::CLUSTER_PREFIX_BYTES]
+            && self.0[..limits::SECRET_CLUSTER_PREFIX_BYTES]
+                == Sha256::digest(cluster)[..limits::SECRET_CLUSTER_PREFIX_BYTES]
     }
 
     /// Returns `true` if both secrets were generated for the same cluster. As with [`Secret::is_of`], `false` is
     /// inconclusive.
     pub fn is_beside(&self, other: &Self) -> bool {
-        self.0[..limits::CLUSTER_PREFIX_BYTES] == other.0[..limits::CLUSTER_PREFIX_BYTES]
+        self.0[..limits::SECRET_CLUSTER_PREFIX_BYTES] == other.0[..limits::SECRET_CLUSTER_PREFIX_BYTES]
     }
 
     /// Returns `true` if this secret comes from [`Client::visit`](crate::Client::visit), so that it gives access to a
@@ -244,7 +245,7 @@ impl HeldLease {
     fn apply_renewal(&self, result: &v1::RenewalResult, sent: BootInstant, now: BootInstant) -> bool {
         if result.interrupted {
             // The renewal was refused, but this client still has to return the worker.
-            *self.renew_at.lock() = now.after(limits::INTERRUPTED_RENEW_INTERVAL);
+            *self.renew_at.lock() = now.after(limits::INTERRUPTED_JOB_RENEW_INTERVAL);
             self.standing.send_if_modified(|standing| {
                 standing.held_until = None;
                 !std::mem::replace(&mut standing.interrupted, true)
@@ -252,7 +253,7 @@ impl HeldLease {
             return false;
         }
         if !result.refused.is_empty() {
-            self.end(&result.refused, &result.detail);
+            self.mark_ended(&result.refused, &result.detail);
             return true;
         }
         let granted = duration_from_proto(result.granted);
@@ -270,7 +271,7 @@ impl HeldLease {
         false
     }
 
-    fn end(&self, reason: &str, detail: &str) {
+    fn mark_ended(&self, reason: &str, detail: &str) {
         self.standing.send_if_modified(|standing| {
             let first = standing.ended.is_none();
             if first {
@@ -320,7 +321,7 @@ impl LeaseTable {
         let lease = Lease { status_receiver: held.standing.subscribe(), held: Arc::clone(&held) };
         let older = self.table.lock().insert(held.key.worker.clone(), held);
         if let Some(older) = older {
-            older.end("STALE_LEASE", "this client has since acquired a newer lease of the worker");
+            older.mark_ended("STALE_LEASE", "this client has since acquired a newer lease of the worker");
         }
         lease
     }
@@ -336,17 +337,17 @@ impl LeaseTable {
         if table.get(worker).is_some_and(|held| held.key.epoch == epoch)
             && let Some(held) = table.remove(worker)
         {
-            held.end(reason, detail);
+            held.mark_ended(reason, detail);
         }
     }
 
     /// Returns the time until the first of `leases` may expire, or `None` if no expiry time is known for any of them.
-    fn shortest_remaining(leases: &[Arc<HeldLease>]) -> Option<Duration> {
+    fn time_until_first_expiry(leases: &[Arc<HeldLease>]) -> Option<Duration> {
         let now = BootInstant::now();
         leases.iter().filter_map(|held| held.standing.borrow().held_until).map(|until| until.left(now)).min()
     }
 
-    fn all(&self) -> Vec<Arc<HeldLease>> {
+    fn snapshot(&self) -> Vec<Arc<HeldLease>> {
         self.table.lock().values().cloned().collect()
     }
 }

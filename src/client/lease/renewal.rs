@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::{HeldLease, Lease, LeaseKey, LeaseTable, duration_to_proto};
-use crate::client::{Client, Inner};
+use crate::client::{Client, ClientInner};
 use crate::clock::BootInstant;
 use crate::error::{Error, reason};
 use crate::retry::{Answered, Patience};
@@ -35,7 +35,7 @@ mod limits {
     /// The minimum timeout of one attempt to renew leases, which has to allow for a Raft commit.
     pub(super) const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(300);
     /// The delay before retrying a renewal that got no response.
-    pub(super) const RETRY_DELAY: Duration = Duration::from_millis(200);
+    pub(super) const RENEWAL_RETRY_DELAY: Duration = Duration::from_millis(200);
     /// The longest time that the renewal task sleeps before reading `CLOCK_BOOTTIME` again, so that it soon notices
     /// time that passed while the machine was suspended.
     pub(super) const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -76,17 +76,18 @@ impl Client {
     /// Fails if no replica responds, and returns `INVALID_FIELD` if `ttl` is too long. A refused renewal is not an
     /// error: check the `refused` field of the result.
     pub async fn renew(&self, key: &LeaseKey, ttl: Option<Duration>) -> Result<RenewalResult, Error> {
-        let mut renewal = renewal_of(key);
+        let mut renewal = renewal_for_lease(key);
         renewal.ttl = ttl.map(|ttl| duration_to_proto("ttl", ttl)).transpose()?;
         let answered = self.send_renewals(vec![renewal], None).await?;
         answered.answer.results.into_iter().next().ok_or_else(|| Error::incomplete_response("result"))
     }
 
     /// Renews `leases` immediately and updates their status, just as the background task would.
-    pub(crate) async fn renew_held(&self, leases: &[Lease]) -> Result<(), Error> {
-        let answered = self.send_renewals(leases.iter().map(|lease| renewal_of(lease.key())).collect(), None).await?;
+    pub(crate) async fn renew_leases_now(&self, leases: &[Lease]) -> Result<(), Error> {
+        let answered =
+            self.send_renewals(leases.iter().map(|lease| renewal_for_lease(lease.key())).collect(), None).await?;
         let held: Vec<_> = leases.iter().map(|lease| Arc::clone(&lease.held)).collect();
-        self.apply_results(&held, &answered);
+        self.apply_renewal_results(&held, &answered);
         Ok(())
     }
 
@@ -105,7 +106,7 @@ impl Client {
         self.ask_with(patience, RenewLeasesRequest { renewals }).await
     }
 
-    fn apply_results(&self, leases: &[Arc<HeldLease>], answered: &Answered<RenewLeasesResponse>) {
+    fn apply_renewal_results(&self, leases: &[Arc<HeldLease>], answered: &Answered<RenewLeasesResponse>) {
         let now = BootInstant::now();
         for (held, result) in leases.iter().zip(&answered.answer.results) {
             if result.epoch == held.key.epoch && held.apply_renewal(result, answered.sent, now) {
@@ -117,15 +118,15 @@ impl Client {
     }
 }
 
-fn renewal_of(key: &LeaseKey) -> Renewal {
+fn renewal_for_lease(key: &LeaseKey) -> Renewal {
     Renewal { worker: key.worker.to_string(), epoch: key.epoch, secret: key.secret.bytes().to_vec(), ttl: None }
 }
 
-async fn renewal_loop(client: Weak<Inner>, added: Arc<Notify>, closed: CancellationToken) {
+async fn renewal_loop(client: Weak<ClientInner>, added: Arc<Notify>, closed: CancellationToken) {
     loop {
         let due = {
             let Some(inner) = client.upgrade() else { return };
-            inner.leases.all().iter().map(|held| *held.renew_at.lock()).min()
+            inner.leases.snapshot().iter().map(|held| *held.renew_at.lock()).min()
         };
         tokio::select! {
             () = closed.cancelled() => return,
@@ -133,7 +134,7 @@ async fn renewal_loop(client: Weak<Inner>, added: Arc<Notify>, closed: Cancellat
             () = sleep_until(due) => {}
         }
         let Some(inner) = client.upgrade() else { return };
-        renew_once(&Client::from_inner(inner)).await;
+        renew_all_leases_once(&Client::from_inner(inner)).await;
     }
 }
 
@@ -150,14 +151,14 @@ async fn sleep_until(due: Option<BootInstant>) {
     }
 }
 
-async fn renew_once(client: &Client) {
-    for leases in client.inner.leases.all().chunks(limits::MAX_LEASES_PER_CALL) {
-        let renewals = leases.iter().map(|held| renewal_of(&held.key)).collect();
-        match client.send_renewals(renewals, LeaseTable::shortest_remaining(leases)).await {
-            Ok(answered) => client.apply_results(leases, &answered),
+async fn renew_all_leases_once(client: &Client) {
+    for leases in client.inner.leases.snapshot().chunks(limits::MAX_LEASES_PER_CALL) {
+        let renewals = leases.iter().map(|held| renewal_for_lease(&held.key)).collect();
+        match client.send_renewals(renewals, LeaseTable::time_until_first_expiry(leases)).await {
+            Ok(answered) => client.apply_renewal_results(leases, &answered),
             Err(error) => {
                 tracing::warn!(%error, leases = leases.len(), "renewal failed; trying again");
-                let retry_at = BootInstant::now().after(limits::RETRY_DELAY);
+                let retry_at = BootInstant::now().after(limits::RENEWAL_RETRY_DELAY);
                 for held in leases {
                     *held.renew_at.lock() = retry_at;
                 }
