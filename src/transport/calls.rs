@@ -73,12 +73,12 @@ pub enum Standing {
 
 /// A stream that multiplexes calls of type `C` with responses of type `A`. Once this handle is dropped, the stream ends
 /// after its last response.
-pub struct CallStream<C, A>(Arc<Mutex<Shared<C, A>>>);
+pub struct CallStream<C, A>(Arc<Mutex<CallStreamState<C, A>>>);
 
 /// A stream of the outgoing messages of a [`CallStream`], each of which is a batch of calls.
-pub struct Batches<C, A>(Arc<Mutex<Shared<C, A>>>);
+pub struct Batches<C, A>(Arc<Mutex<CallStreamState<C, A>>>);
 
-struct Shared<C, A> {
+struct CallStreamState<C, A> {
     rules: Rules,
     /// The callers that are waiting for a response, keyed by the numeric tag that identifies each call.
     callers: HashMap<u64, oneshot::Sender<Result<A, Unanswered>>>,
@@ -104,12 +104,13 @@ impl<C: Send + 'static, A: Send + 'static> CallStream<C, A> {
         S: Stream<Item = Result<Vec<(u64, A)>, Status>> + Send + Unpin,
     {
         let (callers, queue, last_tag, sender, yielded, closed, ended) = Default::default();
-        let shared = Arc::new(Mutex::new(Shared { rules, callers, queue, last_tag, sender, yielded, closed, ended }));
+        let shared =
+            Arc::new(Mutex::new(CallStreamState { rules, callers, queue, last_tag, sender, yielded, closed, ended }));
         let opening = open(Batches(Arc::clone(&shared)));
         // Create the guard before spawning, because a runtime that is shutting down may drop the task without polling
         // it.
         let why = Unanswered::Unsent(Status::unavailable("the runtime that carried the stream was shut down"));
-        let mut end = EndGuard { shared: Arc::clone(&shared), why };
+        let mut end = FailPendingCallsGuard { shared: Arc::clone(&shared), why };
         tokio::spawn(async move {
             end.why = match opening.await {
                 Ok(answers) => Unanswered::Unsent(deliver_responses(answers, &end.shared, rules.idle).await),
@@ -162,7 +163,7 @@ impl<C, A> Drop for CallStream<C, A> {
     }
 }
 
-impl<C, A> Shared<C, A> {
+impl<C, A> CallStreamState<C, A> {
     fn wake(&mut self) {
         if let Some(waker) = self.sender.take() {
             waker.wake();
@@ -219,7 +220,7 @@ impl<C, A> Stream for Batches<C, A> {
 /// Delivers responses to their callers until the stream ends, and returns the reason why it ended.
 async fn deliver_responses<C, A>(
     mut messages: impl Stream<Item = Result<Vec<(u64, A)>, Status>> + Unpin,
-    shared: &Mutex<Shared<C, A>>,
+    shared: &Mutex<CallStreamState<C, A>>,
     idle: Option<Duration>,
 ) -> Status {
     let mut answered = Vec::new();
@@ -254,13 +255,13 @@ async fn deliver_responses<C, A>(
 }
 
 /// A guard that fails all pending calls when it is dropped, including when the runtime shuts down.
-struct EndGuard<C, A> {
-    shared: Arc<Mutex<Shared<C, A>>>,
+struct FailPendingCallsGuard<C, A> {
+    shared: Arc<Mutex<CallStreamState<C, A>>>,
     /// The error to report for calls that were not sent.
     why: Unanswered,
 }
 
-impl<C, A> Drop for EndGuard<C, A> {
+impl<C, A> Drop for FailPendingCallsGuard<C, A> {
     fn drop(&mut self) {
         let (callers, first_unsent) = {
             let mut shared = self.shared.lock();

@@ -79,12 +79,12 @@ impl Dialer {
         Ok(Self { tls: ReloadingFiles::fixed(ClientTls::trusting(&PemFile::from_text(name, ca))?), or_plain: false })
     }
 
-    /// Creates a dialer for mutual TLS with other replicas. If `or_plain` is `true`, it falls back to plaintext for a
-    /// replica that does not speak TLS yet, but never after a certificate was rejected.
+    /// Creates a dialer for mutual TLS with other replicas. If `allow_plaintext` is `true`, it falls back to plaintext
+    /// for a replica that does not speak TLS yet, but never after a certificate was rejected.
     ///
     /// # Errors
     /// Fails if the files cannot be read or do not match each other.
-    pub fn to_replicas(files: &ReplicaFiles, or_plain: bool) -> Result<Self, TlsError> {
+    pub fn to_replicas(files: &ReplicaFiles, allow_plaintext: bool) -> Result<Self, TlsError> {
         let name = files.server_name()?;
         let files = ReloadingFiles::open(files.paths(), move |contents, previous: Option<&ClientTls>| {
             let (identity, roots) =
@@ -99,7 +99,7 @@ impl Dialer {
             );
             Ok(ClientTls { config, client_chain, name: Some(name.clone()), trust: Some(trust) })
         })?;
-        Ok(Self { tls: files, or_plain })
+        Ok(Self { tls: files, or_plain: allow_plaintext })
     }
 
     /// Creates a dialer that accepts only the certificate with this fingerprint, regardless of its issuer, names and
@@ -117,13 +117,14 @@ impl Dialer {
         }
     }
 
-    /// Returns a channel to `endpoint` that connects on first use. `limit` is the TCP connect timeout. Do not set a
-    /// connect timeout on the endpoint itself, because callers could not tell from its error that no request was sent.
-    pub fn connect(&self, endpoint: &Endpoint, limit: Duration) -> Channel {
+    /// Returns a channel to `endpoint` that connects on first use. `connect_timeout` is the TCP connect timeout. Do not
+    /// set a connect timeout on the endpoint itself, because callers could not tell from its error that no request was
+    /// sent.
+    pub fn connect(&self, endpoint: &Endpoint, connect_timeout: Duration) -> Channel {
         let dialer = self.clone();
         endpoint.connect_with_connector_lazy(service_fn(move |uri: Uri| {
             let dialer = dialer.clone();
-            async move { dialer.dial(uri, limit).await.map(TokioIo::new) }
+            async move { dialer.dial(uri, connect_timeout).await.map(TokioIo::new) }
         }))
     }
 
@@ -143,12 +144,12 @@ impl Dialer {
     ///
     /// # Errors
     /// Returns a human-readable description of the failure.
-    pub(crate) async fn dial(&self, uri: Uri, limit: Duration) -> Result<Connection, DialError> {
+    pub(crate) async fn dial(&self, uri: Uri, connect_timeout: Duration) -> Result<Connection, DialError> {
         let side = self.tls.current().await;
-        let stream = connect_tcp(&uri, limit).await?;
+        let stream = connect_tcp(&uri, connect_timeout).await?;
         match side.handshake(&uri, stream).await {
             Err(error) if self.or_plain && error.kind == DialErrorKind::NotTls => {
-                connect_tcp(&uri, limit).await.map(Connection::plain)
+                connect_tcp(&uri, connect_timeout).await.map(Connection::plain)
             }
             Err(error) if error.kind == DialErrorKind::CertificateRejected => {
                 Err(error.with_reload_error(self.refused()))
@@ -160,8 +161,8 @@ impl Dialer {
 
 /// Returns a client channel to `endpoint`, which uses TLS like [`Dialer::connect`] if `dialer` is given and plaintext
 /// otherwise. A request's headers and message are sent in one write.
-pub fn connect(endpoint: &Endpoint, dialer: Option<&Dialer>, limit: Duration) -> Channel {
-    connect_with_guard(endpoint, dialer, limit, || ())
+pub fn connect(endpoint: &Endpoint, dialer: Option<&Dialer>, connect_timeout: Duration) -> Channel {
+    connect_with_guard(endpoint, dialer, connect_timeout, || ())
 }
 
 /// Like [`connect`], but calls `guard` for every connection that the channel opens, and drops the result when that
@@ -170,7 +171,7 @@ pub fn connect(endpoint: &Endpoint, dialer: Option<&Dialer>, limit: Duration) ->
 pub fn connect_with_guard<G: Send + Unpin + 'static>(
     endpoint: &Endpoint,
     dialer: Option<&Dialer>,
-    limit: Duration,
+    connect_timeout: Duration,
     guard: impl Fn() -> G + Send + 'static,
 ) -> Channel {
     let dialer = dialer.cloned();
@@ -180,8 +181,8 @@ pub fn connect_with_guard<G: Send + Unpin + 'static>(
         let guard = guard();
         async move {
             let connection = match dialer {
-                Some(dialer) => dialer.dial(uri, limit).await?,
-                None => connect_tcp(&uri, limit).await.map(Connection::plain)?,
+                Some(dialer) => dialer.dial(uri, connect_timeout).await?,
+                None => connect_tcp(&uri, connect_timeout).await.map(Connection::plain)?,
             };
             // The connection owns this closure, and with it the guard.
             let expects_more = move || {
@@ -240,11 +241,11 @@ fn server_name_from_uri(uri: &Uri) -> Result<ServerName<'static>, DialError> {
 }
 
 /// Opens a TCP connection in the same way as tonic.
-async fn connect_tcp(uri: &Uri, limit: Duration) -> Result<TcpStream, DialError> {
+async fn connect_tcp(uri: &Uri, connect_timeout: Duration) -> Result<TcpStream, DialError> {
     let mut connector = HttpConnector::new();
     connector.enforce_http(false);
     connector.set_nodelay(true);
-    connector.set_connect_timeout(Some(limit));
+    connector.set_connect_timeout(Some(connect_timeout));
     connector.oneshot(uri.clone()).await.map(TokioIo::into_inner).map_err(|error| {
         let mut message = error.to_string();
         let mut cause = std::error::Error::source(&error);
@@ -282,8 +283,8 @@ enum DialErrorKind {
 
 impl DialError {
     /// Appends the error from reloading the certificate files, if any, because it may be the cause of this one.
-    fn with_reload_error(mut self, refused: Option<TlsError>) -> Self {
-        if let Some(why) = refused {
+    fn with_reload_error(mut self, reload_error: Option<TlsError>) -> Self {
+        if let Some(why) = reload_error {
             self.message = format!("{}; the updated certificate files could not be loaded: {why}", self.message);
         }
         self

@@ -24,12 +24,12 @@ use crate::{ReplicaFiles, TlsError, error_messages, provider};
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A function that builds a value from the files' contents and the previous value, if any.
-type BuildFn<T> = Box<dyn Fn(&[PemFile], Option<&T>) -> Result<T, TlsError> + Send + Sync>;
+type BuildFromFilesFn<T> = Box<dyn Fn(&[PemFile], Option<&T>) -> Result<T, TlsError> + Send + Sync>;
 
 /// A value that is built from files and rebuilt when they change.
 pub(crate) struct ReloadingFiles<T> {
     paths: Vec<PathBuf>,
-    make: BuildFn<T>,
+    make: BuildFromFilesFn<T>,
     value: ArcSwap<T>,
     reload_state: Mutex<ReloadState>,
     /// Held during a reload. On a slow file system the next reload may be due before this one ends, and the older one
@@ -54,16 +54,17 @@ impl<T: Send + Sync + 'static> ReloadingFiles<T> {
         paths: Vec<PathBuf>,
         make: impl Fn(&[PemFile], Option<&T>) -> Result<T, TlsError> + Send + Sync + 'static,
     ) -> Result<Arc<Self>, TlsError> {
-        let contents = read(&paths)?;
+        let contents = read_pem_files(&paths)?;
         let value = ArcSwap::from_pointee(make(&contents, None)?);
-        let reload_state = Mutex::new(ReloadState { at: Instant::now(), hash: hash(&contents), problem: None });
+        let reload_state =
+            Mutex::new(ReloadState { at: Instant::now(), hash: hash_contents(&contents), problem: None });
         Ok(Arc::new(Self { paths, make: Box::new(make), value, reload_state, reload_lock: Mutex::default() }))
     }
 
     /// Wraps a constant value that is not backed by any file.
     pub(crate) fn fixed(value: T) -> Arc<Self> {
         let reload_state = Mutex::new(ReloadState { at: Instant::now(), hash: [0; 32], problem: None });
-        let make: BuildFn<T> = Box::new(|_, _| Err(TlsError("there are no files".to_owned())));
+        let make: BuildFromFilesFn<T> = Box::new(|_, _| Err(TlsError("there are no files".to_owned())));
         let value = ArcSwap::from_pointee(value);
         let reload_lock = Mutex::default();
         Arc::new(Self { paths: Vec::new(), make, value, reload_state, reload_lock })
@@ -104,8 +105,8 @@ impl<T: Send + Sync + 'static> ReloadingFiles<T> {
     fn reload(&self) {
         let Some(_guard) = self.reload_lock.try_lock() else { return };
         let previous = self.reload_state.lock().hash;
-        let found = read(&self.paths).and_then(|contents| {
-            let hash = hash(&contents);
+        let found = read_pem_files(&self.paths).and_then(|contents| {
+            let hash = hash_contents(&contents);
             if hash == previous {
                 return Ok(None);
             }
@@ -142,7 +143,9 @@ impl ReplicaFiles {
 
     pub(crate) fn server_name(&self) -> Result<ServerName<'static>, TlsError> {
         let name = ServerName::try_from(self.name.clone());
-        name.map_err(|error| TlsError(format!("{:?} is not a valid DNS name for the replicas' certificates: {error}", self.name)))
+        name.map_err(|error| {
+            TlsError(format!("{:?} is not a valid DNS name for the replicas' certificates: {error}", self.name))
+        })
     }
 
     /// Parses and validates a replica's certificate, key and trusted CAs. `previous` is the certificate chain currently
@@ -161,7 +164,7 @@ impl ReplicaFiles {
         let [cert, key, ca] = contents else { return Err(TlsError("a replica has three files".to_owned())) };
         let identity = cert.with_key(key)?;
         let roots = trusted_cas(ca)?;
-        check_replacement(previous, &identity.cert, cert)?;
+        check_replacement_certificate(previous, &identity.cert, cert)?;
         let accepted = verify_chain(&identity.cert, &roots, UnixTime::now())
             .and_then(|()| verify_server_name(&ParsedCertificate::try_from(&identity.cert[0])?, name));
         if let Err(error) = accepted
@@ -225,7 +228,7 @@ pub(crate) fn trusted_cas(content: &PemFile) -> Result<RootCertStore, TlsError> 
 ///
 /// # Errors
 /// Fails if the chain in use is currently valid and the new one is not.
-pub(crate) fn check_replacement(
+pub(crate) fn check_replacement_certificate(
     previous: Option<&[CertificateDer<'static>]>,
     new: &[CertificateDer<'static>],
     cert: &PemFile,
@@ -242,11 +245,11 @@ pub(crate) fn check_replacement(
     }
 }
 
-fn read(paths: &[PathBuf]) -> Result<Vec<PemFile>, TlsError> {
+fn read_pem_files(paths: &[PathBuf]) -> Result<Vec<PemFile>, TlsError> {
     paths.iter().map(|path| PemFile::read(path)).collect()
 }
 
-fn hash(contents: &[PemFile]) -> [u8; 32] {
+fn hash_contents(contents: &[PemFile]) -> [u8; 32] {
     let mut hash = Sha256::new();
     for content in contents {
         hash.update((content.bytes.len() as u64).to_be_bytes());

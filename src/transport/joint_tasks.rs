@@ -29,10 +29,10 @@ use tokio::task::coop::has_budget_remaining;
 /// An executor that runs its futures in a single task, on the runtime where the first one is spawned. Clones share that
 /// task.
 #[derive(Clone, Default)]
-pub struct JointTasks(Arc<Shared>);
+pub struct JointTasks(Arc<ExecutorState>);
 
 #[derive(Default)]
-struct Shared {
+struct ExecutorState {
     added: Mutex<SpawnedFutures>,
     /// The scheduling state of the task: `IDLE`, `RUNNING` or `WOKEN`.
     state: AtomicU8,
@@ -58,7 +58,7 @@ const RUNNING: u8 = 1;
 /// The task has been woken and has work to do.
 const WOKEN: u8 = 2;
 
-impl Wake for Shared {
+impl Wake for ExecutorState {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
@@ -81,7 +81,12 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for JointTasks {
             self.0.wake_by_ref();
         } else {
             let waker = Waker::from(Arc::clone(&self.0));
-            tokio::spawn(Driver { shared: Arc::clone(&self.0), waker, futures: FuturesUnordered::new(), ended: false });
+            tokio::spawn(ExecutorTask {
+                shared: Arc::clone(&self.0),
+                waker,
+                futures: FuturesUnordered::new(),
+                ended: false,
+            });
         }
     }
 }
@@ -130,8 +135,8 @@ impl Future for JointFuture {
 }
 
 /// The single runtime task that polls all the futures spawned on a [`JointTasks`] executor.
-struct Driver {
-    shared: Arc<Shared>,
+struct ExecutorTask {
+    shared: Arc<ExecutorState>,
     /// The waker that is passed to the futures, which schedules this task to poll them again.
     waker: Waker,
     futures: FuturesUnordered<JointFuture>,
@@ -139,7 +144,7 @@ struct Driver {
     ended: bool,
 }
 
-impl Driver {
+impl ExecutorTask {
     /// Polls all runnable futures. Returns `Ready` once no futures are left.
     fn run(&mut self) -> Poll<()> {
         let mut cx = Context::from_waker(&self.waker);
@@ -157,7 +162,7 @@ impl Driver {
     }
 }
 
-impl Future for Driver {
+impl Future for ExecutorTask {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
@@ -180,7 +185,7 @@ impl Future for Driver {
     }
 }
 
-impl Drop for Driver {
+impl Drop for ExecutorTask {
     fn drop(&mut self) {
         if self.ended {
             return;

@@ -29,7 +29,7 @@ use tokio_rustls::{TlsAcceptor, TlsStream};
 use tokio_util::either::Either;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-use crate::files::{ReloadingFiles, check_replacement};
+use crate::files::{ReloadingFiles, check_replacement_certificate};
 use crate::pem_file::PemFile;
 use crate::{ReplicaFiles, TLS_ONLY_MESSAGE, TlsError, error_messages, provider};
 
@@ -45,7 +45,7 @@ mod limits {
     /// The delay after `accept` fails, for example because too many files are open.
     pub(super) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
     /// How long a plaintext client is given to read why it was rejected.
-    pub(super) const REJECTION_TIMEOUT: Duration = Duration::from_secs(1);
+    pub(super) const PLAINTEXT_REJECTION_TIMEOUT: Duration = Duration::from_secs(1);
     /// The minimum interval between log messages about rejected connections on one port, since clients retry
     /// repeatedly.
     pub(super) const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -58,7 +58,7 @@ mod limits {
 pub const CANCELLED_CALLS: usize = 1_024;
 
 /// The first byte of every TLS connection, which is the content type of a handshake record.
-const HANDSHAKE_RECORD: u8 = 0x16;
+const TLS_HANDSHAKE_RECORD_TYPE: u8 = 0x16;
 
 /// The application protocol that a port serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -126,7 +126,11 @@ impl Door {
             vec![cert.to_path_buf(), key.to_path_buf()],
             move |contents, previous: Option<&ServerTls>| {
                 let identity = contents[0].with_key(&contents[1])?;
-                check_replacement(previous.map(|previous| &previous.chain[..]), &identity.cert, &contents[0])?;
+                check_replacement_certificate(
+                    previous.map(|previous| &previous.chain[..]),
+                    &identity.cert,
+                    &contents[0],
+                )?;
                 // Allow TLS 1.2, because proxies and monitoring tools may not support 1.3.
                 Ok(ServerTls::without_client_auth(identity, &[&TLS13, &TLS12], protocol))
             },
@@ -247,7 +251,7 @@ impl Door {
             // A connection that closes without sending anything is a port check.
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        if first[0] != HANDSHAKE_RECORD {
+        if first[0] != TLS_HANDSHAKE_RECORD_TYPE {
             if self.also_plain {
                 return Ok(self.plain(stream));
             }
@@ -279,15 +283,15 @@ impl Door {
     }
 
     /// Logs why a connection was rejected, unless another rejection was logged recently.
-    fn log_rejection(&self, from: std::net::SocketAddr, why: &io::Error) {
+    fn log_rejection(&self, from: std::net::SocketAddr, reason: &io::Error) {
         // Port checks end with these errors and are not worth logging.
-        if matches!(why.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset) {
+        if matches!(reason.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset) {
             return;
         }
         let mut rejection_logged_at = self.rejection_logged_at.lock();
         if rejection_logged_at.is_none_or(|at| at.elapsed() >= limits::REJECTION_LOG_INTERVAL) {
             *rejection_logged_at = Some(Instant::now());
-            tracing::warn!(%from, %why, "a connection was refused; further refusals are not logged for a minute");
+            tracing::warn!(%from, why = %reason, "a connection was refused; further refusals are not logged for a minute");
         }
     }
 }
@@ -332,22 +336,30 @@ async fn reject_plaintext(mut stream: TcpStream) {
         tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
     };
     // Ignore errors, because the client may not read the response.
-    let _ = tokio::time::timeout(limits::REJECTION_TIMEOUT, rejection).await;
+    let _ = tokio::time::timeout(limits::PLAINTEXT_REJECTION_TIMEOUT, rejection).await;
 }
 
 /// Builds an HTTP/2 SETTINGS frame followed by a GOAWAY with `INADEQUATE_SECURITY`, which tells the client that none of
 /// its calls were started.
-fn http2_goaway_frames(why: &str) -> Vec<u8> {
+fn http2_goaway_frames(reason: &str) -> Vec<u8> {
     const EMPTY_SETTINGS_FRAME: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
-    const GOAWAY_TYPE_FLAGS_STREAM: [u8; 6] = [7, 0, 0, 0, 0, 0];
-    const LAST_STREAM_AND_CODE: [u8; 8] = [0, 0, 0, 0, 0, 0, 0, 0xc];
-    let length = u32::try_from(LAST_STREAM_AND_CODE.len() + why.len()).expect("a few words").to_be_bytes();
-    [&EMPTY_SETTINGS_FRAME[..], &length[1..], &GOAWAY_TYPE_FLAGS_STREAM, &LAST_STREAM_AND_CODE, why.as_bytes()].concat()
+    const GOAWAY_HEADER_AFTER_LENGTH: [u8; 6] = [7, 0, 0, 0, 0, 0];
+    const GOAWAY_LAST_STREAM_AND_ERROR_CODE: [u8; 8] = [0, 0, 0, 0, 0, 0, 0, 0xc];
+    let length =
+        u32::try_from(GOAWAY_LAST_STREAM_AND_ERROR_CODE.len() + reason.len()).expect("a few words").to_be_bytes();
+    [
+        &EMPTY_SETTINGS_FRAME[..],
+        &length[1..],
+        &GOAWAY_HEADER_AFTER_LENGTH,
+        &GOAWAY_LAST_STREAM_AND_ERROR_CODE,
+        reason.as_bytes(),
+    ]
+    .concat()
 }
 
-fn http1_bad_request(why: &str) -> Vec<u8> {
+fn http1_bad_request(reason: &str) -> Vec<u8> {
     let head = "HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Type: text/plain\r\n";
-    let text = format!("{why}. In a browser or curl, use an https:// address\n");
+    let text = format!("{reason}. In a browser or curl, use an https:// address\n");
     format!("{head}Content-Length: {}\r\n\r\n{text}", text.len()).into_bytes()
 }
 

@@ -79,7 +79,7 @@ pub fn ca(validity: Validity) -> Result<Pair, TlsError> {
     validity.apply(&mut params);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let cert = params.self_signed(&key).map_err(generation_error)?;
+    let cert = params.self_signed(&key).map_err(certificate_generation_error)?;
     Ok(Pair { cert: cert.pem(), key: key.serialize_pem() })
 }
 
@@ -89,7 +89,7 @@ pub fn ca(validity: Validity) -> Result<Pair, TlsError> {
 /// # Errors
 /// Fails if a host is invalid, the CA has expired, or the CA's key does not match its certificate.
 pub fn replica(ca: &Pair, hosts: &[String], name: &str, validity: Validity) -> Result<Pair, TlsError> {
-    if let Some(wrong) = hosts.iter().find(|host| !is_host(host)) {
+    if let Some(wrong) = hosts.iter().find(|host| !is_valid_host(host)) {
         return Err(TlsError(format!("{wrong:?} is not a valid host name or IP address")));
     }
     let authority = PemFile::from_text(Path::new("ca.pem"), &ca.cert);
@@ -103,7 +103,7 @@ pub fn replica(ca: &Pair, hosts: &[String], name: &str, validity: Validity) -> R
     })?;
     let issuer = Issuer::from_ca_cert_der(&authority.certificates()?[0], signing_key)
         .map_err(|error| authority.error_with_path(error))?;
-    let ends = describe_all(&authority)?.first().map_or(validity.until, |ca| ca.validity.until);
+    let ends = describe_certificates(&authority)?.first().map_or(validity.until, |ca| ca.validity.until);
     if ends < SystemTime::now() {
         let ended = humantime::format_rfc3339_seconds(ends);
         return Err(authority
@@ -118,7 +118,7 @@ pub fn replica(ca: &Pair, hosts: &[String], name: &str, validity: Validity) -> R
     params.use_authority_key_identifier_extension = true;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    let cert = params.signed_by(&key, &issuer).map_err(generation_error)?;
+    let cert = params.signed_by(&key, &issuer).map_err(certificate_generation_error)?;
     match verify_chain(std::slice::from_ref(cert.der()), &authority.root_store()?, UnixTime::now()) {
         Err(error) if error_messages::describe_date_error(&error).is_none() => {
             Err(TlsError("the CA's key does not match its certificate".to_owned()))
@@ -135,29 +135,29 @@ pub fn agent() -> Result<Pair, TlsError> {
     let key = new_key()?;
     let cert = certificate_params(&[AGENT_NAME.to_owned()], "Remuda agent", &key)?
         .self_signed(&key)
-        .map_err(generation_error)?;
+        .map_err(certificate_generation_error)?;
     Ok(Pair { cert: cert.pem(), key: key.serialize_pem() })
 }
 
 /// Generates an ECDSA P-256 key, which is fast for both sides and supported by every library.
 fn new_key() -> Result<KeyPair, TlsError> {
-    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(generation_error)
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(certificate_generation_error)
 }
 
 /// Returns certificate parameters whose subject is unique to `key`, because two CAs with the same name would be
 /// confused.
 fn certificate_params(names: &[String], subject: &str, key: &KeyPair) -> Result<CertificateParams, TlsError> {
-    let mut params = CertificateParams::new(names).map_err(generation_error)?;
+    let mut params = CertificateParams::new(names).map_err(certificate_generation_error)?;
     let digest: Fingerprint = Sha256::digest(key.public_key_raw()).into();
     params.distinguished_name.push(DnType::CommonName, format!("{subject} {}", hex(&digest[..4])));
     Ok(params)
 }
 
-fn generation_error(error: rcgen::Error) -> TlsError {
+fn certificate_generation_error(error: rcgen::Error) -> TlsError {
     TlsError(format!("cannot make a certificate: {error}"))
 }
 
-fn is_host(text: &str) -> bool {
+fn is_valid_host(text: &str) -> bool {
     ServerName::try_from(text.strip_prefix("*.").unwrap_or(text)).is_ok()
 }
 
@@ -184,7 +184,7 @@ pub struct Description {
 
 impl Description {
     /// Returns `true` if the certificate is a CA or self-signed, so that it can be trusted directly.
-    fn is_root(&self) -> bool {
+    fn is_trust_anchor(&self) -> bool {
         self.is_ca || self.subject == self.issuer
     }
 }
@@ -194,7 +194,7 @@ impl Description {
 /// # Errors
 /// Fails if the file cannot be read or contains no certificate.
 pub fn describe(path: &Path) -> Result<Vec<Description>, TlsError> {
-    describe_all(&PemFile::read(path)?)
+    describe_certificates(&PemFile::read(path)?)
 }
 
 /// Returns the validity period of the certificate, in `chain` or `cas`, whose expiry will make peers stop accepting
@@ -204,7 +204,8 @@ pub fn describe(path: &Path) -> Result<Vec<Description>, TlsError> {
 /// that is unknown here. Certificates off that path are ignored, such as an old cross-signature for a CA that peers now
 /// trust directly.
 pub fn accepted(chain: &[CertificateDer<'static>], cas: &[CertificateDer<'static>]) -> Option<Validity> {
-    let describe = |all: &[CertificateDer<'static>]| all.iter().map(|der| describe_one(der).ok()).collect::<Vec<_>>();
+    let describe =
+        |all: &[CertificateDer<'static>]| all.iter().map(|der| describe_certificate(der).ok()).collect::<Vec<_>>();
     let shown = describe(chain);
     let trusted = describe(cas);
     let own = shown.first()?.as_ref()?;
@@ -232,9 +233,9 @@ pub fn accepted(chain: &[CertificateDer<'static>], cas: &[CertificateDer<'static
 /// Fails if the text contains no certificate or one is damaged.
 pub fn describe_text(name: &Path, text: &str) -> Result<(Vec<Description>, Option<TlsError>), TlsError> {
     let content = PemFile::from_text(name, text);
-    let date_error = check_dates(&content.certificates()?, &[]).err();
+    let date_error = check_validity_period(&content.certificates()?, &[]).err();
     Ok((
-        describe_all(&content)?,
+        describe_certificates(&content)?,
         date_error.map(|error| content.error_with_path(error_messages::describe_handshake_error(&error))),
     ))
 }
@@ -258,22 +259,26 @@ pub fn check(cert: &Path, key: Option<&Path>, ca: Option<&Path>) -> Result<(), T
         Some(key) => content.with_key(&PemFile::read(key)?)?.cert,
         None => content.certificates()?,
     };
-    let own = describe_one(&chain[0]).map_err(|why| content.error_with_path(why))?;
-    let checked = match ca.filter(|_| !own.is_root()) {
+    let own = describe_certificate(&chain[0]).map_err(|why| content.error_with_path(why))?;
+    let checked = match ca.filter(|_| !own.is_trust_anchor()) {
         Some(ca) => {
             let ca = PemFile::read(ca)?;
-            verify_chain(&chain, &ca.root_store()?, UnixTime::now()).and(check_dates(&chain, &ca.certificates()?))
+            verify_chain(&chain, &ca.root_store()?, UnixTime::now())
+                .and(check_validity_period(&chain, &ca.certificates()?))
         }
-        None => check_dates(&chain, &[]),
+        None => check_validity_period(&chain, &[]),
     };
     checked.map_err(|error| content.error_with_path(error_messages::describe_handshake_error(&error)))
 }
 
 /// Checks that `chain` is currently within its validity period. For a file of CAs, the one that expires last counts,
 /// because an old CA may remain in the file.
-fn check_dates(chain: &[CertificateDer<'static>], cas: &[CertificateDer<'static>]) -> Result<(), rustls::Error> {
-    let all: Vec<Description> = chain.iter().filter_map(|der| describe_one(der).ok()).collect();
-    let found = if all.first().is_some_and(Description::is_root) {
+fn check_validity_period(
+    chain: &[CertificateDer<'static>],
+    cas: &[CertificateDer<'static>],
+) -> Result<(), rustls::Error> {
+    let all: Vec<Description> = chain.iter().filter_map(|der| describe_certificate(der).ok()).collect();
+    let found = if all.first().is_some_and(Description::is_trust_anchor) {
         all.iter().map(|ca| ca.validity).max_by_key(|ca| ca.until)
     } else {
         accepted(chain, cas)
@@ -291,14 +296,20 @@ fn check_dates(chain: &[CertificateDer<'static>], cas: &[CertificateDer<'static>
     Ok(())
 }
 
-fn describe_all(content: &PemFile) -> Result<Vec<Description>, TlsError> {
-    content.certificates()?.iter().map(|der| describe_one(der).map_err(|why| content.error_with_path(why))).collect()
+fn describe_certificates(content: &PemFile) -> Result<Vec<Description>, TlsError> {
+    content
+        .certificates()?
+        .iter()
+        .map(|der| describe_certificate(der).map_err(|why| content.error_with_path(why)))
+        .collect()
 }
 
-fn describe_one(der: &CertificateDer<'_>) -> Result<Description, String> {
+fn describe_certificate(der: &CertificateDer<'_>) -> Result<Description, String> {
     let (_, found) =
         x509_parser::parse_x509_certificate(der).map_err(|error| format!("cannot parse a certificate: {error}"))?;
-    let names = found.subject_alternative_name().map_err(|error| format!("cannot parse a certificate's Subject Alternative Names: {error}"))?;
+    let names = found
+        .subject_alternative_name()
+        .map_err(|error| format!("cannot parse a certificate's Subject Alternative Names: {error}"))?;
     let names = names
         .map(|names| names.value.general_names.iter().filter_map(host_from_general_name).collect())
         .unwrap_or_default();

@@ -14,7 +14,7 @@ const DASHES: &str = "-----";
 
 /// One section of a PEM file, from its `-----BEGIN` line to its `-----END` line.
 #[derive(Debug)]
-pub(crate) struct Section<'a> {
+pub(crate) struct PemSection<'a> {
     /// The line on which the section begins, counted from 1.
     pub(crate) line: usize,
     /// The section's label, such as `CERTIFICATE`.
@@ -26,7 +26,7 @@ pub(crate) struct Section<'a> {
 ///
 /// # Errors
 /// Fails if a section lacks its `-----BEGIN` or `-----END` line.
-pub(crate) fn sections(text: &str) -> Result<Vec<Section<'_>>, String> {
+pub(crate) fn parse_sections(text: &str) -> Result<Vec<PemSection<'_>>, String> {
     let mut found = Vec::new();
     let mut rest = text;
     let mut line = 1;
@@ -41,7 +41,7 @@ pub(crate) fn sections(text: &str) -> Result<Vec<Section<'_>>, String> {
         let section = rest[offset + BEGIN_MARKER.len()..].split_once(DASHES).and_then(|(label, after)| {
             let (body, after) = after.split_once(DASHES)?;
             let after = after.strip_prefix(&format!("END {label}{DASHES}"))?;
-            Some((Section { line, label, body }, after))
+            Some((PemSection { line, label, body }, after))
         });
         let (section, after) =
             section.ok_or_else(|| format!("line {line}: this BEGIN line has no matching END line"))?;
@@ -56,7 +56,7 @@ fn count_newlines(text: &str) -> usize {
     text.bytes().filter(|byte| *byte == b'\n').count()
 }
 
-impl Section<'_> {
+impl PemSection<'_> {
     /// Returns `true` if the section is encrypted with a passphrase.
     pub(crate) fn is_encrypted(&self) -> bool {
         self.label.starts_with("ENCRYPTED") || self.body.trim_start().starts_with("Proc-Type:")
@@ -90,7 +90,8 @@ mod tests {
 
     /// Returns the sections of `text` formatted as `LINE LABEL`, or the parse error.
     fn found(text: &str) -> Vec<String> {
-        let found = sections(text).map(|all| all.iter().map(|one| format!("{} {}", one.line, one.label)).collect());
+        let found =
+            parse_sections(text).map(|all| all.iter().map(|one| format!("{} {}", one.line, one.label)).collect());
         found.unwrap_or_else(|why| vec![why])
     }
 

@@ -14,11 +14,11 @@ use rustls::server::ParsedCertificate;
 use rustls::sign::{CertifiedKey, SigningKey};
 use rustls::{CertificateError, Error, RootCertStore};
 
-use crate::pem::{self, Section};
+use crate::pem::{self, PemSection};
 use crate::{TlsError, format_hints, provider};
 
 /// The size limit for a certificate or key file. A system's bundle of trusted CAs takes about a quarter of it.
-const MAX_FILE_BYTES: u64 = 1 << 20;
+const MAX_PEM_FILE_BYTES: u64 = 1 << 20;
 
 /// The content of a certificate or key file, with its path for error messages.
 pub(crate) struct PemFile {
@@ -39,9 +39,10 @@ impl PemFile {
         let error_with_path = |why: &dyn std::fmt::Display| TlsError(format!("cannot read {}: {why}", path.display()));
         let mut bytes = Vec::new();
         let file = std::fs::File::open(path).map_err(|error| error_with_path(&error))?;
-        let length = file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes).map_err(|error| error_with_path(&error))?;
-        if length as u64 > MAX_FILE_BYTES {
-            return Err(error_with_path(&format_args!("it has more than {MAX_FILE_BYTES} bytes")));
+        let length =
+            file.take(MAX_PEM_FILE_BYTES + 1).read_to_end(&mut bytes).map_err(|error| error_with_path(&error))?;
+        if length as u64 > MAX_PEM_FILE_BYTES {
+            return Err(error_with_path(&format_args!("it has more than {MAX_PEM_FILE_BYTES} bytes")));
         }
         Ok(Self { path: path.to_path_buf(), bytes })
     }
@@ -57,7 +58,8 @@ impl PemFile {
     /// Fails if there are none or one is damaged.
     pub(crate) fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, TlsError> {
         let text = self.text();
-        self.certificates_of(&self.sections(&text)?).map(|found| found.into_iter().map(|(_, der)| der).collect())
+        self.decode_certificates(&self.parse_sections(&text)?)
+            .map(|found| found.into_iter().map(|(_, der)| der).collect())
     }
 
     /// Returns the certificates in the file as a store of trusted CAs.
@@ -67,7 +69,7 @@ impl PemFile {
     pub(crate) fn root_store(&self) -> Result<RootCertStore, TlsError> {
         let mut roots = RootCertStore::empty();
         let text = self.text();
-        for (line, der) in self.certificates_of(&self.sections(&text)?)? {
+        for (line, der) in self.decode_certificates(&self.parse_sections(&text)?)? {
             roots
                 .add(der)
                 .map_err(|error| self.error_with_path(format!("line {line}: this CA cannot be used: {error}")))?;
@@ -101,9 +103,9 @@ impl PemFile {
     /// Fails if there is no key or it cannot be read.
     pub(crate) fn private_key(&self) -> Result<PrivateKeyDer<'static>, TlsError> {
         let text = self.text();
-        let sections = self.sections(&text)?;
+        let sections = self.parse_sections(&text)?;
         let found = sections.iter().find(|section| section.label.ends_with("PRIVATE KEY"));
-        let found = found.ok_or_else(|| self.missing_error(&sections, "private key"))?;
+        let found = found.ok_or_else(|| self.missing_section_error(&sections, "private key"))?;
         let file = self.path.display();
         if found.is_encrypted() {
             let why = "the key has a passphrase, which is not supported";
@@ -125,12 +127,15 @@ impl PemFile {
         String::from_utf16_lossy(&units).into()
     }
 
-    fn sections<'a>(&self, text: &'a str) -> Result<Vec<Section<'a>>, TlsError> {
-        pem::sections(text).map_err(|why| self.error_with_path(why))
+    fn parse_sections<'a>(&self, text: &'a str) -> Result<Vec<PemSection<'a>>, TlsError> {
+        pem::parse_sections(text).map_err(|why| self.error_with_path(why))
     }
 
     /// Decodes the certificates among `sections`, each with its line number.
-    fn certificates_of(&self, sections: &[Section<'_>]) -> Result<Vec<(usize, CertificateDer<'static>)>, TlsError> {
+    fn decode_certificates(
+        &self,
+        sections: &[PemSection<'_>],
+    ) -> Result<Vec<(usize, CertificateDer<'static>)>, TlsError> {
         let mut found = Vec::new();
         for section in sections {
             let command = match section.label {
@@ -159,17 +164,17 @@ impl PemFile {
                 "line {line}: `{command} -in {file} -out NEW` converts this {label} section to plain PEM certificates"
             )));
         }
-        if found.is_empty() { Err(self.missing_error(sections, "certificate")) } else { Ok(found) }
+        if found.is_empty() { Err(self.missing_section_error(sections, "certificate")) } else { Ok(found) }
     }
 
-    fn missing_error(&self, sections: &[Section<'_>], wanted: &str) -> TlsError {
+    fn missing_section_error(&self, sections: &[PemSection<'_>], wanted: &str) -> TlsError {
         let labels: Vec<&str> = sections.iter().map(|section| section.label).collect();
         self.error_with_path(format_hints::explain_missing_pem(&self.path, &self.bytes, &labels, wanted))
     }
 
     /// Returns an error about this file, prefixed with its path.
-    pub(crate) fn error_with_path(&self, why: impl std::fmt::Display) -> TlsError {
-        TlsError(format!("{}: {why}", self.path.display()))
+    pub(crate) fn error_with_path(&self, reason: impl std::fmt::Display) -> TlsError {
+        TlsError(format!("{}: {reason}", self.path.display()))
     }
 }
 
