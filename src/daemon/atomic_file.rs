@@ -135,10 +135,10 @@ pub fn folder_of(path: &Path) -> &Path {
 ///
 /// # Errors
 /// Returns any file system error. The old content is kept.
-pub fn replace(path: &Path, content: &[u8], mode: u32, synced: Durability) -> io::Result<()> {
+pub fn replace(path: &Path, content: &[u8], mode: u32, durability: Durability) -> io::Result<()> {
     // Reusing an existing file would destroy it and inherit its permissions.
     let temporary = path.with_file_name(format!(".{}", uuid::Uuid::new_v4().simple()));
-    AtomicFile { path, temporary: &temporary, mode, synced }.write(content)
+    AtomicFile { path, temporary: &temporary, mode, synced: durability }.write(content)
 }
 
 #[cfg(test)]

@@ -6,6 +6,6 @@ pub fn short_name(name: &str) -> String {
 }
 
 /// Formats a count with a noun, which gets a plural `s` unless the count is one.
-pub fn format_count(count: usize, thing: &str) -> String {
-    format!("{count} {thing}{}", if count == 1 { "" } else { "s" })
+pub fn format_count(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }

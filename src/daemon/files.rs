@@ -15,7 +15,7 @@ use crate::atomic_file::folder_of;
 
 /// The size limit for an input file. Settings, pools and leases are written by hand, so a larger file must be the wrong
 /// one.
-const MAX_FILE_BYTES: u64 = 16 << 20;
+const MAX_INPUT_FILE_BYTES: u64 = 16 << 20;
 
 /// The maximum number of symbolic links to follow in a row. The kernel has the same limit.
 const MAX_SYMLINK_DEPTH: usize = 40;
@@ -108,8 +108,8 @@ pub fn read(path: &Path) -> io::Result<String> {
 
 fn read_all(from: impl Read) -> io::Result<String> {
     let mut bytes = Vec::new();
-    if from.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)? as u64 > MAX_FILE_BYTES {
-        return Err(io::Error::other(format!("is longer than {} MiB", MAX_FILE_BYTES >> 20)));
+    if from.take(MAX_INPUT_FILE_BYTES + 1).read_to_end(&mut bytes)? as u64 > MAX_INPUT_FILE_BYTES {
+        return Err(io::Error::other(format!("is longer than {} MiB", MAX_INPUT_FILE_BYTES >> 20)));
     }
     // PowerShell writes UTF-16.
     let text = match bytes.strip_prefix(b"\xff\xfe").map(<[u8]>::as_chunks) {

@@ -18,7 +18,8 @@ pub fn explain(path: &Path, error: &io::Error) -> io::Error {
 }
 
 fn sandbox_hint(mounts: &str, path: &Path, kind: io::ErrorKind) -> Option<String> {
-    let candidates = mounts.lines().filter_map(Mount::parse).filter(|mount| path.starts_with(mount.mount_point));
+    let candidates =
+        mounts.lines().filter_map(MountInfoEntry::parse).filter(|mount| path.starts_with(mount.mount_point));
     // If several mounts share a mount point, the last one hides the others.
     let mount = candidates.max_by_key(|mount| mount.mount_point.len())?;
     let mount_point = mount.mount_point;
@@ -40,7 +41,7 @@ fn sandbox_hint(mounts: &str, path: &Path, kind: io::ErrorKind) -> Option<String
 }
 
 /// A parsed line of `/proc/self/mountinfo`.
-struct Mount<'a> {
+struct MountInfoEntry<'a> {
     /// The directory within the source file system that forms the root of this mount.
     root: &'a str,
     /// The path at which the file system is mounted.
@@ -49,15 +50,19 @@ struct Mount<'a> {
     is_read_only_bind: bool,
 }
 
-impl Mount<'_> {
-    fn parse(line: &str) -> Option<Mount<'_>> {
+impl MountInfoEntry<'_> {
+    fn parse(line: &str) -> Option<MountInfoEntry<'_>> {
         let fields: Vec<&str> = line.split(' ').collect();
         let root = fields.get(3)?;
         let mount_point = fields.get(4)?;
         let options = fields.get(5)?;
         let superblock_options = fields.last()?;
         let has = |options: &str, wanted| options.split(',').any(|option| option == wanted);
-        Some(Mount { root, mount_point, is_read_only_bind: has(options, "ro") && has(superblock_options, "rw") })
+        Some(MountInfoEntry {
+            root,
+            mount_point,
+            is_read_only_bind: has(options, "ro") && has(superblock_options, "rw"),
+        })
     }
 }
 

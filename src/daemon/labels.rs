@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 /// The maximum length of the readable part of a job key (the label that groups related jobs), chosen so that it fits in
 /// a label value together with its hash suffix.
-const MAX_NAME_LEN: usize = 50;
+const MAX_JOB_KEY_NAME_LEN: usize = 50;
 
 /// Parses the `KEY=VALUE` arguments of `flag` into a map.
 ///
@@ -21,24 +21,24 @@ pub fn parse_labels(flag: &str, pairs: &[String]) -> Result<HashMap<String, Stri
 /// Builds a job key, the label value that groups related jobs, from a readable name and a hash that makes it unique.
 /// The hash must have at least eight hex digits.
 pub fn build_job_key(name: &str, hex_hash: &str) -> String {
-    let name = sanitize(name, MAX_NAME_LEN);
+    let name = sanitize_label_value(name, MAX_JOB_KEY_NAME_LEN);
     format!("{}-{}", if name.is_empty() { "project" } else { &name }, &hex_hash[..8])
 }
 
 /// Converts arbitrary text into a valid label value.
 pub fn to_label_value(text: &str) -> String {
-    sanitize(text, 63)
+    sanitize_label_value(text, 63)
 }
 
 /// Keeps the last `max_len` characters of `text`, replacing `/` with `.` and any other character that a label forbids
 /// with `-`.
-fn sanitize(text: &str, max_len: usize) -> String {
-    let sanitize = |character: char| match character {
+fn sanitize_label_value(text: &str, max_len: usize) -> String {
+    let sanitize_label_value = |character: char| match character {
         '/' => '.',
         _ if character.is_ascii_alphanumeric() || "-_.".contains(character) => character,
         _ => '-',
     };
-    let text: String = text.chars().map(sanitize).collect();
+    let text: String = text.chars().map(sanitize_label_value).collect();
     text[text.len().saturating_sub(max_len)..].trim_matches(['-', '_', '.']).to_owned()
 }
 

@@ -22,9 +22,9 @@ mod queue;
 mod stderr;
 mod writer;
 
-use queue::Queue;
+use queue::LogQueue;
 use stderr::Stderr;
-use writer::Writer;
+use writer::LogWriter;
 
 /// The capacity of the log queue in bytes. This holds about a third of a second of a busy leader's most verbose output,
 /// or hours of output at level `info`.
@@ -32,7 +32,7 @@ const QUEUE_CAPACITY_BYTES: usize = 1 << 20;
 /// How long an exiting process waits for its last log lines to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
-static LOG: Queue = Queue::new(QUEUE_CAPACITY_BYTES);
+static LOG_QUEUE: LogQueue = LogQueue::new(QUEUE_CAPACITY_BYTES);
 /// Whether the writer thread has been started.
 static WRITER_STARTED: AtomicBool = AtomicBool::new(false);
 /// Whether this process is a long-running service, in which case user messages also go through the queue.
@@ -46,7 +46,7 @@ static IS_SERVICE: AtomicBool = AtomicBool::new(false);
 /// # Errors
 /// Fails if the thread cannot be spawned or standard error cannot be duplicated.
 pub fn start(is_service: bool) -> io::Result<()> {
-    let mut writer = Writer::new(&LOG, Stderr::open(is_service)?);
+    let mut writer = LogWriter::new(&LOG_QUEUE, Stderr::open(is_service)?);
     let report_lost =
         |lines: u64| tracing::warn!(lines, "log lines were lost: they could not be written to standard error in time");
     thread::Builder::new().name("log".to_owned()).spawn(move || {
@@ -65,7 +65,7 @@ pub struct Lines;
 
 impl Write for Lines {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
-        LOG.push(event);
+        LOG_QUEUE.push(event);
         Ok(event.len())
     }
 
@@ -77,7 +77,7 @@ impl Write for Lines {
 /// Writes a message for the user who started this process.
 pub fn say(message: &str) {
     if IS_SERVICE.load(Ordering::Acquire) {
-        message.lines().for_each(|line| LOG.push(line.as_bytes()));
+        message.lines().for_each(|line| LOG_QUEUE.push(line.as_bytes()));
     } else {
         // Use a single write, because other processes may share standard error. Nothing can be done if the reader is
         // gone.
@@ -87,13 +87,13 @@ pub fn say(message: &str) {
 
 /// Returns the number of log lines lost since the process started.
 pub fn lines_lost() -> u64 {
-    LOG.counts().lost
+    LOG_QUEUE.counts().lost
 }
 
 /// Waits briefly for all queued lines to be written. Call this before the process exits.
 pub fn flush() {
     if WRITER_STARTED.load(Ordering::Acquire) {
-        LOG.wait(FLUSH_TIMEOUT);
+        LOG_QUEUE.wait_until_written(FLUSH_TIMEOUT);
     }
 }
 

@@ -168,7 +168,7 @@ impl Schema {
             let value = self.unquote(key, value).and_then(|value| self.parse(key, value));
             settings.override_setting(key, value, Origin::Flag, &mut problems);
         }
-        for key in self.keys.iter().filter(|key| key.unset == Unset::Refused && !self.is_nested(key.path)) {
+        for key in self.keys.iter().filter(|key| key.unset == Unset::Refused && !self.is_in_table_list(key.path)) {
             // A key with an invalid value has already been reported, so do not also report it as missing.
             if !settings.origins.contains_key(key.path) {
                 problems.push(settings.problem(key.path, format!("must be set. {}", key.meaning)));
@@ -217,7 +217,7 @@ impl Schema {
     /// Parses the value of a variable or flag for the key `path`.
     fn parse(&self, path: &str, text: &str) -> Result<Value, String> {
         let key = self.find(path).ok_or_else(|| self.unknown_key_message(path))?;
-        if self.is_nested(path) {
+        if self.is_in_table_list(path) {
             return Err("can only be set in the settings file".to_owned());
         }
         key.form.parse(text)
@@ -228,7 +228,7 @@ impl Schema {
     }
 
     /// Returns `true` if the setting `path` is a field inside a TOML array of tables.
-    fn is_nested(&self, path: &str) -> bool {
+    fn is_in_table_list(&self, path: &str) -> bool {
         let lists = self.keys.iter().filter(|key| matches!(key.form, Form::Tables));
         lists.map(|list| list.path).any(|list| path.strip_prefix(list).is_some_and(|rest| rest.starts_with('.')))
     }
@@ -255,13 +255,14 @@ impl Settings {
         Value::Table(self.values.clone()).try_into().map_err(ConfigError::Schema)
     }
 
-    /// Converts the results of the caller's own validation into an error. Each item of `found` is a key and a
+    /// Converts the results of the caller's own validation into an error. Each item of `key_problems` is a key and a
     /// description of its problem.
     ///
     /// # Errors
-    /// If `found` is not empty, returns its problems, each with the location at which the key was set.
-    pub fn judge<K: AsRef<str>>(&self, found: impl IntoIterator<Item = (K, String)>) -> Result<(), ConfigError> {
-        let problems: Vec<_> = found.into_iter().map(|(key, problem)| self.problem(key.as_ref(), problem)).collect();
+    /// If `key_problems` is not empty, returns its problems, each with the location at which the key was set.
+    pub fn judge<K: AsRef<str>>(&self, key_problems: impl IntoIterator<Item = (K, String)>) -> Result<(), ConfigError> {
+        let problems: Vec<_> =
+            key_problems.into_iter().map(|(key, problem)| self.problem(key.as_ref(), problem)).collect();
         if problems.is_empty() { Ok(()) } else { Err(ConfigError::Problems(problems)) }
     }
 

@@ -11,20 +11,20 @@ use super::places;
 
 /// The action that a failpoint performs when it triggers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Action {
+pub(super) enum FailpointAction {
     Abort,
     Error,
     Pause,
     Sleep(u64),
 }
 
-impl Action {
+impl FailpointAction {
     fn as_str(self) -> &'static str {
         match self {
-            Action::Abort => "abort",
-            Action::Error => "error",
-            Action::Pause => "pause",
-            Action::Sleep(_) => "sleep",
+            FailpointAction::Abort => "abort",
+            FailpointAction::Error => "error",
+            FailpointAction::Pause => "pause",
+            FailpointAction::Sleep(_) => "sleep",
         }
     }
 }
@@ -32,7 +32,7 @@ impl Action {
 /// A failpoint that the environment has enabled.
 #[derive(Debug)]
 pub(super) struct Failpoint {
-    pub(super) action: Action,
+    pub(super) action: FailpointAction,
     /// If set, the action triggers only the Nth time that the failpoint is reached, counting from 1. If `None`, it
     /// triggers every time.
     pub(super) only: Option<u64>,
@@ -42,20 +42,20 @@ pub(super) struct Failpoint {
 /// Performs the action configured for the failpoint `name`, if any. The `error` action is ignored.
 pub fn hit(name: &'static str) {
     if let Some(action) = triggered_action(name)
-        && action != Action::Error
+        && action != FailpointAction::Error
     {
-        perform(name, action);
+        perform_action(name, action);
     }
 }
 
 /// Performs the action configured for the failpoint `name`, and returns `true` if the caller should simulate a failure.
 pub fn fails(name: &'static str) -> bool {
     let Some(action) = triggered_action(name) else { return false };
-    perform(name, action);
-    action == Action::Error
+    perform_action(name, action);
+    action == FailpointAction::Error
 }
 
-fn triggered_action(name: &'static str) -> Option<Action> {
+fn triggered_action(name: &'static str) -> Option<FailpointAction> {
     static ENABLED_FAILPOINTS: OnceLock<HashMap<String, Failpoint>> = OnceLock::new();
     let armed = ENABLED_FAILPOINTS.get_or_init(|| {
         let text = std::env::var("REMUDA_FAILPOINTS").unwrap_or_default();
@@ -76,19 +76,19 @@ pub(super) fn is_gate_open(gate: &Path, name: &str) -> bool {
     if gate.is_dir() { gate.join(name).exists() } else { gate.exists() }
 }
 
-fn perform(name: &'static str, action: Action) {
+fn perform_action(name: &'static str, action: FailpointAction) {
     record_hit(name, action);
     match action {
-        Action::Error => {}
-        Action::Abort => std::process::abort(),
-        Action::Pause => loop {
+        FailpointAction::Error => {}
+        FailpointAction::Abort => std::process::abort(),
+        FailpointAction::Pause => loop {
             std::thread::park();
         },
-        Action::Sleep(millis) => std::thread::sleep(Duration::from_millis(millis)),
+        FailpointAction::Sleep(millis) => std::thread::sleep(Duration::from_millis(millis)),
     }
 }
 
-fn record_hit(name: &str, action: Action) {
+fn record_hit(name: &str, action: FailpointAction) {
     let Some(path) = std::env::var_os("REMUDA_FAILPOINT_MARKS") else { return };
     let line = format!("{name} {} {}\n", action.as_str(), std::process::id());
     let file = std::fs::OpenOptions::new().create(true).append(true).open(&path);
@@ -99,10 +99,10 @@ fn record_hit(name: &str, action: Action) {
 
 pub(super) fn parse(text: &str) -> Result<HashMap<String, Failpoint>, String> {
     let items = text.split(';').map(str::trim).filter(|item| !item.is_empty());
-    items.map(|item| parse_item(item).map_err(|reason| format!("`{item}`: {reason}"))).collect()
+    items.map(|item| parse_failpoint_entry(item).map_err(|reason| format!("`{item}`: {reason}"))).collect()
 }
 
-fn parse_item(item: &str) -> Result<(String, Failpoint), String> {
+fn parse_failpoint_entry(item: &str) -> Result<(String, Failpoint), String> {
     let (name, rest) = item.split_once('=').ok_or("expected name=action")?;
     if !places::SERVER.contains(&name) && !places::AGENT.contains(&name) {
         return Err("no failpoint has this name".to_owned());
@@ -113,10 +113,10 @@ fn parse_item(item: &str) -> Result<(String, Failpoint), String> {
     };
     let sleep = word.strip_prefix("sleep(").and_then(|rest| rest.strip_suffix(')'));
     let action = match (word, sleep.map(str::parse)) {
-        ("abort", _) => Action::Abort,
-        ("error", _) => Action::Error,
-        ("pause", _) => Action::Pause,
-        (_, Some(Ok(millis))) => Action::Sleep(millis),
+        ("abort", _) => FailpointAction::Abort,
+        ("error", _) => FailpointAction::Error,
+        ("pause", _) => FailpointAction::Pause,
+        (_, Some(Ok(millis))) => FailpointAction::Sleep(millis),
         (_, Some(Err(_)) | None) => return Err("expected abort, error, pause or sleep(MILLISECONDS)".to_owned()),
     };
     Ok((name.to_owned(), Failpoint { action, only, hits: AtomicU64::new(0) }))

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::armed::{Action, is_gate_open, parse};
+use super::armed::{FailpointAction, is_gate_open, parse};
 use super::places::{AGENT, SERVER};
 
 /// Collects the failpoint names from all calls of `hit` and `fails` below `directory`.
@@ -37,9 +37,9 @@ fn lists_match_the_failpoints_in_the_code() {
 #[test]
 fn parses_the_failpoints_variable() {
     let armed = parse("log.sync=error*3; log.write=sleep(250);agent.stop.after_term=abort").unwrap();
-    assert_eq!((armed["log.sync"].action, armed["log.sync"].only), (Action::Error, Some(3)));
-    assert_eq!((armed["log.write"].action, armed["log.write"].only), (Action::Sleep(250), None));
-    assert_eq!(armed["agent.stop.after_term"].action, Action::Abort);
+    assert_eq!((armed["log.sync"].action, armed["log.sync"].only), (FailpointAction::Error, Some(3)));
+    assert_eq!((armed["log.write"].action, armed["log.write"].only), (FailpointAction::Sleep(250), None));
+    assert_eq!(armed["agent.stop.after_term"].action, FailpointAction::Abort);
     assert!(parse("").unwrap().is_empty());
     for wrong in ["log.sync", "log.sync=", "log.sync=fall", "log.sync=sleep(x)", "log.sync=abort*", "agent.none=abort"]
     {

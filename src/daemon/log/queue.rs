@@ -18,9 +18,9 @@ thread_local! {
 
 /// A queue of log lines with a capacity in bytes.
 #[derive(Debug)]
-pub(super) struct Queue {
+pub(super) struct LogQueue {
     capacity_bytes: usize,
-    state: Mutex<State>,
+    state: Mutex<QueueState>,
     /// Notified when lines are added to the queue.
     filled: Condvar,
     /// Notified when a batch of lines has been written or lost.
@@ -28,7 +28,7 @@ pub(super) struct Queue {
 }
 
 #[derive(Debug)]
-struct State {
+struct QueueState {
     text: Vec<u8>,
     counts: LineCounts,
     /// The number of lines dropped because the queue was full, since the writer last took a batch.
@@ -57,11 +57,11 @@ pub(super) struct LineBatch {
     pub(super) dropped: u64,
 }
 
-impl Queue {
+impl LogQueue {
     /// Creates an empty queue with the given capacity.
     pub(super) const fn new(capacity_bytes: usize) -> Self {
         let counts = LineCounts { taken: 0, settled: 0, lost: 0 };
-        let state = State { text: Vec::new(), counts, dropped: 0, idle: false };
+        let state = QueueState { text: Vec::new(), counts, dropped: 0, idle: false };
         Self { capacity_bytes, state: Mutex::new(state), filled: Condvar::new(), settled: Condvar::new() }
     }
 
@@ -118,7 +118,7 @@ impl Queue {
     }
 
     /// Waits until every queued line has been written or lost. Returns `false` if `timeout` elapses first.
-    pub(super) fn wait(&self, timeout: Duration) -> bool {
+    pub(super) fn wait_until_written(&self, timeout: Duration) -> bool {
         let deadline = Instant::now() + timeout;
         let mut state = self.lock();
         while state.counts.settled < state.counts.taken {
@@ -131,7 +131,7 @@ impl Queue {
         true
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, QueueState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -162,16 +162,16 @@ mod tests {
 
     #[test]
     fn counts_dropped_lines_and_keeps_the_rest_in_order() {
-        let queue = Queue::new(10);
+        let queue = LogQueue::new(10);
         for line in ["one\n", "two\n", "three\n", "x\n"] {
             queue.push(line.as_bytes());
         }
         assert_eq!(queue.counts(), LineCounts { taken: 3, settled: 0, lost: 1 });
-        assert!(!queue.wait(Duration::from_millis(1)), "they are not written yet");
+        assert!(!queue.wait_until_written(Duration::from_millis(1)), "they are not written yet");
         let mut batch = b"old".to_vec();
         let taken = queue.take_batch(&mut batch);
         assert_eq!((batch.as_slice(), taken.dropped), (&b"one\ntwo\nx\n"[..], 1));
         queue.record_written(taken, 0);
-        assert!(queue.wait(Duration::ZERO));
+        assert!(queue.wait_until_written(Duration::ZERO));
     }
 }

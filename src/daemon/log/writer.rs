@@ -5,15 +5,15 @@
 
 use std::io::{self, Write};
 
-use super::queue::Queue;
+use super::queue::LogQueue;
 
 /// The largest batch buffer, in bytes, that is kept for reuse. A larger buffer is freed.
 const MAX_RETAINED_BUFFER_BYTES: usize = 256 << 10;
 
 /// Drains the log queue into an output.
 #[derive(Debug)]
-pub(super) struct Writer<'q, W> {
-    queue: &'q Queue,
+pub(super) struct LogWriter<'q, W> {
+    queue: &'q LogQueue,
     out: W,
     batch: Vec<u8>,
     /// Whether the last line was only partially written and lacks its newline.
@@ -25,8 +25,8 @@ pub(super) struct Writer<'q, W> {
     reporting: u64,
 }
 
-impl<'q, W: Write> Writer<'q, W> {
-    pub(super) fn new(queue: &'q Queue, out: W) -> Self {
+impl<'q, W: Write> LogWriter<'q, W> {
+    pub(super) fn new(queue: &'q LogQueue, out: W) -> Self {
         Self { queue, out, batch: Vec::new(), has_partial_line: false, unreported: 0, reporting: 0 }
     }
 
@@ -41,7 +41,7 @@ impl<'q, W: Write> Writer<'q, W> {
             self.unreported -= reported;
             if self.unreported > 0 {
                 self.reporting = self.unreported;
-                Queue::ignoring_capacity(|| report(self.reporting));
+                LogQueue::ignoring_capacity(|| report(self.reporting));
             }
         }
         self.queue.record_written(taken, lost);
@@ -111,9 +111,9 @@ mod tests {
 
     #[test]
     fn reports_lines_lost_to_a_full_disk_after_recovery() {
-        let queue = Queue::new(1000);
+        let queue = LogQueue::new(1000);
         let report = |lost: u64| queue.push(format!("{lost} lost").as_bytes());
-        let mut writer = Writer::new(&queue, Disk { text: Vec::new(), capacity: 6 });
+        let mut writer = LogWriter::new(&queue, Disk { text: Vec::new(), capacity: 6 });
         ["one", "two", "three"].iter().for_each(|line| queue.push(line.as_bytes()));
         writer.write(report);
         assert_eq!((queue.counts().lost, queue.counts().settled), (2, 3), "the second was cut off");
@@ -130,8 +130,8 @@ mod tests {
 
     #[test]
     fn reports_dropped_lines_even_if_the_queue_is_full() {
-        let queue = Queue::new(10);
-        let mut writer = Writer::new(&queue, Vec::<u8>::new());
+        let queue = LogQueue::new(10);
+        let mut writer = LogWriter::new(&queue, Vec::<u8>::new());
         let report = |lost: u64| {
             queue.push(b"others");
             queue.push(format!("{lost} lost").as_bytes());

@@ -81,9 +81,9 @@ impl Form {
 
     /// Validates and converts a value from the settings file. Lists of tables are not handled here, because their keys
     /// are defined by the schema.
-    pub(super) fn convert(&self, found: &Spanned<DeValue<'_>>) -> Result<Value, ValueError> {
-        let at = found.span().start;
-        let value = match (self, found.get_ref()) {
+    pub(super) fn convert(&self, toml_value: &Spanned<DeValue<'_>>) -> Result<Value, ValueError> {
+        let at = toml_value.span().start;
+        let value = match (self, toml_value.get_ref()) {
             (Form::Number { .. }, DeValue::Integer(number)) => {
                 let digits = number.as_str().replace('_', "");
                 u64::from_str_radix(&digits, number.radix())
@@ -135,7 +135,8 @@ impl Form {
         match item.get_ref() {
             DeValue::String(text) => Ok(text.to_string()),
             other => {
-                let problem = format!("must be {}, but contains {}", self.expected_description(), describe_value(other));
+                let problem =
+                    format!("must be {}, but contains {}", self.expected_description(), describe_value(other));
                 Err(ValueError { at: item.span().start, problem })
             }
         }
