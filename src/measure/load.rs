@@ -124,7 +124,7 @@ impl Load {
                 made
             });
         }
-        let made = count_calls(callers).await;
+        let made = join_callers(callers).await;
         LoadResult { took: began.elapsed(), made, not_begun: 0 }
     }
 
@@ -133,12 +133,12 @@ impl Load {
         W: Fn(Call) -> F + Clone + Send + 'static,
         F: Future<Output = ()> + Send + 'static,
     {
-        let schedule = Schedule { began: Instant::now(), per_second };
+        let schedule = OpenLoopSchedule { began: Instant::now(), per_second };
         let total = schedule.calls_due_within(self.time).min(self.count.unwrap_or(u64::MAX));
         let start_deadline = schedule.began + self.time * limits::LATE;
         let gate = Arc::new(Semaphore::new(0));
         let next = Arc::new(AtomicU64::new(0));
-        let pacer = Pacer::start(schedule, total, self.callers, Arc::clone(&gate));
+        let pacer = PacingThread::start(schedule, total, self.callers, Arc::clone(&gate));
         let mut callers = JoinSet::new();
         for caller in 0..self.callers {
             let work = work.clone();
@@ -157,14 +157,14 @@ impl Load {
                 }
             });
         }
-        let made = count_calls(callers).await;
+        let made = join_callers(callers).await;
         drop(pacer);
         LoadResult { took: schedule.began.elapsed(), made, not_begun: total - made }
     }
 }
 
 /// Waits for all callers to finish, and returns the total number of calls that they made.
-async fn count_calls(mut callers: JoinSet<u64>) -> u64 {
+async fn join_callers(mut callers: JoinSet<u64>) -> u64 {
     let mut made = 0;
     while let Some(caller) = callers.join_next().await {
         made += caller.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
@@ -174,12 +174,12 @@ async fn count_calls(mut callers: JoinSet<u64>) -> u64 {
 
 /// The schedule of an open loop, which determines when each call is due.
 #[derive(Debug, Clone, Copy)]
-struct Schedule {
+struct OpenLoopSchedule {
     began: Instant,
     per_second: f64,
 }
 
-impl Schedule {
+impl OpenLoopSchedule {
     fn due_time(&self, number: u64) -> Instant {
         // An `f64` is exact for up to 2^53 nanoseconds, which is about a hundred days.
         self.began + Duration::from_secs_f64(number as f64 / self.per_second)
@@ -192,12 +192,12 @@ impl Schedule {
 }
 
 /// A thread that adds a semaphore permit whenever a call is due. Dropping this handle stops the thread.
-struct Pacer {
+struct PacingThread {
     stop: Arc<AtomicBool>,
 }
 
-impl Pacer {
-    fn start(schedule: Schedule, total: u64, callers: usize, gate: Arc<Semaphore>) -> Self {
+impl PacingThread {
+    fn start(schedule: OpenLoopSchedule, total: u64, callers: usize, gate: Arc<Semaphore>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
         std::thread::spawn(move || {
@@ -218,7 +218,7 @@ impl Pacer {
     }
 }
 
-impl Drop for Pacer {
+impl Drop for PacingThread {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
     }

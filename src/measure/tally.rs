@@ -31,27 +31,27 @@ struct OperationStats {
 
 impl OperationStats {
     fn new() -> Self {
-        let longest = micros(MAX_LATENCY);
+        let longest = duration_to_micros(MAX_LATENCY);
         let took = Histogram::new_with_bounds(1, longest, SIGNIFICANT_DIGITS)
             .expect("constant bounds that a histogram can have");
         Self { took, failed: BTreeMap::new() }
     }
 }
 
-fn micros(time: Duration) -> u64 {
+fn duration_to_micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
 impl Tally {
     /// Records a successful operation and its latency.
-    pub fn succeeded(&self, name: &str, took: Duration) {
+    pub fn succeeded(&self, name: &str, latency: Duration) {
         // A latency outside the histogram's range is clamped to that range.
-        self.update_series(name, |series| series.took.saturating_record(micros(took).max(1)));
+        self.update_operation_stats(name, |series| series.took.saturating_record(duration_to_micros(latency).max(1)));
     }
 
     /// Records a failed operation and the reason for the failure.
     pub fn failed(&self, name: &str, reason: &str) {
-        self.update_series(name, |series| match series.failed.get_mut(reason) {
+        self.update_operation_stats(name, |series| match series.failed.get_mut(reason) {
             Some(count) => *count += 1,
             None => {
                 series.failed.insert(reason.to_owned(), 1);
@@ -69,7 +69,7 @@ impl Tally {
         self.series.lock().iter().map(|(name, series)| Summary::new(name, series, time)).collect()
     }
 
-    fn update_series(&self, name: &str, change: impl FnOnce(&mut OperationStats)) {
+    fn update_operation_stats(&self, name: &str, change: impl FnOnce(&mut OperationStats)) {
         let mut all = self.series.lock();
         match all.get_mut(name) {
             Some(series) => change(series),
@@ -117,17 +117,17 @@ pub struct Latency {
 }
 
 impl Summary {
-    fn new(name: &str, series: &OperationStats, time: Duration) -> Self {
-        let succeeded = series.took.len();
+    fn new(name: &str, stats: &OperationStats, time: Duration) -> Self {
+        let succeeded = stats.took.len();
         let seconds = time.as_secs_f64();
         Self {
             operation: name.to_owned(),
             succeeded,
-            failed: series.failed.clone(),
+            failed: stats.failed.clone(),
             seconds,
             // The conversion is exact, because benchmark counts are far below 2^53.
             per_second: if seconds > 0.0 { succeeded as f64 / seconds } else { 0.0 },
-            latency: (succeeded > 0).then(|| Latency::new(&series.took)),
+            latency: (succeeded > 0).then(|| Latency::new(&stats.took)),
         }
     }
 
@@ -138,15 +138,15 @@ impl Summary {
 }
 
 impl Latency {
-    fn new(took: &Histogram<u64>) -> Self {
+    fn new(latencies: &Histogram<u64>) -> Self {
         Self {
-            min_us: took.min(),
-            mean_us: took.mean(),
-            p50_us: took.value_at_quantile(0.5),
-            p90_us: took.value_at_quantile(0.9),
-            p99_us: took.value_at_quantile(0.99),
-            p999_us: took.value_at_quantile(0.999),
-            max_us: took.max(),
+            min_us: latencies.min(),
+            mean_us: latencies.mean(),
+            p50_us: latencies.value_at_quantile(0.5),
+            p90_us: latencies.value_at_quantile(0.9),
+            p99_us: latencies.value_at_quantile(0.99),
+            p999_us: latencies.value_at_quantile(0.999),
+            max_us: latencies.max(),
         }
     }
 }
@@ -208,7 +208,7 @@ mod tests {
         tally.succeeded("x", MAX_LATENCY * 5);
         let summaries = tally.summaries(Duration::ZERO);
         let latency = summaries[0].latency.expect("some succeeded");
-        assert!(latency.min_us == 1 && near(latency.max_us, micros(MAX_LATENCY)), "{latency:?}");
+        assert!(latency.min_us == 1 && near(latency.max_us, duration_to_micros(MAX_LATENCY)), "{latency:?}");
         assert_eq!(summaries[0].per_second, 0.0);
     }
 }

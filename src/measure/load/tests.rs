@@ -32,7 +32,7 @@ fn load(callers: usize, arrival: Arrival, millis: u64, count: Option<u64>) -> Lo
 
 #[test]
 fn call_n_is_due_n_periods_after_the_start() {
-    let schedule = Schedule { began: Instant::now(), per_second: 250.0 };
+    let schedule = OpenLoopSchedule { began: Instant::now(), per_second: 250.0 };
     assert_eq!(schedule.due_time(0), schedule.began);
     assert_eq!(schedule.due_time(3) - schedule.began, Duration::from_millis(12));
     assert_eq!(schedule.due_time(250_000_000) - schedule.began, Duration::from_secs(1_000_000));
