@@ -38,9 +38,9 @@ pub enum Task {
 }
 
 /// Percent-encodes arbitrary bytes, so that they can be stored as a command argument in JSON.
-pub fn encode_argument(word: &[u8]) -> String {
-    let mut text = String::with_capacity(word.len());
-    for byte in word {
+pub fn encode_argument(argument: &[u8]) -> String {
+    let mut text = String::with_capacity(argument.len());
+    for byte in argument {
         match byte {
             b'%' | 0..b' ' | 0x7f.. => text.push_str(&format!("%{byte:02x}")),
             _ => text.push(char::from(*byte)),
@@ -88,7 +88,7 @@ fn send(paths: &[OsString], report: &mut Report) -> io::Result<()> {
     let mut sender = Sender::new(raw_stdout()?, report);
     for path in paths {
         let path = expand_home(path);
-        let found = if path.symlink_metadata().is_ok() { Vec::new() } else { pattern::expand(&path) };
+        let found = if path.symlink_metadata().is_ok() { Vec::new() } else { pattern::expand_glob(&path) };
         for path in if found.is_empty() { vec![path] } else { found } {
             sender.send(&path)?;
         }
@@ -101,7 +101,7 @@ fn receive_files(paths: &[OsString], into_folder: bool, report: &mut Report) -> 
     let input = InterruptibleStdin { interrupt_pipe: interrupt_pipe()? };
     enlarge_pipe(rustix::stdio::stdin());
     let target = Target { path, into_folder, confined: true };
-    receive(&target, BufReader::with_capacity(limits::MAX_DATA_BYTES, input), report)
+    receive(&target, BufReader::with_capacity(limits::MAX_DATA_CHUNK_BYTES, input), report)
 }
 
 fn receive_project() -> io::Result<()> {
@@ -137,7 +137,7 @@ fn expand_home(path: &OsStr) -> PathBuf {
 
 /// Tries to enlarge a pipe's buffer. If that is not permitted, the copy is only slower.
 fn enlarge_pipe(pipe: std::os::fd::BorrowedFd<'_>) {
-    let _ = rustix::pipe::fcntl_setpipe_size(pipe, limits::PIPE_BYTES);
+    let _ = rustix::pipe::fcntl_setpipe_size(pipe, limits::PIPE_BUFFER_BYTES);
 }
 
 /// A reader of standard input that fails when a termination signal arrives, so that the partial copy is removed before

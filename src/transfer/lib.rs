@@ -49,17 +49,17 @@ mod limits {
     pub(super) const WRITE_BUFFER_BYTES: usize = 512 << 10;
     /// The maximum number of bytes of file content in one message of the copy stream. Two such messages fit in the
     /// write buffer.
-    pub(super) const MAX_DATA_BYTES: usize = 250 << 10;
+    pub(super) const MAX_DATA_CHUNK_BYTES: usize = 250 << 10;
     /// The size in bytes of the largest message that is accepted in a copy stream: the most file content that the
     /// protocol allows, plus some overhead.
-    pub(super) const MAX_PART_BYTES: usize = (1 << 20) + (64 << 10);
+    pub(super) const MAX_STREAM_MESSAGE_BYTES: usize = (1 << 20) + (64 << 10);
     /// The largest memory page size, which is the size that files in `/sys` report.
-    pub(super) const MAX_PAGE_BYTES: u64 = 64 << 10;
+    pub(super) const MAX_MEMORY_PAGE_BYTES: u64 = 64 << 10;
     /// The maximum number of characters of a path to show in a message. Longer paths are shortened in the middle.
-    pub(super) const MAX_SHOWN_CHARS: usize = 200;
+    pub(super) const MAX_DISPLAYED_PATH_CHARS: usize = 200;
     /// The buffer size of the pipes to and from the process that copies files on the worker. It is large enough that
     /// the two sides rarely wait for each other.
-    pub(super) const PIPE_BYTES: usize = 1 << 20;
+    pub(super) const PIPE_BUFFER_BYTES: usize = 1 << 20;
 }
 
 /// Collects errors and warnings about individual files during a copy.
@@ -75,9 +75,9 @@ impl std::fmt::Debug for Report {
 }
 
 impl Report {
-    /// Creates a report that calls `say` with one line for each error or warning.
-    pub fn new(say: impl FnMut(String) + Send + 'static) -> Self {
-        Self { say: Box::new(say), failures: 0 }
+    /// Creates a report that calls `print_line` with one line for each error or warning.
+    pub fn new(print_line: impl FnMut(String) + Send + 'static) -> Self {
+        Self { say: Box::new(print_line), failures: 0 }
     }
 
     /// Returns the number of files that could not be copied.
@@ -85,19 +85,19 @@ impl Report {
         self.failures
     }
 
-    fn failed(&mut self, path: &Path, why: impl Display) {
+    fn record_failure(&mut self, path: &Path, reason: impl Display) {
         self.failures += 1;
-        self.warn(path, why);
+        self.warn(path, reason);
     }
 
-    fn missing(&mut self, path: &Path) {
+    fn record_missing_file(&mut self, path: &Path) {
         self.failures += 1;
         (self.say)(format!("no file or folder {}", shown(path)));
     }
 
     /// Reports a warning about a file, which does not count as a failure.
-    fn warn(&mut self, path: &Path, what: impl Display) {
-        (self.say)(format!("{}: {what}", shown(path)));
+    fn warn(&mut self, path: &Path, message: impl Display) {
+        (self.say)(format!("{}: {message}", shown(path)));
     }
 }
 
@@ -105,9 +105,9 @@ impl Report {
 pub fn shown(path: &Path) -> String {
     let path = path.strip_prefix("./").ok().filter(|rest| !rest.as_os_str().is_empty()).unwrap_or(path);
     let text = path.to_string_lossy();
-    let end = limits::MAX_SHOWN_CHARS / 2;
+    let end = limits::MAX_DISPLAYED_PATH_CHARS / 2;
     let length = text.chars().count();
-    if length <= limits::MAX_SHOWN_CHARS {
+    if length <= limits::MAX_DISPLAYED_PATH_CHARS {
         return escape::line(&text).into_owned();
     }
     let first: String = text.chars().take(end).collect();
@@ -126,8 +126,8 @@ fn with_path(path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {}", shown(path), error_message(error)))
 }
 
-fn path_error(path: &Path, what: &str) -> io::Error {
-    io::Error::other(format!("{}: {what}", shown(path)))
+fn path_error(path: &Path, message: &str) -> io::Error {
+    io::Error::other(format!("{}: {message}", shown(path)))
 }
 
 fn path_from_bytes(bytes: Vec<u8>) -> PathBuf {

@@ -44,7 +44,7 @@ impl<R: BufRead> PartReader<R> {
     /// Reads the next length-delimited message of any type.
     pub(super) fn read_message<M: Message + Default>(&mut self) -> io::Result<M> {
         let length = self.read_length()?;
-        if length > limits::MAX_PART_BYTES {
+        if length > limits::MAX_STREAM_MESSAGE_BYTES {
             return Err(io::Error::new(ErrorKind::InvalidData, "invalid copy stream: a message is too long"));
         }
         self.bytes.resize(length, 0);

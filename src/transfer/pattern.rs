@@ -10,8 +10,8 @@ use std::path::{Component, Path, PathBuf};
 const GLOBSTAR: &str = "**";
 
 /// Returns the sorted paths that match a pattern. The list is empty if nothing matches or `pattern` has no wildcards.
-pub(super) fn expand(pattern: &Path) -> Vec<PathBuf> {
-    if !is_pattern(pattern.as_os_str()) {
+pub(super) fn expand_glob(pattern: &Path) -> Vec<PathBuf> {
+    if !has_wildcards(pattern.as_os_str()) {
         return Vec::new();
     }
     let mut found = vec![PathBuf::new()];
@@ -20,7 +20,7 @@ pub(super) fn expand(pattern: &Path) -> Vec<PathBuf> {
         found = match part {
             // A trailing `**` acts like `*`, since a matched directory is copied with all its contents.
             Component::Normal(name) if name == GLOBSTAR && parts.peek().is_some() => with_subdirectories(found),
-            Component::Normal(name) if is_pattern(name) => {
+            Component::Normal(name) if has_wildcards(name) => {
                 found.iter().flat_map(|parent| matching_entries(parent, name)).collect()
             }
             _ => found.iter().map(|parent| parent.join(part)).collect(),
@@ -59,7 +59,7 @@ fn with_subdirectories(mut pending: Vec<PathBuf>) -> Vec<PathBuf> {
     found.into_iter().collect()
 }
 
-fn is_pattern(name: &OsStr) -> bool {
+fn has_wildcards(name: &OsStr) -> bool {
     name.as_bytes().iter().any(|byte| b"*?[".contains(byte))
 }
 
@@ -110,7 +110,7 @@ fn match_element(pattern: &[u8], name: &[u8]) -> Option<(usize, usize)> {
     let (character, length) = first_character(name);
     match pattern[0] {
         b'?' => Some((1, length)),
-        b'[' => match match_class(pattern, character) {
+        b'[' => match match_character_class(pattern, character) {
             Some((used, is_match)) => is_match.then_some((used, length)),
             None => (name[0] == b'[').then_some((1, 1)),
         },
@@ -120,7 +120,7 @@ fn match_element(pattern: &[u8], name: &[u8]) -> Option<(usize, usize)> {
 
 /// Parses the character class at the start of `pattern`. Returns its length and whether it matches `character`, or
 /// `None` if it is not closed.
-fn match_class(pattern: &[u8], character: u32) -> Option<(usize, bool)> {
+fn match_character_class(pattern: &[u8], character: u32) -> Option<(usize, bool)> {
     let is_negated = matches!(pattern.get(1), Some(b'!' | b'^'));
     let begin = 1 + usize::from(is_negated);
     let mut at = begin;
@@ -187,7 +187,7 @@ mod tests {
             fs::write(directory.path().join(name).join("x"), "").unwrap();
         }
         let names = |pattern: &str| -> Vec<PathBuf> {
-            let found = expand(&directory.path().join(pattern)).into_iter();
+            let found = expand_glob(&directory.path().join(pattern)).into_iter();
             found.map(|path| path.strip_prefix(directory.path()).unwrap().to_owned()).collect()
         };
         assert_eq!(names("*.xml"), ["a.xml", "b.xml"].map(PathBuf::from));

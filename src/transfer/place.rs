@@ -29,7 +29,7 @@ use super::{Report, Target, error_message, limits, shown, with_path};
 
 /// The kind of destination that a copy's target path refers to.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Destination {
+pub(super) enum CopyDestination {
     /// An existing directory.
     Directory(PathBuf),
     /// A directory that is created if a file needs to go into it.
@@ -50,7 +50,7 @@ pub(super) struct StagedEntry {
     pub(super) name: OsString,
 }
 
-impl Destination {
+impl CopyDestination {
     pub(super) fn find(target: &Target) -> io::Result<Self> {
         let path = &target.path;
         let is_directory = path.as_os_str().as_bytes().ends_with(b"/");
@@ -93,9 +93,9 @@ impl<'a> StagedFileMover<'a> {
         Self { bounds: None, confined: target.confined, into_folder: target.into_folder, report }
     }
 
-    pub(super) fn place(mut self, place: &Destination, staged: Vec<StagedEntry>) -> io::Result<()> {
+    pub(super) fn place(mut self, destination: &CopyDestination, staged: Vec<StagedEntry>) -> io::Result<()> {
         let into_folder = self.into_folder || staged.len() > 1;
-        if let Destination::Path(path) = place
+        if let CopyDestination::Path(path) = destination
             && into_folder
         {
             return Err(not_a_directory_error(path));
@@ -109,23 +109,27 @@ impl<'a> StagedFileMover<'a> {
                 Err(error) => return Err(error),
             };
             if !found.is_dir() && !placed.insert(name.clone()) {
-                self.report.failed(Path::new(&name), "another file in this copy has the same name");
+                self.report.record_failure(Path::new(&name), "another file in this copy has the same name");
                 continue;
             }
-            let to = match place {
-                Destination::Directory(directory) => directory.join(&name),
-                Destination::NewDirectory(directory) if into_folder || !found.is_dir() => {
+            let to = match destination {
+                CopyDestination::Directory(directory) => directory.join(&name),
+                CopyDestination::NewDirectory(directory) if into_folder || !found.is_dir() => {
                     fs::create_dir(directory)
                         .or_else(ignore_already_exists)
                         .map_err(|error| with_path(directory, &error))?;
                     directory.join(&name)
                 }
-                Destination::NewDirectory(path) | Destination::Path(path) | Destination::Stream(path) => path.clone(),
+                CopyDestination::NewDirectory(path) | CopyDestination::Path(path) | CopyDestination::Stream(path) => {
+                    path.clone()
+                }
             };
             if self.confined {
-                let bounds = match place {
-                    Destination::Directory(directory) => directory,
-                    Destination::NewDirectory(path) | Destination::Path(path) | Destination::Stream(path) => path,
+                let bounds = match destination {
+                    CopyDestination::Directory(directory) => directory,
+                    CopyDestination::NewDirectory(path)
+                    | CopyDestination::Path(path)
+                    | CopyDestination::Stream(path) => path,
                 };
                 self.bounds = fs::canonicalize(bounds).ok();
             }
@@ -133,7 +137,7 @@ impl<'a> StagedFileMover<'a> {
                 // Merge only the contents, and keep the destination directory's own metadata.
                 match fs::read_dir(&path) {
                     Ok(entries) => self.run(PlacementStep::Merge(entries, to, None)),
-                    Err(error) => self.report.failed(&to, error_message(&error)),
+                    Err(error) => self.report.record_failure(&to, error_message(&error)),
                 }
             } else {
                 self.run(PlacementStep::Put(path, to));
@@ -148,7 +152,7 @@ impl<'a> StagedFileMover<'a> {
             match step {
                 PlacementStep::Put(from, to) => match self.move_entry(&from, &to) {
                     Ok(next) => steps.extend(next),
-                    Err(error) => self.report.failed(&to, error_message(&error)),
+                    Err(error) => self.report.record_failure(&to, error_message(&error)),
                 },
                 PlacementStep::Merge(mut entries, to, like) => match entries.next() {
                     Some(Ok(entry)) => {
@@ -156,7 +160,7 @@ impl<'a> StagedFileMover<'a> {
                         steps.push(PlacementStep::Merge(entries, to, like));
                         steps.push(next);
                     }
-                    Some(Err(error)) => self.report.failed(&to, error_message(&error)),
+                    Some(Err(error)) => self.report.record_failure(&to, error_message(&error)),
                     None => {
                         if let Some(like) = like {
                             copy_metadata(&to, &like);
@@ -170,13 +174,13 @@ impl<'a> StagedFileMover<'a> {
     fn move_entry(&self, from: &Path, to: &Path) -> io::Result<Option<PlacementStep>> {
         let new = fs::symlink_metadata(from)?;
         let old = match fs::symlink_metadata(to) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return replace(from, to, &new),
+            Err(error) if error.kind() == ErrorKind::NotFound => return move_replacing(from, to, &new),
             old => old?,
         };
         if old.is_symlink() && !new.is_symlink() {
             let real = behind_links(to)?
                 .ok_or_else(|| io::Error::other("cannot replace a link to an open file descriptor"))?;
-            let real = resolve(&real)?;
+            let real = resolve_symlinks(&real)?;
             if !self.may_follow_link_to(&real) {
                 let real = shown(&real);
                 return Err(io::Error::other(format!(
@@ -189,8 +193,8 @@ impl<'a> StagedFileMover<'a> {
             (true, true) => merge_directory(from, to, new).map(Some),
             (true, false) => Err(io::Error::other("cannot replace a file with a directory")),
             (false, true) => Err(io::Error::other("cannot replace a directory with a file")),
-            (false, false) if old.is_file() || old.is_symlink() => replace(from, to, &new),
-            (false, false) if old.file_type().is_fifo() && new.file_type().is_fifo() => replace(from, to, &new),
+            (false, false) if old.is_file() || old.is_symlink() => move_replacing(from, to, &new),
+            (false, false) if old.file_type().is_fifo() && new.file_type().is_fifo() => move_replacing(from, to, &new),
             (false, false) => Err(io::Error::other("cannot replace a special file")),
         }
     }
@@ -204,7 +208,7 @@ impl<'a> StagedFileMover<'a> {
 /// Resolves all symlinks and `..` components in an absolute path whose last component need not exist.
 ///
 /// Resolving only the parent is not enough: the parent of both `dest/..` and `dest/link/.` is `dest`.
-fn resolve(path: &Path) -> io::Result<PathBuf> {
+fn resolve_symlinks(path: &Path) -> io::Result<PathBuf> {
     match (fs::canonicalize(path), path.parent(), path.file_name()) {
         (Err(error), Some(parent), Some(name)) if error.kind() == ErrorKind::NotFound => {
             Ok(fs::canonicalize(parent)?.join(name))
@@ -217,72 +221,72 @@ fn ignore_already_exists(error: io::Error) -> io::Result<()> {
     if error.kind() == ErrorKind::AlreadyExists { Ok(()) } else { Err(error) }
 }
 
-fn merge_directory(from: &Path, to: &Path, new: Metadata) -> io::Result<PlacementStep> {
+fn merge_directory(from: &Path, to: &Path, new_metadata: Metadata) -> io::Result<PlacementStep> {
     // Make the directory writable, since files are about to be moved out of it.
-    grant_owner_access(from, &new)?;
-    Ok(PlacementStep::Merge(fs::read_dir(from)?, to.to_owned(), Some(new)))
+    grant_owner_access(from, &new_metadata)?;
+    Ok(PlacementStep::Merge(fs::read_dir(from)?, to.to_owned(), Some(new_metadata)))
 }
 
 /// Gives a directory's owner full access, so that it and its contents can be moved. Returns `true` if the permissions
 /// changed.
-fn grant_owner_access(directory: &Path, found: &Metadata) -> io::Result<bool> {
-    let is_closed = found.is_dir() && found.mode() & 0o700 != 0o700;
+fn grant_owner_access(directory: &Path, metadata: &Metadata) -> io::Result<bool> {
+    let is_closed = metadata.is_dir() && metadata.mode() & 0o700 != 0o700;
     if is_closed {
-        fs::set_permissions(directory, Permissions::from_mode(found.mode() & 0o7777 | 0o700))?;
+        fs::set_permissions(directory, Permissions::from_mode(metadata.mode() & 0o7777 | 0o700))?;
     }
     Ok(is_closed)
 }
 
 /// Moves a file or directory to a destination that is either free or may be replaced.
-fn replace(from: &Path, to: &Path, new: &Metadata) -> io::Result<Option<PlacementStep>> {
-    let was_closed = grant_owner_access(from, new)?;
+fn move_replacing(from: &Path, to: &Path, new_metadata: &Metadata) -> io::Result<Option<PlacementStep>> {
+    let was_closed = grant_owner_access(from, new_metadata)?;
     match fs::rename(from, to) {
         Ok(()) => {
             if was_closed {
-                fs::set_permissions(to, new.permissions())?;
+                fs::set_permissions(to, new_metadata.permissions())?;
             }
             Ok(None)
         }
         // The destination is on another file system, is in a read-only directory, or is a mount point.
-        Err(error) if new.is_dir() => {
+        Err(error) if new_metadata.is_dir() => {
             fs::create_dir(to).map_err(|_| error)?;
-            merge_directory(from, to, new.clone()).map(Some)
+            merge_directory(from, to, new_metadata.clone()).map(Some)
         }
-        Err(error) if !new.is_file() => {
+        Err(error) if !new_metadata.is_file() => {
             if fs::symlink_metadata(to).is_ok() {
                 fs::remove_file(to)?;
             }
-            if new.is_symlink() {
+            if new_metadata.is_symlink() {
                 std::os::unix::fs::symlink(fs::read_link(from)?, to).map_err(|_| error)?;
-                set_times(to, new);
+                set_times(to, new_metadata);
             } else {
                 rustix::fs::mkfifoat(CWD, to, Mode::RWXU).map_err(|_| error)?;
-                copy_metadata(to, new);
+                copy_metadata(to, new_metadata);
             }
             Ok(None)
         }
-        Err(_) => overwrite_file(from, to, new).map(|()| None),
+        Err(_) => overwrite_file(from, to, new_metadata).map(|()| None),
     }
 }
 
 /// Copies a file's contents into the existing file at `to`, or into a new one.
-pub(super) fn overwrite_file(from: &Path, to: &Path, new: &Metadata) -> io::Result<()> {
+pub(super) fn overwrite_file(from: &Path, to: &Path, new_metadata: &Metadata) -> io::Result<()> {
     let is_new = fs::symlink_metadata(to).is_err();
     let source = File::open(from)?;
     let target = OpenOptions::new().write(true).create(true).truncate(true).open(to)?;
-    let written = copy_content(&source, &target, new.len());
+    let written = copy_content(&source, &target, new_metadata.len());
     if written.is_err() && is_new {
         let _ = fs::remove_file(to);
     }
     written?;
-    copy_metadata(to, new);
+    copy_metadata(to, new_metadata);
     Ok(())
 }
 
 /// Copies a file's contents, preserving holes.
 pub fn copy_content(from: &File, to: &File, size: u64) -> io::Result<()> {
     let mut at = 0;
-    let mut bytes = vec![0; limits::MAX_DATA_BYTES];
+    let mut bytes = vec![0; limits::MAX_DATA_CHUNK_BYTES];
     while at < size {
         // If the file system cannot report holes, treat everything as data.
         let Some((begin, end)) = next_data_region(from, at).unwrap_or(Some((at, size))) else { break };
@@ -300,14 +304,14 @@ pub fn copy_content(from: &File, to: &File, size: u64) -> io::Result<()> {
     to.set_len(size)
 }
 
-/// Sets a file's timestamps and permissions from `like`, ignoring errors.
-fn copy_metadata(path: &Path, like: &Metadata) {
-    set_times(path, like);
-    let _ = fs::set_permissions(path, Permissions::from_mode(like.mode() & 0o1777));
+/// Sets a file's timestamps and permissions from `source_metadata`, ignoring errors.
+fn copy_metadata(path: &Path, source_metadata: &Metadata) {
+    set_times(path, source_metadata);
+    let _ = fs::set_permissions(path, Permissions::from_mode(source_metadata.mode() & 0o1777));
 }
 
-fn set_times(path: &Path, like: &Metadata) {
-    let time = Timespec { tv_sec: like.mtime(), tv_nsec: like.mtime_nsec() };
+fn set_times(path: &Path, source_metadata: &Metadata) {
+    let time = Timespec { tv_sec: source_metadata.mtime(), tv_nsec: source_metadata.mtime_nsec() };
     let times = Timestamps { last_access: time, last_modification: time };
     let _ = rustix::fs::utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW);
 }

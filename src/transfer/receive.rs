@@ -20,7 +20,7 @@ use remuda_wire::agent::v1::{CopiedData, CopiedEnd, CopiedFile, FileKind};
 use rustix::fs::{AtFlags, CWD, Mode, Timespec, Timestamps};
 
 use super::parts::PartReader;
-use super::place::{Destination, StagedEntry, StagedFileMover};
+use super::place::{CopyDestination, StagedEntry, StagedFileMover};
 use super::stage::StagingDirectory;
 use super::{Report, error_message, is_plain_name, path_error, path_from_bytes, with_path};
 
@@ -45,14 +45,14 @@ pub struct Target {
 /// Fails if the stream is truncated or there is no space for the copy.
 pub fn receive(target: &Target, from: impl BufRead, report: &mut Report) -> io::Result<()> {
     let mut parts = PartReader::new(from);
-    let place = Destination::find(target)?;
+    let place = CopyDestination::find(target)?;
     let (directory, target_exists) = match &place {
-        Destination::Stream(path) => {
+        CopyDestination::Stream(path) => {
             let opened = OpenOptions::new().write(true).truncate(true).open(path);
             return receive_stream(&mut parts, opened.map_err(|error| with_path(path, &error))?, path, report);
         }
-        Destination::Directory(path) => (path.as_path(), true),
-        Destination::Path(path) | Destination::NewDirectory(path) => (parent(path), path.exists()),
+        CopyDestination::Directory(path) => (path.as_path(), true),
+        CopyDestination::Path(path) | CopyDestination::NewDirectory(path) => (parent(path), path.exists()),
     };
     let stage = StagingDirectory::create(directory, target_exists).map_err(|error| with_path(directory, &error))?;
     let mut incoming =
@@ -100,7 +100,7 @@ fn receive_stream(
                 to.write_all(&data)?;
                 written += data.len() as u64;
             }
-            Part::End(CopiedEnd { cut: true, .. }) => report.failed(path, "received only part of the file"),
+            Part::End(CopiedEnd { cut: true, .. }) => report.record_failure(path, "received only part of the file"),
             Part::End(CopiedEnd { size, .. }) => fill(&mut to, &mut written, size)?,
             Part::Done(_) => return to.flush(),
         }
@@ -140,7 +140,7 @@ impl IncomingCopy<'_> {
             }
             Part::End(end) => self.end_entry(&end)?,
             Part::Done(_) if self.open.is_empty() => return Ok(false),
-            Part::Done(_) => return Err(invalid_stream("it ends in the middle of a file")),
+            Part::Done(_) => return Err(invalid_stream_error("it ends in the middle of a file")),
         }
         Ok(true)
     }
@@ -149,9 +149,9 @@ impl IncomingCopy<'_> {
         let name = OsString::from_vec(std::mem::take(&mut file.name));
         match self.open.last() {
             Some(open) if open.file.kind() != FileKind::Folder => {
-                return Err(invalid_stream("an entry is nested inside a file"));
+                return Err(invalid_stream_error("an entry is nested inside a file"));
             }
-            Some(_) if !is_plain_name(&name) => return Err(invalid_stream("a file name is not allowed")),
+            Some(_) if !is_plain_name(&name) => return Err(invalid_stream_error("a file name is not allowed")),
             Some(open) if !open.is_created => {
                 self.open.push(OpenEntry { file, content: None, is_created: false });
                 self.current_path.push(name);
@@ -163,7 +163,7 @@ impl IncomingCopy<'_> {
                 self.current_path.push(self.staged.len().to_string());
                 self.staged.push(StagedEntry { path: self.current_path.clone(), name });
             }
-            None => return Err(invalid_stream("a file name is not allowed")),
+            None => return Err(invalid_stream_error("a file name is not allowed")),
         }
         let made = self.create_entry(&file);
         let is_created = made.is_ok();
@@ -174,7 +174,7 @@ impl IncomingCopy<'_> {
                 if error.kind() == ErrorKind::InvalidFilename
                     || !matches!(file.kind(), FileKind::File | FileKind::Folder) =>
             {
-                self.report.failed(&self.display_path(), error_message(&error));
+                self.report.record_failure(&self.display_path(), error_message(&error));
                 None
             }
             Err(error) => return Err(self.entry_error(&error)),
@@ -208,20 +208,20 @@ impl IncomingCopy<'_> {
         let mut found = self.staged.last().map(|outermost| outermost.path.clone()).unwrap_or_default();
         for name in path.iter() {
             if !is_plain_name(name) || !fs::symlink_metadata(&found)?.is_dir() {
-                return Err(invalid_stream("a hard link points outside the copy"));
+                return Err(invalid_stream_error("a hard link points outside the copy"));
             }
             found.push(name);
         }
         if fs::symlink_metadata(&found)?.is_file() {
             Ok(found)
         } else {
-            Err(invalid_stream("a hard link does not point to a regular file"))
+            Err(invalid_stream_error("a hard link does not point to a regular file"))
         }
     }
 
     fn end_entry(&mut self, end: &CopiedEnd) -> io::Result<()> {
         let Some(OpenEntry { file, content, is_created }) = self.open.pop() else {
-            return Err(invalid_stream("an end marker has no matching file"));
+            return Err(invalid_stream_error("an end marker has no matching file"));
         };
         if end.cut && is_created {
             fs::remove_file(&self.current_path)?;
@@ -270,6 +270,6 @@ impl IncomingCopy<'_> {
     }
 }
 
-fn invalid_stream(why: &str) -> io::Error {
-    io::Error::new(ErrorKind::InvalidData, format!("invalid copy stream: {why}"))
+fn invalid_stream_error(reason: &str) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, format!("invalid copy stream: {reason}"))
 }

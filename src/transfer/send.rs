@@ -67,14 +67,14 @@ impl<'a, W: Write> Sender<'a, W> {
             // Pipes and terminals are read as a stream.
             Ok(found) if !found.file_type().is_socket() => match File::open(path) {
                 Ok(file) => self.stream(path, name, file),
-                Err(error) => self.failed(path, &error_message(&error)),
+                Err(error) => self.record_failure(path, &error_message(&error)),
             },
-            Ok(_) => self.failed(path, "is a socket"),
+            Ok(_) => self.record_failure(path, "is a socket"),
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                self.report.missing(path);
+                self.report.record_missing_file(path);
                 Ok(())
             }
-            Err(error) => self.failed(path, &error_message(&error)),
+            Err(error) => self.record_failure(path, &error_message(&error)),
         }
     }
 
@@ -94,7 +94,7 @@ impl<'a, W: Write> Sender<'a, W> {
     fn send_until_eof(&mut self, path: &Path, mut from: impl Read) -> io::Result<()> {
         let mut offset = 0;
         loop {
-            let mut data = vec![0; limits::MAX_DATA_BYTES];
+            let mut data = vec![0; limits::MAX_DATA_CHUNK_BYTES];
             match from.read(&mut data) {
                 Ok(0) => return self.add(Part::End(CopiedEnd { size: offset, cut: false })),
                 Ok(length) => {
@@ -106,7 +106,7 @@ impl<'a, W: Write> Sender<'a, W> {
                 }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => {
-                    self.report.failed(path, error_message(&error));
+                    self.report.record_failure(path, error_message(&error));
                     return self.add(Part::End(CopiedEnd { size: offset, cut: true }));
                 }
             }
@@ -132,23 +132,27 @@ impl<'a, W: Write> Sender<'a, W> {
 
     fn add(&mut self, part: Part) -> io::Result<()> {
         parts::encode_part(part, &mut self.buffer);
-        if self.buffer.len() + limits::MAX_DATA_BYTES > limits::WRITE_BUFFER_BYTES { self.flush() } else { Ok(()) }
+        if self.buffer.len() + limits::MAX_DATA_CHUNK_BYTES > limits::WRITE_BUFFER_BYTES {
+            self.flush()
+        } else {
+            Ok(())
+        }
     }
 
-    fn failed(&mut self, path: &Path, why: &str) -> io::Result<()> {
-        self.report.failed(path, why);
+    fn record_failure(&mut self, path: &Path, reason: &str) -> io::Result<()> {
+        self.report.record_failure(path, reason);
         Ok(())
     }
 
     fn send_directory(&mut self, path: &Path, name: OsString, found: &Metadata) -> io::Result<()> {
         // The current path in the copy, which later hard links refer to.
         let mut copy_path = Vec::new();
-        let mut open: Vec<OpenDirectory> = self.enter(path.to_owned(), name, found, 0)?.into_iter().collect();
+        let mut open: Vec<OpenDirectory> = self.enter_directory(path.to_owned(), name, found, 0)?.into_iter().collect();
         while let Some(directory) = open.last_mut() {
             let entry = match directory.entries.next() {
                 Some(Ok(entry)) => entry,
                 Some(Err(error)) => {
-                    self.report.failed(&directory.path, error_message(&error));
+                    self.report.record_failure(&directory.path, error_message(&error));
                     continue;
                 }
                 None => {
@@ -169,7 +173,7 @@ impl<'a, W: Write> Sender<'a, W> {
             copy_path.extend_from_slice(name.as_bytes());
             match fs::symlink_metadata(&path) {
                 Ok(found) if found.is_dir() => {
-                    if let Some(entered) = self.enter(path, name, &found, parent_length)? {
+                    if let Some(entered) = self.enter_directory(path, name, &found, parent_length)? {
                         open.push(entered);
                         continue;
                     }
@@ -182,16 +186,16 @@ impl<'a, W: Write> Sender<'a, W> {
         Ok(())
     }
 
-    fn enter(
+    fn enter_directory(
         &mut self,
         path: PathBuf,
         name: OsString,
-        found: &Metadata,
+        metadata: &Metadata,
         parent_length: usize,
     ) -> io::Result<Option<OpenDirectory>> {
         match fs::read_dir(&path) {
             Ok(entries) => {
-                self.begin_entry(name, FileKind::Folder, found, Vec::new())?;
+                self.begin_entry(name, FileKind::Folder, metadata, Vec::new())?;
                 Ok(Some(OpenDirectory { path, entries, parent_length }))
             }
             Err(error) => {
@@ -205,33 +209,33 @@ impl<'a, W: Write> Sender<'a, W> {
     fn report_unreadable(&mut self, path: &Path, error: &io::Error) {
         match error.kind() {
             ErrorKind::NotFound => self.report.warn(path, "was removed during the copy"),
-            _ => self.report.failed(path, error_message(error)),
+            _ => self.report.record_failure(path, error_message(error)),
         }
     }
 
     /// Sends a directory entry that is not itself a directory.
-    fn send_entry(&mut self, path: &Path, name: OsString, found: &Metadata, copy_path: &[u8]) -> io::Result<()> {
-        let kind = found.file_type();
+    fn send_entry(&mut self, path: &Path, name: OsString, metadata: &Metadata, copy_path: &[u8]) -> io::Result<()> {
+        let kind = metadata.file_type();
         if kind.is_symlink() {
             match fs::read_link(path) {
                 Ok(target) => {
-                    self.begin_entry(name, FileKind::Link, found, target.into_os_string().into_vec())?;
+                    self.begin_entry(name, FileKind::Link, metadata, target.into_os_string().into_vec())?;
                     return self.end_entry(0);
                 }
                 Err(error) => self.report_unreadable(path, &error),
             }
         } else if kind.is_fifo() {
-            self.begin_entry(name, FileKind::Pipe, found, Vec::new())?;
+            self.begin_entry(name, FileKind::Pipe, metadata, Vec::new())?;
             return self.end_entry(0);
         } else if !kind.is_file() {
             self.report.warn(
                 path,
                 if kind.is_socket() { "skipped because it is a socket" } else { "skipped because it is a device" },
             );
-        } else if found.nlink() > 1 {
-            let file = (found.dev(), found.ino());
+        } else if metadata.nlink() > 1 {
+            let file = (metadata.dev(), metadata.ino());
             if let Some(first) = self.sent.get(&file).cloned() {
-                self.begin_entry(name, FileKind::Same, found, first)?;
+                self.begin_entry(name, FileKind::Same, metadata, first)?;
                 return self.end_entry(0);
             }
             self.send_file(path, name, true)?;
@@ -242,11 +246,11 @@ impl<'a, W: Write> Sender<'a, W> {
         Ok(())
     }
 
-    fn begin_entry(&mut self, name: OsString, kind: FileKind, found: &Metadata, target: Vec<u8>) -> io::Result<()> {
-        let nanos = i32::try_from(found.mtime_nsec()).unwrap_or(0);
-        let modified = Some(prost_types::Timestamp { seconds: found.mtime(), nanos });
+    fn begin_entry(&mut self, name: OsString, kind: FileKind, metadata: &Metadata, target: Vec<u8>) -> io::Result<()> {
+        let nanos = i32::try_from(metadata.mtime_nsec()).unwrap_or(0);
+        let modified = Some(prost_types::Timestamp { seconds: metadata.mtime(), nanos });
         // Drop the setuid and setgid bits, which would mean something else under a different owner.
-        let mode = found.mode() & 0o1777;
+        let mode = metadata.mode() & 0o1777;
         self.add(Part::Begin(CopiedFile { name: name.into_vec(), kind: kind.into(), mode, modified, target }))
     }
 
@@ -254,22 +258,22 @@ impl<'a, W: Write> Sender<'a, W> {
         self.add(Part::End(CopiedEnd { size, cut: false }))
     }
 
-    /// Sends a regular file. Set `listed` if it was found in a directory rather than named by the user.
-    fn send_file(&mut self, path: &Path, name: OsString, listed: bool) -> io::Result<()> {
+    /// Sends a regular file. Set `is_directory_entry` if it was found in a directory rather than named by the user.
+    fn send_file(&mut self, path: &Path, name: OsString, is_directory_entry: bool) -> io::Result<()> {
         // Open without blocking, in case the file has been replaced by a pipe.
-        let flags = if listed { OFlags::NOFOLLOW | OFlags::NONBLOCK } else { OFlags::NONBLOCK };
+        let flags = if is_directory_entry { OFlags::NOFOLLOW | OFlags::NONBLOCK } else { OFlags::NONBLOCK };
         let opened = OpenOptions::new().read(true).custom_flags(flags.bits().cast_signed()).open(path);
         let (file, found) = match opened.and_then(|file| file.metadata().map(|found| (file, found))) {
             Ok(opened) if opened.1.is_file() => opened,
-            Ok(_) => return self.failed(path, "is no longer a regular file"),
-            Err(error) if listed => {
+            Ok(_) => return self.record_failure(path, "is no longer a regular file"),
+            Err(error) if is_directory_entry => {
                 self.report_unreadable(path, &error);
                 return Ok(());
             }
-            Err(error) => return self.failed(path, &error_message(&error)),
+            Err(error) => return self.record_failure(path, &error_message(&error)),
         };
         self.begin_entry(name, FileKind::File, &found, Vec::new())?;
-        if is_generated(&file, &found) {
+        if is_kernel_generated(&file, &found) {
             return self.send_until_eof(path, file);
         }
         match self.send_content(&file, &found)? {
@@ -284,7 +288,7 @@ impl<'a, W: Write> Sender<'a, W> {
                 self.end_entry(size)
             }
             Err(error) => {
-                self.report.failed(path, error_message(&error));
+                self.report.record_failure(path, error_message(&error));
                 self.add(Part::End(CopiedEnd { size: 0, cut: true }))
             }
         }
@@ -292,11 +296,11 @@ impl<'a, W: Write> Sender<'a, W> {
 
     /// Sends a file's contents, skipping holes, and returns its size. The inner error is from reading the file, and the
     /// outer one from the stream.
-    fn send_content(&mut self, file: &File, found: &Metadata) -> io::Result<io::Result<u64>> {
-        let size = found.len();
+    fn send_content(&mut self, file: &File, metadata: &Metadata) -> io::Result<io::Result<u64>> {
+        let size = metadata.len();
         let mut at = 0;
         // Only look for holes if there must be some, since each lookup costs a system call.
-        let mut has_holes = found.blocks() * 512 < size;
+        let mut has_holes = metadata.blocks() * 512 < size;
         while at < size {
             let mut until = size;
             if has_holes {
@@ -308,7 +312,7 @@ impl<'a, W: Write> Sender<'a, W> {
                 }
             }
             while at < until {
-                let wanted = usize::try_from(until - at).unwrap_or(usize::MAX).min(limits::MAX_DATA_BYTES);
+                let wanted = usize::try_from(until - at).unwrap_or(usize::MAX).min(limits::MAX_DATA_CHUNK_BYTES);
                 let mut data = vec![0; wanted];
                 match rustix::io::pread(file, &mut data[..], at) {
                     Ok(0) => return Ok(Ok(at)),
@@ -328,9 +332,9 @@ impl<'a, W: Write> Sender<'a, W> {
 
 /// Returns `true` if the kernel generates a file's contents on read, as in `/proc` and `/sys`. Such a file reports a
 /// size of zero or one page, whatever it contains.
-fn is_generated(file: &File, found: &Metadata) -> bool {
+fn is_kernel_generated(file: &File, metadata: &Metadata) -> bool {
     let has_no_blocks = || rustix::fs::fstatvfs(file).is_ok_and(|disk| disk.f_blocks == 0);
-    found.blocks() == 0 && found.len() <= limits::MAX_PAGE_BYTES && has_no_blocks()
+    metadata.blocks() == 0 && metadata.len() <= limits::MAX_MEMORY_PAGE_BYTES && has_no_blocks()
 }
 
 /// Returns the start and end of the next data region in a file, or `None` if only a hole remains.

@@ -18,10 +18,10 @@ use remuda_wire::agent::v1::ProjectFile;
 use remuda_wire::agent::v1::project_part::Part;
 use rustix::fs::FileType;
 
-use super::files::{self, NewFile, ProjectTree, as_path, parent_of};
-use super::index::{Hash, changed_at, hash_of};
+use super::files::{self, ProjectTree, SparseFileWriter, as_path, parent_of};
+use super::index::{ContentHash, changed_at, finalize_content_hash};
 use super::protocol_error;
-use super::stream::Reader;
+use super::stream::SyncStreamReader;
 use crate::stage::StagingDirectory;
 use crate::{Report, error_message, pattern, shown, with_path};
 
@@ -46,7 +46,7 @@ pub struct Wanted {
 ///
 /// Fails if the stream is truncated or contains a file that was not requested, or if the disk is full.
 pub fn fetch(wanted: &Wanted, from: impl Read, report: &mut Report) -> io::Result<Vec<PathBuf>> {
-    let mut from = Reader::new(from)?;
+    let mut from = SyncStreamReader::new(from)?;
     let mut tree = ProjectTree::new(&wanted.top);
     let mut fetched = Vec::new();
     loop {
@@ -64,7 +64,7 @@ pub fn fetch(wanted: &Wanted, from: impl Read, report: &mut Report) -> io::Resul
         let stage = match create_staging_directory(&mut tree, &file.path) {
             Ok(stage) => stage,
             Err(error) => {
-                report.failed(path, error_message(&error));
+                report.record_failure(path, error_message(&error));
                 from.read_content(|_| Ok(()))?;
                 continue;
             }
@@ -73,7 +73,7 @@ pub fn fetch(wanted: &Wanted, from: impl Read, report: &mut Report) -> io::Resul
         let Some(hash) = receive_result(&file, &new, &mut from, report)? else { continue };
         match place_result(wanted, &mut tree, (&file, hash), &new, report) {
             Ok(written) => fetched.extend(written),
-            Err(error) => report.failed(path, error_message(&error)),
+            Err(error) => report.record_failure(path, error_message(&error)),
         }
     }
 }
@@ -97,9 +97,9 @@ fn create_staging_directory(tree: &mut ProjectTree, path: &[u8]) -> io::Result<S
 fn receive_result(
     file: &ProjectFile,
     new: &Path,
-    from: &mut Reader<impl Read>,
+    from: &mut SyncStreamReader<impl Read>,
     report: &mut Report,
-) -> io::Result<Option<Hash>> {
+) -> io::Result<Option<ContentHash>> {
     let path = as_path(&file.path);
     let mut hasher = blake3::Hasher::new();
     let with_context = |error: io::Error| with_path(path, &error);
@@ -114,7 +114,7 @@ fn receive_result(
         std::os::unix::fs::symlink(as_path(&target), new).map_err(with_context)?;
         true
     } else {
-        let mut written = NewFile::create(new, file.mode).map_err(with_context)?;
+        let mut written = SparseFileWriter::create(new, file.mode).map_err(with_context)?;
         let is_whole = from.read_content(|data| {
             hasher.update(data);
             written.write(data).map_err(with_context)
@@ -122,7 +122,7 @@ fn receive_result(
         written.end().map_err(with_context)?;
         is_whole
     };
-    Ok(is_whole.then(|| hash_of(&hasher)))
+    Ok(is_whole.then(|| finalize_content_hash(&hasher)))
 }
 
 /// Returns `true` if a symlink's target is inside the project. `..` is only allowed at the start of the target, where
@@ -138,19 +138,22 @@ fn stays_inside_project(link: &Path, target: &Path) -> bool {
 fn place_result(
     wanted: &Wanted,
     tree: &mut ProjectTree,
-    (file, hash): (&ProjectFile, Hash),
+    (file, hash): (&ProjectFile, ContentHash),
     new: &Path,
     report: &mut Report,
 ) -> io::Result<Option<PathBuf>> {
     let mut path = file.path.clone();
     let place = tree.path(&file.path);
     // Compare only the file type and the owner's executable bit.
-    let has_same_mode = |old: &Metadata| files::mode_of(old).is_some_and(|mode| (mode ^ file.mode) & !0o677 == 0);
+    let has_same_mode =
+        |old: &Metadata| files::portable_file_mode(old).is_some_and(|mode| (mode ^ file.mode) & !0o677 == 0);
     match tree.metadata(&path)? {
         Some(old) if !old.is_file() && !old.is_symlink() => {
             return Err(io::Error::other("is a file on the worker, but not a regular file locally"));
         }
-        Some(old) if has_same_mode(&old) && files::hash(&place, &old).is_ok_and(|old| old == hash) => return Ok(None),
+        Some(old) if has_same_mode(&old) && files::hash_file(&place, &old).is_ok_and(|old| old == hash) => {
+            return Ok(None);
+        }
         Some(old) if changed_at(&old) > wanted.since => {
             path.extend_from_slice(wanted.suffix.as_bytes());
             let other = shown(as_path(&path));

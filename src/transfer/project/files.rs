@@ -13,8 +13,8 @@ use remuda_wire::agent::v1::project_part::Part;
 use remuda_wire::agent::v1::{ProjectFile, ProjectFileEnd};
 use rustix::fs::{FileType, OFlags};
 
-use super::index::{Hash, hash_of};
-use super::stream::Writer;
+use super::index::{ContentHash, finalize_content_hash};
+use super::stream::SyncStreamWriter;
 use super::{PATH_MAX, protocol_error};
 use crate::{is_below, limits, stage, with_path};
 
@@ -32,15 +32,15 @@ pub(super) fn parent_of(path: &[u8]) -> Option<&[u8]> {
 pub(super) fn validated_file_type(file: &ProjectFile) -> io::Result<FileType> {
     let kind = FileType::from_raw_mode(file.mode);
     let is_known = matches!(kind, FileType::RegularFile | FileType::Symlink | FileType::Directory);
-    let is_path = is_below(&file.path) && file.path.len() <= PATH_MAX && file.hash.len() <= size_of::<Hash>();
+    let is_path = is_below(&file.path) && file.path.len() <= PATH_MAX && file.hash.len() <= size_of::<ContentHash>();
     if is_known && is_path { Ok(kind) } else { Err(protocol_error("a file has an invalid path or type")) }
 }
 
 /// Returns a file's type and, for a regular file, its permissions. Returns `None` for anything but a regular file,
 /// symlink or directory.
-pub(super) fn mode_of(found: &Metadata) -> Option<u32> {
-    match FileType::from_raw_mode(found.mode()) {
-        FileType::RegularFile => Some(FileType::RegularFile.as_raw_mode() | found.mode() & 0o777),
+pub(super) fn portable_file_mode(metadata: &Metadata) -> Option<u32> {
+    match FileType::from_raw_mode(metadata.mode()) {
+        FileType::RegularFile => Some(FileType::RegularFile.as_raw_mode() | metadata.mode() & 0o777),
         kind @ (FileType::Symlink | FileType::Directory) => Some(kind.as_raw_mode()),
         _ => None,
     }
@@ -54,8 +54,8 @@ pub(super) struct ProjectTree {
 }
 
 impl ProjectTree {
-    pub(super) fn new(top: &Path) -> Self {
-        Self { top: top.to_owned(), known_directories: HashSet::new() }
+    pub(super) fn new(root: &Path) -> Self {
+        Self { top: root.to_owned(), known_directories: HashSet::new() }
     }
 
     pub(super) fn path(&self, path: &[u8]) -> PathBuf {
@@ -110,16 +110,20 @@ impl ProjectTree {
     }
 }
 
-/// Passes a file's contents, or a symlink's target, to `take` in chunks. The inner error is from reading the file, and
-/// the outer one from `take`.
-fn read(path: &Path, found: &Metadata, mut take: impl FnMut(Vec<u8>) -> io::Result<()>) -> io::Result<io::Result<()>> {
-    if found.is_symlink() {
+/// Passes a file's contents, or a symlink's target, to `on_chunk` in chunks. The inner error is from reading the file,
+/// and the outer one from `on_chunk`.
+fn read(
+    path: &Path,
+    metadata: &Metadata,
+    mut on_chunk: impl FnMut(Vec<u8>) -> io::Result<()>,
+) -> io::Result<io::Result<()>> {
+    if metadata.is_symlink() {
         return match fs::read_link(path) {
-            Ok(target) => take(target.into_os_string().into_encoded_bytes()).map(Ok),
+            Ok(target) => on_chunk(target.into_os_string().into_encoded_bytes()).map(Ok),
             Err(error) => Ok(Err(error)),
         };
     }
-    if !found.is_file() {
+    if !metadata.is_file() {
         return Ok(Ok(()));
     }
     // Open without blocking, in case the file has been replaced by a pipe.
@@ -129,15 +133,15 @@ fn read(path: &Path, found: &Metadata, mut take: impl FnMut(Vec<u8>) -> io::Resu
         Err(error) => return Ok(Err(error)),
     };
     // Stop at the original length, so that an ever-growing log still ends.
-    let mut left = found.len();
+    let mut left = metadata.len();
     while left > 0 {
-        let mut data = vec![0; usize::try_from(left).unwrap_or(usize::MAX).min(limits::MAX_DATA_BYTES)];
+        let mut data = vec![0; usize::try_from(left).unwrap_or(usize::MAX).min(limits::MAX_DATA_CHUNK_BYTES)];
         match file.read(&mut data) {
             Ok(0) => break,
             Ok(length) => {
                 left -= length as u64;
                 data.truncate(length);
-                take(data)?;
+                on_chunk(data)?;
             }
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
             Err(error) => return Ok(Err(error)),
@@ -147,16 +151,16 @@ fn read(path: &Path, found: &Metadata, mut take: impl FnMut(Vec<u8>) -> io::Resu
 }
 
 /// Returns the hash of a file's contents.
-pub(super) fn hash(path: &Path, found: &Metadata) -> io::Result<Hash> {
+pub(super) fn hash_file(path: &Path, metadata: &Metadata) -> io::Result<ContentHash> {
     let mut hasher = blake3::Hasher::new();
-    read(path, found, |data| hasher.write_all(&data))??;
-    Ok(hash_of(&hasher))
+    read(path, metadata, |data| hasher.write_all(&data))??;
+    Ok(finalize_content_hash(&hasher))
 }
 
 /// Sends a file with its contents, calling `sent` for each chunk. The inner error is from reading the file, and the
 /// outer one from the stream.
 pub(super) fn send(
-    to: &mut Writer<impl Write>,
+    to: &mut SyncStreamWriter<impl Write>,
     file: ProjectFile,
     (path, found): (&Path, &Metadata),
     mut sent: impl FnMut(&[u8]),
@@ -173,7 +177,7 @@ pub(super) fn send(
 /// Sends a file like [`send`], but stops and marks it as incomplete once the stream is longer than `limit` bytes. The
 /// inner error is then `FileTooLarge`.
 pub(super) fn send_with_limit(
-    to: &mut Writer<impl Write>,
+    to: &mut SyncStreamWriter<impl Write>,
     file: ProjectFile,
     (path, found): (&Path, &Metadata),
     limit: u64,
@@ -181,7 +185,7 @@ pub(super) fn send_with_limit(
     to.add(Part::File(file))?;
     let mut is_over_limit = false;
     let read = read(path, found, |data| {
-        is_over_limit = to.written() > limit;
+        is_over_limit = to.compressed_bytes_written() > limit;
         if is_over_limit { Err(ErrorKind::FileTooLarge.into()) } else { to.add(Part::Data(data)) }
     });
     let read = if is_over_limit { read.flatten() } else { read? };
@@ -190,20 +194,20 @@ pub(super) fn send_with_limit(
 }
 
 /// A new file being written. Chunks of zeros become holes, so that a sparse image stays small.
-pub(super) struct NewFile {
+pub(super) struct SparseFileWriter {
     pub(super) file: File,
     length: u64,
     ends_in_hole: bool,
 }
 
-impl NewFile {
+impl SparseFileWriter {
     pub(super) fn create(path: &Path, mode: u32) -> io::Result<Self> {
         let file = OpenOptions::new().write(true).create_new(true).mode(mode & 0o777).open(path)?;
         Ok(Self { file, length: 0, ends_in_hole: false })
     }
 
     pub(super) fn write(&mut self, data: &[u8]) -> io::Result<()> {
-        static ZEROS: [u8; limits::MAX_DATA_BYTES] = [0; limits::MAX_DATA_BYTES];
+        static ZEROS: [u8; limits::MAX_DATA_CHUNK_BYTES] = [0; limits::MAX_DATA_CHUNK_BYTES];
         self.ends_in_hole = *data == ZEROS;
         if !self.ends_in_hole {
             self.file.write_all_at(data, self.length)?;
@@ -229,7 +233,7 @@ pub(super) fn grant_owner_access(directory: &Path) {
 }
 
 /// Removes the file or directory tree at a path, if there is one.
-pub(super) fn remove(path: &Path) -> io::Result<()> {
+pub(super) fn remove_recursively(path: &Path) -> io::Result<()> {
     match fs::symlink_metadata(path) {
         Ok(found) if found.is_dir() => fs::remove_dir_all(path).or_else(|_| {
             stage::make_removable(path);

@@ -24,37 +24,37 @@ use super::files;
 
 /// The format version of the file that caches a project's hashes. It is the file's first byte, and is followed by a
 /// signature of the rest. A file in another format is ignored.
-const FORMAT_VERSION: u8 = 1;
+const INDEX_FORMAT_VERSION: u8 = 1;
 /// The resolution of the kernel's file timestamps at 100 Hz.
 const TIMESTAMP_RESOLUTION: Duration = Duration::from_millis(10);
 /// The timestamp resolution of coarse file systems such as FAT.
 const COARSE_TIMESTAMP_RESOLUTION: Duration = Duration::from_secs(2);
 
 /// The hash of a file's contents: the first 16 bytes of its BLAKE3 hash.
-pub(super) type Hash = [u8; 16];
+pub(super) type ContentHash = [u8; 16];
 /// The secret key that signs the cache of file hashes, so that a job cannot forge its entries.
 pub(super) type SigningKey = [u8; 32];
 
-pub(super) fn hash_of(hasher: &blake3::Hasher) -> Hash {
-    let mut hash = Hash::default();
+pub(super) fn finalize_content_hash(hasher: &blake3::Hasher) -> ContentHash {
+    let mut hash = ContentHash::default();
     hasher.finalize_xof().fill(&mut hash);
     hash
 }
 
 /// A file's size, inode number, mtime and ctime, which together change whenever the file does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct FileStamp {
+pub(super) struct FileStatSnapshot {
     size: u64,
     inode: u64,
     written: (i64, i64),
     changed: (i64, i64),
 }
 
-impl FileStamp {
-    pub(super) fn of(found: &Metadata) -> Self {
-        let written = (found.mtime(), found.mtime_nsec());
-        let changed = (found.ctime(), found.ctime_nsec());
-        Self { size: found.len(), inode: found.ino(), written, changed }
+impl FileStatSnapshot {
+    pub(super) fn of(metadata: &Metadata) -> Self {
+        let written = (metadata.mtime(), metadata.mtime_nsec());
+        let changed = (metadata.ctime(), metadata.ctime_nsec());
+        Self { size: metadata.len(), inode: metadata.ino(), written, changed }
     }
 
     /// Returns `true` if any change to the file after the time `at` is certain to alter this metadata. That is not so
@@ -66,8 +66,8 @@ impl FileStamp {
 }
 
 /// Returns the time at which a file's contents or inode last changed (its ctime).
-pub(super) fn changed_at(found: &Metadata) -> SystemTime {
-    to_system_time((found.ctime(), found.ctime_nsec()))
+pub(super) fn changed_at(metadata: &Metadata) -> SystemTime {
+    to_system_time((metadata.ctime(), metadata.ctime_nsec()))
 }
 
 fn to_system_time((seconds, nanos): (i64, i64)) -> SystemTime {
@@ -76,29 +76,30 @@ fn to_system_time((seconds, nanos): (i64, i64)) -> SystemTime {
 
 /// A file's cached hash, and the `stat` data that the file must still have for that hash to be valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct IndexEntry {
-    pub(super) hash: Hash,
-    pub(super) stamp: Option<FileStamp>,
+pub(super) struct FileHashEntry {
+    pub(super) hash: ContentHash,
+    pub(super) stamp: Option<FileStatSnapshot>,
 }
 
 /// The known hashes of a project's files.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Index {
+pub(super) struct FileHashIndex {
     /// The identifier that the client chose to distinguish this project from others.
     pub(super) id: Vec<u8>,
     /// The epoch (fencing token) of the lease under which the project was sent to the worker. Unused on the client.
     pub(super) lease: u64,
-    pub(super) files: HashMap<Vec<u8>, IndexEntry>,
+    pub(super) files: HashMap<Vec<u8>, FileHashEntry>,
 }
 
-impl Index {
+impl FileHashIndex {
     /// Reads the cache of file hashes at `path`, or returns an empty one if there is none. If it was not signed with
     /// `key`, its file paths are kept but its hashes are not trusted.
     pub(super) fn load(path: &Path, key: &SigningKey) -> Self {
         // A job may have put anything at this path, such as a pipe.
         let is_file = fs::symlink_metadata(path).is_ok_and(|found| found.is_file());
         let bytes = if is_file { fs::read(path).unwrap_or_default() } else { Vec::new() };
-        let Some((signature, rest)) = bytes.strip_prefix(&[FORMAT_VERSION]).and_then(<[u8]>::split_first_chunk::<32>)
+        let Some((signature, rest)) =
+            bytes.strip_prefix(&[INDEX_FORMAT_VERSION]).and_then(<[u8]>::split_first_chunk::<32>)
         else {
             return Self::default();
         };
@@ -114,7 +115,7 @@ impl Index {
 
     /// Invalidates the cached hashes of files that changed so shortly before the time `at` that another change might
     /// not alter their timestamps.
-    pub(super) fn drop_unreliable_stamps(&mut self, at: SystemTime) {
+    pub(super) fn invalidate_recently_changed(&mut self, at: SystemTime) {
         for known in self.files.values_mut() {
             known.stamp.take_if(|stamp| !stamp.detects_changes_after(at));
         }
@@ -122,30 +123,30 @@ impl Index {
 
     pub(super) fn save(&self, path: &Path, key: &SigningKey) -> io::Result<()> {
         let rest = postcard::to_allocvec(self).map_err(io::Error::other)?;
-        let bytes = [&[FORMAT_VERSION][..], blake3::keyed_hash(key, &rest).as_bytes(), &rest].concat();
+        let bytes = [&[INDEX_FORMAT_VERSION][..], blake3::keyed_hash(key, &rest).as_bytes(), &rest].concat();
         fs::create_dir_all(folder_of(path))?;
         let temporary = path.with_extension(uuid::Uuid::new_v4().simple().to_string());
         AtomicFile { path, temporary: &temporary, mode: 0o600, synced: Durability::Nothing }.write(&bytes)
     }
 }
 
-impl IndexEntry {
-    /// Creates the entry for a file whose metadata was `found` at the time `at`, and which was hashed afterwards.
-    pub(super) fn new(hash: Hash, found: &Metadata, at: SystemTime) -> Self {
-        Self { hash, stamp: Some(FileStamp::of(found)).filter(|stamp| stamp.detects_changes_after(at)) }
+impl FileHashEntry {
+    /// Creates the entry for a file whose metadata was `metadata` at the time `at`, and which was hashed afterwards.
+    pub(super) fn new(hash: ContentHash, metadata: &Metadata, at: SystemTime) -> Self {
+        Self { hash, stamp: Some(FileStatSnapshot::of(metadata)).filter(|stamp| stamp.detects_changes_after(at)) }
     }
 
-    /// Returns the cached entry if it is still valid, and otherwise hashes the file. `found` must have been read after
-    /// the time `at`.
+    /// Returns the cached entry if it is still valid, and otherwise hashes the file. `metadata` must have been read
+    /// after the time `at`.
     pub(super) fn cached_or_hashed(
         known: Option<&Self>,
         path: &Path,
-        found: &Metadata,
+        metadata: &Metadata,
         at: SystemTime,
     ) -> io::Result<Self> {
         match known {
-            Some(known) if known.stamp == Some(FileStamp::of(found)) => Ok(*known),
-            _ => Ok(Self::new(files::hash(path, found)?, found, at)),
+            Some(known) if known.stamp == Some(FileStatSnapshot::of(metadata)) => Ok(*known),
+            _ => Ok(Self::new(files::hash_file(path, metadata)?, metadata, at)),
         }
     }
 }

@@ -59,6 +59,6 @@ pub(super) struct ProjectLocation {
 }
 
 /// Builds the error for a protocol violation by the other side.
-fn protocol_error(why: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("protocol error in the file transfer: {why}"))
+fn protocol_error(reason: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("protocol error in the file transfer: {reason}"))
 }

@@ -16,35 +16,41 @@ use remuda_wire::agent::v1::project_part::Part;
 use remuda_wire::agent::v1::{ProjectDone, ProjectFile, ProjectSummary};
 use rustix::fs::{FileType, FlockOperation};
 
-use super::files::{self, NewFile, ProjectTree, as_path, parent_of};
-use super::index::{FileStamp, Index, IndexEntry, SigningKey, hash_of};
-use super::stream::{Reader, Writer};
+use super::files::{self, ProjectTree, SparseFileWriter, as_path, parent_of};
+use super::index::{FileHashEntry, FileHashIndex, FileStatSnapshot, SigningKey, finalize_content_hash};
+use super::stream::{SyncStreamReader, SyncStreamWriter};
 use super::{FILES_MAX, ProjectLocation, groups, protocol_error, sweep};
 use crate::{is_below, with_path};
 
 /// Receives a project's files from the client, and makes the job's working directory match them.
-pub(crate) fn receive(place: &ProjectLocation, from: impl Read, to: impl Write) -> io::Result<()> {
-    let mut from = Reader::new(from)?;
-    let mut to = Writer::new(to)?;
-    let Part::Offer(offer) = from.next()? else { return Err(protocol_error("expected the client's opening message of a project sync")) };
-    let key = SigningKey::try_from(offer.key).map_err(|_| protocol_error("the client's opening message has no valid signing key"))?;
+pub(crate) fn receive(location: &ProjectLocation, from: impl Read, to: impl Write) -> io::Result<()> {
+    let mut from = SyncStreamReader::new(from)?;
+    let mut to = SyncStreamWriter::new(to)?;
+    let Part::Offer(offer) = from.next()? else {
+        return Err(protocol_error("expected the client's opening message of a project sync"));
+    };
+    let key = SigningKey::try_from(offer.key)
+        .map_err(|_| protocol_error("the client's opening message has no valid signing key"))?;
     // Allow one sync at a time, if the file system supports locks.
-    let directory = File::open(&place.folder)?;
+    let directory = File::open(&location.folder)?;
     let _ = rustix::fs::flock(&directory, FlockOperation::LockExclusive);
-    let index = Index::load(&place.list, &key);
-    if index.lease == place.lease && !index.id.is_empty() && index.id != offer.id {
-        return Err(io::Error::other("a different project was already uploaded under this lease: return the worker, or lease a second one"));
+    let index = FileHashIndex::load(&location.list, &key);
+    if index.lease == location.lease && !index.id.is_empty() && index.id != offer.id {
+        return Err(io::Error::other(
+            "a different project was already uploaded under this lease: return the worker, or lease a second one",
+        ));
     }
     let mut incoming =
-        IncomingProject { tree: ProjectTree::new(&place.folder), files: HashMap::new(), time: SystemTime::now() };
+        IncomingProject { tree: ProjectTree::new(&location.folder), files: HashMap::new(), time: SystemTime::now() };
     let existing = incoming.existing_files(index);
     let count = groups::group_count_for(existing.len());
-    to.send_now(Part::Summary(ProjectSummary { digests: groups::digests(&existing, count) }))?;
+    to.send_now(Part::Summary(ProjectSummary { digests: groups::group_digests(&existing, count) }))?;
     let ignored = loop {
         match from.next()? {
             Part::Query(query) => {
                 let asked: HashSet<usize> = query.groups.into_iter().map(|group| group as usize).collect();
-                let mut files = existing.iter().filter(|file| asked.contains(&groups::group_of(&file.path, count)));
+                let mut files =
+                    existing.iter().filter(|file| asked.contains(&groups::group_index_for_path(&file.path, count)));
                 files.try_for_each(|file| to.add(Part::File(file.clone())))?;
                 to.send_now(Part::Done(ProjectDone::default()))?;
             }
@@ -54,20 +60,20 @@ pub(crate) fn receive(place: &ProjectLocation, from: impl Read, to: impl Write) 
             _ => return Err(protocol_error("received an unexpected message")),
         }
     };
-    sweep::remove_stray_files(&place.folder, &incoming.files, &ignored)?;
-    let mut index = Index { id: offer.id, lease: place.lease, files: incoming.files };
+    sweep::remove_stray_files(&location.folder, &incoming.files, &ignored)?;
+    let mut index = FileHashIndex { id: offer.id, lease: location.lease, files: incoming.files };
     // The job starts after this, and nothing else writes to these files.
-    index.drop_unreliable_stamps(SystemTime::now());
+    index.invalidate_recently_changed(SystemTime::now());
     // Ignore errors, since a job may have put anything at this path. Without an index, everything is sent again next
     // time.
-    let _ = index.save(&place.list, &key);
+    let _ = index.save(&location.list, &key);
     Ok(())
 }
 
 /// The state of a project while it is being received.
 struct IncomingProject {
     tree: ProjectTree,
-    files: HashMap<Vec<u8>, IndexEntry>,
+    files: HashMap<Vec<u8>, FileHashEntry>,
     /// The modification time to give to received files.
     time: SystemTime,
 }
@@ -75,13 +81,13 @@ struct IncomingProject {
 impl IncomingProject {
     /// Returns the current state of the files from the previous sync (`index`) that still exist. An unreadable file
     /// counts as missing.
-    fn existing_files(&mut self, index: Index) -> Vec<ProjectFile> {
+    fn existing_files(&mut self, index: FileHashIndex) -> Vec<ProjectFile> {
         let mut existing = Vec::with_capacity(index.files.len());
         self.files.reserve(index.files.len());
         for (path, known) in index.files {
             let Ok(Some(found)) = self.tree.metadata(&path) else { continue };
-            let Some(mode) = files::mode_of(&found) else { continue };
-            let Ok(known) = IndexEntry::cached_or_hashed(Some(&known), &self.tree.path(&path), &found, self.time)
+            let Some(mode) = files::portable_file_mode(&found) else { continue };
+            let Ok(known) = FileHashEntry::cached_or_hashed(Some(&known), &self.tree.path(&path), &found, self.time)
             else {
                 continue;
             };
@@ -93,7 +99,11 @@ impl IncomingProject {
 
     /// Runs `work` on a path. If permission is denied, makes the path's parent directories accessible and retries,
     /// since a job may have restricted them.
-    fn with_access<T>(&mut self, path: &[u8], work: impl Fn(&mut ProjectTree) -> io::Result<T>) -> io::Result<T> {
+    fn with_permission_retry<T>(
+        &mut self,
+        path: &[u8],
+        work: impl Fn(&mut ProjectTree) -> io::Result<T>,
+    ) -> io::Result<T> {
         match work(&mut self.tree) {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {
                 let directories: Vec<_> =
@@ -112,7 +122,7 @@ impl IncomingProject {
 
     fn remove(&mut self, path: &[u8]) -> io::Result<()> {
         self.files.remove(path);
-        self.with_access(path, |tree| match tree.metadata(path)? {
+        self.with_permission_retry(path, |tree| match tree.metadata(path)? {
             // Leave directories to the sweep, since they may contain files that git ignores.
             Some(found) if !found.is_dir() => {
                 fs::remove_file(tree.path(path)).map_err(|e| with_path(as_path(path), &e))
@@ -124,9 +134,9 @@ impl IncomingProject {
     /// Calls `make` to create a file, symlink or directory at `path`, replacing whatever is at that path or blocks one
     /// of its parents.
     fn create_replacing<T>(&mut self, path: &[u8], make: impl Fn(&Path) -> io::Result<T>) -> io::Result<T> {
-        self.with_access(path, |tree| {
+        self.with_permission_retry(path, |tree| {
             if let Some(directory) = parent_of(path) {
-                tree.create_directory(directory, &files::remove)?;
+                tree.create_directory(directory, &files::remove_recursively)?;
             }
             let place = tree.path(path);
             let made = match make(&place) {
@@ -135,7 +145,7 @@ impl IncomingProject {
                         tree.forget_directories();
                     }
                     // Never overwrite a file in place, because it may be running or be hard-linked into a cache.
-                    files::remove(&place).and_then(|()| make(&place))
+                    files::remove_recursively(&place).and_then(|()| make(&place))
                 }
                 made => made,
             };
@@ -143,7 +153,7 @@ impl IncomingProject {
         })
     }
 
-    fn write(&mut self, file: ProjectFile, from: &mut Reader<impl Read>) -> io::Result<()> {
+    fn write(&mut self, file: ProjectFile, from: &mut SyncStreamReader<impl Read>) -> io::Result<()> {
         let kind = files::validated_file_type(&file)?;
         let path = &file.path;
         let mut hasher = blake3::Hasher::new();
@@ -155,12 +165,15 @@ impl IncomingProject {
             if kind == FileType::Symlink {
                 self.create_replacing(path, |place| std::os::unix::fs::symlink(as_path(&target), place))?;
             } else {
-                self.with_access(path, |tree| tree.create_directory(path, &files::remove))?;
+                self.with_permission_retry(path, |tree| tree.create_directory(path, &files::remove_recursively))?;
             }
             self.tree.metadata(path)?
         };
         let Some(found) = written else { return self.remove(path) };
-        self.files.insert(file.path, IndexEntry { hash: hash_of(&hasher), stamp: Some(FileStamp::of(&found)) });
+        self.files.insert(
+            file.path,
+            FileHashEntry { hash: finalize_content_hash(&hasher), stamp: Some(FileStatSnapshot::of(&found)) },
+        );
         Ok(())
     }
 
@@ -168,10 +181,10 @@ impl IncomingProject {
     fn write_content(
         &mut self,
         file: &ProjectFile,
-        from: &mut Reader<impl Read>,
+        from: &mut SyncStreamReader<impl Read>,
         hasher: &mut blake3::Hasher,
     ) -> io::Result<Option<Metadata>> {
-        let mut new = self.create_replacing(&file.path, |place| NewFile::create(place, file.mode))?;
+        let mut new = self.create_replacing(&file.path, |place| SparseFileWriter::create(place, file.mode))?;
         let with_context = |error: io::Error| with_path(as_path(&file.path), &error);
         let is_whole = from.read_content(|data| {
             hasher.update(data);

@@ -18,13 +18,13 @@ use remuda_wire::agent::v1::project_part::Part;
 use remuda_wire::agent::v1::{ProjectDone, ProjectFile};
 
 use super::index::changed_at;
-use super::stream::Writer;
+use super::stream::SyncStreamWriter;
 use super::{ProjectLocation, files};
 use crate::{Report, error_message, limits, pattern, stage};
 
 /// The maximum number of result files that are reported by name when they exceed the size limit. The rest are only
 /// counted.
-const MAX_NAMED_OMISSIONS: usize = 100;
+const MAX_REPORTED_OVERSIZED_FILES: usize = 100;
 /// The maximum number of result files that are compressed as a test and still turn out to exceed the size limit. After
 /// that, files are judged by their uncompressed size alone.
 const MAX_FAILED_COMPRESSION_TRIALS: usize = 8;
@@ -35,18 +35,18 @@ const OVER_LIMIT_MESSAGE: &str = "left out, because a detached job's results are
 ///
 /// `limit` bounds the compressed size of the stream, which can exceed it by less than 1 MiB.
 pub(crate) fn send_results(
-    place: &ProjectLocation,
+    location: &ProjectLocation,
     paths: &[OsString],
     limit: Option<u64>,
     to: impl Write,
     report: &mut Report,
 ) -> io::Result<()> {
-    let synced = fs::metadata(&place.list).ok().map(|list| changed_at(&list));
-    let mut results = ResultLister { top: &place.folder, files: Vec::new(), seen: HashSet::new(), report };
+    let synced = fs::metadata(&location.list).ok().map(|list| changed_at(&list));
+    let mut results = ResultLister { top: &location.folder, files: Vec::new(), seen: HashSet::new(), report };
     for path in paths {
-        let requested = place.folder.join(path);
+        let requested = location.folder.join(path);
         let mut found =
-            if requested.symlink_metadata().is_ok() { vec![requested] } else { pattern::expand(&requested) };
+            if requested.symlink_metadata().is_ok() { vec![requested] } else { pattern::expand_glob(&requested) };
         found.retain(|path| path.exists());
         let mut newest = None;
         for one in &found {
@@ -63,26 +63,31 @@ pub(crate) fn send_results(
     if limit.is_some() {
         files.sort_by_key(|file| file.metadata.len());
     }
-    send_files(&files, limit.unwrap_or(u64::MAX), Writer::new(to)?, report)
+    send_files(&files, limit.unwrap_or(u64::MAX), SyncStreamWriter::new(to)?, report)
 }
 
 /// Sends the files that fit within `limit`, reports the others, and ends the stream.
-fn send_files(files: &[ResultFile], limit: u64, mut to: Writer<impl Write>, report: &mut Report) -> io::Result<()> {
+fn send_files(
+    files: &[ResultFile],
+    limit: u64,
+    mut to: SyncStreamWriter<impl Write>,
+    report: &mut Report,
+) -> io::Result<()> {
     let mut left_out = 0;
     for file in files {
         let size = file.metadata.len();
-        if size > limits::MAX_DATA_BYTES as u64 {
+        if size > limits::MAX_DATA_CHUNK_BYTES as u64 {
             // This makes `written` exact, and saves the earlier files in case this process is stopped during a large one.
             to.flush()?;
         }
-        let room = limit.saturating_sub(to.written());
+        let room = limit.saturating_sub(to.compressed_bytes_written());
         let fits = size.saturating_add(file.path.as_os_str().len() as u64) <= room
             || (left_out < MAX_FAILED_COMPRESSION_TRIALS && file.fits_when_compressed(room)?);
         let sent = if fits { file.send(&mut to, limit)? } else { Err(ErrorKind::FileTooLarge.into()) };
         match sent {
             Err(error) if error.kind() == ErrorKind::FileTooLarge => {
                 left_out += 1;
-                if left_out <= MAX_NAMED_OMISSIONS {
+                if left_out <= MAX_REPORTED_OVERSIZED_FILES {
                     report.warn(&file.path, format_args!("{size} bytes, {OVER_LIMIT_MESSAGE}"));
                 }
             }
@@ -90,8 +95,8 @@ fn send_files(files: &[ResultFile], limit: u64, mut to: Writer<impl Write>, repo
             Ok(()) => {}
         }
     }
-    if left_out > MAX_NAMED_OMISSIONS {
-        (report.say)(format!("{} more files: {OVER_LIMIT_MESSAGE}", left_out - MAX_NAMED_OMISSIONS));
+    if left_out > MAX_REPORTED_OVERSIZED_FILES {
+        (report.say)(format!("{} more files: {OVER_LIMIT_MESSAGE}", left_out - MAX_REPORTED_OVERSIZED_FILES));
     }
     to.send_now(Part::Done(ProjectDone::default()))
 }
@@ -99,7 +104,7 @@ fn send_files(files: &[ResultFile], limit: u64, mut to: Writer<impl Write>, repo
 fn report_error(report: &mut Report, path: &Path, error: &io::Error) {
     match error.kind() {
         ErrorKind::NotFound => report.warn(path, "was removed during the copy"),
-        _ => report.failed(path, error_message(error)),
+        _ => report.record_failure(path, error_message(error)),
     }
 }
 
@@ -115,18 +120,18 @@ struct ResultFile {
 
 impl ResultFile {
     /// Sends the file. The outer error concerns the stream, and the inner one only this file.
-    fn send(&self, to: &mut Writer<impl Write>, limit: u64) -> io::Result<io::Result<()>> {
+    fn send(&self, to: &mut SyncStreamWriter<impl Write>, limit: u64) -> io::Result<io::Result<()>> {
         let file = ProjectFile { path: self.path.as_os_str().as_bytes().to_vec(), mode: self.mode, hash: Vec::new() };
         files::send_with_limit(to, file, (&self.source, &self.metadata), limit)
     }
 
-    /// Returns `true` if this file takes at most `room` bytes when compressed. A read error is ignored here, and is
-    /// reported when the file is sent.
-    fn fits_when_compressed(&self, room: u64) -> io::Result<bool> {
-        let mut trial = Writer::new(io::sink())?;
-        let _ = self.send(&mut trial, room)?;
+    /// Returns `true` if this file takes at most `max_bytes` bytes when compressed. A read error is ignored here, and
+    /// is reported when the file is sent.
+    fn fits_when_compressed(&self, max_bytes: u64) -> io::Result<bool> {
+        let mut trial = SyncStreamWriter::new(io::sink())?;
+        let _ = self.send(&mut trial, max_bytes)?;
         trial.flush()?;
-        Ok(trial.written() <= room)
+        Ok(trial.compressed_bytes_written() <= max_bytes)
     }
 }
 
@@ -141,8 +146,8 @@ struct ResultLister<'a> {
 
 impl ResultLister<'_> {
     /// Lists a file or a directory tree, and returns the latest change time of its files.
-    fn list(&mut self, named: &Path) -> Option<SystemTime> {
-        let mut pending = vec![(named.to_owned(), fs::metadata(named))];
+    fn list(&mut self, requested_path: &Path) -> Option<SystemTime> {
+        let mut pending = vec![(requested_path.to_owned(), fs::metadata(requested_path))];
         let mut newest = None;
         while let Some((place, found)) = pending.pop() {
             let path = place.strip_prefix(self.top).unwrap_or(&place).to_owned();
@@ -167,7 +172,9 @@ impl ResultLister<'_> {
     }
 
     fn add(&mut self, path: &Path, place: PathBuf, metadata: Metadata) -> io::Result<()> {
-        let Some(mode) = files::mode_of(&metadata).filter(|_| self.seen.insert(path.to_owned())) else { return Ok(()) };
+        let Some(mode) = files::portable_file_mode(&metadata).filter(|_| self.seen.insert(path.to_owned())) else {
+            return Ok(());
+        };
         // Resolve a symlink that was requested by name.
         let source = if metadata.is_file() && place.is_symlink() { fs::canonicalize(place)? } else { place };
         self.files.push(ResultFile { path: path.to_owned(), source, mode, metadata });

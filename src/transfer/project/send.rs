@@ -11,8 +11,8 @@ use remuda_wire::agent::v1::project_part::Part;
 use remuda_wire::agent::v1::{ProjectDone, ProjectFile, ProjectOffer, ProjectQuery};
 
 use super::files::{self, ProjectTree, as_path};
-use super::index::{FileStamp, Index, IndexEntry, hash_of};
-use super::stream::{Reader, Writer};
+use super::index::{FileHashEntry, FileHashIndex, FileStatSnapshot, finalize_content_hash};
+use super::stream::{SyncStreamReader, SyncStreamWriter};
 use super::{FILES_MAX, groups, protocol_error};
 use crate::{Report, with_path};
 
@@ -64,7 +64,7 @@ struct ListedFile {
     file: ProjectFile,
     size: u64,
     /// The file's hash and the `stat` data for which it is valid, or `None` until the file has been hashed.
-    known: Option<IndexEntry>,
+    known: Option<FileHashEntry>,
 }
 
 /// Makes the worker's directory match the project. `planned` is called with the path and size of each file that is
@@ -80,23 +80,23 @@ pub fn send(
     report: &mut Report,
 ) -> io::Result<Sent> {
     let Source { top, paths, id, key, index: index_file, ignored } = source;
-    let mut from = Reader::new(from)?;
-    let mut to = Writer::new(to)?;
+    let mut from = SyncStreamReader::new(from)?;
+    let mut to = SyncStreamWriter::new(to)?;
     // Send the offer first, so that the worker scans its files while we scan ours.
     to.send_now(Part::Offer(ProjectOffer { id, key: key.to_vec() }))?;
-    let index = index_file.as_deref().map(|file| Index::load(file, &key)).unwrap_or_default();
+    let index = index_file.as_deref().map(|file| FileHashIndex::load(file, &key)).unwrap_or_default();
     let mut tree = ProjectTree::new(&top);
     let mut listed = list_files(&mut tree, paths, &index, report)?;
 
     let Part::Summary(summary) = from.next()? else {
         return Err(protocol_error("expected a summary of the worker's files"));
     };
-    let (changed, removed) = match summary.digests.len() / groups::DIGEST_BYTES {
+    let (changed, removed) = match summary.digests.len() / groups::GROUP_DIGEST_BYTES {
         // The worker has nothing, so send every file and hash it as it is sent.
         0 => ((0..listed.len()).collect(), Vec::new()),
         _ => {
-            hash_all(&mut tree, &mut listed)?;
-            compare(&listed, &summary.digests, &mut from, &mut to)?
+            hash_all_files(&mut tree, &mut listed)?;
+            compare_file_lists(&listed, &summary.digests, &mut from, &mut to)?
         }
     };
     progress.total.store(changed.iter().map(|number| listed[*number].size).sum(), Ordering::Relaxed);
@@ -113,33 +113,33 @@ pub fn send(
     if let Some(file) = index_file.filter(|_| listed.len() != index.files.len() || !listed.iter().all(is_known)) {
         let files = listed.into_iter().filter_map(|entry| Some((entry.file.path, entry.known?))).collect();
         // If the index cannot be saved, the files are hashed again next time.
-        let _ = Index { files, ..Index::default() }.save(&file, &key);
+        let _ = FileHashIndex { files, ..FileHashIndex::default() }.save(&file, &key);
     }
     Ok(Sent { bytes: progress.sent.load(Ordering::Relaxed), ..sent })
 }
 
 /// Returns a file's mode as git sees it, keeping only whether it is executable. Otherwise, two people with different
 /// umasks would keep resending each other's files.
-fn mode_of(found: &Metadata) -> Option<u32> {
-    let mode = files::mode_of(found)?;
-    Some(if found.is_file() { mode & !0o777 | if mode & 0o100 == 0 { 0o644 } else { 0o755 } } else { mode })
+fn git_file_mode(metadata: &Metadata) -> Option<u32> {
+    let mode = files::portable_file_mode(metadata)?;
+    Some(if metadata.is_file() { mode & !0o777 | if mode & 0o100 == 0 { 0o644 } else { 0o755 } } else { mode })
 }
 
 /// Lists the paths that exist, with their cached hashes where those are still valid.
 fn list_files(
     tree: &mut ProjectTree,
     paths: Vec<Vec<u8>>,
-    index: &Index,
+    index: &FileHashIndex,
     report: &mut Report,
 ) -> io::Result<Vec<ListedFile>> {
     let mut listed = Vec::with_capacity(paths.len());
     for path in paths {
         let Some(found) = tree.metadata(&path)? else { continue };
-        let Some(mode) = mode_of(&found) else {
+        let Some(mode) = git_file_mode(&found) else {
             report.warn(as_path(&path), "skipped because it is not a regular file, symlink or directory");
             continue;
         };
-        let known = index.files.get(&path).filter(|known| known.stamp == Some(FileStamp::of(&found))).copied();
+        let known = index.files.get(&path).filter(|known| known.stamp == Some(FileStatSnapshot::of(&found))).copied();
         let size = if found.is_file() { found.len() } else { 0 };
         listed.push(ListedFile { file: ProjectFile { path, mode, hash: Vec::new() }, size, known });
     }
@@ -147,13 +147,13 @@ fn list_files(
 }
 
 /// Hashes every file. A file that has disappeared gets no hash, and so counts as different.
-fn hash_all(tree: &mut ProjectTree, listed: &mut [ListedFile]) -> io::Result<()> {
+fn hash_all_files(tree: &mut ProjectTree, listed: &mut [ListedFile]) -> io::Result<()> {
     for entry in listed {
         if entry.known.is_none() {
             let now = SystemTime::now();
             let Some(found) = tree.metadata(&entry.file.path)? else { continue };
             // An unreadable file is reported later, when it is sent.
-            entry.known = IndexEntry::cached_or_hashed(None, &tree.path(&entry.file.path), &found, now).ok();
+            entry.known = FileHashEntry::cached_or_hashed(None, &tree.path(&entry.file.path), &found, now).ok();
         }
         entry.file.hash = entry.known.map(|known| known.hash.to_vec()).unwrap_or_default();
     }
@@ -162,15 +162,15 @@ fn hash_all(tree: &mut ProjectTree, listed: &mut [ListedFile]) -> io::Result<()>
 
 /// Compares our files with the worker's. Returns the indexes of the files to send, and the paths to remove from the
 /// worker.
-fn compare(
+fn compare_file_lists(
     listed: &[ListedFile],
     theirs: &[u8],
-    from: &mut Reader<impl Read>,
-    to: &mut Writer<impl Write>,
+    from: &mut SyncStreamReader<impl Read>,
+    to: &mut SyncStreamWriter<impl Write>,
 ) -> io::Result<(Vec<usize>, Vec<Vec<u8>>)> {
-    let count = theirs.len() / groups::DIGEST_BYTES;
-    let ours = groups::digests(listed.iter().map(|entry| &entry.file), count);
-    let pairs = ours.chunks(groups::DIGEST_BYTES).zip(theirs.chunks(groups::DIGEST_BYTES));
+    let count = theirs.len() / groups::GROUP_DIGEST_BYTES;
+    let ours = groups::group_digests(listed.iter().map(|entry| &entry.file), count);
+    let pairs = ours.chunks(groups::GROUP_DIGEST_BYTES).zip(theirs.chunks(groups::GROUP_DIGEST_BYTES));
     let differs: Vec<bool> = pairs.map(|(ours, theirs)| ours != theirs).collect();
     let groups: Vec<u32> = (0..).zip(&differs).filter(|(_, differs)| **differs).map(|(group, _)| group).collect();
     if groups.is_empty() {
@@ -190,7 +190,9 @@ fn compare(
     }
     let mut changed = Vec::new();
     for (number, ListedFile { file, .. }) in listed.iter().enumerate() {
-        if differs[groups::group_of(&file.path, count)] && worker_files.remove(&file.path).as_ref() != Some(file) {
+        if differs[groups::group_index_for_path(&file.path, count)]
+            && worker_files.remove(&file.path).as_ref() != Some(file)
+        {
             changed.push(number);
         }
     }
@@ -201,14 +203,14 @@ fn compare(
 fn send_file(
     tree: &mut ProjectTree,
     path: &[u8],
-    to: &mut Writer<impl Write>,
+    to: &mut SyncStreamWriter<impl Write>,
     progress: &Progress,
     report: &mut Report,
-) -> io::Result<Option<IndexEntry>> {
+) -> io::Result<Option<FileHashEntry>> {
     for _ in 0..MAX_SEND_ATTEMPTS {
         let now = SystemTime::now();
         let found = tree.metadata(path)?;
-        let Some((found, mode)) = found.and_then(|found| mode_of(&found).map(|mode| (found, mode))) else {
+        let Some((found, mode)) = found.and_then(|found| git_file_mode(&found).map(|mode| (found, mode))) else {
             // The file has disappeared, as an editor's temporary file might.
             return to.add(Part::Removed(path.to_vec())).map(|()| None);
         };
@@ -221,11 +223,11 @@ fn send_file(
         match read {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(with_path(as_path(path), &error)),
             Ok(())
-                if tree
-                    .metadata(path)?
-                    .is_some_and(|after| found.is_dir() || FileStamp::of(&after) == FileStamp::of(&found)) =>
+                if tree.metadata(path)?.is_some_and(|after| {
+                    found.is_dir() || FileStatSnapshot::of(&after) == FileStatSnapshot::of(&found)
+                }) =>
             {
-                return Ok(Some(IndexEntry::new(hash_of(&hasher), &found, now)));
+                return Ok(Some(FileHashEntry::new(finalize_content_hash(&hasher), &found, now)));
             }
             Ok(()) | Err(_) => {}
         }

@@ -15,19 +15,19 @@ use crate::parts::PartReader;
 const COMPRESSION_LEVEL: i32 = 3;
 
 /// Encodes and compresses the messages of a project sync.
-pub(super) struct Writer<W: Write> {
+pub(super) struct SyncStreamWriter<W: Write> {
     to: zstd::Encoder<'static, CountingWriter<BufWriter<W>>>,
     bytes: Vec<u8>,
 }
 
-impl<W: Write> Writer<W> {
+impl<W: Write> SyncStreamWriter<W> {
     pub(super) fn new(to: W) -> io::Result<Self> {
         let to = CountingWriter { inner: BufWriter::with_capacity(limits::WRITE_BUFFER_BYTES, to), bytes: 0 };
         Ok(Self { to: zstd::Encoder::new(to, COMPRESSION_LEVEL)?, bytes: Vec::new() })
     }
 
     /// Returns the compressed size of the stream so far. Between flushes it lags by about one zstd block, 128 KiB.
-    pub(super) fn written(&self) -> u64 {
+    pub(super) fn compressed_bytes_written(&self) -> u64 {
         self.to.get_ref().bytes
     }
 
@@ -67,11 +67,11 @@ impl<W: Write> Write for CountingWriter<W> {
 }
 
 /// Decompresses and decodes the messages of a project sync.
-pub(super) struct Reader<R: Read>(PartReader<BufReader<zstd::Decoder<'static, BufReader<R>>>>);
+pub(super) struct SyncStreamReader<R: Read>(PartReader<BufReader<zstd::Decoder<'static, BufReader<R>>>>);
 
-impl<R: Read> Reader<R> {
+impl<R: Read> SyncStreamReader<R> {
     pub(super) fn new(from: R) -> io::Result<Self> {
-        Ok(Self(PartReader::new(BufReader::with_capacity(limits::MAX_DATA_BYTES, zstd::Decoder::new(from)?))))
+        Ok(Self(PartReader::new(BufReader::with_capacity(limits::MAX_DATA_CHUNK_BYTES, zstd::Decoder::new(from)?))))
     }
 
     /// Reads the next message of the sync, skipping kinds of message that this release does not know.
@@ -87,12 +87,12 @@ impl<R: Read> Reader<R> {
         }
     }
 
-    /// Passes the current file's contents to `take` in chunks. Returns `false` if the sender marked the file as
+    /// Passes the current file's contents to `on_chunk` in chunks. Returns `false` if the sender marked the file as
     /// incomplete.
-    pub(super) fn read_content(&mut self, mut take: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<bool> {
+    pub(super) fn read_content(&mut self, mut on_chunk: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<bool> {
         loop {
             match self.next()? {
-                Part::Data(data) => take(&data)?,
+                Part::Data(data) => on_chunk(&data)?,
                 Part::End(end) => return Ok(!end.cut),
                 _ => return Err(protocol_error("a file has no end marker")),
             }

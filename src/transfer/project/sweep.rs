@@ -20,12 +20,12 @@ use ignore::gitignore::Gitignore;
 use remuda_wire::agent::v1::ProjectDone;
 
 use super::files::{self, as_path, parent_of};
-use super::index::IndexEntry;
+use super::index::FileHashEntry;
 use super::rules::{Rules, ignore_decision, parse_ignore_file};
 use crate::{stage, with_path};
 
 /// The maximum depth to which directories left by a job are inspected. Deeper ones are removed entirely.
-const MAX_DEPTH: usize = 64;
+const MAX_SWEEP_DEPTH: usize = 64;
 /// The size of the largest `.gitignore` that is read.
 const MAX_IGNORE_FILE_BYTES: u64 = 1 << 20;
 /// The file in which a job reports its outcome to the agent (see `host::OUTCOME_FILE`).
@@ -36,7 +36,7 @@ type LazyIgnorePatterns = LazyCell<Gitignore, Box<dyn FnOnce() -> Gitignore>>;
 
 struct StrayFileSweep<'a> {
     top: &'a Path,
-    files: &'a HashMap<Vec<u8>, IndexEntry>,
+    files: &'a HashMap<Vec<u8>, FileHashEntry>,
     /// The directories that contain project files.
     project_directories: HashSet<&'a [u8]>,
     rules: Rules,
@@ -46,10 +46,10 @@ struct StrayFileSweep<'a> {
     git: Vec<(PathBuf, LazyIgnorePatterns)>,
 }
 
-/// Removes everything below `top` that is neither one of `files` nor ignored.
+/// Removes everything below `root` that is neither one of `files` nor ignored.
 pub(super) fn remove_stray_files(
-    top: &Path,
-    files: &HashMap<Vec<u8>, IndexEntry>,
+    root: &Path,
+    files: &HashMap<Vec<u8>, FileHashEntry>,
     ignored: &ProjectDone,
 ) -> io::Result<()> {
     let mut project_directories = HashSet::from([&b""[..]]);
@@ -65,7 +65,7 @@ pub(super) fn remove_stray_files(
     }
     let excludes = ignored.excludes.clone();
     let git = vec![(PathBuf::new(), LazyIgnorePatterns::new(Box::new(move || parse_ignore_file(&excludes).0)))];
-    StrayFileSweep { top, files, project_directories, rules, has_git: ignored.git, git }.sweep_directory(b"", 0)
+    StrayFileSweep { top: root, files, project_directories, rules, has_git: ignored.git, git }.sweep_directory(b"", 0)
 }
 
 impl StrayFileSweep<'_> {
@@ -105,12 +105,12 @@ impl StrayFileSweep<'_> {
             if is_ours || self.is_ignored(as_path(&path), is_directory, is_repository) {
                 continue;
             }
-            if is_directory && depth < MAX_DEPTH {
+            if is_directory && depth < MAX_SWEEP_DEPTH {
                 self.sweep_directory(&path, depth + 1)?;
                 // The directory stays if anything in it was kept.
                 let _ = fs::remove_dir(entry.path());
             } else {
-                files::remove(&entry.path()).map_err(|error| with_path(as_path(&path), &error))?;
+                files::remove_recursively(&entry.path()).map_err(|error| with_path(as_path(&path), &error))?;
             }
         }
         self.git.truncate(before);

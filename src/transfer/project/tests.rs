@@ -16,8 +16,8 @@ use remuda_wire::agent::v1::project_part::Part;
 use remuda_wire::agent::v1::{ProjectDone, ProjectFile, ProjectFileEnd};
 use tempfile::TempDir;
 
-use super::index::{FileStamp, Index};
-use super::stream::Writer;
+use super::index::{FileHashIndex, FileStatSnapshot};
+use super::stream::SyncStreamWriter;
 use super::*;
 use crate::Report;
 
@@ -101,13 +101,13 @@ fn edit(pair: &SyncFixture, side: &str, random: &mut impl rand::Rng) -> io::Resu
     let mut path = pair.path(side);
     for _ in 0..random.random_range(1..4) {
         if !path.symlink_metadata().is_ok_and(|found| found.is_dir()) {
-            files::remove(&path).and_then(|()| fs::create_dir(&path))?;
+            files::remove_recursively(&path).and_then(|()| fs::create_dir(&path))?;
         }
         path.push(OsStr::from_bytes(NAMES.choose(random).unwrap()));
     }
     let is_file = path.symlink_metadata().is_ok_and(|found| found.is_file());
     if !is_file {
-        files::remove(&path)?;
+        files::remove_recursively(&path)?;
     }
     let targets = ["a".into(), ".".into(), "..".into(), "nowhere".into(), pair.path("outside")];
     match random.random_range(0..12) {
@@ -116,9 +116,9 @@ fn edit(pair: &SyncFixture, side: &str, random: &mut impl rand::Rng) -> io::Resu
             fs::write(&path, [byte]).and_then(|()| File::open(&path)?.set_modified(SystemTime::UNIX_EPOCH))
         }
         5 if is_file => fs::set_permissions(&path, Permissions::from_mode(0o755)),
-        6 | 7 => files::remove(&path).and_then(|()| symlink(targets.choose(random).unwrap(), &path)),
+        6 | 7 => files::remove_recursively(&path).and_then(|()| symlink(targets.choose(random).unwrap(), &path)),
         8 | 9 => fs::write(path.with_file_name(".gitignore"), RULES.choose(random).unwrap()),
-        _ => files::remove(&path),
+        _ => files::remove_recursively(&path),
     }
 }
 
@@ -173,8 +173,8 @@ fn reverts_a_disguised_change_even_if_the_job_forges_the_index() {
         let time = file.metadata().unwrap().modified().unwrap();
         fs::write(&file, "exit 0").and_then(|()| File::open(&file)?.set_modified(time)).unwrap();
         if rewrites_list {
-            let mut list = Index::load(&pair.path("list"), &[7; 32]);
-            list.files.get_mut(&b"check.sh"[..]).unwrap().stamp = Some(FileStamp::of(&file.metadata().unwrap()));
+            let mut list = FileHashIndex::load(&pair.path("list"), &[7; 32]);
+            list.files.get_mut(&b"check.sh"[..]).unwrap().stamp = Some(FileStatSnapshot::of(&file.metadata().unwrap()));
             list.save(&pair.path("list"), &[8; 32]).unwrap();
         }
         assert_eq!(pair.sync().changed, 1);
@@ -196,7 +196,7 @@ fn one_lease_has_one_project() {
 /// Returns the reported lines, or the error.
 fn fetched(pair: &SyncFixture, requested: &str, incoming: &[(&str, &str)]) -> Result<Vec<String>, String> {
     let mut stream = Vec::new();
-    let mut to = Writer::new(&mut stream).unwrap();
+    let mut to = SyncStreamWriter::new(&mut stream).unwrap();
     for (path, text) in incoming {
         let (mode, data) = text.strip_prefix("-> ").map_or((0o106_755, *text), |target| (0o120_000, target));
         to.add(Part::File(ProjectFile { path: (*path).into(), mode, hash: Vec::new() })).unwrap();
