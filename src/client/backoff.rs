@@ -37,26 +37,27 @@ impl Backoff {
 /// A crashed leader is replaced within tens of milliseconds, so the first delays are very short. They grow by half each
 /// round, which limits a call to about a dozen rounds in the first second of an outage and a few per second after that.
 #[derive(Debug, Clone)]
-pub(crate) struct RoundBackoff {
+pub(crate) struct RetryRoundBackoff {
     bound: Duration,
 }
 
-impl Default for RoundBackoff {
+impl Default for RetryRoundBackoff {
     fn default() -> Self {
         Self { bound: Self::INITIAL_DELAY }
     }
 }
 
-impl RoundBackoff {
+impl RetryRoundBackoff {
     const INITIAL_DELAY: Duration = Duration::from_millis(5);
     /// The longest delay between rounds. A leader whose host has vanished is replaced within about a second, so longer
     /// delays would only prolong the outage.
     const MAX_DELAY: Duration = Duration::from_millis(500);
-    /// The error reasons that replicas return during a leader change.
+    /// The error reasons that replicas return while the cluster is electing a new leader.
     const ELECTION_REASONS: [&str; 7] =
         ["LOG_BEHIND", "NOT_ACCEPTED", "NO_LEADER", "NO_QUORUM", "OUTCOME_UNKNOWN", "SHUTTING_DOWN", "UNATTENDED"];
 
-    /// Returns the delay after a failed round. `error` is the most informative failure of that round.
+    /// Returns how long to wait after a call has failed at every replica, before trying them all again. `error` is the
+    /// most informative of those failures.
     ///
     /// During an election, the delay that a replica suggests is only an upper limit. Any other suggestion means that
     /// the replica is overloaded, so it applies from the first round.
@@ -90,7 +91,7 @@ mod tests {
     #[test]
     fn rounds_start_quickly_and_slow_down_in_a_long_outage() {
         for error in [None, Some(unavailable("NO_LEADER"))] {
-            let mut backoff = RoundBackoff::default();
+            let mut backoff = RetryRoundBackoff::default();
             let pauses: Vec<_> = (0..30).map(|_| backoff.next_delay(error.as_ref())).collect();
             assert!(pauses[..4].iter().sum::<Duration>() < Duration::from_millis(41), "{pauses:?}");
             assert!(pauses[10..].iter().all(|pause| (100..=500).contains(&pause.as_millis())), "{pauses:?}");
@@ -99,7 +100,9 @@ mod tests {
 
     #[test]
     fn an_overloaded_replica_gets_the_delay_that_it_suggests() {
-        assert!(RoundBackoff::default().next_delay(Some(&unavailable("TOO_MANY_CALLS"))) >= Duration::from_millis(100));
+        assert!(
+            RetryRoundBackoff::default().next_delay(Some(&unavailable("TOO_MANY_CALLS"))) >= Duration::from_millis(100)
+        );
     }
 
     #[test]

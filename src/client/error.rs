@@ -38,7 +38,7 @@ pub mod reason {
         TLS_FAILED
         /// No response arrived before the call's deadline.
         DEADLINE_PASSED
-        /// The response came from a proxy or another program instead of a replica.
+        /// The response came from a proxy or another program instead of a Remuda replica.
         TRANSPORT
         /// An endpoint, a name or an id is malformed, so nothing was sent.
         INVALID_FIELD
@@ -124,9 +124,9 @@ impl Error {
         Self::own(reason::INVALID_FIELD, Code::InvalidArgument, Outcome::Absent, message)
     }
 
-    /// Creates a `BAD_ANSWER` error for a response that lacks the required field `what`.
-    pub(crate) fn incomplete_response(what: &str) -> Self {
-        Self::own(reason::BAD_ANSWER, Code::Internal, Outcome::Unknown, format!("the response has no {what}"))
+    /// Creates a `BAD_ANSWER` error for a response that lacks a required `field`.
+    pub(crate) fn incomplete_response(field: &str) -> Self {
+        Self::own(reason::BAD_ANSWER, Code::Internal, Outcome::Unknown, format!("the response has no {field}"))
     }
 
     /// Converts a gRPC status to an error, extracting its reason, outcome and details.
@@ -144,7 +144,8 @@ impl Error {
             None => Outcome::Unknown,
         };
         let violations = details.bad_request().map(|b| b.field_violations.as_slice()).unwrap_or_default();
-        let own_reason = || if connect_failed(status) { reason::UNREACHABLE } else { reason_by_code(status.code()) };
+        let own_reason =
+            || if connect_failed(status) { reason::UNREACHABLE } else { reason_for_grpc_code(status.code()) };
         Self(Box::new(ErrorInner {
             reason: info.map_or_else(|| own_reason().to_owned(), |i| i.reason.clone()),
             message: message_with_causes(status),
@@ -185,9 +186,9 @@ impl Error {
         self.0.outcome
     }
 
-    /// Returns `true` if the cluster rejected the request as expired and never executed it. This happens if the
-    /// client's estimate of log time was wrong or the request was sent late, so a new request can succeed.
-    pub(crate) fn was_too_old(&self) -> bool {
+    /// Returns `true` if the cluster rejected the request as expired and never executed it. This happens if the client
+    /// misjudged the cluster's clock or sent the request late, so a new request can succeed.
+    pub(crate) fn is_request_expired(&self) -> bool {
         self.is(reason::REQUEST_TOO_OLD) && self.outcome() == Outcome::Absent
     }
 
@@ -240,7 +241,8 @@ impl Error {
         self
     }
 
-    /// Replaces the outcome, so that it describes the whole call rather than its last attempt.
+    /// Sets whether the call may have taken effect. The retry loop uses this to account for all attempts of a call, not
+    /// only the last one.
     #[must_use]
     pub(crate) fn with_outcome(mut self, outcome: Outcome) -> Self {
         self.0.outcome = outcome;
@@ -264,12 +266,14 @@ fn caused_by<E: std::error::Error + 'static>(status: &Status) -> bool {
     false
 }
 
-/// Marks a status that this library created before the call was sent. It is attached as the status's source.
+/// A marker for gRPC errors that this library created before the call was sent, so that the call cannot have taken
+/// effect. It is attached as the source of the `Status`.
 #[derive(Debug, thiserror::Error)]
 #[error("nothing was sent")]
 pub(crate) struct UnsentMarker;
 
-/// Returns `true` if a status without an `ErrorInfo` proves that no replica has seen the call.
+/// Returns `true` if a gRPC error that did not come from a replica (it has no `ErrorInfo` details) proves that no
+/// replica has seen the call.
 ///
 /// Other codes do not prove this. HTTP/2 and proxies abort calls in flight with `RESOURCE_EXHAUSTED`,
 /// `PERMISSION_DENIED` and others, and a response that is too large for this client becomes `OUT_OF_RANGE`.
@@ -297,7 +301,7 @@ fn message_with_causes(status: &Status) -> String {
     if text.is_empty() { status.code().description().to_owned() } else { text }
 }
 
-fn reason_by_code(code: Code) -> &'static str {
+fn reason_for_grpc_code(code: Code) -> &'static str {
     match code {
         Code::DeadlineExceeded | Code::Cancelled => reason::DEADLINE_PASSED,
         Code::Unavailable => reason::UNREACHABLE,

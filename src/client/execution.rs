@@ -39,14 +39,14 @@ pub use attachment::Attachment;
 mod limits {
     use std::time::Duration;
 
-    /// The timeout for one call to an agent. The agent itself waits up to 5 seconds for the revision that granted the
-    /// lease, and up to 10 seconds for the job to start.
-    pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(20);
+    /// The timeout for one call to a worker's agent. It allows for the agent waiting up to 5 seconds to learn of the
+    /// lease from the cluster, and up to 10 seconds for the job to start.
+    pub(super) const AGENT_CALL_TIMEOUT: Duration = Duration::from_secs(20);
     /// The timeout for looking up the agent's current endpoint. It is short so that the lookup does not delay output.
     pub(super) const LEASE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
     /// The maximum number of input bytes per call. This is half of what an agent accepts, so a file copy needs few
     /// calls.
-    pub(super) const MAX_INPUT_BYTES: usize = 512 * 1024;
+    pub(super) const MAX_STDIN_BYTES_PER_CALL: usize = 512 * 1024;
     /// The signal that a process receives when it writes to a closed pipe.
     pub(super) const SIGPIPE: i32 = 13;
     /// The timeout for opening an output stream. It is longer than the interval at which the agent polls an idle job.
@@ -60,8 +60,8 @@ const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Durat
 /// milliseconds.
 const UNREAD_INPUT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(4), Duration::from_secs(1));
 
-/// How long a call or an attachment waits by default for an unreachable agent, such as one that is restarting. The job
-/// keeps running in the meantime.
+/// The default for how long commands and output streams keep retrying while the worker's agent is unreachable, for
+/// example because it is restarting. The job keeps running in the meantime.
 pub const OUT_OF_REACH: Duration = Duration::from_secs(60);
 
 /// A piece of a command's output, or its exit status. Returned by [`Attachment::next`].
@@ -86,7 +86,7 @@ pub enum Output {
 pub struct Execution {
     client: Client,
     key: LeaseKey,
-    /// The command's id, or `None` for the lease's main command.
+    /// The id that distinguishes this command from others under the same lease, or `None` for the lease's main command.
     id: Option<String>,
     connection: Mutex<AgentConnection>,
     unreachable_timeout: Duration,
@@ -153,7 +153,8 @@ impl Execution {
     }
 
     /// Runs the command in a pseudoterminal of the given size. Input is delivered as if it were typed into the
-    /// terminal, and all output arrives as [`Output::Stdout`]. This is only supported for commands with an id.
+    /// terminal, and all output arrives as [`Output::Stdout`]. This requires a handle from
+    /// [`Client::execution_with_id`].
     #[must_use]
     pub fn at_terminal(self, rows: u16, columns: u16) -> Self {
         Self { terminal: Some(terminal_size(rows, columns)), ..self }
@@ -162,8 +163,8 @@ impl Execution {
     /// Sets the directory in which the command starts, relative to the job's working directory. Older agents that
     /// cannot copy files ignore this option.
     #[must_use]
-    pub fn in_folder(self, folder: impl Into<String>) -> Self {
-        Self { directory: folder.into(), ..self }
+    pub fn in_folder(self, directory: impl Into<String>) -> Self {
+        Self { directory: directory.into(), ..self }
     }
 
     /// If `no_cache` is `true`, starts the job without the caches of earlier jobs, and replaces those caches with its
@@ -175,8 +176,8 @@ impl Execution {
 
     /// Sets how long to wait for an unreachable agent. The default is [`OUT_OF_REACH`].
     #[must_use]
-    pub fn giving_up_after(self, time: Duration) -> Self {
-        Self { unreachable_timeout: time, ..self }
+    pub fn giving_up_after(self, timeout: Duration) -> Self {
+        Self { unreachable_timeout: timeout, ..self }
     }
 
     /// Starts the command directly, without a shell. Set `input` to `true` if you will write to its standard input.
@@ -186,7 +187,7 @@ impl Execution {
     /// # Errors
     /// Fails if the agent refuses the request or cannot be reached.
     pub async fn start(&self, command: Vec<String>, env: HashMap<String, String>, input: bool) -> Result<bool, Error> {
-        let request = ExecuteRequest { command, env, input, ..self.request() };
+        let request = ExecuteRequest { command, env, input, ..self.base_execute_request() };
         Ok(self.execute(request).await?.attached)
     }
 
@@ -201,10 +202,14 @@ impl Execution {
         env: HashMap<String, String>,
         input: bool,
     ) -> Result<bool, Error> {
-        Ok(self.execute_os(command, ExecuteRequest { env, input, ..self.request() }).await?.attached)
+        Ok(self
+            .execute_with_os_args(command, ExecuteRequest { env, input, ..self.base_execute_request() })
+            .await?
+            .attached)
     }
 
-    /// Starts the lease's main command and hands the lease over to the agent.
+    /// Starts the lease's main command in the background, and hands the lease over to the worker's agent so that the
+    /// client can exit.
     ///
     /// The agent renews the lease, keeps the files named in `results` together with the output, and returns the worker.
     /// If `detached` is not set in the response, the agent is too old to do this and has only started the command.
@@ -217,10 +222,18 @@ impl Execution {
         env: HashMap<String, String>,
         results: Vec<Vec<u8>>,
     ) -> Result<ExecuteResponse, Error> {
-        self.execute_os(command, ExecuteRequest { env, detach: Some(Detach { results }), ..self.request() }).await
+        self.execute_with_os_args(
+            command,
+            ExecuteRequest { env, detach: Some(Detach { results }), ..self.base_execute_request() },
+        )
+        .await
     }
 
-    async fn execute_os(&self, command: Vec<OsString>, request: ExecuteRequest) -> Result<ExecuteResponse, Error> {
+    async fn execute_with_os_args(
+        &self,
+        command: Vec<OsString>,
+        request: ExecuteRequest,
+    ) -> Result<ExecuteResponse, Error> {
         let texts: Option<Vec<String>> = command.iter().map(|argument| argument.to_str().map(str::to_owned)).collect();
         if let Some(command) = texts {
             return self.execute(ExecuteRequest { command, ..request }).await;
@@ -238,7 +251,8 @@ impl Execution {
         Err(Error::own(reason::AGENT_TOO_OLD, Code::Unimplemented, Outcome::Absent, message))
     }
 
-    /// Asks the agent to copy files instead of running a command. This is only supported for commands with an id.
+    /// Asks the worker's agent to copy files instead of running a command. This requires a handle from
+    /// [`Client::execution_with_id`].
     ///
     /// The files are transferred as a stream of `CopyPart` or `ProjectPart` messages, either written to standard input
     /// or read from standard output. Returns `false` if the agent is too old to copy files, in which case it does
@@ -248,11 +262,12 @@ impl Execution {
     /// Fails if the agent refuses the request or cannot be reached.
     pub async fn copy(&self, copy: FileCopy) -> Result<bool, Error> {
         let input = matches!(copy.direction, Some(Direction::Receive(_) | Direction::Project(_)));
-        let request = ExecuteRequest { command: nonexistent_command(), copy: Some(copy), input, ..self.request() };
+        let request =
+            ExecuteRequest { command: nonexistent_command(), copy: Some(copy), input, ..self.base_execute_request() };
         Ok(self.execute(request).await?.copies)
     }
 
-    fn request(&self) -> ExecuteRequest {
+    fn base_execute_request(&self) -> ExecuteRequest {
         let (lease, execution) = self.command_reference();
         let merge_output = self.merge_output;
         let terminal = self.terminal;
@@ -315,14 +330,16 @@ impl Execution {
         let mut remaining = data;
         let mut backoff = UNREAD_INPUT_BACKOFF;
         loop {
-            let chunk = &remaining[..remaining.len().min(limits::MAX_INPUT_BYTES)];
+            let chunk = &remaining[..remaining.len().min(limits::MAX_STDIN_BYTES_PER_CALL)];
             let last = chunk.len() == remaining.len();
             let request = || {
                 let (lease, execution) = self.command_reference();
                 WriteInputRequest { lease, execution, offset, data: chunk.to_vec(), end: end && last }
             };
-            let accepted =
-                self.call_with_builder(request, async |mut agent, r| agent.write_input(r).await).await?.accepted;
+            let accepted = self
+                .call_with_request_builder(request, async |mut agent, r| agent.write_input(r).await)
+                .await?
+                .accepted;
             if accepted >= until && last {
                 return Ok(until);
             }
@@ -373,8 +390,8 @@ impl Execution {
         Ok(())
     }
 
-    /// Deletes the stored output of a finished command that has an id. The output otherwise takes up disk space on the
-    /// worker until the lease ends.
+    /// Deletes the output that the agent has stored for a finished command, which otherwise takes up disk space on the
+    /// worker until the lease ends. This requires a handle from [`Client::execution_with_id`].
     ///
     /// Returns `false` if a process that the command started is still running.
     ///
@@ -438,12 +455,12 @@ impl Execution {
         Q: Clone,
         F: AsyncFn(ExecutionServiceClient<Channel>, Request<Q>) -> Result<tonic::Response<A>, Status>,
     {
-        self.call_with_builder(|| request.clone(), send).await
+        self.call_with_request_builder(|| request.clone(), send).await
     }
 
     /// Retries a call like [`Execution::call`], but builds the request for each attempt, which avoids cloning a large
     /// request.
-    async fn call_with_builder<Q, A, F>(&self, request: impl Fn() -> Q, send: F) -> Result<A, Error>
+    async fn call_with_request_builder<Q, A, F>(&self, request: impl Fn() -> Q, send: F) -> Result<A, Error>
     where
         F: AsyncFn(ExecutionServiceClient<Channel>, Request<Q>) -> Result<tonic::Response<A>, Status>,
     {
@@ -451,10 +468,10 @@ impl Execution {
         let mut backoff = RECONNECT_BACKOFF;
         loop {
             let mut sent = Request::new(request());
-            sent.set_timeout(limits::CALL_TIMEOUT);
+            sent.set_timeout(limits::AGENT_CALL_TIMEOUT);
             let error = match self.agent_client() {
                 Err(error) => error,
-                Ok(agent) => match tokio::time::timeout(limits::CALL_TIMEOUT, send(agent, sent)).await {
+                Ok(agent) => match tokio::time::timeout(limits::AGENT_CALL_TIMEOUT, send(agent, sent)).await {
                     Ok(Ok(response)) => return Ok(response.into_inner()),
                     Ok(Err(status)) => self.error_from_status(&status),
                     Err(_) => agent_timeout_error(&self.connection.lock().endpoint),
@@ -467,9 +484,9 @@ impl Execution {
         }
     }
 
-    /// Adds a hint to the error if an agent at a loopback address denies a lease that the cluster still has. The lease
-    /// contains the address as the worker's host sees it, so on another machine it can lead to an agent of a different
-    /// cluster.
+    /// Adds a hint to the error if an agent at a loopback address rejects a lease that the cluster considers valid. The
+    /// likely cause is that the client runs on a different machine from the worker, so that the address leads to some
+    /// other agent.
     async fn explain_wrong_agent(&self, error: Error) -> Error {
         let is_denied = error.is("STALE_LEASE") || error.is("WORKER_NOT_FOUND");
         let agent = ExecutionEndpoint::parse(&self.connection.lock().endpoint);
@@ -519,6 +536,6 @@ fn terminal_size(rows: u16, columns: u16) -> TerminalSize {
 }
 
 fn agent_timeout_error(endpoint: &str) -> Error {
-    let message = format!("the agent at {endpoint} did not answer within {:?}", limits::CALL_TIMEOUT);
+    let message = format!("the agent at {endpoint} did not answer within {:?}", limits::AGENT_CALL_TIMEOUT);
     Error::own(reason::DEADLINE_PASSED, Code::DeadlineExceeded, Outcome::Unknown, message)
 }

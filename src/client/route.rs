@@ -15,8 +15,8 @@ mod limits {
 
     /// The timeout for connecting. On a local network this takes milliseconds, so a slower host is assumed to be down.
     pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-    /// The interval between keep-alive pings while calls are open. A waiting acquire must move to another replica
-    /// within 10 seconds, or the cluster drops its waiter.
+    /// The interval between keep-alive pings while calls are open. It is short because a waiting acquire loses its
+    /// place in the queue unless it moves from a dead replica to another one within 10 seconds.
     pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
     /// How long a peer has to respond to a ping before it is considered dead.
     pub(super) const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -27,7 +27,7 @@ pub(crate) const UNIX_SOCKET_PREFIX: &str = "unix:";
 
 /// The settings for connecting to one endpoint.
 #[derive(Debug, Clone)]
-pub(crate) struct Route {
+pub(crate) struct EndpointConnector {
     pub(crate) endpoint: Endpoint,
     dialer: Option<Dialer>,
     is_socket: bool,
@@ -36,15 +36,15 @@ pub(crate) struct Route {
 }
 
 /// A guard that counts a connection as closed when the guard is dropped.
-struct CloseGuard(Arc<AtomicU64>);
+struct ConnectionCloseGuard(Arc<AtomicU64>);
 
-impl Drop for CloseGuard {
+impl Drop for ConnectionCloseGuard {
     fn drop(&mut self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-impl Route {
+impl EndpointConnector {
     /// Creates the route to `url`, which must have been normalized with [`normalize_url`].
     pub(crate) fn new(url: &str, dialer: Option<&Dialer>) -> Result<Self, Error> {
         let bad = |why: &dyn Display| Error::invalid(format!("{url:?} is not an endpoint: {why}"));
@@ -54,13 +54,15 @@ impl Route {
         let mut endpoint = Endpoint::from_shared(url.to_owned()).map_err(|e| bad(&e))?;
         let uri = endpoint.uri().clone();
         match uri.scheme_str() {
-            Some("https") if dialer.is_none() => return Err(bad(&"https needs the cluster's CA")),
+            Some("https") if dialer.is_none() => {
+                return Err(bad(&"an https endpoint requires the cluster's CA certificate, and none was given"));
+            }
             Some("http" | "https") if uri.host().is_some_and(|host| !host.is_empty()) => {}
             _ => return Err(bad(&"it must be host:port or http://host:port")),
         }
         if dialer.is_some() {
             let address = uri.authority().filter(|address| address.port().is_some());
-            let address = address.ok_or_else(|| bad(&"it must name a port"))?;
+            let address = address.ok_or_else(|| bad(&"it must include a port number"))?;
             // Hide the `https` scheme from tonic. Another part of the program may have enabled tonic's own TLS, which
             // would take over.
             let plain = Endpoint::from_shared(format!("http://{address}")).map_err(|e| bad(&e))?;
@@ -80,7 +82,7 @@ impl Route {
             return self.endpoint.connect_lazy();
         }
         let closed = Arc::clone(&self.closed);
-        let guard = move || CloseGuard(Arc::clone(&closed));
+        let guard = move || ConnectionCloseGuard(Arc::clone(&closed));
         remuda_transport::connect_with_guard(&self.endpoint, self.dialer.as_ref(), limits::CONNECT_TIMEOUT, guard)
     }
 
@@ -90,8 +92,8 @@ impl Route {
     }
 }
 
-/// Converts an endpoint as a user writes it to a URL. If `secure` is `true`, `http` becomes `https`, so that neither a
-/// hint nor an old setting can make a client with a CA use plain text.
+/// Converts an endpoint as a user writes it to a URL. If `secure` is `true`, `http` becomes `https`, so that neither an
+/// address reported by a replica nor an old setting can make a TLS client use plain text.
 pub(crate) fn normalize_url(endpoint: &str, secure: bool) -> String {
     let endpoint = endpoint.trim();
     if endpoint.starts_with(UNIX_SOCKET_PREFIX) {

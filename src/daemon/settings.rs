@@ -44,13 +44,13 @@ pub struct Key {
     pub path: &'static str,
     /// The type of the value and the constraints on it.
     pub form: Form,
-    /// The behavior when no layer sets this key.
+    /// The behavior when this setting is not given in the file, an environment variable or a flag.
     pub unset: Unset,
     /// The description shown to users.
     pub meaning: &'static str,
 }
 
-/// The behavior of a setting that no layer sets.
+/// The behavior of a setting that is not given in the file, an environment variable or a flag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unset {
     /// The setting is required, and the process does not start without it.
@@ -168,7 +168,7 @@ impl Schema {
             let value = self.unquote(key, value).and_then(|value| self.parse(key, value));
             settings.override_setting(key, value, Origin::Flag, &mut problems);
         }
-        for key in self.keys.iter().filter(|key| key.unset == Unset::Refused && !self.is_nested(key.path)) {
+        for key in self.keys.iter().filter(|key| key.unset == Unset::Refused && !self.is_in_table_list(key.path)) {
             // A key with an invalid value has already been reported, so do not also report it as missing.
             if !settings.origins.contains_key(key.path) {
                 problems.push(settings.problem(key.path, format!("must be set. {}", key.meaning)));
@@ -217,8 +217,8 @@ impl Schema {
     /// Parses the value of a variable or flag for the key `path`.
     fn parse(&self, path: &str, text: &str) -> Result<Value, String> {
         let key = self.find(path).ok_or_else(|| self.unknown_key_message(path))?;
-        if self.is_nested(path) {
-            return Err("can only be given in the file".to_owned());
+        if self.is_in_table_list(path) {
+            return Err("can only be set in the settings file".to_owned());
         }
         key.form.parse(text)
     }
@@ -227,8 +227,8 @@ impl Schema {
         self.keys.iter().find(|key| key.path == path)
     }
 
-    /// Returns `true` if the key `path` belongs to the entries of a list of tables.
-    fn is_nested(&self, path: &str) -> bool {
+    /// Returns `true` if the setting `path` is a field inside a TOML array of tables.
+    fn is_in_table_list(&self, path: &str) -> bool {
         let lists = self.keys.iter().filter(|key| matches!(key.form, Form::Tables));
         lists.map(|list| list.path).any(|list| path.strip_prefix(list).is_some_and(|rest| rest.starts_with('.')))
     }
@@ -255,13 +255,14 @@ impl Settings {
         Value::Table(self.values.clone()).try_into().map_err(ConfigError::Schema)
     }
 
-    /// Converts the results of the caller's own validation into an error. Each item of `found` is a key and a
+    /// Converts the results of the caller's own validation into an error. Each item of `key_problems` is a key and a
     /// description of its problem.
     ///
     /// # Errors
-    /// If `found` is not empty, returns its problems, each with the location at which the key was set.
-    pub fn judge<K: AsRef<str>>(&self, found: impl IntoIterator<Item = (K, String)>) -> Result<(), ConfigError> {
-        let problems: Vec<_> = found.into_iter().map(|(key, problem)| self.problem(key.as_ref(), problem)).collect();
+    /// If `key_problems` is not empty, returns its problems, each with the location at which the key was set.
+    pub fn judge<K: AsRef<str>>(&self, key_problems: impl IntoIterator<Item = (K, String)>) -> Result<(), ConfigError> {
+        let problems: Vec<_> =
+            key_problems.into_iter().map(|(key, problem)| self.problem(key.as_ref(), problem)).collect();
         if problems.is_empty() { Ok(()) } else { Err(ConfigError::Problems(problems)) }
     }
 
@@ -280,8 +281,8 @@ impl Settings {
         self.origins.insert(key.to_owned(), origin);
     }
 
-    /// Creates a problem for `key`, located where the key was set or else where its closest enclosing table or list
-    /// was.
+    /// Creates a validation error for the setting `key`. The error points to where the key was set or, failing that, to
+    /// its closest enclosing table or list.
     fn problem(&self, key: &str, problem: String) -> Problem {
         let mut enclosing = key;
         let origin = loop {

@@ -1,4 +1,4 @@
-//! The worker's side of a copy, which the agent's helper runs in place of a job's command.
+//! The worker's side of a file copy. The agent runs it in a helper process, in place of a job's command.
 //!
 //! The copy stream is on standard input or output. Standard error gets one line for each file that was not copied.
 
@@ -16,7 +16,8 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::{Report, Sender, Target, limits, pattern, project, receive};
 
-/// The environment variable that limits the compressed size of a detached job's results, in bytes.
+/// The environment variable that limits the compressed size, in bytes, of the result files that are kept for a detached
+/// (background) job.
 pub const RESULTS_LIMIT_VARIABLE: &str = "REMUDA_RESULTS_BYTES";
 
 /// The kind and direction of a copy.
@@ -30,16 +31,16 @@ pub enum Task {
         /// Whether the destination must be a directory.
         into_folder: bool,
     },
-    /// Receives a project on the worker.
+    /// Receives the client's project directory into the job's working directory on the worker.
     Project,
-    /// Sends a job's results from the worker.
+    /// Sends the files that the client requested with `--fetch` from the worker.
     Results,
 }
 
 /// Percent-encodes arbitrary bytes, so that they can be stored as a command argument in JSON.
-pub fn encode_argument(word: &[u8]) -> String {
-    let mut text = String::with_capacity(word.len());
-    for byte in word {
+pub fn encode_argument(argument: &[u8]) -> String {
+    let mut text = String::with_capacity(argument.len());
+    for byte in argument {
         match byte {
             b'%' | 0..b' ' | 0x7f.. => text.push_str(&format!("%{byte:02x}")),
             _ => text.push(char::from(*byte)),
@@ -87,7 +88,7 @@ fn send(paths: &[OsString], report: &mut Report) -> io::Result<()> {
     let mut sender = Sender::new(raw_stdout()?, report);
     for path in paths {
         let path = expand_home(path);
-        let found = if path.symlink_metadata().is_ok() { Vec::new() } else { pattern::expand(&path) };
+        let found = if path.symlink_metadata().is_ok() { Vec::new() } else { pattern::expand_glob(&path) };
         for path in if found.is_empty() { vec![path] } else { found } {
             sender.send(&path)?;
         }
@@ -100,7 +101,7 @@ fn receive_files(paths: &[OsString], into_folder: bool, report: &mut Report) -> 
     let input = InterruptibleStdin { interrupt_pipe: interrupt_pipe()? };
     enlarge_pipe(rustix::stdio::stdin());
     let target = Target { path, into_folder, confined: true };
-    receive(&target, BufReader::with_capacity(limits::MAX_DATA_BYTES, input), report)
+    receive(&target, BufReader::with_capacity(limits::MAX_DATA_CHUNK_BYTES, input), report)
 }
 
 fn receive_project() -> io::Result<()> {
@@ -109,7 +110,7 @@ fn receive_project() -> io::Result<()> {
     project::receive(&project_location(), input, raw_stdout()?)
 }
 
-/// Returns the location of the current job's project.
+/// Returns the working directory, file index path and lease epoch that a project sync uses for the current job.
 fn project_location() -> project::ProjectLocation {
     let lease = std::env::var("REMUDA_EPOCH").ok().and_then(|epoch| epoch.parse().ok()).unwrap_or_default();
     project::ProjectLocation { folder: ".".into(), list: expand_home(OsStr::new("~/.cache/remuda/project")), lease }
@@ -136,7 +137,7 @@ fn expand_home(path: &OsStr) -> PathBuf {
 
 /// Tries to enlarge a pipe's buffer. If that is not permitted, the copy is only slower.
 fn enlarge_pipe(pipe: std::os::fd::BorrowedFd<'_>) {
-    let _ = rustix::pipe::fcntl_setpipe_size(pipe, limits::PIPE_BYTES);
+    let _ = rustix::pipe::fcntl_setpipe_size(pipe, limits::PIPE_BUFFER_BYTES);
 }
 
 /// A reader of standard input that fails when a termination signal arrives, so that the partial copy is removed before

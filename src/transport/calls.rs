@@ -38,9 +38,9 @@ pub const MESSAGE_BYTES: usize = 1 << 20;
 pub struct Rules {
     /// The maximum number of calls in one message.
     pub calls: usize,
-    /// The number of calls in flight from which the sender yields once before building a message, so that callers woken
-    /// by the last responses can add their calls. Otherwise tokio runs the sender right after the first caller, and
-    /// each call gets its own message.
+    /// The number of calls in flight at which batching starts. From then on, the sending task yields once before
+    /// building a message, so that other callers can add their calls. Otherwise tokio would run it right after the
+    /// first caller, and each call would get its own message.
     pub crowd: usize,
     /// The time without calls after which the stream is closed, or `None` to keep it open.
     pub idle: Option<Duration>,
@@ -73,21 +73,21 @@ pub enum Standing {
 
 /// A stream that multiplexes calls of type `C` with responses of type `A`. Once this handle is dropped, the stream ends
 /// after its last response.
-pub struct CallStream<C, A>(Arc<Mutex<Shared<C, A>>>);
+pub struct CallStream<C, A>(Arc<Mutex<CallStreamState<C, A>>>);
 
-/// The messages to be sent, each a batch of calls.
-pub struct Batches<C, A>(Arc<Mutex<Shared<C, A>>>);
+/// A stream of the outgoing messages of a [`CallStream`], each of which is a batch of calls.
+pub struct Batches<C, A>(Arc<Mutex<CallStreamState<C, A>>>);
 
-struct Shared<C, A> {
+struct CallStreamState<C, A> {
     rules: Rules,
-    /// The callers that are waiting for a response, by tag.
+    /// The callers that are waiting for a response, keyed by the numeric tag that identifies each call.
     callers: HashMap<u64, oneshot::Sender<Result<A, Unanswered>>>,
     /// Calls that are not sent yet, with their tags and sizes.
     queue: VecDeque<(u64, C, usize)>,
     last_tag: u64,
     /// The waker of the sending task, used when there is something to send.
     sender: Option<Waker>,
-    /// Whether the sender has yielded since the queue was last empty.
+    /// Whether the sending task has already yielded to let more calls join the batch, since the queue was last empty.
     yielded: bool,
     /// Whether the handle has been dropped, so that no more calls can be made.
     closed: bool,
@@ -104,12 +104,13 @@ impl<C: Send + 'static, A: Send + 'static> CallStream<C, A> {
         S: Stream<Item = Result<Vec<(u64, A)>, Status>> + Send + Unpin,
     {
         let (callers, queue, last_tag, sender, yielded, closed, ended) = Default::default();
-        let shared = Arc::new(Mutex::new(Shared { rules, callers, queue, last_tag, sender, yielded, closed, ended }));
+        let shared =
+            Arc::new(Mutex::new(CallStreamState { rules, callers, queue, last_tag, sender, yielded, closed, ended }));
         let opening = open(Batches(Arc::clone(&shared)));
         // Create the guard before spawning, because a runtime that is shutting down may drop the task without polling
         // it.
         let why = Unanswered::Unsent(Status::unavailable("the runtime that carried the stream was shut down"));
-        let mut end = EndGuard { shared: Arc::clone(&shared), why };
+        let mut end = FailPendingCallsGuard { shared: Arc::clone(&shared), why };
         tokio::spawn(async move {
             end.why = match opening.await {
                 Ok(answers) => Unanswered::Unsent(deliver_responses(answers, &end.shared, rules.idle).await),
@@ -162,7 +163,7 @@ impl<C, A> Drop for CallStream<C, A> {
     }
 }
 
-impl<C, A> Shared<C, A> {
+impl<C, A> CallStreamState<C, A> {
     fn wake(&mut self) {
         if let Some(waker) = self.sender.take() {
             waker.wake();
@@ -219,7 +220,7 @@ impl<C, A> Stream for Batches<C, A> {
 /// Delivers responses to their callers until the stream ends, and returns the reason why it ended.
 async fn deliver_responses<C, A>(
     mut messages: impl Stream<Item = Result<Vec<(u64, A)>, Status>> + Unpin,
-    shared: &Mutex<Shared<C, A>>,
+    shared: &Mutex<CallStreamState<C, A>>,
     idle: Option<Duration>,
 ) -> Status {
     let mut answered = Vec::new();
@@ -254,13 +255,13 @@ async fn deliver_responses<C, A>(
 }
 
 /// A guard that fails all pending calls when it is dropped, including when the runtime shuts down.
-struct EndGuard<C, A> {
-    shared: Arc<Mutex<Shared<C, A>>>,
+struct FailPendingCallsGuard<C, A> {
+    shared: Arc<Mutex<CallStreamState<C, A>>>,
     /// The error to report for calls that were not sent.
     why: Unanswered,
 }
 
-impl<C, A> Drop for EndGuard<C, A> {
+impl<C, A> Drop for FailPendingCallsGuard<C, A> {
     fn drop(&mut self) {
         let (callers, first_unsent) = {
             let mut shared = self.shared.lock();

@@ -58,8 +58,8 @@ const PARENT_FORMAT: &str = "empty, `pools/-`, `pools/{pool}` or `pools/{pool}/w
 const ID_FORMAT: &str = "an id of the form [a-z]([a-z0-9-]{0,61}[a-z0-9])?";
 
 fn invalid_name_error(text: &str, expected: &'static str) -> NameError {
-    const MAX_SHOWN_BYTES: usize = 80;
-    NameError { found: text[..text.floor_char_boundary(MAX_SHOWN_BYTES)].to_owned(), expected }
+    const MAX_QUOTED_INPUT_BYTES: usize = 80;
+    NameError { found: text[..text.floor_char_boundary(MAX_QUOTED_INPUT_BYTES)].to_owned(), expected }
 }
 
 /// Returns `true` if `text` is a valid pool or worker ID: `[a-z]([a-z0-9-]{0,61}[a-z0-9])?`.
@@ -126,7 +126,8 @@ pub fn pool_or_worker(text: &str) -> Result<(PoolId, Option<Arc<str>>), NameErro
     pool(text).map(|pool| (pool, None)).or_else(worker).map_err(|_| invalid_name_error(text, POOL_OR_WORKER_FORMAT))
 }
 
-/// Parses `pools/{pool}/workers/{worker}/returns/{return}`, and returns the worker ID and the return ID.
+/// Parses the resource name of a worker's return to its pool, `pools/{pool}/workers/{worker}/returns/{return}`, into
+/// the worker ID and the return ID.
 ///
 /// # Errors
 /// Fails if `text` does not have that form, or if the number has a sign or a leading zero.

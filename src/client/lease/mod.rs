@@ -30,16 +30,18 @@ use crate::name::{JobId, WorkerId};
 mod limits {
     use std::time::Duration;
 
-    /// The safety margin subtracted from each granted duration. It is one tick of the leader's log time, by which a
-    /// timestamp may lag.
+    /// The interval at which the leader advances the cluster's clock. A timestamp may lag by this much, so the client
+    /// subtracts it from each lease's duration as a safety margin.
     pub(super) const LOG_TIME_TICK: Duration = Duration::from_millis(100);
-    /// The granted duration is divided by this to get a further safety margin, which allows for clock drift.
+    /// The divisor that gives the safety margin for clock drift: the client treats a lease as 1/100 shorter than was
+    /// granted.
     pub(super) const CLOCK_DRIFT_DIVISOR: u32 = 100;
-    /// The renewal interval for a lease whose job was interrupted. These renewals only serve to find out when the lease
-    /// ends.
-    pub(super) const INTERRUPTED_RENEW_INTERVAL: Duration = Duration::from_secs(5);
-    /// The number of leading bytes of a secret that identify its cluster. The remaining 192 bits are random.
-    pub(super) const CLUSTER_PREFIX_BYTES: usize = 8;
+    /// The renewal interval for a lease whose job is gone, for example because its host restarted. These renewals only
+    /// serve to find out when the lease ends.
+    pub(super) const INTERRUPTED_JOB_RENEW_INTERVAL: Duration = Duration::from_secs(5);
+    /// The number of leading bytes of a lease secret that identify the cluster that it is for. The remaining 192 bits
+    /// are random.
+    pub(super) const SECRET_CLUSTER_PREFIX_BYTES: usize = 8;
 }
 
 /// The secret that proves ownership of a lease. Its `Debug` output is redacted, so it does not end up in logs.
@@ -60,8 +62,8 @@ impl Secret {
     pub fn random_of(cluster: &str) -> Self {
         let mut secret = Self::random();
         if !cluster.is_empty() {
-            secret.0[..limits::CLUSTER_PREFIX_BYTES]
-                .copy_from_slice(&Sha256::digest(cluster)[..limits::CLUSTER_PREFIX_BYTES]);
+            secret.0[..limits::SECRET_CLUSTER_PREFIX_BYTES]
+                .copy_from_slice(&Sha256::digest(cluster)[..limits::SECRET_CLUSTER_PREFIX_BYTES]);
         }
         secret
     }
@@ -72,13 +74,14 @@ impl Secret {
     /// cluster, and a cluster that was restored from a backup has a new id.
     pub fn is_of(&self, cluster: &str) -> bool {
         !cluster.is_empty()
-            && self.0[..limits::CLUSTER_PREFIX_BYTES] == Sha256::digest(cluster)[..limits::CLUSTER_PREFIX_BYTES]
+            && self.0[..limits::SECRET_CLUSTER_PREFIX_BYTES]
+                == Sha256::digest(cluster)[..limits::SECRET_CLUSTER_PREFIX_BYTES]
     }
 
     /// Returns `true` if both secrets were generated for the same cluster. As with [`Secret::is_of`], `false` is
     /// inconclusive.
     pub fn is_beside(&self, other: &Self) -> bool {
-        self.0[..limits::CLUSTER_PREFIX_BYTES] == other.0[..limits::CLUSTER_PREFIX_BYTES]
+        self.0[..limits::SECRET_CLUSTER_PREFIX_BYTES] == other.0[..limits::SECRET_CLUSTER_PREFIX_BYTES]
     }
 
     /// Returns `true` if this secret comes from [`Client::visit`](crate::Client::visit), so that it gives access to a
@@ -97,7 +100,7 @@ impl Secret {
         &self.0
     }
 
-    /// Returns the SHA-256 hash of the secret, which is what the cluster stores.
+    /// Returns the SHA-256 hash of the lease secret. The cluster stores this hash instead of the secret.
     pub fn sha256(&self) -> Vec<u8> {
         Sha256::digest(self.0).to_vec()
     }
@@ -116,7 +119,7 @@ pub struct LeaseKey {
     pub worker: WorkerId,
     /// The job that holds the lease.
     pub job: JobId,
-    /// The lease's fencing token.
+    /// The lease's fencing token: a number that is higher for each later lease.
     pub epoch: u64,
     /// The secret that proves ownership of the lease.
     pub secret: Secret,
@@ -140,7 +143,8 @@ pub struct Standing {
     /// Whether the job has been lost while the lease still exists, for example because its host restarted. If so,
     /// return the worker.
     pub interrupted: bool,
-    /// The operator and reason, if an operator is draining the worker. The drain will end the lease.
+    /// The operator who is draining the worker (taking it out of service) and their reason, or `None` if it is not
+    /// being drained. The drain will end the lease.
     pub draining: Option<v1::Cordon>,
     /// The reason why the lease ended, or `None` if it has not ended.
     pub ended: Option<Ended>,
@@ -167,8 +171,8 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// Creates a handle for a lease that this client does not hold, such as the lease of a job that it visits. The
-    /// lease is not renewed, and its status never changes.
+    /// Creates a handle for a lease that this client does not hold, such as that of a job that it accesses through
+    /// [`Client::visit`](crate::Client::visit). The lease is not renewed, and its status never changes.
     pub fn visited(key: LeaseKey) -> Self {
         let held = HeldLease::new(key);
         Self { status_receiver: held.standing.subscribe(), held }
@@ -241,7 +245,7 @@ impl HeldLease {
     fn apply_renewal(&self, result: &v1::RenewalResult, sent: BootInstant, now: BootInstant) -> bool {
         if result.interrupted {
             // The renewal was refused, but this client still has to return the worker.
-            *self.renew_at.lock() = now.after(limits::INTERRUPTED_RENEW_INTERVAL);
+            *self.renew_at.lock() = now.after(limits::INTERRUPTED_JOB_RENEW_INTERVAL);
             self.standing.send_if_modified(|standing| {
                 standing.held_until = None;
                 !std::mem::replace(&mut standing.interrupted, true)
@@ -249,7 +253,7 @@ impl HeldLease {
             return false;
         }
         if !result.refused.is_empty() {
-            self.end(&result.refused, &result.detail);
+            self.mark_ended(&result.refused, &result.detail);
             return true;
         }
         let granted = duration_from_proto(result.granted);
@@ -267,7 +271,7 @@ impl HeldLease {
         false
     }
 
-    fn end(&self, reason: &str, detail: &str) {
+    fn mark_ended(&self, reason: &str, detail: &str) {
         self.standing.send_if_modified(|standing| {
             let first = standing.ended.is_none();
             if first {
@@ -317,7 +321,7 @@ impl LeaseTable {
         let lease = Lease { status_receiver: held.standing.subscribe(), held: Arc::clone(&held) };
         let older = self.table.lock().insert(held.key.worker.clone(), held);
         if let Some(older) = older {
-            older.end("STALE_LEASE", "this client has since acquired a newer lease of the worker");
+            older.mark_ended("STALE_LEASE", "this client has since acquired a newer lease of the worker");
         }
         lease
     }
@@ -333,17 +337,17 @@ impl LeaseTable {
         if table.get(worker).is_some_and(|held| held.key.epoch == epoch)
             && let Some(held) = table.remove(worker)
         {
-            held.end(reason, detail);
+            held.mark_ended(reason, detail);
         }
     }
 
-    /// Returns the time until the earliest `held_until` of `leases`, or `None` if none of them has one.
-    fn shortest_remaining(leases: &[Arc<HeldLease>]) -> Option<Duration> {
+    /// Returns the time until the first of `leases` may expire, or `None` if no expiry time is known for any of them.
+    fn time_until_first_expiry(leases: &[Arc<HeldLease>]) -> Option<Duration> {
         let now = BootInstant::now();
         leases.iter().filter_map(|held| held.standing.borrow().held_until).map(|until| until.left(now)).min()
     }
 
-    fn all(&self) -> Vec<Arc<HeldLease>> {
+    fn snapshot(&self) -> Vec<Arc<HeldLease>> {
         self.table.lock().values().cloned().collect()
     }
 }

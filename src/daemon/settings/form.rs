@@ -48,7 +48,8 @@ pub enum Form {
     },
     /// A table of strings. It can only be set in the file.
     Table,
-    /// A list of tables, whose keys the schema lists under this setting's path. It can only be set in the file.
+    /// A TOML array of tables. The schema lists the tables' keys under this setting's path. It can only be set in the
+    /// file.
     Tables,
 }
 
@@ -74,15 +75,15 @@ impl Form {
                 let items = text.split(is_separator).filter(|text| !text.is_empty());
                 list_value(items.map(str::to_owned).collect(), *check)
             }
-            Form::Table | Form::Tables => Err("can only be given in the file".to_owned()),
+            Form::Table | Form::Tables => Err("can only be set in the settings file".to_owned()),
         }
     }
 
     /// Validates and converts a value from the settings file. Lists of tables are not handled here, because their keys
     /// are defined by the schema.
-    pub(super) fn convert(&self, found: &Spanned<DeValue<'_>>) -> Result<Value, ValueError> {
-        let at = found.span().start;
-        let value = match (self, found.get_ref()) {
+    pub(super) fn convert(&self, toml_value: &Spanned<DeValue<'_>>) -> Result<Value, ValueError> {
+        let at = toml_value.span().start;
+        let value = match (self, toml_value.get_ref()) {
             (Form::Number { .. }, DeValue::Integer(number)) => {
                 let digits = number.as_str().replace('_', "");
                 u64::from_str_radix(&digits, number.radix())
@@ -134,7 +135,8 @@ impl Form {
         match item.get_ref() {
             DeValue::String(text) => Ok(text.to_string()),
             other => {
-                let problem = format!("must be {}, but holds {}", self.expected_description(), describe_value(other));
+                let problem =
+                    format!("must be {}, but contains {}", self.expected_description(), describe_value(other));
                 Err(ValueError { at: item.span().start, problem })
             }
         }

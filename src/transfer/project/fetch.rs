@@ -18,14 +18,14 @@ use remuda_wire::agent::v1::ProjectFile;
 use remuda_wire::agent::v1::project_part::Part;
 use rustix::fs::FileType;
 
-use super::files::{self, NewFile, ProjectTree, as_path, parent_of};
-use super::index::{Hash, changed_at, hash_of};
+use super::files::{self, ProjectTree, SparseFileWriter, as_path, parent_of};
+use super::index::{ContentHash, changed_at, finalize_content_hash};
 use super::protocol_error;
-use super::stream::Reader;
+use super::stream::SyncStreamReader;
 use crate::stage::StagingDirectory;
 use crate::{Report, error_message, pattern, shown, with_path};
 
-/// The results to fetch, and where to put them.
+/// The files to fetch from a worker after a job, and the local directory to put them in.
 #[derive(Debug, Clone)]
 pub struct Wanted {
     /// The local directory that corresponds to the job's working directory.
@@ -34,18 +34,19 @@ pub struct Wanted {
     pub paths: Vec<PathBuf>,
     /// The time at which the job started. Local files modified since then are not replaced.
     pub since: SystemTime,
-    /// The suffix to append to a result's name if the local file was modified during the job.
+    /// The suffix to append to a fetched file's name, so that it does not overwrite a local file that was modified
+    /// during the job.
     pub suffix: String,
 }
 
-/// Receives results and writes them into the project. Returns the paths of the files that were created or changed. A
-/// file that cannot be written is reported and skipped.
+/// Receives a job's result files from the worker and writes them into the local project directory. Returns the paths of
+/// the files that were created or changed. A file that cannot be written is reported and skipped.
 ///
 /// # Errors
 ///
 /// Fails if the stream is truncated or contains a file that was not requested, or if the disk is full.
 pub fn fetch(wanted: &Wanted, from: impl Read, report: &mut Report) -> io::Result<Vec<PathBuf>> {
-    let mut from = Reader::new(from)?;
+    let mut from = SyncStreamReader::new(from)?;
     let mut tree = ProjectTree::new(&wanted.top);
     let mut fetched = Vec::new();
     loop {
@@ -58,12 +59,12 @@ pub fn fetch(wanted: &Wanted, from: impl Read, report: &mut Report) -> io::Resul
         let path = as_path(&file.path);
         if kind == FileType::Directory || !wanted.paths.iter().any(|asked| pattern::matches_path_or_parent(asked, path))
         {
-            return Err(protocol_error(&format!("{} was not asked for", shown(path))));
+            return Err(protocol_error(&format!("the worker sent {}, which was not requested", shown(path))));
         }
         let stage = match create_staging_directory(&mut tree, &file.path) {
             Ok(stage) => stage,
             Err(error) => {
-                report.failed(path, error_message(&error));
+                report.record_failure(path, error_message(&error));
                 from.read_content(|_| Ok(()))?;
                 continue;
             }
@@ -72,16 +73,16 @@ pub fn fetch(wanted: &Wanted, from: impl Read, report: &mut Report) -> io::Resul
         let Some(hash) = receive_result(&file, &new, &mut from, report)? else { continue };
         match place_result(wanted, &mut tree, (&file, hash), &new, report) {
             Ok(written) => fetched.extend(written),
-            Err(error) => report.failed(path, error_message(&error)),
+            Err(error) => report.record_failure(path, error_message(&error)),
         }
     }
 }
 
-/// Creates a result's parent directory, and a staging directory inside it.
+/// Creates the parent directory of a file that is being fetched, and a temporary staging directory inside it.
 fn create_staging_directory(tree: &mut ProjectTree, path: &[u8]) -> io::Result<StagingDirectory> {
     // Git runs commands named in its configuration, so protect `.git`. Some file systems ignore case.
     if as_path(path).iter().any(|name| name.eq_ignore_ascii_case(".git")) {
-        return Err(io::Error::other("nothing is fetched into .git"));
+        return Err(io::Error::other("refusing to write a fetched file into .git"));
     }
     let directory = parent_of(path).unwrap_or_default();
     if !directory.is_empty() {
@@ -92,13 +93,13 @@ fn create_staging_directory(tree: &mut ProjectTree, path: &[u8]) -> io::Result<S
     StagingDirectory::create(&tree.path(directory), false)
 }
 
-/// Receives a result into the file `new` and returns its hash, or `None` if it is skipped.
+/// Receives one of a job's result files into the file `new` and returns its hash, or `None` if it is skipped.
 fn receive_result(
     file: &ProjectFile,
     new: &Path,
-    from: &mut Reader<impl Read>,
+    from: &mut SyncStreamReader<impl Read>,
     report: &mut Report,
-) -> io::Result<Option<Hash>> {
+) -> io::Result<Option<ContentHash>> {
     let path = as_path(&file.path);
     let mut hasher = blake3::Hasher::new();
     let with_context = |error: io::Error| with_path(path, &error);
@@ -113,7 +114,7 @@ fn receive_result(
         std::os::unix::fs::symlink(as_path(&target), new).map_err(with_context)?;
         true
     } else {
-        let mut written = NewFile::create(new, file.mode).map_err(with_context)?;
+        let mut written = SparseFileWriter::create(new, file.mode).map_err(with_context)?;
         let is_whole = from.read_content(|data| {
             hasher.update(data);
             written.write(data).map_err(with_context)
@@ -121,7 +122,7 @@ fn receive_result(
         written.end().map_err(with_context)?;
         is_whole
     };
-    Ok(is_whole.then(|| hash_of(&hasher)))
+    Ok(is_whole.then(|| finalize_content_hash(&hasher)))
 }
 
 /// Returns `true` if a symlink's target is inside the project. `..` is only allowed at the start of the target, where
@@ -133,23 +134,26 @@ fn stays_inside_project(link: &Path, target: &Path) -> bool {
     up < link.iter().count() && parts[up..].iter().all(is_name)
 }
 
-/// Moves a result to its destination and returns its path, or `None` if an identical file is already there.
+/// Moves a fetched file to its destination and returns its path, or `None` if an identical file is already there.
 fn place_result(
     wanted: &Wanted,
     tree: &mut ProjectTree,
-    (file, hash): (&ProjectFile, Hash),
+    (file, hash): (&ProjectFile, ContentHash),
     new: &Path,
     report: &mut Report,
 ) -> io::Result<Option<PathBuf>> {
     let mut path = file.path.clone();
     let place = tree.path(&file.path);
     // Compare only the file type and the owner's executable bit.
-    let has_same_mode = |old: &Metadata| files::mode_of(old).is_some_and(|mode| (mode ^ file.mode) & !0o677 == 0);
+    let has_same_mode =
+        |old: &Metadata| files::portable_file_mode(old).is_some_and(|mode| (mode ^ file.mode) & !0o677 == 0);
     match tree.metadata(&path)? {
         Some(old) if !old.is_file() && !old.is_symlink() => {
             return Err(io::Error::other("is a file on the worker, but not a regular file locally"));
         }
-        Some(old) if has_same_mode(&old) && files::hash(&place, &old).is_ok_and(|old| old == hash) => return Ok(None),
+        Some(old) if has_same_mode(&old) && files::hash_file(&place, &old).is_ok_and(|old| old == hash) => {
+            return Ok(None);
+        }
         Some(old) if changed_at(&old) > wanted.since => {
             path.extend_from_slice(wanted.suffix.as_bytes());
             let other = shown(as_path(&path));

@@ -53,7 +53,7 @@ pub fn open_session_in(request: &v1::OpenSessionRequest) -> Result<OpenSession, 
     found.require(count <= limits::SESSION_WORKERS_MAX, "workers", "must have at most 1000 entries");
     let mut workers: Vec<WorkerPresence> = Vec::new();
     for (at, worker) in request.workers.iter().take(limits::SESSION_WORKERS_MAX).enumerate() {
-        let presence = presence_from_proto(&mut found, &format!("workers[{at}]"), worker);
+        let presence = session_worker_from_proto(&mut found, &format!("workers[{at}]"), worker);
         workers.extend(presence);
     }
     let mut names: Vec<&WorkerId> = workers.iter().map(|presence| &presence.worker).collect();
@@ -74,15 +74,19 @@ pub fn open_session_in(request: &v1::OpenSessionRequest) -> Result<OpenSession, 
     found.finish(made)
 }
 
-fn presence_from_proto(found: &mut Violations, field: &str, worker: &v1::SessionWorker) -> Option<WorkerPresence> {
-    let id = found.take(format_args!("{field}.name"), name::worker(&worker.name));
-    let labels = found.labels(&format!("{field}.labels"), &worker.labels);
-    let annotations = found.annotations(&format!("{field}.annotations"), &worker.annotations);
+fn session_worker_from_proto(
+    violations: &mut Violations,
+    field: &str,
+    worker: &v1::SessionWorker,
+) -> Option<WorkerPresence> {
+    let id = violations.take(format_args!("{field}.name"), name::worker(&worker.name));
+    let labels = violations.labels(&format!("{field}.labels"), &worker.labels);
+    let annotations = violations.annotations(&format!("{field}.annotations"), &worker.annotations);
     let job = match v1::session_worker::Job::try_from(worker.job) {
         Ok(v1::session_worker::Job::Unspecified | v1::session_worker::Job::Alive) => JobPresence::Alive,
         Ok(v1::session_worker::Job::Lost) => JobPresence::Lost,
         Err(_) => {
-            found.add(format!("{field}.job"), "must be ALIVE or LOST");
+            violations.add(format!("{field}.job"), "must be ALIVE or LOST");
             JobPresence::Alive
         }
     };
@@ -109,7 +113,7 @@ pub struct Heartbeat {
     pub session: SessionId,
     /// The cleaning runs that the agent has queued or started.
     pub progress: Vec<RunProgress>,
-    /// The workers whose retirement the agent acknowledges.
+    /// The retired workers for which the agent confirms that it has seen the retirement.
     pub retired: Vec<WorkerId>,
     /// The workers that the agent asks to have checked again.
     pub recheck: Vec<WorkerId>,
@@ -168,8 +172,9 @@ pub fn report_in(request: &v1::ReportCleaningRequest) -> Result<Command, Violati
     found.finish(worker.map(|worker| Command::CompleteCleaning { worker, run, session, receipt }))
 }
 
-/// Builds the assignment that tells an agent what to do with worker `id`. A Cleaning worker uses the pool settings that
-/// were frozen for its cleaning run, and a Busy worker uses the pool's current settings.
+/// Builds the assignment that tells an agent what to do with worker `id`. A worker that is being cleaned uses the pool
+/// settings as they were when they were captured for its cleaning run, and a leased worker uses the pool's current
+/// settings.
 pub fn assignment_of(state: &State, id: &WorkerId, now: LogTime) -> v1::Assignment {
     let Some(worker) = state.worker(id) else { return removed_worker_assignment(id) };
     let generation = match &worker.state {
@@ -216,7 +221,7 @@ fn assignment_to_proto(worker: &Worker, frozen: Option<FrozenPlan<'_>>, now: Log
                 stop_grace: Some(duration(frozen.map_or(Millis(0), |frozen| frozen.spec.cleaning.stop_grace))),
                 folders: frozen.map(|frozen| frozen.spec.plan.folders.clone()).unwrap_or_default(),
                 interrupted: lease.interrupted,
-                root: frozen.and_then(|frozen| super::root::settings_to_proto(&frozen.spec.plan)),
+                root: frozen.and_then(|frozen| super::root::root_settings_to_proto(&frozen.spec.plan)),
                 cache: settings_with_cache
                     .and_then(|frozen| cache_name(frozen.spec, &lease.job_labels))
                     .unwrap_or_default(),

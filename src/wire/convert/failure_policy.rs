@@ -1,5 +1,5 @@
-//! Converts failure policy types to and from protobuf: fault rules, jobs' declarations about workers, job keys and
-//! suspended probes.
+//! Converts the types of a pool's failure policy to and from protobuf: the rules for handling failures, jobs' reports
+//! that a worker is unfit, failure records of job keys (groups of related jobs), and suspended health probes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,23 +14,28 @@ use crate::{name, selector, v1};
 
 /// The maximum number of exit code rules in a pool, one for each nonzero exit code.
 const MAX_EXIT_CODE_RULES: usize = 255;
-/// The maximum length in bytes of a job key (which is a label value) or a probe name.
-const MAX_KEY_BYTES: usize = 63;
+/// The maximum length in bytes of a health probe's name, or of a job key (the label value that groups related jobs).
+const MAX_JOB_KEY_OR_PROBE_NAME_BYTES: usize = 63;
 
-/// Converts a protobuf declaration about a worker. Returns `None` if it is unspecified or invalid.
-pub(super) fn declaration_from_proto(found: &mut Violations, field: &str, declared: i32) -> Option<Declaration> {
+/// Converts a job's report that its worker is broken or must not be reused from protobuf. Returns `None` if the value
+/// is unspecified or invalid.
+pub(super) fn unfit_worker_report_from_proto(
+    violations: &mut Violations,
+    field: &str,
+    declared: i32,
+) -> Option<Declaration> {
     match v1::Declaration::try_from(declared) {
         Ok(v1::Declaration::Unspecified) => None,
         Ok(v1::Declaration::DoNotReuse) => Some(Declaration::DoNotReuse),
         Ok(v1::Declaration::Broken) => Some(Declaration::Broken),
         Err(_) => {
-            found.add(field, "must be DO_NOT_REUSE or BROKEN");
+            violations.add(field, "must be DO_NOT_REUSE or BROKEN");
             None
         }
     }
 }
 
-/// Converts a declaration about a worker to its protobuf form.
+/// Converts a job's report that its worker is broken or must not be reused to its protobuf form.
 pub const fn declared_out(declared: Option<Declaration>) -> v1::Declaration {
     match declared {
         None => v1::Declaration::Unspecified,
@@ -40,41 +45,50 @@ pub const fn declared_out(declared: Option<Declaration>) -> v1::Declaration {
 }
 
 /// Returns the cause of each recorded failure, oldest first.
-pub(super) fn strikes_to_proto(strikes: &Strikes) -> Vec<String> {
+pub(super) fn failure_causes_to_proto(strikes: &Strikes) -> Vec<String> {
     strikes.iter().map(|strike| strike.cause.to_string()).collect()
 }
 
-/// Validates a pool's fault settings and converts them to rules, using defaults for unset fields.
-pub(super) fn fault_rules_from_proto(found: &mut Violations, given: Option<&v1::FaultSettings>) -> FaultRules {
+/// Validates and converts a pool's `faults` settings, which decide when jobs are blocked and workers quarantined after
+/// failures. Unset fields get their defaults.
+pub(super) fn fault_rules_from_proto(violations: &mut Violations, given: Option<&v1::FaultSettings>) -> FaultRules {
     let mut rules = FaultRules::default();
     let Some(given) = given else { return rules };
     if !given.job_key.is_empty() {
-        found.require(selector::is_key(&given.job_key), "faults.job_key", "must have the form [prefix/]name");
+        violations.require(selector::is_key(&given.job_key), "faults.job_key", "must have the form [prefix/]name");
         rules.job_key = given.job_key.as_str().into();
     }
     rules.job_key_workers = given.job_key_workers.unwrap_or(rules.job_key_workers);
     rules.worker_jobs = given.worker_jobs.unwrap_or(rules.worker_jobs);
-    rules.window = found.duration("faults.window", given.window.as_ref()).unwrap_or(rules.window);
-    found.require(given.exit_codes.len() <= MAX_EXIT_CODE_RULES, "faults.exit_codes", "must have at most 255 entries");
+    rules.window = violations.duration("faults.window", given.window.as_ref()).unwrap_or(rules.window);
+    violations.require(
+        given.exit_codes.len() <= MAX_EXIT_CODE_RULES,
+        "faults.exit_codes",
+        "must have at most 255 entries",
+    );
     let mut codes = BTreeMap::new();
     for (at, rule) in given.exit_codes.iter().take(MAX_EXIT_CODE_RULES).enumerate() {
         let field = format!("faults.exit_codes[{at}]");
         let code = u8::try_from(rule.code).ok().filter(|code| *code > 0);
-        found.require(code.is_some(), format_args!("{field}.code"), "must be from 1 to 255");
-        let declared = declaration_from_proto(found, &format!("{field}.declares"), rule.declares);
+        violations.require(code.is_some(), format_args!("{field}.code"), "must be from 1 to 255");
+        let declared = unfit_worker_report_from_proto(violations, &format!("{field}.declares"), rule.declares);
         let known = v1::Declaration::try_from(rule.declares).is_ok();
-        found.require(declared.is_some() || !known, format_args!("{field}.declares"), "must be DO_NOT_REUSE or BROKEN");
+        violations.require(
+            declared.is_some() || !known,
+            format_args!("{field}.declares"),
+            "must be DO_NOT_REUSE or BROKEN",
+        );
         if let Some((code, declared)) = code.zip(declared) {
             let other = codes.insert(code, declared);
-            found.require(other.is_none(), format_args!("{field}.code"), "is given twice");
+            violations.require(other.is_none(), format_args!("{field}.code"), "is given twice");
         }
     }
     rules.exit_codes = codes;
     rules
 }
 
-/// Reads a pool's failure options. Setting `breaker` opts in to suspending probes, unless its `suspend_probes` field is
-/// `false`.
+/// Extracts the options of a pool's failure policy from its protobuf settings. If `breaker` is set, health probes that
+/// fail on many workers may be suspended, unless its `suspend_probes` field is `false`.
 pub(super) fn failure_options_from_proto(spec: &v1::PoolSpec) -> FailureOptions {
     FailureOptions {
         never_suspend_probes: !spec.breaker.is_some_and(|breaker| breaker.suspend_probes.unwrap_or(true)),
@@ -82,7 +96,8 @@ pub(super) fn failure_options_from_proto(spec: &v1::PoolSpec) -> FailureOptions 
     }
 }
 
-/// Converts a pool's fault rules to protobuf, with all defaults filled in.
+/// Converts a pool's rules for blocking jobs and quarantining workers to the protobuf `faults` settings, with all
+/// defaults filled in.
 pub(super) fn fault_rules_to_proto(rules: &FaultRules, options: FailureOptions) -> v1::FaultSettings {
     let exit_code = |(code, declared): (&u8, &Declaration)| v1::ExitCode {
         code: u32::from(*code),
@@ -98,21 +113,23 @@ pub(super) fn fault_rules_to_proto(rules: &FaultRules, options: FailureOptions) 
     }
 }
 
-/// Converts a job key and its failure record to protobuf.
+/// Converts a job key (the label value that groups related jobs) to protobuf, with the record of the workers that its
+/// jobs left dirty.
 pub fn job_key_out((pool, key): &JobKeyId, row: &JobKey) -> v1::JobKey {
     let (team, key) = split_job_key(key);
     v1::JobKey {
         pool: name::pool_name(pool),
         team: team.unwrap_or_default().to_owned(),
         key: key.to_owned(),
-        workers: strikes_to_proto(&row.workers),
+        workers: failure_causes_to_proto(&row.workers),
         fenced: row.blocked.is_some(),
         fenced_at_ms: row.blocked.map_or(0, |at| at.0),
         forgotten_at_ms: if row.blocked.is_some() { 0 } else { row.lives_until.0 },
     }
 }
 
-/// Returns a pool's suspended probes in protobuf form.
+/// Returns the health probes of a pool whose results are currently ignored because they failed on too many workers, in
+/// protobuf form.
 pub(super) fn suspended_probes_to_proto(pool: &Pool) -> Vec<v1::SuspendedProbe> {
     let out = |(name, since): (&Arc<str>, LogTime)| v1::SuspendedProbe { name: name.to_string(), since_ms: since.0 };
     pool.suspended_probes().map(out).collect()
@@ -125,21 +142,23 @@ pub(super) fn suspended_probes_to_proto(pool: &Pool) -> Vec<v1::SuspendedProbe> 
 pub fn resume_probe_in(request: &v1::ResumeProbeRequest) -> Result<Command, Violations> {
     let mut found = Violations::default();
     let pool = found.take("pool", name::pool(&request.pool));
-    let probe: Arc<str> = found.needed_text("probe", &request.probe, MAX_KEY_BYTES);
+    let probe: Arc<str> = found.needed_text("probe", &request.probe, MAX_JOB_KEY_OR_PROBE_NAME_BYTES);
     let actor = found.text("actor", &request.actor, limits::ACTOR_MAX);
     let reason = found.text("reason", &request.reason, limits::REASON_MAX);
     found.finish(pool.map(|pool| Command::ResumeProbe { pool, probe, actor, reason }))
 }
 
-/// Validates an `UnfenceJobKey` request and converts it to a registry command.
+/// Validates an `UnfenceJobKey` request, which unblocks a group of jobs that left too many workers dirty, and converts
+/// it to a registry command.
 ///
 /// # Errors
 /// Returns a violation for every invalid field.
 pub fn unfence_in(request: &v1::UnfenceJobKeyRequest) -> Result<Command, Violations> {
     let mut found = Violations::default();
     let pool = found.take("pool", name::pool(&request.pool));
-    let team_bytes = split_job_key(&request.key).0.map_or(0, |team| team.len().min(MAX_KEY_BYTES) + "/".len());
-    let key: Arc<str> = found.needed_text("key", &request.key, team_bytes + MAX_KEY_BYTES);
+    let team_bytes =
+        split_job_key(&request.key).0.map_or(0, |team| team.len().min(MAX_JOB_KEY_OR_PROBE_NAME_BYTES) + "/".len());
+    let key: Arc<str> = found.needed_text("key", &request.key, team_bytes + MAX_JOB_KEY_OR_PROBE_NAME_BYTES);
     let actor = found.text("actor", &request.actor, limits::ACTOR_MAX);
     let reason = found.text("reason", &request.reason, limits::REASON_MAX);
     found.finish(pool.map(|pool| Command::UnfenceJobKey { pool, key, actor, reason }))

@@ -1,4 +1,5 @@
-//! Validates a pool's extra directories (`cleaning.folders`) against a list of protected system directories.
+//! Validates the extra directories that a pool empties between jobs (`cleaning.folders`) against a list of protected
+//! system directories.
 //!
 //! Jobs may write to an extra directory, and cleaning empties it. It must therefore never be a directory that holds the
 //! system's programs, its configuration, data shared by all users, or the data of Remuda's replicas and agents. A
@@ -10,7 +11,8 @@ use std::path::Path;
 
 use super::{Violations, limits};
 
-/// How much of a system directory is off limits to pools.
+/// How much of a system directory is protected from being listed in a pool's `cleaning.folders`, whose contents are
+/// deleted between jobs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Protection {
     /// The directory and everything in it are protected.
@@ -104,10 +106,10 @@ pub fn conflict<'a>(directory: &Path, system: impl IntoIterator<Item = (&'a Path
     enclosing.filter(|(_, protection)| *protection == Protection::Whole).map(|(listed, _)| listed)
 }
 
-/// Validates a pool's extra directories. Each must be a unique, normalized absolute path that does not conflict with a
-/// system directory.
-pub(super) fn directories_from_proto(found: &mut Violations, field: &str, directories: &[String]) -> Vec<String> {
-    found.require(directories.len() <= limits::FOLDERS_MAX, field, "must have at most 64 entries");
+/// Validates the extra directories that a pool empties between jobs. Each must be a unique, normalized absolute path
+/// that does not conflict with a system directory.
+pub(super) fn directories_from_proto(violations: &mut Violations, field: &str, directories: &[String]) -> Vec<String> {
+    violations.require(directories.len() <= limits::FOLDERS_MAX, field, "must have at most 64 entries");
     let mut seen = BTreeSet::new();
     for directory in directories {
         let is_normalized = directory.starts_with('/')
@@ -116,16 +118,17 @@ pub(super) fn directories_from_proto(found: &mut Violations, field: &str, direct
             && directory.split('/').skip(1).all(|part| !matches!(part, "" | "." | ".."));
         let system = SYSTEM.iter().map(|(listed, protection)| (Path::new(listed), *protection));
         if !is_normalized && directory != "/" {
-            found.add(field, format!("{directory:?} must be an absolute path without empty, `.` or `..` components"));
+            violations
+                .add(field, format!("{directory:?} must be an absolute path without empty, `.` or `..` components"));
         } else if let Some(listed) = conflict(Path::new(directory), system) {
             let why = match listed.starts_with(directory) {
                 true if listed == Path::new(directory) => "is a system folder, which cannot be emptied".to_owned(),
                 true => format!("contains the system folder {}, which cannot be emptied", listed.display()),
                 false => format!("is inside the system folder {}, which cannot be emptied", listed.display()),
             };
-            found.add(field, format!("{directory:?} {why}"));
+            violations.add(field, format!("{directory:?} {why}"));
         }
-        found.require(seen.insert(directory), field, format_args!("{directory:?} is listed twice"));
+        violations.require(seen.insert(directory), field, format_args!("{directory:?} is listed twice"));
     }
     directories.to_vec()
 }

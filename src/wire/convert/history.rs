@@ -1,4 +1,5 @@
-//! Reconstructs a worker's state history from its returns.
+//! Reconstructs a worker's state history from the records of its returns. A return is the process of cleaning a worker
+//! and making it available again.
 //!
 //! Each cleaning starts with an event that records the worker's previous state and how long it was in that state. Any
 //! gap between that state and the previous return is filled in from the result of that return.
@@ -12,10 +13,11 @@ use super::timestamp;
 use super::worker::state_out;
 use crate::{name, v1};
 
-/// A past return, with details from its first event if that event is still retained.
+/// The record of an earlier return of a worker to its pool, with details from the event that started it if that event
+/// is still retained.
 #[derive(Debug, Clone)]
 pub struct PastReturn {
-    /// The stored record of the return.
+    /// The stored record of the worker's return to its pool.
     pub row: ReturnRow,
     /// The worker's state before the return, and how long it was in that state. `None` if the event is no longer
     /// retained.
@@ -64,7 +66,7 @@ pub fn history_out(present: &PresentState, returns: &[PastReturn]) -> Vec<v1::Hi
         }
         let return_name = name::return_name(&row.worker, row.return_id);
         let ended = row.end.as_ref().map(|end| end.ended.wall_ms.max(began));
-        previous_end = row.end.as_ref().zip(ended).map(|(end, ended)| (state_after(&end.result), ended));
+        previous_end = row.end.as_ref().zip(ended).map(|(end, ended)| (worker_state_after_return(&end.result), ended));
         // A return that is still in progress has no end time.
         let until = ended.and_then(timestamp);
         parts.push(v1::HistoryPart { return_name, until, ..part(StateKind::Cleaning, began, 0) });
@@ -86,8 +88,8 @@ pub fn history_out(present: &PresentState, returns: &[PastReturn]) -> Vec<v1::Hi
     parts
 }
 
-/// Returns the state that a worker is left in by a return with this result.
-fn state_after(result: &ReturnResult) -> StateKind {
+/// Returns the state that a worker is in after its return to the pool has ended with `result`.
+fn worker_state_after_return(result: &ReturnResult) -> StateKind {
     match result {
         ReturnResult::Clean => StateKind::Available,
         ReturnResult::Diverted(Then::Ready) => StateKind::Ready,

@@ -1,4 +1,5 @@
-//! Combines the stored record of a return and its cleaning runs into one protobuf message.
+//! Builds the protobuf message for a worker's return to its pool, from the stored records of the return and of its
+//! cleaning runs.
 
 use remuda_registry::event::ReturnResult;
 use remuda_registry::row::{ReturnRow, RunRow};
@@ -11,26 +12,26 @@ use super::worker::reason_out;
 use super::{duration, plan, timestamp, word};
 use crate::{name, state_reasons, v1};
 
-/// The data needed to build the protobuf message for a return.
+/// The data needed to build the protobuf message that describes a worker's return to its pool.
 #[derive(Debug, Clone, Copy)]
 pub struct ReturnParts<'a> {
-    /// The stored record of the return.
+    /// The stored record of the worker's return to its pool.
     pub row: &'a ReturnRow,
-    /// The return's finished cleaning runs, oldest first.
+    /// The finished attempts to clean the worker during this return, oldest first.
     pub runs: &'a [RunRow],
     /// The cleaning run that is in progress, if any.
     pub open: Option<&'a Cleaning>,
-    /// The revision and term at which the worker became Available, if that happened in the log entry that ended the
-    /// return.
+    /// The Raft log index and term at which the worker became Available, if that happened in the same log entry that
+    /// finished its return.
     pub admitted: Option<(Revision, u64)>,
-    /// The current log time.
+    /// The current time on the cluster's replicated clock.
     pub now: LogTime,
 }
 
 /// An alias for [`ReturnParts`], kept for compatibility with release 0.1.0.
 pub type Parts<'a> = ReturnParts<'a>;
 
-/// Converts a return to its protobuf form.
+/// Converts the record of a worker's return to its pool, including its cleaning runs, to protobuf.
 pub fn return_out(parts: ReturnParts<'_>) -> v1::Return {
     let ReturnParts { row, runs, .. } = parts;
     let end = row.end.as_ref();
@@ -49,7 +50,7 @@ pub fn return_out(parts: ReturnParts<'_>) -> v1::Return {
         result: result.into(),
         reason,
         evidence,
-        steps: timeline_steps(parts),
+        steps: build_return_timeline(parts),
         receipt: reported.map(|report| plan::receipt_out(&report.receipt)),
         receipt_digest: reported.map(|report| report.digest.0.to_vec()).unwrap_or_default(),
         began_at: timestamp(row.began.wall_ms),
@@ -73,7 +74,8 @@ fn return_result_to_proto(result: &ReturnResult) -> (v1::r#return::Result, Strin
     }
 }
 
-/// Collects the evidence for the failed steps and probes of the last cleaning run that was reported.
+/// Collects the diagnostic text of the steps and probes that failed in the last cleaning run for which the agent sent a
+/// report.
 fn failure_evidence(runs: &[RunRow]) -> String {
     let receipt = runs.iter().rev().find_map(|run| run.report.as_ref()).map(|report| &report.receipt);
     let failed_steps = receipt.iter().flat_map(|receipt| receipt.steps.iter().filter(|step| !step.observed));
@@ -83,7 +85,7 @@ fn failure_evidence(runs: &[RunRow]) -> String {
     remuda_registry::plan::Evidence::new(lines.collect::<Vec<_>>().join("\n")).0
 }
 
-fn timeline_steps(parts: ReturnParts<'_>) -> Vec<v1::ReturnStep> {
+fn build_return_timeline(parts: ReturnParts<'_>) -> Vec<v1::ReturnStep> {
     let row = parts.row;
     let step = |name: &str, run: u64, attempt: u32, at: &Moment, detail: String| v1::ReturnStep {
         name: name.to_owned(),
@@ -100,7 +102,7 @@ fn timeline_steps(parts: ReturnParts<'_>) -> Vec<v1::ReturnStep> {
         let number = run.run.0;
         steps.extend(run.queued.iter().map(|at| step("QUEUED", number, run.attempt, at, none())));
         steps.extend(run.started.iter().map(|at| step("STARTED", number, run.attempt, at, none())));
-        let (name, detail) = verdict_step_text(&run.verdict);
+        let (name, detail) = describe_cleaning_verdict(&run.verdict);
         steps.push(step(name, number, run.attempt, &run.closed, detail));
     }
     if let Some(open) = parts.open.filter(|open| open.return_id == row.return_id && row.end.is_none()) {
@@ -126,8 +128,8 @@ fn timeline_steps(parts: ReturnParts<'_>) -> Vec<v1::ReturnStep> {
     steps
 }
 
-/// Returns the name and detail of the timeline step that ends a cleaning run with this verdict.
-fn verdict_step_text(verdict: &Verdict) -> (&'static str, String) {
+/// Returns the name and detail text of the entry that shows a cleaning run's result in the timeline of a return.
+fn describe_cleaning_verdict(verdict: &Verdict) -> (&'static str, String) {
     match verdict {
         Verdict::Clean => ("REPORTED", "CLEAN".to_owned()),
         Verdict::Stopped => ("REPORTED", "STOPPED".to_owned()),

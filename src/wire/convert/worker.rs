@@ -14,7 +14,8 @@ use crate::{name, state_reasons, v1};
 /// The data needed to build a worker's protobuf message, in addition to the worker's own record.
 #[derive(Debug, Clone, Default)]
 pub struct WorkerContext {
-    /// The worker's labels, which are stored with its class.
+    /// The worker's labels. The registry stores them once for all workers that share them, not in the worker's own
+    /// record.
     pub labels: Arc<Labels>,
     /// The capabilities that the worker's host has.
     pub capabilities: Vec<String>,
@@ -22,9 +23,9 @@ pub struct WorkerContext {
     pub missing_capabilities: Vec<String>,
     /// The endpoint at which the worker's agent accepts commands to run.
     pub endpoint: String,
-    /// The evidence that was recorded when the worker went to Maintenance.
+    /// The diagnostic text that was recorded when the worker was taken out of service (moved to Maintenance).
     pub evidence: String,
-    /// The current log time, used to compute the time remaining on a lease.
+    /// The current time on the cluster's replicated clock, used to compute the time remaining on a lease.
     pub now: LogTime,
 }
 
@@ -48,12 +49,12 @@ pub const fn state_out(state: StateKind) -> v1::worker::State {
 }
 
 /// Validates and converts the state filter of a list request. An empty filter matches all states.
-pub fn states_in(found: &mut Violations, field: &str, states: &[i32]) -> Vec<StateKind> {
+pub fn states_in(violations: &mut Violations, field: &str, states: &[i32]) -> Vec<StateKind> {
     let mut wanted = Vec::new();
     for state in states {
         match v1::worker::State::try_from(*state).ok().and_then(state_kind_from_proto) {
             Some(kind) => wanted.push(kind),
-            None => found.add(field, format!("{state} is not a state")),
+            None => violations.add(field, format!("{state} is not a valid worker state")),
         }
     }
     wanted
@@ -126,10 +127,10 @@ pub fn worker_out(worker: &Worker, context: WorkerContext) -> v1::Worker {
         since_log_ms: worker.entered.at.0,
         token: worker.token.0,
         declared: failure_policy::declared_out(worker.declared()).into(),
-        failed_jobs: failure_policy::strikes_to_proto(&failures.failed_jobs),
+        failed_jobs: failure_policy::failure_causes_to_proto(&failures.failed_jobs),
         fenced: failures.quarantined,
         probation: failures.probation,
-        falls: failure_policy::strikes_to_proto(&failures.outages),
+        falls: failure_policy::failure_causes_to_proto(&failures.outages),
         suspected: worker.suspected(),
         recovering: worker.missed_thresholds().measures().map(|measure| measure.name().replace(' ', "_")).collect(),
     }
@@ -160,17 +161,17 @@ pub fn cordon_out(worker: &Worker) -> Option<v1::Cordon> {
     Some(v1::Cordon { actor, reason, drain_deadline_ms: deadline, then })
 }
 
-fn maintenance_to_proto(held: &Maintenance, evidence: String) -> v1::Maintenance {
-    let (reason, subject) = reason_out(&held.reason);
-    let audit = held.audit.as_ref();
+fn maintenance_to_proto(maintenance: &Maintenance, evidence: String) -> v1::Maintenance {
+    let (reason, subject) = reason_out(&maintenance.reason);
+    let audit = maintenance.audit.as_ref();
     let given_up =
-        held.given_up.as_ref().map(|given_up| state_reasons::given_up(given_up).to_owned()).unwrap_or_default();
+        maintenance.given_up.as_ref().map(|given_up| state_reasons::given_up(given_up).to_owned()).unwrap_or_default();
     v1::Maintenance {
         reason,
         subject,
         evidence,
         actor: audit.map(|audit| audit.actor.to_string()).unwrap_or_default(),
-        retry_at_ms: held.retry_at.map_or(0, |at| at.0),
+        retry_at_ms: maintenance.retry_at.map_or(0, |at| at.0),
         given_up,
         actor_reason: audit.map(|audit| audit.reason.to_string()).unwrap_or_default(),
     }
@@ -202,7 +203,8 @@ pub fn operate_in(request: OperatorRequest<'_>, operation: Operation) -> Result<
     found.finish(worker.map(|worker| Command::Operate { worker, operation, actor, reason, etag }))
 }
 
-/// Restricts `operation` to the lease with this epoch. An epoch of zero leaves it unrestricted.
+/// Restricts an operator's action on a worker to the lease whose fencing token is `epoch`, so that it cannot affect a
+/// later job. Zero leaves it unrestricted.
 pub fn of_lease(epoch: u64, operation: Operation) -> Operation {
     if epoch == 0 { operation } else { Operation::OfLease { epoch: Token(epoch), operation: Box::new(operation) } }
 }
@@ -236,8 +238,8 @@ pub fn drain_in(request: &v1::DrainWorkerRequest) -> Result<Command, Violations>
 }
 
 /// Validates a host's capability names, and returns them sorted and deduplicated.
-pub(super) fn capabilities_from_proto(found: &mut Violations, field: &str, names: &[String]) -> Vec<Arc<str>> {
-    found.require(names.len() <= limits::CAPABILITIES_MAX, field, "must have at most 64 entries");
-    let texts = names.iter().map(|name| (found.text(field, name, limits::TEXT_BYTES_MAX), ()));
+pub(super) fn capabilities_from_proto(violations: &mut Violations, field: &str, names: &[String]) -> Vec<Arc<str>> {
+    violations.require(names.len() <= limits::CAPABILITIES_MAX, field, "must have at most 64 entries");
+    let texts = names.iter().map(|name| (violations.text(field, name, limits::TEXT_BYTES_MAX), ()));
     texts.collect::<BTreeMap<_, ()>>().into_keys().collect()
 }
