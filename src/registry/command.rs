@@ -46,7 +46,7 @@ pub enum Command {
         pool: PoolId,
         /// The pool's complete new settings.
         spec: Box<PoolSpec>,
-        /// The generation that the caller expects, or `None` to overwrite unconditionally.
+        /// The version number (etag) that the caller expects, or `None` to overwrite unconditionally.
         etag: Option<u64>,
         /// The name of the caller.
         actor: Arc<str>,
@@ -55,7 +55,7 @@ pub enum Command {
     DeletePool {
         /// The pool to delete.
         pool: PoolId,
-        /// The generation that the caller expects, or `None` to delete unconditionally.
+        /// The version number (etag) that the caller expects, or `None` to delete unconditionally.
         etag: Option<u64>,
         /// The name of the caller.
         actor: Arc<str>,
@@ -69,9 +69,9 @@ pub enum Command {
     },
     /// Leases one worker to a job.
     AcquireWorker(Box<AcquireWorker>),
-    /// Cancels an acquire that is waiting, was granted or has not arrived yet.
+    /// Cancels an acquire request that is waiting, was granted or has not arrived yet.
     CancelAcquire {
-        /// The request ID of the acquire.
+        /// The request ID of the acquire request.
         request: RequestId,
         /// The log time until which a late acquire with this ID is refused.
         not_after: crate::time::LogTime,
@@ -81,26 +81,27 @@ pub enum Command {
         /// The leases to renew.
         renewals: Vec<Renewal>,
     },
-    /// Ends a lease at its holder's request and begins the worker's return.
+    /// Ends a lease at its holder's request and starts cleaning the worker for reuse.
     BeginReturn {
         /// The worker to return.
         worker: WorkerId,
         /// The job that holds the lease.
         job: JobId,
-        /// The epoch of the lease.
+        /// The epoch (fencing token) of the lease.
         epoch: Token,
         /// The SHA-256 hash of the lease secret that the caller presented.
         secret: SecretHash,
         /// The job's outcome as reported by the holder.
         outcome: JobOutcome,
-        /// The job's exit code, which the pool's `faults.exit_codes` may map to a declaration.
+        /// The job's exit code, which the pool's `faults.exit_codes` may interpret as declaring the worker broken or
+        /// not reusable.
         exit_code: Option<u8>,
     },
     /// Ends a lease whose deadline has passed. `apply` determines whether the cause is `LeaseExpired` or `Drained`.
     EndLease {
         /// The leased worker.
         worker: WorkerId,
-        /// The epoch of the lease to end.
+        /// The epoch (fencing token) of the lease to end.
         epoch: Token,
     },
     /// Records the progress of a batch of cleaning runs, each with its own result.
@@ -108,57 +109,62 @@ pub enum Command {
         /// The progress reports, one for each run.
         runs: Vec<RunProgress>,
     },
-    /// Submits the receipt of a cleaning run.
+    /// Submits the agent's report (receipt) of a finished cleaning run.
     CompleteCleaning {
         /// The worker that was cleaned.
         worker: WorkerId,
-        /// The token of the run that the receipt describes.
+        /// The fencing token of the cleaning run that the receipt describes.
         run: Token,
         /// The session of the reporting agent.
         session: SessionId,
-        /// The agent's observations during the run.
+        /// The agent's report of what it observed during the cleaning run.
         receipt: EncodedReceipt,
     },
     /// Fails a cleaning run whose deadline has passed.
     EndRun {
         /// The worker being cleaned.
         worker: WorkerId,
-        /// The token of the late run.
+        /// The fencing token of the cleaning run that timed out.
         run: Token,
     },
-    /// Makes a Ready worker Available, or cleans it again if its receipt has become stale.
+    /// Makes a Ready worker Available, or cleans it again if its last cleaning receipt is outdated.
     Admit {
         /// The worker to admit.
         worker: WorkerId,
-        /// The worker's expected token. The command is refused if a later run or lease has replaced it.
+        /// The fencing token that the worker is expected to have. The command is refused if a later cleaning run or
+        /// lease has replaced it.
         token: Token,
     },
     /// Cleans and checks a worker again after it has been idle for the pool's `idle_check` time.
     BeginIdleCheck {
         /// The worker to check.
         worker: WorkerId,
-        /// The worker's expected token, which fences a stale command.
+        /// The fencing token that the worker is expected to have. The command is refused if a later cleaning run or
+        /// lease has replaced it.
         token: Token,
     },
-    /// Retries a worker in Maintenance whose retry time has come.
+    /// Cleans and checks a worker in Maintenance again, once its retry time has come.
     RetryWorker {
         /// The worker to retry.
         worker: WorkerId,
-        /// The worker's expected token, which fences a stale command.
+        /// The fencing token that the worker is expected to have. The command is refused if a later cleaning run or
+        /// lease has replaced it.
         token: Token,
     },
     /// Retires a worker whose agent did not reconnect within `retention.lost`.
     GiveUpWorker {
         /// The worker to retire.
         worker: WorkerId,
-        /// The worker's expected token, which fences a stale command.
+        /// The fencing token that the worker is expected to have. The command is refused if a later cleaning run or
+        /// lease has replaced it.
         token: Token,
     },
     /// Deletes a Retired worker whose retention period has passed.
     RemoveWorker {
         /// The worker to delete.
         worker: WorkerId,
-        /// The worker's expected token, which fences a stale command.
+        /// The fencing token that the worker is expected to have. The command is refused if a later cleaning run or
+        /// lease has replaced it.
         token: Token,
     },
     /// Records that an agent knows of its worker's retirement and will not register it again.
@@ -178,10 +184,10 @@ pub enum Command {
         actor: Arc<str>,
         /// The reason that the operator gave.
         reason: Arc<str>,
-        /// The worker generation that the caller expects, or `None` to accept any.
+        /// The worker's version number (etag) that the caller expects, or `None` to accept any.
         etag: Option<u64>,
     },
-    /// Unblocks a job key and clears its strikes.
+    /// Unblocks a job key (the label that groups related jobs) and clears the failures counted against it.
     UnfenceJobKey {
         /// The pool in which the key is blocked.
         pool: PoolId,
@@ -203,41 +209,42 @@ pub enum Command {
         /// The reason that the operator gave.
         reason: Arc<str>,
     },
-    /// Ends a waiter because no replica has confirmed that its client is still connected.
+    /// Removes an acquire request from the queue because no replica has confirmed that its client is still connected.
     DropWaiter {
-        /// The waiter to end.
+        /// The queued request to end.
         waiter: WaiterId,
     },
     /// Ends a waiter that has reached its maximum wait time.
     ExpireWaiter {
-        /// The waiter to end.
+        /// The queued request to end.
         waiter: WaiterId,
     },
-    /// Makes the pending grants that did not fit into an earlier log entry.
+    /// Leases free workers to the queued requests that an earlier log entry left unserved because it reached its limit
+    /// on grants.
     GrantOwed {
-        /// The pool with pending grants.
+        /// The pool whose queued requests are still to be served.
         pool: PoolId,
     },
-    /// Removes the next batch of waiters and rows from a deleted pool.
+    /// Removes the next batch of queued requests and rows from a deleted pool.
     EmptyPool {
         /// The deleted pool.
         pool: PoolId,
     },
-    /// Deletes rows that exceed their retention. `apply` chooses the rows.
+    /// Deletes the rows of a table that exceed its retention age or count. `apply` chooses the rows.
     Trim {
         /// The table to trim.
         table: TrimTable,
     },
-    /// Reports a replica's state digest at a digest mark.
+    /// Reports the checksum of a replica's state at a revision where replicas compare their states.
     ReportDigest {
-        /// The revision of the mark.
+        /// The revision at which the state digest was computed.
         mark: Revision,
         /// The reporting replica.
         replica: ReplicaId,
-        /// The replica's digest at the mark.
+        /// The checksum of the replica's state at revision `mark`.
         digest: Digest,
     },
-    /// Advances log time to the frame's timestamp and does nothing else.
+    /// Advances log time (the replicated clock) to the log entry's timestamp and does nothing else.
     Tick,
     /// Raises the cluster's feature level once every member supports the new level.
     RaiseFeatureLevel {
@@ -247,7 +254,7 @@ pub enum Command {
     /// Leases several workers to a job, all at once or not at all. Requires
     /// [`COUNT_LEVEL`](crate::limits::COUNT_LEVEL).
     AcquireWorkers {
-        /// The acquire that each worker must satisfy. It must not name a worker.
+        /// The request parameters, which apply to each of the workers. They must not name a specific worker.
         acquire: Box<AcquireWorker>,
         /// The number of workers to lease.
         count: u32,
@@ -267,12 +274,12 @@ pub enum Command {
         /// The team that the account belongs to.
         team: Arc<str>,
     },
-    /// Cleans and checks a free worker again, because its host's fresh root differs from the one in its receipt.
-    /// Requires [`ROOTS_LEVEL`](crate::limits::ROOTS_LEVEL).
+    /// Cleans and checks a free worker again, because its host's fresh root (the root file system built for each job)
+    /// differs from the one in its last cleaning receipt. Requires [`ROOTS_LEVEL`](crate::limits::ROOTS_LEVEL).
     RecheckWorker {
         /// The worker to check.
         worker: WorkerId,
-        /// The worker's token at the time the difference was noticed.
+        /// The worker's fencing token at the time the root file system was found to have changed.
         token: Token,
     },
     /// Ends a job's lease or its wait, leaving the worker in service. Requires
@@ -292,7 +299,7 @@ pub enum Command {
         worker: WorkerId,
         /// The job's ID, which is recorded in the event.
         job: JobId,
-        /// The visitor and the kind of access requested.
+        /// The account that asks for access to the job, and the kind of access.
         visitor: Box<Visitor>,
     },
     /// Changes the ID or labels of a running job at its holder's request. Requires
@@ -300,7 +307,7 @@ pub enum Command {
     DescribeJob {
         /// The leased worker.
         worker: WorkerId,
-        /// The epoch of the lease.
+        /// The epoch (fencing token) of the lease.
         epoch: Token,
         /// The SHA-256 hash of the lease secret that the caller presented.
         secret: SecretHash,
@@ -370,9 +377,9 @@ impl Command {
 pub struct Bootstrap {
     /// The cluster's ID.
     pub cluster: ClusterId,
-    /// The wall-clock time in Unix milliseconds, which seeds the token counter.
+    /// The wall-clock time in Unix milliseconds, which seeds the counter for fencing tokens.
     pub unix_ms: u64,
-    /// The initial voters, a majority of which must agree on each digest.
+    /// The initial Raft voters, a majority of which must agree whenever state digests are compared.
     pub voters: BTreeSet<ReplicaId>,
 }
 
@@ -391,7 +398,8 @@ pub struct NewAccount {
     pub lifetime: Option<Millis>,
     /// The number of agents that may join with this account, or `None` if unlimited.
     pub uses: Option<u32>,
-    /// The join account that an agent presented. A new agent consumes one of its uses.
+    /// The join account (the credential with which agents enroll) that an agent presented. A new agent consumes one of
+    /// its uses.
     pub join: Option<AccountId>,
     /// The name of the caller.
     pub actor: Arc<str>,
@@ -404,13 +412,14 @@ pub struct OpenSession {
     pub agent: AgentId,
     /// The SHA-256 hash of the agent's key.
     pub key: SecretHash,
-    /// A counter that the agent increments and syncs to its state directory before each open.
+    /// A counter that the agent increments and syncs to its state directory before each attempt to open a session, so
+    /// that outdated attempts can be refused.
     pub incarnation: u64,
     /// The ID of the machine that the agent runs on.
     pub machine: Arc<str>,
     /// The boot ID of the agent's machine.
     pub boot: Arc<str>,
-    /// The address at which the agent serves executions.
+    /// The address at which clients connect to the agent to run commands.
     pub endpoint: Arc<str>,
     /// The names of the capabilities that the host supports.
     pub capabilities: Vec<Arc<str>>,
@@ -431,7 +440,7 @@ pub struct WorkerPresence {
     pub labels: Labels,
     /// Metadata specific to this worker, which selectors ignore.
     pub annotations: BTreeMap<Arc<str>, Arc<str>>,
-    /// The epoch of the lease that `job` refers to. `job` is ignored unless this is the live epoch.
+    /// The epoch of the lease that `job` refers to. `job` is ignored unless this is the worker's current lease.
     pub epoch: Option<Token>,
     /// Whether the job of that lease still exists on the host.
     pub job: JobPresence,
@@ -477,11 +486,11 @@ pub struct AcquireWorker {
 pub struct RunProgress {
     /// The worker being cleaned.
     pub worker: WorkerId,
-    /// The token of the run.
+    /// The fencing token of the cleaning run.
     pub run: Token,
     /// The session of the reporting agent.
     pub session: SessionId,
-    /// The stage that the run has reached, either `Queued` or `Started`.
+    /// The stage that the cleaning run has reached, either `Queued` or `Started`.
     pub stage: RunStage,
 }
 
@@ -490,7 +499,7 @@ pub struct RunProgress {
 pub enum Operation {
     /// Excludes the worker from new leases.
     Cordon,
-    /// Removes the cordon. This also ends a drain and cancels the move that was to follow it.
+    /// Removes the cordon. This also ends a drain and cancels the state change that was to follow it.
     Uncordon,
     /// Cordons the worker and ends its lease at a deadline.
     Drain {
@@ -504,8 +513,8 @@ pub enum Operation {
         /// Whether to end the current lease immediately.
         now: bool,
     },
-    /// Brings the worker back from Maintenance through a cleaning. On a Busy or Cleaning worker, cancels the pending
-    /// move.
+    /// Brings the worker back from Maintenance by cleaning it. On a Busy or Cleaning worker, cancels any state change
+    /// that an operator has scheduled.
     Resume,
     /// Retires the worker, after its current lease or cleaning if it has one.
     Retire {
@@ -523,7 +532,7 @@ pub enum Operation {
     /// Performs another operation only if a specific lease still holds the worker. Requires
     /// [`LEASE_ORDERS_LEVEL`](crate::limits::LEASE_ORDERS_LEVEL).
     OfLease {
-        /// The epoch of the lease that must hold the worker.
+        /// The epoch (fencing token) of the lease that must hold the worker.
         epoch: Token,
         /// The operation to perform.
         operation: Box<Operation>,
@@ -535,10 +544,10 @@ pub enum Operation {
 pub enum TrimTable {
     /// Events that exceed the maximum age or count.
     Events,
-    /// Ended returns, with their runs and receipts.
+    /// The history of finished worker returns, with their cleaning runs and receipts.
     Returns,
-    /// Request outcomes and clients whose retry window has passed.
+    /// The stored responses and client records whose retry window has passed.
     Outcomes,
-    /// Job keys with no strike within their pool's window.
+    /// The records of job keys that have had no failure within their pool's counting window.
     JobKeys,
 }

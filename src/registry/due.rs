@@ -25,7 +25,7 @@ use crate::store::index::Timer;
 use crate::store::state::State;
 use crate::time::LogTime;
 
-/// The most rows that the commands of one call can trim. Any further rows are listed by a later call.
+/// The most rows that the `Trim` commands from one call of [`due`] can delete. A later call handles any further rows.
 const MAX_TRIMMED_ROWS: usize = limits::TRIM_ROWS_PER_ENTRY_MAX;
 
 /// Returns up to [`DUE_MAX`](crate::limits::DUE_MAX) commands that are due at the state's log time. The cost is
@@ -70,7 +70,8 @@ pub fn due(state: &State) -> Vec<Command> {
     commands
 }
 
-/// Returns `true` if any deadline is pending, however distant. The leader must write ticks as long as one is.
+/// Returns `true` if any deadline is pending, however distant. As long as one is, the leader must write `Tick` commands
+/// to advance log time.
 pub fn has_deadline(state: &State) -> bool {
     !state.index.timers.is_empty() || !state.deadlines.is_empty()
 }
@@ -94,7 +95,8 @@ fn deadline_command(state: &State, id: &WorkerId) -> Command {
     }
 }
 
-/// Adds the due idle checks of a pool, up to the number that it may run concurrently.
+/// Adds the commands that recheck a pool's long-idle workers, up to the number of idle checks that the pool may run
+/// concurrently.
 fn push_idle_checks(state: &State, pool: &PoolId, until: LogTime, commands: &mut Vec<Command>) {
     let index = state.index.pools.get(pool).expect("the index lists only pools that exist");
     let due_checks = index.idle.iter().take_while(|(at, _)| *at <= until);
@@ -116,7 +118,8 @@ fn push_suspended_probe_retries(state: &State, commands: &mut Vec<Command>) {
     }
 }
 
-/// Retries the workers that began a long backoff, or gave up, before their failure turned out to be a pool outage.
+/// Adds an immediate retry for each worker that began a long backoff, or ran out of retries, before its failure turned
+/// out to be part of a pool-wide outage.
 fn push_outage_retries(state: &State, commands: &mut Vec<Command>) {
     let workers = state.pool_checks.iter().filter_map(|(pool, _)| state.delayed_in_outage(pool)).flatten();
     for worker in workers.take(limits::DUE_MAX) {
@@ -125,7 +128,7 @@ fn push_outage_retries(state: &State, commands: &mut Vec<Command>) {
     }
 }
 
-/// Adds `Trim` commands for the tables that exceed their retention by more than the slack.
+/// Adds `Trim` commands for the tables that exceed their retention limits by enough to be worth a log entry.
 fn push_trims(state: &State, commands: &mut Vec<Command>) {
     let now = state.log_time();
     let mut trim = |table, rows: usize| {

@@ -22,8 +22,8 @@ use crate::scheduling::sharing::Grounds;
 use crate::store::digest::Digest;
 use crate::time::{LogTime, Millis};
 
-/// A fact and the time at which it happened. Its revision is that of the log entry, and its ordinal is its position
-/// among the entry's events.
+/// A change in the registry and the time at which it happened. An event is identified by the revision of its log entry
+/// and its position among that entry's events.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
     /// The log time of the event.
@@ -64,13 +64,13 @@ pub enum Fact {
         /// The details of what happened.
         note: Note,
     },
-    /// A return ended.
+    /// A return (the cleaning of a worker for reuse) ended.
     ReturnEnded(Box<ReturnEnded>),
     /// A pool was created.
     PoolCreated {
         /// The new pool.
         pool: PoolId,
-        /// The pool's initial generation.
+        /// The pool's initial version number (etag).
         generation: u64,
         /// The name of the caller that created the pool.
         actor: Arc<str>,
@@ -79,7 +79,7 @@ pub enum Fact {
     PoolUpdated {
         /// The updated pool.
         pool: PoolId,
-        /// The pool's new generation.
+        /// The pool's new version number (etag).
         generation: u64,
         /// The name of the caller that updated the pool.
         actor: Arc<str>,
@@ -91,7 +91,7 @@ pub enum Fact {
         /// The name of the caller that deleted the pool.
         actor: Arc<str>,
     },
-    /// A job key was blocked because its jobs left too many workers dirty.
+    /// A job key (the label that groups related jobs) was blocked because its jobs left too many workers dirty.
     JobKeyFenced {
         /// The pool in which the key is blocked.
         pool: PoolId,
@@ -123,7 +123,7 @@ pub enum Fact {
         /// The number of workers in the pool that are not Retired.
         of: u64,
     },
-    /// A suspended probe counts again, because an operator resumed or changed it.
+    /// A suspended health probe is enforced again, because an operator resumed or changed it.
     ProbeResumed {
         /// The pool that has the probe.
         pool: PoolId,
@@ -162,28 +162,28 @@ pub enum Fact {
         /// The ended session.
         session: SessionId,
     },
-    /// An acquire joined a wait queue.
+    /// An acquire request joined a wait queue.
     WaiterQueued {
-        /// The pool in which the acquire waits.
+        /// The pool in which the acquire request waits.
         pool: PoolId,
-        /// The new waiter.
+        /// The new queued request.
         waiter: WaiterId,
         /// The job that is waiting.
         job: JobId,
         /// The acquire's request ID, if it has one.
         request: Option<RequestId>,
     },
-    /// An acquire stopped waiting.
+    /// An acquire request stopped waiting.
     WaiterEnded {
-        /// The pool in which the acquire waited.
+        /// The pool in which the acquire request waited.
         pool: PoolId,
-        /// The waiter that ended.
+        /// The queued request that ended.
         waiter: WaiterId,
         /// The acquire's request ID, if it has one.
         request: Option<RequestId>,
         /// The way in which the wait ended.
         end: WaiterEnd,
-        /// How long the acquire waited.
+        /// How long the acquire request waited.
         waited: Millis,
     },
     /// The cluster was initialized.
@@ -196,18 +196,19 @@ pub enum Fact {
         /// The new feature level.
         level: u32,
     },
-    /// A majority of the voters reported the same digest for a mark.
+    /// A majority of the voting replicas reported the same state digest for a revision.
     DigestAgreed {
-        /// The revision of the mark.
+        /// The revision at which the replicas compare their state digests.
         mark: Revision,
-        /// The agreed digest.
+        /// The state digest that the majority reported.
         digest: Digest,
         /// The replicas that reported a different digest and must stop.
         differing: Vec<ReplicaId>,
     },
-    /// Replicas reported different digests for a mark, and none has a majority yet. Writes are refused until one does.
+    /// Replicas reported different state digests for a revision, and no digest has a majority yet. Writes are refused
+    /// until one does.
     DigestDiverged {
-        /// The revision of the disputed mark.
+        /// The revision at which the replicas' state digests disagree.
         mark: Revision,
     },
     /// More than half of a pool's workers are failing their checks for the same reason.
@@ -235,7 +236,7 @@ pub enum Fact {
 pub struct WorkerMoved {
     /// The worker that changed state.
     pub worker: WorkerId,
-    /// The step of the transition table, or `None` if the worker was created or removed.
+    /// The kind of state transition, or `None` if the worker was created or removed.
     pub step: Option<Step>,
     /// The previous state, or `None` for a new worker.
     pub from: Option<StateKind>,
@@ -249,27 +250,29 @@ pub struct WorkerMoved {
     pub retired: Option<RetiredReason>,
     /// The verdict of the cleaning run that this transition closed, if any.
     pub verdict: Option<Verdict>,
-    /// The epoch of the lease that this transition begins or ends.
+    /// The epoch (fencing token) of the lease that this transition begins or ends.
     pub epoch: Option<Token>,
     /// The job of the lease that this transition begins or ends.
     pub job: Option<JobId>,
-    /// The run that a transition into Cleaning opened, or otherwise the run that it closed.
+    /// The fencing token of the cleaning run that this transition started if it enters Cleaning, or otherwise of the
+    /// run that it ended.
     pub run: Option<Token>,
     /// The attempt number of `run`.
     pub attempt: Option<u32>,
-    /// The return that the run belongs to.
+    /// The ID of the return (the cleaning of the worker for reuse) that `run` belongs to.
     pub return_id: Option<Token>,
     /// The agent that owns the worker.
     pub agent: AgentId,
     /// The session that served the worker before the transition.
     pub session: Option<SessionId>,
-    /// The time spent in the previous state. For a rerun, this is the duration of the previous run.
+    /// The time that the worker spent in its previous state. If a cleaning run is being repeated, this is the duration
+    /// of the previous run.
     pub elapsed: Millis,
     /// The operator who caused the transition, if any.
     pub actor: Option<Arc<str>>,
     /// The operator's reason. For a grant, this is [`WARM`](crate::scheduling::affinity::WARM) if the worker has the job's cache.
     pub because: Option<Arc<str>>,
-    /// The evidence from the receipt that caused the transition, if any.
+    /// The evidence from the cleaning receipt that caused the transition, if any.
     pub evidence: Option<Evidence>,
 }
 
@@ -278,33 +281,33 @@ pub struct WorkerMoved {
 pub enum Note {
     /// The agent queued or started the worker's cleaning run.
     RunProgressed {
-        /// The token of the run.
+        /// The fencing token of the cleaning run.
         run: Token,
-        /// The stage that the run reached.
+        /// The stage that the cleaning run reached.
         stage: RunStage,
-        /// The run's new deadline.
+        /// The cleaning run's new deadline.
         deadline: LogTime,
     },
-    /// A client claimed the lease that was granted to its waiter.
+    /// A client claimed the lease that its queued request was granted, by renewing it for the first time.
     LeaseClaimed {
-        /// The epoch of the claimed lease.
+        /// The epoch (fencing token) of the claimed lease.
         epoch: Token,
     },
     /// The agent of a Busy worker went silent.
     AgentSilent {
-        /// The epoch of the worker's lease.
+        /// The epoch (fencing token) of the worker's lease.
         epoch: Token,
     },
     /// The agent of a Busy worker reconnected.
     AgentBack {
-        /// The epoch of the worker's lease.
+        /// The epoch (fencing token) of the worker's lease.
         epoch: Token,
         /// The agent's new session.
         session: SessionId,
     },
-    /// The job of the current lease was lost. The lease can be returned but not renewed.
+    /// The job of the current lease was lost, for example in a host reboot. The lease can be returned but not renewed.
     JobInterrupted {
-        /// The epoch of the interrupted lease.
+        /// The epoch (fencing token) of the interrupted lease.
         epoch: Token,
         /// The time at which the lease ends.
         deadline: LogTime,
@@ -362,7 +365,7 @@ pub enum Note {
     /// The worker was declared broken or not reusable, by its holder, by the job's exit code or by a file in the job's
     /// directory.
     Declared {
-        /// The declaration that was made.
+        /// Whether the worker was declared broken or not reusable.
         declared: Declaration,
         /// The job of the lease, if known.
         job: Option<JobId>,
@@ -375,20 +378,20 @@ pub enum Note {
     },
     /// The worker has entered Maintenance and recovered too often, and waits for an operator.
     Flapping {
-        /// The reason and return of each time in Maintenance, oldest first.
+        /// The maintenance reason and return ID for each time that the worker entered Maintenance, oldest first.
         outages: Vec<Arc<str>>,
     },
-    /// Another worker of the same agent found residue that this Busy worker's job may have left. This worker's own
-    /// return will check for it.
+    /// Another worker of the same agent found leftovers that this Busy worker's job may have created. This worker's
+    /// next cleaning will check for them.
     Suspected {
-        /// The epoch of the suspected lease.
+        /// The epoch (fencing token) of the suspected lease.
         epoch: Token,
-        /// The worker that reported the residue.
+        /// The worker whose cleaning found the leftovers.
         by: WorkerId,
     },
     /// An account was given access to a current or past job of the worker without holding its lease.
     JobVisited {
-        /// The epoch of the job's lease.
+        /// The epoch (fencing token) of the job's lease.
         epoch: Token,
         /// The visited job.
         job: JobId,
@@ -399,7 +402,7 @@ pub enum Note {
     },
     /// The holder changed its job's ID or labels.
     JobDescribed {
-        /// The epoch of the job's lease.
+        /// The epoch (fencing token) of the job's lease.
         epoch: Token,
         /// The job's new ID.
         job: JobId,
@@ -408,35 +411,35 @@ pub enum Note {
     },
 }
 
-/// The details of an ended return.
+/// The details of a finished return, which is the cleaning of a worker for reuse.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReturnEnded {
     /// The worker that was cleaned.
     pub worker: WorkerId,
-    /// The ID of the return.
+    /// The ID of the return, which tracks the cleaning of the worker for reuse.
     pub return_id: Token,
     /// The reason why the worker was cleaned.
     pub cause: Cause,
-    /// The epoch of the lease that preceded the return, if any.
+    /// The epoch (fencing token) of the lease that preceded this cleaning of the worker, if any.
     pub epoch: Option<Token>,
-    /// The result of the return.
+    /// The way in which the worker's cleaning ended.
     pub result: ReturnResult,
     /// The number of cleaning attempts used.
     pub attempts: u32,
-    /// The duration of the return.
+    /// The time from the start of the worker's cleaning to its end, over all attempts.
     pub took: Millis,
 }
 
-/// The result of a return.
+/// The way in which a return (the cleaning of a worker for reuse) ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReturnResult {
-    /// The receipt was accepted, and the worker became Ready.
+    /// The cleaning receipt was accepted, and the worker became Ready.
     Clean,
-    /// The receipt was accepted, but the worker was retired because it reached a reuse limit.
+    /// The cleaning receipt was accepted, but the worker was retired because it reached a reuse limit.
     Spent,
-    /// The receipt was accepted, but the holder or its job had declared that the worker must not be reused.
+    /// The cleaning receipt was accepted, but the holder or its job had declared that the worker must not be reused.
     NotReused,
-    /// The receipt was accepted, and the worker moved to the state that an operator had requested.
+    /// The cleaning receipt was accepted, and the worker moved to the state that an operator had requested.
     Diverted(Then),
     /// The worker went to Maintenance because of a failure.
     Failed(MaintenanceReason),
@@ -444,33 +447,33 @@ pub enum ReturnResult {
     Lost,
 }
 
-/// The way in which a waiter ended.
+/// The way in which a queued request ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WaiterEnd {
-    /// The waiter was granted a worker.
+    /// The queued request was granted a worker.
     Granted {
         /// The granted worker.
         worker: WorkerId,
-        /// The epoch of the new lease.
+        /// The epoch (fencing token) of the new lease.
         epoch: Token,
     },
-    /// The acquire was cancelled.
+    /// The acquire request was cancelled.
     Cancelled,
-    /// No replica confirmed that the waiter's client was still connected.
+    /// No replica confirmed that the queued request's client was still connected.
     Dropped,
     /// The waiter reached its maximum wait time.
     Expired,
-    /// The waiter's pool was deleted.
+    /// The queued request's pool was deleted.
     PoolDeleted,
-    /// The waiter's job key was blocked when its turn came.
+    /// The request's job key had been blocked for leaving workers dirty by the time its turn came.
     JobKeyFenced,
-    /// The waiter was granted a worker in a shared pool.
+    /// The queued request was granted a worker in a pool with fair sharing.
     Served {
         /// The granted worker.
         worker: WorkerId,
-        /// The epoch of the new lease.
+        /// The epoch (fencing token) of the new lease.
         epoch: Token,
-        /// The reasons why it was this waiter's turn.
+        /// The reasons why fair sharing chose this request.
         grounds: Box<Grounds>,
     },
 }

@@ -37,23 +37,25 @@ const COMPLETE_CLEANING_TAG: u8 = 12;
 /// The payload of one log entry: a timestamp and a batch of requests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Frame {
-    /// The term in which `stamp` was taken. `apply` ignores the stamp if this differs from the entry's term.
+    /// The Raft term in which the timestamp `stamp` was taken. `apply` ignores the timestamp if this differs from the
+    /// log entry's term.
     pub term: u64,
     /// The leader's log time when it built the frame.
     pub stamp: LogTime,
     /// The leader's wall-clock time in Unix milliseconds, for display only.
     pub wall_ms: u64,
     /// Whether the leader's log clock has paused since its last frame because no quorum acknowledged it. This starts a
-    /// new grace period, as a new term does.
+    /// new grace period for deadlines, as a new term does.
     pub gap: bool,
     /// The requests, at most [`FRAME_COMMANDS_MAX`](crate::limits::FRAME_COMMANDS_MAX) of them.
     pub requests: Vec<Request>,
 }
 
-/// A command, with a deduplication mark if its caller may retry it.
+/// A command, with the metadata to deduplicate it if its caller may retry it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
-    /// The deduplication mark, or `None` if the command is fenced by its own content or is not safe to retry.
+    /// The metadata to deduplicate retries, or `None` if the command carries its own fencing token or is not safe to
+    /// retry.
     pub mark: Option<RequestMark>,
     /// The command to execute.
     pub command: Command,
@@ -75,12 +77,13 @@ type Header = (u64, LogTime, u64, bool, u64);
 pub struct RequestMark {
     /// The request ID that the client chose.
     pub id: RequestId,
-    /// A hash of the method, the caller, `not_after` and the fields that determine the request's effect.
+    /// A hash of the method, the caller, `not_after` and the fields that determine the request's effect. It detects the
+    /// reuse of an ID for a different request.
     pub identity: Identity,
-    /// The log time after which the request is refused and its outcome is deleted.
+    /// The end of the request's retry window, after which it is refused and its stored response is deleted.
     pub not_after: LogTime,
-    /// Whether an earlier copy of the request may exist, in which case a refusal is recorded too. This is set from the
-    /// second attempt on, if the attempt is unknown, or if a server proposes the request again.
+    /// Whether an earlier copy of the request may exist, in which case even a refusal is stored for later retries. This
+    /// is set from the second attempt on, if the attempt number is unknown, or if a server proposes the request again.
     pub retry: bool,
     /// The sequence number below which the client has received all responses. Applies only to numbered IDs.
     pub answered_below: u64,
@@ -219,7 +222,7 @@ impl EncodedRequests {
 struct DecodeCache {
     /// A small cache of recently decoded names, indexed by length and last byte.
     names: [Option<Arc<str>>; 16],
-    /// A copy of the frame's bytes from its first receipt on, which all its receipts point into.
+    /// A copy of the frame's bytes from its first cleaning receipt on, which all decoded receipts borrow from.
     receipts: Option<Arc<[u8]>>,
 }
 

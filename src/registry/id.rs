@@ -175,11 +175,13 @@ number_id! {
     Token
 }
 number_id! {
-    /// The ID of an agent's session, which lasts from `OpenSession` to `EndSession`. It comes from the token counter.
+    /// The ID of an agent's session, which lasts from `OpenSession` to `EndSession`. It comes from the same counter as
+    /// fencing tokens.
     SessionId
 }
 number_id! {
-    /// The ID of a queued acquire. It comes from the token counter, so older waiters have lower IDs.
+    /// The ID of a queued acquire request. It comes from the same counter as fencing tokens, so older requests have
+    /// lower IDs.
     WaiterId
 }
 number_id! {
@@ -187,18 +189,19 @@ number_id! {
     ReplicaId
 }
 hash_id! {
-    /// The first 16 bytes of the BLAKE3 hash of a receipt as encoded in the log.
+    /// The first 16 bytes of the BLAKE3 hash of a cleaning receipt as encoded in the log.
     ReceiptDigest, 16
 }
 
 impl ReceiptDigest {
-    /// Computes the digest of an encoded receipt, prefixed with the format version.
+    /// Computes the digest of an encoded cleaning receipt, prefixed with the format version.
     pub(crate) fn of(bytes: &[u8]) -> Self {
         let hash = blake3::Hasher::new().update(&[crate::store::row::FORMAT]).update(bytes).finalize();
         Self(*hash.as_bytes().first_chunk().expect("a hash has 32 bytes"))
     }
 
-    /// Returns the first eight bytes, which are enough to distinguish the receipts of one run.
+    /// Returns the first eight bytes of the digest, which are enough to distinguish different receipts for one cleaning
+    /// run.
     pub fn first_half(&self) -> u64 {
         u64::from_be_bytes(*self.0.first_chunk().expect("eight bytes of sixteen"))
     }
@@ -275,7 +278,7 @@ pub enum RequestId {
         /// The request's sequence number, which the client never reuses.
         seq: u64,
     },
-    /// An arbitrary string ID, whose outcome is kept until the request's `not_after` time.
+    /// An arbitrary string ID. The request's response is kept for retries until its `not_after` time.
     Named(Arc<str>),
 }
 

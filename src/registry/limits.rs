@@ -4,21 +4,22 @@
 
 use crate::time::Millis;
 
-/// The maximum number of commands in one frame, which keeps an entry small enough to replicate within a tick.
+/// The maximum number of commands in one log entry, which keeps an entry small enough to replicate within a tick.
 pub const FRAME_COMMANDS_MAX: usize = 256;
-/// The maximum number of commands that one call of `due` returns, which fills one frame.
+/// The maximum number of commands that one call of the reconciler (`due`) returns, which fills one log entry.
 pub const DUE_MAX: usize = FRAME_COMMANDS_MAX;
-/// The maximum number of workers granted to waiters in one entry. This bounds an entry that frees many workers;
-/// `grants_pending` marks the rest.
+/// The maximum number of workers leased to queued requests in one log entry. This bounds the work of an entry that
+/// frees many workers; later entries serve the remaining requests.
 pub const GRANTS_PER_ENTRY_MAX: usize = 256;
 /// The maximum number of classes (distinct label sets) in a pool. Each new selector is matched against every class.
 pub const CLASSES_PER_POOL_MAX: usize = 1_000;
-/// The maximum number of distinct selectors with waiters in a pool. A freed worker is offered to each one that matches
-/// its class.
+/// The maximum number of distinct selectors among a pool's queued requests. A freed worker is offered to the queue of
+/// each selector that matches its labels.
 pub const WAITING_SELECTORS_PER_POOL_MAX: usize = 1_000;
-/// The maximum number of selectors per pool whose matching classes are cached. The cache is cleared when it overflows.
+/// The maximum number of selectors per pool whose matching label sets are cached. The cache is cleared when it
+/// overflows.
 pub const SELECTOR_CACHE_MAX: usize = 4_096;
-/// The maximum number of requirements in a selector. Each is evaluated against every class.
+/// The maximum number of requirements in a selector. Each is evaluated against every distinct label set in the pool.
 pub const SELECTOR_REQUIREMENTS_MAX: usize = 64;
 /// The maximum number of workers per agent. An entry that opens or ends a session updates each of them.
 pub const WORKERS_PER_AGENT_MAX: usize = 1_024;
@@ -27,44 +28,46 @@ pub const WORKERS_PER_AGENT_MAX: usize = 1_024;
 pub const LABELS_MAX: usize = 64;
 /// The maximum number of steps in a cleaning plan.
 pub const PLAN_STEPS_MAX: usize = 64;
-/// The maximum number of steps, and separately of checks, in a receipt. It allows a full plan plus as many entries
-/// unknown to this version.
+/// The maximum number of step results, and separately of probe results, in a cleaning receipt. It allows a full
+/// cleaning plan plus as many entries unknown to this version.
 pub const RECEIPT_ENTRIES_MAX: usize = 2 * PLAN_STEPS_MAX;
-/// The maximum size in bytes of the evidence for a step, check or reason. It is enough for diagnosis but cannot fill a
-/// disk.
+/// The maximum size in bytes of the diagnostic text for a cleaning step, probe or maintenance reason. It is enough for
+/// diagnosis but cannot fill a disk.
 pub const EVIDENCE_BYTES_MAX: usize = 4_096;
 /// The maximum length in bytes of an operator's reason.
 pub const REASON_BYTES_MAX: usize = 1_024;
-/// The longest time that an acquire may wait, which allows for an overnight queue.
+/// The longest time that an acquire request may wait, which allows for an overnight queue.
 pub const WAIT_MAX: Millis = Millis::hours(24);
-/// The longest time that an acquire may wait below [`LONG_WAIT_LEVEL`].
+/// The longest time that an acquire request may wait below [`LONG_WAIT_LEVEL`].
 pub const SHORT_WAIT_MAX: Millis = Millis::hours(1);
-/// The feature level that lets an acquire wait for longer than an hour.
+/// The feature level that lets an acquire request wait for longer than an hour.
 pub const LONG_WAIT_LEVEL: u32 = 2;
 /// The feature level that lets an acquire request several workers at once.
 pub const COUNT_LEVEL: u32 = 2;
-/// The maximum number of workers in one acquire, which is a quarter of what an entry may grant.
+/// The maximum number of workers in one acquire request, which is a quarter of what one log entry may grant.
 pub const COUNT_MAX: u32 = 64;
 /// The default time window in which a request may be retried.
 pub const REQUEST_WINDOW: Millis = Millis::secs(60);
-/// The longest retry window of a request, which bounds how long its outcome is stored.
+/// The longest retry window of a request, which bounds how long its response is stored.
 pub const REQUEST_WINDOW_MAX: Millis = Millis::mins(10);
 /// The maximum amount by which a client's estimate of log time may lag behind the leader's.
 pub const REQUEST_TIME_AGE_MAX: Millis = Millis::secs(30);
-/// How long an acquire's outcome is kept after its waiter has ended or its grant is no longer unclaimed.
+/// How long the response to an acquire request is kept for retries after the request has left the queue without a
+/// worker, or after its lease was claimed or ended.
 pub const REQUEST_LINGER: Millis = Millis::secs(60);
-/// The maximum number of unacknowledged outcomes stored for one client library instance.
+/// The maximum number of unacknowledged responses stored for the retries of one client library instance.
 pub const OUTCOMES_PER_CLIENT_MAX: usize = 4_096;
-/// The maximum number of stored outcomes in the cluster. Each takes 64 bytes.
+/// The maximum number of responses that the cluster stores to answer retries. Each takes 64 bytes.
 pub const OUTCOMES_MAX: usize = if cfg!(test) { 5_000 } else { 1_000_000 };
-/// The grace period for which timed commands are postponed after an election or a loss of quorum.
+/// The grace period for which deadlines, such as lease expiries, are not enforced after an election or a loss of
+/// quorum.
 pub const GRACE: Millis = Millis::secs(5);
-/// The longest that a timed command is postponed past its deadline, so that repeated grace periods cannot delay it
-/// forever.
+/// The longest that grace periods can postpone a deadline, so that repeated elections cannot delay it forever.
 pub const GRACE_PAST_DEADLINE_MAX: Millis = Millis::secs(15);
 /// The maximum time that a holder has to return its worker after the job was lost.
 pub const INTERRUPTED_DEADLINE_MAX: Millis = Millis::secs(60);
-/// The number of times that new sessions may replace a cleaning run before it counts as a failed attempt.
+/// The number of times that an agent's reconnection may restart a cleaning run before the run counts as a failed
+/// attempt.
 pub const REPLACEMENTS_MAX: u32 = 10;
 /// The wait time after which a waiter gains one priority point, up to the pool's cap.
 pub const PRIORITY_RISE_EVERY: Millis = Millis::secs(30);
@@ -72,8 +75,8 @@ pub const PRIORITY_RISE_EVERY: Millis = Millis::secs(30);
 pub const IDLE_CHECK_PERMILLE_MAX: usize = 50;
 /// The number of rows that one `Trim` command removes.
 pub const TRIM_ROWS_MAX: usize = 1_024;
-/// The number of rows that all trims in one entry may remove. This takes a few milliseconds, during which no call is
-/// answered.
+/// The number of expired rows that all `Trim` commands in one log entry may delete. This takes a few milliseconds,
+/// during which no call is answered.
 pub const TRIM_ROWS_PER_ENTRY_MAX: usize = 8 * TRIM_ROWS_MAX;
 // The cluster-wide retention limits are deliberately not configurable. Trimming happens in `apply`, so a value from a
 // replica's own configuration would make the states diverge. These limits also bound memory use, since the rows' keys
@@ -86,34 +89,37 @@ pub const EVENTS_AGE_MAX: Millis = Millis::hours(1);
 pub const EVENTS_MAX: usize = 1_000_000;
 /// The number of events above the maximum at which trimming starts, so that each trim removes many.
 pub const EVENTS_SLACK: usize = EVENTS_MAX / 100;
-/// The age at which ended returns are trimmed. It lets operators inspect last night's returns in the morning.
+/// The age at which the records of finished worker returns are deleted. It lets operators inspect last night's
+/// cleanings in the morning.
 pub const RETURNS_AGE_MAX: Millis = Millis::hours(24);
-/// The maximum number of stored ended returns, with their runs and receipts. Failed returns are trimmed last.
+/// The maximum number of finished worker returns kept in the history, with their cleaning runs and receipts. Failed
+/// returns are deleted last.
 pub const RETURNS_MAX: usize = if cfg!(test) { 400 } else { 100_000 };
-/// The number of unsuccessful jobs that are kept in preference to successful ones. Any excess is trimmed first, so that
-/// a flood of failures leaves room for other jobs.
+/// The number of unsuccessful jobs that the job history keeps in preference to successful ones. Any excess is deleted
+/// first, so that a flood of failures leaves room for other jobs.
 pub const FAILED_JOBS_KEPT: usize = RETURNS_MAX / 2;
-/// The number of ended returns above the maximum at which trimming starts.
+/// The number of finished worker returns above [`RETURNS_MAX`] at which old ones start to be deleted.
 pub const RETURNS_SLACK: usize = RETURNS_MAX / 100;
-/// The maximum number of job keys with strikes in a pool, which bounds memory use. Each key stands for a dirty worker,
-/// so reaching the limit suggests an attack. Further keys are not counted until some expire.
+/// The maximum number of job keys (labels that group related jobs) whose failures a pool tracks, which bounds memory
+/// use. Each tracked key stands for a dirty worker, so reaching the limit suggests an attack. Further keys are not
+/// counted until some expire.
 pub const JOB_KEYS_PER_POOL_MAX: u64 = if cfg!(test) { 5 } else { 10_000 };
-/// The number of revisions between digest marks.
+/// The number of revisions between comparisons of the replicas' state digests.
 pub const DIGEST_MARK_REVISIONS: u64 = 10_000;
-/// The log time between digest marks.
+/// The log time between comparisons of the replicas' state digests.
 pub const DIGEST_MARK_EVERY: Millis = Millis::mins(10);
-/// The number of digest marks whose reports are kept.
+/// The number of recent state digest comparisons for which the replicas' reports are kept.
 pub const DIGEST_MARKS_MAX: usize = 16;
-/// The token counter starts at `unix_ms << TOKENS_PER_MILLISECOND_BITS`, so that a restore or a second bootstrap never
-/// reissues an old token.
+/// The number of bits by which the Unix time in milliseconds is shifted to seed the fencing token counter, so that a
+/// restore or a second bootstrap never reissues an old token.
 pub const TOKENS_PER_MILLISECOND_BITS: u32 = 20;
 /// The feature level of a newly bootstrapped cluster. It must never change, because a log's first entry must produce
 /// the same state in every release.
 pub const FEATURE_LEVEL_FIRST: u32 = 1;
 /// The highest feature level that this build supports.
 pub const FEATURE_LEVEL: u32 = 4;
-/// The feature level from which the voters of the latest membership compare digests. Below it, the voters of the
-/// bootstrap command do, because release 0.1.0 ignores membership entries.
+/// The feature level from which the voters of the latest Raft membership compare state digests. Below it, the voters of
+/// the bootstrap command do, because release 0.1.0 ignores membership entries.
 pub const MEMBER_DIGESTS_LEVEL: u32 = 2;
 /// The feature level that lets an operator action be conditional on a lease. Release 0.1.0 cannot decode such a
 /// command.
@@ -122,11 +128,12 @@ pub const LEASE_ORDERS_LEVEL: u32 = 2;
 pub const ACCOUNTS_LEVEL: u32 = 2;
 /// The feature level that introduces caches, the preference for workers with a job's cache, and teams for accounts.
 pub const CACHES_LEVEL: u32 = 3;
-/// The feature level that introduces fresh roots.
+/// The feature level that introduces fresh roots, which give each job its own root file system.
 pub const ROOTS_LEVEL: u32 = 3;
-/// The feature level that introduces the job history, and stopping and visiting jobs.
+/// The feature level that introduces the job history, stopping jobs, and access to a job without holding its lease.
 pub const JOBS_LEVEL: u32 = 3;
-/// The feature level that introduces `share_by`, `make_way`, limits and per-team usage.
+/// The feature level that introduces fair sharing: the pool settings `share_by`, `make_way` and `limits`, and per-team
+/// usage statistics.
 pub const SHARING_LEVEL: u32 = 3;
 /// The feature level that introduces the current failure policy: only outliers are quarantined, quarantine ends by itself, job keys
 /// belong to a team, pool outages spend no retries, a lease can end as not started, and pools have
@@ -135,27 +142,30 @@ pub const AVAILABILITY_LEVEL: u32 = 4;
 /// The longest wait between retries of a worker whose failure is not held against it. This bounds how long a pool stays empty
 /// after the cause of an outage is gone.
 pub const OUTAGE_RETRY_INTERVAL: Millis = Millis::mins(1);
-/// The maximum number of sharing limits in a pool. Each grant and each lease end updates every limit that applies.
+/// The maximum number of entries in a pool's `limits` setting, which caps the workers that certain jobs may hold. Each
+/// lease that begins or ends updates every limit that applies.
 pub const LIMITS_PER_POOL_MAX: usize = 16;
 /// The maximum number of teams per pool whose usage is tracked individually.
 pub const TEAMS_PER_POOL_MAX: usize = 2_000;
 /// How long a job waits before another job is preempted for it. In a busy pool some job usually ends sooner, so no work
 /// is lost.
 pub const MAKE_WAY_AFTER: Millis = Millis::secs(30);
-/// The maximum number of waiters for which one command preempts jobs.
+/// The maximum number of queued requests for which one command preempts jobs.
 pub const ASKERS_PER_COMMAND_MAX: u32 = 64;
 /// The maximum length in bytes of a label key, including its prefix.
 pub const LABEL_KEY_BYTES_MAX: usize = 317;
-/// How long a visit to a job stays valid.
+/// How long an account's temporary access to a job whose lease it does not hold stays valid.
 pub const VISIT: Millis = Millis::hours(1);
-/// The maximum number of visits stored per worker, including ended ones. They share one row, which each visit rewrites.
+/// The maximum number of visits (temporary access to a job without its lease) stored per worker, including ended ones.
+/// They share one row, which each visit rewrites.
 pub const VISITS_PER_WORKER_MAX: usize = if cfg!(test) { 3 } else { 64 };
-/// The maximum number of workers rechecked by the entry that changes a pool's fresh root. The others get the new root
-/// with their next job.
+/// The maximum number of workers that are cleaned and checked again by the log entry that changes a pool's root file
+/// system settings. The others get the new root with their next job.
 pub const ROOT_RECHECKS_MAX: usize = 10_000;
 /// The number of caches tracked per worker, which is more than most disks can hold.
 pub const WARM_CACHES_MAX: usize = 4;
-/// The maximum number of free workers with a job's cache that an acquire tests against its selector.
+/// The maximum number of free workers holding a job's cache that are tested against the job's selector when a worker is
+/// chosen.
 pub const WARM_WORKERS_MAX: usize = 64;
 /// The maximum number of agent accounts: one for each current host and each host seen within [`AGENT_ACCOUNT_KEPT`].
 pub const ACCOUNTS_MAX: usize = if cfg!(test) { 20 } else { 100_000 };
@@ -169,30 +179,32 @@ pub const ACCOUNT_POOLS_MAX: usize = 64;
 pub const AGENT_ACCOUNT_KEPT: Millis = Millis::hours(30 * 24);
 /// The maximum number of waiters in a pool. Each uses memory on every replica, and a longer queue indicates an outage.
 pub const WAITERS_PER_POOL_MAX: u64 = 100_000;
-/// The maximum number of waiters and rows of deleted pools that one entry removes, which bounds its work and its
-/// events.
+/// The maximum number of queued requests and rows of deleted pools that one entry removes, which bounds its work and
+/// its events.
 pub const POOL_ENDINGS_PER_ENTRY_MAX: usize = 1_024;
 /// The maximum length in bytes of a pool or worker name.
 pub const NAME_BYTES_MAX: usize = 63;
 /// The maximum length in bytes of other IDs, such as those of jobs, agents, requests and holders.
 pub const ID_BYTES_MAX: usize = 256;
-/// How long trimming is delayed after rows expire, so that each trim removes many.
+/// How long the deletion of expired rows is delayed, so that each `Trim` command removes many.
 pub const TRIM_SLACK: Millis = Millis::secs(10);
 
 // A restored cluster's counters start above anything that the old cluster can have issued since the backup. Each is
 // raised by an amount per elapsed millisecond, plus a constant that allows for clock skew. This also holds when the
 // same backup is restored twice.
-/// The constant by which a restore raises the token counter, in addition to `2^20` per elapsed millisecond
-/// ([`TOKENS_PER_MILLISECOND_BITS`]).
+/// The constant by which a restore from backup raises the fencing token counter, in addition to `2^20` per elapsed
+/// millisecond ([`TOKENS_PER_MILLISECOND_BITS`]).
 pub const RESTORED_TOKENS: u64 = 1 << 40;
-/// The constant by which a restore raises the revision.
+/// The constant by which a restore from backup raises the revision (the Raft log position), so that no revision of the
+/// old cluster is reused.
 pub const RESTORED_REVISIONS: u64 = 1 << 32;
 /// The amount by which a restore raises the revision per elapsed millisecond, which exceeds the growth rate of any log.
 pub const REVISIONS_PER_MILLISECOND: u64 = 1 << 6;
-/// The constant by which a restore raises the term, in addition to one per elapsed millisecond.
+/// The constant by which a restore from backup raises the Raft term, in addition to one per elapsed millisecond.
 pub const RESTORED_TERMS: u64 = 1 << 20;
 /// The constant by which a restore advances log time, in addition to the elapsed time. It exceeds
 /// [`REQUEST_WINDOW_MAX`], so every earlier request is too old to execute again.
 pub const RESTORED_TIME: Millis = Millis::mins(15);
-/// The minimum time for which a lease from before a restore waits for its agent to confirm it.
+/// The minimum time for which a lease restored from a backup stays valid while it waits for its agent to reconnect and
+/// confirm it.
 pub const INHERITED_LEASE_MIN: Millis = Millis::mins(10);

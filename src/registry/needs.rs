@@ -35,7 +35,8 @@ pub(crate) enum Absence {
 }
 
 impl Absence {
-    /// Returns why and since when a worker is absent, or `None` if it is in service or will return on its own.
+    /// Returns why and since when a worker has been out of service, or `None` if it is in service or will return on its
+    /// own.
     pub(crate) fn from_worker(worker: &Worker) -> Option<(Self, LogTime)> {
         match &worker.state {
             WorkerState::Lost { .. } => Some((Self::Silent(worker.agent.clone()), worker.entered.at)),
@@ -56,15 +57,15 @@ impl Absence {
 /// The kind of problem that needs an operator's attention.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NeedKind {
-    /// Acquires are waiting, and the pool has no spare worker.
+    /// Acquire requests are waiting, and the pool has no spare worker.
     PoolTooSmall,
-    /// Acquires are waiting for more matching workers than are in service.
+    /// Acquire requests are waiting for more matching workers than are in service.
     WaitsInVain,
     /// An agent is silent.
     AgentSilent,
     /// A probe is suspended.
     ProbeSuspended,
-    /// A job key is blocked.
+    /// A job key (the label that groups related jobs) is blocked because its jobs left workers dirty.
     JobKeyFenced,
     /// Workers are in Maintenance and will not be retried.
     WorkersOutOfService,
@@ -103,7 +104,7 @@ pub struct Need {
     pub detail: Detail,
     /// The affected worker, if there is exactly one.
     pub worker: Option<WorkerId>,
-    /// The number of affected workers or waiters.
+    /// The number of affected workers or queued requests.
     pub count: u64,
     /// The time at which the problem began, if known.
     pub since: Option<LogTime>,
@@ -216,7 +217,7 @@ impl State {
         found
     }
 
-    /// Builds the problem for a group of workers that are absent for the same reason.
+    /// Builds the problem report for a group of workers that are out of service for the same reason.
     fn absence_problem(
         &self,
         pool: &PoolId,

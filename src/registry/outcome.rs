@@ -19,7 +19,7 @@ pub enum Outcome {
     PoolSaved {
         /// The saved pool.
         pool: PoolId,
-        /// The pool's generation, which serves as its etag.
+        /// The pool's version number, which serves as its etag.
         generation: u64,
     },
     /// A pool was deleted.
@@ -36,16 +36,16 @@ pub enum Outcome {
     },
     /// A worker was granted, either immediately or after waiting.
     Granted(Grant),
-    /// No worker was free, so the acquire was queued.
+    /// No worker was free, so the acquire request was queued.
     Queued {
-        /// The new waiter.
+        /// The new queued request.
         waiter: WaiterId,
-        /// The time at which the waiter expires unless it is granted a worker.
+        /// The time at which the queued request expires unless it is granted a worker.
         expires_at: LogTime,
     },
-    /// An acquire was cancelled.
+    /// An acquire request was cancelled.
     AcquireCancelled {
-        /// The state that the acquire was in when it was cancelled.
+        /// The state that the acquire request was in when it was cancelled.
         was: PriorState,
     },
     /// A batch of renewals was processed.
@@ -53,18 +53,19 @@ pub enum Outcome {
         /// The result of each renewal, in request order.
         results: Vec<Result<GrantedRenewal, Refusal>>,
     },
-    /// The lease ended and the worker's return began.
+    /// The lease ended, and the worker began cleaning for reuse.
     ReturnBegun {
         /// The returned worker.
         worker: WorkerId,
-        /// The ID of the return, which is the token of its first run.
+        /// The ID of the return (the cleaning of the worker for reuse), which equals the fencing token of its first
+        /// cleaning run.
         return_id: Token,
     },
     /// A lease was ended by a deadline or an operator.
     LeaseEnded {
         /// The worker that was leased.
         worker: WorkerId,
-        /// The epoch of the ended lease.
+        /// The epoch (fencing token) of the ended lease.
         epoch: Token,
         /// The reason why the lease ended.
         cause: Cause,
@@ -74,18 +75,18 @@ pub enum Outcome {
         /// The result of each report, in request order.
         results: Vec<Result<RunStatus, Refusal>>,
     },
-    /// A receipt closed its cleaning run. The verdict says whether the worker passed.
+    /// The agent's receipt completed a cleaning run. The verdict says whether the worker passed.
     CleaningCompleted {
         /// The worker that was cleaned.
         worker: WorkerId,
-        /// The token of the closed run.
+        /// The fencing token of the closed cleaning run.
         run: Token,
-        /// The verdict on the receipt.
+        /// The verdict on the cleaning receipt.
         verdict: Verdict,
-        /// The worker's resulting state, before any admission.
+        /// The worker's state directly after the receipt, before it was made Available.
         to: StateKind,
     },
-    /// A command proposed by the coordinator changed a worker's state.
+    /// A command that the leader proposed on its own changed a worker's state.
     Moved {
         /// The affected worker.
         worker: WorkerId,
@@ -96,7 +97,7 @@ pub enum Outcome {
     Operated {
         /// The affected worker.
         worker: WorkerId,
-        /// The worker's new generation, which serves as its etag.
+        /// The worker's new version number, which serves as its etag.
         generation: u64,
         /// The worker's state after the command.
         state: StateKind,
@@ -125,16 +126,16 @@ pub enum Outcome {
         /// The retired worker.
         worker: WorkerId,
     },
-    /// A waiter was ended without a grant.
+    /// A queued request was ended without a grant.
     WaiterEnded {
-        /// The ended waiter.
+        /// The ended queued request.
         waiter: WaiterId,
     },
-    /// Pending grants were made.
+    /// Queued requests that an earlier log entry left unserved were granted workers.
     GrantsMade {
-        /// The number of waiters that were served.
+        /// The number of queued requests that were served.
         granted: u32,
-        /// Whether more grants are still pending.
+        /// Whether more queued requests remain to be served in a later log entry.
         more: bool,
     },
     /// Expired rows were deleted.
@@ -142,9 +143,9 @@ pub enum Outcome {
         /// The number of deleted rows.
         rows: u32,
     },
-    /// A replica's digest was recorded.
+    /// A replica's state digest was recorded for comparison with the other replicas.
     DigestNoted,
-    /// A tick was applied.
+    /// A `Tick` command was applied, which only advances log time.
     Ticked,
     /// The cluster's feature level was raised.
     FeatureLevelRaised {
@@ -163,23 +164,23 @@ pub enum Outcome {
         /// The account's name.
         account: AccountId,
     },
-    /// A visit to a job was granted.
+    /// An account was given temporary access to a job whose lease it does not hold.
     JobVisited {
         /// The job's worker.
         worker: WorkerId,
-        /// The epoch of the job's lease.
+        /// The epoch (fencing token) of the job's lease.
         epoch: Token,
     },
     /// A job's ID and labels were updated.
     JobDescribed {
         /// The job's worker.
         worker: WorkerId,
-        /// The epoch of the job's lease.
+        /// The epoch (fencing token) of the job's lease.
         epoch: Token,
     },
     /// Jobs were told that they are being preempted.
     AskedToMakeWay {
-        /// The number of waiters for which jobs were preempted.
+        /// The number of queued requests for which jobs were preempted.
         waiters: u32,
     },
 }
@@ -195,7 +196,7 @@ pub struct Grant {
     pub job: JobId,
     /// The agent that serves the worker.
     pub agent: AgentId,
-    /// The address at which the agent serves executions, or empty if it has no live session.
+    /// The address at which clients connect to the agent to run commands, or empty if it has no live session.
     pub endpoint: Arc<str>,
     /// The revision of the grant.
     pub revision: Revision,
@@ -203,9 +204,9 @@ pub struct Grant {
     pub deadline: LogTime,
     /// The time to live that each renewal grants.
     pub ttl: Millis,
-    /// Whether the lease was granted to a waiter and must still be claimed by a renewal.
+    /// Whether the lease was granted to a queued request and the client must still claim it by renewing it.
     pub unclaimed: bool,
-    /// Whether the worker is on probation after a retry.
+    /// Whether the worker recently came back from Maintenance and is still on probation.
     pub probation: bool,
 }
 
@@ -233,7 +234,7 @@ impl Grant {
 pub struct GrantedRenewal {
     /// The leased worker.
     pub worker: WorkerId,
-    /// The epoch of the lease.
+    /// The epoch (fencing token) of the lease.
     pub epoch: Token,
     /// The time remaining until the new deadline, already limited by `lease.max` and any drain.
     pub granted: Millis,
@@ -250,34 +251,34 @@ pub struct GrantedRenewal {
 pub struct RunStatus {
     /// The worker being cleaned.
     pub worker: WorkerId,
-    /// The token of the run.
+    /// The fencing token of the cleaning run.
     pub run: Token,
-    /// The run's current stage.
+    /// The cleaning run's current stage.
     pub stage: RunStage,
-    /// The time at which the run times out.
+    /// The time at which the cleaning run times out.
     pub deadline: LogTime,
 }
 
-/// The state that an acquire was in when it was cancelled.
+/// The state that an acquire request was in when it was cancelled.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PriorState {
-    /// The acquire had not arrived yet, and will be refused if it does.
+    /// The acquire request had not arrived yet, and will be refused if it does.
     Unseen,
-    /// The acquire was waiting.
+    /// The acquire request was waiting.
     Waiting,
-    /// The acquire had an unclaimed grant, whose worker is now being cleaned.
+    /// The acquire request had been granted a lease that its client never claimed. The worker is now being cleaned.
     Unclaimed {
         /// The worker that had been granted.
         worker: WorkerId,
     },
-    /// The acquire holds a worker, and the cancellation does not end its lease.
+    /// The acquire request holds a worker, and the cancellation does not end its lease.
     Held {
         /// The leased worker.
         worker: WorkerId,
-        /// The epoch of the lease.
+        /// The epoch (fencing token) of the lease.
         epoch: Token,
     },
-    /// The acquire had already ended.
+    /// The acquire request had already ended.
     Over,
 }
 

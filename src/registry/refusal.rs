@@ -25,10 +25,10 @@ pub enum Refusal {
     /// The cluster has already been bootstrapped.
     #[error("the cluster has been created already")]
     AlreadyBootstrapped,
-    /// Replicas disagree on the state, so only digest reports and ticks are accepted.
+    /// The replicas' states differ, so only `ReportDigest` and `Tick` commands are accepted.
     #[error("the replicas' states differ at revision {mark}: nothing is written until that is settled")]
     Diverged {
-        /// The digest mark that has no majority.
+        /// The revision at which no state digest has a majority.
         mark: Revision,
     },
     /// One or more fields of the command are invalid.
@@ -66,9 +66,9 @@ pub enum Refusal {
     /// The pool or worker has changed since the caller read it.
     #[error("it was changed meanwhile: its generation is {current}, not {presented}")]
     EtagMismatch {
-        /// The generation that the caller expected.
+        /// The version number (etag) that the caller expected.
         presented: u64,
-        /// The current generation.
+        /// The current version number (etag).
         current: u64,
     },
     /// The worker does not exist.
@@ -85,19 +85,19 @@ pub enum Refusal {
         /// The worker's current state.
         state: StateKind,
     },
-    /// The worker has had a newer run or lease since the command was created.
+    /// The worker has had a newer cleaning run or lease since the command was created.
     #[error("worker {worker} has moved on: its newest token is {current}, not {presented}, and it is {state}")]
     StaleToken {
         /// The worker that the command was for.
         worker: WorkerId,
-        /// The token that the command expected.
+        /// The fencing token that the command expected.
         presented: Token,
-        /// The worker's current token.
+        /// The worker's current fencing token.
         current: Token,
         /// The worker's current state.
         state: StateKind,
     },
-    /// A timed command arrived before its deadline or during the grace period.
+    /// A deadline-triggered command arrived before its deadline, or during the grace period that follows an election.
     #[error("not due before {due_at}")]
     NotDue {
         /// The time from which the command would be accepted.
@@ -129,14 +129,15 @@ pub enum Refusal {
         /// The duplicated agent ID.
         agent: AgentId,
     },
-    /// The agent's incarnation is not higher than the last accepted one.
+    /// The agent's incarnation number, which it increments for each attempt to open a session, is not higher than the
+    /// last accepted one.
     #[error("agent {agent} presented incarnation {presented}, the last is {last}")]
     StaleIncarnation {
         /// The agent that tried to open a session.
         agent: AgentId,
-        /// The incarnation that the agent presented.
+        /// The incarnation number (session attempt counter) that the agent presented.
         presented: u64,
-        /// The last accepted incarnation.
+        /// The highest incarnation number (session attempt counter) accepted from the agent.
         last: u64,
     },
     /// The session has ended or never existed.
@@ -204,7 +205,7 @@ pub enum Refusal {
     LeaseEnded {
         /// The worker that was leased.
         worker: WorkerId,
-        /// The epoch of the ended lease.
+        /// The epoch (fencing token) of the ended lease.
         epoch: Token,
         /// The details of how the lease ended. The worker keeps them only until its next lease ends.
         end: Option<LeaseEnd>,
@@ -220,7 +221,7 @@ pub enum Refusal {
         worker: WorkerId,
         /// The epoch that the caller presented.
         presented: Token,
-        /// The worker's current token, which is an epoch or a run.
+        /// The worker's current fencing token, which identifies a lease or a cleaning run.
         current: Token,
         /// The worker's current state.
         state: StateKind,
@@ -232,7 +233,7 @@ pub enum Refusal {
     Interrupted {
         /// The leased worker.
         worker: WorkerId,
-        /// The epoch of the interrupted lease.
+        /// The epoch (fencing token) of the interrupted lease.
         epoch: Token,
         /// The time at which the lease ends.
         deadline: LogTime,
@@ -242,56 +243,56 @@ pub enum Refusal {
     StaleRun {
         /// The worker that the command was for.
         worker: WorkerId,
-        /// The run token that the caller presented.
+        /// The fencing token of the cleaning run that the caller presented.
         presented: Token,
-        /// The worker's current token.
+        /// The worker's current fencing token.
         current: Token,
         /// The worker's current state.
         state: StateKind,
     },
-    /// The run was already closed by a different receipt.
+    /// The cleaning run was already closed by a different receipt.
     #[error("run {run} on {worker} was closed by another receipt")]
     ReceiptConflict {
         /// The worker that was cleaned.
         worker: WorkerId,
-        /// The token of the closed run.
+        /// The fencing token of the closed cleaning run.
         run: Token,
     },
-    /// The run may not start yet because its backoff has not elapsed.
+    /// The cleaning run may not start yet because its backoff has not elapsed.
     #[error("run {run} on {worker} must not start before {not_before}")]
     RunBacksOff {
         /// The worker to be cleaned.
         worker: WorkerId,
-        /// The token of the run.
+        /// The fencing token of the cleaning run.
         run: Token,
-        /// The earliest time at which the run may start.
+        /// The earliest time at which the cleaning run may start.
         not_before: LogTime,
     },
-    /// The waiter does not exist.
+    /// The queued request does not exist.
     #[error("waiter {waiter} not found")]
     WaiterNotFound {
         /// The requested waiter.
         waiter: WaiterId,
     },
-    /// The acquire was dropped from the queue because no client was waiting for it.
+    /// The acquire request was dropped from the queue because no client was waiting for it.
     #[error("request {request} has lost its place in the queue: no open call was waiting for it")]
     WaiterDropped {
         /// The acquire's request ID.
         request: RequestId,
     },
-    /// The acquire reached its maximum wait time without getting a worker.
+    /// The acquire request reached its maximum wait time without getting a worker.
     #[error("request {request} has waited for as long as it asked to, and got no worker")]
     WaiterExpired {
         /// The acquire's request ID.
         request: RequestId,
     },
-    /// The acquire was cancelled.
+    /// The acquire request was cancelled.
     #[error("request {request} was cancelled")]
     RequestCancelled {
         /// The acquire's request ID.
         request: RequestId,
     },
-    /// The request's `not_after` time has passed, or the client has already acknowledged its sequence number.
+    /// The request's retry window (`not_after`) has passed, or the client has already acknowledged its sequence number.
     #[error("request {request} is too old")]
     RequestTooOld {
         /// The ID of the expired request.
@@ -303,7 +304,7 @@ pub enum Refusal {
         /// The reused request ID.
         request: RequestId,
     },
-    /// The request's `not_after` time is too far in the future.
+    /// The end of the request's retry window (`not_after`) is too far in the future.
     #[error("not_after of request {request} is beyond {latest}")]
     WindowTooLong {
         /// The ID of the request.
@@ -311,7 +312,8 @@ pub enum Refusal {
         /// The latest `not_after` time that is currently allowed.
         latest: LogTime,
     },
-    /// The client has too many unacknowledged outcomes, or the cluster's outcome table is full.
+    /// No more responses can be stored for retries: the client has too many unacknowledged ones, or the cluster's table
+    /// is full.
     #[error("too many responses are stored for retries: the limit is {limit}")]
     TooManyOutcomes {
         /// The limit that was reached.
@@ -325,10 +327,11 @@ pub enum Refusal {
         /// The revision of the original refusal.
         revision: Revision,
     },
-    /// The digest mark is unknown or too old, or the replica has already reported or is not a voter.
+    /// A state digest report is not needed, because no comparison is stored for its revision, or the replica has
+    /// already reported or is not a voter.
     #[error("digest report for mark {mark} is not wanted")]
     DigestNotWanted {
-        /// The revision of the mark.
+        /// The revision at which the replicas compare their state digests.
         mark: Revision,
     },
     /// The requested feature level is not above the current one.
@@ -360,7 +363,8 @@ pub enum Refusal {
         /// The requested account.
         account: AccountId,
     },
-    /// The join account has no uses left, or was created before the agent was removed.
+    /// The join account (the credential with which agents enroll) has no uses left, or was created before the agent was
+    /// removed.
     #[error("account {account} admits no more agents, or is older than the removal of this one")]
     JoinSpent {
         /// The join account.
@@ -372,7 +376,7 @@ pub enum Refusal {
         /// The maximum number of accounts.
         limit: u64,
     },
-    /// One of the pool's limits holds the job back, and the caller did not ask to wait.
+    /// One of the pool's limits on workers held at once blocks the job, and the caller did not ask to wait.
     #[error("a limit of pool {pool} holds the job back: {limit}")]
     LimitReached {
         /// The requested pool.
@@ -385,7 +389,7 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// Returns `true` if the refusal applies only to this copy of a request and is not recorded, so that a retry may
+    /// Returns `true` if the refusal applies only to this attempt and is not stored for retries, so that a retry may
     /// still succeed.
     pub const fn is_unrecorded(&self) -> bool {
         matches!(
@@ -394,8 +398,8 @@ impl Refusal {
         )
     }
 
-    /// Returns `true` if the refusal is recorded with its details, because it is small and tells the caller what
-    /// superseded it.
+    /// Returns `true` if the refusal is stored for retries with all its details, because it is small and tells the
+    /// caller the current state of the lease, worker or etag.
     pub const fn is_recorded_whole(&self) -> bool {
         matches!(
             self,
@@ -415,7 +419,7 @@ pub struct LeaseEnd {
     pub job: JobId,
     /// The reason why the lease ended.
     pub cause: Cause,
-    /// The ID of the return that followed the lease.
+    /// The ID of the return (the cleaning of the worker) that followed the lease.
     pub return_id: Token,
 }
 
@@ -436,8 +440,8 @@ fn format_lease_end(end: &Option<LeaseEnd>) -> String {
     end.as_ref().map_or(String::new(), format_end)
 }
 
-/// Describes why a lease was rejected. Tokens only grow, so an epoch above the worker's current token was not issued by
-/// this cluster.
+/// Describes why a lease was rejected. Fencing tokens only grow, so a lease epoch above the worker's current token was
+/// not issued by this cluster.
 fn describe_stale_lease(presented: &Token, current: &Token) -> &'static str {
     if presented > current { "unknown here, as after a restore from an older backup" } else { "stale" }
 }

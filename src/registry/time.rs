@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::Revision;
 
-/// A point in log time, in milliseconds since the cluster was bootstrapped.
+/// A point in log time, the replicated clock that only log entries advance, in milliseconds since the cluster was
+/// bootstrapped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct LogTime(pub u64);
 
@@ -30,7 +31,7 @@ pub struct Moment {
 /// A log time and the corresponding wall-clock time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Stamp {
-    /// The log time.
+    /// The time on the cluster's replicated clock.
     pub at: LogTime,
     /// The leader's wall-clock time in Unix milliseconds, for display only.
     pub wall_ms: u64,

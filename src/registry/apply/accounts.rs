@@ -78,8 +78,8 @@ impl Entry<'_> {
         Ok(Outcome::AccountRemoved { account: id.clone() })
     }
 
-    /// Clears an agent's key and stores a tombstone for its account. If the table is full, the removal succeeds without
-    /// a tombstone.
+    /// Clears an agent's key and stores a tombstone for its account, so that the agent cannot rejoin on its own. If the
+    /// account table is full, the removal succeeds without a tombstone.
     fn revoke_agent(&mut self, id: &AccountId, agent: &AgentId) {
         let mut expires_at = Some(self.now() + limits::AGENT_ACCOUNT_KEPT);
         if let Some(row) = self.state.agents.edit(agent) {
@@ -99,7 +99,8 @@ impl Entry<'_> {
         if is_mismatch { Err(Refusal::AgentKeyMismatch { agent }) } else { Ok(()) }
     }
 
-    /// Refuses an agent whose join account is missing, used up, or was created before the agent was removed.
+    /// Refuses a joining agent if the join account (the credential with which agents enroll) is missing, has no uses
+    /// left, or was created before the agent was removed.
     fn check_join_account(&self, new: &NewAccount) -> Result<(), Refusal> {
         let Some(join) = &new.join else { return Ok(()) };
         let removed = self.state.accounts.get(&new.account).filter(|account| account.is_removed());

@@ -31,7 +31,7 @@ use super::entry::Entry;
 use super::grants::LeaseHolder;
 use super::leases::LeaseEnding;
 
-/// The reason why a waiter ends without a grant.
+/// The reason why a queued acquire request ends without getting a worker.
 pub(super) enum WaiterEnding {
     Cancelled,
     Dropped,
@@ -80,12 +80,13 @@ impl Entry<'_> {
         Ok(self.enqueue_waiter(acquire, place, key, holder_for_acquire(acquire, &spec, mark)))
     }
 
-    /// Returns the queue position of an acquire that arrives now, which is behind all waiters of the same rank.
+    /// Returns the queue position of an acquire request that arrives now, which is behind all waiting requests of the
+    /// same rank.
     fn queue_position(&self, acquire: &AcquireWorker, spec: &PoolSpec) -> Place {
         (rank(self.now(), acquire.priority.min(spec.priority_max)), WaiterId(u64::MAX))
     }
 
-    /// Refuses an acquire that does not want to wait, or that would exceed the pool's queue limits.
+    /// Refuses an acquire request that does not want to wait, or that would exceed the pool's queue limits.
     fn check_can_queue(&self, acquire: &AcquireWorker, key: &QueueKey) -> Result<(), Refusal> {
         let pool = acquire.pool.clone();
         let index = self.state.index.pools.get(&pool).expect("every pool has an index");
@@ -135,7 +136,7 @@ impl Entry<'_> {
         Outcome::Queued { waiter, expires_at }
     }
 
-    /// Ends a waiter without granting it a worker.
+    /// Ends a queued request without granting it a worker.
     pub(super) fn end_waiter(&mut self, id: WaiterId, ending: WaiterEnding) {
         let waiter = self.state.remove_waiter(id);
         let (end, record) = match ending {
@@ -152,7 +153,8 @@ impl Entry<'_> {
         self.emit_fact(Fact::WaiterEnded { pool: waiter.pool, waiter: id, request: waiter.request, end, waited });
     }
 
-    /// Ends a waiter like `end_waiter`, and offers the workers reserved for it to other waiters.
+    /// Ends a queued acquire request like `end_waiter`, and offers the workers reserved for it to other waiting
+    /// requests.
     fn release_waiter(&mut self, id: WaiterId, ending: WaiterEnding) {
         let kept = self.state.waiters.get(&id).filter(|_| self.state.requested_count(id) > 1);
         let pool = kept.map(|waiter| waiter.pool.clone());
@@ -239,7 +241,7 @@ impl Entry<'_> {
     }
 }
 
-/// Builds the lease holder for an acquire, assuming that it is granted immediately.
+/// Builds the lease holder and lease terms for an acquire request, assuming that it is granted immediately.
 fn holder_for_acquire(acquire: &AcquireWorker, spec: &PoolSpec, mark: Option<&RequestMark>) -> LeaseHolder {
     LeaseHolder {
         job: acquire.job.clone(),
@@ -264,7 +266,7 @@ fn validate_count(acquire: &AcquireWorker, count: u32) -> Result<(), Refusal> {
     violations.into_result()
 }
 
-/// Validates the fields of an acquire.
+/// Validates the fields of an acquire request.
 fn validate_acquire(acquire: &AcquireWorker, level: u32) -> Result<(), Refusal> {
     let mut violations = Violations::default();
     violations.check_name("job", acquire.job.as_str(), limits::ID_BYTES_MAX);

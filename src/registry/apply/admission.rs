@@ -33,8 +33,8 @@ impl Entry<'_> {
         Ok(self.moved_outcome(id))
     }
 
-    /// Makes a Ready worker Available unless it is cordoned, and grants it to a matching waiter. The worker's receipt
-    /// must be fresh.
+    /// Makes a Ready worker Available unless it is cordoned, and leases it to a matching queued request. The worker's
+    /// last cleaning receipt must still be recent enough.
     pub(super) fn offer_unless_cordoned(&mut self, id: &WorkerId) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let WorkerState::Ready { cleaned_at } = worker.state else { return };
@@ -79,8 +79,8 @@ impl Entry<'_> {
     }
 }
 
-/// Returns the time of a worker's next idle check. A hash of the worker's name adds up to 25% of jitter, so that
-/// workers that joined together are not all checked at once.
+/// Returns the time at which an idle worker is next cleaned and health-checked. A hash of the worker's name adds up to
+/// 25% of jitter, so that workers that joined together are not all checked at once.
 fn next_idle_check(id: &WorkerId, now: LogTime, after: u64) -> LogTime {
     let hash = blake3::hash(id.name.as_bytes());
     let (first, _) = hash.as_bytes().split_first_chunk::<8>().expect("a hash has 32 bytes");

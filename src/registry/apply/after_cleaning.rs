@@ -73,7 +73,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Ends the cleaning of a worker that has used all its attempts, or that is unhealthy, broken or held.
+    /// Ends the cleaning of a worker that cannot return to service: it has used all its cleaning attempts, is
+    /// unhealthy, was declared broken or is held for inspection.
     pub(super) fn finish_failed_cleaning(
         &mut self,
         id: &WorkerId,

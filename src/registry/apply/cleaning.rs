@@ -1,4 +1,5 @@
-//! Begins and ends returns and their cleaning runs. Cleaning is the only path by which a worker becomes available.
+//! Begins and ends returns (the process of cleaning a worker for reuse) and the cleaning runs that they consist of.
+//! Cleaning is the only path by which a worker becomes available.
 //!
 //! ```text
 //!   begin_cleaning ──> run ──clean──> Ready | state requested by an operator | Retired(Spent)
@@ -29,7 +30,7 @@ use crate::store::row::{ReturnEnd, ReturnRow, RunRow};
 
 use super::entry::{Entry, TransitionDetail};
 
-/// The lease and operator details that are recorded when a return begins.
+/// The details of the ended lease and of any operator action, which are recorded when a worker begins cleaning.
 #[derive(Default)]
 pub(super) struct ReturnStart {
     pub(super) epoch: Option<Token>,
@@ -50,7 +51,7 @@ pub(super) struct RunResult<'a> {
 /// The agent's report of a cleaning run.
 pub(super) struct RunReport<'a> {
     pub(super) receipt: &'a ReceiptView<'a>,
-    /// The encoded receipt to store in the run's row.
+    /// The encoded cleaning receipt to store in the run's history row.
     pub(super) kept: Cow<'a, [u8]>,
     pub(super) digest: ReceiptDigest,
 }
@@ -105,7 +106,8 @@ impl Entry<'_> {
         cleaning
     }
 
-    /// Begins a return and returns its ID. This is the only way for an existing worker to enter Cleaning.
+    /// Moves a worker to Cleaning and returns the ID of the new return, which tracks the cleaning to its end. This is
+    /// the only way for an existing worker to enter Cleaning.
     pub(super) fn begin_cleaning(&mut self, id: &WorkerId, step: Step, cause: Cause, begin: ReturnStart) -> Token {
         let cleaning = self.create_first_run(id, cause, &begin);
         let return_id = cleaning.return_id;
@@ -118,7 +120,7 @@ impl Entry<'_> {
         return_id
     }
 
-    /// Moves a Cleaning, Ready or Available worker to Lost because it has no session.
+    /// Moves a Cleaning, Ready or Available worker to Lost because its agent is no longer connected.
     pub(super) fn mark_lost(&mut self, id: &WorkerId) {
         let give_up_at = self.now() + self.spec(id).retention.lost;
         let to = WorkerState::Lost { give_up_at };
@@ -132,7 +134,7 @@ impl Entry<'_> {
         self.state.change_worker(id, |worker| worker.session = None);
     }
 
-    /// Closes the open run, moves the worker out of Cleaning and ends the return.
+    /// Closes the worker's current cleaning run, moves the worker out of Cleaning and records the result of its return.
     pub(super) fn leave_cleaning(&mut self, id: &WorkerId, run_result: RunResult<'_>, exit: CleaningExit) {
         let CleaningExit { step, to, result, audit } = exit;
         // Check this first, because closing the run may delete the settings that contain its plan.
@@ -155,7 +157,7 @@ impl Entry<'_> {
         self.update_pool_outage(id);
     }
 
-    /// Writes the history row of the open run. The caller must update the worker's row.
+    /// Writes the history row of the worker's current cleaning run. The caller must update the worker's row.
     fn close_run(&mut self, id: &WorkerId, verdict: &Verdict, report: Option<RunReport<'_>>) -> (&Cleaning, Run) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let cleaning = worker.cleaning().expect("only an open run is closed");
@@ -196,7 +198,8 @@ impl Entry<'_> {
         })));
     }
 
-    /// Handles a failed or late run by starting another, or by moving the worker to Maintenance if no attempts remain.
+    /// Handles a cleaning run that failed or timed out by starting another, or by moving the worker to Maintenance if
+    /// no attempts remain.
     pub(super) fn handle_failed_run(&mut self, id: &WorkerId, reason: MaintenanceReason, run_result: RunResult<'_>) {
         let spec = self.spec(id).clone();
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
@@ -216,7 +219,8 @@ impl Entry<'_> {
         });
     }
 
-    /// Replaces the open run because the agent has a new session. The tenth replacement counts as a failed attempt.
+    /// Restarts the current cleaning run because the agent has reconnected with a new session. The tenth restart counts
+    /// as a failed attempt.
     pub(super) fn replace_run(&mut self, id: &WorkerId) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let replaced = worker.cleaning().expect("only an open run is replaced").replaced + 1;
@@ -229,8 +233,8 @@ impl Entry<'_> {
         self.new_run(id, &spec, Step::Replace, run_result, |cleaning| cleaning.replaced = replaced);
     }
 
-    /// Replaces the open run if an operator action changed whether its plan is limited to the stop step. The agent
-    /// aborts the old run, which does not count as an attempt.
+    /// Restarts the current cleaning run if an operator action changed whether it should only stop the job or clean the
+    /// worker fully. The agent aborts the old run, which does not count as an attempt.
     pub(super) fn update_stop_only(&mut self, id: &WorkerId) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let stop_only = worker.stop_only();

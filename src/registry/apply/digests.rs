@@ -46,8 +46,8 @@ pub fn apply_membership(state: &mut State, voters: BTreeSet<ReplicaId>) {
     }
 }
 
-/// Records the oldest disputed mark. If there is none, starts a grace period so that clients and agents can renew and
-/// report before deadlines are enforced.
+/// Records the oldest revision at which the replicas' state digests disagree. If there is none, starts a grace period
+/// so that clients and agents can renew and report before deadlines are enforced.
 fn update_disputed_mark(state: &mut State) {
     let open = state.marks.iter().find(|(_, mark)| mark.is_disputed()).map(|(mark, _)| *mark);
     let group = state.edit_group();
@@ -58,8 +58,8 @@ fn update_disputed_mark(state: &mut State) {
 }
 
 impl Entry<'_> {
-    /// Creates a digest mark at this entry if one is due, and returns `true` if it did. `only_ticks` says that the
-    /// entry contains nothing but ticks.
+    /// Marks this log entry as a point at which replicas compare state digests, if a comparison is due, and returns
+    /// `true` if it did. `only_ticks` says that the entry contains nothing but `Tick` commands.
     pub(super) fn create_digest_mark_if_due(&mut self, before: LogTime, only_ticks: bool) -> bool {
         let revision = self.moment.revision;
         let every = limits::DIGEST_MARK_EVERY.0;

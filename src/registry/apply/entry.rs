@@ -22,8 +22,8 @@ use crate::store::state::State;
 use crate::time::{LogTime, Moment};
 use crate::violation::Violations;
 
-/// The number of events to preallocate per request. A return emits one event and a report three, and many entries
-/// contain only reports.
+/// The number of events to preallocate per request. Returning a worker emits one event and a cleaning report three, and
+/// many log entries contain only reports.
 const EVENTS_PER_REQUEST: usize = 3;
 
 /// The context for applying one log entry to the state.
@@ -31,13 +31,14 @@ pub(super) struct Entry<'a> {
     pub(super) state: &'a mut State,
     pub(super) moment: Moment,
     pub(super) events: Vec<Event>,
-    /// The number of waiters that this entry may still grant.
+    /// The number of queued acquire requests that this log entry may still grant, which bounds the work per entry.
     pub(super) grants_left: usize,
-    /// The number of waiters and rows of deleted pools that this entry may still remove.
+    /// The number of waiters and other rows of deleted pools that this log entry may still remove, which bounds the
+    /// work per entry.
     pub(super) endings_left: usize,
-    /// The number of rows that this entry may still trim.
+    /// The number of expired rows that this log entry may still delete, which bounds the work per entry.
     pub(super) trims_left: usize,
-    /// The revision of the original response, if the current request is a retry answered from its recorded outcome.
+    /// The revision of the original response, if the current request is a retry answered from its stored response.
     pub(super) first: Option<Revision>,
 }
 
@@ -54,7 +55,7 @@ pub(super) struct TransitionDetail {
     pub(super) attempt: Option<u32>,
     pub(super) return_id: Option<Token>,
     pub(super) audit: Option<AuditInfo>,
-    /// The reason to report if no operator gave one.
+    /// The reason to report in the transition event if no operator gave one.
     pub(super) because: Option<Arc<str>>,
     pub(super) evidence: Option<Evidence>,
 }
@@ -97,7 +98,7 @@ impl<'a> Entry<'a> {
         self.state.workers.get(id).ok_or_else(|| Refusal::WorkerNotFound { worker: id.clone() })
     }
 
-    /// Returns the worker, or a refusal if `token` is not its latest token.
+    /// Returns the worker, or a refusal if a newer lease or cleaning run has superseded the fencing token `token`.
     pub(super) fn current_worker(&self, id: &WorkerId, token: Token) -> Result<&Worker, Refusal> {
         let worker = self.worker(id)?;
         if worker.token == token {
@@ -107,7 +108,8 @@ impl<'a> Entry<'a> {
         Err(Refusal::StaleToken { worker: id.clone(), presented: token, current: worker.token, state })
     }
 
-    /// Refuses a timed command whose deadline has not passed or is postponed by the grace period.
+    /// Refuses a deadline-triggered command if its deadline has not passed, or is postponed by the grace period that
+    /// follows an election.
     pub(super) fn check_due(&self, deadline: LogTime) -> Result<(), Refusal> {
         let due_at = self.state.group().due_at(deadline);
         if due_at <= self.now() { Ok(()) } else { Err(Refusal::NotDue { due_at }) }
@@ -121,7 +123,7 @@ impl<'a> Entry<'a> {
         Err(Refusal::SessionEnded { session, current: self.successor_session(worker, session) })
     }
 
-    /// Returns the session that replaced `session`, if any. This is the session that serves the worker or, if the
+    /// Returns the agent session that replaced `session`, if any. This is the session that serves the worker or, if the
     /// worker is retired or was not registered again, its agent's live session.
     pub(super) fn successor_session(&self, worker: &Worker, session: SessionId) -> Option<SessionId> {
         let agents = || self.state.agents.get(&worker.agent).and_then(|agent| agent.session);

@@ -19,38 +19,39 @@ use crate::model::pool::PoolSpec;
 use crate::model::worker::{Cause, MaintenanceReason, StopOnly, Verdict};
 use crate::store::row::encode;
 
-/// The result of evaluating a receipt.
+/// The result of evaluating a cleaning receipt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ReceiptEvaluation {
     pub(super) verdict: Verdict,
     /// The evidence from the step, probe or measurement that decided the verdict.
     pub(super) evidence: Option<Evidence>,
-    /// The probe or step that caused the failure, if any.
+    /// The health probe or cleaning step that caused the failure, if any.
     pub(super) culprit: Option<Culprit>,
-    /// The measurements that must clear their thresholds by the recovery margin from now on.
+    /// The health thresholds that the worker has missed. It must pass them by the pool's recovery margin to count as
+    /// healthy again.
     pub(super) missed: MissedThresholds,
 }
 
-/// The settings and run details against which a receipt is evaluated.
+/// The settings and run details against which a cleaning receipt is evaluated.
 #[derive(Clone, Copy)]
 pub(super) struct ReceiptCriteria<'a> {
-    /// The pool settings that were frozen when the run was assigned.
+    /// The pool settings as they were when the cleaning run was assigned.
     pub(super) spec: &'a PoolSpec,
-    /// The generation of the frozen settings.
+    /// The version number of the pool settings in `spec`.
     pub(super) generation: u64,
-    /// The reason why the run is limited to its stop steps, if it is.
+    /// The reason why the cleaning run only stops the job and skips the other steps, or `None` for a full run.
     pub(super) stop_only: Option<StopOnly>,
-    /// The run's attempt number, starting at 1.
+    /// The cleaning run's attempt number, starting at 1.
     pub(super) attempt: u32,
     /// The reason why the worker is being cleaned.
     pub(super) cause: Cause,
-    /// The pool's current circuit breakers.
+    /// The pool's circuit breakers, which say which health probes are suspended.
     pub(super) breakers: &'a Breakers,
-    /// The thresholds that the worker missed in earlier runs.
+    /// The health thresholds that the worker missed in earlier cleaning runs.
     pub(super) missed: MissedThresholds,
 }
 
-/// Evaluates a receipt against `criteria` and returns the verdict with its evidence.
+/// Evaluates a cleaning receipt against `criteria` and returns the verdict with its evidence.
 pub(super) fn evaluate_receipt(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> ReceiptEvaluation {
     let good = |verdict| ReceiptEvaluation { verdict, evidence: None, culprit: None, missed: criteria.missed };
     // Skip the health checks of an unclean worker, since they do not show the state that the next job would find.
@@ -65,7 +66,8 @@ pub(super) fn evaluate_receipt(receipt: &ReceiptView<'_>, criteria: ReceiptCrite
     ReceiptEvaluation { missed, ..unhealthy.unwrap_or_else(|| good(Verdict::Clean)) }
 }
 
-/// Returns a failing result for the first required step whose post-condition was not observed, or `None` if all were.
+/// Returns a failing evaluation for the first required cleaning step whose post-condition the agent did not observe, or
+/// `None` if it observed all of them.
 fn unfinished_step(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> Option<ReceiptEvaluation> {
     if receipt.generation != criteria.generation {
         let verdict = Verdict::Unclean(MaintenanceReason::CleaningFailed { step: "plan".into() });
@@ -99,13 +101,14 @@ fn unfinished_step(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> 
     None
 }
 
-/// Returns `true` if a step's post-condition was not observed, or if the step reports leftovers despite the
-/// observation.
+/// Returns `true` if the agent did not observe a cleaning step's post-condition, or if the step reports leftovers
+/// despite the observation.
 fn step_failed(seen: &StepView<'_>) -> bool {
     !seen.observed || seen.left > 0
 }
 
-/// Returns a failing result for the first probe of the plan that did not pass, ignoring suspended probes.
+/// Returns a failing evaluation for the first health probe of the cleaning plan that did not pass, ignoring suspended
+/// probes.
 fn failed_probe(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> Option<ReceiptEvaluation> {
     let mut active = criteria.spec.plan.probes.iter().filter(|probe| !is_suspended(criteria.breakers, &probe.name));
     active.find_map(|probe| {
@@ -157,7 +160,7 @@ fn missed_threshold(miss: MissedMeasurement, criteria: ReceiptCriteria<'_>) -> R
     }
 }
 
-/// Returns the receipt's bytes for storage, with each evidence text truncated to the size limit.
+/// Returns the cleaning receipt's bytes for storage, with each evidence text truncated to the size limit.
 pub(super) fn truncate_evidence(receipt: &EncodedReceipt) -> Cow<'_, [u8]> {
     let whole = receipt.bytes();
     if whole.len() < limits::EVIDENCE_BYTES_MAX {

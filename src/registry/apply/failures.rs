@@ -32,8 +32,8 @@ use crate::violation::Violations;
 use super::entry::{Entry, validate_actor_and_reason};
 
 impl Entry<'_> {
-    /// Returns the name under which a job with these labels is counted: `TEAM/KEY` like its caches, or `KEY` if it has
-    /// no team.
+    /// Returns the job key under which the failures of a job with these labels are counted: `TEAM/KEY`, or `KEY` if the
+    /// job has no team.
     pub(super) fn job_key_of(&self, pool: &PoolId, labels: &Labels) -> Option<Arc<str>> {
         let spec = &self.state.pools.get(pool)?.spec;
         let key = spec.faults.key_of(labels)?;
@@ -43,8 +43,8 @@ impl Entry<'_> {
         Some(key.clone())
     }
 
-    /// Emits events for any declaration that the holder made at the end of a lease, and for a quarantine that the job's
-    /// failure caused.
+    /// Emits events at the end of a lease if the holder declared the worker broken or not reusable, or if the job's
+    /// failure put the worker in quarantine.
     pub(super) fn emit_job_outcome_events(
         &mut self,
         id: &WorkerId,
@@ -67,8 +67,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Records a declaration that the job left in its directory, as reported in a receipt. Later runs may report it
-    /// again. The run still gets its verdict.
+    /// Records that the job declared its worker broken or not reusable through a file in its directory, as reported in
+    /// a cleaning receipt. Later cleaning runs may report this again. The receipt is still evaluated as usual.
     pub(super) fn record_declaration(&mut self, id: &WorkerId, cleaning: &Cleaning, declared: Declaration) {
         if self.spec(id).failure_options.advisory_declarations {
             // The agent repeats the declaration in every receipt until the next lease, so only the first one is
@@ -85,7 +85,8 @@ impl Entry<'_> {
         self.count_dirty_worker(id, cleaning.job_key.as_ref());
     }
 
-    /// Returns `true` if the return's result and the open run's receipt show that the job left the worker dirty.
+    /// Returns `true` if the result of the cleaning and the agent's receipt show that the job left something behind
+    /// that cleaning could not remove.
     pub(super) fn job_left_worker_dirty(
         &self,
         id: &WorkerId,
@@ -99,7 +100,8 @@ impl Entry<'_> {
         is_residue(reason, &spec.plan, receipt)
     }
 
-    /// Counts a dirty worker against a job key.
+    /// Counts a worker that could not be cleaned against the job key (the label that groups related jobs) of its last
+    /// job.
     pub(super) fn count_dirty_worker(&mut self, worker: &WorkerId, key: Option<&Arc<str>>) {
         let now = self.now();
         let spec = self.spec(worker);
@@ -118,7 +120,7 @@ impl Entry<'_> {
         }
     }
 
-    /// Returns the refusal for a job with these labels if its key is blocked.
+    /// Returns the refusal for a job with these labels if its job key is blocked for leaving too many workers dirty.
     ///
     /// A key that is blocked without a team applies to all teams. This preserves blocks from before keys had teams.
     pub(super) fn blocked_job_refusal(&self, pool: &PoolId, labels: &Labels) -> Option<Refusal> {
@@ -128,7 +130,7 @@ impl Entry<'_> {
         Some(Refusal::JobKeyFenced { pool: pool.clone(), key: key.clone(), workers: row.workers.causes() })
     }
 
-    /// Refuses a job whose key is blocked or is not a valid row name.
+    /// Refuses a job whose job key (the label that groups related jobs) is blocked or cannot be used in a storage key.
     pub(super) fn check_job_key(&self, pool: &PoolId, labels: &Labels) -> Result<(), Refusal> {
         if let Some(key) = self.job_key_of(pool, labels) {
             let mut violations = Violations::default();
@@ -168,7 +170,7 @@ impl Entry<'_> {
         Ok(Outcome::JobKeyUnfenced { pool: pool.clone(), key: key.clone() })
     }
 
-    /// Removes the job keys of a deleted pool, up to this entry's remaining budget.
+    /// Removes the job key records of a deleted pool, up to the number of rows that this log entry may still remove.
     pub(super) fn forget_job_keys(&mut self, pool: &PoolId) {
         let first: JobKeyId = (pool.clone(), "".into());
         let keys = self.state.job_keys.range(first..).take_while(|(id, _)| id.0 == *pool);

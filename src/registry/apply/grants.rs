@@ -1,4 +1,4 @@
-//! Chooses workers for acquires and grants them.
+//! Chooses workers for acquire requests and leases them.
 //!
 //! The choice uses the ordered set of free workers in each matching label class, and never scans all workers or
 //! waiters. A freed worker is offered only to the heads of the queues that match its class. Shared pools order their
@@ -48,8 +48,8 @@ pub(super) struct LeaseHolder {
     pub(super) secret: SecretHash,
     pub(super) ttl: Millis,
     pub(super) request: Option<RequestId>,
-    /// Whether the grant is the direct response to the acquire. A grant to a waiter must be claimed by a renewal
-    /// instead.
+    /// Whether the lease is granted in direct response to the acquire request. If the request had to wait instead, the
+    /// client must claim the lease by renewing it.
     pub(super) immediate: bool,
 }
 
@@ -120,8 +120,8 @@ impl Entry<'_> {
         epoch
     }
 
-    /// Grants a newly Available worker to the first matching waiter. If that waiter wants several workers, the worker
-    /// stays reserved until there are enough.
+    /// Leases a newly Available worker to the first queued request that matches it. If that request wants several
+    /// workers, the worker stays reserved until there are enough.
     pub(super) fn serve_waiter(&mut self, id: &WorkerId) {
         if self.state.index.shares.contains_key(&id.pool) {
             return self.serve_shared_waiter(id);
@@ -160,8 +160,8 @@ impl Entry<'_> {
         unnamed.chain(named.filter_map(|(_, queue)| queue.waiters.first().copied())).min()
     }
 
-    /// Grants `workers` to a waiter. Returns `false` if the waiter was ended instead because its job key has been
-    /// blocked. Both cases count against the entry's grant budget, which keeps the work per entry bounded.
+    /// Leases `workers` to a queued request. Returns `false` if the request was ended instead because its job key has
+    /// been blocked. Both cases count against the log entry's limit on grants, which keeps the work per entry bounded.
     pub(super) fn grant_waiter(&mut self, workers: &[WorkerId], waiter: WaiterId, turn: Option<Turn>) -> bool {
         self.grants_left -= workers.len();
         let Waiter { pool, job_labels, .. } =
@@ -244,7 +244,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Makes the pending grants that did not fit into an earlier entry.
+    /// Leases free workers to the queued requests that an earlier log entry left unserved because it reached its limit
+    /// on grants.
     pub(super) fn grant_pending(&mut self, pool: &PoolId) -> Result<Outcome, Refusal> {
         if !self.pool(pool)?.grants_pending {
             return Err(Refusal::NothingOwed);
@@ -253,8 +254,8 @@ impl Entry<'_> {
         Ok(Outcome::GrantsMade { granted, more })
     }
 
-    /// Grants a pool's free workers to its waiters in order. Returns the number of waiters served, and whether grants
-    /// remain pending.
+    /// Leases a pool's free workers to its queued requests in order. Returns the number of requests served, and whether
+    /// more remain to be served in a later log entry.
     pub(super) fn serve_pool(&mut self, pool: &PoolId) -> (u32, bool) {
         let is_shared = self.state.index.shares.contains_key(pool);
         let (granted, more) = if is_shared { self.serve_shared_pool(pool) } else { self.serve_in_queue_order(pool) };
@@ -286,20 +287,20 @@ impl Entry<'_> {
 }
 
 impl State {
-    /// Returns the number of workers that a waiter wants.
+    /// Returns the number of workers that a queued request wants.
     pub(crate) fn requested_count(&self, waiter: WaiterId) -> u32 {
         self.counts.get(&waiter).copied().unwrap_or(1)
     }
 
-    /// Returns `true` if the pool has both free workers and waiters, which means that the workers are reserved or match
-    /// no waiter.
+    /// Returns `true` if the pool has both free workers and queued requests, which means that the workers are reserved
+    /// or match no queued request.
     pub(super) fn has_reserved_workers(&self, pool: &PoolId) -> bool {
         let index = self.index.pools.get(pool);
         index.is_some_and(|index| index.waiting > 0 && index.counts[StateKind::Available as usize] > 0)
     }
 
-    /// Returns `true` if the requester has priority for the free workers of `class`. Free workers can only have an
-    /// earlier waiter if some multi-worker acquire is still collecting workers.
+    /// Returns `true` if no earlier queued request has a claim on the free workers of this label class. Only a
+    /// multi-worker acquire that is still collecting workers can have such a claim.
     fn has_priority(&self, (pool, index): (&PoolId, &PoolIndex), class: u32, (makes_way, place): Requester) -> bool {
         if self.counts.len() == 0 {
             return true;
@@ -317,14 +318,15 @@ impl State {
         })
     }
 
-    /// Returns `true` if the worker is free, matches `selector` and is not reserved for an earlier waiter.
+    /// Returns `true` if the worker is free, matches `selector` and is not reserved for an earlier queued request.
     fn is_free_for(&self, id: &WorkerId, selector: &Selector, place: Requester) -> bool {
         let Some((worker, index)) = self.workers.get(id).zip(self.index.pools.get(&id.pool)) else { return false };
         let free = worker.state.kind() == StateKind::Available && selector.matches(self.labels(worker));
         free && self.has_priority((&id.pool, index), worker.class, place)
     }
 
-    /// Returns the best `count` free workers of these classes, or `None` if too few are available to this requester.
+    /// Returns the `count` preferred free workers from these label classes (groups of workers with identical labels),
+    /// or `None` if too few are available to this requester.
     fn free_workers_in_classes<'a>(
         &self,
         pool: &PoolId,
@@ -342,7 +344,8 @@ impl State {
         )
     }
 
-    /// Returns the free workers for the first waiter of a queue in an unshared pool, or `None` if there are too few.
+    /// Returns the free workers to lease to the first request of a wait queue in a pool without fair sharing, or `None`
+    /// if there are too few.
     pub(crate) fn free_workers_for_waiter(&self, pool: &PoolId, key: &QueueKey, place: Place) -> Option<Vec<WorkerId>> {
         let ((name, selector), count) = key;
         let place = (false, place);
@@ -355,7 +358,8 @@ impl State {
     }
 }
 
-/// Returns the best `count` free workers of these classes, or `None` if there are too few.
+/// Returns the `count` preferred free workers from these label classes (groups of workers with identical labels), or
+/// `None` if there are too few.
 pub(super) fn best_free_workers<'a>(
     pool: &PoolId,
     index: &PoolIndex,

@@ -1,5 +1,5 @@
-//! Records ended jobs, and applies the commands that describe, stop and visit jobs. The server authorizes these
-//! commands before it proposes them.
+//! Records ended jobs, and applies the commands that relabel a job, stop it, or give another account access to it. The
+//! server authorizes these commands before it proposes them.
 
 use std::sync::Arc;
 

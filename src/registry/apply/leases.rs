@@ -114,8 +114,8 @@ impl Entry<'_> {
         Ok(Outcome::LeaseEnded { worker: id.clone(), epoch, cause })
     }
 
-    /// Ends a worker's lease and moves it to Cleaning, and on to Lost if it has no session. Returns the ID of the new
-    /// return.
+    /// Ends a worker's lease and moves it to Cleaning, and on to Lost if its agent is disconnected. Returns the ID of
+    /// the return that tracks the cleaning.
     pub(super) fn end_lease(&mut self, id: &WorkerId, cause: Cause, end: LeaseEnding) -> Token {
         let now = self.now();
         let ended_job = self.ended_job(id, cause, &end);
@@ -156,8 +156,8 @@ impl Entry<'_> {
         return_id
     }
 
-    /// Schedules the expiry of an acquire's recorded outcome, once its lease has been renewed for the first time or has
-    /// ended.
+    /// Schedules the deletion of the response that is stored for retries of an acquire request, once its lease has been
+    /// renewed for the first time or has ended.
     fn schedule_outcome_expiry(&mut self, request: Option<&crate::id::RequestId>) {
         let Some(request) = request else { return };
         let until = self.now() + limits::REQUEST_LINGER;
@@ -169,7 +169,8 @@ impl Entry<'_> {
     }
 }
 
-/// Builds the refusal for an outdated lease, which tells the caller what superseded it.
+/// Builds the refusal for a request that presents an outdated lease. The refusal tells the caller how that lease ended,
+/// or gives the worker's current fencing token and state.
 pub(super) fn stale_lease_refusal(worker: &Worker, epoch: Token, secret: &SecretHash) -> Refusal {
     let id = worker.id.clone();
     let current = worker.token;

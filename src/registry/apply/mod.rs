@@ -63,15 +63,16 @@ pub use new_cluster::{ClockBehind, NewCluster, renew};
 pub struct Applied {
     /// The result of each request, in request order.
     pub results: Vec<Result<Outcome, Refusal>>,
-    /// The retries that were answered from a recorded outcome, as a map from request position to the revision of the
-    /// original response.
+    /// The retried requests that were answered from a stored response, as a map from the request's position in the
+    /// entry to the revision of the original response.
     pub repeated: BTreeMap<u32, Revision>,
-    /// The events that the entry emitted, in order. An event's ordinal is its index.
+    /// The events that the log entry emitted, in order. An event's index in this list is its ordinal within the
+    /// revision.
     pub events: Vec<Event>,
     /// For each request, the total number of events emitted once that request had been applied.
     pub ends: Vec<u32>,
-    /// Whether this entry is a digest mark, in which case the replica must report `state.digest()` before it applies
-    /// another entry.
+    /// Whether replicas compare their states at this log entry, in which case this replica must report `state.digest()`
+    /// before it applies another entry.
     pub mark: bool,
 }
 
@@ -103,8 +104,9 @@ pub fn apply(state: &mut State, revision: Revision, term: u64, frame: &Frame) ->
     Applied { results, repeated, events, ends, mark }
 }
 
-/// Advances log time, and starts a grace period after an election or a gap. While replicas disagree, no lease can be
-/// renewed and no run reported, so log time is frozen, as it is without a quorum.
+/// Advances log time (the replicated clock), and starts a grace period for deadlines after an election or a loss of
+/// quorum. While the replicas' states disagree, no lease can be renewed and no cleaning run reported, so log time is
+/// frozen, as it is without a quorum.
 fn advance_log_time(state: &mut State, term: u64, frame: &Frame) {
     let group = state.edit_group();
     if frame.term == term {

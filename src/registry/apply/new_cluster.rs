@@ -81,7 +81,8 @@ pub fn renew(state: &mut State, new: &NewCluster) -> Result<(), ClockBehind> {
     Ok(())
 }
 
-/// Raises the revision, term, log time and token counter, and records where the new cluster begins.
+/// Raises the revision, term, log time and fencing token counter past any value that the old cluster can have reached,
+/// and records where the new cluster begins.
 fn advance_counters(state: &mut State, new: &NewCluster, elapsed_ms: u64, shift: Millis) {
     let raised = |from: u64, by: u64, per_millisecond: u64| {
         from.saturating_add(by).saturating_add(elapsed_ms.saturating_mul(per_millisecond))
@@ -108,7 +109,8 @@ fn advance_counters(state: &mut State, new: &NewCluster, elapsed_ms: u64, shift:
     }
 }
 
-/// Deletes all waiters and recorded outcomes, since every earlier request is too old to be retried.
+/// Deletes all queued requests and all responses stored for retries, since every request from before the restore is too
+/// old to be retried.
 fn forget_requests(state: &mut State) {
     let waiters: Vec<WaiterId> = state.waiters.iter().map(|(id, _)| *id).collect();
     for waiter in waiters {
@@ -135,8 +137,9 @@ impl Entry<'_> {
         }
     }
 
-    /// Gives every pool and worker a new etag, because a client with an older one may have seen a change that was lost.
-    /// No run may be open, since it would need the settings of its generation.
+    /// Gives every pool and worker a new etag, because a client with an older one may have seen a change that the
+    /// restore lost. No cleaning run may be in progress, since it refers to the pool's settings by their old version
+    /// number.
     fn renew_etags(&mut self) {
         let first = self.state.first_generation();
         let pools: Vec<PoolId> = self.state.pools.iter().map(|(id, _)| id.clone()).collect();

@@ -80,7 +80,8 @@ impl Entry<'_> {
         self.state.change_worker(id, |worker| worker.cordon = Some(Box::new(audit)));
     }
 
-    /// Removes a worker's cordon. `due` then proposes its admission, which checks the age of its receipt again.
+    /// Removes a worker's cordon. The reconciler (`due`) then proposes making the worker Available, which checks the
+    /// age of its cleaning receipt again.
     fn uncordon(&mut self, id: &WorkerId, audit: AuditInfo) {
         self.state.change_worker(id, |worker| {
             // A drain without a cordon is a preemption rather than an operator's drain, so it stays.
@@ -118,8 +119,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Moves a worker to Maintenance, Retired or a hold. If it is leased or being cleaned, the move is deferred until
-    /// cleaning ends. `now` ends the lease immediately.
+    /// Moves a worker to Maintenance, retires it or holds it for inspection. If it is leased or being cleaned, the move
+    /// is deferred until cleaning ends. `now` ends the lease immediately.
     fn request_move(&mut self, id: &WorkerId, then: Then, now: bool, audit: AuditInfo) {
         let actor = audit.actor.clone();
         let because = audit.reason.clone();
@@ -182,7 +183,7 @@ impl Entry<'_> {
     }
 
     /// Brings a worker back from Maintenance by resetting its failures and cleaning it. For a worker in another state,
-    /// cancels the pending move.
+    /// cancels any state change that an operator has scheduled for it.
     fn resume(&mut self, id: &WorkerId, audit: AuditInfo) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         if worker.state.kind() == StateKind::Maintenance {

@@ -11,7 +11,8 @@ use crate::model::worker::{MaintenanceReason, Worker, WorkerState};
 use super::entry::Entry;
 
 impl Entry<'_> {
-    /// Records that a worker is about to enter Maintenance for `reason`. Returns `true` if the failure is excused.
+    /// Records that a worker is about to enter Maintenance for `reason`. Returns `true` if the failure appears to be
+    /// pool-wide and therefore does not count against the worker.
     pub(super) fn record_failed_check(&mut self, id: &WorkerId, reason: &MaintenanceReason) -> bool {
         let previous = self.state.set_failed_check(id, None);
         let Some(cause) = outage_cause(reason).filter(|_| self.has_level(limits::AVAILABILITY_LEVEL)) else {
@@ -28,7 +29,8 @@ impl Entry<'_> {
         excused
     }
 
-    /// Records that a worker passed its checks, which is evidence against the workers that keep failing.
+    /// Records that a worker passed its health checks, which suggests that the workers that keep failing have faults of
+    /// their own.
     pub(super) fn record_passed_check(&mut self, id: &WorkerId) {
         let now = self.now();
         if let Some(checks) = self.state.pool_checks.edit(&id.pool) {
@@ -37,7 +39,7 @@ impl Entry<'_> {
         }
     }
 
-    /// Returns `true` if retrying this worker now must not spend one of its retries.
+    /// Returns `true` if retrying this worker out of Maintenance now does not count toward its retry limit.
     pub(super) fn is_retry_exempt_from_limit(&self, worker: &Worker) -> bool {
         let WorkerState::Maintenance(maintenance) = &worker.state else { return false };
         let Some(cause) = outage_cause(&maintenance.reason) else { return false };
@@ -46,8 +48,8 @@ impl Entry<'_> {
             || self.state.is_excused(&worker.id.pool, &cause, check.map(|check| check.at))
     }
 
-    /// Ends the pool's outage if it has lost its majority, and begins one if the check that `id` last failed now has a
-    /// majority.
+    /// Ends the pool's outage if most of its workers are no longer failing, and begins one if most now fail for the
+    /// same reason as worker `id`.
     pub(super) fn update_pool_outage(&mut self, id: &WorkerId) {
         let pool = &id.pool;
         let Some(checks) = self.state.pool_checks.get(pool) else { return };

@@ -132,8 +132,8 @@ impl Entry<'_> {
         Ok(Outcome::PoolSaved { pool: id.clone(), generation })
     }
 
-    /// Closes a pool and starts removing its waiters and retired workers. `due` proposes further batches until it is
-    /// empty.
+    /// Marks a pool as deleted and starts removing its queued requests and retired workers. The reconciler (`due`)
+    /// proposes further batches until the pool is empty.
     pub(super) fn delete_pool(&mut self, id: &PoolId, etag: Option<u64>, actor: &Arc<str>) -> Result<Outcome, Refusal> {
         check_etag(etag, self.pool(id)?.generation)?;
         validate_actor_and_reason(actor, "")?;
@@ -155,8 +155,8 @@ impl Entry<'_> {
         Ok(Outcome::PoolDeleted { pool: id.clone() })
     }
 
-    /// Removes a deleted pool's waiters, workers and job keys up to this entry's budget, and the pool itself once it is
-    /// empty.
+    /// Removes as many of a deleted pool's waiters, workers and job keys as this log entry may, and the pool itself
+    /// once it is empty.
     fn remove_pool_contents(&mut self, id: &PoolId) {
         let index = self.state.index.pools.get(id).expect("every pool has an index");
         let waiters = index.wait_queues.values().flat_map(|queue| &queue.waiters).map(|(_, id)| *id);

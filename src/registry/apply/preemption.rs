@@ -22,7 +22,8 @@ use crate::store::state::State;
 use super::entry::Entry;
 
 impl Entry<'_> {
-    /// Preempts jobs for as many waiters as one command may handle. `due` lists the pool again if more remain.
+    /// Preempts running jobs for as many queued requests as one command may handle. The reconciler (`due`) proposes the
+    /// command again if more remain.
     pub(super) fn preempt_jobs(&mut self, pool: &PoolId) -> Result<Outcome, Refusal> {
         self.require_level(limits::SHARING_LEVEL)?;
         let mut waiters = 0;
@@ -54,7 +55,7 @@ impl Entry<'_> {
 }
 
 impl State {
-    /// Returns the next waiter for which jobs should be preempted, with the workers of those jobs.
+    /// Returns the next queued request for which jobs should be preempted, with the workers of those jobs.
     pub(crate) fn next_preemption(&self, pool: &PoolId) -> Option<(WaiterId, Vec<WorkerId>)> {
         let share = self.index.shares.get(pool).filter(|share| !share.yielding.is_empty())?;
         let queued_by = self.group().due_until()?.0.checked_sub(limits::MAKE_WAY_AFTER.0).map(crate::time::LogTime)?;
@@ -92,8 +93,8 @@ impl State {
         names.map(|name| WorkerId { pool: pool.clone(), name: name.clone() }).collect()
     }
 
-    /// Returns the worker and all others that were granted to the same acquire, since such a job cannot run on only
-    /// some of them.
+    /// Returns the worker and all others that were granted to the same acquire request, since such a job cannot run on
+    /// only some of them.
     fn workers_of_same_acquire(&self, id: &WorkerId) -> Vec<WorkerId> {
         let grant =
             |id: &WorkerId| self.workers.get(id)?.lease().map(|lease| (lease.granted, lease.secret, &lease.job));

@@ -34,8 +34,8 @@ pub(super) enum RegistrationKind {
     Existing,
     /// The worker belongs to this agent and was retired because it was lost.
     Revived,
-    /// The worker belonged to another agent and was released. It keeps its cordon, any declaration that it is broken,
-    /// its etag and the record of its last lease.
+    /// The worker belonged to another agent, and an operator has released it for takeover. It keeps its cordon, any
+    /// declaration that it is broken, its etag and the record of its last lease.
     Takeover,
 }
 
@@ -73,8 +73,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Returns `true` if a worker may have these labels, because their class exists or the pool has room for another
-    /// class.
+    /// Returns `true` if a worker may have these labels, because the pool already has this label set or is below its
+    /// limit on distinct label sets.
     fn has_room_for_class(&self, id: &WorkerId, labels: &Labels, leaving: Option<u32>) -> bool {
         let index = self.state.index.pools.get(&id.pool).expect("the caller has found the pool");
         let ends = leaving.and_then(|class| index.classes.get(&class)).is_some_and(|class| class.members == 1);
@@ -224,7 +224,7 @@ impl Entry<'_> {
         }
     }
 
-    /// Ends those leases inherited from before a restore whose workers the agent no longer reports.
+    /// Ends the leases that were restored from a backup and whose workers the agent no longer reports.
     pub(super) fn end_unreported_leases(&mut self, awaited: &[WorkerId]) {
         for id in awaited {
             let worker = self.state.workers.get(id).expect("a session removes no row");

@@ -34,13 +34,14 @@ use crate::violation::Violations;
 
 use super::entry::Entry;
 
-/// The result of looking up a marked request in the table of recorded outcomes.
+/// The result of looking up a request's ID among the responses that are stored for retries.
 enum RequestLookup {
     /// The request was already executed, and this is its original response.
     Answered(Result<Outcome, Refusal>),
-    /// The request must be executed and its outcome recorded.
+    /// The request is new. It must be executed, and its response stored for retries.
     Recorded,
-    /// The request must be executed without a record. The table is full, and the command is fenced by its own epoch.
+    /// The request must be executed without storing its response, because the response table is full. The command's
+    /// lease epoch protects it against duplicate execution.
     Unrecorded,
 }
 
@@ -64,7 +65,7 @@ impl Entry<'_> {
     }
 
     /// Refuses all commands but `Bootstrap` and `Tick` before bootstrap, and all but `ReportDigest` and `Tick` while
-    /// replicas disagree.
+    /// the replicas' state digests disagree.
     fn check_cluster_writable(&self, command: &Command) -> Result<(), Refusal> {
         let group = self.state.group();
         if group.cluster.is_none() && !matches!(command, Command::Bootstrap(_) | Command::Tick) {
@@ -110,8 +111,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Returns the refusal for an ID that another request already used. For a retry, this also extends the row's life
-    /// to the end of the retry window, so that an earlier copy cannot find the ID free.
+    /// Returns the refusal for a request ID that a different request already used. For a retry, this also keeps the
+    /// ID's record until the end of the retry window, so that a delayed earlier copy cannot find the ID free.
     fn refuse_reused_id(&mut self, mark: &RequestMark) -> Refusal {
         let row = self.state.outcome(&mark.id).expect("the caller has found the row");
         let longer = row.lives_until < mark.not_after && self.check_request_window(&mark.id, mark.not_after).is_ok();
@@ -122,13 +123,13 @@ impl Entry<'_> {
         Refusal::RequestIdReused { request: mark.id.clone() }
     }
 
-    /// Refuses a request whose `not_after` time is too far in the future.
+    /// Refuses a request whose `not_after` time, the end of its retry window, is too far in the future.
     pub(super) fn check_request_window(&self, id: &RequestId, not_after: LogTime) -> Result<(), Refusal> {
         let latest = self.now() + limits::REQUEST_WINDOW_MAX.plus(limits::REQUEST_TIME_AGE_MAX);
         if not_after > latest { Err(Refusal::WindowTooLong { request: id.clone(), latest }) } else { Ok(()) }
     }
 
-    /// Refuses a request if the outcome table, or its client's share of it, is full.
+    /// Refuses a request if the table of responses stored for retries, or this client's share of it, is full.
     pub(super) fn check_outcome_capacity(&self, id: &RequestId, answered_below: u64) -> Result<(), Refusal> {
         validate_request_id(id)?;
         if let RequestId::Numbered { client, .. } = id
@@ -179,7 +180,8 @@ impl Entry<'_> {
         self.state.put_outcome(&mark.id, row);
     }
 
-    /// Deletes the outcomes that the client has acknowledged, and records the highest acknowledgment.
+    /// Deletes the stored responses that the client has acknowledged, and records the highest acknowledged sequence
+    /// number.
     fn remove_acknowledged_outcomes(&mut self, client: &crate::id::ClientId, mark: &RequestMark) {
         self.state.change_client(client, |row| {
             row.answered_below = row.answered_below.max(mark.answered_below);
@@ -188,7 +190,7 @@ impl Entry<'_> {
         self.state.remove_outcomes_below(client, mark.answered_below);
     }
 
-    /// Updates a request's recorded outcome and its expiry time. Does nothing if the request has no record.
+    /// Updates the response stored for retries of a request, and its expiry time. Does nothing if none is stored.
     pub(super) fn update_outcome(&mut self, id: &RequestId, record: Record, lives_until: LogTime) {
         let revision = self.moment.revision;
         self.state.change_outcome(id, |row| {
@@ -201,7 +203,7 @@ impl Entry<'_> {
 }
 
 impl State {
-    /// Reconstructs the response to a retried request from its recorded outcome and the current state.
+    /// Reconstructs the response to a retried request from its stored response and the current state.
     ///
     /// # Errors
     /// Returns a refusal if the original request was refused, its wait ended without a worker, or its lease has ended.
@@ -234,7 +236,7 @@ impl State {
         }
     }
 
-    /// Returns the grant for this epoch, or a refusal if its lease has ended.
+    /// Returns the details of the lease with this epoch, or a refusal if the lease has ended.
     fn live_grant(&self, worker: WorkerId, epoch: Token) -> Result<Grant, Refusal> {
         self.grant(&worker, epoch).ok_or_else(|| {
             let end = self.workers.get(&worker).and_then(|worker| lease_end(worker, epoch));
@@ -249,12 +251,13 @@ fn lease_end(worker: &Worker, epoch: Token) -> Option<LeaseEnd> {
     Some(LeaseEnd { job: last.job.clone(), cause: last.cause, return_id: last.return_id })
 }
 
-/// Returns `true` if the command ends a lease or a waiter. Such commands execute even if the outcome table is full.
+/// Returns `true` if the command ends a lease or a queued request. Such commands execute even if there is no room to
+/// store their response for retries.
 const fn releases_resources(command: &Command) -> bool {
     matches!(command, Command::BeginReturn { .. } | Command::CancelAcquire { .. })
 }
 
-/// Returns `true` if the command's outcome is recorded under its request ID.
+/// Returns `true` if the command's response is stored under its request ID, so that a retry can be answered from it.
 fn is_outcome_recorded(command: &Command) -> bool {
     match command {
         Command::CreatePool { .. }
@@ -300,7 +303,8 @@ fn is_outcome_recorded(command: &Command) -> bool {
     }
 }
 
-/// Converts an outcome to its stored record, or returns `None` if outcomes of this kind are not recorded.
+/// Converts a command's result to the compact record that is stored for retries, or returns `None` if results of this
+/// kind are not stored.
 fn outcome_to_record(outcome: &Outcome) -> Option<Record> {
     // Match by reference, because only a small part of a grant is stored.
     Some(match outcome {

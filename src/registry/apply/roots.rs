@@ -1,4 +1,5 @@
-//! Cleans and checks workers again when their pool's fresh root differs from the one in their receipt.
+//! Cleans and checks workers again when their pool's fresh root (the root file system built for each job) differs from
+//! the one that they were last checked with.
 //!
 //! This lets a host prepare the new root before a job needs it, and keeps jobs away from hosts that cannot build it.
 //!
@@ -32,8 +33,8 @@ impl Entry<'_> {
         Ok(self.moved_outcome(id))
     }
 
-    /// Starts a new cleaning of a pool's free workers after its root has changed, and of the workers in Maintenance
-    /// because the old root failed.
+    /// Starts a new cleaning of a pool's free workers after its root file system settings have changed, and of the
+    /// workers that are in Maintenance because the old root could not be built.
     pub(super) fn recheck_for_root(&mut self, pool: &PoolId, before: &PoolSpec) {
         let root = before.plan.steps.iter().find(|step| step.kind == StepKind::Root);
         let failed = root.map(|root| MaintenanceReason::CleaningFailed { step: root.name.clone() });

@@ -138,7 +138,7 @@ impl Entry<'_> {
         Ok(Outcome::CleaningCompleted { worker: id.clone(), run, verdict, to })
     }
 
-    /// Returns the criteria for evaluating the receipt of a worker's open run.
+    /// Returns the criteria for evaluating the receipt of a worker's current cleaning run.
     fn receipt_criteria<'a>(&'a self, worker: &Worker, open: &Cleaning) -> ReceiptCriteria<'a> {
         let pool = &worker.id.pool;
         ReceiptCriteria {
@@ -164,7 +164,7 @@ impl Entry<'_> {
         }
     }
 
-    /// Cleans the agent's other workers again after residue was found that their jobs may have left. This affects
+    /// Cleans the agent's other workers again after leftovers were found that their jobs may have created. This affects
     /// workers whose lease overlapped this worker's last lease and that have not been cleaned since it ended. A Busy
     /// worker is only marked as suspected, since it will be cleaned anyway.
     fn recheck_siblings(&mut self, id: &WorkerId, agent: &crate::id::AgentId) {
@@ -219,7 +219,7 @@ impl Entry<'_> {
     }
 }
 
-/// Refuses a receipt that is too large to store.
+/// Refuses a cleaning receipt that is too large to store.
 fn validate_receipt_size(receipt: &ReceiptView<'_>) -> Result<(), Refusal> {
     let mut violations = Violations::default();
     let limit = limits::RECEIPT_ENTRIES_MAX;
@@ -232,7 +232,7 @@ fn validate_receipt_size(receipt: &ReceiptView<'_>) -> Result<(), Refusal> {
     violations.into_result()
 }
 
-/// Returns the worker's open run, or a `StaleRun` refusal if its token is not `run`.
+/// Returns the worker's current cleaning run, or a `StaleRun` refusal if its token is not `run`.
 fn require_open_run(worker: &Worker, run: Token) -> Result<&Cleaning, Refusal> {
     let open = worker.cleaning().filter(|cleaning| cleaning.run == run);
     let current = worker.token;

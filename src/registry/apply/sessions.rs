@@ -105,7 +105,7 @@ impl Entry<'_> {
         served.map(|worker| worker.id.clone()).collect()
     }
 
-    /// Detaches a worker whose session has ended without being replaced.
+    /// Disconnects a worker from its agent's session, which has ended without a new one replacing it.
     fn detach(&mut self, id: &WorkerId) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         match worker.state.kind() {
@@ -166,8 +166,8 @@ fn validate_open_session(open: &OpenSession) -> Result<(), Refusal> {
     violations.into_result()
 }
 
-/// Refuses an open with the wrong key, with an old incarnation, or from another machine while the agent has a live
-/// session.
+/// Refuses a request to open a session if it has the wrong agent key, has an outdated incarnation number, or comes from
+/// another machine while the agent has a live session.
 fn check_agent_identity(agent: &Agent, open: &OpenSession) -> Result<(), Refusal> {
     let id = || agent.id.clone();
     if agent.key != open.key {

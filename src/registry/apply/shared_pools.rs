@@ -1,5 +1,5 @@
-//! Grants workers in shared pools, and updates each team's position when a lease begins or ends. The order of turns is
-//! defined in `sharing.rs`.
+//! Leases workers in pools with fair sharing, and updates each team's position when a lease begins or ends. The order
+//! in which teams are served is defined in `sharing.rs`.
 //!
 //! A freed worker goes to the first waiter in turn immediately. Free workers are offered again after each command that
 //! may have made room under a limit or changed the reservations of a multi-worker acquire.
@@ -24,8 +24,9 @@ use super::entry::Entry;
 use super::grants::best_free_workers;
 
 impl Entry<'_> {
-    /// Checks an acquire against the pool's limits. Returns `Ok(Some(_))` if a limit holds it back, with the refusal to
-    /// use if it does not wait. Returns an error if it wants more workers than a limit ever allows.
+    /// Checks an acquire request against the pool's limits on workers held at once. Returns `Ok(Some(_))` if a limit
+    /// blocks it for now, with the refusal to use if it does not wait. Returns an error if it wants more workers than a
+    /// limit ever allows.
     pub(super) fn check_sharing_limits(
         &self,
         acquire: &AcquireWorker,
@@ -49,7 +50,7 @@ impl Entry<'_> {
         }))
     }
 
-    /// Grants free workers in the pools where the last command may have made a waiter eligible.
+    /// Grants free workers in the pools where the last command may have made a queued request eligible.
     pub(super) fn serve_changed_pools(&mut self) {
         while let Some(pool) = self.state.pools_to_serve.pop_first() {
             if self.state.has_reserved_workers(&pool) {
@@ -59,7 +60,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Implements [`Self::serve_waiter`] for a shared pool.
+    /// Leases a newly Available worker to the queued request whose turn it is. This is [`Self::serve_waiter`] for a
+    /// pool with fair sharing.
     pub(super) fn serve_shared_waiter(&mut self, id: &WorkerId) {
         let class = self.state.workers.get(id).expect("the caller has found the worker").class;
         while let Some(turn) = self.state.first_in_turn(&id.pool, class, Some(&id.name)) {
@@ -77,7 +79,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Implements [`Self::serve_pool`] for a shared pool.
+    /// Leases a pool's free workers to its queued requests in fair-share order. This is [`Self::serve_pool`] for a pool
+    /// with fair sharing.
     pub(super) fn serve_shared_pool(&mut self, pool: &PoolId) -> (u32, bool) {
         let mut granted = 0;
         while let Some((turn, workers)) = self.state.next_grant(pool) {
@@ -89,7 +92,8 @@ impl Entry<'_> {
         (granted, false)
     }
 
-    /// Moves a served waiter's line behind the lines of equal rank, and returns the grounds on which it was served.
+    /// Moves the team of a request that was just served behind the other teams of equal rank, and returns the reasons
+    /// why it was this request's turn.
     pub(super) fn record_turn(&mut self, waiter: &Waiter, count: u32, turn: Turn) -> Grounds {
         let share = &self.state.index.shares[&waiter.pool];
         let sharing = &share.sharing;
@@ -129,9 +133,10 @@ impl Entry<'_> {
         self.state.record_usage(&id.pool, account, &ended);
     }
 
-    /// Moves a party's lines back to `until` when it gives up the last of the workers for which it is waiting. The
-    /// delay equals the length of the lease, so teams share a scarce worker by time rather than by number of jobs.
-    /// Either all matching lines are moved or none, since otherwise one line could starve another.
+    /// Moves a team's waiting requests back in the queue, as if they arrived at `until`, when the team gives up the
+    /// last of the workers for which it is waiting. The delay equals the length of the lease, so teams share a scarce
+    /// worker by time rather than by number of jobs. Either all of the team's matching queues are delayed or none,
+    /// since otherwise one could starve another.
     fn delay_party(&mut self, party: &Party, (id, class): (&WorkerId, u32), until: LogTime) {
         let share = &self.state.index.shares[&id.pool];
         let queues = &self.state.index.pools[&id.pool].wait_queues;
@@ -162,8 +167,8 @@ impl State {
         requested.min(self.pools.get(pool).expect("the caller has found the pool").spec.lease.ttl)
     }
 
-    /// Returns the first waiter in turn for a worker of `class`. If `name` is given, waiters for that specific worker
-    /// are included.
+    /// Returns the queued request that fair sharing would serve first with a worker of label class `class`. If `name`
+    /// is given, requests for that specific worker are included.
     pub(crate) fn first_in_turn(&mut self, pool: &PoolId, class: u32, name: Option<&Arc<str>>) -> Option<Turn> {
         let index = &self.index.pools[pool];
         if index.waiting == 0 {
@@ -176,7 +181,7 @@ impl State {
         self.index.shares.get_mut(pool)?.first_in_turn(index, &keys, late_before)
     }
 
-    /// Returns the first waiter in turn that free workers can satisfy, with those workers.
+    /// Returns the first queued request in fair-share order that the free workers can satisfy, with those workers.
     pub(crate) fn next_grant(&mut self, pool: &PoolId) -> Option<(Turn, Vec<WorkerId>)> {
         let index = &self.index.pools[pool];
         let share = &self.index.shares[pool];

@@ -62,8 +62,8 @@ impl Entry<'_> {
         rows
     }
 
-    /// Deletes the rows of clients whose requests can no longer be retried. A client that still has recorded outcomes
-    /// is checked again later.
+    /// Deletes the deduplication state of clients whose requests can no longer be retried. A client that still has
+    /// stored responses is checked again later.
     fn trim_clients(&mut self) -> u32 {
         let mut rows = 0;
         while rows < limits::TRIM_ROWS_MAX as u32

@@ -1,4 +1,4 @@
-//! Formats events: their names for logs and filters, and the one-line text that the golden scripts use.
+//! Formats events: their names for logs and filters, and the one-line text that the golden tests compare.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use crate::id::WorkerId;
 use crate::model::worker::{RunStage, StateKind, Step};
 
 impl Fact {
-    /// Returns the fact's name, for logs and filters.
+    /// Returns the name of this kind of event, for logs and filters.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Worker(moved) => moved.name(),
@@ -16,7 +16,7 @@ impl Fact {
         }
     }
 
-    /// Returns the worker that the fact is about, if any.
+    /// Returns the worker that the event is about, if any.
     pub fn worker(&self) -> Option<&WorkerId> {
         match self {
             Self::Worker(moved) => Some(&moved.worker),

@@ -19,7 +19,8 @@ pub struct Agent {
     /// The SHA-256 hash of the agent's key, set by its first session. It is zero from the removal of the agent's
     /// account until the agent joins again.
     pub key: SecretHash,
-    /// The most recent incarnation number accepted from the agent.
+    /// The highest incarnation number accepted from the agent, which increments it before each attempt to open a
+    /// session.
     pub incarnation: u64,
     /// The hash of the last accepted request to open a session, so that a retry gets the same response.
     pub opening: [u8; 16],
@@ -27,7 +28,7 @@ pub struct Agent {
     pub machine: Arc<str>,
     /// The boot ID of the agent's machine.
     pub boot: Arc<str>,
-    /// The address at which the agent serves executions.
+    /// The address at which clients connect to the agent to run commands.
     pub endpoint: Arc<str>,
     /// The capabilities that the agent's host supports.
     pub capabilities: Vec<Arc<str>>,

@@ -1,4 +1,5 @@
-//! The cluster-wide state: log time, the grace period, counters, the feature level and digest marks.
+//! The cluster-wide state: log time, the grace period for deadlines, counters, the feature level and state digest
+//! comparisons.
 //!
 //! # Invariants
 //!
@@ -18,7 +19,7 @@ use crate::time::LogTime;
 pub struct Group {
     /// The cluster's ID, or `None` before bootstrap.
     pub cluster: Option<ClusterId>,
-    /// The replicas whose digests are compared.
+    /// The voting replicas, whose state digests are compared.
     pub voters: BTreeSet<ReplicaId>,
     /// The current log time.
     pub log_time: LogTime,
@@ -26,13 +27,14 @@ pub struct Group {
     pub wall_ms: u64,
     /// The Raft term of the newest frame.
     pub term: u64,
-    /// The end of the grace period, until which timed commands are postponed.
+    /// The end of the grace period that follows an election or a loss of quorum, during which deadlines are not
+    /// enforced.
     pub held_until: LogTime,
-    /// The next value of the counter for tokens, session IDs and waiter IDs.
+    /// The next value of the counter that issues fencing tokens, session IDs and waiter IDs.
     pub next_token: u64,
     /// The cluster's feature level, which determines how `apply` behaves.
     pub feature_level: u32,
-    /// The digest mark on which replicas disagree without a majority, if any.
+    /// The revision at which the replicas' state digests disagree without a majority, if any.
     pub diverged: Option<Revision>,
     /// The revision up to which events have been trimmed.
     pub events_trimmed: Revision,
@@ -41,7 +43,7 @@ pub struct Group {
 /// A digest mark: a revision at which the replicas compare their state digests.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Mark {
-    /// The first digest that each replica reported.
+    /// The first state digest that each replica reported for this revision.
     pub reports: BTreeMap<ReplicaId, Digest>,
     /// The digest that a majority reported, once there is one.
     pub agreed: Option<Digest>,
@@ -57,13 +59,13 @@ impl Mark {
 }
 
 impl Group {
-    /// Returns the time at which a command with this deadline becomes due, allowing for the grace period.
+    /// Returns the time at which `deadline` is enforced, allowing for the grace period that follows an election.
     pub fn due_at(&self, deadline: LogTime) -> LogTime {
         deadline.max(self.held_until.min(deadline + limits::GRACE_PAST_DEADLINE_MAX))
     }
 
-    /// Returns the latest deadline that is currently due, or `None` if none can be. This is the inverse of
-    /// [`Group::due_at`].
+    /// Returns the latest deadline that may be enforced now, allowing for the grace period, or `None` if none may. This
+    /// is the inverse of [`Group::due_at`].
     pub fn due_until(&self) -> Option<LogTime> {
         if self.log_time >= self.held_until {
             return Some(self.log_time);

@@ -16,7 +16,7 @@ mod measure;
 
 pub use measure::Measure;
 
-/// A pool's health thresholds. A receipt must include each measurement that has a threshold.
+/// A pool's health thresholds. A cleaning receipt must include each measurement that has a threshold.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Thresholds {
     /// The minimum free space in bytes on the disk that holds the worker's directories.
@@ -95,7 +95,8 @@ pub struct Measures {
 pub(crate) struct Assessment {
     /// The first measurement that failed, if any.
     pub(crate) first: Option<MissedMeasurement>,
-    /// The measurements that must clear their thresholds by the recovery margin from now on.
+    /// The health thresholds that the worker has missed. It must pass them by the pool's recovery margin to count as
+    /// healthy again.
     pub(crate) missed: MissedThresholds,
 }
 
@@ -104,7 +105,7 @@ pub(crate) struct Assessment {
 pub(crate) struct MissedMeasurement {
     /// The measurement that failed.
     pub(crate) measure: Measure,
-    /// Whether the measurement is missing from the receipt.
+    /// Whether the measurement is missing from the cleaning receipt.
     pub(crate) unmeasured: bool,
     /// A description of the failure, which is stored as evidence.
     pub(crate) description: String,
@@ -153,8 +154,8 @@ impl Thresholds {
         }
     }
 
-    /// Compares measurements with these thresholds. The recovery margin applies to those in `before`, which the worker
-    /// missed earlier.
+    /// Compares health measurements with these thresholds. The thresholds in `before`, which the worker missed earlier,
+    /// must be passed by the recovery margin.
     pub(crate) fn assess(&self, measures: &Measures, before: MissedThresholds) -> Assessment {
         let mut first = None;
         let mut missed = MissedThresholds::default();

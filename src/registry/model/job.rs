@@ -21,20 +21,22 @@ pub const HOST_LABEL: &str = "host";
 /// The job label that preserves the ID under which a job was acquired, once its holder has renamed it.
 pub const ACQUIRED_AS_LABEL: &str = "acquired-as";
 
-/// The job label by which a holder reports the job's result when the return's outcome describes only the worker.
+/// The job label by which a lease holder reports the job's result when the outcome that it returns the worker with
+/// describes only the worker.
 pub const RESULT_LABEL: &str = "job-result";
 
 /// The exit code of a command whose output reader has gone away: 128 + SIGPIPE.
 const SIGPIPE_EXIT_CODE: u8 = 141;
 
-/// The record of an ended job. It is written when the lease ends, and trimmed with the return that follows.
+/// The history record of an ended job. It is written when the lease ends, and deleted together with the record of the
+/// cleaning that followed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndedJob {
     /// The job's ID.
     pub job: JobId,
     /// The worker that ran the job.
     pub worker: WorkerId,
-    /// The epoch of the job's lease.
+    /// The epoch (fencing token) of the job's lease.
     pub epoch: Token,
     /// The way in which the job ended.
     pub end: JobEnd,
@@ -48,7 +50,7 @@ pub struct EndedJob {
     pub agent: AgentId,
     /// The name of the host that ran the job.
     pub host: Option<Arc<str>>,
-    /// The revision of the grant, whose events explain why the job got this worker.
+    /// The revision at which the lease was granted, whose events explain why the job got this worker.
     pub granted_in: Revision,
     /// The leader's wall-clock time at the grant, in Unix milliseconds.
     pub began_wall_ms: u64,
@@ -120,7 +122,7 @@ pub enum LiveJob {
 /// An account that is given access to a job without holding its lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Visitor {
-    /// The epoch of the job's lease, which may have ended.
+    /// The epoch (fencing token) of the job's lease, which may have ended.
     pub epoch: Token,
     /// The SHA-256 hash of the secret that the visitor presents to the agent.
     pub secret: SecretHash,
@@ -132,7 +134,8 @@ pub struct Visitor {
     pub enters: bool,
 }
 
-/// The record of a visit to a job. It is kept after the visit ends, until newer visits to the same worker displace it.
+/// The record of a visit, which is an account's temporary access to a job without its lease. It is kept after the visit
+/// ends, until newer visits to the same worker displace it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Visit {
     /// The visitor and the kind of access granted.
@@ -154,13 +157,13 @@ impl State {
         first.map_or_else(|| lease.job.clone(), |first| JobId(first.clone()))
     }
 
-    /// Returns the recorded visits to a worker, oldest first.
+    /// Returns the recorded visits (temporary access without the lease) to a worker's jobs, oldest first.
     pub fn visits(&self, worker: &WorkerId) -> &[Visit] {
         self.visits.get(worker).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns the visit with this secret if it is still valid. A visit does not carry over to an account that was
-    /// recreated under the same name.
+    /// Returns the temporary job access (visit) with this secret if it is still valid. A visit does not carry over to
+    /// an account that was recreated under the same name.
     pub fn visit(&self, (worker, epoch): (&WorkerId, Token), secret: &SecretHash, now: LogTime) -> Option<&Visit> {
         let is_match = |visit: &&Visit| visit.visitor.epoch == epoch && visit.visitor.secret == *secret;
         let visit = self.visits(worker).iter().find(is_match)?;

@@ -31,7 +31,7 @@ pub struct Lease {
     pub holder: Arc<str>,
     /// The SHA-256 hash of the lease secret.
     pub secret: SecretHash,
-    /// The ID of the acquire that was granted this lease, if it had one.
+    /// The ID of the acquire request that was granted this lease, if it had one.
     pub request: Option<RequestId>,
     /// The moment at which the lease was granted.
     pub granted: Moment,
@@ -41,14 +41,15 @@ pub struct Lease {
     pub ttl: Millis,
     /// The time past which the lease cannot be renewed, set by `lease.max`.
     pub ends_by: LogTime,
-    /// Whether the holder has claimed the lease. A lease granted to a waiter is unclaimed until its first renewal.
+    /// Whether the holder has claimed the lease. A lease granted to a queued request is unclaimed until its first
+    /// renewal.
     pub claimed: bool,
     /// The time of the last renewal, if any.
     pub renewed_at: Option<LogTime>,
     /// Whether the lease's job was lost. An interrupted lease can be returned but not renewed.
     pub interrupted: bool,
-    /// Whether the worker is on probation after a retry. A holder that has a choice should give it a job that can
-    /// tolerate a failure.
+    /// Whether the worker recently came back from Maintenance and is still on probation. A holder that has a choice
+    /// should give it a job that can tolerate a failure.
     pub probation: bool,
 }
 
@@ -79,7 +80,7 @@ pub enum Declaration {
 }
 
 impl JobOutcome {
-    /// Returns the declaration about the worker that this outcome implies, if any.
+    /// Returns the declaration that the worker is broken or not reusable, if this job outcome implies one.
     pub const fn declares(self) -> Option<Declaration> {
         match self {
             Self::Success | Self::Failure | Self::NotStarted => None,
@@ -88,7 +89,8 @@ impl JobOutcome {
         }
     }
 
-    /// Combines this outcome with another declaration, keeping the stronger of the two.
+    /// Combines this job outcome with a separate declaration that the worker is broken or not reusable, keeping the
+    /// more severe of the two.
     #[must_use]
     pub fn and(self, declared: Option<Declaration>) -> Self {
         match self.declares().max(declared) {
@@ -110,7 +112,7 @@ impl fmt::Display for Declaration {
 pub struct Renewal {
     /// The leased worker.
     pub worker: crate::id::WorkerId,
-    /// The epoch of the lease.
+    /// The epoch (fencing token) of the lease.
     pub epoch: Token,
     /// The SHA-256 hash of the lease secret that the caller presented.
     pub secret: SecretHash,

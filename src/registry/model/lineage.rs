@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{Revision, Token};
 
-/// The token and revision at which a restored cluster begins.
+/// The fencing token and revision at which a cluster that was restored from a backup begins.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lineage {
     /// The first token that this cluster may issue. Lower tokens belong to the previous cluster.

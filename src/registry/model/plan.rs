@@ -83,8 +83,8 @@ pub enum StepKind {
     Sockets,
     /// Has the worker's environment recreated instead of wiping it.
     Reset,
-    /// Verifies that the host can build the pool's fresh root, whose settings are the step's parameters. Requires
-    /// [`ROOTS_LEVEL`](limits::ROOTS_LEVEL).
+    /// Verifies that the host can build the pool's fresh root (the root file system for each job), whose settings are
+    /// the step's parameters. Requires [`ROOTS_LEVEL`](limits::ROOTS_LEVEL).
     Root,
 }
 
@@ -99,7 +99,7 @@ pub enum PostCondition {
     NoFiles,
     /// The command exited with status 0.
     ExitZero,
-    /// Nothing differs from the baseline.
+    /// The host does not differ from the baseline that was recorded when the worker was clean.
     MatchesBaseline,
     /// A condition from a newer version.
     Other(String),
@@ -109,7 +109,7 @@ pub enum PostCondition {
     NoListeners,
     /// The webhook responded with a 2xx status.
     Accepted,
-    /// A trial fresh root was built successfully.
+    /// A trial root file system for jobs was built successfully.
     RootMade,
 }
 
@@ -165,7 +165,7 @@ pub enum ProbeAction {
 /// The agent's report of what it observed in one cleaning run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Receipt {
-    /// The generation of the plan that was executed.
+    /// The version of the pool settings whose cleaning plan was executed.
     pub generation: u64,
     /// The result of each step, in plan order. Results of additional steps are preserved.
     pub steps: Vec<StepReceipt>,
@@ -173,11 +173,11 @@ pub struct Receipt {
     pub measures: Measures,
     /// The result of each probe.
     pub checks: Vec<CheckReceipt>,
-    /// Whether residue was found that the agent's other workers may share, so that they must be cleaned too.
+    /// Whether leftovers were found that may also affect the agent's other workers, so that they must be cleaned too.
     pub shared_residue: bool,
     /// The names of the capabilities that the host lacks.
     pub missing_capabilities: Vec<String>,
-    /// The declaration about the worker that the job left in its directory, if any.
+    /// The job's declaration that the worker is broken or not reusable, if it left one in its directory.
     pub declared: Option<Declaration>,
     /// The time from the start of the first step to the end of the last probe.
     pub took: Millis,
@@ -216,7 +216,7 @@ pub enum StepOutcome {
     TimedOut,
     /// The host lacks a capability that the action needs.
     Unsupported,
-    /// The run ended before it reached the step.
+    /// The cleaning run ended before it reached the step.
     Skipped,
     /// An outcome from a newer version.
     Other(String),
@@ -247,7 +247,7 @@ pub enum CheckOutcome {
     Unknown,
     /// The probe hung, or was still running when the check timeout expired.
     TimedOut,
-    /// The run ended before it reached the probe.
+    /// The cleaning run ended before it reached the probe.
     Skipped,
 }
 
@@ -273,15 +273,15 @@ impl Evidence {
 }
 
 impl PlanStep {
-    /// Returns `true` if a run with this attempt and cause includes the step. A more drastic step can wait until
-    /// earlier attempts have failed, but a retry out of Maintenance runs every step.
+    /// Returns `true` if a cleaning run with this attempt and cause includes the step. A more drastic step can wait
+    /// until earlier attempts have failed, but a retry out of Maintenance runs every step.
     pub fn is_for(&self, attempt: u32, cause: Cause) -> bool {
         self.from_attempt <= attempt || cause == Cause::Retry
     }
 }
 
 impl CleaningPlan {
-    /// Returns the plan with only the steps that a run with this attempt and cause includes.
+    /// Returns the plan with only the steps that a cleaning run with this attempt and cause includes.
     #[must_use]
     pub fn for_attempt(&self, attempt: u32, cause: Cause) -> Self {
         let mut plan = self.clone();
@@ -289,14 +289,16 @@ impl CleaningPlan {
         plan
     }
 
-    /// Returns the plan with only its stop steps, which is used for broken and held workers.
+    /// Returns the cleaning plan with only the steps that stop the job, which is used for workers that are broken or
+    /// held for inspection.
     #[must_use]
     pub fn stop_only(&self) -> Self {
         let steps = self.steps.iter().filter(|step| step.kind == StepKind::Stop).cloned().collect();
         Self { steps, probes: Vec::new(), folders: Vec::new(), check_timeout: self.check_timeout }
     }
 
-    /// Returns the settings of the pool's fresh root, if it has one.
+    /// Returns the settings of the root file system that is built for each job, or `None` if the pool does not use
+    /// fresh roots.
     pub fn root(&self) -> Option<&BTreeMap<String, String>> {
         self.steps.iter().find(|step| step.kind == StepKind::Root).map(|step| &step.parameters)
     }
@@ -307,9 +309,9 @@ impl CleaningPlan {
         Millis(self.steps.iter().map(tries).fold(0, u64::saturating_add))
     }
 
-    /// Returns the default `check_timeout`: two thirds of the time that the steps leave of the run's `timeout`, and at
-    /// most ten seconds. Checks normally take milliseconds, and a pool that needs longer must set the timeout
-    /// explicitly.
+    /// Returns the default `check_timeout`: two thirds of the time that the steps leave of the cleaning run's
+    /// `timeout`, and at most ten seconds. Checks normally take milliseconds, and a pool that needs longer must set the
+    /// timeout explicitly.
     pub fn default_check_timeout(&self, timeout: Millis) -> Millis {
         let left = timeout.0.saturating_sub(self.budget().0);
         Millis((left - left / 3).clamp(1, Millis::secs(10).0))

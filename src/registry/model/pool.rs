@@ -31,7 +31,7 @@ pub mod bounds {
     pub const LEASE_TTL_MAX: Millis = Millis::hours(24);
     /// The highest `lease.max`. Every lease must end eventually, so that cleaning and reuse limits take effect.
     pub const LEASE_MAX_MAX: Millis = Millis::hours(24 * 30);
-    /// The time within which a waiter must claim its granted lease by renewing it.
+    /// The time within which a client must claim the lease granted to its queued request, by renewing it.
     pub const CLAIM: Millis = Millis::secs(10);
     /// The longest `stop_grace`, after which a process that ignores SIGTERM is killed.
     pub const STOP_GRACE_MAX: Millis = Millis::mins(10);
@@ -54,9 +54,9 @@ pub mod bounds {
 pub struct PoolSpec {
     /// A free-form description of the pool.
     pub description: String,
-    /// The settings for ordering waiters, choosing workers and keeping caches.
+    /// The settings for ordering queued requests, choosing workers and keeping caches.
     pub placement: Placement,
-    /// The highest priority of an acquire. Higher priorities are capped to this.
+    /// The highest priority of an acquire request. Higher priorities are capped to this.
     pub priority_max: u32,
     /// The lease durations.
     pub lease: LeaseRules,
@@ -66,7 +66,8 @@ pub struct PoolSpec {
     pub plan: CleaningPlan,
     /// The health thresholds that a worker must meet.
     pub thresholds: Thresholds,
-    /// The maximum age of a receipt at admission. A worker with an older receipt is cleaned again.
+    /// The maximum age of a worker's cleaning receipt when the worker becomes Available. A worker with an older receipt
+    /// is cleaned again.
     pub ready_max_age: Millis,
     /// How long a worker may stay free before it is checked again, or `None` for no idle checks. A change applies only
     /// to workers admitted after it.
@@ -81,7 +82,7 @@ pub struct PoolSpec {
     pub faults: FaultRules,
     /// The settings for the circuit breakers of probes and steps.
     pub breaker: BreakerRules,
-    /// Whether probes can be suspended, and whether jobs can remove workers.
+    /// Whether failing health probes can be suspended, and whether jobs can take workers out of service.
     pub failure_options: FailureOptions,
 }
 
@@ -101,7 +102,7 @@ pub struct CleaningRules {
     pub stop_grace: Millis,
     /// The time within which the agent must accept a run.
     pub start_within: Millis,
-    /// The maximum time that a run may wait in the agent's queue.
+    /// The maximum time that a cleaning run may wait in the agent's queue.
     pub queue_max: Millis,
     /// The maximum time from the start of a run to its report.
     pub timeout: Millis,
@@ -129,7 +130,7 @@ pub struct RetentionRules {
     pub lost: Millis,
     /// The time after which a Retired worker is deleted.
     pub retired: Millis,
-    /// The time after which a held worker is cleaned and returned to service.
+    /// The time after which a worker that is held for inspection is cleaned and returned to service.
     pub hold_max_age: Millis,
 }
 
@@ -140,19 +141,20 @@ pub struct Pool {
     pub id: crate::id::PoolId,
     /// The pool's current settings.
     pub spec: Arc<PoolSpec>,
-    /// The version of the settings, which serves as the etag and as the plan's generation. It starts at 1, or higher in
-    /// a restored cluster.
+    /// The version number of the pool's settings and cleaning plan, which also serves as the etag. It starts at 1, or
+    /// higher in a restored cluster.
     pub generation: u64,
     /// The moment at which the pool was created.
     pub created: Moment,
-    /// Whether more waiters match Available workers than one entry could grant. `due` proposes the remaining grants.
+    /// Whether more queued requests match Available workers than one log entry could serve. The reconciler (`due`)
+    /// proposes the remaining grants.
     pub grants_pending: bool,
-    /// The actor that deleted the pool, if it is being deleted. It then refuses all requests, and `due` proposes
-    /// batches until it is empty.
+    /// The name of the caller that deleted the pool, if it is being deleted. The pool then refuses all requests, and
+    /// its rows are removed in batches.
     pub closed: Option<Arc<str>>,
     /// The circuit breakers of the pool's probes and steps.
     pub breakers: Breakers,
-    /// The number to assign to the next label class.
+    /// The number to assign to the next label class, which is a group of workers with identical labels.
     pub classes_made: u32,
     /// The number of times that the placement policy has changed.
     pub policy_changes: u32,

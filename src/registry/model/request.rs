@@ -1,4 +1,4 @@
-//! The rows that deduplicate requests: one small row per recorded outcome, and one per client library instance.
+//! The rows that deduplicate retried requests: one small row per stored response, and one per client library instance.
 //!
 //! # Invariants
 //!
@@ -16,13 +16,13 @@ use crate::outcome::PriorState;
 use crate::refusal::{Refusal, RefusalCode};
 use crate::time::LogTime;
 
-/// The recorded outcome of a request, from which retries are answered.
+/// The stored response to a request, from which retries are answered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OutcomeRow {
     /// The hash of the request's contents, or `None` if it was cancelled before it arrived.
     pub identity: Option<Identity>,
-    /// The request's `not_after` time. If it was cancelled before it arrived, this is the time that the cancellation
-    /// gave.
+    /// The end of the request's retry window. If the request was cancelled before it arrived, this is the time that the
+    /// cancellation gave.
     pub not_after: LogTime,
     /// The time until which retries are answered from this row.
     pub lives_until: LogTime,
@@ -35,25 +35,25 @@ pub struct OutcomeRow {
 /// The compact form in which the response to a request is stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Record {
-    /// The acquire is waiting.
+    /// The acquire request is waiting.
     Waiting {
         /// The acquire's waiter.
         waiter: WaiterId,
     },
-    /// The acquire was granted a worker. Its lease may have ended since.
+    /// The acquire request was granted a worker. Its lease may have ended since.
     Granted {
         /// The granted worker.
         worker: WorkerId,
-        /// The epoch of the lease.
+        /// The epoch (fencing token) of the lease.
         epoch: Token,
     },
-    /// The acquire was cancelled.
+    /// The acquire request was cancelled.
     Cancelled,
-    /// No replica confirmed that the waiter's client was connected.
+    /// No replica confirmed that the queued request's client was connected.
     Dropped,
     /// The waiter reached its maximum wait time.
     Expired,
-    /// The waiter's pool was deleted.
+    /// The queued request's pool was deleted.
     PoolGone {
         /// The deleted pool.
         pool: PoolId,
@@ -62,14 +62,14 @@ pub enum Record {
     Returned {
         /// The returned worker.
         worker: WorkerId,
-        /// The ID of the return.
+        /// The ID of the return, which tracks the cleaning of the worker for reuse.
         return_id: Token,
     },
     /// A pool was created or updated.
     PoolSaved {
         /// The saved pool.
         pool: PoolId,
-        /// The pool's resulting generation.
+        /// The pool's resulting version number (etag).
         generation: u64,
     },
     /// The pool was deleted.
@@ -81,7 +81,7 @@ pub enum Record {
     Operated {
         /// The affected worker.
         worker: WorkerId,
-        /// The worker's resulting generation.
+        /// The worker's resulting version number (etag).
         generation: u64,
         /// The worker's state after the action.
         state: StateKind,
@@ -100,24 +100,25 @@ pub enum Record {
         /// The name of the probe.
         probe: Arc<str>,
     },
-    /// The waiter's job key was blocked when its turn came.
+    /// The queued request's job key had been blocked for leaving workers dirty by the time its turn came.
     JobKeyBlocked {
         /// The refusal to return to a retry.
         refusal: Box<Refusal>,
     },
-    /// An acquire was cancelled by this request.
+    /// An acquire request was cancelled by this request.
     Cancellation {
-        /// The state that the acquire was in when it was cancelled.
+        /// The state that the acquire request was in when it was cancelled.
         was: PriorState,
     },
     /// The request was refused.
     Refused {
         /// The code of the refusal.
         code: RefusalCode,
-        /// The full refusal, if it is small and tells the caller what superseded it.
+        /// The full refusal, which is stored only if it is small and tells the caller the current state of the lease,
+        /// worker or etag.
         refusal: Option<Box<Refusal>>,
     },
-    /// The acquire was granted several workers. Their leases may have ended since.
+    /// The acquire request was granted several workers. Their leases may have ended since.
     GrantedAll {
         /// The granted workers, each with the epoch of its lease.
         leases: Vec<(WorkerId, Token)>,
@@ -131,12 +132,13 @@ pub struct ClientRow {
     pub answered_below: u64,
     /// The time until which the row is kept. No earlier request of the client can be accepted after that.
     pub lives_until: LogTime,
-    /// The number of outcomes recorded for the client.
+    /// The number of stored responses recorded for the client.
     pub rows: u64,
 }
 
 impl ClientRow {
-    /// Extends the row's life to cover an outcome that expires at `until`, unless that outcome has no expiry time.
+    /// Keeps the client's row at least as long as a stored response that expires at `until`, unless that response has
+    /// no expiry time.
     pub(crate) fn extend_expiry(&mut self, until: LogTime) {
         if until < LogTime::MAX {
             self.lives_until = self.lives_until.max(until);

@@ -27,21 +27,22 @@ pub struct Statistics {
     pub leases: u64,
     /// The number of leases granted on a worker that had been leased before.
     pub leases_reused: u64,
-    /// The number of returns that have begun.
+    /// The number of returns (cleanings of a worker for reuse) that have begun.
     pub returns_begun: u64,
-    /// The number of returns that ended with an accepted receipt.
+    /// The number of worker returns whose cleaning succeeded.
     pub returns_succeeded: u64,
-    /// The number of returns that ended in Maintenance or Lost.
+    /// The number of worker returns that ended in Maintenance or Lost.
     pub returns_failed: u64,
     /// The number of failed returns by reason, which is a maintenance reason without its details, or `Lost`.
     pub returns_failed_by_reason: BTreeMap<String, u64>,
-    /// The number of receipts that were clean and healthy, or that completed a stop-only run.
+    /// The number of cleaning receipts that showed a clean and healthy worker, or that completed a run which only had
+    /// to stop the job.
     pub receipts_accepted: u64,
     /// The number of receipts with a failed step or a missing observation.
     pub receipts_unclean: u64,
     /// The number of receipts with a failed measurement or probe.
     pub receipts_unhealthy: u64,
-    /// The durations of the ended returns.
+    /// The histogram of how long finished worker returns took.
     pub took: Durations,
 }
 
@@ -85,12 +86,12 @@ impl Durations {
 }
 
 impl Statistics {
-    /// Returns the number of returns that have begun and not ended.
+    /// Returns the number of worker returns that have begun and not ended.
     pub fn returns_open(&self) -> u64 {
         self.returns_begun - self.returns_succeeded - self.returns_failed
     }
 
-    /// Counts a receipt under its verdict.
+    /// Counts a cleaning receipt as accepted, unclean or unhealthy, according to its verdict.
     pub(crate) fn receipt(&mut self, verdict: &Verdict) {
         match verdict {
             Verdict::Clean | Verdict::Stopped => self.receipts_accepted += 1,
@@ -100,7 +101,7 @@ impl Statistics {
         }
     }
 
-    /// Counts the end of a return.
+    /// Counts the result and duration of a finished worker return.
     pub(crate) fn record_return_end(&mut self, result: &ReturnResult, took: Millis) {
         self.took.count(took);
         let failure = match result {

@@ -33,7 +33,7 @@ pub use run::{Cleaning, ClosedRun, RunStage, StopOnly, Verdict};
 pub enum StateKind {
     /// The agent is cleaning and checking the worker.
     Cleaning,
-    /// The worker is clean and healthy. The coordinator admits it unless it is cordoned.
+    /// The worker is clean and healthy. The leader makes it Available unless it is cordoned.
     Ready,
     /// The worker is free to be leased.
     Available,
@@ -50,7 +50,7 @@ pub enum StateKind {
 /// A transition of a worker. The step and the current state determine the next state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Step {
-    /// An agent registers a worker that was retired as lost, or that was released from another agent.
+    /// An agent registers a worker that was retired as lost, or that an operator released from another agent.
     Register,
     /// A lease begins.
     Acquire,
@@ -60,18 +60,19 @@ pub enum Step {
     Pass,
     /// A cleaning run failed or timed out, and a new attempt begins.
     Rerun,
-    /// A new session or an operator action replaces the open run with another of the same attempt.
+    /// The cleaning run is restarted without using up an attempt, because the agent reconnected or an operator
+    /// intervened.
     Replace,
     /// Cleaning ends in Maintenance, because no attempts remain or the worker is unhealthy, declared broken or held.
     Fail,
     /// The worker is clean but is retired because it may not be reused.
     Spend,
-    /// The coordinator makes the worker Available.
+    /// The leader makes a Ready worker Available.
     Admit,
     /// A cordon moves an Available worker back to Ready.
     Withhold,
-    /// The worker must be cleaned and checked again because of a stale receipt, an idle check, shared residue or a
-    /// reboot.
+    /// The worker must be cleaned and checked again because its last check is outdated, it has been idle, another
+    /// worker found leftovers, or its host rebooted.
     Recheck,
     /// The session of the worker's agent ended.
     Silence,

@@ -1,4 +1,4 @@
-//! Refusal codes, the compact form in which refusals are stored in recorded outcomes.
+//! Refusal codes, the compact form in which refusals are stored to answer retried requests.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,7 +7,7 @@ use super::Refusal;
 /// Generates `RefusalCode` and `Refusal::code` from one list of variant names.
 macro_rules! codes {
     ($($name:ident,)+) => {
-        /// The kind of a [`Refusal`] without its details, as stored in a recorded outcome.
+        /// The kind of a [`Refusal`] without its details, as stored to answer a retried request.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
         #[allow(missing_docs, reason = "each names the refusal that documents it")]
         pub enum RefusalCode {

@@ -24,11 +24,11 @@ use crate::store::state::State;
 /// The job label that names the job's team. The replica sets it if the caller has an account.
 pub const TEAM_LABEL: &str = "team";
 
-/// The reason given in a grant's event if the worker recently had the job's cache.
+/// The reason recorded in the event for a new lease if the worker recently had the job's cache.
 pub const WARM: &str = "warm";
 
-/// Returns the name of a job's cache, `KEY` or `TEAM/KEY`, or `None` if the job has no key. Neither part contains a
-/// `/`.
+/// Returns the name of a job's cache, `KEY` or `TEAM/KEY`, or `None` if the job has no job key label. Neither part
+/// contains a `/`.
 pub fn cache_name(spec: &PoolSpec, job_labels: &Labels) -> Option<String> {
     let key = spec.faults.key_of(job_labels)?;
     let team = job_labels.get(TEAM_LABEL).filter(|team| !team.is_empty());

@@ -17,7 +17,7 @@ use crate::time::{LogTime, Millis};
 
 /// The target wait time. A pool is large enough if all waiting jobs would start within this time.
 pub const WAIT_ACCEPTED: Millis = Millis::mins(5);
-/// The number of free workers to sample from each end of a class's order when looking for a host's last job.
+/// The number of free workers to sample from each end of a label class's free list when looking for a host's last job.
 const IDLE_SAMPLE_SIZE: usize = 64;
 
 /// A team's current leases, waiting jobs and past usage in a pool.
@@ -71,7 +71,8 @@ impl State {
         teams
     }
 
-    /// Returns the hosts whose in-service workers are all free and match no waiter, with the longest idle first.
+    /// Returns the hosts whose in-service workers are all free and match no queued request, with the longest idle
+    /// first.
     pub fn idle_hosts(&self, pool: &PoolId) -> Vec<IdleHost> {
         let Some(index) = self.index.pools.get(pool) else { return Vec::new() };
         let mut idle = BTreeMap::<_, IdleHost>::new();

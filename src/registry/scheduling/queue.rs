@@ -18,23 +18,23 @@ use crate::store::index::{PoolIndex, WaitQueue};
 use crate::store::state::State;
 use crate::time::{LogTime, Millis};
 
-/// The number of other teams that are listed as being ahead of a waiter.
+/// The number of other teams that are listed as being ahead of a queued request.
 const MAX_LISTED_RIVALS: usize = 3;
 /// The minimum number of measured leases needed to estimate a wait.
 const MIN_LEASES_FOR_ESTIMATE: u64 = 3;
 
-/// The workers that match the selector and name of a wait queue.
+/// The workers that match the selector and the optional worker name of a wait queue.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Fitting {
-    /// The classes of the matching workers.
+    /// The label classes (groups of workers with identical labels) that the matching workers belong to.
     pub classes: BTreeSet<u32>,
     /// The number of matching workers in each state, in the order of [`StateKind::ALL`].
     pub workers: [u64; 7],
 }
 
 impl Fitting {
-    /// Returns `true` if fewer than `count` matching workers are free, leased or being cleaned, so that an acquire for
-    /// that many cannot be served until something changes.
+    /// Returns `true` if fewer than `count` matching workers are free, leased or being cleaned, so that an acquire
+    /// request for that many cannot be served until something changes.
     pub fn is_stuck(&self, count: u32) -> bool {
         count_in_service(&self.workers) < u64::from(count)
     }
@@ -48,52 +48,52 @@ pub(crate) fn count_in_service(workers: &[u64; 7]) -> u64 {
     IN_SERVICE_STATES.into_iter().map(|kind| workers[kind as usize]).sum()
 }
 
-/// A waiter and the number of workers that it wants.
+/// A queued request and the number of workers that it wants.
 pub type Wanting = (Waiter, u32);
 
 /// A waiter's position in the queue and its expected wait.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Standing {
-    /// The waiter's position in its pool by arrival and priority, starting at 1.
+    /// The queued request's position in its pool by arrival and priority, starting at 1.
     pub place: u64,
-    /// The number of waiters ahead of this one that could take a worker that matches it.
+    /// The number of queued requests ahead of this one that could take a worker that matches it.
     pub ahead: u64,
-    /// The position of the waiter's team, if the pool has `share_by`.
+    /// The position of the queued request's team, if the pool has `share_by`.
     pub team: Option<TeamStanding>,
     /// Whether the job is preemptible, and therefore gets only workers that no other job wants.
     pub makes_way: bool,
-    /// The limit that holds the waiter back, if any.
+    /// The pool's limit on workers held at once that blocks this request, if any.
     pub held_back_by: Option<AppliedLimit>,
-    /// Whether another job is being, or will be, preempted for this waiter.
+    /// Whether another job is being, or will be, preempted for this queued request.
     pub gets_way: bool,
     /// The estimated remaining wait, if it can be estimated.
     pub expected: Option<Millis>,
 }
 
-/// The position of a waiter's team relative to other teams.
+/// The position of a queued request's team relative to other teams.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct TeamStanding {
-    /// The waiter's own team. Its `jobs` are the team's jobs that arrived earlier.
+    /// The waiting request's own team. Its `jobs` field counts the team's jobs that arrived earlier.
     pub own: Rival,
-    /// The other teams with the most jobs ahead of the waiter.
+    /// The other teams with the most jobs ahead of the queued request.
     pub others: Vec<Rival>,
 }
 
-/// A team with jobs ahead of a waiter.
+/// A team with jobs ahead of a queued request.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Rival {
     /// The team's name.
     pub team: Team,
     /// The number of matching workers that the team holds.
     pub has: u64,
-    /// The number of the team's jobs that are ahead of the waiter.
+    /// The number of the team's jobs that are ahead of the queued request.
     pub jobs: u64,
 }
 
-/// A snapshot of a pool's in-memory counts, from which the positions of its waiters are computed.
+/// A snapshot of a pool's in-memory counts, from which the positions of its queued requests are computed.
 #[derive(Debug, Clone, Default)]
 pub struct Outlook {
-    /// The matching workers for each selector and name that has waiters.
+    /// The matching workers for each selector and name that has queued requests.
     pub fitting: BTreeMap<WaitKey, Fitting>,
     pub(crate) sharing: Sharing,
     pub(crate) has: BTreeMap<Party, LeasesByClass>,
@@ -107,11 +107,11 @@ pub struct Outlook {
     preemption_notice: Millis,
 }
 
-/// The eligible waiters of each party and wait key. Each entry has a waiter's queue position and the cumulative demand
-/// up to and including it.
+/// The queued requests that no limit blocks, grouped by team, preemptibility and the workers that they ask for. Each
+/// entry has a request's queue position and the group's cumulative demand up to and including it.
 pub(crate) type Lines<'a> = BTreeMap<(Party, &'a WaitKey), Vec<(usize, Demand)>>;
 
-/// The total demand of a group of waiters.
+/// The total number of workers and the worker time that a group of queued requests needs.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Demand {
     jobs: u64,
@@ -120,17 +120,17 @@ pub(crate) struct Demand {
     pub(crate) work: u64,
 }
 
-/// A party that holds or wants workers that match a wait key.
+/// A team's preemptible or non-preemptible jobs that hold or want the same workers as a queued request.
 struct Competitor<'a> {
     party: &'a Party,
     has: u64,
-    /// The party's average lease duration in milliseconds.
+    /// The average lease duration of the competing team, in milliseconds.
     usual: u64,
     lines: Vec<&'a [(usize, Demand)]>,
 }
 
 impl State {
-    /// Returns a snapshot of the counts needed to compute the positions of a pool's waiters.
+    /// Returns a snapshot of the counts needed to compute the positions of a pool's queued requests.
     pub fn outlook(&self, pool: &PoolId) -> Outlook {
         let Some((index, row)) = self.index.pools.get(pool).zip(self.pools.get(pool)) else {
             return Outlook::default();
@@ -183,7 +183,7 @@ impl State {
     }
 }
 
-/// Returns `true` if waiters with these two keys compete for at least one worker.
+/// Returns `true` if queued requests with these two keys compete for at least one worker.
 fn compete_for_workers(one: (&WaitKey, &Fitting), other: (&WaitKey, &Fitting)) -> bool {
     match (&one.0.0, &other.0.0) {
         // Two waiters for named workers compete only if they name the same one.
@@ -211,8 +211,8 @@ impl Outlook {
         positions.map(standing).collect()
     }
 
-    /// Groups the waiters into lines. Also returns, by position, the waiters that a limit would hold back once all
-    /// earlier waiters are running.
+    /// Groups the queued requests by team, preemptibility and the workers that they ask for. Also returns, by position,
+    /// the requests that a limit would block once all earlier ones are running.
     pub(crate) fn group_into_lines<'a>(&self, queue: &'a [Wanting]) -> (Lines<'a>, BTreeMap<usize, Counter>) {
         let mut lines = Lines::new();
         let mut held = BTreeMap::new();
@@ -240,7 +240,8 @@ impl Outlook {
         (lines, held)
     }
 
-    /// Returns the number of the matching workers that a party holds.
+    /// Returns how many of the matching workers are leased to `party`, which is a team's preemptible or non-preemptible
+    /// jobs.
     pub(crate) fn workers_held(&self, party: &Party, fitting: &Fitting) -> u64 {
         let leases = self.has.get(party).into_iter().flatten();
         leases.filter(|(class, _)| fitting.classes.contains(class)).map(|(_, leases)| leases).sum()
@@ -317,8 +318,8 @@ impl Outlook {
     }
 }
 
-/// Estimates how long a team that holds `has` workers must wait to get those `wanted`. This is the work to be done
-/// until then, divided among the matching `workers`.
+/// Estimates how long a team must wait for the workers that it wants, given the number that it already holds. This is
+/// the work to be done until then, divided among the matching workers.
 fn estimate_wait<'a>(
     (has, wanted): (u64, Demand),
     rivals: impl Iterator<Item = &'a Competitor<'a>> + Clone,
@@ -344,14 +345,14 @@ impl Demand {
 }
 
 impl Competitor<'_> {
-    /// Returns the demand of the party's waiters that are ahead of `position`.
+    /// Returns the total demand of this competitor's queued requests that are ahead of `position`.
     fn demand_ahead_of(&self, position: usize) -> Demand {
         let before = self.lines.iter().filter_map(|line| line[..line.partition_point(|(at, _)| *at < position)].last());
         before.fold(Demand::default(), |all, (_, demand)| all.plus(*demand))
     }
 
-    /// Returns this party's jobs that are served before the waiter at `position`, and their worker count. The party is
-    /// served until it holds `level` workers, which is what the waiter's party will hold by then.
+    /// Returns this competing team's jobs that are served before the request at `position`, and their worker count. The
+    /// team is served until it holds `level` workers, which is what the request's own team will hold by then.
     fn jobs_served_before(&self, party: &Party, level: u64, position: usize) -> Option<(Rival, u64)> {
         let all = self.demand_ahead_of(usize::MAX);
         let wins_ties = self.demand_ahead_of(position).jobs > 0;

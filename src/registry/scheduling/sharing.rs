@@ -37,14 +37,15 @@ pub(crate) use rows::CountedLease;
 /// The actor name recorded in the drain that preempts a job.
 pub const MAKE_WAY_ACTOR: &str = "make_way";
 
-/// A team name, which is the value of the job label that `share_by` names. It is empty if the job lacks the label or
-/// `share_by` is not set.
+/// A team name, which is the value of the job label that the pool's `share_by` setting names. It is empty if the job
+/// lacks the label or `share_by` is not set.
 pub type Team = Arc<str>;
 
-/// Identifies a count of leases by the index of its limit and the value of the limit's `each` label.
+/// Identifies the leases that count together toward one of a pool's limits, by the limit's index and the value of its
+/// `each` label.
 pub(crate) type Counter = (u8, Arc<str>);
 
-/// All the counters that a job counts toward.
+/// The keys of all the pool limits that a job's workers count toward.
 pub(crate) type Counters = Arc<[Counter]>;
 
 /// The settings that determine how a pool is shared among teams.
@@ -69,7 +70,7 @@ pub struct Limit {
     pub workers: u32,
 }
 
-/// A limit as it applies to one job.
+/// One of a pool's limits on workers held at once, together with the label value under which one job is counted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppliedLimit {
     /// The limit that applies.
@@ -78,33 +79,34 @@ pub struct AppliedLimit {
     pub value: Arc<str>,
 }
 
-/// A group of jobs whose workers are counted together. Each team has two parties: its preemptible jobs and its other
-/// jobs.
+/// A group of jobs whose workers are counted together for fair sharing. Each team has two parties: its preemptible jobs
+/// and its other jobs.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) struct Party {
     pub(crate) makes_way: bool,
     pub(crate) team: Team,
 }
 
-/// The sort key that orders waiters competing for the same worker. The lowest is served first.
+/// The sort key that orders queued requests competing for the same worker. The lowest is served first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Turn {
     pub(crate) makes_way: bool,
-    /// `false` once the waiter's line has not been served for longer than `lease.max`.
+    /// `false` once the team's requests in this queue have gone unserved for longer than `lease.max`, which moves them
+    /// to the front.
     pub(crate) in_time: bool,
-    /// The number of workers that the waiter's party holds, among those that match the broadest competing selector. 0
-    /// for an overdue waiter.
+    /// The number of workers that the request's team holds for jobs of the same preemptibility, among those that match
+    /// the broadest competing selector. 0 for an overdue request.
     pub(crate) has: u64,
-    /// The waiter's rank, but no earlier than its line's `since`. For an overdue waiter, this is the time since which
-    /// its line has waited.
+    /// The request's rank by arrival and priority, but no earlier than the time to which its team was moved back when
+    /// it was last served or delayed. For an overdue request, this is the time since which its team has waited.
     pub(crate) standing: u64,
     pub(crate) place: Place,
 }
 
-/// The reasons why a waiter was served, as recorded in its event.
+/// The reasons why fair sharing chose a queued request, as recorded in its event.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grounds {
-    /// The waiter's team, or `None` if the pool has no `share_by`.
+    /// The queued request's team, or `None` if the pool has no `share_by`.
     pub team: Option<Team>,
     /// The number of workers that the team held. No other team waiting for this worker held fewer, unless this one was
     /// overdue.
@@ -113,7 +115,7 @@ pub struct Grounds {
     pub late: bool,
     /// Whether the job is preemptible, which means that no other job wanted the worker.
     pub makes_way: bool,
-    /// The limit that this grant filled, if any.
+    /// The pool's limit on workers held at once that this lease used up, if any.
     pub filled: Option<AppliedLimit>,
 }
 
@@ -158,7 +160,7 @@ impl Sharing {
         if counters.is_empty() { Counters::default() } else { counters.into() }
     }
 
-    /// Returns the maximum number of workers for a counter.
+    /// Returns the maximum number of workers that the jobs counted under this limit key may hold at once.
     pub(crate) fn worker_limit(&self, counter: &Counter) -> u64 {
         u64::from(self.limits[usize::from(counter.0)].workers)
     }
@@ -196,7 +198,7 @@ fn label_value(label: Option<&Arc<str>>, job_labels: &Labels) -> Arc<str> {
 }
 
 impl AppliedLimit {
-    /// Returns a selector for the jobs that share this job's count toward the limit.
+    /// Returns a selector for all jobs that are counted together with this job toward the limit.
     pub fn jobs(&self) -> Selector {
         let each = self.limit.each.iter().map(|label| {
             let values = [self.value.clone()].into();

@@ -27,14 +27,14 @@ pub(crate) type QueueKey = (WaitKey, u32);
 /// A waiter's position in the queue, as its rank and ID. Lower positions are served first.
 pub type Place = (u64, WaiterId);
 
-/// An acquire that is waiting for a worker.
+/// An acquire request that is waiting for a worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Waiter {
-    /// The waiter's ID.
+    /// The queued request's ID.
     pub id: WaiterId,
     /// The pool in which it waits.
     pub pool: PoolId,
-    /// The worker name and selector that the acquire asks for.
+    /// The worker name and selector that the acquire request asks for.
     pub key: WaitKey,
     /// The job that will use the worker.
     pub job: JobId,
@@ -46,11 +46,12 @@ pub struct Waiter {
     pub secret: SecretHash,
     /// The time to live that renewals of the lease will grant.
     pub ttl: Millis,
-    /// The waiter's rank in the queue. Lower ranks are served first, and ties go to the lower ID.
+    /// The request's sort key in the queue, computed from its arrival time and priority. Lower ranks are served first,
+    /// and ties go to the lower ID.
     pub rank: u64,
-    /// The time at which the acquire was queued.
+    /// The time at which the acquire request was queued.
     pub queued_at: LogTime,
-    /// The time at which the waiter expires unless it is granted a worker.
+    /// The time at which the queued request expires unless it is granted a worker.
     pub expires_at: LogTime,
     /// The acquire's request ID, if it has one.
     pub request: Option<RequestId>,
@@ -64,7 +65,7 @@ impl Waiter {
     }
 }
 
-/// Returns the rank of a waiter with this arrival time and priority.
+/// Returns the queue sort key of a request with this arrival time and priority. Lower ranks are served first.
 pub fn rank(queued_at: LogTime, priority: u32) -> u64 {
     let behind = u64::from(PRIORITY_MAX.saturating_sub(priority));
     queued_at.0.saturating_add(behind * PRIORITY_RISE_EVERY.0)

@@ -67,7 +67,8 @@ impl State {
         ensure(begin <= group.next_token, || "the cluster's first token is ahead of the token counter".into())
     }
 
-    /// Checks `single_holder`: each token identifies only one run, lease, session or waiter.
+    /// Checks the `single_holder` guarantee: each fencing token identifies only one cleaning run, lease, session or
+    /// queued request.
     fn check_tokens(&self) -> CheckResult {
         let mut seen = BTreeSet::new();
         for (id, worker) in self.workers.iter() {

@@ -1,4 +1,4 @@
-//! An index of deadlines, keyed by table slot, for worker states and recorded outcomes.
+//! An index of the deadlines of workers and of stored responses, keyed by the slot number of each row.
 //!
 //! Most deadlines are moved or removed long before they are due. A deadline that is more than a few seconds away is
 //! therefore only queued at first, and enters the sorted index once it has stayed unchanged for a few seconds.
@@ -14,11 +14,11 @@ use std::collections::{BTreeSet, VecDeque};
 use crate::limits;
 use crate::time::{LogTime, Millis};
 
-/// How long a deadline must stay unchanged before it is indexed. Deadlines due within twice this time are indexed
-/// immediately.
+/// How long a deadline must stay unchanged before it is added to the sorted index. Deadlines due within twice this time
+/// are added immediately.
 const INDEX_DELAY: Millis = Millis::secs(5);
-/// The most deadlines that one log entry may defer, which is enough for a full frame of acquires and returns. An entry
-/// that sets more, such as one that opens sessions, indexes the rest immediately.
+/// The most deadlines whose insertion into the sorted index one log entry may defer, which is enough for a full entry
+/// of acquires and returns. An entry that sets more, such as one that opens sessions, inserts the rest immediately.
 const MAX_DEFERRED_PER_ENTRY: usize = limits::FRAME_COMMANDS_MAX;
 
 /// A deadline that is waiting to enter the sorted index.
@@ -38,7 +38,7 @@ pub(crate) struct DeadlineIndex<K> {
     ordered: Vec<bool>,
     order: BTreeSet<(LogTime, K)>,
     deferred: VecDeque<DeferredDeadline>,
-    /// The number of deadlines that the current log entry has deferred.
+    /// The number of deadlines whose insertion into the sorted index the current log entry has deferred.
     deferred_in_entry: usize,
 }
 
@@ -105,8 +105,8 @@ impl<K: Ord> DeadlineIndex<K> {
         }
     }
 
-    /// Indexes the deferred deadlines that have stayed unchanged for long enough. Must be called at the start of each
-    /// log entry.
+    /// Adds the deferred deadlines that have stayed unchanged for long enough to the sorted index. Must be called at
+    /// the start of each log entry.
     pub(crate) fn index_deferred(&mut self, now: LogTime, name: impl Fn(u32) -> Option<K>) {
         self.deferred_in_entry = 0;
         while let Some(deferred) = self.deferred.pop_front_if(|deferred| deferred.since + INDEX_DELAY <= now) {

@@ -1,5 +1,6 @@
-//! Tracks cold rows: events, returns, runs, ended jobs and evidence. Their contents live only in durable storage. This
-//! module keeps their keys and hashes in memory for the digest and for retention.
+//! Tracks the history rows that are kept only in durable storage (cold rows): events, worker returns, cleaning runs,
+//! ended jobs and diagnostic evidence. This module keeps their keys and hashes in memory for the state digest and for
+//! retention.
 //!
 //! # Invariants
 //!
@@ -34,17 +35,17 @@ type Workers = Table<WorkerId, Worker>;
 /// there is no row.
 pub(crate) type HashBytes = [u8; 16];
 
-/// The token of a closed run and the hash of its row.
+/// The fencing token of a finished cleaning run and the hash of its row.
 pub(crate) type Run = (Token, HashBytes);
 
-/// The closed runs of a return. Most returns have one, which is stored inline.
+/// The finished cleaning runs of one worker return. Most returns have one, which is stored inline.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct ClosedRuns {
     first: Option<Run>,
     more: Vec<Run>,
 }
 
-/// The in-memory metadata of a return.
+/// The in-memory metadata of a return (the cleaning of a worker for reuse), whose contents are kept on disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Return {
     worker: WorkerId,
@@ -68,11 +69,11 @@ enum RetentionPriority {
 const RETENTION_PRIORITIES: [RetentionPriority; 3] =
     [RetentionPriority::Fine, RetentionPriority::JobFailed, RetentionPriority::Failed];
 
-/// The key that orders ended returns for trimming: retention priority, end time and return ID.
+/// The key that orders finished worker returns for trimming: retention priority, end time and return ID.
 type TrimKey = (RetentionPriority, LogTime, Token);
 
-/// The returns collected while loading a state. A run's key starts with its return's key, so runs and returns arrive in
-/// the same order.
+/// The worker returns collected while loading a state. A cleaning run's key starts with its return's key, so runs and
+/// returns arrive in the same order.
 #[derive(Debug, Clone, Default)]
 struct LoadedReturns {
     returns: Vec<(Token, Option<TrimKey>, Return)>,
@@ -82,24 +83,24 @@ struct LoadedReturns {
     jobs: BTreeMap<Token, (HashBytes, bool)>,
 }
 
-/// The in-memory keys and hashes of all cold rows.
+/// The in-memory keys and hashes of all history rows whose contents are kept only on disk.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ColdRows {
     events: BTreeMap<Revision, EventBatch>,
     events_count: u64,
-    /// The open returns that have a row, a job or closed runs.
+    /// The unfinished worker returns that already have a stored row, a job record or finished cleaning runs.
     open: BTreeMap<Token, Return>,
     ended: BTreeMap<TrimKey, Return>,
-    /// The number of ended returns with the priority [`RetentionPriority::JobFailed`].
+    /// The number of finished worker returns with the priority [`RetentionPriority::JobFailed`].
     failed_jobs: usize,
     evidence: BTreeMap<WorkerId, RowHash>,
-    /// The returns that began since the digest was last settled. Those still open at that point are hashed from their
-    /// workers' rows.
+    /// The worker returns that began since the state digest was last updated. Those still unfinished at the next update
+    /// are hashed from their workers' rows.
     begun: Vec<(WorkerId, Token)>,
-    /// The open returns that are in the digest but not yet written. They are written only if they are still open at the
-    /// next write.
+    /// The unfinished worker returns that are in the state digest but not yet in storage. They are written only if they
+    /// are still unfinished at the next write.
     unwritten: Vec<(WorkerId, Token)>,
-    /// The change in the digest since it was last settled.
+    /// The change in the state digest since it was last updated.
     digest_delta: u128,
     loading: LoadedReturns,
 }
@@ -115,20 +116,21 @@ impl ClosedRuns {
 }
 
 impl Return {
-    /// Creates the metadata of a return that has no row yet.
+    /// Creates the metadata of a worker return that has no row yet.
     fn new(worker: &WorkerId) -> Self {
         Self { worker: worker.clone(), hash: [0; 16], runs: ClosedRuns::default(), job: [0; 16], job_failed: false }
     }
 
-    /// Returns the trim key, with its priority raised if the preceding job failed.
+    /// Returns the key that orders this return for deletion, with its retention priority raised if the preceding job
+    /// failed.
     fn adjusted_trim_key(&self, (priority, at, id): TrimKey) -> TrimKey {
         (if self.job_failed { priority.max(RetentionPriority::JobFailed) } else { priority }, at, id)
     }
 }
 
 impl LoadedReturns {
-    /// Returns the runs of return `id`, searching forward from the return of the previous run. Returns `None` if there
-    /// is no such return.
+    /// Returns the cleaning runs of the worker return `id`, searching forward from the return that the last loaded run
+    /// belongs to. Returns `None` if there is no such return.
     fn runs_of(&mut self, id: Token) -> Option<&mut ClosedRuns> {
         let ahead = self.returns[self.at..].iter().position(|(other, ..)| *other == id);
         self.at = ahead.map_or(self.returns.len(), |ahead| self.at + ahead);
@@ -150,12 +152,12 @@ impl ColdRows {
         self.events.insert(revision, batch);
     }
 
-    /// Records that a return has begun.
+    /// Records that a worker's return (its cleaning for reuse) has begun.
     pub(crate) fn begin_return(&mut self, worker: &WorkerId, return_id: Token) {
         self.begun.push((worker.clone(), return_id));
     }
 
-    /// Writes the row of the job that precedes a return which has just begun.
+    /// Writes the history row of an ended job, under the ID of the worker return that follows it.
     pub(crate) fn put_job(&mut self, to: &mut Changes, return_id: Token, job: &EndedJob) {
         let hash = to.put_row(Tag::Job, |key| key.number(!return_id.0), job, 0);
         self.digest_delta = self.digest_delta.wrapping_add(hash);
@@ -164,7 +166,7 @@ impl ColdRows {
         self.open.insert(return_id, Return { job: hash, job_failed, ..Return::new(&job.worker) });
     }
 
-    /// Writes the row of an ended return, whose final run is `last`.
+    /// Writes the history row of a finished worker return, whose final cleaning run is `last`.
     pub(crate) fn end_return(&mut self, to: &mut Changes, row: &ReturnRow, last: Run) {
         let mut metadata = self.open.remove(&row.return_id).unwrap_or_else(|| Return::new(&row.worker));
         let before = u128::from_le_bytes(metadata.hash);
@@ -177,8 +179,8 @@ impl ColdRows {
         self.ended.insert(place, metadata);
     }
 
-    /// Writes a closed run and its report, in the form that [`row::append_run`] takes. The caller must pass the result
-    /// to [`ColdRows::end_return`] or [`ColdRows::add_closed_run`].
+    /// Writes the history row of a finished cleaning run and the agent's report, in the form that [`row::append_run`]
+    /// takes. The caller must pass the result to [`ColdRows::end_return`] or [`ColdRows::add_closed_run`].
     pub(crate) fn put_run(
         &mut self,
         to: &mut Changes,
@@ -196,12 +198,12 @@ impl ColdRows {
         (row.run, hash.to_le_bytes())
     }
 
-    /// Adds a closed run to a return that is still open.
+    /// Adds a finished cleaning run to a worker return that continues with another run.
     pub(crate) fn add_closed_run(&mut self, worker: &WorkerId, return_id: Token, run: Run) {
         self.open.entry(return_id).or_insert_with(|| Return::new(worker)).runs.push(run);
     }
 
-    /// Writes the evidence for a worker's Maintenance, or deletes it if `evidence` is `None`.
+    /// Writes the diagnostic text that explains why a worker is in Maintenance, or deletes it if `evidence` is `None`.
     pub(crate) fn put_evidence(&mut self, to: &mut Changes, worker: &WorkerId, evidence: Option<&Evidence>) {
         let before = self.evidence.remove(worker).unwrap_or(0);
         if let Some(evidence) = evidence {
@@ -214,8 +216,8 @@ impl ColdRows {
         }
     }
 
-    /// Loads a row from durable storage, sharing worker names with `workers`. Returns `None` if the key does not belong
-    /// to a cold table.
+    /// Loads a history row from durable storage, sharing worker names with `workers`. Returns `None` if the key does
+    /// not belong to a history table.
     pub(crate) fn load(&mut self, key: &[u8], value: &[u8], workers: &Workers) -> Option<Result<(), RowError>> {
         let tables = [Tag::Event, Tag::Return, Tag::Run, Tag::Evidence, Tag::Job];
         let table = tables.into_iter().find(|table| key.first() == Some(&(*table as u8)))?;
@@ -283,7 +285,7 @@ impl ColdRows {
         old.max(over as usize)
     }
 
-    /// Returns `true` if the events exceed their maximum age or count by more than the slack, so that a trim is worth a
+    /// Returns `true` if the stored events exceed their maximum age or count by enough that deleting some is worth a
     /// log entry.
     pub(crate) fn events_trim_due(&self, now: LogTime) -> bool {
         let oldest = self.events.values().next();
@@ -311,7 +313,7 @@ impl ColdRows {
         last.map(|last| (events, last))
     }
 
-    /// Returns the ended returns of one retention priority, oldest first.
+    /// Returns the finished worker returns of one retention priority, oldest first.
     fn ended_returns(&self, priority: RetentionPriority) -> impl Iterator<Item = TrimKey> {
         let from = self.ended.range((priority, LogTime(0), Token(0))..);
         from.map(|(entry, _)| *entry).take_while(move |entry| entry.0 == priority)
@@ -322,7 +324,8 @@ impl ColdRows {
         RETENTION_PRIORITIES.map(|priority| self.ended_returns(priority).next())
     }
 
-    /// Picks the next return to trim from `oldest`, if any is older than `age` or there are more than `limit` returns.
+    /// Picks the next worker return to delete from `oldest`, if any is older than `age` or more than `limit` returns
+    /// are stored.
     fn next_return_to_trim(
         &self,
         oldest: [Option<TrimKey>; 3],
@@ -336,8 +339,8 @@ impl ColdRows {
         old.or(surplus.or(fine).or(job_failed).or(failed).filter(|_| self.ended.len() > limit))
     }
 
-    /// Returns `true` if the returns exceed their maximum age or count by more than the slack, so that a trim is worth
-    /// a log entry.
+    /// Returns `true` if the stored worker returns exceed their maximum age or count by enough that deleting some is
+    /// worth a log entry.
     pub(crate) fn returns_trim_due(&self, now: LogTime) -> bool {
         let limit = limits::RETURNS_MAX + limits::RETURNS_SLACK;
         self.next_return_to_trim(
@@ -349,7 +352,7 @@ impl ColdRows {
         .is_some()
     }
 
-    /// Estimates the number of rows of ended returns that may be trimmed. Counting stops at about `limit`.
+    /// Estimates the number of rows of finished worker returns that may be trimmed. Counting stops at about `limit`.
     pub(crate) fn returns_to_trim(&self, now: LogTime, limit: usize) -> usize {
         let old =
             |priority| self.ended_returns(priority).take_while(|entry| now.since(entry.1) > limits::RETURNS_AGE_MAX);
@@ -360,8 +363,8 @@ impl ColdRows {
         least * 2
     }
 
-    /// Trims the ended returns that exceed their retention, along with their runs and jobs. Returns the number of
-    /// return and run rows removed.
+    /// Trims the finished worker returns that exceed their retention, along with their runs and jobs. Returns the
+    /// number of return and run rows removed.
     pub(crate) fn trim_returns(&mut self, to: &mut Changes, now: LogTime) -> u32 {
         let mut rows = 0;
         let mut oldest = self.oldest_ended_returns();
@@ -387,18 +390,18 @@ impl ColdRows {
         rows
     }
 
-    /// Returns `true` if evidence is stored for the worker.
+    /// Returns `true` if diagnostic text is stored that explains the worker's Maintenance.
     pub(crate) fn has_evidence(&self, worker: &WorkerId) -> bool {
         self.evidence.contains_key(worker)
     }
 
-    /// Returns `true` if the return has begun and not ended. This is linear in the returns begun since the digest was
-    /// settled, and is meant for `check`.
+    /// Returns `true` if the worker return has begun and not ended. This takes time linear in the returns begun since
+    /// the state digest was last updated, and is meant for invariant checks.
     pub(crate) fn is_open_return(&self, return_id: Token) -> bool {
         self.open.contains_key(&return_id) || self.begun.iter().any(|(_, id)| *id == return_id)
     }
 
-    /// Returns the number of open returns.
+    /// Returns the number of unfinished worker returns.
     pub(crate) fn open_returns(&self, workers: &Workers) -> usize {
         let begun = self.begun.iter().filter(|(worker, id)| open_cleaning(workers, worker, *id).is_some());
         self.open.len() + begun.filter(|(_, id)| !self.open.contains_key(id)).count()
@@ -409,15 +412,15 @@ impl ColdRows {
         self.begun.len() + self.unwritten.len()
     }
 
-    /// Returns the amount by which [`ColdRows::hash_changed_rows`] would change the digest.
+    /// Returns the amount by which [`ColdRows::hash_changed_rows`] would change the state digest.
     pub(crate) fn pending_digest_delta(&self, workers: &Workers) -> u128 {
         let mut buffer = Vec::new();
         let rows = self.begun.iter().filter_map(|(worker, id)| open_return_row(worker, *id, workers));
         rows.map(|row| hash_open_return(&row, &mut buffer)).fold(self.digest_delta, u128::wrapping_add)
     }
 
-    /// Hashes the newly opened returns, and returns the change in the digest since the last call. `buffer` is scratch
-    /// space for the encoding.
+    /// Hashes the worker returns that have newly begun, and returns the change in the state digest since the last call.
+    /// `buffer` is scratch space for the encoding.
     pub(crate) fn hash_changed_rows(&mut self, workers: &Workers, buffer: &mut Vec<u8>) -> u128 {
         for (worker, id) in self.begun.drain(..) {
             let Some(row) = open_return_row(&worker, id, workers) else { continue };
@@ -429,7 +432,8 @@ impl ColdRows {
         std::mem::take(&mut self.digest_delta)
     }
 
-    /// Writes the returns that began since the last call and are still open. The digest must have been settled first.
+    /// Writes the worker returns that began since the last call and are still unfinished. The state digest must have
+    /// been updated first.
     pub(crate) fn write(&mut self, to: &mut Changes, workers: &Workers) {
         for (worker, id) in self.unwritten.drain(..) {
             if let Some(row) = open_return_row(&worker, id, workers) {
@@ -438,7 +442,7 @@ impl ColdRows {
         }
     }
 
-    /// Returns the sum of the hashes of all cold rows, including those not yet added to the digest.
+    /// Returns the sum of the hashes of all history rows, including those not yet added to the state digest.
     pub(crate) fn sum_row_hashes(&self, workers: &Workers) -> u128 {
         let events = self.events.values().map(|batch| batch.hash).chain(self.evidence.values().copied());
         let hashes = |metadata: &Return| {
@@ -451,23 +455,23 @@ impl ColdRows {
     }
 }
 
-/// Returns the open run of a return, or `None` if the return has ended.
+/// Returns the current cleaning run of the worker return `id`, or `None` if that return has ended.
 fn open_cleaning<'a>(workers: &'a Workers, worker: &WorkerId, id: Token) -> Option<&'a Cleaning> {
     workers.get(worker)?.cleaning().filter(|cleaning| cleaning.return_id == id)
 }
 
-/// Builds the row of an open return, or returns `None` if it has ended. The row does not change while the return is
-/// open.
+/// Builds the row of an unfinished worker return, or returns `None` if it has ended. The row does not change until
+/// then.
 fn open_return_row(worker: &WorkerId, id: Token, workers: &Workers) -> Option<ReturnRow> {
     Some(ReturnRow::from_cleaning(worker, open_cleaning(workers, worker, id)?, None))
 }
 
-/// Returns the hash of an open return's row. `buffer` is scratch space for the encoding.
+/// Returns the hash of an unfinished worker return's row. `buffer` is scratch space for the encoding.
 fn hash_open_return(row: &ReturnRow, buffer: &mut Vec<u8>) -> RowHash {
     hash_of(buffer, Tag::Return, |key| key.worker(&row.worker).number(row.return_id.0), row)
 }
 
-/// Returns the trim key of a return, or `None` if it is still open.
+/// Returns the key that orders a worker return for deletion, or `None` if the return is unfinished.
 fn trim_key(row: &ReturnRow) -> Option<TrimKey> {
     row.end.as_ref().map(|end| (retention_priority(&end.result), end.ended.at, row.return_id))
 }

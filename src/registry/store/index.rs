@@ -25,9 +25,10 @@ use crate::time::LogTime;
 /// A deadline that does not belong to a worker.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Timer {
-    /// The expiry of a waiter.
+    /// The expiry of a queued request.
     Waiter(WaiterId),
-    /// The next idle check of a pool that has room for another.
+    /// The time at which a pool next rechecks an idle worker. It is set only while the pool may start another such
+    /// check.
     Idle(PoolId),
 }
 
@@ -37,14 +38,14 @@ pub(crate) struct Index {
     pub(crate) timers: BTreeSet<(LogTime, Timer)>,
     /// The Ready workers that are not cordoned.
     pub(crate) admissions: BTreeSet<WorkerId>,
-    /// The pools with pending grants.
+    /// The pools with queued requests that an earlier log entry left unserved because it reached its limit on grants.
     pub(crate) pending_grants: BTreeSet<PoolId>,
     /// The pools that are deleted but not yet empty.
     pub(crate) closed: BTreeSet<PoolId>,
     pub(crate) sessions: BTreeMap<SessionId, AgentId>,
     pub(crate) agent_workers: BTreeMap<AgentId, BTreeSet<WorkerId>>,
     pub(crate) pools: BTreeMap<PoolId, PoolIndex>,
-    /// The sharing indexes of the pools that have `share_by`, `make_way` or limits.
+    /// The fair-sharing indexes of the pools that set `share_by`, `make_way` or `limits`.
     pub(crate) shares: BTreeMap<PoolId, ShareIndex>,
     pub(crate) client_ends: BTreeSet<(LogTime, ClientId)>,
     /// The accounts that expire, ordered by expiry time.
@@ -64,9 +65,9 @@ pub(crate) struct PoolIndex {
     pub(crate) classes: BTreeMap<u32, ClassIndex>,
     pub(crate) wait_queues: BTreeMap<QueueKey, WaitQueue>,
     pub(crate) waiting: u64,
-    /// The number of job keys that have strikes.
+    /// The number of job keys that have dirty workers counted against them.
     pub(crate) job_keys: u64,
-    /// The number of open runs that use each settings generation.
+    /// The number of cleaning runs in progress that use each version of the pool's settings.
     pub(crate) frozen: BTreeMap<u64, u64>,
     /// The free workers, ordered by the time of their idle check.
     pub(crate) idle: BTreeSet<(LogTime, WorkerId)>,
@@ -76,16 +77,17 @@ pub(crate) struct PoolIndex {
     pub(crate) strikes: BTreeMap<Culprit, BTreeMap<u64, u64>>,
     /// The connected workers that are in Maintenance only because of one probe, by probe name.
     pub(crate) failed_probes: BTreeMap<Arc<str>, BTreeSet<WorkerId>>,
-    /// The number of rows in `State::failed_checks`, by cause.
+    /// The number of workers that failed their last check, by cause.
     pub(crate) failing: BTreeMap<MaintenanceReason, u64>,
-    /// The workers grouped by their [`Worker::delayed_retry_cause`].
+    /// The workers in Maintenance whose next retry is distant or needs an operator, grouped by cause. See
+    /// [`Worker::delayed_retry_cause`].
     pub(crate) delayed_retries: BTreeMap<MaintenanceReason, BTreeSet<WorkerId>>,
     /// The number of quarantined workers that are not Retired.
     pub(crate) quarantined: u64,
     /// The workers that will not return to service on their own, by cause and start time.
     pub(crate) absent: BTreeMap<Absence, BTreeSet<(LogTime, Arc<str>)>>,
     pub(crate) warm: WarmIndex,
-    /// The time of the pool's entry in `Index::timers`, if it has one.
+    /// The time of the pool's next idle check as recorded in `Index::timers`, if it has one.
     idle_timer: Option<LogTime>,
 }
 
@@ -98,14 +100,14 @@ pub(crate) struct ClassIndex {
     pub(crate) counts: [u64; 7],
     /// The Available workers, in the order in which they are chosen.
     pub(crate) free: BTreeSet<(Offer, Arc<str>)>,
-    /// The wait queues that this class matches, excluding those for a named worker.
+    /// The wait queues whose selector matches this class's labels, excluding those for a named worker.
     pub(crate) wait_keys: BTreeSet<QueueKey>,
 }
 
 /// A queue of waiters that have the same selector, worker name and worker count.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct WaitQueue {
-    /// The classes that match the queue's selector.
+    /// The label classes that match the queue's selector.
     pub(crate) classes: BTreeSet<u32>,
     pub(crate) waiters: BTreeSet<Place>,
 }
@@ -120,11 +122,11 @@ pub(crate) struct IndexKeys {
     idle: Option<LogTime>,
     idle_checking: bool,
     frozen: Option<u64>,
-    /// The keys of a failed or absent worker, or `None` for most workers.
+    /// The additional index keys of a worker that has failures or is out of service, or `None` for most workers.
     rare: Option<Box<RareKeys>>,
 }
 
-/// The index keys that only failed or absent workers have.
+/// The index keys that a worker has only if it has failures or is out of service.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 struct RareKeys {
     /// The probes and steps that sent the worker to Maintenance. Empty for a Retired worker.
@@ -197,7 +199,7 @@ impl RareKeys {
     }
 }
 
-/// Returns the time at which the worker's next step is due, if it has a deadline.
+/// Returns the time at which the worker's current state times out, if it has a deadline.
 pub(crate) fn deadline(worker: &Worker) -> Option<LogTime> {
     match &worker.state {
         WorkerState::Cleaning(cleaning) => Some(cleaning.deadline),
@@ -213,8 +215,8 @@ pub(crate) fn deadline(worker: &Worker) -> Option<LogTime> {
 }
 
 impl Index {
-    /// Updates the indexes for a change in a worker's keys. `None` means that the worker does not exist before or after
-    /// the change.
+    /// Updates the indexes after a worker's indexed fields have changed. `None` means that the worker does not exist
+    /// before or after the change.
     pub(crate) fn move_worker(&mut self, id: &WorkerId, before: Option<&IndexKeys>, after: Option<&IndexKeys>) {
         let admission = |keys: Option<&IndexKeys>| keys.is_some_and(|keys| keys.admission);
         match (admission(before), admission(after)) {
@@ -471,8 +473,8 @@ impl PoolIndex {
         self.counts.iter().sum::<u64>() - self.counts[StateKind::Retired as usize]
     }
 
-    /// Returns the number of workers that `culprit` sent to Maintenance since the start of the slot that contains
-    /// `from`.
+    /// Returns the number of workers that the probe or cleaning step `culprit` sent to Maintenance since the start of
+    /// the counting interval that contains `from`.
     pub(crate) fn strikes_since(&self, culprit: &Culprit, from: LogTime) -> u64 {
         self.strikes.get(culprit).map_or(0, |slots| slots.range(time_slot(from)..).map(|(_, workers)| workers).sum())
     }

@@ -65,8 +65,8 @@ impl StateLoader {
         Ok(state)
     }
 
-    /// Loads a row of an in-memory table and returns its contribution to the digest. Returns `None` if the table is
-    /// unknown.
+    /// Loads a row of an in-memory table and returns its contribution to the state digest. Returns `None` if the table
+    /// is unknown.
     fn load_hot_row(&mut self, tag: u8, key: &[u8], value: &[u8]) -> Option<Result<u128, RowError>> {
         let state = &mut self.state;
         let row = (key, value);

@@ -1,4 +1,5 @@
-//! The table of recorded request outcomes, looked up by client and sequence number or by request name.
+//! The table of responses that are stored to answer retried requests, looked up by client and sequence number or by
+//! request name.
 //!
 //! ```text
 //!   client ──> numbers ──┐
@@ -25,17 +26,18 @@ use crate::store::slots::Slots;
 use crate::store::table::RowHash;
 use crate::time::LogTime;
 
-/// The sequence numbers of one client's recorded requests in ascending order, each with the slot of its outcome.
+/// The sequence numbers of one client's recorded requests in ascending order, each with the slot of its stored
+/// response.
 type SequenceSlots = VecDeque<(u64, u32)>;
 
-/// The recorded outcomes of requests. A client is identified by the slot of its row, which is stable while it has
-/// outcomes.
+/// The responses stored to answer retried requests. A client is identified by the slot number of its row, which is
+/// stable while it has stored responses.
 #[derive(Debug, Clone)]
 pub(crate) struct Outcomes {
     rows: Slots<RequestId, OutcomeRow>,
     numbers: Vec<SequenceSlots>,
     named: BTreeMap<Arc<str>, u32>,
-    /// The expiry times of the outcomes that have one.
+    /// The expiry times of the stored responses that have one.
     ends: DeadlineIndex<RequestId>,
 }
 
@@ -59,7 +61,7 @@ impl Outcomes {
         self.rows.len()
     }
 
-    /// Returns all outcomes. Their order differs between replicas, so no decision may depend on it.
+    /// Returns all stored responses. Their order differs between replicas, so no decision may depend on it.
     pub(crate) fn iter_unordered(&self) -> impl Iterator<Item = (&RequestId, &OutcomeRow)> {
         self.rows.iter().map(|(_, slot)| (&slot.key, &slot.value))
     }
@@ -84,7 +86,7 @@ impl Outcomes {
         numbers.into_iter().flatten().map(|(seq, _)| *seq)
     }
 
-    /// Adds the outcome of a request that has no record yet.
+    /// Stores the response to a request that has none stored yet.
     pub(crate) fn add(&mut self, client: Option<u32>, id: RequestId, row: OutcomeRow, now: LogTime) {
         let end = row.lives_until;
         let at = self.rows.add(id.clone(), row);
@@ -92,7 +94,7 @@ impl Outcomes {
         self.index_outcome(client, &id, at);
     }
 
-    /// Indexes the outcome in slot `at` under its request ID.
+    /// Indexes the stored response in slot `at` under its request ID.
     fn index_outcome(&mut self, client: Option<u32>, id: &RequestId, at: u32) {
         match id {
             RequestId::Numbered { seq, .. } => {
@@ -108,7 +110,8 @@ impl Outcomes {
         }
     }
 
-    /// Applies `change` to a request's outcome. Returns its old and new expiry times, or `None` if it has no record.
+    /// Applies `change` to a request's stored response. Returns its old and new expiry times, or `None` if it has no
+    /// record.
     pub(crate) fn change(
         &mut self,
         client: Option<u32>,
@@ -125,7 +128,7 @@ impl Outcomes {
         Some((before, after))
     }
 
-    /// Removes a request's outcome. Returns `false` if it had none.
+    /// Removes a request's stored response. Returns `false` if it had none.
     pub(crate) fn remove(&mut self, client: Option<u32>, id: &RequestId) -> bool {
         let numbers = client.and_then(|client| self.numbers.get_mut(client as usize));
         let at = match id {
@@ -138,7 +141,7 @@ impl Outcomes {
         at.inspect(|at| self.remove_slot(*at)).is_some()
     }
 
-    /// Removes the outcomes of a client's requests below `seq`, and returns their number.
+    /// Removes the stored responses of a client's requests below `seq`, and returns their number.
     pub(crate) fn remove_below(&mut self, client: u32, seq: u64) -> u64 {
         let mut removed = 0;
         while let Some(numbers) = self.numbers.get_mut(client as usize)
@@ -157,7 +160,7 @@ impl Outcomes {
         self.rows.remove(at);
     }
 
-    /// Frees a removed client's list, so that its slot can be reused.
+    /// Frees the list of a removed client's sequence numbers, so that its slot can be reused.
     pub(crate) fn forget_client(&mut self, client: u32) {
         if let Some(numbers) = self.numbers.get_mut(client as usize) {
             assert!(numbers.is_empty(), "a client is forgotten after its requests");
@@ -165,7 +168,7 @@ impl Outcomes {
         }
     }
 
-    /// Indexes the deferred expiry times. See [`DeadlineIndex::index_deferred`].
+    /// Adds the expiry times whose insertion was deferred to the sorted index. See [`DeadlineIndex::index_deferred`].
     pub(crate) fn index_deferred(&mut self, now: LogTime) {
         self.ends.index_deferred(now, |at| self.rows.get(at).map(|slot| slot.key.clone()));
     }
@@ -175,13 +178,13 @@ impl Outcomes {
         self.ends.sorted_deadlines()
     }
 
-    /// Loads a stored outcome with the given hash, and returns its contribution to the digest. It can be looked up only
-    /// after [`Outcomes::finish_loading`].
+    /// Loads a stored response with the given hash, and returns its contribution to the state digest. It can be looked
+    /// up only after [`Outcomes::finish_loading`].
     pub(crate) fn load(&mut self, id: RequestId, row: OutcomeRow, hash: RowHash) -> u128 {
         self.rows.load(None, id, row, hash).1
     }
 
-    /// Indexes the loaded outcomes. `client` returns the slot of a request's client.
+    /// Indexes the loaded stored responses. `client` returns the slot of a request's client.
     pub(crate) fn finish_loading(&mut self, client: impl Fn(&RequestId) -> Option<u32>) -> Result<(), String> {
         let mut all: Vec<_> = self.rows.iter().map(|(at, slot)| (slot.key.clone(), at)).collect();
         // Sort first, so that each outcome is appended to the end of its client's list.
@@ -199,8 +202,8 @@ impl Outcomes {
         Ok(())
     }
 
-    /// Checks that every outcome can be looked up and has its expiry indexed. Takes time linear in the number of
-    /// outcomes.
+    /// Checks that every stored response can be looked up and has its expiry indexed. Takes time linear in the number
+    /// of stored responses.
     pub(crate) fn check(&self, client: impl Fn(&RequestId) -> Option<u32>, now: LogTime) -> Result<(), String> {
         for (at, slot) in self.rows.iter() {
             let id = &slot.key;
@@ -215,7 +218,7 @@ impl Outcomes {
         self.ends.check(now, |at| self.rows.get(at).map(|slot| slot.key.clone()))
     }
 
-    /// Hashes the changed rows and returns the change in the digest. See [`Slots::hash_changed_rows`].
+    /// Hashes the changed rows and returns the change in the state digest. See [`Slots::hash_changed_rows`].
     pub(crate) fn hash_changed_rows(&mut self, buffer: &mut Vec<u8>) -> u128 {
         self.rows.hash_changed_rows(buffer)
     }
@@ -230,7 +233,7 @@ impl Outcomes {
         self.rows.changes_count()
     }
 
-    /// Returns the pending change in the digest. See [`Slots::pending_digest_delta`].
+    /// Returns the pending change in the state digest. See [`Slots::pending_digest_delta`].
     pub(crate) fn pending_digest_delta(&self) -> u128 {
         self.rows.pending_digest_delta()
     }

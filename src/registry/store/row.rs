@@ -37,15 +37,15 @@ pub const FORMAT: u8 = 1;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Table {
-    /// The last applied revision. This is the only table that the digest does not cover.
+    /// The last applied revision. This is the only table that the state digest does not cover.
     Applied = 1,
     /// The cluster-wide row with log time, term, counters and feature level.
     Group = 2,
     /// Pools, by name.
     Pool = 3,
-    /// Earlier pool settings that open runs still use, by pool and generation.
+    /// Earlier versions of pool settings that cleaning runs in progress still use, by pool and version number.
     Plan = 4,
-    /// The labels of each class, by pool and class number.
+    /// The labels of each label class, by pool and class number.
     Class = 5,
     /// Agents and their sessions, by agent ID.
     Agent = 6,
@@ -53,31 +53,32 @@ pub enum Table {
     Worker = 7,
     /// Waiting acquires, by waiter ID.
     Waiter = 8,
-    /// The recorded outcomes of requests, by request ID.
+    /// The stored responses of requests, by request ID.
     Outcome = 9,
     /// The deduplication state of clients, by client ID.
     Client = 10,
-    /// Digest marks and their reports, by revision.
+    /// The state digests that replicas reported for comparison, by revision.
     Mark = 11,
     /// Statistics, by pool.
     Statistics = 12,
-    /// Job keys with strikes, by pool and key.
+    /// The job keys that have dirty workers counted against them, by pool and key.
     JobKey = 13,
-    /// The token and revision at which a restored cluster begins.
+    /// The fencing token and revision at which a cluster restored from a backup begins.
     Lineage = 14,
     /// Accounts, by name.
     Account = 15,
-    /// The number of workers that a waiter wants, stored only if it is more than one.
+    /// The number of workers that a queued request wants, stored only if it is more than one.
     Count = 16,
     /// The caches that each worker recently had, in pools that choose workers by cache.
     Warm = 17,
     /// The team of each account that has one.
     Team = 18,
-    /// The most recent visits to each worker's jobs.
+    /// The most recent visits (temporary access without the lease) to each worker's jobs.
     Visit = 19,
-    /// The effective arrival time of a team's line in a shared pool, by the line's first waiter.
+    /// The effective arrival time of a team's queued requests in a pool with fair sharing, keyed by the first of those
+    /// requests.
     Since = 20,
-    /// The waiter for which each worker's job is being preempted.
+    /// The queued request for which each worker's job is being preempted.
     Asked = 21,
     /// The accumulated usage of each team, by pool and team.
     Usage = 22,
@@ -87,42 +88,43 @@ pub enum Table {
     PoolChecks = 24,
     /// The recent successes and failures of a pool's jobs.
     JobResults = 25,
-    /// The events of each log entry, by revision. This table is cold.
+    /// The events of each log entry, by revision. This table is kept only on disk.
     Event = 32,
-    /// Returns, by worker and return ID. This table is cold.
+    /// The history of worker returns, by worker and return ID. This table is kept only on disk.
     Return = 33,
-    /// Cleaning runs and their receipts, by worker, return ID and run. This table is cold.
+    /// Cleaning runs and their receipts, by worker, return ID and run. This table is kept only on disk.
     Run = 34,
-    /// The evidence for each worker's Maintenance. This table is cold.
+    /// The diagnostic text that explains why each worker is in Maintenance. This table is kept only on disk.
     Evidence = 35,
-    /// Ended jobs by return ID, newest first. This table is cold.
+    /// Ended jobs by return ID, newest first. This table is kept only on disk.
     Job = 36,
 }
 
-/// The stored record of a return. It is written when the return ends, and also earlier if changes are persisted while
-/// it is open.
+/// The stored record of a return, which is the cleaning of a worker for reuse. It is written when the return ends, and
+/// also earlier if changes are persisted while it is in progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReturnRow {
     /// The worker being cleaned.
     pub worker: WorkerId,
-    /// The ID of the return, which is the token of its first run.
+    /// The ID of the return (the cleaning of the worker for reuse), which equals the fencing token of its first
+    /// cleaning run.
     pub return_id: Token,
     /// The reason why the worker is cleaned.
     pub cause: Cause,
-    /// The epoch of the lease that preceded the return, if any.
+    /// The epoch (fencing token) of the lease that preceded this cleaning of the worker, if any.
     pub epoch: Option<Token>,
     /// The job of the preceding lease, if any.
     pub job: Option<JobId>,
     /// The outcome that the holder of the preceding lease reported, if any.
     pub outcome: Option<JobOutcome>,
-    /// The moment at which the return began.
+    /// The moment at which the worker's return began.
     pub began: Moment,
-    /// The end of the return, or `None` while it is open.
+    /// The result and end time of the worker's return, or `None` while it is in progress.
     pub end: Option<ReturnEnd>,
 }
 
 impl ReturnRow {
-    /// Builds the row of the return that `cleaning` belongs to.
+    /// Builds the history row of the worker return that the cleaning run `cleaning` belongs to.
     pub(crate) fn from_cleaning(worker: &WorkerId, cleaning: &Cleaning, end: Option<ReturnEnd>) -> Self {
         Self {
             worker: worker.clone(),
@@ -137,37 +139,37 @@ impl ReturnRow {
     }
 }
 
-/// The result and end time of a return.
+/// The result and end time of a worker return.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReturnEnd {
     /// The result of the return.
     pub result: ReturnResult,
     /// The number of cleaning attempts used.
     pub attempts: u32,
-    /// The moment at which the return ended.
+    /// The moment at which the worker's return ended.
     pub ended: Moment,
 }
 
 /// The stored record of a cleaning run, written when the run is closed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunRow {
-    /// The token of the run.
+    /// The fencing token of the cleaning run.
     pub run: Token,
-    /// The run's attempt number, starting at 1.
+    /// The cleaning run's attempt number, starting at 1.
     pub attempt: u32,
-    /// The agent that the run was assigned to.
+    /// The agent that the cleaning run was assigned to.
     pub agent: AgentId,
-    /// The agent's live session when the run was closed, if any.
+    /// The agent's live session when the cleaning run was closed, if any.
     pub session: Option<SessionId>,
-    /// The generation of the plan that the run used.
+    /// The version of the pool settings whose cleaning plan the run used.
     pub generation: u64,
-    /// The moment at which the run was assigned.
+    /// The moment at which the cleaning run was assigned.
     pub assigned: Moment,
     /// The moment at which the agent reported the run as queued.
     pub queued: Option<Moment>,
     /// The moment at which the agent reported the run as started.
     pub started: Option<Moment>,
-    /// The moment at which the run was closed.
+    /// The moment at which the cleaning run was closed.
     pub closed: Moment,
     /// The verdict on the run.
     pub verdict: Verdict,
@@ -178,7 +180,7 @@ pub struct RunRow {
 /// The stored form of an agent's cleaning report.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
-    /// The receipt, with its evidence truncated to the size limit.
+    /// The cleaning receipt, with its evidence truncated to the size limit.
     pub receipt: Receipt,
     /// The digest of the untruncated receipt as it appears in the log.
     pub digest: ReceiptDigest,
@@ -215,32 +217,33 @@ pub fn worker_prefix(pool: &PoolId) -> Vec<u8> {
     key(Table::Worker, |key| key.text(pool.as_str()))
 }
 
-/// Returns the key of a return's row.
+/// Returns the key of a worker return's row.
 pub fn return_key(worker: &WorkerId, return_id: Token) -> Vec<u8> {
     key(Table::Return, |key| key.worker(worker).number(return_id.0))
 }
 
-/// Returns the key prefix of all returns of a pool.
+/// Returns the key prefix of all worker returns of a pool.
 pub fn return_prefix(pool: &PoolId) -> Vec<u8> {
     key(Table::Return, |key| key.text(pool.as_str()))
 }
 
-/// Returns the key of a run's row.
+/// Returns the key of a cleaning run's row.
 pub fn run_key(worker: &WorkerId, return_id: Token, run: Token) -> Vec<u8> {
     key(Table::Run, |key| key.worker(worker).number(return_id.0).number(run.0))
 }
 
-/// Returns the key prefix of all runs of a return.
+/// Returns the key prefix of all runs of a worker return.
 pub fn run_prefix(worker: &WorkerId, return_id: Token) -> Vec<u8> {
     key(Table::Run, |key| key.worker(worker).number(return_id.0))
 }
 
-/// Returns the key of the evidence for a worker's Maintenance.
+/// Returns the storage key of the diagnostic text that explains why a worker is in Maintenance.
 pub fn evidence_key(worker: &WorkerId) -> Vec<u8> {
     key(Table::Evidence, |key| key.worker(worker))
 }
 
-/// Returns the key of the ended job that preceded a return. The token is inverted so that the newest job sorts first.
+/// Returns the storage key of the ended job that preceded a worker return. The return ID is inverted so that the newest
+/// job sorts first.
 pub fn ended_job_key(return_id: Token) -> Vec<u8> {
     key(Table::Job, |key| key.number(!return_id.0))
 }
@@ -299,13 +302,13 @@ pub(crate) fn count_events(value: &[u8]) -> Result<(u32, LogTime), RowError> {
     postcard::take_from_bytes(body).map(|(head, _)| head).map_err(|error| RowError(error.to_string()))
 }
 
-/// Decodes the value of a return's row.
+/// Decodes the value of a worker return's row.
 pub fn decode_return(value: &[u8]) -> Result<ReturnRow, RowError> {
     decode(value)
 }
 
-/// Appends the encoding of a run's row. The report is passed separately from `row`, as the encoded receipt without its
-/// version byte and the receipt's digest.
+/// Appends the encoding of a cleaning run's row. The report is passed separately from `row`, as the encoded receipt
+/// without its version byte and the receipt's digest.
 pub(crate) fn append_run(row: &RunRow, report: Option<(&[u8], ReceiptDigest)>, bytes: &mut Vec<u8>) {
     append(row, bytes);
     if let Some((receipt, digest)) = report {
@@ -317,7 +320,7 @@ pub(crate) fn append_run(row: &RunRow, report: Option<(&[u8], ReceiptDigest)>, b
     }
 }
 
-/// Decodes the value of a run's row.
+/// Decodes the value of a cleaning run's row.
 pub fn decode_run(value: &[u8]) -> Result<RunRow, RowError> {
     decode(value)
 }
@@ -353,24 +356,24 @@ pub fn job_key_prefix(pool: &PoolId) -> Vec<u8> {
     key(Table::JobKey, |key| key.text(pool.as_str()))
 }
 
-/// Decodes the value of a waiter's row.
+/// Decodes the value of a queued request's row.
 pub fn decode_waiter(value: &[u8]) -> Result<Waiter, RowError> {
     decode(value)
 }
 
-/// Decodes a row of the `Count` table into the waiter and the number of workers that it wants.
+/// Decodes a row of the `Count` table into the queued request and the number of workers that it wants.
 pub fn decode_count(key: &[u8], value: &[u8]) -> Result<(WaiterId, u32), RowError> {
     let waiter = key.strip_prefix(&[Table::Count as u8]).and_then(|number| number.try_into().ok());
     let waiter = waiter.ok_or_else(|| RowError("key has no waiter".into()))?;
     Ok((WaiterId(u64::from_be_bytes(waiter)), decode(value)?))
 }
 
-/// Decodes the labels from the value of a class's row.
+/// Decodes the labels from the value of a label class's row.
 pub fn decode_class(value: &[u8]) -> Result<Arc<crate::scheduling::selector::Labels>, RowError> {
     decode(value)
 }
 
-/// Returns the key of a class's row.
+/// Returns the key of a label class's row.
 pub fn class_key(pool: &PoolId, class: u32) -> Vec<u8> {
     key(Table::Class, |key| key.text(pool.as_str()).ordinal(class))
 }

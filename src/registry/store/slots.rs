@@ -1,5 +1,5 @@
-//! Stores the rows of one table in numbered slots, and tracks each row's hash for the digest. The caller keeps the
-//! mapping from keys to slots.
+//! Stores the rows of one table in numbered slots, and tracks each row's hash for the state digest. The caller keeps
+//! the mapping from keys to slots.
 //!
 //! A row's first change marks it as dirty, separately for the digest and for durable storage, since the digest is
 //! needed far more often. A row is therefore hashed or written once however often it changed, and not at all if it was
@@ -23,7 +23,7 @@ use crate::store::table::{RowHash, RowKey};
 pub(crate) struct Slot<K, V> {
     pub(crate) key: K,
     pub(crate) value: V,
-    /// The hash that the digest currently includes for this row, or zero if none.
+    /// The hash that the state digest currently includes for this row, or zero if none.
     hash: [u8; 16],
     /// Whether the row has changed since it was last hashed.
     changed: bool,
@@ -46,7 +46,7 @@ pub(crate) struct Slots<K, V> {
     unwritten: Vec<u32>,
     /// The keys of stored rows that were removed. New rows with the same keys may have been added since.
     removed: Vec<K>,
-    /// The change in the digest from rows removed since it was last settled.
+    /// The change in the state digest from rows removed since it was last updated.
     digest_delta: u128,
 }
 
@@ -100,7 +100,7 @@ impl<K: RowKey, V: Serialize> Slots<K, V> {
     }
 
     /// Loads a stored row with its known hash, which avoids encoding it again. It replaces the row in slot `over`, if
-    /// given. Returns the slot and the change in the digest.
+    /// given. Returns the slot and the change in the state digest.
     pub(crate) fn load(&mut self, over: Option<u32>, key: K, value: V, hash: RowHash) -> (u32, u128) {
         let slot = Slot { key, value, hash: hash.to_le_bytes(), changed: false, unwritten: false, stored: true };
         match over {
@@ -132,7 +132,7 @@ impl<K: RowKey, V: Serialize> Slots<K, V> {
         Some(slot.value)
     }
 
-    /// Hashes the changed rows and returns the change in the digest. `buffer` is scratch space for the encoding.
+    /// Hashes the changed rows and returns the change in the state digest. `buffer` is scratch space for the encoding.
     pub(crate) fn hash_changed_rows(&mut self, buffer: &mut Vec<u8>) -> u128 {
         let tag = self.tag;
         let mut digest_delta = std::mem::take(&mut self.digest_delta);
@@ -146,7 +146,7 @@ impl<K: RowKey, V: Serialize> Slots<K, V> {
     }
 
     /// Writes the rows that changed since the last call. It also hashes them, which is cheap once they are encoded, and
-    /// returns the change in the digest.
+    /// returns the change in the state digest.
     pub(crate) fn write(&mut self, to: &mut Changes) -> u128 {
         let tag = self.tag;
         let mut digest_delta = std::mem::take(&mut self.digest_delta);
@@ -173,7 +173,7 @@ impl<K: RowKey, V: Serialize> Slots<K, V> {
         self.unwritten.len() + self.removed.len()
     }
 
-    /// Returns the amount by which [`Slots::hash_changed_rows`] would change the digest.
+    /// Returns the amount by which [`Slots::hash_changed_rows`] would change the state digest.
     pub(crate) fn pending_digest_delta(&self) -> u128 {
         let mut changed = self.changed.clone();
         // A slot that was emptied and reused may be listed twice.

@@ -1,4 +1,4 @@
-//! The registry's state: its tables, the indexes over them and the digest.
+//! The registry's state: its tables, the indexes over them and the state digest.
 //!
 //! The tables are the source of truth and are written to durable storage. The indexes are derived from them, and the
 //! methods here keep both in sync. All decisions are made in `apply`. A changed row is encoded only when the changes
@@ -60,7 +60,7 @@ pub(crate) use each_table;
 pub struct State {
     pub(crate) group: Table<(), Group>,
     pub(crate) pools: Table<PoolId, Pool>,
-    /// Earlier pool settings that open runs still use, by pool and generation.
+    /// Earlier versions of pool settings that cleaning runs in progress still use, by pool and version number.
     pub(crate) frozen: Table<(PoolId, u64), Arc<PoolSpec>>,
     pub(crate) classes: Table<(PoolId, u32), Arc<Labels>>,
     pub(crate) agents: Table<AgentId, Agent>,
@@ -68,40 +68,44 @@ pub struct State {
     /// The deadline of each worker, by the slot of its row.
     pub(crate) deadlines: DeadlineIndex<WorkerId>,
     pub(crate) waiters: Table<WaiterId, Waiter>,
-    /// The number of workers that each waiter wants, stored only if it is more than one.
+    /// The number of workers that each queued request wants, stored only if it is more than one.
     pub(crate) counts: Table<WaiterId, u32>,
     pub(crate) outcomes: Outcomes,
     pub(crate) clients: Table<ClientId, ClientRow>,
     pub(crate) marks: Table<Revision, Mark>,
     pub(crate) statistics: Table<PoolId, Statistics>,
     pub(crate) job_keys: Table<JobKeyId, JobKey>,
-    /// The cluster's lineage, which is present only if it was restored.
+    /// The fencing token and revision at which the cluster begins, which are present only if it was restored from a
+    /// backup.
     pub(crate) lineage: Table<(), Lineage>,
     pub(crate) accounts: Table<AccountId, Account>,
     /// The team of each account that was given one. Any other account is its own team.
     pub(crate) teams: Table<AccountId, Arc<str>>,
     /// The caches that each worker recently had, newest first.
     pub(crate) warm: Table<WorkerId, Vec<CacheId>>,
-    /// The most recent visits to each worker's jobs, oldest first.
+    /// The most recent visits (temporary access without the lease) to each worker's jobs, oldest first.
     pub(crate) visits: Table<WorkerId, Vec<Visit>>,
-    /// The `since` time of each line in a shared pool, by the line's first waiter.
+    /// The effective arrival time of each team's queued requests in a pool with fair sharing, keyed by the first of
+    /// those requests.
     pub(crate) since: Table<WaiterId, LogTime>,
-    /// The waiter for which each preempted worker is being freed.
+    /// The queued request for which each preempted worker is being freed.
     pub(crate) asked: Table<WorkerId, WaiterId>,
     pub(crate) usage: Table<(PoolId, Team), Usage>,
     pub(crate) failed_checks: Table<WorkerId, FailedCheck>,
     pub(crate) pool_checks: Table<PoolId, PoolChecks>,
     pub(crate) job_results: Table<PoolId, JobResults>,
-    /// The shared pools in which the current command may have made a waiter eligible. Empty between commands.
+    /// The pools with fair sharing in which the current command may have made a queued request eligible. Empty between
+    /// commands.
     pub(crate) pools_to_serve: BTreeSet<PoolId>,
     pub(crate) cold: ColdRows,
     pub(crate) index: Index,
     /// A cache of the classes that match each selector, by pool. It never affects results.
     pub(crate) selector_cache: BTreeMap<PoolId, BTreeMap<Selector, Arc<[u32]>>>,
     pub(crate) revision: Revision,
-    /// The sum of all row hashes as of the last time the digest was settled.
+    /// The sum of all row hashes as of the last update of the state digest.
     pub(crate) sum: u128,
-    /// The changes to cold rows since the last [`State::take_changes`], which adds the changes to all other rows.
+    /// The changes to disk-only history rows since the last [`State::take_changes`], which adds the changes to all
+    /// other rows.
     pub(crate) pending: Changes,
     /// Scratch space for encoding a row while it is hashed.
     pub(crate) buffer: Vec<u8>,
@@ -201,7 +205,8 @@ impl State {
         self.pending.len() + self.cold.changes_count() + self.outcomes.changes_count() + hot
     }
 
-    /// Returns the digest of all rows. This encodes every row that has changed since the digest was last settled.
+    /// Returns the checksum of all rows that replicas compare. This encodes every row that has changed since the digest
+    /// was last updated.
     pub fn digest(&self) -> Digest {
         let others = [self.outcomes.pending_digest_delta(), self.cold.pending_digest_delta(&self.workers)];
         let moves = each_table!(self, pending_digest_delta()).into_iter().chain(others);
@@ -227,7 +232,7 @@ impl State {
         self.group.edit(&()).expect("the group's row always exists")
     }
 
-    /// Issues the next token from the cluster's counter.
+    /// Issues the next fencing token from the cluster's counter.
     pub(crate) fn issue_token(&mut self) -> Token {
         let group = self.edit_group();
         let token = Token(group.next_token);
@@ -235,8 +240,8 @@ impl State {
         token
     }
 
-    /// Adds the changes since the last call to the digest. [`State::take_changes`] also does this, so a separate call
-    /// is useful only if the digest is read after each entry.
+    /// Adds the changes since the last call to the state digest. [`State::take_changes`] also does this, so a separate
+    /// call is useful only if the digest is read after each entry.
     pub fn settle_digest(&mut self) {
         let buffer = &mut self.buffer;
         let hot = each_table!(self, hash_changed_rows(buffer));
@@ -244,7 +249,7 @@ impl State {
         self.sum = hot.into_iter().chain(others).fold(self.sum, u128::wrapping_add);
     }
 
-    /// Indexes the deferred deadlines after log time has advanced.
+    /// Adds the deadlines whose insertion was deferred to the sorted indexes, after log time has advanced.
     pub(crate) fn index_deferred(&mut self) {
         let now = self.log_time();
         self.outcomes.index_deferred(now);
@@ -315,7 +320,8 @@ impl State {
         self.remove_agent_if_unused(&worker.agent);
     }
 
-    /// Deletes an agent that has neither a session nor any workers, since there is nothing left to fence.
+    /// Deletes an agent's record if it has neither a session nor any workers, since no stale request from it could
+    /// affect anything.
     pub(crate) fn remove_agent_if_unused(&mut self, id: &AgentId) {
         let gone = self.agents.get(id).is_some_and(|agent| agent.session.is_none());
         if gone && !self.index.agent_workers.contains_key(id) {
@@ -380,7 +386,8 @@ impl State {
         }
     }
 
-    /// Returns the number of the class with these labels, creating the class if needed.
+    /// Returns the number of the label class (the group of workers with identical labels) for these labels, creating
+    /// the class if needed.
     pub(crate) fn class_of(&mut self, pool: &PoolId, labels: &Labels) -> u32 {
         let index = self.index.pools.get_mut(pool).expect("the caller has found the pool");
         if let Some(class) = index.class_of.get(labels) {
@@ -402,7 +409,8 @@ impl State {
         self.selector_cache.remove(pool);
     }
 
-    /// Returns the classes that match a selector. The result is cached until the pool's classes change.
+    /// Returns the label classes (groups of workers with identical labels) that match a selector. The result is cached
+    /// until the pool's classes change.
     pub(crate) fn matching_classes(&mut self, pool: &PoolId, selector: &Selector) -> Arc<[u32]> {
         if let Some(classes) = self.selector_cache.get(pool).and_then(|selector_cache| selector_cache.get(selector)) {
             return classes.clone();
@@ -418,7 +426,7 @@ impl State {
         classes
     }
 
-    /// Adds a waiter that wants `count` workers.
+    /// Adds a queued request that wants `count` workers.
     pub(crate) fn add_waiter(&mut self, waiter: Waiter, count: u32) {
         self.index.add_waiter(&waiter, count);
         if count > 1 {
@@ -441,12 +449,12 @@ impl State {
         waiter
     }
 
-    /// Returns the slot of a numbered request's client, if the client is known.
+    /// Returns the table slot of the client that sent a request with a sequence number, if the client is known.
     pub(crate) fn client_of(&self, id: &RequestId) -> Option<u32> {
         if let RequestId::Numbered { client, .. } = id { self.clients.find(client) } else { None }
     }
 
-    /// Records or replaces the outcome of a request.
+    /// Records or replaces the stored response of a request.
     pub(crate) fn put_outcome(&mut self, id: &RequestId, row: OutcomeRow) {
         if self.outcome(id).is_some() {
             self.change_outcome(id, |old| *old = row);
@@ -464,7 +472,7 @@ impl State {
         self.outcomes.add(self.client_of(&id), id, row, self.log_time());
     }
 
-    /// Applies `change` to a request's recorded outcome, if it has one.
+    /// Applies `change` to a request's stored response, if it has one.
     pub(crate) fn change_outcome(&mut self, id: &RequestId, change: impl FnOnce(&mut OutcomeRow)) {
         let client = self.client_of(id);
         let now = self.log_time();
@@ -484,7 +492,7 @@ impl State {
         }
     }
 
-    /// Deletes the outcomes of a client's requests below `seq`.
+    /// Deletes the stored responses of a client's requests below `seq`.
     pub(crate) fn remove_outcomes_below(&mut self, id: &ClientId, seq: u64) {
         let removed = self.clients.find(id).map_or(0, |client| self.outcomes.remove_below(client, seq));
         if removed > 0 {
@@ -529,7 +537,7 @@ impl State {
         self.index.closed.insert(id.clone());
     }
 
-    /// Removes a pool that has neither workers nor waiters.
+    /// Removes a pool that has neither workers nor queued requests.
     pub(crate) fn remove_pool(&mut self, id: &PoolId) -> Pool {
         let pool = self.pools.remove(id).expect("only pools that exist are removed");
         self.index.closed.remove(id);

@@ -27,7 +27,7 @@ use crate::store::changes::Changes;
 use crate::store::row::{Key, Table as Tag};
 use crate::store::slots::{Slot, Slots};
 
-/// The hash of a row for the digest. Zero means that there is no row.
+/// The hash of a row for the state digest. Zero means that there is no row.
 pub(crate) type RowHash = u128;
 
 /// A table key that can be encoded for durable storage.
@@ -210,7 +210,7 @@ impl<K: RowKey, V: Serialize> Rows<K, V> {
             .insert_unique(SlotRef::widen_hash(hash), SlotRef { hash, at }, |place| SlotRef::widen_hash(place.hash));
     }
 
-    /// Loads a stored row with its known hash, and returns the change in the digest. The row can be looked up
+    /// Loads a stored row with its known hash, and returns the change in the state digest. The row can be looked up
     /// immediately, but is iterated only after [`Table::finish_loading`].
     pub(crate) fn load(&mut self, key: K, value: V, hash: RowHash) -> u128 {
         let place = self.hash(&key);
@@ -230,7 +230,7 @@ impl<K: RowKey, V: Serialize> Rows<K, V> {
         self.slots.remove(at)
     }
 
-    /// Hashes the changed rows and returns the change in the digest. See [`Slots::hash_changed_rows`].
+    /// Hashes the changed rows and returns the change in the state digest. See [`Slots::hash_changed_rows`].
     pub(crate) fn hash_changed_rows(&mut self, buffer: &mut Vec<u8>) -> u128 {
         self.slots.hash_changed_rows(buffer)
     }
@@ -245,7 +245,8 @@ impl<K: RowKey, V: Serialize> Rows<K, V> {
         self.slots.changes_count()
     }
 
-    /// Returns the change in the digest that settling would make. See [`Slots::pending_digest_delta`].
+    /// Returns the amount by which hashing the changed rows would change the state digest. See
+    /// [`Slots::pending_digest_delta`].
     pub(crate) fn pending_digest_delta(&self) -> u128 {
         self.slots.pending_digest_delta()
     }
@@ -256,8 +257,8 @@ impl<K: RowKey, V: Serialize> Rows<K, V> {
     }
 }
 
-/// Hashes a row for the digest. The hash only has to detect bugs and corruption, since a deliberate collision would
-/// gain nothing. It must be fast, because it runs for every changed row and for every row at startup.
+/// Hashes a row for the state digest. The hash only has to detect bugs and corruption, since a deliberate collision
+/// would gain nothing. It must be fast, because it runs for every changed row and for every row at startup.
 pub(crate) fn row_hash(key: &[u8], value: &[u8]) -> RowHash {
     // Seeding with the key makes a value hash differently under each key, so that swapping two values changes the
     // digest.

@@ -24,7 +24,7 @@ use crate::store::digest::Digest;
 use crate::store::state::State;
 use crate::time::LogTime;
 
-/// The number of workers, waiters and label classes in a pool.
+/// The number of workers, queued requests and label classes in a pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct PoolCounts {
     /// The number of workers in each state, in the order of [`StateKind::ALL`](crate::model::worker::StateKind::ALL).
@@ -53,12 +53,13 @@ impl State {
         (group.wall_ms + at.since(group.log_time).0).saturating_sub(group.log_time.since(at).0)
     }
 
-    /// Returns the digest that a majority of voters reported for a mark, if the mark is still stored.
+    /// Returns the state digest that a majority of voters reported at revision `mark`, if that comparison is still
+    /// stored.
     pub fn reported(&self, mark: Revision) -> Option<Digest> {
         self.marks.get(&mark)?.agreed
     }
 
-    /// Returns the revision of the newest stored digest mark.
+    /// Returns the newest revision for which a comparison of state digests is stored.
     pub fn newest_mark(&self) -> Option<Revision> {
         self.marks.iter().next_back().map(|(revision, _)| *revision)
     }
@@ -83,7 +84,7 @@ impl State {
         self.pools.iter().map(|(_, pool)| pool)
     }
 
-    /// Returns the number of workers, waiters and classes in a pool.
+    /// Returns the number of workers, queued requests and classes in a pool.
     pub fn pool_counts(&self, id: &PoolId) -> Option<PoolCounts> {
         let index = self.index.pools.get(id)?;
         Some(PoolCounts { by_state: index.counts, waiting: index.waiting, classes: index.classes.len() as u64 })
@@ -94,7 +95,8 @@ impl State {
         self.statistics.get(id)
     }
 
-    /// Returns a pool's settings at `generation`, which must be the current one or one that an open run uses.
+    /// Returns version `generation` of a pool's settings, which must be the current version or one that a cleaning run
+    /// in progress uses.
     pub fn settings(&self, pool: &PoolId, generation: u64) -> Option<&Arc<PoolSpec>> {
         let present = self.pools.get(pool).filter(|pool| pool.generation == generation);
         present.map(|pool| &pool.spec).or_else(|| self.frozen.get(&(pool.clone(), generation)))
@@ -112,13 +114,13 @@ impl State {
         worker.failed_probe().zip(breakers).is_some_and(|(probe, breakers)| is_suspended(breakers, probe))
     }
 
-    /// Returns the initial generation, and thus the etag, of a new pool or worker. In a restored cluster it exceeds any
-    /// that the old cluster can have issued, since the backup may lack a pool that a client has seen.
+    /// Returns the initial version number, and thus the etag, of a new pool or worker. In a restored cluster it exceeds
+    /// any that the old cluster can have issued, since the backup may lack a pool that a client has seen.
     pub(crate) fn first_generation(&self) -> u64 {
         self.lineage.get(&()).map_or(1, |lineage| lineage.begins_after.0)
     }
 
-    /// Returns `true` if the epoch was issued by the cluster that this one was restored from.
+    /// Returns `true` if the lease epoch was issued by the cluster whose backup this one was restored from.
     pub(crate) fn is_inherited(&self, epoch: Token) -> bool {
         self.lineage.get(&()).is_some_and(|lineage| epoch < lineage.first_token)
     }
@@ -132,7 +134,7 @@ impl State {
         away && worker.lease().is_some_and(|lease| lease.epoch < lineage.first_token)
     }
 
-    /// Returns the record of a job key, or `None` if it has no strikes.
+    /// Returns the failure record of a job key, or `None` if no dirty workers are counted against it.
     pub fn job_key(&self, id: &JobKeyId) -> Option<&JobKey> {
         self.job_keys.get(id)
     }
@@ -142,7 +144,7 @@ impl State {
         self.job_keys.iter()
     }
 
-    /// Returns the number of a pool's job keys that have strikes.
+    /// Returns the number of a pool's job keys that have dirty workers counted against them.
     pub fn job_keys_of(&self, pool: &PoolId) -> u64 {
         self.index.pools.get(pool).map_or(0, |index| index.job_keys)
     }
@@ -225,12 +227,12 @@ impl State {
         self.index.sessions.iter().map(|(session, agent)| (*session, agent))
     }
 
-    /// Returns the waiter with this ID.
+    /// Returns the queued request with this ID.
     pub fn waiter(&self, id: WaiterId) -> Option<&Waiter> {
         self.waiters.get(&id)
     }
 
-    /// Returns the waiters of all pools.
+    /// Returns the queued requests of all pools.
     pub fn waiters(&self) -> impl Iterator<Item = &Waiter> {
         self.waiters.iter().map(|(_, waiter)| waiter)
     }
@@ -240,12 +242,12 @@ impl State {
         if let Record::Waiting { waiter } = self.outcome(request)?.record { Some(waiter) } else { None }
     }
 
-    /// Returns the recorded outcome of a request, if any.
+    /// Returns the stored response of a request, if any.
     pub fn outcome(&self, request: &RequestId) -> Option<&OutcomeRow> {
         self.outcomes.get(self.client_of(request), request)
     }
 
-    /// Returns the number of recorded outcomes.
+    /// Returns the number of stored responses.
     pub fn outcomes_count(&self) -> usize {
         self.outcomes.len()
     }
@@ -260,7 +262,7 @@ impl State {
         self.outcomes.sequence_numbers_of(self.clients.find(client))
     }
 
-    /// Returns the grant for a worker's current lease, or `None` if `epoch` is not that lease's epoch.
+    /// Returns the details of a worker's current lease, or `None` if `epoch` is not that lease's epoch.
     pub fn grant(&self, id: &WorkerId, epoch: Token) -> Option<Grant> {
         let worker = self.workers.get(id)?;
         let agent = worker.session.and_then(|_| self.agents.get(&worker.agent));

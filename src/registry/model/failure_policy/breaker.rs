@@ -30,9 +30,10 @@ pub enum Culprit {
 /// The state of a pool's circuit breaker for one probe or step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Breaker {
-    /// The time at which the breaker opened, if it is open. Opening suspends a probe or reports a step.
+    /// The time at which the circuit breaker opened, if it is open. Opening suspends a health probe, or reports a
+    /// cleaning step as possibly faulty.
     pub open_since: Option<LogTime>,
-    /// The start of the first time slot whose failures are counted.
+    /// The time from which the circuit breaker counts failures, which is the start of one of its counting intervals.
     pub counts_from: LogTime,
 }
 
@@ -40,7 +41,7 @@ pub struct Breaker {
 pub type Breakers = BTreeMap<Culprit, Breaker>;
 
 impl Culprit {
-    /// Returns `true` if this probe or step is identical in both plans, or missing from both.
+    /// Returns `true` if this probe or step is identical in both cleaning plans, or missing from both.
     pub(crate) fn is_same_in(&self, one: &CleaningPlan, other: &CleaningPlan) -> bool {
         match self {
             Self::Probe(name) => {
@@ -62,12 +63,12 @@ pub(crate) fn is_suspended(breakers: &Breakers, probe: &Arc<str>) -> bool {
     !breakers.is_empty() && breaker().is_some_and(|breaker| breaker.open_since.is_some())
 }
 
-/// Returns the number of the time slot that contains `at`.
+/// Returns the number of the fixed-length interval that contains `at`. Circuit breakers count failures per interval.
 pub(crate) const fn time_slot(at: LogTime) -> u64 {
     at.0 / BREAKER_SLOT.0
 }
 
-/// Returns the start of the next time slot, from which a reset breaker counts again.
+/// Returns the start of the next counting interval, from which a circuit breaker that was reset counts failures again.
 pub(crate) const fn next_time_slot_start(now: LogTime) -> LogTime {
     LogTime((time_slot(now) + 1).saturating_mul(BREAKER_SLOT.0))
 }

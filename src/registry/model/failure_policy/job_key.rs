@@ -21,7 +21,8 @@ pub fn split_job_key(name: &str) -> (Option<&str>, &str) {
     name.rsplit_once('/').map_or((None, name), |(team, key)| (Some(team), key))
 }
 
-/// The stored record of a job key, which exists while the key has strikes.
+/// The failure record of a job key, which is the label that groups related jobs. It exists while dirty workers are
+/// counted against the key.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct JobKey {
     /// The workers that the key's jobs left dirty.
@@ -33,7 +34,7 @@ pub struct JobKey {
 }
 
 impl JobKey {
-    /// Adds a strike for a worker that the key's job left dirty. Returns `true` if this blocks the key.
+    /// Counts a worker that a job with this key left dirty. Returns `true` if this blocks the key.
     pub(crate) fn add_strike(&mut self, worker: &Arc<str>, rules: &FaultRules, now: LogTime) -> bool {
         self.workers.add_strike(worker.clone(), now, rules.window);
         let blocks = self.blocked.is_none() && self.workers.has_reached(rules.job_key_workers);
@@ -45,7 +46,7 @@ impl JobKey {
     }
 }
 
-/// Returns `true` if a return that failed for `reason` shows that its job left the worker dirty.
+/// Returns `true` if a cleaning that failed for `reason` shows that the preceding job left the worker dirty.
 ///
 /// Failures that the job is unlikely to have caused do not count: hooks, resets and probes belong to the pool, and
 /// measurements to the host. If one of those failed for every job, every key would be blocked. A step that failed

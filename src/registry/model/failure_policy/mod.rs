@@ -57,35 +57,35 @@ pub struct Strike<T = Arc<str>> {
     pub at: LogTime,
 }
 
-/// The strikes within a time window, oldest first. At most [`bounds::STRIKES_MAX`] are kept.
+/// The failures counted within a time window, oldest first. At most [`bounds::STRIKES_MAX`] are kept.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Strikes<T = Arc<str>>(Vec<Strike<T>>);
 
 impl<T> Strikes<T> {
-    /// Creates an empty list of strikes.
+    /// Creates an empty list of counted failures.
     pub const fn new() -> Self {
         Self(Vec::new())
     }
 
-    /// Removes the strikes that are older than `window`.
+    /// Removes the counted failures that are older than `window`.
     pub(crate) fn expire(&mut self, now: LogTime, window: Millis) {
         self.0.retain(|strike| now.since(strike.at) <= window);
     }
 
-    /// Removes the strikes that were counted at this time.
+    /// Removes the failures that were counted at exactly this time.
     pub(crate) fn remove_strikes_at(&mut self, at: LogTime) {
         self.0.retain(|strike| strike.at != at);
     }
 
-    /// Returns `true` if there are at least `limit` strikes. A limit of 0 is never reached.
+    /// Returns `true` if at least `limit` failures are counted. A limit of 0 is never reached.
     pub(crate) fn has_reached(&self, limit: u32) -> bool {
         limit > 0 && self.0.len() >= limit as usize
     }
 }
 
 impl<T: Clone + PartialEq> Strikes<T> {
-    /// Adds or refreshes the strike for `cause`, and drops strikes that are older than `window` or exceed the maximum
-    /// count.
+    /// Counts a failure of `cause`, or refreshes its time if it is already counted, and drops failures that are older
+    /// than `window` or exceed the maximum count.
     pub(crate) fn add_strike(&mut self, cause: T, now: LogTime, window: Millis) {
         self.expire(now, window);
         self.0.retain(|strike| strike.cause != cause);
@@ -94,7 +94,7 @@ impl<T: Clone + PartialEq> Strikes<T> {
         self.0.drain(..surplus);
     }
 
-    /// Returns the causes of the strikes, oldest first.
+    /// Returns the causes of the counted failures, oldest first.
     pub fn causes(&self) -> Vec<T> {
         self.0.iter().map(|strike| strike.cause.clone()).collect()
     }

@@ -18,19 +18,21 @@ use crate::model::worker::{MaintenanceReason, ReasonClass, Worker, WorkerState};
 use crate::store::state::State;
 use crate::time::LogTime;
 
-/// The check that a worker failed in its last completed return. The row exists until the worker passes or is retired.
+/// The check that a worker failed in its last completed cleaning. The row exists until the worker passes or is retired.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FailedCheck {
-    /// The reason, as [`outage_cause`] groups it.
+    /// The maintenance reason for the failure, normalized by [`outage_cause`] so that workers with the same problem are
+    /// counted together.
     pub(crate) cause: MaintenanceReason,
     /// The time at which the worker last failed.
     pub(crate) at: LogTime,
-    /// Whether the failure was excused when it happened. If so, the next retry is free even if the outage has ended by
-    /// then.
+    /// Whether the failure was attributed to a pool-wide problem when it happened. If so, the next retry does not count
+    /// toward the worker's limit, even if the outage has ended by then.
     pub(crate) excused: bool,
 }
 
-/// The results of a pool's checks. The row exists only while workers are failing, so healthy pools never write it.
+/// The pool-wide results of health checks, used to detect outages. The row exists only while workers are failing, so
+/// healthy pools never write it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) struct PoolChecks {
     /// The time at which a worker of the pool last passed its checks.
@@ -64,7 +66,8 @@ pub(crate) fn outage_cause(reason: &MaintenanceReason) -> Option<MaintenanceReas
 
 impl Worker {
     /// Returns the cause of the worker's Maintenance if it would not be retried within [`OUTAGE_RETRY_INTERVAL`],
-    /// because its backoff has grown or it waits for an operator. An outage with that cause retries it at once.
+    /// because its backoff has grown or it waits for an operator. If a pool outage has the same cause, the worker is
+    /// retried at once.
     pub(crate) fn delayed_retry_cause(&self) -> Option<MaintenanceReason> {
         let WorkerState::Maintenance(maintenance) = &self.state else { return None };
         let retried_soon = maintenance.retry_at.is_some_and(|at| at <= self.entered.at + OUTAGE_RETRY_INTERVAL);
@@ -115,7 +118,8 @@ impl State {
         self.fails_on_most_workers(pool, cause) || (cause.class() == ReasonClass::Probe && nobody_passed)
     }
 
-    /// Returns the workers that the pool's outage brings forward for an immediate retry.
+    /// Returns the workers that failed for the cause of the pool's current outage and have a distant retry or none, so
+    /// that they can be retried immediately.
     pub(crate) fn delayed_in_outage(&self, pool: &PoolId) -> Option<&std::collections::BTreeSet<WorkerId>> {
         let outage = self.pool_outage(pool).filter(|outage| self.is_excused(pool, &outage.cause, None))?;
         self.index.pools.get(pool)?.delayed_retries.get(&outage.cause)

@@ -35,7 +35,8 @@ pub(crate) struct FailureStreak {
 }
 
 impl State {
-    /// Returns `true` if another worker succeeded during this worker's streak of failures, and the pool can spare it.
+    /// Returns `true` if the worker may be quarantined: a job succeeded on another worker during this worker's streak
+    /// of failed jobs, and the pool can spare it.
     pub(crate) fn may_quarantine(&self, worker: &Worker) -> bool {
         let pool = &worker.id.pool;
         let last_success = self.job_results.get(pool).and_then(|results| results.last_success.as_ref());

@@ -14,11 +14,12 @@ use crate::violation::Violations;
 pub mod bounds {
     use crate::time::Millis;
 
-    /// The most strikes stored in one row, and therefore the highest limit that a pool may set.
+    /// The most failures counted in one record, and therefore the highest failure limit that a pool may set.
     pub const STRIKES_MAX: u32 = 32;
     /// The longest retry delay or counting window. Failures older than a month say nothing about the present.
     pub const WINDOW_MAX: Millis = Millis::hours(24 * 30);
-    /// The shortest fault window. A shorter one would forget a strike before the worker's return has ended.
+    /// The shortest window in which failures are counted. A shorter one would forget a failure before the worker's
+    /// cleaning has ended.
     pub const FAULT_WINDOW_MIN: Millis = Millis::secs(1);
     /// The maximum length in bytes of the job key label's name: a host name prefix, `/` and a name.
     pub const LABEL_BYTES_MAX: usize = 317;
@@ -29,10 +30,10 @@ pub mod bounds {
     pub const BREAKER_WINDOW_MAX: Millis = Millis::hours(24);
     /// The highest number of retries out of Maintenance that a pool may set.
     pub const RETRIES_MAX: u32 = 100;
-    /// The longest probation that a pool may set, in leases.
+    /// The highest number of successful leases that a pool may require before a retried worker counts as recovered.
     pub const PROBATION_MAX: u32 = 100;
-    /// The largest recovery margin, in permille. A margin above half of a threshold would amount to a different
-    /// threshold.
+    /// The largest margin by which a pool may require a worker to pass a health threshold that it missed before, in
+    /// permille. A margin above half of a threshold would amount to a different threshold.
     pub const RECOVERY_MARGIN_MAX: u32 = 500;
 }
 
@@ -56,10 +57,12 @@ pub struct MaintenanceRules {
     pub flap_window: Millis,
 }
 
-/// The settings that decide when job keys are blocked and workers quarantined, and what jobs' exit codes declare.
+/// The settings that decide when groups of jobs are blocked for leaving workers dirty, when workers are quarantined,
+/// and which exit codes mark a worker as broken or not reusable.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FaultRules {
-    /// The name of the job label that holds the job key. Jobs without this label are never blocked.
+    /// The name of the job label whose value (the job key) groups related jobs for counting failures. Jobs without this
+    /// label are never blocked.
     pub job_key: Arc<str>,
     /// The number of workers that a key's jobs may leave dirty before the key is blocked. 0 disables blocking.
     pub job_key_workers: u32,
@@ -67,7 +70,7 @@ pub struct FaultRules {
     pub worker_jobs: u32,
     /// The time window in which dirty workers and failed jobs are counted.
     pub window: Millis,
-    /// The declaration about its worker that a job makes by exiting with each of these codes.
+    /// The exit codes by which a job declares its worker broken or not reusable.
     pub exit_codes: BTreeMap<u8, Declaration>,
 }
 

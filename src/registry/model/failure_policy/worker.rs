@@ -25,7 +25,8 @@ pub struct FailureRecord {
     /// The number of leases that must still succeed before the worker counts as recovered, or 0 if it is not on
     /// probation.
     pub probation: u32,
-    /// The times the worker entered Maintenance because of a failure, each named by its reason and return.
+    /// The times that the worker entered Maintenance because of a failure, each identified by its reason and return ID.
+    /// They are used to detect flapping.
     pub outages: Strikes,
     /// The probes and steps that sent the worker to Maintenance.
     pub culprits: Strikes<Culprit>,
@@ -36,7 +37,8 @@ pub struct FailureRecord {
 pub enum NoRetryReason {
     /// The worker has used all the retries that its pool allows.
     RetriesSpent,
-    /// The worker failed again during its probation.
+    /// The worker failed again after a retry, before it had completed the successful leases that its probation
+    /// requires.
     FellInProbation,
     /// The worker has failed and recovered too often.
     Flapping,
@@ -55,7 +57,8 @@ impl Worker {
         self.rare.as_ref().map_or(&NONE, |rare| &rare.failures)
     }
 
-    /// Records a declaration by the worker's holder or job. Returns `true` if the declaration is new.
+    /// Records that the lease holder or its job declared the worker broken or not reusable. Returns `true` if the
+    /// declaration is new.
     pub(crate) fn record_declaration(&mut self, declared: Declaration) -> bool {
         let mark = match declared {
             Declaration::Broken => &mut self.broken,
@@ -79,8 +82,8 @@ impl Worker {
         });
     }
 
-    /// Updates the probation after the open run's receipt was accepted. A successful retry starts a probation, each
-    /// successful lease shortens it, and its end resets the backoff.
+    /// Updates the worker's probation after it passed a cleaning. A successful retry out of Maintenance starts a
+    /// probation, each successful lease shortens it, and its end resets the retry backoff.
     pub(crate) fn record_recovery(&mut self, rules: &MaintenanceRules, breaker: &BreakerRules, now: LogTime) {
         if self.retries == 0 && self.rare.is_none() {
             return;
@@ -134,8 +137,8 @@ impl Worker {
         self.edit_rare(|rare| (rare.failures.probation, rare.failures.outages) = (0, Strikes::new()));
     }
 
-    /// Clears the worker's failures and declarations when an operator resumes it. The strikes for the pool's circuit
-    /// breakers stay, since they concern the checks rather than the worker.
+    /// Clears the worker's failures and any declaration that it is unfit when an operator resumes it. The failures
+    /// counted for the pool's circuit breakers stay, since they concern the checks rather than the worker.
     pub(crate) fn reset_failures(&mut self) {
         (self.broken, self.do_not_reuse, self.retries) = (false, false, 0);
         self.edit_rare(|rare| {

@@ -47,7 +47,8 @@ pub enum Measure {
 pub(crate) enum ThresholdKind {
     /// The measurement must be at or above the threshold.
     AtLeast {
-        /// The highest possible value, which caps the threshold when the recovery margin is added.
+        /// The highest value that the measurement can have, which caps the threshold when it is raised by the recovery
+        /// margin.
         max: u64,
     },
     /// The measurement must be at or below the threshold.
@@ -140,8 +141,8 @@ impl ThresholdKind {
         }
     }
 
-    /// Tightens `bound` by the recovery margin. It rounds in the strict direction, so that the margin affects small
-    /// thresholds too.
+    /// Makes the threshold `bound` stricter by the recovery margin, for a worker that missed it before. It rounds in
+    /// the strict direction, so that the margin affects small thresholds too.
     pub(crate) fn tighten_bound(self, bound: u64, margin_permille: u32) -> u64 {
         let bound = u128::from(bound);
         let margin = u128::from(margin_permille);

@@ -1,4 +1,4 @@
-//! A receipt in its encoded form, with a view that borrows its strings from the encoding.
+//! A cleaning receipt in its encoded form, with a view that borrows its strings from the encoding.
 //!
 //! A receipt makes up most of a cleaning report and has two strings per step. Every replica hashes, evaluates and
 //! stores it. Keeping it as bytes avoids an allocation per string and avoids encoding it again for its digest and its
@@ -23,11 +23,11 @@ use crate::time::Millis;
 /// An encoded [`Receipt`]. The receipts of one frame share a buffer.
 pub struct EncodedReceipt(Buffer);
 
-/// A receipt's bytes within the buffer, and its decoded view.
+/// A cleaning receipt's bytes within the buffer, and its decoded view.
 type BorrowedReceipt<'a> = (&'a [u8], ReceiptView<'a>);
 
 self_cell::self_cell! {
-    /// A shared buffer together with the receipt that borrows from it.
+    /// A shared buffer together with the cleaning receipt that borrows from it.
     struct Buffer {
         owner: Arc<[u8]>,
         #[covariant]
@@ -75,8 +75,8 @@ pub struct CheckView<'a> {
 }
 
 impl EncodedReceipt {
-    /// Decodes a receipt from the front of `from` and advances the slice. `from` must be a suffix of `buffer`'s
-    /// contents.
+    /// Decodes a cleaning receipt from the front of `from` and advances the slice. `from` must be a suffix of
+    /// `buffer`'s contents.
     pub(crate) fn read(from: &mut &[u8], buffer: Arc<[u8]>) -> postcard::Result<Self> {
         let found = Buffer::try_new(buffer, |buffer| {
             let whole = &buffer[buffer.len() - from.len()..];
@@ -87,17 +87,17 @@ impl EncodedReceipt {
         found.map(Self).inspect(|receipt| *from = &from[receipt.bytes().len()..])
     }
 
-    /// Returns the receipt's fields without copying its strings.
+    /// Returns the cleaning receipt's fields without copying its strings.
     pub fn view(&self) -> &ReceiptView<'_> {
         &self.0.borrow_dependent().1
     }
 
-    /// Decodes the receipt into an owned value.
+    /// Decodes the cleaning receipt into an owned value.
     pub fn decode(&self) -> Receipt {
         read(&mut self.bytes()).expect("the bytes are those of a receipt")
     }
 
-    /// Returns the receipt's digest, which distinguishes different reports for the same run.
+    /// Returns the cleaning receipt's digest, which distinguishes different reports for the same run.
     pub fn digest(&self) -> ReceiptDigest {
         ReceiptDigest::of(self.bytes())
     }

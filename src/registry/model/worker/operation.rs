@@ -45,12 +45,12 @@ pub struct Drain {
     pub audit: AuditInfo,
 }
 
-/// The kind of action that requested a pending move.
+/// The kind of action that scheduled a state change for after the worker's lease and cleaning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum MoveOrigin {
-    /// An operator requested the move directly.
+    /// An operator requested the state change directly.
     Operator,
-    /// A drain requested the move, which is cancelled if the drain is.
+    /// A drain requested the state change, which is cancelled if the drain is.
     Drain,
 }
 

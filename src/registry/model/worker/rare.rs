@@ -12,11 +12,11 @@ use crate::model::failure_policy::FailureRecord;
 /// The fields of a worker that are rarely set.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RareFields {
-    /// The operator action that released the worker to another agent, if any.
+    /// The operator action that allows another agent to take over the worker, if any.
     pub released: Option<AuditInfo>,
     /// The failures recorded against the worker.
     pub failures: FailureRecord,
-    /// Whether another worker found residue that this worker's job may have left. A clean receipt clears it.
+    /// Whether another worker found leftovers that this worker's job may have created. A clean receipt clears it.
     pub suspected: bool,
 }
 
@@ -26,7 +26,7 @@ impl Worker {
         self.rare.as_ref()?.released.as_ref()
     }
 
-    /// Returns `true` if another worker of the same agent found residue that this worker's job may have left.
+    /// Returns `true` if another worker of the same agent found leftovers that this worker's job may have created.
     pub fn suspected(&self) -> bool {
         self.rare.as_ref().is_some_and(|rare| rare.suspected)
     }

@@ -21,11 +21,12 @@ pub enum Cause {
     Revoked,
     /// The worker's host rebooted.
     Rebooted,
-    /// The worker's receipt was too old at admission, or was for a different fresh root.
+    /// The worker's last cleaning receipt was too old when it was to become Available, or was for a different root file
+    /// system.
     StaleReceipt,
     /// The worker was idle for the pool's `idle_check` time.
     IdleCheck,
-    /// Another worker on the same host found residue that this one may share.
+    /// Another worker on the same host found leftovers that this one may share.
     SharedResidue,
     /// The worker is being retried out of Maintenance.
     Retry,

@@ -35,8 +35,8 @@ pub struct Maintenance {
 /// ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Offer {
-    /// The number of policy changes that the pool had had. Older offers sort first, so a policy change needs no
-    /// re-sorting.
+    /// The number of times that the pool's placement policy had changed when the worker became free. Lower numbers sort
+    /// first, so a policy change needs no re-sorting.
     pub policy_changes: u32,
     /// The rank that the pool's placement policy assigned.
     pub rank: u64,
@@ -49,12 +49,12 @@ pub enum WorkerState {
     Cleaning(Box<Cleaning>),
     /// The worker is clean but not yet offered. See [`StateKind::Ready`].
     Ready {
-        /// The time at which the worker's receipt was accepted.
+        /// The time at which the worker's cleaning receipt was accepted.
         cleaned_at: LogTime,
     },
     /// The worker is free to be leased. See [`StateKind::Available`].
     Available {
-        /// The time at which the worker's receipt was accepted.
+        /// The time at which the worker's cleaning receipt was accepted.
         cleaned_at: LogTime,
         /// The time of the next idle check, if the pool has idle checks.
         idle_check_at: Option<LogTime>,
@@ -74,8 +74,8 @@ pub enum WorkerState {
     Retired {
         /// The reason why the worker was retired.
         reason: RetiredReason,
-        /// The time from which the row may be deleted. If the agent is disconnected and has not acknowledged the
-        /// retirement, this is `retention.lost` after its last session.
+        /// The time from which the retired worker's row may be deleted. If the agent is disconnected and has not
+        /// acknowledged the retirement, this is `retention.lost` after its last session.
         remove_at: LogTime,
         /// Whether the agent has acknowledged the retirement. While the agent is connected, the row is kept until it
         /// does, unless the worker was retired as lost.
@@ -115,11 +115,11 @@ pub struct Worker {
     pub state: WorkerState,
     /// The moment at which the worker entered its current state.
     pub entered: Moment,
-    /// The worker's most recent token, which is a lease epoch or a cleaning run.
+    /// The worker's most recent fencing token, which identifies a lease or a cleaning run.
     pub token: Token,
     /// The worker's etag, which each operator action increments.
     pub generation: u64,
-    /// The cordon that keeps the worker from being admitted, if any.
+    /// The operator's cordon, which keeps the worker from becoming Available, if any.
     pub cordon: Option<Box<AuditInfo>>,
     /// The drain in progress, if any.
     pub drain: Option<Box<Drain>>,
@@ -141,9 +141,9 @@ pub struct Worker {
     pub last_used_at: LogTime,
     /// The number of retries out of Maintenance since the worker last recovered fully. See [`crate::model::failure_policy`].
     pub retries: u16,
-    /// The last run that was closed by a report.
+    /// The last cleaning run that the agent completed with a receipt, kept to answer a repeated report.
     pub closed: Option<Box<ClosedRun>>,
-    /// The ID of the worker's most recent return, whether open or ended.
+    /// The ID of the worker's most recent return (cleaning for reuse), whether it is in progress or finished.
     pub last_return: Token,
     /// The most recent ended lease, which is kept to tell a late caller how it ended.
     pub last_lease: Option<Box<EndedLease>>,
@@ -152,7 +152,7 @@ pub struct Worker {
 /// A summary of a worker's most recent ended lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndedLease {
-    /// The epoch of the lease.
+    /// The epoch (fencing token) of the lease.
     pub epoch: Token,
     /// The job of the lease.
     pub job: JobId,
@@ -160,7 +160,7 @@ pub struct EndedLease {
     pub secret: SecretHash,
     /// The reason why the lease ended.
     pub cause: Cause,
-    /// The ID of the return that followed the lease.
+    /// The ID of the return (the cleaning of the worker) that followed the lease.
     pub return_id: Token,
 }
 
@@ -182,19 +182,20 @@ impl Worker {
         Some(self.drain.as_ref().map_or(granted, |drain| granted.min(drain.deadline)))
     }
 
-    /// Returns the reason why this worker's runs are limited to the stop step, if they are. A broken or held worker is
-    /// preserved for inspection.
+    /// Returns the reason why this worker's cleaning runs only stop the job, or `None` if they clean fully. A broken or
+    /// held worker is preserved for inspection.
     pub fn stop_only(&self) -> Option<StopOnly> {
         let held = self.pending_move.as_ref().is_some_and(|next| next.then == Then::Held);
         if self.broken { Some(StopOnly::Broken) } else { held.then_some(StopOnly::Held) }
     }
 
-    /// Returns the worker's open run, or `None` unless it is Cleaning.
+    /// Returns the worker's current cleaning run, or `None` unless it is Cleaning.
     pub fn cleaning(&self) -> Option<&Cleaning> {
         if let WorkerState::Cleaning(cleaning) = &self.state { Some(cleaning) } else { None }
     }
 
-    /// Returns the declaration about the worker that no operator has cleared yet, if any.
+    /// Returns the declaration that the worker is broken or not reusable, if there is one that no operator has cleared
+    /// yet.
     pub fn declared(&self) -> Option<Declaration> {
         if self.broken { Some(Declaration::Broken) } else { self.do_not_reuse.then_some(Declaration::DoNotReuse) }
     }

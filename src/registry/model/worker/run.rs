@@ -1,4 +1,4 @@
-//! The open cleaning run of a return, and the verdicts with which runs are closed.
+//! The cleaning run that is in progress on a worker, and the verdicts with which cleaning runs end.
 //!
 //! A return is identified by the token of its first run rather than by an epoch, because a worker that joins or has an
 //! idle check is cleaned without a lease.
@@ -22,55 +22,58 @@ use crate::time::{LogTime, Moment};
 pub enum RunStage {
     /// The agent has not accepted the run yet.
     Assigned,
-    /// The run is waiting in the agent's queue.
+    /// The cleaning run is waiting in the agent's queue.
     Queued,
     /// The agent is executing the run.
     Started,
 }
 
-/// The open run of a worker that is Cleaning, with the details of its return.
+/// The state of a worker that is being cleaned: its current cleaning run and the return (the whole series of runs) that
+/// the run belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cleaning {
-    /// The ID of the return, which is the token of its first run.
+    /// The ID of the return (the cleaning of the worker for reuse), which equals the fencing token of its first
+    /// cleaning run.
     pub return_id: Token,
-    /// The fencing token of the open run.
+    /// The fencing token of the current cleaning run.
     pub run: Token,
     /// The attempt number within this return, starting at 1. It is not used for fencing.
     pub attempt: u32,
-    /// The number of times that a new session has replaced the open run in this attempt.
+    /// The number of times that the cleaning run was restarted in this attempt because the agent reconnected.
     pub replaced: u32,
     /// The reason why the worker is being cleaned.
     pub cause: Cause,
-    /// The epoch of the lease that preceded the return, if any.
+    /// The epoch (fencing token) of the lease that preceded this cleaning of the worker, if any.
     pub epoch: Option<Token>,
-    /// The pool generation whose plan and thresholds are frozen for this run.
+    /// The version of the pool settings whose cleaning plan and health thresholds apply to this run.
     pub generation: u64,
-    /// The reason why the run is limited to its stop step, if it is. This always equals
+    /// The reason why the cleaning run only stops the job, or `None` for a full run. This always equals
     /// [`Worker::stop_only`](super::Worker::stop_only).
     pub stop_only: Option<StopOnly>,
     /// The stage that the agent last reported.
     pub stage: RunStage,
-    /// The time at which the run times out.
+    /// The time at which the cleaning run times out.
     pub deadline: LogTime,
     /// The earliest time at which the agent may start the run, which implements the backoff.
     pub not_before: LogTime,
-    /// The moment at which the run was assigned.
+    /// The moment at which the cleaning run was assigned.
     pub assigned: Moment,
     /// The moment at which the agent reported the run as queued.
     pub queued: Option<Moment>,
     /// The moment at which the agent reported the run as started.
     pub started: Option<Moment>,
-    /// The moment at which the return began.
+    /// The moment at which the worker's return began.
     pub began: Moment,
     /// The job of the preceding lease, if any.
     pub job: Option<JobId>,
     /// The outcome that the holder of the preceding lease reported, if any.
     pub outcome: Option<JobOutcome>,
-    /// The key of the preceding job, if it has one. Leftovers on the worker count against this key.
+    /// The job key (the label that groups related jobs) of the preceding job, if it has one. Leftovers on the worker
+    /// count against this key.
     pub job_key: Option<Arc<str>>,
 }
 
-/// The reason why a cleaning run is limited to its stop step.
+/// The reason why a cleaning run only stops the job and skips the other steps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum StopOnly {
     /// The holder declared the worker broken.
@@ -88,32 +91,34 @@ pub enum Verdict {
     Unclean(MaintenanceReason),
     /// The worker is clean, but a measurement or probe failed.
     Unhealthy(MaintenanceReason),
-    /// A stop-only run stopped the job successfully.
+    /// A cleaning run that only had to stop the job did so successfully.
     Stopped,
     /// The agent did not report in time.
     TimedOut,
-    /// A new session replaced the run.
+    /// The cleaning run was restarted because the agent reconnected with a new session.
     Replaced,
-    /// The worker was lost while the run was open.
+    /// The worker was lost while the cleaning run was open.
     Lost,
-    /// An operator action replaced the run: a hold with a stop-only run, or a resume with a full one.
+    /// An operator action restarted the cleaning run: a hold replaces it with one that only stops the job, and a resume
+    /// with a full one.
     Overtaken,
 }
 
-/// The last run that was closed by a report, which is kept so that a repeated report gets the same response.
+/// The last cleaning run that the agent completed with a receipt, which is kept so that a repeated report gets the same
+/// response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClosedRun {
-    /// The token of the run.
+    /// The fencing token of the cleaning run.
     pub run: Token,
-    /// The first half of the receipt's digest, which distinguishes a repeated report from a conflicting one.
+    /// The first half of the cleaning receipt's digest, which distinguishes a repeated report from a conflicting one.
     pub receipt: u64,
     /// The verdict that was returned to the agent.
     pub verdict: Verdict,
-    /// The revision at which the run was closed.
+    /// The revision at which the cleaning run was closed.
     pub revision: Revision,
-    /// The state that the report led to, before any admission.
+    /// The worker's state directly after the report, before it was made Available.
     pub to: StateKind,
-    /// The thresholds missed in this or an earlier receipt. The worker must clear them by the pool's recovery margin to
-    /// be healthy again.
+    /// The health thresholds missed in this or an earlier cleaning run. The worker must pass them by the pool's
+    /// recovery margin to be healthy again.
     pub missed: MissedThresholds,
 }

@@ -1,4 +1,4 @@
-//! An ordered set whose members are grouped by the limits that apply to them.
+//! An ordered set of queued requests, grouped by the pool limits that apply to them.
 //!
 //! A full limit holds back a whole group, so finding the first eligible member only requires checking the first member
 //! of each group.
@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 
 use super::Counters;
 
-/// An ordered set of members `T`, grouped by owner `O` and by counters. It uses two flat sets, because a set per owner
-/// would take three times the memory.
+/// An ordered set of members `T`, grouped by owner `O` and by the pool limits that apply to them. It uses two flat
+/// sets, because a set per owner would take three times the memory.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct GroupsByLimit<O, T> {
     members: BTreeSet<(O, Counters, T)>,

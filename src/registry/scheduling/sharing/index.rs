@@ -1,5 +1,5 @@
-//! The index of a shared pool: the workers that each team holds, the usage of each limit, the lines of waiters and the
-//! preemptible leases.
+//! The index for fair sharing of a pool: the workers that each team holds, the usage of each limit, each team's queued
+//! requests and the preemptible leases.
 //!
 //! Pools without sharing settings have no such index and pay nothing for it. `rows.rs` keeps the index in sync with the
 //! tables.
@@ -22,35 +22,36 @@ use crate::time::LogTime;
 /// A queue key that sorts before all others, for use as a range bound.
 static MIN_QUEUE_KEY: LazyLock<QueueKey> = LazyLock::new(QueueKey::default);
 
-/// The number of leases on workers of each class.
+/// The number of leases on workers of each label class.
 pub(crate) type LeasesByClass = BTreeMap<u32, u64>;
 
 /// The order in which leases are preempted, greatest first: whether the lease is already draining, and then its epoch.
 pub(crate) type PreemptionOrder = (bool, Token);
 
-/// The sharing index of one pool.
+/// The in-memory index from which fair sharing decides whose turn it is in one pool.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ShareIndex {
     pub(crate) sharing: Sharing,
     pub(crate) has: BTreeMap<Party, LeasesByClass>,
     pub(crate) used: BTreeMap<Counter, u64>,
-    /// The workers whose jobs could be preempted for a waiter, by class.
+    /// The workers whose jobs could be preempted for a queued request, by label class.
     pub(crate) yielding: BTreeMap<u32, BTreeMap<PreemptionOrder, Arc<str>>>,
-    /// The two lanes of each queue. The second holds the preemptible jobs.
+    /// The waiting requests of each queue, split into those of non-preemptible jobs (first) and preemptible jobs
+    /// (second).
     lanes: BTreeMap<QueueKey, [Lane; 2]>,
-    /// The queues in which each party has a line.
+    /// The queues in which each party (a team's preemptible or non-preemptible jobs) has waiting requests.
     lines: BTreeSet<(Party, QueueKey)>,
-    /// The multi-worker waiters, by the limits in which they reserve capacity.
+    /// The queued multi-worker requests, grouped by the pool limits in which they reserve capacity.
     reservers: BTreeMap<Counter, BTreeMap<QueueKey, BTreeSet<(bool, Place)>>>,
-    /// The number of waiters that want several workers.
+    /// The number of queued requests that want several workers.
     pub(crate) several: u64,
-    /// The workers that are being freed by preemption, each with the waiter that it is meant for.
+    /// The workers that are being freed by preemption, each with the queued request that it is meant for.
     pub(crate) asked: BTreeSet<(WaiterId, Arc<str>)>,
-    /// The capacity in each limit that the waiters in `asked` will use.
+    /// The capacity of each pool limit that is set aside for the queued requests for which jobs are being preempted.
     promised: BTreeMap<Counter, u64>,
 }
 
-/// The first waiter of a line before and after a change.
+/// A team's first waiting request in a queue, before and after a change.
 pub(crate) type FirstWaiters = (Option<WaiterId>, Option<WaiterId>);
 
 impl ShareIndex {
@@ -58,8 +59,8 @@ impl ShareIndex {
         Self { sharing: sharing.clone(), ..Self::default() }
     }
 
-    /// Returns a job's party, reusing the index's allocation of the team name. Each job has its own copy, and cache
-    /// misses on those copies would dominate a search.
+    /// Returns a job's team and preemptibility, reusing the index's allocation of the team name. Each job has its own
+    /// copy, and cache misses on those copies would dominate a search.
     fn party(&self, job_labels: &Labels) -> Party {
         let party = self.sharing.party(job_labels);
         let waiting = || self.lines.range((party.clone(), MIN_QUEUE_KEY.clone())..).next().map(|(known, _)| known);
@@ -86,7 +87,7 @@ impl ShareIndex {
         !counters.is_empty()
     }
 
-    /// Adds a waiter to the index, or removes it if `insert` is false.
+    /// Adds a queued request to the index, or removes it if `insert` is false.
     pub(crate) fn update_waiter(
         &mut self,
         pool: &PoolIndex,
@@ -135,8 +136,8 @@ impl ShareIndex {
         }
     }
 
-    /// Adds or removes a waiter as a candidate for preemption or, if jobs are already being preempted for it, in the
-    /// promised capacity.
+    /// Adds or removes a queued request as one for which jobs may be preempted. If jobs are already being preempted for
+    /// it, updates the limit capacity set aside for it instead.
     fn update_preemptor(&mut self, (waiter, count): (&Waiter, u32), insert: bool) {
         if self.sharing.make_way.is_none() || self.sharing.makes_way(&waiter.job_labels) {
             return;
@@ -156,7 +157,7 @@ impl ShareIndex {
         }
     }
 
-    /// Records that a worker is being freed for a waiter, or removes that record if `insert` is false.
+    /// Records that a worker is being freed for a queued request, or removes that record if `insert` is false.
     pub(crate) fn update_promised_worker(&mut self, waiter: (&Waiter, u32), worker: &Arc<str>, insert: bool) {
         self.update_preemptor(waiter, false);
         let pair = (waiter.0.id, worker.clone());
@@ -168,7 +169,7 @@ impl ShareIndex {
         self.update_preemptor(waiter, true);
     }
 
-    /// Returns the workers that are being freed for a waiter by preemption.
+    /// Returns the workers that are being freed for a queued request by preemption.
     pub(crate) fn workers_being_freed_for(&self, waiter: WaiterId) -> impl Iterator<Item = &Arc<str>> {
         self.asked.range((waiter, Arc::default())..).take_while(move |(of, _)| *of == waiter).map(|(_, name)| name)
     }
@@ -190,24 +191,26 @@ impl ShareIndex {
         }
     }
 
-    /// Sets the `since` time of a party's line and returns its first waiter, or `None` if there is no such line.
+    /// Sets the effective arrival time of a party's requests in one queue and returns the first of them, or `None` if
+    /// the party has no request there.
     pub(crate) fn set_waiting_since(&mut self, party: &Party, key: &QueueKey, since: LogTime) -> Option<WaiterId> {
         self.lanes.get_mut(key)?[usize::from(party.makes_way)].set_waiting_since(&party.team, since)
     }
 
-    /// Returns the queues in which a party has a line, each with the line's `since` time.
+    /// Returns the queues in which a party has waiting requests, each with the effective arrival time of those
+    /// requests.
     pub(crate) fn lines_of<'a>(&'a self, party: &'a Party) -> impl Iterator<Item = (&'a QueueKey, Option<LogTime>)> {
         let since = |key| self.lanes[key][usize::from(party.makes_way)].lines[&party.team].since;
         queues_of(&self.lines, party).map(move |key| (key, since(key)))
     }
 
-    /// Returns the party and first waiter of every line.
+    /// Returns the first waiting request of each party (a team's preemptible or non-preemptible jobs) in each queue.
     pub(crate) fn first_waiters(&self) -> impl Iterator<Item = (&Party, WaiterId)> {
         let first = |party: &Party, key| self.lanes[key][usize::from(party.makes_way)].lines[&party.team].first.1;
         self.lines.iter().map(move |(party, key)| (party, first(party, key)))
     }
 
-    /// Returns the counters that apply to any waiter. The result may contain duplicates.
+    /// Returns the keys of the pool limits that apply to any queued request. The result may contain duplicates.
     pub(crate) fn wanted_counters(&self) -> impl Iterator<Item = &Counter> {
         self.lanes
             .values()
@@ -238,14 +241,16 @@ impl ShareIndex {
         room.saturating_sub(first.filter(|(keeper, _)| *keeper < at).map_or(0, |(_, count)| u64::from(count)))
     }
 
-    /// Returns `true` if a lane has an eligible waiter: no limit holds it back, and the pool has enough workers for it.
+    /// Returns `true` if a queue has a request of the given preemptibility that can be served: no limit blocks it, and
+    /// the pool has enough workers for it.
     pub(crate) fn has_eligible_waiter(&self, pool: &PoolIndex, key: &QueueKey, makes_way: bool) -> bool {
         let is_held = |place, counters| self.blocking_limit(pool, counters, key.1, (makes_way, place)).is_some();
         let lane = &self.lanes[key][usize::from(makes_way)];
         pool.first_in_turn(key).is_some() && lane.waiters.first_members().any(|((place, _), of)| !is_held(place, of))
     }
 
-    /// Returns the number of a queue's waiters that are neither preemptible nor held back, and the first of them.
+    /// Returns the number of a queue's requests that are neither preemptible nor blocked by a limit, and the first of
+    /// them.
     pub(crate) fn eligible_waiters(&self, pool: &PoolIndex, key: &QueueKey) -> (u64, Option<WaiterId>) {
         let all = self.lanes[key][0].waiters.members();
         let open =
@@ -256,7 +261,7 @@ impl ShareIndex {
         (count, first.map(|(_, id)| id))
     }
 
-    /// Returns the first waiter in turn among these queues, all of which must match the same worker.
+    /// Returns the request that fair sharing serves first among these queues, all of which must match the same worker.
     pub(crate) fn first_in_turn(&mut self, pool: &PoolIndex, keys: &[&QueueKey], late_before: LogTime) -> Option<Turn> {
         let (makes_way, open) = [false, true].into_iter().find_map(|makes_way| {
             let open: Vec<_> =

@@ -1,4 +1,5 @@
-//! The waiters of one queue in a shared pool, arranged in one line per team, and the search for the first in turn.
+//! The waiting requests of one queue in a pool with fair sharing, arranged in one line per team, and the search for the
+//! request to serve first.
 //!
 //! The order of the lines depends on which workers are counted, which in turn depends on who else is waiting. A lane
 //! therefore caches the order for the last few selectors that it was queried with. The cache affects no decision and
@@ -14,7 +15,7 @@ use crate::scheduling::selector::{Labels, Selector};
 use crate::scheduling::waiter::{Place, Waiter, rank};
 use crate::time::LogTime;
 
-/// The number of line orders that a lane caches. Each grant must update all of them.
+/// The number of sorted orders of the waiting teams that are cached per queue. Each new lease must update all of them.
 const MAX_CACHED_LINE_ORDERS: usize = 4;
 
 /// The selector for the workers that are counted when teams are compared, or `None` to count none.
@@ -23,24 +24,24 @@ pub(super) type WorkerScope = Option<Arc<Selector>>;
 /// The preemptible or the non-preemptible waiters of one queue, which all want the same number of the same workers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Lane {
-    /// The waiters of each team, with their positions and arrival times.
+    /// The queued requests of each team, with their positions and arrival times.
     pub(super) waiters: GroupsByLimit<Team, (Place, LogTime)>,
     pub(super) lines: BTreeMap<Team, Line>,
-    /// The lines, ordered by how long they have gone unserved.
+    /// The waiting teams, ordered by how long they have gone unserved.
     by_age: BTreeSet<(LogTime, Place, Team)>,
-    /// The waiters for which a job may be preempted, ordered by arrival time.
+    /// The queued requests for which a job may be preempted, ordered by arrival time.
     pub(super) preemptors: GroupsByLimit<(), (LogTime, WaiterId)>,
     orders: LineOrderCache,
 }
 
-/// The waiters of one team in a lane.
+/// One team's waiting requests in a queue, represented by the first of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Line {
     pub(super) first: Place,
-    /// The arrival time of the line's first waiter.
+    /// The arrival time of the team's first waiting request.
     queued_at: LogTime,
-    /// The time that counts as the line's arrival when it is compared with equal lines. `None` until the line is served
-    /// or delayed.
+    /// The effective arrival time of the team's requests, which breaks ties between teams that hold equally many
+    /// workers. `None` until the team is served or delayed.
     pub(super) since: Option<LogTime>,
 }
 
@@ -51,17 +52,18 @@ struct LineOrderCache(Vec<SortedLines>);
 struct SortedLines {
     scope: WorkerScope,
     has: BTreeMap<Team, u64>,
-    /// The lines, ordered by the team's worker count, the line's effective rank and its first waiter.
+    /// The waiting teams, ordered by the number of workers that they hold, their effective rank and their first
+    /// request.
     turns: BTreeSet<(u64, u64, Place, Team)>,
 }
 
-/// The parameters of a search for the first waiter in turn.
+/// The parameters of a search for the queued request that fair sharing serves first.
 pub(super) struct TurnSearch<'a> {
     pub(super) makes_way: bool,
     pub(super) scope: &'a WorkerScope,
-    /// Lines that have gone unserved since before this time are overdue.
+    /// The cutoff for starvation: teams that have gone unserved since before this time are overdue and go first.
     pub(super) late_before: LogTime,
-    /// Returns `true` if a limit holds back the waiter at a position.
+    /// A function that returns `true` if a pool limit blocks the request at a queue position.
     pub(super) is_held: &'a dyn Fn(&Counters, Place) -> bool,
 }
 
@@ -101,7 +103,8 @@ impl SortedLines {
 }
 
 impl Lane {
-    /// Adds a waiter, or removes it if `insert` is false. Returns its team's line before and after the change.
+    /// Adds a queued request, or removes it if `insert` is false. Returns the state of its team's requests before and
+    /// after the change.
     pub(super) fn update_waiter(
         &mut self,
         (team, counters): (&Team, &Counters),
@@ -123,7 +126,8 @@ impl Lane {
         (before, after)
     }
 
-    /// Sets the `since` time of a team's line and returns its first waiter, or `None` if there is no such line.
+    /// Sets the effective arrival time of a team's requests and returns the first of them, or `None` if the team has no
+    /// request here.
     pub(super) fn set_waiting_since(&mut self, team: &Team, since: LogTime) -> Option<WaiterId> {
         let line = *self.lines.get(team)?;
         let has = |_: &Team, _: &WorkerScope| unreachable!("the line is in every order");
@@ -157,7 +161,7 @@ impl Lane {
         }
     }
 
-    /// Updates the cached orders after a waiting team has gained or lost a worker with these labels.
+    /// Updates the cached orders of the waiting teams after one of them has gained or lost a worker with these labels.
     pub(super) fn adjust_lease_count(&mut self, team: &Team, worker: &Labels, by: i64) {
         let line = *self.lines.get(team).expect("the caller has found the line");
         for order in &mut self.orders.0 {
@@ -168,7 +172,8 @@ impl Lane {
         }
     }
 
-    /// Ensures that the order of the lines for `scope` is cached.
+    /// Sorts the waiting teams by the number of workers that they hold within `scope`, unless that order is already
+    /// cached.
     pub(super) fn sort(&mut self, scope: &WorkerScope, has: &dyn Fn(&Team, &WorkerScope) -> u64) {
         let orders = &mut self.orders.0;
         let order = match orders.iter().position(|order| order.scope == *scope) {
@@ -184,7 +189,8 @@ impl Lane {
         orders.insert(0, order);
     }
 
-    /// Returns the first waiter in turn. `sort` must have been called for the search's scope.
+    /// Returns the request that fair sharing serves first. `ensure_sorted` must have been called for the search's
+    /// scope.
     pub(super) fn first(&self, search: &TurnSearch<'_>) -> Option<Turn> {
         let TurnSearch { makes_way, late_before, .. } = *search;
         let open = |team: &Team| {
@@ -209,8 +215,8 @@ impl Lane {
     }
 }
 
-/// Returns the lowest turn among lines that are sorted by the turn of their first waiter. If that waiter is held back,
-/// `actual` gives the line's later turn, or `None`.
+/// Returns the lowest fair-share sort key among teams that are sorted by the key of their first request. If a limit
+/// blocks that request, `actual` gives the key of the team's next eligible request, or `None`.
 fn lowest_turn<'a>(
     sorted: impl Iterator<Item = (Turn, &'a Team)>,
     actual: impl Fn(Turn, &Team) -> Option<Turn>,

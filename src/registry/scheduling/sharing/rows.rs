@@ -1,4 +1,4 @@
-//! Keeps a shared pool's index in sync with its leases and waiters, and maintains two tables:
+//! Keeps a pool's fair-sharing index in sync with its leases and queued requests, and maintains two tables:
 //!
 //! * `Since` holds each line's `since` time under the ID of its first waiter, and moves it when the first waiter
 //!   changes.
@@ -17,7 +17,7 @@ use crate::store::index::PoolIndex;
 use crate::store::state::State;
 use crate::time::LogTime;
 
-/// The fields of a lease that the sharing index depends on.
+/// The fields of a lease that the fair-sharing index depends on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct CountedLease {
     class: u32,
@@ -43,15 +43,15 @@ impl Worker {
         self.cordon.is_none() && self.pending_move.is_none() && self.session.is_some()
     }
 
-    /// Returns `true` if a waiter for which this worker was preempted can still expect to get it.
+    /// Returns `true` if a queued request for which this worker was preempted can still expect to get it.
     pub(crate) fn is_being_freed(&self) -> bool {
         self.will_return_to_service() && (self.drain.is_some() || self.state.kind() == StateKind::Cleaning)
     }
 }
 
 impl State {
-    /// Updates the sharing index after a worker has changed. This must run before the other indexes are updated, since
-    /// they may remove the worker's class.
+    /// Updates the fair-sharing index after a worker has changed. This must run before the other indexes are updated,
+    /// since they may remove the worker's class.
     pub(crate) fn update_share_for_worker(&mut self, id: &WorkerId, before: Option<CountedLease>) {
         let Some(share) = self.index.shares.get_mut(&id.pool) else { return };
         let worker = self.workers.get(id).expect("only workers that exist are changed");
@@ -77,7 +77,7 @@ impl State {
         }
     }
 
-    /// Sets or clears the waiter for which a worker is being freed.
+    /// Sets or clears the queued request for which a worker is being freed.
     pub(crate) fn set_preempted_for(&mut self, id: &WorkerId, to: Option<WaiterId>) {
         let share = self.index.shares.get_mut(&id.pool).expect("the caller has found the pool shared");
         if self.asked.get(id).copied() != to {
@@ -93,7 +93,8 @@ impl State {
         update_preemptible_lease(share, self.workers.get(id).expect("the caller has found the worker"), to.is_some());
     }
 
-    /// Adds a waiter to the sharing index after the other indexes have it, or removes it before its row is deleted.
+    /// Adds a queued request to the fair-sharing index after the other indexes have it, or removes it before its row is
+    /// deleted.
     pub(crate) fn update_share_for_waiter(&mut self, pool: &PoolId, id: WaiterId, insert: bool) {
         let Some(share) = self.index.shares.get(pool) else { return };
         for name in share.workers_being_freed_for(id).cloned().collect::<Vec<_>>() {
@@ -114,7 +115,7 @@ impl State {
         }
     }
 
-    /// Sets the `since` time of a party's line, if the line exists.
+    /// Sets the effective arrival time of a party's requests in one queue, if it has any there.
     pub(crate) fn set_waiting_since(&mut self, pool: &PoolId, (party, key): (&Party, &QueueKey), since: LogTime) {
         if let Some(first) =
             self.index.shares.get_mut(pool).and_then(|share| share.set_waiting_since(party, key, since))
@@ -123,7 +124,7 @@ impl State {
         }
     }
 
-    /// Rebuilds a pool's sharing index under its current settings.
+    /// Rebuilds a pool's fair-sharing index under its current settings.
     pub(crate) fn rebuild_share_index(&mut self, pool: &PoolId) {
         if let Some(old) = self.index.shares.remove(pool) {
             for (_, first) in old.first_waiters() {
@@ -140,7 +141,7 @@ impl State {
         }
     }
 
-    /// Builds the sharing index of a pool from its rows.
+    /// Builds the fair-sharing index of a pool from its rows.
     pub(crate) fn build_share_index(&self, pool: &PoolId, index: &PoolIndex, sharing: &Sharing) -> ShareIndex {
         let mut share = ShareIndex::new(sharing);
         let first = WorkerId { pool: pool.clone(), name: Arc::default() };

@@ -11,7 +11,8 @@ use crate::limits;
 use crate::store::state::State;
 use crate::time::{LogTime, Millis};
 
-/// The name under which the usage of evicted teams is accumulated. It is not a valid label value.
+/// The team name under which the usage of teams that no longer fit in the table is accumulated. It is not a valid label
+/// value.
 pub const OTHER_TEAMS: &str = "*";
 
 /// The number of recent leases that the moving average of lease durations covers.
@@ -26,7 +27,7 @@ pub struct Usage {
     pub worker_time: Millis,
     /// The number of leases that ended by preemption.
     pub made_way: u64,
-    /// The number of leases in the average `usual`, up to `AVERAGE_WINDOW_LEASES`.
+    /// The number of leases that the moving average of lease durations covers, up to `AVERAGE_WINDOW_LEASES`.
     measured: u64,
     /// The moving average of the lease durations, excluding preemptible jobs.
     usual: Millis,

@@ -1,4 +1,4 @@
-//! Checks the invariants of returns, waiters, job keys, recorded outcomes and digest marks.
+//! Checks the invariants of worker returns, queued requests, job keys, stored responses and state digest comparisons.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,8 @@ use crate::store::state::State;
 use crate::time::LogTime;
 
 impl State {
-    /// Checks `no_lost_worker` and `resumed_return`: a return is open exactly while its worker is Cleaning.
+    /// Checks the `no_lost_worker` and `resumed_return` guarantees: a worker has an unfinished return exactly while it
+    /// is Cleaning.
     pub(super) fn check_returns(&self) -> CheckResult {
         let cleaning = self.workers.iter().filter(|(_, worker)| worker.cleaning().is_some()).count();
         let open = self.cold.open_returns(&self.workers);
@@ -36,7 +37,8 @@ impl State {
         Ok(())
     }
 
-    /// Checks that a job key is stored only while it is blocked or has strikes, and that no pool has too many keys.
+    /// Checks that a job key is stored only while it is blocked or has failures counted against it, and that no pool
+    /// has too many keys.
     pub(super) fn check_job_keys(&self) -> CheckResult {
         for (id, row) in self.job_keys.iter() {
             let error = |why: &str| format!("job key {} of pool {}: {why}", id.1, id.0);
@@ -73,7 +75,7 @@ impl State {
         Ok(())
     }
 
-    /// Checks `exactly_once`: an outcome is stored for as long as its request may be retried.
+    /// Checks the `exactly_once` guarantee: a response is stored for as long as its request may be retried.
     pub(super) fn check_outcomes(&self) -> CheckResult {
         for (id, row) in self.outcomes.iter_unordered() {
             self.check_outcome(id, row).map_err(|why| format!("request {id}: {why}"))?;
@@ -121,7 +123,7 @@ impl State {
         ensure(client.lives_until >= last, || "it expires before its requests do".into())
     }
 
-    /// Checks `same_state`: writes are refused exactly while replicas disagree.
+    /// Checks the `same_state` guarantee: writes are refused exactly while the replicas' state digests disagree.
     pub(super) fn check_digest_marks(&self) -> CheckResult {
         ensure(self.marks.len() <= limits::DIGEST_MARKS_MAX, || "there are too many digest marks".into())?;
         let disputed: Vec<_> = self.marks.iter().filter(|(_, mark)| mark.is_disputed()).map(|(at, _)| *at).collect();

@@ -1,4 +1,4 @@
-//! Checks the invariants of shared pools.
+//! Checks the invariants of pools with fair sharing.
 //!
 //! The order of turns is recomputed from the rows alone, waiter by waiter, and compared with the result of the index.
 
@@ -15,7 +15,7 @@ use crate::scheduling::sharing::{Sharing, Turn};
 use crate::scheduling::waiter::{Waiter, rank};
 use crate::store::state::State;
 
-/// The workers, waiters and sharing settings of one pool.
+/// The workers, queued requests and sharing settings of one pool.
 struct PoolRows<'a> {
     state: &'a State,
     sharing: &'a Sharing,
@@ -112,7 +112,7 @@ impl PoolRows<'_> {
             || self.workers.iter().filter(coming).count() as u64 >= self.requested_count(waiter)
     }
 
-    /// Returns `true` if a waiter is eligible: the pool can satisfy it and no limit holds it back.
+    /// Returns `true` if a queued request is eligible: the pool can satisfy it and no limit holds it back.
     fn is_eligible(&self, waiter: &Waiter) -> bool {
         let at = |waiter: &Waiter| (self.sharing.makes_way(&waiter.job_labels), waiter.rank, waiter.id);
         let has_room = |counter| {

@@ -51,8 +51,8 @@ impl State {
         check_operations(worker, kind)
     }
 
-    /// Checks `no_lost_worker`: the worker's next step has a deadline and a timer. The deadline is derived
-    /// independently of the code that builds the indexes.
+    /// Checks the `no_lost_worker` guarantee: the worker's next state change has a deadline and a timer. The deadline
+    /// is derived independently of the code that builds the indexes.
     fn check_deadline(&self, worker: &Worker) -> CheckResult {
         let id = &worker.id;
         let deadline = match &worker.state {
@@ -118,7 +118,8 @@ impl State {
     }
 }
 
-/// Checks `one_door`: the worker's newest run has an accepted clean receipt, and nothing has happened since.
+/// Checks that a worker may be offered (the `one_door` guarantee): its newest cleaning run found it clean, and nothing
+/// has happened since.
 fn check_clean(worker: &Worker, cleaned_at: LogTime, now: LogTime) -> CheckResult {
     let passed = worker.closed.as_ref().is_some_and(|closed| {
         closed.run == worker.token && closed.verdict == RunVerdict::Clean && closed.to == StateKind::Ready
@@ -152,7 +153,8 @@ fn check_broken(worker: &Worker, kind: StateKind) -> CheckResult {
     ensure(!broken || retried.is_none(), || "is tried again though it was declared broken".into())
 }
 
-/// Checks that a worker that is quarantined, suspected or declared not reusable is not offered.
+/// Checks that a worker is not offered for lease if it is quarantined, suspected of having leftovers or declared not
+/// reusable.
 fn check_not_offered(worker: &Worker, kind: StateKind) -> CheckResult {
     let offered = matches!(kind, StateKind::Ready | StateKind::Available | StateKind::Busy);
     ensure(!(offered && worker.do_not_reuse), || format!("{kind}, though it must not be used again"))?;
@@ -162,8 +164,8 @@ fn check_not_offered(worker: &Worker, kind: StateKind) -> CheckResult {
     ensure(worker.rare.as_deref() != Some(&RareFields::default()), || "its rare fields are allocated but empty".into())
 }
 
-/// Checks that only a retried worker is on probation, that its lease records this, and that its strike counts are
-/// bounded.
+/// Checks that only a worker retried out of Maintenance is on probation, that its lease records this, and that its
+/// failure counts are bounded.
 fn check_failures(worker: &Worker) -> CheckResult {
     let failures = worker.failures();
     let left = failures.probation;
@@ -176,7 +178,8 @@ fn check_failures(worker: &Worker) -> CheckResult {
     ensure(counts.iter().all(|count| *count <= STRIKES_MAX as usize), || format!("{counts:?} strikes are kept"))
 }
 
-/// Checks that drains, pending moves and releases are consistent with the worker's state.
+/// Checks that the operator actions recorded on a worker (drains, scheduled state changes and releases) are consistent
+/// with its state.
 fn check_operations(worker: &Worker, kind: StateKind) -> CheckResult {
     let drained =
         worker.drain.is_none() || (kind == StateKind::Busy && (worker.cordon.is_some() || worker.is_making_way()));
