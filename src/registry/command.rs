@@ -352,7 +352,7 @@ impl Command {
     /// Returns `true` if the command affects only a few workers regardless of the cluster's size, so that applying it
     /// takes microseconds. Commands on sessions and pools may affect thousands.
     pub fn is_small(&self) -> bool {
-        const MAX_SMALL_BATCH: usize = 64;
+        const MAX_SMALL_COMMAND_ITEMS: usize = 64;
         match self {
             Self::AcquireWorker(_)
             | Self::AcquireWorkers { .. }
@@ -365,8 +365,8 @@ impl Command {
             | Self::DropWaiter { .. }
             | Self::ExpireWaiter { .. }
             | Self::Tick => true,
-            Self::RenewLeases { renewals } => renewals.len() <= MAX_SMALL_BATCH,
-            Self::ReportProgress { runs } => runs.len() <= MAX_SMALL_BATCH,
+            Self::RenewLeases { renewals } => renewals.len() <= MAX_SMALL_COMMAND_ITEMS,
+            Self::ReportProgress { runs } => runs.len() <= MAX_SMALL_COMMAND_ITEMS,
             _ => false,
         }
     }
@@ -469,7 +469,7 @@ pub struct AcquireWorker {
     /// The labels of the job.
     pub job_labels: Labels,
     /// The name of the client that will hold the lease.
-    #[serde(deserialize_with = "crate::id::shared")]
+    #[serde(deserialize_with = "crate::id::deserialize_arc_str")]
     pub holder: Arc<str>,
     /// The SHA-256 hash of the lease secret that the client generated.
     pub secret: SecretHash,

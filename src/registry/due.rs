@@ -65,7 +65,7 @@ pub fn due(state: &State) -> Vec<Command> {
     commands.extend(preempting.map(|pool| Command::AskToMakeWay { pool: pool.clone() }));
     push_suspended_probe_retries(state, &mut commands);
     push_outage_retries(state, &mut commands);
-    push_trims(state, &mut commands);
+    push_trim_commands(state, &mut commands);
     commands.truncate(limits::DUE_MAX);
     commands
 }
@@ -121,7 +121,7 @@ fn push_suspended_probe_retries(state: &State, commands: &mut Vec<Command>) {
 /// Adds an immediate retry for each worker that began a long backoff, or ran out of retries, before its failure turned
 /// out to be part of a pool-wide outage.
 fn push_outage_retries(state: &State, commands: &mut Vec<Command>) {
-    let workers = state.pool_checks.iter().filter_map(|(pool, _)| state.delayed_in_outage(pool)).flatten();
+    let workers = state.pool_checks.iter().filter_map(|(pool, _)| state.workers_to_retry_in_outage(pool)).flatten();
     for worker in workers.take(limits::DUE_MAX) {
         let token = state.worker(worker).expect("the index lists only workers that exist").token;
         commands.push(Command::RetryWorker { worker: worker.clone(), token });
@@ -129,7 +129,7 @@ fn push_outage_retries(state: &State, commands: &mut Vec<Command>) {
 }
 
 /// Adds `Trim` commands for the tables that exceed their retention limits by enough to be worth a log entry.
-fn push_trims(state: &State, commands: &mut Vec<Command>) {
+fn push_trim_commands(state: &State, commands: &mut Vec<Command>) {
     let now = state.log_time();
     let mut trim = |table, rows: usize| {
         let times = rows.min(MAX_TRIMMED_ROWS).div_ceil(limits::TRIM_ROWS_MAX);

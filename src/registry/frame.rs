@@ -70,7 +70,7 @@ pub struct EncodedRequests {
 }
 
 /// The header of a frame: term, stamp, wall-clock time, gap flag and request count.
-type Header = (u64, LogTime, u64, bool, u64);
+type FrameHeader = (u64, LogTime, u64, bool, u64);
 
 /// The metadata that lets the registry recognize a retried request and execute it only once.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -116,7 +116,7 @@ impl Frame {
     /// Encodes a frame from its header fields and already encoded requests. See [`Frame`] for the fields.
     pub fn join(term: u64, stamp: LogTime, wall_ms: u64, gap: bool, requests: &[EncodedRequests]) -> Vec<u8> {
         let count: usize = requests.iter().map(EncodedRequests::count).sum();
-        let head: Header = (term, stamp, wall_ms, gap, count as u64);
+        let head: FrameHeader = (term, stamp, wall_ms, gap, count as u64);
         let size: usize = requests.iter().map(EncodedRequests::size).sum();
         let mut bytes = Vec::with_capacity(MAX_HEADER_BYTES + size);
         bytes.push(FRAME_FORMAT_VERSION);
@@ -142,12 +142,12 @@ impl Frame {
         frame.unsupported_feature_level().map_or(Ok(frame), |level| Err(FrameError::UnknownFeatureLevel(level)))
     }
 
-    fn read(from: &mut &[u8]) -> postcard::Result<Self> {
-        let (term, stamp, wall_ms, gap, count): Header = read(from)?;
+    fn read(input: &mut &[u8]) -> postcard::Result<Self> {
+        let (term, stamp, wall_ms, gap, count): FrameHeader = read(input)?;
         let mut cache = DecodeCache::default();
         let mut requests = Vec::with_capacity(limits::FRAME_COMMANDS_MAX.min(count as usize));
         for _ in 0..count {
-            requests.push(Request::read(from, &mut cache)?);
+            requests.push(Request::read(input, &mut cache)?);
         }
         Ok(Self { term, stamp, wall_ms, gap, requests })
     }
@@ -169,7 +169,7 @@ impl Frame {
 /// Returns the request count of an encoded frame and the bytes of its requests.
 fn split_header(bytes: &[u8]) -> Option<(usize, &[u8])> {
     let (&FRAME_FORMAT_VERSION, body) = bytes.split_first()? else { return None };
-    let (head, requests): (Header, &[u8]) = postcard::take_from_bytes(body).ok()?;
+    let (head, requests): (FrameHeader, &[u8]) = postcard::take_from_bytes(body).ok()?;
     Some((usize::try_from(head.4).ok()?, requests))
 }
 
@@ -227,13 +227,13 @@ struct DecodeCache {
 }
 
 impl DecodeCache {
-    fn read_receipt(&mut self, from: &mut &[u8]) -> postcard::Result<EncodedReceipt> {
-        let buffer = self.receipts.get_or_insert_with(|| Arc::from(*from));
-        EncodedReceipt::read(from, buffer.clone())
+    fn read_receipt(&mut self, input: &mut &[u8]) -> postcard::Result<EncodedReceipt> {
+        let buffer = self.receipts.get_or_insert_with(|| Arc::from(*input));
+        EncodedReceipt::read(input, buffer.clone())
     }
 
-    fn read_name(&mut self, from: &mut &[u8]) -> postcard::Result<Arc<str>> {
-        let text: &str = read(from)?;
+    fn read_name(&mut self, input: &mut &[u8]) -> postcard::Result<Arc<str>> {
+        let text: &str = read(input)?;
         let last = text.as_bytes().last().copied().unwrap_or_default();
         let known = &mut self.names[(usize::from(last) + text.len()) % 16];
         if let Some(name) = known.as_ref().filter(|name| ***name == *text) {
@@ -244,24 +244,24 @@ impl DecodeCache {
 }
 
 impl Request {
-    fn read(from: &mut &[u8], cache: &mut DecodeCache) -> postcard::Result<Self> {
-        let mark = if read(from)? { Some(read_mark(from, cache)?) } else { None };
-        let whole = *from;
-        let command = match read::<u8>(from)? {
-            ACQUIRE_WORKER_TAG => Command::AcquireWorker(Box::new(read_acquire(from, cache)?)),
+    fn read(input: &mut &[u8], cache: &mut DecodeCache) -> postcard::Result<Self> {
+        let mark = if read(input)? { Some(read_request_mark(input, cache)?) } else { None };
+        let whole = *input;
+        let command = match read::<u8>(input)? {
+            ACQUIRE_WORKER_TAG => Command::AcquireWorker(Box::new(read_acquire(input, cache)?)),
             BEGIN_RETURN_TAG => {
-                let worker = read_worker(from, cache)?;
-                let (job, epoch, secret, outcome, exit_code) = read(from)?;
+                let worker = read_worker_id(input, cache)?;
+                let (job, epoch, secret, outcome, exit_code) = read(input)?;
                 Command::BeginReturn { worker, job, epoch, secret, outcome, exit_code }
             }
             COMPLETE_CLEANING_TAG => {
-                let worker = read_worker(from, cache)?;
-                let (run, session) = read(from)?;
-                Command::CompleteCleaning { worker, run, session, receipt: cache.read_receipt(from)? }
+                let worker = read_worker_id(input, cache)?;
+                let (run, session) = read(input)?;
+                Command::CompleteCleaning { worker, run, session, receipt: cache.read_receipt(input)? }
             }
             _ => {
-                *from = whole;
-                read(from)?
+                *input = whole;
+                read(input)?
             }
         };
         Ok(Self { mark, command })
@@ -279,25 +279,25 @@ impl Request {
     }
 }
 
-fn read_mark(from: &mut &[u8], cache: &mut DecodeCache) -> postcard::Result<RequestMark> {
-    let id = match read::<u8>(from)? {
-        0 => RequestId::Numbered { client: ClientId(cache.read_name(from)?), seq: read(from)? },
-        1 => RequestId::Named(read::<&str>(from)?.into()),
+fn read_request_mark(input: &mut &[u8], cache: &mut DecodeCache) -> postcard::Result<RequestMark> {
+    let id = match read::<u8>(input)? {
+        0 => RequestId::Numbered { client: ClientId(cache.read_name(input)?), seq: read(input)? },
+        1 => RequestId::Named(read::<&str>(input)?.into()),
         _ => return Err(postcard::Error::DeserializeBadEnum),
     };
-    let (identity, not_after, retry, answered_below) = read(from)?;
+    let (identity, not_after, retry, answered_below) = read(input)?;
     Ok(RequestMark { id, identity, not_after, retry, answered_below })
 }
 
-fn read_worker(from: &mut &[u8], cache: &mut DecodeCache) -> postcard::Result<WorkerId> {
-    Ok(WorkerId { pool: PoolId(cache.read_name(from)?), name: read::<&str>(from)?.into() })
+fn read_worker_id(input: &mut &[u8], cache: &mut DecodeCache) -> postcard::Result<WorkerId> {
+    Ok(WorkerId { pool: PoolId(cache.read_name(input)?), name: read::<&str>(input)?.into() })
 }
 
-fn read_acquire(from: &mut &[u8], cache: &mut DecodeCache) -> postcard::Result<AcquireWorker> {
-    let pool = PoolId(cache.read_name(from)?);
-    let (selector, name, job, job_labels) = read(from)?;
-    let holder = cache.read_name(from)?;
-    let (secret, ttl, wait, priority) = read(from)?;
+fn read_acquire(input: &mut &[u8], cache: &mut DecodeCache) -> postcard::Result<AcquireWorker> {
+    let pool = PoolId(cache.read_name(input)?);
+    let (selector, name, job, job_labels) = read(input)?;
+    let holder = cache.read_name(input)?;
+    let (secret, ttl, wait, priority) = read(input)?;
     Ok(AcquireWorker { pool, selector, name, job, job_labels, holder, secret, ttl, wait, priority })
 }
 

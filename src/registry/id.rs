@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 /// Deserializes a string directly into an `Arc<str>`. Serde would allocate a `String` first, and every command and row
 /// contains several.
-pub(crate) fn shared<'de, D: Deserializer<'de>>(from: D) -> Result<Arc<str>, D::Error> {
+pub(crate) fn deserialize_arc_str<'de, D: Deserializer<'de>>(from: D) -> Result<Arc<str>, D::Error> {
     struct ArcStrVisitor;
 
     impl Visitor<'_> for ArcStrVisitor {
@@ -51,7 +51,7 @@ macro_rules! text_id {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
         #[derive(Debug, Clone, Eq, Serialize, Deserialize)]
-        pub struct $name(#[serde(deserialize_with = "shared")] pub Arc<str>);
+        pub struct $name(#[serde(deserialize_with = "deserialize_arc_str")] pub Arc<str>);
 
         impl PartialEq for $name {
             #[inline]
@@ -223,7 +223,7 @@ pub struct WorkerId {
     /// The pool that the worker belongs to, which never changes.
     pub pool: PoolId,
     /// The worker's name within its pool.
-    #[serde(deserialize_with = "shared")]
+    #[serde(deserialize_with = "deserialize_arc_str")]
     pub name: Arc<str>,
 }
 

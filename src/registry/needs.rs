@@ -25,7 +25,7 @@ const MAX_LISTED_PROBLEMS: usize = 100;
 
 /// The reason why a worker will not return to service on its own.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Absence {
+pub(crate) enum OutOfServiceReason {
     /// The worker's agent is silent.
     Silent(AgentId),
     /// The worker is in Maintenance and will not be retried.
@@ -34,7 +34,7 @@ pub(crate) enum Absence {
     ByOperator,
 }
 
-impl Absence {
+impl OutOfServiceReason {
     /// Returns why and since when a worker has been out of service, or `None` if it is in service or will return on its
     /// own.
     pub(crate) fn from_worker(worker: &Worker) -> Option<(Self, LogTime)> {
@@ -144,7 +144,7 @@ impl State {
         };
         found.extend(self.pool_outage(pool).map(|outage| Need {
             detail: Detail::Reason(outage.cause.clone()),
-            ..need(NeedKind::PoolOutage, &"".into(), self.failing_workers(pool, &outage.cause), Some(outage.since))
+            ..need(NeedKind::PoolOutage, &"".into(), self.failing_worker_count(pool, &outage.cause), Some(outage.since))
         }));
         let streak = self.pool_failure_streak(pool);
         found.extend(streak.map(|streak| need(NeedKind::AllJobsFailing, &"".into(), streak.jobs, Some(streak.first))));
@@ -158,7 +158,7 @@ impl State {
                 .map(|(key, workers, since)| need(NeedKind::JobKeyFenced, key, workers, Some(since))),
         );
         let absent = self.index.pools.get(pool).into_iter().flat_map(|index| &index.absent);
-        let absent = absent.filter_map(|(absence, workers)| self.absence_problem(pool, absence, workers));
+        let absent = absent.filter_map(|(absence, workers)| self.out_of_service_problem(pool, absence, workers));
         found.extend(absent.take(MAX_LISTED_PROBLEMS));
         found
     }
@@ -218,17 +218,17 @@ impl State {
     }
 
     /// Builds the problem report for a group of workers that are out of service for the same reason.
-    fn absence_problem(
+    fn out_of_service_problem(
         &self,
         pool: &PoolId,
-        absence: &Absence,
+        absence: &OutOfServiceReason,
         workers: &BTreeSet<(LogTime, Arc<str>)>,
     ) -> Option<Need> {
         let (since, name) = workers.first()?;
         let (kind, subject, count) = match absence {
-            Absence::Silent(agent) => (NeedKind::AgentSilent, agent.0.clone(), workers.len() as u64),
-            Absence::Failed => (NeedKind::WorkersOutOfService, Arc::from(""), workers.len() as u64),
-            Absence::ByOperator => {
+            OutOfServiceReason::Silent(agent) => (NeedKind::AgentSilent, agent.0.clone(), workers.len() as u64),
+            OutOfServiceReason::Failed => (NeedKind::WorkersOutOfService, Arc::from(""), workers.len() as u64),
+            OutOfServiceReason::ByOperator => {
                 let long_ago = self.log_time() - FORGOTTEN_WORKER_DELAY;
                 let forgotten = workers.iter().take_while(|(since, _)| *since < long_ago).count() as u64;
                 (NeedKind::WorkersHeldBack, Arc::from(""), forgotten)
@@ -236,14 +236,14 @@ impl State {
         };
         let alone = (count == 1 && kind != NeedKind::AgentSilent).then(|| WorkerId::new(pool.clone(), name.clone()));
         let subject = alone.as_ref().map_or(subject, |worker| worker.name.clone());
-        let detail = alone.as_ref().and_then(|id| self.workers.get(id)).map(absence_detail).unwrap_or_default();
+        let detail = alone.as_ref().and_then(|id| self.workers.get(id)).map(out_of_service_detail).unwrap_or_default();
         let since = Some(*since);
         (count > 0).then(|| Need { kind, pool: pool.clone(), subject, detail, worker: alone, count, since })
     }
 }
 
 /// Returns the reason why a worker is out of service.
-fn absence_detail(worker: &Worker) -> Detail {
+fn out_of_service_detail(worker: &Worker) -> Detail {
     let (audit, reason) = match &worker.state {
         WorkerState::Maintenance(maintenance) => (maintenance.audit.as_ref(), Some(&maintenance.reason)),
         _ => (worker.cordon.as_deref(), None),

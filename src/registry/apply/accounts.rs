@@ -22,38 +22,43 @@ use crate::violation::Violations;
 use super::entry::Entry;
 
 impl Entry<'_> {
-    pub(super) fn create_account(&mut self, new: &NewAccount, team: Option<&Arc<str>>) -> Result<Outcome, Refusal> {
-        self.require_level(if team.is_some() { limits::CACHES_LEVEL } else { limits::ACCOUNTS_LEVEL })?;
-        validate_account(new, team)?;
-        let id = &new.account;
+    pub(super) fn create_account(
+        &mut self,
+        new_account: &NewAccount,
+        team: Option<&Arc<str>>,
+    ) -> Result<Outcome, Refusal> {
+        self.require_feature_level(if team.is_some() { limits::CACHES_LEVEL } else { limits::ACCOUNTS_LEVEL })?;
+        validate_account(new_account, team)?;
+        let id = &new_account.account;
         let now = self.now();
         let known = self.state.accounts.get(id).filter(|known| !known.is_removed());
-        if known.is_some_and(|known| known.secret != new.secret) {
+        if known.is_some_and(|known| known.secret != new_account.secret) {
             return Err(Refusal::AccountExists { account: id.clone() });
         }
         if known.is_some_and(|known| !known.has_expired(now)) {
             return Ok(Outcome::AccountMade { account: id.clone() });
         }
-        self.check_agent_key(new)?;
-        self.check_join_account(new)?;
-        self.make_room_for_account(new.role)?;
-        let mut expires_at = new.lifetime.map(|lifetime| now + lifetime);
+        self.check_agent_key(new_account)?;
+        self.check_join_account(new_account)?;
+        self.make_room_for_account(new_account.role)?;
+        let mut expires_at = new_account.lifetime.map(|lifetime| now + lifetime);
         if let Some(agent) = id.agent() {
             expires_at = Some(now + limits::AGENT_ACCOUNT_KEPT);
             if let Some(row) = self.state.agents.edit(&agent) {
-                row.key = new.secret;
+                row.key = new_account.secret;
                 expires_at = None;
             }
         }
-        let join = new.join.as_ref().and_then(|join| self.state.accounts.edit(join));
+        let join = new_account.join.as_ref().and_then(|join| self.state.accounts.edit(join));
         if let Some(uses) = join.and_then(|join| join.uses.as_mut()) {
             *uses -= 1;
         }
-        let secret = new.secret;
-        let role = new.role;
-        let pools = new.pools.clone();
-        let uses = new.uses;
-        let account = Account { secret, role, pools, expires_at, uses, actor: new.actor.clone(), made: self.moment };
+        let secret = new_account.secret;
+        let role = new_account.role;
+        let pools = new_account.pools.clone();
+        let uses = new_account.uses;
+        let account =
+            Account { secret, role, pools, expires_at, uses, actor: new_account.actor.clone(), made: self.moment };
         self.state.put_account(id, account);
         if let Some(team) = team {
             self.state.teams.put(id.clone(), team.clone());
@@ -62,7 +67,7 @@ impl Entry<'_> {
     }
 
     pub(super) fn remove_account(&mut self, id: &AccountId) -> Result<Outcome, Refusal> {
-        self.require_level(limits::ACCOUNTS_LEVEL)?;
+        self.require_feature_level(limits::ACCOUNTS_LEVEL)?;
         let known = self.state.accounts.get(id).is_some_and(|known| !known.is_removed());
         let agent = id.agent();
         // An agent that joined before accounts existed has no account, but its key is still trusted.
@@ -92,18 +97,18 @@ impl Entry<'_> {
     }
 
     /// Refuses a key that differs from the agent's known key. An agent without a key may register a new one.
-    fn check_agent_key(&self, new: &NewAccount) -> Result<(), Refusal> {
-        let Some(agent) = new.account.agent() else { return Ok(()) };
+    fn check_agent_key(&self, new_account: &NewAccount) -> Result<(), Refusal> {
+        let Some(agent) = new_account.account.agent() else { return Ok(()) };
         let known = self.state.agents.get(&agent).map(|row| row.key);
-        let is_mismatch = known.is_some_and(|key| key != new.secret && key != SecretHash::default());
+        let is_mismatch = known.is_some_and(|key| key != new_account.secret && key != SecretHash::default());
         if is_mismatch { Err(Refusal::AgentKeyMismatch { agent }) } else { Ok(()) }
     }
 
     /// Refuses a joining agent if the join account (the credential with which agents enroll) is missing, has no uses
     /// left, or was created before the agent was removed.
-    fn check_join_account(&self, new: &NewAccount) -> Result<(), Refusal> {
-        let Some(join) = &new.join else { return Ok(()) };
-        let removed = self.state.accounts.get(&new.account).filter(|account| account.is_removed());
+    fn check_join_account(&self, new_account: &NewAccount) -> Result<(), Refusal> {
+        let Some(join) = &new_account.join else { return Ok(()) };
+        let removed = self.state.accounts.get(&new_account.account).filter(|account| account.is_removed());
         let is_older = |account: &Account| removed.is_some_and(|removed| account.made.revision < removed.made.revision);
         match self.state.accounts.get(join) {
             Some(account) if account.uses == Some(0) || is_older(account) => {
@@ -135,18 +140,18 @@ impl Entry<'_> {
 }
 
 /// Validates the fields of a new account.
-fn validate_account(new: &NewAccount, team: Option<&Arc<str>>) -> Result<(), Refusal> {
+fn validate_account(new_account: &NewAccount, team: Option<&Arc<str>>) -> Result<(), Refusal> {
     let mut violations = Violations::default();
     team.into_iter().for_each(|team| violations.check_name("team", team, limits::NAME_BYTES_MAX));
-    violations.check_name("name", new.account.as_str(), limits::ID_BYTES_MAX);
-    if (new.role == Role::Agent) != new.account.agent().is_some() {
+    violations.check_name("name", new_account.account.as_str(), limits::ID_BYTES_MAX);
+    if (new_account.role == Role::Agent) != new_account.account.agent().is_some() {
         violations.add("name", "must begin with agents/ for an agent, and for no other account");
     }
-    if new.pools.0.is_empty() {
+    if new_account.pools.0.is_empty() {
         violations.add("pools", "must not be empty");
     }
-    violations.check_at_most("pools", new.pools.0.len(), limits::ACCOUNT_POOLS_MAX);
-    new.pools.0.iter().for_each(|pattern| violations.check_name("pools", pattern, limits::NAME_BYTES_MAX + 1));
-    violations.check_at_most("actor", new.actor.len(), limits::ID_BYTES_MAX);
+    violations.check_at_most("pools", new_account.pools.0.len(), limits::ACCOUNT_POOLS_MAX);
+    new_account.pools.0.iter().for_each(|pattern| violations.check_name("pools", pattern, limits::NAME_BYTES_MAX + 1));
+    violations.check_at_most("actor", new_account.actor.len(), limits::ID_BYTES_MAX);
     violations.into_result()
 }

@@ -29,10 +29,10 @@ use crate::violation::Violations;
 
 use super::entry::Entry;
 use super::grants::LeaseHolder;
-use super::leases::LeaseEnding;
+use super::leases::LeaseEndDetails;
 
 /// The reason why a queued acquire request ends without getting a worker.
-pub(super) enum WaiterEnding {
+pub(super) enum WaiterEndReason {
     Cancelled,
     Dropped,
     Expired,
@@ -49,10 +49,10 @@ impl Entry<'_> {
         several: Option<u32>,
         mark: Option<&RequestMark>,
     ) -> Result<Outcome, Refusal> {
-        self.require_level(several.map_or(0, |_| limits::COUNT_LEVEL))?;
+        self.require_feature_level(several.map_or(0, |_| limits::COUNT_LEVEL))?;
         let pool = self.pool(&acquire.pool)?;
         validate_acquire(acquire, self.state.feature_level())?;
-        several.map_or(Ok(()), |count| validate_count(acquire, count))?;
+        several.map_or(Ok(()), |count| validate_worker_count(acquire, count))?;
         let count = several.unwrap_or(1);
         let pending = pool.grants_pending;
         let spec = pool.spec.clone();
@@ -112,7 +112,7 @@ impl Entry<'_> {
         (key, count): QueueKey,
         holder: LeaseHolder,
     ) -> Outcome {
-        let waiter = WaiterId(self.state.issue_token().0);
+        let waiter = WaiterId(self.state.issue_fencing_token().0);
         let expires_at = self.now() + acquire.wait;
         let request = holder.request.clone();
         let row = Waiter {
@@ -132,54 +132,54 @@ impl Entry<'_> {
         self.state.add_waiter(row, count);
         let pool = acquire.pool.clone();
         let job = acquire.job.clone();
-        self.emit_fact(Fact::WaiterQueued { pool, waiter, job, request });
+        self.emit_event(Fact::WaiterQueued { pool, waiter, job, request });
         Outcome::Queued { waiter, expires_at }
     }
 
     /// Ends a queued request without granting it a worker.
-    pub(super) fn end_waiter(&mut self, id: WaiterId, ending: WaiterEnding) {
+    pub(super) fn end_waiter(&mut self, id: WaiterId, ending: WaiterEndReason) {
         let waiter = self.state.remove_waiter(id);
         let (end, record) = match ending {
-            WaiterEnding::Cancelled => (WaiterEnd::Cancelled, Record::Cancelled),
-            WaiterEnding::Dropped => (WaiterEnd::Dropped, Record::Dropped),
-            WaiterEnding::Expired => (WaiterEnd::Expired, Record::Expired),
-            WaiterEnding::PoolDeleted => (WaiterEnd::PoolDeleted, Record::PoolGone { pool: waiter.pool.clone() }),
-            WaiterEnding::KeyBlocked(refusal) => (WaiterEnd::JobKeyFenced, Record::JobKeyBlocked { refusal }),
+            WaiterEndReason::Cancelled => (WaiterEnd::Cancelled, Record::Cancelled),
+            WaiterEndReason::Dropped => (WaiterEnd::Dropped, Record::Dropped),
+            WaiterEndReason::Expired => (WaiterEnd::Expired, Record::Expired),
+            WaiterEndReason::PoolDeleted => (WaiterEnd::PoolDeleted, Record::PoolGone { pool: waiter.pool.clone() }),
+            WaiterEndReason::KeyBlocked(refusal) => (WaiterEnd::JobKeyFenced, Record::JobKeyBlocked { refusal }),
         };
         if let Some(request) = &waiter.request {
             self.update_outcome(request, record, self.now() + limits::REQUEST_LINGER);
         }
         let waited = self.now().since(waiter.queued_at);
-        self.emit_fact(Fact::WaiterEnded { pool: waiter.pool, waiter: id, request: waiter.request, end, waited });
+        self.emit_event(Fact::WaiterEnded { pool: waiter.pool, waiter: id, request: waiter.request, end, waited });
     }
 
     /// Ends a queued acquire request like `end_waiter`, and offers the workers reserved for it to other waiting
     /// requests.
-    fn release_waiter(&mut self, id: WaiterId, ending: WaiterEnding) {
-        let kept = self.state.waiters.get(&id).filter(|_| self.state.requested_count(id) > 1);
+    fn end_waiter_and_free_reserved(&mut self, id: WaiterId, ending: WaiterEndReason) {
+        let kept = self.state.waiters.get(&id).filter(|_| self.state.requested_worker_count(id) > 1);
         let pool = kept.map(|waiter| waiter.pool.clone());
         self.end_waiter(id, ending);
         if let Some(pool) = pool {
-            self.release_reserved(&pool);
+            self.release_reserved_workers(&pool);
         }
     }
 
     pub(super) fn drop_waiter(&mut self, id: WaiterId) -> Result<Outcome, Refusal> {
         self.state.waiters.get(&id).ok_or(Refusal::WaiterNotFound { waiter: id })?;
-        self.release_waiter(id, WaiterEnding::Dropped);
+        self.end_waiter_and_free_reserved(id, WaiterEndReason::Dropped);
         Ok(Outcome::WaiterEnded { waiter: id })
     }
 
     pub(super) fn cancel_waiter(&mut self, id: WaiterId) -> Result<Outcome, Refusal> {
         self.state.waiters.get(&id).ok_or(Refusal::WaiterNotFound { waiter: id })?;
-        self.release_waiter(id, WaiterEnding::Cancelled);
+        self.end_waiter_and_free_reserved(id, WaiterEndReason::Cancelled);
         Ok(Outcome::WaiterEnded { waiter: id })
     }
 
     pub(super) fn expire_waiter(&mut self, id: WaiterId) -> Result<Outcome, Refusal> {
         let waiter = self.state.waiters.get(&id).ok_or(Refusal::WaiterNotFound { waiter: id })?;
-        self.check_due(waiter.expires_at)?;
-        self.release_waiter(id, WaiterEnding::Expired);
+        self.check_deadline_passed(waiter.expires_at)?;
+        self.end_waiter_and_free_reserved(id, WaiterEndReason::Expired);
         Ok(Outcome::WaiterEnded { waiter: id })
     }
 
@@ -198,17 +198,17 @@ impl Entry<'_> {
                 PriorState::Unseen
             }
             Some(Record::Waiting { waiter }) => {
-                self.release_waiter(waiter, WaiterEnding::Cancelled);
+                self.end_waiter_and_free_reserved(waiter, WaiterEndReason::Cancelled);
                 PriorState::Waiting
             }
-            Some(Record::GrantedAll { leases }) => self.cancel_all(request, leases),
+            Some(Record::GrantedAll { leases }) => self.cancel_granted_leases(request, leases),
             Some(Record::Granted { worker, epoch }) => {
                 let lease = self.state.workers.get(&worker).and_then(|worker| worker.lease());
                 match lease.filter(|lease| lease.epoch == epoch).map(|lease| lease.renewed_at) {
                     None => PriorState::Over,
                     Some(Some(_)) => PriorState::Held { worker, epoch },
                     Some(None) => {
-                        self.end_lease(&worker, Cause::Returned, LeaseEnding::default());
+                        self.end_lease(&worker, Cause::Returned, LeaseEndDetails::default());
                         self.update_outcome(request, Record::Cancelled, self.now() + limits::REQUEST_LINGER);
                         PriorState::Unclaimed { worker }
                     }
@@ -220,7 +220,7 @@ impl Entry<'_> {
     }
 
     /// Cancels a granted multi-worker acquire by ending those of its leases that were never renewed.
-    fn cancel_all(&mut self, request: &RequestId, leases: Vec<(WorkerId, Token)>) -> PriorState {
+    fn cancel_granted_leases(&mut self, request: &RequestId, leases: Vec<(WorkerId, Token)>) -> PriorState {
         let mut held = None;
         let mut unclaimed = None;
         for (worker, epoch) in leases {
@@ -229,7 +229,7 @@ impl Entry<'_> {
                 None => {}
                 Some(Some(_)) => held = Some(PriorState::Held { worker, epoch }),
                 Some(None) => {
-                    self.end_lease(&worker, Cause::Returned, LeaseEnding::default());
+                    self.end_lease(&worker, Cause::Returned, LeaseEndDetails::default());
                     unclaimed.get_or_insert(PriorState::Unclaimed { worker });
                 }
             }
@@ -255,7 +255,7 @@ fn holder_for_acquire(acquire: &AcquireWorker, spec: &PoolSpec, mark: Option<&Re
 }
 
 /// Validates the worker count of a multi-worker acquire.
-fn validate_count(acquire: &AcquireWorker, count: u32) -> Result<(), Refusal> {
+fn validate_worker_count(acquire: &AcquireWorker, count: u32) -> Result<(), Refusal> {
     let mut violations = Violations::default();
     if !(2..=limits::COUNT_MAX).contains(&count) {
         violations.add("count", format!("must be between 2 and {}", limits::COUNT_MAX));

@@ -12,13 +12,13 @@ use crate::outcome::Outcome;
 use crate::refusal::Refusal;
 use crate::time::LogTime;
 
-use super::cleaning::ReturnStart;
+use super::cleaning::CleaningStartDetails;
 use super::entry::{Entry, TransitionDetail};
 
 impl Entry<'_> {
     pub(super) fn admit(&mut self, id: &WorkerId, token: Token) -> Result<Outcome, Refusal> {
         let id = &self.state.intern_worker_id(id);
-        let worker = self.current_worker(id, token)?;
+        let worker = self.worker_with_current_token(id, token)?;
         let WorkerState::Ready { cleaned_at } = worker.state else {
             return Err(Refusal::WrongState { worker: id.clone(), state: worker.state.kind() });
         };
@@ -26,11 +26,11 @@ impl Entry<'_> {
             return Err(Refusal::WrongState { worker: id.clone(), state: StateKind::Ready });
         }
         if self.now().since(cleaned_at) > self.spec(id).ready_max_age {
-            self.begin_cleaning(id, Step::Recheck, Cause::StaleReceipt, ReturnStart::default());
+            self.begin_cleaning(id, Step::Recheck, Cause::StaleReceipt, CleaningStartDetails::default());
         } else {
             self.offer_unless_cordoned(id);
         }
-        Ok(self.moved_outcome(id))
+        Ok(self.state_change_outcome(id))
     }
 
     /// Makes a Ready worker Available unless it is cordoned, and leases it to a matching queued request. The worker's
@@ -49,7 +49,7 @@ impl Entry<'_> {
             Policy::LeastUsed => worker.uses,
         };
         let offer = Offer { policy_changes: pool.policy_changes, rank };
-        let idle_check_at = pool.spec.idle_check.map(|after| next_idle_check(id, self.now(), after.0));
+        let idle_check_at = pool.spec.idle_check.map(|after| next_idle_check_time(id, self.now(), after.0));
         let to = WorkerState::Available { cleaned_at, idle_check_at, offer };
         self.transition_worker(id, Step::Admit, to, TransitionDetail::default());
         self.serve_waiter(id);
@@ -57,17 +57,17 @@ impl Entry<'_> {
 
     pub(super) fn begin_idle_check(&mut self, id: &WorkerId, token: Token) -> Result<Outcome, Refusal> {
         let id = &self.state.intern_worker_id(id);
-        let worker = self.current_worker(id, token)?;
+        let worker = self.worker_with_current_token(id, token)?;
         let WorkerState::Available { idle_check_at, .. } = worker.state else {
             return Err(Refusal::WrongState { worker: id.clone(), state: worker.state.kind() });
         };
-        self.check_due(idle_check_at.ok_or(Refusal::NothingOwed)?)?;
+        self.check_deadline_passed(idle_check_at.ok_or(Refusal::NothingOwed)?)?;
         let index = self.state.index.pools.get(&id.pool).expect("every worker has a pool");
         if index.idle_check_capacity() == 0 {
             return Err(Refusal::NothingOwed);
         }
-        self.begin_cleaning(id, Step::Recheck, Cause::IdleCheck, ReturnStart::default());
-        Ok(self.moved_outcome(id))
+        self.begin_cleaning(id, Step::Recheck, Cause::IdleCheck, CleaningStartDetails::default());
+        Ok(self.state_change_outcome(id))
     }
 
     /// Moves an Available worker back to Ready, keeping the time of its last cleaning.
@@ -81,9 +81,9 @@ impl Entry<'_> {
 
 /// Returns the time at which an idle worker is next cleaned and health-checked. A hash of the worker's name adds up to
 /// 25% of jitter, so that workers that joined together are not all checked at once.
-fn next_idle_check(id: &WorkerId, now: LogTime, after: u64) -> LogTime {
+fn next_idle_check_time(id: &WorkerId, now: LogTime, idle_ms: u64) -> LogTime {
     let hash = blake3::hash(id.name.as_bytes());
     let (first, _) = hash.as_bytes().split_first_chunk::<8>().expect("a hash has 32 bytes");
-    let jitter = u64::from_le_bytes(*first) % (after / 4 + 1);
-    LogTime(now.0.saturating_add(after).saturating_add(jitter))
+    let jitter = u64::from_le_bytes(*first) % (idle_ms / 4 + 1);
+    LogTime(now.0.saturating_add(idle_ms).saturating_add(jitter))
 }

@@ -20,12 +20,12 @@ use crate::model::worker::{
     AuditInfo, Maintenance, MaintenanceReason, ReasonClass, RetiredReason, Step, StopOnly, Then, Verdict, WorkerState,
 };
 
-use super::cleaning::{CleaningExit, RunResult};
+use super::cleaning::{CleaningExit, CleaningRunResult};
 use super::entry::Entry;
 
 impl Entry<'_> {
     /// Ends the cleaning of a worker whose receipt was accepted.
-    pub(super) fn finish_successful_cleaning(&mut self, id: &WorkerId, mut run_result: RunResult<'_>) {
+    pub(super) fn finish_successful_cleaning(&mut self, id: &WorkerId, mut run_result: CleaningRunResult<'_>) {
         self.record_passed_check(id);
         let now = self.now();
         let spec = self.spec(id).clone();
@@ -50,7 +50,7 @@ impl Entry<'_> {
     }
 
     /// Returns the next state of a clean worker for which no operator action is pending.
-    fn state_after_cleaning(&self, id: &WorkerId, run_result: &mut RunResult<'_>) -> CleaningExit {
+    fn state_after_cleaning(&self, id: &WorkerId, run_result: &mut CleaningRunResult<'_>) -> CleaningExit {
         let exit = |step, to, result| CleaningExit { step, to, result, audit: None };
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let reuse = &self.spec(id).reuse;
@@ -79,7 +79,7 @@ impl Entry<'_> {
         &mut self,
         id: &WorkerId,
         reason: MaintenanceReason,
-        run_result: RunResult<'_>,
+        run_result: CleaningRunResult<'_>,
     ) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let reason = match worker.stop_only() {
@@ -116,7 +116,7 @@ impl Entry<'_> {
             None | Some((Then::Ready, _)) => {
                 let now = self.now();
                 let spec = self.spec(id).clone();
-                self.state.change_worker(id, |worker| worker.record_outage(&reason, &spec.maintenance, now));
+                self.state.change_worker(id, |worker| worker.record_maintenance_entry(&reason, &spec.maintenance, now));
                 (Step::Fail, self.maintenance_state_for(id, reason, None).1, None)
             }
         };
@@ -151,7 +151,8 @@ impl Entry<'_> {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let reason = if worker.broken { MaintenanceReason::DeclaredBroken } else { reason };
         let spec = self.spec(id);
-        let is_quarantine = reason == MaintenanceReason::JobsFailed && self.has_level(limits::AVAILABILITY_LEVEL);
+        let is_quarantine =
+            reason == MaintenanceReason::JobsFailed && self.has_feature_level(limits::AVAILABILITY_LEVEL);
         let retry = match reason.class() {
             ReasonClass::Job if is_quarantine => worker.retry_after(&spec.maintenance).map(Some),
             ReasonClass::Operator if reason == MaintenanceReason::Held => Ok(Some(spec.retention.hold_max_age)),

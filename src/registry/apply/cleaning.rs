@@ -25,14 +25,14 @@ use crate::model::pool::PoolSpec;
 use crate::model::worker::{
     AuditInfo, Cause, Cleaning, MaintenanceReason, RunStage, Step, Verdict, Worker, WorkerState,
 };
-use crate::store::history::Run;
+use crate::store::history::ClosedRunHash;
 use crate::store::row::{ReturnEnd, ReturnRow, RunRow};
 
 use super::entry::{Entry, TransitionDetail};
 
 /// The details of the ended lease and of any operator action, which are recorded when a worker begins cleaning.
 #[derive(Default)]
-pub(super) struct ReturnStart {
+pub(super) struct CleaningStartDetails {
     pub(super) epoch: Option<Token>,
     pub(super) job: Option<JobId>,
     pub(super) outcome: Option<JobOutcome>,
@@ -42,14 +42,14 @@ pub(super) struct ReturnStart {
 }
 
 /// The verdict, report and evidence with which a cleaning run is closed.
-pub(super) struct RunResult<'a> {
+pub(super) struct CleaningRunResult<'a> {
     pub(super) verdict: Verdict,
-    pub(super) report: Option<RunReport<'a>>,
+    pub(super) report: Option<CleaningRunReport<'a>>,
     pub(super) evidence: Option<Evidence>,
 }
 
 /// The agent's report of a cleaning run.
-pub(super) struct RunReport<'a> {
+pub(super) struct CleaningRunReport<'a> {
     pub(super) receipt: &'a ReceiptView<'a>,
     /// The encoded cleaning receipt to store in the run's history row.
     pub(super) kept: Cow<'a, [u8]>,
@@ -65,7 +65,7 @@ pub(super) struct CleaningExit {
     pub(super) audit: Option<AuditInfo>,
 }
 
-impl RunResult<'_> {
+impl CleaningRunResult<'_> {
     pub(super) fn without_report(verdict: Verdict) -> Self {
         Self { verdict, report: None, evidence: None }
     }
@@ -73,8 +73,13 @@ impl RunResult<'_> {
 
 impl Entry<'_> {
     /// Creates the first cleaning run of a new return. The caller stores it in the worker's row.
-    pub(super) fn create_first_run(&mut self, id: &WorkerId, cause: Cause, begin: &ReturnStart) -> Cleaning {
-        let run = self.state.issue_token();
+    pub(super) fn create_first_cleaning_run(
+        &mut self,
+        id: &WorkerId,
+        cause: Cause,
+        begin: &CleaningStartDetails,
+    ) -> Cleaning {
+        let run = self.state.issue_fencing_token();
         let pool = self.state.pools.get(&id.pool).expect("every worker has a pool");
         let cleaning = Cleaning {
             return_id: run,
@@ -98,7 +103,7 @@ impl Entry<'_> {
         };
         self.state.cold.begin_return(id, run);
         if let Some(job) = &begin.ended_job {
-            self.state.cold.put_job(&mut self.state.pending, run, job);
+            self.state.cold.write_ended_job(&mut self.state.pending, run, job);
         }
         if begin.epoch.is_some() {
             self.state.statistics.edit(&id.pool).expect("every pool has statistics").returns_begun += 1;
@@ -108,10 +113,16 @@ impl Entry<'_> {
 
     /// Moves a worker to Cleaning and returns the ID of the new return, which tracks the cleaning to its end. This is
     /// the only way for an existing worker to enter Cleaning.
-    pub(super) fn begin_cleaning(&mut self, id: &WorkerId, step: Step, cause: Cause, begin: ReturnStart) -> Token {
-        let cleaning = self.create_first_run(id, cause, &begin);
+    pub(super) fn begin_cleaning(
+        &mut self,
+        id: &WorkerId,
+        step: Step,
+        cause: Cause,
+        begin: CleaningStartDetails,
+    ) -> Token {
+        let cleaning = self.create_first_cleaning_run(id, cause, &begin);
         let return_id = cleaning.return_id;
-        let detail = TransitionDetail { audit: begin.audit, ..run_detail(&cleaning) };
+        let detail = TransitionDetail { audit: begin.audit, ..cleaning_event_detail(&cleaning) };
         self.transition_worker(id, step, WorkerState::Cleaning(Box::new(cleaning)), detail);
         let worker = self.state.workers.get(id).expect("it was stepped a moment ago");
         if worker.session.is_none() {
@@ -127,7 +138,7 @@ impl Entry<'_> {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         if worker.cleaning().is_some() {
             let exit = CleaningExit { step: Step::Silence, to, result: ReturnResult::Lost, audit: None };
-            self.leave_cleaning(id, RunResult::without_report(Verdict::Lost), exit);
+            self.leave_cleaning(id, CleaningRunResult::without_report(Verdict::Lost), exit);
         } else {
             self.transition_worker(id, Step::Silence, to, TransitionDetail::default());
         }
@@ -135,12 +146,13 @@ impl Entry<'_> {
     }
 
     /// Closes the worker's current cleaning run, moves the worker out of Cleaning and records the result of its return.
-    pub(super) fn leave_cleaning(&mut self, id: &WorkerId, run_result: RunResult<'_>, exit: CleaningExit) {
+    pub(super) fn leave_cleaning(&mut self, id: &WorkerId, run_result: CleaningRunResult<'_>, exit: CleaningExit) {
         let CleaningExit { step, to, result, audit } = exit;
         // Check this first, because closing the run may delete the settings that contain its plan.
         let dirty = self.job_left_worker_dirty(id, &result, run_result.report.as_ref().map(|report| report.receipt));
-        let (cleaning, run) = self.close_run(id, &run_result.verdict, run_result.report);
-        let mut detail = TransitionDetail { verdict: Some(run_result.verdict), audit, ..run_detail(cleaning) };
+        let (cleaning, run) = self.close_cleaning_run(id, &run_result.verdict, run_result.report);
+        let mut detail =
+            TransitionDetail { verdict: Some(run_result.verdict), audit, ..cleaning_event_detail(cleaning) };
         if let WorkerState::Maintenance(maintenance) = &to {
             detail.reason = Some(maintenance.reason.clone());
             detail.evidence = run_result.evidence;
@@ -158,7 +170,12 @@ impl Entry<'_> {
     }
 
     /// Writes the history row of the worker's current cleaning run. The caller must update the worker's row.
-    fn close_run(&mut self, id: &WorkerId, verdict: &Verdict, report: Option<RunReport<'_>>) -> (&Cleaning, Run) {
+    fn close_cleaning_run(
+        &mut self,
+        id: &WorkerId,
+        verdict: &Verdict,
+        report: Option<CleaningRunReport<'_>>,
+    ) -> (&Cleaning, ClosedRunHash) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let cleaning = worker.cleaning().expect("only an open run is closed");
         let row = RunRow {
@@ -176,10 +193,10 @@ impl Entry<'_> {
         };
         let report = report.as_ref().map(|report| (&*report.kept, report.digest));
         let place = (id, cleaning.return_id);
-        (cleaning, self.state.cold.put_run(&mut self.state.pending, place, &row, report))
+        (cleaning, self.state.cold.write_cleaning_run(&mut self.state.pending, place, &row, report))
     }
 
-    fn end_return(&mut self, id: &WorkerId, cleaning: &Cleaning, result: ReturnResult, last: Run) {
+    fn end_return(&mut self, id: &WorkerId, cleaning: &Cleaning, result: ReturnResult, last: ClosedRunHash) {
         let took = self.moment.since(cleaning.began);
         if cleaning.epoch.is_some() {
             let statistics = self.state.statistics.edit(&id.pool).expect("every pool has statistics");
@@ -187,7 +204,7 @@ impl Entry<'_> {
         }
         let end = ReturnEnd { result: result.clone(), attempts: cleaning.attempt, ended: self.moment };
         self.state.cold.end_return(&mut self.state.pending, &ReturnRow::from_cleaning(id, cleaning, Some(end)), last);
-        self.emit_fact(Fact::ReturnEnded(Box::new(ReturnEnded {
+        self.emit_event(Fact::ReturnEnded(Box::new(ReturnEnded {
             worker: id.clone(),
             return_id: cleaning.return_id,
             cause: cleaning.cause,
@@ -200,7 +217,12 @@ impl Entry<'_> {
 
     /// Handles a cleaning run that failed or timed out by starting another, or by moving the worker to Maintenance if
     /// no attempts remain.
-    pub(super) fn handle_failed_run(&mut self, id: &WorkerId, reason: MaintenanceReason, run_result: RunResult<'_>) {
+    pub(super) fn handle_failed_cleaning_run(
+        &mut self,
+        id: &WorkerId,
+        reason: MaintenanceReason,
+        run_result: CleaningRunResult<'_>,
+    ) {
         let spec = self.spec(id).clone();
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let cleaning = worker.cleaning().expect("only an open run fails");
@@ -212,7 +234,7 @@ impl Entry<'_> {
         let not_before = self.now() + backoff(rules.backoff, cleaning.attempt - 1, rules.backoff_max);
         let attempt = cleaning.attempt + 1;
         let replaced = 0;
-        self.new_run(id, &spec, Step::Rerun, run_result, |cleaning| {
+        self.new_cleaning_run(id, &spec, Step::Rerun, run_result, |cleaning| {
             cleaning.attempt = attempt;
             cleaning.replaced = replaced;
             cleaning.not_before = not_before;
@@ -221,45 +243,45 @@ impl Entry<'_> {
 
     /// Restarts the current cleaning run because the agent has reconnected with a new session. The tenth restart counts
     /// as a failed attempt.
-    pub(super) fn replace_run(&mut self, id: &WorkerId) {
+    pub(super) fn restart_run_for_new_session(&mut self, id: &WorkerId) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let replaced = worker.cleaning().expect("only an open run is replaced").replaced + 1;
-        let run_result = RunResult::without_report(Verdict::Replaced);
+        let run_result = CleaningRunResult::without_report(Verdict::Replaced);
         if replaced >= crate::limits::REPLACEMENTS_MAX {
-            self.handle_failed_run(id, MaintenanceReason::CleaningTimedOut, run_result);
+            self.handle_failed_cleaning_run(id, MaintenanceReason::CleaningTimedOut, run_result);
             return;
         }
         let spec = self.spec(id).clone();
-        self.new_run(id, &spec, Step::Replace, run_result, |cleaning| cleaning.replaced = replaced);
+        self.new_cleaning_run(id, &spec, Step::Replace, run_result, |cleaning| cleaning.replaced = replaced);
     }
 
     /// Restarts the current cleaning run if an operator action changed whether it should only stop the job or clean the
     /// worker fully. The agent aborts the old run, which does not count as an attempt.
-    pub(super) fn update_stop_only(&mut self, id: &WorkerId) {
+    pub(super) fn restart_run_if_scope_changed(&mut self, id: &WorkerId) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let stop_only = worker.stop_only();
         if worker.cleaning().is_some_and(|cleaning| cleaning.stop_only != stop_only) {
             let spec = self.spec(id).clone();
-            let run_result = RunResult::without_report(Verdict::Overtaken);
-            self.new_run(id, &spec, Step::Replace, run_result, |_| {});
+            let run_result = CleaningRunResult::without_report(Verdict::Overtaken);
+            self.new_cleaning_run(id, &spec, Step::Replace, run_result, |_| {});
         }
     }
 
-    fn new_run(
+    fn new_cleaning_run(
         &mut self,
         id: &WorkerId,
         spec: &Arc<PoolSpec>,
         step: Step,
-        run_result: RunResult<'_>,
+        run_result: CleaningRunResult<'_>,
         change: impl FnOnce(&mut Cleaning),
     ) {
-        let (cleaning, run) = self.close_run(id, &run_result.verdict, run_result.report);
+        let (cleaning, run) = self.close_cleaning_run(id, &run_result.verdict, run_result.report);
         let mut cleaning = cleaning.clone();
         self.state.cold.add_closed_run(id, cleaning.return_id, run);
         change(&mut cleaning);
         // Declarations made during the previous run may limit the new run to the stop step.
         cleaning.stop_only = self.state.workers.get(id).and_then(Worker::stop_only);
-        cleaning.run = self.state.issue_token();
+        cleaning.run = self.state.issue_fencing_token();
         cleaning.generation = self.state.pools.get(&id.pool).expect("every worker has a pool").generation;
         cleaning.stage = RunStage::Assigned;
         cleaning.deadline = self.now().max(cleaning.not_before) + spec.cleaning.start_within;
@@ -269,14 +291,14 @@ impl Entry<'_> {
         let detail = TransitionDetail {
             verdict: Some(run_result.verdict),
             evidence: run_result.evidence,
-            ..run_detail(&cleaning)
+            ..cleaning_event_detail(&cleaning)
         };
         self.transition_worker(id, step, WorkerState::Cleaning(Box::new(cleaning)), detail);
     }
 }
 
 /// Returns the details that every event about a cleaning run includes.
-pub(super) fn run_detail(cleaning: &Cleaning) -> TransitionDetail {
+pub(super) fn cleaning_event_detail(cleaning: &Cleaning) -> TransitionDetail {
     TransitionDetail {
         cause: Some(cleaning.cause),
         epoch: cleaning.epoch,

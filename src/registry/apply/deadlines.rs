@@ -19,13 +19,13 @@ use crate::outcome::Outcome;
 use crate::refusal::Refusal;
 use crate::store::index::deadline;
 
-use super::cleaning::ReturnStart;
+use super::cleaning::CleaningStartDetails;
 use super::entry::{Entry, TransitionDetail};
 
 impl Entry<'_> {
     pub(super) fn retry_worker(&mut self, id: &WorkerId, token: Token) -> Result<Outcome, Refusal> {
         let id = &self.state.intern_worker_id(id);
-        let worker = self.current_worker(id, token)?;
+        let worker = self.worker_with_current_token(id, token)?;
         let WorkerState::Maintenance(maintenance) = &worker.state else {
             return Err(Refusal::WrongState { worker: id.clone(), state: worker.state.kind() });
         };
@@ -33,20 +33,21 @@ impl Entry<'_> {
             return Err(Refusal::NothingOwed);
         }
         let suspended = self.state.waits_for_suspended_probe(worker);
-        let brought_forward = self.state.delayed_in_outage(&id.pool).is_some_and(|workers| workers.contains(id));
+        let brought_forward =
+            self.state.workers_to_retry_in_outage(&id.pool).is_some_and(|workers| workers.contains(id));
         if !suspended && !brought_forward {
-            self.check_due(maintenance.retry_at.ok_or(Refusal::NothingOwed)?)?;
+            self.check_deadline_passed(maintenance.retry_at.ok_or(Refusal::NothingOwed)?)?;
         }
         let retry_increment = u16::from(maintenance.reason != MaintenanceReason::Held);
         let is_free = self.is_retry_exempt_from_limit(worker);
-        let ends_quarantine = worker.failures().quarantined && self.has_level(limits::AVAILABILITY_LEVEL);
+        let ends_quarantine = worker.failures().quarantined && self.has_feature_level(limits::AVAILABILITY_LEVEL);
         self.state.change_worker(id, |worker| {
             if suspended {
                 worker.reset_retries();
             } else if is_free {
                 // The failure may have been counted as a flap before it was known to be part of a pool outage.
                 let failed_at = worker.entered.at;
-                worker.edit_rare(|rare| rare.failures.outages.remove_strikes_at(failed_at));
+                worker.edit_rare_fields(|rare| rare.failures.outages.remove_strikes_at(failed_at));
             } else {
                 worker.retries = worker.retries.saturating_add(retry_increment);
             }
@@ -54,13 +55,13 @@ impl Entry<'_> {
                 worker.clear_failed_jobs();
             }
         });
-        self.begin_cleaning(id, Step::Retry, Cause::Retry, ReturnStart::default());
-        Ok(self.moved_outcome(id))
+        self.begin_cleaning(id, Step::Retry, Cause::Retry, CleaningStartDetails::default());
+        Ok(self.state_change_outcome(id))
     }
 
     pub(super) fn give_up_worker(&mut self, id: &WorkerId, token: Token) -> Result<Outcome, Refusal> {
         let id = &self.state.intern_worker_id(id);
-        let worker = self.current_worker(id, token)?;
+        let worker = self.worker_with_current_token(id, token)?;
         let at = match &worker.state {
             WorkerState::Lost { give_up_at } => *give_up_at,
             WorkerState::Maintenance(maintenance) => maintenance.lost_at.ok_or(Refusal::NothingOwed)?,
@@ -72,20 +73,20 @@ impl Entry<'_> {
                 return Err(Refusal::WrongState { worker: id.clone(), state: worker.state.kind() });
             }
         };
-        self.check_due(at)?;
+        self.check_deadline_passed(at)?;
         let to = self.retired_state(id, RetiredReason::Lost);
         let retired = Some(RetiredReason::Lost);
         self.transition_worker(id, Step::GiveUp, to, TransitionDetail { retired, ..TransitionDetail::default() });
         self.state.change_worker(id, |worker| worker.pending_move = None);
-        Ok(self.moved_outcome(id))
+        Ok(self.state_change_outcome(id))
     }
 
     pub(super) fn remove_worker(&mut self, id: &WorkerId, token: Token) -> Result<Outcome, Refusal> {
-        let worker = self.current_worker(id, token)?;
+        let worker = self.worker_with_current_token(id, token)?;
         if worker.state.kind() != StateKind::Retired {
             return Err(Refusal::WrongState { worker: id.clone(), state: worker.state.kind() });
         }
-        self.check_due(deadline(worker).ok_or(Refusal::NothingOwed)?)?;
+        self.check_deadline_passed(deadline(worker).ok_or(Refusal::NothingOwed)?)?;
         self.remove_retired_worker(id);
         Ok(Outcome::WorkerRemoved { worker: id.clone() })
     }
@@ -93,7 +94,7 @@ impl Entry<'_> {
     pub(super) fn acknowledge_retired(&mut self, id: &WorkerId, session: SessionId) -> Result<Outcome, Refusal> {
         let id = &self.state.intern_worker_id(id);
         let worker = self.worker(id)?;
-        let agent = self.state.agent_of(session);
+        let agent = self.state.agent_of_session(session);
         if agent != Some(&worker.agent) {
             return Err(Refusal::SessionEnded { session, current: self.successor_session(worker, session) });
         }

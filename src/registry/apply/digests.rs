@@ -39,18 +39,18 @@ pub fn apply_membership(state: &mut State, voters: BTreeSet<ReplicaId>) {
         let mark = state.marks.edit(&mark).expect("it was listed a moment ago");
         mark.reports.retain(|replica, _| voters.contains(replica));
     }
-    state.edit_group().voters = voters;
+    state.edit_cluster_state().voters = voters;
     let disputed = state.group().diverged.and_then(|mark| state.marks.get(&mark));
     if disputed.is_some_and(|mark| !mark.is_disputed()) {
-        update_disputed_mark(state);
+        update_digest_disagreement(state);
     }
 }
 
 /// Records the oldest revision at which the replicas' state digests disagree. If there is none, starts a grace period
 /// so that clients and agents can renew and report before deadlines are enforced.
-fn update_disputed_mark(state: &mut State) {
+fn update_digest_disagreement(state: &mut State) {
     let open = state.marks.iter().find(|(_, mark)| mark.is_disputed()).map(|(mark, _)| *mark);
-    let group = state.edit_group();
+    let group = state.edit_cluster_state();
     group.diverged = open;
     if open.is_none() {
         group.held_until = group.log_time + limits::GRACE;
@@ -94,7 +94,7 @@ impl Entry<'_> {
         mark.reports.insert(replica, digest);
         if let Some(agreed) = settled {
             if digest != agreed {
-                self.emit_fact(Fact::DigestAgreed { mark: revision, digest: agreed, differing: vec![replica] });
+                self.emit_event(Fact::DigestAgreed { mark: revision, digest: agreed, differing: vec![replica] });
             }
             return Ok(Outcome::DigestNoted);
         }
@@ -106,8 +106,8 @@ impl Entry<'_> {
         if let Some((agreed, _)) = counts.iter().find(|(_, count)| **count * 2 > voters.len()) {
             self.record_agreed_digest(revision, *agreed, &reports);
         } else if counts.len() > 1 && self.state.group().diverged.is_none() {
-            self.state.edit_group().diverged = Some(revision);
-            self.emit_fact(Fact::DigestDiverged { mark: revision });
+            self.state.edit_cluster_state().diverged = Some(revision);
+            self.emit_event(Fact::DigestDiverged { mark: revision });
         }
         Ok(Outcome::DigestNoted)
     }
@@ -121,9 +121,9 @@ impl Entry<'_> {
             self.state.marks.remove(older);
         }
         if self.state.group().diverged.is_some_and(|diverged| diverged <= mark) {
-            update_disputed_mark(self.state);
+            update_digest_disagreement(self.state);
         }
         let differing = reports.iter().filter(|(_, value)| **value != agreed).map(|(replica, _)| *replica).collect();
-        self.emit_fact(Fact::DigestAgreed { mark, digest: agreed, differing });
+        self.emit_event(Fact::DigestAgreed { mark, digest: agreed, differing });
     }
 }

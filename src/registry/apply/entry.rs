@@ -79,7 +79,7 @@ impl<'a> Entry<'a> {
     }
 
     /// Returns `true` if the cluster has reached this feature level.
-    pub(super) fn has_level(&self, level: u32) -> bool {
+    pub(super) fn has_feature_level(&self, level: u32) -> bool {
         self.state.feature_level() >= level
     }
 
@@ -99,7 +99,7 @@ impl<'a> Entry<'a> {
     }
 
     /// Returns the worker, or a refusal if a newer lease or cleaning run has superseded the fencing token `token`.
-    pub(super) fn current_worker(&self, id: &WorkerId, token: Token) -> Result<&Worker, Refusal> {
+    pub(super) fn worker_with_current_token(&self, id: &WorkerId, token: Token) -> Result<&Worker, Refusal> {
         let worker = self.worker(id)?;
         if worker.token == token {
             return Ok(worker);
@@ -110,7 +110,7 @@ impl<'a> Entry<'a> {
 
     /// Refuses a deadline-triggered command if its deadline has not passed, or is postponed by the grace period that
     /// follows an election.
-    pub(super) fn check_due(&self, deadline: LogTime) -> Result<(), Refusal> {
+    pub(super) fn check_deadline_passed(&self, deadline: LogTime) -> Result<(), Refusal> {
         let due_at = self.state.group().due_at(deadline);
         if due_at <= self.now() { Ok(()) } else { Err(Refusal::NotDue { due_at }) }
     }
@@ -130,7 +130,7 @@ impl<'a> Entry<'a> {
         worker.session.or_else(agents).filter(|live| *live != session)
     }
 
-    pub(super) fn emit_fact(&mut self, fact: Fact) {
+    pub(super) fn emit_event(&mut self, fact: Fact) {
         let Moment { at, wall_ms, term, .. } = self.moment;
         let about = fact.worker().and_then(|worker| self.state.workers.get(worker));
         let labels = about.map(|worker| self.state.labels(worker).clone());
@@ -139,7 +139,7 @@ impl<'a> Entry<'a> {
 
     pub(super) fn emit_worker_note(&mut self, id: &WorkerId, note: Note) {
         let state = self.state.workers.get(id).expect("notes are about workers that exist").state.kind();
-        self.emit_fact(Fact::WorkerNoted { worker: id.clone(), state, note });
+        self.emit_event(Fact::WorkerNoted { worker: id.clone(), state, note });
     }
 
     /// Moves a worker to a new state and emits an event. Returns the previous state.
@@ -184,7 +184,7 @@ impl<'a> Entry<'a> {
             self.release_unsatisfiable(id);
         }
         let (actor, because) = detail.audit.map(|audit| (audit.actor, audit.reason)).unzip();
-        self.emit_fact(Fact::Worker(Box::new(WorkerMoved {
+        self.emit_event(Fact::Worker(Box::new(WorkerMoved {
             worker: id.clone(),
             step: Some(step),
             from: Some(from),
@@ -209,9 +209,14 @@ impl<'a> Entry<'a> {
     }
 
     /// Emits an event for the creation or removal of a worker's row.
-    pub(super) fn emit_row_event(&mut self, worker: &Worker, to: Option<StateKind>, detail: TransitionDetail) {
+    pub(super) fn emit_worker_added_or_removed(
+        &mut self,
+        worker: &Worker,
+        to: Option<StateKind>,
+        detail: TransitionDetail,
+    ) {
         let made = to.is_some();
-        self.emit_fact(Fact::Worker(Box::new(WorkerMoved {
+        self.emit_event(Fact::Worker(Box::new(WorkerMoved {
             worker: worker.id.clone(),
             step: None,
             from: if made { None } else { Some(worker.state.kind()) },

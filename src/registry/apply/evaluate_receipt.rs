@@ -13,7 +13,7 @@ use std::borrow::Cow;
 
 use crate::limits;
 use crate::model::failure_policy::{Breakers, Culprit, MissedThresholds, is_suspended};
-use crate::model::health::{Assessment, MissedMeasurement};
+use crate::model::health::{HealthAssessment, MissedMeasurement};
 use crate::model::plan::{CheckOutcome, EncodedReceipt, Evidence, PlanStep, ReceiptView, StepKind, StepView};
 use crate::model::pool::PoolSpec;
 use crate::model::worker::{Cause, MaintenanceReason, StopOnly, Verdict};
@@ -55,20 +55,21 @@ pub(super) struct ReceiptCriteria<'a> {
 pub(super) fn evaluate_receipt(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> ReceiptEvaluation {
     let good = |verdict| ReceiptEvaluation { verdict, evidence: None, culprit: None, missed: criteria.missed };
     // Skip the health checks of an unclean worker, since they do not show the state that the next job would find.
-    if let Some(unclean) = unfinished_step(receipt, criteria) {
+    if let Some(unclean) = evaluate_cleaning_steps(receipt, criteria) {
         return unclean;
     }
     if criteria.stop_only.is_some() {
         return good(Verdict::Stopped);
     }
-    let Assessment { first, missed } = criteria.spec.thresholds.assess(&receipt.measures, criteria.missed);
-    let unhealthy = failed_probe(receipt, criteria).or_else(|| first.map(|miss| missed_threshold(miss, criteria)));
+    let HealthAssessment { first, missed } = criteria.spec.thresholds.assess_health(&receipt.measures, criteria.missed);
+    let unhealthy =
+        evaluate_probes(receipt, criteria).or_else(|| first.map(|miss| missed_threshold_evaluation(miss, criteria)));
     ReceiptEvaluation { missed, ..unhealthy.unwrap_or_else(|| good(Verdict::Clean)) }
 }
 
 /// Returns a failing evaluation for the first required cleaning step whose post-condition the agent did not observe, or
 /// `None` if it observed all of them.
-fn unfinished_step(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> Option<ReceiptEvaluation> {
+fn evaluate_cleaning_steps(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> Option<ReceiptEvaluation> {
     if receipt.generation != criteria.generation {
         let verdict = Verdict::Unclean(MaintenanceReason::CleaningFailed { step: "plan".into() });
         return Some(ReceiptEvaluation { verdict, evidence: None, culprit: None, missed: criteria.missed });
@@ -94,7 +95,7 @@ fn unfinished_step(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> 
         if seen.is_none_or(step_failed) {
             let evidence = seen.map(|seen| Evidence(seen.evidence.to_owned()));
             let culprit = Some(Culprit::Step(step.name.clone()));
-            let verdict = Verdict::Unclean(unclean_reason(step));
+            let verdict = Verdict::Unclean(maintenance_reason_for_step(step));
             return Some(ReceiptEvaluation { verdict, evidence, culprit, missed: criteria.missed });
         }
     }
@@ -109,7 +110,7 @@ fn step_failed(seen: &StepView<'_>) -> bool {
 
 /// Returns a failing evaluation for the first health probe of the cleaning plan that did not pass, ignoring suspended
 /// probes.
-fn failed_probe(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> Option<ReceiptEvaluation> {
+fn evaluate_probes(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> Option<ReceiptEvaluation> {
     let mut active = criteria.spec.plan.probes.iter().filter(|probe| !is_suspended(criteria.breakers, &probe.name));
     active.find_map(|probe| {
         let mut named = receipt.checks.iter().filter(|seen| *seen.name == *probe.name);
@@ -130,7 +131,7 @@ fn failed_probe(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> Opt
 }
 
 /// Returns the maintenance reason for a step whose post-condition was not observed.
-fn unclean_reason(step: &PlanStep) -> MaintenanceReason {
+fn maintenance_reason_for_step(step: &PlanStep) -> MaintenanceReason {
     match &step.kind {
         StepKind::Stop | StepKind::Strays => MaintenanceReason::LeftoverProcesses,
         StepKind::Mounts => MaintenanceReason::LeftoverMounts,
@@ -146,7 +147,7 @@ fn unclean_reason(step: &PlanStep) -> MaintenanceReason {
 }
 
 /// Builds the result for a worker that missed a health threshold.
-fn missed_threshold(miss: MissedMeasurement, criteria: ReceiptCriteria<'_>) -> ReceiptEvaluation {
+fn missed_threshold_evaluation(miss: MissedMeasurement, criteria: ReceiptCriteria<'_>) -> ReceiptEvaluation {
     let verdict = if miss.unmeasured {
         Verdict::Unclean(MaintenanceReason::CleaningFailed { step: "measures".into() })
     } else {

@@ -16,7 +16,7 @@ use crate::event::{Fact, Note, ReturnResult};
 use crate::id::{JobId, PoolId, WorkerId};
 use crate::limits;
 use crate::model::failure_policy::{
-    Breaker, Culprit, JobKey, JobKeyId, is_residue, is_suspended, next_time_slot_start, split_job_key,
+    Breaker, Culprit, JobKey, JobKeyId, is_suspended, job_left_residue, next_time_slot_start, split_job_key,
 };
 use crate::model::lease::{Declaration, JobOutcome};
 use crate::model::plan::ReceiptView;
@@ -37,7 +37,7 @@ impl Entry<'_> {
     pub(super) fn job_key_of(&self, pool: &PoolId, labels: &Labels) -> Option<Arc<str>> {
         let spec = &self.state.pools.get(pool)?.spec;
         let key = spec.faults.key_of(labels)?;
-        if self.has_level(limits::AVAILABILITY_LEVEL) && labels.contains_key(TEAM_LABEL) {
+        if self.has_feature_level(limits::AVAILABILITY_LEVEL) && labels.contains_key(TEAM_LABEL) {
             return cache_name(spec, labels).map(Arc::from);
         }
         Some(key.clone())
@@ -97,7 +97,7 @@ impl Entry<'_> {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let generation = worker.cleaning().expect("a return ends with a run").generation;
         let spec = self.state.settings(&id.pool, generation).expect("the settings of open runs are kept");
-        is_residue(reason, &spec.plan, receipt)
+        job_left_residue(reason, &spec.plan, receipt)
     }
 
     /// Counts a worker that could not be cleaned against the job key (the label that groups related jobs) of its last
@@ -116,7 +116,7 @@ impl Entry<'_> {
         let workers = row.workers.causes();
         self.state.put_job_key(&id, row);
         if blocks {
-            self.emit_fact(Fact::JobKeyFenced { pool: id.0, key: id.1, workers });
+            self.emit_event(Fact::JobKeyFenced { pool: id.0, key: id.1, workers });
         }
     }
 
@@ -149,7 +149,7 @@ impl Entry<'_> {
     ) -> Result<Outcome, Refusal> {
         self.pool(pool)?;
         validate_actor_and_reason(actor, reason)?;
-        let in_all_teams = self.has_level(limits::AVAILABILITY_LEVEL);
+        let in_all_teams = self.has_feature_level(limits::AVAILABILITY_LEVEL);
         let is_named = |name: &Arc<str>| name == key || (in_all_teams && split_job_key(name).1 == &**key);
         let first: JobKeyId = (pool.clone(), "".into());
         let rows = self.state.job_keys.range(first..).take_while(|(id, _)| id.0 == *pool);
@@ -160,7 +160,7 @@ impl Entry<'_> {
         }
         for id in blocked {
             self.state.remove_job_key(&id);
-            self.emit_fact(Fact::JobKeyUnfenced {
+            self.emit_event(Fact::JobKeyUnfenced {
                 pool: id.0,
                 key: id.1,
                 actor: actor.clone(),
@@ -171,7 +171,7 @@ impl Entry<'_> {
     }
 
     /// Removes the job key records of a deleted pool, up to the number of rows that this log entry may still remove.
-    pub(super) fn forget_job_keys(&mut self, pool: &PoolId) {
+    pub(super) fn remove_job_keys_of_pool(&mut self, pool: &PoolId) {
         let first: JobKeyId = (pool.clone(), "".into());
         let keys = self.state.job_keys.range(first..).take_while(|(id, _)| id.0 == *pool);
         let keys: Vec<_> = keys.map(|(id, _)| id.clone()).take(self.endings_left).collect();
@@ -193,7 +193,7 @@ impl Entry<'_> {
         }
         let now = self.now();
         self.state.change_worker(id, |worker| {
-            worker.edit_rare(|rare| rare.failures.culprits.add_strike(culprit.clone(), now, rules.window));
+            worker.edit_rare_fields(|rare| rare.failures.culprits.add_strike(culprit.clone(), now, rules.window));
         });
         let open = breaker.and_then(|breaker| breaker.open_since).is_some_and(|since| match culprit {
             Culprit::Probe(_) => true,
@@ -203,14 +203,14 @@ impl Entry<'_> {
         let index = self.state.index.pools.get(&id.pool).expect("every pool has an index");
         let oldest = now - rules.window;
         let counts_from = breaker.map_or(oldest, |breaker| breaker.counts_from.max(oldest));
-        let workers = index.strikes_since(&culprit, counts_from);
+        let workers = index.failure_count_since(&culprit, counts_from);
         let of = index.non_retired_count();
-        if open || !rules.should_trip(workers, of) {
+        if open || !rules.should_open_breaker(workers, of) {
             return;
         }
         self.state.set_breaker(&id.pool, culprit.clone(), Breaker { open_since: Some(now), counts_from });
         let pool = id.pool.clone();
-        self.emit_fact(match culprit {
+        self.emit_event(match culprit {
             Culprit::Probe(probe) => Fact::ProbeSuspended { pool, probe, workers, of },
             Culprit::Step(step) => Fact::StepSuspect { pool, step, workers, of },
         });
@@ -236,7 +236,7 @@ impl Entry<'_> {
     pub(super) fn reset_changed_breakers(&mut self, id: &PoolId, before: &PoolSpec, actor: &Arc<str>) {
         let pool = self.state.pools.get(id).expect("the caller has changed the pool");
         let index = self.state.index.pools.get(id).expect("every pool has an index");
-        let changed = |culprit: &&Culprit| !culprit.is_same_in(&before.plan, &pool.spec.plan);
+        let changed = |culprit: &&Culprit| !culprit.is_same_in_plans(&before.plan, &pool.spec.plan);
         let changed: BTreeSet<_> = index.strikes.keys().chain(pool.breakers.keys()).filter(changed).cloned().collect();
         for culprit in changed {
             self.reset_breaker(id, culprit, actor, &"it was changed".into());
@@ -260,7 +260,7 @@ impl Entry<'_> {
             let pool = pool.clone();
             let actor = actor.clone();
             let because = because.clone();
-            self.emit_fact(Fact::ProbeResumed { pool, probe, actor, because });
+            self.emit_event(Fact::ProbeResumed { pool, probe, actor, because });
         }
     }
 }

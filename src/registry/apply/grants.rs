@@ -28,17 +28,17 @@ use crate::outcome::Outcome;
 use crate::refusal::Refusal;
 use crate::scheduling::affinity::{CacheId, WARM};
 use crate::scheduling::selector::{Labels, Selector};
-use crate::scheduling::sharing::Turn;
+use crate::scheduling::sharing::FairShareRank;
 use crate::scheduling::waiter::{Place, QueueKey, Waiter};
 use crate::store::index::{PoolIndex, WaitQueue};
 use crate::store::state::State;
 use crate::time::{LogTime, Millis};
 
-use super::acquire::WaiterEnding;
+use super::acquire::WaiterEndReason;
 use super::entry::{Entry, TransitionDetail};
 
 /// Whether the requesting job is preemptible, and its position in the queue.
-type Requester = (bool, Place);
+type RequesterPriority = (bool, Place);
 
 /// The job and client to which a worker is granted, with the terms of the lease.
 pub(super) struct LeaseHolder {
@@ -60,7 +60,7 @@ impl Entry<'_> {
         &mut self,
         acquire: &AcquireWorker,
         count: u32,
-        place: Requester,
+        place: RequesterPriority,
         spec: &PoolSpec,
     ) -> Option<Vec<WorkerId>> {
         let AcquireWorker { pool, selector, name, .. } = acquire;
@@ -85,8 +85,8 @@ impl Entry<'_> {
         let spec = self.spec(id);
         let ends_by = self.now() + spec.lease.max;
         let cache = CacheId::for_job(spec, &holder.job_labels);
-        let epoch = self.state.issue_token();
-        let ttl = self.state.ttl_for(&id.pool, &holder.job_labels, holder.ttl);
+        let epoch = self.state.issue_fencing_token();
+        let ttl = self.state.effective_lease_ttl(&id.pool, &holder.job_labels, holder.ttl);
         let first_ttl = if holder.immediate { ttl } else { bounds::CLAIM };
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let is_reused = worker.uses > 0;
@@ -124,10 +124,10 @@ impl Entry<'_> {
     /// workers, the worker stays reserved until there are enough.
     pub(super) fn serve_waiter(&mut self, id: &WorkerId) {
         if self.state.index.shares.contains_key(&id.pool) {
-            return self.serve_shared_waiter(id);
+            return self.grant_to_first_fair_share_waiter(id);
         }
         while let Some(place) = self.first_waiter_for(id) {
-            let count = self.state.requested_count(place.1);
+            let count = self.state.requested_worker_count(place.1);
             if count > 1 {
                 let waiter = self.state.waiters.get(&place.1).expect("queues list only waiters that exist");
                 if self.state.free_workers_for_waiter(&id.pool, &(waiter.key.clone(), count), place).is_some() {
@@ -140,7 +140,7 @@ impl Entry<'_> {
                 self.state.set_grants_pending(&id.pool, true);
                 return;
             }
-            if self.grant_waiter(std::slice::from_ref(id), place.1, None) {
+            if self.grant_workers_to_waiter(std::slice::from_ref(id), place.1, None) {
                 return;
             }
         }
@@ -162,15 +162,20 @@ impl Entry<'_> {
 
     /// Leases `workers` to a queued request. Returns `false` if the request was ended instead because its job key has
     /// been blocked. Both cases count against the log entry's limit on grants, which keeps the work per entry bounded.
-    pub(super) fn grant_waiter(&mut self, workers: &[WorkerId], waiter: WaiterId, turn: Option<Turn>) -> bool {
+    pub(super) fn grant_workers_to_waiter(
+        &mut self,
+        workers: &[WorkerId],
+        waiter: WaiterId,
+        turn: Option<FairShareRank>,
+    ) -> bool {
         self.grants_left -= workers.len();
         let Waiter { pool, job_labels, .. } =
             self.state.waiters.get(&waiter).expect("queues list only waiters that exist");
         if let Some(refusal) = self.blocked_job_refusal(pool, job_labels) {
-            self.end_waiter(waiter, WaiterEnding::KeyBlocked(Box::new(refusal)));
+            self.end_waiter(waiter, WaiterEndReason::KeyBlocked(Box::new(refusal)));
             return false;
         }
-        let count = self.state.requested_count(waiter);
+        let count = self.state.requested_worker_count(waiter);
         let waiter = self.state.remove_waiter(waiter);
         let several = workers.len() > 1;
         let mut leases = Vec::with_capacity(workers.len());
@@ -196,12 +201,14 @@ impl Entry<'_> {
         }
         let waited = self.now().since(waiter.queued_at);
         let end = match turn {
-            Some(turn) => {
-                WaiterEnd::Served { worker, epoch, grounds: Box::new(self.record_turn(&waiter, count, turn)) }
-            }
+            Some(turn) => WaiterEnd::Served {
+                worker,
+                epoch,
+                grounds: Box::new(self.record_fair_share_turn(&waiter, count, turn)),
+            },
             None => WaiterEnd::Granted { worker, epoch },
         };
-        self.emit_fact(Fact::WaiterEnded {
+        self.emit_event(Fact::WaiterEnded {
             pool: waiter.pool,
             waiter: waiter.id,
             request: waiter.request,
@@ -212,7 +219,7 @@ impl Entry<'_> {
     }
 
     /// Offers reserved workers to other waiters after a multi-worker acquire has stopped waiting.
-    pub(super) fn release_reserved(&mut self, pool: &PoolId) {
+    pub(super) fn release_reserved_workers(&mut self, pool: &PoolId) {
         if self.state.has_reserved_workers(pool) {
             self.serve_pool(pool);
         }
@@ -234,7 +241,7 @@ impl Entry<'_> {
 
     /// Releases the reservations of any multi-worker acquire that can no longer be satisfied because a worker's labels
     /// changed.
-    pub(super) fn release_after_relabel(&mut self, pool: &PoolId) {
+    pub(super) fn release_reservations_after_relabel(&mut self, pool: &PoolId) {
         if self.state.counts.len() == 0 || !self.state.has_reserved_workers(pool) {
             return;
         }
@@ -246,7 +253,7 @@ impl Entry<'_> {
 
     /// Leases free workers to the queued requests that an earlier log entry left unserved because it reached its limit
     /// on grants.
-    pub(super) fn grant_pending(&mut self, pool: &PoolId) -> Result<Outcome, Refusal> {
+    pub(super) fn make_pending_grants(&mut self, pool: &PoolId) -> Result<Outcome, Refusal> {
         if !self.pool(pool)?.grants_pending {
             return Err(Refusal::NothingOwed);
         }
@@ -258,12 +265,13 @@ impl Entry<'_> {
     /// more remain to be served in a later log entry.
     pub(super) fn serve_pool(&mut self, pool: &PoolId) -> (u32, bool) {
         let is_shared = self.state.index.shares.contains_key(pool);
-        let (granted, more) = if is_shared { self.serve_shared_pool(pool) } else { self.serve_in_queue_order(pool) };
+        let (granted, more) =
+            if is_shared { self.grant_in_fair_share_order(pool) } else { self.grant_in_queue_order(pool) };
         self.state.set_grants_pending(pool, more);
         (granted, more)
     }
 
-    fn serve_in_queue_order(&mut self, pool: &PoolId) -> (u32, bool) {
+    fn grant_in_queue_order(&mut self, pool: &PoolId) -> (u32, bool) {
         let index = self.state.index.pools.get(pool).expect("every pool has an index");
         let head = |(key, queue): (&QueueKey, &WaitQueue)| Some((*queue.waiters.first()?, key.clone()));
         let mut heads: BTreeSet<_> = index.wait_queues.iter().filter_map(head).collect();
@@ -276,7 +284,7 @@ impl Entry<'_> {
                 heads.insert((place, key));
                 break;
             }
-            granted += u32::from(self.grant_waiter(&workers, place.1, None));
+            granted += u32::from(self.grant_workers_to_waiter(&workers, place.1, None));
             let index = self.state.index.pools.get(pool).expect("every pool has an index");
             if let Some(next) = index.wait_queues.get(&key).and_then(|queue| queue.waiters.first()) {
                 heads.insert((*next, key));
@@ -288,7 +296,7 @@ impl Entry<'_> {
 
 impl State {
     /// Returns the number of workers that a queued request wants.
-    pub(crate) fn requested_count(&self, waiter: WaiterId) -> u32 {
+    pub(crate) fn requested_worker_count(&self, waiter: WaiterId) -> u32 {
         self.counts.get(&waiter).copied().unwrap_or(1)
     }
 
@@ -301,7 +309,12 @@ impl State {
 
     /// Returns `true` if no earlier queued request has a claim on the free workers of this label class. Only a
     /// multi-worker acquire that is still collecting workers can have such a claim.
-    fn has_priority(&self, (pool, index): (&PoolId, &PoolIndex), class: u32, (makes_way, place): Requester) -> bool {
+    fn has_first_claim_on_class(
+        &self,
+        (pool, index): (&PoolId, &PoolIndex),
+        class: u32,
+        (makes_way, place): RequesterPriority,
+    ) -> bool {
         if self.counts.len() == 0 {
             return true;
         }
@@ -319,10 +332,10 @@ impl State {
     }
 
     /// Returns `true` if the worker is free, matches `selector` and is not reserved for an earlier queued request.
-    fn is_free_for(&self, id: &WorkerId, selector: &Selector, place: Requester) -> bool {
+    fn is_free_for(&self, id: &WorkerId, selector: &Selector, place: RequesterPriority) -> bool {
         let Some((worker, index)) = self.workers.get(id).zip(self.index.pools.get(&id.pool)) else { return false };
         let free = worker.state.kind() == StateKind::Available && selector.matches(self.labels(worker));
-        free && self.has_priority((&id.pool, index), worker.class, place)
+        free && self.has_first_claim_on_class((&id.pool, index), worker.class, place)
     }
 
     /// Returns the `count` preferred free workers from these label classes (groups of workers with identical labels),
@@ -331,7 +344,7 @@ impl State {
         &self,
         pool: &PoolId,
         classes: impl Iterator<Item = &'a u32>,
-        place: Requester,
+        place: RequesterPriority,
         count: usize,
     ) -> Option<Vec<WorkerId>> {
         let (pool, index) = self.index.pools.get_key_value(pool)?;
@@ -339,7 +352,7 @@ impl State {
         best_free_workers(
             pool,
             index,
-            classes.filter(|class| has_free(class) && self.has_priority((pool, index), **class, place)),
+            classes.filter(|class| has_free(class) && self.has_first_claim_on_class((pool, index), **class, place)),
             count,
         )
     }

@@ -16,12 +16,12 @@ use crate::scheduling::selector::Labels;
 use crate::violation::Violations;
 
 use super::entry::{Entry, validate_actor_and_reason};
-use super::leases::{LeaseEnding, stale_lease_refusal};
+use super::leases::{LeaseEndDetails, stale_lease_refusal};
 
 impl Entry<'_> {
     /// Builds the history row for the job whose lease is about to end. Returns `None` if the grant was cancelled before
     /// any client used it, or if the cluster's feature level has no job history.
-    pub(super) fn ended_job(&self, id: &WorkerId, cause: Cause, ending: &LeaseEnding) -> Option<EndedJob> {
+    pub(super) fn ended_job(&self, id: &WorkerId, cause: Cause, ending: &LeaseEndDetails) -> Option<EndedJob> {
         if self.state.feature_level() < limits::JOBS_LEVEL || (cause == Cause::Returned && ending.outcome.is_none()) {
             return None;
         }
@@ -31,7 +31,7 @@ impl Entry<'_> {
         let preemption = worker.drain.as_ref().map(|drain| &drain.audit).filter(|_| was_preempted);
         let end = match ending.audit.as_ref().or(preemption) {
             Some(audit) => JobEnd::Stopped { actor: audit.actor.clone(), reason: audit.reason.clone() },
-            None => JobEnd::classify(lease, cause, (ending.outcome, ending.exit_code), worker.session.is_some()),
+            None => JobEnd::from_lease_end(lease, cause, (ending.outcome, ending.exit_code), worker.session.is_some()),
         };
         Some(EndedJob {
             job: lease.job.clone(),
@@ -57,7 +57,7 @@ impl Entry<'_> {
         job: Option<&JobId>,
         new_labels: &Labels,
     ) -> Result<Outcome, Refusal> {
-        self.require_level(limits::JOBS_LEVEL)?;
+        self.require_feature_level(limits::JOBS_LEVEL)?;
         let id = &self.state.intern_worker_id(id);
         let worker = self.worker(id)?;
         let lease = worker.lease().filter(|lease| lease.epoch == epoch && lease.secret == *secret);
@@ -87,21 +87,21 @@ impl Entry<'_> {
     }
 
     pub(super) fn stop_job(&mut self, job: &LiveJob, actor: &Arc<str>, reason: &Arc<str>) -> Result<Outcome, Refusal> {
-        self.require_level(limits::JOBS_LEVEL)?;
+        self.require_feature_level(limits::JOBS_LEVEL)?;
         validate_actor_and_reason(actor, reason)?;
         let (id, epoch) = match job {
             LiveJob::Waiting(waiter) => return self.cancel_waiter(*waiter),
             LiveJob::Running(id, epoch) => (&self.state.intern_worker_id(id), *epoch),
         };
-        let worker = self.current_worker(id, epoch)?;
+        let worker = self.worker_with_current_token(id, epoch)?;
         worker.lease().ok_or_else(|| Refusal::WrongState { worker: id.clone(), state: worker.state.kind() })?;
         let audit = Some(AuditInfo { actor: actor.clone(), reason: reason.clone(), at: self.now() });
-        self.end_lease(id, Cause::Revoked, LeaseEnding { audit, ..LeaseEnding::default() });
+        self.end_lease(id, Cause::Revoked, LeaseEndDetails { audit, ..LeaseEndDetails::default() });
         Ok(Outcome::LeaseEnded { worker: id.clone(), epoch, cause: Cause::Revoked })
     }
 
     pub(super) fn visit_job(&mut self, id: &WorkerId, job: &JobId, visitor: &Visitor) -> Result<Outcome, Refusal> {
-        self.require_level(limits::JOBS_LEVEL)?;
+        self.require_feature_level(limits::JOBS_LEVEL)?;
         validate_actor_and_reason(&visitor.actor, "")?;
         let id = &self.state.intern_worker_id(id);
         self.worker(id)?;
@@ -110,7 +110,7 @@ impl Entry<'_> {
             // Evict expired visits first, then read-only ones: a reader can ask again and continue, but a shell would
             // be closed.
             let now = self.now();
-            let evicted = (0..visits.len()).min_by_key(|at| (!visits[*at].is_over(now), visits[*at].visitor.enters));
+            let evicted = (0..visits.len()).min_by_key(|at| (!visits[*at].has_ended(now), visits[*at].visitor.enters));
             visits.remove(evicted.unwrap_or(0));
         }
         visits.push(Visit { visitor: visitor.clone(), began: self.moment });

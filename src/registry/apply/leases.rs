@@ -19,12 +19,12 @@ use crate::model::worker::{AuditInfo, Cause, EndedLease, Step, Worker, WorkerSta
 use crate::outcome::{GrantedRenewal, Outcome};
 use crate::refusal::{LeaseEnd, Refusal};
 
-use super::cleaning::ReturnStart;
+use super::cleaning::CleaningStartDetails;
 use super::entry::Entry;
 
 /// The job's result and the operator details that accompany the end of a lease.
 #[derive(Default)]
-pub(super) struct LeaseEnding {
+pub(super) struct LeaseEndDetails {
     pub(super) outcome: Option<JobOutcome>,
     pub(super) exit_code: Option<u8>,
     pub(super) audit: Option<AuditInfo>,
@@ -32,10 +32,10 @@ pub(super) struct LeaseEnding {
 
 impl Entry<'_> {
     pub(super) fn renew_leases(&mut self, renewals: &[Renewal]) -> Outcome {
-        Outcome::Renewed { results: renewals.iter().map(|renewal| self.renew(renewal)).collect() }
+        Outcome::Renewed { results: renewals.iter().map(|renewal| self.renew_lease(renewal)).collect() }
     }
 
-    fn renew(&mut self, renewal: &Renewal) -> Result<GrantedRenewal, Refusal> {
+    fn renew_lease(&mut self, renewal: &Renewal) -> Result<GrantedRenewal, Refusal> {
         let Renewal { worker, epoch, secret, ttl } = renewal;
         let id = &self.state.intern_worker_id(worker);
         let worker = self.worker(id)?;
@@ -48,7 +48,7 @@ impl Entry<'_> {
             return Err(Refusal::Interrupted { worker: id.clone(), epoch: *epoch, deadline });
         }
         let asked = ttl.map(|ttl| ttl.max(bounds::LEASE_TTL_MIN).min(bounds::LEASE_TTL_MAX));
-        let ttl = self.state.ttl_for(&id.pool, &lease.job_labels, asked.unwrap_or(lease.ttl));
+        let ttl = self.state.effective_lease_ttl(&id.pool, &lease.job_labels, asked.unwrap_or(lease.ttl));
         let drain_at = worker.drain.as_ref().map(|drain| drain.deadline);
         let wanted = (self.now() + ttl).min(lease.ends_by);
         // Never move the deadline back, because an earlier response promised it to the holder.
@@ -83,7 +83,7 @@ impl Entry<'_> {
         exit_code: Option<u8>,
     ) -> Result<Outcome, Refusal> {
         if outcome == JobOutcome::NotStarted {
-            self.require_level(limits::AVAILABILITY_LEVEL)?;
+            self.require_feature_level(limits::AVAILABILITY_LEVEL)?;
         }
         let id = &self.state.intern_worker_id(id);
         let worker = self.worker(id)?;
@@ -96,27 +96,27 @@ impl Entry<'_> {
         let spec = self.spec(id);
         let outcome = outcome.and(exit_code.and_then(|code| spec.faults.exit_codes.get(&code)).copied());
         let return_id =
-            self.end_lease(id, Cause::Returned, LeaseEnding { outcome: Some(outcome), exit_code, audit: None });
+            self.end_lease(id, Cause::Returned, LeaseEndDetails { outcome: Some(outcome), exit_code, audit: None });
         Ok(Outcome::ReturnBegun { worker: id.clone(), return_id })
     }
 
     /// Ends a lease that has expired or reached its drain deadline.
     pub(super) fn end_due_lease(&mut self, id: &WorkerId, epoch: Token) -> Result<Outcome, Refusal> {
         let id = &self.state.intern_worker_id(id);
-        let worker = self.current_worker(id, epoch)?;
+        let worker = self.worker_with_current_token(id, epoch)?;
         let state = worker.state.kind();
         let lease = worker.lease().ok_or_else(|| Refusal::WrongState { worker: id.clone(), state })?;
         let drain = worker.drain.as_ref().filter(|drain| drain.deadline <= lease.deadline);
-        self.check_due(drain.map_or(lease.deadline, |drain| drain.deadline))?;
+        self.check_deadline_passed(drain.map_or(lease.deadline, |drain| drain.deadline))?;
         let cause = if drain.is_some() { Cause::Drained } else { Cause::LeaseExpired };
         let audit = drain.map(|drain| drain.audit.clone());
-        self.end_lease(id, cause, LeaseEnding { audit, ..LeaseEnding::default() });
+        self.end_lease(id, cause, LeaseEndDetails { audit, ..LeaseEndDetails::default() });
         Ok(Outcome::LeaseEnded { worker: id.clone(), epoch, cause })
     }
 
     /// Ends a worker's lease and moves it to Cleaning, and on to Lost if its agent is disconnected. Returns the ID of
     /// the return that tracks the cleaning.
-    pub(super) fn end_lease(&mut self, id: &WorkerId, cause: Cause, end: LeaseEnding) -> Token {
+    pub(super) fn end_lease(&mut self, id: &WorkerId, cause: Cause, end: LeaseEndDetails) -> Token {
         let now = self.now();
         let ended_job = self.ended_job(id, cause, &end);
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
@@ -143,7 +143,8 @@ impl Entry<'_> {
         let audit = end.audit;
         let outcome = end.outcome;
         let job_key = self.job_key_of(&id.pool, &labels);
-        let begin = ReturnStart { epoch: Some(epoch), job: Some(job.clone()), outcome, audit, job_key, ended_job };
+        let begin =
+            CleaningStartDetails { epoch: Some(epoch), job: Some(job.clone()), outcome, audit, job_key, ended_job };
         let return_id = self.begin_cleaning(id, Step::EndLease, cause, begin);
         self.emit_job_outcome_events(id, &job, &labels, outcome);
         let ended = EndedLease { epoch, job: acquired_as, secret, cause, return_id };

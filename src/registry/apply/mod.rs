@@ -86,14 +86,14 @@ pub fn apply(state: &mut State, revision: Revision, term: u64, frame: &Frame) ->
     let before = state.log_time();
     advance_log_time(state, term, frame);
     state.revision = revision;
-    state.index_deferred();
+    state.index_deferred_deadlines();
     let mut entry = Entry::new(state, revision, term, frame.wall_ms, frame.requests.len());
     let mut results = Vec::with_capacity(frame.requests.len());
     let mut repeated = BTreeMap::new();
     let mut ends = Vec::with_capacity(frame.requests.len());
     for (position, request) in (0..).zip(&frame.requests) {
         results.push(entry.handle_request(request));
-        entry.serve_changed_pools();
+        entry.grant_in_changed_pools();
         ends.push(u32::try_from(entry.events.len()).unwrap_or(u32::MAX));
         repeated.extend(entry.first.take().map(|first| (position, first)));
     }
@@ -108,7 +108,7 @@ pub fn apply(state: &mut State, revision: Revision, term: u64, frame: &Frame) ->
 /// quorum. While the replicas' states disagree, no lease can be renewed and no cleaning run reported, so log time is
 /// frozen, as it is without a quorum.
 fn advance_log_time(state: &mut State, term: u64, frame: &Frame) {
-    let group = state.edit_group();
+    let group = state.edit_cluster_state();
     if frame.term == term {
         if group.diverged.is_none() {
             group.log_time = group.log_time.max(frame.stamp);
@@ -159,7 +159,7 @@ impl Entry<'_> {
             Command::ResumeProbe { pool, probe, actor, reason } => self.resume_probe(pool, probe, actor, reason),
             Command::DropWaiter { waiter } => self.drop_waiter(*waiter),
             Command::ExpireWaiter { waiter } => self.expire_waiter(*waiter),
-            Command::GrantOwed { pool } => self.grant_pending(pool),
+            Command::GrantOwed { pool } => self.make_pending_grants(pool),
             Command::AskToMakeWay { pool } => self.preempt_jobs(pool),
             Command::EmptyPool { pool } => self.empty_pool(pool),
             Command::Trim { table } => self.trim(*table),

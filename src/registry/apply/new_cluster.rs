@@ -66,7 +66,7 @@ pub fn renew(state: &mut State, new: &NewCluster) -> Result<(), ClockBehind> {
     };
     let shift = Millis(elapsed_ms).plus(limits::RESTORED_TIME);
     advance_counters(state, new, elapsed_ms, shift);
-    state.index_deferred();
+    state.index_deferred_deadlines();
     forget_requests(state);
     let revision = state.revision;
     let term = state.group().term;
@@ -76,7 +76,7 @@ pub fn renew(state: &mut State, new: &NewCluster) -> Result<(), ClockBehind> {
     entry.postpone_deadlines(shift);
     entry.end_all_sessions();
     entry.renew_etags();
-    entry.serve_changed_pools();
+    entry.grant_in_changed_pools();
     while state.cold.trim_events(&mut state.pending, LogTime::MAX).is_some() {}
     Ok(())
 }
@@ -90,7 +90,7 @@ fn advance_counters(state: &mut State, new: &NewCluster, elapsed_ms: u64, shift:
     let last = new.revision.max(state.revision);
     let revision = Revision(raised(last.0, limits::RESTORED_REVISIONS, limits::REVISIONS_PER_MILLISECOND));
     state.revision = revision;
-    let group = state.edit_group();
+    let group = state.edit_cluster_state();
     group.cluster = Some(new.id.clone());
     group.voters = [new.replica].into();
     group.log_time = group.log_time + shift;
@@ -156,7 +156,7 @@ impl Entry<'_> {
         let now = self.now();
         let workers: Vec<WorkerId> = self.state.workers.iter().map(|(id, _)| id.clone()).collect();
         for worker in workers {
-            self.state.change_worker(&worker, |worker| postpone(worker, now, shift));
+            self.state.change_worker(&worker, |worker| postpone_worker_deadlines(worker, now, shift));
         }
         let ends = |(id, account): (&AccountId, &Account)| Some((id.clone(), account.expires_at? + shift));
         let accounts: Vec<(AccountId, LogTime)> = self.state.accounts.iter().filter_map(ends).collect();
@@ -168,7 +168,7 @@ impl Entry<'_> {
 
 /// Shifts a worker's deadlines by `shift`. Connected workers without a lease get their deadlines later, when their
 /// sessions end.
-fn postpone(worker: &mut Worker, now: LogTime, shift: Millis) {
+fn postpone_worker_deadlines(worker: &mut Worker, now: LogTime, shift: Millis) {
     if let Some(drain) = &mut worker.drain {
         drain.deadline = drain.deadline + shift;
     }

@@ -24,9 +24,9 @@ use crate::outcome::Outcome;
 use crate::refusal::Refusal;
 use crate::time::{LogTime, Millis};
 
-use super::cleaning::ReturnStart;
+use super::cleaning::CleaningStartDetails;
 use super::entry::{Entry, TransitionDetail, validate_actor_and_reason};
-use super::leases::LeaseEnding;
+use super::leases::LeaseEndDetails;
 use super::pools::check_etag;
 
 impl Entry<'_> {
@@ -43,7 +43,7 @@ impl Entry<'_> {
         let worker = self.worker(id)?;
         check_etag(etag, worker.generation)?;
         check_lease_condition(worker, operation)?;
-        if !is_allowed(worker, operation) {
+        if !is_operation_allowed(worker, operation) {
             return Err(Refusal::WrongState { worker: id.clone(), state: worker.state.kind() });
         }
         let audit = AuditInfo { actor: actor.clone(), reason: reason.clone(), at: self.now() };
@@ -57,22 +57,23 @@ impl Entry<'_> {
 
     fn execute_operation(&mut self, id: &WorkerId, operation: &Operation, audit: AuditInfo) {
         match operation {
-            Operation::Cordon => self.cordon(id, audit),
-            Operation::Uncordon => self.uncordon(id, audit),
-            Operation::Drain { within, then } => self.drain(id, *within, *then, audit),
-            Operation::Maintain { now } => self.request_move(id, Then::Maintenance, *now, audit),
-            Operation::Retire { now } => self.request_move(id, Then::Retired, *now, audit),
-            Operation::Hold { now } => self.request_move(id, Then::Held, *now, audit),
-            Operation::Resume => self.resume(id, audit),
+            Operation::Cordon => self.cordon_worker(id, audit),
+            Operation::Uncordon => self.uncordon_worker(id, audit),
+            Operation::Drain { within, then } => self.drain_worker(id, *within, *then, audit),
+            Operation::Maintain { now } => self.request_state_change(id, Then::Maintenance, *now, audit),
+            Operation::Retire { now } => self.request_state_change(id, Then::Retired, *now, audit),
+            Operation::Hold { now } => self.request_state_change(id, Then::Held, *now, audit),
+            Operation::Resume => self.resume_worker(id, audit),
             Operation::Release => {
-                self.state.change_worker(id, |worker| worker.edit_rare(|rare| rare.released = Some(audit.clone())));
+                self.state
+                    .change_worker(id, |worker| worker.edit_rare_fields(|rare| rare.released = Some(audit.clone())));
                 self.emit_worker_note(id, Note::Released { actor: audit.actor, because: audit.reason });
             }
             Operation::OfLease { operation, .. } => self.execute_operation(id, operation, audit),
         }
     }
 
-    fn cordon(&mut self, id: &WorkerId, audit: AuditInfo) {
+    fn cordon_worker(&mut self, id: &WorkerId, audit: AuditInfo) {
         let actor = audit.actor.clone();
         let because = audit.reason.clone();
         self.emit_worker_note(id, Note::Cordoned { actor, because });
@@ -82,7 +83,7 @@ impl Entry<'_> {
 
     /// Removes a worker's cordon. The reconciler (`due`) then proposes making the worker Available, which checks the
     /// age of its cleaning receipt again.
-    fn uncordon(&mut self, id: &WorkerId, audit: AuditInfo) {
+    fn uncordon_worker(&mut self, id: &WorkerId, audit: AuditInfo) {
         self.state.change_worker(id, |worker| {
             // A drain without a cordon is a preemption rather than an operator's drain, so it stays.
             if worker.cordon.take().is_some() {
@@ -91,12 +92,12 @@ impl Entry<'_> {
             worker.pending_move.take_if(|next| next.by == MoveOrigin::Drain);
         });
         self.emit_worker_note(id, Note::Uncordoned { actor: audit.actor, because: audit.reason });
-        self.update_stop_only(id);
+        self.restart_run_if_scope_changed(id);
     }
 
     /// Cordons a worker and sets a deadline for its lease. Unless `within` is zero, the deadline is no earlier than the
     /// one already granted to the holder.
-    fn drain(&mut self, id: &WorkerId, within: Millis, then: Then, audit: AuditInfo) {
+    fn drain_worker(&mut self, id: &WorkerId, within: Millis, then: Then, audit: AuditInfo) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let granted = worker.lease().filter(|_| within > Millis(0)).map_or(LogTime(0), |lease| lease.deadline);
         let deadline = granted.max(self.now() + within);
@@ -113,15 +114,17 @@ impl Entry<'_> {
         match then {
             Then::Ready => {
                 self.state.change_worker(id, |worker| worker.pending_move.take_if(|next| next.by == MoveOrigin::Drain));
-                self.update_stop_only(id);
+                self.restart_run_if_scope_changed(id);
             }
-            Then::Maintenance | Then::Retired | Then::Held => self.move_when_free(id, then, MoveOrigin::Drain, audit),
+            Then::Maintenance | Then::Retired | Then::Held => {
+                self.change_state_after_cleaning(id, then, MoveOrigin::Drain, audit)
+            }
         }
     }
 
     /// Moves a worker to Maintenance, retires it or holds it for inspection. If it is leased or being cleaned, the move
     /// is deferred until cleaning ends. `now` ends the lease immediately.
-    fn request_move(&mut self, id: &WorkerId, then: Then, now: bool, audit: AuditInfo) {
+    fn request_state_change(&mut self, id: &WorkerId, then: Then, now: bool, audit: AuditInfo) {
         let actor = audit.actor.clone();
         let because = audit.reason.clone();
         let busy = self.state.workers.get(id).is_some_and(|worker| worker.lease().is_some());
@@ -129,32 +132,32 @@ impl Entry<'_> {
         if working {
             self.emit_worker_note(id, Note::NextOrdered { then, actor, because });
         }
-        self.move_when_free(id, then, MoveOrigin::Operator, audit.clone());
+        self.change_state_after_cleaning(id, then, MoveOrigin::Operator, audit.clone());
         if busy && now {
-            self.end_lease(id, Cause::Revoked, LeaseEnding { audit: Some(audit), ..LeaseEnding::default() });
+            self.end_lease(id, Cause::Revoked, LeaseEndDetails { audit: Some(audit), ..LeaseEndDetails::default() });
         }
     }
 
-    fn move_when_free(&mut self, id: &WorkerId, then: Then, by: MoveOrigin, audit: AuditInfo) {
+    fn change_state_after_cleaning(&mut self, id: &WorkerId, then: Then, by: MoveOrigin, audit: AuditInfo) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         match worker.state.kind() {
             StateKind::Cleaning | StateKind::Busy => {
                 self.state
                     .change_worker(id, |worker| worker.pending_move = Some(Box::new(PendingMove { then, by, audit })));
-                self.update_stop_only(id);
+                self.restart_run_if_scope_changed(id);
             }
             StateKind::Ready | StateKind::Available | StateKind::Maintenance | StateKind::Lost => {
-                self.move_at_once(id, then, audit);
+                self.change_state_immediately(id, then, audit);
             }
             StateKind::Retired => {}
         }
     }
 
-    fn move_at_once(&mut self, id: &WorkerId, then: Then, audit: AuditInfo) {
+    fn change_state_immediately(&mut self, id: &WorkerId, then: Then, audit: AuditInfo) {
         if then != Then::Ready {
             self.state.change_worker(id, |worker| {
                 worker.pending_move = None;
-                worker.edit_rare(|rare| rare.released = None);
+                worker.edit_rare_fields(|rare| rare.released = None);
             });
         }
         let reason = match then {
@@ -184,7 +187,7 @@ impl Entry<'_> {
 
     /// Brings a worker back from Maintenance by resetting its failures and cleaning it. For a worker in another state,
     /// cancels any state change that an operator has scheduled for it.
-    fn resume(&mut self, id: &WorkerId, audit: AuditInfo) {
+    fn resume_worker(&mut self, id: &WorkerId, audit: AuditInfo) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         if worker.state.kind() == StateKind::Maintenance {
             self.state.change_worker(id, Worker::reset_failures);
@@ -192,13 +195,13 @@ impl Entry<'_> {
                 id,
                 Step::Resume,
                 Cause::Resumed,
-                ReturnStart { audit: Some(audit), ..ReturnStart::default() },
+                CleaningStartDetails { audit: Some(audit), ..CleaningStartDetails::default() },
             );
             return;
         }
         self.state.change_worker(id, |worker| worker.pending_move = None);
         self.emit_worker_note(id, Note::NextOrdered { then: Then::Ready, actor: audit.actor, because: audit.reason });
-        self.update_stop_only(id);
+        self.restart_run_if_scope_changed(id);
     }
 }
 
@@ -216,7 +219,7 @@ fn check_lease_condition(worker: &Worker, operation: &Operation) -> Result<(), R
 }
 
 /// Returns `true` if the worker's state allows the operation.
-fn is_allowed(worker: &Worker, operation: &Operation) -> bool {
+fn is_operation_allowed(worker: &Worker, operation: &Operation) -> bool {
     let kind = worker.state.kind();
     let not_retired = kind != StateKind::Retired;
     match operation {
@@ -239,6 +242,6 @@ fn is_allowed(worker: &Worker, operation: &Operation) -> bool {
             | WorkerState::Busy(..)
             | WorkerState::Maintenance(..) => false,
         },
-        Operation::OfLease { operation, .. } => is_allowed(worker, operation),
+        Operation::OfLease { operation, .. } => is_operation_allowed(worker, operation),
     }
 }

@@ -15,7 +15,7 @@ impl Entry<'_> {
     /// pool-wide and therefore does not count against the worker.
     pub(super) fn record_failed_check(&mut self, id: &WorkerId, reason: &MaintenanceReason) -> bool {
         let previous = self.state.set_failed_check(id, None);
-        let Some(cause) = outage_cause(reason).filter(|_| self.has_level(limits::AVAILABILITY_LEVEL)) else {
+        let Some(cause) = outage_cause(reason).filter(|_| self.has_feature_level(limits::AVAILABILITY_LEVEL)) else {
             return false;
         };
         if self.state.pool_checks.get(&id.pool).is_none() {
@@ -58,7 +58,7 @@ impl Entry<'_> {
         }
         if let Some(ended) = checks.outage.clone() {
             self.set_pool_outage(pool, None);
-            self.emit_fact(Fact::PoolOutageEnded { pool: pool.clone(), cause: ended.cause });
+            self.emit_event(Fact::PoolOutageEnded { pool: pool.clone(), cause: ended.cause });
         }
         let index = self.state.index.pools.get(pool).expect("every worker has a pool");
         if index.failing.is_empty() {
@@ -68,9 +68,9 @@ impl Entry<'_> {
         let of = index.non_retired_count();
         let cause = self.state.failed_checks.get(id).map(|check| check.cause.clone());
         if let Some(cause) = cause.filter(|cause| self.state.fails_on_most_workers(pool, cause)) {
-            let workers = self.state.failing_workers(pool, &cause);
+            let workers = self.state.failing_worker_count(pool, &cause);
             self.set_pool_outage(pool, Some(PoolOutage { cause: cause.clone(), since: self.now() }));
-            self.emit_fact(Fact::PoolOutageBegan { pool: pool.clone(), cause, workers, of });
+            self.emit_event(Fact::PoolOutageBegan { pool: pool.clone(), cause, workers, of });
         }
     }
 

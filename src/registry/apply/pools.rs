@@ -21,7 +21,7 @@ use crate::outcome::Outcome;
 use crate::refusal::Refusal;
 use crate::violation::Violations;
 
-use super::acquire::WaiterEnding;
+use super::acquire::WaiterEndReason;
 use super::entry::{Entry, TransitionDetail, validate_actor_and_reason};
 
 impl Entry<'_> {
@@ -36,12 +36,12 @@ impl Entry<'_> {
             violations.add("voters", "must not be empty");
         }
         violations.into_result()?;
-        let group = self.state.edit_group();
+        let group = self.state.edit_cluster_state();
         group.cluster = Some(bootstrap.cluster.clone());
         group.voters = bootstrap.voters.clone();
         group.next_token = (bootstrap.unix_ms << limits::TOKENS_PER_MILLISECOND_BITS).max(1);
         group.feature_level = limits::FEATURE_LEVEL_FIRST;
-        self.emit_fact(Fact::Bootstrapped { cluster: bootstrap.cluster.clone() });
+        self.emit_event(Fact::Bootstrapped { cluster: bootstrap.cluster.clone() });
         Ok(Outcome::Bootstrapped)
     }
 
@@ -51,13 +51,13 @@ impl Entry<'_> {
         if level <= current {
             return Err(Refusal::FeatureLevel { current });
         }
-        self.state.edit_group().feature_level = level;
-        self.emit_fact(Fact::FeatureLevelRaised { level });
+        self.state.edit_cluster_state().feature_level = level;
+        self.emit_event(Fact::FeatureLevelRaised { level });
         Ok(Outcome::FeatureLevelRaised { level })
     }
 
     /// Refuses the command if the cluster's feature level is below `needed`.
-    pub(super) fn require_level(&self, needed: u32) -> Result<(), Refusal> {
+    pub(super) fn require_feature_level(&self, needed: u32) -> Result<(), Refusal> {
         let current = self.state.feature_level();
         if current < needed { Err(Refusal::LevelTooLow { current, needed }) } else { Ok(()) }
     }
@@ -67,7 +67,7 @@ impl Entry<'_> {
         violations.check_name("pool", id.as_str(), limits::NAME_BYTES_MAX);
         violations.into_result()?;
         validate_actor_and_reason(actor, "")?;
-        self.require_level(spec.feature_level())?;
+        self.require_feature_level(spec.feature_level())?;
         validate_spec(spec)?;
         if self.state.pools.get(id).is_some() {
             return Err(Refusal::PoolExists { pool: id.clone() });
@@ -84,7 +84,7 @@ impl Entry<'_> {
             classes_made: 0,
             policy_changes: 0,
         });
-        self.emit_fact(Fact::PoolCreated { pool: id.clone(), generation, actor: actor.clone() });
+        self.emit_event(Fact::PoolCreated { pool: id.clone(), generation, actor: actor.clone() });
         Ok(Outcome::PoolSaved { pool: id.clone(), generation })
     }
 
@@ -98,7 +98,7 @@ impl Entry<'_> {
         let pool = self.pool(id)?;
         check_etag(etag, pool.generation)?;
         validate_actor_and_reason(actor, "")?;
-        self.require_level(spec.feature_level())?;
+        self.require_feature_level(spec.feature_level())?;
         validate_spec(spec)?;
         let old = pool.generation;
         let before = pool.spec.clone();
@@ -113,7 +113,7 @@ impl Entry<'_> {
         pool.policy_changes += u32::from(before.placement.policy != spec.placement.policy);
         pool.spec = Arc::new(spec.clone());
         let generation = pool.generation;
-        self.emit_fact(Fact::PoolUpdated { pool: id.clone(), generation, actor: actor.clone() });
+        self.emit_event(Fact::PoolUpdated { pool: id.clone(), generation, actor: actor.clone() });
         self.reset_changed_breakers(id, &before, actor);
         let old_sharing = &before.placement.sharing;
         let new_sharing = &spec.placement.sharing;
@@ -121,13 +121,13 @@ impl Entry<'_> {
             self.state.forget_usage(id);
         }
         if old_sharing != new_sharing {
-            self.state.rebuild_share_index(id);
+            self.state.rebuild_sharing_index(id);
         }
         if before.plan.root() != spec.plan.root() {
-            self.recheck_for_root(id, &before);
+            self.recheck_after_root_change(id, &before);
         }
         if old_sharing != new_sharing {
-            self.release_reserved(id);
+            self.release_reserved_workers(id);
         }
         Ok(Outcome::PoolSaved { pool: id.clone(), generation })
     }
@@ -142,7 +142,7 @@ impl Entry<'_> {
         if non_retired > 0 {
             return Err(Refusal::PoolNotEmpty { pool: id.clone(), workers: non_retired });
         }
-        self.state.close_pool(id, actor.clone());
+        self.state.mark_pool_deleted(id, actor.clone());
         self.remove_pool_contents(id);
         Ok(Outcome::PoolDeleted { pool: id.clone() })
     }
@@ -163,7 +163,7 @@ impl Entry<'_> {
         let waiters: Vec<_> = waiters.take(self.endings_left).collect();
         self.endings_left -= waiters.len();
         for waiter in waiters {
-            self.end_waiter(waiter, WaiterEnding::PoolDeleted);
+            self.end_waiter(waiter, WaiterEndReason::PoolDeleted);
         }
         let first = WorkerId { pool: id.clone(), name: Arc::from("") };
         let rows = self.state.workers.range(first..).take_while(|(worker, _)| worker.pool == *id);
@@ -172,12 +172,12 @@ impl Entry<'_> {
         for worker in rows {
             self.remove_retired_worker(&worker);
         }
-        self.forget_job_keys(id);
+        self.remove_job_keys_of_pool(id);
         let index = self.state.index.pools.get(id).expect("every pool has an index");
         if index.waiting == 0 && index.job_keys == 0 && index.counts.iter().sum::<u64>() == 0 {
             let pool = self.state.remove_pool(id);
             let actor = pool.closed.expect("only a closed pool is emptied");
-            self.emit_fact(Fact::PoolDeleted { pool: id.clone(), actor });
+            self.emit_event(Fact::PoolDeleted { pool: id.clone(), actor });
         }
     }
 
@@ -185,7 +185,7 @@ impl Entry<'_> {
     pub(super) fn remove_retired_worker(&mut self, id: &WorkerId) {
         let worker = self.state.workers.get(id).expect("the caller has found the row").clone();
         assert_eq!(worker.state.kind(), StateKind::Retired, "{id}: only Retired rows are removed");
-        self.emit_row_event(&worker, None, TransitionDetail::default());
+        self.emit_worker_added_or_removed(&worker, None, TransitionDetail::default());
         self.state.remove_worker(id);
     }
 }

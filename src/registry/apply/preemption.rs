@@ -25,14 +25,14 @@ impl Entry<'_> {
     /// Preempts running jobs for as many queued requests as one command may handle. The reconciler (`due`) proposes the
     /// command again if more remain.
     pub(super) fn preempt_jobs(&mut self, pool: &PoolId) -> Result<Outcome, Refusal> {
-        self.require_level(limits::SHARING_LEVEL)?;
+        self.require_feature_level(limits::SHARING_LEVEL)?;
         let mut waiters = 0;
         while waiters < limits::ASKERS_PER_COMMAND_MAX
             && let Some((waiter, workers)) = self.state.next_preemption(pool)
         {
             for id in workers {
                 for part in self.state.workers_of_same_acquire(&id) {
-                    self.preempt(&part, waiter);
+                    self.preempt_job(&part, waiter);
                 }
                 self.state.set_preempted_for(&id, Some(waiter));
             }
@@ -41,7 +41,7 @@ impl Entry<'_> {
         if waiters == 0 { Err(Refusal::NothingOwed) } else { Ok(Outcome::AskedToMakeWay { waiters }) }
     }
 
-    fn preempt(&mut self, id: &WorkerId, waiter: WaiterId) {
+    fn preempt_job(&mut self, id: &WorkerId, waiter: WaiterId) {
         let worker = self.state.workers.get(id).expect("the index lists only workers that exist");
         let Some(lease) = worker.lease().filter(|_| worker.drain.is_none()) else { return };
         let job = &self.state.waiters.get(&waiter).expect("the index lists only waiters that exist").job;
@@ -66,7 +66,7 @@ impl State {
         let index = &self.index.pools[pool];
         let eligible = index.wait_queues.keys().filter(|key| index.first_in_turn(key).is_some());
         let mut candidates: Vec<_> =
-            eligible.filter_map(|key| Some((share.first_preemptor(index, key, queued_by)?, key))).collect();
+            eligible.filter_map(|key| Some((share.first_preempting_waiter(index, key, queued_by)?, key))).collect();
         candidates.sort_unstable();
         let mut preemptions =
             candidates.into_iter().map(|((_, waiter), key)| (waiter, self.preemption_victims(pool, key)));

@@ -19,14 +19,14 @@ impl Entry<'_> {
             return;
         }
         match outcome {
-            JobOutcome::Success => self.record_success(id),
+            JobOutcome::Success => self.record_job_success(id),
             // An advisory `Broken` weighs as much as any other failed job.
-            JobOutcome::Failure | JobOutcome::Broken => self.record_failure(id),
+            JobOutcome::Failure | JobOutcome::Broken => self.record_job_failure(id),
             JobOutcome::DoNotReuse | JobOutcome::NotStarted => {}
         }
     }
 
-    fn record_success(&mut self, id: &WorkerId) {
+    fn record_job_success(&mut self, id: &WorkerId) {
         if self.state.workers.get(id).is_some_and(|worker| worker.rare.is_some()) {
             self.state.change_worker(id, Worker::clear_failed_jobs);
         }
@@ -36,7 +36,7 @@ impl Entry<'_> {
         }
     }
 
-    fn record_failure(&mut self, id: &WorkerId) {
+    fn record_job_failure(&mut self, id: &WorkerId) {
         let spec = self.spec(id).clone();
         let rules = &spec.faults;
         if rules.worker_jobs == 0 {
@@ -44,7 +44,7 @@ impl Entry<'_> {
         }
         let now = self.now();
         self.state.change_worker(id, |worker| worker.record_failed_job(rules, now));
-        let outliers_only = self.has_level(limits::AVAILABILITY_LEVEL);
+        let outliers_only = self.has_feature_level(limits::AVAILABILITY_LEVEL);
         if outliers_only {
             let mut results = self.state.job_results.get(&id.pool).cloned().unwrap_or_default();
             results.streak = Some(match results.streak.filter(|streak| now.since(streak.last) <= rules.window) {
@@ -56,7 +56,7 @@ impl Entry<'_> {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let streak_is_long = worker.failures().failed_jobs.has_reached(rules.worker_jobs);
         if streak_is_long && (!outliers_only || self.state.may_quarantine(worker)) {
-            self.state.change_worker(id, |worker| worker.edit_rare(|rare| rare.failures.quarantined = true));
+            self.state.change_worker(id, |worker| worker.edit_rare_fields(|rare| rare.failures.quarantined = true));
         }
     }
 }

@@ -21,9 +21,9 @@ use crate::model::worker::{Cause, RetiredReason, StateKind, Step, Worker, Worker
 use crate::refusal::Refusal;
 use crate::scheduling::selector::{Labels, labels_to_arc};
 
-use super::cleaning::{ReturnStart, run_detail};
+use super::cleaning::{CleaningStartDetails, cleaning_event_detail};
 use super::entry::Entry;
-use super::leases::LeaseEnding;
+use super::leases::LeaseEndDetails;
 
 /// The way in which a worker reported by an agent joins the session.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -49,7 +49,7 @@ impl Entry<'_> {
         let id = &presence.worker;
         self.pool(&id.pool)?;
         let Some(worker) = self.state.workers.get(id) else {
-            if !self.has_room_for_class(id, &presence.labels, None) {
+            if !self.has_room_for_label_set(id, &presence.labels, None) {
                 let limit = limits::CLASSES_PER_POOL_MAX as u64;
                 return Err(Refusal::TooManyClasses { pool: id.pool.clone(), limit });
             }
@@ -75,11 +75,11 @@ impl Entry<'_> {
 
     /// Returns `true` if a worker may have these labels, because the pool already has this label set or is below its
     /// limit on distinct label sets.
-    fn has_room_for_class(&self, id: &WorkerId, labels: &Labels, leaving: Option<u32>) -> bool {
+    fn has_room_for_label_set(&self, id: &WorkerId, labels: &Labels, leaving: Option<u32>) -> bool {
         let index = self.state.index.pools.get(&id.pool).expect("the caller has found the pool");
         let ends = leaving.and_then(|class| index.classes.get(&class)).is_some_and(|class| class.members == 1);
         let room = index.classes.len() < limits::CLASSES_PER_POOL_MAX + usize::from(ends);
-        labels.len() <= limits::LABELS_MAX && (room || index.class_of.contains_key(labels))
+        labels.len() <= limits::LABELS_MAX && (room || index.get_or_create_label_class.contains_key(labels))
     }
 
     /// Adds a reported worker to the session and returns its resulting state.
@@ -94,15 +94,15 @@ impl Entry<'_> {
         let registration = match self.classify_registration(open, presence) {
             Ok(registration) => registration,
             Err(refusal) => {
-                self.attach_retired(open, id, session);
+                self.attach_retired_worker(open, id, session);
                 return Err(refusal);
             }
         };
         match registration {
-            RegistrationKind::New => self.register(id, open, presence, session),
+            RegistrationKind::New => self.register_worker(id, open, presence, session),
             RegistrationKind::Existing => {
-                self.relabel(id, presence);
-                self.reattach(id, presence, session, rebooted);
+                self.update_worker_labels(id, presence);
+                self.reattach_worker(id, presence, session, rebooted);
             }
             RegistrationKind::Revived | RegistrationKind::Takeover => {
                 let moment = self.moment;
@@ -112,7 +112,7 @@ impl Entry<'_> {
                 }
                 self.state.change_worker(id, |worker| {
                     worker.session = Some(session);
-                    worker.edit_rare(|rare| rare.released = None);
+                    worker.edit_rare_fields(|rare| rare.released = None);
                     worker.pending_move = None;
                     worker.reset_retries();
                     if registration == RegistrationKind::Takeover {
@@ -126,25 +126,25 @@ impl Entry<'_> {
                     }
                 });
                 self.state.remove_agent_if_unused(&owner);
-                self.relabel(id, presence);
-                self.begin_cleaning(id, Step::Register, Cause::Joined, ReturnStart::default());
+                self.update_worker_labels(id, presence);
+                self.begin_cleaning(id, Step::Register, Cause::Joined, CleaningStartDetails::default());
             }
         }
         Ok(self.state.workers.get(id).expect("it was presented a moment ago").state.kind())
     }
 
     /// Attaches the agent's Retired worker to the session, so that the agent can acknowledge the retirement.
-    fn attach_retired(&mut self, open: &OpenSession, id: &WorkerId, session: SessionId) {
+    fn attach_retired_worker(&mut self, open: &OpenSession, id: &WorkerId, session: SessionId) {
         let worker = self.state.workers.get(id);
         if worker.is_some_and(|worker| worker.agent == open.agent && worker.state.kind() == StateKind::Retired) {
             self.state.change_worker(id, |worker| worker.session = Some(session));
         }
     }
 
-    fn register(&mut self, id: &WorkerId, open: &OpenSession, presence: &WorkerPresence, session: SessionId) {
-        let class = self.state.class_of(&id.pool, &presence.labels);
-        let cleaning = self.create_first_run(id, Cause::Joined, &ReturnStart::default());
-        let detail = run_detail(&cleaning);
+    fn register_worker(&mut self, id: &WorkerId, open: &OpenSession, presence: &WorkerPresence, session: SessionId) {
+        let class = self.state.get_or_create_label_class(&id.pool, &presence.labels);
+        let cleaning = self.create_first_cleaning_run(id, Cause::Joined, &CleaningStartDetails::default());
+        let detail = cleaning_event_detail(&cleaning);
         let worker = Worker {
             id: id.clone(),
             agent: self.state.agents.stored_key(&open.agent).unwrap_or(&open.agent).clone(),
@@ -170,11 +170,11 @@ impl Entry<'_> {
             last_lease: None,
         };
         self.state.add_worker(worker.clone());
-        self.emit_row_event(&worker, Some(StateKind::BORN), detail);
+        self.emit_worker_added_or_removed(&worker, Some(StateKind::BORN), detail);
     }
 
     /// Updates a worker's labels and annotations to those that its agent reported.
-    fn relabel(&mut self, id: &WorkerId, presence: &WorkerPresence) {
+    fn update_worker_labels(&mut self, id: &WorkerId, presence: &WorkerPresence) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let old = worker.class;
         let before = self.state.labels(worker).clone();
@@ -184,14 +184,14 @@ impl Entry<'_> {
             let annotations = labels_to_arc(&presence.annotations);
             self.state.change_worker(id, |worker| worker.annotations = annotations);
         }
-        if !same && !self.has_room_for_class(id, &presence.labels, Some(old)) {
+        if !same && !self.has_room_for_label_set(id, &presence.labels, Some(old)) {
             self.emit_worker_note(id, Note::LabelsKept);
             return;
         }
         if !same {
-            let class = self.state.class_of(&id.pool, &presence.labels);
+            let class = self.state.get_or_create_label_class(&id.pool, &presence.labels);
             self.state.change_worker(id, |worker| worker.class = class);
-            self.release_after_relabel(&id.pool);
+            self.release_reservations_after_relabel(&id.pool);
         }
         if annotated || !same {
             self.emit_worker_note(id, Note::LabelsChanged { before });
@@ -199,16 +199,16 @@ impl Entry<'_> {
     }
 
     /// Attaches a known worker to its agent's new session and resumes it from its current state.
-    fn reattach(&mut self, id: &WorkerId, presence: &WorkerPresence, session: SessionId, rebooted: bool) {
+    fn reattach_worker(&mut self, id: &WorkerId, presence: &WorkerPresence, session: SessionId, rebooted: bool) {
         let was_silent = self.state.change_worker(id, |worker| {
-            worker.edit_rare(|rare| rare.released = None);
+            worker.edit_rare_fields(|rare| rare.released = None);
             worker.session.replace(session).is_none()
         });
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         match worker.state.kind() {
-            StateKind::Cleaning => self.replace_run(id),
+            StateKind::Cleaning => self.restart_run_for_new_session(id),
             StateKind::Ready | StateKind::Available if rebooted => {
-                self.begin_cleaning(id, Step::Recheck, Cause::Rebooted, ReturnStart::default());
+                self.begin_cleaning(id, Step::Recheck, Cause::Rebooted, CleaningStartDetails::default());
             }
             StateKind::Available => self.serve_waiter(id),
             StateKind::Ready | StateKind::Retired => {}
@@ -219,7 +219,7 @@ impl Entry<'_> {
                 }
             }),
             StateKind::Lost => {
-                self.begin_cleaning(id, Step::Reconnect, Cause::Reconnected, ReturnStart::default());
+                self.begin_cleaning(id, Step::Reconnect, Cause::Reconnected, CleaningStartDetails::default());
             }
         }
     }
@@ -229,7 +229,7 @@ impl Entry<'_> {
         for id in awaited {
             let worker = self.state.workers.get(id).expect("a session removes no row");
             if worker.agent_silent() {
-                self.end_lease(id, Cause::Reconnected, LeaseEnding::default());
+                self.end_lease(id, Cause::Reconnected, LeaseEndDetails::default());
             }
         }
     }
@@ -244,9 +244,9 @@ impl Entry<'_> {
         if was_silent {
             self.emit_worker_note(id, Note::AgentBack { epoch, session });
         }
-        let superseded = presence.epoch != Some(epoch) && self.state.is_inherited(epoch);
+        let superseded = presence.epoch != Some(epoch) && self.state.is_epoch_from_before_restore(epoch);
         if superseded {
-            self.end_lease(id, Cause::Reconnected, LeaseEnding::default());
+            self.end_lease(id, Cause::Reconnected, LeaseEndDetails::default());
             return;
         }
         if interrupted || presence.epoch != Some(epoch) || presence.job != JobPresence::Lost {

@@ -136,7 +136,7 @@ impl Entry<'_> {
             && let Some(row) = self.state.clients.get(client)
             && row.rows >= limits::OUTCOMES_PER_CLIENT_MAX as u64
         {
-            let first = self.state.outcomes_of(client).next();
+            let first = self.state.recorded_sequence_numbers(client).next();
             if first.is_none_or(|seq| seq >= answered_below) {
                 return Err(Refusal::TooManyOutcomes { limit: limits::OUTCOMES_PER_CLIENT_MAX as u64 });
             }

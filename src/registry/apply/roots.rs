@@ -17,25 +17,25 @@ use crate::model::worker::{Cause, MaintenanceReason, Step, Worker, WorkerState};
 use crate::outcome::Outcome;
 use crate::refusal::Refusal;
 
-use super::cleaning::ReturnStart;
+use super::cleaning::CleaningStartDetails;
 use super::entry::Entry;
 
 impl Entry<'_> {
     /// Starts a new cleaning of a Ready or Available worker at its agent's request.
     pub(super) fn recheck_worker(&mut self, id: &WorkerId, token: Token) -> Result<Outcome, Refusal> {
-        self.require_level(limits::ROOTS_LEVEL)?;
+        self.require_feature_level(limits::ROOTS_LEVEL)?;
         let id = &self.state.intern_worker_id(id);
-        let worker = self.current_worker(id, token)?;
+        let worker = self.worker_with_current_token(id, token)?;
         if !is_free(worker) {
             return Err(Refusal::WrongState { worker: id.clone(), state: worker.state.kind() });
         }
-        self.recheck_outdated(id);
-        Ok(self.moved_outcome(id))
+        self.recheck_if_free(id);
+        Ok(self.state_change_outcome(id))
     }
 
     /// Starts a new cleaning of a pool's free workers after its root file system settings have changed, and of the
     /// workers that are in Maintenance because the old root could not be built.
-    pub(super) fn recheck_for_root(&mut self, pool: &PoolId, before: &PoolSpec) {
+    pub(super) fn recheck_after_root_change(&mut self, pool: &PoolId, before: &PoolSpec) {
         let root = before.plan.steps.iter().find(|step| step.kind == StepKind::Root);
         let failed = root.map(|root| MaintenanceReason::CleaningFailed { step: root.name.clone() });
         let first = WorkerId { pool: pool.clone(), name: Arc::from("") };
@@ -48,17 +48,17 @@ impl Entry<'_> {
                 {
                     // The worker was not at fault, so reset its retry count.
                     self.state.change_worker(id, Worker::reset_retries);
-                    self.begin_cleaning(id, Step::Retry, Cause::Retry, ReturnStart::default());
+                    self.begin_cleaning(id, Step::Retry, Cause::Retry, CleaningStartDetails::default());
                 }
-                _ => self.recheck_outdated(id),
+                _ => self.recheck_if_free(id),
             }
         }
     }
 
     /// Starts a new cleaning of the worker if it is Ready or Available.
-    pub(super) fn recheck_outdated(&mut self, id: &WorkerId) {
+    pub(super) fn recheck_if_free(&mut self, id: &WorkerId) {
         if self.state.workers.get(id).is_some_and(is_free) {
-            self.begin_cleaning(id, Step::Recheck, Cause::StaleReceipt, ReturnStart::default());
+            self.begin_cleaning(id, Step::Recheck, Cause::StaleReceipt, CleaningStartDetails::default());
         }
     }
 }

@@ -17,7 +17,7 @@ use crate::outcome::{Outcome, RunStatus};
 use crate::refusal::Refusal;
 use crate::violation::Violations;
 
-use super::cleaning::{ReturnStart, RunReport, RunResult};
+use super::cleaning::{CleaningRunReport, CleaningRunResult, CleaningStartDetails};
 use super::entry::Entry;
 use super::evaluate_receipt::{ReceiptCriteria, ReceiptEvaluation, evaluate_receipt, truncate_evidence};
 
@@ -96,17 +96,17 @@ impl Entry<'_> {
         let ReceiptEvaluation { verdict, evidence, culprit, missed } =
             evaluate_receipt(receipt, self.receipt_criteria(worker, cleaning));
         let outdated = self.receipt_criteria(worker, cleaning).spec.plan.root() != self.spec(id).plan.root();
-        self.state.statistics.edit(&id.pool).expect("every pool has statistics").receipt(&verdict);
+        self.state.statistics.edit(&id.pool).expect("every pool has statistics").record_receipt(&verdict);
         let shared_residue = receipt.shared_residue && cause != Cause::SharedResidue;
         if verdict == Verdict::Clean && self.state.workers.get(id).is_some_and(Worker::suspected) {
-            self.state.change_worker(id, |worker| worker.edit_rare(|rare| rare.suspected = false));
+            self.state.change_worker(id, |worker| worker.edit_rare_fields(|rare| rare.suspected = false));
         }
         let evidence = evidence.map(|evidence| crate::model::plan::Evidence::new(evidence.0));
-        let report = Some(RunReport { receipt, kept: truncate_evidence(encoded), digest });
+        let report = Some(CleaningRunReport { receipt, kept: truncate_evidence(encoded), digest });
         if let Some(declared) = declared {
             self.record_declaration(id, &open, declared);
         }
-        self.close_reported_run(id, RunResult { verdict: verdict.clone(), report, evidence });
+        self.close_run_with_receipt(id, CleaningRunResult { verdict: verdict.clone(), report, evidence });
         let revision = self.moment.revision;
         let worker = self.state.edit_worker(id);
         let to = worker.state.kind();
@@ -125,7 +125,7 @@ impl Entry<'_> {
             self.recheck_siblings(id, &agent);
         }
         if outdated {
-            self.recheck_outdated(id);
+            self.recheck_if_free(id);
         } else if to == StateKind::Ready {
             self.offer_unless_cordoned(id);
         }
@@ -152,11 +152,11 @@ impl Entry<'_> {
         }
     }
 
-    fn close_reported_run(&mut self, id: &WorkerId, run_result: RunResult<'_>) {
+    fn close_run_with_receipt(&mut self, id: &WorkerId, run_result: CleaningRunResult<'_>) {
         match run_result.verdict.clone() {
             Verdict::Clean => self.finish_successful_cleaning(id, run_result),
             Verdict::Stopped => self.finish_failed_cleaning(id, MaintenanceReason::DeclaredBroken, run_result),
-            Verdict::Unclean(reason) => self.handle_failed_run(id, reason, run_result),
+            Verdict::Unclean(reason) => self.handle_failed_cleaning_run(id, reason, run_result),
             Verdict::Unhealthy(reason) => self.finish_failed_cleaning(id, reason, run_result),
             verdict @ (Verdict::TimedOut | Verdict::Replaced | Verdict::Lost | Verdict::Overtaken) => {
                 unreachable!("no receipt is judged {verdict}")
@@ -197,10 +197,10 @@ impl Entry<'_> {
             }
         }
         for sibling in free {
-            self.begin_cleaning(&sibling, Step::Recheck, Cause::SharedResidue, ReturnStart::default());
+            self.begin_cleaning(&sibling, Step::Recheck, Cause::SharedResidue, CleaningStartDetails::default());
         }
         for (sibling, epoch) in busy {
-            self.state.change_worker(&sibling, |worker| worker.edit_rare(|rare| rare.suspected = true));
+            self.state.change_worker(&sibling, |worker| worker.edit_rare_fields(|rare| rare.suspected = true));
             self.emit_worker_note(&sibling, Note::Suspected { epoch, by: id.clone() });
         }
     }
@@ -208,12 +208,16 @@ impl Entry<'_> {
     pub(super) fn end_run(&mut self, id: &WorkerId, run: Token) -> Result<Outcome, Refusal> {
         let id = &self.state.intern_worker_id(id);
         let cleaning = require_open_run(self.worker(id)?, run)?;
-        self.check_due(cleaning.deadline)?;
-        self.handle_failed_run(id, MaintenanceReason::CleaningTimedOut, RunResult::without_report(Verdict::TimedOut));
-        Ok(self.moved_outcome(id))
+        self.check_deadline_passed(cleaning.deadline)?;
+        self.handle_failed_cleaning_run(
+            id,
+            MaintenanceReason::CleaningTimedOut,
+            CleaningRunResult::without_report(Verdict::TimedOut),
+        );
+        Ok(self.state_change_outcome(id))
     }
 
-    pub(super) fn moved_outcome(&self, id: &WorkerId) -> Outcome {
+    pub(super) fn state_change_outcome(&self, id: &WorkerId) -> Outcome {
         let worker = self.state.workers.get(id).expect("the caller has moved the worker");
         Outcome::Moved { worker: id.clone(), to: worker.state.kind() }
     }

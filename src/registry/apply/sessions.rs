@@ -24,75 +24,76 @@ use crate::violation::Violations;
 use super::entry::Entry;
 
 impl Entry<'_> {
-    pub(super) fn open_session(&mut self, open: &OpenSession) -> Result<Outcome, Refusal> {
-        validate_open_session(open)?;
-        let account = self.state.accounts.get(&AccountId::of_agent(&open.agent));
-        if account.is_some_and(|account| account.secret != open.key) {
-            return Err(Refusal::AgentKeyMismatch { agent: open.agent.clone() });
+    pub(super) fn open_session(&mut self, request: &OpenSession) -> Result<Outcome, Refusal> {
+        validate_open_session(request)?;
+        let account = self.state.accounts.get(&AccountId::of_agent(&request.agent));
+        if account.is_some_and(|account| account.secret != request.key) {
+            return Err(Refusal::AgentKeyMismatch { agent: request.agent.clone() });
         }
-        let opening = *blake3::hash(&encode(open)).as_bytes().split_first_chunk().expect("a hash has 32 bytes").0;
-        let known = self.state.agents.get(&open.agent);
+        let opening = *blake3::hash(&encode(request)).as_bytes().split_first_chunk().expect("a hash has 32 bytes").0;
+        let known = self.state.agents.get(&request.agent);
         if let Some(agent) = known {
-            let same = agent.incarnation == open.incarnation && agent.opening == opening && agent.key == open.key;
+            let same = agent.incarnation == request.incarnation && agent.opening == opening && agent.key == request.key;
             if let Some(session) = agent.session.filter(|_| same) {
                 self.first = Some(agent.opened.revision);
-                return Ok(self.repeated_open_outcome(open, session));
+                return Ok(self.repeated_open_session_outcome(request, session));
             }
-            check_agent_identity(agent, open)?;
+            check_agent_identity(agent, request)?;
         }
-        let awaited = self.state.workers_of(&open.agent).filter(|worker| self.state.awaits_agent(worker));
+        let awaited = self.state.workers_of(&request.agent).filter(|worker| self.state.awaits_agent(worker));
         let awaited: Vec<WorkerId> = awaited.map(|worker| worker.id.clone()).collect();
         let replaced = known.and_then(|agent| agent.session);
-        let rebooted = known.is_some_and(|agent| agent.boot != open.boot);
-        let session = SessionId(self.state.issue_token().0);
+        let rebooted = known.is_some_and(|agent| agent.boot != request.boot);
+        let session = SessionId(self.state.issue_fencing_token().0);
         if let Some(replaced) = replaced {
             self.state.index.sessions.remove(&replaced);
         }
-        self.state.index.sessions.insert(session, open.agent.clone());
-        self.state.agents.put(open.agent.clone(), agent_row(open, opening, session, self.moment));
-        self.state.set_agent_account_expiry(&open.agent, None);
-        self.emit_fact(Fact::SessionOpened { agent: open.agent.clone(), session, replaced });
-        let named: BTreeSet<_> = open.workers.iter().map(|presence| &presence.worker).collect();
+        self.state.index.sessions.insert(session, request.agent.clone());
+        self.state.agents.put(request.agent.clone(), build_agent_record(request, opening, session, self.moment));
+        self.state.set_agent_account_expiry(&request.agent, None);
+        self.emit_event(Fact::SessionOpened { agent: request.agent.clone(), session, replaced });
+        let named: BTreeSet<_> = request.workers.iter().map(|presence| &presence.worker).collect();
         if let Some(replaced) = replaced {
-            for worker in self.workers_in_session(&open.agent, replaced) {
+            for worker in self.workers_in_session(&request.agent, replaced) {
                 if !named.contains(&worker) {
-                    self.detach(&worker);
+                    self.detach_worker(&worker);
                 }
             }
         }
         let register = |presence| {
-            let result = self.attach_worker(open, presence, session, rebooted);
+            let result = self.attach_worker(request, presence, session, rebooted);
             Registration { worker: presence.worker.clone(), result }
         };
-        let workers = open.workers.iter().map(register).collect();
+        let workers = request.workers.iter().map(register).collect();
         self.end_unreported_leases(&awaited);
         Ok(Outcome::SessionOpened(SessionOpened { session, revision: self.moment.revision, workers }))
     }
 
     /// Reconstructs the response to a repeated request to open a session.
-    fn repeated_open_outcome(&self, open: &OpenSession, session: SessionId) -> Outcome {
-        let revision = self.state.agents.get(&open.agent).map_or_else(Default::default, |agent| agent.opened.revision);
+    fn repeated_open_session_outcome(&self, request: &OpenSession, session: SessionId) -> Outcome {
+        let revision =
+            self.state.agents.get(&request.agent).map_or_else(Default::default, |agent| agent.opened.revision);
         let answer = |presence: &crate::command::WorkerPresence| {
             let worker = self.state.workers.get(&presence.worker);
             let result = match worker.filter(|worker| worker.session == Some(session)) {
                 Some(worker) => Ok(worker.state.kind()),
-                None => match self.classify_registration(open, presence) {
+                None => match self.classify_registration(request, presence) {
                     Err(refusal) => Err(refusal),
                     Ok(_) => Err(Refusal::SessionEnded { session, current: None }),
                 },
             };
             Registration { worker: presence.worker.clone(), result }
         };
-        let workers = open.workers.iter().map(answer).collect();
+        let workers = request.workers.iter().map(answer).collect();
         Outcome::SessionOpened(SessionOpened { session, revision, workers })
     }
 
     pub(super) fn end_session(&mut self, session: SessionId) -> Result<Outcome, Refusal> {
-        let agent = self.state.agent_of(session).cloned();
+        let agent = self.state.agent_of_session(session).cloned();
         let agent = agent.ok_or(Refusal::SessionEnded { session, current: None })?;
-        self.emit_fact(Fact::SessionEnded { agent: agent.clone(), session });
+        self.emit_event(Fact::SessionEnded { agent: agent.clone(), session });
         for worker in self.workers_in_session(&agent, session) {
-            self.detach(&worker);
+            self.detach_worker(&worker);
         }
         self.state.agents.edit(&agent).expect("a session has an agent").session = None;
         self.state.index.sessions.remove(&session);
@@ -106,7 +107,7 @@ impl Entry<'_> {
     }
 
     /// Disconnects a worker from its agent's session, which has ended without a new one replacing it.
-    fn detach(&mut self, id: &WorkerId) {
+    fn detach_worker(&mut self, id: &WorkerId) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         match worker.state.kind() {
             StateKind::Cleaning | StateKind::Ready | StateKind::Available => self.mark_lost(id),
@@ -141,26 +142,28 @@ impl Entry<'_> {
 }
 
 /// Validates the fields of a request to open a session.
-fn validate_open_session(open: &OpenSession) -> Result<(), Refusal> {
+fn validate_open_session(request: &OpenSession) -> Result<(), Refusal> {
     let mut violations = Violations::default();
-    violations.check_name("agent", open.agent.as_str(), limits::ID_BYTES_MAX);
-    violations.check_at_most("workers", open.workers.len(), limits::WORKERS_PER_AGENT_MAX);
-    let texts = [("machine", &open.machine), ("boot", &open.boot), ("endpoint", &open.endpoint)];
-    for (field, text) in texts.into_iter().chain([("version", &open.version)]) {
+    violations.check_name("agent", request.agent.as_str(), limits::ID_BYTES_MAX);
+    violations.check_at_most("workers", request.workers.len(), limits::WORKERS_PER_AGENT_MAX);
+    let texts = [("machine", &request.machine), ("boot", &request.boot), ("endpoint", &request.endpoint)];
+    for (field, text) in texts.into_iter().chain([("version", &request.version)]) {
         violations.check_at_most(field, text.len(), limits::ID_BYTES_MAX);
     }
-    for (field, names) in [("capabilities", &open.capabilities), ("missing_capabilities", &open.missing_capabilities)] {
+    for (field, names) in
+        [("capabilities", &request.capabilities), ("missing_capabilities", &request.missing_capabilities)]
+    {
         violations.check_at_most(field, names.len(), limits::LABELS_MAX);
         let longest = names.iter().map(|name| name.len()).max().unwrap_or(0);
         violations.check_at_most(field, longest, limits::ID_BYTES_MAX);
     }
-    for presence in &open.workers {
+    for presence in &request.workers {
         violations.check_name("workers.name", &presence.worker.name, limits::NAME_BYTES_MAX);
         violations.check_at_most("workers.labels", presence.labels.len(), limits::LABELS_MAX);
         violations.check_at_most("workers.annotations", presence.annotations.len(), limits::LABELS_MAX);
     }
-    let names: BTreeSet<_> = open.workers.iter().map(|presence| &presence.worker).collect();
-    if names.len() < open.workers.len() {
+    let names: BTreeSet<_> = request.workers.iter().map(|presence| &presence.worker).collect();
+    if names.len() < request.workers.len() {
         violations.add("workers", "must be distinct");
     }
     violations.into_result()
@@ -168,34 +171,39 @@ fn validate_open_session(open: &OpenSession) -> Result<(), Refusal> {
 
 /// Refuses a request to open a session if it has the wrong agent key, has an outdated incarnation number, or comes from
 /// another machine while the agent has a live session.
-fn check_agent_identity(agent: &Agent, open: &OpenSession) -> Result<(), Refusal> {
+fn check_agent_identity(agent: &Agent, request: &OpenSession) -> Result<(), Refusal> {
     let id = || agent.id.clone();
-    if agent.key != open.key {
+    if agent.key != request.key {
         return Err(Refusal::AgentKeyMismatch { agent: id() });
     }
-    if agent.session.is_some() && agent.machine != open.machine {
+    if agent.session.is_some() && agent.machine != request.machine {
         return Err(Refusal::AgentDuplicated { agent: id() });
     }
-    if open.incarnation <= agent.incarnation {
-        let presented = open.incarnation;
+    if request.incarnation <= agent.incarnation {
+        let presented = request.incarnation;
         let last = agent.incarnation;
         return Err(Refusal::StaleIncarnation { agent: id(), presented, last });
     }
     Ok(())
 }
 
-fn agent_row(open: &OpenSession, opening: [u8; 16], session: SessionId, opened: crate::time::Moment) -> Agent {
+fn build_agent_record(
+    request: &OpenSession,
+    opening: [u8; 16],
+    session: SessionId,
+    opened: crate::time::Moment,
+) -> Agent {
     Agent {
-        id: open.agent.clone(),
-        key: open.key,
-        incarnation: open.incarnation,
+        id: request.agent.clone(),
+        key: request.key,
+        incarnation: request.incarnation,
         opening,
-        machine: open.machine.clone(),
-        boot: open.boot.clone(),
-        endpoint: open.endpoint.clone(),
-        capabilities: open.capabilities.clone(),
-        missing_capabilities: open.missing_capabilities.clone(),
-        version: open.version.clone(),
+        machine: request.machine.clone(),
+        boot: request.boot.clone(),
+        endpoint: request.endpoint.clone(),
+        capabilities: request.capabilities.clone(),
+        missing_capabilities: request.missing_capabilities.clone(),
+        version: request.version.clone(),
         session: Some(session),
         opened,
     }

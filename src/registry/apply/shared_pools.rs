@@ -14,7 +14,7 @@ use crate::model::worker::StateKind;
 use crate::refusal::Refusal;
 use crate::scheduling::selector::Labels;
 use crate::scheduling::sharing::usage::LeaseUsage;
-use crate::scheduling::sharing::{Grounds, Party, Turn};
+use crate::scheduling::sharing::{FairShareRank, Grounds, TeamJobGroup};
 use crate::scheduling::waiter::{Place, QueueKey, Waiter};
 use crate::store::state::State;
 use crate::time::{LogTime, Millis};
@@ -51,7 +51,7 @@ impl Entry<'_> {
     }
 
     /// Grants free workers in the pools where the last command may have made a queued request eligible.
-    pub(super) fn serve_changed_pools(&mut self) {
+    pub(super) fn grant_in_changed_pools(&mut self) {
         while let Some(pool) = self.state.pools_to_serve.pop_first() {
             if self.state.has_reserved_workers(&pool) {
                 self.serve_pool(&pool);
@@ -62,10 +62,10 @@ impl Entry<'_> {
 
     /// Leases a newly Available worker to the queued request whose turn it is. This is [`Self::serve_waiter`] for a
     /// pool with fair sharing.
-    pub(super) fn serve_shared_waiter(&mut self, id: &WorkerId) {
+    pub(super) fn grant_to_first_fair_share_waiter(&mut self, id: &WorkerId) {
         let class = self.state.workers.get(id).expect("the caller has found the worker").class;
         while let Some(turn) = self.state.first_in_turn(&id.pool, class, Some(&id.name)) {
-            if self.state.requested_count(turn.place.1) > 1 {
+            if self.state.requested_worker_count(turn.place.1) > 1 {
                 self.state.pools_to_serve.insert(id.pool.clone());
                 return;
             }
@@ -73,7 +73,7 @@ impl Entry<'_> {
                 self.state.set_grants_pending(&id.pool, true);
                 return;
             }
-            if self.grant_waiter(std::slice::from_ref(id), turn.place.1, Some(turn)) {
+            if self.grant_workers_to_waiter(std::slice::from_ref(id), turn.place.1, Some(turn)) {
                 return;
             }
         }
@@ -81,20 +81,20 @@ impl Entry<'_> {
 
     /// Leases a pool's free workers to its queued requests in fair-share order. This is [`Self::serve_pool`] for a pool
     /// with fair sharing.
-    pub(super) fn serve_shared_pool(&mut self, pool: &PoolId) -> (u32, bool) {
+    pub(super) fn grant_in_fair_share_order(&mut self, pool: &PoolId) -> (u32, bool) {
         let mut granted = 0;
         while let Some((turn, workers)) = self.state.next_grant(pool) {
             if workers.len() > self.grants_left {
                 return (granted, true);
             }
-            granted += u32::from(self.grant_waiter(&workers, turn.place.1, Some(turn)));
+            granted += u32::from(self.grant_workers_to_waiter(&workers, turn.place.1, Some(turn)));
         }
         (granted, false)
     }
 
     /// Moves the team of a request that was just served behind the other teams of equal rank, and returns the reasons
     /// why it was this request's turn.
-    pub(super) fn record_turn(&mut self, waiter: &Waiter, count: u32, turn: Turn) -> Grounds {
+    pub(super) fn record_fair_share_turn(&mut self, waiter: &Waiter, count: u32, turn: FairShareRank) -> Grounds {
         let share = &self.state.index.shares[&waiter.pool];
         let sharing = &share.sharing;
         let party = share.sharing.party(&waiter.job_labels);
@@ -128,7 +128,7 @@ impl Entry<'_> {
         if sharing.share_by.is_some() {
             let party = sharing.party(&lease.job_labels);
             let until = self.now() + self.now().since(lease.granted.at);
-            self.delay_party(&party, (id, worker.class), until);
+            self.delay_team_in_queues(&party, (id, worker.class), until);
         }
         self.state.record_usage(&id.pool, account, &ended);
     }
@@ -137,7 +137,7 @@ impl Entry<'_> {
     /// last of the workers for which it is waiting. The delay equals the length of the lease, so teams share a scarce
     /// worker by time rather than by number of jobs. Either all of the team's matching queues are delayed or none,
     /// since otherwise one could starve another.
-    fn delay_party(&mut self, party: &Party, (id, class): (&WorkerId, u32), until: LogTime) {
+    fn delay_team_in_queues(&mut self, party: &TeamJobGroup, (id, class): (&WorkerId, u32), until: LogTime) {
         let share = &self.state.index.shares[&id.pool];
         let queues = &self.state.index.pools[&id.pool].wait_queues;
         let fits = |key: &QueueKey| {
@@ -147,7 +147,7 @@ impl Entry<'_> {
             let mut others = share.has[party].iter().filter(|(other, count)| **other != class || **count > 1);
             key.0.0.is_none() && others.any(|(class, _)| queues[key].classes.contains(class))
         };
-        let lines = || share.lines_of(party).filter(|(key, _)| fits(key));
+        let lines = || share.waiting_queues_of(party).filter(|(key, _)| fits(key));
         if lines().any(|(key, _)| keeps_one(key)) {
             return;
         }
@@ -160,7 +160,7 @@ impl Entry<'_> {
 impl State {
     /// Returns the time to live for a lease. A preemptible job gets at most the pool's default, so that it can be
     /// preempted quickly.
-    pub(super) fn ttl_for(&self, pool: &PoolId, job_labels: &Labels, requested: Millis) -> Millis {
+    pub(super) fn effective_lease_ttl(&self, pool: &PoolId, job_labels: &Labels, requested: Millis) -> Millis {
         if !self.index.shares.get(pool).is_some_and(|share| share.sharing.makes_way(job_labels)) {
             return requested;
         }
@@ -169,7 +169,12 @@ impl State {
 
     /// Returns the queued request that fair sharing would serve first with a worker of label class `class`. If `name`
     /// is given, requests for that specific worker are included.
-    pub(crate) fn first_in_turn(&mut self, pool: &PoolId, class: u32, name: Option<&Arc<str>>) -> Option<Turn> {
+    pub(crate) fn first_in_turn(
+        &mut self,
+        pool: &PoolId,
+        class: u32,
+        name: Option<&Arc<str>>,
+    ) -> Option<FairShareRank> {
         let index = &self.index.pools[pool];
         if index.waiting == 0 {
             return None;
@@ -182,7 +187,7 @@ impl State {
     }
 
     /// Returns the first queued request in fair-share order that the free workers can satisfy, with those workers.
-    pub(crate) fn next_grant(&mut self, pool: &PoolId) -> Option<(Turn, Vec<WorkerId>)> {
+    pub(crate) fn next_grant(&mut self, pool: &PoolId) -> Option<(FairShareRank, Vec<WorkerId>)> {
         let index = &self.index.pools[pool];
         let share = &self.index.shares[pool];
         let mut classes = BTreeSet::new();
@@ -202,8 +207,8 @@ impl State {
                 }
             }
         }
-        let mut firsts: BTreeMap<WaiterId, (Turn, Vec<u32>)> = BTreeMap::new();
-        let mut last: Option<(u32, Option<Turn>)> = None;
+        let mut firsts: BTreeMap<WaiterId, (FairShareRank, Vec<u32>)> = BTreeMap::new();
+        let mut last: Option<(u32, Option<FairShareRank>)> = None;
         for class in classes {
             // Each host has its own class, and most classes match the same queues, so reuse the previous result.
             let all = &self.index.pools[pool].classes;
@@ -215,13 +220,18 @@ impl State {
         }
         let mut grants = Vec::new();
         for (class, id) in named {
-            let turn =
-                self.first_in_turn(pool, class, Some(&id.name)).filter(|turn| self.requested_count(turn.place.1) == 1);
+            let turn = self
+                .first_in_turn(pool, class, Some(&id.name))
+                .filter(|turn| self.requested_worker_count(turn.place.1) == 1);
             grants.extend(turn.map(|turn| (turn, vec![id])));
         }
         for (waiter, (turn, classes)) in firsts {
-            let workers =
-                best_free_workers(pool, &self.index.pools[pool], classes.iter(), self.requested_count(waiter) as usize);
+            let workers = best_free_workers(
+                pool,
+                &self.index.pools[pool],
+                classes.iter(),
+                self.requested_worker_count(waiter) as usize,
+            );
             grants.extend(workers.map(|workers| (turn, workers)));
         }
         grants.into_iter().min_by_key(|(turn, _)| *turn)

@@ -23,7 +23,7 @@ impl Entry<'_> {
         let rows = match table {
             TrimTable::Events => match self.state.cold.trim_events(&mut self.state.pending, now) {
                 Some((rows, last)) => {
-                    self.state.edit_group().events_trimmed = last;
+                    self.state.edit_cluster_state().events_trimmed = last;
                     rows
                 }
                 None => 0,

@@ -92,7 +92,7 @@ pub struct Measures {
 
 /// The result of comparing measurements with thresholds.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Assessment {
+pub(crate) struct HealthAssessment {
     /// The first measurement that failed, if any.
     pub(crate) first: Option<MissedMeasurement>,
     /// The health thresholds that the worker has missed. It must pass them by the pool's recovery margin to count as
@@ -154,18 +154,18 @@ impl Thresholds {
         }
     }
 
-    /// Compares health measurements with these thresholds. The thresholds in `before`, which the worker missed earlier,
+    /// Compares health measurements with these thresholds. The thresholds in `missed_before`, which the worker missed earlier,
     /// must be passed by the recovery margin.
-    pub(crate) fn assess(&self, measures: &Measures, before: MissedThresholds) -> Assessment {
+    pub(crate) fn assess_health(&self, measures: &Measures, missed_before: MissedThresholds) -> HealthAssessment {
         let mut first = None;
         let mut missed = MissedThresholds::default();
         for measure in Measure::ALL {
-            let Some(bound) = self.effective_threshold(measure, before) else { continue };
+            let Some(bound) = self.effective_threshold(measure, missed_before) else { continue };
             let name = measure.name();
-            let side = measure.side();
+            let side = measure.threshold_kind();
             let miss = match measures.of(measure) {
                 None => {
-                    missed.set(measure, before.has(measure));
+                    missed.set(measure, missed_before.has(measure));
                     Some((true, format!("{name} was not measured")))
                 }
                 Some(measured) => {
@@ -180,7 +180,7 @@ impl Thresholds {
                 first = Some(MissedMeasurement { measure, unmeasured, description });
             }
         }
-        Assessment { first, missed }
+        HealthAssessment { first, missed }
     }
 }
 

@@ -83,7 +83,7 @@ pub enum JobEnd {
 impl JobEnd {
     /// Determines how a job ended if no operator stopped it. `reported` is the holder's outcome and exit code, and
     /// `has_session` says whether the worker's agent is connected.
-    pub(crate) fn classify(
+    pub(crate) fn from_lease_end(
         lease: &Lease,
         cause: Cause,
         reported: (Option<JobOutcome>, Option<u8>),
@@ -145,7 +145,7 @@ pub struct Visit {
 }
 
 impl Visit {
-    pub(crate) fn is_over(&self, now: LogTime) -> bool {
+    pub(crate) fn has_ended(&self, now: LogTime) -> bool {
         now >= self.began.at + limits::VISIT
     }
 }
@@ -169,6 +169,6 @@ impl State {
         let visit = self.visits(worker).iter().find(is_match)?;
         let account = self.account(&visit.visitor.account)?;
         let is_same = account.made.revision <= visit.began.revision;
-        (is_same && !account.has_expired(now) && !visit.is_over(now)).then_some(visit)
+        (is_same && !account.has_expired(now) && !visit.has_ended(now)).then_some(visit)
     }
 }

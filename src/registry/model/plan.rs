@@ -187,7 +187,7 @@ pub struct Receipt {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StepReceipt {
     /// The step's name in the plan.
-    #[serde(deserialize_with = "crate::id::shared")]
+    #[serde(deserialize_with = "crate::id::deserialize_arc_str")]
     pub name: Arc<str>,
     /// The way in which the step's action ended.
     pub outcome: StepOutcome,
@@ -226,7 +226,7 @@ pub enum StepOutcome {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckReceipt {
     /// The probe's name in the plan.
-    #[serde(deserialize_with = "crate::id::shared")]
+    #[serde(deserialize_with = "crate::id::deserialize_arc_str")]
     pub name: Arc<str>,
     /// The way in which the probe ended.
     pub outcome: CheckOutcome,

@@ -71,10 +71,10 @@ impl Durations {
         self.max = self.max.max(took);
     }
 
-    /// Estimates the quantile `share`, given in permille, as the upper bound of its bucket, capped at the longest
+    /// Estimates the quantile `quantile_permille`, given in permille, as the upper bound of its bucket, capped at the longest
     /// duration. Returns `None` if the histogram is empty.
-    pub fn permille(&self, share: u64) -> Option<Millis> {
-        let wanted = (self.count * share).div_ceil(1_000).max(1);
+    pub fn permille(&self, quantile_permille: u64) -> Option<Millis> {
+        let wanted = (self.count * quantile_permille).div_ceil(1_000).max(1);
         let mut seen = 0;
         let bucket = self.buckets.iter().position(|in_bucket| {
             seen += in_bucket;
@@ -92,7 +92,7 @@ impl Statistics {
     }
 
     /// Counts a cleaning receipt as accepted, unclean or unhealthy, according to its verdict.
-    pub(crate) fn receipt(&mut self, verdict: &Verdict) {
+    pub(crate) fn record_receipt(&mut self, verdict: &Verdict) {
         match verdict {
             Verdict::Clean | Verdict::Stopped => self.receipts_accepted += 1,
             Verdict::Unclean(_) => self.receipts_unclean += 1,

@@ -50,7 +50,7 @@ impl CacheId {
 }
 
 /// The free workers of a pool by the caches that they recently had, in the order in which they are chosen.
-pub(crate) type WarmIndex = BTreeSet<(CacheId, Offer, Arc<str>)>;
+pub(crate) type FreeWorkersByCache = BTreeSet<(CacheId, Offer, Arc<str>)>;
 
 impl State {
     /// Returns `true` if the worker recently had this cache.
@@ -69,7 +69,7 @@ impl State {
     }
 
     /// Updates the cache index when a worker becomes free or stops being free.
-    pub(crate) fn update_warm_index(&mut self, id: &WorkerId, before: Option<Offer>, after: Option<Offer>) {
+    pub(crate) fn update_cache_affinity_index(&mut self, id: &WorkerId, before: Option<Offer>, after: Option<Offer>) {
         // Most clusters have no pool that chooses workers by cache.
         if before == after || self.warm.len() == 0 {
             return;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use crate::id::{PoolId, WorkerId};
 use crate::model::job::HOST_LABEL;
 use crate::model::worker::StateKind;
-use crate::scheduling::queue::{Demand, Outlook, Wanting, count_in_service};
+use crate::scheduling::queue::{Outlook, Wanting, WorkerDemand, count_in_service};
 use crate::scheduling::selector::Selector;
 use crate::scheduling::sharing::Team;
 use crate::scheduling::sharing::usage::Usage;
@@ -18,7 +18,7 @@ use crate::time::{LogTime, Millis};
 /// The target wait time. A pool is large enough if all waiting jobs would start within this time.
 pub const WAIT_ACCEPTED: Millis = Millis::mins(5);
 /// The number of free workers to sample from each end of a label class's free list when looking for a host's last job.
-const IDLE_SAMPLE_SIZE: usize = 64;
+const IDLE_HOST_SAMPLE_SIZE: usize = 64;
 
 /// A team's current leases, waiting jobs and past usage in a pool.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -83,8 +83,11 @@ impl State {
             if count_in_service(&class.counts) > workers || !class.wait_keys.is_empty() {
                 needed.insert(host);
             } else if workers > 0 {
-                let sampled =
-                    class.free.iter().take(IDLE_SAMPLE_SIZE).chain(class.free.iter().rev().take(IDLE_SAMPLE_SIZE));
+                let sampled = class
+                    .free
+                    .iter()
+                    .take(IDLE_HOST_SAMPLE_SIZE)
+                    .chain(class.free.iter().rev().take(IDLE_HOST_SAMPLE_SIZE));
                 let rows =
                     sampled.filter_map(|(_, name)| self.worker(&WorkerId { pool: pool.clone(), name: name.clone() }));
                 let since = rows.map(|worker| worker.last_used_at.max(worker.registered.at)).max().unwrap_or_default();
@@ -112,8 +115,8 @@ impl Outlook {
     /// The most specific selector comes first. Jobs that are preemptible, held back by a limit or waiting for a named
     /// worker are not counted.
     pub fn short(&self, queue: &[Wanting]) -> Vec<(Arc<Selector>, u64)> {
-        let mut demand: BTreeMap<_, Demand> = BTreeMap::new();
-        for ((party, key), line) in self.group_into_lines(queue).0 {
+        let mut demand: BTreeMap<_, WorkerDemand> = BTreeMap::new();
+        for ((party, key), line) in self.group_waiters_by_party(queue).0 {
             if let Some((_, all)) = line.last().filter(|_| !party.makes_way && key.0.is_none())
                 && self.fitting.contains_key(key)
             {

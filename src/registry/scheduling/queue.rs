@@ -12,14 +12,14 @@ use crate::id::{PoolId, WorkerId};
 use crate::limits;
 use crate::model::worker::{StateKind, Worker};
 use crate::scheduling::sharing::index::LeasesByClass;
-use crate::scheduling::sharing::{AppliedLimit, Counter, Party, Sharing, Team};
+use crate::scheduling::sharing::{AppliedLimit, LimitCounterKey, Sharing, Team, TeamJobGroup};
 use crate::scheduling::waiter::{WaitKey, Waiter};
 use crate::store::index::{PoolIndex, WaitQueue};
 use crate::store::state::State;
 use crate::time::{LogTime, Millis};
 
 /// The number of other teams that are listed as being ahead of a queued request.
-const MAX_LISTED_RIVALS: usize = 3;
+const MAX_LISTED_TEAMS_AHEAD: usize = 3;
 /// The minimum number of measured leases needed to estimate a wait.
 const MIN_LEASES_FOR_ESTIMATE: u64 = 3;
 
@@ -96,8 +96,8 @@ pub struct Outlook {
     /// The matching workers for each selector and name that has queued requests.
     pub fitting: BTreeMap<WaitKey, Fitting>,
     pub(crate) sharing: Sharing,
-    pub(crate) has: BTreeMap<Party, LeasesByClass>,
-    used: BTreeMap<Counter, u64>,
+    pub(crate) has: BTreeMap<TeamJobGroup, LeasesByClass>,
+    used: BTreeMap<LimitCounterKey, u64>,
     /// The recent average lease duration of each team.
     usual: BTreeMap<Team, Millis>,
     /// The recent average lease duration over all teams, used for teams without data.
@@ -109,11 +109,11 @@ pub struct Outlook {
 
 /// The queued requests that no limit blocks, grouped by team, preemptibility and the workers that they ask for. Each
 /// entry has a request's queue position and the group's cumulative demand up to and including it.
-pub(crate) type Lines<'a> = BTreeMap<(Party, &'a WaitKey), Vec<(usize, Demand)>>;
+pub(crate) type Lines<'a> = BTreeMap<(TeamJobGroup, &'a WaitKey), Vec<(usize, WorkerDemand)>>;
 
 /// The total number of workers and the worker time that a group of queued requests needs.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Demand {
+pub(crate) struct WorkerDemand {
     jobs: u64,
     pub(crate) workers: u64,
     /// The expected worker time in milliseconds, based on average lease durations, or 0 if those are unknown.
@@ -121,12 +121,12 @@ pub(crate) struct Demand {
 }
 
 /// A team's preemptible or non-preemptible jobs that hold or want the same workers as a queued request.
-struct Competitor<'a> {
-    party: &'a Party,
+struct CompetingTeam<'a> {
+    party: &'a TeamJobGroup,
     has: u64,
     /// The average lease duration of the competing team, in milliseconds.
     usual: u64,
-    lines: Vec<&'a [(usize, Demand)]>,
+    lines: Vec<&'a [(usize, WorkerDemand)]>,
 }
 
 impl State {
@@ -147,7 +147,7 @@ impl State {
         let time: u64 = measured.iter().map(|(_, (usual, leases))| usual.0 * leases).sum();
         let share = self.index.shares.get(pool);
         let used = share.into_iter().flat_map(|share| {
-            share.wanted_counters().filter_map(|counter| Some((counter.clone(), *share.used.get(counter)?)))
+            share.limit_counters_of_waiters().filter_map(|counter| Some((counter.clone(), *share.used.get(counter)?)))
         });
         Outlook {
             fitting: fitting.collect(),
@@ -195,12 +195,12 @@ fn compete_for_workers(one: (&WaitKey, &Fitting), other: (&WaitKey, &Fitting)) -
 impl Outlook {
     /// Returns the status of the waiters at `positions`. `queue` must be the pool's whole queue, sorted by rank.
     pub fn standings(&self, queue: &[Wanting], positions: impl Iterator<Item = usize>) -> Vec<Standing> {
-        let (lines, mut held) = self.group_into_lines(queue);
+        let (lines, mut held) = self.group_waiters_by_party(queue);
         let mut known = BTreeMap::new();
         let standing = |position: usize| {
             let waiter = &queue[position].0;
             let party = self.sharing.party(&waiter.job_labels);
-            let competitors = known.entry(&waiter.key).or_insert_with(|| self.competitors(&lines, &waiter.key));
+            let competitors = known.entry(&waiter.key).or_insert_with(|| self.competing_teams(&lines, &waiter.key));
             let mut standing = self.waiter_status(competitors, (position, &queue[position]), &party);
             if let Some(counter) = held.remove(&position) {
                 standing.held_back_by = Some(self.sharing.applied_limit(&counter));
@@ -213,7 +213,10 @@ impl Outlook {
 
     /// Groups the queued requests by team, preemptibility and the workers that they ask for. Also returns, by position,
     /// the requests that a limit would block once all earlier ones are running.
-    pub(crate) fn group_into_lines<'a>(&self, queue: &'a [Wanting]) -> (Lines<'a>, BTreeMap<usize, Counter>) {
+    pub(crate) fn group_waiters_by_party<'a>(
+        &self,
+        queue: &'a [Wanting],
+    ) -> (Lines<'a>, BTreeMap<usize, LimitCounterKey>) {
         let mut lines = Lines::new();
         let mut held = BTreeMap::new();
         let mut used = self.used.clone();
@@ -223,8 +226,9 @@ impl Outlook {
             for (position, (waiter, count)) in queue.iter().enumerate().filter(is_due) {
                 let counters = self.sharing.counters(&waiter.job_labels);
                 let wanted = u64::from(*count);
-                let is_full =
-                    |counter: &&Counter| used.get(counter).unwrap_or(&0) + wanted > self.sharing.worker_limit(counter);
+                let is_full = |counter: &&LimitCounterKey| {
+                    used.get(counter).unwrap_or(&0) + wanted > self.sharing.worker_limit(counter)
+                };
                 if let Some(full) = counters.iter().find(is_full) {
                     held.insert(position, full.clone());
                     continue;
@@ -232,7 +236,7 @@ impl Outlook {
                 if self.fitting.get(&waiter.key).is_some_and(|fitting| !fitting.is_stuck(*count)) {
                     counters.iter().for_each(|counter| *used.entry(counter.clone()).or_default() += wanted);
                 }
-                let own = self.demand(waiter, *count);
+                let own = self.demand_of_waiter(waiter, *count);
                 let line = lines.entry((self.sharing.party(&waiter.job_labels), &waiter.key)).or_default();
                 line.push((position, line.last().map_or(own, |(_, before)| before.plus(own))));
             }
@@ -242,14 +246,14 @@ impl Outlook {
 
     /// Returns how many of the matching workers are leased to `party`, which is a team's preemptible or non-preemptible
     /// jobs.
-    pub(crate) fn workers_held(&self, party: &Party, fitting: &Fitting) -> u64 {
+    pub(crate) fn workers_held(&self, party: &TeamJobGroup, fitting: &Fitting) -> u64 {
         let leases = self.has.get(party).into_iter().flatten();
         leases.filter(|(class, _)| fitting.classes.contains(class)).map(|(_, leases)| leases).sum()
     }
 
     /// Returns the number of the matching workers that run preemptible jobs.
     pub(crate) fn preemptible_workers(&self, fitting: &Fitting) -> u64 {
-        let parties = self.has.range(Party { makes_way: true, team: Team::default() }..);
+        let parties = self.has.range(TeamJobGroup { makes_way: true, team: Team::default() }..);
         parties.map(|(party, _)| self.workers_held(party, fitting)).sum()
     }
 
@@ -258,12 +262,16 @@ impl Outlook {
         self.pool_average_lease.map_or(0, |of_all| self.usual.get(team).unwrap_or(&of_all).0.max(1))
     }
 
-    fn demand(&self, waiter: &Waiter, count: u32) -> Demand {
+    fn demand_of_waiter(&self, waiter: &Waiter, count: u32) -> WorkerDemand {
         let workers = u64::from(count);
-        Demand { jobs: 1, workers, work: workers * self.average_lease_ms(&self.sharing.usage_team(&waiter.job_labels)) }
+        WorkerDemand {
+            jobs: 1,
+            workers,
+            work: workers * self.average_lease_ms(&self.sharing.usage_team(&waiter.job_labels)),
+        }
     }
 
-    fn competitors<'a>(&'a self, lines: &'a Lines<'_>, key: &WaitKey) -> Vec<Competitor<'a>> {
+    fn competing_teams<'a>(&'a self, lines: &'a Lines<'_>, key: &WaitKey) -> Vec<CompetingTeam<'a>> {
         let none = Fitting::default();
         let own = (key, self.fitting.get(key).unwrap_or(&none));
         let rivals = self.fitting.iter().filter(|other| compete_for_workers(own, *other)).map(|(other, _)| other);
@@ -272,7 +280,7 @@ impl Outlook {
         for ((party, _), line) in lines.iter().filter(|((_, key), _)| rivals.contains(key)) {
             parties.entry(party).or_default().push(line.as_slice());
         }
-        let competitor = |(party, lines): (&'a Party, _)| Competitor {
+        let competitor = |(party, lines): (&'a TeamJobGroup, _)| CompetingTeam {
             party,
             has: self.workers_held(party, own.1),
             usual: self.average_lease_ms(&party.team),
@@ -283,9 +291,9 @@ impl Outlook {
 
     fn waiter_status(
         &self,
-        competitors: &[Competitor<'_>],
+        competitors: &[CompetingTeam<'_>],
         (position, wanting): (usize, &Wanting),
-        party: &Party,
+        party: &TeamJobGroup,
     ) -> Standing {
         let (waiter, count) = wanting;
         let none = Fitting::default();
@@ -300,7 +308,7 @@ impl Outlook {
         let mut first: Vec<_> =
             others().filter_map(|other| other.jobs_served_before(party, own.has + earlier.workers, position)).collect();
         let ahead = earlier.jobs + first.iter().map(|(rival, _)| rival.jobs).sum::<u64>();
-        let wanted = earlier.plus(self.demand(waiter, *count));
+        let wanted = earlier.plus(self.demand_of_waiter(waiter, *count));
         let is_served = !party.makes_way && !fitting.is_stuck(*count);
         let all_wanted = wanted.workers + first.iter().map(|(_, workers)| workers).sum::<u64>();
         let gets_way = is_served && waiter.key.0.is_none() && all_wanted <= self.preemptible_workers(fitting);
@@ -311,7 +319,7 @@ impl Outlook {
             .then(|| estimate_wait((own.has, wanted), rivals, count_in_service(&fitting.workers)));
         let expected = in_turn.into_iter().chain(gets_way.then_some(wait_with_preemption)).min();
         first.sort_by_key(|(rival, _)| std::cmp::Reverse(rival.jobs));
-        let others = first.into_iter().take(MAX_LISTED_RIVALS).map(|(rival, _)| rival).collect();
+        let others = first.into_iter().take(MAX_LISTED_TEAMS_AHEAD).map(|(rival, _)| rival).collect();
         let team = self.sharing.share_by.as_ref().map(|_| TeamStanding { own, others });
         let place = position as u64 + 1;
         Standing { place, ahead, team, makes_way: party.makes_way, held_back_by: None, gets_way, expected }
@@ -321,39 +329,39 @@ impl Outlook {
 /// Estimates how long a team must wait for the workers that it wants, given the number that it already holds. This is
 /// the work to be done until then, divided among the matching workers.
 fn estimate_wait<'a>(
-    (has, wanted): (u64, Demand),
-    rivals: impl Iterator<Item = &'a Competitor<'a>> + Clone,
+    (has, wanted): (u64, WorkerDemand),
+    rivals: impl Iterator<Item = &'a CompetingTeam<'a>> + Clone,
     workers: u64,
 ) -> Millis {
     let usual = wanted.work / wanted.workers;
     // Each other team gets as much worker time as this one, minus its current lead, for as long as it has jobs.
-    let share = |rival: &Competitor<'_>| (has + wanted.workers).saturating_sub(rival.has) * usual;
+    let share = |rival: &CompetingTeam<'_>| (has + wanted.workers).saturating_sub(rival.has) * usual;
     let work =
         wanted.work + rivals.clone().map(|rival| rival.demand_ahead_of(usize::MAX).work.min(share(rival))).sum::<u64>();
     // Running jobs of teams with longer leases hold their workers beyond that.
-    let held = |rival: &Competitor<'_>| {
+    let held = |rival: &CompetingTeam<'_>| {
         let longer = u128::from(rival.usual.saturating_sub(usual)) * u128::from(rival.usual.min(work / workers));
         rival.has * u64::try_from(longer / u128::from(rival.usual.max(1))).unwrap_or(0)
     };
     Millis((work + rivals.map(held).sum::<u64>()) / workers)
 }
 
-impl Demand {
+impl WorkerDemand {
     pub(crate) const fn plus(self, more: Self) -> Self {
         Self { jobs: self.jobs + more.jobs, workers: self.workers + more.workers, work: self.work + more.work }
     }
 }
 
-impl Competitor<'_> {
+impl CompetingTeam<'_> {
     /// Returns the total demand of this competitor's queued requests that are ahead of `position`.
-    fn demand_ahead_of(&self, position: usize) -> Demand {
+    fn demand_ahead_of(&self, position: usize) -> WorkerDemand {
         let before = self.lines.iter().filter_map(|line| line[..line.partition_point(|(at, _)| *at < position)].last());
-        before.fold(Demand::default(), |all, (_, demand)| all.plus(*demand))
+        before.fold(WorkerDemand::default(), |all, (_, demand)| all.plus(*demand))
     }
 
     /// Returns this competing team's jobs that are served before the request at `position`, and their worker count. The
     /// team is served until it holds `level` workers, which is what the request's own team will hold by then.
-    fn jobs_served_before(&self, party: &Party, level: u64, position: usize) -> Option<(Rival, u64)> {
+    fn jobs_served_before(&self, party: &TeamJobGroup, level: u64, position: usize) -> Option<(Rival, u64)> {
         let all = self.demand_ahead_of(usize::MAX);
         let wins_ties = self.demand_ahead_of(position).jobs > 0;
         let got = match (self.party.makes_way, party.makes_way) {

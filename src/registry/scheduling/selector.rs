@@ -17,8 +17,8 @@ pub type Labels = BTreeMap<Arc<str>, Arc<str>>;
 
 /// Copies labels or annotations into an `Arc`. Most jobs and workers have none, and these share one empty allocation.
 pub(crate) fn labels_to_arc(labels: &Labels) -> Arc<Labels> {
-    static NONE: LazyLock<Arc<Labels>> = LazyLock::new(Arc::default);
-    if labels.is_empty() { NONE.clone() } else { Arc::new(labels.clone()) }
+    static EMPTY_LABELS: LazyLock<Arc<Labels>> = LazyLock::new(Arc::default);
+    if labels.is_empty() { EMPTY_LABELS.clone() } else { Arc::new(labels.clone()) }
 }
 
 /// A label selector, which matches if all its requirements hold. An empty selector matches everything.

@@ -1,7 +1,7 @@
 //! Fair sharing of a pool: the settings `share_by`, `make_way` and `limits`, and the order in which they put waiting
 //! jobs.
 //!
-//! All three settings use job labels. A free worker goes to the waiter with the lowest `Turn` among those that no limit
+//! All three settings use job labels. A free worker goes to the waiter with the lowest `FairShareRank` among those that no limit
 //! holds back, which favors the team that currently holds the fewest workers. Past usage does not count, so a team is
 //! not penalized for having used idle workers. Grants are made in `apply/shared_pools.rs` and preemptions in
 //! `apply/preemption.rs`.
@@ -32,7 +32,7 @@ use crate::scheduling::affinity::TEAM_LABEL;
 use crate::scheduling::selector::{Condition, Labels, Requirement, Selector};
 use crate::scheduling::waiter::Place;
 use crate::violation::Violations;
-pub(crate) use rows::CountedLease;
+pub(crate) use rows::LeaseSharingFields;
 
 /// The actor name recorded in the drain that preempts a job.
 pub const MAKE_WAY_ACTOR: &str = "make_way";
@@ -43,10 +43,10 @@ pub type Team = Arc<str>;
 
 /// Identifies the leases that count together toward one of a pool's limits, by the limit's index and the value of its
 /// `each` label.
-pub(crate) type Counter = (u8, Arc<str>);
+pub(crate) type LimitCounterKey = (u8, Arc<str>);
 
 /// The keys of all the pool limits that a job's workers count toward.
-pub(crate) type Counters = Arc<[Counter]>;
+pub(crate) type LimitCounterKeys = Arc<[LimitCounterKey]>;
 
 /// The settings that determine how a pool is shared among teams.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -82,14 +82,14 @@ pub struct AppliedLimit {
 /// A group of jobs whose workers are counted together for fair sharing. Each team has two parties: its preemptible jobs
 /// and its other jobs.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub(crate) struct Party {
+pub(crate) struct TeamJobGroup {
     pub(crate) makes_way: bool,
     pub(crate) team: Team,
 }
 
 /// The sort key that orders queued requests competing for the same worker. The lowest is served first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Turn {
+pub(crate) struct FairShareRank {
     pub(crate) makes_way: bool,
     /// `false` once the team's requests in this queue have gone unserved for longer than `lease.max`, which moves them
     /// to the front.
@@ -149,23 +149,23 @@ impl Sharing {
         self.counters(job_labels).iter().map(|counter| self.applied_limit(counter)).collect()
     }
 
-    pub(crate) fn party(&self, job_labels: &Labels) -> Party {
-        Party { makes_way: self.makes_way(job_labels), team: self.team(job_labels) }
+    pub(crate) fn party(&self, job_labels: &Labels) -> TeamJobGroup {
+        TeamJobGroup { makes_way: self.makes_way(job_labels), team: self.team(job_labels) }
     }
 
-    pub(crate) fn counters(&self, job_labels: &Labels) -> Counters {
+    pub(crate) fn counters(&self, job_labels: &Labels) -> LimitCounterKeys {
         let applying = (0..).zip(&self.limits).filter(|(_, limit)| limit.jobs.matches(job_labels));
         let counters: Vec<_> = applying.map(|(at, limit)| (at, label_value(limit.each.as_ref(), job_labels))).collect();
         // The empty list needs no allocation.
-        if counters.is_empty() { Counters::default() } else { counters.into() }
+        if counters.is_empty() { LimitCounterKeys::default() } else { counters.into() }
     }
 
     /// Returns the maximum number of workers that the jobs counted under this limit key may hold at once.
-    pub(crate) fn worker_limit(&self, counter: &Counter) -> u64 {
+    pub(crate) fn worker_limit(&self, counter: &LimitCounterKey) -> u64 {
         u64::from(self.limits[usize::from(counter.0)].workers)
     }
 
-    pub(crate) fn applied_limit(&self, (at, value): &Counter) -> AppliedLimit {
+    pub(crate) fn applied_limit(&self, (at, value): &LimitCounterKey) -> AppliedLimit {
         AppliedLimit { limit: self.limits[usize::from(*at)].clone(), value: value.clone() }
     }
 

@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 use crate::store::codec::append;
-use crate::store::row::{FORMAT, Key, Table as Tag};
+use crate::store::row::{FORMAT, RowKeyWriter, Table as Tag};
 use crate::store::table::{RowHash, row_hash};
 
 /// The row changes made since the last `State::take_changes`, which must be written to durable storage in one batch.
@@ -12,12 +12,12 @@ pub struct Changes {
     /// The concatenated keys and values of all changes.
     bytes: Vec<u8>,
     /// The changes in the order in which they were made. A row may appear several times.
-    list: Vec<Change>,
+    list: Vec<ChangeLocation>,
 }
 
 /// The location of one row change in the buffer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Change {
+struct ChangeLocation {
     /// The offset at which the key starts.
     key: usize,
     /// The offset at which the value starts.
@@ -30,7 +30,7 @@ struct Change {
 }
 
 /// A row's key and its new value, or `None` if the row is deleted.
-type Row<'a> = (&'a [u8], Option<&'a [u8]>);
+type ChangedRow<'a> = (&'a [u8], Option<&'a [u8]>);
 
 /// For each table tag, one of the table's keys and the length of the prefix that all its keys share.
 type CommonPrefixes<'a> = [Option<(&'a [u8], usize)>; 256];
@@ -57,14 +57,14 @@ fn common_prefix_len(one: &[u8], other: &[u8], limit: usize) -> usize {
 }
 
 /// Returns the hash that a row would have when written. `buffer` is scratch space for the encoding.
-pub(crate) fn hash_of<T: ?Sized + Serialize>(
+pub(crate) fn hash_row<T: ?Sized + Serialize>(
     buffer: &mut Vec<u8>,
     tag: Tag,
-    key: impl for<'a> FnOnce(Key<'a>) -> Key<'a>,
+    key: impl for<'a> FnOnce(RowKeyWriter<'a>) -> RowKeyWriter<'a>,
     row: &T,
 ) -> RowHash {
     buffer.clear();
-    key(Key::new(tag, buffer));
+    key(RowKeyWriter::new(tag, buffer));
     let middle = buffer.len();
     buffer.push(FORMAT);
     append(row, buffer);
@@ -87,26 +87,26 @@ impl Changes {
         self.list.len()
     }
 
-    /// Writes a row unless its hash equals `before`, and returns the hash. A `before` of zero means that the row did
+    /// Writes a row unless its hash equals `previous_hash`, and returns the hash. A `previous_hash` of zero means that the row did
     /// not exist.
     pub(crate) fn put(
         &mut self,
         tag: Tag,
-        key: impl for<'a> FnOnce(Key<'a>) -> Key<'a>,
+        key: impl for<'a> FnOnce(RowKeyWriter<'a>) -> RowKeyWriter<'a>,
         value: impl FnOnce(&mut Vec<u8>),
-        before: RowHash,
+        previous_hash: RowHash,
     ) -> RowHash {
         let begin = self.bytes.len();
-        key(Key::new(tag, &mut self.bytes));
+        key(RowKeyWriter::new(tag, &mut self.bytes));
         let middle = self.bytes.len();
         self.bytes.push(FORMAT);
         value(&mut self.bytes);
         let end = self.bytes.len();
         let hash = row_hash(&self.bytes[begin..middle], &self.bytes[middle..]);
-        if hash == before {
+        if hash == previous_hash {
             self.bytes.truncate(begin);
         } else {
-            self.list.push(Change { key: begin, value: middle, end, removes: false, new: before == 0 });
+            self.list.push(ChangeLocation { key: begin, value: middle, end, removes: false, new: previous_hash == 0 });
         }
         hash
     }
@@ -115,26 +115,26 @@ impl Changes {
     pub(crate) fn put_row<T: ?Sized + Serialize>(
         &mut self,
         tag: Tag,
-        key: impl for<'a> FnOnce(Key<'a>) -> Key<'a>,
+        key: impl for<'a> FnOnce(RowKeyWriter<'a>) -> RowKeyWriter<'a>,
         row: &T,
-        before: RowHash,
+        previous_hash: RowHash,
     ) -> RowHash {
-        self.put(tag, key, |bytes| append(row, bytes), before)
+        self.put(tag, key, |bytes| append(row, bytes), previous_hash)
     }
 
     /// Writes a row unconditionally, without computing its hash.
     pub(crate) fn write_row<T: ?Sized + Serialize>(
         &mut self,
         tag: Tag,
-        key: impl for<'a> FnOnce(Key<'a>) -> Key<'a>,
+        key: impl for<'a> FnOnce(RowKeyWriter<'a>) -> RowKeyWriter<'a>,
         row: &T,
     ) {
         let begin = self.bytes.len();
-        key(Key::new(tag, &mut self.bytes));
+        key(RowKeyWriter::new(tag, &mut self.bytes));
         let middle = self.bytes.len();
         self.bytes.push(FORMAT);
         append(row, &mut self.bytes);
-        self.list.push(Change { key: begin, value: middle, end: self.bytes.len(), removes: false, new: false });
+        self.list.push(ChangeLocation { key: begin, value: middle, end: self.bytes.len(), removes: false, new: false });
     }
 
     /// Returns the hash of the most recently written row.
@@ -145,16 +145,16 @@ impl Changes {
     }
 
     /// Records the deletion of a row.
-    pub(crate) fn remove(&mut self, tag: Tag, key: impl for<'a> FnOnce(Key<'a>) -> Key<'a>) {
+    pub(crate) fn remove(&mut self, tag: Tag, key: impl for<'a> FnOnce(RowKeyWriter<'a>) -> RowKeyWriter<'a>) {
         let begin = self.bytes.len();
-        key(Key::new(tag, &mut self.bytes));
+        key(RowKeyWriter::new(tag, &mut self.bytes));
         let end = self.bytes.len();
-        self.list.push(Change { key: begin, value: end, end, removes: true, new: false });
+        self.list.push(ChangeLocation { key: begin, value: end, end, removes: true, new: false });
     }
 
     /// Returns the final change of each row, sorted by key. Rows that were created and then deleted are omitted.
-    pub fn rows(&self) -> Vec<Row<'_>> {
-        let key = |change: &Change| &self.bytes[change.key..change.value];
+    pub fn rows(&self) -> Vec<ChangedRow<'_>> {
+        let key = |change: &ChangeLocation| &self.bytes[change.key..change.value];
         let mut common: CommonPrefixes<'_> = [None; 256];
         for key in self.list.iter().map(key) {
             let tag = key.first().copied().unwrap_or_default();
@@ -207,8 +207,9 @@ mod tests {
     #[test]
     fn only_the_final_change_of_each_row_is_written() {
         let mut changes = Changes::default();
-        let put =
-            |changes: &mut Changes, key, row: &str, before| changes.put_row(Tag::Pool, |to| to.text(key), row, before);
+        let put = |changes: &mut Changes, key, row: &str, previous_hash| {
+            changes.put_row(Tag::Pool, |to| to.text(key), row, previous_hash)
+        };
         let old = put(&mut changes, "b", "first", 7);
         assert_eq!(put(&mut changes, "b", "first", old), old, "it is the same");
         assert_eq!(changes.len(), 1);

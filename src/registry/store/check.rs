@@ -31,10 +31,10 @@ impl State {
         ensure(built == self.index, || {
             format!("indexes differ from the tables:\nbuilt {built:?}\nkept  {:?}", self.index)
         })?;
-        let recomputed = Digest(self.recompute_sum().to_be_bytes());
+        let recomputed = Digest(self.recompute_row_hash_sum().to_be_bytes());
         ensure(recomputed == self.digest(), || "the digest differs from the rows".into())?;
         self.deadlines.check(self.log_time(), |slot| self.workers.key_in_slot(slot).cloned())?;
-        self.check_group()?;
+        self.check_cluster_state()?;
         for (id, worker) in self.workers.iter() {
             self.check_worker(id, worker).map_err(|why| format!("worker {id}: {why}"))?;
         }
@@ -42,7 +42,7 @@ impl State {
             let fits = self.workers.get(id).is_some() && visits.len() <= limits::VISITS_PER_WORKER_MAX;
             ensure(fits, || format!("{id} has too many visits or is not a worker"))?;
         }
-        self.check_tokens()?;
+        self.check_tokens_unique()?;
         self.check_agents()?;
         self.check_accounts()?;
         self.check_pools()?;
@@ -56,7 +56,7 @@ impl State {
         self.check_digest_marks()
     }
 
-    fn check_group(&self) -> CheckResult {
+    fn check_cluster_state(&self) -> CheckResult {
         let group = self.group();
         ensure(group.held_until <= group.log_time + limits::GRACE, || "the grace period exceeds its maximum".into())?;
         ensure(group.cluster.is_some() == (group.feature_level > 0), || {
@@ -69,7 +69,7 @@ impl State {
 
     /// Checks the `single_holder` guarantee: each fencing token identifies only one cleaning run, lease, session or
     /// queued request.
-    fn check_tokens(&self) -> CheckResult {
+    fn check_tokens_unique(&self) -> CheckResult {
         let mut seen = BTreeSet::new();
         for (id, worker) in self.workers.iter() {
             ensure(seen.insert(worker.token.0), || format!("worker {id} shares its token {}", worker.token))?;
@@ -87,7 +87,7 @@ impl State {
 
     fn check_agents(&self) -> CheckResult {
         for (id, agent) in self.agents.iter() {
-            let live = agent.session.is_none_or(|session| self.agent_of(session) == Some(id));
+            let live = agent.session.is_none_or(|session| self.agent_of_session(session) == Some(id));
             ensure(live, || format!("agent {id} has a session that is not live"))?;
             let needed = agent.session.is_some() || self.index.agent_workers.contains_key(id);
             ensure(needed, || format!("agent {id} has neither a session nor a worker"))?;
@@ -124,7 +124,7 @@ impl State {
         for (id, pool) in self.pools.iter() {
             let index = &self.index.pools[id];
             ensure(pool.spec.violations().is_empty(), || format!("pool {id} has invalid settings"))?;
-            ensure(index.class_of.len() == index.classes.len(), || {
+            ensure(index.get_or_create_label_class.len() == index.classes.len(), || {
                 format!("pool {id} has two classes with the same labels")
             })?;
             let empties = index.counts[StateKind::Retired as usize] == index.counts.iter().sum::<u64>();

@@ -11,12 +11,12 @@ const CHUNK_LEN: usize = 4_096;
 
 /// An append-only vector that stores its items in fixed-size chunks.
 #[derive(Debug, Clone)]
-pub(crate) struct Chunks<T> {
+pub(crate) struct ChunkedVec<T> {
     /// The chunks, of which all but the last are full.
     chunks: Vec<Vec<T>>,
 }
 
-impl<T> Chunks<T> {
+impl<T> ChunkedVec<T> {
     pub(crate) const fn new() -> Self {
         Self { chunks: Vec::new() }
     }
@@ -48,7 +48,7 @@ impl<T> Chunks<T> {
     }
 }
 
-impl<T> Index<usize> for Chunks<T> {
+impl<T> Index<usize> for ChunkedVec<T> {
     type Output = T;
 
     fn index(&self, at: usize) -> &T {
@@ -56,7 +56,7 @@ impl<T> Index<usize> for Chunks<T> {
     }
 }
 
-impl<T> IndexMut<usize> for Chunks<T> {
+impl<T> IndexMut<usize> for ChunkedVec<T> {
     fn index_mut(&mut self, at: usize) -> &mut T {
         &mut self.chunks[at / CHUNK_LEN][at % CHUNK_LEN]
     }
@@ -68,7 +68,7 @@ mod tests {
 
     #[test]
     fn growing_does_not_move_items() {
-        let mut chunks = Chunks::new();
+        let mut chunks = ChunkedVec::new();
         let count = 3 * CHUNK_LEN + 1;
         let mut places = Vec::new();
         for item in 0..count {

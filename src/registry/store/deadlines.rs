@@ -5,8 +5,8 @@
 //!
 //! # Invariants
 //!
-//! * The sorted index contains every deadline that is less than [`INDEX_DELAY`] away.
-//! * One log entry defers at most [`MAX_DEFERRED_PER_ENTRY`] deadlines, which bounds the work that it leaves for a
+//! * The sorted index contains every deadline that is less than [`DEADLINE_INDEXING_DELAY`] away.
+//! * One log entry defers at most [`MAX_DEFERRED_DEADLINES_PER_ENTRY`] deadlines, which bounds the work that it leaves for a
 //!   later entry.
 
 use std::collections::{BTreeSet, VecDeque};
@@ -16,10 +16,10 @@ use crate::time::{LogTime, Millis};
 
 /// How long a deadline must stay unchanged before it is added to the sorted index. Deadlines due within twice this time
 /// are added immediately.
-const INDEX_DELAY: Millis = Millis::secs(5);
+const DEADLINE_INDEXING_DELAY: Millis = Millis::secs(5);
 /// The most deadlines whose insertion into the sorted index one log entry may defer, which is enough for a full entry
 /// of acquires and returns. An entry that sets more, such as one that opens sessions, inserts the rest immediately.
-const MAX_DEFERRED_PER_ENTRY: usize = limits::FRAME_COMMANDS_MAX;
+const MAX_DEFERRED_DEADLINES_PER_ENTRY: usize = limits::FRAME_COMMANDS_MAX;
 
 /// A deadline that is waiting to enter the sorted index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -84,39 +84,43 @@ impl<K: Ord> DeadlineIndex<K> {
         self.ends.get(slot as usize).copied().unwrap_or(LogTime::MAX)
     }
 
-    /// Sets the deadline of a slot. `name` returns the key of the row in that slot.
-    pub(crate) fn set(&mut self, slot: u32, name: impl Fn() -> K, end: LogTime, now: LogTime) {
+    /// Sets the deadline of a slot. `row_key` returns the key of the row in that slot.
+    pub(crate) fn set(&mut self, slot: u32, row_key: impl Fn() -> K, end: LogTime, now: LogTime) {
         let at = self.ensure_slot(slot);
         let before = std::mem::replace(&mut self.ends[at], end);
         if before == end {
             return;
         }
         if std::mem::take(&mut self.ordered[at]) {
-            self.order.remove(&(before, name()));
+            self.order.remove(&(before, row_key()));
         }
         if end == LogTime::MAX {
             return;
         }
-        if end > now + INDEX_DELAY + INDEX_DELAY && self.deferred_in_entry < MAX_DEFERRED_PER_ENTRY {
+        if end > now + DEADLINE_INDEXING_DELAY + DEADLINE_INDEXING_DELAY
+            && self.deferred_in_entry < MAX_DEFERRED_DEADLINES_PER_ENTRY
+        {
             self.deferred_in_entry += 1;
             self.deferred.push_back(DeferredDeadline { since: now, end, slot });
         } else {
-            self.ordered[at] = self.order.insert((end, name()));
+            self.ordered[at] = self.order.insert((end, row_key()));
         }
     }
 
     /// Adds the deferred deadlines that have stayed unchanged for long enough to the sorted index. Must be called at
     /// the start of each log entry.
-    pub(crate) fn index_deferred(&mut self, now: LogTime, name: impl Fn(u32) -> Option<K>) {
+    pub(crate) fn index_deferred_deadlines(&mut self, now: LogTime, row_key: impl Fn(u32) -> Option<K>) {
         self.deferred_in_entry = 0;
-        while let Some(deferred) = self.deferred.pop_front_if(|deferred| deferred.since + INDEX_DELAY <= now) {
+        while let Some(deferred) =
+            self.deferred.pop_front_if(|deferred| deferred.since + DEADLINE_INDEXING_DELAY <= now)
+        {
             let at = deferred.slot as usize;
             // The slot may have a different deadline by now, or may have been given the same one twice.
             if self.ends[at] == deferred.end
                 && !self.ordered[at]
-                && let Some(name) = name(deferred.slot)
+                && let Some(row_key) = row_key(deferred.slot)
             {
-                self.ordered[at] = self.order.insert((deferred.end, name));
+                self.ordered[at] = self.order.insert((deferred.end, row_key));
             }
         }
     }
@@ -134,12 +138,12 @@ impl<K: Ord> DeadlineIndex<K> {
 
     /// Checks that the sorted index contains exactly the deadlines that it should. Takes time linear in the number of
     /// slots.
-    pub(crate) fn check(&self, now: LogTime, name: impl Fn(u32) -> Option<K>) -> Result<(), String> {
+    pub(crate) fn check(&self, now: LogTime, row_key: impl Fn(u32) -> Option<K>) -> Result<(), String> {
         let deferred: BTreeSet<_> = self.deferred.iter().map(|deferred| (deferred.slot, deferred.end)).collect();
         for ((slot, end), ordered) in (0..).zip(&self.ends).zip(&self.ordered) {
-            let right = match name(slot).filter(|_| *end < LogTime::MAX) {
-                Some(name) if *ordered => self.order.contains(&(*end, name)),
-                Some(_) => *end > now + INDEX_DELAY && deferred.contains(&(slot, *end)),
+            let right = match row_key(slot).filter(|_| *end < LogTime::MAX) {
+                Some(row_key) if *ordered => self.order.contains(&(*end, row_key)),
+                Some(_) => *end > now + DEADLINE_INDEXING_DELAY && deferred.contains(&(slot, *end)),
                 None => !ordered && *end == LogTime::MAX,
             };
             if !right {
@@ -161,55 +165,55 @@ mod tests {
 
     #[test]
     fn only_stable_deadlines_are_indexed() {
-        let name = |slot: u32| move || format!("thing-{slot}");
-        let named = |slot: u32| Some(name(slot)());
+        let row_key = |slot: u32| move || format!("thing-{slot}");
+        let named = |slot: u32| Some(row_key(slot)());
         let mut ends = DeadlineIndex::new();
         let start = LogTime(1_000);
         let far = LogTime(100_000);
         for slot in 0..4 {
-            ends.set(slot, name(slot), far, start);
+            ends.set(slot, row_key(slot), far, start);
         }
-        ends.set(4, name(4), LogTime(9_000), start);
+        ends.set(4, row_key(4), LogTime(9_000), start);
         let order = |ends: &DeadlineIndex<String>| {
-            ends.sorted_deadlines().iter().map(|(_, name)| name.clone()).collect::<Vec<_>>()
+            ends.sorted_deadlines().iter().map(|(_, row_key)| row_key.clone()).collect::<Vec<_>>()
         };
         assert_eq!(order(&ends), ["thing-4"]);
-        ends.set(4, name(4), LogTime::MAX, start);
+        ends.set(4, row_key(4), LogTime::MAX, start);
         assert!(order(&ends).is_empty() && !ends.is_empty(), "none is near");
-        ends.set(0, name(0), LogTime::MAX, start);
-        ends.set(1, name(1), LogTime(200_000), start);
-        ends.set(1, name(1), far, start);
-        ends.index_deferred(start + INDEX_DELAY, named);
+        ends.set(0, row_key(0), LogTime::MAX, start);
+        ends.set(1, row_key(1), LogTime(200_000), start);
+        ends.set(1, row_key(1), far, start);
+        ends.index_deferred_deadlines(start + DEADLINE_INDEXING_DELAY, named);
         assert_eq!(order(&ends), ["thing-1", "thing-2", "thing-3"], "each once");
-        ends.check(start + INDEX_DELAY, |slot| (1..4).contains(&slot).then(|| name(slot)())).unwrap();
-        ends.set(2, name(2), LogTime::MAX, start);
+        ends.check(start + DEADLINE_INDEXING_DELAY, |slot| (1..4).contains(&slot).then(|| row_key(slot)())).unwrap();
+        ends.set(2, row_key(2), LogTime::MAX, start);
         assert_eq!(order(&ends), ["thing-1", "thing-3"]);
         assert!(ends.check(start, named).is_ok(), "what has no end needs no place");
-        [1, 3].into_iter().for_each(|slot| ends.set(slot, name(slot), LogTime::MAX, start));
+        [1, 3].into_iter().for_each(|slot| ends.set(slot, row_key(slot), LogTime::MAX, start));
         assert!(ends.is_empty());
     }
 
     #[test]
     fn entry_defers_a_bounded_number_of_deadlines() {
-        let most = MAX_DEFERRED_PER_ENTRY as u32;
+        let most = MAX_DEFERRED_DEADLINES_PER_ENTRY as u32;
         let far = LogTime(100_000);
         let mut ends = DeadlineIndex::new();
         let enter = |ends: &mut DeadlineIndex<u32>, slots: std::ops::Range<u32>, now: LogTime| {
-            ends.index_deferred(now, Some);
+            ends.index_deferred_deadlines(now, Some);
             slots.for_each(|slot| ends.set(slot, || slot, far, now));
             ends.sorted_deadlines().len()
         };
         assert_eq!(
             enter(&mut ends, 0..3 * most, LogTime(0)),
-            2 * MAX_DEFERRED_PER_ENTRY,
+            2 * MAX_DEFERRED_DEADLINES_PER_ENTRY,
             "it orders the others itself"
         );
         assert_eq!(
             enter(&mut ends, 3 * most..4 * most, LogTime(1)),
-            2 * MAX_DEFERRED_PER_ENTRY,
+            2 * MAX_DEFERRED_DEADLINES_PER_ENTRY,
             "each may leave as many"
         );
-        assert_eq!(enter(&mut ends, 0..0, LogTime(0) + INDEX_DELAY), 3 * MAX_DEFERRED_PER_ENTRY);
-        ends.check(LogTime(0) + INDEX_DELAY, Some).unwrap();
+        assert_eq!(enter(&mut ends, 0..0, LogTime(0) + DEADLINE_INDEXING_DELAY), 3 * MAX_DEFERRED_DEADLINES_PER_ENTRY);
+        ends.check(LogTime(0) + DEADLINE_INDEXING_DELAY, Some).unwrap();
     }
 }

@@ -16,9 +16,9 @@ use crate::limits;
 use crate::model::job::{EndedJob, JobEnd};
 use crate::model::plan::Evidence;
 use crate::model::worker::{Cleaning, Worker};
-use crate::store::changes::{Changes, hash_of};
+use crate::store::changes::{Changes, hash_row};
 use crate::store::row::{self, ReturnRow, RowError, RunRow, Table as Tag};
-use crate::store::table::{KeyParts, RowHash, Table, row_hash};
+use crate::store::table::{RowHash, RowKeyReader, Table, row_hash};
 use crate::time::{LogTime, Millis};
 
 /// The metadata of one revision's events. They share one row, since they are written, read and trimmed together.
@@ -29,25 +29,25 @@ struct EventBatch {
     hash: RowHash,
 }
 
-type Workers = Table<WorkerId, Worker>;
+type WorkerTable = Table<WorkerId, Worker>;
 
 /// A row hash stored as bytes, because a `u128` would force 16-byte alignment on the containing struct. Zero means that
 /// there is no row.
 pub(crate) type HashBytes = [u8; 16];
 
 /// The fencing token of a finished cleaning run and the hash of its row.
-pub(crate) type Run = (Token, HashBytes);
+pub(crate) type ClosedRunHash = (Token, HashBytes);
 
 /// The finished cleaning runs of one worker return. Most returns have one, which is stored inline.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct ClosedRuns {
-    first: Option<Run>,
-    more: Vec<Run>,
+    first: Option<ClosedRunHash>,
+    more: Vec<ClosedRunHash>,
 }
 
 /// The in-memory metadata of a return (the cleaning of a worker for reuse), whose contents are kept on disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Return {
+struct ReturnMetadata {
     worker: WorkerId,
     /// The hash of the return's row as it was last encoded.
     hash: HashBytes,
@@ -70,13 +70,13 @@ const RETENTION_PRIORITIES: [RetentionPriority; 3] =
     [RetentionPriority::Fine, RetentionPriority::JobFailed, RetentionPriority::Failed];
 
 /// The key that orders finished worker returns for trimming: retention priority, end time and return ID.
-type TrimKey = (RetentionPriority, LogTime, Token);
+type ReturnTrimKey = (RetentionPriority, LogTime, Token);
 
 /// The worker returns collected while loading a state. A cleaning run's key starts with its return's key, so runs and
 /// returns arrive in the same order.
 #[derive(Debug, Clone, Default)]
 struct LoadedReturns {
-    returns: Vec<(Token, Option<TrimKey>, Return)>,
+    returns: Vec<(Token, Option<ReturnTrimKey>, ReturnMetadata)>,
     /// The index in `returns` of the return that the last loaded run belongs to.
     at: usize,
     /// The row hash of each ended job and whether the job failed, by return ID.
@@ -85,12 +85,12 @@ struct LoadedReturns {
 
 /// The in-memory keys and hashes of all history rows whose contents are kept only on disk.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct ColdRows {
+pub(crate) struct HistoryRows {
     events: BTreeMap<Revision, EventBatch>,
     events_count: u64,
     /// The unfinished worker returns that already have a stored row, a job record or finished cleaning runs.
-    open: BTreeMap<Token, Return>,
-    ended: BTreeMap<TrimKey, Return>,
+    open: BTreeMap<Token, ReturnMetadata>,
+    ended: BTreeMap<ReturnTrimKey, ReturnMetadata>,
     /// The number of finished worker returns with the priority [`RetentionPriority::JobFailed`].
     failed_jobs: usize,
     evidence: BTreeMap<WorkerId, RowHash>,
@@ -106,7 +106,7 @@ pub(crate) struct ColdRows {
 }
 
 impl ClosedRuns {
-    fn push(&mut self, run: Run) {
+    fn push(&mut self, run: ClosedRunHash) {
         if self.first.is_none() { self.first = Some(run) } else { self.more.push(run) }
     }
 
@@ -115,7 +115,7 @@ impl ClosedRuns {
     }
 }
 
-impl Return {
+impl ReturnMetadata {
     /// Creates the metadata of a worker return that has no row yet.
     fn new(worker: &WorkerId) -> Self {
         Self { worker: worker.clone(), hash: [0; 16], runs: ClosedRuns::default(), job: [0; 16], job_failed: false }
@@ -123,7 +123,7 @@ impl Return {
 
     /// Returns the key that orders this return for deletion, with its retention priority raised if the preceding job
     /// failed.
-    fn adjusted_trim_key(&self, (priority, at, id): TrimKey) -> TrimKey {
+    fn adjusted_trim_key(&self, (priority, at, id): ReturnTrimKey) -> ReturnTrimKey {
         (if self.job_failed { priority.max(RetentionPriority::JobFailed) } else { priority }, at, id)
     }
 }
@@ -138,11 +138,11 @@ impl LoadedReturns {
     }
 }
 
-impl ColdRows {
+impl HistoryRows {
     /// Writes the events of one log entry.
-    pub(crate) fn put_events(&mut self, to: &mut Changes, revision: Revision, events: &[Event]) {
+    pub(crate) fn put_events(&mut self, changes: &mut Changes, revision: Revision, events: &[Event]) {
         let Some(Event { at, .. }) = events.first() else { return };
-        let hash = to.put(Tag::Event, |key| key.number(revision.0), |bytes| row::append_events(events, bytes), 0);
+        let hash = changes.put(Tag::Event, |key| key.number(revision.0), |bytes| row::append_events(events, bytes), 0);
         self.digest_delta = self.digest_delta.wrapping_add(hash);
         self.record_event_batch(revision, EventBatch { at: *at, count: events.len() as u32, hash });
     }
@@ -158,19 +158,19 @@ impl ColdRows {
     }
 
     /// Writes the history row of an ended job, under the ID of the worker return that follows it.
-    pub(crate) fn put_job(&mut self, to: &mut Changes, return_id: Token, job: &EndedJob) {
-        let hash = to.put_row(Tag::Job, |key| key.number(!return_id.0), job, 0);
+    pub(crate) fn write_ended_job(&mut self, changes: &mut Changes, return_id: Token, job: &EndedJob) {
+        let hash = changes.put_row(Tag::Job, |key| key.number(!return_id.0), job, 0);
         self.digest_delta = self.digest_delta.wrapping_add(hash);
         let hash = hash.to_le_bytes();
         let job_failed = job.end != JobEnd::Succeeded;
-        self.open.insert(return_id, Return { job: hash, job_failed, ..Return::new(&job.worker) });
+        self.open.insert(return_id, ReturnMetadata { job: hash, job_failed, ..ReturnMetadata::new(&job.worker) });
     }
 
     /// Writes the history row of a finished worker return, whose final cleaning run is `last`.
-    pub(crate) fn end_return(&mut self, to: &mut Changes, row: &ReturnRow, last: Run) {
-        let mut metadata = self.open.remove(&row.return_id).unwrap_or_else(|| Return::new(&row.worker));
+    pub(crate) fn end_return(&mut self, changes: &mut Changes, row: &ReturnRow, last: ClosedRunHash) {
+        let mut metadata = self.open.remove(&row.return_id).unwrap_or_else(|| ReturnMetadata::new(&row.worker));
         let before = u128::from_le_bytes(metadata.hash);
-        let hash = to.put_row(Tag::Return, |key| key.worker(&row.worker).number(row.return_id.0), row, before);
+        let hash = changes.put_row(Tag::Return, |key| key.worker(&row.worker).number(row.return_id.0), row, before);
         self.digest_delta = self.digest_delta.wrapping_sub(before).wrapping_add(hash);
         metadata.hash = hash.to_le_bytes();
         metadata.runs.push(last);
@@ -180,15 +180,15 @@ impl ColdRows {
     }
 
     /// Writes the history row of a finished cleaning run and the agent's report, in the form that [`row::append_run`]
-    /// takes. The caller must pass the result to [`ColdRows::end_return`] or [`ColdRows::add_closed_run`].
-    pub(crate) fn put_run(
+    /// takes. The caller must pass the result to [`HistoryRows::end_return`] or [`HistoryRows::add_closed_run`].
+    pub(crate) fn write_cleaning_run(
         &mut self,
-        to: &mut Changes,
+        changes: &mut Changes,
         (worker, return_id): (&WorkerId, Token),
         row: &RunRow,
         report: Option<(&[u8], ReceiptDigest)>,
-    ) -> Run {
-        let hash = to.put(
+    ) -> ClosedRunHash {
+        let hash = changes.put(
             Tag::Run,
             |key| key.worker(worker).number(return_id.0).number(row.run.0),
             |bytes| row::append_run(row, report, bytes),
@@ -199,34 +199,34 @@ impl ColdRows {
     }
 
     /// Adds a finished cleaning run to a worker return that continues with another run.
-    pub(crate) fn add_closed_run(&mut self, worker: &WorkerId, return_id: Token, run: Run) {
-        self.open.entry(return_id).or_insert_with(|| Return::new(worker)).runs.push(run);
+    pub(crate) fn add_closed_run(&mut self, worker: &WorkerId, return_id: Token, run: ClosedRunHash) {
+        self.open.entry(return_id).or_insert_with(|| ReturnMetadata::new(worker)).runs.push(run);
     }
 
     /// Writes the diagnostic text that explains why a worker is in Maintenance, or deletes it if `evidence` is `None`.
-    pub(crate) fn put_evidence(&mut self, to: &mut Changes, worker: &WorkerId, evidence: Option<&Evidence>) {
+    pub(crate) fn put_evidence(&mut self, changes: &mut Changes, worker: &WorkerId, evidence: Option<&Evidence>) {
         let before = self.evidence.remove(worker).unwrap_or(0);
         if let Some(evidence) = evidence {
-            let hash = to.put_row(Tag::Evidence, |key| key.worker(worker), evidence, before);
+            let hash = changes.put_row(Tag::Evidence, |key| key.worker(worker), evidence, before);
             self.digest_delta = self.digest_delta.wrapping_sub(before).wrapping_add(hash);
             self.evidence.insert(worker.clone(), hash);
         } else if before != 0 {
-            to.remove(Tag::Evidence, |key| key.worker(worker));
+            changes.remove(Tag::Evidence, |key| key.worker(worker));
             self.digest_delta = self.digest_delta.wrapping_sub(before);
         }
     }
 
     /// Loads a history row from durable storage, sharing worker names with `workers`. Returns `None` if the key does
     /// not belong to a history table.
-    pub(crate) fn load(&mut self, key: &[u8], value: &[u8], workers: &Workers) -> Option<Result<(), RowError>> {
+    pub(crate) fn load(&mut self, key: &[u8], value: &[u8], workers: &WorkerTable) -> Option<Result<(), RowError>> {
         let tables = [Tag::Event, Tag::Return, Tag::Run, Tag::Evidence, Tag::Job];
         let table = tables.into_iter().find(|table| key.first() == Some(&(*table as u8)))?;
         Some(self.load_row(table, key, value, workers))
     }
 
-    fn load_row(&mut self, table: Tag, key: &[u8], value: &[u8], workers: &Workers) -> Result<(), RowError> {
+    fn load_row(&mut self, table: Tag, key: &[u8], value: &[u8], workers: &WorkerTable) -> Result<(), RowError> {
         let hash = row_hash(key, value);
-        let mut parts = KeyParts(&key[1..]);
+        let mut parts = RowKeyReader(&key[1..]);
         let malformed = || RowError("key is malformed".into());
         if table == Tag::Event {
             let revision = row::events_revision(key).ok_or_else(malformed)?;
@@ -235,7 +235,7 @@ impl ColdRows {
         } else if table == Tag::Return {
             let row = row::decode_return(value)?;
             let worker = workers.get(&row.worker).map_or(&row.worker, |worker| &worker.id);
-            let metadata = Return { hash: hash.to_le_bytes(), ..Return::new(worker) };
+            let metadata = ReturnMetadata { hash: hash.to_le_bytes(), ..ReturnMetadata::new(worker) };
             self.loading.returns.push((row.return_id, trim_key(&row), metadata));
         } else if table == Tag::Run {
             let ((_, id), run) = parts.worker().zip(parts.number()).zip(parts.number()).ok_or_else(malformed)?;
@@ -295,7 +295,7 @@ impl ColdRows {
 
     /// Trims the events that exceed their retention. Returns their number and the last trimmed revision, or `None` if
     /// there were none.
-    pub(crate) fn trim_events(&mut self, to: &mut Changes, now: LogTime) -> Option<(u32, Revision)> {
+    pub(crate) fn trim_events(&mut self, changes: &mut Changes, now: LogTime) -> Option<(u32, Revision)> {
         let mut events = 0;
         let mut last = None;
         while events < limits::TRIM_ROWS_MAX as u32
@@ -303,7 +303,7 @@ impl ColdRows {
             && (now.since(batch.at) > limits::EVENTS_AGE_MAX || self.events_count > limits::EVENTS_MAX as u64)
         {
             let EventBatch { count, hash, .. } = *batch;
-            to.remove(Tag::Event, |key| key.number(revision.0));
+            changes.remove(Tag::Event, |key| key.number(revision.0));
             self.digest_delta = self.digest_delta.wrapping_sub(hash);
             self.events_count -= u64::from(count);
             self.events.remove(&revision);
@@ -314,13 +314,13 @@ impl ColdRows {
     }
 
     /// Returns the finished worker returns of one retention priority, oldest first.
-    fn ended_returns(&self, priority: RetentionPriority) -> impl Iterator<Item = TrimKey> {
+    fn ended_returns(&self, priority: RetentionPriority) -> impl Iterator<Item = ReturnTrimKey> {
         let from = self.ended.range((priority, LogTime(0), Token(0))..);
         from.map(|(entry, _)| *entry).take_while(move |entry| entry.0 == priority)
     }
 
     /// Returns the oldest ended return of each retention priority.
-    fn oldest_ended_returns(&self) -> [Option<TrimKey>; 3] {
+    fn oldest_ended_returns(&self) -> [Option<ReturnTrimKey>; 3] {
         RETENTION_PRIORITIES.map(|priority| self.ended_returns(priority).next())
     }
 
@@ -328,11 +328,11 @@ impl ColdRows {
     /// are stored.
     fn next_return_to_trim(
         &self,
-        oldest: [Option<TrimKey>; 3],
+        oldest: [Option<ReturnTrimKey>; 3],
         now: LogTime,
         age: Millis,
         limit: usize,
-    ) -> Option<TrimKey> {
+    ) -> Option<ReturnTrimKey> {
         let [fine, job_failed, failed] = oldest;
         let old = oldest.into_iter().flatten().find(|entry| now.since(entry.1) > age);
         let surplus = job_failed.filter(|_| self.failed_jobs > limits::FAILED_JOBS_KEPT);
@@ -365,23 +365,24 @@ impl ColdRows {
 
     /// Trims the finished worker returns that exceed their retention, along with their runs and jobs. Returns the
     /// number of return and run rows removed.
-    pub(crate) fn trim_returns(&mut self, to: &mut Changes, now: LogTime) -> u32 {
+    pub(crate) fn trim_returns(&mut self, changes: &mut Changes, now: LogTime) -> u32 {
         let mut rows = 0;
         let mut oldest = self.oldest_ended_returns();
         while rows < limits::TRIM_ROWS_MAX as u32
             && let Some(entry) = self.next_return_to_trim(oldest, now, limits::RETURNS_AGE_MAX, limits::RETURNS_MAX)
         {
-            let Return { worker, hash, runs, job, .. } = self.ended.remove(&entry).expect("it was there a moment ago");
+            let ReturnMetadata { worker, hash, runs, job, .. } =
+                self.ended.remove(&entry).expect("it was there a moment ago");
             oldest[entry.0 as usize] = self.ended_returns(entry.0).next();
             self.failed_jobs -= usize::from(entry.0 == RetentionPriority::JobFailed);
             if job != [0; 16] {
-                to.remove(Tag::Job, |key| key.number(!entry.2.0));
+                changes.remove(Tag::Job, |key| key.number(!entry.2.0));
                 self.digest_delta = self.digest_delta.wrapping_sub(u128::from_le_bytes(job));
             }
-            to.remove(Tag::Return, |key| key.worker(&worker).number(entry.2.0));
+            changes.remove(Tag::Return, |key| key.worker(&worker).number(entry.2.0));
             self.digest_delta = self.digest_delta.wrapping_sub(u128::from_le_bytes(hash));
             for (run, hash) in runs.iter() {
-                to.remove(Tag::Run, |key| key.worker(&worker).number(entry.2.0).number(run.0));
+                changes.remove(Tag::Run, |key| key.worker(&worker).number(entry.2.0).number(run.0));
                 self.digest_delta = self.digest_delta.wrapping_sub(hash);
                 rows += 1;
             }
@@ -402,18 +403,18 @@ impl ColdRows {
     }
 
     /// Returns the number of unfinished worker returns.
-    pub(crate) fn open_returns(&self, workers: &Workers) -> usize {
-        let begun = self.begun.iter().filter(|(worker, id)| open_cleaning(workers, worker, *id).is_some());
+    pub(crate) fn open_return_count(&self, workers: &WorkerTable) -> usize {
+        let begun = self.begun.iter().filter(|(worker, id)| current_cleaning_run(workers, worker, *id).is_some());
         self.open.len() + begun.filter(|(_, id)| !self.open.contains_key(id)).count()
     }
 
-    /// Returns an upper bound on the number of rows that [`ColdRows::write`] would write.
+    /// Returns an upper bound on the number of rows that [`HistoryRows::write`] would write.
     pub(crate) fn changes_count(&self) -> usize {
         self.begun.len() + self.unwritten.len()
     }
 
-    /// Returns the amount by which [`ColdRows::hash_changed_rows`] would change the state digest.
-    pub(crate) fn pending_digest_delta(&self, workers: &Workers) -> u128 {
+    /// Returns the amount by which [`HistoryRows::hash_changed_rows`] would change the state digest.
+    pub(crate) fn pending_digest_delta(&self, workers: &WorkerTable) -> u128 {
         let mut buffer = Vec::new();
         let rows = self.begun.iter().filter_map(|(worker, id)| open_return_row(worker, *id, workers));
         rows.map(|row| hash_open_return(&row, &mut buffer)).fold(self.digest_delta, u128::wrapping_add)
@@ -421,11 +422,11 @@ impl ColdRows {
 
     /// Hashes the worker returns that have newly begun, and returns the change in the state digest since the last call.
     /// `buffer` is scratch space for the encoding.
-    pub(crate) fn hash_changed_rows(&mut self, workers: &Workers, buffer: &mut Vec<u8>) -> u128 {
+    pub(crate) fn hash_changed_rows(&mut self, workers: &WorkerTable, buffer: &mut Vec<u8>) -> u128 {
         for (worker, id) in self.begun.drain(..) {
             let Some(row) = open_return_row(&worker, id, workers) else { continue };
             let hash = hash_open_return(&row, buffer);
-            self.open.entry(id).or_insert_with(|| Return::new(&worker)).hash = hash.to_le_bytes();
+            self.open.entry(id).or_insert_with(|| ReturnMetadata::new(&worker)).hash = hash.to_le_bytes();
             self.digest_delta = self.digest_delta.wrapping_add(hash);
             self.unwritten.push((worker, id));
         }
@@ -434,18 +435,18 @@ impl ColdRows {
 
     /// Writes the worker returns that began since the last call and are still unfinished. The state digest must have
     /// been updated first.
-    pub(crate) fn write(&mut self, to: &mut Changes, workers: &Workers) {
+    pub(crate) fn write(&mut self, changes: &mut Changes, workers: &WorkerTable) {
         for (worker, id) in self.unwritten.drain(..) {
             if let Some(row) = open_return_row(&worker, id, workers) {
-                to.write_row(Tag::Return, |key| key.worker(&worker).number(id.0), &row);
+                changes.write_row(Tag::Return, |key| key.worker(&worker).number(id.0), &row);
             }
         }
     }
 
     /// Returns the sum of the hashes of all history rows, including those not yet added to the state digest.
-    pub(crate) fn sum_row_hashes(&self, workers: &Workers) -> u128 {
+    pub(crate) fn sum_row_hashes(&self, workers: &WorkerTable) -> u128 {
         let events = self.events.values().map(|batch| batch.hash).chain(self.evidence.values().copied());
-        let hashes = |metadata: &Return| {
+        let hashes = |metadata: &ReturnMetadata| {
             let runs = metadata.runs.iter().map(|(_, hash)| hash);
             runs.chain([metadata.hash, metadata.job].map(u128::from_le_bytes)).fold(0, u128::wrapping_add)
         };
@@ -456,23 +457,23 @@ impl ColdRows {
 }
 
 /// Returns the current cleaning run of the worker return `id`, or `None` if that return has ended.
-fn open_cleaning<'a>(workers: &'a Workers, worker: &WorkerId, id: Token) -> Option<&'a Cleaning> {
+fn current_cleaning_run<'a>(workers: &'a WorkerTable, worker: &WorkerId, id: Token) -> Option<&'a Cleaning> {
     workers.get(worker)?.cleaning().filter(|cleaning| cleaning.return_id == id)
 }
 
 /// Builds the row of an unfinished worker return, or returns `None` if it has ended. The row does not change until
 /// then.
-fn open_return_row(worker: &WorkerId, id: Token, workers: &Workers) -> Option<ReturnRow> {
-    Some(ReturnRow::from_cleaning(worker, open_cleaning(workers, worker, id)?, None))
+fn open_return_row(worker: &WorkerId, id: Token, workers: &WorkerTable) -> Option<ReturnRow> {
+    Some(ReturnRow::from_cleaning(worker, current_cleaning_run(workers, worker, id)?, None))
 }
 
 /// Returns the hash of an unfinished worker return's row. `buffer` is scratch space for the encoding.
 fn hash_open_return(row: &ReturnRow, buffer: &mut Vec<u8>) -> RowHash {
-    hash_of(buffer, Tag::Return, |key| key.worker(&row.worker).number(row.return_id.0), row)
+    hash_row(buffer, Tag::Return, |key| key.worker(&row.worker).number(row.return_id.0), row)
 }
 
 /// Returns the key that orders a worker return for deletion, or `None` if the return is unfinished.
-fn trim_key(row: &ReturnRow) -> Option<TrimKey> {
+fn trim_key(row: &ReturnRow) -> Option<ReturnTrimKey> {
     row.end.as_ref().map(|end| (retention_priority(&end.result), end.ended.at, row.return_id))
 }
 

@@ -1,6 +1,6 @@
 //! The in-memory indexes, which are derived from the tables so that no command has to scan them.
 //!
-//! Apart from the list of each agent's workers, a worker's index entries follow from its [`IndexKeys`]. An update
+//! Apart from the list of each agent's workers, a worker's index entries follow from its [`WorkerIndexKeys`]. An update
 //! compares the keys before and after a change. Worker deadlines are indexed separately, in `State::deadlines`.
 //!
 //! # Invariants
@@ -12,13 +12,13 @@ use std::sync::Arc;
 
 use crate::id::{AccountId, AgentId, ClientId, PoolId, SessionId, WaiterId, WorkerId};
 use crate::limits;
-use crate::model::failure_policy::{Culprit, JobKey, JobKeyId, Strikes, time_slot};
+use crate::model::failure_policy::{Culprit, JobKey, JobKeyId, Strikes, breaker_time_slot};
 use crate::model::worker::{Cause, MaintenanceReason, Offer, RetiredReason, StateKind, Worker, WorkerState};
-use crate::needs::Absence;
-use crate::scheduling::affinity::WarmIndex;
+use crate::needs::OutOfServiceReason;
+use crate::scheduling::affinity::FreeWorkersByCache;
 use crate::scheduling::queue::count_in_service;
 use crate::scheduling::selector::Labels;
-use crate::scheduling::sharing::index::ShareIndex;
+use crate::scheduling::sharing::index::FairShareIndex;
 use crate::scheduling::waiter::{Place, QueueKey, Waiter};
 use crate::time::LogTime;
 
@@ -46,7 +46,7 @@ pub(crate) struct Index {
     pub(crate) agent_workers: BTreeMap<AgentId, BTreeSet<WorkerId>>,
     pub(crate) pools: BTreeMap<PoolId, PoolIndex>,
     /// The fair-sharing indexes of the pools that set `share_by`, `make_way` or `limits`.
-    pub(crate) shares: BTreeMap<PoolId, ShareIndex>,
+    pub(crate) shares: BTreeMap<PoolId, FairShareIndex>,
     pub(crate) client_ends: BTreeSet<(LogTime, ClientId)>,
     /// The accounts that expire, ordered by expiry time.
     pub(crate) account_ends: BTreeSet<(LogTime, AccountId)>,
@@ -61,7 +61,7 @@ pub(crate) struct Index {
 pub(crate) struct PoolIndex {
     /// The number of workers in each state, in the order of [`StateKind::ALL`].
     pub(crate) counts: [u64; 7],
-    pub(crate) class_of: BTreeMap<Arc<Labels>, u32>,
+    pub(crate) get_or_create_label_class: BTreeMap<Arc<Labels>, u32>,
     pub(crate) classes: BTreeMap<u32, ClassIndex>,
     pub(crate) wait_queues: BTreeMap<QueueKey, WaitQueue>,
     pub(crate) waiting: u64,
@@ -85,8 +85,8 @@ pub(crate) struct PoolIndex {
     /// The number of quarantined workers that are not Retired.
     pub(crate) quarantined: u64,
     /// The workers that will not return to service on their own, by cause and start time.
-    pub(crate) absent: BTreeMap<Absence, BTreeSet<(LogTime, Arc<str>)>>,
-    pub(crate) warm: WarmIndex,
+    pub(crate) absent: BTreeMap<OutOfServiceReason, BTreeSet<(LogTime, Arc<str>)>>,
+    pub(crate) warm: FreeWorkersByCache,
     /// The time of the pool's next idle check as recorded in `Index::timers`, if it has one.
     idle_timer: Option<LogTime>,
 }
@@ -114,7 +114,7 @@ pub(crate) struct WaitQueue {
 
 /// The fields of a worker that determine its index entries, apart from its agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct IndexKeys {
+pub(crate) struct WorkerIndexKeys {
     kind: StateKind,
     class: u32,
     admission: bool,
@@ -123,21 +123,21 @@ pub(crate) struct IndexKeys {
     idle_checking: bool,
     frozen: Option<u64>,
     /// The additional index keys of a worker that has failures or is out of service, or `None` for most workers.
-    rare: Option<Box<RareKeys>>,
+    rare: Option<Box<FailureIndexKeys>>,
 }
 
 /// The index keys that a worker has only if it has failures or is out of service.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-struct RareKeys {
+struct FailureIndexKeys {
     /// The probes and steps that sent the worker to Maintenance. Empty for a Retired worker.
     strikes: Strikes<Culprit>,
     failed_probe: Option<Arc<str>>,
     delayed_retry: Option<MaintenanceReason>,
     quarantined: bool,
-    absence: Option<(Absence, LogTime)>,
+    absence: Option<(OutOfServiceReason, LogTime)>,
 }
 
-impl IndexKeys {
+impl WorkerIndexKeys {
     pub(crate) fn from_worker(worker: &Worker) -> Self {
         let cleaning = worker.cleaning();
         let (offer, idle) = match &worker.state {
@@ -158,7 +158,7 @@ impl IndexKeys {
             idle,
             idle_checking: cleaning.is_some_and(|cleaning| cleaning.cause == Cause::IdleCheck),
             frozen: cleaning.map(|cleaning| cleaning.generation),
-            rare: if is_in_service_without_failures(worker) { None } else { RareKeys::from_worker(worker) },
+            rare: if is_in_service_without_failures(worker) { None } else { FailureIndexKeys::from_worker(worker) },
         }
     }
 
@@ -170,7 +170,7 @@ impl IndexKeys {
         self.offer
     }
 
-    pub(crate) const fn frozen_generation(&self) -> Option<u64> {
+    pub(crate) const fn cleaning_settings_generation(&self) -> Option<u64> {
         self.frozen
     }
 }
@@ -185,7 +185,7 @@ fn is_in_service_without_failures(worker: &Worker) -> bool {
     in_use && worker.rare.is_none()
 }
 
-impl RareKeys {
+impl FailureIndexKeys {
     fn from_worker(worker: &Worker) -> Option<Box<Self>> {
         let retired = worker.state.kind() == StateKind::Retired;
         let keys = Self {
@@ -193,7 +193,7 @@ impl RareKeys {
             failed_probe: worker.failed_probe().cloned(),
             delayed_retry: worker.delayed_retry_cause(),
             quarantined: !retired && worker.failures().quarantined,
-            absence: Absence::from_worker(worker),
+            absence: OutOfServiceReason::from_worker(worker),
         };
         (keys != Self::default()).then(|| Box::new(keys))
     }
@@ -217,8 +217,13 @@ pub(crate) fn deadline(worker: &Worker) -> Option<LogTime> {
 impl Index {
     /// Updates the indexes after a worker's indexed fields have changed. `None` means that the worker does not exist
     /// before or after the change.
-    pub(crate) fn move_worker(&mut self, id: &WorkerId, before: Option<&IndexKeys>, after: Option<&IndexKeys>) {
-        let admission = |keys: Option<&IndexKeys>| keys.is_some_and(|keys| keys.admission);
+    pub(crate) fn reindex_worker(
+        &mut self,
+        id: &WorkerId,
+        before: Option<&WorkerIndexKeys>,
+        after: Option<&WorkerIndexKeys>,
+    ) {
+        let admission = |keys: Option<&WorkerIndexKeys>| keys.is_some_and(|keys| keys.admission);
         match (admission(before), admission(after)) {
             (false, true) => drop(self.admissions.insert(id.clone())),
             (true, false) => drop(self.admissions.remove(id)),
@@ -265,7 +270,7 @@ impl Index {
             let mut free: BTreeMap<u32, Vec<_>> = BTreeMap::new();
             let mut idle = Vec::new();
             while let Some((id, worker)) = all.next_if(|(id, _)| id.pool == pool_id) {
-                let keys = IndexKeys::from_worker(worker);
+                let keys = WorkerIndexKeys::from_worker(worker);
                 let class = pool.classes.get_mut(&keys.class);
                 let class = class.ok_or_else(|| format!("worker {id} has unknown class {}", keys.class))?;
                 class.members += 1;
@@ -359,7 +364,7 @@ impl Index {
 
 impl PoolIndex {
     /// Removes a worker with these keys from the pool's indexes.
-    fn remove(&mut self, id: &WorkerId, keys: &IndexKeys) {
+    fn remove(&mut self, id: &WorkerId, keys: &WorkerIndexKeys) {
         self.counts[keys.kind as usize] -= 1;
         let class = self.classes.get_mut(&keys.class).expect("every worker has a class");
         class.members -= 1;
@@ -379,17 +384,17 @@ impl PoolIndex {
             }
         }
         if let Some(keys) = &keys.rare {
-            self.remove_rare_keys(id, keys);
+            self.remove_failure_keys(id, keys);
         }
     }
 
-    fn remove_rare_keys(&mut self, id: &WorkerId, keys: &RareKeys) {
+    fn remove_failure_keys(&mut self, id: &WorkerId, keys: &FailureIndexKeys) {
         for strike in keys.strikes.iter() {
             let slots = self.strikes.get_mut(&strike.cause).expect("every strike is counted");
-            let workers = slots.get_mut(&time_slot(strike.at)).expect("in its slot");
+            let workers = slots.get_mut(&breaker_time_slot(strike.at)).expect("in its slot");
             *workers -= 1;
             if *workers == 0 {
-                slots.remove(&time_slot(strike.at));
+                slots.remove(&breaker_time_slot(strike.at));
             }
             if slots.is_empty() {
                 self.strikes.remove(&strike.cause);
@@ -420,7 +425,7 @@ impl PoolIndex {
     }
 
     /// Adds a worker with these keys to the pool's indexes.
-    fn add(&mut self, id: &WorkerId, keys: &IndexKeys) {
+    fn add(&mut self, id: &WorkerId, keys: &WorkerIndexKeys) {
         let class = self.classes.get_mut(&keys.class).expect("every worker has a class");
         class.members += 1;
         class.counts[keys.kind as usize] += 1;
@@ -434,20 +439,21 @@ impl PoolIndex {
     }
 
     /// Adds a worker with these keys to the pool's counters and failure indexes.
-    fn add_to_counters(&mut self, id: &WorkerId, keys: &IndexKeys) {
+    fn add_to_counters(&mut self, id: &WorkerId, keys: &WorkerIndexKeys) {
         self.counts[keys.kind as usize] += 1;
         self.idle_checking += u64::from(keys.idle_checking);
         if let Some(generation) = keys.frozen {
             *self.frozen.entry(generation).or_default() += 1;
         }
         if let Some(keys) = &keys.rare {
-            self.add_rare_keys(id, keys);
+            self.add_failure_keys(id, keys);
         }
     }
 
-    fn add_rare_keys(&mut self, id: &WorkerId, keys: &RareKeys) {
+    fn add_failure_keys(&mut self, id: &WorkerId, keys: &FailureIndexKeys) {
         for strike in keys.strikes.iter() {
-            *self.strikes.entry(strike.cause.clone()).or_default().entry(time_slot(strike.at)).or_default() += 1;
+            *self.strikes.entry(strike.cause.clone()).or_default().entry(breaker_time_slot(strike.at)).or_default() +=
+                1;
         }
         if let Some(probe) = &keys.failed_probe {
             self.failed_probes.entry(probe.clone()).or_default().insert(id.clone());
@@ -475,12 +481,14 @@ impl PoolIndex {
 
     /// Returns the number of workers that the probe or cleaning step `culprit` sent to Maintenance since the start of
     /// the counting interval that contains `from`.
-    pub(crate) fn strikes_since(&self, culprit: &Culprit, from: LogTime) -> u64 {
-        self.strikes.get(culprit).map_or(0, |slots| slots.range(time_slot(from)..).map(|(_, workers)| workers).sum())
+    pub(crate) fn failure_count_since(&self, culprit: &Culprit, from: LogTime) -> u64 {
+        self.strikes
+            .get(culprit)
+            .map_or(0, |slots| slots.range(breaker_time_slot(from)..).map(|(_, workers)| workers).sum())
     }
 
     pub(crate) fn add_class(&mut self, number: u32, labels: &Arc<Labels>) {
-        self.class_of.insert(labels.clone(), number);
+        self.get_or_create_label_class.insert(labels.clone(), number);
         let mut class = ClassIndex { labels: labels.clone(), ..ClassIndex::default() };
         for (key, queue) in &mut self.wait_queues {
             let ((name, selector), _) = key;
@@ -496,7 +504,7 @@ impl PoolIndex {
 
     pub(crate) fn remove_class(&mut self, number: u32) {
         let class = self.classes.remove(&number).expect("only classes that exist are removed");
-        self.class_of.remove(&class.labels);
+        self.get_or_create_label_class.remove(&class.labels);
         for queue in self.wait_queues.values_mut() {
             queue.classes.remove(&number);
         }
@@ -516,7 +524,7 @@ impl PoolIndex {
     pub(crate) fn first_in_turn(&self, key: &QueueKey) -> Option<Place> {
         let queue = self.wait_queues.get(key)?;
         let count = u64::from(key.1);
-        queue.waiters.first().copied().filter(|_| count == 1 || self.has_in_service(queue, count))
+        queue.waiters.first().copied().filter(|_| count == 1 || self.has_workers_in_service(queue, count))
     }
 
     /// Returns `true` if the queue's waiters want exactly one more worker than are free, leased or being cleaned.
@@ -524,12 +532,12 @@ impl PoolIndex {
         let queue = self.wait_queues.get(key);
         let count = u64::from(key.1);
         queue.is_some_and(|queue| {
-            count > 1 && !self.has_in_service(queue, count) && self.has_in_service(queue, count - 1)
+            count > 1 && !self.has_workers_in_service(queue, count) && self.has_workers_in_service(queue, count - 1)
         })
     }
 
     /// Returns `true` if at least `count` of the workers that match a queue are free, leased or being cleaned.
-    fn has_in_service(&self, queue: &WaitQueue, count: u64) -> bool {
+    fn has_workers_in_service(&self, queue: &WaitQueue, count: u64) -> bool {
         let mut found = 0;
         queue.classes.iter().filter_map(|number| self.classes.get(number)).any(|class| {
             found += count_in_service(&class.counts);

@@ -17,13 +17,13 @@ use crate::model::worker::Worker;
 use crate::scheduling::selector::labels_to_arc;
 use crate::store::changes::Changes;
 use crate::store::deadlines::DeadlineIndex;
-use crate::store::index::{Index, IndexKeys, deadline};
+use crate::store::index::{Index, WorkerIndexKeys, deadline};
 use crate::store::row::{RowError, Table as Tag, decode};
 use crate::store::state::{LoadError, State, each_table};
-use crate::store::table::{KeyParts, RowKey, Rows, row_hash};
+use crate::store::table::{RowKey, RowKeyReader, Rows, row_hash};
 
 /// A row's key and value.
-type Row<'a> = (&'a [u8], &'a [u8]);
+type EncodedRow<'a> = (&'a [u8], &'a [u8]);
 
 /// Builds a state incrementally from stored rows.
 #[derive(Debug, Default)]
@@ -41,7 +41,7 @@ impl StateLoader {
         let tag = *key.first().ok_or(LoadError::UnknownTable(None))?;
         let loaded_row = match self.state.cold.load(key, value, &self.state.workers) {
             Some(loaded_row) => loaded_row.map(|()| 0),
-            None => self.load_hot_row(tag, key, value).ok_or(LoadError::UnknownTable(Some(tag)))?,
+            None => self.load_in_memory_row(tag, key, value).ok_or(LoadError::UnknownTable(Some(tag)))?,
         };
         let digest_delta = loaded_row.map_err(|error| LoadError::Malformed { table: tag, error })?;
         self.state.sum = self.state.sum.wrapping_add(digest_delta);
@@ -67,10 +67,10 @@ impl StateLoader {
 
     /// Loads a row of an in-memory table and returns its contribution to the state digest. Returns `None` if the table
     /// is unknown.
-    fn load_hot_row(&mut self, tag: u8, key: &[u8], value: &[u8]) -> Option<Result<u128, RowError>> {
+    fn load_in_memory_row(&mut self, tag: u8, key: &[u8], value: &[u8]) -> Option<Result<u128, RowError>> {
         let state = &mut self.state;
         let row = (key, value);
-        let mut parts = KeyParts(&key[1..]);
+        let mut parts = RowKeyReader(&key[1..]);
         let is = |table: Tag| tag == table as u8;
         Some(if is(Tag::Applied) {
             decode(value).map(|revision| state.revision = revision).map(|()| 0)
@@ -127,14 +127,14 @@ impl StateLoader {
         })
     }
 
-    fn load_outcome(&mut self, id: Option<RequestId>, (key, value): Row<'_>) -> Result<u128, RowError> {
+    fn load_outcome(&mut self, id: Option<RequestId>, (key, value): EncodedRow<'_>) -> Result<u128, RowError> {
         let id = id.ok_or_else(|| RowError("key is malformed".into()))?;
         Ok(self.state.outcomes.load(id, decode(value)?, row_hash(key, value)))
     }
 
     /// Loads a worker, sharing the strings of its own name, its pool and its agent, whose rows are loaded earlier.
     /// Without sharing, a loaded state would use a quarter more memory.
-    fn load_worker(&mut self, id: Option<WorkerId>, (key, value): Row<'_>) -> Result<u128, RowError> {
+    fn load_worker(&mut self, id: Option<WorkerId>, (key, value): EncodedRow<'_>) -> Result<u128, RowError> {
         let mut worker: Worker = decode(value)?;
         if id.as_ref() != Some(&worker.id) {
             return Err(RowError("the key does not match the worker's ID".into()));
@@ -206,7 +206,8 @@ impl State {
         index.build_from_workers(self.workers.iter())?;
         for (id, caches) in self.warm.iter() {
             let worker = self.workers.get(id).ok_or_else(|| format!("caches belong to unknown worker {id}"))?;
-            if let Some((pool, offer)) = index.pools.get_mut(&id.pool).zip(IndexKeys::from_worker(worker).offer()) {
+            if let Some((pool, offer)) = index.pools.get_mut(&id.pool).zip(WorkerIndexKeys::from_worker(worker).offer())
+            {
                 pool.warm.extend(caches.iter().map(|cache| (*cache, offer, id.name.clone())));
             }
         }
@@ -218,10 +219,12 @@ impl State {
             if !index.pools.contains_key(&waiter.pool) {
                 return Err(format!("waiter {id} belongs to unknown pool {}", waiter.pool));
             }
-            index.add_waiter(waiter, self.requested_count(*id));
+            index.add_waiter(waiter, self.requested_worker_count(*id));
         }
         for (id, pool) in self.pools.iter().filter(|(_, pool)| pool.spec.placement.sharing.is_set()) {
-            index.shares.insert(id.clone(), self.build_share_index(id, &index.pools[id], &pool.spec.placement.sharing));
+            index
+                .shares
+                .insert(id.clone(), self.build_sharing_index(id, &index.pools[id], &pool.spec.placement.sharing));
         }
         for (id, row) in self.job_keys.iter() {
             if !index.pools.contains_key(&id.0) {
@@ -236,13 +239,13 @@ impl State {
     }
 
     /// Recomputes the sum of all row hashes from scratch.
-    pub(crate) fn recompute_sum(&self) -> u128 {
+    pub(crate) fn recompute_row_hash_sum(&self) -> u128 {
         let others = [self.outcomes.sum_row_hashes(), self.cold.sum_row_hashes(&self.workers)];
         each_table!(self, sum_row_hashes()).into_iter().chain(others).fold(0, u128::wrapping_add)
     }
 
     /// Returns the agent of a live session.
-    pub(crate) fn agent_of(&self, session: SessionId) -> Option<&AgentId> {
+    pub(crate) fn agent_of_session(&self, session: SessionId) -> Option<&AgentId> {
         self.index.sessions.get(&session)
     }
 }
@@ -250,13 +253,13 @@ impl State {
 fn load_table_row<K: RowKey, V: Serialize + DeserializeOwned>(
     table: &mut Rows<K, V>,
     id: Option<K>,
-    (key, value): Row<'_>,
+    (key, value): EncodedRow<'_>,
 ) -> Result<u128, RowError> {
     let id = id.ok_or_else(|| RowError("key is malformed".into()))?;
     Ok(table.load(id, decode(value)?, row_hash(key, value)))
 }
 
-fn request_id(parts: &mut KeyParts<'_>) -> Option<RequestId> {
+fn request_id(parts: &mut RowKeyReader<'_>) -> Option<RequestId> {
     if parts.number()? == 0 {
         let client = parts.text().map(ClientId)?;
         let seq = parts.number()?;

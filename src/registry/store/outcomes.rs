@@ -42,7 +42,7 @@ pub(crate) struct Outcomes {
 }
 
 /// Searches a client's list for `seq`, returning its position or where it would be inserted, like `binary_search`.
-fn position(numbers: &SequenceSlots, seq: u64) -> Result<usize, usize> {
+fn find_sequence_number(numbers: &SequenceSlots, seq: u64) -> Result<usize, usize> {
     let Some((newest, _)) = numbers.back() else { return Err(0) };
     let Some(behind) = newest.checked_sub(seq) else { return Err(numbers.len()) };
     let without_gaps = (numbers.len() as u64 - 1).checked_sub(behind).map(|position| position as usize);
@@ -66,44 +66,45 @@ impl Outcomes {
         self.rows.iter().map(|(_, slot)| (&slot.key, &slot.value))
     }
 
-    fn find(&self, client: Option<u32>, id: &RequestId) -> Option<u32> {
+    fn find(&self, client_slot: Option<u32>, id: &RequestId) -> Option<u32> {
         match id {
             RequestId::Numbered { seq, .. } => {
-                let numbers = self.numbers.get(client? as usize)?;
-                position(numbers, *seq).ok().map(|position| numbers[position].1)
+                let numbers = self.numbers.get(client_slot? as usize)?;
+                find_sequence_number(numbers, *seq).ok().map(|position| numbers[position].1)
             }
             RequestId::Named(name) => self.named.get(name).copied(),
         }
     }
 
-    pub(crate) fn get(&self, client: Option<u32>, id: &RequestId) -> Option<&OutcomeRow> {
-        self.rows.get(self.find(client, id)?).map(|slot| &slot.value)
+    pub(crate) fn get(&self, client_slot: Option<u32>, id: &RequestId) -> Option<&OutcomeRow> {
+        self.rows.get(self.find(client_slot, id)?).map(|slot| &slot.value)
     }
 
     /// Returns the sequence numbers of a client's recorded requests in ascending order.
-    pub(crate) fn sequence_numbers_of(&self, client: Option<u32>) -> impl Iterator<Item = u64> {
-        let numbers = client.and_then(|client| self.numbers.get(client as usize));
+    pub(crate) fn sequence_numbers_of(&self, client_slot: Option<u32>) -> impl Iterator<Item = u64> {
+        let numbers = client_slot.and_then(|client_slot| self.numbers.get(client_slot as usize));
         numbers.into_iter().flatten().map(|(seq, _)| *seq)
     }
 
     /// Stores the response to a request that has none stored yet.
-    pub(crate) fn add(&mut self, client: Option<u32>, id: RequestId, row: OutcomeRow, now: LogTime) {
+    pub(crate) fn add(&mut self, client_slot: Option<u32>, id: RequestId, row: OutcomeRow, now: LogTime) {
         let end = row.lives_until;
         let at = self.rows.add(id.clone(), row);
         self.ends.set(at, || id.clone(), end, now);
-        self.index_outcome(client, &id, at);
+        self.index_outcome(client_slot, &id, at);
     }
 
     /// Indexes the stored response in slot `at` under its request ID.
-    fn index_outcome(&mut self, client: Option<u32>, id: &RequestId, at: u32) {
+    fn index_outcome(&mut self, client_slot: Option<u32>, id: &RequestId, at: u32) {
         match id {
             RequestId::Numbered { seq, .. } => {
-                let client = client.expect("a client with outcomes has a row") as usize;
-                if self.numbers.len() <= client {
-                    self.numbers.resize_with(client + 1, VecDeque::new);
+                let client_slot = client_slot.expect("a client with outcomes has a row") as usize;
+                if self.numbers.len() <= client_slot {
+                    self.numbers.resize_with(client_slot + 1, VecDeque::new);
                 }
-                let numbers = &mut self.numbers[client];
-                let position = position(numbers, *seq).expect_err("the request has no recorded outcome yet");
+                let numbers = &mut self.numbers[client_slot];
+                let position =
+                    find_sequence_number(numbers, *seq).expect_err("the request has no recorded outcome yet");
                 numbers.insert(position, (*seq, at));
             }
             RequestId::Named(name) => drop(self.named.insert(name.clone(), at)),
@@ -114,12 +115,12 @@ impl Outcomes {
     /// record.
     pub(crate) fn change(
         &mut self,
-        client: Option<u32>,
+        client_slot: Option<u32>,
         id: &RequestId,
         now: LogTime,
         change: impl FnOnce(&mut OutcomeRow),
     ) -> Option<(LogTime, LogTime)> {
-        let at = self.find(client, id)?;
+        let at = self.find(client_slot, id)?;
         let row = self.rows.edit(at)?;
         let before = row.lives_until;
         change(row);
@@ -129,11 +130,11 @@ impl Outcomes {
     }
 
     /// Removes a request's stored response. Returns `false` if it had none.
-    pub(crate) fn remove(&mut self, client: Option<u32>, id: &RequestId) -> bool {
-        let numbers = client.and_then(|client| self.numbers.get_mut(client as usize));
+    pub(crate) fn remove(&mut self, client_slot: Option<u32>, id: &RequestId) -> bool {
+        let numbers = client_slot.and_then(|client_slot| self.numbers.get_mut(client_slot as usize));
         let at = match id {
             RequestId::Numbered { seq, .. } => numbers.and_then(|numbers| {
-                let position = position(numbers, *seq).ok()?;
+                let position = find_sequence_number(numbers, *seq).ok()?;
                 numbers.remove(position).map(|(_, at)| at)
             }),
             RequestId::Named(name) => self.named.remove(name),
@@ -142,9 +143,9 @@ impl Outcomes {
     }
 
     /// Removes the stored responses of a client's requests below `seq`, and returns their number.
-    pub(crate) fn remove_below(&mut self, client: u32, seq: u64) -> u64 {
+    pub(crate) fn remove_below_sequence(&mut self, client_slot: u32, seq: u64) -> u64 {
         let mut removed = 0;
-        while let Some(numbers) = self.numbers.get_mut(client as usize)
+        while let Some(numbers) = self.numbers.get_mut(client_slot as usize)
             && let Some((_, at)) = numbers.pop_front_if(|(first, _)| *first < seq)
         {
             self.remove_slot(at);
@@ -161,16 +162,16 @@ impl Outcomes {
     }
 
     /// Frees the list of a removed client's sequence numbers, so that its slot can be reused.
-    pub(crate) fn forget_client(&mut self, client: u32) {
-        if let Some(numbers) = self.numbers.get_mut(client as usize) {
+    pub(crate) fn forget_client(&mut self, client_slot: u32) {
+        if let Some(numbers) = self.numbers.get_mut(client_slot as usize) {
             assert!(numbers.is_empty(), "a client is forgotten after its requests");
             *numbers = SequenceSlots::new();
         }
     }
 
-    /// Adds the expiry times whose insertion was deferred to the sorted index. See [`DeadlineIndex::index_deferred`].
-    pub(crate) fn index_deferred(&mut self, now: LogTime) {
-        self.ends.index_deferred(now, |at| self.rows.get(at).map(|slot| slot.key.clone()));
+    /// Adds the expiry times whose insertion was deferred to the sorted index. See [`DeadlineIndex::index_deferred_deadlines`].
+    pub(crate) fn index_deferred_deadlines(&mut self, now: LogTime) {
+        self.ends.index_deferred_deadlines(now, |at| self.rows.get(at).map(|slot| slot.key.clone()));
     }
 
     /// Returns the indexed expiry times in order. See [`DeadlineIndex::sorted_deadlines`].
@@ -184,17 +185,17 @@ impl Outcomes {
         self.rows.load(None, id, row, hash).1
     }
 
-    /// Indexes the loaded stored responses. `client` returns the slot of a request's client.
-    pub(crate) fn finish_loading(&mut self, client: impl Fn(&RequestId) -> Option<u32>) -> Result<(), String> {
+    /// Indexes the loaded stored responses. `client_slot` returns the slot of a request's client.
+    pub(crate) fn finish_loading(&mut self, client_slot: impl Fn(&RequestId) -> Option<u32>) -> Result<(), String> {
         let mut all: Vec<_> = self.rows.iter().map(|(at, slot)| (slot.key.clone(), at)).collect();
         // Sort first, so that each outcome is appended to the end of its client's list.
         all.sort_unstable();
         for (id, at) in all {
-            let client = client(&id);
-            if matches!(id, RequestId::Numbered { .. }) && client.is_none() {
+            let client_slot = client_slot(&id);
+            if matches!(id, RequestId::Numbered { .. }) && client_slot.is_none() {
                 return Err(format!("the outcome of {id} has no client"));
             }
-            self.index_outcome(client, &id, at);
+            self.index_outcome(client_slot, &id, at);
         }
         self.ends = DeadlineIndex::from_deadlines(
             self.rows.iter().map(|(at, slot)| (at, slot.key.clone(), slot.value.lives_until)),
@@ -204,10 +205,10 @@ impl Outcomes {
 
     /// Checks that every stored response can be looked up and has its expiry indexed. Takes time linear in the number
     /// of stored responses.
-    pub(crate) fn check(&self, client: impl Fn(&RequestId) -> Option<u32>, now: LogTime) -> Result<(), String> {
+    pub(crate) fn check(&self, client_slot: impl Fn(&RequestId) -> Option<u32>, now: LogTime) -> Result<(), String> {
         for (at, slot) in self.rows.iter() {
             let id = &slot.key;
-            if self.find(client(id), id) != Some(at) || self.ends.get(at) != slot.value.lives_until {
+            if self.find(client_slot(id), id) != Some(at) || self.ends.get(at) != slot.value.lives_until {
                 return Err(format!("the outcome of {id} cannot be looked up or has the wrong expiry time"));
             }
         }
@@ -224,8 +225,8 @@ impl Outcomes {
     }
 
     /// Writes the changed rows. See [`Slots::write`].
-    pub(crate) fn write(&mut self, to: &mut Changes) -> u128 {
-        self.rows.write(to)
+    pub(crate) fn write(&mut self, changes: &mut Changes) -> u128 {
+        self.rows.write(changes)
     }
 
     /// Returns an upper bound on the unwritten changes. See [`Slots::changes_count`].

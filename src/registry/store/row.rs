@@ -342,12 +342,12 @@ pub fn decode_account(value: &[u8]) -> Result<Account, RowError> {
 
 /// Extracts the account name from a row key, or returns `None` if it is not an account's key.
 pub fn account_name(key: &[u8]) -> Option<AccountId> {
-    crate::store::table::KeyParts(key.strip_prefix(&[Table::Account as u8])?).text().map(AccountId)
+    crate::store::table::RowKeyReader(key.strip_prefix(&[Table::Account as u8])?).text().map(AccountId)
 }
 
 /// Extracts the pool and job key from a row key, or returns `None` if it belongs to another table.
 pub fn job_key_name(key: &[u8]) -> Option<JobKeyId> {
-    let mut parts = crate::store::table::KeyParts(key.strip_prefix(&[Table::JobKey as u8])?);
+    let mut parts = crate::store::table::RowKeyReader(key.strip_prefix(&[Table::JobKey as u8])?);
     Some((PoolId(parts.text()?), parts.text()?))
 }
 
@@ -403,16 +403,16 @@ pub(crate) fn decode<T: DeserializeOwned>(value: &[u8]) -> Result<T, RowError> {
 }
 
 /// Builds a row key for `table`, with `write` appending its parts.
-fn key(table: Table, write: impl for<'a> FnOnce(Key<'a>) -> Key<'a>) -> Vec<u8> {
+fn key(table: Table, write: impl for<'a> FnOnce(RowKeyWriter<'a>) -> RowKeyWriter<'a>) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(48);
-    write(Key::new(table, &mut bytes));
+    write(RowKeyWriter::new(table, &mut bytes));
     bytes
 }
 
 /// A builder that appends a row key to a buffer.
-pub(crate) struct Key<'a>(&'a mut Vec<u8>);
+pub(crate) struct RowKeyWriter<'a>(&'a mut Vec<u8>);
 
-impl<'a> Key<'a> {
+impl<'a> RowKeyWriter<'a> {
     pub(crate) fn new(table: Table, to: &'a mut Vec<u8>) -> Self {
         to.push(table as u8);
         Self(to)

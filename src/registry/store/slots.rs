@@ -13,8 +13,8 @@
 
 use serde::Serialize;
 
-use crate::store::changes::{Changes, hash_of};
-use crate::store::chunks::Chunks;
+use crate::store::changes::{Changes, hash_row};
+use crate::store::chunks::ChunkedVec;
 use crate::store::row::Table as Tag;
 use crate::store::table::{RowHash, RowKey};
 
@@ -37,7 +37,7 @@ pub(crate) struct Slot<K, V> {
 #[derive(Debug, Clone)]
 pub(crate) struct Slots<K, V> {
     tag: Tag,
-    slots: Chunks<Option<Slot<K, V>>>,
+    slots: ChunkedVec<Option<Slot<K, V>>>,
     /// The empty slots.
     free: Vec<u32>,
     /// The slots whose rows have changed since they were last hashed. Some may have been emptied since.
@@ -54,7 +54,7 @@ impl<K: RowKey, V: Serialize> Slots<K, V> {
     pub(crate) const fn new(tag: Tag) -> Self {
         Self {
             tag,
-            slots: Chunks::new(),
+            slots: ChunkedVec::new(),
             free: Vec::new(),
             changed: Vec::new(),
             unwritten: Vec::new(),
@@ -93,26 +93,26 @@ impl<K: RowKey, V: Serialize> Slots<K, V> {
 
     /// Adds a row and returns its slot.
     pub(crate) fn add(&mut self, key: K, value: V) -> u32 {
-        let at = self.allocate(Slot { key, value, hash: [0; 16], changed: true, unwritten: true, stored: false });
+        let at = self.allocate_slot(Slot { key, value, hash: [0; 16], changed: true, unwritten: true, stored: false });
         self.changed.push(at);
         self.unwritten.push(at);
         at
     }
 
-    /// Loads a stored row with its known hash, which avoids encoding it again. It replaces the row in slot `over`, if
+    /// Loads a stored row with its known hash, which avoids encoding it again. It replaces the row in slot `replaced_slot`, if
     /// given. Returns the slot and the change in the state digest.
-    pub(crate) fn load(&mut self, over: Option<u32>, key: K, value: V, hash: RowHash) -> (u32, u128) {
+    pub(crate) fn load(&mut self, replaced_slot: Option<u32>, key: K, value: V, hash: RowHash) -> (u32, u128) {
         let slot = Slot { key, value, hash: hash.to_le_bytes(), changed: false, unwritten: false, stored: true };
-        match over {
+        match replaced_slot {
             Some(at) => {
                 let before = self.slots[at as usize].replace(slot).map_or(0, |old| u128::from_le_bytes(old.hash));
                 (at, hash.wrapping_sub(before))
             }
-            None => (self.allocate(slot), hash),
+            None => (self.allocate_slot(slot), hash),
         }
     }
 
-    fn allocate(&mut self, slot: Slot<K, V>) -> u32 {
+    fn allocate_slot(&mut self, slot: Slot<K, V>) -> u32 {
         if let Some(at) = self.free.pop() {
             self.slots[at as usize] = Some(slot);
             return at;
@@ -138,7 +138,7 @@ impl<K: RowKey, V: Serialize> Slots<K, V> {
         let mut digest_delta = std::mem::take(&mut self.digest_delta);
         for at in self.changed.drain(..) {
             let Some(slot) = self.slots[at as usize].as_mut().filter(|slot| slot.changed) else { continue };
-            let hash = hash_of(buffer, tag, |to| slot.key.write(to), &slot.value);
+            let hash = hash_row(buffer, tag, |changes| slot.key.write(changes), &slot.value);
             digest_delta = digest_delta.wrapping_sub(u128::from_le_bytes(slot.hash)).wrapping_add(hash);
             (slot.hash, slot.changed) = (hash.to_le_bytes(), false);
         }
@@ -147,18 +147,18 @@ impl<K: RowKey, V: Serialize> Slots<K, V> {
 
     /// Writes the rows that changed since the last call. It also hashes them, which is cheap once they are encoded, and
     /// returns the change in the state digest.
-    pub(crate) fn write(&mut self, to: &mut Changes) -> u128 {
+    pub(crate) fn write(&mut self, changes: &mut Changes) -> u128 {
         let tag = self.tag;
         let mut digest_delta = std::mem::take(&mut self.digest_delta);
         // Write deletions first, since a row with the same key may have been added afterward.
         for key in self.removed.drain(..) {
-            to.remove(tag, |to| key.write(to));
+            changes.remove(tag, |changes| key.write(changes));
         }
         for at in self.unwritten.drain(..) {
             let Some(slot) = self.slots[at as usize].as_mut().filter(|slot| slot.unwritten) else { continue };
-            to.write_row(tag, |to| slot.key.write(to), &slot.value);
+            changes.write_row(tag, |changes| slot.key.write(changes), &slot.value);
             if slot.changed {
-                let hash = to.last_hash();
+                let hash = changes.last_hash();
                 digest_delta = digest_delta.wrapping_sub(u128::from_le_bytes(slot.hash)).wrapping_add(hash);
                 slot.hash = hash.to_le_bytes();
             }
@@ -194,6 +194,6 @@ impl<K: RowKey, V: Serialize> Slots<K, V> {
 
     /// Computes the current hash of a row. `buffer` is scratch space for the encoding.
     fn hash(&self, slot: &Slot<K, V>, buffer: &mut Vec<u8>) -> RowHash {
-        hash_of(buffer, self.tag, |to| slot.key.write(to), &slot.value)
+        hash_row(buffer, self.tag, |changes| slot.key.write(changes), &slot.value)
     }
 }

@@ -31,13 +31,13 @@ use crate::model::worker::Worker;
 use crate::scheduling::affinity::CacheId;
 use crate::scheduling::selector::{Labels, Selector};
 use crate::scheduling::sharing::usage::Usage;
-use crate::scheduling::sharing::{CountedLease, Team};
+use crate::scheduling::sharing::{LeaseSharingFields, Team};
 use crate::scheduling::waiter::Waiter;
 use crate::store::changes::Changes;
 use crate::store::deadlines::DeadlineIndex;
 use crate::store::digest::Digest;
-use crate::store::history::ColdRows;
-use crate::store::index::{Index, IndexKeys, deadline};
+use crate::store::history::HistoryRows;
+use crate::store::index::{Index, WorkerIndexKeys, deadline};
 use crate::store::outcomes::Outcomes;
 use crate::store::row::{RowError, Table as Tag};
 use crate::store::table::Table;
@@ -97,7 +97,7 @@ pub struct State {
     /// The pools with fair sharing in which the current command may have made a queued request eligible. Empty between
     /// commands.
     pub(crate) pools_to_serve: BTreeSet<PoolId>,
-    pub(crate) cold: ColdRows,
+    pub(crate) cold: HistoryRows,
     pub(crate) index: Index,
     /// A cache of the classes that match each selector, by pool. It never affects results.
     pub(crate) selector_cache: BTreeMap<PoolId, BTreeMap<Selector, Arc<[u32]>>>,
@@ -164,7 +164,7 @@ impl Default for State {
             pool_checks: Table::new(Tag::PoolChecks),
             job_results: Table::new(Tag::JobResults),
             pools_to_serve: BTreeSet::new(),
-            cold: ColdRows::default(),
+            cold: HistoryRows::default(),
             index: Index::default(),
             selector_cache: BTreeMap::new(),
             revision: Revision(0),
@@ -228,13 +228,13 @@ impl State {
         self.group.get(&()).expect("the group's row always exists")
     }
 
-    pub(crate) fn edit_group(&mut self) -> &mut Group {
+    pub(crate) fn edit_cluster_state(&mut self) -> &mut Group {
         self.group.edit(&()).expect("the group's row always exists")
     }
 
     /// Issues the next fencing token from the cluster's counter.
-    pub(crate) fn issue_token(&mut self) -> Token {
-        let group = self.edit_group();
+    pub(crate) fn issue_fencing_token(&mut self) -> Token {
+        let group = self.edit_cluster_state();
         let token = Token(group.next_token);
         group.next_token += 1;
         token
@@ -250,27 +250,27 @@ impl State {
     }
 
     /// Adds the deadlines whose insertion was deferred to the sorted indexes, after log time has advanced.
-    pub(crate) fn index_deferred(&mut self) {
+    pub(crate) fn index_deferred_deadlines(&mut self) {
         let now = self.log_time();
-        self.outcomes.index_deferred(now);
-        self.deadlines.index_deferred(now, |slot| self.workers.key_in_slot(slot).cloned());
+        self.outcomes.index_deferred_deadlines(now);
+        self.deadlines.index_deferred_deadlines(now, |slot| self.workers.key_in_slot(slot).cloned());
     }
 
     /// Applies `change` to a worker and updates the indexes. To change its agent, use [`State::transfer_worker`].
     pub(crate) fn change_worker<T>(&mut self, id: &WorkerId, change: impl FnOnce(&mut Worker) -> T) -> T {
         let now = self.log_time();
         let (slot, worker) = self.workers.edit_slot(id).expect("only workers that exist are changed");
-        let before = IndexKeys::from_worker(worker);
+        let before = WorkerIndexKeys::from_worker(worker);
         // Most clusters have no shared pool.
-        let counted = (!self.index.shares.is_empty()).then(|| CountedLease::from_worker(worker));
+        let counted = (!self.index.shares.is_empty()).then(|| LeaseSharingFields::from_worker(worker));
         let result = change(worker);
-        let after = IndexKeys::from_worker(worker);
+        let after = WorkerIndexKeys::from_worker(worker);
         self.deadlines.set(slot, || id.clone(), deadline(worker).unwrap_or(LogTime::MAX), now);
         if let Some(counted) = counted {
-            self.update_share_for_worker(id, counted);
+            self.update_sharing_index_for_worker(id, counted);
         }
         if before != after {
-            self.move_worker(id, Some(before), Some(after));
+            self.reindex_worker(id, Some(before), Some(after));
         }
         result
     }
@@ -282,14 +282,14 @@ impl State {
 
     pub(crate) fn add_worker(&mut self, worker: Worker) {
         let id = worker.id.clone();
-        let after = IndexKeys::from_worker(&worker);
+        let after = WorkerIndexKeys::from_worker(&worker);
         self.index.add_worker_to_agent(&worker.agent, &id);
         let end = deadline(&worker).unwrap_or(LogTime::MAX);
         self.workers.put(id.clone(), worker);
         let slot = self.workers.find(&id).expect("it was put a moment ago");
         self.deadlines.set(slot, || id.clone(), end, self.log_time());
-        self.move_worker(&id, None, Some(after));
-        self.update_share_for_worker(&id, None);
+        self.reindex_worker(&id, None, Some(after));
+        self.update_sharing_index_for_worker(&id, None);
     }
 
     /// Transfers a worker to another agent.
@@ -314,7 +314,7 @@ impl State {
         let worker = self.workers.remove(id).expect("it was there a moment ago");
         self.cold.put_evidence(&mut self.pending, id, None);
         self.index.remove_worker_from_agent(&worker.agent, id);
-        self.move_worker(id, Some(IndexKeys::from_worker(&worker)), None);
+        self.reindex_worker(id, Some(WorkerIndexKeys::from_worker(&worker)), None);
         self.warm.remove(id);
         self.visits.remove(id);
         self.remove_agent_if_unused(&worker.agent);
@@ -362,12 +362,12 @@ impl State {
         }
     }
 
-    fn move_worker(&mut self, id: &WorkerId, before: Option<IndexKeys>, after: Option<IndexKeys>) {
-        self.index.move_worker(id, before.as_ref(), after.as_ref());
-        self.update_warm_index(
+    fn reindex_worker(&mut self, id: &WorkerId, before: Option<WorkerIndexKeys>, after: Option<WorkerIndexKeys>) {
+        self.index.reindex_worker(id, before.as_ref(), after.as_ref());
+        self.update_cache_affinity_index(
             id,
-            before.as_ref().and_then(IndexKeys::offer),
-            after.as_ref().and_then(IndexKeys::offer),
+            before.as_ref().and_then(WorkerIndexKeys::offer),
+            after.as_ref().and_then(WorkerIndexKeys::offer),
         );
         let Some(before) = before else { return };
         if after.as_ref().is_none_or(|after| after.class() != before.class()) {
@@ -376,8 +376,8 @@ impl State {
                 self.remove_class(&id.pool, before.class());
             }
         }
-        if let Some(generation) = before.frozen_generation()
-            && after.is_none_or(|after| after.frozen_generation() != Some(generation))
+        if let Some(generation) = before.cleaning_settings_generation()
+            && after.is_none_or(|after| after.cleaning_settings_generation() != Some(generation))
         {
             let pool = self.index.pools.get(&id.pool).expect("every worker has a pool");
             if !pool.frozen.contains_key(&generation) {
@@ -388,9 +388,9 @@ impl State {
 
     /// Returns the number of the label class (the group of workers with identical labels) for these labels, creating
     /// the class if needed.
-    pub(crate) fn class_of(&mut self, pool: &PoolId, labels: &Labels) -> u32 {
+    pub(crate) fn get_or_create_label_class(&mut self, pool: &PoolId, labels: &Labels) -> u32 {
         let index = self.index.pools.get_mut(pool).expect("the caller has found the pool");
-        if let Some(class) = index.class_of.get(labels) {
+        if let Some(class) = index.get_or_create_label_class.get(labels) {
             return *class;
         }
         let row = self.pools.edit(pool).expect("the caller has found the pool");
@@ -435,13 +435,13 @@ impl State {
         let id = waiter.id;
         let pool = waiter.pool.clone();
         self.waiters.put(id, waiter);
-        self.update_share_for_waiter(&pool, id, true);
+        self.update_sharing_index_for_waiter(&pool, id, true);
     }
 
     pub(crate) fn remove_waiter(&mut self, id: WaiterId) -> Waiter {
         if !self.index.shares.is_empty() {
             let pool = self.waiters.get(&id).expect("only waiters that exist are removed").pool.clone();
-            self.update_share_for_waiter(&pool, id, false);
+            self.update_sharing_index_for_waiter(&pool, id, false);
         }
         let waiter = self.waiters.remove(&id).expect("only waiters that exist are removed");
         let count = self.counts.remove(&id).unwrap_or(1);
@@ -450,7 +450,7 @@ impl State {
     }
 
     /// Returns the table slot of the client that sent a request with a sequence number, if the client is known.
-    pub(crate) fn client_of(&self, id: &RequestId) -> Option<u32> {
+    pub(crate) fn client_slot_of(&self, id: &RequestId) -> Option<u32> {
         if let RequestId::Numbered { client, .. } = id { self.clients.find(client) } else { None }
     }
 
@@ -469,12 +469,12 @@ impl State {
             // Share one allocation of the client ID among all its requests.
             *client = self.clients.stored_key(client).expect("it was changed a moment ago").clone();
         }
-        self.outcomes.add(self.client_of(&id), id, row, self.log_time());
+        self.outcomes.add(self.client_slot_of(&id), id, row, self.log_time());
     }
 
     /// Applies `change` to a request's stored response, if it has one.
     pub(crate) fn change_outcome(&mut self, id: &RequestId, change: impl FnOnce(&mut OutcomeRow)) {
-        let client = self.client_of(id);
+        let client = self.client_slot_of(id);
         let now = self.log_time();
         let Some((before, after)) = self.outcomes.change(client, id, now, change) else { return };
         if let RequestId::Numbered { client, .. } = id
@@ -485,7 +485,7 @@ impl State {
     }
 
     pub(crate) fn remove_outcome(&mut self, id: &RequestId) {
-        if self.outcomes.remove(self.client_of(id), id)
+        if self.outcomes.remove(self.client_slot_of(id), id)
             && let RequestId::Numbered { client, .. } = id
         {
             self.change_client(client, |row| row.rows -= 1);
@@ -494,7 +494,7 @@ impl State {
 
     /// Deletes the stored responses of a client's requests below `seq`.
     pub(crate) fn remove_outcomes_below(&mut self, id: &ClientId, seq: u64) {
-        let removed = self.clients.find(id).map_or(0, |client| self.outcomes.remove_below(client, seq));
+        let removed = self.clients.find(id).map_or(0, |client| self.outcomes.remove_below_sequence(client, seq));
         if removed > 0 {
             self.change_client(id, |row| row.rows -= removed);
         }
@@ -527,11 +527,11 @@ impl State {
         self.statistics.put(pool.id.clone(), Statistics::default());
         let id = pool.id.clone();
         self.pools.put(id.clone(), pool);
-        self.rebuild_share_index(&id);
+        self.rebuild_sharing_index(&id);
     }
 
     /// Marks a pool as deleted, after which it is emptied in batches.
-    pub(crate) fn close_pool(&mut self, id: &PoolId, actor: Arc<str>) {
+    pub(crate) fn mark_pool_deleted(&mut self, id: &PoolId, actor: Arc<str>) {
         self.set_grants_pending(id, false);
         self.pools.edit(id).expect("the caller has found the pool").closed = Some(actor);
         self.index.closed.insert(id.clone());

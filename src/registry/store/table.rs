@@ -24,7 +24,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 use crate::id::{AccountId, AgentId, ClientId, PoolId, RequestId, Revision, WaiterId, WorkerId};
 use crate::model::failure_policy::JobKeyId;
 use crate::store::changes::Changes;
-use crate::store::row::{Key, Table as Tag};
+use crate::store::row::{RowKeyWriter, Table as Tag};
 use crate::store::slots::{Slot, Slots};
 
 /// The hash of a row for the state digest. Zero means that there is no row.
@@ -33,7 +33,7 @@ pub(crate) type RowHash = u128;
 /// A table key that can be encoded for durable storage.
 pub(crate) trait RowKey: Ord + Hash + Clone {
     /// Appends this key's parts to a storage key that already has the table's tag.
-    fn write<'a>(&self, key: Key<'a>) -> Key<'a>;
+    fn write<'a>(&self, key: RowKeyWriter<'a>) -> RowKeyWriter<'a>;
 }
 
 /// A hash table entry that points to a row's slot. It caches the key's hash, so that growing the table reads no keys.
@@ -144,12 +144,12 @@ impl<K: RowKey, V: Serialize> Rows<K, V> {
     pub(crate) fn find(&self, key: &K) -> Option<u32> {
         // Try the last changed row first. A command looks up the same row repeatedly, and many tables have only one
         // row.
-        if self.last_changed(key).is_some() { Some(self.last) } else { self.search(key) }
+        if self.last_changed_row(key).is_some() { Some(self.last) } else { self.search(key) }
     }
 
     /// Returns the most recently changed row if it has this key.
     #[inline]
-    fn last_changed(&self, key: &K) -> Option<&Slot<K, V>> {
+    fn last_changed_row(&self, key: &K) -> Option<&Slot<K, V>> {
         self.slots.get(self.last).filter(|slot| slot.key == *key)
     }
 
@@ -161,7 +161,7 @@ impl<K: RowKey, V: Serialize> Rows<K, V> {
 
     #[inline]
     pub(crate) fn get(&self, key: &K) -> Option<&V> {
-        let slot = self.last_changed(key).or_else(|| self.slots.get(self.search(key)?));
+        let slot = self.last_changed_row(key).or_else(|| self.slots.get(self.search(key)?));
         slot.map(|slot| &slot.value)
     }
 
@@ -236,8 +236,8 @@ impl<K: RowKey, V: Serialize> Rows<K, V> {
     }
 
     /// Writes the changed rows. See [`Slots::write`].
-    pub(crate) fn write(&mut self, to: &mut Changes) -> u128 {
-        self.slots.write(to)
+    pub(crate) fn write(&mut self, changes: &mut Changes) -> u128 {
+        self.slots.write(changes)
     }
 
     /// Returns an upper bound on the unwritten changes. See [`Slots::changes_count`].
@@ -266,73 +266,73 @@ pub(crate) fn row_hash(key: &[u8], value: &[u8]) -> RowHash {
 }
 
 impl RowKey for () {
-    fn write<'a>(&self, key: Key<'a>) -> Key<'a> {
+    fn write<'a>(&self, key: RowKeyWriter<'a>) -> RowKeyWriter<'a> {
         key
     }
 }
 
 impl RowKey for PoolId {
-    fn write<'a>(&self, key: Key<'a>) -> Key<'a> {
+    fn write<'a>(&self, key: RowKeyWriter<'a>) -> RowKeyWriter<'a> {
         key.text(self.as_str())
     }
 }
 
 impl RowKey for (PoolId, u64) {
-    fn write<'a>(&self, key: Key<'a>) -> Key<'a> {
+    fn write<'a>(&self, key: RowKeyWriter<'a>) -> RowKeyWriter<'a> {
         key.text(self.0.as_str()).number(self.1)
     }
 }
 
 impl RowKey for (PoolId, u32) {
-    fn write<'a>(&self, key: Key<'a>) -> Key<'a> {
+    fn write<'a>(&self, key: RowKeyWriter<'a>) -> RowKeyWriter<'a> {
         key.text(self.0.as_str()).ordinal(self.1)
     }
 }
 
 impl RowKey for JobKeyId {
-    fn write<'a>(&self, key: Key<'a>) -> Key<'a> {
+    fn write<'a>(&self, key: RowKeyWriter<'a>) -> RowKeyWriter<'a> {
         key.text(self.0.as_str()).text(&self.1)
     }
 }
 
 impl RowKey for AccountId {
-    fn write<'a>(&self, key: Key<'a>) -> Key<'a> {
+    fn write<'a>(&self, key: RowKeyWriter<'a>) -> RowKeyWriter<'a> {
         key.text(self.as_str())
     }
 }
 
 impl RowKey for AgentId {
-    fn write<'a>(&self, key: Key<'a>) -> Key<'a> {
+    fn write<'a>(&self, key: RowKeyWriter<'a>) -> RowKeyWriter<'a> {
         key.text(self.as_str())
     }
 }
 
 impl RowKey for WorkerId {
-    fn write<'a>(&self, key: Key<'a>) -> Key<'a> {
+    fn write<'a>(&self, key: RowKeyWriter<'a>) -> RowKeyWriter<'a> {
         key.worker(self)
     }
 }
 
 impl RowKey for WaiterId {
-    fn write<'a>(&self, key: Key<'a>) -> Key<'a> {
+    fn write<'a>(&self, key: RowKeyWriter<'a>) -> RowKeyWriter<'a> {
         key.number(self.0)
     }
 }
 
 impl RowKey for Revision {
-    fn write<'a>(&self, key: Key<'a>) -> Key<'a> {
+    fn write<'a>(&self, key: RowKeyWriter<'a>) -> RowKeyWriter<'a> {
         key.number(self.0)
     }
 }
 
 impl RowKey for ClientId {
-    fn write<'a>(&self, key: Key<'a>) -> Key<'a> {
+    fn write<'a>(&self, key: RowKeyWriter<'a>) -> RowKeyWriter<'a> {
         key.text(self.as_str())
     }
 }
 
 impl RowKey for RequestId {
-    fn write<'a>(&self, key: Key<'a>) -> Key<'a> {
+    fn write<'a>(&self, key: RowKeyWriter<'a>) -> RowKeyWriter<'a> {
         match self {
             Self::Numbered { client, seq } => key.number(0).text(client.as_str()).number(*seq),
             Self::Named(name) => key.number(1).text(name),
@@ -340,10 +340,10 @@ impl RowKey for RequestId {
     }
 }
 
-/// Decodes the parts of a row key in the order in which [`Key`] wrote them.
-pub(crate) struct KeyParts<'a>(pub(crate) &'a [u8]);
+/// Decodes the parts of a row key in the order in which [`RowKeyWriter`] wrote them.
+pub(crate) struct RowKeyReader<'a>(pub(crate) &'a [u8]);
 
-impl KeyParts<'_> {
+impl RowKeyReader<'_> {
     pub(crate) fn text(&mut self) -> Option<Arc<str>> {
         let end = self.0.iter().position(|byte| *byte == 0)?;
         let text = std::str::from_utf8(&self.0[..end]).ok()?.into();

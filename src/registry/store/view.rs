@@ -121,7 +121,7 @@ impl State {
     }
 
     /// Returns `true` if the lease epoch was issued by the cluster whose backup this one was restored from.
-    pub(crate) fn is_inherited(&self, epoch: Token) -> bool {
+    pub(crate) fn is_epoch_from_before_restore(&self, epoch: Token) -> bool {
         self.lineage.get(&()).is_some_and(|lineage| epoch < lineage.first_token)
     }
 
@@ -213,13 +213,13 @@ impl State {
 
     /// Returns the number of workers that ending this session would affect, without scanning them.
     pub fn workers_in(&self, session: SessionId) -> usize {
-        let agent = self.agent_of(session);
+        let agent = self.agent_of_session(session);
         agent.and_then(|agent| self.index.agent_workers.get(agent)).map_or(0, BTreeSet::len)
     }
 
     /// Returns the agent of a live session.
     pub fn session(&self, session: SessionId) -> Option<&AgentId> {
-        self.agent_of(session)
+        self.agent_of_session(session)
     }
 
     /// Returns all live sessions with their agents.
@@ -244,7 +244,7 @@ impl State {
 
     /// Returns the stored response of a request, if any.
     pub fn outcome(&self, request: &RequestId) -> Option<&OutcomeRow> {
-        self.outcomes.get(self.client_of(request), request)
+        self.outcomes.get(self.client_slot_of(request), request)
     }
 
     /// Returns the number of stored responses.
@@ -258,7 +258,7 @@ impl State {
     }
 
     /// Returns the sequence numbers of a client's recorded requests in ascending order.
-    pub(crate) fn outcomes_of(&self, client: &ClientId) -> impl Iterator<Item = u64> {
+    pub(crate) fn recorded_sequence_numbers(&self, client: &ClientId) -> impl Iterator<Item = u64> {
         self.outcomes.sequence_numbers_of(self.clients.find(client))
     }
 

@@ -246,7 +246,7 @@ fn an_etag_from_before_the_restore_overwrites_nothing() {
 #[test]
 fn restore_clears_a_digest_dispute() {
     let mut group = group(&["w1"]);
-    group.state.edit_group().diverged = Some(Revision(1));
+    group.state.edit_cluster_state().diverged = Some(Revision(1));
     group.state.marks.put(Revision(1), crate::model::group::Mark::default());
     group.restore();
     assert_eq!(group.state.newest_mark(), None);

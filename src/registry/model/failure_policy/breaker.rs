@@ -42,7 +42,7 @@ pub type Breakers = BTreeMap<Culprit, Breaker>;
 
 impl Culprit {
     /// Returns `true` if this probe or step is identical in both cleaning plans, or missing from both.
-    pub(crate) fn is_same_in(&self, one: &CleaningPlan, other: &CleaningPlan) -> bool {
+    pub(crate) fn is_same_in_plans(&self, one: &CleaningPlan, other: &CleaningPlan) -> bool {
         match self {
             Self::Probe(name) => {
                 let of = |plan: &CleaningPlan| plan.probes.iter().find(|probe| probe.name == *name).cloned();
@@ -64,11 +64,11 @@ pub(crate) fn is_suspended(breakers: &Breakers, probe: &Arc<str>) -> bool {
 }
 
 /// Returns the number of the fixed-length interval that contains `at`. Circuit breakers count failures per interval.
-pub(crate) const fn time_slot(at: LogTime) -> u64 {
+pub(crate) const fn breaker_time_slot(at: LogTime) -> u64 {
     at.0 / BREAKER_SLOT.0
 }
 
 /// Returns the start of the next counting interval, from which a circuit breaker that was reset counts failures again.
 pub(crate) const fn next_time_slot_start(now: LogTime) -> LogTime {
-    LogTime((time_slot(now) + 1).saturating_mul(BREAKER_SLOT.0))
+    LogTime((breaker_time_slot(now) + 1).saturating_mul(BREAKER_SLOT.0))
 }

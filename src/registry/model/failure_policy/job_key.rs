@@ -51,7 +51,11 @@ impl JobKey {
 /// Failures that the job is unlikely to have caused do not count: hooks, resets and probes belong to the pool, and
 /// measurements to the host. If one of those failed for every job, every key would be blocked. A step that failed
 /// without finding leftovers does not count either.
-pub(crate) fn is_residue(reason: &MaintenanceReason, plan: &CleaningPlan, receipt: Option<&ReceiptView<'_>>) -> bool {
+pub(crate) fn job_left_residue(
+    reason: &MaintenanceReason,
+    plan: &CleaningPlan,
+    receipt: Option<&ReceiptView<'_>>,
+) -> bool {
     match reason {
         MaintenanceReason::CleaningFailed { step } => {
             let finds = |kind: &StepKind| matches!(kind, StepKind::Ipc | StepKind::Sockets | StepKind::Baseline);

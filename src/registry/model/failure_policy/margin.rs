@@ -56,6 +56,10 @@ impl Thresholds {
     pub(crate) fn effective_threshold(&self, measure: Measure, missed: MissedThresholds) -> Option<u64> {
         let bound = self.of(measure)?;
         let was_missed = missed.has(measure);
-        Some(if was_missed { measure.side().tighten_bound(bound, self.recovery_margin_permille) } else { bound })
+        Some(if was_missed {
+            measure.threshold_kind().apply_recovery_margin(bound, self.recovery_margin_permille)
+        } else {
+            bound
+        })
     }
 }

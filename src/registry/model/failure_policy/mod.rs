@@ -37,8 +37,8 @@ use serde::{Deserialize, Serialize};
 use crate::time::{LogTime, Millis};
 
 pub use breaker::{Breaker, Breakers, Culprit};
-pub(crate) use breaker::{is_suspended, next_time_slot_start, time_slot};
-pub(crate) use job_key::is_residue;
+pub(crate) use breaker::{breaker_time_slot, is_suspended, next_time_slot_start};
+pub(crate) use job_key::job_left_residue;
 pub use job_key::{JobKey, JobKeyId, split_job_key};
 pub use margin::MissedThresholds;
 pub use outage::PoolOutage;

@@ -87,7 +87,7 @@ impl State {
     }
 
     /// Returns how many workers of the pool failed their last check for this cause.
-    pub(crate) fn failing_workers(&self, pool: &PoolId, cause: &MaintenanceReason) -> u64 {
+    pub(crate) fn failing_worker_count(&self, pool: &PoolId, cause: &MaintenanceReason) -> u64 {
         self.index.pools.get(pool).and_then(|index| index.failing.get(cause)).copied().unwrap_or(0)
     }
 
@@ -96,7 +96,7 @@ impl State {
     /// A probe usually tests something that the workers share, so it counts even in a pool of one. Any other failure
     /// of a pool's only worker is that worker's own.
     pub(crate) fn fails_on_most_workers(&self, pool: &PoolId, cause: &MaintenanceReason) -> bool {
-        let failing = self.failing_workers(pool, cause);
+        let failing = self.failing_worker_count(pool, cause);
         let non_retired = self.index.pools.get(pool).map_or(0, |index| index.non_retired_count());
         failing * 2 > non_retired && (failing > 1 || cause.class() == ReasonClass::Probe)
     }
@@ -120,7 +120,7 @@ impl State {
 
     /// Returns the workers that failed for the cause of the pool's current outage and have a distant retry or none, so
     /// that they can be retried immediately.
-    pub(crate) fn delayed_in_outage(&self, pool: &PoolId) -> Option<&std::collections::BTreeSet<WorkerId>> {
+    pub(crate) fn workers_to_retry_in_outage(&self, pool: &PoolId) -> Option<&std::collections::BTreeSet<WorkerId>> {
         let outage = self.pool_outage(pool).filter(|outage| self.is_excused(pool, &outage.cause, None))?;
         self.index.pools.get(pool)?.delayed_retries.get(&outage.cause)
     }

@@ -182,7 +182,7 @@ impl BreakerRules {
     }
 
     /// Returns `true` if `workers` failures open the breaker in a pool with `non_retired` workers that are not Retired.
-    pub(crate) const fn should_trip(&self, workers: u64, non_retired: u64) -> bool {
+    pub(crate) const fn should_open_breaker(&self, workers: u64, non_retired: u64) -> bool {
         let share = self.share_permille as u64;
         share > 0 && workers >= self.workers as u64 && workers * 1_000 > non_retired * share
     }
@@ -204,10 +204,13 @@ mod tests {
     #[test]
     fn breaker_needs_both_share_and_minimum_count() {
         let rules = BreakerRules { share_permille: 500, workers: 3, window: bounds::BREAKER_SLOT };
-        assert!(!rules.should_trip(2, 2), "two may be an accident");
-        assert!(!rules.should_trip(3, 6), "half is not more than half");
-        assert!(rules.should_trip(3, 5) && rules.should_trip(501, 1_000));
-        assert!(!BreakerRules { share_permille: 0, ..rules }.should_trip(9, 9));
-        assert!(!BreakerRules { share_permille: 1_000, ..rules }.should_trip(9, 9), "there are not more than all");
+        assert!(!rules.should_open_breaker(2, 2), "two may be an accident");
+        assert!(!rules.should_open_breaker(3, 6), "half is not more than half");
+        assert!(rules.should_open_breaker(3, 5) && rules.should_open_breaker(501, 1_000));
+        assert!(!BreakerRules { share_permille: 0, ..rules }.should_open_breaker(9, 9));
+        assert!(
+            !BreakerRules { share_permille: 1_000, ..rules }.should_open_breaker(9, 9),
+            "there are not more than all"
+        );
     }
 }

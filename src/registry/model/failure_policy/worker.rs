@@ -47,14 +47,14 @@ pub enum NoRetryReason {
 impl Worker {
     /// Returns the failures recorded against the worker.
     pub fn failures(&self) -> &FailureRecord {
-        static NONE: FailureRecord = FailureRecord {
+        static NO_FAILURES: FailureRecord = FailureRecord {
             failed_jobs: Strikes::new(),
             quarantined: false,
             probation: 0,
             outages: Strikes::new(),
             culprits: Strikes::new(),
         };
-        self.rare.as_ref().map_or(&NONE, |rare| &rare.failures)
+        self.rare.as_ref().map_or(&NO_FAILURES, |rare| &rare.failures)
     }
 
     /// Records that the lease holder or its job declared the worker broken or not reusable. Returns `true` if the
@@ -71,12 +71,12 @@ impl Worker {
     pub(crate) fn record_failed_job(&mut self, rules: &FaultRules, now: LogTime) {
         let lease = self.lease().expect("a job ends before its lease");
         let name = rules.key_of(&lease.job_labels).unwrap_or(&lease.job.0).clone();
-        self.edit_rare(|rare| rare.failures.failed_jobs.add_strike(name, now, rules.window));
+        self.edit_rare_fields(|rare| rare.failures.failed_jobs.add_strike(name, now, rules.window));
     }
 
     /// Ends the worker's streak of failed jobs, and its quarantine.
     pub(crate) fn clear_failed_jobs(&mut self) {
-        self.edit_rare(|rare| {
+        self.edit_rare_fields(|rare| {
             rare.failures.failed_jobs = Strikes::new();
             rare.failures.quarantined = false;
         });
@@ -98,7 +98,7 @@ impl Worker {
         if proven && left == 0 {
             self.retries = 0;
         }
-        self.edit_rare(|rare| {
+        self.edit_rare_fields(|rare| {
             rare.failures.probation = left;
             rare.failures.outages.expire(now, rules.flap_window);
             rare.failures.culprits.expire(now, breaker.window);
@@ -107,13 +107,18 @@ impl Worker {
 
     /// Counts a failure that sends the worker to Maintenance toward the flap limit. A failed retry is not counted,
     /// because it continues the earlier failure.
-    pub(crate) fn record_outage(&mut self, reason: &MaintenanceReason, rules: &MaintenanceRules, now: LogTime) {
+    pub(crate) fn record_maintenance_entry(
+        &mut self,
+        reason: &MaintenanceReason,
+        rules: &MaintenanceRules,
+        now: LogTime,
+    ) {
         let cleaning = self.cleaning().expect("it fails in a cleaning");
         if self.broken || cleaning.cause == Cause::Retry || rules.flaps == 0 {
             return;
         }
         let name = format!("{reason}@{}", cleaning.return_id).into();
-        self.edit_rare(|rare| rare.failures.outages.add_strike(name, now, rules.flap_window));
+        self.edit_rare_fields(|rare| rare.failures.outages.add_strike(name, now, rules.flap_window));
     }
 
     /// Returns the delay before the worker's next retry, or the reason why it is not retried.
@@ -134,14 +139,14 @@ impl Worker {
     /// Resets the worker's backoff, probation and flap count.
     pub(crate) fn reset_retries(&mut self) {
         self.retries = 0;
-        self.edit_rare(|rare| (rare.failures.probation, rare.failures.outages) = (0, Strikes::new()));
+        self.edit_rare_fields(|rare| (rare.failures.probation, rare.failures.outages) = (0, Strikes::new()));
     }
 
     /// Clears the worker's failures and any declaration that it is unfit when an operator resumes it. The failures
     /// counted for the pool's circuit breakers stay, since they concern the checks rather than the worker.
     pub(crate) fn reset_failures(&mut self) {
         (self.broken, self.do_not_reuse, self.retries) = (false, false, 0);
-        self.edit_rare(|rare| {
+        self.edit_rare_fields(|rare| {
             let culprits = std::mem::take(&mut rare.failures.culprits);
             rare.failures = FailureRecord { culprits, ..FailureRecord::default() };
         });
@@ -153,10 +158,10 @@ impl Worker {
     }
 }
 
-/// Returns `first` doubled `times` times, capped at `max`.
-pub(crate) fn backoff(first: Millis, times: u32, max: Millis) -> Millis {
-    let factor = 1_u64.checked_shl(times).unwrap_or(u64::MAX);
-    Millis(first.0.saturating_mul(factor)).min(max)
+/// Returns `initial_delay` doubled `doublings` times, capped at `max`.
+pub(crate) fn backoff(initial_delay: Millis, doublings: u32, max: Millis) -> Millis {
+    let factor = 1_u64.checked_shl(doublings).unwrap_or(u64::MAX);
+    Millis(initial_delay.0.saturating_mul(factor)).min(max)
 }
 
 #[cfg(test)]

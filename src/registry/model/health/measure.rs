@@ -111,7 +111,7 @@ impl Measure {
         }
     }
 
-    pub(crate) const fn side(self) -> ThresholdKind {
+    pub(crate) const fn threshold_kind(self) -> ThresholdKind {
         match self {
             Self::DiskFreeBytes | Self::MemoryAvailableBytes => ThresholdKind::AtLeast { max: u64::MAX },
             Self::DiskFreePermille | Self::InodesFreePermille => ThresholdKind::AtLeast { max: 1_000 },
@@ -143,7 +143,7 @@ impl ThresholdKind {
 
     /// Makes the threshold `bound` stricter by the recovery margin, for a worker that missed it before. It rounds in
     /// the strict direction, so that the margin affects small thresholds too.
-    pub(crate) fn tighten_bound(self, bound: u64, margin_permille: u32) -> u64 {
+    pub(crate) fn apply_recovery_margin(self, bound: u64, margin_permille: u32) -> u64 {
         let bound = u128::from(bound);
         let margin = u128::from(margin_permille);
         let strict = match self {

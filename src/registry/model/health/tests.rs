@@ -74,9 +74,9 @@ fn each_measurement_has_a_unique_bit_and_is_checked() {
     assert_eq!(bits, (1 << Measure::ALL.len()) - 1);
     for measure in Measure::ALL {
         let thresholds = only(measure, 10, 0);
-        let verdict = |value| thresholds.assess(&measured(measure, value), MissedThresholds::default());
+        let verdict = |value| thresholds.assess_health(&measured(measure, value), MissedThresholds::default());
         assert_eq!(verdict(Some(10)).first, None, "{}", measure.name());
-        let missed = if measure.side() == ThresholdKind::AtMost { 11 } else { 9 };
+        let missed = if measure.threshold_kind() == ThresholdKind::AtMost { 11 } else { 9 };
         let first = verdict(Some(missed)).first.expect("it is beyond its bound");
         assert!(first.measure == measure && !first.unmeasured && first.description.contains(measure.name()));
         assert!(verdict(None).first.is_some_and(|first| first.unmeasured));
@@ -87,48 +87,57 @@ fn each_measurement_has_a_unique_bit_and_is_checked() {
 fn defaults_accept_healthy_host_and_reject_read_only_disk() {
     let thresholds = Thresholds::default();
     assert_eq!(
-        thresholds.assess(&healthy(), MissedThresholds::default()),
-        Assessment { first: None, missed: MissedThresholds::default() }
+        thresholds.assess_health(&healthy(), MissedThresholds::default()),
+        HealthAssessment { first: None, missed: MissedThresholds::default() }
     );
     let read_only = Measures { read_only: Some(1), ..healthy() };
-    let first = thresholds.assess(&read_only, MissedThresholds::default()).first.expect("a job could write nothing");
+    let first =
+        thresholds.assess_health(&read_only, MissedThresholds::default()).first.expect("a job could write nothing");
     assert_eq!(first.measure.reason(), MaintenanceReason::FilesystemReadOnly);
 }
 
 #[test]
 fn all_misses_are_recorded_and_the_first_is_reported() {
     let sick = Measures { disk_free_permille: Some(1), memory_available_bytes: Some(0), ..healthy() };
-    let first = Thresholds::default().assess(&sick, MissedThresholds::default());
+    let first = Thresholds::default().assess_health(&sick, MissedThresholds::default());
     assert_eq!(first.missed.to_string(), "disk free permille, memory available bytes");
     assert_eq!(first.first.expect("two are").description, "disk free permille 1, wanted at least 20");
     let edge = Measures { disk_free_permille: Some(21), ..healthy() };
-    let second = Thresholds::default().assess(&edge, first.missed);
+    let second = Thresholds::default().assess_health(&edge, first.missed);
     assert_eq!(second.first.expect("it is not 22 yet").description, "disk free permille 21, wanted at least 22 again");
     assert_eq!(second.missed.to_string(), "disk free permille");
     let unmeasured = Measures { disk_free_permille: None, ..healthy() };
-    assert_eq!(Thresholds::default().assess(&unmeasured, second.missed).missed, second.missed, "nothing new is known");
+    assert_eq!(
+        Thresholds::default().assess_health(&unmeasured, second.missed).missed,
+        second.missed,
+        "nothing new is known"
+    );
     let unbound = Thresholds { disk_free_permille_min: None, ..Thresholds::default() };
-    assert!(unbound.assess(&edge, second.missed).missed.is_empty(), "it has no bound any more");
+    assert!(unbound.assess_health(&edge, second.missed).missed.is_empty(), "it has no bound any more");
 }
 
 #[test]
 fn a_stricter_bound_can_be_met() {
     let least = ThresholdKind::AtLeast { max: 1_000 };
     assert_eq!(
-        [least.tighten_bound(20, 100), least.tighten_bound(1, 100), least.tighten_bound(950, 100)],
+        [
+            least.apply_recovery_margin(20, 100),
+            least.apply_recovery_margin(1, 100),
+            least.apply_recovery_margin(950, 100)
+        ],
         [22, 2, 1_000]
     );
     assert_eq!(
         [
-            ThresholdKind::AtMost.tighten_bound(20, 100),
-            ThresholdKind::AtMost.tighten_bound(1, 100),
-            ThresholdKind::AtMost.tighten_bound(0, 500)
+            ThresholdKind::AtMost.apply_recovery_margin(20, 100),
+            ThresholdKind::AtMost.apply_recovery_margin(1, 100),
+            ThresholdKind::AtMost.apply_recovery_margin(0, 500)
         ],
         [18, 0, 0]
     );
-    assert_eq!(ThresholdKind::AtLeast { max: u64::MAX }.tighten_bound(u64::MAX, 500), u64::MAX);
+    assert_eq!(ThresholdKind::AtLeast { max: u64::MAX }.apply_recovery_margin(u64::MAX, 500), u64::MAX);
     assert_eq!(
-        [least.tighten_bound(2_000, 0), ThresholdKind::AtMost.tighten_bound(7, 0)],
+        [least.apply_recovery_margin(2_000, 0), ThresholdKind::AtMost.apply_recovery_margin(7, 0)],
         [2_000, 7],
         "no margin changes nothing"
     );
@@ -156,7 +165,7 @@ fn a_worker_at_the_edge_does_not_flap() {
     let mut flips_without_margin = 0;
     for _ in 0..2_000 {
         let measure = Measure::ALL[usize::try_from(random(14)).unwrap()];
-        let at_least = measure.side() != ThresholdKind::AtMost;
+        let at_least = measure.threshold_kind() != ThresholdKind::AtMost;
         let bound = 10 + random(500);
         let margin = u32::try_from(random(501)).unwrap();
         let thresholds = only(measure, bound, margin);
@@ -166,13 +175,14 @@ fn a_worker_at_the_edge_does_not_flap() {
         let mut was_failing_without_margin = false;
         for _ in 0..40 {
             let value = (bound + random(1 + bound / 5)).saturating_sub(bound / 10);
-            let assessment = thresholds.assess(&measured(measure, Some(value)), missed);
+            let assessment = thresholds.assess_health(&measured(measure, Some(value)), missed);
             let expected = model(at_least, bound, u64::from(margin), value, was_failing);
             assert_eq!(assessment.first.is_some(), expected, "{} {value} of {bound}, margin {margin}", measure.name());
             assert_eq!(assessment.missed.has(measure), expected);
             flips += u32::from(expected != was_failing);
             (missed, was_failing) = (assessment.missed, expected);
-            let bare = plain.assess(&measured(measure, Some(value)), MissedThresholds::default()).first.is_some();
+            let bare =
+                plain.assess_health(&measured(measure, Some(value)), MissedThresholds::default()).first.is_some();
             flips_without_margin += u32::from(bare != was_failing_without_margin);
             was_failing_without_margin = bare;
         }

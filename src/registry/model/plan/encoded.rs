@@ -21,14 +21,14 @@ use crate::store::row::encode;
 use crate::time::Millis;
 
 /// An encoded [`Receipt`]. The receipts of one frame share a buffer.
-pub struct EncodedReceipt(Buffer);
+pub struct EncodedReceipt(ReceiptBuffer);
 
 /// A cleaning receipt's bytes within the buffer, and its decoded view.
 type BorrowedReceipt<'a> = (&'a [u8], ReceiptView<'a>);
 
 self_cell::self_cell! {
     /// A shared buffer together with the cleaning receipt that borrows from it.
-    struct Buffer {
+    struct ReceiptBuffer {
         owner: Arc<[u8]>,
         #[covariant]
         dependent: BorrowedReceipt,
@@ -75,16 +75,16 @@ pub struct CheckView<'a> {
 }
 
 impl EncodedReceipt {
-    /// Decodes a cleaning receipt from the front of `from` and advances the slice. `from` must be a suffix of
+    /// Decodes a cleaning receipt from the front of `input` and advances the slice. `input` must be a suffix of
     /// `buffer`'s contents.
-    pub(crate) fn read(from: &mut &[u8], buffer: Arc<[u8]>) -> postcard::Result<Self> {
-        let found = Buffer::try_new(buffer, |buffer| {
-            let whole = &buffer[buffer.len() - from.len()..];
+    pub(crate) fn read(input: &mut &[u8], buffer: Arc<[u8]>) -> postcard::Result<Self> {
+        let found = ReceiptBuffer::try_new(buffer, |buffer| {
+            let whole = &buffer[buffer.len() - input.len()..];
             let mut rest = whole;
             let view = read(&mut rest)?;
             Ok((&whole[..whole.len() - rest.len()], view))
         });
-        found.map(Self).inspect(|receipt| *from = &from[receipt.bytes().len()..])
+        found.map(Self).inspect(|receipt| *input = &input[receipt.bytes().len()..])
     }
 
     /// Returns the cleaning receipt's fields without copying its strings.
@@ -146,8 +146,8 @@ impl Serialize for EncodedReceipt {
 }
 
 impl<'de> Deserialize<'de> for EncodedReceipt {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        Receipt::deserialize(from).map(Self::from)
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        Receipt::deserialize(input).map(Self::from)
     }
 }
 
@@ -187,9 +187,9 @@ mod tests {
     /// Decodes a receipt from `bytes` plus a trailing byte, and asserts that the trailing byte is not consumed.
     fn read(mut bytes: Vec<u8>) -> postcard::Result<EncodedReceipt> {
         bytes.push(7);
-        let mut from = &bytes[1..];
-        let read = EncodedReceipt::read(&mut from, bytes.as_slice().into());
-        assert!(read.is_err() || from == [7]);
+        let mut input = &bytes[1..];
+        let read = EncodedReceipt::read(&mut input, bytes.as_slice().into());
+        assert!(read.is_err() || input == [7]);
         read
     }
 

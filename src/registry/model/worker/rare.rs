@@ -32,7 +32,7 @@ impl Worker {
     }
 
     /// Applies `change` to the rarely set fields, allocating or freeing their box as needed.
-    pub(crate) fn edit_rare(&mut self, change: impl FnOnce(&mut RareFields)) {
+    pub(crate) fn edit_rare_fields(&mut self, change: impl FnOnce(&mut RareFields)) {
         let mut rare = self.rare.take().unwrap_or_default();
         change(&mut rare);
         self.rare = Some(rare).filter(|rare| **rare != RareFields::default());

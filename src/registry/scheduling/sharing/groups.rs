@@ -5,55 +5,55 @@
 
 use std::collections::BTreeSet;
 
-use super::Counters;
+use super::LimitCounterKeys;
 
 /// An ordered set of members `T`, grouped by owner `O` and by the pool limits that apply to them. It uses two flat
 /// sets, because a set per owner would take three times the memory.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct GroupsByLimit<O, T> {
-    members: BTreeSet<(O, Counters, T)>,
+    members: BTreeSet<(O, LimitCounterKeys, T)>,
     /// The first member of each group.
-    fronts: BTreeSet<(O, T, Counters)>,
+    fronts: BTreeSet<(O, T, LimitCounterKeys)>,
 }
 
 impl<O: Ord + Clone, T: Ord + Copy + Default> GroupsByLimit<O, T> {
-    pub(super) fn insert(&mut self, owner: &O, counters: &Counters, member: T) {
-        let front = self.front(owner, counters);
+    pub(super) fn insert(&mut self, owner: &O, counters: &LimitCounterKeys, member: T) {
+        let front = self.first_member_of_group(owner, counters);
         self.members.insert((owner.clone(), counters.clone(), member));
         if front.is_none_or(|front| member < front) {
             self.replace_first_member(owner, counters, front, Some(member));
         }
     }
 
-    pub(super) fn remove(&mut self, owner: &O, counters: &Counters, member: T) {
-        let front = self.front(owner, counters);
+    pub(super) fn remove(&mut self, owner: &O, counters: &LimitCounterKeys, member: T) {
+        let front = self.first_member_of_group(owner, counters);
         self.members.remove(&(owner.clone(), counters.clone(), member));
         if front == Some(member) {
-            self.replace_first_member(owner, counters, front, self.front(owner, counters));
+            self.replace_first_member(owner, counters, front, self.first_member_of_group(owner, counters));
         }
     }
 
     /// Returns the first member of each of an owner's groups, in order.
-    pub(super) fn first_members_of(&self, owner: &O) -> impl Iterator<Item = (T, &Counters)> {
-        let from = self.fronts.range((owner.clone(), T::default(), Counters::default())..);
+    pub(super) fn first_members_of(&self, owner: &O) -> impl Iterator<Item = (T, &LimitCounterKeys)> {
+        let from = self.fronts.range((owner.clone(), T::default(), LimitCounterKeys::default())..);
         from.take_while(move |(of, ..)| of == owner).map(|(_, member, counters)| (*member, counters))
     }
 
     /// Returns the first member of each group of every owner.
-    pub(super) fn first_members(&self) -> impl Iterator<Item = (T, &Counters)> {
+    pub(super) fn first_members(&self) -> impl Iterator<Item = (T, &LimitCounterKeys)> {
         self.fronts.iter().map(|(_, member, counters)| (*member, counters))
     }
 
-    pub(super) fn members(&self) -> impl Iterator<Item = (T, &Counters)> {
+    pub(super) fn members(&self) -> impl Iterator<Item = (T, &LimitCounterKeys)> {
         self.members.iter().map(|(_, counters, member)| (*member, counters))
     }
 
-    fn front(&self, owner: &O, counters: &Counters) -> Option<T> {
+    fn first_member_of_group(&self, owner: &O, counters: &LimitCounterKeys) -> Option<T> {
         let (of, group, member) = self.members.range((owner.clone(), counters.clone(), T::default())..).next()?;
         (of == owner && group == counters).then_some(*member)
     }
 
-    fn replace_first_member(&mut self, owner: &O, counters: &Counters, from: Option<T>, to: Option<T>) {
+    fn replace_first_member(&mut self, owner: &O, counters: &LimitCounterKeys, from: Option<T>, to: Option<T>) {
         if let Some(from) = from {
             self.fronts.remove(&(owner.clone(), from, counters.clone()));
         }

@@ -11,8 +11,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
 
-use super::lane::{Lane, TurnSearch, WorkerScope};
-use super::{Counter, Counters, Party, Sharing, Team, Turn};
+use super::lane::{NextWaiterSearch, WaitersByTeam, WorkerScope};
+use super::{FairShareRank, LimitCounterKey, LimitCounterKeys, Sharing, Team, TeamJobGroup};
 use crate::id::{Token, WaiterId};
 use crate::scheduling::selector::Labels;
 use crate::scheduling::waiter::{Place, QueueKey, Waiter};
@@ -30,59 +30,64 @@ pub(crate) type PreemptionOrder = (bool, Token);
 
 /// The in-memory index from which fair sharing decides whose turn it is in one pool.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct ShareIndex {
+pub(crate) struct FairShareIndex {
     pub(crate) sharing: Sharing,
-    pub(crate) has: BTreeMap<Party, LeasesByClass>,
-    pub(crate) used: BTreeMap<Counter, u64>,
+    pub(crate) has: BTreeMap<TeamJobGroup, LeasesByClass>,
+    pub(crate) used: BTreeMap<LimitCounterKey, u64>,
     /// The workers whose jobs could be preempted for a queued request, by label class.
     pub(crate) yielding: BTreeMap<u32, BTreeMap<PreemptionOrder, Arc<str>>>,
     /// The waiting requests of each queue, split into those of non-preemptible jobs (first) and preemptible jobs
     /// (second).
-    lanes: BTreeMap<QueueKey, [Lane; 2]>,
+    lanes: BTreeMap<QueueKey, [WaitersByTeam; 2]>,
     /// The queues in which each party (a team's preemptible or non-preemptible jobs) has waiting requests.
-    lines: BTreeSet<(Party, QueueKey)>,
+    lines: BTreeSet<(TeamJobGroup, QueueKey)>,
     /// The queued multi-worker requests, grouped by the pool limits in which they reserve capacity.
-    reservers: BTreeMap<Counter, BTreeMap<QueueKey, BTreeSet<(bool, Place)>>>,
+    reservers: BTreeMap<LimitCounterKey, BTreeMap<QueueKey, BTreeSet<(bool, Place)>>>,
     /// The number of queued requests that want several workers.
     pub(crate) several: u64,
     /// The workers that are being freed by preemption, each with the queued request that it is meant for.
     pub(crate) asked: BTreeSet<(WaiterId, Arc<str>)>,
     /// The capacity of each pool limit that is set aside for the queued requests for which jobs are being preempted.
-    promised: BTreeMap<Counter, u64>,
+    promised: BTreeMap<LimitCounterKey, u64>,
 }
 
 /// A team's first waiting request in a queue, before and after a change.
-pub(crate) type FirstWaiters = (Option<WaiterId>, Option<WaiterId>);
+pub(crate) type FirstWaiterChange = (Option<WaiterId>, Option<WaiterId>);
 
-impl ShareIndex {
+impl FairShareIndex {
     pub(crate) fn new(sharing: &Sharing) -> Self {
         Self { sharing: sharing.clone(), ..Self::default() }
     }
 
     /// Returns a job's team and preemptibility, reusing the index's allocation of the team name. Each job has its own
     /// copy, and cache misses on those copies would dominate a search.
-    fn party(&self, job_labels: &Labels) -> Party {
+    fn party(&self, job_labels: &Labels) -> TeamJobGroup {
         let party = self.sharing.party(job_labels);
         let waiting = || self.lines.range((party.clone(), MIN_QUEUE_KEY.clone())..).next().map(|(known, _)| known);
         let known = self.has.get_key_value(&party).map(|(known, _)| known).or_else(waiting);
         known.filter(|known| **known == party).cloned().unwrap_or(party)
     }
 
-    /// Adds (`by` = 1) or removes (`by` = -1) a lease from the counts. Returns `true` if any limit applies to it.
-    pub(crate) fn adjust_lease_count(&mut self, (class, worker): (u32, &Labels), job_labels: &Labels, by: i64) -> bool {
+    /// Adds (`delta` = 1) or removes (`delta` = -1) a lease from the counts. Returns `true` if any limit applies to it.
+    pub(crate) fn adjust_lease_count(
+        &mut self,
+        (class, worker): (u32, &Labels),
+        job_labels: &Labels,
+        delta: i64,
+    ) -> bool {
         let party = self.party(job_labels);
         let counters = self.sharing.counters(job_labels);
         for counter in counters.iter() {
-            add(&mut self.used, counter, by);
+            adjust_count(&mut self.used, counter, delta);
         }
         let classes = self.has.entry(party.clone()).or_default();
-        add(classes, &class, by);
+        adjust_count(classes, &class, delta);
         if classes.is_empty() {
             self.has.remove(&party);
         }
         for key in queues_of(&self.lines, &party) {
             let lanes = self.lanes.get_mut(key).expect("every line has a lane");
-            lanes[usize::from(party.makes_way)].adjust_lease_count(&party.team, worker, by);
+            lanes[usize::from(party.makes_way)].adjust_lease_count(&party.team, worker, delta);
         }
         !counters.is_empty()
     }
@@ -93,12 +98,12 @@ impl ShareIndex {
         pool: &PoolIndex,
         (waiter, count): (&Waiter, u32),
         insert: bool,
-    ) -> FirstWaiters {
+    ) -> FirstWaiterChange {
         let party = self.party(&waiter.job_labels);
         let counters = self.sharing.counters(&waiter.job_labels);
         let key = (waiter.key.clone(), count);
         self.lanes.entry(key.clone()).or_default();
-        self.update_preemptor((waiter, count), insert);
+        self.update_preempting_waiter((waiter, count), insert);
         let lanes = self.lanes.get_mut(&key).expect("it was there a moment ago");
         let has = |_: &Team, scope: &WorkerScope| workers_held(self.has.get(&party), pool, scope);
         let (before, after) =
@@ -109,7 +114,7 @@ impl ShareIndex {
         if count > 1 {
             self.several = self.several.strict_add_signed(if insert { 1 } else { -1 });
             for counter in counters.iter() {
-                self.update_reserver(counter, &key, (party.makes_way, (waiter.rank, waiter.id)), insert);
+                self.update_limit_reservation(counter, &key, (party.makes_way, (waiter.rank, waiter.id)), insert);
             }
         }
         match (before, after) {
@@ -120,14 +125,20 @@ impl ShareIndex {
         (before.map(|line| line.first.1), after.map(|line| line.first.1))
     }
 
-    fn update_reserver(&mut self, counter: &Counter, key: &QueueKey, keeper: (bool, Place), insert: bool) {
+    fn update_limit_reservation(
+        &mut self,
+        counter: &LimitCounterKey,
+        key: &QueueKey,
+        position: (bool, Place),
+        insert: bool,
+    ) {
         let queues = self.reservers.entry(counter.clone()).or_default();
         let reservers = queues.entry(key.clone()).or_default();
         if insert {
-            reservers.insert(keeper);
+            reservers.insert(position);
             return;
         }
-        reservers.remove(&keeper);
+        reservers.remove(&position);
         if reservers.is_empty() {
             queues.remove(key);
         }
@@ -138,14 +149,14 @@ impl ShareIndex {
 
     /// Adds or removes a queued request as one for which jobs may be preempted. If jobs are already being preempted for
     /// it, updates the limit capacity set aside for it instead.
-    fn update_preemptor(&mut self, (waiter, count): (&Waiter, u32), insert: bool) {
+    fn update_preempting_waiter(&mut self, (waiter, count): (&Waiter, u32), insert: bool) {
         if self.sharing.make_way.is_none() || self.sharing.makes_way(&waiter.job_labels) {
             return;
         }
         let counters = self.sharing.counters(&waiter.job_labels);
         if self.workers_being_freed_for(waiter.id).next().is_some() {
             let by = if insert { i64::from(count) } else { -i64::from(count) };
-            counters.iter().for_each(|counter| add(&mut self.promised, counter, by));
+            counters.iter().for_each(|counter| adjust_count(&mut self.promised, counter, by));
             return;
         }
         let preemptors =
@@ -159,14 +170,14 @@ impl ShareIndex {
 
     /// Records that a worker is being freed for a queued request, or removes that record if `insert` is false.
     pub(crate) fn update_promised_worker(&mut self, waiter: (&Waiter, u32), worker: &Arc<str>, insert: bool) {
-        self.update_preemptor(waiter, false);
+        self.update_preempting_waiter(waiter, false);
         let pair = (waiter.0.id, worker.clone());
         if insert {
             self.asked.insert(pair);
         } else {
             self.asked.remove(&pair);
         }
-        self.update_preemptor(waiter, true);
+        self.update_preempting_waiter(waiter, true);
     }
 
     /// Returns the workers that are being freed for a queued request by preemption.
@@ -193,25 +204,34 @@ impl ShareIndex {
 
     /// Sets the effective arrival time of a party's requests in one queue and returns the first of them, or `None` if
     /// the party has no request there.
-    pub(crate) fn set_waiting_since(&mut self, party: &Party, key: &QueueKey, since: LogTime) -> Option<WaiterId> {
+    pub(crate) fn set_waiting_since(
+        &mut self,
+        party: &TeamJobGroup,
+        key: &QueueKey,
+        since: LogTime,
+    ) -> Option<WaiterId> {
         self.lanes.get_mut(key)?[usize::from(party.makes_way)].set_waiting_since(&party.team, since)
     }
 
     /// Returns the queues in which a party has waiting requests, each with the effective arrival time of those
     /// requests.
-    pub(crate) fn lines_of<'a>(&'a self, party: &'a Party) -> impl Iterator<Item = (&'a QueueKey, Option<LogTime>)> {
+    pub(crate) fn waiting_queues_of<'a>(
+        &'a self,
+        party: &'a TeamJobGroup,
+    ) -> impl Iterator<Item = (&'a QueueKey, Option<LogTime>)> {
         let since = |key| self.lanes[key][usize::from(party.makes_way)].lines[&party.team].since;
         queues_of(&self.lines, party).map(move |key| (key, since(key)))
     }
 
     /// Returns the first waiting request of each party (a team's preemptible or non-preemptible jobs) in each queue.
-    pub(crate) fn first_waiters(&self) -> impl Iterator<Item = (&Party, WaiterId)> {
-        let first = |party: &Party, key| self.lanes[key][usize::from(party.makes_way)].lines[&party.team].first.1;
+    pub(crate) fn first_waiters(&self) -> impl Iterator<Item = (&TeamJobGroup, WaiterId)> {
+        let first =
+            |party: &TeamJobGroup, key| self.lanes[key][usize::from(party.makes_way)].lines[&party.team].first.1;
         self.lines.iter().map(move |(party, key)| (party, first(party, key)))
     }
 
     /// Returns the keys of the pool limits that apply to any queued request. The result may contain duplicates.
-    pub(crate) fn wanted_counters(&self) -> impl Iterator<Item = &Counter> {
+    pub(crate) fn limit_counters_of_waiters(&self) -> impl Iterator<Item = &LimitCounterKey> {
         self.lanes
             .values()
             .flatten()
@@ -224,14 +244,14 @@ impl ShareIndex {
     pub(crate) fn blocking_limit<'a>(
         &self,
         pool: &PoolIndex,
-        counters: &'a Counters,
+        counters: &'a LimitCounterKeys,
         count: u32,
         at: (bool, Place),
-    ) -> Option<&'a Counter> {
+    ) -> Option<&'a LimitCounterKey> {
         counters.iter().find(|counter| self.remaining_capacity(pool, counter, at) < u64::from(count))
     }
 
-    fn remaining_capacity(&self, pool: &PoolIndex, counter: &Counter, at: (bool, Place)) -> u64 {
+    fn remaining_capacity(&self, pool: &PoolIndex, counter: &LimitCounterKey, at: (bool, Place)) -> u64 {
         let bound = self.sharing.worker_limit(counter);
         let room = bound.saturating_sub(self.used.get(counter).copied().unwrap_or(0));
         let Some(queues) = self.reservers.get(counter).filter(|_| room > 0) else { return room };
@@ -262,7 +282,12 @@ impl ShareIndex {
     }
 
     /// Returns the request that fair sharing serves first among these queues, all of which must match the same worker.
-    pub(crate) fn first_in_turn(&mut self, pool: &PoolIndex, keys: &[&QueueKey], late_before: LogTime) -> Option<Turn> {
+    pub(crate) fn first_in_turn(
+        &mut self,
+        pool: &PoolIndex,
+        keys: &[&QueueKey],
+        late_before: LogTime,
+    ) -> Option<FairShareRank> {
         let (makes_way, open) = [false, true].into_iter().find_map(|makes_way| {
             let open: Vec<_> =
                 keys.iter().copied().filter(|key| self.has_eligible_waiter(pool, key, makes_way)).collect();
@@ -272,33 +297,40 @@ impl ShareIndex {
         let unnamed = open.iter().filter(|key| is_fair && key.0.0.is_none());
         let scope = unnamed.max_by_key(|key| (pool.wait_queues[**key].classes.len(), **key)).map(|key| key.0.1.clone());
         let has = |team: &Team, scope: &WorkerScope| {
-            workers_held(self.has.get(&Party { makes_way, team: team.clone() }), pool, scope)
+            workers_held(self.has.get(&TeamJobGroup { makes_way, team: team.clone() }), pool, scope)
         };
         for key in &open {
-            self.lanes.get_mut(*key).expect("every queue has lanes")[usize::from(makes_way)].sort(&scope, &has);
+            self.lanes.get_mut(*key).expect("every queue has lanes")[usize::from(makes_way)]
+                .ensure_sorted(&scope, &has);
         }
         let late_before = if is_fair && !makes_way { late_before } else { LogTime(0) };
         let first = |key: &&QueueKey| {
-            let is_held =
-                |counters: &Counters, place| self.blocking_limit(pool, counters, key.1, (makes_way, place)).is_some();
-            let search = TurnSearch { makes_way, scope: &scope, late_before, is_held: &is_held };
-            self.lanes[*key][usize::from(makes_way)].first(&search)
+            let is_held = |counters: &LimitCounterKeys, place| {
+                self.blocking_limit(pool, counters, key.1, (makes_way, place)).is_some()
+            };
+            let search = NextWaiterSearch { makes_way, scope: &scope, late_before, is_held: &is_held };
+            self.lanes[*key][usize::from(makes_way)].next_waiter(&search)
         };
         open.iter().filter_map(first).min()
     }
 
     /// Returns the longest-waiting waiter of a queue for which a job may be preempted, provided that it was queued no
-    /// later than `by`.
-    pub(crate) fn first_preemptor(&self, pool: &PoolIndex, key: &QueueKey, by: LogTime) -> Option<(LogTime, WaiterId)> {
+    /// later than `queued_by`.
+    pub(crate) fn first_preempting_waiter(
+        &self,
+        pool: &PoolIndex,
+        key: &QueueKey,
+        queued_by: LogTime,
+    ) -> Option<(LogTime, WaiterId)> {
         // Assume a position behind all reservations, so that no job is preempted for a waiter that a limit would then
         // hold back.
         let last = (false, (u64::MAX, WaiterId(u64::MAX)));
-        let has_room = |counter: &Counter| {
+        let has_room = |counter: &LimitCounterKey| {
             let is_keeper = key.1 > 1;
             let room = self.remaining_capacity(pool, counter, if is_keeper { Default::default() } else { last });
             room >= self.promised.get(counter).copied().unwrap_or(0) + u64::from(key.1)
         };
-        let mut overdue = self.lanes[key][0].preemptors.first_members().take_while(|((came, _), _)| *came <= by);
+        let mut overdue = self.lanes[key][0].preemptors.first_members().take_while(|((came, _), _)| *came <= queued_by);
         overdue.find(|(_, counters)| counters.iter().all(has_room)).map(|(asker, _)| asker)
     }
 
@@ -311,7 +343,10 @@ impl ShareIndex {
     }
 }
 
-fn queues_of<'a>(lines: &'a BTreeSet<(Party, QueueKey)>, party: &'a Party) -> impl Iterator<Item = &'a QueueKey> {
+fn queues_of<'a>(
+    lines: &'a BTreeSet<(TeamJobGroup, QueueKey)>,
+    party: &'a TeamJobGroup,
+) -> impl Iterator<Item = &'a QueueKey> {
     lines.range((party.clone(), MIN_QUEUE_KEY.clone())..).take_while(move |(of, _)| of == party).map(|(_, key)| key)
 }
 
@@ -320,10 +355,10 @@ fn workers_held(leases: Option<&LeasesByClass>, pool: &PoolIndex, scope: &Worker
     leases.iter().filter(|(class, _)| selector.matches(&pool.classes[*class].labels)).map(|(_, count)| count).sum()
 }
 
-/// Adds `by` to a count, and removes the entry if it reaches zero.
-fn add<K: Ord + Clone>(counts: &mut BTreeMap<K, u64>, key: &K, by: i64) {
+/// Adds `delta` to a count, and removes the entry if it reaches zero.
+fn adjust_count<K: Ord + Clone>(counts: &mut BTreeMap<K, u64>, key: &K, delta: i64) {
     let count = counts.entry(key.clone()).or_default();
-    *count = count.strict_add_signed(by);
+    *count = count.strict_add_signed(delta);
     if *count == 0 {
         counts.remove(key);
     }

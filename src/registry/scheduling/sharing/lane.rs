@@ -9,34 +9,34 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::groups::GroupsByLimit;
-use super::{Counters, Team, Turn};
+use super::{FairShareRank, LimitCounterKeys, Team};
 use crate::id::WaiterId;
 use crate::scheduling::selector::{Labels, Selector};
 use crate::scheduling::waiter::{Place, Waiter, rank};
 use crate::time::LogTime;
 
 /// The number of sorted orders of the waiting teams that are cached per queue. Each new lease must update all of them.
-const MAX_CACHED_LINE_ORDERS: usize = 4;
+const MAX_CACHED_TEAM_ORDERS: usize = 4;
 
 /// The selector for the workers that are counted when teams are compared, or `None` to count none.
 pub(super) type WorkerScope = Option<Arc<Selector>>;
 
 /// The preemptible or the non-preemptible waiters of one queue, which all want the same number of the same workers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Lane {
+pub(super) struct WaitersByTeam {
     /// The queued requests of each team, with their positions and arrival times.
     pub(super) waiters: GroupsByLimit<Team, (Place, LogTime)>,
-    pub(super) lines: BTreeMap<Team, Line>,
+    pub(super) lines: BTreeMap<Team, TeamLine>,
     /// The waiting teams, ordered by how long they have gone unserved.
     by_age: BTreeSet<(LogTime, Place, Team)>,
     /// The queued requests for which a job may be preempted, ordered by arrival time.
     pub(super) preemptors: GroupsByLimit<(), (LogTime, WaiterId)>,
-    orders: LineOrderCache,
+    orders: TeamOrderCache,
 }
 
 /// One team's waiting requests in a queue, represented by the first of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Line {
+pub(super) struct TeamLine {
     pub(super) first: Place,
     /// The arrival time of the team's first waiting request.
     queued_at: LogTime,
@@ -46,10 +46,10 @@ pub(super) struct Line {
 }
 
 #[derive(Debug, Clone, Default)]
-struct LineOrderCache(Vec<SortedLines>);
+struct TeamOrderCache(Vec<SortedTeams>);
 
 #[derive(Debug, Clone)]
-struct SortedLines {
+struct SortedTeams {
     scope: WorkerScope,
     has: BTreeMap<Team, u64>,
     /// The waiting teams, ordered by the number of workers that they hold, their effective rank and their first
@@ -58,24 +58,24 @@ struct SortedLines {
 }
 
 /// The parameters of a search for the queued request that fair sharing serves first.
-pub(super) struct TurnSearch<'a> {
+pub(super) struct NextWaiterSearch<'a> {
     pub(super) makes_way: bool,
     pub(super) scope: &'a WorkerScope,
     /// The cutoff for starvation: teams that have gone unserved since before this time are overdue and go first.
     pub(super) late_before: LogTime,
     /// A function that returns `true` if a pool limit blocks the request at a queue position.
-    pub(super) is_held: &'a dyn Fn(&Counters, Place) -> bool,
+    pub(super) is_held: &'a dyn Fn(&LimitCounterKeys, Place) -> bool,
 }
 
-impl PartialEq for LineOrderCache {
+impl PartialEq for TeamOrderCache {
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
 
-impl Eq for LineOrderCache {}
+impl Eq for TeamOrderCache {}
 
-impl Line {
+impl TeamLine {
     fn waiting_since(self) -> LogTime {
         self.since.map_or(self.queued_at, |since| since.max(self.queued_at))
     }
@@ -85,33 +85,33 @@ impl Line {
     }
 }
 
-impl SortedLines {
-    fn key(has: u64, team: &Team, line: Line) -> (u64, u64, Place, Team) {
-        (has, line.effective_rank(line.first), line.first, team.clone())
+impl SortedTeams {
+    fn sort_key(workers_held: u64, team: &Team, line: TeamLine) -> (u64, u64, Place, Team) {
+        (workers_held, line.effective_rank(line.first), line.first, team.clone())
     }
 
-    fn add(&mut self, team: &Team, line: Line, has: u64) {
-        self.has.insert(team.clone(), has);
-        self.turns.insert(Self::key(has, team, line));
+    fn add(&mut self, team: &Team, line: TeamLine, workers_held: u64) {
+        self.has.insert(team.clone(), workers_held);
+        self.turns.insert(Self::sort_key(workers_held, team, line));
     }
 
-    fn remove(&mut self, team: &Team, line: Line) -> u64 {
-        let has = self.has.remove(team).expect("an order has every line");
-        self.turns.remove(&Self::key(has, team, line));
-        has
+    fn remove(&mut self, team: &Team, line: TeamLine) -> u64 {
+        let workers_held = self.has.remove(team).expect("an order has every line");
+        self.turns.remove(&Self::sort_key(workers_held, team, line));
+        workers_held
     }
 }
 
-impl Lane {
+impl WaitersByTeam {
     /// Adds a queued request, or removes it if `insert` is false. Returns the state of its team's requests before and
     /// after the change.
     pub(super) fn update_waiter(
         &mut self,
-        (team, counters): (&Team, &Counters),
+        (team, counters): (&Team, &LimitCounterKeys),
         waiter: &Waiter,
         insert: bool,
-        has: &dyn Fn(&Team, &WorkerScope) -> u64,
-    ) -> (Option<Line>, Option<Line>) {
+        workers_held: &dyn Fn(&Team, &WorkerScope) -> u64,
+    ) -> (Option<TeamLine>, Option<TeamLine>) {
         let member = ((waiter.rank, waiter.id), waiter.queued_at);
         if insert {
             self.waiters.insert(team, counters, member);
@@ -120,9 +120,12 @@ impl Lane {
         }
         let before = self.lines.get(team).copied();
         let since = before.and_then(|line| line.since);
-        let after =
-            self.waiters.first_members_of(team).next().map(|((first, queued_at), _)| Line { first, queued_at, since });
-        self.replace(team, before, after, has);
+        let after = self.waiters.first_members_of(team).next().map(|((first, queued_at), _)| TeamLine {
+            first,
+            queued_at,
+            since,
+        });
+        self.replace_team_line(team, before, after, workers_held);
         (before, after)
     }
 
@@ -130,17 +133,17 @@ impl Lane {
     /// request here.
     pub(super) fn set_waiting_since(&mut self, team: &Team, since: LogTime) -> Option<WaiterId> {
         let line = *self.lines.get(team)?;
-        let has = |_: &Team, _: &WorkerScope| unreachable!("the line is in every order");
-        self.replace(team, Some(line), Some(Line { since: Some(since), ..line }), &has);
+        let workers_held = |_: &Team, _: &WorkerScope| unreachable!("the line is in every order");
+        self.replace_team_line(team, Some(line), Some(TeamLine { since: Some(since), ..line }), &workers_held);
         Some(line.first.1)
     }
 
-    fn replace(
+    fn replace_team_line(
         &mut self,
         team: &Team,
-        before: Option<Line>,
-        after: Option<Line>,
-        has: &dyn Fn(&Team, &WorkerScope) -> u64,
+        before: Option<TeamLine>,
+        after: Option<TeamLine>,
+        workers_held: &dyn Fn(&Team, &WorkerScope) -> u64,
     ) {
         if before == after {
             return;
@@ -156,71 +159,75 @@ impl Lane {
         for order in &mut self.orders.0 {
             let known = before.map(|line| order.remove(team, line));
             if let Some(line) = after {
-                order.add(team, line, known.unwrap_or_else(|| has(team, &order.scope)));
+                order.add(team, line, known.unwrap_or_else(|| workers_held(team, &order.scope)));
             }
         }
     }
 
     /// Updates the cached orders of the waiting teams after one of them has gained or lost a worker with these labels.
-    pub(super) fn adjust_lease_count(&mut self, team: &Team, worker: &Labels, by: i64) {
+    pub(super) fn adjust_lease_count(&mut self, team: &Team, worker: &Labels, delta: i64) {
         let line = *self.lines.get(team).expect("the caller has found the line");
         for order in &mut self.orders.0 {
             if order.scope.as_ref().is_some_and(|selector| selector.matches(worker)) {
-                let has = order.remove(team, line);
-                order.add(team, line, has.strict_add_signed(by));
+                let workers_held = order.remove(team, line);
+                order.add(team, line, workers_held.strict_add_signed(delta));
             }
         }
     }
 
     /// Sorts the waiting teams by the number of workers that they hold within `scope`, unless that order is already
     /// cached.
-    pub(super) fn sort(&mut self, scope: &WorkerScope, has: &dyn Fn(&Team, &WorkerScope) -> u64) {
+    pub(super) fn ensure_sorted(&mut self, scope: &WorkerScope, workers_held: &dyn Fn(&Team, &WorkerScope) -> u64) {
         let orders = &mut self.orders.0;
         let order = match orders.iter().position(|order| order.scope == *scope) {
             Some(at) => orders.remove(at),
             None => {
-                let has: BTreeMap<_, _> = self.lines.keys().map(|team| (team.clone(), has(team, scope))).collect();
-                let lines = self.lines.iter().zip(has.values());
-                let turns = lines.map(|((team, line), has)| SortedLines::key(*has, team, *line)).collect();
-                SortedLines { scope: scope.clone(), has, turns }
+                let workers_held: BTreeMap<_, _> =
+                    self.lines.keys().map(|team| (team.clone(), workers_held(team, scope))).collect();
+                let lines = self.lines.iter().zip(workers_held.values());
+                let turns =
+                    lines.map(|((team, line), workers_held)| SortedTeams::key(*workers_held, team, *line)).collect();
+                SortedTeams { scope: scope.clone(), has: workers_held, turns }
             }
         };
-        orders.truncate(MAX_CACHED_LINE_ORDERS - 1);
+        orders.truncate(MAX_CACHED_TEAM_ORDERS - 1);
         orders.insert(0, order);
     }
 
     /// Returns the request that fair sharing serves first. `ensure_sorted` must have been called for the search's
     /// scope.
-    pub(super) fn first(&self, search: &TurnSearch<'_>) -> Option<Turn> {
-        let TurnSearch { makes_way, late_before, .. } = *search;
+    pub(super) fn next_waiter(&self, search: &NextWaiterSearch<'_>) -> Option<FairShareRank> {
+        let NextWaiterSearch { makes_way, late_before, .. } = *search;
         let open = |team: &Team| {
             let mut fronts = self.waiters.first_members_of(team);
             fronts.find(|((place, _), counters)| !(search.is_held)(counters, *place)).map(|((place, _), _)| place)
         };
         let late = self.by_age.iter().take_while(|(waiting_since, ..)| *waiting_since < late_before);
         let late = late.map(|(waiting_since, place, team)| {
-            (Turn { makes_way, in_time: false, has: 0, standing: waiting_since.0, place: *place }, team)
+            (FairShareRank { makes_way, in_time: false, has: 0, standing: waiting_since.0, place: *place }, team)
         });
-        if let Some(turn) = lowest_turn(late, |turn, team| Some(Turn { place: open(team)?, ..turn })) {
+        if let Some(turn) =
+            lowest_fair_share_rank(late, |turn, team| Some(FairShareRank { place: open(team)?, ..turn }))
+        {
             return Some(turn);
         }
         let order = self.orders.0.iter().find(|order| order.scope == *search.scope).expect("the caller has sorted");
-        let in_time = order.turns.iter().map(|(has, standing, place, team)| {
-            (Turn { makes_way, in_time: true, has: *has, standing: *standing, place: *place }, team)
+        let in_time = order.turns.iter().map(|(workers_held, standing, place, team)| {
+            (FairShareRank { makes_way, in_time: true, has: *workers_held, standing: *standing, place: *place }, team)
         });
-        lowest_turn(in_time, |turn, team| {
+        lowest_fair_share_rank(in_time, |turn, team| {
             let place = open(team)?;
-            Some(Turn { standing: self.lines[team].effective_rank(place), place, ..turn })
+            Some(FairShareRank { standing: self.lines[team].effective_rank(place), place, ..turn })
         })
     }
 }
 
 /// Returns the lowest fair-share sort key among teams that are sorted by the key of their first request. If a limit
 /// blocks that request, `actual` gives the key of the team's next eligible request, or `None`.
-fn lowest_turn<'a>(
-    sorted: impl Iterator<Item = (Turn, &'a Team)>,
-    actual: impl Fn(Turn, &Team) -> Option<Turn>,
-) -> Option<Turn> {
+fn lowest_fair_share_rank<'a>(
+    sorted: impl Iterator<Item = (FairShareRank, &'a Team)>,
+    actual: impl Fn(FairShareRank, &Team) -> Option<FairShareRank>,
+) -> Option<FairShareRank> {
     let mut best = None;
     for (at_best, team) in sorted {
         if best.is_some_and(|best| best <= at_best) {

@@ -7,8 +7,8 @@
 
 use std::sync::Arc;
 
-use super::index::ShareIndex;
-use super::{MAKE_WAY_ACTOR, Party, Sharing};
+use super::index::FairShareIndex;
+use super::{MAKE_WAY_ACTOR, Sharing, TeamJobGroup};
 use crate::id::{PoolId, Token, WaiterId, WorkerId};
 use crate::model::worker::{StateKind, Worker};
 use crate::scheduling::selector::Labels;
@@ -19,13 +19,13 @@ use crate::time::LogTime;
 
 /// The fields of a lease that the fair-sharing index depends on.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct CountedLease {
+pub(crate) struct LeaseSharingFields {
     class: u32,
     epoch: Token,
     job_labels: Arc<Labels>,
 }
 
-impl CountedLease {
+impl LeaseSharingFields {
     pub(crate) fn from_worker(worker: &Worker) -> Option<Self> {
         let lease = worker.lease()?;
         Some(Self { class: worker.class, epoch: lease.epoch, job_labels: lease.job_labels.clone() })
@@ -52,19 +52,19 @@ impl Worker {
 impl State {
     /// Updates the fair-sharing index after a worker has changed. This must run before the other indexes are updated,
     /// since they may remove the worker's class.
-    pub(crate) fn update_share_for_worker(&mut self, id: &WorkerId, before: Option<CountedLease>) {
+    pub(crate) fn update_sharing_index_for_worker(&mut self, id: &WorkerId, before: Option<LeaseSharingFields>) {
         let Some(share) = self.index.shares.get_mut(&id.pool) else { return };
         let worker = self.workers.get(id).expect("only workers that exist are changed");
-        let after = CountedLease::from_worker(worker);
+        let after = LeaseSharingFields::from_worker(worker);
         let classes = &self.index.pools[&id.pool].classes;
         // The reservations of a multi-worker acquire can depend on any worker.
         let mut may_serve = share.several > 0;
         if before != after {
-            if let Some(CountedLease { class, epoch, job_labels }) = &before {
+            if let Some(LeaseSharingFields { class, epoch, job_labels }) = &before {
                 may_serve |= share.adjust_lease_count((*class, &classes[class].labels), job_labels, -1);
                 share.update_preemptible_lease((*class, *epoch), &id.name, None);
             }
-            if let Some(CountedLease { class, job_labels, .. }) = &after {
+            if let Some(LeaseSharingFields { class, job_labels, .. }) = &after {
                 share.adjust_lease_count((*class, &classes[class].labels), job_labels, 1);
             }
         }
@@ -95,13 +95,13 @@ impl State {
 
     /// Adds a queued request to the fair-sharing index after the other indexes have it, or removes it before its row is
     /// deleted.
-    pub(crate) fn update_share_for_waiter(&mut self, pool: &PoolId, id: WaiterId, insert: bool) {
+    pub(crate) fn update_sharing_index_for_waiter(&mut self, pool: &PoolId, id: WaiterId, insert: bool) {
         let Some(share) = self.index.shares.get(pool) else { return };
         for name in share.workers_being_freed_for(id).cloned().collect::<Vec<_>>() {
             // The preempted job still ends, since it has been told to. Its worker can be promised to the next waiter.
             self.set_preempted_for(&WorkerId { pool: pool.clone(), name }, None);
         }
-        let count = self.requested_count(id);
+        let count = self.requested_worker_count(id);
         let waiter = self.waiters.get(&id).expect("the caller has found the waiter");
         let share = self.index.shares.get_mut(pool).expect("it was there a moment ago");
         let (before, after) = share.update_waiter(&self.index.pools[pool], (waiter, count), insert);
@@ -116,7 +116,12 @@ impl State {
     }
 
     /// Sets the effective arrival time of a party's requests in one queue, if it has any there.
-    pub(crate) fn set_waiting_since(&mut self, pool: &PoolId, (party, key): (&Party, &QueueKey), since: LogTime) {
+    pub(crate) fn set_waiting_since(
+        &mut self,
+        pool: &PoolId,
+        (party, key): (&TeamJobGroup, &QueueKey),
+        since: LogTime,
+    ) {
         if let Some(first) =
             self.index.shares.get_mut(pool).and_then(|share| share.set_waiting_since(party, key, since))
         {
@@ -125,7 +130,7 @@ impl State {
     }
 
     /// Rebuilds a pool's fair-sharing index under its current settings.
-    pub(crate) fn rebuild_share_index(&mut self, pool: &PoolId) {
+    pub(crate) fn rebuild_sharing_index(&mut self, pool: &PoolId) {
         if let Some(old) = self.index.shares.remove(pool) {
             for (_, first) in old.first_waiters() {
                 self.since.remove(&first);
@@ -136,14 +141,14 @@ impl State {
         }
         let sharing = self.pools.get(pool).map(|pool| &pool.spec.placement.sharing).filter(|sharing| sharing.is_set());
         if let Some(sharing) = sharing {
-            let share = self.build_share_index(pool, &self.index.pools[pool], sharing);
+            let share = self.build_sharing_index(pool, &self.index.pools[pool], sharing);
             self.index.shares.insert(pool.clone(), share);
         }
     }
 
     /// Builds the fair-sharing index of a pool from its rows.
-    pub(crate) fn build_share_index(&self, pool: &PoolId, index: &PoolIndex, sharing: &Sharing) -> ShareIndex {
-        let mut share = ShareIndex::new(sharing);
+    pub(crate) fn build_sharing_index(&self, pool: &PoolId, index: &PoolIndex, sharing: &Sharing) -> FairShareIndex {
+        let mut share = FairShareIndex::new(sharing);
         let first = WorkerId { pool: pool.clone(), name: Arc::default() };
         for (id, worker) in self.workers.range(first..).take_while(|(id, _)| id.pool == *pool) {
             let asked_for = self.asked.get(id);
@@ -171,7 +176,7 @@ impl State {
 }
 
 /// Adds a worker to the list of preemptible leases or removes it, depending on its current state.
-fn update_preemptible_lease(share: &mut ShareIndex, worker: &Worker, is_taken: bool) {
+fn update_preemptible_lease(share: &mut FairShareIndex, worker: &Worker, is_taken: bool) {
     let Some(lease) = worker.lease().filter(|_| share.sharing.make_way.is_some()) else { return };
     let leaving = worker.drain.is_some();
     let is_preemptible =

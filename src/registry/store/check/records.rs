@@ -17,7 +17,7 @@ impl State {
     /// is Cleaning.
     pub(super) fn check_returns(&self) -> CheckResult {
         let cleaning = self.workers.iter().filter(|(_, worker)| worker.cleaning().is_some()).count();
-        let open = self.cold.open_returns(&self.workers);
+        let open = self.cold.open_return_count(&self.workers);
         ensure(open == cleaning, || format!("{open} returns are open, {cleaning} workers are Cleaning"))
     }
 
@@ -80,7 +80,7 @@ impl State {
         for (id, row) in self.outcomes.iter_unordered() {
             self.check_outcome(id, row).map_err(|why| format!("request {id}: {why}"))?;
         }
-        self.outcomes.check(|id| self.client_of(id), self.log_time())?;
+        self.outcomes.check(|id| self.client_slot_of(id), self.log_time())?;
         // Allow one extra row, because a cancellation writes a row for the cancelled request as well as its own.
         ensure(self.outcomes.len() <= limits::OUTCOMES_MAX + 1, || "there are too many outcomes".into())?;
         for (id, client) in self.clients.iter() {
@@ -109,7 +109,7 @@ impl State {
     fn check_client(&self, id: &ClientId, client: &crate::model::request::ClientRow) -> CheckResult {
         let mut rows = 0;
         let mut last = LogTime(0);
-        for seq in self.outcomes_of(id) {
+        for seq in self.recorded_sequence_numbers(id) {
             ensure(seq >= client.answered_below, || {
                 format!("the answer to {seq} is stored although the client acknowledged it")
             })?;

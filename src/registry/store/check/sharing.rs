@@ -11,7 +11,7 @@ use crate::limits;
 use crate::model::worker::Worker;
 use crate::scheduling::queue::IN_SERVICE_STATES;
 use crate::scheduling::selector::{Labels, Selector};
-use crate::scheduling::sharing::{Sharing, Turn};
+use crate::scheduling::sharing::{FairShareRank, Sharing};
 use crate::scheduling::waiter::{Waiter, rank};
 use crate::store::state::State;
 
@@ -43,7 +43,8 @@ impl State {
                 format!("{id} is marked as preempted but is not being freed")
             })?;
             let may_ask = !share.sharing.makes_way(&waiter.job_labels);
-            let few = share.workers_being_freed_for(waiter.id).count() <= self.requested_count(waiter.id) as usize;
+            let few =
+                share.workers_being_freed_for(waiter.id).count() <= self.requested_worker_count(waiter.id) as usize;
             ensure(may_ask && few, || format!("too many jobs make way for waiter {}", waiter.id))?;
         }
         for ((pool, _), _) in self.usage.iter() {
@@ -55,10 +56,10 @@ impl State {
         self.index
             .shares
             .keys()
-            .try_for_each(|pool| self.check_turns(pool).map_err(|why| format!("pool {pool}: {why}")))
+            .try_for_each(|pool| self.check_fair_share_order(pool).map_err(|why| format!("pool {pool}: {why}")))
     }
 
-    fn check_turns(&self, pool: &PoolId) -> CheckResult {
+    fn check_fair_share_order(&self, pool: &PoolId) -> CheckResult {
         let index = &self.index.pools[pool];
         let row = self.pools.get(pool).ok_or("it has no row")?;
         if index.waiting == 0 {
@@ -88,7 +89,7 @@ impl State {
         // The passage of time alone can move an overdue waiter ahead of one that has reserved workers. It is served at
         // the pool's next change.
         let excused = row.grants_pending || (is_anybody_late && share.several > 0);
-        let unserved = free.iter().find(|(waiter, free)| **free >= self.requested_count(**waiter));
+        let unserved = free.iter().find(|(waiter, free)| **free >= self.requested_worker_count(**waiter));
         ensure(excused || unserved.is_none(), || {
             format!("waiter {unserved:?} is waiting although workers are free for it")
         })
@@ -100,16 +101,16 @@ impl PoolRows<'_> {
         name.as_ref().is_none_or(|name| *name == worker.id.name) && selector.matches(self.state.labels(worker))
     }
 
-    fn requested_count(&self, waiter: &Waiter) -> u64 {
-        u64::from(self.state.requested_count(waiter.id))
+    fn requested_worker_count(&self, waiter: &Waiter) -> u64 {
+        u64::from(self.state.requested_worker_count(waiter.id))
     }
 
     fn is_satisfiable(&self, waiter: &Waiter) -> bool {
         let coming = |worker: &&&Worker| {
             IN_SERVICE_STATES.contains(&worker.state.kind()) && self.matches_wait_key(&waiter.key, worker)
         };
-        self.requested_count(waiter) == 1
-            || self.workers.iter().filter(coming).count() as u64 >= self.requested_count(waiter)
+        self.requested_worker_count(waiter) == 1
+            || self.workers.iter().filter(coming).count() as u64 >= self.requested_worker_count(waiter)
     }
 
     /// Returns `true` if a queued request is eligible: the pool can satisfy it and no limit holds it back.
@@ -121,18 +122,25 @@ impl PoolRows<'_> {
             let used = leases.filter(|lease| counts(&lease.job_labels)).count();
             let bound = self.sharing.worker_limit(counter);
             let keepers = self.waiters.iter().filter(|other| {
-                (2..=bound).contains(&self.requested_count(other))
+                (2..=bound).contains(&self.requested_worker_count(other))
                     && counts(&other.job_labels)
                     && self.is_satisfiable(other)
             });
             let keeper = keepers.min_by_key(|other| at(other)).filter(|other| at(other) < at(waiter));
-            used as u64 + keeper.map_or(0, |keeper| self.requested_count(keeper)) + self.requested_count(waiter)
+            used as u64
+                + keeper.map_or(0, |keeper| self.requested_worker_count(keeper))
+                + self.requested_worker_count(waiter)
                 <= bound
         };
         self.is_satisfiable(waiter) && self.sharing.counters(&waiter.job_labels).iter().all(has_room)
     }
 
-    fn first_waiter_for(&self, worker: &Worker, open: &[&Waiter], late_before: crate::time::LogTime) -> Option<Turn> {
+    fn first_waiter_for(
+        &self,
+        worker: &Worker,
+        open: &[&Waiter],
+        late_before: crate::time::LogTime,
+    ) -> Option<FairShareRank> {
         let mut rivals: Vec<_> = open.iter().filter(|waiter| self.matches_wait_key(&waiter.key, worker)).collect();
         let makes_way = rivals.iter().all(|waiter| self.sharing.makes_way(&waiter.job_labels));
         rivals.retain(|waiter| self.sharing.makes_way(&waiter.job_labels) == makes_way);
@@ -148,7 +156,7 @@ impl PoolRows<'_> {
             let is_same_party = |labels: &Labels| self.sharing.party(labels) == party;
             let is_in_line = |other: &&&Waiter| {
                 other.key == waiter.key
-                    && self.requested_count(other) == self.requested_count(waiter)
+                    && self.requested_worker_count(other) == self.requested_worker_count(waiter)
                     && is_same_party(&other.job_labels)
             };
             let first = self.waiters.iter().find(is_in_line).expect("it is in its own line");
@@ -156,14 +164,14 @@ impl PoolRows<'_> {
             let place = (waiter.rank, waiter.id);
             let stood = since.unwrap_or_default().max(first.queued_at);
             if is_fair && !makes_way && stood < late_before {
-                return Turn { makes_way, in_time: false, has: 0, standing: stood.0, place };
+                return FairShareRank { makes_way, in_time: false, has: 0, standing: stood.0, place };
             }
             let counted = self.workers.iter().filter(|worker| {
                 worker.lease().is_some_and(|lease| is_same_party(&lease.job_labels))
                     && widest.is_some_and(|selector| selector.matches(self.state.labels(worker)))
             });
             let standing = waiter.rank.max(since.map_or(0, |since| rank(since, 0)));
-            Turn { makes_way, in_time: true, has: counted.count() as u64, standing, place }
+            FairShareRank { makes_way, in_time: true, has: counted.count() as u64, standing, place }
         };
         rivals.iter().map(turn).min()
     }

@@ -21,15 +21,15 @@ impl State {
         let ordered = worker.registered.at <= worker.entered.at && worker.entered.at <= now;
         ensure(ordered, || "its times are out of order".into())?;
         ensure(self.agents.get(&worker.agent).is_some(), || format!("its agent {} is unknown", worker.agent))?;
-        let live = worker.session.is_none_or(|session| self.agent_of(session) == Some(&worker.agent));
+        let live = worker.session.is_none_or(|session| self.agent_of_session(session) == Some(&worker.agent));
         ensure(live, || "its session is not its agent's".into())?;
         let served = matches!(kind, StateKind::Cleaning | StateKind::Ready | StateKind::Available);
         ensure(!served || worker.session.is_some(), || format!("{kind} without a session"))?;
         match &worker.state {
             WorkerState::Cleaning(cleaning) => self.check_cleaning(worker, cleaning)?,
-            WorkerState::Ready { cleaned_at } => check_clean(worker, *cleaned_at, now)?,
+            WorkerState::Ready { cleaned_at } => check_verified_clean(worker, *cleaned_at, now)?,
             WorkerState::Available { cleaned_at, .. } => {
-                check_clean(worker, *cleaned_at, now)?;
+                check_verified_clean(worker, *cleaned_at, now)?;
                 ensure(worker.cordon.is_none(), || "Available under a cordon".into())?;
             }
             WorkerState::Busy(lease) => self.check_lease(worker, lease)?,
@@ -45,10 +45,10 @@ impl State {
             "evidence is stored although it is not in Maintenance".into()
         })?;
         self.check_deadline(worker)?;
-        check_broken(worker, kind)?;
+        check_broken_stays_out_of_service(worker, kind)?;
         check_not_offered(worker, kind)?;
         check_failures(worker)?;
-        check_operations(worker, kind)
+        check_operator_actions(worker, kind)
     }
 
     /// Checks the `no_lost_worker` guarantee: the worker's next state change has a deadline and a timer. The deadline
@@ -120,7 +120,7 @@ impl State {
 
 /// Checks that a worker may be offered (the `one_door` guarantee): its newest cleaning run found it clean, and nothing
 /// has happened since.
-fn check_clean(worker: &Worker, cleaned_at: LogTime, now: LogTime) -> CheckResult {
+fn check_verified_clean(worker: &Worker, cleaned_at: LogTime, now: LogTime) -> CheckResult {
     let passed = worker.closed.as_ref().is_some_and(|closed| {
         closed.run == worker.token && closed.verdict == RunVerdict::Clean && closed.to == StateKind::Ready
     });
@@ -138,7 +138,7 @@ fn check_maintenance(worker: &Worker, maintenance: &Maintenance) -> CheckResult 
 
 /// Checks that a worker declared broken stays out of service until an operator resumes it, and that its state gives
 /// that reason.
-fn check_broken(worker: &Worker, kind: StateKind) -> CheckResult {
+fn check_broken_stays_out_of_service(worker: &Worker, kind: StateKind) -> CheckResult {
     let (broken, reports_broken, retried) = match &worker.state {
         WorkerState::Maintenance(maintenance) => {
             (worker.broken, maintenance.reason == MaintenanceReason::DeclaredBroken, maintenance.retry_at)
@@ -180,7 +180,7 @@ fn check_failures(worker: &Worker) -> CheckResult {
 
 /// Checks that the operator actions recorded on a worker (drains, scheduled state changes and releases) are consistent
 /// with its state.
-fn check_operations(worker: &Worker, kind: StateKind) -> CheckResult {
+fn check_operator_actions(worker: &Worker, kind: StateKind) -> CheckResult {
     let drained =
         worker.drain.is_none() || (kind == StateKind::Busy && (worker.cordon.is_some() || worker.is_making_way()));
     ensure(drained, || "is drained though it is not Busy under a cordon".into())?;
