@@ -96,11 +96,11 @@ pub enum FrameError {
     #[error("frame format {0:?} is unknown; this build knows {FRAME_FORMAT_VERSION}")]
     UnknownFormat(Option<u8>),
     /// The frame's body is malformed.
-    #[error("frame does not decode: {0}")]
+    #[error("cannot decode the commands of a log entry: {0}")]
     Malformed(String),
     /// The frame raises the feature level above what this build supports. The replica must stop instead of applying the
     /// entry.
-    #[error("feature level {0} is unknown")]
+    #[error("feature level {0} is unknown to this build; the log entry requires a newer release")]
     UnknownFeatureLevel(u32),
 }
 
@@ -137,7 +137,7 @@ impl Frame {
         };
         let frame = Self::read(&mut body).map_err(|error| FrameError::Malformed(error.to_string()))?;
         if !body.is_empty() {
-            return Err(FrameError::Malformed(format!("{} bytes left over", body.len())));
+            return Err(FrameError::Malformed(format!("{} unexpected bytes follow the last command", body.len())));
         }
         frame.unsupported_feature_level().map_or(Ok(frame), |level| Err(FrameError::UnknownFeatureLevel(level)))
     }

@@ -371,7 +371,7 @@ pub enum Refusal {
         account: AccountId,
     },
     /// The cluster has reached its limit on accounts.
-    #[error("there are {limit} accounts already")]
+    #[error("the cluster has reached its limit of {limit} accounts")]
     TooManyAccounts {
         /// The maximum number of accounts.
         limit: u64,

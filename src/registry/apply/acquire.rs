@@ -261,7 +261,7 @@ fn validate_worker_count(acquire: &AcquireWorker, count: u32) -> Result<(), Refu
         violations.add("count", format!("must be between 2 and {}", limits::COUNT_MAX));
     }
     if acquire.name.is_some() {
-        violations.add("name", "must not be set for several workers");
+        violations.add("name", "must not be set when acquiring more than one worker");
     }
     violations.into_result()
 }

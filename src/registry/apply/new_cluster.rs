@@ -48,7 +48,7 @@ pub struct NewCluster {
 /// The error returned when the wall clock is behind the state's newest entry, so that the time elapsed since then is
 /// unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the clock is {by} behind the newest entry of the state")]
+#[error("this host's clock is {by} behind the newest log entry of the state being restored")]
 pub struct ClockBehind {
     /// The amount by which the clock is behind.
     pub by: Millis,

@@ -227,7 +227,7 @@ impl HistoryRows {
     fn load_row(&mut self, table: Tag, key: &[u8], value: &[u8], workers: &WorkerTable) -> Result<(), RowError> {
         let hash = row_hash(key, value);
         let mut parts = RowKeyReader(&key[1..]);
-        let malformed = || RowError("key is malformed".into());
+        let malformed = || RowError("the row's key is malformed".into());
         if table == Tag::Event {
             let revision = row::events_revision(key).ok_or_else(malformed)?;
             let (count, at) = row::count_events(value)?;
@@ -240,7 +240,7 @@ impl HistoryRows {
         } else if table == Tag::Run {
             let ((_, id), run) = parts.worker().zip(parts.number()).zip(parts.number()).ok_or_else(malformed)?;
             let runs = self.loading.runs_of(Token(id));
-            let runs = runs.ok_or_else(|| RowError(format!("run {run} does not follow return {id}")))?;
+            let runs = runs.ok_or_else(|| RowError(format!("cleaning run {run} belongs to worker return {id}, which has not been loaded")))?;
             runs.push((Token(run), hash.to_le_bytes()));
         } else if table == Tag::Job {
             let (id, job) = row::decode_ended_job(key, value)?;

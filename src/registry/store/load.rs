@@ -128,7 +128,7 @@ impl StateLoader {
     }
 
     fn load_outcome(&mut self, id: Option<RequestId>, (key, value): EncodedRow<'_>) -> Result<u128, RowError> {
-        let id = id.ok_or_else(|| RowError("key is malformed".into()))?;
+        let id = id.ok_or_else(|| RowError("the row's key is malformed".into()))?;
         Ok(self.state.outcomes.load(id, decode(value)?, row_hash(key, value)))
     }
 
@@ -195,7 +195,7 @@ impl State {
         }
         for ((pool, number), labels) in self.classes.iter() {
             let pool =
-                index.pools.get_mut(pool).ok_or_else(|| format!("class {number} belongs to unknown pool {pool}"))?;
+                index.pools.get_mut(pool).ok_or_else(|| format!("label class {number} belongs to unknown pool {pool}"))?;
             pool.add_class(*number, labels);
         }
         for (id, agent) in self.agents.iter() {
@@ -212,7 +212,7 @@ impl State {
             }
         }
         for (id, check) in self.failed_checks.iter() {
-            let pool = index.pools.get_mut(&id.pool).ok_or_else(|| format!("failed check of {id} has no pool"))?;
+            let pool = index.pools.get_mut(&id.pool).ok_or_else(|| format!("a failed check is recorded for worker {id}, whose pool does not exist"))?;
             *pool.failing.entry(check.cause.clone()).or_default() += 1;
         }
         for (id, waiter) in self.waiters.iter() {
@@ -255,7 +255,7 @@ fn load_table_row<K: RowKey, V: Serialize + DeserializeOwned>(
     id: Option<K>,
     (key, value): EncodedRow<'_>,
 ) -> Result<u128, RowError> {
-    let id = id.ok_or_else(|| RowError("key is malformed".into()))?;
+    let id = id.ok_or_else(|| RowError("the row's key is malformed".into()))?;
     Ok(table.load(id, decode(value)?, row_hash(key, value)))
 }
 

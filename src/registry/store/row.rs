@@ -188,7 +188,7 @@ pub struct Report {
 
 /// An error from decoding a stored row.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("row does not decode: {0}")]
+#[error("cannot decode a stored row: {0}")]
 pub struct RowError(pub String);
 
 /// Returns the key of the row that holds a revision's events.
@@ -250,7 +250,7 @@ pub fn ended_job_key(return_id: Token) -> Vec<u8> {
 
 /// Decodes the row of an ended job into its return ID and the job.
 pub fn decode_ended_job(key: &[u8], value: &[u8]) -> Result<(Token, EndedJob), RowError> {
-    let inverted = key.last_chunk::<8>().ok_or_else(|| RowError("key is malformed".into()))?;
+    let inverted = key.last_chunk::<8>().ok_or_else(|| RowError("the row's key is malformed".into()))?;
     Ok((Token(!u64::from_be_bytes(*inverted)), decode(value)?))
 }
 
@@ -297,7 +297,7 @@ pub(crate) fn append_events(events: &[Event], bytes: &mut Vec<u8>) {
 
 /// Returns the number of events in a row and their time, without decoding the rest of the value.
 pub(crate) fn count_events(value: &[u8]) -> Result<(u32, LogTime), RowError> {
-    let body = value.strip_prefix(&[FORMAT]).ok_or_else(|| RowError("format is unknown".into()))?;
+    let body = value.strip_prefix(&[FORMAT]).ok_or_else(|| RowError("the row's format version is unknown".into()))?;
     // A list is encoded as its length followed by its items, and the time is the first field of an event.
     postcard::take_from_bytes(body).map(|(head, _)| head).map_err(|error| RowError(error.to_string()))
 }
@@ -364,7 +364,7 @@ pub fn decode_waiter(value: &[u8]) -> Result<Waiter, RowError> {
 /// Decodes a row of the `Count` table into the queued request and the number of workers that it wants.
 pub fn decode_count(key: &[u8], value: &[u8]) -> Result<(WaiterId, u32), RowError> {
     let waiter = key.strip_prefix(&[Table::Count as u8]).and_then(|number| number.try_into().ok());
-    let waiter = waiter.ok_or_else(|| RowError("key has no waiter".into()))?;
+    let waiter = waiter.ok_or_else(|| RowError("the row's key does not contain a waiter ID".into()))?;
     Ok((WaiterId(u64::from_be_bytes(waiter)), decode(value)?))
 }
 
@@ -395,10 +395,10 @@ pub(crate) fn decode<T: DeserializeOwned>(value: &[u8]) -> Result<T, RowError> {
     match value.split_first() {
         Some((&FORMAT, body)) => match postcard::take_from_bytes(body) {
             Ok((row, [])) => Ok(row),
-            Ok((_, rest)) => Err(RowError(format!("{} bytes left over", rest.len()))),
+            Ok((_, rest)) => Err(RowError(format!("{} unexpected bytes follow the row's value", rest.len()))),
             Err(error) => Err(RowError(error.to_string())),
         },
-        other => Err(RowError(format!("format {:?} is unknown", other.map(|(format, _)| *format)))),
+        other => Err(RowError(format!("the row's format version {:?} is unknown", other.map(|(format, _)| *format)))),
     }
 }
 

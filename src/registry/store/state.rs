@@ -115,10 +115,10 @@ pub struct State {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LoadError {
     /// A row's key belongs to no known table.
-    #[error("row of unknown table {0:?}")]
+    #[error("a stored row belongs to an unknown table (tag {0:?})")]
     UnknownTable(Option<u8>),
     /// A row's key or value cannot be decoded.
-    #[error("table {table}: {error}")]
+    #[error("cannot load the table with tag {table}: {error}")]
     Malformed {
         /// The tag of the row's table.
         table: u8,
@@ -126,10 +126,10 @@ pub enum LoadError {
         error: RowError,
     },
     /// The rows contradict each other.
-    #[error("rows contradict each other: {0}")]
+    #[error("the stored state is inconsistent: {0}")]
     Inconsistent(String),
     /// The state has a feature level that this build does not support.
-    #[error("feature level {0} is unknown")]
+    #[error("feature level {0} is unknown to this build; the stored state requires a newer release")]
     UnknownFeatureLevel(u32),
 }
 
