@@ -62,8 +62,7 @@ pub(super) fn evaluate_receipt(receipt: &ReceiptView<'_>, criteria: ReceiptCrite
         return good(Verdict::Stopped);
     }
     let HealthAssessment { first, missed } = criteria.spec.thresholds.assess_health(&receipt.measures, criteria.missed);
-    let unhealthy =
-        evaluate_probes(receipt, criteria).or_else(|| first.map(|miss| missed_threshold_evaluation(miss, criteria)));
+    let unhealthy = failed_probe(receipt, criteria).or_else(|| first.map(|miss| threshold_failure(miss, criteria)));
     ReceiptEvaluation { missed, ..unhealthy.unwrap_or_else(|| good(Verdict::Clean)) }
 }
 
@@ -110,7 +109,7 @@ fn step_failed(seen: &StepView<'_>) -> bool {
 
 /// Returns a failing evaluation for the first health probe of the cleaning plan that did not pass, ignoring suspended
 /// probes.
-fn evaluate_probes(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> Option<ReceiptEvaluation> {
+fn failed_probe(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> Option<ReceiptEvaluation> {
     let mut active = criteria.spec.plan.probes.iter().filter(|probe| !is_suspended(criteria.breakers, &probe.name));
     active.find_map(|probe| {
         let mut named = receipt.checks.iter().filter(|seen| *seen.name == *probe.name);
@@ -147,7 +146,7 @@ fn maintenance_reason_for_step(step: &PlanStep) -> MaintenanceReason {
 }
 
 /// Builds the result for a worker that missed a health threshold.
-fn missed_threshold_evaluation(miss: MissedMeasurement, criteria: ReceiptCriteria<'_>) -> ReceiptEvaluation {
+fn threshold_failure(miss: MissedMeasurement, criteria: ReceiptCriteria<'_>) -> ReceiptEvaluation {
     let verdict = if miss.unmeasured {
         Verdict::Unclean(MaintenanceReason::CleaningFailed { step: "measures".into() })
     } else {

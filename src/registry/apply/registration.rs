@@ -102,7 +102,7 @@ impl Entry<'_> {
             RegistrationKind::New => self.register_worker(id, open, presence, session),
             RegistrationKind::Existing => {
                 self.update_worker_labels(id, presence);
-                self.reattach_worker(id, presence, session, rebooted);
+                self.reattach(id, presence, session, rebooted);
             }
             RegistrationKind::Revived | RegistrationKind::Takeover => {
                 let moment = self.moment;
@@ -199,7 +199,7 @@ impl Entry<'_> {
     }
 
     /// Attaches a known worker to its agent's new session and resumes it from its current state.
-    fn reattach_worker(&mut self, id: &WorkerId, presence: &WorkerPresence, session: SessionId, rebooted: bool) {
+    fn reattach(&mut self, id: &WorkerId, presence: &WorkerPresence, session: SessionId, rebooted: bool) {
         let was_silent = self.state.change_worker(id, |worker| {
             worker.edit_rare_fields(|rare| rare.released = None);
             worker.session.replace(session).is_none()

@@ -240,7 +240,9 @@ impl HistoryRows {
         } else if table == Tag::Run {
             let ((_, id), run) = parts.worker().zip(parts.number()).zip(parts.number()).ok_or_else(malformed)?;
             let runs = self.loading.runs_of(Token(id));
-            let runs = runs.ok_or_else(|| RowError(format!("cleaning run {run} belongs to worker return {id}, which has not been loaded")))?;
+            let runs = runs.ok_or_else(|| {
+                RowError(format!("cleaning run {run} belongs to worker return {id}, which has not been loaded"))
+            })?;
             runs.push((Token(run), hash.to_le_bytes()));
         } else if table == Tag::Job {
             let (id, job) = row::decode_ended_job(key, value)?;

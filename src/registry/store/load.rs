@@ -194,8 +194,10 @@ impl State {
             }
         }
         for ((pool, number), labels) in self.classes.iter() {
-            let pool =
-                index.pools.get_mut(pool).ok_or_else(|| format!("label class {number} belongs to unknown pool {pool}"))?;
+            let pool = index
+                .pools
+                .get_mut(pool)
+                .ok_or_else(|| format!("label class {number} belongs to unknown pool {pool}"))?;
             pool.add_class(*number, labels);
         }
         for (id, agent) in self.agents.iter() {
@@ -212,7 +214,10 @@ impl State {
             }
         }
         for (id, check) in self.failed_checks.iter() {
-            let pool = index.pools.get_mut(&id.pool).ok_or_else(|| format!("a failed check is recorded for worker {id}, whose pool does not exist"))?;
+            let pool = index
+                .pools
+                .get_mut(&id.pool)
+                .ok_or_else(|| format!("a failed check is recorded for worker {id}, whose pool does not exist"))?;
             *pool.failing.entry(check.cause.clone()).or_default() += 1;
         }
         for (id, waiter) in self.waiters.iter() {

@@ -185,8 +185,9 @@ impl WaitersByTeam {
                 let workers_held: BTreeMap<_, _> =
                     self.lines.keys().map(|team| (team.clone(), workers_held(team, scope))).collect();
                 let lines = self.lines.iter().zip(workers_held.values());
-                let turns =
-                    lines.map(|((team, line), workers_held)| SortedTeams::key(*workers_held, team, *line)).collect();
+                let turns = lines
+                    .map(|((team, line), workers_held)| SortedTeams::sort_key(*workers_held, team, *line))
+                    .collect();
                 SortedTeams { scope: scope.clone(), has: workers_held, turns }
             }
         };
