@@ -37,23 +37,25 @@ const COMPLETE_CLEANING_TAG: u8 = 12;
 /// The payload of one log entry: a timestamp and a batch of requests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Frame {
-    /// The term in which `stamp` was taken. `apply` ignores the stamp if this differs from the entry's term.
+    /// The Raft term in which the timestamp `stamp` was taken. `apply` ignores the timestamp if this differs from the
+    /// log entry's term.
     pub term: u64,
     /// The leader's log time when it built the frame.
     pub stamp: LogTime,
     /// The leader's wall-clock time in Unix milliseconds, for display only.
     pub wall_ms: u64,
     /// Whether the leader's log clock has paused since its last frame because no quorum acknowledged it. This starts a
-    /// new grace period, as a new term does.
+    /// new grace period for deadlines, as a new term does.
     pub gap: bool,
     /// The requests, at most [`FRAME_COMMANDS_MAX`](crate::limits::FRAME_COMMANDS_MAX) of them.
     pub requests: Vec<Request>,
 }
 
-/// A command, with a deduplication mark if its caller may retry it.
+/// A command, with the metadata to deduplicate it if its caller may retry it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
-    /// The deduplication mark, or `None` if the command is fenced by its own content or is not safe to retry.
+    /// The metadata to deduplicate retries, or `None` if the command carries its own fencing token or is not safe to
+    /// retry.
     pub mark: Option<RequestMark>,
     /// The command to execute.
     pub command: Command,
@@ -68,19 +70,20 @@ pub struct EncodedRequests {
 }
 
 /// The header of a frame: term, stamp, wall-clock time, gap flag and request count.
-type Header = (u64, LogTime, u64, bool, u64);
+type FrameHeader = (u64, LogTime, u64, bool, u64);
 
 /// The metadata that lets the registry recognize a retried request and execute it only once.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestMark {
     /// The request ID that the client chose.
     pub id: RequestId,
-    /// A hash of the method, the caller, `not_after` and the fields that determine the request's effect.
+    /// A hash of the method, the caller, `not_after` and the fields that determine the request's effect. It detects the
+    /// reuse of an ID for a different request.
     pub identity: Identity,
-    /// The log time after which the request is refused and its outcome is deleted.
+    /// The end of the request's retry window, after which it is refused and its stored response is deleted.
     pub not_after: LogTime,
-    /// Whether an earlier copy of the request may exist, in which case a refusal is recorded too. This is set from the
-    /// second attempt on, if the attempt is unknown, or if a server proposes the request again.
+    /// Whether an earlier copy of the request may exist, in which case even a refusal is stored for later retries. This
+    /// is set from the second attempt on, if the attempt number is unknown, or if a server proposes the request again.
     pub retry: bool,
     /// The sequence number below which the client has received all responses. Applies only to numbered IDs.
     pub answered_below: u64,
@@ -93,11 +96,11 @@ pub enum FrameError {
     #[error("frame format {0:?} is unknown; this build knows {FRAME_FORMAT_VERSION}")]
     UnknownFormat(Option<u8>),
     /// The frame's body is malformed.
-    #[error("frame does not decode: {0}")]
+    #[error("cannot decode the commands of a log entry: {0}")]
     Malformed(String),
     /// The frame raises the feature level above what this build supports. The replica must stop instead of applying the
     /// entry.
-    #[error("feature level {0} is unknown")]
+    #[error("feature level {0} is unknown to this build; the log entry requires a newer release")]
     UnknownFeatureLevel(u32),
 }
 
@@ -113,7 +116,7 @@ impl Frame {
     /// Encodes a frame from its header fields and already encoded requests. See [`Frame`] for the fields.
     pub fn join(term: u64, stamp: LogTime, wall_ms: u64, gap: bool, requests: &[EncodedRequests]) -> Vec<u8> {
         let count: usize = requests.iter().map(EncodedRequests::count).sum();
-        let head: Header = (term, stamp, wall_ms, gap, count as u64);
+        let head: FrameHeader = (term, stamp, wall_ms, gap, count as u64);
         let size: usize = requests.iter().map(EncodedRequests::size).sum();
         let mut bytes = Vec::with_capacity(MAX_HEADER_BYTES + size);
         bytes.push(FRAME_FORMAT_VERSION);
@@ -134,17 +137,17 @@ impl Frame {
         };
         let frame = Self::read(&mut body).map_err(|error| FrameError::Malformed(error.to_string()))?;
         if !body.is_empty() {
-            return Err(FrameError::Malformed(format!("{} bytes left over", body.len())));
+            return Err(FrameError::Malformed(format!("{} unexpected bytes follow the last command", body.len())));
         }
         frame.unsupported_feature_level().map_or(Ok(frame), |level| Err(FrameError::UnknownFeatureLevel(level)))
     }
 
-    fn read(from: &mut &[u8]) -> postcard::Result<Self> {
-        let (term, stamp, wall_ms, gap, count): Header = read(from)?;
+    fn read(input: &mut &[u8]) -> postcard::Result<Self> {
+        let (term, stamp, wall_ms, gap, count): FrameHeader = read(input)?;
         let mut cache = DecodeCache::default();
         let mut requests = Vec::with_capacity(limits::FRAME_COMMANDS_MAX.min(count as usize));
         for _ in 0..count {
-            requests.push(Request::read(from, &mut cache)?);
+            requests.push(Request::read(input, &mut cache)?);
         }
         Ok(Self { term, stamp, wall_ms, gap, requests })
     }
@@ -166,7 +169,7 @@ impl Frame {
 /// Returns the request count of an encoded frame and the bytes of its requests.
 fn split_header(bytes: &[u8]) -> Option<(usize, &[u8])> {
     let (&FRAME_FORMAT_VERSION, body) = bytes.split_first()? else { return None };
-    let (head, requests): (Header, &[u8]) = postcard::take_from_bytes(body).ok()?;
+    let (head, requests): (FrameHeader, &[u8]) = postcard::take_from_bytes(body).ok()?;
     Some((usize::try_from(head.4).ok()?, requests))
 }
 
@@ -219,18 +222,18 @@ impl EncodedRequests {
 struct DecodeCache {
     /// A small cache of recently decoded names, indexed by length and last byte.
     names: [Option<Arc<str>>; 16],
-    /// A copy of the frame's bytes from its first receipt on, which all its receipts point into.
+    /// A copy of the frame's bytes from its first cleaning receipt on, which all decoded receipts borrow from.
     receipts: Option<Arc<[u8]>>,
 }
 
 impl DecodeCache {
-    fn read_receipt(&mut self, from: &mut &[u8]) -> postcard::Result<EncodedReceipt> {
-        let buffer = self.receipts.get_or_insert_with(|| Arc::from(*from));
-        EncodedReceipt::read(from, buffer.clone())
+    fn read_receipt(&mut self, input: &mut &[u8]) -> postcard::Result<EncodedReceipt> {
+        let buffer = self.receipts.get_or_insert_with(|| Arc::from(*input));
+        EncodedReceipt::read(input, buffer.clone())
     }
 
-    fn read_name(&mut self, from: &mut &[u8]) -> postcard::Result<Arc<str>> {
-        let text: &str = read(from)?;
+    fn read_name(&mut self, input: &mut &[u8]) -> postcard::Result<Arc<str>> {
+        let text: &str = read(input)?;
         let last = text.as_bytes().last().copied().unwrap_or_default();
         let known = &mut self.names[(usize::from(last) + text.len()) % 16];
         if let Some(name) = known.as_ref().filter(|name| ***name == *text) {
@@ -241,24 +244,24 @@ impl DecodeCache {
 }
 
 impl Request {
-    fn read(from: &mut &[u8], cache: &mut DecodeCache) -> postcard::Result<Self> {
-        let mark = if read(from)? { Some(read_mark(from, cache)?) } else { None };
-        let whole = *from;
-        let command = match read::<u8>(from)? {
-            ACQUIRE_WORKER_TAG => Command::AcquireWorker(Box::new(read_acquire(from, cache)?)),
+    fn read(input: &mut &[u8], cache: &mut DecodeCache) -> postcard::Result<Self> {
+        let mark = if read(input)? { Some(read_request_mark(input, cache)?) } else { None };
+        let whole = *input;
+        let command = match read::<u8>(input)? {
+            ACQUIRE_WORKER_TAG => Command::AcquireWorker(Box::new(read_acquire(input, cache)?)),
             BEGIN_RETURN_TAG => {
-                let worker = read_worker(from, cache)?;
-                let (job, epoch, secret, outcome, exit_code) = read(from)?;
+                let worker = read_worker_id(input, cache)?;
+                let (job, epoch, secret, outcome, exit_code) = read(input)?;
                 Command::BeginReturn { worker, job, epoch, secret, outcome, exit_code }
             }
             COMPLETE_CLEANING_TAG => {
-                let worker = read_worker(from, cache)?;
-                let (run, session) = read(from)?;
-                Command::CompleteCleaning { worker, run, session, receipt: cache.read_receipt(from)? }
+                let worker = read_worker_id(input, cache)?;
+                let (run, session) = read(input)?;
+                Command::CompleteCleaning { worker, run, session, receipt: cache.read_receipt(input)? }
             }
             _ => {
-                *from = whole;
-                read(from)?
+                *input = whole;
+                read(input)?
             }
         };
         Ok(Self { mark, command })
@@ -276,25 +279,25 @@ impl Request {
     }
 }
 
-fn read_mark(from: &mut &[u8], cache: &mut DecodeCache) -> postcard::Result<RequestMark> {
-    let id = match read::<u8>(from)? {
-        0 => RequestId::Numbered { client: ClientId(cache.read_name(from)?), seq: read(from)? },
-        1 => RequestId::Named(read::<&str>(from)?.into()),
+fn read_request_mark(input: &mut &[u8], cache: &mut DecodeCache) -> postcard::Result<RequestMark> {
+    let id = match read::<u8>(input)? {
+        0 => RequestId::Numbered { client: ClientId(cache.read_name(input)?), seq: read(input)? },
+        1 => RequestId::Named(read::<&str>(input)?.into()),
         _ => return Err(postcard::Error::DeserializeBadEnum),
     };
-    let (identity, not_after, retry, answered_below) = read(from)?;
+    let (identity, not_after, retry, answered_below) = read(input)?;
     Ok(RequestMark { id, identity, not_after, retry, answered_below })
 }
 
-fn read_worker(from: &mut &[u8], cache: &mut DecodeCache) -> postcard::Result<WorkerId> {
-    Ok(WorkerId { pool: PoolId(cache.read_name(from)?), name: read::<&str>(from)?.into() })
+fn read_worker_id(input: &mut &[u8], cache: &mut DecodeCache) -> postcard::Result<WorkerId> {
+    Ok(WorkerId { pool: PoolId(cache.read_name(input)?), name: read::<&str>(input)?.into() })
 }
 
-fn read_acquire(from: &mut &[u8], cache: &mut DecodeCache) -> postcard::Result<AcquireWorker> {
-    let pool = PoolId(cache.read_name(from)?);
-    let (selector, name, job, job_labels) = read(from)?;
-    let holder = cache.read_name(from)?;
-    let (secret, ttl, wait, priority) = read(from)?;
+fn read_acquire(input: &mut &[u8], cache: &mut DecodeCache) -> postcard::Result<AcquireWorker> {
+    let pool = PoolId(cache.read_name(input)?);
+    let (selector, name, job, job_labels) = read(input)?;
+    let holder = cache.read_name(input)?;
+    let (secret, ttl, wait, priority) = read(input)?;
     Ok(AcquireWorker { pool, selector, name, job, job_labels, holder, secret, ttl, wait, priority })
 }
 

@@ -22,8 +22,8 @@ use crate::store::state::State;
 use crate::time::{LogTime, Moment};
 use crate::violation::Violations;
 
-/// The number of events to preallocate per request. A return emits one event and a report three, and many entries
-/// contain only reports.
+/// The number of events to preallocate per request. Returning a worker emits one event and a cleaning report three, and
+/// many log entries contain only reports.
 const EVENTS_PER_REQUEST: usize = 3;
 
 /// The context for applying one log entry to the state.
@@ -31,13 +31,14 @@ pub(super) struct Entry<'a> {
     pub(super) state: &'a mut State,
     pub(super) moment: Moment,
     pub(super) events: Vec<Event>,
-    /// The number of waiters that this entry may still grant.
+    /// The number of queued acquire requests that this log entry may still grant, which bounds the work per entry.
     pub(super) grants_left: usize,
-    /// The number of waiters and rows of deleted pools that this entry may still remove.
+    /// The number of waiters and other rows of deleted pools that this log entry may still remove, which bounds the
+    /// work per entry.
     pub(super) endings_left: usize,
-    /// The number of rows that this entry may still trim.
+    /// The number of expired rows that this log entry may still delete, which bounds the work per entry.
     pub(super) trims_left: usize,
-    /// The revision of the original response, if the current request is a retry answered from its recorded outcome.
+    /// The revision of the original response, if the current request is a retry answered from its stored response.
     pub(super) first: Option<Revision>,
 }
 
@@ -54,7 +55,7 @@ pub(super) struct TransitionDetail {
     pub(super) attempt: Option<u32>,
     pub(super) return_id: Option<Token>,
     pub(super) audit: Option<AuditInfo>,
-    /// The reason to report if no operator gave one.
+    /// The reason to report in the transition event if no operator gave one.
     pub(super) because: Option<Arc<str>>,
     pub(super) evidence: Option<Evidence>,
 }
@@ -78,7 +79,7 @@ impl<'a> Entry<'a> {
     }
 
     /// Returns `true` if the cluster has reached this feature level.
-    pub(super) fn has_level(&self, level: u32) -> bool {
+    pub(super) fn has_feature_level(&self, level: u32) -> bool {
         self.state.feature_level() >= level
     }
 
@@ -97,8 +98,8 @@ impl<'a> Entry<'a> {
         self.state.workers.get(id).ok_or_else(|| Refusal::WorkerNotFound { worker: id.clone() })
     }
 
-    /// Returns the worker, or a refusal if `token` is not its latest token.
-    pub(super) fn current_worker(&self, id: &WorkerId, token: Token) -> Result<&Worker, Refusal> {
+    /// Returns the worker, or a refusal if a newer lease or cleaning run has superseded the fencing token `token`.
+    pub(super) fn worker_with_current_token(&self, id: &WorkerId, token: Token) -> Result<&Worker, Refusal> {
         let worker = self.worker(id)?;
         if worker.token == token {
             return Ok(worker);
@@ -107,8 +108,9 @@ impl<'a> Entry<'a> {
         Err(Refusal::StaleToken { worker: id.clone(), presented: token, current: worker.token, state })
     }
 
-    /// Refuses a timed command whose deadline has not passed or is postponed by the grace period.
-    pub(super) fn check_due(&self, deadline: LogTime) -> Result<(), Refusal> {
+    /// Refuses a deadline-triggered command if its deadline has not passed, or is postponed by the grace period that
+    /// follows an election.
+    pub(super) fn check_deadline_passed(&self, deadline: LogTime) -> Result<(), Refusal> {
         let due_at = self.state.group().due_at(deadline);
         if due_at <= self.now() { Ok(()) } else { Err(Refusal::NotDue { due_at }) }
     }
@@ -121,14 +123,14 @@ impl<'a> Entry<'a> {
         Err(Refusal::SessionEnded { session, current: self.successor_session(worker, session) })
     }
 
-    /// Returns the session that replaced `session`, if any. This is the session that serves the worker or, if the
+    /// Returns the agent session that replaced `session`, if any. This is the session that serves the worker or, if the
     /// worker is retired or was not registered again, its agent's live session.
     pub(super) fn successor_session(&self, worker: &Worker, session: SessionId) -> Option<SessionId> {
         let agents = || self.state.agents.get(&worker.agent).and_then(|agent| agent.session);
         worker.session.or_else(agents).filter(|live| *live != session)
     }
 
-    pub(super) fn emit_fact(&mut self, fact: Fact) {
+    pub(super) fn emit_event(&mut self, fact: Fact) {
         let Moment { at, wall_ms, term, .. } = self.moment;
         let about = fact.worker().and_then(|worker| self.state.workers.get(worker));
         let labels = about.map(|worker| self.state.labels(worker).clone());
@@ -137,7 +139,7 @@ impl<'a> Entry<'a> {
 
     pub(super) fn emit_worker_note(&mut self, id: &WorkerId, note: Note) {
         let state = self.state.workers.get(id).expect("notes are about workers that exist").state.kind();
-        self.emit_fact(Fact::WorkerNoted { worker: id.clone(), state, note });
+        self.emit_event(Fact::WorkerNoted { worker: id.clone(), state, note });
     }
 
     /// Moves a worker to a new state and emits an event. Returns the previous state.
@@ -182,7 +184,7 @@ impl<'a> Entry<'a> {
             self.release_unsatisfiable(id);
         }
         let (actor, because) = detail.audit.map(|audit| (audit.actor, audit.reason)).unzip();
-        self.emit_fact(Fact::Worker(Box::new(WorkerMoved {
+        self.emit_event(Fact::Worker(Box::new(WorkerMoved {
             worker: id.clone(),
             step: Some(step),
             from: Some(from),
@@ -207,9 +209,14 @@ impl<'a> Entry<'a> {
     }
 
     /// Emits an event for the creation or removal of a worker's row.
-    pub(super) fn emit_row_event(&mut self, worker: &Worker, to: Option<StateKind>, detail: TransitionDetail) {
+    pub(super) fn emit_worker_added_or_removed(
+        &mut self,
+        worker: &Worker,
+        to: Option<StateKind>,
+        detail: TransitionDetail,
+    ) {
         let made = to.is_some();
-        self.emit_fact(Fact::Worker(Box::new(WorkerMoved {
+        self.emit_event(Fact::Worker(Box::new(WorkerMoved {
             worker: worker.id.clone(),
             step: None,
             from: if made { None } else { Some(worker.state.kind()) },

@@ -16,7 +16,7 @@ use crate::event::{Fact, Note, ReturnResult};
 use crate::id::{JobId, PoolId, WorkerId};
 use crate::limits;
 use crate::model::failure_policy::{
-    Breaker, Culprit, JobKey, JobKeyId, is_residue, is_suspended, next_time_slot_start, split_job_key,
+    Breaker, Culprit, JobKey, JobKeyId, is_suspended, job_left_residue, next_time_slot_start, split_job_key,
 };
 use crate::model::lease::{Declaration, JobOutcome};
 use crate::model::plan::ReceiptView;
@@ -32,19 +32,19 @@ use crate::violation::Violations;
 use super::entry::{Entry, validate_actor_and_reason};
 
 impl Entry<'_> {
-    /// Returns the name under which a job with these labels is counted: `TEAM/KEY` like its caches, or `KEY` if it has
-    /// no team.
+    /// Returns the job key under which the failures of a job with these labels are counted: `TEAM/KEY`, or `KEY` if the
+    /// job has no team.
     pub(super) fn job_key_of(&self, pool: &PoolId, labels: &Labels) -> Option<Arc<str>> {
         let spec = &self.state.pools.get(pool)?.spec;
         let key = spec.faults.key_of(labels)?;
-        if self.has_level(limits::AVAILABILITY_LEVEL) && labels.contains_key(TEAM_LABEL) {
+        if self.has_feature_level(limits::AVAILABILITY_LEVEL) && labels.contains_key(TEAM_LABEL) {
             return cache_name(spec, labels).map(Arc::from);
         }
         Some(key.clone())
     }
 
-    /// Emits events for any declaration that the holder made at the end of a lease, and for a quarantine that the job's
-    /// failure caused.
+    /// Emits events at the end of a lease if the holder declared the worker broken or not reusable, or if the job's
+    /// failure put the worker in quarantine.
     pub(super) fn emit_job_outcome_events(
         &mut self,
         id: &WorkerId,
@@ -67,8 +67,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Records a declaration that the job left in its directory, as reported in a receipt. Later runs may report it
-    /// again. The run still gets its verdict.
+    /// Records that the job declared its worker broken or not reusable through a file in its directory, as reported in
+    /// a cleaning receipt. Later cleaning runs may report this again. The receipt is still evaluated as usual.
     pub(super) fn record_declaration(&mut self, id: &WorkerId, cleaning: &Cleaning, declared: Declaration) {
         if self.spec(id).failure_options.advisory_declarations {
             // The agent repeats the declaration in every receipt until the next lease, so only the first one is
@@ -85,7 +85,8 @@ impl Entry<'_> {
         self.count_dirty_worker(id, cleaning.job_key.as_ref());
     }
 
-    /// Returns `true` if the return's result and the open run's receipt show that the job left the worker dirty.
+    /// Returns `true` if the result of the cleaning and the agent's receipt show that the job left something behind
+    /// that cleaning could not remove.
     pub(super) fn job_left_worker_dirty(
         &self,
         id: &WorkerId,
@@ -96,10 +97,11 @@ impl Entry<'_> {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let generation = worker.cleaning().expect("a return ends with a run").generation;
         let spec = self.state.settings(&id.pool, generation).expect("the settings of open runs are kept");
-        is_residue(reason, &spec.plan, receipt)
+        job_left_residue(reason, &spec.plan, receipt)
     }
 
-    /// Counts a dirty worker against a job key.
+    /// Counts a worker that could not be cleaned against the job key (the label that groups related jobs) of its last
+    /// job.
     pub(super) fn count_dirty_worker(&mut self, worker: &WorkerId, key: Option<&Arc<str>>) {
         let now = self.now();
         let spec = self.spec(worker);
@@ -114,11 +116,11 @@ impl Entry<'_> {
         let workers = row.workers.causes();
         self.state.put_job_key(&id, row);
         if blocks {
-            self.emit_fact(Fact::JobKeyFenced { pool: id.0, key: id.1, workers });
+            self.emit_event(Fact::JobKeyFenced { pool: id.0, key: id.1, workers });
         }
     }
 
-    /// Returns the refusal for a job with these labels if its key is blocked.
+    /// Returns the refusal for a job with these labels if its job key is blocked for leaving too many workers dirty.
     ///
     /// A key that is blocked without a team applies to all teams. This preserves blocks from before keys had teams.
     pub(super) fn blocked_job_refusal(&self, pool: &PoolId, labels: &Labels) -> Option<Refusal> {
@@ -128,7 +130,7 @@ impl Entry<'_> {
         Some(Refusal::JobKeyFenced { pool: pool.clone(), key: key.clone(), workers: row.workers.causes() })
     }
 
-    /// Refuses a job whose key is blocked or is not a valid row name.
+    /// Refuses a job whose job key (the label that groups related jobs) is blocked or cannot be used in a storage key.
     pub(super) fn check_job_key(&self, pool: &PoolId, labels: &Labels) -> Result<(), Refusal> {
         if let Some(key) = self.job_key_of(pool, labels) {
             let mut violations = Violations::default();
@@ -147,7 +149,7 @@ impl Entry<'_> {
     ) -> Result<Outcome, Refusal> {
         self.pool(pool)?;
         validate_actor_and_reason(actor, reason)?;
-        let in_all_teams = self.has_level(limits::AVAILABILITY_LEVEL);
+        let in_all_teams = self.has_feature_level(limits::AVAILABILITY_LEVEL);
         let is_named = |name: &Arc<str>| name == key || (in_all_teams && split_job_key(name).1 == &**key);
         let first: JobKeyId = (pool.clone(), "".into());
         let rows = self.state.job_keys.range(first..).take_while(|(id, _)| id.0 == *pool);
@@ -158,7 +160,7 @@ impl Entry<'_> {
         }
         for id in blocked {
             self.state.remove_job_key(&id);
-            self.emit_fact(Fact::JobKeyUnfenced {
+            self.emit_event(Fact::JobKeyUnfenced {
                 pool: id.0,
                 key: id.1,
                 actor: actor.clone(),
@@ -168,8 +170,8 @@ impl Entry<'_> {
         Ok(Outcome::JobKeyUnfenced { pool: pool.clone(), key: key.clone() })
     }
 
-    /// Removes the job keys of a deleted pool, up to this entry's remaining budget.
-    pub(super) fn forget_job_keys(&mut self, pool: &PoolId) {
+    /// Removes the job key records of a deleted pool, up to the number of rows that this log entry may still remove.
+    pub(super) fn remove_job_keys_of_pool(&mut self, pool: &PoolId) {
         let first: JobKeyId = (pool.clone(), "".into());
         let keys = self.state.job_keys.range(first..).take_while(|(id, _)| id.0 == *pool);
         let keys: Vec<_> = keys.map(|(id, _)| id.clone()).take(self.endings_left).collect();
@@ -191,7 +193,7 @@ impl Entry<'_> {
         }
         let now = self.now();
         self.state.change_worker(id, |worker| {
-            worker.edit_rare(|rare| rare.failures.culprits.add_strike(culprit.clone(), now, rules.window));
+            worker.edit_rare_fields(|rare| rare.failures.culprits.add_strike(culprit.clone(), now, rules.window));
         });
         let open = breaker.and_then(|breaker| breaker.open_since).is_some_and(|since| match culprit {
             Culprit::Probe(_) => true,
@@ -201,14 +203,14 @@ impl Entry<'_> {
         let index = self.state.index.pools.get(&id.pool).expect("every pool has an index");
         let oldest = now - rules.window;
         let counts_from = breaker.map_or(oldest, |breaker| breaker.counts_from.max(oldest));
-        let workers = index.strikes_since(&culprit, counts_from);
+        let workers = index.failure_count_since(&culprit, counts_from);
         let of = index.non_retired_count();
-        if open || !rules.should_trip(workers, of) {
+        if open || !rules.should_open_breaker(workers, of) {
             return;
         }
         self.state.set_breaker(&id.pool, culprit.clone(), Breaker { open_since: Some(now), counts_from });
         let pool = id.pool.clone();
-        self.emit_fact(match culprit {
+        self.emit_event(match culprit {
             Culprit::Probe(probe) => Fact::ProbeSuspended { pool, probe, workers, of },
             Culprit::Step(step) => Fact::StepSuspect { pool, step, workers, of },
         });
@@ -234,7 +236,7 @@ impl Entry<'_> {
     pub(super) fn reset_changed_breakers(&mut self, id: &PoolId, before: &PoolSpec, actor: &Arc<str>) {
         let pool = self.state.pools.get(id).expect("the caller has changed the pool");
         let index = self.state.index.pools.get(id).expect("every pool has an index");
-        let changed = |culprit: &&Culprit| !culprit.is_same_in(&before.plan, &pool.spec.plan);
+        let changed = |culprit: &&Culprit| !culprit.is_same_in_plans(&before.plan, &pool.spec.plan);
         let changed: BTreeSet<_> = index.strikes.keys().chain(pool.breakers.keys()).filter(changed).cloned().collect();
         for culprit in changed {
             self.reset_breaker(id, culprit, actor, &"it was changed".into());
@@ -258,7 +260,7 @@ impl Entry<'_> {
             let pool = pool.clone();
             let actor = actor.clone();
             let because = because.clone();
-            self.emit_fact(Fact::ProbeResumed { pool, probe, actor, because });
+            self.emit_event(Fact::ProbeResumed { pool, probe, actor, because });
         }
     }
 }

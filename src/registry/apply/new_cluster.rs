@@ -48,7 +48,7 @@ pub struct NewCluster {
 /// The error returned when the wall clock is behind the state's newest entry, so that the time elapsed since then is
 /// unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the clock is {by} behind the newest entry of the state")]
+#[error("this host's clock is {by} behind the newest log entry of the state being restored")]
 pub struct ClockBehind {
     /// The amount by which the clock is behind.
     pub by: Millis,
@@ -66,7 +66,7 @@ pub fn renew(state: &mut State, new: &NewCluster) -> Result<(), ClockBehind> {
     };
     let shift = Millis(elapsed_ms).plus(limits::RESTORED_TIME);
     advance_counters(state, new, elapsed_ms, shift);
-    state.index_deferred();
+    state.index_deferred_deadlines();
     forget_requests(state);
     let revision = state.revision;
     let term = state.group().term;
@@ -76,12 +76,13 @@ pub fn renew(state: &mut State, new: &NewCluster) -> Result<(), ClockBehind> {
     entry.postpone_deadlines(shift);
     entry.end_all_sessions();
     entry.renew_etags();
-    entry.serve_changed_pools();
+    entry.grant_in_changed_pools();
     while state.cold.trim_events(&mut state.pending, LogTime::MAX).is_some() {}
     Ok(())
 }
 
-/// Raises the revision, term, log time and token counter, and records where the new cluster begins.
+/// Raises the revision, term, log time and fencing token counter past any value that the old cluster can have reached,
+/// and records where the new cluster begins.
 fn advance_counters(state: &mut State, new: &NewCluster, elapsed_ms: u64, shift: Millis) {
     let raised = |from: u64, by: u64, per_millisecond: u64| {
         from.saturating_add(by).saturating_add(elapsed_ms.saturating_mul(per_millisecond))
@@ -89,7 +90,7 @@ fn advance_counters(state: &mut State, new: &NewCluster, elapsed_ms: u64, shift:
     let last = new.revision.max(state.revision);
     let revision = Revision(raised(last.0, limits::RESTORED_REVISIONS, limits::REVISIONS_PER_MILLISECOND));
     state.revision = revision;
-    let group = state.edit_group();
+    let group = state.edit_cluster_state();
     group.cluster = Some(new.id.clone());
     group.voters = [new.replica].into();
     group.log_time = group.log_time + shift;
@@ -108,7 +109,8 @@ fn advance_counters(state: &mut State, new: &NewCluster, elapsed_ms: u64, shift:
     }
 }
 
-/// Deletes all waiters and recorded outcomes, since every earlier request is too old to be retried.
+/// Deletes all queued requests and all responses stored for retries, since every request from before the restore is too
+/// old to be retried.
 fn forget_requests(state: &mut State) {
     let waiters: Vec<WaiterId> = state.waiters.iter().map(|(id, _)| *id).collect();
     for waiter in waiters {
@@ -135,8 +137,9 @@ impl Entry<'_> {
         }
     }
 
-    /// Gives every pool and worker a new etag, because a client with an older one may have seen a change that was lost.
-    /// No run may be open, since it would need the settings of its generation.
+    /// Gives every pool and worker a new etag, because a client with an older one may have seen a change that the
+    /// restore lost. No cleaning run may be in progress, since it refers to the pool's settings by their old version
+    /// number.
     fn renew_etags(&mut self) {
         let first = self.state.first_generation();
         let pools: Vec<PoolId> = self.state.pools.iter().map(|(id, _)| id.clone()).collect();
@@ -153,7 +156,7 @@ impl Entry<'_> {
         let now = self.now();
         let workers: Vec<WorkerId> = self.state.workers.iter().map(|(id, _)| id.clone()).collect();
         for worker in workers {
-            self.state.change_worker(&worker, |worker| postpone(worker, now, shift));
+            self.state.change_worker(&worker, |worker| postpone_worker_deadlines(worker, now, shift));
         }
         let ends = |(id, account): (&AccountId, &Account)| Some((id.clone(), account.expires_at? + shift));
         let accounts: Vec<(AccountId, LogTime)> = self.state.accounts.iter().filter_map(ends).collect();
@@ -165,7 +168,7 @@ impl Entry<'_> {
 
 /// Shifts a worker's deadlines by `shift`. Connected workers without a lease get their deadlines later, when their
 /// sessions end.
-fn postpone(worker: &mut Worker, now: LogTime, shift: Millis) {
+fn postpone_worker_deadlines(worker: &mut Worker, now: LogTime, shift: Millis) {
     if let Some(drain) = &mut worker.drain {
         drain.deadline = drain.deadline + shift;
     }

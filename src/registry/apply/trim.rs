@@ -23,7 +23,7 @@ impl Entry<'_> {
         let rows = match table {
             TrimTable::Events => match self.state.cold.trim_events(&mut self.state.pending, now) {
                 Some((rows, last)) => {
-                    self.state.edit_group().events_trimmed = last;
+                    self.state.edit_cluster_state().events_trimmed = last;
                     rows
                 }
                 None => 0,
@@ -62,8 +62,8 @@ impl Entry<'_> {
         rows
     }
 
-    /// Deletes the rows of clients whose requests can no longer be retried. A client that still has recorded outcomes
-    /// is checked again later.
+    /// Deletes the deduplication state of clients whose requests can no longer be retried. A client that still has
+    /// stored responses is checked again later.
     fn trim_clients(&mut self) -> u32 {
         let mut rows = 0;
         while rows < limits::TRIM_ROWS_MAX as u32

@@ -24,11 +24,11 @@ use crate::store::state::State;
 /// The job label that names the job's team. The replica sets it if the caller has an account.
 pub const TEAM_LABEL: &str = "team";
 
-/// The reason given in a grant's event if the worker recently had the job's cache.
+/// The reason recorded in the event for a new lease if the worker recently had the job's cache.
 pub const WARM: &str = "warm";
 
-/// Returns the name of a job's cache, `KEY` or `TEAM/KEY`, or `None` if the job has no key. Neither part contains a
-/// `/`.
+/// Returns the name of a job's cache, `KEY` or `TEAM/KEY`, or `None` if the job has no job key label. Neither part
+/// contains a `/`.
 pub fn cache_name(spec: &PoolSpec, job_labels: &Labels) -> Option<String> {
     let key = spec.faults.key_of(job_labels)?;
     let team = job_labels.get(TEAM_LABEL).filter(|team| !team.is_empty());
@@ -50,7 +50,7 @@ impl CacheId {
 }
 
 /// The free workers of a pool by the caches that they recently had, in the order in which they are chosen.
-pub(crate) type WarmIndex = BTreeSet<(CacheId, Offer, Arc<str>)>;
+pub(crate) type FreeWorkersByCache = BTreeSet<(CacheId, Offer, Arc<str>)>;
 
 impl State {
     /// Returns `true` if the worker recently had this cache.
@@ -69,7 +69,7 @@ impl State {
     }
 
     /// Updates the cache index when a worker becomes free or stops being free.
-    pub(crate) fn update_warm_index(&mut self, id: &WorkerId, before: Option<Offer>, after: Option<Offer>) {
+    pub(crate) fn update_cache_affinity_index(&mut self, id: &WorkerId, before: Option<Offer>, after: Option<Offer>) {
         // Most clusters have no pool that chooses workers by cache.
         if before == after || self.warm.len() == 0 {
             return;

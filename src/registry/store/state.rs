@@ -1,4 +1,4 @@
-//! The registry's state: its tables, the indexes over them and the digest.
+//! The registry's state: its tables, the indexes over them and the state digest.
 //!
 //! The tables are the source of truth and are written to durable storage. The indexes are derived from them, and the
 //! methods here keep both in sync. All decisions are made in `apply`. A changed row is encoded only when the changes
@@ -31,13 +31,13 @@ use crate::model::worker::Worker;
 use crate::scheduling::affinity::CacheId;
 use crate::scheduling::selector::{Labels, Selector};
 use crate::scheduling::sharing::usage::Usage;
-use crate::scheduling::sharing::{CountedLease, Team};
+use crate::scheduling::sharing::{LeaseSharingFields, Team};
 use crate::scheduling::waiter::Waiter;
 use crate::store::changes::Changes;
 use crate::store::deadlines::DeadlineIndex;
 use crate::store::digest::Digest;
-use crate::store::history::ColdRows;
-use crate::store::index::{Index, IndexKeys, deadline};
+use crate::store::history::HistoryRows;
+use crate::store::index::{Index, WorkerIndexKeys, deadline};
 use crate::store::outcomes::Outcomes;
 use crate::store::row::{RowError, Table as Tag};
 use crate::store::table::Table;
@@ -60,7 +60,7 @@ pub(crate) use each_table;
 pub struct State {
     pub(crate) group: Table<(), Group>,
     pub(crate) pools: Table<PoolId, Pool>,
-    /// Earlier pool settings that open runs still use, by pool and generation.
+    /// Earlier versions of pool settings that cleaning runs in progress still use, by pool and version number.
     pub(crate) frozen: Table<(PoolId, u64), Arc<PoolSpec>>,
     pub(crate) classes: Table<(PoolId, u32), Arc<Labels>>,
     pub(crate) agents: Table<AgentId, Agent>,
@@ -68,40 +68,44 @@ pub struct State {
     /// The deadline of each worker, by the slot of its row.
     pub(crate) deadlines: DeadlineIndex<WorkerId>,
     pub(crate) waiters: Table<WaiterId, Waiter>,
-    /// The number of workers that each waiter wants, stored only if it is more than one.
+    /// The number of workers that each queued request wants, stored only if it is more than one.
     pub(crate) counts: Table<WaiterId, u32>,
     pub(crate) outcomes: Outcomes,
     pub(crate) clients: Table<ClientId, ClientRow>,
     pub(crate) marks: Table<Revision, Mark>,
     pub(crate) statistics: Table<PoolId, Statistics>,
     pub(crate) job_keys: Table<JobKeyId, JobKey>,
-    /// The cluster's lineage, which is present only if it was restored.
+    /// The fencing token and revision at which the cluster begins, which are present only if it was restored from a
+    /// backup.
     pub(crate) lineage: Table<(), Lineage>,
     pub(crate) accounts: Table<AccountId, Account>,
     /// The team of each account that was given one. Any other account is its own team.
     pub(crate) teams: Table<AccountId, Arc<str>>,
     /// The caches that each worker recently had, newest first.
     pub(crate) warm: Table<WorkerId, Vec<CacheId>>,
-    /// The most recent visits to each worker's jobs, oldest first.
+    /// The most recent visits (temporary access without the lease) to each worker's jobs, oldest first.
     pub(crate) visits: Table<WorkerId, Vec<Visit>>,
-    /// The `since` time of each line in a shared pool, by the line's first waiter.
+    /// The effective arrival time of each team's queued requests in a pool with fair sharing, keyed by the first of
+    /// those requests.
     pub(crate) since: Table<WaiterId, LogTime>,
-    /// The waiter for which each preempted worker is being freed.
+    /// The queued request for which each preempted worker is being freed.
     pub(crate) asked: Table<WorkerId, WaiterId>,
     pub(crate) usage: Table<(PoolId, Team), Usage>,
     pub(crate) failed_checks: Table<WorkerId, FailedCheck>,
     pub(crate) pool_checks: Table<PoolId, PoolChecks>,
     pub(crate) job_results: Table<PoolId, JobResults>,
-    /// The shared pools in which the current command may have made a waiter eligible. Empty between commands.
+    /// The pools with fair sharing in which the current command may have made a queued request eligible. Empty between
+    /// commands.
     pub(crate) pools_to_serve: BTreeSet<PoolId>,
-    pub(crate) cold: ColdRows,
+    pub(crate) cold: HistoryRows,
     pub(crate) index: Index,
     /// A cache of the classes that match each selector, by pool. It never affects results.
     pub(crate) selector_cache: BTreeMap<PoolId, BTreeMap<Selector, Arc<[u32]>>>,
     pub(crate) revision: Revision,
-    /// The sum of all row hashes as of the last time the digest was settled.
+    /// The sum of all row hashes as of the last update of the state digest.
     pub(crate) sum: u128,
-    /// The changes to cold rows since the last [`State::take_changes`], which adds the changes to all other rows.
+    /// The changes to disk-only history rows since the last [`State::take_changes`], which adds the changes to all
+    /// other rows.
     pub(crate) pending: Changes,
     /// Scratch space for encoding a row while it is hashed.
     pub(crate) buffer: Vec<u8>,
@@ -111,10 +115,10 @@ pub struct State {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LoadError {
     /// A row's key belongs to no known table.
-    #[error("row of unknown table {0:?}")]
+    #[error("a stored row belongs to an unknown table (tag {0:?})")]
     UnknownTable(Option<u8>),
     /// A row's key or value cannot be decoded.
-    #[error("table {table}: {error}")]
+    #[error("cannot load the table with tag {table}: {error}")]
     Malformed {
         /// The tag of the row's table.
         table: u8,
@@ -122,10 +126,10 @@ pub enum LoadError {
         error: RowError,
     },
     /// The rows contradict each other.
-    #[error("rows contradict each other: {0}")]
+    #[error("the stored state is inconsistent: {0}")]
     Inconsistent(String),
     /// The state has a feature level that this build does not support.
-    #[error("feature level {0} is unknown")]
+    #[error("feature level {0} is unknown to this build; the stored state requires a newer release")]
     UnknownFeatureLevel(u32),
 }
 
@@ -160,7 +164,7 @@ impl Default for State {
             pool_checks: Table::new(Tag::PoolChecks),
             job_results: Table::new(Tag::JobResults),
             pools_to_serve: BTreeSet::new(),
-            cold: ColdRows::default(),
+            cold: HistoryRows::default(),
             index: Index::default(),
             selector_cache: BTreeMap::new(),
             revision: Revision(0),
@@ -201,7 +205,8 @@ impl State {
         self.pending.len() + self.cold.changes_count() + self.outcomes.changes_count() + hot
     }
 
-    /// Returns the digest of all rows. This encodes every row that has changed since the digest was last settled.
+    /// Returns the checksum of all rows that replicas compare. This encodes every row that has changed since the digest
+    /// was last updated.
     pub fn digest(&self) -> Digest {
         let others = [self.outcomes.pending_digest_delta(), self.cold.pending_digest_delta(&self.workers)];
         let moves = each_table!(self, pending_digest_delta()).into_iter().chain(others);
@@ -223,20 +228,20 @@ impl State {
         self.group.get(&()).expect("the group's row always exists")
     }
 
-    pub(crate) fn edit_group(&mut self) -> &mut Group {
+    pub(crate) fn edit_cluster_state(&mut self) -> &mut Group {
         self.group.edit(&()).expect("the group's row always exists")
     }
 
-    /// Issues the next token from the cluster's counter.
-    pub(crate) fn issue_token(&mut self) -> Token {
-        let group = self.edit_group();
+    /// Issues the next fencing token from the cluster's counter.
+    pub(crate) fn issue_fencing_token(&mut self) -> Token {
+        let group = self.edit_cluster_state();
         let token = Token(group.next_token);
         group.next_token += 1;
         token
     }
 
-    /// Adds the changes since the last call to the digest. [`State::take_changes`] also does this, so a separate call
-    /// is useful only if the digest is read after each entry.
+    /// Adds the changes since the last call to the state digest. [`State::take_changes`] also does this, so a separate
+    /// call is useful only if the digest is read after each entry.
     pub fn settle_digest(&mut self) {
         let buffer = &mut self.buffer;
         let hot = each_table!(self, hash_changed_rows(buffer));
@@ -244,28 +249,28 @@ impl State {
         self.sum = hot.into_iter().chain(others).fold(self.sum, u128::wrapping_add);
     }
 
-    /// Indexes the deferred deadlines after log time has advanced.
-    pub(crate) fn index_deferred(&mut self) {
+    /// Adds the deadlines whose insertion was deferred to the sorted indexes, after log time has advanced.
+    pub(crate) fn index_deferred_deadlines(&mut self) {
         let now = self.log_time();
-        self.outcomes.index_deferred(now);
-        self.deadlines.index_deferred(now, |slot| self.workers.key_in_slot(slot).cloned());
+        self.outcomes.index_deferred_deadlines(now);
+        self.deadlines.index_deferred_deadlines(now, |slot| self.workers.key_in_slot(slot).cloned());
     }
 
     /// Applies `change` to a worker and updates the indexes. To change its agent, use [`State::transfer_worker`].
     pub(crate) fn change_worker<T>(&mut self, id: &WorkerId, change: impl FnOnce(&mut Worker) -> T) -> T {
         let now = self.log_time();
         let (slot, worker) = self.workers.edit_slot(id).expect("only workers that exist are changed");
-        let before = IndexKeys::from_worker(worker);
+        let before = WorkerIndexKeys::from_worker(worker);
         // Most clusters have no shared pool.
-        let counted = (!self.index.shares.is_empty()).then(|| CountedLease::from_worker(worker));
+        let counted = (!self.index.shares.is_empty()).then(|| LeaseSharingFields::from_worker(worker));
         let result = change(worker);
-        let after = IndexKeys::from_worker(worker);
+        let after = WorkerIndexKeys::from_worker(worker);
         self.deadlines.set(slot, || id.clone(), deadline(worker).unwrap_or(LogTime::MAX), now);
         if let Some(counted) = counted {
-            self.update_share_for_worker(id, counted);
+            self.update_sharing_index_for_worker(id, counted);
         }
         if before != after {
-            self.move_worker(id, Some(before), Some(after));
+            self.reindex_worker(id, Some(before), Some(after));
         }
         result
     }
@@ -277,14 +282,14 @@ impl State {
 
     pub(crate) fn add_worker(&mut self, worker: Worker) {
         let id = worker.id.clone();
-        let after = IndexKeys::from_worker(&worker);
+        let after = WorkerIndexKeys::from_worker(&worker);
         self.index.add_worker_to_agent(&worker.agent, &id);
         let end = deadline(&worker).unwrap_or(LogTime::MAX);
         self.workers.put(id.clone(), worker);
         let slot = self.workers.find(&id).expect("it was put a moment ago");
         self.deadlines.set(slot, || id.clone(), end, self.log_time());
-        self.move_worker(&id, None, Some(after));
-        self.update_share_for_worker(&id, None);
+        self.reindex_worker(&id, None, Some(after));
+        self.update_sharing_index_for_worker(&id, None);
     }
 
     /// Transfers a worker to another agent.
@@ -309,13 +314,14 @@ impl State {
         let worker = self.workers.remove(id).expect("it was there a moment ago");
         self.cold.put_evidence(&mut self.pending, id, None);
         self.index.remove_worker_from_agent(&worker.agent, id);
-        self.move_worker(id, Some(IndexKeys::from_worker(&worker)), None);
+        self.reindex_worker(id, Some(WorkerIndexKeys::from_worker(&worker)), None);
         self.warm.remove(id);
         self.visits.remove(id);
         self.remove_agent_if_unused(&worker.agent);
     }
 
-    /// Deletes an agent that has neither a session nor any workers, since there is nothing left to fence.
+    /// Deletes an agent's record if it has neither a session nor any workers, since no stale request from it could
+    /// affect anything.
     pub(crate) fn remove_agent_if_unused(&mut self, id: &AgentId) {
         let gone = self.agents.get(id).is_some_and(|agent| agent.session.is_none());
         if gone && !self.index.agent_workers.contains_key(id) {
@@ -356,12 +362,12 @@ impl State {
         }
     }
 
-    fn move_worker(&mut self, id: &WorkerId, before: Option<IndexKeys>, after: Option<IndexKeys>) {
-        self.index.move_worker(id, before.as_ref(), after.as_ref());
-        self.update_warm_index(
+    fn reindex_worker(&mut self, id: &WorkerId, before: Option<WorkerIndexKeys>, after: Option<WorkerIndexKeys>) {
+        self.index.reindex_worker(id, before.as_ref(), after.as_ref());
+        self.update_cache_affinity_index(
             id,
-            before.as_ref().and_then(IndexKeys::offer),
-            after.as_ref().and_then(IndexKeys::offer),
+            before.as_ref().and_then(WorkerIndexKeys::offer),
+            after.as_ref().and_then(WorkerIndexKeys::offer),
         );
         let Some(before) = before else { return };
         if after.as_ref().is_none_or(|after| after.class() != before.class()) {
@@ -370,8 +376,8 @@ impl State {
                 self.remove_class(&id.pool, before.class());
             }
         }
-        if let Some(generation) = before.frozen_generation()
-            && after.is_none_or(|after| after.frozen_generation() != Some(generation))
+        if let Some(generation) = before.cleaning_settings_generation()
+            && after.is_none_or(|after| after.cleaning_settings_generation() != Some(generation))
         {
             let pool = self.index.pools.get(&id.pool).expect("every worker has a pool");
             if !pool.frozen.contains_key(&generation) {
@@ -380,10 +386,11 @@ impl State {
         }
     }
 
-    /// Returns the number of the class with these labels, creating the class if needed.
-    pub(crate) fn class_of(&mut self, pool: &PoolId, labels: &Labels) -> u32 {
+    /// Returns the number of the label class (the group of workers with identical labels) for these labels, creating
+    /// the class if needed.
+    pub(crate) fn get_or_create_label_class(&mut self, pool: &PoolId, labels: &Labels) -> u32 {
         let index = self.index.pools.get_mut(pool).expect("the caller has found the pool");
-        if let Some(class) = index.class_of.get(labels) {
+        if let Some(class) = index.get_or_create_label_class.get(labels) {
             return *class;
         }
         let row = self.pools.edit(pool).expect("the caller has found the pool");
@@ -402,7 +409,8 @@ impl State {
         self.selector_cache.remove(pool);
     }
 
-    /// Returns the classes that match a selector. The result is cached until the pool's classes change.
+    /// Returns the label classes (groups of workers with identical labels) that match a selector. The result is cached
+    /// until the pool's classes change.
     pub(crate) fn matching_classes(&mut self, pool: &PoolId, selector: &Selector) -> Arc<[u32]> {
         if let Some(classes) = self.selector_cache.get(pool).and_then(|selector_cache| selector_cache.get(selector)) {
             return classes.clone();
@@ -418,7 +426,7 @@ impl State {
         classes
     }
 
-    /// Adds a waiter that wants `count` workers.
+    /// Adds a queued request that wants `count` workers.
     pub(crate) fn add_waiter(&mut self, waiter: Waiter, count: u32) {
         self.index.add_waiter(&waiter, count);
         if count > 1 {
@@ -427,13 +435,13 @@ impl State {
         let id = waiter.id;
         let pool = waiter.pool.clone();
         self.waiters.put(id, waiter);
-        self.update_share_for_waiter(&pool, id, true);
+        self.update_sharing_index_for_waiter(&pool, id, true);
     }
 
     pub(crate) fn remove_waiter(&mut self, id: WaiterId) -> Waiter {
         if !self.index.shares.is_empty() {
             let pool = self.waiters.get(&id).expect("only waiters that exist are removed").pool.clone();
-            self.update_share_for_waiter(&pool, id, false);
+            self.update_sharing_index_for_waiter(&pool, id, false);
         }
         let waiter = self.waiters.remove(&id).expect("only waiters that exist are removed");
         let count = self.counts.remove(&id).unwrap_or(1);
@@ -441,12 +449,12 @@ impl State {
         waiter
     }
 
-    /// Returns the slot of a numbered request's client, if the client is known.
-    pub(crate) fn client_of(&self, id: &RequestId) -> Option<u32> {
+    /// Returns the table slot of the client that sent a request with a sequence number, if the client is known.
+    pub(crate) fn client_slot_of(&self, id: &RequestId) -> Option<u32> {
         if let RequestId::Numbered { client, .. } = id { self.clients.find(client) } else { None }
     }
 
-    /// Records or replaces the outcome of a request.
+    /// Records or replaces the stored response of a request.
     pub(crate) fn put_outcome(&mut self, id: &RequestId, row: OutcomeRow) {
         if self.outcome(id).is_some() {
             self.change_outcome(id, |old| *old = row);
@@ -461,12 +469,12 @@ impl State {
             // Share one allocation of the client ID among all its requests.
             *client = self.clients.stored_key(client).expect("it was changed a moment ago").clone();
         }
-        self.outcomes.add(self.client_of(&id), id, row, self.log_time());
+        self.outcomes.add(self.client_slot_of(&id), id, row, self.log_time());
     }
 
-    /// Applies `change` to a request's recorded outcome, if it has one.
+    /// Applies `change` to a request's stored response, if it has one.
     pub(crate) fn change_outcome(&mut self, id: &RequestId, change: impl FnOnce(&mut OutcomeRow)) {
-        let client = self.client_of(id);
+        let client = self.client_slot_of(id);
         let now = self.log_time();
         let Some((before, after)) = self.outcomes.change(client, id, now, change) else { return };
         if let RequestId::Numbered { client, .. } = id
@@ -477,16 +485,16 @@ impl State {
     }
 
     pub(crate) fn remove_outcome(&mut self, id: &RequestId) {
-        if self.outcomes.remove(self.client_of(id), id)
+        if self.outcomes.remove(self.client_slot_of(id), id)
             && let RequestId::Numbered { client, .. } = id
         {
             self.change_client(client, |row| row.rows -= 1);
         }
     }
 
-    /// Deletes the outcomes of a client's requests below `seq`.
+    /// Deletes the stored responses of a client's requests below `seq`.
     pub(crate) fn remove_outcomes_below(&mut self, id: &ClientId, seq: u64) {
-        let removed = self.clients.find(id).map_or(0, |client| self.outcomes.remove_below(client, seq));
+        let removed = self.clients.find(id).map_or(0, |client| self.outcomes.remove_below_sequence(client, seq));
         if removed > 0 {
             self.change_client(id, |row| row.rows -= removed);
         }
@@ -519,17 +527,17 @@ impl State {
         self.statistics.put(pool.id.clone(), Statistics::default());
         let id = pool.id.clone();
         self.pools.put(id.clone(), pool);
-        self.rebuild_share_index(&id);
+        self.rebuild_sharing_index(&id);
     }
 
     /// Marks a pool as deleted, after which it is emptied in batches.
-    pub(crate) fn close_pool(&mut self, id: &PoolId, actor: Arc<str>) {
+    pub(crate) fn mark_pool_deleted(&mut self, id: &PoolId, actor: Arc<str>) {
         self.set_grants_pending(id, false);
         self.pools.edit(id).expect("the caller has found the pool").closed = Some(actor);
         self.index.closed.insert(id.clone());
     }
 
-    /// Removes a pool that has neither workers nor waiters.
+    /// Removes a pool that has neither workers nor queued requests.
     pub(crate) fn remove_pool(&mut self, id: &PoolId) -> Pool {
         let pool = self.pools.remove(id).expect("only pools that exist are removed");
         self.index.closed.remove(id);
