@@ -1,4 +1,5 @@
-//! The admin HTTP server, which serves metrics, health checks, state digests and the committed log.
+//! The admin HTTP server, which serves metrics, health checks, checksums (digests) of the replicated state, and the
+//! committed Raft log.
 //!
 //! It starts first, so a replica that is waiting for its peers can report which ones. These pages are read-only and
 //! expose no secrets; `console` adds the routes that can write. The listener binds to loopback by default.
@@ -48,7 +49,7 @@ pub struct Admin {
     pub progress: watch::Receiver<String>,
     /// The replica's metrics.
     pub metrics: Arc<Metrics>,
-    /// The source of recent digests and log entries.
+    /// The source of the recent state checksums and log entries that `/digest` and `/log` serve.
     pub publisher: Arc<Publisher>,
     /// Cancelled once the replica stops accepting calls.
     pub closing: CancellationToken,

@@ -32,10 +32,11 @@ const PEER_NAME_FORM: Form = Form::Text(|text| {
     let form = "must be a DNS name that contains a dot and is not a real host's name";
     is_replica_name(text).then_some(()).ok_or_else(|| format!("{form}, not {text:?}"))
 });
-/// The list of cluster members. Members are separated by spaces, because each may contain a comma.
+/// The syntax of the `cluster` setting, which lists the members. They are separated by spaces, because each may contain
+/// a comma.
 const MEMBER_LIST_FORM: Form = Form::List { between: &[' '], check: |list| parse_member_list(list).map(|_| ()) };
 
-/// A comma-separated list of host names without ports.
+/// The syntax of a setting that holds a comma-separated list of host names without ports.
 const HOST_LIST_FORM: Form = Form::List {
     between: &[','],
     check: |list| match list.iter().find(|text| !is_host(text)) {
@@ -170,7 +171,7 @@ remuda_daemon::settings! {
     #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
     pub struct StorageSettings in "storage." {
         /// Free disk space in bytes below which this replica stops writing snapshots and refuses calls that acquire or
-        /// register workers. It still accepts renewals and returns.
+        /// register workers. Leases can still be renewed and workers returned.
         disk_reserve_bytes: u64 = Form::Number { min: 0, max: 1 << 50 }, Unset::Default("268435456");
     }
 
@@ -201,8 +202,8 @@ remuda_daemon::settings! {
     pub struct WatchSettings in "watch." {
         /// Recent events kept in memory for watchers. Older ones are read from disk.
         ring_events: usize = Form::Number { min: 16, max: 10_000_000 }, Unset::Default("100000");
-        /// Revisions that a watcher may fall behind before its stream ends with SLOW_CONSUMER. It can resume from
-        /// there.
+        /// The number of revisions (log entries) that a client watching events may fall behind before its stream ends
+        /// with SLOW_CONSUMER. The client can then resume where the stream ended.
         lag_messages_max: usize = Form::Number { min: 16, max: 1_000_000 }, Unset::Default("1024");
     }
 
@@ -232,9 +233,9 @@ remuda_daemon::settings! {
 /// The endpoints of one member in the `cluster` setting.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberAddress {
-    /// `host:port` for peers.
+    /// The `host:port` at which other replicas reach this member.
     pub peer: String,
-    /// `host:port` for clients, if specified.
+    /// The `host:port` at which clients reach this member, if the setting specifies one.
     pub client: Option<String>,
 }
 
@@ -337,7 +338,8 @@ impl ServerConfig {
         TYPICAL_ELECTION_TIME.max(Duration::from_millis(2 * self.raft.election_max_ms))
     }
 
-    /// Checks the rules that involve several keys. Returns each violation with the key to change.
+    /// Validates the constraints that involve several settings. Returns each violation with the key of the setting to
+    /// change.
     fn rule_violations(&self) -> Vec<(&'static str, String)> {
         let mut found = Vec::new();
         match self.replica_id {

@@ -30,7 +30,8 @@ pub struct Failure {
     pub message: String,
     /// True if the call may have taken effect.
     pub unknown: bool,
-    /// The revision at which the registry refused the call, or `None` for any other failure.
+    /// The revision (log index) at which the replicated state machine refused the call's command, or `None` for any
+    /// other failure.
     pub revision: Option<Revision>,
     metadata: Vec<(&'static str, String)>,
     violations: Vec<FieldViolation>,
@@ -67,7 +68,7 @@ impl Failure {
         self
     }
 
-    /// Records that the registry refused the call at `revision`.
+    /// Records that the replicated state machine refused the call's command at `revision`.
     #[must_use]
     pub fn decided_at(mut self, revision: Revision) -> Self {
         self.revision = Some(revision);
@@ -93,7 +94,8 @@ impl Failure {
         Self::new(reasons::SHUTTING_DOWN, "this replica is stopping")
     }
 
-    /// Logs and reports a bug: the registry returned an outcome that belongs to another kind of command.
+    /// Logs a bug and returns a failure for it: applying a command produced a result that belongs to another kind of
+    /// command.
     pub fn unexpected(outcome: &Outcome) -> Self {
         tracing::error!(%outcome, "bug: the registry returned the outcome of another command");
         Self::new(reasons::INTERNAL, "the registry returned the outcome of another command")
@@ -198,7 +200,8 @@ impl From<Refusal> for Failure {
     }
 }
 
-/// Adds a refusal's fields to the failure as resource information and metadata.
+/// Copies the details of a refused command, such as the affected worker, into the failure's resource information and
+/// metadata.
 fn add_refusal_details(failure: Failure, refusal: Refusal) -> Failure {
     match refusal {
         Refusal::Invalid { violations } => {
@@ -274,7 +277,7 @@ fn add_refusal_details(failure: Failure, refusal: Refusal) -> Failure {
     }
 }
 
-/// Adds the metadata of refusals that concern requests, waiters, accounts or the cluster.
+/// Adds error metadata for the refused commands that concern request ids, queued acquires, accounts or the cluster.
 fn add_request_details(failure: Failure, refusal: Refusal) -> Failure {
     match refusal {
         Refusal::WaiterDropped { request }

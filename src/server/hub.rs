@@ -24,18 +24,18 @@ use tokio::sync::{Notify, watch};
 use crate::raft::{AppliedEntry, Sink};
 use crate::util::ring::Ring;
 
-/// A subject that an inbox can subscribe to.
+/// A worker, agent session or queued acquire whose events a task can subscribe to through an [`Inbox`].
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Key {
     /// Matches every event about the worker, including its returns.
     Worker(WorkerId),
-    /// Matches the event that ends or replaces the session.
+    /// Matches the event that ends or replaces this agent session.
     Session(SessionId),
-    /// Matches the event that ends the waiter.
+    /// Matches the event that removes this waiting acquire from its pool's queue.
     Waiter(WaiterId),
 }
 
-/// The events of one revision.
+/// The events that one applied log entry produced.
 #[derive(Debug, Clone)]
 pub struct Batch {
     /// The revision at which the events happened.
@@ -49,7 +49,8 @@ pub struct Batch {
 /// The result of reading the ring buffer from a given revision.
 #[derive(Debug)]
 pub enum RecentEvents {
-    /// The batches from the requested revision up to the head, or up to the requested limit.
+    /// The events from the requested revision up to the newest one, or up to the requested limit, with one batch per
+    /// revision.
     Batches {
         /// The batches, in revision order.
         batches: Vec<Batch>,
@@ -68,7 +69,8 @@ pub struct Hub {
     head: watch::Sender<Revision>,
 }
 
-/// A subscription to a set of keys, which collects the keys that have had events.
+/// One task's subscription to a set of workers, sessions or queued acquires. It collects the [`Key`]s of those that
+/// have had events.
 pub struct Inbox {
     hub: Weak<Hub>,
     keys: Vec<Key>,
@@ -83,7 +85,7 @@ impl Hub {
         Arc::new(Self { ring, inboxes: Mutex::default(), head: watch::Sender::new(Revision(0)) })
     }
 
-    /// Returns the last published revision.
+    /// Returns the revision of the last log entry that was published to the hub.
     pub fn head(&self) -> Revision {
         *self.head.borrow()
     }
@@ -93,7 +95,7 @@ impl Hub {
         self.head.subscribe()
     }
 
-    /// Returns up to `limit` batches, starting at revision `next`.
+    /// Returns the buffered events of up to `limit` revisions, starting at revision `next`.
     pub fn since(&self, next: Revision, limit: usize) -> RecentEvents {
         let (ring, head) = &*self.ring.lock();
         if next <= ring.floor() {
@@ -112,7 +114,7 @@ impl Hub {
         (ring.since(next).len(), next <= ring.floor())
     }
 
-    /// Creates an inbox that is subscribed to `keys`.
+    /// Creates a subscription that is notified of events about the workers, sessions and queued acquires in `keys`.
     pub fn inbox(self: &Arc<Self>, keys: Vec<Key>) -> Arc<Inbox> {
         let hub = Arc::downgrade(self);
         let dirty = Mutex::default();

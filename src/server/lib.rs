@@ -180,7 +180,8 @@ async fn run_with_raft_runtime(
     }
 }
 
-/// Starts the node and its guards. All tasks run on the caller's runtime, which is Raft's own.
+/// Starts the Raft node and the tasks that watch it for stalls, low disk space and diverged state. All tasks run on the
+/// caller's runtime, which is the one dedicated to Raft.
 async fn start_node(settings: NodeSettings, hooks: Hooks) -> Result<Node, StartError> {
     let (marks, reached) = mpsc::unbounded_channel();
     let data_dir = settings.data_dir.clone();

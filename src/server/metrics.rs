@@ -143,12 +143,12 @@ impl Metrics {
         self.calls.count_answer(path, code, took);
     }
 
-    /// Records the result and duration of a completed acquire.
+    /// Records the result and duration of a completed call to acquire a worker.
     pub fn count_acquire(&self, pool: &PoolId, result: &'static str, took: Duration) {
         self.pools.count_acquire(pool, result, took);
     }
 
-    /// Counts a command that the registry refused.
+    /// Counts a committed command that the state machine refused, by command and reason.
     pub fn count_refusal(&self, command: &str, refusal: &Refusal) {
         self.calls.count_refusal(command, refusal);
     }
@@ -158,17 +158,17 @@ impl Metrics {
         self.replication.count_failed_proposal(error);
     }
 
-    /// Counts the verdict on a cleaning receipt.
+    /// Counts the verdict on a cleaning receipt, which is an agent's report of the steps that it ran to clean a worker.
     pub fn count_receipt(&self, receipt: &ReceiptView<'_>, verdict: &Verdict) {
         self.pools.count_receipt(receipt, verdict);
     }
 
-    /// Counts proposed renewals.
+    /// Counts lease renewals that this replica has proposed to the Raft log.
     pub fn count_renewals(&self, count: usize) {
         self.calls.count_renewals(count);
     }
 
-    /// Sets the number of silent sessions.
+    /// Sets the gauge of agent sessions that have stopped sending heartbeats.
     pub fn set_silent_agents(&self, count: usize) {
         self.calls.set_silent_agents(count);
     }
@@ -178,7 +178,7 @@ impl Metrics {
         self.calls.count_mass_silence();
     }
 
-    /// Counts an open stream until the guard is dropped.
+    /// Counts a watch stream of the given kind as open until the returned guard is dropped.
     pub fn open_watch(&self, kind: &str) -> OpenWatch {
         self.calls.open_watch(kind)
     }

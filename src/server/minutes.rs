@@ -1,5 +1,5 @@
-//! Keeps per-minute statistics for the last hour of each pool: free workers, waiting acquires, wait times and return
-//! times.
+//! Keeps per-minute statistics for the last hour of each pool: free workers, waiting acquires, wait times, and the time
+//! that returned workers took to clean.
 //!
 //! The statistics come from applied events and use the leader's wall-clock time in those events, so every replica
 //! reports the same values. Events record only changes. The current values are read from the state, and earlier values
@@ -36,7 +36,7 @@ const MINUTE_MS: u64 = 60_000;
 /// The number of revisions read from storage at a time. Each may have thousands of events.
 const REVISIONS_PER_SCAN: usize = 64;
 
-/// The net change and the low point of a count during a period.
+/// The net change and the low point, during a period, of a count such as a pool's free workers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct CountChange {
     change: i64,
@@ -142,8 +142,8 @@ impl PoolActivity {
     }
 }
 
-/// Returns the wait time of each lease in `events` that was granted to a waiter, keyed by epoch. The wait time is in a
-/// `WaiterEnded` event, which follows the waiter's leases and names the first of them.
+/// Returns how long each queued acquire in `events` waited for its lease, keyed by the lease's epoch (fencing token).
+/// The time comes from a `WaiterEnded` event, which follows the granted leases and names the first of them.
 fn wait_times_by_epoch(events: &[Event]) -> BTreeMap<Token, Millis> {
     let mut found = BTreeMap::new();
     let mut ended = None;
@@ -162,7 +162,7 @@ fn wait_times_by_epoch(events: &[Event]) -> BTreeMap<Token, Millis> {
     found
 }
 
-/// The current counts of a pool.
+/// A pool's current numbers of free workers and waiting acquires, from which earlier minutes are computed.
 #[derive(Debug, Clone, Copy)]
 struct CurrentCounts {
     free: u64,
@@ -183,7 +183,7 @@ impl CurrentCounts {
 #[derive(Default)]
 pub struct Minutes {
     history: Mutex<History>,
-    /// The lock that is held during a backfill from stored events.
+    /// The lock that is held while the statistics of earlier minutes are computed from stored events.
     backfill_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -194,9 +194,10 @@ struct History {
     /// The revision after which live counting began, or `None` before the first request.
     since: Option<Revision>,
     counted: PoolActivity,
-    /// True once the events up to `since` have been backfilled into `counted`.
+    /// True once the stored events up to the revision `since` have been added to `counted`.
     backfilled: bool,
-    /// The first minute whose events were all still stored at the time of the backfill.
+    /// The first minute with complete statistics. Events of earlier minutes had already been deleted when the stored
+    /// events were counted.
     first: u64,
 }
 
@@ -220,7 +221,7 @@ impl Minutes {
         *self.history.lock() = History { through: revision, ..History::default() };
     }
 
-    /// Returns the last hour of a pool, ending with the current minute.
+    /// Returns a pool's per-minute statistics for the last hour, ending with the current minute.
     ///
     /// # Errors
     /// Fails if stored events cannot be read or the deadline passes.
@@ -247,8 +248,8 @@ impl Minutes {
         }
     }
 
-    /// Returns the last hour of a pool, up to the minute `now`. Returns `None` if a backfill is needed because the
-    /// state has been replaced.
+    /// Returns a pool's per-minute statistics for the hour up to the minute `now`. Returns `None` if a snapshot has
+    /// replaced the state, so that the stored events must be counted again.
     fn report(&self, pool: &PoolId, present: CurrentCounts, now: u64) -> Option<Vec<v1::PoolMinute>> {
         let history = self.history.lock();
         let empty = ActivityByMinute::new();
@@ -257,7 +258,7 @@ impl Minutes {
         history.backfilled.then(|| minute_series(hour, (first, now), present.free, present.waiting))
     }
 
-    /// Starts live counting and backfills earlier minutes from the stored events.
+    /// Starts counting new events as they are applied, and computes the earlier minutes from the stored events.
     async fn backfill(&self, node: &Node) -> Result<(), Failure> {
         let since = {
             let mut history = self.history.lock();

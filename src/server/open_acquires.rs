@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// The time without a successful report after which waiting calls fail. It must be less than the ten seconds after
-/// which the leader drops a waiter.
+/// How long this replica may fail to report its waiting acquire calls to the leader before those calls fail. It must be
+/// less than the ten seconds after which the leader drops an unreported acquire from the queue.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The set of acquire calls that are waiting on this replica.
@@ -45,14 +45,15 @@ impl OpenAcquires {
         self.calls.lock().keys().cloned().collect()
     }
 
-    /// Records that the leader has accepted a report.
+    /// Records that the leader has accepted this replica's periodic report of its waiting acquire calls.
     pub fn set_reported(&self) {
         *self.reported_at.lock() = Instant::now();
     }
 }
 
 impl OpenAcquire {
-    /// Returns `true` if the leader accepted a report recently, or if the call has only just started.
+    /// Returns `true` if the leader has recently accepted this replica's report of its waiting acquire calls, or if
+    /// this call has only just started.
     pub fn is_reported(&self) -> bool {
         let reported_at = *self.all.reported_at.lock();
         reported_at.max(self.since).elapsed() <= REPORT_TIMEOUT

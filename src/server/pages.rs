@@ -40,9 +40,10 @@ mod limits {
     pub(super) const MAX_SNAPSHOT_LIFETIME: Duration = Duration::from_secs(600);
     /// The interval at which expired snapshots are dropped.
     pub(super) const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
-    /// The maximum number of snapshots. The least recently used one is dropped first.
+    /// The maximum number of database snapshots kept for paginated lists. The least recently used one is dropped first.
     pub(super) const MAX_SNAPSHOTS: usize = 256;
-    /// The maximum number of rows read for one page, so that a selector with few matches cannot make a call slow.
+    /// The maximum number of database rows read for one page, so that a label selector with few matches cannot make a
+    /// call slow.
     pub(super) const MAX_ROWS_READ: usize = 20_000;
     /// The maximum length of a page token, in bytes.
     pub(super) const MAX_TOKEN_BYTES: usize = 1_024;
@@ -59,7 +60,8 @@ pub struct Pages {
 struct TokenIssuer {
     cluster: String,
     replica: u64,
-    /// A random number that is chosen each time the process starts.
+    /// A random number that is chosen each time the process starts, so that page tokens from before a restart are
+    /// recognized.
     run: u64,
 }
 

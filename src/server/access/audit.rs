@@ -1,4 +1,5 @@
-//! The audit log. It records denied calls, calls that change how the cluster runs, and calls that stop or visit a job.
+//! The audit log. It records denied calls, calls that change how the cluster runs, and calls that stop a job or open
+//! temporary access to one (a visit).
 //!
 //! The log target is `remuda::access`. Repeated denials of the same caller for the same reason are logged once a
 //! minute. Access tokens must never be logged.
@@ -11,7 +12,7 @@ use tonic::Code;
 
 /// The minimum time between two log lines for the same denial.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// The number of tracked denials at which entries older than `LOG_INTERVAL` are pruned.
+/// The number of recent denials that the audit log tracks before it forgets those older than `LOG_INTERVAL`.
 const PRUNE_THRESHOLD: usize = 1_000;
 
 /// The audit record of one call.

@@ -29,13 +29,13 @@ tokio::task_local! {
 /// The resource that a call accesses.
 #[derive(Debug, Clone, Copy)]
 pub enum About<'a> {
-    /// No particular pool. If the call lists several pools, it shows only those that the caller may access.
+    /// The call concerns no particular pool. If it lists several pools, it shows only those that the caller may access.
     None,
-    /// A pool.
+    /// The call accesses this pool.
     Pool(&'a PoolId),
-    /// A worker.
+    /// The call accesses this worker.
     Worker(&'a WorkerId),
-    /// All pools.
+    /// The call requires access to all pools.
     All,
 }
 
@@ -113,8 +113,8 @@ pub fn check_agent(node: &Node, agent: &AgentId) -> Result<(), Failure> {
     caller.unless_trusted(|| node.read(|state| caller.authorize_agent(state, node.log_time(state), agent)))
 }
 
-/// Checks that the caller may stop or visit a job of the given pool and team. A client may do so for its own team, and
-/// an operator for any team.
+/// Checks that the caller may stop a job of the given pool and team, or open temporary access to it (a visit). A client
+/// may do so for its own team, and an operator for any team.
 ///
 /// # Errors
 /// Returns the same errors as [`Access::identify`](super::Access::identify).
@@ -173,7 +173,8 @@ impl Caller {
         matches!(self.who, Identity::Account(_) | Identity::Trusted(Some(_)))
     }
 
-    /// Returns `true` if this call authenticates its connection, so that it may stay open when accounts are required.
+    /// Returns `true` if this call counts as authenticating its connection, which then cannot be evicted to make room
+    /// for new connections.
     ///
     /// Public calls such as health checks do not count. A caller without an account qualifies by presenting a valid
     /// lease secret, which is the case if the call `succeeded`.
@@ -313,8 +314,8 @@ impl Caller {
         if has_secret { Ok(()) } else { self.authorize(state, now, Rule::Role(Role::Client), About::Worker(worker)) }
     }
 
-    /// Authorizes a batch of requests. Returns the allowed requests, with the caller recorded as their actor, and one
-    /// result for each original request.
+    /// Authorizes a batch of requests. Returns the allowed requests, each with the caller's name recorded as the one
+    /// who issued it, and one authorization result for each original request.
     pub fn admit_all(&self, node: &Node, mut requests: Vec<Request>) -> (Vec<Request>, Vec<Result<(), Failure>>) {
         if matches!(self.who, Identity::Trusted(None)) {
             let results = vec![Ok(()); requests.len()];
@@ -328,7 +329,7 @@ impl Caller {
         (admitted.map(|(request, _)| request).collect(), results)
     }
 
-    /// Authorizes a command against the resource that it affects, and records the caller as its actor.
+    /// Authorizes a command against the resource that it affects, and records in the command that the caller issued it.
     fn admit(&self, state: &State, now: LogTime, command: &mut Command) -> Result<(), Failure> {
         let client = Rule::Role(Role::Client);
         match command {
@@ -384,16 +385,16 @@ impl Caller {
         }
     }
 
-    /// Sets the job's `team` label to the account's team, overriding any value from the client, because caches are
-    /// keyed by it.
+    /// Sets the job's `team` label to the team of the caller's account. Any value from the client is overridden,
+    /// because the label decides which team's caches the job uses.
     pub fn set_team(&self, state: &State, job_labels: &mut Labels) {
         if let Some(proposer) = self.account().filter(|_| state.feature_level() >= CACHES_LEVEL) {
             job_labels.insert(TEAM_LABEL.into(), state.team(&proposer.account).into());
         }
     }
 
-    /// Returns the actor name to record: the authenticated name, followed by the self-reported `actor` in parentheses,
-    /// truncated to fit.
+    /// Returns the name to record as the issuer of a command: the authenticated name, followed by the self-reported
+    /// `actor` in parentheses, truncated to the length limit.
     pub fn signed(&self, actor: &Arc<str>) -> Arc<str> {
         let name = self.name();
         if name.is_empty() {
@@ -408,7 +409,7 @@ impl Caller {
     }
 }
 
-/// Returns the pool that a recorded request concerned, if known.
+/// Returns the pool that an earlier request concerned, if the replicated state still records that request.
 pub fn pool_of(state: &State, request: &RequestId) -> Option<PoolId> {
     match &state.outcome(request)?.record {
         Record::Waiting { waiter } => state.waiter(*waiter).map(|waiter| waiter.pool.clone()),

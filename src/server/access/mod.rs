@@ -56,18 +56,20 @@ mod limits {
     /// The maximum number of waiting acquires per account. The total across replicas leaves half of a pool's queue to
     /// other accounts.
     pub(super) const MAX_WAITERS_PER_ACCOUNT: usize = 16_384;
-    /// The maximum number of unrecognized callers that may wait for this replica to catch up with the leader.
+    /// The maximum number of callers with an unknown token that may wait for this replica to catch up with the leader,
+    /// in case their account was only just created.
     pub(super) const MAX_UNRECOGNIZED_CALLERS: usize = 64;
-    /// How long an unrecognized caller waits for this replica to catch up.
+    /// How long a caller with an unknown token waits for this replica to catch up with the leader, in case its account
+    /// was only just created.
     pub(super) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 }
 
 /// The listener on which a call arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
-    /// The client port.
+    /// The call arrived on the client port, from this address.
     Port(SocketAddr),
-    /// The admin port.
+    /// The call arrived on the HTTP admin port.
     Pages,
     /// The replica's local socket. Its callers are local users who own the replica's data anyway.
     Socket {
@@ -202,7 +204,8 @@ impl Access {
         Ok(())
     }
 
-    /// Reserves `count` commands from the current caller's quota. Returns `None` if the caller has no account.
+    /// Reserves `count` slots in the quota of pending commands of the current caller's account. Returns `None` if the
+    /// caller has no account.
     ///
     /// # Errors
     /// Fails with TOO_MANY_CALLS if the quota is exhausted.
@@ -210,7 +213,8 @@ impl Access {
         self.take(&self.commands, count)
     }
 
-    /// Reserves one waiting acquire from the current caller's quota. Returns `None` if the caller has no account.
+    /// Reserves a slot in the quota of the current caller's account for acquire calls that wait for a worker. Returns
+    /// `None` if the caller has no account.
     ///
     /// # Errors
     /// Fails with TOO_MANY_CALLS if the quota is exhausted.
@@ -242,7 +246,7 @@ impl Access {
 
 /// A per-account quota, which keeps one account from exhausting this replica's capacity.
 struct Quota {
-    /// The limit for each account.
+    /// The maximum number of units, such as calls or commands, that each account may have reserved at once.
     limit: usize,
     taken: Mutex<HashMap<AccountId, usize>>,
 }

@@ -17,13 +17,13 @@ pub(super) enum Rule {
     Holder,
     /// An operator, or a client in the team that owns the job in the request.
     Team,
-    /// A viewer, or the agent of the worker in the request.
+    /// An account with the viewer role, or the agent that manages the worker named in the request.
     ViewerOrAgent,
-    /// An operator, or the agent of the worker in the request.
+    /// An account with the operator role, or the agent that manages the worker named in the request.
     OperatorOrAgent,
-    /// The agent named in the request.
+    /// Only the agent that the request names may call the method.
     Agent,
-    /// A join account, which agents use to enroll.
+    /// An account with the join role, whose token new agents use to enroll in the cluster.
     Join,
 }
 

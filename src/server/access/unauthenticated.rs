@@ -24,7 +24,7 @@ struct UnauthenticatedConnections {
     connections: BTreeMap<u64, CancellationToken>,
 }
 
-/// One connection's entry in [`Newcomers`].
+/// One connection's entry in [`Newcomers`], the set of connections that have not authenticated yet.
 pub struct Newcomer {
     all: Arc<Newcomers>,
     number: u64,
@@ -57,7 +57,7 @@ impl Newcomer {
         }
     }
 
-    /// Resolves when the connection is evicted.
+    /// Waits until this unauthenticated connection is evicted to make room for newer ones.
     pub async fn turned_out(&self) {
         self.turned_out.cancelled().await;
     }

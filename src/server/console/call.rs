@@ -40,7 +40,7 @@ struct ErrorBody {
     code: String,
     message: String,
     reason: String,
-    /// The recommended action.
+    /// The action that the user can take to resolve the error.
     remedy: String,
     facts: BTreeMap<String, String>,
 }

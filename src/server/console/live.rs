@@ -52,9 +52,10 @@ mod limits {
     pub(super) const STATE_POLL_INTERVAL: Duration = Duration::from_secs(1);
     /// The interval at which unchanged state is sent again, so that the page knows it is still current.
     pub(super) const STATE_RESEND_INTERVAL: Duration = Duration::from_secs(5);
-    /// The maximum number of revisions read from the hub at once.
+    /// The maximum number of revisions whose events are read from the in-memory event buffer at once.
     pub(super) const MAX_BATCHES: usize = 1_024;
-    /// The maximum number of routine or other events in one message. Larger bursts are better read on the events page.
+    /// The maximum number of events in one message to the browser, counted separately for routine lease events and all
+    /// others. Larger bursts are better read on the events page.
     pub(super) const MAX_EVENTS: usize = 2_000;
 }
 
@@ -91,7 +92,7 @@ pub(super) struct LiveQuery {
     /// `1` to include routine lease events.
     #[serde(default)]
     routine: String,
-    /// The id of the last message of an earlier stream.
+    /// The id of the last message that the browser received on an earlier stream. The new stream resumes after it.
     #[serde(default)]
     after: String,
     /// `1` to end the stream once it has caught up. Some proxies forward nothing until a response ends.
@@ -152,7 +153,8 @@ struct Changes {
     /// The displayed workers that have changed.
     workers: BTreeSet<WorkerId>,
     events: Vec<Value>,
-    /// Routine lease events. They are kept separate because tabs share the stream and only some of them want these.
+    /// The events of normal leasing and cleaning. They are kept apart from other events because browser tabs share the
+    /// stream and only some of them want these.
     routine: Vec<Value>,
     /// True if events were dropped because of the limit per message.
     more: bool,
@@ -172,7 +174,7 @@ struct LiveStream {
     shown: DisplayedPools,
     routine: bool,
     brief: bool,
-    /// The next revision to process.
+    /// The next revision whose events this stream has to send.
     next: Revision,
     ready: VecDeque<String>,
     ticks: Interval,
@@ -219,7 +221,8 @@ impl LiveStream {
         }
     }
 
-    /// Returns the next message, or `None` when a brief stream has caught up, access has ended or the replica closes.
+    /// Returns the next server-sent event. Returns `None` if the caller has lost access, the replica is closing, or the
+    /// stream was asked to end once it has caught up (`brief`) and has done so.
     async fn next(&mut self) -> Option<String> {
         loop {
             let begins = self.state_sent_at.is_none();

@@ -26,7 +26,7 @@ const PLAIN_COOKIE_PREFIX: &str = "remuda";
 const COOKIE_LIFETIME: Duration = Duration::from_secs(12 * 3_600);
 /// How long to wait when authenticating a token that this replica does not know yet.
 const AUTH_TIMEOUT: Duration = Duration::from_secs(5);
-/// The method whose access rule decides who may view the console.
+/// The gRPC method that an account must be allowed to call in order to view the console.
 const VIEW_METHOD: &str = "/remuda.v1.EventService/WatchEvents";
 
 /// The body of a sign-in request.
@@ -100,7 +100,7 @@ fn authorization_header(token: &AccessToken) -> Option<HeaderValue> {
     Some(header)
 }
 
-/// Returns the name of a cluster's cookie. An empty `cluster` gives the name that earlier releases use.
+/// Returns the name of the sign-in cookie for `cluster`. An empty `cluster` gives the name that earlier releases use.
 fn cookie_name(prefix: &str, cluster: &str) -> String {
     if cluster.is_empty() { prefix.to_owned() } else { format!("{prefix}-{cluster}") }
 }

@@ -33,14 +33,15 @@ pub(super) fn text(text: &str, bytes: usize) -> String {
     end.map_or_else(|| text.to_owned(), |(end, _)| format!("{}{TRUNCATION_MARKER}", &text[..end]))
 }
 
-/// Joins the first field names and appends the number of omitted ones.
+/// Joins the first few field names into a list for an error message, and appends the number of omitted ones.
 pub(super) fn names<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {
     let more = names.len().saturating_sub(MAX_FIELDS);
     let listed = names.take(MAX_FIELDS).collect::<Vec<_>>().join(", ");
     if more == 0 { listed } else { format!("{listed} and {more} more") }
 }
 
-/// Keeps as many violations as fit, and appends the number of omitted ones to the last.
+/// Keeps as many of a request's validation errors as fit into the headers, and appends the number of omitted ones to
+/// the last.
 pub(super) fn violations(all: Vec<FieldViolation>) -> Vec<FieldViolation> {
     let count = all.len();
     let mut left = MAX_TOTAL_VIOLATION_BYTES;

@@ -23,14 +23,16 @@ pub use kinds::{KINDS, Kind, names};
 mod limits {
     use std::time::Duration;
 
-    /// How long a voter may be out of sync. A normal restart takes less.
+    /// How long a voter may lag behind the leader or be unreachable before the health check reports it. A normal
+    /// restart takes less.
     pub(super) const MAX_OUT_OF_SYNC: Duration = Duration::from_secs(60);
     /// How long a learner may make no progress. It is generous because a large snapshot counts as progress only once it
     /// has fully arrived.
     pub(super) const MAX_LEARNER_STALL: Duration = Duration::from_secs(600);
-    /// The allowed snapshot age, as a multiple of `raft.snapshot_entries`. Building a snapshot takes time under load.
+    /// The number of log entries by which a member's snapshot may be out of date, as a multiple of
+    /// `raft.snapshot_entries`. It allows for the time that building a snapshot takes under load.
     pub(super) const SNAPSHOT_AGE_FACTOR: u64 = 3;
-    /// The number of backup intervals that may pass without a scheduled backup.
+    /// The number of backup intervals that may pass without a scheduled backup before the health check reports it.
     pub(super) const BACKUP_AGE_FACTOR: u32 = 2;
     /// The remaining certificate lifetime below which an overdue renewal is a failure rather than a warning.
     pub(super) const CERTIFICATE_EXPIRY_FAILURE_THRESHOLD: Duration = Duration::from_secs(7 * 86_400);
@@ -49,7 +51,7 @@ pub struct ClusterFacts {
     pub snapshot_entries: u64,
     /// The revision at which the replicas have different states and no majority agrees.
     pub diverged: Option<Revision>,
-    /// The cluster's current feature level.
+    /// The cluster's feature level, which is the version of the command set that all its replicas must support.
     pub feature_level: u32,
     /// Peer endpoints of the replicas that wait for `remuda cluster add`.
     pub waiting: Option<Vec<String>>,
@@ -79,15 +81,15 @@ pub struct MemberStatus {
     pub last_log: u64,
     /// The index of the last entry in the member's newest snapshot.
     pub snapshot: u64,
-    /// True if the member's free disk space is below its reserve.
+    /// True if the member's free disk space is below `storage.disk_reserve_bytes`.
     pub disk_is_low: bool,
     /// The member's build version.
     pub version: String,
-    /// The highest feature level that the member's build supports.
+    /// The highest feature level (version of the replicated command set) that the member's build supports.
     pub feature_level_max: u32,
     /// The time until the member's first certificate expires. Only set if renewal is overdue.
     pub certificate_left: Option<Duration>,
-    /// Any other problem with the member's certificates.
+    /// A description of any problem with the member's TLS certificates other than their expiry.
     pub certificate_problem: Option<String>,
     /// The number of open plaintext connections, if the member accepts both plaintext and TLS.
     pub plain_connections: Option<u32>,
@@ -115,7 +117,7 @@ pub struct BackupFacts {
     pub every: Duration,
     /// The time since the newest backup was last up to date, or since startup if there is no backup.
     pub age: Duration,
-    /// The error of the last attempt, or empty if it succeeded.
+    /// The error of the last backup attempt, or empty if it succeeded.
     pub problem: String,
 }
 
@@ -136,7 +138,7 @@ pub struct Check {
     pub remedy: String,
 }
 
-/// A check's result and remedy, or `None` if its inputs are unknown.
+/// A health check's result and the recommended action, or `None` if the check's inputs are unknown.
 type Finding = Option<(CheckResult, String)>;
 type CheckFn = fn(&ClusterFacts) -> Finding;
 

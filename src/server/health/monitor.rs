@@ -31,12 +31,12 @@ mod limits {
 
     /// The interval at which the leader polls the members.
     pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(5);
-    /// A follower polls the members only once in this many intervals.
+    /// The factor by which a follower polls the members' status less often than the leader does.
     pub(super) const FOLLOWER_POLL_DIVISOR: u64 = 12;
     /// The timeout for one attempt to catch up with the leader at startup. A slower replica retries from where it got
     /// to.
     pub(super) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
-    /// The delay between attempts to catch up.
+    /// The delay between a starting replica's attempts to catch up with the leader.
     pub(super) const CATCH_UP_RETRY_DELAY: Duration = Duration::from_millis(100);
 }
 

@@ -14,7 +14,7 @@ pub struct ReadinessFacts {
     pub hears_leader: bool,
     /// True once the replica has caught up with the committed log after starting.
     pub caught_up: bool,
-    /// True if the replica's free disk space is below its reserve.
+    /// True if the replica's free disk space is below `storage.disk_reserve_bytes`.
     pub disk_is_low: bool,
     /// True if accounts are required but none exist yet.
     pub shut: bool,

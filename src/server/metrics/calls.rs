@@ -1,4 +1,4 @@
-//! Metrics for gRPC calls, refused commands, open streams and silent agents.
+//! Metrics for gRPC calls, refused commands, open streams and agents that have stopped sending heartbeats.
 
 use std::sync::OnceLock;
 use std::sync::atomic::AtomicI64;
@@ -62,7 +62,7 @@ struct MethodCounters {
     handling: OnceLock<Histogram>,
 }
 
-/// The metric families for calls, refusals, streams and agent sessions.
+/// The metric families for gRPC calls, refused commands, watch streams and agent sessions.
 pub(super) struct CallMetrics {
     /// The cached counters, indexed by method number.
     cache: Box<[MethodCounters]>,
@@ -139,7 +139,8 @@ impl CallMetrics {
         prefixed.register("mass_silence_alarms", per_replica_help(alarms), self.alarms.clone());
     }
 
-    /// Creates one series with empty labels in each family, so that the family appears in the reference.
+    /// Creates one series with empty labels in each metric family, so that the family appears in the generated
+    /// reference manual.
     pub(super) fn create_empty_series(&self) {
         self.started.get_or_create_owned(&MethodLabels::default());
         self.anonymous.get_or_create_owned(&MethodLabels::default());

@@ -11,7 +11,7 @@ use tonic::Code;
 /// A gRPC method and the label values that describe it.
 #[derive(Debug)]
 pub(super) struct Method {
-    /// A unique index that is less than [`count`].
+    /// This method's index in per-method tables. It is unique and less than [`count`].
     pub(super) number: usize,
     pub(super) service: String,
     pub(super) name: String,

@@ -115,9 +115,9 @@ pub(super) struct PoolMetrics {
 /// Cached handles to frequently used counters and histograms.
 #[derive(Default)]
 struct CounterCache {
-    /// The transition counters, keyed by pool, step and new state.
+    /// The counters of worker state transitions, keyed by pool, kind of transition and new state.
     transitions: HashMap<(PoolId, Option<Step>, Option<StateKind>), Counter>,
-    /// The duration histogram and counter of clean returns, for each pool.
+    /// For each pool, the duration histogram and counter of worker returns whose cleaning succeeded.
     clean: HashMap<PoolId, (Histogram, Counter)>,
     /// The wait histogram and counter of acquires, keyed by pool and result.
     acquires: HashMap<(PoolId, &'static str), (Histogram, Counter)>,
@@ -227,7 +227,8 @@ impl PoolMetrics {
         );
     }
 
-    /// Creates one series with empty labels in each family, so that the family appears in the reference.
+    /// Creates one series with empty labels in each metric family, so that the family appears in the generated
+    /// reference manual.
     pub(super) fn create_empty_series(&self) {
         self.workers.get_or_create_owned(&PoolStateLabels::default());
         self.transitions.get_or_create_owned(&TransitionLabels::default());
@@ -319,7 +320,8 @@ impl PoolMetrics {
         count.inc();
     }
 
-    /// Looks up the duration histogram and counter for a pool's returns with this result and reason.
+    /// Looks up the duration histogram and counter for a pool's worker returns (cleanings after a lease) that ended
+    /// with this result and reason.
     fn return_metrics(&self, pool: &PoolId, result: String, reason: String) -> (Histogram, Counter) {
         let pool = pool.to_string();
         let seconds = self.return_seconds.get_or_create_owned(&Pool { pool: pool.clone() });
@@ -342,7 +344,7 @@ impl PoolMetrics {
         }
     }
 
-    /// Looks up the counter for the transition in `moved`.
+    /// Looks up the counter for the worker state transition that `moved` describes.
     fn transition_counter(&self, moved: &WorkerMoved) -> Counter {
         let pool = moved.worker.pool.to_string();
         let step = moved.step.map_or_else(|| word(moved.name()), |step| word(&step.to_string()));

@@ -85,7 +85,8 @@ impl ReplicationMetrics {
         );
     }
 
-    /// Creates one series with empty labels in each family, so that the family appears in the reference.
+    /// Creates one series with empty labels in each metric family, so that the family appears in the generated
+    /// reference manual.
     pub(super) fn create_empty_series(&self) {
         self.lag.get_or_create_owned(&PeerLabel::default());
         self.failed.get_or_create_owned(&ReasonLabel::default());

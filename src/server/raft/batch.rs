@@ -1,5 +1,5 @@
-//! Write batching on the leader. Commands wait in a FIFO queue and are drained into frames, each of which is one log
-//! entry.
+//! Write batching on the leader. Commands wait in a FIFO queue and are drained into *frames*. A frame is a batch of
+//! commands that becomes one Raft log entry.
 //!
 //! ```text
 //!   propose ─encode─> groups ──> queue ──drain ≤ 256 commands and 1 MiB, stamp──> raft.write(frame).with_leader(term)
@@ -47,24 +47,26 @@ use crate::util::ticks;
 
 /// The maximum number of commands in the queue. Beyond it, callers are rejected immediately instead of timing out.
 pub const QUEUE_COMMANDS_MAX: usize = 65_536;
-/// The maximum size of a frame's commands in bytes, chosen so that a frame is sent and synced well within the stall
-/// timeout. A larger command gets a frame to itself.
+/// The maximum size in bytes of the commands in one log entry (frame), chosen so that the entry is sent and synced well
+/// before the replica counts as stalled. A larger command gets an entry to itself.
 const MAX_FRAME_BYTES: usize = 1 << 20;
 /// The maximum size of one command in bytes. It is twice the size limit of a client request and an eighth of the size
 /// limit of a peer message.
 pub const COMMAND_BYTES_MAX: usize = 8 << 20;
-/// The maximum number of commands in a group. It is a quarter of a frame, so that groups of any size fill frames well.
+/// The maximum number of commands that go through the queue as one item (a group). It is a quarter of what a log entry
+/// holds, so that groups of any size fill entries well.
 const MAX_GROUP_COMMANDS: usize = FRAME_COMMANDS_MAX / 4;
-/// The maximum size of a group in bytes, which is a quarter of a frame. A larger command gets a group to itself.
+/// The maximum size in bytes of the commands that go through the queue as one item (a group). It is a quarter of what a
+/// log entry holds. A larger command gets a group to itself.
 const MAX_GROUP_BYTES: usize = MAX_FRAME_BYTES / 4;
-/// The maximum number of frames in flight per term: one being synced, one being replicated, one being applied, and a
-/// spare so that no stage sits idle.
+/// The maximum number of log entries (frames) in flight per term: one being synced, one being replicated, one being
+/// applied, and a spare so that no stage sits idle.
 const MAX_FRAMES_IN_FLIGHT: usize = 4;
-/// The longest time to wait for a frame's result, regardless of the callers' deadlines. A deposed leader may never get
-/// the result.
+/// The longest time to wait for the result of a proposed log entry, regardless of the callers' deadlines. A deposed
+/// leader may never get the result.
 const FRAME_RESULT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A group of commands waiting in the queue to be put into a frame.
+/// A group of commands that is waiting in the leader's queue to be put into a log entry.
 struct QueueItem {
     /// The commands, already encoded by the task that proposed them.
     requests: EncodedRequests,
@@ -80,7 +82,7 @@ struct QueueItem {
 
 type Queue = mpsc::UnboundedReceiver<QueueItem>;
 
-/// A caller that is waiting for the results of a group. It receives one result per command, in order.
+/// A caller that is waiting for the results of its queued commands. It receives one result per command, in order.
 struct Caller {
     count: usize,
     answers: oneshot::Sender<Vec<Proposed>>,
@@ -122,7 +124,7 @@ impl Batcher {
         self.propose_parts(term, parts, deadline).await
     }
 
-    /// Like [`Batcher::propose`], but takes an encoded frame of requests that a follower has forwarded.
+    /// Like [`Batcher::propose`], but takes an already encoded batch of requests that a follower has forwarded.
     ///
     /// # Errors
     /// Fails if this replica cannot decode the frame. None of its requests are proposed in that case.
@@ -188,7 +190,7 @@ impl Batcher {
     }
 }
 
-/// A consecutive part of the commands that were proposed together.
+/// A run of consecutive commands from one proposal, which is either queued or rejected as a whole.
 #[derive(Debug, PartialEq)]
 enum Part {
     /// Commands that go through the queue as one item.
@@ -206,7 +208,8 @@ impl Part {
     }
 }
 
-/// Encodes `requests` and splits them into groups. A large request gets a group to itself.
+/// Encodes `requests` and splits them into groups, each of which goes through the queue as one item. A large request
+/// gets a group to itself.
 fn group(requests: &[Request]) -> Vec<Part> {
     let mut parts = Vec::with_capacity(requests.len().div_ceil(MAX_GROUP_COMMANDS));
     let mut group = EncodedRequests::default();
@@ -237,7 +240,7 @@ fn group(requests: &[Request]) -> Vec<Part> {
     parts
 }
 
-/// Splits a frame forwarded by a follower into groups, reusing its bytes if it fits into one group.
+/// Splits an encoded batch of requests from a follower into queue items, reusing its bytes if it fits into one item.
 ///
 /// The frame is decoded even then, because a replica stops if it finds an entry in the log that it cannot decode.
 ///
@@ -251,7 +254,7 @@ fn group_frame(frame: &[u8]) -> Result<Vec<Part>, FrameError> {
     Ok(whole.map_or_else(|| group(&requests), |whole| vec![Part::Group(whole)]))
 }
 
-/// The handles that the batching task needs to write frames.
+/// The handles that the batching task needs to submit batches of commands to Raft.
 struct FrameWriter {
     raft: Raft,
     clock: Arc<Clock>,
@@ -277,8 +280,8 @@ async fn run(writer: FrameWriter, mut queue: Queue) {
     }
 }
 
-/// Limits the number of frames in flight. Each term has its own slots, because openraft may take a long time to resolve
-/// the frames of an earlier term, and a re-elected leader must not wait for them.
+/// Limits the number of log entries (frames) in flight. Each term has its own slots, because openraft may take a long
+/// time to resolve the entries of an earlier term, and a re-elected leader must not wait for them.
 struct FrameSlots {
     term: Option<u64>,
     pipeline: Arc<Pipeline>,
@@ -286,11 +289,11 @@ struct FrameSlots {
     leadership_checks: Interval,
 }
 
-/// Tracks the frames in flight for one term.
+/// Tracks the log entries that have been proposed in one term and have no result yet.
 #[derive(Default)]
 struct Pipeline {
     load: Mutex<InFlight>,
-    /// Notified when a frame completes and releases its slot.
+    /// Notified when a proposed log entry completes, which makes room for another.
     freed: Notify,
 }
 
@@ -300,29 +303,29 @@ struct InFlight {
     commands: usize,
 }
 
-/// The reason why a frame cannot be sent yet.
+/// The reason why the next batch of commands cannot be submitted to Raft yet.
 #[derive(Debug, PartialEq, Eq)]
 enum WaitReason {
-    /// All slots for frames in flight are taken.
+    /// The maximum number of log entries is already in flight.
     NoFreeSlot,
-    /// The frame has fewer commands than are already in flight.
+    /// The batch has fewer commands than are already in flight, so it waits for more.
     TooFewCommands,
 }
 
-/// A guard that counts a frame as in flight until it is dropped.
+/// A guard that counts a proposed log entry as in flight until it is dropped.
 struct FrameSlot {
     pipeline: Arc<Pipeline>,
     commands: usize,
 }
 
 impl FrameSlots {
-    /// Creates the slots, all of them free. Must be called within a tokio runtime.
+    /// Creates the limiter with no log entries in flight. Must be called within a tokio runtime.
     fn new() -> Self {
         Self { term: None, pipeline: Arc::default(), leadership_checks: ticks::every(TICK) }
     }
 
-    /// Moves items from `queue` into `gathered` until a frame may be sent, and returns a slot for it. Returns `None` if
-    /// this replica is not the leader or has lost its quorum.
+    /// Moves items from `queue` into `gathered` until another log entry may be proposed, and returns the in-flight slot
+    /// for that entry. Returns `None` if this replica is not the leader or has lost its quorum.
     async fn next(
         &mut self,
         clock: &Clock,
@@ -356,7 +359,8 @@ impl FrameSlots {
 }
 
 impl Pipeline {
-    /// Takes a slot for a frame with the given number of commands, or returns the reason why the frame must wait.
+    /// Takes an in-flight slot for a log entry with the given number of commands, or returns the reason why the entry
+    /// must wait.
     fn try_acquire_slot(pipeline: &Arc<Self>, commands: usize) -> Result<FrameSlot, WaitReason> {
         let mut load = pipeline.load.lock();
         if load.frames == MAX_FRAMES_IN_FLIGHT {
@@ -386,8 +390,8 @@ fn reject_as_not_leader(caller: Caller) {
     caller.fail(&ProposeError::NoLeader { hint: None });
 }
 
-/// Removes and returns as many items as fit into one frame, but at least one. `size` returns an item's number of
-/// commands and bytes.
+/// Removes and returns as many queued items as fit into one log entry, but at least one. `size` returns an item's
+/// number of commands and bytes.
 fn next_frame<T>(gathered: &mut VecDeque<T>, size: impl Fn(&T) -> (usize, usize)) -> Vec<T> {
     let mut count = 0;
     let mut commands = 0;
@@ -403,7 +407,8 @@ fn next_frame<T>(gathered: &mut VecDeque<T>, size: impl Fn(&T) -> (usize, usize)
     gathered.drain(..count).collect()
 }
 
-/// Rejects items that have expired or belong to another term, stamps the rest as one frame, and submits it to openraft.
+/// Combines `items` into one timestamped log entry and submits it to openraft. Items that have expired or belong to
+/// another term are rejected.
 async fn send(writer: &FrameWriter, items: Vec<QueueItem>, slot: FrameSlot) {
     let FrameWriter { raft, clock, metrics } = writer;
     let term = clock.leads_in().filter(|_| !clock.has_lost_quorum());
@@ -471,7 +476,7 @@ async fn lost_quorum(clock: &Clock) {
     }
 }
 
-/// Sends the outcome of a frame to the callers that are still waiting for it.
+/// Sends the results of a proposed log entry to the callers that are still waiting for them.
 fn finish(
     clock: &Clock,
     term: u64,

@@ -47,7 +47,7 @@ pub struct Memory {
 /// The replicas that create the cluster if none exists yet.
 #[derive(Debug, Clone, Default)]
 pub struct Founders {
-    /// The peer endpoints of the founders, by replica id.
+    /// The peer endpoints of the replicas that create the cluster, by replica id.
     pub endpoints: BTreeMap<ReplicaId, String>,
     /// This replica's id, if the settings specify it.
     pub own: Option<ReplicaId>,
@@ -68,7 +68,7 @@ impl Founders {
 /// The action that a replica takes when it starts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Decision {
-    /// Continue as the same member as before.
+    /// The replica resumes with its existing data, as the same member as before.
     Continue,
     /// Join the cluster with this replica id, and wait for the other members to make contact.
     Join(ReplicaId),
@@ -202,7 +202,8 @@ fn find_cluster_elsewhere(me: &Introduction, answers: &Answers) -> Option<String
     })
 }
 
-/// Decides whether to initialize the cluster or keep waiting, when no founder has data.
+/// Decides whether to initialize a new cluster or keep waiting, when none of the replicas in the `cluster` setting has
+/// data.
 fn decide_founding(me: &Introduction, founders: &Founders, answers: &Answers) -> Decision {
     let is_me = |endpoint: &String| matches!(answers.get(endpoint), Some(Ok(answer)) if answer.process == me.process);
     let own = founders.own.or_else(|| founders.endpoints.iter().find(|(_, at)| is_me(at)).map(|(id, _)| *id));

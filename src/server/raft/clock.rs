@@ -1,4 +1,5 @@
-//! Tracks log time and the freshness of this replica's contact with the leader.
+//! Tracks log time and the freshness of this replica's contact with the leader. Log time is the cluster's logical
+//! clock, which the leader writes into log entries and by which leases expire.
 //!
 //! The leader accumulates log time: each tick adds the monotonic time since the previous tick, capped at the leader
 //! lease. It adds nothing while the last quorum acknowledgement is older than the lease, or while writes are rejected
@@ -24,14 +25,15 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use remuda_registry::LogTime;
 
-/// The interval at which log time advances and the driver runs its periodic checks.
+/// The interval at which the cluster's logical clock (log time) advances and the Raft background loop runs its periodic
+/// checks.
 pub const TICK: Duration = Duration::from_millis(100);
 
 /// The age reported when no quorum has ever acknowledged this leader. It exceeds every age limit and still fits into
 /// the protocol field.
 const NEVER_ACKED_AGE: Duration = Duration::from_secs(3600);
 
-/// One replica's view of log time and of its contact with the leader or the quorum.
+/// One replica's view of the cluster's logical clock (log time), and of its own contact with the leader or the quorum.
 #[derive(Debug)]
 pub struct Clock {
     lease: Duration,
@@ -44,7 +46,7 @@ struct Inner {
     contact: Option<LeaderContact>,
 }
 
-/// The running log time for a term in which this replica is the leader.
+/// The cluster's logical clock (log time), as advanced by this replica during a term in which it is the leader.
 #[derive(Debug)]
 struct LogTimeAccumulator {
     term: u64,
@@ -52,11 +54,11 @@ struct LogTimeAccumulator {
     ticked_at: Instant,
     acked_at: Option<Instant>,
     stamped_at: Instant,
-    /// Whether log time was paused at some point since the last frame was stamped.
+    /// Whether the logical clock was paused at some point since the leader last timestamped a log entry.
     gap: bool,
 }
 
-/// The latest information from the append messages that this replica has accepted.
+/// The leader's clock reading and quorum status, from the latest append messages that this replica has accepted.
 #[derive(Debug, Clone, Copy)]
 struct LeaderContact {
     at: Instant,
@@ -66,12 +68,12 @@ struct LeaderContact {
     log_time: LogTime,
 }
 
-/// The time information that the leader puts on a frame.
+/// The timestamp that the leader puts on a batch of commands before it becomes a log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stamp {
-    /// The leader's current log time.
+    /// The current value of the cluster's logical clock on the leader.
     pub time: LogTime,
-    /// Whether log time was paused at some point since the previous frame of this term.
+    /// Whether the logical clock was paused at some point since the previous timestamped entry of this term.
     pub gap: bool,
 }
 
@@ -86,8 +88,8 @@ impl Clock {
         self.lease
     }
 
-    /// Returns the current log time: the accumulated time on the leader, or the time in the leader's last message on a
-    /// follower.
+    /// Returns the current value of the cluster's logical clock (log time): the accumulated time on the leader, or the
+    /// time in the leader's last message on a follower.
     pub fn now(&self) -> LogTime {
         let inner = self.inner.lock();
         match (&inner.leading, inner.contact) {
@@ -123,12 +125,14 @@ impl Clock {
         acked_at.is_some_and(|at| at.elapsed() > self.lease * 2)
     }
 
-    /// Returns the term in which this replica is leading and accumulating log time, or `None` if it is not.
+    /// Returns the term in which this replica is the leader and advances the cluster's logical clock, or `None` if it
+    /// does not.
     pub fn leads_in(&self) -> Option<u64> {
         self.inner.lock().leading.as_ref().map(|leading| leading.term)
     }
 
-    /// Returns the stamp for a new frame, or `None` if this replica is not accumulating log time in `term`.
+    /// Returns the timestamp for a new log entry, or `None` if this replica is not advancing the cluster's logical
+    /// clock as the leader of `term`.
     pub fn stamp(&self, term: u64) -> Option<Stamp> {
         let mut inner = self.inner.lock();
         let leading = inner.leading.as_mut().filter(|leading| leading.term == term)?;
@@ -136,19 +140,21 @@ impl Clock {
         Some(Stamp { time: leading.time(), gap: std::mem::take(&mut leading.gap) })
     }
 
-    /// Sets the gap flag again for the next frame, because the frame that carried it did not enter the log.
+    /// Makes the next timestamp report again that the logical clock was paused, because the entry that reported it did
+    /// not enter the log.
     pub fn mark_gap_again(&self, term: u64) {
         if let Some(leading) = self.inner.lock().leading.as_mut().filter(|leading| leading.term == term) {
             leading.gap = true;
         }
     }
 
-    /// Returns the time since the last frame was stamped, or `None` if this replica is not the leader.
+    /// Returns the time since this replica last timestamped a log entry, or `None` if it is not the leader.
     pub fn since_stamp(&self) -> Option<Duration> {
         self.inner.lock().leading.as_ref().map(|leading| leading.stamped_at.elapsed())
     }
 
-    /// Returns the age of the last quorum acknowledgement and the current log time, for outgoing append messages.
+    /// Returns the age of the last quorum acknowledgement and the current value of the logical clock, which the leader
+    /// includes in its append messages.
     pub(crate) fn leader_contact(&self) -> (Duration, LogTime) {
         let inner = self.inner.lock();
         let acked_at = inner.leading.as_ref().and_then(|leading| leading.acked_at);
@@ -163,8 +169,9 @@ impl Clock {
         inner.contact = Some(inner.contact.map_or(new, |known| known.merge(new)));
     }
 
-    /// Starts accumulating log time for `term`, continuing from the state's `log_time`. Call this once the first entry
-    /// of the term has been applied. `acked_at` is the send time of the last request that a quorum acknowledged.
+    /// Starts advancing the logical clock as the leader of `term`, continuing from the replicated state's `log_time`.
+    /// Call this once the first entry of the term has been applied. `acked_at` is the send time of the last request
+    /// that a quorum acknowledged.
     pub(crate) fn begin(&self, term: u64, log_time: LogTime, acked_at: Option<Instant>) {
         let mut inner = self.inner.lock();
         if inner.leading.as_ref().is_some_and(|leading| leading.term == term) {
@@ -176,14 +183,14 @@ impl Clock {
         inner.leading = Some(accumulator);
     }
 
-    /// Advances log time immediately by the given duration. Used by a failpoint.
+    /// Advances the cluster's logical clock immediately by the given duration. Tests trigger this through a failpoint.
     pub(crate) fn jump_forward(&self, by: Duration) {
         if let Some(leading) = &mut self.inner.lock().leading {
             leading.elapsed += by;
         }
     }
 
-    /// Stops accumulating log time because this replica is no longer the leader.
+    /// Stops advancing the cluster's logical clock, because this replica is no longer the leader.
     pub(crate) fn end(&self) {
         let mut inner = self.inner.lock();
         if let Some(leading) = inner.leading.take() {
@@ -194,8 +201,9 @@ impl Clock {
         }
     }
 
-    /// Advances the leader's log time by one tick. `acked_at` is as in [`begin`](Self::begin), and `diverged` is `true`
-    /// while writes are rejected because the replicas' states differ.
+    /// Advances the leader's logical clock by the time since the previous call. `acked_at` is the send time of the last
+    /// request that a quorum acknowledged, and `diverged` is `true` while writes are rejected because the replicas'
+    /// states differ.
     pub(crate) fn tick(&self, acked_at: Option<Instant>, diverged: bool) {
         let mut inner = self.inner.lock();
         if let Some(leading) = inner.leading.as_mut() {

@@ -86,7 +86,8 @@ pub enum DataDirError {
         .0.display()
     )]
     HalfRestored(PathBuf),
-    /// The store file, the log and the state are invalid or disagree about the replica's identity.
+    /// The directory's identity file, Raft log or state database is invalid, or they disagree about which replica they
+    /// belong to.
     #[error("the data directory is damaged: {0}")]
     Damaged(String),
     /// A file system or RocksDB operation failed.
@@ -102,7 +103,7 @@ pub enum DataDirError {
 /// A data directory that this process has locked.
 #[derive(Debug)]
 pub struct DataDir {
-    /// The replica id and store id recorded in the directory.
+    /// The replica id and the directory's own random id (store id), as recorded in the directory.
     pub identity: Identity,
     /// The directory named by the `data_dir` setting.
     root: PathBuf,
@@ -153,8 +154,8 @@ impl DataDir {
         LogStore::open(&self.log(), &LogOptions::default()).is_ok_and(|log| log.is_empty())
     }
 
-    /// Recreates the directory with the replica id that the cluster assigned, keeping the store id. The log must be
-    /// empty, and no database may be open.
+    /// Recreates the directory with the replica id that the cluster assigned, keeping the directory's random store id.
+    /// The log must be empty, and no database may be open.
     ///
     /// # Errors
     /// Returns any file system error. After a crash partway through, the next start creates a new store id, as if the
@@ -167,7 +168,8 @@ impl DataDir {
         Ok(self)
     }
 
-    /// Moves the replica's data aside and creates an empty directory with a new store id. No database may be open.
+    /// Moves the replica's data aside and creates an empty data directory with a new random id. No database may be
+    /// open.
     ///
     /// # Errors
     /// Returns any file system error.

@@ -1,5 +1,5 @@
-//! The background loop that tracks openraft's leadership and membership, advances log time, and proposes the leader's
-//! own commands.
+//! The background loop that tracks openraft's leadership and membership, advances the cluster's logical clock (log
+//! time), and proposes the commands that the leader itself issues.
 //!
 //! It updates the state that the rest of the server sees on each tick, and immediately when openraft's metrics or the
 //! applied revision change. The registry's deadline-driven commands are proposed by the coordinator, not here.
@@ -28,17 +28,20 @@ use crate::failpoint;
 use crate::raft::propose::LeaderHint;
 use crate::util::ticks;
 
-/// While a deadline is pending, the leader writes a tick entry if it has stamped no entry for this long.
+/// How long the leader may go without writing an entry while a deadline, such as a lease's expiry, is pending. It then
+/// writes a tick, which is an entry that advances the replicated clock.
 const TICK_ENTRY_INTERVAL: Duration = Duration::from_secs(1);
-/// While no deadline is pending, the leader writes a tick entry once the state's log time lags by this much. This is a
-/// third of the maximum age of the log time in a client's request (`REQUEST_TIME_AGE_MAX`).
+/// How far the clock in the replicated state may lag behind the leader's, while no deadline is pending, before the
+/// leader writes an entry to advance it. This is a third of the maximum age of the timestamp in a client's request
+/// (`REQUEST_TIME_AGE_MAX`).
 const MAX_LOG_TIME_LAG: Millis = Millis::secs(10);
-/// The amount of log time that the `clock.leap` failpoint adds. It exceeds the one hour for which events are kept.
+/// The amount by which the `clock.leap` failpoint advances the cluster's logical clock. It exceeds the one hour for
+/// which events are kept.
 const FAILPOINT_TIME_LEAP: Duration = Duration::from_secs(3_700);
 /// How long the leader waits for one of its own commands to commit before it tries again.
 const OWN_ENTRY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Runs the driver loop until the node stops.
+/// Runs the background loop that follows Raft's status and does the leader's periodic work, until the node stops.
 pub(super) async fn run(node: Node) {
     let mut metrics = node.raft().server_metrics();
     let mut applied = node.applied();
@@ -95,7 +98,8 @@ impl Driver {
         self.node.election().is_some()
     }
 
-    /// Advances log time, proposes the leader's own commands, and maintains the log and the snapshot.
+    /// Does the periodic work: advances the cluster's logical clock, proposes the commands that the leader itself
+    /// issues, and maintains the log and the snapshot.
     fn tick(&mut self) {
         if let Some(elected) = self.node.election()
             && self.node.clock().leads_in() == Some(elected.term)
@@ -113,7 +117,7 @@ impl Driver {
         self.stop_if_failed();
     }
 
-    /// Asks openraft to purge the log as far as the purge policy allows.
+    /// Asks openraft to purge the log entries that a snapshot covers and that are not retained for followers.
     fn purge_log(&mut self) {
         let upto = {
             let metrics = self.node.raft().metrics();
@@ -231,8 +235,9 @@ impl Driver {
         });
     }
 
-    /// Returns `true` if a tick entry should be written: a deadline is pending, the state's log time lags far behind,
-    /// or the replicas have diverged, which only another digest mark can resolve.
+    /// Returns `true` if the leader should write an entry just to advance the replicated clock: a deadline is pending,
+    /// that clock lags far behind, or the replicas have diverged, which only a new comparison of their state checksums
+    /// can resolve.
     fn needs_tick(&self) -> bool {
         let now = self.node.clock().now();
         self.node.read_blocking(|state| {
@@ -242,7 +247,8 @@ impl Driver {
         })
     }
 
-    /// Proposes the bootstrap command if the cluster has no id yet, and otherwise a tick entry if one is needed.
+    /// Proposes the command that initializes the cluster if it has no id yet, and otherwise an entry that advances the
+    /// replicated clock, if one is needed.
     fn propose_internal_commands(&mut self, term: u64) {
         if self.proposed_at.is_some_and(|at| at.elapsed() < TICK_ENTRY_INTERVAL) {
             return;

@@ -46,7 +46,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 #[derive(Debug, Default)]
 pub(super) struct LeaderLink(watch::Sender<LinkState>);
 
-/// The current state of a [`LeaderLink`].
+/// The state of the leader's replication streams to this follower, and whether the leader seems to have crashed.
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct LinkState {
     /// The highest term of any append stream so far.
@@ -92,7 +92,7 @@ impl LeaderLink {
         OpenStream { link: Arc::clone(self), term }
     }
 
-    /// Subscribes to changes of the state.
+    /// Subscribes to changes in the leader's connection to this replica.
     pub(super) fn subscribe(&self) -> watch::Receiver<LinkState> {
         self.0.subscribe()
     }
@@ -103,7 +103,8 @@ impl LeaderLink {
         state.term == term && state.verdict != LeaderVerdict::Trusted
     }
 
-    /// Returns this replica's report for its peers, or `None` if it has not lost its leader.
+    /// Returns the report that tells other replicas that this one considers its leader crashed, or `None` if it does
+    /// not.
     pub(super) fn report(&self) -> Option<peer::LostLeader> {
         let state = *self.0.borrow();
         let LeaderVerdict::Lost { last_log } = state.verdict else { return None };
@@ -114,7 +115,8 @@ impl LeaderLink {
         })
     }
 
-    /// Sets the verdict, unless the leader has connected or disconnected since `generation`.
+    /// Records whether the leader seems to have crashed, unless it has connected or disconnected since the connection
+    /// counter had the value `generation`.
     fn set_verdict(&self, generation: u64, verdict: LeaderVerdict) {
         self.0.send_if_modified(|state| {
             let changes = state.generation == generation && state.verdict != verdict;

@@ -21,7 +21,7 @@ pub const ANSWER_TIMEOUT: Duration = Duration::from_millis(800);
 /// The information that a replica gives other replicas about itself.
 #[derive(Debug, Clone)]
 pub struct Introduction {
-    /// The replica's id and store id.
+    /// The replica's id and the random id of its data directory.
     pub identity: Identity,
     /// The id of the cluster that the replica belonged to at startup or is waiting to join. Empty if there is none.
     pub cluster: String,

@@ -15,7 +15,8 @@ pub struct Kind {
     pub name: &'static str,
     /// An explanation of what it means when the check does not pass.
     pub meaning: &'static str,
-    /// The general remedy. A check's own result names the affected replicas.
+    /// General advice for when the check does not pass. The result of running the check gives specific advice that
+    /// names the affected replicas.
     pub remedy: &'static str,
     pub(super) evaluate: CheckFn,
 }

@@ -1,4 +1,4 @@
-//! The hash chain that links every log entry on disk to the head row.
+//! The hash chain that links every log entry on disk to the head row, the metadata row that records where the log ends.
 //!
 //! The entries written in one batch form a *group*, which is stored as one row. A group's chain value is the hash of
 //! the previous value and the group's bytes, and the head row holds the last value. If hashing the rows from the anchor
@@ -28,15 +28,17 @@ use super::row;
 use super::row::Head;
 use crate::raft::types::{Entry, LogId};
 
-/// The size of a group row's header, which holds the format version and the chain value.
+/// The size of the header of a database row that holds a group of log entries. The header has the format version and
+/// the running hash of the log.
 const GROUP_HEADER_BYTES: usize = 1 + 16;
 
-/// A value in the hash chain: the first 128 bits of a BLAKE3 hash. It detects accidental corruption, not tampering.
+/// A running hash of the log's entries: the first 128 bits of a BLAKE3 hash. It detects accidental corruption, not
+/// tampering.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct ChainValue(pub(super) u128);
 
 impl ChainValue {
-    /// Returns the chain value that follows this one for a group with the given bytes.
+    /// Returns the running hash of the log after a further group of entries, encoded as `bytes`, has been appended.
     pub(super) fn extend(self, bytes: &[u8]) -> ChainValue {
         let mut hasher = blake3::Hasher::new();
         hasher.update(&self.0.to_le_bytes());
@@ -47,23 +49,24 @@ impl ChainValue {
     }
 }
 
-/// The starting point of the hash chain.
+/// The point from which the log's running hash is verified. It moves forward when entries are purged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct ChainStart {
-    /// The index of the first group. Rows below this index are not part of the log.
+    /// The index of the first entry in the oldest stored group of entries. Rows below this index are not part of the
+    /// log.
     pub(super) first: u64,
-    /// The chain value before the first group.
+    /// The running hash of the log before its oldest stored group of entries.
     pub(super) chain: ChainValue,
 }
 
-/// The index range and chain value of one group row.
+/// The index range and running hash of a group of log entries that were written together and share one database row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct EntryGroup {
     /// The index of the group's first entry, which is also the key of its row.
     pub(super) first: u64,
     /// The index of the group's last entry.
     pub(super) last: u64,
-    /// The chain value after this group.
+    /// The running hash of the log, up to and including this group of entries.
     pub(super) chain: ChainValue,
 }
 
@@ -126,7 +129,8 @@ impl EncodedEntries {
     }
 }
 
-/// Encodes a group row from its chain value and its encoded entries.
+/// Encodes the database row for a group of log entries: a header with the log's running hash, followed by the encoded
+/// entries.
 pub(super) fn group_row(chain: ChainValue, entries: &[u8]) -> Vec<u8> {
     let mut row = Vec::with_capacity(GROUP_HEADER_BYTES + entries.len());
     row.push(row::FORMAT_VERSION);
@@ -135,7 +139,7 @@ pub(super) fn group_row(chain: ChainValue, entries: &[u8]) -> Vec<u8> {
     row
 }
 
-/// Splits a group row into its chain value and its encoded entries.
+/// Splits the database row of a group of log entries into the log's running hash and the encoded entries.
 pub(super) fn decode_group(mut row: Bytes) -> Result<(ChainValue, Bytes), DecodeError> {
     let format = super::encoding::take_u8(&mut row, "a group's format")?;
     if format != row::FORMAT_VERSION {
@@ -147,9 +151,9 @@ pub(super) fn decode_group(mut row: Bytes) -> Result<(ChainValue, Bytes), Decode
 /// An in-memory index of the log's rows, as of the last written batch.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Chain {
-    /// The head row.
+    /// The metadata row that records where the log starts and ends, and its final running hash.
     pub(super) head: Head,
-    /// The groups in log order, starting at the anchor.
+    /// The stored groups of entries, one per database row, oldest first.
     pub(super) groups: VecDeque<EntryGroup>,
 }
 
@@ -162,7 +166,8 @@ pub(super) struct BatchBuilder<'a> {
 }
 
 impl<'a> BatchBuilder<'a> {
-    /// Creates an empty draft. Changes are applied to `chain` immediately, so the resulting batch must be written.
+    /// Creates an empty batch builder. Changes are applied to `chain` immediately, so the resulting batch must be
+    /// written.
     pub(super) fn new(chain: &'a mut Chain, db: &'a DB) -> BatchBuilder<'a> {
         BatchBuilder { chain, db, batch: WriteBatch::default(), pending: EncodedEntries::default() }
     }
@@ -172,7 +177,8 @@ impl<'a> BatchBuilder<'a> {
         self.batch.put(key, row);
     }
 
-    /// Adds the vote row to the batch, and records its checksum in the head.
+    /// Adds the encoded Raft vote to the batch, and records its checksum in the head row, so that a lost vote can be
+    /// detected.
     pub(super) fn put_vote(&mut self, row: &[u8]) {
         self.batch.put(row::VOTE_KEY, row);
         self.chain.head.vote_checksum = row::vote_checksum(row);
@@ -247,7 +253,8 @@ impl<'a> BatchBuilder<'a> {
         self.chain.head.purged = Some(upto);
     }
 
-    /// Adds the appended entries as one group, then the head row, and returns the finished batch.
+    /// Returns the finished RocksDB batch, after adding one row for the appended entries and the updated head row,
+    /// which records where the log ends.
     pub(super) fn finish(mut self) -> WriteBatch {
         if let (Some(first), Some(last)) = (self.pending.first(), self.pending.last().copied()) {
             let chain = self.last_chain().extend(&self.pending.bytes);
@@ -266,7 +273,7 @@ impl<'a> BatchBuilder<'a> {
     }
 }
 
-/// An error from reading the group that a truncation has to split.
+/// An error from reading the stored row of entries that a log truncation has to split.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum TruncateError {
     #[error(transparent)]

@@ -33,7 +33,8 @@ mod limits {
 /// The size of the header of a RocksDB write batch, which holds a sequence number and then the record count as a `u32`.
 const BATCH_HEADER_BYTES: usize = 12;
 
-/// The log's two storage layers, the journal and RocksDB. Batches must be written in the order of their numbers.
+/// The log's two storage layers: a journal file that is synced first, and RocksDB. Batches must be written in the order
+/// of their sequence numbers.
 pub(super) struct Disk {
     db: Arc<DB>,
     /// The journal, or `None` if there was not enough disk space to create it.
@@ -46,7 +47,8 @@ pub(super) struct Disk {
     due: Option<Instant>,
     /// Whether any buffered batch was written to the journal without a sync.
     has_unsynced: bool,
-    /// The thread that syncs RocksDB's copy of the batches in the previous half of the journal.
+    /// The thread that syncs RocksDB after the journal has switched to its other half, so that the previous half can be
+    /// overwritten.
     syncing: Option<JoinHandle<io::Result<()>>>,
 }
 

@@ -88,7 +88,7 @@ fn put_body(out: &mut Vec<u8>, kind: u8, body: &[u8]) {
     out.extend_from_slice(body);
 }
 
-/// Decodes one entry from the front of `input`. A frame's payload shares memory with `input`.
+/// Decodes one log entry from the front of `input`. The entry's encoded commands share memory with `input`.
 ///
 /// # Errors
 /// Returns [`DecodeError`] if `input` does not start with a complete entry. `input` may have been partly consumed.

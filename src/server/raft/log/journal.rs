@@ -33,14 +33,16 @@ const HEADER_BYTES: usize = 4 + 4 + 8 + 8;
 pub(super) struct Journal {
     file: BlockFile,
     store: StoreId,
-    /// A random number chosen each time a half is reused. It distinguishes new records from stale ones.
+    /// A random number chosen each time one of the journal's two halves is reused. It distinguishes new records from
+    /// stale ones.
     generation: u64,
     half: u64,
-    /// The unused byte range of the current half. The next record is written at its start.
+    /// The unused byte range of the half of the journal file that is being written. The next record is written at its
+    /// start.
     free: Range<u64>,
 }
 
-/// Encoded batches with their numbers, in ascending order.
+/// Encoded RocksDB write batches with their sequence numbers, in ascending order.
 pub(super) type Batches = Vec<(u64, Vec<u8>)>;
 
 impl Journal {
@@ -118,7 +120,8 @@ impl Journal {
         (HEADER_BYTES + batch.len()) as u64 <= self.free.end - self.free.start
     }
 
-    /// Continues writing in the other half. RocksDB must already have synced the batches in that half.
+    /// Continues writing in the other half of the journal file, overwriting it. RocksDB must already have synced the
+    /// batches in that half.
     pub(super) fn switch_half(&mut self) -> io::Result<()> {
         // Sync first, so that later records cannot survive a crash that loses the ones in this half.
         self.file.sync()?;
@@ -132,7 +135,7 @@ impl Journal {
         self.generation = random();
     }
 
-    /// Writes a batch to the current half, which must have room for it.
+    /// Appends a batch to the half of the journal file that is being written, which must have room for it.
     pub(super) fn write(&mut self, number: u64, batch: &[u8]) -> io::Result<()> {
         let mut header = [0; HEADER_BYTES];
         let length = u32::try_from(batch.len()).map_err(io::Error::other)?;
@@ -151,8 +154,8 @@ impl Journal {
         self.file.sync()
     }
 
-    /// Computes a record's checksum. It covers the store id, so records from another replica's journal are never
-    /// accepted.
+    /// Computes a journal record's checksum. It covers the data directory's random id, so records from another
+    /// replica's journal are never accepted.
     fn checksum(&self, header: &[u8], batch: &[u8]) -> u32 {
         let mut hasher = crc32fast::Hasher::new();
         [&self.store.0.to_le_bytes(), header, batch].into_iter().for_each(|part| hasher.update(part));

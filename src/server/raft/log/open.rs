@@ -103,15 +103,16 @@ pub enum Problem {
     /// A file contains a corrupt record that would make RocksDB hang.
     #[error("{0}")]
     Framing(HangingRecord),
-    /// The seal file is unreadable or invalid.
+    /// The seal file, which records how many write batches have been synced, is unreadable or invalid.
     #[error("the seal file is damaged: {0}")]
     Seal(#[from] SealError),
-    /// The seal belongs to another store.
+    /// The seal file, which records how many write batches have been synced, comes from a different data directory than
+    /// the database.
     #[error("the seal belongs to store {seal}, the database to store {database}")]
     ForeignSeal {
-        /// The store id in the seal file.
+        /// The data directory id that the seal file contains.
         seal: StoreId,
-        /// The store id in the database.
+        /// The data directory id that the database contains.
         database: StoreId,
     },
     /// Batches that had been synced to disk are missing.
@@ -135,10 +136,12 @@ pub enum Problem {
         /// The error from decoding the row.
         error: RowError,
     },
-    /// The vote row is older or newer than the head row.
+    /// The stored Raft vote does not match the checksum recorded for it by the last write batch, so one of the two is
+    /// out of date.
     #[error("the vote row is not the one that was written last")]
     WrongVote,
-    /// The hash chain of entry groups does not lead from the anchor to the head row's last log id.
+    /// The stored entries do not add up to the running hash and last log id that the log's metadata records, so some
+    /// are missing or modified.
     #[error("the entries are damaged at index {index}: {reason}")]
     ChainBroken {
         /// The index of the first entry that may be damaged.
@@ -319,8 +322,8 @@ fn database_options(options: &LogOptions) -> Options {
     with_incremental_sync(settings)
 }
 
-/// Restores the normal compaction threshold after startup, and reserves the spare disk space again if the start used
-/// it.
+/// Restores the normal compaction threshold after startup, and recreates the file that reserves disk space for the next
+/// start if this start deleted it.
 pub(super) fn finish_startup(db: &DB) -> Result<(), rocksdb::Error> {
     db.path().parent().into_iter().for_each(spare::reserve);
     db.set_options(&[("level0_file_num_compaction_trigger", &limits::COMPACTION_TRIGGER.to_string())])
@@ -353,8 +356,8 @@ fn read_vote(db: &DB, head: &Head) -> Result<Option<Vote>, Problem> {
     if row::vote_checksum(&row) == head.vote_checksum { Ok(Some(vote)) } else { Err(Problem::WrongVote) }
 }
 
-/// Follows the hash chain from the anchor and checks that it ends where the head row says. Returns the groups and the
-/// in-memory tail.
+/// Hashes all stored entries in order and checks the result against the log's metadata in `head`. Returns an index of
+/// the stored rows and the cache of the newest entries.
 fn verify_chain(db: &DB, head: &Head, options: &LogOptions) -> Result<(VecDeque<EntryGroup>, Tail), Problem> {
     let mut groups = VecDeque::new();
     let mut tail = Tail::new(head.purged, options.tail_bytes);
@@ -385,7 +388,7 @@ fn verify_chain(db: &DB, head: &Head, options: &LogOptions) -> Result<(VecDeque<
     Ok((groups, tail))
 }
 
-/// Decodes a group's entries into `tail` and returns the index of the last one.
+/// Decodes the log entries of one database row into the cache `tail`, and returns the index of the last one.
 fn load_group(first: u64, mut bytes: Bytes, tail: &mut Tail) -> Result<u64, DecodeError> {
     let mut next = first;
     while !bytes.is_empty() {

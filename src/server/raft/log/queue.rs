@@ -25,7 +25,7 @@ use crate::raft::types::{IoFlushed, LogId, Vote};
 
 mod limits {
     /// The number of unwritten bytes above which an append waits. This is eight full batches, which is more than a disk
-    /// can sync within an election timeout, and small compared with the in-memory tail that holds the same entries.
+    /// can sync within an election timeout, and small compared with the in-memory cache that holds the same entries.
     pub(super) const MAX_QUEUED_BYTES: usize = 32 << 20;
     /// The number of bytes that each request counts for, in addition to its entries.
     pub(super) const REQUEST_OVERHEAD_BYTES: usize = 256;
@@ -34,7 +34,7 @@ mod limits {
 /// A sender that is notified once a request is on disk.
 pub(super) type CompletionSender = oneshot::Sender<Result<(), io::Error>>;
 
-/// One request to the writer.
+/// One request to the thread that writes the Raft log.
 pub(super) enum Request {
     /// Appends entries to the log. `flushed` is called once they are synced.
     Append { entries: EncodedEntries, commands: u64, generation: u64, flushed: IoFlushed },

@@ -1,4 +1,4 @@
-//! Reads log entries from the in-memory tail, or from the database if the tail has evicted them.
+//! Reads log entries from the in-memory cache of recent entries, or from the database if they are no longer cached.
 //!
 //! Evicted entries are needed only when a follower or the state machine is far behind, and they are read on a blocking
 //! thread. The log may be truncated or purged during such a read. The tail's generation and purged id reveal this, and
@@ -33,7 +33,7 @@ mod limits {
     pub(super) const MAX_READ_ATTEMPTS: usize = 100;
 }
 
-/// A reader of the log; clones and the store see the same entries.
+/// A reader of the Raft log. All its clones see the same entries as the `LogStore` that created it.
 #[derive(Clone)]
 pub struct LogReader {
     pub(super) inner: Arc<Inner>,

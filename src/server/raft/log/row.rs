@@ -27,27 +27,27 @@ use crate::raft::types::{Identity, LogId, StoreId, Vote};
 /// The format version of all rows.
 pub(super) const FORMAT_VERSION: u8 = 1;
 
-/// Key of the head row.
+/// The database key of the head row, which records where the log starts and ends.
 pub(super) const HEAD_KEY: &[u8] = b"head";
-/// Key of the vote row.
+/// The database key of the row that holds this replica's Raft vote.
 pub(super) const VOTE_KEY: &[u8] = b"vote";
-/// Key of the committed row.
+/// The database key of the row that holds the last committed log id.
 pub(super) const COMMITTED_KEY: &[u8] = b"committed";
-/// Key of the identity row.
+/// The database key of the row that identifies the replica and data directory that own the log.
 pub(super) const IDENTITY_KEY: &[u8] = b"identity";
-/// The inclusive lower bound of all group keys.
+/// The inclusive lower bound of the keys of the rows that hold log entries.
 pub(super) const GROUP_KEYS_START: &[u8] = b"g";
-/// The exclusive upper bound of all group keys.
+/// The exclusive upper bound of the keys of the rows that hold log entries.
 pub(super) const GROUP_KEYS_END: &[u8] = b"h";
 
-/// Returns the key of the group whose first entry has the index `first`.
+/// Returns the database key of the row whose first log entry has the index `first`.
 pub(super) fn group_key(first: u64) -> [u8; 9] {
     let mut key = [b'g'; 9];
     key[1..].copy_from_slice(&first.to_be_bytes());
     key
 }
 
-/// Returns the first index of the group with this key, or `None` if it is not a group key.
+/// Returns the index of the first log entry in the row with this key, or `None` if the key belongs to a metadata row.
 pub(super) fn group_first_index(key: &[u8]) -> Option<u64> {
     let digits = key.strip_prefix(b"g")?;
     Some(u64::from_be_bytes(digits.try_into().ok()?))
@@ -67,25 +67,27 @@ pub enum RowError {
     Content(#[from] DecodeError),
 }
 
-/// The metadata row that every batch rewrites. It reveals whether a batch was lost.
+/// The metadata row that records where the log starts and ends. Every write batch rewrites it, so it reveals whether a
+/// batch was lost.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Head {
-    /// The number of the last batch written to this store. It starts at 1 and is never reset.
+    /// The sequence number of the last write batch. It starts at 1 and is never reset.
     pub(super) number: u64,
-    /// The checksum of the vote row, or 0 before the first vote.
+    /// The checksum of the row that holds the Raft vote, or 0 before the first vote.
     pub(super) vote_checksum: u32,
     /// The id of the last purged entry.
     pub(super) purged: Option<LogId>,
-    /// The starting point of the hash chain.
+    /// The index and hash from which the log's running hash is verified.
     pub(super) anchor: ChainStart,
     /// The id of the last entry, or of the last purged entry if the log is empty.
     pub(super) last: Option<LogId>,
-    /// The chain value of the last group, or of the anchor if there are no groups.
+    /// The running hash of the log after its last stored entry, or the starting hash in `anchor` if no entries are
+    /// stored.
     pub(super) chain: ChainValue,
 }
 
 impl Head {
-    /// Encodes the head row.
+    /// Encodes this log metadata as a checksummed database row.
     pub(super) fn encode(&self) -> Vec<u8> {
         encode_with_checksum(HEAD_KEY, |out| {
             out.extend_from_slice(&self.number.to_le_bytes());
@@ -98,7 +100,7 @@ impl Head {
         })
     }
 
-    /// Decodes the head row.
+    /// Decodes the log's metadata from its database row, verifying the checksum.
     pub(super) fn decode(row: &[u8]) -> Result<Head, RowError> {
         let mut body = verify_and_strip_checksum(HEAD_KEY, row)?;
         let head = Head {
@@ -117,12 +119,12 @@ impl Head {
     }
 }
 
-/// Encodes the vote row.
+/// Encodes a Raft vote as a checksummed database row.
 pub(super) fn encode_vote(vote: &Vote) -> Vec<u8> {
     encode_with_checksum(VOTE_KEY, |out| put_vote(out, vote))
 }
 
-/// Decodes the vote row.
+/// Decodes a Raft vote from its database row, verifying the checksum.
 pub(super) fn decode_vote(row: &[u8]) -> Result<Vote, RowError> {
     let mut body = verify_and_strip_checksum(VOTE_KEY, row)?;
     let vote = take_vote(&mut body)?;
@@ -130,8 +132,8 @@ pub(super) fn decode_vote(row: &[u8]) -> Result<Vote, RowError> {
     Ok(vote)
 }
 
-/// Returns the checksum of a vote row that is stored in the head row. It is never 0, which means that there is no vote
-/// yet.
+/// Returns the checksum of an encoded vote, which the log's metadata stores to detect a lost vote. It is never 0, which
+/// means that there is no vote yet.
 ///
 /// The row's own checksum is excluded, because the CRC of any data followed by its CRC is a constant.
 pub(super) fn vote_checksum(row: &[u8]) -> u32 {
@@ -152,7 +154,7 @@ pub(super) fn decode_committed(row: &[u8]) -> Result<Option<LogId>, RowError> {
     Ok(committed)
 }
 
-/// Encodes the identity row.
+/// Encodes the row that identifies the replica and data directory that own the log.
 pub(super) fn encode_identity(identity: &Identity) -> Vec<u8> {
     encode_with_checksum(IDENTITY_KEY, |out| {
         out.extend_from_slice(&identity.store.0.to_le_bytes());
@@ -160,7 +162,7 @@ pub(super) fn encode_identity(identity: &Identity) -> Vec<u8> {
     })
 }
 
-/// Decodes the identity row.
+/// Decodes the row that identifies the replica and data directory that own the log.
 pub(super) fn decode_identity(row: &[u8]) -> Result<Identity, RowError> {
     let mut body = verify_and_strip_checksum(IDENTITY_KEY, row)?;
     let store = StoreId(take_u128(&mut body, "the store id")?);

@@ -35,44 +35,47 @@ use thiserror::Error;
 use crate::failpoint;
 use crate::raft::types::StoreId;
 
-/// The minimum time between two syncs of the seal file. Writing the file is cheap, but syncing it competes with the
-/// log's own syncs.
+/// The minimum time between two syncs of the seal file, which records the last synced log batch. Writing the file is
+/// cheap, but syncing it competes with the log's own syncs.
 const SYNC_INTERVAL: Duration = Duration::from_millis(100);
 
 const OPEN_FLAG: u64 = 1 << 63;
 
 const MAGIC: [u8; 8] = *b"remuda\x00\x01";
 const SLOT_BYTES: usize = 8 + 16 + 8 + 4;
-/// The distance between the two slots in bytes. They are in separate pages so that one torn write cannot damage both.
+/// The distance in bytes between the seal file's two slots, each of which holds a batch number. They are in separate
+/// pages so that one torn write cannot damage both.
 const SLOT_STRIDE: u64 = 4096;
 const FILE_BYTES: u64 = 2 * SLOT_STRIDE;
 
-/// An error from reading the seal file.
+/// An error from reading the seal file, which records the last synced log batch.
 #[derive(Debug, Error)]
 pub enum SealError {
     /// The file cannot be read.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// Neither slot has a valid magic number and checksum.
+    /// Neither of the file's two copies of the batch number has a valid magic number and checksum.
     #[error("neither of its two slots is valid")]
     NoValidSlot,
-    /// The two slots contain different store ids.
+    /// The file's two copies of the batch number come from different data directories.
     #[error("its slots have different store ids, {0} and {1}")]
     TwoStores(StoreId, StoreId),
 }
 
-/// The seal file, open for writing.
+/// The open seal file, which records the number of the last synced log batch so that lost writes can be detected.
 #[derive(Debug)]
 pub(super) struct Seal {
     file: File,
     store: StoreId,
     number: u64,
-    /// The index of the slot that may be overwritten. The other slot is valid and synced.
+    /// The index of the file's slot that may be overwritten. The other of the two slots holds a valid, synced batch
+    /// number.
     writable_slot: u64,
 }
 
 impl Seal {
-    /// Creates and syncs the file with `number` in its first slot. The caller must sync the directory.
+    /// Creates and syncs the seal file, recording `number` as the last synced log batch. The caller must sync the
+    /// directory.
     pub(super) fn create(path: &Path, store: StoreId, number: u64) -> io::Result<()> {
         let file = OpenOptions::new().write(true).create_new(true).open(path)?;
         // Write real zeros instead of leaving a hole, so that later writes need no new blocks and succeed on a full
@@ -82,7 +85,8 @@ impl Seal {
         file.sync_all()
     }
 
-    /// Opens the file and reads the highest number that a valid slot holds.
+    /// Opens the seal file and reads the number of the last synced log batch, which is the higher of its two copies
+    /// that are valid.
     pub(super) fn open(path: &Path) -> Result<Seal, SealError> {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
         // A killed process may have left unsynced writes, so sync both slots first.
@@ -100,7 +104,7 @@ impl Seal {
         Ok(Seal { file, store, number, writable_slot })
     }
 
-    /// Returns the id of the store that the seal belongs to.
+    /// Returns the id of the data directory that this seal file belongs to.
     pub(super) fn store(&self) -> StoreId {
         self.store
     }
@@ -110,7 +114,7 @@ impl Seal {
         self.number
     }
 
-    /// Records that the log is open.
+    /// Records in the seal file that the log is open, so that its last batches may exist only in the journal.
     pub(super) fn mark_open(&mut self) -> io::Result<()> {
         self.write(self.number)?;
         self.file.sync_data()?;
@@ -134,7 +138,8 @@ impl Seal {
         Ok(())
     }
 
-    /// Switches to the other slot. Call this after the slot that was last written has been synced.
+    /// Directs further writes to the other of the file's two slots. Call this after the slot that was last written has
+    /// been synced.
     fn switch_slot(&mut self) {
         self.writable_slot = 1 - self.writable_slot;
     }
@@ -183,7 +188,8 @@ fn read_slot(file: &File, index: u64) -> io::Result<Option<(StoreId, u64)>> {
     Ok((bytes == slot(store, number)).then_some((store, number)))
 }
 
-/// Shares the seal between the log's writer thread and the thread that syncs it.
+/// Shares the seal file, which records the last synced log batch, between the log's writer thread and the thread that
+/// syncs the file.
 ///
 /// The log's writer writes each number itself, which is cheaper than waking another thread. Only the syncs, which can
 /// be slow, run on a separate thread.

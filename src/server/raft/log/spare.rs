@@ -10,20 +10,20 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{FallocateFlags, fallocate, statvfs, syncfs};
 
-/// The smallest useful reservation is the full reservation divided by this number.
+/// The divisor that gives the smallest disk space reservation worth making, as a fraction of the full one.
 const MIN_SIZE_DIVISOR: u64 = 16;
 
 fn path(directory: &Path) -> PathBuf {
     directory.join("spare")
 }
 
-/// Returns the size of a full reservation, which is the size of the journal. That covers what the databases write at
-/// startup, including entries that are not yet in a table file.
+/// Returns the amount of disk space to reserve for the next start, which equals the size of the log's journal file.
+/// That covers what the databases write at startup, including entries that are not yet in a table file.
 fn full_size(directory: &Path) -> io::Result<u64> {
     Ok(fs::metadata(directory.join("journal"))?.len())
 }
 
-/// Deletes the spare file if the disk is nearly full. Returns `true` if it was deleted.
+/// Deletes the file that reserves disk space for startup, if the disk is nearly full. Returns `true` if it was deleted.
 pub(super) fn release(directory: &Path) -> io::Result<bool> {
     let disk = statvfs(directory)?;
     let has_room = disk.f_bavail.saturating_mul(disk.f_frsize) >= full_size(directory)?;
@@ -36,8 +36,8 @@ pub(super) fn release(directory: &Path) -> io::Result<bool> {
     Ok(true)
 }
 
-/// Reserves as much space as possible, unless the spare file already exists. Errors are ignored, because the
-/// reservation only matters for a start on a full disk.
+/// Creates the file that reserves disk space for the next start, as large as possible, unless it already exists. Errors
+/// are ignored, because the reservation only matters for a start on a full disk.
 pub(super) fn reserve(directory: &Path) {
     let (path, Ok(full_size)) = (path(directory), full_size(directory)) else { return };
     if path.exists() {

@@ -21,14 +21,16 @@ use std::ops::Range;
 use super::encoding::entry_size;
 use crate::raft::types::{Entry, LogId};
 
-/// The result of looking up a range in the tail: the cached entries, and the indices that must be read from disk.
+/// The result of looking up a range of log entries in the cache: the cached entries, and the indices that must be read
+/// from disk.
 #[derive(Debug)]
 pub(super) struct TailRead {
     /// The indices of the range that only the database holds. They come before `entries`.
     pub(super) cold: Range<u64>,
     /// The cached entries of the range, up to the size limit.
     pub(super) entries: Vec<Entry>,
-    /// The tail's generation at the time of the lookup.
+    /// The number of log truncations before the lookup. If it has changed since, entries read from disk may be
+    /// obsolete.
     pub(super) generation: u64,
 }
 
@@ -48,8 +50,8 @@ pub(super) struct Tail {
 }
 
 impl Tail {
-    /// Creates the tail of an empty log that has been purged up to `purged`. It keeps about `limit` bytes of written
-    /// entries.
+    /// Creates the entry cache for an empty log that has been purged up to `purged`. It keeps about `limit` bytes of
+    /// written entries.
     pub(super) fn new(purged: Option<LogId>, limit: usize) -> Tail {
         let first = purged.map_or(0, |id| id.index + 1);
         let entries = VecDeque::new();
@@ -119,7 +121,7 @@ impl Tail {
         true
     }
 
-    /// Evicts the oldest entries, up to the index `written`, while the tail exceeds its size limit.
+    /// Evicts the oldest entries, up to the index `written`, while the cache exceeds its size limit.
     pub(super) fn evict(&mut self, written: u64) {
         while self.bytes > self.limit && self.entries.front().is_some_and(|entry| entry.log_id.index <= written) {
             self.pop_front();

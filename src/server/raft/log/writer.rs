@@ -38,8 +38,8 @@ mod limits {
     /// The maximum number of requests in one batch. It is far more than 64 clients submit during one sync, yet keeps
     /// the callback loop short.
     pub(super) const MAX_BATCH_REQUESTS: usize = 4096;
-    /// The maximum size of the entries in one batch, in bytes. A batch becomes one group row, which a reader must
-    /// decode as a whole.
+    /// The maximum size of the entries in one write batch, in bytes. They are stored in one database row, which a
+    /// reader must decode as a whole.
     pub(super) const MAX_BATCH_BYTES: usize = 4 << 20;
 }
 
@@ -54,8 +54,8 @@ pub(super) struct Writer {
     pub(super) metrics: LogMetrics,
     /// The time at which to restore the normal compaction threshold, or `None` once that is done.
     pub(super) startup_ends_at: Option<Instant>,
-    /// The index of the last written entry that RocksDB does not have yet, and the tail's generation when it was
-    /// appended.
+    /// The index of the last written entry that RocksDB does not have yet, and the number of log truncations before it
+    /// was appended.
     pub(super) unevicted: Option<(u64, u64)>,
 }
 
@@ -64,7 +64,7 @@ pub(super) struct Writer {
 struct BatchSummary {
     flushed: Vec<IoFlushed>,
     done: Vec<CompletionSender>,
-    /// The index of the last appended entry, and the tail's generation when it was appended.
+    /// The index of the last appended entry, and the number of log truncations before it was appended.
     appended: Option<(u64, u64)>,
     entries: u64,
     commands: u64,
@@ -155,8 +155,8 @@ impl Writer {
         }
     }
 
-    /// Writes the buffered batches to RocksDB, where readers can find them, and evicts their entries from the tail if
-    /// it is too large.
+    /// Writes the buffered batches to RocksDB, where readers can find them, and evicts their entries from the in-memory
+    /// cache if it is too large.
     fn flush_to_rocksdb(&mut self) {
         failpoint::hit("log.rows.before_write");
         if let Err(error) = self.disk.flush_to_rocksdb() {
@@ -210,7 +210,7 @@ impl Writer {
     }
 }
 
-/// Adds `request` to the draft batch, and records its contents and callbacks in `load`.
+/// Adds `request` to the write batch that is being built, and records its contents and callbacks in `summary`.
 fn add_request(request: Request, draft: &mut BatchBuilder<'_>, load: &mut BatchSummary) {
     match request {
         Request::Append { entries, commands, generation, flushed } => {
