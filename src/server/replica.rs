@@ -70,7 +70,7 @@ struct RequestKind {
     is_retry: bool,
 }
 
-/// The freshness that a read has established before it looks at the state.
+/// The minimum revision that a read is guaranteed to see, as established before the read looks at the state.
 #[derive(Debug, Clone, Copy)]
 pub struct ReadPoint {
     stale: bool,
@@ -129,7 +129,8 @@ impl Replica {
         }
     }
 
-    /// Checks that the cluster's feature level supports `command`.
+    /// Checks that the cluster's feature level, which is the version of the command set that all replicas support,
+    /// includes `command`.
     ///
     /// # Errors
     /// Fails with `UPGRADE_UNFINISHED` if replicas of an earlier release might still have to read the command.
@@ -281,8 +282,8 @@ impl RequestKind {
     }
 }
 
-/// Converts a refusal that was committed at `revision` to a failure. `first` is the revision of the original response
-/// if the request is a retry.
+/// Converts the state machine's refusal of a command at `revision` to the call's error. If the request is a retry,
+/// `first` is the revision of the original response.
 ///
 /// Like a repeated success, a repeated refusal reports the original revision. The exception is an acquire whose lease
 /// has since ended, which reports `revision` and gives the original only in `first_revision`.

@@ -31,11 +31,11 @@ const RENEW_BEFORE_EXPIRY: Duration = Duration::from_secs(30 * 86_400);
 /// The TLS configuration of a replica's connections. The default is plain text. Clones share their state.
 #[derive(Debug, Clone, Default)]
 pub struct Transport {
-    /// The acceptor for the client port.
+    /// Accepts connections on the client port, with or without TLS.
     pub clients: Door,
-    /// The acceptor for the admin port.
+    /// Accepts connections on the HTTP admin port, with or without TLS.
     pub operators: Door,
-    /// The acceptor for the peer port.
+    /// Accepts connections from other replicas on the peer port, with or without TLS.
     pub peers: Door,
     /// The TLS connector for calls to other replicas, or `None` to call them in plain text.
     pub dialer: Option<Dialer>,

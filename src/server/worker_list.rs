@@ -24,7 +24,7 @@ const ROWS_PER_SCAN: usize = 500;
 const WORKERS_PER_LOCK: usize = 50;
 
 /// Returns a worker from the in-memory state with that state's revision, or `None` if it does not exist. For a worker
-/// in Maintenance, the evidence is read from storage.
+/// in Maintenance, the evidence of what went wrong is read from storage.
 ///
 /// # Errors
 /// Fails if the evidence row cannot be read.
@@ -45,8 +45,8 @@ pub async fn get(node: &Node, id: &WorkerId) -> Result<Option<(Revision, v1::Wor
     Ok(Some((shown, worker_out(&worker, context))))
 }
 
-/// Returns the fields in `mask` of the given workers, from the in-memory state. Omits maintenance evidence, and workers
-/// that no longer exist.
+/// Returns the fields in `mask` of the given workers, from the in-memory state. Omits workers that no longer exist, and
+/// the stored evidence of why a worker is in Maintenance.
 pub fn present(node: &Node, ids: &[WorkerId], mask: &ReadMask) -> Vec<v1::Worker> {
     let mut found = Vec::with_capacity(ids.len());
     for some in ids.chunks(WORKERS_PER_LOCK) {
@@ -65,7 +65,7 @@ pub fn present(node: &Node, ids: &[WorkerId], mask: &ReadMask) -> Vec<v1::Worker
 
 /// A query that lists workers.
 pub struct WorkerList<'a> {
-    /// The node from whose state the workers' agents are read.
+    /// The Raft node, whose in-memory state provides the details of each worker's agent.
     pub node: &'a Node,
     /// The pool or worker to which the list is restricted.
     pub parent: &'a Parent,

@@ -27,8 +27,8 @@ mod requests;
 
 pub use requests::MembershipError;
 
-/// The maximum number of entries by which a member may lag and still count as in step. It can catch up on this many
-/// almost immediately.
+/// The maximum number of log entries by which a member may lag and still count as up to date. It can catch up on this
+/// many almost immediately.
 pub const IN_STEP_ENTRIES: u64 = 1_000;
 
 mod limits {
@@ -94,7 +94,7 @@ impl Progress {
 /// A change to the cluster's membership.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// Completes a joint membership whose leader died between the two entries of a change.
+    /// Completes a joint-consensus membership change whose leader died between the change's two log entries.
     Finish,
     /// Adds an empty replica as a learner, optionally replacing a lost member.
     Admit {
@@ -109,7 +109,8 @@ pub enum Change {
     Remove(ReplicaId),
 }
 
-/// Returns how many more voters are in step than a majority requires, or `None` if fewer than a majority are in step.
+/// Returns how many more voters are responsive and up to date than a majority requires, or `None` if fewer than a
+/// majority are.
 pub fn spare(voters: &BTreeSet<ReplicaId>, progress: &BTreeMap<ReplicaId, Progress>) -> Option<usize> {
     let in_step = voters.iter().filter(|id| progress.get(*id).is_some_and(Progress::is_in_step)).count();
     in_step.checked_sub(voters.len() / 2 + 1)
@@ -132,8 +133,8 @@ pub fn plan(membership: &Membership, progress: &BTreeMap<ReplicaId, Progress>, w
     replacement.or_else(|| choose_promotion(voters, membership, progress))
 }
 
-/// Chooses learners to promote among those that are in step. If other learners are still behind, it keeps the number of
-/// voters odd.
+/// Chooses which of the responsive, up-to-date learners to promote to voters. If other learners are still behind, it
+/// keeps the number of voters odd.
 ///
 /// A cluster thus grows from one voter to three without ever depending on both of two voters, and a learner that does
 /// not catch up does not block the others.

@@ -12,7 +12,8 @@ use super::state::SnapshotDir;
 /// Handles to the replication metrics. Clones share their values.
 #[derive(Debug, Clone)]
 pub struct RaftMetrics {
-    /// The time in seconds from submitting a frame to openraft until it is committed and applied on this replica.
+    /// The time in seconds from submitting a batch of commands to openraft until it is committed and applied on this
+    /// replica.
     pub commit_seconds: Histogram,
     /// The number of commands on this replica that are waiting for their results.
     pub pending: Gauge,

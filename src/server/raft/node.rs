@@ -77,7 +77,8 @@ pub(super) struct Inner {
     pub(super) purge: Arc<PurgePolicy>,
     pub(super) clock: Arc<Clock>,
     pub(super) wall_clocks: WallClocks,
-    /// How long the stall guard has seen no progress, in milliseconds.
+    /// How long this replica has had pending work without making progress, in milliseconds, as measured by the
+    /// watchdog.
     pub(super) stalled_ms: AtomicU64,
     /// The record of the latest request that each follower has acknowledged.
     pub(super) answers: Arc<Answers>,
@@ -92,7 +93,7 @@ pub(super) struct Inner {
     pub(super) introduction: Arc<Introduction>,
     pub(super) reconciler: Reconciler,
     pub(super) batcher: Batcher,
-    /// Batches read confirmations with the quorum. Used only on the leader.
+    /// Lets concurrent linearizable reads share one confirmation of leadership by a quorum. Used only on the leader.
     pub(super) quorum_confirmations: ReadIndex,
     /// Batches requests to the leader for a read index. Used on every replica.
     pub(super) reads: std::sync::OnceLock<ReadIndex>,
@@ -139,12 +140,12 @@ impl Node {
         self.inner.shared.read_blocking(read)
     }
 
-    /// Returns the registry's current revision and digest.
+    /// Returns the current revision of the replicated state, and the state's checksum at that revision.
     pub fn digest(&self) -> (Revision, Digest) {
         self.inner.shared.standing()
     }
 
-    /// Returns a view of the current rows on disk, for listings and past events.
+    /// Returns a consistent view of the state database, for listings and past events.
     ///
     /// # Errors
     /// Returns [`ReadError::Stopping`] if the database cannot be read.
@@ -200,7 +201,7 @@ impl Node {
         self.inner.leadership.subscribe()
     }
 
-    /// Returns the clock that tracks log time and contact with the leader.
+    /// Returns the clock that tracks the cluster's logical time and this replica's contact with the leader.
     pub fn clock(&self) -> &Clock {
         &self.inner.clock
     }
@@ -216,7 +217,8 @@ impl Node {
         self.inner.wall_clocks.skewed_clocks(wall_ms(), Instant::now())
     }
 
-    /// Returns the current log time, but never less than that of `state`.
+    /// Returns the current value of the cluster's logical clock (log time), but never less than the time recorded in
+    /// `state`.
     ///
     /// An entry can be one tick ahead of the leader's last message, so a follower might otherwise show a deadline that
     /// the entry reached as still pending.
@@ -239,7 +241,8 @@ impl Node {
         self.inner.shared.metrics()
     }
 
-    /// Returns `true` if free disk space is below the reserve. Commands that grow the state are then refused.
+    /// Returns `true` if free disk space is below `storage.disk_reserve_bytes`. Commands that grow the state are then
+    /// refused.
     pub fn disk_is_low(&self) -> bool {
         self.inner.shared.disk_is_low.load(Ordering::Relaxed)
     }

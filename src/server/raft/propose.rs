@@ -40,7 +40,7 @@ pub(super) enum LeaderLocation {
     Elsewhere(LeaderHint),
 }
 
-/// The account on whose behalf something is proposed.
+/// The account on whose behalf commands are proposed to the Raft log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Proposer {
     /// The name of the account.
@@ -58,7 +58,7 @@ pub struct Committed {
     pub term: u64,
     /// The command's position in its entry.
     pub ordinal: u32,
-    /// The registry's result for the command. A refusal means that no table was changed.
+    /// The result of applying the command to the state machine. A refusal means that no table was changed.
     pub result: Result<Outcome, Refusal>,
     /// For a retried command, the revision at which its result was first produced.
     pub first: Option<Revision>,
@@ -75,7 +75,7 @@ pub struct LeaderHint {
     pub term: u64,
 }
 
-/// The reason why a proposal got no result from the registry.
+/// The reason why a proposed command got no result from the state machine.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// No leader is known, or this replica was expected to be the leader and is not. The command has no effect.
@@ -140,7 +140,7 @@ impl Node {
     }
 
     /// Proposes `requests` only if this replica is the leader of `term`, and fails with `NoLeader` otherwise. Use this
-    /// for the leader's own commands, which its successor is responsible for in a later term.
+    /// for commands that the leader itself issues, since in a later term the next leader is responsible for them.
     pub fn propose_in_term(
         &self,
         term: u64,
@@ -161,7 +161,7 @@ impl Node {
         self.with_leader_hints(self.inner.batcher.propose(term, requests, deadline).await)
     }
 
-    /// Proposes the requests in a frame that a follower has forwarded, without forwarding them again.
+    /// Proposes an encoded batch of requests that a follower has forwarded, without forwarding them again.
     ///
     /// # Errors
     /// Fails if this replica cannot decode the frame. None of its requests are proposed in that case.

@@ -1,5 +1,5 @@
-//! Tracks the latest time at which a quorum is known to have followed this leader. Reads, log time and the leader's
-//! membership reports all depend on it.
+//! Tracks the latest time at which a quorum is known to have followed this leader. Linearizable reads, the cluster's
+//! logical clock and the leader's membership reports all depend on it.
 //!
 //! openraft tracks this too, but less precisely. It lets a response cover every request that ends at the same entry or
 //! earlier. A request that carries only a commit index ends at the same entry as the request before it, so the response

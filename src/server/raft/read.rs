@@ -20,15 +20,18 @@ use super::quorum::Answers;
 use super::types::term_of;
 use super::view::ReadError;
 
-/// The maximum number of reads that may wait for one confirmation. Further reads are rejected.
+/// The maximum number of linearizable reads that may wait for one confirmation of leadership. Further reads are
+/// rejected.
 const MAX_READS: usize = 65_536;
-/// The timeout for one confirmation. If it expires, there is no quorum or an election is in progress.
+/// The timeout for confirming the leadership for a batch of linearizable reads. If it expires, there is no quorum or an
+/// election is in progress.
 pub(super) const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A confirmed revision, and the term in which it was confirmed.
+/// The revision at which a linearizable read may be served and the term of the leader that confirmed it, or the reason
+/// why there is none.
 pub type ReadConfirmation = Result<(Revision, u64), ReadError>;
 
-/// Batches waiting reads so that they share one confirmation.
+/// Batches linearizable reads, so that they share one confirmation of leadership by a quorum.
 #[derive(Clone)]
 pub struct ReadIndex {
     readers: mpsc::Sender<oneshot::Sender<ReadConfirmation>>,
@@ -42,7 +45,7 @@ impl ReadIndex {
         ReadIndex { readers }
     }
 
-    /// Returns a revision that was confirmed after this call began.
+    /// Returns a revision at which a linearizable read may be served. The leader confirmed it after this call began.
     ///
     /// # Errors
     /// Returns [`ReadError::NoLeader`] if no quorum confirms it.

@@ -15,11 +15,11 @@ use crate::transport::Transport;
 pub struct NodeSettings {
     /// The replica's data directory.
     pub data_dir: PathBuf,
-    /// This replica's id among the founders, if the settings specify it. Otherwise it is found by the replica's
+    /// This replica's id in the `cluster` setting, if `replica_id` specifies it. Otherwise it is found by the replica's
     /// address.
     pub replica_id: Option<ReplicaId>,
-    /// The peer endpoints (`host:port`) of the founders. An empty replica also looks for an existing cluster at these
-    /// addresses.
+    /// The peer endpoints (`host:port`) of the replicas that create the cluster. An empty replica also looks for an
+    /// existing cluster at these addresses.
     pub peers: BTreeMap<ReplicaId, String>,
     /// Whether this replica may create a new cluster if it is empty.
     pub may_found: bool,
@@ -36,7 +36,7 @@ pub struct NodeSettings {
     pub log_keep: u64,
     /// The free disk space, in bytes, below which commands that grow the state are refused.
     pub disk_reserve_bytes: u64,
-    /// Whether to compute the state's digest after each entry.
+    /// Whether to compute a checksum of the replicated state after each log entry.
     pub entry_digests: bool,
     /// Raft's heartbeat interval and election timeouts.
     pub timing: Timing,

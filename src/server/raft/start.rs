@@ -58,7 +58,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 pub struct Hooks {
     /// Receives each applied entry.
     pub sink: Arc<dyn Sink>,
-    /// Receives the heartbeats and waiting calls that followers relay.
+    /// Receives the agent heartbeats and the lists of waiting acquire calls that followers relay to the leader.
     pub relay: Arc<dyn RelaySink>,
     /// Receives a description of what the startup is currently waiting for.
     pub progress: watch::Sender<String>,

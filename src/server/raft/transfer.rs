@@ -15,12 +15,13 @@ use super::view::{StopReason, TransferError};
 mod limits {
     use std::time::Duration;
 
-    /// A transfer fails if no quorum has acknowledged the leader for this long beyond its lease. A successful election
-    /// would have been noticed by then.
+    /// How long after the leader lease has expired a leadership transfer keeps waiting without any acknowledgement from
+    /// a quorum. A successful election would have been noticed by then.
     pub(super) const QUORUM_LOSS_TIMEOUT: Duration = Duration::from_millis(600);
     /// How long shutdown waits for append streams to end. Their outstanding requests complete at the speed of the disk.
     pub(super) const STREAM_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
-    /// How long to wait for the chosen successor to respond. A busy replica may miss a heartbeat or two.
+    /// How long a leadership transfer waits for the chosen new leader to respond. A busy replica may miss a heartbeat
+    /// or two.
     pub(super) const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(1);
     /// The polling interval while waiting for the successor or checking the quorum.
     pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -29,10 +29,11 @@ openraft::declare_raft_types!(
         AsyncRuntime = openraft_rt_tokio::TokioRuntime,
 );
 
-/// A replica's id within its cluster. It is never reused for another store. A founder's id comes from the settings.
+/// A replica's id within its cluster. It is never reused for another data directory. The replicas that create the
+/// cluster take their ids from the settings.
 pub type ReplicaId = u64;
 /// The base for the ids of replicas that join later. Such an id is this base plus the index of a log entry, which makes
-/// it unique and distinct from the small ids that operators give to founders.
+/// it unique and distinct from the small ids that operators give to the initial replicas.
 pub const ASSIGNED_FROM: ReplicaId = 1_000;
 /// A log entry, consisting of a log id and an [`EntryPayload`].
 pub type Entry = openraft::alias::EntryOf<TypeConfig>;
@@ -63,12 +64,12 @@ pub fn term_of(log_id: &LogId) -> u64 {
     log_id.leader_id.term
 }
 
-/// One encoded registry frame. Opaque to Raft and to the log.
+/// The content of a normal log entry: an encoded batch of commands, which is opaque to Raft and to the log store.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Payload(pub Bytes);
 
 impl Payload {
-    /// Returns the encoded frame.
+    /// Returns the encoded batch of commands.
     pub fn bytes(&self) -> &Bytes {
         &self.0
     }
@@ -98,7 +99,7 @@ impl fmt::Debug for Payload {
     }
 }
 
-/// The outcome of applying one entry, with a result for each command in its frame, in order.
+/// The outcome of applying one log entry, with a result for each of its commands, in order.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Answer {
     /// Index of the entry.
@@ -124,7 +125,7 @@ impl fmt::Display for StoreId {
     }
 }
 
-/// The error returned when a string is not a valid store id.
+/// The error returned when a string cannot be parsed as a [`StoreId`], the random id of a data directory.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("a store id is 32 hexadecimal digits, not `{0}`")]
 pub struct StoreIdError(String);
@@ -139,7 +140,8 @@ impl std::str::FromStr for StoreId {
     }
 }
 
-/// A replica id and a store id. The identity is written into every part of a data directory when it is created.
+/// A replica's id together with the random id of its data directory. Both are written into every part of the directory
+/// when it is created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Identity {
     /// The replica's id, or 0 until it has been assigned one.
@@ -155,7 +157,7 @@ pub struct Member {
     pub peer: String,
     /// The `host:port` at which clients reach this member. Leader hints contain this address.
     pub client: String,
-    /// The store id with which this member was admitted.
+    /// The random id of the data directory that this member had when it joined the cluster.
     pub store_id: StoreId,
 }
 

@@ -69,7 +69,8 @@ pub(super) struct UnfinishedDir {
 }
 
 impl UnfinishedDir {
-    /// Starts a new directory with an empty log, after deleting the leftovers of any earlier attempt.
+    /// Starts building a replica directory under a temporary name, with an empty Raft log. The leftovers of any earlier
+    /// attempt are deleted first.
     pub(super) fn begin(root: &Path, origin: Origin, identity: Identity) -> Result<Self, DataDirError> {
         sync_ancestors(root).map_err(io_error("sync the parents of the data directory"))?;
         remove_unfinished(root).map_err(io_error("remove an unfinished data directory"))?;

@@ -1,4 +1,5 @@
-//! Finds out which feature levels the members support, and chooses the level of a new cluster.
+//! Finds out which feature levels (versions of the replicated command set) the members support, and chooses the level
+//! of a new cluster.
 //!
 //! A build supports every level up to its highest. Replicas of different releases must apply the log identically, so
 //! the state's level is raised only when all members support the new one. That happens immediately in a new cluster,
@@ -24,12 +25,13 @@ mod limits {
     pub(super) const MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
     /// The delay between two requests to the same member.
     pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
-    /// The timeout for a single request.
+    /// The timeout for a single request for a member's highest supported feature level.
     pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 }
 
 impl Node {
-    /// Returns the highest feature level that each member supports, or the reason why the member could not be asked.
+    /// Returns the highest feature level (version of the replicated command set) that each member supports, or the
+    /// reason why the member could not be asked.
     pub async fn known_levels(&self) -> BTreeMap<ReplicaId, Result<u32, String>> {
         let until = Instant::now() + limits::MEMBER_TIMEOUT;
         let members = self.parties().admitted().into_iter();
@@ -66,8 +68,8 @@ impl Node {
         Ok(response.feature_level_max.max(FEATURE_LEVEL_FIRST))
     }
 
-    /// Proposes the cluster's first commands in one entry: its id, and the highest feature level that all founders
-    /// support.
+    /// Proposes a new cluster's first commands in one log entry. They set the cluster's id, and its feature level to
+    /// the highest that all initial replicas support.
     pub(super) async fn bootstrap(&self, term: u64, voters: BTreeSet<ReplicaId>, timeout: Duration) {
         let levels = self.known_levels().await.into_values();
         let level = levels.map(|level| level.unwrap_or(FEATURE_LEVEL_FIRST)).min().unwrap_or(FEATURE_LEVEL_FIRST);

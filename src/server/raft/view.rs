@@ -18,10 +18,10 @@ pub struct AppliedEntry {
     pub revision: Revision,
     /// The term of the entry.
     pub term: u64,
-    /// The log time after the entry was applied.
+    /// The value of the cluster's logical clock after the entry was applied.
     pub log_time: LogTime,
-    /// The state's digest after the entry. It is computed only at digest marks, unless the settings request it for
-    /// every entry.
+    /// The checksum of the state after the entry. It is computed only at the entries where replicas compare their
+    /// states, unless `raft.entry_digests` requests it for every entry.
     pub digest: Option<Digest>,
     /// The events that the entry produced. An event's ordinal is its position in this list.
     pub events: Arc<[Event]>,
@@ -37,7 +37,7 @@ pub struct AppliedEntry {
 /// The commands of an entry with their results.
 #[derive(Debug, Clone)]
 pub struct EntryCommands {
-    /// The entry's frame.
+    /// The entry's commands, encoded as they are in the Raft log.
     pub frame: Bytes,
     /// One result per command.
     pub results: Vec<Result<Outcome, Refusal>>,
@@ -77,7 +77,8 @@ pub struct Leadership {
     pub term: u64,
     /// The leader of `term`, if one is known.
     pub leader: Option<LeaderHint>,
-    /// Whether this replica is the leader, has applied the first entry of its term, and is advancing log time.
+    /// Whether this replica is the leader, has applied the first entry of its term, and is advancing the cluster's
+    /// logical clock.
     pub leads: bool,
 }
 
@@ -104,16 +105,16 @@ pub enum TransferError {
     /// This replica is not the leader.
     #[error("this replica is not the leader")]
     NotLeader,
-    /// The requested successor is not a voter. Nothing was changed.
+    /// The replica that was requested as the new leader is not a voter. Nothing was changed.
     #[error("replica {0} is not a voting member")]
     NoVoter(u64),
-    /// The requested successor does not respond. Nothing was changed.
+    /// The replica that was requested as the new leader does not respond. Nothing was changed.
     #[error("replica {0} does not answer, so this replica remains the leader")]
     Silent(u64),
     /// A different replica than the requested one became the leader.
     #[error("replica {leader} became the leader instead of replica {wanted}")]
     Another {
-        /// The requested successor.
+        /// The replica that was requested as the new leader.
         wanted: u64,
         /// The replica that became the leader.
         leader: u64,
@@ -153,6 +154,6 @@ pub struct Status {
     pub leadership: Leadership,
     /// The members of the cluster, with their current addresses.
     pub members: Vec<(ReplicaId, Member)>,
-    /// Whether free disk space is below the reserve.
+    /// Whether free disk space is below `storage.disk_reserve_bytes`.
     pub disk_is_low: bool,
 }

@@ -1,5 +1,5 @@
-//! Compares the replicas' wall clocks, to find the time that most agree on and the clocks that are skewed. Log time is
-//! independent of all wall clocks.
+//! Compares the replicas' wall clocks, to find the time that most agree on and the clocks that are skewed. The
+//! cluster's logical clock, by which leases expire, is independent of all wall clocks.
 //!
 //! Agents compare their hosts' clocks with the cluster's. If that were the leader's own clock, one wrong clock would
 //! take every worker out of service, so the leader reports the median instead. Each replica samples the other clocks
@@ -26,8 +26,8 @@ mod limits {
     /// How long the last sample of an unreachable replica's clock stays valid. The clock may drift by about a fifth of
     /// a second in that time.
     pub(super) const SAMPLE_TTL: Duration = Duration::from_secs(3_600);
-    /// How long a narrow interval is preferred over later, wider ones, so that one slow response does not reduce the
-    /// precision.
+    /// How long a precise sample of another replica's clock is preferred over later, less precise ones, so that one
+    /// slow response does not reduce the precision.
     pub(super) const PRECISE_SAMPLE_TTL: Duration = Duration::from_secs(60);
     /// The difference in milliseconds above which a clock counts as skewed. Clocks that are synchronized with a time
     /// server differ by far less.
@@ -66,7 +66,7 @@ pub(super) struct WallClocks {
     others: Mutex<BTreeMap<ReplicaId, (Interval, Instant)>>,
     /// Bounds for the median of the voters' clocks, or `None` if too few are known.
     median: Mutex<Option<Interval>>,
-    /// Whether enough replicas have been asked for the cluster's time to be reported.
+    /// Whether enough replicas have been asked for their wall-clock time that the agreed time can be reported.
     settled: AtomicBool,
 }
 
@@ -114,8 +114,8 @@ impl WallClocks {
         }
     }
 
-    /// Records that all replicas have been asked. If most report no time, as earlier releases do, this replica's own
-    /// clock is used.
+    /// Records that all replicas have been asked for their wall-clock time. If most report none, as earlier releases
+    /// do, this replica's own clock is used.
     pub(super) fn mark_all_polled(&self) {
         self.settled.store(true, Ordering::Relaxed);
     }

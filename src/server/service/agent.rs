@@ -28,8 +28,8 @@ use crate::util::method::method;
 use crate::watch::assignments::{AssignmentStream, check_session};
 use reports::ReportCalls;
 
-/// The timeout for committing the progress that a heartbeat reports. If it expires, the next heartbeat reports the
-/// progress again.
+/// The timeout for committing the worker cleaning progress that an agent's heartbeat reports. If it expires, the next
+/// heartbeat reports the progress again.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The gRPC service that agents call.
@@ -147,8 +147,9 @@ impl AgentService {
         })
     }
 
-    /// Commits the agent's acknowledgements of retired workers. A departing agent sends them in a single heartbeat, so
-    /// the response must wait for the commit. Otherwise a leader failure could lose them permanently.
+    /// Commits the agent's confirmations that it has seen the retirement of its workers. A departing agent sends them
+    /// in a single heartbeat, so the response must wait for the commit. Otherwise a leader failure could lose them
+    /// permanently.
     async fn acknowledge_retired(&self, retired: Vec<Proposal>, deadline: Instant) -> Result<(), Failure> {
         if retired.is_empty() {
             return Ok(());
@@ -160,8 +161,8 @@ impl AgentService {
         Ok(())
     }
 
-    /// Returns proposals for the cleaning progress and the acknowledged retirements in `heartbeat` that the state does
-    /// not yet reflect.
+    /// Returns the commands to propose for updates in an agent's heartbeat that the replicated state lacks: progress in
+    /// cleaning workers, and confirmations of retired workers.
     fn unrecorded_updates(&self, heartbeat: &Heartbeat) -> (Option<Proposal>, Vec<Proposal>) {
         let (runs, retired) = self.replica.node.read(|state| {
             let runs = heartbeat.progress.iter().filter(|run| {
@@ -181,7 +182,7 @@ impl AgentService {
         (runs.map(Proposal::unmarked), retired.map(Proposal::unmarked).collect())
     }
 
-    /// Returns proposals to recheck the Available workers for which the agent has requested it.
+    /// Returns commands that start a new check of each Available worker for which the agent's heartbeat requests one.
     fn recheck_proposals(&self, heartbeat: &Heartbeat) -> Vec<Proposal> {
         if heartbeat.recheck.is_empty() {
             return Vec::new();
@@ -211,7 +212,7 @@ impl AgentService {
     }
 }
 
-/// A validated cleaning report.
+/// An agent's report on the result of cleaning a worker, after validation.
 struct Report {
     /// The reporting agent. The registry checks only the session, so the service must check that the session belongs to
     /// this agent.
@@ -242,7 +243,7 @@ fn report_response(outcome: &Outcome) -> Result<v1::ReportCleaningResponse, Fail
     Ok(v1::ReportCleaningResponse { header: None, accepted, reason })
 }
 
-/// The stream of assignments that is sent to an agent.
+/// The stream that tells an agent what each of its workers should currently be doing.
 type Assignments = BoxStream<'static, Result<v1::WatchAssignmentsResponse, Status>>;
 /// The stream of cleaning reports that an agent sends.
 type Reports = Streaming<v1::StreamReportsRequest>;

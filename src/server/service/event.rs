@@ -20,15 +20,17 @@ use crate::watch::events::{EventStream, WatchOptions};
 use crate::watch::past::{self, PastQuery};
 use crate::watch::resume::{self, ResumeError};
 
-/// The default and allowed range of a watch's progress interval.
+/// The default and allowed range of the interval at which an idle event watch reports the revision that it has reached.
 mod limits {
     use remuda_registry::Millis;
 
-    /// The default interval between progress bookmarks on a watch.
+    /// The default interval at which an idle event watch reports the revision that it has reached.
     pub(super) const PROGRESS_INTERVAL_DEFAULT: Millis = Millis::secs(10);
-    /// The shortest allowed progress interval. A shorter one would only waste traffic.
+    /// The shortest interval that a client may request between progress messages on an event watch. A shorter one would
+    /// only waste traffic.
     pub(super) const MIN_PROGRESS_INTERVAL: Millis = Millis(100);
-    /// The longest allowed progress interval. A longer one would hide a dead stream.
+    /// The longest interval that a client may request between progress messages on an event watch. A longer one would
+    /// hide a dead stream.
     pub(super) const MAX_PROGRESS_INTERVAL: Millis = Millis::hours(1);
 }
 

@@ -20,7 +20,8 @@ use crate::failure::Failure;
 use crate::raft::Rows;
 use crate::replica::Replica;
 
-/// The maximum number of recent returns to read, which covers hours of a constantly busy worker.
+/// The maximum number of a worker's recent returns (cleanings after a lease) that are read to build its history. This
+/// covers hours of a constantly busy worker.
 const MAX_RETURNS: usize = 100;
 
 /// Returns the recent state history of a worker.
@@ -59,8 +60,8 @@ pub(super) async fn get(
     Ok(v1::GetWorkerHistoryResponse { header: Some(replica.read_header(point, shown)?), parts })
 }
 
-/// Returns the state that the worker was in before a return, and how long it lasted. Returns `None` if that event is no
-/// longer stored.
+/// Returns the state that the worker was in before the cleaning that `row` records, and how long that state lasted.
+/// Returns `None` if the event is no longer stored.
 async fn state_before(rows: &Rows, row: &ReturnRow) -> Result<Option<(StateKind, Millis)>, Failure> {
     let value = rows.get(row::events_key(row.began.revision)).await.map_err(Failure::unreadable)?;
     let events = value.map(|value| row::decode_events(&value)).transpose().map_err(Failure::unreadable)?;

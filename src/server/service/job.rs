@@ -120,8 +120,8 @@ async fn find_job(replica: &Replica, worker: &WorkerId, epoch: Token) -> Result<
     Ok((node.read(|state| ended_out(state, return_id, &job)), job.granted_in))
 }
 
-/// Returns the ended job with the lease `epoch`, and the id of its return. That return is the worker's first one with a
-/// token above `epoch`.
+/// Finds the finished job whose lease had the fencing token `epoch`, and the id of the worker's return that ended it.
+/// That is the worker's first return with a higher token.
 async fn find_ended(rows: &Rows, worker: &WorkerId, epoch: Token) -> Result<Option<(Token, EndedJob)>, Failure> {
     let from = row::return_key(worker, epoch);
     let until = row::return_key(worker, Token(u64::MAX));
@@ -247,8 +247,8 @@ async fn check_visit(
     Ok(v1::CheckVisitResponse { header: Some(replica.header(shown, false)), visit: Some(visit_out(&visit)) })
 }
 
-/// Returns the visit that `secret` identifies. Fails if the visit has ended, taking into account every write that
-/// preceded the call.
+/// Returns the visit (a grant of temporary access to a job) that `secret` identifies. Fails if the visit has ended,
+/// taking into account every write that preceded the call.
 async fn find_active_visit(
     replica: &Replica,
     (worker, epoch, secret): (&str, u64, &[u8]),

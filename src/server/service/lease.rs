@@ -31,7 +31,7 @@ use crate::util::method::method;
 use acquire::{AcquireCall, LeaseTimes};
 use calls::LeaseCalls;
 
-/// The gRPC service for leases and returns.
+/// The gRPC service through which clients lease workers, renew the leases and return the workers.
 pub struct LeaseService {
     replica: Arc<Replica>,
 }

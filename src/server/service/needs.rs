@@ -15,11 +15,11 @@ use crate::failure::Failure;
 use crate::replica::Replica;
 use crate::util::message_budget::MessageBudget;
 
-/// The maximum number of needs in one response, which is more than anyone can handle at once. Fewer are returned if the
-/// message would be too large.
+/// The maximum number of problems needing an operator's attention that one response lists, which is more than anyone
+/// can handle at once. Fewer are returned if the message would be too large.
 const MAX_LISTED_NEEDS: usize = 1_000;
 
-/// Lists the needs of the caller's pools, most harmful first.
+/// Lists the problems in the caller's pools that need an operator's attention, most harmful first.
 ///
 /// # Errors
 /// Fails with any error of a read.
@@ -48,7 +48,8 @@ pub(super) async fn list(
     Ok(v1::ListNeedsResponse { header: Some(replica.read_header(point, shown)?), needs: most_harmful(needs) })
 }
 
-/// Returns as many needs as fit into one response, most harmful first. Needs of equal harm keep their order.
+/// Returns as many of the problems needing an operator's attention as fit into one response, most harmful first.
+/// Equally harmful ones keep their order.
 fn most_harmful(mut needs: Vec<v1::Need>) -> Vec<v1::Need> {
     needs.sort_by_key(|need| Reverse(need.harm));
     let mut room = MessageBudget::default();

@@ -26,16 +26,18 @@ use crate::pages::query_hash;
 use crate::replica::{Replica, WriteResult};
 use crate::util::method::method;
 
-/// The maximum number of attempts to merge an update that has no etag into a pool that keeps changing.
+/// The maximum number of attempts to apply an unconditional update (one without an etag) to a pool whose settings keep
+/// changing concurrently.
 const MAX_MERGE_ATTEMPTS: u32 = 5;
 /// The number of rows read from storage at a time. It is small because one pool's row may take several megabytes.
 const ROWS_PER_SCAN: usize = 20;
-/// A generation that no pool has, since generations start at 1. An update with this etag changes nothing, and only
-/// fetches the recorded outcome of a request.
+/// A settings version that no pool has, since versions (generations) start at 1. An update that is conditional on it
+/// changes nothing, and only fetches the recorded result of an earlier request.
 const NO_GENERATION: u64 = 0;
 
-/// Makes a pool suspend its probes, as every pool does below feature level 4. If the request explicitly asks for the opposite, the
-/// spec is left as it is, and the caller is told that the upgrade is unfinished.
+/// Turns on the suspension of health probes in `spec`, because every pool behaves that way until the cluster is
+/// upgraded to feature level 4. If the request explicitly turns it off, `spec` is left as it is, and the caller is told
+/// that the upgrade is unfinished.
 fn with_default_before_level_4(mut spec: PoolSpec, requested: Option<&v1::PoolSpec>) -> PoolSpec {
     if requested.and_then(|requested| requested.breaker?.suspend_probes).is_none() {
         spec.failure_options.never_suspend_probes = false;
@@ -161,7 +163,8 @@ impl PoolService {
         }
     }
 
-    /// Returns the pool's settings with the update applied, and the generation on which they are based.
+    /// Returns the pool's settings with the update applied, and the version (generation) of the settings that they are
+    /// based on.
     fn merge(
         &self,
         request: &v1::UpdatePoolRequest,

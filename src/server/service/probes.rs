@@ -1,5 +1,5 @@
-//! Handles requests to resume a pool's suspended probe. The registry decides when a probe is suspended, and `GetPool`
-//! reports it.
+//! Handles requests to resume one of a pool's worker health probes after it was suspended. The registry decides when a
+//! probe is suspended, and `GetPool` reports it.
 
 use std::time::Instant;
 
@@ -11,7 +11,7 @@ use remuda_wire::v1;
 use crate::failure::Failure;
 use crate::replica::Replica;
 
-/// Resumes a suspended probe, so that its results count again.
+/// Resumes a pool's suspended health probe, so that its results affect the workers again.
 ///
 /// # Errors
 /// Fails with `PROBE_NOT_SUSPENDED`, or with any error of a write.

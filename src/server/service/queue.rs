@@ -122,7 +122,7 @@ pub(super) async fn add_capacity_stats(
     Ok(())
 }
 
-/// Reads the waiters of one pool or of all pools, sorted by pool and then by queue position.
+/// Reads the queued acquires of one pool or of all pools, sorted by pool and then by queue position.
 async fn read_waiters(rows: &Rows, parent: &Parent) -> Result<Vec<Wanting>, Failure> {
     let mut found = read_table(rows, Table::Waiter, |_, value| row::decode_waiter(value)).await?;
     found.retain(|waiter| !matches!(parent, Parent::Pool(pool) if *pool != waiter.pool));

@@ -1,4 +1,5 @@
-//! Reads returns from storage, either as a list or singly. A single read can wait for the return to end.
+//! Reads return records from storage, either as a list or singly. A return is the process of cleaning a worker after
+//! its lease. A single read can wait for that to end.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -21,11 +22,11 @@ use crate::pages::{PageBuilder, key_after, key_range, query_hash};
 use crate::raft::Rows;
 use crate::replica::Replica;
 
-/// Limits for calls that read returns.
+/// Limits for the calls that read the records of returned workers.
 mod limits {
     use std::time::Duration;
 
-    /// The longest time that a call may wait for a return to end.
+    /// The longest time that a call may wait for a returned worker's cleaning to end.
     pub(super) const MAX_WAIT: Duration = Duration::from_secs(600);
     /// How long before its deadline a waiting call responds.
     pub(super) const DEADLINE_MARGIN: Duration = Duration::from_millis(20);
@@ -33,11 +34,13 @@ mod limits {
     pub(super) const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
     /// The number of rows read from storage at a time.
     pub(super) const ROWS_PER_SCAN: usize = 2_000;
-    /// The maximum number of cleaning runs read for one return, including retries and replacements.
+    /// The maximum number of cleaning runs that are read for one return of a worker, including retries and runs that
+    /// replaced an earlier one.
     pub(super) const MAX_RUNS_PER_RETURN: usize = 2_000;
 }
 
-/// Reads one return. If `wait` is set, first waits up to that long for the return to end.
+/// Reads the record of one return of a worker. If `wait` is set, first waits up to that long for the worker's cleaning
+/// to end.
 ///
 /// # Errors
 /// Fails with `RETURN_NOT_FOUND`, or with any error of a read.
@@ -67,7 +70,8 @@ pub async fn get(
     }
 }
 
-/// Waits until the return `token` of `worker` has ended, or until the time `until`.
+/// Waits until the return of `worker` that the fencing token `token` identifies has finished cleaning, or until the
+/// time `until`.
 async fn wait_for_end(
     replica: &Replica,
     inbox: &Inbox,
@@ -95,7 +99,7 @@ async fn wait_for_end(
     }
 }
 
-/// Lists the returns of a worker, a pool or all pools, newest first.
+/// Lists the return records (cleanings after a lease) of a worker, a pool or all pools, newest first.
 ///
 /// # Errors
 /// Fails with any error of a read.
@@ -135,7 +139,8 @@ pub async fn list(
     Ok(v1::ListReturnsResponse { header, returns, next_page_token: replica.pages.next_token(&page, last) })
 }
 
-/// Returns the tokens and row keys of the `count` newest returns whose token is below `before`, newest first.
+/// Finds the `count` newest return records whose fencing token is below `before`. Returns their tokens and database
+/// keys, newest first.
 ///
 /// Tokens increase over time, but the rows are sorted by worker. All rows are therefore scanned, and only `count` of
 /// them are kept in memory.
@@ -168,10 +173,10 @@ pub(super) async fn newest_return_keys(
     }
 }
 
-/// Keeps the `count` returns with the highest tokens among those added.
+/// Collects the `count` newest of the return records that are added to it. A newer record has a higher fencing token.
 struct NewestReturns {
     count: usize,
-    /// A min-heap of tokens and row keys, so that the oldest return is on top.
+    /// A min-heap of the fencing tokens and database keys of return records, so that the oldest is on top.
     kept: BinaryHeap<Reverse<(u64, Vec<u8>)>>,
 }
 
@@ -191,13 +196,13 @@ impl NewestReturns {
         }
     }
 
-    /// Returns the kept tokens and keys, newest first.
+    /// Returns the fencing tokens and database keys of the kept return records, newest first.
     fn into_newest_first(self) -> Vec<(u64, Vec<u8>)> {
         self.kept.into_sorted_vec().into_iter().map(|Reverse(kept)| kept).collect()
     }
 }
 
-/// Reads one return, along with the revision that the result reflects.
+/// Reads the record of one return of a worker, along with the revision that the result reflects.
 async fn read_return(
     replica: &Replica,
     rows: &Rows,
@@ -242,8 +247,8 @@ async fn return_to_proto(replica: &Replica, rows: &Rows, row: &ReturnRow) -> Res
     Ok((return_out(ReturnParts { row, runs: &runs, open: open.as_ref(), admitted, now }), shown))
 }
 
-/// Returns the revision and term of the entry `ended` if that entry, which ended the return, also made the worker
-/// Available.
+/// Checks whether the log entry `ended`, which ended a return of `worker`, also made the worker Available. If so,
+/// returns that entry's revision and term.
 async fn find_admission(rows: &Rows, worker: &WorkerId, ended: Revision) -> Result<Option<(Revision, u64)>, Failure> {
     let Some(value) = rows.get(row::events_key(ended)).await.map_err(Failure::unreadable)? else { return Ok(None) };
     for event in row::decode_events(&value).map_err(Failure::unreadable)? {

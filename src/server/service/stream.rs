@@ -23,7 +23,7 @@ use crate::replica::Replica;
 /// Limits per stream. They are also documented in the protocol definition.
 pub(super) mod limits {
     /// The number of in-flight calls at which the stream stops reading messages. It equals both the limit of unary
-    /// calls per connection and the capacity of four in-flight frames.
+    /// calls per connection and the number of commands in four full log entries.
     pub(crate) const MAX_IN_FLIGHT_CALLS: usize = 1_024;
     /// The maximum number of calls in one message.
     pub(crate) const MAX_CALLS_PER_MESSAGE: usize = 1_024;
@@ -32,7 +32,7 @@ pub(super) mod limits {
     pub(crate) const MAX_WAITING_ACQUIRES: usize = 1_024;
 }
 
-/// A handler for one type of call stream.
+/// A handler for one type of gRPC stream that multiplexes many calls, such as lease calls or cleaning reports.
 pub(super) trait StreamCalls: Send + 'static {
     /// The name of the field of [`Request`](Self::Request) that holds the calls.
     const CALLS_FIELD: &'static str;

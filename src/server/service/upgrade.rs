@@ -1,4 +1,5 @@
-//! Finishes an upgrade by raising the cluster's feature level once every replica supports the new one.
+//! Finishes an upgrade by raising the cluster's feature level (the version of the replicated command set) once every
+//! replica supports the new one.
 //!
 //! Until then, any replica can be rolled back to the earlier release. Afterwards, the earlier release stops at the
 //! entry that raises the level, because it would apply later entries differently. The level of a new cluster is set by

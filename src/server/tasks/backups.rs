@@ -66,7 +66,7 @@ pub struct Backups {
 pub struct Standing {
     /// True if at least one backup exists.
     pub exists: bool,
-    /// The error of the last attempt, or empty if it succeeded.
+    /// The error of the last backup attempt, or empty if it succeeded.
     pub problem: String,
     /// The age of the newest backup at the instant `at`, or zero if there was none. It is tracked this way because the
     /// wall clock can jump.
@@ -235,7 +235,7 @@ impl BackupFile {
 }
 
 impl BackupDirectory {
-    /// Lists the files with the suffix `end` that this replica wrote for `cluster`, oldest first.
+    /// Lists the backup files that this replica wrote for `cluster` and whose names end in `suffix`, oldest first.
     fn list_files(&self, cluster: &str, end: &str) -> io::Result<Vec<BackupFile>> {
         access(&self.path, Access::WRITE_OK | Access::EXEC_OK)?;
         let mut found = Vec::new();
@@ -291,7 +291,7 @@ impl BackupDirectory {
         Ok(path)
     }
 
-    /// Fails if writing the snapshot would leave less free space than the reserve.
+    /// Fails if writing the snapshot would leave less free space than this directory's `reserve`.
     fn check_free_space(&self, snapshot: &SnapshotDir) -> io::Result<()> {
         let bytes: u64 = snapshot.manifest().files.iter().map(|file| file.length).sum();
         let stats = rustix::fs::statvfs(&self.path)?;

@@ -1,4 +1,5 @@
-//! The reconciliation loop, which proposes due commands while this replica is the leader.
+//! The leader's reconciliation loop. It proposes the commands that the replicated state has made due, such as the
+//! expiry of a lease.
 //!
 //! `registry::due` computes the commands from the state. The coordinator proposes them and asks again once they are
 //! applied. It makes no decisions itself, so two concurrent leaders are harmless: the later proposal is refused. Due
@@ -22,13 +23,15 @@ use crate::util::ticks;
 mod limits {
     use std::time::Duration;
 
-    /// The minimum time between two rounds, however many entries are applied.
+    /// The minimum time between two checks for due commands, however many log entries are applied.
     pub(super) const RECONCILE_INTERVAL: Duration = Duration::from_millis(100);
-    /// How long to wait for a batch's result. After a timeout, its commands become due again.
+    /// How long to wait for the result of a batch of proposed commands. After a timeout, they are proposed again if
+    /// they are still needed.
     pub(super) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 }
 
-/// Proposes due commands until the replica closes.
+/// Proposes the commands that become due, such as lease expiries, whenever this replica is the leader. Runs until the
+/// replica closes.
 pub async fn run(node: Node, renewals: Arc<Renewals>, closing: CancellationToken) {
     let mut applied = node.applied();
     let mut leadership = node.leadership();
@@ -54,10 +57,10 @@ pub async fn run(node: Node, renewals: Arc<Renewals>, closing: CancellationToken
     }
 }
 
-/// The result of proposing one batch of due commands.
+/// The result of proposing one batch of commands that had become due, such as lease expiries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum BatchResult {
-    /// No command was due.
+    /// There was no command to propose.
     Empty,
     /// Every command was committed, and more may be due.
     Committed,
@@ -65,7 +68,7 @@ enum BatchResult {
     Failed,
 }
 
-/// Proposes the commands that are currently due as one batch.
+/// Proposes, as one batch, the commands that the state currently calls for, such as lease expiries.
 async fn propose_due(node: &Node, renewals: &Renewals, term: u64) -> BatchResult {
     let due = node.read(remuda_registry::due);
     if due.is_empty() {

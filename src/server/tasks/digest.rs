@@ -16,16 +16,17 @@ use tokio::sync::mpsc;
 use crate::raft::state::shared::Mark;
 use crate::raft::{Node, StopReason};
 
-/// The timeout for one attempt to report a digest.
+/// The timeout for one attempt to report this replica's state checksum through the Raft log.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The number of attempts before a report is dropped.
+/// The number of attempts to report a state checksum before giving up on it.
 const MAX_REPORT_ATTEMPTS: u32 = 10;
-/// The interval between report attempts and between digest comparisons.
+/// The interval between attempts to report this replica's state checksum, and between comparisons with the majority's.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a diverged leader tries to transfer leadership before it stops anyway.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Reports and compares the digests from `marks` until the node stops.
+/// Reports each state checksum received from `marks` through the Raft log and compares it with the majority's, until
+/// the node stops.
 pub(crate) async fn run(node: Node, mut marks: mpsc::UnboundedReceiver<Mark>) {
     let mut own: VecDeque<Mark> = VecDeque::new();
     let stopped = node.stopped();
@@ -52,8 +53,8 @@ pub(crate) async fn run(node: Node, mut marks: mpsc::UnboundedReceiver<Mark>) {
     }
 }
 
-/// Describes how this replica's digest at `mark` differs from the majority's. Returns `None` if it matches or there is
-/// no majority yet.
+/// Describes how this replica's state checksum at the revision of `mark` differs from the majority's. Returns `None` if
+/// it matches or there is no majority yet.
 fn describe_divergence(node: &Node, mark: &Mark) -> Option<String> {
     let majority = node.read_blocking(|state| state.reported(mark.revision))?;
     (majority != mark.digest).then(|| {

@@ -37,7 +37,8 @@ use leader_record::{HeartbeatResult, LeaderRecord};
 mod limits {
     use std::time::Duration;
 
-    /// The interval at which followers relay heartbeats and the leader checks for silent sessions.
+    /// The interval at which followers relay agent heartbeats and the leader checks for agents that have stopped
+    /// sending them.
     pub(super) const TICK_INTERVAL: Duration = Duration::from_millis(100);
     /// The interval at which open acquire calls are reported to the leader.
     pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -45,7 +46,8 @@ mod limits {
     pub(super) const MAX_HEARTBEAT_AGE: Duration = Duration::from_secs(1);
     /// The timeout for one relay call to the leader.
     pub(super) const RELAY_TIMEOUT: Duration = Duration::from_secs(1);
-    /// The timeout for committing the commands that end sessions and drop waiters.
+    /// The timeout for committing the commands that end expired agent sessions and drop abandoned acquires from the
+    /// queue.
     pub(super) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 }
 
@@ -56,7 +58,7 @@ pub struct HeartbeatReply {
     pub revision: u64,
     /// The leader's term.
     pub term: u64,
-    /// The leader's log time, in milliseconds.
+    /// The current value of the cluster's logical clock on the leader, in milliseconds.
     pub log_time_ms: u64,
     /// The replicas' wall-clock time, which the agent compares with its own clock. No decision depends on it.
     pub wall_ms: u64,
@@ -158,8 +160,8 @@ impl Liveness {
         }
     }
 
-    /// Runs the liveness loop until the replica closes. The leader expires sessions and waiters, and a follower relays
-    /// heartbeats and reports its open acquires.
+    /// Runs the liveness loop until the replica closes. The leader expires agent sessions and abandoned acquires, and a
+    /// follower relays heartbeats and reports its open acquire calls.
     pub async fn run(self: Arc<Self>, node: Node, closing: CancellationToken) {
         let mut ticks = ticks::every(limits::TICK_INTERVAL);
         let mut reported = Instant::now();
@@ -218,7 +220,7 @@ impl Liveness {
         }
     }
 
-    /// Proposes commands that end the expired sessions and drop the expired waiters.
+    /// Proposes commands that end the expired agent sessions and drop the abandoned acquires from their queues.
     fn propose(&self, node: &Node, term: u64, expired: Expired) {
         if let Some(silent) = expired.mass_silence {
             self.metrics.count_mass_silence();

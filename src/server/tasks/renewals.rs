@@ -1,4 +1,4 @@
-//! Batches lease renewals, so that all renewals of one tick become one command.
+//! Batches lease renewals, so that all renewals that arrive within a short interval become one command.
 //!
 //! Each replica batches the renewals of its own clients. However many leases there are, the cluster normally writes at
 //! most one command per replica and tick.
@@ -38,14 +38,15 @@ mod limits {
 
     /// The minimum interval between batches of renewals.
     pub(super) const BATCH_INTERVAL: Duration = Duration::from_millis(100);
-    /// The maximum number of renewals in one command, chosen so that the entry can replicate within a tick.
+    /// The maximum number of lease renewals in one command, chosen so that the log entry can be replicated within one
+    /// batching interval.
     pub(super) const MAX_RENEWALS_PER_COMMAND: usize = 1_000;
     /// The timeout for committing a batch. Individual callers may give up earlier.
     pub(super) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
     /// The target rate of renewals across all leases.
     pub(super) const MAX_RENEWALS_PER_SECOND: u64 = 2_000;
-    /// The delay before responding about a lease that its agent has not yet confirmed after a restore. It must be
-    /// short, because a client's attempt may time out after only 300 ms.
+    /// The delay before responding to the renewal of a lease that was restored from a backup and that the worker's
+    /// agent has not confirmed yet. It must be short, because a client's attempt may time out after only 300 ms.
     pub(super) const UNCONFIRMED_RESPONSE_DELAY: Duration = Duration::from_millis(200);
 }
 
@@ -184,7 +185,7 @@ impl Renewals {
     }
 }
 
-/// Returns `true` if `renewal` is for a lease that the worker's agent has not yet confirmed after a restore.
+/// Returns `true` if `renewal` is for a lease that the worker's agent has not confirmed since the cluster was restored.
 fn is_unconfirmed(state: &State, renewal: &Renewal) -> bool {
     let Some(worker) = state.worker(&renewal.worker).filter(|worker| state.awaits_agent(worker)) else { return false };
     let held = |lease: &Lease| lease.epoch == renewal.epoch && lease.secret == renewal.secret && !lease.interrupted;

@@ -39,11 +39,11 @@ const FORCED_ABORT_TIMEOUT: Duration = Duration::from_secs(300);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a stalled leader tries to transfer leadership.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
-/// The low-disk flag clears once free space exceeds the reserve by the reserve divided by this number. The margin
-/// prevents flapping.
+/// The divisor that sets the margin for recovering from low disk space. The low-disk flag clears once free space
+/// exceeds `reserve + reserve / divisor`, which prevents flapping.
 const RECOVERY_MARGIN_DIVISOR: u64 = 8;
-/// When free space is below this multiple of the reserve, no log is retained for lagging followers, because it would
-/// soon cause calls to be refused.
+/// The multiple of `storage.disk_reserve_bytes` below which log entries are no longer retained for lagging followers,
+/// because the growing log would soon cause calls to be refused.
 const FOLLOWER_LOG_RESERVE_FACTOR: u64 = 2;
 
 /// Starts the watchdog thread, which runs until `node` stops. Call it from the runtime that should perform leadership

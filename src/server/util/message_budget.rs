@@ -27,7 +27,7 @@ impl Default for MessageBudget {
 }
 
 impl MessageBudget {
-    /// Creates an empty portion with a capacity of `bytes`.
+    /// Creates the budget for an empty message that may hold up to `bytes` bytes of items.
     pub(crate) fn with_capacity(bytes: usize) -> Self {
         Self { left: bytes, empty: true }
     }

@@ -1,4 +1,5 @@
-//! A ring buffer indexed by revision, which holds the hub's recent events, the ledger's entries or state digests.
+//! A ring buffer indexed by revision. The server uses it for recent events, recently applied log entries and recent
+//! state checksums.
 //!
 //! Each of these has its own ring because they need different capacities. For example, a digest is kept far longer than
 //! the commands of its entry.

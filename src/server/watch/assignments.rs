@@ -1,4 +1,4 @@
-//! The `WatchAssignments` stream, which sends an agent the assignments of its workers as they change.
+//! The `WatchAssignments` stream, which tells an agent what each of its workers should be doing whenever that changes.
 //!
 //! The stream starts with all assignments, resends one whenever an event concerns its worker, and sends a progress
 //! message at least once per second. An assignment reflects the state at the time of sending. All changes up to the
@@ -28,7 +28,7 @@ use crate::hub::{Inbox, Key};
 use crate::replica::Replica;
 use crate::util::message_budget::MessageBudget;
 
-/// The interval between progress messages on an idle stream. An agent drops a watch that is two seconds behind.
+/// The interval between progress messages on an idle stream. An agent abandons a stream that is two seconds behind.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which an idle stream checks that this replica is in contact with the leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -113,7 +113,8 @@ impl AssignmentStream {
         }
     }
 
-    /// Queues the workers in `keys` and in the inbox for sending.
+    /// Marks the changed workers as needing to be sent to the agent: those in `keys`, and any others that have had
+    /// events since.
     fn collect_changes(&mut self, mut keys: BTreeSet<Key>) {
         let through = self.replica.hub.head();
         // The inbox now holds every key that changed up to `through`.

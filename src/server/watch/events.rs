@@ -1,5 +1,5 @@
-//! The `WatchEvents` stream. It is a cursor that moves through the initial workers, the stored events and the hub's
-//! ring buffer.
+//! The `WatchEvents` stream. It first sends the current state of the workers if requested, then older events from
+//! storage, and then recent events from memory.
 //!
 //! ```text
 //!   [send_initial: workers at one revision] ──> [rows: older events] ──> [ring] <──> wait for the head
@@ -38,11 +38,11 @@ use crate::worker_list::WorkerList;
 mod limits {
     use std::time::Duration;
 
-    /// The maximum number of batches read from the ring buffer at a time.
+    /// The maximum number of revisions whose events are read from the in-memory buffer at a time.
     pub(super) const BATCHES_PER_READ: usize = 256;
     /// The number of revisions read from storage at a time. Each may have thousands of events.
     pub(super) const REVISIONS_PER_SCAN: usize = 64;
-    /// The maximum number of workers in one initial message.
+    /// The maximum number of workers per message when a stream starts by sending their current state.
     pub(super) const INITIAL_WORKERS_PER_MESSAGE: usize = 200;
     /// The interval at which an idle stream checks that this replica is in contact with the leader.
     pub(super) const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -59,7 +59,7 @@ pub struct WatchOptions {
     pub next: Revision,
     /// Whether to start by sending the current state of all matching workers.
     pub initial: bool,
-    /// How long the stream may be idle before it sends a bookmark.
+    /// How long the stream may be idle before it sends a message that only reports the revision that it has reached.
     pub progress: Duration,
     /// The last revision to send, or `None` to continue indefinitely.
     pub until: Option<Revision>,

@@ -34,14 +34,14 @@ use crate::raft::AppliedEntry;
 use crate::replica::Replica;
 use crate::util::ring::Ring;
 
-/// Limits on the ledger's size and on reads from it.
+/// Limits on the size of the in-memory buffer of applied entries, and on reads from it.
 mod limits {
     use std::time::Duration;
 
     /// The maximum number of entries to keep. It lets a reader pause for a minute under the load of a large pool.
     pub(super) const MAX_ENTRIES: usize = 10_000;
-    /// The maximum total number of commands in the kept entries. Receipts are the largest, at up to a few kilobytes.
-    /// Commands are kept encoded, which takes a tenth of the space.
+    /// The maximum total number of commands in the buffered entries. Cleaning reports are the largest, at up to a few
+    /// kilobytes. Commands are kept encoded, which takes a tenth of the space.
     pub(super) const MAX_COMMANDS: usize = 20_000;
     /// The maximum number of entries read from the ledger at a time.
     pub(super) const ENTRIES_PER_READ: usize = 64;
@@ -89,7 +89,8 @@ pub struct LogStream {
     /// The last revision to send, or `None` to continue indefinitely.
     until: Option<Revision>,
     ready: VecDeque<v1::LogEntry>,
-    /// The event stream for revisions that are older than the ledger, and the last revision that it covers.
+    /// The stream of stored events for revisions that are too old to be in the buffer of applied entries, and the last
+    /// revision that it covers.
     older_events: Option<(EventStream, Revision)>,
 }
 
@@ -158,8 +159,8 @@ impl LogStream {
         Ok(())
     }
 
-    /// Queues the next entry for which only events are retained. After the last one, an entry without events marks the
-    /// revision that was reached.
+    /// Queues the next log entry that is so old that only its events are retained, not its commands. After the last
+    /// one, an entry without events marks the revision that was reached.
     async fn read_older_events(&mut self) -> Result<(), Failure> {
         let Some((stream, last)) = &mut self.older_events else { return Ok(()) };
         let Some(message) = stream.next().await else {
@@ -189,7 +190,7 @@ impl LogStream {
     }
 }
 
-/// Converts a ledger entry to its protobuf form.
+/// Converts an applied log entry, with its commands and results, to its protobuf form.
 fn entry_to_proto(published: &AppliedEntry) -> v1::LogEntry {
     let executed = published.executed.as_ref();
     // The frame was already decoded when it was applied, so it is valid.

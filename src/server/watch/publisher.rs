@@ -1,5 +1,5 @@
-//! Publishes applied entries to the structured log, the metrics, the per-minute pool statistics, the hub, the ledger
-//! and the buffer of recent digests.
+//! Passes applied log entries on to the structured log, the metrics, the per-minute pool statistics, event watchers,
+//! and the buffers behind `/log` and `/digest`.
 //!
 //! # Invariants
 //! * Every replica logs each transition: the leader of the entry's term at info level, and the others at debug level.
@@ -27,7 +27,7 @@ use crate::minutes::Minutes;
 use crate::raft::{AppliedEntry, Sink};
 use crate::util::ring::Ring;
 
-/// The number of recent revisions whose digests are kept.
+/// The number of recent revisions whose state checksums are kept for `/digest`.
 const MAX_DIGESTS: usize = 10_000;
 /// The log target that enables logging of routine transitions. The log lines themselves use the same targets as all
 /// other events.
@@ -102,22 +102,23 @@ impl Publisher {
         })
     }
 
-    /// Returns the digest of the state after `revision`, or `None` if it is not retained.
+    /// Returns the checksum of the state after `revision`, or `None` if it is not retained.
     pub fn digest(&self, revision: Revision) -> Option<Digest> {
         self.digests.lock().since(revision).next().filter(|(at, _)| *at == revision).map(|(_, digest)| *digest)
     }
 
-    /// Returns the oldest revision whose digest is retained, if there is one.
+    /// Returns the oldest revision whose state checksum is retained, if there is one.
     pub fn first_digest(&self) -> Option<Revision> {
         self.digests.lock().since(Revision(0)).next().map(|(revision, _)| revision)
     }
 
-    /// Returns the ledger of recent entries.
+    /// Returns the buffer of recently applied entries, with their commands and results.
     pub fn ledger(&self) -> &Ledger {
         &self.ledger
     }
 
-    /// Updates the metrics with an entry's events and its verdicts on cleaning receipts.
+    /// Updates the metrics with an applied entry's events, and with the verdicts on the worker cleaning reports
+    /// (receipts) that it contains.
     fn update_metrics(&self, published: &AppliedEntry) {
         published.events.iter().for_each(|event| self.metrics.count_event(event));
         let (Some(frame), Some(executed)) = (&published.frame, &published.executed) else { return };

@@ -9,7 +9,7 @@ use remuda_registry::Fact;
 use remuda_registry::event::{Note, ReturnResult, WorkerMoved};
 use remuda_registry::worker::{Cause, Step};
 
-/// Returns `true` if `fact` is routine, which means that it is not logged by default.
+/// Returns `true` if the event `fact` is part of normal operation, which means that it is not logged by default.
 pub fn is_routine(fact: &Fact) -> bool {
     match fact {
         Fact::Worker(moved) => is_normal_cycle_step(moved),

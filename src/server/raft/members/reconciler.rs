@@ -26,8 +26,8 @@ const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 const REACHABLE_WINDOW: Duration = Duration::from_secs(1);
 /// How long to wait for a membership change to commit. A deposed leader may never get a response.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The lowest feature level that allows membership changes. From this level on, the voters in digest comparisons follow
-/// the membership.
+/// The lowest feature level (version of the replicated command set) that allows membership changes. From this level on,
+/// state checksums are compared among the current voters.
 pub(super) const MEMBERSHIP_FEATURE_LEVEL: u32 = 2;
 
 /// The state that the leader keeps for membership changes.
@@ -65,7 +65,7 @@ impl MembersView {
         self.membership.get_joint_config().last().cloned().unwrap_or_default()
     }
 
-    /// Returns the replica id of the member with the given store id.
+    /// Returns the replica id of the member whose data directory has the random id `store_id`.
     pub(super) fn replica_id_of(&self, store_id: &str) -> Option<ReplicaId> {
         let mut members = self.membership.nodes();
         members.find(|(_, member)| member.store_id.to_string() == store_id).map(|(id, _)| *id)
@@ -211,8 +211,8 @@ impl Node {
         Some(MembersView { membership, progress, log })
     }
 
-    /// Returns the non-members that have called recently and are empty, waiting for this cluster, and able to run its
-    /// feature level.
+    /// Returns the replicas that are ready to be added: non-members that have called recently, have no data, are
+    /// waiting for this cluster and support its feature level.
     async fn find_waiting_replicas(&self, view: &MembersView, level: u32) -> Vec<Member> {
         let me = &self.inner.introduction;
         let cluster = self.cluster_id();

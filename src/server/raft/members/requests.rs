@@ -23,7 +23,8 @@ pub enum MembershipError {
     /// This replica is not the leader, or cannot confirm that it is.
     #[error("this replica is not the leader")]
     NotLeader,
-    /// The cluster's feature level is too low for membership changes.
+    /// The cluster's feature level (the version of its command set) is too low for membership changes, because an
+    /// upgrade has not been finished.
     #[error("changing members requires feature level {level}, but the cluster is at {0}", level = MEMBERSHIP_FEATURE_LEVEL)]
     UpgradeUnfinished(u32),
     /// A voter's settings list no other replica, so it would create a second cluster if it lost its disk.
@@ -63,9 +64,9 @@ pub enum MembershipError {
     TooOld {
         /// The peer endpoint of the new replica.
         endpoint: String,
-        /// The highest feature level that the new replica supports.
+        /// The highest feature level (version of the replicated command set) that the new replica supports.
         known: u32,
-        /// The cluster's current feature level.
+        /// The feature level (version of the replicated command set) that the cluster currently uses.
         level: u32,
     },
     /// The cluster would have this many members, which exceeds the limit.

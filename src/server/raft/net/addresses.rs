@@ -30,15 +30,15 @@ use crate::raft::node::Node;
 use crate::raft::types::{Member, ReplicaId};
 use crate::raft::view::StopReason;
 
-/// The initial delay between discovery rounds. It is short so that replicas that start together find each other within
-/// one election.
+/// The initial delay between rounds of looking up the other replicas' addresses. It is short so that replicas that
+/// start together find each other within one election.
 const MIN_DISCOVERY_INTERVAL: Duration = Duration::from_millis(100);
 /// The longest delay between discovery rounds while a member is unresponsive or no leader has responded.
 const DISCOVERY_INTERVAL_DEGRADED: Duration = Duration::from_secs(1);
 /// The delay between discovery rounds while all members respond.
 const DISCOVERY_INTERVAL_HEALTHY: Duration = Duration::from_secs(5);
-/// The number of rounds without a response after which a warning is logged. A member that is missing for less is
-/// usually just starting late.
+/// The number of address discovery rounds in which a member must fail to respond before a warning is logged. A member
+/// that is missing for less is usually just starting late.
 const WARN_AFTER_ROUNDS: u32 = 12;
 /// The maximum length of an endpoint that a caller advertises.
 const MAX_ENDPOINT_BYTES: usize = 300;

@@ -85,7 +85,8 @@ impl Parties {
         self.known.store(Arc::new(KnownMembers { cluster, membership }));
     }
 
-    /// Returns the identities to include in a call to `callee`.
+    /// Returns the identities of this replica and of `callee`, which a call to `callee` carries so that the receiver
+    /// can check them.
     pub fn caller(&self, callee: ReplicaId, member: Option<&Member>) -> peer::Caller {
         peer::Caller {
             cluster_id: self.cluster(),

@@ -38,7 +38,8 @@ pub struct Network {
     pub channels: Arc<Channels>,
     /// This replica's identity and its view of the members.
     pub parties: Arc<Parties>,
-    /// The source of the log time and quorum age that append messages carry.
+    /// The source of the cluster's logical time and of the age of the last quorum acknowledgement, which append
+    /// messages carry.
     pub clock: Arc<Clock>,
     /// The record of the latest request that each follower has acknowledged.
     pub answers: Arc<Answers>,

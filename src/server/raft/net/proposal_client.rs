@@ -1,5 +1,5 @@
 //! The follower's end of the stream that forwards all of its clients' commands to the leader. The leader's end is in
-//! `proposed`.
+//! `proposal_handler`.
 
 use std::convert::Infallible;
 use std::time::Duration;

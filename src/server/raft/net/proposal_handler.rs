@@ -1,5 +1,5 @@
 //! The leader's handling of proposals that followers forward, either singly or over a stream. The follower's end is in
-//! `proposals`.
+//! `proposal_client`.
 //!
 //! # Invariants
 //! * A forwarded proposal is proposed or rejected here. It is never forwarded again.
@@ -27,7 +27,7 @@ pub(super) fn deadline(timeout_ms: u64) -> Instant {
     Instant::now() + Duration::from_millis(timeout_ms).min(MAX_PEER_TIMEOUT)
 }
 
-/// Proposes the commands of a forwarded frame and returns one encoded result for each.
+/// Proposes the batch of commands that a follower has forwarded, and returns one encoded result for each command.
 ///
 /// # Errors
 /// Fails if the proposal is rejected as a whole, in which case nothing was proposed.
@@ -66,7 +66,8 @@ struct ProposalHandler {
 }
 
 impl Handler for ProposalHandler {
-    /// There is no limit here, because the leader's queue already bounds the proposals in flight.
+    /// The maximum number of proposals in flight on one stream. It is unlimited, because the leader's queue already
+    /// bounds them.
     const UNDER_WAY_MAX: usize = usize::MAX;
     type Request = Result<peer::ProposeAllRequest, Status>;
     type Answer = peer::ProposalAnswer;

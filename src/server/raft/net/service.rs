@@ -256,7 +256,8 @@ struct AppendRequests {
     messages: Streaming<peer::AppendRequest>,
     first: bool,
     leader_link: Arc<LeaderLink>,
-    /// Set by the first request, which names the leader's term.
+    /// The guard that counts this stream as an open connection from the leader. It is set by the first request, which
+    /// names the leader's term.
     open: Option<OpenStream>,
     received: Arc<Mutex<VecDeque<ReceivedMessage>>>,
     failed: Arc<Mutex<Option<Status>>>,

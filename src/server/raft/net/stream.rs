@@ -55,8 +55,8 @@ impl StallTimeout {
     }
 }
 
-/// Builds the wire message for `request`, adding the leader's quorum age and log time. Only the first message of a
-/// stream needs a `caller`.
+/// Builds the wire message for an append request, adding the cluster's logical time and the age of the leader's last
+/// quorum acknowledgement. Only the first message of a stream needs a `caller`.
 pub fn append_message(
     clock: &Clock,
     request: &AppendEntriesRequest<TypeConfig>,

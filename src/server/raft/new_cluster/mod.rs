@@ -54,7 +54,7 @@ pub struct FirstReplica {
     pub client: String,
     /// The peer endpoints of all replicas in the settings.
     pub listed: BTreeSet<String>,
-    /// The number of bytes that must remain free on the disk.
+    /// The number of bytes that must remain free on the data directory's disk.
     pub disk_reserve_bytes: u64,
     /// The operator's upper bound on the time since the state's last change. If `None`, it is derived from this
     /// machine's clock and the cluster's last timestamp, either of which may be wrong.
@@ -103,7 +103,7 @@ pub enum NewClusterError {
         path: PathBuf,
         /// The free space in bytes.
         free: u64,
-        /// The required space in bytes, including the reserve.
+        /// The required space in bytes, including the space that must remain free afterward.
         needed: u64,
     },
     /// The directory already holds a replica's data, which a restore never overwrites.
@@ -122,7 +122,7 @@ pub enum NewClusterError {
     /// The data directory cannot be used.
     #[error(transparent)]
     Folder(#[from] DataDirError),
-    /// The survivor's log or the new log cannot be opened.
+    /// The Raft log of the surviving replica, or that of the new cluster, cannot be opened.
     #[error(transparent)]
     Log(#[from] OpenError),
     /// A file system or RocksDB operation failed.
@@ -141,7 +141,7 @@ impl FirstReplica {
         self.data_dir.join(REPLICA_DIR)
     }
 
-    /// Fails if writing `bytes` would leave less free space than the reserve.
+    /// Fails if writing `bytes` would leave less free disk space than `disk_reserve_bytes`.
     fn check_free_space(&self, bytes: u64) -> Result<(), NewClusterError> {
         let stats = rustix::fs::statvfs(&self.data_dir).map_err(io::Error::from)?;
         let free = stats.f_bavail.saturating_mul(stats.f_frsize);
@@ -152,7 +152,7 @@ impl FirstReplica {
         Err(NewClusterError::DiskLow { path: self.data_dir.clone(), free, needed })
     }
 
-    /// Starts building the replica's directory, with a new store id.
+    /// Starts building the replica's directory under a temporary name, with a new random directory id.
     fn begin_directory(&self, origin: Origin) -> Result<UnfinishedDir, DataDirError> {
         let identity = Identity { replica: self.id, store: StoreId(uuid::Uuid::new_v4().as_u128()) };
         UnfinishedDir::begin(&self.data_dir, origin, identity)

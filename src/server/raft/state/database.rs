@@ -22,7 +22,7 @@ const READAHEAD_BYTES: usize = 1 << 20;
 
 /// The maximum overhead of one row in a write batch, in addition to its key and value.
 const ROW_OVERHEAD_BYTES: usize = 16;
-/// Extra capacity in a write batch for its header and the `applied` row.
+/// Extra capacity in a write batch for its header and for the row that records the last applied log entry.
 const BATCH_OVERHEAD_BYTES: usize = 1 << 10;
 
 /// A RocksDB option that delays, by one day, compactions whose only benefit is dropping versions kept for a finished
@@ -96,7 +96,7 @@ impl Database {
         self.db().get(IDENTITY_KEY).map_err(storage)?.map(|bytes| decode_identity(&bytes)).transpose()
     }
 
-    /// Stores the owner's identity and flushes the database.
+    /// Stores the identity of the replica that owns the database, and flushes the database.
     ///
     /// # Errors
     /// Returns any RocksDB error.
@@ -113,7 +113,8 @@ impl Database {
         self.db().flush().map_err(storage)
     }
 
-    /// Atomically writes the registry's changed rows and the record of the entry that they reflect.
+    /// Atomically writes the changed rows of the replicated state, together with the record of the last log entry that
+    /// they reflect.
     ///
     /// # Errors
     /// Returns any RocksDB error, in which case nothing was written.
@@ -134,7 +135,7 @@ impl Database {
         self.db().write_opt(batch, &without_wal()).map_err(storage)
     }
 
-    /// Loads the registry from its rows and verifies its digest against the stored one.
+    /// Loads the replicated state from the database, and verifies its checksum against the stored one.
     ///
     /// # Errors
     /// Returns `InvalidData` if a row cannot be decoded or the digest differs. The replica must not serve in that case.
@@ -186,7 +187,7 @@ impl Drop for Database {
     }
 }
 
-/// Reads the `applied` row of `db`, or returns the default record if there is none.
+/// Reads the record of the last applied log entry from `db`, or returns the default record if there is none.
 ///
 /// # Errors
 /// Returns any RocksDB error, or `InvalidData` if the row cannot be decoded.

@@ -39,10 +39,11 @@ use crate::raft::types::{Answer, Entry, LogId, Payload, SnapshotMeta, StoredMemb
 use crate::raft::view::{AppliedEntry, EntryCommands};
 use crate::raft_runtime::run_blocking;
 
-/// The maximum number of entries to apply before publishing them. This limits how far reads can lag behind the results
-/// that callers have received.
+/// The maximum number of log entries to apply before making them visible to readers and watchers. This limits how far
+/// reads can lag behind the results that callers have received.
 pub(crate) const APPLY_CHUNK_ENTRIES: usize = 64;
-/// The number of events from which publishing counts as blocking work, because each event may write a log line.
+/// The number of events at which passing applied entries to their subscribers is treated as blocking work, because each
+/// event may write a log line.
 const BLOCKING_PUBLISH_EVENTS: usize = 256;
 /// How long to apply entries before yielding to other tasks. It is a small fraction of the heartbeat interval.
 const YIELD_INTERVAL: Duration = Duration::from_millis(5);
@@ -139,7 +140,7 @@ impl StateMachine {
         Ok(answer)
     }
 
-    /// Publishes the entries that were applied since the last call.
+    /// Notifies readers and event subscribers of the log entries that were applied since the last call.
     fn publish(&mut self) {
         let Some(last) = self.unpublished.last() else { return };
         let applied = Applied { revision: last.revision, term: last.term };
@@ -228,9 +229,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.write_rows().await
     }
 
-    /// Skips a routine snapshot while free disk space is below the reserve, because building one needs space and a
-    /// failure would stop the replica. The log grows meanwhile. openraft counts a skipped snapshot as built, so the
-    /// disk guard triggers it again later.
+    /// Skips a routine snapshot while disk space is low, because building one needs space and a failure would stop the
+    /// replica. The log grows meanwhile. openraft counts a skipped snapshot as built, so the watchdog triggers it again
+    /// later.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder> {
         let needed = self.shared.snapshot_needed.swap(false, Ordering::Relaxed);
         if !force && !needed && self.shared.disk_is_low.load(Ordering::Relaxed) {

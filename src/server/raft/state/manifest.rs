@@ -145,7 +145,8 @@ fn hash(path: &Path) -> io::Result<(u64, String)> {
     }
 }
 
-/// A shared handle to a snapshot's directory. Dropping the last handle to a superseded snapshot deletes it.
+/// A shared handle to a snapshot's directory. If the snapshot has been replaced by a newer one, dropping the last
+/// handle deletes it.
 #[derive(Debug, Clone)]
 pub struct SnapshotDir {
     inner: Arc<Inner>,

@@ -15,7 +15,7 @@ use remuda_registry::Digest;
 use crate::raft::log::encoding::{DecodeError, finish, put_log_id, put_membership, take_log_id, take_membership};
 use crate::raft::types::{Identity, LogId, SnapshotMeta, StoreId, StoredMembership};
 
-/// First byte of the server's own keys.
+/// The first byte of the database keys that hold the server's bookkeeping, as opposed to the replicated state.
 pub const SERVER_TAG: u8 = 0;
 /// The key of the row that holds the [`AppliedRecord`].
 pub const APPLIED_KEY: &[u8] = b"\0applied";
@@ -24,14 +24,14 @@ pub const IDENTITY_KEY: &[u8] = b"\0identity";
 
 const FORMAT_VERSION: u8 = 1;
 
-/// The last entry that the database's rows reflect, with the membership and the registry's digest at that entry.
+/// The last log entry that the state database reflects, with the membership and the state's checksum at that entry.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AppliedRecord {
     /// The last entry applied.
     pub last_applied: Option<LogId>,
     /// The last membership applied.
     pub membership: StoredMembership,
-    /// The digest of the registry after the last applied entry.
+    /// The checksum of the replicated state after the last applied entry.
     pub digest: Digest,
 }
 
@@ -95,7 +95,7 @@ fn take_meta(input: &mut Bytes) -> Result<SnapshotMeta, DecodeError> {
     Ok(SnapshotMeta { last_log_id, last_membership })
 }
 
-/// Encodes the identity row.
+/// Encodes the row that identifies the replica and data directory that own the state database.
 pub fn encode_identity(identity: &Identity) -> Vec<u8> {
     let mut out = vec![FORMAT_VERSION];
     out.extend_from_slice(&identity.replica.to_le_bytes());
@@ -103,7 +103,7 @@ pub fn encode_identity(identity: &Identity) -> Vec<u8> {
     out
 }
 
-/// Decodes the identity row.
+/// Decodes the row that identifies the replica and data directory that own the state database.
 ///
 /// # Errors
 /// Returns `InvalidData` if the bytes are malformed or have an unknown version.

@@ -37,12 +37,12 @@ pub struct Applied {
     pub term: u64,
 }
 
-/// This replica's state digest at a *mark*, an entry at which the replicas compare their states.
+/// This replica's state checksum at a *mark*, which is a log entry at which all replicas compare their states.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Mark {
-    /// The revision of the mark.
+    /// The revision of the log entry at which the replicas compare their states.
     pub revision: Revision,
-    /// The digest of the state after the mark was applied.
+    /// The checksum of this replica's state after that revision's entry was applied.
     pub digest: Digest,
 }
 
@@ -50,15 +50,17 @@ mod limits {
     use std::ops::RangeInclusive;
     use std::time::Duration;
 
-    /// The range for the number of changed rows that are buffered before a write, which is between a few MB and tens of
-    /// MB. With fewer, busy replicas would all simultaneously write rows that soon change again or are deleted.
+    /// The lower and upper limits on the number of changed rows that are buffered before a database write, which is
+    /// between a few MB and tens of MB. With fewer, busy replicas would all simultaneously write rows that soon change
+    /// again or are deleted.
     pub(super) const BUFFERED_CHANGES: RangeInclusive<usize> = 16_384..=100_000;
     /// The target time for collecting the buffered changes, during which entries cannot be applied or read. The buffer
     /// size adapts to it, because the rows of a million workers take longer than those of a few thousand, which mostly
     /// fit in the CPU cache.
     pub(super) const COLLECT_TIME_TARGET: Duration = Duration::from_millis(10);
-    /// The longest time for which changes are buffered. By then, most request results have been dropped and most short
-    /// returns have finished. Unwritten changes are applied again after a crash, which takes less time than this.
+    /// The longest time for which state changes are buffered before they are written to the database. By then, most
+    /// short-lived rows, such as request results and worker cleanings in progress, no longer need writing. Unwritten
+    /// changes are applied again after a crash, which takes less time than this.
     pub(super) const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 }
 
@@ -77,8 +79,8 @@ pub struct Shared {
     pub(super) folder: Folder,
     pub(super) identity: Identity,
     pub(super) registry: RwLock<State>,
-    /// The last entry applied to `registry`. It changes only under that lock, and its digest is updated when rows are
-    /// written.
+    /// The last log entry applied to `registry`. It changes only under that field's lock, and its state checksum is
+    /// updated when rows are written.
     pub(super) record: Mutex<AppliedRecord>,
     /// The progress of the database. The lock is held while rows are written from `registry` to the database.
     pub(super) written: Mutex<DatabaseProgress>,
@@ -108,9 +110,10 @@ pub struct Shared {
     pub(crate) snapshot_refused: AtomicBool,
     /// Held while a snapshot is being received. Only one is received at a time, because each may fill the disk.
     pub(crate) receiving: tokio::sync::Mutex<()>,
-    /// Whether free disk space is below the reserve.
+    /// Whether free disk space is below `storage.disk_reserve_bytes`.
     pub(crate) disk_is_low: AtomicBool,
-    /// Whether to publish the registry's digest with every entry, instead of only with digest marks.
+    /// Whether to compute the state's checksum after every log entry, instead of only at the entries where replicas
+    /// compare their states.
     pub(crate) entry_digests: AtomicBool,
     /// A counter for naming temporary snapshot directories within this run of the process.
     pub(super) attempts: AtomicU64,
@@ -224,7 +227,7 @@ impl Shared {
         self.registry.try_write().unwrap_or_else(|| run_blocking(|| self.registry.write()))
     }
 
-    /// Returns the revision last applied in memory and the registry's digest at that revision.
+    /// Returns the revision last applied in memory, and the checksum of the replicated state at that revision.
     pub fn standing(&self) -> (Revision, Digest) {
         let registry = self.registry.read();
         (Revision(self.record.lock().revision()), registry.digest())
@@ -276,7 +279,7 @@ impl Shared {
         done
     }
 
-    /// Returns the numbers of started and completed database writes. The stall guard needs them, because an idle state
+    /// Returns the numbers of started and completed database writes. The watchdog needs them, because an idle state
     /// machine does not notice a write that hangs or fails.
     pub(crate) fn row_writes(&self) -> Progress {
         let [submitted, done] = [&self.writes_begun, &self.writes_done].map(|count| count.load(Ordering::Relaxed));

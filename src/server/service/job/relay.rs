@@ -1,5 +1,5 @@
-//! Fetches a job's commands and output from its agent, on behalf of a visitor that cannot reach the agent, such as the
-//! console in a browser.
+//! Fetches a job's commands and output from its agent, on behalf of a user who cannot reach the agent directly, such as
+//! through the web console.
 //!
 //! # Invariants
 //! * Only the agent that has the job is called, and only for the account that owns the visit.

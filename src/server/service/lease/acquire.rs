@@ -40,7 +40,8 @@ pub(super) struct AcquireCall {
     _share: Option<Share>,
 }
 
-/// The current log time and renewal interval, which are read once for all leases in a batch of responses.
+/// The cluster's current logical time and the lease renewal interval, which are read once for all leases in a batch of
+/// responses.
 pub(super) struct LeaseTimes {
     now: LogTime,
     fair_interval: Millis,
@@ -50,12 +51,12 @@ pub(super) struct LeaseTimes {
 enum WaiterState {
     Waiting,
     Granted(WriteResult),
-    /// The waiter was granted a lease, but that lease has already ended.
+    /// The queued acquire was granted a lease, but that lease has already ended.
     LeaseEnded,
 }
 
 impl LeaseTimes {
-    /// Reads the current values from the replica's state.
+    /// Reads the cluster's current logical time and the lease renewal interval from the replica's state.
     pub(super) fn read(replica: &Replica) -> Self {
         replica
             .node
@@ -156,7 +157,8 @@ impl AcquireCall {
         }
     }
 
-    /// Returns the revision of the grant, and the response without its header.
+    /// Converts the result of an acquire to the revision at which the lease was granted and the response, without its
+    /// header.
     ///
     /// # Errors
     /// Fails with the reason why no worker was granted.
@@ -191,8 +193,9 @@ impl AcquireCall {
     }
 }
 
-/// Rejects a new acquire if free disk space is below the reserve. A retry is allowed if its outcome is recorded, since
-/// it only fetches that outcome. If this replica has no record of it, the error reports the outcome as unknown.
+/// Rejects a new acquire if disk space is low. A retry is allowed if the original request's result is recorded, since
+/// it only fetches that result. If this replica has no record of it, the error says that the original request may have
+/// taken effect.
 fn check_disk(replica: &Replica, proposal: &Proposal) -> Result<(), Failure> {
     let Err(low) = replica.check_disk() else { return Ok(()) };
     match proposal.mark.as_ref().filter(|mark| mark.retry) {
@@ -202,7 +205,7 @@ fn check_disk(replica: &Replica, proposal: &Proposal) -> Result<(), Failure> {
     }
 }
 
-/// Returns the state of the waiter that the request `id` created.
+/// Returns the state of the queued acquire that the request `id` created.
 ///
 /// # Errors
 /// Fails if the waiter ended without a worker.

@@ -110,9 +110,9 @@ impl StreamCalls for LeaseCalls {
 /// The calls of one stream message, except for renewals.
 struct CallBatch {
     replica: Arc<Replica>,
-    /// The valid calls, each with its tag.
+    /// The valid calls, each with the client-chosen tag that matches it to its response.
     calls: Vec<(u64, ProposedCall)>,
-    /// The calls that failed validation, each with its tag and error.
+    /// The calls that failed validation, each with its error and the client-chosen tag that matches it to its response.
     invalid: Vec<(u64, Failure)>,
     deadline: Instant,
 }

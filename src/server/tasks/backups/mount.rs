@@ -13,7 +13,8 @@ use std::path::{Path, PathBuf};
 
 use remuda_daemon::atomic_file::{AtomicFile, Durability};
 
-/// The name of the record in the data directory. It contains the backup directory, a NUL byte and the mount point.
+/// The name of the file in the data directory that records where the backup directory is mounted. It contains the
+/// backup directory, a NUL byte and the mount point.
 const MOUNT_RECORD_FILE: &str = "backup-mount";
 
 /// Checks that `backup_dir` is still on a mount of its own if it was before, and records the mount that it is on now.

@@ -1,5 +1,5 @@
-//! Detects silent agent sessions and abandoned waiters on the leader. The caller supplies the log time, so this module
-//! reads no clock and does no I/O.
+//! Detects, on the leader, agent sessions that have stopped sending heartbeats (silent sessions) and queued acquires
+//! whose callers are gone. The current time is passed in, so this module reads no clock and does no I/O.
 //!
 //! Each term starts with an empty detector and a grace period that is long enough for every agent to send a heartbeat.
 //! One silent session suggests that its agent failed. Many at once (a *mass silence*) suggest that the network or a
@@ -21,23 +21,25 @@ pub mod limits {
     pub const SILENT_MIN: Millis = Millis::secs(5);
     /// The number of heartbeat intervals that a session must miss before it counts as silent.
     pub const SILENT_BEATS: u64 = 3;
-    /// The time after which a waiter is dropped if no replica reports its call as open.
+    /// The time after which a queued acquire is dropped if no replica reports its call as open.
     pub const WAITER: Millis = Millis::secs(10);
     /// The target rate of heartbeats at the leader, across all agents.
     pub const BEATS_PER_SECOND: u64 = 2_000;
-    /// The number of sessions that may fall silent in one heartbeat interval without exceeding the mass silence
-    /// threshold, however small the cluster.
+    /// The number of agent sessions that may always stop sending heartbeats within one interval, however small the
+    /// cluster, before that is treated as a widespread outage (a mass silence).
     pub const MASS_MIN: usize = 3;
-    /// The divisor of the mass silence threshold. A mass silence begins if more than one in this many sessions fall
-    /// silent in one heartbeat interval.
+    /// The divisor of the threshold for a widespread outage (a mass silence). One begins if more than one in this many
+    /// agent sessions stop sending heartbeats within one interval.
     pub const MASS_SHARE: usize = 4;
-    /// The number of heartbeat intervals without a newly silent session after which a mass silence ends.
+    /// The number of heartbeat intervals in which no further agent goes silent, after which a widespread loss of
+    /// heartbeats (a mass silence) counts as over.
     pub const STABLE_PERIODS: u64 = 3;
-    /// The maximum duration of a mass silence, in heartbeat intervals.
+    /// The maximum number of heartbeat intervals for which a widespread loss of heartbeats (a mass silence) is
+    /// considered to last.
     pub const MASS_PERIODS: u64 = 10;
-    /// The maximum number of sessions, and separately of waiters, that one check reports as expired.
+    /// The maximum number of agent sessions, and separately of queued acquires, that one check reports as expired.
     pub const EXPIRED_MAX: usize = 256;
-    /// The delay before an expired session or waiter that still exists is reported again.
+    /// The delay before an expired agent session or queued acquire that still exists is reported again.
     pub const AGAIN: Millis = Millis::secs(1);
 }
 
@@ -56,18 +58,19 @@ struct SessionRecord {
 #[derive(Debug, Clone)]
 struct WaiterRecord {
     drop_at: LogTime,
-    /// The time at which the waiter was last reported as expired.
+    /// The time at which the queued acquire was last reported as expired.
     reported_at: Option<LogTime>,
 }
 
-/// The expired sessions and waiters that the leader should propose to remove.
+/// The expired agent sessions and queued acquires that the leader should propose to remove.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Expired {
-    /// Sessions to end.
+    /// The agent sessions to end, because their heartbeats have stopped.
     pub sessions: Vec<SessionId>,
-    /// Waiters to drop.
+    /// The queued acquires to drop, because no replica reports their calls as open.
     pub waiters: Vec<WaiterId>,
-    /// The number of sessions that fell silent within one heartbeat interval, if a mass silence has just begun.
+    /// The number of agent sessions that stopped sending heartbeats within one interval, if this has just been
+    /// recognized as a widespread outage (a mass silence).
     pub mass_silence: Option<usize>,
 }
 
@@ -77,7 +80,7 @@ struct MassSilence {
     last_change: LogTime,
 }
 
-/// Tracks the deadline by which the leader must next hear from each session and waiter.
+/// Tracks the deadline by which the leader must next hear from each agent session and each queued acquire.
 #[derive(Debug)]
 pub struct FailureDetector {
     interval_min: Millis,
@@ -104,13 +107,13 @@ impl FailureDetector {
         limits::SILENT_MIN.max(Millis(self.interval().0 * limits::SILENT_BEATS))
     }
 
-    /// Forgets all sessions and waiters, for the start of a new term.
+    /// Forgets all agent sessions and queued acquires, for the start of a new Raft term.
     pub fn reset(&mut self) {
         *self = Self::new(self.interval_min, self.interval_max);
     }
 
-    /// Makes the detector track exactly the given sessions and waiters. `first` must be true for the first call in a
-    /// term, which grants a longer grace period.
+    /// Makes the detector track exactly the given agent sessions and queued acquires. `first` must be true for the
+    /// first call in a term, which grants a longer grace period.
     pub fn sync(
         &mut self,
         now: LogTime,
@@ -130,8 +133,8 @@ impl FailureDetector {
         }
     }
 
-    /// Postpones all deadlines as if every session and waiter had been heard from at `heard_at`, which may be in the
-    /// future.
+    /// Postpones all deadlines as if every agent session and queued acquire had been heard from at `heard_at`, which
+    /// may be in the future.
     pub fn assume_heard_at(&mut self, heard_at: LogTime) {
         let silent_at = heard_at + self.silent_after();
         for record in self.sessions.values_mut() {
@@ -157,17 +160,18 @@ impl FailureDetector {
         self.sessions.entry(session).or_insert(SessionRecord::new(silent_at, replica));
     }
 
-    /// Extends a waiter's deadline, because a replica has reported that its call is still open.
+    /// Extends the deadline of a queued acquire, because a replica has reported that its call is still open.
     pub fn keep_waiter(&mut self, now: LogTime, waiter: WaiterId) {
         self.waiters.insert(waiter, WaiterRecord { drop_at: now + limits::WAITER, reported_at: None });
     }
 
-    /// Returns the number of silent sessions.
+    /// Returns the number of agent sessions whose heartbeats are overdue.
     pub fn silent(&self) -> usize {
         self.sessions.values().filter(|record| record.silent_since.is_some()).count()
     }
 
-    /// Returns the sessions and waiters that have expired by `now`, and starts or ends a mass silence if necessary.
+    /// Returns the agent sessions and queued acquires that have expired by `now`. Also detects the start and end of a
+    /// widespread loss of heartbeats (a mass silence).
     pub fn expire(&mut self, now: LogTime) -> Expired {
         let mut expired = Expired::default();
         let newly_silent = self.mark_silent(now);

@@ -10,7 +10,7 @@ use remuda_wire::convert::request::id_in;
 use super::failure_detector::{Expired, FailureDetector};
 use crate::raft::Node;
 
-/// The interval at which the state is scanned for new sessions and waiters.
+/// The interval at which the replicated state is scanned for new agent sessions and queued acquires.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The result of recording a heartbeat on the leader.
@@ -42,7 +42,7 @@ impl LeaderRecord {
         self.0.lock().detector.interval()
     }
 
-    /// Returns the number of silent sessions.
+    /// Returns the number of agent sessions whose heartbeats are overdue.
     pub(super) fn silent(&self) -> usize {
         self.0.lock().detector.silent()
     }
@@ -67,7 +67,7 @@ impl LeaderRecord {
         HeartbeatResult::Recorded
     }
 
-    /// Extends the deadlines of the waiters with these request IDs, whose calls are still open.
+    /// Extends the deadlines of the queued acquires with these request IDs, whose calls are still open.
     pub(super) fn keep_waiters(&self, node: &Node, requests: &[String]) {
         let now = node.clock().now();
         let waiters: Vec<_> = node.read(|state| {
@@ -80,7 +80,7 @@ impl LeaderRecord {
         }
     }
 
-    /// Returns the expired sessions and waiters, or `None` if a later term has begun.
+    /// Returns the expired agent sessions and queued acquires, or `None` if a later term has begun.
     pub(super) fn expire(&self, node: &Node, term: u64) -> Option<Expired> {
         let mut record = self.0.lock();
         if !record.enter_term(node, term) {
