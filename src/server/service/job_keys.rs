@@ -1,5 +1,5 @@
-//! Lists the job keys that have recorded failures, and unblocks them. A job key is a client-chosen name for a kind of
-//! job, and the registry blocks a key whose jobs keep breaking workers.
+//! Lists the job keys that have recorded failures, and unblocks them. A job key is a label that groups related jobs,
+//! and the registry blocks a key whose jobs keep leaving workers dirty.
 
 use std::time::Instant;
 
@@ -20,7 +20,7 @@ use crate::replica::Replica;
 /// The number of rows read from storage at a time.
 const ROWS_PER_SCAN: usize = 500;
 
-/// Returns one page of a pool's job keys (client-chosen names for kinds of jobs) that have recorded failures.
+/// Returns one page of a pool's job keys (labels that group related jobs) that have recorded failures.
 ///
 /// # Errors
 /// Fails with `POOL_NOT_FOUND`, or with any error of a read.
@@ -53,7 +53,7 @@ pub async fn list(
     Ok(v1::ListJobKeysResponse { header, job_keys, next_page_token })
 }
 
-/// Unblocks a job key (a client-chosen name for a kind of job), so that its jobs can acquire workers again.
+/// Unblocks a job key (a label that groups related jobs), so that its jobs can acquire workers again.
 ///
 /// # Errors
 /// Fails with `JOB_KEY_NOT_FENCED`, or with any error of a write.
