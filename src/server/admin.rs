@@ -70,7 +70,7 @@ pub async fn serve(listener: TcpListener, door: Door, admin: Arc<Admin>, more: R
         .with_state(admin)
         .merge(more);
     if let Err(error) = axum::serve(port, router).with_graceful_shutdown(closing.cancelled_owned()).await {
-        tracing::error!(%error, "the admin port failed: no metrics or health until this replica is restarted");
+        tracing::error!(%error, "the admin port failed: metrics and health checks are unavailable until this replica is restarted");
     }
 }
 
@@ -186,7 +186,7 @@ async fn digest(
     }
     let last = now.map_or(0, |now| now.0.0);
     let message = if revision > last {
-        format!("revision {revision} is ahead of {last}, which this replica has applied")
+        format!("this replica has not applied revision {revision} yet; its latest is {last}")
     } else {
         // Digests are known only of revisions that this process has applied.
         format!(

@@ -97,8 +97,8 @@ impl Failure {
     /// Logs a bug and returns a failure for it: applying a command produced a result that belongs to another kind of
     /// command.
     pub fn unexpected(outcome: &Outcome) -> Self {
-        tracing::error!(%outcome, "bug: the registry returned the outcome of another command");
-        Self::new(reasons::INTERNAL, "the registry returned the outcome of another command")
+        tracing::error!(%outcome, "bug: applying a command produced a result that belongs to a different kind of command");
+        Self::new(reasons::INTERNAL, "internal error: the command produced a result that belongs to a different kind of command")
             .with("outcome_kind", word(&outcome.to_string()))
     }
 

@@ -79,7 +79,7 @@ impl Metrics {
         calls.register(&mut registry);
         let ours = registry.sub_registry_with_prefix("remuda");
         pools.register(ours);
-        let lost = per_replica_help("Log lines that were lost because standard error did not take them in time");
+        let lost = per_replica_help("Log lines that were lost because writing to standard error was too slow");
         ours.register("log_lines_lost", lost, log_lines_lost.clone());
         let health: Family<CheckName, Gauge> = Family::default();
         let checks = "Checks of the cluster's health: 0 passed, 1 warning, 2 failed. Only the leader reports them: aggregate by max";

@@ -198,7 +198,7 @@ impl Access {
     async fn catch_up(&self, node: &Node, deadline: Instant) -> Result<(), Failure> {
         let waits = self.unrecognized_callers.try_acquire();
         let _waits = waits.map_err(|_| {
-            Failure::new(reasons::TOO_MANY_CALLS, "too many unrecognized callers are waiting on this replica")
+            Failure::new(reasons::TOO_MANY_CALLS, "too many callers with unknown access tokens are waiting for this replica to check them; try again later")
         })?;
         node.read_index(deadline.min(Instant::now() + limits::CATCH_UP_TIMEOUT)).await?;
         Ok(())

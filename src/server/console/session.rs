@@ -64,7 +64,7 @@ pub(super) async fn sign_in_or_out(
     let Some(token) = parse_user_token(&token) else {
         return call::rejection_response(
             StatusCode::BAD_REQUEST,
-            "this is not the access token of a person or a program",
+            "the access token is malformed or belongs to an agent; sign in with a user account's token",
         );
     };
     match identify(open, authorization_header(&token)).await {

@@ -31,14 +31,14 @@ pub fn checks(facts: ReadinessFacts) -> Vec<(&'static str, CheckResult)> {
         true => CheckResult::Passed,
         false => CheckResult::Failed(otherwise.to_owned()),
     };
-    let low = "free space is below storage.disk_reserve_bytes: this replica gives no new leases";
-    let shut = "accounts are required, and there are none; make the first one on this machine, DIR being `data_dir`: \
+    let low = "free space is below storage.disk_reserve_bytes: this replica refuses new leases";
+    let shut = "accounts are required, and there are none; create the first one on this machine, replacing DIR with `data_dir`: \
                 remuda --endpoints unix:DIR/admin.sock account create admin --role admin --out admin.token";
     let disk = if facts.disk_is_low { CheckResult::Warning(low.to_owned()) } else { CheckResult::Passed };
     vec![
         ("start", CheckResult::Passed),
         ("leader", require(facts.hears_leader, "no contact with a leader for longer than an election takes")),
-        ("voter", require(facts.votes, "this replica has no vote: it is being added, or was removed")),
+        ("voter", require(facts.votes, "this replica is not a voting member: it is still being added, or was removed")),
         ("log", require(facts.caught_up, "catching up with what was committed before this replica started")),
         ("disk", disk),
         ("accounts", require(!facts.shut, shut)),

@@ -114,7 +114,7 @@ impl CallMetrics {
         let prefixed = registry.sub_registry_with_prefix("remuda");
         prefixed.register(
             "refusals",
-            per_replica_help("Commands refused by the registry, by command and reason"),
+            per_replica_help("Committed commands that the state machine refused, by command and reason"),
             self.refused.clone(),
         );
         let outdated = per_replica_help(
@@ -123,7 +123,7 @@ impl CallMetrics {
         prefixed.register("fencing_rejections", outdated, self.outdated.clone());
         prefixed.register("watchers", per_replica_help("Open watch streams, by kind"), self.watching.clone());
         let anonymous =
-            "Calls without an access token, where accounts are not required; while it grows, some clients have none";
+            "Calls without an access token while accounts are not required. If this grows, some clients still lack a token";
         prefixed.register("anonymous_calls", per_replica_help(anonymous), self.anonymous.clone());
         prefixed.register(
             "renewals",

@@ -158,7 +158,7 @@ impl PoolMetrics {
         registry.register("workers", cluster_wide_help("Workers in each state"), self.workers.clone());
         let transitions = cluster_wide_help("State transitions of workers, by transition and new state");
         registry.register("transitions", transitions, self.transitions.clone());
-        registry.register("returns", cluster_wide_help("Finished returns, by result and reason"), self.returns.clone());
+        registry.register("returns", cluster_wide_help("Finished returns (cleanings of a worker after a lease), by result and reason"), self.returns.clone());
         let help = cluster_wide_help("Time from the end of a lease to the end of the return that follows it");
         let seconds = self.return_seconds.clone();
         registry.register_with_unit("return", help, Unit::Seconds, seconds);
@@ -167,7 +167,7 @@ impl PoolMetrics {
         registry.register_with_unit("return_step", help, Unit::Seconds, seconds);
         registry.register(
             "health_checks",
-            cluster_wide_help("Cleaning receipts, by the verdict on the worker"),
+            cluster_wide_help("Cleaning reports (receipts) from agents, by the verdict on the worker"),
             self.health.clone(),
         );
         registry.register(
@@ -222,7 +222,7 @@ impl PoolMetrics {
         );
         registry.register(
             "outcomes_kept",
-            cluster_wide_help("Request outcomes stored in the replicated state so that retries get the same response"),
+            cluster_wide_help("Results of recent requests, stored in the replicated state so that retries get the same response"),
             self.outcomes.clone(),
         );
     }

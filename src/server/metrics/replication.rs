@@ -75,7 +75,7 @@ impl ReplicationMetrics {
         );
         raft.register(
             "proposals_failed",
-            "Proposals that failed in replication, by reason; refusals by the registry do not count",
+            "Proposals that failed in replication, by reason; commands that were committed and then refused do not count",
             self.failed.clone(),
         );
         raft.register(

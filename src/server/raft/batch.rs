@@ -498,7 +498,7 @@ fn finish(
             }
             ProposeError::NoLeader { hint: None }
         }
-        Some(Err(error)) => outcome_unknown(&format!("the entry was not applied here: {error}")),
+        Some(Err(error)) => outcome_unknown(&format!("this replica did not apply the command's log entry: {error}")),
         None => outcome_unknown("the Raft log returned no result for the entry"),
     };
     fail_all(callers.unwrap_or_default(), &error);

@@ -233,7 +233,7 @@ impl DataDir {
                 "{part} belongs to {found:?}, but the directory belongs to {:?}",
                 self.identity
             ))),
-            None => Err(DataDirError::Damaged(format!("{part} holds no identity"))),
+            None => Err(DataDirError::Damaged(format!("{part} does not record which replica it belongs to"))),
         }
     }
 }

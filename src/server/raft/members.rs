@@ -217,8 +217,8 @@ impl std::fmt::Display for QuorumAtRisk {
         let silent = silent.join(" or ");
         write!(
             f,
-            "without replica {replica} only {in_step} of {left} voters would be in step, which is no majority: remove \
-             replica {silent} first, which is out of step, or start it"
+            "without replica {replica} only {in_step} of {left} voters would be in sync, which is not a majority: remove \
+             replica {silent} first, which is out of sync, or start it"
         )
     }
 }

@@ -126,7 +126,7 @@ pub enum TransferError {
     #[error("no other replica can take over: {0}")]
     NoSuccessor(String),
     /// The transfer was started, but no other replica became the leader before the deadline.
-    #[error("the successor did not take over in time")]
+    #[error("the new leader did not take over in time")]
     Late,
 }
 

@@ -123,7 +123,7 @@ impl LeaseService {
             let own = access::pool_of(state, &id).is_none_or(|pool| caller.covers(state, &pool));
             (state.outcome(&id).filter(|_| own).cloned(), state.revision())
         });
-        let none = || Failure::new(reasons::OUTCOME_NOT_FOUND, "no outcome is recorded for this request id");
+        let none = || Failure::new(reasons::OUTCOME_NOT_FOUND, "no result is recorded for a request with this id");
         let row = row.ok_or_else(none)?;
         let header = Some(self.replica.read_header(point, shown)?);
         Ok(v1::GetRequestOutcomeResponse { header, ..outcome_to_proto(&row) })

@@ -85,12 +85,12 @@ async fn propose_due(node: &Node, renewals: &Renewals, term: u64) -> BatchResult
             Ok(committed) => {
                 if let Err(refusal) = &committed.result {
                     failed += 1;
-                    tracing::debug!(term, %refusal, "a command that was due was refused");
+                    tracing::debug!(term, %refusal, "the state machine refused a command that the leader had scheduled");
                 }
             }
             Err(error) => {
                 failed += 1;
-                tracing::debug!(term, %error, "a command that was due has no known outcome");
+                tracing::debug!(term, %error, "cannot tell whether a command that the leader had scheduled was applied");
             }
         }
     }

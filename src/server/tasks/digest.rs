@@ -58,7 +58,7 @@ pub(crate) async fn run(node: Node, mut marks: mpsc::UnboundedReceiver<Mark>) {
 fn describe_divergence(node: &Node, mark: &Mark) -> Option<String> {
     let majority = node.read_blocking(|state| state.reported(mark.revision))?;
     (majority != mark.digest).then(|| {
-        format!("at revision {} this replica's digest is {}, the majority's {majority}", mark.revision.0, mark.digest)
+        format!("at revision {} the checksum of this replica's state is {}, but the majority's is {majority}", mark.revision.0, mark.digest)
     })
 }
 
@@ -94,6 +94,6 @@ async fn try_to_report(node: &Node, mark: Mark) {
     }
     tracing::warn!(
         revision = mark.revision.0,
-        "cannot report this replica's state digest: it is not compared this time"
+        "cannot report the checksum of this replica's state: skipping this comparison with the other replicas"
     );
 }

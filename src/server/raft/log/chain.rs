@@ -278,7 +278,7 @@ impl<'a> BatchBuilder<'a> {
 pub(super) enum TruncateError {
     #[error(transparent)]
     Database(#[from] rocksdb::Error),
-    #[error("the group at index {0} is missing")]
+    #[error("the database row with the log entries from index {0} is missing")]
     Missing(u64),
     #[error(transparent)]
     Decode(#[from] DecodeError),

@@ -104,11 +104,11 @@ pub enum Problem {
     #[error("{0}")]
     Framing(HangingRecord),
     /// The seal file, which records how many write batches have been synced, is unreadable or invalid.
-    #[error("the seal file is damaged: {0}")]
+    #[error("the seal file, which records the last synced write, is damaged: {0}")]
     Seal(#[from] SealError),
     /// The seal file, which records how many write batches have been synced, comes from a different data directory than
     /// the database.
-    #[error("the seal belongs to store {seal}, the database to store {database}")]
+    #[error("the log's files come from different data directories: the seal file has store id {seal}, but the database has {database}")]
     ForeignSeal {
         /// The data directory id that the seal file contains.
         seal: StoreId,
@@ -138,7 +138,7 @@ pub enum Problem {
     },
     /// The stored Raft vote does not match the checksum recorded for it by the last write batch, so one of the two is
     /// out of date.
-    #[error("the vote row is not the one that was written last")]
+    #[error("the stored Raft vote is not the one that was written last")]
     WrongVote,
     /// The stored entries do not add up to the running hash and last log id that the log's metadata records, so some
     /// are missing or modified.
@@ -371,10 +371,10 @@ fn verify_chain(db: &DB, head: &Head, options: &LogOptions) -> Result<(VecDeque<
         let (stored, bytes) = decode_group(Bytes::from(value)).map_err(|error| broken(first, error.to_string()))?;
         chain = chain.extend(&bytes);
         if chain != stored {
-            return Err(broken(first, "a group's chain value does not follow from the one before".to_owned()));
+            return Err(broken(first, "the stored hash of these entries does not match their content and the preceding entries".to_owned()));
         }
         if next.is_some_and(|next| next != first) {
-            return Err(broken(first, "a group does not begin where the one before ends".to_owned()));
+            return Err(broken(first, "the stored entries have a gap or an overlap".to_owned()));
         }
         let last = load_group(first, bytes, &mut tail).map_err(|error| broken(first, error.to_string()))?;
         groups.push_back(EntryGroup { first, last, chain });
@@ -382,7 +382,7 @@ fn verify_chain(db: &DB, head: &Head, options: &LogOptions) -> Result<(VecDeque<
     }
     let end = head.last.map_or(0, |id| id.index);
     if chain != head.chain || tail.last() != head.last {
-        let reason = format!("the entries lead to {:?}, the head row says {:?}", tail.last(), head.last);
+        let reason = format!("the stored entries end at {:?}, but the log's metadata expects {:?}", tail.last(), head.last);
         return Err(Problem::ChainBroken { index: tail.last().map_or(first, |id| id.index + 1).min(end), reason });
     }
     Ok((groups, tail))

@@ -55,10 +55,10 @@ pub enum SealError {
     #[error(transparent)]
     Io(#[from] io::Error),
     /// Neither of the file's two copies of the batch number has a valid magic number and checksum.
-    #[error("neither of its two slots is valid")]
+    #[error("neither of the seal file's two copies of the last synced batch number is valid")]
     NoValidSlot,
     /// The file's two copies of the batch number come from different data directories.
-    #[error("its slots have different store ids, {0} and {1}")]
+    #[error("the seal file's two records come from different data directories, with store ids {0} and {1}")]
     TwoStores(StoreId, StoreId),
 }
 

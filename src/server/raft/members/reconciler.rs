@@ -260,7 +260,7 @@ impl Node {
         match tokio::time::timeout(CHANGE_TIMEOUT, changing).await {
             Ok(Ok(_)) => Ok(admitted),
             Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err(format!("it was not committed within {} s", CHANGE_TIMEOUT.as_secs())),
+            Err(_) => Err(format!("the membership change was not committed within {} s", CHANGE_TIMEOUT.as_secs())),
         }
     }
 

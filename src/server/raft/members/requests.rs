@@ -25,11 +25,11 @@ pub enum MembershipError {
     NotLeader,
     /// The cluster's feature level (the version of its command set) is too low for membership changes, because an
     /// upgrade has not been finished.
-    #[error("changing members requires feature level {level}, but the cluster is at {0}", level = MEMBERSHIP_FEATURE_LEVEL)]
+    #[error("changing members requires a finished upgrade to feature level {level}, but the cluster is at level {0}", level = MEMBERSHIP_FEATURE_LEVEL)]
     UpgradeUnfinished(u32),
     /// A voter's settings list no other replica, so it would create a second cluster if it lost its disk.
     #[error(
-        "the setting `cluster` of replica {replica} names no other replica: with an empty disk it would found a second \
+        "the setting `cluster` of replica {replica} names no other replica: with an empty disk it would create a second \
          cluster. Add {line:?} to it, restart the replica, and repeat this command"
     )]
     FoundsAlone {
@@ -48,7 +48,7 @@ pub enum MembershipError {
     },
     /// The new replica already has data.
     #[error(
-        "{endpoint} has data, of replica {replica} of cluster {cluster}. If it is not needed, stop the replica, run `mv \
+        "{endpoint} already has the data of replica {replica} of cluster {cluster}. If it is not needed, stop the replica, run `mv \
          replica replica.old` in its `data_dir`, and start it again"
     )]
     NotEmpty {
@@ -220,7 +220,7 @@ impl Node {
             return Err(unreachable(reason));
         }
         let newcomer =
-            member_from_response(response).ok_or_else(|| unreachable("its store id is invalid".to_owned()))?;
+            member_from_response(response).ok_or_else(|| unreachable("it reported an invalid data directory id".to_owned()))?;
         Ok(Candidate::Newcomer(self.choose_peer_address(newcomer, endpoint).await))
     }
 

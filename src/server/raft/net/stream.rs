@@ -50,7 +50,7 @@ pub struct StallTimeout {
 impl StallTimeout {
     fn timeout_error(&self) -> Error {
         self.count.inc();
-        let text = format!("no acknowledgement within {} ms", self.after.as_millis());
+        let text = format!("the follower did not acknowledge the log entries within {} ms", self.after.as_millis());
         RPCError::Network(NetworkError::new(&AnyError::error(text)))
     }
 }

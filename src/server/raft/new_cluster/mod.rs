@@ -78,7 +78,7 @@ pub struct Successor {
 #[derive(Debug, thiserror::Error)]
 pub enum NewClusterError {
     /// A replica of the previous cluster is still running.
-    #[error("a replica of cluster {cluster} runs at {endpoint}")]
+    #[error("a replica of cluster {cluster} is still running at {endpoint}")]
     Alive {
         /// The endpoint at which the replica responded.
         endpoint: String,
@@ -97,7 +97,7 @@ pub enum NewClusterError {
     #[error(transparent)]
     ClockBehind(#[from] ClockBehind),
     /// There is not enough free disk space.
-    #[error("{} has {free} bytes left, and this needs {needed}, storage.disk_reserve_bytes included", .path.display())]
+    #[error("{} has {free} bytes free, but {needed} are needed, including storage.disk_reserve_bytes", .path.display())]
     DiskLow {
         /// The path of the data directory.
         path: PathBuf,
@@ -110,7 +110,7 @@ pub enum NewClusterError {
     #[error("{0} holds a replica's data. If it is not needed any more, move it away: mv {0} {0}.old")]
     Occupied(String),
     /// The directory holds no cluster data to recover from.
-    #[error("{} holds no data of a cluster", .0.display())]
+    #[error("{} contains no cluster data to recover from", .0.display())]
     Empty(PathBuf),
     /// The replica has already been recovered, and a second recovery would overwrite the data that the first one moved
     /// aside.

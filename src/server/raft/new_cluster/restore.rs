@@ -92,7 +92,7 @@ fn unpack(backup: Archive<impl Read>, directory: &Path) -> io::Result<(Database,
     let database = Database::open(directory, false).map_err(|error| {
         // RocksDB reports a full disk only in the message text. The backup itself may be fine.
         if error.to_string().contains("No space left on device") {
-            let text = format!("{} has no room for the state of the backup", directory.display());
+            let text = format!("{} does not have enough free space to unpack the backup", directory.display());
             return io::Error::new(io::ErrorKind::StorageFull, text);
         }
         invalid(format!("the backup cannot be opened: {error}"))

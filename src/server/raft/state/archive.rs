@@ -156,7 +156,7 @@ fn check_names(manifest: &Manifest) -> io::Result<()> {
     let ordered = names.windows(2).all(|pair| pair[0] < pair[1]);
     let wrong = names.iter().find(|name| name.is_empty() || **name == MANIFEST || name.contains('\0'));
     match wrong {
-        Some(name) => Err(invalid(format!("the backup is damaged: it has a file `{name}`"))),
+        Some(name) => Err(invalid(format!("the backup is damaged: its manifest lists the invalid file name `{name}`"))),
         None if !ordered => Err(invalid("the backup is damaged: its files are not in order".to_owned())),
         None => Ok(()),
     }
