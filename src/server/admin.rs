@@ -228,12 +228,12 @@ async fn log(
     let entries = LogStream::new(replica, admin.publisher.clone(), Revision(from.max(1)), until);
     // The body is streamed after this handler returns, so it must carry the caller along.
     let caller = access::caller();
-    let lines = stream::unfold(Some(entries), move |entries| access::serving(caller.clone(), next_line(entries)));
+    let lines = stream::unfold(Some(entries), move |entries| access::serving(caller.clone(), next_log_line(entries)));
     ([(header::CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response()
 }
 
 /// Returns the next line of the log and the remaining stream, which is `None` after an error.
-async fn next_line(entries: Option<LogStream>) -> Option<(Result<String, Infallible>, Option<LogStream>)> {
+async fn next_log_line(entries: Option<LogStream>) -> Option<(Result<String, Infallible>, Option<LogStream>)> {
     let mut entries = entries?;
     let (line, rest) = match entries.next().await? {
         Ok(entry) => (to_json("remuda.v1.LogEntry", &entry).unwrap_or_default(), Some(entries)),

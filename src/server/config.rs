@@ -20,26 +20,26 @@ use serde::{Deserialize, Deserializer};
 
 pub use remuda_daemon::settings::{ConfigError, Sources};
 
-const ENDPOINT_FORM: Form = Form::Text(|text| {
-    let good = text.is_empty() || endpoint(text).is_some();
+const ENDPOINT_SYNTAX: Form = Form::Text(|text| {
+    let good = text.is_empty() || parse_endpoint(text).is_some();
     if good {
         Ok(())
     } else {
         Err(with_bracket_hint(format!("must be an endpoint of the form host:port, not {text:?}"), text))
     }
 });
-const PEER_NAME_FORM: Form = Form::Text(|text| {
+const PEER_NAME_SYNTAX: Form = Form::Text(|text| {
     let form = "must be a DNS name that contains a dot and is not a real host's name";
     is_replica_name(text).then_some(()).ok_or_else(|| format!("{form}, not {text:?}"))
 });
 /// The syntax of the `cluster` setting, which lists the members. They are separated by spaces, because each may contain
 /// a comma.
-const MEMBER_LIST_FORM: Form = Form::List { between: &[' '], check: |list| parse_member_list(list).map(|_| ()) };
+const MEMBER_LIST_SYNTAX: Form = Form::List { between: &[' '], check: |list| parse_member_list(list).map(|_| ()) };
 
 /// The syntax of a setting that holds a comma-separated list of host names without ports.
-const HOST_LIST_FORM: Form = Form::List {
+const HOST_LIST_SYNTAX: Form = Form::List {
     between: &[','],
-    check: |list| match list.iter().find(|text| !is_host(text)) {
+    check: |list| match list.iter().find(|text| !is_host_without_port(text)) {
         Some(wrong) => Err(with_bracket_hint(format!("must contain host names without a port, not {wrong:?}"), wrong)),
         None => Ok(()),
     },
@@ -61,7 +61,7 @@ remuda_daemon::settings! {
         /// same list on every replica. After the first start the list is only used to find the other replicas, so
         /// addresses may change.
         #[serde(deserialize_with = "members")]
-        cluster: BTreeMap<u64, MemberAddress> = MEMBER_LIST_FORM, Unset::Refused;
+        cluster: BTreeMap<u64, MemberAddress> = MEMBER_LIST_SYNTAX, Unset::Refused;
         /// Whether the replicas in `cluster` create a new cluster when all of them have an empty disk. With `false`,
         /// they wait for a replica that was restored from a backup. Set it to `false` after the first start if all
         /// disks could be lost at once.
@@ -121,9 +121,9 @@ remuda_daemon::settings! {
     pub struct Advertise in "advertise." {
         /// The `host:port` at which clients and agents reach this replica. If empty, the client endpoint in `cluster`
         /// is used, or else `listen.client`. If that is `0.0.0.0` or `[::]`, the host is taken from `cluster`.
-        client: String = ENDPOINT_FORM, Unset::Default("");
+        client: String = ENDPOINT_SYNTAX, Unset::Default("");
         /// The `host:port` at which the other replicas reach this one. Empty: the one in `cluster`.
-        peer: String = ENDPOINT_FORM, Unset::Default("");
+        peer: String = ENDPOINT_SYNTAX, Unset::Default("");
     }
 
     /// The paths of TLS certificates and keys, in PEM format.
@@ -143,7 +143,7 @@ remuda_daemon::settings! {
         client_key: Option<PathBuf> = Form::Path, Unset::Allowed;
         /// The DNS name that identifies a certificate as a replica's. Every replica's certificate must contain it, and
         /// no other certificate from the same CA may. Clusters that share a CA need different names.
-        peer_name: String = PEER_NAME_FORM, Unset::Default(REPLICA_NAME);
+        peer_name: String = PEER_NAME_SYNTAX, Unset::Default(REPLICA_NAME);
     }
 
     /// Raft timing and snapshot settings.
@@ -216,7 +216,7 @@ remuda_daemon::settings! {
         /// Additional host names under which browsers may open the console, such as the name of a proxy. Loopback
         /// addresses and the names that this replica advertises are always accepted.
         #[serde(default)]
-        hosts: Vec<String> = HOST_LIST_FORM, Unset::Allowed;
+        hosts: Vec<String> = HOST_LIST_SYNTAX, Unset::Allowed;
     }
 
     /// Graceful shutdown settings.
@@ -302,7 +302,7 @@ impl ServerConfig {
         advertised.or(listed).unwrap_or_else(|| {
             // `0.0.0.0` and `[::]` are wildcard addresses that other machines cannot connect to, so use the peer host.
             let peer = self.peer_endpoint();
-            let host = endpoint(&peer).map(|(host, _)| host).filter(|_| self.listen.client.ip().is_unspecified());
+            let host = parse_endpoint(&peer).map(|(host, _)| host).filter(|_| self.listen.client.ip().is_unspecified());
             host.map_or_else(|| self.listen.client.to_string(), |host| format!("{host}:{}", self.listen.client.port()))
         })
     }
@@ -320,7 +320,7 @@ impl ServerConfig {
         // Use the peer host, because the client endpoint may be a load balancer.
         let listens = self.listen.admin;
         let peer = self.peer_endpoint();
-        let host = endpoint(&peer).map(|(host, _)| host).filter(|_| listens.ip().is_unspecified());
+        let host = parse_endpoint(&peer).map(|(host, _)| host).filter(|_| listens.ip().is_unspecified());
         host.map_or_else(|| listens.to_string(), |host| format!("{host}:{}", listens.port()))
     }
 
@@ -397,16 +397,16 @@ impl ServerConfig {
 
 /// Parses one member: `id=host:port`, `id=host:port,host:port` or `id=host:port,port`. The peer endpoint comes first,
 /// then the client endpoint.
-pub(crate) fn member(text: &str) -> Result<(u64, MemberAddress), String> {
+pub(crate) fn parse_member(text: &str) -> Result<(u64, MemberAddress), String> {
     let form = || format!("must contain members of the form id=host:peerport[,[host:]clientport], not {text:?}");
     let (id, rest) = text.split_once('=').ok_or_else(form)?;
     let id: u64 = id.trim().parse().ok().filter(|id| *id > 0).ok_or_else(form)?;
     let (peer, client) = rest.split_once(',').map_or((rest, None), |(peer, client)| (peer, Some(client)));
     let peer = peer.trim().to_owned();
-    let (host, _) = endpoint(&peer).ok_or_else(|| with_bracket_hint(form(), &peer))?;
+    let (host, _) = parse_endpoint(&peer).ok_or_else(|| with_bracket_hint(form(), &peer))?;
     let client = match client.map(str::trim) {
         None => None,
-        Some(client) if endpoint(client).is_some() => Some(client.to_owned()),
+        Some(client) if parse_endpoint(client).is_some() => Some(client.to_owned()),
         Some(port) if port.parse::<u16>().is_ok() => Some(format!("{host}:{port}")),
         Some(client) => return Err(with_bracket_hint(form(), client)),
     };
@@ -414,7 +414,7 @@ pub(crate) fn member(text: &str) -> Result<(u64, MemberAddress), String> {
 }
 
 /// Splits `host:port` into its host and port, or returns `None` if it is malformed.
-pub(crate) fn endpoint(text: &str) -> Option<(&str, u16)> {
+pub(crate) fn parse_endpoint(text: &str) -> Option<(&str, u16)> {
     let (host, port) = text.rsplit_once(':')?;
     let port = port.parse::<u16>().ok()?;
     let lacks_brackets = host.contains(':') && !(host.starts_with('[') && host.ends_with(']'));
@@ -422,7 +422,7 @@ pub(crate) fn endpoint(text: &str) -> Option<(&str, u16)> {
 }
 
 /// Returns `true` if `text` is a host name or address without a port.
-pub(crate) fn is_host(text: &str) -> bool {
+pub(crate) fn is_host_without_port(text: &str) -> bool {
     let is_name_char = |character: char| character.is_ascii_alphanumeric() || character == '-' || character == '.';
     let address = text.strip_prefix('[').and_then(|text| text.strip_suffix(']'));
     match address {
@@ -439,7 +439,7 @@ fn members<'de, D: Deserializer<'de>>(input: D) -> Result<BTreeMap<u64, MemberAd
 fn parse_member_list(list: &[String]) -> Result<BTreeMap<u64, MemberAddress>, String> {
     let mut members = BTreeMap::new();
     for text in list {
-        let (id, address) = member(text)?;
+        let (id, address) = parse_member(text)?;
         if members.insert(id, address).is_some() {
             return Err(format!("must not list member {id} twice"));
         }

@@ -98,8 +98,11 @@ impl Failure {
     /// command.
     pub fn unexpected(outcome: &Outcome) -> Self {
         tracing::error!(%outcome, "bug: applying a command produced a result that belongs to a different kind of command");
-        Self::new(reasons::INTERNAL, "internal error: the command produced a result that belongs to a different kind of command")
-            .with("outcome_kind", word(&outcome.to_string()))
+        Self::new(
+            reasons::INTERNAL,
+            "internal error: the command produced a result that belongs to a different kind of command",
+        )
+        .with("outcome_kind", word(&outcome.to_string()))
     }
 
     /// Logs and reports a failure to read a row of the state database.
@@ -111,14 +114,14 @@ impl Failure {
     /// Converts the failure to a gRPC status, taking the replica, revision and leader from `header`.
     pub fn status(self, header: &ResponseHeader) -> Status {
         let reason = self.reason;
-        let message = truncate::text(&self.message, truncate::MAX_MESSAGE_BYTES);
+        let message = truncate::truncate_text(&self.message, truncate::MAX_MESSAGE_BYTES);
         let (leader, leader_term) = match &self.hint {
             Some(hint) if hint.term >= header.leader_term => (hint.client.as_str(), hint.term),
             Some(_) | None => (header.leader_endpoint.as_str(), header.leader_term),
         };
         let facts = self.metadata.iter();
         let mut metadata: HashMap<String, String> = facts
-            .map(|(key, value)| ((*key).to_owned(), truncate::text(value, truncate::MAX_METADATA_VALUE_BYTES)))
+            .map(|(key, value)| ((*key).to_owned(), truncate::truncate_text(value, truncate::MAX_METADATA_VALUE_BYTES)))
             .collect();
         for (key, value) in [
             ("outcome", if self.unknown { "unknown" } else { "absent" }.to_owned()),
@@ -138,7 +141,7 @@ impl Failure {
             details.set_retry_info(Some(Duration::from_millis(reason.retry_after_ms)));
         }
         if !self.violations.is_empty() {
-            details.set_bad_request(truncate::violations(self.violations));
+            details.set_bad_request(truncate::truncate_violations(self.violations));
         }
         let (kind, resource) = self.resource.unwrap_or_default();
         if reason.code == Code::FailedPrecondition {
@@ -155,11 +158,13 @@ impl Failure {
 impl From<Violations> for Failure {
     fn from(found: Violations) -> Self {
         let fields = found.0.iter().map(|violation| violation.field.as_str());
-        let mut failure =
-            Self::new(reasons::INVALID_FIELD, format!("invalid fields: {}", truncate::names(fields.clone())));
+        let mut failure = Self::new(
+            reasons::INVALID_FIELD,
+            format!("invalid fields: {}", truncate::join_field_names(fields.clone())),
+        );
         let violation = |v: &remuda_wire::convert::FieldViolation| FieldViolation::new(&v.field, &v.description);
         failure.violations = found.0.iter().map(violation).collect();
-        failure.with("fields", fields.take(truncate::MAX_FIELDS).collect::<Vec<_>>().join(","))
+        failure.with("fields", fields.take(truncate::MAX_LISTED_FIELDS).collect::<Vec<_>>().join(","))
     }
 }
 

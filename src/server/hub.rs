@@ -165,7 +165,7 @@ impl Sink for Hub {
     fn published(&self, published: AppliedEntry) {
         let AppliedEntry { revision, term, events, .. } = published;
         if !events.is_empty() {
-            self.wake(events.iter().filter_map(key_of));
+            self.wake(events.iter().filter_map(subscription_key));
         }
         let mut ring = self.ring.lock();
         ring.1 = revision;
@@ -229,7 +229,7 @@ impl Drop for Inbox {
 }
 
 /// Returns the key whose subscribers `event` should wake, if there is one.
-fn key_of(event: &Event) -> Option<Key> {
+fn subscription_key(event: &Event) -> Option<Key> {
     match &event.fact {
         Fact::SessionOpened { replaced, .. } => replaced.map(Key::Session),
         Fact::SessionEnded { session, .. } => Some(Key::Session(*session)),

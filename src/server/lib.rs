@@ -134,7 +134,7 @@ async fn run_with_raft_runtime(
     let operators = bind("admin", config.listen.admin).await?;
     config.listen.admin = operators.local_addr().unwrap_or(config.listen.admin);
     let transport = Transport::open(&config)?;
-    let parts = Components::new(&config);
+    let parts = StartupComponents::new(&config);
     // This guard also stops all tasks on an early return.
     let _closed = parts.closing.clone().drop_guard();
     let acceptor = transport.operators.clone();
@@ -238,7 +238,7 @@ async fn stop_serving(replica: &Replica, client_port: JoinHandle<()>, health: &H
 }
 
 /// The components of a replica that are created before its Raft node starts.
-struct Components {
+struct StartupComponents {
     metrics: Arc<Metrics>,
     minutes: Arc<Minutes>,
     hub: Arc<Hub>,
@@ -251,7 +251,7 @@ struct Components {
     closing: CancellationToken,
 }
 
-impl Components {
+impl StartupComponents {
     fn new(config: &ServerConfig) -> Self {
         let metrics = Arc::new(Metrics::new());
         let hub = Hub::new(config.watch.ring_events);

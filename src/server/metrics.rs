@@ -139,13 +139,13 @@ impl Metrics {
     }
 
     /// Records the status code and duration of a completed gRPC call.
-    pub fn count_answer(&self, path: &str, code: tonic::Code, took: Duration) {
-        self.calls.count_answer(path, code, took);
+    pub fn count_answer(&self, path: &str, code: tonic::Code, duration: Duration) {
+        self.calls.count_answer(path, code, duration);
     }
 
     /// Records the result and duration of a completed call to acquire a worker.
-    pub fn count_acquire(&self, pool: &PoolId, result: &'static str, took: Duration) {
-        self.pools.count_acquire(pool, result, took);
+    pub fn count_acquire(&self, pool: &PoolId, result: &'static str, duration: Duration) {
+        self.pools.count_acquire(pool, result, duration);
     }
 
     /// Counts a committed command that the state machine refused, by command and reason.

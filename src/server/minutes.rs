@@ -164,14 +164,14 @@ fn wait_times_by_epoch(events: &[Event]) -> BTreeMap<Token, Millis> {
 
 /// A pool's current numbers of free workers and waiting acquires, from which earlier minutes are computed.
 #[derive(Debug, Clone, Copy)]
-struct CurrentCounts {
+struct CurrentPoolCounts {
     free: u64,
     waiting: u64,
     /// The minute in which the pool was created.
     created: u64,
 }
 
-impl CurrentCounts {
+impl CurrentPoolCounts {
     fn of(state: &State, pool: &PoolId) -> Self {
         let counts = state.pool_counts(pool).unwrap_or_default();
         let created = state.pool(pool).map_or(0, |pool| pool.created.wall_ms / MINUTE_MS);
@@ -182,13 +182,13 @@ impl CurrentCounts {
 /// Per-minute statistics for the last hour of each pool.
 #[derive(Default)]
 pub struct Minutes {
-    history: Mutex<History>,
+    history: Mutex<ActivityHistory>,
     /// The lock that is held while the statistics of earlier minutes are computed from stored events.
     backfill_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 #[derive(Default)]
-struct History {
+struct ActivityHistory {
     /// The last revision whose events were received.
     through: Revision,
     /// The revision after which live counting began, or `None` before the first request.
@@ -218,7 +218,7 @@ impl Minutes {
 
     /// Discards the statistics, because a snapshot replaced the state and the skipped events were not counted.
     pub fn jumped(&self, revision: Revision) {
-        *self.history.lock() = History { through: revision, ..History::default() };
+        *self.history.lock() = ActivityHistory { through: revision, ..ActivityHistory::default() };
     }
 
     /// Returns a pool's per-minute statistics for the last hour, ending with the current minute.
@@ -236,13 +236,14 @@ impl Minutes {
             if !backfilled {
                 let minutes = Arc::clone(self);
                 let same = node.clone();
-                run_to_completion(&self.backfill_lock, async move { minutes.backfill(&same).await }).await?;
+                run_to_completion(&self.backfill_lock, async move { minutes.backfill_from_stored_events(&same).await })
+                    .await?;
             }
-            let (present, revision) = node.read(|state| (CurrentCounts::of(state, pool), state.revision()));
+            let (present, revision) = node.read(|state| (CurrentPoolCounts::of(state, pool), state.revision()));
             // After this wait, the revision's events have been counted, and any snapshot that replaced the state has
             // been noticed.
             node.wait_applied(revision, deadline).await?;
-            if let Some(series) = self.report(pool, present, wall_ms() / MINUTE_MS) {
+            if let Some(series) = self.last_hour_stats(pool, present, wall_ms() / MINUTE_MS) {
                 return Ok(series);
             }
         }
@@ -250,23 +251,28 @@ impl Minutes {
 
     /// Returns a pool's per-minute statistics for the hour up to the minute `now`. Returns `None` if a snapshot has
     /// replaced the state, so that the stored events must be counted again.
-    fn report(&self, pool: &PoolId, present: CurrentCounts, now: u64) -> Option<Vec<v1::PoolMinute>> {
+    fn last_hour_stats(
+        &self,
+        pool: &PoolId,
+        current_counts: CurrentPoolCounts,
+        now: u64,
+    ) -> Option<Vec<v1::PoolMinute>> {
         let history = self.history.lock();
         let empty = ActivityByMinute::new();
         let hour = history.counted.0.get(pool).unwrap_or(&empty);
-        let first = present.created.max(history.first);
-        history.backfilled.then(|| minute_series(hour, (first, now), present.free, present.waiting))
+        let first = current_counts.created.max(history.first);
+        history.backfilled.then(|| minute_series(hour, (first, now), current_counts.free, current_counts.waiting))
     }
 
     /// Starts counting new events as they are applied, and computes the earlier minutes from the stored events.
-    async fn backfill(&self, node: &Node) -> Result<(), Failure> {
+    async fn backfill_from_stored_events(&self, node: &Node) -> Result<(), Failure> {
         let since = {
             let mut history = self.history.lock();
             if history.backfilled {
                 return Ok(());
             }
             let through = history.through;
-            *history = History { through, since: Some(through), ..History::default() };
+            *history = ActivityHistory { through, since: Some(through), ..ActivityHistory::default() };
             through
         };
         let mut earlier = PoolActivity::default();
@@ -469,7 +475,8 @@ mod tests {
     fn reports_nothing_before_the_backfill() {
         let minutes = Minutes::new();
         let pool = PoolId::from("ci");
-        let has_report = || minutes.report(&pool, CurrentCounts { free: 3, waiting: 0, created: 0 }, 100).is_some();
+        let has_report =
+            || minutes.last_hour_stats(&pool, CurrentPoolCounts { free: 3, waiting: 0, created: 0 }, 100).is_some();
         assert!(!has_report(), "three workers would have been free for an hour");
         minutes.history.lock().backfilled = true;
         assert!(has_report());

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 /// How long this replica may fail to report its waiting acquire calls to the leader before those calls fail. It must be
 /// less than the ten seconds after which the leader drops an unreported acquire from the queue.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+const LEADER_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The set of acquire calls that are waiting on this replica.
 pub struct OpenAcquires {
@@ -56,7 +56,7 @@ impl OpenAcquire {
     /// this call has only just started.
     pub fn is_reported(&self) -> bool {
         let reported_at = *self.all.reported_at.lock();
-        reported_at.max(self.since).elapsed() <= REPORT_TIMEOUT
+        reported_at.max(self.since).elapsed() <= LEADER_REPORT_TIMEOUT
     }
 }
 

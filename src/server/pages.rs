@@ -39,12 +39,12 @@ mod limits {
     /// The maximum lifetime of a snapshot, however many pages its list has.
     pub(super) const MAX_SNAPSHOT_LIFETIME: Duration = Duration::from_secs(600);
     /// The interval at which expired snapshots are dropped.
-    pub(super) const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+    pub(super) const SNAPSHOT_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
     /// The maximum number of database snapshots kept for paginated lists. The least recently used one is dropped first.
     pub(super) const MAX_SNAPSHOTS: usize = 256;
     /// The maximum number of database rows read for one page, so that a label selector with few matches cannot make a
     /// call slow.
-    pub(super) const MAX_ROWS_READ: usize = 20_000;
+    pub(super) const MAX_ROWS_READ_PER_PAGE: usize = 20_000;
     /// The maximum length of a page token, in bytes.
     pub(super) const MAX_TOKEN_BYTES: usize = 1_024;
 }
@@ -52,7 +52,7 @@ mod limits {
 /// Holds the snapshots of paginated lists that are in progress.
 pub struct Pages {
     issuer: TokenIssuer,
-    snapshots: Mutex<HashMap<u64, KeptSnapshot>>,
+    snapshots: Mutex<HashMap<u64, RetainedSnapshot>>,
 }
 
 /// Identifies the replica process that issued a page token.
@@ -65,14 +65,14 @@ struct TokenIssuer {
     run: u64,
 }
 
-struct KeptSnapshot {
+struct RetainedSnapshot {
     since: Instant,
     /// The time at which a token for this snapshot was last issued.
     last_used: Instant,
     rows: Rows,
 }
 
-impl KeptSnapshot {
+impl RetainedSnapshot {
     fn is_expired(&self) -> bool {
         self.last_used.elapsed() >= limits::SNAPSHOT_IDLE_TIMEOUT
             || self.since.elapsed() >= limits::MAX_SNAPSHOT_LIFETIME
@@ -170,7 +170,7 @@ impl<M: Message> PageBuilder<M> {
         }
         self.last_key = key;
         self.rows_read += 1;
-        self.rows_read < limits::MAX_ROWS_READ
+        self.rows_read < limits::MAX_ROWS_READ_PER_PAGE
     }
 
     /// Finishes the final page of a list and returns its messages.
@@ -237,7 +237,7 @@ impl Pages {
                 let oldest = snapshots.iter().min_by_key(|(_, snapshot)| snapshot.last_used).map(|(number, _)| *number);
                 snapshots.remove(&oldest.expect("the table is not empty"));
             }
-            snapshots.insert(page.snapshot, KeptSnapshot { since: now, last_used: now, rows: page.rows.clone() });
+            snapshots.insert(page.snapshot, RetainedSnapshot { since: now, last_used: now, rows: page.rows.clone() });
         }
         let token = PageToken { issuer: self.issuer.clone(), snapshot: page.snapshot, query: page.query, after };
         URL_SAFE_NO_PAD.encode(postcard::to_allocvec(&token).expect("a token holds only plain fields"))
@@ -245,7 +245,7 @@ impl Pages {
 
     /// Drops expired snapshots until the replica closes.
     pub async fn sweep(self: Arc<Self>, closing: CancellationToken) {
-        let mut ticks = ticks::every(limits::SWEEP_INTERVAL);
+        let mut ticks = ticks::aligned_interval(limits::SNAPSHOT_SWEEP_INTERVAL);
         while !closing.is_cancelled() {
             self.snapshots.lock().retain(|_, snapshot| !snapshot.is_expired());
             tokio::select! {

@@ -58,7 +58,7 @@ mod limits {
     pub(super) const MAX_STREAMS: u32 = 1_024;
     /// The number of open calls on a connection at which its writes are coalesced. With fewer calls, another response
     /// is unlikely to be ready soon enough to be worth waiting for.
-    pub(super) const COALESCE_MIN_CALLS: usize = 8;
+    pub(super) const MIN_CALLS_TO_COALESCE_WRITES: usize = 8;
     /// The interval between keepalive pings on an idle connection.
     pub(super) const PING_INTERVAL: Duration = Duration::from_secs(30);
     /// The time after which a connection is dropped if it has not responded to a ping.
@@ -72,7 +72,7 @@ mod limits {
     /// send one.
     pub(super) const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
     /// The minimum interval between warnings that the connection limit has been reached.
-    pub(super) const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+    pub(super) const CONNECTION_LIMIT_WARNING_INTERVAL: Duration = Duration::from_secs(60);
     /// The interval at which the gRPC health status is updated from the readiness checks.
     pub(super) const HEALTH_UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 }
@@ -81,7 +81,7 @@ mod limits {
 pub const SOCKET: &str = "admin.sock";
 
 /// The service names reported through the gRPC health protocol. The empty name stands for the whole server.
-const SERVICES: [&str; 10] = [
+const HEALTH_SERVICE_NAMES: [&str; 10] = [
     "",
     "remuda-readiness",
     "remuda.v1.PoolService",
@@ -98,7 +98,7 @@ const SERVICES: [&str; 10] = [
 pub async fn report_health(reporter: HealthReporter, replica: Arc<Replica>) {
     reporter.set_service_status("remuda-liveness", ServingStatus::Serving).await;
     let mut reported = None;
-    let mut ticks = ticks::every(limits::HEALTH_UPDATE_INTERVAL);
+    let mut ticks = ticks::aligned_interval(limits::HEALTH_UPDATE_INTERVAL);
     while !replica.closing.is_cancelled() {
         let serving = is_ready(&replica.health.readiness());
         if reported != Some(serving) {
@@ -115,7 +115,7 @@ pub async fn report_health(reporter: HealthReporter, replica: Arc<Replica>) {
 /// Sets the gRPC health status of all services to serving or not serving.
 pub async fn set_health(reporter: &HealthReporter, serving: bool) {
     let status = if serving { ServingStatus::Serving } else { ServingStatus::NotServing };
-    for service in SERVICES {
+    for service in HEALTH_SERVICE_NAMES {
         reporter.set_service_status(service, status).await;
     }
 }
@@ -198,7 +198,7 @@ pub async fn serve(listener: TcpListener, routes: Routes, replica: Arc<Replica>)
             let Some(connection) = established else { return };
             let caller = party.clone();
             let connection = TokioIo::new(CoalescedWrites::new(connection, move || {
-                caller.open_calls() >= limits::COALESCE_MIN_CALLS
+                caller.open_calls() >= limits::MIN_CALLS_TO_COALESCE_WRITES
             }));
             let served = builder.serve_connection(connection, service).into_owned();
             let ended = tokio::select! {
@@ -290,7 +290,7 @@ impl ConnectionLimit {
     async fn acquire(&self) -> Option<OwnedSemaphorePermit> {
         if self.permits.available_permits() == 0 {
             let mut warned_at = self.warned_at.lock();
-            if warned_at.is_none_or(|at| at.elapsed() >= limits::WARNING_INTERVAL) {
+            if warned_at.is_none_or(|at| at.elapsed() >= limits::CONNECTION_LIMIT_WARNING_INTERVAL) {
                 *warned_at = Some(Instant::now());
                 tracing::warn!("connection limit reached: new clients must wait until others disconnect");
             }

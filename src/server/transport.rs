@@ -115,7 +115,7 @@ impl Transport {
 
     /// Periodically reloads changed certificates until the replica closes.
     pub async fn keep(self, closing: CancellationToken) {
-        let mut ticks = ticks::every(RELOAD_INTERVAL);
+        let mut ticks = ticks::aligned_interval(RELOAD_INTERVAL);
         while self.dialer.is_some() {
             self.reload_certificates().await;
             tokio::select! {
@@ -138,9 +138,9 @@ impl Transport {
 }
 
 /// Returns `true` if a certificate with this validity period is due for renewal.
-fn is_due_for_renewal(found: &Validity) -> bool {
-    let life = found.until.duration_since(found.from).unwrap_or_default();
-    let left = found.until.duration_since(SystemTime::now()).unwrap_or_default();
+fn is_due_for_renewal(validity: &Validity) -> bool {
+    let life = validity.until.duration_since(validity.from).unwrap_or_default();
+    let left = validity.until.duration_since(SystemTime::now()).unwrap_or_default();
     left < RENEW_BEFORE_EXPIRY.min(life / 6)
 }
 

@@ -21,7 +21,7 @@ use crate::raft::{Node, Rows};
 /// The number of rows read from storage at a time.
 const ROWS_PER_SCAN: usize = 500;
 /// The number of workers read per lock of the state. Entries cannot be applied while the lock is held.
-const WORKERS_PER_LOCK: usize = 50;
+const WORKERS_READ_PER_LOCK: usize = 50;
 
 /// Returns a worker from the in-memory state with that state's revision, or `None` if it does not exist. For a worker
 /// in Maintenance, the evidence of what went wrong is read from storage.
@@ -39,7 +39,7 @@ pub async fn get(node: &Node, id: &WorkerId) -> Result<Option<(Revision, v1::Wor
     let mut evidence = String::new();
     if matches!(worker.state, WorkerState::Maintenance(_)) {
         let rows = node.rows().await?;
-        evidence = read_evidence(&rows, &worker).await?;
+        evidence = read_maintenance_evidence(&rows, &worker).await?;
     }
     let context = worker_context(&worker, agent.as_ref(), labels, evidence, now);
     Ok(Some((shown, worker_out(&worker, context))))
@@ -49,7 +49,7 @@ pub async fn get(node: &Node, id: &WorkerId) -> Result<Option<(Revision, v1::Wor
 /// the stored evidence of why a worker is in Maintenance.
 pub fn present(node: &Node, ids: &[WorkerId], mask: &ReadMask) -> Vec<v1::Worker> {
     let mut found = Vec::with_capacity(ids.len());
-    for some in ids.chunks(WORKERS_PER_LOCK) {
+    for some in ids.chunks(WORKERS_READ_PER_LOCK) {
         found.extend(node.read(|state| {
             let now = node.log_time(state);
             let message = |id| {
@@ -146,7 +146,7 @@ impl WorkerList<'_> {
         }
         let mut evidence = String::new();
         if matches!(worker.state, WorkerState::Maintenance(_)) {
-            evidence = read_evidence(rows, worker).await?;
+            evidence = read_maintenance_evidence(rows, worker).await?;
         }
         // Read the agent from memory, because only its current endpoint is useful.
         let context = self.node.read(|state| {
@@ -175,7 +175,7 @@ fn worker_context(
     }
 }
 
-async fn read_evidence(rows: &Rows, worker: &Worker) -> Result<String, Failure> {
+async fn read_maintenance_evidence(rows: &Rows, worker: &Worker) -> Result<String, Failure> {
     let value = rows.get(row::evidence_key(&worker.id)).await.map_err(Failure::unreadable)?;
     let evidence: Option<Evidence> =
         value.map(|value| row::decode_evidence(&value)).transpose().map_err(Failure::unreadable)?;

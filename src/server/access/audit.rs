@@ -11,9 +11,9 @@ use parking_lot::Mutex;
 use tonic::Code;
 
 /// The minimum time between two log lines for the same denial.
-const LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// The number of recent denials that the audit log tracks before it forgets those older than `LOG_INTERVAL`.
-const PRUNE_THRESHOLD: usize = 1_000;
+const DENIAL_LOG_INTERVAL: Duration = Duration::from_secs(60);
+/// The number of recent denials that the audit log tracks before it forgets those older than `DENIAL_LOG_INTERVAL`.
+const DENIAL_PRUNE_THRESHOLD: usize = 1_000;
 
 /// The audit record of one call.
 pub(super) struct AuditRecord<'a> {
@@ -35,7 +35,7 @@ pub(super) struct AuditRecord<'a> {
 pub(super) struct RecentDenials(Mutex<HashMap<(String, Code), (Instant, u64)>>);
 
 impl RecentDenials {
-    /// Logs a call, unless the same denial was logged less than `LOG_INTERVAL` ago.
+    /// Logs a call, unless the same denial was logged less than `DENIAL_LOG_INTERVAL` ago.
     pub(super) fn record(&self, record: &AuditRecord<'_>) {
         let AuditRecord { actor, from, method, about, code } = *record;
         if !matches!(code, Code::Unauthenticated | Code::PermissionDenied) {
@@ -51,11 +51,11 @@ impl RecentDenials {
     /// suppressed too.
     fn count_denial(&self, actor: &str, code: Code, now: Instant) -> Option<u64> {
         let mut known = self.0.lock();
-        if known.len() >= PRUNE_THRESHOLD {
-            known.retain(|_, (logged, _)| now.duration_since(*logged) < LOG_INTERVAL);
+        if known.len() >= DENIAL_PRUNE_THRESHOLD {
+            known.retain(|_, (logged, _)| now.duration_since(*logged) < DENIAL_LOG_INTERVAL);
         }
         let last = known.entry((actor.to_owned(), code)).or_insert((now, 0));
-        if last.1 > 0 && now.duration_since(last.0) < LOG_INTERVAL {
+        if last.1 > 0 && now.duration_since(last.0) < DENIAL_LOG_INTERVAL {
             last.1 += 1;
             return None;
         }

@@ -110,7 +110,7 @@ pub fn check(node: &Node, about: About<'_>) -> Result<(), Failure> {
 /// Returns the same errors as [`Access::identify`](super::Access::identify).
 pub fn check_agent(node: &Node, agent: &AgentId) -> Result<(), Failure> {
     let caller = caller();
-    caller.unless_trusted(|| node.read(|state| caller.authorize_agent(state, node.log_time(state), agent)))
+    caller.authorize_unless_trusted(|| node.read(|state| caller.authorize_agent(state, node.log_time(state), agent)))
 }
 
 /// Checks that the caller may stop a job of the given pool and team, or open temporary access to it (a visit). A client
@@ -149,11 +149,11 @@ pub async fn check_holder(node: &Node, renewals: &[Renewal], deadline: Instant) 
     }
     let held = |state: &State| {
         let now = node.log_time(state);
-        renewals
-            .iter()
-            .try_for_each(|lease| caller.authorize_holder(state, now, (&lease.worker, lease.epoch), &lease.secret))
+        renewals.iter().try_for_each(|lease| {
+            caller.authorize_lease_holder(state, now, (&lease.worker, lease.epoch), &lease.secret)
+        })
     };
-    caller.unless_trusted(|| node.read(held))
+    caller.authorize_unless_trusted(|| node.read(held))
 }
 
 impl Caller {
@@ -197,7 +197,7 @@ impl Caller {
     }
 
     /// Runs the access check `authorize`, unless the caller has full access.
-    fn unless_trusted(&self, authorize: impl FnOnce() -> Result<(), Failure>) -> Result<(), Failure> {
+    fn authorize_unless_trusted(&self, authorize: impl FnOnce() -> Result<(), Failure>) -> Result<(), Failure> {
         if matches!(self.who, Identity::Trusted(_)) { Ok(()) } else { authorize() }
     }
 
@@ -207,7 +207,9 @@ impl Caller {
     /// Returns the same errors as [`Access::identify`](super::Access::identify).
     pub fn ask(&self, node: &Node, about: About<'_>) -> Result<(), Failure> {
         self.record_resource(about);
-        self.unless_trusted(|| node.read(|state| self.authorize(state, node.log_time(state), self.rule, about)))
+        self.authorize_unless_trusted(|| {
+            node.read(|state| self.authorize(state, node.log_time(state), self.rule, about))
+        })
     }
 
     /// Returns `true` if the caller may access `pool`.
@@ -298,7 +300,7 @@ impl Caller {
 
     /// Checks that the caller presents the lease's secret or has the client role. For a client, the registry checks the
     /// secret later. A removed or expired account is rejected, even on a stream that it opened earlier.
-    fn authorize_holder(
+    fn authorize_lease_holder(
         &self,
         state: &State,
         now: LogTime,
@@ -323,14 +325,14 @@ impl Caller {
         }
         let results: Vec<_> = node.read(|state| {
             let now = node.log_time(state);
-            requests.iter_mut().map(|request| self.admit(state, now, &mut request.command)).collect()
+            requests.iter_mut().map(|request| self.authorize_command(state, now, &mut request.command)).collect()
         });
         let admitted = requests.into_iter().zip(&results).filter(|(_, result)| result.is_ok());
         (admitted.map(|(request, _)| request).collect(), results)
     }
 
     /// Authorizes a command against the resource that it affects, and records in the command that the caller issued it.
-    fn admit(&self, state: &State, now: LogTime, command: &mut Command) -> Result<(), Failure> {
+    fn authorize_command(&self, state: &State, now: LogTime, command: &mut Command) -> Result<(), Failure> {
         let client = Rule::Role(Role::Client);
         match command {
             Command::CreatePool { pool, actor, .. }
@@ -366,7 +368,7 @@ impl Caller {
                 self.authorize(state, now, client, pool.as_ref().map_or(About::None, About::Pool))
             }
             Command::BeginReturn { worker, epoch, secret, .. } | Command::DescribeJob { worker, epoch, secret, .. } => {
-                self.authorize_holder(state, now, (worker, *epoch), secret)
+                self.authorize_lease_holder(state, now, (worker, *epoch), secret)
             }
             Command::OpenSession(open) => self.authorize_agent(state, now, &open.agent),
             Command::CompleteCleaning { session, .. } => match state.session(*session) {
@@ -439,7 +441,7 @@ mod tests {
     #[test]
     fn a_connection_stays_for_an_account_or_a_lease_and_not_for_a_health_check() {
         let stays = |who, method| {
-            let rule = table::rule(method).expect("a rule");
+            let rule = table::rule_for_method(method).expect("a rule");
             let caller = Caller::new(who, rule, None);
             [false, true].map(|succeeded| caller.may_stay(succeeded))
         };

@@ -55,10 +55,10 @@ mod limits {
     pub(super) const MAX_COMMANDS_PER_ACCOUNT: usize = 8_192;
     /// The maximum number of waiting acquires per account. The total across replicas leaves half of a pool's queue to
     /// other accounts.
-    pub(super) const MAX_WAITERS_PER_ACCOUNT: usize = 16_384;
+    pub(super) const MAX_WAITING_ACQUIRES_PER_ACCOUNT: usize = 16_384;
     /// The maximum number of callers with an unknown token that may wait for this replica to catch up with the leader,
     /// in case their account was only just created.
-    pub(super) const MAX_UNRECOGNIZED_CALLERS: usize = 64;
+    pub(super) const MAX_UNKNOWN_TOKEN_CALLERS: usize = 64;
     /// How long a caller with an unknown token waits for this replica to catch up with the leader, in case its account
     /// was only just created.
     pub(super) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -90,9 +90,9 @@ pub struct Refused {
 pub struct Access {
     required: bool,
     unrecognized_callers: Semaphore,
-    calls: Arc<Quota>,
-    commands: Arc<Quota>,
-    waits: Arc<Quota>,
+    calls: Arc<AccountQuota>,
+    commands: Arc<AccountQuota>,
+    waits: Arc<AccountQuota>,
     refusals: RecentDenials,
 }
 
@@ -117,10 +117,10 @@ impl Access {
     pub fn new(required: bool) -> Arc<Self> {
         Arc::new(Self {
             required,
-            unrecognized_callers: Semaphore::new(limits::MAX_UNRECOGNIZED_CALLERS),
-            calls: Quota::new(limits::MAX_CALLS_PER_ACCOUNT),
-            commands: Quota::new(limits::MAX_COMMANDS_PER_ACCOUNT),
-            waits: Quota::new(limits::MAX_WAITERS_PER_ACCOUNT),
+            unrecognized_callers: Semaphore::new(limits::MAX_UNKNOWN_TOKEN_CALLERS),
+            calls: AccountQuota::new(limits::MAX_CALLS_PER_ACCOUNT),
+            commands: AccountQuota::new(limits::MAX_COMMANDS_PER_ACCOUNT),
+            waits: AccountQuota::new(limits::MAX_WAITING_ACQUIRES_PER_ACCOUNT),
             refusals: RecentDenials::default(),
         })
     }
@@ -142,7 +142,7 @@ impl Access {
         origin: Origin,
         deadline: Instant,
     ) -> Result<Arc<Caller>, Refused> {
-        let rule = table::rule(method);
+        let rule = table::rule_for_method(method);
         let who = match origin {
             Origin::Socket { uid } => Identity::Trusted(Some(format!("local/{uid}"))),
             Origin::Port(_) | Origin::Pages => self.authenticate(node, presented, deadline).await?,
@@ -153,10 +153,10 @@ impl Access {
         let is_holder = matches!(who, Identity::Anonymous) && rule == Rule::Holder;
         if is_holder {
             // The lease may be newer than this replica's state.
-            self.catch_up(node, deadline).await?;
+            self.catch_up_with_leader(node, deadline).await?;
         }
         let share = match &who {
-            Identity::Account(proposer) => Some(require_share(self.calls.take(&proposer.account, 1))?),
+            Identity::Account(proposer) => Some(require_quota_share(self.calls.take(&proposer.account, 1))?),
             Identity::Trusted(_) | Identity::Anonymous => None,
         };
         let caller = Arc::new(Caller::new(who, rule, share));
@@ -185,7 +185,7 @@ impl Access {
         }
         if !is_known() {
             // The account may be newer than this replica's state.
-            self.catch_up(node, deadline).await?;
+            self.catch_up_with_leader(node, deadline).await?;
             if !is_known() {
                 return Err(unknown_account_error(&account));
             }
@@ -195,7 +195,7 @@ impl Access {
 
     /// Waits until this replica has applied every write that preceded the call. Concurrent callers share one request to
     /// the leader.
-    async fn catch_up(&self, node: &Node, deadline: Instant) -> Result<(), Failure> {
+    async fn catch_up_with_leader(&self, node: &Node, deadline: Instant) -> Result<(), Failure> {
         let waits = self.unrecognized_callers.try_acquire();
         let _waits = waits.map_err(|_| {
             Failure::new(reasons::TOO_MANY_CALLS, "too many callers with unknown access tokens are waiting for this replica to check them; try again later")
@@ -222,10 +222,10 @@ impl Access {
         self.take(&self.waits, 1)
     }
 
-    fn take(&self, of: &Arc<Quota>, count: usize) -> Result<Option<Share>, Failure> {
+    fn take(&self, quota: &Arc<AccountQuota>, count: usize) -> Result<Option<Share>, Failure> {
         let caller = caller();
         let account = caller.account().map(|proposer| &proposer.account);
-        account.map(|account| require_share(of.take(account, count))).transpose()
+        account.map(|account| require_quota_share(quota.take(account, count))).transpose()
     }
 
     /// Writes a call to the audit log if it was denied or is a privileged call by a named caller.
@@ -245,7 +245,7 @@ impl Access {
 }
 
 /// A per-account quota, which keeps one account from exhausting this replica's capacity.
-struct Quota {
+struct AccountQuota {
     /// The maximum number of units, such as calls or commands, that each account may have reserved at once.
     limit: usize,
     taken: Mutex<HashMap<AccountId, usize>>,
@@ -253,12 +253,12 @@ struct Quota {
 
 /// A reservation from an account's quota, released on drop.
 pub struct Share {
-    of: Arc<Quota>,
+    of: Arc<AccountQuota>,
     account: AccountId,
     count: usize,
 }
 
-impl Quota {
+impl AccountQuota {
     fn new(limit: usize) -> Arc<Self> {
         Arc::new(Self { limit, taken: Mutex::default() })
     }
@@ -289,7 +289,7 @@ impl Drop for Share {
 }
 
 /// Converts a failed reservation into a TOO_MANY_CALLS error.
-fn require_share(share: Option<Share>) -> Result<Share, Failure> {
+fn require_quota_share(share: Option<Share>) -> Result<Share, Failure> {
     share.ok_or_else(|| {
         Failure::new(reasons::TOO_MANY_CALLS, "this account has too many calls in flight on this replica")
     })
@@ -309,7 +309,7 @@ mod tests {
 
     #[test]
     fn quotas_are_per_account() {
-        let shares = Quota::new(3);
+        let shares = AccountQuota::new(3);
         let one = AccountId::from("one");
         let other = AccountId::from("other");
         let first = shares.take(&one, 2);

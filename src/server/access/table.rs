@@ -58,7 +58,7 @@ impl Rule {
 }
 
 /// Returns the rule for the path of a gRPC method or admin page, or `None` if the path is unknown.
-pub(super) fn rule(method: &str) -> Option<Rule> {
+pub(super) fn rule_for_method(method: &str) -> Option<Rule> {
     use Role::{Admin, Client, Operator, Viewer};
     let Some(own) = method.strip_prefix("/remuda.v1.") else {
         return match method {
@@ -142,9 +142,9 @@ mod tests {
         assert!(calls.len() > 40, "{calls:?}");
         for call in calls {
             let (service, method) = call.rsplit_once('.').expect("a method has a service");
-            assert!(rule(&format!("/{service}/{method}")).is_some(), "{call} has no rule: who may make it?");
+            assert!(rule_for_method(&format!("/{service}/{method}")).is_some(), "{call} has no rule: who may make it?");
         }
-        assert_eq!(rule("/remuda.v1.PoolService/Other"), None);
-        assert_eq!(rule("/remuda.raft.v1.PeerService/Propose"), None);
+        assert_eq!(rule_for_method("/remuda.v1.PoolService/Other"), None);
+        assert_eq!(rule_for_method("/remuda.raft.v1.PeerService/Propose"), None);
     }
 }

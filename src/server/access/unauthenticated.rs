@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 /// The maximum number of unauthenticated connections. This many agents can reconnect at once after a failover without
 /// being evicted.
-const MAX_UNAUTHENTICATED: usize = 1_024;
+const MAX_UNAUTHENTICATED_CONNECTIONS: usize = 1_024;
 
 /// The set of unauthenticated connections, ordered by age.
 #[derive(Default)]
@@ -40,7 +40,7 @@ impl Newcomers {
         waiting.last += 1;
         let number = waiting.last;
         waiting.connections.insert(number, turned_out.clone());
-        if waiting.connections.len() > MAX_UNAUTHENTICATED
+        if waiting.connections.len() > MAX_UNAUTHENTICATED_CONNECTIONS
             && let Some((_, oldest)) = waiting.connections.pop_first()
         {
             oldest.cancel();
@@ -78,7 +78,7 @@ mod tests {
         let all = Arc::<Newcomers>::default();
         let accepted = all.enter();
         accepted.accept();
-        let mut waiting: Vec<_> = (0..MAX_UNAUTHENTICATED).map(|_| all.enter()).collect();
+        let mut waiting: Vec<_> = (0..MAX_UNAUTHENTICATED_CONNECTIONS).map(|_| all.enter()).collect();
         let gone = |waiting: &[Newcomer]| waiting.iter().position(|newcomer| newcomer.turned_out.is_cancelled());
         assert_eq!(gone(&waiting), None);
         waiting.push(all.enter());

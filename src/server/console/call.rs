@@ -51,13 +51,13 @@ pub(super) async fn call(
     Path((service, method)): Path<(String, String)>,
     request: Request,
 ) -> Response {
-    let Some(open) = console.open.get() else {
+    let Some(backend) = console.open.get() else {
         let progress = console.admin.progress.borrow().clone();
         return error_response(&Status::unavailable(format!("this replica is starting: {progress}")));
     };
-    let token = session::token(open, request.headers());
-    let token = session::usable_token(open, token).await;
-    match dispatch(open, console.write, (&service, &method), (token, request)).await {
+    let token = session::token(backend, request.headers());
+    let token = session::usable_token(backend, token).await;
+    match dispatch_json_call(backend, console.write, (&service, &method), (token, request)).await {
         Ok(json) => ([(header::CONTENT_TYPE, "application/json")], json).into_response(),
         Err(status) => error_response(&status),
     }
@@ -70,7 +70,7 @@ pub(super) fn rejection_response(status: StatusCode, message: &str) -> Response 
 
 /// Checks that the console may call a method. If `write` is true, write methods are allowed too, subject to the
 /// services' own access checks.
-fn check_method(service: &str, method: &str, write: bool) -> Result<(), &'static Reason> {
+fn check_method_allowed(service: &str, method: &str, write: bool) -> Result<(), &'static Reason> {
     let reads = method.starts_with("Get") || method.starts_with("List");
     let ours = service.starts_with("remuda.v1.");
     match (ours && (reads || WRITABLE_SERVICES.contains(&service)), reads || write) {
@@ -80,27 +80,32 @@ fn check_method(service: &str, method: &str, write: bool) -> Result<(), &'static
     }
 }
 
-async fn dispatch(
-    open: &Backend,
+async fn dispatch_json_call(
+    backend: &Backend,
     write: bool,
     (service, method): (&str, &str),
     (token, request): (Option<HeaderValue>, Request),
 ) -> Result<String, Status> {
-    let refused = |reason: &'static Reason, message: String| open.replica.status(Failure::new(reason, message));
+    let refused = |reason: &'static Reason, message: String| backend.replica.status(Failure::new(reason, message));
     let known = UnaryCall::find(service, method);
     let known = known.ok_or_else(|| refused(reasons::UNKNOWN_METHOD, format!("no call {service}/{method}")))?;
     // The services authorize signed-in users themselves.
-    check_method(service, method, write || token.is_some())
+    check_method_allowed(service, method, write || token.is_some())
         .map_err(|reason| refused(reason, reason.meaning.to_owned()))?;
     let json = to_bytes(request.into_body(), MAX_REQUEST_BYTES).await;
     let json = json.map_err(|error| refused(reasons::MESSAGE_TOO_LARGE, error.to_string()))?;
     let message = known.request(&json).map_err(|error| refused(reasons::MALFORMED_MESSAGE, error.to_string()))?;
-    let answered = send(open, &format!("/{service}/{method}"), token, &message).await?;
+    let answered = send_grpc_request(backend, &format!("/{service}/{method}"), token, &message).await?;
     known.answer(&answered).ok_or_else(|| refused(reasons::INTERNAL, "cannot decode the response".to_owned()))
 }
 
 /// Sends an encoded request to the gRPC services in-process and returns the encoded response.
-async fn send(open: &Backend, path: &str, token: Option<HeaderValue>, message: &[u8]) -> Result<Vec<u8>, Status> {
+async fn send_grpc_request(
+    backend: &Backend,
+    path: &str,
+    token: Option<HeaderValue>,
+    message: &[u8],
+) -> Result<Vec<u8>, Status> {
     let length = u32::try_from(message.len()).map_err(|_| Status::out_of_range("the request is too long"))?;
     let framed = [[0].as_slice(), length.to_be_bytes().as_slice(), message].concat();
     let mut request = Request::new(Body::from(framed));
@@ -112,7 +117,7 @@ async fn send(open: &Backend, path: &str, token: Option<HeaderValue>, message: &
     headers.insert(header::TE, HeaderValue::from_static("trailers"));
     headers.insert("grpc-timeout", HeaderValue::from_static(GRPC_TIMEOUT));
     headers.extend(token.map(|token| (header::AUTHORIZATION, token)));
-    let mut services = open.services.clone();
+    let mut services = backend.services.clone();
     let Ok(()) = poll_fn(|cx| tower::Service::<Request>::poll_ready(&mut services, cx)).await;
     let Ok(answer) = services.call(request).await;
     let (head, mut body) = answer.into_parts();
@@ -177,7 +182,7 @@ mod tests {
     #[test]
     fn writes_need_the_setting_and_never_include_lease_calls() {
         let check = |service: &str, method: &str, write| {
-            check_method(&format!("remuda.v1.{service}"), method, write).map_err(|reason| reason.name)
+            check_method_allowed(&format!("remuda.v1.{service}"), method, write).map_err(|reason| reason.name)
         };
         for write in [false, true] {
             assert_eq!(check("WorkerService", "ListWorkers", write), Ok(()));
@@ -195,7 +200,7 @@ mod tests {
             assert_eq!(check(service, method, true), Ok(()), "{method}");
         }
         assert_eq!(
-            check_method("remuda.agent.v1.ExecutionService", "GetExecution", true),
+            check_method_allowed("remuda.agent.v1.ExecutionService", "GetExecution", true),
             Err(reasons::UNKNOWN_METHOD)
         );
     }

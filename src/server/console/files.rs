@@ -9,7 +9,7 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 
 /// An embedded file with its content type.
-struct File {
+struct EmbeddedFile {
     path: &'static str,
     kind: &'static str,
     bytes: &'static [u8],
@@ -18,8 +18,8 @@ struct File {
 macro_rules! files {
     ($($kind:literal: $($path:literal)+;)+) => {
         /// All embedded console files.
-        static FILES: &[File] = &[$($(
-            File { path: $path, kind: $kind, bytes: include_bytes!(concat!("web/", $path)) }
+        static FILES: &[EmbeddedFile] = &[$($(
+            EmbeddedFile { path: $path, kind: $kind, bytes: include_bytes!(concat!("web/", $path)) }
         ),+),+];
     };
 }
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     /// Returns the paths that a JavaScript module imports.
-    fn imports(file: &File) -> Vec<String> {
+    fn imports(file: &EmbeddedFile) -> Vec<String> {
         let text = std::str::from_utf8(file.bytes).expect("modules are text");
         let directory = file.path.rsplit_once('/').map_or("", |(directory, _)| directory);
         let named = text.split(" from \"").skip(1).map(|rest| rest.split('"').next().expect("a name ends"));

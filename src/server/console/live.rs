@@ -53,10 +53,10 @@ mod limits {
     /// The interval at which unchanged state is sent again, so that the page knows it is still current.
     pub(super) const STATE_RESEND_INTERVAL: Duration = Duration::from_secs(5);
     /// The maximum number of revisions whose events are read from the in-memory event buffer at once.
-    pub(super) const MAX_BATCHES: usize = 1_024;
+    pub(super) const MAX_REVISIONS_PER_READ: usize = 1_024;
     /// The maximum number of events in one message to the browser, counted separately for routine lease events and all
     /// others. Larger bursts are better read on the events page.
-    pub(super) const MAX_EVENTS: usize = 2_000;
+    pub(super) const MAX_EVENTS_PER_MESSAGE: usize = 2_000;
 }
 
 /// The fields of workers that the console shows in lists; `web/api.js` asks for the same.
@@ -113,7 +113,7 @@ impl DisplayedPools {
         if pools == "-" { Self::All } else { Self::Of(named.collect()) }
     }
 
-    fn has(&self, worker: &WorkerId) -> bool {
+    fn includes_worker(&self, worker: &WorkerId) -> bool {
         match self {
             Self::All => true,
             Self::Of(pools) => pools.contains(&worker.pool),
@@ -149,7 +149,7 @@ pub(super) async fn live(
 
 /// The changes collected since the previous message.
 #[derive(Default)]
-struct Changes {
+struct PendingChanges {
     /// The displayed workers that have changed.
     workers: BTreeSet<WorkerId>,
     events: Vec<Value>,
@@ -197,7 +197,7 @@ impl LiveStream {
         let mut ready = VecDeque::new();
         let after = resume_revision(&replica.node.cluster_id(), resumed);
         if after.is_none() && !resumed.is_empty() {
-            ready.push_back(format_event("gone", None, &json!({})));
+            ready.push_back(format_server_sent_event("gone", None, &json!({})));
         }
         // A new page loads its data after the stream is open, so it misses nothing in between.
         let next = Revision(after.unwrap_or(head).0 + 1);
@@ -212,7 +212,7 @@ impl LiveStream {
             brief: query.brief == "1",
             next,
             ready,
-            ticks: ticks::every(limits::BATCH_INTERVAL),
+            ticks: ticks::aligned_interval(limits::BATCH_INTERVAL),
             last_state: Value::Null,
             state_sent_at: None,
             state_polled_at: Instant::now(),
@@ -255,13 +255,13 @@ impl LiveStream {
         let stale = !self.replica.health.has_contact();
         if stale {
             let age = self.replica.node.clock().contact_age().map_or(0, |age| age.as_millis());
-            self.ready.push_back(format_event(
+            self.ready.push_back(format_server_sent_event(
                 "stale",
                 None,
                 &json!({ "ageMs": u64::try_from(age).unwrap_or(u64::MAX) }),
             ));
         }
-        let last_state = json!({ "pools": self.pools(), "stale": stale });
+        let last_state = json!({ "pools": self.pool_summaries(), "stale": stale });
         let sent_recently = self.state_sent_at.is_some_and(|at| at.elapsed() < limits::STATE_RESEND_INTERVAL);
         if sent_recently && last_state == self.last_state {
             return;
@@ -277,12 +277,12 @@ impl LiveStream {
             "build": *files::FILES_HASH,
         });
         // All processed changes are already queued, so the stream can be resumed from this message.
-        self.ready.push_back(format_event("state", Some(&self.resume_token()), &state));
+        self.ready.push_back(format_server_sent_event("state", Some(&self.resume_token()), &state));
         (self.last_state, self.state_sent_at) = (last_state, Some(Instant::now()));
     }
 
     /// Returns the caller's pools with their counts but without their settings.
-    fn pools(&self) -> Vec<Value> {
+    fn pool_summaries(&self) -> Vec<Value> {
         let to_u32 = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
         let pools = self.replica.node.read(|state| {
             let shown = state.pools().filter(|pool| pool.closed.is_none() && self.own.covers(&pool.id));
@@ -303,25 +303,25 @@ impl LiveStream {
 
     /// Queues messages for the changes since the previous call.
     fn collect_changes(&mut self) {
-        let mut changes = Changes::default();
+        let mut changes = PendingChanges::default();
         loop {
-            match self.replica.hub.since(self.next, limits::MAX_BATCHES) {
+            match self.replica.hub.since(self.next, limits::MAX_REVISIONS_PER_READ) {
                 RecentEvents::Earlier => {
                     self.next = Revision(self.replica.hub.head().0 + 1);
-                    self.ready.push_back(format_event("gone", Some(&self.resume_token()), &json!({})));
+                    self.ready.push_back(format_server_sent_event("gone", Some(&self.resume_token()), &json!({})));
                     return;
                 }
                 RecentEvents::Batches { batches, through } => {
                     batches.iter().for_each(|batch| self.add_batch(batch, &mut changes));
                     self.next = self.next.max(Revision(through.0 + 1));
-                    if batches.len() < limits::MAX_BATCHES {
+                    if batches.len() < limits::MAX_REVISIONS_PER_READ {
                         break;
                     }
                 }
             }
         }
         let token = self.resume_token();
-        let Changes { workers, events, routine, more } = changes;
+        let PendingChanges { workers, events, routine, more } = changes;
         let happened = !events.is_empty() || !routine.is_empty();
         if !workers.is_empty() {
             let changed: Vec<WorkerId> = workers.into_iter().collect();
@@ -332,24 +332,24 @@ impl LiveStream {
             let workers: Value = workers.iter().filter_map(|worker| to_json("remuda.v1.Worker", worker)).collect();
             // Only the last message of a batch carries the resume token, so an interrupted batch is sent again in full.
             let id = (!happened).then_some(token.as_str());
-            self.ready.push_back(format_event("workers", id, &json!({ "workers": workers, "gone": gone })));
+            self.ready.push_back(format_server_sent_event("workers", id, &json!({ "workers": workers, "gone": gone })));
         }
         if happened {
             let events = json!({ "events": events, "routine": routine, "more": more });
-            self.ready.push_back(format_event("events", Some(&token), &events));
+            self.ready.push_back(format_server_sent_event("events", Some(&token), &events));
         }
     }
 
-    fn add_batch(&self, batch: &Batch, changes: &mut Changes) {
+    fn add_batch(&self, batch: &Batch, changes: &mut PendingChanges) {
         let is_own = |event: &Event| pool_of(&event.fact).map_or(self.own.is_all(), |pool| self.own.covers(pool));
         for (ordinal, event) in (0_u32..).zip(batch.events.iter()).filter(|(_, event)| is_own(event)) {
-            changes.workers.extend(event.fact.worker().filter(|worker| self.shown.has(worker)).cloned());
+            changes.workers.extend(event.fact.worker().filter(|worker| self.shown.includes_worker(worker)).cloned());
             let routine = is_routine(&event.fact);
             let list = if routine { &mut changes.routine } else { &mut changes.events };
             if routine && !self.routine {
                 continue;
             }
-            if list.len() < limits::MAX_EVENTS {
+            if list.len() < limits::MAX_EVENTS_PER_MESSAGE {
                 list.extend(to_json("remuda.v1.Event", &event_out(batch.revision, ordinal, event)));
             } else {
                 changes.more = true;
@@ -370,7 +370,7 @@ fn resume_revision(cluster: &str, id: &str) -> Option<Revision> {
 }
 
 /// Formats a server-sent event. Compact JSON contains no line breaks, so the data fits on one line.
-fn format_event(kind: &str, id: Option<&str>, data: &Value) -> String {
+fn format_server_sent_event(kind: &str, id: Option<&str>, data: &Value) -> String {
     let id = id.map(|id| format!("id: {id}\n")).unwrap_or_default();
     format!("event: {kind}\n{id}data: {data}\n\n")
 }
@@ -382,9 +382,9 @@ mod tests {
     #[test]
     fn messages_are_server_sent_events() {
         let data = json!({ "text": "a\nb\u{2028}" });
-        let text = format_event("events", Some("x"), &data);
+        let text = format_server_sent_event("events", Some("x"), &data);
         assert_eq!(text, "event: events\nid: x\ndata: {\"text\":\"a\\nb\u{2028}\"}\n\n");
-        assert_eq!(format_event("gone", None, &json!({})), "event: gone\ndata: {}\n\n");
+        assert_eq!(format_server_sent_event("gone", None, &json!({})), "event: gone\ndata: {}\n\n");
     }
 
     #[test]
@@ -397,9 +397,11 @@ mod tests {
     #[test]
     fn a_page_names_the_pools_that_it_shows() {
         let of = |pool: &str| WorkerId::new(pool, "w");
-        assert!(DisplayedPools::new("-").has(&of("ci")));
+        assert!(DisplayedPools::new("-").includes_worker(&of("ci")));
         let some = DisplayedPools::new("ci,gpu,Not an id");
-        assert!(some.has(&of("ci")) && some.has(&of("gpu")) && !some.has(&of("mac")));
+        assert!(
+            some.includes_worker(&of("ci")) && some.includes_worker(&of("gpu")) && !some.includes_worker(&of("mac"))
+        );
         assert_eq!(DisplayedPools::new(""), DisplayedPools::Of(BTreeSet::new()));
     }
 

@@ -57,7 +57,7 @@ impl Console {
     /// Creates the console of a starting replica. It rejects API calls until [`Console::open`] is called.
     pub fn new(config: &ServerConfig, admin: Arc<Admin>) -> Arc<Self> {
         let endpoints = [config.client_endpoint(), config.peer_endpoint(), config.admin_endpoint()];
-        let own = endpoints.iter().map(|endpoint| origin::host(endpoint).to_owned());
+        let own = endpoints.iter().map(|endpoint| origin::strip_port(endpoint).to_owned());
         let names = own.chain(config.console.hosts.iter().cloned()).map(|name| name.to_ascii_lowercase());
         let write = config.console.write;
         let encrypted = config.tls.replica().is_some();

@@ -63,7 +63,7 @@ pub(super) async fn check(State(console): State<Arc<Console>>, request: Request,
 }
 
 /// Returns the host part of `host` or `host:port`.
-pub(super) fn host(authority: &str) -> &str {
+pub(super) fn strip_port(authority: &str) -> &str {
     match authority.find(']') {
         Some(end) => &authority[..=end],
         None => authority.split(':').next().unwrap_or_default(),
@@ -76,24 +76,24 @@ fn header_text(headers: &HeaderMap, name: impl header::AsHeaderName) -> Option<&
 
 /// Returns the host name in the `Host` header, in lower case.
 fn request_host_name(headers: &HeaderMap) -> String {
-    host(header_text(headers, header::HOST).unwrap_or_default()).to_ascii_lowercase()
+    strip_port(header_text(headers, header::HOST).unwrap_or_default()).to_ascii_lowercase()
 }
 
 /// Returns `true` if the `Host` header is `localhost` or a loopback address.
-pub(super) fn is_loopback(headers: &HeaderMap) -> bool {
+pub(super) fn is_loopback_host(headers: &HeaderMap) -> bool {
     let name = request_host_name(headers);
     let address = name.trim_matches(['[', ']']).parse::<IpAddr>();
     name == "localhost" || address.is_ok_and(|address| address.is_loopback())
 }
 
 /// Returns `true` if the calling page was loaded over HTTPS, possibly through a proxy.
-pub(super) fn is_secure(headers: &HeaderMap) -> bool {
+pub(super) fn is_https_page(headers: &HeaderMap) -> bool {
     header_text(headers, header::ORIGIN).is_some_and(|origin| origin.starts_with("https://"))
 }
 
 /// Rejects requests whose `Host` is neither loopback nor one of this replica's names.
 fn check_host(names: &[String], headers: &HeaderMap) -> Result<(), Rejection> {
-    if is_loopback(headers) || names.contains(&request_host_name(headers)) {
+    if is_loopback_host(headers) || names.contains(&request_host_name(headers)) {
         return Ok(());
     }
     Err((StatusCode::MISDIRECTED_REQUEST, UNKNOWN_HOST_MESSAGE))
@@ -121,7 +121,7 @@ fn check_origin(method: &Method, headers: &HeaderMap) -> Result<(), Rejection> {
     let requested_host = header_text(headers, header::HOST).unwrap_or_default();
     // Proxies may strip the port. If the browser reports a same-origin request, matching host names are enough.
     let own = from.eq_ignore_ascii_case(requested_host)
-        || (site.is_some() && host(from).eq_ignore_ascii_case(host(requested_host)));
+        || (site.is_some() && strip_port(from).eq_ignore_ascii_case(strip_port(requested_host)));
     if own { Ok(()) } else { Err((StatusCode::FORBIDDEN, ORIGIN_MISMATCH_MESSAGE)) }
 }
 

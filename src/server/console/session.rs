@@ -27,7 +27,7 @@ const COOKIE_LIFETIME: Duration = Duration::from_secs(12 * 3_600);
 /// How long to wait when authenticating a token that this replica does not know yet.
 const AUTH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The gRPC method that an account must be allowed to call in order to view the console.
-const VIEW_METHOD: &str = "/remuda.v1.EventService/WatchEvents";
+const VIEW_PERMISSION_METHOD: &str = "/remuda.v1.EventService/WatchEvents";
 
 /// The body of a sign-in request.
 #[derive(Deserialize)]
@@ -42,20 +42,20 @@ pub(super) async fn sign_in_or_out(
     headers: HeaderMap,
     Json(SignInRequest { token }): Json<SignInRequest>,
 ) -> Response {
-    let Some(open) = console.open.get() else {
+    let Some(backend) = console.open.get() else {
         return call::rejection_response(StatusCode::SERVICE_UNAVAILABLE, "this replica is starting");
     };
-    let secure = origin::is_secure(&headers);
-    if !secure && !origin::is_loopback(&headers) {
+    let secure = origin::is_https_page(&headers);
+    if !secure && !origin::is_loopback_host(&headers) {
         return call::rejection_response(
             StatusCode::FORBIDDEN,
             "signing in without encryption would expose the access token: use https",
         );
     }
-    let cluster = open.replica.node.cluster_id();
+    let cluster = backend.replica.node.cluster_id();
     // A legacy cookie has no cluster id in its name, so clear it only if its token belongs to this cluster.
     let earlier = match token_from_cookie(&headers, "") {
-        Some(token) => is_known(open, token).await,
+        Some(token) => is_valid_viewer_token(backend, token).await,
         None => false,
     };
     if token.is_empty() {
@@ -67,9 +67,9 @@ pub(super) async fn sign_in_or_out(
             "the access token is malformed or belongs to an agent; sign in with a user account's token",
         );
     };
-    match identify(open, authorization_header(&token)).await {
+    match identify(backend, authorization_header(&token)).await {
         Ok(_) => set_cookie_response((&cluster, secure), (&token.text(), COOKIE_LIFETIME), earlier),
-        Err(failure) => call::error_response(&open.replica.status(failure)),
+        Err(failure) => call::error_response(&backend.replica.status(failure)),
     }
 }
 
@@ -82,16 +82,16 @@ fn parse_user_token(text: &str) -> Option<AccessToken> {
 ///
 /// Browsers send a loopback cookie to every port, so it may belong to another cluster. Such a token must not lock the
 /// user out of an open cluster.
-pub(super) async fn usable_token(open: &Backend, token: Option<HeaderValue>) -> Option<HeaderValue> {
+pub(super) async fn usable_token(backend: &Backend, token: Option<HeaderValue>) -> Option<HeaderValue> {
     let token = token?;
-    (open.replica.access.is_required() || is_known(open, token.clone()).await).then_some(token)
+    (backend.replica.access.is_required() || is_valid_viewer_token(backend, token.clone()).await).then_some(token)
 }
 
 /// Returns `true` if the token belongs to an account of this cluster that may view the console.
-async fn is_known(open: &Backend, token: HeaderValue) -> bool {
-    let access = &open.replica.access;
+async fn is_valid_viewer_token(backend: &Backend, token: HeaderValue) -> bool {
+    let access = &backend.replica.access;
     let deadline = Instant::now() + AUTH_TIMEOUT;
-    access.identify(&open.replica.node, (VIEW_METHOD, Some(token)), Origin::Pages, deadline).await.is_ok()
+    access.identify(&backend.replica.node, (VIEW_PERMISSION_METHOD, Some(token)), Origin::Pages, deadline).await.is_ok()
 }
 
 fn authorization_header(token: &AccessToken) -> Option<HeaderValue> {
@@ -107,18 +107,22 @@ fn cookie_name(prefix: &str, cluster: &str) -> String {
 
 /// Builds a response that sets the cookie to `text` for the duration `time`, and clears its secure or plain
 /// counterpart. If `earlier` is true, it also clears the cookies of earlier releases.
-fn set_cookie_response((cluster, secure): (&str, bool), (text, time): (&str, Duration), earlier: bool) -> Response {
-    let cookie = |prefix: &str, cluster: &str, text: &str, time: Duration| {
+fn set_cookie_response(
+    (cluster, secure): (&str, bool),
+    (text, lifetime): (&str, Duration),
+    clear_legacy_cookies: bool,
+) -> Response {
+    let cookie = |prefix: &str, cluster: &str, text: &str, lifetime: Duration| {
         let name = cookie_name(prefix, cluster);
-        let time = time.as_secs();
+        let lifetime = lifetime.as_secs();
         let over_tls = if prefix == SECURE_COOKIE_PREFIX { "; Secure" } else { "" };
-        let cookie = format!("{name}={text}; Path=/; Max-Age={time}; HttpOnly; SameSite=Strict{over_tls}");
+        let cookie = format!("{name}={text}; Path=/; Max-Age={lifetime}; HttpOnly; SameSite=Strict{over_tls}");
         (header::SET_COOKIE, cookie)
     };
     let (prefix, other) =
         if secure { (SECURE_COOKIE_PREFIX, PLAIN_COOKIE_PREFIX) } else { (PLAIN_COOKIE_PREFIX, SECURE_COOKIE_PREFIX) };
-    let mut cookies = vec![cookie(prefix, cluster, text, time), cookie(other, cluster, "", Duration::ZERO)];
-    if earlier {
+    let mut cookies = vec![cookie(prefix, cluster, text, lifetime), cookie(other, cluster, "", Duration::ZERO)];
+    if clear_legacy_cookies {
         cookies
             .extend([SECURE_COOKIE_PREFIX, PLAIN_COOKIE_PREFIX].map(|prefix| cookie(prefix, "", "", Duration::ZERO)));
     }
@@ -126,8 +130,8 @@ fn set_cookie_response((cluster, secure): (&str, bool), (text, time): (&str, Dur
 }
 
 /// Returns the access token from the request's cookies, as an `authorization` header value.
-pub(super) fn token(open: &Backend, headers: &HeaderMap) -> Option<HeaderValue> {
-    token_for_cluster(&open.replica.node.cluster_id(), headers)
+pub(super) fn token(backend: &Backend, headers: &HeaderMap) -> Option<HeaderValue> {
+    token_for_cluster(&backend.replica.node.cluster_id(), headers)
 }
 
 fn token_for_cluster(cluster: &str, headers: &HeaderMap) -> Option<HeaderValue> {
@@ -144,7 +148,7 @@ fn token_from_cookie(headers: &HeaderMap, cluster: &str) -> Option<HeaderValue> 
         pairs.find_map(|(name, text)| parse_user_token(text).filter(|_| name == wanted))
     };
     // Trust the plain cookie only on loopback, because a page on a sibling domain could set it.
-    let plain = || find(PLAIN_COOKIE_PREFIX).filter(|_| origin::is_loopback(headers));
+    let plain = || find(PLAIN_COOKIE_PREFIX).filter(|_| origin::is_loopback_host(headers));
     authorization_header(&find(SECURE_COOKIE_PREFIX).or_else(plain)?)
 }
 
@@ -152,12 +156,12 @@ fn token_from_cookie(headers: &HeaderMap, cluster: &str) -> Option<HeaderValue> 
 ///
 /// # Errors
 /// Fails with TOKEN_NEEDED or another access error.
-pub(super) async fn identify(open: &Backend, token: Option<HeaderValue>) -> Result<Arc<Caller>, Failure> {
-    let access = &open.replica.access;
+pub(super) async fn identify(backend: &Backend, token: Option<HeaderValue>) -> Result<Arc<Caller>, Failure> {
+    let access = &backend.replica.access;
     let deadline = Instant::now() + AUTH_TIMEOUT;
-    let caller = access.identify(&open.replica.node, (VIEW_METHOD, token), Origin::Pages, deadline).await;
+    let caller = access.identify(&backend.replica.node, (VIEW_PERMISSION_METHOD, token), Origin::Pages, deadline).await;
     caller.map_err(|Refused { failure, caller }| {
-        access.record(caller.as_deref(), VIEW_METHOD, Origin::Pages, failure.reason.code);
+        access.record(caller.as_deref(), VIEW_PERMISSION_METHOD, Origin::Pages, failure.reason.code);
         failure
     })
 }

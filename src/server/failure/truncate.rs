@@ -6,7 +6,7 @@
 use tonic_types::FieldViolation;
 
 /// The maximum number of invalid fields that are listed individually.
-pub(super) const MAX_FIELDS: usize = 20;
+pub(super) const MAX_LISTED_FIELDS: usize = 20;
 /// The maximum size of the message, which can appear up to four times in one status.
 pub(super) const MAX_MESSAGE_BYTES: usize = 700;
 /// The maximum size of one metadata value.
@@ -19,7 +19,7 @@ const MAX_VIOLATION_TEXT_BYTES: usize = 250;
 const TRUNCATION_MARKER: &str = " ..";
 
 /// Truncates `text` so that its percent-encoded form takes at most `bytes`.
-pub(super) fn text(text: &str, bytes: usize) -> String {
+pub(super) fn truncate_text(text: &str, bytes: usize) -> String {
     let mut taken = 0;
     let end = text.char_indices().find(|(_, character)| {
         // Other characters are encoded as `%XX` for each byte.
@@ -34,21 +34,21 @@ pub(super) fn text(text: &str, bytes: usize) -> String {
 }
 
 /// Joins the first few field names into a list for an error message, and appends the number of omitted ones.
-pub(super) fn names<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {
-    let more = names.len().saturating_sub(MAX_FIELDS);
-    let listed = names.take(MAX_FIELDS).collect::<Vec<_>>().join(", ");
+pub(super) fn join_field_names<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {
+    let more = names.len().saturating_sub(MAX_LISTED_FIELDS);
+    let listed = names.take(MAX_LISTED_FIELDS).collect::<Vec<_>>().join(", ");
     if more == 0 { listed } else { format!("{listed} and {more} more") }
 }
 
 /// Keeps as many of a request's validation errors as fit into the headers, and appends the number of omitted ones to
 /// the last.
-pub(super) fn violations(all: Vec<FieldViolation>) -> Vec<FieldViolation> {
+pub(super) fn truncate_violations(all: Vec<FieldViolation>) -> Vec<FieldViolation> {
     let count = all.len();
     let mut left = MAX_TOTAL_VIOLATION_BYTES;
     let mut kept = Vec::new();
-    for violation in all.into_iter().take(MAX_FIELDS) {
-        let field = text(&violation.field, MAX_VIOLATION_TEXT_BYTES);
-        let description = text(&violation.description, MAX_VIOLATION_TEXT_BYTES);
+    for violation in all.into_iter().take(MAX_LISTED_FIELDS) {
+        let field = truncate_text(&violation.field, MAX_VIOLATION_TEXT_BYTES);
+        let description = truncate_text(&violation.description, MAX_VIOLATION_TEXT_BYTES);
         let bytes = field.len() + description.len();
         if bytes > left && !kept.is_empty() {
             break;

@@ -25,7 +25,7 @@ mod limits {
 
     /// How long a voter may lag behind the leader or be unreachable before the health check reports it. A normal
     /// restart takes less.
-    pub(super) const MAX_OUT_OF_SYNC: Duration = Duration::from_secs(60);
+    pub(super) const MAX_OUT_OF_SYNC_TIME: Duration = Duration::from_secs(60);
     /// How long a learner may make no progress. It is generous because a large snapshot counts as progress only once it
     /// has fully arrived.
     pub(super) const MAX_LEARNER_STALL: Duration = Duration::from_secs(600);
@@ -122,7 +122,7 @@ pub struct BackupFacts {
 }
 
 impl BackupFacts {
-    fn is_late(&self) -> bool {
+    fn is_overdue(&self) -> bool {
         self.age > self.every.saturating_mul(limits::BACKUP_AGE_FACTOR)
     }
 }
@@ -139,8 +139,8 @@ pub struct Check {
 }
 
 /// A health check's result and the recommended action, or `None` if the check's inputs are unknown.
-type Finding = Option<(CheckResult, String)>;
-type CheckFn = fn(&ClusterFacts) -> Finding;
+type CheckOutcome = Option<(CheckResult, String)>;
+type CheckFn = fn(&ClusterFacts) -> CheckOutcome;
 
 /// Runs every check whose inputs are known.
 pub fn checks(facts: &ClusterFacts) -> Vec<Check> {
@@ -151,15 +151,15 @@ pub fn checks(facts: &ClusterFacts) -> Vec<Check> {
     found.collect()
 }
 
-fn passed() -> Finding {
+fn passed() -> CheckOutcome {
     Some((CheckResult::Passed, String::new()))
 }
 
-fn warning(problem: String, remedy: impl Into<String>) -> Finding {
+fn warning(problem: String, remedy: impl Into<String>) -> CheckOutcome {
     Some((CheckResult::Warning(problem), remedy.into()))
 }
 
-fn failed(problem: String, remedy: impl Into<String>) -> Finding {
+fn failed(problem: String, remedy: impl Into<String>) -> CheckOutcome {
     Some((CheckResult::Failed(problem), remedy.into()))
 }
 
@@ -186,7 +186,7 @@ impl ClusterFacts {
     }
 }
 
-fn check_leader(facts: &ClusterFacts) -> Finding {
+fn check_leader(facts: &ClusterFacts) -> CheckOutcome {
     if facts.has_leader {
         return passed();
     }
@@ -207,7 +207,7 @@ fn check_leader(facts: &ClusterFacts) -> Finding {
     )
 }
 
-fn check_spare_voter(facts: &ClusterFacts) -> Finding {
+fn check_failure_tolerance(facts: &ClusterFacts) -> CheckOutcome {
     let progress = facts.progress.as_ref()?;
     let voters = facts.members_where(|member| member.votes).len();
     let is_missing = |id: ReplicaId| progress.get(&id).is_none_or(|progress| !progress.in_step);
@@ -229,10 +229,11 @@ fn check_spare_voter(facts: &ClusterFacts) -> Finding {
     )
 }
 
-fn check_voters_in_sync(facts: &ClusterFacts) -> Finding {
+fn check_voters_in_sync(facts: &ClusterFacts) -> CheckOutcome {
     let progress = facts.progress.as_ref()?;
-    let is_late =
-        |id: ReplicaId| progress.get(&id).is_some_and(|progress| progress.out_of_step_for >= limits::MAX_OUT_OF_SYNC);
+    let is_late = |id: ReplicaId| {
+        progress.get(&id).is_some_and(|progress| progress.out_of_step_for >= limits::MAX_OUT_OF_SYNC_TIME)
+    };
     let late = facts.members_where(|member| member.votes && is_late(member.id));
     if late.is_empty() {
         return passed();
@@ -244,7 +245,7 @@ fn check_voters_in_sync(facts: &ClusterFacts) -> Finding {
     )
 }
 
-fn check_learners(facts: &ClusterFacts) -> Finding {
+fn check_learners(facts: &ClusterFacts) -> CheckOutcome {
     let progress = facts.progress.as_ref()?;
     let is_stuck =
         |id: ReplicaId| progress.get(&id).is_some_and(|progress| progress.stuck_for >= limits::MAX_LEARNER_STALL);
@@ -258,7 +259,7 @@ fn check_learners(facts: &ClusterFacts) -> Finding {
     )
 }
 
-fn check_disks(facts: &ClusterFacts) -> Finding {
+fn check_disks(facts: &ClusterFacts) -> CheckOutcome {
     let low = facts.members_reporting(|status| status.disk_is_low);
     if low.is_empty() {
         return passed();
@@ -272,7 +273,7 @@ fn check_disks(facts: &ClusterFacts) -> Finding {
     )
 }
 
-fn check_snapshots(facts: &ClusterFacts) -> Finding {
+fn check_snapshots(facts: &ClusterFacts) -> CheckOutcome {
     let bound = facts.snapshot_entries.saturating_mul(limits::SNAPSHOT_AGE_FACTOR);
     let old = facts.members_reporting(|status| status.last_log.saturating_sub(status.snapshot) > bound);
     if old.is_empty() {
@@ -287,7 +288,7 @@ fn check_snapshots(facts: &ClusterFacts) -> Finding {
     )
 }
 
-fn check_divergence(facts: &ClusterFacts) -> Finding {
+fn check_divergence(facts: &ClusterFacts) -> CheckOutcome {
     let Some(revision) = facts.diverged else { return passed() };
     failed(
         format!("the replicas have different states at revision {revision}, so writes are blocked"),
@@ -295,7 +296,7 @@ fn check_divergence(facts: &ClusterFacts) -> Finding {
     )
 }
 
-fn check_backups(facts: &ClusterFacts) -> Finding {
+fn check_backups(facts: &ClusterFacts) -> CheckOutcome {
     let enabled = facts.members_reporting(|status| status.backups.is_some());
     let with_backups = |predicate: fn(&BackupFacts) -> bool| {
         facts.members_reporting(|status| status.backups.as_ref().is_some_and(predicate))
@@ -311,7 +312,7 @@ fn check_backups(facts: &ClusterFacts) -> Finding {
             "The replica retries every minute. To take a backup now: `remuda backup save FILE`",
         );
     }
-    let late = with_backups(BackupFacts::is_late);
+    let late = with_backups(BackupFacts::is_overdue);
     let ages = late.iter().filter_map(|member| Some(member.status.as_ref()?.backups.as_ref()?.age));
     match ages.max() {
         None if enabled.is_empty() => None,
@@ -323,7 +324,7 @@ fn check_backups(facts: &ClusterFacts) -> Finding {
     }
 }
 
-fn check_addresses(facts: &ClusterFacts) -> Finding {
+fn check_addresses(facts: &ClusterFacts) -> CheckOutcome {
     if facts.other_clusters.is_empty() {
         return passed();
     }
@@ -334,7 +335,7 @@ fn check_addresses(facts: &ClusterFacts) -> Finding {
     )
 }
 
-fn check_certificates(facts: &ClusterFacts) -> Finding {
+fn check_certificates(facts: &ClusterFacts) -> CheckOutcome {
     let late = facts.members_reporting(|status| status.certificate_left.is_some());
     let is_urgent = |left: Duration| left < limits::CERTIFICATE_EXPIRY_FAILURE_THRESHOLD;
     let urgent = facts.members_reporting(|status| status.certificate_left.is_some_and(is_urgent));
@@ -360,7 +361,7 @@ fn check_certificates(facts: &ClusterFacts) -> Finding {
     if problems.is_empty() { passed() } else { warning(problems.join("; "), remedy) }
 }
 
-fn check_clocks(facts: &ClusterFacts) -> Finding {
+fn check_clocks(facts: &ClusterFacts) -> CheckOutcome {
     let Some((replicas, by)) = &facts.odd_clocks else { return passed() };
     let odd = facts.members_where(|member| replicas.contains(&member.id));
     let who = format_members(&odd);
@@ -372,7 +373,7 @@ fn check_clocks(facts: &ClusterFacts) -> Finding {
     warning(problem, "Synchronize the clock with a time server; check with `timedatectl` on that machine")
 }
 
-fn check_voter_count(facts: &ClusterFacts) -> Finding {
+fn check_voter_count(facts: &ClusterFacts) -> CheckOutcome {
     let voters = facts.members_where(|member| member.votes).len();
     match voters {
         // The membership is not known yet.
@@ -389,7 +390,7 @@ fn check_voter_count(facts: &ClusterFacts) -> Finding {
     }
 }
 
-fn check_upgrade(facts: &ClusterFacts) -> Finding {
+fn check_upgrade(facts: &ClusterFacts) -> CheckOutcome {
     let mut versions: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     let mut level_max = 0_u32;
     for (id, status) in facts.members.iter().filter_map(|member| Some((member.id, member.status.as_ref()?))) {
@@ -412,7 +413,7 @@ fn check_upgrade(facts: &ClusterFacts) -> Finding {
     )
 }
 
-fn check_plain_text(facts: &ClusterFacts) -> Finding {
+fn check_plain_text(facts: &ClusterFacts) -> CheckOutcome {
     let open = facts.members_reporting(|status| status.plain_connections.is_some());
     if open.is_empty() {
         return passed();
@@ -435,7 +436,7 @@ fn check_plain_text(facts: &ClusterFacts) -> Finding {
     )
 }
 
-fn check_waiting_replicas(facts: &ClusterFacts) -> Finding {
+fn check_waiting_replicas(facts: &ClusterFacts) -> CheckOutcome {
     let waiting = facts.waiting.as_ref()?.join(" ");
     if waiting.is_empty() {
         return passed();

@@ -30,8 +30,8 @@ pub fn probe(settings: &ServerConfig, backups: Option<&Arc<Backups>>) -> HostPro
             last_backup_unix_ms: backups.as_ref().and_then(|(_, status)| status.newest()).map_or(0, unix_ms),
             processor_us: cpu_time_us(),
             backups: backups.map(|(every, status)| ScheduledBackups {
-                every_ms: millis(every),
-                age_ms: millis(status.age()),
+                every_ms: duration_to_millis(every),
+                age_ms: duration_to_millis(status.age()),
                 problem: status.problem,
             }),
         }
@@ -44,9 +44,9 @@ fn cpu_time_us() -> u64 {
 }
 
 fn unix_ms(at: SystemTime) -> u64 {
-    millis(at.duration_since(UNIX_EPOCH).unwrap_or_default())
+    duration_to_millis(at.duration_since(UNIX_EPOCH).unwrap_or_default())
 }
 
-fn millis(time: Duration) -> u64 {
+fn duration_to_millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use crate::raft::Leadership;
 
 /// The maximum number of leader terms to remember. Only very frequent elections exceed it.
-const MAX_TERMS: usize = 100;
+const MAX_REMEMBERED_TERMS: usize = 100;
 
 /// A period during which one replica was the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,7 +58,7 @@ impl Leaders {
         if let Some((id, term)) = leader {
             leaders.push_back(LeaderTerm { id, term, from: now, to: None });
         }
-        while leaders.len() > MAX_TERMS {
+        while leaders.len() > MAX_REMEMBERED_TERMS {
             leaders.pop_front();
         }
     }

@@ -51,7 +51,7 @@ pub struct HealthMonitor {
     contact_lost_after: Duration,
     requires_accounts: bool,
     /// The last observed progress of each member. Empty unless this replica is the leader.
-    last_seen: Mutex<BTreeMap<ReplicaId, LastSeen>>,
+    last_seen: Mutex<BTreeMap<ReplicaId, MemberObservation>>,
     /// The history of observed leaders.
     pub leaders: Leaders,
     caught_up: AtomicBool,
@@ -90,7 +90,7 @@ impl HealthMonitor {
         self.caught_up.store(true, Ordering::Relaxed);
         // Poll the members now, because the first tick may be seconds away and agents ask for the time immediately.
         self.node.cluster().await;
-        let mut ticks = ticks::every(limits::POLL_INTERVAL);
+        let mut ticks = ticks::aligned_interval(limits::POLL_INTERVAL);
         for round in 0_u64.. {
             ticks.tick().await;
             let leads = self.node.leadership().borrow().leads;
@@ -175,7 +175,7 @@ impl HealthMonitor {
         ClusterFacts {
             has_leader: self.has_contact(),
             members: facts.collect(),
-            progress: leads.then(|| self.progress(members, Instant::now())),
+            progress: leads.then(|| self.replication_progress(members, Instant::now())),
             snapshot_entries: self.snapshot_entries,
             diverged,
             feature_level,
@@ -186,7 +186,7 @@ impl HealthMonitor {
     }
 
     /// Computes each member's replication progress. Call it only on the leader.
-    fn progress(&self, members: &[MemberAnswer], now: Instant) -> BTreeMap<ReplicaId, Progress> {
+    fn replication_progress(&self, members: &[MemberAnswer], now: Instant) -> BTreeMap<ReplicaId, Progress> {
         let (log, acknowledged) = self.node.acknowledged();
         let newest =
             members.iter().filter_map(|(_, _, status)| Some(status.as_ref().ok()?.last_log)).max().unwrap_or(0);
@@ -196,12 +196,15 @@ impl HealthMonitor {
         for (id, _, status) in members {
             let status = status.as_ref().ok();
             let in_step = status.is_some_and(|status| {
-                let contact = contact_age(self.node.heard_ago(*id), status);
-                let lag = lag(acknowledged.get(id).copied(), LogEnds { last: newest, ..log }, status);
+                let contact = leader_contact_age(self.node.heard_ago(*id), status);
+                let lag = missing_entry_count(acknowledged.get(id).copied(), LogEnds { last: newest, ..log }, status);
                 contact.is_some_and(|age| age <= self.contact_lost_after) && lag <= IN_STEP_ENTRIES
             });
-            let seen =
-                last_seen.entry(*id).or_insert_with(|| LastSeen { in_step: now, progressed_at: now, last_log: 0 });
+            let seen = last_seen.entry(*id).or_insert_with(|| MemberObservation {
+                in_step: now,
+                progressed_at: now,
+                last_log: 0,
+            });
             progress.insert(*id, seen.update(in_step, status.map(|status| status.last_log), now));
         }
         progress
@@ -210,7 +213,7 @@ impl HealthMonitor {
 
 /// Returns the time since a member's last contact with a leader. It takes the newer of the leader's and the member's
 /// views, because either may be outdated after an election.
-fn contact_age(heard_ago: Option<Duration>, status: &peer::StatusResponse) -> Option<Duration> {
+fn leader_contact_age(heard_ago: Option<Duration>, status: &peer::StatusResponse) -> Option<Duration> {
     let reported = status.contact_age_ms.map(Duration::from_millis);
     heard_ago.into_iter().chain(reported).min()
 }
@@ -218,12 +221,12 @@ fn contact_age(heard_ago: Option<Duration>, status: &peer::StatusResponse) -> Op
 /// Returns how many entries a member is missing. The member's own report counts too, since a new leader has not heard
 /// from everyone. Earlier acknowledgements are ignored if the member reports an empty log, which means that it lost its
 /// disk.
-fn lag(heard: Option<u64>, log: LogEnds, status: &peer::StatusResponse) -> u64 {
+fn missing_entry_count(heard: Option<u64>, log: LogEnds, status: &peer::StatusResponse) -> u64 {
     behind(log, (status.last_log > 0).then(|| heard.unwrap_or(0).max(status.last_log)))
 }
 
 /// The leader's last observations of one member.
-struct LastSeen {
+struct MemberObservation {
     /// The last time at which the member was in sync.
     in_step: Instant,
     /// The last time at which the member was in sync or its log changed.
@@ -231,7 +234,7 @@ struct LastSeen {
     last_log: u64,
 }
 
-impl LastSeen {
+impl MemberObservation {
     fn update(&mut self, in_step: bool, last_log: Option<u64>, now: Instant) -> Progress {
         if in_step {
             self.in_step = now;
@@ -259,24 +262,34 @@ mod tests {
         let recent = Duration::from_millis(20);
         let old = Duration::from_secs(9);
         // The member has responded to this leader, but its own contact age still refers to the previous leader.
-        assert_eq!(contact_age(Some(recent), &status(Some(9_000), 50_000)), Some(recent));
-        assert_eq!(contact_age(None, &status(Some(20), 50_000)), Some(recent));
-        assert_eq!(contact_age(None, &status(Some(9_000), 50_000)), Some(old));
-        assert_eq!(contact_age(None, &status(None, 50_000)), None);
+        assert_eq!(leader_contact_age(Some(recent), &status(Some(9_000), 50_000)), Some(recent));
+        assert_eq!(leader_contact_age(None, &status(Some(20), 50_000)), Some(recent));
+        assert_eq!(leader_contact_age(None, &status(Some(9_000), 50_000)), Some(old));
+        assert_eq!(leader_contact_age(None, &status(None, 50_000)), None);
         let log = |purged, last| LogEnds { purged, last };
         // Without an acknowledgement, the leader relies on the last log index that the member reports.
-        assert_eq!(lag(Some(0), log(40_000, 50_000), &status(None, 49_990)), 10);
-        assert_eq!(lag(Some(59_997), log(55_000, 60_000), &status(None, 50_000)), 3, "it has got on since it said so");
-        assert!(lag(Some(0), log(0, 900), &status(None, 0)) > IN_STEP_ENTRIES, "nothing has reached it yet");
-        assert!(lag(Some(890), log(0, 900), &status(None, 0)) > IN_STEP_ENTRIES, "its disk was lost");
-        assert!(lag(Some(840), log(860, 900), &status(None, 850)) > IN_STEP_ENTRIES, "it needs a snapshot first");
+        assert_eq!(missing_entry_count(Some(0), log(40_000, 50_000), &status(None, 49_990)), 10);
+        assert_eq!(
+            missing_entry_count(Some(59_997), log(55_000, 60_000), &status(None, 50_000)),
+            3,
+            "it has got on since it said so"
+        );
+        assert!(
+            missing_entry_count(Some(0), log(0, 900), &status(None, 0)) > IN_STEP_ENTRIES,
+            "nothing has reached it yet"
+        );
+        assert!(missing_entry_count(Some(890), log(0, 900), &status(None, 0)) > IN_STEP_ENTRIES, "its disk was lost");
+        assert!(
+            missing_entry_count(Some(840), log(860, 900), &status(None, 850)) > IN_STEP_ENTRIES,
+            "it needs a snapshot first"
+        );
     }
 
     #[test]
     fn out_of_sync_time_counts_from_the_last_in_sync_poll() {
         let start = Instant::now();
         let after = |seconds| start + Duration::from_secs(seconds);
-        let mut seen = LastSeen { in_step: start, progressed_at: start, last_log: 0 };
+        let mut seen = MemberObservation { in_step: start, progressed_at: start, last_log: 0 };
         let mut poll = |seconds, in_step, last_log| {
             let progress = seen.update(in_step, last_log, after(seconds));
             (progress.in_step, progress.out_of_step_for.as_secs(), progress.stuck_for.as_secs())

@@ -81,7 +81,7 @@ pub(super) struct CallMetrics {
 impl Default for CallMetrics {
     fn default() -> Self {
         Self {
-            cache: (0..methods::count()).map(|_| MethodCounters::default()).collect(),
+            cache: (0..methods::method_count()).map(|_| MethodCounters::default()).collect(),
             started: Family::default(),
             anonymous: Family::default(),
             handled: Family::default(),
@@ -122,8 +122,7 @@ impl CallMetrics {
         );
         prefixed.register("fencing_rejections", outdated, self.outdated.clone());
         prefixed.register("watchers", per_replica_help("Open watch streams, by kind"), self.watching.clone());
-        let anonymous =
-            "Calls without an access token while accounts are not required. If this grows, some clients still lack a token";
+        let anonymous = "Calls without an access token while accounts are not required. If this grows, some clients still lack a token";
         prefixed.register("anonymous_calls", per_replica_help(anonymous), self.anonymous.clone());
         prefixed.register(
             "renewals",
@@ -152,25 +151,26 @@ impl CallMetrics {
     }
 
     pub(super) fn count_call(&self, path: &str) {
-        let method = methods::of(path);
+        let method = methods::method_for_path(path);
         let started = || self.started.get_or_create_owned(&MethodLabels::of(method));
         self.cache[method.number].started.get_or_init(started).inc();
     }
 
     pub(super) fn count_anonymous_call(&self, path: &str) {
-        let method = methods::of(path);
+        let method = methods::method_for_path(path);
         let anonymous = || self.anonymous.get_or_create_owned(&MethodLabels::of(method));
         self.cache[method.number].anonymous.get_or_init(anonymous).inc();
     }
 
-    pub(super) fn count_answer(&self, path: &str, code: tonic::Code, took: Duration) {
-        let method = methods::of(path);
+    pub(super) fn count_answer(&self, path: &str, code: tonic::Code, duration: Duration) {
+        let method = methods::method_for_path(path);
         let cache = &self.cache[method.number];
         let handling = || self.handling.get_or_create_owned(&MethodLabels::of(method));
-        cache.handling.get_or_init(handling).observe(took.as_secs_f64());
+        cache.handling.get_or_init(handling).observe(duration.as_secs_f64());
         let handled = || {
             let MethodLabels { grpc_service, grpc_method, grpc_type } = MethodLabels::of(method);
-            let labels = CallLabels { grpc_service, grpc_method, grpc_code: methods::code(code), grpc_type };
+            let labels =
+                CallLabels { grpc_service, grpc_method, grpc_code: methods::status_code_label(code), grpc_type };
             self.handled.get_or_create_owned(&labels)
         };
         if code == tonic::Code::Ok {

@@ -11,7 +11,7 @@ use tonic::Code;
 /// A gRPC method and the label values that describe it.
 #[derive(Debug)]
 pub(super) struct Method {
-    /// This method's index in per-method tables. It is unique and less than [`count`].
+    /// This method's index in per-method tables. It is unique and less than [`method_count`].
     pub(super) number: usize,
     pub(super) service: String,
     pub(super) name: String,
@@ -48,7 +48,7 @@ static METHODS: LazyLock<HashMap<String, Method>> = LazyLock::new(|| {
     methods
 });
 
-static UNKNOWN: LazyLock<Method> = LazyLock::new(|| Method {
+static UNKNOWN_METHOD: LazyLock<Method> = LazyLock::new(|| Method {
     number: METHODS.len(),
     service: "unknown".to_owned(),
     name: "unknown".to_owned(),
@@ -56,18 +56,18 @@ static UNKNOWN: LazyLock<Method> = LazyLock::new(|| Method {
 });
 
 /// Returns the number of methods, including the placeholder for unknown ones.
-pub(super) fn count() -> usize {
+pub(super) fn method_count() -> usize {
     METHODS.len() + 1
 }
 
 /// Looks up the method with this path. Unknown paths share a placeholder, because text from a caller must not become a
 /// label.
-pub(super) fn of(path: &str) -> &'static Method {
-    METHODS.get(path).unwrap_or(&UNKNOWN)
+pub(super) fn method_for_path(path: &str) -> &'static Method {
+    METHODS.get(path).unwrap_or(&UNKNOWN_METHOD)
 }
 
 /// Returns the name of a status code, spelled as in gRPC for Go.
-pub(super) fn code(code: Code) -> &'static str {
+pub(super) fn status_code_label(code: Code) -> &'static str {
     match code {
         Code::Ok => "OK",
         Code::Cancelled => "Canceled",

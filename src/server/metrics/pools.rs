@@ -31,10 +31,10 @@ use crate::raft::Node;
 
 /// The maximum number of teams per pool that get their own series. This keeps a label that differs for every job from
 /// flooding Prometheus.
-const MAX_TEAMS: usize = 100;
+const MAX_TEAMS_PER_POOL: usize = 100;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Pool {
+struct PoolLabel {
     pool: String,
 }
 
@@ -91,22 +91,22 @@ pub(super) struct PoolMetrics {
     workers: Family<PoolStateLabels, Gauge>,
     transitions: Family<TransitionLabels, Counter>,
     returns: Family<ReturnLabels, Counter>,
-    return_seconds: Family<Pool, Histogram, fn() -> Histogram>,
+    return_seconds: Family<PoolLabel, Histogram, fn() -> Histogram>,
     step_seconds: Family<StepLabels, Histogram, fn() -> Histogram>,
     health: Family<VerdictLabels, Counter>,
     acquires: Family<PoolResultLabels, Counter>,
-    acquire_seconds: Family<Pool, Histogram, fn() -> Histogram>,
-    leases: Family<Pool, Counter>,
-    leases_reused: Family<Pool, Counter>,
-    leases_expired: Family<Pool, Counter>,
-    waiters: Family<Pool, Gauge>,
+    acquire_seconds: Family<PoolLabel, Histogram, fn() -> Histogram>,
+    leases: Family<PoolLabel, Counter>,
+    leases_reused: Family<PoolLabel, Counter>,
+    leases_expired: Family<PoolLabel, Counter>,
+    waiters: Family<PoolLabel, Gauge>,
     waiters_ended: Family<PoolResultLabels, Counter>,
     maintenance: Family<PoolReasonLabels, Counter>,
-    suspended: Family<Pool, Gauge>,
-    outage: Family<Pool, Gauge>,
+    suspended: Family<PoolLabel, Gauge>,
+    outage: Family<PoolLabel, Gauge>,
     team_workers: Family<PoolTeamLabels, Gauge>,
     team_seconds: Family<PoolTeamLabels, Counter>,
-    made_way: Family<Pool, Counter>,
+    made_way: Family<PoolLabel, Counter>,
     events: Gauge,
     outcomes: Gauge,
     cache: Mutex<CounterCache>,
@@ -158,7 +158,11 @@ impl PoolMetrics {
         registry.register("workers", cluster_wide_help("Workers in each state"), self.workers.clone());
         let transitions = cluster_wide_help("State transitions of workers, by transition and new state");
         registry.register("transitions", transitions, self.transitions.clone());
-        registry.register("returns", cluster_wide_help("Finished returns (cleanings of a worker after a lease), by result and reason"), self.returns.clone());
+        registry.register(
+            "returns",
+            cluster_wide_help("Finished returns (cleanings of a worker after a lease), by result and reason"),
+            self.returns.clone(),
+        );
         let help = cluster_wide_help("Time from the end of a lease to the end of the return that follows it");
         let seconds = self.return_seconds.clone();
         registry.register_with_unit("return", help, Unit::Seconds, seconds);
@@ -222,7 +226,9 @@ impl PoolMetrics {
         );
         registry.register(
             "outcomes_kept",
-            cluster_wide_help("Results of recent requests, stored in the replicated state so that retries get the same response"),
+            cluster_wide_help(
+                "Results of recent requests, stored in the replicated state so that retries get the same response",
+            ),
             self.outcomes.clone(),
         );
     }
@@ -233,32 +239,32 @@ impl PoolMetrics {
         self.workers.get_or_create_owned(&PoolStateLabels::default());
         self.transitions.get_or_create_owned(&TransitionLabels::default());
         self.returns.get_or_create_owned(&ReturnLabels::default());
-        self.return_seconds.get_or_create_owned(&Pool::default());
+        self.return_seconds.get_or_create_owned(&PoolLabel::default());
         self.step_seconds.get_or_create_owned(&StepLabels::default());
         self.health.get_or_create_owned(&VerdictLabels::default());
         self.acquires.get_or_create_owned(&PoolResultLabels::default());
-        self.acquire_seconds.get_or_create_owned(&Pool::default());
-        self.leases.get_or_create_owned(&Pool::default());
-        self.leases_reused.get_or_create_owned(&Pool::default());
-        self.leases_expired.get_or_create_owned(&Pool::default());
-        self.waiters.get_or_create_owned(&Pool::default());
+        self.acquire_seconds.get_or_create_owned(&PoolLabel::default());
+        self.leases.get_or_create_owned(&PoolLabel::default());
+        self.leases_reused.get_or_create_owned(&PoolLabel::default());
+        self.leases_expired.get_or_create_owned(&PoolLabel::default());
+        self.waiters.get_or_create_owned(&PoolLabel::default());
         self.waiters_ended.get_or_create_owned(&PoolResultLabels::default());
         self.maintenance.get_or_create_owned(&PoolReasonLabels::default());
-        self.suspended.get_or_create_owned(&Pool::default());
-        self.outage.get_or_create_owned(&Pool::default());
+        self.suspended.get_or_create_owned(&PoolLabel::default());
+        self.outage.get_or_create_owned(&PoolLabel::default());
         self.team_workers.get_or_create_owned(&PoolTeamLabels::default());
         self.team_seconds.get_or_create_owned(&PoolTeamLabels::default());
-        self.made_way.get_or_create_owned(&Pool::default());
+        self.made_way.get_or_create_owned(&PoolLabel::default());
     }
 
-    pub(super) fn count_acquire(&self, pool: &PoolId, result: &'static str, took: Duration) {
+    pub(super) fn count_acquire(&self, pool: &PoolId, result: &'static str, duration: Duration) {
         let mut cache = self.cache.lock();
         let (seconds, count) = cache.acquires.entry((pool.clone(), result)).or_insert_with(|| {
             let pool = pool.to_string();
-            let seconds = self.acquire_seconds.get_or_create_owned(&Pool { pool: pool.clone() });
+            let seconds = self.acquire_seconds.get_or_create_owned(&PoolLabel { pool: pool.clone() });
             (seconds, self.acquires.get_or_create_owned(&PoolResultLabels { pool, result: result.to_owned() }))
         });
-        seconds.observe(took.as_secs_f64());
+        seconds.observe(duration.as_secs_f64());
         count.inc();
     }
 
@@ -266,7 +272,7 @@ impl PoolMetrics {
         self.health.get_or_create_owned(&VerdictLabels { verdict: verdict_out(verdict) }).inc();
         let mut cache = self.cache.lock();
         for step in &receipt.steps {
-            let took = seconds_of(step.took);
+            let took = millis_to_seconds(step.took);
             if let Some(seconds) = cache.steps.get(step.name) {
                 seconds.observe(took);
                 continue;
@@ -306,8 +312,8 @@ impl PoolMetrics {
                 let mut cache = self.cache.lock();
                 let clean = cache.clean.entry(pool.clone());
                 let (seconds, count) =
-                    clean.or_insert_with(|| self.return_metrics(pool, "CLEAN".to_owned(), String::new()));
-                seconds.observe(seconds_of(ended.took));
+                    clean.or_insert_with(|| self.worker_return_metrics(pool, "CLEAN".to_owned(), String::new()));
+                seconds.observe(millis_to_seconds(ended.took));
                 count.inc();
                 return;
             }
@@ -315,16 +321,16 @@ impl PoolMetrics {
                 (word(&ended.result.to_string()), String::new())
             }
         };
-        let (seconds, count) = self.return_metrics(pool, result, reason);
-        seconds.observe(seconds_of(ended.took));
+        let (seconds, count) = self.worker_return_metrics(pool, result, reason);
+        seconds.observe(millis_to_seconds(ended.took));
         count.inc();
     }
 
     /// Looks up the duration histogram and counter for a pool's worker returns (cleanings after a lease) that ended
     /// with this result and reason.
-    fn return_metrics(&self, pool: &PoolId, result: String, reason: String) -> (Histogram, Counter) {
+    fn worker_return_metrics(&self, pool: &PoolId, result: String, reason: String) -> (Histogram, Counter) {
         let pool = pool.to_string();
-        let seconds = self.return_seconds.get_or_create_owned(&Pool { pool: pool.clone() });
+        let seconds = self.return_seconds.get_or_create_owned(&PoolLabel { pool: pool.clone() });
         (seconds, self.returns.get_or_create_owned(&ReturnLabels { pool, result, reason }))
     }
 
@@ -336,7 +342,7 @@ impl PoolMetrics {
             known.or_insert_with(|| self.transition_counter(moved)).inc();
         }
         if moved.step == Some(Step::EndLease) && moved.cause == Some(Cause::LeaseExpired) {
-            self.leases_expired.get_or_create_owned(&Pool { pool: pool.to_string() }).inc();
+            self.leases_expired.get_or_create_owned(&PoolLabel { pool: pool.to_string() }).inc();
         }
         if let Some(reason) = &moved.reason {
             let labels = PoolReasonLabels { pool: pool.to_string(), reason: reason_out(reason).0 };
@@ -373,7 +379,7 @@ impl PoolMetrics {
                     let labels = PoolStateLabels { pool: name.clone(), state: word(&kind.to_string()) };
                     self.workers.get_or_create_owned(&labels).set(saturating_i64(count));
                 }
-                let pool_name = Pool { pool: name };
+                let pool_name = PoolLabel { pool: name };
                 self.waiters.get_or_create_owned(&pool_name).set(saturating_i64(counts.waiting));
                 let suspended = pool.suspended_probes().count() as u64;
                 self.suspended.get_or_create_owned(&pool_name).set(saturating_i64(suspended));
@@ -384,18 +390,18 @@ impl PoolMetrics {
                     // counter never decreases.
                     family.get_or_create_owned(&pool_name).inner().store(count, Ordering::Relaxed);
                 }
-                self.refresh_teams(state, pool, &pool_name);
+                self.refresh_team_gauges(state, pool, &pool_name);
             }
         });
     }
 
-    fn refresh_teams(&self, state: &State, pool: &remuda_registry::pool::Pool, name: &Pool) {
+    fn refresh_team_gauges(&self, state: &State, pool: &remuda_registry::pool::Pool, name: &PoolLabel) {
         let mut teams: Vec<_> = state.teams_of(&pool.id).into_iter().collect();
         let made_way = teams.iter().map(|(_, team)| team.had.made_way).sum();
         self.made_way.get_or_create_owned(name).inner().store(made_way, Ordering::Relaxed);
         teams.retain(|_| pool.spec.placement.sharing.share_by.is_some());
         teams.sort_by_key(|(_, team)| std::cmp::Reverse(team.had.worker_time));
-        for (team, usage) in teams.into_iter().take(MAX_TEAMS) {
+        for (team, usage) in teams.into_iter().take(MAX_TEAMS_PER_POOL) {
             let labels = PoolTeamLabels { pool: name.pool.clone(), team: team.to_string() };
             self.team_workers.get_or_create_owned(&labels).set(saturating_i64(usage.has));
             let seconds = usage.had.worker_time.0 / 1_000;
@@ -404,6 +410,6 @@ impl PoolMetrics {
     }
 }
 
-fn seconds_of(millis: Millis) -> f64 {
+fn millis_to_seconds(millis: Millis) -> f64 {
     Duration::from_millis(millis.0).as_secs_f64()
 }

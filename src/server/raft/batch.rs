@@ -75,7 +75,7 @@ struct QueueItem {
     /// The time after which the commands are rejected instead of proposed.
     deadline: Instant,
     /// The caller that receives the results.
-    answer: Caller,
+    answer: WaitingCaller,
     /// The permits that count these commands against [`QUEUE_COMMANDS_MAX`].
     _permits: OwnedSemaphorePermit,
 }
@@ -83,12 +83,12 @@ struct QueueItem {
 type Queue = mpsc::UnboundedReceiver<QueueItem>;
 
 /// A caller that is waiting for the results of its queued commands. It receives one result per command, in order.
-struct Caller {
+struct WaitingCaller {
     count: usize,
     answers: oneshot::Sender<Vec<Proposed>>,
 }
 
-impl Caller {
+impl WaitingCaller {
     /// Fails each of the caller's commands with `error`. Does nothing if the caller has stopped waiting.
     fn fail(self, error: &ProposeError) {
         let _ = self.answers.send(vec![Err(error.clone()); self.count]);
@@ -119,7 +119,7 @@ impl Batcher {
 
     /// Queues `requests` in order and waits until `deadline` for their results.
     pub async fn propose(&self, term: Option<u64>, requests: Vec<Request>, deadline: Instant) -> Vec<Proposed> {
-        let parts = group(&requests);
+        let parts = split_into_groups(&requests);
         drop(requests);
         self.propose_parts(term, parts, deadline).await
     }
@@ -134,12 +134,12 @@ impl Batcher {
         frame: &[u8],
         deadline: Instant,
     ) -> Result<Vec<Proposed>, FrameError> {
-        let parts = group_frame(frame)?;
+        let parts = split_forwarded_frame(frame)?;
         Ok(self.propose_parts(term, parts, deadline).await)
     }
 
-    async fn propose_parts(&self, term: Option<u64>, parts: Vec<Part>, deadline: Instant) -> Vec<Proposed> {
-        let count: usize = parts.iter().map(Part::count).sum();
+    async fn propose_parts(&self, term: Option<u64>, parts: Vec<ProposalPart>, deadline: Instant) -> Vec<Proposed> {
+        let count: usize = parts.iter().map(ProposalPart::count).sum();
         let _pending = self.metrics.pending(count);
         let mut answers = Vec::with_capacity(count);
         let waits: Vec<_> = parts.into_iter().map(|part| self.enqueue(part, term, deadline)).collect();
@@ -164,53 +164,53 @@ impl Batcher {
     /// why it was rejected.
     fn enqueue(
         &self,
-        part: Part,
+        part: ProposalPart,
         term: Option<u64>,
         deadline: Instant,
     ) -> (usize, Result<oneshot::Receiver<Vec<Proposed>>, ProposeError>) {
         let requests = match part {
-            Part::Group(requests) => requests,
-            Part::TooLarge(bytes) => {
-                return (1, Err(not_accepted(&format!("a command of {bytes} bytes is too large"))));
+            ProposalPart::Group(requests) => requests,
+            ProposalPart::TooLarge(bytes) => {
+                return (1, Err(not_accepted_error(&format!("a command of {bytes} bytes is too large"))));
             }
         };
         let count = requests.count();
         let Ok(capacity) = Arc::clone(&self.capacity).try_acquire_many_owned(count as u32) else {
-            return (count, Err(not_accepted("the leader's queue is full")));
+            return (count, Err(not_accepted_error("the leader's queue is full")));
         };
         let (answers, wait) = oneshot::channel();
         let sent = self.queue.send(QueueItem {
             requests,
             term,
             deadline,
-            answer: Caller { count, answers },
+            answer: WaitingCaller { count, answers },
             _permits: capacity,
         });
-        (count, sent.map(|()| wait).map_err(|_| not_accepted("the replica is stopping")))
+        (count, sent.map(|()| wait).map_err(|_| not_accepted_error("the replica is stopping")))
     }
 }
 
 /// A run of consecutive commands from one proposal, which is either queued or rejected as a whole.
 #[derive(Debug, PartialEq)]
-enum Part {
+enum ProposalPart {
     /// Commands that go through the queue as one item.
     Group(EncodedRequests),
     /// A single command that exceeds [`COMMAND_BYTES_MAX`], with its size in bytes.
     TooLarge(usize),
 }
 
-impl Part {
+impl ProposalPart {
     fn count(&self) -> usize {
         match self {
-            Part::Group(requests) => requests.count(),
-            Part::TooLarge(_) => 1,
+            ProposalPart::Group(requests) => requests.count(),
+            ProposalPart::TooLarge(_) => 1,
         }
     }
 }
 
 /// Encodes `requests` and splits them into groups, each of which goes through the queue as one item. A large request
 /// gets a group to itself.
-fn group(requests: &[Request]) -> Vec<Part> {
+fn split_into_groups(requests: &[Request]) -> Vec<ProposalPart> {
     let mut parts = Vec::with_capacity(requests.len().div_ceil(MAX_GROUP_COMMANDS));
     let mut group = EncodedRequests::default();
     for (index, request) in requests.iter().enumerate() {
@@ -222,20 +222,20 @@ fn group(requests: &[Request]) -> Vec<Part> {
         if is_group_too_large || size > COMMAND_BYTES_MAX {
             let last = group.pop(size);
             if group.count() > 0 {
-                parts.push(Part::Group(std::mem::take(&mut group)));
+                parts.push(ProposalPart::Group(std::mem::take(&mut group)));
             }
             if size > COMMAND_BYTES_MAX {
-                parts.push(Part::TooLarge(size));
+                parts.push(ProposalPart::TooLarge(size));
             } else {
                 group = last;
             }
         }
         if group.count() == MAX_GROUP_COMMANDS {
-            parts.push(Part::Group(std::mem::take(&mut group)));
+            parts.push(ProposalPart::Group(std::mem::take(&mut group)));
         }
     }
     if group.count() > 0 {
-        parts.push(Part::Group(group));
+        parts.push(ProposalPart::Group(group));
     }
     parts
 }
@@ -246,12 +246,12 @@ fn group(requests: &[Request]) -> Vec<Part> {
 ///
 /// # Errors
 /// Fails if this replica cannot decode the frame.
-fn group_frame(frame: &[u8]) -> Result<Vec<Part>, FrameError> {
+fn split_forwarded_frame(frame: &[u8]) -> Result<Vec<ProposalPart>, FrameError> {
     let requests = Frame::decode(frame)?.requests;
     let fits =
         |group: &EncodedRequests| (1..=MAX_GROUP_COMMANDS).contains(&group.count()) && group.size() <= MAX_GROUP_BYTES;
     let whole = EncodedRequests::of_frame(frame).filter(fits);
-    Ok(whole.map_or_else(|| group(&requests), |whole| vec![Part::Group(whole)]))
+    Ok(whole.map_or_else(|| split_into_groups(&requests), |whole| vec![ProposalPart::Group(whole)]))
 }
 
 /// The handles that the batching task needs to submit batches of commands to Raft.
@@ -275,8 +275,8 @@ async fn run(writer: FrameWriter, mut queue: Queue) {
             gathered.drain(..).for_each(|item| reject_as_not_leader(item.answer));
             continue;
         };
-        let frame = next_frame(&mut gathered, |item| (item.requests.count(), item.requests.size()));
-        send(&writer, frame, slot).await;
+        let frame = take_items_for_frame(&mut gathered, |item| (item.requests.count(), item.requests.size()));
+        submit_frame(&writer, frame, slot).await;
     }
 }
 
@@ -284,28 +284,28 @@ async fn run(writer: FrameWriter, mut queue: Queue) {
 /// time to resolve the entries of an earlier term, and a re-elected leader must not wait for them.
 struct FrameSlots {
     term: Option<u64>,
-    pipeline: Arc<Pipeline>,
+    pipeline: Arc<TermPipeline>,
     /// The interval at which a waiting task checks whether this replica is still the leader.
     leadership_checks: Interval,
 }
 
 /// Tracks the log entries that have been proposed in one term and have no result yet.
 #[derive(Default)]
-struct Pipeline {
-    load: Mutex<InFlight>,
+struct TermPipeline {
+    load: Mutex<InFlightCounts>,
     /// Notified when a proposed log entry completes, which makes room for another.
     freed: Notify,
 }
 
 #[derive(Default)]
-struct InFlight {
+struct InFlightCounts {
     frames: usize,
     commands: usize,
 }
 
 /// The reason why the next batch of commands cannot be submitted to Raft yet.
 #[derive(Debug, PartialEq, Eq)]
-enum WaitReason {
+enum FrameDelayReason {
     /// The maximum number of log entries is already in flight.
     NoFreeSlot,
     /// The batch has fewer commands than are already in flight, so it waits for more.
@@ -314,14 +314,14 @@ enum WaitReason {
 
 /// A guard that counts a proposed log entry as in flight until it is dropped.
 struct FrameSlot {
-    pipeline: Arc<Pipeline>,
+    pipeline: Arc<TermPipeline>,
     commands: usize,
 }
 
 impl FrameSlots {
     /// Creates the limiter with no log entries in flight. Must be called within a tokio runtime.
     fn new() -> Self {
-        Self { term: None, pipeline: Arc::default(), leadership_checks: ticks::every(TICK) }
+        Self { term: None, pipeline: Arc::default(), leadership_checks: ticks::aligned_interval(TICK) }
     }
 
     /// Moves items from `queue` into `gathered` until another log entry may be proposed, and returns the in-flight slot
@@ -344,30 +344,30 @@ impl FrameSlots {
                 commands += item.requests.count();
                 gathered.push_back(item);
             }
-            let reason = match Pipeline::try_acquire_slot(&self.pipeline, commands.min(FRAME_COMMANDS_MAX)) {
+            let reason = match TermPipeline::try_acquire_slot(&self.pipeline, commands.min(FRAME_COMMANDS_MAX)) {
                 Ok(slot) => return Some(slot),
                 Err(reason) => reason,
             };
             tokio::select! {
                 biased;
                 () = self.pipeline.freed.notified() => {}
-                Some(item) = queue.recv(), if reason == WaitReason::TooFewCommands => gathered.push_back(item),
+                Some(item) = queue.recv(), if reason == FrameDelayReason::TooFewCommands => gathered.push_back(item),
                 _ = self.leadership_checks.tick() => {}
             }
         }
     }
 }
 
-impl Pipeline {
+impl TermPipeline {
     /// Takes an in-flight slot for a log entry with the given number of commands, or returns the reason why the entry
     /// must wait.
-    fn try_acquire_slot(pipeline: &Arc<Self>, commands: usize) -> Result<FrameSlot, WaitReason> {
+    fn try_acquire_slot(pipeline: &Arc<Self>, commands: usize) -> Result<FrameSlot, FrameDelayReason> {
         let mut load = pipeline.load.lock();
         if load.frames == MAX_FRAMES_IN_FLIGHT {
-            return Err(WaitReason::NoFreeSlot);
+            return Err(FrameDelayReason::NoFreeSlot);
         }
         if commands < load.commands.min(FRAME_COMMANDS_MAX) {
-            return Err(WaitReason::TooFewCommands);
+            return Err(FrameDelayReason::TooFewCommands);
         }
         load.frames += 1;
         load.commands += commands;
@@ -386,13 +386,13 @@ impl Drop for FrameSlot {
 }
 
 /// Tells `caller` that this replica is not a leader that can accept its commands.
-fn reject_as_not_leader(caller: Caller) {
+fn reject_as_not_leader(caller: WaitingCaller) {
     caller.fail(&ProposeError::NoLeader { hint: None });
 }
 
 /// Removes and returns as many queued items as fit into one log entry, but at least one. `size` returns an item's
 /// number of commands and bytes.
-fn next_frame<T>(gathered: &mut VecDeque<T>, size: impl Fn(&T) -> (usize, usize)) -> Vec<T> {
+fn take_items_for_frame<T>(gathered: &mut VecDeque<T>, size: impl Fn(&T) -> (usize, usize)) -> Vec<T> {
     let mut count = 0;
     let mut commands = 0;
     let mut bytes = 0;
@@ -409,7 +409,7 @@ fn next_frame<T>(gathered: &mut VecDeque<T>, size: impl Fn(&T) -> (usize, usize)
 
 /// Combines `items` into one timestamped log entry and submits it to openraft. Items that have expired or belong to
 /// another term are rejected.
-async fn send(writer: &FrameWriter, items: Vec<QueueItem>, slot: FrameSlot) {
+async fn submit_frame(writer: &FrameWriter, items: Vec<QueueItem>, slot: FrameSlot) {
     let FrameWriter { raft, clock, metrics } = writer;
     let term = clock.leads_in().filter(|_| !clock.has_lost_quorum());
     let now = Instant::now();
@@ -418,7 +418,7 @@ async fn send(writer: &FrameWriter, items: Vec<QueueItem>, slot: FrameSlot) {
     for item in items {
         // Skip commands whose deadline has passed. They never enter the log.
         if item.deadline <= now {
-            item.answer.fail(&not_accepted("the deadline passed while the command waited for the leader"));
+            item.answer.fail(&not_accepted_error("the deadline passed while the command waited for the leader"));
         } else if term.is_none() || item.term.is_some_and(|wanted| Some(wanted) != term) {
             reject_as_not_leader(item.answer);
         } else {
@@ -450,7 +450,7 @@ async fn send(writer: &FrameWriter, items: Vec<QueueItem>, slot: FrameSlot) {
         let (response, answers) = tokio::select! {
             biased;
             response = &mut response => (response, Some(answers)),
-            () = lost_quorum(&clock) => {
+            () = wait_for_quorum_loss(&clock) => {
                 fail_all(answers, &outcome_unknown("the leader has lost its quorum"));
                 // The frame keeps its slot until openraft resolves it.
                 (response.await, None)
@@ -461,12 +461,12 @@ async fn send(writer: &FrameWriter, items: Vec<QueueItem>, slot: FrameSlot) {
         if matches!(response, Some(Ok(_))) {
             commit_seconds.observe(started.elapsed().as_secs_f64());
         }
-        finish(&clock, term, stamp, response, answers);
+        finish_frame(&clock, term, stamp, response, answers);
     });
 }
 
 /// Waits until this replica is a leader that has lost its quorum.
-async fn lost_quorum(clock: &Clock) {
+async fn wait_for_quorum_loss(clock: &Clock) {
     let mut leadership_checks = tokio::time::interval(TICK);
     loop {
         leadership_checks.tick().await;
@@ -477,18 +477,18 @@ async fn lost_quorum(clock: &Clock) {
 }
 
 /// Sends the results of a proposed log entry to the callers that are still waiting for them.
-fn finish(
+fn finish_frame(
     clock: &Clock,
     term: u64,
     stamp: Stamp,
     response: Option<ClientWriteResult<TypeConfig>>,
-    callers: Option<Vec<Caller>>,
+    callers: Option<Vec<WaitingCaller>>,
 ) {
     let error = match response {
         Some(Ok(response)) => {
             failpoint::hit("propose.after_commit");
             if let Some(callers) = callers {
-                deliver(response.data, callers);
+                deliver_results(response.data, callers);
             }
             return;
         }
@@ -505,11 +505,11 @@ fn finish(
 }
 
 /// Fails all commands of `callers` with `error`.
-fn fail_all(callers: Vec<Caller>, error: &ProposeError) {
+fn fail_all(callers: Vec<WaitingCaller>, error: &ProposeError) {
     callers.into_iter().for_each(|caller| caller.fail(error));
 }
 
-fn deliver(answer: Answer, callers: Vec<Caller>) {
+fn deliver_results(answer: Answer, callers: Vec<WaitingCaller>) {
     let commands: usize = callers.iter().map(|caller| caller.count).sum();
     assert_eq!(answer.results.len(), commands, "applying a frame returns one result per command");
     let revision = Revision(answer.revision);
@@ -531,7 +531,7 @@ pub(crate) fn wall_ms() -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-fn not_accepted(reason: &str) -> ProposeError {
+fn not_accepted_error(reason: &str) -> ProposeError {
     ProposeError::NotAccepted { reason: reason.to_owned() }
 }
 

@@ -95,7 +95,7 @@ impl Decision {
 
 /// Decides how this replica starts, following the table in the module documentation. `memory` is `None` if the data
 /// directory is empty.
-pub fn decide(me: &Introduction, memory: Option<&Memory>, founders: &Founders, answers: &Answers) -> Decision {
+pub fn decide(me: &Introduction, stored_state: Option<&Memory>, founders: &Founders, answers: &Answers) -> Decision {
     let store = me.identity.store.to_string();
     let duplicate = peer_responses(me, answers)
         .find(|(_, answer)| answer.replica_id == me.identity.replica && answer.store_id == store)
@@ -103,36 +103,36 @@ pub fn decide(me: &Introduction, memory: Option<&Memory>, founders: &Founders, a
     if let Some(endpoint) = duplicate {
         return Decision::Duplicated(endpoint);
     }
-    if let Some(memory) = memory {
-        return find_objection(me, memory, answers).map_or(Decision::Continue, Decision::StartAnew);
+    if let Some(stored_state) = stored_state {
+        return find_objection(me, stored_state, answers).map_or(Decision::Continue, Decision::StartAnew);
     }
     let listed_as_member = peer_responses(me, answers).find_map(|(_, answer)| {
         let member = answer.members.iter().find(|member| member.store_id == store)?;
         Some((member.id, answer.cluster_id.as_str()))
     });
     match listed_as_member {
-        Some((id, cluster)) if has_acknowledged(me, cluster, answers) => Decision::StartAnew(format!(
+        Some((id, cluster)) if has_acknowledged_entries(me, cluster, answers) => Decision::StartAnew(format!(
             "replica {id} has acknowledged log entries, but its log is empty: its disk was rolled back to an earlier state"
         )),
         Some((id, _)) => Decision::Join(id),
         None => {
             let existing =
                 wait_for_cluster(me, answers).or_else(|| find_cluster_elsewhere(me, answers).map(Decision::wait));
-            existing.unwrap_or_else(|| decide_founding(me, founders, answers))
+            existing.unwrap_or_else(|| decide_cluster_creation(me, founders, answers))
         }
     }
 }
 
 /// Returns `true` if the leader of `cluster` has seen this replica acknowledge log entries.
-fn has_acknowledged(me: &Introduction, cluster: &str, answers: &Answers) -> bool {
+fn has_acknowledged_entries(me: &Introduction, cluster: &str, answers: &Answers) -> bool {
     let mut responses = peer_responses(me, answers).filter(|(_, answer)| answer.cluster_id == cluster);
     responses.any(|(_, answer)| answer.standing.as_ref().is_some_and(|standing| standing.acknowledged > 0))
 }
 
 /// Returns the reason why this replica must discard its data, or `None` if no leader of its cluster reports one.
-pub fn find_objection(me: &Introduction, memory: &Memory, answers: &Answers) -> Option<String> {
+pub fn find_objection(me: &Introduction, stored_state: &Memory, answers: &Answers) -> Option<String> {
     let replica = me.identity.replica;
-    let is_same_cluster = |id: &str| memory.cluster.is_empty() || memory.cluster == id;
+    let is_same_cluster = |id: &str| stored_state.cluster.is_empty() || stored_state.cluster == id;
     let responses = peer_responses(me, answers).filter(|(_, answer)| is_same_cluster(&answer.cluster_id));
     responses.filter_map(|(_, answer)| answer.standing.as_ref()).find_map(|standing| {
         if !standing.is_member {
@@ -140,10 +140,10 @@ pub fn find_objection(me: &Introduction, memory: &Memory, answers: &Answers) -> 
         }
         // Trust only a leader whose term is at least ours, because a later leader may have truncated entries that an
         // earlier one saw acknowledged.
-        let has_lost_entries = standing.term >= memory.term && standing.acknowledged > memory.last_log;
+        let has_lost_entries = standing.term >= stored_state.term && standing.acknowledged > stored_state.last_log;
         has_lost_entries.then(|| {
             let acknowledged = standing.acknowledged;
-let last = memory.last_log;
+let last = stored_state.last_log;
             format!(
                 "replica {replica} has acknowledged entry {acknowledged} of the log, but its log ends at {last}: its disk \
                  was rolled back to an earlier state"
@@ -204,7 +204,7 @@ fn find_cluster_elsewhere(me: &Introduction, answers: &Answers) -> Option<String
 
 /// Decides whether to initialize a new cluster or keep waiting, when none of the replicas in the `cluster` setting has
 /// data.
-fn decide_founding(me: &Introduction, founders: &Founders, answers: &Answers) -> Decision {
+fn decide_cluster_creation(me: &Introduction, founders: &Founders, answers: &Answers) -> Decision {
     let is_me = |endpoint: &String| matches!(answers.get(endpoint), Some(Ok(answer)) if answer.process == me.process);
     let own = founders.own.or_else(|| founders.endpoints.iter().find(|(_, at)| is_me(at)).map(|(id, _)| *id));
     let mut members = BTreeMap::new();

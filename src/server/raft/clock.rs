@@ -31,7 +31,7 @@ pub const TICK: Duration = Duration::from_millis(100);
 
 /// The age reported when no quorum has ever acknowledged this leader. It exceeds every age limit and still fits into
 /// the protocol field.
-const NEVER_ACKED_AGE: Duration = Duration::from_secs(3600);
+const NO_QUORUM_ACK_AGE: Duration = Duration::from_secs(3600);
 
 /// One replica's view of the cluster's logical clock (log time), and of its own contact with the leader or the quorum.
 #[derive(Debug)]
@@ -159,7 +159,7 @@ impl Clock {
         let inner = self.inner.lock();
         let acked_at = inner.leading.as_ref().and_then(|leading| leading.acked_at);
         let time = inner.leading.as_ref().map_or(LogTime::default(), LogTimeAccumulator::time);
-        (acked_at.map_or(NEVER_ACKED_AGE, |at| at.elapsed()), time)
+        (acked_at.map_or(NO_QUORUM_ACK_AGE, |at| at.elapsed()), time)
     }
 
     /// Records an accepted append message of the leader of `term`.
@@ -195,7 +195,7 @@ impl Clock {
         let mut inner = self.inner.lock();
         if let Some(leading) = inner.leading.take() {
             // Remember the last log time, so that it does not go backwards before the next leader sends its own.
-            let quorum_age = leading.acked_at.map_or(NEVER_ACKED_AGE, |at| at.elapsed());
+            let quorum_age = leading.acked_at.map_or(NO_QUORUM_ACK_AGE, |at| at.elapsed());
             let own = LeaderContact { at: Instant::now(), quorum_age, term: leading.term, log_time: leading.time() };
             inner.contact = Some(inner.contact.map_or(own, |known| known.merge(own)));
         }

@@ -28,7 +28,7 @@ use remuda_daemon::locked_file::LockedFile;
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
 
-use super::unfinished_dir::{Origin, REPLICA_DIR, UnfinishedDir, finish_interrupted_recovery, remove_unfinished};
+use super::unfinished_dir::{DataSource, REPLICA_DIR, UnfinishedDir, finish_interrupted_recovery, remove_unfinished};
 use crate::raft::log::{LogOptions, LogStore};
 use crate::raft::state::database::Database;
 use crate::raft::types::{ASSIGNED_FROM, Identity, ReplicaId, StoreId};
@@ -131,13 +131,13 @@ impl DataDir {
                 tracing::warn!(%error, "cannot remove an unfinished data directory, which wastes disk space");
             }
         } else {
-            let restoring = Origin::Backup.path(root);
+            let restoring = DataSource::Backup.path(root);
             if restoring.exists() {
                 return Err(DataDirError::HalfRestored(restoring));
             }
             create(root, new_identity(configured))?;
         }
-        let identity = read_store_file(&replica_dir.join("store"))?;
+        let identity = read_identity_file(&replica_dir.join("store"))?;
         let is_founder = (1..ASSIGNED_FROM).contains(&identity.replica);
         let data_dir = DataDir { identity, root: root.to_owned(), _lock: lock };
         match configured.filter(|configured| is_founder && *configured != identity.replica) {
@@ -162,7 +162,7 @@ impl DataDir {
     /// disk had been lost.
     pub fn renumber(mut self, replica: ReplicaId) -> Result<DataDir, DataDirError> {
         self.identity.replica = replica;
-        let renamed = fs::rename(self.root.join("replica"), Origin::Nothing.path(&self.root));
+        let renamed = fs::rename(self.root.join("replica"), DataSource::Nothing.path(&self.root));
         renamed.map_err(io_error("remove an empty data directory"))?;
         create(&self.root, self.identity)?;
         Ok(self)
@@ -272,9 +272,9 @@ fn reject_root_in_other_users_directory(root: &Path) -> Result<(), DataDirError>
 /// Searches the data directory for a file that the replica needs but this user cannot access, typically because root
 /// created it. Returns an error that describes the first one.
 pub(super) fn find_inaccessible_file(root: &Path) -> Option<DataDirError> {
-    const DIRECTORY_ACCESS: Access = Access::READ_OK.union(Access::WRITE_OK).union(Access::EXEC_OK);
+    const REQUIRED_DIRECTORY_ACCESS: Access = Access::READ_OK.union(Access::WRITE_OK).union(Access::EXEC_OK);
     // Check only the replica's own files. The directory may contain others, such as the `lost+found` of a mount.
-    let mut pending = vec![(root.join(REPLICA_DIR), DIRECTORY_ACCESS), (root.join("LOCK"), Access::WRITE_OK)];
+    let mut pending = vec![(root.join(REPLICA_DIR), REQUIRED_DIRECTORY_ACCESS), (root.join("LOCK"), Access::WRITE_OK)];
     while let Some((path, needed)) = pending.pop() {
         if access(&path, needed) == Err(Errno::ACCESS) {
             let owner = fs::symlink_metadata(&path).ok()?.uid();
@@ -283,7 +283,7 @@ pub(super) fn find_inaccessible_file(root: &Path) -> Option<DataDirError> {
         }
         for item in fs::read_dir(&path).into_iter().flatten().flatten() {
             let is_dir = item.file_type().is_ok_and(|kind| kind.is_dir());
-            pending.push((item.path(), if is_dir { DIRECTORY_ACCESS } else { Access::READ_OK }));
+            pending.push((item.path(), if is_dir { REQUIRED_DIRECTORY_ACCESS } else { Access::READ_OK }));
         }
     }
     None
@@ -296,13 +296,13 @@ fn new_identity(configured: Option<ReplicaId>) -> Identity {
 
 /// Creates the files of an empty replica under `root`.
 fn create(root: &Path, identity: Identity) -> Result<(), DataDirError> {
-    let unfinished = UnfinishedDir::begin(root, Origin::Nothing, identity)?;
+    let unfinished = UnfinishedDir::begin(root, DataSource::Nothing, identity)?;
     let database = Database::open(&unfinished.database(), true).map_err(io_error("create the state database"))?;
     unfinished.complete(database)?;
     unfinished.move_into_place()
 }
 
-fn read_store_file(path: &Path) -> Result<Identity, DataDirError> {
+fn read_identity_file(path: &Path) -> Result<Identity, DataDirError> {
     let text = match fs::read_to_string(path) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -334,8 +334,8 @@ impl DataDirError {
     }
 }
 
-pub(super) fn io_error(what: &'static str) -> impl FnOnce(io::Error) -> DataDirError {
-    move |error| DataDirError::Io { what, error }
+pub(super) fn io_error(operation: &'static str) -> impl FnOnce(io::Error) -> DataDirError {
+    move |error| DataDirError::Io { what: operation, error }
 }
 
 #[cfg(test)]

@@ -39,7 +39,7 @@ const MAX_LOG_TIME_LAG: Millis = Millis::secs(10);
 /// which events are kept.
 const FAILPOINT_TIME_LEAP: Duration = Duration::from_secs(3_700);
 /// How long the leader waits for one of its own commands to commit before it tries again.
-const OWN_ENTRY_TIMEOUT: Duration = Duration::from_secs(2);
+const INTERNAL_COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs the background loop that follows Raft's status and does the leader's periodic work, until the node stops.
 pub(super) async fn run(node: Node) {
@@ -47,7 +47,7 @@ pub(super) async fn run(node: Node) {
     let mut applied = node.applied();
     let mut stop = node.inner.stop.subscribe();
     let shared = Arc::clone(&node.inner.shared);
-    let mut ticks = ticks::every(TICK);
+    let mut ticks = ticks::aligned_interval(TICK);
     let membership = StoredMembership::default();
     let mut driver = Driver {
         node,
@@ -58,7 +58,7 @@ pub(super) async fn run(node: Node) {
         outdated_at: 0,
         purge_end: 0,
     };
-    driver.update();
+    driver.update_from_raft_metrics();
     loop {
         let waits_for_first_entry = driver.is_elected() && driver.node.clock().leads_in().is_none();
         tokio::select! {
@@ -68,7 +68,7 @@ pub(super) async fn run(node: Node) {
             () = shared.rebuild.notified() => driver.replace_snapshot(),
             _ = stop.wait_for(Option::is_some) => break,
         }
-        driver.update();
+        driver.update_from_raft_metrics();
     }
     driver.node.clock().end();
     driver.node.inner.leadership.send_replace(Leadership::default());
@@ -187,7 +187,7 @@ impl Driver {
     }
 
     /// Updates members, clock and leadership from openraft's metrics.
-    fn update(&mut self) {
+    fn update_from_raft_metrics(&mut self) {
         let metrics = self.node.raft().server_metrics().borrow_watched().clone();
         let cluster = self.node.cluster_id();
         if *metrics.membership_config != self.membership || cluster != self.node.parties().cluster() {
@@ -238,7 +238,7 @@ impl Driver {
     /// Returns `true` if the leader should write an entry just to advance the replicated clock: a deadline is pending,
     /// that clock lags far behind, or the replicas have diverged, which only a new comparison of their state checksums
     /// can resolve.
-    fn needs_tick(&self) -> bool {
+    fn needs_tick_entry(&self) -> bool {
         let now = self.node.clock().now();
         self.node.read_blocking(|state| {
             remuda_registry::has_deadline(state)
@@ -256,12 +256,12 @@ impl Driver {
         if self.node.cluster_id().is_empty() {
             return self.bootstrap(term);
         }
-        if self.node.clock().since_stamp().is_none_or(|since| since < TICK_ENTRY_INTERVAL) || !self.needs_tick() {
+        if self.node.clock().since_stamp().is_none_or(|since| since < TICK_ENTRY_INTERVAL) || !self.needs_tick_entry() {
             return;
         }
         self.proposed_at = Some(Instant::now());
         let tick = vec![Request::unmarked(Command::Tick)];
-        let proposal = self.node.propose_in_term(term, tick, Instant::now() + OWN_ENTRY_TIMEOUT);
+        let proposal = self.node.propose_in_term(term, tick, Instant::now() + INTERNAL_COMMAND_TIMEOUT);
         // The result does not matter: the next tick decides again.
         tokio::spawn(async move { drop(proposal.await) });
     }
@@ -275,6 +275,7 @@ impl Driver {
         self.proposed_at = Some(Instant::now());
         let node = self.node.clone();
         let voters = self.membership.voter_ids().map(ReplicaId).collect();
-        self.bootstrap = Some(tokio::spawn(async move { node.bootstrap(term, voters, OWN_ENTRY_TIMEOUT).await }));
+        self.bootstrap =
+            Some(tokio::spawn(async move { node.bootstrap(term, voters, INTERNAL_COMMAND_TIMEOUT).await }));
     }
 }

@@ -55,12 +55,12 @@ pub(super) struct LinkState {
     open_streams: usize,
     /// Increases whenever the leader connects or disconnects, which makes the results of earlier probes obsolete.
     generation: u64,
-    verdict: LeaderVerdict,
+    verdict: LeaderLiveness,
 }
 
 /// A follower's assessment of whether its leader's process is still running.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-enum LeaderVerdict {
+enum LeaderLiveness {
     /// Nothing suggests that the leader has crashed.
     #[default]
     Trusted,
@@ -86,7 +86,7 @@ impl LeaderLink {
             }
             let open_streams = if term == state.term { state.open_streams + 1 } else { 1 };
             *state =
-                LinkState { term, open_streams, generation: state.generation + 1, verdict: LeaderVerdict::Trusted };
+                LinkState { term, open_streams, generation: state.generation + 1, verdict: LeaderLiveness::Trusted };
             true
         });
         OpenStream { link: Arc::clone(self), term }
@@ -100,14 +100,14 @@ impl LeaderLink {
     /// Returns `true` if the leader of `term` may have crashed.
     pub(super) fn suspects(&self, term: u64) -> bool {
         let state = self.0.borrow();
-        state.term == term && state.verdict != LeaderVerdict::Trusted
+        state.term == term && state.verdict != LeaderLiveness::Trusted
     }
 
     /// Returns the report that tells other replicas that this one considers its leader crashed, or `None` if it does
     /// not.
     pub(super) fn report(&self) -> Option<peer::LostLeader> {
         let state = *self.0.borrow();
-        let LeaderVerdict::Lost { last_log } = state.verdict else { return None };
+        let LeaderLiveness::Lost { last_log } = state.verdict else { return None };
         Some(peer::LostLeader {
             term: state.term,
             last_log_term: last_log.as_ref().map_or(0, term_of),
@@ -117,7 +117,7 @@ impl LeaderLink {
 
     /// Records whether the leader seems to have crashed, unless it has connected or disconnected since the connection
     /// counter had the value `generation`.
-    fn set_verdict(&self, generation: u64, verdict: LeaderVerdict) {
+    fn set_leader_liveness(&self, generation: u64, verdict: LeaderLiveness) {
         self.0.send_if_modified(|state| {
             let changes = state.generation == generation && state.verdict != verdict;
             if changes {
@@ -139,7 +139,7 @@ impl Drop for OpenStream {
                 return false;
             }
             state.generation += 1;
-            state.verdict = LeaderVerdict::Suspected;
+            state.verdict = LeaderLiveness::Suspected;
             true
         });
     }
@@ -152,7 +152,7 @@ pub(super) async fn run(node: Node, timing: Timing) {
         loop {
             let state = *link.borrow_and_update();
             let investigation = async {
-                if state.verdict == LeaderVerdict::Suspected {
+                if state.verdict == LeaderLiveness::Suspected {
                     probe_leader_and_fail_over(&node, state, timing).await;
                 }
                 std::future::pending().await
@@ -176,7 +176,7 @@ pub(super) async fn run(node: Node, timing: Timing) {
 /// over, or when regular elections have had time to begin.
 async fn probe_leader_and_fail_over(node: &Node, link: LinkState, timing: Timing) {
     let started = Instant::now();
-    let set_verdict = |verdict| node.inner.leader_link.set_verdict(link.generation, verdict);
+    let set_verdict = |verdict| node.inner.leader_link.set_leader_liveness(link.generation, verdict);
     let mut failed_probes = 0;
     while started.elapsed() < timing.election_max * 2 {
         // Raft handles this request after all entries of the closed streams, so the log does not grow any more.
@@ -185,49 +185,49 @@ async fn probe_leader_and_fail_over(node: &Node, link: LinkState, timing: Timing
         if vote.leader_id.term != link.term {
             return;
         }
-        match probe(node, vote.leader_id.voted_for).await {
-            Probe::Responded(status) if status.role == "LEADER" || status.term > link.term => {
+        match probe_replica(node, vote.leader_id.voted_for).await {
+            ProbeResult::Responded(status) if status.role == "LEADER" || status.term > link.term => {
                 // Keep probing: a leader that is shutting down closes its streams before its port.
                 failed_probes = 0;
-                set_verdict(LeaderVerdict::Trusted);
+                set_verdict(LeaderLiveness::Trusted);
             }
-            Probe::TimedOut => {
+            ProbeResult::TimedOut => {
                 failed_probes = 0;
-                set_verdict(LeaderVerdict::Suspected);
+                set_verdict(LeaderLiveness::Suspected);
             }
             // A replica that responds but does not lead has been restarted.
-            Probe::Responded(_) | Probe::Failed => failed_probes += 1,
+            ProbeResult::Responded(_) | ProbeResult::Failed => failed_probes += 1,
         }
         if failed_probes >= FAILED_PROBE_THRESHOLD {
-            set_verdict(LeaderVerdict::Lost { last_log });
+            set_verdict(LeaderLiveness::Lost { last_log });
             // Waiting for the slower voters keeps two replicas from each believing that they have the longest log.
             let wait_for_all = started.elapsed() < timing.election_min / 4;
-            if is_successor(node, vote, wait_for_all).await {
+            if should_replace_leader(node, vote, wait_for_all).await {
                 start_election(node, vote, last_log).await;
             }
         }
         tokio::time::sleep((started.elapsed() / 4).clamp(MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL)).await;
     }
-    set_verdict(LeaderVerdict::Trusted);
+    set_verdict(LeaderLiveness::Trusted);
 }
 
 /// The result of asking a replica for its status.
-enum Probe {
+enum ProbeResult {
     Responded(Box<peer::StatusResponse>),
     Failed,
     TimedOut,
 }
 
-async fn probe(node: &Node, replica: ReplicaId) -> Probe {
+async fn probe_replica(node: &Node, replica: ReplicaId) -> ProbeResult {
     match tokio::time::timeout(PROBE_TIMEOUT, node.status_of(replica)).await {
-        Ok(Ok(status)) => Probe::Responded(Box::new(status)),
-        Ok(Err(_)) => Probe::Failed,
-        Err(_) => Probe::TimedOut,
+        Ok(Ok(status)) => ProbeResult::Responded(Box::new(status)),
+        Ok(Err(_)) => ProbeResult::Failed,
+        Err(_) => ProbeResult::TimedOut,
     }
 }
 
 /// Polls the other voters. Returns `true` if this replica should replace the leader that `vote` names.
-async fn is_successor(node: &Node, vote: Vote, wait_for_all: bool) -> bool {
+async fn should_replace_leader(node: &Node, vote: Vote, wait_for_all: bool) -> bool {
     let me = node.replica_id().0;
     let term = vote.leader_id.term;
     let membership = node.raft().server_metrics().borrow_watched().membership_config.clone();
@@ -236,18 +236,18 @@ async fn is_successor(node: &Node, vote: Vote, wait_for_all: bool) -> bool {
         return false;
     }
     let others = voters.into_iter().filter(|id| *id != me && *id != vote.leader_id.voted_for);
-    let probes = join_all(others.map(|id| async move { (id, probe(node, id).await) })).await;
+    let probes = join_all(others.map(|id| async move { (id, probe_replica(node, id).await) })).await;
     let mut reports: BTreeMap<_, _> = node.inner.leader_link.report().map(|own| (me, own)).into_iter().collect();
     for (id, probe) in probes {
         match probe {
-            Probe::Responded(status) if status.term > term => return false,
-            Probe::Responded(status) => match status.lost_leader.filter(|report| report.term == term) {
+            ProbeResult::Responded(status) if status.term > term => return false,
+            ProbeResult::Responded(status) => match status.lost_leader.filter(|report| report.term == term) {
                 Some(report) => drop(reports.insert(id, report)),
                 None if wait_for_all => return false,
                 None => {}
             },
-            Probe::TimedOut if wait_for_all => return false,
-            Probe::TimedOut | Probe::Failed => {}
+            ProbeResult::TimedOut if wait_for_all => return false,
+            ProbeResult::TimedOut | ProbeResult::Failed => {}
         }
     }
     choose_successor(&reports, membership.get_joint_config()) == Some(me)
@@ -324,7 +324,7 @@ mod tests {
 
         let generation = link.0.borrow().generation;
         let _reconnected = link.open_stream(7);
-        link.set_verdict(generation, LeaderVerdict::Lost { last_log: None });
+        link.set_leader_liveness(generation, LeaderLiveness::Lost { last_log: None });
         assert!(!link.suspects(7), "a probe from before the reconnection is obsolete");
         assert_eq!(link.report(), None);
     }

@@ -30,7 +30,7 @@ impl Node {
     /// renewals wait for this result when accounts are required.
     pub(super) async fn fetch_read_revision(&self, timeout: Duration) -> ReadConfirmation {
         let deadline = Instant::now() + timeout;
-        let no_leader = || ReadError::NoLeader { hint: self.hint() };
+        let no_leader = || ReadError::NoLeader { hint: self.leader_hint() };
         loop {
             let leader = match self.leader_location(deadline).await.ok_or_else(no_leader)? {
                 LeaderLocation::Here => return self.confirm_as_leader(deadline).await,
@@ -67,7 +67,7 @@ impl Node {
         waiting: Vec<String>,
         deadline: Instant,
     ) -> Result<peer::RelayResponse, ReadError> {
-        let no_leader = || ReadError::NoLeader { hint: self.hint() };
+        let no_leader = || ReadError::NoLeader { hint: self.leader_hint() };
         let leader = match self.leader_location(deadline).await.ok_or_else(no_leader)? {
             LeaderLocation::Here => {
                 let request = peer::RelayRequest { caller: None, beats, waiting };

@@ -41,7 +41,7 @@ use crate::transport::Transport;
 
 /// Information about the election that this replica has won.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Election {
+pub(super) struct WonElection {
     pub(super) term: u64,
     /// The send time of the last request that a quorum acknowledged.
     pub(super) acked_at: Option<Instant>,
@@ -172,7 +172,7 @@ impl Node {
     /// served in that case.
     pub async fn read_index(&self, deadline: Instant) -> Result<Revision, ReadError> {
         let reads = self.inner.reads.get().ok_or(ReadError::Stopping)?;
-        let (revision, _) = reads.confirm(deadline).await.map_err(|error| self.with_hint(error))?;
+        let (revision, _) = reads.confirm(deadline).await.map_err(|error| self.with_leader_hint(error))?;
         self.wait_applied(revision, deadline).await?;
         Ok(revision)
     }
@@ -329,7 +329,7 @@ impl Node {
     }
 
     /// Records how long this replica has made no progress, so that its peers see it in its status.
-    pub(crate) fn note_stall(&self, duration: Duration) {
+    pub(crate) fn record_stall_duration(&self, duration: Duration) {
         self.inner.stalled_ms.store(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
@@ -365,23 +365,23 @@ impl Node {
 
     /// Returns how long the current snapshot installation has been running, if there is one. openraft counts the
     /// snapshot's entries as committed from the start, but they are applied only at the end.
-    pub(crate) fn installing_for(&self) -> Option<Duration> {
+    pub(crate) fn snapshot_install_duration(&self) -> Option<Duration> {
         self.inner.shared.installing.lock().map(|since| since.elapsed())
     }
 
     /// Returns the numbers of submitted and completed writes to the state database.
-    pub(crate) fn row_writes(&self) -> Progress {
-        self.inner.shared.row_writes()
+    pub(crate) fn database_write_progress(&self) -> Progress {
+        self.inner.shared.database_write_progress()
     }
 
     /// Returns the election that this replica has won, or `None` if it is not currently the leader.
     ///
     /// openraft's `as_leader` is not enough, because it relies on the last vote on disk, which may predate a restart.
-    pub(super) fn election(&self) -> Option<Election> {
+    pub(super) fn election(&self) -> Option<WonElection> {
         let term = self.inner.raft.as_leader().ok()?.term();
         let metrics = self.inner.raft.server_metrics().borrow_watched().clone();
         let acked_at = self.inner.answers.followed_at(metrics.id, term, &metrics.membership_config);
-        metrics.state.is_leader().then_some(Election { term, acked_at })
+        metrics.state.is_leader().then_some(WonElection { term, acked_at })
     }
 
     pub(super) fn raft(&self) -> &Raft {
@@ -410,17 +410,17 @@ impl Node {
 
     /// Confirms this replica's leadership with a quorum, and returns the revision and term for a linearizable read.
     pub(super) async fn confirm_as_leader(&self, deadline: Instant) -> ReadConfirmation {
-        self.inner.quorum_confirmations.confirm(deadline).await.map_err(|error| self.with_hint(error))
+        self.inner.quorum_confirmations.confirm(deadline).await.map_err(|error| self.with_leader_hint(error))
     }
 
     /// Returns the current leader, if one is known.
-    pub(super) fn hint(&self) -> Option<LeaderHint> {
+    pub(super) fn leader_hint(&self) -> Option<LeaderHint> {
         self.inner.leadership.borrow().leader.clone()
     }
 
-    pub(super) fn with_hint(&self, error: ReadError) -> ReadError {
+    pub(super) fn with_leader_hint(&self, error: ReadError) -> ReadError {
         match error {
-            ReadError::NoLeader { .. } => ReadError::NoLeader { hint: self.hint() },
+            ReadError::NoLeader { .. } => ReadError::NoLeader { hint: self.leader_hint() },
             ReadError::Deadline | ReadError::Stopping => error,
         }
     }

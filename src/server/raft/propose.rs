@@ -21,14 +21,14 @@ use tonic::{Code, Status};
 
 use super::net::channel::MESSAGE_BYTES_MAX;
 use super::net::proposal_response;
-use super::node::{Election, Node};
+use super::node::{Node, WonElection};
 use super::view::Leadership;
 
 /// How long a call waits for a leader to be known. This covers a typical election.
 const LEADER_WAIT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The amount by which a forwarded proposal's timeout is shortened, so that the leader gives up first and its response
 /// still arrives in time.
-const FORWARDING_MARGIN: Duration = Duration::from_millis(50);
+const FORWARDING_TIMEOUT_MARGIN: Duration = Duration::from_millis(50);
 /// The maximum size of the commands forwarded in one call. It is the peer message limit minus room for the envelope.
 const MAX_FORWARDED_BYTES: usize = MESSAGE_BYTES_MAX - (64 << 10);
 
@@ -198,7 +198,7 @@ impl Node {
     fn with_leader_hints(&self, mut results: Vec<Proposed>) -> Vec<Proposed> {
         for answer in &mut results {
             if let Err(ProposeError::NoLeader { hint }) = answer {
-                *hint = self.hint();
+                *hint = self.leader_hint();
             }
         }
         results
@@ -232,11 +232,11 @@ impl Node {
 
     /// Waits until this replica accepts commands, if it has just won an election. Its followers learn of the election, and forward
     /// commands to it, before the first entry of its term is applied.
-    pub(super) async fn await_first_entry(&self, deadline: Instant) {
+    pub(super) async fn wait_for_first_entry_of_term(&self, deadline: Instant) {
         if self.inner.clock.leads_in().is_some() {
             return;
         }
-        let Some(Election { term, .. }) = self.election() else { return };
+        let Some(WonElection { term, .. }) = self.election() else { return };
         let mut leadership = self.leadership();
         let settled = leadership.wait_for(|now| now.leads || now.term > term);
         let wait_until = deadline.min(Instant::now() + LEADER_WAIT_TIMEOUT);
@@ -260,7 +260,8 @@ impl Node {
             return vec![Err(ProposeError::NotAccepted { reason }); count];
         }
         let remaining = deadline.saturating_duration_since(Instant::now());
-        let timeout_ms = u64::try_from(remaining.saturating_sub(FORWARDING_MARGIN).as_millis()).unwrap_or(u64::MAX);
+        let timeout_ms =
+            u64::try_from(remaining.saturating_sub(FORWARDING_TIMEOUT_MARGIN).as_millis()).unwrap_or(u64::MAX);
         let (account, secret) = proposer.map(|by| (by.account.to_string(), by.secret.0.to_vec())).unwrap_or_default();
         let frame = frame.into();
         let account_secret_sha256 = secret.into();

@@ -14,7 +14,7 @@
 //! to.
 //!
 //! # Invariants
-//! * Entries retained for a follower are released after `FOLLOWER_RETENTION`, or when disk space runs low (`watchdog.rs`),
+//! * Entries retained for a follower are released after `FOLLOWER_LOG_RETENTION`, or when disk space runs low (`watchdog.rs`),
 //!   because some followers never catch up.
 
 use std::collections::BTreeMap;
@@ -27,7 +27,7 @@ use super::types::ReplicaId;
 
 /// How long the log is retained for a follower, from the start of its snapshot transfer. This is longer than a large
 /// state takes on a slow link.
-const FOLLOWER_RETENTION: Duration = Duration::from_secs(30 * 60);
+const FOLLOWER_LOG_RETENTION: Duration = Duration::from_secs(30 * 60);
 
 /// Decides how much of the Raft log can be purged.
 #[derive(Debug)]
@@ -43,12 +43,12 @@ struct Followers {
     last_log: u64,
     /// The number of snapshot transfers started so far. It provides their ids.
     sent: u64,
-    catching_up: BTreeMap<u64, CatchUp>,
+    catching_up: BTreeMap<u64, CatchingUpFollower>,
 }
 
 /// A follower that is receiving a snapshot, or is catching up after installing one.
 #[derive(Debug)]
-struct CatchUp {
+struct CatchingUpFollower {
     follower: ReplicaId,
     /// The index of the last entry that the snapshot covers.
     covered: u64,
@@ -57,12 +57,12 @@ struct CatchUp {
     target_index: Option<u64>,
 }
 
-impl CatchUp {
+impl CatchingUpFollower {
     fn needs_log(&self, acknowledged: impl Fn(ReplicaId) -> Option<u64>, now: Instant) -> bool {
         let is_behind = self
             .target_index
             .is_none_or(|target_index| acknowledged(self.follower).is_some_and(|matched| matched < target_index));
-        is_behind && now.saturating_duration_since(self.since) < FOLLOWER_RETENTION
+        is_behind && now.saturating_duration_since(self.since) < FOLLOWER_LOG_RETENTION
     }
 }
 
@@ -77,7 +77,9 @@ impl PurgePolicy {
         let mut followers = self.followers.lock();
         followers.sent += 1;
         let number = followers.sent;
-        followers.catching_up.insert(number, CatchUp { follower, covered, since: Instant::now(), target_index: None });
+        followers
+            .catching_up
+            .insert(number, CatchingUpFollower { follower, covered, since: Instant::now(), target_index: None });
         SnapshotTransfer { policy: Arc::clone(self), number }
     }
 
@@ -183,8 +185,8 @@ mod tests {
         let purge_limit = |policy: &PurgePolicy, now| policy.last_given_up(1_500, 1_510, |_| Some(700), now);
         let (policy, late) = policy_with_transfer();
         let began = Instant::now();
-        assert_eq!(purge_limit(&policy, began + FOLLOWER_RETENTION / 2), 700);
-        assert_eq!(purge_limit(&policy, began + FOLLOWER_RETENTION), 1_490);
+        assert_eq!(purge_limit(&policy, began + FOLLOWER_LOG_RETENTION / 2), 700);
+        assert_eq!(purge_limit(&policy, began + FOLLOWER_LOG_RETENTION), 1_490);
         late.installed();
         assert_eq!(purge_limit(&policy, began), 1_490, "it is sent another snapshot");
         let (policy, _transfer) = policy_with_transfer();

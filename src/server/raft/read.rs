@@ -22,7 +22,7 @@ use super::view::ReadError;
 
 /// The maximum number of linearizable reads that may wait for one confirmation of leadership. Further reads are
 /// rejected.
-const MAX_READS: usize = 65_536;
+const MAX_WAITING_READS: usize = 65_536;
 /// The timeout for confirming the leadership for a batch of linearizable reads. If it expires, there is no quorum or an
 /// election is in progress.
 pub(super) const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -40,7 +40,7 @@ pub struct ReadIndex {
 impl ReadIndex {
     /// Spawns the task that calls `ask` once per batch of reads. The task exits when the last handle is dropped.
     pub fn start(ask: impl Fn() -> BoxFuture<'static, ReadConfirmation> + Send + 'static) -> ReadIndex {
-        let (readers, queue) = mpsc::channel(MAX_READS);
+        let (readers, queue) = mpsc::channel(MAX_WAITING_READS);
         tokio::spawn(run(ask, queue));
         ReadIndex { readers }
     }
@@ -64,7 +64,7 @@ async fn run(
     mut queue: mpsc::Receiver<oneshot::Sender<ReadConfirmation>>,
 ) {
     let mut readers = Vec::new();
-    while queue.recv_many(&mut readers, MAX_READS).await > 0 {
+    while queue.recv_many(&mut readers, MAX_WAITING_READS).await > 0 {
         let round = tokio::time::timeout(CONFIRMATION_TIMEOUT, ask()).await;
         let answer = round.unwrap_or(Err(ReadError::NoLeader { hint: None }));
         // A send fails only if the reader has stopped waiting.

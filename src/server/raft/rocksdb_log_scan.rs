@@ -46,7 +46,7 @@ impl fmt::Display for HangingRecord {
 
 /// Scans all log and manifest files of the database in `directory`, and returns the first record that would make
 /// RocksDB hang.
-pub(super) fn find_hanging(directory: &Path) -> io::Result<Option<HangingRecord>> {
+pub(super) fn find_hanging_record(directory: &Path) -> io::Result<Option<HangingRecord>> {
     let mut files = Vec::new();
     for item in fs::read_dir(directory)? {
         let path = item?.path();
@@ -85,7 +85,7 @@ fn scan_block(block: &[u8]) -> Option<(usize, u8)> {
     while let Some(&[_, _, _, _, low, high, kind]) =
         block.get(offset..).and_then(|rest| rest.first_chunk::<HEADER_BYTES>())
     {
-        if is_recycled(kind) {
+        if is_recycled_record_type(kind) {
             return Some((offset, kind));
         }
         let length = usize::from(u16::from_le_bytes([low, high]));
@@ -108,7 +108,7 @@ fn masked_crc32c(bytes: &[u8]) -> [u8; 4] {
 
 /// Returns `true` for the record types that only recycled log files use: full, first, middle and last fragments,
 /// timestamp sizes, and predecessor information. See RocksDB's `log_format.h`.
-fn is_recycled(kind: u8) -> bool {
+fn is_recycled_record_type(kind: u8) -> bool {
     matches!(kind, 5..=8 | 11 | 131)
 }
 

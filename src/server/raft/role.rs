@@ -50,14 +50,14 @@ pub(super) struct OpenedDataDir {
 
 impl OpenedDataDir {
     /// Returns a summary of the stored Raft state, or `None` if the replica is empty.
-    async fn stored_summary(&self) -> Option<Memory> {
+    async fn stored_state_summary(&self) -> Option<Memory> {
         if self.log.is_empty() {
             return None;
         }
         let (term, last_entry) = self.log.promises();
         // After a snapshot was installed the state may be ahead of the log.
         let last_log = last_entry.max(self.shared.standing().0.0);
-        Some(Memory { cluster: find_cluster(&self.log, &self.shared).await, term, last_log })
+        Some(Memory { cluster: find_cluster_id(&self.log, &self.shared).await, term, last_log })
     }
 
     fn close(self) -> DataDir {
@@ -69,7 +69,7 @@ impl OpenedDataDir {
 
 /// Returns the cluster id, or an empty string if there is none yet. Before the first snapshot, the state on disk may
 /// lack the id, so the start of the log is searched for the bootstrap command.
-async fn find_cluster(log: &LogStore, shared: &Shared) -> String {
+async fn find_cluster_id(log: &LogStore, shared: &Shared) -> String {
     let known = shared.read(cluster_of);
     if !known.is_empty() {
         return known;
@@ -77,11 +77,11 @@ async fn find_cluster(log: &LogStore, shared: &Shared) -> String {
     let mut reader = log.clone().get_log_reader().await;
     // A read error can be ignored here, because openraft reports it right afterward.
     let entries = reader.limited_get_log_entries(0, u64::MAX).await.unwrap_or_default();
-    entries.iter().find_map(find_bootstrap).unwrap_or_default()
+    entries.iter().find_map(cluster_id_from_bootstrap_entry).unwrap_or_default()
 }
 
 /// Returns the cluster id if `entry` contains the bootstrap command.
-fn find_bootstrap(entry: &Entry) -> Option<String> {
+fn cluster_id_from_bootstrap_entry(entry: &Entry) -> Option<String> {
     let EntryPayload::Normal(payload) = &entry.payload else { return None };
     let frame = Frame::decode(payload.bytes()).ok()?;
     frame.requests.into_iter().find_map(|request| match request.command {
@@ -131,7 +131,7 @@ impl RoleResolver<'_> {
     ) -> Result<(OpenedDataDir, Option<BTreeMap<ReplicaId, Member>>), StartError> {
         loop {
             let identity = data_dir.identity;
-            self.introduce(Introduction { identity, ..self.introduction() });
+            self.set_introduction(Introduction { identity, ..self.introduction() });
             let me = self.introduction();
             let (opened, mut answers) =
                 tokio::join!(self.open(data_dir), ask_around(&me, self.endpoints(), self.channels));
@@ -139,11 +139,11 @@ impl RoleResolver<'_> {
             if !has_leader(&answers) {
                 self.ask_members(&me, &opened, &mut answers).await;
             }
-            let stored_summary = opened.stored_summary().await;
+            let stored_summary = opened.stored_state_summary().await;
             let cluster =
                 stored_summary.as_ref().map_or_else(String::new, |stored_summary| stored_summary.cluster.clone());
             let removed = opened.folder.was_removed();
-            self.introduce(Introduction { cluster, empty: stored_summary.is_none(), removed, ..me });
+            self.set_introduction(Introduction { cluster, empty: stored_summary.is_none(), removed, ..me });
             let may_found = self.founders.may_found && !removed;
             let founders = Founders { may_found, ..self.founders.clone() };
             let mut logged = String::new();
@@ -172,7 +172,7 @@ impl RoleResolver<'_> {
                             pause = MIN_RETRY_DELAY;
                         }
                         self.hooks.progress.send_replace(reason);
-                        self.introduce(Introduction { cluster, ..self.introduction() });
+                        self.set_introduction(Introduction { cluster, ..self.introduction() });
                         tokio::time::sleep(pause).await;
                         pause = MAX_RETRY_DELAY.min(pause * 2);
                         answers = ask_around(&self.introduction(), self.endpoints(), self.channels).await;
@@ -186,7 +186,7 @@ impl RoleResolver<'_> {
         Introduction::clone(&self.me.load())
     }
 
-    fn introduce(&self, me: Introduction) {
+    fn set_introduction(&self, me: Introduction) {
         self.me.store(Arc::new(me));
     }
 
@@ -260,7 +260,7 @@ mod tests {
     #[tokio::test]
     async fn finds_cluster_id_in_unapplied_log() {
         let (_guard, mut log, _machine, shared) = fresh();
-        assert_eq!(find_cluster(&log, &shared).await, "", "it is empty");
+        assert_eq!(find_cluster_id(&log, &shared).await, "", "it is empty");
         let bootstrap = Bootstrap { cluster: "build-farm".into(), unix_ms: 1, voters: BTreeSet::new() };
         let requests = vec![Request::unmarked(Command::Bootstrap(bootstrap))];
         let frame = Frame { term: 1, stamp: LogTime::default(), wall_ms: 0, gap: false, requests };
@@ -268,6 +268,6 @@ mod tests {
         let entries = [blank(1, 1), Entry { log_id: log_id(1, 2), payload }, blank(2, 3)];
         log.append(entries, IOFlushed::noop()).await.unwrap();
         // Nothing has been applied to the state, as after a crash.
-        assert_eq!(find_cluster(&log, &shared).await, "build-farm");
+        assert_eq!(find_cluster_id(&log, &shared).await, "build-farm");
     }
 }

@@ -169,10 +169,10 @@ impl Node {
         let me = Arc::new(Introduction { founds_alone, ..Introduction::clone(&me.load()) });
         let parties = Arc::new(Parties::new(me.identity, PeerAddresses::new(&me, founders.endpoints)));
         let ends = (stop_serving, Arc::clone(&slot));
-        let node = build(&settings, &hooks, opened, Arc::new(config), (parties, channels), ends, me).await?;
+        let node = build_node(&settings, &hooks, opened, Arc::new(config), (parties, channels), ends, me).await?;
         start_guards(&node).map_err(|error| StartError::Raft(format!("cannot start a thread: {error}")))?;
         node.raft().run();
-        node.learn_members().await?;
+        node.load_members_from_log().await?;
         *slot.write() = Some(node.clone());
         server.disarm();
         tokio::spawn(driver::run(node.clone()));
@@ -184,13 +184,13 @@ impl Node {
             tracing::info!(?members, "creating the cluster");
             node.raft().initialize(members).await.map_err(|error| StartError::Raft(error.to_string()))?;
         }
-        node.await_cluster(&hooks.progress).await?;
+        node.wait_for_cluster_id(&hooks.progress).await?;
         Ok(node)
     }
 
     /// Loads the members whose calls this replica accepts. They are read from the log, because the state on disk may be
     /// older.
-    async fn learn_members(&self) -> Result<(), StartError> {
+    async fn load_members_from_log(&self) -> Result<(), StartError> {
         let effective = self.raft().with_raft_state(|state| state.membership_state.effective().membership().clone());
         let effective = effective.await.map_err(|error| StartError::Raft(error.to_string()))?;
         self.parties().learn(self.cluster_id(), effective);
@@ -198,7 +198,7 @@ impl Node {
     }
 
     /// Waits until this replica has applied the bootstrap command.
-    async fn await_cluster(&self, progress: &watch::Sender<String>) -> Result<(), StartError> {
+    async fn wait_for_cluster_id(&self, progress: &watch::Sender<String>) -> Result<(), StartError> {
         progress.send_replace("waiting for the cluster's first entries".to_owned());
         let mut applied = self.applied();
         while self.read_blocking(|state| state.cluster().is_none()) {
@@ -252,7 +252,7 @@ fn founders(settings: &NodeSettings) -> Founders {
     }
 }
 
-async fn build(
+async fn build_node(
     settings: &NodeSettings,
     hooks: &Hooks,
     opened: OpenedDataDir,

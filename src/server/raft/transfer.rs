@@ -22,7 +22,7 @@ mod limits {
     pub(super) const STREAM_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
     /// How long a leadership transfer waits for the chosen new leader to respond. A busy replica may miss a heartbeat
     /// or two.
-    pub(super) const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(1);
+    pub(super) const SUCCESSOR_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
     /// The polling interval while waiting for the successor or checking the quorum.
     pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 }
@@ -40,7 +40,7 @@ impl Node {
     ) -> Result<ReplicaId, TransferError> {
         let me = self.inner.parties.identity().replica;
         let leader = self.election().ok_or(TransferError::NotLeader)?;
-        let to = self.successor(wanted.map(|id| id.0))?;
+        let to = self.choose_successor(wanted.map(|id| id.0))?;
         if to == me {
             // This can happen when a transfer is retried after its response was lost.
             return Ok(ReplicaId(me));
@@ -56,7 +56,7 @@ impl Node {
             .metrics(|metrics| metrics.current_leader.is_some_and(|leader| leader != me), "leadership is handed over");
         let metrics = tokio::select! {
             metrics = taken => metrics.map_err(|_| TransferError::Late)?,
-            () = self.quorum_lost() => return Err(TransferError::NoSuccessor("no majority answers".to_owned())),
+            () = self.wait_for_quorum_loss() => return Err(TransferError::NoSuccessor("no majority answers".to_owned())),
         };
         let leader = ReplicaId(metrics.current_leader.unwrap_or(to));
         match wanted {
@@ -67,7 +67,7 @@ impl Node {
 
     /// Fails if the chosen successor does not respond. Transferring to it anyway would stall writes until an election.
     async fn await_successor(&self, replica: u64) -> Result<(), TransferError> {
-        let until = Instant::now() + limits::SUCCESSOR_TIMEOUT;
+        let until = Instant::now() + limits::SUCCESSOR_RESPONSE_TIMEOUT;
         while !self.is_responsive(replica) {
             if Instant::now() > until {
                 return Err(TransferError::Silent(replica));
@@ -85,7 +85,7 @@ impl Node {
 
     /// Waits until this leader has had no quorum for [`limits::QUORUM_LOSS_TIMEOUT`]. No replica can take over in that
     /// case, as when all are stopped at once.
-    async fn quorum_lost(&self) {
+    async fn wait_for_quorum_loss(&self) {
         let mut last = Instant::now();
         while last.elapsed() < limits::QUORUM_LOSS_TIMEOUT {
             tokio::time::sleep(limits::POLL_INTERVAL).await;
@@ -97,7 +97,7 @@ impl Node {
 
     /// Chooses the voter to transfer to: `wanted`, which may already be the leader, or else the most up-to-date other
     /// voter.
-    fn successor(&self, wanted: Option<u64>) -> Result<u64, TransferError> {
+    fn choose_successor(&self, wanted: Option<u64>) -> Result<u64, TransferError> {
         let me = self.inner.parties.identity().replica;
         let (voters, replication) = {
             let metrics = self.inner.raft.metrics();

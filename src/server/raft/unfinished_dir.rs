@@ -37,7 +37,7 @@ pub(super) const PRE_RECOVERY_DIR: &str = "replica.before-recover";
 
 /// The source from which a replica's directory is built.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Origin {
+pub(super) enum DataSource {
     /// The directory is for a new, empty replica.
     Nothing,
     /// The directory is restored from a backup.
@@ -46,15 +46,15 @@ pub(super) enum Origin {
     Survivor,
 }
 
-impl Origin {
-    const ALL: [Origin; 3] = [Origin::Nothing, Origin::Backup, Origin::Survivor];
+impl DataSource {
+    const ALL: [DataSource; 3] = [DataSource::Nothing, DataSource::Backup, DataSource::Survivor];
 
     /// Returns the temporary path at which a directory of this origin is built.
     pub(super) fn path(self, root: &Path) -> PathBuf {
         root.join(match self {
-            Origin::Nothing => "replica.making",
-            Origin::Backup => "replica.restoring",
-            Origin::Survivor => "replica.recovering",
+            DataSource::Nothing => "replica.making",
+            DataSource::Backup => "replica.restoring",
+            DataSource::Survivor => "replica.recovering",
         })
     }
 }
@@ -71,7 +71,7 @@ pub(super) struct UnfinishedDir {
 impl UnfinishedDir {
     /// Starts building a replica directory under a temporary name, with an empty Raft log. The leftovers of any earlier
     /// attempt are deleted first.
-    pub(super) fn begin(root: &Path, origin: Origin, identity: Identity) -> Result<Self, DataDirError> {
+    pub(super) fn begin(root: &Path, origin: DataSource, identity: Identity) -> Result<Self, DataDirError> {
         sync_ancestors(root).map_err(io_error("sync the parents of the data directory"))?;
         remove_unfinished(root).map_err(io_error("remove an unfinished data directory"))?;
         let folder = Self { root: root.to_owned(), path: origin.path(root), identity };
@@ -168,14 +168,14 @@ fn sync_ancestors(root: &Path) -> io::Result<()> {
 
 /// Deletes the unfinished directories left by interrupted attempts.
 pub(super) fn remove_unfinished(root: &Path) -> io::Result<()> {
-    let mut leftovers = Origin::ALL.iter().map(|origin| origin.path(root)).filter(|path| path.exists());
+    let mut leftovers = DataSource::ALL.iter().map(|origin| origin.path(root)).filter(|path| path.exists());
     leftovers.try_for_each(fs::remove_dir_all)
 }
 
 /// Completes a recovery that was killed after moving the old directory aside but before moving the new one into place.
 pub(super) fn finish_interrupted_recovery(root: &Path) -> io::Result<()> {
     let is_interrupted = !root.join(REPLICA_DIR).exists() && root.join(PRE_RECOVERY_DIR).exists();
-    let new_dir = Origin::Survivor.path(root);
+    let new_dir = DataSource::Survivor.path(root);
     if is_interrupted && new_dir.join("store").exists() { put_into_place(root, &new_dir) } else { Ok(()) }
 }
 

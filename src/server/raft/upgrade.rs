@@ -22,7 +22,7 @@ mod limits {
 
     /// How long to keep asking a member before it is considered down. A member that is restarting for an upgrade needs
     /// about a second.
-    pub(super) const MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
+    pub(super) const MEMBER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
     /// The delay between two requests to the same member.
     pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
     /// The timeout for a single request for a member's highest supported feature level.
@@ -33,19 +33,20 @@ impl Node {
     /// Returns the highest feature level (version of the replicated command set) that each member supports, or the
     /// reason why the member could not be asked.
     pub async fn known_levels(&self) -> BTreeMap<ReplicaId, Result<u32, String>> {
-        let until = Instant::now() + limits::MEMBER_TIMEOUT;
+        let until = Instant::now() + limits::MEMBER_RESPONSE_TIMEOUT;
         let members = self.parties().admitted().into_iter();
-        let levels = members.map(|(id, _)| async move { (ReplicaId(id), self.known_level(id, until).await) });
+        let levels =
+            members.map(|(id, _)| async move { (ReplicaId(id), self.poll_max_feature_level(id, until).await) });
         join_all(levels).await.into_iter().collect()
     }
 
     /// Asks a member for its highest feature level, retrying until the time `until`.
-    async fn known_level(&self, id: u64, until: Instant) -> Result<u32, String> {
+    async fn poll_max_feature_level(&self, id: u64, until: Instant) -> Result<u32, String> {
         if id == self.replica_id().0 {
             return Ok(FEATURE_LEVEL);
         }
         loop {
-            match self.ask_level(id).await {
+            match self.request_max_feature_level(id).await {
                 Err(_) if Instant::now() < until && !self.is_stopping() => {
                     tokio::time::sleep(limits::RETRY_DELAY).await
                 }
@@ -55,7 +56,7 @@ impl Node {
     }
 
     /// Asks a member once for its highest feature level. This uses `Identify`, which a starting replica also serves.
-    async fn ask_level(&self, id: u64) -> Result<u32, String> {
+    async fn request_max_feature_level(&self, id: u64) -> Result<u32, String> {
         let (mut client, caller) = self.peer_client(id)?;
         let store_id = caller.callee_store_id.clone();
         let call = client.identify(peer::IdentifyRequest { caller: Some(caller), ..Default::default() });

@@ -37,14 +37,14 @@ mod limits {
 /// Lower and upper bounds for the time that a clock showed when this process started, in milliseconds since the Unix
 /// epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Interval {
+struct ClockBounds {
     low: i64,
     high: i64,
 }
 
-impl Interval {
+impl ClockBounds {
     /// Returns the size of the gap between two intervals, or 0 if they overlap.
-    fn distance(self, other: Interval) -> i64 {
+    fn distance(self, other: ClockBounds) -> i64 {
         (self.low - other.high).max(other.low - self.high).max(0)
     }
 }
@@ -63,9 +63,9 @@ pub struct OddClocks {
 pub(super) struct WallClocks {
     me: ReplicaId,
     process_started_at: Instant,
-    others: Mutex<BTreeMap<ReplicaId, (Interval, Instant)>>,
+    others: Mutex<BTreeMap<ReplicaId, (ClockBounds, Instant)>>,
     /// Bounds for the median of the voters' clocks, or `None` if too few are known.
-    median: Mutex<Option<Interval>>,
+    median: Mutex<Option<ClockBounds>>,
     /// Whether enough replicas have been asked for their wall-clock time that the agreed time can be reported.
     settled: AtomicBool,
 }
@@ -89,7 +89,7 @@ impl WallClocks {
             return;
         }
         // Widen the interval by a millisecond on each side, because all values are truncated to milliseconds.
-        let seen = Interval {
+        let seen = ClockBounds {
             low: self.time_at_process_start(wall_ms, answered) - 1,
             high: self.time_at_process_start(wall_ms, asked) + 1,
         };
@@ -105,7 +105,7 @@ impl WallClocks {
 
     /// Recomputes the median of the voters' clocks. `wall_ms` is this replica's current wall-clock time.
     pub(super) fn update_median(&self, voters: &BTreeSet<ReplicaId>, wall_ms: u64, now: Instant) {
-        let known = self.current_intervals(wall_ms, now);
+        let known = self.current_clock_bounds(wall_ms, now);
         let median = median(&known, voters);
         *self.median.lock() = median;
         // Settle early only if the clocks agree. Otherwise the missing responses may show which one is right.
@@ -128,7 +128,7 @@ impl WallClocks {
         if !self.settled.load(Ordering::Relaxed) {
             return 0;
         }
-        let Some(Interval { low, high }) = *self.median.lock() else { return wall_ms };
+        let Some(ClockBounds { low, high }) = *self.median.lock() else { return wall_ms };
         let own = self.time_at_process_start(wall_ms, now);
         wall_ms.saturating_add_signed(own.clamp(low, high) - own)
     }
@@ -136,7 +136,7 @@ impl WallClocks {
     /// Returns the clocks that are currently skewed, if any.
     pub(super) fn skewed_clocks(&self, wall_ms: u64, now: Instant) -> Option<OddClocks> {
         let median = (*self.median.lock())?;
-        let known = self.current_intervals(wall_ms, now);
+        let known = self.current_clock_bounds(wall_ms, now);
         let skewed = known
             .iter()
             .map(|(id, clock)| (*id, clock.distance(median)))
@@ -152,11 +152,11 @@ impl WallClocks {
             .then(|| OddClocks { replicas: known.into_keys().collect(), by: millis(apart) })
     }
 
-    fn current_intervals(&self, wall_ms: u64, now: Instant) -> BTreeMap<ReplicaId, Interval> {
+    fn current_clock_bounds(&self, wall_ms: u64, now: Instant) -> BTreeMap<ReplicaId, ClockBounds> {
         let mut others = self.others.lock();
         others.retain(|_, (_, at)| now.saturating_duration_since(*at) < limits::SAMPLE_TTL);
         let own = self.time_at_process_start(wall_ms, now);
-        let own = (self.me, Interval { low: own, high: own });
+        let own = (self.me, ClockBounds { low: own, high: own });
         others.iter().map(|(id, (clock, _))| (*id, *clock)).chain([own]).collect()
     }
 
@@ -171,14 +171,14 @@ impl WallClocks {
 
 /// Returns bounds for the median of the voters' clocks. An unknown clock could show any time, so this returns `None`
 /// unless a majority is known.
-fn median(known: &BTreeMap<ReplicaId, Interval>, voters: &BTreeSet<ReplicaId>) -> Option<Interval> {
+fn median(known: &BTreeMap<ReplicaId, ClockBounds>, voters: &BTreeSet<ReplicaId>) -> Option<ClockBounds> {
     let clocks: Vec<_> = voters.iter().filter_map(|id| known.get(id)).collect();
     let (mut lows, mut highs): (Vec<_>, Vec<_>) = clocks.iter().map(|clock| (clock.low, clock.high)).unzip();
     lows.sort_unstable();
     highs.sort_unstable();
     let missing = voters.len() - clocks.len();
     let low = (voters.len().checked_sub(1)? / 2).checked_sub(missing)?;
-    Some(Interval { low: *lows.get(low)?, high: *highs.get(voters.len() / 2)? })
+    Some(ClockBounds { low: *lows.get(low)?, high: *highs.get(voters.len() / 2)? })
 }
 
 #[cfg(test)]

@@ -74,7 +74,12 @@ impl AccessService {
         }
     }
 
-    async fn create(&self, new: NewAccount, team: &str, deadline: Instant) -> Result<v1::ResponseHeader, Failure> {
+    async fn create_account(
+        &self,
+        new: NewAccount,
+        team: &str,
+        deadline: Instant,
+    ) -> Result<v1::ResponseHeader, Failure> {
         let command = match team {
             "" => Command::CreateAccount(Box::new(new)),
             team => Command::CreateTeamAccount { account: Box::new(new), team: team.into() },
@@ -83,7 +88,7 @@ impl AccessService {
         Ok(self.replica.header(revision, false))
     }
 
-    async fn enrol(
+    async fn enroll_agent(
         &self,
         request: &v1::EnrolAgentRequest,
         deadline: Instant,
@@ -98,10 +103,10 @@ impl AccessService {
         };
         let (join, pools) = join.zip(pools).ok_or_else(needed)?;
         (new.join, new.pools, new.actor) = (Some(join.clone()), pools, join.as_str().into());
-        Ok(v1::EnrolAgentResponse { header: Some(self.create(new, "", deadline).await?) })
+        Ok(v1::EnrolAgentResponse { header: Some(self.create_account(new, "", deadline).await?) })
     }
 
-    async fn list(
+    async fn list_accounts(
         &self,
         request: v1::ListAccountsRequest,
         deadline: Instant,
@@ -125,7 +130,7 @@ impl AccessService {
         Ok(v1::ListAccountsResponse { header, accounts, next_page_token: self.replica.pages.next_token(&page, last) })
     }
 
-    async fn remove(&self, request: &v1::RemoveAccountRequest, deadline: Instant) -> Result<Revision, Failure> {
+    async fn remove_account(&self, request: &v1::RemoveAccountRequest, deadline: Instant) -> Result<Revision, Failure> {
         let mut violations = Violations::default();
         let account = violations.take("name", name::account(&request.name));
         let account = violations.finish(account)?;
@@ -148,7 +153,7 @@ impl v1::access_service_server::AccessService for AccessService {
         let answer = async {
             let new = create_in(request.get_ref(), &access::caller().name())?;
             Ok(v1::CreateAccountResponse {
-                header: Some(service.create(new, &request.get_ref().team, deadline).await?),
+                header: Some(service.create_account(new, &request.get_ref().team, deadline).await?),
             })
         };
         service.replica.respond(answer.await)
@@ -158,15 +163,15 @@ impl v1::access_service_server::AccessService for AccessService {
         list_accounts,
         v1::ListAccountsRequest,
         v1::ListAccountsResponse,
-        |service, request, deadline| service.list(request, deadline)
+        |service, request, deadline| service.list_accounts(request, deadline)
     );
     method!(AccessService, remove_account, v1::RemoveAccountRequest, v1::RemoveAccountResponse, |service, request| {
         let deadline = Deadline::of(&request, Duration::ZERO);
-        let removed = service.remove(request.get_ref(), deadline).await;
+        let removed = service.remove_account(request.get_ref(), deadline).await;
         let header = |revision| v1::RemoveAccountResponse { header: Some(service.replica.header(revision, false)) };
         service.replica.respond(removed.map(header))
     });
     call!(AccessService, enrol_agent, v1::EnrolAgentRequest, v1::EnrolAgentResponse, |service, request, deadline| {
-        service.enrol(&request, deadline)
+        service.enroll_agent(&request, deadline)
     });
 }

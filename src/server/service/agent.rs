@@ -26,11 +26,11 @@ use crate::failure::Failure;
 use crate::replica::Replica;
 use crate::util::method::method;
 use crate::watch::assignments::{AssignmentStream, check_session};
-use reports::ReportCalls;
+use reports::ReportStreamHandler;
 
 /// The timeout for committing the worker cleaning progress that an agent's heartbeat reports. If it expires, the next
 /// heartbeat reports the progress again.
-const PROGRESS_TIMEOUT: Duration = Duration::from_secs(5);
+const PROGRESS_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The gRPC service that agents call.
 pub struct AgentService {
@@ -43,7 +43,7 @@ impl AgentService {
         Self { replica }
     }
 
-    async fn open(
+    async fn open_agent_session(
         &self,
         request: v1::OpenSessionRequest,
         deadline: Instant,
@@ -88,7 +88,7 @@ impl AgentService {
         others.into_iter().map(refused).collect()
     }
 
-    async fn watch(
+    async fn open_assignment_stream(
         &self,
         request: v1::WatchAssignmentsRequest,
         deadline: Instant,
@@ -125,16 +125,16 @@ impl AgentService {
         let began = Instant::now();
         let heartbeat = heartbeat_in(&request)?;
         self.check_session(&heartbeat.agent, heartbeat.session, deadline).await?;
-        let (progress, retired) = self.unrecorded_updates(&heartbeat);
+        let (progress, retired) = self.proposals_from_heartbeat(&heartbeat);
         let repeated: Vec<_> = progress.into_iter().chain(self.recheck_proposals(&heartbeat)).collect();
         if !repeated.is_empty() {
             // The agent does not wait for these commands. It repeats the information until its assignment stream
             // reflects it.
-            tokio::spawn(self.replica.node.propose(repeated, Instant::now() + PROGRESS_TIMEOUT));
+            tokio::spawn(self.replica.node.propose(repeated, Instant::now() + PROGRESS_COMMIT_TIMEOUT));
         }
         let Heartbeat { agent, session, .. } = heartbeat;
         let recorded = self.replica.liveness.heartbeat(&self.replica.node, agent, session, deadline);
-        let (reply, ()) = tokio::try_join!(recorded, self.acknowledge_retired(retired, deadline))?;
+        let (reply, ()) = tokio::try_join!(recorded, self.acknowledge_retired_workers(retired, deadline))?;
         let mut header = self.replica.header(Revision(reply.revision), false);
         header.term = reply.term;
         header.log_time_ms = reply.log_time_ms;
@@ -150,7 +150,7 @@ impl AgentService {
     /// Commits the agent's confirmations that it has seen the retirement of its workers. A departing agent sends them
     /// in a single heartbeat, so the response must wait for the commit. Otherwise a leader failure could lose them
     /// permanently.
-    async fn acknowledge_retired(&self, retired: Vec<Proposal>, deadline: Instant) -> Result<(), Failure> {
+    async fn acknowledge_retired_workers(&self, retired: Vec<Proposal>, deadline: Instant) -> Result<(), Failure> {
         if retired.is_empty() {
             return Ok(());
         }
@@ -163,7 +163,7 @@ impl AgentService {
 
     /// Returns the commands to propose for updates in an agent's heartbeat that the replicated state lacks: progress in
     /// cleaning workers, and confirmations of retired workers.
-    fn unrecorded_updates(&self, heartbeat: &Heartbeat) -> (Option<Proposal>, Vec<Proposal>) {
+    fn proposals_from_heartbeat(&self, heartbeat: &Heartbeat) -> (Option<Proposal>, Vec<Proposal>) {
         let (runs, retired) = self.replica.node.read(|state| {
             let runs = heartbeat.progress.iter().filter(|run| {
                 let open = state.worker(&run.worker).and_then(|worker| worker.cleaning());
@@ -204,7 +204,7 @@ impl AgentService {
         request: v1::ReportCleaningRequest,
         deadline: Instant,
     ) -> Result<v1::ReportCleaningResponse, Failure> {
-        let report = Report::parse(&request)?;
+        let report = CleaningReport::parse(&request)?;
         self.check_session(&report.agent, report.session, deadline).await?;
         let done = self.replica.propose(report.proposal(), deadline).await?;
         let header = Some(self.replica.header(done.revision, false));
@@ -213,7 +213,7 @@ impl AgentService {
 }
 
 /// An agent's report on the result of cleaning a worker, after validation.
-struct Report {
+struct CleaningReport {
     /// The reporting agent. The registry checks only the session, so the service must check that the session belongs to
     /// this agent.
     agent: AgentId,
@@ -221,7 +221,7 @@ struct Report {
     command: Command,
 }
 
-impl Report {
+impl CleaningReport {
     fn parse(request: &v1::ReportCleaningRequest) -> Result<Self, Failure> {
         let command = report_in(request)?;
         let agent = agent_in(&request.agent_id).map_err(|why| Failure::new(reasons::INVALID_FIELD, why))?;
@@ -244,21 +244,21 @@ fn report_response(outcome: &Outcome) -> Result<v1::ReportCleaningResponse, Fail
 }
 
 /// The stream that tells an agent what each of its workers should currently be doing.
-type Assignments = BoxStream<'static, Result<v1::WatchAssignmentsResponse, Status>>;
+type AssignmentResponses = BoxStream<'static, Result<v1::WatchAssignmentsResponse, Status>>;
 /// The stream of cleaning reports that an agent sends.
-type Reports = Streaming<v1::StreamReportsRequest>;
+type ReportRequests = Streaming<v1::StreamReportsRequest>;
 type ReportResponses = BoxStream<'static, Result<v1::StreamReportsResponse, Status>>;
 
 impl v1::agent_service_server::AgentService for AgentService {
     call!(AgentService, open_session, v1::OpenSessionRequest, v1::OpenSessionResponse, |service, request, deadline| {
-        service.open(request, deadline)
+        service.open_agent_session(request, deadline)
     });
 
-    type WatchAssignmentsStream = Assignments;
+    type WatchAssignmentsStream = AssignmentResponses;
 
-    method!(AgentService, watch_assignments, v1::WatchAssignmentsRequest, Assignments, |service, request| {
+    method!(AgentService, watch_assignments, v1::WatchAssignmentsRequest, AssignmentResponses, |service, request| {
         let deadline = Deadline::of(&request, Duration::ZERO).min(Instant::now() + super::CALL_TIMEOUT);
-        let opened = service.watch(request.into_inner(), deadline).await;
+        let opened = service.open_assignment_stream(request.into_inner(), deadline).await;
         let open = opened.map_err(|failure| service.replica.status(failure))?;
         let watching = service.replica.metrics.open_watch("assignments");
         let replica = service.replica.clone();
@@ -281,8 +281,8 @@ impl v1::agent_service_server::AgentService for AgentService {
 
     type StreamReportsStream = ReportResponses;
 
-    method!(AgentService, stream_reports, Reports, ReportResponses, |service, request| {
-        let calls = ReportCalls::new(service.replica.clone());
+    method!(AgentService, stream_reports, ReportRequests, ReportResponses, |service, request| {
+        let calls = ReportStreamHandler::new(service.replica.clone());
         Ok(Response::new(super::stream::serve(&service.replica, calls, request.into_inner())))
     });
 }

@@ -1,7 +1,7 @@
 //! Streams a snapshot to a client as a backup. The file format is defined in `raft/state/archive.rs`.
 //!
 //! # Invariants
-//! * [`TransferLimit`] limits the number of snapshots and threads that backups occupy, however slowly clients read.
+//! * [`BackupTransferLimit`] limits the number of snapshots and threads that backups occupy, however slowly clients read.
 
 use std::io::{self, BufWriter, ErrorKind, Write};
 use std::sync::Arc;
@@ -23,21 +23,21 @@ use crate::replica::Replica;
 const BUFFERED_MESSAGES: usize = 4;
 /// The maximum number of concurrent backup transfers. Each one occupies a thread and keeps obsolete state files on
 /// disk.
-const MAX_TRANSFERS: usize = 4;
+const MAX_CONCURRENT_BACKUPS: usize = 4;
 
 type Message = Result<v1::SaveBackupResponse, Status>;
 
 /// Limits the number of backups that a replica sends concurrently.
-pub(super) struct TransferLimit(Arc<Semaphore>);
+pub(super) struct BackupTransferLimit(Arc<Semaphore>);
 
-impl TransferLimit {
+impl BackupTransferLimit {
     pub(super) fn new() -> Self {
-        Self(Arc::new(Semaphore::new(MAX_TRANSFERS)))
+        Self(Arc::new(Semaphore::new(MAX_CONCURRENT_BACKUPS)))
     }
 
     /// Reserves a transfer slot until the permit is dropped. Fails if all slots are in use.
     fn begin(&self) -> Result<OwnedSemaphorePermit, Failure> {
-        let too_many = format!("this replica is already sending {MAX_TRANSFERS} backups");
+        let too_many = format!("this replica is already sending {MAX_CONCURRENT_BACKUPS} backups");
         Arc::clone(&self.0).try_acquire_owned().map_err(|_| Failure::new(reasons::TOO_MANY_BACKUPS, too_many))
     }
 }
@@ -47,9 +47,9 @@ impl TransferLimit {
 /// # Errors
 /// Fails with `DISK_LOW` if there is no space for a snapshot, with `TOO_MANY_BACKUPS`, `NO_LEADER` or `LOG_BEHIND`, or
 /// with an access error such as `ROLE_MISSING`.
-pub(super) async fn save(
+pub(super) async fn stream_backup(
     replica: Arc<Replica>,
-    transfers: &TransferLimit,
+    transfers: &BackupTransferLimit,
     deadline: Instant,
 ) -> Result<BoxStream<'static, Message>, Failure> {
     replica.check_disk()?;
@@ -73,7 +73,7 @@ pub(super) async fn save(
 
 async fn send(replica: Arc<Replica>, messages: mpsc::Sender<Message>, _transfer: OwnedSemaphorePermit) {
     let revision = replica.node.applied().borrow().revision;
-    let writer = MessageWriter { header: Some(replica.header(revision, false)), messages: messages.clone() };
+    let writer = BackupMessageWriter { header: Some(replica.header(revision, false)), messages: messages.clone() };
     if let Err(error) = write(&replica, writer).await
         && !messages.is_closed()
     {
@@ -84,7 +84,7 @@ async fn send(replica: Arc<Replica>, messages: mpsc::Sender<Message>, _transfer:
     }
 }
 
-async fn write(replica: &Replica, messages: MessageWriter) -> io::Result<()> {
+async fn write(replica: &Replica, messages: BackupMessageWriter) -> io::Result<()> {
     let snapshot = replica.node.take_snapshot().await?;
     let mut output = BufWriter::with_capacity(CHUNK_BYTES, messages);
     let written = tokio::task::spawn_blocking(move || archive::write(&snapshot, &mut output));
@@ -92,13 +92,13 @@ async fn write(replica: &Replica, messages: MessageWriter) -> io::Result<()> {
 }
 
 /// A writer that sends its bytes to the client as backup messages. It blocks while the client is not keeping up.
-struct MessageWriter {
+struct BackupMessageWriter {
     /// The response header, which is sent only with the first message.
     header: Option<v1::ResponseHeader>,
     messages: mpsc::Sender<Message>,
 }
 
-impl Write for MessageWriter {
+impl Write for BackupMessageWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let data = bytes[..bytes.len().min(CHUNK_BYTES)].to_vec();
         let length = data.len();
@@ -118,8 +118,8 @@ mod tests {
 
     #[test]
     fn rejects_backups_beyond_the_concurrency_limit() {
-        let transfers = TransferLimit::new();
-        let mut sent: Vec<_> = (0..MAX_TRANSFERS).map(|_| transfers.begin().unwrap()).collect();
+        let transfers = BackupTransferLimit::new();
+        let mut sent: Vec<_> = (0..MAX_CONCURRENT_BACKUPS).map(|_| transfers.begin().unwrap()).collect();
         assert_eq!(transfers.begin().unwrap_err().reason, reasons::TOO_MANY_BACKUPS);
         sent.pop();
         sent.push(transfers.begin().unwrap());

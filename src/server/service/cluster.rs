@@ -25,16 +25,16 @@ use crate::util::method::method;
 /// The gRPC service for inspecting and administering the cluster's replicas.
 pub struct ClusterService {
     replica: Arc<Replica>,
-    backups: backup::TransferLimit,
+    backups: backup::BackupTransferLimit,
 }
 
 impl ClusterService {
     /// Creates the service for `replica`.
     pub fn new(replica: Arc<Replica>) -> Self {
-        Self { replica, backups: backup::TransferLimit::new() }
+        Self { replica, backups: backup::BackupTransferLimit::new() }
     }
 
-    async fn describe(&self) -> v1::GetClusterStatusResponse {
+    async fn describe_cluster(&self) -> v1::GetClusterStatusResponse {
         let node = &self.replica.node;
         let members = node.cluster().await;
         let facts = self.replica.health.facts(&members);
@@ -117,10 +117,10 @@ impl v1::cluster_service_server::ClusterService for ClusterService {
         get_cluster_status,
         v1::GetClusterStatusRequest,
         v1::GetClusterStatusResponse,
-        |service, _request| Ok(Response::new(service.describe().await))
+        |service, _request| Ok(Response::new(service.describe_cluster().await))
     );
     call!(ClusterService, list_needs, v1::ListNeedsRequest, v1::ListNeedsResponse, |service, request, deadline| {
-        needs::list(&service.replica, &request, deadline)
+        needs::list_operator_problems(&service.replica, &request, deadline)
     });
     method!(ClusterService, get_time, v1::GetTimeRequest, v1::GetTimeResponse, |service, request| {
         let deadline = Deadline::of(&request, Duration::ZERO);
@@ -166,23 +166,23 @@ impl v1::cluster_service_server::ClusterService for ClusterService {
         finish_upgrade,
         v1::FinishUpgradeRequest,
         v1::FinishUpgradeResponse,
-        |service, request, deadline| upgrade::finish(&service.replica, &request.without, deadline)
+        |service, request, deadline| upgrade::finish_upgrade(&service.replica, &request.without, deadline)
     );
     call!(ClusterService, add_replica, v1::AddReplicaRequest, v1::AddReplicaResponse, |service, request, deadline| {
-        members::add(&service.replica, &request.peer_endpoints, deadline)
+        members::add_replicas(&service.replica, &request.peer_endpoints, deadline)
     });
     call!(
         ClusterService,
         remove_replica,
         v1::RemoveReplicaRequest,
         v1::RemoveReplicaResponse,
-        |service, request, deadline| members::remove(&service.replica, request.id, deadline)
+        |service, request, deadline| members::remove_replica(&service.replica, request.id, deadline)
     );
 
     type SaveBackupStream = BackupStream;
 
     method!(ClusterService, save_backup, v1::SaveBackupRequest, BackupStream, |service, request| {
         let deadline = Deadline::of(&request, Duration::ZERO);
-        service.replica.respond(backup::save(service.replica.clone(), &service.backups, deadline).await)
+        service.replica.respond(backup::stream_backup(service.replica.clone(), &service.backups, deadline).await)
     });
 }

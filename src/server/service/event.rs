@@ -65,7 +65,11 @@ impl EventService {
         })
     }
 
-    async fn open(&self, request: v1::WatchEventsRequest, deadline: Instant) -> Result<EventStream, Failure> {
+    async fn open_event_stream(
+        &self,
+        request: v1::WatchEventsRequest,
+        deadline: Instant,
+    ) -> Result<EventStream, Failure> {
         let mut violations = Violations::default();
         let parent = violations.take("parent", name::parent(&request.parent));
         let selector = violations.take("selector", selector::parse(&request.selector));
@@ -113,14 +117,14 @@ impl EventService {
 }
 
 /// The stream of events that is sent to a watcher.
-type Events = BoxStream<'static, Result<v1::WatchEventsResponse, Status>>;
+type EventResponses = BoxStream<'static, Result<v1::WatchEventsResponse, Status>>;
 
 impl v1::event_service_server::EventService for EventService {
-    type WatchEventsStream = Events;
+    type WatchEventsStream = EventResponses;
 
-    method!(EventService, watch_events, v1::WatchEventsRequest, Events, |service, request| {
+    method!(EventService, watch_events, v1::WatchEventsRequest, EventResponses, |service, request| {
         let deadline = Deadline::of(&request, Duration::ZERO).min(Instant::now() + super::CALL_TIMEOUT);
-        let opened = service.open(request.into_inner(), deadline).await;
+        let opened = service.open_event_stream(request.into_inner(), deadline).await;
         let open = opened.map_err(|failure| service.replica.status(failure))?;
         let watching = service.replica.metrics.open_watch("events");
         let replica = service.replica.clone();

@@ -22,13 +22,13 @@ use crate::replica::Replica;
 
 /// The maximum number of a worker's recent returns (cleanings after a lease) that are read to build its history. This
 /// covers hours of a constantly busy worker.
-const MAX_RETURNS: usize = 100;
+const MAX_RETURNS_IN_HISTORY: usize = 100;
 
 /// Returns the recent state history of a worker.
 ///
 /// # Errors
 /// Fails with `WORKER_NOT_FOUND`, or with any error of a read.
-pub(super) async fn get(
+pub(super) async fn read_state_history(
     replica: &Replica,
     request: &v1::GetWorkerHistoryRequest,
     deadline: Instant,
@@ -48,12 +48,14 @@ pub(super) async fn get(
     });
     let (present, shown) = found.ok_or_else(|| Refusal::WorkerNotFound { worker: id.clone() })?;
     let mut past = Vec::new();
-    for (_, key) in
-        returns::newest_return_keys(&rows, &Parent::Worker(id), u64::MAX, MAX_RETURNS).await?.into_iter().rev()
+    for (_, key) in returns::newest_return_keys(&rows, &Parent::Worker(id), u64::MAX, MAX_RETURNS_IN_HISTORY)
+        .await?
+        .into_iter()
+        .rev()
     {
         let Some(value) = rows.get(key).await.map_err(Failure::unreadable)? else { continue };
         let row = row::decode_return(&value).map_err(Failure::unreadable)?;
-        let before = state_before(&rows, &row).await?;
+        let before = state_before_return(&rows, &row).await?;
         past.push(PastReturn { row, before });
     }
     let parts = history_out(&present, &past);
@@ -62,7 +64,7 @@ pub(super) async fn get(
 
 /// Returns the state that the worker was in before the cleaning that `row` records, and how long that state lasted.
 /// Returns `None` if the event is no longer stored.
-async fn state_before(rows: &Rows, row: &ReturnRow) -> Result<Option<(StateKind, Millis)>, Failure> {
+async fn state_before_return(rows: &Rows, row: &ReturnRow) -> Result<Option<(StateKind, Millis)>, Failure> {
     let value = rows.get(row::events_key(row.began.revision)).await.map_err(Failure::unreadable)?;
     let events = value.map(|value| row::decode_events(&value)).transpose().map_err(Failure::unreadable)?;
     let found = events.unwrap_or_default().into_iter().find_map(|event| match event.fact {

@@ -79,7 +79,7 @@ impl v1::job_service_server::JobService for JobService {
         get_job_output,
         v1::GetJobOutputRequest,
         v1::GetJobOutputResponse,
-        |service, request, deadline| relay::read(&service.replica, request, deadline)
+        |service, request, deadline| relay::read_job_from_agent(&service.replica, request, deadline)
     );
 }
 
@@ -114,15 +114,15 @@ async fn find_job(replica: &Replica, worker: &WorkerId, epoch: Token) -> Result<
     if let Some(running) = running {
         return Ok(running);
     }
-    let ended = find_ended(&node.rows().await?, worker, epoch).await?;
+    let ended = find_ended_job(&node.rows().await?, worker, epoch).await?;
     let (return_id, job) =
-        ended.ok_or_else(|| not_found(format!("no job with epoch {epoch} was found on worker {worker}")))?;
+        ended.ok_or_else(|| job_not_found_error(format!("no job with epoch {epoch} was found on worker {worker}")))?;
     Ok((node.read(|state| ended_out(state, return_id, &job)), job.granted_in))
 }
 
 /// Finds the finished job whose lease had the fencing token `epoch`, and the id of the worker's return that ended it.
 /// That is the worker's first return with a higher token.
-async fn find_ended(rows: &Rows, worker: &WorkerId, epoch: Token) -> Result<Option<(Token, EndedJob)>, Failure> {
+async fn find_ended_job(rows: &Rows, worker: &WorkerId, epoch: Token) -> Result<Option<(Token, EndedJob)>, Failure> {
     let from = row::return_key(worker, epoch);
     let until = row::return_key(worker, Token(u64::MAX));
     let Some((_, value)) = rows.scan(from, until, 1).await.map_err(Failure::unreadable)?.pop() else { return Ok(None) };
@@ -132,7 +132,7 @@ async fn find_ended(rows: &Rows, worker: &WorkerId, epoch: Token) -> Result<Opti
     Ok(ended.filter(|(_, job)| job.epoch == epoch))
 }
 
-fn not_found(message: impl Into<String>) -> Failure {
+fn job_not_found_error(message: impl Into<String>) -> Failure {
     Failure::new(reasons::JOB_NOT_FOUND, message.into())
 }
 
@@ -190,7 +190,7 @@ async fn stop(
     let about = if let LiveJob::Running(worker, _) = &job { About::Worker(worker) } else { About::None };
     replica.prepare_read(about, None, deadline).await?;
     replica.check_level(&command)?;
-    let gone = || not_found("the job is no longer waiting or running");
+    let gone = || job_not_found_error("the job is no longer waiting or running");
     let live = replica.node.read(|state| match &job {
         LiveJob::Waiting(id) => state.waiter(*id).map(|waiter| (waiter.pool.clone(), waiter.job_labels.clone())),
         LiveJob::Running(id, epoch) => {
@@ -227,7 +227,7 @@ async fn visit(
     let (job, _) = find_job(replica, &worker, epoch).await?;
     access::check_team(&replica.node, &worker.pool, job.job_labels.get(TEAM_LABEL).map(String::as_str))?;
     if request.enter && job.state() != v1::job::State::Running {
-        return Err(not_found(format!("job {} has ended", job.job_id)));
+        return Err(job_not_found_error(format!("job {} has ended", job.job_id)));
     }
     let visitor = Box::new(Visitor { epoch, secret: hash, account, actor, enters: request.enter });
     let command = Command::VisitJob { worker, job: JobId::from(job.job_id.as_str()), visitor };
@@ -262,9 +262,9 @@ async fn find_active_visit(
     let node = &replica.node;
     let (visit, shown) =
         node.read(|state| (state.visit((&worker, epoch), &secret, node.log_time(state)).cloned(), state.revision()));
-    Ok((worker, visit.ok_or_else(visit_ended)?, shown))
+    Ok((worker, visit.ok_or_else(visit_ended_error)?, shown))
 }
 
-fn visit_ended() -> Failure {
+fn visit_ended_error() -> Failure {
     Failure::new(reasons::VISIT_ENDED, "this visit has ended or does not exist")
 }

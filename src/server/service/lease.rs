@@ -29,7 +29,7 @@ use crate::failure::Failure;
 use crate::replica::Replica;
 use crate::util::method::method;
 use acquire::{AcquireCall, LeaseTimes};
-use calls::LeaseCalls;
+use calls::LeaseStreamHandler;
 
 /// The gRPC service through which clients lease workers, renew the leases and return the workers.
 pub struct LeaseService {
@@ -59,9 +59,9 @@ impl LeaseService {
         request: v1::CancelAcquireRequest,
         deadline: Instant,
     ) -> Result<v1::CancelAcquireResponse, Failure> {
-        let done = self.replica.propose(cancel_proposal(&request)?, deadline).await?;
+        let done = self.replica.propose(cancel_acquire_proposal(&request)?, deadline).await?;
         let header = Some(self.replica.header(done.revision, false));
-        Ok(v1::CancelAcquireResponse { header, ..cancel_response(done.outcome)? })
+        Ok(v1::CancelAcquireResponse { header, ..cancel_acquire_response(done.outcome)? })
     }
 
     async fn renew(
@@ -80,9 +80,9 @@ impl LeaseService {
         request: v1::ReturnWorkerRequest,
         deadline: Instant,
     ) -> Result<v1::ReturnWorkerResponse, Failure> {
-        let done = self.replica.propose(return_proposal(&self.replica, &request)?, deadline).await?;
+        let done = self.replica.propose(return_worker_proposal(&self.replica, &request)?, deadline).await?;
         let header = Some(self.replica.header(done.revision, false));
-        Ok(v1::ReturnWorkerResponse { header, ..return_response(done.outcome)? })
+        Ok(v1::ReturnWorkerResponse { header, ..return_worker_response(done.outcome)? })
     }
 
     async fn read_lease(
@@ -108,7 +108,7 @@ impl LeaseService {
         Ok(v1::GetLeaseResponse { header: Some(self.replica.read_header(point, shown)?), lease: Some(lease) })
     }
 
-    async fn read_outcome(
+    async fn read_request_outcome(
         &self,
         request: v1::GetRequestOutcomeRequest,
         deadline: Instant,
@@ -131,12 +131,12 @@ impl LeaseService {
 }
 
 /// Validates a `CancelAcquire` request and converts it to a proposal.
-fn cancel_proposal(request: &v1::CancelAcquireRequest) -> Result<Proposal, Violations> {
+fn cancel_acquire_proposal(request: &v1::CancelAcquireRequest) -> Result<Proposal, Violations> {
     marked("CancelAcquire", request.request.as_ref(), cancel_in(request))
 }
 
 /// Builds the response to a `CancelAcquire` request, without its header.
-fn cancel_response(outcome: Outcome) -> Result<v1::CancelAcquireResponse, Failure> {
+fn cancel_acquire_response(outcome: Outcome) -> Result<v1::CancelAcquireResponse, Failure> {
     let Outcome::AcquireCancelled { was } = outcome else { return Err(Failure::unexpected(&outcome)) };
     Ok(v1::CancelAcquireResponse { header: None, met: met_out(&was).to_owned() })
 }
@@ -145,7 +145,7 @@ fn cancel_response(outcome: Outcome) -> Result<v1::CancelAcquireResponse, Failur
 ///
 /// `not_started` is applied after the request's deduplication mark has been computed, so that a retry is recognized by
 /// every release and at every feature level.
-fn return_proposal(replica: &Replica, request: &v1::ReturnWorkerRequest) -> Result<Proposal, Violations> {
+fn return_worker_proposal(replica: &Replica, request: &v1::ReturnWorkerRequest) -> Result<Proposal, Violations> {
     let mut proposal = marked("ReturnWorker", request.request.as_ref(), return_in(request))?;
     if request.not_started
         && replica.node.read(|state| state.feature_level()) >= AVAILABILITY_LEVEL
@@ -157,7 +157,7 @@ fn return_proposal(replica: &Replica, request: &v1::ReturnWorkerRequest) -> Resu
 }
 
 /// Builds the response to a `ReturnWorker` request, without its header.
-fn return_response(outcome: Outcome) -> Result<v1::ReturnWorkerResponse, Failure> {
+fn return_worker_response(outcome: Outcome) -> Result<v1::ReturnWorkerResponse, Failure> {
     let Outcome::ReturnBegun { worker, return_id } = outcome else { return Err(Failure::unexpected(&outcome)) };
     Ok(v1::ReturnWorkerResponse { header: None, return_name: name::return_name(&worker, return_id) })
 }
@@ -206,7 +206,7 @@ fn outcome_to_proto(row: &OutcomeRow) -> v1::GetRequestOutcomeResponse {
     response
 }
 
-fn requested_wait(wait: Option<&prost_types::Duration>) -> Duration {
+fn requested_wait_time(wait: Option<&prost_types::Duration>) -> Duration {
     // An invalid duration is rejected later, with an error that names the field.
     let wait = Violations::default().duration("wait", wait).unwrap_or_default();
     Duration::from_millis(wait.0.min(WAIT_MAX.0))
@@ -218,7 +218,7 @@ type CallResponses = BoxStream<'static, Result<v1::StreamCallsResponse, Status>>
 
 impl v1::lease_service_server::LeaseService for LeaseService {
     method!(LeaseService, acquire_worker, v1::AcquireWorkerRequest, v1::AcquireWorkerResponse, |service, request| {
-        let deadline = Deadline::of(&request, requested_wait(request.get_ref().wait.as_ref()));
+        let deadline = Deadline::of(&request, requested_wait_time(request.get_ref().wait.as_ref()));
         service.replica.respond(service.acquire(request.into_inner(), deadline).await)
     });
     call!(
@@ -242,13 +242,13 @@ impl v1::lease_service_server::LeaseService for LeaseService {
     type StreamCallsStream = CallResponses;
 
     method!(LeaseService, stream_calls, CallRequests, CallResponses, |service, request| {
-        let calls = LeaseCalls::new(service.replica.clone());
+        let calls = LeaseStreamHandler::new(service.replica.clone());
         Ok(Response::new(stream::serve(&service.replica, calls, request.into_inner())))
     });
     call!(LeaseService, get_lease, v1::GetLeaseRequest, v1::GetLeaseResponse, |service, request, deadline| service
         .read_lease(request, deadline));
     method!(LeaseService, get_return, v1::GetReturnRequest, v1::GetReturnResponse, |service, request| {
-        let deadline = Deadline::of(&request, requested_wait(request.get_ref().wait.as_ref()));
+        let deadline = Deadline::of(&request, requested_wait_time(request.get_ref().wait.as_ref()));
         service.replica.respond(returns::get(&service.replica, request.into_inner(), deadline).await)
     });
     call!(LeaseService, list_returns, v1::ListReturnsRequest, v1::ListReturnsResponse, |service, request, deadline| {
@@ -259,6 +259,6 @@ impl v1::lease_service_server::LeaseService for LeaseService {
         get_request_outcome,
         v1::GetRequestOutcomeRequest,
         v1::GetRequestOutcomeResponse,
-        |service, request, deadline| service.read_outcome(request, deadline)
+        |service, request, deadline| service.read_request_outcome(request, deadline)
     );
 }

@@ -16,7 +16,7 @@ use crate::replica::Replica;
 /// # Errors
 /// Fails with `FOUNDS_ALONE`, `REPLICA_NOT_EMPTY`, `REPLICA_UNREACHABLE`, `MEMBER_TOO_OLD`, `UPGRADE_UNFINISHED` or
 /// `NO_LEADER`.
-pub(super) async fn add(
+pub(super) async fn add_replicas(
     replica: &Replica,
     endpoints: &[String],
     deadline: Instant,
@@ -24,7 +24,7 @@ pub(super) async fn add(
     let mut found = Violations::default();
     found.require(!endpoints.is_empty(), "peer_endpoints", "must name at least one replica");
     for (index, endpoint) in endpoints.iter().enumerate() {
-        let is_endpoint = config::endpoint(endpoint).is_some();
+        let is_endpoint = config::parse_endpoint(endpoint).is_some();
         found.require(is_endpoint, format_args!("peer_endpoints[{index}]"), "must have the form host:port");
     }
     found.finish(Some(()))?;
@@ -38,7 +38,7 @@ pub(super) async fn add(
 ///
 /// # Errors
 /// Fails with `QUORUM_AT_RISK`, `UPGRADE_UNFINISHED` or `NO_LEADER`.
-pub(super) async fn remove(
+pub(super) async fn remove_replica(
     replica: &Replica,
     id: u64,
     deadline: Instant,

@@ -137,9 +137,15 @@ where
         let replica = self.replica.clone();
         let party = self.party.clone();
         let method = request.uri().path().to_owned();
-        let open = OpenCall::begin(&party);
-        let mut timer =
-            CallTimer { replica: replica.clone(), party: party.clone(), caller: None, method, started_at, _open: open };
+        let open = OpenCallGuard::begin(&party);
+        let mut timer = CallTracker {
+            replica: replica.clone(),
+            party: party.clone(),
+            caller: None,
+            method,
+            started_at,
+            _open: open,
+        };
         let token = request.headers_mut().remove(HEADER);
         // Call the instance that was polled for readiness, and leave the fresh clone in its place.
         let ready = self.inner.clone();
@@ -174,7 +180,7 @@ where
                 // The handler may have proposed its command before it panicked.
                 Ok(replica.status(Failure::new(reasons::INTERNAL, panicked.to_string())).into_http())
             });
-            let response = with_reason(answered?, &timer.method, &replica);
+            let response = add_reason_code(answered?, &timer.method, &replica);
             let header_code = parse_grpc_status(response.headers());
             Ok(response.map(|body| MeteredBody { body, timer: Some(timer), header_code }))
         })
@@ -199,7 +205,7 @@ fn is_fast_method(path: &str) -> bool {
 }
 
 /// Adds a reason code to an error that tonic generated before the request reached one of our services.
-fn with_reason(response: Response<Body>, method: &str, replica: &Replica) -> Response<Body> {
+fn add_reason_code(response: Response<Body>, method: &str, replica: &Replica) -> Response<Body> {
     match failure_for_missing_reason(method, response.headers()) {
         Some(failure) => replica.status(failure).into_http(),
         None => response,
@@ -257,27 +263,27 @@ fn parse_grpc_status(headers: &HeaderMap) -> Option<i32> {
 }
 
 /// Tracks a call until its response body ends, for the metrics and the audit log.
-struct CallTimer {
+struct CallTracker {
     replica: Arc<Replica>,
     party: Arc<Party>,
     /// The caller, once it has been identified.
     caller: Option<Arc<Caller>>,
     method: String,
     started_at: Instant,
-    _open: OpenCall,
+    _open: OpenCallGuard,
 }
 
 /// A guard that counts a call as in flight on its connection until it is dropped.
-struct OpenCall(Arc<Party>);
+struct OpenCallGuard(Arc<Party>);
 
-impl OpenCall {
+impl OpenCallGuard {
     fn begin(party: &Arc<Party>) -> Self {
         party.open_calls.fetch_add(1, Ordering::Relaxed);
         Self(Arc::clone(party))
     }
 }
 
-impl Drop for OpenCall {
+impl Drop for OpenCallGuard {
     fn drop(&mut self) {
         self.0.open_calls.fetch_sub(1, Ordering::Relaxed);
     }
@@ -286,7 +292,7 @@ impl Drop for OpenCall {
 /// A response body that records its call's metrics and audit entry when it ends.
 pub struct MeteredBody {
     body: Body,
-    timer: Option<CallTimer>,
+    timer: Option<CallTracker>,
     header_code: Option<i32>,
 }
 
@@ -295,7 +301,7 @@ impl MeteredBody {
         if let Some(timer) = self.timer.take() {
             // If the body is dropped before its trailers are sent, the caller has cancelled the call.
             let code = tonic::Code::from_i32(code.or(self.header_code).unwrap_or(tonic::Code::Cancelled as i32));
-            let CallTimer { replica, party, caller, method, started_at, .. } = timer;
+            let CallTracker { replica, party, caller, method, started_at, .. } = timer;
             if let Some(caller) = caller.as_ref().filter(|_| code == Code::Ok) {
                 party.mark_authenticated(caller, true);
             }

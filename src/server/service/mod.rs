@@ -34,9 +34,9 @@ use remuda_wire::v1;
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Validates the consistency level of a read, and records an invalid one in `found`.
-fn validate_read_options(found: &mut Violations, options: Option<&v1::ReadOptions>) {
+fn validate_read_options(violations: &mut Violations, options: Option<&v1::ReadOptions>) {
     let known = options.is_none_or(|options| v1::Consistency::try_from(options.consistency).is_ok());
-    found.require(known, "read.consistency", "must be LINEARIZABLE or STALE");
+    violations.require(known, "read.consistency", "must be LINEARIZABLE or STALE");
 }
 
 /// Returns the header for one response in a batched message. It holds only the revision, because the message's own

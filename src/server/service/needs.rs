@@ -17,13 +17,13 @@ use crate::util::message_budget::MessageBudget;
 
 /// The maximum number of problems needing an operator's attention that one response lists, which is more than anyone
 /// can handle at once. Fewer are returned if the message would be too large.
-const MAX_LISTED_NEEDS: usize = 1_000;
+const MAX_LISTED_PROBLEMS: usize = 1_000;
 
 /// Lists the problems in the caller's pools that need an operator's attention, most harmful first.
 ///
 /// # Errors
 /// Fails with any error of a read.
-pub(super) async fn list(
+pub(super) async fn list_operator_problems(
     replica: &Replica,
     request: &v1::ListNeedsRequest,
     deadline: Instant,
@@ -45,15 +45,15 @@ pub(super) async fn list(
             found.iter().map(|need| need_out(state, need)).collect::<Vec<_>>()
         }));
     }
-    Ok(v1::ListNeedsResponse { header: Some(replica.read_header(point, shown)?), needs: most_harmful(needs) })
+    Ok(v1::ListNeedsResponse { header: Some(replica.read_header(point, shown)?), needs: select_most_harmful(needs) })
 }
 
 /// Returns as many of the problems needing an operator's attention as fit into one response, most harmful first.
 /// Equally harmful ones keep their order.
-fn most_harmful(mut needs: Vec<v1::Need>) -> Vec<v1::Need> {
+fn select_most_harmful(mut needs: Vec<v1::Need>) -> Vec<v1::Need> {
     needs.sort_by_key(|need| Reverse(need.harm));
     let mut room = MessageBudget::default();
-    needs.into_iter().take(MAX_LISTED_NEEDS).take_while(|need| room.try_reserve(need)).collect()
+    needs.into_iter().take(MAX_LISTED_PROBLEMS).take_while(|need| room.try_reserve(need)).collect()
 }
 
 #[cfg(test)]
@@ -65,7 +65,7 @@ mod tests {
     fn lists_the_most_harmful_needs_that_fit_in_a_message() {
         let needs = |count: u32, detail: usize| {
             let need = |harm| v1::Need { harm, detail: "x".repeat(detail), ..Default::default() };
-            most_harmful((0..count).map(need).collect()).into_iter().map(|need| need.harm).collect::<Vec<_>>()
+            select_most_harmful((0..count).map(need).collect()).into_iter().map(|need| need.harm).collect::<Vec<_>>()
         };
         assert_eq!(needs(3, 1), [2, 1, 0]);
         assert_eq!(needs(2_000, 1), (1_000..2_000).rev().collect::<Vec<_>>());

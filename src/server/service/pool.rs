@@ -28,17 +28,17 @@ use crate::util::method::method;
 
 /// The maximum number of attempts to apply an unconditional update (one without an etag) to a pool whose settings keep
 /// changing concurrently.
-const MAX_MERGE_ATTEMPTS: u32 = 5;
+const MAX_UPDATE_ATTEMPTS: u32 = 5;
 /// The number of rows read from storage at a time. It is small because one pool's row may take several megabytes.
 const ROWS_PER_SCAN: usize = 20;
 /// A settings version that no pool has, since versions (generations) start at 1. An update that is conditional on it
 /// changes nothing, and only fetches the recorded result of an earlier request.
-const NO_GENERATION: u64 = 0;
+const NEVER_MATCHING_GENERATION: u64 = 0;
 
 /// Turns on the suspension of health probes in `spec`, because every pool behaves that way until the cluster is
 /// upgraded to feature level 4. If the request explicitly turns it off, `spec` is left as it is, and the caller is told
 /// that the upgrade is unfinished.
-fn with_default_before_level_4(mut spec: PoolSpec, requested: Option<&v1::PoolSpec>) -> PoolSpec {
+fn with_legacy_probe_suspension(mut spec: PoolSpec, requested: Option<&v1::PoolSpec>) -> PoolSpec {
     if requested.and_then(|requested| requested.breaker?.suspend_probes).is_none() {
         spec.failure_options.never_suspend_probes = false;
     }
@@ -60,7 +60,7 @@ impl PoolService {
         Ok(self.pool_with_revision(id)?.0)
     }
 
-    fn has_availability_level(&self) -> bool {
+    fn has_availability_feature_level(&self) -> bool {
         self.replica.node.read(|state| state.feature_level()) >= AVAILABILITY_LEVEL
     }
 
@@ -83,11 +83,11 @@ impl PoolService {
         let ((pool, mut spec, actor), _) = mark_of("CreatePool", request.request.as_ref(), create_in(&request))?;
         // Compute the deduplication mark without the default that depends on the feature level, so that every release
         // recognizes a retry.
-        let portable = Box::new(with_default_before_level_4(spec.clone(), request.spec.as_ref()));
-        if !self.has_availability_level() {
+        let portable = Box::new(with_legacy_probe_suspension(spec.clone(), request.spec.as_ref()));
+        if !self.has_availability_feature_level() {
             // This replica may just be lagging, so catch up and check the level again.
             self.replica.prepare_read(About::None, None, deadline).await?;
-            if !self.has_availability_level() {
+            if !self.has_availability_feature_level() {
                 spec = (*portable).clone();
             }
         }
@@ -104,7 +104,7 @@ impl PoolService {
         self.replica.check_level(&command)?;
         let portable = Command::CreatePool { pool: pool.clone(), spec: portable, actor };
         let proposal = Proposal { command, ..marked("CreatePool", request.request.as_ref(), Ok(portable))? };
-        let revision = saved_revision(&self.replica.propose(proposal, deadline).await?)?;
+        let revision = pool_saved_revision(&self.replica.propose(proposal, deadline).await?)?;
         let created = self.pool_after_write(&pool, revision, deadline).await?;
         Ok(v1::CreatePoolResponse { header: Some(self.replica.header(revision, false)), pool: Some(created) })
     }
@@ -134,28 +134,29 @@ impl PoolService {
         let mut merge = 1;
         loop {
             self.replica.prepare_read(About::Pool(&update.pool), None, deadline).await?;
-            let (mut spec, etag) = self.merge(&request, &update, mark.as_ref())?;
-            if !self.has_availability_level() {
-                spec = with_default_before_level_4(spec, request.pool.as_ref().and_then(|pool| pool.spec.as_ref()));
+            let (mut spec, etag) = self.merge_update(&request, &update, mark.as_ref())?;
+            if !self.has_availability_feature_level() {
+                spec = with_legacy_probe_suspension(spec, request.pool.as_ref().and_then(|pool| pool.spec.as_ref()));
             }
             if request.validate_only {
                 return self.preview_update(&update, &spec, etag);
             }
             // If the pool changes concurrently and the caller gave no etag, the update is merged again. Only the last
             // attempt's refusal may be recorded, because the caller never sees the others.
-            let last = update.etag.is_some() || merge == MAX_MERGE_ATTEMPTS;
+            let last = update.etag.is_some() || merge == MAX_UPDATE_ATTEMPTS;
             let mark = mark.clone().map(|mark| RequestMark { retry: mark.retry && last, ..mark });
             let Update { pool, actor, .. } = update.clone();
             // A full replacement needs no etag. A masked update needs one so that it does not overwrite a concurrent
             // change.
-            let etag = if update.mask.is_empty() && etag != NO_GENERATION { update.etag } else { Some(etag) };
+            let etag =
+                if update.mask.is_empty() && etag != NEVER_MATCHING_GENERATION { update.etag } else { Some(etag) };
             let command = Command::UpdatePool { pool: pool.clone(), spec: Box::new(spec), etag, actor };
             self.replica.check_level(&command)?;
             match self.replica.propose(Proposal { mark, command }, deadline).await {
                 Err(failure) if failure.reason == reasons::ETAG_MISMATCH && !last => merge += 1,
                 Err(failure) => return Err(failure),
                 Ok(done) => {
-                    let revision = saved_revision(&done)?;
+                    let revision = pool_saved_revision(&done)?;
                     let pool = Some(self.pool_after_write(&pool, revision, deadline).await?);
                     return Ok(v1::UpdatePoolResponse { header: Some(self.replica.header(revision, false)), pool });
                 }
@@ -165,7 +166,7 @@ impl PoolService {
 
     /// Returns the pool's settings with the update applied, and the version (generation) of the settings that they are
     /// based on.
-    fn merge(
+    fn merge_update(
         &self,
         request: &v1::UpdatePoolRequest,
         update: &Update,
@@ -178,10 +179,10 @@ impl PoolService {
         match found {
             // The request has already been applied, so its recorded outcome is returned regardless of the pool's
             // current state.
-            _ if known => Ok((PoolSpec::default(), NO_GENERATION)),
+            _ if known => Ok((PoolSpec::default(), NEVER_MATCHING_GENERATION)),
             Some((now, generation)) => Ok((merged(request, &now)?, update.etag.unwrap_or(generation))),
             None if request.validate_only => Err(Refusal::PoolNotFound { pool: update.pool.clone() }.into()),
-            None => Ok((PoolSpec::default(), NO_GENERATION)),
+            None => Ok((PoolSpec::default(), NEVER_MATCHING_GENERATION)),
         }
     }
 
@@ -248,7 +249,7 @@ impl PoolService {
         request: v1::GetPoolStatsRequest,
         deadline: Instant,
     ) -> Result<v1::GetPoolStatsResponse, Failure> {
-        let pool = parse_pool_read(&request.name, request.read.as_ref())?;
+        let pool = validate_pool_read_request(&request.name, request.read.as_ref())?;
         let point = self.replica.prepare_read(About::Pool(&pool), request.read.as_ref(), deadline).await?;
         let (stats, shown) = self.replica.node.read(|state| (pool_stats(state, &pool), state.revision()));
         let mut stats = stats.ok_or_else(|| Refusal::PoolNotFound { pool: pool.clone() })?;
@@ -265,7 +266,7 @@ async fn list_minutes(
     request: &v1::ListPoolMinutesRequest,
     deadline: Instant,
 ) -> Result<v1::ListPoolMinutesResponse, Failure> {
-    let pool = parse_pool_read(&request.name, request.read.as_ref())?;
+    let pool = validate_pool_read_request(&request.name, request.read.as_ref())?;
     let point = replica.prepare_read(About::Pool(&pool), request.read.as_ref(), deadline).await?;
     let (known, shown) = replica.node.read(|state| (state.pool(&pool).is_some(), state.revision()));
     if !known {
@@ -276,7 +277,7 @@ async fn list_minutes(
 }
 
 /// Returns the revision at which a pool was saved. Fails if the write had any other outcome.
-fn saved_revision(done: &WriteResult) -> Result<Revision, Failure> {
+fn pool_saved_revision(done: &WriteResult) -> Result<Revision, Failure> {
     match &done.outcome {
         Outcome::PoolSaved { .. } => Ok(done.revision),
         other => Err(Failure::unexpected(other)),
@@ -284,7 +285,7 @@ fn saved_revision(done: &WriteResult) -> Result<Revision, Failure> {
 }
 
 /// Validates the pool name and options of a read request, and returns the pool's id.
-fn parse_pool_read(text: &str, read: Option<&v1::ReadOptions>) -> Result<PoolId, Failure> {
+fn validate_pool_read_request(text: &str, read: Option<&v1::ReadOptions>) -> Result<PoolId, Failure> {
     let mut found = Violations::default();
     let pool = found.take("name", name::pool(text));
     validate_read_options(&mut found, read);
@@ -334,7 +335,7 @@ impl v1::pool_service_server::PoolService for PoolService {
         let deadline = Deadline::of(&request, Duration::ZERO);
         let request = request.into_inner();
         let answer = async {
-            let pool = parse_pool_read(&request.name, request.read.as_ref())?;
+            let pool = validate_pool_read_request(&request.name, request.read.as_ref())?;
             let point = service.replica.prepare_read(About::Pool(&pool), request.read.as_ref(), deadline).await?;
             let (pool, shown) = service.pool_with_revision(&pool)?;
             Ok(v1::GetPoolResponse { header: Some(service.replica.read_header(point, shown)?), pool: Some(pool) })
@@ -357,7 +358,7 @@ impl v1::pool_service_server::PoolService for PoolService {
         |service, request, deadline| service.stats(request, deadline)
     );
     call!(PoolService, list_waiters, v1::ListWaitersRequest, v1::ListWaitersResponse, |service, request, deadline| {
-        queue::list(&service.replica, &request, deadline)
+        queue::list_waiting_acquires(&service.replica, &request, deadline)
     });
     call!(
         PoolService,

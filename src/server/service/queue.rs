@@ -30,7 +30,7 @@ const ROWS_PER_SCAN: usize = 2_000;
 ///
 /// # Errors
 /// Fails with `POOL_NOT_FOUND`, or with any error of a read.
-pub(super) async fn list(
+pub(super) async fn list_waiting_acquires(
     replica: &Replica,
     request: &v1::ListWaitersRequest,
     deadline: Instant,
@@ -56,7 +56,7 @@ pub(super) async fn list(
     let mut begin = 0;
     let mut builder = PageBuilder::new(size, page.after.clone());
     let mut whole = true;
-    let waiting = read_waiters(&page.rows, &parent).await?;
+    let waiting = read_waiting_acquires(&page.rows, &parent).await?;
     'pools: for queue in waiting.chunk_by(|(one, _), (next, _)| one.pool == next.pool) {
         let skip = first.saturating_sub(begin).min(queue.len());
         begin += queue.len();
@@ -111,7 +111,7 @@ pub(super) async fn add_capacity_stats(
     pool: &PoolId,
     stats: &mut v1::PoolStats,
 ) -> Result<(), Failure> {
-    let queue = read_waiters(&replica.node.rows().await?, &Parent::Pool(pool.clone())).await?;
+    let queue = read_waiting_acquires(&replica.node.rows().await?, &Parent::Pool(pool.clone())).await?;
     let node = &replica.node;
     let (outlook, mut teams, hosts, now) =
         node.read(|state| (state.outlook(pool), state.teams_of(pool), state.idle_hosts(pool), node.log_time(state)));
@@ -123,7 +123,7 @@ pub(super) async fn add_capacity_stats(
 }
 
 /// Reads the queued acquires of one pool or of all pools, sorted by pool and then by queue position.
-async fn read_waiters(rows: &Rows, parent: &Parent) -> Result<Vec<Wanting>, Failure> {
+async fn read_waiting_acquires(rows: &Rows, parent: &Parent) -> Result<Vec<Wanting>, Failure> {
     let mut found = read_table(rows, Table::Waiter, |_, value| row::decode_waiter(value)).await?;
     found.retain(|waiter| !matches!(parent, Parent::Pool(pool) if *pool != waiter.pool));
     found.sort_by(|a, b| (&a.pool, a.rank, a.id).cmp(&(&b.pool, b.rank, b.id)));

@@ -27,7 +27,7 @@ mod limits {
     use std::time::Duration;
 
     /// The longest time that a call may wait for a returned worker's cleaning to end.
-    pub(super) const MAX_WAIT: Duration = Duration::from_secs(600);
+    pub(super) const MAX_WAIT_TIME: Duration = Duration::from_secs(600);
     /// How long before its deadline a waiting call responds.
     pub(super) const DEADLINE_MARGIN: Duration = Duration::from_millis(20);
     /// The interval at which a waiting call checks that this replica is in contact with the leader.
@@ -36,7 +36,7 @@ mod limits {
     pub(super) const ROWS_PER_SCAN: usize = 2_000;
     /// The maximum number of cleaning runs that are read for one return of a worker, including retries and runs that
     /// replaced an earlier one.
-    pub(super) const MAX_RUNS_PER_RETURN: usize = 2_000;
+    pub(super) const MAX_CLEANING_RUNS_PER_RETURN: usize = 2_000;
 }
 
 /// Reads the record of one return of a worker. If `wait` is set, first waits up to that long for the worker's cleaning
@@ -53,7 +53,7 @@ pub async fn get(
     let named = found.take("name", name::return_(&request.name));
     let wait =
         found.duration("wait", request.wait.as_ref()).map_or(Duration::ZERO, |wait| Duration::from_millis(wait.0));
-    found.require(wait <= limits::MAX_WAIT, "wait", "must be at most ten minutes");
+    found.require(wait <= limits::MAX_WAIT_TIME, "wait", "must be at most ten minutes");
     validate_read_options(&mut found, request.read.as_ref());
     let (worker, token) = found.finish(named)?;
     let until = (Instant::now() + wait).min(deadline.checked_sub(limits::DEADLINE_MARGIN).unwrap_or(deadline));
@@ -61,18 +61,18 @@ pub async fn get(
     let point = replica.prepare_read(About::Worker(&worker), request.read.as_ref(), deadline).await?;
     loop {
         let rows = replica.node.rows().await?;
-        let (ret, shown) = read_return(replica, &rows, &worker, token).await?;
+        let (ret, shown) = read_return_record(replica, &rows, &worker, token).await?;
         let over = ret.ended_revision > 0 || Instant::now() >= until;
         if over {
             return Ok(v1::GetReturnResponse { header: Some(replica.read_header(point, shown)?), ret: Some(ret) });
         }
-        wait_for_end(replica, &inbox, &worker, token, until).await?;
+        wait_for_return_to_end(replica, &inbox, &worker, token, until).await?;
     }
 }
 
 /// Waits until the return of `worker` that the fencing token `token` identifies has finished cleaning, or until the
 /// time `until`.
-async fn wait_for_end(
+async fn wait_for_return_to_end(
     replica: &Replica,
     inbox: &Inbox,
     worker: &WorkerId,
@@ -203,7 +203,7 @@ impl NewestReturns {
 }
 
 /// Reads the record of one return of a worker, along with the revision that the result reflects.
-async fn read_return(
+async fn read_return_record(
     replica: &Replica,
     rows: &Rows,
     worker: &WorkerId,
@@ -225,7 +225,7 @@ async fn read_return(
 async fn return_to_proto(replica: &Replica, rows: &Rows, row: &ReturnRow) -> Result<(v1::Return, Revision), Failure> {
     let from = row::run_prefix(&row.worker, row.return_id);
     let until = row::run_prefix(&row.worker, Token(row.return_id.0 + 1));
-    let found = rows.scan(from, until, limits::MAX_RUNS_PER_RETURN).await.map_err(Failure::unreadable)?;
+    let found = rows.scan(from, until, limits::MAX_CLEANING_RUNS_PER_RETURN).await.map_err(Failure::unreadable)?;
     let runs = found.iter().map(|(_, value)| row::decode_run(value)).collect::<Result<Vec<RunRow>, _>>();
     let runs = runs.map_err(Failure::unreadable)?;
     let mut open: Option<Cleaning> = None;
@@ -241,7 +241,7 @@ async fn return_to_proto(replica: &Replica, rows: &Rows, row: &ReturnRow) -> Res
             shown = if cleaning.is_some() { shown.max(revision) } else { shown };
             open = cleaning;
         }
-        Some(end) => admitted = find_admission(rows, &row.worker, end.ended.revision).await?,
+        Some(end) => admitted = find_available_transition(rows, &row.worker, end.ended.revision).await?,
     }
     let now = replica.node.read(|state| replica.node.log_time(state));
     Ok((return_out(ReturnParts { row, runs: &runs, open: open.as_ref(), admitted, now }), shown))
@@ -249,7 +249,11 @@ async fn return_to_proto(replica: &Replica, rows: &Rows, row: &ReturnRow) -> Res
 
 /// Checks whether the log entry `ended`, which ended a return of `worker`, also made the worker Available. If so,
 /// returns that entry's revision and term.
-async fn find_admission(rows: &Rows, worker: &WorkerId, ended: Revision) -> Result<Option<(Revision, u64)>, Failure> {
+async fn find_available_transition(
+    rows: &Rows,
+    worker: &WorkerId,
+    ended: Revision,
+) -> Result<Option<(Revision, u64)>, Failure> {
     let Some(value) = rows.get(row::events_key(ended)).await.map_err(Failure::unreadable)? else { return Ok(None) };
     for event in row::decode_events(&value).map_err(Failure::unreadable)? {
         if let Fact::Worker(moved) = &event.fact

@@ -33,7 +33,7 @@ pub(super) mod limits {
 }
 
 /// A handler for one type of gRPC stream that multiplexes many calls, such as lease calls or cleaning reports.
-pub(super) trait StreamCalls: Send + 'static {
+pub(super) trait CallStreamHandler: Send + 'static {
     /// The name of the field of [`Request`](Self::Request) that holds the calls.
     const CALLS_FIELD: &'static str;
     /// The request message, which holds a batch of calls.
@@ -55,7 +55,7 @@ pub(super) trait StreamCalls: Send + 'static {
 }
 
 /// Serves a call stream until the client ends it or violates the protocol, or the replica shuts down.
-pub(super) fn serve<C: StreamCalls>(
+pub(super) fn serve<C: CallStreamHandler>(
     replica: &Arc<Replica>,
     calls: C,
     requests: Streaming<C::Request>,
@@ -69,7 +69,7 @@ struct StreamHandler<C> {
     calls: C,
 }
 
-impl<C: StreamCalls> Handler for StreamHandler<C> {
+impl<C: CallStreamHandler> Handler for StreamHandler<C> {
     const UNDER_WAY_MAX: usize = limits::MAX_IN_FLIGHT_CALLS;
     type Request = Result<C::Request, Status>;
     type Answer = C::CallResponse;

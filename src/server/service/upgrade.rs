@@ -21,7 +21,7 @@ use crate::replica::Replica;
 ///
 /// # Errors
 /// Fails with `MEMBER_TOO_OLD`, or with any error of a read or write.
-pub(super) async fn finish(
+pub(super) async fn finish_upgrade(
     replica: &Replica,
     without: &[u64],
     deadline: Instant,

@@ -145,7 +145,7 @@ impl v1::worker_service_server::WorkerService for WorkerService {
         get_worker_history,
         v1::GetWorkerHistoryRequest,
         v1::GetWorkerHistoryResponse,
-        |service, request, deadline| history::get(&service.replica, &request, deadline)
+        |service, request, deadline| history::read_state_history(&service.replica, &request, deadline)
     );
 
     operation!(cordon_worker, "CordonWorker", CordonWorkerRequest, CordonWorkerResponse, |_| Operation::Cordon);

@@ -43,7 +43,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 const CATCH_UP_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The file name prefix of all scheduled backups.
-const NAME_PREFIX: &str = "replica-";
+const FILE_NAME_PREFIX: &str = "replica-";
 /// The file name suffix of a complete backup.
 const FINISHED_SUFFIX: &str = ".tar";
 /// The file name suffix of a backup that is still being written.
@@ -129,7 +129,7 @@ impl Backups {
         loop {
             tokio::time::sleep(time_until_next_backup(&self.standing(), self.every)).await;
             let begun = Instant::now();
-            let complete = self.catch_up(CATCH_UP_TIMEOUT).await;
+            let complete = self.catch_up_with_leader(CATCH_UP_TIMEOUT).await;
             match self.write().await {
                 Ok(written) => {
                     if let Some(path) = written {
@@ -140,7 +140,7 @@ impl Backups {
                         continue;
                     }
                     tracing::warn!("cannot reach a leader: the newest backup may be missing recent changes");
-                    self.catch_up(self.every).await;
+                    self.catch_up_with_leader(self.every).await;
                 }
                 Err(error) => {
                     self.record_failure(&error);
@@ -151,7 +151,7 @@ impl Backups {
     }
 
     /// Waits until this replica has applied everything that was committed before the call. Returns `false` on timeout.
-    async fn catch_up(&self, timeout: Duration) -> bool {
+    async fn catch_up_with_leader(&self, timeout: Duration) -> bool {
         let caught_up = async {
             while self.node.read_index(Instant::now() + CATCH_UP_TIMEOUT).await.is_err() {
                 tokio::time::sleep(CATCH_UP_RETRY_DELAY).await;
@@ -175,7 +175,7 @@ impl Backups {
         let cluster = self.node.cluster_id();
         let found = tokio::task::spawn_blocking(move || {
             // This records the mount at startup, although the next backup may not be due for a long time.
-            mount::check(&directory.path, &directory.data_dir)?;
+            mount::check_still_mounted(&directory.path, &directory.data_dir)?;
             directory.list_files(&cluster, FINISHED_SUFFIX)
         });
         Ok(found.await.map_err(io::Error::other)??.pop())
@@ -236,13 +236,13 @@ impl BackupFile {
 
 impl BackupDirectory {
     /// Lists the backup files that this replica wrote for `cluster` and whose names end in `suffix`, oldest first.
-    fn list_files(&self, cluster: &str, end: &str) -> io::Result<Vec<BackupFile>> {
+    fn list_files(&self, cluster: &str, suffix: &str) -> io::Result<Vec<BackupFile>> {
         access(&self.path, Access::WRITE_OK | Access::EXEC_OK)?;
         let mut found = Vec::new();
         for item in fs::read_dir(&self.path)? {
             let (item, name) = item.map(|item| (item.path(), item.file_name()))?;
             let revision = name.to_str().and_then(|name| {
-                let name = name.strip_prefix(NAME_PREFIX)?.strip_suffix(end)?;
+                let name = name.strip_prefix(FILE_NAME_PREFIX)?.strip_suffix(suffix)?;
                 self.revision_from_name(cluster, name).or_else(|| self.revision_from_manifest(cluster, name, &item))
             });
             found.extend(revision.map(|revision| BackupFile { revision, path: item }));
@@ -271,9 +271,9 @@ impl BackupDirectory {
         let revision = snapshot.manifest().revision;
         // Remove partial files left by a crash.
         self.list_files(cluster, PARTIAL_SUFFIX)?.iter().try_for_each(|left| fs::remove_file(&left.path))?;
-        mount::check(&self.path, &self.data_dir)?;
+        mount::check_still_mounted(&self.path, &self.data_dir)?;
         self.check_free_space(snapshot)?;
-        let name = format!("{NAME_PREFIX}{}-{revision:012}-{}", short_cluster_id(cluster), self.writer);
+        let name = format!("{FILE_NAME_PREFIX}{}-{revision:012}-{}", short_cluster_id(cluster), self.writer);
         let path = self.path.join(format!("{name}{FINISHED_SUFFIX}"));
         let partial = self.path.join(format!("{name}{PARTIAL_SUFFIX}"));
         if let Err(error) = write_synced(snapshot, &partial) {

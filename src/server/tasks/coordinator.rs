@@ -35,7 +35,7 @@ mod limits {
 pub async fn run(node: Node, renewals: Arc<Renewals>, closing: CancellationToken) {
     let mut applied = node.applied();
     let mut leadership = node.leadership();
-    let mut ticks = ticks::every(limits::RECONCILE_INTERVAL);
+    let mut ticks = ticks::aligned_interval(limits::RECONCILE_INTERVAL);
     let mut last = BatchResult::Failed;
     loop {
         // A failed batch is tried again without waiting for a change.
@@ -52,7 +52,7 @@ pub async fn run(node: Node, renewals: Arc<Renewals>, closing: CancellationToken
         }
         last = BatchResult::Committed;
         while let (Some(term), BatchResult::Committed) = (node.clock().leads_in(), last) {
-            last = propose_due(&node, &renewals, term).await;
+            last = propose_due_commands(&node, &renewals, term).await;
         }
     }
 }
@@ -69,7 +69,7 @@ enum BatchResult {
 }
 
 /// Proposes, as one batch, the commands that the state currently calls for, such as lease expiries.
-async fn propose_due(node: &Node, renewals: &Renewals, term: u64) -> BatchResult {
+async fn propose_due_commands(node: &Node, renewals: &Renewals, term: u64) -> BatchResult {
     let due = node.read(remuda_registry::due);
     if due.is_empty() {
         return BatchResult::Empty;

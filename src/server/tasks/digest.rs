@@ -23,7 +23,7 @@ const MAX_REPORT_ATTEMPTS: u32 = 10;
 /// The interval between attempts to report this replica's state checksum, and between comparisons with the majority's.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a diverged leader tries to transfer leadership before it stops anyway.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Reports each state checksum received from `marks` through the Raft log and compares it with the majority's, until
 /// the node stops.
@@ -38,7 +38,7 @@ pub(crate) async fn run(node: Node, mut marks: mpsc::UnboundedReceiver<Mark>) {
             mark = marks.recv() => {
                 let Some(mark) = mark else { return };
                 tracing::info!(revision = mark.revision.0, digest = %mark.digest, "digest of this replica's state");
-                tokio::spawn(report(node.clone(), mark));
+                tokio::spawn(report_digest(node.clone(), mark));
                 own.push_back(mark);
                 if own.len() > DIGEST_MARKS_MAX {
                     own.pop_front();
@@ -46,7 +46,7 @@ pub(crate) async fn run(node: Node, mut marks: mpsc::UnboundedReceiver<Mark>) {
             }
             _ = ticks.tick(), if !own.is_empty() => {
                 if let Some(text) = own.iter().find_map(|mark| describe_divergence(&node, mark)) {
-                    return stop(&node, text).await;
+                    return stop_diverged_replica(&node, text).await;
                 }
             }
         }
@@ -58,29 +58,32 @@ pub(crate) async fn run(node: Node, mut marks: mpsc::UnboundedReceiver<Mark>) {
 fn describe_divergence(node: &Node, mark: &Mark) -> Option<String> {
     let majority = node.read_blocking(|state| state.reported(mark.revision))?;
     (majority != mark.digest).then(|| {
-        format!("at revision {} the checksum of this replica's state is {}, but the majority's is {majority}", mark.revision.0, mark.digest)
+        format!(
+            "at revision {} the checksum of this replica's state is {}, but the majority's is {majority}",
+            mark.revision.0, mark.digest
+        )
     })
 }
 
-async fn stop(node: &Node, text: String) {
+async fn stop_diverged_replica(node: &Node, text: String) {
     tracing::error!(
         %text,
         "this replica's state differs from the majority's: stopping to avoid serving wrong data"
     );
     // The replica stops whether or not the transfer succeeds.
-    let _ = node.transfer_leader(None, Instant::now() + TRANSFER_TIMEOUT).await;
+    let _ = node.transfer_leader(None, Instant::now() + LEADER_TRANSFER_TIMEOUT).await;
     node.stop(StopReason::Diverged(text));
 }
 
-async fn report(node: Node, mark: Mark) {
+async fn report_digest(node: Node, mark: Mark) {
     let stopped = node.stopped();
     tokio::select! {
-        () = try_to_report(&node, mark) => {}
+        () = try_to_report_digest(&node, mark) => {}
         _ = stopped => {}
     }
 }
 
-async fn try_to_report(node: &Node, mark: Mark) {
+async fn try_to_report_digest(node: &Node, mark: Mark) {
     let command = Command::ReportDigest { mark: mark.revision, replica: node.replica_id(), digest: mark.digest };
     for _ in 0..MAX_REPORT_ATTEMPTS {
         let requests = vec![Request::unmarked(command.clone())];

@@ -31,7 +31,7 @@ pub mod failure_detector;
 mod leader_record;
 
 use failure_detector::Expired;
-use leader_record::{HeartbeatResult, LeaderRecord};
+use leader_record::{HeartbeatResult, LeaderFailureDetector};
 
 /// Intervals and timeouts for relaying heartbeats and expiring sessions.
 mod limits {
@@ -41,7 +41,7 @@ mod limits {
     /// sending them.
     pub(super) const TICK_INTERVAL: Duration = Duration::from_millis(100);
     /// The interval at which open acquire calls are reported to the leader.
-    pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+    pub(super) const ACQUIRE_REPORT_INTERVAL: Duration = Duration::from_secs(1);
     /// The maximum age of a heartbeat that is still relayed. Older ones are dropped.
     pub(super) const MAX_HEARTBEAT_AGE: Duration = Duration::from_secs(1);
     /// The timeout for one relay call to the leader.
@@ -79,7 +79,7 @@ pub struct Liveness {
     node: OnceLock<Node>,
     acquires: Arc<OpenAcquires>,
     metrics: Arc<Metrics>,
-    record: LeaderRecord,
+    record: LeaderFailureDetector,
     pending: Mutex<Vec<PendingHeartbeat>>,
     /// Wakes the relay loop when a heartbeat is added to `pending`.
     arrived: Notify,
@@ -98,7 +98,7 @@ impl Liveness {
             node: OnceLock::new(),
             acquires,
             metrics,
-            record: LeaderRecord::new(interval_min, interval_max),
+            record: LeaderFailureDetector::new(interval_min, interval_max),
             pending: Mutex::default(),
             arrived: Notify::new(),
             interval: Mutex::new(interval_min),
@@ -138,8 +138,8 @@ impl Liveness {
             }
             match self.record.heartbeat(node, term, session, node.replica_id()) {
                 HeartbeatResult::Recorded => {}
-                HeartbeatResult::SessionEnded => return Err(session_ended(session)),
-                HeartbeatResult::OtherTerm => return Err(no_leader()),
+                HeartbeatResult::SessionEnded => return Err(session_ended_error(session)),
+                HeartbeatResult::OtherTerm => return Err(no_leader_error()),
             }
             let (revision, log_time_ms) = (node.applied().borrow().revision.0, clock.now().0);
             return Ok(HeartbeatReply {
@@ -156,14 +156,14 @@ impl Liveness {
         let until = deadline.min(Instant::now() + limits::RELAY_TIMEOUT + limits::MAX_HEARTBEAT_AGE);
         match tokio::time::timeout_at(until.into(), response).await {
             Ok(Ok(response)) => response,
-            Ok(Err(_)) | Err(_) => Err(no_leader()),
+            Ok(Err(_)) | Err(_) => Err(no_leader_error()),
         }
     }
 
     /// Runs the liveness loop until the replica closes. The leader expires agent sessions and abandoned acquires, and a
     /// follower relays heartbeats and reports its open acquire calls.
     pub async fn run(self: Arc<Self>, node: Node, closing: CancellationToken) {
-        let mut ticks = ticks::every(limits::TICK_INTERVAL);
+        let mut ticks = ticks::aligned_interval(limits::TICK_INTERVAL);
         let mut reported = Instant::now();
         let mut leadership = node.leadership();
         loop {
@@ -172,7 +172,7 @@ impl Liveness {
                 tokio::select! {
                     () = self.arrived.notified() => {}
                     _ = leadership.changed() => {}
-                    () = tokio::time::sleep_until((reported + limits::REPORT_INTERVAL).into()) => {}
+                    () = tokio::time::sleep_until((reported + limits::ACQUIRE_REPORT_INTERVAL).into()) => {}
                     () = closing.cancelled() => return,
                 }
             }
@@ -180,7 +180,7 @@ impl Liveness {
                 _ = ticks.tick() => {}
                 () = closing.cancelled() => return,
             }
-            let report = reported.elapsed() >= limits::REPORT_INTERVAL;
+            let report = reported.elapsed() >= limits::ACQUIRE_REPORT_INTERVAL;
             if report {
                 reported = Instant::now();
             }
@@ -202,12 +202,12 @@ impl Liveness {
                 self.acquires.set_reported();
             }
         }
-        self.respond_to_pending(node);
-        self.propose(node, term, expired);
+        self.respond_to_pending_heartbeats(node);
+        self.propose_expirations(node, term, expired);
     }
 
     /// Responds to heartbeats that were queued while this replica was still a follower.
-    fn respond_to_pending(self: &Arc<Self>, node: &Node) {
+    fn respond_to_pending_heartbeats(self: &Arc<Self>, node: &Node) {
         let pending = std::mem::take(&mut *self.pending.lock());
         for PendingHeartbeat { agent, session, reply, .. } in pending {
             let liveness = self.clone();
@@ -221,7 +221,7 @@ impl Liveness {
     }
 
     /// Proposes commands that end the expired agent sessions and drop the abandoned acquires from their queues.
-    fn propose(&self, node: &Node, term: u64, expired: Expired) {
+    fn propose_expirations(&self, node: &Node, term: u64, expired: Expired) {
         if let Some(silent) = expired.mass_silence {
             self.metrics.count_mass_silence();
             tracing::error!(
@@ -231,7 +231,7 @@ impl Liveness {
             );
         }
         let mut batches =
-            node.read(|state| end_session_batches(&expired.sessions, |session| state.workers_in(session)));
+            node.read(|state| batch_end_session_commands(&expired.sessions, |session| state.workers_in(session)));
         if !expired.waiters.is_empty() {
             batches.push(expired.waiters.into_iter().map(|waiter| Command::DropWaiter { waiter }).collect());
         }
@@ -271,18 +271,24 @@ impl Liveness {
             if response.is_ok() && report {
                 liveness.acquires.set_reported();
             }
-            liveness.respond_to_relayed(pending, response.map_err(|_| no_leader()));
+            liveness.respond_to_relayed_heartbeats(pending, response.map_err(|_| no_leader_error()));
         });
     }
 
-    fn respond_to_relayed(&self, pending: Vec<PendingHeartbeat>, relayed: Result<peer::RelayResponse, Failure>) {
+    fn respond_to_relayed_heartbeats(
+        &self,
+        pending: Vec<PendingHeartbeat>,
+        relayed: Result<peer::RelayResponse, Failure>,
+    ) {
         if let Ok(relayed) = &relayed {
             *self.interval.lock() = Millis(relayed.heartbeat_interval_ms);
         }
         for heartbeat in pending {
             let response = match &relayed {
                 Err(failure) => Err(failure.clone()),
-                Ok(relayed) if relayed.ended.contains(&heartbeat.session.0) => Err(session_ended(heartbeat.session)),
+                Ok(relayed) if relayed.ended.contains(&heartbeat.session.0) => {
+                    Err(session_ended_error(heartbeat.session))
+                }
                 Ok(relayed) => Ok(HeartbeatReply {
                     revision: relayed.revision,
                     term: relayed.term,
@@ -316,11 +322,11 @@ impl RelaySink for Liveness {
     }
 }
 
-fn session_ended(session: SessionId) -> Failure {
+fn session_ended_error(session: SessionId) -> Failure {
     Refusal::SessionEnded { session, current: None }.into()
 }
 
-fn no_leader() -> Failure {
+fn no_leader_error() -> Failure {
     Failure::new(reasons::NO_LEADER, "no leader accepted the heartbeat")
 }
 
@@ -330,7 +336,7 @@ fn millis(duration: Duration) -> u64 {
 
 /// Builds the commands that end `sessions`, split into batches so that no log entry affects many more workers than one
 /// agent may have.
-fn end_session_batches(sessions: &[SessionId], workers: impl Fn(SessionId) -> usize) -> Vec<Vec<Command>> {
+fn batch_end_session_commands(sessions: &[SessionId], workers: impl Fn(SessionId) -> usize) -> Vec<Vec<Command>> {
     let mut batches = Vec::<Vec<Command>>::new();
     let mut touched = 0;
     for &session in sessions {
@@ -358,7 +364,7 @@ mod tests {
     fn large_sessions_are_ended_in_separate_entries() {
         let sizes = |workers: &[usize]| {
             let sessions: Vec<_> = (0..workers.len()).map(|number| SessionId(number as u64)).collect();
-            let batches = end_session_batches(&sessions, |session| workers[usize::try_from(session.0).unwrap()]);
+            let batches = batch_end_session_commands(&sessions, |session| workers[usize::try_from(session.0).unwrap()]);
             batches.iter().map(Vec::len).collect::<Vec<_>>()
         };
         assert_eq!(sizes(&[]), Vec::<usize>::new());

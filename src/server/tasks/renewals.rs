@@ -47,7 +47,7 @@ mod limits {
     pub(super) const MAX_RENEWALS_PER_SECOND: u64 = 2_000;
     /// The delay before responding to the renewal of a lease that was restored from a backup and that the worker's
     /// agent has not confirmed yet. It must be short, because a client's attempt may time out after only 300 ms.
-    pub(super) const UNCONFIRMED_RESPONSE_DELAY: Duration = Duration::from_millis(200);
+    pub(super) const UNCONFIRMED_LEASE_RESPONSE_DELAY: Duration = Duration::from_millis(200);
 }
 
 /// The renewals of one call, and the channel for their results.
@@ -85,7 +85,8 @@ impl Renewals {
         renewals: Vec<Renewal>,
         deadline: Instant,
     ) -> Result<(Revision, Vec<v1::RenewalResult>), Failure> {
-        let unconfirmed = |state: &State| renewals.iter().map(|renewal| is_unconfirmed(state, renewal)).collect();
+        let unconfirmed =
+            |state: &State| renewals.iter().map(|renewal| is_unconfirmed_after_restore(state, renewal)).collect();
         let unconfirmed: Vec<bool> = self.node.read(unconfirmed);
         if !unconfirmed.contains(&true) {
             return self.commit(renewals, deadline).await;
@@ -98,7 +99,8 @@ impl Renewals {
             }
             self.commit(confirmed, deadline).await
         };
-        let (committed, ()) = futures_util::join!(committed, tokio::time::sleep(limits::UNCONFIRMED_RESPONSE_DELAY));
+        let (committed, ()) =
+            futures_util::join!(committed, tokio::time::sleep(limits::UNCONFIRMED_LEASE_RESPONSE_DELAY));
         let (revision, results) = committed?;
         let mut results = results.into_iter();
         let answer = |(renewal, unconfirmed)| if unconfirmed { Some(unconfirmed_out(renewal)) } else { results.next() };
@@ -164,7 +166,7 @@ impl Renewals {
                 Poll::Ready(answers) => answers,
                 Poll::Pending => proposal.await,
             };
-            groups.into_iter().zip(answers).for_each(|(group, answer)| reply(group, answer));
+            groups.into_iter().zip(answers).for_each(|(group, answer)| send_renewal_results(group, answer));
         }
         .boxed()
     }
@@ -186,7 +188,7 @@ impl Renewals {
 }
 
 /// Returns `true` if `renewal` is for a lease that the worker's agent has not confirmed since the cluster was restored.
-fn is_unconfirmed(state: &State, renewal: &Renewal) -> bool {
+fn is_unconfirmed_after_restore(state: &State, renewal: &Renewal) -> bool {
     let Some(worker) = state.worker(&renewal.worker).filter(|worker| state.awaits_agent(worker)) else { return false };
     let held = |lease: &Lease| lease.epoch == renewal.epoch && lease.secret == renewal.secret && !lease.interrupted;
     worker.lease().is_some_and(held)
@@ -222,12 +224,12 @@ pub fn fair_interval(state: &State) -> Millis {
 
 /// Returns how long a holder should wait before renewing a lease that has `granted` left. This is a third of that time,
 /// or `fair` if that is longer, but never more than half.
-pub fn renew_in(granted: Millis, fair: Millis) -> Millis {
-    renew_after(granted).max(fair).min(Millis(granted.0 / 2))
+pub fn renew_in(granted: Millis, paced_interval: Millis) -> Millis {
+    renew_after(granted).max(paced_interval).min(Millis(granted.0 / 2))
 }
 
 /// Sends each request its share of a command's results. `group` must be in the same order as the command's renewals.
-fn reply(group: Vec<RenewalRequest>, answer: Proposed) {
+fn send_renewal_results(group: Vec<RenewalRequest>, answer: Proposed) {
     match answer {
         Ok(Committed { revision, term, ordinal, result: Ok(Outcome::Renewed { results }), first }) => {
             let mut results = results.into_iter();
@@ -276,7 +278,10 @@ mod tests {
         }
         let results: Vec<_> = (1..=6).map(|n| Err(refused(n))).collect();
         let outcome = Outcome::Renewed { results: results.clone() };
-        reply(group, Ok(Committed { revision: Revision(1), term: 1, ordinal: 0, result: Ok(outcome), first: None }));
+        send_renewal_results(
+            group,
+            Ok(Committed { revision: Revision(1), term: 1, ordinal: 0, result: Ok(outcome), first: None }),
+        );
         let expected = [&results[..2], &results[2..3], &results[3..]];
         for (mut wait, expected) in waits.into_iter().zip(expected) {
             match wait.try_recv().unwrap() {

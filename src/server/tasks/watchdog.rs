@@ -38,10 +38,10 @@ const FORCED_ABORT_TIMEOUT: Duration = Duration::from_secs(300);
 /// How often progress and disk are checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a stalled leader tries to transfer leadership.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The divisor that sets the margin for recovering from low disk space. The low-disk flag clears once free space
 /// exceeds `reserve + reserve / divisor`, which prevents flapping.
-const RECOVERY_MARGIN_DIVISOR: u64 = 8;
+const LOW_DISK_RECOVERY_DIVISOR: u64 = 8;
 /// The multiple of `storage.disk_reserve_bytes` below which log entries are no longer retained for lagging followers,
 /// because the growing log would soon cause calls to be refused.
 const FOLLOWER_LOG_RESERVE_FACTOR: u64 = 2;
@@ -67,14 +67,14 @@ fn run(node: &WeakNode, runtime: &Handle, data_dir: &std::path::Path, reserve: u
     while let Some(node) = node.upgrade().filter(|node| !node.is_stopping()) {
         now += checked.elapsed().min(CHECK_INTERVAL * 2);
         checked = Instant::now();
-        check_disk(&node, data_dir, reserve);
+        check_disk_space(&node, data_dir, reserve);
         let (stalled_for, part) = work.stalled_for(&node, now);
-        node.note_stall(stalled_for);
+        node.record_stall_duration(stalled_for);
         if stalled_for < STALL_TIMEOUT {
             waited = None;
         } else if stalled_for >= FORCED_ABORT_TIMEOUT {
             abort(&node, runtime, part);
-        } else if !others_can_continue(&node, runtime) {
+        } else if !other_replicas_can_continue(&node, runtime) {
             if waited.replace(now).is_none() {
                 tracing::warn!(part, "no progress with work queued; waiting, because the other replicas lack a quorum");
             }
@@ -88,7 +88,7 @@ fn run(node: &WeakNode, runtime: &Handle, data_dir: &std::path::Path, reserve: u
 
 /// Returns `true` if the other replicas can continue without this one. The check keeps a shared storage outage from
 /// aborting all replicas at once.
-fn others_can_continue(node: &Node, runtime: &Handle) -> bool {
+fn other_replicas_can_continue(node: &Node, runtime: &Handle) -> bool {
     let (sender, receiver) = mpsc::channel();
     let node = node.clone();
     runtime.spawn(async move {
@@ -111,11 +111,11 @@ impl StallDetector {
     /// Returns how long a component has been stalled, and the name of that component.
     fn stalled_for(&mut self, node: &Node, now: Instant) -> (Duration, &'static str) {
         let written = node.log().progress();
-        let rows = node.row_writes();
+        let rows = node.database_write_progress();
         let log = self.log.stalled_for(written.done, written.submitted, now);
         let rows = self.rows.stalled_for(rows.done, rows.submitted, now);
         let applied = node.applied().borrow().revision.0;
-        let apply = self.apply.apply_stalled_for(applied, node.committed(), node.installing_for(), now);
+        let apply = self.apply.apply_stalled_for(applied, node.committed(), node.snapshot_install_duration(), now);
         let apply = rows.max(apply);
         if log >= apply.min(STALL_TIMEOUT) { (log, "the log writer") } else { (apply, "apply") }
     }
@@ -160,20 +160,20 @@ fn abort(node: &Node, runtime: &Handle, part: &'static str) -> ! {
     let leader = node.clone();
     runtime.spawn(async move {
         // The transfer may fail with a stalled log. The others then elect a leader once this process has exited.
-        let _ = leader.transfer_leader(None, Instant::now() + TRANSFER_TIMEOUT).await;
+        let _ = leader.transfer_leader(None, Instant::now() + LEADER_TRANSFER_TIMEOUT).await;
         drop(handed_over);
     });
     // Nothing is ever sent. This waits until the sender is dropped or the timeout expires.
-    let _: Result<(), _> = waits.recv_timeout(TRANSFER_TIMEOUT * 2);
+    let _: Result<(), _> = waits.recv_timeout(LEADER_TRANSFER_TIMEOUT * 2);
     remuda_daemon::log::abort()
 }
 
-fn check_disk(node: &Node, data_dir: &std::path::Path, reserve: u64) {
+fn check_disk_space(node: &Node, data_dir: &std::path::Path, reserve: u64) {
     let Ok(stats) = rustix::fs::statvfs(data_dir) else { return };
     let free = stats.f_bavail.saturating_mul(stats.f_frsize);
     let flag = &node.low_disk_flag();
     let low = flag.load(Ordering::Relaxed);
-    let now_low = if low { free < reserve.saturating_add(reserve / RECOVERY_MARGIN_DIVISOR) } else { free < reserve };
+    let now_low = if low { free < reserve.saturating_add(reserve / LOW_DISK_RECOVERY_DIVISOR) } else { free < reserve };
     if now_low != low {
         let message = if now_low {
             "disk space is low: this replica refuses to lease workers or register new ones"

@@ -43,9 +43,9 @@ pub(crate) struct IncrementalSyncFile {
 
 impl IncrementalSyncFile {
     /// Wraps `file`. `data` is any path on the disk that holds the replica's data.
-    pub(crate) fn new(file: File, data: &Path) -> io::Result<Self> {
+    pub(crate) fn new(file: File, data_dir: &Path) -> io::Result<Self> {
         // Sync only once on other disks, where the log is not affected and each sync may cause an upload.
-        let part = if file.metadata()?.dev() == fs::metadata(data)?.dev() { SYNC_CHUNK_BYTES } else { usize::MAX };
+        let part = if file.metadata()?.dev() == fs::metadata(data_dir)?.dev() { SYNC_CHUNK_BYTES } else { usize::MAX };
         Ok(Self { file, part, unsynced: 0 })
     }
 

@@ -10,7 +10,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
 /// Returns an interval that ticks at multiples of `period`, counted from the first call in this process. Missed ticks
 /// are skipped.
-pub(crate) fn every(period: Duration) -> Interval {
+pub(crate) fn aligned_interval(period: Duration) -> Interval {
     static START: LazyLock<Instant> = LazyLock::new(Instant::now);
     let mut ticks = interval_at(next_tick(*START, Instant::now(), period), period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);

@@ -33,7 +33,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which an idle stream checks that this replica is in contact with the leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The number of workers read per lock of the state. Entries cannot be applied while the lock is held.
-const WORKERS_PER_LOCK: usize = 50;
+const WORKERS_READ_PER_LOCK: usize = 50;
 
 /// The stream of assignments for one agent session.
 pub struct AssignmentStream {
@@ -131,7 +131,7 @@ impl AssignmentStream {
         let mut assignments = Vec::new();
         let mut portion = MessageBudget::default();
         loop {
-            let next: Vec<_> = self.unsent.workers.iter().take(WORKERS_PER_LOCK).cloned().collect();
+            let next: Vec<_> = self.unsent.workers.iter().take(WORKERS_READ_PER_LOCK).cloned().collect();
             let fit = self.replica.node.read(|state| {
                 check_session(state, &self.agent, self.session)?;
                 let now = self.replica.node.log_time(state);

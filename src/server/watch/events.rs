@@ -39,7 +39,7 @@ mod limits {
     use std::time::Duration;
 
     /// The maximum number of revisions whose events are read from the in-memory buffer at a time.
-    pub(super) const BATCHES_PER_READ: usize = 256;
+    pub(super) const REVISIONS_PER_BUFFER_READ: usize = 256;
     /// The number of revisions read from storage at a time. Each may have thousands of events.
     pub(super) const REVISIONS_PER_SCAN: usize = 64;
     /// The maximum number of workers per message when a stream starts by sending their current state.
@@ -130,7 +130,7 @@ impl EventStream {
 
     async fn wait_for_message(&mut self) -> Result<Option<v1::WatchEventsResponse>, Failure> {
         if let Some((rows, after)) = self.initial.take() {
-            return self.initial_page(rows, after).await.map(Some);
+            return self.read_initial_workers(rows, after).await.map(Some);
         }
         let mut head = self.replica.hub.follow();
         loop {
@@ -140,14 +140,14 @@ impl EventStream {
             self.replica.check_contact()?;
             if self.options.until.is_some_and(|until| self.last_read >= until) {
                 self.finished = true;
-                return Ok(Some(self.bookmark()));
+                return Ok(Some(self.progress_message()));
             }
-            if self.read_more().await? {
+            if self.read_more_events().await? {
                 continue;
             }
             let wait = self.options.progress.saturating_sub(self.last_message.elapsed());
             if wait.is_zero() {
-                return Ok(Some(self.bookmark()));
+                return Ok(Some(self.progress_message()));
             }
             let _ = head.borrow_and_update();
             if self.replica.hub.head() > self.last_read {
@@ -163,14 +163,14 @@ impl EventStream {
 
     /// Reads the events after `last_read` from the ring buffer or from storage. Returns `false` if there are no new
     /// revisions.
-    async fn read_more(&mut self) -> Result<bool, Failure> {
+    async fn read_more_events(&mut self) -> Result<bool, Failure> {
         let next = Revision(self.last_read.0 + 1);
         let (behind, left) = self.replica.hub.behind(next);
         if self.live && (left || behind > self.replica.settings.watch.lag_messages_max) {
             let lag = format!("this watcher is reading too slowly and has fallen {behind} revisions behind");
             return Err(Failure::new(reasons::SLOW_CONSUMER, lag));
         }
-        match self.replica.hub.since(next, limits::BATCHES_PER_READ) {
+        match self.replica.hub.since(next, limits::REVISIONS_PER_BUFFER_READ) {
             RecentEvents::Earlier => {
                 self.read_from_storage(next).await?;
                 Ok(true)
@@ -247,7 +247,7 @@ impl EventStream {
         }
     }
 
-    async fn initial_page(&mut self, rows: Rows, after: Vec<u8>) -> Result<v1::WatchEventsResponse, Failure> {
+    async fn read_initial_workers(&mut self, rows: Rows, after: Vec<u8>) -> Result<v1::WatchEventsResponse, Failure> {
         let WatchOptions { parent, selector, .. } = &self.options;
         let mask = ReadMask::default();
         let list = WorkerList { node: &self.replica.node, parent, selector, states: &[], mask: &mask };
@@ -265,7 +265,7 @@ impl EventStream {
         Ok(v1::WatchEventsResponse { initial, resume_token: String::new(), ..message })
     }
 
-    fn bookmark(&self) -> v1::WatchEventsResponse {
+    fn progress_message(&self) -> v1::WatchEventsResponse {
         v1::WatchEventsResponse { bookmark: true, ..self.message(self.last_read) }
     }
 

@@ -14,7 +14,7 @@ const FORMAT_VERSION: u8 = 1;
 const RAFT_GROUP_ID: u32 = 0;
 
 #[derive(Serialize, Deserialize)]
-struct Token {
+struct ResumeToken {
     cluster: String,
     group: u32,
     revision: u64,
@@ -31,7 +31,7 @@ pub enum ResumeError {
 
 /// Returns the token that resumes a stream after `revision`.
 pub fn token(cluster: &str, revision: Revision) -> String {
-    let token = Token { cluster: cluster.to_owned(), group: RAFT_GROUP_ID, revision: revision.0 };
+    let token = ResumeToken { cluster: cluster.to_owned(), group: RAFT_GROUP_ID, revision: revision.0 };
     URL_SAFE_NO_PAD.encode(postcard::to_extend(&token, vec![FORMAT_VERSION]).expect("a token holds only plain fields"))
 }
 
@@ -43,7 +43,7 @@ pub fn read(cluster: &str, text: &str) -> Result<Revision, ResumeError> {
     let bytes = Some(text).filter(|text| text.len() <= MAX_TOKEN_BYTES);
     let bytes = bytes.and_then(|text| URL_SAFE_NO_PAD.decode(text).ok()).ok_or(ResumeError::Malformed)?;
     let body = bytes.strip_prefix(&[FORMAT_VERSION]).ok_or(ResumeError::Malformed)?;
-    let (token, rest) = postcard::take_from_bytes::<Token>(body).map_err(|_| ResumeError::Malformed)?;
+    let (token, rest) = postcard::take_from_bytes::<ResumeToken>(body).map_err(|_| ResumeError::Malformed)?;
     if !rest.is_empty() {
         return Err(ResumeError::Malformed);
     }

@@ -11,7 +11,7 @@ async fn full_queue_rejects_commands_until_drained() {
     let batcher = Batcher::new(sender, RaftMetrics::default());
     let ticks = |count| batcher.propose(None, vec![Request::unmarked(Command::Tick); count], Instant::now());
     let late = Err(outcome_unknown("the deadline passed before the result arrived"));
-    let full = Err(not_accepted("the leader's queue is full"));
+    let full = Err(not_accepted_error("the leader's queue is full"));
     let mut answers = ticks(QUEUE_COMMANDS_MAX + 1).await;
     assert_eq!(answers.pop().as_ref(), Some(&full));
     assert!(answers.iter().all(|answer| *answer == late));
@@ -26,7 +26,7 @@ fn frames_respect_command_and_byte_limits() {
         let mut gathered = VecDeque::from(sizes);
         let mut frames = Vec::new();
         while !gathered.is_empty() {
-            frames.push(next_frame(&mut gathered, |size| *size));
+            frames.push(take_items_for_frame(&mut gathered, |size| *size));
         }
         frames
     };
@@ -49,7 +49,7 @@ fn rejects_forwarded_frame_with_unknown_command() {
     // The last byte is the command's number. Replace it with one from a later release.
     *bytes.last_mut().unwrap() = 0x7f;
     assert_eq!(EncodedRequests::of_frame(&bytes).map(|requests| requests.count()), Some(1));
-    assert!(group_frame(&bytes).is_err());
+    assert!(split_forwarded_frame(&bytes).is_err());
 }
 
 #[test]
@@ -64,17 +64,17 @@ fn grouping_keeps_order_and_isolates_large_commands() {
         for bytes in sizes {
             group.push(&request(*bytes));
         }
-        Part::Group(group)
+        ProposalPart::Group(group)
     };
-    let parts = |sizes: &[usize]| group(&sizes.iter().map(|bytes| request(*bytes)).collect::<Vec<_>>());
+    let parts = |sizes: &[usize]| split_into_groups(&sizes.iter().map(|bytes| request(*bytes)).collect::<Vec<_>>());
     assert_eq!(parts(&[]), []);
     let many: Vec<usize> = (0..MAX_GROUP_COMMANDS * 2 + 3).collect();
-    let expected: Vec<Part> = many.chunks(MAX_GROUP_COMMANDS).map(encoded).collect();
+    let expected: Vec<ProposalPart> = many.chunks(MAX_GROUP_COMMANDS).map(encoded).collect();
     assert_eq!(parts(&many), expected);
     let large = MAX_GROUP_BYTES + 1;
     assert_eq!(parts(&[1, 2, large, 3, 4]), [encoded(&[1, 2]), encoded(&[large]), encoded(&[3, 4])]);
     let sizes = parts(&[1, COMMAND_BYTES_MAX, 2]);
-    let [first, Part::TooLarge(bytes), last] = sizes.as_slice() else { panic!("{} parts", sizes.len()) };
+    let [first, ProposalPart::TooLarge(bytes), last] = sizes.as_slice() else { panic!("{} parts", sizes.len()) };
     assert!(*bytes > COMMAND_BYTES_MAX && (first, last) == (&encoded(&[1]), &encoded(&[2])));
 }
 
@@ -82,25 +82,25 @@ fn grouping_keeps_order_and_isolates_large_commands() {
 fn forwarded_frames_are_grouped_like_local_proposals() {
     for count in [0, 1, MAX_GROUP_COMMANDS, MAX_GROUP_COMMANDS + 1] {
         let requests = vec![Request::unmarked(Command::Tick); count];
-        let here = group(&requests);
-        assert_eq!(group_frame(&frame(requests)), Ok(here), "{count}");
+        let here = split_into_groups(&requests);
+        assert_eq!(split_forwarded_frame(&frame(requests)), Ok(here), "{count}");
     }
 }
 
 #[test]
 fn frame_waits_until_it_matches_the_commands_in_flight() {
-    let pipeline = Arc::new(Pipeline::default());
-    let try_acquire_slot = |commands| Pipeline::try_acquire_slot(&pipeline, commands);
+    let pipeline = Arc::new(TermPipeline::default());
+    let try_acquire_slot = |commands| TermPipeline::try_acquire_slot(&pipeline, commands);
     let first = try_acquire_slot(1).expect("nothing is under way");
     let second = try_acquire_slot(1).expect("a second caller does not wait");
-    assert_eq!(try_acquire_slot(1).err(), Some(WaitReason::TooFewCommands));
+    assert_eq!(try_acquire_slot(1).err(), Some(FrameDelayReason::TooFewCommands));
     let third = try_acquire_slot(2).expect("as many as are under way");
-    assert_eq!(try_acquire_slot(3).err(), Some(WaitReason::TooFewCommands));
+    assert_eq!(try_acquire_slot(3).err(), Some(FrameDelayReason::TooFewCommands));
     drop((first, second));
     let fourth = try_acquire_slot(2).expect("the first have ended");
     let full = try_acquire_slot(FRAME_COMMANDS_MAX).expect("it cannot hold more");
     let last = try_acquire_slot(FRAME_COMMANDS_MAX).expect("more are under way than it can hold");
-    assert_eq!(try_acquire_slot(FRAME_COMMANDS_MAX).err(), Some(WaitReason::NoFreeSlot));
+    assert_eq!(try_acquire_slot(FRAME_COMMANDS_MAX).err(), Some(FrameDelayReason::NoFreeSlot));
     drop((third, fourth, full, last));
     assert!(try_acquire_slot(1).is_ok());
 }

@@ -25,7 +25,7 @@ use rocksdb::{DB, WriteBatch};
 
 use super::encoding::{DecodeError, entry_size, put_entry, put_log_id, take_entry};
 use super::row;
-use super::row::Head;
+use super::row::HeadRow;
 use crate::raft::types::{Entry, LogId};
 
 /// The size of the header of a database row that holds a group of log entries. The header has the format version and
@@ -35,17 +35,17 @@ const GROUP_HEADER_BYTES: usize = 1 + 16;
 /// A running hash of the log's entries: the first 128 bits of a BLAKE3 hash. It detects accidental corruption, not
 /// tampering.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct ChainValue(pub(super) u128);
+pub(super) struct ChainHash(pub(super) u128);
 
-impl ChainValue {
+impl ChainHash {
     /// Returns the running hash of the log after a further group of entries, encoded as `bytes`, has been appended.
-    pub(super) fn extend(self, bytes: &[u8]) -> ChainValue {
+    pub(super) fn extend(self, bytes: &[u8]) -> ChainHash {
         let mut hasher = blake3::Hasher::new();
         hasher.update(&self.0.to_le_bytes());
         hasher.update(bytes);
         let hash = hasher.finalize();
         let half = hash.as_bytes().first_chunk().expect("a BLAKE3 hash has 32 bytes");
-        ChainValue(u128::from_le_bytes(*half))
+        ChainHash(u128::from_le_bytes(*half))
     }
 }
 
@@ -56,7 +56,7 @@ pub(super) struct ChainStart {
     /// log.
     pub(super) first: u64,
     /// The running hash of the log before its oldest stored group of entries.
-    pub(super) chain: ChainValue,
+    pub(super) chain: ChainHash,
 }
 
 /// The index range and running hash of a group of log entries that were written together and share one database row.
@@ -67,7 +67,7 @@ pub(super) struct EntryGroup {
     /// The index of the group's last entry.
     pub(super) last: u64,
     /// The running hash of the log, up to and including this group of entries.
-    pub(super) chain: ChainValue,
+    pub(super) chain: ChainHash,
 }
 
 /// A buffer of encoded log entries, with the offset of each one.
@@ -131,7 +131,7 @@ impl EncodedEntries {
 
 /// Encodes the database row for a group of log entries: a header with the log's running hash, followed by the encoded
 /// entries.
-pub(super) fn group_row(chain: ChainValue, entries: &[u8]) -> Vec<u8> {
+pub(super) fn encode_group_row(chain: ChainHash, entries: &[u8]) -> Vec<u8> {
     let mut row = Vec::with_capacity(GROUP_HEADER_BYTES + entries.len());
     row.push(row::FORMAT_VERSION);
     row.extend_from_slice(&chain.0.to_le_bytes());
@@ -140,19 +140,19 @@ pub(super) fn group_row(chain: ChainValue, entries: &[u8]) -> Vec<u8> {
 }
 
 /// Splits the database row of a group of log entries into the log's running hash and the encoded entries.
-pub(super) fn decode_group(mut row: Bytes) -> Result<(ChainValue, Bytes), DecodeError> {
+pub(super) fn decode_group_row(mut row: Bytes) -> Result<(ChainHash, Bytes), DecodeError> {
     let format = super::encoding::take_u8(&mut row, "a group's format")?;
     if format != row::FORMAT_VERSION {
         return Err(DecodeError::Unknown { what: "group format", value: format.into() });
     }
-    Ok((ChainValue(super::encoding::take_u128(&mut row, "a group's chain value")?), row))
+    Ok((ChainHash(super::encoding::take_u128(&mut row, "a group's chain value")?), row))
 }
 
 /// An in-memory index of the log's rows, as of the last written batch.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Chain {
     /// The metadata row that records where the log starts and ends, and its final running hash.
-    pub(super) head: Head,
+    pub(super) head: HeadRow,
     /// The stored groups of entries, one per database row, oldest first.
     pub(super) groups: VecDeque<EntryGroup>,
 }
@@ -210,21 +210,21 @@ impl<'a> BatchBuilder<'a> {
         }
         self.batch.delete_range(&row::group_key(from)[..], row::GROUP_KEYS_END);
         if let Some(group) = self.chain.groups.back().copied().filter(|group| group.last >= from) {
-            let kept = self.kept_bytes(group, from)?;
+            let kept = self.entries_kept_by_truncation(group, from)?;
             self.chain.groups.pop_back();
-            let chain = self.last_chain().extend(&kept);
-            self.batch.put(row::group_key(group.first), group_row(chain, &kept));
+            let chain = self.last_chain_hash().extend(&kept);
+            self.batch.put(row::group_key(group.first), encode_group_row(chain, &kept));
             self.chain.groups.push_back(EntryGroup { last: from - 1, chain, ..group });
         }
         self.chain.head.last = last;
-        self.chain.head.chain = self.last_chain();
+        self.chain.head.chain = self.last_chain_hash();
         Ok(())
     }
 
     /// Returns the encoded entries of `group` whose index is below `from`.
-    fn kept_bytes(&self, group: EntryGroup, from: u64) -> Result<Bytes, TruncateError> {
+    fn entries_kept_by_truncation(&self, group: EntryGroup, from: u64) -> Result<Bytes, TruncateError> {
         let row = self.db.get(row::group_key(group.first))?.ok_or(TruncateError::Missing(group.first))?;
-        let (_, entries) = decode_group(Bytes::from(row))?;
+        let (_, entries) = decode_group_row(Bytes::from(row))?;
         let mut rest = entries.clone();
         for _ in group.first..from {
             take_entry(&mut rest)?;
@@ -257,8 +257,8 @@ impl<'a> BatchBuilder<'a> {
     /// which records where the log ends.
     pub(super) fn finish(mut self) -> WriteBatch {
         if let (Some(first), Some(last)) = (self.pending.first(), self.pending.last().copied()) {
-            let chain = self.last_chain().extend(&self.pending.bytes);
-            self.batch.put(row::group_key(first), group_row(chain, &self.pending.bytes));
+            let chain = self.last_chain_hash().extend(&self.pending.bytes);
+            self.batch.put(row::group_key(first), encode_group_row(chain, &self.pending.bytes));
             self.chain.groups.push_back(EntryGroup { first, last: last.index, chain });
             self.chain.head.last = Some(last);
             self.chain.head.chain = chain;
@@ -268,7 +268,7 @@ impl<'a> BatchBuilder<'a> {
         self.batch
     }
 
-    fn last_chain(&self) -> ChainValue {
+    fn last_chain_hash(&self) -> ChainHash {
         self.chain.groups.back().map_or(self.chain.head.anchor.chain, |group| group.chain)
     }
 }

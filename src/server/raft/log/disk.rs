@@ -35,7 +35,7 @@ const BATCH_HEADER_BYTES: usize = 12;
 
 /// The log's two storage layers: a journal file that is synced first, and RocksDB. Batches must be written in the order
 /// of their sequence numbers.
-pub(super) struct Disk {
+pub(super) struct LogStorage {
     db: Arc<DB>,
     /// The journal, or `None` if there was not enough disk space to create it.
     journal: Option<Journal>,
@@ -60,7 +60,7 @@ pub(super) enum WriteLocation {
     Rows,
 }
 
-impl Disk {
+impl LogStorage {
     pub(super) fn new(db: Arc<DB>, journal: Option<Journal>, flush_delay: Duration) -> Self {
         Self { db, journal, flush_delay, buffered: Vec::new(), due: None, has_unsynced: false, syncing: None }
     }

@@ -26,7 +26,7 @@ use std::path::Path;
 use super::blocks::{BLOCK_BYTES, BlockFile};
 use crate::raft::types::StoreId;
 
-const HEADER_BYTES: usize = 4 + 4 + 8 + 8;
+const RECORD_HEADER_BYTES: usize = 4 + 4 + 8 + 8;
 
 /// An open journal file and its write position.
 #[derive(Debug)]
@@ -43,7 +43,7 @@ pub(super) struct Journal {
 }
 
 /// Encoded RocksDB write batches with their sequence numbers, in ascending order.
-pub(super) type Batches = Vec<(u64, Vec<u8>)>;
+pub(super) type NumberedBatches = Vec<(u64, Vec<u8>)>;
 
 impl Journal {
     /// Creates a journal file of at least `bytes` bytes, and syncs it and its directory.
@@ -65,33 +65,34 @@ impl Journal {
     }
 
     /// Opens the journal and reads the batches that it holds.
-    pub(super) fn open(directory: &Path, store: StoreId) -> io::Result<(Self, Batches)> {
+    pub(super) fn open(directory: &Path, store: StoreId) -> io::Result<(Self, NumberedBatches)> {
         let path = directory.join("journal");
         let file = File::open(&path)?;
         let half = file.metadata()?.len() / (2 * BLOCK_BYTES as u64) * BLOCK_BYTES as u64;
-        let journal = Self { file: BlockFile::open(&path)?, store, generation: random(), half, free: 0..half };
+        let journal =
+            Self { file: BlockFile::open(&path)?, store, generation: random_generation(), half, free: 0..half };
         let mut halves = [journal.read(&file, 0)?, journal.read(&file, half)?];
         halves.sort_by_key(|batches| batches.first().map(|(number, _)| *number));
         Ok((journal, halves.concat()))
     }
 
-    fn read(&self, file: &File, begin: u64) -> io::Result<Batches> {
-        let mut found = Batches::new();
+    fn read(&self, file: &File, begin: u64) -> io::Result<NumberedBatches> {
+        let mut found = NumberedBatches::new();
         let mut offset = begin;
         let end = begin + self.half;
         let mut first = None;
-        while offset + HEADER_BYTES as u64 <= end {
-            let mut header = [0; HEADER_BYTES];
+        while offset + RECORD_HEADER_BYTES as u64 <= end {
+            let mut header = [0; RECORD_HEADER_BYTES];
             file.read_exact_at(&mut header, offset)?;
             let [length, generation, number] =
-                [4..8, 8..16, 16..24].map(|part: Range<usize>| little_endian(&header[part]));
-            offset += HEADER_BYTES as u64;
+                [4..8, 8..16, 16..24].map(|part: Range<usize>| read_little_endian(&header[part]));
+            offset += RECORD_HEADER_BYTES as u64;
             if length == 0 || offset + length > end || *first.get_or_insert(generation) != generation {
                 break;
             }
             let mut batch = vec![0; length as usize];
             file.read_exact_at(&mut batch, offset)?;
-            if little_endian(&header[..4]) != u64::from(self.checksum(&header[4..], &batch)) {
+            if read_little_endian(&header[..4]) != u64::from(self.checksum(&header[4..], &batch)) {
                 break;
             }
             offset += length;
@@ -104,7 +105,7 @@ impl Journal {
     pub(super) fn clear(&mut self) -> io::Result<()> {
         for half in [0, self.half] {
             self.file.seek(half);
-            self.file.write(&[&[0; HEADER_BYTES]])?;
+            self.file.write(&[&[0; RECORD_HEADER_BYTES]])?;
         }
         self.start_half(0);
         self.file.sync()
@@ -112,12 +113,12 @@ impl Journal {
 
     /// Returns `true` if `batch` fits into an empty half of the journal.
     pub(super) fn can_hold(&self, batch: &[u8]) -> bool {
-        (HEADER_BYTES + batch.len()) as u64 <= self.half
+        (RECORD_HEADER_BYTES + batch.len()) as u64 <= self.half
     }
 
     /// Returns `true` if `batch` fits into the space left in the current half.
     pub(super) fn has_room(&self, batch: &[u8]) -> bool {
-        (HEADER_BYTES + batch.len()) as u64 <= self.free.end - self.free.start
+        (RECORD_HEADER_BYTES + batch.len()) as u64 <= self.free.end - self.free.start
     }
 
     /// Continues writing in the other half of the journal file, overwriting it. RocksDB must already have synced the
@@ -132,12 +133,12 @@ impl Journal {
     fn start_half(&mut self, half: u64) {
         self.file.seek(half);
         self.free = half..half + self.half;
-        self.generation = random();
+        self.generation = random_generation();
     }
 
     /// Appends a batch to the half of the journal file that is being written, which must have room for it.
     pub(super) fn write(&mut self, number: u64, batch: &[u8]) -> io::Result<()> {
-        let mut header = [0; HEADER_BYTES];
+        let mut header = [0; RECORD_HEADER_BYTES];
         let length = u32::try_from(batch.len()).map_err(io::Error::other)?;
         header[4..8].copy_from_slice(&length.to_le_bytes());
         header[8..16].copy_from_slice(&self.generation.to_le_bytes());
@@ -145,7 +146,7 @@ impl Journal {
         let checksum = self.checksum(&header[4..], batch);
         header[..4].copy_from_slice(&checksum.to_le_bytes());
         self.file.write(&[&header, batch])?;
-        self.free.start += (HEADER_BYTES + batch.len()) as u64;
+        self.free.start += (RECORD_HEADER_BYTES + batch.len()) as u64;
         Ok(())
     }
 
@@ -163,11 +164,11 @@ impl Journal {
     }
 }
 
-fn random() -> u64 {
+fn random_generation() -> u64 {
     uuid::Uuid::new_v4().as_u64_pair().0
 }
 
-fn little_endian(bytes: &[u8]) -> u64 {
+fn read_little_endian(bytes: &[u8]) -> u64 {
     bytes.iter().rev().fold(0, |value, byte| value << 8 | u64::from(*byte))
 }
 
@@ -227,7 +228,7 @@ mod tests {
         let whole = fs::read(&path).unwrap();
         let ends: Vec<usize> = (1..=5)
             .scan(0, |end, number| {
-                *end += HEADER_BYTES + batch(number).len();
+                *end += RECORD_HEADER_BYTES + batch(number).len();
                 Some(*end)
             })
             .collect();

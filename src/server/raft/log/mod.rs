@@ -51,7 +51,7 @@ use remuda_registry::Frame;
 use rocksdb::DB;
 
 use self::chain::EncodedEntries;
-use self::disk::Disk;
+use self::disk::LogStorage;
 use self::queue::{CompletionSender, Queue, Request};
 use self::seal::SealWriter;
 use self::tail::Tail;
@@ -143,7 +143,7 @@ impl LogStore {
         let metrics = LogMetrics::default();
         let writer = Writer {
             db: Arc::clone(&db),
-            disk: Disk::new(Arc::clone(&db), opened.journal, options.gathers_for),
+            disk: LogStorage::new(Arc::clone(&db), opened.journal, options.gathers_for),
             chain: opened.chain,
             queue: Arc::clone(&queue),
             tail: Arc::clone(&tail),
@@ -293,7 +293,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         *self.inner.committed.lock() = committed;
-        self.inner.queue.note_committed(committed);
+        self.inner.queue.set_commit_index(committed);
         Ok(())
     }
 

@@ -34,15 +34,15 @@ use rocksdb::{DB, DBRecoveryMode, Direction, IteratorMode, Options, WriteBatch, 
 use thiserror::Error;
 
 use super::LogOptions;
-use super::chain::{Chain, ChainStart, EntryGroup, decode_group};
+use super::chain::{Chain, ChainStart, EntryGroup, decode_group_row};
 use super::encoding::{DecodeError, take_entry};
-use super::journal::{Batches, Journal};
+use super::journal::{Journal, NumberedBatches};
 use super::row;
-use super::row::{Head, RowError};
+use super::row::{HeadRow, RowError};
 use super::seal::{Seal, SealError};
 use super::tail::Tail;
 use super::{seal, spare};
-use crate::raft::rocksdb_log_scan::{HangingRecord, find_hanging};
+use crate::raft::rocksdb_log_scan::{HangingRecord, find_hanging_record};
 use crate::raft::types::{Entry, Identity, LogId, StoreId, Vote};
 use crate::util::incremental_sync::with_incremental_sync;
 
@@ -108,7 +108,9 @@ pub enum Problem {
     Seal(#[from] SealError),
     /// The seal file, which records how many write batches have been synced, comes from a different data directory than
     /// the database.
-    #[error("the log's files come from different data directories: the seal file has store id {seal}, but the database has {database}")]
+    #[error(
+        "the log's files come from different data directories: the seal file has store id {seal}, but the database has {database}"
+    )]
     ForeignSeal {
         /// The data directory id that the seal file contains.
         seal: StoreId,
@@ -178,7 +180,7 @@ fn try_create(directory: &Path, identity: &Identity, options: &LogOptions) -> Re
     settings.create_if_missing(true);
     settings.set_error_if_exists(true);
     let db = DB::open(&settings, directory.join("rows"))?;
-    let head = Head { number: 1, ..Head::default() };
+    let head = HeadRow { number: 1, ..HeadRow::default() };
     let mut batch = WriteBatch::default();
     batch.put(row::IDENTITY_KEY, row::encode_identity(identity));
     batch.put(row::HEAD_KEY, head.encode());
@@ -202,11 +204,11 @@ fn try_open(directory: &Path, options: &LogOptions) -> Result<OpenLog, Problem> 
         return Err(Problem::Missing);
     }
     // On a full disk, leave the reserved space free after opening, because the state database needs some of it too.
-    let is_full = spare::release(directory).unwrap_or(false);
+    let is_full = spare::release_if_disk_full(directory).unwrap_or(false);
     disable_copy_on_write(&[directory, &rows]);
     seal::recreate_if_copy_on_write(directory);
     let seal = Seal::open(&directory.join("seal"))?;
-    if let Some(hanging) = find_hanging(&rows)? {
+    if let Some(hanging) = find_hanging_record(&rows)? {
         return Err(Problem::Framing(hanging));
     }
     let db = DB::open(&database_options(options), rows)?;
@@ -216,15 +218,15 @@ fn try_open(directory: &Path, options: &LogOptions) -> Result<OpenLog, Problem> 
     }
     let journal = recover_journal(&db, directory, identity.store, options)?;
     if !is_full {
-        spare::reserve(directory);
+        spare::reserve_disk_space(directory);
     }
-    let head = read_required_row(&db, row::HEAD_KEY, "head", Head::decode)?;
+    let head = read_required_row(&db, row::HEAD_KEY, "head", HeadRow::decode)?;
     if head.number < seal.number() {
         return Err(Problem::BatchesLost { sealed: seal.number(), found: head.number });
     }
     let vote = read_vote(&db, &head)?;
     let committed = read_optional_row(&db, row::COMMITTED_KEY, "committed", row::decode_committed)?.flatten();
-    let (groups, tail) = verify_chain(&db, &head, options)?;
+    let (groups, tail) = verify_hash_chain(&db, &head, options)?;
     // The stored commit index may be ahead of the log. Clamp it so that it never refers to a missing entry.
     let committed = committed.map(|id| tail.last().filter(|last| last.index < id.index).unwrap_or(id));
     let committed = committed.filter(|_| tail.last().is_some());
@@ -287,8 +289,8 @@ fn recover_journal(
 
 /// Replays the journal's batches into RocksDB. Batches only put and delete rows, so replaying one that RocksDB already
 /// has is harmless.
-fn replay_batches(db: &DB, batches: &Batches) -> Result<(), Problem> {
-    let found = read_required_row(db, row::HEAD_KEY, "head", Head::decode)?.number;
+fn replay_batches(db: &DB, batches: &NumberedBatches) -> Result<(), Problem> {
+    let found = read_required_row(db, row::HEAD_KEY, "head", HeadRow::decode)?.number;
     // Replay only the last contiguous run. A gap is a batch that bypassed the journal, and RocksDB synced all earlier
     // batches at that point.
     let is_gap = |pair: &[(u64, Vec<u8>)]| pair[0].0 + 1 != pair[1].0;
@@ -325,7 +327,7 @@ fn database_options(options: &LogOptions) -> Options {
 /// Restores the normal compaction threshold after startup, and recreates the file that reserves disk space for the next
 /// start if this start deleted it.
 pub(super) fn finish_startup(db: &DB) -> Result<(), rocksdb::Error> {
-    db.path().parent().into_iter().for_each(spare::reserve);
+    db.path().parent().into_iter().for_each(spare::reserve_disk_space);
     db.set_options(&[("level0_file_num_compaction_trigger", &limits::COMPACTION_TRIGGER.to_string())])
 }
 
@@ -348,7 +350,7 @@ fn read_required_row<T>(
     read_optional_row(db, key, name, decode)?.ok_or(Problem::RowMissing(name))
 }
 
-fn read_vote(db: &DB, head: &Head) -> Result<Option<Vote>, Problem> {
+fn read_vote(db: &DB, head: &HeadRow) -> Result<Option<Vote>, Problem> {
     let Some(row) = db.get_pinned(row::VOTE_KEY)? else {
         return if head.vote_checksum == 0 { Ok(None) } else { Err(Problem::RowMissing("vote")) };
     };
@@ -358,7 +360,7 @@ fn read_vote(db: &DB, head: &Head) -> Result<Option<Vote>, Problem> {
 
 /// Hashes all stored entries in order and checks the result against the log's metadata in `head`. Returns an index of
 /// the stored rows and the cache of the newest entries.
-fn verify_chain(db: &DB, head: &Head, options: &LogOptions) -> Result<(VecDeque<EntryGroup>, Tail), Problem> {
+fn verify_hash_chain(db: &DB, head: &HeadRow, options: &LogOptions) -> Result<(VecDeque<EntryGroup>, Tail), Problem> {
     let mut groups = VecDeque::new();
     let mut tail = Tail::new(head.purged, options.tail_bytes);
     let ChainStart { first, mut chain } = head.anchor;
@@ -368,28 +370,32 @@ fn verify_chain(db: &DB, head: &Head, options: &LogOptions) -> Result<(VecDeque<
         let (key, value) = item?;
         let Some(first) = row::group_first_index(&key) else { break };
         let broken = |index, reason: String| Problem::ChainBroken { index, reason };
-        let (stored, bytes) = decode_group(Bytes::from(value)).map_err(|error| broken(first, error.to_string()))?;
+        let (stored, bytes) = decode_group_row(Bytes::from(value)).map_err(|error| broken(first, error.to_string()))?;
         chain = chain.extend(&bytes);
         if chain != stored {
-            return Err(broken(first, "the stored hash of these entries does not match their content and the preceding entries".to_owned()));
+            return Err(broken(
+                first,
+                "the stored hash of these entries does not match their content and the preceding entries".to_owned(),
+            ));
         }
         if next.is_some_and(|next| next != first) {
             return Err(broken(first, "the stored entries have a gap or an overlap".to_owned()));
         }
-        let last = load_group(first, bytes, &mut tail).map_err(|error| broken(first, error.to_string()))?;
+        let last = load_entry_group(first, bytes, &mut tail).map_err(|error| broken(first, error.to_string()))?;
         groups.push_back(EntryGroup { first, last, chain });
         next = Some(last + 1);
     }
     let end = head.last.map_or(0, |id| id.index);
     if chain != head.chain || tail.last() != head.last {
-        let reason = format!("the stored entries end at {:?}, but the log's metadata expects {:?}", tail.last(), head.last);
+        let reason =
+            format!("the stored entries end at {:?}, but the log's metadata expects {:?}", tail.last(), head.last);
         return Err(Problem::ChainBroken { index: tail.last().map_or(first, |id| id.index + 1).min(end), reason });
     }
     Ok((groups, tail))
 }
 
 /// Decodes the log entries of one database row into the cache `tail`, and returns the index of the last one.
-fn load_group(first: u64, mut bytes: Bytes, tail: &mut Tail) -> Result<u64, DecodeError> {
+fn load_entry_group(first: u64, mut bytes: Bytes, tail: &mut Tail) -> Result<u64, DecodeError> {
     let mut next = first;
     while !bytes.is_empty() {
         let entry: Entry = take_entry(&mut bytes)?;

@@ -139,7 +139,7 @@ impl Queue {
 
     /// Records the commit index to be written with the next batch. It changes after every entry and no caller waits for
     /// it, so it does not wake the writer.
-    pub(super) fn note_committed(&self, committed: Option<LogId>) {
+    pub(super) fn set_commit_index(&self, committed: Option<LogId>) {
         self.state.lock().committed = Some(committed);
     }
 
@@ -295,16 +295,16 @@ mod tests {
     fn commit_index_follows_earlier_requests_and_survives_close() {
         let queue = Queue::default();
         let ids = [1, 2, 3].map(|index| Some(crate::raft::types::log_id(1, index)));
-        queue.note_committed(ids[0]);
+        queue.set_commit_index(ids[0]);
         assert_eq!(queue.stalled_for(), None, "no caller waits for it");
-        queue.note_committed(ids[1]);
+        queue.set_commit_index(ids[1]);
         (1..=2).for_each(|index| queue.push(Request::Purge(crate::raft::types::log_id(1, index))));
         for expected in [None, Some(ids[1])] {
             let taken = queue.take(1, usize::MAX, None).unwrap();
             assert_eq!((taken.requests.len(), taken.committed), (1, expected));
             queue.finish(1);
         }
-        queue.note_committed(ids[2]);
+        queue.set_commit_index(ids[2]);
         queue.close();
         assert_eq!(queue.take(9, usize::MAX, None).unwrap().committed, Some(ids[2]));
         assert!(queue.take(9, usize::MAX, None).is_none());

@@ -19,7 +19,7 @@ use openraft::{OptionalSend, RaftLogReader};
 use rocksdb::DB;
 
 use super::Inner;
-use super::chain::decode_group;
+use super::chain::decode_group_row;
 use super::encoding::{entry_size, take_entry};
 use super::row;
 use crate::raft::types::{Entry, TypeConfig, Vote};
@@ -51,7 +51,7 @@ impl LogReader {
             }
             let db = Arc::clone(&self.inner.db);
             let cold = found.cold.clone();
-            let read = tokio::task::spawn_blocking(move || read_groups(&db, cold, max_bytes));
+            let read = tokio::task::spawn_blocking(move || read_stored_entries(&db, cold, max_bytes));
             let read = read.await.map_err(io::Error::other)?;
             let unchanged = {
                 let tail = self.inner.tail.read();
@@ -71,14 +71,14 @@ impl LogReader {
 }
 
 /// Reads the entries of `range` from the database. Stops at about `max_bytes`, but returns at least one entry.
-fn read_groups(db: &DB, range: Range<u64>, max_bytes: usize) -> Result<Vec<Entry>, io::Error> {
+fn read_stored_entries(db: &DB, range: Range<u64>, max_bytes: usize) -> Result<Vec<Entry>, io::Error> {
     let mut entries: Vec<Entry> = Vec::new();
     let mut bytes = 0;
     let mut rows = db.raw_iterator();
     rows.seek_for_prev(row::group_key(range.start));
     while let Some((key, value)) = rows.item().filter(|(key, _)| key.starts_with(row::GROUP_KEYS_START)) {
         let damaged = |error| io::Error::new(io::ErrorKind::InvalidData, format!("group {key:?}: {error}"));
-        let (_, mut group) = decode_group(Bytes::copy_from_slice(value)).map_err(damaged)?;
+        let (_, mut group) = decode_group_row(Bytes::copy_from_slice(value)).map_err(damaged)?;
         while !group.is_empty() {
             let entry = take_entry(&mut group).map_err(damaged)?;
             if !range.contains(&entry.log_id.index) {
@@ -108,7 +108,7 @@ fn missing_entry_error(range: &Range<u64>, entries: &[Entry]) -> io::Error {
 }
 
 /// Converts `range` to a half-open range of indices. An unbounded end becomes `u64::MAX`.
-fn indices(range: &impl RangeBounds<u64>) -> Range<u64> {
+fn to_index_range(range: &impl RangeBounds<u64>) -> Range<u64> {
     let start = match range.start_bound() {
         Bound::Included(index) => *index,
         Bound::Excluded(index) => index.saturating_add(1),
@@ -127,7 +127,7 @@ impl RaftLogReader<TypeConfig> for LogReader {
         &mut self,
         range: RB,
     ) -> Result<Vec<Entry>, io::Error> {
-        self.read(indices(&range), usize::MAX).await
+        self.read(to_index_range(&range), usize::MAX).await
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
@@ -140,7 +140,7 @@ impl RaftLogReader<TypeConfig> for LogReader {
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let reader = self.clone();
-        let steps = stream::try_unfold((reader, indices(&range)), |(reader, range)| async move {
+        let steps = stream::try_unfold((reader, to_index_range(&range)), |(reader, range)| async move {
             let entries = reader.read(range.clone(), limits::MAX_READ_BYTES).await?;
             let Some(last) = entries.last() else { return Ok::<_, io::Error>(None) };
             let rest = last.log_id.index + 1..range.end;

@@ -18,7 +18,7 @@
 use bytes::Bytes;
 use thiserror::Error;
 
-use super::chain::{ChainStart, ChainValue};
+use super::chain::{ChainHash, ChainStart};
 use super::encoding::{
     DecodeError, finish, put_log_id, put_vote, take_log_id, take_u32, take_u64, take_u128, take_vote,
 };
@@ -70,7 +70,7 @@ pub enum RowError {
 /// The metadata row that records where the log starts and ends. Every write batch rewrites it, so it reveals whether a
 /// batch was lost.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct Head {
+pub(super) struct HeadRow {
     /// The sequence number of the last write batch. It starts at 1 and is never reset.
     pub(super) number: u64,
     /// The checksum of the row that holds the Raft vote, or 0 before the first vote.
@@ -83,10 +83,10 @@ pub(super) struct Head {
     pub(super) last: Option<LogId>,
     /// The running hash of the log after its last stored entry, or the starting hash in `anchor` if no entries are
     /// stored.
-    pub(super) chain: ChainValue,
+    pub(super) chain: ChainHash,
 }
 
-impl Head {
+impl HeadRow {
     /// Encodes this log metadata as a checksummed database row.
     pub(super) fn encode(&self) -> Vec<u8> {
         encode_with_checksum(HEAD_KEY, |out| {
@@ -101,18 +101,18 @@ impl Head {
     }
 
     /// Decodes the log's metadata from its database row, verifying the checksum.
-    pub(super) fn decode(row: &[u8]) -> Result<Head, RowError> {
+    pub(super) fn decode(row: &[u8]) -> Result<HeadRow, RowError> {
         let mut body = verify_and_strip_checksum(HEAD_KEY, row)?;
-        let head = Head {
+        let head = HeadRow {
             number: take_u64(&mut body, "the batch number")?,
             vote_checksum: take_u32(&mut body, "the vote's checksum")?,
             purged: take_log_id(&mut body)?,
             anchor: ChainStart {
                 first: take_u64(&mut body, "the anchor's index")?,
-                chain: ChainValue(take_u128(&mut body, "the anchor's value")?),
+                chain: ChainHash(take_u128(&mut body, "the anchor's value")?),
             },
             last: take_log_id(&mut body)?,
-            chain: ChainValue(take_u128(&mut body, "the chain value")?),
+            chain: ChainHash(take_u128(&mut body, "the chain value")?),
         };
         finish(&body)?;
         Ok(head)
@@ -203,21 +203,21 @@ mod tests {
     use super::*;
     use crate::raft::types::log_id;
 
-    fn head() -> Head {
-        Head {
+    fn head() -> HeadRow {
+        HeadRow {
             number: 77,
             vote_checksum: 5,
             purged: Some(log_id(1, 9)),
-            anchor: ChainStart { first: 10, chain: ChainValue(1 << 100) },
+            anchor: ChainStart { first: 10, chain: ChainHash(1 << 100) },
             last: Some(log_id(2, 12)),
-            chain: ChainValue(3),
+            chain: ChainHash(3),
         }
     }
 
     #[test]
     fn rows_round_trip() {
-        assert_eq!(Head::decode(&head().encode()), Ok(head()));
-        assert_eq!(Head::decode(&Head::default().encode()), Ok(Head::default()));
+        assert_eq!(HeadRow::decode(&head().encode()), Ok(head()));
+        assert_eq!(HeadRow::decode(&HeadRow::default().encode()), Ok(HeadRow::default()));
         let vote = Vote::new(4, 2);
         assert_eq!(decode_vote(&encode_vote(&vote)), Ok(vote));
         for committed in [None, Some(log_id(3, 4))] {
@@ -242,8 +242,8 @@ mod tests {
         for offset in 0..row.len() {
             let mut changed = row.clone();
             changed[offset] ^= 0x10;
-            assert!(Head::decode(&changed).is_err(), "byte {offset}");
-            assert!(Head::decode(&row[..offset]).is_err(), "cut at {offset}");
+            assert!(HeadRow::decode(&changed).is_err(), "byte {offset}");
+            assert!(HeadRow::decode(&row[..offset]).is_err(), "cut at {offset}");
         }
         assert_eq!(decode_vote(&row), Err(RowError::Checksum), "a row under another key");
     }

@@ -14,7 +14,7 @@
 //! synced at most once per [`SYNC_INTERVAL`]. After a power failure it may lag by that much, which only delays the
 //! detection of a loss.
 //!
-//! While the log is open, the stored numbers have the [`OPEN_FLAG`] bit set. Release 23df20b, which does not know about
+//! While the log is open, the stored numbers have the [`LOG_OPEN_FLAG`] bit set. Release 23df20b, which does not know about
 //! the journal, interprets that as lost batches. It therefore refuses to open a log whose last batches may exist only
 //! in the journal.
 //!
@@ -39,7 +39,7 @@ use crate::raft::types::StoreId;
 /// cheap, but syncing it competes with the log's own syncs.
 const SYNC_INTERVAL: Duration = Duration::from_millis(100);
 
-const OPEN_FLAG: u64 = 1 << 63;
+const LOG_OPEN_FLAG: u64 = 1 << 63;
 
 const MAGIC: [u8; 8] = *b"remuda\x00\x01";
 const SLOT_BYTES: usize = 8 + 16 + 8 + 4;
@@ -81,7 +81,7 @@ impl Seal {
         // Write real zeros instead of leaving a hole, so that later writes need no new blocks and succeed on a full
         // disk.
         file.write_all_at(&[0; FILE_BYTES as usize], 0)?;
-        file.write_all_at(&slot(store, number), 0)?;
+        file.write_all_at(&encode_slot(store, number), 0)?;
         file.sync_all()
     }
 
@@ -93,7 +93,7 @@ impl Seal {
         file.sync_data()?;
         let a = read_slot(&file, 0)?;
         let b = read_slot(&file, 1)?;
-        let [a, b] = [a, b].map(|slot| slot.map(|(store, number)| (store, number & !OPEN_FLAG)));
+        let [a, b] = [a, b].map(|slot| slot.map(|(store, number)| (store, number & !LOG_OPEN_FLAG)));
         let ((store, number), writable_slot) = match (a, b) {
             (Some(a), Some(b)) if a.0 != b.0 => return Err(SealError::TwoStores(a.0, b.0)),
             (Some(a), Some(b)) if a.1 < b.1 => (b, 0),
@@ -125,7 +125,7 @@ impl Seal {
     /// Records that the log was closed cleanly and is complete without its journal.
     fn mark_closed(&mut self) -> io::Result<()> {
         for _ in 0..2 {
-            self.file.write_all_at(&slot(self.store, self.number), self.writable_slot * SLOT_STRIDE)?;
+            self.file.write_all_at(&encode_slot(self.store, self.number), self.writable_slot * SLOT_STRIDE)?;
             self.file.sync_data()?;
             self.switch_slot();
         }
@@ -133,7 +133,7 @@ impl Seal {
     }
 
     fn write(&mut self, number: u64) -> io::Result<()> {
-        self.file.write_all_at(&slot(self.store, number | OPEN_FLAG), self.writable_slot * SLOT_STRIDE)?;
+        self.file.write_all_at(&encode_slot(self.store, number | LOG_OPEN_FLAG), self.writable_slot * SLOT_STRIDE)?;
         self.number = number;
         Ok(())
     }
@@ -166,7 +166,7 @@ pub(super) fn recreate_if_copy_on_write(directory: &Path) {
     }
 }
 
-fn slot(store: StoreId, number: u64) -> [u8; SLOT_BYTES] {
+fn encode_slot(store: StoreId, number: u64) -> [u8; SLOT_BYTES] {
     let mut bytes = [0; SLOT_BYTES];
     bytes[..8].copy_from_slice(&MAGIC);
     bytes[8..24].copy_from_slice(&store.0.to_le_bytes());
@@ -185,7 +185,7 @@ fn read_slot(file: &File, index: u64) -> io::Result<Option<(StoreId, u64)>> {
     }
     let store = StoreId(u128::from_le_bytes(*bytes[8..].first_chunk().expect("the slot is long enough")));
     let number = u64::from_le_bytes(*bytes[24..].first_chunk().expect("the slot is long enough"));
-    Ok((bytes == slot(store, number)).then_some((store, number)))
+    Ok((bytes == encode_slot(store, number)).then_some((store, number)))
 }
 
 /// Shares the seal file, which records the last synced log batch, between the log's writer thread and the thread that
@@ -296,7 +296,7 @@ mod tests {
             seal.switch_slot();
         }
         let file = OpenOptions::new().read(true).write(true).open(&path).unwrap();
-        let newest = [0, 1].map(|index| read_slot(&file, index).unwrap().unwrap().1 & !OPEN_FLAG);
+        let newest = [0, 1].map(|index| read_slot(&file, index).unwrap().unwrap().1 & !LOG_OPEN_FLAG);
         assert_eq!(newest, [5, 6]);
         for offset in 0..SLOT_BYTES as u64 {
             let mut byte = [0];
@@ -318,9 +318,9 @@ mod tests {
         Seal::create(&path, StoreId(7), 1).unwrap();
         let mut seal = Seal::open(&path).unwrap();
         seal.mark_open().unwrap();
-        assert!(highest(&seal.file) > Some(OPEN_FLAG));
+        assert!(highest(&seal.file) > Some(LOG_OPEN_FLAG));
         seal.write(5).unwrap();
-        assert!(highest(&seal.file) > Some(OPEN_FLAG));
+        assert!(highest(&seal.file) > Some(LOG_OPEN_FLAG));
         assert_eq!(Seal::open(&path).unwrap().number(), 5);
         seal.switch_slot();
         seal.mark_closed().unwrap();

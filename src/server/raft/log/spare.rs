@@ -11,23 +11,23 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{FallocateFlags, fallocate, statvfs, syncfs};
 
 /// The divisor that gives the smallest disk space reservation worth making, as a fraction of the full one.
-const MIN_SIZE_DIVISOR: u64 = 16;
+const MIN_RESERVATION_DIVISOR: u64 = 16;
 
-fn path(directory: &Path) -> PathBuf {
+fn spare_file_path(directory: &Path) -> PathBuf {
     directory.join("spare")
 }
 
 /// Returns the amount of disk space to reserve for the next start, which equals the size of the log's journal file.
 /// That covers what the databases write at startup, including entries that are not yet in a table file.
-fn full_size(directory: &Path) -> io::Result<u64> {
+fn full_reservation_bytes(directory: &Path) -> io::Result<u64> {
     Ok(fs::metadata(directory.join("journal"))?.len())
 }
 
 /// Deletes the file that reserves disk space for startup, if the disk is nearly full. Returns `true` if it was deleted.
-pub(super) fn release(directory: &Path) -> io::Result<bool> {
+pub(super) fn release_if_disk_full(directory: &Path) -> io::Result<bool> {
     let disk = statvfs(directory)?;
-    let has_room = disk.f_bavail.saturating_mul(disk.f_frsize) >= full_size(directory)?;
-    if has_room || fs::remove_file(path(directory)).is_err() {
+    let has_room = disk.f_bavail.saturating_mul(disk.f_frsize) >= full_reservation_bytes(directory)?;
+    if has_room || fs::remove_file(spare_file_path(directory)).is_err() {
         return Ok(false);
     }
     // Some file systems report the space as free only after a sync.
@@ -38,14 +38,14 @@ pub(super) fn release(directory: &Path) -> io::Result<bool> {
 
 /// Creates the file that reserves disk space for the next start, as large as possible, unless it already exists. Errors
 /// are ignored, because the reservation only matters for a start on a full disk.
-pub(super) fn reserve(directory: &Path) {
-    let (path, Ok(full_size)) = (path(directory), full_size(directory)) else { return };
+pub(super) fn reserve_disk_space(directory: &Path) {
+    let (path, Ok(full_size)) = (spare_file_path(directory), full_reservation_bytes(directory)) else { return };
     if path.exists() {
         return;
     }
     let is_reserved = File::create(&path).is_ok_and(|file| {
         let sizes = std::iter::successors(Some(full_size), |size| Some(size / 2));
-        let mut sizes = sizes.take_while(|size| *size > full_size / (2 * MIN_SIZE_DIVISOR));
+        let mut sizes = sizes.take_while(|size| *size > full_size / (2 * MIN_RESERVATION_DIVISOR));
         sizes.any(|size| fallocate(&file, FallocateFlags::empty(), 0, size).is_ok())
     });
     if !is_reserved {
@@ -60,12 +60,12 @@ mod tests {
     #[test]
     fn space_stays_reserved_until_the_disk_is_full() {
         let directory = tempfile::tempdir().unwrap();
-        reserve(directory.path());
-        assert!(!path(directory.path()).exists(), "no journal");
+        reserve_disk_space(directory.path());
+        assert!(!spare_file_path(directory.path()).exists(), "no journal");
         fs::write(directory.path().join("journal"), [0; 1 << 16]).unwrap();
-        reserve(directory.path());
-        assert_eq!(fs::metadata(path(directory.path())).unwrap().len(), 1 << 16);
-        assert!(!release(directory.path()).unwrap(), "there is room");
-        assert!(path(directory.path()).exists());
+        reserve_disk_space(directory.path());
+        assert_eq!(fs::metadata(spare_file_path(directory.path())).unwrap().len(), 1 << 16);
+        assert!(!release_if_disk_full(directory.path()).unwrap(), "there is room");
+        assert!(spare_file_path(directory.path()).exists());
     }
 }

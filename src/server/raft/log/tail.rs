@@ -24,7 +24,7 @@ use crate::raft::types::{Entry, LogId};
 /// The result of looking up a range of log entries in the cache: the cached entries, and the indices that must be read
 /// from disk.
 #[derive(Debug)]
-pub(super) struct TailRead {
+pub(super) struct TailLookup {
     /// The indices of the range that only the database holds. They come before `entries`.
     pub(super) cold: Range<u64>,
     /// The cached entries of the range, up to the size limit.
@@ -137,7 +137,7 @@ impl Tail {
 
     /// Looks up the entries of `range`. Stops at about `max_bytes`, but includes at least one cached entry if there is
     /// one.
-    pub(super) fn find(&self, range: Range<u64>, max_bytes: usize) -> TailRead {
+    pub(super) fn find(&self, range: Range<u64>, max_bytes: usize) -> TailLookup {
         let end = range.end.min(self.first + self.entries.len() as u64);
         let begin = range.start.max(self.start);
         let cold = begin..end.min(self.first).max(begin);
@@ -152,7 +152,7 @@ impl Tail {
             }
             entries.push(entry.clone());
         }
-        TailRead { cold, entries, generation: self.generation }
+        TailLookup { cold, entries, generation: self.generation }
     }
 }
 
@@ -172,7 +172,7 @@ mod tests {
         tail
     }
 
-    fn indices(found: &TailRead) -> Vec<u64> {
+    fn indices(found: &TailLookup) -> Vec<u64> {
         found.entries.iter().map(|entry| entry.log_id.index).collect()
     }
 

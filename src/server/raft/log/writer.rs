@@ -26,7 +26,7 @@ use rocksdb::{DB, WriteBatch};
 
 use super::LogMetrics;
 use super::chain::{BatchBuilder, Chain};
-use super::disk::{Disk, WriteLocation};
+use super::disk::{LogStorage, WriteLocation};
 use super::queue::{CompletionSender, PendingWrites, Queue, Request};
 use super::seal::SealWriter;
 use super::tail::Tail;
@@ -46,7 +46,7 @@ mod limits {
 /// The state of the log's writer thread.
 pub(super) struct Writer {
     pub(super) db: Arc<DB>,
-    pub(super) disk: Disk,
+    pub(super) disk: LogStorage,
     pub(super) chain: Chain,
     pub(super) queue: Arc<Queue>,
     pub(super) tail: Arc<parking_lot::RwLock<Tail>>,
@@ -151,7 +151,7 @@ impl Writer {
         self.unevicted = appended.or(self.unevicted);
         match written {
             WriteLocation::Journal(batch) => self.disk.buffer_batch(&batch, has_unsynced),
-            WriteLocation::Rows => self.evict(),
+            WriteLocation::Rows => self.evict_written_entries(),
         }
     }
 
@@ -162,10 +162,10 @@ impl Writer {
         if let Err(error) = self.disk.flush_to_rocksdb() {
             abort("cannot write to the Raft log", &error);
         }
-        self.evict();
+        self.evict_written_entries();
     }
 
-    fn evict(&mut self) {
+    fn evict_written_entries(&mut self) {
         let Some((last, generation)) = self.unevicted.take() else { return };
         let mut tail = self.tail.write();
         if tail.generation() == generation {
@@ -187,7 +187,7 @@ impl Writer {
         written
     }
 
-    fn sync(&self, written: &WriteLocation, load: &BatchSummary) {
+    fn sync(&self, written: &WriteLocation, summary: &BatchSummary) {
         let started = Instant::now();
         let result = if failpoint::fails("log.sync") {
             Err(io::Error::other("failpoint log.sync"))
@@ -200,52 +200,52 @@ impl Writer {
         let metrics = &self.metrics;
         metrics.sync_seconds.observe(started.elapsed().as_secs_f64());
         metrics.syncs.inc();
-        if load.entries > 0 {
-            metrics.entries.inc_by(load.entries);
-            metrics.commands.inc_by(load.commands);
-            metrics.bytes.inc_by(load.bytes);
-            metrics.entries_per_sync.observe(load.entries as f64);
-            metrics.commands_per_sync.observe(load.commands as f64);
+        if summary.entries > 0 {
+            metrics.entries.inc_by(summary.entries);
+            metrics.commands.inc_by(summary.commands);
+            metrics.bytes.inc_by(summary.bytes);
+            metrics.entries_per_sync.observe(summary.entries as f64);
+            metrics.commands_per_sync.observe(summary.commands as f64);
         }
     }
 }
 
 /// Adds `request` to the write batch that is being built, and records its contents and callbacks in `summary`.
-fn add_request(request: Request, draft: &mut BatchBuilder<'_>, load: &mut BatchSummary) {
+fn add_request(request: Request, builder: &mut BatchBuilder<'_>, summary: &mut BatchSummary) {
     match request {
         Request::Append { entries, commands, generation, flushed } => {
-            load.entries += entries.len() as u64;
-            load.commands += commands;
-            load.bytes += entries.size() as u64;
-            load.appended = entries.last().map(|id| (id.index, generation)).or(load.appended);
-            load.flushed.push(flushed);
-            draft.append(entries);
+            summary.entries += entries.len() as u64;
+            summary.commands += commands;
+            summary.bytes += entries.size() as u64;
+            summary.appended = entries.last().map(|id| (id.index, generation)).or(summary.appended);
+            summary.flushed.push(flushed);
+            builder.append(entries);
         }
         Request::Vote { vote, done } => {
-            draft.put_vote(&row::encode_vote(&vote));
-            load.done.push(done);
-            load.vote = true;
+            builder.put_vote(&row::encode_vote(&vote));
+            summary.done.push(done);
+            summary.vote = true;
         }
         Request::Truncate(last) => {
-            load.truncate = true;
-            if let Err(error) = draft.truncate(last) {
+            summary.truncate = true;
+            if let Err(error) = builder.truncate(last) {
                 abort("cannot read the end of the Raft log in order to truncate it", &error);
             }
         }
         Request::Purge(upto) => {
-            load.purge = true;
-            draft.purge(upto);
+            summary.purge = true;
+            builder.purge(upto);
         }
-        Request::Sync(done) => load.done.push(done),
+        Request::Sync(done) => summary.done.push(done),
     }
 }
 
-fn complete_callbacks(load: BatchSummary) {
-    let append = !load.flushed.is_empty();
-    for flushed in load.flushed.into_iter().rev() {
+fn complete_callbacks(summary: BatchSummary) {
+    let append = !summary.flushed.is_empty();
+    for flushed in summary.flushed.into_iter().rev() {
         flushed.io_completed(Ok(()));
     }
-    for done in load.done.into_iter().rev() {
+    for done in summary.done.into_iter().rev() {
         // The send fails only if the caller has stopped waiting. The row has been written regardless.
         let _ = done.send(Ok(()));
     }
@@ -254,44 +254,44 @@ fn complete_callbacks(load: BatchSummary) {
     }
 }
 
-fn hit_failpoints_before_write(load: &BatchSummary) {
-    if !load.flushed.is_empty() {
+fn hit_failpoints_before_write(summary: &BatchSummary) {
+    if !summary.flushed.is_empty() {
         failpoint::hit("log.append.before_write");
     }
-    if load.vote {
+    if summary.vote {
         failpoint::hit("log.vote.before_write");
     }
-    if load.truncate {
+    if summary.truncate {
         failpoint::hit("log.truncate.before_write");
     }
-    if load.purge {
+    if summary.purge {
         failpoint::hit("log.purge.before_write");
     }
 }
 
-fn hit_failpoints_after_write(load: &BatchSummary) {
-    if !load.flushed.is_empty() {
+fn hit_failpoints_after_write(summary: &BatchSummary) {
+    if !summary.flushed.is_empty() {
         failpoint::hit("log.append.after_write");
     }
-    if load.vote {
+    if summary.vote {
         failpoint::hit("log.vote.after_write");
     }
-    if load.truncate {
+    if summary.truncate {
         failpoint::hit("log.truncate.after_write");
     }
-    if load.purge {
+    if summary.purge {
         failpoint::hit("log.purge.after_write");
     }
-    if load.committed {
+    if summary.committed {
         failpoint::hit("log.committed.after_write");
     }
 }
 
-fn hit_failpoints_after_sync(load: &BatchSummary) {
-    if !load.flushed.is_empty() {
+fn hit_failpoints_after_sync(summary: &BatchSummary) {
+    if !summary.flushed.is_empty() {
         failpoint::hit("log.append.after_sync");
     }
-    if load.vote {
+    if summary.vote {
         failpoint::hit("log.vote.after_sync");
     }
 }

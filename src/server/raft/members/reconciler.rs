@@ -23,9 +23,9 @@ use crate::util::ticks;
 /// The interval between two checks of the members.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 /// A member counts as reachable if it has responded within this time, or within the leader lease if that is longer.
-const REACHABLE_WINDOW: Duration = Duration::from_secs(1);
+const MAX_REACHABLE_SILENCE: Duration = Duration::from_secs(1);
 /// How long to wait for a membership change to commit. A deposed leader may never get a response.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The lowest feature level (version of the replicated command set) that allows membership changes. From this level on,
 /// state checksums are compared among the current voters.
 pub(super) const MEMBERSHIP_FEATURE_LEVEL: u32 = 2;
@@ -75,7 +75,7 @@ impl MembersView {
 /// Reconciles the membership periodically until the node stops.
 pub(in crate::raft) async fn run(node: Node) {
     let reconciling = async {
-        let mut ticks = ticks::every(RECONCILE_INTERVAL);
+        let mut ticks = ticks::aligned_interval(RECONCILE_INTERVAL);
         let mut is_voter = false;
         loop {
             ticks.tick().await;
@@ -189,7 +189,7 @@ impl Node {
         let log = LogEnds::new(&metrics);
         let heartbeats = metrics.heartbeat.unwrap_or_default();
         let matched = metrics.replication.unwrap_or_default();
-        let reachable_window = REACHABLE_WINDOW.max(self.clock().lease());
+        let reachable_window = MAX_REACHABLE_SILENCE.max(self.clock().lease());
         last.first_seen_at.retain(|id, _| membership.get_node(id).is_some());
         let progress = membership.nodes().map(|(id, member)| {
             let first_seen_at = last.first_seen_at.entry(*id).or_insert_with(Instant::now).elapsed();
@@ -257,10 +257,12 @@ impl Node {
         };
         let unchanged = Precondition::LastMembershipLogId { last_membership_log_id: *membership.log_id() };
         let changing = self.raft().change_membership_if(change, false, [unchanged]);
-        match tokio::time::timeout(CHANGE_TIMEOUT, changing).await {
+        match tokio::time::timeout(MEMBERSHIP_CHANGE_TIMEOUT, changing).await {
             Ok(Ok(_)) => Ok(admitted),
             Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err(format!("the membership change was not committed within {} s", CHANGE_TIMEOUT.as_secs())),
+            Err(_) => {
+                Err(format!("the membership change was not committed within {} s", MEMBERSHIP_CHANGE_TIMEOUT.as_secs()))
+            }
         }
     }
 
@@ -268,7 +270,7 @@ impl Node {
     /// purpose.
     async fn next_replica_id(&self, membership: &StoredMembership) -> Result<ReplicaId, String> {
         loop {
-            let deadline = Instant::now() + CHANGE_TIMEOUT;
+            let deadline = Instant::now() + MEMBERSHIP_CHANGE_TIMEOUT;
             let mut written = self.propose_locally(None, vec![Request::unmarked(Command::Tick)], deadline).await;
             let written = written.pop().ok_or("no answer")?.map_err(|error| error.to_string())?;
             let id = ASSIGNED_FROM + written.revision.0;

@@ -84,7 +84,7 @@ pub enum MembershipError {
 }
 
 /// The replica found at an endpoint that an operator wants to add.
-enum Candidate {
+enum JoinCandidate {
     Member(u64),
     Newcomer(Member),
 }
@@ -98,18 +98,18 @@ impl Node {
     pub async fn add_replicas(&self, endpoints: &[String]) -> Result<Vec<ReplicaId>, MembershipError> {
         let mut last = self.inner.reconciler.last.lock().await;
         let mut view = self.inspect_stable_members(&mut last).await?;
-        self.check_founders(&view, endpoints).await?;
+        self.check_no_voter_bootstraps_alone(&view, endpoints).await?;
         self.probe_members(&mut view).await;
         let until = Instant::now() + STARTUP_TIMEOUT;
         let mut found = Vec::new();
         for endpoint in endpoints {
-            found.push(self.check_candidate(&view, endpoint, until).await?);
+            found.push(self.check_join_candidate(&view, endpoint, until).await?);
         }
         let changes =
             |view: &MembersView, newcomer: &Member| admission(&view.voters(), &view.progress, newcomer.clone());
-        let grows = |found: &&Candidate| match found {
-            Candidate::Newcomer(newcomer) => matches!(changes(&view, newcomer), Change::Admit { lost: None, .. }),
-            Candidate::Member(_) => false,
+        let grows = |found: &&JoinCandidate| match found {
+            JoinCandidate::Newcomer(newcomer) => matches!(changes(&view, newcomer), Change::Admit { lost: None, .. }),
+            JoinCandidate::Member(_) => false,
         };
         let members = view.progress.len() + found.iter().filter(grows).count();
         if members > limits::MAX_VOTERS {
@@ -118,8 +118,8 @@ impl Node {
         let mut ids = Vec::new();
         for found in found {
             let id = match found {
-                Candidate::Member(id) => id,
-                Candidate::Newcomer(member) => match view.replica_id_of(&member.store_id.to_string()) {
+                JoinCandidate::Member(id) => id,
+                JoinCandidate::Newcomer(member) => match view.replica_id_of(&member.store_id.to_string()) {
                     // The same replica was listed twice.
                     Some(id) => id,
                     None => {
@@ -171,7 +171,11 @@ impl Node {
     }
 
     /// Checks that no voter would create a second cluster if it lost its disk after the new replicas have joined.
-    async fn check_founders(&self, view: &MembersView, endpoints: &[String]) -> Result<(), MembershipError> {
+    async fn check_no_voter_bootstraps_alone(
+        &self,
+        view: &MembersView,
+        endpoints: &[String],
+    ) -> Result<(), MembershipError> {
         let voters = view.voters();
         let alone =
             self.cluster().await.into_iter().find(|(id, _, status)| {
@@ -183,16 +187,16 @@ impl Node {
     }
 
     /// Identifies the replica at `endpoint` and checks that it can be added.
-    async fn check_candidate(
+    async fn check_join_candidate(
         &self,
         view: &MembersView,
         endpoint: &str,
         until: Instant,
-    ) -> Result<Candidate, MembershipError> {
+    ) -> Result<JoinCandidate, MembershipError> {
         let unreachable = |reason: String| MembershipError::Unreachable { endpoint: endpoint.to_owned(), reason };
         let response = self.wait_for_identity(view, endpoint, until).await.map_err(unreachable)?;
         if let Some(id) = view.replica_id_of(&response.store_id) {
-            return Ok(Candidate::Member(id));
+            return Ok(JoinCandidate::Member(id));
         }
         let level = self.read_blocking(|state| state.feature_level());
         let known = response.feature_level_max.max(1);
@@ -202,7 +206,7 @@ impl Node {
             // An empty replica also responds this way until it has opened its data directory.
             return Err(unreachable("it is still starting and has not reported yet whether it has data".to_owned()));
         }
-        if self.was_member(view, &response) {
+        if self.has_removed_member_data(view, &response) {
             return Err(unreachable(
                 "it still has the data of a removed member; restart it so that it starts empty".to_owned(),
             ));
@@ -219,9 +223,9 @@ impl Node {
                 format!("its setting `cluster` must name replicas of this cluster, and it has found {found} there");
             return Err(unreachable(reason));
         }
-        let newcomer =
-            member_from_response(response).ok_or_else(|| unreachable("it reported an invalid data directory id".to_owned()))?;
-        Ok(Candidate::Newcomer(self.choose_peer_address(newcomer, endpoint).await))
+        let newcomer = member_from_response(response)
+            .ok_or_else(|| unreachable("it reported an invalid data directory id".to_owned()))?;
+        Ok(JoinCandidate::Newcomer(self.choose_peer_address(newcomer, endpoint).await))
     }
 
     /// Chooses the peer address for a new member: the address that it advertises if it responds there, and otherwise
@@ -240,7 +244,7 @@ impl Node {
 
     /// Returns `true` if the responding replica still has the data of a removed member. It moves that data aside once
     /// it learns of its removal.
-    fn was_member(&self, view: &MembersView, response: &peer::IdentifyResponse) -> bool {
+    fn has_removed_member_data(&self, view: &MembersView, response: &peer::IdentifyResponse) -> bool {
         !response.empty && response.cluster_id == self.cluster_id() && view.replica_id_of(&response.store_id).is_none()
     }
 
@@ -253,8 +257,9 @@ impl Node {
     ) -> Result<peer::IdentifyResponse, String> {
         loop {
             let response = ask(&self.inner.introduction, endpoint, self.channels()).await;
-            let is_known =
-                |response: &peer::IdentifyResponse| !response.cluster_id.is_empty() && !self.was_member(view, response);
+            let is_known = |response: &peer::IdentifyResponse| {
+                !response.cluster_id.is_empty() && !self.has_removed_member_data(view, response)
+            };
             let is_up = response.as_ref().is_ok_and(is_known);
             if is_up || Instant::now() >= until {
                 return response;

@@ -39,7 +39,7 @@ const DISCOVERY_INTERVAL_DEGRADED: Duration = Duration::from_secs(1);
 const DISCOVERY_INTERVAL_HEALTHY: Duration = Duration::from_secs(5);
 /// The number of address discovery rounds in which a member must fail to respond before a warning is logged. A member
 /// that is missing for less is usually just starting late.
-const WARN_AFTER_ROUNDS: u32 = 12;
+const MISSED_ROUNDS_BEFORE_WARNING: u32 = 12;
 /// The maximum length of an endpoint that a caller advertises.
 const MAX_ENDPOINT_BYTES: usize = 300;
 /// How long a non-member is remembered after its last call. Waiting replicas call every second.
@@ -102,7 +102,7 @@ impl PeerAddresses {
     /// Records that a member advertises `endpoint`.
     pub fn record(&self, id: ReplicaId, member: &Member, endpoint: &str) {
         let known = self.confirmed.read().contains_key(&id) && self.current(id, member).peer == endpoint;
-        if !is_usable(endpoint) || known {
+        if !is_usable_endpoint(endpoint) || known {
             return;
         }
         let before = self.advertised.lock().insert(id, endpoint.to_owned());
@@ -115,7 +115,7 @@ impl PeerAddresses {
     pub fn record_stranger(&self, endpoint: &str) {
         let mut strangers = self.strangers.lock();
         strangers.retain(|_, called| called.elapsed() < NON_MEMBER_TTL);
-        if is_usable(endpoint) && (strangers.len() < MAX_NON_MEMBERS || strangers.contains_key(endpoint)) {
+        if is_usable_endpoint(endpoint) && (strangers.len() < MAX_NON_MEMBERS || strangers.contains_key(endpoint)) {
             strangers.insert(endpoint.to_owned(), Instant::now());
         }
     }
@@ -154,7 +154,7 @@ impl PeerAddresses {
     }
 
     /// Records that a member responded at `address`.
-    fn confirm(&self, id: ReplicaId, member: &Member, address: Address) {
+    fn confirm_address(&self, id: ReplicaId, member: &Member, address: Address) {
         let before = self.confirmed.write().insert(id, address.clone());
         if address.peer != member.peer && before.is_none_or(|before| before != address) {
             let Address { peer, client } = address;
@@ -163,7 +163,7 @@ impl PeerAddresses {
     }
 }
 
-fn is_usable(endpoint: &str) -> bool {
+fn is_usable_endpoint(endpoint: &str) -> bool {
     !endpoint.is_empty() && endpoint.len() <= MAX_ENDPOINT_BYTES
 }
 
@@ -230,7 +230,7 @@ fn removal_reason(node: &Node, answers: &Answers) -> Option<String> {
 
 /// Calls `Identify` on the other members, and tries fallback addresses for those that do not respond at their current
 /// one.
-async fn identify_members(node: &Node, silent: &mut BTreeMap<ReplicaId, u32>) -> Answers {
+async fn identify_members(node: &Node, missed_rounds: &mut BTreeMap<ReplicaId, u32>) -> Answers {
     let me = &node.inner.introduction;
     let addresses = node.parties().addresses();
     let members = node.parties().admitted();
@@ -242,16 +242,16 @@ async fn identify_members(node: &Node, silent: &mut BTreeMap<ReplicaId, u32>) ->
         answers.extend(ask_around(me, endpoints, node.channels()).await);
     }
     addresses.record_foreign_addresses(&node.cluster_id(), &answers);
-    silent.retain(|id, _| others().any(|(other, _)| other == id));
+    missed_rounds.retain(|id, _| others().any(|(other, _)| other == id));
     for (id, member) in others() {
         if let Some(address) = find_address(*id, member, &answers) {
-            addresses.confirm(*id, member, address);
-            silent.remove(id);
+            addresses.confirm_address(*id, member, address);
+            missed_rounds.remove(id);
             continue;
         }
-        let rounds = silent.entry(*id).or_default();
+        let rounds = missed_rounds.entry(*id).or_default();
         *rounds += 1;
-        if *rounds == WARN_AFTER_ROUNDS {
+        if *rounds == MISSED_ROUNDS_BEFORE_WARNING {
             let tried = answers.keys().cloned().collect::<Vec<_>>().join(", ");
             tracing::warn!(
                 replica = id,
@@ -298,7 +298,7 @@ mod tests {
         addresses.record(3, &moved, "");
         assert_eq!(addresses.endpoints(&[(3, moved.clone())]), ["b:1", "c:9", "new:1"].map(str::to_owned).into());
         assert_eq!(addresses.fallback_endpoints(&[(3, moved.clone())]), ["c:1", "c:8"].map(str::to_owned).into());
-        addresses.confirm(3, &moved, Address { peer: "c:8".into(), client: "c:7".into() });
+        addresses.confirm_address(3, &moved, Address { peer: "c:8".into(), client: "c:7".into() });
         assert_eq!(addresses.current(3, &moved), member("c:8", "c:7"));
     }
 

@@ -16,7 +16,7 @@ pub type PeerClient = PeerServiceClient<Channel>;
 /// room.
 pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 /// The HTTP/2 window per stream, in bytes. It is enough to saturate 10 Gbit/s at a round trip of 3 ms.
-const WINDOW_BYTES: u32 = 4 << 20;
+const HTTP2_WINDOW_BYTES: u32 = 4 << 20;
 /// The timeout for connecting to a peer. It is short because a peer that does not respond to a SYN is down, and the
 /// next attempt follows soon.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -76,8 +76,8 @@ impl Channels {
             .tcp_nodelay(true)
             .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
             .keep_alive_timeout(KEEPALIVE_TIMEOUT)
-            .initial_stream_window_size(WINDOW_BYTES)
-            .initial_connection_window_size(WINDOW_BYTES * 2)
+            .initial_stream_window_size(HTTP2_WINDOW_BYTES)
+            .initial_connection_window_size(HTTP2_WINDOW_BYTES * 2)
             .executor(JointTasks::default());
         Ok(match &self.dialer {
             Some(dialer) => dialer.connect(&endpoint, CONNECT_TIMEOUT),

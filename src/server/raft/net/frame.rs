@@ -27,7 +27,7 @@ use crate::raft::log::encoding::{
 };
 use crate::raft::types::{LogId, TypeConfig, Vote};
 
-const VERSION: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 /// The size of an append request without its entries.
 const APPEND_HEADER_BYTES: usize = 1 + 17 + 17 + 17 + 4;
 
@@ -35,7 +35,7 @@ const APPEND_HEADER_BYTES: usize = 1 + 17 + 17 + 17 + 4;
 pub fn put_append(request: &AppendEntriesRequest<TypeConfig>) -> Bytes {
     let entries: usize = request.entries.iter().map(entry_size).sum();
     let mut out = Vec::with_capacity(APPEND_HEADER_BYTES + entries);
-    out.push(VERSION);
+    out.push(FORMAT_VERSION);
     put_vote(&mut out, &request.vote);
     put_log_id(&mut out, request.prev_log_id.as_ref());
     put_log_id(&mut out, request.leader_commit.as_ref());
@@ -66,7 +66,7 @@ pub fn take_append(body: Bytes) -> Result<AppendEntriesRequest<TypeConfig>, Deco
 
 /// Encodes the response to an append request.
 pub fn put_appended(result: &StreamAppendResult<TypeConfig>) -> Bytes {
-    let mut out = vec![VERSION];
+    let mut out = vec![FORMAT_VERSION];
     match result {
         Ok(last) => {
             out.push(0);
@@ -90,9 +90,9 @@ pub fn put_appended(result: &StreamAppendResult<TypeConfig>) -> Bytes {
 /// Returns [`DecodeError`] if the bytes are malformed or have another version.
 pub fn take_appended(body: Bytes) -> Result<StreamAppendResult<TypeConfig>, DecodeError> {
     let mut input = strip_version(body)?;
-    let result = match take_kind(&mut input)? {
+    let result = match take_response_kind(&mut input)? {
         0 => Ok(take_log_id(&mut input)?),
-        1 => Err(StreamAppendError::Conflict(take_some_log_id(&mut input)?)),
+        1 => Err(StreamAppendError::Conflict(take_required_log_id(&mut input)?)),
         2 => Err(StreamAppendError::HigherVote(take_vote(&mut input)?)),
         value => return Err(DecodeError::Unknown { what: "append answer", value: value.into() }),
     };
@@ -102,7 +102,7 @@ pub fn take_appended(body: Bytes) -> Result<StreamAppendResult<TypeConfig>, Deco
 
 /// Encodes a request for a vote.
 pub fn put_ask(request: &VoteRequest<TypeConfig>) -> Bytes {
-    let mut out = vec![VERSION];
+    let mut out = vec![FORMAT_VERSION];
     put_vote(&mut out, &request.vote);
     put_log_id(&mut out, request.last_log_id.as_ref());
     out.push(request.leadership_transfer.into());
@@ -123,7 +123,7 @@ pub fn take_ask(body: Bytes) -> Result<VoteRequest<TypeConfig>, DecodeError> {
 
 /// Encodes the response to a vote request.
 pub fn put_voted(response: &VoteResponse<TypeConfig>) -> Bytes {
-    let mut out = vec![VERSION];
+    let mut out = vec![FORMAT_VERSION];
     put_vote(&mut out, &response.vote);
     out.push(response.vote_granted.into());
     put_log_id(&mut out, response.last_log_id.as_ref());
@@ -145,7 +145,7 @@ pub fn take_voted(body: Bytes) -> Result<VoteResponse<TypeConfig>, DecodeError> 
 
 /// Encodes a leadership transfer request.
 pub fn put_hand_over(request: &TransferLeaderRequest<TypeConfig>) -> Bytes {
-    let mut out = vec![VERSION];
+    let mut out = vec![FORMAT_VERSION];
     put_vote(&mut out, request.from_leader());
     out.extend_from_slice(&request.to_node_id().to_le_bytes());
     put_log_id(&mut out, request.last_log_id());
@@ -167,7 +167,7 @@ pub fn take_hand_over(body: Bytes) -> Result<TransferLeaderRequest<TypeConfig>, 
 
 /// Encodes the response to a leadership transfer request.
 pub fn put_handed(response: &TransferLeaderResponse<TypeConfig>) -> Bytes {
-    let mut out = vec![VERSION];
+    let mut out = vec![FORMAT_VERSION];
     match response {
         Ok(()) => out.push(0),
         Err(TransferLeaderError::VoteChanged { expected, actual }) => {
@@ -190,7 +190,7 @@ pub fn put_handed(response: &TransferLeaderResponse<TypeConfig>) -> Bytes {
 /// Returns [`DecodeError`] if the bytes are malformed or have another version.
 pub fn take_handed(body: Bytes) -> Result<TransferLeaderResponse<TypeConfig>, DecodeError> {
     let mut input = strip_version(body)?;
-    let response = match take_kind(&mut input)? {
+    let response = match take_response_kind(&mut input)? {
         0 => Ok(()),
         1 => {
             let expected = take_vote(&mut input)?;
@@ -210,7 +210,7 @@ pub fn take_handed(body: Bytes) -> Result<TransferLeaderResponse<TypeConfig>, De
 
 /// Encodes a message that contains only a vote.
 pub fn put_lone_vote(vote: &Vote) -> Bytes {
-    let mut out = vec![VERSION];
+    let mut out = vec![FORMAT_VERSION];
     put_vote(&mut out, vote);
     out.into()
 }
@@ -236,13 +236,13 @@ pub fn take_installed(body: Bytes) -> Result<SnapshotResponse<TypeConfig>, Decod
 
 fn strip_version(mut body: Bytes) -> Result<Bytes, DecodeError> {
     match body.try_get_u8() {
-        Ok(VERSION) => Ok(body),
+        Ok(FORMAT_VERSION) => Ok(body),
         Ok(value) => Err(DecodeError::Unknown { what: "version", value: value.into() }),
         Err(_) => Err(DecodeError::Short("the version")),
     }
 }
 
-fn take_kind(input: &mut Bytes) -> Result<u8, DecodeError> {
+fn take_response_kind(input: &mut Bytes) -> Result<u8, DecodeError> {
     input.try_get_u8().map_err(|_| DecodeError::Short("the kind of answer"))
 }
 
@@ -255,7 +255,7 @@ fn take_flag(input: &mut Bytes, what: &'static str) -> Result<bool, DecodeError>
     }
 }
 
-fn take_some_log_id(input: &mut Bytes) -> Result<LogId, DecodeError> {
+fn take_required_log_id(input: &mut Bytes) -> Result<LogId, DecodeError> {
     take_log_id(input)?.ok_or(DecodeError::Short("the conflicting log id"))
 }
 

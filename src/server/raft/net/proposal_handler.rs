@@ -23,7 +23,7 @@ use crate::raft::propose::Proposer;
 const MAX_PEER_TIMEOUT: Duration = Duration::from_secs(2 * 3_600);
 
 /// Converts the timeout of a peer's call to a deadline, at most [`MAX_PEER_TIMEOUT`] from now.
-pub(super) fn deadline(timeout_ms: u64) -> Instant {
+pub(super) fn deadline_from_timeout(timeout_ms: u64) -> Instant {
     Instant::now() + Duration::from_millis(timeout_ms).min(MAX_PEER_TIMEOUT)
 }
 
@@ -33,8 +33,8 @@ pub(super) fn deadline(timeout_ms: u64) -> Instant {
 /// Fails if the proposal is rejected as a whole, in which case nothing was proposed.
 pub(super) async fn propose(node: &Node, proposal: &peer::Proposal) -> Result<Vec<Bytes>, Status> {
     let refused = |error: &dyn std::fmt::Display| Status::failed_precondition(error.to_string());
-    let deadline = deadline(proposal.timeout_ms);
-    node.await_first_entry(deadline).await;
+    let deadline = deadline_from_timeout(proposal.timeout_ms);
+    node.wait_for_first_entry_of_term(deadline).await;
     let term = node.check_proposer(proposer_of(proposal)?.as_ref()).map_err(|error| refused(&error))?;
     let answers = node.propose_frame(term, &proposal.frame, deadline).await;
     Ok(answers.map_err(|error| refused(&error))?.into_iter().map(proposal_response::encode).collect())
@@ -51,7 +51,7 @@ fn proposer_of(proposal: &peer::Proposal) -> Result<Option<Proposer>, Status> {
 }
 
 /// Serves a follower's proposal stream, and returns the stream of responses.
-pub(super) fn answers(
+pub(super) fn serve_proposal_stream(
     node: Node,
     messages: Streaming<peer::ProposeAllRequest>,
 ) -> impl Stream<Item = Result<peer::ProposeAllResponse, Status>> + Send + 'static {

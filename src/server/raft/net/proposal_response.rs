@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::raft::propose::{Committed, LeaderHint, ProposeError, Proposed};
 
-const VERSION: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 /// The initial buffer capacity, which is enough for most responses.
 const INITIAL_CAPACITY: usize = 256;
 
@@ -34,7 +34,7 @@ pub fn encode(answer: Proposed) -> Bytes {
         Err(ProposeError::Unknown { reason }) => EncodedResult::Unknown { reason },
     };
     let mut bytes = Vec::with_capacity(INITIAL_CAPACITY);
-    bytes.push(VERSION);
+    bytes.push(FORMAT_VERSION);
     postcard::to_extend(&answer, bytes).expect("answers hold only types that postcard can encode").into()
 }
 
@@ -42,7 +42,7 @@ pub fn encode(answer: Proposed) -> Bytes {
 pub fn decode(bytes: &[u8]) -> Proposed {
     let unknown = |reason: String| ProposeError::Unknown { reason };
     let body = match bytes.split_first() {
-        Some((&VERSION, body)) => body,
+        Some((&FORMAT_VERSION, body)) => body,
         _ => return Err(unknown("the leader's response has an unsupported format version".to_owned())),
     };
     match postcard::from_bytes(body)

@@ -25,7 +25,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use tonic::{Response, Status, Streaming};
 
 use super::caller::Parties;
-use super::proposal_handler::{self, deadline};
+use super::proposal_handler::{self, deadline_from_timeout};
 use super::{frame, snapshot};
 use crate::failpoint;
 use crate::raft::failover::{LeaderLink, OpenStream};
@@ -72,14 +72,14 @@ impl Service {
     }
 
     /// Checks that the caller is a member, and returns the node and the caller's id.
-    fn admit(&self, caller: Option<&peer::Caller>) -> Result<(Node, u64), Status> {
+    fn authorize_member(&self, caller: Option<&peer::Caller>) -> Result<(Node, u64), Status> {
         let node = self.node()?;
         let from = node.parties().check(caller)?;
         Ok((node, from))
     }
 
     /// Checks that the caller may send Raft messages, and returns the node and the caller's id.
-    fn admit_raft(&self, caller: Option<&peer::Caller>) -> Result<(Node, u64), Status> {
+    fn authorize_raft_caller(&self, caller: Option<&peer::Caller>) -> Result<(Node, u64), Status> {
         let node = self.node()?;
         let from = node.parties().check_raft(caller)?;
         Ok((node, from))
@@ -136,7 +136,7 @@ impl PeerService for Service {
     method!(Service, vote, peer::VoteRequest, peer::VoteResponse, |service, request| {
         let request = request.into_inner();
         service.wait_for_node().await?;
-        let (node, _) = service.admit_raft(request.caller.as_ref())?;
+        let (node, _) = service.authorize_raft_caller(request.caller.as_ref())?;
         let vote_request = frame::take_ask(request.body).map_err(decode_error)?;
         let _call = track_call(&node)?;
         let voted = node.raft().vote(vote_request).await.map_err(|error| Status::unavailable(error.to_string()))?;
@@ -145,7 +145,7 @@ impl PeerService for Service {
 
     method!(Service, pre_vote, peer::PreVoteRequest, peer::PreVoteResponse, |service, request| {
         let request = request.into_inner();
-        let (node, _) = service.admit_raft(request.caller.as_ref())?;
+        let (node, _) = service.authorize_raft_caller(request.caller.as_ref())?;
         let vote_request = frame::take_ask(request.body).map_err(decode_error)?;
         let _call = track_call(&node)?;
         let voted = node.raft().pre_vote(vote_request).await.map_err(|error| Status::unavailable(error.to_string()))?;
@@ -155,7 +155,7 @@ impl PeerService for Service {
     method!(Service, install_snapshot, Snapshot, peer::InstallSnapshotResponse, |service, request| {
         let mut parts = request.into_inner();
         let head = snapshot::receive_head(&mut parts).await?;
-        let (node, from) = service.admit_raft(head.caller.as_ref())?;
+        let (node, from) = service.authorize_raft_caller(head.caller.as_ref())?;
         let vote = frame::take_lone_vote(head.vote.clone()).map_err(decode_error)?;
         let known = node.raft().server_metrics().borrow_watched().vote;
         if known > vote {
@@ -176,7 +176,7 @@ impl PeerService for Service {
 
     method!(Service, transfer_leader, peer::TransferLeaderRequest, peer::TransferLeaderResponse, |service, request| {
         let request = request.into_inner();
-        let (node, _) = service.admit_raft(request.caller.as_ref())?;
+        let (node, _) = service.authorize_raft_caller(request.caller.as_ref())?;
         let transfer = frame::take_hand_over(request.body).map_err(decode_error)?;
         let _call = track_call(&node)?;
         let result = node.raft().handle_transfer_leader(transfer).await;
@@ -186,20 +186,20 @@ impl PeerService for Service {
 
     method!(Service, propose, peer::ProposeRequest, peer::ProposeResponse, |service, request| {
         let peer::ProposeRequest { caller, frame, timeout_ms, account, account_secret_sha256 } = request.into_inner();
-        let (node, _) = service.admit(caller.as_ref())?;
+        let (node, _) = service.authorize_member(caller.as_ref())?;
         let proposal = peer::Proposal { tag: 0, frame, timeout_ms, account, account_secret_sha256 };
         let answers = proposal_handler::propose(&node, &proposal).await?;
         Ok(Response::new(peer::ProposeResponse { answers }))
     });
 
     method!(Service, propose_all, ProposalStream, ProposalResponseStream, |service, request| {
-        Ok(Response::new(proposal_handler::answers(service.node()?, request.into_inner()).boxed()))
+        Ok(Response::new(proposal_handler::serve_proposal_stream(service.node()?, request.into_inner()).boxed()))
     });
 
     method!(Service, read_index, peer::ReadIndexRequest, peer::ReadIndexResponse, |service, request| {
         let request = request.into_inner();
-        let (node, _) = service.admit(request.caller.as_ref())?;
-        let deadline = deadline(request.timeout_ms);
+        let (node, _) = service.authorize_member(request.caller.as_ref())?;
+        let deadline = deadline_from_timeout(request.timeout_ms);
         let (revision, term) =
             node.confirm_as_leader(deadline).await.map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(Response::new(peer::ReadIndexResponse { revision: revision.0, term }))
@@ -207,12 +207,12 @@ impl PeerService for Service {
 
     method!(Service, relay, peer::RelayRequest, peer::RelayResponse, |service, request| {
         let request = request.into_inner();
-        let (node, from) = service.admit(request.caller.as_ref())?;
+        let (node, from) = service.authorize_member(request.caller.as_ref())?;
         node.relayed(ReplicaId(from), request).map(Response::new)
     });
 
     method!(Service, status, peer::StatusRequest, peer::StatusResponse, |service, request| {
-        let (node, _) = service.admit(request.into_inner().caller.as_ref())?;
+        let (node, _) = service.authorize_member(request.into_inner().caller.as_ref())?;
         Ok(Response::new(node.own_status()))
     });
 }
@@ -235,13 +235,13 @@ fn is_higher_vote(result: &openraft::raft::StreamAppendResult<TypeConfig>) -> bo
 /// A leader that has lost and regained its leadership may send such a request, because openraft reads the two values at
 /// different times. The follower might still hold an entry at that index that the later term overwrote, and would apply
 /// it. Requests from the later term deliver the commit index again.
-fn without_later_commit(mut request: AppendRequest) -> AppendRequest {
+fn strip_later_term_commit(mut request: AppendRequest) -> AppendRequest {
     request.leader_commit.take_if(|commit| term_of(commit) > request.vote.leader_id.term);
     request
 }
 
 /// The timing information from an append message, kept until openraft has accepted its request.
-struct ReceivedMessage {
+struct AppendTiming {
     at: Instant,
     quorum_age: Duration,
     term: u64,
@@ -259,7 +259,7 @@ struct AppendRequests {
     /// The guard that counts this stream as an open connection from the leader. It is set by the first request, which
     /// names the leader's term.
     open: Option<OpenStream>,
-    received: Arc<Mutex<VecDeque<ReceivedMessage>>>,
+    received: Arc<Mutex<VecDeque<AppendTiming>>>,
     failed: Arc<Mutex<Option<Status>>>,
 }
 
@@ -306,9 +306,9 @@ impl AppendRequests {
                 break message;
             }
         };
-        let request = without_later_commit(frame::take_append(message.body).map_err(decode_error)?);
+        let request = strip_later_term_commit(frame::take_append(message.body).map_err(decode_error)?);
         self.open.get_or_insert_with(|| self.leader_link.open_stream(request.vote.leader_id.term));
-        self.received.lock().push_back(ReceivedMessage {
+        self.received.lock().push_back(AppendTiming {
             at: Instant::now(),
             quorum_age: Duration::from_millis(message.quorum_age_ms),
             term: request.vote.leader_id.term,

@@ -70,7 +70,7 @@ pub async fn send(
         rebuild.notify_one();
         return Err(stream::refused(&Status::unavailable("the snapshot is damaged; a new one will be built")));
     }
-    let failed = match transfer(client, caller, vote, snapshot.clone()).await {
+    let failed = match transfer_snapshot(client, caller, vote, snapshot.clone()).await {
         Ok(body) => return frame::take_installed(body).map_err(|error| RPCError::Network(NetworkError::new(&error))),
         Err(failed) => failed,
     };
@@ -99,7 +99,7 @@ async fn verify_local_snapshot(snapshot: SnapshotDir, rebuild: &Notify) {
     }
 }
 
-async fn transfer(
+async fn transfer_snapshot(
     mut client: PeerClient,
     caller: peer::Caller,
     vote: Vote,
@@ -210,7 +210,7 @@ pub async fn receive(
         match next_part(parts).await? {
             Part::Head(_) => return Err(Status::invalid_argument("the snapshot stream has a second header")),
             Part::File(file_header) => {
-                close(file.take()).await?;
+                close_file(file.take()).await?;
                 if !manifest
                     .files
                     .iter()
@@ -221,17 +221,17 @@ pub async fn receive(
                         file_header.name
                     )));
                 }
-                file = Some(create(path.join(&file_header.name)).await?);
+                file = Some(create_file(path.join(&file_header.name)).await?);
             }
             Part::Chunk(chunk) => {
                 let open = file
                     .take()
                     .ok_or_else(|| Status::invalid_argument("the snapshot stream has a chunk outside of any file"))?;
-                file = Some(append(open, chunk).await?);
+                file = Some(append_chunk(open, chunk).await?);
                 failpoint::hit("net.snapshot.mid_receive");
             }
             Part::End(_) => {
-                close(file.take()).await?;
+                close_file(file.take()).await?;
                 return verify_received(Arc::clone(shared), snapshot).await;
             }
         }
@@ -256,22 +256,24 @@ async fn next_part(parts: &mut Streaming<peer::InstallSnapshotRequest>) -> Resul
     message.and_then(|request| request.part).ok_or_else(|| Status::aborted("the snapshot's stream ended early"))
 }
 
-async fn create(path: PathBuf) -> Result<IncrementalSyncFile, Status> {
-    blocking(move || IncrementalSyncFile::new(File::create_new(&path)?, &path)).await
+async fn create_file(path: PathBuf) -> Result<IncrementalSyncFile, Status> {
+    run_blocking_io(move || IncrementalSyncFile::new(File::create_new(&path)?, &path)).await
 }
 
-async fn append(mut file: IncrementalSyncFile, chunk: Bytes) -> Result<IncrementalSyncFile, Status> {
-    blocking(move || file.write_all(&chunk).map(|()| file)).await
+async fn append_chunk(mut file: IncrementalSyncFile, chunk: Bytes) -> Result<IncrementalSyncFile, Status> {
+    run_blocking_io(move || file.write_all(&chunk).map(|()| file)).await
 }
 
-async fn close(file: Option<IncrementalSyncFile>) -> Result<(), Status> {
+async fn close_file(file: Option<IncrementalSyncFile>) -> Result<(), Status> {
     match file {
-        Some(file) => blocking(move || file.finish()).await,
+        Some(file) => run_blocking_io(move || file.finish()).await,
         None => Ok(()),
     }
 }
 
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, Status> {
+async fn run_blocking_io<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T, Status> {
     tokio::task::spawn_blocking(work).await.map_err(|error| Status::internal(error.to_string()))?.map_err(storage_error)
 }
 

@@ -105,7 +105,7 @@ impl UnacknowledgedRequests {
     }
 
     /// Returns the send time of the oldest unacknowledged request.
-    fn oldest(&self) -> Option<Instant> {
+    fn oldest_send_time(&self) -> Option<Instant> {
         self.sent.lock().front().map(|sent| sent.at)
     }
 
@@ -136,7 +136,7 @@ where
     let outstanding = UnacknowledgedRequests::new(follower);
     let sent = Arc::clone(&outstanding);
     let mut caller = Some(caller);
-    let requests = merge_commits(wait_for_first_item(input).await, is_busy).map(move |request| {
+    let requests = coalesce_commit_updates(wait_for_first_item(input).await, is_busy).map(move |request| {
         sent.send(request.vote.leader_id.term);
         append_message(&clock, &request, caller.take())
     });
@@ -165,7 +165,10 @@ async fn wait_for_first_item<S: Stream + Unpin>(input: S) -> impl Stream<Item = 
 ///
 /// The first request is always sent immediately. While the leader is not busy, a commit-only request merely yields to
 /// other tasks, so that the caller gets its response first.
-fn merge_commits<S>(input: S, is_busy: impl Fn() -> bool) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>>
+fn coalesce_commit_updates<S>(
+    input: S,
+    is_busy: impl Fn() -> bool,
+) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
 {
@@ -194,13 +197,13 @@ struct Acknowledgements {
 impl Acknowledgements {
     async fn next(&mut self) -> Result<Option<StreamAppendResult<TypeConfig>>, Error> {
         loop {
-            let deadline = self.outstanding.oldest().unwrap_or_else(Instant::now) + self.stall.after;
+            let deadline = self.outstanding.oldest_send_time().unwrap_or_else(Instant::now) + self.stall.after;
             match tokio::time::timeout_at(deadline.into(), self.responses.message()).await {
                 Ok(Ok(Some(response))) => return self.take(response.body).map(Some),
                 Ok(Ok(None)) => return Ok(None),
                 Ok(Err(status)) => return Err(refused(&status)),
                 // Keep waiting if no request is overdue. There may have been none when the wait began.
-                Err(_) if self.outstanding.oldest().is_none_or(|at| at.elapsed() < self.stall.after) => {}
+                Err(_) if self.outstanding.oldest_send_time().is_none_or(|at| at.elapsed() < self.stall.after) => {}
                 Err(_) => return Err(self.stall.timeout_error()),
             }
         }
@@ -266,7 +269,7 @@ mod tests {
     #[tokio::test]
     async fn commit_index_yields_to_the_caller_but_entries_do_not() {
         let input = stream::iter([request(1, &[]), request(1, &[2]), request(2, &[])]);
-        let mut sent = Box::pin(merge_commits(input, || false));
+        let mut sent = Box::pin(coalesce_commit_updates(input, || false));
         let answer = tokio::spawn(async {});
         let mut answered = Vec::new();
         while sent.next().await.is_some() {
@@ -280,7 +283,7 @@ mod tests {
         let sent = |is_busy: bool, count| async move {
             let input = [request(1, &[]), request(2, &[]), request(3, &[]), request(4, &[5]), request(5, &[])];
             let open = stream::iter(input).chain(stream::pending());
-            let sent = merge_commits(open, move || is_busy).take(count);
+            let sent = coalesce_commit_updates(open, move || is_busy).take(count);
             sent.filter_map(|request| async move { request.leader_commit }).collect::<Vec<_>>().await
         };
         assert_eq!(sent(true, 3).await, [1, 4, 5].map(|commit| log_id(1, commit)));

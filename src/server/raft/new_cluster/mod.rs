@@ -36,7 +36,7 @@ use super::log::{LogOptions, LogStore, OpenError};
 use super::state::database::Database;
 use super::state::record::AppliedRecord;
 use super::types::{Identity, LogId, Member, Membership, ReplicaId, StoreId, StoredMembership, Vote, log_id};
-use super::unfinished_dir::{Origin, REPLICA_DIR, UnfinishedDir};
+use super::unfinished_dir::{DataSource, REPLICA_DIR, UnfinishedDir};
 
 pub use recover::{Survivor, SurvivorSummary};
 pub use restore::{BackupSummary, examine, restore};
@@ -153,7 +153,7 @@ impl FirstReplica {
     }
 
     /// Starts building the replica's directory under a temporary name, with a new random directory id.
-    fn begin_directory(&self, origin: Origin) -> Result<UnfinishedDir, DataDirError> {
+    fn begin_directory(&self, origin: DataSource) -> Result<UnfinishedDir, DataDirError> {
         let identity = Identity { replica: self.id, store: StoreId(uuid::Uuid::new_v4().as_u128()) };
         UnfinishedDir::begin(&self.data_dir, origin, identity)
     }
@@ -216,6 +216,6 @@ fn write_rows(database: &Database, state: &mut State, record: &mut AppliedRecord
     database.write(&changes, record)
 }
 
-fn invalid(text: impl Into<String>) -> io::Error {
+fn invalid_data_error(text: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text.into())
 }

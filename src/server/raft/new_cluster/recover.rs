@@ -10,7 +10,7 @@ use openraft::RaftLogReader;
 use openraft::storage::RaftLogStorage;
 use remuda_registry::{Frame, ReplicaId, Revision, State};
 
-use super::{FirstReplica, NewClusterError, PreviousCluster, Successor, invalid, running_check, write_rows};
+use super::{FirstReplica, NewClusterError, PreviousCluster, Successor, invalid_data_error, running_check, write_rows};
 use crate::raft::log::{LogOptions, LogStore};
 use crate::raft::state::database::Database;
 use crate::raft::state::directory::{Folder, sync_files};
@@ -19,7 +19,7 @@ use crate::raft::state::manifest::read_meta;
 use crate::raft::state::record::AppliedRecord;
 use crate::raft::state::shared::cluster_of;
 use crate::raft::types::{Entry, EntryPayload, LogId, StoredMembership, term_of};
-use crate::raft::unfinished_dir::{Origin, PRE_RECOVERY_DIR};
+use crate::raft::unfinished_dir::{DataSource, PRE_RECOVERY_DIR};
 
 /// A summary of a surviving replica's data.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,9 +62,9 @@ impl Survivor {
         }
         let mut log = LogStore::open(&replica_dir.join("log"), &LogOptions::default())?;
         replica.check_free_space(0)?;
-        let directory = replica.begin_directory(Origin::Survivor)?;
+        let directory = replica.begin_directory(DataSource::Survivor)?;
         // Work on a copy, so that the old directory is preserved.
-        install::link(&newest_state(&Folder::new(replica_dir.join("state")))?, &directory.database())?;
+        install::link(&newest_state_directory(&Folder::new(replica_dir.join("state")))?, &directory.database())?;
         sync_files(&directory.database())?;
         let database = Database::open(&directory.database(), false)?;
         let (mut state, mut record) = database.load()?;
@@ -78,7 +78,7 @@ impl Survivor {
             term: last.as_ref().map_or(0, term_of),
             index: last.map_or(0, |last| last.index),
             newest_ms: state.group().wall_ms,
-            voters: voters(&record),
+            voters: voter_endpoints(&record),
         };
         if summary.cluster.is_empty() {
             return Err(NewClusterError::Empty(replica.data_dir.clone()));
@@ -107,20 +107,23 @@ impl Survivor {
     }
 }
 
-fn voters(record: &AppliedRecord) -> Vec<(u64, String)> {
+fn voter_endpoints(record: &AppliedRecord) -> Vec<(u64, String)> {
     let peer = |id| record.membership.get_node(&id).map_or_else(String::new, |member| member.peer.clone());
     record.membership.voter_ids().map(|id| (id, peer(id))).collect()
 }
 
 /// Returns the directory with the newest state: the current database, or a snapshot that was being installed to replace
 /// it.
-fn newest_state(directory: &Folder) -> io::Result<PathBuf> {
-    let current = directory.current()?.ok_or_else(|| invalid("the state directory has no current database"))?;
+fn newest_state_directory(directory: &Folder) -> io::Result<PathBuf> {
+    let current =
+        directory.current()?.ok_or_else(|| invalid_data_error("the state directory has no current database"))?;
     let mut found = directory.snapshots()?;
     found.push(directory.database(current));
     let with_last_log_id = |path: PathBuf| Some((read_meta(&path).ok()?.last_log_id, path));
     let newest = found.into_iter().filter_map(with_last_log_id).max_by_key(|(last, _)| last.map(|last| last.index));
-    newest.map(|(_, path)| path).ok_or_else(|| invalid("neither the state database nor a snapshot can be read"))
+    newest
+        .map(|(_, path)| path)
+        .ok_or_else(|| invalid_data_error("neither the state database nor a snapshot can be read"))
 }
 
 /// Applies all log entries that the state does not include yet.
@@ -139,20 +142,20 @@ async fn apply_log(
         }
         let entries = reader.limited_get_log_entries(next, end).await?;
         if entries.first().is_none_or(|first| first.log_id.index != next) {
-            return Err(invalid(format!("entry {next} is neither in the state nor in the log")));
+            return Err(invalid_data_error(format!("entry {next} is neither in the state nor in the log")));
         }
-        entries.into_iter().try_for_each(|entry| apply(entry, state, record))?;
+        entries.into_iter().try_for_each(|entry| apply_entry(entry, state, record))?;
         write_rows(database, state, record)?;
     }
 }
 
-fn apply(entry: Entry, state: &mut State, record: &mut AppliedRecord) -> io::Result<()> {
+fn apply_entry(entry: Entry, state: &mut State, record: &mut AppliedRecord) -> io::Result<()> {
     let id: LogId = entry.log_id;
     match entry.payload {
         EntryPayload::Blank => {}
         EntryPayload::Normal(payload) => {
             let frame = Frame::decode(payload.bytes()).map_err(|error| {
-                invalid(format!("this version of remuda does not understand log entry {id}: {error}"))
+                invalid_data_error(format!("this version of remuda does not understand log entry {id}: {error}"))
             })?;
             remuda_registry::apply(state, Revision(id.index), term_of(&id), &frame);
         }

@@ -8,7 +8,7 @@ use remuda_registry::State;
 use remuda_registry::limits::FEATURE_LEVEL;
 use remuda_registry::worker::Worker;
 
-use super::{FirstReplica, NewClusterError, PreviousCluster, Successor, invalid, running_check};
+use super::{FirstReplica, NewClusterError, PreviousCluster, Successor, invalid_data_error, running_check};
 use crate::raft::state::archive::Archive;
 use crate::raft::state::database::Database;
 use crate::raft::state::directory::sync_files;
@@ -16,7 +16,7 @@ use crate::raft::state::manifest::Manifest;
 use crate::raft::state::record::AppliedRecord;
 use crate::raft::state::shared::cluster_of;
 use crate::raft::types::term_of;
-use crate::raft::unfinished_dir::Origin;
+use crate::raft::unfinished_dir::DataSource;
 
 /// A summary of a backup's contents.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -63,7 +63,7 @@ pub async fn restore(replica: &FirstReplica, backup: Archive<impl Read>) -> Resu
     replica.check_free_space(backup.length())?;
     // From here until the restore finishes, starting the replica reports an interrupted restore instead of starting
     // empty.
-    let directory = replica.begin_directory(Origin::Backup)?;
+    let directory = replica.begin_directory(DataSource::Backup)?;
     running_check::ensure_none_running(replica, &replica.listed).await?;
     let path = directory.database();
     fs::create_dir(&path)?;
@@ -95,25 +95,27 @@ fn unpack(backup: Archive<impl Read>, directory: &Path) -> io::Result<(Database,
             let text = format!("{} does not have enough free space to unpack the backup", directory.display());
             return io::Error::new(io::ErrorKind::StorageFull, text);
         }
-        invalid(format!("the backup cannot be opened: {error}"))
+        invalid_data_error(format!("the backup cannot be opened: {error}"))
     })?;
     let (state, record) = database.load()?;
-    check_content(&manifest, &state, &record)?;
+    check_state_matches_manifest(&manifest, &state, &record)?;
     Ok((database, state, record))
 }
 
-fn check_content(manifest: &Manifest, state: &State, record: &AppliedRecord) -> io::Result<()> {
+fn check_state_matches_manifest(manifest: &Manifest, state: &State, record: &AppliedRecord) -> io::Result<()> {
     let term = record.last_applied.as_ref().map_or(0, term_of);
     let cluster = cluster_of(state);
     if cluster.is_empty() {
-        return Err(invalid("the backup was taken from a replica that had not joined a cluster yet"));
+        return Err(invalid_data_error("the backup was taken from a replica that had not joined a cluster yet"));
     }
     if state.feature_level() > FEATURE_LEVEL {
         let level = state.feature_level();
-        return Err(invalid(format!("the backup has feature level {level}, which needs a later release of remuda")));
+        return Err(invalid_data_error(format!(
+            "the backup has feature level {level}, which needs a later release of remuda"
+        )));
     }
     if (manifest.revision, manifest.term, &manifest.cluster) != (record.revision(), term, &cluster) {
-        return Err(invalid("the backup is damaged: its state does not match its manifest"));
+        return Err(invalid_data_error("the backup is damaged: its state does not match its manifest"));
     }
     Ok(())
 }

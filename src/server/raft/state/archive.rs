@@ -40,12 +40,12 @@ pub fn write(snapshot: &SnapshotDir, output: &mut impl Write) -> io::Result<()> 
 }
 
 fn write_file(output: &mut impl Write, name: &str, length: u64, content: impl Read) -> io::Result<()> {
-    output.write_all(&header(name, length)?)?;
+    output.write_all(&tar_header(name, length)?)?;
     let copied = io::copy(&mut content.take(length), output)?;
     if copied < length {
         return Err(io::Error::new(ErrorKind::UnexpectedEof, format!("{name} has {copied} bytes, not {length}")));
     }
-    output.write_all(&END_MARKER[..padding(length)])
+    output.write_all(&END_MARKER[..padding_bytes(length)])
 }
 
 /// A backup that is being read. Its manifest has already been parsed.
@@ -64,23 +64,24 @@ impl<R: Read> Archive<R> {
     /// Returns `InvalidData` if the input is not a backup or is damaged.
     pub fn open(mut input: R) -> io::Result<Archive<R>> {
         let mut first = [0; BLOCK_BYTES];
-        let foreign = || invalid("this is not a Remuda backup. If it is compressed, unpack it first".to_owned());
+        let foreign =
+            || invalid_data_error("this is not a Remuda backup. If it is compressed, unpack it first".to_owned());
         input.read_exact(&mut first).map_err(|error| if is_unexpected_eof(&error) { foreign() } else { error })?;
         let digits = std::str::from_utf8(&first[124..135]).ok();
         let length = digits.and_then(|digits| u64::from_str_radix(digits, 8).ok()).ok_or_else(foreign)?;
-        if header(MANIFEST, length)? != first {
+        if tar_header(MANIFEST, length)? != first {
             return Err(foreign());
         }
         if length > MAX_MANIFEST_BYTES {
-            return Err(invalid(format!("the backup is damaged: its {MANIFEST} has {length} bytes")));
+            return Err(invalid_data_error(format!("the backup is damaged: its {MANIFEST} has {length} bytes")));
         }
         let mut bytes: Vec<u8> = Vec::new();
         read_file(&mut input, length, |part| bytes.write_all(part))?;
         let manifest = Manifest::decode(&bytes)?;
-        check_names(&manifest)?;
+        check_file_names(&manifest)?;
         let lengths = manifest.files.iter().map(|file| file.length).chain([length]);
         let length = lengths.fold(END_MARKER.len() as u64, |sum, length| {
-            sum.saturating_add(BLOCK_BYTES as u64).saturating_add(length).saturating_add(padding(length) as u64)
+            sum.saturating_add(BLOCK_BYTES as u64).saturating_add(length).saturating_add(padding_bytes(length) as u64)
         });
         Ok(Archive { input, manifest, length })
     }
@@ -111,17 +112,17 @@ impl<R: Read> Archive<R> {
         self.input.read_exact(&mut end).map_err(explain_truncation)?;
         // No data may follow the end marker.
         if end != END_MARKER || self.input.read(&mut [0])? > 0 {
-            return Err(invalid("the backup is damaged: it has extra data after its last file".to_owned()));
+            return Err(invalid_data_error("the backup is damaged: it has extra data after its last file".to_owned()));
         }
         Ok(self.manifest)
     }
 }
 
 fn unpack_file(input: &mut impl Read, file: &FileEntry, mut output: Option<File>) -> io::Result<()> {
-    let damaged = || invalid(format!("the backup is damaged: {} is not what was saved", file.name));
+    let damaged = || invalid_data_error(format!("the backup is damaged: {} is not what was saved", file.name));
     let mut found = [0; BLOCK_BYTES];
     input.read_exact(&mut found).map_err(explain_truncation)?;
-    if found != header(&file.name, file.length)? {
+    if found != tar_header(&file.name, file.length)? {
         return Err(damaged());
     }
     let mut hasher = blake3::Hasher::new();
@@ -142,31 +143,33 @@ fn read_file(input: &mut impl Read, length: u64, mut consume: impl FnMut(&[u8]) 
         consume(&buffer[..size])?;
         remaining -= size as u64;
     }
-    let padding = &mut buffer[..padding(length)];
+    let padding = &mut buffer[..padding_bytes(length)];
     input.read_exact(padding).map_err(explain_truncation)?;
     if padding.iter().all(|byte| *byte == 0) {
         return Ok(());
     }
-    Err(invalid("the backup is damaged between two files".to_owned()))
+    Err(invalid_data_error("the backup is damaged between two files".to_owned()))
 }
 
 /// Checks that the manifest's file names are valid, unique and sorted.
-fn check_names(manifest: &Manifest) -> io::Result<()> {
+fn check_file_names(manifest: &Manifest) -> io::Result<()> {
     let names: Vec<&str> = manifest.files.iter().map(|file| file.name.as_str()).collect();
     let ordered = names.windows(2).all(|pair| pair[0] < pair[1]);
     let wrong = names.iter().find(|name| name.is_empty() || **name == MANIFEST || name.contains('\0'));
     match wrong {
-        Some(name) => Err(invalid(format!("the backup is damaged: its manifest lists the invalid file name `{name}`"))),
-        None if !ordered => Err(invalid("the backup is damaged: its files are not in order".to_owned())),
+        Some(name) => {
+            Err(invalid_data_error(format!("the backup is damaged: its manifest lists the invalid file name `{name}`")))
+        }
+        None if !ordered => Err(invalid_data_error("the backup is damaged: its files are not in order".to_owned())),
         None => Ok(()),
     }
 }
 
 /// Builds the tar header for a file. It depends only on the name and the length.
-fn header(name: &str, length: u64) -> io::Result<[u8; BLOCK_BYTES]> {
+fn tar_header(name: &str, length: u64) -> io::Result<[u8; BLOCK_BYTES]> {
     // The size field holds eleven octal digits.
     if name.len() > 99 || length >= 1 << 33 {
-        return Err(invalid(format!("{name} with {length} bytes does not fit into a backup")));
+        return Err(invalid_data_error(format!("{name} with {length} bytes does not fit into a backup")));
     }
     let mut block = [0; BLOCK_BYTES];
     let mut put = |offset: usize, text: &str| block[offset..offset + text.len()].copy_from_slice(text.as_bytes());
@@ -188,7 +191,7 @@ fn header(name: &str, length: u64) -> io::Result<[u8; BLOCK_BYTES]> {
 }
 
 /// Returns the number of padding bytes after a file of `length` bytes.
-fn padding(length: u64) -> usize {
+fn padding_bytes(length: u64) -> usize {
     let over = usize::try_from(length % BLOCK_BYTES as u64).expect("less than a block");
     (BLOCK_BYTES - over) % BLOCK_BYTES
 }
@@ -198,10 +201,14 @@ fn is_unexpected_eof(error: &io::Error) -> bool {
 }
 
 fn explain_truncation(error: io::Error) -> io::Error {
-    if is_unexpected_eof(&error) { invalid("the backup is cut off: its end is missing".to_owned()) } else { error }
+    if is_unexpected_eof(&error) {
+        invalid_data_error("the backup is cut off: its end is missing".to_owned())
+    } else {
+        error
+    }
 }
 
-fn invalid(text: String) -> io::Error {
+fn invalid_data_error(text: String) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, text)
 }
 
@@ -296,7 +303,7 @@ mod tests {
         }
         let error = Archive::open(Zeros(0)).unwrap_err();
         assert!(error.to_string().contains("not a Remuda backup"), "{error}");
-        for foreign in [&b""[..], b"text", &[0x1f, 0x8b, 8, 0].repeat(BLOCK_BYTES), &header("a", 5).unwrap()] {
+        for foreign in [&b""[..], b"text", &[0x1f, 0x8b, 8, 0].repeat(BLOCK_BYTES), &tar_header("a", 5).unwrap()] {
             assert!(rejection_message(foreign).contains("not a Remuda backup"));
         }
     }
@@ -341,7 +348,7 @@ mod tests {
         let long = with_manifest(|manifest| manifest.files[0].length = u64::MAX);
         assert_eq!(Archive::open(long.as_slice()).unwrap().length(), u64::MAX);
         rejection_message(&long);
-        let mut bytes = header(MANIFEST, (1 << 33) - 1).unwrap().to_vec();
+        let mut bytes = tar_header(MANIFEST, (1 << 33) - 1).unwrap().to_vec();
         bytes.resize(BLOCK_BYTES * 8, b' ');
         assert!(rejection_message(&bytes).contains("has 8589934591 bytes"));
     }

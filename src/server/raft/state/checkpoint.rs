@@ -46,7 +46,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     async fn build_snapshot(&mut self) -> Result<openraft::alias::SnapshotOf<TypeConfig, SnapshotDir>, io::Error> {
         let _exclusive = self.shared.snapshots.lock().await;
         let shared = Arc::clone(&self.shared);
-        let building = shared.folder.building(shared.next_attempt());
+        let building = shared.folder.building(shared.next_temp_dir_number());
         let work = move || build(&shared, &building).inspect_err(|_| remove_failed_attempt(&building));
         let built = tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?;
         let snapshot = built?;
@@ -76,7 +76,7 @@ fn remove_failed_attempt(building: &Path) {
 pub async fn take(shared: &Arc<Shared>) -> io::Result<SnapshotDir> {
     let _exclusive = shared.snapshots.lock().await;
     let shared = Arc::clone(shared);
-    let path = shared.folder.building(shared.next_attempt());
+    let path = shared.folder.building(shared.next_temp_dir_number());
     let work = move || {
         let written = write_checkpoint(&shared, &path);
         // Hashing the files takes a long time, so release the state to let the replica close its database meanwhile.

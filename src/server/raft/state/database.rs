@@ -13,7 +13,7 @@ use remuda_registry::{Changes, LoadError, State, StateLoader};
 use rocksdb::{DB, DBCompressionType, Options, ReadOptions, WriteBatch, WriteOptions};
 
 use super::record::{APPLIED_KEY, AppliedRecord, IDENTITY_KEY, SERVER_TAG, decode_identity, encode_identity};
-use crate::raft::rocksdb_log_scan::find_hanging;
+use crate::raft::rocksdb_log_scan::find_hanging_record;
 use crate::raft::types::Identity;
 use crate::util::incremental_sync::with_incremental_sync;
 
@@ -36,10 +36,10 @@ const DELAY_BOTTOMMOST_COMPACTION: &str = "bottommost_file_compaction_delay=8640
 ///
 /// The rows of a batch are sorted, so RocksDB can start each search from the previous row instead of searching the
 /// whole memtable.
-const INSERT_HINTS: &str = "memtable_insert_with_hint_prefix_extractor=fixed:1";
+const INSERT_HINTS_OPTION: &str = "memtable_insert_with_hint_prefix_extractor=fixed:1";
 /// A RocksDB option that raises the block size from 4 KiB to 16 KiB. Most rows are written, compacted and deleted
 /// without being read, and that work has a cost per block.
-const LARGE_BLOCKS: &str = "block_based_table_factory={block_size=16384}";
+const LARGE_BLOCKS_OPTION: &str = "block_based_table_factory={block_size=16384}";
 
 /// An open state database. Dropping it closes the database, and also deletes it if [`Database::retire`] was called.
 pub struct Database {
@@ -101,7 +101,7 @@ impl Database {
     /// # Errors
     /// Returns any RocksDB error.
     pub fn set_identity(&self, identity: &Identity) -> io::Result<()> {
-        self.db().put_opt(IDENTITY_KEY, encode_identity(identity), &without_wal()).map_err(storage)?;
+        self.db().put_opt(IDENTITY_KEY, encode_identity(identity), &write_options_without_wal()).map_err(storage)?;
         self.flush()
     }
 
@@ -132,7 +132,7 @@ impl Database {
             }
         }
         batch.put(APPLIED_KEY, record.encode());
-        self.db().write_opt(batch, &without_wal()).map_err(storage)
+        self.db().write_opt(batch, &write_options_without_wal()).map_err(storage)
     }
 
     /// Loads the replicated state from the database, and verifies its checksum against the stored one.
@@ -208,7 +208,7 @@ pub fn open_checkpoint(path: &Path) -> io::Result<DB> {
 /// Fails if a corrupt record would make RocksDB hang. The database has no write-ahead log, but its manifest uses the
 /// same record format.
 fn check_for_hanging_records(path: &Path) -> io::Result<()> {
-    let hanging = find_hanging(path)?;
+    let hanging = find_hanging_record(path)?;
     hanging.map_or(Ok(()), |hanging| Err(io::Error::new(io::ErrorKind::InvalidData, hanging.to_string())))
 }
 
@@ -227,7 +227,7 @@ fn full_scan_options() -> ReadOptions {
     options
 }
 
-fn without_wal() -> WriteOptions {
+fn write_options_without_wal() -> WriteOptions {
     let mut options = WriteOptions::default();
     options.disable_wal(true);
     options
@@ -248,7 +248,7 @@ fn options() -> Options {
     options.set_max_open_files(256);
     options.set_keep_log_file_num(2);
     options.set_max_log_file_size(4 << 20);
-    let extra_options = [DELAY_BOTTOMMOST_COMPACTION, INSERT_HINTS, LARGE_BLOCKS].join(";");
+    let extra_options = [DELAY_BOTTOMMOST_COMPACTION, INSERT_HINTS_OPTION, LARGE_BLOCKS_OPTION].join(";");
     with_incremental_sync(options.get_options_from_string(extra_options).expect("RocksDB knows these options"))
 }
 

@@ -67,15 +67,15 @@ impl Drop for InstallGuard<'_> {
 /// # Errors
 /// Fails if the snapshot is damaged or belongs to another cluster. It is up to the sender to fix that.
 pub(crate) fn verify_received_snapshot(shared: &Shared, snapshot: &SnapshotDir) -> io::Result<()> {
-    check_cluster(shared, snapshot)?;
+    check_same_cluster(shared, snapshot)?;
     snapshot.verify()
 }
 
-fn check_cluster(shared: &Shared, snapshot: &SnapshotDir) -> io::Result<()> {
+fn check_same_cluster(shared: &Shared, snapshot: &SnapshotDir) -> io::Result<()> {
     let ours = shared.read(cluster_of);
     let theirs = &snapshot.manifest().cluster;
     if !ours.is_empty() && *theirs != ours {
-        return Err(invalid(format!(
+        return Err(invalid_data_error(format!(
             "the snapshot belongs to cluster `{theirs}`, but this replica is in cluster `{ours}`"
         )));
     }
@@ -85,7 +85,10 @@ fn check_cluster(shared: &Shared, snapshot: &SnapshotDir) -> io::Result<()> {
 fn install_blocking(shared: &Shared, meta: &SnapshotMeta, snapshot: SnapshotDir) -> io::Result<()> {
     let started = Instant::now();
     if snapshot.meta() != meta {
-        return Err(invalid(format!("the snapshot ends at {:?}, not {meta:?}", snapshot.meta().last_log_id)));
+        return Err(invalid_data_error(format!(
+            "the snapshot ends at {:?}, not {meta:?}",
+            snapshot.meta().last_log_id
+        )));
     }
     let kept = persist_snapshot(shared, snapshot)?;
     let number = shared.open.read().number + 1;
@@ -101,7 +104,7 @@ fn install_blocking(shared: &Shared, meta: &SnapshotMeta, snapshot: SnapshotDir)
     database.set_identity(&shared.identity)?;
     let (state, record) = database.load()?;
     if record.meta() != *meta {
-        return Err(invalid("the database does not match the snapshot's metadata".to_owned()));
+        return Err(invalid_data_error("the database does not match the snapshot's metadata".to_owned()));
     }
     sync_folder(shared.folder.root())?;
     failpoint::hit("state.install.before_switch");
@@ -117,10 +120,13 @@ fn install_blocking(shared: &Shared, meta: &SnapshotMeta, snapshot: SnapshotDir)
 
 /// Verifies the snapshot's files and moves its directory to its permanent name.
 fn persist_snapshot(shared: &Shared, snapshot: SnapshotDir) -> io::Result<SnapshotDir> {
-    check_cluster(shared, &snapshot)?;
+    check_same_cluster(shared, &snapshot)?;
     let manifest = snapshot.manifest().clone();
     manifest.verify(snapshot.path())?;
-    let id = snapshot.meta().last_log_id.ok_or_else(|| invalid("the snapshot contains no log entries".to_owned()))?;
+    let id = snapshot
+        .meta()
+        .last_log_id
+        .ok_or_else(|| invalid_data_error("the snapshot contains no log entries".to_owned()))?;
     let final_path = shared.folder.snapshot(&id);
     if final_path == snapshot.path() {
         return Ok(snapshot);
@@ -159,11 +165,11 @@ pub(in crate::raft) fn link(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn swap_state(shared: &Shared, open: CurrentDatabase, state: State, record: AppliedRecord) {
+fn swap_state(shared: &Shared, new_database: CurrentDatabase, state: State, record: AppliedRecord) {
     let revision = Revision(record.revision());
     let term = record.last_applied.as_ref().map_or(0, term_of);
     let mut registry = shared.registry.write();
-    let old = std::mem::replace(&mut *shared.open.write(), open);
+    let old = std::mem::replace(&mut *shared.open.write(), new_database);
     let replaced = std::mem::replace(&mut *registry, state);
     *shared.record.lock() = record;
     drop(registry);
@@ -174,6 +180,6 @@ fn swap_state(shared: &Shared, open: CurrentDatabase, state: State, record: Appl
     shared.applied.send_replace(Applied { revision, term });
 }
 
-fn invalid(text: String) -> io::Error {
+fn invalid_data_error(text: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text)
 }

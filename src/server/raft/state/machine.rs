@@ -41,10 +41,10 @@ use crate::raft_runtime::run_blocking;
 
 /// The maximum number of log entries to apply before making them visible to readers and watchers. This limits how far
 /// reads can lag behind the results that callers have received.
-pub(crate) const APPLY_CHUNK_ENTRIES: usize = 64;
+pub(crate) const MAX_UNPUBLISHED_ENTRIES: usize = 64;
 /// The number of events at which passing applied entries to their subscribers is treated as blocking work, because each
 /// event may write a log line.
-const BLOCKING_PUBLISH_EVENTS: usize = 256;
+const BLOCKING_PUBLISH_MIN_EVENTS: usize = 256;
 /// How long to apply entries before yielding to other tasks. It is a small fraction of the heartbeat interval.
 const YIELD_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -148,7 +148,7 @@ impl StateMachine {
         let unpublished = self.unpublished.drain(..);
         let sink = &self.shared.sink;
         let publish = || unpublished.for_each(|published| sink.published(published));
-        if events < BLOCKING_PUBLISH_EVENTS {
+        if events < BLOCKING_PUBLISH_MIN_EVENTS {
             publish()
         } else {
             run_blocking(publish)
@@ -216,7 +216,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 responder.send(answer);
             }
             let should_yield = last_yield.elapsed() >= YIELD_INTERVAL;
-            if should_yield || self.unpublished.len() >= APPLY_CHUNK_ENTRIES {
+            if should_yield || self.unpublished.len() >= MAX_UNPUBLISHED_ENTRIES {
                 self.publish();
             }
             if should_yield {

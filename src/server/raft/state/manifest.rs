@@ -68,7 +68,7 @@ impl Manifest {
             if !item.file_type()?.is_file() || is_excluded_file(&name) {
                 continue;
             }
-            let (length, blake3) = hash(&item.path())?;
+            let (length, blake3) = hash_file(&item.path())?;
             files.push(FileEntry { name, length, blake3 });
         }
         files.sort_by(|a, b| a.name.cmp(&b.name));
@@ -111,7 +111,7 @@ impl Manifest {
     /// `InvalidData` naming the first file that differs.
     pub fn verify(&self, path: &Path) -> io::Result<()> {
         for file in &self.files {
-            let found = hash(&path.join(&file.name))?;
+            let found = hash_file(&path.join(&file.name))?;
             if found != (file.length, file.blake3.clone()) {
                 let text = format!(
                     "snapshot file {} does not match the manifest: it has {} bytes and hash {}",
@@ -130,7 +130,7 @@ fn is_excluded_file(name: &str) -> bool {
     name == MANIFEST || name == "LOCK" || name == "LOG" || name.starts_with("LOG.old")
 }
 
-fn hash(path: &Path) -> io::Result<(u64, String)> {
+fn hash_file(path: &Path) -> io::Result<(u64, String)> {
     let mut file = File::open(path)?;
     let mut hasher = blake3::Hasher::new();
     let mut buffer = vec![0; CHUNK_BYTES];

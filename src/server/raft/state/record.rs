@@ -49,10 +49,10 @@ impl AppliedRecord {
     /// Returns `InvalidData` if the bytes are malformed or have an unknown version.
     pub fn decode(bytes: &[u8]) -> io::Result<Self> {
         let mut input = Bytes::copy_from_slice(bytes);
-        let meta = take_meta(&mut input).map_err(invalid)?;
+        let meta = take_snapshot_meta(&mut input).map_err(invalid_data_error)?;
         let digest = input.split_off(input.len().saturating_sub(16));
-        finish(&input).map_err(invalid)?;
-        let digest = digest.as_ref().try_into().map_err(|_| invalid(DecodeError::Short("the digest")))?;
+        finish(&input).map_err(invalid_data_error)?;
+        let digest = digest.as_ref().try_into().map_err(|_| invalid_data_error(DecodeError::Short("the digest")))?;
         Ok(Self { last_applied: meta.last_log_id, membership: meta.last_membership, digest: Digest(digest) })
     }
 
@@ -82,12 +82,12 @@ pub fn encode_meta(meta: &SnapshotMeta) -> Vec<u8> {
 /// Returns `InvalidData` if the bytes are malformed or have an unknown version.
 pub fn decode_meta(bytes: &Bytes) -> io::Result<SnapshotMeta> {
     let mut input = bytes.clone();
-    let meta = take_meta(&mut input).map_err(invalid)?;
-    finish(&input).map_err(invalid)?;
+    let meta = take_snapshot_meta(&mut input).map_err(invalid_data_error)?;
+    finish(&input).map_err(invalid_data_error)?;
     Ok(meta)
 }
 
-fn take_meta(input: &mut Bytes) -> Result<SnapshotMeta, DecodeError> {
+fn take_snapshot_meta(input: &mut Bytes) -> Result<SnapshotMeta, DecodeError> {
     check_format(input)?;
     let last_log_id = take_log_id(input)?;
     let membership_id = take_log_id(input)?;
@@ -109,11 +109,11 @@ pub fn encode_identity(identity: &Identity) -> Vec<u8> {
 /// Returns `InvalidData` if the bytes are malformed or have an unknown version.
 pub fn decode_identity(bytes: &[u8]) -> io::Result<Identity> {
     let mut input = Bytes::copy_from_slice(bytes);
-    check_format(&mut input).map_err(invalid)?;
-    let short = |_| invalid(DecodeError::Short("the identity"));
+    check_format(&mut input).map_err(invalid_data_error)?;
+    let short = |_| invalid_data_error(DecodeError::Short("the identity"));
     let replica = input.try_get_u64_le().map_err(short)?;
     let store = StoreId(input.try_get_u128_le().map_err(short)?);
-    finish(&input).map_err(invalid)?;
+    finish(&input).map_err(invalid_data_error)?;
     Ok(Identity { replica, store })
 }
 
@@ -125,7 +125,7 @@ fn check_format(input: &mut Bytes) -> Result<(), DecodeError> {
     }
 }
 
-fn invalid(error: DecodeError) -> io::Error {
+fn invalid_data_error(error: DecodeError) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }
 

@@ -32,11 +32,11 @@ enum RowRequest {
     /// Takes a RocksDB snapshot with this id and replies with its revision.
     Take(u64, oneshot::Sender<io::Result<Revision>>),
     Get(u64, Vec<u8>, oneshot::Sender<io::Result<Option<Vec<u8>>>>),
-    Scan(u64, Range, oneshot::Sender<io::Result<Vec<Row>>>),
+    Scan(u64, ScanRange, oneshot::Sender<io::Result<Vec<Row>>>),
     Release(u64),
 }
 
-struct Range {
+struct ScanRange {
     from: Vec<u8>,
     until: Vec<u8>,
     limit: usize,
@@ -142,7 +142,7 @@ impl Rows {
     /// Returns any RocksDB error.
     pub async fn scan(&self, from: Vec<u8>, until: Vec<u8>, limit: usize) -> io::Result<Vec<Row>> {
         send_request(&self.held.requests, |reply| {
-            RowRequest::Scan(self.held.number, Range { from, until, limit }, reply)
+            RowRequest::Scan(self.held.number, ScanRange { from, until, limit }, reply)
         })
         .await
     }
@@ -195,7 +195,7 @@ fn revision_of(snapshot: &Snapshot<'_>) -> io::Result<Revision> {
     Ok(Revision(record.revision()))
 }
 
-fn scan(snapshot: &rocksdb::SnapshotWithThreadMode<'_, DB>, range: Range) -> io::Result<Vec<Row>> {
+fn scan(snapshot: &rocksdb::SnapshotWithThreadMode<'_, DB>, range: ScanRange) -> io::Result<Vec<Row>> {
     let mut options = ReadOptions::default();
     options.set_iterate_upper_bound(range.until);
     let rows = snapshot.iterator_opt(IteratorMode::From(&range.from, Direction::Forward), options);

@@ -53,11 +53,11 @@ mod limits {
     /// The lower and upper limits on the number of changed rows that are buffered before a database write, which is
     /// between a few MB and tens of MB. With fewer, busy replicas would all simultaneously write rows that soon change
     /// again or are deleted.
-    pub(super) const BUFFERED_CHANGES: RangeInclusive<usize> = 16_384..=100_000;
+    pub(super) const BUFFERED_CHANGES_RANGE: RangeInclusive<usize> = 16_384..=100_000;
     /// The target time for collecting the buffered changes, during which entries cannot be applied or read. The buffer
     /// size adapts to it, because the rows of a million workers take longer than those of a few thousand, which mostly
     /// fit in the CPU cache.
-    pub(super) const COLLECT_TIME_TARGET: Duration = Duration::from_millis(10);
+    pub(super) const CHANGE_COLLECTION_TIME_TARGET: Duration = Duration::from_millis(10);
     /// The longest time for which state changes are buffered before they are written to the database. By then, most
     /// short-lived rows, such as request results and worker cleanings in progress, no longer need writing. Unwritten
     /// changes are applied again after a crash, which takes less time than this.
@@ -176,7 +176,7 @@ impl Shared {
                 spare: Changes::default(),
             }),
             taken_at: Mutex::new(Instant::now()),
-            buffer_limit: AtomicUsize::new(*limits::BUFFERED_CHANGES.start()),
+            buffer_limit: AtomicUsize::new(*limits::BUFFERED_CHANGES_RANGE.start()),
             writes_begun: AtomicU64::new(0),
             writes_done: AtomicU64::new(0),
             record: Mutex::new(record),
@@ -281,7 +281,7 @@ impl Shared {
 
     /// Returns the numbers of started and completed database writes. The watchdog needs them, because an idle state
     /// machine does not notice a write that hangs or fails.
-    pub(crate) fn row_writes(&self) -> Progress {
+    pub(crate) fn database_write_progress(&self) -> Progress {
         let [submitted, done] = [&self.writes_begun, &self.writes_done].map(|count| count.load(Ordering::Relaxed));
         Progress { submitted, done }
     }
@@ -328,18 +328,18 @@ impl Shared {
 
     /// Returns a new directory path for receiving a snapshot.
     pub fn next_incoming(&self) -> std::path::PathBuf {
-        self.folder.incoming(self.next_attempt())
+        self.folder.incoming(self.next_temp_dir_number())
     }
 
-    pub(super) fn next_attempt(&self) -> u64 {
+    pub(super) fn next_temp_dir_number(&self) -> u64 {
         self.attempts.fetch_add(1, Ordering::Relaxed)
     }
 }
 
 /// Returns the number of changes to buffer next, given that collecting `taken` changes needed the time `took`.
-fn next_buffer_limit(taken: usize, took: Duration) -> usize {
-    let in_time = taken as f64 * limits::COLLECT_TIME_TARGET.as_secs_f64() / took.as_secs_f64();
-    (in_time as usize).clamp(*limits::BUFFERED_CHANGES.start(), *limits::BUFFERED_CHANGES.end())
+fn next_buffer_limit(change_count: usize, elapsed: Duration) -> usize {
+    let in_time = change_count as f64 * limits::CHANGE_COLLECTION_TIME_TARGET.as_secs_f64() / elapsed.as_secs_f64();
+    (in_time as usize).clamp(*limits::BUFFERED_CHANGES_RANGE.start(), *limits::BUFFERED_CHANGES_RANGE.end())
 }
 
 /// Returns the cluster id, or an empty string before bootstrap.
@@ -425,7 +425,7 @@ mod tests {
         drop(machine.apply(futures_util::stream::iter([Ok((blank(1, 2), None))])).await);
         shared.write_rows().unwrap_err();
         assert!(shared.rows().await.is_err(), "rows without those of the first entry");
-        assert_eq!(shared.row_writes(), Progress { submitted: 1, done: 0 }, "an idle replica would go on");
+        assert_eq!(shared.database_write_progress(), Progress { submitted: 1, done: 0 }, "an idle replica would go on");
         assert_eq!(good.applied().unwrap().revision(), 0);
     }
 }

@@ -9,26 +9,26 @@ use remuda_wire::convert::Violations;
 use remuda_wire::v1;
 use remuda_wire::v1::report_answer::Answer;
 
-use super::{AgentService, Report, report_response};
+use super::{AgentService, CleaningReport, report_response};
 use crate::failure::Failure;
 use crate::replica::{Replica, WriteResult};
 use crate::service::revision_only_header;
-use crate::service::stream::StreamCalls;
+use crate::service::stream::CallStreamHandler;
 use crate::watch::assignments::check_session;
 
 /// The handler for one stream of cleaning reports.
-pub(super) struct ReportCalls {
+pub(super) struct ReportStreamHandler {
     replica: Arc<Replica>,
 }
 
-impl ReportCalls {
+impl ReportStreamHandler {
     /// Creates the handler for a new stream.
     pub(super) fn new(replica: Arc<Replica>) -> Self {
         Self { replica }
     }
 }
 
-impl StreamCalls for ReportCalls {
+impl CallStreamHandler for ReportStreamHandler {
     const CALLS_FIELD: &'static str = "reports";
     type Request = v1::StreamReportsRequest;
     type CallResponse = v1::ReportAnswer;
@@ -48,7 +48,7 @@ impl StreamCalls for ReportCalls {
                 found.add("report", "must be set");
                 Failure::from(found)
             });
-            match report.and_then(|request| Ok((Report::parse(&request)?, request))) {
+            match report.and_then(|request| Ok((CleaningReport::parse(&request)?, request))) {
                 Ok((report, request)) => reports.push((tag, report, request)),
                 Err(failure) => invalid.push((tag, failure)),
             }
@@ -79,7 +79,7 @@ impl StreamCalls for ReportCalls {
 
 async fn report_batch(
     replica: Arc<Replica>,
-    reports: Vec<(u64, Report)>,
+    reports: Vec<(u64, CleaningReport)>,
     invalid: Vec<(u64, Failure)>,
     deadline: Instant,
 ) -> CallAnswers<v1::ReportAnswer> {

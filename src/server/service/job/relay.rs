@@ -16,7 +16,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 
-use super::{find_active_visit, find_job, visit_ended};
+use super::{find_active_visit, find_job, visit_ended_error};
 use crate::access;
 use crate::failure::Failure;
 use crate::replica::Replica;
@@ -26,7 +26,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for the agent's response. The agent may wait up to 5 seconds for new output.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
 
-pub(super) async fn read(
+pub(super) async fn read_job_from_agent(
     replica: &Replica,
     request: v1::GetJobOutputRequest,
     deadline: Instant,
@@ -36,7 +36,7 @@ pub(super) async fn read(
     let (worker, visit, shown) =
         find_active_visit(replica, (&proof.worker, proof.epoch, &proof.secret), deadline).await?;
     if access::caller().account().is_none_or(|caller| caller.account != visit.visitor.account) {
-        return Err(visit_ended());
+        return Err(visit_ended_error());
     }
     let (job, _) = find_job(replica, &worker, visit.visitor.epoch).await?;
     let host = if job.host.is_empty() { "the job's host" } else { &job.host };

@@ -48,7 +48,7 @@ pub(super) struct LeaseTimes {
 }
 
 /// The state of a queued acquire.
-enum WaiterState {
+enum QueuedAcquireState {
     Waiting,
     Granted(WriteResult),
     /// The queued acquire was granted a lease, but that lease has already ended.
@@ -93,7 +93,7 @@ impl AcquireCall {
             replica.node.read(|state| caller.set_team(state, &mut labels));
         }
         replica.check_level(&proposal.command)?;
-        check_disk(replica, &proposal)?;
+        check_disk_space(replica, &proposal)?;
         let retry = may_wait.then(|| Box::new(marked_as_retry(&proposal)));
         let share = if may_wait { replica.access.take_wait()? } else { None };
         Ok((proposal, Self { pool, labels, holder, started_at, waited: false, retry, _share: share }))
@@ -127,11 +127,11 @@ impl AcquireCall {
             // The account may have been removed or expired during the wait. In that case nobody keeps the waiter or its
             // lease alive, so they expire too.
             access::check(&replica.node, About::Pool(&self.pool)).map_err(Failure::outcome_unknown)?;
-            match waiter_state(replica, id)? {
-                WaiterState::Waiting => {}
-                WaiterState::Granted(granted) => return Ok(granted),
+            match queued_acquire_state(replica, id)? {
+                QueuedAcquireState::Waiting => {}
+                QueuedAcquireState::Granted(granted) => return Ok(granted),
                 // The registry has recorded the outcome, so a retry returns it.
-                WaiterState::LeaseEnded => {
+                QueuedAcquireState::LeaseEnded => {
                     let repeated = replica.propose(Proposal::clone(retry), deadline).await;
                     return repeated.map_err(Failure::outcome_unknown);
                 }
@@ -196,7 +196,7 @@ impl AcquireCall {
 /// Rejects a new acquire if disk space is low. A retry is allowed if the original request's result is recorded, since
 /// it only fetches that result. If this replica has no record of it, the error says that the original request may have
 /// taken effect.
-fn check_disk(replica: &Replica, proposal: &Proposal) -> Result<(), Failure> {
+fn check_disk_space(replica: &Replica, proposal: &Proposal) -> Result<(), Failure> {
     let Err(low) = replica.check_disk() else { return Ok(()) };
     match proposal.mark.as_ref().filter(|mark| mark.retry) {
         Some(mark) if replica.node.read(|state| state.outcome(&mark.id).is_some()) => Ok(()),
@@ -209,15 +209,15 @@ fn check_disk(replica: &Replica, proposal: &Proposal) -> Result<(), Failure> {
 ///
 /// # Errors
 /// Fails if the waiter ended without a worker.
-fn waiter_state(replica: &Replica, id: &RequestId) -> Result<WaiterState, Failure> {
+fn queued_acquire_state(replica: &Replica, id: &RequestId) -> Result<QueuedAcquireState, Failure> {
     let known = replica.node.read(|state| state.outcome(id).map(|row| (row.revision, state.first_answer(id, row))));
-    let Some((revision, answer)) = known else { return Ok(WaiterState::LeaseEnded) };
+    let Some((revision, answer)) = known else { return Ok(QueuedAcquireState::LeaseEnded) };
     let refusal = match answer {
-        Ok(Outcome::Queued { .. }) => return Ok(WaiterState::Waiting),
+        Ok(Outcome::Queued { .. }) => return Ok(QueuedAcquireState::Waiting),
         Ok(outcome @ (Outcome::Granted(_) | Outcome::GrantedAll(_))) => {
-            return Ok(WaiterState::Granted(WriteResult { revision, outcome }));
+            return Ok(QueuedAcquireState::Granted(WriteResult { revision, outcome }));
         }
-        Err(Refusal::LeaseEnded { .. }) => return Ok(WaiterState::LeaseEnded),
+        Err(Refusal::LeaseEnded { .. }) => return Ok(QueuedAcquireState::LeaseEnded),
         Ok(_) => Refusal::RequestIdReused { request: id.clone() },
         Err(refusal) => refusal,
     };

@@ -17,15 +17,18 @@ use remuda_wire::{reasons, v1};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::acquire::{AcquireCall, LeaseTimes, is_queued};
-use super::{cancel_proposal, cancel_response, requested_wait, return_proposal, return_response};
+use super::{
+    cancel_acquire_proposal, cancel_acquire_response, requested_wait_time, return_worker_proposal,
+    return_worker_response,
+};
 use crate::access;
 use crate::failure::Failure;
 use crate::replica::{Replica, WriteResult};
 use crate::service::revision_only_header;
-use crate::service::stream::{StreamCalls, limits};
+use crate::service::stream::{CallStreamHandler, limits};
 
 /// The handler for one stream of lease calls.
-pub(super) struct LeaseCalls {
+pub(super) struct LeaseStreamHandler {
     replica: Arc<Replica>,
     /// Limits the number of acquires on this stream that may wait. Each holds one permit.
     waiting: Arc<Semaphore>,
@@ -38,7 +41,7 @@ enum ProposedCall {
     Cancel,
 }
 
-impl LeaseCalls {
+impl LeaseStreamHandler {
     /// Creates the handler for a new stream.
     pub(super) fn new(replica: Arc<Replica>) -> Self {
         Self { replica, waiting: Arc::new(Semaphore::new(limits::MAX_WAITING_ACQUIRES)) }
@@ -52,11 +55,13 @@ impl LeaseCalls {
                 let permit = call.may_wait().then(|| Arc::clone(&self.waiting).try_acquire_owned()).transpose();
                 let many = |_| Failure::new(reasons::NOT_ACCEPTED, "too many acquires are waiting on this stream");
                 let permit = permit.map_err(many)?;
-                let wait = requested_wait(request.wait.as_ref());
+                let wait = requested_wait_time(request.wait.as_ref());
                 Ok((proposal, ProposedCall::Acquire { call, wait, permit }))
             }
-            Some(Call::ReturnWorker(request)) => Ok((return_proposal(&self.replica, &request)?, ProposedCall::Return)),
-            Some(Call::CancelAcquire(request)) => Ok((cancel_proposal(&request)?, ProposedCall::Cancel)),
+            Some(Call::ReturnWorker(request)) => {
+                Ok((return_worker_proposal(&self.replica, &request)?, ProposedCall::Return))
+            }
+            Some(Call::CancelAcquire(request)) => Ok((cancel_acquire_proposal(&request)?, ProposedCall::Cancel)),
             Some(Call::RenewLeases(_)) | None => {
                 let mut found = Violations::default();
                 found.add("call", "must be a type of call that this replica supports");
@@ -66,7 +71,7 @@ impl LeaseCalls {
     }
 }
 
-impl StreamCalls for LeaseCalls {
+impl CallStreamHandler for LeaseStreamHandler {
     const CALLS_FIELD: &'static str = "calls";
     type Request = v1::StreamCallsRequest;
     type CallResponse = v1::LeaseAnswer;
@@ -143,11 +148,11 @@ impl CallBatch {
                 ProposedCall::Acquire { call, .. } => acquire_response(&replica, &times, call, result),
                 ProposedCall::Return => result.and_then(|WriteResult { revision, outcome }| {
                     let header = revision_only_header(revision);
-                    Ok(Answer::ReturnWorker(v1::ReturnWorkerResponse { header, ..return_response(outcome)? }))
+                    Ok(Answer::ReturnWorker(v1::ReturnWorkerResponse { header, ..return_worker_response(outcome)? }))
                 }),
                 ProposedCall::Cancel => result.and_then(|WriteResult { revision, outcome }| {
                     let header = revision_only_header(revision);
-                    Ok(Answer::CancelAcquire(v1::CancelAcquireResponse { header, ..cancel_response(outcome)? }))
+                    Ok(Answer::CancelAcquire(v1::CancelAcquireResponse { header, ..cancel_acquire_response(outcome)? }))
                 }),
             };
             ended.answers.push(tagged_response(&replica, tag, answer));

@@ -21,7 +21,7 @@ const MOUNT_RECORD_FILE: &str = "backup-mount";
 ///
 /// # Errors
 /// The mount is missing, or the record cannot be read or written.
-pub(super) fn check(backup_dir: &Path, data_dir: &Path) -> io::Result<()> {
+pub(super) fn check_still_mounted(backup_dir: &Path, data_dir: &Path) -> io::Result<()> {
     let record = data_dir.join(MOUNT_RECORD_FILE);
     let current = mount_point(backup_dir)?;
     let on_data_disk = fs::metadata(backup_dir)?.dev() == fs::metadata(data_dir)?.dev();
@@ -86,9 +86,9 @@ mod tests {
     fn a_record_applies_only_to_the_directory_that_it_was_made_for() {
         let data = tempfile::tempdir().unwrap();
         let mounted = tempfile::tempdir_in("/dev/shm").unwrap();
-        check(mounted.path(), data.path()).unwrap();
+        check_still_mounted(mounted.path(), data.path()).unwrap();
         let recorded = recorded_mount_point(&data.path().join(MOUNT_RECORD_FILE), mounted.path()).unwrap();
         assert_eq!(recorded, Some(Path::new("/dev/shm").canonicalize().unwrap()));
-        check(data.path(), data.path()).expect("the operator has changed `backup.dir`");
+        check_still_mounted(data.path(), data.path()).expect("the operator has changed `backup.dir`");
     }
 }

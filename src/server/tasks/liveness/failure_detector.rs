@@ -56,7 +56,7 @@ struct SessionRecord {
 
 /// The detector's state for one waiting acquire.
 #[derive(Debug, Clone)]
-struct WaiterRecord {
+struct QueuedAcquireRecord {
     drop_at: LogTime,
     /// The time at which the queued acquire was last reported as expired.
     reported_at: Option<LogTime>,
@@ -86,7 +86,7 @@ pub struct FailureDetector {
     interval_min: Millis,
     interval_max: Millis,
     sessions: BTreeMap<SessionId, SessionRecord>,
-    waiters: BTreeMap<WaiterId, WaiterRecord>,
+    waiters: BTreeMap<WaiterId, QueuedAcquireRecord>,
     mass_silence: Option<MassSilence>,
 }
 
@@ -129,7 +129,9 @@ impl FailureDetector {
         }
         self.waiters.retain(|waiter, _| waiters.contains(waiter));
         for waiter in waiters {
-            self.waiters.entry(waiter).or_insert(WaiterRecord { drop_at: now + limits::WAITER, reported_at: None });
+            self.waiters
+                .entry(waiter)
+                .or_insert(QueuedAcquireRecord { drop_at: now + limits::WAITER, reported_at: None });
         }
     }
 
@@ -162,7 +164,7 @@ impl FailureDetector {
 
     /// Extends the deadline of a queued acquire, because a replica has reported that its call is still open.
     pub fn keep_waiter(&mut self, now: LogTime, waiter: WaiterId) {
-        self.waiters.insert(waiter, WaiterRecord { drop_at: now + limits::WAITER, reported_at: None });
+        self.waiters.insert(waiter, QueuedAcquireRecord { drop_at: now + limits::WAITER, reported_at: None });
     }
 
     /// Returns the number of agent sessions whose heartbeats are overdue.
@@ -174,11 +176,11 @@ impl FailureDetector {
     /// widespread loss of heartbeats (a mass silence).
     pub fn expire(&mut self, now: LogTime) -> Expired {
         let mut expired = Expired::default();
-        let newly_silent = self.mark_silent(now);
+        let newly_silent = self.mark_overdue_sessions_silent(now);
         let period = self.interval();
         match &mut self.mass_silence {
             None => {
-                let recent = self.recently_silent(now, period);
+                let recent = self.count_recently_silent(now, period);
                 if newly_silent > 0 && self.is_mass_silence(now, period, recent) {
                     self.mass_silence = Some(MassSilence { since: now, last_change: now });
                     expired.mass_silence = Some(recent);
@@ -209,7 +211,7 @@ impl FailureDetector {
     }
 
     /// Marks sessions whose deadline has passed as silent. Returns the number of newly silent sessions.
-    fn mark_silent(&mut self, now: LogTime) -> usize {
+    fn mark_overdue_sessions_silent(&mut self, now: LogTime) -> usize {
         let mut newly_silent = 0;
         for record in self.sessions.values_mut() {
             if record.silent_at <= now && record.silent_since.is_none() {
@@ -220,7 +222,7 @@ impl FailureDetector {
         newly_silent
     }
 
-    fn recently_silent(&self, now: LogTime, period: Millis) -> usize {
+    fn count_recently_silent(&self, now: LogTime, period: Millis) -> usize {
         self.sessions.values().filter(|record| record.fell_silent_within(period, now)).count()
     }
 

@@ -23,18 +23,18 @@ pub(super) enum HeartbeatResult {
 }
 
 /// The leader's failure detector for the current term, behind a lock.
-pub(super) struct LeaderRecord(Mutex<TermState>);
+pub(super) struct LeaderFailureDetector(Mutex<TermDetectorState>);
 
-struct TermState {
+struct TermDetectorState {
     number: u64,
     detector: FailureDetector,
     synced: Option<Instant>,
 }
 
-impl LeaderRecord {
+impl LeaderFailureDetector {
     pub(super) fn new(interval_min: Millis, interval_max: Millis) -> Self {
         let detector = FailureDetector::new(interval_min, interval_max);
-        Self(Mutex::new(TermState { number: 0, detector, synced: None }))
+        Self(Mutex::new(TermDetectorState { number: 0, detector, synced: None }))
     }
 
     /// Returns the interval at which agents should send heartbeats.
@@ -48,13 +48,19 @@ impl LeaderRecord {
     }
 
     /// Records a heartbeat that was received by the replica `through`.
-    pub(super) fn heartbeat(&self, node: &Node, term: u64, session: SessionId, through: ReplicaId) -> HeartbeatResult {
+    pub(super) fn heartbeat(
+        &self,
+        node: &Node,
+        term: u64,
+        session: SessionId,
+        received_by: ReplicaId,
+    ) -> HeartbeatResult {
         let now = node.clock().now();
         let mut record = self.0.lock();
         if !record.enter_term(node, term) {
             return HeartbeatResult::OtherTerm;
         }
-        if record.detector.heartbeat(now, session, through) {
+        if record.detector.heartbeat(now, session, received_by) {
             return HeartbeatResult::Recorded;
         }
         drop(record);
@@ -63,7 +69,7 @@ impl LeaderRecord {
         if !node.read(|state| state.session(session).is_some()) {
             return HeartbeatResult::SessionEnded;
         }
-        self.0.lock().detector.add(now, session, through);
+        self.0.lock().detector.add(now, session, received_by);
         HeartbeatResult::Recorded
     }
 
@@ -93,7 +99,7 @@ impl LeaderRecord {
     }
 }
 
-impl TermState {
+impl TermDetectorState {
     /// Resets the detector if `term` is new. Returns `false` if a later term has already begun, so that a delayed
     /// message cannot reset the detector.
     fn enter_term(&mut self, node: &Node, term: u64) -> bool {

@@ -215,8 +215,8 @@ fn detects_rows_modified_outside_the_log() {
     let wrong = changed("a damaged identity", &|db| db.put(row::IDENTITY_KEY, [1, 2, 3]).unwrap());
     assert!(matches!(wrong, Problem::Row { name: "identity", .. }));
     let wrong = changed("an older head", &|db| {
-        let head = row::Head::decode(&db.get(row::HEAD_KEY).unwrap().unwrap()).unwrap();
-        db.put(row::HEAD_KEY, row::Head { number: head.number - 1, ..head }.encode()).unwrap();
+        let head = row::HeadRow::decode(&db.get(row::HEAD_KEY).unwrap().unwrap()).unwrap();
+        db.put(row::HEAD_KEY, row::HeadRow { number: head.number - 1, ..head }.encode()).unwrap();
     });
     assert!(matches!(wrong, Problem::BatchesLost { .. }));
     open(directory.path()).unwrap();
