@@ -1,4 +1,5 @@
-//! The admin HTTP server, which serves metrics, health checks, state digests and the committed log.
+//! The admin HTTP server, which serves metrics, health checks, checksums (digests) of the replicated state, and the
+//! committed Raft log.
 //!
 //! It starts first, so a replica that is waiting for its peers can report which ones. These pages are read-only and
 //! expose no secrets; `console` adds the routes that can write. The listener binds to loopback by default.
@@ -48,7 +49,7 @@ pub struct Admin {
     pub progress: watch::Receiver<String>,
     /// The replica's metrics.
     pub metrics: Arc<Metrics>,
-    /// The source of recent digests and log entries.
+    /// The source of the recent state checksums and log entries that `/digest` and `/log` serve.
     pub publisher: Arc<Publisher>,
     /// Cancelled once the replica stops accepting calls.
     pub closing: CancellationToken,
@@ -69,7 +70,7 @@ pub async fn serve(listener: TcpListener, door: Door, admin: Arc<Admin>, more: R
         .with_state(admin)
         .merge(more);
     if let Err(error) = axum::serve(port, router).with_graceful_shutdown(closing.cancelled_owned()).await {
-        tracing::error!(%error, "the admin port failed: no metrics or health until this replica is restarted");
+        tracing::error!(%error, "the admin port failed: metrics and health checks are unavailable until this replica is restarted");
     }
 }
 
@@ -185,7 +186,7 @@ async fn digest(
     }
     let last = now.map_or(0, |now| now.0.0);
     let message = if revision > last {
-        format!("revision {revision} is ahead of {last}, which this replica has applied")
+        format!("this replica has not applied revision {revision} yet; its latest is {last}")
     } else {
         // Digests are known only of revisions that this process has applied.
         format!(
@@ -227,12 +228,12 @@ async fn log(
     let entries = LogStream::new(replica, admin.publisher.clone(), Revision(from.max(1)), until);
     // The body is streamed after this handler returns, so it must carry the caller along.
     let caller = access::caller();
-    let lines = stream::unfold(Some(entries), move |entries| access::serving(caller.clone(), next_line(entries)));
+    let lines = stream::unfold(Some(entries), move |entries| access::serving(caller.clone(), next_log_line(entries)));
     ([(header::CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response()
 }
 
 /// Returns the next line of the log and the remaining stream, which is `None` after an error.
-async fn next_line(entries: Option<LogStream>) -> Option<(Result<String, Infallible>, Option<LogStream>)> {
+async fn next_log_line(entries: Option<LogStream>) -> Option<(Result<String, Infallible>, Option<LogStream>)> {
     let mut entries = entries?;
     let (line, rest) = match entries.next().await? {
         Ok(entry) => (to_json("remuda.v1.LogEntry", &entry).unwrap_or_default(), Some(entries)),

@@ -30,7 +30,8 @@ pub struct Failure {
     pub message: String,
     /// True if the call may have taken effect.
     pub unknown: bool,
-    /// The revision at which the registry refused the call, or `None` for any other failure.
+    /// The revision (log index) at which the replicated state machine refused the call's command, or `None` for any
+    /// other failure.
     pub revision: Option<Revision>,
     metadata: Vec<(&'static str, String)>,
     violations: Vec<FieldViolation>,
@@ -67,7 +68,7 @@ impl Failure {
         self
     }
 
-    /// Records that the registry refused the call at `revision`.
+    /// Records that the replicated state machine refused the call's command at `revision`.
     #[must_use]
     pub fn decided_at(mut self, revision: Revision) -> Self {
         self.revision = Some(revision);
@@ -93,11 +94,15 @@ impl Failure {
         Self::new(reasons::SHUTTING_DOWN, "this replica is stopping")
     }
 
-    /// Logs and reports a bug: the registry returned an outcome that belongs to another kind of command.
+    /// Logs a bug and returns a failure for it: applying a command produced a result that belongs to another kind of
+    /// command.
     pub fn unexpected(outcome: &Outcome) -> Self {
-        tracing::error!(%outcome, "bug: the registry returned the outcome of another command");
-        Self::new(reasons::INTERNAL, "the registry returned the outcome of another command")
-            .with("outcome_kind", word(&outcome.to_string()))
+        tracing::error!(%outcome, "bug: applying a command produced a result that belongs to a different kind of command");
+        Self::new(
+            reasons::INTERNAL,
+            "internal error: the command produced a result that belongs to a different kind of command",
+        )
+        .with("outcome_kind", word(&outcome.to_string()))
     }
 
     /// Logs and reports a failure to read a row of the state database.
@@ -109,14 +114,14 @@ impl Failure {
     /// Converts the failure to a gRPC status, taking the replica, revision and leader from `header`.
     pub fn status(self, header: &ResponseHeader) -> Status {
         let reason = self.reason;
-        let message = truncate::text(&self.message, truncate::MAX_MESSAGE_BYTES);
+        let message = truncate::truncate_text(&self.message, truncate::MAX_MESSAGE_BYTES);
         let (leader, leader_term) = match &self.hint {
             Some(hint) if hint.term >= header.leader_term => (hint.client.as_str(), hint.term),
             Some(_) | None => (header.leader_endpoint.as_str(), header.leader_term),
         };
         let facts = self.metadata.iter();
         let mut metadata: HashMap<String, String> = facts
-            .map(|(key, value)| ((*key).to_owned(), truncate::text(value, truncate::MAX_METADATA_VALUE_BYTES)))
+            .map(|(key, value)| ((*key).to_owned(), truncate::truncate_text(value, truncate::MAX_METADATA_VALUE_BYTES)))
             .collect();
         for (key, value) in [
             ("outcome", if self.unknown { "unknown" } else { "absent" }.to_owned()),
@@ -136,7 +141,7 @@ impl Failure {
             details.set_retry_info(Some(Duration::from_millis(reason.retry_after_ms)));
         }
         if !self.violations.is_empty() {
-            details.set_bad_request(truncate::violations(self.violations));
+            details.set_bad_request(truncate::truncate_violations(self.violations));
         }
         let (kind, resource) = self.resource.unwrap_or_default();
         if reason.code == Code::FailedPrecondition {
@@ -153,11 +158,13 @@ impl Failure {
 impl From<Violations> for Failure {
     fn from(found: Violations) -> Self {
         let fields = found.0.iter().map(|violation| violation.field.as_str());
-        let mut failure =
-            Self::new(reasons::INVALID_FIELD, format!("invalid fields: {}", truncate::names(fields.clone())));
+        let mut failure = Self::new(
+            reasons::INVALID_FIELD,
+            format!("invalid fields: {}", truncate::join_field_names(fields.clone())),
+        );
         let violation = |v: &remuda_wire::convert::FieldViolation| FieldViolation::new(&v.field, &v.description);
         failure.violations = found.0.iter().map(violation).collect();
-        failure.with("fields", fields.take(truncate::MAX_FIELDS).collect::<Vec<_>>().join(","))
+        failure.with("fields", fields.take(truncate::MAX_LISTED_FIELDS).collect::<Vec<_>>().join(","))
     }
 }
 
@@ -198,7 +205,8 @@ impl From<Refusal> for Failure {
     }
 }
 
-/// Adds a refusal's fields to the failure as resource information and metadata.
+/// Copies the details of a refused command, such as the affected worker, into the failure's resource information and
+/// metadata.
 fn add_refusal_details(failure: Failure, refusal: Refusal) -> Failure {
     match refusal {
         Refusal::Invalid { violations } => {
@@ -274,7 +282,7 @@ fn add_refusal_details(failure: Failure, refusal: Refusal) -> Failure {
     }
 }
 
-/// Adds the metadata of refusals that concern requests, waiters, accounts or the cluster.
+/// Adds error metadata for the refused commands that concern request ids, queued acquires, accounts or the cluster.
 fn add_request_details(failure: Failure, refusal: Refusal) -> Failure {
     match refusal {
         Refusal::WaiterDropped { request }

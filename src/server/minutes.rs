@@ -1,5 +1,5 @@
-//! Keeps per-minute statistics for the last hour of each pool: free workers, waiting acquires, wait times and return
-//! times.
+//! Keeps per-minute statistics for the last hour of each pool: free workers, waiting acquires, wait times, and the time
+//! that returned workers took to clean.
 //!
 //! The statistics come from applied events and use the leader's wall-clock time in those events, so every replica
 //! reports the same values. Events record only changes. The current values are read from the state, and earlier values
@@ -36,7 +36,7 @@ const MINUTE_MS: u64 = 60_000;
 /// The number of revisions read from storage at a time. Each may have thousands of events.
 const REVISIONS_PER_SCAN: usize = 64;
 
-/// The net change and the low point of a count during a period.
+/// The net change and the low point, during a period, of a count such as a pool's free workers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct CountChange {
     change: i64,
@@ -142,8 +142,8 @@ impl PoolActivity {
     }
 }
 
-/// Returns the wait time of each lease in `events` that was granted to a waiter, keyed by epoch. The wait time is in a
-/// `WaiterEnded` event, which follows the waiter's leases and names the first of them.
+/// Returns how long each queued acquire in `events` waited for its lease, keyed by the lease's epoch (fencing token).
+/// The time comes from a `WaiterEnded` event, which follows the granted leases and names the first of them.
 fn wait_times_by_epoch(events: &[Event]) -> BTreeMap<Token, Millis> {
     let mut found = BTreeMap::new();
     let mut ended = None;
@@ -162,16 +162,16 @@ fn wait_times_by_epoch(events: &[Event]) -> BTreeMap<Token, Millis> {
     found
 }
 
-/// The current counts of a pool.
+/// A pool's current numbers of free workers and waiting acquires, from which earlier minutes are computed.
 #[derive(Debug, Clone, Copy)]
-struct CurrentCounts {
+struct CurrentPoolCounts {
     free: u64,
     waiting: u64,
     /// The minute in which the pool was created.
     created: u64,
 }
 
-impl CurrentCounts {
+impl CurrentPoolCounts {
     fn of(state: &State, pool: &PoolId) -> Self {
         let counts = state.pool_counts(pool).unwrap_or_default();
         let created = state.pool(pool).map_or(0, |pool| pool.created.wall_ms / MINUTE_MS);
@@ -182,21 +182,22 @@ impl CurrentCounts {
 /// Per-minute statistics for the last hour of each pool.
 #[derive(Default)]
 pub struct Minutes {
-    history: Mutex<History>,
-    /// The lock that is held during a backfill from stored events.
+    history: Mutex<ActivityHistory>,
+    /// The lock that is held while the statistics of earlier minutes are computed from stored events.
     backfill_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 #[derive(Default)]
-struct History {
+struct ActivityHistory {
     /// The last revision whose events were received.
     through: Revision,
     /// The revision after which live counting began, or `None` before the first request.
     since: Option<Revision>,
     counted: PoolActivity,
-    /// True once the events up to `since` have been backfilled into `counted`.
+    /// True once the stored events up to the revision `since` have been added to `counted`.
     backfilled: bool,
-    /// The first minute whose events were all still stored at the time of the backfill.
+    /// The first minute with complete statistics. Events of earlier minutes had already been deleted when the stored
+    /// events were counted.
     first: u64,
 }
 
@@ -217,10 +218,10 @@ impl Minutes {
 
     /// Discards the statistics, because a snapshot replaced the state and the skipped events were not counted.
     pub fn jumped(&self, revision: Revision) {
-        *self.history.lock() = History { through: revision, ..History::default() };
+        *self.history.lock() = ActivityHistory { through: revision, ..ActivityHistory::default() };
     }
 
-    /// Returns the last hour of a pool, ending with the current minute.
+    /// Returns a pool's per-minute statistics for the last hour, ending with the current minute.
     ///
     /// # Errors
     /// Fails if stored events cannot be read or the deadline passes.
@@ -235,37 +236,43 @@ impl Minutes {
             if !backfilled {
                 let minutes = Arc::clone(self);
                 let same = node.clone();
-                run_to_completion(&self.backfill_lock, async move { minutes.backfill(&same).await }).await?;
+                run_to_completion(&self.backfill_lock, async move { minutes.backfill_from_stored_events(&same).await })
+                    .await?;
             }
-            let (present, revision) = node.read(|state| (CurrentCounts::of(state, pool), state.revision()));
+            let (present, revision) = node.read(|state| (CurrentPoolCounts::of(state, pool), state.revision()));
             // After this wait, the revision's events have been counted, and any snapshot that replaced the state has
             // been noticed.
             node.wait_applied(revision, deadline).await?;
-            if let Some(series) = self.report(pool, present, wall_ms() / MINUTE_MS) {
+            if let Some(series) = self.last_hour_stats(pool, present, wall_ms() / MINUTE_MS) {
                 return Ok(series);
             }
         }
     }
 
-    /// Returns the last hour of a pool, up to the minute `now`. Returns `None` if a backfill is needed because the
-    /// state has been replaced.
-    fn report(&self, pool: &PoolId, present: CurrentCounts, now: u64) -> Option<Vec<v1::PoolMinute>> {
+    /// Returns a pool's per-minute statistics for the hour up to the minute `now`. Returns `None` if a snapshot has
+    /// replaced the state, so that the stored events must be counted again.
+    fn last_hour_stats(
+        &self,
+        pool: &PoolId,
+        current_counts: CurrentPoolCounts,
+        now: u64,
+    ) -> Option<Vec<v1::PoolMinute>> {
         let history = self.history.lock();
         let empty = ActivityByMinute::new();
         let hour = history.counted.0.get(pool).unwrap_or(&empty);
-        let first = present.created.max(history.first);
-        history.backfilled.then(|| minute_series(hour, (first, now), present.free, present.waiting))
+        let first = current_counts.created.max(history.first);
+        history.backfilled.then(|| minute_series(hour, (first, now), current_counts.free, current_counts.waiting))
     }
 
-    /// Starts live counting and backfills earlier minutes from the stored events.
-    async fn backfill(&self, node: &Node) -> Result<(), Failure> {
+    /// Starts counting new events as they are applied, and computes the earlier minutes from the stored events.
+    async fn backfill_from_stored_events(&self, node: &Node) -> Result<(), Failure> {
         let since = {
             let mut history = self.history.lock();
             if history.backfilled {
                 return Ok(());
             }
             let through = history.through;
-            *history = History { through, since: Some(through), ..History::default() };
+            *history = ActivityHistory { through, since: Some(through), ..ActivityHistory::default() };
             through
         };
         let mut earlier = PoolActivity::default();
@@ -468,7 +475,8 @@ mod tests {
     fn reports_nothing_before_the_backfill() {
         let minutes = Minutes::new();
         let pool = PoolId::from("ci");
-        let has_report = || minutes.report(&pool, CurrentCounts { free: 3, waiting: 0, created: 0 }, 100).is_some();
+        let has_report =
+            || minutes.last_hour_stats(&pool, CurrentPoolCounts { free: 3, waiting: 0, created: 0 }, 100).is_some();
         assert!(!has_report(), "three workers would have been free for an hour");
         minutes.history.lock().backfilled = true;
         assert!(has_report());

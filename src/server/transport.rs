@@ -31,11 +31,11 @@ const RENEW_BEFORE_EXPIRY: Duration = Duration::from_secs(30 * 86_400);
 /// The TLS configuration of a replica's connections. The default is plain text. Clones share their state.
 #[derive(Debug, Clone, Default)]
 pub struct Transport {
-    /// The acceptor for the client port.
+    /// Accepts connections on the client port, with or without TLS.
     pub clients: Door,
-    /// The acceptor for the admin port.
+    /// Accepts connections on the HTTP admin port, with or without TLS.
     pub operators: Door,
-    /// The acceptor for the peer port.
+    /// Accepts connections from other replicas on the peer port, with or without TLS.
     pub peers: Door,
     /// The TLS connector for calls to other replicas, or `None` to call them in plain text.
     pub dialer: Option<Dialer>,
@@ -115,7 +115,7 @@ impl Transport {
 
     /// Periodically reloads changed certificates until the replica closes.
     pub async fn keep(self, closing: CancellationToken) {
-        let mut ticks = ticks::every(RELOAD_INTERVAL);
+        let mut ticks = ticks::aligned_interval(RELOAD_INTERVAL);
         while self.dialer.is_some() {
             self.reload_certificates().await;
             tokio::select! {
@@ -138,9 +138,9 @@ impl Transport {
 }
 
 /// Returns `true` if a certificate with this validity period is due for renewal.
-fn is_due_for_renewal(found: &Validity) -> bool {
-    let life = found.until.duration_since(found.from).unwrap_or_default();
-    let left = found.until.duration_since(SystemTime::now()).unwrap_or_default();
+fn is_due_for_renewal(validity: &Validity) -> bool {
+    let life = validity.until.duration_since(validity.from).unwrap_or_default();
+    let left = validity.until.duration_since(SystemTime::now()).unwrap_or_default();
     left < RENEW_BEFORE_EXPIRY.min(life / 6)
 }
 

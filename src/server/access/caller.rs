@@ -29,13 +29,13 @@ tokio::task_local! {
 /// The resource that a call accesses.
 #[derive(Debug, Clone, Copy)]
 pub enum About<'a> {
-    /// No particular pool. If the call lists several pools, it shows only those that the caller may access.
+    /// The call concerns no particular pool. If it lists several pools, it shows only those that the caller may access.
     None,
-    /// A pool.
+    /// The call accesses this pool.
     Pool(&'a PoolId),
-    /// A worker.
+    /// The call accesses this worker.
     Worker(&'a WorkerId),
-    /// All pools.
+    /// The call requires access to all pools.
     All,
 }
 
@@ -110,11 +110,11 @@ pub fn check(node: &Node, about: About<'_>) -> Result<(), Failure> {
 /// Returns the same errors as [`Access::identify`](super::Access::identify).
 pub fn check_agent(node: &Node, agent: &AgentId) -> Result<(), Failure> {
     let caller = caller();
-    caller.unless_trusted(|| node.read(|state| caller.authorize_agent(state, node.log_time(state), agent)))
+    caller.authorize_unless_trusted(|| node.read(|state| caller.authorize_agent(state, node.log_time(state), agent)))
 }
 
-/// Checks that the caller may stop or visit a job of the given pool and team. A client may do so for its own team, and
-/// an operator for any team.
+/// Checks that the caller may stop a job of the given pool and team, or open temporary access to it (a visit). A client
+/// may do so for its own team, and an operator for any team.
 ///
 /// # Errors
 /// Returns the same errors as [`Access::identify`](super::Access::identify).
@@ -149,11 +149,11 @@ pub async fn check_holder(node: &Node, renewals: &[Renewal], deadline: Instant) 
     }
     let held = |state: &State| {
         let now = node.log_time(state);
-        renewals
-            .iter()
-            .try_for_each(|lease| caller.authorize_holder(state, now, (&lease.worker, lease.epoch), &lease.secret))
+        renewals.iter().try_for_each(|lease| {
+            caller.authorize_lease_holder(state, now, (&lease.worker, lease.epoch), &lease.secret)
+        })
     };
-    caller.unless_trusted(|| node.read(held))
+    caller.authorize_unless_trusted(|| node.read(held))
 }
 
 impl Caller {
@@ -173,7 +173,8 @@ impl Caller {
         matches!(self.who, Identity::Account(_) | Identity::Trusted(Some(_)))
     }
 
-    /// Returns `true` if this call authenticates its connection, so that it may stay open when accounts are required.
+    /// Returns `true` if this call counts as authenticating its connection, which then cannot be evicted to make room
+    /// for new connections.
     ///
     /// Public calls such as health checks do not count. A caller without an account qualifies by presenting a valid
     /// lease secret, which is the case if the call `succeeded`.
@@ -196,7 +197,7 @@ impl Caller {
     }
 
     /// Runs the access check `authorize`, unless the caller has full access.
-    fn unless_trusted(&self, authorize: impl FnOnce() -> Result<(), Failure>) -> Result<(), Failure> {
+    fn authorize_unless_trusted(&self, authorize: impl FnOnce() -> Result<(), Failure>) -> Result<(), Failure> {
         if matches!(self.who, Identity::Trusted(_)) { Ok(()) } else { authorize() }
     }
 
@@ -206,7 +207,9 @@ impl Caller {
     /// Returns the same errors as [`Access::identify`](super::Access::identify).
     pub fn ask(&self, node: &Node, about: About<'_>) -> Result<(), Failure> {
         self.record_resource(about);
-        self.unless_trusted(|| node.read(|state| self.authorize(state, node.log_time(state), self.rule, about)))
+        self.authorize_unless_trusted(|| {
+            node.read(|state| self.authorize(state, node.log_time(state), self.rule, about))
+        })
     }
 
     /// Returns `true` if the caller may access `pool`.
@@ -297,7 +300,7 @@ impl Caller {
 
     /// Checks that the caller presents the lease's secret or has the client role. For a client, the registry checks the
     /// secret later. A removed or expired account is rejected, even on a stream that it opened earlier.
-    fn authorize_holder(
+    fn authorize_lease_holder(
         &self,
         state: &State,
         now: LogTime,
@@ -313,8 +316,8 @@ impl Caller {
         if has_secret { Ok(()) } else { self.authorize(state, now, Rule::Role(Role::Client), About::Worker(worker)) }
     }
 
-    /// Authorizes a batch of requests. Returns the allowed requests, with the caller recorded as their actor, and one
-    /// result for each original request.
+    /// Authorizes a batch of requests. Returns the allowed requests, each with the caller's name recorded as the one
+    /// who issued it, and one authorization result for each original request.
     pub fn admit_all(&self, node: &Node, mut requests: Vec<Request>) -> (Vec<Request>, Vec<Result<(), Failure>>) {
         if matches!(self.who, Identity::Trusted(None)) {
             let results = vec![Ok(()); requests.len()];
@@ -322,14 +325,14 @@ impl Caller {
         }
         let results: Vec<_> = node.read(|state| {
             let now = node.log_time(state);
-            requests.iter_mut().map(|request| self.admit(state, now, &mut request.command)).collect()
+            requests.iter_mut().map(|request| self.authorize_command(state, now, &mut request.command)).collect()
         });
         let admitted = requests.into_iter().zip(&results).filter(|(_, result)| result.is_ok());
         (admitted.map(|(request, _)| request).collect(), results)
     }
 
-    /// Authorizes a command against the resource that it affects, and records the caller as its actor.
-    fn admit(&self, state: &State, now: LogTime, command: &mut Command) -> Result<(), Failure> {
+    /// Authorizes a command against the resource that it affects, and records in the command that the caller issued it.
+    fn authorize_command(&self, state: &State, now: LogTime, command: &mut Command) -> Result<(), Failure> {
         let client = Rule::Role(Role::Client);
         match command {
             Command::CreatePool { pool, actor, .. }
@@ -365,7 +368,7 @@ impl Caller {
                 self.authorize(state, now, client, pool.as_ref().map_or(About::None, About::Pool))
             }
             Command::BeginReturn { worker, epoch, secret, .. } | Command::DescribeJob { worker, epoch, secret, .. } => {
-                self.authorize_holder(state, now, (worker, *epoch), secret)
+                self.authorize_lease_holder(state, now, (worker, *epoch), secret)
             }
             Command::OpenSession(open) => self.authorize_agent(state, now, &open.agent),
             Command::CompleteCleaning { session, .. } => match state.session(*session) {
@@ -384,16 +387,16 @@ impl Caller {
         }
     }
 
-    /// Sets the job's `team` label to the account's team, overriding any value from the client, because caches are
-    /// keyed by it.
+    /// Sets the job's `team` label to the team of the caller's account. Any value from the client is overridden,
+    /// because the label decides which team's caches the job uses.
     pub fn set_team(&self, state: &State, job_labels: &mut Labels) {
         if let Some(proposer) = self.account().filter(|_| state.feature_level() >= CACHES_LEVEL) {
             job_labels.insert(TEAM_LABEL.into(), state.team(&proposer.account).into());
         }
     }
 
-    /// Returns the actor name to record: the authenticated name, followed by the self-reported `actor` in parentheses,
-    /// truncated to fit.
+    /// Returns the name to record as the issuer of a command: the authenticated name, followed by the self-reported
+    /// `actor` in parentheses, truncated to the length limit.
     pub fn signed(&self, actor: &Arc<str>) -> Arc<str> {
         let name = self.name();
         if name.is_empty() {
@@ -408,7 +411,7 @@ impl Caller {
     }
 }
 
-/// Returns the pool that a recorded request concerned, if known.
+/// Returns the pool that an earlier request concerned, if the replicated state still records that request.
 pub fn pool_of(state: &State, request: &RequestId) -> Option<PoolId> {
     match &state.outcome(request)?.record {
         Record::Waiting { waiter } => state.waiter(*waiter).map(|waiter| waiter.pool.clone()),
@@ -438,7 +441,7 @@ mod tests {
     #[test]
     fn a_connection_stays_for_an_account_or_a_lease_and_not_for_a_health_check() {
         let stays = |who, method| {
-            let rule = table::rule(method).expect("a rule");
+            let rule = table::rule_for_method(method).expect("a rule");
             let caller = Caller::new(who, rule, None);
             [false, true].map(|succeeded| caller.may_stay(succeeded))
         };

@@ -17,13 +17,13 @@ pub(super) enum Rule {
     Holder,
     /// An operator, or a client in the team that owns the job in the request.
     Team,
-    /// A viewer, or the agent of the worker in the request.
+    /// An account with the viewer role, or the agent that manages the worker named in the request.
     ViewerOrAgent,
-    /// An operator, or the agent of the worker in the request.
+    /// An account with the operator role, or the agent that manages the worker named in the request.
     OperatorOrAgent,
-    /// The agent named in the request.
+    /// Only the agent that the request names may call the method.
     Agent,
-    /// A join account, which agents use to enroll.
+    /// An account with the join role, whose token new agents use to enroll in the cluster.
     Join,
 }
 
@@ -58,7 +58,7 @@ impl Rule {
 }
 
 /// Returns the rule for the path of a gRPC method or admin page, or `None` if the path is unknown.
-pub(super) fn rule(method: &str) -> Option<Rule> {
+pub(super) fn rule_for_method(method: &str) -> Option<Rule> {
     use Role::{Admin, Client, Operator, Viewer};
     let Some(own) = method.strip_prefix("/remuda.v1.") else {
         return match method {
@@ -142,9 +142,9 @@ mod tests {
         assert!(calls.len() > 40, "{calls:?}");
         for call in calls {
             let (service, method) = call.rsplit_once('.').expect("a method has a service");
-            assert!(rule(&format!("/{service}/{method}")).is_some(), "{call} has no rule: who may make it?");
+            assert!(rule_for_method(&format!("/{service}/{method}")).is_some(), "{call} has no rule: who may make it?");
         }
-        assert_eq!(rule("/remuda.v1.PoolService/Other"), None);
-        assert_eq!(rule("/remuda.raft.v1.PeerService/Propose"), None);
+        assert_eq!(rule_for_method("/remuda.v1.PoolService/Other"), None);
+        assert_eq!(rule_for_method("/remuda.raft.v1.PeerService/Propose"), None);
     }
 }

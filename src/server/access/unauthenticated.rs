@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 /// The maximum number of unauthenticated connections. This many agents can reconnect at once after a failover without
 /// being evicted.
-const MAX_UNAUTHENTICATED: usize = 1_024;
+const MAX_UNAUTHENTICATED_CONNECTIONS: usize = 1_024;
 
 /// The set of unauthenticated connections, ordered by age.
 #[derive(Default)]
@@ -24,7 +24,7 @@ struct UnauthenticatedConnections {
     connections: BTreeMap<u64, CancellationToken>,
 }
 
-/// One connection's entry in [`Newcomers`].
+/// One connection's entry in [`Newcomers`], the set of connections that have not authenticated yet.
 pub struct Newcomer {
     all: Arc<Newcomers>,
     number: u64,
@@ -40,7 +40,7 @@ impl Newcomers {
         waiting.last += 1;
         let number = waiting.last;
         waiting.connections.insert(number, turned_out.clone());
-        if waiting.connections.len() > MAX_UNAUTHENTICATED
+        if waiting.connections.len() > MAX_UNAUTHENTICATED_CONNECTIONS
             && let Some((_, oldest)) = waiting.connections.pop_first()
         {
             oldest.cancel();
@@ -57,7 +57,7 @@ impl Newcomer {
         }
     }
 
-    /// Resolves when the connection is evicted.
+    /// Waits until this unauthenticated connection is evicted to make room for newer ones.
     pub async fn turned_out(&self) {
         self.turned_out.cancelled().await;
     }
@@ -78,7 +78,7 @@ mod tests {
         let all = Arc::<Newcomers>::default();
         let accepted = all.enter();
         accepted.accept();
-        let mut waiting: Vec<_> = (0..MAX_UNAUTHENTICATED).map(|_| all.enter()).collect();
+        let mut waiting: Vec<_> = (0..MAX_UNAUTHENTICATED_CONNECTIONS).map(|_| all.enter()).collect();
         let gone = |waiting: &[Newcomer]| waiting.iter().position(|newcomer| newcomer.turned_out.is_cancelled());
         assert_eq!(gone(&waiting), None);
         waiting.push(all.enter());

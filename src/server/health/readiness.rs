@@ -14,7 +14,7 @@ pub struct ReadinessFacts {
     pub hears_leader: bool,
     /// True once the replica has caught up with the committed log after starting.
     pub caught_up: bool,
-    /// True if the replica's free disk space is below its reserve.
+    /// True if the replica's free disk space is below `storage.disk_reserve_bytes`.
     pub disk_is_low: bool,
     /// True if accounts are required but none exist yet.
     pub shut: bool,
@@ -31,14 +31,14 @@ pub fn checks(facts: ReadinessFacts) -> Vec<(&'static str, CheckResult)> {
         true => CheckResult::Passed,
         false => CheckResult::Failed(otherwise.to_owned()),
     };
-    let low = "free space is below storage.disk_reserve_bytes: this replica gives no new leases";
-    let shut = "accounts are required, and there are none; make the first one on this machine, DIR being `data_dir`: \
+    let low = "free space is below storage.disk_reserve_bytes: this replica refuses new leases";
+    let shut = "accounts are required, and there are none; create the first one on this machine, replacing DIR with `data_dir`: \
                 remuda --endpoints unix:DIR/admin.sock account create admin --role admin --out admin.token";
     let disk = if facts.disk_is_low { CheckResult::Warning(low.to_owned()) } else { CheckResult::Passed };
     vec![
         ("start", CheckResult::Passed),
         ("leader", require(facts.hears_leader, "no contact with a leader for longer than an election takes")),
-        ("voter", require(facts.votes, "this replica has no vote: it is being added, or was removed")),
+        ("voter", require(facts.votes, "this replica is not a voting member: it is still being added, or was removed")),
         ("log", require(facts.caught_up, "catching up with what was committed before this replica started")),
         ("disk", disk),
         ("accounts", require(!facts.shut, shut)),

@@ -75,7 +75,7 @@ impl ReplicationMetrics {
         );
         raft.register(
             "proposals_failed",
-            "Proposals that failed in replication, by reason; refusals by the registry do not count",
+            "Proposals that failed in replication, by reason; commands that were committed and then refused do not count",
             self.failed.clone(),
         );
         raft.register(
@@ -85,7 +85,8 @@ impl ReplicationMetrics {
         );
     }
 
-    /// Creates one series with empty labels in each family, so that the family appears in the reference.
+    /// Creates one series with empty labels in each metric family, so that the family appears in the generated
+    /// reference manual.
     pub(super) fn create_empty_series(&self) {
         self.lag.get_or_create_owned(&PeerLabel::default());
         self.failed.get_or_create_owned(&ReasonLabel::default());

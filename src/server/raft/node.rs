@@ -41,7 +41,7 @@ use crate::transport::Transport;
 
 /// Information about the election that this replica has won.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Election {
+pub(super) struct WonElection {
     pub(super) term: u64,
     /// The send time of the last request that a quorum acknowledged.
     pub(super) acked_at: Option<Instant>,
@@ -77,7 +77,8 @@ pub(super) struct Inner {
     pub(super) purge: Arc<PurgePolicy>,
     pub(super) clock: Arc<Clock>,
     pub(super) wall_clocks: WallClocks,
-    /// How long the stall guard has seen no progress, in milliseconds.
+    /// How long this replica has had pending work without making progress, in milliseconds, as measured by the
+    /// watchdog.
     pub(super) stalled_ms: AtomicU64,
     /// The record of the latest request that each follower has acknowledged.
     pub(super) answers: Arc<Answers>,
@@ -92,7 +93,7 @@ pub(super) struct Inner {
     pub(super) introduction: Arc<Introduction>,
     pub(super) reconciler: Reconciler,
     pub(super) batcher: Batcher,
-    /// Batches read confirmations with the quorum. Used only on the leader.
+    /// Lets concurrent linearizable reads share one confirmation of leadership by a quorum. Used only on the leader.
     pub(super) quorum_confirmations: ReadIndex,
     /// Batches requests to the leader for a read index. Used on every replica.
     pub(super) reads: std::sync::OnceLock<ReadIndex>,
@@ -139,12 +140,12 @@ impl Node {
         self.inner.shared.read_blocking(read)
     }
 
-    /// Returns the registry's current revision and digest.
+    /// Returns the current revision of the replicated state, and the state's checksum at that revision.
     pub fn digest(&self) -> (Revision, Digest) {
         self.inner.shared.standing()
     }
 
-    /// Returns a view of the current rows on disk, for listings and past events.
+    /// Returns a consistent view of the state database, for listings and past events.
     ///
     /// # Errors
     /// Returns [`ReadError::Stopping`] if the database cannot be read.
@@ -171,7 +172,7 @@ impl Node {
     /// served in that case.
     pub async fn read_index(&self, deadline: Instant) -> Result<Revision, ReadError> {
         let reads = self.inner.reads.get().ok_or(ReadError::Stopping)?;
-        let (revision, _) = reads.confirm(deadline).await.map_err(|error| self.with_hint(error))?;
+        let (revision, _) = reads.confirm(deadline).await.map_err(|error| self.with_leader_hint(error))?;
         self.wait_applied(revision, deadline).await?;
         Ok(revision)
     }
@@ -200,7 +201,7 @@ impl Node {
         self.inner.leadership.subscribe()
     }
 
-    /// Returns the clock that tracks log time and contact with the leader.
+    /// Returns the clock that tracks the cluster's logical time and this replica's contact with the leader.
     pub fn clock(&self) -> &Clock {
         &self.inner.clock
     }
@@ -216,7 +217,8 @@ impl Node {
         self.inner.wall_clocks.skewed_clocks(wall_ms(), Instant::now())
     }
 
-    /// Returns the current log time, but never less than that of `state`.
+    /// Returns the current value of the cluster's logical clock (log time), but never less than the time recorded in
+    /// `state`.
     ///
     /// An entry can be one tick ahead of the leader's last message, so a follower might otherwise show a deadline that
     /// the entry reached as still pending.
@@ -239,7 +241,8 @@ impl Node {
         self.inner.shared.metrics()
     }
 
-    /// Returns `true` if free disk space is below the reserve. Commands that grow the state are then refused.
+    /// Returns `true` if free disk space is below `storage.disk_reserve_bytes`. Commands that grow the state are then
+    /// refused.
     pub fn disk_is_low(&self) -> bool {
         self.inner.shared.disk_is_low.load(Ordering::Relaxed)
     }
@@ -326,7 +329,7 @@ impl Node {
     }
 
     /// Records how long this replica has made no progress, so that its peers see it in its status.
-    pub(crate) fn note_stall(&self, duration: Duration) {
+    pub(crate) fn record_stall_duration(&self, duration: Duration) {
         self.inner.stalled_ms.store(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
@@ -362,23 +365,23 @@ impl Node {
 
     /// Returns how long the current snapshot installation has been running, if there is one. openraft counts the
     /// snapshot's entries as committed from the start, but they are applied only at the end.
-    pub(crate) fn installing_for(&self) -> Option<Duration> {
+    pub(crate) fn snapshot_install_duration(&self) -> Option<Duration> {
         self.inner.shared.installing.lock().map(|since| since.elapsed())
     }
 
     /// Returns the numbers of submitted and completed writes to the state database.
-    pub(crate) fn row_writes(&self) -> Progress {
-        self.inner.shared.row_writes()
+    pub(crate) fn database_write_progress(&self) -> Progress {
+        self.inner.shared.database_write_progress()
     }
 
     /// Returns the election that this replica has won, or `None` if it is not currently the leader.
     ///
     /// openraft's `as_leader` is not enough, because it relies on the last vote on disk, which may predate a restart.
-    pub(super) fn election(&self) -> Option<Election> {
+    pub(super) fn election(&self) -> Option<WonElection> {
         let term = self.inner.raft.as_leader().ok()?.term();
         let metrics = self.inner.raft.server_metrics().borrow_watched().clone();
         let acked_at = self.inner.answers.followed_at(metrics.id, term, &metrics.membership_config);
-        metrics.state.is_leader().then_some(Election { term, acked_at })
+        metrics.state.is_leader().then_some(WonElection { term, acked_at })
     }
 
     pub(super) fn raft(&self) -> &Raft {
@@ -407,17 +410,17 @@ impl Node {
 
     /// Confirms this replica's leadership with a quorum, and returns the revision and term for a linearizable read.
     pub(super) async fn confirm_as_leader(&self, deadline: Instant) -> ReadConfirmation {
-        self.inner.quorum_confirmations.confirm(deadline).await.map_err(|error| self.with_hint(error))
+        self.inner.quorum_confirmations.confirm(deadline).await.map_err(|error| self.with_leader_hint(error))
     }
 
     /// Returns the current leader, if one is known.
-    pub(super) fn hint(&self) -> Option<LeaderHint> {
+    pub(super) fn leader_hint(&self) -> Option<LeaderHint> {
         self.inner.leadership.borrow().leader.clone()
     }
 
-    pub(super) fn with_hint(&self, error: ReadError) -> ReadError {
+    pub(super) fn with_leader_hint(&self, error: ReadError) -> ReadError {
         match error {
-            ReadError::NoLeader { .. } => ReadError::NoLeader { hint: self.hint() },
+            ReadError::NoLeader { .. } => ReadError::NoLeader { hint: self.leader_hint() },
             ReadError::Deadline | ReadError::Stopping => error,
         }
     }

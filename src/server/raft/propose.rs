@@ -21,14 +21,14 @@ use tonic::{Code, Status};
 
 use super::net::channel::MESSAGE_BYTES_MAX;
 use super::net::proposal_response;
-use super::node::{Election, Node};
+use super::node::{Node, WonElection};
 use super::view::Leadership;
 
 /// How long a call waits for a leader to be known. This covers a typical election.
 const LEADER_WAIT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The amount by which a forwarded proposal's timeout is shortened, so that the leader gives up first and its response
 /// still arrives in time.
-const FORWARDING_MARGIN: Duration = Duration::from_millis(50);
+const FORWARDING_TIMEOUT_MARGIN: Duration = Duration::from_millis(50);
 /// The maximum size of the commands forwarded in one call. It is the peer message limit minus room for the envelope.
 const MAX_FORWARDED_BYTES: usize = MESSAGE_BYTES_MAX - (64 << 10);
 
@@ -40,7 +40,7 @@ pub(super) enum LeaderLocation {
     Elsewhere(LeaderHint),
 }
 
-/// The account on whose behalf something is proposed.
+/// The account on whose behalf commands are proposed to the Raft log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Proposer {
     /// The name of the account.
@@ -58,7 +58,7 @@ pub struct Committed {
     pub term: u64,
     /// The command's position in its entry.
     pub ordinal: u32,
-    /// The registry's result for the command. A refusal means that no table was changed.
+    /// The result of applying the command to the state machine. A refusal means that no table was changed.
     pub result: Result<Outcome, Refusal>,
     /// For a retried command, the revision at which its result was first produced.
     pub first: Option<Revision>,
@@ -75,7 +75,7 @@ pub struct LeaderHint {
     pub term: u64,
 }
 
-/// The reason why a proposal got no result from the registry.
+/// The reason why a proposed command got no result from the state machine.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// No leader is known, or this replica was expected to be the leader and is not. The command has no effect.
@@ -140,7 +140,7 @@ impl Node {
     }
 
     /// Proposes `requests` only if this replica is the leader of `term`, and fails with `NoLeader` otherwise. Use this
-    /// for the leader's own commands, which its successor is responsible for in a later term.
+    /// for commands that the leader itself issues, since in a later term the next leader is responsible for them.
     pub fn propose_in_term(
         &self,
         term: u64,
@@ -161,7 +161,7 @@ impl Node {
         self.with_leader_hints(self.inner.batcher.propose(term, requests, deadline).await)
     }
 
-    /// Proposes the requests in a frame that a follower has forwarded, without forwarding them again.
+    /// Proposes an encoded batch of requests that a follower has forwarded, without forwarding them again.
     ///
     /// # Errors
     /// Fails if this replica cannot decode the frame. None of its requests are proposed in that case.
@@ -198,7 +198,7 @@ impl Node {
     fn with_leader_hints(&self, mut results: Vec<Proposed>) -> Vec<Proposed> {
         for answer in &mut results {
             if let Err(ProposeError::NoLeader { hint }) = answer {
-                *hint = self.hint();
+                *hint = self.leader_hint();
             }
         }
         results
@@ -232,11 +232,11 @@ impl Node {
 
     /// Waits until this replica accepts commands, if it has just won an election. Its followers learn of the election, and forward
     /// commands to it, before the first entry of its term is applied.
-    pub(super) async fn await_first_entry(&self, deadline: Instant) {
+    pub(super) async fn wait_for_first_entry_of_term(&self, deadline: Instant) {
         if self.inner.clock.leads_in().is_some() {
             return;
         }
-        let Some(Election { term, .. }) = self.election() else { return };
+        let Some(WonElection { term, .. }) = self.election() else { return };
         let mut leadership = self.leadership();
         let settled = leadership.wait_for(|now| now.leads || now.term > term);
         let wait_until = deadline.min(Instant::now() + LEADER_WAIT_TIMEOUT);
@@ -260,7 +260,8 @@ impl Node {
             return vec![Err(ProposeError::NotAccepted { reason }); count];
         }
         let remaining = deadline.saturating_duration_since(Instant::now());
-        let timeout_ms = u64::try_from(remaining.saturating_sub(FORWARDING_MARGIN).as_millis()).unwrap_or(u64::MAX);
+        let timeout_ms =
+            u64::try_from(remaining.saturating_sub(FORWARDING_TIMEOUT_MARGIN).as_millis()).unwrap_or(u64::MAX);
         let (account, secret) = proposer.map(|by| (by.account.to_string(), by.secret.0.to_vec())).unwrap_or_default();
         let frame = frame.into();
         let account_secret_sha256 = secret.into();

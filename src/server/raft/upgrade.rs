@@ -1,4 +1,5 @@
-//! Finds out which feature levels the members support, and chooses the level of a new cluster.
+//! Finds out which feature levels (versions of the replicated command set) the members support, and chooses the level
+//! of a new cluster.
 //!
 //! A build supports every level up to its highest. Replicas of different releases must apply the log identically, so
 //! the state's level is raised only when all members support the new one. That happens immediately in a new cluster,
@@ -21,29 +22,31 @@ mod limits {
 
     /// How long to keep asking a member before it is considered down. A member that is restarting for an upgrade needs
     /// about a second.
-    pub(super) const MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
+    pub(super) const MEMBER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
     /// The delay between two requests to the same member.
     pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
-    /// The timeout for a single request.
+    /// The timeout for a single request for a member's highest supported feature level.
     pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 }
 
 impl Node {
-    /// Returns the highest feature level that each member supports, or the reason why the member could not be asked.
+    /// Returns the highest feature level (version of the replicated command set) that each member supports, or the
+    /// reason why the member could not be asked.
     pub async fn known_levels(&self) -> BTreeMap<ReplicaId, Result<u32, String>> {
-        let until = Instant::now() + limits::MEMBER_TIMEOUT;
+        let until = Instant::now() + limits::MEMBER_RESPONSE_TIMEOUT;
         let members = self.parties().admitted().into_iter();
-        let levels = members.map(|(id, _)| async move { (ReplicaId(id), self.known_level(id, until).await) });
+        let levels =
+            members.map(|(id, _)| async move { (ReplicaId(id), self.poll_max_feature_level(id, until).await) });
         join_all(levels).await.into_iter().collect()
     }
 
     /// Asks a member for its highest feature level, retrying until the time `until`.
-    async fn known_level(&self, id: u64, until: Instant) -> Result<u32, String> {
+    async fn poll_max_feature_level(&self, id: u64, until: Instant) -> Result<u32, String> {
         if id == self.replica_id().0 {
             return Ok(FEATURE_LEVEL);
         }
         loop {
-            match self.ask_level(id).await {
+            match self.request_max_feature_level(id).await {
                 Err(_) if Instant::now() < until && !self.is_stopping() => {
                     tokio::time::sleep(limits::RETRY_DELAY).await
                 }
@@ -53,7 +56,7 @@ impl Node {
     }
 
     /// Asks a member once for its highest feature level. This uses `Identify`, which a starting replica also serves.
-    async fn ask_level(&self, id: u64) -> Result<u32, String> {
+    async fn request_max_feature_level(&self, id: u64) -> Result<u32, String> {
         let (mut client, caller) = self.peer_client(id)?;
         let store_id = caller.callee_store_id.clone();
         let call = client.identify(peer::IdentifyRequest { caller: Some(caller), ..Default::default() });
@@ -66,8 +69,8 @@ impl Node {
         Ok(response.feature_level_max.max(FEATURE_LEVEL_FIRST))
     }
 
-    /// Proposes the cluster's first commands in one entry: its id, and the highest feature level that all founders
-    /// support.
+    /// Proposes a new cluster's first commands in one log entry. They set the cluster's id, and its feature level to
+    /// the highest that all initial replicas support.
     pub(super) async fn bootstrap(&self, term: u64, voters: BTreeSet<ReplicaId>, timeout: Duration) {
         let levels = self.known_levels().await.into_values();
         let level = levels.map(|level| level.unwrap_or(FEATURE_LEVEL_FIRST)).min().unwrap_or(FEATURE_LEVEL_FIRST);

@@ -20,15 +20,17 @@ use crate::watch::events::{EventStream, WatchOptions};
 use crate::watch::past::{self, PastQuery};
 use crate::watch::resume::{self, ResumeError};
 
-/// The default and allowed range of a watch's progress interval.
+/// The default and allowed range of the interval at which an idle event watch reports the revision that it has reached.
 mod limits {
     use remuda_registry::Millis;
 
-    /// The default interval between progress bookmarks on a watch.
+    /// The default interval at which an idle event watch reports the revision that it has reached.
     pub(super) const PROGRESS_INTERVAL_DEFAULT: Millis = Millis::secs(10);
-    /// The shortest allowed progress interval. A shorter one would only waste traffic.
+    /// The shortest interval that a client may request between progress messages on an event watch. A shorter one would
+    /// only waste traffic.
     pub(super) const MIN_PROGRESS_INTERVAL: Millis = Millis(100);
-    /// The longest allowed progress interval. A longer one would hide a dead stream.
+    /// The longest interval that a client may request between progress messages on an event watch. A longer one would
+    /// hide a dead stream.
     pub(super) const MAX_PROGRESS_INTERVAL: Millis = Millis::hours(1);
 }
 
@@ -63,7 +65,11 @@ impl EventService {
         })
     }
 
-    async fn open(&self, request: v1::WatchEventsRequest, deadline: Instant) -> Result<EventStream, Failure> {
+    async fn open_event_stream(
+        &self,
+        request: v1::WatchEventsRequest,
+        deadline: Instant,
+    ) -> Result<EventStream, Failure> {
         let mut violations = Violations::default();
         let parent = violations.take("parent", name::parent(&request.parent));
         let selector = violations.take("selector", selector::parse(&request.selector));
@@ -111,14 +117,14 @@ impl EventService {
 }
 
 /// The stream of events that is sent to a watcher.
-type Events = BoxStream<'static, Result<v1::WatchEventsResponse, Status>>;
+type EventResponses = BoxStream<'static, Result<v1::WatchEventsResponse, Status>>;
 
 impl v1::event_service_server::EventService for EventService {
-    type WatchEventsStream = Events;
+    type WatchEventsStream = EventResponses;
 
-    method!(EventService, watch_events, v1::WatchEventsRequest, Events, |service, request| {
+    method!(EventService, watch_events, v1::WatchEventsRequest, EventResponses, |service, request| {
         let deadline = Deadline::of(&request, Duration::ZERO).min(Instant::now() + super::CALL_TIMEOUT);
-        let opened = service.open(request.into_inner(), deadline).await;
+        let opened = service.open_event_stream(request.into_inner(), deadline).await;
         let open = opened.map_err(|failure| service.replica.status(failure))?;
         let watching = service.replica.metrics.open_watch("events");
         let replica = service.replica.clone();

@@ -23,7 +23,7 @@ use crate::replica::Replica;
 /// Limits per stream. They are also documented in the protocol definition.
 pub(super) mod limits {
     /// The number of in-flight calls at which the stream stops reading messages. It equals both the limit of unary
-    /// calls per connection and the capacity of four in-flight frames.
+    /// calls per connection and the number of commands in four full log entries.
     pub(crate) const MAX_IN_FLIGHT_CALLS: usize = 1_024;
     /// The maximum number of calls in one message.
     pub(crate) const MAX_CALLS_PER_MESSAGE: usize = 1_024;
@@ -32,8 +32,8 @@ pub(super) mod limits {
     pub(crate) const MAX_WAITING_ACQUIRES: usize = 1_024;
 }
 
-/// A handler for one type of call stream.
-pub(super) trait StreamCalls: Send + 'static {
+/// A handler for one type of gRPC stream that multiplexes many calls, such as lease calls or cleaning reports.
+pub(super) trait CallStreamHandler: Send + 'static {
     /// The name of the field of [`Request`](Self::Request) that holds the calls.
     const CALLS_FIELD: &'static str;
     /// The request message, which holds a batch of calls.
@@ -55,7 +55,7 @@ pub(super) trait StreamCalls: Send + 'static {
 }
 
 /// Serves a call stream until the client ends it or violates the protocol, or the replica shuts down.
-pub(super) fn serve<C: StreamCalls>(
+pub(super) fn serve<C: CallStreamHandler>(
     replica: &Arc<Replica>,
     calls: C,
     requests: Streaming<C::Request>,
@@ -69,7 +69,7 @@ struct StreamHandler<C> {
     calls: C,
 }
 
-impl<C: StreamCalls> Handler for StreamHandler<C> {
+impl<C: CallStreamHandler> Handler for StreamHandler<C> {
     const UNDER_WAY_MAX: usize = limits::MAX_IN_FLIGHT_CALLS;
     type Request = Result<C::Request, Status>;
     type Answer = C::CallResponse;

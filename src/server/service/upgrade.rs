@@ -1,4 +1,5 @@
-//! Finishes an upgrade by raising the cluster's feature level once every replica supports the new one.
+//! Finishes an upgrade by raising the cluster's feature level (the version of the replicated command set) once every
+//! replica supports the new one.
 //!
 //! Until then, any replica can be rolled back to the earlier release. Afterwards, the earlier release stops at the
 //! entry that raises the level, because it would apply later entries differently. The level of a new cluster is set by
@@ -20,7 +21,7 @@ use crate::replica::Replica;
 ///
 /// # Errors
 /// Fails with `MEMBER_TOO_OLD`, or with any error of a read or write.
-pub(super) async fn finish(
+pub(super) async fn finish_upgrade(
     replica: &Replica,
     without: &[u64],
     deadline: Instant,

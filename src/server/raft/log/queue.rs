@@ -25,7 +25,7 @@ use crate::raft::types::{IoFlushed, LogId, Vote};
 
 mod limits {
     /// The number of unwritten bytes above which an append waits. This is eight full batches, which is more than a disk
-    /// can sync within an election timeout, and small compared with the in-memory tail that holds the same entries.
+    /// can sync within an election timeout, and small compared with the in-memory cache that holds the same entries.
     pub(super) const MAX_QUEUED_BYTES: usize = 32 << 20;
     /// The number of bytes that each request counts for, in addition to its entries.
     pub(super) const REQUEST_OVERHEAD_BYTES: usize = 256;
@@ -34,7 +34,7 @@ mod limits {
 /// A sender that is notified once a request is on disk.
 pub(super) type CompletionSender = oneshot::Sender<Result<(), io::Error>>;
 
-/// One request to the writer.
+/// One request to the thread that writes the Raft log.
 pub(super) enum Request {
     /// Appends entries to the log. `flushed` is called once they are synced.
     Append { entries: EncodedEntries, commands: u64, generation: u64, flushed: IoFlushed },
@@ -139,7 +139,7 @@ impl Queue {
 
     /// Records the commit index to be written with the next batch. It changes after every entry and no caller waits for
     /// it, so it does not wake the writer.
-    pub(super) fn note_committed(&self, committed: Option<LogId>) {
+    pub(super) fn set_commit_index(&self, committed: Option<LogId>) {
         self.state.lock().committed = Some(committed);
     }
 
@@ -295,16 +295,16 @@ mod tests {
     fn commit_index_follows_earlier_requests_and_survives_close() {
         let queue = Queue::default();
         let ids = [1, 2, 3].map(|index| Some(crate::raft::types::log_id(1, index)));
-        queue.note_committed(ids[0]);
+        queue.set_commit_index(ids[0]);
         assert_eq!(queue.stalled_for(), None, "no caller waits for it");
-        queue.note_committed(ids[1]);
+        queue.set_commit_index(ids[1]);
         (1..=2).for_each(|index| queue.push(Request::Purge(crate::raft::types::log_id(1, index))));
         for expected in [None, Some(ids[1])] {
             let taken = queue.take(1, usize::MAX, None).unwrap();
             assert_eq!((taken.requests.len(), taken.committed), (1, expected));
             queue.finish(1);
         }
-        queue.note_committed(ids[2]);
+        queue.set_commit_index(ids[2]);
         queue.close();
         assert_eq!(queue.take(9, usize::MAX, None).unwrap().committed, Some(ids[2]));
         assert!(queue.take(9, usize::MAX, None).is_none());

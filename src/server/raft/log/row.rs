@@ -18,7 +18,7 @@
 use bytes::Bytes;
 use thiserror::Error;
 
-use super::chain::{ChainStart, ChainValue};
+use super::chain::{ChainHash, ChainStart};
 use super::encoding::{
     DecodeError, finish, put_log_id, put_vote, take_log_id, take_u32, take_u64, take_u128, take_vote,
 };
@@ -27,27 +27,27 @@ use crate::raft::types::{Identity, LogId, StoreId, Vote};
 /// The format version of all rows.
 pub(super) const FORMAT_VERSION: u8 = 1;
 
-/// Key of the head row.
+/// The database key of the head row, which records where the log starts and ends.
 pub(super) const HEAD_KEY: &[u8] = b"head";
-/// Key of the vote row.
+/// The database key of the row that holds this replica's Raft vote.
 pub(super) const VOTE_KEY: &[u8] = b"vote";
-/// Key of the committed row.
+/// The database key of the row that holds the last committed log id.
 pub(super) const COMMITTED_KEY: &[u8] = b"committed";
-/// Key of the identity row.
+/// The database key of the row that identifies the replica and data directory that own the log.
 pub(super) const IDENTITY_KEY: &[u8] = b"identity";
-/// The inclusive lower bound of all group keys.
+/// The inclusive lower bound of the keys of the rows that hold log entries.
 pub(super) const GROUP_KEYS_START: &[u8] = b"g";
-/// The exclusive upper bound of all group keys.
+/// The exclusive upper bound of the keys of the rows that hold log entries.
 pub(super) const GROUP_KEYS_END: &[u8] = b"h";
 
-/// Returns the key of the group whose first entry has the index `first`.
+/// Returns the database key of the row whose first log entry has the index `first`.
 pub(super) fn group_key(first: u64) -> [u8; 9] {
     let mut key = [b'g'; 9];
     key[1..].copy_from_slice(&first.to_be_bytes());
     key
 }
 
-/// Returns the first index of the group with this key, or `None` if it is not a group key.
+/// Returns the index of the first log entry in the row with this key, or `None` if the key belongs to a metadata row.
 pub(super) fn group_first_index(key: &[u8]) -> Option<u64> {
     let digits = key.strip_prefix(b"g")?;
     Some(u64::from_be_bytes(digits.try_into().ok()?))
@@ -67,25 +67,27 @@ pub enum RowError {
     Content(#[from] DecodeError),
 }
 
-/// The metadata row that every batch rewrites. It reveals whether a batch was lost.
+/// The metadata row that records where the log starts and ends. Every write batch rewrites it, so it reveals whether a
+/// batch was lost.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct Head {
-    /// The number of the last batch written to this store. It starts at 1 and is never reset.
+pub(super) struct HeadRow {
+    /// The sequence number of the last write batch. It starts at 1 and is never reset.
     pub(super) number: u64,
-    /// The checksum of the vote row, or 0 before the first vote.
+    /// The checksum of the row that holds the Raft vote, or 0 before the first vote.
     pub(super) vote_checksum: u32,
     /// The id of the last purged entry.
     pub(super) purged: Option<LogId>,
-    /// The starting point of the hash chain.
+    /// The index and hash from which the log's running hash is verified.
     pub(super) anchor: ChainStart,
     /// The id of the last entry, or of the last purged entry if the log is empty.
     pub(super) last: Option<LogId>,
-    /// The chain value of the last group, or of the anchor if there are no groups.
-    pub(super) chain: ChainValue,
+    /// The running hash of the log after its last stored entry, or the starting hash in `anchor` if no entries are
+    /// stored.
+    pub(super) chain: ChainHash,
 }
 
-impl Head {
-    /// Encodes the head row.
+impl HeadRow {
+    /// Encodes this log metadata as a checksummed database row.
     pub(super) fn encode(&self) -> Vec<u8> {
         encode_with_checksum(HEAD_KEY, |out| {
             out.extend_from_slice(&self.number.to_le_bytes());
@@ -98,31 +100,31 @@ impl Head {
         })
     }
 
-    /// Decodes the head row.
-    pub(super) fn decode(row: &[u8]) -> Result<Head, RowError> {
+    /// Decodes the log's metadata from its database row, verifying the checksum.
+    pub(super) fn decode(row: &[u8]) -> Result<HeadRow, RowError> {
         let mut body = verify_and_strip_checksum(HEAD_KEY, row)?;
-        let head = Head {
+        let head = HeadRow {
             number: take_u64(&mut body, "the batch number")?,
             vote_checksum: take_u32(&mut body, "the vote's checksum")?,
             purged: take_log_id(&mut body)?,
             anchor: ChainStart {
                 first: take_u64(&mut body, "the anchor's index")?,
-                chain: ChainValue(take_u128(&mut body, "the anchor's value")?),
+                chain: ChainHash(take_u128(&mut body, "the anchor's value")?),
             },
             last: take_log_id(&mut body)?,
-            chain: ChainValue(take_u128(&mut body, "the chain value")?),
+            chain: ChainHash(take_u128(&mut body, "the chain value")?),
         };
         finish(&body)?;
         Ok(head)
     }
 }
 
-/// Encodes the vote row.
+/// Encodes a Raft vote as a checksummed database row.
 pub(super) fn encode_vote(vote: &Vote) -> Vec<u8> {
     encode_with_checksum(VOTE_KEY, |out| put_vote(out, vote))
 }
 
-/// Decodes the vote row.
+/// Decodes a Raft vote from its database row, verifying the checksum.
 pub(super) fn decode_vote(row: &[u8]) -> Result<Vote, RowError> {
     let mut body = verify_and_strip_checksum(VOTE_KEY, row)?;
     let vote = take_vote(&mut body)?;
@@ -130,8 +132,8 @@ pub(super) fn decode_vote(row: &[u8]) -> Result<Vote, RowError> {
     Ok(vote)
 }
 
-/// Returns the checksum of a vote row that is stored in the head row. It is never 0, which means that there is no vote
-/// yet.
+/// Returns the checksum of an encoded vote, which the log's metadata stores to detect a lost vote. It is never 0, which
+/// means that there is no vote yet.
 ///
 /// The row's own checksum is excluded, because the CRC of any data followed by its CRC is a constant.
 pub(super) fn vote_checksum(row: &[u8]) -> u32 {
@@ -152,7 +154,7 @@ pub(super) fn decode_committed(row: &[u8]) -> Result<Option<LogId>, RowError> {
     Ok(committed)
 }
 
-/// Encodes the identity row.
+/// Encodes the row that identifies the replica and data directory that own the log.
 pub(super) fn encode_identity(identity: &Identity) -> Vec<u8> {
     encode_with_checksum(IDENTITY_KEY, |out| {
         out.extend_from_slice(&identity.store.0.to_le_bytes());
@@ -160,7 +162,7 @@ pub(super) fn encode_identity(identity: &Identity) -> Vec<u8> {
     })
 }
 
-/// Decodes the identity row.
+/// Decodes the row that identifies the replica and data directory that own the log.
 pub(super) fn decode_identity(row: &[u8]) -> Result<Identity, RowError> {
     let mut body = verify_and_strip_checksum(IDENTITY_KEY, row)?;
     let store = StoreId(take_u128(&mut body, "the store id")?);
@@ -201,21 +203,21 @@ mod tests {
     use super::*;
     use crate::raft::types::log_id;
 
-    fn head() -> Head {
-        Head {
+    fn head() -> HeadRow {
+        HeadRow {
             number: 77,
             vote_checksum: 5,
             purged: Some(log_id(1, 9)),
-            anchor: ChainStart { first: 10, chain: ChainValue(1 << 100) },
+            anchor: ChainStart { first: 10, chain: ChainHash(1 << 100) },
             last: Some(log_id(2, 12)),
-            chain: ChainValue(3),
+            chain: ChainHash(3),
         }
     }
 
     #[test]
     fn rows_round_trip() {
-        assert_eq!(Head::decode(&head().encode()), Ok(head()));
-        assert_eq!(Head::decode(&Head::default().encode()), Ok(Head::default()));
+        assert_eq!(HeadRow::decode(&head().encode()), Ok(head()));
+        assert_eq!(HeadRow::decode(&HeadRow::default().encode()), Ok(HeadRow::default()));
         let vote = Vote::new(4, 2);
         assert_eq!(decode_vote(&encode_vote(&vote)), Ok(vote));
         for committed in [None, Some(log_id(3, 4))] {
@@ -240,8 +242,8 @@ mod tests {
         for offset in 0..row.len() {
             let mut changed = row.clone();
             changed[offset] ^= 0x10;
-            assert!(Head::decode(&changed).is_err(), "byte {offset}");
-            assert!(Head::decode(&row[..offset]).is_err(), "cut at {offset}");
+            assert!(HeadRow::decode(&changed).is_err(), "byte {offset}");
+            assert!(HeadRow::decode(&row[..offset]).is_err(), "cut at {offset}");
         }
         assert_eq!(decode_vote(&row), Err(RowError::Checksum), "a row under another key");
     }

@@ -14,7 +14,7 @@
 //! synced at most once per [`SYNC_INTERVAL`]. After a power failure it may lag by that much, which only delays the
 //! detection of a loss.
 //!
-//! While the log is open, the stored numbers have the [`OPEN_FLAG`] bit set. Release 23df20b, which does not know about
+//! While the log is open, the stored numbers have the [`LOG_OPEN_FLAG`] bit set. Release 23df20b, which does not know about
 //! the journal, interprets that as lost batches. It therefore refuses to open a log whose last batches may exist only
 //! in the journal.
 //!
@@ -35,61 +35,65 @@ use thiserror::Error;
 use crate::failpoint;
 use crate::raft::types::StoreId;
 
-/// The minimum time between two syncs of the seal file. Writing the file is cheap, but syncing it competes with the
-/// log's own syncs.
+/// The minimum time between two syncs of the seal file, which records the last synced log batch. Writing the file is
+/// cheap, but syncing it competes with the log's own syncs.
 const SYNC_INTERVAL: Duration = Duration::from_millis(100);
 
-const OPEN_FLAG: u64 = 1 << 63;
+const LOG_OPEN_FLAG: u64 = 1 << 63;
 
 const MAGIC: [u8; 8] = *b"remuda\x00\x01";
 const SLOT_BYTES: usize = 8 + 16 + 8 + 4;
-/// The distance between the two slots in bytes. They are in separate pages so that one torn write cannot damage both.
+/// The distance in bytes between the seal file's two slots, each of which holds a batch number. They are in separate
+/// pages so that one torn write cannot damage both.
 const SLOT_STRIDE: u64 = 4096;
 const FILE_BYTES: u64 = 2 * SLOT_STRIDE;
 
-/// An error from reading the seal file.
+/// An error from reading the seal file, which records the last synced log batch.
 #[derive(Debug, Error)]
 pub enum SealError {
     /// The file cannot be read.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// Neither slot has a valid magic number and checksum.
-    #[error("neither of its two slots is valid")]
+    /// Neither of the file's two copies of the batch number has a valid magic number and checksum.
+    #[error("neither of the seal file's two copies of the last synced batch number is valid")]
     NoValidSlot,
-    /// The two slots contain different store ids.
-    #[error("its slots have different store ids, {0} and {1}")]
+    /// The file's two copies of the batch number come from different data directories.
+    #[error("the seal file's two records come from different data directories, with store ids {0} and {1}")]
     TwoStores(StoreId, StoreId),
 }
 
-/// The seal file, open for writing.
+/// The open seal file, which records the number of the last synced log batch so that lost writes can be detected.
 #[derive(Debug)]
 pub(super) struct Seal {
     file: File,
     store: StoreId,
     number: u64,
-    /// The index of the slot that may be overwritten. The other slot is valid and synced.
+    /// The index of the file's slot that may be overwritten. The other of the two slots holds a valid, synced batch
+    /// number.
     writable_slot: u64,
 }
 
 impl Seal {
-    /// Creates and syncs the file with `number` in its first slot. The caller must sync the directory.
+    /// Creates and syncs the seal file, recording `number` as the last synced log batch. The caller must sync the
+    /// directory.
     pub(super) fn create(path: &Path, store: StoreId, number: u64) -> io::Result<()> {
         let file = OpenOptions::new().write(true).create_new(true).open(path)?;
         // Write real zeros instead of leaving a hole, so that later writes need no new blocks and succeed on a full
         // disk.
         file.write_all_at(&[0; FILE_BYTES as usize], 0)?;
-        file.write_all_at(&slot(store, number), 0)?;
+        file.write_all_at(&encode_slot(store, number), 0)?;
         file.sync_all()
     }
 
-    /// Opens the file and reads the highest number that a valid slot holds.
+    /// Opens the seal file and reads the number of the last synced log batch, which is the higher of its two copies
+    /// that are valid.
     pub(super) fn open(path: &Path) -> Result<Seal, SealError> {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
         // A killed process may have left unsynced writes, so sync both slots first.
         file.sync_data()?;
         let a = read_slot(&file, 0)?;
         let b = read_slot(&file, 1)?;
-        let [a, b] = [a, b].map(|slot| slot.map(|(store, number)| (store, number & !OPEN_FLAG)));
+        let [a, b] = [a, b].map(|slot| slot.map(|(store, number)| (store, number & !LOG_OPEN_FLAG)));
         let ((store, number), writable_slot) = match (a, b) {
             (Some(a), Some(b)) if a.0 != b.0 => return Err(SealError::TwoStores(a.0, b.0)),
             (Some(a), Some(b)) if a.1 < b.1 => (b, 0),
@@ -100,7 +104,7 @@ impl Seal {
         Ok(Seal { file, store, number, writable_slot })
     }
 
-    /// Returns the id of the store that the seal belongs to.
+    /// Returns the id of the data directory that this seal file belongs to.
     pub(super) fn store(&self) -> StoreId {
         self.store
     }
@@ -110,7 +114,7 @@ impl Seal {
         self.number
     }
 
-    /// Records that the log is open.
+    /// Records in the seal file that the log is open, so that its last batches may exist only in the journal.
     pub(super) fn mark_open(&mut self) -> io::Result<()> {
         self.write(self.number)?;
         self.file.sync_data()?;
@@ -121,7 +125,7 @@ impl Seal {
     /// Records that the log was closed cleanly and is complete without its journal.
     fn mark_closed(&mut self) -> io::Result<()> {
         for _ in 0..2 {
-            self.file.write_all_at(&slot(self.store, self.number), self.writable_slot * SLOT_STRIDE)?;
+            self.file.write_all_at(&encode_slot(self.store, self.number), self.writable_slot * SLOT_STRIDE)?;
             self.file.sync_data()?;
             self.switch_slot();
         }
@@ -129,12 +133,13 @@ impl Seal {
     }
 
     fn write(&mut self, number: u64) -> io::Result<()> {
-        self.file.write_all_at(&slot(self.store, number | OPEN_FLAG), self.writable_slot * SLOT_STRIDE)?;
+        self.file.write_all_at(&encode_slot(self.store, number | LOG_OPEN_FLAG), self.writable_slot * SLOT_STRIDE)?;
         self.number = number;
         Ok(())
     }
 
-    /// Switches to the other slot. Call this after the slot that was last written has been synced.
+    /// Directs further writes to the other of the file's two slots. Call this after the slot that was last written has
+    /// been synced.
     fn switch_slot(&mut self) {
         self.writable_slot = 1 - self.writable_slot;
     }
@@ -161,7 +166,7 @@ pub(super) fn recreate_if_copy_on_write(directory: &Path) {
     }
 }
 
-fn slot(store: StoreId, number: u64) -> [u8; SLOT_BYTES] {
+fn encode_slot(store: StoreId, number: u64) -> [u8; SLOT_BYTES] {
     let mut bytes = [0; SLOT_BYTES];
     bytes[..8].copy_from_slice(&MAGIC);
     bytes[8..24].copy_from_slice(&store.0.to_le_bytes());
@@ -180,10 +185,11 @@ fn read_slot(file: &File, index: u64) -> io::Result<Option<(StoreId, u64)>> {
     }
     let store = StoreId(u128::from_le_bytes(*bytes[8..].first_chunk().expect("the slot is long enough")));
     let number = u64::from_le_bytes(*bytes[24..].first_chunk().expect("the slot is long enough"));
-    Ok((bytes == slot(store, number)).then_some((store, number)))
+    Ok((bytes == encode_slot(store, number)).then_some((store, number)))
 }
 
-/// Shares the seal between the log's writer thread and the thread that syncs it.
+/// Shares the seal file, which records the last synced log batch, between the log's writer thread and the thread that
+/// syncs the file.
 ///
 /// The log's writer writes each number itself, which is cheaper than waking another thread. Only the syncs, which can
 /// be slow, run on a separate thread.
@@ -290,7 +296,7 @@ mod tests {
             seal.switch_slot();
         }
         let file = OpenOptions::new().read(true).write(true).open(&path).unwrap();
-        let newest = [0, 1].map(|index| read_slot(&file, index).unwrap().unwrap().1 & !OPEN_FLAG);
+        let newest = [0, 1].map(|index| read_slot(&file, index).unwrap().unwrap().1 & !LOG_OPEN_FLAG);
         assert_eq!(newest, [5, 6]);
         for offset in 0..SLOT_BYTES as u64 {
             let mut byte = [0];
@@ -312,9 +318,9 @@ mod tests {
         Seal::create(&path, StoreId(7), 1).unwrap();
         let mut seal = Seal::open(&path).unwrap();
         seal.mark_open().unwrap();
-        assert!(highest(&seal.file) > Some(OPEN_FLAG));
+        assert!(highest(&seal.file) > Some(LOG_OPEN_FLAG));
         seal.write(5).unwrap();
-        assert!(highest(&seal.file) > Some(OPEN_FLAG));
+        assert!(highest(&seal.file) > Some(LOG_OPEN_FLAG));
         assert_eq!(Seal::open(&path).unwrap().number(), 5);
         seal.switch_slot();
         seal.mark_closed().unwrap();

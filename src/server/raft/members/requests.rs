@@ -23,12 +23,13 @@ pub enum MembershipError {
     /// This replica is not the leader, or cannot confirm that it is.
     #[error("this replica is not the leader")]
     NotLeader,
-    /// The cluster's feature level is too low for membership changes.
-    #[error("changing members requires feature level {level}, but the cluster is at {0}", level = MEMBERSHIP_FEATURE_LEVEL)]
+    /// The cluster's feature level (the version of its command set) is too low for membership changes, because an
+    /// upgrade has not been finished.
+    #[error("changing members requires a finished upgrade to feature level {level}, but the cluster is at level {0}", level = MEMBERSHIP_FEATURE_LEVEL)]
     UpgradeUnfinished(u32),
     /// A voter's settings list no other replica, so it would create a second cluster if it lost its disk.
     #[error(
-        "the setting `cluster` of replica {replica} names no other replica: with an empty disk it would found a second \
+        "the setting `cluster` of replica {replica} names no other replica: with an empty disk it would create a second \
          cluster. Add {line:?} to it, restart the replica, and repeat this command"
     )]
     FoundsAlone {
@@ -47,7 +48,7 @@ pub enum MembershipError {
     },
     /// The new replica already has data.
     #[error(
-        "{endpoint} has data, of replica {replica} of cluster {cluster}. If it is not needed, stop the replica, run `mv \
+        "{endpoint} already has the data of replica {replica} of cluster {cluster}. If it is not needed, stop the replica, run `mv \
          replica replica.old` in its `data_dir`, and start it again"
     )]
     NotEmpty {
@@ -63,9 +64,9 @@ pub enum MembershipError {
     TooOld {
         /// The peer endpoint of the new replica.
         endpoint: String,
-        /// The highest feature level that the new replica supports.
+        /// The highest feature level (version of the replicated command set) that the new replica supports.
         known: u32,
-        /// The cluster's current feature level.
+        /// The feature level (version of the replicated command set) that the cluster currently uses.
         level: u32,
     },
     /// The cluster would have this many members, which exceeds the limit.
@@ -83,7 +84,7 @@ pub enum MembershipError {
 }
 
 /// The replica found at an endpoint that an operator wants to add.
-enum Candidate {
+enum JoinCandidate {
     Member(u64),
     Newcomer(Member),
 }
@@ -97,18 +98,18 @@ impl Node {
     pub async fn add_replicas(&self, endpoints: &[String]) -> Result<Vec<ReplicaId>, MembershipError> {
         let mut last = self.inner.reconciler.last.lock().await;
         let mut view = self.inspect_stable_members(&mut last).await?;
-        self.check_founders(&view, endpoints).await?;
+        self.check_no_voter_bootstraps_alone(&view, endpoints).await?;
         self.probe_members(&mut view).await;
         let until = Instant::now() + STARTUP_TIMEOUT;
         let mut found = Vec::new();
         for endpoint in endpoints {
-            found.push(self.check_candidate(&view, endpoint, until).await?);
+            found.push(self.check_join_candidate(&view, endpoint, until).await?);
         }
         let changes =
             |view: &MembersView, newcomer: &Member| admission(&view.voters(), &view.progress, newcomer.clone());
-        let grows = |found: &&Candidate| match found {
-            Candidate::Newcomer(newcomer) => matches!(changes(&view, newcomer), Change::Admit { lost: None, .. }),
-            Candidate::Member(_) => false,
+        let grows = |found: &&JoinCandidate| match found {
+            JoinCandidate::Newcomer(newcomer) => matches!(changes(&view, newcomer), Change::Admit { lost: None, .. }),
+            JoinCandidate::Member(_) => false,
         };
         let members = view.progress.len() + found.iter().filter(grows).count();
         if members > limits::MAX_VOTERS {
@@ -117,8 +118,8 @@ impl Node {
         let mut ids = Vec::new();
         for found in found {
             let id = match found {
-                Candidate::Member(id) => id,
-                Candidate::Newcomer(member) => match view.replica_id_of(&member.store_id.to_string()) {
+                JoinCandidate::Member(id) => id,
+                JoinCandidate::Newcomer(member) => match view.replica_id_of(&member.store_id.to_string()) {
                     // The same replica was listed twice.
                     Some(id) => id,
                     None => {
@@ -170,7 +171,11 @@ impl Node {
     }
 
     /// Checks that no voter would create a second cluster if it lost its disk after the new replicas have joined.
-    async fn check_founders(&self, view: &MembersView, endpoints: &[String]) -> Result<(), MembershipError> {
+    async fn check_no_voter_bootstraps_alone(
+        &self,
+        view: &MembersView,
+        endpoints: &[String],
+    ) -> Result<(), MembershipError> {
         let voters = view.voters();
         let alone =
             self.cluster().await.into_iter().find(|(id, _, status)| {
@@ -182,16 +187,16 @@ impl Node {
     }
 
     /// Identifies the replica at `endpoint` and checks that it can be added.
-    async fn check_candidate(
+    async fn check_join_candidate(
         &self,
         view: &MembersView,
         endpoint: &str,
         until: Instant,
-    ) -> Result<Candidate, MembershipError> {
+    ) -> Result<JoinCandidate, MembershipError> {
         let unreachable = |reason: String| MembershipError::Unreachable { endpoint: endpoint.to_owned(), reason };
         let response = self.wait_for_identity(view, endpoint, until).await.map_err(unreachable)?;
         if let Some(id) = view.replica_id_of(&response.store_id) {
-            return Ok(Candidate::Member(id));
+            return Ok(JoinCandidate::Member(id));
         }
         let level = self.read_blocking(|state| state.feature_level());
         let known = response.feature_level_max.max(1);
@@ -201,7 +206,7 @@ impl Node {
             // An empty replica also responds this way until it has opened its data directory.
             return Err(unreachable("it is still starting and has not reported yet whether it has data".to_owned()));
         }
-        if self.was_member(view, &response) {
+        if self.has_removed_member_data(view, &response) {
             return Err(unreachable(
                 "it still has the data of a removed member; restart it so that it starts empty".to_owned(),
             ));
@@ -218,9 +223,9 @@ impl Node {
                 format!("its setting `cluster` must name replicas of this cluster, and it has found {found} there");
             return Err(unreachable(reason));
         }
-        let newcomer =
-            member_from_response(response).ok_or_else(|| unreachable("its store id is invalid".to_owned()))?;
-        Ok(Candidate::Newcomer(self.choose_peer_address(newcomer, endpoint).await))
+        let newcomer = member_from_response(response)
+            .ok_or_else(|| unreachable("it reported an invalid data directory id".to_owned()))?;
+        Ok(JoinCandidate::Newcomer(self.choose_peer_address(newcomer, endpoint).await))
     }
 
     /// Chooses the peer address for a new member: the address that it advertises if it responds there, and otherwise
@@ -239,7 +244,7 @@ impl Node {
 
     /// Returns `true` if the responding replica still has the data of a removed member. It moves that data aside once
     /// it learns of its removal.
-    fn was_member(&self, view: &MembersView, response: &peer::IdentifyResponse) -> bool {
+    fn has_removed_member_data(&self, view: &MembersView, response: &peer::IdentifyResponse) -> bool {
         !response.empty && response.cluster_id == self.cluster_id() && view.replica_id_of(&response.store_id).is_none()
     }
 
@@ -252,8 +257,9 @@ impl Node {
     ) -> Result<peer::IdentifyResponse, String> {
         loop {
             let response = ask(&self.inner.introduction, endpoint, self.channels()).await;
-            let is_known =
-                |response: &peer::IdentifyResponse| !response.cluster_id.is_empty() && !self.was_member(view, response);
+            let is_known = |response: &peer::IdentifyResponse| {
+                !response.cluster_id.is_empty() && !self.has_removed_member_data(view, response)
+            };
             let is_up = response.as_ref().is_ok_and(is_known);
             if is_up || Instant::now() >= until {
                 return response;

@@ -1,5 +1,5 @@
 //! The leader's handling of proposals that followers forward, either singly or over a stream. The follower's end is in
-//! `proposals`.
+//! `proposal_client`.
 //!
 //! # Invariants
 //! * A forwarded proposal is proposed or rejected here. It is never forwarded again.
@@ -23,18 +23,18 @@ use crate::raft::propose::Proposer;
 const MAX_PEER_TIMEOUT: Duration = Duration::from_secs(2 * 3_600);
 
 /// Converts the timeout of a peer's call to a deadline, at most [`MAX_PEER_TIMEOUT`] from now.
-pub(super) fn deadline(timeout_ms: u64) -> Instant {
+pub(super) fn deadline_from_timeout(timeout_ms: u64) -> Instant {
     Instant::now() + Duration::from_millis(timeout_ms).min(MAX_PEER_TIMEOUT)
 }
 
-/// Proposes the commands of a forwarded frame and returns one encoded result for each.
+/// Proposes the batch of commands that a follower has forwarded, and returns one encoded result for each command.
 ///
 /// # Errors
 /// Fails if the proposal is rejected as a whole, in which case nothing was proposed.
 pub(super) async fn propose(node: &Node, proposal: &peer::Proposal) -> Result<Vec<Bytes>, Status> {
     let refused = |error: &dyn std::fmt::Display| Status::failed_precondition(error.to_string());
-    let deadline = deadline(proposal.timeout_ms);
-    node.await_first_entry(deadline).await;
+    let deadline = deadline_from_timeout(proposal.timeout_ms);
+    node.wait_for_first_entry_of_term(deadline).await;
     let term = node.check_proposer(proposer_of(proposal)?.as_ref()).map_err(|error| refused(&error))?;
     let answers = node.propose_frame(term, &proposal.frame, deadline).await;
     Ok(answers.map_err(|error| refused(&error))?.into_iter().map(proposal_response::encode).collect())
@@ -51,7 +51,7 @@ fn proposer_of(proposal: &peer::Proposal) -> Result<Option<Proposer>, Status> {
 }
 
 /// Serves a follower's proposal stream, and returns the stream of responses.
-pub(super) fn answers(
+pub(super) fn serve_proposal_stream(
     node: Node,
     messages: Streaming<peer::ProposeAllRequest>,
 ) -> impl Stream<Item = Result<peer::ProposeAllResponse, Status>> + Send + 'static {
@@ -66,7 +66,8 @@ struct ProposalHandler {
 }
 
 impl Handler for ProposalHandler {
-    /// There is no limit here, because the leader's queue already bounds the proposals in flight.
+    /// The maximum number of proposals in flight on one stream. It is unlimited, because the leader's queue already
+    /// bounds them.
     const UNDER_WAY_MAX: usize = usize::MAX;
     type Request = Result<peer::ProposeAllRequest, Status>;
     type Answer = peer::ProposalAnswer;

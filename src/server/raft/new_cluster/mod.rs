@@ -36,7 +36,7 @@ use super::log::{LogOptions, LogStore, OpenError};
 use super::state::database::Database;
 use super::state::record::AppliedRecord;
 use super::types::{Identity, LogId, Member, Membership, ReplicaId, StoreId, StoredMembership, Vote, log_id};
-use super::unfinished_dir::{Origin, REPLICA_DIR, UnfinishedDir};
+use super::unfinished_dir::{DataSource, REPLICA_DIR, UnfinishedDir};
 
 pub use recover::{Survivor, SurvivorSummary};
 pub use restore::{BackupSummary, examine, restore};
@@ -54,7 +54,7 @@ pub struct FirstReplica {
     pub client: String,
     /// The peer endpoints of all replicas in the settings.
     pub listed: BTreeSet<String>,
-    /// The number of bytes that must remain free on the disk.
+    /// The number of bytes that must remain free on the data directory's disk.
     pub disk_reserve_bytes: u64,
     /// The operator's upper bound on the time since the state's last change. If `None`, it is derived from this
     /// machine's clock and the cluster's last timestamp, either of which may be wrong.
@@ -78,7 +78,7 @@ pub struct Successor {
 #[derive(Debug, thiserror::Error)]
 pub enum NewClusterError {
     /// A replica of the previous cluster is still running.
-    #[error("a replica of cluster {cluster} runs at {endpoint}")]
+    #[error("a replica of cluster {cluster} is still running at {endpoint}")]
     Alive {
         /// The endpoint at which the replica responded.
         endpoint: String,
@@ -97,20 +97,20 @@ pub enum NewClusterError {
     #[error(transparent)]
     ClockBehind(#[from] ClockBehind),
     /// There is not enough free disk space.
-    #[error("{} has {free} bytes left, and this needs {needed}, storage.disk_reserve_bytes included", .path.display())]
+    #[error("{} has {free} bytes free, but {needed} are needed, including storage.disk_reserve_bytes", .path.display())]
     DiskLow {
         /// The path of the data directory.
         path: PathBuf,
         /// The free space in bytes.
         free: u64,
-        /// The required space in bytes, including the reserve.
+        /// The required space in bytes, including the space that must remain free afterward.
         needed: u64,
     },
     /// The directory already holds a replica's data, which a restore never overwrites.
     #[error("{0} holds a replica's data. If it is not needed any more, move it away: mv {0} {0}.old")]
     Occupied(String),
     /// The directory holds no cluster data to recover from.
-    #[error("{} holds no data of a cluster", .0.display())]
+    #[error("{} contains no cluster data to recover from", .0.display())]
     Empty(PathBuf),
     /// The replica has already been recovered, and a second recovery would overwrite the data that the first one moved
     /// aside.
@@ -122,7 +122,7 @@ pub enum NewClusterError {
     /// The data directory cannot be used.
     #[error(transparent)]
     Folder(#[from] DataDirError),
-    /// The survivor's log or the new log cannot be opened.
+    /// The Raft log of the surviving replica, or that of the new cluster, cannot be opened.
     #[error(transparent)]
     Log(#[from] OpenError),
     /// A file system or RocksDB operation failed.
@@ -141,7 +141,7 @@ impl FirstReplica {
         self.data_dir.join(REPLICA_DIR)
     }
 
-    /// Fails if writing `bytes` would leave less free space than the reserve.
+    /// Fails if writing `bytes` would leave less free disk space than `disk_reserve_bytes`.
     fn check_free_space(&self, bytes: u64) -> Result<(), NewClusterError> {
         let stats = rustix::fs::statvfs(&self.data_dir).map_err(io::Error::from)?;
         let free = stats.f_bavail.saturating_mul(stats.f_frsize);
@@ -152,8 +152,8 @@ impl FirstReplica {
         Err(NewClusterError::DiskLow { path: self.data_dir.clone(), free, needed })
     }
 
-    /// Starts building the replica's directory, with a new store id.
-    fn begin_directory(&self, origin: Origin) -> Result<UnfinishedDir, DataDirError> {
+    /// Starts building the replica's directory under a temporary name, with a new random directory id.
+    fn begin_directory(&self, origin: DataSource) -> Result<UnfinishedDir, DataDirError> {
         let identity = Identity { replica: self.id, store: StoreId(uuid::Uuid::new_v4().as_u128()) };
         UnfinishedDir::begin(&self.data_dir, origin, identity)
     }
@@ -216,6 +216,6 @@ fn write_rows(database: &Database, state: &mut State, record: &mut AppliedRecord
     database.write(&changes, record)
 }
 
-fn invalid(text: impl Into<String>) -> io::Error {
+fn invalid_data_error(text: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text.into())
 }

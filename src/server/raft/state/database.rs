@@ -13,7 +13,7 @@ use remuda_registry::{Changes, LoadError, State, StateLoader};
 use rocksdb::{DB, DBCompressionType, Options, ReadOptions, WriteBatch, WriteOptions};
 
 use super::record::{APPLIED_KEY, AppliedRecord, IDENTITY_KEY, SERVER_TAG, decode_identity, encode_identity};
-use crate::raft::rocksdb_log_scan::find_hanging;
+use crate::raft::rocksdb_log_scan::find_hanging_record;
 use crate::raft::types::Identity;
 use crate::util::incremental_sync::with_incremental_sync;
 
@@ -22,7 +22,7 @@ const READAHEAD_BYTES: usize = 1 << 20;
 
 /// The maximum overhead of one row in a write batch, in addition to its key and value.
 const ROW_OVERHEAD_BYTES: usize = 16;
-/// Extra capacity in a write batch for its header and the `applied` row.
+/// Extra capacity in a write batch for its header and for the row that records the last applied log entry.
 const BATCH_OVERHEAD_BYTES: usize = 1 << 10;
 
 /// A RocksDB option that delays, by one day, compactions whose only benefit is dropping versions kept for a finished
@@ -36,10 +36,10 @@ const DELAY_BOTTOMMOST_COMPACTION: &str = "bottommost_file_compaction_delay=8640
 ///
 /// The rows of a batch are sorted, so RocksDB can start each search from the previous row instead of searching the
 /// whole memtable.
-const INSERT_HINTS: &str = "memtable_insert_with_hint_prefix_extractor=fixed:1";
+const INSERT_HINTS_OPTION: &str = "memtable_insert_with_hint_prefix_extractor=fixed:1";
 /// A RocksDB option that raises the block size from 4 KiB to 16 KiB. Most rows are written, compacted and deleted
 /// without being read, and that work has a cost per block.
-const LARGE_BLOCKS: &str = "block_based_table_factory={block_size=16384}";
+const LARGE_BLOCKS_OPTION: &str = "block_based_table_factory={block_size=16384}";
 
 /// An open state database. Dropping it closes the database, and also deletes it if [`Database::retire`] was called.
 pub struct Database {
@@ -96,12 +96,12 @@ impl Database {
         self.db().get(IDENTITY_KEY).map_err(storage)?.map(|bytes| decode_identity(&bytes)).transpose()
     }
 
-    /// Stores the owner's identity and flushes the database.
+    /// Stores the identity of the replica that owns the database, and flushes the database.
     ///
     /// # Errors
     /// Returns any RocksDB error.
     pub fn set_identity(&self, identity: &Identity) -> io::Result<()> {
-        self.db().put_opt(IDENTITY_KEY, encode_identity(identity), &without_wal()).map_err(storage)?;
+        self.db().put_opt(IDENTITY_KEY, encode_identity(identity), &write_options_without_wal()).map_err(storage)?;
         self.flush()
     }
 
@@ -113,7 +113,8 @@ impl Database {
         self.db().flush().map_err(storage)
     }
 
-    /// Atomically writes the registry's changed rows and the record of the entry that they reflect.
+    /// Atomically writes the changed rows of the replicated state, together with the record of the last log entry that
+    /// they reflect.
     ///
     /// # Errors
     /// Returns any RocksDB error, in which case nothing was written.
@@ -131,10 +132,10 @@ impl Database {
             }
         }
         batch.put(APPLIED_KEY, record.encode());
-        self.db().write_opt(batch, &without_wal()).map_err(storage)
+        self.db().write_opt(batch, &write_options_without_wal()).map_err(storage)
     }
 
-    /// Loads the registry from its rows and verifies its digest against the stored one.
+    /// Loads the replicated state from the database, and verifies its checksum against the stored one.
     ///
     /// # Errors
     /// Returns `InvalidData` if a row cannot be decoded or the digest differs. The replica must not serve in that case.
@@ -186,7 +187,7 @@ impl Drop for Database {
     }
 }
 
-/// Reads the `applied` row of `db`, or returns the default record if there is none.
+/// Reads the record of the last applied log entry from `db`, or returns the default record if there is none.
 ///
 /// # Errors
 /// Returns any RocksDB error, or `InvalidData` if the row cannot be decoded.
@@ -207,7 +208,7 @@ pub fn open_checkpoint(path: &Path) -> io::Result<DB> {
 /// Fails if a corrupt record would make RocksDB hang. The database has no write-ahead log, but its manifest uses the
 /// same record format.
 fn check_for_hanging_records(path: &Path) -> io::Result<()> {
-    let hanging = find_hanging(path)?;
+    let hanging = find_hanging_record(path)?;
     hanging.map_or(Ok(()), |hanging| Err(io::Error::new(io::ErrorKind::InvalidData, hanging.to_string())))
 }
 
@@ -226,7 +227,7 @@ fn full_scan_options() -> ReadOptions {
     options
 }
 
-fn without_wal() -> WriteOptions {
+fn write_options_without_wal() -> WriteOptions {
     let mut options = WriteOptions::default();
     options.disable_wal(true);
     options
@@ -247,7 +248,7 @@ fn options() -> Options {
     options.set_max_open_files(256);
     options.set_keep_log_file_num(2);
     options.set_max_log_file_size(4 << 20);
-    let extra_options = [DELAY_BOTTOMMOST_COMPACTION, INSERT_HINTS, LARGE_BLOCKS].join(";");
+    let extra_options = [DELAY_BOTTOMMOST_COMPACTION, INSERT_HINTS_OPTION, LARGE_BLOCKS_OPTION].join(";");
     with_incremental_sync(options.get_options_from_string(extra_options).expect("RocksDB knows these options"))
 }
 

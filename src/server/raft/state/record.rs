@@ -15,7 +15,7 @@ use remuda_registry::Digest;
 use crate::raft::log::encoding::{DecodeError, finish, put_log_id, put_membership, take_log_id, take_membership};
 use crate::raft::types::{Identity, LogId, SnapshotMeta, StoreId, StoredMembership};
 
-/// First byte of the server's own keys.
+/// The first byte of the database keys that hold the server's bookkeeping, as opposed to the replicated state.
 pub const SERVER_TAG: u8 = 0;
 /// The key of the row that holds the [`AppliedRecord`].
 pub const APPLIED_KEY: &[u8] = b"\0applied";
@@ -24,14 +24,14 @@ pub const IDENTITY_KEY: &[u8] = b"\0identity";
 
 const FORMAT_VERSION: u8 = 1;
 
-/// The last entry that the database's rows reflect, with the membership and the registry's digest at that entry.
+/// The last log entry that the state database reflects, with the membership and the state's checksum at that entry.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AppliedRecord {
     /// The last entry applied.
     pub last_applied: Option<LogId>,
     /// The last membership applied.
     pub membership: StoredMembership,
-    /// The digest of the registry after the last applied entry.
+    /// The checksum of the replicated state after the last applied entry.
     pub digest: Digest,
 }
 
@@ -49,10 +49,10 @@ impl AppliedRecord {
     /// Returns `InvalidData` if the bytes are malformed or have an unknown version.
     pub fn decode(bytes: &[u8]) -> io::Result<Self> {
         let mut input = Bytes::copy_from_slice(bytes);
-        let meta = take_meta(&mut input).map_err(invalid)?;
+        let meta = take_snapshot_meta(&mut input).map_err(invalid_data_error)?;
         let digest = input.split_off(input.len().saturating_sub(16));
-        finish(&input).map_err(invalid)?;
-        let digest = digest.as_ref().try_into().map_err(|_| invalid(DecodeError::Short("the digest")))?;
+        finish(&input).map_err(invalid_data_error)?;
+        let digest = digest.as_ref().try_into().map_err(|_| invalid_data_error(DecodeError::Short("the digest")))?;
         Ok(Self { last_applied: meta.last_log_id, membership: meta.last_membership, digest: Digest(digest) })
     }
 
@@ -82,12 +82,12 @@ pub fn encode_meta(meta: &SnapshotMeta) -> Vec<u8> {
 /// Returns `InvalidData` if the bytes are malformed or have an unknown version.
 pub fn decode_meta(bytes: &Bytes) -> io::Result<SnapshotMeta> {
     let mut input = bytes.clone();
-    let meta = take_meta(&mut input).map_err(invalid)?;
-    finish(&input).map_err(invalid)?;
+    let meta = take_snapshot_meta(&mut input).map_err(invalid_data_error)?;
+    finish(&input).map_err(invalid_data_error)?;
     Ok(meta)
 }
 
-fn take_meta(input: &mut Bytes) -> Result<SnapshotMeta, DecodeError> {
+fn take_snapshot_meta(input: &mut Bytes) -> Result<SnapshotMeta, DecodeError> {
     check_format(input)?;
     let last_log_id = take_log_id(input)?;
     let membership_id = take_log_id(input)?;
@@ -95,7 +95,7 @@ fn take_meta(input: &mut Bytes) -> Result<SnapshotMeta, DecodeError> {
     Ok(SnapshotMeta { last_log_id, last_membership })
 }
 
-/// Encodes the identity row.
+/// Encodes the row that identifies the replica and data directory that own the state database.
 pub fn encode_identity(identity: &Identity) -> Vec<u8> {
     let mut out = vec![FORMAT_VERSION];
     out.extend_from_slice(&identity.replica.to_le_bytes());
@@ -103,17 +103,17 @@ pub fn encode_identity(identity: &Identity) -> Vec<u8> {
     out
 }
 
-/// Decodes the identity row.
+/// Decodes the row that identifies the replica and data directory that own the state database.
 ///
 /// # Errors
 /// Returns `InvalidData` if the bytes are malformed or have an unknown version.
 pub fn decode_identity(bytes: &[u8]) -> io::Result<Identity> {
     let mut input = Bytes::copy_from_slice(bytes);
-    check_format(&mut input).map_err(invalid)?;
-    let short = |_| invalid(DecodeError::Short("the identity"));
+    check_format(&mut input).map_err(invalid_data_error)?;
+    let short = |_| invalid_data_error(DecodeError::Short("the identity"));
     let replica = input.try_get_u64_le().map_err(short)?;
     let store = StoreId(input.try_get_u128_le().map_err(short)?);
-    finish(&input).map_err(invalid)?;
+    finish(&input).map_err(invalid_data_error)?;
     Ok(Identity { replica, store })
 }
 
@@ -125,7 +125,7 @@ fn check_format(input: &mut Bytes) -> Result<(), DecodeError> {
     }
 }
 
-fn invalid(error: DecodeError) -> io::Error {
+fn invalid_data_error(error: DecodeError) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }
 

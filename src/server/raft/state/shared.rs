@@ -37,12 +37,12 @@ pub struct Applied {
     pub term: u64,
 }
 
-/// This replica's state digest at a *mark*, an entry at which the replicas compare their states.
+/// This replica's state checksum at a *mark*, which is a log entry at which all replicas compare their states.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Mark {
-    /// The revision of the mark.
+    /// The revision of the log entry at which the replicas compare their states.
     pub revision: Revision,
-    /// The digest of the state after the mark was applied.
+    /// The checksum of this replica's state after that revision's entry was applied.
     pub digest: Digest,
 }
 
@@ -50,15 +50,17 @@ mod limits {
     use std::ops::RangeInclusive;
     use std::time::Duration;
 
-    /// The range for the number of changed rows that are buffered before a write, which is between a few MB and tens of
-    /// MB. With fewer, busy replicas would all simultaneously write rows that soon change again or are deleted.
-    pub(super) const BUFFERED_CHANGES: RangeInclusive<usize> = 16_384..=100_000;
+    /// The lower and upper limits on the number of changed rows that are buffered before a database write, which is
+    /// between a few MB and tens of MB. With fewer, busy replicas would all simultaneously write rows that soon change
+    /// again or are deleted.
+    pub(super) const BUFFERED_CHANGES_RANGE: RangeInclusive<usize> = 16_384..=100_000;
     /// The target time for collecting the buffered changes, during which entries cannot be applied or read. The buffer
     /// size adapts to it, because the rows of a million workers take longer than those of a few thousand, which mostly
     /// fit in the CPU cache.
-    pub(super) const COLLECT_TIME_TARGET: Duration = Duration::from_millis(10);
-    /// The longest time for which changes are buffered. By then, most request results have been dropped and most short
-    /// returns have finished. Unwritten changes are applied again after a crash, which takes less time than this.
+    pub(super) const CHANGE_COLLECTION_TIME_TARGET: Duration = Duration::from_millis(10);
+    /// The longest time for which state changes are buffered before they are written to the database. By then, most
+    /// short-lived rows, such as request results and worker cleanings in progress, no longer need writing. Unwritten
+    /// changes are applied again after a crash, which takes less time than this.
     pub(super) const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 }
 
@@ -77,8 +79,8 @@ pub struct Shared {
     pub(super) folder: Folder,
     pub(super) identity: Identity,
     pub(super) registry: RwLock<State>,
-    /// The last entry applied to `registry`. It changes only under that lock, and its digest is updated when rows are
-    /// written.
+    /// The last log entry applied to `registry`. It changes only under that field's lock, and its state checksum is
+    /// updated when rows are written.
     pub(super) record: Mutex<AppliedRecord>,
     /// The progress of the database. The lock is held while rows are written from `registry` to the database.
     pub(super) written: Mutex<DatabaseProgress>,
@@ -108,9 +110,10 @@ pub struct Shared {
     pub(crate) snapshot_refused: AtomicBool,
     /// Held while a snapshot is being received. Only one is received at a time, because each may fill the disk.
     pub(crate) receiving: tokio::sync::Mutex<()>,
-    /// Whether free disk space is below the reserve.
+    /// Whether free disk space is below `storage.disk_reserve_bytes`.
     pub(crate) disk_is_low: AtomicBool,
-    /// Whether to publish the registry's digest with every entry, instead of only with digest marks.
+    /// Whether to compute the state's checksum after every log entry, instead of only at the entries where replicas
+    /// compare their states.
     pub(crate) entry_digests: AtomicBool,
     /// A counter for naming temporary snapshot directories within this run of the process.
     pub(super) attempts: AtomicU64,
@@ -173,7 +176,7 @@ impl Shared {
                 spare: Changes::default(),
             }),
             taken_at: Mutex::new(Instant::now()),
-            buffer_limit: AtomicUsize::new(*limits::BUFFERED_CHANGES.start()),
+            buffer_limit: AtomicUsize::new(*limits::BUFFERED_CHANGES_RANGE.start()),
             writes_begun: AtomicU64::new(0),
             writes_done: AtomicU64::new(0),
             record: Mutex::new(record),
@@ -224,7 +227,7 @@ impl Shared {
         self.registry.try_write().unwrap_or_else(|| run_blocking(|| self.registry.write()))
     }
 
-    /// Returns the revision last applied in memory and the registry's digest at that revision.
+    /// Returns the revision last applied in memory, and the checksum of the replicated state at that revision.
     pub fn standing(&self) -> (Revision, Digest) {
         let registry = self.registry.read();
         (Revision(self.record.lock().revision()), registry.digest())
@@ -276,9 +279,9 @@ impl Shared {
         done
     }
 
-    /// Returns the numbers of started and completed database writes. The stall guard needs them, because an idle state
+    /// Returns the numbers of started and completed database writes. The watchdog needs them, because an idle state
     /// machine does not notice a write that hangs or fails.
-    pub(crate) fn row_writes(&self) -> Progress {
+    pub(crate) fn database_write_progress(&self) -> Progress {
         let [submitted, done] = [&self.writes_begun, &self.writes_done].map(|count| count.load(Ordering::Relaxed));
         Progress { submitted, done }
     }
@@ -325,18 +328,18 @@ impl Shared {
 
     /// Returns a new directory path for receiving a snapshot.
     pub fn next_incoming(&self) -> std::path::PathBuf {
-        self.folder.incoming(self.next_attempt())
+        self.folder.incoming(self.next_temp_dir_number())
     }
 
-    pub(super) fn next_attempt(&self) -> u64 {
+    pub(super) fn next_temp_dir_number(&self) -> u64 {
         self.attempts.fetch_add(1, Ordering::Relaxed)
     }
 }
 
 /// Returns the number of changes to buffer next, given that collecting `taken` changes needed the time `took`.
-fn next_buffer_limit(taken: usize, took: Duration) -> usize {
-    let in_time = taken as f64 * limits::COLLECT_TIME_TARGET.as_secs_f64() / took.as_secs_f64();
-    (in_time as usize).clamp(*limits::BUFFERED_CHANGES.start(), *limits::BUFFERED_CHANGES.end())
+fn next_buffer_limit(change_count: usize, elapsed: Duration) -> usize {
+    let in_time = change_count as f64 * limits::CHANGE_COLLECTION_TIME_TARGET.as_secs_f64() / elapsed.as_secs_f64();
+    (in_time as usize).clamp(*limits::BUFFERED_CHANGES_RANGE.start(), *limits::BUFFERED_CHANGES_RANGE.end())
 }
 
 /// Returns the cluster id, or an empty string before bootstrap.
@@ -422,7 +425,7 @@ mod tests {
         drop(machine.apply(futures_util::stream::iter([Ok((blank(1, 2), None))])).await);
         shared.write_rows().unwrap_err();
         assert!(shared.rows().await.is_err(), "rows without those of the first entry");
-        assert_eq!(shared.row_writes(), Progress { submitted: 1, done: 0 }, "an idle replica would go on");
+        assert_eq!(shared.database_write_progress(), Progress { submitted: 1, done: 0 }, "an idle replica would go on");
         assert_eq!(good.applied().unwrap().revision(), 0);
     }
 }

@@ -40,22 +40,23 @@ pub(super) struct AcquireCall {
     _share: Option<Share>,
 }
 
-/// The current log time and renewal interval, which are read once for all leases in a batch of responses.
+/// The cluster's current logical time and the lease renewal interval, which are read once for all leases in a batch of
+/// responses.
 pub(super) struct LeaseTimes {
     now: LogTime,
     fair_interval: Millis,
 }
 
 /// The state of a queued acquire.
-enum WaiterState {
+enum QueuedAcquireState {
     Waiting,
     Granted(WriteResult),
-    /// The waiter was granted a lease, but that lease has already ended.
+    /// The queued acquire was granted a lease, but that lease has already ended.
     LeaseEnded,
 }
 
 impl LeaseTimes {
-    /// Reads the current values from the replica's state.
+    /// Reads the cluster's current logical time and the lease renewal interval from the replica's state.
     pub(super) fn read(replica: &Replica) -> Self {
         replica
             .node
@@ -92,7 +93,7 @@ impl AcquireCall {
             replica.node.read(|state| caller.set_team(state, &mut labels));
         }
         replica.check_level(&proposal.command)?;
-        check_disk(replica, &proposal)?;
+        check_disk_space(replica, &proposal)?;
         let retry = may_wait.then(|| Box::new(marked_as_retry(&proposal)));
         let share = if may_wait { replica.access.take_wait()? } else { None };
         Ok((proposal, Self { pool, labels, holder, started_at, waited: false, retry, _share: share }))
@@ -126,11 +127,11 @@ impl AcquireCall {
             // The account may have been removed or expired during the wait. In that case nobody keeps the waiter or its
             // lease alive, so they expire too.
             access::check(&replica.node, About::Pool(&self.pool)).map_err(Failure::outcome_unknown)?;
-            match waiter_state(replica, id)? {
-                WaiterState::Waiting => {}
-                WaiterState::Granted(granted) => return Ok(granted),
+            match queued_acquire_state(replica, id)? {
+                QueuedAcquireState::Waiting => {}
+                QueuedAcquireState::Granted(granted) => return Ok(granted),
                 // The registry has recorded the outcome, so a retry returns it.
-                WaiterState::LeaseEnded => {
+                QueuedAcquireState::LeaseEnded => {
                     let repeated = replica.propose(Proposal::clone(retry), deadline).await;
                     return repeated.map_err(Failure::outcome_unknown);
                 }
@@ -156,7 +157,8 @@ impl AcquireCall {
         }
     }
 
-    /// Returns the revision of the grant, and the response without its header.
+    /// Converts the result of an acquire to the revision at which the lease was granted and the response, without its
+    /// header.
     ///
     /// # Errors
     /// Fails with the reason why no worker was granted.
@@ -191,9 +193,10 @@ impl AcquireCall {
     }
 }
 
-/// Rejects a new acquire if free disk space is below the reserve. A retry is allowed if its outcome is recorded, since
-/// it only fetches that outcome. If this replica has no record of it, the error reports the outcome as unknown.
-fn check_disk(replica: &Replica, proposal: &Proposal) -> Result<(), Failure> {
+/// Rejects a new acquire if disk space is low. A retry is allowed if the original request's result is recorded, since
+/// it only fetches that result. If this replica has no record of it, the error says that the original request may have
+/// taken effect.
+fn check_disk_space(replica: &Replica, proposal: &Proposal) -> Result<(), Failure> {
     let Err(low) = replica.check_disk() else { return Ok(()) };
     match proposal.mark.as_ref().filter(|mark| mark.retry) {
         Some(mark) if replica.node.read(|state| state.outcome(&mark.id).is_some()) => Ok(()),
@@ -202,19 +205,19 @@ fn check_disk(replica: &Replica, proposal: &Proposal) -> Result<(), Failure> {
     }
 }
 
-/// Returns the state of the waiter that the request `id` created.
+/// Returns the state of the queued acquire that the request `id` created.
 ///
 /// # Errors
 /// Fails if the waiter ended without a worker.
-fn waiter_state(replica: &Replica, id: &RequestId) -> Result<WaiterState, Failure> {
+fn queued_acquire_state(replica: &Replica, id: &RequestId) -> Result<QueuedAcquireState, Failure> {
     let known = replica.node.read(|state| state.outcome(id).map(|row| (row.revision, state.first_answer(id, row))));
-    let Some((revision, answer)) = known else { return Ok(WaiterState::LeaseEnded) };
+    let Some((revision, answer)) = known else { return Ok(QueuedAcquireState::LeaseEnded) };
     let refusal = match answer {
-        Ok(Outcome::Queued { .. }) => return Ok(WaiterState::Waiting),
+        Ok(Outcome::Queued { .. }) => return Ok(QueuedAcquireState::Waiting),
         Ok(outcome @ (Outcome::Granted(_) | Outcome::GrantedAll(_))) => {
-            return Ok(WaiterState::Granted(WriteResult { revision, outcome }));
+            return Ok(QueuedAcquireState::Granted(WriteResult { revision, outcome }));
         }
-        Err(Refusal::LeaseEnded { .. }) => return Ok(WaiterState::LeaseEnded),
+        Err(Refusal::LeaseEnded { .. }) => return Ok(QueuedAcquireState::LeaseEnded),
         Ok(_) => Refusal::RequestIdReused { request: id.clone() },
         Err(refusal) => refusal,
     };

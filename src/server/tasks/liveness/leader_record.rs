@@ -10,7 +10,7 @@ use remuda_wire::convert::request::id_in;
 use super::failure_detector::{Expired, FailureDetector};
 use crate::raft::Node;
 
-/// The interval at which the state is scanned for new sessions and waiters.
+/// The interval at which the replicated state is scanned for new agent sessions and queued acquires.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The result of recording a heartbeat on the leader.
@@ -23,18 +23,18 @@ pub(super) enum HeartbeatResult {
 }
 
 /// The leader's failure detector for the current term, behind a lock.
-pub(super) struct LeaderRecord(Mutex<TermState>);
+pub(super) struct LeaderFailureDetector(Mutex<TermDetectorState>);
 
-struct TermState {
+struct TermDetectorState {
     number: u64,
     detector: FailureDetector,
     synced: Option<Instant>,
 }
 
-impl LeaderRecord {
+impl LeaderFailureDetector {
     pub(super) fn new(interval_min: Millis, interval_max: Millis) -> Self {
         let detector = FailureDetector::new(interval_min, interval_max);
-        Self(Mutex::new(TermState { number: 0, detector, synced: None }))
+        Self(Mutex::new(TermDetectorState { number: 0, detector, synced: None }))
     }
 
     /// Returns the interval at which agents should send heartbeats.
@@ -42,19 +42,25 @@ impl LeaderRecord {
         self.0.lock().detector.interval()
     }
 
-    /// Returns the number of silent sessions.
+    /// Returns the number of agent sessions whose heartbeats are overdue.
     pub(super) fn silent(&self) -> usize {
         self.0.lock().detector.silent()
     }
 
     /// Records a heartbeat that was received by the replica `through`.
-    pub(super) fn heartbeat(&self, node: &Node, term: u64, session: SessionId, through: ReplicaId) -> HeartbeatResult {
+    pub(super) fn heartbeat(
+        &self,
+        node: &Node,
+        term: u64,
+        session: SessionId,
+        received_by: ReplicaId,
+    ) -> HeartbeatResult {
         let now = node.clock().now();
         let mut record = self.0.lock();
         if !record.enter_term(node, term) {
             return HeartbeatResult::OtherTerm;
         }
-        if record.detector.heartbeat(now, session, through) {
+        if record.detector.heartbeat(now, session, received_by) {
             return HeartbeatResult::Recorded;
         }
         drop(record);
@@ -63,11 +69,11 @@ impl LeaderRecord {
         if !node.read(|state| state.session(session).is_some()) {
             return HeartbeatResult::SessionEnded;
         }
-        self.0.lock().detector.add(now, session, through);
+        self.0.lock().detector.add(now, session, received_by);
         HeartbeatResult::Recorded
     }
 
-    /// Extends the deadlines of the waiters with these request IDs, whose calls are still open.
+    /// Extends the deadlines of the queued acquires with these request IDs, whose calls are still open.
     pub(super) fn keep_waiters(&self, node: &Node, requests: &[String]) {
         let now = node.clock().now();
         let waiters: Vec<_> = node.read(|state| {
@@ -80,7 +86,7 @@ impl LeaderRecord {
         }
     }
 
-    /// Returns the expired sessions and waiters, or `None` if a later term has begun.
+    /// Returns the expired agent sessions and queued acquires, or `None` if a later term has begun.
     pub(super) fn expire(&self, node: &Node, term: u64) -> Option<Expired> {
         let mut record = self.0.lock();
         if !record.enter_term(node, term) {
@@ -93,7 +99,7 @@ impl LeaderRecord {
     }
 }
 
-impl TermState {
+impl TermDetectorState {
     /// Resets the detector if `term` is new. Returns `false` if a later term has already begun, so that a delayed
     /// message cannot reset the detector.
     fn enter_term(&mut self, node: &Node, term: u64) -> bool {
