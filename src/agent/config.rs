@@ -23,7 +23,7 @@ pub use remuda_daemon::settings::{ConfigError, Sources};
 
 /// Limits on configuration values.
 pub mod limits {
-    /// The maximum number of workers per agent, all of which must fit in one session.
+    /// The maximum number of workers per agent, because all of them are registered with the cluster in one session.
     pub const WORKERS_MAX: usize = 1_000;
     /// The maximum number of labels that the cluster accepts for a worker.
     pub const LABELS_MAX: usize = 64;
@@ -132,7 +132,8 @@ remuda_daemon::settings! {
         /// Accept plain text on `listen` and `admin` at any address. By default, non-loopback addresses require TLS and
         /// use a certificate that the agent generates.
         insecure: bool = Form::Flag, Unset::Default("false");
-        /// Maximum number of cleaning runs in progress at the same time. Additional runs are queued.
+        /// Maximum number of workers that are cleaned at the same time after their jobs. Additional workers wait their
+        /// turn.
         max_parallel_cleans: u32 = PARALLEL_CLEANS_FORM, Unset::Default("4");
         /// Maximum number of bytes kept of each output stream of a job. At the limit, the job waits for its reader to
         /// catch up. If there is no reader, the oldest output is dropped.

@@ -63,8 +63,8 @@ mod limits {
     pub(super) const SERVER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
     /// The grace period between SIGTERM and SIGKILL for jobs whose lease does not specify one.
     pub(super) const STOP_GRACE_PERIOD: Duration = Duration::from_secs(5);
-    /// The time allowed, after the grace period, for a detached job that is ended at shutdown. Collecting its results
-    /// may use half of it.
+    /// The time allowed, after the grace period, for ending a detached job when the agent shuts down. Collecting the
+    /// job's result files may use half of it.
     pub(super) const RESULTS_TIMEOUT: Duration = Duration::from_secs(40);
     /// The maximum HTTP/2 frame size in bytes. The default of 16 KiB has too much overhead per frame. Frames cannot be
     /// much larger, because a ping queued behind one must be answered within 3 s even on a slow link.
@@ -97,9 +97,9 @@ pub(crate) struct Agent {
     host: Arc<Host>,
     workers: Arc<Workers>,
     pub(crate) sessions: SessionManager,
-    /// Cancelled to reject new executions. Running executions continue.
+    /// A token that is cancelled to make the agent reject new commands. Running commands continue.
     closing: CancellationToken,
-    /// Cancelled to stop all of the agent's tasks.
+    /// A token that is cancelled to stop all of the agent's tasks.
     stop: CancellationToken,
     serving: tokio::task::JoinHandle<()>,
     /// How long jobs have to finish at shutdown with `on_stop = "finish"`, or `None` with `leave`.
@@ -183,7 +183,8 @@ impl Agent {
         Ok(Agent { host, workers, sessions, closing, stop, serving, finish_timeout })
     }
 
-    /// Runs the agent until `shutdown` or `orphaned` is cancelled, and then shuts it down.
+    /// Runs the agent until `shutdown` is cancelled or `orphaned` signals that its parent process is gone, and then
+    /// shuts it down.
     pub(crate) async fn run_until_shutdown(
         mut self,
         shutdown: &CancellationToken,
@@ -219,7 +220,8 @@ impl Agent {
         ended
     }
 
-    /// Waits for a shutdown request, then finishes or ends jobs as configured while the session is still open.
+    /// Waits for a shutdown request, then finishes or ends jobs as configured while the agent's session with the
+    /// cluster is still open.
     async fn wait_for_shutdown(&self, shutdown: &CancellationToken, orphaned: &CancellationToken, drain: bool) {
         tokio::select! {
             () = shutdown.cancelled() => tracing::info!(drain, "stopping: a signal asked for it"),
@@ -336,7 +338,8 @@ fn configs_by_full_name(config: &AgentConfig, records: &[(String, WorkerRecord)]
     both.map(|((_, record), worker)| (full_name(record, worker), worker.clone())).collect()
 }
 
-/// Returns a callback that describes the current state of each worker, for the request that opens a session.
+/// Returns a callback that describes the current state of each worker, for the request that opens a session with the
+/// cluster.
 fn describe_workers(
     workers: Arc<Workers>,
     host: Arc<Host>,

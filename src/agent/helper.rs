@@ -29,7 +29,7 @@ pub fn supervisor_main() -> ExitCode {
 /// The environment for a command, or `None` to inherit this process's environment.
 type Env<'a> = Option<&'a BTreeMap<String, String>>;
 
-/// Runs the helper task that the last argument describes in JSON.
+/// Runs the task of this helper process, which the last command-line argument describes in JSON.
 fn run_task(arguments: &[OsString], env: Env<'_>) -> ExitCode {
     let command_arguments = |count| command_arguments(arguments, count);
     match arguments.last().and_then(|last| last.to_str()).map(serde_json::from_str) {

@@ -105,7 +105,7 @@ impl Metrics {
         metrics.text()
     }
 
-    /// Records that a session was opened.
+    /// Records that the agent opened a session with the cluster.
     pub fn session_opened(&self) {
         self.sessions.inc();
     }

@@ -1,4 +1,5 @@
-//! Deletes set-aside directories and expired job output in the background, while later jobs run.
+//! Deletes the directories and expired output of ended jobs in the background, while later jobs run. Cleaning has
+//! already moved those directories out of every job's reach.
 //!
 //! A set-aside directory is "closed" once no job can access it (see `folders::aside`). Closed directories are
 //! recognized on disk, so a restarted agent needs no other state to continue deleting them.
@@ -29,13 +30,13 @@ use crate::rootfs;
 
 /// The number of times that a full disk is synced and checked again while deleted files may still occupy it.
 const MAX_FREE_SPACE_POLLS: u32 = 40;
-/// The delay between those checks.
+/// The delay between two checks of whether deleted files have freed their disk space.
 const FREE_SPACE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How often archived job output is checked for expiry while no job ends.
 const RETENTION_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Deletes set-aside directories and expired job output at startup, periodically and whenever `wakeup` is notified,
+/// Deletes the directories and expired output of ended jobs at startup, periodically and whenever `wakeup` is notified,
 /// until `stop` is cancelled.
 pub(crate) async fn delete_in_background(host: Arc<Host>, wakeup: Arc<Notify>, stop: CancellationToken) {
     while !stop.is_cancelled() {
@@ -89,7 +90,8 @@ impl MinFreeDisk {
         self.is_unmet_after_freeing((0, 0), factor, directory)
     }
 
-    /// Like [`Self::is_unmet`], assuming that this many bytes and inodes are freed first.
+    /// Returns `true` if the directory's file system would still have less than `factor` times the required free space
+    /// or inodes after this many bytes and inodes are freed.
     fn is_unmet_after_freeing(self, (bytes, inodes): (u64, u64), factor: u64, directory: impl AsFd) -> bool {
         let below = |free: u64, all: u64, permille: u64| {
             u128::from(free / factor) * 1000 < u128::from(all) * u128::from(permille)
@@ -103,7 +105,7 @@ impl MinFreeDisk {
     }
 }
 
-/// Frees disk space if it is low, by deleting set-aside files, then caches, then archived job output.
+/// Frees disk space if it is low, by deleting the remaining files of ended jobs, then caches, then archived job output.
 ///
 /// This keeps a worker from failing its disk check because of data that can be deleted. Stops when `control` times out.
 pub(super) fn free_disk_space(host: &Host, min_free: MinFreeDisk, control: &StepControl) -> Result<(), StepError> {
@@ -160,8 +162,8 @@ fn wait_for_freed_space(directory: &impl AsFd, min_free: MinFreeDisk, control: &
     Ok(())
 }
 
-/// Deletes the closed directories of all workers. An I/O error in one worker's directory is logged and does not stop
-/// the others.
+/// Deletes the directories of ended jobs that cleaning has set aside, for all workers. An I/O error in one worker's
+/// directory is logged and does not stop the others.
 pub(super) fn delete_set_aside_directories<'a>(
     host: &Host,
     control: &'a StepControl,
@@ -177,7 +179,7 @@ pub(super) fn delete_set_aside_directories<'a>(
     Ok(())
 }
 
-/// Deletes the closed directories in one worker's `aside` directory.
+/// Deletes the directories of ended jobs that are waiting for background deletion in one worker's `aside` directory.
 fn delete_set_aside_in<'a>(
     host: &Host,
     aside_path: &Path,

@@ -40,17 +40,18 @@ use crate::os::{open, record};
 use crate::processes::{StepControl, StepError, StepTally, log_and_continue};
 
 mod limits {
-    /// The maximum directory depth of a cache. Measuring holds one descriptor per level, so a deeper piece is treated
-    /// as too large.
+    /// The maximum directory depth of a cache. Measuring holds one descriptor per level, so a deeper tree is treated as
+    /// too large.
     pub(super) const MAX_DEPTH: usize = 128;
     /// The maximum number of entries in `.cache` that are evicted individually. With more entries, the whole directory
-    /// is one piece.
+    /// is evicted as a unit.
     pub(super) const MAX_EVICTION_UNITS: usize = 256;
-    /// The maximum number of caches per worker, regardless of size. Every return reads one record per cache.
+    /// The maximum number of caches per worker, regardless of size. Every cleaning run reads one record per cache.
     pub(super) const MAX_CACHES: usize = 256;
 }
 
-/// Moves the caches of all leases up to `run` back into the worker's store and trims the store to `max_bytes`.
+/// Moves the caches of ended leases back into the worker's cache store, and trims the store to `max_bytes`. This covers
+/// the leases whose epoch is at most `run`, the cleaning run's fencing token.
 ///
 /// The `files` step calls this before it deletes the lease directories.
 pub(super) fn store_and_trim_caches(roots: &Roots, run: u64, max_bytes: u64, tally: &mut StepTally) {
@@ -78,7 +79,8 @@ pub(super) fn store_and_trim_caches(roots: &Roots, run: u64, max_bytes: u64, tal
     }
 }
 
-/// Evicts the least recently used pieces until the measured size of the store is at most `max_bytes`.
+/// Evicts the least recently used cache directories until the measured size of the worker's cache store is at most
+/// `max_bytes`.
 fn trim_store(store: &Path, max_bytes: u64) -> io::Result<()> {
     let mut kept: Vec<_> =
         caches::list_caches(store).into_iter().map(|cache| (caches::read_record(&cache), cache)).collect();
@@ -146,8 +148,8 @@ fn measure_cache(cache: &Path, control: &StepControl) -> Result<(), StepError> {
     Ok(record::write(&fd_path.join(SIZES_FILE), &CacheSizes { epoch, pieces })?)
 }
 
-/// Adds the size and last use of a file or directory tree to `piece`. Entries that disappear during the scan are
-/// ignored.
+/// Adds the size and last use of a file or directory tree to the totals of the cache directory that contains it.
+/// Entries that disappear during the scan are ignored.
 fn add_usage(
     piece: &mut EvictionUnit,
     (parent, name): (BorrowedFd<'_>, &std::ffi::CStr),
@@ -178,7 +180,7 @@ fn add_usage(
     Ok(())
 }
 
-/// Returns the cache stores of all workers that have a directory on this host.
+/// Returns the directories in which the workers on this host store their jobs' caches.
 fn cache_stores(host: &Host) -> Vec<PathBuf> {
     let workers = std::fs::read_dir(host.state().join("workers")).into_iter().flatten().flatten();
     workers.map(|worker| caches::store_path(&worker.path())).filter(|store| store.exists()).collect()
@@ -229,7 +231,7 @@ impl CacheTrimmer {
         }
     }
 
-    /// Processes trim requests until `stop` is cancelled.
+    /// Measures and trims workers' caches on request, until `stop` is cancelled.
     pub(crate) async fn run(self: Arc<Self>, host: Arc<Host>, stop: CancellationToken) {
         while stop.run_until_cancelled(self.wakeup.notified()).await.is_some() {
             let host = Arc::clone(&host);

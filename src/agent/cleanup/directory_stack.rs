@@ -1,4 +1,5 @@
-//! The walker's stack, which holds the directories between the top of a tree and the current position.
+//! The stack used to delete a directory tree. It holds the directories between the top of the tree and the current
+//! position.
 //!
 //! # Invariants
 //!
@@ -14,11 +15,11 @@ use rustix::fs::FileType;
 mod limits {
     /// The number of innermost directories that are kept open. This is far below the usual limit of 1024 descriptors.
     pub(super) const MAX_OPEN_DIRECTORIES: usize = 32;
-    /// The maximum number of unremovable entries per directory that are named in the evidence.
+    /// The maximum number of unremovable entries per directory that are named in the cleaning step's report.
     pub(super) const MAX_REPORTED_ENTRIES: usize = 8;
 }
 
-/// One directory on the walker's stack.
+/// A directory that is being emptied, as one level of the stack used to delete a tree.
 pub(super) struct DirectoryFrame {
     /// The directory's name in its parent. Empty for the top directory.
     pub(super) name: CString,
@@ -34,11 +35,12 @@ pub(super) struct DirectoryFrame {
     pub(super) skipped: HashSet<CString>,
     /// The number of entries that remain inside the skipped subdirectories.
     pub(super) left_in_skipped: u64,
-    /// Entries that must be kept, or that contain one that must. Later passes skip them.
+    /// The entries that must not be deleted, or that contain such an entry. Later passes over the directory skip them.
     pub(super) kept: HashSet<CString>,
 }
 
-/// The results of the current pass over a directory.
+/// The results of the current attempt to remove all entries of a directory. Emptying a directory may take several such
+/// passes.
 #[derive(Default)]
 pub(super) struct DirectoryPass {
     pub(super) removed: u64,
@@ -48,7 +50,7 @@ pub(super) struct DirectoryPass {
     /// them again.
     pub(super) left_inside: u64,
     /// Whether an emptied subdirectory gained new entries before it could be removed. This means that a process is
-    /// racing with the walker, so another pass may succeed.
+    /// racing with the deletion, so another pass may succeed.
     pub(super) refilled: bool,
     pub(super) ended: bool,
 }

@@ -41,27 +41,28 @@ use crate::residue::baseline;
 mod limits {
     use std::time::Duration;
 
-    /// How long a return waits for files to be deleted. The files of most jobs can be deleted within this time.
+    /// How long a cleaning run waits for files to be deleted. The files of most jobs can be deleted within this time.
     pub(super) const BRIEF_DELETION_TIMEOUT: Duration = Duration::from_millis(100);
 }
 
 /// The entries that the agent itself creates in a worker's directory.
 const AGENT_ENTRIES: [&[u8]; 5] = [b"leases", b"tmp", b"aside", b"kept", b"baseline.json"];
 
-/// How long a return waits for the deletion of files that no job can access. If disk space is low, it always waits for
-/// all of them.
+/// How long a cleaning run waits for the deletion of files that no job can access. If disk space is low, it always
+/// waits for all of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DeletionWait {
     /// Wait until the step times out, because disk usage is about to be measured.
     ForAll,
     /// Wait long enough to delete the files of a typical job.
     Briefly,
-    /// Do not wait. Used for fresh roots, which contain dozens of files and usually thousands more from installed
-    /// packages.
+    /// Do not wait. Used for fresh root file systems, which contain dozens of files and usually thousands more from
+    /// installed packages.
     ForNone,
 }
 
-/// Removes the directories of all leases up to `run`, and any unexpected entries in the worker's directory.
+/// Removes the directories of ended leases, and any unexpected entries in the worker's directory. Leases with an epoch
+/// above `run`, the cleaning run's fencing token, are left alone.
 pub(crate) fn remove_leases(
     roots: &Roots,
     run: u64,
@@ -81,7 +82,8 @@ pub(crate) fn remove_leases(
     removal.finish(Some("leases"), &is_unexpected, tally)
 }
 
-/// Removes the temporary directories of all leases up to `run`, and empties the pool's extra directories.
+/// Removes the temporary directories of ended leases, and empties the extra directories that the pool configures.
+/// Leases with an epoch above `run`, the cleaning run's fencing token, are left alone.
 pub(crate) fn remove_temporary_files(
     roots: &Roots,
     run: u64,
@@ -157,7 +159,8 @@ fn add_to_tally(walker: TreeDeleter<'_>, tally: &mut StepTally) {
     tally.removed += walker.removed;
 }
 
-/// The state of one removal from a worker's directory. All access goes through file descriptors.
+/// The state of one cleaning step that removes ended leases' files from a worker's directory. All access goes through
+/// file descriptors.
 struct Removal<'a> {
     roots: &'a Roots,
     worker: OwnedFd,
@@ -178,7 +181,8 @@ impl<'a> Removal<'a> {
         Ok(Self { roots, worker, aside, run, control, wait, openat2, moved: 0 })
     }
 
-    /// Moves the entries of `leases` or `tmp` that this run must remove into `aside`.
+    /// Moves the directories of ended leases out of the worker's subdirectory `name` (`leases` or `tmp`) and into its
+    /// `aside` directory, to be deleted.
     fn set_aside_ended_leases(&mut self, name: &str, tally: &mut StepTally) -> Result<(), StepError> {
         let directory = open_subdirectory(self.worker.as_fd(), name, self.control, self.openat2)?;
         let run = self.run;
@@ -228,7 +232,8 @@ impl<'a> Removal<'a> {
         }
     }
 
-    /// Deletes the contents of `aside` and counts the entries that should be gone but remain.
+    /// Deletes the files that were moved to the worker's `aside` directory, and counts the entries that should be gone
+    /// but remain.
     ///
     /// Directories that no job can access are left for background deletion if time runs out, and are not counted as
     /// leftovers.
@@ -272,8 +277,8 @@ impl<'a> Removal<'a> {
     }
 }
 
-/// Returns `true` if an entry of `leases` or `tmp` must be removed, because it belongs to a lease up to `run` or to no
-/// lease.
+/// Returns `true` if an entry of `leases` or `tmp` must be removed, because it belongs to no lease or to one whose
+/// epoch is at most the cleaning run's token, `run`.
 fn should_remove(name: &CStr, run: u64) -> bool {
     let epoch = name.to_str().ok().and_then(|name| name.parse::<u64>().ok());
     epoch.is_none_or(|epoch| epoch <= run)

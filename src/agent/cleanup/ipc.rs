@@ -53,7 +53,7 @@ pub(super) fn remove_ipc_leftovers(
     Ok(())
 }
 
-/// The evidence text that explains why a step is unnecessary after a job that ran in its own namespaces.
+/// The text in a cleaning receipt that explains why a step is unnecessary after a job that ran in its own namespaces.
 pub(super) const ENDED_WITH_NAMESPACES_MESSAGE: &str = "it ended with the job's namespaces";
 
 /// Removes the user's System V objects from the agent's IPC namespace, and counts those that remain.

@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 use crate::host::{LeasePaths, OUTCOME_FILE, Roots};
 use crate::os::{open, record};
 
-/// The value saved in place of a claim after an operator has resumed the worker.
+/// The value saved in place of a job's declaration that its worker is unfit, after an operator has resumed the worker.
 const RESUMED_MARKER: &str = "resumed";
 
 mod limits {
@@ -36,7 +36,7 @@ mod limits {
     pub(super) const MAX_MARKER_BYTES: u64 = 32;
 }
 
-/// A job's declaration about its worker, with the epoch of the job's lease.
+/// A job's declaration that its worker is broken or must not be reused, with the epoch of the job's lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct UnfitClaim {
     epoch: u64,
@@ -44,8 +44,8 @@ pub(super) struct UnfitClaim {
 }
 
 impl UnfitClaim {
-    /// Saves the claim in a directory that cleaning does not remove. Returns `false` if the write fails, for example on
-    /// a full disk.
+    /// Saves the job's declaration in a directory that cleaning does not remove. Returns `false` if the write fails,
+    /// for example on a full disk.
     pub(super) fn save(&self, roots: &Roots) -> bool {
         let written = record::write(&claim_path(roots), self);
         if let Err(error) = &written {
@@ -55,8 +55,8 @@ impl UnfitClaim {
     }
 }
 
-/// Reads and saves the claim of the lease that is about to be removed. A later lease without a claim cancels an earlier
-/// claim.
+/// Reads and saves a job's declaration that its worker is unfit, before the job's directory is removed. A later job
+/// that declares nothing cancels an earlier declaration.
 ///
 /// Returns the claim if it could not be saved, so that the caller can retry after freeing disk space.
 pub(super) fn save_before_removal(roots: &Roots, run: u64) -> Option<UnfitClaim> {
@@ -73,8 +73,8 @@ pub(super) fn save_before_removal(roots: &Roots, run: u64) -> Option<UnfitClaim>
     None
 }
 
-/// Returns the claim of the newest lease up to `run` that made one, ignoring leases from before the worker was last
-/// resumed.
+/// Returns the newest declaration that the worker is unfit, among the leases whose epoch is at most `run`. Leases from
+/// before an operator last resumed the worker are ignored.
 fn find_newest_claim(roots: &Roots, run: u64) -> Option<UnfitClaim> {
     let resumed_epoch = saved_claim(roots).filter(|saved| saved.word == RESUMED_MARKER).map_or(0, |saved| saved.epoch);
     let epochs = roots.epochs().unwrap_or_default();
@@ -83,15 +83,15 @@ fn find_newest_claim(roots: &Roots, run: u64) -> Option<UnfitClaim> {
     claims.next()
 }
 
-/// Returns the declaration of the worker's last job, from its marker file or from the claim that an earlier cleaning
-/// run saved.
+/// Returns whether the worker's last job declared it broken or not to be reused. The declaration comes from the job's
+/// marker file, or from the copy that an earlier cleaning run saved.
 pub(super) fn last_declaration(roots: &Roots, run: u64) -> Declaration {
     let newest = roots.epochs().unwrap_or_default().last().copied().unwrap_or(0);
     let claim = find_newest_claim(roots, run).or_else(|| saved_claim(roots).filter(|saved| saved.epoch >= newest));
     claim.and_then(|claim| parse_declaration(claim.word.as_bytes())).unwrap_or(Declaration::Unspecified)
 }
 
-/// Discards all earlier declarations after an operator has resumed the worker.
+/// Discards all jobs' declarations that the worker is unfit, after an operator has put it back into service.
 ///
 /// This includes marker files that still exist because the cleaning plan was reduced to its `stop` step.
 pub(crate) fn discard_declarations(roots: &Roots) {
@@ -110,7 +110,8 @@ fn claim_path(roots: &Roots) -> PathBuf {
     roots.kept().join("declared.json")
 }
 
-/// Returns the contents of a lease's marker file, or `None` if the file is missing or is not a valid declaration.
+/// Returns the contents of the marker file in which a job can declare its worker unfit, or `None` if the file is
+/// missing or is not a valid declaration.
 fn read_marker(lease: &LeasePaths) -> Option<String> {
     let openat2 = lease.roots().host().capabilities().openat2;
     let directory = open::open_directory(&lease.work(), openat2).ok().flatten()?;

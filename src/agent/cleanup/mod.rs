@@ -54,7 +54,7 @@ mod walk;
 
 pub(crate) use marker::discard_declarations as forget_declared;
 
-/// The version of the receipt format.
+/// The version of the format of receipts, which report the results of a cleaning run.
 const RECEIPT_VERSION: u32 = 1;
 
 mod limits {
@@ -94,7 +94,8 @@ pub async fn run(
     run_with_templates(plan, target, None, cancel).await
 }
 
-/// Runs a cleaning plan like [`run`], using the host's `templates` for the `root` step.
+/// Runs a cleaning plan like [`run`], with access to the host's root file system `templates`, which the plan's `root`
+/// step waits for.
 pub(crate) async fn run_with_templates(
     plan: &CleaningPlan,
     target: &Target,
@@ -193,8 +194,8 @@ async fn free_disk_space(plan: &CleaningPlan, target: &Target, deadline: Instant
     }
 }
 
-/// Runs the plan's steps stage by stage. Returns their results, and `true` if another worker of this agent may be
-/// responsible for a leftover.
+/// Runs the cleaning plan's steps, concurrently where they are independent. Returns their results, and `true` if
+/// another worker of this agent may be responsible for a leftover.
 async fn run_steps(
     (plan, templates): (&CleaningPlan, Option<&TemplateManager>),
     target: &Target,
@@ -240,7 +241,7 @@ async fn run_steps(
     Ok((results.into_iter().flatten().collect(), shared))
 }
 
-/// Returns the paths of the pool's extra directories for this worker.
+/// Returns the paths of the extra directories that the pool's cleaning plan empties for this worker.
 fn extra_directories(plan: &CleaningPlan, target: &Target) -> Vec<PathBuf> {
     plan.folders.iter().map(|directory| target.roots.further(directory)).collect()
 }
@@ -250,8 +251,8 @@ fn skipped_step(name: &str, failed: &str) -> StepResult {
     StepResult { name: name.to_owned(), outcome: Outcome::Skipped.into(), evidence, ..StepResult::default() }
 }
 
-/// Compares the host with its clean baseline, and fails the last step if it finds leftovers of a kind that the plan
-/// should have removed.
+/// Compares the host with its recorded state from when the worker was last clean, and fails the last step if it finds
+/// leftovers of a kind that the plan should have removed.
 ///
 /// The leftovers are listed in that step's evidence. Returns `true` if another worker of this agent may be responsible
 /// for some of them.

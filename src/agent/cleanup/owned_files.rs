@@ -62,7 +62,7 @@ pub(super) fn remove_owned_files(
 /// A scan of shared locations that removes one user's files.
 struct OwnedFileSweep<'a> {
     uid: u32,
-    /// The worker's own directories, which other steps clean.
+    /// The worker's own directories, which are skipped because other cleaning steps handle them.
     kept: Vec<&'a Path>,
     openat2: bool,
     control: &'a StepControl,

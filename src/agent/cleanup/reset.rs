@@ -1,4 +1,5 @@
-//! Runs the custom steps of a pool: hooks, and resets by command or webhook.
+//! Runs the custom cleaning steps that a pool configures: hook commands, and resets of the worker by a command or a
+//! webhook.
 //!
 //! A reset replaces the built-in cleanup where that is not enough, for example by reverting a VM or recreating a
 //! container. It may be requested more than once in the same run, after a crash or on a retry. The worker is checked
@@ -21,7 +22,7 @@ use crate::directories;
 use crate::health::http::{format_request, send};
 use crate::processes::{StepControl, StepError, StepTally, Target, command};
 
-/// The body of a request to a webhook.
+/// The JSON body of the request that asks a pool's webhook to reset a worker.
 #[derive(Debug, Serialize)]
 struct WebhookRequest<'a> {
     worker: &'a str,
@@ -30,7 +31,8 @@ struct WebhookRequest<'a> {
     lease: u64,
 }
 
-/// Runs a reset step. The tally's `left` is zero if the command or webhook reported success.
+/// Runs a cleaning step that resets the worker through the pool's command or webhook. The result counts no leftovers if
+/// the reset reported success.
 pub(super) async fn run_reset(
     step: &Step,
     plan: &CleaningPlan,

@@ -1,4 +1,5 @@
-//! Collects the results of a detached job after its processes have ended, however they ended.
+//! Collects the result files of a detached job (one that runs without a connected client) after its processes have
+//! ended, however they ended.
 //!
 //! The results are the output of one more command under the lease, which runs as the job's user and sees the job's
 //! files. When a job ends by itself, `worker::execution::detached` starts that command. When the lease ends first, or
@@ -27,16 +28,18 @@ use crate::transfer::{self, Task};
 /// How long to wait for processes to exit after SIGKILL. Any that remain are left to the `stop` step, which can kill
 /// whole cgroups.
 const KILL_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often to check whether the results command has exited.
+/// How often to check whether the command that collects a job's result files has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Returns the job's record if its results are being collected or still can be.
+/// Returns the record of the lease's detached job if its result files are being collected or still can be, and `None`
+/// otherwise.
 pub(crate) fn job_awaiting_results(lease: &LeasePaths) -> Option<DetachedJob> {
     let job = DetachedJob::read(lease).filter(|job| !job.results.is_empty())?;
     (lease.roots().host().keeps_output() && !supervisor::is_lease_closed(lease)).then_some(job)
 }
 
-/// Ends the job's processes, so that their files are final, unless the results command has already been started.
+/// Ends the job's processes, so that their files are final, unless the command that collects its result files has
+/// already been started.
 pub(crate) async fn end_job(lease: &LeasePaths, grace: Duration, cancel: &CancellationToken) -> StepTally {
     let lease = lease.clone();
     let control = StepControl::new(grace + KILL_TIMEOUT, cancel);
@@ -55,7 +58,8 @@ pub(crate) async fn end_job(lease: &LeasePaths, grace: Duration, cancel: &Cancel
     ending.await.unwrap_or_default()
 }
 
-/// Ends a detached job and collects its results, if it wants any. Returns what was done to its processes.
+/// Ends a detached job and collects its result files, if the client requested any. Returns what was done to its
+/// processes.
 ///
 /// Collecting may take half of the time that is left until `deadline` once the processes have ended. The caller must make sure that no
 /// other command is being started under the lease, and must stop the lease afterwards.
@@ -78,7 +82,7 @@ pub(crate) async fn end_job_and_collect_results(
     tally
 }
 
-/// Starts the results command, unless that has been done, and waits for it to exit.
+/// Starts the command that collects a detached job's result files, unless that has been done, and waits for it to exit.
 async fn run_command(lease: &LeasePaths, job: DetachedJob, control: &StepControl) -> Result<(), StepError> {
     control.check()?;
     if !supervisor::is_prepared(lease)? {

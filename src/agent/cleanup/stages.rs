@@ -21,10 +21,12 @@ use std::ops::Range;
 use remuda_wire::v1::Step;
 use remuda_wire::v1::step::Kind;
 
-/// A set of lanes that run concurrently. Each lane lists the plan indices of steps that run one after another.
+/// A group of cleaning steps that may overlap. Each inner list, or lane, holds the plan indices of steps that run one
+/// after another, and the lanes run concurrently.
 pub(super) type Stage = Vec<Vec<usize>>;
 
-/// Returns the lane in which a kind of step runs, or `None` if it needs a stage of its own.
+/// Returns the lane for a kind of cleaning step. Steps in different lanes may run concurrently, and `None` means that
+/// the step must run alone.
 fn lane_for_kind(kind: Kind) -> Option<usize> {
     match kind {
         Kind::Files | Kind::Temp => Some(0),
@@ -41,7 +43,8 @@ fn lane_for_kind(kind: Kind) -> Option<usize> {
     }
 }
 
-/// Splits a plan's steps into stages, in order. Every step belongs to exactly one stage.
+/// Splits a cleaning plan's steps into stages, which run one after another. The steps within a stage may overlap, and
+/// every step belongs to exactly one stage.
 pub(super) fn split_into_stages(steps: &[Step]) -> Vec<Stage> {
     let mut stages = Vec::new();
     let mut next = 0;

@@ -33,9 +33,9 @@ struct BlockingStep {
     target: Target,
     kind: Kind,
     grace: Duration,
-    /// The pool's extra directories, as written in the plan.
+    /// The extra directories that the pool wants emptied, as written in the cleaning plan.
     folders: Vec<String>,
-    /// The parts of the host that are compared with the baseline.
+    /// The parts of the host that are compared with their state from when the worker was last clean.
     snapshot_scope: SnapshotScope,
     /// How long to wait for file deletion before the run continues.
     wait: files::DeletionWait,
@@ -122,7 +122,8 @@ pub(super) async fn run_step(
     FinishedStep { result, shared: total.shared }
 }
 
-/// Collects the results of the worker's last job, if it was a detached job whose results have not been collected yet.
+/// Collects the result files of the worker's last job, if it was a detached job whose results have not been collected
+/// yet.
 async fn collect_results(
     plan: &CleaningPlan,
     target: &Target,

@@ -32,8 +32,8 @@ mod limits {
     pub(super) const BUSY_TIMEOUT: Duration = Duration::from_millis(300);
 }
 
-/// Unmounts everything below the worker's directory, and all mounts on or in the extra `directories` that are not in
-/// `baseline_mounts`.
+/// Unmounts everything below the worker's directory, and all mounts on or in the extra `directories` except
+/// `baseline_mounts`, which the operator made.
 pub(crate) fn unmount_leftovers(
     roots: &Roots,
     directories: &[PathBuf],

@@ -46,12 +46,12 @@ mod limits {
     /// The delay after a pass that removed nothing because a process refilled the directory. It makes the passes last
     /// long enough for an exiting process to finish.
     pub(super) const REFILL_DELAY: Duration = Duration::from_millis(2);
-    /// The work and sleep periods of a throttled walk. It uses a fifth of a CPU, in slices too short to delay a sync
-    /// noticeably.
+    /// How long a throttled deletion works before it sleeps. The deletion uses a fifth of a CPU, in slices too short to
+    /// delay a sync noticeably.
     pub(super) const THROTTLE_WORK_PERIOD: Duration = Duration::from_millis(5);
     pub(super) const THROTTLE_SLEEP_PERIOD: Duration = Duration::from_millis(20);
-    /// A disk counts as low when less than one part in this many of its blocks or inodes is free. Set-aside files may
-    /// then take up more space than is left for the next job.
+    /// A disk counts as low when less than one part in this many of its blocks or inodes is free. Files awaiting
+    /// deletion may then take up more space than is left for the next job.
     pub(super) const LOW_DISK_DIVISOR: u64 = 5;
 }
 
@@ -70,7 +70,7 @@ pub(super) fn is_disk_space_low(directory: impl AsFd) -> bool {
 pub(crate) struct TreeDeleter<'a> {
     control: &'a StepControl,
     openat2: bool,
-    /// The observations to include in the step's result.
+    /// The observations made while deleting, which are reported in the cleaning step's result.
     pub(crate) evidence: Evidence,
     /// The number of entries removed.
     pub(crate) removed: u64,
@@ -79,7 +79,7 @@ pub(crate) struct TreeDeleter<'a> {
     buffer: Vec<MaybeUninit<u8>>,
     /// The mount points to keep. Their parent directories are kept too.
     kept: Vec<PathBuf>,
-    /// The time of the last sleep, or `None` if the walker is not throttled.
+    /// The time of the last sleep, or `None` if the deletion is not throttled.
     working_since: Option<Instant>,
 }
 
@@ -91,7 +91,7 @@ enum EntryOutcome {
 }
 
 impl<'a> TreeDeleter<'a> {
-    /// Creates an unthrottled walker.
+    /// Creates a deleter that works at full speed, without throttling.
     pub(crate) fn new(control: &'a StepControl, openat2: bool) -> Self {
         let buffer = vec![MaybeUninit::uninit(); limits::READ_BUFFER_BYTES];
         Self {
@@ -106,12 +106,12 @@ impl<'a> TreeDeleter<'a> {
         }
     }
 
-    /// Makes the walker keep these mount points without counting them as leftovers.
+    /// Makes the deleter keep these mount points without counting them as leftovers.
     pub(crate) fn keeping_mounts(self, kept: Vec<PathBuf>) -> Self {
         Self { kept, ..self }
     }
 
-    /// Makes the walker sleep regularly to leave CPU time and disk bandwidth to jobs, unless disk space is low.
+    /// Makes the deleter sleep regularly to leave CPU time and disk bandwidth to jobs, unless disk space is low.
     pub(crate) fn throttled(self) -> Self {
         Self { working_since: Some(Instant::now()), ..self }
     }
@@ -422,8 +422,8 @@ impl<'a> TreeDeleter<'a> {
         Ok(())
     }
 
-    /// Unwinds to the top directory after a directory on the stack was moved. The abandoned directories are left for
-    /// the next walk.
+    /// Restarts from the top of the tree after another process moved a directory that was being emptied. The abandoned
+    /// directories are left for the next walk.
     fn unwind_to_top(&mut self, stack: &mut Vec<DirectoryFrame>, reason: &str) {
         self.evidence.note("moved-away", reason);
         while stack.len() > 1 {
@@ -439,7 +439,7 @@ impl<'a> TreeDeleter<'a> {
         }
     }
 
-    /// Adds the entries that a directory's last pass could not remove to the evidence, with their reasons.
+    /// Adds the entries that could not be removed from a directory to the cleaning step's report, with the reasons.
     fn report_stuck_entries(&mut self, level: DirectoryFrame) {
         for (name, reason) in level.pass.stuck {
             self.evidence.note(&reason, name.to_bytes().escape_ascii().to_string());

@@ -38,7 +38,8 @@ const EXTRA_DIRECTORY_MODE: u32 = 0o1777;
 /// The number of scenarios that run concurrently. Each spends most of its time waiting.
 const CONCURRENT_SCENARIOS: usize = 3;
 
-/// The point at which the agent crashes: the `hit`-th time it reaches `place` while running `plan`.
+/// The point at which the agent crashes: the `hit`-th time it reaches the failpoint `place` while running the cleaning
+/// plan `plan`.
 struct CrashPoint {
     place: &'static str,
     hit: usize,
@@ -46,7 +47,7 @@ struct CrashPoint {
 }
 
 impl CrashPoint {
-    /// Returns one crash point for each step of a plan.
+    /// Returns one crash point for each step of a cleaning plan.
     fn at_each_step(plan: fn(&Path) -> v1::CleaningPlan) -> impl Iterator<Item = Self> {
         let mut before = Vec::new();
         plan(Path::new("/")).steps.into_iter().map(move |step| {
@@ -60,7 +61,7 @@ impl CrashPoint {
     }
 }
 
-/// The state of one crash scenario.
+/// The state of one test scenario, in which the agent crashes at a chosen point and must still clean its worker.
 struct CrashCase {
     place: &'static str,
     steps: usize,
@@ -270,7 +271,7 @@ fn error_reason(status: &Status) -> String {
     status.get_details_error_info().map(|info| info.reason).unwrap_or_default()
 }
 
-/// Returns a plan with every kind of step except `root`, an extra directory and a probe.
+/// Returns a cleaning plan with every kind of step except `root`, an extra directory and a probe.
 fn plan(extra_directory: &Path) -> v1::CleaningPlan {
     use v1::step::Kind;
     let seconds = |seconds| Some(prost_types::Duration { seconds, nanos: 0 });
@@ -300,7 +301,7 @@ fn plan(extra_directory: &Path) -> v1::CleaningPlan {
     }
 }
 
-/// Returns the plan of a pool that uses the default steps.
+/// Returns the cleaning plan of a pool that uses the default steps.
 fn default_plan(extra_directory: &Path) -> v1::CleaningPlan {
     let request = v1::CreatePoolRequest { pool_id: "ci".into(), spec: Some(Default::default()), ..Default::default() };
     let (_, spec, _) = remuda_wire::convert::pool::create_in(&request).unwrap();
@@ -308,13 +309,13 @@ fn default_plan(extra_directory: &Path) -> v1::CleaningPlan {
     plan_with_steps(extra_directory, &steps.iter().map(v1::Step::kind).collect::<Vec<_>>())
 }
 
-/// Returns a plan with hooks before, between and after the built-in steps.
+/// Returns a cleaning plan with hooks before, between and after the built-in steps.
 fn plan_with_hooks(extra_directory: &Path) -> v1::CleaningPlan {
     let kinds = [Kind::Hook, Kind::Stop, Kind::Strays, Kind::Mounts, Kind::Hook, Kind::Files, Kind::Temp, Kind::Hook];
     plan_with_steps(extra_directory, &kinds)
 }
 
-/// Returns a plan in which a reset replaces the `files` step.
+/// Returns a cleaning plan in which a custom reset step replaces the `files` step.
 fn plan_with_reset(extra_directory: &Path) -> v1::CleaningPlan {
     plan_with_steps(extra_directory, &[Kind::Stop, Kind::Strays, Kind::Mounts, Kind::Reset, Kind::Temp])
 }
@@ -355,7 +356,8 @@ fn worker_entries(state: &Path, name: &str) -> Vec<PathBuf> {
     workers.iter().flat_map(|worker| below(&worker.join(name))).collect()
 }
 
-/// The plan with every kind of step is covered by the test of all failpoints.
+/// Crashes the agent at each step of several cleaning plans. The plan with every kind of step is left out, because the
+/// test of all failpoints covers it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn worker_is_cleaned_after_a_crash_at_any_step() {
     run_scenarios([default_plan, plan_with_hooks, plan_with_reset].into_iter().flat_map(CrashPoint::at_each_step))
@@ -410,8 +412,8 @@ async fn independent_steps_run_concurrently() {
     agent.stop();
 }
 
-/// Stalls the `files` step while the session ends. The new session must open, but its run must wait for the stalled
-/// step.
+/// Stalls the `files` cleaning step while the agent's session with the cluster ends. A new session must open, but its
+/// cleaning run must wait for the stalled step.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_session_waits_for_the_stalled_run_of_the_old_session() {
     const STALL_DURATION: Duration = Duration::from_millis(2_500);

@@ -17,7 +17,8 @@ mod limits {
     /// How long to wait for the remaining leases to be ended and their workers cleaned, after the jobs' time to finish
     /// is up.
     pub(super) const FORCED_RETIREMENT_TIMEOUT: Duration = Duration::from_secs(60);
-    /// How long to wait for the cluster to learn that the agent has seen the retirements. This allows a few attempts.
+    /// How long a departing agent waits for the cluster to confirm a heartbeat that acknowledges the retirement of its
+    /// workers. This allows a few attempts.
     pub(super) const ACKNOWLEDGEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 }
 

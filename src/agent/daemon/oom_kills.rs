@@ -28,7 +28,8 @@ async fn start_agent_with_oom_kill(rig: &Rig, failpoints: &str) -> AgentProcess 
     agent
 }
 
-/// Returns the worker's kill count from the first receipt of this run or a later one.
+/// Returns the number of out-of-memory kills that the agent reported for the worker, in the first receipt of the
+/// cleaning run `run` or a later one.
 async fn reported_kills(rig: &Rig, run: u64) -> Option<u64> {
     rig.registry.until("a report", |memory| memory.accepted.iter().any(|accepted| *accepted >= run)).await;
     let memory = rig.registry.memory.lock();
@@ -36,7 +37,7 @@ async fn reported_kills(rig: &Rig, run: u64) -> Option<u64> {
     report.receipt.as_ref().unwrap().measures.as_ref().unwrap().oom_kills_worker
 }
 
-/// Leases and returns the worker. Returns the token of the resulting cleaning run.
+/// Leases and returns the worker. Returns the fencing token of the resulting cleaning run.
 fn lease_and_return(rig: &Rig) -> u64 {
     let epoch = rig.registry.lease(WORKER_NAME, b"s");
     rig.registry.change(|memory| {

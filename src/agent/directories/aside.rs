@@ -31,7 +31,8 @@ use crate::os::open::proc_path;
 /// The name prefix of directories that could not be deleted.
 const UNDELETED_PREFIX: &str = "stays-";
 
-/// Makes these entries of a worker's `aside` directory (at `aside_path`) inaccessible to jobs, where possible.
+/// Makes these directories of ended jobs inaccessible to all jobs, where possible, so that they can be deleted later.
+/// They must be in the worker's `aside` directory, which is at `aside_path`.
 pub(crate) fn make_inaccessible(
     host: &Host,
     aside_path: &Path,
@@ -66,7 +67,8 @@ fn is_private_directory(status: &Stat) -> bool {
         && Mode::from_raw_mode(status.st_mode) & (Mode::RWXU | Mode::RWXG | Mode::RWXO) == Mode::RWXU
 }
 
-/// Returns the path of the `aside` directory of every worker on this host.
+/// Returns the path of the `aside` directory of every worker on this host. Cleaning moves the files of ended jobs there
+/// to be deleted.
 pub(crate) fn all_aside_directories(host: &Host) -> io::Result<Vec<PathBuf>> {
     let workers = fs::read_dir(host.state().join("workers"))?;
     workers.map(|worker| Ok(worker?.path().join("aside"))).collect()

@@ -38,7 +38,7 @@ pub(crate) struct DirectoryAttributes {
     attributes: Option<BTreeMap<String, Vec<u8>>>,
 }
 
-/// Directory metadata, keyed by the name that the baseline uses for each directory.
+/// Directory metadata, keyed by the name that the worker's baseline (its recorded clean state) uses for each directory.
 pub(crate) type AttributesByDirectory = BTreeMap<String, DirectoryAttributes>;
 
 /// The inode flags that users can set on a directory; the others describe the filesystem's storage format. The

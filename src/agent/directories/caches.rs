@@ -1,4 +1,5 @@
-//! Caches: job directories that are kept for the next job with the same team and job key on this worker.
+//! Manages caches, which are job directories that are kept on a worker for the next job that has the same team and the
+//! same client-chosen job key.
 //!
 //! A cache consists of *parts*: the directories in HOME where tools store downloads and build output, and the working
 //! directory if the job has a project. HOME as a whole is never kept, because it also holds credentials. Parts are
@@ -47,13 +48,14 @@ const CACHED_HOME_DIRECTORIES: [&str; 8] = [
 ];
 /// The cached directory in HOME that many tools share, each with its own subdirectory.
 pub(crate) const SHARED_CACHE_DIRECTORY: &str = ".cache";
-/// The name of the cache part that holds the working directory.
+/// The name of the subdirectory of a cache that holds the job's working directory.
 const WORK_PART: &str = "work";
 /// The file in a cache that holds its [`CacheRecord`].
 const RECORD_FILE: &str = "record.json";
-/// The file in a cache that holds its [`CacheSizes`] sizes.
+/// The file in a cache that records the measured sizes of its contents, as [`CacheSizes`].
 pub(crate) const SIZES_FILE: &str = "measured.json";
-/// A marker file in a leased cache. It means that a project was sent, so the working directory is cached too.
+/// A marker file in the cache of a running job. It means that the client uploaded a project directory, so the job's
+/// working directory is cached too.
 const PROJECT_MARKER: &str = "has-project";
 /// The directory in the cache store that holds entries awaiting deletion.
 pub(crate) const TRASH_DIRECTORY: &str = "trash";
@@ -61,7 +63,7 @@ pub(crate) const TRASH_DIRECTORY: &str = "trash";
 /// The owner of a cache and the lease that last used it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CacheRecord {
-    /// The cache's name, made of the team and the job key.
+    /// The cache's name, made of the job's team and its job key, a name that the client gives to related jobs.
     name: String,
     /// The user that owns the cache's files.
     uid: Option<u32>,
@@ -79,18 +81,19 @@ pub(crate) struct CacheSizes {
     pub(crate) pieces: Vec<EvictionUnit>,
 }
 
-/// The unit of cache eviction: a whole part, or one tool's directory in `.cache`. Partly deleting one could corrupt it.
+/// The unit of cache eviction: one cached directory, such as the working directory or one tool's directory in `.cache`.
+/// Deleting only part of one could corrupt it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct EvictionUnit {
     /// The path, relative to the cache's directory.
     pub(crate) path: PathBuf,
     pub(crate) bytes: u64,
-    /// The Unix time, in seconds, at which any file in the piece was last read or written.
+    /// The Unix time, in seconds, at which any file in this cached directory was last read or written.
     pub(crate) used: i64,
 }
 
-/// Returns the cache store within a worker's directory. It is under `kept`, which release 0.1.0 leaves alone after a
-/// downgrade.
+/// Returns the directory in which a worker stores caches between jobs. It is under `kept`, which release 0.1.0 leaves
+/// alone after a downgrade.
 pub(crate) fn store_path(worker: &Path) -> PathBuf {
     worker.join("kept/caches")
 }
@@ -117,7 +120,8 @@ pub(crate) fn supports_caches(roots: &Roots) -> bool {
     roots.uid().is_some() || roots.host().capabilities().namespaces && roots.host().restricts_privileges()
 }
 
-/// Moves the named cache to a lease, before its first command. Safe to retry after a failure or crash.
+/// Moves the named cache from the worker's cache store into a lease's directories, before the lease's first command.
+/// Safe to retry after a failure or crash.
 ///
 /// If `is_wanted` is `false`, the stored cache is discarded and the lease starts with an empty one. `uid` is the job's
 /// user.
@@ -162,13 +166,14 @@ pub(crate) fn move_to_lease(
     if has_project { ignore_not_found(fs::rename(leased_cache.join(WORK_PART), lease.work())) } else { Ok(()) }
 }
 
-/// Records that a project was sent under this lease, so that its working directory is cached. Does nothing if the lease
-/// has no cache.
+/// Records that the client uploaded a project directory under this lease, so that the job's working directory is
+/// cached. Does nothing if the lease has no cache.
 pub(crate) fn record_project_sent(lease: &LeasePaths) -> io::Result<()> {
     ignore_not_found(record::create_private_file(&leased_cache_path(lease).join(PROJECT_MARKER)).map(drop))
 }
 
-/// Moves a lease's cache back to the store and returns its name. Safe to retry after a failure or crash.
+/// Moves a lease's cache back to the worker's cache store and returns its name, or `None` if the lease has no cache.
+/// Safe to retry after a failure or crash.
 ///
 /// Returns `None` if the lease has no cache, or if the host rebooted during the job.
 pub(crate) fn return_to_store(lease: &LeasePaths) -> io::Result<Option<String>> {
@@ -211,13 +216,13 @@ pub(crate) fn discard_all(roots: &Roots) -> io::Result<()> {
     list_caches(&store).iter().try_for_each(|cache| discard(&store, cache))
 }
 
-/// Lists the caches in a store.
+/// Lists the caches in a worker's cache store directory.
 pub(crate) fn list_caches(store: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(store).into_iter().flatten().flatten();
     entries.filter(|entry| entry.file_name() != TRASH_DIRECTORY).map(|entry| entry.path()).collect()
 }
 
-/// Moves a cache, or a piece of one, to the trash to be deleted later.
+/// Moves a cache, or one of its directories, to the trash to be deleted later.
 pub(crate) fn discard(store: &Path, path: &Path) -> io::Result<()> {
     if fs::symlink_metadata(path).is_err() {
         return Ok(());

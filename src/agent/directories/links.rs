@@ -68,7 +68,8 @@ pub(crate) fn resolve_real_paths(named: &[PathBuf], roots: &Roots) -> io::Result
     named.iter().map(real).collect()
 }
 
-/// Returns `true` if the worker's baseline shows that a job was given this extra directory.
+/// Returns `true` if the worker's recorded clean state shows that a job was given this directory, one of the extra ones
+/// that its pool configures.
 fn was_given_to_job(roots: &Roots, directory: &Path) -> io::Result<bool> {
     #[derive(Deserialize)]
     struct Baseline {
@@ -79,7 +80,7 @@ fn was_given_to_job(roots: &Roots, directory: &Path) -> io::Result<bool> {
     Ok(stored.is_some_and(|stored| stored.covered.contains(&mounts::shown(directory))))
 }
 
-/// Records the real paths of the extra directories before a job starts.
+/// Records the real paths of the pool's extra directories, with symlinks resolved, before a job starts.
 pub(crate) fn record_real_paths(roots: &Roots, named: &[String], directories: &[PathBuf]) -> io::Result<()> {
     if named.is_empty() {
         return Ok(());
@@ -88,15 +89,15 @@ pub(crate) fn record_real_paths(roots: &Roots, named: &[String], directories: &[
     record::write_unsynced(&record_path(roots), &real_paths)
 }
 
-/// Accepts the current link targets after an operator has resumed the worker. Paths that had no links still may not
-/// gain any.
+/// Accepts the current targets of the symlinks that lead to the pool's extra directories, after an operator has resumed
+/// the worker. Paths that had no links still may not gain any.
 pub(crate) fn accept_link_targets(roots: &Roots) -> io::Result<()> {
     let Some(mut real_paths) = record::read::<RealPaths>(&record_path(roots))? else { return Ok(()) };
     real_paths.retain(|name, real| name == real);
     record::write_unsynced(&record_path(roots), &real_paths)
 }
 
-/// Deletes the recorded real paths if the plan has emptied the directories.
+/// Deletes the recorded real paths of the pool's extra directories, if the cleaning plan has emptied those directories.
 pub(crate) fn clear_real_paths(roots: &Roots, plan: &CleaningPlan) -> io::Result<()> {
     if plan.folders.is_empty() || !plan.steps.iter().any(|step| step.kind() == Kind::Temp) {
         return Ok(());

@@ -11,7 +11,8 @@ use remuda_wire::convert::folders::{Protection, SYSTEM, conflict};
 
 use crate::os::mounts;
 
-/// The protected directories of one host, each listed by its usual path and, if different, its real path.
+/// The system directories of one host, which cleaning must never empty, each listed by its usual path and, if
+/// different, its real path.
 pub(super) struct SystemDirectories(Vec<(PathBuf, Protection)>);
 
 impl SystemDirectories {

@@ -33,7 +33,7 @@ mod limits {
     /// How long to wait for the response to the agent's first heartbeat, which is needed to measure latency and clock
     /// skew.
     pub(super) const FIRST_HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(500);
-    /// The maximum length of a probe's detail text in the receipt, in bytes.
+    /// The maximum length of a probe's detail text in the cleaning run's receipt, in bytes.
     pub(super) const MAX_DETAIL_BYTES: usize = 256;
 }
 
@@ -57,7 +57,7 @@ impl<'a> Check<'a> {
         self.time.saturating_sub(self.started.elapsed())
     }
 
-    /// Runs the plan's probes.
+    /// Runs the health probes of the pool's cleaning plan, and returns their results.
     pub async fn probes(&self, cancel: &CancellationToken) -> Vec<ProbeResult> {
         let mut results = Vec::with_capacity(self.plan.probes.len());
         let mut timed_out_probe: Option<&str> = None;
@@ -89,7 +89,8 @@ impl<'a> Check<'a> {
         ProbeResult { passed: false, outcome: Outcome::TimedOut.into(), detail, ..result }
     }
 
-    /// Measures the host for this worker. Returns `None` if measuring fails or times out.
+    /// Collects the host's health metrics, such as free disk space and memory, for this worker. Returns `None` if
+    /// measuring fails or times out.
     pub async fn measures(&self) -> Option<Measures> {
         let roots = self.target.roots.clone();
         let worker = roots.worker().to_owned();

@@ -31,7 +31,7 @@ use crate::processes::{Target, command, duration_or, duration_to_proto, truncate
 mod limits {
     use std::time::Duration;
 
-    /// The default probe settings, which are the same as in Kubernetes.
+    /// The default period of a probe. This and the following defaults are the same as in Kubernetes.
     pub(super) const DEFAULT_PERIOD: Duration = Duration::from_secs(10);
     pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(1);
     pub(super) const DEFAULT_SUCCESS_THRESHOLD: u32 = 1;
@@ -40,7 +40,7 @@ mod limits {
     pub(super) const MAX_RETRY_DELAY: Duration = Duration::from_millis(100);
     /// The maximum number of attempts, which ends a probe that keeps flapping.
     pub(super) const MAX_ATTEMPTS: u32 = 60;
-    /// The maximum length of a probe's detail text in the receipt, in bytes.
+    /// The maximum length of a probe's detail text in the cleaning run's receipt, in bytes.
     pub(super) const MAX_DETAIL_BYTES: usize = 256;
 }
 
@@ -51,7 +51,7 @@ enum ProbeFailure {
     Failed(String),
     /// The probe timed out.
     Hung(String),
-    /// The plugin could not determine whether the worker is healthy.
+    /// The probe's node-problem-detector plugin could not determine whether the worker is healthy.
     Unknown(String),
 }
 

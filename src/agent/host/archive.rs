@@ -51,14 +51,15 @@ struct ArchivedJob {
     unread: bool,
 }
 
-/// How much free space the archive's disk has.
+/// A coarse measure of how much free space the archive's disk has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DiskSpace {
     /// There is enough space, so only the archive's own limits apply.
     Enough,
     /// The next job may run out of space. Jobs that are not waiting to be read are deleted.
     Low,
-    /// Workers would be taken out of service. Unread jobs are deleted as well.
+    /// The disk is so full that workers would be taken out of service. Even job output that nobody has read yet is
+    /// deleted.
     Critical,
 }
 
@@ -68,7 +69,7 @@ pub(crate) struct Archive {
     directory: PathBuf,
     bytes: u64,
     max_age: Duration,
-    /// The archived jobs by epoch, loaded from disk on first use.
+    /// The archived jobs by lease epoch, loaded from disk on first use.
     index: Mutex<Option<BTreeMap<u64, ArchivedJob>>>,
 }
 
@@ -80,7 +81,7 @@ impl Archive {
         Self { directory: state.join("jobs"), bytes, max_age, index: Mutex::default() }
     }
 
-    /// Returns the path of a job's directory, which may not exist.
+    /// Returns the path of the archive directory of the job with this lease epoch, which may not exist.
     pub(crate) fn job_directory(&self, epoch: u64) -> PathBuf {
         self.directory.join(epoch.to_string())
     }

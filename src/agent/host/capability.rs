@@ -22,7 +22,7 @@ use rustix::process::PidfdFlags;
 use crate::os::cgroup;
 use crate::sandbox::{JobDefaults, keyrings};
 
-/// The names of all capabilities, sorted.
+/// The sorted names of all host capabilities, which are the isolation and cleanup features that the agent tests for.
 pub const NAMES: &[&str] = &[
     "cgroup",
     "cgroup-kill",
@@ -108,7 +108,8 @@ pub struct Capabilities {
 }
 
 impl Capabilities {
-    /// Tests every capability that `switches` does not disable.
+    /// Detects which isolation and cleanup features the host supports, by testing each one that `switches` does not
+    /// disable.
     ///
     /// `base` is the cgroup directory that was chosen earlier, if any. `contain(own_uid, namespaces)` tests one
     /// combination of containment mechanisms.
@@ -143,7 +144,8 @@ impl Capabilities {
         self.capability_names(false)
     }
 
-    /// Returns one line per missing capability, with the fallback that the agent uses, for inclusion in receipts.
+    /// Returns one line per missing capability, with the fallback that the agent uses, for inclusion in the receipts of
+    /// cleaning runs.
     pub fn shortfalls(&self) -> Vec<String> {
         let shortfalls = self.missing().into_iter().map(|name| match fallback_description(&name) {
             Some(fallback) => format!("{name}: {fallback}"),
@@ -191,7 +193,7 @@ fn fallback_description(name: &str) -> Option<&'static str> {
     }
 }
 
-/// Returns the strongest containment that works, as `(own_uid, namespaces)`.
+/// Returns the strongest combination of job isolation mechanisms that works on this host, as `(own_uid, namespaces)`.
 fn strongest_containment(
     own_uid: bool,
     namespaces: bool,

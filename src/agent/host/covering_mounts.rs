@@ -40,7 +40,8 @@ impl Host {
         Err(io::Error::other(message))
     }
 
-    /// Records the current mounts on a directory as the operator's, unless its mounts have already been recorded.
+    /// Records the current mounts on a directory as made by the operator, so that cleaning keeps them, unless its
+    /// mounts have already been recorded.
     pub(super) fn record_operator_mounts(&self, directory: &Path) -> io::Result<()> {
         let point = mounts::shown(directory);
         let mut operator_mounts = lock_ignoring_poison(&self.operator_mounts);
@@ -54,7 +55,7 @@ impl Host {
 }
 
 impl Roots {
-    /// Returns the mounts over the worker's directories that are not the operator's, newest first.
+    /// Returns the mounts over the worker's directories that the operator did not make, newest first.
     pub(crate) fn covering_mounts(&self) -> io::Result<Vec<Mount>> {
         let directory = self.folder();
         let workers = self.host.state.join("workers");

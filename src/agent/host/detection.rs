@@ -23,10 +23,10 @@ use crate::os::record;
 use crate::sandbox;
 use crate::sandbox::{Launcher, trial};
 
-/// The number of bytes written to test whether the disk has enough space for a containment test.
+/// The number of bytes written to test whether the disk has enough space for testing the job isolation mechanisms.
 const MIN_FREE_BYTES: usize = 64 << 10;
-/// The minimum number of free inodes for a containment test. It is above zero because a test that ran out of inodes has
-/// just freed some.
+/// The minimum number of free inodes for testing the job isolation mechanisms. It is above zero because a test that ran
+/// out of inodes has just freed some.
 const MIN_FREE_INODES: u64 = 256;
 
 /// The result of detecting the host's capabilities.
@@ -157,7 +157,7 @@ impl Host {
 }
 
 impl LeasePaths {
-    /// Returns this lease with the user ID that its job must run as.
+    /// Returns a copy of these lease paths that has the user ID with which the job must run.
     ///
     /// If the worker still has an ID from an earlier range, it gets a new one, provided that this is the `first`
     /// attempt to start the job and no leftovers of the old user remain.

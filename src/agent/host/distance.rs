@@ -102,7 +102,7 @@ impl Distance {
         }
     }
 
-    /// Adds the current round-trip time and clock skew to `measures`.
+    /// Adds the current round-trip time and clock skew to the host's health metrics.
     pub fn measured(&self, measures: Measures) -> Measures {
         let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         self.measured_at(measures, Instant::now(), u64::try_from(wall.as_millis()).unwrap_or(u64::MAX))

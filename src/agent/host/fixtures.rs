@@ -55,7 +55,7 @@ pub(crate) struct TestHost {
 }
 
 impl TestHost {
-    /// Creates a fixture with the named capabilities disabled.
+    /// Creates a fixture with the named host capabilities disabled.
     pub(crate) fn without(names: &[&str]) -> Self {
         Self::in_directory(tempfile::tempdir().unwrap(), names)
     }
@@ -84,12 +84,12 @@ impl TestHost {
         Self::in_directory(tempfile::tempdir_in(place).unwrap(), names)
     }
 
-    /// Creates a fixture whose helpers start with signals ignored, as under `nohup`.
+    /// Creates a fixture whose helper processes start with signals ignored, as under `nohup`.
     pub(crate) fn with_ignored_signals(names: &[&str]) -> Self {
         Self::with_shell_prelude(r#"trap "" HUP INT TERM WINCH"#, names)
     }
 
-    /// Creates a fixture whose helpers are started by a shell that first runs `line`.
+    /// Creates a fixture whose helper processes are started by a shell that first runs `line`.
     pub(crate) fn with_shell_prelude(line: &str, names: &[&str]) -> Self {
         let test = std::env::current_exe().unwrap().display().to_string();
         let exec = format!(r#"{line}; exec "$0" "$@""#);

@@ -28,16 +28,16 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-/// The size of a range that the agent picks itself. It is about four times the maximum number of workers.
+/// The size of a user ID range that the agent picks itself. It is about four times the maximum number of workers.
 const AUTOMATIC_RANGE_SIZE: u32 = 1 << 12;
-/// The size of a range that starts at the `uids_from` setting.
+/// The size of a user ID range that starts at the `uids_from` setting.
 const CONFIGURED_RANGE_SIZE: u32 = 1 << 16;
 /// The first user ID that does not fit in the header of a ustar archive.
 const USTAR_ID_LIMIT: u64 = 1 << 21;
-/// The zones from which ranges are picked, in order of preference.
+/// The regions of the user ID space from which the agent picks a range for its jobs, in order of preference.
 const ID_ZONES: [Range<u32>; 3] = [65_536..98_304, 786_432..999_424, 0x7000_0000..0x8000_0000];
-/// The zone to use if IDs above 65,535 are not mapped. It lies near the top of the range that useradd assigns to
-/// regular users.
+/// The region from which to pick user IDs for jobs if IDs above 65,535 are not mapped. It lies near the top of the
+/// range that useradd assigns to regular users.
 const LOW_ID_ZONE: Range<u32> = 45_056..57_344;
 
 /// The kubelet's directory of pods. Each pod's ID mappings are in a file in its subdirectory.
@@ -56,13 +56,13 @@ pub(super) struct IdRange {
     pub(super) count: u32,
 }
 
-/// Returns the size of a range that starts at the `uids_from` setting.
+/// Returns the size of a user ID range that starts at the `uids_from` setting.
 pub(super) fn configured_range_size() -> u32 {
     CONFIGURED_RANGE_SIZE
 }
 
 impl IdRange {
-    /// Returns the range for a `uids_from` setting of `first`.
+    /// Returns the user ID range for a `uids_from` setting of `first`.
     pub(super) fn from(first: u32) -> Self {
         Self { first, count: CONFIGURED_RANGE_SIZE }
     }
@@ -119,7 +119,7 @@ impl IdSpace {
         self.reserved.iter().all(|reserved| are_disjoint(reserved, range))
     }
 
-    /// Returns the candidate ranges in order of preference.
+    /// Returns the user ID ranges that this agent could use for its jobs, in order of preference.
     ///
     /// The starting point within each zone is derived from `instance`, so agents that cannot see each other's claims
     /// rarely collide.

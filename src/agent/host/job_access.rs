@@ -19,13 +19,13 @@ use serde::{Deserialize, Serialize};
 use crate::host::Roots;
 use crate::os::record;
 
-/// The name of the record file in the worker's `kept` directory.
+/// The name of the file, in the worker's `kept` directory, that records how much of the host its jobs could modify.
 const RECORD_FILE: &str = "reached";
 
 /// The parts of the host that jobs could modify, apart from their own directories.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum HostAccess {
-    /// Jobs could not modify anything else.
+    /// Jobs could not modify anything outside their own directories.
     Nothing,
     /// Jobs could modify the host's files, except those that namespaces hide.
     Files,
@@ -34,7 +34,7 @@ pub(crate) enum HostAccess {
 }
 
 impl HostAccess {
-    /// Returns the reach that the worker's next job will have.
+    /// Returns how much of the host the worker's next job will be able to modify.
     pub(crate) fn of_next_job(roots: &Roots) -> Self {
         match (roots.uid().is_some(), roots.host().capabilities().namespaces) {
             (true, true) => Self::Nothing,
@@ -43,7 +43,7 @@ impl HostAccess {
         }
     }
 
-    /// Returns the greatest reach of any job since the worker was last clean.
+    /// Returns how much of the host the least isolated job could modify, among those since the worker was last clean.
     ///
     /// With a dedicated user, the result is at least the reach of the current containment. Anything that such a user
     /// owns is a leftover, however old, so cleaning always searches for it where that is cheap.
@@ -53,7 +53,7 @@ impl HostAccess {
     }
 }
 
-/// Returns the recorded reach of the jobs since the worker was last clean.
+/// Reads from disk how much of the host the worker's jobs could modify since it was last clean.
 pub(crate) fn recorded_access(roots: &Roots) -> io::Result<HostAccess> {
     Ok(record::read(&record_path(roots))?.unwrap_or(HostAccess::Nothing))
 }
@@ -63,13 +63,14 @@ pub(crate) fn has_record(roots: &Roots) -> io::Result<bool> {
     Ok(recorded_access(roots)? > HostAccess::Nothing)
 }
 
-/// Records the reach of a job that is about to start.
+/// Records how much of the host a job that is about to start will be able to modify.
 pub(crate) fn record_job_access(roots: &Roots) -> io::Result<()> {
     let reach = HostAccess::of_next_job(roots);
     if reach > recorded_access(roots)? { record::write(&record_path(roots), &reach) } else { Ok(()) }
 }
 
-/// Clears the record after cleaning found no leftovers, if the plan searched everywhere that a job could have reached.
+/// Clears the record of what jobs could modify after cleaning found no leftovers, if the plan searched everywhere that
+/// a job could have reached.
 pub(crate) fn clear_record(roots: &Roots, plan: &CleaningPlan) -> io::Result<()> {
     let required_step = if roots.uid().is_some() { Kind::Temp } else { Kind::Baseline };
     if !plan.steps.iter().any(|step| step.kind() == required_step) {

@@ -83,7 +83,8 @@ pub struct Host {
     /// A descriptor of the state directory. It still refers to the original directory if something is mounted over its
     /// path.
     state_fd: OwnedFd,
-    /// The operator's mounts on `workers` and on each worker's directory, as saved in `mounted.json`.
+    /// The mounts that the operator made on the `workers` directory and on each worker's directory, as saved in
+    /// `mounted.json`.
     operator_mounts: Mutex<Stacks>,
     /// The full names of the workers that this process serves.
     served_workers: Mutex<BTreeSet<Arc<str>>>,
@@ -179,8 +180,8 @@ impl Host {
         Ok(roots)
     }
 
-    /// Like [`Self::roots`], but for the agent's internal work that needs a worker's directories. It is not listed by
-    /// [`Self::other_workers`].
+    /// Returns the paths of a worker like [`Self::roots`], for internal work that needs its own directories, such as
+    /// building templates. [`Self::other_workers`] does not list such a worker.
     pub(crate) fn unlisted_roots(self: &Arc<Self>, worker: &str) -> io::Result<Roots> {
         let roots = self.roots_for_worker(worker.into())?;
         roots.create_directories()?;
@@ -235,8 +236,8 @@ impl Host {
         (*own_uid || *namespaces) && !self.job_defaults().output_kept.is_zero()
     }
 
-    /// Returns `true` if jobs are prevented from gaining privileges. They are unless the operator has disabled
-    /// `own-uid`.
+    /// Returns `true` if jobs are prevented from gaining privileges. That is the case unless the operator has disabled
+    /// the `own-uid` capability, which gives each worker a dedicated user.
     pub(crate) fn restricts_privileges(&self) -> bool {
         self.switches.allows("own-uid")
     }
@@ -349,8 +350,8 @@ impl Roots {
         PathBuf::from(directory.replace("{worker}", id))
     }
 
-    /// Returns the worker's existing cgroups, each with the token in its name, which is a lease's epoch or a cleaning
-    /// run's token.
+    /// Returns the worker's existing cgroups, each with the fencing token of the lease or cleaning run that it belongs
+    /// to.
     pub(crate) fn groups(&self) -> io::Result<Vec<(u64, Cgroup)>> {
         let Some(base) = self.host.record.groups.as_deref() else { return Ok(Vec::new()) };
         let token = |name: &str| name.strip_prefix(&*self.name)?.strip_prefix('-')?.parse::<u64>().ok();
@@ -361,29 +362,33 @@ impl Roots {
         Ok(groups)
     }
 
-    /// Returns the cgroup for a lease or cleaning run, or `None` if the host has no usable cgroup v2.
+    /// Returns the cgroup for the lease or cleaning run with this fencing token, or `None` if the host has no usable
+    /// cgroup v2.
     pub(crate) fn group(&self, token: u64) -> Option<Cgroup> {
         let base = self.host.cgroup_parent()?;
         Some(Cgroup::at(base.join(format!("{}-{token}", self.name))))
     }
 
-    /// Returns the value of [`MARK`] for a lease or cleaning run.
+    /// Returns the value of the [`MARK`] environment variable, which identifies the processes of the lease or cleaning
+    /// run with this fencing token.
     pub(crate) fn mark(&self, token: u64) -> String {
         format!("{}/{}/{token}", self.host.record.instance, self.name)
     }
 
-    /// Returns the prefix that the [`MARK`] environment entries of all this agent's workers share.
+    /// Returns the prefix of the [`MARK`] environment entries that identify the job processes of all this agent's
+    /// workers.
     pub(crate) fn agent_mark_prefix(&self) -> Vec<u8> {
         format!("{MARK}={}/", self.host.record.instance).into_bytes()
     }
 
-    /// Returns the prefix that all [`MARK`] environment entries of this worker share.
+    /// Returns the prefix of the [`MARK`] environment entries that identify the processes of this worker's jobs and
+    /// cleaning runs.
     pub(crate) fn mark_prefix(&self) -> Vec<u8> {
         format!("{MARK}={}/{}/", self.host.record.instance, self.name).into_bytes()
     }
 }
 
-/// The paths and process mark of one lease on this host, or of one execution under that lease.
+/// The directories and cgroup of one lease on this host, or of one command (an *execution*) that runs under that lease.
 #[derive(Debug, Clone)]
 pub struct LeasePaths {
     roots: Roots,
@@ -420,7 +425,7 @@ impl LeasePaths {
         self.roots.leases().join(self.epoch.to_string())
     }
 
-    /// Returns the directory that contains this execution's records and streams.
+    /// Returns the directory that contains this command's state files and its stored input and output.
     pub fn records(&self) -> PathBuf {
         match &self.execution {
             None => self.folder(),
@@ -428,7 +433,8 @@ impl LeasePaths {
         }
     }
 
-    /// Returns the parent directory of the lease's named executions.
+    /// Returns the directory that has a subdirectory for each additional command that was started under the lease with
+    /// an ID.
     pub(crate) fn executions(&self) -> PathBuf {
         self.folder().join("executions")
     }

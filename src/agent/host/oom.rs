@@ -1,5 +1,5 @@
-//! Counts out-of-memory kills since the worker's last accepted receipt, for the whole host and for the worker's own
-//! jobs.
+//! Counts out-of-memory kills since the worker's last accepted cleaning receipt, for the whole host and for the
+//! worker's own jobs.
 //!
 //! The kernel counts the host's kills since boot. It also counts the kills in each cgroup that has the memory
 //! controller. Without that controller, kills are attributed by the user IDs in the kernel log, which is read only when
@@ -38,40 +38,43 @@ use crate::os::{kernel, process, record};
 /// The maximum number of attempts to read the host's kill count and the kernel log without a kill happening in between.
 const MAX_READ_ATTEMPTS: u32 = 3;
 
-/// Serializes updates of the records, because a cleaning run can race with the response to the previous run's report.
+/// A lock that serializes updates of the out-of-memory records, because a cleaning run can race with the response to
+/// the previous run's report.
 static RECORD_LOCK: Mutex<()> = Mutex::new(());
 
-/// The saved state from which a worker's kills are counted.
+/// The saved state from which a worker's out-of-memory kills are counted.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct OomRecord {
     boot_id: String,
-    /// The host's kill count up to which kills have been accepted.
+    /// The host's count of out-of-memory kills that are already covered by a receipt that the registry accepted.
     host: u64,
-    /// The number of kills not yet accepted for each lease, by epoch.
+    /// The number of out-of-memory kills in each lease's job that no accepted receipt covers yet, by lease epoch.
     jobs: BTreeMap<u64, u64>,
-    /// The token of the last accepted cleaning run.
+    /// The fencing token of the last cleaning run whose receipt the registry accepted.
     run: u64,
-    /// The token and host kill count of the last reported run, if its receipt contained kills.
+    /// The fencing token of the last reported cleaning run and the host's kill count at that time, if its receipt
+    /// contained out-of-memory kills.
     #[serde(default)]
     reported: Option<(u64, u64)>,
     /// The host's kill count and the sequence number of the last kill's log record, as of the last read of the kernel
     /// log.
     #[serde(default)]
     looked: (u64, u64),
-    /// Whether there have been kills since then for which the kernel log could not be read.
+    /// Whether there have been out-of-memory kills since the last read of the kernel log that could not be looked up,
+    /// because the log was unreadable.
     #[serde(default, rename = "untold")]
     log_missed: bool,
-    /// Whether some kills could not be attributed because the kernel log no longer listed them.
+    /// Whether some out-of-memory kills could not be attributed to a job because the kernel log no longer listed them.
     #[serde(default)]
     overwritten: bool,
 }
 
-/// The out-of-memory kills since the worker's last accepted receipt.
+/// The out-of-memory kills since the registry last accepted a cleaning receipt for the worker.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct OomKills {
-    /// The number of kills on the whole host, or `None` if the kernel does not count them.
+    /// The number of out-of-memory kills on the whole host, or `None` if the kernel does not count them.
     pub host: Option<u64>,
-    /// The number of kills in the worker's jobs, or `None` if it is unknown.
+    /// The number of out-of-memory kills in the worker's jobs, or `None` if it is unknown.
     pub worker: Option<u64>,
 }
 
@@ -82,7 +85,8 @@ impl OomKills {
 }
 
 impl OomRecord {
-    /// Records the kills found in each lease's cgroup. If `resumed` is set, resets all counts instead.
+    /// Records the out-of-memory kills found in each lease's cgroup. If an operator has `resumed` the worker, resets
+    /// all counts instead.
     fn record_cgroup_kills(&mut self, found: impl Iterator<Item = (u64, u64)>, host: Option<u64>, resumed: bool) {
         self.jobs.extend(found.filter(|(_, kills)| *kills > 0));
         if resumed {
@@ -92,17 +96,18 @@ impl OomRecord {
         }
     }
 
-    /// Marks the kills up to this host count as not the worker's, so that they are not looked up in the kernel log.
+    /// Marks the host's first `host` out-of-memory kills as unrelated to this worker, so that they are not looked up in
+    /// the kernel log.
     fn skip_kills_up_to(&mut self, host: u64) {
         self.looked.0 = self.looked.0.max(host);
     }
 
-    /// Returns `true` if the host's count includes kills that have not been looked up in the kernel log.
+    /// Returns `true` if the host's count includes out-of-memory kills that have not been looked up in the kernel log.
     fn has_unattributed_kills(&self, host: u64) -> bool {
         host > self.looked.0.max(self.host)
     }
 
-    /// Attributes the worker's new kills in the kernel log to the lease with this epoch.
+    /// Attributes the worker's new out-of-memory kills in the kernel log to the lease with this epoch.
     ///
     /// `snapshot` is the host's kill count with the log at that moment. `is_ours` returns `None` for a kill that cannot
     /// be attributed.
@@ -128,13 +133,14 @@ impl OomRecord {
         self.log_missed = false;
     }
 
-    /// Returns the kills not yet accepted, given the host's current count.
+    /// Returns the out-of-memory kills that no accepted receipt covers yet, given the host's current kill count.
     fn unaccepted_kills(&self, host: Option<u64>) -> OomKills {
         let worker = Some(self.jobs.values().sum());
         OomKills { host: host.map(|count| count.saturating_sub(self.host)), worker }
     }
 
-    /// Removes the kills of an accepted receipt from the counts. Accepting the same run again has no effect.
+    /// Subtracts the out-of-memory kills in a receipt that the registry accepted from the counts. Accepting the same
+    /// cleaning run again has no effect.
     fn accept(&mut self, run: u64, kills: OomKills) {
         if self.run < run {
             self.run = run;
@@ -144,8 +150,8 @@ impl OomRecord {
         }
     }
 
-    /// Treats the last reported receipt as accepted if `passed`, the highest token at which the worker was available or
-    /// leased, is at least its token.
+    /// Treats the last reported cleaning receipt as accepted if the worker has been available or leased since. `passed`
+    /// is the highest fencing token at which the worker was seen in one of those states.
     fn accept_if_passed(&mut self, passed: u64) {
         if let Some((run, host)) = self.reported.take().filter(|(run, _)| *run <= passed) {
             self.accept(run, OomKills { host: Some(host), worker: None });
@@ -164,7 +170,8 @@ impl OomRecord {
     }
 }
 
-/// Records the kills in the worker's cgroups. Call this before a cleaning run's steps, which remove the cgroups.
+/// Records the out-of-memory kills in the worker's cgroups. Call this before a cleaning run's steps, which remove the
+/// cgroups.
 ///
 /// If `resumed` is set, an operator has inspected the worker and all counts are reset. `passed` is the highest token at
 /// which the worker is known to have been available or leased.
@@ -186,8 +193,8 @@ pub fn begin(roots: &Roots, resumed: bool, passed: u64) -> io::Result<()> {
     write_record(roots, &before, &oom_record)
 }
 
-/// Excludes all earlier kills from attribution to the job that is about to start. By the time it ends, the kernel log
-/// may no longer list them.
+/// Excludes all earlier out-of-memory kills from attribution to the job that is about to start. By the time it ends,
+/// the kernel log may no longer list them.
 pub(crate) fn skip_earlier_kills(roots: &Roots) -> io::Result<()> {
     let _guard = RECORD_LOCK.lock();
     let before = read_record(roots)?;
@@ -211,7 +218,7 @@ fn belongs_to_worker(roots: &Roots) -> impl Fn(&OomKill) -> Option<bool> {
     }
 }
 
-/// Returns the host's kill count together with a matching snapshot of the kernel log.
+/// Returns the host's out-of-memory kill count together with a matching snapshot of the kernel log.
 fn read_kill_count_and_log() -> io::Result<(u64, Vec<OomKill>)> {
     for _ in 0..MAX_READ_ATTEMPTS {
         let host = host_kill_count()?;
@@ -227,7 +234,7 @@ fn cgroups_count_kills(roots: &Roots) -> bool {
     cgroup_parent(roots).is_some_and(|groups| has_memory_controller(&groups))
 }
 
-/// Returns the kills since the worker's last accepted receipt.
+/// Returns the out-of-memory kills since the registry last accepted a cleaning receipt for the worker.
 pub fn kills(roots: &Roots) -> io::Result<OomKills> {
     let _guard = RECORD_LOCK.lock();
     let oom_record = read_record(roots)?;
@@ -237,7 +244,7 @@ pub fn kills(roots: &Roots) -> io::Result<OomKills> {
     Ok(OomKills { worker: kills.worker.filter(|_| counted), ..kills })
 }
 
-/// Records that a receipt with these kills is about to be reported.
+/// Records that a cleaning receipt with these out-of-memory kills is about to be reported.
 pub fn report(roots: &Roots, run: u64, kills: OomKills) -> io::Result<()> {
     if kills.is_none() {
         return Ok(());
@@ -247,7 +254,8 @@ pub fn report(roots: &Roots, run: u64, kills: OomKills) -> io::Result<()> {
     write_record(roots, &before, &OomRecord { reported: Some((run, kills.host.unwrap_or(0))), ..before.clone() })
 }
 
-/// Records that a receipt with these kills was accepted, so that they are not reported again.
+/// Records that the registry accepted a cleaning receipt with these out-of-memory kills, so that they are not reported
+/// again.
 pub fn accept(roots: &Roots, run: u64, kills: OomKills) -> io::Result<()> {
     if kills.is_none() {
         return Ok(());
@@ -259,8 +267,8 @@ pub fn accept(roots: &Roots, run: u64, kills: OomKills) -> io::Result<()> {
     write_record(roots, &before, &oom_record)
 }
 
-/// Reads the worker's record for the current boot. If there is none, creates one that starts at the host's current
-/// count.
+/// Reads the worker's record of out-of-memory kills for the current boot. If there is none, creates one that starts at
+/// the host's current count.
 fn read_record(roots: &Roots) -> io::Result<OomRecord> {
     let boot_id = process::boot_id()?;
     let path = record_path(roots)?;
@@ -277,7 +285,8 @@ fn read_record(roots: &Roots) -> io::Result<OomRecord> {
     }
 }
 
-/// Returns the path of the worker's record. It is outside the worker's directory, so that cleaning does not remove it.
+/// Returns the path of the worker's record of out-of-memory kills. It is outside the worker's directory, so that
+/// cleaning does not remove it.
 fn record_path(roots: &Roots) -> io::Result<PathBuf> {
     let directory = roots.folder();
     let name = directory.file_name().ok_or(io::ErrorKind::NotFound)?;
@@ -288,12 +297,12 @@ fn write_record(roots: &Roots, before: &OomRecord, oom_record: &OomRecord) -> io
     if oom_record == before { Ok(()) } else { record::write_unsynced(&record_path(roots)?, oom_record) }
 }
 
-/// Returns the host's kill count since boot, or `None` if the kernel does not count kills.
+/// Returns the host's out-of-memory kill count since boot, or `None` if the kernel does not count kills.
 fn host_kill_count() -> io::Result<Option<u64>> {
     Ok(parse_counter(&kernel::read_text("/proc/vmstat")?, "oom_kill"))
 }
 
-/// Returns the kill count of a cgroup and its descendants.
+/// Returns the out-of-memory kill count of a cgroup and its descendants.
 fn cgroup_kill_count(group: &Path) -> Option<u64> {
     parse_counter(&kernel::read_text(group.join("memory.events")).ok()?, "oom_kill")
 }

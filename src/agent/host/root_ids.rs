@@ -1,4 +1,5 @@
-//! Allocates the user ID ranges of fresh roots.
+//! Allocates a range of host user IDs to each worker's fresh roots, which are the disposable root file systems in which
+//! jobs run as root.
 //!
 //! Each worker gets a range that nothing else on the host uses. It keeps the range permanently, because its caches are
 //! owned by those IDs.
@@ -21,13 +22,14 @@ use super::{Roots, user_ids};
 use crate::os::record;
 use crate::sandbox::root::ID_COUNT;
 
-/// The zones from which ranges are taken, in order of preference. Almost nothing uses IDs from 2^31 upwards, and they
-/// are not visible inside a root.
+/// The regions of the user ID space from which fresh root file systems get their ranges, in order of preference. Almost
+/// nothing uses IDs from 2^31 upwards, and they are not visible inside a root.
 const ID_ZONES: [Range<u64>; 2] = [0x8000_0000..0xfff0_0000, 0x7000_0000..0x7ff0_0000];
 const CLAIM_PREFIX: &str = "root-";
 
 impl Roots {
-    /// Returns the first user ID of this worker's fresh roots, claiming a range on first use.
+    /// Returns the first host user ID that is mapped into this worker's fresh root file systems, claiming a range on
+    /// first use.
     pub(crate) fn claim_root_ids(&self) -> io::Result<u32> {
         if let Some(first) = self.recorded_root_ids() {
             return Ok(first);
@@ -36,7 +38,8 @@ impl Roots {
         claim_id_range(&claims, &self.kept().join("root-ids"), &IdSpace::read_from_host()?)
     }
 
-    /// Returns the first user ID of this worker's fresh roots, or `None` if it has not claimed a range yet.
+    /// Returns the first host user ID that is mapped into this worker's fresh root file systems, or `None` if it has
+    /// not claimed a range yet.
     pub(crate) fn recorded_root_ids(&self) -> Option<u32> {
         record::read(&self.kept().join("root-ids")).ok().flatten()
     }
@@ -55,8 +58,8 @@ fn claim_id_range(claims: &Path, file: &Path, id_space: &IdSpace) -> io::Result<
     Ok(first)
 }
 
-/// Returns the range that a claim file reserves for a fresh root. Returns `None` if the file is another kind of claim,
-/// or is stale, in which case it is deleted.
+/// Returns the user ID range that a claim file reserves for a worker's fresh root file systems. Returns `None` if the
+/// file is another kind of claim, or is stale, in which case it is deleted.
 pub(super) fn claimed_id_range(claim: &Path) -> Option<Range<u64>> {
     let first: u32 = claim.file_name()?.to_str()?.strip_prefix(CLAIM_PREFIX)?.parse().ok()?;
     let recorded = record::read::<PathBuf>(claim).and_then(|file| file.map_or(Ok(None), |file| record::read(&file)));

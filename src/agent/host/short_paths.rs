@@ -1,4 +1,4 @@
-//! Provides short paths to a job's directories.
+//! Provides short paths to a job's directories, since the path of a Unix socket has a small length limit.
 //!
 //! The path of a Unix socket is limited to 107 bytes, and programs create sockets below `TMPDIR`, `HOME` and
 //! `XDG_RUNTIME_DIR`. These paths therefore must not contain pool and worker names.
@@ -63,7 +63,8 @@ impl ShortPaths {
 }
 
 impl LeasePaths {
-    /// Returns the job's short paths, creating them if needed. Falls back to the real paths if that fails.
+    /// Returns short alternative paths to the job's directories, creating them if needed. Falls back to the real paths
+    /// if that fails.
     pub(crate) fn short_paths(&self) -> ShortPaths {
         static WARNED: Once = Once::new();
         let mut ends = Vec::new();

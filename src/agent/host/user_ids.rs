@@ -37,9 +37,10 @@ use crate::host::capability::Switches;
 use crate::os::file_lock::LockKind;
 use crate::os::{file_lock, record};
 
-/// The directory in which all agents on a host record their claimed ranges.
+/// The directory in which all agents on a host record the user ID ranges that they have claimed.
 pub(super) const SHARED_CLAIMS_DIR: &str = "/var/lib/remuda/uids";
-/// How long to wait for the lock on the claims. Another agent holds it only briefly, unless that agent is suspended.
+/// How long to wait for the lock on the directory of claimed user ID ranges. Another agent holds it only briefly,
+/// unless that agent is suspended.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An agent's range of user IDs and their assignment to workers, backed by `users.json`.
@@ -58,7 +59,7 @@ struct UserIdRecord {
     span: IdRange,
     /// Each worker's offset in the range.
     given: BTreeMap<String, u32>,
-    /// The IDs from an earlier range that workers still use.
+    /// The user IDs that workers still use from a range that the agent had earlier, by worker.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     held: BTreeMap<String, u32>,
 }
@@ -84,7 +85,7 @@ impl UserIds {
         Self::claim_in(&claims, &lock, state, (instance, switches.uids_from()), &id_space).map(Some)
     }
 
-    /// Claims a range for the agent with this state directory.
+    /// Claims a range of user IDs for the agent with this state directory.
     ///
     /// The range starts at `configured` if that is set. Otherwise the agent keeps its current range, unless a better
     /// one is free. The lock must be held until the agent's record matches the claim.
@@ -156,7 +157,7 @@ impl UserIds {
         Ok(uid)
     }
 
-    /// Returns the worker's ID if it is from an earlier range.
+    /// Returns the worker's user ID if it is from a range that the agent had before its current one.
     pub(crate) fn uid_from_earlier_range(&self, worker: &str) -> Option<u32> {
         self.record().held.get(worker).copied()
     }
@@ -219,7 +220,7 @@ pub(super) fn recorded_uid(state: &Path, instance: &str, worker: &str) -> io::Re
     Ok(record.and_then(|record| record.uid_of(worker)))
 }
 
-/// Locks the shared claims directory and returns its path and the lock.
+/// Locks the directory in which all agents on the host claim user ID ranges, and returns its path and the lock.
 ///
 /// If it is not writable, as in a hardened systemd unit or a container image, a directory below `state` is used
 /// instead. Other agents then cannot see the claim.
@@ -234,7 +235,7 @@ pub(super) fn lock_claims(shared: &Path, state: &Path) -> io::Result<(PathBuf, F
     Ok((claims, lock))
 }
 
-/// Creates a claims directory if needed, and locks it.
+/// Creates a directory for claims on user ID ranges if needed, and locks it.
 fn lock_in(claims: &Path) -> io::Result<File> {
     files::make_private_folder(claims)?;
     let lock = record::create_private_file(&claims.join("lock"))?;
@@ -242,7 +243,7 @@ fn lock_in(claims: &Path) -> io::Result<File> {
     Ok(lock)
 }
 
-/// Returns the ranges claimed by other agents and by fresh roots. Deletes stale claims.
+/// Returns the user ID ranges claimed by other agents and for fresh root file systems. Deletes stale claims.
 pub(super) fn other_claimed_ranges(claims: &Path, instance: &str) -> io::Result<Vec<Range<u64>>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(claims)? {
@@ -283,7 +284,7 @@ impl IdRangeClaim {
     }
 }
 
-/// Lets tests release their range so that they leave nothing behind.
+/// Lets tests release their user ID range so that they leave nothing behind.
 #[cfg(test)]
 impl UserIds {
     pub(crate) fn release_claim(&self) {

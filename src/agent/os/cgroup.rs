@@ -72,7 +72,7 @@ pub(crate) fn enable_memory_accounting(group: &Path) {
     let _ = fs::write(group.join("cgroup.subtree_control"), "+memory");
 }
 
-/// Tries to enable memory accounting for the cgroups that will be created in `groups`.
+/// Tries to enable memory accounting for the cgroups that will be created in the directory `groups`.
 pub(crate) fn enable_memory_accounting_below(groups: &Path) {
     enable_controller_below(groups, "+memory");
 }

@@ -85,8 +85,8 @@ pub fn stacks(found: &[Mount]) -> Stacks {
     stacks
 }
 
-/// Returns the mounts in `found` that are stacked on top of the `given` ones at their mount points. `found` must be
-/// ordered newest first.
+/// Returns the mounts in `found` that were added on top of those that `given` counts for each mount point. `found` must
+/// be ordered newest first.
 pub fn beyond(found: Vec<Mount>, given: &Stacks) -> Vec<Mount> {
     let mut surplus = stacks(&found);
     for (point, count) in &mut surplus {
@@ -163,7 +163,7 @@ fn unescape(text: &[u8]) -> Vec<u8> {
     plain
 }
 
-/// Formats a path for a receipt's evidence, escaping non-ASCII and control bytes.
+/// Formats a path for a cleaning step's report, escaping non-ASCII and control bytes.
 pub fn shown(path: &Path) -> String {
     path.as_os_str().as_bytes().escape_ascii().to_string()
 }

@@ -80,7 +80,7 @@ pub(crate) fn reopen(handle: BorrowedFd<'_>, flags: OFlags) -> Result<OwnedFd, E
     rustix::fs::open(proc_path(handle), OFlags::RDONLY | OFlags::CLOEXEC | flags, Mode::empty())
 }
 
-/// Formats an OS error as a short keyword for a receipt's evidence.
+/// Formats an OS error as a short keyword for a cleaning step's report.
 pub(crate) fn errno_keyword(error: Errno) -> String {
     match error {
         Errno::PERM => "not-permitted".to_owned(),

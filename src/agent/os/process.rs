@@ -72,7 +72,7 @@ impl Process {
         !matches!(self.state, b'Z' | b'X' | b'x')
     }
 
-    /// Formats the process as `name(pid)` for a receipt's evidence.
+    /// Formats the process as `name(pid)` for a cleaning step's report.
     pub fn shown(&self) -> String {
         format!("{}({})", self.name.escape_ascii(), self.id.pid)
     }
@@ -164,7 +164,7 @@ pub fn ancestors_in(all: &[Process]) -> HashSet<Pid> {
     ancestors
 }
 
-/// Returns the descendants of `roots` among `all`, excluding the roots themselves.
+/// Returns the descendants of the processes `roots` among `all`, excluding those processes themselves.
 pub fn descendants(all: &[Process], roots: &[Id]) -> HashSet<Id> {
     let mut children: HashMap<Pid, Vec<Id>> = HashMap::new();
     for process in all {

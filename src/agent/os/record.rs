@@ -70,10 +70,11 @@ pub(crate) struct ReservedRecord {
 }
 
 impl ReservedRecord {
-    /// The size of a slot: one block on common filesystems, and larger than any record stored in a slot.
+    /// The size of the file that is preallocated for a record. It is one block on common filesystems, and larger than
+    /// any such record.
     const SLOT_BYTES: usize = 4096;
 
-    /// Allocates space for the record at `path`. The record does not exist until the slot is filled.
+    /// Allocates space for the record at `path`. The record does not exist until it is written with [`Self::fill`].
     pub(crate) fn prepare(path: &Path) -> io::Result<Self> {
         let slot = slot_path(path);
         let mut file = create_private_file(&slot)?;
@@ -88,8 +89,8 @@ impl ReservedRecord {
         Ok(Self { file, slot, path: path.to_path_buf() })
     }
 
-    /// Writes the record, and can be retried if it fails. If `synced` is set, the record survives a power cut, either
-    /// at its path or in its slot file.
+    /// Writes the record into its preallocated file, and can be retried if it fails. If `synced` is set, the record
+    /// survives a power cut, either at its path or in the preallocated file.
     pub(crate) fn fill<T: Serialize>(&mut self, record: &T, synced: bool) -> io::Result<()> {
         let mut bytes = serde_json::to_vec(record).map_err(io::Error::other)?;
         if bytes.len() < Self::SLOT_BYTES {
@@ -116,7 +117,8 @@ impl ReservedRecord {
     }
 }
 
-/// Reads a record from its slot file, where a power cut may have left it. Call this only once the writer has exited.
+/// Reads a record from the file that was preallocated for it, where a power cut may have left it. Call this only once
+/// the writer has exited.
 pub(crate) fn read_slot<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
     read(&slot_path(path))
 }

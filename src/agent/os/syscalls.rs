@@ -1,4 +1,4 @@
-//! Wrappers for two system calls that fresh roots need and rustix does not provide.
+//! Wrappers for two system calls that jobs' fresh root file systems need and rustix does not provide.
 
 #![expect(unsafe_code, reason = "rustix has neither call; each says why it is sound")]
 

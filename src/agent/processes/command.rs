@@ -107,7 +107,8 @@ pub(crate) async fn run(
     })
 }
 
-/// Kills every process that is in the run's cgroup or has its mark, then removes the cgroup.
+/// Kills every process that a hook or probe left behind, found by the cleaning run's cgroup or its marker environment
+/// variable, and then removes the cgroup.
 async fn kill_leftovers(target: &Target) -> StepTally {
     let scope = LeaseScope { roots: target.roots.clone(), tokens: target.run..=target.run };
     let swept = tokio::task::spawn_blocking(move || {

@@ -31,7 +31,7 @@ mod limits {
 /// The reason that a cleaning step did not finish.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StepError {
-    /// The step was cancelled, for example because a newer assignment replaced it.
+    /// The step was cancelled, for example because the registry gave the worker newer work.
     #[error("cancelled")]
     Cancelled,
     /// The step's deadline passed.
@@ -62,7 +62,7 @@ pub(crate) struct StepControl {
 }
 
 impl StepControl {
-    /// Creates a control whose deadline is `timeout` from now.
+    /// Creates the deadline and cancellation token of a step. The deadline is `timeout` from now.
     pub(crate) fn new(timeout: Duration, cancel: &CancellationToken) -> Self {
         let max_timeout = Duration::from_secs(365 * 24 * 3600);
         Self { deadline: Instant::now() + timeout.min(max_timeout), cancel: cancel.clone() }

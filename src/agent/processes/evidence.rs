@@ -6,11 +6,11 @@
 
 use std::collections::BTreeMap;
 
-/// The maximum size of one step's evidence in a receipt.
+/// The maximum size in bytes of the text that reports one cleaning step's observations.
 pub(crate) const MAX_EVIDENCE_BYTES: usize = 1024;
 
 mod limits {
-    /// The maximum number of examples kept per keyword. Further occurrences are only counted.
+    /// The maximum number of examples kept per kind of observation. Further occurrences are only counted.
     pub(super) const MAX_EXAMPLES: usize = 6;
     /// The maximum length of one example, in bytes.
     pub(super) const MAX_EXAMPLE_BYTES: usize = 120;
@@ -31,14 +31,14 @@ struct Observation {
 }
 
 impl Evidence {
-    /// Adds `count` to a keyword's total. A count of zero records nothing.
+    /// Adds `count` to the total for the kind of observation that `keyword` names. A count of zero records nothing.
     pub(crate) fn count(&mut self, keyword: &str, count: u64) {
         if count > 0 {
             self.observations.entry(keyword.to_owned()).or_default().count += count;
         }
     }
 
-    /// Counts one occurrence of a keyword, with an example.
+    /// Counts one occurrence of the kind of observation that `keyword` names, with an example.
     pub(crate) fn note(&mut self, keyword: &str, example: impl Into<String>) {
         let seen = self.observations.entry(keyword.to_owned()).or_default();
         seen.count += 1;
@@ -66,7 +66,7 @@ impl Evidence {
         }
     }
 
-    /// Formats the evidence as `keyword=count [example, example]; ...`.
+    /// Formats the step's observations as `keyword=count [example, example]; ...`.
     pub(crate) fn text(&self) -> String {
         let observations = self.observations.iter().map(|(keyword, seen)| match seen.examples.as_slice() {
             [] => format!("{keyword}={}", seen.count),

@@ -1,4 +1,4 @@
-//! Finds and kills the processes of leases.
+//! Finds and kills the processes that jobs started under their leases.
 //!
 //! A pool's hooks and probes also run here, because their leftovers are found and killed in the same way. The types for
 //! deadlines and evidence are shared by all cleaning steps.

@@ -44,96 +44,98 @@ use crate::sandbox::root::ROOT_DIRECTORY;
 use crate::supervisor;
 use crate::supervisor::{SupervisorRecord, executions, finished};
 
-/// The processes known to have none of a worker's marks, keyed by the worker's mark prefix.
+/// The processes known not to have a worker's marker environment variable, keyed by the prefix of that worker's
+/// markers. Later scans need not read their environments again.
 static UNMARKED_PROCESSES: Mutex<BTreeMap<Vec<u8>, UnmarkedProcesses>> = Mutex::new(BTreeMap::new());
 
-/// The processes that a complete scan showed to have none of a worker's marks.
+/// The processes that a complete scan showed not to have the environment variable that marks a worker's jobs.
 #[derive(Debug, Clone, Default)]
 struct UnmarkedProcesses {
-    /// Processes that started before this time have none of the worker's marks.
+    /// A start time before which no process has the environment variable that marks the worker's jobs.
     before: u64,
-    /// The exceptions: older processes whose environments could not be read.
+    /// The older processes whose environments could not be read, and which must therefore be checked again.
     unread: HashSet<Id>,
 }
 
-/// A range of one worker's leases and cleaning runs, selected by their tokens.
+/// The leases and cleaning runs of one worker whose processes are searched for, selected by a range of fencing tokens.
 #[derive(Debug, Clone)]
 pub(crate) struct LeaseScope {
     /// The worker's paths.
     pub(crate) roots: Roots,
-    /// The lease epochs and cleaning run tokens to include.
+    /// The range of fencing tokens of the leases and cleaning runs to include.
     pub(crate) tokens: RangeInclusive<u64>,
 }
 
-/// The result of searching for a scope's processes.
+/// The result of searching the host for the processes of some of a worker's leases.
 #[derive(Debug, Default)]
 pub(crate) struct ProcessScan {
-    /// The live processes that belong to the scope, each with the kind of proof.
+    /// The live processes that belong to the searched leases, each with the name of the method that identified it.
     pub(crate) processes: Vec<(Process, &'static str)>,
-    /// The scope's supervisors that are still alive.
+    /// The supervisor processes of the searched leases that are still alive.
     pub(crate) supervisors: Vec<Id>,
     /// Processes that predate the lease but have their working directory in it.
     pub(crate) bystanders: Vec<Process>,
-    /// Killed supervisors whose orphans went to another process. Their jobs could only be identified by ancestry, so
-    /// some processes may remain.
+    /// Descriptions of killed supervisors whose orphans were adopted by a process other than the agent. Their jobs
+    /// could only be identified by ancestry, so some processes may remain.
     pub(crate) unknown_orphans: Vec<String>,
     /// The number of processes whose environment or files could not be read.
     pub(crate) unreadable: u64,
     /// Whether the scan covered every process alive at one instant. Only then does an empty result prove that none is
     /// left.
     pub(crate) sure: bool,
-    /// The dedicated user of all the scope's jobs, if any. A scan made after killing all of this user's processes is
-    /// conclusive.
+    /// The dedicated user that all jobs of the searched leases ran as, if any. A scan made after killing all of this
+    /// user's processes is conclusive.
     pub(crate) user: Option<u32>,
-    /// The start time of the newest process. This is only set if the listing was complete and no process had one of the
-    /// worker's marks from outside the scope.
+    /// The start time of the newest process. This is only set if the listing was complete and no process was marked as
+    /// belonging to another of the worker's leases.
     newest: Option<u64>,
-    /// The processes whose environments could not be checked for a mark.
+    /// The processes whose environments could not be checked for the variable that marks a job's processes.
     unread: HashSet<Id>,
 }
 
 impl ProcessScan {
-    /// Returns `true` if the scan proves that none of the scope's processes is left.
+    /// Returns `true` if the scan proves that no process of the searched leases is left.
     pub(crate) fn proves_empty(&self) -> bool {
         self.sure && self.processes.is_empty() && self.supervisors.is_empty()
     }
 }
 
 impl LeaseScope {
-    /// Returns the scope's existing cgroups.
+    /// Returns the existing cgroups of the selected leases and cleaning runs.
     pub(crate) fn groups(&self) -> io::Result<Vec<Cgroup>> {
         let groups = self.roots.groups()?.into_iter();
         Ok(groups.filter(|(token, _)| self.tokens.contains(token)).map(|(_, group)| group).collect())
     }
 
-    /// Returns the scope's epochs that have a lease directory.
+    /// Returns the epochs of the selected leases that have a directory.
     pub(crate) fn epochs(&self) -> io::Result<Vec<u64>> {
         Ok(self.roots.epochs()?.into_iter().filter(|epoch| self.tokens.contains(epoch)).collect())
     }
 
-    /// Returns all executions of the scope's leases.
+    /// Returns the paths of every command (execution) of the selected leases.
     pub(super) fn executions(&self) -> io::Result<Vec<LeasePaths>> {
         let leases = self.epochs()?.into_iter().map(|epoch| self.roots.lease(epoch));
         Ok(leases.flat_map(|lease| executions::list_executions(&lease)).collect())
     }
 
-    /// Scans by cgroup and ancestry only. This is cheap, and finds every process of most jobs.
+    /// Finds the leases' processes by cgroup and ancestry only. This is cheap, and finds every process of most jobs.
     pub(crate) fn scan_family(&self) -> io::Result<ProcessScan> {
         ProcessSearch::for_family_scan(self)?.scan_family()
     }
 
-    /// Scans using every kind of proof.
+    /// Finds the leases' processes by every method: cgroup, ancestry, marker environment variable, user and open files.
     pub(crate) fn scan_all(&self) -> io::Result<ProcessScan> {
         ProcessSearch::new(self)?.scan_all(false)
     }
 
-    /// Scans using every kind of proof, and also lists bystanders.
+    /// Finds the leases' processes by every method. Also lists bystanders, which are older, unrelated processes whose
+    /// working directory is in a lease's directory.
     pub(crate) fn scan_all_with_bystanders(&self) -> io::Result<ProcessScan> {
         ProcessSearch::new(self)?.scan_all(true)
     }
 
-    /// Confirms an empty scan with a second one. If the worker's jobs have a dedicated user, any missed process would
-    /// have that user, so asking the kernel about it is enough.
+    /// Scans again to confirm that the leases have no process left. If the worker's jobs have a dedicated user, any
+    /// missed process would have that user, so asking the kernel about it is enough.
     pub(crate) fn confirm_empty_scan(&self) -> io::Result<ProcessScan> {
         match self.roots.uid() {
             Some(uid) if process::is_unused_user(uid) => Ok(ProcessScan { sure: true, ..ProcessScan::default() }),
@@ -148,7 +150,8 @@ impl LeaseScope {
         Ok(found)
     }
 
-    /// Records, after a conclusively empty scan, that the scanned processes need not be checked for marks again.
+    /// Remembers, after a scan proved that the leases have no process left, that the scanned processes need not be
+    /// checked for the worker's marker environment variable again.
     pub(super) fn remember_unmarked(&self, found: &ProcessScan) {
         if let (0, true, Some(newest)) = (*self.tokens.start(), found.proves_empty(), found.newest) {
             UNMARKED_PROCESSES
@@ -175,12 +178,12 @@ impl LeaseScope {
         Ok(listing)
     }
 
-    /// Returns the worker's dedicated user, if all of these leases' jobs ran as it.
+    /// Returns the worker's dedicated user, if all jobs of the selected leases ran as it.
     fn user(&self, records: &[SupervisorRecord]) -> Option<u32> {
         self.roots.uid().filter(|uid| records.iter().all(|record| record.uid == Some(*uid)))
     }
 
-    /// Returns the supervisor records of the scope's executions that started in this boot.
+    /// Returns the records of the supervisor processes that were started for the selected leases since the host booted.
     fn supervisor_records(&self) -> io::Result<Vec<SupervisorRecord>> {
         let boot = process::boot_id()?;
         let mut found = Vec::new();
@@ -215,7 +218,8 @@ impl<'a> ProcessSearch<'a> {
         Ok(Self::from_listing(scope, records, listing, &process::ancestry()?))
     }
 
-    /// Prepares a scan by cgroup and ancestry. If no process can leave its cgroup, the rest of the host is not listed.
+    /// Prepares a search for the leases' processes by cgroup and ancestry. If no process can leave its cgroup, the rest
+    /// of the host is not listed.
     fn for_family_scan(scope: &'a LeaseScope) -> io::Result<Self> {
         let records = scope.supervisor_records()?;
         let ancestors = process::ancestry()?;
@@ -276,8 +280,8 @@ impl<'a> ProcessSearch<'a> {
         self.seen.extend(self.found.supervisors.iter().copied());
     }
 
-    /// Adds the processes in the scope's cgroups. If `spares_roots` is set, only the job's descendants count in a fresh
-    /// root, because its network and daemons must serve the job until it ends.
+    /// Adds the processes in the leases' cgroups to the matches. If `spares_roots` is set, only the job's descendants
+    /// count in a fresh root file system, because the root's network and daemons must serve the job until it ends.
     fn add_by_cgroup(&mut self, spares_roots: bool) -> io::Result<()> {
         let mut groups = Vec::new();
         for group in self.scope.groups()? {
@@ -318,8 +322,8 @@ impl<'a> ProcessSearch<'a> {
         }
     }
 
-    /// Adds the orphans of killed supervisors. They are now this agent's children, provided that this agent started the
-    /// supervisor.
+    /// Adds the orphans of killed supervisor processes to the matches. They are now this agent's children, provided
+    /// that this agent started the supervisor.
     fn add_adopted_orphans(&mut self) {
         let roots = &self.scope.roots;
         let me = process::own().ok();
@@ -351,7 +355,7 @@ impl<'a> ProcessSearch<'a> {
     }
 
     /// Adds the descendants of the processes found so far. This covers the children of a supervisor that has no record
-    /// and was only found by its mark.
+    /// and was only found by its marker environment variable.
     fn add_descendants_of_matches(&mut self) {
         let roots: Vec<Id> = self.found.processes.iter().map(|(process, _)| process.id).collect();
         let descendants = process::descendants(&self.all, &roots);
@@ -416,7 +420,7 @@ impl<'a> ProcessSearch<'a> {
     }
 
     /// Adds the processes of the worker's dedicated user. The user does not say which lease a process is from, so this
-    /// only applies if the scope covers all of them.
+    /// only applies if the search covers all of the worker's leases.
     fn add_by_user(&mut self, users: &HashMap<Id, Vec<u32>>) -> io::Result<()> {
         let Some(uid) = self.scope.roots.uid() else { return Ok(()) };
         let tokens = &self.scope.tokens;
@@ -433,7 +437,7 @@ impl<'a> ProcessSearch<'a> {
     }
 
     /// Adds processes that are newer than a lease and use its directories. Older processes are not leftovers, and their
-    /// open files are not inspected, because on a busy host that would take longer than the rest of the return.
+    /// open files are not inspected, because on a busy host that would take longer than the rest of the cleaning run.
     fn add_by_open_paths(&mut self, bystanders: bool) {
         let mut records = std::mem::take(&mut self.records);
         // A lease's age is that of its first execution.

@@ -40,7 +40,8 @@ use crate::{failpoint, supervisor};
 pub(super) mod limits {
     use std::time::Duration;
 
-    /// The time allowed for a supervisor to record a job's exit once its processes are gone, which takes one sync.
+    /// The time allowed for a supervisor process to record a job's exit once its processes are gone, which takes one
+    /// sync.
     pub(super) const SUPERVISOR_EXIT_TIMEOUT: Duration = Duration::from_millis(1500);
     /// The time for which a supervisor may keep the lease's directory locked while it claims a job.
     pub(super) const CLAIM_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -51,7 +52,8 @@ pub(super) mod limits {
     pub(in super::super) const REQUIRED_EMPTY_SCANS: u32 = 2;
 }
 
-/// Stops the processes of all leases in the scope. `tally` is kept up to date, so it is valid even after an error.
+/// Stops the processes of all leases in `scope`, with SIGTERM and then SIGKILL. `tally` counts the stopped processes as
+/// it goes, so it is valid even after an error.
 pub(crate) fn stop(
     scope: &LeaseScope,
     grace: Duration,
@@ -88,8 +90,9 @@ pub(crate) async fn stop_lease(lease: &LeasePaths, grace: Duration, cancel: &Can
     }
 }
 
-/// Ends a job's processes with the same signals as [`stop`], but leaves the lease open and its fresh root running, so that one more
-/// command can be started there. It proves nothing: `stop` must still follow.
+/// Ends a job's processes with the same signals as [`stop`], but leaves the lease open and its fresh root file system
+/// running, so that one more command can be started there. It does not verify that the processes are gone, so `stop`
+/// must still follow.
 ///
 /// Returns early once `has_next_command` is `true`. That is checked between each scan and its signals, so the next command is never
 /// signaled.
@@ -123,7 +126,8 @@ pub(crate) fn end_job_processes(
     }
 }
 
-/// Returns the scope of one lease, including the fresh root that was prepared for it in advance.
+/// Returns the search scope for one lease's processes, including those of the fresh root file system that was prepared
+/// for it in advance.
 fn scope_of(lease: &LeasePaths) -> io::Result<LeaseScope> {
     let before = lease.roots().epochs()?.into_iter().rev().find(|epoch| *epoch < lease.epoch());
     let first = before.filter(|token| lease.roots().lease(*token).folder().join(ROOT_DIRECTORY).exists());
@@ -131,7 +135,7 @@ fn scope_of(lease: &LeasePaths) -> io::Result<LeaseScope> {
 }
 
 /// Open mount namespaces that are closed on a background thread when dropped. Unmounting takes longer the more files a
-/// job touched, and should not delay the return.
+/// job touched, and should not delay the cleaning run.
 struct HeldMounts(Vec<File>);
 
 impl Drop for HeldMounts {
@@ -218,8 +222,8 @@ impl<'a> Termination<'a> {
         Ok(())
     }
 
-    /// Holds the mount namespaces of the leases' fresh roots open, so that they outlive their processes. Kills roots
-    /// that are still being created, because a supervisor may be waiting for them.
+    /// Holds the mount namespaces of the leases' fresh root file systems open, so that they outlive their processes.
+    /// Kills roots that are still being created, because a supervisor may be waiting for them.
     fn hold_root_mounts(&self) -> io::Result<HeldMounts> {
         let mut held = HeldMounts(Vec::new());
         for lease in self.scope.epochs()?.into_iter().map(|epoch| self.scope.roots.lease(epoch)) {
@@ -371,7 +375,8 @@ pub(crate) fn kill(
     Ok(())
 }
 
-/// Records, on behalf of a supervisor that is about to be killed, that it had no descendants left.
+/// Writes the marker that says that a supervisor had no descendants left. The agent does this on behalf of a supervisor
+/// that it is about to kill.
 pub(super) fn record_finished(scope: &LeaseScope, supervisor: Id) {
     for execution in scope.executions().unwrap_or_default() {
         if matches!(supervisor::supervisor_record(&execution), Ok(Some(record)) if record.supervisor == supervisor) {
@@ -380,8 +385,8 @@ pub(super) fn record_finished(scope: &LeaseScope, supervisor: Id) {
     }
 }
 
-/// Sends a signal, and returns `true` if it was delivered. A permission error is only noted in the evidence, since the
-/// final check reports any survivor.
+/// Sends a signal, and returns `true` if it was delivered. A permission error is only noted in the step's report, since
+/// the final check reports any survivor.
 pub(super) fn send_signal(
     scope: &LeaseScope,
     id: Id,

@@ -1,4 +1,5 @@
-//! Finds and kills a lease's stray processes, using every kind of proof.
+//! Finds and kills the processes of a lease that survived the normal stop, such as daemons that left its cgroup or
+//! process tree.
 //!
 //! A daemon that double-forks and starts its own session is still in the lease's cgroup or below its supervisor. One
 //! that escapes both (by changing cgroups or outliving the supervisor) still has the lease's mark, a file open in its
@@ -26,7 +27,7 @@ use super::stop::{kill, limits, record_finished, send_signal};
 use crate::os::process;
 use crate::sandbox::kill_user;
 
-/// Kills all remaining processes of the scope's leases.
+/// Kills all remaining processes of the leases in `scope`, without a grace period.
 pub(crate) fn kill_stray_processes(
     scope: &LeaseScope,
     control: &StepControl,

@@ -9,7 +9,7 @@ use crate::host::Roots;
 pub struct Target {
     /// The worker's paths.
     pub roots: Roots,
-    /// The cleaning run's token. Leases with a higher epoch are not touched.
+    /// The cleaning run's fencing token. Leases with a higher epoch are newer than the run, and are not touched.
     pub run: u64,
     /// The ID of the job to clean up after, or an empty string if there was none.
     pub job: String,

@@ -35,7 +35,7 @@ const TIMER_STAMP_DIRECTORY: &str = "/var/lib/systemd/timers";
 /// The services that update a host's packages automatically, and may thereby install unit files and scripts.
 const UPDATE_SERVICES: [&str; 4] = ["apt-daily-upgrade", "dnf-automatic", "dnf5-automatic", "transactional-update"];
 
-/// The CPU time used by each of the host's units before a job started.
+/// The CPU time used by each of the host's systemd units before a job started.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct CpuTimes {
     boot_id: String,
@@ -45,7 +45,8 @@ struct CpuTimes {
     at: SystemTime,
 }
 
-/// The host's current units, together with their CPU times before the job.
+/// The host's current systemd units and their CPU times from before the job, which together show what else was active
+/// while the job ran.
 #[derive(Debug, Default)]
 pub(super) struct HostActivity {
     units: BTreeMap<String, Unit>,
@@ -53,7 +54,7 @@ pub(super) struct HostActivity {
     before: Option<CpuTimes>,
 }
 
-/// Records the CPU times of all units before a job starts.
+/// Records the CPU times of all systemd units before a job starts.
 pub(super) fn record_cpu_times(roots: &Roots) -> io::Result<()> {
     let now = HostActivity::now()?;
     let used = now.units.into_iter().map(|(name, unit)| (name, unit.used)).collect();
@@ -89,8 +90,8 @@ impl HostActivity {
         Ok(Self { units: directories.units()?, ended: directories.exited_cpu_time(), before: None })
     }
 
-    /// Returns the units that a job may have started: containers, transient units, and services installed during the
-    /// job.
+    /// Returns the systemd units that a job may have started: containers, transient units, and services installed
+    /// during the job.
     pub(super) fn job_startable_units(&self) -> impl Iterator<Item = &String> {
         let is_candidate = move |(name, unit): &(&String, &Unit)| match unit.kind {
             UnitKind::Requested => true,
@@ -100,8 +101,8 @@ impl HostActivity {
         self.units.iter().filter(is_candidate).map(|(name, _)| name)
     }
 
-    /// Returns who else may have started this container or unit: login sessions that ran anything, and services that
-    /// started on their own.
+    /// Returns the systemd units other than the job that may have started this container or unit: login sessions that
+    /// ran anything, and services that started on their own.
     pub(super) fn possible_starters(&self, requested: &str) -> Vec<String> {
         self.possible_starters_in(Path::new("/"), requested)
     }
@@ -142,7 +143,7 @@ impl HostActivity {
         self.before.as_ref().is_some_and(|before| self.ended.is_more_than(before.ended))
     }
 
-    /// Returns `true` if this process is in a unit that was idle during the job, or that only acts on request.
+    /// Returns `true` if this process is in a systemd unit that was idle during the job, or that only acts on request.
     pub(super) fn was_idle(&self, pid: Pid) -> bool {
         let unit = unit_of(pid, &self.units).and_then(|name| self.units.get_key_value(&name));
         unit.is_some_and(|(name, unit)| acts_only_on_request(name) || !self.was_active(name, unit))

@@ -44,7 +44,8 @@ pub(crate) struct Attribution {
     pub(crate) unattributed: Vec<Difference>,
     /// Whether another of this agent's workers may have made some of the changes.
     pub(crate) shared: bool,
-    /// The other units that may have started the unattributed containers and units, or installed the files.
+    /// The other systemd units that may have caused the unattributed changes, by starting containers or units or by
+    /// installing files.
     pub(crate) others: Vec<String>,
 }
 
@@ -63,8 +64,9 @@ pub(crate) fn attribute_changes(
     attribute_with_activity(roots, found, baseline_of, activity, has_programs)
 }
 
-/// Like [`attribute_changes`], with the host's `activity` supplied by the caller. `has_programs` says whether other
-/// programs that may leave temporary files are running. Both are only called when needed.
+/// Decides who made each change like [`attribute_changes`], with the host's `activity` supplied by the caller.
+/// `has_programs` says whether other programs that may leave temporary files are running. Both are only called when
+/// needed.
 fn attribute_with_activity(
     roots: &Roots,
     found: Vec<Difference>,
@@ -130,7 +132,7 @@ fn busy_workers(roots: &Roots, baseline_of: BaselineLookup) -> io::Result<Vec<Bu
     open.map(|roots| Ok(BusyWorker { before: baseline_of(&roots)?, roots })).collect()
 }
 
-/// Returns the items among these changes that a live process is using.
+/// Returns the changed files and other items that a live process is using.
 fn items_in_use(found: &[Difference]) -> io::Result<HashSet<String>> {
     let items_of = |subjects: &[&str]| {
         let chosen = found.iter().filter(|difference| subjects.contains(&difference.subject.as_str()));

@@ -41,7 +41,7 @@ mod limits {
     /// The maximum number of entry names recorded per directory. A larger directory, such as a cache filled by a hook,
     /// is only partly compared.
     pub(super) const MAX_ENTRY_NAMES: usize = 10_000;
-    /// The maximum number of residue examples to report.
+    /// The maximum number of leftover items that are reported as examples.
     pub(super) const MAX_EXAMPLES: usize = 6;
 }
 
@@ -52,7 +52,7 @@ pub struct Baseline {
     /// The number of mounts at each mount point. See [`mounts::stacks`].
     #[serde(default)]
     mounted: Stacks,
-    /// The extra directories that were inspected. Nothing is known about mounts in any others.
+    /// The pool's extra directories that were inspected. Nothing is known about mounts in any others.
     #[serde(default)]
     covered: BTreeSet<String>,
     /// The metadata of the worker's own and extra directories, under the same keys as their entries.
@@ -65,7 +65,7 @@ pub struct Baseline {
     around: Option<HostSnapshot>,
 }
 
-/// The leftovers found by comparing a worker with its baseline.
+/// The leftovers found by comparing a worker with its recorded clean state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Residue {
     /// The number of leftover items.
@@ -76,7 +76,7 @@ pub struct Residue {
     pub shared: bool,
 }
 
-/// The kinds of residue that a cleaning plan's steps are responsible for removing.
+/// The kinds of leftovers that a cleaning plan's steps are responsible for removing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PlanCoverage {
     processes: bool,
@@ -87,8 +87,8 @@ pub struct PlanCoverage {
 }
 
 impl PlanCoverage {
-    /// Derives the coverage from a plan's steps. A plan with a hook does not cover the extra directories, since the
-    /// hook may fill them on purpose.
+    /// Determines which kinds of leftovers a cleaning plan removes. A plan with a hook is not responsible for the
+    /// pool's extra directories, since the hook may fill them on purpose.
     pub fn by(plan: &CleaningPlan) -> Self {
         let has = |kind: Kind| plan.steps.iter().any(|step| step.kind() == kind);
         Self {
@@ -100,7 +100,8 @@ impl PlanCoverage {
         }
     }
 
-    /// Returns `true` if the plan cleans everything, so that whatever remains can become the new baseline.
+    /// Returns `true` if the plan cleans everything, so that whatever remains can be recorded as the worker's new clean
+    /// state.
     fn is_complete(self) -> bool {
         self.processes && self.mounts && self.files && self.temporaries
     }
@@ -115,7 +116,7 @@ const COMPARED_DIRECTORIES: [&str; 4] = ["", "leases", "aside", "tmp"];
 const OWN_DIRECTORIES: [&str; 5] = ["", "leases", "aside", "tmp", "kept"];
 
 impl Baseline {
-    /// Takes a snapshot of the worker, covering leases and cleaning runs up to the token `run`.
+    /// Takes a snapshot of the worker, covering the leases and cleaning runs whose fencing token is at most `run`.
     pub fn take(roots: &Roots, run: u64, directories: &[PathBuf], coverage: PlanCoverage) -> io::Result<Self> {
         let scope = LeaseScope { roots: roots.clone(), tokens: 0..=run };
         // A quick check is enough: since the strays step, only the plan's own commands have run, and each ends with its
@@ -149,7 +150,8 @@ impl Baseline {
         })
     }
 
-    /// Returns the items in this snapshot that are not in `before`, for the kinds of residue that the plan covers.
+    /// Returns the items in this snapshot that are not in `before`, for the kinds of leftovers that the cleaning plan
+    /// removes.
     pub fn beyond(&self, before: &Self, coverage: PlanCoverage) -> Residue {
         let mut residue = Residue::default();
         if coverage.processes {
@@ -206,7 +208,7 @@ fn contains_mount_point(path: &Path, point: &str) -> bool {
     Path::new(point).starts_with(path)
 }
 
-/// Updates the baseline before a job starts. The worker must be clean.
+/// Updates the worker's recorded clean state before a job starts. The worker must be clean.
 ///
 /// This accepts the mounts in the extra directories as the operator's, accepts whatever the job's user already has on
 /// the host, and records the metadata of the directories that cleaning keeps.
@@ -278,7 +280,8 @@ pub(crate) fn stored_host_snapshot(roots: &Roots) -> io::Result<Option<HostSnaps
     Ok(record::read::<Baseline>(&roots.folder().join("baseline.json"))?.and_then(|stored| stored.around))
 }
 
-/// Compares the `wanted` parts of the host with the baseline. Returns the attributed differences and the new snapshot.
+/// Compares the `wanted` parts of the host with the worker's recorded clean state. Returns the differences, divided by
+/// who may have caused them, and the new snapshot.
 pub(crate) fn host_differences(roots: &Roots, wanted: &SnapshotScope) -> io::Result<(Attribution, HostSnapshot)> {
     let before = stored_host_snapshot(roots)?;
     let own_user = roots.uid().is_some();
@@ -296,8 +299,8 @@ pub(crate) fn host_differences(roots: &Roots, wanted: &SnapshotScope) -> io::Res
     Ok((found, now))
 }
 
-/// Compares the host with the baseline, retrying while there is residue and `should_retry` returns `true`. This avoids
-/// reporting items that are in the middle of being removed.
+/// Compares the host with the worker's recorded clean state, retrying while there are leftovers and `should_retry`
+/// returns `true`. This avoids reporting items that are in the middle of being removed.
 pub(crate) fn persistent_differences<E: From<io::Error>>(
     roots: &Roots,
     wanted: &SnapshotScope,
@@ -312,8 +315,8 @@ pub(crate) fn persistent_differences<E: From<io::Error>>(
     }
 }
 
-/// Adds the residue that was reported to the operator to the baseline, if it still exists. Called once the operator has
-/// resumed the worker.
+/// Adds the leftovers that were reported to the operator, if they still exist, to the worker's recorded clean state, so
+/// that they are not reported again. Called once the operator has resumed the worker.
 pub(crate) fn accept_reported_residue(roots: &Roots) -> io::Result<()> {
     let file = roots.folder().join("baseline.json");
     let named = reported::read(roots)?;
@@ -326,7 +329,7 @@ pub(crate) fn accept_reported_residue(roots: &Roots) -> io::Result<()> {
     reported::clear_record(roots)
 }
 
-/// Compares the worker and the `wanted` parts of the host with the baseline, and returns the residue.
+/// Compares the worker and the `wanted` parts of the host with the recorded clean state, and returns the leftovers.
 ///
 /// If there is none, the current state becomes the baseline. The host's part is updated after any plan, but the
 /// worker's only after a plan with full coverage.
@@ -370,7 +373,7 @@ pub(crate) fn compare_and_accept<E: From<io::Error>>(
 /// The entries that the agent itself creates in a worker's directory.
 const AGENT_ENTRIES: [&str; 5] = ["aside", "baseline.json", "kept", "leases", "tmp"];
 
-/// Returns the baseline of a worker that contains only what the agent created.
+/// Returns the clean state of a worker that contains only what the agent created.
 fn pristine_baseline() -> Baseline {
     Baseline {
         folders: BTreeMap::from([(String::new(), BTreeSet::from(AGENT_ENTRIES.map(str::to_owned)))]),

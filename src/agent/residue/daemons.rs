@@ -73,8 +73,8 @@ pub(super) fn can_use_daemon(roots: &Roots) -> bool {
     job_user(roots).is_none_or(|user| DAEMONS.iter().any(|daemon| user.can_use_daemon(daemon, Path::new("/"))))
 }
 
-/// Returns `true` if a worker's jobs could have started this unit. Root can start any unit. Other users can start units
-/// in their own service manager, or through a daemon that they have access to.
+/// Returns `true` if a worker's jobs could have started this systemd unit. Root can start any unit. Other users can
+/// start units in their own service manager, or through a daemon that they have access to.
 pub(super) fn could_have_started(roots: &Roots, unit: &str) -> bool {
     let host = Path::new("/");
     let daemon = daemon_of(unit);
@@ -106,7 +106,7 @@ fn job_user(roots: &Roots) -> Option<JobUser> {
     roots.uid().map(|uid| JobUser { uid, groups: roots.host().job_defaults().groups(roots.worker()) })
 }
 
-/// Returns the daemon that starts units with this kind of name.
+/// Returns the container or VM daemon that starts systemd units with this kind of name.
 fn daemon_of(unit: &str) -> Option<&'static Daemon> {
     let name = last_component(unit);
     match () {

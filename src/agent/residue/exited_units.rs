@@ -20,7 +20,7 @@ use super::units::cpu_time_micros;
 /// The maximum depth of nested slices to inspect, since a job may create its own.
 const MAX_SLICE_DEPTH: u32 = 8;
 
-/// Lower and upper bounds on the CPU time used by exited units, in microseconds.
+/// Lower and upper bounds on the CPU time used by systemd units that have exited, in microseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ExitedCpuTime {
     least: u64,
@@ -57,7 +57,7 @@ impl ExitedCpuTime {
         Self { least: self.least + other.least, most: self.most + other.most }
     }
 
-    /// Returns `true` if a unit has definitely exited since `before` was measured.
+    /// Returns `true` if a systemd unit has definitely exited since `before` was measured.
     pub(super) fn is_more_than(self, before: Self) -> bool {
         self.least > before.most
     }

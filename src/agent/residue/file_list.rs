@@ -37,7 +37,7 @@ pub(super) struct FileLocation {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ListedFile {
     pub(super) path: PathBuf,
-    /// The line that represents the file in a snapshot.
+    /// The line that represents the file in a snapshot of the host.
     pub(super) shown: String,
     pub(super) owner: u32,
 }

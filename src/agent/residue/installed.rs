@@ -41,7 +41,8 @@ impl PackagesAndUsers {
         Self { stamp, packages, users }
     }
 
-    /// Adds the changes since `before` to the evidence. Set `is_updated` if an automatic host update ran in between.
+    /// Adds the packages and users that changed since `before` to the cleaning step's report. Set `is_updated` if an
+    /// automatic host update ran in between.
     fn report_changes(&self, before: &Self, is_updated: bool, evidence: &mut Evidence) {
         let name = |item: &str| item.split(' ').next().unwrap_or_default().to_owned();
         for (subject, now, was) in
@@ -69,7 +70,7 @@ pub(super) fn record_packages_and_users(roots: &Roots) -> io::Result<()> {
     if before.as_ref() == Some(&now) { Ok(()) } else { record::write(&record_path(roots), &now) }
 }
 
-/// Adds the packages and users that changed since the worker's job started to the evidence.
+/// Adds the packages and users that changed since the worker's job started to the cleaning step's report.
 pub(crate) fn report_changes(roots: &Roots, evidence: &mut Evidence) -> io::Result<()> {
     if job_runs_as_root(roots)
         && activity::has_record(roots)?

@@ -33,7 +33,7 @@ pub(crate) struct Listener {
     pub(crate) inode: u64,
 }
 
-/// Lists all waiting sockets in this network namespace.
+/// Lists all listening sockets and bound datagram sockets in this network namespace.
 pub(crate) fn list_listeners() -> io::Result<Vec<Listener>> {
     let mut found = Vec::new();
     for (kind, waiting_state) in SOCKET_TABLES {

@@ -78,17 +78,18 @@ pub(super) fn active_user_entries(only: Option<u32>) -> io::Result<Vec<String>> 
     Ok(found)
 }
 
-/// Appends the owner to an item's description.
+/// Appends the owner's user ID to the description of an item in a host snapshot.
 pub(super) fn with_owner(item: &str, uid: u32) -> String {
     format!("{item} of {uid}")
 }
 
-/// Removes the owner from an item's description.
+/// Removes the owner's user ID from the description of an item in a host snapshot.
 pub(super) fn without_owner(item: &str) -> &str {
     item.rsplit_once(" of ").map_or(item, |(item, _)| item)
 }
 
-/// Returns an item's real path. On many hosts /tmp links to a larger disk, and open files are reported under that path.
+/// Returns the path of a listed file with symlinks resolved. On many hosts /tmp links to a larger disk, and open files
+/// are reported under that path.
 pub(super) fn real_path(item: &str) -> PathBuf {
     let path = Path::new(without_owner(item));
     let directory = path.parent().and_then(|directory| fs::canonicalize(directory).ok());

@@ -42,15 +42,15 @@ pub(super) const SHARED_MEMORY_SUBJECT: &str = "memory";
 pub(super) const TEMP_FILES_SUBJECT: &str = "temporary";
 pub(super) const TIMERS_SUBJECT: &str = "timers";
 pub(super) const SCHEDULES_SUBJECT: &str = "schedules";
-/// The subject for files and links that start something at boot.
+/// The category under which a host snapshot lists files and links that start something at boot.
 pub(super) const UNIT_FILES_SUBJECT: &str = "unit-files";
 const PROCESSES_SUBJECT: &str = "processes";
 pub(super) const USERS_SUBJECT: &str = "users";
-/// The subject for containers and units that a user started.
+/// The category under which a host snapshot lists containers and systemd units that a user started.
 pub(super) const UNITS_SUBJECT: &str = "units";
-/// The subject for files and directories that jobs must not change.
+/// The category of differences in files and directories that jobs must not change.
 const GUARDED_PATHS_SUBJECT: &str = "guarded";
-/// The subject for disk usage that has grown beyond its limit.
+/// The category of differences that report disk usage that has grown beyond its limit.
 const DISK_SUBJECT: &str = "disk";
 
 /// The parts of the host that a cleaning plan checks.
@@ -58,18 +58,18 @@ const DISK_SUBJECT: &str = "disk";
 pub(crate) struct SnapshotScope {
     pub(crate) objects: bool,
     pub(crate) sockets: bool,
-    /// Whether to check every subject.
+    /// Whether to check every category of leftovers.
     pub(crate) everything: bool,
     guarded: Vec<PathBuf>,
     allowed: Vec<String>,
     growth: DiskGrowthLimits,
-    /// The pool's extra directories, as configured in the plan. The worker's user may own them, and they are not
-    /// residue.
+    /// The pool's extra directories, as configured in the plan. The worker's user may own them, and they do not count
+    /// as leftovers.
     folders: Vec<String>,
 }
 
 impl SnapshotScope {
-    /// Derives the scope from a plan's steps.
+    /// Determines which parts of the host to check from a cleaning plan's steps.
     pub(crate) fn from_plan(plan: &CleaningPlan) -> Self {
         let mut wanted = Self { folders: plan.folders.clone(), ..Self::default() };
         for step in &plan.steps {
@@ -87,12 +87,13 @@ impl SnapshotScope {
         wanted
     }
 
-    /// Returns a scope with every subject, but without any pool's guarded paths, exceptions or limits.
+    /// Returns a scope that checks every category of leftovers, without any pool's protected paths, exceptions or disk
+    /// limits.
     pub(crate) fn all_subjects() -> Self {
         Self { objects: true, sockets: true, everything: true, ..Self::default() }
     }
 
-    /// Narrows the scope to what a step of this kind checks.
+    /// Narrows the scope to what a cleaning step of this kind checks.
     pub(crate) fn for_step_kind(&self, kind: Kind) -> Self {
         match kind {
             Kind::Baseline => self.clone(),
@@ -119,9 +120,9 @@ impl SnapshotScope {
 /// The state of the host outside a worker's directories, at one point in time.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HostSnapshot {
-    /// The number of occurrences of each item, grouped by subject.
+    /// The number of occurrences of each item, grouped by category, such as sockets or timers.
     subjects: BTreeMap<String, BTreeMap<String, u32>>,
-    /// The summary of each guarded file or directory, by path.
+    /// The summary of each file or directory that jobs must not change, by path.
     guarded: BTreeMap<String, String>,
     /// The disk usage, if the plan limits its growth.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -140,13 +141,13 @@ impl Difference {
         Self { subject: subject.to_owned(), thing: thing.into() }
     }
 
-    /// Returns `true` if the item is a container or unit. These have no owner.
+    /// Returns `true` if the item is a container or systemd unit. These have no owner.
     pub(crate) fn is_unit(&self) -> bool {
         self.subject == UNITS_SUBJECT
     }
 
-    /// Returns `true` if someone other than the job may legitimately have made this change. That never applies to a
-    /// pool's guarded paths or disk limit.
+    /// Returns `true` if someone other than the job may legitimately have made this change. That never applies to the
+    /// paths that a pool forbids jobs to change, or to its limit on disk growth.
     pub(super) fn may_be_external(&self) -> bool {
         self.subject != GUARDED_PATHS_SUBJECT && self.subject != DISK_SUBJECT
     }
@@ -281,7 +282,8 @@ impl HostSnapshot {
         self.room = self.room.or(before.and_then(|before| before.room));
     }
 
-    /// Replaces this snapshot's items with those of `newer`, keeping the guarded paths and disk usage.
+    /// Replaces this snapshot's items with those of `newer`, keeping its disk usage and its summaries of the paths that
+    /// jobs must not change.
     pub(crate) fn update_items(&mut self, newer: Self) {
         self.subjects = newer.subjects;
     }

@@ -64,7 +64,7 @@ fn is_pending(name: &[u8]) -> bool {
 }
 
 /// Returns `true` if a timer may have disappeared just because it fired, as due at jobs and transient timers do. This
-/// also covers anacron's timestamps, which baselines from release 0.1.0 include.
+/// also covers anacron's timestamps, which host snapshots saved by release 0.1.0 include.
 pub(super) fn expires_by_itself(shown: &str) -> bool {
     ["/run/", "/var/spool/anacron/"].iter().any(|location| shown.starts_with(location))
         || has_fired(shown, SystemTime::now())

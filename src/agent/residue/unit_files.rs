@@ -62,7 +62,8 @@ pub(super) fn list_unit_files() -> io::Result<Vec<ListedFile>> {
     Ok(found)
 }
 
-/// Returns the snapshot line for a symlink, which shows its target, or `None` if `path` is not a symlink.
+/// Returns the line that a host snapshot has for a symlink, which shows its target, or `None` if `path` is not a
+/// symlink.
 fn describe_symlink(path: &Path) -> Option<String> {
     let target = std::fs::read_link(path).ok()?;
     Some(format!("{} leads to {}", mounts::shown(path), mounts::shown(&target)))

@@ -41,7 +41,7 @@ mod limits {
     pub(super) const CONTAINER_ID_LENGTH: usize = 64;
 }
 
-/// The classification of a unit when searching for a job's leftovers.
+/// The classification of a systemd unit when searching for a job's leftovers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum UnitKind {
     /// A service that belongs to the host.
@@ -52,7 +52,7 @@ pub(crate) enum UnitKind {
     Session,
 }
 
-/// A unit that has running processes.
+/// A systemd unit or container that has running processes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Unit {
     pub(crate) kind: UnitKind,
@@ -60,7 +60,7 @@ pub(crate) struct Unit {
     pub(crate) used: Option<u64>,
 }
 
-/// The paths needed to list the host's units.
+/// The paths needed to list the host's systemd units.
 #[derive(Debug, Clone)]
 pub(crate) struct UnitPaths {
     /// The mount point of cgroup v2.
@@ -81,8 +81,8 @@ impl UnitPaths {
         Ok(mount.map(|mount| Self { groups: mount.point, run: PathBuf::from("/run"), own, uid }))
     }
 
-    /// Returns the CPU time of exited units. For root this covers all services and user programs, and otherwise only
-    /// this user's.
+    /// Returns the CPU time of systemd units that have exited. For root this covers all services and user programs, and
+    /// otherwise only this user's.
     pub(super) fn exited_cpu_time(&self) -> ExitedCpuTime {
         let slices = match self.uid {
             0 => vec!["system.slice".to_owned(), "user.slice".to_owned()],
@@ -94,7 +94,7 @@ impl UnitPaths {
             .fold(ExitedCpuTime::default(), ExitedCpuTime::plus)
     }
 
-    /// Lists all running units, keyed by cgroup path.
+    /// Lists all running systemd units and containers, keyed by cgroup path.
     pub(crate) fn units(&self) -> io::Result<BTreeMap<String, Unit>> {
         let mut found = BTreeMap::new();
         let mut pending = vec![(PathBuf::new(), 0)];

@@ -1,4 +1,4 @@
-//! Builds a pool's templates, and tests fresh roots before jobs get them.
+//! Builds the templates from which a pool's fresh root file systems are created, and tests them before jobs use them.
 //!
 //! To the host, the builder is one more worker, `<pool>._root`, which the registry does not know about. `prepare`
 //! therefore runs like any job, and anything left after a crash can be found by that name.
@@ -29,40 +29,42 @@ use crate::processes::{self, LeaseScope, StepControl, StepError, StepTally, Targ
 use crate::sandbox::root::{BASE_LAYER, PREPARED_LAYER, RootSpec, UPPER_LAYER};
 use crate::supervisor::{self, ExecutionState, JobSpec, Reader, Stream};
 
-/// The builder's worker name within its pool. No real worker can have this name.
+/// The worker name under which a pool's template builder gets its own directories and cgroups. No real worker can have
+/// this name.
 pub(super) const BUILDER_WORKER_NAME: &str = "_root";
 
 mod limits {
     use std::time::Duration;
 
-    /// The interval for polling a root that is being created or a running command.
+    /// The interval for polling a root file system that is being created or a running command.
     pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(40);
-    /// The grace period for daemons started by `prepare` to flush their files and exit.
+    /// The grace period for daemons started by the pool's `root.prepare` command to flush their files and exit.
     pub(super) const STOP_GRACE_PERIOD: Duration = Duration::from_secs(10);
-    /// The timeout for killing all of the builder's processes.
+    /// The timeout for killing all of the processes that were started to build a template.
     pub(super) const KILL_TIMEOUT: Duration = Duration::from_secs(30);
-    /// The timeout for testing a root, including the two minutes allowed for `start`.
+    /// The timeout for testing a fresh root file system, including the two minutes allowed for the pool's `root.start`
+    /// command.
     pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(180);
-    /// The number of bytes of `prepare`'s final output to include in a failure message.
+    /// The number of bytes from the end of the `root.prepare` command's output to include in a failure message.
     pub(super) const OUTPUT_TAIL_BYTES: usize = 300;
-    /// The maximum size of the log of `prepare`'s output.
+    /// The maximum size in bytes of the log that holds the output of the pool's `root.prepare` command.
     pub(super) const MAX_LOG_BYTES: u64 = 16 << 20;
 }
 
-/// Builds templates for one pool, until it is cancelled.
+/// Builds the root file system templates of one pool, until it is cancelled.
 pub(super) struct TemplateBuilder {
     pub(super) roots: Roots,
     pub(super) cancel: CancellationToken,
 }
 
-/// Returns the worker paths of a pool's builder.
+/// Returns the directories and cgroups of a pool's template builder, which is treated as an extra worker.
 pub(super) fn builder_roots(host: &Arc<Host>, pool: &str) -> io::Result<Roots> {
     host.unlisted_roots(&format!("pools/{pool}/workers/{BUILDER_WORKER_NAME}"))
 }
 
 impl TemplateBuilder {
-    /// Builds a template. The caller must hold the lock for its key. Set `is_first` if this host has no template for
-    /// these settings yet.
+    /// Builds a root file system template. The caller must hold the lock for templates with these settings. Set
+    /// `is_first` if this host has no template for these settings yet.
     pub(super) async fn build_template(&self, settings: &RootSettings, is_first: bool) -> Result<Template, StepError> {
         let host = Arc::clone(self.roots.host());
         let control =
@@ -115,7 +117,7 @@ impl TemplateBuilder {
         blocking(move || Ok(template.complete()?)).await
     }
 
-    /// Tests a template by creating one root from it and removing it again.
+    /// Tests a template by creating one root file system from it and removing it again.
     pub(super) async fn test_root(&self, current: &CurrentTemplate) -> Result<(), StepError> {
         let result = async {
             let lease = self.next_lease().await?;
@@ -130,7 +132,8 @@ impl TemplateBuilder {
         self.clear().await.and(result)
     }
 
-    /// Runs `prepare` as a job, and keeps the files that it wrote as the template's second layer.
+    /// Runs the pool's `root.prepare` command as a job, and keeps the files that it wrote as the template's second
+    /// layer.
     async fn prepare(&self, current: &CurrentTemplate, control: &StepControl) -> Result<(), StepError> {
         let lease = self.next_lease().await?;
         let spec = RootSpec { size_bytes: 0, is_to_prepare: true, ..lease::build_root_spec(&self.roots, current)? };
@@ -176,7 +179,7 @@ impl TemplateBuilder {
         Err(io::Error::other(format!("root.prepare {failure}: {} (see {})", output_tail.trim(), log.display())).into())
     }
 
-    /// Runs a command on the host, in the same way as a hook.
+    /// Runs a command on the host, in the same way as a pool's cleaning hook.
     async fn run(
         &self,
         what: &str,
@@ -193,15 +196,16 @@ impl TemplateBuilder {
         }
     }
 
-    /// Clears the builder's earlier leases and returns the paths for a new one.
+    /// Removes what earlier template builds left, and returns the paths for the next build or test, which runs like a
+    /// job under a new lease.
     async fn next_lease(&self) -> Result<LeasePaths, StepError> {
         self.clear().await?;
         let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         Ok(self.roots.lease(u64::try_from(since.as_micros()).unwrap_or(0)))
     }
 
-    /// Kills the builder's processes and removes its leases, including any from an earlier agent. This ignores
-    /// cancellation.
+    /// Kills the template builder's processes and removes its lease directories, including any from an earlier agent.
+    /// This ignores cancellation.
     pub(super) async fn clear(&self) -> Result<(), StepError> {
         let roots = self.roots.clone();
         blocking(move || {

@@ -1,4 +1,5 @@
-//! Keeps each pool's template up to date with its settings and source, using one background task per pool.
+//! Keeps each pool's root file system template up to date with its settings and source, using one background task per
+//! pool.
 //!
 //! ```text
 //!   a round: test the template from before the agent started ──> is the newest one stale? ──> build ──> test ──> current
@@ -36,24 +37,24 @@ use crate::processes::{StepControl, StepError, log_and_continue};
 mod limits {
     use std::time::Duration;
 
-    /// The time between refresh rounds. Each round inspects every file of the source, and rebuilds the template if the
-    /// last attempt failed.
+    /// The time between checks of whether a pool's template is out of date. Each check inspects every file of the
+    /// template's source, and rebuilds the template if the last attempt failed.
     pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(300);
-    /// How long a cleaning run waits for a root with changed settings. Most changes need no new template and finish
-    /// within this time.
+    /// How long a cleaning run waits for the pool's root file system template after its settings have changed. Most
+    /// changes need no new template and finish within this time.
     pub(super) const SETTINGS_CHANGE_TIMEOUT: Duration = Duration::from_secs(3);
-    /// The delay between attempts to lock a template key.
+    /// The delay between attempts to lock the templates that are built from the same settings.
     pub(super) const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
-    /// The age at which a root's status is reported again. This is half the time for which the registry keeps a
-    /// receipt.
+    /// The age after which a worker reports the status of its root file system template again. This is half the time
+    /// for which the registry keeps a cleaning receipt.
     pub(super) const MAX_REPORT_AGE: Duration = Duration::from_secs(12 * 3600);
 }
 
-/// Manages the templates of all of an agent's pools.
+/// Manages the root file system templates of all of an agent's pools.
 pub(crate) struct TemplateManager {
     host: Arc<Host>,
     pools: Mutex<BTreeMap<String, PoolTemplateState>>,
-    /// Wakes the task that deletes directories that were set aside.
+    /// A signal that wakes the background task that deletes discarded directories.
     deletion_trigger: Arc<Notify>,
     tasks: TaskTracker,
     stop: CancellationToken,
@@ -65,9 +66,10 @@ struct PoolTemplateState {
     generation: u64,
     keeper: Option<KeeperTask>,
     status: watch::Sender<TemplateStatus>,
-    /// A lock held by the pool's keeper task, so that its replacement only starts once it has finished.
+    /// A lock held by the background task that maintains the pool's template, so that its replacement only starts once
+    /// it has finished.
     task_lock: Arc<tokio::sync::Mutex<()>>,
-    /// The root status in each worker's last receipt, and the time at which it was reported.
+    /// The template status that each worker's last cleaning receipt reported, and the time of that report.
     reported: BTreeMap<String, (String, Instant)>,
 }
 
@@ -79,13 +81,13 @@ struct KeeperTask {
 
 #[derive(Debug, Clone, Default)]
 struct TemplateStatus {
-    /// The template that jobs get. It has passed a test since the agent started.
+    /// The template from which jobs' root file systems are created. It has passed a test since the agent started.
     current: Option<Arc<CurrentTemplate>>,
     /// Whether a template is being built because the current one does not match the pool's settings or source.
     is_building: bool,
-    /// The error from the last round, if it failed.
+    /// The error from the last attempt to refresh the template, if it failed.
     failure: Option<String>,
-    /// The source's stamp at the start of the last round.
+    /// A cheap indicator of changes in the template's source, taken at the start of the last refresh.
     stamp: String,
 }
 
@@ -103,7 +105,8 @@ impl TemplateManager {
         Arc::new(Self { host, pools: Mutex::default(), deletion_trigger, tasks, stop })
     }
 
-    /// Applies a pool's root settings, unless a newer generation is already known.
+    /// Applies a pool's settings for fresh root file systems, unless a newer version (`generation`) of the pool's
+    /// settings is already known.
     pub(crate) fn apply_settings(self: &Arc<Self>, pool: &str, generation: u64, settings: Option<&RootSettings>) {
         let mut pools = self.pools.lock();
         let is_new = !pools.contains_key(pool);
@@ -154,16 +157,16 @@ impl TemplateManager {
         });
     }
 
-    /// Marks a pool's template as untested after a root failed, so that it is tested again before its workers become
-    /// available.
+    /// Marks a pool's template as untested after a root file system created from it failed, so that it is tested again
+    /// before its workers become available.
     pub(crate) fn mark_untested(&self, pool: &str) {
         if let Some(pool) = self.pools.lock().get(pool) {
             pool.status.send_modify(|status| status.current = None);
         }
     }
 
-    /// Runs the `root` cleaning step, which waits until the worker's pool has a template. The inner result describes
-    /// the root, or says why there is none.
+    /// Runs the `root` cleaning step, which waits until the worker's pool has a root file system template. The inner
+    /// result describes the root that the next job will get, or says why there is none.
     pub(crate) async fn wait_for_template(
         &self,
         roots: &Roots,
@@ -208,8 +211,8 @@ impl TemplateManager {
         Ok(Ok(description))
     }
 
-    /// Returns the template for a job in this pool. `settings` come from the job's lease, and start a keeper task if
-    /// the pool has none yet.
+    /// Returns the root file system template for a job in this pool. `settings` come from the job's lease, and are used
+    /// to start the background task that maintains the template if the pool has none yet.
     pub(crate) fn current_template(
         self: &Arc<Self>,
         pool: &str,
@@ -224,7 +227,8 @@ impl TemplateManager {
         })
     }
 
-    /// Returns the workers whose last receipt has an outdated root status.
+    /// Returns the workers whose last cleaning receipt no longer describes their pool's root file system template, so
+    /// that they can be checked again.
     pub(crate) fn outdated(&self) -> Vec<String> {
         let mut outdated = Vec::new();
         for pool in self.pools.lock().values().filter(|pool| pool.keeper.is_some()) {
@@ -290,7 +294,8 @@ impl TemplateManager {
         self.deletion_trigger.notify_one();
     }
 
-    /// Stops the pool's builder and drops its hold on the pool's template.
+    /// Stops the pool's template builder and releases its reference to the pool's template, so that the template can be
+    /// deleted.
     async fn release(&self, pool: &str) -> Result<(), StepError> {
         let builder = TemplateBuilder { roots: builder::builder_roots(&self.host, pool)?, cancel: self.stop.clone() };
         builder.clear().await?;
@@ -366,7 +371,8 @@ async fn rebuild_if_outdated(
 }
 
 impl TemplateStatus {
-    /// Describes the root that the next job will get, for a receipt. Returns `None` if there is none.
+    /// Describes the root file system that the next job will get, for a cleaning receipt. Returns `None` if there is
+    /// none.
     fn description(&self) -> Option<String> {
         let CurrentTemplate { settings, template } = self.current.as_deref()?;
         let made = prost_types::Timestamp { nanos: 0, ..template.made.into() };

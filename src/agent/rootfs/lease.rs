@@ -1,5 +1,5 @@
-//! Provides the fresh root for a worker's next lease, either in advance while the worker is free or when the lease's
-//! first command arrives.
+//! Provides the fresh root file system for a worker's next lease, either in advance while the worker is free or when
+//! the lease's first command arrives.
 //!
 //! A root created in advance is stored as if it were a lease whose token is that of the last cleaning run. The next run
 //! therefore removes it like any other lease, whether or not a job used it, and the agent does not need to remember it.
@@ -33,7 +33,7 @@ use crate::{failpoint, supervisor};
 /// A search path for the root user that works on every distribution.
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// Checks, without creating one, that this host supports fresh roots. The error says what is missing.
+/// Checks, without creating one, that this host supports fresh root file systems. The error says what is missing.
 pub(super) fn check_host(roots: &Roots) -> io::Result<()> {
     let capabilities = roots.host().capabilities();
     Err(io::Error::other(match () {
@@ -47,7 +47,7 @@ pub(super) fn check_host(roots: &Roots) -> io::Result<()> {
     }))
 }
 
-/// Builds the specification of a fresh root for this worker, without the pool's extra directories.
+/// Builds the specification of a fresh root file system for this worker, without the pool's extra directories.
 pub(crate) fn build_root_spec(
     roots: &Roots,
     CurrentTemplate { settings, template }: &CurrentTemplate,
@@ -106,7 +106,8 @@ pub(crate) fn build_root_spec(
     })
 }
 
-/// Starts creating the root for a free worker's next lease, after the cleaning run with the token `run`.
+/// Starts creating the fresh root file system for a free worker's next lease. `run` is the fencing token of the
+/// cleaning run that has just finished.
 pub(crate) fn create_in_advance(
     roots: &Roots,
     run: u64,
@@ -117,8 +118,8 @@ pub(crate) fn create_in_advance(
     start_root_creation(&roots.lease(run), &RootSpec { further, ..build_root_spec(roots, current)? }).map(drop)
 }
 
-/// Assigns a root to a lease, although the root may not be ready yet. Safe to retry after a failure or crash, until the
-/// lease's first command starts.
+/// Assigns a fresh root file system to a lease, although it may not be ready yet. Safe to retry after a failure or
+/// crash, until the lease's first command starts.
 pub(crate) fn assign_root(
     lease: &LeasePaths,
     spec: RootSpec,
@@ -145,7 +146,7 @@ pub(crate) fn assign_root(
     Ok(LeaseRoot { folder: directory, group, spec, lease: lease.folder(), outcome, has_caches })
 }
 
-/// Starts the helper process that creates a root, and returns the root's directory.
+/// Starts the helper process that creates a fresh root file system, and returns the root's directory.
 pub(super) fn start_root_creation(token: &LeasePaths, spec: &RootSpec) -> io::Result<PathBuf> {
     let directory = root_directory(token);
     let group = token.group().ok_or_else(|| io::Error::other("no cgroup"))?;
@@ -164,13 +165,14 @@ pub(super) fn start_root_creation(token: &LeasePaths, spec: &RootSpec) -> io::Re
     Ok(directory)
 }
 
-/// Returns `true` if the root in this directory is still being created.
+/// Returns `true` if the fresh root file system in this directory is still being created.
 pub(super) fn is_being_created(directory: &Path) -> bool {
     let is_held = File::open(directory.join(LOCK_FILE)).is_ok_and(|lock| lock.try_lock_shared().is_err());
     is_held && RootCreationResult::read(directory).is_none()
 }
 
-/// Checks that the root in this directory is alive. The error says why it is not.
+/// Checks that the fresh root file system in this directory is usable, with its init process running. The error says
+/// why it is not.
 pub(super) fn check_root_alive(directory: &Path) -> io::Result<()> {
     match RootCreationResult::read(directory) {
         Some(RootCreationResult::Failed(why)) => Err(io::Error::other(why)),
@@ -179,7 +181,7 @@ pub(super) fn check_root_alive(directory: &Path) -> io::Result<()> {
     }
 }
 
-/// Returns `true` if creating a root for this worker has failed since it was last cleaned.
+/// Returns `true` if creating a fresh root file system for this worker has failed since it was last cleaned.
 pub(crate) fn has_failed(roots: &Roots) -> bool {
     let failed = |token: &u64| {
         matches!(RootCreationResult::read(&root_directory(&roots.lease(*token))), Some(RootCreationResult::Failed(_)))
@@ -187,8 +189,8 @@ pub(crate) fn has_failed(roots: &Roots) -> bool {
     roots.epochs().unwrap_or_default().iter().any(failed)
 }
 
-/// Kills and removes the unused roots of a worker that is being retired or whose agent is stopping. Does nothing if it
-/// has a job.
+/// Kills and removes the root file systems that were created in advance for a worker that is being retired or whose
+/// agent is stopping. Does nothing if it has a job.
 pub(crate) fn discard_unused_roots(roots: &Roots) -> io::Result<()> {
     let tokens: Vec<LeasePaths> = roots.epochs()?.into_iter().map(|token| roots.lease(token)).collect();
     for token in &tokens {
@@ -204,7 +206,7 @@ pub(crate) fn discard_unused_roots(roots: &Roots) -> io::Result<()> {
     Ok(())
 }
 
-/// Kills the processes of an unused root and sets its directory aside for deletion.
+/// Kills the processes of an unused root file system and moves its directory aside for deletion.
 fn discard(token: &LeasePaths) -> io::Result<()> {
     const KILL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
     if let Some(group) = token.group() {

@@ -1,4 +1,5 @@
-//! Manages this host's fresh roots: each pool's template, and the roots created from it for workers.
+//! Manages this host's fresh roots, which are disposable root file systems for jobs: each pool's template, and the
+//! roots created from it for workers.
 //!
 //! ```text
 //!   `keeper`, one task per pool:   `source`, `snapshot` ──> `builder`: prepare, test ──> `store`: the pool's current template

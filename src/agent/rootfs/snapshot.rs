@@ -1,4 +1,4 @@
-//! Takes a snapshot of the host's system files, or of a source directory, as the base of a template.
+//! Takes a snapshot of the host's system files, or of a source directory, as the base of a root file system template.
 //!
 //! A snapshot is needed because an overlay over changing files shows a mix of old and new. The root user of a fresh
 //! root can read its entire template, so a host snapshot only includes world-readable files.
@@ -77,7 +77,7 @@ pub(super) struct SourceTree {
     excluded: Vec<(u64, u64)>,
 }
 
-/// The results of walking a source.
+/// The results of walking the directory tree from which a template is built.
 #[derive(Debug, Default)]
 pub(super) struct WalkResult {
     /// A hash that changes with anything that a job would notice. For a host it only covers /etc, /usr and the top of
@@ -98,7 +98,8 @@ impl SourceTree {
         Self { top: top.to_owned(), host: None, excluded: Vec::new() }
     }
 
-    /// Walks the whole source. If `into` is given, also creates that directory and writes the snapshot there.
+    /// Walks the whole source tree of a template. If `into` is given, also creates that directory and writes the
+    /// snapshot there.
     pub(super) fn walk(&self, into: Option<&Path>, control: &StepControl) -> Result<WalkResult, StepError> {
         let from = open_directory(CWD, &self.top)?;
         let to = into.map(|into| fs::create_dir(into).and_then(|()| open_directory(CWD, into))).transpose()?;

@@ -22,7 +22,7 @@ use crate::sandbox::root::BASE_LAYER;
 /// The interval for checking whether the package manager has finished.
 const PACKAGE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// An existing source for a template.
+/// The source from which a root file system template is built, once it is known to exist.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum TemplateSource {
     Host,
@@ -45,7 +45,8 @@ impl TemplateSource {
         Ok(Self::Folder(path))
     }
 
-    /// Returns a cheap change indicator for a source. It catches the usual changes, but not all of them.
+    /// Returns a cheaply computed value that changes when a template's source does. It catches the usual changes, but
+    /// not all of them.
     pub(super) fn change_indicator(from: &str) -> String {
         if from == HOST {
             return packages::database_fingerprint(Path::new("/"));
@@ -55,8 +56,8 @@ impl TemplateSource {
         format!("{} {} {}.{};{packages}", found.ino(), found.len(), found.mtime(), found.mtime_nsec())
     }
 
-    /// Returns a fingerprint of everything relevant in the source. If `into` is given and the source is not a file,
-    /// also creates that directory and writes a snapshot there.
+    /// Returns a fingerprint of everything relevant in a template's source. If `into` is given and the source is not a
+    /// file, also creates that directory and writes a snapshot there.
     pub(super) fn fingerprint(
         &self,
         host: &Host,
@@ -124,7 +125,7 @@ pub(super) fn unpack_command(file: &Path, into: &Path) -> io::Result<Vec<String>
     Ok(arguments.iter().chain(&["sh"]).map(|word| (*word).to_owned()).chain(paths).collect())
 }
 
-/// Rejects a base layer that is not a root file system, explaining the likely mistake.
+/// Rejects a template's base layer that is not a root file system, explaining the likely mistake.
 pub(super) fn check_base_layer(base: &Path, from: &str) -> io::Result<()> {
     let has = |names: &[&str]| names.iter().any(|name| base.join(name).symlink_metadata().is_ok());
     let why = match () {

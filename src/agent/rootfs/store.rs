@@ -1,4 +1,4 @@
-//! Stores templates on disk, and records which one each pool's jobs get.
+//! Stores root file system templates on disk, and records which one each pool's jobs get.
 //!
 //! ```text
 //!   templates/<key>-<time>/{base, prepared, template.json, used}      key: a digest of `from`, `fetch` and `prepare`
@@ -34,10 +34,11 @@ use crate::os::record;
 pub(super) const TEMPLATES_DIRECTORY: &str = "templates";
 const RECORD_FILE: &str = "template.json";
 const REFERENCE_FILE: &str = "used";
-/// The file in the builder's `kept` directory that names the pool's current template.
+/// The file that names a pool's current template. It is in the persistent (`kept`) directory of the pool's template
+/// builder.
 const CURRENT_FILE: &str = "root.json";
 
-/// A template on disk, from which fresh roots are created.
+/// A template on disk, from which jobs' fresh root file systems are created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Template {
     pub(super) folder: PathBuf,
@@ -45,14 +46,16 @@ pub(crate) struct Template {
     /// The source's fingerprint when the template was built (see `source::fingerprint`).
     pub(super) fingerprint: String,
     pub(super) is_of_host: bool,
-    /// `true` if a directory source would have been copied. Release 0.1.0 hard-linked it, and omits this field.
+    /// Whether the template was built by a version that copies a source directory. Release 0.1.0 hard-linked it, and
+    /// omits this field.
     #[serde(default)]
     pub(super) copies_directories: bool,
-    /// How long `prepare` took, and the first uid of the range that owns its files. `None` if there was no `prepare`.
+    /// How long the pool's `root.prepare` command took, and the first uid of the range that owns its files. `None` if
+    /// there was no such command.
     pub(super) prepared: Option<(Duration, u32)>,
 }
 
-/// The template that a pool's jobs get, and the settings with which it passed its test.
+/// The template from which a pool's jobs get their root file systems, and the settings with which it passed its test.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct CurrentTemplate {
     pub(crate) settings: RootSettings,
@@ -72,7 +75,8 @@ pub(super) fn template_key(settings: &RootSettings) -> String {
     blake3::hash(inputs.to_string().as_bytes()).to_hex()[..16].to_owned()
 }
 
-/// Takes the lock for building and removing templates with this key. Returns `None` if someone else holds it.
+/// Takes the lock for building and removing templates whose settings hash to `key`. Returns `None` if someone else
+/// holds it.
 pub(super) fn try_lock(directory: &Path, key: &str) -> io::Result<Option<LockedFile>> {
     let lock = File::options().append(true).create(true).open(directory.join(format!("{key}.lock")))?;
     match lock.try_lock() {
@@ -82,7 +86,7 @@ pub(super) fn try_lock(directory: &Path, key: &str) -> io::Result<Option<LockedF
     }
 }
 
-/// Returns the directory in which the next template with this key is built.
+/// Returns the directory in which the next template whose settings hash to `key` is built.
 pub(super) fn build_directory(directory: &Path, key: &str) -> PathBuf {
     directory.join(format!("{key}-new"))
 }
@@ -95,7 +99,7 @@ pub(super) fn list_templates(directory: &Path) -> Vec<Template> {
     directories.filter_map(|directory| Template::load_from(&directory)).collect()
 }
 
-/// Returns the most recently built template with this key.
+/// Returns the most recently built template whose settings hash to `key`.
 pub(super) fn newest_template(directory: &Path, key: &str) -> Option<Template> {
     list_templates(directory)
         .into_iter()
@@ -177,7 +181,8 @@ pub(crate) fn discard_unused(host: &Arc<Host>) -> io::Result<bool> {
 }
 
 impl CurrentTemplate {
-    /// Loads the current template of the pool that has this builder.
+    /// Loads the current template of a pool from the directories of its template builder. Returns `None` if there is
+    /// none.
     pub(super) fn load(builder: &Roots) -> Option<Self> {
         let (settings, directory): (Vec<u8>, PathBuf) =
             record::read(&builder.kept().join(CURRENT_FILE)).ok().flatten()?;
@@ -192,7 +197,7 @@ impl CurrentTemplate {
         release_references(&builder.kept(), Some(&held))
     }
 
-    /// Clears a pool's current template, given its builder's `kept` directory.
+    /// Clears the record of a pool's current template, given the persistent directory of the pool's template builder.
     pub(super) fn remove(kept: &Path) -> io::Result<()> {
         match fs::remove_file(kept.join(CURRENT_FILE)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -201,7 +206,7 @@ impl CurrentTemplate {
     }
 }
 
-/// Removes a builder's references to templates, apart from `except`.
+/// Removes the hard links by which a pool's builder keeps templates from being deleted, apart from `except`.
 fn release_references(kept: &Path, except: Option<&Path>) -> io::Result<()> {
     let files = fs::read_dir(kept)?.flatten().map(|entry| entry.path());
     let is_hold = |file: &PathBuf| key_of(file).len() == 16 && Some(file.as_path()) != except;

@@ -1,5 +1,5 @@
-//! Runs the helper's built-in tasks inside a job's sandbox, with the job's user, privileges, cgroup and file system
-//! view, without executing a new program.
+//! Runs tasks that are built into the agent's helper program, such as file copies, inside a job's sandbox, with the
+//! job's user, privileges, cgroup and file system view, without executing a new program.
 //!
 //! A job's root may lack the libraries that the helper needs. The helper process is therefore started before the view
 //! is set up, and enters the sandbox afterwards.
@@ -25,19 +25,21 @@ use crate::os::process::{self, Id};
 use crate::sandbox::{HelperTask, Launcher};
 use crate::transfer::RESULTS_LIMIT_VARIABLE;
 
-/// The environment variables passed to the helper: those that copies need, and those by which cleaning identifies it.
+/// The environment variables passed to the helper process: those that file copies need, and those by which cleaning
+/// identifies it.
 const PASSED_VARIABLES: [&str; 4] = ["HOME", "REMUDA_EPOCH", "REMUDA_LEASE_MARK", RESULTS_LIMIT_VARIABLE];
 
 /// A helper process that is waiting to enter a job's sandbox.
 pub(super) struct WaitingHelper {
     child: Child,
     socket: OwnedFd,
-    /// The init process that sets up the view, with its pid as seen from the host.
+    /// The init process that sets up the job's view of the file system, with its pid as seen from the host.
     init: Id,
 }
 
 impl WaitingHelper {
-    /// Starts the helper. The job's init process must call this before it enters the sandbox.
+    /// Starts the helper process that will run a built-in task, such as a file copy. The job's init process must call
+    /// this before it enters the sandbox.
     pub(super) fn start(spec: &ProcessSpec) -> io::Result<Self> {
         let (socket, theirs) = channel::pair()?;
         let mut command = Launcher::for_reexec().command(&HelperTask::InPlace {})?;
@@ -51,7 +53,7 @@ impl WaitingHelper {
         Ok(Self { child: command.spawn()?, socket, init: own_id_on_host()? })
     }
 
-    /// Tells the helper to enter the sandbox, which must be ready.
+    /// Tells the helper process to enter the sandbox, which must be ready.
     pub(super) fn enter_sandbox(self, spec: &ProcessSpec, pipes: &JobPipes) -> io::Result<Child> {
         if let Some(uid) = spec.containment.user() {
             pipes.set_owner(uid)?;

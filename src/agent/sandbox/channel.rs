@@ -28,11 +28,12 @@ use super::job_process::{JobPipes, ProcessSpec};
 mod limits {
     /// The maximum size of a message. Error text is truncated to fit.
     pub(super) const MAX_MESSAGE_BYTES: usize = 4096;
-    /// The maximum number of descriptors sent with a spec: the spec file and three pipes.
+    /// The maximum number of file descriptors sent with a job's process specification: the specification file and three
+    /// pipes.
     pub(super) const MAX_DESCRIPTORS: usize = 4;
 }
 
-/// A report from the init process to the supervisor.
+/// A report from the init process of a job's namespaces to the job's supervisor.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum InitMessage {
     /// The job is running.
@@ -44,7 +45,7 @@ pub(crate) enum InitMessage {
     },
     /// The job's program exists, but its interpreter or dynamic loader does not.
     MissingInterpreter {
-        /// The description from `interpreter::explain_missing_interpreter`.
+        /// A description of which interpreter or loader is missing, from `interpreter::explain_missing_interpreter`.
         explanation: String,
     },
     /// The job's sandbox could not be set up.
@@ -62,12 +63,12 @@ pub(crate) enum InitMessage {
         /// The signal that killed the job, or zero if it exited normally.
         signal: i32,
     },
-    /// The job has ended and none of its processes is left. Init keeps running because other executions are in its
-    /// namespaces.
+    /// The job has ended and none of its processes is left. Init keeps running because other commands of the lease are
+    /// in its namespaces.
     Childless,
 }
 
-/// Creates both ends of a channel, with close-on-exec set.
+/// Creates both ends of a channel between a supervisor and an init process, with close-on-exec set.
 pub(crate) fn pair() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok(rustix::net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?)
 }
@@ -78,7 +79,7 @@ pub(crate) fn into_stream(socket: OwnedFd) -> io::Result<UnixStream> {
     UnixStream::from_std(socket.into())
 }
 
-/// Sends the job's spec and pipes.
+/// Sends the job's process specification and pipes to the init process.
 pub(crate) fn send_spec(socket: impl AsFd, spec: &ProcessSpec, pipes: &JobPipes) -> io::Result<()> {
     let mut file = File::from(rustix::fs::memfd_create("spec", MemfdFlags::CLOEXEC)?);
     file.write_all(&serde_json::to_vec(spec).map_err(io::Error::other)?)?;
@@ -95,7 +96,7 @@ pub(crate) fn send_spec(socket: impl AsFd, spec: &ProcessSpec, pipes: &JobPipes)
     Ok(())
 }
 
-/// Receives the job's spec and pipes sent by [`send_spec`].
+/// Receives the job's process specification and pipes sent by [`send_spec`].
 pub(crate) fn receive_spec(socket: impl AsFd) -> io::Result<(ProcessSpec, JobPipes)> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(limits::MAX_DESCRIPTORS))];
     let mut ancillary = RecvAncillaryBuffer::new(&mut space);

@@ -38,8 +38,8 @@ use crate::os::signals::known_signal;
 
 /// The first file descriptor after the standard streams.
 const FIRST_NON_STDIO_FD: i32 = 3;
-/// The interval for checking whether other executions are still in the namespaces, and whether a job without a
-/// supervisor has ended. This is a fallback, since an execution announces that it is leaving unless it is killed.
+/// The interval for checking whether other commands of the lease are still in the namespaces, and whether a job without
+/// a supervisor has ended. This is a fallback, since a command announces that it is leaving unless it is killed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs the init process. Standard input is the channel to the supervisor.
@@ -139,7 +139,8 @@ struct Init {
     socket: Option<UnixStream>,
     /// The job's main process, or `None` once it has exited.
     job: Option<Pid>,
-    /// Tracks the other executions in the namespaces. Only set if this is their first process.
+    /// The lock file that tracks the lease's other commands in these namespaces. It is only set if this process is the
+    /// namespaces' pid 1.
     shared: Option<SharedNamespaces>,
 }
 

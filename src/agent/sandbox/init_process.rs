@@ -33,7 +33,8 @@ pub(crate) struct NamespaceInit {
     /// The init process's pid, as seen by this process.
     pub(crate) pid: Pid,
     socket: Socket,
-    /// Keeps another execution's namespaces alive while this one is in them.
+    /// A lock that keeps the namespaces alive while this command is in them, if they are shared with other commands of
+    /// the lease.
     hold: Option<NamespaceLock>,
 }
 

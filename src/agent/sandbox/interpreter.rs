@@ -14,9 +14,10 @@ use rustix::fs::OFlags;
 
 use crate::transfer::shown;
 
-/// The kernel reads this much of a file to find its `#!` line.
+/// The number of bytes that the kernel reads from a file to find its `#!` line.
 const HEADER_BYTES: u64 = 256;
-/// The kernel follows a chain of at most five scripts, and then the last program's loader.
+/// The maximum length of a chain of interpreters. The kernel follows at most five scripts, and then the last program's
+/// loader.
 const MAX_INTERPRETER_DEPTH: usize = 6;
 const PATH_MAX: u64 = 4096;
 /// The directories that `execvp` searches when `PATH` is not set.
@@ -24,7 +25,8 @@ const DEFAULT_PATH: &str = "/bin:/usr/bin";
 /// The type of the ELF program header that names the dynamic loader.
 const PT_INTERP: u64 = 3;
 
-/// Returns the rest of a sentence that starts with the program's name, if `error` is due to a missing interpreter or loader.
+/// Explains which interpreter or dynamic loader is missing, if that is the cause of `error`. The text continues a
+/// sentence that starts with the program's name.
 ///
 /// Relative paths start at `directory`. The text has no `: `, because clients take `NOT_FOUND: NAME: ...` for a missing program and
 /// suggest copying it to the worker.

@@ -37,7 +37,8 @@ pub(crate) struct Containment {
     /// The job's memory limit, or `None` for no limit.
     #[serde(default)]
     pub(crate) memory: Option<MemoryLimit>,
-    /// The job's fresh root, which replaces the user, privilege and view settings.
+    /// The fresh root file system in which the job runs, if any. It replaces the settings for the user, privileges and
+    /// file system view.
     #[serde(default)]
     pub(crate) root: Option<Box<LeaseRoot>>,
 }
@@ -60,12 +61,13 @@ pub(crate) struct ProcessSpec {
     pub(crate) containment: Containment,
     /// Whether the job's streams are a terminal, at which it should start a session.
     pub(crate) terminal: bool,
-    /// Whether the command is one of the helper's built-in tasks (see `in_place`).
+    /// Whether the command is a task that is built into the agent's helper program, such as a file copy (see
+    /// `builtin_tasks`).
     #[serde(default)]
     pub(crate) is_own: bool,
-    /// The file through which the lease's executions share their namespaces (see `shared`), or `None` if they do not.
+    /// The file through which the lease's commands share their namespaces (see `shared`), or `None` if they do not.
     pub(crate) shared: Option<PathBuf>,
-    /// The first process of the existing namespaces to join, if any.
+    /// The init process of the existing namespaces to join, if any.
     pub(crate) joins: Option<Id>,
 }
 
@@ -84,8 +86,8 @@ impl JobPipes {
         self.for_each_private_stream(|end| rustix::fs::fchown(end, Some(Uid::from_raw(uid)), Some(Gid::from_raw(uid))))
     }
 
-    /// Lets every user in a fresh root reopen the pipes, as in `su postgres -c 'echo > /dev/stderr'`. Only processes
-    /// that already hold the pipes can reach them.
+    /// Lets every user in the job's fresh root file system reopen the pipes, as in `su postgres -c 'echo >
+    /// /dev/stderr'`. Only processes that already hold the pipes can reach them.
     pub(super) fn allow_all_users(&self) -> io::Result<()> {
         self.for_each_private_stream(|end| {
             if rustix::termios::isatty(end) { Ok(()) } else { rustix::fs::fchmod(end, Mode::from_raw_mode(0o666)) }

@@ -23,7 +23,8 @@ use serde::{Deserialize, Serialize};
 use crate::sandbox::ProcessSpec;
 use crate::transfer::Task;
 
-/// The hidden first argument that tells `main` to call [`crate::supervisor_main`].
+/// The hidden first argument that makes the executable act as one of the agent's helper processes, by telling `main` to
+/// call [`crate::supervisor_main`].
 pub const HIDDEN: &str = "__supervise";
 
 /// An identifier of the sources that this binary was built from.
@@ -73,13 +74,13 @@ pub(crate) const DEFAULT_OUTPUT_BYTES: u64 = 64 << 20;
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum HelperTask {
-    /// Exit successfully if the helper was built from these sources.
+    /// Exit successfully if the helper was built from the sources with this hash.
     Compare { sources: String },
     /// Supervise a job. `folder` holds its records, and `lease` is its lease's directory.
     Supervise { folder: PathBuf, lease: PathBuf },
     /// Run as the init process of a job's namespaces. The job's spec arrives on standard input.
     Init {},
-    /// Try to apply this containment, and report whether it works.
+    /// Try to apply these isolation settings, and report whether it works.
     Try {
         #[serde(rename = "order")]
         spec: Box<ProcessSpec>,
@@ -90,21 +91,21 @@ pub(crate) enum HelperTask {
     Enter { group: Option<PathBuf>, words: usize },
     /// Start a session on the terminal at standard input, and execute the command in the preceding `words` arguments.
     AtTerminal { words: usize },
-    /// Run `copy` on the preceding `words` arguments, each encoded by `transfer::encode_argument`. If `copy` is `None`,
-    /// execute them as a command.
+    /// Run the file copy `copy` from inside the job's sandbox, on the preceding `words` arguments, each encoded by
+    /// `transfer::encode_argument`. If `copy` is `None`, execute those arguments as a command.
     AsJob { words: usize, copy: Option<Task> },
     /// Wait for a job's sandbox, enter it, and run the task that arrives on standard input.
     InPlace {},
-    /// Create the fresh root described in this directory, in this cgroup.
+    /// Create the fresh root file system described in this directory, in this cgroup.
     MakeRoot { folder: PathBuf, group: PathBuf },
     /// Enter a new user namespace, and optionally a network namespace, and wait until standard input closes.
     HoldNamespaces { network: bool },
-    /// Run as the first process of the fresh root that is staged in the current directory.
+    /// Run as the init process of the fresh root file system whose mounts are prepared in the current directory.
     FirstOfRoot {},
 }
 
 impl Launcher {
-    /// Returns a launcher for the supervisor next to this executable, or for the running binary if there is no
+    /// Returns a launcher for the supervisor program next to this executable, or for the running binary if there is no
     /// supervisor from the same build. Either gets [`HIDDEN`] as its first argument.
     pub fn own() -> Self {
         let sibling_supervisor = std::env::current_exe().ok().and_then(Self::sibling_supervisor);
@@ -132,8 +133,8 @@ impl Launcher {
         command.status().is_ok_and(|status| status.success())
     }
 
-    /// Returns a launcher for any program and arguments that lead to [`crate::supervisor_main`]. The task is appended
-    /// as the last argument.
+    /// Returns a launcher that starts helper processes with this program and these arguments, which must end up calling
+    /// [`crate::supervisor_main`]. The task is appended as the last argument.
     pub fn new(program: impl Into<PathBuf>, arguments: impl IntoIterator<Item = impl Into<OsString>>) -> Self {
         Self::from_program(HelperProgram::At(program.into()), arguments)
     }
@@ -170,7 +171,8 @@ impl Launcher {
         self.build_command(command, &HelperTask::AtTerminal { words: command.len() })
     }
 
-    /// Builds a helper command that runs a built-in task as the job, with these arguments.
+    /// Builds the command line of a helper process that works with the job's user and sandbox. It performs the file
+    /// copy `copy` on these encoded arguments, or executes them as a command if `copy` is `None`.
     pub(crate) fn command_as_job(&self, arguments: &[String], copy: Option<Task>) -> io::Result<Command> {
         self.build_command(arguments, &HelperTask::AsJob { words: arguments.len(), copy })
     }

@@ -1,4 +1,4 @@
-//! Contains jobs, so that their leftovers stay where cleaning finds them and away from other users.
+//! Isolates jobs, so that their leftovers stay where cleaning finds them and away from other users.
 //!
 //! There are three layers, and a host may lack any of them (see `host::capability`):
 //!

@@ -64,8 +64,8 @@ pub(super) fn become_user(uid: u32, groups: &[u32]) -> io::Result<()> {
     result.map_err(|error| io::Error::other(format!("user {uid} with groups {groups:?}: {error}")))
 }
 
-/// Raises the hard limit on open files to what Docker's start script requests, because the root user of a fresh root
-/// cannot raise it.
+/// Raises the hard limit on open files to what Docker's start script requests, because the root user of a job's fresh
+/// root file system cannot raise it.
 pub(super) fn raise_open_file_limit() {
     const MAX_OPEN_FILES: u64 = 1 << 20;
     let files = rustix::process::getrlimit(Resource::Nofile);

@@ -1,5 +1,5 @@
-//! Lets a lease's executions share namespaces, so that a later one sees the processes and shared memory of those
-//! already running.
+//! Lets a lease's commands share namespaces, so that a later one sees the processes and shared memory of those already
+//! running.
 //!
 //! A file in the lease's directory records the namespaces' first process, whose exit destroys them. The lock on that
 //! file tracks who needs them: supervisors hold it shared while they have an execution there, and the first process
@@ -30,15 +30,15 @@ use rustix::thread::{LinkNameSpaceType, UnshareFlags};
 use crate::os::process::Id;
 use crate::os::{open, process};
 
-/// The open lock file that records the first process of a lease's shared namespaces.
+/// The open lock file that records the init process of the namespaces that a lease's commands share.
 #[derive(Debug)]
 pub(super) struct SharedNamespaces(File);
 
-/// A supervisor's lock on the shared namespaces.
+/// A supervisor's lock on the namespaces that a lease's commands share.
 #[derive(Debug)]
 pub(super) struct NamespaceLock {
     file: SharedNamespaces,
-    /// The first process of the existing namespaces, or `None` if this supervisor must create them.
+    /// The init process of the existing namespaces, or `None` if this supervisor must create them.
     pub(super) joined: Option<Id>,
 }
 
@@ -64,8 +64,8 @@ impl SharedNamespaces {
         }
     }
 
-    /// Returns `true` if no execution is in the namespaces or joining them, and then prevents any from joining. Called
-    /// by their first process before it exits.
+    /// Returns `true` if no command is in the namespaces or joining them, and then prevents any from joining. Called by
+    /// their init process before it exits.
     pub(super) fn close_if_unused(&self) -> bool {
         match rustix::fs::flock(&self.0, FlockOperation::NonBlockingLockExclusive) {
             Err(Errno::WOULDBLOCK | Errno::INTR) => false,
@@ -79,7 +79,7 @@ impl SharedNamespaces {
         }
     }
 
-    /// Returns `true` if the file records this process.
+    /// Returns `true` if the lock file names this process as the init process of the shared namespaces.
     ///
     /// If the disk was full, this process was never recorded, and the file may name the first process of newer
     /// namespaces. We compare start times, because pids differ inside and outside the namespace.
@@ -98,13 +98,14 @@ impl SharedNamespaces {
         }
     }
 
-    /// Returns the recorded first process of the namespaces, if it is alive.
+    /// Returns the recorded init process of the shared namespaces, if it is alive.
     fn live_first_process(&self) -> io::Result<Option<Id>> {
         // A process that was killed leaves a stale record.
         Ok(self.read()?.filter(|init| process::is_alive(*init)))
     }
 
-    /// Reads the recorded process. Returns `None` if the file is empty or incomplete.
+    /// Reads the ID of the namespaces' init process from the lock file. Returns `None` if the file is empty or
+    /// incomplete.
     fn read(&self) -> io::Result<Option<Id>> {
         let mut file = &self.0;
         let mut text = String::new();
@@ -115,8 +116,8 @@ impl SharedNamespaces {
 }
 
 impl NamespaceLock {
-    /// Records the first process of newly created namespaces, and lets other executions join. If the disk is full, they
-    /// find no record and create their own.
+    /// Records the init process of newly created namespaces, and lets the lease's other commands join. If the disk is
+    /// full, they find no record and create their own.
     pub(super) fn record_first_process(&self, init: Id) {
         if let Err(error) = self.write(init) {
             log::say(&format!("cannot record the namespaces, so later executions will not share them: {error}"));
@@ -131,7 +132,7 @@ impl NamespaceLock {
         file.write_all(&serde_json::to_vec(&init).map_err(io::Error::other)?)
     }
 
-    /// Releases the lock and wakes the first process, which may be waiting to exit.
+    /// Releases the lock and wakes the namespaces' init process, which may be waiting to exit.
     fn release(&self, init: Id) {
         let _ = rustix::fs::flock(&self.file.0, FlockOperation::Unlock);
         // The first process rechecks the lock on every SIGCHLD.

@@ -1,4 +1,4 @@
-//! Detects which kinds of containment a host supports, by trying them.
+//! Detects which kinds of job isolation a host supports, by trying them.
 //!
 //! A helper process contains itself exactly as a job would, and then executes an impossible path, one below a regular
 //! file. The kernel only fails that with ENOTDIR if every earlier step succeeded, so nothing is ever run.
@@ -23,11 +23,11 @@ use crate::sandbox::{HelperTask, Launcher};
 /// A path that can never be a program, because it is below a file. It fails with ENOTDIR, which no earlier step
 /// returns.
 const IMPOSSIBLE_PROGRAM: &str = "/dev/null/program";
-/// The exit code of a trial that failed for a transient reason.
+/// The exit code of a test of job isolation that failed for a transient reason.
 const TRANSIENT_EXIT_CODE: u8 = 75;
 
-/// Tries a kind of containment, using scratch space in the agent's `state` directory. The error says what this host
-/// does not support.
+/// Tests whether a job can be isolated with this user and with or without namespaces, using scratch space in the
+/// agent's `state` directory. The error says what this host does not support.
 pub(crate) fn try_containment(launcher: &Launcher, state: &Path, uid: Option<u32>, namespaces: bool) -> io::Result<()> {
     let scratch = state.join("trial");
     // An agent that crashed during a trial may have left the directory behind.
@@ -83,7 +83,7 @@ fn prepare(scratch: &Path, uid: Option<u32>) -> io::Result<PathBuf> {
     Ok(work)
 }
 
-/// Runs the helper task that performs a containment trial.
+/// Runs in a helper process, and tests whether the isolation settings in `spec` can be applied on this host.
 pub(crate) fn containment_trial_main(spec: &ProcessSpec) -> ExitCode {
     let null = || io::Result::Ok(fs::OpenOptions::new().write(true).open("/dev/null")?.into());
     let pipes = null().and_then(|stdout| Ok(JobPipes { stdin: None, stdout, stderr: null()? }));

@@ -54,7 +54,7 @@ pub(crate) struct FilesystemView {
     pub(crate) hidden: PathBuf,
     /// The directories to expose at their own paths.
     pub(crate) shown: Vec<PathBuf>,
-    /// The directory that contains the [`PRIVATE_DIRECTORIES`] directories.
+    /// The directory on the host that holds the job's private /tmp and /var/tmp (see [`PRIVATE_DIRECTORIES`]).
     pub(crate) private: PathBuf,
     /// The home directory of the job's user.
     pub(crate) home: PathBuf,
@@ -63,8 +63,8 @@ pub(crate) struct FilesystemView {
     pub(crate) short_paths: Vec<(PathBuf, PathBuf)>,
 }
 
-/// Enters new mount and IPC namespaces and builds the view in them. `uid` is the job's user, if that differs from the
-/// current one.
+/// Enters new mount and IPC namespaces and builds the job's view of the file system in them. `uid` is the job's user,
+/// if that differs from the current one.
 pub(crate) fn enter(view: &FilesystemView, uid: Option<u32>) -> io::Result<()> {
     // The job must be able to traverse the directories created here, whatever the agent's umask is.
     rustix::process::umask(UMASK);

@@ -14,19 +14,19 @@ use crate::os::inotify::Watch;
 /// The interval for checking that the supervisor is alive, when inotify reports everything else.
 const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Watches an execution for changes to its output or state.
+/// Watches a running command for changes to its output or state.
 #[derive(Debug)]
 pub struct Changes {
     watch: Option<Watch>,
 }
 
 impl Changes {
-    /// Starts watching an execution.
+    /// Starts watching a command for changes to its output or state.
     pub fn of(lease: &LeasePaths) -> Self {
         Self { watch: inotify::watch(&lease.records(), is_output_or_exit).ok() }
     }
 
-    /// Waits until the execution's files should be checked again. This method is cancel-safe.
+    /// Waits until the command's output and exit status files should be checked again. This method is cancel-safe.
     pub async fn next(&self) {
         match &self.watch {
             Some(watch) => drop(tokio::time::timeout(LIVENESS_CHECK_INTERVAL, watch.changed()).await),

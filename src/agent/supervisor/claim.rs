@@ -1,4 +1,4 @@
-//! Claims a job for a supervisor, so that each job gets exactly one.
+//! Lets a supervisor process take exclusive responsibility for a job, so that each job gets exactly one supervisor.
 //!
 //! Holding the lease's lock, the supervisor checks that no other supervisor has claimed the job and that the lease has
 //! not been stopped. It then allocates space for the later records, and finally writes `lease.json`.
@@ -40,8 +40,8 @@ pub(super) struct ReservedRecords {
     pub(super) exit: ReservedRecord,
 }
 
-/// Claims the job whose records are in `directory`. Returns `None` if it has no spec, another supervisor has claimed
-/// it, or its lease was stopped.
+/// Makes this process the only supervisor of the job whose records are in `directory`. Returns `None` if the job has no
+/// specification file, another supervisor has claimed it, or its lease was stopped.
 pub(super) fn claim(directory: &Path, lease: &Path) -> io::Result<Option<ClaimedJob>> {
     let _ = rustix::process::setsid();
     let _lock = super::close_lease::lock(lease)?;
@@ -90,8 +90,8 @@ pub(super) fn claim(directory: &Path, lease: &Path) -> io::Result<Option<Claimed
     Ok(Some(ClaimedJob { spec, record, control, slots }))
 }
 
-/// Tells the agent that the job was claimed, by closing the otherwise unused standard output. The agent also polls, so
-/// this only makes it notice sooner.
+/// Tells the agent that this supervisor has taken responsibility for the job, by closing the otherwise unused standard
+/// output. The agent also polls, so this only makes it notice sooner.
 fn notify_agent() {
     let null = OpenOptions::new().write(true).open("/dev/null");
     let _ = null.and_then(|null| Ok(rustix::stdio::dup2_stdout(null)?));

@@ -25,9 +25,10 @@ use crate::host::{LeasePaths, Roots};
 use crate::os::record;
 use crate::transfer::{self, Task};
 
-/// The prefix of the execution IDs of visitors' commands.
+/// The prefix of the IDs of commands that are run by visitors, which are accounts that the cluster lets access a job
+/// without holding its lease.
 pub(crate) const VISITOR_ID_PREFIX: &str = "visit-";
-/// The execution ID of the copy that collects a detached job's results.
+/// The execution ID of the file copy that collects the result files of a detached job.
 pub(crate) const RESULTS_EXECUTION_ID: &str = "remuda-results";
 /// The file in a lease's directory that marks the job as detached, meaning that the agent has taken over the lease.
 pub(crate) const DETACHED_JOB_FILE: &str = "detached.json";
@@ -41,12 +42,13 @@ mod limits {
     pub(super) const BLOCK_BYTES: u64 = 4 << 10;
 }
 
-/// The content of `detached.json`: what the agent needs to see a detached job through.
+/// The contents of `detached.json`, with everything that the agent needs to renew a detached job's lease and collect
+/// its results without a client.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct DetachedJob {
     pub(crate) job: String,
     pub(crate) secret: Vec<u8>,
-    /// The paths and patterns that `--fetch` named.
+    /// The paths and patterns of the result files that the client requested with `--fetch`.
     pub(crate) results: Vec<Vec<u8>>,
 }
 
@@ -78,8 +80,8 @@ pub(crate) struct JobRecord {
 pub(crate) struct CommandRecord {
     /// The execution ID, or `None` for the lease's main command.
     pub(crate) id: Option<String>,
-    /// The command and its arguments. For a results copy, these are the untruncated paths as encoded by
-    /// `transfer::encode_argument`.
+    /// The command and its arguments. For the copy of a detached job's result files, these are the untruncated paths as
+    /// encoded by `transfer::encode_argument`.
     pub(crate) words: Vec<String>,
     pub(crate) started_unix_ms: u64,
     pub(crate) running: bool,
@@ -138,7 +140,7 @@ fn live_job_record(lease: &LeasePaths) -> io::Result<Option<JobRecord>> {
     Ok(job)
 }
 
-/// Summarizes an execution. Returns `None` if it was never started or is an ordinary file copy.
+/// Summarizes one of a job's commands. Returns `None` if it was never started or is an ordinary file copy.
 fn command_record(execution: &LeasePaths, spec: &ExecutionSpec) -> io::Result<Option<CommandRecord>> {
     let is_results =
         execution.execution_id() == Some(RESULTS_EXECUTION_ID) && spec.helper == Some(HelperWork::Copy(Task::Results));
@@ -184,13 +186,13 @@ fn truncate_arguments(arguments: impl Iterator<Item = String>) -> Vec<String> {
     kept
 }
 
-/// Returns the archive directory for an execution's output.
+/// Returns the archive directory for a command's output.
 fn archive_directory(execution: &LeasePaths) -> PathBuf {
     let job = execution.roots().host().archive().job_directory(execution.epoch());
     execution.execution_id().map_or_else(|| job.clone(), |id| job.join("executions").join(id))
 }
 
-/// Reads up to `max` bytes of an execution's output, starting at `offset` or at the next byte that still exists.
+/// Reads up to `max` bytes of a command's output, starting at `offset` or at the next byte that still exists.
 pub(crate) fn peek_output(
     execution: &LeasePaths,
     stream: Stream,
@@ -225,8 +227,8 @@ fn open(segment: &Path) -> Option<File> {
     file.metadata().is_ok_and(|found| found.is_file()).then_some(file)
 }
 
-/// Moves the commands and output of all leases up to the token `run` into the archive. Failures are only logged, and
-/// the output is then deleted with its lease.
+/// Moves the commands and output of ended leases into the host's archive, for all lease epochs up to the cleaning run's
+/// fencing token `run`. Failures are only logged, and the output is then deleted with its lease.
 pub(crate) fn archive_jobs(roots: &Roots, run: u64) {
     if !roots.host().keeps_output() {
         return;

@@ -1,4 +1,4 @@
-//! Reads a stream destructively, deleting each segment once it has been consumed.
+//! Reads a byte stream on disk destructively, deleting each segment file once it has been consumed.
 //!
 //! Each segment starts where the previous one ends. The next segment can therefore be opened by name without listing
 //! the directory, and a segment never grows once its successor exists. Data goes into pipes with `splice`, so it is not
@@ -18,7 +18,7 @@ use rustix::pipe::{SpliceFlags, splice};
 
 use super::spool::segment_path;
 
-/// Consumes the bytes of a stream in order.
+/// Reads a byte stream on disk in order, and deletes what it has read.
 #[derive(Debug)]
 pub(super) struct StreamConsumer {
     stream: PathBuf,

@@ -22,7 +22,8 @@ pub(crate) fn list_executions(lease: &LeasePaths) -> Vec<LeasePaths> {
     std::iter::once(lease.execution(None)).chain(named).collect()
 }
 
-/// Returns the digest of the request that started this execution, or `None` if its ID is new.
+/// Returns the hash of the request that started this command, which is used to recognize retries. Returns `None` if the
+/// command's ID has not been used yet.
 pub(crate) fn request_digest(lease: &LeasePaths) -> io::Result<Option<String>> {
     Ok(record::read::<ExecutionSpec>(&lease.records().join("spec.json"))?.map(|spec| spec.digest))
 }

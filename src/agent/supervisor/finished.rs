@@ -20,10 +20,12 @@ use crate::host::LeasePaths;
 use crate::os::{open, process};
 
 const FINISHED_MARKER: &str = "over";
-/// The name of the reserved marker file until it is renamed.
+/// The name under which the marker file for a normal supervisor exit is created in advance. It is renamed when the
+/// supervisor finishes.
 pub(super) const RESERVED_MARKER: &str = "over.ready";
 
-/// Writes the marker. The agent also calls this for a childless supervisor that it is about to kill.
+/// Writes the marker file that says that a supervisor left no job processes behind. The agent also calls this for a
+/// childless supervisor that it is about to kill.
 pub(crate) fn write_finished_marker(directory: &Path) {
     let opened = match open::open_directory(directory, true) {
         Err(error) if error.raw_os_error() == Some(Errno::NOSYS.raw_os_error()) => {
@@ -39,7 +41,7 @@ pub(crate) fn write_finished_marker(directory: &Path) {
     }
 }
 
-/// Returns `true` if this execution's supervisor is gone without having written the marker.
+/// Returns `true` if this command's supervisor is gone without having recorded that it finished normally.
 pub(crate) fn was_killed(lease: &LeasePaths, record: &SupervisorRecord) -> bool {
     !process::is_alive(record.supervisor) && !has_finished(lease)
 }

@@ -1,4 +1,4 @@
-//! Reads a stream in order while it is being written, without losing any data.
+//! Reads a byte stream on disk in order while it is being written, without losing any data.
 //!
 //! A follower holds a shared lock on the segment that has its next byte. The writer never drops a locked segment. At
 //! its size limit it waits instead, which blocks the job as a full pipe would. The kernel releases the lock however the
@@ -29,7 +29,7 @@ pub(crate) struct StreamFollower {
 }
 
 impl StreamFollower {
-    /// Creates a follower that starts at `offset`, or at the next byte that still exists.
+    /// Creates a reader that starts at `offset`, or at the next byte that still exists.
     pub(crate) fn new(stream: PathBuf, offset: u64) -> Self {
         Self { stream, offset, segment: None }
     }
@@ -39,7 +39,7 @@ impl StreamFollower {
         self.offset
     }
 
-    /// Returns the start offset of the segment that this follower has locked.
+    /// Returns the start offset of the stream's segment file that this reader has locked against deletion.
     pub(crate) fn segment(&self) -> Option<u64> {
         self.segment.as_ref().map(|(begin, _)| *begin)
     }
@@ -95,7 +95,7 @@ impl StreamFollower {
     }
 }
 
-/// Opens a segment and locks it against being dropped. Returns `None` if it was already dropped.
+/// Opens one of a stream's segment files and locks it against being dropped. Returns `None` if it was already dropped.
 fn lock_segment(path: &Path) -> io::Result<Option<LockedFile>> {
     let file = match File::open(path) {
         Ok(file) => file,
@@ -107,7 +107,8 @@ fn lock_segment(path: &Path) -> io::Result<Option<LockedFile>> {
     Ok((file.metadata()?.nlink() > 0).then_some(file))
 }
 
-/// Locks a segment exclusively, so that no reader can start following it. Returns `None` if one already is.
+/// Locks one of a stream's segment files exclusively, so that no reader can start reading it. Returns `None` if a
+/// reader is already using it.
 pub(super) fn lock_if_unfollowed(path: &Path) -> io::Result<Option<LockedFile>> {
     let file = File::open(path)?;
     match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {

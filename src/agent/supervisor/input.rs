@@ -1,4 +1,4 @@
-//! Feeds the input stream to the job, through its pipe or its terminal.
+//! Feeds the standard input that the agent has stored on disk to the job, through its pipe or its terminal.
 //!
 //! ```text
 //!   in.N ──splice──> pipe        as much as fits; woken once the job has read some

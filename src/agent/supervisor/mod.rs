@@ -95,7 +95,7 @@ mod limits {
     pub(super) const OUTPUT_SEGMENTS: u64 = 8;
     /// The maximum amount of input that the job has not read yet. Beyond this, the writer must wait.
     pub(super) const MAX_UNREAD_INPUT_BYTES: u64 = 16 << 20;
-    /// The time allowed for a supervisor to claim its job.
+    /// The time allowed for a new supervisor process to record that it is responsible for its job.
     pub(super) const START_TIMEOUT: Duration = Duration::from_secs(10);
     /// The timeout for locking a stream. Such locks are held only briefly, unless a job takes one in its own directory.
     pub(super) const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -112,8 +112,8 @@ pub struct JobSpec {
     pub job: String,
     /// The command and its arguments, run without a shell.
     pub command: Vec<String>,
-    /// A built-in helper task to run instead of a command. If set, the arguments are encoded by
-    /// `transfer::encode_argument`.
+    /// A task for the agent's helper program, such as a file copy, to run instead of executing the command directly. If
+    /// set, the arguments are encoded by `transfer::encode_argument`.
     pub helper: Option<HelperWork>,
     /// The directory in which the command starts, relative to the job's working directory.
     pub folder: String,
@@ -127,21 +127,23 @@ pub struct JobSpec {
     pub terminal: Option<TerminalSize>,
     /// A digest of the request, used to recognize a retry of an execution with an ID.
     pub digest: String,
-    /// The pool's extra directories, as configured in the pool.
+    /// The extra directories that the pool lets the job write to, as written in the pool's settings.
     pub folders: Vec<String>,
     /// The name of the cache to give the lease, or an empty string for none.
     pub cache: String,
     /// Whether to start with an empty cache.
     pub no_cache: bool,
-    /// The fresh root to give the lease, unless it has already started without one.
+    /// The fresh root file system for the lease's commands, unless the lease has already started without one.
     pub root: Option<RootSpec>,
     /// The SHA-256 hash of the lease's secret.
     pub secret_sha256: Vec<u8>,
-    /// The value of `REMUDA_VISIT` for a visitor's command, which identifies its processes.
+    /// The value of `REMUDA_VISIT`, which identifies the command's processes if it is run by a visitor: an account that
+    /// may access the job without holding its lease.
     pub visit: Option<String>,
 }
 
-/// The environment variable that identifies the processes of a visit.
+/// The environment variable that identifies the processes started by a visitor, which is an account that may access a
+/// job without holding its lease.
 pub(crate) const VISIT_MARK_VARIABLE: &str = "REMUDA_VISIT";
 
 /// The result of a successful request to start a job.
@@ -164,7 +166,7 @@ pub enum StartError {
     Io(#[from] io::Error),
 }
 
-/// The state of one of a lease's executions.
+/// The state of one of the commands (executions) under a lease.
 #[derive(Debug, Clone, PartialEq)]
 pub enum ExecutionState {
     /// The execution has not been started.
@@ -204,7 +206,7 @@ pub struct Exit {
     pub stdin_bytes: Option<u64>,
 }
 
-/// The record of which supervisor claimed an execution, stored as `lease.json`.
+/// The record of the supervisor process that is responsible for a command, stored as `lease.json`.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SupervisorRecord {
     pub(crate) worker: String,
@@ -223,7 +225,7 @@ pub(crate) struct SupervisorRecord {
     /// The process that started the supervisor and would adopt its orphans.
     #[serde(default)]
     pub(crate) parent: Option<Id>,
-    /// The time at which the job was claimed, in milliseconds since the Unix epoch.
+    /// The time at which the supervisor took responsibility for the job, in milliseconds since the Unix epoch.
     pub(crate) since_unix_ms: u64,
     /// Whether the job has its own cgroup.
     pub(crate) grouped: bool,
@@ -236,7 +238,8 @@ pub(crate) struct SupervisorRecord {
     pub(crate) minds_ends: bool,
 }
 
-/// Starts an execution with these extra directories. `root` is used if this is the lease's first execution.
+/// Starts a command under a lease, with write access to the pool's extra `directories`. The fresh root file system
+/// `root` is used if this is the lease's first command.
 ///
 /// Returns once a supervisor has claimed the execution. Safe to retry after a failure or crash.
 pub(crate) async fn start(
@@ -249,7 +252,7 @@ pub(crate) async fn start(
     start_contained(lease, job, directories, containment).await
 }
 
-/// Writes the execution's spec and starts a supervisor to claim it.
+/// Writes the command's specification to disk and starts a supervisor process to run it.
 async fn start_contained(
     lease: &LeasePaths,
     job: &JobSpec,
@@ -324,8 +327,8 @@ fn reserve_marker_file(name: &Path, of: &Path) -> io::Result<()> {
     }
 }
 
-/// Returns the result of starting an execution if it is already decided, because a supervisor has claimed it or the
-/// lease was stopped.
+/// Returns the result of starting a command if it is already decided, because the command has a supervisor or the lease
+/// was stopped. Returns `None` otherwise.
 pub(crate) fn known_start_result(lease: &LeasePaths) -> io::Result<Option<Result<StartOutcome, StartError>>> {
     if lease.records().join("lease.json").try_exists()? {
         return Ok(Some(Ok(StartOutcome::Existing)));
@@ -389,7 +392,7 @@ fn read_exit(directory: &Path) -> io::Result<Option<Exit>> {
     record::read(&directory.join("exit.json"))
 }
 
-/// Starts a lease's job with a containment chosen by the test.
+/// Starts a lease's job with isolation settings chosen by the test.
 #[cfg(test)]
 pub(crate) async fn start_contained_for_test(
     lease: &LeasePaths,
@@ -400,7 +403,7 @@ pub(crate) async fn start_contained_for_test(
     start_contained(lease, job, Vec::new(), containment).await
 }
 
-/// Reads the record of an execution's supervisor. Returns `None` if no supervisor has claimed it.
+/// Reads the record of a command's supervisor process. Returns `None` if the command has no supervisor yet.
 pub(crate) fn supervisor_record(lease: &LeasePaths) -> io::Result<Option<SupervisorRecord>> {
     record::read(&lease.records().join("lease.json"))
 }

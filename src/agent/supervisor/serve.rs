@@ -1,4 +1,4 @@
-//! The supervisor process, which connects one job to its directory of records and streams.
+//! The supervisor process, which runs one job and stores its input, output and exit status in a directory.
 //!
 //! The supervisor outlives the agent and does not depend on it. It starts a session, enters the lease's cgroup, becomes
 //! a subreaper, writes `lease.json` and starts the job. It then forwards data and signals until the job and everything
@@ -77,7 +77,8 @@ struct Supervisor {
     init: Option<NamespaceInit>,
     /// The job's main process inside the namespaces, with its pid as seen from here.
     namespaced_main: Option<process::Id>,
-    /// Whether none of the job's processes is left in its namespaces. Init may keep running for other executions.
+    /// Whether none of the job's processes is left in its namespaces. Init may keep running for other commands of the
+    /// lease.
     childless: bool,
     out: OutputPump,
     err: OutputPump,

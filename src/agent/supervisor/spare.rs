@@ -19,7 +19,7 @@ use crate::os::record;
 /// The space reserved for each stream, enough for the last error messages of a build.
 const SPARE_BYTES: u64 = 16 << 10;
 
-/// Reserves the spare space for a stream, if the filesystem supports preallocation.
+/// Reserves disk space for the last bytes of an output stream, if the filesystem supports preallocation.
 pub(super) fn reserve_spare(stream: &Path) -> io::Result<()> {
     let file = record::create_private_file(&spare_path(stream))?;
     match rustix::fs::fallocate(&file, FallocateFlags::KEEP_SIZE, 0, SPARE_BYTES) {
@@ -28,13 +28,14 @@ pub(super) fn reserve_spare(stream: &Path) -> io::Result<()> {
     }
 }
 
-/// Renames the stream's spare file to `segment` and opens it. Returns `None` if it was already used.
+/// Turns the file that reserves disk space for a stream into its next `segment`, and opens it. Returns `None` if it was
+/// already used.
 pub(super) fn take_spare(stream: &Path, segment: &Path) -> Option<File> {
     fs::rename(spare_path(stream), segment).ok()?;
     File::options().append(true).open(segment).ok()
 }
 
-/// Frees the spare space if it was not used.
+/// Frees the disk space that was reserved for a stream, if it was not used.
 pub(super) fn remove(stream: &Path) -> io::Result<()> {
     match fs::remove_file(spare_path(stream)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),

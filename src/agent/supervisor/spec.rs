@@ -43,10 +43,11 @@ const XDG_DIRECTORIES: [(&str, &str); 4] = [
 /// backlog.
 const TERMINAL_OUTPUT_BYTES: u64 = 1 << 20;
 
-/// The size limit of a detached job's results, as a multiple of the usual output limit. The results are stored as
+/// The size limit of a detached job's result files, as a multiple of the usual output limit. The results are stored as
 /// output and read later.
 const RESULTS_LIMIT_FACTOR: u64 = 8;
-/// Extra room for results that overshoot their limit. Without it the spool would drop the start of the stream, and all would be lost.
+/// The extra space for a detached job's result files that overshoot their limit. Without it the writer would drop the
+/// start of the stream, and all would be lost.
 const RESULTS_SLACK_BYTES: u64 = 2 << 20;
 
 /// A built-in task that the agent's helper runs instead of directly executing a command.
@@ -59,7 +60,7 @@ pub enum HelperWork {
     Copy(Task),
 }
 
-/// Everything that a supervisor needs to run an execution, stored as `spec.json`.
+/// Everything that a supervisor needs to run one command, stored as `spec.json`.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ExecutionSpec {
     pub(super) worker: String,
@@ -76,7 +77,8 @@ pub(crate) struct ExecutionSpec {
     #[serde(default)]
     pub(super) secret_sha256: Vec<u8>,
     pub(super) command: Vec<String>,
-    /// The built-in task to run on `command`, or `None` to execute it directly.
+    /// The task, such as a file copy, that the agent's helper program runs on `command`, or `None` to execute it
+    /// directly.
     #[serde(default)]
     pub(super) helper: Option<HelperWork>,
     env: BTreeMap<String, String>,
@@ -142,7 +144,7 @@ fn output_bytes() -> u64 {
     sandbox::DEFAULT_OUTPUT_BYTES
 }
 
-/// The directories and containment of a lease's first execution, which later executions share.
+/// The directories and isolation settings of a lease's first command, which its later commands share.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct SharedSetup {
     #[serde(default)]
@@ -151,10 +153,11 @@ struct SharedSetup {
     containment: Containment,
 }
 
-/// The file that stores the [`SharedSetup`] if the first execution had an ID. Otherwise it is read from `spec.json`.
+/// The file that stores the directories and isolation settings of a lease's first command, if that command had an ID.
+/// Otherwise they are read from `spec.json`.
 const SHARED_SETUP_FILE: &str = "rooms.json";
 
-/// The file in a lease's directory that identifies the namespaces that its executions share.
+/// The file in a lease's directory that identifies the namespaces that its commands share.
 const NAMESPACES_FILE: &str = "namespaces";
 
 fn shared_setup(lease: &LeasePaths) -> Option<SharedSetup> {
@@ -163,14 +166,14 @@ fn shared_setup(lease: &LeasePaths) -> Option<SharedSetup> {
     read(SHARED_SETUP_FILE).or_else(|| read("spec.json"))
 }
 
-/// Returns `true` if an execution of this lease has been prepared before, in which case the job's directories may
-/// contain its files.
+/// Returns `true` if a command of this lease has been prepared before, in which case the job's directories may contain
+/// its files.
 pub(crate) fn is_prepared(lease: &LeasePaths) -> io::Result<bool> {
     Ok(lease.folder().join(SHARED_SETUP_FILE).try_exists()? || lease.folder().join("spec.json").try_exists()?)
 }
 
-/// Returns an execution's containment. Reuses that of the lease's first execution, or creates the job's directories if
-/// this is the first.
+/// Returns the isolation settings for a command. Reuses those of the lease's first command, or creates the job's
+/// directories if this is the first.
 pub(super) fn containment(
     lease: &LeasePaths,
     directories: &[PathBuf],
@@ -196,7 +199,7 @@ pub(super) fn containment(
     Ok(containment)
 }
 
-/// Builds the spec of an execution.
+/// Builds the specification from which a supervisor runs a command.
 pub(super) fn build_spec(
     lease: &LeasePaths,
     job: &JobSpec,
@@ -336,7 +339,7 @@ fn path_to_string(path: &Path) -> io::Result<String> {
     text.map(str::to_owned)
 }
 
-/// Creates the job's directories and returns its containment. Safe to retry until a job has started.
+/// Creates the job's directories and returns its isolation settings. Safe to retry until a job has started.
 pub(super) fn create_job_directories(lease: &LeasePaths, directories: &[PathBuf]) -> io::Result<Containment> {
     let host = lease.roots().host();
     let uid = lease.roots().uid();
@@ -383,7 +386,7 @@ pub(super) fn create_job_directories(lease: &LeasePaths, directories: &[PathBuf]
     })
 }
 
-/// Creates the directories of a job with a fresh root, and returns its containment.
+/// Creates the directories of a job that runs in a fresh root file system, and returns its isolation settings.
 fn create_job_directories_for_root(lease: &LeasePaths, root: LeaseRoot) -> io::Result<Containment> {
     for directory in [lease.work(), lease.home()] {
         fs::create_dir_all(&directory)?;
@@ -398,7 +401,7 @@ fn create_job_directories_for_root(lease: &LeasePaths, root: LeaseRoot) -> io::R
     Ok(Containment { uid, memory, root: Some(Box::new(root)), ..Containment::default() })
 }
 
-/// Gives the extra directories to a job's user, and returns those that exist.
+/// Makes a job's user the owner of the extra directories that its pool configures, and returns those that exist.
 pub(crate) fn give_extra_directories(
     roots: &Roots,
     directories: &[PathBuf],

@@ -32,7 +32,7 @@ pub struct Chunk {
     pub data: Vec<u8>,
 }
 
-/// Appends to a stream.
+/// A writer that appends to a size-limited byte stream, which is stored on disk as a series of segment files.
 #[derive(Debug)]
 pub(crate) struct SpoolWriter {
     stream: PathBuf,
@@ -157,7 +157,7 @@ impl SpoolWriter {
         Ok(true)
     }
 
-    /// Returns `true` if the oldest segment should be kept for a reader that may still connect: nobody follows the
+    /// Returns `true` if the oldest segment should be kept for a reader that may still connect: no reader is using the
     /// `later` segments, and the timeout has not passed.
     fn should_wait_for_reader(&mut self, later: &[u64]) -> bool {
         let followed = |begin: &u64| matches!(lock_if_unfollowed(&segment_path(&self.stream, *begin)), Ok(None));

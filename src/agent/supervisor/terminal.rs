@@ -39,7 +39,7 @@ pub struct TerminalSize {
 }
 
 /// Creates a terminal, and returns the command's ends and the supervisor's. All its output appears as standard output.
-/// `root` is the first process of the command's fresh root, if any.
+/// `root` is the init process of the command's fresh root file system, if any.
 pub(super) fn open(size: TerminalSize, root: Option<Id>) -> io::Result<(JobPipes, JobPipes)> {
     let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
     let ours = root.map_or_else(|| Ok(rustix::pty::openpt(flags)?), LeaseRoot::open_terminal)?;

@@ -1,4 +1,4 @@
-//! Runs assigned cleaning runs on this host, and owns the background tasks that go with them.
+//! Performs the cleaning runs that the registry assigns on this host, and owns the background tasks that go with them.
 //!
 //! When an operator resumes a worker, its earlier declarations, reported leftovers and out-of-memory kills are cleared
 //! before the steps start. The steps themselves are in `cleanup`.
@@ -27,7 +27,8 @@ use crate::{cleanup, directories, supervisor};
 
 /// Performs cleaning runs for workers.
 pub trait Cleaner: Send + Sync + 'static {
-    /// Runs the assigned plan for the worker. Resolves to the receipt, or to `None` if the run ended without one.
+    /// Runs the assigned cleaning plan for the worker. Resolves to the receipt that reports the results, or to `None`
+    /// if the run ended without one.
     ///
     /// The future resolves only when everything that it started has ended, even after `cancel` is cancelled.
     fn clean(
@@ -40,19 +41,20 @@ pub trait Cleaner: Send + Sync + 'static {
     /// Called when the registry has accepted a run's receipt, which means that the worker was clean and healthy.
     fn accepted(&self, _worker: &str, _run: u64, _receipt: &v1::CleaningReceipt) {}
 
-    /// Called when the worker is seen available or leased at this token. That implies that the previous receipt was
-    /// accepted, even if no response said so.
+    /// Called when the worker is seen available or leased with this fencing token. That implies that the registry
+    /// accepted the previous cleaning receipt, even if no response said so.
     fn passed(&self, _worker: &str, _token: u64) {}
 
     /// Called when the worker has been retired and will never be leased again.
     fn retired(&self, _worker: &str) {}
 
-    /// Returns the specification of the fresh root for the worker's job, given its pool's root settings.
+    /// Returns the specification of the fresh root file system for the worker's job, given its pool's root settings.
     fn root(&self, _worker: &str, _settings: &v1::RootSettings) -> io::Result<RootSpec> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Returns the workers whose last receipt names a different fresh root template than the host now has.
+    /// Returns the workers whose last cleaning receipt describes a different root file system template than the host
+    /// now has.
     fn outdated(&self) -> Vec<String> {
         Vec::new()
     }
@@ -64,17 +66,18 @@ const RESUMED_CAUSE: &str = "RESUMED";
 /// The [`Cleaner`] that runs cleaning plans on the real host.
 pub(crate) struct HostCleaner {
     host: Arc<Host>,
-    /// Wakes the background task that deletes set-aside files.
+    /// A signal that wakes the background task that deletes the files of ended jobs.
     deletion_wakeup: Arc<Notify>,
     caches: Arc<CacheTrimmer>,
     templates: Arc<TemplateManager>,
-    /// The highest token at which each worker was available or leased.
+    /// The highest fencing token at which each worker was seen available or leased. It shows which cleaning receipts
+    /// the registry has accepted.
     passed: Mutex<HashMap<String, u64>>,
 }
 
 impl HostCleaner {
-    /// Creates the cleaner and spawns its background tasks on `tasks`. They delete set-aside files and maintain caches
-    /// and templates until `stop` is cancelled.
+    /// Creates the cleaner and spawns its background tasks on `tasks`. They delete the files of ended jobs and maintain
+    /// caches and root file system templates until `stop` is cancelled.
     pub(crate) fn start(host: &Arc<Host>, tasks: &TaskTracker, stop: &CancellationToken) -> Arc<Self> {
         let deletion_wakeup = Arc::new(Notify::new());
         tasks.spawn(background_deletion::delete_in_background(
@@ -208,8 +211,8 @@ fn is_clean(receipt: &v1::CleaningReceipt) -> bool {
     receipt.declared == 0 && receipt.steps.iter().all(|step| step.outcome() == v1::step_result::Outcome::Done)
 }
 
-/// Starts to prepare the fresh root for a clean worker's next job, unless the pool has no roots or creates them on
-/// demand.
+/// Starts to prepare the fresh root file system for a clean worker's next job, unless the pool has no roots or creates
+/// them on demand.
 fn prepare_next_root(
     templates: &Arc<TemplateManager>,
     plan: &v1::CleaningPlan,

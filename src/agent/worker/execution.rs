@@ -70,8 +70,8 @@ mod limits {
     use std::ops::RangeInclusive;
     use std::time::Duration;
 
-    /// The maximum number of named executions per lease. Every search for the lease's processes reads one record per
-    /// execution.
+    /// The maximum number of commands with IDs per lease. Every search for the lease's processes reads one record per
+    /// command.
     pub(super) const MAX_EXECUTIONS: usize = 10_000;
     /// The maximum length of an execution ID, in bytes.
     pub(super) const MAX_ID_BYTES: usize = 64;
@@ -98,22 +98,23 @@ pub struct Executions {
     pub host: Arc<Host>,
     /// The host's current boot ID.
     pub boot_id: String,
-    /// Cancelled when the agent stops accepting new jobs.
+    /// A token that is cancelled when the agent stops accepting new jobs.
     pub closing: CancellationToken,
-    /// Cancelled when the agent stops, which ends all open output streams.
+    /// A token that is cancelled when the agent stops, which ends all open output streams.
     pub stop: CancellationToken,
-    /// The visits that are currently in use.
+    /// The visits that are currently in use. A visit lets an account access a job without holding its lease.
     pub visits: Arc<Visits>,
 }
 
 /// An execution that the caller is authorized to access.
 struct AuthorizedExecution {
     execution: LeasePaths,
-    /// The visit that authorizes the caller, or `None` if the caller holds the lease.
+    /// The temporary access (visit) that the cluster granted to the caller, or `None` if the caller holds the lease.
     visit: Option<Arc<Visit>>,
 }
 
-/// Returns `true` if the lease's job was started and has been lost.
+/// Returns `true` if the lease's job was started and its exit status will never be known, for example because the host
+/// rebooted.
 ///
 /// A job is lost if the host rebooted, its directory is gone, or its supervisor died without recording an exit status.
 /// A job that never started, is running or has a recorded status is not lost. Named executions count as lost after a
@@ -145,8 +146,8 @@ impl Executions {
         Ok(roots.lease(epoch).execution(id))
     }
 
-    /// Recovers after an agent restart: ends visitors' commands, which nobody monitors any more, and resumes managing
-    /// detached jobs.
+    /// Recovers after an agent restart: ends the commands of callers with temporary access (visitors), which nobody
+    /// monitors any more, and resumes renewing the leases of detached jobs.
     pub(crate) async fn resume(&self) {
         for handle in self.workers.handles() {
             // If the worker's directory cannot be read, there is nothing to resume. Its next cleaning run reports the
@@ -159,7 +160,8 @@ impl Executions {
         }
     }
 
-    /// Checks that the caller holds this lease or is a visitor, and returns the execution that the request refers to.
+    /// Checks that the caller holds this lease or was granted temporary access to its job, and returns the execution
+    /// that the request refers to.
     async fn authorize(
         &self,
         ExecutionRef { proof, id }: ExecutionRef<'_>,
@@ -176,7 +178,7 @@ impl Executions {
         })
     }
 
-    /// Authorizes access to an execution of the lease that is currently open.
+    /// Checks that the caller may access a command of the worker's currently active lease.
     async fn authorize_open_lease(
         &self,
         subject: ExecutionRef<'_>,
@@ -190,7 +192,8 @@ impl Executions {
         Ok((handle, assigned, reached))
     }
 
-    /// Like [`Self::authorize_open_lease`], but also requires that the execution has been started.
+    /// Checks that the caller may access a command of the worker's currently active lease, and that the command has
+    /// been started.
     async fn authorize_started(&self, subject: ExecutionRef<'_>) -> Result<LeasePaths, Status> {
         let (.., AuthorizedExecution { execution, .. }) = self.authorize_open_lease(subject).await?;
         if execution_state(&execution).await? == ExecutionState::None {
@@ -199,7 +202,8 @@ impl Executions {
         Ok(execution)
     }
 
-    /// Authorizes reading an execution of the open lease or of the most recent one, whose output may still exist.
+    /// Checks that the caller may read a command of the worker's active lease or of its most recent one, whose output
+    /// may still exist.
     async fn authorize_read(&self, subject: ExecutionRef<'_>) -> Result<AuthorizedExecution, Status> {
         let handle = self.handle(subject.proof)?;
         let last = handle.status().borrow().last.clone().filter(|last| last.epoch == subject.proof.epoch);
@@ -210,7 +214,8 @@ impl Executions {
         self.authorize(subject, &assigned).await
     }
 
-    /// Asks the worker's state machine whether a command may start. The caller must hold the worker's gate.
+    /// Asks the worker's state machine whether a command may start. The caller must hold the lock from
+    /// [`WorkerHandle::gate`], which keeps cleaning from starting.
     async fn admit(&self, handle: &WorkerHandle, lease: &LeasePaths, digest: &str) -> Result<JobVerdict, Status> {
         let epoch = lease.epoch();
         let boot_id = self.boot_id.clone();
@@ -479,7 +484,8 @@ impl ExecutionService for Executions {
     }
 }
 
-/// Returns the arguments for a request and the helper that handles them, or `None` if the command is executed directly.
+/// Returns the arguments for a request and the task of the helper program that handles them, such as a file copy, or
+/// `None` if the command is executed directly.
 fn arguments_and_helper(request: &ExecuteRequest) -> (Vec<String>, Option<HelperWork>) {
     let texts = |arguments: &[Vec<u8>]| arguments.iter().map(|word| transfer::encode_argument(word)).collect();
     match request.copy.as_ref().and_then(|copy| copy.direction.as_ref()) {
@@ -532,7 +538,8 @@ fn check_secret(proof: &LeaseProof, secret_sha256: &[u8]) -> Result<(), Status> 
     Err(refusal_error(Code::PermissionDenied, "WRONG_SECRET", message, &[("worker", &proof.worker)]))
 }
 
-/// Returns a digest of a request, excluding its lease proof, so that a retry of the same request can be recognized.
+/// Returns a digest of a request, excluding its lease credentials, so that a retry of the same request can be
+/// recognized.
 fn request_digest(request: &ExecuteRequest) -> String {
     let mut hash = blake3::Hasher::new();
     let mut part = |bytes: &[u8]| {

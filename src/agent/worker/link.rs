@@ -22,8 +22,8 @@ mod tests;
 mod limits {
     use std::time::Duration;
 
-    /// How long to wait for a response before trying another replica. This is half of the time after which an agent can
-    /// count as silent, minus the time for a second attempt.
+    /// How long to wait for a response before trying another replica. It is short enough that the agent can try again
+    /// before the cluster considers it unreachable.
     pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_500);
     /// The interval at which a call that keeps failing is logged.
     pub(super) const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(5);
@@ -52,7 +52,8 @@ impl Link {
         Ok(Self::over(Client::sticky(endpoints)?))
     }
 
-    /// Creates a link that uses this client, which should be a sticky one.
+    /// Creates a connection to the cluster that uses this client. The client should keep using one replica until it
+    /// fails (see [`Client::sticky`]).
     pub fn over(client: Client) -> Arc<Self> {
         Arc::new(Self { client, reports: reports::ReportStreams::default() })
     }
@@ -110,7 +111,8 @@ impl Link {
         Ok(self.client.ask_with(Patience::once(limits::ATTEMPT_TIMEOUT), request).await?.answer)
     }
 
-    /// Opens a stream of assignments. The stream has no deadline.
+    /// Opens the stream on which the registry assigns leases and cleaning runs to this agent's workers. The stream has
+    /// no deadline.
     ///
     /// # Errors
     ///
@@ -159,7 +161,7 @@ pub fn duration(wire: Option<&prost_types::Duration>) -> Option<Duration> {
     wire.and_then(|wire| Duration::try_from(*wire).ok())
 }
 
-/// Returns the revision and term from a response header, or zeros if there is none.
+/// Returns the log revision and Raft term from a response header, or zeros if there is none.
 pub fn stood_at(header: Option<&v1::ResponseHeader>) -> (u64, u64) {
     header.map_or((0, 0), |header| (header.revision, header.term))
 }

@@ -52,11 +52,11 @@ pub(crate) use start::start_job;
 pub struct WorkerStatus {
     /// The worker's persistent state, which is on disk or about to be written.
     pub facts: Facts,
-    /// The token and phase of the cleaning run that heartbeats must report, if any.
+    /// The fencing token and phase of the cleaning run that heartbeats must report, if any.
     pub progress: Option<(u64, RunPhase)>,
     /// Whether a cleaning run has been assigned and its report has not yet received a response.
     pub cleaning: bool,
-    /// The open lease, whose holder may run commands.
+    /// The active lease, whose holder may run commands.
     pub lease: Option<AssignedLease>,
     /// The most recently opened lease. Its holder may still read its job's output.
     pub last: Option<AssignedLease>,
@@ -74,19 +74,20 @@ pub struct AgentContext {
     pub cleaner: Arc<dyn Cleaner>,
     /// The estimator of round-trip time and clock skew to the replicas.
     pub distance: Arc<Distance>,
-    /// The slots that limit the number of concurrent cleaning runs.
+    /// The semaphore that limits the number of concurrent cleaning runs.
     pub slots: Arc<Semaphore>,
-    /// An extra slot reserved for idle checks, so that an idle worker's check does not queue behind returns.
+    /// An extra permit for the health checks of idle workers, so that they do not queue behind the cleaning of returned
+    /// workers.
     pub idle_check_slot: Arc<Semaphore>,
     /// The agent's metrics.
     pub metrics: Arc<Metrics>,
     /// The highest session ID that is known to have ended.
     pub ended_session: watch::Sender<u64>,
-    /// The latest revision that the assignment watch has passed.
+    /// The latest log revision that the registry's stream of assignments has reached.
     pub watched_revision: watch::Sender<u64>,
     /// The tracker of all tasks that the workers spawn.
     pub tasks: TaskTracker,
-    /// Cancelled when the agent stops.
+    /// A token that is cancelled when the agent stops.
     pub stop: CancellationToken,
 }
 
@@ -198,7 +199,7 @@ impl WorkerHandle {
         self.status.clone()
     }
 
-    /// Acquires the worker's gate, which prevents a cleaning run from starting while a job is being started.
+    /// Acquires the lock that prevents a cleaning run from starting while a job is being started.
     ///
     /// After acquiring it, check again that the lease is still open. A run passes the gate only after the lease has
     /// been closed, so a job either starts before the run, which then stops it, or does not start at all.
@@ -211,7 +212,8 @@ impl WorkerHandle {
         self.admit(Input::JobRequested { epoch, boot_id, digest }).await
     }
 
-    /// Asks whether named executions may start under this lease. If so, their existence is recorded on disk first.
+    /// Asks whether additional commands with IDs may start under this lease. If so, their existence is recorded on disk
+    /// first.
     pub async fn admit_execution(&self, epoch: u64, boot_id: String) -> JobVerdict {
         self.admit(Input::ExecutionRequested { epoch, boot_id }).await
     }

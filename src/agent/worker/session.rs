@@ -1,4 +1,5 @@
-//! Keeps the agent's session with the registry open, with its assignment watch and heartbeats.
+//! Keeps the agent's session with the registry open, by sending heartbeats and watching the stream of work assigned to
+//! its workers.
 //!
 //! ```text
 //!   open ──session──> ┌ watch:      assignments ──> the workers' tasks; progress each second │
@@ -49,15 +50,18 @@ mod tests;
 mod limits {
     use std::time::Duration;
 
-    /// How long a watch may be silent before it is dropped. Replicas send a progress message every second.
+    /// How long the stream of assignments from a replica may be silent before it is dropped. Replicas send a progress
+    /// message every second.
     pub(super) const WATCH_SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
-    /// How often a watch is checked for silence and lag. This is almost the only thing that wakes an idle agent.
+    /// How often the stream of assignments from a replica is checked for silence and lag. This is almost the only thing
+    /// that wakes an idle agent.
     pub(super) const WATCH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
     /// How long a session must last to count as stable, which resets the backoff for opening the next one.
     pub(super) const STABLE_SESSION_DURATION: Duration = Duration::from_secs(10);
     /// The minimum heartbeat interval, regardless of what the registry requests.
     pub(super) const MIN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
-    /// The maximum heartbeat interval. With a longer one, the agent would count as silent under any configuration.
+    /// The maximum heartbeat interval. With a longer one, the agent would be considered unreachable under any
+    /// configuration.
     pub(super) const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 }
 
@@ -90,7 +94,7 @@ pub struct SessionManager {
     pub joining: Option<Joining>,
     /// Whether a session is open. `/readyz` and the gRPC health service report this.
     pub live: tokio::sync::watch::Sender<bool>,
-    /// Tracks which retirements the agent has acknowledged in heartbeats.
+    /// The tracker of which retired workers the agent has acknowledged to the cluster in heartbeats.
     pub farewell: Farewell,
 }
 
@@ -110,7 +114,7 @@ struct OpenSession {
     refused: usize,
 }
 
-/// The reason why a session's watch and heartbeat loops ended.
+/// The reason why the agent stopped sending heartbeats and watching assignments for a session.
 #[derive(Debug, PartialEq, Eq)]
 enum SessionEnd {
     /// The registry ended the session.
@@ -295,7 +299,7 @@ impl SessionManager {
         OpenSession { session, revision, interval, refused }
     }
 
-    /// Runs a session's watch and heartbeats until the session ends.
+    /// Sends heartbeats and watches the workers' assignments until the session ends.
     async fn keep_open(&self, opened: &OpenSession, refusal_backoff: &mut Backoff) -> SessionEnd {
         let lag = Mutex::new(WatchLag::new(opened.revision));
         let mut ended = self.workers.context().ended_session.subscribe();

@@ -64,7 +64,7 @@ enum RunState {
     Reporting { run: u64 },
 }
 
-/// The state that the newest assignment asks for.
+/// The state that the registry's newest assignment wants the worker to be in.
 #[derive(Clone, Debug, PartialEq)]
 enum DesiredState {
     Idle,
@@ -83,8 +83,8 @@ pub struct WorkerStateMachine {
 }
 
 impl WorkerStateMachine {
-    /// Creates the state machine of a newly started agent, which knows only the persisted facts and has nothing in
-    /// progress.
+    /// Creates the state machine of a newly started agent, which knows only the worker's state on disk and has nothing
+    /// in progress.
     pub fn new(facts: Facts) -> WorkerStateMachine {
         WorkerStateMachine {
             facts,
@@ -151,13 +151,13 @@ impl WorkerStateMachine {
         actions
     }
 
-    /// Returns `true` if an assignment from this session and revision may be acted on.
+    /// Returns `true` if an assignment from this agent session and log revision is recent enough to act on.
     fn is_current(&self, session: u64, revision: u64) -> bool {
         self.session.is_some_and(|(current, opened_at)| session == current && revision >= opened_at)
     }
 
-    /// Switches to a new session. Opening it replaced every unfinished run, so a run from an earlier session is
-    /// dropped. A lease is unaffected, because it does not belong to a session.
+    /// Switches to a new session with the registry. Opening it made the registry replace every unfinished cleaning run,
+    /// so a run from an earlier session is dropped. A lease is unaffected, because it does not belong to a session.
     fn on_session_opened(&mut self, session: u64, revision: u64) {
         if self.session.is_some_and(|(current, _)| current >= session) {
             return;
@@ -196,7 +196,8 @@ impl WorkerStateMachine {
         }
     }
 
-    /// Records the run phase that the registry knows. It never moves backwards, even if a replica lags.
+    /// Records which phase of the cleaning run the registry has learned of. The phase never moves backwards, even if a
+    /// replica lags.
     fn record_reported_phase(&mut self, reported: RunPhase) {
         if let DesiredState::Run { cleaning_run, .. } = &mut self.desired {
             cleaning_run.reported = cleaning_run.reported.max(reported);
@@ -221,7 +222,8 @@ impl WorkerStateMachine {
             DesiredState::Lease(AssignedLease { interrupted: lease.interrupted || was_interrupted, ..lease });
     }
 
-    /// Handles an idle assignment, which ends any run or lease whose token is at most `token`.
+    /// Handles an assignment that gives the worker nothing to do. It ends any cleaning run or lease whose fencing token
+    /// is at most `token`.
     fn on_idle_assignment(&mut self, token: u64) {
         let is_superseded = match &self.desired {
             DesiredState::Run { cleaning_run, .. } => cleaning_run.run <= token,
@@ -308,8 +310,8 @@ impl WorkerStateMachine {
         actions.push(Action::Job { epoch, verdict });
     }
 
-    /// Returns the verdict for starting a command under this lease, which is `if_open` if the lease is open and not
-    /// interrupted.
+    /// Decides whether a command may start under the lease with this epoch. Returns `if_open` if the lease is active
+    /// and its job has not been lost.
     fn verdict_for(&self, epoch: u64, if_open: JobVerdict) -> JobVerdict {
         match self.open_lease.as_ref().filter(|lease| lease.epoch == epoch && self.is_assigned_lease(epoch)) {
             Some(lease) if lease.interrupted => JobVerdict::Interrupted,
@@ -327,7 +329,8 @@ impl WorkerStateMachine {
         matches!(&self.desired, DesiredState::Lease(lease) if lease.epoch == epoch)
     }
 
-    /// Moves toward the desired state. Superseded work is ended first, and new work starts only after it has ended.
+    /// Moves the worker toward the state that the registry has assigned. An outdated lease or cleaning run is ended
+    /// first, and new work starts only after it has ended.
     fn reconcile(&mut self, now: Millis, actions: &mut Vec<Action>) {
         self.close_superseded(actions);
         let desired_run = match &self.desired {
@@ -369,7 +372,8 @@ impl WorkerStateMachine {
         }
     }
 
-    /// Starts the desired run or opens the desired lease. Called only when no run is in progress.
+    /// Starts the cleaning run or activates the lease that the registry has assigned. Called only when no run is in
+    /// progress.
     fn start_desired(&mut self, now: Millis, actions: &mut Vec<Action>) {
         match &self.desired {
             DesiredState::Idle => {}

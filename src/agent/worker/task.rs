@@ -43,11 +43,11 @@ pub(super) struct WorkerTask {
     publish: watch::Sender<WorkerStatus>,
     started_at: Instant,
     timer_deadline: Option<u64>,
-    /// Whether the latest facts could not be saved because the disk was full or read-only.
+    /// Whether the worker's latest persistent state could not be saved because the disk was full or read-only.
     unsaved: bool,
-    /// Cancels the current wait for a cleaning slot.
+    /// A token that cancels the current wait for permission to start a cleaning run.
     slot_wait: Option<CancellationToken>,
-    /// The cleaning slot that was just granted, until a run takes it.
+    /// The permit for a cleaning run that was just granted, held until the run starts.
     slot: Option<OwnedSemaphorePermit>,
     run: Option<(u64, CancellationToken)>,
     report: Option<(u64, CancellationToken)>,
@@ -201,8 +201,8 @@ impl WorkerTask {
         true
     }
 
-    /// Saves the facts, retrying until they are synced, because later actions rely on them. Returns `false` if the
-    /// agent stops first.
+    /// Saves the worker's persistent state, retrying until it is synced, because later actions rely on it. Returns
+    /// `false` if the agent stops first.
     ///
     /// Does not wait on a read-only disk, or on a full disk if `is_cleaning` says that no lease depends on the write.
     async fn persist(&mut self, facts: Facts, is_cleaning: bool) -> bool {

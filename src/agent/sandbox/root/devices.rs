@@ -1,4 +1,5 @@
-//! Populates a fresh root's /dev with the host devices that an ordinary job could open, with the same access.
+//! Populates the /dev of a job's fresh root file system with the host devices that an ordinary job could open, with the
+//! same access.
 //!
 //! The device nodes belong to the host's root user, which is unmapped inside the root, so a job cannot widen its
 //! access. It cannot create nodes either.
@@ -18,12 +19,12 @@ const DEV_SYMLINKS: [(&str, &str); 5] = [
     ("stderr", "/proc/self/fd/2"),
     ("ptmx", "pts/ptmx"),
 ];
-/// The entries of /dev that each root gets its own instance of.
+/// The entries of /dev that each fresh root file system gets its own instance of.
 const PRIVATE_ENTRIES: [&str; 4] = ["pts", "ptmx", "shm", "mqueue"];
 /// The maximum depth of directories in /dev, as in `bus/usb/001`.
 const MAX_DEPTH: u32 = 4;
 
-/// A device node to create in a fresh root.
+/// A device node to create in a job's fresh root file system.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Device {
     /// The node's path, relative to /dev.

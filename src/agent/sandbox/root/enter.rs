@@ -1,4 +1,4 @@
-//! Moves a command into its lease's fresh root.
+//! Moves a command into its lease's fresh root file system.
 //!
 //! ```text
 //!   supervisor: waits for the maker ──> once per lease: mounts /work, and HOME with its caches ──> init in the root's pid namespace
@@ -35,20 +35,21 @@ use crate::os::process::Id;
 use crate::os::record;
 use crate::sandbox::{privileges, unshare};
 
-/// The marker file in a root's directory which shows that the lease's directories have been mounted.
+/// The marker file in the directory of a fresh root file system which shows that the lease's directories have been
+/// mounted in it.
 const MOUNTED_MARKER: &str = "given";
-/// The temporary mount point of the lease's directory in the root. It is needed because an overlay's layers must all be
-/// in one mount namespace.
+/// The temporary mount point of the lease's directory in the job's root file system. It is needed because an overlay's
+/// layers must all be in one mount namespace.
 const LEASE_MOUNT_POINT: &str = "/run/.remuda-lease";
 /// The file system type of devpts (`DEVPTS_SUPER_MAGIC` in linux/magic.h).
 const DEVPTS_MAGIC: rustix::fs::FsWord = 0x1cd1;
 
-/// A lease's fresh root, and the lease's files to mount in it.
+/// A lease's fresh root file system, and the lease's files to mount in it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LeaseRoot {
-    /// The root's directory on the host.
+    /// The directory on the host that holds the root file system's layers and state.
     pub(crate) folder: PathBuf,
-    /// The root's cgroup.
+    /// The cgroup that contains the processes in the root file system.
     pub(crate) group: PathBuf,
     pub(crate) spec: RootSpec,
     /// The lease's directory, which contains `work` and `home`.
@@ -60,8 +61,8 @@ pub(crate) struct LeaseRoot {
 }
 
 impl LeaseRoot {
-    /// Waits until the root has been created, and mounts the lease's directories in it if needed. Returns the root's
-    /// first process.
+    /// Waits until the root file system has been created, and mounts the lease's directories in it if needed. Returns
+    /// the root's init process.
     pub(crate) fn wait_until_ready(&self) -> io::Result<Id> {
         let lock = File::open(self.folder.join(LOCK_FILE))?;
         rustix::io::retry_on_intr(|| rustix::fs::flock(&lock, FlockOperation::LockExclusive))?;
@@ -118,7 +119,8 @@ impl LeaseRoot {
         home.and(as_job(&|| fs::remove_dir(LEASE_MOUNT_POINT)))
     }
 
-    /// Overlays the lease's `home` on the root's, which may contain tools from the template.
+    /// Overlays the lease's `home` directory on the home directory in the root file system, which may contain tools
+    /// from the template.
     fn overlay_home(&self) -> io::Result<()> {
         let mut below: Vec<_> =
             self.spec.show.iter().chain(&self.spec.further).filter(|at| at.starts_with(HOME_DIRECTORY)).collect();
@@ -136,8 +138,8 @@ impl LeaseRoot {
         below.iter().try_for_each(|(point, mount)| attach_mount(mount, point))
     }
 
-    /// Opens the master side of a new terminal in the root. One of the host's terminals would have no device name
-    /// there.
+    /// Opens the master side of a new terminal in the job's root file system. One of the host's terminals would have no
+    /// device name there.
     pub(crate) fn open_terminal(first: Id) -> io::Result<OwnedFd> {
         let root =
             rustix::fs::open(format!("/proc/{}/root", first.pid), OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
@@ -161,8 +163,8 @@ impl LeaseRoot {
         set_limits(&job, self.spec.processes)
     }
 
-    /// Joins the root's remaining namespaces and becomes their root user. This process must already be in the root's
-    /// pid namespace.
+    /// Joins the remaining namespaces of the fresh root file system and becomes their root user. This process must
+    /// already be in the root's pid namespace.
     pub(crate) fn enter(&self) -> io::Result<()> {
         use ThreadNameSpaceType as Kind;
         let make_undumpable = || rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable);
@@ -178,7 +180,7 @@ impl LeaseRoot {
     }
 }
 
-/// Applies the limits for a process in a fresh root. `job` is the job's cgroup.
+/// Applies the limits for a process in a fresh root file system. `job` is the job's cgroup.
 pub(super) fn set_limits(job: &Cgroup, processes: u64) -> io::Result<()> {
     rustix::process::umask(privileges::UMASK);
     privileges::disable_core_dumps()?;

@@ -1,4 +1,5 @@
-//! Installs a firewall rule in a root's private network, without which containers in the root cannot use TCP.
+//! Installs a firewall rule in the private network of a fresh root file system, without which containers in the root
+//! cannot use TCP.
 //!
 //! Older releases of pasta, including Debian 12's, send TCP segments with no flags. Sockets ignore them, but connection
 //! tracking considers them invalid, so Docker's or Podman's NAT does not forward them. The root then responds with a
@@ -20,8 +21,8 @@ const NEW_TABLE_MESSAGE: u16 = NFNL_SUBSYS_NFTABLES << 8;
 const NEW_CHAIN_MESSAGE: u16 = NEW_TABLE_MESSAGE | 3;
 const NEW_RULE_MESSAGE: u16 = NEW_TABLE_MESSAGE | 6;
 
-/// Installs the rule in this process's network namespace. Errors are ignored, since the root still works on a kernel
-/// without nftables.
+/// Installs a firewall rule that drops TCP segments without flags in this process's network namespace. Errors are
+/// ignored, since the root still works on a kernel without nftables.
 pub(super) fn drop_flagless_tcp_segments() {
     let socket = rustix::net::socket_with(
         AddressFamily::NETLINK,

@@ -1,6 +1,6 @@
-//! The first process (pid 1) of a fresh root. It moves the staged mounts into place, detaches from the host's files,
-//! runs the pool's `start` command, and then reaps orphans until it is killed. When it dies, the kernel kills
-//! everything in the root.
+//! The first process (pid 1) of a job's fresh root file system. It moves the staged mounts into place, detaches from
+//! the host's files, runs the pool's `start` command, and then reaps orphans until it is killed. When it dies, the
+//! kernel kills everything in the root.
 //!
 //! The job can inspect this process like any of its own, so it keeps no environment variable, open file or privilege
 //! from the host. Each job also has its own init process (see `enter`).
@@ -29,22 +29,24 @@ use crate::os::record;
 use crate::os::signals::catch_ignored_signals;
 use crate::sandbox::{interpreter, unshare};
 
-/// The output that tells the maker process that the root is ready. Any other output is an error message.
+/// The output that tells the process that creates a fresh root file system that it is ready. Any other output is an
+/// error message.
 pub(super) const READY_MESSAGE: &str = "ready";
-/// The log file for the output of `start` and its daemons.
+/// The log file for the output of the pool's `root.start` command and its daemons.
 const START_LOG: &str = "/var/log/remuda-start.log";
 
 mod limits {
     use std::time::Duration;
 
-    /// The timeout for `start`, long enough to recover a database or pull images. Exceeding it usually means that a
-    /// daemon is running in the foreground.
+    /// The timeout for the pool's `root.start` command, long enough to recover a database or pull images. Exceeding it
+    /// usually means that a daemon is running in the foreground.
     pub(super) const START_TIMEOUT: Duration = Duration::from_secs(120);
-    /// The number of bytes of `start`'s final output to include in a failure message.
+    /// The number of bytes from the end of the `root.start` command's output to include in a failure message.
     pub(super) const OUTPUT_TAIL_BYTES: u64 = 300;
 }
 
-/// Runs the root's first process. The current directory must be the one in which the root was staged.
+/// Runs the init process of a fresh root file system. The current directory must be the one in which the root's mounts
+/// were prepared.
 pub(crate) fn first_process_main() -> ExitCode {
     if let Err(error) = run_first_process() {
         let _ = write!(io::stdout(), "{error}");
@@ -157,7 +159,7 @@ fn create_directory(directory: &Path) -> io::Result<()> {
     fs::create_dir_all(directory)
 }
 
-/// Sets the root's host name, and creates the files and directories that programs expect.
+/// Sets the host name inside the fresh root file system, and creates the files and directories that programs expect.
 fn set_up_system_files(spec: &RootSpec) -> io::Result<()> {
     rustix::system::sethostname(spec.host_name.as_bytes())?;
     for directory in ["/etc", "/var/log", "/run/lock", HOME_DIRECTORY, WORK_DIRECTORY] {

@@ -1,4 +1,4 @@
-//! Creates a fresh root's user namespace, which maps a range of host IDs to the IDs starting at 0.
+//! Creates the user namespace of a fresh root file system, which maps a range of host IDs to the IDs starting at 0.
 //!
 //! A namespace is created by a process that enters it. The maker process cannot do that yet, so a helper does, and
 //! exits once the maker has opened the namespace. `host::root_ids` assigns each worker's range.
@@ -13,8 +13,8 @@ use rustix::thread::UnshareFlags;
 use super::ErrorContext as _;
 use crate::sandbox::{HelperTask, Launcher};
 
-/// The number of user and group IDs in a fresh root. Archives and images use IDs far above 65,535, and `useradd`
-/// reserves another 65,536 per user for containers.
+/// The number of user and group IDs in a fresh root file system. Archives and images use IDs far above 65,535, and
+/// `useradd` reserves another 65,536 per user for containers.
 pub(crate) const ID_COUNT: u32 = 1 << 20;
 
 const ENTERED_MESSAGE: &str = "entered";

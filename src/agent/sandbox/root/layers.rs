@@ -1,5 +1,5 @@
-//! Creates the mounts of a fresh root that require the host's privileges. The maker process stages them side by side in
-//! its own mount namespace, and the root's first process moves them into place.
+//! Creates the mounts of a fresh root file system that require the host's privileges. The process that creates the root
+//! stages them side by side in its own mount namespace, and the root's first process moves them into place.
 //!
 //! ```text
 //!   base, prepared   the template, with its owners mapped to the root's IDs ─┐
@@ -25,7 +25,7 @@ use super::ids::Namespaces;
 use super::{BASE_LAYER, ErrorContext as _, PREPARED_LAYER, RootSpec, WORK_DIRECTORY, devices};
 use crate::os::syscalls::mount_setattr;
 
-/// The name of the staged overlay mount.
+/// The name of the mount point at which the overlay is prepared before it becomes the job's `/`.
 pub(super) const OVERLAY_MOUNT_NAME: &str = "root";
 /// The overlay's mount options. They allow renaming template directories, make `chown` copy no data, and skip syncing,
 /// since no root survives a crash.
@@ -40,12 +40,12 @@ const NON_OVERLAY_DIRECTORIES: [(&str, u32); 5] = [
     ("/var/lib/containers", 0o755),
 ];
 
-/// The source of a mount in a fresh root.
+/// The source of a mount in a fresh root file system.
 pub(super) enum MountSource {
-    /// A directory on the root's disk, with this mode.
+    /// A directory with this mode on the root file system's writable disk, bypassing the overlay.
     Plain(u32),
     Devices,
-    /// The host's /sys. A root only gets its own if it has a private network.
+    /// The host's /sys. A fresh root file system only gets its own if it has a private network.
     Sys,
     /// The host directory at the same path, read-only. Owners are not mapped, so that the job's root user cannot read
     /// files reserved for the host's.
@@ -53,7 +53,7 @@ pub(super) enum MountSource {
     Extra,
 }
 
-/// Returns the mount points in a root and their sources, parents first.
+/// Returns the mount points in a fresh root file system and their sources, parents first.
 pub(super) fn mount_points(spec: &RootSpec) -> Vec<(PathBuf, MountSource)> {
     let work = (spec.size_bytes > 0).then_some((WORK_DIRECTORY, 0o755));
     let plain =
@@ -66,7 +66,8 @@ pub(super) fn mount_points(spec: &RootSpec) -> Vec<(PathBuf, MountSource)> {
     points
 }
 
-/// Stages all of a root's mounts in the current directory, which must be empty and inside the root's `directory`.
+/// Prepares all mounts of a fresh root file system side by side in the current directory, which must be empty and
+/// inside the root's `directory`.
 pub(super) fn stage_mounts(directory: &Path, spec: &RootSpec, user: &File) -> io::Result<()> {
     stage_mapped_layer(&spec.template.join(BASE_LAYER), BASE_LAYER, user)?;
     if let Some(owner) = spec.prepared_by {
@@ -138,7 +139,7 @@ fn bind_mount(directory: &Path, name: &str, flags: MountAttrFlags, recursive: bo
     attach_mount(&tree, name)
 }
 
-/// Stages a template layer, with its file owners mapped through this user namespace.
+/// Mounts one layer of a template for use in the overlay, with its file owners mapped through this user namespace.
 fn stage_mapped_layer(layer: &Path, name: &str, user: &File) -> io::Result<()> {
     let tree = clone_mount(layer, false).context(layer.display())?;
     let flags = MountAttrFlags::MOUNT_ATTR_RDONLY | MountAttrFlags::MOUNT_ATTR_NODEV;
@@ -167,8 +168,8 @@ fn unsupported_on_kernel(release: &str, what: &str) -> io::Error {
     })
 }
 
-/// Stages the root's writable disk. A size-limited disk is a file system in a sparse file, which works on every host,
-/// whereas project quotas need a mount option that few hosts set.
+/// Mounts the writable disk of a fresh root file system. A size-limited disk is a file system in a sparse file, which
+/// works on every host, whereas project quotas need a mount option that few hosts set.
 fn stage_disk(directory: &Path, size_bytes: u64) -> io::Result<()> {
     fs::create_dir(directory.join("disk"))?;
     if size_bytes == 0 {

@@ -1,4 +1,4 @@
-//! The *maker*: a helper process that creates one fresh root, records the result and exits.
+//! The *maker*: a helper process that creates one fresh root file system for a job, records the result and exits.
 //!
 //! It does not depend on the agent, which may crash in the meantime. Its standard input holds the root's lock, so
 //! anyone waiting for the root continues when the maker exits, however that happens. Cleaning removes whatever it
@@ -34,7 +34,7 @@ use crate::sandbox::{HelperTask, Launcher, privileges, unshare};
 /// cgroups.
 const DELEGATED_CONTROLLERS: [&str; 5] = ["+memory", "+pids", "+cpu", "+cpuset", "+io"];
 
-/// Creates the fresh root described in `directory`, in the cgroup `group`.
+/// Creates the fresh root file system described in `directory`, in the cgroup `group`.
 pub(crate) fn create_root_main(directory: &Path, group: &Path) -> ExitCode {
     let _ = rustix::process::setsid();
     let ready = create_root(directory, group)
@@ -106,8 +106,8 @@ fn create_root(directory: &Path, group: &Path) -> io::Result<Id> {
     }
 }
 
-/// Enters the maker's cgroup and creates the job's. The job's cgroup has the limits, and everything below it is
-/// delegated to the job.
+/// Moves this process, which creates the root file system, into its own cgroup, and creates the job's cgroup. The job's
+/// cgroup has the limits, and everything below it is delegated to the job.
 fn enter_cgroups(group: &Cgroup, spec: &RootSpec) -> io::Result<()> {
     // Do this while still in the agent's cgroup, which identifies the systemd unit.
     for name in DELEGATED_CONTROLLERS {

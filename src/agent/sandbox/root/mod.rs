@@ -1,4 +1,5 @@
-//! Fresh roots: an overlay on a template, in namespaces where the job is root.
+//! Implements fresh roots. A fresh root is a disposable root file system for one job: an overlay on a template, in
+//! namespaces where the job is the root user.
 //!
 //! A root belongs to a lease rather than to one command. A separate process, the *maker*, creates it either before the
 //! lease or on demand, and it lives as long as its first process. Each command enters it.
@@ -52,36 +53,40 @@ pub(crate) use ids::{ID_COUNT, hold_namespaces};
 pub(crate) use make::create_root_main;
 pub(crate) use network::Network;
 
-/// The name of a root's directory within a lease's directory, and of the maker's cgroup within the lease's cgroup.
+/// The name of the subdirectory of a lease's directory that holds its fresh root file system. The cgroup of the process
+/// that creates the root has the same name within the lease's cgroup.
 pub(crate) const ROOT_DIRECTORY: &str = "root";
-/// The file in a root's directory that holds its [`RootSpec`].
+/// The file in the directory of a fresh root file system that holds its [`RootSpec`].
 pub(crate) const SPEC_FILE: &str = "spec.json";
 pub(crate) const LOCK_FILE: &str = "lock";
 const RESULT_FILE: &str = "made.json";
-/// The symlink in a root's directory that points to the job's cgroup. The first process reads it from there because the
-/// job can see that process's arguments.
+/// The symlink in the directory of a fresh root file system that points to the job's cgroup. The root's init process
+/// reads it from there because the job can see that process's arguments.
 const CGROUP_LINK: &str = "group";
-/// The overlay's upper layer, relative to a root's directory. It holds everything written on top of the template.
+/// The overlay's upper layer, relative to the directory of a fresh root file system. It holds everything written on top
+/// of the template.
 pub(crate) const UPPER_LAYER: &str = "disk/upper";
 /// The subdirectory of a template that holds the base system.
 pub(crate) const BASE_LAYER: &str = "base";
-/// The subdirectory of a template that holds the files written by `prepare`.
+/// The subdirectory of a template that holds the files written by the pool's `root.prepare` command.
 pub(crate) const PREPARED_LAYER: &str = "prepared";
 
-/// The job's working directory in a fresh root.
+/// The job's working directory in a fresh root file system.
 pub(crate) const WORK_DIRECTORY: &str = "/work";
 pub(crate) const HOME_DIRECTORY: &str = "/root";
 /// The file in which a job may declare its worker unfit, if its working directory is on a separate disk.
 pub(crate) const SEPARATE_OUTCOME_FILE: &str = "/run/remuda-outcome";
 
-/// The specification of a fresh root. A root created in advance is only given to a job if the specifications are equal.
+/// The specification of a fresh root, which is a disposable root file system for one job. A root created in advance is
+/// only given to a job if the specifications are equal.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RootSpec {
-    /// The template's directory.
+    /// The directory of the template from which the root file system is created.
     pub(crate) template: PathBuf,
-    /// The first ID of the range that owns the template's prepared layer, if it has one.
+    /// The first user ID of the range that owns the files written by the pool's `root.prepare` command, if the template
+    /// has such files.
     pub(crate) prepared_by: Option<u32>,
-    /// The first host ID of the range that is mapped into the root.
+    /// The first host user ID of the range that is mapped into the root.
     pub(crate) ids: u32,
     pub(crate) host_name: String,
     pub(crate) network: Network,
@@ -90,34 +95,36 @@ pub struct RootSpec {
     /// The host directories to mount read-write.
     pub(crate) further: Vec<PathBuf>,
     pub(crate) devices: Vec<Device>,
-    /// The size of the root's separate disk, or zero if it has none.
+    /// The size in bytes of the root file system's separate writable disk, or zero if it has none.
     pub(crate) size_bytes: u64,
     pub(crate) processes: u64,
     pub(crate) memory: Option<MemoryLimit>,
     pub(crate) start: Vec<String>,
-    /// The initial environment of `start` and of every job.
+    /// The initial environment of the pool's `root.start` command and of every job.
     pub(crate) env: BTreeMap<String, String>,
-    /// Whether the root is for running `prepare`, whose directories in /run must be kept.
+    /// Whether this root file system is for running the pool's `root.prepare` command, whose directories in /run must
+    /// be kept.
     pub(crate) is_to_prepare: bool,
 }
 
-/// The result of creating a root, as stored in `made.json`.
+/// The result of creating a fresh root file system, as stored in `made.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum RootCreationResult {
-    /// The root is ready, and stays usable while the process `first` is alive.
+    /// The root file system is ready, and stays usable while its init process `first` is alive.
     Ready { boot_id: String, first: Id },
     /// Creating the root failed with this error message.
     Failed(String),
 }
 
 impl RootCreationResult {
-    /// Reads the result for the root in this directory. Returns `None` if its maker is still running or was killed.
+    /// Reads the result of creating the root file system in this directory. Returns `None` if the creating process is
+    /// still running or was killed.
     pub(crate) fn read(directory: &Path) -> Option<Self> {
         record::read(&directory.join(RESULT_FILE)).ok().flatten()
     }
 
-    /// Returns the root's first process, if the root is alive.
+    /// Returns the init process of the root file system, if that process is still alive.
     pub(crate) fn live_first_process(&self) -> Option<Id> {
         let Self::Ready { boot_id, first } = self else { return None };
         (process::boot_id().is_ok_and(|now| now == *boot_id) && process::is_alive(*first)).then_some(*first)

@@ -1,5 +1,5 @@
-//! Sets up a fresh root's network: either the host's, or a private one from which `pasta` opens ordinary connections
-//! under the root's IDs.
+//! Sets up the network of a job's fresh root file system: either the host's, or a private one from which `pasta` opens
+//! ordinary connections under the root's IDs.
 //!
 //! The host's routes and firewall are not changed. The root gets its own address, because by default pasta would copy
 //! the host's, making services at that address, such as a proxy or resolver, unreachable.
@@ -24,8 +24,8 @@ use serde::{Deserialize, Serialize};
 use super::{ErrorContext as _, devices};
 use crate::os::kernel;
 
-/// The root's address. It is in 192.0.0.0/29, which RFC 7335 reserves for use within a host, so it cannot clash with a
-/// user's network.
+/// The job's IP address in its private network. It is in 192.0.0.0/29, which RFC 7335 reserves for use within a host,
+/// so it cannot clash with a user's network.
 const ROOT_ADDRESS: &str = "192.0.0.2";
 const GATEWAY_ADDRESS: &str = "192.0.0.1";
 /// The address that stands in for a resolver on the host's loopback interface, such as systemd-resolved.
@@ -34,10 +34,10 @@ const RESOLVER_ADDRESS: &str = "192.0.0.3";
 const ISOLATION_OPTIONS: [&str; 9] = ["--no-map-gw", "-t", "none", "-u", "none", "-T", "none", "-U", "none"];
 const TUN_DEVICE: &str = "/dev/net/tun";
 
-/// The network configuration of a fresh root.
+/// The network configuration of a job's fresh root file system.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Network {
-    /// Whether the root has a private network.
+    /// Whether the job has a private network instead of the host's.
     pub(super) is_own: bool,
     /// A host interface that has an IPv4 route. Without this or IPv6, the root only has a loopback interface.
     interface: Option<String>,
@@ -49,7 +49,8 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    /// Builds the configuration for a root with this host name, from the host's current network.
+    /// Builds the network configuration for a fresh root file system with this host name, from the host's current
+    /// network.
     pub(crate) fn of_host(is_own: bool, name: &str) -> Self {
         let read = |path: &str| String::from_utf8_lossy(&kernel::read(path).unwrap_or_default()).into_owned();
         // `sudo` and Java look up their own host name.
@@ -69,7 +70,7 @@ impl Network {
         }
     }
 
-    /// Returns `true` if the root has a private network with outside access, which requires pasta.
+    /// Returns `true` if the job has a private network with outside access, which requires pasta.
     pub(super) fn needs_pasta(&self) -> bool {
         self.is_own && (self.interface.is_some() || self.has_ipv6)
     }
@@ -126,8 +127,8 @@ fn rewrite_resolvers(resolvers: &str) -> String {
     lines.collect()
 }
 
-/// Lets pasta create its interface on hosts where only root may open the TUN device. This only affects the maker's
-/// mount namespace.
+/// Lets pasta create its interface on hosts where only root may open the TUN device. This only affects the mount
+/// namespace of the process that creates the root file system.
 pub(super) fn allow_tun_access(staging: &Path) -> io::Result<()> {
     let tun = fs::metadata(TUN_DEVICE).context(format_args!("root.network = \"own\" needs {TUN_DEVICE}"))?;
     if tun.mode() & 0o006 != 0o006 {

@@ -35,7 +35,7 @@ pub(super) fn validate_reference<'a>(
     finish_validation(lease, execution, FieldViolations::new())
 }
 
-/// Validates a request that must refer to a named execution and has no other fields to check.
+/// Validates a request that must refer to a command by its ID, and has no other fields to check.
 pub(super) fn validate_named(execution: Option<&NamedExecution>) -> Result<ExecutionRef<'_>, Status> {
     finish_named_validation(execution, FieldViolations::new())
 }

@@ -1,5 +1,5 @@
-//! Manages detached jobs. The agent acts as their lease holder: it renews the lease, collects the results and returns
-//! the worker.
+//! Manages detached jobs, which run without a connected client. The agent acts as their lease holder: it renews the
+//! lease, collects the results and returns the worker.
 //!
 //! The lease's secret is saved in the lease's directory so that a restarted agent can continue, and is deleted with
 //! that directory.
@@ -38,7 +38,7 @@ mod limits {
 
 impl Executions {
     /// Starts to manage the lease of a detached job, unless the agent already does. The caller must hold the worker's
-    /// gate.
+    /// `gate` lock, which keeps cleaning from starting.
     pub(super) fn adopt_detached(&self, lease: &LeasePaths, detached_job: DetachedJob) -> io::Result<()> {
         let file = lease.folder().join(DETACHED_JOB_FILE);
         if !file.try_exists()? {

@@ -1,4 +1,5 @@
-//! Waits for the agent's watch to deliver the lease that a caller presents.
+//! Waits until the agent learns of the lease that a caller presents. The caller may arrive before the registry's stream
+//! of assignments has delivered it.
 //!
 //! A lease holder can arrive before the watch has delivered its lease. The agent cannot serve it on the caller's claim
 //! alone, and cannot reject it just because the lease is not known yet.
@@ -16,16 +17,17 @@ use crate::worker::link::is_refusal;
 use crate::worker::state::AssignedLease;
 use crate::worker::{WorkerHandle, Workers};
 
-/// The maximum time to wait for the watch to deliver a lease.
+/// The maximum time to wait for the registry's stream of assignments to deliver a lease.
 const GRANT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the worker's task may take to publish a lease after the watch has passed the revision that granted it.
+/// How long the worker's task may take to publish a lease after the stream of assignments has passed the log revision
+/// that granted it.
 const PUBLISH_DELAY: Duration = Duration::from_millis(250);
 
 /// Limits concurrent lease lookups in the registry, because they are made on behalf of unauthenticated callers.
 static LOOKUP_PERMITS: Semaphore = Semaphore::const_new(16);
 
-/// Waits until the lease with the proof's epoch is open, and returns it. Fails if it is stale or does not appear in
-/// time.
+/// Waits until the lease with the caller's epoch is active on this agent, and returns it. Fails if it is stale or does
+/// not appear in time.
 pub(super) async fn wait_for_lease(
     workers: &Arc<Workers>,
     handle: &WorkerHandle,
@@ -65,7 +67,8 @@ pub(super) async fn wait_for_lease(
     Err(look_up_lease(workers, proof).await)
 }
 
-/// Asks the registry about an epoch that the watch has not delivered, and returns the error for the caller.
+/// Asks the registry about a lease epoch that the stream of assignments has not delivered, and returns the error for
+/// the caller.
 ///
 /// The result is an error even if the registry confirms the lease, because only the watch delivers the data needed to
 /// serve it.
@@ -87,8 +90,8 @@ async fn look_up_lease(workers: &Arc<Workers>, proof: &LeaseProof) -> Status {
     }
 }
 
-/// Returns the error for an epoch that is not the worker's current lease. `newer` is the token that superseded it, or
-/// zero if the worker has no lease.
+/// Returns the error for an epoch that is not the worker's current lease. `newer` is the fencing token of the later
+/// lease or cleaning run that replaced it, or zero if the worker has no lease.
 pub(super) fn stale_epoch_error(proof: &LeaseProof, newer: u64) -> Status {
     let message = format!("the lease with epoch {} is not the worker's current lease", proof.epoch);
     let presented = proof.epoch.to_string();

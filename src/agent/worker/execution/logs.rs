@@ -1,5 +1,5 @@
-//! The gRPC `OutputService`, through which lease holders and visitors read a job's commands and output, even after its
-//! lease has ended.
+//! The gRPC `OutputService`, through which lease holders and other authorized accounts read a job's commands and
+//! output, even after its lease has ended.
 //!
 //! Each call returns one chunk and is authorized separately, so a caller that has lost access gets no more output.
 
@@ -29,8 +29,8 @@ const MAX_CHUNK_BYTES: usize = 1 << 20;
 const MAX_WAIT: Duration = Duration::from_secs(5);
 
 impl Executions {
-    /// Returns a job's paths, its record, and `true` if its list of commands is final. Unless `is_visitor` is set,
-    /// checks that the caller holds the lease.
+    /// Returns a job's paths, its record, and `true` if its list of commands is final. Unless the cluster has granted
+    /// the caller temporary access (`is_visitor`), checks that the caller holds the lease.
     async fn look_up_job(
         &self,
         proof: &LeaseProof,

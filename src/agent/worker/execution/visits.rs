@@ -35,37 +35,45 @@ use crate::worker::link::is_refusal;
 mod limits {
     use std::time::Duration;
 
-    /// The interval at which a visit is verified with the cluster.
+    /// The interval at which the agent asks the cluster whether a caller's temporary access to a job (a visit) is still
+    /// valid.
     pub(super) const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
-    /// How long a visit lasts without confirmation from the cluster. This is longer than a leader election.
+    /// How long a caller's temporary access to a job (a visit) lasts without confirmation from the cluster. This is
+    /// longer than a leader election.
     pub(super) const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(15);
-    /// The maximum duration of a visit. The cluster has the same limit, but its clock stops while it has no leader.
+    /// The maximum duration of a caller's temporary access to a job (a visit). The cluster has the same limit, but its
+    /// clock stops while it has no leader.
     pub(super) const MAX_VISIT_DURATION: Duration = Duration::from_secs(3_600);
-    /// The maximum number of scans for a visit's processes, which may fork while they are being killed.
+    /// The maximum number of scans for the processes that a visiting caller started, which may fork while they are
+    /// being killed.
     pub(super) const MAX_KILL_SCANS: u32 = 20;
 }
 
-/// Limits concurrent visit lookups in the cluster, because they are made on behalf of unauthenticated callers.
+/// Limits concurrent requests to the cluster to verify temporary access to jobs, because they are made on behalf of
+/// unauthenticated callers.
 static LOOKUP_PERMITS: Semaphore = Semaphore::const_new(16);
 
-/// The visits that are in use, keyed by worker, epoch and the hash of the visit's secret.
+/// The grants of temporary access to jobs (visits) that are in use, keyed by worker, epoch and the hash of the visit's
+/// secret.
 pub(super) type Visits = Mutex<HashMap<(String, u64, [u8; 32]), Arc<Visit>>>;
 
-/// A visit that the cluster has confirmed.
+/// A visit, which is an account's temporary access to a job whose lease it does not hold, once the cluster has
+/// confirmed it.
 #[derive(Debug)]
 pub struct Visit {
-    /// The prefix of the execution IDs of this visit's commands.
+    /// The prefix of the execution IDs of the commands that the visiting caller starts.
     prefix: String,
     enters: bool,
-    /// Whether the visit has been presented since it was last confirmed.
+    /// Whether a caller has used this access since the cluster last confirmed it.
     is_used: AtomicBool,
-    /// Whether the visit may have started processes.
+    /// Whether the visiting caller may have started processes.
     has_run: AtomicBool,
     pub(super) ended: CancellationToken,
 }
 
 impl Visit {
-    /// Maps a visitor's execution ID to its ID under the lease. Fails if the visit is read-only or no ID is given.
+    /// Maps the command ID that a visiting caller chose to the command's ID under the lease. Fails if the caller's
+    /// access is read-only or no ID is given.
     pub(super) fn execution_id(&self, id: Option<&str>) -> Result<String, Status> {
         let message =
             if self.enters { "a visitor can only use commands that have an id" } else { "this visit is read-only" };
@@ -76,7 +84,7 @@ impl Visit {
         Ok(format!("{}{id}", self.prefix))
     }
 
-    /// Returns the environment value that identifies this visit's processes.
+    /// Returns the value of the environment variable that identifies the processes started by this visiting caller.
     pub(super) fn mark(&self, lease: &LeasePaths) -> String {
         mark(lease, &self.prefix)
     }
@@ -91,7 +99,8 @@ pub(super) fn ended() -> Status {
 }
 
 impl Executions {
-    /// Verifies and returns the visit that a caller presents. Returns `None` if the secret is not that of a visit.
+    /// Verifies and returns the temporary access to a job (visit) that a caller presents. Returns `None` if the secret
+    /// is not that of a visit.
     pub(super) async fn verify_visit(&self, proof: &LeaseProof) -> Result<Option<Arc<Visit>>, Status> {
         if !proof.secret.starts_with(remuda_wire::VISIT_PREFIX) {
             return Ok(None);
@@ -128,15 +137,16 @@ impl Executions {
         Ok(Some(Arc::clone(visit)))
     }
 
-    /// Verifies a visit with the cluster. Returns `true` if the visitor may run commands, and `false` if it may only
-    /// read.
+    /// Asks the cluster whether the caller has temporary access to the job. Returns `true` if the caller may run
+    /// commands, and `false` if it may only read.
     async fn check_visit(&self, proof: &LeaseProof) -> Result<bool, Error> {
         let LeaseProof { worker, epoch, secret, .. } = proof.clone();
         let response = self.workers.context().link.ask_once(CheckVisitRequest { worker, epoch, secret }).await?;
         Ok(response.visit.is_some_and(|visit| visit.enters))
     }
 
-    /// Keeps verifying a visit. Returns when it has ended or is no longer in use.
+    /// Periodically verifies a caller's temporary access to a job with the cluster. Returns when the access has ended
+    /// or is no longer in use.
     async fn watch(&self, proof: &LeaseProof, visit: &Visit) {
         let began = Instant::now();
         let mut confirmed = Instant::now();

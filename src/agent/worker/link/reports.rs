@@ -12,7 +12,7 @@ use tonic::{Response, Status, Streaming};
 
 use super::Link;
 
-/// A link's report streams, one per replica.
+/// The streams on which an agent sends its cleaning reports, one per replica.
 #[derive(Default)]
 pub(super) struct ReportStreams(Pipes<ReportCalls>);
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
 
-/// Tracks which retirements the agent has acknowledged to the cluster, and can trigger an early heartbeat.
+/// Tracks which retired workers the agent has acknowledged to the cluster, and can trigger an early heartbeat.
 #[derive(Debug, Default)]
 pub struct Farewell {
     /// The retired workers listed in the last heartbeat that received a response.

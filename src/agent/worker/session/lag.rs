@@ -1,21 +1,24 @@
-//! Tracks how far a session's assignment watch lags behind the leader.
+//! Tracks how far the stream of assignments from a replica lags behind the Raft leader.
 
 use std::time::{Duration, Instant};
 
-/// How long a watch may take to reach a revision that the leader is known to have applied, before it is dropped.
+/// How long the stream of assignments may take to reach a log revision that the leader is known to have applied, before
+/// it is dropped.
 const MAX_LAG: Duration = Duration::from_secs(2);
 
-/// The state that a session's watch and heartbeats share in order to detect lag.
+/// The state used to detect that the stream of assignments lags behind the leader, whose log revision is known from
+/// heartbeat responses.
 #[derive(Debug)]
 pub(super) struct WatchLag {
-    /// The latest revision and term that the watch has passed.
+    /// The latest log revision and Raft term that the stream of assignments has reached.
     pub(super) passed: (u64, u64),
-    /// A leader revision that the watch has not reached yet, and the time at which the agent learned of it.
+    /// A log revision of the leader that the stream of assignments has not reached yet, and the time at which the agent
+    /// learned of it.
     pub(super) missing: Option<(u64, Instant)>,
 }
 
 impl WatchLag {
-    /// Creates the state for a watch that starts at this revision.
+    /// Creates the state for a stream of assignments that starts at this log revision.
     pub(super) fn new(revision: u64) -> Self {
         Self { passed: (revision, 0), missing: None }
     }
@@ -31,7 +34,7 @@ impl WatchLag {
         }
     }
 
-    /// Restarts the lag timer, because the watch is still making progress.
+    /// Restarts the lag timer, because the stream of assignments is still making progress.
     pub(super) fn restart_timer(&mut self, now: Instant) {
         if let Some((_, since)) = &mut self.missing {
             *since = now;

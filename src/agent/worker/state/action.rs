@@ -12,25 +12,26 @@ use super::facts::Facts;
 /// An action that the state machine requests. Actions must be performed in the order returned.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
-    /// Write the facts and sync them to disk before performing the next action.
+    /// Write the worker's persistent state and sync it to disk before performing the next action.
     Persist(Facts),
     /// Send [`Input::TimerFired`](super::Input::TimerFired) at this time.
     SetTimer(Millis),
-    /// Wait for a free cleaning slot, then send [`Input::SlotGranted`](super::Input::SlotGranted).
+    /// Wait until the limit on concurrent cleaning runs allows another one, then send
+    /// [`Input::SlotGranted`](super::Input::SlotGranted).
     Queue {
-        /// The token of the cleaning run.
+        /// The fencing token of the cleaning run.
         run: u64,
     },
-    /// Stop waiting for a cleaning slot.
+    /// Stop waiting for permission to start a cleaning run.
     Dequeue {
-        /// The token of the cleaning run.
+        /// The fencing token of the cleaning run.
         run: u64,
     },
     /// Perform the cleaning run, then send [`Input::RunEnded`](super::Input::RunEnded).
     Start(CleaningRun),
     /// Cancel the cleaning run. [`Input::RunEnded`](super::Input::RunEnded) must still be sent when it has stopped.
     Cancel {
-        /// The token of the cleaning run.
+        /// The fencing token of the cleaning run.
         run: u64,
     },
     /// Report the cleaning run until there is a response, then send
@@ -38,14 +39,14 @@ pub enum Action {
     Report {
         /// The session in which the run was assigned.
         session: u64,
-        /// The token of the cleaning run.
+        /// The fencing token of the cleaning run.
         run: u64,
-        /// The receipt of the cleaning run.
+        /// The receipt that reports the results of the cleaning run.
         receipt: Arc<v1::CleaningReceipt>,
     },
     /// Stop retrying the report of a cleaning run.
     DropReport {
-        /// The token of the cleaning run.
+        /// The fencing token of the cleaning run.
         run: u64,
     },
     /// Allow the holder of this lease to run commands and attach to them. Repeated whenever the lease changes.
@@ -65,7 +66,7 @@ pub enum Action {
     },
 }
 
-/// The state machine's decision on a request to start a job or a named execution.
+/// The state machine's decision on a request to start a lease's main job or an additional command with an ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JobVerdict {
     /// The job has been recorded and may start.
@@ -80,9 +81,9 @@ pub enum JobVerdict {
     Another,
     /// The job under this lease is known to have been lost.
     Interrupted,
-    /// A newer token has superseded the epoch.
+    /// The lease has ended, because the worker has since had a lease or cleaning run with a higher fencing token.
     Stale {
-        /// The newest token seen for the worker.
+        /// The highest fencing token seen for the worker.
         seen: u64,
     },
     /// The agent has not seen the lease yet, or the previous cleaning run has not ended.

@@ -1,4 +1,4 @@
-//! A worker's assignment, converted from the watch's protobuf message for use by the state machine.
+//! The work that the registry assigns to a worker, converted from its protobuf message for use by the state machine.
 //!
 //! The conversion never fails. A message that this version does not understand, or that lacks a required part, becomes
 //! [`AssignmentKind::Unknown`], which starts nothing and ends nothing.
@@ -12,7 +12,7 @@ use super::Millis;
 /// A cleaning run that the registry has assigned to a worker.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CleaningRun {
-    /// The run's token.
+    /// The cleaning run's fencing token, which is higher than that of any earlier lease or run on the worker.
     pub run: u64,
     /// The number of this cleaning attempt, starting at 1.
     pub attempt: u32,
@@ -35,7 +35,7 @@ pub struct CleaningRun {
 pub enum RunPhase {
     /// No phase has been reported, or the phase is unknown to this agent.
     Unreported,
-    /// The run is waiting for a cleaning slot.
+    /// The run is waiting because the agent is at its limit of concurrent cleaning runs.
     Queued,
     /// The run has started.
     Started,
@@ -77,10 +77,10 @@ pub enum AssignmentKind {
     Unknown,
 }
 
-/// One worker's assignment.
+/// The work that the registry has assigned to one worker, with the worker's fencing token.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Assignment {
-    /// The highest lease epoch or run token ever used for the worker.
+    /// The highest fencing token that any lease or cleaning run of the worker has had.
     pub token: u64,
     /// The work that is assigned.
     pub kind: AssignmentKind,
@@ -122,8 +122,8 @@ impl Assignment {
         Assignment { token: message.token, kind }
     }
 
-    /// Returns the highest token at which the message shows the worker to have been available or leased. Those states
-    /// imply that an earlier receipt was accepted.
+    /// Returns the highest fencing token at which the message shows the worker to have been available or leased. Those
+    /// states imply that the registry accepted the receipt of an earlier cleaning run.
     pub fn passed(message: &v1::Assignment) -> Option<u64> {
         use v1::worker::State;
         match message.state() {

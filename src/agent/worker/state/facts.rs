@@ -4,15 +4,15 @@
 /// it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Facts {
-    /// The highest lease epoch or run token seen for this worker.
+    /// The highest fencing token of any lease or cleaning run seen for this worker.
     pub seen: u64,
-    /// The token of the latest cleaning run that ended with a receipt.
+    /// The fencing token of the latest cleaning run that ended with a receipt.
     pub finished: u64,
     /// The epoch of the most recent lease, or zero if a cleaning run has been assigned since.
     pub epoch: u64,
     /// The main job that was started under `epoch`, if any.
     pub job: Option<JobFact>,
-    /// The record that named executions were started under `epoch`, if any were.
+    /// The record that additional commands with IDs were started under the lease `epoch`, if any were.
     #[serde(default)]
     pub executions: Option<ExecutionsFact>,
     /// The reason why the worker was retired, if it may never be registered again.
@@ -31,7 +31,7 @@ pub struct JobFact {
     pub digest: String,
 }
 
-/// The record that named executions were started under a lease. It is written before the first one starts.
+/// The record that additional commands with IDs were started under a lease. It is written before the first one starts.
 ///
 /// The executions themselves are listed in the lease's directory, which cannot be trusted after a reboot.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]

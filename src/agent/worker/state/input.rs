@@ -42,7 +42,7 @@ pub enum Input {
     },
     /// The registry has accepted or refused a report, so there is no point in resending it.
     ReportAnswered {
-        /// The token of the reported cleaning run.
+        /// The fencing token of the reported cleaning run.
         run: u64,
     },
     /// The holder of a lease wants to start its main job.
@@ -54,7 +54,7 @@ pub enum Input {
         /// A digest of the request.
         digest: String,
     },
-    /// The holder of a lease wants to start a named execution.
+    /// The holder of a lease wants to start an additional command with an ID.
     ExecutionRequested {
         /// The lease's epoch.
         epoch: u64,

@@ -76,7 +76,7 @@ impl Checker {
     }
 }
 
-/// Generates the next assignment in the registry's log. Its token never decreases.
+/// Generates the next assignment in the registry's log. Its fencing token never decreases.
 fn next_assignment(random: &mut Random, token: &mut u64) -> Assignment {
     let kind = match random.below(4) {
         0 => AssignmentKind::Idle,
