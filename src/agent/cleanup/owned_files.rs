@@ -3,7 +3,7 @@
 //! This works only for workers with a dedicated user, because ownership is what identifies the files. A job that runs
 //! in its own namespaces has private copies of most of these locations, and scanning the host's `/tmp` is slow. Those
 //! locations are therefore scanned only if a job has had access to them since they were last found clean (see
-//! `host::reach`). The small locations that all jobs share with the host are always scanned.
+//! `host::job_access`). The small locations that all jobs share with the host are always scanned.
 //!
 //! # Invariants
 //!

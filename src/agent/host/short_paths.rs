@@ -1,4 +1,4 @@
-//! Provides short paths to a job's directories, since the path of a Unix socket has a small length limit.
+//! Provides short paths to a job's directories.
 //!
 //! The path of a Unix socket is limited to 107 bytes, and programs create sockets below `TMPDIR`, `HOME` and
 //! `XDG_RUNTIME_DIR`. These paths therefore must not contain pool and worker names.

@@ -14,7 +14,7 @@
 //! A process that exits during a scan may leave a child that the scan misses. If that child could belong to the scope
 //! (an orphan's parent reveals nothing), the scan is inconclusive and not `sure`. On a host that forks constantly, no
 //! scan would ever be sure. However, a job with a dedicated user cannot leave its cgroup, which reliably reports
-//! whether it is empty, and that user's other processes can be killed atomically (see `sandbox::sweep`). After that, a
+//! whether it is empty, and that user's other processes can be killed atomically (see `sandbox::kill_user`). After that, a
 //! scan that shows none of the user's processes is sure.
 //!
 //! Most of a host's processes are much older than the lease, and each is checked for a mark only once. A process has

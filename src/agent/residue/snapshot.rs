@@ -2,7 +2,7 @@
 //! their owner.
 //!
 //! A snapshot has one line per item, grouped by subject, and two snapshots are compared line by line. Anything that a
-//! job could not reach is skipped (see `host::reach`). For a worker with a dedicated user, only that user's items are
+//! job could not reach is skipped (see `host::job_access`). For a worker with a dedicated user, only that user's items are
 //! listed, and there must be none, whatever existed before. If jobs run as the agent's user, that user's items are
 //! recorded before each job, and any new ones belong either to the job or to someone else (see `attribution`).
 //!

@@ -13,14 +13,14 @@ pub enum Input {
     SessionOpened {
         /// The session's ID.
         session: u64,
-        /// The revision at which the session was opened.
+        /// The log revision at which the session was opened.
         revision: u64,
     },
-    /// A session's watch delivered an assignment for this worker.
+    /// The registry's stream of assignments delivered new work for this worker.
     Assigned {
-        /// The session whose watch delivered the assignment.
+        /// The ID of the agent session whose stream delivered the assignment.
         session: u64,
-        /// The latest revision that the watch has passed.
+        /// The latest log revision that the stream of assignments has reached.
         revision: u64,
         /// The worker's assignment.
         assignment: Assignment,
@@ -28,16 +28,16 @@ pub enum Input {
     /// A timer requested by [`Action::SetTimer`](super::Action::SetTimer) has fired. Spurious timer inputs are
     /// harmless.
     TimerFired,
-    /// A cleaning slot has been acquired for this run.
+    /// The limit on concurrent cleaning runs allows this run to start.
     SlotGranted {
-        /// The token of the cleaning run.
+        /// The fencing token of the cleaning run.
         run: u64,
     },
     /// A cleaning run has ended, including all its deletions, hooks and probes.
     RunEnded {
-        /// The token of the cleaning run.
+        /// The fencing token of the cleaning run.
         run: u64,
-        /// The run's receipt, or `None` if it was cancelled or could not run.
+        /// The receipt with the run's results, or `None` if it was cancelled or could not run.
         receipt: Option<Arc<v1::CleaningReceipt>>,
     },
     /// The registry has accepted or refused a report, so there is no point in resending it.
