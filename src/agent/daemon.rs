@@ -210,7 +210,7 @@ impl Agent {
                 tracing::warn!(
                     worker = roots.worker(),
                     %error,
-                    "cannot discard the root that was prepared for the next lease"
+                    "cannot discard the fresh root file system that was prepared for the next lease"
                 );
             }
         }

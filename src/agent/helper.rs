@@ -69,7 +69,7 @@ fn run_task(arguments: &[OsString], env: Env<'_>) -> ExitCode {
         Some(Ok(HelperTask::HoldNamespaces { network })) => root::hold_namespaces(network),
         Some(Ok(HelperTask::FirstOfRoot {})) => root::first_process_main(),
         Some(Err(_)) | None => {
-            log::say(&format!("{HIDDEN} is for remuda's own use"));
+            log::say(&format!("{HIDDEN} is an internal option that only the remuda agent may use"));
             ExitCode::from(2)
         }
     }

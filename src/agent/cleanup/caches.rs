@@ -61,7 +61,7 @@ pub(super) fn store_and_trim_caches(roots: &Roots, run: u64, max_bytes: u64, tal
         if is_unprotected {
             tally
                 .evidence
-                .note("cache-not-kept", "with this containment jobs could read the caches of others".to_owned());
+                .note("cache-not-kept", "with this `containment` setting jobs could read each other's caches".to_owned());
         }
         // Caches built on a worker that was declared broken cannot be trusted.
         if max_bytes == 0 || is_unprotected || marker::last_declaration(roots, run) != Declaration::Unspecified {

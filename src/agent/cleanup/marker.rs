@@ -49,7 +49,7 @@ impl UnfitClaim {
     pub(super) fn save(&self, roots: &Roots) -> bool {
         let written = record::write(&claim_path(roots), self);
         if let Err(error) = &written {
-            tracing::warn!(worker = roots.worker(), %error, "cannot save a job's declaration about its worker");
+            tracing::warn!(worker = roots.worker(), %error, "cannot save a job's report that its worker is broken or must not be reused");
         }
         written.is_ok()
     }
@@ -68,7 +68,7 @@ pub(super) fn save_before_removal(roots: &Roots, run: u64) -> Option<UnfitClaim>
     if saved_claim(roots).is_some_and(|saved| has_later_lease(&saved))
         && let Err(error) = fs::remove_file(claim_path(roots))
     {
-        tracing::warn!(worker = roots.worker(), %error, "cannot remove an earlier job's declaration about its worker");
+        tracing::warn!(worker = roots.worker(), %error, "cannot remove an earlier job's report that its worker is broken or must not be reused");
     }
     None
 }

@@ -286,7 +286,7 @@ fn compare_with_baseline(
             last.left += residue.count;
             (format!("residue={} [{}]", residue.count, residue.examples.join(", ")), residue.shared)
         }
-        Err(error) => (format!("cannot compare with the baseline ({error})"), false),
+        Err(error) => (format!("cannot compare the worker with its recorded clean state ({error})"), false),
     };
     last.outcome = Outcome::Failed.into();
     last.observed = false;

@@ -118,7 +118,7 @@ async fn post_webhook(url: &str, target: &Target) -> io::Result<(bool, String)> 
     let invalid_url = |message: &str| io::Error::new(io::ErrorKind::InvalidInput, message.to_owned());
     let uri: Uri = url.parse().map_err(|_| invalid_url("not a URL"))?;
     let host = uri.authority().filter(|host| uri.scheme_str() == Some("http") && !host.host().is_empty());
-    let host = host.ok_or_else(|| invalid_url("not of the form http://host"))?;
+    let host = host.ok_or_else(|| invalid_url("the webhook URL is not of the form http://host"))?;
     let worker = target.roots.worker();
     let run = target.run;
     let body = serde_json::to_string(&WebhookRequest { worker, run, lease: last_lease_epoch(target)? })?;

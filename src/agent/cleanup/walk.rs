@@ -146,7 +146,7 @@ impl<'a> TreeDeleter<'a> {
             match self.next_entry(level)? {
                 Some((name, kind)) => {
                     failpoint::hit("agent.files.unlink");
-                    let directory = level.directory.as_ref().expect("the innermost folder is open");
+                    let directory = level.directory.as_ref().expect("the innermost directory must be open");
                     self.throttle(directory.as_fd())?;
                     match self.remove(directory.as_fd(), &name, kind) {
                         EntryOutcome::Gone => {
@@ -190,7 +190,7 @@ impl<'a> TreeDeleter<'a> {
                 }
                 return Ok(Some((name, kind)));
             }
-            let directory = level.directory.as_ref().expect("the innermost folder is open").as_fd();
+            let directory = level.directory.as_ref().expect("the innermost directory must be open").as_fd();
             if !level.pass.ended {
                 while !level.pass.ended && level.batch.len() < limits::SORT_BATCH_ENTRIES {
                     level.pass.ended = !self.read_batch(directory, &mut level.batch)?;
@@ -373,10 +373,10 @@ impl<'a> TreeDeleter<'a> {
     /// Pops a finished directory from the stack and removes it from its parent.
     fn leave_directory(&mut self, stack: &mut Vec<DirectoryFrame>) -> Result<(), StepError> {
         let Some(mut done) = stack.pop() else { return Ok(()) };
-        let parent = stack.last_mut().expect("the top is never left");
+        let parent = stack.last_mut().expect("the top directory must stay on the stack");
         let must_reopen = parent.directory.is_none();
         if must_reopen {
-            let inner = done.directory.as_ref().expect("the innermost folder is open").as_fd();
+            let inner = done.directory.as_ref().expect("the innermost directory must be open").as_fd();
             match reopen_parent(inner, parent.identity) {
                 // A new descriptor reads from the beginning, so the pass restarts.
                 Ok(directory) => parent.set_reopened_directory(directory),
@@ -390,7 +390,7 @@ impl<'a> TreeDeleter<'a> {
         let left_inside = done.remaining_entries();
         let keeps = !done.kept.is_empty();
         self.report_stuck_entries(done);
-        let parent = stack.last_mut().expect("the top is never left");
+        let parent = stack.last_mut().expect("the top directory must stay on the stack");
         if keeps {
             parent.kept.insert(name);
             parent.left_in_skipped += left_inside;

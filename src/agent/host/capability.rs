@@ -53,7 +53,7 @@ impl Switches {
     pub fn without<'a>(names: impl IntoIterator<Item = &'a str>) -> Result<Self, String> {
         let without: Vec<String> = names.into_iter().map(str::to_owned).collect();
         match without.iter().find(|name| !NAMES.contains(&name.as_str())) {
-            Some(unknown) => Err(format!("`{unknown}` is not a capability; there are {}", NAMES.join(", "))),
+            Some(unknown) => Err(format!("`{unknown}` is not a host capability; the valid names are {}", NAMES.join(", "))),
             None => Ok(Self { without, ..Self::default() }),
         }
     }
@@ -178,14 +178,14 @@ fn fallback_description(name: &str) -> Option<&'static str> {
         "cgroup" => Some("a job's processes are found by process tree, start time and environment"),
         "cgroup-kill" => Some("processes are killed one by one until none is left"),
         "ipc" | "shm" => {
-            Some("what jobs leave is reported, not removed, and keeps the worker out of use: its owner is unknown")
+            Some("leftovers of this kind have no known owner, so they are only reported and keep the worker out of use")
         }
         "keyrings" => Some("jobs can leave keys in the kernel and read those of earlier jobs; nothing removes them"),
-        "namespaces" => Some("what jobs leave outside their folders is found by its owner"),
+        "namespaces" => Some("leftovers outside a job's directories are identified by the user that owns them"),
         "own-uid" => {
             Some("jobs run as the agent's user; their processes are found by cgroup, process tree and environment")
         }
-        "openat2" => Some("paths are opened one folder at a time, without following symlinks"),
+        "openat2" => Some("paths are opened one directory at a time, without following symlinks"),
         "pidfd" => Some("a process's start time is compared before each signal"),
         "root" => Some("only processes and files of the agent's user can be cleaned up"),
         "subreaper" => Some("orphaned processes are found by their environment"),

@@ -61,7 +61,7 @@ impl DetectedCapabilities {
             }
             Err(error) if switches.uids_from().is_some() => return Err(error),
             Err(error) => {
-                tracing::error!(%error, "there are no user ids for jobs: they run as root");
+                tracing::error!(%error, "no dedicated user ids are available, so jobs run as root");
                 None
             }
         };

@@ -135,7 +135,7 @@ impl LeasePaths {
                 return Ok(link);
             }
         }
-        Err(io::Error::other(format!("{} is full of other links", directory.display())))
+        Err(io::Error::other(format!("cannot create a short link in {}: all candidate names are taken", directory.display())))
     }
 }
 

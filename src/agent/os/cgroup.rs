@@ -285,7 +285,7 @@ impl Cgroup {
                 Ok(()) | Err(Errno::NOENT | Errno::NODEV) => {}
                 Err(error) => {
                     last_error = Some(error);
-                    let (_, busy) = stack.last_mut().expect("the first is never popped");
+                    let (_, busy) = stack.last_mut().expect("the outermost cgroup must stay on the stack");
                     busy.insert(name);
                 }
             }

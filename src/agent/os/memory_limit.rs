@@ -32,7 +32,7 @@ impl MemoryLimit {
         let with_context = |error: io::Error| io::Error::new(error.kind(), format!("job_memory_bytes: {error}"));
         let bytes = self.bytes.to_string();
         let Some(group) = &self.v1 else {
-            let job = job.ok_or_else(|| with_context(io::Error::other("the job has no cgroup")))?.path();
+            let job = job.ok_or_else(|| with_context(io::Error::other("cannot limit the job's memory because it has no cgroup")))?.path();
             fs::write(job.join("memory.max"), bytes).map_err(with_context)?;
             // This file does not exist on hosts without swap.
             let _ = fs::write(job.join("memory.swap.max"), "0");

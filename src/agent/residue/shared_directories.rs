@@ -39,7 +39,7 @@ pub(super) fn entries_owned_by(uid: u32, directories: &[&str]) -> io::Result<Vec
             let entry = entry?;
             if number >= limits::MAX_ENTRIES {
                 found.retain(|item: &String| !item.starts_with(&format!("{directory}/")));
-                found.push(format!("{directory} has too much in it to be compared"));
+                found.push(format!("{directory} has too many entries to be checked for leftovers"));
                 break;
             }
             let name = entry.file_name();

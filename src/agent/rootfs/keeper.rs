@@ -223,7 +223,7 @@ impl TemplateManager {
         let stored = || CurrentTemplate::load(&builder::builder_roots(&self.host, pool).ok()?).map(Arc::new);
         status.current.or_else(stored).ok_or_else(|| {
             let why = status.failure.unwrap_or_else(|| "it is still being built; try again".to_owned());
-            io::Error::other(format!("this host has no root for the pool yet: {why}"))
+            io::Error::other(format!("this host has no fresh root file system for the pool yet: {why}"))
         })
     }
 
@@ -265,7 +265,7 @@ impl TemplateManager {
             Err(error) => Some(error.to_string().split_whitespace().collect::<Vec<_>>().join(" ")),
         };
         if let Some(failure) = &failure {
-            tracing::warn!(pool, failure, "cannot build the pool's fresh root");
+            tracing::warn!(pool, failure, "cannot build the pool's fresh root file system");
         }
         status.send_modify(|status| (status.is_building, status.failure) = (false, failure));
     }

@@ -170,10 +170,10 @@ pub(crate) fn discard_unused(host: &Arc<Host>) -> io::Result<bool> {
             // Any worker's `aside` directory will do.
             && let Some(worker) = host.other_workers("")?.first()
         {
-            tracing::info!(template = %template.display(), "deleting a template that nothing uses");
+            tracing::info!(template = %template.display(), "deleting an unused root file system template");
             match discard(&template, worker) {
                 Ok(()) => has_discarded = true,
-                Err(error) => tracing::warn!(template = %template.display(), %error, "cannot delete a template"),
+                Err(error) => tracing::warn!(template = %template.display(), %error, "cannot delete an unused root file system template"),
             }
         }
     }

@@ -108,10 +108,10 @@ pub(crate) fn receive_spec(socket: impl AsFd) -> io::Result<(ProcessSpec, JobPip
     });
     let mut received: Vec<OwnedFd> = received.flatten().collect();
     if !(limits::MAX_DESCRIPTORS - 1..=limits::MAX_DESCRIPTORS).contains(&received.len()) {
-        return Err(io::Error::other("did not receive the job's spec"));
+        return Err(io::Error::other("did not receive the job's process specification from the supervisor"));
     }
     let stdin = (received.len() == limits::MAX_DESCRIPTORS).then(|| received.pop()).flatten();
-    let mut next = || received.pop().ok_or_else(|| io::Error::other("a descriptor is missing"));
+    let mut next = || received.pop().ok_or_else(|| io::Error::other("the supervisor did not send all of the job's file descriptors"));
     let stderr = next()?;
     let stdout = next()?;
     let mut bytes = Vec::new();

@@ -145,7 +145,7 @@ fn to_spawn_error(message: Option<InitMessage>, was_killed: bool) -> SpawnError 
         Some(InitMessage::MissingInterpreter { explanation }) => return SpawnError::MissingInterpreter(explanation),
         Some(InitMessage::Uncontained { words: message_text, passes }) => (message_text, passes),
         Some(InitMessage::Started | InitMessage::Ended { .. } | InitMessage::Childless) | None => {
-            ("the namespaces' first process ended".to_owned(), was_killed)
+            ("the init process of the job's namespaces exited before the job started".to_owned(), was_killed)
         }
     };
     let kind = if passes { io::ErrorKind::Interrupted } else { io::ErrorKind::Other };

@@ -152,7 +152,7 @@ pub(crate) fn start(spec: &ProcessSpec, pipes: JobPipes) -> Result<SpawnedJob, S
         && let Err(error) = own.enter()
     {
         // Failing to leave the job's cgroup does not affect the job.
-        log::say(&format!("the supervisor stays in the job's group: {error}"));
+        log::say(&format!("cannot move the supervisor out of the job's cgroup: {error}"));
     }
     child.map(SpawnedJob::Direct).map_err(|error| match error.raw_os_error() {
         Some(_) => {

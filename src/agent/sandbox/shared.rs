@@ -177,7 +177,7 @@ fn open_namespace(init: Id, name: &str) -> io::Result<File> {
         Ok::<_, io::Error>((open::device_and_inode(file.as_fd())?, file))
     };
     let (own, _) = opened(&Path::new("/proc/thread-self/ns").join(name))?;
-    let mut last_error = io::Error::other(format!("process {} is in this one's namespace `{name}`", init.pid));
+    let mut last_error = io::Error::other(format!("cannot join the `{name}` namespace of process {}: this process is already in it", init.pid));
     for thread in std::fs::read_dir(format!("/proc/{}/task", init.pid))? {
         match opened(&thread?.path().join("ns").join(name)) {
             Ok((found, namespace)) if found != own => return Ok(namespace),

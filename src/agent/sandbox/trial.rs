@@ -96,7 +96,7 @@ pub(crate) fn containment_trial_main(spec: &ProcessSpec) -> ExitCode {
         }
         Err(SpawnError::Containment(error)) => report_failure(&error.to_string(), is_transient_error(&error)),
         Ok(_) | Err(SpawnError::MissingInterpreter(_)) => {
-            report_failure("the trial unexpectedly executed a path that should not exist", false)
+            report_failure("the job isolation test unexpectedly executed a path that should not exist", false)
         }
     }
 }

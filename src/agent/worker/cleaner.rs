@@ -155,7 +155,7 @@ impl Cleaner for HostCleaner {
                 && receipt.as_ref().is_ok_and(is_clean)
                 && let Err(error) = prepare_next_root(&templates, &plan, &target)
             {
-                tracing::warn!(worker, %error, "cannot prepare the next job's root in advance");
+                tracing::warn!(worker, %error, "cannot prepare the next job's root file system in advance");
             }
             caches.request_trim(&roots, plan.cache_bytes);
             deletion_wakeup.notify_one();
@@ -167,7 +167,7 @@ impl Cleaner for HostCleaner {
         if let Ok(roots) = self.host.roots(worker) {
             self.caches.request_trim(&roots, 0);
             if let Err(error) = lease::discard_unused_roots(&roots) {
-                tracing::warn!(worker, %error, "cannot discard the root that was prepared for the next lease");
+                tracing::warn!(worker, %error, "cannot discard the fresh root file system that was prepared for the next lease");
             }
             self.deletion_wakeup.notify_one();
         }

@@ -24,7 +24,7 @@ pub(super) async fn send_report(context: &AgentContext, message: v1::ReportClean
             failpoint::hit("agent.report.after_answer");
             let accepted = answer.accepted;
             let reason = answer.reason;
-            tracing::info!(worker, run, accepted, reason, "cleaning receipt answered");
+            tracing::info!(worker, run, accepted, reason, "the registry responded to the cleaning receipt");
             if let Some(receipt) = message.receipt.as_ref().filter(|_| accepted) {
                 context.cleaner.accepted(worker, run, receipt);
             }

@@ -422,10 +422,10 @@ impl SessionManager {
                 },
                 _ = check.tick() => {
                     if last_message_at.elapsed() > limits::WATCH_SILENCE_TIMEOUT {
-                        return link::broken("the stream is silent");
+                        return link::broken("the replica has stopped sending on the stream of assignments");
                     }
                     if lag.lock().is_lagging(Instant::now()) {
-                        return link::broken("the stream is behind the leader");
+                        return link::broken("the replica's stream of assignments lags behind the leader");
                     }
                 }
             }

@@ -258,7 +258,7 @@ fn check_format<T>(format: u32, value: T, path: &Path) -> Result<T, FolderError>
     }
     Err(FolderError::Damaged {
         path: path.to_owned(),
-        reason: format!("format {format}, this version reads {FORMAT_VERSION}"),
+        reason: format!("the file has format {format}, but this version only reads format {FORMAT_VERSION}"),
     })
 }
 

@@ -159,14 +159,14 @@ impl WorkerTask {
             Action::SetTimer(at) => self.timer_deadline = Some(self.timer_deadline.map_or(at, |known| known.min(at))),
             Action::Queue { run } => self.queue_run(run),
             Action::Dequeue { run } => {
-                tracing::info!(worker = self.name, run, "cleaning run superseded before it started");
+                tracing::info!(worker = self.name, run, "dropping a queued cleaning run that is no longer assigned");
                 if let Some(slot_wait) = self.slot_wait.take() {
                     slot_wait.cancel();
                 }
             }
             Action::Start(assigned) => self.start_run(assigned),
             Action::Cancel { run } => {
-                tracing::info!(worker = self.name, run, "cleaning run superseded: cancelling it");
+                tracing::info!(worker = self.name, run, "cancelling a cleaning run that is no longer assigned");
                 if let Some((_, cancel)) = self.run.as_ref().filter(|(current, _)| *current == run) {
                     cancel.cancel();
                 }

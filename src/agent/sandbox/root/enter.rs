@@ -68,8 +68,8 @@ impl LeaseRoot {
         rustix::io::retry_on_intr(|| rustix::fs::flock(&lock, FlockOperation::LockExclusive))?;
         let first = match RootCreationResult::read(&self.folder) {
             Some(RootCreationResult::Failed(why)) => return Err(io::Error::other(why)),
-            Some(made) => made.live_first_process().ok_or_else(|| io::Error::other("the lease's root has ended"))?,
-            None => return Err(io::Error::other("the lease's root was not completed")),
+            Some(made) => made.live_first_process().ok_or_else(|| io::Error::other("the lease's fresh root file system is gone, because its init process has exited"))?,
+            None => return Err(io::Error::other("the creation of the lease's fresh root file system did not finish")),
         };
         if !self.folder.join(MOUNTED_MARKER).try_exists()? {
             // Use a temporary thread, because it has to enter the root's mount namespace.

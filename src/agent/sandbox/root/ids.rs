@@ -39,7 +39,7 @@ impl Namespaces {
             }
             for map in ["uid_map", "gid_map"] {
                 fs::write(format!("{process}/{map}"), format!("{inside} {outside} {ID_COUNT}"))
-                    .context("the agent must run as root on the host itself: it cannot map ids")?;
+                    .context("the agent must run as root on the host itself: it cannot map user ids into a fresh root")?;
             }
             let open = |name: &str| File::open(format!("{process}/ns/{name}"));
             Ok(Self { user: open("user")?, network: network.then(|| open("net")).transpose()? })

@@ -145,7 +145,7 @@ fn stage_mapped_layer(layer: &Path, name: &str, user: &File) -> io::Result<()> {
     let flags = MountAttrFlags::MOUNT_ATTR_RDONLY | MountAttrFlags::MOUNT_ATTR_NODEV;
     mount_setattr(tree.as_fd(), flags, Some(user.as_fd())).map_err(|error| match Errno::from_io_error(&error) {
         Some(Errno::NOSYS | Errno::INVAL) => unsupported_error("cannot map owners of files"),
-        Some(Errno::PERM) => io::Error::other("the agent must run as root on the host itself: it cannot map owners"),
+        Some(Errno::PERM) => io::Error::other("the agent must run as root on the host itself: it cannot create ID-mapped mounts"),
         _ => error,
     })?;
     fs::create_dir(name)?;

@@ -101,7 +101,7 @@ fn create_root(directory: &Path, group: &Path) -> io::Result<Id> {
     reader.read_to_end(&mut report)?;
     match (id, String::from_utf8_lossy(&report).trim()) {
         (Some(id), READY_MESSAGE) => Ok(id),
-        (_, "" | READY_MESSAGE) => Err(io::Error::other("its first process was killed")),
+        (_, "" | READY_MESSAGE) => Err(io::Error::other("the init process of the fresh root was killed")),
         (_, why) => Err(io::Error::other(why.to_owned())),
     }
 }

@@ -68,11 +68,11 @@ pub(super) fn validate_execute(request: &ExecuteRequest) -> Result<ExecutionRef<
         violations.push(("command", "must not be empty".to_owned()));
     }
     if request.command.iter().any(|word| word.contains('\0')) {
-        violations.push(("command", "must not contain zero bytes".to_owned()));
+        violations.push(("command", "must not contain NUL bytes".to_owned()));
     }
     let bad_name = |name: &String| name.is_empty() || name.contains(['=', '\0']);
     if request.env.iter().any(|(name, value)| bad_name(name) || value.contains('\0')) {
-        violations.push(("env", "must not have empty names, names with `=`, or zero bytes".to_owned()));
+        violations.push(("env", "must not have empty names, names with `=`, or NUL bytes".to_owned()));
     }
     let env: usize = request.env.iter().map(|(name, value)| name.len() + value.len()).sum();
     validate_copy(request, &mut violations);
@@ -96,7 +96,7 @@ pub(super) fn validate_execute(request: &ExecuteRequest) -> Result<ExecutionRef<
     }
     if let Some(detach) = &request.detach {
         if request.execution.is_some() || request.input {
-            violations.push(("detach", "is only for the lease's own command, without input".to_owned()));
+            violations.push(("detach", "is only allowed for the lease's main command, and not together with input".to_owned()));
         }
         let is_result = |path: &Vec<u8>| path.is_empty() || is_below(path);
         if !detach.results.iter().all(is_result)
@@ -119,17 +119,17 @@ pub(super) fn validate_execute(request: &ExecuteRequest) -> Result<ExecutionRef<
 fn validate_copy(request: &ExecuteRequest, violations: &mut FieldViolations) {
     let is_bad = |word: &Vec<u8>| word.contains(&0);
     if request.command_bytes.first().is_some_and(Vec::is_empty) || request.command_bytes.iter().any(is_bad) {
-        violations.push(("command_bytes", "must name a program, without zero bytes".to_owned()));
+        violations.push(("command_bytes", "must name a program, without NUL bytes".to_owned()));
     }
     let is_result = |path: &[u8]| path.is_empty() || is_below(path);
     let Some(copy) = &request.copy else { return };
     match &copy.direction {
-        None => violations.push(("copy", "must have a direction".to_owned())),
+        None => violations.push(("copy", "must say in which direction to copy".to_owned())),
         Some(Direction::Send(files)) if files.paths.is_empty() || files.paths.iter().any(is_bad) => {
-            violations.push(("copy.send.paths", "must have a path, and no zero bytes".to_owned()));
+            violations.push(("copy.send.paths", "must have a path, and must not contain NUL bytes".to_owned()));
         }
         Some(Direction::Receive(files)) if files.path.is_empty() || is_bad(&files.path) => {
-            violations.push(("copy.receive.path", "must be a path without zero bytes".to_owned()));
+            violations.push(("copy.receive.path", "must be a path without NUL bytes".to_owned()));
         }
         Some(Direction::Results(files))
             if files.paths.is_empty() || !files.paths.iter().all(|path| is_result(path)) =>

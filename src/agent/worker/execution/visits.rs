@@ -76,7 +76,7 @@ impl Visit {
     /// access is read-only or no ID is given.
     pub(super) fn execution_id(&self, id: Option<&str>) -> Result<String, Status> {
         let message =
-            if self.enters { "a visitor can only use commands that have an id" } else { "this visit is read-only" };
+            if self.enters { "a caller that does not hold the lease can only use commands that have an id" } else { "your access to this job is read-only, so you cannot run commands in it" };
         let id = id
             .filter(|_| self.enters)
             .ok_or_else(|| refusal_error(Code::PermissionDenied, "ROLE_MISSING", message, &[]))?;
