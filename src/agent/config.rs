@@ -57,10 +57,10 @@ pub mod limits {
     pub const UIDS_FROM_MAX: u64 = (1 << 31) - (1 << 16);
 }
 
-const ENDPOINTS_FORM: Form = Form::List {
+const ENDPOINTS_VALUE_FORMAT: Form = Form::List {
     // `docker run --env-file` keeps quotes in a variable's value, so treat them as separators.
     between: &[',', '"', '\''],
-    check: |list| match list.iter().find(|text| !is_endpoint(&as_url(text))) {
+    check: |list| match list.iter().find(|text| !is_endpoint(&endpoint_to_url(text))) {
         Some(invalid) => Err(with_bracket_hint(
             format!("must hold endpoints of the form [http[s]://]host:port, not {invalid:?}"),
             invalid,
@@ -71,24 +71,28 @@ const ENDPOINTS_FORM: Form = Form::List {
         None => Ok(()),
     },
 };
-const URL_FORM: Form = Form::Text(|text| {
+const URL_VALUE_FORMAT: Form = Form::Text(|text| {
     let form = "must be of the form [http[s]://]host:port";
-    is_endpoint(&as_url(text)).then_some(()).ok_or_else(|| with_bracket_hint(format!("{form}, not {text:?}"), text))
+    is_endpoint(&endpoint_to_url(text))
+        .then_some(())
+        .ok_or_else(|| with_bracket_hint(format!("{form}, not {text:?}"), text))
 });
-const ID_FORM: Form = Form::Text(|text| {
+const ID_VALUE_FORMAT: Form = Form::Text(|text| {
     let form = "lower-case letters, digits and dashes, beginning with a letter and not ending with a dash";
-    is_id(text).then_some(()).ok_or_else(|| format!("must be 1 to {} {form}, not {text:?}", limits::ID_MAX))
+    is_valid_resource_id(text)
+        .then_some(())
+        .ok_or_else(|| format!("must be 1 to {} {form}, not {text:?}", limits::ID_MAX))
 });
-const PARALLEL_CLEANS_FORM: Form = Form::Number { min: 1, max: limits::PARALLEL_CLEANS_MAX };
-const JOB_OUTPUT_BYTES_FORM: Form = Form::Number { min: limits::JOB_OUTPUT_MIN, max: limits::JOB_OUTPUT_MAX };
-const KEEP_OUTPUT_SECONDS_FORM: Form = Form::Number { min: 0, max: limits::KEEP_OUTPUT_MAX };
-const CGROUP_MODE_FORM: Form = Form::Word(&["auto", "off"]);
-const CONTAINMENT_FORM: Form = Form::Word(&["strongest", "own-uid", "namespaces", "off"]);
-const ON_STOP_FORM: Form = Form::Word(&["leave", "finish"]);
-const FINISH_SECONDS_FORM: Form = Form::Number { min: 1, max: limits::FINISH_MAX };
-const PROCESS_LIMIT_FORM: Form = Form::Number { min: limits::JOB_PROCESSES_MIN, max: limits::JOB_PROCESSES_MAX };
-const MEMORY_LIMIT_FORM: Form = Form::Number { min: limits::JOB_MEMORY_MIN, max: limits::JOB_MEMORY_MAX };
-const GROUP_NAMES_FORM: Form = Form::List {
+const PARALLEL_CLEANS_RANGE: Form = Form::Number { min: 1, max: limits::PARALLEL_CLEANS_MAX };
+const JOB_OUTPUT_BYTES_RANGE: Form = Form::Number { min: limits::JOB_OUTPUT_MIN, max: limits::JOB_OUTPUT_MAX };
+const KEEP_OUTPUT_SECONDS_RANGE: Form = Form::Number { min: 0, max: limits::KEEP_OUTPUT_MAX };
+const CGROUP_MODE_CHOICES: Form = Form::Word(&["auto", "off"]);
+const CONTAINMENT_CHOICES: Form = Form::Word(&["strongest", "own-uid", "namespaces", "off"]);
+const ON_STOP_CHOICES: Form = Form::Word(&["leave", "finish"]);
+const FINISH_SECONDS_RANGE: Form = Form::Number { min: 1, max: limits::FINISH_MAX };
+const PROCESS_LIMIT_RANGE: Form = Form::Number { min: limits::JOB_PROCESSES_MIN, max: limits::JOB_PROCESSES_MAX };
+const MEMORY_LIMIT_RANGE: Form = Form::Number { min: limits::JOB_MEMORY_MIN, max: limits::JOB_MEMORY_MAX };
+const GROUP_NAMES_VALUE_FORMAT: Form = Form::List {
     between: &[',', ' '],
     check: |list| match list.iter().find(|name| name.is_empty() || !name.chars().all(is_group_name_char)) {
         Some(invalid) => Err(format!("must hold names or numbers of groups, not {invalid:?}")),
@@ -96,7 +100,7 @@ const GROUP_NAMES_FORM: Form = Form::List {
         None => Ok(()),
     },
 };
-const FIRST_UID_FORM: Form = Form::Number { min: limits::UIDS_FROM_MIN, max: limits::UIDS_FROM_MAX };
+const FIRST_UID_RANGE: Form = Form::Number { min: limits::UIDS_FROM_MIN, max: limits::UIDS_FROM_MAX };
 
 remuda_daemon::settings! {
     /// The schema of all agent settings.
@@ -107,7 +111,7 @@ remuda_daemon::settings! {
     pub struct AgentConfig in "" {
         /// Client endpoints of the replicas, each as `[http[s]://]host:port`.
         #[serde(default)]
-        endpoints: Vec<String> = ENDPOINTS_FORM, Unset::Refused;
+        endpoints: Vec<String> = ENDPOINTS_VALUE_FORMAT, Unset::Refused;
         /// PEM file with the certificates of the CAs that sign the replicas' certificates. If set, the agent connects
         /// with TLS and reloads the file when it changes. If unset, it connects in plain text.
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -125,7 +129,7 @@ remuda_daemon::settings! {
         /// The `[http[s]://]host:port` at which clients can reach `listen`. `https` enables TLS even on a loopback
         /// address. Defaults to the address in `listen`.
         #[serde(skip_serializing_if = "Option::is_none")]
-        advertise: Option<String> = URL_FORM, Unset::Allowed;
+        advertise: Option<String> = URL_VALUE_FORMAT, Unset::Allowed;
         /// Address on which to serve /metrics, /livez and /readyz. If unset, they are not served.
         #[serde(skip_serializing_if = "Option::is_none")]
         admin: Option<SocketAddr> = Form::Address, Unset::Allowed;
@@ -134,36 +138,36 @@ remuda_daemon::settings! {
         insecure: bool = Form::Flag, Unset::Default("false");
         /// Maximum number of workers that are cleaned at the same time after their jobs. Additional workers wait their
         /// turn.
-        max_parallel_cleans: u32 = PARALLEL_CLEANS_FORM, Unset::Default("4");
+        max_parallel_cleans: u32 = PARALLEL_CLEANS_RANGE, Unset::Default("4");
         /// Maximum number of bytes kept of each output stream of a job. At the limit, the job waits for its reader to
         /// catch up. If there is no reader, the oldest output is dropped.
-        job_output_bytes: u64 = JOB_OUTPUT_BYTES_FORM, Unset::Default("67108864");
+        job_output_bytes: u64 = JOB_OUTPUT_BYTES_RANGE, Unset::Default("67108864");
         /// How long to keep the commands and output of ended jobs for `remuda logs`; 0 keeps nothing. Their total size,
         /// including the results of detached jobs, is limited to 16 times `job_output_bytes`.
-        keep_output_seconds: u64 = KEEP_OUTPUT_SECONDS_FORM, Unset::Default("86400");
+        keep_output_seconds: u64 = KEEP_OUTPUT_SECONDS_RANGE, Unset::Default("86400");
         /// Whether to use cgroups. `auto` runs each job in its own cgroup if the host allows it, and `off` disables
         /// cgroups.
-        cgroup: CgroupMode = CGROUP_MODE_FORM, Unset::Default("auto");
+        cgroup: CgroupMode = CGROUP_MODE_CHOICES, Unset::Default("auto");
         /// How jobs are isolated from the host. `own-uid` gives each worker a dedicated user, `namespaces` gives each
         /// job a private view of processes and files, `strongest` uses both if the host allows it, and `off` uses
         /// neither.
-        containment: ContainmentMode = CONTAINMENT_FORM, Unset::Default("strongest");
+        containment: ContainmentMode = CONTAINMENT_CHOICES, Unset::Default("strongest");
         /// First of the 65,536 user IDs that are assigned to jobs. If unset, the agent picks a range that the host does
         /// not use.
         #[serde(skip_serializing_if = "Option::is_none")]
-        uids_from: Option<u32> = FIRST_UID_FORM, Unset::Allowed;
+        uids_from: Option<u32> = FIRST_UID_RANGE, Unset::Allowed;
         /// Supplementary groups, by name or number, for jobs that run as a dedicated user. For example, `kvm`, `render`
         /// and `dialout` give access to devices.
         #[serde(default)]
-        groups: Vec<String> = GROUP_NAMES_FORM, Unset::Allowed;
+        groups: Vec<String> = GROUP_NAMES_VALUE_FORMAT, Unset::Allowed;
         /// Maximum total number of processes and threads for one worker's jobs, if they run as a dedicated user.
         /// Defaults to 256 per core, and at least 4096.
         #[serde(skip_serializing_if = "Option::is_none")]
-        job_processes: Option<u64> = PROCESS_LIMIT_FORM, Unset::Allowed;
+        job_processes: Option<u64> = PROCESS_LIMIT_RANGE, Unset::Allowed;
         /// Memory limit for one worker's job in bytes, including swap. If the job exceeds it, the kernel kills the
         /// job's largest process and other jobs are unaffected. If unset, a job can use all of the host's memory.
         #[serde(skip_serializing_if = "Option::is_none")]
-        job_memory_bytes: Option<u64> = MEMORY_LIMIT_FORM, Unset::Allowed;
+        job_memory_bytes: Option<u64> = MEMORY_LIMIT_RANGE, Unset::Allowed;
         /// Environment variables for all jobs, such as HTTPS_PROXY = "http://proxy:3128". Variables set by the client
         /// that starts a job take precedence.
         #[serde(default)]
@@ -175,9 +179,9 @@ remuda_daemon::settings! {
         drain: bool = Form::Flag, Unset::Default("false");
         /// The action to take on the workers when the agent stops. With `leave`, they wait for the agent to restart.
         /// With `finish`, they accept no new jobs, finish their current jobs and are retired.
-        on_stop: OnStop = ON_STOP_FORM, Unset::Default("leave");
+        on_stop: OnStop = ON_STOP_CHOICES, Unset::Default("leave");
         /// How many seconds jobs have to finish when `on_stop = "finish"`. After that, their leases are ended.
-        finish_seconds: u64 = FINISH_SECONDS_FORM, Unset::Default("3600");
+        finish_seconds: u64 = FINISH_SECONDS_RANGE, Unset::Default("3600");
         /// Program that supervises jobs. Defaults to `remuda-supervisor` in the same directory as this executable, or
         /// to this executable if that is missing.
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -191,9 +195,9 @@ remuda_daemon::settings! {
     #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
     pub struct WorkerConfig in "workers." {
         /// ID of the worker's pool.
-        pool: String = ID_FORM, Unset::Refused;
+        pool: String = ID_VALUE_FORMAT, Unset::Refused;
         /// Name of the worker, unique among this agent's workers.
-        name: String = ID_FORM, Unset::Refused;
+        name: String = ID_VALUE_FORMAT, Unset::Refused;
         /// Labels by which clients can select this worker, such as gpu = "a100". The labels host, os and arch are set
         /// by default.
         #[serde(default)]
@@ -204,7 +208,7 @@ remuda_daemon::settings! {
         annotations: BTreeMap<String, String> = Form::Table, Unset::Allowed;
         /// Additional supplementary groups for this worker's jobs.
         #[serde(default)]
-        groups: Vec<String> = GROUP_NAMES_FORM, Unset::Allowed;
+        groups: Vec<String> = GROUP_NAMES_VALUE_FORMAT, Unset::Allowed;
         /// Environment variables for this worker's jobs. They take precedence over the agent's `env`.
         #[serde(default)]
         env: BTreeMap<String, String> = Form::Table, Unset::Allowed;
@@ -276,7 +280,7 @@ impl AgentConfig {
     pub fn load(sources: &Sources) -> Result<AgentConfig, ConfigError> {
         let settings = SCHEMA.read(sources)?;
         let mut config: AgentConfig = settings.build()?;
-        config.endpoints = config.endpoints.iter().map(|endpoint| as_url(endpoint)).collect();
+        config.endpoints = config.endpoints.iter().map(|endpoint| endpoint_to_url(endpoint)).collect();
         settings.judge(config.rule_violations())?;
         Ok(config)
     }
@@ -376,12 +380,12 @@ fn find_env_error(env: &BTreeMap<String, String>) -> Option<String> {
 
 /// Environment variables that configure the `remuda` CLI. They are not reserved, because jobs may use the CLI
 /// themselves.
-const CLI_VARIABLES: [&str; 5] =
+const CLI_ENV_VARIABLES: [&str; 5] =
     ["REMUDA_ENDPOINTS", "REMUDA_CACERT", "REMUDA_OUTPUT", "REMUDA_LOG", "REMUDA_LOG_FORMAT"];
 
 /// Returns `true` if only the agent may set this environment variable for a job.
 pub fn is_reserved_variable(name: &str) -> bool {
-    name == "TMPDIR" || (name.starts_with("REMUDA_") && !CLI_VARIABLES.contains(&name))
+    name == "TMPDIR" || (name.starts_with("REMUDA_") && !CLI_ENV_VARIABLES.contains(&name))
 }
 
 /// Returns `true` if the character is allowed in a group name.
@@ -390,7 +394,7 @@ fn is_group_name_char(character: char) -> bool {
 }
 
 /// Converts an endpoint to a URL, adding `http://` if it has no scheme.
-fn as_url(endpoint: &str) -> String {
+fn endpoint_to_url(endpoint: &str) -> String {
     if endpoint.contains("://") { endpoint.to_owned() } else { format!("http://{endpoint}") }
 }
 
@@ -401,7 +405,7 @@ fn is_endpoint(text: &str) -> bool {
     uri.is_ok_and(|uri| has_http_scheme(&uri) && uri.port_u16().is_some() && uri.path() == "/" && !text.contains('#'))
 }
 
-fn is_id(text: &str) -> bool {
+fn is_valid_resource_id(text: &str) -> bool {
     let plain = text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-');
     plain && text.len() <= limits::ID_MAX && text.starts_with(|c: char| c.is_ascii_lowercase()) && !text.ends_with('-')
 }

@@ -65,13 +65,13 @@ mod limits {
     pub(super) const STOP_GRACE_PERIOD: Duration = Duration::from_secs(5);
     /// The time allowed, after the grace period, for ending a detached job when the agent shuts down. Collecting the
     /// job's result files may use half of it.
-    pub(super) const RESULTS_TIMEOUT: Duration = Duration::from_secs(40);
+    pub(super) const DETACHED_JOB_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(40);
     /// The maximum HTTP/2 frame size in bytes. The default of 16 KiB has too much overhead per frame. Frames cannot be
     /// much larger, because a ping queued behind one must be answered within 3 s even on a slow link.
     pub(super) const MAX_FRAME_BYTES: u32 = 128 << 10;
     /// The HTTP/2 flow control windows per call and per connection, in bytes. Each holds several chunks of input.
-    pub(super) const CALL_WINDOW_BYTES: u32 = 2 << 20;
-    pub(super) const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
+    pub(super) const HTTP2_STREAM_WINDOW_BYTES: u32 = 2 << 20;
+    pub(super) const HTTP2_CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
 }
 
 /// Runs an agent until `shutdown` is cancelled or, with `exit_with_parent`, until the parent process dies.
@@ -119,7 +119,7 @@ impl Agent {
         let records =
             config.workers.iter().map(|worker| Ok((worker.name.clone(), load_worker_record(&state_dir, worker)?)));
         let records = records.collect::<anyhow::Result<Vec<_>>>()?;
-        let labels = configs_by_full_name(config, &records);
+        let labels = worker_configs_by_full_name(config, &records);
         let context = Arc::new(AgentContext {
             link: create_cluster_link(config, &identity)?,
             agent: identity.id.clone(),
@@ -138,14 +138,15 @@ impl Agent {
         if let Some(address) = config.admin {
             let seen = live.subscribe();
             let ready = move || *seen.borrow();
-            let (door, _) = acceptor(&context.folder, config.requires_tls(address), Protocol::Http)?;
+            let (door, _) = build_connection_acceptor(&context.folder, config.requires_tls(address), Protocol::Http)?;
             let bound = metrics::serve(address, door, Arc::clone(&context.metrics), ready, stop.clone()).await;
             let bound = bound.with_context(|| format!("cannot listen on {address} (setting `admin`)"))?;
             tracing::info!(%bound, "metrics served");
         }
         let listener = TcpListener::bind(config.listen).await;
         let listener = listener.with_context(|| format!("cannot listen on {} (setting `listen`)", config.listen))?;
-        let (door, certificate) = acceptor(&context.folder, config.execution_requires_tls(), Protocol::Grpc)?;
+        let (door, certificate) =
+            build_connection_acceptor(&context.folder, config.execution_requires_tls(), Protocol::Grpc)?;
         let endpoint = config.execution_address(listener.local_addr()?);
         let workers = Workers::start(records, context);
         let executions = Executions {
@@ -157,7 +158,7 @@ impl Agent {
             visits: Arc::default(),
         };
         executions.resume().await;
-        let serving = serve(listener, door, executions, live.subscribe(), stop.clone())?;
+        let serving = serve_grpc_services(listener, door, executions, live.subscribe(), stop.clone())?;
         let capabilities = host.capabilities();
         let description = HostDescription {
             machine_id: machine,
@@ -260,13 +261,13 @@ impl Agent {
                 }
             };
             // Skip roots that were prepared in advance and have no lease yet. They are discarded when the agent exits.
-            let is_lease = |lease: &LeasePaths| crate::supervisor::is_prepared(lease).unwrap_or(true);
+            let is_lease = |lease: &LeasePaths| crate::supervisor::has_prepared_execution(lease).unwrap_or(true);
             for lease in epochs.into_iter().map(|epoch| roots.lease(epoch)).filter(is_lease) {
                 let worker = handle.name.clone();
                 let grace = grace.unwrap_or(limits::STOP_GRACE_PERIOD);
                 ending.spawn(async move {
                     let cancel = CancellationToken::new();
-                    let deadline = std::time::Instant::now() + grace + limits::RESULTS_TIMEOUT;
+                    let deadline = std::time::Instant::now() + grace + limits::DETACHED_JOB_SHUTDOWN_TIMEOUT;
                     crate::cleanup::results::end_job_and_collect_results(&lease, grace, deadline, &cancel).await;
                     let observed = stop_lease(&lease, grace, &cancel).await;
                     tracing::info!(worker, epoch = lease.epoch(), ?observed, "job ended");
@@ -331,7 +332,10 @@ fn load_worker_record(state_dir: &StateFolder, worker: &WorkerConfig) -> anyhow:
 }
 
 /// Returns each worker's configuration, keyed by its full resource name.
-fn configs_by_full_name(config: &AgentConfig, records: &[(String, WorkerRecord)]) -> BTreeMap<String, WorkerConfig> {
+fn worker_configs_by_full_name(
+    config: &AgentConfig,
+    records: &[(String, WorkerRecord)],
+) -> BTreeMap<String, WorkerConfig> {
     let full_name =
         |record: &WorkerRecord, worker: &WorkerConfig| format!("pools/{}/workers/{}", record.pool, worker.name);
     let both = records.iter().zip(&config.workers);
@@ -388,7 +392,11 @@ fn create_cluster_link(config: &AgentConfig, identity: &Identity) -> Result<Arc<
 
 /// Returns the acceptor for a listener. If `secure` is set, it uses TLS with the agent's certificate, whose fingerprint
 /// is also returned.
-fn acceptor(state_dir: &StateFolder, secure: bool, protocol: Protocol) -> anyhow::Result<(Door, Option<Fingerprint>)> {
+fn build_connection_acceptor(
+    state_dir: &StateFolder,
+    secure: bool,
+    protocol: Protocol,
+) -> anyhow::Result<(Door, Option<Fingerprint>)> {
     if !secure {
         return Ok((Door::default(), None));
     }
@@ -398,7 +406,7 @@ fn acceptor(state_dir: &StateFolder, secure: bool, protocol: Protocol) -> anyhow
 }
 
 /// Serves the execution, output, health and reflection services until `stop` is cancelled.
-fn serve(
+fn serve_grpc_services(
     listener: TcpListener,
     door: Door,
     executions: Executions,
@@ -417,8 +425,8 @@ fn serve(
         .http2_max_pending_accept_reset_streams(Some(CANCELLED_CALLS))
         .http2_keepalive_interval(Some(Duration::from_secs(30)))
         .max_frame_size(limits::MAX_FRAME_BYTES)
-        .initial_stream_window_size(limits::CALL_WINDOW_BYTES)
-        .initial_connection_window_size(limits::CONNECTION_WINDOW_BYTES)
+        .initial_stream_window_size(limits::HTTP2_STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(limits::HTTP2_CONNECTION_WINDOW_BYTES)
         .add_service(health)
         .add_service(reflection().build_v1()?)
         .add_service(reflection().build_v1alpha()?)

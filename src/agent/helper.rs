@@ -23,14 +23,14 @@ use crate::{sandbox, supervisor, transfer};
 /// Runs the helper task given on the command line. Call this when the first argument is [`HIDDEN`], before starting any
 /// threads.
 pub fn supervisor_main() -> ExitCode {
-    run_task(&std::env::args_os().collect::<Vec<_>>(), None)
+    run_helper_task(&std::env::args_os().collect::<Vec<_>>(), None)
 }
 
 /// The environment for a command, or `None` to inherit this process's environment.
 type Env<'a> = Option<&'a BTreeMap<String, String>>;
 
 /// Runs the task of this helper process, which the last command-line argument describes in JSON.
-fn run_task(arguments: &[OsString], env: Env<'_>) -> ExitCode {
+fn run_helper_task(arguments: &[OsString], env: Env<'_>) -> ExitCode {
     let command_arguments = |count| command_arguments(arguments, count);
     match arguments.last().and_then(|last| last.to_str()).map(serde_json::from_str) {
         Some(Ok(HelperTask::Compare { sources })) => ExitCode::from(u8::from(sources != SOURCES_HASH)),
@@ -38,7 +38,7 @@ fn run_task(arguments: &[OsString], env: Env<'_>) -> ExitCode {
             reset_priorities_and_limits();
             supervisor::supervise(&directory, &lease)
         }
-        Some(Ok(HelperTask::Init {})) => sandbox::init(),
+        Some(Ok(HelperTask::Init {})) => sandbox::init_process_main(),
         Some(Ok(HelperTask::Try { spec })) => trial::containment_trial_main(&spec),
         Some(Ok(HelperTask::Sweep { uid })) => kill_user::kill_user_processes_main(uid),
         Some(Ok(HelperTask::Enter { group, words: count })) => exec_in_cgroup(group, &command_arguments(count)),
@@ -54,7 +54,8 @@ fn run_task(arguments: &[OsString], env: Env<'_>) -> ExitCode {
             Ok(spec) => {
                 let arguments = spec.command.iter().map(OsString::from).collect::<Vec<_>>();
                 let env = Some(&spec.env);
-                let work = || if spec.is_own { run_task(&arguments, env) } else { exec_command(&arguments, env) };
+                let work =
+                    || if spec.is_own { run_helper_task(&arguments, env) } else { exec_command(&arguments, env) };
                 if spec.terminal { with_controlling_terminal(work) } else { work() }
             }
             Err(error) => {
@@ -67,7 +68,7 @@ fn run_task(arguments: &[OsString], env: Env<'_>) -> ExitCode {
             root::create_root_main(&directory, &group)
         }
         Some(Ok(HelperTask::HoldNamespaces { network })) => root::hold_namespaces(network),
-        Some(Ok(HelperTask::FirstOfRoot {})) => root::first_process_main(),
+        Some(Ok(HelperTask::FirstOfRoot {})) => root::root_init_main(),
         Some(Err(_)) | None => {
             log::say(&format!("{HIDDEN} is an internal option that only the remuda agent may use"));
             ExitCode::from(2)

@@ -23,7 +23,7 @@ use super::files::entry_names;
 use super::walk::{TreeDeleter, is_disk_space_low};
 use crate::directories::aside;
 use crate::host::Host;
-use crate::host::archive::DiskSpace;
+use crate::host::archive::DiskSpaceLevel;
 use crate::os::open;
 use crate::processes::{StepControl, StepError, log_and_continue};
 use crate::rootfs;
@@ -38,15 +38,15 @@ const RETENTION_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Deletes the directories and expired output of ended jobs at startup, periodically and whenever `wakeup` is notified,
 /// until `stop` is cancelled.
-pub(crate) async fn delete_in_background(host: Arc<Host>, wakeup: Arc<Notify>, stop: CancellationToken) {
+pub(crate) async fn delete_job_files_in_background(host: Arc<Host>, wakeup: Arc<Notify>, stop: CancellationToken) {
     while !stop.is_cancelled() {
         let host = Arc::clone(&host);
         let control = StepControl::new(Duration::MAX, &stop);
         let deleted = tokio::task::spawn_blocking(move || {
-            host.archive().trim(|| Ok(DiskSpace::Enough))?;
+            host.archive().trim(|| Ok(DiskSpaceLevel::Enough))?;
             delete_set_aside_directories(&host, &control, TreeDeleter::throttled)?;
             // A template becomes unused only after the last root that was based on it has been deleted.
-            if rootfs::discard_unused(&host)? {
+            if rootfs::discard_unused_templates(&host)? {
                 delete_set_aside_directories(&host, &control, TreeDeleter::throttled)
             } else {
                 Ok(())
@@ -86,13 +86,13 @@ impl MinFreeDisk {
     }
 
     /// Returns `true` if the directory's file system has less than `factor` times the required free space or inodes.
-    fn is_unmet(self, factor: u64, directory: impl AsFd) -> bool {
-        self.is_unmet_after_freeing((0, 0), factor, directory)
+    fn is_violated(self, factor: u64, directory: impl AsFd) -> bool {
+        self.is_violated_after_freeing((0, 0), factor, directory)
     }
 
     /// Returns `true` if the directory's file system would still have less than `factor` times the required free space
     /// or inodes after this many bytes and inodes are freed.
-    fn is_unmet_after_freeing(self, (bytes, inodes): (u64, u64), factor: u64, directory: impl AsFd) -> bool {
+    fn is_violated_after_freeing(self, (bytes, inodes): (u64, u64), factor: u64, directory: impl AsFd) -> bool {
         let below = |free: u64, all: u64, permille: u64| {
             u128::from(free / factor) * 1000 < u128::from(all) * u128::from(permille)
         };
@@ -111,7 +111,7 @@ impl MinFreeDisk {
 pub(super) fn free_disk_space(host: &Host, min_free: MinFreeDisk, control: &StepControl) -> Result<(), StepError> {
     let Some(state) = open::open_directory(host.state(), host.capabilities().openat2)? else { return Ok(()) };
     // Require twice the minimum, because the next job needs space too.
-    let is_short = || min_free.is_unmet(2, &state);
+    let is_short = || min_free.is_violated(2, &state);
     if !is_disk_space_low(&state) && !is_short() {
         return Ok(());
     }
@@ -124,17 +124,17 @@ pub(super) fn free_disk_space(host: &Host, min_free: MinFreeDisk, control: &Step
     };
     let disk_space = || {
         if !is_short_after_sync()? {
-            return Ok(DiskSpace::Enough);
+            return Ok(DiskSpaceLevel::Enough);
         }
         // Unread results cannot be recreated, so they are deleted only if that keeps the workers in service.
         let archive_is_the_cause =
-            min_free.is_unmet(1, &state) && !min_free.is_unmet_after_freeing(host.archive().usage(), 1, &state);
-        Ok(if archive_is_the_cause { DiskSpace::Critical } else { DiskSpace::Low })
+            min_free.is_violated(1, &state) && !min_free.is_violated_after_freeing(host.archive().usage(), 1, &state);
+        Ok(if archive_is_the_cause { DiskSpaceLevel::Critical } else { DiskSpaceLevel::Low })
     };
     let deleted = delete_set_aside_directories(host, control, |walker| walker).and_then(|()| {
         wait_for_freed_space(&state, min_free, control)?;
         if is_short_after_sync()? {
-            caches::evict_while_disk_is_low(host, control, is_short_after_sync)?;
+            caches::evict_caches_while_disk_is_low(host, control, is_short_after_sync)?;
             host.archive().trim(disk_space)?;
             is_short_after_sync()?;
         }
@@ -152,7 +152,7 @@ pub(super) fn free_disk_space(host: &Host, min_free: MinFreeDisk, control: &Step
 /// that is being torn down. btrfs also needs several syncs to free a file that was deleted while it was being written.
 fn wait_for_freed_space(directory: &impl AsFd, min_free: MinFreeDisk, control: &StepControl) -> Result<(), StepError> {
     for _ in 0..MAX_FREE_SPACE_POLLS {
-        if !min_free.is_unmet(1, directory) {
+        if !min_free.is_violated(1, directory) {
             break;
         }
         control.check()?;
@@ -169,9 +169,9 @@ pub(super) fn delete_set_aside_directories<'a>(
     control: &'a StepControl,
     throttle: impl Fn(TreeDeleter<'a>) -> TreeDeleter<'a>,
 ) -> Result<(), StepError> {
-    for aside_path in aside::all_aside_directories(host)? {
+    for aside_path in aside::all_pending_deletion_directories(host)? {
         log_and_continue(
-            delete_set_aside_in(host, &aside_path, control, &throttle),
+            delete_worker_set_aside_directories(host, &aside_path, control, &throttle),
             "delete the files of ended jobs",
             &aside_path,
         )?;
@@ -180,7 +180,7 @@ pub(super) fn delete_set_aside_directories<'a>(
 }
 
 /// Deletes the directories of ended jobs that are waiting for background deletion in one worker's `aside` directory.
-fn delete_set_aside_in<'a>(
+fn delete_worker_set_aside_directories<'a>(
     host: &Host,
     aside_path: &Path,
     control: &'a StepControl,

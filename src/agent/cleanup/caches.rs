@@ -8,7 +8,8 @@
 //!   background:    measure ──> sync the disk ──> record the sizes ──> trim ──> delete the trash
 //! ```
 //!
-//! The unit of eviction is a [`EvictionUnit`] of a cache. `folders::caches` defines how caches are stored and moved.
+//! The unit of eviction is a [`CacheEvictionUnit`] of a cache. `folders::caches` defines how caches are stored and
+//! moved.
 //!
 //! # Invariants
 //!
@@ -34,7 +35,9 @@ use tokio_util::sync::CancellationToken;
 use super::files::entry_names;
 use super::marker;
 use super::walk::TreeDeleter;
-use crate::directories::caches::{self, CacheSizes, EvictionUnit, SHARED_CACHE_DIRECTORY, SIZES_FILE, TRASH_DIRECTORY};
+use crate::directories::caches::{
+    self, CACHE_SIZES_FILE, CacheEvictionUnit, CacheSizes, SHARED_CACHE_DIRECTORY, TRASH_DIRECTORY,
+};
 use crate::host::{Host, Roots};
 use crate::os::{open, record};
 use crate::processes::{StepControl, StepError, StepTally, log_and_continue};
@@ -42,7 +45,7 @@ use crate::processes::{StepControl, StepError, StepTally, log_and_continue};
 mod limits {
     /// The maximum directory depth of a cache. Measuring holds one descriptor per level, so a deeper tree is treated as
     /// too large.
-    pub(super) const MAX_DEPTH: usize = 128;
+    pub(super) const MAX_CACHE_DEPTH: usize = 128;
     /// The maximum number of entries in `.cache` that are evicted individually. With more entries, the whole directory
     /// is evicted as a unit.
     pub(super) const MAX_EVICTION_UNITS: usize = 256;
@@ -51,28 +54,32 @@ mod limits {
 }
 
 /// Moves the caches of ended leases back into the worker's cache store, and trims the store to `max_bytes`. This covers
-/// the leases whose epoch is at most `run`, the cleaning run's fencing token.
+/// the leases whose epoch is at most `run_token`, the cleaning run's fencing token.
 ///
 /// The `files` step calls this before it deletes the lease directories.
-pub(super) fn store_and_trim_caches(roots: &Roots, run: u64, max_bytes: u64, tally: &mut StepTally) {
-    let store = caches::store_path(&roots.folder());
+pub(super) fn store_and_trim_caches(worker_paths: &Roots, run_token: u64, max_bytes: u64, tally: &mut StepTally) {
+    let store = caches::cache_store_path(&worker_paths.folder());
     let mut keep_and_trim = || -> io::Result<()> {
-        let is_unprotected = max_bytes > 0 && !caches::supports_caches(roots);
+        let is_unprotected = max_bytes > 0 && !caches::supports_caches(worker_paths);
         if is_unprotected {
-            tally
-                .evidence
-                .note("cache-not-kept", "with this `containment` setting jobs could read each other's caches".to_owned());
+            tally.evidence.note(
+                "cache-not-kept",
+                "with this `containment` setting jobs could read each other's caches".to_owned(),
+            );
         }
         // Caches built on a worker that was declared broken cannot be trusted.
-        if max_bytes == 0 || is_unprotected || marker::last_declaration(roots, run) != Declaration::Unspecified {
-            return if store.exists() { caches::discard_all(roots) } else { Ok(()) };
+        if max_bytes == 0
+            || is_unprotected
+            || marker::last_job_declaration(worker_paths, run_token) != Declaration::Unspecified
+        {
+            return if store.exists() { caches::discard_all_caches(worker_paths) } else { Ok(()) };
         }
-        for epoch in roots.epochs()?.into_iter().filter(|epoch| *epoch <= run) {
-            if let Some(name) = caches::return_to_store(&roots.lease(epoch))? {
+        for epoch in worker_paths.epochs()?.into_iter().filter(|epoch| *epoch <= run_token) {
+            if let Some(name) = caches::return_cache_to_store(&worker_paths.lease(epoch))? {
                 tally.evidence.note("cache-kept", name);
             }
         }
-        trim_store(&store, max_bytes)
+        trim_cache_store(&store, max_bytes)
     };
     if let Err(error) = keep_and_trim() {
         tally.evidence.note("cache-not-kept", error.to_string());
@@ -81,13 +88,13 @@ pub(super) fn store_and_trim_caches(roots: &Roots, run: u64, max_bytes: u64, tal
 
 /// Evicts the least recently used cache directories until the measured size of the worker's cache store is at most
 /// `max_bytes`.
-fn trim_store(store: &Path, max_bytes: u64) -> io::Result<()> {
+fn trim_cache_store(store: &Path, max_bytes: u64) -> io::Result<()> {
     let mut kept: Vec<_> =
-        caches::list_caches(store).into_iter().map(|cache| (caches::read_record(&cache), cache)).collect();
+        caches::list_caches(store).into_iter().map(|cache| (caches::read_cache_record(&cache), cache)).collect();
     kept.sort_by_key(|(record, _)| std::cmp::Reverse(record.as_ref().map(|record| record.used)));
     let mut remaining_bytes = max_bytes;
     for (number, (record, cache)) in kept.into_iter().enumerate() {
-        let mut pieces = caches::read_sizes(&cache).pieces;
+        let mut pieces = caches::read_cache_sizes(&cache).pieces;
         pieces.retain(|piece| cache.join(&piece.path).symlink_metadata().is_ok());
         pieces.sort_by_key(|piece| std::cmp::Reverse(piece.used));
         let is_budget_used = remaining_bytes == 0;
@@ -102,12 +109,12 @@ fn trim_store(store: &Path, max_bytes: u64) -> io::Result<()> {
                 piece.bytes,
                 "evicting part of a cache that exceeds the pool's cache_bytes"
             );
-            caches::discard(store, &cache.join(&piece.path))?;
+            caches::move_to_trash(store, &cache.join(&piece.path))?;
             // Evict all older pieces too, unless this piece exceeds the limit on its own.
             remaining_bytes = if piece.bytes > max_bytes { remaining_bytes } else { 0 };
         }
         if is_budget_used || record.is_none() || number >= limits::MAX_CACHES {
-            caches::discard(store, &cache)?;
+            caches::move_to_trash(store, &cache)?;
         }
     }
     Ok(())
@@ -118,8 +125,8 @@ fn trim_store(store: &Path, max_bytes: u64) -> io::Result<()> {
 fn measure_cache(cache: &Path, control: &StepControl) -> Result<(), StepError> {
     let directory = caches::open_directory(CWD, cache)?;
     let fd_path = PathBuf::from(open::proc_path(directory.as_fd()));
-    let Some(epoch) = caches::read_record(&fd_path).map(|record| record.epoch) else { return Ok(()) };
-    if caches::read_sizes(&fd_path).epoch == epoch {
+    let Some(epoch) = caches::read_cache_record(&fd_path).map(|record| record.epoch) else { return Ok(()) };
+    if caches::read_cache_sizes(&fd_path).epoch == epoch {
         return Ok(());
     }
     // Open all subdirectories first, because the next job moves them.
@@ -139,19 +146,19 @@ fn measure_cache(cache: &Path, control: &StepControl) -> Result<(), StepError> {
             false => vec![(path, entries)],
         };
         for (path, entries) in groups {
-            let mut piece = EvictionUnit { path, bytes: 0, used: 0 };
-            entries.iter().try_for_each(|name| add_usage(&mut piece, (part.as_fd(), name), 0, control))?;
+            let mut piece = CacheEvictionUnit { path, bytes: 0, used: 0 };
+            entries.iter().try_for_each(|name| add_tree_disk_usage(&mut piece, (part.as_fd(), name), 0, control))?;
             pieces.push(piece);
         }
     }
     rustix::fs::syncfs(&directory).map_err(io::Error::from)?;
-    Ok(record::write(&fd_path.join(SIZES_FILE), &CacheSizes { epoch, pieces })?)
+    Ok(record::write(&fd_path.join(CACHE_SIZES_FILE), &CacheSizes { epoch, pieces })?)
 }
 
 /// Adds the size and last use of a file or directory tree to the totals of the cache directory that contains it.
 /// Entries that disappear during the scan are ignored.
-fn add_usage(
-    piece: &mut EvictionUnit,
+fn add_tree_disk_usage(
+    piece: &mut CacheEvictionUnit,
     (parent, name): (BorrowedFd<'_>, &std::ffi::CStr),
     depth: usize,
     control: &StepControl,
@@ -170,8 +177,10 @@ fn add_usage(
     control.check()?;
     piece.bytes = piece.bytes.saturating_add(bytes);
     match caches::open_directory(parent, name).and_then(|directory| Ok((entry_names(directory.as_fd())?, directory))) {
-        Ok((entries, directory)) if depth < limits::MAX_DEPTH => {
-            entries.iter().try_for_each(|name| add_usage(piece, (directory.as_fd(), name), depth + 1, control))?;
+        Ok((entries, directory)) if depth < limits::MAX_CACHE_DEPTH => {
+            entries
+                .iter()
+                .try_for_each(|name| add_tree_disk_usage(piece, (directory.as_fd(), name), depth + 1, control))?;
         }
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {}
         // A directory that cannot be measured could be any size, so treat it as too large.
@@ -181,9 +190,9 @@ fn add_usage(
 }
 
 /// Returns the directories in which the workers on this host store their jobs' caches.
-fn cache_stores(host: &Host) -> Vec<PathBuf> {
+fn list_cache_stores(host: &Host) -> Vec<PathBuf> {
     let workers = std::fs::read_dir(host.state().join("workers")).into_iter().flatten().flatten();
-    workers.map(|worker| caches::store_path(&worker.path())).filter(|store| store.exists()).collect()
+    workers.map(|worker| caches::cache_store_path(&worker.path())).filter(|store| store.exists()).collect()
 }
 
 fn empty_trash(store: &Path, mut walker: TreeDeleter<'_>) -> Result<(), StepError> {
@@ -191,24 +200,24 @@ fn empty_trash(store: &Path, mut walker: TreeDeleter<'_>) -> Result<(), StepErro
 }
 
 /// Evicts the caches of all workers, least recently used first, until `is_disk_low` returns `false`.
-pub(super) fn evict_while_disk_is_low(
+pub(super) fn evict_caches_while_disk_is_low(
     host: &Host,
     control: &StepControl,
     is_disk_low: impl Fn() -> io::Result<bool>,
 ) -> Result<(), StepError> {
-    let stores = cache_stores(host);
+    let stores = list_cache_stores(host);
     let walker = || TreeDeleter::new(control, host.capabilities().openat2);
     for store in &stores {
         log_and_continue(empty_trash(store, walker()), "delete discarded caches", store)?;
     }
     let kept = stores.iter().flat_map(|store| caches::list_caches(store).into_iter().map(move |cache| (store, cache)));
-    let kept = kept.map(|(store, cache)| (caches::read_record(&cache).map(|record| record.used), store, cache));
+    let kept = kept.map(|(store, cache)| (caches::read_cache_record(&cache).map(|record| record.used), store, cache));
     for (_, store, cache) in BTreeSet::from_iter(kept) {
         if !is_disk_low()? {
             break;
         }
         tracing::info!(cache = %cache.display(), "evicting a cache because disk space is low");
-        let discarded = caches::discard(store, &cache).map_err(StepError::from);
+        let discarded = caches::move_to_trash(store, &cache).map_err(StepError::from);
         log_and_continue(discarded.and_then(|()| empty_trash(store, walker())), "evict a cache", &cache)?;
     }
     Ok(())
@@ -223,8 +232,8 @@ pub(crate) struct CacheTrimmer {
 
 impl CacheTrimmer {
     /// Schedules a worker's caches, if it has any, to be measured and trimmed to `max_bytes`.
-    pub(crate) fn request_trim(&self, roots: &Roots, max_bytes: u64) {
-        let store = caches::store_path(&roots.folder());
+    pub(crate) fn request_trim(&self, worker_paths: &Roots, max_bytes: u64) {
+        let store = caches::cache_store_path(&worker_paths.folder());
         if store.exists() {
             self.pending_limits.lock().insert(store, max_bytes);
             self.wakeup.notify_one();
@@ -237,7 +246,7 @@ impl CacheTrimmer {
             let host = Arc::clone(&host);
             let control = StepControl::new(Duration::MAX, &stop);
             let pending_limits = std::mem::take(&mut *self.pending_limits.lock());
-            match tokio::task::spawn_blocking(move || measure_and_trim(&host, pending_limits, &control)).await {
+            match tokio::task::spawn_blocking(move || measure_and_trim_caches(&host, pending_limits, &control)).await {
                 Ok(Ok(()) | Err(StepError::Cancelled)) => {}
                 Ok(Err(error)) => {
                     tracing::warn!(%error, "cannot trim job caches; retrying after the next job")
@@ -250,7 +259,7 @@ impl CacheTrimmer {
     }
 }
 
-fn measure_and_trim(
+fn measure_and_trim_caches(
     host: &Arc<Host>,
     mut pending_limits: BTreeMap<PathBuf, u64>,
     control: &StepControl,
@@ -259,9 +268,10 @@ fn measure_and_trim(
     // configured workers are known by the time the first one is cleaned.
     match host.other_workers("") {
         Ok(workers) => {
-            let served: BTreeSet<_> = workers.iter().map(|roots| caches::store_path(&roots.folder())).collect();
-            pending_limits
-                .extend(cache_stores(host).into_iter().filter(|store| !served.contains(store)).map(|store| (store, 0)));
+            let served: BTreeSet<_> = workers.iter().map(|roots| caches::cache_store_path(&roots.folder())).collect();
+            pending_limits.extend(
+                list_cache_stores(host).into_iter().filter(|store| !served.contains(store)).map(|store| (store, 0)),
+            );
         }
         Err(error) => tracing::warn!(%error, "cannot list the workers; the caches of removed workers stay for now"),
     }
@@ -274,7 +284,11 @@ fn measure_and_trim(
                 measured => measured?,
             }
         }
-        log_and_continue(trim_store(&store, max_bytes).map_err(StepError::from), "trim a worker's caches", &store)?;
+        log_and_continue(
+            trim_cache_store(&store, max_bytes).map_err(StepError::from),
+            "trim a worker's caches",
+            &store,
+        )?;
         let walker = TreeDeleter::new(control, host.capabilities().openat2).throttled();
         log_and_continue(empty_trash(&store, walker), "delete discarded caches", &store)?;
     }
@@ -291,7 +305,8 @@ mod tests {
     /// Gives two workers a cache each. The first one's cannot be discarded, because its trash is a regular file.
     /// Returns the second worker's cache.
     fn cache_behind_a_broken_store(host: &Host) -> PathBuf {
-        let [broken, healthy] = ["a", "b"].map(|name| caches::store_path(&host.state().join("workers").join(name)));
+        let [broken, healthy] =
+            ["a", "b"].map(|name| caches::cache_store_path(&host.state().join("workers").join(name)));
         for store in [&broken, &healthy] {
             fs::create_dir_all(store.join("cache")).unwrap();
         }
@@ -303,7 +318,7 @@ mod tests {
     fn trimming_continues_after_one_workers_error() {
         let bench = TestHost::uncontained(&["cgroup"]);
         let cache = cache_behind_a_broken_store(bench.roots.host());
-        let result = measure_and_trim(
+        let result = measure_and_trim_caches(
             bench.roots.host(),
             BTreeMap::new(),
             &StepControl::new(TEST_TIMEOUT, &CancellationToken::new()),
@@ -315,7 +330,7 @@ mod tests {
     fn eviction_from_a_full_disk_continues_after_one_workers_error() {
         let bench = TestHost::uncontained(&["cgroup"]);
         let cache = cache_behind_a_broken_store(bench.roots.host());
-        let result = evict_while_disk_is_low(
+        let result = evict_caches_while_disk_is_low(
             bench.roots.host(),
             &StepControl::new(TEST_TIMEOUT, &CancellationToken::new()),
             || Ok(true),

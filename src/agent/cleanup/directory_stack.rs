@@ -75,7 +75,7 @@ impl DirectoryFrame {
         self.pass.stuck_count + self.pass.left_inside + self.skipped.len() as u64 + self.left_in_skipped
     }
 
-    pub(super) fn record_stuck_entry(&mut self, name: CString, reason: String) {
+    pub(super) fn record_unremovable_entry(&mut self, name: CString, reason: String) {
         self.pass.stuck_count += 1;
         if self.pass.stuck.len() < limits::MAX_REPORTED_ENTRIES {
             self.pass.stuck.push((name, reason));
@@ -91,8 +91,8 @@ impl DirectoryFrame {
 
 /// Pushes a subdirectory onto the stack, and closes an outer directory if too many are open. The top directory stays
 /// open.
-pub(super) fn push(stack: &mut Vec<DirectoryFrame>, level: DirectoryFrame) {
-    stack.push(level);
+pub(super) fn push_directory(stack: &mut Vec<DirectoryFrame>, frame: DirectoryFrame) {
+    stack.push(frame);
     if let Some(index) = stack.len().checked_sub(limits::MAX_OPEN_DIRECTORIES + 1)
         && index > 0
     {

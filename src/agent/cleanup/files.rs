@@ -46,7 +46,7 @@ mod limits {
 }
 
 /// The entries that the agent itself creates in a worker's directory.
-const AGENT_ENTRIES: [&[u8]; 5] = [b"leases", b"tmp", b"aside", b"kept", b"baseline.json"];
+const AGENT_CREATED_ENTRIES: [&[u8]; 5] = [b"leases", b"tmp", b"aside", b"kept", b"baseline.json"];
 
 /// How long a cleaning run waits for the deletion of files that no job can access. If disk space is low, it always
 /// waits for all of them.
@@ -62,43 +62,43 @@ pub(crate) enum DeletionWait {
 }
 
 /// Removes the directories of ended leases, and any unexpected entries in the worker's directory. Leases with an epoch
-/// above `run`, the cleaning run's fencing token, are left alone.
-pub(crate) fn remove_leases(
-    roots: &Roots,
-    run: u64,
+/// above `run_token`, the cleaning run's fencing token, are left alone.
+pub(crate) fn remove_lease_directories(
+    worker_paths: &Roots,
+    run_token: u64,
     (control, wait): (&StepControl, DeletionWait),
     tally: &mut StepTally,
 ) -> Result<(), StepError> {
-    let openat2 = roots.host().capabilities().openat2;
-    for (directory, original) in baseline::recorded_directory_attributes(roots, &[])? {
-        attributes::restore(&directory, &original, openat2, &mut tally.evidence)
-            .map_err(|error| with_path(&directory, error))?;
+    let openat2 = worker_paths.host().capabilities().openat2;
+    for (directory, original) in baseline::recorded_directory_attributes(worker_paths, &[])? {
+        attributes::restore_attributes(&directory, &original, openat2, &mut tally.evidence)
+            .map_err(|error| add_path_to_error(&directory, error))?;
     }
-    let mut removal = Removal::begin(roots, run, (control, wait))?;
-    let is_unexpected = |name: &CStr| !AGENT_ENTRIES.contains(&name.to_bytes());
-    removal.set_aside_matching(None, &is_unexpected, tally)?;
+    let mut removal = LeaseFileRemoval::begin(worker_paths, run_token, (control, wait))?;
+    let is_unexpected = |name: &CStr| !AGENT_CREATED_ENTRIES.contains(&name.to_bytes());
+    removal.set_aside_matching_entries(None, &is_unexpected, tally)?;
     removal.set_aside_ended_leases("leases", tally)?;
     failpoint::hit("agent.files.after_aside");
-    removal.finish(Some("leases"), &is_unexpected, tally)
+    removal.delete_and_count_leftovers(Some("leases"), &is_unexpected, tally)
 }
 
 /// Removes the temporary directories of ended leases, and empties the extra directories that the pool configures.
-/// Leases with an epoch above `run`, the cleaning run's fencing token, are left alone.
+/// Leases with an epoch above `run_token`, the cleaning run's fencing token, are left alone.
 pub(crate) fn remove_temporary_files(
-    roots: &Roots,
-    run: u64,
+    worker_paths: &Roots,
+    run_token: u64,
     directories: &[PathBuf],
     baseline_mounts: &Stacks,
     (control, wait): (&StepControl, DeletionWait),
     tally: &mut StepTally,
 ) -> Result<(), StepError> {
-    let mut removal = Removal::begin(roots, run, (control, wait))?;
+    let mut removal = LeaseFileRemoval::begin(worker_paths, run_token, (control, wait))?;
     removal.set_aside_ended_leases("tmp", tally)?;
-    removal.finish(Some("tmp"), &|_| false, tally)?;
-    let noted = baseline::recorded_directory_attributes(roots, directories)?;
+    removal.delete_and_count_leftovers(Some("tmp"), &|_| false, tally)?;
+    let noted = baseline::recorded_directory_attributes(worker_paths, directories)?;
     for directory in directories {
         let original = noted.iter().find(|(noted, _)| noted == directory).map(|(_, original)| original);
-        empty_directory(roots, directory, original, baseline_mounts, control, tally)?;
+        empty_directory(worker_paths, directory, original, baseline_mounts, control, tally)?;
     }
     Ok(())
 }
@@ -106,14 +106,14 @@ pub(crate) fn remove_temporary_files(
 /// Empties a directory in place, restores its original attributes and counts the entries that remain. The operator's
 /// mounts are kept.
 fn empty_directory(
-    roots: &Roots,
+    worker_paths: &Roots,
     directory: &Path,
     original: Option<&DirectoryAttributes>,
     baseline_mounts: &Stacks,
     control: &StepControl,
     tally: &mut StepTally,
 ) -> Result<(), StepError> {
-    let openat2 = roots.host().capabilities().openat2;
+    let openat2 = worker_paths.host().capabilities().openat2;
     let mounted = mounts::at_or_below(&[directory.to_path_buf()])?;
     let covering_mounts: Vec<_> =
         mounts::beyond(mounted.clone(), baseline_mounts).into_iter().filter(|mount| mount.point == directory).collect();
@@ -124,19 +124,19 @@ fn empty_directory(
         return Ok(());
     }
     let restore = |tally: &mut StepTally| match original {
-        Some(original) => attributes::restore(directory, original, openat2, &mut tally.evidence)
-            .map_err(|error| with_path(directory, error)),
+        Some(original) => attributes::restore_attributes(directory, original, openat2, &mut tally.evidence)
+            .map_err(|error| add_path_to_error(directory, error)),
         None => Ok(()),
     };
     restore(tally)?;
-    let open_top = || open::open_directory(directory, openat2).map_err(|error| with_path(directory, error));
+    let open_top = || open::open_directory(directory, openat2).map_err(|error| add_path_to_error(directory, error));
     let Some(top) = open_top()? else { return Ok(()) };
     let below = mounted.into_iter().map(|mount| mount.point).filter(|point| point != directory);
     let kept: Vec<PathBuf> = below.filter(|point| baseline_mounts.contains_key(&mounts::shown(point))).collect();
     let mut walker = TreeDeleter::new(control, openat2).keeping_mounts(kept.clone());
     let walked = walker.empty_directory(top);
     let left_inside = walker.left;
-    add_to_tally(walker, tally);
+    add_deletions_to_tally(walker, tally);
     walked?;
     // Some attributes can be restored only when the directory is empty.
     restore(tally)?;
@@ -150,18 +150,18 @@ fn empty_directory(
     Ok(())
 }
 
-fn with_path(directory: &Path, error: io::Error) -> io::Error {
+fn add_path_to_error(directory: &Path, error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", directory.display()))
 }
 
-fn add_to_tally(walker: TreeDeleter<'_>, tally: &mut StepTally) {
+fn add_deletions_to_tally(walker: TreeDeleter<'_>, tally: &mut StepTally) {
     tally.evidence.merge(walker.evidence);
     tally.removed += walker.removed;
 }
 
 /// The state of one cleaning step that removes ended leases' files from a worker's directory. All access goes through
 /// file descriptors.
-struct Removal<'a> {
+struct LeaseFileRemoval<'a> {
     roots: &'a Roots,
     worker: OwnedFd,
     aside: OwnedFd,
@@ -172,13 +172,17 @@ struct Removal<'a> {
     moved: u32,
 }
 
-impl<'a> Removal<'a> {
-    fn begin(roots: &'a Roots, run: u64, (control, wait): (&'a StepControl, DeletionWait)) -> Result<Self, StepError> {
-        let openat2 = roots.host().capabilities().openat2;
+impl<'a> LeaseFileRemoval<'a> {
+    fn begin(
+        worker_paths: &'a Roots,
+        run_token: u64,
+        (control, wait): (&'a StepControl, DeletionWait),
+    ) -> Result<Self, StepError> {
+        let openat2 = worker_paths.host().capabilities().openat2;
         let missing = || io::Error::new(io::ErrorKind::NotFound, "the worker's directory does not exist");
-        let worker = open::open_directory(&roots.folder(), openat2)?.ok_or_else(missing)?;
+        let worker = open::open_directory(&worker_paths.folder(), openat2)?.ok_or_else(missing)?;
         let aside = open_subdirectory(worker.as_fd(), "aside", control, openat2)?;
-        Ok(Self { roots, worker, aside, run, control, wait, openat2, moved: 0 })
+        Ok(Self { roots: worker_paths, worker, aside, run: run_token, control, wait, openat2, moved: 0 })
     }
 
     /// Moves the directories of ended leases out of the worker's subdirectory `name` (`leases` or `tmp`) and into its
@@ -186,24 +190,24 @@ impl<'a> Removal<'a> {
     fn set_aside_ended_leases(&mut self, name: &str, tally: &mut StepTally) -> Result<(), StepError> {
         let directory = open_subdirectory(self.worker.as_fd(), name, self.control, self.openat2)?;
         let run = self.run;
-        self.set_aside_matching(Some(directory.as_fd()), &|name| should_remove(name, run), tally)
+        self.set_aside_matching_entries(Some(directory.as_fd()), &|name| should_remove_lease_entry(name, run), tally)
     }
 
-    fn set_aside_matching(
+    fn set_aside_matching_entries(
         &mut self,
         directory: Option<BorrowedFd<'_>>,
-        should_remove: &dyn Fn(&CStr) -> bool,
+        should_remove_lease_entry: &dyn Fn(&CStr) -> bool,
         tally: &mut StepTally,
     ) -> Result<(), StepError> {
         let directory =
             directory.map_or_else(|| rustix::io::dup(&self.worker), rustix::io::dup).map_err(io::Error::from)?;
-        for name in entry_names(directory.as_fd())?.iter().filter(|name| should_remove(name)) {
+        for name in entry_names(directory.as_fd())?.iter().filter(|name| should_remove_lease_entry(name)) {
             self.control.check()?;
             if let Err(error) = self.set_aside(directory.as_fd(), name, tally) {
                 tally.evidence.note("not-moved-aside", format!("{} ({error})", name.to_bytes().escape_ascii()));
                 let mut walker = TreeDeleter::new(self.control, self.openat2);
                 let removed = walker.remove_entry(directory.as_fd(), name);
-                add_to_tally(walker, tally);
+                add_deletions_to_tally(walker, tally);
                 removed?;
             }
         }
@@ -237,7 +241,7 @@ impl<'a> Removal<'a> {
     ///
     /// Directories that no job can access are left for background deletion if time runs out, and are not counted as
     /// leftovers.
-    fn finish(
+    fn delete_and_count_leftovers(
         &mut self,
         name: Option<&str>,
         is_unexpected: &dyn Fn(&CStr) -> bool,
@@ -256,7 +260,7 @@ impl<'a> Removal<'a> {
         let control = StepControl::new(time, self.control.token());
         let mut walker = TreeDeleter::new(&control, self.openat2);
         let walked = walker.empty_directory(top);
-        add_to_tally(walker, tally);
+        add_deletions_to_tally(walker, tally);
         let is_deferred = can_defer && matches!(walked, Err(StepError::TimedOut));
         if !is_deferred {
             walked?;
@@ -270,7 +274,7 @@ impl<'a> Removal<'a> {
         left += entry_names(self.worker.as_fd())?.iter().filter(|name| is_unexpected(name)).count();
         if let Some(name) = name {
             let fresh = open_subdirectory(self.worker.as_fd(), name, self.control, self.openat2)?;
-            left += entry_names(fresh.as_fd())?.iter().filter(|name| should_remove(name, self.run)).count();
+            left += entry_names(fresh.as_fd())?.iter().filter(|name| should_remove_lease_entry(name, self.run)).count();
         }
         tally.left += left as u64;
         Ok(())
@@ -278,10 +282,10 @@ impl<'a> Removal<'a> {
 }
 
 /// Returns `true` if an entry of `leases` or `tmp` must be removed, because it belongs to no lease or to one whose
-/// epoch is at most the cleaning run's token, `run`.
-fn should_remove(name: &CStr, run: u64) -> bool {
+/// epoch is at most the cleaning run's token, `run_token`.
+fn should_remove_lease_entry(name: &CStr, run_token: u64) -> bool {
     let epoch = name.to_str().ok().and_then(|name| name.parse::<u64>().ok());
-    epoch.is_none_or(|epoch| epoch <= run)
+    epoch.is_none_or(|epoch| epoch <= run_token)
 }
 
 /// Opens one of the agent's subdirectories in the worker's directory. Creates it if it is missing, replacing any other

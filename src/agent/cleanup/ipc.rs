@@ -14,7 +14,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use crate::host::capability;
-use crate::host::job_access::HostAccess;
+use crate::host::job_access::HostWriteAccess;
 use crate::os::{mounts, orphans};
 use crate::processes::{StepControl, StepError, StepTally};
 use crate::residue::ipc_objects;
@@ -24,12 +24,12 @@ use crate::residue::ipc_objects::MessageQueues;
 /// remain.
 pub(super) fn remove_ipc_leftovers(
     uid: u32,
-    reach: HostAccess,
+    reach: HostWriteAccess,
     control: &StepControl,
     tally: &mut StepTally,
 ) -> Result<(), StepError> {
-    if reach != HostAccess::Nothing {
-        remove_objects(uid, control, tally)?;
+    if reach != HostWriteAccess::Nothing {
+        remove_sysv_objects(uid, control, tally)?;
     } else if !mounts::read()?
         .iter()
         .any(|mount| mount.kind == b"mqueue" && mount.point != Path::new(ipc_objects::MQUEUE_DIRECTORY))
@@ -57,7 +57,7 @@ pub(super) fn remove_ipc_leftovers(
 pub(super) const ENDED_WITH_NAMESPACES_MESSAGE: &str = "it ended with the job's namespaces";
 
 /// Removes the user's System V objects from the agent's IPC namespace, and counts those that remain.
-pub(super) fn remove_objects(uid: u32, control: &StepControl, tally: &mut StepTally) -> Result<(), StepError> {
+pub(super) fn remove_sysv_objects(uid: u32, control: &StepControl, tally: &mut StepTally) -> Result<(), StepError> {
     for kind in ipc_objects::SYSV_KINDS {
         let list_owned = || {
             let all = ipc_objects::list_sysv_objects(kind)?.into_iter();
@@ -71,7 +71,7 @@ pub(super) fn remove_objects(uid: u32, control: &StepControl, tally: &mut StepTa
                 command.args([ipcrm_option(kind), &object.id]).env_clear();
                 command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
                 // Ignore the exit status, because the objects are listed again afterwards.
-                let _ = orphans::spawn(|| command.spawn(), |child| Some(child.id()))?.wait()?;
+                let _ = orphans::spawn_tracked_child(|| command.spawn(), |child| Some(child.id()))?.wait()?;
             }
         }
         add_to_tally(kind, found.len(), list_owned()?.len(), tally);

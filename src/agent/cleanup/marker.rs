@@ -24,7 +24,7 @@ use remuda_wire::v1::Declaration;
 use rustix::fs::{FileType, Mode, OFlags};
 use serde::{Deserialize, Serialize};
 
-use crate::host::{LeasePaths, OUTCOME_FILE, Roots};
+use crate::host::{JOB_OUTCOME_FILE, LeasePaths, Roots};
 use crate::os::{open, record};
 
 /// The value saved in place of a job's declaration that its worker is unfit, after an operator has resumed the worker.
@@ -38,18 +38,18 @@ mod limits {
 
 /// A job's declaration that its worker is broken or must not be reused, with the epoch of the job's lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct UnfitClaim {
+pub(super) struct UnfitDeclaration {
     epoch: u64,
     word: String,
 }
 
-impl UnfitClaim {
+impl UnfitDeclaration {
     /// Saves the job's declaration in a directory that cleaning does not remove. Returns `false` if the write fails,
     /// for example on a full disk.
-    pub(super) fn save(&self, roots: &Roots) -> bool {
-        let written = record::write(&claim_path(roots), self);
+    pub(super) fn save(&self, worker_paths: &Roots) -> bool {
+        let written = record::write(&saved_declaration_path(worker_paths), self);
         if let Err(error) = &written {
-            tracing::warn!(worker = roots.worker(), %error, "cannot save a job's report that its worker is broken or must not be reused");
+            tracing::warn!(worker = worker_paths.worker(), %error, "cannot save a job's report that its worker is broken or must not be reused");
         }
         written.is_ok()
     }
@@ -59,63 +59,67 @@ impl UnfitClaim {
 /// that declares nothing cancels an earlier declaration.
 ///
 /// Returns the claim if it could not be saved, so that the caller can retry after freeing disk space.
-pub(super) fn save_before_removal(roots: &Roots, run: u64) -> Option<UnfitClaim> {
-    if let Some(claim) = find_newest_claim(roots, run) {
-        return (!claim.save(roots)).then_some(claim);
+pub(super) fn save_declaration_before_removal(worker_paths: &Roots, run_token: u64) -> Option<UnfitDeclaration> {
+    if let Some(claim) = find_newest_declaration(worker_paths, run_token) {
+        return (!claim.save(worker_paths)).then_some(claim);
     }
     let has_later_lease =
-        |saved: &UnfitClaim| roots.epochs().unwrap_or_default().iter().any(|epoch| saved.epoch < *epoch);
-    if saved_claim(roots).is_some_and(|saved| has_later_lease(&saved))
-        && let Err(error) = fs::remove_file(claim_path(roots))
+        |saved: &UnfitDeclaration| worker_paths.epochs().unwrap_or_default().iter().any(|epoch| saved.epoch < *epoch);
+    if read_saved_declaration(worker_paths).is_some_and(|saved| has_later_lease(&saved))
+        && let Err(error) = fs::remove_file(saved_declaration_path(worker_paths))
     {
-        tracing::warn!(worker = roots.worker(), %error, "cannot remove an earlier job's report that its worker is broken or must not be reused");
+        tracing::warn!(worker = worker_paths.worker(), %error, "cannot remove an earlier job's report that its worker is broken or must not be reused");
     }
     None
 }
 
-/// Returns the newest declaration that the worker is unfit, among the leases whose epoch is at most `run`. Leases from
-/// before an operator last resumed the worker are ignored.
-fn find_newest_claim(roots: &Roots, run: u64) -> Option<UnfitClaim> {
-    let resumed_epoch = saved_claim(roots).filter(|saved| saved.word == RESUMED_MARKER).map_or(0, |saved| saved.epoch);
-    let epochs = roots.epochs().unwrap_or_default();
-    let claims = epochs.into_iter().rev().filter(|epoch| resumed_epoch < *epoch && *epoch <= run);
-    let mut claims = claims.filter_map(|epoch| Some(UnfitClaim { epoch, word: read_marker(&roots.lease(epoch))? }));
+/// Returns the newest declaration that the worker is unfit, among the leases whose epoch is at most `run_token`. Leases
+/// from before an operator last resumed the worker are ignored.
+fn find_newest_declaration(worker_paths: &Roots, run_token: u64) -> Option<UnfitDeclaration> {
+    let resumed_epoch = read_saved_declaration(worker_paths)
+        .filter(|saved| saved.word == RESUMED_MARKER)
+        .map_or(0, |saved| saved.epoch);
+    let epochs = worker_paths.epochs().unwrap_or_default();
+    let claims = epochs.into_iter().rev().filter(|epoch| resumed_epoch < *epoch && *epoch <= run_token);
+    let mut claims = claims
+        .filter_map(|epoch| Some(UnfitDeclaration { epoch, word: read_unfit_marker(&worker_paths.lease(epoch))? }));
     claims.next()
 }
 
 /// Returns whether the worker's last job declared it broken or not to be reused. The declaration comes from the job's
 /// marker file, or from the copy that an earlier cleaning run saved.
-pub(super) fn last_declaration(roots: &Roots, run: u64) -> Declaration {
-    let newest = roots.epochs().unwrap_or_default().last().copied().unwrap_or(0);
-    let claim = find_newest_claim(roots, run).or_else(|| saved_claim(roots).filter(|saved| saved.epoch >= newest));
+pub(super) fn last_job_declaration(worker_paths: &Roots, run_token: u64) -> Declaration {
+    let newest = worker_paths.epochs().unwrap_or_default().last().copied().unwrap_or(0);
+    let claim = find_newest_declaration(worker_paths, run_token)
+        .or_else(|| read_saved_declaration(worker_paths).filter(|saved| saved.epoch >= newest));
     claim.and_then(|claim| parse_declaration(claim.word.as_bytes())).unwrap_or(Declaration::Unspecified)
 }
 
 /// Discards all jobs' declarations that the worker is unfit, after an operator has put it back into service.
 ///
 /// This includes marker files that still exist because the cleaning plan was reduced to its `stop` step.
-pub(crate) fn discard_declarations(roots: &Roots) {
-    let newest = roots.epochs().unwrap_or_default().last().copied().unwrap_or(0);
-    let epoch = saved_claim(roots).map_or(newest, |saved| saved.epoch.max(newest));
+pub(crate) fn discard_unfit_declarations(worker_paths: &Roots) {
+    let newest = worker_paths.epochs().unwrap_or_default().last().copied().unwrap_or(0);
+    let epoch = read_saved_declaration(worker_paths).map_or(newest, |saved| saved.epoch.max(newest));
     if epoch > 0 {
-        UnfitClaim { epoch, word: RESUMED_MARKER.to_owned() }.save(roots);
+        UnfitDeclaration { epoch, word: RESUMED_MARKER.to_owned() }.save(worker_paths);
     }
 }
 
-fn saved_claim(roots: &Roots) -> Option<UnfitClaim> {
-    record::read(&claim_path(roots)).ok().flatten()
+fn read_saved_declaration(worker_paths: &Roots) -> Option<UnfitDeclaration> {
+    record::read(&saved_declaration_path(worker_paths)).ok().flatten()
 }
 
-fn claim_path(roots: &Roots) -> PathBuf {
-    roots.kept().join("declared.json")
+fn saved_declaration_path(worker_paths: &Roots) -> PathBuf {
+    worker_paths.kept().join("declared.json")
 }
 
 /// Returns the contents of the marker file in which a job can declare its worker unfit, or `None` if the file is
 /// missing or is not a valid declaration.
-fn read_marker(lease: &LeasePaths) -> Option<String> {
+fn read_unfit_marker(lease: &LeasePaths) -> Option<String> {
     let openat2 = lease.roots().host().capabilities().openat2;
     let directory = open::open_directory(&lease.work(), openat2).ok().flatten()?;
-    let file = open_marker(directory.as_fd(), openat2)?;
+    let file = open_unfit_marker(directory.as_fd(), openat2)?;
     let mut bytes = Vec::new();
     File::from(file).take(limits::MAX_MARKER_BYTES).read_to_end(&mut bytes).ok()?;
     parse_declaration(&bytes)?;
@@ -124,12 +128,12 @@ fn read_marker(lease: &LeasePaths) -> Option<String> {
 
 /// Opens the marker file for reading if it is a regular file. Opening a FIFO would block, and opening a device can have
 /// side effects.
-fn open_marker(directory: BorrowedFd<'_>, openat2: bool) -> Option<OwnedFd> {
+fn open_unfit_marker(directory: BorrowedFd<'_>, openat2: bool) -> Option<OwnedFd> {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let handle = if openat2 {
-        open::open_beneath(directory, OUTCOME_FILE, flags)
+        open::open_beneath(directory, JOB_OUTCOME_FILE, flags)
     } else {
-        rustix::fs::openat(directory, OUTCOME_FILE, flags, Mode::empty())
+        rustix::fs::openat(directory, JOB_OUTCOME_FILE, flags, Mode::empty())
     };
     let handle = handle.ok()?;
     let status = rustix::fs::fstat(&handle).ok()?;

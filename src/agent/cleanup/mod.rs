@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::directories::links;
 use crate::host::job_access;
-use crate::host::job_access::HostAccess;
+use crate::host::job_access::HostWriteAccess;
 use crate::processes::{MAX_EVIDENCE_BYTES, StepControl, StepError, Target, duration_or, duration_to_proto, truncate};
 use crate::residue::{SnapshotScope, baseline, reported};
 use crate::rootfs::TemplateManager;
@@ -52,7 +52,7 @@ mod step;
 mod unmount;
 mod walk;
 
-pub(crate) use marker::discard_declarations as forget_declared;
+pub(crate) use marker::discard_unfit_declarations as forget_declared;
 
 /// The version of the format of receipts, which report the results of a cleaning run.
 const RECEIPT_VERSION: u32 = 1;
@@ -91,12 +91,12 @@ pub async fn run(
     target: &Target,
     cancel: CancellationToken,
 ) -> Result<CleaningReceipt, CleaningError> {
-    run_with_templates(plan, target, None, cancel).await
+    run_plan_with_templates(plan, target, None, cancel).await
 }
 
 /// Runs a cleaning plan like [`run`], with access to the host's root file system `templates`, which the plan's `root`
 /// step waits for.
-pub(crate) async fn run_with_templates(
+pub(crate) async fn run_plan_with_templates(
     plan: &CleaningPlan,
     target: &Target,
     templates: Option<&Arc<TemplateManager>>,
@@ -111,7 +111,7 @@ pub(crate) async fn run_with_templates(
     // Most steps take less than a millisecond, about as long as a handoff to another thread and back. So the whole run
     // uses one blocking thread.
     let running = tokio::task::spawn_blocking(move || {
-        runtime.block_on(run_blocking((&plan, templates.as_deref()), &target, &cancel))
+        runtime.block_on(run_plan_blocking((&plan, templates.as_deref()), &target, &cancel))
     });
     running.await.unwrap_or_else(|error| match error.try_into_panic() {
         Ok(panic) => std::panic::resume_unwind(panic),
@@ -121,7 +121,7 @@ pub(crate) async fn run_with_templates(
 }
 
 /// Runs a cleaning plan on the current thread, which must be allowed to block.
-async fn run_blocking(
+async fn run_plan_blocking(
     (plan, templates): (&CleaningPlan, Option<&TemplateManager>),
     target: &Target,
     cancel: &CancellationToken,
@@ -177,7 +177,7 @@ async fn run_blocking(
         probes,
         took: Some(duration_to_proto(started.elapsed())),
         missing_capabilities: target.roots.host().capabilities().shortfalls(),
-        declared: marker::last_declaration(&target.roots, target.run).into(),
+        declared: marker::last_job_declaration(&target.roots, target.run).into(),
         shared_residue: shared,
     })
 }
@@ -207,7 +207,8 @@ async fn run_steps(
     let mut shared: bool = false;
     // After a job that ran in its own namespaces, the `ipc` and `sockets` steps have too little work to justify extra
     // threads.
-    let has_little_work = HostAccess::since_clean(&target.roots).is_ok_and(|reach| reach == HostAccess::Nothing);
+    let has_little_work =
+        HostWriteAccess::widest_since_last_clean(&target.roots).is_ok_and(|reach| reach == HostWriteAccess::Nothing);
     for stage in stages::split_into_stages(&plan.steps) {
         let concurrent = stage.len() > 1 && !has_little_work;
         let lanes = stage.into_iter().map(async |lane| {
@@ -246,8 +247,8 @@ fn extra_directories(plan: &CleaningPlan, target: &Target) -> Vec<PathBuf> {
     plan.folders.iter().map(|directory| target.roots.further(directory)).collect()
 }
 
-fn skipped_step(name: &str, failed: &str) -> StepResult {
-    let evidence = format!("{failed} failed before");
+fn skipped_step(name: &str, failed_step: &str) -> StepResult {
+    let evidence = format!("{failed_step} failed before");
     StepResult { name: name.to_owned(), outcome: Outcome::Skipped.into(), evidence, ..StepResult::default() }
 }
 
@@ -271,12 +272,13 @@ fn compare_with_baseline(
     let find_residue = || {
         // If a path cannot be resolved, an earlier step has already reported it.
         let directories = directories::resolve_real_paths(&configured, roots).unwrap_or_else(|_| configured.clone());
-        let should_retry = sockets::wait_for_close(&control);
-        let residue = baseline::compare_and_accept(roots, target.run, &directories, (coverage, &scope), should_retry)?;
+        let should_retry = sockets::socket_close_waiter(&control);
+        let residue =
+            baseline::compare_and_update_baseline(roots, target.run, &directories, (coverage, &scope), should_retry)?;
         if residue.count == 0 {
-            job_access::clear_record(roots, plan)?;
+            job_access::clear_access_record(roots, plan)?;
             links::clear_real_paths(roots, plan)?;
-            reported::clear_record(roots)?;
+            reported::clear_reported_leftovers(roots)?;
         }
         Ok::<_, StepError>(residue)
     };
@@ -295,9 +297,9 @@ fn compare_with_baseline(
     shared
 }
 
-/// Returns a "skipped" result for each probe, for use after the step named `failed` has failed.
-fn skipped_probes(plan: &CleaningPlan, failed: &str) -> Vec<ProbeResult> {
-    plan.probes.iter().map(|planned| health::skipped(&planned.name, &format!("{failed} failed"))).collect()
+/// Returns a "skipped" result for each probe, for use after the step named `failed_step` has failed.
+fn skipped_probes(plan: &CleaningPlan, failed_step: &str) -> Vec<ProbeResult> {
+    plan.probes.iter().map(|planned| health::skipped(&planned.name, &format!("{failed_step} failed"))).collect()
 }
 
 #[cfg(test)]

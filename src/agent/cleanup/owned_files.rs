@@ -22,41 +22,41 @@ use rustix::io::Errno;
 use super::ipc;
 use super::walk::TreeDeleter;
 use crate::host::Roots;
-use crate::host::job_access::HostAccess;
+use crate::host::job_access::HostWriteAccess;
 use crate::os::{mounts, open};
 use crate::processes::{StepControl, StepError, StepTally};
 
 /// World-writable locations for temporary files, shared memory and message queues. A job in its own namespaces has
 /// private copies of them.
-const PRIVATE_LOCATIONS: [&str; 4] = ["/tmp", "/var/tmp", "/dev/shm", "/dev/mqueue"];
+const NAMESPACED_TEMP_DIRECTORIES: [&str; 4] = ["/tmp", "/var/tmp", "/dev/shm", "/dev/mqueue"];
 /// Locations that every job shares with the host and in which any user can cause files to be created: locks, scheduled
 /// commands, mail and crash reports.
 ///
 /// Directories that an operator has opened to all users, such as a shared cache, are not listed. The pool decides about
 /// those by configuring them as extra or guarded directories.
-const SHARED_LOCATIONS: [&str; 5] = ["/run/lock", "/var/spool/cron", "/var/spool/at", "/var/mail", "/var/crash"];
+const HOST_SHARED_DIRECTORIES: [&str; 5] = ["/run/lock", "/var/spool/cron", "/var/spool/at", "/var/mail", "/var/crash"];
 
 /// Removes the files that the worker's user owns in shared locations. Does nothing if jobs run as the agent's user.
 ///
 /// The pool's extra `directories` may lie inside these locations. They have already been emptied and are kept.
 pub(super) fn remove_owned_files(
-    roots: &Roots,
+    worker_paths: &Roots,
     directories: &[PathBuf],
     control: &StepControl,
     tally: &mut StepTally,
 ) -> Result<(), StepError> {
-    let Some(uid) = roots.uid() else { return Ok(()) };
-    let had_host_access = HostAccess::since_clean(roots)? != HostAccess::Nothing;
-    let kept: Vec<&Path> = directories.iter().map(PathBuf::as_path).chain([roots.host().state()]).collect();
-    let sweep = OwnedFileSweep { uid, kept, openat2: roots.host().capabilities().openat2, control };
-    let hidden = PRIVATE_LOCATIONS.into_iter().filter(|_| had_host_access);
-    for location in hidden.chain(SHARED_LOCATIONS) {
+    let Some(uid) = worker_paths.uid() else { return Ok(()) };
+    let had_host_access = HostWriteAccess::widest_since_last_clean(worker_paths)? != HostWriteAccess::Nothing;
+    let kept: Vec<&Path> = directories.iter().map(PathBuf::as_path).chain([worker_paths.host().state()]).collect();
+    let sweep = OwnedFileSweep { uid, kept, openat2: worker_paths.host().capabilities().openat2, control };
+    let hidden = NAMESPACED_TEMP_DIRECTORIES.into_iter().filter(|_| had_host_access);
+    for location in hidden.chain(HOST_SHARED_DIRECTORIES) {
         // A symlink at one of these paths, such as /var/mail to /var/spool/mail, was made by the operator and is safe
         // to follow.
         let Ok(location) = fs::canonicalize(location) else { continue };
-        sweep.remove_in(&location, tally)?;
+        sweep.remove_owned_files_in(&location, tally)?;
     }
-    if had_host_access { ipc::remove_objects(uid, control, tally) } else { Ok(()) }
+    if had_host_access { ipc::remove_sysv_objects(uid, control, tally) } else { Ok(()) }
 }
 
 /// A scan of shared locations that removes one user's files.
@@ -69,7 +69,7 @@ struct OwnedFileSweep<'a> {
 }
 
 impl OwnedFileSweep<'_> {
-    fn remove_in(&self, location: &Path, tally: &mut StepTally) -> Result<(), StepError> {
+    fn remove_owned_files_in(&self, location: &Path, tally: &mut StepTally) -> Result<(), StepError> {
         let Some(top) = open::open_directory(location, self.openat2)? else { return Ok(()) };
         // Queue paths relative to the top, because one descriptor per pending directory could exceed the descriptor
         // limit.

@@ -19,7 +19,7 @@ use serde::Serialize;
 use tokio::net::TcpStream;
 
 use crate::directories;
-use crate::health::http::{format_request, send};
+use crate::health::http::{format_request, send_request};
 use crate::processes::{StepControl, StepError, StepTally, Target, command};
 
 /// The JSON body of the request that asks a pool's webhook to reset a worker.
@@ -80,9 +80,9 @@ pub(super) async fn run_step_command(
         ("REMUDA_JOB", target.job.clone()),
         ("REMUDA_FOLDERS", directories.join(":")),
     ];
-    let mut env = target.roots.worker_variables();
+    let mut env = target.roots.worker_env_variables();
     env.extend(run.map(|(name, value)| (name.to_owned(), value)));
-    let ran = match command::run(&step.command, &env, target, control.time_left(), control.token()).await {
+    let ran = match command::run_pool_command(&step.command, &env, target, control.time_left(), control.token()).await {
         Ok(ran) => ran,
         Err(error) => return (Err(error.into()), tally),
     };
@@ -129,6 +129,6 @@ async fn post_webhook(url: &str, target: &Target) -> io::Result<(bool, String)> 
     let path = uri.path_and_query().map_or("/", PathAndQuery::as_str);
     let request = format_request("POST", host.as_str(), path, &headers) + &body;
     let stream = TcpStream::connect((host.host().trim_matches(['[', ']']), host.port_u16().unwrap_or(80))).await?;
-    let head = send(stream, &request).await?;
+    let head = send_request(stream, &request).await?;
     Ok(((200..=299).contains(&head.status), head.line))
 }

@@ -35,7 +35,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// otherwise.
 pub(crate) fn job_awaiting_results(lease: &LeasePaths) -> Option<DetachedJob> {
     let job = DetachedJob::read(lease).filter(|job| !job.results.is_empty())?;
-    (lease.roots().host().keeps_output() && !supervisor::is_lease_closed(lease)).then_some(job)
+    (lease.roots().host().archives_job_output() && !supervisor::is_lease_closed(lease)).then_some(job)
 }
 
 /// Ends the job's processes, so that their files are final, unless the command that collects its result files has
@@ -72,7 +72,7 @@ pub(crate) async fn end_job_and_collect_results(
     let Some(job) = job_awaiting_results(lease) else { return StepTally::default() };
     let time_left = || deadline.saturating_duration_since(Instant::now());
     let tally = end_job(lease, grace.min(time_left()), cancel).await;
-    match run_command(lease, job, &StepControl::new(time_left() / 2, cancel)).await {
+    match run_results_command(lease, job, &StepControl::new(time_left() / 2, cancel)).await {
         Ok(()) | Err(StepError::Cancelled) => {}
         Err(error) => {
             let worker = lease.roots().worker();
@@ -83,14 +83,14 @@ pub(crate) async fn end_job_and_collect_results(
 }
 
 /// Starts the command that collects a detached job's result files, unless that has been done, and waits for it to exit.
-async fn run_command(lease: &LeasePaths, job: DetachedJob, control: &StepControl) -> Result<(), StepError> {
+async fn run_results_command(lease: &LeasePaths, job: DetachedJob, control: &StepControl) -> Result<(), StepError> {
     control.check()?;
-    if !supervisor::is_prepared(lease)? {
+    if !supervisor::has_prepared_execution(lease)? {
         // The job never started.
         return Ok(());
     }
     let execution = lease.execution(Some(RESULTS_EXECUTION_ID));
-    if supervisor::known_start_result(&execution)?.is_none() {
+    if supervisor::start_result_if_decided(&execution)?.is_none() {
         let spec = JobSpec {
             job: job.job,
             command: job.results.iter().map(|path| transfer::encode_argument(path)).collect(),

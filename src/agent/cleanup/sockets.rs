@@ -11,20 +11,20 @@
 use std::time::Instant;
 
 use crate::os::process;
-use crate::processes::{Backoff, LeaseScope, StepControl, StepError, StepTally, kill};
+use crate::processes::{Backoff, ProcessSearchScope, StepControl, StepError, StepTally, kill};
 use crate::residue::listeners;
 
 mod limits {
     use std::time::Duration;
 
     /// How long to wait for the kernel to close the sockets of a killed process.
-    pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
+    pub(super) const SOCKET_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 }
 
 /// Kills the user's processes that hold its listening sockets, and counts the sockets that remain open.
 pub(super) fn close_listening_sockets(
     uid: u32,
-    scope: &LeaseScope,
+    scope: &ProcessSearchScope,
     control: &StepControl,
     tally: &mut StepTally,
 ) -> Result<(), StepError> {
@@ -43,7 +43,7 @@ pub(super) fn close_listening_sockets(
             return Ok(());
         }
         let holders = listeners::socket_holders(&found.iter().map(|listener| listener.inode).collect())?;
-        let timed_out = started.elapsed() >= limits::CLOSE_TIMEOUT;
+        let timed_out = started.elapsed() >= limits::SOCKET_CLOSE_TIMEOUT;
         for listener in &found {
             let held = holders.get(&listener.inode).map(Vec::as_slice).unwrap_or_default();
             for holder in held {
@@ -67,14 +67,14 @@ pub(super) fn close_listening_sockets(
 ///
 /// This is used when jobs run as the agent's user, so that a socket's owner does not identify the worker.
 pub(super) fn verify_no_processes(
-    scope: &LeaseScope,
+    scope: &ProcessSearchScope,
     control: &StepControl,
     tally: &mut StepTally,
 ) -> Result<(), StepError> {
     let mut backoff = Backoff::new();
     loop {
         control.check()?;
-        let found = scope.scan_all()?;
+        let found = scope.scan_by_all_methods()?;
         tally.left = found.processes.len() as u64;
         if tally.left > 0 || found.sure {
             for (process, _) in found.processes {
@@ -88,8 +88,8 @@ pub(super) fn verify_no_processes(
 
 /// Returns a retry callback for waiting until closing sockets and similar transient leftovers disappear. Each call
 /// sleeps briefly and returns `true`, or returns `false` once the timeout has passed.
-pub(super) fn wait_for_close(control: &StepControl) -> impl FnMut() -> Result<bool, StepError> {
-    let until = Instant::now() + limits::CLOSE_TIMEOUT;
+pub(super) fn socket_close_waiter(control: &StepControl) -> impl FnMut() -> Result<bool, StepError> {
+    let until = Instant::now() + limits::SOCKET_CLOSE_TIMEOUT;
     let mut backoff = Backoff::new();
     move || {
         let should_retry = Instant::now() < until;

@@ -23,11 +23,11 @@ use remuda_wire::v1::step::Kind;
 
 /// A group of cleaning steps that may overlap. Each inner list, or lane, holds the plan indices of steps that run one
 /// after another, and the lanes run concurrently.
-pub(super) type Stage = Vec<Vec<usize>>;
+pub(super) type ConcurrentSteps = Vec<Vec<usize>>;
 
 /// Returns the lane for a kind of cleaning step. Steps in different lanes may run concurrently, and `None` means that
 /// the step must run alone.
-fn lane_for_kind(kind: Kind) -> Option<usize> {
+fn lane_for_step_kind(kind: Kind) -> Option<usize> {
     match kind {
         Kind::Files | Kind::Temp => Some(0),
         Kind::Ipc => Some(1),
@@ -45,21 +45,22 @@ fn lane_for_kind(kind: Kind) -> Option<usize> {
 
 /// Splits a cleaning plan's steps into stages, which run one after another. The steps within a stage may overlap, and
 /// every step belongs to exactly one stage.
-pub(super) fn split_into_stages(steps: &[Step]) -> Vec<Stage> {
+pub(super) fn split_into_stages(steps: &[Step]) -> Vec<ConcurrentSteps> {
     let mut stages = Vec::new();
     let mut next = 0;
     while next < steps.len() {
-        let stage_len = steps[next..].iter().take_while(|step| lane_for_kind(step.kind()).is_some()).count().max(1);
-        stages.push(group_into_lanes(steps, next..next + stage_len));
+        let stage_len =
+            steps[next..].iter().take_while(|step| lane_for_step_kind(step.kind()).is_some()).count().max(1);
+        stages.push(group_steps_into_lanes(steps, next..next + stage_len));
         next += stage_len;
     }
     stages
 }
 
-fn group_into_lanes(steps: &[Step], indices: Range<usize>) -> Stage {
+fn group_steps_into_lanes(steps: &[Step], indices: Range<usize>) -> ConcurrentSteps {
     let mut lanes = vec![Vec::new(); 3];
     for index in indices {
-        lanes[lane_for_kind(steps[index].kind()).unwrap_or(0)].push(index);
+        lanes[lane_for_step_kind(steps[index].kind()).unwrap_or(0)].push(index);
     }
     lanes.retain(|lane| !lane.is_empty());
     lanes
@@ -69,7 +70,7 @@ fn group_into_lanes(steps: &[Step], indices: Range<usize>) -> Stage {
 mod tests {
     use super::*;
 
-    fn stages_of(kinds: &[Kind]) -> Vec<Stage> {
+    fn stages_of(kinds: &[Kind]) -> Vec<ConcurrentSteps> {
         split_into_stages(
             &kinds.iter().map(|kind| Step { kind: (*kind).into(), ..Step::default() }).collect::<Vec<_>>(),
         )

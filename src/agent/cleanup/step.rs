@@ -16,9 +16,9 @@ use remuda_wire::v1::{CleaningPlan, Step, StepResult};
 use tokio_util::sync::CancellationToken;
 
 use super::{caches, files, ipc, limits, marker, owned_files, reset, results, sockets, unmount};
-use crate::host::job_access::HostAccess;
+use crate::host::job_access::HostWriteAccess;
 use crate::os::mounts::Stacks;
-use crate::processes::{LeaseScope, StepControl, StepError, StepTally, Target};
+use crate::processes::{ProcessSearchScope, StepControl, StepError, StepTally, Target};
 use crate::residue::{SnapshotScope, baseline, installed};
 use crate::rootfs::TemplateManager;
 use crate::supervisor::commands;
@@ -208,7 +208,7 @@ impl BlockingStep {
     async fn execute(self, concurrent: bool) -> (Result<(), StepError>, StepTally) {
         let work = move || {
             let mut tally = StepTally::default();
-            (self.perform(&mut tally), tally)
+            (self.perform_step(&mut tally), tally)
         };
         if !concurrent {
             return work();
@@ -217,10 +217,10 @@ impl BlockingStep {
         worked.await.unwrap_or_else(|panic| (Err(std::io::Error::other(panic).into()), StepTally::default()))
     }
 
-    fn perform(&self, tally: &mut StepTally) -> Result<(), StepError> {
+    fn perform_step(&self, tally: &mut StepTally) -> Result<(), StepError> {
         let roots = &self.target.roots;
         let run = self.target.run;
-        let scope = LeaseScope { roots: roots.clone(), tokens: 0..=run };
+        let scope = ProcessSearchScope { roots: roots.clone(), tokens: 0..=run };
         self.control.check()?;
         // The `ipc` and `sockets` steps do not use the worker's directories, and may run concurrently with a step that
         // does.
@@ -252,10 +252,10 @@ impl BlockingStep {
             }
             Kind::Files => {
                 failpoint::hit("agent.clean.before_files");
-                let claim = marker::save_before_removal(roots, run);
+                let claim = marker::save_declaration_before_removal(roots, run);
                 caches::store_and_trim_caches(roots, run, self.cache_bytes, tally);
                 commands::archive_jobs(roots, run);
-                files::remove_leases(roots, run, (&self.control, self.wait), tally)?;
+                files::remove_lease_directories(roots, run, (&self.control, self.wait), tally)?;
                 if let Some(claim) = claim {
                     // Saving the claim failed earlier. If the disk was full, there may be space now.
                     claim.save(roots);
@@ -279,37 +279,42 @@ impl BlockingStep {
             Kind::Ipc => {
                 failpoint::hit("agent.clean.before_ipc");
                 match roots.uid() {
-                    Some(uid) => ipc::remove_ipc_leftovers(uid, HostAccess::since_clean(roots)?, &self.control, tally)?,
-                    None => self.count_differences(tally)?,
+                    Some(uid) => ipc::remove_ipc_leftovers(
+                        uid,
+                        HostWriteAccess::widest_since_last_clean(roots)?,
+                        &self.control,
+                        tally,
+                    )?,
+                    None => self.count_baseline_differences(tally)?,
                 }
                 failpoint::hit("agent.clean.after_ipc");
             }
             Kind::Sockets => {
                 failpoint::hit("agent.clean.before_sockets");
-                match (roots.uid(), HostAccess::since_clean(roots)?) {
+                match (roots.uid(), HostWriteAccess::widest_since_last_clean(roots)?) {
                     // This also skips sockets that were passed to another user's process, which could have created them
                     // itself.
-                    (_, HostAccess::Nothing) => {
+                    (_, HostWriteAccess::Nothing) => {
                         tally.evidence.note("nothing-to-look-for", ipc::ENDED_WITH_NAMESPACES_MESSAGE)
                     }
                     (Some(uid), _) => sockets::close_listening_sockets(uid, &scope, &self.control, tally)?,
                     (None, _) if roots.host().capabilities().subreaper => {
                         sockets::verify_no_processes(&scope, &self.control, tally)?;
                     }
-                    (None, _) => self.count_differences(tally)?,
+                    (None, _) => self.count_baseline_differences(tally)?,
                 }
                 failpoint::hit("agent.clean.after_sockets");
             }
             Kind::Baseline => {
                 failpoint::hit("agent.clean.before_baseline");
                 installed::report_changes(roots, &mut tally.evidence)?;
-                self.count_differences(tally)?;
+                self.count_baseline_differences(tally)?;
             }
             Kind::Reset => {
                 // Remove only the agent's own directories. The reset is responsible for everything else, and the final
                 // comparison verifies it.
                 commands::archive_jobs(roots, run);
-                files::remove_leases(roots, run, (&self.control, self.wait), tally)?;
+                files::remove_lease_directories(roots, run, (&self.control, self.wait), tally)?;
                 files::remove_temporary_files(roots, run, &[], &Stacks::new(), (&self.control, self.wait), tally)?;
             }
             Kind::Hook | Kind::Root | Kind::Unspecified => unreachable!("not blocking steps"),
@@ -319,11 +324,11 @@ impl BlockingStep {
 
     /// Counts everything that did not exist when the worker was last clean, after waiting briefly for the kernel to
     /// finish closing things.
-    fn count_differences(&self, tally: &mut StepTally) -> Result<(), StepError> {
-        let (found, _) = baseline::persistent_differences(
+    fn count_baseline_differences(&self, tally: &mut StepTally) -> Result<(), StepError> {
+        let (found, _) = baseline::host_differences_after_retries(
             &self.target.roots,
             &self.snapshot_scope,
-            sockets::wait_for_close(&self.control),
+            sockets::socket_close_waiter(&self.control),
         )?;
         tally.left = found.residue.len() as u64;
         tally.shared = found.shared;

@@ -29,19 +29,19 @@ mod limits {
 
     /// How long a busy mount is retried before it is detached lazily. It is usually kept busy by a process that is
     /// about to exit.
-    pub(super) const BUSY_TIMEOUT: Duration = Duration::from_millis(300);
+    pub(super) const BUSY_MOUNT_TIMEOUT: Duration = Duration::from_millis(300);
 }
 
 /// Unmounts everything below the worker's directory, and all mounts on or in the extra `directories` except
 /// `baseline_mounts`, which the operator made.
 pub(crate) fn unmount_leftovers(
-    roots: &Roots,
+    worker_paths: &Roots,
     directories: &[PathBuf],
     baseline_mounts: &Stacks,
     control: &StepControl,
     tally: &mut StepTally,
 ) -> Result<(), StepError> {
-    let own = [roots.folder()];
+    let own = [worker_paths.folder()];
     let find_mounts = || {
         let mut found = mounts::beyond(mounts::at_or_below(directories)?, baseline_mounts);
         found.extend(mounts::below(&own)?);
@@ -55,21 +55,22 @@ pub(crate) fn unmount_leftovers(
 /// Returns an error if a mount covers the state directory or one of its ancestors, because a worker must not remove
 /// such a mount.
 pub(crate) fn unmount_covering_mounts(
-    roots: &Roots,
+    worker_paths: &Roots,
     control: &StepControl,
     tally: &mut StepTally,
 ) -> Result<(), StepError> {
-    roots.host().check_not_moved()?;
+    worker_paths.host().check_state_directory_not_moved()?;
     // Fast path: every step calls this, and usually nothing is mounted over the directories.
-    if roots.folder().parent().is_some_and(mounts::is_accessible_plain_directory) && roots.directories_are_accessible()
+    if worker_paths.folder().parent().is_some_and(mounts::is_accessible_plain_directory)
+        && worker_paths.directories_are_accessible()
     {
         return Ok(());
     }
     let left = tally.left;
-    unmount_all(|| roots.covering_mounts(), "uncovered", control, tally)?;
+    unmount_all(|| worker_paths.covering_mounts(), "uncovered", control, tally)?;
     tally.left = left;
     // Create missing directories only now, or they would have been created inside the covering mount.
-    Ok(roots.create_directories()?)
+    Ok(worker_paths.create_directories()?)
 }
 
 fn unmount_all(
@@ -110,5 +111,9 @@ fn unmount_error(shown: &str, error: Errno) -> io::Error {
 }
 
 fn unmount_flags(waited: Duration) -> UnmountFlags {
-    if waited < limits::BUSY_TIMEOUT { UnmountFlags::NOFOLLOW } else { UnmountFlags::NOFOLLOW | UnmountFlags::DETACH }
+    if waited < limits::BUSY_MOUNT_TIMEOUT {
+        UnmountFlags::NOFOLLOW
+    } else {
+        UnmountFlags::NOFOLLOW | UnmountFlags::DETACH
+    }
 }

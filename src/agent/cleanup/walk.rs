@@ -28,10 +28,10 @@ use std::time::Instant;
 use rustix::fs::{AtFlags, FileType, IFlags, Mode, OFlags, RawDir, SeekFrom, openat};
 use rustix::io::Errno;
 
-use super::directory_stack::{DirectoryFrame, DirectoryPass, push};
+use super::directory_stack::{DirectoryFrame, DirectoryPass, push_directory};
 use crate::failpoint;
 use crate::os::open::{device_and_inode, errno_keyword, mount_id, open_beneath, proc_path, reopen, reopen_parent};
-use crate::processes::{Evidence, StepControl, StepError};
+use crate::processes::{StepControl, StepError, StepEvidence};
 
 mod limits {
     use std::time::Duration;
@@ -42,10 +42,10 @@ mod limits {
     /// directory.
     pub(super) const SORT_BATCH_ENTRIES: usize = 10_000;
     /// The maximum number of passes over a directory that keeps gaining entries while it is being emptied.
-    pub(super) const MAX_PASSES: u32 = 1000;
+    pub(super) const MAX_DELETION_PASSES: u32 = 1000;
     /// The delay after a pass that removed nothing because a process refilled the directory. It makes the passes last
     /// long enough for an exiting process to finish.
-    pub(super) const REFILL_DELAY: Duration = Duration::from_millis(2);
+    pub(super) const REFILLED_DIRECTORY_RETRY_DELAY: Duration = Duration::from_millis(2);
     /// How long a throttled deletion works before it sleeps. The deletion uses a fifth of a CPU, in slices too short to
     /// delay a sync noticeably.
     pub(super) const THROTTLE_WORK_PERIOD: Duration = Duration::from_millis(5);
@@ -71,7 +71,7 @@ pub(crate) struct TreeDeleter<'a> {
     control: &'a StepControl,
     openat2: bool,
     /// The observations made while deleting, which are reported in the cleaning step's result.
-    pub(crate) evidence: Evidence,
+    pub(crate) evidence: StepEvidence,
     /// The number of entries removed.
     pub(crate) removed: u64,
     /// The number of entries that could not be removed.
@@ -84,7 +84,7 @@ pub(crate) struct TreeDeleter<'a> {
 }
 
 /// The result of trying to remove one directory entry.
-enum EntryOutcome {
+enum EntryRemovalOutcome {
     Gone,
     Enter,
     Stuck(String),
@@ -97,7 +97,7 @@ impl<'a> TreeDeleter<'a> {
         Self {
             control,
             openat2,
-            evidence: Evidence::default(),
+            evidence: StepEvidence::default(),
             removed: 0,
             left: 0,
             buffer,
@@ -141,37 +141,37 @@ impl<'a> TreeDeleter<'a> {
         let identity = device_and_inode(top.as_fd())?;
         let mount = if self.openat2 { 0 } else { mount_id(top.as_fd())? };
         let mut stack = vec![DirectoryFrame::new(CString::default(), top, identity)];
-        while let Some(level) = stack.last_mut() {
+        while let Some(frame) = stack.last_mut() {
             self.control.check()?;
-            match self.next_entry(level)? {
+            match self.next_entry(frame)? {
                 Some((name, kind)) => {
                     failpoint::hit("agent.files.unlink");
-                    let directory = level.directory.as_ref().expect("the innermost directory must be open");
+                    let directory = frame.directory.as_ref().expect("the innermost directory must be open");
                     self.throttle(directory.as_fd())?;
                     match self.remove(directory.as_fd(), &name, kind) {
-                        EntryOutcome::Gone => {
-                            level.pass.removed += 1;
+                        EntryRemovalOutcome::Gone => {
+                            frame.pass.removed += 1;
                             self.removed += 1;
                         }
-                        EntryOutcome::Stuck(_) if self.is_kept_mount(directory.as_fd(), &name) => {
-                            level.kept.insert(name);
+                        EntryRemovalOutcome::Stuck(_) if self.is_kept_mount(directory.as_fd(), &name) => {
+                            frame.kept.insert(name);
                         }
-                        EntryOutcome::Stuck(reason) => level.record_stuck_entry(name, reason),
-                        EntryOutcome::Enter if self.is_kept_mount(directory.as_fd(), &name) => {
-                            level.kept.insert(name);
+                        EntryRemovalOutcome::Stuck(reason) => frame.record_unremovable_entry(name, reason),
+                        EntryRemovalOutcome::Enter if self.is_kept_mount(directory.as_fd(), &name) => {
+                            frame.kept.insert(name);
                         }
-                        EntryOutcome::Enter => match self.enter_directory(directory.as_fd(), &name, mount) {
+                        EntryRemovalOutcome::Enter => match self.enter_directory(directory.as_fd(), &name, mount) {
                             Ok((directory, identity)) => {
-                                push(&mut stack, DirectoryFrame::new(name, directory, identity))
+                                push_directory(&mut stack, DirectoryFrame::new(name, directory, identity))
                             }
-                            Err(reason) => level.record_stuck_entry(name, reason),
+                            Err(reason) => frame.record_unremovable_entry(name, reason),
                         },
                     }
                 }
                 None if stack.len() == 1 => {
                     if let Some(top) = stack.pop() {
                         self.left += top.remaining_entries();
-                        self.report_stuck_entries(top);
+                        self.report_unremovable_entries(top);
                     }
                 }
                 None => self.leave_directory(&mut stack)?,
@@ -182,39 +182,39 @@ impl<'a> TreeDeleter<'a> {
 
     /// Returns the next entry of a directory, starting new passes as needed. Returns `None` when the directory is empty
     /// or nothing more can be removed.
-    fn next_entry(&mut self, level: &mut DirectoryFrame) -> Result<Option<(CString, FileType)>, StepError> {
+    fn next_entry(&mut self, frame: &mut DirectoryFrame) -> Result<Option<(CString, FileType)>, StepError> {
         loop {
-            if let Some((_, name, kind)) = level.batch.pop() {
-                if level.skipped.contains(&name) || level.kept.contains(&name) {
+            if let Some((_, name, kind)) = frame.batch.pop() {
+                if frame.skipped.contains(&name) || frame.kept.contains(&name) {
                     continue;
                 }
                 return Ok(Some((name, kind)));
             }
-            let directory = level.directory.as_ref().expect("the innermost directory must be open").as_fd();
-            if !level.pass.ended {
-                while !level.pass.ended && level.batch.len() < limits::SORT_BATCH_ENTRIES {
-                    level.pass.ended = !self.read_batch(directory, &mut level.batch)?;
+            let directory = frame.directory.as_ref().expect("the innermost directory must be open").as_fd();
+            if !frame.pass.ended {
+                while !frame.pass.ended && frame.batch.len() < limits::SORT_BATCH_ENTRIES {
+                    frame.pass.ended = !self.read_entry_batch(directory, &mut frame.batch)?;
                 }
                 // Directories list their entries in hash order. Sort by inode so that entries that are adjacent on disk
                 // are removed together.
-                level.batch.sort_unstable_by_key(|(inode, ..)| std::cmp::Reverse(*inode));
+                frame.batch.sort_unstable_by_key(|(inode, ..)| std::cmp::Reverse(*inode));
                 continue;
             }
-            if (level.pass.removed == 0 && !level.pass.refilled) || level.passes >= limits::MAX_PASSES {
+            if (frame.pass.removed == 0 && !frame.pass.refilled) || frame.passes >= limits::MAX_DELETION_PASSES {
                 return Ok(None);
             }
-            if level.pass.removed == 0 {
-                self.control.pause(limits::REFILL_DELAY)?;
+            if frame.pass.removed == 0 {
+                self.control.pause(limits::REFILLED_DIRECTORY_RETRY_DELAY)?;
             }
             self.control.check()?;
             rustix::fs::seek(directory, SeekFrom::Start(0)).map_err(io::Error::from)?;
-            level.pass = DirectoryPass::default();
-            level.passes += 1;
+            frame.pass = DirectoryPass::default();
+            frame.passes += 1;
         }
     }
 
     /// Appends one buffer of entries to `batch`. Returns `false` at the end of the directory.
-    fn read_batch(
+    fn read_entry_batch(
         &mut self,
         directory: BorrowedFd<'_>,
         batch: &mut Vec<(u64, CString, FileType)>,
@@ -235,42 +235,42 @@ impl<'a> TreeDeleter<'a> {
         Ok(false)
     }
 
-    /// Tries to remove one entry. Returns [`EntryOutcome::Enter`] if it is a non-empty directory.
-    fn remove(&mut self, directory: BorrowedFd<'_>, name: &CStr, kind: FileType) -> EntryOutcome {
+    /// Tries to remove one entry. Returns [`EntryRemovalOutcome::Enter`] if it is a non-empty directory.
+    fn remove(&mut self, directory: BorrowedFd<'_>, name: &CStr, kind: FileType) -> EntryRemovalOutcome {
         let mut as_directory = kind == FileType::Directory;
         let mut fixed_permissions = false;
         // Retry if the entry had an unexpected type, if permissions were in the way, or if a race caused both.
         for _ in 0..4 {
             let flags = if as_directory { AtFlags::REMOVEDIR } else { AtFlags::empty() };
             match rustix::fs::unlinkat(directory, name, flags) {
-                Ok(()) | Err(Errno::NOENT) => return EntryOutcome::Gone,
-                Err(Errno::NOTEMPTY | Errno::EXIST) if as_directory => return EntryOutcome::Enter,
+                Ok(()) | Err(Errno::NOENT) => return EntryRemovalOutcome::Gone,
+                Err(Errno::NOTEMPTY | Errno::EXIST) if as_directory => return EntryRemovalOutcome::Enter,
                 Err(Errno::ISDIR) => as_directory = true,
                 Err(Errno::NOTDIR) => as_directory = false,
-                Err(Errno::BUSY) => return EntryOutcome::Stuck("mount".to_owned()),
+                Err(Errno::BUSY) => return EntryRemovalOutcome::Stuck("mount".to_owned()),
                 Err(error @ (Errno::PERM | Errno::ACCESS)) if !fixed_permissions => {
                     fixed_permissions = true;
                     if !self.make_removable(directory, name) {
-                        return EntryOutcome::Stuck(errno_keyword(error));
+                        return EntryRemovalOutcome::Stuck(errno_keyword(error));
                     }
                 }
-                Err(error) => return EntryOutcome::Stuck(errno_keyword(error)),
+                Err(error) => return EntryRemovalOutcome::Stuck(errno_keyword(error)),
             }
         }
-        EntryOutcome::Stuck("changes".to_owned())
+        EntryRemovalOutcome::Stuck("changes".to_owned())
     }
 
     /// Clears the immutable and append-only flags of an entry and its directory, and gives the owner full access to the
     /// directory. Returns `true` if anything changed.
     pub(crate) fn make_removable(&mut self, directory: BorrowedFd<'_>, name: &CStr) -> bool {
-        let mut changed = self.clear_flags(directory);
+        let mut changed = self.clear_write_protection_flags(directory);
         if let Ok(entry) = self.open_path_handle(directory, name)
             && let Ok(status) = rustix::fs::fstat(&entry)
             // Never open devices, which can have side effects, or symlinks.
             && matches!(FileType::from_raw_mode(status.st_mode), FileType::RegularFile | FileType::Directory)
             && let Ok(file) = reopen(entry.as_fd(), OFlags::NONBLOCK)
         {
-            changed |= self.clear_flags(file.as_fd());
+            changed |= self.clear_write_protection_flags(file.as_fd());
         }
         changed | self.grant_owner_access(directory)
     }
@@ -296,7 +296,7 @@ impl<'a> TreeDeleter<'a> {
     }
 
     /// Clears the immutable and append-only flags. Returns `true` if one of them was set and has been cleared.
-    fn clear_flags(&mut self, file: BorrowedFd<'_>) -> bool {
+    fn clear_write_protection_flags(&mut self, file: BorrowedFd<'_>) -> bool {
         let blocking_flags = IFlags::IMMUTABLE | IFlags::APPEND;
         let Ok(flags) = rustix::fs::ioctl_getflags(file) else { return false };
         let cleared =
@@ -341,12 +341,12 @@ impl<'a> TreeDeleter<'a> {
     /// Removes one entry of `directory`, recursively.
     pub(crate) fn remove_entry(&mut self, directory: BorrowedFd<'_>, name: &CStr) -> Result<(), StepError> {
         let mut reason = match self.remove(directory, name, FileType::Unknown) {
-            EntryOutcome::Gone => {
+            EntryRemovalOutcome::Gone => {
                 self.removed += 1;
                 return Ok(());
             }
-            EntryOutcome::Stuck(reason) => reason,
-            EntryOutcome::Enter => String::new(),
+            EntryRemovalOutcome::Stuck(reason) => reason,
+            EntryRemovalOutcome::Enter => String::new(),
         };
         if reason.is_empty() {
             let mount = if self.openat2 { 0 } else { mount_id(directory)? };
@@ -354,12 +354,12 @@ impl<'a> TreeDeleter<'a> {
                 Ok((inner, _)) => {
                     self.empty_directory(inner)?;
                     match self.remove(directory, name, FileType::Directory) {
-                        EntryOutcome::Gone => {
+                        EntryRemovalOutcome::Gone => {
                             self.removed += 1;
                             return Ok(());
                         }
-                        EntryOutcome::Stuck(why) => reason = why,
-                        EntryOutcome::Enter => reason = "not-empty".to_owned(),
+                        EntryRemovalOutcome::Stuck(why) => reason = why,
+                        EntryRemovalOutcome::Enter => reason = "not-empty".to_owned(),
                     }
                 }
                 Err(why) => reason = why,
@@ -389,7 +389,7 @@ impl<'a> TreeDeleter<'a> {
         let name = std::mem::take(&mut done.name);
         let left_inside = done.remaining_entries();
         let keeps = !done.kept.is_empty();
-        self.report_stuck_entries(done);
+        self.report_unremovable_entries(done);
         let parent = stack.last_mut().expect("the top directory must stay on the stack");
         if keeps {
             parent.kept.insert(name);
@@ -398,25 +398,25 @@ impl<'a> TreeDeleter<'a> {
         }
         let directory = parent.directory.as_ref().expect("reopened above").as_fd();
         let reason = match self.remove(directory, &name, FileType::Directory) {
-            EntryOutcome::Gone => {
+            EntryRemovalOutcome::Gone => {
                 parent.pass.removed += 1;
                 self.removed += 1;
                 return Ok(());
             }
             // The remaining contents have already been counted.
-            EntryOutcome::Enter if left_inside > 0 => "not-empty".to_owned(),
-            EntryOutcome::Enter => {
+            EntryRemovalOutcome::Enter if left_inside > 0 => "not-empty".to_owned(),
+            EntryRemovalOutcome::Enter => {
                 parent.pass.refilled = true;
                 "filled-again".to_owned()
             }
-            EntryOutcome::Stuck(reason) => reason,
+            EntryRemovalOutcome::Stuck(reason) => reason,
         };
         if must_reopen {
             self.evidence.note(&reason, name.to_bytes().escape_ascii().to_string());
             parent.skipped.insert(name);
             parent.left_in_skipped += left_inside;
         } else {
-            parent.record_stuck_entry(name, reason);
+            parent.record_unremovable_entry(name, reason);
             parent.pass.left_inside += left_inside;
         }
         Ok(())
@@ -440,8 +440,8 @@ impl<'a> TreeDeleter<'a> {
     }
 
     /// Adds the entries that could not be removed from a directory to the cleaning step's report, with the reasons.
-    fn report_stuck_entries(&mut self, level: DirectoryFrame) {
-        for (name, reason) in level.pass.stuck {
+    fn report_unremovable_entries(&mut self, frame: DirectoryFrame) {
+        for (name, reason) in frame.pass.stuck {
             self.evidence.note(&reason, name.to_bytes().escape_ascii().to_string());
         }
     }

@@ -62,7 +62,7 @@ impl CrashPoint {
 }
 
 /// The state of one test scenario, in which the agent crashes at a chosen point and must still clean its worker.
-struct CrashCase {
+struct CrashScenario {
     place: &'static str,
     steps: usize,
     /// The agent under test. It is declared before `rig` so that it is dropped before the rig cleans up its leftovers.
@@ -74,7 +74,7 @@ struct CrashCase {
     crashes: usize,
 }
 
-impl CrashCase {
+impl CrashScenario {
     async fn begin(CrashPoint { place, hit, plan }: CrashPoint) -> Self {
         let rig = Rig::new(1).await;
         let extra_directory = rig.home.path().join("further");
@@ -272,7 +272,7 @@ fn error_reason(status: &Status) -> String {
 }
 
 /// Returns a cleaning plan with every kind of step except `root`, an extra directory and a probe.
-fn plan(extra_directory: &Path) -> v1::CleaningPlan {
+fn plan_with_all_steps(extra_directory: &Path) -> v1::CleaningPlan {
     use v1::step::Kind;
     let seconds = |seconds| Some(prost_types::Duration { seconds, nanos: 0 });
     let kinds = [Kind::Stop, Kind::Strays, Kind::Mounts, Kind::Files, Kind::Temp, Kind::Ipc, Kind::Sockets];
@@ -320,9 +320,9 @@ fn plan_with_reset(extra_directory: &Path) -> v1::CleaningPlan {
     plan_with_steps(extra_directory, &[Kind::Stop, Kind::Strays, Kind::Mounts, Kind::Reset, Kind::Temp])
 }
 
-/// Returns a variant of [`plan`] with exactly these kinds of steps.
+/// Returns a variant of [`plan_with_all_steps`] with exactly these kinds of steps.
 fn plan_with_steps(extra_directory: &Path, kinds: &[Kind]) -> v1::CleaningPlan {
-    let whole = plan(extra_directory);
+    let whole = plan_with_all_steps(extra_directory);
     let step = |(at, kind): (usize, &Kind)| {
         let step = whole.steps.iter().find(|step| step.kind() == *kind).unwrap();
         v1::Step { name: format!("{}-{at}", step.name), ..step.clone() }
@@ -367,7 +367,7 @@ async fn worker_is_cleaned_after_a_crash_at_any_step() {
 async fn run_scenarios(crashes: impl Iterator<Item = CrashPoint>) {
     let crashes = futures_util::stream::iter(crashes);
     crashes
-        .for_each_concurrent(CONCURRENT_SCENARIOS, async |death| CrashCase::begin(death).await.run_scenario().await)
+        .for_each_concurrent(CONCURRENT_SCENARIOS, async |death| CrashScenario::begin(death).await.run_scenario().await)
         .await;
 }
 
@@ -381,7 +381,7 @@ async fn worker_is_cleaned_after_a_crash_at_any_failpoint() {
     let (root_failpoints, places): (Vec<_>, Vec<_>) =
         places.into_iter().partition(|place| place.starts_with("agent.root.") || place.starts_with("agent.template."));
     assert_eq!(root_failpoints.len(), 10);
-    run_scenarios(places.into_iter().map(|place| CrashPoint { place, hit: 1, plan })).await;
+    run_scenarios(places.into_iter().map(|place| CrashPoint { place, hit: 1, plan: plan_with_all_steps })).await;
 }
 
 /// Delays three independent steps by the same time, and checks that the delays overlap.
@@ -390,7 +390,7 @@ async fn independent_steps_run_concurrently() {
     let rig = Rig::new(1).await;
     let extra_directory = rig.home.path().join("further");
     std::fs::create_dir(&extra_directory).unwrap();
-    rig.registry.change(|memory| memory.plan = Some(plan(&extra_directory)));
+    rig.registry.change(|memory| memory.plan = Some(plan_with_all_steps(&extra_directory)));
     let places = ["files", "ipc", "sockets"].map(|step| format!("agent.clean.before_{step}=sleep(2000)*1"));
     let agent = AgentProcess::start(&rig, &places.join(";"));
     rig.registry.until("a session", |memory| !memory.heartbeats.is_empty()).await;

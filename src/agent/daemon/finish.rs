@@ -19,7 +19,7 @@ mod limits {
     pub(super) const FORCED_RETIREMENT_TIMEOUT: Duration = Duration::from_secs(60);
     /// How long a departing agent waits for the cluster to confirm a heartbeat that acknowledges the retirement of its
     /// workers. This allows a few attempts.
-    pub(super) const ACKNOWLEDGEMENT_TIMEOUT: Duration = Duration::from_secs(5);
+    pub(super) const RETIREMENT_ACK_TIMEOUT: Duration = Duration::from_secs(5);
 }
 
 impl Agent {
@@ -35,15 +35,15 @@ impl Agent {
         }
     }
 
-    /// Asks the registry to retire a worker, and waits until it is retired. If `now` is set, its lease is ended
-    /// immediately.
-    async fn retire(&self, worker: &WorkerHandle, now: bool) {
+    /// Asks the registry to retire a worker, and waits until it is retired. If `end_lease_now` is set, its lease is
+    /// ended immediately.
+    async fn retire(&self, worker: &WorkerHandle, end_lease_now: bool) {
         let context = self.workers.context();
         let request = v1::RetireWorkerRequest {
             name: worker.name.clone(),
             actor: context.agent.clone(),
             reason: "its host leaves".to_owned(),
-            now,
+            now: end_lease_now,
             ..Default::default()
         };
         if let Err(error) = context.link.ask(&request).await {
@@ -58,7 +58,7 @@ impl Agent {
     async fn acknowledge_retirements(&self) {
         let retired = self.workers.retired();
         if tokio::time::timeout(
-            limits::ACKNOWLEDGEMENT_TIMEOUT,
+            limits::RETIREMENT_ACK_TIMEOUT,
             self.sessions.farewell.wait_until_acknowledged(&retired),
         )
         .await

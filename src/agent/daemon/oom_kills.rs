@@ -29,11 +29,11 @@ async fn start_agent_with_oom_kill(rig: &Rig, failpoints: &str) -> AgentProcess 
 }
 
 /// Returns the number of out-of-memory kills that the agent reported for the worker, in the first receipt of the
-/// cleaning run `run` or a later one.
-async fn reported_kills(rig: &Rig, run: u64) -> Option<u64> {
-    rig.registry.until("a report", |memory| memory.accepted.iter().any(|accepted| *accepted >= run)).await;
+/// cleaning run `run_token` or a later one.
+async fn reported_kills(rig: &Rig, run_token: u64) -> Option<u64> {
+    rig.registry.until("a report", |memory| memory.accepted.iter().any(|accepted| *accepted >= run_token)).await;
     let memory = rig.registry.memory.lock();
-    let report = memory.reports.iter().find(|report| report.run >= run).unwrap();
+    let report = memory.reports.iter().find(|report| report.run >= run_token).unwrap();
     report.receipt.as_ref().unwrap().measures.as_ref().unwrap().oom_kills_worker
 }
 

@@ -20,20 +20,20 @@ use crate::supervisor;
 
 /// Expands `{worker}` in a pool's extra directories and returns their real paths for this worker. Fails if any of them
 /// is not allowed.
-pub(crate) fn resolve_extra_directories(named: &[String], roots: &Roots) -> io::Result<Vec<PathBuf>> {
-    if named.is_empty() {
+pub(crate) fn resolve_extra_directories(configured_paths: &[String], worker_paths: &Roots) -> io::Result<Vec<PathBuf>> {
+    if configured_paths.is_empty() {
         return Ok(Vec::new());
     }
-    let own = |roots: &Roots| named.iter().map(|name| roots.further(name)).collect::<Vec<_>>();
-    let names = own(roots);
+    let own = |worker_paths: &Roots| configured_paths.iter().map(|name| worker_paths.further(name)).collect::<Vec<_>>();
+    let names = own(worker_paths);
     names.iter().try_for_each(|name| check_absolute(name))?;
-    let directories = links::resolve_real_paths(&names, roots)?;
-    let system = SystemDirectories::for_root(Path::new("/")).with_protected(roots.host().state());
+    let directories = links::resolve_real_paths(&names, worker_paths)?;
+    let system = SystemDirectories::for_root(Path::new("/")).with_protected(worker_paths.host().state());
     for (name, directory) in names.iter().zip(&directories) {
         check_no_system_overlap(name, directory, &system)?;
     }
-    for other in roots.host().other_workers(roots.worker())? {
-        let mut theirs = if other.pool() == roots.pool() { own(&other) } else { Vec::new() };
+    for other in worker_paths.host().other_workers(worker_paths.worker())? {
+        let mut theirs = if other.pool() == worker_paths.pool() { own(&other) } else { Vec::new() };
         // If the other worker's paths cannot be resolved, its own cleaning steps report that.
         theirs = links::resolve_real_paths(&theirs, &other).unwrap_or(theirs);
         for epoch in other.epochs().unwrap_or_default() {

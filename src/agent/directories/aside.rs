@@ -29,7 +29,7 @@ use crate::os::mounts;
 use crate::os::open::proc_path;
 
 /// The name prefix of directories that could not be deleted.
-const UNDELETED_PREFIX: &str = "stays-";
+const FAILED_DELETION_PREFIX: &str = "stays-";
 
 /// Makes these directories of ended jobs inaccessible to all jobs, where possible, so that they can be deleted later.
 /// They must be in the worker's `aside` directory, which is at `aside_path`.
@@ -56,7 +56,7 @@ pub(crate) fn make_inaccessible(
 /// Returns `true` if an entry of a worker's `aside` directory is inaccessible to jobs and awaiting deletion.
 pub(crate) fn is_inaccessible(host: &Host, aside: BorrowedFd<'_>, name: &CStr) -> bool {
     host.capabilities().own_uid
-        && !name.to_bytes().starts_with(UNDELETED_PREFIX.as_bytes())
+        && !name.to_bytes().starts_with(FAILED_DELETION_PREFIX.as_bytes())
         && rustix::fs::statat(aside, name, AtFlags::SYMLINK_NOFOLLOW).is_ok_and(|status| is_private_directory(&status))
 }
 
@@ -69,7 +69,7 @@ fn is_private_directory(status: &Stat) -> bool {
 
 /// Returns the path of the `aside` directory of every worker on this host. Cleaning moves the files of ended jobs there
 /// to be deleted.
-pub(crate) fn all_aside_directories(host: &Host) -> io::Result<Vec<PathBuf>> {
+pub(crate) fn all_pending_deletion_directories(host: &Host) -> io::Result<Vec<PathBuf>> {
     let workers = fs::read_dir(host.state().join("workers"))?;
     workers.map(|worker| Ok(worker?.path().join("aside"))).collect()
 }
@@ -77,11 +77,11 @@ pub(crate) fn all_aside_directories(host: &Host) -> io::Result<Vec<PathBuf>> {
 /// Returns `true` if any worker has files awaiting deletion. They use disk space that no job is responsible for.
 pub(crate) fn has_pending_deletions(host: &Host) -> io::Result<bool> {
     let has_entries = |aside: &Path| fs::read_dir(aside).is_ok_and(|mut entries| entries.next().is_some());
-    Ok(all_aside_directories(host)?.iter().any(|aside| has_entries(aside)))
+    Ok(all_pending_deletion_directories(host)?.iter().any(|aside| has_entries(aside)))
 }
 
 /// Marks a directory that could not be deleted, so that the next cleaning run handles it.
 pub(crate) fn mark_deletion_failed(aside: BorrowedFd<'_>, name: &CStr) -> Result<(), Errno> {
-    let new_name = [UNDELETED_PREFIX.as_bytes(), name.to_bytes()].concat();
+    let new_name = [FAILED_DELETION_PREFIX.as_bytes(), name.to_bytes()].concat();
     rustix::fs::renameat_with(aside, name, aside, new_name, RenameFlags::NOREPLACE)
 }

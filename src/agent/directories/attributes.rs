@@ -22,7 +22,7 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use crate::os::open;
-use crate::processes::Evidence;
+use crate::processes::StepEvidence;
 
 /// The recorded metadata of a directory. Fields that an older agent did not record are `None`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,7 +30,7 @@ pub(crate) struct DirectoryAttributes {
     mode: u32,
     owner: u32,
     group: u32,
-    /// The directory's inode flags, limited to [`USER_FLAGS`].
+    /// The directory's inode flags, limited to [`USER_SETTABLE_INODE_FLAGS`].
     #[serde(default)]
     flags: Option<u32>,
     /// The extended attributes by name, including the access and default ACLs.
@@ -43,7 +43,7 @@ pub(crate) type AttributesByDirectory = BTreeMap<String, DirectoryAttributes>;
 
 /// The inode flags that users can set on a directory; the others describe the filesystem's storage format. The
 /// immutable and append-only flags are excluded, because cleaning always removes them.
-const USER_FLAGS: IFlags = IFlags::COMPRESSED
+const USER_SETTABLE_INODE_FLAGS: IFlags = IFlags::COMPRESSED
     .union(IFlags::DIRSYNC)
     .union(IFlags::JOURNALING)
     .union(IFlags::NOATIME)
@@ -84,11 +84,11 @@ pub(crate) fn read_attributes(directory: &Path) -> io::Result<Option<DirectoryAt
 
 /// Restores a directory's recorded metadata without touching its contents. Creates an empty directory if it is missing
 /// or was replaced.
-pub(crate) fn restore(
+pub(crate) fn restore_attributes(
     directory: &Path,
     recorded: &DirectoryAttributes,
     openat2: bool,
-    evidence: &mut Evidence,
+    evidence: &mut StepEvidence,
 ) -> io::Result<()> {
     let shown = || directory.as_os_str().as_bytes().escape_ascii().to_string();
     let (Some(parent), Some(name)) = (directory.parent(), directory.file_name()) else { return Ok(()) };
@@ -139,9 +139,12 @@ pub(crate) fn restore(
         rustix::fs::chmod(&path, Mode::from_raw_mode(recorded.mode))?;
     }
     if let (Ok(file), Some(recorded)) = (&reopened, recorded.flags)
-        && flags(file).intersection(USER_FLAGS).bits() != recorded
+        && flags(file).intersection(USER_SETTABLE_INODE_FLAGS).bits() != recorded
     {
-        match rustix::fs::ioctl_setflags(file, (flags(file) - USER_FLAGS) | IFlags::from_bits_retain(recorded)) {
+        match rustix::fs::ioctl_setflags(
+            file,
+            (flags(file) - USER_SETTABLE_INODE_FLAGS) | IFlags::from_bits_retain(recorded),
+        ) {
             // Some flags can only be changed on an empty directory.
             Ok(()) | Err(Errno::NOTEMPTY) => {}
             Err(error) => return Err(error.into()),
@@ -167,14 +170,14 @@ fn read_metadata(handle: &OwnedFd) -> io::Result<DirectoryAttributes> {
         mode: status.st_mode & 0o7777,
         owner: status.st_uid,
         group: status.st_gid,
-        flags: flags.ok().map(|flags| flags.intersection(USER_FLAGS).bits()),
+        flags: flags.ok().map(|flags| flags.intersection(USER_SETTABLE_INODE_FLAGS).bits()),
         attributes: xattrs
-            .map(|xattrs| xattrs.into_iter().map(|(name, value)| (recorded_name(&name), value)).collect()),
+            .map(|xattrs| xattrs.into_iter().map(|(name, value)| (xattr_name_to_string(&name), value)).collect()),
     })
 }
 
 /// Returns the name under which an extended attribute is recorded. Records are text, so the conversion is lossy.
-fn recorded_name(name: &[u8]) -> String {
+fn xattr_name_to_string(name: &[u8]) -> String {
     String::from_utf8_lossy(name).into_owned()
 }
 
@@ -207,10 +210,11 @@ fn read_xattrs(path: &CStr) -> io::Result<Option<BTreeMap<Vec<u8>, Vec<u8>>>> {
 /// Removes extended attributes that were not recorded, and resets those whose values changed.
 fn restore_xattrs(path: &CStr, recorded: &BTreeMap<String, Vec<u8>>) -> io::Result<()> {
     let current = read_xattrs(path)?.unwrap_or_default();
-    for name in current.keys().filter(|name| !recorded.contains_key(&recorded_name(name))) {
+    for name in current.keys().filter(|name| !recorded.contains_key(&xattr_name_to_string(name))) {
         rustix::fs::removexattr(path, name.as_slice())?;
     }
-    let current: BTreeMap<_, _> = current.into_iter().map(|(name, value)| (recorded_name(&name), value)).collect();
+    let current: BTreeMap<_, _> =
+        current.into_iter().map(|(name, value)| (xattr_name_to_string(&name), value)).collect();
     for (name, value) in recorded.iter().filter(|(name, value)| current.get(*name) != Some(*value)) {
         rustix::fs::setxattr(path, name.as_str(), value, XattrFlags::empty())?;
     }

@@ -31,7 +31,7 @@ use std::time::SystemTime;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags};
 use serde::{Deserialize, Serialize};
 
-use crate::host::{LeasePaths, OUTCOME_FILE, Roots};
+use crate::host::{JOB_OUTCOME_FILE, LeasePaths, Roots};
 use crate::os::{process, record};
 use crate::{failpoint, sandbox};
 
@@ -49,14 +49,14 @@ const CACHED_HOME_DIRECTORIES: [&str; 8] = [
 /// The cached directory in HOME that many tools share, each with its own subdirectory.
 pub(crate) const SHARED_CACHE_DIRECTORY: &str = ".cache";
 /// The name of the subdirectory of a cache that holds the job's working directory.
-const WORK_PART: &str = "work";
+const CACHED_WORK_DIRECTORY: &str = "work";
 /// The file in a cache that holds its [`CacheRecord`].
 const RECORD_FILE: &str = "record.json";
 /// The file in a cache that records the measured sizes of its contents, as [`CacheSizes`].
-pub(crate) const SIZES_FILE: &str = "measured.json";
+pub(crate) const CACHE_SIZES_FILE: &str = "measured.json";
 /// A marker file in the cache of a running job. It means that the client uploaded a project directory, so the job's
 /// working directory is cached too.
-const PROJECT_MARKER: &str = "has-project";
+const PROJECT_UPLOADED_MARKER: &str = "has-project";
 /// The directory in the cache store that holds entries awaiting deletion.
 pub(crate) const TRASH_DIRECTORY: &str = "trash";
 
@@ -78,13 +78,13 @@ pub(crate) struct CacheRecord {
 pub(crate) struct CacheSizes {
     /// The epoch of the lease after which the cache was measured.
     pub(crate) epoch: u64,
-    pub(crate) pieces: Vec<EvictionUnit>,
+    pub(crate) pieces: Vec<CacheEvictionUnit>,
 }
 
 /// The unit of cache eviction: one cached directory, such as the working directory or one tool's directory in `.cache`.
 /// Deleting only part of one could corrupt it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct EvictionUnit {
+pub(crate) struct CacheEvictionUnit {
     /// The path, relative to the cache's directory.
     pub(crate) path: PathBuf,
     pub(crate) bytes: u64,
@@ -94,7 +94,7 @@ pub(crate) struct EvictionUnit {
 
 /// Returns the directory in which a worker stores caches between jobs. It is under `kept`, which release 0.1.0 leaves
 /// alone after a downgrade.
-pub(crate) fn store_path(worker: &Path) -> PathBuf {
+pub(crate) fn cache_store_path(worker: &Path) -> PathBuf {
     worker.join("kept/caches")
 }
 
@@ -102,22 +102,23 @@ fn leased_cache_path(lease: &LeasePaths) -> PathBuf {
     lease.folder().join("cache")
 }
 
-fn stored_cache_path(roots: &Roots, name: &str) -> PathBuf {
-    store_path(&roots.folder()).join(&blake3::hash(name.as_bytes()).to_hex()[..32])
+fn stored_cache_path(worker_paths: &Roots, name: &str) -> PathBuf {
+    cache_store_path(&worker_paths.folder()).join(&blake3::hash(name.as_bytes()).to_hex()[..32])
 }
 
 /// Reads a cache's record. Returns `None` if it is missing or unreadable.
-pub(crate) fn read_record(cache: &Path) -> Option<CacheRecord> {
+pub(crate) fn read_cache_record(cache: &Path) -> Option<CacheRecord> {
     record::read(&cache.join(RECORD_FILE)).ok().flatten()
 }
 
-pub(crate) fn read_sizes(cache: &Path) -> CacheSizes {
-    record::read(&cache.join(SIZES_FILE)).ok().flatten().unwrap_or_default()
+pub(crate) fn read_cache_sizes(cache: &Path) -> CacheSizes {
+    record::read(&cache.join(CACHE_SIZES_FILE)).ok().flatten().unwrap_or_default()
 }
 
 /// Returns `true` if this worker can have caches, which requires that jobs cannot reach each other's.
-pub(crate) fn supports_caches(roots: &Roots) -> bool {
-    roots.uid().is_some() || roots.host().capabilities().namespaces && roots.host().restricts_privileges()
+pub(crate) fn supports_caches(worker_paths: &Roots) -> bool {
+    worker_paths.uid().is_some()
+        || worker_paths.host().capabilities().namespaces && worker_paths.host().restricts_privileges()
 }
 
 /// Moves the named cache from the worker's cache store into a lease's directories, before the lease's first command.
@@ -125,7 +126,7 @@ pub(crate) fn supports_caches(roots: &Roots) -> bool {
 ///
 /// If `is_wanted` is `false`, the stored cache is discarded and the lease starts with an empty one. `uid` is the job's
 /// user.
-pub(crate) fn move_to_lease(
+pub(crate) fn move_cache_to_lease(
     lease: &LeasePaths,
     name: &str,
     uid: Option<u32>,
@@ -137,83 +138,94 @@ pub(crate) fn move_to_lease(
     let kept = stored_cache_path(roots, name);
     fs::create_dir_all(lease.home())?;
     if !leased_cache.try_exists()? {
-        let is_intact = |record: &CacheRecord| record.boot_id == boot_id || read_sizes(&kept).epoch == record.epoch;
+        let is_intact =
+            |record: &CacheRecord| record.boot_id == boot_id || read_cache_sizes(&kept).epoch == record.epoch;
         if is_wanted
-            && read_record(&kept).is_some_and(|record| record.name == name && record.uid == uid && is_intact(&record))
+            && read_cache_record(&kept)
+                .is_some_and(|record| record.name == name && record.uid == uid && is_intact(&record))
         {
             fs::rename(&kept, &leased_cache)?;
             // Sync the rename, so that a power cut cannot put a half-written cache back in the store.
-            File::open(store_path(&roots.folder()))?.sync_all()?;
+            File::open(cache_store_path(&roots.folder()))?.sync_all()?;
         } else {
-            discard(&store_path(&roots.folder()), &kept)?;
+            move_to_trash(&cache_store_path(&roots.folder()), &kept)?;
             DirBuilder::new().mode(0o700).create(&leased_cache)?;
         }
     }
     failpoint::hit("agent.cache.after_taken");
     let record = CacheRecord { name: name.to_owned(), uid, boot_id, epoch: lease.epoch(), used: SystemTime::now() };
     record::write_unsynced(&leased_cache.join(RECORD_FILE), &record)?;
-    for path in
-        CACHED_HOME_DIRECTORIES.map(Path::new).into_iter().filter(|path| leased_cache.join(part_name(path)).exists())
+    for path in CACHED_HOME_DIRECTORIES
+        .map(Path::new)
+        .into_iter()
+        .filter(|path| leased_cache.join(cached_directory_name(path)).exists())
     {
         fs::create_dir_all(lease.home().join(path.parent().unwrap_or(path)))?;
         for parent in path.ancestors().skip(1) {
-            sandbox::give_to_job_user(&lease.home().join(parent), uid)?;
+            sandbox::chown_to_job_user(&lease.home().join(parent), uid)?;
         }
-        fs::rename(leased_cache.join(part_name(path)), lease.home().join(path))?;
+        fs::rename(leased_cache.join(cached_directory_name(path)), lease.home().join(path))?;
         failpoint::hit("agent.cache.after_part_taken");
     }
     // A job without a project starts in an empty directory.
-    if has_project { ignore_not_found(fs::rename(leased_cache.join(WORK_PART), lease.work())) } else { Ok(()) }
+    if has_project {
+        ignore_not_found(fs::rename(leased_cache.join(CACHED_WORK_DIRECTORY), lease.work()))
+    } else {
+        Ok(())
+    }
 }
 
 /// Records that the client uploaded a project directory under this lease, so that the job's working directory is
 /// cached. Does nothing if the lease has no cache.
-pub(crate) fn record_project_sent(lease: &LeasePaths) -> io::Result<()> {
-    ignore_not_found(record::create_private_file(&leased_cache_path(lease).join(PROJECT_MARKER)).map(drop))
+pub(crate) fn record_project_uploaded(lease: &LeasePaths) -> io::Result<()> {
+    ignore_not_found(record::create_private_file(&leased_cache_path(lease).join(PROJECT_UPLOADED_MARKER)).map(drop))
 }
 
 /// Moves a lease's cache back to the worker's cache store and returns its name, or `None` if the lease has no cache.
 /// Safe to retry after a failure or crash.
 ///
 /// Returns `None` if the lease has no cache, or if the host rebooted during the job.
-pub(crate) fn return_to_store(lease: &LeasePaths) -> io::Result<Option<String>> {
+pub(crate) fn return_cache_to_store(lease: &LeasePaths) -> io::Result<Option<String>> {
     let roots = lease.roots();
     let leased_cache = leased_cache_path(lease);
     let boot_id = process::boot_id()?;
-    let record = read_record(&leased_cache).filter(|record| record.boot_id == boot_id && record.epoch == lease.epoch());
+    let record =
+        read_cache_record(&leased_cache).filter(|record| record.boot_id == boot_id && record.epoch == lease.epoch());
     let Some(record) = record.filter(|_| supports_caches(roots)) else { return Ok(None) };
     let cache = open_directory(rustix::fs::CWD, &leased_cache)?;
     for path in CACHED_HOME_DIRECTORIES.map(Path::new) {
         // A part that is inaccessible or not a directory is deleted with the lease.
-        let _ = move_into_cache(&lease.home(), path, &cache, &part_name(path));
+        let _ = move_into_cache(&lease.home(), path, &cache, &cached_directory_name(path));
         failpoint::hit("agent.cache.after_part_kept");
     }
-    if leased_cache.join(PROJECT_MARKER).exists() && lease.work().exists() {
-        ignore_not_found(fs::rename(leased_cache.join(WORK_PART), lease.folder().join("earlier-work")))?;
-        if let Ok(work) = move_into_cache(&lease.folder(), Path::new(WORK_PART), &cache, WORK_PART) {
+    if leased_cache.join(PROJECT_UPLOADED_MARKER).exists() && lease.work().exists() {
+        ignore_not_found(fs::rename(leased_cache.join(CACHED_WORK_DIRECTORY), lease.folder().join("earlier-work")))?;
+        if let Ok(work) =
+            move_into_cache(&lease.folder(), Path::new(CACHED_WORK_DIRECTORY), &cache, CACHED_WORK_DIRECTORY)
+        {
             // The outcome file applies only to the job that wrote it.
-            let _ = rustix::fs::unlinkat(work, OUTCOME_FILE, AtFlags::empty());
+            let _ = rustix::fs::unlinkat(work, JOB_OUTCOME_FILE, AtFlags::empty());
         }
     }
-    ignore_not_found(fs::remove_file(leased_cache.join(PROJECT_MARKER)))?;
+    ignore_not_found(fs::remove_file(leased_cache.join(PROJECT_UPLOADED_MARKER)))?;
     let record = CacheRecord { used: SystemTime::now(), ..record };
     record::write(&leased_cache.join(RECORD_FILE), &record)?;
-    let store = store_path(&roots.folder());
+    let store = cache_store_path(&roots.folder());
     let kept = stored_cache_path(roots, &record.name);
     DirBuilder::new().recursive(true).mode(0o700).create(&store)?;
-    discard(&store, &kept)?;
+    move_to_trash(&store, &kept)?;
     failpoint::hit("agent.cache.before_kept");
     fs::rename(&leased_cache, &kept)?;
     Ok(Some(record.name))
 }
 
 /// Discards all of a worker's caches, including those held by its leases.
-pub(crate) fn discard_all(roots: &Roots) -> io::Result<()> {
-    for epoch in roots.epochs()? {
-        ignore_not_found(fs::remove_file(leased_cache_path(&roots.lease(epoch)).join(RECORD_FILE)))?;
+pub(crate) fn discard_all_caches(worker_paths: &Roots) -> io::Result<()> {
+    for epoch in worker_paths.epochs()? {
+        ignore_not_found(fs::remove_file(leased_cache_path(&worker_paths.lease(epoch)).join(RECORD_FILE)))?;
     }
-    let store = store_path(&roots.folder());
-    list_caches(&store).iter().try_for_each(|cache| discard(&store, cache))
+    let store = cache_store_path(&worker_paths.folder());
+    list_caches(&store).iter().try_for_each(|cache| move_to_trash(&store, cache))
 }
 
 /// Lists the caches in a worker's cache store directory.
@@ -223,7 +235,7 @@ pub(crate) fn list_caches(store: &Path) -> Vec<PathBuf> {
 }
 
 /// Moves a cache, or one of its directories, to the trash to be deleted later.
-pub(crate) fn discard(store: &Path, path: &Path) -> io::Result<()> {
+pub(crate) fn move_to_trash(store: &Path, path: &Path) -> io::Result<()> {
     if fs::symlink_metadata(path).is_err() {
         return Ok(());
     }
@@ -232,7 +244,7 @@ pub(crate) fn discard(store: &Path, path: &Path) -> io::Result<()> {
 }
 
 /// Returns the name under which a directory in HOME is stored in a cache.
-fn part_name(path: &Path) -> String {
+fn cached_directory_name(path: &Path) -> String {
     path.to_string_lossy().replace('/', "+")
 }
 

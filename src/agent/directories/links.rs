@@ -35,16 +35,16 @@ const MAX_SYMLINKS: u32 = 40;
 type RealPaths = BTreeMap<PathBuf, PathBuf>;
 
 /// Returns the real paths of these directories, in the same order.
-pub(crate) fn resolve_real_paths(named: &[PathBuf], roots: &Roots) -> io::Result<Vec<PathBuf>> {
-    if named.is_empty() {
+pub(crate) fn resolve_real_paths(configured: &[PathBuf], worker_paths: &Roots) -> io::Result<Vec<PathBuf>> {
+    if configured.is_empty() {
         return Ok(Vec::new());
     }
-    let recorded = record::read::<RealPaths>(&record_path(roots))?;
+    let recorded = record::read::<RealPaths>(&record_path(worker_paths))?;
     // Computed only when a link belongs to another user, because an agent resolves the paths of each of its many
     // workers.
     let job_users = LazyCell::new(|| -> io::Result<Vec<u32>> {
-        let others = roots.host().other_workers(roots.worker())?;
-        Ok(others.iter().chain([roots]).filter_map(Roots::uid).collect())
+        let others = worker_paths.host().other_workers(worker_paths.worker())?;
+        Ok(others.iter().chain([worker_paths]).filter_map(Roots::uid).collect())
     });
     let is_job_user = |user: u32| match &*job_users {
         Ok(job_users) => Ok(job_users.contains(&user)),
@@ -54,7 +54,8 @@ pub(crate) fn resolve_real_paths(named: &[PathBuf], roots: &Roots) -> io::Result
         let previous = match &recorded {
             Some(recorded) => recorded.get(directory).cloned(),
             // Release 0.1.0 does not record real paths, and never gives a job a directory behind a link.
-            None => (job_access::has_record(roots)? && was_given_to_job(roots, directory)?).then(|| directory.clone()),
+            None => (job_access::has_access_record(worker_paths)? && was_given_to_job(worker_paths, directory)?)
+                .then(|| directory.clone()),
         };
         match previous {
             Some(previous) if previous == *directory => Ok(previous),
@@ -65,51 +66,56 @@ pub(crate) fn resolve_real_paths(named: &[PathBuf], roots: &Roots) -> io::Result
             None => resolve_links(directory, is_job_user),
         }
     };
-    named.iter().map(real).collect()
+    configured.iter().map(real).collect()
 }
 
 /// Returns `true` if the worker's recorded clean state shows that a job was given this directory, one of the extra ones
 /// that its pool configures.
-fn was_given_to_job(roots: &Roots, directory: &Path) -> io::Result<bool> {
+fn was_given_to_job(worker_paths: &Roots, directory: &Path) -> io::Result<bool> {
     #[derive(Deserialize)]
     struct Baseline {
         #[serde(default)]
         covered: BTreeSet<String>,
     }
-    let stored = record::read::<Baseline>(&roots.folder().join("baseline.json"))?;
+    let stored = record::read::<Baseline>(&worker_paths.folder().join("baseline.json"))?;
     Ok(stored.is_some_and(|stored| stored.covered.contains(&mounts::shown(directory))))
 }
 
 /// Records the real paths of the pool's extra directories, with symlinks resolved, before a job starts.
-pub(crate) fn record_real_paths(roots: &Roots, named: &[String], directories: &[PathBuf]) -> io::Result<()> {
-    if named.is_empty() {
+pub(crate) fn record_real_paths(
+    worker_paths: &Roots,
+    configured: &[String],
+    directories: &[PathBuf],
+) -> io::Result<()> {
+    if configured.is_empty() {
         return Ok(());
     }
-    let real_paths: RealPaths = named.iter().map(|name| roots.further(name)).zip(directories.iter().cloned()).collect();
-    record::write_unsynced(&record_path(roots), &real_paths)
+    let real_paths: RealPaths =
+        configured.iter().map(|name| worker_paths.further(name)).zip(directories.iter().cloned()).collect();
+    record::write_unsynced(&record_path(worker_paths), &real_paths)
 }
 
 /// Accepts the current targets of the symlinks that lead to the pool's extra directories, after an operator has resumed
 /// the worker. Paths that had no links still may not gain any.
-pub(crate) fn accept_link_targets(roots: &Roots) -> io::Result<()> {
-    let Some(mut real_paths) = record::read::<RealPaths>(&record_path(roots))? else { return Ok(()) };
+pub(crate) fn accept_link_targets(worker_paths: &Roots) -> io::Result<()> {
+    let Some(mut real_paths) = record::read::<RealPaths>(&record_path(worker_paths))? else { return Ok(()) };
     real_paths.retain(|name, real| name == real);
-    record::write_unsynced(&record_path(roots), &real_paths)
+    record::write_unsynced(&record_path(worker_paths), &real_paths)
 }
 
 /// Deletes the recorded real paths of the pool's extra directories, if the cleaning plan has emptied those directories.
-pub(crate) fn clear_real_paths(roots: &Roots, plan: &CleaningPlan) -> io::Result<()> {
+pub(crate) fn clear_real_paths(worker_paths: &Roots, plan: &CleaningPlan) -> io::Result<()> {
     if plan.folders.is_empty() || !plan.steps.iter().any(|step| step.kind() == Kind::Temp) {
         return Ok(());
     }
-    match fs::remove_file(record_path(roots)) {
+    match fs::remove_file(record_path(worker_paths)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
 }
 
-fn record_path(roots: &Roots) -> PathBuf {
-    roots.kept().join("ways")
+fn record_path(worker_paths: &Roots) -> PathBuf {
+    worker_paths.kept().join("ways")
 }
 
 /// Builds the error for a link whose target changed, which could make cleaning empty an arbitrary directory. The paths
@@ -124,10 +130,10 @@ fn link_changed_error(directory: &Path, previous: &Path) -> io::Error {
 
 /// Resolves the symlinks in a path. Links owned by a job's user are not followed, so that cleaning steps find and
 /// remove them. Components that do not exist yet are kept as they are.
-fn resolve_links(named: &Path, is_job_user: impl Fn(u32) -> io::Result<bool>) -> io::Result<PathBuf> {
+fn resolve_links(configured_path: &Path, is_job_user: impl Fn(u32) -> io::Result<bool>) -> io::Result<PathBuf> {
     let me = rustix::process::geteuid().as_raw();
     let is_ours = |user: u32| user == 0 || user == me;
-    let mut remaining = reversed_components(named);
+    let mut remaining = reversed_components(configured_path);
     let mut real = PathBuf::from("/");
     let mut links = 0;
     while let Some(part) = remaining.pop() {
@@ -141,7 +147,7 @@ fn resolve_links(named: &Path, is_job_user: impl Fn(u32) -> io::Result<bool>) ->
             Ok(found) if found.is_symlink() && (is_ours(found.uid()) || !is_job_user(found.uid())?) => {
                 links += 1;
                 if links > MAX_SYMLINKS {
-                    return Err(refused(format!("too many symlinks in the path {}", named.display())));
+                    return Err(refused(format!("too many symlinks in the path {}", configured_path.display())));
                 }
                 if !is_ours(found.uid()) {
                     let link = next.display();

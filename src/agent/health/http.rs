@@ -50,7 +50,7 @@ pub(crate) fn format_request(method: &str, host: &str, path: &str, headers: &str
 }
 
 /// Sends a request and returns the head of the response.
-pub(crate) async fn send(mut stream: TcpStream, request: &str) -> io::Result<ResponseHead> {
+pub(crate) async fn send_request(mut stream: TcpStream, request: &str) -> io::Result<ResponseHead> {
     stream.write_all(request.as_bytes()).await?;
     let mut response = BufReader::new(stream).take(limits::MAX_RESPONSE_HEAD_BYTES);
     loop {
@@ -136,7 +136,7 @@ async fn get(url: &Url) -> Result<ResponseHead, String> {
     let stream = connect(&url.host, url.port).await?;
     // Send the path exactly as configured, because a script may compare it as text.
     let request = format_request("GET", &url_authority(&url.host, url.port), &url.path, "");
-    send(stream, &request).await.map_err(|error| error.to_string())
+    send_request(stream, &request).await.map_err(|error| error.to_string())
 }
 
 impl Url {
@@ -153,7 +153,7 @@ impl Url {
         if is_absolute {
             let uri: Uri = with_scheme.as_deref().unwrap_or(location).parse().ok()?;
             let host = uri.host()?.trim_matches(['[', ']']);
-            let own = super::probe::host_or_local(&self.host);
+            let own = super::probe::host_or_localhost(&self.host);
             let same = uri.scheme_str() == Some("http") && host.eq_ignore_ascii_case(own);
             let path = uri.path_and_query().map_or("/", |path| path.as_str()).to_owned();
             return same.then(|| Self { host: self.host.clone(), port: uri.port_u16().unwrap_or(80).into(), path });
@@ -182,7 +182,7 @@ mod tests {
         let (mut server, _) = listener.accept().await.unwrap();
         server.write_all(b"HTTP/1.1 200 Fine\nno header\n\nyes\n").await.unwrap();
         stream.readable().await.unwrap();
-        let head = send(stream, &format_request("GET", "app", "/", "")).await.unwrap();
+        let head = send_request(stream, &format_request("GET", "app", "/", "")).await.unwrap();
         assert_eq!((head.status, head.line.as_str()), (200, "HTTP/1.1 200 Fine"));
     }
 

@@ -80,7 +80,7 @@ impl From<String> for ProbeFailure {
 /// Runs one probe, including its retries. If cancelled, returns promptly with a failed result.
 pub(super) async fn run_probe(probe: &Probe, target: &Target, cancel: &CancellationToken) -> ProbeResult {
     let started = Instant::now();
-    let (outcome, detail) = run_attempts(probe, target, cancel).await;
+    let (outcome, detail) = run_probe_attempts(probe, target, cancel).await;
     let passed = outcome == Outcome::Passed;
     let detail = truncate(&detail, limits::MAX_DETAIL_BYTES).to_owned();
     let took = Some(duration_to_proto(started.elapsed()));
@@ -89,7 +89,7 @@ pub(super) async fn run_probe(probe: &Probe, target: &Target, cancel: &Cancellat
 
 /// Returns the more conclusive of two failures. A definite failure outranks a timeout, which outranks an unknown
 /// result.
-fn more_conclusive(one: Outcome, other: Outcome) -> Outcome {
+fn more_conclusive_outcome(one: Outcome, other: Outcome) -> Outcome {
     let rank = |outcome: &Outcome| match outcome {
         Outcome::Failed => 2,
         Outcome::TimedOut => 1,
@@ -98,7 +98,7 @@ fn more_conclusive(one: Outcome, other: Outcome) -> Outcome {
     std::cmp::max_by_key(one, other, rank)
 }
 
-async fn run_attempts(probe: &Probe, target: &Target, cancel: &CancellationToken) -> (Outcome, String) {
+async fn run_probe_attempts(probe: &Probe, target: &Target, cancel: &CancellationToken) -> (Outcome, String) {
     let or = |count: u32, default| if count == 0 { default } else { count };
     let success_threshold = or(probe.success_threshold, limits::DEFAULT_SUCCESS_THRESHOLD);
     let failure_threshold = or(probe.failure_threshold, limits::DEFAULT_FAILURE_THRESHOLD);
@@ -122,7 +122,8 @@ async fn run_attempts(probe: &Probe, target: &Target, cancel: &CancellationToken
                 }
             }
             Err(fault) => {
-                outcome = if failures == 0 { fault.outcome() } else { more_conclusive(outcome, fault.outcome()) };
+                outcome =
+                    if failures == 0 { fault.outcome() } else { more_conclusive_outcome(outcome, fault.outcome()) };
                 (successes, failures, last) = (0, failures + 1, fault.into_message());
                 if failures >= failure_threshold {
                     return (outcome, last);
@@ -173,17 +174,17 @@ fn probe_kind_name(probe: &Probe) -> &'static str {
 
 pub(super) async fn connect(host: &str, port: u32) -> Result<TcpStream, String> {
     let port = u16::try_from(port).map_err(|_| format!("{port} is not a port number"))?;
-    let host = host_or_local(host);
+    let host = host_or_localhost(host);
     TcpStream::connect((host, port)).await.map_err(|error| format!("connect {host}:{port}: {error}"))
 }
 
-pub(super) fn host_or_local(host: &str) -> &str {
+pub(super) fn host_or_localhost(host: &str) -> &str {
     if host.is_empty() { "127.0.0.1" } else { host }
 }
 
 /// Formats `host:port` for use in a URL, with brackets around an IPv6 address.
 pub(super) fn url_authority(host: &str, port: u32) -> String {
-    let host = host_or_local(host);
+    let host = host_or_localhost(host);
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
@@ -210,7 +211,8 @@ async fn probe_exec(
     timeout: Duration,
     cancel: &CancellationToken,
 ) -> Result<String, ProbeFailure> {
-    match command::run(&exec.command, &target.roots.worker_variables(), target, timeout, cancel).await {
+    match command::run_pool_command(&exec.command, &target.roots.worker_env_variables(), target, timeout, cancel).await
+    {
         Ok(ran) => interpret_exec_result(ran, exec, timeout, cancel.is_cancelled()),
         Err(error) if exec.plugin => Err(ProbeFailure::Unknown(format!("UNKNOWN: {error}"))),
         Err(error) => Err(ProbeFailure::Failed(error.to_string())),
@@ -316,7 +318,7 @@ mod tests {
             (TimedOut, Failed, Failed),
             (Unknown, Failed, Failed),
         ] {
-            assert_eq!([more_conclusive(one, other), more_conclusive(other, one)], [surest; 2]);
+            assert_eq!([more_conclusive_outcome(one, other), more_conclusive_outcome(other, one)], [surest; 2]);
         }
     }
 }

@@ -28,11 +28,11 @@ use crate::os::record;
 
 /// The name of the record file in an archived job's directory.
 pub(crate) const RECORD_FILE: &str = "job.json";
-const UNREAD_MARKER: &str = "unread";
+const UNREAD_OUTPUT_MARKER: &str = "unread";
 /// The archive's size limit, as a multiple of the limit for one output stream.
 const ARCHIVE_SIZE_FACTOR: u64 = 16;
 /// The maximum number of archived jobs, regardless of size. The agent reads every job's record after a restart.
-const MAX_JOBS: usize = 10_000;
+const MAX_ARCHIVED_JOBS: usize = 10_000;
 
 /// The fields of a job's record that determine when it is deleted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,7 +53,7 @@ struct ArchivedJob {
 
 /// A coarse measure of how much free space the archive's disk has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum DiskSpace {
+pub(crate) enum DiskSpaceLevel {
     /// There is enough space, so only the archive's own limits apply.
     Enough,
     /// The next job may run out of space. Jobs that are not waiting to be read are deleted.
@@ -98,7 +98,7 @@ impl Archive {
         let directory = self.job_directory(epoch);
         let filled = create_private_directory(&directory).and_then(|()| {
             if unread {
-                record::create_private_file(&directory.join(UNREAD_MARKER))?;
+                record::create_private_file(&directory.join(UNREAD_OUTPUT_MARKER))?;
             }
             fill(&directory)
         });
@@ -109,9 +109,9 @@ impl Archive {
     }
 
     /// Records that a client has read the output of a detached job.
-    pub(crate) fn mark_read(&self, epoch: u64) {
+    pub(crate) fn mark_output_read(&self, epoch: u64) {
         if let Some(job) = self.index().get_mut(&epoch).filter(|job| job.unread) {
-            job.unread = fs::remove_file(self.job_directory(epoch).join(UNREAD_MARKER)).is_err();
+            job.unread = fs::remove_file(self.job_directory(epoch).join(UNREAD_OUTPUT_MARKER)).is_err();
         }
     }
 
@@ -121,12 +121,14 @@ impl Archive {
     }
 
     /// Deletes jobs that exceed the retention limits, and keeps deleting while disk space is low.
-    pub(crate) fn trim(&self, disk_space: impl Fn() -> io::Result<DiskSpace>) -> io::Result<()> {
+    pub(crate) fn trim(&self, disk_space: impl Fn() -> io::Result<DiskSpaceLevel>) -> io::Result<()> {
         let oldest = unix_time_secs().saturating_sub(self.max_age.as_secs());
         loop {
             let space = disk_space()?;
             let mut index = self.index();
-            let Some(epoch) = next_to_delete(&index, oldest, (self.bytes, MAX_JOBS), space) else { return Ok(()) };
+            let Some(epoch) = next_to_delete(&index, oldest, (self.bytes, MAX_ARCHIVED_JOBS), space) else {
+                return Ok(());
+            };
             let removed = index.remove(&epoch);
             drop(index);
             if removed.is_some_and(|job| job.unread && job.weight.ended > oldest) {
@@ -144,7 +146,7 @@ impl Archive {
     fn index(&self) -> MappedMutexGuard<'_, BTreeMap<u64, ArchivedJob>> {
         let read_entry = |entry: fs::DirEntry| {
             let weight = record::read(&entry.path().join(RECORD_FILE)).ok().flatten().unwrap_or_default();
-            let job = ArchivedJob { weight, unread: entry.path().join(UNREAD_MARKER).exists() };
+            let job = ArchivedJob { weight, unread: entry.path().join(UNREAD_OUTPUT_MARKER).exists() };
             Some((entry.file_name().to_str()?.parse().ok()?, job))
         };
         let load = || fs::read_dir(&self.directory).into_iter().flatten().flatten().filter_map(read_entry).collect();
@@ -170,20 +172,20 @@ fn next_to_delete(
     index: &BTreeMap<u64, ArchivedJob>,
     oldest: u64,
     (bytes, jobs): (u64, usize),
-    space: DiskSpace,
+    space: DiskSpaceLevel,
 ) -> Option<u64> {
     if let Some((epoch, _)) = index.iter().find(|(_, job)| job.weight.ended <= oldest) {
         return Some(*epoch);
     }
     let too_large = index.values().map(|job| job.weight.bytes).sum::<u64>() > bytes;
     let too_many = index.len() > jobs;
-    if !too_large && !too_many && space == DiskSpace::Enough {
+    if !too_large && !too_many && space == DiskSpaceLevel::Enough {
         return None;
     }
     let failed = || index.values().filter(|job| !job.unread && job.weight.failed);
     let failed_first = (too_large && failed().map(|job| job.weight.bytes).sum::<u64>() > bytes / 2)
         || (too_many && failed().count() > jobs / 2);
-    let may_delete_unread = too_large || too_many || space == DiskSpace::Critical;
+    let may_delete_unread = too_large || too_many || space == DiskSpaceLevel::Critical;
     let candidates = index.iter().filter(|(_, job)| !job.unread || may_delete_unread);
     let rank = |job: &ArchivedJob| (job.unread, !job.unread && job.weight.failed != failed_first, job.weight.ended);
     candidates.min_by_key(|(_, job)| rank(job)).map(|(epoch, _)| *epoch)
@@ -195,7 +197,7 @@ mod tests {
 
     /// Trims an archive and returns the remaining jobs. Each character is a ten-byte job, oldest first: `u` is unread,
     /// and an uppercase letter is a failed job.
-    fn remaining_after_trim(jobs: &str, oldest: u64, bounds: (u64, usize), space: DiskSpace) -> String {
+    fn remaining_after_trim(jobs: &str, oldest: u64, bounds: (u64, usize), space: DiskSpaceLevel) -> String {
         let job = |(ended, letter): (u64, char)| {
             let weight = RetentionInfo { ended, bytes: 10, inodes: 1, failed: letter.is_uppercase() };
             (ended, ArchivedJob { weight, unread: letter == 'u' })
@@ -214,21 +216,21 @@ mod tests {
         create_private_directory(&archive.job_directory(2)).unwrap();
         // `remove_dir_all` fails on a regular file.
         fs::write(archive.job_directory(1), "").unwrap();
-        let result = archive.trim(|| Ok(DiskSpace::Enough));
+        let result = archive.trim(|| Ok(DiskSpaceLevel::Enough));
         assert!(!archive.job_directory(2).exists(), "{result:?}");
     }
 
     #[test]
     fn deletes_successful_jobs_before_failed_ones_and_unread_ones_last() {
         for bounds in [(40, 99), (999, 4)] {
-            assert_eq!(remaining_after_trim("abcd", 0, bounds, DiskSpace::Enough), "abcd");
-            assert_eq!(remaining_after_trim("AabBcd", 0, bounds, DiskSpace::Enough), "ABcd");
-            assert_eq!(remaining_after_trim("ABCDEab", 0, bounds, DiskSpace::Enough), "DEab");
-            assert_eq!(remaining_after_trim("uuAbcde", 0, bounds, DiskSpace::Enough), "uuAe");
-            assert_eq!(remaining_after_trim("uuuuuAbcde", 0, bounds, DiskSpace::Enough), "uuuu");
-            assert_eq!(remaining_after_trim("uAau", 0, bounds, DiskSpace::Low), "uu");
-            assert_eq!(remaining_after_trim("uAau", 0, bounds, DiskSpace::Critical), "");
-            assert_eq!(remaining_after_trim("uAau", 2, bounds, DiskSpace::Enough), "au");
+            assert_eq!(remaining_after_trim("abcd", 0, bounds, DiskSpaceLevel::Enough), "abcd");
+            assert_eq!(remaining_after_trim("AabBcd", 0, bounds, DiskSpaceLevel::Enough), "ABcd");
+            assert_eq!(remaining_after_trim("ABCDEab", 0, bounds, DiskSpaceLevel::Enough), "DEab");
+            assert_eq!(remaining_after_trim("uuAbcde", 0, bounds, DiskSpaceLevel::Enough), "uuAe");
+            assert_eq!(remaining_after_trim("uuuuuAbcde", 0, bounds, DiskSpaceLevel::Enough), "uuuu");
+            assert_eq!(remaining_after_trim("uAau", 0, bounds, DiskSpaceLevel::Low), "uu");
+            assert_eq!(remaining_after_trim("uAau", 0, bounds, DiskSpaceLevel::Critical), "");
+            assert_eq!(remaining_after_trim("uAau", 2, bounds, DiskSpaceLevel::Enough), "au");
         }
     }
 }

@@ -53,7 +53,9 @@ impl Switches {
     pub fn without<'a>(names: impl IntoIterator<Item = &'a str>) -> Result<Self, String> {
         let without: Vec<String> = names.into_iter().map(str::to_owned).collect();
         match without.iter().find(|name| !NAMES.contains(&name.as_str())) {
-            Some(unknown) => Err(format!("`{unknown}` is not a host capability; the valid names are {}", NAMES.join(", "))),
+            Some(unknown) => {
+                Err(format!("`{unknown}` is not a host capability; the valid names are {}", NAMES.join(", ")))
+            }
             None => Ok(Self { without, ..Self::default() }),
         }
     }

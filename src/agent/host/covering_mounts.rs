@@ -23,7 +23,7 @@ use crate::os::{mounts, open, record};
 impl Host {
     /// Returns an error if the state directory's path no longer leads to the directory that was opened, because it was
     /// moved or covered by a mount.
-    pub(crate) fn check_not_moved(&self) -> io::Result<()> {
+    pub(crate) fn check_state_directory_not_moved(&self) -> io::Result<()> {
         // Fast path, because every step of a cleaning run calls this.
         if open::path_refers_to(&self.state, self.state_fd.as_fd()) {
             return Ok(());

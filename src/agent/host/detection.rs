@@ -44,7 +44,7 @@ pub(super) struct DetectedCapabilities {
 impl DetectedCapabilities {
     /// Tests every capability that `switches` does not disable. `base` is the cgroup directory that was chosen earlier,
     /// if any.
-    pub(super) fn detect_host(
+    pub(super) fn detect_host_capabilities(
         state: &Path,
         instance: &str,
         base: Option<&Path>,
@@ -52,7 +52,7 @@ impl DetectedCapabilities {
         launcher: &Launcher,
     ) -> io::Result<Self> {
         let mut temporary_error = None;
-        let users = match UserIds::claim_if_possible(state, instance, switches) {
+        let users = match UserIds::claim_range_if_possible(state, instance, switches) {
             Ok(users) => users,
             Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
                 tracing::warn!(%error, "cannot find user ids for jobs; retrying before the next job");
@@ -82,7 +82,7 @@ impl DetectedCapabilities {
             }
             let Err(error) = trial::try_containment(launcher, state, uid, namespaces) else { return Ok(()) };
             let error_to_retry = match () {
-                () if is_full(state) => {
+                () if is_disk_full(state) => {
                     io::Error::new(io::ErrorKind::StorageFull, format!("no space left in {}", state.display()))
                 }
                 () if trial::is_transient_error(&error) => error,
@@ -117,7 +117,7 @@ impl Host {
     /// their leftovers.
     pub(super) fn uid_for_worker(&self, worker: &str) -> io::Result<Option<u32>> {
         match self.users() {
-            Some(users) => users.get_or_assign(worker).map(Some),
+            Some(users) => users.get_or_assign_uid(worker).map(Some),
             None if self.detection().users_unknown => {
                 user_ids::recorded_uid(&self.state, &self.record.instance, worker)
             }
@@ -137,7 +137,7 @@ impl Host {
             return Ok(());
         }
         let base = self.record.groups.as_deref().and_then(Path::parent);
-        let mut detection = DetectedCapabilities::detect_host(
+        let mut detection = DetectedCapabilities::detect_host_capabilities(
             &self.state,
             &self.record.instance,
             base,
@@ -159,18 +159,18 @@ impl Host {
 impl LeasePaths {
     /// Returns a copy of these lease paths that has the user ID with which the job must run.
     ///
-    /// If the worker still has an ID from an earlier range, it gets a new one, provided that this is the `first`
-    /// attempt to start the job and no leftovers of the old user remain.
-    pub(crate) fn with_current_uid(&self, first: bool, directories: &[PathBuf]) -> io::Result<Self> {
+    /// If the worker still has an ID from an earlier range, it gets a new one, provided that this is the
+    /// `is_first_command` attempt to start the job and no leftovers of the old user remain.
+    pub(crate) fn with_current_uid(&self, is_first_command: bool, directories: &[PathBuf]) -> io::Result<Self> {
         let host = &self.roots.host;
         let worker = &self.roots.worker;
         if let Some(users) = host.users()
-            && let Some(held) = users.uid_from_earlier_range(worker).filter(|_| first)
+            && let Some(held) = users.uid_from_earlier_range(worker).filter(|_| is_first_command)
             && !self.may_have_leftovers(held, directories)?
         {
             users.reassign_uid(worker)?;
         }
-        Ok(Self { roots: host.roots_for_worker(Arc::clone(worker))?, ..self.clone() })
+        Ok(Self { roots: host.paths_for_worker(Arc::clone(worker))?, ..self.clone() })
     }
 
     /// Returns `true` if earlier leases may have left something that belongs to `uid`.
@@ -192,12 +192,12 @@ impl LeasePaths {
                 }
             }
         }
-        Ok(job_access::recorded_access(roots)? != job_access::HostAccess::Nothing)
+        Ok(job_access::recorded_access(roots)? != job_access::HostWriteAccess::Nothing)
     }
 }
 
 /// Returns `true` if the directory's file system is out of space or almost out of inodes.
-fn is_full(directory: &Path) -> bool {
+fn is_disk_full(directory: &Path) -> bool {
     // Some file systems do not count inodes and report zero for both numbers.
     if rustix::fs::statvfs(directory).is_ok_and(|disk| disk.f_files > 0 && disk.f_favail < MIN_FREE_INODES) {
         return true;

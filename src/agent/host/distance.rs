@@ -72,21 +72,21 @@ impl Distance {
 
     /// Records the response, received just now, to a heartbeat that was sent at `sent`.
     pub fn answered(&self, response: &HeartbeatResponse, sent: Instant) {
-        let beat = HeartbeatSample {
+        let sample = HeartbeatSample {
             term: response.header.as_ref().map_or(0, |header| header.term),
             sent,
             answered: Instant::now(),
             held: response.held.and_then(|held| Duration::try_from(held).ok()).unwrap_or_default(),
             leader_wall_ms: Some(response.leader_wall_ms).filter(|wall| *wall > 0),
         };
-        self.add_sample(beat);
+        self.add_sample(sample);
         self.response_received.notify_waiters();
     }
 
-    fn add_sample(&self, beat: HeartbeatSample) {
+    fn add_sample(&self, sample: HeartbeatSample) {
         let mut samples = self.samples.lock();
-        samples.retain(|earlier| earlier.term == beat.term);
-        samples.push_back(beat);
+        samples.retain(|earlier| earlier.term == sample.term);
+        samples.push_back(sample);
         while samples.len() > limits::MAX_SAMPLES {
             samples.pop_front();
         }
@@ -105,14 +105,15 @@ impl Distance {
     /// Adds the current round-trip time and clock skew to the host's health metrics.
     pub fn measured(&self, measures: Measures) -> Measures {
         let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        self.measured_at(measures, Instant::now(), u64::try_from(wall.as_millis()).unwrap_or(u64::MAX))
+        self.add_measures_at(measures, Instant::now(), u64::try_from(wall.as_millis()).unwrap_or(u64::MAX))
     }
 
-    fn measured_at(&self, measures: Measures, now: Instant, wall_ms: u64) -> Measures {
+    fn add_measures_at(&self, measures: Measures, now: Instant, wall_ms: u64) -> Measures {
         let samples = self.samples.lock();
-        let fresh = samples.iter().filter(|beat| now.duration_since(beat.answered) <= limits::MAX_SAMPLE_AGE);
-        let skew = fresh.clone().filter_map(|beat| beat.skew(now, wall_ms)).min_by_key(|skew| skew.most - skew.least);
-        let round_trip = fresh.map(|beat| beat.round_trip()).min();
+        let fresh = samples.iter().filter(|sample| now.duration_since(sample.answered) <= limits::MAX_SAMPLE_AGE);
+        let skew =
+            fresh.clone().filter_map(|sample| sample.skew(now, wall_ms)).min_by_key(|skew| skew.most - skew.least);
+        let round_trip = fresh.map(|sample| sample.round_trip()).min();
         Measures {
             clock_skew_ms: skew.map(|skew| skew.least),
             clock_skew_uncertainty_ms: skew.map(|skew| skew.most - skew.least),
@@ -159,7 +160,7 @@ mod tests {
     }
 
     fn measured(distance: &Distance, now: Instant, wall_ms: u64) -> (Option<u64>, Option<u64>, Option<u64>) {
-        let m = distance.measured_at(Measures::default(), now, wall_ms);
+        let m = distance.add_measures_at(Measures::default(), now, wall_ms);
         (m.clock_skew_ms, m.clock_skew_uncertainty_ms, m.round_trip_ms)
     }
 

@@ -56,66 +56,74 @@ pub(crate) struct TestHost {
 
 impl TestHost {
     /// Creates a fixture with the named host capabilities disabled.
-    pub(crate) fn without(names: &[&str]) -> Self {
-        Self::in_directory(tempfile::tempdir().unwrap(), names)
+    pub(crate) fn without(disabled_capabilities: &[&str]) -> Self {
+        Self::in_directory(tempfile::tempdir().unwrap(), disabled_capabilities)
     }
 
     /// Creates a fixture without containment, so that jobs see the host's directories and process IDs. Used to test the
     /// cleanup of such jobs.
-    pub(crate) fn uncontained(names: &[&str]) -> Self {
-        Self::without(&[names, &["own-uid", "namespaces"]].concat())
+    pub(crate) fn uncontained(disabled_capabilities: &[&str]) -> Self {
+        Self::without(&[disabled_capabilities, &["own-uid", "namespaces"]].concat())
     }
 
     /// Creates a fixture in a directory that every user can traverse.
-    pub(crate) fn in_traversable_directory(names: &[&str]) -> Self {
+    pub(crate) fn in_traversable_directory(disabled_capabilities: &[&str]) -> Self {
         let directory = tempfile::tempdir().unwrap();
         fs::set_permissions(directory.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
-        Self::in_directory(directory, names)
+        Self::in_directory(directory, disabled_capabilities)
     }
 
     /// Creates a fixture in `/dev/shm` if possible, for tests with large trees that would be slow to create on disk.
-    pub(crate) fn in_memory_without(names: &[&str]) -> Self {
+    pub(crate) fn in_memory_without(disabled_capabilities: &[&str]) -> Self {
         let directory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
-        Self::in_directory(directory.unwrap(), names)
+        Self::in_directory(directory.unwrap(), disabled_capabilities)
     }
 
-    /// Creates a fixture in a temporary directory below `place`.
-    pub(crate) fn within(place: &Path, names: &[&str]) -> Self {
-        Self::in_directory(tempfile::tempdir_in(place).unwrap(), names)
+    /// Creates a fixture in a temporary directory below `parent_directory`.
+    pub(crate) fn within(parent_directory: &Path, disabled_capabilities: &[&str]) -> Self {
+        Self::in_directory(tempfile::tempdir_in(parent_directory).unwrap(), disabled_capabilities)
     }
 
     /// Creates a fixture whose helper processes start with signals ignored, as under `nohup`.
-    pub(crate) fn with_ignored_signals(names: &[&str]) -> Self {
-        Self::with_shell_prelude(r#"trap "" HUP INT TERM WINCH"#, names)
+    pub(crate) fn with_ignored_signals(disabled_capabilities: &[&str]) -> Self {
+        Self::with_shell_prelude(r#"trap "" HUP INT TERM WINCH"#, disabled_capabilities)
     }
 
     /// Creates a fixture whose helper processes are started by a shell that first runs `line`.
-    pub(crate) fn with_shell_prelude(line: &str, names: &[&str]) -> Self {
+    pub(crate) fn with_shell_prelude(line: &str, disabled_capabilities: &[&str]) -> Self {
         let test = std::env::current_exe().unwrap().display().to_string();
         let exec = format!(r#"{line}; exec "$0" "$@""#);
         let launcher = Launcher::new("sh", [&["-c", &exec, &test][..], &HELPER_ARGS].concat());
-        Self::launched_by(launcher, tempfile::tempdir().unwrap(), &Switches::without(names.iter().copied()).unwrap())
+        Self::launched_by(
+            launcher,
+            tempfile::tempdir().unwrap(),
+            &Switches::without(disabled_capabilities.iter().copied()).unwrap(),
+        )
     }
 
     /// Creates a fixture with the job defaults from `config`, in a directory that every user can traverse.
-    pub(crate) fn with_job_defaults(config: &AgentConfig, names: &[&str]) -> Self {
+    pub(crate) fn with_job_defaults(config: &AgentConfig, disabled_capabilities: &[&str]) -> Self {
         let directory = tempfile::tempdir().unwrap();
         fs::set_permissions(directory.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
-        let switches = Switches::without(names.iter().copied()).unwrap();
+        let switches = Switches::without(disabled_capabilities.iter().copied()).unwrap();
         Self::launched_by(launcher(), directory, &switches.with_job_defaults(JobDefaults::from_config(config).unwrap()))
     }
 
     /// Creates a fixture whose state directory has been populated by `fill`, as if by an earlier release.
-    pub(crate) fn with_existing_state(place: &Path, names: &[&str], fill: impl FnOnce(&Path)) -> Self {
-        let directory = tempfile::tempdir_in(place).unwrap();
+    pub(crate) fn with_existing_state(
+        parent_directory: &Path,
+        disabled_capabilities: &[&str],
+        fill: impl FnOnce(&Path),
+    ) -> Self {
+        let directory = tempfile::tempdir_in(parent_directory).unwrap();
         fs::set_permissions(directory.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
         fs::create_dir(directory.path().join("state")).unwrap();
         fill(&directory.path().join("state"));
-        Self::in_directory(directory, names)
+        Self::in_directory(directory, disabled_capabilities)
     }
 
-    fn in_directory(directory: TempDir, names: &[&str]) -> Self {
-        Self::launched_by(launcher(), directory, &Switches::without(names.iter().copied()).unwrap())
+    fn in_directory(directory: TempDir, disabled_capabilities: &[&str]) -> Self {
+        Self::launched_by(launcher(), directory, &Switches::without(disabled_capabilities.iter().copied()).unwrap())
     }
 
     fn launched_by(launcher: Launcher, directory: TempDir, switches: &Switches) -> Self {
@@ -127,8 +135,8 @@ impl TestHost {
     }
 
     /// Reopens the host with the named capabilities disabled, as a restarted agent would, and returns the same worker.
-    pub(crate) fn reopen(&self, names: &[&str]) -> Roots {
-        let switches = Switches::without(names.iter().copied()).unwrap();
+    pub(crate) fn reopen(&self, disabled_capabilities: &[&str]) -> Roots {
+        let switches = Switches::without(disabled_capabilities.iter().copied()).unwrap();
         let host = Host::open(self.roots.host().state(), &switches, launcher()).unwrap();
         host.roots(self.roots.worker()).unwrap()
     }
@@ -170,16 +178,16 @@ impl Drop for TestHost {
 }
 
 /// Reports that a test is skipped. Panics when running as root in CI, where no test may be skipped.
-pub(crate) fn skip(why: &str) {
+pub(crate) fn skip(reason: &str) {
     let strict = std::env::var_os("CI").is_some() && rustix::process::geteuid().is_root();
-    assert!(!strict, "may not be skipped here: {why}");
-    eprintln!("skipped: {why}");
+    assert!(!strict, "may not be skipped here: {reason}");
+    eprintln!("skipped: {reason}");
 }
 
-/// Waits until `holds` returns `true`. Panics after [`TEST_TIMEOUT`].
-pub(crate) async fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
+/// Waits until `condition` returns `true`. Panics after [`TEST_TIMEOUT`].
+pub(crate) async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + TEST_TIMEOUT;
-    while !holds() {
+    while !condition() {
         assert!(Instant::now() < deadline, "timed out waiting for {what}");
         tokio::time::sleep(Duration::from_millis(2)).await;
     }

@@ -33,19 +33,19 @@ const AUTOMATIC_RANGE_SIZE: u32 = 1 << 12;
 /// The size of a user ID range that starts at the `uids_from` setting.
 const CONFIGURED_RANGE_SIZE: u32 = 1 << 16;
 /// The first user ID that does not fit in the header of a ustar archive.
-const USTAR_ID_LIMIT: u64 = 1 << 21;
+const TAR_HEADER_UID_LIMIT: u64 = 1 << 21;
 /// The regions of the user ID space from which the agent picks a range for its jobs, in order of preference.
-const ID_ZONES: [Range<u32>; 3] = [65_536..98_304, 786_432..999_424, 0x7000_0000..0x8000_0000];
+const PREFERRED_UID_REGIONS: [Range<u32>; 3] = [65_536..98_304, 786_432..999_424, 0x7000_0000..0x8000_0000];
 /// The region from which to pick user IDs for jobs if IDs above 65,535 are not mapped. It lies near the top of the
 /// range that useradd assigns to regular users.
-const LOW_ID_ZONE: Range<u32> = 45_056..57_344;
+const LOW_UID_REGION: Range<u32> = 45_056..57_344;
 
 /// The kubelet's directory of pods. Each pod's ID mappings are in a file in its subdirectory.
 const KUBELET_PODS_DIR: &str = "/var/lib/kubelet/pods";
 /// The prefix of the `kubelet` user's line in /etc/subuid. If that line exists, pods get their IDs only from its range.
 const KUBELET_SUBUID_PREFIX: &str = "kubelet:";
 /// The IDs that a Kubernetes node may eventually assign to pods. The range covers more pods than any node runs.
-const POD_ID_RANGE: Range<u64> = 65_536..ID_ZONES[2].start as u64;
+const POD_ID_RANGE: Range<u64> = 65_536..PREFERRED_UID_REGIONS[2].start as u64;
 
 /// A contiguous range of user IDs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,13 +77,13 @@ impl IdRange {
 
     /// Returns `true` if all IDs in the range fit in the header of a ustar archive.
     pub(super) fn fits_in_ustar(self) -> bool {
-        self.range().end <= USTAR_ID_LIMIT
+        self.range().end <= TAR_HEADER_UID_LIMIT
     }
 }
 
 /// The user IDs that exist on this host, and those that are already assigned.
 #[derive(Debug, Clone, Default)]
-pub(super) struct IdSpace {
+pub(super) struct HostUidSpace {
     /// The IDs that are mapped in this user namespace, sorted and with adjacent ranges merged.
     pub(super) mapped: Vec<Range<u64>>,
     pub(super) taken: Vec<Range<u64>>,
@@ -91,7 +91,7 @@ pub(super) struct IdSpace {
     pub(super) reserved: Vec<Range<u64>>,
 }
 
-impl IdSpace {
+impl HostUidSpace {
     /// Reads the current ID mappings and assignments of this host.
     pub(super) fn read_from_host() -> io::Result<Self> {
         let [users, groups] =
@@ -125,8 +125,11 @@ impl IdSpace {
     /// rarely collide.
     pub(super) fn candidate_ranges(&self, instance: &str) -> impl Iterator<Item = IdRange> {
         let hash = hash(instance);
-        let large = self.mapped.iter().any(|mapped| mapped.end >= u64::from(ID_ZONES[0].start + AUTOMATIC_RANGE_SIZE));
-        let zones = if large { ID_ZONES.to_vec() } else { vec![LOW_ID_ZONE] };
+        let large = self
+            .mapped
+            .iter()
+            .any(|mapped| mapped.end >= u64::from(PREFERRED_UID_REGIONS[0].start + AUTOMATIC_RANGE_SIZE));
+        let zones = if large { PREFERRED_UID_REGIONS.to_vec() } else { vec![LOW_UID_REGION] };
         zones.into_iter().flat_map(move |zone| {
             let ranges = (zone.end - zone.start) / AUTOMATIC_RANGE_SIZE;
             (0..ranges).map(move |next| IdRange {
@@ -177,9 +180,9 @@ fn parse_id_map(map: &str) -> Vec<Range<u64>> {
 }
 
 /// Returns the intersection of two lists of ranges.
-fn intersection(ones: &[Range<u64>], others: &[Range<u64>]) -> Vec<Range<u64>> {
+fn intersection(left: &[Range<u64>], right: &[Range<u64>]) -> Vec<Range<u64>> {
     let both = |one: &Range<u64>, other: &Range<u64>| one.start.max(other.start)..one.end.min(other.end);
-    let pairs = ones.iter().flat_map(|one| others.iter().map(move |other| both(one, other)));
+    let pairs = left.iter().flat_map(|one| right.iter().map(move |other| both(one, other)));
     pairs.filter(|range| !range.is_empty()).collect()
 }
 
@@ -244,7 +247,7 @@ fn parse_id_ranges(text: &str, fields: &[usize], count: Option<usize>) -> Vec<Ra
 }
 
 #[cfg(test)]
-impl IdSpace {
+impl HostUidSpace {
     /// Returns an ID space in which every ID exists and only `taken` is assigned.
     pub(super) fn with_assigned(taken: &[Range<u64>]) -> Self {
         Self { mapped: parse_id_map(""), taken: taken.to_vec(), reserved: Vec::new() }
@@ -260,11 +263,11 @@ impl IdSpace {
 mod tests {
     use super::*;
 
-    fn host(map: &str, subuid: &str) -> IdSpace {
-        IdSpace { mapped: parse_id_map(map), taken: parse_id_ranges(subuid, &[1], Some(2)), reserved: Vec::new() }
+    fn host(map: &str, subuid: &str) -> HostUidSpace {
+        HostUidSpace { mapped: parse_id_map(map), taken: parse_id_ranges(subuid, &[1], Some(2)), reserved: Vec::new() }
     }
 
-    fn first_free(id_space: &IdSpace, instance: &str) -> IdRange {
+    fn first_free(id_space: &HostUidSpace, instance: &str) -> IdRange {
         id_space.candidate_ranges(instance).find(|span| id_space.is_free(&span.range())).expect("one is free")
     }
 
@@ -287,7 +290,7 @@ mod tests {
         // The maps of a pod with `hostUsers: false` and of rootless Podman.
         for map in ["0 2147483648 65536\n", "0 1000 1\n1 100000 65536\n"] {
             let span = first_free(&host(map, ""), "one");
-            assert!(LOW_ID_ZONE.contains(&span.first) && span.range().end <= 65_536, "{span:?} in {map:?}");
+            assert!(LOW_UID_REGION.contains(&span.first) && span.range().end <= 65_536, "{span:?} in {map:?}");
         }
         let alone = host("0 1000 1\n", "");
         assert!(alone.candidate_ranges("one").all(|span| !alone.is_free(&span.range())), "there is no user but root");
@@ -312,7 +315,7 @@ mod tests {
     fn assigned_ids_are_not_free() {
         let passwd = parse_id_ranges("root:x:0:0::/:/bin/sh\njoe:x:70000:100::/:/bin/sh\n", &[2, 3], None);
         assert_eq!(passwd.len(), 4);
-        let id_space = IdSpace { taken: passwd, ..host("", "") };
+        let id_space = HostUidSpace { taken: passwd, ..host("", "") };
         assert!(!id_space.is_free(&(65_536..131_072)) && id_space.is_free(&(70_001..131_072)));
         assert!(!id_space.is_free(&(0..10)), "root's ids are never free");
     }

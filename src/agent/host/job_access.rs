@@ -24,7 +24,7 @@ const RECORD_FILE: &str = "reached";
 
 /// The parts of the host that jobs could modify, apart from their own directories.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) enum HostAccess {
+pub(crate) enum HostWriteAccess {
     /// Jobs could not modify anything outside their own directories.
     Nothing,
     /// Jobs could modify the host's files, except those that namespaces hide.
@@ -33,10 +33,10 @@ pub(crate) enum HostAccess {
     Everything,
 }
 
-impl HostAccess {
+impl HostWriteAccess {
     /// Returns how much of the host the worker's next job will be able to modify.
-    pub(crate) fn of_next_job(roots: &Roots) -> Self {
-        match (roots.uid().is_some(), roots.host().capabilities().namespaces) {
+    pub(crate) fn for_next_job(worker_paths: &Roots) -> Self {
+        match (worker_paths.uid().is_some(), worker_paths.host().capabilities().namespaces) {
             (true, true) => Self::Nothing,
             (false, true) => Self::Files,
             (_, false) => Self::Everything,
@@ -47,41 +47,41 @@ impl HostAccess {
     ///
     /// With a dedicated user, the result is at least the reach of the current containment. Anything that such a user
     /// owns is a leftover, however old, so cleaning always searches for it where that is cheap.
-    pub(crate) fn since_clean(roots: &Roots) -> io::Result<Self> {
-        let always = if roots.uid().is_some() { Self::of_next_job(roots) } else { Self::Nothing };
-        Ok(recorded_access(roots)?.max(always))
+    pub(crate) fn widest_since_last_clean(worker_paths: &Roots) -> io::Result<Self> {
+        let always = if worker_paths.uid().is_some() { Self::for_next_job(worker_paths) } else { Self::Nothing };
+        Ok(recorded_access(worker_paths)?.max(always))
     }
 }
 
 /// Reads from disk how much of the host the worker's jobs could modify since it was last clean.
-pub(crate) fn recorded_access(roots: &Roots) -> io::Result<HostAccess> {
-    Ok(record::read(&record_path(roots))?.unwrap_or(HostAccess::Nothing))
+pub(crate) fn recorded_access(worker_paths: &Roots) -> io::Result<HostWriteAccess> {
+    Ok(record::read(&record_path(worker_paths))?.unwrap_or(HostWriteAccess::Nothing))
 }
 
 /// Returns `true` if a job that could modify the host has been recorded.
-pub(crate) fn has_record(roots: &Roots) -> io::Result<bool> {
-    Ok(recorded_access(roots)? > HostAccess::Nothing)
+pub(crate) fn has_access_record(worker_paths: &Roots) -> io::Result<bool> {
+    Ok(recorded_access(worker_paths)? > HostWriteAccess::Nothing)
 }
 
 /// Records how much of the host a job that is about to start will be able to modify.
-pub(crate) fn record_job_access(roots: &Roots) -> io::Result<()> {
-    let reach = HostAccess::of_next_job(roots);
-    if reach > recorded_access(roots)? { record::write(&record_path(roots), &reach) } else { Ok(()) }
+pub(crate) fn record_job_access(worker_paths: &Roots) -> io::Result<()> {
+    let reach = HostWriteAccess::for_next_job(worker_paths);
+    if reach > recorded_access(worker_paths)? { record::write(&record_path(worker_paths), &reach) } else { Ok(()) }
 }
 
 /// Clears the record of what jobs could modify after cleaning found no leftovers, if the plan searched everywhere that
 /// a job could have reached.
-pub(crate) fn clear_record(roots: &Roots, plan: &CleaningPlan) -> io::Result<()> {
-    let required_step = if roots.uid().is_some() { Kind::Temp } else { Kind::Baseline };
+pub(crate) fn clear_access_record(worker_paths: &Roots, plan: &CleaningPlan) -> io::Result<()> {
+    let required_step = if worker_paths.uid().is_some() { Kind::Temp } else { Kind::Baseline };
     if !plan.steps.iter().any(|step| step.kind() == required_step) {
         return Ok(());
     }
-    match fs::remove_file(record_path(roots)) {
+    match fs::remove_file(record_path(worker_paths)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
 }
 
-fn record_path(roots: &Roots) -> PathBuf {
-    roots.kept().join(RECORD_FILE)
+fn record_path(worker_paths: &Roots) -> PathBuf {
+    worker_paths.kept().join(RECORD_FILE)
 }

@@ -64,7 +64,7 @@ pub const MARK: &str = "REMUDA_LEASE_MARK";
 
 /// The name of the file in a job's working directory in which the job can declare its worker unfit (see
 /// `cleanup::marker`).
-pub(crate) const OUTCOME_FILE: &CStr = c".remuda-outcome";
+pub(crate) const JOB_OUTCOME_FILE: &CStr = c".remuda-outcome";
 
 /// The subdirectories that the agent creates in each worker's directory.
 const WORKER_SUBDIRECTORIES: [&str; 4] = ["leases", "tmp", "aside", "kept"];
@@ -117,7 +117,8 @@ impl Host {
         let fresh = || HostRecord { instance: uuid::Uuid::new_v4().simple().to_string(), groups: None };
         let mut record = before.clone().unwrap_or_else(fresh);
         let preferred = record.groups.as_deref().and_then(Path::parent);
-        let detection = DetectedCapabilities::detect_host(&state, &record.instance, preferred, switches, &launcher)?;
+        let detection =
+            DetectedCapabilities::detect_host_capabilities(&state, &record.instance, preferred, switches, &launcher)?;
         if let Some(base) = &detection.capabilities.cgroup {
             let groups = base.join(format!("remuda-{}", record.instance));
             fs::create_dir_all(&groups)?;
@@ -127,7 +128,7 @@ impl Host {
         let cgroup_dir = record.groups.as_deref().filter(|_| detection.capabilities.cgroup.is_some());
         let mut memory_groups = None;
         if switches.job_defaults().memory.is_some() && !cgroup_dir.is_some_and(cgroup::supports_memory_limits) {
-            let own = memory_limit::own_v1_group().filter(|_| detection.capabilities.root);
+            let own = memory_limit::own_v1_memory_cgroup().filter(|_| detection.capabilities.root);
             let message =
                 "job_memory_bytes needs cgroups with the memory controller, which requires systemd 254 or later";
             let own = own.ok_or_else(|| io::Error::new(io::ErrorKind::Unsupported, message))?;
@@ -172,7 +173,7 @@ impl Host {
     /// Returns the paths of `worker`, given as `pools/{pool}/workers/{worker}`, and creates its directories if they are
     /// missing.
     pub fn roots(self: &Arc<Self>, worker: &str) -> io::Result<Roots> {
-        let roots = self.roots_for_worker(worker.into())?;
+        let roots = self.paths_for_worker(worker.into())?;
         if lock_ignoring_poison(&self.served_workers).insert(Arc::clone(&roots.worker)) {
             self.record_operator_mounts(&roots.folder())?;
         }
@@ -182,15 +183,15 @@ impl Host {
 
     /// Returns the paths of a worker like [`Self::roots`], for internal work that needs its own directories, such as
     /// building templates. [`Self::other_workers`] does not list such a worker.
-    pub(crate) fn unlisted_roots(self: &Arc<Self>, worker: &str) -> io::Result<Roots> {
-        let roots = self.roots_for_worker(worker.into())?;
+    pub(crate) fn internal_worker_paths(self: &Arc<Self>, worker: &str) -> io::Result<Roots> {
+        let roots = self.paths_for_worker(worker.into())?;
         roots.create_directories()?;
         Ok(roots)
     }
 
-    fn roots_for_worker(self: &Arc<Self>, worker: Arc<str>) -> io::Result<Roots> {
+    fn paths_for_worker(self: &Arc<Self>, worker: Arc<str>) -> io::Result<Roots> {
         let uid = self.uid_for_worker(&worker)?;
-        let name = directory_name(&worker).into();
+        let name = worker_directory_name(&worker).into();
         Ok(Roots { host: Arc::clone(self), worker, name, uid })
     }
 
@@ -201,7 +202,7 @@ impl Host {
     pub(crate) fn other_workers(self: &Arc<Self>, worker: &str) -> io::Result<Vec<Roots>> {
         let served_workers = lock_ignoring_poison(&self.served_workers);
         let others = served_workers.iter().filter(|other| &***other != worker);
-        others.map(|other| self.roots_for_worker(Arc::clone(other))).collect()
+        others.map(|other| self.paths_for_worker(Arc::clone(other))).collect()
     }
 
     /// Removes the agent's empty cgroups at shutdown, ignoring errors.
@@ -231,7 +232,7 @@ impl Host {
 
     /// Returns `true` if the output of ended jobs is archived. It is not if retention is zero, or if jobs are not
     /// contained and could read the archive.
-    pub(crate) fn keeps_output(&self) -> bool {
+    pub(crate) fn archives_job_output(&self) -> bool {
         let Capabilities { own_uid, namespaces, .. } = self.capabilities();
         (*own_uid || *namespaces) && !self.job_defaults().output_kept.is_zero()
     }
@@ -290,7 +291,7 @@ impl Roots {
 
     /// Returns the environment variables that describe the worker to hooks and probes: its name, user ID, labels and
     /// annotations.
-    pub(crate) fn worker_variables(&self) -> BTreeMap<String, String> {
+    pub(crate) fn worker_env_variables(&self) -> BTreeMap<String, String> {
         let uid = self.uid.unwrap_or_else(|| rustix::process::getuid().as_raw());
         let mut variables = self.host.job_defaults().metadata_variables(&self.worker);
         variables.insert("REMUDA_WORKER".to_owned(), self.worker.to_string());
@@ -377,13 +378,13 @@ impl Roots {
 
     /// Returns the prefix of the [`MARK`] environment entries that identify the job processes of all this agent's
     /// workers.
-    pub(crate) fn agent_mark_prefix(&self) -> Vec<u8> {
+    pub(crate) fn agent_process_marker_prefix(&self) -> Vec<u8> {
         format!("{MARK}={}/", self.host.record.instance).into_bytes()
     }
 
     /// Returns the prefix of the [`MARK`] environment entries that identify the processes of this worker's jobs and
     /// cleaning runs.
-    pub(crate) fn mark_prefix(&self) -> Vec<u8> {
+    pub(crate) fn process_marker_prefix(&self) -> Vec<u8> {
         format!("{MARK}={}/{}/", self.host.record.instance, self.name).into_bytes()
     }
 }
@@ -470,11 +471,11 @@ impl LeasePaths {
 
 /// Returns the path of the file in which a job with this working directory can declare its worker unfit.
 pub(crate) fn outcome_file(work: &Path) -> PathBuf {
-    work.join(OUTCOME_FILE.to_str().expect("the name is ASCII"))
+    work.join(JOB_OUTCOME_FILE.to_str().expect("the name is ASCII"))
 }
 
 /// Converts `pools/{pool}/workers/{worker}` to the file name `pool.worker`, percent-encoding any unsafe bytes.
-fn directory_name(worker: &str) -> String {
+fn worker_directory_name(worker: &str) -> String {
     let short = worker.strip_prefix("pools/").unwrap_or(worker).replacen("/workers/", ".", 1);
     let mut name = String::with_capacity(short.len());
     for (index, byte) in short.bytes().enumerate() {

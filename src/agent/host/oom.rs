@@ -96,22 +96,22 @@ impl OomRecord {
         }
     }
 
-    /// Marks the host's first `host` out-of-memory kills as unrelated to this worker, so that they are not looked up in
-    /// the kernel log.
-    fn skip_kills_up_to(&mut self, host: u64) {
-        self.looked.0 = self.looked.0.max(host);
+    /// Marks the host's first `host_kill_count` out-of-memory kills as unrelated to this worker, so that they are not
+    /// looked up in the kernel log.
+    fn skip_kills_up_to(&mut self, host_kill_count: u64) {
+        self.looked.0 = self.looked.0.max(host_kill_count);
     }
 
     /// Returns `true` if the host's count includes out-of-memory kills that have not been looked up in the kernel log.
-    fn has_unattributed_kills(&self, host: u64) -> bool {
-        host > self.looked.0.max(self.host)
+    fn has_unattributed_kills(&self, host_kill_count: u64) -> bool {
+        host_kill_count > self.looked.0.max(self.host)
     }
 
     /// Attributes the worker's new out-of-memory kills in the kernel log to the lease with this epoch.
     ///
     /// `snapshot` is the host's kill count with the log at that moment. `is_ours` returns `None` for a kill that cannot
     /// be attributed.
-    fn attribute_from_log(
+    fn attribute_kills_from_kernel_log(
         &mut self,
         epoch: u64,
         snapshot: io::Result<(u64, Vec<OomKill>)>,
@@ -134,26 +134,26 @@ impl OomRecord {
     }
 
     /// Returns the out-of-memory kills that no accepted receipt covers yet, given the host's current kill count.
-    fn unaccepted_kills(&self, host: Option<u64>) -> OomKills {
+    fn unacknowledged_oom_kills(&self, host: Option<u64>) -> OomKills {
         let worker = Some(self.jobs.values().sum());
         OomKills { host: host.map(|count| count.saturating_sub(self.host)), worker }
     }
 
     /// Subtracts the out-of-memory kills in a receipt that the registry accepted from the counts. Accepting the same
     /// cleaning run again has no effect.
-    fn accept(&mut self, run: u64, kills: OomKills) {
-        if self.run < run {
-            self.run = run;
+    fn accept(&mut self, run_token: u64, kills: OomKills) {
+        if self.run < run_token {
+            self.run = run_token;
             self.host += kills.host.unwrap_or(0);
             (self.log_missed, self.overwritten) = (false, false);
-            self.jobs.retain(|epoch, _| *epoch > run);
+            self.jobs.retain(|epoch, _| *epoch > run_token);
         }
     }
 
-    /// Treats the last reported cleaning receipt as accepted if the worker has been available or leased since. `passed`
-    /// is the highest fencing token at which the worker was seen in one of those states.
-    fn accept_if_passed(&mut self, passed: u64) {
-        if let Some((run, host)) = self.reported.take().filter(|(run, _)| *run <= passed) {
+    /// Treats the last reported cleaning receipt as accepted if the worker has been available or leased since.
+    /// `last_available_token` is the highest fencing token at which the worker was seen in one of those states.
+    fn accept_if_worker_was_available(&mut self, last_available_token: u64) {
+        if let Some((run, host)) = self.reported.take().filter(|(run, _)| *run <= last_available_token) {
             self.accept(run, OomKills { host: Some(host), worker: None });
         }
     }
@@ -173,44 +173,46 @@ impl OomRecord {
 /// Records the out-of-memory kills in the worker's cgroups. Call this before a cleaning run's steps, which remove the
 /// cgroups.
 ///
-/// If `resumed` is set, an operator has inspected the worker and all counts are reset. `passed` is the highest token at
-/// which the worker is known to have been available or leased.
-pub fn begin(roots: &Roots, resumed: bool, passed: u64) -> io::Result<()> {
+/// If `resumed` is set, an operator has inspected the worker and all counts are reset. `last_available_token` is the
+/// highest token at which the worker is known to have been available or leased.
+pub fn begin(worker_paths: &Roots, resumed: bool, last_available_token: u64) -> io::Result<()> {
     let _guard = RECORD_LOCK.lock();
-    let before = read_record(roots)?;
-    let groups = roots.groups()?;
+    let before = read_record(worker_paths)?;
+    let groups = worker_paths.groups()?;
     let mut oom_record = before.clone();
-    oom_record.accept_if_passed(passed);
-    let found = groups.iter().filter_map(|(epoch, group)| Some((*epoch, cgroup_kill_count(group.path())?)));
-    let mut host = host_kill_count()?;
-    if host.is_some_and(|host| oom_record.has_unattributed_kills(host)) && !cgroups_count_kills(roots) {
-        let epoch = roots.epochs()?.last().copied().unwrap_or(oom_record.run);
+    oom_record.accept_if_worker_was_available(last_available_token);
+    let found = groups.iter().filter_map(|(epoch, group)| Some((*epoch, cgroup_oom_kill_count(group.path())?)));
+    let mut host = host_oom_kill_count()?;
+    if host.is_some_and(|host| oom_record.has_unattributed_kills(host)) && !cgroups_count_kills(worker_paths) {
+        let epoch = worker_paths.epochs()?.last().copied().unwrap_or(oom_record.run);
         let snapshot = read_kill_count_and_log();
         host = snapshot.as_ref().map_or(host, |(host, _)| Some(*host));
-        oom_record.attribute_from_log(epoch, snapshot, belongs_to_worker(roots));
+        oom_record.attribute_kills_from_kernel_log(epoch, snapshot, worker_oom_kill_filter(worker_paths));
     }
     oom_record.record_cgroup_kills(found, host, resumed);
-    write_record(roots, &before, &oom_record)
+    write_record(worker_paths, &before, &oom_record)
 }
 
 /// Excludes all earlier out-of-memory kills from attribution to the job that is about to start. By the time it ends,
 /// the kernel log may no longer list them.
-pub(crate) fn skip_earlier_kills(roots: &Roots) -> io::Result<()> {
+pub(crate) fn skip_earlier_oom_kills(worker_paths: &Roots) -> io::Result<()> {
     let _guard = RECORD_LOCK.lock();
-    let before = read_record(roots)?;
+    let before = read_record(worker_paths)?;
     let mut oom_record = before.clone();
-    oom_record.skip_kills_up_to(host_kill_count()?.unwrap_or(0));
-    write_record(roots, &before, &oom_record)
+    oom_record.skip_kills_up_to(host_oom_kill_count()?.unwrap_or(0));
+    write_record(worker_paths, &before, &oom_record)
 }
 
 /// Returns a predicate that tells whether a killed process belonged to the worker's jobs. Jobs that run as the agent's
 /// user are recognized by being in its cgroup.
-fn belongs_to_worker(roots: &Roots) -> impl Fn(&OomKill) -> Option<bool> {
-    let own = roots.uid();
+fn worker_oom_kill_filter(worker_paths: &Roots) -> impl Fn(&OomKill) -> Option<bool> {
+    let own = worker_paths.uid();
     let me = rustix::process::geteuid().as_raw();
     let group = oom_log::own_cgroup();
     let group = group.unwrap_or_default();
-    let in_roots = roots.recorded_root_ids().map_or(0..0, |first| first..first + crate::sandbox::root::ID_COUNT);
+    let in_roots = worker_paths
+        .recorded_fresh_root_first_uid()
+        .map_or(0..0, |first| first..first + crate::sandbox::root::MAPPED_UID_COUNT);
     move |killed| match (own, killed.uid?) {
         (Some(own), uid) => Some(uid == own || in_roots.contains(&uid)),
         (None, uid) if uid != me => Some(false),
@@ -221,61 +223,65 @@ fn belongs_to_worker(roots: &Roots) -> impl Fn(&OomKill) -> Option<bool> {
 /// Returns the host's out-of-memory kill count together with a matching snapshot of the kernel log.
 fn read_kill_count_and_log() -> io::Result<(u64, Vec<OomKill>)> {
     for _ in 0..MAX_READ_ATTEMPTS {
-        let host = host_kill_count()?;
+        let host = host_oom_kill_count()?;
         let log = oom_log::read_oom_kills(Path::new(oom_log::KERNEL_LOG_PATH))?;
-        if let Some(count) = host.filter(|_| host_kill_count().is_ok_and(|now| now == host)) {
+        if let Some(count) = host.filter(|_| host_oom_kill_count().is_ok_and(|now| now == host)) {
             return Ok((count, log));
         }
     }
     Err(io::Error::other("the kernel's out-of-memory kill count keeps changing"))
 }
 
-fn cgroups_count_kills(roots: &Roots) -> bool {
-    cgroup_parent(roots).is_some_and(|groups| has_memory_controller(&groups))
+fn cgroups_count_kills(worker_paths: &Roots) -> bool {
+    cgroup_parent(worker_paths).is_some_and(|groups| has_memory_controller(&groups))
 }
 
 /// Returns the out-of-memory kills since the registry last accepted a cleaning receipt for the worker.
-pub fn kills(roots: &Roots) -> io::Result<OomKills> {
+pub fn kills(worker_paths: &Roots) -> io::Result<OomKills> {
     let _guard = RECORD_LOCK.lock();
-    let oom_record = read_record(roots)?;
-    let kills = oom_record.unaccepted_kills(host_kill_count()?);
-    let counted =
-        cgroups_count_kills(roots) || (kills.host.is_some() && !oom_record.log_missed && !oom_record.overwritten);
+    let oom_record = read_record(worker_paths)?;
+    let kills = oom_record.unacknowledged_oom_kills(host_oom_kill_count()?);
+    let counted = cgroups_count_kills(worker_paths)
+        || (kills.host.is_some() && !oom_record.log_missed && !oom_record.overwritten);
     Ok(OomKills { worker: kills.worker.filter(|_| counted), ..kills })
 }
 
 /// Records that a cleaning receipt with these out-of-memory kills is about to be reported.
-pub fn report(roots: &Roots, run: u64, kills: OomKills) -> io::Result<()> {
+pub fn report(worker_paths: &Roots, run_token: u64, kills: OomKills) -> io::Result<()> {
     if kills.is_none() {
         return Ok(());
     }
     let _guard = RECORD_LOCK.lock();
-    let before = read_record(roots)?;
-    write_record(roots, &before, &OomRecord { reported: Some((run, kills.host.unwrap_or(0))), ..before.clone() })
+    let before = read_record(worker_paths)?;
+    write_record(
+        worker_paths,
+        &before,
+        &OomRecord { reported: Some((run_token, kills.host.unwrap_or(0))), ..before.clone() },
+    )
 }
 
 /// Records that the registry accepted a cleaning receipt with these out-of-memory kills, so that they are not reported
 /// again.
-pub fn accept(roots: &Roots, run: u64, kills: OomKills) -> io::Result<()> {
+pub fn accept(worker_paths: &Roots, run_token: u64, kills: OomKills) -> io::Result<()> {
     if kills.is_none() {
         return Ok(());
     }
     let _guard = RECORD_LOCK.lock();
-    let before = read_record(roots)?;
+    let before = read_record(worker_paths)?;
     let mut oom_record = before.clone();
-    oom_record.accept(run, kills);
-    write_record(roots, &before, &oom_record)
+    oom_record.accept(run_token, kills);
+    write_record(worker_paths, &before, &oom_record)
 }
 
 /// Reads the worker's record of out-of-memory kills for the current boot. If there is none, creates one that starts at
 /// the host's current count.
-fn read_record(roots: &Roots) -> io::Result<OomRecord> {
+fn read_record(worker_paths: &Roots) -> io::Result<OomRecord> {
     let boot_id = process::boot_id()?;
-    let path = record_path(roots)?;
+    let path = record_path(worker_paths)?;
     match record::read::<OomRecord>(&path)? {
         Some(oom_record) => Ok(oom_record.for_boot(boot_id)),
         None => {
-            let host = host_kill_count()?.unwrap_or(0);
+            let host = host_oom_kill_count()?.unwrap_or(0);
             let oom_record = OomRecord { boot_id, host, looked: (host, 0), ..OomRecord::default() };
             fs::create_dir_all(path.parent().unwrap_or(&path))?;
             // The record matters little after a reboot, so it does not need to survive a power failure.
@@ -287,28 +293,28 @@ fn read_record(roots: &Roots) -> io::Result<OomRecord> {
 
 /// Returns the path of the worker's record of out-of-memory kills. It is outside the worker's directory, so that
 /// cleaning does not remove it.
-fn record_path(roots: &Roots) -> io::Result<PathBuf> {
-    let directory = roots.folder();
+fn record_path(worker_paths: &Roots) -> io::Result<PathBuf> {
+    let directory = worker_paths.folder();
     let name = directory.file_name().ok_or(io::ErrorKind::NotFound)?;
-    Ok(roots.host().state().join("oom").join(name).with_added_extension("json"))
+    Ok(worker_paths.host().state().join("oom").join(name).with_added_extension("json"))
 }
 
-fn write_record(roots: &Roots, before: &OomRecord, oom_record: &OomRecord) -> io::Result<()> {
-    if oom_record == before { Ok(()) } else { record::write_unsynced(&record_path(roots)?, oom_record) }
+fn write_record(worker_paths: &Roots, before: &OomRecord, oom_record: &OomRecord) -> io::Result<()> {
+    if oom_record == before { Ok(()) } else { record::write_unsynced(&record_path(worker_paths)?, oom_record) }
 }
 
 /// Returns the host's out-of-memory kill count since boot, or `None` if the kernel does not count kills.
-fn host_kill_count() -> io::Result<Option<u64>> {
+fn host_oom_kill_count() -> io::Result<Option<u64>> {
     Ok(parse_counter(&kernel::read_text("/proc/vmstat")?, "oom_kill"))
 }
 
 /// Returns the out-of-memory kill count of a cgroup and its descendants.
-fn cgroup_kill_count(group: &Path) -> Option<u64> {
+fn cgroup_oom_kill_count(group: &Path) -> Option<u64> {
     parse_counter(&kernel::read_text(group.join("memory.events")).ok()?, "oom_kill")
 }
 
-fn cgroup_parent(roots: &Roots) -> Option<PathBuf> {
-    roots.group(0).and_then(|group| group.path().parent().map(Path::to_path_buf))
+fn cgroup_parent(worker_paths: &Roots) -> Option<PathBuf> {
+    worker_paths.group(0).and_then(|group| group.path().parent().map(Path::to_path_buf))
 }
 
 fn has_memory_controller(groups: &Path) -> bool {
@@ -332,11 +338,11 @@ mod tests {
         let text = "nr_free_pages 1\noom_kill 3\noom_kill_late 9\n";
         assert_eq!((parse_counter(text, "oom_kill"), parse_counter("oom 1\n", "oom_kill")), (Some(3), None));
         let group = tempfile::tempdir().unwrap();
-        assert_eq!((cgroup_kill_count(group.path()), has_memory_controller(group.path())), (None, false));
+        assert_eq!((cgroup_oom_kill_count(group.path()), has_memory_controller(group.path())), (None, false));
         fs::write(group.path().join("memory.events"), "low 0\nmax 4\noom 2\noom_kill 2\noom_group_kill 0\n").unwrap();
         cgroup::enable_memory_accounting(group.path());
         fs::write(group.path().join("cgroup.subtree_control"), "pids memory").unwrap();
-        assert_eq!((cgroup_kill_count(group.path()), has_memory_controller(group.path())), (Some(2), true));
+        assert_eq!((cgroup_oom_kill_count(group.path()), has_memory_controller(group.path())), (Some(2), true));
     }
 
     #[test]
@@ -344,26 +350,26 @@ mod tests {
         let mut oom_record = OomRecord { boot_id: "a".to_owned(), host: 10, ..OomRecord::default() };
         let kills = |host, worker| OomKills { host: Some(host), worker: Some(worker) };
         oom_record.record_cgroup_kills([(7, 0), (8, 3)].into_iter(), Some(12), false);
-        assert_eq!(oom_record.unaccepted_kills(Some(12)), kills(2, 3));
+        assert_eq!(oom_record.unacknowledged_oom_kills(Some(12)), kills(2, 3));
         // The cgroup is gone and the run is retried. No kill may be lost or counted twice.
         oom_record.record_cgroup_kills([].into_iter(), Some(13), false);
         oom_record.record_cgroup_kills([(8, 3)].into_iter(), Some(13), false);
-        assert_eq!(oom_record.unaccepted_kills(Some(13)), kills(3, 3));
+        assert_eq!(oom_record.unacknowledged_oom_kills(Some(13)), kills(3, 3));
         for again in ["accepted", "the same answer again"] {
             oom_record.accept(9, kills(2, 3));
             assert_eq!(
-                oom_record.unaccepted_kills(Some(13)),
+                oom_record.unacknowledged_oom_kills(Some(13)),
                 kills(1, 0),
                 "{again}: what was killed after the receipt counts"
             );
         }
         oom_record.record_cgroup_kills([(10, 1)].into_iter(), Some(13), false);
         let rebooted = oom_record.clone().for_boot("b".to_owned());
-        assert_eq!(rebooted.unaccepted_kills(Some(4)), kills(4, 1), "the host counts from zero");
+        assert_eq!(rebooted.unacknowledged_oom_kills(Some(4)), kills(4, 1), "the host counts from zero");
         assert_eq!(oom_record.clone().for_boot("a".to_owned()), oom_record);
         oom_record.record_cgroup_kills([(11, 5)].into_iter(), Some(13), true);
-        assert_eq!(oom_record.unaccepted_kills(Some(13)), kills(0, 0), "an operator has looked at it");
-        assert_eq!(oom_record.unaccepted_kills(None).host, None, "a kernel that does not count");
+        assert_eq!(oom_record.unacknowledged_oom_kills(Some(13)), kills(0, 0), "an operator has looked at it");
+        assert_eq!(oom_record.unacknowledged_oom_kills(None).host, None, "a kernel that does not count");
     }
 
     #[test]
@@ -371,11 +377,11 @@ mod tests {
         let jobs = BTreeMap::from([(8, 1)]);
         let reported = Some((9, 2));
         let sent = OomRecord { boot_id: "a".to_owned(), host: 10, jobs, reported, ..OomRecord::default() };
-        let after = |mut oom_record: OomRecord, passed: &[u64], host| {
-            for passed in passed {
-                oom_record.accept_if_passed(*passed);
+        let after = |mut oom_record: OomRecord, last_available_token: &[u64], host| {
+            for last_available_token in last_available_token {
+                oom_record.accept_if_worker_was_available(*last_available_token);
             }
-            let kills = oom_record.unaccepted_kills(Some(host));
+            let kills = oom_record.unacknowledged_oom_kills(Some(host));
             (kills.host.unwrap(), kills.worker.unwrap())
         };
         assert_eq!(after(sent.clone(), &[8], 13), (3, 1), "the lease before it shows nothing");
@@ -400,16 +406,16 @@ mod tests {
         let mut oom_record = OomRecord { host: 3, looked: (3, 0), ..OomRecord::default() };
         let log = vec![killed(1, 7), killed(5, 7), killed(6, 0), killed(9, 7)];
         assert!(!oom_record.has_unattributed_kills(3) && oom_record.has_unattributed_kills(6));
-        oom_record.attribute_from_log(20, Ok((6, log.clone())), ours);
+        oom_record.attribute_kills_from_kernel_log(20, Ok((6, log.clone())), ours);
         assert_eq!(
-            oom_record.unaccepted_kills(Some(6)),
+            oom_record.unacknowledged_oom_kills(Some(6)),
             OomKills { host: Some(3), worker: Some(2) },
             "the oldest is not of the three"
         );
         assert!(!oom_record.has_unattributed_kills(6), "asked once");
-        oom_record.attribute_from_log(20, Ok((7, [&log[..], &[killed(12, 0)]].concat())), ours);
-        assert_eq!(oom_record.unaccepted_kills(Some(7)).worker, Some(2), "nothing counts twice");
-        oom_record.attribute_from_log(21, Err(io::ErrorKind::PermissionDenied.into()), ours);
+        oom_record.attribute_kills_from_kernel_log(20, Ok((7, [&log[..], &[killed(12, 0)]].concat())), ours);
+        assert_eq!(oom_record.unacknowledged_oom_kills(Some(7)).worker, Some(2), "nothing counts twice");
+        oom_record.attribute_kills_from_kernel_log(21, Err(io::ErrorKind::PermissionDenied.into()), ours);
         assert!(
             oom_record.log_missed && !oom_record.overwritten && oom_record.has_unattributed_kills(9),
             "to be asked again"
@@ -417,7 +423,7 @@ mod tests {
         oom_record.accept(21, OomKills { host: Some(6), worker: None });
         assert!(
             !oom_record.log_missed
-                && oom_record.unaccepted_kills(Some(9)) == OomKills { host: Some(0), worker: Some(0) }
+                && oom_record.unacknowledged_oom_kills(Some(9)) == OomKills { host: Some(0), worker: Some(0) }
         );
     }
 
@@ -426,9 +432,9 @@ mod tests {
         let unknown = OomKill { uid: None, ..killed(8, 0) };
         for log in [vec![killed(9, 7)], vec![unknown, killed(9, 7)], Vec::new()] {
             let mut oom_record = OomRecord::default();
-            oom_record.attribute_from_log(20, Ok((2, log.clone())), ours);
+            oom_record.attribute_kills_from_kernel_log(20, Ok((2, log.clone())), ours);
             assert!(oom_record.overwritten, "{log:?}");
-            oom_record.attribute_from_log(20, Ok((3, [&log[..], &[killed(12, 0)]].concat())), ours);
+            oom_record.attribute_kills_from_kernel_log(20, Ok((3, [&log[..], &[killed(12, 0)]].concat())), ours);
             assert!(oom_record.overwritten, "it will not be known later either");
             oom_record.accept(21, OomKills { host: Some(3), worker: None });
             assert!(!oom_record.overwritten);
@@ -440,8 +446,11 @@ mod tests {
         let mut oom_record = OomRecord::default();
         oom_record.skip_kills_up_to(5);
         assert!(!oom_record.has_unattributed_kills(5));
-        oom_record.attribute_from_log(20, Ok((6, vec![killed(9, 7)])), ours);
-        assert!(!oom_record.overwritten && oom_record.unaccepted_kills(Some(6)).worker == Some(1), "{oom_record:?}");
+        oom_record.attribute_kills_from_kernel_log(20, Ok((6, vec![killed(9, 7)])), ours);
+        assert!(
+            !oom_record.overwritten && oom_record.unacknowledged_oom_kills(Some(6)).worker == Some(1),
+            "{oom_record:?}"
+        );
     }
 
     #[test]

@@ -59,7 +59,7 @@ pub(super) fn read_oom_kills(log: &Path) -> io::Result<Vec<OomKill>> {
     for _ in 0..limits::MAX_RECORDS {
         match log.read(&mut record) {
             Ok(0) => break,
-            Ok(length) => lines.extend(parse(&String::from_utf8_lossy(&record[..length]))),
+            Ok(length) => lines.extend(parse_oom_log_record(&String::from_utf8_lossy(&record[..length]))),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
             // The next record was overwritten. The following read continues with the oldest remaining one.
             Err(error) if error.raw_os_error() == Some(Errno::PIPE.raw_os_error()) => {}
@@ -88,7 +88,7 @@ fn combine_kill_records(lines: Vec<OomRecordLine>) -> Vec<OomKill> {
 }
 
 /// Parses a record of the form `priority,number,time,flags;text`. Returns `None` if it is not about a kill.
-fn parse(record: &str) -> Option<OomRecordLine> {
+fn parse_oom_log_record(record: &str) -> Option<OomRecordLine> {
     let (head, text) = record.split_once(';')?;
     let mut head = head.split(',');
     let priority = head.next()?.parse::<u32>().ok()?;
@@ -132,7 +132,7 @@ mod tests {
                           file-rss:0kB, shmem-rss:0kB, UID:70001 pgtables:44kB oom_score_adj:0\n";
 
     fn kills_in(records: &[&str]) -> Vec<OomKill> {
-        combine_kill_records(records.iter().filter_map(|record| parse(record)).collect())
+        combine_kill_records(records.iter().filter_map(|record| parse_oom_log_record(record)).collect())
     }
 
     #[test]
@@ -155,9 +155,9 @@ mod tests {
     #[test]
     fn ignores_unrelated_records() {
         let user_space_record = KILLED.replacen("3,", "11,", 1);
-        assert_eq!(parse(&user_space_record), None, "a program's own words");
+        assert_eq!(parse_oom_log_record(&user_space_record), None, "a program's own words");
         for record in ["6,1,0,-;Linux version 6\n", "4,1,0,-;Killed process invoked oom-killer: gfp_mask=0x0\n"] {
-            assert_eq!(parse(record), None, "{record}");
+            assert_eq!(parse_oom_log_record(record), None, "{record}");
         }
     }
 

@@ -17,43 +17,43 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use super::id_ranges::{IdSpace, are_disjoint};
+use super::id_ranges::{HostUidSpace, are_disjoint};
 use super::{Roots, user_ids};
 use crate::os::record;
-use crate::sandbox::root::ID_COUNT;
+use crate::sandbox::root::MAPPED_UID_COUNT;
 
 /// The regions of the user ID space from which fresh root file systems get their ranges, in order of preference. Almost
 /// nothing uses IDs from 2^31 upwards, and they are not visible inside a root.
-const ID_ZONES: [Range<u64>; 2] = [0x8000_0000..0xfff0_0000, 0x7000_0000..0x7ff0_0000];
-const CLAIM_PREFIX: &str = "root-";
+const FRESH_ROOT_UID_REGIONS: [Range<u64>; 2] = [0x8000_0000..0xfff0_0000, 0x7000_0000..0x7ff0_0000];
+const UID_CLAIM_FILE_PREFIX: &str = "root-";
 
 impl Roots {
     /// Returns the first host user ID that is mapped into this worker's fresh root file systems, claiming a range on
     /// first use.
-    pub(crate) fn claim_root_ids(&self) -> io::Result<u32> {
-        if let Some(first) = self.recorded_root_ids() {
+    pub(crate) fn claim_fresh_root_uid_range(&self) -> io::Result<u32> {
+        if let Some(first) = self.recorded_fresh_root_first_uid() {
             return Ok(first);
         }
-        let (claims, _lock) = user_ids::lock_claims(Path::new(user_ids::SHARED_CLAIMS_DIR), self.host.state())?;
-        claim_id_range(&claims, &self.kept().join("root-ids"), &IdSpace::read_from_host()?)
+        let (claims, _lock) = user_ids::lock_uid_claims(Path::new(user_ids::SHARED_UID_CLAIMS_DIR), self.host.state())?;
+        claim_id_range(&claims, &self.kept().join("root-ids"), &HostUidSpace::read_from_host()?)
     }
 
     /// Returns the first host user ID that is mapped into this worker's fresh root file systems, or `None` if it has
     /// not claimed a range yet.
-    pub(crate) fn recorded_root_ids(&self) -> Option<u32> {
+    pub(crate) fn recorded_fresh_root_first_uid(&self) -> Option<u32> {
         record::read(&self.kept().join("root-ids")).ok().flatten()
     }
 }
 
-fn claim_id_range(claims: &Path, file: &Path, id_space: &IdSpace) -> io::Result<u32> {
+fn claim_id_range(claims: &Path, file: &Path, id_space: &HostUidSpace) -> io::Result<u32> {
     let taken = user_ids::other_claimed_ranges(claims, "")?;
-    let firsts = ID_ZONES.into_iter().flat_map(|zone| zone.step_by(ID_COUNT as usize));
-    let mut ranges = firsts.map(|first| first..first + u64::from(ID_COUNT));
+    let firsts = FRESH_ROOT_UID_REGIONS.into_iter().flat_map(|zone| zone.step_by(MAPPED_UID_COUNT as usize));
+    let mut ranges = firsts.map(|first| first..first + u64::from(MAPPED_UID_COUNT));
     let free = ranges.find(|range| id_space.is_free(range) && taken.iter().all(|taken| are_disjoint(taken, range)));
     let no_free_range =
         || io::Error::other("no user ids are free for a fresh root: the agent must run as root on the host itself");
     let first = free.and_then(|range| u32::try_from(range.start).ok()).ok_or_else(no_free_range)?;
-    record::write(&claims.join(format!("{CLAIM_PREFIX}{first}")), &file)?;
+    record::write(&claims.join(format!("{UID_CLAIM_FILE_PREFIX}{first}")), &file)?;
     record::write(file, &first)?;
     Ok(first)
 }
@@ -61,14 +61,14 @@ fn claim_id_range(claims: &Path, file: &Path, id_space: &IdSpace) -> io::Result<
 /// Returns the user ID range that a claim file reserves for a worker's fresh root file systems. Returns `None` if the
 /// file is another kind of claim, or is stale, in which case it is deleted.
 pub(super) fn claimed_id_range(claim: &Path) -> Option<Range<u64>> {
-    let first: u32 = claim.file_name()?.to_str()?.strip_prefix(CLAIM_PREFIX)?.parse().ok()?;
+    let first: u32 = claim.file_name()?.to_str()?.strip_prefix(UID_CLAIM_FILE_PREFIX)?.parse().ok()?;
     let recorded = record::read::<PathBuf>(claim).and_then(|file| file.map_or(Ok(None), |file| record::read(&file)));
     // Treat a claim that cannot be read as valid.
     if recorded.is_ok_and(|recorded| recorded != Some(first)) {
         let _ = fs::remove_file(claim);
         return None;
     }
-    Some(first.into()..u64::from(first) + u64::from(ID_COUNT))
+    Some(first.into()..u64::from(first) + u64::from(MAPPED_UID_COUNT))
 }
 
 #[cfg(test)]
@@ -78,15 +78,15 @@ mod tests {
     #[test]
     fn each_worker_keeps_a_distinct_range_while_it_exists() {
         let directory = tempfile::tempdir().unwrap();
-        let of = |worker: &str, id_space: &IdSpace| {
+        let of = |worker: &str, id_space: &HostUidSpace| {
             claim_id_range(directory.path(), &directory.path().join(worker), id_space).unwrap()
         };
-        let all = IdSpace::with_assigned(&[]);
-        assert_eq!([of("a", &all), of("b", &all)], [1 << 31, (1 << 31) + ID_COUNT]);
+        let all = HostUidSpace::with_assigned(&[]);
+        assert_eq!([of("a", &all), of("b", &all)], [1 << 31, (1 << 31) + MAPPED_UID_COUNT]);
         fs::remove_file(directory.path().join("a")).unwrap();
         assert_eq!(of("c", &all), 1 << 31);
         // Podman's manual suggests this range for `--userns=auto`.
-        let podman = IdSpace::with_assigned(std::slice::from_ref(&(2_147_483_647..4_294_967_295)));
+        let podman = HostUidSpace::with_assigned(std::slice::from_ref(&(2_147_483_647..4_294_967_295)));
         assert_eq!(of("d", &podman), 0x7000_0000);
     }
 }

@@ -50,15 +50,15 @@ pub(crate) struct ShortPaths {
 }
 
 impl ShortPaths {
-    /// Picks a path for each of the lease's directories: its first short path in `ends`, or its real path if it has
+    /// Picks a path for each of the lease's directories: its first short path in `links`, or its real path if it has
     /// none.
-    pub(crate) fn from_links(ends: Vec<(PathBuf, PathBuf)>, lease: &LeasePaths) -> Self {
+    pub(crate) fn from_links(links: Vec<(PathBuf, PathBuf)>, lease: &LeasePaths) -> Self {
         let path = |directory: PathBuf| {
-            let end = ends.iter().find(|(_, real_path)| *real_path == directory);
+            let end = links.iter().find(|(_, real_path)| *real_path == directory);
             end.map_or(directory, |(end, _)| end.clone())
         };
         let [work, home, run, tmp] = [lease.work(), lease.home(), lease.run(), lease.tmp()].map(path);
-        Self { work, home, run, tmp, ends }
+        Self { work, home, run, tmp, ends: links }
     }
 }
 
@@ -66,12 +66,12 @@ impl LeasePaths {
     /// Returns short alternative paths to the job's directories, creating them if needed. Falls back to the real paths
     /// if that fails.
     pub(crate) fn short_paths(&self) -> ShortPaths {
-        static WARNED: Once = Once::new();
-        let mut ends = Vec::new();
+        static HAS_LOGGED_WARNING: Once = Once::new();
+        let mut links = Vec::new();
         if self.roots.can_use_fixed_paths() {
             match self.fixed_paths() {
-                Ok(same) => ends.extend(same),
-                Err(error) => WARNED.call_once(|| {
+                Ok(same) => links.extend(same),
+                Err(error) => HAS_LOGGED_WARNING.call_once(|| {
                     tracing::warn!(%error, "cannot give jobs fixed paths, so compiler caches will miss");
                 }),
             }
@@ -80,7 +80,7 @@ impl LeasePaths {
             (Ok(leases), Ok(temporaries)) => {
                 let epoch = self.epoch.to_string();
                 let lease = leases.join(&epoch);
-                ends.extend([
+                links.extend([
                     (lease.join("home"), self.home()),
                     (lease.join("run"), self.run()),
                     (temporaries.join(&epoch), self.tmp()),
@@ -95,21 +95,21 @@ impl LeasePaths {
                 );
             }
         }
-        ShortPaths::from_links(ends, self)
+        ShortPaths::from_links(links, self)
     }
 
     fn fixed_paths(&self) -> io::Result<Vec<(PathBuf, PathBuf)>> {
         let directories = [("work", self.work()), ("home", self.home()), ("run", self.run()), ("tmp", self.tmp())];
-        let ends = directories.into_iter().map(|(name, directory)| {
+        let links = directories.into_iter().map(|(name, directory)| {
             let end = Path::new(FIXED_PATHS_DIR).join(name);
             files::make_private_folder(&end).map(|()| (end, directory))
         });
-        let ends = ends.collect::<io::Result<_>>()?;
+        let links = links.collect::<io::Result<_>>()?;
         if fs::metadata(FIXED_PATHS_DIR)?.mode() & 0o001 == 0 {
             let message = format!("{FIXED_PATHS_DIR} is not accessible to other users");
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
         }
-        Ok(ends)
+        Ok(links)
     }
 
     /// Returns a short symlink in the state directory's subdirectory `directory` that points to `part` of the worker's
@@ -135,7 +135,10 @@ impl LeasePaths {
                 return Ok(link);
             }
         }
-        Err(io::Error::other(format!("cannot create a short link in {}: all candidate names are taken", directory.display())))
+        Err(io::Error::other(format!(
+            "cannot create a short link in {}: all candidate names are taken",
+            directory.display()
+        )))
     }
 }
 

@@ -4,9 +4,9 @@ use super::*;
 
 #[test]
 fn worker_directory_names_are_escaped_and_distinct() {
-    assert_eq!(directory_name("pools/ci/workers/w-1"), "ci.w-1");
-    assert_eq!(directory_name("../../etc"), "%2e.%2f..%2fetc");
-    assert_ne!(directory_name("pools/a/workers/b/c"), directory_name("pools/a/workers/b%2fc"));
+    assert_eq!(worker_directory_name("pools/ci/workers/w-1"), "ci.w-1");
+    assert_eq!(worker_directory_name("../../etc"), "%2e.%2f..%2fetc");
+    assert_ne!(worker_directory_name("pools/a/workers/b/c"), worker_directory_name("pools/a/workers/b%2fc"));
 }
 
 #[test]

@@ -32,13 +32,13 @@ use remuda_daemon::files;
 use serde::{Deserialize, Serialize};
 
 use super::id_ranges;
-use super::id_ranges::{IdRange, IdSpace};
+use super::id_ranges::{HostUidSpace, IdRange};
 use crate::host::capability::Switches;
 use crate::os::file_lock::LockKind;
 use crate::os::{file_lock, record};
 
 /// The directory in which all agents on a host record the user ID ranges that they have claimed.
-pub(super) const SHARED_CLAIMS_DIR: &str = "/var/lib/remuda/uids";
+pub(super) const SHARED_UID_CLAIMS_DIR: &str = "/var/lib/remuda/uids";
 /// How long to wait for the lock on the directory of claimed user ID ranges. Another agent holds it only briefly,
 /// unless that agent is suspended.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -75,26 +75,30 @@ struct IdRangeClaim {
 
 impl UserIds {
     /// Claims a range of user IDs. Returns `None` if the agent is not root or dedicated users are disabled.
-    pub(crate) fn claim_if_possible(state: &Path, instance: &str, switches: &Switches) -> io::Result<Option<Self>> {
+    pub(crate) fn claim_range_if_possible(
+        state: &Path,
+        instance: &str,
+        switches: &Switches,
+    ) -> io::Result<Option<Self>> {
         let possible = switches.allows("root") && switches.allows("own-uid") && rustix::process::geteuid().is_root();
         if !possible {
             return Ok(None);
         }
-        let id_space = IdSpace::read_from_host()?;
-        let (claims, lock) = lock_claims(Path::new(SHARED_CLAIMS_DIR), state)?;
-        Self::claim_in(&claims, &lock, state, (instance, switches.uids_from()), &id_space).map(Some)
+        let id_space = HostUidSpace::read_from_host()?;
+        let (claims, lock) = lock_uid_claims(Path::new(SHARED_UID_CLAIMS_DIR), state)?;
+        Self::claim_range_in(&claims, &lock, state, (instance, switches.uids_from()), &id_space).map(Some)
     }
 
     /// Claims a range of user IDs for the agent with this state directory.
     ///
     /// The range starts at `configured` if that is set. Otherwise the agent keeps its current range, unless a better
     /// one is free. The lock must be held until the agent's record matches the claim.
-    fn claim_in(
+    fn claim_range_in(
         claims: &Path,
         _lock: &File,
         state: &Path,
         (instance, configured): (&str, Option<u32>),
-        id_space: &IdSpace,
+        id_space: &HostUidSpace,
     ) -> io::Result<Self> {
         let file = state.join("users.json");
         let before = record::read::<UserIdRecord>(&file)?.filter(|record| record.instance == instance);
@@ -144,8 +148,8 @@ impl UserIds {
     }
 
     /// Returns a worker's user ID, assigning one on first use.
-    pub(crate) fn get_or_assign(&self, worker: &str) -> io::Result<u32> {
-        let mut record = self.record();
+    pub(crate) fn get_or_assign_uid(&self, worker: &str) -> io::Result<u32> {
+        let mut record = self.lock_record();
         if let Some(uid) = record.uid_of(worker) {
             return Ok(uid);
         }
@@ -159,13 +163,13 @@ impl UserIds {
 
     /// Returns the worker's user ID if it is from a range that the agent had before its current one.
     pub(crate) fn uid_from_earlier_range(&self, worker: &str) -> Option<u32> {
-        self.record().held.get(worker).copied()
+        self.lock_record().held.get(worker).copied()
     }
 
     /// Replaces a worker's ID from an earlier range with one from the current range. Call this only when nothing owned
     /// by the old ID can remain.
     pub(crate) fn reassign_uid(&self, worker: &str) -> io::Result<()> {
-        let mut record = self.record();
+        let mut record = self.lock_record();
         let mut updated = record.clone();
         if updated.held.remove(worker).is_some() {
             updated.assign_id(worker)?;
@@ -177,10 +181,10 @@ impl UserIds {
 
     /// Returns an ID in the range that is never assigned to a worker.
     pub(crate) fn unassigned_uid(&self) -> u32 {
-        self.record().span.first
+        self.lock_record().span.first
     }
 
-    fn record(&self) -> MutexGuard<'_, UserIdRecord> {
+    fn lock_record(&self) -> MutexGuard<'_, UserIdRecord> {
         self.record.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -224,22 +228,22 @@ pub(super) fn recorded_uid(state: &Path, instance: &str, worker: &str) -> io::Re
 ///
 /// If it is not writable, as in a hardened systemd unit or a container image, a directory below `state` is used
 /// instead. Other agents then cannot see the claim.
-pub(super) fn lock_claims(shared: &Path, state: &Path) -> io::Result<(PathBuf, File)> {
+pub(super) fn lock_uid_claims(shared: &Path, state: &Path) -> io::Result<(PathBuf, File)> {
     use io::ErrorKind::{PermissionDenied, ReadOnlyFilesystem, Unsupported};
-    let claims = match lock_in(shared) {
+    let claims = match lock_claims_directory(shared) {
         Ok(lock) => return Ok((shared.to_path_buf(), lock)),
         Err(error) if matches!(error.kind(), ReadOnlyFilesystem | PermissionDenied | Unsupported) => state.join("uids"),
         Err(error) => return Err(error),
     };
-    let lock = lock_in(&claims)?;
+    let lock = lock_claims_directory(&claims)?;
     Ok((claims, lock))
 }
 
 /// Creates a directory for claims on user ID ranges if needed, and locks it.
-fn lock_in(claims: &Path) -> io::Result<File> {
+fn lock_claims_directory(claims: &Path) -> io::Result<File> {
     files::make_private_folder(claims)?;
     let lock = record::create_private_file(&claims.join("lock"))?;
-    file_lock::lock(&lock, LockKind::Exclusive, LOCK_TIMEOUT)?;
+    file_lock::lock_with_timeout(&lock, LockKind::Exclusive, LOCK_TIMEOUT)?;
     Ok(lock)
 }
 
@@ -253,7 +257,7 @@ pub(super) fn other_claimed_ranges(claims: &Path, instance: &str) -> io::Result<
         let Some(first) = name.and_then(|name| name.parse::<u32>().ok()) else { continue };
         match record::read::<IdRangeClaim>(&path) {
             Ok(Some(claim)) if claim.instance == instance => {}
-            Ok(Some(claim)) if claim.is_still_in_use(first) => found.push(claim.span(first).range()),
+            Ok(Some(claim)) if claim.is_still_in_use(first) => found.push(claim.id_range(first).range()),
             // The claim may already be gone, because removing an agent deletes its claim without taking the lock.
             Ok(_) => match fs::remove_file(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -267,7 +271,7 @@ pub(super) fn other_claimed_ranges(claims: &Path, instance: &str) -> io::Result<
 }
 
 impl IdRangeClaim {
-    fn span(&self, first: u32) -> IdRange {
+    fn id_range(&self, first: u32) -> IdRange {
         IdRange { first, count: self.count }
     }
 
@@ -275,7 +279,7 @@ impl IdRangeClaim {
     fn is_still_in_use(&self, first: u32) -> bool {
         match record::read::<UserIdRecord>(&self.state.join("users.json")) {
             Ok(Some(record)) if record.instance == self.instance => {
-                let span = self.span(first);
+                let span = self.id_range(first);
                 record.span.first == first || record.held.values().any(|uid| span.contains(*uid))
             }
             Ok(_) => false,
@@ -315,20 +319,20 @@ mod tests {
         }
 
         fn claim(&self, agent: &str, configured: Option<u32>, taken: &[Range<u64>]) -> io::Result<UserIds> {
-            self.claim_on(&IdSpace::with_assigned(taken), agent, configured)
+            self.claim_on(&HostUidSpace::with_assigned(taken), agent, configured)
         }
 
-        fn claim_on(&self, id_space: &IdSpace, agent: &str, configured: Option<u32>) -> io::Result<UserIds> {
+        fn claim_on(&self, id_space: &HostUidSpace, agent: &str, configured: Option<u32>) -> io::Result<UserIds> {
             let claims = self.directory.path().join("claims");
-            let lock = lock_in(&claims)?;
-            UserIds::claim_in(&claims, &lock, &self.state(agent), (agent, configured), id_space)
+            let lock = lock_claims_directory(&claims)?;
+            UserIds::claim_range_in(&claims, &lock, &self.state(agent), (agent, configured), id_space)
         }
     }
 
     #[test]
     fn agents_of_a_host_never_share_a_range() {
         let host = TestHost::new();
-        let span = host.claim("one", None, &[]).unwrap().record().span;
+        let span = host.claim("one", None, &[]).unwrap().lock_record().span;
         let first = span.first;
         assert!(span.fits_in_ustar());
         assert_eq!(host.claim("one", None, &[]).unwrap().unassigned_uid(), first, "it keeps its range");
@@ -361,11 +365,11 @@ mod tests {
         let host = TestHost::new();
         let state = host.state("one");
         let shared = host.directory.path().join("shared");
-        assert_eq!(lock_claims(&shared, &state).unwrap().0, shared);
+        assert_eq!(lock_uid_claims(&shared, &state).unwrap().0, shared);
         if rustix::mount::mount("tmpfs", &shared, "tmpfs", rustix::mount::MountFlags::RDONLY, c"").is_err() {
             return crate::host::fixtures::skip("no right to mount");
         }
-        let found = lock_claims(&shared.join("uids"), &state);
+        let found = lock_uid_claims(&shared.join("uids"), &state);
         rustix::mount::unmount(&shared, rustix::mount::UnmountFlags::DETACH).unwrap();
         assert_eq!(found.unwrap().0, state.join("uids"));
     }
@@ -386,18 +390,18 @@ mod tests {
     fn moves_its_range_when_the_host_becomes_a_kubernetes_node() {
         let host = TestHost::new();
         let worker = "pools/ci/workers/a";
-        let uid = host.claim("one", None, &[]).unwrap().get_or_assign(worker).unwrap();
+        let uid = host.claim("one", None, &[]).unwrap().get_or_assign_uid(worker).unwrap();
         assert!(uid < 1 << 21);
         let pod = 65_536..131_072;
         for (pods, keeps) in [(&[][..], true), (from_ref(&pod), !pod.contains(&u64::from(uid)))] {
-            let users = host.claim_on(&IdSpace::on_kubernetes_node(pods), "one", None).unwrap();
+            let users = host.claim_on(&HostUidSpace::on_kubernetes_node(pods), "one", None).unwrap();
             assert!(users.unassigned_uid() >= 0x7000_0000, "{}: pods will have that", users.unassigned_uid());
             // The worker keeps its ID so that its leftovers can be found, unless a pod now uses that ID.
-            assert_eq!(users.get_or_assign(worker).unwrap() == uid, keeps);
+            assert_eq!(users.get_or_assign_uid(worker).unwrap() == uid, keeps);
         }
         // An explicitly configured range is respected.
         assert_eq!(
-            host.claim_on(&IdSpace::on_kubernetes_node(&[]), "two", Some(200_000)).unwrap().unassigned_uid(),
+            host.claim_on(&HostUidSpace::on_kubernetes_node(&[]), "two", Some(200_000)).unwrap().unassigned_uid(),
             200_000
         );
     }
@@ -406,12 +410,15 @@ mod tests {
     fn worker_ids_are_stable_and_unique() {
         let host = TestHost::new();
         let users = host.claim("one", None, &[]).unwrap();
-        let a = users.get_or_assign("pools/ci/workers/a").unwrap();
-        let b = users.get_or_assign("pools/ci/workers/b").unwrap();
+        let a = users.get_or_assign_uid("pools/ci/workers/a").unwrap();
+        let b = users.get_or_assign_uid("pools/ci/workers/b").unwrap();
         assert!(a != b && a != users.unassigned_uid() && b != users.unassigned_uid());
         let again = host.claim("one", None, &[]).unwrap();
         assert_eq!(
-            (again.get_or_assign("pools/ci/workers/b").unwrap(), again.get_or_assign("pools/ci/workers/a").unwrap()),
+            (
+                again.get_or_assign_uid("pools/ci/workers/b").unwrap(),
+                again.get_or_assign_uid("pools/ci/workers/a").unwrap()
+            ),
             (b, a)
         );
     }
@@ -430,7 +437,7 @@ mod tests {
         for _ in 0..2 {
             let users = host.claim("one", None, &[]).unwrap();
             let [a, b, c] =
-                ["a", "b", "c"].map(|worker| users.get_or_assign(&format!("pools/ci/workers/{worker}")).unwrap());
+                ["a", "b", "c"].map(|worker| users.get_or_assign_uid(&format!("pools/ci/workers/{worker}")).unwrap());
             assert_eq!([a, b], [1_894_318_081, 1_894_318_082]);
             assert!(c < 1 << 21 && users.unassigned_uid() < 1 << 21, "{c}");
         }
@@ -440,7 +447,9 @@ mod tests {
         for worker in ["pools/ci/workers/a", "pools/ci/workers/b"] {
             assert!(users.uid_from_earlier_range(worker).is_some());
             users.reassign_uid(worker).unwrap();
-            assert!(users.uid_from_earlier_range(worker).is_none() && users.get_or_assign(worker).unwrap() < 1 << 21);
+            assert!(
+                users.uid_from_earlier_range(worker).is_none() && users.get_or_assign_uid(worker).unwrap() < 1 << 21
+            );
         }
         assert!(host.claim("two", Some(1_894_318_080 + 60_000), &[]).is_ok());
     }
@@ -450,8 +459,8 @@ mod tests {
         let host = TestHost::new();
         let users = host.claim("one", Some(1 << 20), &[]).unwrap();
         let worker = "pools/ci/workers/a";
-        let uid = users.get_or_assign(worker).unwrap();
+        let uid = users.get_or_assign_uid(worker).unwrap();
         let joe = u64::from(uid)..u64::from(uid) + 1;
-        assert_ne!(host.claim("one", None, from_ref(&joe)).unwrap().get_or_assign(worker).unwrap(), uid);
+        assert_ne!(host.claim("one", None, from_ref(&joe)).unwrap().get_or_assign_uid(worker).unwrap(), uid);
     }
 }

@@ -47,16 +47,16 @@ pub fn usable_base(preferred: Option<&Path>) -> Option<PathBuf> {
     for point in points {
         if let Some(own) = &own {
             let own = point.join(own);
-            candidates.push(enclosing_unit(&own).unwrap_or(own));
+            candidates.push(enclosing_systemd_unit(&own).unwrap_or(own));
         }
         candidates.push(point);
     }
-    candidates.into_iter().find(|base| can_create_groups(base))
+    candidates.into_iter().find(|base| can_create_cgroups(base))
 }
 
 /// Returns the systemd unit's cgroup if systemd put this process in a subgroup of it (`DelegateSubgroup`). systemd
 /// marks delegated cgroups with an extended attribute.
-fn enclosing_unit(own: &Path) -> Option<PathBuf> {
+fn enclosing_systemd_unit(own: &Path) -> Option<PathBuf> {
     let is_delegated = |group: &Path| {
         let mut value = [0; 1];
         rustix::fs::getxattr(group, "user.delegate", &mut value).is_ok_and(|length| value[..length] == *b"1")
@@ -104,18 +104,18 @@ pub(crate) fn supports_memory_limits(groups: &Path) -> bool {
 
 /// Returns `true` if cgroups in `base` support `cgroup.kill`.
 pub fn has_kill(base: &Path) -> bool {
-    with_probe_group(base, |probe| probe.join("cgroup.kill").exists())
+    with_temporary_cgroup(base, |probe| probe.join("cgroup.kill").exists())
 }
 
-fn can_create_groups(base: &Path) -> bool {
+fn can_create_cgroups(base: &Path) -> bool {
     // Moving a process requires write access to the common ancestor of its old and new cgroups.
     let can_enter = rustix::fs::access(base.join("cgroup.procs"), Access::WRITE_OK).is_ok();
-    can_enter && with_probe_group(base, |probe| probe.join("cgroup.events").exists())
+    can_enter && with_temporary_cgroup(base, |probe| probe.join("cgroup.events").exists())
 }
 
-fn with_probe_group(base: &Path, check: impl FnOnce(&Path) -> bool) -> bool {
-    static COUNT: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);
-    let count = COUNT.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+fn with_temporary_cgroup(base: &Path, check: impl FnOnce(&Path) -> bool) -> bool {
+    static TEMPORARY_CGROUP_COUNTER: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);
+    let count = TEMPORARY_CGROUP_COUNTER.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
     let probe = base.join(format!("remuda-trial-{}-{count}", std::process::id()));
     if fs::create_dir(&probe).is_err() {
         return false;
@@ -179,7 +179,7 @@ impl Cgroup {
     pub fn populated(&self) -> io::Result<bool> {
         match kernel::read_text(self.path.join("cgroup.events")) {
             Ok(text) => Ok(text.lines().any(|line| line == "populated 1")),
-            Err(error) if is_gone(&error) => Ok(false),
+            Err(error) if is_cgroup_gone_error(&error) => Ok(false),
             Err(error) => Err(error),
         }
     }
@@ -190,7 +190,7 @@ impl Cgroup {
         for group in self.subtree()? {
             match kernel::read_text(group.join("cgroup.procs")) {
                 Ok(text) => found.extend(parse_pids(&text)),
-                Err(error) if is_gone(&error) => {}
+                Err(error) if is_cgroup_gone_error(&error) => {}
                 Err(error) if is_threaded_cgroup_error(&error) => found.extend(processes_of_threads(&group)?),
                 Err(error) => return Err(error),
             }
@@ -205,11 +205,11 @@ impl Cgroup {
             match fs::write(self.path.join("cgroup.kill"), "1") {
                 // Threaded cgroups do not support `cgroup.kill`, so fall back to killing each process.
                 Err(error) if is_threaded_cgroup_error(&error) => {}
-                killed => return ignore_gone(killed),
+                killed => return ignore_removed_cgroup(killed),
             }
         }
         // Frozen processes cannot fork, but can still be killed.
-        ignore_gone(fs::write(self.path.join("cgroup.freeze"), "1"))?;
+        ignore_removed_cgroup(fs::write(self.path.join("cgroup.freeze"), "1"))?;
         let killed = self.kill_one_by_one();
         self.thaw()?;
         killed
@@ -234,7 +234,7 @@ impl Cgroup {
     /// Unfreezes the cgroup and its descendants, so that their processes can handle signals.
     pub fn thaw(&self) -> io::Result<()> {
         for group in self.subtree()? {
-            ignore_gone(fs::write(group.join("cgroup.freeze"), "0"))?;
+            ignore_removed_cgroup(fs::write(group.join("cgroup.freeze"), "0"))?;
         }
         Ok(())
     }
@@ -247,7 +247,7 @@ impl Cgroup {
             let _ = fs::remove_dir(self.path.join(name));
         }
         match fs::remove_dir(&self.path) {
-            Err(error) if !is_gone(&error) => self.remove_subtree(),
+            Err(error) if !is_cgroup_gone_error(&error) => self.remove_subtree(),
             _ => Ok(()),
         }
     }
@@ -257,7 +257,7 @@ impl Cgroup {
         let open = |above: &OwnedFd, name: &CStr| rustix::fs::openat(above, name, flags, Mode::empty());
         let mut current = match rustix::fs::open(&self.path, flags, Mode::empty()) {
             Ok(directory) => directory,
-            Err(error) => return ignore_gone(Err(error.into())),
+            Err(error) => return ignore_removed_cgroup(Err(error.into())),
         };
         // The path to the current cgroup, with each level's busy children. Walk by descriptor and keep only the
         // innermost one open, because deeply nested paths would exceed the kernel's length limit.
@@ -292,7 +292,7 @@ impl Cgroup {
         }
         drop(current);
         match last_error {
-            None => ignore_gone(fs::remove_dir(&self.path)),
+            None => ignore_removed_cgroup(fs::remove_dir(&self.path)),
             Some(error) => Err(error.into()),
         }
     }
@@ -308,7 +308,7 @@ impl Cgroup {
         while next < groups.len() && groups.len() < limits::MAX_LISTED_GROUPS {
             let entries = match fs::read_dir(&groups[next]) {
                 Ok(entries) => entries,
-                Err(error) if is_gone(&error) => {
+                Err(error) if is_cgroup_gone_error(&error) => {
                     next += 1;
                     continue;
                 }
@@ -338,14 +338,16 @@ fn is_threaded_cgroup_error(error: &io::Error) -> bool {
 fn processes_of_threads(group: &Path) -> io::Result<Vec<Pid>> {
     let threads = match kernel::read_text(group.join("cgroup.threads")) {
         Ok(text) => text,
-        Err(error) if is_gone(&error) => return Ok(Vec::new()),
+        Err(error) if is_cgroup_gone_error(&error) => return Ok(Vec::new()),
         Err(error) => return Err(error),
     };
     let mut found = Vec::new();
     for thread in parse_pids(&threads) {
         let status = match kernel::read_text(format!("/proc/{thread}/status")) {
             Ok(status) => status,
-            Err(error) if is_gone(&error) || error.raw_os_error() == Some(Errno::SRCH.raw_os_error()) => continue,
+            Err(error) if is_cgroup_gone_error(&error) || error.raw_os_error() == Some(Errno::SRCH.raw_os_error()) => {
+                continue;
+            }
             Err(error) => return Err(error),
         };
         let leader = status.lines().find_map(|line| line.strip_prefix("Tgid:")).and_then(|id| id.trim().parse().ok());
@@ -375,7 +377,7 @@ fn next_child_group(directory: &OwnedFd, busy: &HashSet<CString>) -> io::Result<
 pub fn groups_in(base: &Path) -> io::Result<Vec<String>> {
     let entries = match fs::read_dir(base) {
         Ok(entries) => entries,
-        Err(error) if is_gone(&error) => return Ok(Vec::new()),
+        Err(error) if is_cgroup_gone_error(&error) => return Ok(Vec::new()),
         Err(error) => return Err(error),
     };
     let directories = entries.flatten().filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
@@ -383,13 +385,13 @@ pub fn groups_in(base: &Path) -> io::Result<Vec<String>> {
 }
 
 /// Returns `true` if the error means that the cgroup was removed: ENOENT before the file lookup, or ENODEV after it.
-fn is_gone(error: &io::Error) -> bool {
+fn is_cgroup_gone_error(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(rustix::io::Errno::NODEV.raw_os_error())
 }
 
-fn ignore_gone(result: io::Result<()>) -> io::Result<()> {
+fn ignore_removed_cgroup(result: io::Result<()>) -> io::Result<()> {
     match result {
-        Err(error) if is_gone(&error) => Ok(()),
+        Err(error) if is_cgroup_gone_error(&error) => Ok(()),
         other => other,
     }
 }
@@ -460,14 +462,14 @@ mod tests {
         let unit = Cgroup::at(base.join(format!("remuda-unit-{}", std::process::id())));
         let agent = unit.child("agent");
         agent.create().unwrap();
-        assert_eq!(enclosing_unit(agent.path()), None);
+        assert_eq!(enclosing_systemd_unit(agent.path()), None);
         let delegate = |group: &Cgroup| {
             rustix::fs::setxattr(group.path(), "user.delegate", b"1", rustix::fs::XattrFlags::empty()).is_ok()
         };
         if delegate(&unit) {
-            assert_eq!(enclosing_unit(agent.path()).as_deref(), Some(unit.path()));
+            assert_eq!(enclosing_systemd_unit(agent.path()).as_deref(), Some(unit.path()));
             assert!(delegate(&agent));
-            assert_eq!(enclosing_unit(agent.path()), None, "it has all of its own group");
+            assert_eq!(enclosing_systemd_unit(agent.path()), None, "it has all of its own group");
         }
         unit.remove().unwrap();
     }

@@ -20,7 +20,7 @@ pub(crate) enum LockKind {
 }
 
 /// Locks a file until it is closed. Fails with `WouldBlock` if a conflicting lock is still held after `timeout`.
-pub(crate) fn lock(file: &File, lock: LockKind, timeout: Duration) -> io::Result<()> {
+pub(crate) fn lock_with_timeout(file: &File, lock: LockKind, timeout: Duration) -> io::Result<()> {
     let deadline = Instant::now() + timeout;
     loop {
         let locked = match lock {
@@ -49,15 +49,15 @@ mod tests {
         let first = open();
         let second = open();
         let third = open();
-        lock(&first, LockKind::Shared, Duration::ZERO).unwrap();
-        lock(&second, LockKind::Shared, Duration::ZERO).unwrap();
-        let refused = lock(&third, LockKind::Exclusive, Duration::from_millis(5)).unwrap_err();
+        lock_with_timeout(&first, LockKind::Shared, Duration::ZERO).unwrap();
+        lock_with_timeout(&second, LockKind::Shared, Duration::ZERO).unwrap();
+        let refused = lock_with_timeout(&third, LockKind::Exclusive, Duration::from_millis(5)).unwrap_err();
         assert_eq!(refused.kind(), io::ErrorKind::WouldBlock);
         std::thread::scope(|scope| {
-            let waits = scope.spawn(|| lock(&third, LockKind::Exclusive, Duration::from_secs(30)));
+            let waits = scope.spawn(|| lock_with_timeout(&third, LockKind::Exclusive, Duration::from_secs(30)));
             drop((first, second));
             waits.join().unwrap().unwrap();
         });
-        assert!(lock(&open(), LockKind::Shared, Duration::ZERO).is_err());
+        assert!(lock_with_timeout(&open(), LockKind::Shared, Duration::ZERO).is_err());
     }
 }

@@ -4,12 +4,12 @@
 //! many milliseconds. A thread reads the events and wakes the watches of the affected directory.
 //!
 //! ```text
-//!   kernel ──> queue ──> thread ──by directory──> Watch::changed
+//!   kernel ──> queue ──> thread ──by directory──> DirectoryWatch::changed
 //! ```
 //!
 //! # Invariants
 //!
-//! * Any change after [`watch`] returns wakes the watch, either immediately or the next time it is awaited.
+//! * Any change after [`watch_directory`] returns wakes the watch, either immediately or the next time it is awaited.
 
 use std::collections::HashMap;
 use std::io;
@@ -51,7 +51,7 @@ struct Subscriber {
 
 /// A subscription to a directory's changes, which ends when it is dropped.
 #[derive(Debug)]
-pub(crate) struct Watch {
+pub(crate) struct DirectoryWatch {
     queue: Arc<InotifyQueue>,
     descriptor: WatchDescriptor,
     notify: Arc<Notify>,
@@ -59,7 +59,7 @@ pub(crate) struct Watch {
 
 /// Watches a directory for changes to files whose names pass `name_filter`, and for its own removal. Fails if inotify
 /// is unavailable or cannot watch the directory.
-pub(crate) fn watch(directory: &Path, name_filter: fn(&[u8]) -> bool) -> io::Result<Watch> {
+pub(crate) fn watch_directory(directory: &Path, name_filter: fn(&[u8]) -> bool) -> io::Result<DirectoryWatch> {
     let queue = shared_queue()?;
     let notify = Arc::new(Notify::new());
     // Hold the lock, so that dropping another watch of this directory cannot remove the descriptor in between.
@@ -67,17 +67,17 @@ pub(crate) fn watch(directory: &Path, name_filter: fn(&[u8]) -> bool) -> io::Res
     let descriptor = inotify::add_watch(&queue.file, directory, WATCHED_EVENTS)?;
     watches.entry(descriptor).or_default().push(Subscriber { notify: Arc::clone(&notify), name_filter });
     drop(watches);
-    Ok(Watch { queue, descriptor, notify })
+    Ok(DirectoryWatch { queue, descriptor, notify })
 }
 
-impl Watch {
+impl DirectoryWatch {
     /// Waits until something has changed since the previous call. This method is cancel-safe.
     pub(crate) async fn changed(&self) {
         self.notify.notified().await;
     }
 }
 
-impl Drop for Watch {
+impl Drop for DirectoryWatch {
     fn drop(&mut self) {
         let mut watches = self.queue.watches.lock();
         let Some(others) = watches.get_mut(&self.descriptor) else { return };
@@ -142,10 +142,11 @@ mod tests {
     #[tokio::test]
     async fn watches_wake_only_for_matching_changes_in_their_directory() {
         let [directory, other] = [(), ()].map(|()| tempfile::tempdir().unwrap());
-        let [first, second] = [(), ()].map(|()| watch(directory.path(), |_| true).unwrap());
+        let [first, second] = [(), ()].map(|()| watch_directory(directory.path(), |_| true).unwrap());
         let [elsewhere, filtered] =
-            [other.path(), directory.path()].map(|path| watch(path, |name| name == b"mine").unwrap());
-        let is_woken = async |watch: &Watch, within| tokio::time::timeout(within, watch.changed()).await.is_ok();
+            [other.path(), directory.path()].map(|path| watch_directory(path, |name| name == b"mine").unwrap());
+        let is_woken =
+            async |watch: &DirectoryWatch, within| tokio::time::timeout(within, watch.changed()).await.is_ok();
         let moment = Duration::from_millis(20);
         let long = Duration::from_secs(30);
         std::fs::write(directory.path().join("file"), "x").unwrap();
@@ -157,10 +158,10 @@ mod tests {
         std::fs::write(directory.path().join("mine"), "x").unwrap();
         assert!(is_woken(&filtered, long).await);
         drop((second, filtered));
-        let again = watch(directory.path(), |_| false).unwrap();
+        let again = watch_directory(directory.path(), |_| false).unwrap();
         assert!(!is_woken(&again, moment).await);
         std::fs::remove_dir_all(directory.path()).unwrap();
         assert!(is_woken(&again, long).await, "the folder itself counts");
-        assert!(watch(&directory.path().join("none"), |_| true).is_err());
+        assert!(watch_directory(&directory.path().join("none"), |_| true).is_err());
     }
 }

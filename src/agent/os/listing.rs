@@ -19,7 +19,7 @@ use crate::os::process::{Id, Pid, Process};
 mod limits {
     /// The maximum number of times that one scan lists /proc. Even a host that starts a thousand processes per second
     /// needs only a few.
-    pub(super) const MAX_PASSES: u32 = 24;
+    pub(super) const MAX_PROC_LISTING_PASSES: u32 = 24;
 }
 
 /// The cached facts about a process that never change.
@@ -51,11 +51,11 @@ pub(super) fn list_processes() -> io::Result<Listing> {
     list_processes_since(0)
 }
 
-/// Lists every process except kernel threads, returning only IDs for those that started before `time`.
-pub(crate) fn list_processes_since(time: u64) -> io::Result<Listing> {
+/// Lists every process except kernel threads, returning only IDs for those that started before `start_time`.
+pub(crate) fn list_processes_since(start_time: u64) -> io::Result<Listing> {
     let mut found = Listing::default();
     let mut seen: HashSet<Pid> = HashSet::new();
-    for _ in 0..limits::MAX_PASSES {
+    for _ in 0..limits::MAX_PROC_LISTING_PASSES {
         let mut found_new = false;
         for entry in fs::read_dir("/proc")? {
             let entry = entry?;
@@ -65,7 +65,7 @@ pub(crate) fn list_processes_since(time: u64) -> io::Result<Listing> {
             }
             found_new = true;
             let known = cached_process(pid, entry.ino());
-            if let Some(known) = known.filter(|known| known.kernel || known.id.start < time) {
+            if let Some(known) = known.filter(|known| known.kernel || known.id.start < start_time) {
                 found.older.extend((!known.kernel).then_some(known.id));
                 continue;
             }
@@ -76,7 +76,7 @@ pub(crate) fn list_processes_since(time: u64) -> io::Result<Listing> {
             if kernel {
                 continue;
             }
-            if id.start < time { found.older.push(id) } else { found.processes.push(process) }
+            if id.start < start_time { found.older.push(id) } else { found.processes.push(process) }
         }
         found.settled = !found_new;
         if found.settled {

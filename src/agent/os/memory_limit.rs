@@ -32,7 +32,11 @@ impl MemoryLimit {
         let with_context = |error: io::Error| io::Error::new(error.kind(), format!("job_memory_bytes: {error}"));
         let bytes = self.bytes.to_string();
         let Some(group) = &self.v1 else {
-            let job = job.ok_or_else(|| with_context(io::Error::other("cannot limit the job's memory because it has no cgroup")))?.path();
+            let job = job
+                .ok_or_else(|| {
+                    with_context(io::Error::other("cannot limit the job's memory because it has no cgroup"))
+                })?
+                .path();
             fs::write(job.join("memory.max"), bytes).map_err(with_context)?;
             // This file does not exist on hosts without swap.
             let _ = fs::write(job.join("memory.swap.max"), "0");
@@ -49,7 +53,7 @@ impl MemoryLimit {
 }
 
 /// Returns this process's cgroup in the v1 memory hierarchy, or `None` if the host has no such hierarchy.
-pub(crate) fn own_v1_group() -> Option<PathBuf> {
+pub(crate) fn own_v1_memory_cgroup() -> Option<PathBuf> {
     let groups = kernel::read_text("/proc/self/cgroup").ok()?;
     let own = Path::new(groups.lines().find_map(|line| line.split_once(":memory:"))?.1);
     let mounts = mounts::read().ok()?.into_iter().filter(|mount| mount.kind == b"cgroup");

@@ -46,7 +46,10 @@ pub fn adopt() {
 
 /// Spawns a child with `start` and records it, so that it is not mistaken for an orphan. `pid` extracts the child's
 /// pid.
-pub(crate) fn spawn<T>(start: impl FnOnce() -> io::Result<T>, pid: impl FnOnce(&T) -> Option<u32>) -> io::Result<T> {
+pub(crate) fn spawn_tracked_child<T>(
+    start: impl FnOnce() -> io::Result<T>,
+    pid: impl FnOnce(&T) -> Option<u32>,
+) -> io::Result<T> {
     let mut started = SPAWNED_CHILDREN.lock().unwrap_or_else(PoisonError::into_inner);
     let child = start()?;
     if let (Some(started), Some(pid)) = (&mut *started, pid(&child).and_then(|pid| i32::try_from(pid).ok())) {
@@ -67,7 +70,7 @@ pub(crate) fn adopted_orphans(all: &[Process]) -> Option<Vec<Process>> {
 }
 
 /// Reaps orphans that have exited, and forgets children that no longer exist.
-pub(crate) fn reap() -> io::Result<()> {
+pub(crate) fn reap_exited_orphans() -> io::Result<()> {
     // Usually the exited children are our own and their tasks have already reaped them, so no scan is needed.
     let all = if has_unreaped_child() { process::all()?.processes } else { Vec::new() };
     for orphan in adopted_orphans(&all).unwrap_or_default().iter().filter(|orphan| !orphan.is_alive()) {
@@ -96,7 +99,7 @@ pub(crate) async fn reap_continuously() -> io::Result<()> {
     let mut ended = signal(SignalKind::child())?;
     while ended.recv().await.is_some() {
         tokio::time::sleep(REAP_DELAY).await;
-        tokio::task::spawn_blocking(reap).await.map_err(io::Error::other)??;
+        tokio::task::spawn_blocking(reap_exited_orphans).await.map_err(io::Error::other)??;
     }
     Ok(())
 }

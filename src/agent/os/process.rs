@@ -123,7 +123,7 @@ fn read_current_process() -> io::Result<Process> {
 pub fn read(pid: Pid) -> io::Result<Option<Process>> {
     match kernel::read_once(format!("/proc/{pid}/stat"), &mut [0; limits::PROC_FILE_BYTES]) {
         Ok(stat) => Ok(parse_stat(stat)),
-        Err(error) if is_gone(&error) => Ok(None),
+        Err(error) if is_process_gone_error(&error) => Ok(None),
         Err(error) => Err(error),
     }
 }
@@ -193,7 +193,7 @@ impl Environment {
         match kernel::read_up_to(format!("/proc/{pid}/environ"), limits::MAX_ENVIRONMENT_BYTES) {
             Ok(environment) => Ok(Self(environment)),
             // A process that exits while we read it is no longer a leftover.
-            Err(error) if is_gone(&error) => Ok(Self::default()),
+            Err(error) if is_process_gone_error(&error) => Ok(Self::default()),
             Err(error) => Err(error),
         }
     }
@@ -225,7 +225,7 @@ pub fn users(pid: Pid) -> io::Result<Vec<u32>> {
             let ids = std::str::from_utf8(ids.unwrap_or_default()).unwrap_or_default();
             Ok(ids.split_whitespace().filter_map(|id| id.parse().ok()).collect())
         }
-        Err(error) if is_gone(&error) => Ok(Vec::new()),
+        Err(error) if is_process_gone_error(&error) => Ok(Vec::new()),
         Err(error) => Err(error),
     }
 }
@@ -242,31 +242,31 @@ pub fn is_unused_user(uid: u32) -> bool {
     rustix::process::getpriority_user(rustix::process::Uid::from_raw(uid)) == Err(rustix::io::Errno::SRCH)
 }
 
-/// Returns how a process uses a path below one of `roots`: as its `cwd`, `root` or `exe`, or as an `fd` open for
+/// Returns how a process uses a path below one of `directories`: as its `cwd`, `root` or `exe`, or as an `fd` open for
 /// writing. Fails if its descriptors may not be read.
-pub fn ties(pid: Pid, roots: &[PathBuf]) -> io::Result<Option<&'static str>> {
+pub fn ties(pid: Pid, directories: &[PathBuf]) -> io::Result<Option<&'static str>> {
     if let Some(what) =
-        ["cwd", "root", "exe"].into_iter().find(|what| link_points_below(&format!("/proc/{pid}/{what}"), roots))
+        ["cwd", "root", "exe"].into_iter().find(|what| link_points_below(&format!("/proc/{pid}/{what}"), directories))
     {
         return Ok(Some(what));
     }
     let open = match fs::read_dir(format!("/proc/{pid}/fd")) {
         Ok(open) => open,
-        Err(error) if is_gone(&error) => return Ok(None),
+        Err(error) if is_process_gone_error(&error) => return Ok(None),
         Err(error) => return Err(error),
     };
     let numbers = open.flatten().filter_map(|entry| entry.file_name().into_string().ok());
-    let mut held = numbers.filter(|fd| link_points_below(&format!("/proc/{pid}/fd/{fd}"), roots));
+    let mut held = numbers.filter(|fd| link_points_below(&format!("/proc/{pid}/fd/{fd}"), directories));
     Ok(held.any(|fd| is_writable(pid, &fd)).then_some("fd"))
 }
 
-/// Returns `true` if a process's working directory is below one of `roots`.
-pub(crate) fn has_cwd_below(pid: Pid, roots: &[PathBuf]) -> bool {
-    link_points_below(&format!("/proc/{pid}/cwd"), roots)
+/// Returns `true` if a process's working directory is below one of `directories`.
+pub(crate) fn has_cwd_below(pid: Pid, directories: &[PathBuf]) -> bool {
+    link_points_below(&format!("/proc/{pid}/cwd"), directories)
 }
 
-fn link_points_below(link: &str, roots: &[PathBuf]) -> bool {
-    fs::read_link(link).is_ok_and(|path| roots.iter().any(|root| path.starts_with(root)))
+fn link_points_below(link: &str, directories: &[PathBuf]) -> bool {
+    fs::read_link(link).is_ok_and(|path| directories.iter().any(|root| path.starts_with(root)))
 }
 
 /// Returns the paths that a process is using: its working and root directories, its executable, files open for writing,
@@ -331,7 +331,7 @@ pub fn signal(id: Id, signal: Signal, use_pidfd: bool) -> io::Result<bool> {
 ///
 /// Use this only for the group of a process that was just seen and is to be killed, in a session that belongs to that
 /// process's lease.
-pub(crate) fn kill_group(group: Pid) {
+pub(crate) fn kill_process_group(group: Pid) {
     // The kernel interprets group 1 as every process.
     let is_other = group > 1 && group != self::group();
     if let Some(other) = rustix::process::Pid::from_raw(group).filter(|_| is_other) {
@@ -351,13 +351,13 @@ pub(crate) fn signal_group_of(child: rustix::process::Pid, signal: Signal) {
 ///
 /// `root` must have started its own session, as every job does. A child that was being forked may survive, so callers
 /// that need certainty must scan again.
-pub(crate) fn kill_tree(root: Id) -> io::Result<()> {
+pub(crate) fn kill_process_tree(root: Id) -> io::Result<()> {
     let all = all()?.processes;
     let below = descendants(&all, &[root]);
     let own = rustix::process::getpid().as_raw_nonzero().get();
     let is_below = |process: &&Process| process.id == root || below.contains(&process.id);
     for process in all.iter().filter(is_below).filter(|process| process.id.pid != own && process.is_alive()) {
-        kill_group(process.group);
+        kill_process_group(process.group);
         // Usually the process has already died with its group.
         let _ = signal(process.id, Signal::KILL, false);
     }
@@ -372,7 +372,7 @@ pub(crate) fn kill_pid(pid: Pid) {
 }
 
 /// Returns `true` if an error from /proc means that the process is gone: ENOENT or, while it is exiting, ESRCH.
-fn is_gone(error: &io::Error) -> bool {
+fn is_process_gone_error(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(rustix::io::Errno::SRCH.raw_os_error())
 }
 
@@ -473,7 +473,7 @@ mod tests {
             std::thread::yield_now();
         }
         let sleepers = sleepers();
-        kill_tree(id).unwrap();
+        kill_process_tree(id).unwrap();
         assert!(!root.wait().unwrap().success());
         while sleepers.iter().any(|sleeper| is_alive(*sleeper)) {
             assert!(std::time::Instant::now() < deadline, "never ended");

@@ -19,11 +19,11 @@ use crate::os::process::Id;
 
 /// Waits up to `timeout` for all of these processes to exit. Returns `true` if they did.
 pub(crate) fn wait_for_exits(ids: &[Id], timeout: Duration) -> io::Result<bool> {
-    wait_with_opener(|pid| rustix::process::pidfd_open(pid, PidfdFlags::empty()), ids, timeout)
+    wait_with_pidfd_opener(|pid| rustix::process::pidfd_open(pid, PidfdFlags::empty()), ids, timeout)
 }
 
 /// Like [`wait_for_exits`], but gets each pidfd from `open`.
-fn wait_with_opener(
+fn wait_with_pidfd_opener(
     open: impl Fn(Pid) -> rustix::io::Result<OwnedFd>,
     ids: &[Id],
     timeout: Duration,
@@ -74,9 +74,9 @@ mod tests {
             opened.set(opened.get() + 1);
             rustix::process::pidfd_open(pid, PidfdFlags::empty())
         };
-        assert!(!wait_with_opener(counted, &ids, short_timeout).unwrap());
+        assert!(!wait_with_pidfd_opener(counted, &ids, short_timeout).unwrap());
         assert_eq!(opened.get(), 1, "one after the other");
-        assert!(!wait_with_opener(|_| Err(Errno::MFILE), &ids, short_timeout).unwrap(), "no descriptor is left");
+        assert!(!wait_with_pidfd_opener(|_| Err(Errno::MFILE), &ids, short_timeout).unwrap(), "no descriptor is left");
         let others = ids.map(|id| Id { start: id.start + 1, ..id });
         assert!(wait_for_exits(&others, short_timeout).unwrap(), "these pids are of others now");
         children[0].kill().unwrap();

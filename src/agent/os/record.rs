@@ -39,15 +39,15 @@ pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
 
 /// Replaces a record and syncs it, so that it survives a power cut.
 pub(crate) fn write<T: Serialize>(path: &Path, record: &T) -> io::Result<()> {
-    replace(path, record, Durability::ContentAndName)
+    replace_atomically(path, record, Durability::ContentAndName)
 }
 
 /// Replaces a record without syncing it. Use this for records that are meaningless after a reboot.
 pub(crate) fn write_unsynced<T: Serialize>(path: &Path, record: &T) -> io::Result<()> {
-    replace(path, record, Durability::Nothing)
+    replace_atomically(path, record, Durability::Nothing)
 }
 
-fn replace<T: Serialize>(path: &Path, record: &T, synced: Durability) -> io::Result<()> {
+fn replace_atomically<T: Serialize>(path: &Path, record: &T, synced: Durability) -> io::Result<()> {
     let bytes = serde_json::to_vec(record).map_err(io::Error::other)?;
     let temporary = path.with_extension(format!("fresh-{}", std::process::id()));
     AtomicFile { path, temporary: &temporary, mode: 0o600, synced }.write(&bytes)
@@ -72,14 +72,14 @@ pub(crate) struct ReservedRecord {
 impl ReservedRecord {
     /// The size of the file that is preallocated for a record. It is one block on common filesystems, and larger than
     /// any such record.
-    const SLOT_BYTES: usize = 4096;
+    const PREALLOCATED_FILE_BYTES: usize = 4096;
 
     /// Allocates space for the record at `path`. The record does not exist until it is written with [`Self::fill`].
     pub(crate) fn prepare(path: &Path) -> io::Result<Self> {
-        let slot = slot_path(path);
+        let slot = preallocated_file_path(path);
         let mut file = create_private_file(&slot)?;
-        let allocated = rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, Self::SLOT_BYTES as u64);
-        file.write_all(&[b' '; Self::SLOT_BYTES])?;
+        let allocated = rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, Self::PREALLOCATED_FILE_BYTES as u64);
+        file.write_all(&[b' '; Self::PREALLOCATED_FILE_BYTES])?;
         match allocated {
             Ok(()) => {}
             // Without fallocate, the blocks may not be allocated until the data is synced.
@@ -93,9 +93,9 @@ impl ReservedRecord {
     /// survives a power cut, either at its path or in the preallocated file.
     pub(crate) fn fill<T: Serialize>(&mut self, record: &T, synced: bool) -> io::Result<()> {
         let mut bytes = serde_json::to_vec(record).map_err(io::Error::other)?;
-        if bytes.len() < Self::SLOT_BYTES {
+        if bytes.len() < Self::PREALLOCATED_FILE_BYTES {
             // JSON parsers ignore the trailing spaces.
-            bytes.resize(Self::SLOT_BYTES, b' ');
+            bytes.resize(Self::PREALLOCATED_FILE_BYTES, b' ');
         }
         match self.write(&bytes, synced) {
             Err(error) if atomic_file::is_full(&error) => {
@@ -119,11 +119,11 @@ impl ReservedRecord {
 
 /// Reads a record from the file that was preallocated for it, where a power cut may have left it. Call this only once
 /// the writer has exited.
-pub(crate) fn read_slot<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
-    read(&slot_path(path))
+pub(crate) fn read_preallocated_record<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
+    read(&preallocated_file_path(path))
 }
 
-fn slot_path(path: &Path) -> PathBuf {
+fn preallocated_file_path(path: &Path) -> PathBuf {
     path.with_extension("slot")
 }
 

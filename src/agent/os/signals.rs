@@ -14,7 +14,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::os::kernel;
 
 /// The signals that can be sent to a job.
-const SIGNALS: [Signal; 31] = [
+const FORWARDABLE_SIGNALS: [Signal; 31] = [
     Signal::HUP,
     Signal::INT,
     Signal::QUIT,
@@ -54,8 +54,8 @@ const UNCATCHABLE_SIGNALS: [Signal; 6] =
     [Signal::KILL, Signal::STOP, Signal::ILL, Signal::FPE, Signal::SEGV, Signal::PIPE];
 
 /// Returns the signal with this number, or `None` if it is unknown.
-pub(crate) fn known_signal(number: u8) -> Option<Signal> {
-    SIGNALS.into_iter().find(|signal| signal.as_raw() == i32::from(number))
+pub(crate) fn signal_from_number(number: u8) -> Option<Signal> {
+    FORWARDABLE_SIGNALS.into_iter().find(|signal| signal.as_raw() == i32::from(number))
 }
 
 /// Installs handlers for the signals that this process was started with ignored, as happens under `nohup`. Must be
@@ -67,7 +67,9 @@ pub(crate) fn catch_ignored_signals() -> io::Result<()> {
     let status = kernel::read_text("/proc/self/status")?;
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     let ignored = ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or_default();
-    for number in SIGNALS.into_iter().filter(|signal| !UNCATCHABLE_SIGNALS.contains(signal)).map(Signal::as_raw) {
+    for number in
+        FORWARDABLE_SIGNALS.into_iter().filter(|signal| !UNCATCHABLE_SIGNALS.contains(signal)).map(Signal::as_raw)
+    {
         if ignored & (1 << (number - 1)) != 0 {
             // The handler stays installed after the listener is dropped.
             drop(signal(SignalKind::from_raw(number))?);
@@ -77,11 +79,11 @@ pub(crate) fn catch_ignored_signals() -> io::Result<()> {
 }
 
 /// Listens for signals that are sent to the supervisor and should be forwarded to the job.
-pub(crate) struct Signals {
+pub(crate) struct SignalListener {
     listeners: Vec<(u8, tokio::signal::unix::Signal)>,
 }
 
-impl Signals {
+impl SignalListener {
     /// Starts listening for the signals that a host typically sends to daemons.
     pub(crate) fn listen() -> io::Result<Self> {
         let forwarded = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2];

@@ -6,7 +6,7 @@
 //!
 //! # Invariants
 //!
-//! * When [`run`] returns, no process that it started is alive, or `left` says how many are.
+//! * When [`run_pool_command`] returns, no process that it started is alive, or `left` says how many are.
 //! * Output is read to the end, and only a bounded excerpt is kept, so the command never blocks on writing.
 
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::control::{StepControl, StepError};
 use super::evidence::StepTally;
-use super::search::LeaseScope;
+use super::search::ProcessSearchScope;
 use super::strays;
 use super::target::Target;
 use crate::host::MARK;
@@ -30,11 +30,11 @@ mod limits {
 
     /// The number of bytes kept from each end of a command's output. The end usually explains a failure, and the start
     /// has a plugin's findings.
-    pub(super) const EXCERPT_BYTES: usize = 512;
+    pub(super) const OUTPUT_EXCERPT_BYTES: usize = 512;
     /// The time allowed for killing the command's processes.
     pub(super) const KILL_TIMEOUT: Duration = Duration::from_secs(5);
     /// The time allowed for reading output that is still in the pipe after its writers were killed.
-    pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
+    pub(super) const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
 }
 
 /// The outcome of a hook or probe command.
@@ -53,7 +53,7 @@ pub(crate) struct CommandResult {
 }
 
 /// Runs a command as part of a cleaning run, for at most `timeout`.
-pub(crate) async fn run(
+pub(crate) async fn run_pool_command(
     command: &[String],
     env: &BTreeMap<String, String>,
     target: &Target,
@@ -71,7 +71,7 @@ pub(crate) async fn run(
     process.env_remove("REMUDA_FAILPOINTS");
     process.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     process.kill_on_drop(true);
-    let mut child = match orphans::spawn(|| process.spawn(), |child| child.id()) {
+    let mut child = match orphans::spawn_tracked_child(|| process.spawn(), |child| child.id()) {
         Ok(child) => child,
         Err(error) => {
             kill_leftovers(target).await;
@@ -94,8 +94,8 @@ pub(crate) async fn run(
         child.wait().await?;
     }
     let killed_main_process = u64::from(status.is_none());
-    let out = finish_reading(out).await;
-    let err = finish_reading(err).await;
+    let out = finish_reading_output(out).await;
+    let err = finish_reading_output(err).await;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let output = format!("{}{}", text(&out.tail), text(&err.tail)).trim().to_owned();
     Ok(CommandResult {
@@ -110,12 +110,12 @@ pub(crate) async fn run(
 /// Kills every process that a hook or probe left behind, found by the cleaning run's cgroup or its marker environment
 /// variable, and then removes the cgroup.
 async fn kill_leftovers(target: &Target) -> StepTally {
-    let scope = LeaseScope { roots: target.roots.clone(), tokens: target.run..=target.run };
+    let scope = ProcessSearchScope { roots: target.roots.clone(), tokens: target.run..=target.run };
     let swept = tokio::task::spawn_blocking(move || {
         // Use a separate token, because whoever cancels the run is waiting for exactly this cleanup.
         let control = StepControl::new(limits::KILL_TIMEOUT, &CancellationToken::new());
         let mut tally = StepTally::default();
-        let ended = strays::kill_stray_processes(&scope, &control, &mut tally).and_then(|()| remove_groups(&scope));
+        let ended = strays::kill_stray_processes(&scope, &control, &mut tally).and_then(|()| remove_cgroups(&scope));
         if let Err(error) = ended {
             tracing::warn!(
                 worker = scope.roots.worker(),
@@ -129,7 +129,7 @@ async fn kill_leftovers(target: &Target) -> StepTally {
     swept.await.unwrap_or_else(|_| StepTally { left: 1, ..StepTally::default() })
 }
 
-fn remove_groups(scope: &LeaseScope) -> Result<(), StepError> {
+fn remove_cgroups(scope: &ProcessSearchScope) -> Result<(), StepError> {
     for group in scope.groups()? {
         group.remove()?;
     }
@@ -143,9 +143,9 @@ struct OutputExcerpt {
     tail: Vec<u8>,
 }
 
-async fn finish_reading(reading: tokio::task::JoinHandle<OutputExcerpt>) -> OutputExcerpt {
+async fn finish_reading_output(reading: tokio::task::JoinHandle<OutputExcerpt>) -> OutputExcerpt {
     let abort = reading.abort_handle();
-    match tokio::time::timeout(limits::DRAIN_TIMEOUT, reading).await {
+    match tokio::time::timeout(limits::OUTPUT_DRAIN_TIMEOUT, reading).await {
         Ok(Ok(excerpt)) => excerpt,
         Ok(Err(_)) | Err(_) => {
             abort.abort();
@@ -160,10 +160,10 @@ async fn read_excerpt(pipe: Option<impl AsyncRead + Unpin>) -> OutputExcerpt {
     let Some(mut pipe) = pipe else { return excerpt };
     let mut chunk = [0; 4096];
     while let Ok(count @ 1..) = pipe.read(&mut chunk).await {
-        let room = limits::EXCERPT_BYTES - excerpt.head.len();
+        let room = limits::OUTPUT_EXCERPT_BYTES - excerpt.head.len();
         excerpt.head.extend_from_slice(&chunk[..count.min(room)]);
         excerpt.tail.extend_from_slice(&chunk[..count]);
-        let surplus = excerpt.tail.len().saturating_sub(limits::EXCERPT_BYTES);
+        let surplus = excerpt.tail.len().saturating_sub(limits::OUTPUT_EXCERPT_BYTES);
         excerpt.tail.drain(..surplus);
     }
     excerpt

@@ -18,7 +18,7 @@ mod limits {
 
 /// A cleaning step's observations, as keywords with counts and examples.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Evidence {
+pub(crate) struct StepEvidence {
     /// An optional sentence that is shown before the keywords.
     sentence: String,
     observations: BTreeMap<String, Observation>,
@@ -30,7 +30,7 @@ struct Observation {
     examples: Vec<String>,
 }
 
-impl Evidence {
+impl StepEvidence {
     /// Adds `count` to the total for the kind of observation that `keyword` names. A count of zero records nothing.
     pub(crate) fn count(&mut self, keyword: &str, count: u64) {
         if count > 0 {
@@ -54,7 +54,7 @@ impl Evidence {
     }
 
     /// Adds the observations in `other` to these.
-    pub(crate) fn merge(&mut self, other: Evidence) {
+    pub(crate) fn merge(&mut self, other: StepEvidence) {
         if !other.sentence.is_empty() {
             self.sentence = other.sentence;
         }
@@ -86,7 +86,7 @@ impl Evidence {
 #[derive(Debug, Default)]
 pub(crate) struct StepTally {
     /// The step's observations.
-    pub(crate) evidence: Evidence,
+    pub(crate) evidence: StepEvidence,
     /// The number of processes, mounts or files that the step removed.
     pub(crate) removed: u64,
     /// The number of items that could not be removed.
@@ -106,7 +106,7 @@ mod tests {
 
     #[test]
     fn evidence_is_sorted_counted_and_bounded() {
-        let mut evidence = Evidence::default();
+        let mut evidence = StepEvidence::default();
         evidence.count("removed", 3);
         evidence.count("nothing", 0);
         evidence.note("left", "a");

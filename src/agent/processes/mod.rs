@@ -12,8 +12,8 @@ mod strays;
 mod target;
 
 pub(crate) use control::{Backoff, StepControl, StepError, log_and_continue};
-pub(crate) use evidence::{Evidence, MAX_EVIDENCE_BYTES, StepTally, truncate};
-pub(crate) use search::LeaseScope;
+pub(crate) use evidence::{MAX_EVIDENCE_BYTES, StepEvidence, StepTally, truncate};
+pub(crate) use search::ProcessSearchScope;
 pub(crate) use stop::{end_job_processes, kill, stop, stop_lease};
 pub(crate) use strays::kill_stray_processes;
 pub use target::Target;

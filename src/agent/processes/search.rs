@@ -14,8 +14,8 @@
 //! A process that exits during a scan may leave a child that the scan misses. If that child could belong to the scope
 //! (an orphan's parent reveals nothing), the scan is inconclusive and not `sure`. On a host that forks constantly, no
 //! scan would ever be sure. However, a job with a dedicated user cannot leave its cgroup, which reliably reports
-//! whether it is empty, and that user's other processes can be killed atomically (see `sandbox::kill_user`). After that, a
-//! scan that shows none of the user's processes is sure.
+//! whether it is empty, and that user's other processes can be killed atomically (see `sandbox::kill_user`). After
+//! that, a scan that shows none of the user's processes is sure.
 //!
 //! Most of a host's processes are much older than the lease, and each is checked for a mark only once. A process has
 //! its mark from the start, because nothing is started for a worker during a search, and it cannot descend from a job
@@ -46,11 +46,11 @@ use crate::supervisor::{SupervisorRecord, executions, finished};
 
 /// The processes known not to have a worker's marker environment variable, keyed by the prefix of that worker's
 /// markers. Later scans need not read their environments again.
-static UNMARKED_PROCESSES: Mutex<BTreeMap<Vec<u8>, UnmarkedProcesses>> = Mutex::new(BTreeMap::new());
+static UNRELATED_PROCESSES: Mutex<BTreeMap<Vec<u8>, UnrelatedProcesses>> = Mutex::new(BTreeMap::new());
 
 /// The processes that a complete scan showed not to have the environment variable that marks a worker's jobs.
 #[derive(Debug, Clone, Default)]
-struct UnmarkedProcesses {
+struct UnrelatedProcesses {
     /// A start time before which no process has the environment variable that marks the worker's jobs.
     before: u64,
     /// The older processes whose environments could not be read, and which must therefore be checked again.
@@ -59,7 +59,7 @@ struct UnmarkedProcesses {
 
 /// The leases and cleaning runs of one worker whose processes are searched for, selected by a range of fencing tokens.
 #[derive(Debug, Clone)]
-pub(crate) struct LeaseScope {
+pub(crate) struct ProcessSearchScope {
     /// The worker's paths.
     pub(crate) roots: Roots,
     /// The range of fencing tokens of the leases and cleaning runs to include.
@@ -95,12 +95,12 @@ pub(crate) struct ProcessScan {
 
 impl ProcessScan {
     /// Returns `true` if the scan proves that no process of the searched leases is left.
-    pub(crate) fn proves_empty(&self) -> bool {
+    pub(crate) fn proves_no_processes_left(&self) -> bool {
         self.sure && self.processes.is_empty() && self.supervisors.is_empty()
     }
 }
 
-impl LeaseScope {
+impl ProcessSearchScope {
     /// Returns the existing cgroups of the selected leases and cleaning runs.
     pub(crate) fn groups(&self) -> io::Result<Vec<Cgroup>> {
         let groups = self.roots.groups()?.into_iter();
@@ -119,19 +119,19 @@ impl LeaseScope {
     }
 
     /// Finds the leases' processes by cgroup and ancestry only. This is cheap, and finds every process of most jobs.
-    pub(crate) fn scan_family(&self) -> io::Result<ProcessScan> {
-        ProcessSearch::for_family_scan(self)?.scan_family()
+    pub(crate) fn scan_by_cgroup_and_ancestry(&self) -> io::Result<ProcessScan> {
+        ProcessSearch::for_cgroup_and_ancestry_scan(self)?.scan_by_cgroup_and_ancestry()
     }
 
     /// Finds the leases' processes by every method: cgroup, ancestry, marker environment variable, user and open files.
-    pub(crate) fn scan_all(&self) -> io::Result<ProcessScan> {
-        ProcessSearch::new(self)?.scan_all(false)
+    pub(crate) fn scan_by_all_methods(&self) -> io::Result<ProcessScan> {
+        ProcessSearch::new(self)?.scan_by_all_methods(false)
     }
 
     /// Finds the leases' processes by every method. Also lists bystanders, which are older, unrelated processes whose
     /// working directory is in a lease's directory.
     pub(crate) fn scan_all_with_bystanders(&self) -> io::Result<ProcessScan> {
-        ProcessSearch::new(self)?.scan_all(true)
+        ProcessSearch::new(self)?.scan_by_all_methods(true)
     }
 
     /// Scans again to confirm that the leases have no process left. If the worker's jobs have a dedicated user, any
@@ -139,24 +139,25 @@ impl LeaseScope {
     pub(crate) fn confirm_empty_scan(&self) -> io::Result<ProcessScan> {
         match self.roots.uid() {
             Some(uid) if process::is_unused_user(uid) => Ok(ProcessScan { sure: true, ..ProcessScan::default() }),
-            Some(_) | None => self.scan_all(),
+            Some(_) | None => self.scan_by_all_methods(),
         }
     }
 
-    /// Like [`Self::scan_all`], for use after all processes of [`ProcessScan::user`] have been killed.
+    /// Like [`Self::scan_by_all_methods`], for use after all processes of [`ProcessScan::user`] have been killed.
     pub(crate) fn scan_all_after_user_kill(&self) -> io::Result<ProcessScan> {
-        let mut found = ProcessSearch::new(self)?.scan_all(false)?;
+        let mut found = ProcessSearch::new(self)?.scan_by_all_methods(false)?;
         found.sure |= found.user.is_some();
         Ok(found)
     }
 
     /// Remembers, after a scan proved that the leases have no process left, that the scanned processes need not be
     /// checked for the worker's marker environment variable again.
-    pub(super) fn remember_unmarked(&self, found: &ProcessScan) {
-        if let (0, true, Some(newest)) = (*self.tokens.start(), found.proves_empty(), found.newest) {
-            UNMARKED_PROCESSES
-                .lock()
-                .insert(self.roots.mark_prefix(), UnmarkedProcesses { before: newest, unread: found.unread.clone() });
+    pub(super) fn remember_unrelated_processes(&self, found: &ProcessScan) {
+        if let (0, true, Some(newest)) = (*self.tokens.start(), found.proves_no_processes_left(), found.newest) {
+            UNRELATED_PROCESSES.lock().insert(
+                self.roots.process_marker_prefix(),
+                UnrelatedProcesses { before: newest, unread: found.unread.clone() },
+            );
         }
     }
 
@@ -166,8 +167,8 @@ impl LeaseScope {
         if self.roots.uid().is_some_and(|uid| !process::is_unused_user(uid)) {
             return process::all();
         }
-        let UnmarkedProcesses { before, unread } =
-            UNMARKED_PROCESSES.lock().get(&self.roots.mark_prefix()).cloned().unwrap_or_default();
+        let UnrelatedProcesses { before, unread } =
+            UNRELATED_PROCESSES.lock().get(&self.roots.process_marker_prefix()).cloned().unwrap_or_default();
         let since = records.iter().map(|record| record.supervisor.start).fold(before, u64::min);
         let mut listing = listing::list_processes_since(since)?;
         let (to_retry, older) = listing.older.into_iter().partition(|id| unread.contains(id));
@@ -179,7 +180,7 @@ impl LeaseScope {
     }
 
     /// Returns the worker's dedicated user, if all jobs of the selected leases ran as it.
-    fn user(&self, records: &[SupervisorRecord]) -> Option<u32> {
+    fn dedicated_uid(&self, records: &[SupervisorRecord]) -> Option<u32> {
         self.roots.uid().filter(|uid| records.iter().all(|record| record.uid == Some(*uid)))
     }
 
@@ -198,7 +199,7 @@ impl LeaseScope {
 
 /// The state of one scan of the host's processes.
 struct ProcessSearch<'a> {
-    scope: &'a LeaseScope,
+    scope: &'a ProcessSearchScope,
     all: Vec<Process>,
     own_ancestors: HashSet<process::Pid>,
     records: Vec<SupervisorRecord>,
@@ -211,7 +212,7 @@ struct ProcessSearch<'a> {
 }
 
 impl<'a> ProcessSearch<'a> {
-    fn new(scope: &'a LeaseScope) -> io::Result<Self> {
+    fn new(scope: &'a ProcessSearchScope) -> io::Result<Self> {
         let records = scope.supervisor_records()?;
         // List processes after reading the records, so that any process in a record is either listed or already gone.
         let listing = scope.list_processes(&records)?;
@@ -220,11 +221,11 @@ impl<'a> ProcessSearch<'a> {
 
     /// Prepares a search for the leases' processes by cgroup and ancestry. If no process can leave its cgroup, the rest
     /// of the host is not listed.
-    fn for_family_scan(scope: &'a LeaseScope) -> io::Result<Self> {
+    fn for_cgroup_and_ancestry_scan(scope: &'a ProcessSearchScope) -> io::Result<Self> {
         let records = scope.supervisor_records()?;
         let ancestors = process::ancestry()?;
         // The caller empties and removes the cgroups, and none of the job's processes can be outside them.
-        if scope.user(&records).is_none() || !records.iter().all(|record| record.grouped) {
+        if scope.dedicated_uid(&records).is_none() || !records.iter().all(|record| record.grouped) {
             return Ok(Self::from_listing(scope, records, process::all()?, &ancestors));
         }
         let mut processes = ancestors.clone();
@@ -236,7 +237,7 @@ impl<'a> ProcessSearch<'a> {
 
     /// Prepares a scan of `listing`. `ancestors` holds this process and its ancestors.
     fn from_listing(
-        scope: &'a LeaseScope,
+        scope: &'a ProcessSearchScope,
         records: Vec<SupervisorRecord>,
         listing: Listing,
         ancestors: &[Process],
@@ -244,28 +245,28 @@ impl<'a> ProcessSearch<'a> {
         let Listing { processes: all, older, settled } = listing;
         let own_ancestors = process::ancestors_in(ancestors);
         let newest = all.iter().map(|process| process.id.start).chain(older.iter().map(|id| id.start)).max();
-        let user = scope.user(&records);
+        let user = scope.dedicated_uid(&records);
         let newest = newest.filter(|_| settled);
         let found = ProcessScan { sure: settled, user, newest, ..ProcessScan::default() };
         Self { scope, all, own_ancestors, records, found, seen: HashSet::new(), older, other_workers: HashSet::new() }
     }
 
-    fn scan_family(mut self) -> io::Result<ProcessScan> {
+    fn scan_by_cgroup_and_ancestry(mut self) -> io::Result<ProcessScan> {
         self.add_supervisors();
-        self.add_by_cgroup(true)?;
-        self.add_by_ancestry();
+        self.add_matches_by_cgroup(true)?;
+        self.add_matches_by_ancestry();
         Ok(self.found)
     }
 
-    fn scan_all(mut self, bystanders: bool) -> io::Result<ProcessScan> {
+    fn scan_by_all_methods(mut self, bystanders: bool) -> io::Result<ProcessScan> {
         self.add_supervisors();
-        self.add_by_cgroup(false)?;
-        self.add_by_ancestry();
+        self.add_matches_by_cgroup(false)?;
+        self.add_matches_by_ancestry();
         self.add_adopted_orphans();
-        let users = self.users();
-        self.add_by_mark();
-        self.add_by_user(&users)?;
-        self.add_by_open_paths(bystanders);
+        let users = self.user_ids_by_process();
+        self.add_matches_by_env_marker();
+        self.add_matches_by_user(&users)?;
+        self.add_matches_by_open_paths(bystanders);
         self.add_descendants_of_matches();
         self.found.sure &= self.unrelated_orphans_are_alive();
         Ok(self.found)
@@ -280,9 +281,10 @@ impl<'a> ProcessSearch<'a> {
         self.seen.extend(self.found.supervisors.iter().copied());
     }
 
-    /// Adds the processes in the leases' cgroups to the matches. If `spares_roots` is set, only the job's descendants
-    /// count in a fresh root file system, because the root's network and daemons must serve the job until it ends.
-    fn add_by_cgroup(&mut self, spares_roots: bool) -> io::Result<()> {
+    /// Adds the processes in the leases' cgroups to the matches. If `spare_root_daemons` is set, only the job's
+    /// descendants count in a fresh root file system, because the root's network and daemons must serve the job until
+    /// it ends.
+    fn add_matches_by_cgroup(&mut self, spare_root_daemons: bool) -> io::Result<()> {
         let mut groups = Vec::new();
         for group in self.scope.groups()? {
             // Usually the job has ended, and one file confirms that for the whole cgroup subtree.
@@ -296,28 +298,28 @@ impl<'a> ProcessSearch<'a> {
         let by_pid: HashMap<process::Pid, Process> =
             self.all.iter().map(|process| (process.id.pid, process.clone())).collect();
         for group in groups {
-            let is_spared = spares_roots && group.child(ROOT_DIRECTORY).exists();
+            let is_spared = spare_root_daemons && group.child(ROOT_DIRECTORY).exists();
             for pid in group.processes()? {
                 if is_spared {
                     self.all.extend(if by_pid.contains_key(&pid) { None } else { process::read(pid)? });
                 } else if let Some(process) = by_pid.get(&pid) {
-                    self.add(process.clone(), "cgroup");
+                    self.add_match(process.clone(), "cgroup");
                 } else if let Some(process) = process::read(pid)? {
-                    self.add(process, "cgroup");
+                    self.add_match(process, "cgroup");
                 }
             }
         }
         Ok(())
     }
 
-    fn add_by_ancestry(&mut self) {
+    fn add_matches_by_ancestry(&mut self) {
         let roots: Vec<Id> =
             self.records.iter().flat_map(|record| [Some(record.supervisor), record.main]).flatten().collect();
         let descendants = process::descendants(&self.all, &roots);
         let mains: HashSet<Id> = self.records.iter().filter_map(|record| record.main).collect();
         for process in self.all.clone() {
             if descendants.contains(&process.id) || mains.contains(&process.id) {
-                self.add(process, "tree");
+                self.add_match(process, "tree");
             }
         }
     }
@@ -334,7 +336,7 @@ impl<'a> ProcessSearch<'a> {
         let by_descent = |record: &&SupervisorRecord| !record.grouped && record.init.is_none() && roots.uid().is_none();
         for record in self.records.iter().filter(by_descent) {
             let execution = roots.lease(record.epoch).execution(record.execution.as_deref());
-            if finished::was_killed(&execution, record) {
+            if finished::was_supervisor_killed(&execution, record) {
                 match orphans::adopted_orphans(&[]) {
                     Some(_) if record.parent.is_some() && record.parent == me => ours = true,
                     _ => unknown_orphans.push(format!("{} of lease {}", record.supervisor.pid, record.epoch)),
@@ -343,13 +345,13 @@ impl<'a> ProcessSearch<'a> {
         }
         self.found.unknown_orphans = unknown_orphans;
         let mark = format!("{MARK}=").into_bytes();
-        let own_mark = roots.mark_prefix();
+        let own_mark = roots.process_marker_prefix();
         for orphan in orphans::adopted_orphans(&self.all).filter(|_| ours).unwrap_or_default() {
             // Leave an orphan alone if its mark says that it belongs to another worker.
             let is_other_workers = matches!(process::environment_entry(orphan.id.pid, &mark), Ok(Some(_)))
                 && !matches!(process::environment_entry(orphan.id.pid, &own_mark), Ok(Some(_)));
             if !is_other_workers {
-                self.add(orphan, "orphan");
+                self.add_match(orphan, "orphan");
             }
         }
     }
@@ -361,14 +363,14 @@ impl<'a> ProcessSearch<'a> {
         let descendants = process::descendants(&self.all, &roots);
         for process in self.all.clone() {
             if descendants.contains(&process.id) {
-                self.add(process, "tree");
+                self.add_match(process, "tree");
             }
         }
     }
 
     /// Returns each process's user IDs. The map is empty unless the worker has a dedicated user that some process runs
     /// as.
-    fn users(&mut self) -> HashMap<Id, Vec<u32>> {
+    fn user_ids_by_process(&mut self) -> HashMap<Id, Vec<u32>> {
         if self.scope.roots.uid().is_none_or(process::is_unused_user) {
             return HashMap::new();
         }
@@ -382,9 +384,9 @@ impl<'a> ProcessSearch<'a> {
         users
     }
 
-    fn add_by_mark(&mut self) {
+    fn add_matches_by_env_marker(&mut self) {
         let roots = &self.scope.roots;
-        let prefix = roots.mark_prefix();
+        let prefix = roots.process_marker_prefix();
         let any_mark = format!("{MARK}=").into_bytes();
         // Trust marks only on processes of the worker's user or the agent's, which runs supervisors and hooks.
         let trusted_users = roots.uid().map(|uid| [uid, rustix::process::geteuid().as_raw()]);
@@ -400,7 +402,7 @@ impl<'a> ProcessSearch<'a> {
                     Some(token) => {
                         let token = std::str::from_utf8(token).ok().and_then(|token| token.parse().ok());
                         if token.is_some_and(|token| self.scope.tokens.contains(&token)) {
-                            self.add(process, "mark");
+                            self.add_match(process, "mark");
                         } else {
                             self.found.newest = None;
                         }
@@ -421,7 +423,7 @@ impl<'a> ProcessSearch<'a> {
 
     /// Adds the processes of the worker's dedicated user. The user does not say which lease a process is from, so this
     /// only applies if the search covers all of the worker's leases.
-    fn add_by_user(&mut self, users: &HashMap<Id, Vec<u32>>) -> io::Result<()> {
+    fn add_matches_by_user(&mut self, users: &HashMap<Id, Vec<u32>>) -> io::Result<()> {
         let Some(uid) = self.scope.roots.uid() else { return Ok(()) };
         let tokens = &self.scope.tokens;
         if *tokens.start() > 0 || self.scope.roots.epochs()?.last().is_some_and(|newest| newest > tokens.end()) {
@@ -430,7 +432,7 @@ impl<'a> ProcessSearch<'a> {
         }
         for process in self.all.clone() {
             if users.get(&process.id).is_some_and(|users| users.contains(&uid)) {
-                self.add(process, "user");
+                self.add_match(process, "user");
             }
         }
         Ok(())
@@ -438,7 +440,7 @@ impl<'a> ProcessSearch<'a> {
 
     /// Adds processes that are newer than a lease and use its directories. Older processes are not leftovers, and their
     /// open files are not inspected, because on a busy host that would take longer than the rest of the cleaning run.
-    fn add_by_open_paths(&mut self, bystanders: bool) {
+    fn add_matches_by_open_paths(&mut self, list_bystanders: bool) {
         let mut records = std::mem::take(&mut self.records);
         // A lease's age is that of its first execution.
         records.sort_unstable_by_key(|record| (record.epoch, record.supervisor.start));
@@ -448,13 +450,13 @@ impl<'a> ProcessSearch<'a> {
             let directories: [PathBuf; 3] = [lease.work(), lease.home(), lease.tmp()];
             let is_bystander =
                 |id: &&Id| !self.own_ancestors.contains(&id.pid) && process::has_cwd_below(id.pid, &directories);
-            let older = self.older.iter().filter(|_| bystanders).filter(is_bystander);
+            let older = self.older.iter().filter(|_| list_bystanders).filter(is_bystander);
             self.found.bystanders.extend(older.filter_map(|id| process::read(id.pid).ok().flatten()));
             for process in self.all.clone() {
                 let younger = process.id.start >= record.supervisor.start;
                 let is_candidate =
                     process.is_alive() && !self.seen.contains(&process.id) && !self.other_workers.contains(&process.id);
-                if !is_candidate || !(younger || bystanders) {
+                if !is_candidate || !(younger || list_bystanders) {
                     continue;
                 }
                 if !younger {
@@ -466,7 +468,7 @@ impl<'a> ProcessSearch<'a> {
                     continue;
                 }
                 match process::ties(process.id.pid, &directories) {
-                    Ok(Some(tie)) => self.add(process, tie),
+                    Ok(Some(tie)) => self.add_match(process, tie),
                     Ok(None) => {}
                     Err(_) => self.found.unreadable += 1,
                 }
@@ -486,7 +488,7 @@ impl<'a> ProcessSearch<'a> {
         unrelated.all(|process| !is_reaper(process.parent) || process::is_alive(process.id))
     }
 
-    fn add(&mut self, process: Process, proof: &'static str) {
+    fn add_match(&mut self, process: Process, proof: &'static str) {
         let is_candidate = process.is_alive() && !process.kernel && !self.own_ancestors.contains(&process.id.pid);
         if is_candidate && self.seen.insert(process.id) {
             self.found.processes.push((process, proof));
@@ -502,11 +504,13 @@ mod tests {
     #[test]
     fn rereads_only_old_processes_that_were_unreadable() {
         let bench = TestHost::uncontained(&["cgroup"]);
-        let scope = LeaseScope { roots: bench.roots.clone(), tokens: 0..=1 };
+        let scope = ProcessSearchScope { roots: bench.roots.clone(), tokens: 0..=1 };
         let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
         let id = process::read(child.id().try_into().unwrap()).unwrap().unwrap().id;
         let is_read = |unread| {
-            UNMARKED_PROCESSES.lock().insert(scope.roots.mark_prefix(), UnmarkedProcesses { before: u64::MAX, unread });
+            UNRELATED_PROCESSES
+                .lock()
+                .insert(scope.roots.process_marker_prefix(), UnrelatedProcesses { before: u64::MAX, unread });
             scope.list_processes(&[]).unwrap().processes.iter().any(|process| process.id == id)
         };
         let results = (is_read(HashSet::new()), is_read(HashSet::from([id])));

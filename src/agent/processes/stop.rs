@@ -27,8 +27,8 @@ use rustix::process::Signal;
 use tokio_util::sync::CancellationToken;
 
 use super::control::{Backoff, StepControl, StepError};
-use super::evidence::{Evidence, StepTally};
-use super::search::{LeaseScope, ProcessScan};
+use super::evidence::{StepEvidence, StepTally};
+use super::search::{ProcessScan, ProcessSearchScope};
 use crate::host::LeasePaths;
 use crate::os::cgroup::Cgroup;
 use crate::os::process;
@@ -44,7 +44,7 @@ pub(super) mod limits {
     /// sync.
     pub(super) const SUPERVISOR_EXIT_TIMEOUT: Duration = Duration::from_millis(1500);
     /// The time for which a supervisor may keep the lease's directory locked while it claims a job.
-    pub(super) const CLAIM_TIMEOUT: Duration = Duration::from_millis(1500);
+    pub(super) const LEASE_LOCK_TIMEOUT: Duration = Duration::from_millis(1500);
     /// The time allowed for stopping a lease, in addition to the grace period.
     pub(super) const TIMEOUT_AFTER_GRACE: Duration = Duration::from_secs(10);
     /// The number of consecutive empty scans needed before a job counts as stopped. A single scan may miss a process
@@ -55,32 +55,32 @@ pub(super) mod limits {
 /// Stops the processes of all leases in `scope`, with SIGTERM and then SIGKILL. `tally` counts the stopped processes as
 /// it goes, so it is valid even after an error.
 pub(crate) fn stop(
-    scope: &LeaseScope,
+    scope: &ProcessSearchScope,
     grace: Duration,
     control: &StepControl,
     tally: &mut StepTally,
 ) -> Result<(), StepError> {
-    let mut termination = Termination::new(scope, control, tally);
+    let mut termination = JobTermination::new(scope, control, tally);
     termination.close_leases()?;
-    let _mounts = termination.hold_root_mounts()?;
+    let _mounts = termination.hold_fresh_root_mounts()?;
     // Usually the job has exited before its lease ends, and there is nothing to signal.
-    let mut found = termination.scan()?;
-    if !found.proves_empty() {
-        termination.thaw_and_hang_up()?;
+    let mut process_scan = termination.scan()?;
+    if !process_scan.proves_no_processes_left() {
+        termination.thaw_cgroups_and_hang_up_terminals()?;
         let left = termination.terminate_gracefully(grace)?;
         failpoint::hit("agent.stop.after_term");
         let left = termination.kill(left)?;
         failpoint::hit("agent.stop.after_kill");
-        found = termination.wait_for_supervisors(left)?;
+        process_scan = termination.wait_for_supervisors(left)?;
     }
-    termination.verify_stopped(found)
+    termination.verify_stopped(process_scan)
 }
 
 /// Stops one lease's processes without cleaning up after them. Returns `true` if none was observed to be left.
 ///
 /// Nothing can be started under the lease afterwards. To abort, cancel the token and await the future.
 pub(crate) async fn stop_lease(lease: &LeasePaths, grace: Duration, cancel: &CancellationToken) -> io::Result<bool> {
-    let scope = scope_of(lease)?;
+    let scope = search_scope_for_lease(lease)?;
     let control = StepControl::new(grace + limits::TIMEOUT_AFTER_GRACE, cancel);
     let stopped = tokio::task::spawn_blocking(move || stop(&scope, grace, &control, &mut StepTally::default()));
     match stopped.await.map_err(io::Error::other)? {
@@ -103,42 +103,42 @@ pub(crate) fn end_job_processes(
     tally: &mut StepTally,
     has_next_command: impl Fn() -> bool,
 ) -> Result<(), StepError> {
-    let scope = scope_of(lease)?;
-    let mut termination = Termination::new(&scope, control, tally);
+    let scope = search_scope_for_lease(lease)?;
+    let mut termination = JobTermination::new(&scope, control, tally);
     let kill_at = Instant::now() + grace;
     let mut backoff = Backoff::new();
     let mut has_woken_job = false;
     loop {
-        let found = termination.scan()?;
-        if (found.sure && found.processes.is_empty()) || has_next_command() {
+        let process_scan = termination.scan()?;
+        if (process_scan.sure && process_scan.processes.is_empty()) || has_next_command() {
             return Ok(());
         }
         if !std::mem::replace(&mut has_woken_job, true) {
-            termination.thaw_and_hang_up()?;
+            termination.thaw_cgroups_and_hang_up_terminals()?;
         }
         if Instant::now() < kill_at {
-            termination.terminate_each(&found)?;
+            termination.terminate_each(&process_scan)?;
         } else {
             // Killing the job's cgroup would take a fresh root down with it.
-            termination.kill_each(&found)?;
+            termination.kill_each(&process_scan)?;
         }
-        termination.wait_for_processes(&found, &mut backoff)?;
+        termination.wait_for_processes(&process_scan, &mut backoff)?;
     }
 }
 
 /// Returns the search scope for one lease's processes, including those of the fresh root file system that was prepared
 /// for it in advance.
-fn scope_of(lease: &LeasePaths) -> io::Result<LeaseScope> {
+fn search_scope_for_lease(lease: &LeasePaths) -> io::Result<ProcessSearchScope> {
     let before = lease.roots().epochs()?.into_iter().rev().find(|epoch| *epoch < lease.epoch());
     let first = before.filter(|token| lease.roots().lease(*token).folder().join(ROOT_DIRECTORY).exists());
-    Ok(LeaseScope { roots: lease.roots().clone(), tokens: first.unwrap_or(lease.epoch())..=lease.epoch() })
+    Ok(ProcessSearchScope { roots: lease.roots().clone(), tokens: first.unwrap_or(lease.epoch())..=lease.epoch() })
 }
 
 /// Open mount namespaces that are closed on a background thread when dropped. Unmounting takes longer the more files a
 /// job touched, and should not delay the cleaning run.
-struct HeldMounts(Vec<File>);
+struct HeldMountNamespaces(Vec<File>);
 
-impl Drop for HeldMounts {
+impl Drop for HeldMountNamespaces {
     fn drop(&mut self) {
         let held = std::mem::take(&mut self.0);
         if !held.is_empty() {
@@ -148,8 +148,8 @@ impl Drop for HeldMounts {
     }
 }
 
-struct Termination<'a> {
-    scope: &'a LeaseScope,
+struct JobTermination<'a> {
+    scope: &'a ProcessSearchScope,
     control: &'a StepControl,
     tally: &'a mut StepTally,
     /// The processes that have been sent SIGTERM.
@@ -160,25 +160,25 @@ struct Termination<'a> {
     seen: HashSet<Id>,
 }
 
-impl<'a> Termination<'a> {
-    fn new(scope: &'a LeaseScope, control: &'a StepControl, tally: &'a mut StepTally) -> Self {
+impl<'a> JobTermination<'a> {
+    fn new(scope: &'a ProcessSearchScope, control: &'a StepControl, tally: &'a mut StepTally) -> Self {
         Self { scope, control, tally, terminated: HashSet::new(), killed: HashSet::new(), seen: HashSet::new() }
     }
 
     /// Thaws frozen cgroups so that signals arrive, and sends SIGHUP to commands at a terminal.
-    fn thaw_and_hang_up(&self) -> io::Result<()> {
+    fn thaw_cgroups_and_hang_up_terminals(&self) -> io::Result<()> {
         for group in self.scope.groups()? {
             group.thaw()?;
         }
         for execution in self.scope.executions()? {
-            supervisor::hang_up(&execution);
+            supervisor::hang_up_terminal(&execution);
         }
         Ok(())
     }
 
     /// Sends SIGTERM and SIGCONT to each process that has not had them yet.
-    fn terminate_each(&mut self, found: &ProcessScan) -> Result<(), StepError> {
-        for (process, _) in &found.processes {
+    fn terminate_each(&mut self, process_scan: &ProcessScan) -> Result<(), StepError> {
+        for (process, _) in &process_scan.processes {
             if self.terminated.insert(process.id) {
                 self.send_signal(process.id, Signal::TERM)?;
                 self.send_signal(process.id, Signal::CONT)?;
@@ -187,8 +187,8 @@ impl<'a> Termination<'a> {
         Ok(())
     }
 
-    fn kill_each(&mut self, found: &ProcessScan) -> Result<(), StepError> {
-        for (process, proof) in &found.processes {
+    fn kill_each(&mut self, process_scan: &ProcessScan) -> Result<(), StepError> {
+        for (process, proof) in &process_scan.processes {
             kill(self.scope, process, proof, &mut self.tally.evidence)?;
             if self.killed.insert(process.id) {
                 self.tally.evidence.note("killed", process.shown());
@@ -204,7 +204,7 @@ impl<'a> Termination<'a> {
     fn close_leases(&mut self) -> Result<(), StepError> {
         for epoch in self.scope.epochs()? {
             let lease = self.scope.roots.lease(epoch);
-            let deadline = Instant::now() + limits::CLAIM_TIMEOUT;
+            let deadline = Instant::now() + limits::LEASE_LOCK_TIMEOUT;
             let mut backoff = Backoff::new();
             let mut is_noted = false;
             while !supervisor::close_lease(&lease)? {
@@ -212,8 +212,8 @@ impl<'a> Termination<'a> {
                     if !std::mem::replace(&mut is_noted, true) {
                         self.tally.evidence.note("kept-locked", format!("lease {epoch}"));
                     }
-                    let found = self.scope.scan_all()?;
-                    let left = self.kill(found)?;
+                    let process_scan = self.scope.scan_by_all_methods()?;
+                    let left = self.kill(process_scan)?;
                     self.wait_for_supervisors(left)?;
                 }
                 backoff.wait(self.control)?;
@@ -224,8 +224,8 @@ impl<'a> Termination<'a> {
 
     /// Holds the mount namespaces of the leases' fresh root file systems open, so that they outlive their processes.
     /// Kills roots that are still being created, because a supervisor may be waiting for them.
-    fn hold_root_mounts(&self) -> io::Result<HeldMounts> {
-        let mut held = HeldMounts(Vec::new());
+    fn hold_fresh_root_mounts(&self) -> io::Result<HeldMountNamespaces> {
+        let mut held = HeldMountNamespaces(Vec::new());
         for lease in self.scope.epochs()?.into_iter().map(|epoch| self.scope.roots.lease(epoch)) {
             let root_group = lease.group().map(|group| group.child(ROOT_DIRECTORY)).filter(Cgroup::exists);
             match root_group
@@ -234,7 +234,7 @@ impl<'a> Termination<'a> {
                 Some((root_group, None)) => root_group.kill(true)?,
                 Some((_, Some(made))) => {
                     held.0.extend(
-                        made.live_first_process()
+                        made.live_init_process()
                             .and_then(|first| File::open(format!("/proc/{}/ns/mnt", first.pid)).ok()),
                     );
                 }
@@ -249,67 +249,67 @@ impl<'a> Termination<'a> {
         let deadline = Instant::now() + grace;
         let mut backoff = Backoff::new();
         loop {
-            let found = self.scan()?;
-            if (found.sure && found.processes.is_empty()) || Instant::now() >= deadline {
-                return Ok(found);
+            let process_scan = self.scan()?;
+            if (process_scan.sure && process_scan.processes.is_empty()) || Instant::now() >= deadline {
+                return Ok(process_scan);
             }
-            self.terminate_each(&found)?;
-            self.wait_for_processes(&found, &mut backoff)?;
+            self.terminate_each(&process_scan)?;
+            self.wait_for_processes(&process_scan, &mut backoff)?;
         }
     }
 
     /// Sends SIGKILL until none of the job's processes is left. Returns the last scan.
-    fn kill(&mut self, mut found: ProcessScan) -> Result<ProcessScan, StepError> {
+    fn kill(&mut self, mut process_scan: ProcessScan) -> Result<ProcessScan, StepError> {
         let has_kill_file = self.scope.roots.host().capabilities().cgroup_kill;
         let mut backoff = Backoff::new();
         loop {
-            if found.sure && found.processes.is_empty() {
-                return Ok(found);
+            if process_scan.sure && process_scan.processes.is_empty() {
+                return Ok(process_scan);
             }
             for group in self.scope.groups()? {
                 group.child("job").kill(has_kill_file)?;
             }
-            self.kill_each(&found)?;
-            self.wait_for_processes(&found, &mut backoff)?;
-            found = self.scan()?;
+            self.kill_each(&process_scan)?;
+            self.wait_for_processes(&process_scan, &mut backoff)?;
+            process_scan = self.scan()?;
         }
     }
 
     /// Waits for the supervisors to exit, which they do once they have no children, and kills any that take too long.
     /// Returns the last scan.
-    fn wait_for_supervisors(&mut self, mut found: ProcessScan) -> Result<ProcessScan, StepError> {
+    fn wait_for_supervisors(&mut self, mut process_scan: ProcessScan) -> Result<ProcessScan, StepError> {
         let has_kill_file = self.scope.roots.host().capabilities().cgroup_kill;
         let deadline = Instant::now() + limits::SUPERVISOR_EXIT_TIMEOUT;
         let mut backoff = Backoff::new();
         loop {
-            if found.supervisors.is_empty() {
-                return Ok(found);
+            if process_scan.supervisors.is_empty() {
+                return Ok(process_scan);
             }
             if Instant::now() >= deadline {
                 for group in self.scope.groups()? {
                     group.kill(has_kill_file)?;
                 }
-                for id in found.supervisors.iter().copied() {
-                    if found.sure && found.processes.is_empty() {
-                        record_finished(self.scope, id);
+                for id in process_scan.supervisors.iter().copied() {
+                    if process_scan.sure && process_scan.processes.is_empty() {
+                        record_supervisor_finished(self.scope, id);
                     }
                     self.send_signal(id, Signal::KILL)?;
                     self.tally.evidence.count("supervisors-killed", 1);
                 }
             }
-            backoff.wait_for(&found.supervisors, self.has_pidfd(), self.control)?;
-            found = self.scan()?;
+            backoff.wait_for(&process_scan.supervisors, self.has_pidfd(), self.control)?;
+            process_scan = self.scan()?;
         }
     }
 
-    /// Verifies that the cgroups are empty and removed, and that no process descends from a supervisor. `found` is the
-    /// scan made after the last signal.
-    fn verify_stopped(&mut self, mut found: ProcessScan) -> Result<(), StepError> {
+    /// Verifies that the cgroups are empty and removed, and that no process descends from a supervisor. `process_scan`
+    /// is the scan made after the last signal.
+    fn verify_stopped(&mut self, mut process_scan: ProcessScan) -> Result<(), StepError> {
         let has_kill_file = self.scope.roots.host().capabilities().cgroup_kill;
         let mut backoff = Backoff::new();
         let mut empty_scans = 0;
         loop {
-            let mut empty = found.proves_empty();
+            let mut empty = process_scan.proves_no_processes_left();
             for group in self.scope.groups()? {
                 if group.populated()? {
                     group.kill(has_kill_file)?;
@@ -321,7 +321,7 @@ impl<'a> Termination<'a> {
             }
             empty_scans = match empty {
                 // No process has the job's user, inside or outside the cgroups, so none can have been missed.
-                true if found.user.is_some_and(process::is_unused_user) => limits::REQUIRED_EMPTY_SCANS,
+                true if process_scan.user.is_some_and(process::is_unused_user) => limits::REQUIRED_EMPTY_SCANS,
                 true => empty_scans + 1,
                 false => 0,
             };
@@ -329,13 +329,13 @@ impl<'a> Termination<'a> {
                 return Ok(());
             }
             backoff.wait(self.control)?;
-            found = self.scan()?;
+            process_scan = self.scan()?;
         }
     }
 
     /// Waits for the scanned processes to exit, but only briefly, because they may have started others.
-    fn wait_for_processes(&self, found: &ProcessScan, backoff: &mut Backoff) -> Result<(), StepError> {
-        let ids: Vec<Id> = found.processes.iter().map(|(process, _)| process.id).collect();
+    fn wait_for_processes(&self, process_scan: &ProcessScan, backoff: &mut Backoff) -> Result<(), StepError> {
+        let ids: Vec<Id> = process_scan.processes.iter().map(|(process, _)| process.id).collect();
         backoff.wait_for(&ids, self.has_pidfd(), self.control)
     }
 
@@ -345,11 +345,11 @@ impl<'a> Termination<'a> {
 
     fn scan(&mut self) -> Result<ProcessScan, StepError> {
         self.control.check()?;
-        let found = self.scope.scan_family()?;
-        self.seen.extend(found.processes.iter().map(|(process, _)| process.id));
-        self.tally.left = found.processes.len() as u64 + found.supervisors.len() as u64;
-        self.tally.removed = (self.seen.len() as u64).saturating_sub(found.processes.len() as u64);
-        Ok(found)
+        let process_scan = self.scope.scan_by_cgroup_and_ancestry()?;
+        self.seen.extend(process_scan.processes.iter().map(|(process, _)| process.id));
+        self.tally.left = process_scan.processes.len() as u64 + process_scan.supervisors.len() as u64;
+        self.tally.removed = (self.seen.len() as u64).saturating_sub(process_scan.processes.len() as u64);
+        Ok(process_scan)
     }
 
     fn send_signal(&mut self, id: Id, signal: Signal) -> Result<bool, StepError> {
@@ -362,22 +362,22 @@ impl<'a> Termination<'a> {
 /// A lease's processes are in the lease's own sessions, which no other process can join, and so are their groups. That
 /// only holds for processes descended from the lease, not for one that merely has a file open in its directory.
 pub(crate) fn kill(
-    scope: &LeaseScope,
+    scope: &ProcessSearchScope,
     process: &Process,
     proof: &str,
-    evidence: &mut Evidence,
+    evidence: &mut StepEvidence,
 ) -> Result<(), StepError> {
     let was_delivered = send_signal(scope, process.id, Signal::KILL, evidence)?;
     let by_descent = matches!(proof, "cgroup" | "tree" | "mark");
     if !was_delivered && by_descent && process.session > 1 && process.session != process::session() {
-        process::kill_group(process.group);
+        process::kill_process_group(process.group);
     }
     Ok(())
 }
 
 /// Writes the marker that says that a supervisor had no descendants left. The agent does this on behalf of a supervisor
 /// that it is about to kill.
-pub(super) fn record_finished(scope: &LeaseScope, supervisor: Id) {
+pub(super) fn record_supervisor_finished(scope: &ProcessSearchScope, supervisor: Id) {
     for execution in scope.executions().unwrap_or_default() {
         if matches!(supervisor::supervisor_record(&execution), Ok(Some(record)) if record.supervisor == supervisor) {
             finished::write_finished_marker(&execution.records());
@@ -388,10 +388,10 @@ pub(super) fn record_finished(scope: &LeaseScope, supervisor: Id) {
 /// Sends a signal, and returns `true` if it was delivered. A permission error is only noted in the step's report, since
 /// the final check reports any survivor.
 pub(super) fn send_signal(
-    scope: &LeaseScope,
+    scope: &ProcessSearchScope,
     id: Id,
     signal: Signal,
-    evidence: &mut Evidence,
+    evidence: &mut StepEvidence,
 ) -> Result<bool, StepError> {
     match process::signal(id, signal, scope.roots.host().capabilities().pidfd) {
         Ok(sent) => Ok(sent),

@@ -22,14 +22,14 @@ use rustix::process::Signal;
 
 use super::control::{Backoff, StepControl, StepError};
 use super::evidence::StepTally;
-use super::search::LeaseScope;
-use super::stop::{kill, limits, record_finished, send_signal};
+use super::search::ProcessSearchScope;
+use super::stop::{kill, limits, record_supervisor_finished, send_signal};
 use crate::os::process;
 use crate::sandbox::kill_user;
 
 /// Kills all remaining processes of the leases in `scope`, without a grace period.
 pub(crate) fn kill_stray_processes(
-    scope: &LeaseScope,
+    scope: &ProcessSearchScope,
     control: &StepControl,
     tally: &mut StepTally,
 ) -> Result<(), StepError> {
@@ -47,7 +47,7 @@ pub(crate) fn kill_stray_processes(
             Some(uid) if kill_user::kill_user_processes(scope.roots.host().launcher(), uid)? => {
                 scope.scan_all_after_user_kill()?
             }
-            Some(_) | None => scope.scan_all()?,
+            Some(_) | None => scope.scan_by_all_methods()?,
         };
         // If processes churn too fast for a conclusive scan, kill all of the job user's processes before each further
         // scan.
@@ -67,19 +67,19 @@ pub(crate) fn kill_stray_processes(
         for id in &found.supervisors {
             seen.insert(*id);
             if found.sure && found.processes.is_empty() {
-                record_finished(scope, *id);
+                record_supervisor_finished(scope, *id);
             }
             send_signal(scope, *id, Signal::KILL, &mut tally.evidence)?;
         }
         tally.left = found.processes.len() as u64 + found.supervisors.len() as u64;
         tally.removed = (seen.len() as u64).saturating_sub(tally.left);
-        empty_scans = match found.proves_empty() {
+        empty_scans = match found.proves_no_processes_left() {
             true if found.user.is_some_and(process::is_unused_user) => limits::REQUIRED_EMPTY_SCANS,
             true => empty_scans + 1,
             false => 0,
         };
         if empty_scans >= limits::REQUIRED_EMPTY_SCANS {
-            scope.remember_unmarked(&found);
+            scope.remember_unrelated_processes(&found);
             tally.evidence.count("unreadable", unreadable);
             tally.left = found.unknown_orphans.len() as u64;
             for supervisor in found.unknown_orphans {

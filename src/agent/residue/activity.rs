@@ -23,8 +23,8 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
-use super::exited_units::ExitedCpuTime;
-use super::units::{Unit, UnitKind, UnitPaths, unit_of};
+use super::exited_units::ExitedUnitsCpuTime;
+use super::units::{RunningUnit, UnitKind, UnitPaths, unit_containing_process};
 use super::{daemons, unit_files};
 use crate::host::Roots;
 use crate::os::process::Pid;
@@ -37,10 +37,10 @@ const UPDATE_SERVICES: [&str; 4] = ["apt-daily-upgrade", "dnf-automatic", "dnf5-
 
 /// The CPU time used by each of the host's systemd units before a job started.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct CpuTimes {
+struct UnitCpuTimes {
     boot_id: String,
     used: BTreeMap<String, Option<u64>>,
-    ended: ExitedCpuTime,
+    ended: ExitedUnitsCpuTime,
     /// The time of the measurement.
     at: SystemTime,
 }
@@ -49,28 +49,28 @@ struct CpuTimes {
 /// while the job ran.
 #[derive(Debug, Default)]
 pub(super) struct HostActivity {
-    units: BTreeMap<String, Unit>,
-    ended: ExitedCpuTime,
-    before: Option<CpuTimes>,
+    units: BTreeMap<String, RunningUnit>,
+    ended: ExitedUnitsCpuTime,
+    before: Option<UnitCpuTimes>,
 }
 
 /// Records the CPU times of all systemd units before a job starts.
-pub(super) fn record_cpu_times(roots: &Roots) -> io::Result<()> {
+pub(super) fn record_cpu_times(worker_paths: &Roots) -> io::Result<()> {
     let now = HostActivity::now()?;
     let used = now.units.into_iter().map(|(name, unit)| (name, unit.used)).collect();
-    let recorded = CpuTimes { boot_id: process::boot_id()?, used, ended: now.ended, at: SystemTime::now() };
+    let recorded = UnitCpuTimes { boot_id: process::boot_id()?, used, ended: now.ended, at: SystemTime::now() };
     // The record is meaningless after a reboot, so it need not be synced.
-    record::write_unsynced(&record_path(roots), &recorded)
+    record::write_unsynced(&record_path(worker_paths), &recorded)
 }
 
 /// Returns `true` if a job has started since the worker was last found clean.
-pub(super) fn has_record(roots: &Roots) -> io::Result<bool> {
-    record_path(roots).try_exists()
+pub(super) fn has_cpu_time_record(worker_paths: &Roots) -> io::Result<bool> {
+    record_path(worker_paths).try_exists()
 }
 
 /// Deletes the recorded CPU times once the worker has been found clean.
-pub(super) fn clear_record(roots: &Roots) -> io::Result<()> {
-    match fs::remove_file(record_path(roots)) {
+pub(super) fn clear_cpu_time_record(worker_paths: &Roots) -> io::Result<()> {
+    match fs::remove_file(record_path(worker_paths)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
@@ -78,10 +78,10 @@ pub(super) fn clear_record(roots: &Roots) -> io::Result<()> {
 
 impl HostActivity {
     /// Measures the host's activity since this worker's last job started.
-    pub(super) fn since_job_start(roots: &Roots) -> io::Result<Self> {
+    pub(super) fn since_job_start(worker_paths: &Roots) -> io::Result<Self> {
         let boot_id = process::boot_id()?;
         // Treat a corrupt record like a missing one.
-        let recorded = record::read::<CpuTimes>(&record_path(roots)).ok().flatten();
+        let recorded = record::read::<UnitCpuTimes>(&record_path(worker_paths)).ok().flatten();
         Ok(Self { before: recorded.filter(|recorded| recorded.boot_id == boot_id), ..Self::now()? })
     }
 
@@ -93,7 +93,7 @@ impl HostActivity {
     /// Returns the systemd units that a job may have started: containers, transient units, and services installed
     /// during the job.
     pub(super) fn job_startable_units(&self) -> impl Iterator<Item = &String> {
-        let is_candidate = move |(name, unit): &(&String, &Unit)| match unit.kind {
+        let is_candidate = move |(name, unit): &(&String, &RunningUnit)| match unit.kind {
             UnitKind::Requested => true,
             UnitKind::Service => self.was_installed_during_job(Path::new("/"), name),
             UnitKind::Session => false,
@@ -103,13 +103,13 @@ impl HostActivity {
 
     /// Returns the systemd units other than the job that may have started this container or unit: login sessions that
     /// ran anything, and services that started on their own.
-    pub(super) fn possible_starters(&self, requested: &str) -> Vec<String> {
-        self.possible_starters_in(Path::new("/"), requested)
+    pub(super) fn units_that_may_have_started(&self, requested: &str) -> Vec<String> {
+        self.units_that_may_have_started_in(Path::new("/"), requested)
     }
 
-    /// Like [`Self::possible_starters`], for a host whose root directory is `root`.
-    fn possible_starters_in(&self, root: &Path, requested: &str) -> Vec<String> {
-        let is_suspect = |(name, unit): &(&String, &Unit)| match unit.kind {
+    /// Like [`Self::units_that_may_have_started`], for a host whose root directory is `root`.
+    fn units_that_may_have_started_in(&self, root: &Path, requested: &str) -> Vec<String> {
+        let is_suspect = |(name, unit): &(&String, &RunningUnit)| match unit.kind {
             UnitKind::Session => self.was_active(name, unit),
             UnitKind::Service => self.started_during_job(name) && !self.started_for_job(root, name, requested),
             UnitKind::Requested => false,
@@ -124,32 +124,36 @@ impl HostActivity {
 
     /// Returns the automatic package updates that ran during the job, which may account for newly installed files.
     pub(super) fn automatic_updates(&self) -> Vec<String> {
-        self.updates_recorded_in(Path::new(TIMER_STAMP_DIRECTORY))
+        self.package_updates_recorded_in(Path::new(TIMER_STAMP_DIRECTORY))
     }
 
-    fn updates_recorded_in(&self, fired: &Path) -> Vec<String> {
+    fn package_updates_recorded_in(&self, timer_stamp_directory: &Path) -> Vec<String> {
         let Some(before) = &self.before else { return Vec::new() };
         let is_update = |name: &str| UPDATE_SERVICES.iter().any(|update| name.contains(update));
         let has_fired = |entry: &fs::DirEntry| {
-            entry.metadata().and_then(|found| found.modified()).is_ok_and(|fired| fired >= before.at)
+            entry
+                .metadata()
+                .and_then(|found| found.modified())
+                .is_ok_and(|timer_stamp_directory| timer_stamp_directory >= before.at)
         };
-        let fired = fs::read_dir(fired).into_iter().flatten().flatten().filter(has_fired);
-        let fired = fired.filter_map(|entry| entry.file_name().into_string().ok());
-        before.used.keys().cloned().chain(fired).filter(|name| is_update(name)).collect()
+        let timer_stamp_directory =
+            fs::read_dir(timer_stamp_directory).into_iter().flatten().flatten().filter(has_fired);
+        let timer_stamp_directory = timer_stamp_directory.filter_map(|entry| entry.file_name().into_string().ok());
+        before.used.keys().cloned().chain(timer_stamp_directory).filter(|name| is_update(name)).collect()
     }
 
     /// Returns `true` if any service or user program has exited since the job started.
-    pub(super) fn has_any_exited(&self) -> bool {
-        self.before.as_ref().is_some_and(|before| self.ended.is_more_than(before.ended))
+    pub(super) fn has_any_unit_exited(&self) -> bool {
+        self.before.as_ref().is_some_and(|before| self.ended.has_grown_since(before.ended))
     }
 
     /// Returns `true` if this process is in a systemd unit that was idle during the job, or that only acts on request.
     pub(super) fn was_idle(&self, pid: Pid) -> bool {
-        let unit = unit_of(pid, &self.units).and_then(|name| self.units.get_key_value(&name));
+        let unit = unit_containing_process(pid, &self.units).and_then(|name| self.units.get_key_value(&name));
         unit.is_some_and(|(name, unit)| acts_only_on_request(name) || !self.was_active(name, unit))
     }
 
-    fn was_active(&self, name: &str, unit: &Unit) -> bool {
+    fn was_active(&self, name: &str, unit: &RunningUnit) -> bool {
         let before = self.before.as_ref().and_then(|before| before.used.get(name)).copied().flatten();
         unit.used.is_none() || unit.used != before
     }
@@ -172,7 +176,7 @@ impl HostActivity {
     fn started_for_job(&self, root: &Path, name: &str, requested: &str) -> bool {
         let Some(before) = &self.before else { return false };
         acts_only_on_request(name)
-            || daemons::started_on_request(root, name, requested, before.at)
+            || daemons::started_container_on_request(root, name, requested, before.at)
             || self.was_installed_during_job(root, name)
     }
 }
@@ -183,8 +187,8 @@ fn acts_only_on_request(unit: &str) -> bool {
     ["/systemd-", "/virtlockd.", "/virtlogd."].iter().any(|name| unit.contains(name))
 }
 
-fn record_path(roots: &Roots) -> PathBuf {
-    roots.kept().join("activity")
+fn record_path(worker_paths: &Roots) -> PathBuf {
+    worker_paths.kept().join("activity")
 }
 
 #[cfg(test)]
@@ -192,30 +196,30 @@ impl HostActivity {
     /// Returns the activity of a host that has been idle since a job started, except that a service exited if `ended`
     /// is set.
     pub(super) fn for_test(ended: bool) -> Self {
-        let before = CpuTimes {
+        let before = UnitCpuTimes {
             boot_id: String::new(),
             used: BTreeMap::new(),
-            ended: ExitedCpuTime::default(),
+            ended: ExitedUnitsCpuTime::default(),
             at: SystemTime::now(),
         };
-        let ended = if ended { ExitedCpuTime::for_test(1) } else { ExitedCpuTime::default() };
+        let ended = if ended { ExitedUnitsCpuTime::for_test(1) } else { ExitedUnitsCpuTime::default() };
         Self { units: BTreeMap::new(), ended, before: Some(before) }
     }
 
     /// Returns the activity of an otherwise idle host with one new, active login session.
     pub(super) fn with_session_for_test(name: &str) -> Self {
-        let session = Unit { kind: UnitKind::Session, used: Some(1) };
+        let session = RunningUnit { kind: UnitKind::Session, used: Some(1) };
         Self { units: BTreeMap::from([(name.to_owned(), session)]), ..Self::for_test(false) }
     }
 
     /// Returns the activity of a host that is updating its packages and running this service and this container.
     pub(super) fn during_update_for_test(service: &str, container: &str) -> Self {
         let units = [(service, UnitKind::Service), (container, UnitKind::Requested)];
-        let units = units.map(|(name, kind)| (name.to_owned(), Unit { kind, used: Some(1) }));
+        let units = units.map(|(name, kind)| (name.to_owned(), RunningUnit { kind, used: Some(1) }));
         let idle = Self::for_test(false);
         // List the service as already running, because a newly started one could have started the container.
         let used = ["system.slice/apt-daily-upgrade.service", service].map(|name| (name.to_owned(), Some(1)));
-        let before = idle.before.map(|before| CpuTimes { used: used.into(), ..before });
+        let before = idle.before.map(|before| UnitCpuTimes { used: used.into(), ..before });
         Self { units: units.into(), before, ..Self::default() }
     }
 }
@@ -226,11 +230,11 @@ mod tests {
 
     use super::*;
 
-    fn unit(kind: UnitKind, used: u64) -> Unit {
-        Unit { kind, used: Some(used) }
+    fn unit(kind: UnitKind, used: u64) -> RunningUnit {
+        RunningUnit { kind, used: Some(used) }
     }
 
-    fn units(units: &[(&str, UnitKind, u64)]) -> BTreeMap<String, Unit> {
+    fn units(units: &[(&str, UnitKind, u64)]) -> BTreeMap<String, RunningUnit> {
         units.iter().map(|(name, kind, used)| ((*name).to_owned(), unit(*kind, *used))).collect()
     }
 
@@ -238,8 +242,8 @@ mod tests {
     fn activity(now: &[(&str, UnitKind, u64)], before: &[(&str, u64)]) -> HostActivity {
         let used = before.iter().map(|(name, used)| ((*name).to_owned(), Some(*used))).collect();
         let at = SystemTime::now() - Duration::from_secs(60);
-        let before = CpuTimes { boot_id: String::new(), used, ended: ExitedCpuTime::default(), at };
-        HostActivity { units: units(now), before: Some(before), ended: ExitedCpuTime::default() }
+        let before = UnitCpuTimes { boot_id: String::new(), used, ended: ExitedUnitsCpuTime::default(), at };
+        HostActivity { units: units(now), before: Some(before), ended: ExitedUnitsCpuTime::default() }
     }
 
     #[test]
@@ -252,10 +256,10 @@ mod tests {
             ("docker/1", UnitKind::Requested, 1),
         ];
         let activity = activity(&now, &[("ssh.service", 5), ("session-1.scope", 9), ("session-2.scope", 8)]);
-        assert_eq!(activity.possible_starters("docker/1"), ["backup.service", "session-2.scope"]);
+        assert_eq!(activity.units_that_may_have_started("docker/1"), ["backup.service", "session-2.scope"]);
         assert!(!activity.was_active("ssh.service", &activity.units["ssh.service"]));
         let unknown = HostActivity { before: None, ..activity };
-        assert_eq!(unknown.possible_starters("docker/1"), ["session-1.scope", "session-2.scope"]);
+        assert_eq!(unknown.units_that_may_have_started("docker/1"), ["session-1.scope", "session-2.scope"]);
     }
 
     /// Creates the root directory of a systemd host that contains these newly created files.
@@ -284,14 +288,14 @@ mod tests {
         if fs::metadata(host.path()).unwrap().created().is_err() {
             return crate::host::fixtures::skip("the filesystem does not say when a folder was made");
         }
-        assert_eq!(begun.possible_starters_in(host.path(), &container), [""; 0]);
+        assert_eq!(begun.units_that_may_have_started_in(host.path(), &container), [""; 0]);
         // Docker restarts existing containers on its own.
         let later = SystemTime::now() + Duration::from_secs(60);
-        let before = begun.before.clone().map(|before| CpuTimes { at: later, ..before });
+        let before = begun.before.clone().map(|before| UnitCpuTimes { at: later, ..before });
         let restarted = HostActivity { before, ..begun };
         let services = ["system.slice/containerd.service", "system.slice/docker.service"];
         fs::write(host.path().join("usr/lib/systemd/system/containerd.service"), "").unwrap();
-        assert_eq!(restarted.possible_starters_in(host.path(), &container), services);
+        assert_eq!(restarted.units_that_may_have_started_in(host.path(), &container), services);
     }
 
     #[test]
@@ -303,7 +307,7 @@ mod tests {
         let installed =
             |activity: &HostActivity| now.map(|(name, ..)| activity.was_installed_during_job(host.path(), name));
         assert_eq!(installed(&running), [true, false], "what ran before is the host's, also after an update");
-        assert_eq!(running.possible_starters_in(host.path(), "docker/1"), [""; 0]);
+        assert_eq!(running.units_that_may_have_started_in(host.path(), "docker/1"), [""; 0]);
         assert_eq!(installed(&HostActivity { before: None, ..running }), [false; 2]);
     }
 
@@ -314,29 +318,29 @@ mod tests {
             fs::write(fired.path().join(timer), "").unwrap();
         }
         let idle = activity(&[], &[("system.slice/cron.service", 1)]);
-        assert_eq!(idle.updates_recorded_in(fired.path()), ["stamp-apt-daily-upgrade.timer"]);
+        assert_eq!(idle.package_updates_recorded_in(fired.path()), ["stamp-apt-daily-upgrade.timer"]);
         let later = SystemTime::now() + Duration::from_secs(60);
-        let before = idle.before.map(|before| CpuTimes { at: later, ..before });
+        let before = idle.before.map(|before| UnitCpuTimes { at: later, ..before });
         let idle = HostActivity { before, ..HostActivity::default() };
-        assert_eq!(idle.updates_recorded_in(fired.path()), [""; 0], "it was over when the job began");
+        assert_eq!(idle.package_updates_recorded_in(fired.path()), [""; 0], "it was over when the job began");
         let busy = activity(&[], &[("system.slice/dnf-automatic.service", 1)]);
-        assert_eq!(busy.updates_recorded_in(Path::new("/not/there")), ["system.slice/dnf-automatic.service"]);
+        assert_eq!(busy.package_updates_recorded_in(Path::new("/not/there")), ["system.slice/dnf-automatic.service"]);
     }
 
     #[test]
     fn records_and_forgets_activity() {
         let bench = crate::host::fixtures::TestHost::uncontained(&["cgroup"]);
-        assert!(!has_record(&bench.roots).unwrap());
+        assert!(!has_cpu_time_record(&bench.roots).unwrap());
         record_cpu_times(&bench.roots).unwrap();
         let activity = HostActivity::since_job_start(&bench.roots).unwrap();
-        assert!(activity.before.is_some() && has_record(&bench.roots).unwrap());
+        assert!(activity.before.is_some() && has_cpu_time_record(&bench.roots).unwrap());
         assert!(!activity.was_idle(rustix::process::getpid().as_raw_nonzero().get()), "this one is in no unit");
         fs::write(record_path(&bench.roots), "{}").unwrap();
         assert!(
             HostActivity::since_job_start(&bench.roots).unwrap().before.is_none(),
             "a note of another kind says nothing"
         );
-        clear_record(&bench.roots).unwrap();
-        assert!(!has_record(&bench.roots).unwrap());
+        clear_cpu_time_record(&bench.roots).unwrap();
+        assert!(!has_cpu_time_record(&bench.roots).unwrap());
     }
 }

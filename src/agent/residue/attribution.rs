@@ -30,18 +30,18 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use super::activity::HostActivity;
-use super::snapshot::{Difference, HostSnapshot};
+use super::snapshot::{HostSnapshot, SnapshotDifference};
 use super::{daemons, ipc_objects, listeners, shared_directories, snapshot};
 use crate::host::Roots;
 use crate::os::{mounts, process};
 
 /// Changes on the host, divided by whether this worker's jobs are responsible.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Attribution {
+pub(crate) struct ChangeAttribution {
     /// The changes that this worker's jobs made.
-    pub(crate) residue: Vec<Difference>,
+    pub(crate) residue: Vec<SnapshotDifference>,
     /// The changes that either this worker's jobs or someone else may have made.
-    pub(crate) unattributed: Vec<Difference>,
+    pub(crate) unattributed: Vec<SnapshotDifference>,
     /// Whether another of this agent's workers may have made some of the changes.
     pub(crate) shared: bool,
     /// The other systemd units that may have caused the unattributed changes, by starting containers or units or by
@@ -54,50 +54,51 @@ type BaselineLookup = fn(&Roots) -> io::Result<Option<HostSnapshot>>;
 
 /// Separates the changes that this worker's jobs made from those that someone else may have made.
 pub(crate) fn attribute_changes(
-    roots: &Roots,
-    found: Vec<Difference>,
+    worker_paths: &Roots,
+    found: Vec<SnapshotDifference>,
     baseline_of: BaselineLookup,
-) -> io::Result<Attribution> {
+) -> io::Result<ChangeAttribution> {
     // If the activity cannot be read, no service counts as idle or as having started anything.
-    let activity = || HostActivity::since_job_start(roots).unwrap_or_default();
-    let has_programs = |activity: &HostActivity| user_has_other_programs(roots, activity).unwrap_or(false);
-    attribute_with_activity(roots, found, baseline_of, activity, has_programs)
+    let activity = || HostActivity::since_job_start(worker_paths).unwrap_or_default();
+    let has_programs = |activity: &HostActivity| user_has_other_programs(worker_paths, activity).unwrap_or(false);
+    attribute_with_activity(worker_paths, found, baseline_of, activity, has_programs)
 }
 
 /// Decides who made each change like [`attribute_changes`], with the host's `activity` supplied by the caller.
 /// `has_programs` says whether other programs that may leave temporary files are running. Both are only called when
 /// needed.
 fn attribute_with_activity(
-    roots: &Roots,
-    found: Vec<Difference>,
+    worker_paths: &Roots,
+    found: Vec<SnapshotDifference>,
     baseline_of: BaselineLookup,
     activity: impl FnOnce() -> HostActivity,
     has_programs: impl FnOnce(&HostActivity) -> bool,
-) -> io::Result<Attribution> {
-    let (doubtful, mut residue): (Vec<_>, Vec<_>) = found.into_iter().partition(Difference::may_be_external);
+) -> io::Result<ChangeAttribution> {
+    let (doubtful, mut residue): (Vec<_>, Vec<_>) =
+        found.into_iter().partition(SnapshotDifference::may_be_caused_by_others);
     if doubtful.is_empty() {
-        return Ok(Attribution { residue, ..Attribution::default() });
+        return Ok(ChangeAttribution { residue, ..ChangeAttribution::default() });
     }
     let in_use = items_in_use(&doubtful)?;
-    let busy_workers = busy_workers(roots, baseline_of)?;
+    let busy_workers = busy_workers(worker_paths, baseline_of)?;
     let activity = LazyCell::new(activity);
-    let others_were_active = LazyCell::new(|| activity.has_any_exited() || has_programs(&activity));
+    let others_were_active = LazyCell::new(|| activity.has_any_unit_exited() || has_programs(&activity));
     let mut unattributed = Vec::new();
     let mut others = BTreeSet::new();
     for difference in doubtful.into_iter().filter(|difference| !in_use.contains(&difference.thing)) {
         let suspects = match difference.subject.as_str() {
-            snapshot::UNITS_SUBJECT if activity.is_service(&difference.thing) => {
-                [activity.possible_starters(&difference.thing), activity.automatic_updates()].concat()
+            snapshot::SYSTEMD_UNITS_CATEGORY if activity.is_service(&difference.thing) => {
+                [activity.units_that_may_have_started(&difference.thing), activity.automatic_updates()].concat()
             }
-            snapshot::UNITS_SUBJECT => activity.possible_starters(&difference.thing),
-            snapshot::UNIT_FILES_SUBJECT | snapshot::TIMERS_SUBJECT | snapshot::SCHEDULES_SUBJECT => {
-                activity.automatic_updates()
-            }
+            snapshot::SYSTEMD_UNITS_CATEGORY => activity.units_that_may_have_started(&difference.thing),
+            snapshot::SYSTEMD_UNIT_FILES_CATEGORY
+            | snapshot::CRONTABS_CATEGORY
+            | snapshot::OTHER_SCHEDULES_CATEGORY => activity.automatic_updates(),
             _ => Vec::new(),
         };
-        let is_ambiguous = busy_workers.iter().any(|rival| rival.may_have_made(&difference))
-            || difference.subject == snapshot::USERS_SUBJECT
-            || (difference.subject == snapshot::TEMP_FILES_SUBJECT && *others_were_active)
+        let is_ambiguous = busy_workers.iter().any(|rival| rival.may_have_caused(&difference))
+            || difference.subject == snapshot::ACTIVE_USERS_CATEGORY
+            || (difference.subject == snapshot::TEMP_FILES_CATEGORY && *others_were_active)
             || !suspects.is_empty();
         others.extend(suspects);
         if is_ambiguous { unattributed.push(difference) } else { residue.push(difference) }
@@ -105,9 +106,9 @@ fn attribute_with_activity(
     let left = residue
         .iter()
         .chain(&unattributed)
-        .any(|left| left.may_be_external() && left.subject != snapshot::USERS_SUBJECT);
-    let shared = left && !roots.host().other_workers(roots.worker())?.is_empty();
-    Ok(Attribution { residue, unattributed, shared, others: others.into_iter().collect() })
+        .any(|left| left.may_be_caused_by_others() && left.subject != snapshot::ACTIVE_USERS_CATEGORY);
+    let shared = left && !worker_paths.host().other_workers(worker_paths.worker())?.is_empty();
+    Ok(ChangeAttribution { residue, unattributed, shared, others: others.into_iter().collect() })
 }
 
 /// Another of this agent's workers whose job has not been cleaned up yet.
@@ -118,32 +119,32 @@ struct BusyWorker {
 }
 
 impl BusyWorker {
-    fn may_have_made(&self, difference: &Difference) -> bool {
-        let can = !difference.is_unit() || daemons::could_have_started(&self.roots, &difference.thing);
+    fn may_have_caused(&self, difference: &SnapshotDifference) -> bool {
+        let can = !difference.is_unit() || daemons::job_could_have_started_unit(&self.roots, &difference.thing);
         can && !self.before.as_ref().is_some_and(|before| before.has(difference))
     }
 }
 
-fn busy_workers(roots: &Roots, baseline_of: BaselineLookup) -> io::Result<Vec<BusyWorker>> {
-    let others = roots.host().other_workers(roots.worker())?.into_iter().filter(daemons::can_use_daemon);
+fn busy_workers(worker_paths: &Roots, baseline_of: BaselineLookup) -> io::Result<Vec<BusyWorker>> {
+    let others = worker_paths.host().other_workers(worker_paths.worker())?.into_iter().filter(daemons::can_use_daemon);
     // A worker's lease directory is removed before its own check, so if two workers return together, one of them is
     // held responsible.
     let open = others.filter(|other| other.epochs().is_ok_and(|epochs| !epochs.is_empty()));
-    open.map(|roots| Ok(BusyWorker { before: baseline_of(&roots)?, roots })).collect()
+    open.map(|worker_paths| Ok(BusyWorker { before: baseline_of(&worker_paths)?, roots: worker_paths })).collect()
 }
 
 /// Returns the changed files and other items that a live process is using.
-fn items_in_use(found: &[Difference]) -> io::Result<HashSet<String>> {
+fn items_in_use(found: &[SnapshotDifference]) -> io::Result<HashSet<String>> {
     let items_of = |subjects: &[&str]| {
         let chosen = found.iter().filter(|difference| subjects.contains(&difference.subject.as_str()));
         chosen.map(|difference| difference.thing.clone()).collect::<Vec<_>>()
     };
     let mut in_use = HashSet::new();
-    if !items_of(&[snapshot::IPC_SUBJECT]).is_empty() {
+    if !items_of(&[snapshot::SYSV_IPC_CATEGORY]).is_empty() {
         let attached = ipc_objects::list_sysv_objects("shm")?.into_iter().filter(|object| object.attached);
         in_use.extend(attached.map(|object| object.description()));
     }
-    let files = items_of(&[snapshot::SHARED_MEMORY_SUBJECT, snapshot::TEMP_FILES_SUBJECT]);
+    let files = items_of(&[snapshot::SHARED_MEMORY_CATEGORY, snapshot::TEMP_FILES_CATEGORY]);
     if files.is_empty() {
         return Ok(in_use);
     }
@@ -153,7 +154,7 @@ fn items_in_use(found: &[Difference]) -> io::Result<HashSet<String>> {
         let target = PathBuf::from(mounts::shown(target));
         // Sockets are listed by the path they were bound to, and open files by their real path.
         let covers = |path: &Path, thing: &str| {
-            target.starts_with(path) || target.starts_with(shared_directories::without_owner(thing))
+            target.starts_with(path) || target.starts_with(shared_directories::strip_owner_uid(thing))
         };
         let inside = files.iter().filter(|(path, thing)| covers(path, thing));
         in_use.extend(inside.map(|(_, thing)| thing.clone()));
@@ -171,14 +172,14 @@ fn items_in_use(found: &[Difference]) -> io::Result<HashSet<String>> {
 
 /// Returns `true` if a program other than the agent and its jobs may have left temporary files as the agent's user.
 /// Such a program shares the host's temporary directories and has been active since the job started.
-fn user_has_other_programs(roots: &Roots, activity: &HostActivity) -> io::Result<bool> {
+fn user_has_other_programs(worker_paths: &Roots, activity: &HostActivity) -> io::Result<bool> {
     let me = rustix::process::geteuid().as_raw();
     let all = process::all()?.processes;
     let ancestors = process::ancestors_in(&all);
     let program = |path: &Path| fs::metadata(path).map(|found| (found.dev(), found.ino())).ok();
     let own = program(Path::new("/proc/self/exe"));
     // Other workers' jobs are checked at their own returns.
-    let mark = roots.agent_mark_prefix();
+    let mark = worker_paths.agent_process_marker_prefix();
     let is_job = |pid: process::Pid| matches!(process::environment_entry(pid, &mark), Ok(Some(_)));
     Ok(all.iter().any(|process| {
         let pid = process.id.pid;
@@ -219,9 +220,10 @@ mod tests {
         symlink(&disk, temp_dir.path().join("tmp")).unwrap();
         let _open = fs::File::create(disk.join("open")).unwrap();
         fs::write(disk.join("left"), "").unwrap();
-        let thing =
-            |name: &str| shared_directories::with_owner(&mounts::shown(&temp_dir.path().join("tmp").join(name)), 0);
-        let found = ["open", "left"].map(|name| difference(snapshot::TEMP_FILES_SUBJECT, thing(name)));
+        let thing = |name: &str| {
+            shared_directories::append_owner_uid(&mounts::shown(&temp_dir.path().join("tmp").join(name)), 0)
+        };
+        let found = ["open", "left"].map(|name| difference(snapshot::TEMP_FILES_CATEGORY, thing(name)));
         assert_eq!(items_in_use(&found).unwrap(), HashSet::from([thing("open")]));
     }
 
@@ -230,13 +232,14 @@ mod tests {
         assert!(shares_temp_directory(rustix::process::getpid().as_raw_nonzero().get()));
     }
 
-    fn difference(subject: &str, thing: impl Into<String>) -> Difference {
-        Difference { subject: subject.to_owned(), thing: thing.into() }
+    fn difference(subject: &str, thing: impl Into<String>) -> SnapshotDifference {
+        SnapshotDifference { subject: subject.to_owned(), thing: thing.into() }
     }
 
     /// Attributes one change on a host with the given activity and no other running programs.
-    fn attribute_one(roots: &Roots, found: Difference, activity: HostActivity) -> Attribution {
-        attribute_with_activity(roots, vec![found], baseline::stored_host_snapshot, || activity, |_| false).unwrap()
+    fn attribute_one(worker_paths: &Roots, found: SnapshotDifference, activity: HostActivity) -> ChangeAttribution {
+        attribute_with_activity(worker_paths, vec![found], baseline::stored_host_snapshot, || activity, |_| false)
+            .unwrap()
     }
 
     #[test]
@@ -244,7 +247,7 @@ mod tests {
         let bench = TestHost::uncontained(&["cgroup"]);
         let ordered = "user.slice/user-0.slice/user@0.service/run-u1.service";
         let attribute_one =
-            |activity| attribute_one(&bench.roots, difference(snapshot::UNITS_SUBJECT, ordered), activity);
+            |activity| attribute_one(&bench.roots, difference(snapshot::SYSTEMD_UNITS_CATEGORY, ordered), activity);
         assert_eq!(attribute_one(HostActivity::for_test(false)).residue.len(), 1);
         let people = "user.slice/user-0.slice/session-1.scope";
         let found = attribute_one(HostActivity::with_session_for_test(people));
@@ -267,20 +270,21 @@ mod tests {
                 HostActivity::during_update_for_test(service, container),
             )
         };
-        for (subject, thing) in
-            [(snapshot::UNIT_FILES_SUBJECT, "/etc/systemd/system/new.service 0"), (snapshot::UNITS_SUBJECT, service)]
-        {
+        for (subject, thing) in [
+            (snapshot::SYSTEMD_UNIT_FILES_CATEGORY, "/etc/systemd/system/new.service 0"),
+            (snapshot::SYSTEMD_UNITS_CATEGORY, service),
+        ] {
             let found = attribute_one(subject, thing);
             assert!(found.residue.is_empty() && found.unattributed.len() == 1, "{found:?}");
         }
-        assert_eq!(attribute_one(snapshot::UNITS_SUBJECT, container).residue.len(), 1);
+        assert_eq!(attribute_one(snapshot::SYSTEMD_UNITS_CATEGORY, container).residue.len(), 1);
     }
 
     #[test]
     fn temporary_files_may_be_those_of_a_service_that_has_ended() {
         let bench = TestHost::uncontained(&["cgroup"]);
         let left =
-            || difference(snapshot::TEMP_FILES_SUBJECT, format!("/tmp/remuda-not-there-{} of 0", std::process::id()));
+            || difference(snapshot::TEMP_FILES_CATEGORY, format!("/tmp/remuda-not-there-{} of 0", std::process::id()));
         assert_eq!(
             attribute_one(&bench.roots, left(), HostActivity::for_test(false)).residue,
             [left()],
@@ -289,7 +293,7 @@ mod tests {
         let found = attribute_one(&bench.roots, left(), HostActivity::for_test(true));
         assert!(found.residue.is_empty() && found.unattributed == [left()], "{found:?}");
         // Only a job has a reason to leave these behind.
-        for subject in [snapshot::SHARED_MEMORY_SUBJECT, snapshot::UNIT_FILES_SUBJECT] {
+        for subject in [snapshot::SHARED_MEMORY_CATEGORY, snapshot::SYSTEMD_UNIT_FILES_CATEGORY] {
             let found = attribute_one(&bench.roots, difference(subject, "/x of 0"), HostActivity::for_test(true));
             assert_eq!(found.residue.len(), 1, "{subject}");
         }

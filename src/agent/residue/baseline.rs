@@ -28,12 +28,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::directories::attributes::AttributesByDirectory;
 use crate::directories::{aside, attributes, links};
-use crate::host::job_access::HostAccess;
+use crate::host::job_access::HostWriteAccess;
 use crate::host::{Roots, oom};
 use crate::os::mounts::Stacks;
 use crate::os::{mounts, record};
-use crate::processes::LeaseScope;
-use crate::residue::attribution::Attribution;
+use crate::processes::ProcessSearchScope;
+use crate::residue::attribution::ChangeAttribution;
 use crate::residue::snapshot::HostSnapshot;
 use crate::residue::{SnapshotScope, activity, attribution, daemons, reported};
 
@@ -42,7 +42,7 @@ mod limits {
     /// is only partly compared.
     pub(super) const MAX_ENTRY_NAMES: usize = 10_000;
     /// The maximum number of leftover items that are reported as examples.
-    pub(super) const MAX_EXAMPLES: usize = 6;
+    pub(super) const MAX_LEFTOVER_EXAMPLES: usize = 6;
 }
 
 /// A snapshot of a worker's processes, mounts and files.
@@ -113,27 +113,33 @@ const COMPARED_DIRECTORIES: [&str; 4] = ["", "leases", "aside", "tmp"];
 
 /// The worker's own directories whose metadata is recorded and restored. The empty name is the worker's directory
 /// itself.
-const OWN_DIRECTORIES: [&str; 5] = ["", "leases", "aside", "tmp", "kept"];
+const WORKER_OWNED_DIRECTORIES: [&str; 5] = ["", "leases", "aside", "tmp", "kept"];
 
 impl Baseline {
-    /// Takes a snapshot of the worker, covering the leases and cleaning runs whose fencing token is at most `run`.
-    pub fn take(roots: &Roots, run: u64, directories: &[PathBuf], coverage: PlanCoverage) -> io::Result<Self> {
-        let scope = LeaseScope { roots: roots.clone(), tokens: 0..=run };
+    /// Takes a snapshot of the worker, covering the leases and cleaning runs whose fencing token is at most
+    /// `run_token`.
+    pub fn take(
+        worker_paths: &Roots,
+        run_token: u64,
+        directories: &[PathBuf],
+        coverage: PlanCoverage,
+    ) -> io::Result<Self> {
+        let scope = ProcessSearchScope { roots: worker_paths.clone(), tokens: 0..=run_token };
         // A quick check is enough: since the strays step, only the plan's own commands have run, and each ends with its
         // own search.
-        let found = if coverage.processes { scope.confirm_empty_scan() } else { scope.scan_all() }?;
+        let found = if coverage.processes { scope.confirm_empty_scan() } else { scope.scan_by_all_methods() }?;
         let processes = found.processes.iter().map(|(process, proof)| format!("{} by {proof}", process.shown()));
         let mut mounted = mounts::at_or_below(directories)?;
-        mounted.extend(mounts::below(&[roots.folder()])?);
+        mounted.extend(mounts::below(&[worker_paths.folder()])?);
         let mut listed = BTreeMap::new();
         for part in COMPARED_DIRECTORIES {
-            listed.insert(part.to_owned(), entry_names(&roots.folder().join(part))?);
+            listed.insert(part.to_owned(), entry_names(&worker_paths.folder().join(part))?);
         }
         // Ignore entries that are awaiting deletion, since no job can reach them.
-        if let (Some(names), Ok(directory)) = (listed.get_mut("aside"), File::open(roots.aside())) {
+        if let (Some(names), Ok(directory)) = (listed.get_mut("aside"), File::open(worker_paths.aside())) {
             names.retain(|name: &String| {
                 let name = CString::new(name.as_str());
-                !name.is_ok_and(|name| aside::is_inaccessible(roots.host(), directory.as_fd(), &name))
+                !name.is_ok_and(|name| aside::is_inaccessible(worker_paths.host(), directory.as_fd(), &name))
             });
         }
         for directory in directories {
@@ -144,7 +150,7 @@ impl Baseline {
             processes: processes.collect(),
             mounted: mounts::stacks(&mounted),
             covered,
-            tops: read_directory_attributes(roots, directories)?,
+            tops: read_directory_attributes(worker_paths, directories)?,
             folders: listed,
             around: None,
         })
@@ -170,7 +176,8 @@ impl Baseline {
                 .tops
                 .iter()
                 .filter(|(name, was)| !self.tops.get(*name).is_some_and(|now| now.matches_recorded(was)));
-            let is_inspected = |name: &String| self.covered.contains(name) || OWN_DIRECTORIES.contains(&name.as_str());
+            let is_inspected =
+                |name: &String| self.covered.contains(name) || WORKER_OWNED_DIRECTORIES.contains(&name.as_str());
             residue.add("folder itself", changed.map(|(name, _)| name).filter(|name| is_inspected(name)));
         }
         let none = BTreeSet::new();
@@ -197,7 +204,7 @@ impl Residue {
     fn add<'a>(&mut self, what: &str, found: impl Iterator<Item = &'a String>) {
         for name in found {
             self.count += 1;
-            if self.examples.len() < limits::MAX_EXAMPLES {
+            if self.examples.len() < limits::MAX_LEFTOVER_EXAMPLES {
                 self.examples.push(format!("{what} {name}"));
             }
         }
@@ -212,19 +219,23 @@ fn contains_mount_point(path: &Path, point: &str) -> bool {
 ///
 /// This accepts the mounts in the extra directories as the operator's, accepts whatever the job's user already has on
 /// the host, and records the metadata of the directories that cleaning keeps.
-pub(crate) fn update_before_job(roots: &Roots, directories: &[PathBuf]) -> io::Result<()> {
-    let file = roots.folder().join("baseline.json");
+pub(crate) fn update_baseline_before_job(worker_paths: &Roots, directories: &[PathBuf]) -> io::Result<()> {
+    let file = worker_paths.folder().join("baseline.json");
     let before = record::read::<Baseline>(&file)?;
     let mut now = before.clone().unwrap_or_else(pristine_baseline);
     now.mounted = mounts::stacks(&mounts::at_or_below(directories)?);
     now.covered = directories.iter().map(|directory| mounts::shown(directory)).collect();
-    now.tops = read_directory_attributes(roots, directories)?;
-    oom::skip_earlier_kills(roots)?;
-    if daemons::can_use_daemon(roots) {
-        let around = HostSnapshot::capture(roots, &SnapshotScope::all_subjects(), HostAccess::of_next_job(roots))?;
+    now.tops = read_directory_attributes(worker_paths, directories)?;
+    oom::skip_earlier_oom_kills(worker_paths)?;
+    if daemons::can_use_daemon(worker_paths) {
+        let around = HostSnapshot::capture(
+            worker_paths,
+            &SnapshotScope::all_categories(),
+            HostWriteAccess::for_next_job(worker_paths),
+        )?;
         now.around.get_or_insert_default().update_items(around);
-        activity::record_cpu_times(roots)?;
-        super::installed::record_packages_and_users(roots)?;
+        activity::record_cpu_times(worker_paths)?;
+        super::installed::record_packages_and_users(worker_paths)?;
     }
     if before.as_ref() == Some(&now) {
         return Ok(());
@@ -233,8 +244,8 @@ pub(crate) fn update_before_job(roots: &Roots, directories: &[PathBuf]) -> io::R
 }
 
 /// Reads the metadata of the worker's own and extra directories, skipping any that do not exist.
-fn read_directory_attributes(roots: &Roots, directories: &[PathBuf]) -> io::Result<AttributesByDirectory> {
-    let own = OWN_DIRECTORIES.iter().map(|part| ((*part).to_owned(), own_directory(roots, part)));
+fn read_directory_attributes(worker_paths: &Roots, directories: &[PathBuf]) -> io::Result<AttributesByDirectory> {
+    let own = WORKER_OWNED_DIRECTORIES.iter().map(|part| ((*part).to_owned(), own_directory(worker_paths, part)));
     let extra = directories.iter().map(|directory| (mounts::shown(directory), directory.clone()));
     let mut found = AttributesByDirectory::new();
     for (name, directory) in own.chain(extra) {
@@ -246,70 +257,74 @@ fn read_directory_attributes(roots: &Roots, directories: &[PathBuf]) -> io::Resu
 /// Returns the path and the metadata recorded before the last job for each of the worker's own and extra directories.
 /// Directories without a record are skipped.
 pub(crate) fn recorded_directory_attributes(
-    roots: &Roots,
+    worker_paths: &Roots,
     directories: &[PathBuf],
 ) -> io::Result<Vec<(PathBuf, attributes::DirectoryAttributes)>> {
-    let recorded = record::read::<Baseline>(&roots.folder().join("baseline.json"))?.unwrap_or_default().tops;
-    let own = OWN_DIRECTORIES.iter().map(|part| ((*part).to_owned(), own_directory(roots, part)));
+    let recorded = record::read::<Baseline>(&worker_paths.folder().join("baseline.json"))?.unwrap_or_default().tops;
+    let own = WORKER_OWNED_DIRECTORIES.iter().map(|part| ((*part).to_owned(), own_directory(worker_paths, part)));
     let extra = directories.iter().map(|directory| (mounts::shown(directory), directory.clone()));
     Ok(own.chain(extra).filter_map(|(name, directory)| Some((directory, recorded.get(&name)?.clone()))).collect())
 }
 
-fn own_directory(roots: &Roots, part: &str) -> PathBuf {
-    if part.is_empty() { roots.folder() } else { roots.folder().join(part) }
+fn own_directory(worker_paths: &Roots, part: &str) -> PathBuf {
+    if part.is_empty() { worker_paths.folder() } else { worker_paths.folder().join(part) }
 }
 
 /// Returns the operator's mounts at or below the pool's extra directories. These are the ones that existed before the
 /// last job, plus all mounts in directories that no job of this worker has been given yet.
-pub(crate) fn operator_mounts(roots: &Roots, directories: &[PathBuf]) -> io::Result<Stacks> {
-    let before = record::read::<Baseline>(&roots.folder().join("baseline.json"))?.unwrap_or_else(pristine_baseline);
+pub(crate) fn operator_mounts(worker_paths: &Roots, directories: &[PathBuf]) -> io::Result<Stacks> {
+    let before =
+        record::read::<Baseline>(&worker_paths.folder().join("baseline.json"))?.unwrap_or_else(pristine_baseline);
     let mut given = before.mounted;
     let unknown: Vec<PathBuf> =
         directories.iter().filter(|directory| !before.covered.contains(&mounts::shown(directory))).cloned().collect();
     for (point, count) in mounts::stacks(&mounts::at_or_below(&unknown)?) {
         given.entry(point).or_insert(count);
     }
-    let own = roots.folder();
+    let own = worker_paths.folder();
     given.retain(|point, _| !Path::new(point).starts_with(&own));
     Ok(given)
 }
 
 /// Returns the host's snapshot from before the worker's job or from when it was last clean, or `None` if none was
 /// taken.
-pub(crate) fn stored_host_snapshot(roots: &Roots) -> io::Result<Option<HostSnapshot>> {
-    Ok(record::read::<Baseline>(&roots.folder().join("baseline.json"))?.and_then(|stored| stored.around))
+pub(crate) fn stored_host_snapshot(worker_paths: &Roots) -> io::Result<Option<HostSnapshot>> {
+    Ok(record::read::<Baseline>(&worker_paths.folder().join("baseline.json"))?.and_then(|stored| stored.around))
 }
 
-/// Compares the `wanted` parts of the host with the worker's recorded clean state. Returns the differences, divided by
+/// Compares the `scope` parts of the host with the worker's recorded clean state. Returns the differences, divided by
 /// who may have caused them, and the new snapshot.
-pub(crate) fn host_differences(roots: &Roots, wanted: &SnapshotScope) -> io::Result<(Attribution, HostSnapshot)> {
-    let before = stored_host_snapshot(roots)?;
-    let own_user = roots.uid().is_some();
-    let now = HostSnapshot::capture(roots, wanted, HostAccess::since_clean(roots)?)?;
-    let mut differences = now.differences_from(before.as_ref(), own_user, wanted);
-    if !activity::has_record(roots)? {
+pub(crate) fn host_differences(
+    worker_paths: &Roots,
+    scope: &SnapshotScope,
+) -> io::Result<(ChangeAttribution, HostSnapshot)> {
+    let before = stored_host_snapshot(worker_paths)?;
+    let own_user = worker_paths.uid().is_some();
+    let now = HostSnapshot::capture(worker_paths, scope, HostWriteAccess::widest_since_last_clean(worker_paths)?)?;
+    let mut differences = now.differences_from(before.as_ref(), own_user, scope);
+    if !activity::has_cpu_time_record(worker_paths)? {
         // No job has run since the worker was clean, so someone else started any new units.
         differences.retain(|difference| !difference.is_unit());
     }
     // Anything owned by the worker's dedicated user belongs to the worker.
     let (sure, doubtful): (Vec<_>, Vec<_>) =
         differences.into_iter().partition(|difference| own_user && !difference.is_unit());
-    let mut found = attribution::attribute_changes(roots, doubtful, stored_host_snapshot)?;
+    let mut found = attribution::attribute_changes(worker_paths, doubtful, stored_host_snapshot)?;
     found.residue.extend(sure);
     Ok((found, now))
 }
 
 /// Compares the host with the worker's recorded clean state, retrying while there are leftovers and `should_retry`
 /// returns `true`. This avoids reporting items that are in the middle of being removed.
-pub(crate) fn persistent_differences<E: From<io::Error>>(
-    roots: &Roots,
-    wanted: &SnapshotScope,
+pub(crate) fn host_differences_after_retries<E: From<io::Error>>(
+    worker_paths: &Roots,
+    scope: &SnapshotScope,
     mut should_retry: impl FnMut() -> Result<bool, E>,
-) -> Result<(Attribution, HostSnapshot), E> {
+) -> Result<(ChangeAttribution, HostSnapshot), E> {
     loop {
-        let (found, now) = host_differences(roots, wanted)?;
+        let (found, now) = host_differences(worker_paths, scope)?;
         if found.residue.is_empty() || !should_retry()? {
-            reported::record_residue(roots, &found.residue)?;
+            reported::record_reported_leftovers(worker_paths, &found.residue)?;
             return Ok((found, now));
         }
     }
@@ -317,37 +332,42 @@ pub(crate) fn persistent_differences<E: From<io::Error>>(
 
 /// Adds the leftovers that were reported to the operator, if they still exist, to the worker's recorded clean state, so
 /// that they are not reported again. Called once the operator has resumed the worker.
-pub(crate) fn accept_reported_residue(roots: &Roots) -> io::Result<()> {
-    let file = roots.folder().join("baseline.json");
-    let named = reported::read(roots)?;
+pub(crate) fn add_reported_leftovers_to_baseline(worker_paths: &Roots) -> io::Result<()> {
+    let file = worker_paths.folder().join("baseline.json");
+    let named = reported::read_reported_leftovers(worker_paths)?;
     if let (false, Some(mut stored)) = (named.is_empty(), record::read::<Baseline>(&file)?) {
-        let now = HostSnapshot::capture(roots, &SnapshotScope::all_subjects(), HostAccess::since_clean(roots)?)?;
+        let now = HostSnapshot::capture(
+            worker_paths,
+            &SnapshotScope::all_categories(),
+            HostWriteAccess::widest_since_last_clean(worker_paths)?,
+        )?;
         stored.around.get_or_insert_default().accept(named, &now);
         record::write(&file, &stored)?;
     }
-    links::accept_link_targets(roots)?;
-    reported::clear_record(roots)
+    links::accept_link_targets(worker_paths)?;
+    reported::clear_reported_leftovers(worker_paths)
 }
 
-/// Compares the worker and the `wanted` parts of the host with the recorded clean state, and returns the leftovers.
+/// Compares the worker and the `scope` parts of the host with the recorded clean state, and returns the leftovers.
 ///
 /// If there is none, the current state becomes the baseline. The host's part is updated after any plan, but the
 /// worker's only after a plan with full coverage.
-pub(crate) fn compare_and_accept<E: From<io::Error>>(
-    roots: &Roots,
-    run: u64,
+pub(crate) fn compare_and_update_baseline<E: From<io::Error>>(
+    worker_paths: &Roots,
+    run_token: u64,
     directories: &[PathBuf],
-    (coverage, wanted): (PlanCoverage, &SnapshotScope),
+    (coverage, scope): (PlanCoverage, &SnapshotScope),
     should_retry: impl FnMut() -> Result<bool, E>,
 ) -> Result<Residue, E> {
-    let file = roots.folder().join("baseline.json");
+    let file = worker_paths.folder().join("baseline.json");
     let stored = record::read::<Baseline>(&file)?;
     let mut before = stored.clone().unwrap_or_else(pristine_baseline);
-    before.mounted = operator_mounts(roots, directories)?;
-    before.folders.entry(String::new()).or_default().extend(AGENT_ENTRIES.map(str::to_owned));
-    let mut now = Baseline::take(roots, run, directories, coverage)?;
+    before.mounted = operator_mounts(worker_paths, directories)?;
+    before.folders.entry(String::new()).or_default().extend(AGENT_CREATED_ENTRIES.map(str::to_owned));
+    let mut now = Baseline::take(worker_paths, run_token, directories, coverage)?;
     let mut residue = now.beyond(&before, coverage);
-    let around = if wanted.is_empty() { None } else { Some(persistent_differences(roots, wanted, should_retry)?) };
+    let around =
+        if scope.is_empty() { None } else { Some(host_differences_after_retries(worker_paths, scope, should_retry)?) };
     if let Some((found, _)) = &around {
         residue.shared = found.shared;
         for difference in &found.residue {
@@ -364,19 +384,19 @@ pub(crate) fn compare_and_accept<E: From<io::Error>>(
     if residue.count == 0 && (coverage.is_complete() || now.around.is_some()) && stored.as_ref() != Some(&now) {
         record::write(&file, &now)?;
     }
-    if residue.count == 0 && wanted.everything {
-        activity::clear_record(roots)?;
+    if residue.count == 0 && scope.everything {
+        activity::clear_cpu_time_record(worker_paths)?;
     }
     Ok(residue)
 }
 
 /// The entries that the agent itself creates in a worker's directory.
-const AGENT_ENTRIES: [&str; 5] = ["aside", "baseline.json", "kept", "leases", "tmp"];
+const AGENT_CREATED_ENTRIES: [&str; 5] = ["aside", "baseline.json", "kept", "leases", "tmp"];
 
 /// Returns the clean state of a worker that contains only what the agent created.
 fn pristine_baseline() -> Baseline {
     Baseline {
-        folders: BTreeMap::from([(String::new(), BTreeSet::from(AGENT_ENTRIES.map(str::to_owned)))]),
+        folders: BTreeMap::from([(String::new(), BTreeSet::from(AGENT_CREATED_ENTRIES.map(str::to_owned)))]),
         ..Baseline::default()
     }
 }

@@ -24,7 +24,7 @@ use super::units;
 use crate::host::Roots;
 
 /// A container or VM daemon, or a set of daemons that work together.
-struct Daemon {
+struct ContainerDaemon {
     /// The daemon's systemd services.
     services: &'static [&'static str],
     /// The sockets on which the daemon accepts requests.
@@ -35,31 +35,31 @@ struct Daemon {
     containers: &'static [&'static str],
 }
 
-const DOCKER: Daemon = Daemon {
+const DOCKER: ContainerDaemon = ContainerDaemon {
     services: &["docker.service", "containerd.service", "snap.docker.dockerd.service"],
     sockets: &["run/docker.sock", "run/containerd/containerd.sock"],
     authorized_group: None,
     containers: &["var/lib/docker/containers", "var/snap/docker/common/var-lib-docker/containers"],
 };
-const PODMAN: Daemon = Daemon {
+const PODMAN: ContainerDaemon = ContainerDaemon {
     services: &["podman.service"],
     sockets: &["run/podman/podman.sock"],
     authorized_group: None,
     containers: &["var/lib/containers/storage/overlay-containers"],
 };
-const INCUS: Daemon = Daemon {
+const INCUS: ContainerDaemon = ContainerDaemon {
     services: &["incus.service", "lxd.service", "snap.lxd.daemon.service"],
     sockets: &["var/lib/incus/unix.socket", "var/lib/lxd/unix.socket", "var/snap/lxd/common/lxd/unix.socket"],
     authorized_group: None,
     containers: &["var/lib/incus/containers", "var/lib/lxd/containers", "var/snap/lxd/common/lxd/containers"],
 };
-const LIBVIRT: Daemon = Daemon {
+const LIBVIRT: ContainerDaemon = ContainerDaemon {
     services: &["libvirtd.service", "virtqemud.service", "virtlxcd.service"],
     sockets: &["run/libvirt/libvirt-sock", "run/libvirt/virtqemud-sock", "run/libvirt/virtlxcd-sock"],
     authorized_group: Some("libvirt"),
     containers: &[],
 };
-const DAEMONS: [&Daemon; 4] = [&DOCKER, &PODMAN, &INCUS, &LIBVIRT];
+const CONTAINER_DAEMONS: [&ContainerDaemon; 4] = [&DOCKER, &PODMAN, &INCUS, &LIBVIRT];
 
 /// A dedicated job user and its supplementary groups. Its primary group has the same number as its uid.
 struct JobUser {
@@ -69,16 +69,17 @@ struct JobUser {
 
 /// Returns `true` if a worker's jobs can ask a daemon to start something. Jobs that run as the agent's user always can,
 /// if only through cron.
-pub(super) fn can_use_daemon(roots: &Roots) -> bool {
-    job_user(roots).is_none_or(|user| DAEMONS.iter().any(|daemon| user.can_use_daemon(daemon, Path::new("/"))))
+pub(super) fn can_use_daemon(worker_paths: &Roots) -> bool {
+    job_user(worker_paths)
+        .is_none_or(|user| CONTAINER_DAEMONS.iter().any(|daemon| user.can_use_daemon(daemon, Path::new("/"))))
 }
 
 /// Returns `true` if a worker's jobs could have started this systemd unit. Root can start any unit. Other users can
 /// start units in their own service manager, or through a daemon that they have access to.
-pub(super) fn could_have_started(roots: &Roots, unit: &str) -> bool {
+pub(super) fn job_could_have_started_unit(worker_paths: &Roots, unit: &str) -> bool {
     let host = Path::new("/");
-    let daemon = daemon_of(unit);
-    match job_user(roots) {
+    let daemon = daemon_for_unit(unit);
+    match job_user(worker_paths) {
         Some(user) => daemon.is_some_and(|daemon| user.can_use_daemon(daemon, host)),
         None => {
             let groups =
@@ -93,8 +94,9 @@ pub(super) fn could_have_started(roots: &Roots, unit: &str) -> bool {
 
 /// Returns `true` if this service only started the container on request, which we infer from the container being
 /// created after `since`. The service may have restarted an older container on its own.
-pub(super) fn started_on_request(root: &Path, service: &str, container: &str, since: SystemTime) -> bool {
-    let Some(daemon) = daemon_of(container).filter(|daemon| daemon.services.contains(&last_component(service))) else {
+pub(super) fn started_container_on_request(root: &Path, service: &str, container: &str, since: SystemTime) -> bool {
+    let Some(daemon) = daemon_for_unit(container).filter(|daemon| daemon.services.contains(&last_component(service)))
+    else {
         return false;
     };
     let id = units::container_id(last_component(container));
@@ -102,12 +104,14 @@ pub(super) fn started_on_request(root: &Path, service: &str, container: &str, si
     daemon.containers.iter().find_map(created).is_some_and(|created| created >= since)
 }
 
-fn job_user(roots: &Roots) -> Option<JobUser> {
-    roots.uid().map(|uid| JobUser { uid, groups: roots.host().job_defaults().groups(roots.worker()) })
+fn job_user(worker_paths: &Roots) -> Option<JobUser> {
+    worker_paths
+        .uid()
+        .map(|uid| JobUser { uid, groups: worker_paths.host().job_defaults().groups(worker_paths.worker()) })
 }
 
 /// Returns the container or VM daemon that starts systemd units with this kind of name.
-fn daemon_of(unit: &str) -> Option<&'static Daemon> {
+fn daemon_for_unit(unit: &str) -> Option<&'static ContainerDaemon> {
     let name = last_component(unit);
     match () {
         () if name.starts_with("libpod") => Some(&PODMAN),
@@ -121,7 +125,7 @@ fn last_component(unit: &str) -> &str {
     unit.rsplit('/').next().unwrap_or(unit)
 }
 
-impl Daemon {
+impl ContainerDaemon {
     /// Returns `true` if the daemon accepts requests from a user with these groups and this access to sockets.
     fn accepts_requests(&self, root: &Path, groups: impl Fn() -> Vec<u32>, may_write: impl Fn(&Path) -> bool) -> bool {
         let mut sockets = self.sockets.iter().map(|socket| root.join(socket));
@@ -136,7 +140,7 @@ impl Daemon {
 }
 
 impl JobUser {
-    fn can_use_daemon(&self, daemon: &Daemon, root: &Path) -> bool {
+    fn can_use_daemon(&self, daemon: &ContainerDaemon, root: &Path) -> bool {
         daemon.accepts_requests(root, || self.groups.clone(), |socket| self.may_write(root, socket))
     }
 
@@ -192,7 +196,7 @@ mod tests {
         }
         let access = |groups: &[u32]| {
             let user = JobUser { uid: 70_001, groups: groups.to_vec() };
-            DAEMONS.map(|daemon| user.can_use_daemon(daemon, root))
+            CONTAINER_DAEMONS.map(|daemon| user.can_use_daemon(daemon, root))
         };
         assert_eq!(access(&[106]), [false; 4], "a group for devices");
         assert_eq!(access(&[106, 4711]), [true, false, false, false]);
@@ -203,7 +207,7 @@ mod tests {
 
     #[test]
     fn identifies_the_daemon_from_a_unit_name() {
-        let services = |unit: &str| daemon_of(unit).map(|daemon| daemon.services[0]);
+        let services = |unit: &str| daemon_for_unit(unit).map(|daemon| daemon.services[0]);
         assert_eq!(services(&format!("system.slice/docker-{CONTAINER}.scope")), Some("docker.service"));
         assert_eq!(services(&format!("docker/{CONTAINER}")), Some("docker.service"));
         assert_eq!(services(&format!("machine.slice/libpod-{CONTAINER}.scope")), Some("podman.service"));
@@ -217,7 +221,7 @@ mod tests {
         let temp_dir = tempfile::tempdir().unwrap();
         let root = temp_dir.path();
         let container = format!("system.slice/docker-{CONTAINER}.scope");
-        let is_on_request = |service: &str, since| started_on_request(root, service, &container, since);
+        let is_on_request = |service: &str, since| started_container_on_request(root, service, &container, since);
         let long_ago = SystemTime::UNIX_EPOCH + Duration::from_secs(1);
         assert!(!is_on_request("system.slice/docker.service", long_ago), "nothing is known of the container");
         let directory = root.join(DOCKER.containers[0]).join(CONTAINER);

@@ -23,7 +23,7 @@ pub(crate) struct DiskGrowthLimits {
 }
 
 impl DiskGrowthLimits {
-    pub(crate) fn is_bounded(self) -> bool {
+    pub(crate) fn has_any_limit(self) -> bool {
         self.bytes.is_some() || self.inodes.is_some()
     }
 }

@@ -22,12 +22,12 @@ const MAX_SLICE_DEPTH: u32 = 8;
 
 /// Lower and upper bounds on the CPU time used by systemd units that have exited, in microseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ExitedCpuTime {
+pub(super) struct ExitedUnitsCpuTime {
     least: u64,
     most: u64,
 }
 
-impl ExitedCpuTime {
+impl ExitedUnitsCpuTime {
     /// Measures the CPU time of exited units in a slice and its nested slices. The result is zero if the kernel does
     /// not account CPU time.
     pub(super) fn in_slice(slice: &Path) -> Self {
@@ -58,13 +58,13 @@ impl ExitedCpuTime {
     }
 
     /// Returns `true` if a systemd unit has definitely exited since `before` was measured.
-    pub(super) fn is_more_than(self, before: Self) -> bool {
+    pub(super) fn has_grown_since(self, before: Self) -> bool {
         self.least > before.most
     }
 }
 
 #[cfg(test)]
-impl ExitedCpuTime {
+impl ExitedUnitsCpuTime {
     pub(super) fn for_test(time: u64) -> Self {
         Self { least: time, most: time }
     }
@@ -86,16 +86,16 @@ mod tests {
 
     #[test]
     fn detects_exited_units_by_their_cpu_time() {
-        let ended = |groups: &[(&str, u64)]| ExitedCpuTime::in_slice(&host(groups).path().join("s"));
+        let ended = |groups: &[(&str, u64)]| ExitedUnitsCpuTime::in_slice(&host(groups).path().join("s"));
         let before = ended(&[("s", 90), ("s/ssh.service", 30), ("s/cron.service", 20)]);
-        assert_eq!(before, ExitedCpuTime { least: 40, most: 40 });
+        assert_eq!(before, ExitedUnitsCpuTime { least: 40, most: 40 });
         let busy = ended(&[("s", 190), ("s/ssh.service", 100), ("s/cron.service", 50)]);
-        assert!(!busy.is_more_than(before), "these have only worked on");
-        assert!(ended(&[("s", 91), ("s/ssh.service", 30), ("s/cron.service", 20)]).is_more_than(before));
-        assert!(ended(&[("s", 90), ("s/ssh.service", 30)]).is_more_than(before), "one that was there is gone");
+        assert!(!busy.has_grown_since(before), "these have only worked on");
+        assert!(ended(&[("s", 91), ("s/ssh.service", 30), ("s/cron.service", 20)]).has_grown_since(before));
+        assert!(ended(&[("s", 90), ("s/ssh.service", 30)]).has_grown_since(before), "one that was there is gone");
         let getty = ended(&[("s", 100), ("s/ssh.service", 30), ("s/g.slice", 30), ("s/g.slice/getty@1.service", 20)]);
-        assert_eq!(getty, ExitedCpuTime { least: 50, most: 50 }, "also in a slice of its own");
-        assert_eq!(ended(&[]), ExitedCpuTime::default());
+        assert_eq!(getty, ExitedUnitsCpuTime { least: 50, most: 50 }, "also in a slice of its own");
+        assert_eq!(ended(&[]), ExitedUnitsCpuTime::default());
     }
 
     #[test]
@@ -106,19 +106,19 @@ mod tests {
         let slice = base.join(format!("remuda-ended-{}.slice", std::process::id()));
         let service = slice.join("service");
         fs::create_dir_all(&service).unwrap();
-        let before = ExitedCpuTime::in_slice(&slice);
+        let before = ExitedUnitsCpuTime::in_slice(&slice);
         let script = r#"echo $$ > "$0/cgroup.procs" && i=0; while [ $i -lt 20000 ]; do i=$((i + 1)); done"#;
         let ran = std::process::Command::new("sh").args(["-c", script]).arg(&service).status();
-        let during = ExitedCpuTime::in_slice(&slice);
+        let during = ExitedUnitsCpuTime::in_slice(&slice);
         // A process may still be in its cgroup briefly after its parent has reaped it.
         let deadline = std::time::Instant::now() + crate::host::fixtures::TEST_TIMEOUT;
         while fs::remove_dir(&service).is_err() {
             assert!(std::time::Instant::now() < deadline, "the group stays busy");
             std::thread::yield_now();
         }
-        let after = ExitedCpuTime::in_slice(&slice);
+        let after = ExitedUnitsCpuTime::in_slice(&slice);
         fs::remove_dir(&slice).unwrap();
         assert!(ran.unwrap().success());
-        assert!(!during.is_more_than(before) && after.is_more_than(before), "{before:?} {during:?} {after:?}");
+        assert!(!during.has_grown_since(before) && after.has_grown_since(before), "{before:?} {during:?} {after:?}");
     }
 }

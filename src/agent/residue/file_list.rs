@@ -49,7 +49,7 @@ impl ListedFile {
 }
 
 /// A name filter that accepts every name.
-pub(super) fn any_name(_name: &[u8]) -> bool {
+pub(super) fn accept_any_name(_name: &[u8]) -> bool {
     true
 }
 
@@ -129,7 +129,7 @@ mod tests {
         let seen = |text: &str| {
             fs::write(spool.join("joe"), text).unwrap();
             let mut found = Vec::new();
-            collect_files(temp_dir.path(), 2, any_name, &mut found).unwrap();
+            collect_files(temp_dir.path(), 2, accept_any_name, &mut found).unwrap();
             assert_eq!((found.len(), found[0].owner), (1, rustix::process::geteuid().as_raw()), "{found:?}");
             found.remove(0).shown
         };

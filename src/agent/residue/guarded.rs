@@ -19,26 +19,26 @@ use rustix::fs::OFlags;
 mod limits {
     /// The maximum number of entries counted in a directory, which takes a few seconds on a slow disk. A larger
     /// directory is only recorded as too large.
-    pub(super) const MAX_ENTRIES: u64 = 200_000;
+    pub(super) const MAX_COUNTED_ENTRIES: u64 = 200_000;
     /// The largest file that is hashed, which takes about a second on a slow disk. Larger files are compared by size
     /// and timestamps.
     pub(super) const MAX_HASHED_BYTES: u64 = 256 << 20;
 }
 
 /// Returns a one-line summary of whatever is at `path`.
-pub(crate) fn summarize(path: &Path) -> io::Result<String> {
+pub(crate) fn summarize_path(path: &Path) -> io::Result<String> {
     let status = match fs::symlink_metadata(path) {
         Ok(status) => status,
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
             return Ok("not there".to_owned());
         }
-        Err(error) => return Err(with_path(path, error)),
+        Err(error) => return Err(add_path_to_error(path, error)),
     };
     let kind = status.file_type();
     let what = match () {
         () if kind.is_symlink() => format!("link to {}", fs::read_link(path)?.as_os_str().as_bytes().escape_ascii()),
-        () if kind.is_dir() => summarize_directory(path).map_err(|error| with_path(path, error))?,
-        () if kind.is_file() => summarize_file(path, status.size()).map_err(|error| with_path(path, error))?,
+        () if kind.is_dir() => summarize_directory(path).map_err(|error| add_path_to_error(path, error))?,
+        () if kind.is_file() => summarize_file(path, status.size()).map_err(|error| add_path_to_error(path, error))?,
         () if kind.is_block_device() || kind.is_char_device() => format!("device {:x}", status.rdev()),
         () => "neither file nor folder".to_owned(),
     };
@@ -70,8 +70,8 @@ fn summarize_directory(directory: &Path) -> io::Result<String> {
                 Err(error) => return Err(error),
             };
             entries += 1;
-            if entries > limits::MAX_ENTRIES {
-                return Ok(format!("folder of more than {} entries", limits::MAX_ENTRIES));
+            if entries > limits::MAX_COUNTED_ENTRIES {
+                return Ok(format!("folder of more than {} entries", limits::MAX_COUNTED_ENTRIES));
             }
             if status.is_dir() {
                 pending.push(entry.path());
@@ -83,7 +83,7 @@ fn summarize_directory(directory: &Path) -> io::Result<String> {
     Ok(format!("folder of {entries} entries, {bytes} bytes"))
 }
 
-fn with_path(path: &Path, error: io::Error) -> io::Error {
+fn add_path_to_error(path: &Path, error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
@@ -99,24 +99,24 @@ mod tests {
         let file = temp_dir.path().join("file");
         let directory = temp_dir.path().join("folder");
         fs::create_dir(&directory).unwrap();
-        let mut seen = vec![summarize(&file).unwrap(), summarize(&directory).unwrap()];
+        let mut seen = vec![summarize_path(&file).unwrap(), summarize_path(&directory).unwrap()];
         fs::write(&file, "precious").unwrap();
-        seen.push(summarize(&file).unwrap());
+        seen.push(summarize_path(&file).unwrap());
         fs::write(&file, "precioua").unwrap();
-        seen.push(summarize(&file).unwrap());
+        seen.push(summarize_path(&file).unwrap());
         fs::set_permissions(&file, fs::Permissions::from_mode(0o666)).unwrap();
-        seen.push(summarize(&file).unwrap());
+        seen.push(summarize_path(&file).unwrap());
         fs::remove_file(&file).unwrap();
         symlink(&directory, &file).unwrap();
-        seen.push(summarize(&file).unwrap());
+        seen.push(summarize_path(&file).unwrap());
         fs::create_dir(directory.join("d")).unwrap();
-        seen.push(summarize(&directory).unwrap());
+        seen.push(summarize_path(&directory).unwrap());
         fs::write(directory.join("d/f"), "x").unwrap();
-        seen.push(summarize(&directory).unwrap());
+        seen.push(summarize_path(&directory).unwrap());
         fs::write(directory.join("d/f"), "xy").unwrap();
-        seen.push(summarize(&directory).unwrap());
+        seen.push(summarize_path(&directory).unwrap());
         let different: std::collections::BTreeSet<_> = seen.iter().collect();
         assert_eq!(different.len(), seen.len(), "{seen:#?}");
-        assert_eq!(summarize(&directory).unwrap(), *seen.last().unwrap(), "what did not change looks alike");
+        assert_eq!(summarize_path(&directory).unwrap(), *seen.last().unwrap(), "what did not change looks alike");
     }
 }

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::activity::{self, HostActivity};
 use crate::host::Roots;
 use crate::os::{packages, record};
-use crate::processes::Evidence;
+use crate::processes::StepEvidence;
 
 /// A system's installed packages and users.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,7 +31,7 @@ struct PackagesAndUsers {
 impl PackagesAndUsers {
     /// Reads the system's packages and users. Reuses the package list from `before` if the package database is
     /// unchanged.
-    fn read_system(system: &Path, before: Option<&Self>) -> Self {
+    fn read_packages_and_users(system: &Path, before: Option<&Self>) -> Self {
         let stamp = packages::database_fingerprint(system);
         let same = before.filter(|before| before.stamp == stamp);
         let packages = same.map_or_else(|| packages::installed_packages(system), |before| before.packages.clone());
@@ -41,9 +41,9 @@ impl PackagesAndUsers {
         Self { stamp, packages, users }
     }
 
-    /// Adds the packages and users that changed since `before` to the cleaning step's report. Set `is_updated` if an
-    /// automatic host update ran in between.
-    fn report_changes(&self, before: &Self, is_updated: bool, evidence: &mut Evidence) {
+    /// Adds the packages and users that changed since `before` to the cleaning step's report. Set
+    /// `had_automatic_update` if an automatic host update ran in between.
+    fn report_changes(&self, before: &Self, had_automatic_update: bool, evidence: &mut StepEvidence) {
         let name = |item: &str| item.split(' ').next().unwrap_or_default().to_owned();
         for (subject, now, was) in
             [("packages", &self.packages, &before.packages), ("users", &self.users, &before.users)]
@@ -51,7 +51,7 @@ impl PackagesAndUsers {
             let names: BTreeSet<String> = now.iter().map(|item| name(item)).collect();
             let gone = was.iter().map(|item| name(item)).filter(|item| !names.contains(item));
             for item in now.difference(was).cloned().chain(gone.map(|item| format!("{item} is gone"))) {
-                match is_updated {
+                match had_automatic_update {
                     true => evidence.note("unattributed", format!("{subject} {item}")),
                     false => evidence.note(&format!("{subject}-changed"), item),
                 }
@@ -61,38 +61,42 @@ impl PackagesAndUsers {
 }
 
 /// Records the host's packages and users, if the job about to start runs as root.
-pub(super) fn record_packages_and_users(roots: &Roots) -> io::Result<()> {
-    if !job_runs_as_root(roots) {
+pub(super) fn record_packages_and_users(worker_paths: &Roots) -> io::Result<()> {
+    if !job_runs_as_root(worker_paths) {
         return Ok(());
     }
-    let before = read_recorded(roots);
-    let now = PackagesAndUsers::read_system(Path::new("/"), before.as_ref());
-    if before.as_ref() == Some(&now) { Ok(()) } else { record::write(&record_path(roots), &now) }
+    let before = read_recorded_packages_and_users(worker_paths);
+    let now = PackagesAndUsers::read_packages_and_users(Path::new("/"), before.as_ref());
+    if before.as_ref() == Some(&now) { Ok(()) } else { record::write(&record_path(worker_paths), &now) }
 }
 
 /// Adds the packages and users that changed since the worker's job started to the cleaning step's report.
-pub(crate) fn report_changes(roots: &Roots, evidence: &mut Evidence) -> io::Result<()> {
-    if job_runs_as_root(roots)
-        && activity::has_record(roots)?
-        && let Some(before) = read_recorded(roots)
-        && let now = PackagesAndUsers::read_system(Path::new("/"), Some(&before))
+pub(crate) fn report_changes(worker_paths: &Roots, evidence: &mut StepEvidence) -> io::Result<()> {
+    if job_runs_as_root(worker_paths)
+        && activity::has_cpu_time_record(worker_paths)?
+        && let Some(before) = read_recorded_packages_and_users(worker_paths)
+        && let now = PackagesAndUsers::read_packages_and_users(Path::new("/"), Some(&before))
         && now != before
     {
-        now.report_changes(&before, !HostActivity::since_job_start(roots)?.automatic_updates().is_empty(), evidence);
+        now.report_changes(
+            &before,
+            !HostActivity::since_job_start(worker_paths)?.automatic_updates().is_empty(),
+            evidence,
+        );
     }
     Ok(())
 }
 
-fn job_runs_as_root(roots: &Roots) -> bool {
-    roots.uid().is_none() && rustix::process::geteuid().is_root()
+fn job_runs_as_root(worker_paths: &Roots) -> bool {
+    worker_paths.uid().is_none() && rustix::process::geteuid().is_root()
 }
 
-fn read_recorded(roots: &Roots) -> Option<PackagesAndUsers> {
-    record::read(&record_path(roots)).ok().flatten()
+fn read_recorded_packages_and_users(worker_paths: &Roots) -> Option<PackagesAndUsers> {
+    record::read(&record_path(worker_paths)).ok().flatten()
 }
 
-fn record_path(roots: &Roots) -> PathBuf {
-    roots.kept().join("installed")
+fn record_path(worker_paths: &Roots) -> PathBuf {
+    worker_paths.kept().join("installed")
 }
 
 #[cfg(test)]
@@ -103,24 +107,25 @@ mod tests {
     fn reports_installed_upgraded_and_removed_packages() {
         let system = tempfile::tempdir().unwrap();
         ["etc", "var/lib/dpkg"].iter().for_each(|directory| fs::create_dir_all(system.path().join(directory)).unwrap());
-        let read_system = |packages: &[(&str, &str, &str)], users: &str| {
+        let read_packages_and_users = |packages: &[(&str, &str, &str)], users: &str| {
             let one = |(name, status, version): &(_, _, _)| {
                 format!("Package: {name}\nStatus: {status}\nVersion: {version}\n\n")
             };
             fs::write(system.path().join("var/lib/dpkg/status"), packages.iter().map(one).collect::<String>()).unwrap();
             fs::write(system.path().join("etc/passwd"), users).unwrap();
-            PackagesAndUsers::read_system(system.path(), None)
+            PackagesAndUsers::read_packages_and_users(system.path(), None)
         };
         let there = "install ok installed";
         let gone = "deinstall ok config-files";
-        let before = read_system(&[("curl", there, "7"), ("make", there, "4"), ("vim", there, "9")], "root:x\n");
-        let now = read_system(
+        let before =
+            read_packages_and_users(&[("curl", there, "7"), ("make", there, "4"), ("vim", there, "9")], "root:x\n");
+        let now = read_packages_and_users(
             &[("curl", there, "8"), ("jq", there, "1"), ("make", there, "4"), ("vim", gone, "9")],
             "root:x\njoe:x\n",
         );
-        let evidence_text = |is_updated| {
-            let mut evidence = Evidence::default();
-            now.report_changes(&before, is_updated, &mut evidence);
+        let evidence_text = |had_automatic_update| {
+            let mut evidence = StepEvidence::default();
+            now.report_changes(&before, had_automatic_update, &mut evidence);
             evidence.text()
         };
         assert_eq!(evidence_text(false), "packages-changed=3 [curl 8, jq 1, vim is gone]; users-changed=1 [joe]");

@@ -55,13 +55,13 @@ impl SysvObject {
 /// Lists all System V objects of this kind. The list is empty if the kernel does not support them.
 pub(crate) fn list_sysv_objects(kind: &'static str) -> io::Result<Vec<SysvObject>> {
     match kernel::read_text(format!("/proc/sysvipc/{kind}")) {
-        Ok(list) => Ok(parse(kind, &list)),
+        Ok(list) => Ok(parse_sysv_table(kind, &list)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         Err(error) => Err(error),
     }
 }
 
-fn parse(kind: &'static str, list: &str) -> Vec<SysvObject> {
+fn parse_sysv_table(kind: &'static str, list: &str) -> Vec<SysvObject> {
     let mut lines = list.lines();
     let titles: Vec<&str> = lines.next().unwrap_or_default().split_whitespace().collect();
     let column = |title: &str| titles.iter().position(|found| *found == title);
@@ -94,7 +94,7 @@ impl MessageQueues {
     /// Opens the message queue filesystem. Returns `None` if it is not accessible.
     pub(crate) fn open() -> io::Result<Option<Self>> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        if let Ok(mounted) = detached_mount() {
+        if let Ok(mounted) = mount_detached_mqueue() {
             let directory = rustix::fs::openat(&mounted, c".", flags, Mode::empty())?;
             return Ok(Some(Self { directory }));
         }
@@ -141,7 +141,7 @@ impl MessageQueues {
     }
 }
 
-fn detached_mount() -> io::Result<OwnedFd> {
+fn mount_detached_mqueue() -> io::Result<OwnedFd> {
     let opened = rustix::mount::fsopen("mqueue", FsOpenFlags::FSOPEN_CLOEXEC)?;
     rustix::mount::fsconfig_create(&opened)?;
     let restrictions =
@@ -158,11 +158,11 @@ mod tests {
         let list = "       key      semid perms      nsems   uid   gid  cuid  cgid      otime      ctime\n\
                              0          3   600          1  1000  1000  1000  1000          0 1700000000\n\
                              7          9   600          1     0     0  4711  4711          0 1700000000\n";
-        let found = parse("sem", list);
+        let found = parse_sysv_table("sem", list);
         let of =
             |uid| found.iter().filter(|object| object.belongs_to(uid)).map(|object| &object.id[..]).collect::<Vec<_>>();
         assert_eq!(of(1000), ["3"]);
         assert_eq!(of(4711), ["9"]);
-        assert!(of(9).is_empty() && parse("sem", "").is_empty());
+        assert!(of(9).is_empty() && parse_sysv_table("sem", "").is_empty());
     }
 }

@@ -7,29 +7,30 @@
 use std::path::PathBuf;
 use std::{fs, io};
 
-use super::snapshot::Difference;
+use super::snapshot::SnapshotDifference;
 use crate::host::Roots;
 use crate::os::record;
 
 /// Records the leftovers on the host that a cleaning run reported.
-pub(crate) fn record_residue(roots: &Roots, found: &[Difference]) -> io::Result<()> {
-    let things: Vec<&Difference> = found.iter().filter(|difference| difference.may_be_external()).collect();
-    if things.is_empty() { Ok(()) } else { record::write(&record_path(roots), &things) }
+pub(crate) fn record_reported_leftovers(worker_paths: &Roots, found: &[SnapshotDifference]) -> io::Result<()> {
+    let things: Vec<&SnapshotDifference> =
+        found.iter().filter(|difference| difference.may_be_caused_by_others()).collect();
+    if things.is_empty() { Ok(()) } else { record::write(&record_path(worker_paths), &things) }
 }
 
 /// Returns the leftovers on the host that were most recently reported.
-pub(crate) fn read(roots: &Roots) -> io::Result<Vec<Difference>> {
-    Ok(record::read(&record_path(roots))?.unwrap_or_default())
+pub(crate) fn read_reported_leftovers(worker_paths: &Roots) -> io::Result<Vec<SnapshotDifference>> {
+    Ok(record::read(&record_path(worker_paths))?.unwrap_or_default())
 }
 
 /// Deletes the record of reported leftovers, once an operator has accepted them or they have disappeared.
-pub(crate) fn clear_record(roots: &Roots) -> io::Result<()> {
-    match fs::remove_file(record_path(roots)) {
+pub(crate) fn clear_reported_leftovers(worker_paths: &Roots) -> io::Result<()> {
+    match fs::remove_file(record_path(worker_paths)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
 }
 
-fn record_path(roots: &Roots) -> PathBuf {
-    roots.kept().join("named")
+fn record_path(worker_paths: &Roots) -> PathBuf {
+    worker_paths.kept().join("named")
 }

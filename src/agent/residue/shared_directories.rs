@@ -23,7 +23,7 @@ const SERVICE_PRIVATE_PREFIXES: [&str; 2] = ["systemd-private-", "snap-private-t
 
 mod limits {
     /// The maximum number of entries compared per directory. Beyond that, new entries cannot be identified.
-    pub(super) const MAX_ENTRIES: usize = 20_000;
+    pub(super) const MAX_COMPARED_ENTRIES: usize = 20_000;
 }
 
 /// Lists the entries that this user owns in these directories.
@@ -33,11 +33,11 @@ pub(super) fn entries_owned_by(uid: u32, directories: &[&str]) -> io::Result<Vec
         let entries = match fs::read_dir(directory) {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            Err(error) => return Err(with_path(directory, &error)),
+            Err(error) => return Err(add_path_to_error(directory, &error)),
         };
         for (number, entry) in entries.enumerate() {
             let entry = entry?;
-            if number >= limits::MAX_ENTRIES {
+            if number >= limits::MAX_COMPARED_ENTRIES {
                 found.retain(|item: &String| !item.starts_with(&format!("{directory}/")));
                 found.push(format!("{directory} has too many entries to be checked for leftovers"));
                 break;
@@ -47,30 +47,30 @@ pub(super) fn entries_owned_by(uid: u32, directories: &[&str]) -> io::Result<Vec
                 continue;
             }
             match entry.metadata() {
-                Ok(status) if status.uid() == uid => found.push(with_owner(&mounts::shown(&entry.path()), uid)),
+                Ok(status) if status.uid() == uid => found.push(append_owner_uid(&mounts::shown(&entry.path()), uid)),
                 Ok(_) => {}
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => return Err(with_path(directory, &error)),
+                Err(error) => return Err(add_path_to_error(directory, &error)),
             }
         }
     }
     Ok(found)
 }
 
-/// Lists the runtime directory or file of every active user, or only of the user `only`.
-pub(super) fn active_user_entries(only: Option<u32>) -> io::Result<Vec<String>> {
+/// Lists the runtime directory or file of every active user, or only of the user `only_uid`.
+pub(super) fn active_user_entries(only_uid: Option<u32>) -> io::Result<Vec<String>> {
     let mut found = Vec::new();
     for directory in ACTIVE_USER_DIRECTORIES {
         let entries = match fs::read_dir(directory) {
             Ok(entries) => entries,
             // The host does not track active users here, or does not let us see them.
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied) => continue,
-            Err(error) => return Err(with_path(directory, &error)),
+            Err(error) => return Err(add_path_to_error(directory, &error)),
         };
         for entry in entries {
             let name = entry?.file_name();
             let uid = name.to_str().and_then(|name| name.parse::<u32>().ok());
-            if uid.is_some_and(|uid| only.is_none_or(|only| only == uid)) {
+            if uid.is_some_and(|uid| only_uid.is_none_or(|only_uid| only_uid == uid)) {
                 found.push(mounts::shown(&Path::new(directory).join(name)));
             }
         }
@@ -79,19 +79,19 @@ pub(super) fn active_user_entries(only: Option<u32>) -> io::Result<Vec<String>> 
 }
 
 /// Appends the owner's user ID to the description of an item in a host snapshot.
-pub(super) fn with_owner(item: &str, uid: u32) -> String {
+pub(super) fn append_owner_uid(item: &str, uid: u32) -> String {
     format!("{item} of {uid}")
 }
 
 /// Removes the owner's user ID from the description of an item in a host snapshot.
-pub(super) fn without_owner(item: &str) -> &str {
+pub(super) fn strip_owner_uid(item: &str) -> &str {
     item.rsplit_once(" of ").map_or(item, |(item, _)| item)
 }
 
 /// Returns the path of a listed file with symlinks resolved. On many hosts /tmp links to a larger disk, and open files
 /// are reported under that path.
 pub(super) fn real_path(item: &str) -> PathBuf {
-    let path = Path::new(without_owner(item));
+    let path = Path::new(strip_owner_uid(item));
     let directory = path.parent().and_then(|directory| fs::canonicalize(directory).ok());
     match (directory, path.file_name()) {
         (Some(directory), Some(name)) => Path::new(&mounts::shown(&directory)).join(name),
@@ -99,7 +99,7 @@ pub(super) fn real_path(item: &str) -> PathBuf {
     }
 }
 
-fn with_path(directory: &str, error: &io::Error) -> io::Error {
+fn add_path_to_error(directory: &str, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{directory}: {error}"))
 }
 
@@ -117,6 +117,6 @@ mod tests {
         }
         assert_eq!(entries_owned_by(me, &[&path, "/not/there"]).unwrap(), [format!("{path}/mine of {me}")]);
         assert_eq!(entries_owned_by(me + 1, &[&path]).unwrap(), [""; 0]);
-        assert_eq!(without_owner(&with_owner("/tmp/a of b", 7)), "/tmp/a of b");
+        assert_eq!(strip_owner_uid(&append_owner_uid("/tmp/a of b", 7)), "/tmp/a of b");
     }
 }

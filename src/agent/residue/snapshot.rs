@@ -2,8 +2,8 @@
 //! their owner.
 //!
 //! A snapshot has one line per item, grouped by subject, and two snapshots are compared line by line. Anything that a
-//! job could not reach is skipped (see `host::job_access`). For a worker with a dedicated user, only that user's items are
-//! listed, and there must be none, whatever existed before. If jobs run as the agent's user, that user's items are
+//! job could not reach is skipped (see `host::job_access`). For a worker with a dedicated user, only that user's items
+//! are listed, and there must be none, whatever existed before. If jobs run as the agent's user, that user's items are
 //! recorded before each job, and any new ones belong either to the job or to someone else (see `attribution`).
 //!
 //! ```text
@@ -30,28 +30,28 @@ use super::{daemons, guarded, ipc_objects, listeners, shared_directories, timers
 use crate::directories;
 use crate::directories::aside;
 use crate::host::Roots;
-use crate::host::job_access::HostAccess;
+use crate::host::job_access::HostWriteAccess;
 use crate::os::process::Id;
 use crate::os::{mounts, process};
-use crate::processes::LeaseScope;
+use crate::processes::ProcessSearchScope;
 
-const SOCKETS_SUBJECT: &str = "sockets";
-pub(super) const IPC_SUBJECT: &str = "ipc";
-const QUEUES_SUBJECT: &str = "queues";
-pub(super) const SHARED_MEMORY_SUBJECT: &str = "memory";
-pub(super) const TEMP_FILES_SUBJECT: &str = "temporary";
-pub(super) const TIMERS_SUBJECT: &str = "timers";
-pub(super) const SCHEDULES_SUBJECT: &str = "schedules";
+const SOCKETS_CATEGORY: &str = "sockets";
+pub(super) const SYSV_IPC_CATEGORY: &str = "ipc";
+const MESSAGE_QUEUES_CATEGORY: &str = "queues";
+pub(super) const SHARED_MEMORY_CATEGORY: &str = "memory";
+pub(super) const TEMP_FILES_CATEGORY: &str = "temporary";
+pub(super) const CRONTABS_CATEGORY: &str = "timers";
+pub(super) const OTHER_SCHEDULES_CATEGORY: &str = "schedules";
 /// The category under which a host snapshot lists files and links that start something at boot.
-pub(super) const UNIT_FILES_SUBJECT: &str = "unit-files";
-const PROCESSES_SUBJECT: &str = "processes";
-pub(super) const USERS_SUBJECT: &str = "users";
+pub(super) const SYSTEMD_UNIT_FILES_CATEGORY: &str = "unit-files";
+const PROCESSES_CATEGORY: &str = "processes";
+pub(super) const ACTIVE_USERS_CATEGORY: &str = "users";
 /// The category under which a host snapshot lists containers and systemd units that a user started.
-pub(super) const UNITS_SUBJECT: &str = "units";
+pub(super) const SYSTEMD_UNITS_CATEGORY: &str = "units";
 /// The category of differences in files and directories that jobs must not change.
-const GUARDED_PATHS_SUBJECT: &str = "guarded";
+const GUARDED_PATHS_CATEGORY: &str = "guarded";
 /// The category of differences that report disk usage that has grown beyond its limit.
-const DISK_SUBJECT: &str = "disk";
+const DISK_USAGE_CATEGORY: &str = "disk";
 
 /// The parts of the host that a cleaning plan checks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -71,25 +71,25 @@ pub(crate) struct SnapshotScope {
 impl SnapshotScope {
     /// Determines which parts of the host to check from a cleaning plan's steps.
     pub(crate) fn from_plan(plan: &CleaningPlan) -> Self {
-        let mut wanted = Self { folders: plan.folders.clone(), ..Self::default() };
+        let mut scope = Self { folders: plan.folders.clone(), ..Self::default() };
         for step in &plan.steps {
-            wanted.objects |= matches!(step.kind(), Kind::Ipc | Kind::Baseline);
-            wanted.sockets |= matches!(step.kind(), Kind::Sockets | Kind::Baseline);
-            wanted.everything |= step.kind() == Kind::Baseline;
+            scope.objects |= matches!(step.kind(), Kind::Ipc | Kind::Baseline);
+            scope.sockets |= matches!(step.kind(), Kind::Sockets | Kind::Baseline);
+            scope.everything |= step.kind() == Kind::Baseline;
             if let Some(rules) = &step.baseline {
-                wanted.guarded.extend(rules.guarded.iter().map(PathBuf::from));
-                wanted.allowed.extend(rules.allowed.iter().cloned());
-                let growth = &mut wanted.growth;
+                scope.guarded.extend(rules.guarded.iter().map(PathBuf::from));
+                scope.allowed.extend(rules.allowed.iter().cloned());
+                let growth = &mut scope.growth;
                 growth.bytes = rules.growth_bytes.or(growth.bytes);
                 growth.inodes = rules.growth_inodes.or(growth.inodes);
             }
         }
-        wanted
+        scope
     }
 
     /// Returns a scope that checks every category of leftovers, without any pool's protected paths, exceptions or disk
     /// limits.
-    pub(crate) fn all_subjects() -> Self {
+    pub(crate) fn all_categories() -> Self {
         Self { objects: true, sockets: true, everything: true, ..Self::default() }
     }
 
@@ -108,7 +108,7 @@ impl SnapshotScope {
 
     /// Returns `true` if the plan limits the growth of disk usage.
     pub(crate) fn limits_disk_growth(&self) -> bool {
-        self.growth.is_bounded()
+        self.growth.has_any_limit()
     }
 
     /// Returns `true` if the scope has nothing to check.
@@ -131,96 +131,102 @@ pub(crate) struct HostSnapshot {
 
 /// An item that has appeared, disappeared or changed between two snapshots.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Difference {
+pub(crate) struct SnapshotDifference {
     pub(crate) subject: String,
     pub(crate) thing: String,
 }
 
-impl Difference {
-    fn new(subject: &str, thing: impl Into<String>) -> Self {
-        Self { subject: subject.to_owned(), thing: thing.into() }
+impl SnapshotDifference {
+    fn new(category: &str, item: impl Into<String>) -> Self {
+        Self { subject: category.to_owned(), thing: item.into() }
     }
 
     /// Returns `true` if the item is a container or systemd unit. These have no owner.
     pub(crate) fn is_unit(&self) -> bool {
-        self.subject == UNITS_SUBJECT
+        self.subject == SYSTEMD_UNITS_CATEGORY
     }
 
     /// Returns `true` if someone other than the job may legitimately have made this change. That never applies to the
     /// paths that a pool forbids jobs to change, or to its limit on disk growth.
-    pub(super) fn may_be_external(&self) -> bool {
-        self.subject != GUARDED_PATHS_SUBJECT && self.subject != DISK_SUBJECT
+    pub(super) fn may_be_caused_by_others(&self) -> bool {
+        self.subject != GUARDED_PATHS_CATEGORY && self.subject != DISK_USAGE_CATEGORY
     }
 }
 
 impl HostSnapshot {
-    /// Takes a snapshot of the `wanted` parts of the host that this worker's jobs could reach.
-    pub(crate) fn capture(roots: &Roots, wanted: &SnapshotScope, reach: HostAccess) -> io::Result<Self> {
+    /// Takes a snapshot of the `scope` parts of the host that this worker's jobs could reach.
+    pub(crate) fn capture(
+        worker_paths: &Roots,
+        scope: &SnapshotScope,
+        job_access: HostWriteAccess,
+    ) -> io::Result<Self> {
         let mut snapshot = Self::default();
         let me = rustix::process::geteuid();
-        let own = roots.uid();
-        let user = roots.uid().unwrap_or(me.as_raw());
-        if reach == HostAccess::Everything {
-            snapshot.add_ipc_objects(wanted, user)?;
+        let own = worker_paths.uid();
+        let user = worker_paths.uid().unwrap_or(me.as_raw());
+        if job_access == HostWriteAccess::Everything {
+            snapshot.add_ipc_objects(scope, user)?;
             // Sockets and processes of the agent's user belong to other programs, because none of the worker's job
             // processes is alive. The agent has adopted any orphans and `strays` has killed them, unless the host lacks
             // subreapers.
-            if own.is_some() || !roots.host().capabilities().subreaper {
-                snapshot.add_sockets_and_orphans(wanted, roots)?;
+            if own.is_some() || !worker_paths.host().capabilities().subreaper {
+                snapshot.add_sockets_and_orphans(scope, worker_paths)?;
             }
-            if wanted.everything {
+            if scope.everything {
                 let mut directories: Vec<PathBuf> =
-                    wanted.folders.iter().map(|directory| roots.further(directory)).collect();
-                directories.extend(directories::resolve_real_paths(&directories, roots).unwrap_or_default());
+                    scope.folders.iter().map(|directory| worker_paths.further(directory)).collect();
+                directories.extend(directories::resolve_real_paths(&directories, worker_paths).unwrap_or_default());
                 let shown: Vec<PathBuf> = directories.iter().map(|directory| mounts::shown(directory).into()).collect();
                 let is_pool_directory = |thing: &str| {
-                    shown.iter().any(|directory| directory.starts_with(shared_directories::without_owner(thing)))
+                    shown.iter().any(|directory| directory.starts_with(shared_directories::strip_owner_uid(thing)))
                 };
-                for (subject, shared) in [
-                    (SHARED_MEMORY_SUBJECT, &shared_directories::SHARED_MEMORY_DIRECTORIES[..]),
-                    (TEMP_FILES_SUBJECT, &shared_directories::TEMP_DIRECTORIES[..]),
+                for (category, shared) in [
+                    (SHARED_MEMORY_CATEGORY, &shared_directories::SHARED_MEMORY_DIRECTORIES[..]),
+                    (TEMP_FILES_CATEGORY, &shared_directories::TEMP_DIRECTORIES[..]),
                 ] {
                     let found = shared_directories::entries_owned_by(user, shared)?;
-                    snapshot.add(subject, found.into_iter().filter(|thing| !is_pool_directory(thing)));
+                    snapshot.add(category, found.into_iter().filter(|thing| !is_pool_directory(thing)));
                 }
-                snapshot.add(USERS_SUBJECT, shared_directories::active_user_entries(own)?);
+                snapshot.add(ACTIVE_USERS_CATEGORY, shared_directories::active_user_entries(own)?);
             }
         }
-        if wanted.everything && daemons::can_use_daemon(roots) {
+        if scope.everything && daemons::can_use_daemon(worker_paths) {
             // Skip units that the worker's jobs could not have started.
-            let activity = HostActivity::since_job_start(roots)?;
-            let ordered = activity.job_startable_units().filter(|unit| daemons::could_have_started(roots, unit));
-            snapshot.add(UNITS_SUBJECT, ordered.cloned());
+            let activity = HostActivity::since_job_start(worker_paths)?;
+            let ordered =
+                activity.job_startable_units().filter(|unit| daemons::job_could_have_started_unit(worker_paths, unit));
+            snapshot.add(SYSTEMD_UNITS_CATEGORY, ordered.cloned());
         }
-        if wanted.everything && reach != HostAccess::Nothing {
+        if scope.everything && job_access != HostWriteAccess::Nothing {
             // A job running as root can write any user's files.
             let is_writable_by_job = |owner: u32| owner == user || (own.is_none() && me.is_root());
             let listed = [
-                (TIMERS_SUBJECT, timers::list_crontabs_and_at_jobs()?),
-                (SCHEDULES_SUBJECT, timers::list_other_schedules()?),
-                (UNIT_FILES_SUBJECT, unit_files::list_unit_files()?),
+                (CRONTABS_CATEGORY, timers::list_crontabs_and_at_jobs()?),
+                (OTHER_SCHEDULES_CATEGORY, timers::list_other_schedules()?),
+                (SYSTEMD_UNIT_FILES_CATEGORY, unit_files::list_unit_files()?),
             ];
-            for (subject, files) in listed {
+            for (category, files) in listed {
                 snapshot.add(
-                    subject,
+                    category,
                     files.into_iter().filter(|file| is_writable_by_job(file.owner)).map(|file| file.shown),
                 );
             }
         }
-        if wanted.everything {
-            for path in &wanted.guarded {
-                snapshot.guarded.insert(mounts::shown(path), guarded::summarize(path)?);
+        if scope.everything {
+            for path in &scope.guarded {
+                snapshot.guarded.insert(mounts::shown(path), guarded::summarize_path(path)?);
             }
             // Files awaiting deletion are not growth, but their size is unknown, so skip the measurement.
-            if wanted.growth.is_bounded() && !aside::has_pending_deletions(roots.host())? {
-                snapshot.room = Some(DiskUsage::at(&roots.folder())?.without(roots.host().archive().usage()));
+            if scope.growth.has_any_limit() && !aside::has_pending_deletions(worker_paths.host())? {
+                snapshot.room =
+                    Some(DiskUsage::at(&worker_paths.folder())?.without(worker_paths.host().archive().usage()));
             }
         }
         Ok(snapshot)
     }
 
-    fn add_ipc_objects(&mut self, wanted: &SnapshotScope, user: u32) -> io::Result<()> {
-        if !wanted.objects {
+    fn add_ipc_objects(&mut self, scope: &SnapshotScope, user: u32) -> io::Result<()> {
+        if !scope.objects {
             return Ok(());
         }
         let mut found = Vec::new();
@@ -230,44 +236,49 @@ impl HostSnapshot {
                 objects.iter().filter(|object| object.belongs_to(user)).map(ipc_objects::SysvObject::description),
             );
         }
-        self.add(IPC_SUBJECT, found);
+        self.add(SYSV_IPC_CATEGORY, found);
         if let Some(queues) = ipc_objects::MessageQueues::open()? {
             let queues = queues.list()?.into_iter().filter(|queue| queue.owner == user);
             let shown = queues.map(|queue| format!("/{} of {}", queue.name.to_bytes().escape_ascii(), queue.owner));
-            self.add(QUEUES_SUBJECT, shown);
+            self.add(MESSAGE_QUEUES_CATEGORY, shown);
         }
         Ok(())
     }
 
-    fn add_sockets_and_orphans(&mut self, wanted: &SnapshotScope, roots: &Roots) -> io::Result<()> {
-        let own = roots.uid();
-        let others = if own.is_some() || !wanted.sockets { HashSet::new() } else { other_workers_processes(roots)? };
-        if wanted.sockets {
-            self.add(SOCKETS_SUBJECT, list_sockets(own, &others)?);
+    fn add_sockets_and_orphans(&mut self, scope: &SnapshotScope, worker_paths: &Roots) -> io::Result<()> {
+        let own = worker_paths.uid();
+        let others =
+            if own.is_some() || !scope.sockets { HashSet::new() } else { other_workers_processes(worker_paths)? };
+        if scope.sockets {
+            self.add(SOCKETS_CATEGORY, list_sockets(own, &others)?);
         }
-        if wanted.everything && own.is_none() {
-            self.add(PROCESSES_SUBJECT, list_orphans(&others)?);
+        if scope.everything && own.is_none() {
+            self.add(PROCESSES_CATEGORY, list_orphans(&others)?);
         }
         Ok(())
     }
 
-    fn add(&mut self, subject: &str, items: impl IntoIterator<Item = String>) {
-        let subject = self.subjects.entry(subject.to_owned()).or_default();
+    fn add(&mut self, category: &str, items: impl IntoIterator<Item = String>) {
+        let category = self.subjects.entry(category.to_owned()).or_default();
         for thing in items {
-            *subject.entry(thing).or_insert(0) += 1;
+            *category.entry(thing).or_insert(0) += 1;
         }
     }
 
     /// Returns `true` if the snapshot contains this item.
-    pub(super) fn has(&self, difference: &Difference) -> bool {
+    pub(super) fn has(&self, difference: &SnapshotDifference) -> bool {
         self.subjects.get(&difference.subject).is_some_and(|items| items.contains_key(&difference.thing))
     }
 
     /// Applies the reported differences to this snapshot if they still hold in `now`. A difference that has since been
     /// fixed is skipped, so that the fix is not reported as a change.
-    pub(crate) fn accept(&mut self, reported: Vec<Difference>, now: &Self) {
+    pub(crate) fn accept(&mut self, reported: Vec<SnapshotDifference>, now: &Self) {
         for difference in reported {
-            match difference.thing.strip_suffix(GONE_SUFFIX).map(|thing| Difference::new(&difference.subject, thing)) {
+            match difference
+                .thing
+                .strip_suffix(REMOVED_ITEM_SUFFIX)
+                .map(|thing| SnapshotDifference::new(&difference.subject, thing))
+            {
                 Some(gone) if !now.has(&gone) => {
                     self.subjects.entry(gone.subject).or_default().remove(&gone.thing);
                 }
@@ -294,53 +305,55 @@ impl HostSnapshot {
         &self,
         before: Option<&Self>,
         own_user: bool,
-        wanted: &SnapshotScope,
-    ) -> Vec<Difference> {
+        scope: &SnapshotScope,
+    ) -> Vec<SnapshotDifference> {
         let mut found = Vec::new();
         let nothing = BTreeMap::new();
-        for (subject, items) in &self.subjects {
-            let known = before.and_then(|before| before.subjects.get(subject));
+        for (category, items) in &self.subjects {
+            let known = before.and_then(|before| before.subjects.get(category));
             // Units have no owner, so they are always compared with the earlier snapshot.
-            let Some(known) = (if own_user && subject != UNITS_SUBJECT { Some(&nothing) } else { known }) else {
+            let Some(known) = (if own_user && category != SYSTEMD_UNITS_CATEGORY { Some(&nothing) } else { known })
+            else {
                 continue;
             };
             let more = items.iter().filter(|(thing, count)| **count > known.get(*thing).copied().unwrap_or(0));
-            found.extend(more.map(|(thing, _)| Difference::new(subject, thing)));
+            found.extend(more.map(|(thing, _)| SnapshotDifference::new(category, thing)));
             // Report removals too: an operator's deleted timer will not run, and a service without its link will not
             // start.
-            let reports_removals = [TIMERS_SUBJECT, SCHEDULES_SUBJECT, UNIT_FILES_SUBJECT].contains(&subject.as_str());
-            let is_gone = |thing: &&String| !items.contains_key(*thing) && !timers::expires_by_itself(thing);
+            let reports_removals =
+                [CRONTABS_CATEGORY, OTHER_SCHEDULES_CATEGORY, SYSTEMD_UNIT_FILES_CATEGORY].contains(&category.as_str());
+            let is_gone = |thing: &&String| !items.contains_key(*thing) && !timers::may_have_fired(thing);
             let gone = known.keys().filter(|thing| reports_removals && is_gone(thing));
-            found.extend(gone.map(|thing| Difference::new(subject, format!("{thing}{GONE_SUFFIX}"))));
+            found.extend(gone.map(|thing| SnapshotDifference::new(category, format!("{thing}{REMOVED_ITEM_SUFFIX}"))));
         }
         for (path, is) in &self.guarded {
             if let Some(was) = before.and_then(|before| before.guarded.get(path)).filter(|was| *was != is) {
-                found.push(Difference::new(GUARDED_PATHS_SUBJECT, format!("{path} is {is}; was {was}")));
+                found.push(SnapshotDifference::new(GUARDED_PATHS_CATEGORY, format!("{path} is {is}; was {was}")));
             }
         }
         if let (Some(now), Some(then)) = (self.room, before.and_then(|before| before.room)) {
             found.extend(
-                now.exceeded_limits(then, wanted.growth)
+                now.exceeded_limits(then, scope.growth)
                     .into_iter()
-                    .map(|description| Difference::new(DISK_SUBJECT, description)),
+                    .map(|description| SnapshotDifference::new(DISK_USAGE_CATEGORY, description)),
             );
         }
         found.retain(|difference| {
             let description = format!("{} {}", difference.subject, difference.thing);
-            !wanted.allowed.iter().any(|allowed| description.starts_with(allowed.trim()))
+            !scope.allowed.iter().any(|allowed| description.starts_with(allowed.trim()))
         });
         found
     }
 }
 
 /// The suffix added to the description of an item that has disappeared.
-const GONE_SUFFIX: &str = " is gone";
+const REMOVED_ITEM_SUFFIX: &str = " is gone";
 
 /// Returns the processes and supervisors of the agent's other workers.
-fn other_workers_processes(roots: &Roots) -> io::Result<HashSet<Id>> {
+fn other_workers_processes(worker_paths: &Roots) -> io::Result<HashSet<Id>> {
     let mut found = HashSet::new();
-    for other in roots.host().other_workers(roots.worker())? {
-        let theirs = LeaseScope { roots: other, tokens: 0..=u64::MAX }.scan_all()?;
+    for other in worker_paths.host().other_workers(worker_paths.worker())? {
+        let theirs = ProcessSearchScope { roots: other, tokens: 0..=u64::MAX }.scan_by_all_methods()?;
         found.extend(theirs.processes.iter().map(|(process, _)| process.id));
         found.extend(theirs.supervisors);
     }

@@ -15,28 +15,28 @@ use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::file_list;
-use super::file_list::{FileLocation, ListedFile, any_name};
+use super::file_list::{FileLocation, ListedFile, accept_any_name};
 
-const fn location(path: &'static str, depth: u32, name_filter: fn(&[u8]) -> bool) -> FileLocation {
+const fn file_location(path: &'static str, depth: u32, name_filter: fn(&[u8]) -> bool) -> FileLocation {
     FileLocation { path, depth, name_filter }
 }
 
 /// The locations of crontabs and at jobs on common distributions.
 const CRONTAB_LOCATIONS: [FileLocation; 4] = [
-    location("/etc/crontab", 0, any_name),
-    location("/etc/cron.d", 1, any_name),
-    location("/var/spool/cron", 2, |name| is_pending(name) && name != b"atspool"),
-    location("/var/spool/at", 2, |name| is_pending(name) && name != b"spool"),
+    file_location("/etc/crontab", 0, accept_any_name),
+    file_location("/etc/cron.d", 1, accept_any_name),
+    file_location("/var/spool/cron", 2, |name| is_pending_at_job(name) && name != b"atspool"),
+    file_location("/var/spool/at", 2, |name| is_pending_at_job(name) && name != b"spool"),
 ];
 /// The locations of periodic cron and anacron scripts, other distributions' at jobs, and transient systemd timers.
 const SCHEDULE_LOCATIONS: [FileLocation; 7] = [
-    location("/etc/anacrontab", 0, any_name),
-    location("/etc/cron.hourly", 1, any_name),
-    location("/etc/cron.daily", 1, any_name),
-    location("/etc/cron.weekly", 1, any_name),
-    location("/etc/cron.monthly", 1, any_name),
-    location("/var/spool/atjobs", 1, is_pending),
-    location("/run/systemd/transient", 1, |name| name.ends_with(b".timer")),
+    file_location("/etc/anacrontab", 0, accept_any_name),
+    file_location("/etc/cron.hourly", 1, accept_any_name),
+    file_location("/etc/cron.daily", 1, accept_any_name),
+    file_location("/etc/cron.weekly", 1, accept_any_name),
+    file_location("/etc/cron.monthly", 1, accept_any_name),
+    file_location("/var/spool/atjobs", 1, is_pending_at_job),
+    file_location("/run/systemd/transient", 1, |name| name.ends_with(b".timer")),
 ];
 
 /// The directories that hold at jobs and the output of running ones.
@@ -59,19 +59,19 @@ pub(super) fn list_other_schedules() -> io::Result<Vec<ListedFile>> {
 }
 
 /// Returns `true` unless a spool file is a running at job or the job counter.
-fn is_pending(name: &[u8]) -> bool {
+fn is_pending_at_job(name: &[u8]) -> bool {
     name != b".SEQ" && !name.starts_with(b"=")
 }
 
 /// Returns `true` if a timer may have disappeared just because it fired, as due at jobs and transient timers do. This
 /// also covers anacron's timestamps, which host snapshots saved by release 0.1.0 include.
-pub(super) fn expires_by_itself(shown: &str) -> bool {
-    ["/run/", "/var/spool/anacron/"].iter().any(|location| shown.starts_with(location))
-        || has_fired(shown, SystemTime::now())
+pub(super) fn may_have_fired(timer_description: &str) -> bool {
+    ["/run/", "/var/spool/anacron/"].iter().any(|location| timer_description.starts_with(location))
+        || has_fired(timer_description, SystemTime::now())
 }
 
-fn has_fired(shown: &str, now: SystemTime) -> bool {
-    let path = Path::new(shown.rsplit_once(' ').map_or(shown, |(path, _)| path));
+fn has_fired(timer_description: &str, now: SystemTime) -> bool {
+    let path = Path::new(timer_description.rsplit_once(' ').map_or(timer_description, |(path, _)| path));
     let (Some(directory), Some(name)) = (path.parent(), path.file_name().and_then(|name| name.to_str())) else {
         return false;
     };
@@ -112,7 +112,7 @@ mod tests {
             fs::write(location.path().join(name), "").unwrap();
         }
         let mut found = Vec::new();
-        file_list::collect_files(location.path(), 1, is_pending, &mut found).unwrap();
+        file_list::collect_files(location.path(), 1, is_pending_at_job, &mut found).unwrap();
         assert!(found.len() == 1 && found[0].path.ends_with("a0000701c0ffee"), "{found:?}");
         let spools = CRONTAB_LOCATIONS.iter().filter(|location| location.path.starts_with("/var/spool/"));
         for (location, output) in spools.zip(["atspool", "spool"]) {
@@ -134,8 +134,6 @@ mod tests {
         {
             assert!(!has_fired(other, time(due)), "{other}");
         }
-        assert!(
-            expires_by_itself("/run/systemd/transient/run-u7.timer x") && !expires_by_itself("/etc/cron.daily/x x")
-        );
+        assert!(may_have_fired("/run/systemd/transient/run-u7.timer x") && !may_have_fired("/etc/cron.daily/x x"));
     }
 }

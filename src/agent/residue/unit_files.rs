@@ -16,19 +16,19 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::file_list;
-use super::file_list::{FileLocation, ListedFile, any_name};
+use super::file_list::{FileLocation, ListedFile, accept_any_name};
 use crate::os::mounts;
 
 /// The locations where operators and package scripts put unit files and links, plus those of SysV init scripts.
-const LISTED_LOCATIONS: [FileLocation; 7] = [
+const UNIT_FILE_LOCATIONS: [FileLocation; 7] = [
     FileLocation { path: "/etc/systemd/system", depth: 2, name_filter: is_not_snap },
     FileLocation { path: "/etc/systemd/user", depth: 2, name_filter: is_not_snap },
-    FileLocation { path: "/usr/local/lib/systemd/system", depth: 2, name_filter: any_name },
-    FileLocation { path: "/etc/init.d", depth: 1, name_filter: any_name },
-    FileLocation { path: "/etc/rc.local", depth: 0, name_filter: any_name },
+    FileLocation { path: "/usr/local/lib/systemd/system", depth: 2, name_filter: accept_any_name },
+    FileLocation { path: "/etc/init.d", depth: 1, name_filter: accept_any_name },
+    FileLocation { path: "/etc/rc.local", depth: 0, name_filter: accept_any_name },
     // Red Hat hosts keep the files here. The two paths above are symlinks on such hosts, and are not followed.
-    FileLocation { path: "/etc/rc.d/init.d", depth: 1, name_filter: any_name },
-    FileLocation { path: "/etc/rc.d/rc.local", depth: 0, name_filter: any_name },
+    FileLocation { path: "/etc/rc.d/init.d", depth: 1, name_filter: accept_any_name },
+    FileLocation { path: "/etc/rc.d/rc.local", depth: 0, name_filter: accept_any_name },
 ];
 /// The directory of a user's own units, relative to the home directory.
 const USER_UNIT_DIRECTORY: &str = ".config/systemd/user";
@@ -50,9 +50,9 @@ const GENERATED_UNIT_DIRECTORIES: [&str; 4] =
 
 /// Lists the unit files and links that do not come from packages. A new one can enable or disable something at boot.
 pub(super) fn list_unit_files() -> io::Result<Vec<ListedFile>> {
-    let mut found = file_list::list_files(&LISTED_LOCATIONS)?;
+    let mut found = file_list::list_files(&UNIT_FILE_LOCATIONS)?;
     if let Some(home) = home_directory() {
-        file_list::collect_files(&home.join(USER_UNIT_DIRECTORY), 2, any_name, &mut found)?;
+        file_list::collect_files(&home.join(USER_UNIT_DIRECTORY), 2, accept_any_name, &mut found)?;
     }
     for file in &mut found {
         if let Some(link) = describe_symlink(&file.path) {
@@ -93,8 +93,10 @@ pub(super) fn is_installed_since(root: &Path, service: &str, since: SystemTime) 
     let names = [Some(service.to_owned()), template];
     let files =
         |directory: &str| names.iter().flatten().map(|name| root.join(directory).join(name)).collect::<Vec<_>>();
-    let changed =
-        PERSISTENT_UNIT_DIRECTORIES.iter().flat_map(|directory| files(directory)).find_map(|file| changed_at(&file));
+    let changed = PERSISTENT_UNIT_DIRECTORIES
+        .iter()
+        .flat_map(|directory| files(directory))
+        .find_map(|file| inode_change_time(&file));
     match changed {
         Some(changed) => changed >= since,
         None => !GENERATED_UNIT_DIRECTORIES.iter().flat_map(|directory| files(directory)).any(|file| file.is_file()),
@@ -102,7 +104,7 @@ pub(super) fn is_installed_since(root: &Path, service: &str, since: SystemTime) 
 }
 
 /// Returns the ctime of a file or link, which, unlike the mtime, cannot be set by whoever changes it.
-fn changed_at(file: &Path) -> Option<SystemTime> {
+fn inode_change_time(file: &Path) -> Option<SystemTime> {
     let status = std::fs::symlink_metadata(file).ok()?;
     let seconds = u64::try_from(status.ctime()).ok()?;
     let nanos = u32::try_from(status.ctime_nsec()).ok()?;
@@ -159,7 +161,7 @@ mod tests {
             symlink(Path::new("rc.d").join(name), root.join("etc").join(name)).unwrap();
         }
         let mut found = Vec::new();
-        for listed in LISTED_LOCATIONS {
+        for listed in UNIT_FILE_LOCATIONS {
             let path = root.join(listed.path.trim_start_matches('/'));
             file_list::collect_files(&path, listed.depth, listed.name_filter, &mut found).unwrap();
         }

@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use super::exited_units::ExitedCpuTime;
+use super::exited_units::ExitedUnitsCpuTime;
 use crate::os::cgroup::Cgroup;
 use crate::os::{cgroup, kernel, mounts};
 
@@ -36,7 +36,7 @@ mod limits {
     /// The maximum number of cgroups to inspect. A typical host has a few hundred.
     pub(super) const MAX_CGROUPS: usize = 20_000;
     /// The maximum depth of nested slices and container directories.
-    pub(super) const MAX_DEPTH: usize = 8;
+    pub(super) const MAX_CGROUP_DEPTH: usize = 8;
     /// The length of a container ID.
     pub(super) const CONTAINER_ID_LENGTH: usize = 64;
 }
@@ -54,7 +54,7 @@ pub(crate) enum UnitKind {
 
 /// A systemd unit or container that has running processes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Unit {
+pub(crate) struct RunningUnit {
     pub(crate) kind: UnitKind,
     /// The CPU time that the unit has used, in microseconds, or `None` if the kernel does not report it.
     pub(crate) used: Option<u64>,
@@ -83,19 +83,19 @@ impl UnitPaths {
 
     /// Returns the CPU time of systemd units that have exited. For root this covers all services and user programs, and
     /// otherwise only this user's.
-    pub(super) fn exited_cpu_time(&self) -> ExitedCpuTime {
+    pub(super) fn exited_cpu_time(&self) -> ExitedUnitsCpuTime {
         let slices = match self.uid {
             0 => vec!["system.slice".to_owned(), "user.slice".to_owned()],
             uid => vec![format!("user.slice/user-{uid}.slice")],
         };
         slices
             .iter()
-            .map(|slice| ExitedCpuTime::in_slice(&self.groups.join(slice)))
-            .fold(ExitedCpuTime::default(), ExitedCpuTime::plus)
+            .map(|slice| ExitedUnitsCpuTime::in_slice(&self.groups.join(slice)))
+            .fold(ExitedUnitsCpuTime::default(), ExitedUnitsCpuTime::plus)
     }
 
     /// Lists all running systemd units and containers, keyed by cgroup path.
-    pub(crate) fn units(&self) -> io::Result<BTreeMap<String, Unit>> {
+    pub(crate) fn units(&self) -> io::Result<BTreeMap<String, RunningUnit>> {
         let mut found = BTreeMap::new();
         let mut pending = vec![(PathBuf::new(), 0)];
         let mut seen = 0;
@@ -119,11 +119,11 @@ impl UnitPaths {
                     Some(kind) if !contains_agent && !own_manager => {
                         let path = self.groups.join(&group);
                         if Cgroup::at(path.clone()).populated().unwrap_or(false) {
-                            found.insert(mounts::shown(&group), Unit { kind, used: cpu_time_micros(&path) });
+                            found.insert(mounts::shown(&group), RunningUnit { kind, used: cpu_time_micros(&path) });
                         }
                     }
                     Some(_) if !own_manager => {}
-                    Some(_) | None if depth < limits::MAX_DEPTH => pending.push((group, depth + 1)),
+                    Some(_) | None if depth < limits::MAX_CGROUP_DEPTH => pending.push((group, depth + 1)),
                     Some(_) | None => {}
                 }
             }
@@ -169,7 +169,10 @@ pub(super) fn container_id(name: &str) -> Option<&str> {
 }
 
 /// Returns the name of the unit among `units` that contains this process.
-pub(crate) fn unit_of(pid: crate::os::process::Pid, units: &BTreeMap<String, Unit>) -> Option<String> {
+pub(crate) fn unit_containing_process(
+    pid: crate::os::process::Pid,
+    units: &BTreeMap<String, RunningUnit>,
+) -> Option<String> {
     let group = cgroup::cgroup_of(pid)?;
     group.ancestors().map(mounts::shown).find(|group| units.contains_key(group))
 }
@@ -232,6 +235,10 @@ mod tests {
     fn does_not_list_the_agents_own_unit() {
         let Some(paths) = UnitPaths::of_host().unwrap() else { return crate::host::fixtures::skip("no cgroup v2") };
         let units = paths.units().unwrap();
-        assert_eq!(unit_of(rustix::process::getpid().as_raw_nonzero().get(), &units), None, "{units:?}");
+        assert_eq!(
+            unit_containing_process(rustix::process::getpid().as_raw_nonzero().get(), &units),
+            None,
+            "{units:?}"
+        );
     }
 }

@@ -25,8 +25,8 @@ use super::store::{self, CurrentTemplate, Template};
 use crate::failpoint;
 use crate::host::{Host, LeasePaths, Roots};
 use crate::os::record;
-use crate::processes::{self, LeaseScope, StepControl, StepError, StepTally, Target};
-use crate::sandbox::root::{BASE_LAYER, PREPARED_LAYER, RootSpec, UPPER_LAYER};
+use crate::processes::{self, ProcessSearchScope, StepControl, StepError, StepTally, Target};
+use crate::sandbox::root::{BASE_LAYER, PREPARED_LAYER_DIRECTORY, RootSpec, UPPER_LAYER};
 use crate::supervisor::{self, ExecutionState, JobSpec, Reader, Stream};
 
 /// The worker name under which a pool's template builder gets its own directories and cgroups. No real worker can have
@@ -44,7 +44,7 @@ mod limits {
     pub(super) const KILL_TIMEOUT: Duration = Duration::from_secs(30);
     /// The timeout for testing a fresh root file system, including the two minutes allowed for the pool's `root.start`
     /// command.
-    pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(180);
+    pub(super) const ROOT_TEST_TIMEOUT: Duration = Duration::from_secs(180);
     /// The number of bytes from the end of the `root.prepare` command's output to include in a failure message.
     pub(super) const OUTPUT_TAIL_BYTES: usize = 300;
     /// The maximum size in bytes of the log that holds the output of the pool's `root.prepare` command.
@@ -58,19 +58,26 @@ pub(super) struct TemplateBuilder {
 }
 
 /// Returns the directories and cgroups of a pool's template builder, which is treated as an extra worker.
-pub(super) fn builder_roots(host: &Arc<Host>, pool: &str) -> io::Result<Roots> {
-    host.unlisted_roots(&format!("pools/{pool}/workers/{BUILDER_WORKER_NAME}"))
+pub(super) fn template_builder_paths(host: &Arc<Host>, pool: &str) -> io::Result<Roots> {
+    host.internal_worker_paths(&format!("pools/{pool}/workers/{BUILDER_WORKER_NAME}"))
 }
 
 impl TemplateBuilder {
     /// Builds a root file system template. The caller must hold the lock for templates with these settings. Set
-    /// `is_first` if this host has no template for these settings yet.
-    pub(super) async fn build_template(&self, settings: &RootSettings, is_first: bool) -> Result<Template, StepError> {
+    /// `is_first_template` if this host has no template for these settings yet.
+    pub(super) async fn build_template(
+        &self,
+        settings: &RootSettings,
+        is_first_template: bool,
+    ) -> Result<Template, StepError> {
         let host = Arc::clone(self.roots.host());
-        let control =
-            StepControl::new(processes::duration_or(settings.timeout.as_ref(), limits::TEST_TIMEOUT), &self.cancel);
-        let directory = store::build_directory(&store::templates_directory(&host)?, &store::template_key(settings));
-        store::discard(&directory, &self.roots)?;
+        let control = StepControl::new(
+            processes::duration_or(settings.timeout.as_ref(), limits::ROOT_TEST_TIMEOUT),
+            &self.cancel,
+        );
+        let directory =
+            store::build_directory(&store::templates_directory(&host)?, &store::template_name_prefix(settings));
+        store::set_aside_for_deletion(&directory, &self.roots)?;
         store::create_template_directory(&directory)?;
         let base = directory.join(BASE_LAYER);
         let made = SystemTime::now();
@@ -86,10 +93,10 @@ impl TemplateBuilder {
         // Test an empty root first, so that a missing host feature is reported before a long download.
         fs::create_dir(&base)?;
         let without_start = RootSettings { start: Vec::new(), ..settings.clone() };
-        self.test_root(&CurrentTemplate { settings: without_start.clone(), template: template.clone() }).await?;
+        self.test_template(&CurrentTemplate { settings: without_start.clone(), template: template.clone() }).await?;
         fs::remove_dir(&base)?;
 
-        if !settings.fetch.is_empty() && (is_first || !Path::new(&settings.from).exists()) {
+        if !settings.fetch.is_empty() && (is_first_template || !Path::new(&settings.from).exists()) {
             Path::new(&settings.from).parent().map(fs::create_dir_all).transpose()?;
             let env = BTreeMap::from([("REMUDA_ROOT_FROM".to_owned(), settings.from.clone())]);
             self.run("root.fetch", &settings.fetch, &env, &control).await?;
@@ -99,7 +106,7 @@ impl TemplateBuilder {
         let walked = source.clone();
         let into = base.clone();
         let bounds = control.clone();
-        template.fingerprint = blocking(move || walked.fingerprint(&host, Some(&into), &bounds)).await?;
+        template.fingerprint = run_blocking(move || walked.fingerprint(&host, Some(&into), &bounds)).await?;
         if let TemplateSource::File(file) = &source {
             fs::create_dir(&base)?;
             self.run("unpacking root.from", &source::unpack_command(file, &base)?, &BTreeMap::new(), &control).await?;
@@ -112,18 +119,18 @@ impl TemplateBuilder {
             let prepared = self.prepare(&current, &control).await;
             self.clear().await?;
             prepared?;
-            template.prepared = Some((started_at.elapsed(), self.roots.claim_root_ids()?));
+            template.prepared = Some((started_at.elapsed(), self.roots.claim_fresh_root_uid_range()?));
         }
-        blocking(move || Ok(template.complete()?)).await
+        run_blocking(move || Ok(template.complete()?)).await
     }
 
     /// Tests a template by creating one root file system from it and removing it again.
-    pub(super) async fn test_root(&self, current: &CurrentTemplate) -> Result<(), StepError> {
+    pub(super) async fn test_template(&self, current: &CurrentTemplate) -> Result<(), StepError> {
         let result = async {
-            let lease = self.next_lease().await?;
+            let lease = self.new_build_lease().await?;
             let place = lease::start_root_creation(&lease, &lease::build_root_spec(&self.roots, current)?)?;
-            let control = StepControl::new(limits::TEST_TIMEOUT, &self.cancel);
-            while lease::is_being_created(&place) {
+            let control = StepControl::new(limits::ROOT_TEST_TIMEOUT, &self.cancel);
+            while lease::is_root_being_created(&place) {
                 pause(&control).await?;
             }
             Ok(lease::check_root_alive(&place)?)
@@ -135,7 +142,7 @@ impl TemplateBuilder {
     /// Runs the pool's `root.prepare` command as a job, and keeps the files that it wrote as the template's second
     /// layer.
     async fn prepare(&self, current: &CurrentTemplate, control: &StepControl) -> Result<(), StepError> {
-        let lease = self.next_lease().await?;
+        let lease = self.new_build_lease().await?;
         let spec = RootSpec { size_bytes: 0, is_to_prepare: true, ..lease::build_root_spec(&self.roots, current)? };
         let place = lease::assign_root(&lease, spec, &[], false)?;
         let upper = place.folder.join(UPPER_LAYER);
@@ -162,7 +169,7 @@ impl TemplateBuilder {
                         .await?
                         .then_some(())
                         .ok_or(StepError::TimedOut)?;
-                    return Ok(fs::rename(upper, current.template.folder.join(PREPARED_LAYER))?);
+                    return Ok(fs::rename(upper, current.template.folder.join(PREPARED_LAYER_DIRECTORY))?);
                 }
                 ExecutionState::Ended(exit) if !exit.failure.is_empty() => {
                     break format!("cannot run: {}", exit.failure);
@@ -187,8 +194,10 @@ impl TemplateBuilder {
         env: &BTreeMap<String, String>,
         control: &StepControl,
     ) -> Result<(), StepError> {
-        let target = Target { roots: self.roots.clone(), run: self.next_lease().await?.epoch(), job: String::new() };
-        let result = processes::command::run(command, env, &target, control.time_left(), &self.cancel).await?;
+        let target =
+            Target { roots: self.roots.clone(), run: self.new_build_lease().await?.epoch(), job: String::new() };
+        let result =
+            processes::command::run_pool_command(command, env, &target, control.time_left(), &self.cancel).await?;
         match result.status {
             Some(status) if status.success() => Ok(()),
             Some(status) => Err(io::Error::other(format!("{what} has failed ({status}): {}", result.output)).into()),
@@ -198,7 +207,7 @@ impl TemplateBuilder {
 
     /// Removes what earlier template builds left, and returns the paths for the next build or test, which runs like a
     /// job under a new lease.
-    async fn next_lease(&self) -> Result<LeasePaths, StepError> {
+    async fn new_build_lease(&self) -> Result<LeasePaths, StepError> {
         self.clear().await?;
         let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         Ok(self.roots.lease(u64::try_from(since.as_micros()).unwrap_or(0)))
@@ -208,12 +217,12 @@ impl TemplateBuilder {
     /// This ignores cancellation.
     pub(super) async fn clear(&self) -> Result<(), StepError> {
         let roots = self.roots.clone();
-        blocking(move || {
-            let scope = LeaseScope { roots: roots.clone(), tokens: 0..=u64::MAX };
+        run_blocking(move || {
+            let scope = ProcessSearchScope { roots: roots.clone(), tokens: 0..=u64::MAX };
             let control = StepControl::new(limits::KILL_TIMEOUT, &CancellationToken::new());
             processes::stop(&scope, Duration::ZERO, &control, &mut StepTally::default())?;
             for epoch in roots.epochs()? {
-                store::discard(&roots.lease(epoch).folder(), &roots)?;
+                store::set_aside_for_deletion(&roots.lease(epoch).folder(), &roots)?;
             }
             Ok(())
         })
@@ -228,7 +237,7 @@ async fn pause(control: &StepControl) -> Result<(), StepError> {
 }
 
 /// Runs blocking file operations on a separate thread.
-pub(super) async fn blocking<T: Send + 'static>(
+pub(super) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StepError> + Send + 'static,
 ) -> Result<T, StepError> {
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?

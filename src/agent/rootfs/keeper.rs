@@ -27,7 +27,7 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::builder::{self, TemplateBuilder, blocking};
+use super::builder::{self, TemplateBuilder, run_blocking};
 use super::lease;
 use super::source::TemplateSource;
 use super::store::{self, CurrentTemplate};
@@ -47,7 +47,7 @@ mod limits {
     pub(super) const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
     /// The age after which a worker reports the status of its root file system template again. This is half the time
     /// for which the registry keeps a cleaning receipt.
-    pub(super) const MAX_REPORT_AGE: Duration = Duration::from_secs(12 * 3600);
+    pub(super) const MAX_TEMPLATE_REPORT_AGE: Duration = Duration::from_secs(12 * 3600);
 }
 
 /// Manages the root file system templates of all of an agent's pools.
@@ -64,7 +64,7 @@ pub(crate) struct TemplateManager {
 struct PoolTemplateState {
     /// The generation of the newest pool settings seen so far.
     generation: u64,
-    keeper: Option<KeeperTask>,
+    keeper: Option<TemplateRefreshTask>,
     status: watch::Sender<TemplateStatus>,
     /// A lock held by the background task that maintains the pool's template, so that its replacement only starts once
     /// it has finished.
@@ -73,7 +73,7 @@ struct PoolTemplateState {
     reported: BTreeMap<String, (String, Instant)>,
 }
 
-struct KeeperTask {
+struct TemplateRefreshTask {
     settings: RootSettings,
     refresh_requested: Arc<Notify>,
     cancel: CancellationToken,
@@ -88,7 +88,7 @@ struct TemplateStatus {
     /// The error from the last attempt to refresh the template, if it failed.
     failure: Option<String>,
     /// A cheap indicator of changes in the template's source, taken at the start of the last refresh.
-    stamp: String,
+    source_change_indicator: String,
 }
 
 impl TemplateManager {
@@ -128,7 +128,7 @@ impl TemplateManager {
         });
         let refresh_requested = Arc::new(Notify::new());
         let cancel = self.stop.child_token();
-        known.keeper = settings.map(|it| KeeperTask {
+        known.keeper = settings.map(|it| TemplateRefreshTask {
             settings: it.clone(),
             refresh_requested: Arc::clone(&refresh_requested),
             cancel: cancel.clone(),
@@ -143,7 +143,7 @@ impl TemplateManager {
             if let Some(settings) = settings {
                 while !cancel.is_cancelled() {
                     this.refresh(&pool, &settings, &status, &cancel).await;
-                    this.release_unused(None).await;
+                    this.release_unused_templates(None).await;
                     let _ = cancel
                         .run_until_cancelled(tokio::time::timeout(
                             limits::REFRESH_INTERVAL,
@@ -152,14 +152,14 @@ impl TemplateManager {
                         .await;
                 }
             } else {
-                this.release_unused(Some(&pool)).await;
+                this.release_unused_templates(Some(&pool)).await;
             }
         });
     }
 
     /// Marks a pool's template as untested after a root file system created from it failed, so that it is tested again
     /// before its workers become available.
-    pub(crate) fn mark_untested(&self, pool: &str) {
+    pub(crate) fn mark_template_untested(&self, pool: &str) {
         if let Some(pool) = self.pools.lock().get(pool) {
             pool.status.send_modify(|status| status.current = None);
         }
@@ -169,23 +169,26 @@ impl TemplateManager {
     /// result describes the root that the next job will get, or says why there is none.
     pub(crate) async fn wait_for_template(
         &self,
-        roots: &Roots,
+        worker_paths: &Roots,
         control: &StepControl,
     ) -> Result<Result<String, String>, StepError> {
         let (mut status, is_changed) = {
             let pools = self.pools.lock();
-            let Some((pool, keeper)) = pools.get(roots.pool()).and_then(|pool| Some((pool, pool.keeper.as_ref()?)))
+            let Some((pool, keeper)) =
+                pools.get(worker_paths.pool()).and_then(|pool| Some((pool, pool.keeper.as_ref()?)))
             else {
                 return Ok(Ok("none: the pool has changed".to_owned()));
             };
             let now = pool.status.borrow().clone();
             if !now.is_building
-                && (now.current.is_none() || now.stamp != TemplateSource::change_indicator(&keeper.settings.from))
+                && (now.current.is_none()
+                    || now.source_change_indicator != TemplateSource::source_change_indicator(&keeper.settings.from))
             {
                 pool.status.send_modify(|status| status.is_building |= status.current.is_none());
                 keeper.refresh_requested.notify_one();
             }
-            let is_changed = !pool.reported.get(roots.worker()).is_some_and(|(reported, _)| reported.ends_with(MAKING));
+            let is_changed =
+                !pool.reported.get(worker_paths.worker()).is_some_and(|(reported, _)| reported.ends_with(MAKING));
             (pool.status.subscribe(), is_changed && now.current.is_some_and(|it| it.settings != keeper.settings))
         };
         if is_changed {
@@ -202,11 +205,11 @@ impl TemplateManager {
         };
         let Some(description) = status.description() else { return Ok(Err(status.failure.unwrap_or_default())) };
         // Report now, before a job arrives, if the host has no user IDs left for this worker.
-        if let Err(error) = roots.claim_root_ids() {
+        if let Err(error) = worker_paths.claim_fresh_root_uid_range() {
             return Ok(Err(error.to_string()));
         }
-        if let Some(pool) = self.pools.lock().get_mut(roots.pool()) {
-            pool.reported.insert(roots.worker().to_owned(), (description.clone(), Instant::now()));
+        if let Some(pool) = self.pools.lock().get_mut(worker_paths.pool()) {
+            pool.reported.insert(worker_paths.worker().to_owned(), (description.clone(), Instant::now()));
         }
         Ok(Ok(description))
     }
@@ -220,7 +223,7 @@ impl TemplateManager {
     ) -> io::Result<Arc<CurrentTemplate>> {
         self.apply_settings(pool, 0, Some(settings));
         let status = self.pools.lock().get(pool).map(|pool| pool.status.borrow().clone()).unwrap_or_default();
-        let stored = || CurrentTemplate::load(&builder::builder_roots(&self.host, pool).ok()?).map(Arc::new);
+        let stored = || CurrentTemplate::load(&builder::template_builder_paths(&self.host, pool).ok()?).map(Arc::new);
         status.current.or_else(stored).ok_or_else(|| {
             let why = status.failure.unwrap_or_else(|| "it is still being built; try again".to_owned());
             io::Error::other(format!("this host has no fresh root file system for the pool yet: {why}"))
@@ -236,7 +239,7 @@ impl TemplateManager {
             let description = status.description();
             if description.is_some() || status.failure.is_some() {
                 let is_old = |(reported, at): &(String, Instant)| {
-                    Some(reported) != description.as_ref() || at.elapsed() > limits::MAX_REPORT_AGE
+                    Some(reported) != description.as_ref() || at.elapsed() > limits::MAX_TEMPLATE_REPORT_AGE
                 };
                 outdated.extend(
                     pool.reported.iter().filter(|(_, reported)| is_old(reported)).map(|(worker, _)| worker.clone()),
@@ -253,9 +256,12 @@ impl TemplateManager {
         status: &watch::Sender<TemplateStatus>,
         cancel: &CancellationToken,
     ) {
-        status.send_modify(|status| status.stamp = TemplateSource::change_indicator(&settings.from));
+        status.send_modify(|status| {
+            status.source_change_indicator = TemplateSource::source_change_indicator(&settings.from)
+        });
         let renewed = async {
-            let builder = TemplateBuilder { roots: builder::builder_roots(&self.host, pool)?, cancel: cancel.clone() };
+            let builder =
+                TemplateBuilder { roots: builder::template_builder_paths(&self.host, pool)?, cancel: cancel.clone() };
             rebuild_if_outdated(&builder, settings, status).await
         };
         let failure = match renewed.await {
@@ -270,20 +276,25 @@ impl TemplateManager {
         status.send_modify(|status| (status.is_building, status.failure) = (false, failure));
     }
 
-    /// Releases the templates of the pool `without_root` and of pools with no worker on this host, then triggers
-    /// deletion of unused templates.
-    async fn release_unused(&self, without_root: Option<&str>) {
+    /// Releases the templates of the pool `pool_without_template` and of pools with no worker on this host, then
+    /// triggers deletion of unused templates.
+    async fn release_unused_templates(&self, pool_without_template: Option<&str>) {
         let host = Arc::clone(&self.host);
-        let without_root = without_root.map(str::to_owned);
+        let pool_without_template = pool_without_template.map(str::to_owned);
         let released = async {
             let workers = host.other_workers("")?;
-            let has_root =
-                |pool: &str| without_root.as_deref() != Some(pool) && workers.iter().any(|it| it.pool() == pool);
+            let has_root = |pool: &str| {
+                pool_without_template.as_deref() != Some(pool) && workers.iter().any(|it| it.pool() == pool)
+            };
             for directory in fs::read_dir(host.state().join("workers"))?.flatten() {
                 let name = directory.file_name().to_string_lossy().into_owned();
                 let pool = name.strip_suffix(builder::BUILDER_WORKER_NAME).and_then(|pool| pool.strip_suffix('.'));
                 if let Some(pool) = pool.filter(|pool| !has_root(pool)) {
-                    log_and_continue(self.release(pool).await, "release a pool's template", &directory.path())?;
+                    log_and_continue(
+                        self.release_pool_template(pool).await,
+                        "release a pool's template",
+                        &directory.path(),
+                    )?;
                 }
             }
             Ok::<_, StepError>(())
@@ -296,8 +307,9 @@ impl TemplateManager {
 
     /// Stops the pool's template builder and releases its reference to the pool's template, so that the template can be
     /// deleted.
-    async fn release(&self, pool: &str) -> Result<(), StepError> {
-        let builder = TemplateBuilder { roots: builder::builder_roots(&self.host, pool)?, cancel: self.stop.clone() };
+    async fn release_pool_template(&self, pool: &str) -> Result<(), StepError> {
+        let builder =
+            TemplateBuilder { roots: builder::template_builder_paths(&self.host, pool)?, cancel: self.stop.clone() };
         builder.clear().await?;
         Ok(CurrentTemplate::remove(&builder.roots.kept())?)
     }
@@ -311,12 +323,12 @@ async fn rebuild_if_outdated(
 ) -> Result<(), StepError> {
     let host = Arc::clone(builder.roots.host());
     host.retry_inconclusive_detection()?;
-    lease::check_host(&builder.roots)?;
+    lease::check_host_supports_fresh_roots(&builder.roots)?;
     let mut failed_test = None;
     if status.borrow().current.is_none()
         && let Some(stored) = CurrentTemplate::load(&builder.roots)
     {
-        match builder.test_root(&stored).await {
+        match builder.test_template(&stored).await {
             Ok(()) => status.send_modify(|status| {
                 status.is_building = stored.settings != *settings;
                 status.current = Some(Arc::new(stored));
@@ -325,10 +337,10 @@ async fn rebuild_if_outdated(
         }
     }
     let directory = store::templates_directory(&host)?;
-    let key = store::template_key(settings);
+    let key = store::template_name_prefix(settings);
     let control = StepControl::new(Duration::MAX, &builder.cancel);
     let _lock = loop {
-        match store::try_lock(&directory, &key)? {
+        match store::try_lock_template(&directory, &key)? {
             Some(lock) => break lock,
             None => control.check()?,
         }
@@ -340,7 +352,7 @@ async fn rebuild_if_outdated(
         // Breaking the links in place would change the template under running jobs, so it is rebuilt.
         (Some(newest), Ok(TemplateSource::Folder(_))) if !newest.copies_directories => false,
         (Some(newest), Ok(source)) => {
-            blocking(move || source.fingerprint(&host, None, &control)).await? == newest.fingerprint
+            run_blocking(move || source.fingerprint(&host, None, &control)).await? == newest.fingerprint
         }
         (Some(_), Err(_)) => settings.fetch.is_empty(),
         (None, _) => false,
@@ -352,7 +364,9 @@ async fn rebuild_if_outdated(
             let template = builder.build_template(settings, newest.is_none()).await?;
             tracing::info!(template = %template.folder.display(), from = settings.from, "template made");
             // Update the stamp, since `fetch` may have changed the source.
-            status.send_modify(|status| status.stamp = TemplateSource::change_indicator(&settings.from));
+            status.send_modify(|status| {
+                status.source_change_indicator = TemplateSource::source_change_indicator(&settings.from)
+            });
             template
         }
     };
@@ -360,7 +374,7 @@ async fn rebuild_if_outdated(
     if status.borrow().current.as_deref() != Some(&wanted) {
         match failed_test {
             Some((stored, error)) if stored == wanted => return Err(error),
-            _ => builder.test_root(&wanted).await?,
+            _ => builder.test_template(&wanted).await?,
         }
         wanted.save(&builder.roots)?;
         status.send_modify(|status| {

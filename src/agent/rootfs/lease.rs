@@ -25,7 +25,8 @@ use crate::config::is_reserved_variable;
 use crate::host::{LeasePaths, MARK, Roots, outcome_file};
 use crate::os::{orphans, record};
 use crate::sandbox::root::{
-    Device, HOME_DIRECTORY, LOCK_FILE, LeaseRoot, Network, ROOT_DIRECTORY, RootCreationResult, RootSpec, SPEC_FILE,
+    Device, HOME_DIRECTORY, LOCK_FILE, LeaseRootFs, NetworkConfig, ROOT_DIRECTORY, RootCreationResult, RootSpec,
+    SPEC_FILE,
 };
 use crate::sandbox::{HelperTask, user_names};
 use crate::{failpoint, supervisor};
@@ -34,8 +35,8 @@ use crate::{failpoint, supervisor};
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Checks, without creating one, that this host supports fresh root file systems. The error says what is missing.
-pub(super) fn check_host(roots: &Roots) -> io::Result<()> {
-    let capabilities = roots.host().capabilities();
+pub(super) fn check_host_supports_fresh_roots(worker_paths: &Roots) -> io::Result<()> {
+    let capabilities = worker_paths.host().capabilities();
     Err(io::Error::other(match () {
         () if !capabilities.root => "a fresh root needs an agent that runs as root",
         () if !capabilities.own_uid || !capabilities.namespaces => {
@@ -49,17 +50,21 @@ pub(super) fn check_host(roots: &Roots) -> io::Result<()> {
 
 /// Builds the specification of a fresh root file system for this worker, without the pool's extra directories.
 pub(crate) fn build_root_spec(
-    roots: &Roots,
+    worker_paths: &Roots,
     CurrentTemplate { settings, template }: &CurrentTemplate,
 ) -> io::Result<RootSpec> {
-    check_host(roots)?;
-    let host = roots.host();
-    let worker = roots.worker();
+    check_host_supports_fresh_roots(worker_paths)?;
+    let host = worker_paths.host();
+    let worker = worker_paths.worker();
     let show: Vec<PathBuf> = settings.show.iter().map(PathBuf::from).collect();
     for directory in &show {
         let with_context =
             |error: io::Error| io::Error::new(error.kind(), format!("root.show: {}: {error}", directory.display()));
-        source::reject_state_overlap("root.show", &fs::canonicalize(directory.join(".")).map_err(with_context)?, host)?;
+        source::reject_overlap_with_state_dir(
+            "root.show",
+            &fs::canonicalize(directory.join(".")).map_err(with_context)?,
+            host,
+        )?;
     }
     // The builder's name starts with an underscore, which is not valid in a host name.
     let host_name = worker.rsplit('/').next().unwrap_or(worker).trim_start_matches('_').to_owned();
@@ -91,31 +96,35 @@ pub(crate) fn build_root_spec(
     Ok(RootSpec {
         template: template.folder.clone(),
         prepared_by: template.prepared.map(|(_, ids)| ids),
-        ids: roots.claim_root_ids()?,
-        network: Network::of_host(settings.network() != root_settings::Network::Host, &host_name),
+        ids: worker_paths.claim_fresh_root_uid_range()?,
+        network: NetworkConfig::of_host(settings.network() != root_settings::Network::Host, &host_name),
         host_name,
         show,
         further: Vec::new(),
         devices: Device::list_accessible(Path::new("/dev"), &host.job_defaults().groups(worker)),
         size_bytes: settings.size_bytes,
         processes: host.job_defaults().process_limit(),
-        memory: roots.memory_limit(),
+        memory: worker_paths.memory_limit(),
         start: settings.start.clone(),
         env,
         is_to_prepare: false,
     })
 }
 
-/// Starts creating the fresh root file system for a free worker's next lease. `run` is the fencing token of the
+/// Starts creating the fresh root file system for a free worker's next lease. `run_token` is the fencing token of the
 /// cleaning run that has just finished.
-pub(crate) fn create_in_advance(
-    roots: &Roots,
-    run: u64,
+pub(crate) fn create_root_in_advance(
+    worker_paths: &Roots,
+    run_token: u64,
     current: &CurrentTemplate,
     directories: Vec<PathBuf>,
 ) -> io::Result<()> {
     let further = directories.into_iter().filter(|directory| directory.is_dir()).collect();
-    start_root_creation(&roots.lease(run), &RootSpec { further, ..build_root_spec(roots, current)? }).map(drop)
+    start_root_creation(
+        &worker_paths.lease(run_token),
+        &RootSpec { further, ..build_root_spec(worker_paths, current)? },
+    )
+    .map(drop)
 }
 
 /// Assigns a fresh root file system to a lease, although it may not be ready yet. Safe to retry after a failure or
@@ -125,33 +134,34 @@ pub(crate) fn assign_root(
     spec: RootSpec,
     directories: &[PathBuf],
     has_caches: bool,
-) -> io::Result<LeaseRoot> {
+) -> io::Result<LeaseRootFs> {
     let roots = lease.roots();
-    let spec = RootSpec { further: supervisor::give_extra_directories(roots, directories, Some(spec.ids))?, ..spec };
+    let spec = RootSpec { further: supervisor::chown_extra_directories(roots, directories, Some(spec.ids))?, ..spec };
     let mut reusable = None;
     for token in roots.epochs()?.into_iter().rev().filter(|token| *token <= lease.epoch()).map(|it| roots.lease(it)) {
         let directory = root_directory(&token);
         let is_same =
             record::read::<RootSpec>(&directory.join(SPEC_FILE)).is_ok_and(|made| made.as_ref() == Some(&spec));
-        if reusable.is_none() && is_same && (is_being_created(&directory) || check_root_alive(&directory).is_ok()) {
+        if reusable.is_none() && is_same && (is_root_being_created(&directory) || check_root_alive(&directory).is_ok())
+        {
             reusable = Some(token);
         } else if directory.exists() {
-            discard(&token)?;
+            discard_unused_root(&token)?;
         }
     }
     let token = reusable.map_or_else(|| start_root_creation(lease, &spec).map(|_| lease.clone()), Ok)?;
     let group = token.group().map(|group| group.path().to_owned()).unwrap_or_default();
     let directory = root_directory(&token);
     let outcome = outcome_file(&lease.work());
-    Ok(LeaseRoot { folder: directory, group, spec, lease: lease.folder(), outcome, has_caches })
+    Ok(LeaseRootFs { folder: directory, group, spec, lease: lease.folder(), outcome, has_caches })
 }
 
 /// Starts the helper process that creates a fresh root file system, and returns the root's directory.
-pub(super) fn start_root_creation(token: &LeasePaths, spec: &RootSpec) -> io::Result<PathBuf> {
-    let directory = root_directory(token);
-    let group = token.group().ok_or_else(|| io::Error::other("no cgroup"))?;
+pub(super) fn start_root_creation(lease_paths: &LeasePaths, spec: &RootSpec) -> io::Result<PathBuf> {
+    let directory = root_directory(lease_paths);
+    let group = lease_paths.group().ok_or_else(|| io::Error::other("no cgroup"))?;
     DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
-    store::add_reference(&spec.template, &directory.join("template"))?;
+    store::add_template_reference(&spec.template, &directory.join("template"))?;
     record::write_unsynced(&directory.join(SPEC_FILE), spec)?;
     let lock = record::create_private_file(&directory.join(LOCK_FILE))?;
     lock.lock()?;
@@ -159,14 +169,14 @@ pub(super) fn start_root_creation(token: &LeasePaths, spec: &RootSpec) -> io::Re
     group.child(ROOT_DIRECTORY).create()?;
     failpoint::hit("agent.root.before_maker");
     let task = HelperTask::MakeRoot { folder: directory.clone(), group: group.path().to_owned() };
-    let mut command = tokio::process::Command::from(token.roots().host().launcher().command(&task)?);
-    command.env(MARK, token.mark()).current_dir("/").stdin(lock).stdout(Stdio::null()).stderr(Stdio::null());
-    orphans::spawn(|| command.spawn(), |child| child.id())?;
+    let mut command = tokio::process::Command::from(lease_paths.roots().host().launcher().command(&task)?);
+    command.env(MARK, lease_paths.mark()).current_dir("/").stdin(lock).stdout(Stdio::null()).stderr(Stdio::null());
+    orphans::spawn_tracked_child(|| command.spawn(), |child| child.id())?;
     Ok(directory)
 }
 
 /// Returns `true` if the fresh root file system in this directory is still being created.
-pub(super) fn is_being_created(directory: &Path) -> bool {
+pub(super) fn is_root_being_created(directory: &Path) -> bool {
     let is_held = File::open(directory.join(LOCK_FILE)).is_ok_and(|lock| lock.try_lock_shared().is_err());
     is_held && RootCreationResult::read(directory).is_none()
 }
@@ -176,30 +186,33 @@ pub(super) fn is_being_created(directory: &Path) -> bool {
 pub(super) fn check_root_alive(directory: &Path) -> io::Result<()> {
     match RootCreationResult::read(directory) {
         Some(RootCreationResult::Failed(why)) => Err(io::Error::other(why)),
-        Some(made) if made.live_first_process().is_some() => Ok(()),
+        Some(made) if made.live_init_process().is_some() => Ok(()),
         Some(_) | None => Err(io::Error::other("the process that was creating the fresh root was killed")),
     }
 }
 
 /// Returns `true` if creating a fresh root file system for this worker has failed since it was last cleaned.
-pub(crate) fn has_failed(roots: &Roots) -> bool {
+pub(crate) fn has_root_creation_failed(worker_paths: &Roots) -> bool {
     let failed = |token: &u64| {
-        matches!(RootCreationResult::read(&root_directory(&roots.lease(*token))), Some(RootCreationResult::Failed(_)))
+        matches!(
+            RootCreationResult::read(&root_directory(&worker_paths.lease(*token))),
+            Some(RootCreationResult::Failed(_))
+        )
     };
-    roots.epochs().unwrap_or_default().iter().any(failed)
+    worker_paths.epochs().unwrap_or_default().iter().any(failed)
 }
 
 /// Kills and removes the root file systems that were created in advance for a worker that is being retired or whose
 /// agent is stopping. Does nothing if it has a job.
-pub(crate) fn discard_unused_roots(roots: &Roots) -> io::Result<()> {
-    let tokens: Vec<LeasePaths> = roots.epochs()?.into_iter().map(|token| roots.lease(token)).collect();
+pub(crate) fn discard_unused_roots(worker_paths: &Roots) -> io::Result<()> {
+    let tokens: Vec<LeasePaths> = worker_paths.epochs()?.into_iter().map(|token| worker_paths.lease(token)).collect();
     for token in &tokens {
-        if supervisor::is_prepared(token)? {
+        if supervisor::has_prepared_execution(token)? {
             return Ok(());
         }
     }
     for token in tokens.iter().filter(|token| root_directory(token).exists()) {
-        discard(token)?;
+        discard_unused_root(token)?;
         // Remove these only if they are empty, since they may belong to a lease whose first command is about to arrive.
         let _ = (fs::remove_dir(token.folder()), token.group().map(|group| group.remove()));
     }
@@ -207,9 +220,9 @@ pub(crate) fn discard_unused_roots(roots: &Roots) -> io::Result<()> {
 }
 
 /// Kills the processes of an unused root file system and moves its directory aside for deletion.
-fn discard(token: &LeasePaths) -> io::Result<()> {
+fn discard_unused_root(lease_paths: &LeasePaths) -> io::Result<()> {
     const KILL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
-    if let Some(group) = token.group() {
+    if let Some(group) = lease_paths.group() {
         let started_at = std::time::Instant::now();
         for part in [ROOT_DIRECTORY, "job"].map(|name| group.child(name)) {
             while part.populated()? || part.remove().is_err() {
@@ -221,9 +234,9 @@ fn discard(token: &LeasePaths) -> io::Result<()> {
             }
         }
     }
-    store::discard(&root_directory(token), token.roots())
+    store::set_aside_for_deletion(&root_directory(lease_paths), lease_paths.roots())
 }
 
-fn root_directory(token: &LeasePaths) -> PathBuf {
-    token.folder().join(ROOT_DIRECTORY)
+fn root_directory(lease_paths: &LeasePaths) -> PathBuf {
+    lease_paths.folder().join(ROOT_DIRECTORY)
 }

@@ -16,4 +16,4 @@ mod source;
 mod store;
 
 pub(crate) use keeper::TemplateManager;
-pub(crate) use store::discard_unused;
+pub(crate) use store::discard_unused_templates;

@@ -59,9 +59,9 @@ const INCLUDED_VAR_PATHS: [&str; 16] = [
     "lib/xml-core",
 ];
 /// The names of files that change on their own and should not trigger a new snapshot.
-const VOLATILE_NAMES: [&str; 6] = ["__pycache__", "adjtime", "hostname", "hosts", "mtab", "resolv.conf"];
+const VOLATILE_FILE_NAMES: [&str; 6] = ["__pycache__", "adjtime", "hostname", "hosts", "mtab", "resolv.conf"];
 /// Restricted files that `su` and `sudo` need. The snapshot gets generated replacements.
-const REGENERATED_FILES: [&str; 3] = ["etc/shadow", "etc/gshadow", "etc/sudoers"];
+const REGENERATED_ACCOUNT_FILES: [&str; 3] = ["etc/shadow", "etc/gshadow", "etc/sudoers"];
 /// The magic numbers of programs, libraries and archives.
 const BINARY_MAGIC_NUMBERS: [&[u8; 4]; 3] = [b"\x7fELF", b"!<ar", b"PK\x03\x04"];
 const LARGE_FILE_BYTES: i64 = 1 << 20;
@@ -79,7 +79,7 @@ pub(super) struct SourceTree {
 
 /// The results of walking the directory tree from which a template is built.
 #[derive(Debug, Default)]
-pub(super) struct WalkResult {
+pub(super) struct SourceWalkResult {
     /// A hash that changes with anything that a job would notice. For a host it only covers /etc, /usr and the top of
     /// /opt, where services do not write.
     pub(super) fingerprint: u64,
@@ -100,13 +100,13 @@ impl SourceTree {
 
     /// Walks the whole source tree of a template. If `into` is given, also creates that directory and writes the
     /// snapshot there.
-    pub(super) fn walk(&self, into: Option<&Path>, control: &StepControl) -> Result<WalkResult, StepError> {
+    pub(super) fn walk(&self, into: Option<&Path>, control: &StepControl) -> Result<SourceWalkResult, StepError> {
         let from = open_directory(CWD, &self.top)?;
         let to = into.map(|into| fs::create_dir(into).and_then(|()| open_directory(CWD, into))).transpose()?;
         let mut walk = SnapshotWalk {
             system: self,
             control,
-            seen: WalkResult::default(),
+            seen: SourceWalkResult::default(),
             snapshot: to.as_ref(),
             copies: HashMap::new(),
         };
@@ -121,7 +121,7 @@ impl SourceTree {
 struct SnapshotWalk<'a> {
     system: &'a SourceTree,
     control: &'a StepControl,
-    seen: WalkResult,
+    seen: SourceWalkResult,
     /// The top directory of the snapshot, if one is being made.
     snapshot: Option<&'a OwnedFd>,
     /// The path of the first copy of each file that has several names, by device and inode.
@@ -247,8 +247,8 @@ impl SnapshotWalk<'_> {
         Ok(())
     }
 
-    fn is_accessible(&self, mode: u32, to_others: u32) -> bool {
-        self.system.host.is_none() || mode & to_others == to_others
+    fn is_accessible(&self, mode: u32, required_mode_bits: u32) -> bool {
+        self.system.host.is_none() || mode & required_mode_bits == required_mode_bits
     }
 
     fn is_included(&self, path: &Path, kind: FileType) -> bool {
@@ -270,18 +270,18 @@ impl SnapshotWalk<'_> {
         (is_same_device || is_system) && !is_any(&EMPTY_DIRECTORIES) && path.iter().count() < MAX_DEPTH
     }
 
-    fn add_to_fingerprint(&mut self, path: &Path, found: &Stat) {
-        let is_volatile = path.iter().any(|part| VOLATILE_NAMES.iter().any(|volatile| part == *volatile));
+    fn add_to_fingerprint(&mut self, path: &Path, stat: &Stat) {
+        let is_volatile = path.iter().any(|part| VOLATILE_FILE_NAMES.iter().any(|volatile| part == *volatile));
         let is_deep = path.starts_with("opt") && path.iter().count() > 3;
         if self.system.host.is_some() && (is_volatile || is_deep || path.starts_with("var")) {
             return;
         }
         // Do not hash the ctime, because creating a hard link changes it.
-        let is_directory = FileType::from_raw_mode(found.st_mode) == FileType::Directory;
+        let is_directory = FileType::from_raw_mode(stat.st_mode) == FileType::Directory;
         let is_dated = !(is_directory || (self.system.host.is_some() && path.starts_with("opt")));
-        let content = is_dated.then_some((found.st_size, found.st_mtime, found.st_mtime_nsec));
+        let content = is_dated.then_some((stat.st_size, stat.st_mtime, stat.st_mtime_nsec));
         let mut hasher = std::hash::DefaultHasher::new();
-        std::hash::Hash::hash(&(path, found.st_mode, found.st_uid, found.st_gid, content), &mut hasher);
+        std::hash::Hash::hash(&(path, stat.st_mode, stat.st_uid, stat.st_gid, content), &mut hasher);
         // Add the hashes, so that the order of the entries does not matter.
         self.seen.fingerprint = self.seen.fingerprint.wrapping_add(std::hash::Hasher::finish(&hasher));
     }
@@ -292,7 +292,7 @@ fn open_directory(parent: impl std::os::fd::AsFd, name: impl rustix::path::Arg) 
 }
 
 /// Copies a file into `directory` with its holes, owner, mode, modification time and capabilities.
-fn copy_file(mut file: &File, found: &Stat, directory: &OwnedFd, name: &CStr) -> io::Result<()> {
+fn copy_file(mut file: &File, stat: &Stat, directory: &OwnedFd, name: &CStr) -> io::Result<()> {
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
     let mut copy = File::from(rustix::fs::openat(directory, name, flags, Mode::RUSR)?);
     let metadata = file.metadata()?;
@@ -303,7 +303,7 @@ fn copy_file(mut file: &File, found: &Stat, directory: &OwnedFd, name: &CStr) ->
         copy_content(file, &copy, metadata.len())?;
     }
     let copy = OwnedFd::from(copy);
-    copy_metadata(&copy, found)?;
+    copy_metadata(&copy, stat)?;
     let mut capabilities = [0; 64];
     if let Ok(length) = rustix::fs::fgetxattr(file, c"security.capability", &mut capabilities) {
         let _ = rustix::fs::fsetxattr(&copy, c"security.capability", &capabilities[..length], XattrFlags::empty());
@@ -311,12 +311,12 @@ fn copy_file(mut file: &File, found: &Stat, directory: &OwnedFd, name: &CStr) ->
     Ok(())
 }
 
-/// Sets a file's or directory's owner, mode and timestamps from `found`.
-fn copy_metadata(made: &OwnedFd, found: &Stat) -> io::Result<()> {
-    fchown(made, Some(found.st_uid), Some(found.st_gid))?;
-    rustix::fs::fchmod(made, Mode::from_raw_mode(found.st_mode))?;
-    let time = Timespec { tv_sec: found.st_mtime, tv_nsec: found.st_mtime_nsec.try_into().unwrap_or(0) };
-    Ok(rustix::fs::futimens(made, &Timestamps { last_access: time, last_modification: time })?)
+/// Sets a file's or directory's owner, mode and timestamps from `stat`.
+fn copy_metadata(file: &OwnedFd, stat: &Stat) -> io::Result<()> {
+    fchown(file, Some(stat.st_uid), Some(stat.st_gid))?;
+    rustix::fs::fchmod(file, Mode::from_raw_mode(stat.st_mode))?;
+    let time = Timespec { tv_sec: stat.st_mtime, tv_nsec: stat.st_mtime_nsec.try_into().unwrap_or(0) };
+    Ok(rustix::fs::futimens(file, &Timestamps { last_access: time, last_modification: time })?)
 }
 
 /// Generates the files that `su`, `sudo` and `useradd` need, without the host's passwords or sudo rules.
@@ -346,8 +346,11 @@ fn write_account_files(snapshot: &Path) -> io::Result<()> {
 
 /// Removes files from an existing snapshot that the host has since restricted. Jobs keep using that snapshot until a
 /// new one is complete, which may never happen.
-pub(super) fn remove_restricted(snapshot: &Path, closed: &[PathBuf]) -> io::Result<()> {
-    for path in closed.iter().filter(|path| !REGENERATED_FILES.iter().any(|rewritten| *path == Path::new(rewritten))) {
+pub(super) fn remove_restricted_files(snapshot: &Path, restricted_paths: &[PathBuf]) -> io::Result<()> {
+    for path in restricted_paths
+        .iter()
+        .filter(|path| !REGENERATED_ACCOUNT_FILES.iter().any(|rewritten| *path == Path::new(rewritten)))
+    {
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { continue };
         let Ok(Some(parent)) = open::open_directory(&snapshot.join(parent), true) else { continue };
         let there = Path::new(&open::proc_path(parent.as_fd())).join(name);

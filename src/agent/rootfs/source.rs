@@ -41,13 +41,13 @@ impl TemplateSource {
         if !path.is_dir() {
             return Ok(Self::File(path));
         }
-        reject_state_overlap("root.from", &path, host)?;
+        reject_overlap_with_state_dir("root.from", &path, host)?;
         Ok(Self::Folder(path))
     }
 
     /// Returns a cheaply computed value that changes when a template's source does. It catches the usual changes, but
     /// not all of them.
-    pub(super) fn change_indicator(from: &str) -> String {
+    pub(super) fn source_change_indicator(from: &str) -> String {
         if from == HOST {
             return packages::database_fingerprint(Path::new("/"));
         }
@@ -66,13 +66,13 @@ impl TemplateSource {
     ) -> Result<String, StepError> {
         let templates = store::templates_directory(host)?;
         let top = match self {
-            Self::File(file) => return Ok(Self::change_indicator(&file.to_string_lossy())),
+            Self::File(file) => return Ok(Self::source_change_indicator(&file.to_string_lossy())),
             Self::Folder(directory) => directory,
             Self::Host => Path::new("/"),
         };
         loop {
             // A snapshot of a half-finished installation would make the job's own installations fail.
-            while into.is_some() && packages::is_installing(top) {
+            while into.is_some() && packages::is_package_manager_running(top) {
                 control.pause(PACKAGE_POLL_INTERVAL)?;
             }
             let before = packages::database_fingerprint(top);
@@ -85,11 +85,14 @@ impl TemplateSource {
             // An error in one template must not leave the closed files readable in the others.
             let mut removed = Ok(());
             for template in store::list_templates(&templates).iter().filter(|template| template.is_of_host) {
-                removed = removed.and(snapshot::remove_restricted(&template.folder.join(BASE_LAYER), &seen.closed));
+                removed =
+                    removed.and(snapshot::remove_restricted_files(&template.folder.join(BASE_LAYER), &seen.closed));
             }
             removed?;
             match into {
-                Some(into) if packages::is_installing(top) || packages::database_fingerprint(top) != before => {
+                Some(into)
+                    if packages::is_package_manager_running(top) || packages::database_fingerprint(top) != before =>
+                {
                     fs::remove_dir_all(into)?
                 }
                 _ => return Ok(format!("{:x} {before}", seen.fingerprint)),
@@ -99,7 +102,7 @@ impl TemplateSource {
 }
 
 /// Rejects a directory that contains the agent's state directory or is inside it, under any path. That includes `/`.
-pub(super) fn reject_state_overlap(setting: &str, directory: &Path, host: &Host) -> io::Result<()> {
+pub(super) fn reject_overlap_with_state_dir(setting: &str, directory: &Path, host: &Host) -> io::Result<()> {
     let identity = |path: &Path| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
     let contains = |outer: &Path, inner: &Path| inner.ancestors().any(|above| identity(above) == identity(outer));
     if contains(directory, host.state()) || contains(host.state(), directory) {

@@ -33,10 +33,10 @@ use crate::os::record;
 /// The subdirectory of the agent's state directory that holds the templates.
 pub(super) const TEMPLATES_DIRECTORY: &str = "templates";
 const RECORD_FILE: &str = "template.json";
-const REFERENCE_FILE: &str = "used";
+const REFERENCE_COUNT_FILE: &str = "used";
 /// The file that names a pool's current template. It is in the persistent (`kept`) directory of the pool's template
 /// builder.
-const CURRENT_FILE: &str = "root.json";
+const CURRENT_TEMPLATE_FILE: &str = "root.json";
 
 /// A template on disk, from which jobs' fresh root file systems are created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,14 +70,14 @@ pub(super) fn templates_directory(host: &Host) -> io::Result<PathBuf> {
 }
 
 /// Returns the name prefix shared by all templates built from these settings.
-pub(super) fn template_key(settings: &RootSettings) -> String {
+pub(super) fn template_name_prefix(settings: &RootSettings) -> String {
     let inputs = serde_json::json!([settings.from, settings.fetch, settings.prepare]);
     blake3::hash(inputs.to_string().as_bytes()).to_hex()[..16].to_owned()
 }
 
 /// Takes the lock for building and removing templates whose settings hash to `key`. Returns `None` if someone else
 /// holds it.
-pub(super) fn try_lock(directory: &Path, key: &str) -> io::Result<Option<LockedFile>> {
+pub(super) fn try_lock_template(directory: &Path, key: &str) -> io::Result<Option<LockedFile>> {
     let lock = File::options().append(true).create(true).open(directory.join(format!("{key}.lock")))?;
     match lock.try_lock() {
         Ok(()) => Ok(Some(LockedFile(lock))),
@@ -103,11 +103,11 @@ pub(super) fn list_templates(directory: &Path) -> Vec<Template> {
 pub(super) fn newest_template(directory: &Path, key: &str) -> Option<Template> {
     list_templates(directory)
         .into_iter()
-        .filter(|template| key_of(&template.folder) == key)
+        .filter(|template| name_prefix_of(&template.folder) == key)
         .max_by_key(|template| template.made)
 }
 
-fn key_of(template: &Path) -> String {
+fn name_prefix_of(template: &Path) -> String {
     let name = template.file_name().unwrap_or_default().to_string_lossy();
     name.split('-').next().unwrap_or_default().to_owned()
 }
@@ -125,7 +125,7 @@ impl Template {
         rustix::fs::syncfs(File::open(&self.folder)?)?;
         failpoint::hit("agent.template.before_rename");
         let since = self.made.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let directory = self.folder.with_file_name(format!("{}-{}", key_of(&self.folder), since.as_millis()));
+        let directory = self.folder.with_file_name(format!("{}-{}", name_prefix_of(&self.folder), since.as_millis()));
         fs::rename(&self.folder, &directory)?;
         File::open(directory.parent().unwrap_or(&directory))?.sync_all()?;
         Ok(Self { folder: directory, ..self })
@@ -135,12 +135,12 @@ impl Template {
 /// Creates the directory for a new, empty template.
 pub(super) fn create_template_directory(template: &Path) -> io::Result<()> {
     DirBuilder::new().mode(0o700).create(template)?;
-    record::create_private_file(&template.join(REFERENCE_FILE)).map(drop)
+    record::create_private_file(&template.join(REFERENCE_COUNT_FILE)).map(drop)
 }
 
 /// Creates `file` as a reference to a template, which is kept for as long as that file exists.
-pub(super) fn add_reference(template: &Path, file: &Path) -> io::Result<()> {
-    match fs::hard_link(template.join(REFERENCE_FILE), file) {
+pub(super) fn add_template_reference(template: &Path, file: &Path) -> io::Result<()> {
+    match fs::hard_link(template.join(REFERENCE_COUNT_FILE), file) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
             Err(io::Error::new(error.kind(), format!("{}: {error}", template.display())))
         }
@@ -149,7 +149,7 @@ pub(super) fn add_reference(template: &Path, file: &Path) -> io::Result<()> {
 }
 
 /// Moves a directory aside, to be deleted in the background.
-pub(super) fn discard(directory: &Path, worker: &Roots) -> io::Result<()> {
+pub(super) fn set_aside_for_deletion(directory: &Path, worker: &Roots) -> io::Result<()> {
     let aside = worker.aside().join(uuid::Uuid::new_v4().simple().to_string());
     let closed = fs::set_permissions(directory, std::os::unix::fs::PermissionsExt::from_mode(0o700));
     match closed.and_then(|()| fs::rename(directory, aside)) {
@@ -159,21 +159,23 @@ pub(super) fn discard(directory: &Path, worker: &Roots) -> io::Result<()> {
 }
 
 /// Discards the templates that are neither referenced nor being built. Returns `true` if there were any.
-pub(crate) fn discard_unused(host: &Arc<Host>) -> io::Result<bool> {
+pub(crate) fn discard_unused_templates(host: &Arc<Host>) -> io::Result<bool> {
     let Ok(directory) = fs::canonicalize(host.state().join(TEMPLATES_DIRECTORY)) else { return Ok(false) };
     let mut has_discarded = false;
     for template in fs::read_dir(&directory)?.flatten().map(|entry| entry.path()).filter(|path| path.is_dir()) {
-        let is_unused = || !fs::metadata(template.join(REFERENCE_FILE)).is_ok_and(|used| used.nlink() > 1);
+        let is_unused = || !fs::metadata(template.join(REFERENCE_COUNT_FILE)).is_ok_and(|used| used.nlink() > 1);
         if is_unused()
-            && let Some(_lock) = try_lock(&directory, &key_of(&template))?
+            && let Some(_lock) = try_lock_template(&directory, &name_prefix_of(&template))?
             && is_unused()
             // Any worker's `aside` directory will do.
             && let Some(worker) = host.other_workers("")?.first()
         {
             tracing::info!(template = %template.display(), "deleting an unused root file system template");
-            match discard(&template, worker) {
+            match set_aside_for_deletion(&template, worker) {
                 Ok(()) => has_discarded = true,
-                Err(error) => tracing::warn!(template = %template.display(), %error, "cannot delete an unused root file system template"),
+                Err(error) => {
+                    tracing::warn!(template = %template.display(), %error, "cannot delete an unused root file system template")
+                }
             }
         }
     }
@@ -185,30 +187,30 @@ impl CurrentTemplate {
     /// none.
     pub(super) fn load(builder: &Roots) -> Option<Self> {
         let (settings, directory): (Vec<u8>, PathBuf) =
-            record::read(&builder.kept().join(CURRENT_FILE)).ok().flatten()?;
+            record::read(&builder.kept().join(CURRENT_TEMPLATE_FILE)).ok().flatten()?;
         Some(Self { settings: RootSettings::decode(&settings[..]).ok()?, template: Template::load_from(&directory)? })
     }
 
     pub(super) fn save(&self, builder: &Roots) -> io::Result<()> {
         let directory = &self.template.folder;
         let held = builder.kept().join(directory.file_name().unwrap_or_default());
-        add_reference(directory, &held)?;
-        record::write(&builder.kept().join(CURRENT_FILE), &(self.settings.encode_to_vec(), directory))?;
-        release_references(&builder.kept(), Some(&held))
+        add_template_reference(directory, &held)?;
+        record::write(&builder.kept().join(CURRENT_TEMPLATE_FILE), &(self.settings.encode_to_vec(), directory))?;
+        release_template_references(&builder.kept(), Some(&held))
     }
 
     /// Clears the record of a pool's current template, given the persistent directory of the pool's template builder.
-    pub(super) fn remove(kept: &Path) -> io::Result<()> {
-        match fs::remove_file(kept.join(CURRENT_FILE)) {
+    pub(super) fn remove(builder_state_dir: &Path) -> io::Result<()> {
+        match fs::remove_file(builder_state_dir.join(CURRENT_TEMPLATE_FILE)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => release_references(kept, None),
+            _ => release_template_references(builder_state_dir, None),
         }
     }
 }
 
 /// Removes the hard links by which a pool's builder keeps templates from being deleted, apart from `except`.
-fn release_references(kept: &Path, except: Option<&Path>) -> io::Result<()> {
-    let files = fs::read_dir(kept)?.flatten().map(|entry| entry.path());
-    let is_hold = |file: &PathBuf| key_of(file).len() == 16 && Some(file.as_path()) != except;
+fn release_template_references(builder_state_dir: &Path, except: Option<&Path>) -> io::Result<()> {
+    let files = fs::read_dir(builder_state_dir)?.flatten().map(|entry| entry.path());
+    let is_hold = |file: &PathBuf| name_prefix_of(file).len() == 16 && Some(file.as_path()) != except;
     files.filter(is_hold).try_for_each(fs::remove_file)
 }

@@ -27,30 +27,30 @@ use crate::transfer::RESULTS_LIMIT_VARIABLE;
 
 /// The environment variables passed to the helper process: those that file copies need, and those by which cleaning
 /// identifies it.
-const PASSED_VARIABLES: [&str; 4] = ["HOME", "REMUDA_EPOCH", "REMUDA_LEASE_MARK", RESULTS_LIMIT_VARIABLE];
+const HELPER_ENV_VARIABLES: [&str; 4] = ["HOME", "REMUDA_EPOCH", "REMUDA_LEASE_MARK", RESULTS_LIMIT_VARIABLE];
 
 /// A helper process that is waiting to enter a job's sandbox.
-pub(super) struct WaitingHelper {
+pub(super) struct WaitingHelperProcess {
     child: Child,
     socket: OwnedFd,
     /// The init process that sets up the job's view of the file system, with its pid as seen from the host.
     init: Id,
 }
 
-impl WaitingHelper {
+impl WaitingHelperProcess {
     /// Starts the helper process that will run a built-in task, such as a file copy. The job's init process must call
     /// this before it enters the sandbox.
     pub(super) fn start(spec: &ProcessSpec) -> io::Result<Self> {
-        let (socket, theirs) = channel::pair()?;
-        let mut command = Launcher::for_reexec().command(&HelperTask::InPlace {})?;
+        let (socket, theirs) = channel::socket_pair()?;
+        let mut command = Launcher::reexecuting_current_process().command(&HelperTask::InPlace {})?;
         // The helper starts with the agent's privileges, so it must not get caller-supplied variables such as
         // LD_PRELOAD.
-        command.env_clear().envs(spec.env.iter().filter(|(name, _)| PASSED_VARIABLES.contains(&name.as_str())));
+        command.env_clear().envs(spec.env.iter().filter(|(name, _)| HELPER_ENV_VARIABLES.contains(&name.as_str())));
         if !spec.terminal {
             command.process_group(0);
         }
         command.stdin(Stdio::from(theirs)).stdout(Stdio::null()).stderr(Stdio::inherit());
-        Ok(Self { child: command.spawn()?, socket, init: own_id_on_host()? })
+        Ok(Self { child: command.spawn()?, socket, init: own_process_id_on_host()? })
     }
 
     /// Tells the helper process to enter the sandbox, which must be ready.
@@ -58,14 +58,14 @@ impl WaitingHelper {
         if let Some(uid) = spec.containment.user() {
             pipes.set_owner(uid)?;
         }
-        channel::send_spec(&self.socket, &ProcessSpec { joins: Some(self.init), ..spec.clone() }, pipes)?;
+        channel::send_process_spec(&self.socket, &ProcessSpec { joins: Some(self.init), ..spec.clone() }, pipes)?;
         Ok(self.child)
     }
 }
 
 /// Returns this process's ID as the host sees it, using the host's /proc, which is still mounted. `getpid` would return
 /// the pid inside the namespace.
-fn own_id_on_host() -> io::Result<Id> {
+fn own_process_id_on_host() -> io::Result<Id> {
     let unknown = || io::Error::other("/proc does not show this process");
     let pid = std::fs::read_link("/proc/self")?;
     let pid = pid.to_str().and_then(|pid| pid.parse().ok()).ok_or_else(unknown)?;
@@ -74,7 +74,7 @@ fn own_id_on_host() -> io::Result<Id> {
 
 /// Waits until the job's sandbox is ready and enters it. Returns the spec of the task to run.
 pub(crate) fn wait_and_enter_sandbox() -> io::Result<ProcessSpec> {
-    let (spec, pipes) = channel::receive_spec(rustix::stdio::stdin())?;
+    let (spec, pipes) = channel::receive_process_spec(rustix::stdio::stdin())?;
     // Redirect stderr first, so that the caller sees any errors from the steps below.
     rustix::stdio::dup2_stderr(&pipes.stderr)?;
     let dev_null = File::open("/dev/null")?;

@@ -69,7 +69,7 @@ pub(crate) enum InitMessage {
 }
 
 /// Creates both ends of a channel between a supervisor and an init process, with close-on-exec set.
-pub(crate) fn pair() -> io::Result<(OwnedFd, OwnedFd)> {
+pub(crate) fn socket_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok(rustix::net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?)
 }
 
@@ -80,7 +80,7 @@ pub(crate) fn into_stream(socket: OwnedFd) -> io::Result<UnixStream> {
 }
 
 /// Sends the job's process specification and pipes to the init process.
-pub(crate) fn send_spec(socket: impl AsFd, spec: &ProcessSpec, pipes: &JobPipes) -> io::Result<()> {
+pub(crate) fn send_process_spec(socket: impl AsFd, spec: &ProcessSpec, pipes: &JobPipes) -> io::Result<()> {
     let mut file = File::from(rustix::fs::memfd_create("spec", MemfdFlags::CLOEXEC)?);
     file.write_all(&serde_json::to_vec(spec).map_err(io::Error::other)?)?;
     file.rewind()?;
@@ -96,8 +96,8 @@ pub(crate) fn send_spec(socket: impl AsFd, spec: &ProcessSpec, pipes: &JobPipes)
     Ok(())
 }
 
-/// Receives the job's process specification and pipes sent by [`send_spec`].
-pub(crate) fn receive_spec(socket: impl AsFd) -> io::Result<(ProcessSpec, JobPipes)> {
+/// Receives the job's process specification and pipes sent by [`send_process_spec`].
+pub(crate) fn receive_process_spec(socket: impl AsFd) -> io::Result<(ProcessSpec, JobPipes)> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(limits::MAX_DESCRIPTORS))];
     let mut ancillary = RecvAncillaryBuffer::new(&mut space);
     let mut text = [0; 16];
@@ -111,7 +111,9 @@ pub(crate) fn receive_spec(socket: impl AsFd) -> io::Result<(ProcessSpec, JobPip
         return Err(io::Error::other("did not receive the job's process specification from the supervisor"));
     }
     let stdin = (received.len() == limits::MAX_DESCRIPTORS).then(|| received.pop()).flatten();
-    let mut next = || received.pop().ok_or_else(|| io::Error::other("the supervisor did not send all of the job's file descriptors"));
+    let mut next = || {
+        received.pop().ok_or_else(|| io::Error::other("the supervisor did not send all of the job's file descriptors"))
+    };
     let stderr = next()?;
     let stdout = next()?;
     let mut bytes = Vec::new();

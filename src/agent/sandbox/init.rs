@@ -28,13 +28,13 @@ use tokio::io::Interest;
 use tokio::net::UnixStream;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::builtin_tasks::WaitingHelper;
+use super::builtin_tasks::WaitingHelperProcess;
 use super::channel::InitMessage;
 use super::job_process::{JobPipes, ProcessSpec};
 use super::shared::SharedNamespaces;
 use super::{channel, privileges, shared, trial, view};
 use crate::os::process;
-use crate::os::signals::known_signal;
+use crate::os::signals::signal_from_number;
 
 /// The first file descriptor after the standard streams.
 const FIRST_NON_STDIO_FD: i32 = 3;
@@ -43,7 +43,7 @@ const FIRST_NON_STDIO_FD: i32 = 3;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs the init process. Standard input is the channel to the supervisor.
-pub(crate) fn init() -> ExitCode {
+pub(crate) fn init_process_main() -> ExitCode {
     // Start a new session, so that a signal to this process group does not hit the supervisor.
     let _ = rustix::process::setsid();
     match run_init() {
@@ -58,7 +58,7 @@ pub(crate) fn init() -> ExitCode {
 fn run_init() -> io::Result<()> {
     let socket = rustix::io::fcntl_dupfd_cloexec(rustix::stdio::stdin(), FIRST_NON_STDIO_FD)?;
     rustix::stdio::dup2_stdin(std::fs::File::open("/dev/null")?)?;
-    let (spec, pipes) = channel::receive_spec(&socket)?;
+    let (spec, pipes) = channel::receive_process_spec(&socket)?;
     let is_first = spec.joins.is_none();
     // Open the file now, before the job's view hides it.
     let shared = spec.shared.as_deref().filter(|_| is_first).map(SharedNamespaces::open).transpose()?;
@@ -83,7 +83,7 @@ fn run_init() -> io::Result<()> {
     let _ = channel::send_message(&socket, &InitMessage::Started);
     runtime.block_on(async {
         let socket = Some(channel::into_stream(socket)?);
-        Init { socket, job: Some(job), shared }.serve().await
+        InitProcessState { socket, job: Some(job), shared }.serve().await
     })
 }
 
@@ -99,14 +99,14 @@ fn set_up_and_start_job(spec: &ProcessSpec, pipes: JobPipes) -> Result<Pid, Init
     // Start the helper early, because a fresh root may lack its libraries. Terminal jobs need it to start their
     // session.
     let needs_helper = if spec.terminal { containment.root.is_some() } else { spec.is_own };
-    let helper = needs_helper.then(|| WaitingHelper::start(spec)).transpose().map_err(uncontained)?;
+    let helper = needs_helper.then(|| WaitingHelperProcess::start(spec)).transpose().map_err(uncontained)?;
     match (&containment.root, &containment.view, spec.joins) {
         (Some(root), ..) => root.enter(),
         (None, Some(_), Some(first)) => {
             shared::enter_mount_and_ipc_namespaces(first).and_then(|()| privileges::drop_privileges(containment))
         }
         (None, Some(view), None) => {
-            view::enter(view, containment.uid).and_then(|()| privileges::drop_privileges(containment))
+            view::enter_filesystem_view(view, containment.uid).and_then(|()| privileges::drop_privileges(containment))
         }
         (None, None, _) => privileges::drop_privileges(containment),
     }
@@ -134,7 +134,7 @@ fn set_up_and_start_job(spec: &ProcessSpec, pipes: JobPipes) -> Result<Pid, Init
 }
 
 /// The state of the init process once the job is running.
-struct Init {
+struct InitProcessState {
     /// The channel to the supervisor, or `None` once the supervisor is gone.
     socket: Option<UnixStream>,
     /// The job's main process, or `None` once it has exited.
@@ -144,7 +144,7 @@ struct Init {
     shared: Option<SharedNamespaces>,
 }
 
-impl Init {
+impl InitProcessState {
     async fn serve(mut self) -> io::Result<()> {
         let mut children = signal(SignalKind::child())?;
         let mut has_reported_childless = false;
@@ -209,7 +209,7 @@ impl Init {
 
     /// Sends a signal to the job's process group.
     fn forward_signal(&self, number: u8) {
-        if let (Some(job), Some(signal)) = (self.job, known_signal(number)) {
+        if let (Some(job), Some(signal)) = (self.job, signal_from_number(number)) {
             process::signal_group_of(job, signal);
         }
     }
@@ -217,7 +217,7 @@ impl Init {
 
 /// Kills the job, its descendants and any orphans that this process has adopted.
 fn kill_job() {
-    if let Err(error) = process::own().and_then(process::kill_tree) {
+    if let Err(error) = process::own().and_then(process::kill_process_tree) {
         log::say(&format!("cannot kill the job after its supervisor exited: {error}"));
     }
 }

@@ -32,14 +32,14 @@ use crate::sandbox::{HelperTask, Launcher};
 pub(crate) struct NamespaceInit {
     /// The init process's pid, as seen by this process.
     pub(crate) pid: Pid,
-    socket: Socket,
+    socket: InitChannelSocket,
     /// A lock that keeps the namespaces alive while this command is in them, if they are shared with other commands of
     /// the lease.
     hold: Option<NamespaceLock>,
 }
 
 #[derive(Debug)]
-enum Socket {
+enum InitChannelSocket {
     Blocking(OwnedFd),
     Async(UnixStream),
 }
@@ -57,13 +57,17 @@ impl NamespaceInit {
             if let (Some(hold), None) = (&hold, joins)
                 && let Ok(Some(first)) = process::read(pid.as_raw_nonzero().get())
             {
-                hold.record_first_process(first.id);
+                hold.record_init_process(first.id);
             }
-            return Ok(Self { pid, socket: Socket::Blocking(socket), hold: hold.filter(|_| joins.is_some()) });
+            return Ok(Self {
+                pid,
+                socket: InitChannelSocket::Blocking(socket),
+                hold: hold.filter(|_| joins.is_some()),
+            });
         }
         // Init exits when the channel closes, unless someone holds its namespaces. Reap it before this process exits.
         drop((socket, hold));
-        let was_killed = wait_was_killed(pid);
+        let was_killed = wait_and_check_sigkill(pid);
         Err(to_spawn_error(message.map_err(SpawnError::Containment)?, was_killed))
     }
 
@@ -82,15 +86,15 @@ impl NamespaceInit {
     /// Makes the channel asynchronous. Must be called within a tokio runtime.
     pub(crate) fn into_async(self) -> io::Result<Self> {
         let socket = match self.socket {
-            Socket::Blocking(socket) => Socket::Async(channel::into_stream(socket)?),
-            served @ Socket::Async(_) => served,
+            InitChannelSocket::Blocking(socket) => InitChannelSocket::Async(channel::into_stream(socket)?),
+            served @ InitChannelSocket::Async(_) => served,
         };
         Ok(Self { pid: self.pid, socket, hold: self.hold })
     }
 
     /// Waits for the next message. Never returns once the channel has closed.
     pub(crate) async fn next_message(&self) -> Option<InitMessage> {
-        let Socket::Async(socket) = &self.socket else { return std::future::pending().await };
+        let InitChannelSocket::Async(socket) = &self.socket else { return std::future::pending().await };
         loop {
             if socket.readable().await.is_err() {
                 return std::future::pending().await;
@@ -107,16 +111,16 @@ impl NamespaceInit {
     /// Returns a pending message, if there is one, without waiting.
     pub(crate) fn pending_message(&self) -> Option<InitMessage> {
         match &self.socket {
-            Socket::Async(socket) => channel::receive_message(socket).ok().flatten(),
-            Socket::Blocking(_) => None,
+            InitChannelSocket::Async(socket) => channel::receive_message(socket).ok().flatten(),
+            InitChannelSocket::Blocking(_) => None,
         }
     }
 
     /// Sends a signal to the job. A failure is only logged, since a job that has ended needs no signal.
     pub(crate) fn signal(&self, number: u8) {
         let sent = match &self.socket {
-            Socket::Async(socket) => channel::send_signal(socket, number),
-            Socket::Blocking(socket) => channel::send_signal(socket, number),
+            InitChannelSocket::Async(socket) => channel::send_signal(socket, number),
+            InitChannelSocket::Blocking(socket) => channel::send_signal(socket, number),
         };
         if let Err(error) = sent {
             log::say(&format!("cannot forward signal {number} to the job: {error}"));
@@ -126,14 +130,14 @@ impl NamespaceInit {
 
 /// Starts the init process and sends it the job's spec.
 fn spawn_init(spec: &ProcessSpec, pipes: JobPipes) -> io::Result<(Pid, OwnedFd)> {
-    let (socket, theirs) = channel::pair()?;
-    let mut command = Launcher::for_reexec().command(&HelperTask::Init {})?;
+    let (socket, theirs) = channel::socket_pair()?;
+    let mut command = Launcher::reexecuting_current_process().command(&HelperTask::Init {})?;
     command.stdin(Stdio::from(theirs)).stdout(Stdio::null()).stderr(Stdio::inherit());
     let entered = spec.joins.map_or_else(create_pid_namespace, join_pid_namespace);
     entered.map_err(|error| trial::with_context("namespaces", &error))?;
     let pid = spawn(&mut command)?;
     drop(command);
-    channel::send_spec(&socket, spec, &pipes)?;
+    channel::send_process_spec(&socket, spec, &pipes)?;
     Ok((pid, socket))
 }
 
@@ -153,7 +157,7 @@ fn to_spawn_error(message: Option<InitMessage>, was_killed: bool) -> SpawnError 
 }
 
 /// Waits for a child to exit. Returns `true` if it was killed by SIGKILL.
-fn wait_was_killed(pid: Pid) -> bool {
+fn wait_and_check_sigkill(pid: Pid) -> bool {
     loop {
         match rustix::process::waitpid(Some(pid), WaitOptions::empty()) {
             Err(rustix::io::Errno::INTR) => {}
@@ -169,7 +173,7 @@ fn spawn(command: &mut Command) -> io::Result<Pid> {
 }
 
 /// The capabilities needed to set up and enter a job's file system view.
-const VIEW_CAPABILITIES: &[CapabilitySet] =
+const MOUNT_SETUP_CAPABILITIES: &[CapabilitySet] =
     &[CapabilitySet::SYS_ADMIN, CapabilitySet::DAC_OVERRIDE, CapabilitySet::SETPCAP, CapabilitySet::SYS_CHROOT];
 
 /// Puts this process's future children in a new pid namespace.
@@ -185,16 +189,16 @@ fn create_pid_namespace() -> io::Result<()> {
     fs::write("/proc/self/setgroups", "deny")?;
     fs::write("/proc/self/uid_map", format!("{user} {user} 1"))?;
     fs::write("/proc/self/gid_map", format!("{group} {group} 1"))?;
-    keep_capabilities_on_exec(VIEW_CAPABILITIES)
+    keep_capabilities_on_exec(MOUNT_SETUP_CAPABILITIES)
 }
 
-/// Puts this process's future children in the pid namespace of the process `first`.
-fn join_pid_namespace(first: Id) -> io::Result<()> {
-    shared::enter_pid_namespace(first)?;
+/// Puts this process's future children in the pid namespace of the process `namespace_init`.
+fn join_pid_namespace(namespace_init: Id) -> io::Result<()> {
+    shared::enter_pid_namespace(namespace_init)?;
     if rustix::process::geteuid().is_root() {
         return Ok(());
     }
-    keep_capabilities_on_exec(VIEW_CAPABILITIES)
+    keep_capabilities_on_exec(MOUNT_SETUP_CAPABILITIES)
 }
 
 /// Lets the next executed program keep these capabilities in the user namespace.
@@ -218,7 +222,7 @@ mod tests {
             SpawnError::Command(error) | SpawnError::Containment(error) => trial::is_transient_error(&error),
             SpawnError::MissingInterpreter(explanation) => panic!("{explanation}"),
         };
-        let (theirs, socket) = channel::pair().unwrap();
+        let (theirs, socket) = channel::socket_pair().unwrap();
         for sent in [true, false] {
             // The text is longer than a message can hold.
             let message = InitMessage::Uncontained { words: "x".repeat(10_000), passes: sent };
@@ -227,7 +231,7 @@ mod tests {
         }
         let silent = |script: &str| {
             let pid = spawn(Command::new("sh").args(["-c", script])).unwrap();
-            passes(None, wait_was_killed(pid))
+            passes(None, wait_and_check_sigkill(pid))
         };
         assert!(silent("kill -9 $$"), "as for want of memory");
         assert!(!silent("exit 1") && !silent("kill -15 $$"));

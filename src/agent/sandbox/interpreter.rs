@@ -15,7 +15,7 @@ use rustix::fs::OFlags;
 use crate::transfer::shown;
 
 /// The number of bytes that the kernel reads from a file to find its `#!` line.
-const HEADER_BYTES: u64 = 256;
+const SHEBANG_HEADER_BYTES: u64 = 256;
 /// The maximum length of a chain of interpreters. The kernel follows at most five scripts, and then the last program's
 /// loader.
 const MAX_INTERPRETER_DEPTH: usize = 6;
@@ -69,7 +69,7 @@ fn interpreter_of(path: &Path) -> Option<(&'static str, OsString)> {
     // The job may have replaced the file with a FIFO since the failed `exec`.
     let file = File::options().read(true).custom_flags(OFlags::NONBLOCK.bits().cast_signed()).open(path).ok()?;
     let mut header = Vec::new();
-    (&file).take(HEADER_BYTES).read_to_end(&mut header).ok()?;
+    (&file).take(SHEBANG_HEADER_BYTES).read_to_end(&mut header).ok()?;
     if let Some(line) = header.strip_prefix(b"#!") {
         let line = line.split(|byte| matches!(byte, b'\n' | 0)).next()?;
         let name = line.split(|byte| matches!(byte, b' ' | b'\t')).find(|word| !word.is_empty())?;

@@ -60,12 +60,12 @@ impl JobDefaults {
 
     /// Returns the environment variables that hold a worker's labels and annotations.
     pub(crate) fn metadata_variables(&self, worker: &str) -> BTreeMap<String, String> {
-        self.about.get(short_name(worker)).cloned().unwrap_or_default()
+        self.about.get(worker_short_name(worker)).cloned().unwrap_or_default()
     }
 
     /// Returns the configured environment variables for the jobs of a worker (`pools/{pool}/workers/{worker}`).
     pub(crate) fn env(&self, worker: &str) -> BTreeMap<String, String> {
-        let own = self.workers.get(short_name(worker)).map(|(env, _)| env.clone()).unwrap_or_default();
+        let own = self.workers.get(worker_short_name(worker)).map(|(env, _)| env.clone()).unwrap_or_default();
         let mut all = self.env.clone();
         all.extend(own);
         all
@@ -73,7 +73,7 @@ impl JobDefaults {
 
     /// Returns the sorted supplementary groups for a worker's jobs.
     pub(crate) fn groups(&self, worker: &str) -> Vec<u32> {
-        let own = self.workers.get(short_name(worker)).map(|(_, groups)| groups.as_slice()).unwrap_or_default();
+        let own = self.workers.get(worker_short_name(worker)).map(|(_, groups)| groups.as_slice()).unwrap_or_default();
         let mut all = [&self.groups, own].concat();
         all.sort_unstable();
         all.dedup();
@@ -107,7 +107,7 @@ fn metadata_variables(worker: &WorkerConfig) -> BTreeMap<String, String> {
     labels.chain(worker.annotations.iter().map(|pair| variable("ANNOTATION", pair))).collect()
 }
 
-fn short_name(worker: &str) -> &str {
+fn worker_short_name(worker: &str) -> &str {
     worker.rsplit('/').next().unwrap_or(worker)
 }
 

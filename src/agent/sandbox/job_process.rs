@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use rustix::fs::{FileType, Gid, Mode, Uid};
 use serde::{Deserialize, Serialize};
 
-use super::root::LeaseRoot;
+use super::root::LeaseRootFs;
 use super::view::FilesystemView;
 use crate::os::memory_limit::MemoryLimit;
 use crate::os::process::Id;
@@ -40,7 +40,7 @@ pub(crate) struct Containment {
     /// The fresh root file system in which the job runs, if any. It replaces the settings for the user, privileges and
     /// file system view.
     #[serde(default)]
-    pub(crate) root: Option<Box<LeaseRoot>>,
+    pub(crate) root: Option<Box<LeaseRootFs>>,
 }
 
 impl Containment {

@@ -18,7 +18,7 @@ use seccompiler::sock_filter;
 
 /// The architecture ID (see linux/audit.h) and the number of `add_key` for each architecture. `request_key` and
 /// `keyctl` have the next two numbers.
-const ADD_KEY_NUMBERS: [(u32, u32); 5] =
+const ADD_KEY_SYSCALL_NUMBERS: [(u32, u32); 5] =
     [(0xc000_003e, 248), (0x4000_0003, 286), (0xc000_00b7, 217), (0x4000_0028, 309), (0xc000_00f3, 217)];
 
 /// The bit that is set in x32 system call numbers, which otherwise match those of x86-64.
@@ -53,7 +53,7 @@ pub(crate) fn can_block_keyring_calls() -> bool {
 fn seccomp_filter() -> Vec<sock_filter> {
     let instruction = |code, jt, jf, k| sock_filter { code, jt, jf, k };
     let mut filter = vec![instruction(code::LOAD_WORD, 0, 0, code::ARCHITECTURE_OFFSET)];
-    for (architecture, first) in ADD_KEY_NUMBERS {
+    for (architecture, first) in ADD_KEY_SYSCALL_NUMBERS {
         filter.extend([
             // If the architecture does not match, skip the rest of this block.
             instruction(code::JUMP_IF_EQUAL, 0, 6, architecture),

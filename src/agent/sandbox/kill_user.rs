@@ -25,7 +25,7 @@ use crate::sandbox::{HelperTask, Launcher};
 pub(crate) fn kill_user_processes(launcher: &Launcher, uid: u32) -> io::Result<bool> {
     let mut command = launcher.command(&HelperTask::Sweep { uid })?;
     command.current_dir("/").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    let mut helper = orphans::spawn(|| command.spawn(), |child| Some(child.id()))?;
+    let mut helper = orphans::spawn_tracked_child(|| command.spawn(), |child| Some(child.id()))?;
     Ok(helper.wait()?.success())
 }
 

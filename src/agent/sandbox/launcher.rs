@@ -108,11 +108,11 @@ impl Launcher {
     /// Returns a launcher for the supervisor program next to this executable, or for the running binary if there is no
     /// supervisor from the same build. Either gets [`HIDDEN`] as its first argument.
     pub fn own() -> Self {
-        let sibling_supervisor = std::env::current_exe().ok().and_then(Self::sibling_supervisor);
-        sibling_supervisor.unwrap_or_else(|| Self::new("/proc/self/exe", [HIDDEN]))
+        let find_sibling_supervisor = std::env::current_exe().ok().and_then(Self::find_sibling_supervisor);
+        find_sibling_supervisor.unwrap_or_else(|| Self::new("/proc/self/exe", [HIDDEN]))
     }
 
-    fn sibling_supervisor(executable: PathBuf) -> Option<Self> {
+    fn find_sibling_supervisor(executable: PathBuf) -> Option<Self> {
         let mut program = executable.into_os_string();
         program.push(SUPERVISOR_SUFFIX);
         let file = File::open(&program).ok()?;
@@ -127,8 +127,10 @@ impl Launcher {
         None
     }
 
-    fn is_built_from(&self, sources: &str) -> bool {
-        let Ok(mut command) = self.command(&HelperTask::Compare { sources: sources.to_owned() }) else { return false };
+    fn is_built_from(&self, sources_hash: &str) -> bool {
+        let Ok(mut command) = self.command(&HelperTask::Compare { sources: sources_hash.to_owned() }) else {
+            return false;
+        };
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         command.status().is_ok_and(|status| status.success())
     }
@@ -145,7 +147,7 @@ impl Launcher {
     }
 
     /// Returns a launcher that re-executes this process with the same arguments, except for the task.
-    pub(crate) fn for_reexec() -> Self {
+    pub(crate) fn reexecuting_current_process() -> Self {
         let mut arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
         arguments.pop();
         Self::new("/proc/self/exe", arguments)
@@ -173,7 +175,7 @@ impl Launcher {
 
     /// Builds the command line of a helper process that works with the job's user and sandbox. It performs the file
     /// copy `copy` on these encoded arguments, or executes them as a command if `copy` is `None`.
-    pub(crate) fn command_as_job(&self, arguments: &[String], copy: Option<Task>) -> io::Result<Command> {
+    pub(crate) fn command_in_job_sandbox(&self, arguments: &[String], copy: Option<Task>) -> io::Result<Command> {
         self.build_command(arguments, &HelperTask::AsJob { words: arguments.len(), copy })
     }
 
@@ -210,7 +212,8 @@ mod tests {
     #[test]
     fn uses_a_sibling_supervisor_only_from_the_same_build() {
         let directory = tempfile::tempdir().unwrap();
-        let chosen = || Launcher::sibling_supervisor(directory.path().join("remuda")).map(|launcher| launcher.program);
+        let chosen =
+            || Launcher::find_sibling_supervisor(directory.path().join("remuda")).map(|launcher| launcher.program);
         assert!(chosen().is_none(), "there is none");
         let supervisor = directory.path().join("remuda-supervisor");
         copy_program("/bin/false", &supervisor);

@@ -55,7 +55,7 @@ pub(crate) mod view;
 
 pub(crate) use builtin_tasks::wait_and_enter_sandbox;
 pub(crate) use channel::InitMessage;
-pub(crate) use init::init;
+pub(crate) use init::init_process_main;
 pub(crate) use init_process::NamespaceInit;
 pub(crate) use job_defaults::JobDefaults;
 pub(crate) use job_process::{Containment, JobPipes, ProcessSpec, SpawnError};
@@ -90,7 +90,7 @@ impl ProcessSpec {
         }
         let mut command = if self.terminal {
             // The helper starts a session, which also creates a process group.
-            Launcher::for_reexec().command_with_terminal(&self.command)?
+            Launcher::reexecuting_current_process().command_with_terminal(&self.command)?
         } else {
             let mut command = Command::new(program);
             command.args(arguments).process_group(0);
@@ -129,7 +129,7 @@ impl ProcessSpec {
 }
 
 /// Starts a job. Call this only once, from a process that does nothing else.
-pub(crate) fn start(spec: &ProcessSpec, pipes: JobPipes) -> Result<SpawnedJob, SpawnError> {
+pub(crate) fn start_job_process(spec: &ProcessSpec, pipes: JobPipes) -> Result<SpawnedJob, SpawnError> {
     let containment = &spec.containment;
     if let Some(limit) = &containment.memory {
         let group = containment.root.as_ref().map(|root| &root.group).or(spec.group.as_ref());
@@ -163,7 +163,7 @@ pub(crate) fn start(spec: &ProcessSpec, pipes: JobPipes) -> Result<SpawnedJob, S
 }
 
 /// Gives a directory that the agent created to a job's user, and removes everyone else's access.
-pub(crate) fn give_to_job_user(directory: &Path, uid: Option<u32>) -> io::Result<()> {
+pub(crate) fn chown_to_job_user(directory: &Path, uid: Option<u32>) -> io::Result<()> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let opened = rustix::fs::open(directory, flags, Mode::empty())?;
     if let Some(uid) = uid {

@@ -53,12 +53,12 @@ impl SharedNamespaces {
     pub(super) fn acquire(self) -> io::Result<NamespaceLock> {
         loop {
             self.lock(FlockOperation::LockShared)?;
-            if let Some(init) = self.live_first_process()? {
+            if let Some(init) = self.live_init_process()? {
                 return Ok(NamespaceLock { file: self, joined: Some(init) });
             }
             // Upgrading the lock releases it first, so another supervisor may win the race.
             self.lock(FlockOperation::LockExclusive)?;
-            if self.live_first_process()?.is_none() {
+            if self.live_init_process()?.is_none() {
                 return Ok(NamespaceLock { file: self, joined: None });
             }
         }
@@ -71,7 +71,7 @@ impl SharedNamespaces {
             Err(Errno::WOULDBLOCK | Errno::INTR) => false,
             // Clear the record for the next lock holder. If locking is unsupported, nobody can have joined.
             Ok(()) | Err(_) => {
-                if self.records_this_process() {
+                if self.is_this_process_recorded_as_init() {
                     let _ = self.0.set_len(0);
                 }
                 true
@@ -83,7 +83,7 @@ impl SharedNamespaces {
     ///
     /// If the disk was full, this process was never recorded, and the file may name the first process of newer
     /// namespaces. We compare start times, because pids differ inside and outside the namespace.
-    fn records_this_process(&self) -> bool {
+    fn is_this_process_recorded_as_init(&self) -> bool {
         let own = process::own().map(|own| own.start);
         // If in doubt, clear the record: nobody must join a process that is about to exit.
         !matches!((self.read(), own), (Ok(Some(recorded)), Ok(start)) if recorded.start != start)
@@ -99,7 +99,7 @@ impl SharedNamespaces {
     }
 
     /// Returns the recorded init process of the shared namespaces, if it is alive.
-    fn live_first_process(&self) -> io::Result<Option<Id>> {
+    fn live_init_process(&self) -> io::Result<Option<Id>> {
         // A process that was killed leaves a stale record.
         Ok(self.read()?.filter(|init| process::is_alive(*init)))
     }
@@ -118,7 +118,7 @@ impl SharedNamespaces {
 impl NamespaceLock {
     /// Records the init process of newly created namespaces, and lets the lease's other commands join. If the disk is
     /// full, they find no record and create their own.
-    pub(super) fn record_first_process(&self, init: Id) {
+    pub(super) fn record_init_process(&self, init: Id) {
         if let Err(error) = self.write(init) {
             log::say(&format!("cannot record the namespaces, so later executions will not share them: {error}"));
         }
@@ -177,7 +177,10 @@ fn open_namespace(init: Id, name: &str) -> io::Result<File> {
         Ok::<_, io::Error>((open::device_and_inode(file.as_fd())?, file))
     };
     let (own, _) = opened(&Path::new("/proc/thread-self/ns").join(name))?;
-    let mut last_error = io::Error::other(format!("cannot join the `{name}` namespace of process {}: this process is already in it", init.pid));
+    let mut last_error = io::Error::other(format!(
+        "cannot join the `{name}` namespace of process {}: this process is already in it",
+        init.pid
+    ));
     for thread in std::fs::read_dir(format!("/proc/{}/task", init.pid))? {
         match opened(&thread?.path().join("ns").join(name)) {
             Ok((found, namespace)) if found != own => return Ok(namespace),

@@ -406,9 +406,9 @@ async fn a_process_of_the_workers_user_is_a_stray_wherever_it_is() {
     wait_until("its user", || process::has_user(pid, uid).unwrap()).await;
     // While a newer lease exists, the process may belong to it.
     fs::create_dir_all(bench.roots.lease(9).folder()).unwrap();
-    let scope = |end| processes::LeaseScope { roots: bench.roots.clone(), tokens: 0..=end };
-    assert!(scope(8).scan_all().unwrap().processes.is_empty());
-    let found = scope(10).scan_all().unwrap().processes;
+    let scope = |end| processes::ProcessSearchScope { roots: bench.roots.clone(), tokens: 0..=end };
+    assert!(scope(8).scan_by_all_methods().unwrap().processes.is_empty());
+    let found = scope(10).scan_by_all_methods().unwrap().processes;
     assert!(found.iter().any(|(process, proof)| process.id.pid == pid && *proof == "user"), "{found:?}");
     fs::remove_dir(bench.roots.lease(9).folder()).unwrap();
     let receipt = cleanup::clean_for_test(&bench.roots, 8).await;
@@ -429,8 +429,8 @@ async fn ignores_a_mark_forged_by_another_workers_user() {
     let pid = i32::try_from(child.id()).unwrap();
     wait_until("its user", || process::has_user(pid, uid).unwrap()).await;
     let found = [&bench.roots, &other].map(|roots| {
-        let scope = processes::LeaseScope { roots: roots.clone(), tokens: 0..=10 };
-        scope.scan_all().unwrap().processes.len()
+        let scope = processes::ProcessSearchScope { roots: roots.clone(), tokens: 0..=10 };
+        scope.scan_by_all_methods().unwrap().processes.len()
     });
     child.kill().unwrap();
     child.wait().unwrap();

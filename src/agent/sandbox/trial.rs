@@ -22,7 +22,7 @@ use crate::sandbox::{HelperTask, Launcher};
 
 /// A path that can never be a program, because it is below a file. It fails with ENOTDIR, which no earlier step
 /// returns.
-const IMPOSSIBLE_PROGRAM: &str = "/dev/null/program";
+const UNEXECUTABLE_PROGRAM_PATH: &str = "/dev/null/program";
 /// The exit code of a test of job isolation that failed for a transient reason.
 const TRANSIENT_EXIT_CODE: u8 = 75;
 
@@ -36,7 +36,7 @@ pub(crate) fn try_containment(launcher: &Launcher, state: &Path, uid: Option<u32
         _ => Ok(()),
     };
     clear()?;
-    let tried = prepare(&scratch, uid).and_then(|work| {
+    let tried = create_scratch_directories(&scratch, uid).and_then(|work| {
         let hidden = state.to_path_buf();
         let shown = vec![work.clone()];
         let view = FilesystemView {
@@ -48,7 +48,7 @@ pub(crate) fn try_containment(launcher: &Launcher, state: &Path, uid: Option<u32
         };
         let view = namespaces.then_some(view);
         let containment = Containment { uid, privileges: true, view, ..Containment::default() };
-        let command = vec![IMPOSSIBLE_PROGRAM.to_owned()];
+        let command = vec![UNEXECUTABLE_PROGRAM_PATH.to_owned()];
         let spec = ProcessSpec { command, work, containment, ..ProcessSpec::default() };
         let mut tried = launcher.command(&HelperTask::Try { spec: Box::new(spec) })?;
         let output = tried.current_dir("/").stdin(Stdio::null()).stdout(Stdio::null()).output()?;
@@ -66,7 +66,7 @@ pub(crate) fn try_containment(launcher: &Launcher, state: &Path, uid: Option<u32
     clear().and(tried)
 }
 
-fn prepare(scratch: &Path, uid: Option<u32>) -> io::Result<PathBuf> {
+fn create_scratch_directories(scratch: &Path, uid: Option<u32>) -> io::Result<PathBuf> {
     let work = scratch.join("work");
     fs::create_dir_all(&work)?;
     for (_, name) in PRIVATE_DIRECTORIES {
@@ -74,12 +74,12 @@ fn prepare(scratch: &Path, uid: Option<u32>) -> io::Result<PathBuf> {
         fs::create_dir_all(&directory)?;
         // Set the owner as for a real job. With a restrictive umask and a state directory under /tmp, every other path
         // goes through this one.
-        super::give_to_job_user(&directory, uid)?;
+        super::chown_to_job_user(&directory, uid)?;
     }
     if uid.is_some() {
         super::make_traversable(scratch)?;
     }
-    super::give_to_job_user(&work, uid)?;
+    super::chown_to_job_user(&work, uid)?;
     Ok(work)
 }
 
@@ -87,7 +87,7 @@ fn prepare(scratch: &Path, uid: Option<u32>) -> io::Result<PathBuf> {
 pub(crate) fn containment_trial_main(spec: &ProcessSpec) -> ExitCode {
     let null = || io::Result::Ok(fs::OpenOptions::new().write(true).open("/dev/null")?.into());
     let pipes = null().and_then(|stdout| Ok(JobPipes { stdin: None, stdout, stderr: null()? }));
-    match pipes.map_err(SpawnError::Containment).and_then(|pipes| super::start(spec, pipes)) {
+    match pipes.map_err(SpawnError::Containment).and_then(|pipes| super::start_job_process(spec, pipes)) {
         Err(SpawnError::Command(error)) if error.raw_os_error() == Some(Errno::NOTDIR.raw_os_error()) => {
             ExitCode::SUCCESS
         }

@@ -65,7 +65,7 @@ pub(crate) struct FilesystemView {
 
 /// Enters new mount and IPC namespaces and builds the job's view of the file system in them. `uid` is the job's user,
 /// if that differs from the current one.
-pub(crate) fn enter(view: &FilesystemView, uid: Option<u32>) -> io::Result<()> {
+pub(crate) fn enter_filesystem_view(view: &FilesystemView, uid: Option<u32>) -> io::Result<()> {
     // The job must be able to traverse the directories created here, whatever the agent's umask is.
     rustix::process::umask(UMASK);
     super::unshare(UnshareFlags::NEWNS | UnshareFlags::NEWIPC)
@@ -78,20 +78,20 @@ pub(crate) fn enter(view: &FilesystemView, uid: Option<u32>) -> io::Result<()> {
     let mut shown = Vec::new();
     let short_paths = view.short_paths.iter().map(|(short, directory)| (short, directory));
     for (point, directory) in view.shown.iter().map(|directory| (directory, directory)).chain(short_paths) {
-        shown.push((point.clone(), clone_tree(directory)?));
+        shown.push((point.clone(), clone_mount_tree(directory)?));
     }
     shown.sort_by(|(one, _), (two, _)| one.cmp(two));
     let mut own = Vec::new();
     for (point, name) in PRIVATE_DIRECTORIES {
         if let Some(point) = resolve_directory(point) {
-            own.push((point, clone_tree(&view.private.join(name))?));
+            own.push((point, clone_mount_tree(&view.private.join(name))?));
         }
     }
     let memory = resolve_directory(SHARED_MEMORY_DIRECTORY);
     let directories_to_hide = directories_to_hide(view, uid.is_some())?;
 
-    for (point, clone_tree) in &own {
-        attach_mount(clone_tree, point)?;
+    for (point, clone_mount_tree) in &own {
+        attach_mount(clone_mount_tree, point)?;
     }
     let is_already_covered =
         |point: &Path| own.iter().map(|(own, _)| own).chain(&memory).any(|own| point.starts_with(own));
@@ -111,15 +111,15 @@ pub(crate) fn enter(view: &FilesystemView, uid: Option<u32>) -> io::Result<()> {
         }
         fs::create_dir_all(&view.hidden).map_err(|error| path_error("make", &view.hidden, error))?;
         for (table, copy) in user_names::write_user_databases(&view.hidden, uid, &view.home)? {
-            attach_mount(&clone_file(&copy)?, &table)?;
+            attach_mount(&clone_file_mount(&copy)?, &table)?;
             // The bind mount keeps the copy alive, so its name can go.
             fs::remove_file(&copy)?;
         }
     }
-    for (point, clone_tree) in &shown {
+    for (point, clone_mount_tree) in &shown {
         // This only creates directories under a hidden path. Elsewhere they already exist.
         fs::create_dir_all(point).map_err(|error| path_error("way to", point, error))?;
-        attach_mount(clone_tree, point)?;
+        attach_mount(clone_mount_tree, point)?;
     }
     if let Some(queues) = resolve_directory(MQUEUE_DIRECTORY) {
         mount("mqueue", &queues, MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC, "")?;
@@ -129,9 +129,9 @@ pub(crate) fn enter(view: &FilesystemView, uid: Option<u32>) -> io::Result<()> {
 
 /// Returns the directories to hide: the agent's, plus the outermost ancestor of each exposed directory that other users
 /// may not enter. Nested results are dropped, since hiding a directory hides everything below it.
-fn directories_to_hide(view: &FilesystemView, others: bool) -> io::Result<BTreeSet<PathBuf>> {
+fn directories_to_hide(view: &FilesystemView, runs_as_other_user: bool) -> io::Result<BTreeSet<PathBuf>> {
     let mut directories_to_hide = BTreeSet::from([view.hidden.clone()]);
-    for directory in view.shown.iter().filter(|_| others) {
+    for directory in view.shown.iter().filter(|_| runs_as_other_user) {
         let mut ancestors: Vec<&Path> = directory.ancestors().skip(1).collect();
         ancestors.reverse();
         for part in ancestors {
@@ -158,7 +158,7 @@ fn resolve_directory(name: &str) -> Option<PathBuf> {
 }
 
 /// Returns a detached clone of a directory and all the mounts below it.
-fn clone_tree(directory: &Path) -> io::Result<OwnedFd> {
+fn clone_mount_tree(directory: &Path) -> io::Result<OwnedFd> {
     let missing = || io::Error::from(io::ErrorKind::NotFound);
     let opened = match open::open_directory(directory, true) {
         Err(error) if error.raw_os_error() == Some(Errno::NOSYS.raw_os_error()) => {
@@ -176,13 +176,13 @@ fn clone_tree(directory: &Path) -> io::Result<OwnedFd> {
 }
 
 /// Returns a detached bind mount of a file.
-fn clone_file(path: &Path) -> io::Result<OwnedFd> {
+fn clone_file_mount(path: &Path) -> io::Result<OwnedFd> {
     let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_SYMLINK_NOFOLLOW;
     rustix::mount::open_tree(CWD, path, flags).map_err(|error| path_error("copy", path, error.into()))
 }
 
-fn attach_mount(clone_tree: &OwnedFd, point: &Path) -> io::Result<()> {
-    let placed = rustix::mount::move_mount(clone_tree, c"", CWD, point, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH);
+fn attach_mount(clone_mount_tree: &OwnedFd, point: &Path) -> io::Result<()> {
+    let placed = rustix::mount::move_mount(clone_mount_tree, c"", CWD, point, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH);
     placed.map_err(|error| path_error("place", point, error.into()))
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::limits;
 use crate::host::LeasePaths;
 use crate::os::inotify;
-use crate::os::inotify::Watch;
+use crate::os::inotify::DirectoryWatch;
 
 /// The interval for checking that the supervisor is alive, when inotify reports everything else.
 const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -17,13 +17,13 @@ const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Watches a running command for changes to its output or state.
 #[derive(Debug)]
 pub struct Changes {
-    watch: Option<Watch>,
+    watch: Option<DirectoryWatch>,
 }
 
 impl Changes {
     /// Starts watching a command for changes to its output or state.
     pub fn of(lease: &LeasePaths) -> Self {
-        Self { watch: inotify::watch(&lease.records(), is_output_or_exit).ok() }
+        Self { watch: inotify::watch_directory(&lease.records(), is_output_or_exit_file).ok() }
     }
 
     /// Waits until the command's output and exit status files should be checked again. This method is cancel-safe.
@@ -36,7 +36,7 @@ impl Changes {
 }
 
 /// Returns `true` if a file with this name holds output or the job's exit status.
-fn is_output_or_exit(name: &[u8]) -> bool {
+fn is_output_or_exit_file(name: &[u8]) -> bool {
     name.starts_with(b"out.") || name.starts_with(b"err.") || name == b"exit.json"
 }
 

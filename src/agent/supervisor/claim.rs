@@ -42,9 +42,9 @@ pub(super) struct ReservedRecords {
 
 /// Makes this process the only supervisor of the job whose records are in `directory`. Returns `None` if the job has no
 /// specification file, another supervisor has claimed it, or its lease was stopped.
-pub(super) fn claim(directory: &Path, lease: &Path) -> io::Result<Option<ClaimedJob>> {
+pub(super) fn claim_job(directory: &Path, lease: &Path) -> io::Result<Option<ClaimedJob>> {
     let _ = rustix::process::setsid();
-    let _lock = super::close_lease::lock(lease)?;
+    let _lock = super::close_lease::lock_lease_directory(lease)?;
     let mut records = ["lease.json", "exit.json"].into_iter();
     let settled = lease.join("stop").exists() || records.any(|name| directory.join(name).exists());
     let Some(spec) = record::read::<ExecutionSpec>(&directory.join("spec.json"))? else { return Ok(None) };
@@ -81,7 +81,7 @@ pub(super) fn claim(directory: &Path, lease: &Path) -> io::Result<Option<Claimed
     };
     let slot = |name: &str| ReservedRecord::prepare(&directory.join(name));
     for stream in ["out", "err"] {
-        spare::reserve_spare(&directory.join(stream))?;
+        spare::reserve_output_space(&directory.join(stream))?;
     }
     let slots = ReservedRecords { lease: slot("lease.json")?, exit: slot("exit.json")? };
     record::write_unsynced(&directory.join("lease.json"), &record)?;

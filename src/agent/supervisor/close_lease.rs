@@ -62,7 +62,7 @@ pub(crate) fn is_lease_closed(lease: &LeasePaths) -> bool {
 
 /// Locks a lease's directory until the returned file is dropped. This blocks without a timeout, so it is only for
 /// supervisors, which the agent kills if they wait too long.
-pub(super) fn lock(directory: &Path) -> io::Result<File> {
+pub(super) fn lock_lease_directory(directory: &Path) -> io::Result<File> {
     let directory = File::open(directory)?;
     rustix::fs::flock(&directory, FlockOperation::LockExclusive)?;
     Ok(directory)

@@ -27,7 +27,7 @@ use crate::transfer::{self, Task};
 
 /// The prefix of the IDs of commands that are run by visitors, which are accounts that the cluster lets access a job
 /// without holding its lease.
-pub(crate) const VISITOR_ID_PREFIX: &str = "visit-";
+pub(crate) const VISITOR_COMMAND_ID_PREFIX: &str = "visit-";
 /// The execution ID of the file copy that collects the result files of a detached job.
 pub(crate) const RESULTS_EXECUTION_ID: &str = "remuda-results";
 /// The file in a lease's directory that marks the job as detached, meaning that the agent has taken over the lease.
@@ -35,11 +35,11 @@ pub(crate) const DETACHED_JOB_FILE: &str = "detached.json";
 
 mod limits {
     /// The maximum number of commands with IDs to list and archive per job. The most recent ones are kept.
-    pub(super) const MAX_COMMANDS: usize = 100;
+    pub(super) const MAX_LISTED_COMMANDS: usize = 100;
     /// The maximum number of bytes kept of each command's arguments.
     pub(super) const MAX_ARGUMENT_BYTES: usize = 4 << 10;
     /// The estimated disk usage of a directory or small file.
-    pub(super) const BLOCK_BYTES: u64 = 4 << 10;
+    pub(super) const DISK_BLOCK_BYTES: u64 = 4 << 10;
 }
 
 /// The contents of `detached.json`, with everything that the agent needs to renew a detached job's lease and collect
@@ -92,7 +92,7 @@ pub(crate) struct CommandRecord {
     pub(crate) is_results: bool,
 }
 
-const STREAMS: [Stream; 2] = [Stream::Stdout, Stream::Stderr];
+const OUTPUT_STREAMS: [Stream; 2] = [Stream::Stdout, Stream::Stderr];
 
 /// Returns the record of a lease's job, or `None` if it ran no command or nothing was kept.
 pub(crate) fn job_record(lease: &LeasePaths) -> io::Result<Option<JobRecord>> {
@@ -112,7 +112,7 @@ fn archived_job_record(lease: &LeasePaths) -> Option<JobRecord> {
 
 fn live_job_record(lease: &LeasePaths) -> io::Result<Option<JobRecord>> {
     let mut all = executions::list_executions(lease);
-    all.retain(|one| !one.execution_id().is_some_and(|id| id.starts_with(VISITOR_ID_PREFIX)));
+    all.retain(|one| !one.execution_id().is_some_and(|id| id.starts_with(VISITOR_COMMAND_ID_PREFIX)));
     let started =
         |one: &LeasePaths| fs::metadata(one.records().join("spec.json")).and_then(|spec| spec.modified()).ok();
     // Keep the lease's main command first.
@@ -132,7 +132,7 @@ fn live_job_record(lease: &LeasePaths) -> io::Result<Option<JobRecord>> {
             is_archived: false,
         });
         job.commands.push(command);
-        if job.commands.len() > limits::MAX_COMMANDS {
+        if job.commands.len() > limits::MAX_LISTED_COMMANDS {
             break;
         }
     }
@@ -157,7 +157,7 @@ fn command_record(execution: &LeasePaths, spec: &ExecutionSpec) -> io::Result<Op
         ExecutionState::Ended(exit) => (false, Some(exit)),
         ExecutionState::Lost { .. } => (false, None),
     };
-    let [stdout, stderr] = STREAMS.map(|stream| spool::end_offset(&stream.path(execution)));
+    let [stdout, stderr] = OUTPUT_STREAMS.map(|stream| spool::end_offset(&stream.path(execution)));
     let on_disk = [stdout?, stderr?];
     let at_end = exit.as_ref().map_or([0; 2], |exit| [exit.stdout_bytes, exit.stderr_bytes]);
     Ok(Some(CommandRecord {
@@ -206,7 +206,9 @@ pub(crate) fn peek_output(
     }
     let first = begins.range(..=offset).next_back().copied().unwrap_or(0);
     for begin in begins.range(first..) {
-        let Some(file) = locations.iter().find_map(|location| open(&spool::segment_path(location, *begin))) else {
+        let Some(file) =
+            locations.iter().find_map(|location| open_regular_file(&spool::segment_path(location, *begin)))
+        else {
             continue;
         };
         let offset = offset.max(*begin);
@@ -221,21 +223,21 @@ pub(crate) fn peek_output(
     Ok(None)
 }
 
-fn open(segment: &Path) -> Option<File> {
+fn open_regular_file(segment: &Path) -> Option<File> {
     let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();
     let file = File::options().read(true).custom_flags(flags).open(segment).ok()?;
     file.metadata().is_ok_and(|found| found.is_file()).then_some(file)
 }
 
 /// Moves the commands and output of ended leases into the host's archive, for all lease epochs up to the cleaning run's
-/// fencing token `run`. Failures are only logged, and the output is then deleted with its lease.
-pub(crate) fn archive_jobs(roots: &Roots, run: u64) {
-    if !roots.host().keeps_output() {
+/// fencing token `run_token`. Failures are only logged, and the output is then deleted with its lease.
+pub(crate) fn archive_jobs(worker_paths: &Roots, run_token: u64) {
+    if !worker_paths.host().archives_job_output() {
         return;
     }
-    for epoch in roots.epochs().unwrap_or_default().into_iter().filter(|epoch| *epoch <= run) {
-        if let Err(error) = archive_job(&roots.lease(epoch)) {
-            tracing::warn!(worker = roots.worker(), epoch, %error, "cannot archive a job's output");
+    for epoch in worker_paths.epochs().unwrap_or_default().into_iter().filter(|epoch| *epoch <= run_token) {
+        if let Err(error) = archive_job(&worker_paths.lease(epoch)) {
+            tracing::warn!(worker = worker_paths.worker(), epoch, %error, "cannot archive a job's output");
         }
     }
 }
@@ -244,12 +246,12 @@ fn archive_job(lease: &LeasePaths) -> io::Result<()> {
     let Some(mut job) = job_record(lease)? else { return Ok(()) };
     let mut moves = Vec::new();
     let mut inodes = 2;
-    let mut bytes = 2 * limits::BLOCK_BYTES;
+    let mut bytes = 2 * limits::DISK_BLOCK_BYTES;
     for command in &mut job.commands {
         command.running = false;
         let execution = lease.execution(command.id.as_deref());
         let before = moves.len();
-        for stream in STREAMS.into_iter().filter(|_| command.readable) {
+        for stream in OUTPUT_STREAMS.into_iter().filter(|_| command.readable) {
             let from = stream.path(&execution);
             let to = archive_directory(&execution).join(stream.name());
             for begin in spool::segment_offsets(&from)? {
@@ -261,7 +263,7 @@ fn archive_job(lease: &LeasePaths) -> io::Result<()> {
             }
         }
         if command.id.is_some() && moves.len() > before {
-            (inodes, bytes) = (inodes + 2, bytes + 2 * limits::BLOCK_BYTES);
+            (inodes, bytes) = (inodes + 2, bytes + 2 * limits::DISK_BLOCK_BYTES);
         }
     }
     let unread = lease.folder().join(DETACHED_JOB_FILE).exists();

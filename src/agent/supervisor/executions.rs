@@ -31,12 +31,12 @@ pub(crate) fn request_digest(lease: &LeasePaths) -> io::Result<Option<String>> {
 /// Deletes an execution's stored output and input. Returns `false`, deleting nothing, if it or any process that it
 /// started may still be writing.
 pub fn remove_output(lease: &LeasePaths) -> io::Result<bool> {
-    if !finished::has_finished(lease) {
+    if !finished::has_supervisor_finished(lease) {
         return Ok(false);
     }
     for stream in ["out", "err", "in"].map(|name| lease.records().join(name)) {
         spool::remove(&stream)?;
-        spare::remove(&stream)?;
+        spare::release_reserved_space(&stream)?;
     }
     Ok(true)
 }

@@ -22,7 +22,7 @@ use crate::os::{open, process};
 const FINISHED_MARKER: &str = "over";
 /// The name under which the marker file for a normal supervisor exit is created in advance. It is renamed when the
 /// supervisor finishes.
-pub(super) const RESERVED_MARKER: &str = "over.ready";
+pub(super) const PREALLOCATED_FINISHED_MARKER: &str = "over.ready";
 
 /// Writes the marker file that says that a supervisor left no job processes behind. The agent also calls this for a
 /// childless supervisor that it is about to kill.
@@ -35,18 +35,18 @@ pub(crate) fn write_finished_marker(directory: &Path) {
     };
     // Without the marker, the supervisor counts as killed, which errs on the safe side.
     let Ok(Some(directory)) = opened else { return };
-    if rustix::fs::renameat(&directory, RESERVED_MARKER, &directory, FINISHED_MARKER).is_err() {
+    if rustix::fs::renameat(&directory, PREALLOCATED_FINISHED_MARKER, &directory, FINISHED_MARKER).is_err() {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let _ = rustix::fs::openat(&directory, FINISHED_MARKER, flags, Mode::RUSR | Mode::WUSR);
     }
 }
 
 /// Returns `true` if this command's supervisor is gone without having recorded that it finished normally.
-pub(crate) fn was_killed(lease: &LeasePaths, record: &SupervisorRecord) -> bool {
-    !process::is_alive(record.supervisor) && !has_finished(lease)
+pub(crate) fn was_supervisor_killed(lease: &LeasePaths, record: &SupervisorRecord) -> bool {
+    !process::is_alive(record.supervisor) && !has_supervisor_finished(lease)
 }
 
 /// Returns `true` if the execution's supervisor has recorded that no process was left.
-pub(super) fn has_finished(lease: &LeasePaths) -> bool {
+pub(super) fn has_supervisor_finished(lease: &LeasePaths) -> bool {
     lease.records().join(FINISHED_MARKER).exists()
 }

@@ -102,14 +102,14 @@ fn lock_segment(path: &Path) -> io::Result<Option<LockedFile>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
     };
-    file_lock::lock(&file, LockKind::Shared, limits::LOCK_TIMEOUT)?;
+    file_lock::lock_with_timeout(&file, LockKind::Shared, limits::LOCK_TIMEOUT)?;
     let file = LockedFile(file);
     Ok((file.metadata()?.nlink() > 0).then_some(file))
 }
 
 /// Locks one of a stream's segment files exclusively, so that no reader can start reading it. Returns `None` if a
 /// reader is already using it.
-pub(super) fn lock_if_unfollowed(path: &Path) -> io::Result<Option<LockedFile>> {
+pub(super) fn lock_segment_if_unused(path: &Path) -> io::Result<Option<LockedFile>> {
     let file = File::open(path)?;
     match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(Some(LockedFile(file))),

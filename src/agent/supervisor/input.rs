@@ -93,7 +93,7 @@ impl JobInput {
         self.terminal_eof.is_some()
     }
 
-    pub(super) fn has_pending(&self) -> bool {
+    pub(super) fn has_pending_input(&self) -> bool {
         self.pipe.is_some() && (self.ready_bytes > 0 || self.terminal_eof == Some(TerminalEof::Due))
     }
 
@@ -118,7 +118,7 @@ impl JobInput {
             // If this cannot be written, the client keeps waiting, but the job still gets its input.
             self.is_read_recorded = record::create_private_file(&self.directory.join(INPUT_READ_MARKER)).is_ok();
         }
-        if self.pipe.is_none() || self.has_pending() {
+        if self.pipe.is_none() || self.has_pending_input() {
             return;
         }
         // Check for the end marker first, because it is written after all the data.

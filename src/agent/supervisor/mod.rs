@@ -50,7 +50,7 @@ use crate::failpoint;
 use crate::host::{LeasePaths, MARK};
 use crate::os::process::Id;
 use crate::os::{orphans, process, record, signals};
-use crate::sandbox::root::LeaseRoot;
+use crate::sandbox::root::LeaseRootFs;
 use crate::sandbox::{Containment, HelperTask, RootSpec};
 
 mod changes;
@@ -79,12 +79,14 @@ pub(crate) use serve::supervise;
 pub use spec::HelperWork;
 #[cfg(test)]
 pub(crate) use spec::write_spec_for_test;
-pub(crate) use spec::{extra_directories, give_extra_directories, is_prepared, world_accessible_search_path};
+pub(crate) use spec::{
+    chown_extra_directories, extra_directories, has_prepared_execution, world_accessible_search_path,
+};
 pub use spool::Chunk;
 #[cfg(test)]
 pub(crate) use streams::read_output;
 pub use streams::{Reader, Stream, close_output, has_read_input, input_has_ended, output_len, write_input};
-pub(crate) use terminal::hang_up;
+pub(crate) use terminal::hang_up_terminal;
 pub use terminal::{TerminalSize, resize_terminal};
 
 mod limits {
@@ -144,7 +146,7 @@ pub struct JobSpec {
 
 /// The environment variable that identifies the processes started by a visitor, which is an account that may access a
 /// job without holding its lease.
-pub(crate) const VISIT_MARK_VARIABLE: &str = "REMUDA_VISIT";
+pub(crate) const VISITOR_PROCESS_ENV_VARIABLE: &str = "REMUDA_VISIT";
 
 /// The result of a successful request to start a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -246,14 +248,14 @@ pub(crate) async fn start(
     lease: &LeasePaths,
     job: &JobSpec,
     directories: Vec<PathBuf>,
-    root: Option<LeaseRoot>,
+    root: Option<LeaseRootFs>,
 ) -> Result<StartOutcome, StartError> {
-    let containment = spec::containment(lease, &directories, root)?;
-    start_contained(lease, job, directories, containment).await
+    let containment = spec::containment_for_execution(lease, &directories, root)?;
+    start_with_containment(lease, job, directories, containment).await
 }
 
 /// Writes the command's specification to disk and starts a supervisor process to run it.
-async fn start_contained(
+async fn start_with_containment(
     lease: &LeasePaths,
     job: &JobSpec,
     directories: Vec<PathBuf>,
@@ -267,19 +269,22 @@ async fn start_contained(
     make_fifo(&directory.join("control"))?;
     let log_path = directory.join("supervisor.log");
     let log = record::create_private_file(&log_path)?;
-    for made in [lease.folder().join("stop.ready"), directory.join(finished::RESERVED_MARKER)] {
+    for made in [lease.folder().join("stop.ready"), directory.join(finished::PREALLOCATED_FINISHED_MARKER)] {
         reserve_marker_file(&made, &log_path)?;
     }
     failpoint::hit("agent.start.after_folder");
     // No sync is needed: the worker's state, which survives a power cut, already records that a job was starting.
-    record::write_unsynced(&directory.join("spec.json"), &spec::build_spec(lease, job, directories, containment)?)?;
+    record::write_unsynced(
+        &directory.join("spec.json"),
+        &spec::build_execution_spec(lease, job, directories, containment)?,
+    )?;
 
     let task = HelperTask::Supervise { folder: directory.clone(), lease: lease.folder() };
     let mut command = tokio::process::Command::from(lease.roots().host().launcher().command(&task)?);
     command.env(MARK, lease.mark()).current_dir("/");
     let (claim_pipe, theirs) = io::pipe()?;
     command.stdin(Stdio::null()).stdout(theirs).stderr(log);
-    let mut supervisor = orphans::spawn(|| command.spawn(), |child| child.id())?;
+    let mut supervisor = orphans::spawn_tracked_child(|| command.spawn(), |child| child.id())?;
     failpoint::hit("agent.start.after_spawn");
     // Drop the command to close our copy of the pipe's write end.
     drop(command);
@@ -289,7 +294,7 @@ async fn start_contained(
     let deadline = Instant::now() + limits::START_TIMEOUT;
     loop {
         let ended = supervisor.try_wait()?;
-        match known_start_result(lease)? {
+        match start_result_if_decided(lease)? {
             // The job may have been claimed by a supervisor from an earlier attempt rather than by ours.
             Some(Ok(_)) => return Ok(StartOutcome::New),
             Some(stopped) => return stopped,
@@ -318,10 +323,10 @@ async fn wait_for_eof(pipe: &mut pipe::Receiver) {
     while matches!(pipe.read(&mut bytes).await, Ok(1..)) {}
 }
 
-/// Reserves a marker file, whose existence is all that matters. It is made as a hard link to the file `of`, because
-/// creating and deleting a new file for every job is slower.
-fn reserve_marker_file(name: &Path, of: &Path) -> io::Result<()> {
-    match fs::hard_link(of, name) {
+/// Reserves a marker file, whose existence is all that matters. It is made as a hard link to the file `link_target`,
+/// because creating and deleting a new file for every job is slower.
+fn reserve_marker_file(name: &Path, link_target: &Path) -> io::Result<()> {
+    match fs::hard_link(link_target, name) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => record::create_private_file(name).map(drop),
         _ => Ok(()),
     }
@@ -329,7 +334,7 @@ fn reserve_marker_file(name: &Path, of: &Path) -> io::Result<()> {
 
 /// Returns the result of starting a command if it is already decided, because the command has a supervisor or the lease
 /// was stopped. Returns `None` otherwise.
-pub(crate) fn known_start_result(lease: &LeasePaths) -> io::Result<Option<Result<StartOutcome, StartError>>> {
+pub(crate) fn start_result_if_decided(lease: &LeasePaths) -> io::Result<Option<Result<StartOutcome, StartError>>> {
     if lease.records().join("lease.json").try_exists()? {
         return Ok(Some(Ok(StartOutcome::Existing)));
     }
@@ -349,12 +354,12 @@ pub fn execution_state(lease: &LeasePaths) -> io::Result<ExecutionState> {
     let directory = lease.records();
     let boot = process::boot_id()?;
     // The exit record is synced, so after a power cut it is at least in its slot.
-    let exit_in_slot = || record::read_slot(&directory.join("exit.json"));
+    let exit_in_slot = || record::read_preallocated_record(&directory.join("exit.json"));
     let rebooted = || {
         Ok(exit_in_slot()?
             .map_or_else(|| ExecutionState::Lost { why: "the host was restarted".to_owned() }, ExecutionState::Ended))
     };
-    if let Some(exit) = read_exit(&directory)? {
+    if let Some(exit) = read_exit_status(&directory)? {
         return Ok(ExecutionState::Ended(exit));
     }
     // Records are written atomically. Only a power cut can leave an unsynced one incomplete or missing.
@@ -380,7 +385,7 @@ pub fn execution_state(lease: &LeasePaths) -> io::Result<ExecutionState> {
         });
     }
     // The job may have ended between the two checks, in which case its exit record now exists.
-    Ok(match read_exit(&directory)? {
+    Ok(match read_exit_status(&directory)? {
         Some(exit) => ExecutionState::Ended(exit),
         None => ExecutionState::Lost {
             why: "its supervisor was killed before it could record how the job ended".to_owned(),
@@ -388,7 +393,7 @@ pub fn execution_state(lease: &LeasePaths) -> io::Result<ExecutionState> {
     })
 }
 
-fn read_exit(directory: &Path) -> io::Result<Option<Exit>> {
+fn read_exit_status(directory: &Path) -> io::Result<Option<Exit>> {
     record::read(&directory.join("exit.json"))
 }
 
@@ -400,7 +405,7 @@ pub(crate) async fn start_contained_for_test(
     containment: Containment,
 ) -> Result<StartOutcome, StartError> {
     spec::create_job_directories(lease, &[])?;
-    start_contained(lease, job, Vec::new(), containment).await
+    start_with_containment(lease, job, Vec::new(), containment).await
 }
 
 /// Reads the record of a command's supervisor process. Returns `None` if the command has no supervisor yet.
@@ -411,7 +416,7 @@ pub(crate) fn supervisor_record(lease: &LeasePaths) -> io::Result<Option<Supervi
 /// Sends a signal to the job's process group. Returns `false` if the job has ended or was never started.
 pub fn signal(lease: &LeasePaths, signal: i32) -> io::Result<bool> {
     match u8::try_from(signal) {
-        Ok(number) if is_signal(signal) => send_control(lease, number),
+        Ok(number) if is_signal(signal) => send_control_byte(lease, number),
         Ok(_) | Err(_) => {
             Err(io::Error::new(io::ErrorKind::InvalidInput, format!("{signal} is not the number of a signal")))
         }
@@ -420,11 +425,11 @@ pub fn signal(lease: &LeasePaths, signal: i32) -> io::Result<bool> {
 
 /// Returns `true` if this signal number can be sent to a job.
 pub fn is_signal(signal: i32) -> bool {
-    u8::try_from(signal).is_ok_and(|number| signals::known_signal(number).is_some())
+    u8::try_from(signal).is_ok_and(|number| signals::signal_from_number(number).is_some())
 }
 
 /// Writes a byte to the supervisor's control FIFO. Returns `false` if no supervisor is reading it.
-fn send_control(lease: &LeasePaths, byte: u8) -> io::Result<bool> {
+fn send_control_byte(lease: &LeasePaths, byte: u8) -> io::Result<bool> {
     let flags = OFlags::NONBLOCK.bits().cast_signed();
     let fifo = OpenOptions::new().write(true).custom_flags(flags).open(lease.records().join("control"));
     match fifo.and_then(|mut fifo| fifo.write_all(&[byte])) {

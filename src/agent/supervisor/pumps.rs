@@ -29,9 +29,10 @@ pub(super) struct OutputPump {
 }
 
 impl OutputPump {
-    pub(super) fn new(stream: &Path, keep: u64) -> io::Result<Self> {
-        let segment = (keep / super::limits::OUTPUT_SEGMENTS).max(1);
-        let spool = spool::SpoolWriter::open(stream, segment, keep)?.with_reader_timeout(limits::READER_GRACE_PERIOD);
+    pub(super) fn new(stream: &Path, max_bytes: u64) -> io::Result<Self> {
+        let segment = (max_bytes / super::limits::OUTPUT_SEGMENTS).max(1);
+        let spool =
+            spool::SpoolWriter::open(stream, segment, max_bytes)?.with_reader_timeout(limits::READER_GRACE_PERIOD);
         Ok(Self { pipe: None, spool })
     }
 
@@ -43,11 +44,11 @@ impl OutputPump {
         usize::try_from(self.spool.available_capacity()).unwrap_or(usize::MAX).min(limits::CHUNK_BYTES)
     }
 
-    /// Waits for data in the pipe and moves up to `room` bytes.
-    pub(super) async fn transfer_when_ready(&mut self, room: usize) {
+    /// Waits for data in the pipe and moves up to `max_bytes` bytes.
+    pub(super) async fn transfer_when_ready(&mut self, max_bytes: usize) {
         let Some(pipe) = &self.pipe else { return };
         let _ = pipe.readable().await;
-        let mut bytes = vec![0; room];
+        let mut bytes = vec![0; max_bytes];
         let read = pipe.try_read(&mut bytes);
         self.handle_read(read, &bytes);
     }

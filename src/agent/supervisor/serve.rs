@@ -21,16 +21,16 @@ use rustix::process::WaitOptions;
 use tokio::net::unix::pipe;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::claim::{ClaimedJob, ReservedRecords, claim, log_line};
+use super::claim::{ClaimedJob, ReservedRecords, claim_job, log_line};
 use super::input::JobInput;
 use super::pumps::OutputPump;
 use super::spec::ExecutionSpec;
 use super::streams::{CLOSE_STDERR_BYTE, CLOSE_STDOUT_BYTE};
-use super::terminal::RESIZE_BYTE;
+use super::terminal::RESIZE_CONTROL_BYTE;
 use super::{Exit, SupervisorRecord, finished, terminal};
 use crate::os::process;
 use crate::os::record::ReservedRecord;
-use crate::os::signals::{Signals, catch_ignored_signals, known_signal};
+use crate::os::signals::{SignalListener, catch_ignored_signals, signal_from_number};
 use crate::sandbox::{
     EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, InitMessage, JobPipes, NamespaceInit, SpawnError, SpawnedJob,
 };
@@ -45,7 +45,7 @@ mod limits {
 
 /// Runs the supervisor for the job whose records are in `directory`. `lease` is the lease's directory.
 pub(crate) fn supervise(directory: &Path, lease: &Path) -> ExitCode {
-    let ended = claim(directory, lease).and_then(|claimed| match claimed {
+    let ended = claim_job(directory, lease).and_then(|claimed| match claimed {
         Some(ClaimedJob { spec, record, control, slots }) => {
             tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
                 catch_ignored_signals()?;
@@ -114,13 +114,13 @@ impl Supervisor {
             let root = spec.containment.root.as_ref().map(|root| root.wait_until_ready()).transpose()?;
             let ends = match spec.terminal {
                 None => open_pipes(spec.input, spec.merge_output),
-                Some(size) => terminal::open(size, root),
+                Some(size) => terminal::open_pseudo_terminal(size, root),
             };
             io::Result::Ok((spec.process_spec(lease, record.grouped, root)?, ends?))
         };
         let started = prepare()
             .map_err(SpawnError::Containment)
-            .and_then(|(spec, (theirs, ours))| Ok((sandbox::start(&spec, theirs)?, ours)));
+            .and_then(|(spec, (theirs, ours))| Ok((sandbox::start_job_process(&spec, theirs)?, ours)));
         match started {
             Ok((started, ours)) => {
                 this.take_pipe_ends(ours, spec.terminal.is_some())?;
@@ -140,18 +140,18 @@ impl Supervisor {
     }
 
     /// Takes ownership of the supervisor's ends of the job's pipes or terminal.
-    fn take_pipe_ends(&mut self, ours: JobPipes, is_terminal: bool) -> io::Result<()> {
-        self.err.pipe = Some(pipe::Receiver::from_owned_fd(ours.stderr)?);
+    fn take_pipe_ends(&mut self, supervisor_ends: JobPipes, is_terminal: bool) -> io::Result<()> {
+        self.err.pipe = Some(pipe::Receiver::from_owned_fd(supervisor_ends.stderr)?);
         if is_terminal {
             // A terminal is not a pipe, but can be read and written like one.
-            self.out.pipe = Some(pipe::Receiver::from_owned_fd_unchecked(ours.stdout)?);
-            if let Some(terminal) = ours.stdin {
+            self.out.pipe = Some(pipe::Receiver::from_owned_fd_unchecked(supervisor_ends.stdout)?);
+            if let Some(terminal) = supervisor_ends.stdin {
                 self.input.attach_terminal(pipe::Sender::from_owned_fd_unchecked(terminal)?);
             }
             return Ok(());
         }
-        self.out.pipe = Some(pipe::Receiver::from_owned_fd(ours.stdout)?);
-        if let Some(stdin) = ours.stdin {
+        self.out.pipe = Some(pipe::Receiver::from_owned_fd(supervisor_ends.stdout)?);
+        if let Some(stdin) = supervisor_ends.stdin {
             self.input.attach_pipe(pipe::Sender::from_owned_fd(stdin)?);
         }
         Ok(())
@@ -177,7 +177,7 @@ impl Supervisor {
     async fn run(mut self, control: File) -> io::Result<()> {
         let mut children = signal(SignalKind::child())?;
         let mut control = pipe::Receiver::from_owned_fd(control.into())?;
-        let mut signals = Signals::listen()?;
+        let mut signals = SignalListener::listen()?;
         let mut poll_timer = tokio::time::interval(limits::INPUT_POLL_INTERVAL);
         // Do not catch up on ticks that were missed while the timer was not needed.
         poll_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -195,13 +195,13 @@ impl Supervisor {
                 _ = children.recv() => {}
                 () = self.out.transfer_when_ready(out), if out > 0 => {}
                 () = self.err.transfer_when_ready(err), if err > 0 => {}
-                () = self.input.send_when_ready(), if self.input.has_pending() => {}
-                control_byte = read_byte(&mut control) => match control_byte {
+                () = self.input.send_when_ready(), if self.input.has_pending_input() => {}
+                control_byte = read_control_byte(&mut control) => match control_byte {
                     // There is new input, or a reader has made progress.
                     0 => self.input.poll(),
                     CLOSE_STDOUT_BYTE => self.close_output(),
                     CLOSE_STDERR_BYTE => self.err.pipe = None,
-                    RESIZE_BYTE => self.resize(),
+                    RESIZE_CONTROL_BYTE => self.resize(),
                     number => self.forward_signal(number),
                 },
                 number = signals.next() => self.forward_signal(number),
@@ -259,7 +259,7 @@ impl Supervisor {
         }
         if !self.exited {
             // If init was the first process of its namespaces, the kernel has already killed the job.
-            if let Some(Err(error)) = self.namespaced_main.map(process::kill_tree) {
+            if let Some(Err(error)) = self.namespaced_main.map(process::kill_process_tree) {
                 log_line(&format!("cannot kill the job, which may still be running: {error}"));
             }
             self.handle_job_exit(0, rustix::process::Signal::KILL.as_raw());
@@ -326,7 +326,7 @@ impl Supervisor {
         if let Some(init) = &self.init {
             init.signal(number);
         }
-        if let (Some(main), Some(signal)) = (self.main, known_signal(number)) {
+        if let (Some(main), Some(signal)) = (self.main, signal_from_number(number)) {
             process::signal_group_of(main, signal);
         }
     }
@@ -358,7 +358,7 @@ async fn next_message(init: Option<&NamespaceInit>) -> InitMessage {
 }
 
 /// Reads the next byte from the control FIFO. It never reaches EOF, because we also hold it open for writing.
-async fn read_byte(control: &mut pipe::Receiver) -> u8 {
+async fn read_control_byte(control: &mut pipe::Receiver) -> u8 {
     let mut byte = [0; 1];
     loop {
         let _ = control.readable().await;

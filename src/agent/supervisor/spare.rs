@@ -17,12 +17,12 @@ use rustix::io::Errno;
 use crate::os::record;
 
 /// The space reserved for each stream, enough for the last error messages of a build.
-const SPARE_BYTES: u64 = 16 << 10;
+const RESERVED_OUTPUT_BYTES: u64 = 16 << 10;
 
 /// Reserves disk space for the last bytes of an output stream, if the filesystem supports preallocation.
-pub(super) fn reserve_spare(stream: &Path) -> io::Result<()> {
-    let file = record::create_private_file(&spare_path(stream))?;
-    match rustix::fs::fallocate(&file, FallocateFlags::KEEP_SIZE, 0, SPARE_BYTES) {
+pub(super) fn reserve_output_space(stream: &Path) -> io::Result<()> {
+    let file = record::create_private_file(&reserved_output_path(stream))?;
+    match rustix::fs::fallocate(&file, FallocateFlags::KEEP_SIZE, 0, RESERVED_OUTPUT_BYTES) {
         Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
         Err(error) => Err(error.into()),
     }
@@ -30,20 +30,20 @@ pub(super) fn reserve_spare(stream: &Path) -> io::Result<()> {
 
 /// Turns the file that reserves disk space for a stream into its next `segment`, and opens it. Returns `None` if it was
 /// already used.
-pub(super) fn take_spare(stream: &Path, segment: &Path) -> Option<File> {
-    fs::rename(spare_path(stream), segment).ok()?;
+pub(super) fn take_reserved_output_file(stream: &Path, segment: &Path) -> Option<File> {
+    fs::rename(reserved_output_path(stream), segment).ok()?;
     File::options().append(true).open(segment).ok()
 }
 
 /// Frees the disk space that was reserved for a stream, if it was not used.
-pub(super) fn remove(stream: &Path) -> io::Result<()> {
-    match fs::remove_file(spare_path(stream)) {
+pub(super) fn release_reserved_space(stream: &Path) -> io::Result<()> {
+    match fs::remove_file(reserved_output_path(stream)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
 }
 
-fn spare_path(stream: &Path) -> PathBuf {
+fn reserved_output_path(stream: &Path) -> PathBuf {
     stream.with_added_extension("spare")
 }
 
@@ -63,8 +63,8 @@ mod tests {
         }
         let silent = temp_dir.path().join("err");
         let busy = temp_dir.path().join("out");
-        reserve_spare(&silent).unwrap();
-        reserve_spare(&busy).unwrap();
+        reserve_output_space(&silent).unwrap();
+        reserve_output_space(&busy).unwrap();
         let [mut err, mut out] =
             [&silent, &busy].map(|stream| spool::SpoolWriter::open(stream, 1 << 18, 1 << 21).unwrap());
         out.append(b"begin ");

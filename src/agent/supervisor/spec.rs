@@ -20,13 +20,13 @@ use rustix::fs::{Gid, Mode, Uid};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use super::{JobSpec, TerminalSize, VISIT_MARK_VARIABLE, commands, terminal};
+use super::{JobSpec, TerminalSize, VISITOR_PROCESS_ENV_VARIABLE, commands, terminal};
 use crate::config::is_reserved_variable;
 use crate::host::{LeasePaths, MARK, Roots, ShortPaths, job_access, outcome_file};
 use crate::os::process::Id;
 use crate::os::{open, process, record};
 use crate::sandbox;
-use crate::sandbox::root::{self, LeaseRoot, RootSpec};
+use crate::sandbox::root::{self, LeaseRootFs, RootSpec};
 use crate::sandbox::view::PRIVATE_DIRECTORIES;
 use crate::sandbox::{Containment, FilesystemView, Launcher, ProcessSpec, user_names};
 use crate::transfer::{RESULTS_LIMIT_VARIABLE, Task};
@@ -45,10 +45,10 @@ const TERMINAL_OUTPUT_BYTES: u64 = 1 << 20;
 
 /// The size limit of a detached job's result files, as a multiple of the usual output limit. The results are stored as
 /// output and read later.
-const RESULTS_LIMIT_FACTOR: u64 = 8;
+const RESULT_FILES_LIMIT_FACTOR: u64 = 8;
 /// The extra space for a detached job's result files that overshoot their limit. Without it the writer would drop the
 /// start of the stream, and all would be lost.
-const RESULTS_SLACK_BYTES: u64 = 2 << 20;
+const RESULT_FILES_MARGIN_BYTES: u64 = 2 << 20;
 
 /// A built-in task that the agent's helper runs instead of directly executing a command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -110,21 +110,23 @@ impl ExecutionSpec {
 
     /// Builds the spec of the process to start.
     ///
-    /// `lease` is the lease's directory, `grouped` says whether to use the lease's cgroup, and `root` is the first
+    /// `lease` is the lease's directory, `has_cgroup` says whether to use the lease's cgroup, and `root` is the first
     /// process of its fresh root.
-    pub(super) fn process_spec(&self, lease: &Path, grouped: bool, root: Option<Id>) -> io::Result<ProcessSpec> {
+    pub(super) fn process_spec(&self, lease: &Path, has_cgroup: bool, root: Option<Id>) -> io::Result<ProcessSpec> {
         let command = match &self.helper {
             None => self.command.clone(),
-            Some(HelperWork::Command) => command_line(&Launcher::for_reexec().command_as_job(&self.command, None)?),
-            Some(HelperWork::Copy(task)) => {
-                command_line(&Launcher::for_reexec().command_as_job(&self.command, Some(*task))?)
+            Some(HelperWork::Command) => {
+                command_line(&Launcher::reexecuting_current_process().command_in_job_sandbox(&self.command, None)?)
             }
+            Some(HelperWork::Copy(task)) => command_line(
+                &Launcher::reexecuting_current_process().command_in_job_sandbox(&self.command, Some(*task))?,
+            ),
         };
         Ok(ProcessSpec {
             command,
             env: self.env.clone(),
             work: self.work.clone(),
-            group: self.group.clone().filter(|_| grouped),
+            group: self.group.clone().filter(|_| has_cgroup),
             containment: self.containment.clone(),
             terminal: self.terminal.is_some(),
             is_own: self.helper.is_some(),
@@ -146,7 +148,7 @@ fn output_bytes() -> u64 {
 
 /// The directories and isolation settings of a lease's first command, which its later commands share.
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct SharedSetup {
+struct SharedLeaseSetup {
     #[serde(default)]
     folders: Vec<PathBuf>,
     #[serde(default)]
@@ -155,31 +157,31 @@ struct SharedSetup {
 
 /// The file that stores the directories and isolation settings of a lease's first command, if that command had an ID.
 /// Otherwise they are read from `spec.json`.
-const SHARED_SETUP_FILE: &str = "rooms.json";
+const SHARED_LEASE_SETUP_FILE: &str = "rooms.json";
 
 /// The file in a lease's directory that identifies the namespaces that its commands share.
 const NAMESPACES_FILE: &str = "namespaces";
 
-fn shared_setup(lease: &LeasePaths) -> Option<SharedSetup> {
+fn read_shared_lease_setup(lease: &LeasePaths) -> Option<SharedLeaseSetup> {
     // An unreadable record was truncated by a power cut, after which there is nothing left to share.
-    let read = |name: &str| record::read::<SharedSetup>(&lease.folder().join(name)).ok().flatten();
-    read(SHARED_SETUP_FILE).or_else(|| read("spec.json"))
+    let read = |name: &str| record::read::<SharedLeaseSetup>(&lease.folder().join(name)).ok().flatten();
+    read(SHARED_LEASE_SETUP_FILE).or_else(|| read("spec.json"))
 }
 
 /// Returns `true` if a command of this lease has been prepared before, in which case the job's directories may contain
 /// its files.
-pub(crate) fn is_prepared(lease: &LeasePaths) -> io::Result<bool> {
-    Ok(lease.folder().join(SHARED_SETUP_FILE).try_exists()? || lease.folder().join("spec.json").try_exists()?)
+pub(crate) fn has_prepared_execution(lease: &LeasePaths) -> io::Result<bool> {
+    Ok(lease.folder().join(SHARED_LEASE_SETUP_FILE).try_exists()? || lease.folder().join("spec.json").try_exists()?)
 }
 
 /// Returns the isolation settings for a command. Reuses those of the lease's first command, or creates the job's
 /// directories if this is the first.
-pub(super) fn containment(
+pub(super) fn containment_for_execution(
     lease: &LeasePaths,
     directories: &[PathBuf],
-    root: Option<LeaseRoot>,
+    root: Option<LeaseRootFs>,
 ) -> io::Result<Containment> {
-    if let Some(SharedSetup { mut containment, .. }) = shared_setup(lease) {
+    if let Some(SharedLeaseSetup { mut containment, .. }) = read_shared_lease_setup(lease) {
         if let Some(view) = containment.view.as_mut().filter(|view| view.short_paths.is_empty()) {
             // The environment refers to these paths. Records written by commit 23df20b lack them, and their namespaces
             // cannot be joined.
@@ -193,14 +195,14 @@ pub(super) fn containment(
         None => create_job_directories(lease, directories)?,
     };
     if lease.execution_id().is_some() {
-        let shared_setup = SharedSetup { folders: directories.to_vec(), containment: containment.clone() };
-        record::write_unsynced(&lease.folder().join(SHARED_SETUP_FILE), &shared_setup)?;
+        let shared_setup = SharedLeaseSetup { folders: directories.to_vec(), containment: containment.clone() };
+        record::write_unsynced(&lease.folder().join(SHARED_LEASE_SETUP_FILE), &shared_setup)?;
     }
     Ok(containment)
 }
 
 /// Builds the specification from which a supervisor runs a command.
-pub(super) fn build_spec(
+pub(super) fn build_execution_spec(
     lease: &LeasePaths,
     job: &JobSpec,
     directories: Vec<PathBuf>,
@@ -216,12 +218,13 @@ pub(super) fn build_spec(
         (None, Some(view)) => ShortPaths::from_links(view.short_paths.clone(), lease),
         (None, None) => lease.short_paths(),
     };
-    let mut env = environment(lease, job, &directories, &paths, containment.root.as_ref().map(|root| &root.spec))?;
+    let mut env =
+        build_job_environment(lease, job, &directories, &paths, containment.root.as_ref().map(|root| &root.spec))?;
     let mut output_bytes = lease.roots().host().launcher().output_bytes();
     if lease.execution_id() == Some(commands::RESULTS_EXECUTION_ID) {
-        let limit = output_bytes.saturating_mul(RESULTS_LIMIT_FACTOR);
+        let limit = output_bytes.saturating_mul(RESULT_FILES_LIMIT_FACTOR);
         env.insert(RESULTS_LIMIT_VARIABLE.to_owned(), limit.to_string());
-        output_bytes = limit.saturating_add(RESULTS_SLACK_BYTES);
+        output_bytes = limit.saturating_add(RESULT_FILES_MARGIN_BYTES);
     }
     Ok(ExecutionSpec {
         worker: lease.roots().worker().to_owned(),
@@ -246,12 +249,12 @@ pub(super) fn build_spec(
 }
 
 /// Returns the standard environment variables of a user session.
-fn standard_environment(roots: &Roots, paths: &ShortPaths) -> io::Result<BTreeMap<String, String>> {
+fn standard_environment(worker_paths: &Roots, paths: &ShortPaths) -> io::Result<BTreeMap<String, String>> {
     let path = std::env::var("PATH").unwrap_or_else(|_| "/usr/local/bin:/usr/bin:/bin".to_owned());
     let home = path_to_string(&paths.home)?;
-    let user = user_names::user_name(roots.uid());
+    let user = user_names::user_name(worker_paths.uid());
     let mut env: BTreeMap<String, String> = [
-        ("PATH", if roots.uid().is_some() { world_accessible_search_path(&path) } else { path }),
+        ("PATH", if worker_paths.uid().is_some() { world_accessible_search_path(&path) } else { path }),
         // Keep Kerberos tickets in the job's own file, because daemons cache them by uid, where the next job would find
         // them.
         ("KRB5CCNAME", format!("FILE:{home}/.krb5cc")),
@@ -273,7 +276,7 @@ fn standard_environment(roots: &Roots, paths: &ShortPaths) -> io::Result<BTreeMa
 
 /// Builds a job's environment. In increasing order of precedence, it has the standard variables, the operator's, the
 /// client's, and those that Remuda always sets.
-fn environment(
+fn build_job_environment(
     lease: &LeasePaths,
     job: &JobSpec,
     directories: &[PathBuf],
@@ -312,7 +315,7 @@ fn environment(
         (
             "REMUDA_OUTCOME",
             if has_own_disk {
-                root::SEPARATE_OUTCOME_FILE.to_owned()
+                root::OUTCOME_FILE_FOR_SEPARATE_DISK.to_owned()
             } else {
                 path_to_string(&outcome_file(&paths.work))?
             },
@@ -321,7 +324,7 @@ fn environment(
         (MARK, lease.mark()),
     ];
     env.extend(ours.map(|(name, value)| (name.to_owned(), value)));
-    env.extend(job.visit.clone().map(|mark| (VISIT_MARK_VARIABLE.to_owned(), mark)));
+    env.extend(job.visit.clone().map(|mark| (VISITOR_PROCESS_ENV_VARIABLE.to_owned(), mark)));
     Ok(env)
 }
 
@@ -355,9 +358,9 @@ pub(super) fn create_job_directories(lease: &LeasePaths, directories: &[PathBuf]
     let own = [lease.work(), lease.home(), lease.run(), lease.tmp()];
     for directory in &own {
         fs::create_dir_all(directory)?;
-        sandbox::give_to_job_user(directory, uid)?;
+        sandbox::chown_to_job_user(directory, uid)?;
     }
-    let shown = [own.to_vec(), give_extra_directories(lease.roots(), directories, uid)?].concat();
+    let shown = [own.to_vec(), chown_extra_directories(lease.roots(), directories, uid)?].concat();
     let paths = lease.short_paths();
     let view = host.capabilities().namespaces.then(|| FilesystemView {
         hidden: host.state().to_path_buf(),
@@ -387,10 +390,10 @@ pub(super) fn create_job_directories(lease: &LeasePaths, directories: &[PathBuf]
 }
 
 /// Creates the directories of a job that runs in a fresh root file system, and returns its isolation settings.
-fn create_job_directories_for_root(lease: &LeasePaths, root: LeaseRoot) -> io::Result<Containment> {
+fn create_job_directories_for_root(lease: &LeasePaths, root: LeaseRootFs) -> io::Result<Containment> {
     for directory in [lease.work(), lease.home()] {
         fs::create_dir_all(&directory)?;
-        sandbox::give_to_job_user(&directory, Some(root.spec.ids))?;
+        sandbox::chown_to_job_user(&directory, Some(root.spec.ids))?;
     }
     // As in a container, the job's other users, such as a database's, can read the project. Host users cannot get past
     // the lease's directory.
@@ -402,14 +405,14 @@ fn create_job_directories_for_root(lease: &LeasePaths, root: LeaseRoot) -> io::R
 }
 
 /// Makes a job's user the owner of the extra directories that its pool configures, and returns those that exist.
-pub(crate) fn give_extra_directories(
-    roots: &Roots,
+pub(crate) fn chown_extra_directories(
+    worker_paths: &Roots,
     directories: &[PathBuf],
     uid: Option<u32>,
 ) -> io::Result<Vec<PathBuf>> {
     let mut existing = Vec::new();
     for directory in directories {
-        if give_extra_directory(directory, uid, roots.host().capabilities().openat2)? {
+        if chown_extra_directory(directory, uid, worker_paths.host().capabilities().openat2)? {
             existing.push(directory.clone());
         }
     }
@@ -418,7 +421,7 @@ pub(crate) fn give_extra_directories(
 
 /// Makes the worker's user the owner of an extra directory, creating it if its parent exists. Returns `false` if the
 /// directory does not exist.
-fn give_extra_directory(directory: &Path, uid: Option<u32>, openat2: bool) -> io::Result<bool> {
+fn chown_extra_directory(directory: &Path, uid: Option<u32>, openat2: bool) -> io::Result<bool> {
     let Some(uid) = uid else { return Ok(directory.is_dir()) };
     let parent = directory.parent().unwrap_or(Path::new("/"));
     let name = directory.file_name().unwrap_or(OsStr::new("."));
@@ -438,7 +441,7 @@ fn give_extra_directory(directory: &Path, uid: Option<u32>, openat2: bool) -> io
 /// Returns the extra directories that a lease's job was given. The list is empty if nothing was started or the record
 /// cannot be read.
 pub(crate) fn extra_directories(lease: &LeasePaths) -> Vec<PathBuf> {
-    shared_setup(lease).map(|shared_setup| shared_setup.folders).unwrap_or_default()
+    read_shared_lease_setup(lease).map(|shared_setup| shared_setup.folders).unwrap_or_default()
 }
 
 /// Writes the spec of a job with these extra directories, without starting it.
@@ -446,7 +449,7 @@ pub(crate) fn extra_directories(lease: &LeasePaths) -> Vec<PathBuf> {
 pub(crate) fn write_spec_for_test(lease: &LeasePaths, directories: &[&str]) {
     fs::create_dir_all(lease.folder()).unwrap();
     let directories = directories.iter().map(PathBuf::from).collect();
-    let spec = build_spec(lease, &JobSpec::default(), directories, Containment::default()).unwrap();
+    let spec = build_execution_spec(lease, &JobSpec::default(), directories, Containment::default()).unwrap();
     record::write(&lease.folder().join("spec.json"), &spec).unwrap();
 }
 

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-use super::follower::lock_if_unfollowed;
+use super::follower::lock_segment_if_unused;
 use super::spare;
 
 /// A contiguous run of bytes from a stream.
@@ -113,17 +113,17 @@ impl SpoolWriter {
         let written = self.current.as_mut().map(|file| file.write_all(data));
         if !matches!(written, Some(Ok(()))) {
             // If the spare space fails too, the next append starts a new segment at the correct offset.
-            self.current = self.write_to_spare(data);
+            self.current = self.write_to_reserved_space(data);
         }
         self.end += data.len() as u64;
     }
 
     /// Writes the part of `data` that did not fit on the disk to the reserved spare space, if that is still unused.
-    fn write_to_spare(&mut self, data: &[u8]) -> Option<File> {
+    fn write_to_reserved_space(&mut self, data: &[u8]) -> Option<File> {
         let on_disk = fs::metadata(segment_path(&self.stream, self.begin)).map_or(0, |segment| segment.len());
         let begin = (self.begin + on_disk).max(self.end);
         let rest = data.get(usize::try_from(begin - self.end).ok()?..)?;
-        let mut file = spare::take_spare(&self.stream, &segment_path(&self.stream, begin))?;
+        let mut file = spare::take_reserved_output_file(&self.stream, &segment_path(&self.stream, begin))?;
         (self.begin, self.has_room) = (begin, false);
         file.write_all(rest).ok()?;
         Some(file)
@@ -144,7 +144,7 @@ impl SpoolWriter {
         let surplus = (segments.len() as u64 + 1).saturating_sub(keep);
         for (index, begin) in segments.iter().enumerate().take(usize::try_from(surplus).unwrap_or(usize::MAX)) {
             let path = segment_path(&self.stream, *begin);
-            let Some(_locked) = lock_if_unfollowed(&path)? else {
+            let Some(_locked) = lock_segment_if_unused(&path)? else {
                 self.unread_since = None;
                 return Ok(false);
             };
@@ -158,10 +158,10 @@ impl SpoolWriter {
     }
 
     /// Returns `true` if the oldest segment should be kept for a reader that may still connect: no reader is using the
-    /// `later` segments, and the timeout has not passed.
-    fn should_wait_for_reader(&mut self, later: &[u64]) -> bool {
-        let followed = |begin: &u64| matches!(lock_if_unfollowed(&segment_path(&self.stream, *begin)), Ok(None));
-        if later.iter().any(followed) {
+    /// `later_segments` segments, and the timeout has not passed.
+    fn should_wait_for_reader(&mut self, later_segments: &[u64]) -> bool {
+        let followed = |begin: &u64| matches!(lock_segment_if_unused(&segment_path(&self.stream, *begin)), Ok(None));
+        if later_segments.iter().any(followed) {
             self.unread_since = None;
             return false;
         }
@@ -186,8 +186,8 @@ pub(super) fn append_segment(stream: &Path, end: u64, data: &[u8]) -> usize {
     taken
 }
 
-fn open_segment(stream: &Path, begin: u64) -> io::Result<File> {
-    OpenOptions::new().create(true).append(true).mode(0o600).open(segment_path(stream, begin))
+fn open_segment(stream: &Path, start_offset: u64) -> io::Result<File> {
+    OpenOptions::new().create(true).append(true).mode(0o600).open(segment_path(stream, start_offset))
 }
 
 /// Returns the stream's end offset, according to the segments on disk.
@@ -240,9 +240,9 @@ pub(super) fn segment_offsets(stream: &Path) -> io::Result<Vec<u64>> {
     Ok(begins)
 }
 
-pub(super) fn segment_path(stream: &Path, begin: u64) -> PathBuf {
+pub(super) fn segment_path(stream: &Path, start_offset: u64) -> PathBuf {
     let mut path = stream.as_os_str().to_owned();
-    path.push(format!(".{begin:020}"));
+    path.push(format!(".{start_offset:020}"));
     path.into()
 }
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use super::follower::StreamFollower;
 use super::spool::Chunk;
-use super::{finished, limits, send_control, spool, supervisor_record};
+use super::{finished, limits, send_control_byte, spool, supervisor_record};
 use crate::host::LeasePaths;
 use crate::os::file_lock::LockKind;
 use crate::os::{file_lock, record};
@@ -55,7 +55,7 @@ impl Reader {
         let chunk = self.follower.next(max)?;
         if before.is_some() && before != self.follower.segment() {
             // Wake the supervisor, since the job may be waiting for the space that we just freed.
-            send_control(&self.lease, 0)?;
+            send_control_byte(&self.lease, 0)?;
         }
         Ok(chunk)
     }
@@ -69,7 +69,7 @@ pub fn close_output(lease: &LeasePaths, stream: Stream) -> io::Result<()> {
     };
     // A supervisor from an older release can only forward signals.
     let supports_close = supervisor_record(lease)?.is_some_and(|record| record.minds_ends);
-    send_control(lease, if supports_close { byte } else { SIGPIPE })?;
+    send_control_byte(lease, if supports_close { byte } else { SIGPIPE })?;
     Ok(())
 }
 
@@ -81,7 +81,7 @@ pub fn write_input(lease: &LeasePaths, offset: u64, data: &[u8], end: bool) -> i
     let stream = lease.records().join(INPUT_STREAM);
     // Allow one writer at a time, so that a retried call sees what the previous one appended.
     let lock = record::create_private_file(&lease.records().join("in.lock"))?;
-    file_lock::lock(&lock, LockKind::Exclusive, limits::LOCK_TIMEOUT)?;
+    file_lock::lock_with_timeout(&lock, LockKind::Exclusive, limits::LOCK_TIMEOUT)?;
     let extent = spool::offset_range(&stream)?;
     let known = usize::try_from(extent.end.saturating_sub(offset)).unwrap_or(usize::MAX);
     let fresh = data.get(known..).unwrap_or_default();
@@ -100,13 +100,13 @@ pub fn write_input(lease: &LeasePaths, offset: u64, data: &[u8], end: bool) -> i
         if end && taken == fresh.len() {
             record::create_private_file(&lease.records().join(INPUT_END_MARKER))?;
         }
-        if taken > 0 && finished::has_finished(lease) {
+        if taken > 0 && finished::has_supervisor_finished(lease) {
             // Nothing will read this input, and the rest of the stream may already have been deleted.
             spool::remove(&stream)?;
         }
     }
     if should_wake {
-        send_control(lease, 0)?;
+        send_control_byte(lease, 0)?;
     }
     Ok(accepted)
 }

@@ -13,21 +13,21 @@ use rustix::termios::{InputModes, OptionalActions, Winsize};
 use serde::{Deserialize, Serialize};
 
 use super::spec::ExecutionSpec;
-use super::{send_control, signal};
+use super::{send_control_byte, signal};
 use crate::host::LeasePaths;
 use crate::os::process::Id;
 use crate::os::record;
 use crate::sandbox::JobPipes;
-use crate::sandbox::root::{BASE_LAYER, LeaseRoot, PREPARED_LAYER, RootSpec};
+use crate::sandbox::root::{BASE_LAYER, LeaseRootFs, PREPARED_LAYER_DIRECTORY, RootSpec};
 
 /// The file in an execution's directory that holds the requested terminal size.
-const SIZE_FILE: &str = "size.json";
+const TERMINAL_SIZE_FILE: &str = "size.json";
 
 /// The directories of a system's terminfo database.
 const TERMINFO_DIRECTORIES: [&str; 4] = ["/etc/terminfo", "/lib/terminfo", "/usr/share/terminfo", "/usr/lib/terminfo"];
 
 /// The control byte that tells a supervisor that a new terminal size was written.
-pub(super) const RESIZE_BYTE: u8 = 0xf3;
+pub(super) const RESIZE_CONTROL_BYTE: u8 = 0xf3;
 
 /// The size of a terminal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,9 +40,9 @@ pub struct TerminalSize {
 
 /// Creates a terminal, and returns the command's ends and the supervisor's. All its output appears as standard output.
 /// `root` is the init process of the command's fresh root file system, if any.
-pub(super) fn open(size: TerminalSize, root: Option<Id>) -> io::Result<(JobPipes, JobPipes)> {
+pub(super) fn open_pseudo_terminal(size: TerminalSize, root: Option<Id>) -> io::Result<(JobPipes, JobPipes)> {
     let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
-    let ours = root.map_or_else(|| Ok(rustix::pty::openpt(flags)?), LeaseRoot::open_terminal)?;
+    let ours = root.map_or_else(|| Ok(rustix::pty::openpt(flags)?), LeaseRootFs::open_terminal)?;
     rustix::pty::unlockpt(&ours)?;
     let theirs = rustix::pty::ioctl_tiocgptpeer(&ours, flags)?;
     let mut modes = rustix::termios::tcgetattr(&theirs)?;
@@ -65,7 +65,7 @@ pub(super) fn open(size: TerminalSize, root: Option<Id>) -> io::Result<(JobPipes
 pub(super) fn fallback_term(name: &str, home: &Path, root: Option<&RootSpec>) -> Option<&'static str> {
     let directories: Vec<_> = match root {
         Some(root) => {
-            let layers = [BASE_LAYER, PREPARED_LAYER].map(|layer| root.template.join(layer));
+            let layers = [BASE_LAYER, PREPARED_LAYER_DIRECTORY].map(|layer| root.template.join(layer));
             layers.iter().flat_map(|layer| TERMINFO_DIRECTORIES.map(|directory| layer.join(&directory[1..]))).collect()
         }
         None => TERMINFO_DIRECTORIES.iter().map(PathBuf::from).chain([home.join(".terminfo")]).collect(),
@@ -90,7 +90,7 @@ fn resize(terminal: impl AsFd, size: TerminalSize) -> io::Result<()> {
 
 /// Resizes the terminal to the most recently requested size.
 pub(super) fn apply_requested_size(terminal: impl AsFd, directory: &Path) -> io::Result<()> {
-    match record::read(&directory.join(SIZE_FILE))? {
+    match record::read(&directory.join(TERMINAL_SIZE_FILE))? {
         Some(size) => resize(terminal, size),
         None => Ok(()),
     }
@@ -98,12 +98,12 @@ pub(super) fn apply_requested_size(terminal: impl AsFd, directory: &Path) -> io:
 
 /// Requests a new size for an execution's terminal. Does nothing if the execution has ended.
 pub fn resize_terminal(lease: &LeasePaths, size: TerminalSize) -> io::Result<()> {
-    record::write_unsynced(&lease.records().join(SIZE_FILE), &size)?;
-    send_control(lease, RESIZE_BYTE).map(drop)
+    record::write_unsynced(&lease.records().join(TERMINAL_SIZE_FILE), &size)?;
+    send_control_byte(lease, RESIZE_CONTROL_BYTE).map(drop)
 }
 
 /// Sends SIGHUP to an execution's command if it has a terminal, because an interactive shell ignores SIGTERM.
-pub(crate) fn hang_up(lease: &LeasePaths) {
+pub(crate) fn hang_up_terminal(lease: &LeasePaths) {
     let spec = record::read::<ExecutionSpec>(&lease.records().join("spec.json")).ok().flatten();
     if spec.is_some_and(|spec| spec.terminal.is_some()) {
         // If this fails, the command still gets the usual grace period.

@@ -61,7 +61,7 @@ pub trait Cleaner: Send + Sync + 'static {
 }
 
 /// The cause of a cleaning run that starts because an operator resumed the worker.
-const RESUMED_CAUSE: &str = "RESUMED";
+const OPERATOR_RESUMED_CAUSE: &str = "RESUMED";
 
 /// The [`Cleaner`] that runs cleaning plans on the real host.
 pub(crate) struct HostCleaner {
@@ -80,7 +80,7 @@ impl HostCleaner {
     /// caches and root file system templates until `stop` is cancelled.
     pub(crate) fn start(host: &Arc<Host>, tasks: &TaskTracker, stop: &CancellationToken) -> Arc<Self> {
         let deletion_wakeup = Arc::new(Notify::new());
-        tasks.spawn(background_deletion::delete_in_background(
+        tasks.spawn(background_deletion::delete_job_files_in_background(
             Arc::clone(host),
             Arc::clone(&deletion_wakeup),
             stop.clone(),
@@ -103,7 +103,7 @@ impl Cleaner for HostCleaner {
         let worker = worker.to_owned();
         let plan = Arc::clone(&assigned.plan);
         let run = assigned.run;
-        let resumed = assigned.cause == RESUMED_CAUSE;
+        let resumed = assigned.cause == OPERATOR_RESUMED_CAUSE;
         let job = assigned.job_id.clone();
         let deletion_wakeup = Arc::clone(&self.deletion_wakeup);
         let caches = Arc::clone(&self.caches);
@@ -120,12 +120,12 @@ impl Cleaner for HostCleaner {
             if plan.steps.iter().any(|step| step.kind() != Kind::Stop) {
                 templates.apply_settings(roots.pool(), plan.generation, plan.root.as_ref());
             }
-            if plan.root.is_some() && lease::has_failed(&roots) {
-                templates.mark_untested(roots.pool());
+            if plan.root.is_some() && lease::has_root_creation_failed(&roots) {
+                templates.mark_template_untested(roots.pool());
             }
             let worker_roots = roots.clone();
             let prepared = tokio::task::spawn_blocking(move || {
-                if resumed && let Err(error) = baseline::accept_reported_residue(&worker_roots) {
+                if resumed && let Err(error) = baseline::add_reported_leftovers_to_baseline(&worker_roots) {
                     tracing::warn!(
                         worker = worker_roots.worker(),
                         %error,
@@ -134,9 +134,10 @@ impl Cleaner for HostCleaner {
                 }
                 // A job's files were kept for inspection because it was declared broken or held, so its caches cannot
                 // be trusted.
-                let had_job = |epoch: &u64| supervisor::is_prepared(&worker_roots.lease(*epoch)).unwrap_or(true);
+                let had_job =
+                    |epoch: &u64| supervisor::has_prepared_execution(&worker_roots.lease(*epoch)).unwrap_or(true);
                 let kept_job_files = resumed && worker_roots.epochs().is_ok_and(|epochs| epochs.iter().any(had_job));
-                if kept_job_files && let Err(error) = directories::caches::discard_all(&worker_roots) {
+                if kept_job_files && let Err(error) = directories::caches::discard_all_caches(&worker_roots) {
                     tracing::warn!(worker = worker_roots.worker(), %error, "cannot drop the worker's caches");
                 }
                 oom::begin(&worker_roots, resumed, passed)
@@ -145,15 +146,15 @@ impl Cleaner for HostCleaner {
                 tracing::warn!(worker, %error, "cannot count out-of-memory kills for this cleaning run");
             }
             let target = Target { roots: roots.clone(), run, job };
-            let receipt = cleanup::run_with_templates(&plan, &target, Some(&templates), cancel.clone()).await;
+            let receipt = cleanup::run_plan_with_templates(&plan, &target, Some(&templates), cancel.clone()).await;
             if let Ok(receipt) = &receipt
                 && let Err(error) = oom::report(&roots, run, oom_kills_in(receipt))
             {
                 tracing::warn!(worker, %error, "cannot save which out-of-memory kills are being reported");
             }
             if !cancel.is_cancelled()
-                && receipt.as_ref().is_ok_and(is_clean)
-                && let Err(error) = prepare_next_root(&templates, &plan, &target)
+                && receipt.as_ref().is_ok_and(reports_clean_worker)
+                && let Err(error) = prepare_next_fresh_root(&templates, &plan, &target)
             {
                 tracing::warn!(worker, %error, "cannot prepare the next job's root file system in advance");
             }
@@ -182,8 +183,8 @@ impl Cleaner for HostCleaner {
         self.templates.outdated()
     }
 
-    fn accepted(&self, worker: &str, run: u64, receipt: &v1::CleaningReceipt) {
-        let noted = self.host.roots(worker).and_then(|roots| oom::accept(&roots, run, oom_kills_in(receipt)));
+    fn accepted(&self, worker: &str, run_token: u64, receipt: &v1::CleaningReceipt) {
+        let noted = self.host.roots(worker).and_then(|roots| oom::accept(&roots, run_token, oom_kills_in(receipt)));
         if let Err(error) = noted {
             tracing::warn!(
                 worker,
@@ -207,19 +208,19 @@ fn oom_kills_in(receipt: &v1::CleaningReceipt) -> oom::OomKills {
 }
 
 /// Returns `true` if every step succeeded and no job has declared the worker unfit.
-fn is_clean(receipt: &v1::CleaningReceipt) -> bool {
+fn reports_clean_worker(receipt: &v1::CleaningReceipt) -> bool {
     receipt.declared == 0 && receipt.steps.iter().all(|step| step.outcome() == v1::step_result::Outcome::Done)
 }
 
 /// Starts to prepare the fresh root file system for a clean worker's next job, unless the pool has no roots or creates
 /// them on demand.
-fn prepare_next_root(
+fn prepare_next_fresh_root(
     templates: &Arc<TemplateManager>,
     plan: &v1::CleaningPlan,
     Target { roots, run, .. }: &Target,
 ) -> io::Result<()> {
     let Some(settings) = plan.root.as_ref().filter(|settings| !settings.on_demand) else { return Ok(()) };
-    lease::create_in_advance(
+    lease::create_root_in_advance(
         roots,
         *run,
         &*templates.current_template(roots.pool(), settings)?,

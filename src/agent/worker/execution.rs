@@ -60,7 +60,7 @@ mod tests;
 mod visits;
 
 use check::ExecutionRef;
-use input::OfferedInput;
+use input::InputWriteResult;
 use output::send_output;
 use refusal::{internal_error, refusal_error};
 use visits::{Visit, Visits};
@@ -74,7 +74,7 @@ mod limits {
     /// command.
     pub(super) const MAX_EXECUTIONS: usize = 10_000;
     /// The maximum length of an execution ID, in bytes.
-    pub(super) const MAX_ID_BYTES: usize = 64;
+    pub(super) const MAX_EXECUTION_ID_BYTES: usize = 64;
     /// The valid range for a terminal's rows and columns, which the kernel stores in 16 bits.
     pub(super) const TERMINAL_SIZE_RANGE: RangeInclusive<u32> = 1..=65_535;
     /// How long a supervisor may take to exit after the last process of its job.
@@ -154,8 +154,8 @@ impl Executions {
             // problem.
             let Ok(roots) = self.host.roots(&handle.name) else { continue };
             for epoch in roots.epochs().unwrap_or_default() {
-                self.kill_commands(&handle.name, epoch, supervisor::commands::VISITOR_ID_PREFIX).await;
-                self.resume_detached(&roots.lease(epoch));
+                self.kill_commands(&handle.name, epoch, supervisor::commands::VISITOR_COMMAND_ID_PREFIX).await;
+                self.resume_detached_job(&roots.lease(epoch));
             }
         }
     }
@@ -167,7 +167,7 @@ impl Executions {
         ExecutionRef { proof, id }: ExecutionRef<'_>,
         assigned: &AssignedLease,
     ) -> Result<AuthorizedExecution, Status> {
-        let visit = self.verify_visit(proof).await?;
+        let visit = self.verify_visitor_access(proof).await?;
         let visitor_id = match &visit {
             Some(visit) => Some(visit.execution_id(id)?),
             None => check_secret(proof, &assigned.secret_sha256).map(|()| None)?,
@@ -179,39 +179,39 @@ impl Executions {
     }
 
     /// Checks that the caller may access a command of the worker's currently active lease.
-    async fn authorize_open_lease(
+    async fn authorize_active_lease(
         &self,
-        subject: ExecutionRef<'_>,
+        execution_ref: ExecutionRef<'_>,
     ) -> Result<(&WorkerHandle, AssignedLease, AuthorizedExecution), Status> {
-        let handle = self.handle(subject.proof)?;
-        let assigned = grant::wait_for_lease(&self.workers, handle, subject.proof).await?;
-        let reached = self.authorize(subject, &assigned).await?;
+        let handle = self.handle(execution_ref.proof)?;
+        let assigned = grant::wait_for_lease(&self.workers, handle, execution_ref.proof).await?;
+        let reached = self.authorize(execution_ref, &assigned).await?;
         if assigned.interrupted {
-            return Err(interrupted_error(subject.proof));
+            return Err(job_interrupted_error(execution_ref.proof));
         }
         Ok((handle, assigned, reached))
     }
 
     /// Checks that the caller may access a command of the worker's currently active lease, and that the command has
     /// been started.
-    async fn authorize_started(&self, subject: ExecutionRef<'_>) -> Result<LeasePaths, Status> {
-        let (.., AuthorizedExecution { execution, .. }) = self.authorize_open_lease(subject).await?;
+    async fn authorize_started_execution(&self, execution_ref: ExecutionRef<'_>) -> Result<LeasePaths, Status> {
+        let (.., AuthorizedExecution { execution, .. }) = self.authorize_active_lease(execution_ref).await?;
         if execution_state(&execution).await? == ExecutionState::None {
-            return Err(not_found_error(subject.proof));
+            return Err(not_found_error(execution_ref.proof));
         }
         Ok(execution)
     }
 
     /// Checks that the caller may read a command of the worker's active lease or of its most recent one, whose output
     /// may still exist.
-    async fn authorize_read(&self, subject: ExecutionRef<'_>) -> Result<AuthorizedExecution, Status> {
-        let handle = self.handle(subject.proof)?;
-        let last = handle.status().borrow().last.clone().filter(|last| last.epoch == subject.proof.epoch);
+    async fn authorize_read(&self, execution_ref: ExecutionRef<'_>) -> Result<AuthorizedExecution, Status> {
+        let handle = self.handle(execution_ref.proof)?;
+        let last = handle.status().borrow().last.clone().filter(|last| last.epoch == execution_ref.proof.epoch);
         let assigned = match last {
             Some(assigned) => assigned,
-            None => grant::wait_for_lease(&self.workers, handle, subject.proof).await?,
+            None => grant::wait_for_lease(&self.workers, handle, execution_ref.proof).await?,
         };
-        self.authorize(subject, &assigned).await
+        self.authorize(execution_ref, &assigned).await
     }
 
     /// Asks the worker's state machine whether a command may start. The caller must hold the lock from
@@ -259,9 +259,9 @@ impl Executions {
         if self.closing.is_cancelled() {
             return Err(refusal::agent_stopping_error());
         }
-        let subject = ExecutionRef { proof: &proof, id: id.as_deref() };
+        let execution_ref = ExecutionRef { proof: &proof, id: id.as_deref() };
         let (handle, assigned, AuthorizedExecution { execution: lease, visit }) =
-            self.authorize_open_lease(subject).await?;
+            self.authorize_active_lease(execution_ref).await?;
         let digest = request_digest(&request);
         let _gate = handle.gate().await;
         // Check again under the gate. At shutdown, the agent waits for starts that hold the gate and would miss any
@@ -270,25 +270,25 @@ impl Executions {
             return Err(refusal::agent_stopping_error());
         }
         if visit.as_ref().is_some_and(|visit| visit.ended.is_cancelled()) {
-            return Err(visits::ended());
+            return Err(visits::visit_ended_error());
         }
         match self.admit(handle, &lease, &digest).await? {
             // The agent may have crashed after recording the job but before starting it. The supervisor prevents a
             // double start.
             JobVerdict::Admitted | JobVerdict::Begun => {}
             JobVerdict::Another => return Err(already_exists_error(&proof, id.as_deref())),
-            JobVerdict::Interrupted => return Err(interrupted_error(&proof)),
+            JobVerdict::Interrupted => return Err(job_interrupted_error(&proof)),
             JobVerdict::Stale { seen } => return Err(grant::stale_epoch_error(&proof, seen)),
-            JobVerdict::NotYet => return Err(grant::grant_not_seen(&proof)),
+            JobVerdict::NotYet => return Err(grant::lease_not_seen_yet_error(&proof)),
         }
         failpoint::hit("agent.job.after_admitted");
         if let Some(detach) = request.detach.clone() {
             let detached_job =
                 DetachedJob { job: assigned.job_id.clone(), secret: proof.secret.clone(), results: detach.results };
-            self.adopt_detached(&lease, detached_job).map_err(|error| internal_error(&error))?;
+            self.adopt_detached_job(&lease, detached_job).map_err(|error| internal_error(&error))?;
         }
-        let (command, helper) = arguments_and_helper(&request);
-        let root = assigned.root.filter(|_| !supervisor::is_prepared(&lease).unwrap_or(false));
+        let (command, helper) = arguments_and_helper_task(&request);
+        let root = assigned.root.filter(|_| !supervisor::has_prepared_execution(&lease).unwrap_or(false));
         let root = root.map(|settings| self.workers.context().cleaner.root(&handle.name, &settings)).transpose();
         let spec = JobSpec {
             root: root.map_err(|error| internal_error(&error))?,
@@ -329,7 +329,7 @@ impl ExecutionService for Executions {
         let (worker, epoch) = lease.map(|l| (l.worker.clone(), l.epoch)).unwrap_or_default();
         let id = named.map(|named| named.id.clone()).unwrap_or_default();
         let detached = request.detach.is_some();
-        let keeps_output = self.host.keeps_output();
+        let keeps_output = self.host.archives_job_output();
         let attached = self.start_in_task(request).await? == StartOutcome::Existing;
         if !attached {
             self.workers.context().metrics.job_started();
@@ -345,19 +345,19 @@ impl ExecutionService for Executions {
         request: Request<AttachExecutionRequest>,
     ) -> Result<Response<Self::AttachExecutionStream>, Status> {
         let request = request.into_inner();
-        let subject = check::validate_reference(request.lease.as_ref(), request.execution.as_ref())?;
-        let AuthorizedExecution { execution: lease, visit } = self.authorize_read(subject).await?;
+        let execution_ref = check::validate_execution_ref(request.lease.as_ref(), request.execution.as_ref())?;
+        let AuthorizedExecution { execution: lease, visit } = self.authorize_read(execution_ref).await?;
         if execution_state(&lease).await? == ExecutionState::None {
-            return Err(not_found_error(subject.proof));
+            return Err(not_found_error(execution_ref.proof));
         }
         let (parts, stream) = mpsc::channel(limits::OUTPUT_BUFFER_MESSAGES);
         let stop = self.stop.clone();
-        let proof = subject.proof.clone();
+        let proof = execution_ref.proof.clone();
         tokio::spawn(async move {
             let visit_ended = visit.as_ref().map_or_else(CancellationToken::new, |visit| visit.ended.clone());
             let sent = tokio::select! {
                 biased;
-                () = visit_ended.cancelled() => Err(visits::ended()),
+                () = visit_ended.cancelled() => Err(visits::visit_ended_error()),
                 sent = send_output(&lease, request.stdout_offset, request.stderr_offset, &parts) => sent,
                 () = parts.closed() => return,
                 () = stop.cancelled() => Err(refusal::agent_stopping_error()),
@@ -379,12 +379,12 @@ impl ExecutionService for Executions {
         let mut poll_interval = input::MIN_POLL_INTERVAL;
         loop {
             // Authorize on every iteration, because the lease may end while the call waits for the job to read.
-            let subject = check::validate_input(&request)?;
-            let proof = subject.proof;
-            let lease = self.authorize_open_lease(subject).await?.2.execution;
+            let execution_ref = check::validate_input(&request)?;
+            let proof = execution_ref.proof;
+            let lease = self.authorize_active_lease(execution_ref).await?.2.execution;
             let offered = Arc::clone(&request);
-            let offered = blocking(move || input::offer_input(&lease, &offered)).await?;
-            let OfferedInput { response, should_wait } = offered.ok_or_else(|| not_found_error(proof))?;
+            let offered = run_blocking_io(move || input::try_write_input(&lease, &offered)).await?;
+            let InputWriteResult { response, should_wait } = offered.ok_or_else(|| not_found_error(proof))?;
             if !should_wait || Instant::now() >= deadline {
                 return Ok(Response::new(response));
             }
@@ -403,9 +403,9 @@ impl ExecutionService for Executions {
         request: Request<SignalExecutionRequest>,
     ) -> Result<Response<SignalExecutionResponse>, Status> {
         let request = request.into_inner();
-        let lease = self.authorize_started(check::validate_signal(&request)?).await?;
+        let lease = self.authorize_started_execution(check::validate_signal(&request)?).await?;
         // Signalling a command that has already ended is not an error.
-        blocking(move || {
+        run_blocking_io(move || {
             if request.close_stdout {
                 supervisor::close_output(&lease, Stream::Stdout)?;
             }
@@ -426,11 +426,11 @@ impl ExecutionService for Executions {
         request: Request<GetExecutionRequest>,
     ) -> Result<Response<GetExecutionResponse>, Status> {
         let request = request.into_inner();
-        let subject = check::validate_reference(request.lease.as_ref(), request.execution.as_ref())?;
-        let lease = self.authorize_read(subject).await?.execution;
+        let execution_ref = check::validate_execution_ref(request.lease.as_ref(), request.execution.as_ref())?;
+        let lease = self.authorize_read(execution_ref).await?.execution;
         let exit = match execution_state(&lease).await? {
-            ExecutionState::None => return Err(not_found_error(subject.proof)),
-            ExecutionState::Lost { why } => return Err(lost_error(&why)),
+            ExecutionState::None => return Err(not_found_error(execution_ref.proof)),
+            ExecutionState::Lost { why } => return Err(job_lost_error(&why)),
             ExecutionState::Running { .. } => None,
             ExecutionState::Ended(exit) => Some(exit),
         };
@@ -438,7 +438,7 @@ impl ExecutionService for Executions {
             let stdout = supervisor::output_len(&lease, Stream::Stdout)?;
             Ok((stdout, supervisor::output_len(&lease, Stream::Stderr)?))
         };
-        let (stdout, stderr) = blocking(lengths).await?;
+        let (stdout, stderr) = run_blocking_io(lengths).await?;
         // Report the final lengths even if the output has since been removed.
         let at_end = exit.as_ref().map_or((0, 0), |exit| (exit.stdout_bytes, exit.stderr_bytes));
         Ok(Response::new(GetExecutionResponse {
@@ -454,9 +454,10 @@ impl ExecutionService for Executions {
         request: Request<ResizeTerminalRequest>,
     ) -> Result<Response<ResizeTerminalResponse>, Status> {
         let request = request.into_inner();
-        let lease = self.authorize_started(check::validate_resize(request.execution.as_ref(), request.size)?).await?;
+        let lease =
+            self.authorize_started_execution(check::validate_resize(request.execution.as_ref(), request.size)?).await?;
         let size = request.size.map(terminal_size_from_proto);
-        blocking(move || size.map_or(Ok(()), |size| supervisor::resize_terminal(&lease, size))).await?;
+        run_blocking_io(move || size.map_or(Ok(()), |size| supervisor::resize_terminal(&lease, size))).await?;
         Ok(Response::new(ResizeTerminalResponse {}))
     }
 
@@ -465,16 +466,16 @@ impl ExecutionService for Executions {
         request: Request<RemoveOutputRequest>,
     ) -> Result<Response<RemoveOutputResponse>, Status> {
         let request = request.into_inner();
-        let subject = check::validate_named(request.execution.as_ref())?;
-        let lease = self.authorize_read(subject).await?.execution;
+        let execution_ref = check::validate_named_execution(request.execution.as_ref())?;
+        let lease = self.authorize_read(execution_ref).await?.execution;
         let deadline = Instant::now() + limits::SUPERVISOR_EXIT_TIMEOUT;
         loop {
             let state = execution_state(&lease).await?;
             if state == ExecutionState::None {
-                return Err(not_found_error(subject.proof));
+                return Err(not_found_error(execution_ref.proof));
             }
             let execution = lease.clone();
-            let removed = blocking(move || supervisor::remove_output(&execution)).await?;
+            let removed = run_blocking_io(move || supervisor::remove_output(&execution)).await?;
             // The exit status is recorded just before the supervisor exits, so wait briefly for the supervisor.
             if removed || matches!(state, ExecutionState::Running { .. }) || Instant::now() >= deadline {
                 return Ok(Response::new(RemoveOutputResponse { removed }));
@@ -486,7 +487,7 @@ impl ExecutionService for Executions {
 
 /// Returns the arguments for a request and the task of the helper program that handles them, such as a file copy, or
 /// `None` if the command is executed directly.
-fn arguments_and_helper(request: &ExecuteRequest) -> (Vec<String>, Option<HelperWork>) {
+fn arguments_and_helper_task(request: &ExecuteRequest) -> (Vec<String>, Option<HelperWork>) {
     let texts = |arguments: &[Vec<u8>]| arguments.iter().map(|word| transfer::encode_argument(word)).collect();
     match request.copy.as_ref().and_then(|copy| copy.direction.as_ref()) {
         Some(Direction::Send(files)) => (texts(&files.paths), Some(HelperWork::Copy(Task::Send))),
@@ -509,11 +510,13 @@ fn terminal_size_from_proto(size: remuda_wire::agent::v1::TerminalSize) -> Termi
 
 async fn execution_state(lease: &LeasePaths) -> Result<ExecutionState, Status> {
     let lease = lease.clone();
-    blocking(move || supervisor::execution_state(&lease)).await
+    run_blocking_io(move || supervisor::execution_state(&lease)).await
 }
 
 /// Runs blocking file I/O on a separate thread, and converts its error to a gRPC status.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, Status> {
+async fn run_blocking_io<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T, Status> {
     match tokio::task::spawn_blocking(work).await {
         Ok(Ok(done)) => Ok(done),
         Ok(Err(error)) => Err(internal_error(&error)),
@@ -586,11 +589,11 @@ fn not_found_error(proof: &LeaseProof) -> Status {
     refusal_error(Code::NotFound, "EXECUTION_NOT_FOUND", message, &[("worker", &proof.worker)])
 }
 
-fn interrupted_error(proof: &LeaseProof) -> Status {
+fn job_interrupted_error(proof: &LeaseProof) -> Status {
     let message = "the job of this lease was lost: return the worker";
     refusal_error(Code::FailedPrecondition, "INTERRUPTED", message, &[("worker", &proof.worker)])
 }
 
-fn lost_error(why: &str) -> Status {
+fn job_lost_error(why: &str) -> Status {
     refusal_error(Code::FailedPrecondition, "INTERRUPTED", &format!("the job was lost: {why}"), &[("why", why)])
 }

@@ -102,12 +102,12 @@ pub struct Workers {
 pub struct WorkerHandle {
     /// The worker's full name, `pools/{pool}/workers/{worker}`.
     pub name: String,
-    inputs: mpsc::UnboundedSender<Message>,
+    inputs: mpsc::UnboundedSender<WorkerMessage>,
     status: watch::Receiver<WorkerStatus>,
     gate: Arc<Mutex<()>>,
 }
 
-enum Message {
+enum WorkerMessage {
     Input(Input),
     SlotGranted {
         run: u64,
@@ -191,7 +191,7 @@ impl WorkerHandle {
     /// Sends an input to the worker's state machine.
     pub fn send(&self, input: Input) {
         // Sending fails only if the agent is stopping, in which case the input no longer matters.
-        let _ = self.inputs.send(Message::Input(input));
+        let _ = self.inputs.send(WorkerMessage::Input(input));
     }
 
     /// Returns a receiver of the worker's status updates.
@@ -220,7 +220,7 @@ impl WorkerHandle {
 
     async fn admit(&self, request: Input) -> JobVerdict {
         let (reply, verdict) = oneshot::channel();
-        let _ = self.inputs.send(Message::Admit { request, reply });
+        let _ = self.inputs.send(WorkerMessage::Admit { request, reply });
         verdict.await.unwrap_or(JobVerdict::NotYet)
     }
 }

@@ -101,7 +101,7 @@ pub struct SessionManager {
 /// Returns `true` if the refusal means that the agent has no account, or no longer has one, and must join the cluster.
 ///
 /// A cluster that does not require accounts reports a key mismatch to an agent that was removed.
-fn must_join(refusal: &Error) -> bool {
+fn requires_joining_cluster(refusal: &Error) -> bool {
     [AGENT_NOT_ENROLLED, TOKEN_EXPIRED, AGENT_KEY_MISMATCH].iter().any(|reason| refusal.is(reason.name))
 }
 
@@ -141,7 +141,7 @@ impl SessionManager {
             }
             self.live.send_replace(true);
             let end = tokio::select! {
-                end = self.keep_open(&opened, &mut refusal_backoff) => end,
+                end = self.keep_session_open(&opened, &mut refusal_backoff) => end,
                 () = stop.cancelled() => SessionEnd::Stopped,
             };
             self.live.send_replace(false);
@@ -173,18 +173,18 @@ impl SessionManager {
         let mut floor = 0;
         let mut joined = false;
         loop {
-            let message = self.open_request(self.advance_incarnation(floor).await?);
+            let message = self.build_open_session_request(self.advance_incarnation(floor).await?);
             failpoint::hit("agent.session.after_incarnation");
             // `ask` retries with the same incarnation, so a request whose response was lost gets the same session.
             let refusal = match self.workers.context().link.ask(&message).await {
                 Ok(response) => {
                     failpoint::hit("agent.session.after_open");
                     self.save_machine(&message.machine_id).await;
-                    return Ok(self.handle_opened(&message, &response));
+                    return Ok(self.handle_session_opened(&message, &response));
                 }
                 Err(refusal) => refusal,
             };
-            if !joined && must_join(&refusal) {
+            if !joined && requires_joining_cluster(&refusal) {
                 joined = self.join().await;
                 if joined {
                     continue;
@@ -246,7 +246,7 @@ impl SessionManager {
         counted.expect("writing a number does not panic")
     }
 
-    fn open_request(&self, incarnation: u64) -> v1::OpenSessionRequest {
+    fn build_open_session_request(&self, incarnation: u64) -> v1::OpenSessionRequest {
         let host = self.host.clone();
         v1::OpenSessionRequest {
             agent_id: self.identity.id.clone(),
@@ -263,7 +263,11 @@ impl SessionManager {
     }
 
     /// Tells each worker about the new session, and logs the workers whose registration was refused.
-    fn handle_opened(&self, request: &v1::OpenSessionRequest, response: &v1::OpenSessionResponse) -> OpenSession {
+    fn handle_session_opened(
+        &self,
+        request: &v1::OpenSessionRequest,
+        response: &v1::OpenSessionResponse,
+    ) -> OpenSession {
         let (revision, term) = stood_at(response.header.as_ref());
         let session = response.session;
         let mut refused = 0;
@@ -300,7 +304,7 @@ impl SessionManager {
     }
 
     /// Sends heartbeats and watches the workers' assignments until the session ends.
-    async fn keep_open(&self, opened: &OpenSession, refusal_backoff: &mut Backoff) -> SessionEnd {
+    async fn keep_session_open(&self, opened: &OpenSession, refusal_backoff: &mut Backoff) -> SessionEnd {
         let lag = Mutex::new(WatchLag::new(opened.revision));
         let mut ended = self.workers.context().ended_session.subscribe();
         let ended_elsewhere = async {
@@ -350,7 +354,9 @@ impl SessionManager {
                     lag.lock().record_leader_revision(stood_at(response.header.as_ref()).0, Instant::now());
                     interval = duration(response.heartbeat_interval.as_ref()).unwrap_or(interval);
                 }
-                Err(refusal) if refusal.is(SESSION_ENDED.name) || must_join(&refusal) => return SessionEnd::Ended,
+                Err(refusal) if refusal.is(SESSION_ENDED.name) || requires_joining_cluster(&refusal) => {
+                    return SessionEnd::Ended;
+                }
                 Err(refusal) => tracing::warn!(%refusal, "the cluster refuses a heartbeat"),
             }
             self.farewell

@@ -19,35 +19,35 @@ use crate::{directories, rootfs, supervisor};
 /// Starts an execution under a lease, and returns once its supervisor has accepted it. Safe to retry after any failure
 /// or crash.
 pub(crate) async fn start_job(lease: &LeasePaths, job: &JobSpec) -> Result<StartOutcome, StartError> {
-    if let Some(settled) = supervisor::known_start_result(lease)? {
+    if let Some(settled) = supervisor::start_result_if_decided(lease)? {
         return settled;
     }
     lease.roots().host().retry_inconclusive_detection()?;
     let directories = directories::resolve_extra_directories(&job.folders, lease.roots())?;
-    let first = !supervisor::is_prepared(lease)?;
-    let lease = &lease.with_current_uid(first, &directories)?;
-    if first {
-        baseline::update_before_job(lease.roots(), &directories)?;
+    let is_first_command = !supervisor::has_prepared_execution(lease)?;
+    let lease = &lease.with_current_uid(is_first_command, &directories)?;
+    if is_first_command {
+        baseline::update_baseline_before_job(lease.roots(), &directories)?;
         links::record_real_paths(lease.roots(), &job.folders, &directories)?;
     }
-    if let Err(error) = restore_caches(lease, job, first) {
+    if let Err(error) = restore_caches(lease, job, is_first_command) {
         tracing::warn!(
             worker = lease.roots().worker(),
             %error,
             "cannot restore some of the job's caches; starting it without them"
         );
     }
-    let root = job.root.clone().filter(|_| first);
+    let root = job.root.clone().filter(|_| is_first_command);
     let root =
         root.map(|root| rootfs::lease::assign_root(lease, root, &directories, !job.cache.is_empty())).transpose()?;
     supervisor::start(lease, job, directories, root).await
 }
 
-fn restore_caches(lease: &LeasePaths, job: &JobSpec, first: bool) -> std::io::Result<()> {
+fn restore_caches(lease: &LeasePaths, job: &JobSpec, is_first_command: bool) -> std::io::Result<()> {
     let is_project = job.helper == Some(HelperWork::Copy(Task::Project));
-    if first && !job.cache.is_empty() && caches::supports_caches(lease.roots()) {
+    if is_first_command && !job.cache.is_empty() && caches::supports_caches(lease.roots()) {
         let uid = job.root.as_ref().map(|root| root.ids).or(lease.roots().uid());
-        caches::move_to_lease(lease, &job.cache, uid, (!job.no_cache, is_project))?;
+        caches::move_cache_to_lease(lease, &job.cache, uid, (!job.no_cache, is_project))?;
     }
-    if is_project { caches::record_project_sent(lease) } else { Ok(()) }
+    if is_project { caches::record_project_uploaded(lease) } else { Ok(()) }
 }

@@ -55,7 +55,7 @@ const IDLE_CHECK_CAUSE: &str = "IDLE_CHECK";
 
 /// The progress of the worker's cleaning run.
 #[derive(Clone, Debug, PartialEq)]
-enum RunState {
+enum CleaningRunState {
     Idle,
     Delayed { run: u64, until: Millis },
     Queued { run: u64 },
@@ -78,7 +78,7 @@ pub struct WorkerStateMachine {
     facts: Facts,
     session: Option<(u64, u64)>,
     desired: DesiredState,
-    run_state: RunState,
+    run_state: CleaningRunState,
     open_lease: Option<AssignedLease>,
 }
 
@@ -90,7 +90,7 @@ impl WorkerStateMachine {
             facts,
             session: None,
             desired: DesiredState::Idle,
-            run_state: RunState::Idle,
+            run_state: CleaningRunState::Idle,
             open_lease: None,
         }
     }
@@ -102,7 +102,7 @@ impl WorkerStateMachine {
 
     /// Returns `true` from the time a cleaning run is assigned until its report receives a response.
     pub fn cleaning(&self) -> bool {
-        self.run_state != RunState::Idle
+        self.run_state != CleaningRunState::Idle
     }
 
     /// Returns the cleaning run and phase that heartbeats must report, or `None` if the registry already knows the
@@ -110,8 +110,10 @@ impl WorkerStateMachine {
     pub fn progress(&self) -> Option<(u64, RunPhase)> {
         let DesiredState::Run { cleaning_run, .. } = &self.desired else { return None };
         let phase = match self.run_state {
-            RunState::Queued { run } if run == cleaning_run.run => RunPhase::Queued,
-            RunState::Running { run } | RunState::Reporting { run } if run == cleaning_run.run => RunPhase::Started,
+            CleaningRunState::Queued { run } if run == cleaning_run.run => RunPhase::Queued,
+            CleaningRunState::Running { run } | CleaningRunState::Reporting { run } if run == cleaning_run.run => {
+                RunPhase::Started
+            }
             _ => return None,
         };
         (phase > cleaning_run.reported).then_some((cleaning_run.run, phase))
@@ -119,9 +121,11 @@ impl WorkerStateMachine {
 
     /// Returns `true` if the run only checks an idle worker. Such a run has no job to clean up after and should finish
     /// quickly.
-    pub fn is_idle_check(&self, run: u64) -> bool {
+    pub fn is_idle_check(&self, run_token: u64) -> bool {
         match &self.desired {
-            DesiredState::Run { cleaning_run, .. } => cleaning_run.run == run && cleaning_run.cause == IDLE_CHECK_CAUSE,
+            DesiredState::Run { cleaning_run, .. } => {
+                cleaning_run.run == run_token && cleaning_run.cause == IDLE_CHECK_CAUSE
+            }
             DesiredState::Idle | DesiredState::Lease(_) => false,
         }
     }
@@ -132,14 +136,14 @@ impl WorkerStateMachine {
         match input {
             Input::SessionOpened { session, revision } => self.on_session_opened(session, revision),
             Input::Assigned { session, revision, assignment } => {
-                if self.is_current(session, revision) {
+                if self.is_current_assignment(session, revision) {
                     self.on_assignment(now, session, assignment, &mut actions);
                 }
             }
             Input::TimerFired => {}
-            Input::SlotGranted { run } => self.on_slot_granted(run, &mut actions),
-            Input::RunEnded { run, receipt } => self.on_run_ended(now, run, receipt, &mut actions),
-            Input::ReportAnswered { run } => self.on_report_answered(run),
+            Input::SlotGranted { run } => self.on_cleaning_slot_granted(run, &mut actions),
+            Input::RunEnded { run, receipt } => self.on_cleaning_run_ended(now, run, receipt, &mut actions),
+            Input::ReportAnswered { run } => self.on_report_response(run),
             Input::JobRequested { epoch, boot_id, digest } => {
                 self.on_job_requested(JobFact { epoch, boot_id, digest }, &mut actions);
             }
@@ -152,7 +156,7 @@ impl WorkerStateMachine {
     }
 
     /// Returns `true` if an assignment from this agent session and log revision is recent enough to act on.
-    fn is_current(&self, session: u64, revision: u64) -> bool {
+    fn is_current_assignment(&self, session: u64, revision: u64) -> bool {
         self.session.is_some_and(|(current, opened_at)| session == current && revision >= opened_at)
     }
 
@@ -235,44 +239,47 @@ impl WorkerStateMachine {
         }
     }
 
-    fn on_slot_granted(&mut self, run: u64, actions: &mut Vec<Action>) {
-        if self.run_state != (RunState::Queued { run }) {
+    fn on_cleaning_slot_granted(&mut self, run_token: u64, actions: &mut Vec<Action>) {
+        if self.run_state != (CleaningRunState::Queued { run: run_token }) {
             return;
         }
         if let DesiredState::Run { cleaning_run, .. } = &self.desired
-            && cleaning_run.run == run
+            && cleaning_run.run == run_token
         {
-            self.run_state = RunState::Running { run };
+            self.run_state = CleaningRunState::Running { run: run_token };
             actions.push(Action::Start(cleaning_run.clone()));
         }
     }
 
-    fn on_run_ended(
+    fn on_cleaning_run_ended(
         &mut self,
         now: Millis,
-        run: u64,
+        run_token: u64,
         receipt: Option<Arc<v1::CleaningReceipt>>,
         actions: &mut Vec<Action>,
     ) {
         match self.run_state {
-            RunState::Cancelling { run: current } if current == run => self.run_state = RunState::Idle,
-            RunState::Running { run: current } if current == run => {
+            CleaningRunState::Cancelling { run: current } if current == run_token => {
+                self.run_state = CleaningRunState::Idle
+            }
+            CleaningRunState::Running { run: current } if current == run_token => {
                 let (Some(receipt), DesiredState::Run { session, .. }) = (receipt, &self.desired) else {
-                    self.run_state = RunState::Delayed { run, until: now + RETRY_WITHOUT_RECEIPT_MS };
+                    self.run_state =
+                        CleaningRunState::Delayed { run: run_token, until: now + RETRY_WITHOUT_RECEIPT_MS };
                     actions.push(Action::SetTimer(now + RETRY_WITHOUT_RECEIPT_MS));
                     return;
                 };
-                self.run_state = RunState::Reporting { run };
-                self.facts.finished = run;
-                actions.push(Action::Report { session: *session, run, receipt });
+                self.run_state = CleaningRunState::Reporting { run: run_token };
+                self.facts.finished = run_token;
+                actions.push(Action::Report { session: *session, run: run_token, receipt });
             }
             _ => {}
         }
     }
 
-    fn on_report_answered(&mut self, run: u64) {
-        if self.run_state == (RunState::Reporting { run }) {
-            self.run_state = RunState::Idle;
+    fn on_report_response(&mut self, run_token: u64) {
+        if self.run_state == (CleaningRunState::Reporting { run: run_token }) {
+            self.run_state = CleaningRunState::Idle;
             self.desired = DesiredState::Idle;
         }
     }
@@ -285,7 +292,7 @@ impl WorkerStateMachine {
             Some(_) => JobVerdict::Another,
             None => JobVerdict::Admitted,
         };
-        let verdict = self.verdict_for(epoch, verdict);
+        let verdict = self.job_verdict_for_lease(epoch, verdict);
         if verdict == JobVerdict::Admitted {
             self.facts.job = Some(job);
             actions.push(Action::Persist(self.facts.clone()));
@@ -302,7 +309,7 @@ impl WorkerStateMachine {
             Some(_) => JobVerdict::Interrupted,
             None => JobVerdict::Admitted,
         };
-        let verdict = self.verdict_for(epoch, verdict);
+        let verdict = self.job_verdict_for_lease(epoch, verdict);
         if verdict == JobVerdict::Admitted {
             self.facts.executions = Some(requested);
             actions.push(Action::Persist(self.facts.clone()));
@@ -312,11 +319,11 @@ impl WorkerStateMachine {
 
     /// Decides whether a command may start under the lease with this epoch. Returns `if_open` if the lease is active
     /// and its job has not been lost.
-    fn verdict_for(&self, epoch: u64, if_open: JobVerdict) -> JobVerdict {
+    fn job_verdict_for_lease(&self, epoch: u64, if_open: JobVerdict) -> JobVerdict {
         match self.open_lease.as_ref().filter(|lease| lease.epoch == epoch && self.is_assigned_lease(epoch)) {
             Some(lease) if lease.interrupted => JobVerdict::Interrupted,
             Some(_) => {
-                assert_eq!(self.run_state, RunState::Idle, "a lease is open only while no run is under way");
+                assert_eq!(self.run_state, CleaningRunState::Idle, "a lease is open only while no run is under way");
                 if_open
             }
             None if epoch < self.facts.seen => JobVerdict::Stale { seen: self.facts.seen },
@@ -332,38 +339,40 @@ impl WorkerStateMachine {
     /// Moves the worker toward the state that the registry has assigned. An outdated lease or cleaning run is ended
     /// first, and new work starts only after it has ended.
     fn reconcile(&mut self, now: Millis, actions: &mut Vec<Action>) {
-        self.close_superseded(actions);
+        self.close_outdated_lease(actions);
         let desired_run = match &self.desired {
             DesiredState::Run { cleaning_run, .. } => Some(cleaning_run.run),
             DesiredState::Idle | DesiredState::Lease(_) => None,
         };
         match self.run_state {
-            RunState::Delayed { run, .. } if desired_run != Some(run) => self.run_state = RunState::Idle,
-            RunState::Queued { run } if desired_run != Some(run) => {
+            CleaningRunState::Delayed { run, .. } if desired_run != Some(run) => {
+                self.run_state = CleaningRunState::Idle
+            }
+            CleaningRunState::Queued { run } if desired_run != Some(run) => {
                 actions.push(Action::Dequeue { run });
-                self.run_state = RunState::Idle;
+                self.run_state = CleaningRunState::Idle;
             }
-            RunState::Running { run } if desired_run != Some(run) => {
+            CleaningRunState::Running { run } if desired_run != Some(run) => {
                 actions.push(Action::Cancel { run });
-                self.run_state = RunState::Cancelling { run };
+                self.run_state = CleaningRunState::Cancelling { run };
             }
-            RunState::Reporting { run } if desired_run != Some(run) => {
+            CleaningRunState::Reporting { run } if desired_run != Some(run) => {
                 actions.push(Action::DropReport { run });
-                self.run_state = RunState::Idle;
+                self.run_state = CleaningRunState::Idle;
             }
             _ => {}
         }
         match self.run_state {
-            RunState::Idle => self.start_desired(now, actions),
-            RunState::Delayed { run, until } if now >= until => {
+            CleaningRunState::Idle => self.start_assigned_work(now, actions),
+            CleaningRunState::Delayed { run, until } if now >= until => {
                 actions.push(Action::Queue { run });
-                self.run_state = RunState::Queued { run };
+                self.run_state = CleaningRunState::Queued { run };
             }
             _ => {}
         }
     }
 
-    fn close_superseded(&mut self, actions: &mut Vec<Action>) {
+    fn close_outdated_lease(&mut self, actions: &mut Vec<Action>) {
         if let Some(epoch) = self.open_lease.as_ref().map(|lease| lease.epoch)
             && !self.is_assigned_lease(epoch)
         {
@@ -374,17 +383,17 @@ impl WorkerStateMachine {
 
     /// Starts the cleaning run or activates the lease that the registry has assigned. Called only when no run is in
     /// progress.
-    fn start_desired(&mut self, now: Millis, actions: &mut Vec<Action>) {
+    fn start_assigned_work(&mut self, now: Millis, actions: &mut Vec<Action>) {
         match &self.desired {
             DesiredState::Idle => {}
             DesiredState::Run { cleaning_run, arrived, .. } => {
                 let run = cleaning_run.run;
                 let until = arrived + cleaning_run.begin_after;
                 if now < until {
-                    self.run_state = RunState::Delayed { run, until };
+                    self.run_state = CleaningRunState::Delayed { run, until };
                     actions.push(Action::SetTimer(until));
                 } else {
-                    self.run_state = RunState::Queued { run };
+                    self.run_state = CleaningRunState::Queued { run };
                     actions.push(Action::Queue { run });
                 }
             }

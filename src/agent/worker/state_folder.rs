@@ -49,7 +49,7 @@ mod limits {
     pub(super) const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
     /// The size to which files are padded, in bytes. It is one block on common file systems, and larger than any of the
     /// contents.
-    pub(super) const MIN_FILE_BYTES: usize = 4096;
+    pub(super) const PADDED_FILE_BYTES: usize = 4096;
 }
 
 /// The version of the file format.
@@ -59,7 +59,7 @@ const FORMAT_VERSION: u32 = 1;
 #[derive(Debug, thiserror::Error)]
 pub enum FolderError {
     /// Another agent process has locked the directory.
-    #[error("state directory {} is in use by another agent process{}", path.display(), describe_holder(*pid))]
+    #[error("state directory {} is in use by another agent process{}", path.display(), describe_lock_holder(*pid))]
     InUse {
         /// The path of the state directory.
         path: PathBuf,
@@ -96,7 +96,7 @@ impl FolderError {
     }
 }
 
-fn describe_holder(pid: Option<u32>) -> String {
+fn describe_lock_holder(pid: Option<u32>) -> String {
     pid.map(|pid| format!(" (pid {pid})")).unwrap_or_default()
 }
 
@@ -135,7 +135,7 @@ impl WorkerRecord {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Incarnation {
+struct IncarnationFile {
     format: u32,
     incarnation: u64,
 }
@@ -168,7 +168,7 @@ impl StateFolder {
             .mode(0o600)
             .open(&lock_path)
             .map_err(|source| FolderError::Io { path: lock_path.clone(), source })?;
-        match file_lock::lock(&lock, LockKind::Exclusive, limits::LOCK_TIMEOUT) {
+        match file_lock::lock_with_timeout(&lock, LockKind::Exclusive, limits::LOCK_TIMEOUT) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 let mut text = String::new();
@@ -195,7 +195,7 @@ impl StateFolder {
         }
         let id = format!("agent-{}", uuid::Uuid::new_v4().simple());
         let identity = Identity { format: FORMAT_VERSION, id, key: rand::random() };
-        replace(&path, &identity)?;
+        replace_atomically(&path, &identity)?;
         Ok(identity)
     }
 
@@ -208,7 +208,7 @@ impl StateFolder {
         }
         let made = make::agent().map_err(|error| io_error(&path, io::Error::other(error)))?;
         let certificate = Certificate { format: FORMAT_VERSION, pem: made.cert + &made.key };
-        replace(&path, &certificate)?;
+        replace_atomically(&path, &certificate)?;
         Ok(certificate.pem)
     }
 
@@ -221,12 +221,12 @@ impl StateFolder {
     /// a later, lower incarnation and reports its own, which then becomes the `floor`.
     pub fn next_incarnation(&self, floor: u64) -> Result<u64, FolderError> {
         let path = self.path.join("incarnation.json");
-        let last = match read::<Incarnation>(&path)? {
+        let last = match read::<IncarnationFile>(&path)? {
             Some(found) => check_format(found.format, found.incarnation, &path)?,
             None => 0,
         };
         let incarnation = last.max(floor) + 1;
-        match replace(&path, &Incarnation { format: FORMAT_VERSION, incarnation }) {
+        match replace_atomically(&path, &IncarnationFile { format: FORMAT_VERSION, incarnation }) {
             Err(error) if error.is_full() => Ok(incarnation + u64::from(rand::random::<u32>())),
             written => written.map(|()| incarnation),
         }
@@ -243,7 +243,7 @@ impl StateFolder {
 
     /// Writes a local worker's record and syncs it to disk.
     pub fn save_worker(&self, name: &str, record: &WorkerRecord) -> Result<(), FolderError> {
-        replace(&self.worker_path(name), record)
+        replace_atomically(&self.worker_path(name), record)
     }
 
     fn worker_path(&self, name: &str) -> PathBuf {
@@ -278,10 +278,10 @@ fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, FolderError> {
 }
 
 /// Atomically replaces a file with `value` as JSON, so that a crash leaves either the old or the new content.
-fn replace<T: Serialize>(path: &Path, value: &T) -> Result<(), FolderError> {
+fn replace_atomically<T: Serialize>(path: &Path, value: &T) -> Result<(), FolderError> {
     let mut bytes = serde_json::to_vec(value).map_err(|error| io_error(path, error.into()))?;
     // Pad with spaces, which JSON ignores, so that the first write reserves all the space that the file will need.
-    bytes.resize(bytes.len().max(limits::MIN_FILE_BYTES), b' ');
+    bytes.resize(bytes.len().max(limits::PADDED_FILE_BYTES), b' ');
     let temporary = path.with_extension("json.new");
     let file = AtomicFile { path, temporary: &temporary, mode: 0o600, synced: Durability::ContentAndName };
     file.exchange(&bytes).map_err(|source| io_error(path, source))

@@ -20,7 +20,7 @@ use remuda_wire::v1;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::{AgentContext, Message, WorkerStatus, report};
+use super::{AgentContext, WorkerMessage, WorkerStatus, report};
 use crate::failpoint;
 use crate::worker::state::{Action, AssignedLease, CleaningRun, Facts, Input, JobVerdict, WorkerStateMachine};
 use crate::worker::state_folder::{FolderError, WorkerRecord};
@@ -39,7 +39,7 @@ pub(super) struct WorkerTask {
     last: Option<AssignedLease>,
     gate: Arc<Mutex<()>>,
     /// A sender for the task's own inputs. It is weak, so that the task ends when all other senders are gone.
-    inputs: mpsc::WeakUnboundedSender<Message>,
+    inputs: mpsc::WeakUnboundedSender<WorkerMessage>,
     publish: watch::Sender<WorkerStatus>,
     started_at: Instant,
     timer_deadline: Option<u64>,
@@ -61,7 +61,7 @@ impl WorkerTask {
         local_name: String,
         record: WorkerRecord,
         gate: Arc<Mutex<()>>,
-        inputs: mpsc::WeakUnboundedSender<Message>,
+        inputs: mpsc::WeakUnboundedSender<WorkerMessage>,
         publish: watch::Sender<WorkerStatus>,
         context: Arc<AgentContext>,
     ) -> WorkerTask {
@@ -88,7 +88,7 @@ impl WorkerTask {
     }
 
     /// Processes messages until the agent stops or all senders are dropped.
-    pub(super) async fn run(mut self, mut received: mpsc::UnboundedReceiver<Message>) {
+    pub(super) async fn run(mut self, mut received: mpsc::UnboundedReceiver<WorkerMessage>) {
         let stop = self.context.stop.clone();
         loop {
             let timer_deadline = self.timer_deadline.map(|at| self.started_at + Duration::from_millis(at));
@@ -100,7 +100,7 @@ impl WorkerTask {
             };
             let message = tokio::select! {
                 message = received.recv() => message,
-                () = sleep => Some(Message::Input(Input::TimerFired)),
+                () = sleep => Some(WorkerMessage::Input(Input::TimerFired)),
                 () = stop.cancelled() => None,
             };
             let Some(message) = message else { break };
@@ -115,14 +115,14 @@ impl WorkerTask {
         }
     }
 
-    async fn handle(&mut self, message: Message) {
+    async fn handle(&mut self, message: WorkerMessage) {
         let input = match message {
-            Message::Input(input) => input,
-            Message::SlotGranted { run, slot } => {
+            WorkerMessage::Input(input) => input,
+            WorkerMessage::SlotGranted { run, slot } => {
                 self.slot = Some(slot);
                 Input::SlotGranted { run }
             }
-            Message::Admit { request, reply } => {
+            WorkerMessage::Admit { request, reply } => {
                 self.verdict_sender = Some(reply);
                 request
             }
@@ -157,14 +157,14 @@ impl WorkerTask {
                 return self.persist(facts, is_cleaning).await;
             }
             Action::SetTimer(at) => self.timer_deadline = Some(self.timer_deadline.map_or(at, |known| known.min(at))),
-            Action::Queue { run } => self.queue_run(run),
+            Action::Queue { run } => self.queue_cleaning_run(run),
             Action::Dequeue { run } => {
                 tracing::info!(worker = self.name, run, "dropping a queued cleaning run that is no longer assigned");
                 if let Some(slot_wait) = self.slot_wait.take() {
                     slot_wait.cancel();
                 }
             }
-            Action::Start(assigned) => self.start_run(assigned),
+            Action::Start(assigned) => self.start_cleaning_run(assigned),
             Action::Cancel { run } => {
                 tracing::info!(worker = self.name, run, "cancelling a cleaning run that is no longer assigned");
                 if let Some((_, cancel)) = self.run.as_ref().filter(|(current, _)| *current == run) {
@@ -236,12 +236,12 @@ impl WorkerTask {
         saved.expect("writing a record does not panic")
     }
 
-    fn queue_run(&mut self, run: u64) {
+    fn queue_cleaning_run(&mut self, run_token: u64) {
         let cancel = self.context.stop.child_token();
         self.slot_wait = Some(cancel.clone());
         let slots = Arc::clone(&self.context.slots);
         let inputs = self.inputs.clone();
-        let idle_check_slot = self.machine.is_idle_check(run).then(|| Arc::clone(&self.context.idle_check_slot));
+        let idle_check_slot = self.machine.is_idle_check(run_token).then(|| Arc::clone(&self.context.idle_check_slot));
         self.context.tasks.spawn(async move {
             let idle_check_slot = async {
                 match idle_check_slot {
@@ -255,12 +255,12 @@ impl WorkerTask {
                 () = cancel.cancelled() => return,
             };
             if let Some(inputs) = inputs.upgrade() {
-                let _ = inputs.send(Message::SlotGranted { run, slot });
+                let _ = inputs.send(WorkerMessage::SlotGranted { run: run_token, slot });
             }
         });
     }
 
-    fn start_run(&mut self, assigned: CleaningRun) {
+    fn start_cleaning_run(&mut self, assigned: CleaningRun) {
         self.slot_wait = None;
         let slot = self.slot.take().expect("a run is started only when it was granted a slot");
         let cancel = self.context.stop.child_token();
@@ -292,19 +292,19 @@ impl WorkerTask {
             tracing::info!(worker = name, run, ?elapsed, receipt = receipt.is_some(), "cleaning run ended");
             drop(slot);
             if let Some(inputs) = inputs.upgrade() {
-                let _ = inputs.send(Message::Input(Input::RunEnded { run, receipt: receipt.map(Arc::new) }));
+                let _ = inputs.send(WorkerMessage::Input(Input::RunEnded { run, receipt: receipt.map(Arc::new) }));
             }
         });
     }
 
-    fn send_report(&mut self, session: u64, run: u64, receipt: &Arc<v1::CleaningReceipt>) {
+    fn send_report(&mut self, session: u64, run_token: u64, receipt: &Arc<v1::CleaningReceipt>) {
         let cancel = self.context.stop.child_token();
-        self.report = Some((run, cancel.clone()));
+        self.report = Some((run_token, cancel.clone()));
         let message = v1::ReportCleaningRequest {
             agent_id: self.context.agent.clone(),
             session,
             worker: self.name.clone(),
-            run,
+            run: run_token,
             receipt: Some(receipt.as_ref().clone()),
         };
         let context = Arc::clone(&self.context);
@@ -315,7 +315,7 @@ impl WorkerTask {
                 () = cancel.cancelled() => return,
             }
             if let Some(inputs) = inputs.upgrade() {
-                let _ = inputs.send(Message::Input(Input::ReportAnswered { run }));
+                let _ = inputs.send(WorkerMessage::Input(Input::ReportAnswered { run: run_token }));
             }
         });
     }

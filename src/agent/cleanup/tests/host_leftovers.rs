@@ -11,7 +11,7 @@ use rustix::fs::{Gid, Uid};
 
 use super::*;
 use crate::host::fixtures::{skip, wait_until};
-use crate::host::job_access::HostAccess;
+use crate::host::job_access::HostWriteAccess;
 use crate::residue::ipc_objects::MessageQueues;
 use crate::residue::{baseline, ipc_objects};
 use crate::supervisor;
@@ -206,7 +206,7 @@ async fn uncontained_leftovers_fail_cleaning_until_an_operator_accepts_them() {
     // This file records that a job has run. Without it, a new container would not be attributed to the worker.
     let noted = || bench.roots.kept().join("activity").exists();
     assert!(noted());
-    baseline::accept_reported_residue(&bench.roots).unwrap();
+    baseline::add_reported_leftovers_to_baseline(&bench.roots).unwrap();
     assert_clean(&bench, &clean(&bench, 10, &default_plan("left")).await);
     assert!(!noted(), "what others order from here on is no job's");
     // The accepted files must not be blamed on the next job.
@@ -251,7 +251,7 @@ async fn skips_host_scans_after_a_fully_contained_job() {
     }
     let lease = bench.start(7, "echo x > /tmp/x; echo x > /dev/shm/x; echo > done").await;
     wait_until("the job's leftovers", || lease.work().join("done").exists()).await;
-    assert_eq!(HostAccess::since_clean(&bench.roots).unwrap(), HostAccess::Nothing);
+    assert_eq!(HostWriteAccess::widest_since_last_clean(&bench.roots).unwrap(), HostWriteAccess::Nothing);
     let receipt = clean(&bench, 8, &default_plan("")).await;
     assert_clean(&bench, &receipt);
     for name in ["ipc", "sockets"] {

@@ -52,7 +52,7 @@ async fn declaration_persists_until_a_later_job_or_a_resume() {
     assert_eq!(clean(&bench, 3, &plan(&BASIC_STEPS)).await.declared(), Declaration::Broken);
     assert_eq!(declaration_after(&bench, 5, "true").await, Declaration::Unspecified, "a later job says nothing");
     assert_eq!(declaration_after(&bench, 7, "echo broken > $REMUDA_OUTCOME").await, Declaration::Broken);
-    crate::cleanup::marker::discard_declarations(&bench.roots);
+    crate::cleanup::marker::discard_unfit_declarations(&bench.roots);
     assert_eq!(clean(&bench, 9, &plan(&BASIC_STEPS)).await.declared(), Declaration::Unspecified);
 }
 
@@ -61,7 +61,7 @@ async fn old_marker_file_is_ignored_after_a_resume() {
     let bench = TestHost::without(&["cgroup"]);
     job(&bench, 1, "echo broken > $REMUDA_OUTCOME").await;
     assert_eq!(clean(&bench, 2, &plan(&STOP_STEPS)).await.declared(), Declaration::Broken);
-    crate::cleanup::marker::discard_declarations(&bench.roots);
+    crate::cleanup::marker::discard_unfit_declarations(&bench.roots);
     let receipt = clean(&bench, 3, &plan(&BASIC_STEPS)).await;
     assert_clean(&bench, &receipt);
     assert_eq!(receipt.declared(), Declaration::Unspecified);

@@ -113,7 +113,7 @@ pub(crate) async fn clean_with_directories_for_test(
 
 /// Kills all processes and removes all mounts of a worker, whichever lease they belong to.
 pub(crate) fn kill_and_unmount_for_test(roots: &Roots) {
-    let scope = crate::processes::LeaseScope { roots: roots.clone(), tokens: 0..=u64::MAX };
+    let scope = crate::processes::ProcessSearchScope { roots: roots.clone(), tokens: 0..=u64::MAX };
     // Allow plenty of time. While other tests keep forking, many scans may be needed to get a conclusive one.
     let control = StepControl::new(crate::host::fixtures::TEST_TIMEOUT, &CancellationToken::new());
     let mut tally = crate::processes::StepTally::default();

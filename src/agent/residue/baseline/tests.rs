@@ -32,6 +32,6 @@ fn residue_counts_only_if_a_plan_step_covers_it() {
 #[test]
 fn records_earlier_oom_kills_even_with_a_dedicated_user() {
     let bench = TestHost::in_traversable_directory(&["cgroup"]);
-    update_before_job(&bench.roots, &[]).unwrap();
+    update_baseline_before_job(&bench.roots, &[]).unwrap();
     assert!(bench.roots.host().state().join("oom/ci.w-1.json").is_file(), "for user {:?}", bench.roots.uid());
 }

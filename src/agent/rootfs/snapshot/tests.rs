@@ -49,7 +49,7 @@ impl FakeHost {
         fs::set_permissions(self.host(path), fs::Permissions::from_mode(0o700)).unwrap();
     }
 
-    fn walk(&self, into: Option<&Path>) -> WalkResult {
+    fn walk(&self, into: Option<&Path>) -> SourceWalkResult {
         let control = StepControl::new(Duration::from_secs(60), &CancellationToken::new());
         SourceTree::host(&self.host(""), &[]).walk(into, &control).unwrap()
     }
@@ -105,7 +105,7 @@ fn removes_files_that_the_host_later_restricts() {
     fs::remove_file(fake.host("opt/link")).unwrap();
     fake.write("opt/link/data", "secret", 0o600);
     ["etc/app.conf", "etc/keys", "usr/bin/tool", "opt/app/logs/today"].into_iter().for_each(|path| fake.restrict(path));
-    remove_restricted(&fake.snapshot(), &fake.walk(None).closed).unwrap();
+    remove_restricted_files(&fake.snapshot(), &fake.walk(None).closed).unwrap();
     let left = "opt/app/conf usr/lib/systemd/my.service usr/local/etc/mine.conf var/lib/dpkg/status";
     assert_eq!(fake.files_containing("harmless"), left);
     assert!(fake.snapshot().join("etc/shadow").exists() && fake.host("srv/data").exists());

@@ -20,9 +20,9 @@ const DEV_SYMLINKS: [(&str, &str); 5] = [
     ("ptmx", "pts/ptmx"),
 ];
 /// The entries of /dev that each fresh root file system gets its own instance of.
-const PRIVATE_ENTRIES: [&str; 4] = ["pts", "ptmx", "shm", "mqueue"];
+const PRIVATE_DEV_ENTRIES: [&str; 4] = ["pts", "ptmx", "shm", "mqueue"];
 /// The maximum depth of directories in /dev, as in `bus/usb/001`.
-const MAX_DEPTH: u32 = 4;
+const MAX_DEV_DEPTH: u32 = 4;
 
 /// A device node to create in a job's fresh root file system.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -39,11 +39,11 @@ impl Device {
     /// Returns a sorted list of the devices in a host's /dev that everyone, or one of these groups, can open.
     pub(crate) fn list_accessible(dev: &Path, groups: &[u32]) -> Vec<Self> {
         let mut found = Vec::new();
-        let mut pending = vec![(PathBuf::new(), MAX_DEPTH)];
+        let mut pending = vec![(PathBuf::new(), MAX_DEV_DEPTH)];
         while let Some((directory, depth)) = pending.pop() {
             for entry in fs::read_dir(dev.join(&directory)).into_iter().flatten().flatten() {
                 let path = directory.join(entry.file_name());
-                let is_own = PRIVATE_ENTRIES.iter().any(|own| path == Path::new(own));
+                let is_own = PRIVATE_DEV_ENTRIES.iter().any(|own| path == Path::new(own));
                 let Some(node) = entry.metadata().ok().filter(|_| !is_own) else { continue };
                 let access = (if groups.contains(&node.gid()) { node.mode() >> 3 } else { node.mode() }) & 0o7;
                 let kind = node.file_type();

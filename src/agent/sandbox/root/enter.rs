@@ -27,8 +27,8 @@ use serde::{Deserialize, Serialize};
 
 use super::layers::{attach_mount, clone_mount, mount_overlay};
 use super::{
-    ErrorContext as _, HOME_DIRECTORY, LOCK_FILE, RootCreationResult, RootSpec, SEPARATE_OUTCOME_FILE, WORK_DIRECTORY,
-    ids,
+    ErrorContext as _, HOME_DIRECTORY, LOCK_FILE, OUTCOME_FILE_FOR_SEPARATE_DISK, RootCreationResult, RootSpec,
+    WORK_DIRECTORY, ids,
 };
 use crate::os::cgroup::Cgroup;
 use crate::os::process::Id;
@@ -37,7 +37,7 @@ use crate::sandbox::{privileges, unshare};
 
 /// The marker file in the directory of a fresh root file system which shows that the lease's directories have been
 /// mounted in it.
-const MOUNTED_MARKER: &str = "given";
+const LEASE_MOUNTED_MARKER: &str = "given";
 /// The temporary mount point of the lease's directory in the job's root file system. It is needed because an overlay's
 /// layers must all be in one mount namespace.
 const LEASE_MOUNT_POINT: &str = "/run/.remuda-lease";
@@ -46,7 +46,7 @@ const DEVPTS_MAGIC: rustix::fs::FsWord = 0x1cd1;
 
 /// A lease's fresh root file system, and the lease's files to mount in it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct LeaseRoot {
+pub(crate) struct LeaseRootFs {
     /// The directory on the host that holds the root file system's layers and state.
     pub(crate) folder: PathBuf,
     /// The cgroup that contains the processes in the root file system.
@@ -60,29 +60,31 @@ pub(crate) struct LeaseRoot {
     pub(crate) has_caches: bool,
 }
 
-impl LeaseRoot {
+impl LeaseRootFs {
     /// Waits until the root file system has been created, and mounts the lease's directories in it if needed. Returns
     /// the root's init process.
     pub(crate) fn wait_until_ready(&self) -> io::Result<Id> {
         let lock = File::open(self.folder.join(LOCK_FILE))?;
         rustix::io::retry_on_intr(|| rustix::fs::flock(&lock, FlockOperation::LockExclusive))?;
-        let first = match RootCreationResult::read(&self.folder) {
+        let root_init = match RootCreationResult::read(&self.folder) {
             Some(RootCreationResult::Failed(why)) => return Err(io::Error::other(why)),
-            Some(made) => made.live_first_process().ok_or_else(|| io::Error::other("the lease's fresh root file system is gone, because its init process has exited"))?,
+            Some(made) => made.live_init_process().ok_or_else(|| {
+                io::Error::other("the lease's fresh root file system is gone, because its init process has exited")
+            })?,
             None => return Err(io::Error::other("the creation of the lease's fresh root file system did not finish")),
         };
-        if !self.folder.join(MOUNTED_MARKER).try_exists()? {
+        if !self.folder.join(LEASE_MOUNTED_MARKER).try_exists()? {
             // Use a temporary thread, because it has to enter the root's mount namespace.
-            let mounted = std::thread::scope(|scope| scope.spawn(|| self.mount_lease_directories(first)).join());
+            let mounted = std::thread::scope(|scope| scope.spawn(|| self.mount_lease_directories(root_init)).join());
             mounted
                 .unwrap_or_else(|_| Err(io::Error::other("the thread that mounts the lease's directories panicked")))?;
             crate::failpoint::hit("agent.root.after_folders");
-            record::create_private_file(&self.folder.join(MOUNTED_MARKER))?;
+            record::create_private_file(&self.folder.join(LEASE_MOUNTED_MARKER))?;
         }
-        Ok(first)
+        Ok(root_init)
     }
 
-    fn mount_lease_directories(&self, first: Id) -> io::Result<()> {
+    fn mount_lease_directories(&self, root_init: Id) -> io::Result<()> {
         let ids = Some(self.spec.ids);
         let has_own_disk = self.spec.size_bytes > 0;
         if has_own_disk {
@@ -92,7 +94,7 @@ impl LeaseRoot {
         let work = clone_mount(&if has_own_disk { self.outcome.clone() } else { self.lease.join("work") }, false)?;
         crate::os::syscalls::mount_setattr(work.as_fd(), MountAttrFlags::MOUNT_ATTR_NODEV, None)?;
         let lease = self.has_caches.then(|| clone_mount(&self.lease, false)).transpose()?;
-        let mounts = File::open(format!("/proc/{}/ns/mnt", first.pid))?;
+        let mounts = File::open(format!("/proc/{}/ns/mnt", root_init.pid))?;
         unshare(UnshareFlags::FS)?;
         rustix::thread::move_into_link_name_space(mounts.as_fd(), Some(LinkNameSpaceType::Mount))?;
         // Create files as the job's user, because the root's file systems cannot store files owned by the host's root.
@@ -107,21 +109,21 @@ impl LeaseRoot {
             made
         };
         if has_own_disk {
-            as_job(&|| File::create(SEPARATE_OUTCOME_FILE).map(drop))?;
+            as_job(&|| File::create(OUTCOME_FILE_FOR_SEPARATE_DISK).map(drop))?;
         }
-        attach_mount(&work, if has_own_disk { SEPARATE_OUTCOME_FILE } else { WORK_DIRECTORY })
+        attach_mount(&work, if has_own_disk { OUTCOME_FILE_FOR_SEPARATE_DISK } else { WORK_DIRECTORY })
             .context(WORK_DIRECTORY)?;
         let Some(lease) = lease else { return Ok(()) };
         as_job(&|| fs::create_dir(LEASE_MOUNT_POINT))?;
         attach_mount(&lease, LEASE_MOUNT_POINT)?;
-        let home = self.overlay_home().context(HOME_DIRECTORY);
+        let home = self.mount_home_overlay().context(HOME_DIRECTORY);
         rustix::mount::unmount(LEASE_MOUNT_POINT, UnmountFlags::DETACH)?;
         home.and(as_job(&|| fs::remove_dir(LEASE_MOUNT_POINT)))
     }
 
     /// Overlays the lease's `home` directory on the home directory in the root file system, which may contain tools
     /// from the template.
-    fn overlay_home(&self) -> io::Result<()> {
+    fn mount_home_overlay(&self) -> io::Result<()> {
         let mut below: Vec<_> =
             self.spec.show.iter().chain(&self.spec.further).filter(|at| at.starts_with(HOME_DIRECTORY)).collect();
         below.sort();
@@ -140,9 +142,9 @@ impl LeaseRoot {
 
     /// Opens the master side of a new terminal in the job's root file system. One of the host's terminals would have no
     /// device name there.
-    pub(crate) fn open_terminal(first: Id) -> io::Result<OwnedFd> {
+    pub(crate) fn open_terminal(root_init: Id) -> io::Result<OwnedFd> {
         let root =
-            rustix::fs::open(format!("/proc/{}/root", first.pid), OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+            rustix::fs::open(format!("/proc/{}/root", root_init.pid), OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
         let flags = OFlags::PATH | OFlags::CLOEXEC;
         let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS;
         let handle = rustix::fs::openat2(root, "dev/pts/ptmx", flags, Mode::empty(), resolve).context("/dev/pts")?;
@@ -160,7 +162,7 @@ impl LeaseRoot {
         // Create the cgroup again, since the job may have emptied and removed it.
         job.child("init").create().and_then(|()| job.child("init").enter()).context("cgroup")?;
         privileges::raise_open_file_limit();
-        set_limits(&job, self.spec.processes)
+        set_job_limits(&job, self.spec.processes)
     }
 
     /// Joins the remaining namespaces of the fresh root file system and becomes their root user. This process must
@@ -172,8 +174,8 @@ impl LeaseRoot {
         all |= Kind::HOST_NAME_AND_NIS_DOMAIN_NAME | Kind::CONTROL_GROUP;
         all.set(Kind::NETWORK, self.spec.network.is_own);
         make_undumpable()?;
-        let first = rustix::process::pidfd_open(Pid::INIT, PidfdFlags::empty())?;
-        rustix::thread::move_into_thread_name_spaces(first.as_fd(), all).context("enter the root")?;
+        let root_init = rustix::process::pidfd_open(Pid::INIT, PidfdFlags::empty())?;
+        rustix::thread::move_into_thread_name_spaces(root_init.as_fd(), all).context("enter the root")?;
         ids::become_root()?;
         // Changing the user resets the dumpable flag to the host's default, so clear it again.
         Ok(make_undumpable()?)
@@ -181,7 +183,7 @@ impl LeaseRoot {
 }
 
 /// Applies the limits for a process in a fresh root file system. `job` is the job's cgroup.
-pub(super) fn set_limits(job: &Cgroup, processes: u64) -> io::Result<()> {
+pub(super) fn set_job_limits(job: &Cgroup, processes: u64) -> io::Result<()> {
     rustix::process::umask(privileges::UMASK);
     privileges::disable_core_dumps()?;
     // Prefer the cgroup's limit, because RLIMIT_NPROC counts per user and breaks start scripts that try to raise it.

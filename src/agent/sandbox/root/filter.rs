@@ -35,15 +35,20 @@ pub(super) fn drop_flagless_tcp_segments() {
 
 fn encode_rule_batch() -> Vec<u8> {
     // Each value is loaded into register 1 and then compared.
-    let meta = |key| expression("meta", &[u32_attribute(1, 1), u32_attribute(2, key)]);
+    let meta = |key| nftables_expression("meta", &[u32_attribute(1, 1), u32_attribute(2, key)]);
     let equals = |value: &[u8]| {
-        expression("cmp", &[u32_attribute(1, 1), u32_attribute(2, 0), nested_attribute(3, &[attribute(1, value)])])
+        nftables_expression(
+            "cmp",
+            &[u32_attribute(1, 1), u32_attribute(2, 0), nested_attribute(3, &[netlink_attribute(1, value)])],
+        )
     };
     let [interface, protocol] = [meta(6), meta(16)];
     // The TCP flags are in byte 13 of the transport header.
-    let flags =
-        expression("payload", &[u32_attribute(1, 1), u32_attribute(2, 2), u32_attribute(3, 13), u32_attribute(4, 1)]);
-    let drop = expression(
+    let flags = nftables_expression(
+        "payload",
+        &[u32_attribute(1, 1), u32_attribute(2, 2), u32_attribute(3, 13), u32_attribute(4, 1)],
+    );
+    let drop = nftables_expression(
         "immediate",
         &[u32_attribute(1, 0), nested_attribute(2, &[nested_attribute(2, &[u32_attribute(1, 0)])])],
     );
@@ -71,7 +76,7 @@ fn netlink_message(kind: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
     [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), &0x401_u16.to_ne_bytes(), &[0; 8], &body].concat()
 }
 
-fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
+fn netlink_attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     let length = u16::try_from(4 + value.len()).unwrap_or_default();
     let mut bytes = [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), value].concat();
     bytes.resize(bytes.len().next_multiple_of(4), 0);
@@ -79,17 +84,17 @@ fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
 }
 
 fn nested_attribute(kind: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
-    attribute(kind | 0x8000, &attributes.concat())
+    netlink_attribute(kind | 0x8000, &attributes.concat())
 }
 
 fn u32_attribute(kind: u16, value: u32) -> Vec<u8> {
-    attribute(kind, &value.to_be_bytes())
+    netlink_attribute(kind, &value.to_be_bytes())
 }
 
 fn string_attribute(kind: u16, value: &str) -> Vec<u8> {
-    attribute(kind, format!("{value}\0").as_bytes())
+    netlink_attribute(kind, format!("{value}\0").as_bytes())
 }
 
-fn expression(name: &str, attributes: &[Vec<u8>]) -> Vec<u8> {
+fn nftables_expression(name: &str, attributes: &[Vec<u8>]) -> Vec<u8> {
     nested_attribute(1, &[string_attribute(1, name), nested_attribute(2, attributes)])
 }

@@ -22,7 +22,8 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::layers::{OVERLAY_MOUNT_NAME, attach_mount, clone_mount, mount_points};
 use super::{
-    CGROUP_LINK, ErrorContext as _, HOME_DIRECTORY, ID_COUNT, RootSpec, SPEC_FILE, WORK_DIRECTORY, enter, ids,
+    ErrorContext as _, HOME_DIRECTORY, JOB_CGROUP_SYMLINK, MAPPED_UID_COUNT, RootSpec, SPEC_FILE, WORK_DIRECTORY,
+    enter, ids,
 };
 use crate::os::cgroup::Cgroup;
 use crate::os::record;
@@ -33,37 +34,37 @@ use crate::sandbox::{interpreter, unshare};
 /// error message.
 pub(super) const READY_MESSAGE: &str = "ready";
 /// The log file for the output of the pool's `root.start` command and its daemons.
-const START_LOG: &str = "/var/log/remuda-start.log";
+const START_COMMAND_LOG: &str = "/var/log/remuda-start.log";
 
 mod limits {
     use std::time::Duration;
 
     /// The timeout for the pool's `root.start` command, long enough to recover a database or pull images. Exceeding it
     /// usually means that a daemon is running in the foreground.
-    pub(super) const START_TIMEOUT: Duration = Duration::from_secs(120);
+    pub(super) const START_COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
     /// The number of bytes from the end of the `root.start` command's output to include in a failure message.
     pub(super) const OUTPUT_TAIL_BYTES: u64 = 300;
 }
 
 /// Runs the init process of a fresh root file system. The current directory must be the one in which the root's mounts
 /// were prepared.
-pub(crate) fn first_process_main() -> ExitCode {
-    if let Err(error) = run_first_process() {
+pub(crate) fn root_init_main() -> ExitCode {
+    if let Err(error) = run_root_init() {
         let _ = write!(io::stdout(), "{error}");
     }
     ExitCode::FAILURE
 }
 
-fn run_first_process() -> io::Result<()> {
+fn run_root_init() -> io::Result<()> {
     let directory = Path::new("..");
     let spec: RootSpec = record::read(&directory.join(SPEC_FILE))?.ok_or(io::ErrorKind::NotFound)?;
-    let job = Cgroup::at(fs::read_link(directory.join(CGROUP_LINK))?);
+    let job = Cgroup::at(fs::read_link(directory.join(JOB_CGROUP_SYMLINK))?);
     job.enter().context("cgroup")?;
     unshare(UnshareFlags::NEWNS | UnshareFlags::NEWIPC | UnshareFlags::NEWUTS | UnshareFlags::NEWCGROUP)?;
     // Move to a child cgroup, because a cgroup with processes cannot delegate controllers, and the job must be able to
     // limit its containers.
     job.child("init").enter().context("cgroup")?;
-    enter::set_limits(&job, spec.processes)?;
+    enter::set_job_limits(&job, spec.processes)?;
     switch_root(&spec)?;
     set_up_system_files(&spec)?;
     rustix::thread::clear_ambient_capability_set()?;
@@ -176,7 +177,7 @@ fn set_up_system_files(spec: &RootSpec) -> io::Result<()> {
     }
     if spec.network.is_own {
         // On newer distributions, `ping` has no capabilities and relies on this setting.
-        let _ = fs::write("/proc/sys/net/ipv4/ping_group_range", format!("0 {}", ID_COUNT - 1));
+        let _ = fs::write("/proc/sys/net/ipv4/ping_group_range", format!("0 {}", MAPPED_UID_COUNT - 1));
     }
     Ok(())
 }
@@ -184,8 +185,9 @@ fn set_up_system_files(spec: &RootSpec) -> io::Result<()> {
 /// Runs the pool's `start` command to completion. Processes that it put in the background keep running.
 async fn run_start_command(spec: &RootSpec) -> io::Result<()> {
     let Some((program, arguments)) = spec.start.split_first() else { return Ok(()) };
-    let _ = fs::remove_file(START_LOG);
-    let mut log = File::options().read(true).append(true).create(true).open(START_LOG).context(START_LOG)?;
+    let _ = fs::remove_file(START_COMMAND_LOG);
+    let mut log =
+        File::options().read(true).append(true).create(true).open(START_COMMAND_LOG).context(START_COMMAND_LOG)?;
     let mut command = Command::new(program);
     command.args(arguments).envs(&spec.env).process_group(0);
     command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log.try_clone()?);
@@ -198,10 +200,10 @@ async fn run_start_command(spec: &RootSpec) -> io::Result<()> {
         return Err(io::Error::other(format!("root.start: {program} {explanation}")));
     }
     let mut child = spawned.context(format_args!("root.start: {program}"))?;
-    let failure = match tokio::time::timeout(limits::START_TIMEOUT, child.wait()).await {
+    let failure = match tokio::time::timeout(limits::START_COMMAND_TIMEOUT, child.wait()).await {
         Ok(Ok(status)) if status.success() => return Ok(()),
         Ok(status) => format!("has failed ({})", status?),
-        Err(_) => format!("has not ended after {}: a daemon needs `&`", format_minutes(limits::START_TIMEOUT)),
+        Err(_) => format!("has not ended after {}: a daemon needs `&`", format_minutes(limits::START_COMMAND_TIMEOUT)),
     };
     let mut output_tail = Vec::new();
     log.seek(SeekFrom::Start(log.metadata()?.len().saturating_sub(limits::OUTPUT_TAIL_BYTES)))?;

@@ -15,9 +15,9 @@ use crate::sandbox::{HelperTask, Launcher};
 
 /// The number of user and group IDs in a fresh root file system. Archives and images use IDs far above 65,535, and
 /// `useradd` reserves another 65,536 per user for containers.
-pub(crate) const ID_COUNT: u32 = 1 << 20;
+pub(crate) const MAPPED_UID_COUNT: u32 = 1 << 20;
 
-const ENTERED_MESSAGE: &str = "entered";
+const NAMESPACES_ENTERED_MESSAGE: &str = "entered";
 
 /// A user namespace and, optionally, a network namespace that it owns.
 pub(super) struct Namespaces {
@@ -26,20 +26,23 @@ pub(super) struct Namespaces {
 }
 
 impl Namespaces {
-    /// Creates a user namespace in which the host IDs starting at `outside` appear as those starting at `inside`.
-    pub(super) fn create(inside: u32, outside: u32, network: bool) -> io::Result<Self> {
-        let mut command = Launcher::for_reexec().command(&HelperTask::HoldNamespaces { network })?;
+    /// Creates a user namespace in which the host IDs starting at `first_host_uid` appear as those starting at
+    /// `first_inner_uid`.
+    pub(super) fn create(first_inner_uid: u32, first_host_uid: u32, network: bool) -> io::Result<Self> {
+        let mut command = Launcher::reexecuting_current_process().command(&HelperTask::HoldNamespaces { network })?;
         let mut holder = command.env_clear().stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let mut report = String::new();
         holder.stdout.take().map(|mut stdout| stdout.read_to_string(&mut report)).transpose()?;
         let process = format!("/proc/{}", holder.id());
         let opened = || {
-            if report != ENTERED_MESSAGE {
+            if report != NAMESPACES_ENTERED_MESSAGE {
                 return Err(io::Error::other(format!("cannot create a user namespace: {report}")));
             }
             for map in ["uid_map", "gid_map"] {
-                fs::write(format!("{process}/{map}"), format!("{inside} {outside} {ID_COUNT}"))
-                    .context("the agent must run as root on the host itself: it cannot map user ids into a fresh root")?;
+                fs::write(format!("{process}/{map}"), format!("{first_inner_uid} {first_host_uid} {MAPPED_UID_COUNT}"))
+                    .context(
+                        "the agent must run as root on the host itself: it cannot map user ids into a fresh root",
+                    )?;
             }
             let open = |name: &str| File::open(format!("{process}/ns/{name}"));
             Ok(Self { user: open("user")?, network: network.then(|| open("net")).transpose()? })
@@ -53,7 +56,8 @@ impl Namespaces {
 /// Runs the helper task that enters new namespaces, reports that it has, and waits until its input closes.
 pub(crate) fn hold_namespaces(network: bool) -> ExitCode {
     let flags = if network { UnshareFlags::NEWUSER | UnshareFlags::NEWNET } else { UnshareFlags::NEWUSER };
-    let report = crate::sandbox::unshare(flags).map_or_else(|error| error.to_string(), |()| ENTERED_MESSAGE.to_owned());
+    let report = crate::sandbox::unshare(flags)
+        .map_or_else(|error| error.to_string(), |()| NAMESPACES_ENTERED_MESSAGE.to_owned());
     let held = || {
         io::stdout().write_all(report.as_bytes())?;
         io::stdout().flush()?;

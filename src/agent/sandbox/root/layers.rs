@@ -22,7 +22,7 @@ use rustix::io::Errno;
 use rustix::mount::{MountAttrFlags, MountFlags, MoveMountFlags, OpenTreeFlags};
 
 use super::ids::Namespaces;
-use super::{BASE_LAYER, ErrorContext as _, PREPARED_LAYER, RootSpec, WORK_DIRECTORY, devices};
+use super::{BASE_LAYER, ErrorContext as _, PREPARED_LAYER_DIRECTORY, RootSpec, WORK_DIRECTORY, devices};
 use crate::os::syscalls::mount_setattr;
 
 /// The name of the mount point at which the overlay is prepared before it becomes the job's `/`.
@@ -68,16 +68,16 @@ pub(super) fn mount_points(spec: &RootSpec) -> Vec<(PathBuf, MountSource)> {
 
 /// Prepares all mounts of a fresh root file system side by side in the current directory, which must be empty and
 /// inside the root's `directory`.
-pub(super) fn stage_mounts(directory: &Path, spec: &RootSpec, user: &File) -> io::Result<()> {
-    stage_mapped_layer(&spec.template.join(BASE_LAYER), BASE_LAYER, user)?;
+pub(super) fn prepare_root_mounts(directory: &Path, spec: &RootSpec, user_namespace: &File) -> io::Result<()> {
+    mount_id_mapped_layer(&spec.template.join(BASE_LAYER), BASE_LAYER, user_namespace)?;
     if let Some(owner) = spec.prepared_by {
-        stage_mapped_layer(
-            &spec.template.join(PREPARED_LAYER),
-            PREPARED_LAYER,
+        mount_id_mapped_layer(
+            &spec.template.join(PREPARED_LAYER_DIRECTORY),
+            PREPARED_LAYER_DIRECTORY,
             &Namespaces::create(owner, spec.ids, false)?.user,
         )?;
     }
-    stage_disk(directory, spec.size_bytes)?;
+    mount_writable_disk(directory, spec.size_bytes)?;
     let create_owned = |name: &str, mode: u32| {
         fs::create_dir(name)?;
         chown(name, Some(spec.ids), Some(spec.ids))?;
@@ -85,8 +85,11 @@ pub(super) fn stage_mounts(directory: &Path, spec: &RootSpec, user: &File) -> io
     };
     create_owned(super::UPPER_LAYER, 0o755)?;
     ["disk/overlay", OVERLAY_MOUNT_NAME].into_iter().try_for_each(fs::create_dir)?;
-    let lower =
-        if spec.prepared_by.is_some() { format!("{PREPARED_LAYER}:{BASE_LAYER}") } else { BASE_LAYER.to_owned() };
+    let lower = if spec.prepared_by.is_some() {
+        format!("{PREPARED_LAYER_DIRECTORY}:{BASE_LAYER}")
+    } else {
+        BASE_LAYER.to_owned()
+    };
     let options = format!("lowerdir={lower},upperdir={},workdir=disk/overlay,{OVERLAY_OPTIONS}", super::UPPER_LAYER);
     mount_overlay(OVERLAY_MOUNT_NAME, &options).map_err(|error| match Errno::from_io_error(&error) {
         Some(Errno::INVAL) => unsupported_error("does not support overlays with ID-mapped owners"),
@@ -140,13 +143,17 @@ fn bind_mount(directory: &Path, name: &str, flags: MountAttrFlags, recursive: bo
 }
 
 /// Mounts one layer of a template for use in the overlay, with its file owners mapped through this user namespace.
-fn stage_mapped_layer(layer: &Path, name: &str, user: &File) -> io::Result<()> {
+fn mount_id_mapped_layer(layer: &Path, name: &str, user_namespace: &File) -> io::Result<()> {
     let tree = clone_mount(layer, false).context(layer.display())?;
     let flags = MountAttrFlags::MOUNT_ATTR_RDONLY | MountAttrFlags::MOUNT_ATTR_NODEV;
-    mount_setattr(tree.as_fd(), flags, Some(user.as_fd())).map_err(|error| match Errno::from_io_error(&error) {
-        Some(Errno::NOSYS | Errno::INVAL) => unsupported_error("cannot map owners of files"),
-        Some(Errno::PERM) => io::Error::other("the agent must run as root on the host itself: it cannot create ID-mapped mounts"),
-        _ => error,
+    mount_setattr(tree.as_fd(), flags, Some(user_namespace.as_fd())).map_err(|error| {
+        match Errno::from_io_error(&error) {
+            Some(Errno::NOSYS | Errno::INVAL) => unsupported_error("cannot map owners of files"),
+            Some(Errno::PERM) => {
+                io::Error::other("the agent must run as root on the host itself: it cannot create ID-mapped mounts")
+            }
+            _ => error,
+        }
     })?;
     fs::create_dir(name)?;
     attach_mount(&tree, name)
@@ -170,7 +177,7 @@ fn unsupported_on_kernel(release: &str, what: &str) -> io::Error {
 
 /// Mounts the writable disk of a fresh root file system. A size-limited disk is a file system in a sparse file, which
 /// works on every host, whereas project quotas need a mount option that few hosts set.
-fn stage_disk(directory: &Path, size_bytes: u64) -> io::Result<()> {
+fn mount_writable_disk(directory: &Path, size_bytes: u64) -> io::Result<()> {
     fs::create_dir(directory.join("disk"))?;
     if size_bytes == 0 {
         return bind_mount(&directory.join("disk"), "disk", MountAttrFlags::empty(), false);
@@ -181,12 +188,12 @@ fn stage_disk(directory: &Path, size_bytes: u64) -> io::Result<()> {
     let format =
         ["-qF", "-m0", "-T", "default", "-O", "^has_journal,^resize_inode", "-E", "lazy_itable_init,nodiscard"];
     let arguments = |arguments: &[&'static str]| arguments.iter().map(|word| OsStr::new(*word)).collect::<Vec<_>>();
-    run("mkfs.ext4", &[&arguments(&format)[..], &[image.as_os_str()]].concat())?;
+    run_disk_setup_tool("mkfs.ext4", &[&arguments(&format)[..], &[image.as_os_str()]].concat())?;
     let options = arguments(&["-n", "-t", "ext4", "-o", "loop,nodev,nobarrier,noinit_itable,discard"]);
-    run("mount", &[&options[..], &[image.as_os_str(), OsStr::new("disk")]].concat())
+    run_disk_setup_tool("mount", &[&options[..], &[image.as_os_str(), OsStr::new("disk")]].concat())
 }
 
-fn run(program: &str, arguments: &[&OsStr]) -> io::Result<()> {
+fn run_disk_setup_tool(program: &str, arguments: &[&OsStr]) -> io::Result<()> {
     let what = format!("root.size_bytes needs {program}");
     let mut command = Command::new(program);
     command.args(arguments).env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").stdin(Stdio::null());

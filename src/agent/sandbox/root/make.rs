@@ -21,8 +21,8 @@ use rustix::thread::{CapabilitySet, LinkNameSpaceType, UnshareFlags, move_into_l
 use super::first_process::READY_MESSAGE;
 use super::ids::Namespaces;
 use super::{
-    CGROUP_LINK, ErrorContext as _, RESULT_FILE, ROOT_DIRECTORY, RootCreationResult, RootSpec, SPEC_FILE, layers,
-    network,
+    ErrorContext as _, JOB_CGROUP_SYMLINK, RESULT_FILE, ROOT_DIRECTORY, RootCreationResult, RootSpec, SPEC_FILE,
+    layers, network,
 };
 use crate::failpoint;
 use crate::os::cgroup::Cgroup;
@@ -48,7 +48,7 @@ fn create_root(directory: &Path, group: &Path) -> io::Result<Id> {
     let spec: RootSpec = record::read(&directory.join(SPEC_FILE))?.ok_or(io::ErrorKind::NotFound)?;
     rustix::process::umask(privileges::UMASK);
     enter_cgroups(&Cgroup::at(group.to_owned()), &spec).context("cgroup")?;
-    std::os::unix::fs::symlink(group.join("job"), directory.join(CGROUP_LINK))?;
+    std::os::unix::fs::symlink(group.join("job"), directory.join(JOB_CGROUP_SYMLINK))?;
     failpoint::hit("agent.root.after_group");
     let namespaces = Namespaces::create(0, spec.ids, spec.network.is_own)?;
     unshare(UnshareFlags::NEWNS).context("the agent must run as root on the host itself: it cannot mount")?;
@@ -57,7 +57,7 @@ fn create_root(directory: &Path, group: &Path) -> io::Result<Id> {
     fs::create_dir(&staging)?;
     rustix::mount::mount("tmpfs", &staging, "tmpfs", MountFlags::NOSUID, c"mode=0700").context("tmpfs")?;
     std::env::set_current_dir(&staging)?;
-    layers::stage_mounts(directory, &spec, &namespaces.user)?;
+    layers::prepare_root_mounts(directory, &spec, &namespaces.user)?;
     failpoint::hit("agent.root.after_layers");
     if spec.network.needs_pasta() {
         network::allow_tun_access(&staging)?;
@@ -80,7 +80,7 @@ fn create_root(directory: &Path, group: &Path) -> io::Result<Id> {
     failpoint::hit("agent.root.after_network");
     unshare(UnshareFlags::NEWPID).context("create a pid namespace")?;
     keep_all_capabilities_on_exec()?;
-    let mut command = Launcher::for_reexec().command(&HelperTask::FirstOfRoot {})?;
+    let mut command = Launcher::reexecuting_current_process().command(&HelperTask::FirstOfRoot {})?;
     let (mut reader, writer) = io::pipe()?;
     let mut first = command.env_clear().stdin(Stdio::piped()).stdout(writer.try_clone()?).stderr(writer).spawn()?;
     drop(command);

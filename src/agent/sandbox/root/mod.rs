@@ -47,11 +47,11 @@ mod make;
 mod network;
 
 pub(crate) use devices::Device;
-pub(crate) use enter::LeaseRoot;
-pub(crate) use first_process::first_process_main;
-pub(crate) use ids::{ID_COUNT, hold_namespaces};
+pub(crate) use enter::LeaseRootFs;
+pub(crate) use first_process::root_init_main;
+pub(crate) use ids::{MAPPED_UID_COUNT, hold_namespaces};
 pub(crate) use make::create_root_main;
-pub(crate) use network::Network;
+pub(crate) use network::NetworkConfig;
 
 /// The name of the subdirectory of a lease's directory that holds its fresh root file system. The cgroup of the process
 /// that creates the root has the same name within the lease's cgroup.
@@ -62,20 +62,20 @@ pub(crate) const LOCK_FILE: &str = "lock";
 const RESULT_FILE: &str = "made.json";
 /// The symlink in the directory of a fresh root file system that points to the job's cgroup. The root's init process
 /// reads it from there because the job can see that process's arguments.
-const CGROUP_LINK: &str = "group";
+const JOB_CGROUP_SYMLINK: &str = "group";
 /// The overlay's upper layer, relative to the directory of a fresh root file system. It holds everything written on top
 /// of the template.
 pub(crate) const UPPER_LAYER: &str = "disk/upper";
 /// The subdirectory of a template that holds the base system.
 pub(crate) const BASE_LAYER: &str = "base";
 /// The subdirectory of a template that holds the files written by the pool's `root.prepare` command.
-pub(crate) const PREPARED_LAYER: &str = "prepared";
+pub(crate) const PREPARED_LAYER_DIRECTORY: &str = "prepared";
 
 /// The job's working directory in a fresh root file system.
 pub(crate) const WORK_DIRECTORY: &str = "/work";
 pub(crate) const HOME_DIRECTORY: &str = "/root";
 /// The file in which a job may declare its worker unfit, if its working directory is on a separate disk.
-pub(crate) const SEPARATE_OUTCOME_FILE: &str = "/run/remuda-outcome";
+pub(crate) const OUTCOME_FILE_FOR_SEPARATE_DISK: &str = "/run/remuda-outcome";
 
 /// The specification of a fresh root, which is a disposable root file system for one job. A root created in advance is
 /// only given to a job if the specifications are equal.
@@ -89,7 +89,7 @@ pub struct RootSpec {
     /// The first host user ID of the range that is mapped into the root.
     pub(crate) ids: u32,
     pub(crate) host_name: String,
-    pub(crate) network: Network,
+    pub(crate) network: NetworkConfig,
     /// The host directories to mount read-only.
     pub(crate) show: Vec<PathBuf>,
     /// The host directories to mount read-write.
@@ -125,7 +125,7 @@ impl RootCreationResult {
     }
 
     /// Returns the init process of the root file system, if that process is still alive.
-    pub(crate) fn live_first_process(&self) -> Option<Id> {
+    pub(crate) fn live_init_process(&self) -> Option<Id> {
         let Self::Ready { boot_id, first } = self else { return None };
         (process::boot_id().is_ok_and(|now| now == *boot_id) && process::is_alive(*first)).then_some(*first)
     }

@@ -26,17 +26,17 @@ use crate::os::kernel;
 
 /// The job's IP address in its private network. It is in 192.0.0.0/29, which RFC 7335 reserves for use within a host,
 /// so it cannot clash with a user's network.
-const ROOT_ADDRESS: &str = "192.0.0.2";
+const JOB_IP_ADDRESS: &str = "192.0.0.2";
 const GATEWAY_ADDRESS: &str = "192.0.0.1";
 /// The address that stands in for a resolver on the host's loopback interface, such as systemd-resolved.
 const RESOLVER_ADDRESS: &str = "192.0.0.3";
 /// The options that stop pasta from forwarding ports to the host's loopback interface and mapping the gateway to it.
-const ISOLATION_OPTIONS: [&str; 9] = ["--no-map-gw", "-t", "none", "-u", "none", "-T", "none", "-U", "none"];
+const PASTA_ISOLATION_OPTIONS: [&str; 9] = ["--no-map-gw", "-t", "none", "-u", "none", "-T", "none", "-U", "none"];
 const TUN_DEVICE: &str = "/dev/net/tun";
 
 /// The network configuration of a job's fresh root file system.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Network {
+pub(crate) struct NetworkConfig {
     /// Whether the job has a private network instead of the host's.
     pub(super) is_own: bool,
     /// A host interface that has an IPv4 route. Without this or IPv6, the root only has a loopback interface.
@@ -48,21 +48,21 @@ pub(crate) struct Network {
     pub(super) resolvers: String,
 }
 
-impl Network {
+impl NetworkConfig {
     /// Builds the network configuration for a fresh root file system with this host name, from the host's current
     /// network.
-    pub(crate) fn of_host(is_own: bool, name: &str) -> Self {
+    pub(crate) fn of_host(is_private: bool, name: &str) -> Self {
         let read = |path: &str| String::from_utf8_lossy(&kernel::read(path).unwrap_or_default()).into_owned();
         // `sudo` and Java look up their own host name.
         let hosts = format!("127.0.0.1 localhost\n{}\n127.0.1.1 {name}\n", read("/etc/hosts").trim_end());
         let resolvers = read("/etc/resolv.conf");
-        if !is_own {
+        if !is_private {
             return Self { hosts, resolvers, ..Self::default() };
         }
         let is_default_route = |route: &str| route.starts_with(&format!("{:032} 00 ", 0)) && !route.ends_with(" lo");
         let has_ipv6 = read("/proc/net/ipv6_route").lines().any(is_default_route);
         Self {
-            is_own,
+            is_own: is_private,
             interface: default_interface(&read("/proc/net/route")),
             has_ipv6,
             hosts,
@@ -86,9 +86,9 @@ impl Network {
             .find(|program| program.is_file())
             .ok_or_else(missing)?;
         let mut pasta = Command::new(program);
-        pasta.args(["--config-net", "--quiet", "--ns-ifname", "eth0"]).args(ISOLATION_OPTIONS);
+        pasta.args(["--config-net", "--quiet", "--ns-ifname", "eth0"]).args(PASTA_ISOLATION_OPTIONS);
         if let Some(interface) = &self.interface {
-            pasta.args(["--address", ROOT_ADDRESS, "--netmask", "29", "--gateway", GATEWAY_ADDRESS]);
+            pasta.args(["--address", JOB_IP_ADDRESS, "--netmask", "29", "--gateway", GATEWAY_ADDRESS]);
             // Forward DNS only if needed, because older releases rewrite all responses from the host's first resolver
             // to this address.
             if self.resolvers.contains(RESOLVER_ADDRESS) {

@@ -28,7 +28,7 @@ pub(super) struct ExecutionRef<'a> {
 }
 
 /// Validates a request in which only the reference to the execution needs checking.
-pub(super) fn validate_reference<'a>(
+pub(super) fn validate_execution_ref<'a>(
     lease: Option<&'a LeaseProof>,
     execution: Option<&'a NamedExecution>,
 ) -> Result<ExecutionRef<'a>, Status> {
@@ -36,7 +36,7 @@ pub(super) fn validate_reference<'a>(
 }
 
 /// Validates a request that must refer to a command by its ID, and has no other fields to check.
-pub(super) fn validate_named(execution: Option<&NamedExecution>) -> Result<ExecutionRef<'_>, Status> {
+pub(super) fn validate_named_execution(execution: Option<&NamedExecution>) -> Result<ExecutionRef<'_>, Status> {
     finish_named_validation(execution, FieldViolations::new())
 }
 
@@ -47,13 +47,13 @@ pub(super) fn validate_resize(
 ) -> Result<ExecutionRef<'_>, Status> {
     let mut violations = FieldViolations::new();
     match size {
-        Some(size) => validate_size(size, ["size.rows", "size.columns"], &mut violations),
+        Some(size) => validate_terminal_size(size, ["size.rows", "size.columns"], &mut violations),
         None => violations.push(("size", "must be set".to_owned())),
     }
     finish_named_validation(execution, violations)
 }
 
-fn validate_size(size: TerminalSize, fields: [&'static str; 2], violations: &mut FieldViolations) {
+fn validate_terminal_size(size: TerminalSize, fields: [&'static str; 2], violations: &mut FieldViolations) {
     let bad = fields
         .into_iter()
         .zip([size.rows, size.columns])
@@ -96,7 +96,10 @@ pub(super) fn validate_execute(request: &ExecuteRequest) -> Result<ExecutionRef<
     }
     if let Some(detach) = &request.detach {
         if request.execution.is_some() || request.input {
-            violations.push(("detach", "is only allowed for the lease's main command, and not together with input".to_owned()));
+            violations.push((
+                "detach",
+                "is only allowed for the lease's main command, and not together with input".to_owned(),
+            ));
         }
         let is_result = |path: &Vec<u8>| path.is_empty() || is_below(path);
         if !detach.results.iter().all(is_result)
@@ -107,7 +110,7 @@ pub(super) fn validate_execute(request: &ExecuteRequest) -> Result<ExecutionRef<
         }
     }
     if let Some(size) = request.terminal {
-        validate_size(size, ["terminal.rows", "terminal.columns"], &mut violations);
+        validate_terminal_size(size, ["terminal.rows", "terminal.columns"], &mut violations);
         if request.execution.is_none() {
             violations.push(("terminal", "is only for a command with an id".to_owned()));
         }
@@ -184,7 +187,9 @@ fn finish_validation<'a>(
         (None, None) => violations.push(("lease", "must be set".to_owned())),
         (None, Some(_)) => return finish_named_validation(execution, violations),
         (Some(_), Some(_)) => violations.push(("execution", "must not be set together with `lease`".to_owned())),
-        (Some(proof), None) => validate_proof(proof, ["lease.worker", "lease.epoch", "lease.secret"], &mut violations),
+        (Some(proof), None) => {
+            validate_lease_proof(proof, ["lease.worker", "lease.epoch", "lease.secret"], &mut violations)
+        }
     }
     lease
         .filter(|_| violations.is_empty())
@@ -202,13 +207,13 @@ fn finish_named_validation(
         (Some(_), None) => violations.push(("execution.lease", "must be set".to_owned())),
         (Some(_), Some(proof)) => {
             let fields = ["execution.lease.worker", "execution.lease.epoch", "execution.lease.secret"];
-            validate_proof(proof, fields, &mut violations);
+            validate_lease_proof(proof, fields, &mut violations);
         }
     }
-    if execution.is_some_and(|execution| !is_id(&execution.id)) {
+    if execution.is_some_and(|execution| !is_valid_execution_id(&execution.id)) {
         let message = format!(
             "must have 1 to {} letters, digits, `-`, `_` and `.`, the first a letter or digit",
-            limits::MAX_ID_BYTES
+            limits::MAX_EXECUTION_ID_BYTES
         );
         violations.push(("execution.id", message));
     }
@@ -217,14 +222,18 @@ fn finish_named_validation(
 }
 
 /// Returns `true` if `id` is a valid execution ID, which is also safe to use as a directory name.
-fn is_id(id: &str) -> bool {
+fn is_valid_execution_id(id: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-    id.len() <= limits::MAX_ID_BYTES
+    id.len() <= limits::MAX_EXECUTION_ID_BYTES
         && id.bytes().all(is_plain)
         && id.starts_with(|first: char| first.is_ascii_alphanumeric())
 }
 
-fn validate_proof(proof: &LeaseProof, [worker, epoch, secret]: [&'static str; 3], violations: &mut FieldViolations) {
+fn validate_lease_proof(
+    proof: &LeaseProof,
+    [worker, epoch, secret]: [&'static str; 3],
+    violations: &mut FieldViolations,
+) {
     if let Err(error) = name::worker(&proof.worker) {
         violations.push((worker, error.to_string()));
     }

@@ -39,7 +39,7 @@ mod limits {
 impl Executions {
     /// Starts to manage the lease of a detached job, unless the agent already does. The caller must hold the worker's
     /// `gate` lock, which keeps cleaning from starting.
-    pub(super) fn adopt_detached(&self, lease: &LeasePaths, detached_job: DetachedJob) -> io::Result<()> {
+    pub(super) fn adopt_detached_job(&self, lease: &LeasePaths, detached_job: DetachedJob) -> io::Result<()> {
         let file = lease.folder().join(DETACHED_JOB_FILE);
         if !file.try_exists()? {
             // No sync is needed. After a power failure the job is lost and its lease expires.
@@ -50,7 +50,7 @@ impl Executions {
     }
 
     /// Resumes managing the lease if an earlier agent process recorded it as detached.
-    pub(super) fn resume_detached(&self, lease: &LeasePaths) {
+    pub(super) fn resume_detached_job(&self, lease: &LeasePaths) {
         if let Some(detached_job) = DetachedJob::read(lease) {
             self.spawn_lease_holder(lease.clone(), detached_job);
         }

@@ -18,13 +18,13 @@ use crate::worker::state::AssignedLease;
 use crate::worker::{WorkerHandle, Workers};
 
 /// The maximum time to wait for the registry's stream of assignments to deliver a lease.
-const GRANT_TIMEOUT: Duration = Duration::from_secs(5);
+const LEASE_ARRIVAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the worker's task may take to publish a lease after the stream of assignments has passed the log revision
 /// that granted it.
-const PUBLISH_DELAY: Duration = Duration::from_millis(250);
+const LEASE_PUBLISH_DELAY: Duration = Duration::from_millis(250);
 
 /// Limits concurrent lease lookups in the registry, because they are made on behalf of unauthenticated callers.
-static LOOKUP_PERMITS: Semaphore = Semaphore::const_new(16);
+static LEASE_LOOKUP_PERMITS: Semaphore = Semaphore::const_new(16);
 
 /// Waits until the lease with the caller's epoch is active on this agent, and returns it. Fails if it is stale or does
 /// not appear in time.
@@ -57,12 +57,12 @@ pub(super) async fn wait_for_lease(
         {
             std::future::pending::<()>().await;
         }
-        tokio::time::sleep(PUBLISH_DELAY).await;
+        tokio::time::sleep(LEASE_PUBLISH_DELAY).await;
     };
     tokio::select! {
         settled = settled => return settled,
         () = watch_passed_grant => {}
-        () = tokio::time::sleep(GRANT_TIMEOUT) => {}
+        () = tokio::time::sleep(LEASE_ARRIVAL_TIMEOUT) => {}
     }
     Err(look_up_lease(workers, proof).await)
 }
@@ -73,12 +73,12 @@ pub(super) async fn wait_for_lease(
 /// The result is an error even if the registry confirms the lease, because only the watch delivers the data needed to
 /// serve it.
 async fn look_up_lease(workers: &Arc<Workers>, proof: &LeaseProof) -> Status {
-    let Ok(_permit) = LOOKUP_PERMITS.try_acquire() else { return grant_not_seen(proof) };
+    let Ok(_permit) = LEASE_LOOKUP_PERMITS.try_acquire() else { return lease_not_seen_yet_error(proof) };
     let read = v1::ReadOptions { consistency: v1::Consistency::Linearizable.into(), min_revision: 0 };
     let request = v1::GetLeaseRequest { worker: proof.worker.clone(), read: Some(read) };
     match workers.context().link.ask_once(request).await {
         Ok(response) => match response.lease {
-            Some(lease) if lease.epoch == proof.epoch => grant_not_seen(proof),
+            Some(lease) if lease.epoch == proof.epoch => lease_not_seen_yet_error(proof),
             Some(lease) => stale_epoch_error(proof, lease.epoch),
             None => stale_epoch_error(proof, 0),
         },
@@ -86,22 +86,22 @@ async fn look_up_lease(workers: &Arc<Workers>, proof: &LeaseProof) -> Status {
             tracing::debug!(worker = proof.worker, reason = error.reason(), "the registry knows of no such lease");
             stale_epoch_error(proof, 0)
         }
-        Err(_) => grant_not_seen(proof),
+        Err(_) => lease_not_seen_yet_error(proof),
     }
 }
 
-/// Returns the error for an epoch that is not the worker's current lease. `newer` is the fencing token of the later
-/// lease or cleaning run that replaced it, or zero if the worker has no lease.
-pub(super) fn stale_epoch_error(proof: &LeaseProof, newer: u64) -> Status {
+/// Returns the error for an epoch that is not the worker's current lease. `newer_token` is the fencing token of the
+/// later lease or cleaning run that replaced it, or zero if the worker has no lease.
+pub(super) fn stale_epoch_error(proof: &LeaseProof, newer_token: u64) -> Status {
     let message = format!("the lease with epoch {} is not the worker's current lease", proof.epoch);
     let presented = proof.epoch.to_string();
-    let current = newer.to_string();
+    let current = newer_token.to_string();
     let facts = [("worker", proof.worker.as_str()), ("presented", &presented), ("current", &current)];
     refusal_error(Code::FailedPrecondition, "STALE_LEASE", &message, &facts)
 }
 
 /// Returns the retryable error for a lease that may be valid but that the agent has not seen yet.
-pub(super) fn grant_not_seen(proof: &LeaseProof) -> Status {
+pub(super) fn lease_not_seen_yet_error(proof: &LeaseProof) -> Status {
     let message = "the agent has not heard of this lease yet; try again";
     refusal_error(Code::Unavailable, "GRANT_NOT_SEEN", message, &[("worker", &proof.worker)])
 }

@@ -21,14 +21,14 @@ pub(super) const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The result of offering a chunk of input to a job.
 #[derive(Debug)]
-pub(super) struct OfferedInput {
+pub(super) struct InputWriteResult {
     pub(super) response: WriteInputResponse,
     /// Whether the call should wait and retry, because nothing was accepted but the job may still read.
     pub(super) should_wait: bool,
 }
 
 /// Writes as much of the input as fits. Returns `None` if the command was never started.
-pub(super) fn offer_input(lease: &LeasePaths, request: &WriteInputRequest) -> io::Result<Option<OfferedInput>> {
+pub(super) fn try_write_input(lease: &LeasePaths, request: &WriteInputRequest) -> io::Result<Option<InputWriteResult>> {
     let end_offset = request.offset.saturating_add(request.data.len() as u64);
     let (accepted, should_wait) = match supervisor::execution_state(lease)? {
         ExecutionState::None => return Ok(None),
@@ -43,5 +43,5 @@ pub(super) fn offer_input(lease: &LeasePaths, request: &WriteInputRequest) -> io
         }
     };
     let response = WriteInputResponse { accepted, read: supervisor::has_read_input(lease)? };
-    Ok(Some(OfferedInput { response, should_wait }))
+    Ok(Some(InputWriteResult { response, should_wait }))
 }

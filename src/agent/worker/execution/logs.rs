@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use tonic::{Code, Request, Response, Status};
 
 use super::refusal::refusal_error;
-use super::{Executions, blocking, check, check_secret, exit_to_proto, grant, visits};
+use super::{Executions, check, check_secret, exit_to_proto, grant, run_blocking_io, visits};
 use crate::host::LeasePaths;
 use crate::supervisor::commands::{self, CommandRecord, JobRecord};
 use crate::supervisor::{Changes, ExecutionState, Stream, execution_state};
@@ -26,7 +26,7 @@ use crate::{cleanup, transfer};
 /// of 4 MiB.
 const MAX_CHUNK_BYTES: usize = 1 << 20;
 /// The maximum time for which a call waits for new output.
-const MAX_WAIT: Duration = Duration::from_secs(5);
+const MAX_OUTPUT_WAIT: Duration = Duration::from_secs(5);
 
 impl Executions {
     /// Returns a job's paths, its record, and `true` if its list of commands is final. Unless the cluster has granted
@@ -45,7 +45,7 @@ impl Executions {
         let job_lease = lease.clone();
         // Cleaning may still add the results of a detached job. A retired worker is not cleaned again.
         let may_be_cleaned = status.facts.retired.is_none();
-        let (awaits_results, job) = blocking(move || {
+        let (awaits_results, job) = run_blocking_io(move || {
             let awaits_results =
                 is_over && may_be_cleaned && cleanup::results::job_awaiting_results(&job_lease).is_some();
             Ok((awaits_results, commands::job_record(&job_lease)?))
@@ -54,7 +54,7 @@ impl Executions {
         let is_collecting =
             job.iter().flat_map(|job| &job.commands).any(|command| command.is_results && command.running);
         match (job.as_ref().filter(|job| !job.secret_sha256.is_empty()), open) {
-            _ if job.is_none() && is_over => return Err(output_not_kept(self.host.keeps_output())),
+            _ if job.is_none() && is_over => return Err(output_not_kept_error(self.host.archives_job_output())),
             _ if is_visitor => {}
             (Some(job), _) => check_secret(proof, &job.secret_sha256)?,
             (None, Some(open)) => check_secret(proof, &open.secret_sha256)?,
@@ -72,32 +72,32 @@ impl OutputService for Executions {
         &self,
         request: Request<ListCommandsRequest>,
     ) -> Result<Response<ListCommandsResponse>, Status> {
-        let proof = check::validate_reference(request.get_ref().lease.as_ref(), None)?.proof;
-        let (_, job, over) = self.look_up_job(proof, self.verify_visit(proof).await?.is_some()).await?;
+        let proof = check::validate_execution_ref(request.get_ref().lease.as_ref(), None)?.proof;
+        let (_, job, over) = self.look_up_job(proof, self.verify_visitor_access(proof).await?.is_some()).await?;
         let commands = job.into_iter().flat_map(|job| job.commands).map(command_to_proto).collect();
         Ok(Response::new(ListCommandsResponse { commands, over }))
     }
 
     async fn read_output(&self, request: Request<ReadOutputRequest>) -> Result<Response<ReadOutputResponse>, Status> {
         let request = request.into_inner();
-        let proof = check::validate_reference(request.lease.as_ref(), None)?.proof;
-        let visit = self.verify_visit(proof).await?;
+        let proof = check::validate_execution_ref(request.lease.as_ref(), None)?.proof;
+        let visit = self.verify_visitor_access(proof).await?;
         let (lease, job, _) = self.look_up_job(proof, visit.is_some()).await?;
         let id = Some(&*request.id).filter(|id| !id.is_empty());
         let commands = job.map(|job| job.commands);
         let commands = commands.unwrap_or_default();
         // Use the ID as a path only if it appears in the job's record.
         let command = commands.iter().find(|command| command.id.as_deref() == id && command.readable);
-        let command = command.ok_or_else(|| output_not_kept(true))?;
-        let is_last = command.is_results || !commands.iter().any(|command| command.is_results);
+        let command = command.ok_or_else(|| output_not_kept_error(true))?;
+        let is_last_command = command.is_results || !commands.iter().any(|command| command.is_results);
         let execution = lease.execution(id);
         let offsets = [request.stdout_offset, request.stderr_offset];
         let wait = request.wait.and_then(|wait| Duration::try_from(wait).ok()).unwrap_or_default();
         let changes = command.running.then(|| Changes::of(&execution));
-        let deadline = Instant::now() + wait.min(MAX_WAIT);
+        let deadline = Instant::now() + wait.min(MAX_OUTPUT_WAIT);
         let response = loop {
             let execution = execution.clone();
-            let response = blocking(move || read(&execution, offsets, is_last)).await?;
+            let response = run_blocking_io(move || read_next_output(&execution, offsets, is_last_command)).await?;
             let Some(changes) = changes.as_ref().filter(|_| response == ReadOutputResponse::default()) else {
                 break response;
             };
@@ -106,16 +106,20 @@ impl OutputService for Executions {
             }
         };
         if visit.is_some_and(|visit| visit.ended.is_cancelled()) {
-            Err(visits::ended())
+            Err(visits::visit_ended_error())
         } else {
             Ok(Response::new(response))
         }
     }
 }
 
-/// Reads the next chunk of each stream. If `is_last` is set, this is the job's final command, and reading it to the end
-/// marks the job as read.
-fn read(execution: &LeasePaths, offsets: [u64; 2], is_last: bool) -> std::io::Result<ReadOutputResponse> {
+/// Reads the next chunk of each stream. If `is_last_command` is set, this is the job's final command, and reading it to
+/// the end marks the job as read.
+fn read_next_output(
+    execution: &LeasePaths,
+    offsets: [u64; 2],
+    is_last_command: bool,
+) -> std::io::Result<ReadOutputResponse> {
     // Check the state before reading. A command that had ended by then has written all of its output.
     let is_running = matches!(execution_state(execution)?, ExecutionState::Running { .. });
     let next = |stream, offset| {
@@ -125,8 +129,8 @@ fn read(execution: &LeasePaths, offsets: [u64; 2], is_last: bool) -> std::io::Re
     let stdout = next(Stream::Stdout, offsets[0])?;
     let stderr = next(Stream::Stderr, offsets[1])?;
     let ended = !is_running && stdout.is_none() && stderr.is_none();
-    if ended && is_last {
-        execution.roots().host().archive().mark_read(execution.epoch());
+    if ended && is_last_command {
+        execution.roots().host().archive().mark_output_read(execution.epoch());
     }
     Ok(ReadOutputResponse { stdout, stderr, ended })
 }
@@ -147,8 +151,8 @@ fn command_to_proto(command: CommandRecord) -> JobCommand {
     }
 }
 
-fn output_not_kept(keeps_any: bool) -> Status {
-    let message = match keeps_any {
+fn output_not_kept_error(archives_output: bool) -> Status {
+    let message = match archives_output {
         true => "the job ran no such command, or its output was deleted to make room for later jobs",
         false => {
             "this host keeps no output of ended jobs, because `keep_output_seconds` is 0 or its jobs could read each \

@@ -6,7 +6,7 @@ use remuda_wire::agent::v1::{AttachExecutionResponse, ExitStatus, OutputChunk, a
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::{blocking, execution_state, exit_to_proto, lost_error};
+use super::{execution_state, exit_to_proto, job_lost_error, run_blocking_io};
 use crate::host::LeasePaths;
 use crate::supervisor::{Changes, ExecutionState, Exit, Reader, Stream};
 
@@ -34,7 +34,7 @@ pub(super) async fn send_output(
         let state = execution_state(lease).await?;
         let mut is_caught_up = false;
         for _ in 0..limits::MAX_READS_PER_STATE_CHECK {
-            let (after, stdout, stderr) = read(readers).await?;
+            let (after, stdout, stderr) = read_next_chunks(readers).await?;
             readers = after;
             is_caught_up = stdout.is_none() && stderr.is_none();
             if is_caught_up {
@@ -42,19 +42,19 @@ pub(super) async fn send_output(
             }
             // Alternate between the streams, so that neither starves the other.
             for part in [stdout.map(Part::Stdout), stderr.map(Part::Stderr)].into_iter().flatten() {
-                send(parts, part).await;
+                send_response_part(parts, part).await;
             }
         }
         match state {
             // Background processes may keep writing, so stop at the output that existed when the job ended.
-            ExecutionState::Ended(exit) if is_caught_up || has_sent_all(&readers, &exit) => {
-                send_lost_tail_offsets(&readers, &exit, parts).await;
+            ExecutionState::Ended(exit) if is_caught_up || has_sent_all_output(&readers, &exit) => {
+                report_truncated_stream_ends(&readers, &exit, parts).await;
                 return Ok(Some(exit_to_proto(&exit)));
             }
             ExecutionState::Running { .. } if is_caught_up => {
                 changes.next().await;
             }
-            ExecutionState::Lost { why } if is_caught_up => return Err(lost_error(&why)),
+            ExecutionState::Lost { why } if is_caught_up => return Err(job_lost_error(&why)),
             ExecutionState::None if is_caught_up => return Ok(None),
             _ => {}
         }
@@ -62,13 +62,13 @@ pub(super) async fn send_output(
 }
 
 /// Returns `true` if all output that existed when the job ended has been sent.
-fn has_sent_all((stdout, stderr): &(Reader, Reader), exit: &Exit) -> bool {
+fn has_sent_all_output((stdout, stderr): &(Reader, Reader), exit: &Exit) -> bool {
     stdout.offset() >= exit.stdout_bytes && stderr.offset() >= exit.stderr_bytes
 }
 
 /// Sends an empty chunk at the final offset of each stream whose tail was lost. Otherwise the client could not detect
 /// the gap.
-async fn send_lost_tail_offsets(
+async fn report_truncated_stream_ends(
     (stdout, stderr): &(Reader, Reader),
     exit: &Exit,
     parts: &mpsc::Sender<Result<AttachExecutionResponse, Status>>,
@@ -77,24 +77,24 @@ async fn send_lost_tail_offsets(
     let stdout = missing(stdout, exit.stdout_bytes).map(Part::Stdout);
     let stderr = missing(stderr, exit.stderr_bytes).map(Part::Stderr);
     for part in [stdout, stderr].into_iter().flatten() {
-        send(parts, part).await;
+        send_response_part(parts, part).await;
     }
 }
 
-async fn send(parts: &mpsc::Sender<Result<AttachExecutionResponse, Status>>, part: Part) {
+async fn send_response_part(parts: &mpsc::Sender<Result<AttachExecutionResponse, Status>>, part: Part) {
     // If the client has disconnected, the calling task is dropped at its next await point.
     let _ = parts.send(Ok(AttachExecutionResponse { part: Some(part) })).await;
 }
 
 /// Reads the next chunk of each stream, and hands the readers back.
-async fn read(
+async fn read_next_chunks(
     (mut stdout, mut stderr): (Reader, Reader),
 ) -> Result<((Reader, Reader), Option<OutputChunk>, Option<OutputChunk>), Status> {
     let chunk = |reader: &mut Reader| {
         let chunk = reader.next(limits::MAX_CHUNK_BYTES)?;
         io::Result::Ok(chunk.map(|chunk| OutputChunk { offset: chunk.offset, data: chunk.data }))
     };
-    blocking(move || {
+    run_blocking_io(move || {
         let out = chunk(&mut stdout)?;
         let err = chunk(&mut stderr)?;
         Ok(((stdout, stderr), out, err))

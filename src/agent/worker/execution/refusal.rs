@@ -10,9 +10,10 @@ use tonic_types::{ErrorDetails, StatusExt as _};
 /// The `ErrorInfo` domain of all reasons.
 const ERROR_DOMAIN: &str = "remuda";
 
-/// Returns the error for a request that was refused and had no effect. `facts` become the error's metadata.
-pub(super) fn refusal_error(code: Code, reason: &str, message: &str, facts: &[(&str, &str)]) -> Status {
-    let mut metadata: HashMap<String, String> = facts.iter().map(|(k, v)| ((*k).into(), (*v).into())).collect();
+/// Returns the error for a request that was refused and had no effect. `error_metadata` become the error's metadata.
+pub(super) fn refusal_error(code: Code, reason: &str, message: &str, error_metadata: &[(&str, &str)]) -> Status {
+    let mut metadata: HashMap<String, String> =
+        error_metadata.iter().map(|(k, v)| ((*k).into(), (*v).into())).collect();
     metadata.insert("outcome".into(), "absent".into());
     Status::with_error_details(code, message, ErrorDetails::with_error_info(reason, ERROR_DOMAIN, metadata))
 }

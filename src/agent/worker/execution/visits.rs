@@ -25,11 +25,11 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
 use super::refusal::refusal_error;
-use super::{Executions, blocking, grant};
+use super::{Executions, grant, run_blocking_io};
 use crate::host::LeasePaths;
 use crate::os::process;
-use crate::supervisor::commands::VISITOR_ID_PREFIX;
-use crate::supervisor::{VISIT_MARK_VARIABLE, executions, supervisor_record};
+use crate::supervisor::commands::VISITOR_COMMAND_ID_PREFIX;
+use crate::supervisor::{VISITOR_PROCESS_ENV_VARIABLE, executions, supervisor_record};
 use crate::worker::link::is_refusal;
 
 mod limits {
@@ -37,10 +37,10 @@ mod limits {
 
     /// The interval at which the agent asks the cluster whether a caller's temporary access to a job (a visit) is still
     /// valid.
-    pub(super) const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
+    pub(super) const ACCESS_RECHECK_INTERVAL: Duration = Duration::from_secs(2);
     /// How long a caller's temporary access to a job (a visit) lasts without confirmation from the cluster. This is
     /// longer than a leader election.
-    pub(super) const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(15);
+    pub(super) const ACCESS_CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(15);
     /// The maximum duration of a caller's temporary access to a job (a visit). The cluster has the same limit, but its
     /// clock stops while it has no leader.
     pub(super) const MAX_VISIT_DURATION: Duration = Duration::from_secs(3_600);
@@ -51,7 +51,7 @@ mod limits {
 
 /// Limits concurrent requests to the cluster to verify temporary access to jobs, because they are made on behalf of
 /// unauthenticated callers.
-static LOOKUP_PERMITS: Semaphore = Semaphore::const_new(16);
+static ACCESS_LOOKUP_PERMITS: Semaphore = Semaphore::const_new(16);
 
 /// The grants of temporary access to jobs (visits) that are in use, keyed by worker, epoch and the hash of the visit's
 /// secret.
@@ -75,8 +75,11 @@ impl Visit {
     /// Maps the command ID that a visiting caller chose to the command's ID under the lease. Fails if the caller's
     /// access is read-only or no ID is given.
     pub(super) fn execution_id(&self, id: Option<&str>) -> Result<String, Status> {
-        let message =
-            if self.enters { "a caller that does not hold the lease can only use commands that have an id" } else { "your access to this job is read-only, so you cannot run commands in it" };
+        let message = if self.enters {
+            "a caller that does not hold the lease can only use commands that have an id"
+        } else {
+            "your access to this job is read-only, so you cannot run commands in it"
+        };
         let id = id
             .filter(|_| self.enters)
             .ok_or_else(|| refusal_error(Code::PermissionDenied, "ROLE_MISSING", message, &[]))?;
@@ -86,22 +89,22 @@ impl Visit {
 
     /// Returns the value of the environment variable that identifies the processes started by this visiting caller.
     pub(super) fn mark(&self, lease: &LeasePaths) -> String {
-        mark(lease, &self.prefix)
+        visitor_process_marker(lease, &self.prefix)
     }
 }
 
-fn mark(lease: &LeasePaths, prefix: &str) -> String {
+fn visitor_process_marker(lease: &LeasePaths, prefix: &str) -> String {
     format!("{}/{prefix}", lease.mark())
 }
 
-pub(super) fn ended() -> Status {
+pub(super) fn visit_ended_error() -> Status {
     refusal_error(Code::PermissionDenied, "VISIT_ENDED", "this visit to the job has ended", &[])
 }
 
 impl Executions {
     /// Verifies and returns the temporary access to a job (visit) that a caller presents. Returns `None` if the secret
     /// is not that of a visit.
-    pub(super) async fn verify_visit(&self, proof: &LeaseProof) -> Result<Option<Arc<Visit>>, Status> {
+    pub(super) async fn verify_visitor_access(&self, proof: &LeaseProof) -> Result<Option<Arc<Visit>>, Status> {
         if !proof.secret.starts_with(remuda_wire::VISIT_PREFIX) {
             return Ok(None);
         }
@@ -109,15 +112,17 @@ impl Executions {
         let key = (proof.worker.clone(), proof.epoch, hash);
         if let Some(known) = self.visits.lock().get(&key) {
             known.is_used.store(true, Ordering::Relaxed);
-            return if known.ended.is_cancelled() { Err(ended()) } else { Ok(Some(Arc::clone(known))) };
+            return if known.ended.is_cancelled() { Err(visit_ended_error()) } else { Ok(Some(Arc::clone(known))) };
         }
-        let _permit = LOOKUP_PERMITS.try_acquire().map_err(|_| grant::grant_not_seen(proof))?;
-        let enters = self.check_visit(proof).await;
-        let enters = enters.map_err(|error| if is_refusal(&error) { ended() } else { grant::grant_not_seen(proof) })?;
+        let _permit = ACCESS_LOOKUP_PERMITS.try_acquire().map_err(|_| grant::lease_not_seen_yet_error(proof))?;
+        let enters = self.check_access_with_cluster(proof).await;
+        let enters = enters.map_err(|error| {
+            if is_refusal(&error) { visit_ended_error() } else { grant::lease_not_seen_yet_error(proof) }
+        })?;
         let mut visits = self.visits.lock();
         let visit = visits.entry(key).or_insert_with(|| {
             let name: String = hash.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
-            let prefix = format!("{VISITOR_ID_PREFIX}{name}-");
+            let prefix = format!("{VISITOR_COMMAND_ID_PREFIX}{name}-");
             let is_used = true.into();
             let has_run = false.into();
             let visit = Arc::new(Visit { prefix, enters, is_used, has_run, ended: CancellationToken::new() });
@@ -139,7 +144,7 @@ impl Executions {
 
     /// Asks the cluster whether the caller has temporary access to the job. Returns `true` if the caller may run
     /// commands, and `false` if it may only read.
-    async fn check_visit(&self, proof: &LeaseProof) -> Result<bool, Error> {
+    async fn check_access_with_cluster(&self, proof: &LeaseProof) -> Result<bool, Error> {
         let LeaseProof { worker, epoch, secret, .. } = proof.clone();
         let response = self.workers.context().link.ask_once(CheckVisitRequest { worker, epoch, secret }).await?;
         Ok(response.visit.is_some_and(|visit| visit.enters))
@@ -154,8 +159,9 @@ impl Executions {
             let status = self.workers.handle(&proof.worker).map(crate::worker::WorkerHandle::status);
             status.is_some_and(|status| status.borrow().lease.as_ref().is_some_and(|lease| lease.epoch == proof.epoch))
         };
-        while began.elapsed() < limits::MAX_VISIT_DURATION && confirmed.elapsed() < limits::CONFIRMATION_TIMEOUT {
-            tokio::time::sleep(limits::RECHECK_INTERVAL).await;
+        while began.elapsed() < limits::MAX_VISIT_DURATION && confirmed.elapsed() < limits::ACCESS_CONFIRMATION_TIMEOUT
+        {
+            tokio::time::sleep(limits::ACCESS_RECHECK_INTERVAL).await;
             {
                 let mut visits = self.visits.lock();
                 let is_used = visit.is_used.swap(false, Ordering::Relaxed);
@@ -169,7 +175,7 @@ impl Executions {
                     return;
                 }
             }
-            match self.check_visit(proof).await {
+            match self.check_access_with_cluster(proof).await {
                 Ok(_) => confirmed = Instant::now(),
                 Err(error) if is_refusal(&error) => return,
                 Err(_) => {}
@@ -183,12 +189,12 @@ impl Executions {
         // Take the gate, because a command may be starting.
         let _gate = handle.gate().await;
         let prefix = prefix.to_owned();
-        // `blocking` logs any failure. Surviving processes are killed when the lease ends.
-        let _ = blocking(move || kill(&lease, &prefix)).await;
+        // `run_blocking_io` logs any failure. Surviving processes are killed when the lease ends.
+        let _ = run_blocking_io(move || kill_visitor_processes(&lease, &prefix)).await;
     }
 }
 
-fn kill(lease: &LeasePaths, prefix: &str) -> io::Result<()> {
+fn kill_visitor_processes(lease: &LeasePaths, prefix: &str) -> io::Result<()> {
     let mut commands = executions::list_executions(lease);
     commands.retain(|command| command.execution_id().is_some_and(|id| id.starts_with(prefix)));
     if commands.is_empty() {
@@ -198,7 +204,7 @@ fn kill(lease: &LeasePaths, prefix: &str) -> io::Result<()> {
     let records = commands.iter().filter_map(|command| supervisor_record(command).ok()?);
     let main_processes: Vec<_> =
         records.filter(|record| record.boot_id == boot).filter_map(|record| record.main).collect();
-    let entry = format!("{VISIT_MARK_VARIABLE}={}", mark(lease, prefix));
+    let entry = format!("{VISITOR_PROCESS_ENV_VARIABLE}={}", visitor_process_marker(lease, prefix));
     for _ in 0..limits::MAX_KILL_SCANS {
         let all = process::all()?.processes;
         let is_marked = |pid| process::environment_entry(pid, entry.as_bytes()).is_ok_and(|found| found.is_some());

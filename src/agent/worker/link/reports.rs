@@ -14,7 +14,7 @@ use super::Link;
 
 /// The streams on which an agent sends its cleaning reports, one per replica.
 #[derive(Default)]
-pub(super) struct ReportStreams(Pipes<ReportCalls>);
+pub(super) struct ReportStreams(Pipes<CleaningReportCalls>);
 
 impl std::fmt::Debug for ReportStreams {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -23,7 +23,7 @@ impl std::fmt::Debug for ReportStreams {
 }
 
 /// Adapts cleaning reports to the client library's streamed calls.
-struct ReportCalls;
+struct CleaningReportCalls;
 
 impl Link {
     /// Reports a cleaning run over a stream, retrying until the registry accepts or refuses the report.
@@ -48,7 +48,7 @@ impl Link {
     }
 }
 
-impl Calls for ReportCalls {
+impl Calls for CleaningReportCalls {
     type Call = v1::TaggedReport;
     type Answer = v1::ReportCleaningResponse;
     type Asked = v1::StreamReportsRequest;

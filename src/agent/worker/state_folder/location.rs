@@ -19,7 +19,7 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
-use super::{FORMAT_VERSION, FolderError, StateFolder, check_format, io_error, read, replace};
+use super::{FORMAT_VERSION, FolderError, StateFolder, check_format, io_error, read, replace_atomically};
 
 mod limits {
     /// The maximum gap, in seconds, between a file's mtime and ctime for it to count as written in place and not
@@ -64,7 +64,11 @@ impl StateFolder {
         let path = self.location_record_path();
         let current =
             LocationRecord { format: FORMAT_VERSION, place: self.location_hash()?, machine: machine.to_owned() };
-        if read::<LocationRecord>(&path)?.as_ref() == Some(&current) { Ok(()) } else { replace(&path, &current) }
+        if read::<LocationRecord>(&path)?.as_ref() == Some(&current) {
+            Ok(())
+        } else {
+            replace_atomically(&path, &current)
+        }
     }
 
     fn location_record_path(&self) -> PathBuf {
