@@ -1,4 +1,5 @@
-//! Runs the custom steps of a pool: hooks, and resets by command or webhook.
+//! Runs the custom cleaning steps that a pool configures: hook commands, and resets of the worker by a command or a
+//! webhook.
 //!
 //! A reset replaces the built-in cleanup where that is not enough, for example by reverting a VM or recreating a
 //! container. It may be requested more than once in the same run, after a crash or on a retry. The worker is checked
@@ -18,10 +19,10 @@ use serde::Serialize;
 use tokio::net::TcpStream;
 
 use crate::directories;
-use crate::health::http::{format_request, send};
+use crate::health::http::{format_request, send_request};
 use crate::processes::{StepControl, StepError, StepTally, Target, command};
 
-/// The body of a request to a webhook.
+/// The JSON body of the request that asks a pool's webhook to reset a worker.
 #[derive(Debug, Serialize)]
 struct WebhookRequest<'a> {
     worker: &'a str,
@@ -30,7 +31,8 @@ struct WebhookRequest<'a> {
     lease: u64,
 }
 
-/// Runs a reset step. The tally's `left` is zero if the command or webhook reported success.
+/// Runs a cleaning step that resets the worker through the pool's command or webhook. The result counts no leftovers if
+/// the reset reported success.
 pub(super) async fn run_reset(
     step: &Step,
     plan: &CleaningPlan,
@@ -78,9 +80,9 @@ pub(super) async fn run_step_command(
         ("REMUDA_JOB", target.job.clone()),
         ("REMUDA_FOLDERS", directories.join(":")),
     ];
-    let mut env = target.roots.worker_variables();
+    let mut env = target.roots.worker_env_variables();
     env.extend(run.map(|(name, value)| (name.to_owned(), value)));
-    let ran = match command::run(&step.command, &env, target, control.time_left(), control.token()).await {
+    let ran = match command::run_pool_command(&step.command, &env, target, control.time_left(), control.token()).await {
         Ok(ran) => ran,
         Err(error) => return (Err(error.into()), tally),
     };
@@ -116,7 +118,7 @@ async fn post_webhook(url: &str, target: &Target) -> io::Result<(bool, String)> 
     let invalid_url = |message: &str| io::Error::new(io::ErrorKind::InvalidInput, message.to_owned());
     let uri: Uri = url.parse().map_err(|_| invalid_url("not a URL"))?;
     let host = uri.authority().filter(|host| uri.scheme_str() == Some("http") && !host.host().is_empty());
-    let host = host.ok_or_else(|| invalid_url("not of the form http://host"))?;
+    let host = host.ok_or_else(|| invalid_url("the webhook URL is not of the form http://host"))?;
     let worker = target.roots.worker();
     let run = target.run;
     let body = serde_json::to_string(&WebhookRequest { worker, run, lease: last_lease_epoch(target)? })?;
@@ -127,6 +129,6 @@ async fn post_webhook(url: &str, target: &Target) -> io::Result<(bool, String)> 
     let path = uri.path_and_query().map_or("/", PathAndQuery::as_str);
     let request = format_request("POST", host.as_str(), path, &headers) + &body;
     let stream = TcpStream::connect((host.host().trim_matches(['[', ']']), host.port_u16().unwrap_or(80))).await?;
-    let head = send(stream, &request).await?;
+    let head = send_request(stream, &request).await?;
     Ok(((200..=299).contains(&head.status), head.line))
 }

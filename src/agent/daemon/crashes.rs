@@ -38,7 +38,8 @@ const EXTRA_DIRECTORY_MODE: u32 = 0o1777;
 /// The number of scenarios that run concurrently. Each spends most of its time waiting.
 const CONCURRENT_SCENARIOS: usize = 3;
 
-/// The point at which the agent crashes: the `hit`-th time it reaches `place` while running `plan`.
+/// The point at which the agent crashes: the `hit`-th time it reaches the failpoint `place` while running the cleaning
+/// plan `plan`.
 struct CrashPoint {
     place: &'static str,
     hit: usize,
@@ -46,7 +47,7 @@ struct CrashPoint {
 }
 
 impl CrashPoint {
-    /// Returns one crash point for each step of a plan.
+    /// Returns one crash point for each step of a cleaning plan.
     fn at_each_step(plan: fn(&Path) -> v1::CleaningPlan) -> impl Iterator<Item = Self> {
         let mut before = Vec::new();
         plan(Path::new("/")).steps.into_iter().map(move |step| {
@@ -60,8 +61,8 @@ impl CrashPoint {
     }
 }
 
-/// The state of one crash scenario.
-struct CrashCase {
+/// The state of one test scenario, in which the agent crashes at a chosen point and must still clean its worker.
+struct CrashScenario {
     place: &'static str,
     steps: usize,
     /// The agent under test. It is declared before `rig` so that it is dropped before the rig cleans up its leftovers.
@@ -73,7 +74,7 @@ struct CrashCase {
     crashes: usize,
 }
 
-impl CrashCase {
+impl CrashScenario {
     async fn begin(CrashPoint { place, hit, plan }: CrashPoint) -> Self {
         let rig = Rig::new(1).await;
         let extra_directory = rig.home.path().join("further");
@@ -270,8 +271,8 @@ fn error_reason(status: &Status) -> String {
     status.get_details_error_info().map(|info| info.reason).unwrap_or_default()
 }
 
-/// Returns a plan with every kind of step except `root`, an extra directory and a probe.
-fn plan(extra_directory: &Path) -> v1::CleaningPlan {
+/// Returns a cleaning plan with every kind of step except `root`, an extra directory and a probe.
+fn plan_with_all_steps(extra_directory: &Path) -> v1::CleaningPlan {
     use v1::step::Kind;
     let seconds = |seconds| Some(prost_types::Duration { seconds, nanos: 0 });
     let kinds = [Kind::Stop, Kind::Strays, Kind::Mounts, Kind::Files, Kind::Temp, Kind::Ipc, Kind::Sockets];
@@ -300,7 +301,7 @@ fn plan(extra_directory: &Path) -> v1::CleaningPlan {
     }
 }
 
-/// Returns the plan of a pool that uses the default steps.
+/// Returns the cleaning plan of a pool that uses the default steps.
 fn default_plan(extra_directory: &Path) -> v1::CleaningPlan {
     let request = v1::CreatePoolRequest { pool_id: "ci".into(), spec: Some(Default::default()), ..Default::default() };
     let (_, spec, _) = remuda_wire::convert::pool::create_in(&request).unwrap();
@@ -308,20 +309,20 @@ fn default_plan(extra_directory: &Path) -> v1::CleaningPlan {
     plan_with_steps(extra_directory, &steps.iter().map(v1::Step::kind).collect::<Vec<_>>())
 }
 
-/// Returns a plan with hooks before, between and after the built-in steps.
+/// Returns a cleaning plan with hooks before, between and after the built-in steps.
 fn plan_with_hooks(extra_directory: &Path) -> v1::CleaningPlan {
     let kinds = [Kind::Hook, Kind::Stop, Kind::Strays, Kind::Mounts, Kind::Hook, Kind::Files, Kind::Temp, Kind::Hook];
     plan_with_steps(extra_directory, &kinds)
 }
 
-/// Returns a plan in which a reset replaces the `files` step.
+/// Returns a cleaning plan in which a custom reset step replaces the `files` step.
 fn plan_with_reset(extra_directory: &Path) -> v1::CleaningPlan {
     plan_with_steps(extra_directory, &[Kind::Stop, Kind::Strays, Kind::Mounts, Kind::Reset, Kind::Temp])
 }
 
-/// Returns a variant of [`plan`] with exactly these kinds of steps.
+/// Returns a variant of [`plan_with_all_steps`] with exactly these kinds of steps.
 fn plan_with_steps(extra_directory: &Path, kinds: &[Kind]) -> v1::CleaningPlan {
-    let whole = plan(extra_directory);
+    let whole = plan_with_all_steps(extra_directory);
     let step = |(at, kind): (usize, &Kind)| {
         let step = whole.steps.iter().find(|step| step.kind() == *kind).unwrap();
         v1::Step { name: format!("{}-{at}", step.name), ..step.clone() }
@@ -355,7 +356,8 @@ fn worker_entries(state: &Path, name: &str) -> Vec<PathBuf> {
     workers.iter().flat_map(|worker| below(&worker.join(name))).collect()
 }
 
-/// The plan with every kind of step is covered by the test of all failpoints.
+/// Crashes the agent at each step of several cleaning plans. The plan with every kind of step is left out, because the
+/// test of all failpoints covers it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn worker_is_cleaned_after_a_crash_at_any_step() {
     run_scenarios([default_plan, plan_with_hooks, plan_with_reset].into_iter().flat_map(CrashPoint::at_each_step))
@@ -365,7 +367,7 @@ async fn worker_is_cleaned_after_a_crash_at_any_step() {
 async fn run_scenarios(crashes: impl Iterator<Item = CrashPoint>) {
     let crashes = futures_util::stream::iter(crashes);
     crashes
-        .for_each_concurrent(CONCURRENT_SCENARIOS, async |death| CrashCase::begin(death).await.run_scenario().await)
+        .for_each_concurrent(CONCURRENT_SCENARIOS, async |death| CrashScenario::begin(death).await.run_scenario().await)
         .await;
 }
 
@@ -379,7 +381,7 @@ async fn worker_is_cleaned_after_a_crash_at_any_failpoint() {
     let (root_failpoints, places): (Vec<_>, Vec<_>) =
         places.into_iter().partition(|place| place.starts_with("agent.root.") || place.starts_with("agent.template."));
     assert_eq!(root_failpoints.len(), 10);
-    run_scenarios(places.into_iter().map(|place| CrashPoint { place, hit: 1, plan })).await;
+    run_scenarios(places.into_iter().map(|place| CrashPoint { place, hit: 1, plan: plan_with_all_steps })).await;
 }
 
 /// Delays three independent steps by the same time, and checks that the delays overlap.
@@ -388,7 +390,7 @@ async fn independent_steps_run_concurrently() {
     let rig = Rig::new(1).await;
     let extra_directory = rig.home.path().join("further");
     std::fs::create_dir(&extra_directory).unwrap();
-    rig.registry.change(|memory| memory.plan = Some(plan(&extra_directory)));
+    rig.registry.change(|memory| memory.plan = Some(plan_with_all_steps(&extra_directory)));
     let places = ["files", "ipc", "sockets"].map(|step| format!("agent.clean.before_{step}=sleep(2000)*1"));
     let agent = AgentProcess::start(&rig, &places.join(";"));
     rig.registry.until("a session", |memory| !memory.heartbeats.is_empty()).await;
@@ -410,8 +412,8 @@ async fn independent_steps_run_concurrently() {
     agent.stop();
 }
 
-/// Stalls the `files` step while the session ends. The new session must open, but its run must wait for the stalled
-/// step.
+/// Stalls the `files` cleaning step while the agent's session with the cluster ends. A new session must open, but its
+/// cleaning run must wait for the stalled step.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_session_waits_for_the_stalled_run_of_the_old_session() {
     const STALL_DURATION: Duration = Duration::from_millis(2_500);

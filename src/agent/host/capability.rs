@@ -22,7 +22,7 @@ use rustix::process::PidfdFlags;
 use crate::os::cgroup;
 use crate::sandbox::{JobDefaults, keyrings};
 
-/// The names of all capabilities, sorted.
+/// The sorted names of all host capabilities, which are the isolation and cleanup features that the agent tests for.
 pub const NAMES: &[&str] = &[
     "cgroup",
     "cgroup-kill",
@@ -53,7 +53,9 @@ impl Switches {
     pub fn without<'a>(names: impl IntoIterator<Item = &'a str>) -> Result<Self, String> {
         let without: Vec<String> = names.into_iter().map(str::to_owned).collect();
         match without.iter().find(|name| !NAMES.contains(&name.as_str())) {
-            Some(unknown) => Err(format!("`{unknown}` is not a capability; there are {}", NAMES.join(", "))),
+            Some(unknown) => {
+                Err(format!("`{unknown}` is not a host capability; the valid names are {}", NAMES.join(", ")))
+            }
             None => Ok(Self { without, ..Self::default() }),
         }
     }
@@ -108,7 +110,8 @@ pub struct Capabilities {
 }
 
 impl Capabilities {
-    /// Tests every capability that `switches` does not disable.
+    /// Detects which isolation and cleanup features the host supports, by testing each one that `switches` does not
+    /// disable.
     ///
     /// `base` is the cgroup directory that was chosen earlier, if any. `contain(own_uid, namespaces)` tests one
     /// combination of containment mechanisms.
@@ -143,7 +146,8 @@ impl Capabilities {
         self.capability_names(false)
     }
 
-    /// Returns one line per missing capability, with the fallback that the agent uses, for inclusion in receipts.
+    /// Returns one line per missing capability, with the fallback that the agent uses, for inclusion in the receipts of
+    /// cleaning runs.
     pub fn shortfalls(&self) -> Vec<String> {
         let shortfalls = self.missing().into_iter().map(|name| match fallback_description(&name) {
             Some(fallback) => format!("{name}: {fallback}"),
@@ -176,14 +180,14 @@ fn fallback_description(name: &str) -> Option<&'static str> {
         "cgroup" => Some("a job's processes are found by process tree, start time and environment"),
         "cgroup-kill" => Some("processes are killed one by one until none is left"),
         "ipc" | "shm" => {
-            Some("what jobs leave is reported, not removed, and keeps the worker out of use: its owner is unknown")
+            Some("leftovers of this kind have no known owner, so they are only reported and keep the worker out of use")
         }
         "keyrings" => Some("jobs can leave keys in the kernel and read those of earlier jobs; nothing removes them"),
-        "namespaces" => Some("what jobs leave outside their folders is found by its owner"),
+        "namespaces" => Some("leftovers outside a job's directories are identified by the user that owns them"),
         "own-uid" => {
             Some("jobs run as the agent's user; their processes are found by cgroup, process tree and environment")
         }
-        "openat2" => Some("paths are opened one folder at a time, without following symlinks"),
+        "openat2" => Some("paths are opened one directory at a time, without following symlinks"),
         "pidfd" => Some("a process's start time is compared before each signal"),
         "root" => Some("only processes and files of the agent's user can be cleaned up"),
         "subreaper" => Some("orphaned processes are found by their environment"),
@@ -191,7 +195,7 @@ fn fallback_description(name: &str) -> Option<&'static str> {
     }
 }
 
-/// Returns the strongest containment that works, as `(own_uid, namespaces)`.
+/// Returns the strongest combination of job isolation mechanisms that works on this host, as `(own_uid, namespaces)`.
 fn strongest_containment(
     own_uid: bool,
     namespaces: bool,

@@ -6,11 +6,11 @@
 
 use std::collections::BTreeMap;
 
-/// The maximum size of one step's evidence in a receipt.
+/// The maximum size in bytes of the text that reports one cleaning step's observations.
 pub(crate) const MAX_EVIDENCE_BYTES: usize = 1024;
 
 mod limits {
-    /// The maximum number of examples kept per keyword. Further occurrences are only counted.
+    /// The maximum number of examples kept per kind of observation. Further occurrences are only counted.
     pub(super) const MAX_EXAMPLES: usize = 6;
     /// The maximum length of one example, in bytes.
     pub(super) const MAX_EXAMPLE_BYTES: usize = 120;
@@ -18,7 +18,7 @@ mod limits {
 
 /// A cleaning step's observations, as keywords with counts and examples.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Evidence {
+pub(crate) struct StepEvidence {
     /// An optional sentence that is shown before the keywords.
     sentence: String,
     observations: BTreeMap<String, Observation>,
@@ -30,15 +30,15 @@ struct Observation {
     examples: Vec<String>,
 }
 
-impl Evidence {
-    /// Adds `count` to a keyword's total. A count of zero records nothing.
+impl StepEvidence {
+    /// Adds `count` to the total for the kind of observation that `keyword` names. A count of zero records nothing.
     pub(crate) fn count(&mut self, keyword: &str, count: u64) {
         if count > 0 {
             self.observations.entry(keyword.to_owned()).or_default().count += count;
         }
     }
 
-    /// Counts one occurrence of a keyword, with an example.
+    /// Counts one occurrence of the kind of observation that `keyword` names, with an example.
     pub(crate) fn note(&mut self, keyword: &str, example: impl Into<String>) {
         let seen = self.observations.entry(keyword.to_owned()).or_default();
         seen.count += 1;
@@ -54,7 +54,7 @@ impl Evidence {
     }
 
     /// Adds the observations in `other` to these.
-    pub(crate) fn merge(&mut self, other: Evidence) {
+    pub(crate) fn merge(&mut self, other: StepEvidence) {
         if !other.sentence.is_empty() {
             self.sentence = other.sentence;
         }
@@ -66,7 +66,7 @@ impl Evidence {
         }
     }
 
-    /// Formats the evidence as `keyword=count [example, example]; ...`.
+    /// Formats the step's observations as `keyword=count [example, example]; ...`.
     pub(crate) fn text(&self) -> String {
         let observations = self.observations.iter().map(|(keyword, seen)| match seen.examples.as_slice() {
             [] => format!("{keyword}={}", seen.count),
@@ -86,7 +86,7 @@ impl Evidence {
 #[derive(Debug, Default)]
 pub(crate) struct StepTally {
     /// The step's observations.
-    pub(crate) evidence: Evidence,
+    pub(crate) evidence: StepEvidence,
     /// The number of processes, mounts or files that the step removed.
     pub(crate) removed: u64,
     /// The number of items that could not be removed.
@@ -106,7 +106,7 @@ mod tests {
 
     #[test]
     fn evidence_is_sorted_counted_and_bounded() {
-        let mut evidence = Evidence::default();
+        let mut evidence = StepEvidence::default();
         evidence.count("removed", 3);
         evidence.count("nothing", 0);
         evidence.note("left", "a");

@@ -1,4 +1,5 @@
-//! Keeps each pool's template up to date with its settings and source, using one background task per pool.
+//! Keeps each pool's root file system template up to date with its settings and source, using one background task per
+//! pool.
 //!
 //! ```text
 //!   a round: test the template from before the agent started ──> is the newest one stale? ──> build ──> test ──> current
@@ -26,7 +27,7 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::builder::{self, TemplateBuilder, blocking};
+use super::builder::{self, TemplateBuilder, run_blocking};
 use super::lease;
 use super::source::TemplateSource;
 use super::store::{self, CurrentTemplate};
@@ -36,24 +37,24 @@ use crate::processes::{StepControl, StepError, log_and_continue};
 mod limits {
     use std::time::Duration;
 
-    /// The time between refresh rounds. Each round inspects every file of the source, and rebuilds the template if the
-    /// last attempt failed.
+    /// The time between checks of whether a pool's template is out of date. Each check inspects every file of the
+    /// template's source, and rebuilds the template if the last attempt failed.
     pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(300);
-    /// How long a cleaning run waits for a root with changed settings. Most changes need no new template and finish
-    /// within this time.
+    /// How long a cleaning run waits for the pool's root file system template after its settings have changed. Most
+    /// changes need no new template and finish within this time.
     pub(super) const SETTINGS_CHANGE_TIMEOUT: Duration = Duration::from_secs(3);
-    /// The delay between attempts to lock a template key.
+    /// The delay between attempts to lock the templates that are built from the same settings.
     pub(super) const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
-    /// The age at which a root's status is reported again. This is half the time for which the registry keeps a
-    /// receipt.
-    pub(super) const MAX_REPORT_AGE: Duration = Duration::from_secs(12 * 3600);
+    /// The age after which a worker reports the status of its root file system template again. This is half the time
+    /// for which the registry keeps a cleaning receipt.
+    pub(super) const MAX_TEMPLATE_REPORT_AGE: Duration = Duration::from_secs(12 * 3600);
 }
 
-/// Manages the templates of all of an agent's pools.
+/// Manages the root file system templates of all of an agent's pools.
 pub(crate) struct TemplateManager {
     host: Arc<Host>,
     pools: Mutex<BTreeMap<String, PoolTemplateState>>,
-    /// Wakes the task that deletes directories that were set aside.
+    /// A signal that wakes the background task that deletes discarded directories.
     deletion_trigger: Arc<Notify>,
     tasks: TaskTracker,
     stop: CancellationToken,
@@ -63,15 +64,16 @@ pub(crate) struct TemplateManager {
 struct PoolTemplateState {
     /// The generation of the newest pool settings seen so far.
     generation: u64,
-    keeper: Option<KeeperTask>,
+    keeper: Option<TemplateRefreshTask>,
     status: watch::Sender<TemplateStatus>,
-    /// A lock held by the pool's keeper task, so that its replacement only starts once it has finished.
+    /// A lock held by the background task that maintains the pool's template, so that its replacement only starts once
+    /// it has finished.
     task_lock: Arc<tokio::sync::Mutex<()>>,
-    /// The root status in each worker's last receipt, and the time at which it was reported.
+    /// The template status that each worker's last cleaning receipt reported, and the time of that report.
     reported: BTreeMap<String, (String, Instant)>,
 }
 
-struct KeeperTask {
+struct TemplateRefreshTask {
     settings: RootSettings,
     refresh_requested: Arc<Notify>,
     cancel: CancellationToken,
@@ -79,14 +81,14 @@ struct KeeperTask {
 
 #[derive(Debug, Clone, Default)]
 struct TemplateStatus {
-    /// The template that jobs get. It has passed a test since the agent started.
+    /// The template from which jobs' root file systems are created. It has passed a test since the agent started.
     current: Option<Arc<CurrentTemplate>>,
     /// Whether a template is being built because the current one does not match the pool's settings or source.
     is_building: bool,
-    /// The error from the last round, if it failed.
+    /// The error from the last attempt to refresh the template, if it failed.
     failure: Option<String>,
-    /// The source's stamp at the start of the last round.
-    stamp: String,
+    /// A cheap indicator of changes in the template's source, taken at the start of the last refresh.
+    source_change_indicator: String,
 }
 
 impl TemplateManager {
@@ -103,7 +105,8 @@ impl TemplateManager {
         Arc::new(Self { host, pools: Mutex::default(), deletion_trigger, tasks, stop })
     }
 
-    /// Applies a pool's root settings, unless a newer generation is already known.
+    /// Applies a pool's settings for fresh root file systems, unless a newer version (`generation`) of the pool's
+    /// settings is already known.
     pub(crate) fn apply_settings(self: &Arc<Self>, pool: &str, generation: u64, settings: Option<&RootSettings>) {
         let mut pools = self.pools.lock();
         let is_new = !pools.contains_key(pool);
@@ -125,7 +128,7 @@ impl TemplateManager {
         });
         let refresh_requested = Arc::new(Notify::new());
         let cancel = self.stop.child_token();
-        known.keeper = settings.map(|it| KeeperTask {
+        known.keeper = settings.map(|it| TemplateRefreshTask {
             settings: it.clone(),
             refresh_requested: Arc::clone(&refresh_requested),
             cancel: cancel.clone(),
@@ -140,7 +143,7 @@ impl TemplateManager {
             if let Some(settings) = settings {
                 while !cancel.is_cancelled() {
                     this.refresh(&pool, &settings, &status, &cancel).await;
-                    this.release_unused(None).await;
+                    this.release_unused_templates(None).await;
                     let _ = cancel
                         .run_until_cancelled(tokio::time::timeout(
                             limits::REFRESH_INTERVAL,
@@ -149,40 +152,43 @@ impl TemplateManager {
                         .await;
                 }
             } else {
-                this.release_unused(Some(&pool)).await;
+                this.release_unused_templates(Some(&pool)).await;
             }
         });
     }
 
-    /// Marks a pool's template as untested after a root failed, so that it is tested again before its workers become
-    /// available.
-    pub(crate) fn mark_untested(&self, pool: &str) {
+    /// Marks a pool's template as untested after a root file system created from it failed, so that it is tested again
+    /// before its workers become available.
+    pub(crate) fn mark_template_untested(&self, pool: &str) {
         if let Some(pool) = self.pools.lock().get(pool) {
             pool.status.send_modify(|status| status.current = None);
         }
     }
 
-    /// Runs the `root` cleaning step, which waits until the worker's pool has a template. The inner result describes
-    /// the root, or says why there is none.
+    /// Runs the `root` cleaning step, which waits until the worker's pool has a root file system template. The inner
+    /// result describes the root that the next job will get, or says why there is none.
     pub(crate) async fn wait_for_template(
         &self,
-        roots: &Roots,
+        worker_paths: &Roots,
         control: &StepControl,
     ) -> Result<Result<String, String>, StepError> {
         let (mut status, is_changed) = {
             let pools = self.pools.lock();
-            let Some((pool, keeper)) = pools.get(roots.pool()).and_then(|pool| Some((pool, pool.keeper.as_ref()?)))
+            let Some((pool, keeper)) =
+                pools.get(worker_paths.pool()).and_then(|pool| Some((pool, pool.keeper.as_ref()?)))
             else {
                 return Ok(Ok("none: the pool has changed".to_owned()));
             };
             let now = pool.status.borrow().clone();
             if !now.is_building
-                && (now.current.is_none() || now.stamp != TemplateSource::change_indicator(&keeper.settings.from))
+                && (now.current.is_none()
+                    || now.source_change_indicator != TemplateSource::source_change_indicator(&keeper.settings.from))
             {
                 pool.status.send_modify(|status| status.is_building |= status.current.is_none());
                 keeper.refresh_requested.notify_one();
             }
-            let is_changed = !pool.reported.get(roots.worker()).is_some_and(|(reported, _)| reported.ends_with(MAKING));
+            let is_changed =
+                !pool.reported.get(worker_paths.worker()).is_some_and(|(reported, _)| reported.ends_with(MAKING));
             (pool.status.subscribe(), is_changed && now.current.is_some_and(|it| it.settings != keeper.settings))
         };
         if is_changed {
@@ -199,17 +205,17 @@ impl TemplateManager {
         };
         let Some(description) = status.description() else { return Ok(Err(status.failure.unwrap_or_default())) };
         // Report now, before a job arrives, if the host has no user IDs left for this worker.
-        if let Err(error) = roots.claim_root_ids() {
+        if let Err(error) = worker_paths.claim_fresh_root_uid_range() {
             return Ok(Err(error.to_string()));
         }
-        if let Some(pool) = self.pools.lock().get_mut(roots.pool()) {
-            pool.reported.insert(roots.worker().to_owned(), (description.clone(), Instant::now()));
+        if let Some(pool) = self.pools.lock().get_mut(worker_paths.pool()) {
+            pool.reported.insert(worker_paths.worker().to_owned(), (description.clone(), Instant::now()));
         }
         Ok(Ok(description))
     }
 
-    /// Returns the template for a job in this pool. `settings` come from the job's lease, and start a keeper task if
-    /// the pool has none yet.
+    /// Returns the root file system template for a job in this pool. `settings` come from the job's lease, and are used
+    /// to start the background task that maintains the template if the pool has none yet.
     pub(crate) fn current_template(
         self: &Arc<Self>,
         pool: &str,
@@ -217,14 +223,15 @@ impl TemplateManager {
     ) -> io::Result<Arc<CurrentTemplate>> {
         self.apply_settings(pool, 0, Some(settings));
         let status = self.pools.lock().get(pool).map(|pool| pool.status.borrow().clone()).unwrap_or_default();
-        let stored = || CurrentTemplate::load(&builder::builder_roots(&self.host, pool).ok()?).map(Arc::new);
+        let stored = || CurrentTemplate::load(&builder::template_builder_paths(&self.host, pool).ok()?).map(Arc::new);
         status.current.or_else(stored).ok_or_else(|| {
             let why = status.failure.unwrap_or_else(|| "it is still being built; try again".to_owned());
-            io::Error::other(format!("this host has no root for the pool yet: {why}"))
+            io::Error::other(format!("this host has no fresh root file system for the pool yet: {why}"))
         })
     }
 
-    /// Returns the workers whose last receipt has an outdated root status.
+    /// Returns the workers whose last cleaning receipt no longer describes their pool's root file system template, so
+    /// that they can be checked again.
     pub(crate) fn outdated(&self) -> Vec<String> {
         let mut outdated = Vec::new();
         for pool in self.pools.lock().values().filter(|pool| pool.keeper.is_some()) {
@@ -232,7 +239,7 @@ impl TemplateManager {
             let description = status.description();
             if description.is_some() || status.failure.is_some() {
                 let is_old = |(reported, at): &(String, Instant)| {
-                    Some(reported) != description.as_ref() || at.elapsed() > limits::MAX_REPORT_AGE
+                    Some(reported) != description.as_ref() || at.elapsed() > limits::MAX_TEMPLATE_REPORT_AGE
                 };
                 outdated.extend(
                     pool.reported.iter().filter(|(_, reported)| is_old(reported)).map(|(worker, _)| worker.clone()),
@@ -249,9 +256,12 @@ impl TemplateManager {
         status: &watch::Sender<TemplateStatus>,
         cancel: &CancellationToken,
     ) {
-        status.send_modify(|status| status.stamp = TemplateSource::change_indicator(&settings.from));
+        status.send_modify(|status| {
+            status.source_change_indicator = TemplateSource::source_change_indicator(&settings.from)
+        });
         let renewed = async {
-            let builder = TemplateBuilder { roots: builder::builder_roots(&self.host, pool)?, cancel: cancel.clone() };
+            let builder =
+                TemplateBuilder { roots: builder::template_builder_paths(&self.host, pool)?, cancel: cancel.clone() };
             rebuild_if_outdated(&builder, settings, status).await
         };
         let failure = match renewed.await {
@@ -261,25 +271,30 @@ impl TemplateManager {
             Err(error) => Some(error.to_string().split_whitespace().collect::<Vec<_>>().join(" ")),
         };
         if let Some(failure) = &failure {
-            tracing::warn!(pool, failure, "cannot build the pool's fresh root");
+            tracing::warn!(pool, failure, "cannot build the pool's fresh root file system");
         }
         status.send_modify(|status| (status.is_building, status.failure) = (false, failure));
     }
 
-    /// Releases the templates of the pool `without_root` and of pools with no worker on this host, then triggers
-    /// deletion of unused templates.
-    async fn release_unused(&self, without_root: Option<&str>) {
+    /// Releases the templates of the pool `pool_without_template` and of pools with no worker on this host, then
+    /// triggers deletion of unused templates.
+    async fn release_unused_templates(&self, pool_without_template: Option<&str>) {
         let host = Arc::clone(&self.host);
-        let without_root = without_root.map(str::to_owned);
+        let pool_without_template = pool_without_template.map(str::to_owned);
         let released = async {
             let workers = host.other_workers("")?;
-            let has_root =
-                |pool: &str| without_root.as_deref() != Some(pool) && workers.iter().any(|it| it.pool() == pool);
+            let has_root = |pool: &str| {
+                pool_without_template.as_deref() != Some(pool) && workers.iter().any(|it| it.pool() == pool)
+            };
             for directory in fs::read_dir(host.state().join("workers"))?.flatten() {
                 let name = directory.file_name().to_string_lossy().into_owned();
                 let pool = name.strip_suffix(builder::BUILDER_WORKER_NAME).and_then(|pool| pool.strip_suffix('.'));
                 if let Some(pool) = pool.filter(|pool| !has_root(pool)) {
-                    log_and_continue(self.release(pool).await, "release a pool's template", &directory.path())?;
+                    log_and_continue(
+                        self.release_pool_template(pool).await,
+                        "release a pool's template",
+                        &directory.path(),
+                    )?;
                 }
             }
             Ok::<_, StepError>(())
@@ -290,9 +305,11 @@ impl TemplateManager {
         self.deletion_trigger.notify_one();
     }
 
-    /// Stops the pool's builder and drops its hold on the pool's template.
-    async fn release(&self, pool: &str) -> Result<(), StepError> {
-        let builder = TemplateBuilder { roots: builder::builder_roots(&self.host, pool)?, cancel: self.stop.clone() };
+    /// Stops the pool's template builder and releases its reference to the pool's template, so that the template can be
+    /// deleted.
+    async fn release_pool_template(&self, pool: &str) -> Result<(), StepError> {
+        let builder =
+            TemplateBuilder { roots: builder::template_builder_paths(&self.host, pool)?, cancel: self.stop.clone() };
         builder.clear().await?;
         Ok(CurrentTemplate::remove(&builder.roots.kept())?)
     }
@@ -306,12 +323,12 @@ async fn rebuild_if_outdated(
 ) -> Result<(), StepError> {
     let host = Arc::clone(builder.roots.host());
     host.retry_inconclusive_detection()?;
-    lease::check_host(&builder.roots)?;
+    lease::check_host_supports_fresh_roots(&builder.roots)?;
     let mut failed_test = None;
     if status.borrow().current.is_none()
         && let Some(stored) = CurrentTemplate::load(&builder.roots)
     {
-        match builder.test_root(&stored).await {
+        match builder.test_template(&stored).await {
             Ok(()) => status.send_modify(|status| {
                 status.is_building = stored.settings != *settings;
                 status.current = Some(Arc::new(stored));
@@ -320,10 +337,10 @@ async fn rebuild_if_outdated(
         }
     }
     let directory = store::templates_directory(&host)?;
-    let key = store::template_key(settings);
+    let key = store::template_name_prefix(settings);
     let control = StepControl::new(Duration::MAX, &builder.cancel);
     let _lock = loop {
-        match store::try_lock(&directory, &key)? {
+        match store::try_lock_template(&directory, &key)? {
             Some(lock) => break lock,
             None => control.check()?,
         }
@@ -335,7 +352,7 @@ async fn rebuild_if_outdated(
         // Breaking the links in place would change the template under running jobs, so it is rebuilt.
         (Some(newest), Ok(TemplateSource::Folder(_))) if !newest.copies_directories => false,
         (Some(newest), Ok(source)) => {
-            blocking(move || source.fingerprint(&host, None, &control)).await? == newest.fingerprint
+            run_blocking(move || source.fingerprint(&host, None, &control)).await? == newest.fingerprint
         }
         (Some(_), Err(_)) => settings.fetch.is_empty(),
         (None, _) => false,
@@ -347,7 +364,9 @@ async fn rebuild_if_outdated(
             let template = builder.build_template(settings, newest.is_none()).await?;
             tracing::info!(template = %template.folder.display(), from = settings.from, "template made");
             // Update the stamp, since `fetch` may have changed the source.
-            status.send_modify(|status| status.stamp = TemplateSource::change_indicator(&settings.from));
+            status.send_modify(|status| {
+                status.source_change_indicator = TemplateSource::source_change_indicator(&settings.from)
+            });
             template
         }
     };
@@ -355,7 +374,7 @@ async fn rebuild_if_outdated(
     if status.borrow().current.as_deref() != Some(&wanted) {
         match failed_test {
             Some((stored, error)) if stored == wanted => return Err(error),
-            _ => builder.test_root(&wanted).await?,
+            _ => builder.test_template(&wanted).await?,
         }
         wanted.save(&builder.roots)?;
         status.send_modify(|status| {
@@ -366,7 +385,8 @@ async fn rebuild_if_outdated(
 }
 
 impl TemplateStatus {
-    /// Describes the root that the next job will get, for a receipt. Returns `None` if there is none.
+    /// Describes the root file system that the next job will get, for a cleaning receipt. Returns `None` if there is
+    /// none.
     fn description(&self) -> Option<String> {
         let CurrentTemplate { settings, template } = self.current.as_deref()?;
         let made = prost_types::Timestamp { nanos: 0, ..template.made.into() };

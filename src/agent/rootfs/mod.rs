@@ -1,4 +1,5 @@
-//! Manages this host's fresh roots: each pool's template, and the roots created from it for workers.
+//! Manages this host's fresh roots, which are disposable root file systems for jobs: each pool's template, and the
+//! roots created from it for workers.
 //!
 //! ```text
 //!   `keeper`, one task per pool:   `source`, `snapshot` ──> `builder`: prepare, test ──> `store`: the pool's current template
@@ -15,4 +16,4 @@ mod source;
 mod store;
 
 pub(crate) use keeper::TemplateManager;
-pub(crate) use store::discard_unused;
+pub(crate) use store::discard_unused_templates;

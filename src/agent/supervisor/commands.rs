@@ -25,28 +25,30 @@ use crate::host::{LeasePaths, Roots};
 use crate::os::record;
 use crate::transfer::{self, Task};
 
-/// The prefix of the execution IDs of visitors' commands.
-pub(crate) const VISITOR_ID_PREFIX: &str = "visit-";
-/// The execution ID of the copy that collects a detached job's results.
+/// The prefix of the IDs of commands that are run by visitors, which are accounts that the cluster lets access a job
+/// without holding its lease.
+pub(crate) const VISITOR_COMMAND_ID_PREFIX: &str = "visit-";
+/// The execution ID of the file copy that collects the result files of a detached job.
 pub(crate) const RESULTS_EXECUTION_ID: &str = "remuda-results";
 /// The file in a lease's directory that marks the job as detached, meaning that the agent has taken over the lease.
 pub(crate) const DETACHED_JOB_FILE: &str = "detached.json";
 
 mod limits {
     /// The maximum number of commands with IDs to list and archive per job. The most recent ones are kept.
-    pub(super) const MAX_COMMANDS: usize = 100;
+    pub(super) const MAX_LISTED_COMMANDS: usize = 100;
     /// The maximum number of bytes kept of each command's arguments.
     pub(super) const MAX_ARGUMENT_BYTES: usize = 4 << 10;
     /// The estimated disk usage of a directory or small file.
-    pub(super) const BLOCK_BYTES: u64 = 4 << 10;
+    pub(super) const DISK_BLOCK_BYTES: u64 = 4 << 10;
 }
 
-/// The content of `detached.json`: what the agent needs to see a detached job through.
+/// The contents of `detached.json`, with everything that the agent needs to renew a detached job's lease and collect
+/// its results without a client.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct DetachedJob {
     pub(crate) job: String,
     pub(crate) secret: Vec<u8>,
-    /// The paths and patterns that `--fetch` named.
+    /// The paths and patterns of the result files that the client requested with `--fetch`.
     pub(crate) results: Vec<Vec<u8>>,
 }
 
@@ -78,8 +80,8 @@ pub(crate) struct JobRecord {
 pub(crate) struct CommandRecord {
     /// The execution ID, or `None` for the lease's main command.
     pub(crate) id: Option<String>,
-    /// The command and its arguments. For a results copy, these are the untruncated paths as encoded by
-    /// `transfer::encode_argument`.
+    /// The command and its arguments. For the copy of a detached job's result files, these are the untruncated paths as
+    /// encoded by `transfer::encode_argument`.
     pub(crate) words: Vec<String>,
     pub(crate) started_unix_ms: u64,
     pub(crate) running: bool,
@@ -90,7 +92,7 @@ pub(crate) struct CommandRecord {
     pub(crate) is_results: bool,
 }
 
-const STREAMS: [Stream; 2] = [Stream::Stdout, Stream::Stderr];
+const OUTPUT_STREAMS: [Stream; 2] = [Stream::Stdout, Stream::Stderr];
 
 /// Returns the record of a lease's job, or `None` if it ran no command or nothing was kept.
 pub(crate) fn job_record(lease: &LeasePaths) -> io::Result<Option<JobRecord>> {
@@ -110,7 +112,7 @@ fn archived_job_record(lease: &LeasePaths) -> Option<JobRecord> {
 
 fn live_job_record(lease: &LeasePaths) -> io::Result<Option<JobRecord>> {
     let mut all = executions::list_executions(lease);
-    all.retain(|one| !one.execution_id().is_some_and(|id| id.starts_with(VISITOR_ID_PREFIX)));
+    all.retain(|one| !one.execution_id().is_some_and(|id| id.starts_with(VISITOR_COMMAND_ID_PREFIX)));
     let started =
         |one: &LeasePaths| fs::metadata(one.records().join("spec.json")).and_then(|spec| spec.modified()).ok();
     // Keep the lease's main command first.
@@ -130,7 +132,7 @@ fn live_job_record(lease: &LeasePaths) -> io::Result<Option<JobRecord>> {
             is_archived: false,
         });
         job.commands.push(command);
-        if job.commands.len() > limits::MAX_COMMANDS {
+        if job.commands.len() > limits::MAX_LISTED_COMMANDS {
             break;
         }
     }
@@ -138,7 +140,7 @@ fn live_job_record(lease: &LeasePaths) -> io::Result<Option<JobRecord>> {
     Ok(job)
 }
 
-/// Summarizes an execution. Returns `None` if it was never started or is an ordinary file copy.
+/// Summarizes one of a job's commands. Returns `None` if it was never started or is an ordinary file copy.
 fn command_record(execution: &LeasePaths, spec: &ExecutionSpec) -> io::Result<Option<CommandRecord>> {
     let is_results =
         execution.execution_id() == Some(RESULTS_EXECUTION_ID) && spec.helper == Some(HelperWork::Copy(Task::Results));
@@ -155,7 +157,7 @@ fn command_record(execution: &LeasePaths, spec: &ExecutionSpec) -> io::Result<Op
         ExecutionState::Ended(exit) => (false, Some(exit)),
         ExecutionState::Lost { .. } => (false, None),
     };
-    let [stdout, stderr] = STREAMS.map(|stream| spool::end_offset(&stream.path(execution)));
+    let [stdout, stderr] = OUTPUT_STREAMS.map(|stream| spool::end_offset(&stream.path(execution)));
     let on_disk = [stdout?, stderr?];
     let at_end = exit.as_ref().map_or([0; 2], |exit| [exit.stdout_bytes, exit.stderr_bytes]);
     Ok(Some(CommandRecord {
@@ -184,13 +186,13 @@ fn truncate_arguments(arguments: impl Iterator<Item = String>) -> Vec<String> {
     kept
 }
 
-/// Returns the archive directory for an execution's output.
+/// Returns the archive directory for a command's output.
 fn archive_directory(execution: &LeasePaths) -> PathBuf {
     let job = execution.roots().host().archive().job_directory(execution.epoch());
     execution.execution_id().map_or_else(|| job.clone(), |id| job.join("executions").join(id))
 }
 
-/// Reads up to `max` bytes of an execution's output, starting at `offset` or at the next byte that still exists.
+/// Reads up to `max` bytes of a command's output, starting at `offset` or at the next byte that still exists.
 pub(crate) fn peek_output(
     execution: &LeasePaths,
     stream: Stream,
@@ -204,7 +206,9 @@ pub(crate) fn peek_output(
     }
     let first = begins.range(..=offset).next_back().copied().unwrap_or(0);
     for begin in begins.range(first..) {
-        let Some(file) = locations.iter().find_map(|location| open(&spool::segment_path(location, *begin))) else {
+        let Some(file) =
+            locations.iter().find_map(|location| open_regular_file(&spool::segment_path(location, *begin)))
+        else {
             continue;
         };
         let offset = offset.max(*begin);
@@ -219,21 +223,21 @@ pub(crate) fn peek_output(
     Ok(None)
 }
 
-fn open(segment: &Path) -> Option<File> {
+fn open_regular_file(segment: &Path) -> Option<File> {
     let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();
     let file = File::options().read(true).custom_flags(flags).open(segment).ok()?;
     file.metadata().is_ok_and(|found| found.is_file()).then_some(file)
 }
 
-/// Moves the commands and output of all leases up to the token `run` into the archive. Failures are only logged, and
-/// the output is then deleted with its lease.
-pub(crate) fn archive_jobs(roots: &Roots, run: u64) {
-    if !roots.host().keeps_output() {
+/// Moves the commands and output of ended leases into the host's archive, for all lease epochs up to the cleaning run's
+/// fencing token `run_token`. Failures are only logged, and the output is then deleted with its lease.
+pub(crate) fn archive_jobs(worker_paths: &Roots, run_token: u64) {
+    if !worker_paths.host().archives_job_output() {
         return;
     }
-    for epoch in roots.epochs().unwrap_or_default().into_iter().filter(|epoch| *epoch <= run) {
-        if let Err(error) = archive_job(&roots.lease(epoch)) {
-            tracing::warn!(worker = roots.worker(), epoch, %error, "cannot archive a job's output");
+    for epoch in worker_paths.epochs().unwrap_or_default().into_iter().filter(|epoch| *epoch <= run_token) {
+        if let Err(error) = archive_job(&worker_paths.lease(epoch)) {
+            tracing::warn!(worker = worker_paths.worker(), epoch, %error, "cannot archive a job's output");
         }
     }
 }
@@ -242,12 +246,12 @@ fn archive_job(lease: &LeasePaths) -> io::Result<()> {
     let Some(mut job) = job_record(lease)? else { return Ok(()) };
     let mut moves = Vec::new();
     let mut inodes = 2;
-    let mut bytes = 2 * limits::BLOCK_BYTES;
+    let mut bytes = 2 * limits::DISK_BLOCK_BYTES;
     for command in &mut job.commands {
         command.running = false;
         let execution = lease.execution(command.id.as_deref());
         let before = moves.len();
-        for stream in STREAMS.into_iter().filter(|_| command.readable) {
+        for stream in OUTPUT_STREAMS.into_iter().filter(|_| command.readable) {
             let from = stream.path(&execution);
             let to = archive_directory(&execution).join(stream.name());
             for begin in spool::segment_offsets(&from)? {
@@ -259,7 +263,7 @@ fn archive_job(lease: &LeasePaths) -> io::Result<()> {
             }
         }
         if command.id.is_some() && moves.len() > before {
-            (inodes, bytes) = (inodes + 2, bytes + 2 * limits::BLOCK_BYTES);
+            (inodes, bytes) = (inodes + 2, bytes + 2 * limits::DISK_BLOCK_BYTES);
         }
     }
     let unread = lease.folder().join(DETACHED_JOB_FILE).exists();

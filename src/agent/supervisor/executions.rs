@@ -22,7 +22,8 @@ pub(crate) fn list_executions(lease: &LeasePaths) -> Vec<LeasePaths> {
     std::iter::once(lease.execution(None)).chain(named).collect()
 }
 
-/// Returns the digest of the request that started this execution, or `None` if its ID is new.
+/// Returns the hash of the request that started this command, which is used to recognize retries. Returns `None` if the
+/// command's ID has not been used yet.
 pub(crate) fn request_digest(lease: &LeasePaths) -> io::Result<Option<String>> {
     Ok(record::read::<ExecutionSpec>(&lease.records().join("spec.json"))?.map(|spec| spec.digest))
 }
@@ -30,12 +31,12 @@ pub(crate) fn request_digest(lease: &LeasePaths) -> io::Result<Option<String>> {
 /// Deletes an execution's stored output and input. Returns `false`, deleting nothing, if it or any process that it
 /// started may still be writing.
 pub fn remove_output(lease: &LeasePaths) -> io::Result<bool> {
-    if !finished::has_finished(lease) {
+    if !finished::has_supervisor_finished(lease) {
         return Ok(false);
     }
     for stream in ["out", "err", "in"].map(|name| lease.records().join(name)) {
         spool::remove(&stream)?;
-        spare::remove(&stream)?;
+        spare::release_reserved_space(&stream)?;
     }
     Ok(true)
 }

@@ -1,4 +1,4 @@
-//! Runs assigned cleaning runs on this host, and owns the background tasks that go with them.
+//! Performs the cleaning runs that the registry assigns on this host, and owns the background tasks that go with them.
 //!
 //! When an operator resumes a worker, its earlier declarations, reported leftovers and out-of-memory kills are cleared
 //! before the steps start. The steps themselves are in `cleanup`.
@@ -27,7 +27,8 @@ use crate::{cleanup, directories, supervisor};
 
 /// Performs cleaning runs for workers.
 pub trait Cleaner: Send + Sync + 'static {
-    /// Runs the assigned plan for the worker. Resolves to the receipt, or to `None` if the run ended without one.
+    /// Runs the assigned cleaning plan for the worker. Resolves to the receipt that reports the results, or to `None`
+    /// if the run ended without one.
     ///
     /// The future resolves only when everything that it started has ended, even after `cancel` is cancelled.
     fn clean(
@@ -40,44 +41,46 @@ pub trait Cleaner: Send + Sync + 'static {
     /// Called when the registry has accepted a run's receipt, which means that the worker was clean and healthy.
     fn accepted(&self, _worker: &str, _run: u64, _receipt: &v1::CleaningReceipt) {}
 
-    /// Called when the worker is seen available or leased at this token. That implies that the previous receipt was
-    /// accepted, even if no response said so.
+    /// Called when the worker is seen available or leased with this fencing token. That implies that the registry
+    /// accepted the previous cleaning receipt, even if no response said so.
     fn passed(&self, _worker: &str, _token: u64) {}
 
     /// Called when the worker has been retired and will never be leased again.
     fn retired(&self, _worker: &str) {}
 
-    /// Returns the specification of the fresh root for the worker's job, given its pool's root settings.
+    /// Returns the specification of the fresh root file system for the worker's job, given its pool's root settings.
     fn root(&self, _worker: &str, _settings: &v1::RootSettings) -> io::Result<RootSpec> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Returns the workers whose last receipt names a different fresh root template than the host now has.
+    /// Returns the workers whose last cleaning receipt describes a different root file system template than the host
+    /// now has.
     fn outdated(&self) -> Vec<String> {
         Vec::new()
     }
 }
 
 /// The cause of a cleaning run that starts because an operator resumed the worker.
-const RESUMED_CAUSE: &str = "RESUMED";
+const OPERATOR_RESUMED_CAUSE: &str = "RESUMED";
 
 /// The [`Cleaner`] that runs cleaning plans on the real host.
 pub(crate) struct HostCleaner {
     host: Arc<Host>,
-    /// Wakes the background task that deletes set-aside files.
+    /// A signal that wakes the background task that deletes the files of ended jobs.
     deletion_wakeup: Arc<Notify>,
     caches: Arc<CacheTrimmer>,
     templates: Arc<TemplateManager>,
-    /// The highest token at which each worker was available or leased.
+    /// The highest fencing token at which each worker was seen available or leased. It shows which cleaning receipts
+    /// the registry has accepted.
     passed: Mutex<HashMap<String, u64>>,
 }
 
 impl HostCleaner {
-    /// Creates the cleaner and spawns its background tasks on `tasks`. They delete set-aside files and maintain caches
-    /// and templates until `stop` is cancelled.
+    /// Creates the cleaner and spawns its background tasks on `tasks`. They delete the files of ended jobs and maintain
+    /// caches and root file system templates until `stop` is cancelled.
     pub(crate) fn start(host: &Arc<Host>, tasks: &TaskTracker, stop: &CancellationToken) -> Arc<Self> {
         let deletion_wakeup = Arc::new(Notify::new());
-        tasks.spawn(background_deletion::delete_in_background(
+        tasks.spawn(background_deletion::delete_job_files_in_background(
             Arc::clone(host),
             Arc::clone(&deletion_wakeup),
             stop.clone(),
@@ -100,7 +103,7 @@ impl Cleaner for HostCleaner {
         let worker = worker.to_owned();
         let plan = Arc::clone(&assigned.plan);
         let run = assigned.run;
-        let resumed = assigned.cause == RESUMED_CAUSE;
+        let resumed = assigned.cause == OPERATOR_RESUMED_CAUSE;
         let job = assigned.job_id.clone();
         let deletion_wakeup = Arc::clone(&self.deletion_wakeup);
         let caches = Arc::clone(&self.caches);
@@ -117,12 +120,12 @@ impl Cleaner for HostCleaner {
             if plan.steps.iter().any(|step| step.kind() != Kind::Stop) {
                 templates.apply_settings(roots.pool(), plan.generation, plan.root.as_ref());
             }
-            if plan.root.is_some() && lease::has_failed(&roots) {
-                templates.mark_untested(roots.pool());
+            if plan.root.is_some() && lease::has_root_creation_failed(&roots) {
+                templates.mark_template_untested(roots.pool());
             }
             let worker_roots = roots.clone();
             let prepared = tokio::task::spawn_blocking(move || {
-                if resumed && let Err(error) = baseline::accept_reported_residue(&worker_roots) {
+                if resumed && let Err(error) = baseline::add_reported_leftovers_to_baseline(&worker_roots) {
                     tracing::warn!(
                         worker = worker_roots.worker(),
                         %error,
@@ -131,9 +134,10 @@ impl Cleaner for HostCleaner {
                 }
                 // A job's files were kept for inspection because it was declared broken or held, so its caches cannot
                 // be trusted.
-                let had_job = |epoch: &u64| supervisor::is_prepared(&worker_roots.lease(*epoch)).unwrap_or(true);
+                let had_job =
+                    |epoch: &u64| supervisor::has_prepared_execution(&worker_roots.lease(*epoch)).unwrap_or(true);
                 let kept_job_files = resumed && worker_roots.epochs().is_ok_and(|epochs| epochs.iter().any(had_job));
-                if kept_job_files && let Err(error) = directories::caches::discard_all(&worker_roots) {
+                if kept_job_files && let Err(error) = directories::caches::discard_all_caches(&worker_roots) {
                     tracing::warn!(worker = worker_roots.worker(), %error, "cannot drop the worker's caches");
                 }
                 oom::begin(&worker_roots, resumed, passed)
@@ -142,17 +146,17 @@ impl Cleaner for HostCleaner {
                 tracing::warn!(worker, %error, "cannot count out-of-memory kills for this cleaning run");
             }
             let target = Target { roots: roots.clone(), run, job };
-            let receipt = cleanup::run_with_templates(&plan, &target, Some(&templates), cancel.clone()).await;
+            let receipt = cleanup::run_plan_with_templates(&plan, &target, Some(&templates), cancel.clone()).await;
             if let Ok(receipt) = &receipt
                 && let Err(error) = oom::report(&roots, run, oom_kills_in(receipt))
             {
                 tracing::warn!(worker, %error, "cannot save which out-of-memory kills are being reported");
             }
             if !cancel.is_cancelled()
-                && receipt.as_ref().is_ok_and(is_clean)
-                && let Err(error) = prepare_next_root(&templates, &plan, &target)
+                && receipt.as_ref().is_ok_and(reports_clean_worker)
+                && let Err(error) = prepare_next_fresh_root(&templates, &plan, &target)
             {
-                tracing::warn!(worker, %error, "cannot prepare the next job's root in advance");
+                tracing::warn!(worker, %error, "cannot prepare the next job's root file system in advance");
             }
             caches.request_trim(&roots, plan.cache_bytes);
             deletion_wakeup.notify_one();
@@ -164,7 +168,7 @@ impl Cleaner for HostCleaner {
         if let Ok(roots) = self.host.roots(worker) {
             self.caches.request_trim(&roots, 0);
             if let Err(error) = lease::discard_unused_roots(&roots) {
-                tracing::warn!(worker, %error, "cannot discard the root that was prepared for the next lease");
+                tracing::warn!(worker, %error, "cannot discard the fresh root file system that was prepared for the next lease");
             }
             self.deletion_wakeup.notify_one();
         }
@@ -179,8 +183,8 @@ impl Cleaner for HostCleaner {
         self.templates.outdated()
     }
 
-    fn accepted(&self, worker: &str, run: u64, receipt: &v1::CleaningReceipt) {
-        let noted = self.host.roots(worker).and_then(|roots| oom::accept(&roots, run, oom_kills_in(receipt)));
+    fn accepted(&self, worker: &str, run_token: u64, receipt: &v1::CleaningReceipt) {
+        let noted = self.host.roots(worker).and_then(|roots| oom::accept(&roots, run_token, oom_kills_in(receipt)));
         if let Err(error) = noted {
             tracing::warn!(
                 worker,
@@ -204,19 +208,19 @@ fn oom_kills_in(receipt: &v1::CleaningReceipt) -> oom::OomKills {
 }
 
 /// Returns `true` if every step succeeded and no job has declared the worker unfit.
-fn is_clean(receipt: &v1::CleaningReceipt) -> bool {
+fn reports_clean_worker(receipt: &v1::CleaningReceipt) -> bool {
     receipt.declared == 0 && receipt.steps.iter().all(|step| step.outcome() == v1::step_result::Outcome::Done)
 }
 
-/// Starts to prepare the fresh root for a clean worker's next job, unless the pool has no roots or creates them on
-/// demand.
-fn prepare_next_root(
+/// Starts to prepare the fresh root file system for a clean worker's next job, unless the pool has no roots or creates
+/// them on demand.
+fn prepare_next_fresh_root(
     templates: &Arc<TemplateManager>,
     plan: &v1::CleaningPlan,
     Target { roots, run, .. }: &Target,
 ) -> io::Result<()> {
     let Some(settings) = plan.root.as_ref().filter(|settings| !settings.on_demand) else { return Ok(()) };
-    lease::create_in_advance(
+    lease::create_root_in_advance(
         roots,
         *run,
         &*templates.current_template(roots.pool(), settings)?,

@@ -1,4 +1,5 @@
-//! Keeps the agent's session with the registry open, with its assignment watch and heartbeats.
+//! Keeps the agent's session with the registry open, by sending heartbeats and watching the stream of work assigned to
+//! its workers.
 //!
 //! ```text
 //!   open ──session──> ┌ watch:      assignments ──> the workers' tasks; progress each second │
@@ -49,15 +50,18 @@ mod tests;
 mod limits {
     use std::time::Duration;
 
-    /// How long a watch may be silent before it is dropped. Replicas send a progress message every second.
+    /// How long the stream of assignments from a replica may be silent before it is dropped. Replicas send a progress
+    /// message every second.
     pub(super) const WATCH_SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
-    /// How often a watch is checked for silence and lag. This is almost the only thing that wakes an idle agent.
+    /// How often the stream of assignments from a replica is checked for silence and lag. This is almost the only thing
+    /// that wakes an idle agent.
     pub(super) const WATCH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
     /// How long a session must last to count as stable, which resets the backoff for opening the next one.
     pub(super) const STABLE_SESSION_DURATION: Duration = Duration::from_secs(10);
     /// The minimum heartbeat interval, regardless of what the registry requests.
     pub(super) const MIN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
-    /// The maximum heartbeat interval. With a longer one, the agent would count as silent under any configuration.
+    /// The maximum heartbeat interval. With a longer one, the agent would be considered unreachable under any
+    /// configuration.
     pub(super) const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 }
 
@@ -90,14 +94,14 @@ pub struct SessionManager {
     pub joining: Option<Joining>,
     /// Whether a session is open. `/readyz` and the gRPC health service report this.
     pub live: tokio::sync::watch::Sender<bool>,
-    /// Tracks which retirements the agent has acknowledged in heartbeats.
+    /// The tracker of which retired workers the agent has acknowledged to the cluster in heartbeats.
     pub farewell: Farewell,
 }
 
 /// Returns `true` if the refusal means that the agent has no account, or no longer has one, and must join the cluster.
 ///
 /// A cluster that does not require accounts reports a key mismatch to an agent that was removed.
-fn must_join(refusal: &Error) -> bool {
+fn requires_joining_cluster(refusal: &Error) -> bool {
     [AGENT_NOT_ENROLLED, TOKEN_EXPIRED, AGENT_KEY_MISMATCH].iter().any(|reason| refusal.is(reason.name))
 }
 
@@ -110,7 +114,7 @@ struct OpenSession {
     refused: usize,
 }
 
-/// The reason why a session's watch and heartbeat loops ended.
+/// The reason why the agent stopped sending heartbeats and watching assignments for a session.
 #[derive(Debug, PartialEq, Eq)]
 enum SessionEnd {
     /// The registry ended the session.
@@ -137,7 +141,7 @@ impl SessionManager {
             }
             self.live.send_replace(true);
             let end = tokio::select! {
-                end = self.keep_open(&opened, &mut refusal_backoff) => end,
+                end = self.keep_session_open(&opened, &mut refusal_backoff) => end,
                 () = stop.cancelled() => SessionEnd::Stopped,
             };
             self.live.send_replace(false);
@@ -169,18 +173,18 @@ impl SessionManager {
         let mut floor = 0;
         let mut joined = false;
         loop {
-            let message = self.open_request(self.advance_incarnation(floor).await?);
+            let message = self.build_open_session_request(self.advance_incarnation(floor).await?);
             failpoint::hit("agent.session.after_incarnation");
             // `ask` retries with the same incarnation, so a request whose response was lost gets the same session.
             let refusal = match self.workers.context().link.ask(&message).await {
                 Ok(response) => {
                     failpoint::hit("agent.session.after_open");
                     self.save_machine(&message.machine_id).await;
-                    return Ok(self.handle_opened(&message, &response));
+                    return Ok(self.handle_session_opened(&message, &response));
                 }
                 Err(refusal) => refusal,
             };
-            if !joined && must_join(&refusal) {
+            if !joined && requires_joining_cluster(&refusal) {
                 joined = self.join().await;
                 if joined {
                     continue;
@@ -242,7 +246,7 @@ impl SessionManager {
         counted.expect("writing a number does not panic")
     }
 
-    fn open_request(&self, incarnation: u64) -> v1::OpenSessionRequest {
+    fn build_open_session_request(&self, incarnation: u64) -> v1::OpenSessionRequest {
         let host = self.host.clone();
         v1::OpenSessionRequest {
             agent_id: self.identity.id.clone(),
@@ -259,7 +263,11 @@ impl SessionManager {
     }
 
     /// Tells each worker about the new session, and logs the workers whose registration was refused.
-    fn handle_opened(&self, request: &v1::OpenSessionRequest, response: &v1::OpenSessionResponse) -> OpenSession {
+    fn handle_session_opened(
+        &self,
+        request: &v1::OpenSessionRequest,
+        response: &v1::OpenSessionResponse,
+    ) -> OpenSession {
         let (revision, term) = stood_at(response.header.as_ref());
         let session = response.session;
         let mut refused = 0;
@@ -295,8 +303,8 @@ impl SessionManager {
         OpenSession { session, revision, interval, refused }
     }
 
-    /// Runs a session's watch and heartbeats until the session ends.
-    async fn keep_open(&self, opened: &OpenSession, refusal_backoff: &mut Backoff) -> SessionEnd {
+    /// Sends heartbeats and watches the workers' assignments until the session ends.
+    async fn keep_session_open(&self, opened: &OpenSession, refusal_backoff: &mut Backoff) -> SessionEnd {
         let lag = Mutex::new(WatchLag::new(opened.revision));
         let mut ended = self.workers.context().ended_session.subscribe();
         let ended_elsewhere = async {
@@ -346,7 +354,9 @@ impl SessionManager {
                     lag.lock().record_leader_revision(stood_at(response.header.as_ref()).0, Instant::now());
                     interval = duration(response.heartbeat_interval.as_ref()).unwrap_or(interval);
                 }
-                Err(refusal) if refusal.is(SESSION_ENDED.name) || must_join(&refusal) => return SessionEnd::Ended,
+                Err(refusal) if refusal.is(SESSION_ENDED.name) || requires_joining_cluster(&refusal) => {
+                    return SessionEnd::Ended;
+                }
                 Err(refusal) => tracing::warn!(%refusal, "the cluster refuses a heartbeat"),
             }
             self.farewell
@@ -418,10 +428,10 @@ impl SessionManager {
                 },
                 _ = check.tick() => {
                     if last_message_at.elapsed() > limits::WATCH_SILENCE_TIMEOUT {
-                        return link::broken("the stream is silent");
+                        return link::broken("the replica has stopped sending on the stream of assignments");
                     }
                     if lag.lock().is_lagging(Instant::now()) {
-                        return link::broken("the stream is behind the leader");
+                        return link::broken("the replica's stream of assignments lags behind the leader");
                     }
                 }
             }

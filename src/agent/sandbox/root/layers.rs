@@ -1,5 +1,5 @@
-//! Creates the mounts of a fresh root that require the host's privileges. The maker process stages them side by side in
-//! its own mount namespace, and the root's first process moves them into place.
+//! Creates the mounts of a fresh root file system that require the host's privileges. The process that creates the root
+//! stages them side by side in its own mount namespace, and the root's first process moves them into place.
 //!
 //! ```text
 //!   base, prepared   the template, with its owners mapped to the root's IDs ─┐
@@ -22,10 +22,10 @@ use rustix::io::Errno;
 use rustix::mount::{MountAttrFlags, MountFlags, MoveMountFlags, OpenTreeFlags};
 
 use super::ids::Namespaces;
-use super::{BASE_LAYER, ErrorContext as _, PREPARED_LAYER, RootSpec, WORK_DIRECTORY, devices};
+use super::{BASE_LAYER, ErrorContext as _, PREPARED_LAYER_DIRECTORY, RootSpec, WORK_DIRECTORY, devices};
 use crate::os::syscalls::mount_setattr;
 
-/// The name of the staged overlay mount.
+/// The name of the mount point at which the overlay is prepared before it becomes the job's `/`.
 pub(super) const OVERLAY_MOUNT_NAME: &str = "root";
 /// The overlay's mount options. They allow renaming template directories, make `chown` copy no data, and skip syncing,
 /// since no root survives a crash.
@@ -40,12 +40,12 @@ const NON_OVERLAY_DIRECTORIES: [(&str, u32); 5] = [
     ("/var/lib/containers", 0o755),
 ];
 
-/// The source of a mount in a fresh root.
+/// The source of a mount in a fresh root file system.
 pub(super) enum MountSource {
-    /// A directory on the root's disk, with this mode.
+    /// A directory with this mode on the root file system's writable disk, bypassing the overlay.
     Plain(u32),
     Devices,
-    /// The host's /sys. A root only gets its own if it has a private network.
+    /// The host's /sys. A fresh root file system only gets its own if it has a private network.
     Sys,
     /// The host directory at the same path, read-only. Owners are not mapped, so that the job's root user cannot read
     /// files reserved for the host's.
@@ -53,7 +53,7 @@ pub(super) enum MountSource {
     Extra,
 }
 
-/// Returns the mount points in a root and their sources, parents first.
+/// Returns the mount points in a fresh root file system and their sources, parents first.
 pub(super) fn mount_points(spec: &RootSpec) -> Vec<(PathBuf, MountSource)> {
     let work = (spec.size_bytes > 0).then_some((WORK_DIRECTORY, 0o755));
     let plain =
@@ -66,17 +66,18 @@ pub(super) fn mount_points(spec: &RootSpec) -> Vec<(PathBuf, MountSource)> {
     points
 }
 
-/// Stages all of a root's mounts in the current directory, which must be empty and inside the root's `directory`.
-pub(super) fn stage_mounts(directory: &Path, spec: &RootSpec, user: &File) -> io::Result<()> {
-    stage_mapped_layer(&spec.template.join(BASE_LAYER), BASE_LAYER, user)?;
+/// Prepares all mounts of a fresh root file system side by side in the current directory, which must be empty and
+/// inside the root's `directory`.
+pub(super) fn prepare_root_mounts(directory: &Path, spec: &RootSpec, user_namespace: &File) -> io::Result<()> {
+    mount_id_mapped_layer(&spec.template.join(BASE_LAYER), BASE_LAYER, user_namespace)?;
     if let Some(owner) = spec.prepared_by {
-        stage_mapped_layer(
-            &spec.template.join(PREPARED_LAYER),
-            PREPARED_LAYER,
+        mount_id_mapped_layer(
+            &spec.template.join(PREPARED_LAYER_DIRECTORY),
+            PREPARED_LAYER_DIRECTORY,
             &Namespaces::create(owner, spec.ids, false)?.user,
         )?;
     }
-    stage_disk(directory, spec.size_bytes)?;
+    mount_writable_disk(directory, spec.size_bytes)?;
     let create_owned = |name: &str, mode: u32| {
         fs::create_dir(name)?;
         chown(name, Some(spec.ids), Some(spec.ids))?;
@@ -84,8 +85,11 @@ pub(super) fn stage_mounts(directory: &Path, spec: &RootSpec, user: &File) -> io
     };
     create_owned(super::UPPER_LAYER, 0o755)?;
     ["disk/overlay", OVERLAY_MOUNT_NAME].into_iter().try_for_each(fs::create_dir)?;
-    let lower =
-        if spec.prepared_by.is_some() { format!("{PREPARED_LAYER}:{BASE_LAYER}") } else { BASE_LAYER.to_owned() };
+    let lower = if spec.prepared_by.is_some() {
+        format!("{PREPARED_LAYER_DIRECTORY}:{BASE_LAYER}")
+    } else {
+        BASE_LAYER.to_owned()
+    };
     let options = format!("lowerdir={lower},upperdir={},workdir=disk/overlay,{OVERLAY_OPTIONS}", super::UPPER_LAYER);
     mount_overlay(OVERLAY_MOUNT_NAME, &options).map_err(|error| match Errno::from_io_error(&error) {
         Some(Errno::INVAL) => unsupported_error("does not support overlays with ID-mapped owners"),
@@ -138,14 +142,18 @@ fn bind_mount(directory: &Path, name: &str, flags: MountAttrFlags, recursive: bo
     attach_mount(&tree, name)
 }
 
-/// Stages a template layer, with its file owners mapped through this user namespace.
-fn stage_mapped_layer(layer: &Path, name: &str, user: &File) -> io::Result<()> {
+/// Mounts one layer of a template for use in the overlay, with its file owners mapped through this user namespace.
+fn mount_id_mapped_layer(layer: &Path, name: &str, user_namespace: &File) -> io::Result<()> {
     let tree = clone_mount(layer, false).context(layer.display())?;
     let flags = MountAttrFlags::MOUNT_ATTR_RDONLY | MountAttrFlags::MOUNT_ATTR_NODEV;
-    mount_setattr(tree.as_fd(), flags, Some(user.as_fd())).map_err(|error| match Errno::from_io_error(&error) {
-        Some(Errno::NOSYS | Errno::INVAL) => unsupported_error("cannot map owners of files"),
-        Some(Errno::PERM) => io::Error::other("the agent must run as root on the host itself: it cannot map owners"),
-        _ => error,
+    mount_setattr(tree.as_fd(), flags, Some(user_namespace.as_fd())).map_err(|error| {
+        match Errno::from_io_error(&error) {
+            Some(Errno::NOSYS | Errno::INVAL) => unsupported_error("cannot map owners of files"),
+            Some(Errno::PERM) => {
+                io::Error::other("the agent must run as root on the host itself: it cannot create ID-mapped mounts")
+            }
+            _ => error,
+        }
     })?;
     fs::create_dir(name)?;
     attach_mount(&tree, name)
@@ -167,9 +175,9 @@ fn unsupported_on_kernel(release: &str, what: &str) -> io::Error {
     })
 }
 
-/// Stages the root's writable disk. A size-limited disk is a file system in a sparse file, which works on every host,
-/// whereas project quotas need a mount option that few hosts set.
-fn stage_disk(directory: &Path, size_bytes: u64) -> io::Result<()> {
+/// Mounts the writable disk of a fresh root file system. A size-limited disk is a file system in a sparse file, which
+/// works on every host, whereas project quotas need a mount option that few hosts set.
+fn mount_writable_disk(directory: &Path, size_bytes: u64) -> io::Result<()> {
     fs::create_dir(directory.join("disk"))?;
     if size_bytes == 0 {
         return bind_mount(&directory.join("disk"), "disk", MountAttrFlags::empty(), false);
@@ -180,12 +188,12 @@ fn stage_disk(directory: &Path, size_bytes: u64) -> io::Result<()> {
     let format =
         ["-qF", "-m0", "-T", "default", "-O", "^has_journal,^resize_inode", "-E", "lazy_itable_init,nodiscard"];
     let arguments = |arguments: &[&'static str]| arguments.iter().map(|word| OsStr::new(*word)).collect::<Vec<_>>();
-    run("mkfs.ext4", &[&arguments(&format)[..], &[image.as_os_str()]].concat())?;
+    run_disk_setup_tool("mkfs.ext4", &[&arguments(&format)[..], &[image.as_os_str()]].concat())?;
     let options = arguments(&["-n", "-t", "ext4", "-o", "loop,nodev,nobarrier,noinit_itable,discard"]);
-    run("mount", &[&options[..], &[image.as_os_str(), OsStr::new("disk")]].concat())
+    run_disk_setup_tool("mount", &[&options[..], &[image.as_os_str(), OsStr::new("disk")]].concat())
 }
 
-fn run(program: &str, arguments: &[&OsStr]) -> io::Result<()> {
+fn run_disk_setup_tool(program: &str, arguments: &[&OsStr]) -> io::Result<()> {
     let what = format!("root.size_bytes needs {program}");
     let mut command = Command::new(program);
     command.args(arguments).env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").stdin(Stdio::null());

@@ -1,4 +1,4 @@
-//! The *maker*: a helper process that creates one fresh root, records the result and exits.
+//! The *maker*: a helper process that creates one fresh root file system for a job, records the result and exits.
 //!
 //! It does not depend on the agent, which may crash in the meantime. Its standard input holds the root's lock, so
 //! anyone waiting for the root continues when the maker exits, however that happens. Cleaning removes whatever it
@@ -21,8 +21,8 @@ use rustix::thread::{CapabilitySet, LinkNameSpaceType, UnshareFlags, move_into_l
 use super::first_process::READY_MESSAGE;
 use super::ids::Namespaces;
 use super::{
-    CGROUP_LINK, ErrorContext as _, RESULT_FILE, ROOT_DIRECTORY, RootCreationResult, RootSpec, SPEC_FILE, layers,
-    network,
+    ErrorContext as _, JOB_CGROUP_SYMLINK, RESULT_FILE, ROOT_DIRECTORY, RootCreationResult, RootSpec, SPEC_FILE,
+    layers, network,
 };
 use crate::failpoint;
 use crate::os::cgroup::Cgroup;
@@ -34,7 +34,7 @@ use crate::sandbox::{HelperTask, Launcher, privileges, unshare};
 /// cgroups.
 const DELEGATED_CONTROLLERS: [&str; 5] = ["+memory", "+pids", "+cpu", "+cpuset", "+io"];
 
-/// Creates the fresh root described in `directory`, in the cgroup `group`.
+/// Creates the fresh root file system described in `directory`, in the cgroup `group`.
 pub(crate) fn create_root_main(directory: &Path, group: &Path) -> ExitCode {
     let _ = rustix::process::setsid();
     let ready = create_root(directory, group)
@@ -48,7 +48,7 @@ fn create_root(directory: &Path, group: &Path) -> io::Result<Id> {
     let spec: RootSpec = record::read(&directory.join(SPEC_FILE))?.ok_or(io::ErrorKind::NotFound)?;
     rustix::process::umask(privileges::UMASK);
     enter_cgroups(&Cgroup::at(group.to_owned()), &spec).context("cgroup")?;
-    std::os::unix::fs::symlink(group.join("job"), directory.join(CGROUP_LINK))?;
+    std::os::unix::fs::symlink(group.join("job"), directory.join(JOB_CGROUP_SYMLINK))?;
     failpoint::hit("agent.root.after_group");
     let namespaces = Namespaces::create(0, spec.ids, spec.network.is_own)?;
     unshare(UnshareFlags::NEWNS).context("the agent must run as root on the host itself: it cannot mount")?;
@@ -57,7 +57,7 @@ fn create_root(directory: &Path, group: &Path) -> io::Result<Id> {
     fs::create_dir(&staging)?;
     rustix::mount::mount("tmpfs", &staging, "tmpfs", MountFlags::NOSUID, c"mode=0700").context("tmpfs")?;
     std::env::set_current_dir(&staging)?;
-    layers::stage_mounts(directory, &spec, &namespaces.user)?;
+    layers::prepare_root_mounts(directory, &spec, &namespaces.user)?;
     failpoint::hit("agent.root.after_layers");
     if spec.network.needs_pasta() {
         network::allow_tun_access(&staging)?;
@@ -80,7 +80,7 @@ fn create_root(directory: &Path, group: &Path) -> io::Result<Id> {
     failpoint::hit("agent.root.after_network");
     unshare(UnshareFlags::NEWPID).context("create a pid namespace")?;
     keep_all_capabilities_on_exec()?;
-    let mut command = Launcher::for_reexec().command(&HelperTask::FirstOfRoot {})?;
+    let mut command = Launcher::reexecuting_current_process().command(&HelperTask::FirstOfRoot {})?;
     let (mut reader, writer) = io::pipe()?;
     let mut first = command.env_clear().stdin(Stdio::piped()).stdout(writer.try_clone()?).stderr(writer).spawn()?;
     drop(command);
@@ -101,13 +101,13 @@ fn create_root(directory: &Path, group: &Path) -> io::Result<Id> {
     reader.read_to_end(&mut report)?;
     match (id, String::from_utf8_lossy(&report).trim()) {
         (Some(id), READY_MESSAGE) => Ok(id),
-        (_, "" | READY_MESSAGE) => Err(io::Error::other("its first process was killed")),
+        (_, "" | READY_MESSAGE) => Err(io::Error::other("the init process of the fresh root was killed")),
         (_, why) => Err(io::Error::other(why.to_owned())),
     }
 }
 
-/// Enters the maker's cgroup and creates the job's. The job's cgroup has the limits, and everything below it is
-/// delegated to the job.
+/// Moves this process, which creates the root file system, into its own cgroup, and creates the job's cgroup. The job's
+/// cgroup has the limits, and everything below it is delegated to the job.
 fn enter_cgroups(group: &Cgroup, spec: &RootSpec) -> io::Result<()> {
     // Do this while still in the agent's cgroup, which identifies the systemd unit.
     for name in DELEGATED_CONTROLLERS {
